@@ -1,6 +1,10 @@
+import gc
+
 import numpy as np
+import pytest
 from numba import types
 from numba.core.compiler import Flags
+from numba.core.errors import TypingError
 
 from asgrad.compiler import _Flags
 from asgrad.kernels import compiled, inlined
@@ -30,3 +34,19 @@ def test_a_helper_is_the_machines_once_python_calls_it_and_not_for_kernels_alone
     (made,) = doubled._bare.overloads.values()
     assert made.library.get_pointer_to_function(made.fndesc.llvm_func_name) == 0
     assert doubled(np.float64(3.0)) == 6.0
+
+
+def test_numba_is_left_as_it_was_also_by_what_cannot_be_compiled():
+    @inlined
+    def wrong(x):
+        return x[0]
+
+    @compiled(types.float64(types.float64))
+    def kernel(x):
+        return wrong(x + 1)
+
+    before = types.Function.get_call_type
+    with pytest.raises(TypingError, match="getitem"):
+        kernel(1.0)
+    assert types.Function.get_call_type is before
+    assert gc.isenabled()

@@ -15,7 +15,7 @@ from numba.core import event
 from numba.core.errors import TypingError
 
 from asgrad.errors import AsgradError
-from asgrad.kernels import Bound, BoundType, compiled, inlined, is_compiled, make_ready
+from asgrad.kernels import Bound, BoundType, compiled, entry_point, inlined, is_compiled, make_ready
 from asgrad.vectors import (
     add_scaled,
     copy_columns,
@@ -23,7 +23,6 @@ from asgrad.vectors import (
     descend_measured,
     exp_nonpositive,
     flattened,
-    gapless,
     is_finite,
     multiply,
     prefetch,
@@ -96,25 +95,6 @@ def test_squares_are_those_of_each_lane(dtype, n_lanes):
     run = np.arange(20.0, dtype=dtype)
     squares(run, sums := space_of_squares(1))
     assert sums[0] == 2470
-
-
-def test_how_numbers_lie_follows_from_the_shape_alone():
-    """Where an axis has one entry NumPy may say any stride; what an array holds is the same."""
-    block, row = types.float32[:, :, ::1], types.int64[::1]
-
-    @compiled(types.void(types.Tuple([types.int64, types.Tuple([block])]), row))
-    def look(values, out):
-        number, (x,) = gapless(values)
-        x[number, 0, 3] = x[number - 1, 0, 2]
-        out[0], out[1], out[2], out[3] = x.size, *x.strides
-
-    x = np.arange(8, dtype=np.float32).reshape(2, 1, 4)
-    odd = np.lib.stride_tricks.as_strided(x, x.shape, (16, 999, 4))
-    assert odd.flags.c_contiguous
-    look((1, (odd,)), found := np.zeros(4, np.int64))
-    assert found.tolist() == [8, 16, 16, 4]
-    assert x.ravel().tolist() == [0, 1, 2, 3, 4, 5, 6, 2]
-    assert gapless(x) is x
 
 
 @pytest.mark.parametrize("dtype", [np.float64, np.float32])
@@ -258,7 +238,7 @@ def test_a_kernel_is_compiled_when_it_is_first_needed_and_for_its_types_alone(an
     def sextuple(n):
         return double(triple(n))
 
-    @compiled(types.int64(types.FunctionType(_OF_INTEGERS), types.int64))
+    @compiled(types.int64(BoundType(_OF_INTEGERS), types.int64))
     def apply(function, n):
         return function(n)
 
@@ -267,7 +247,7 @@ def test_a_kernel_is_compiled_when_it_is_first_needed_and_for_its_types_alone(an
     with pytest.raises(TypeError, match="No matching definition"):
         apply(lambda n: n, 7)
     assert [len(kernel.overloads) for kernel in kernels] == [0, 0, 0, 1]
-    assert apply(sextuple, 7) == 42
+    assert entry_point(apply)(Bound(sextuple, _OF_INTEGERS), 7) == 42
     assert double(np.int32(21)) == 42  # as it ever was: what fits is converted
     with pytest.raises(TypeError, match="No matching definition"):
         double(np.zeros(1))

@@ -126,7 +126,10 @@ def fingerprint(function: Callable) -> str:
 @cache
 def _compiler() -> bytes:
     """Return how functions are compiled, which shows in the machine code as well."""
-    here, names = Path(__file__).parent, ("compiler.py", "kernels.py", "vectors.py")
+    here, names = (
+        Path(__file__).parent,
+        ("compiler.py", "kernels.py", "references.py", "vectors.py"),
+    )
     return b"".join((here / name).read_bytes() for name in names)
 
 

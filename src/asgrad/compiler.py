@@ -1,6 +1,6 @@
 """Numba's compiler, without what the kernels of this house do not need of it.
 
-A fifth of the time in which all is compiled that a first comparison calls.
+A third of the time in which all is compiled that a first comparison calls.
 """
 
 from __future__ import annotations
@@ -8,8 +8,10 @@ from __future__ import annotations
 import gc
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from types import BuiltinFunctionType
 from typing import Any
 
+from numba import types
 from numba.core.codegen import JITCodeLibrary
 from numba.core.compiler import Compiler, Flags
 
@@ -24,6 +26,33 @@ def no_collection() -> Iterator[None]:
     finally:
         if was_on:
             gc.enable()
+
+
+@contextmanager
+def _operators_remembered() -> Iterator[None]:
+    """Have Numba work out once what an operator makes of some types, for a kernel and its helpers.
+
+    It would try all its templates for every x[i] and a + b, several times each. Nobody else
+    compiles meanwhile: Numba's lock is held.
+    """
+    if "get_call_type" in vars(types.Function):  # of the kernel that calls this helper
+        yield
+        return
+    work_out, known = types.Function.get_call_type, {}
+
+    def remembered(function: Any, context: Any, args: Any, named: Any) -> Any:
+        if named or not isinstance(function.typing_key, BuiltinFunctionType):
+            return work_out(function, context, args, named)
+        key = function, context, *args
+        if key not in known:
+            known[key] = work_out(function, context, args, named)
+        return known[key]
+
+    types.Function.get_call_type = remembered
+    try:
+        yield
+    finally:
+        del types.Function.get_call_type
 
 
 class _Flags(Flags):  # type: ignore[misc]
@@ -49,6 +78,11 @@ class KernelCompiler(Compiler):  # type: ignore[misc]
         self, typing: Any, target: Any, library: Any, args: Any, result: Any, flags: Any, names: Any
     ):
         super().__init__(typing, target, library, args, result, _Flags(flags), names)
+
+    def compile_extra(self, function: Callable) -> Any:
+        """Return what has become of a function."""
+        with no_collection(), _operators_remembered():
+            return super().compile_extra(function)
 
 
 class HelperCompiler(KernelCompiler):

@@ -50,8 +50,8 @@ __all__ = [
 
 
 # Without Numba's reference counting (_nrt): a kernel borrows its arrays and allocates none. The
-# counting is atomic, and cost the event loop four fifths of its time.
-_OPTIONS = {"nogil": True, "error_model": "numpy", "_nrt": False}
+# counting is atomic, and cost the event loop four fifths of its time. Nobody calls from C.
+_OPTIONS = {"nogil": True, "error_model": "numpy", "_nrt": False, "no_cfunc_wrapper": True}
 
 
 def compiled(signature: Any) -> Callable[[Callable], Kernel]:
@@ -225,10 +225,10 @@ class Helper(CPUDispatcher):  # type: ignore[misc]
     """
 
     def __init__(self, function: Callable, always_inlined: bool):
-        options = {"nopython": True, "forceinline": always_inlined, **_OPTIONS}
+        options = {"nopython": True, **_OPTIONS}
         super().__init__(function, targetoptions=options, pipeline_class=KernelCompiler)
         keep(self)
-        bare = {**options, "no_cpython_wrapper": True, "no_cfunc_wrapper": True}
+        bare = {**options, "no_cpython_wrapper": True, "forceinline": always_inlined}
         self._bare = CPUDispatcher(function, targetoptions=bare, pipeline_class=HelperCompiler)
 
     def get_call_template(self, args: Any, kws: Any) -> Any:
@@ -244,7 +244,7 @@ class Helper(CPUDispatcher):  # type: ignore[misc]
         """Return what another process needs, for pickling."""
         return {
             "function": self.py_func,
-            "always_inlined": self.targetoptions["forceinline"],
+            "always_inlined": self._bare.targetoptions["forceinline"],
         }
 
     @classmethod
@@ -253,12 +253,13 @@ class Helper(CPUDispatcher):  # type: ignore[misc]
         return cls(function, always_inlined)
 
 
-def entry_point(function: Any, signature: Any) -> Callable[..., Any]:
-    """Return a compiled function's bare entry point for one signature.
+def entry_point(function: Any, signature: Any = None) -> Callable[..., Any]:
+    """Return a compiled function's bare entry point for a signature, by default a kernel's first.
 
     Without Numba's dispatch by type, which takes some 10 µs for a named tuple of arrays, a call
     takes 1 µs; its arguments must be of the very types that stand in the signature.
     """
+    signature = signature or function._signatures[0]
     if not is_compiled(function):  # a helper that is inlined elsewhere
         function.compile(signature)
     entry: Callable[..., Any] = function.get_compile_result(signature).entry_point

@@ -73,38 +73,29 @@ def reschedule(tree, started, worker, time):
         ticket += (contender - ticket) & loses
         finish = min(finish, rival)
         node >>= 1
+        if tree[node]["ticket"] == ticket and tree[node]["finish"] == finish:
+            return  # nothing changes further up: a line that was idle seldom wins many matches
         tree[node]["finish"] = finish
         tree[node]["ticket"] = ticket
 
 
 @inlined
-def prefetch_arrivals(slots, workers, entries, tree, scales, worker):
-    """Prefetch what coming arrivals will touch, after `worker` was rescheduled.
+def is_large(tree):
+    """Say whether the tree, and what its lines stand for, is more than the nearer caches hold."""
+    return tree.size // 2 >= _NODES_IN_CACHE
 
-    With a million workers an arrival misses the cache a dozen times. The first to finish among a
-    64th of the workers arrives some 64 arrivals from now; it can have changed only in the part of
-    the tree around `worker`. A job's slot is asked for later, when its worker's record is there.
-    """
+
+@inlined
+def first_around(tree, line, n_parts):
+    """Return the line that comes first in that of so many equal parts of all where `line` is."""
     leaves = tree.size // 2
-    if leaves < _NODES_IN_CACHE:
-        return
-    leaf = leaves + worker
-    coming = tree[leaf * 64 // leaves]["ticket"] & (leaves - 1)
-    prefetch(workers, coming)
-    prefetch(scales, coming)
-    # Where a table has an entry a worker, or two, the first and the last of them begin here.
-    others = entries.size - workers.size
-    if others >= 0:
-        prefetch(entries, coming)
-        prefetch(entries, others + coming)
-    node = leaves + coming
-    while node >= _NODES_IN_CACHE:
+    return tree[(leaves + line) * n_parts // leaves]["ticket"] & (leaves - 1)
+
+
+@inlined
+def prefetch_matches(tree, line):
+    """Prefetch what `reschedule` will touch."""
+    node = tree.size // 2 + line
+    while node >= _NODES_IN_CACHE // 8:
         prefetch(tree, node)
         node >>= 1
-    sooner = tree[leaf * 8 // leaves]["ticket"] & (leaves - 1)
-    slot = workers[sooner]["running"] if sooner < workers.size else -1
-    if slot >= 0:
-        prefetch(slots, slot)
-        if others >= 0:
-            prefetch(slots, max(0, entries[sooner]["tail"]))
-            prefetch(slots, max(0, entries[others + sooner]["tail"]))

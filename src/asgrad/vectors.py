@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Callable
 from typing import Any
@@ -35,7 +36,7 @@ def aligned(shape: int | tuple[int, ...], dtype: Any) -> np.ndarray:
 
     What fills a line, such as a job's slot or a worker's record, would cost two misses astride two.
     """
-    line, size = 64, int(np.prod(shape)) * np.dtype(dtype).itemsize
+    line, size = 64, math.prod(np.atleast_1d(shape).tolist()) * np.dtype(dtype).itemsize
     raw = np.zeros(size + line, np.uint8)
     offset = -raw.ctypes.data % line
     return raw[offset : offset + size].view(dtype).reshape(shape)
@@ -129,53 +130,6 @@ def flattened(typing, array):
         return found._getvalue()
 
     return run(array), emit
-
-
-def gapless(value: Any) -> Any:
-    """Return a C array, or a tuple with some, so that compiled code knows how their numbers lie.
-
-    Sizes and strides that follow from the shape are not kept, nor read again for each call that
-    hands arrays on, which takes as long as 50 numbers. In plain Python nothing happens.
-    """
-    return value
-
-
-@overload(gapless)
-def _gapless(value):
-    """Give compiled code what it may know."""
-    return lambda value: _without_gaps(value)
-
-
-@intrinsic
-def _without_gaps(typing, value):
-    def emit(context, builder, signature, args):
-        return _spelled_out(context, builder, value, args[0])
-
-    return value(value), emit
-
-
-def _spelled_out(context, builder, kind, value):
-    """Return a value of a type, in whose arrays all but data and shape is computed."""
-    if isinstance(kind, types.BaseTuple):
-        for place, each in enumerate(kind.types):
-            part = _spelled_out(context, builder, each, builder.extract_value(value, place))
-            value = builder.insert_value(value, part, place)
-    if not isinstance(kind, types.Array) or kind.layout != "C":
-        return value
-    view = context.make_array(kind)(context, builder, value)
-    itemsize = cgutils.intp_t(context.get_abi_sizeof(context.get_data_type(kind.dtype)))
-    shape = cgutils.unpack_tuple(builder, view.shape)
-    strides, size = [itemsize], shape[-1]
-    for length in reversed(shape[1:]):
-        strides.insert(0, builder.mul(strides[0], length))
-    for length in shape[:-1]:
-        size = builder.mul(size, length)
-    found = context.make_array(kind)(context, builder)
-    context.populate_array(
-        found, data=view.data, shape=shape, strides=strides, itemsize=itemsize, meminfo=None
-    )
-    found.nitems = size
-    return found._getvalue()
 
 
 @inlined

@@ -30,7 +30,7 @@ from asgrad.memory.shared import (
     WAITS,
 )
 from asgrad.streams import uniform
-from asgrad.vectors import copy_columns, set_zero
+from asgrad.vectors import copy_columns, flattened, set_zero
 
 _LAST = LINE // 2  # behind a group's count: the count when its copy was last averaged
 # Behind those of the first group: the run's step when the last average began, and the most steps
@@ -111,7 +111,7 @@ def average(shared, step, key):
     for group in range(n_groups):
         place = shared.counts[group * LINE + _LAST + 1]
         if place > 0:
-            x, copy = shared.models[group].reshape(mean.size), shared.models[place]
+            x, copy = flattened(shared.models[group]), shared.models[place]
             for i in range(x.size):
                 add_atomic(x, i, mean[i, 0] - copy[i, 0])
     ended, counts = load_atomic(shared.cells, STEP), shared.counts

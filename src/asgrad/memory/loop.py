@@ -11,7 +11,7 @@ from typing import Any
 
 import numba
 import numpy as np
-from numba import typeof, types
+from numba import types
 
 from asgrad.encoders.base import encode_job, encoder_type
 from asgrad.kernels import Bound, BoundType, called, compiled, entry_point, inlined
@@ -68,8 +68,9 @@ from asgrad.memory.shared import (
     new_shared,
 )
 from asgrad.problems.base import Packed, gradient_type
+from asgrad.references import reference_to
 from asgrad.stepsizes.base import FACTOR
-from asgrad.vectors import copy_columns, is_finite, squares, squares_apart
+from asgrad.vectors import copy_columns, flattened, is_finite, squares, squares_apart
 
 HOGWILD, ATOMIC, HALF_LOCKED, LOCKED, LEASHED, DOWNPOUR = range(6)
 
@@ -123,7 +124,7 @@ def measure(shared, own, x, n_numbers):
     Before its step is counted: whatever others have written by then, they have counted before.
     """
     if own.cursor[MEASURED]:
-        found, g = own.distances[own.cursor[LOGGED]], own.gradient.reshape(own.gradient.size)
+        found, g = own.distances[own.cursor[LOGGED]], flattened(own.gradient)
         if shared.settings[KIND] == DOWNPOUR:
             note_view(shared, own, x)
         else:
@@ -212,7 +213,7 @@ def _write_in_place(factor, shared, own):
     step = claim_step(factor, shared, own)
     if step >= 0:
         first, end = written(shared, own)
-        some, g = x.reshape(x.size)[first:end], own.gradient.reshape(x.size)[first:end]
+        some, g = flattened(x)[first:end], flattened(own.gradient)[first:end]
         if kind == ATOMIC:
             _descend_atomic(some, g, shared.stepsize, own.scale)
         else:
@@ -229,7 +230,7 @@ def _write_anew(factor, shared, own, row):
     The delay is that against the model which is replaced, so its factor may change with each try.
     """
     place, step = take_free(shared), DROPPED
-    g = own.gradient.reshape(own.gradient.size)
+    g = flattened(own.gradient)
     while step == DROPPED and row[2] <= shared.settings[MAX_RETRIES]:
         word = hold_latest(shared)
         latest = shared.models[place_of(word)]
@@ -238,7 +239,7 @@ def _write_anew(factor, shared, own, row):
         else:
             delay = step_of(word) - own.cursor[READ]
             own.scale[0] = factor(shared.rule, shared.stepsize[0], delay)
-            x, x_new = latest.reshape(g.size), shared.models[place].reshape(g.size)
+            x, x_new = flattened(latest), flattened(shared.models[place])
             _descend_anew(x, g, shared.stepsize, own.scale, x_new)
             if publish(shared, word, place):
                 step = step_of(word)
@@ -285,7 +286,7 @@ def ends(own, n_written, looks):
 @inlined
 def _copy(x, out):
     """out = x, for blocks of one shape."""
-    flat, target = x.reshape(x.size), out.reshape(out.size)
+    flat, target = flattened(x), flattened(out)
     for i in range(target.size):
         target[i] = flat[i]
 
@@ -372,7 +373,7 @@ def kinds(dtype: str) -> tuple[Any, Any, Any]:
     data = Packed(one, np.zeros(1, np.int32), np.zeros(1, np.int64))
     shared = new_shared(1, one, {}, 1.0)
     own = new_own(0, (0, 0), (0, 1), 1, dtype, (one, np.zeros(1, np.int64)))
-    return typeof(data), typeof(shared), typeof(own)
+    return reference_to(data), reference_to(shared), reference_to(own)
 
 
 @cache

@@ -30,12 +30,12 @@ from asgrad.numerics.node_plan import NodePlan
 from asgrad.numerics.probes import LARGEST, LENGTH, MEAN
 from asgrad.numerics.walk import EVALUATION, PAUSE, STEP, TURNED, photographed
 from asgrad.problems.base import Packed, gradient_type
+from asgrad.references import Reference, reference_to
 from asgrad.schedules.base import SCHEDULE
 from asgrad.vectors import (
     add_scaled,
     copy_columns,
     flattened,
-    gapless,
     set_zero,
     squares,
     squares_apart,
@@ -126,7 +126,6 @@ def walk_of_nodes(calls, data, key, plan, rules, blocks, cursor):
 
     x̄, the mean over the nodes, is what is evaluated.
     """
-    data, plan, blocks = gapless(data), gapless(plan), gapless(blocks)
     n_steps = plan.matrix.size
     pause_at = cursor[STEP] + cursor[PAUSE]
     n_evaluated, measures = plan.evaluated.size, blocks.distances.shape[1] > 0
@@ -466,12 +465,12 @@ def _made(function: Callable[..., None], dtype: str, last: Any) -> Callable[...,
         one, one, one, one, five, four, two, three, np.zeros((1, 1, 1)), f8, two, one, i8, i8
     )
     signature = types.void(
-        types.NamedTuple([BoundType(kind) for kind in _kinds(dtype)], NodeCalls),
-        typeof(Packed(one, np.zeros(1, np.int32), i8)),
+        Reference(types.NamedTuple([BoundType(kind) for kind in _kinds(dtype)], NodeCalls)),
+        reference_to(Packed(one, np.zeros(1, np.int32), i8)),
         types.int64,
-        typeof(NodePlan(i8, i8, i8, i8, i8, i8, f8, i8, i8, i8, i8)),
-        typeof(NodeRules(f8, f8, False, 1, 1, False, False, False, False, False, f8)),
-        typeof(blocks),
+        reference_to(NodePlan(i8, i8, i8, i8, i8, i8, f8, i8, i8, i8, i8)),
+        reference_to(NodeRules(f8, f8, False, 1, 1, False, False, False, False, False, f8)),
+        reference_to(blocks),
         last,
     )
     return entry_point(compiled(signature)(function), signature)

@@ -11,18 +11,28 @@ from typing import Any, NamedTuple
 
 import numba
 import numpy as np
-from numba import typeof, types
+from numba import types
 
 from asgrad.corrections.base import correction_type
 from asgrad.eights import EIGHT
 from asgrad.encoders.base import encode_job, encoder_type, stray
-from asgrad.kernels import Bound, BoundType, called, check_own, compiled, inlined, piece
+from asgrad.kernels import (
+    Bound,
+    BoundType,
+    called,
+    check_own,
+    compiled,
+    entry_point,
+    inlined,
+    piece,
+)
 from asgrad.numerics.blocks import Blocks
 from asgrad.numerics.plan import AGED, USED, Plan
 from asgrad.numerics.probes import LARGEST, LENGTH, MEAN, MODEL, NOISE
 from asgrad.optimizers.base import optimizer_type
 from asgrad.problems.base import Packed, gradient_type
 from asgrad.recipes import Parts
+from asgrad.references import Reference, reference_to
 from asgrad.schedules.base import SCHEDULE
 from asgrad.stepsizes.base import FACTOR
 from asgrad.vectors import (
@@ -31,7 +41,6 @@ from asgrad.vectors import (
     descend_by_share,
     descend_measured,
     flattened,
-    gapless,
     multiply,
     set_zero,
     squares,
@@ -116,7 +125,6 @@ def walk(calls, data, key, plan, rules, blocks, cursor):
     uses it: gradients that no step uses cost nothing, and none has to be kept until its step. Only
     an encoder that remembers has to see them too.
     """
-    data, plan, blocks = gapless(data), gapless(plan), gapless(blocks)
     n_steps = plan.first_row.size - 1
     pause_at = cursor[STEP] + cursor[PAUSE]
     while True:
@@ -549,11 +557,7 @@ def _kinds(dtype: str) -> Calls:
 
 @cache
 def compiled_walk(dtype: str) -> Callable[..., None]:
-    """Return `walk` compiled for floats of `dtype`.
-
-    It is the bare entry point: without Numba's dispatch by type, which would take longer than a
-    step, its arguments must be of the very types that stand here.
-    """
+    """Return `walk` compiled for floats of `dtype`, as its `entry_point`."""
     i8, f8 = np.zeros(1, np.int64), np.zeros(1)
     one, two, three, four = (np.zeros((1,) * axes, dtype) for axes in (1, 2, 3, 4))
     plan = Plan(*[i8, i8, f8, *([i8] * 9), f8, i8])
@@ -588,14 +592,12 @@ def compiled_walk(dtype: str) -> Callable[..., None]:
         *numbers, False, False, False, 0.0, False, 0, False, 0.0, 1.0, 0.0, False, False, 1, pairs
     )  # fmt: skip
     signature = types.void(
-        types.NamedTuple([BoundType(kind) for kind in _kinds(dtype)], Calls),
-        typeof(Packed(one, np.zeros(1, np.int32), i8)),
+        Reference(types.NamedTuple([BoundType(kind) for kind in _kinds(dtype)], Calls)),
+        reference_to(Packed(one, np.zeros(1, np.int32), i8)),
         types.int64,
-        typeof(plan),
-        typeof(rules),
-        typeof(blocks),
+        reference_to(plan),
+        reference_to(rules),
+        reference_to(blocks),
         types.int64[::1],
     )
-    function: Any = compiled(signature)(walk)
-    entry: Callable[..., None] = function.get_compile_result(signature).entry_point
-    return entry
+    return entry_point(compiled(signature)(walk))

@@ -11,6 +11,7 @@ from asgrad.kernels import called, inlined
 from asgrad.largest import N_BINS, SIZE, threshold
 from asgrad.optimizers.base import Optimizer
 from asgrad.optimizers.matrices import diagonalise, solve
+from asgrad.vectors import flattened
 
 _RULE, _LENGTH, _SHARE, _DAMPING = range(4)
 GGT, MFAC = range(2)
@@ -117,7 +118,7 @@ def _weigh(parameters, at, count, a, v, y, z):
 @inlined
 def _step(parameters, stepsizes, step, delay, direction, memory, x, x_new):
     """Lane by lane: x − γ u, u made of c and of the directions before it."""
-    (dim, lanes), numbers = x.shape, memory.reshape(memory.size)
+    (dim, lanes), numbers = x.shape, flattened(memory)
     at = layout_of(parameters, dim)
     places, work = numbers.view(np.int32), numbers[: 2 * at.n_cells].view(np.float64)
     slot, count, length = step % at.length, min(step + 1, at.length), at.length

@@ -6,8 +6,8 @@ from enum import IntEnum
 from typing import Any, NamedTuple
 
 import numpy as np
-from numba import typeof
 
+from asgrad.references import reference_to
 from asgrad.times.base import LINK, SERVER_LINK
 from asgrad.trace.tables import Contributions, Jobs, empty_table
 from asgrad.vectors import aligned
@@ -206,4 +206,4 @@ def ledger_type() -> Any:
     }
     columns: dict[str, Any] = {name: np.zeros(1, kind) for name, kind in kinds.items()}
     columns |= {"jobs": empty_table(Jobs, 1), "rows": empty_table(Contributions, 1)}
-    return typeof(Ledger(out=np.zeros((1, 3)), **columns))
+    return reference_to(Ledger(out=np.zeros((1, 3)), **columns))

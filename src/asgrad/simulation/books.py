@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from asgrad.kernels import entry_point
 from asgrad.machine import check_memory
 from asgrad.methods.ages import new_ages
 from asgrad.methods.base import Opening
@@ -217,7 +218,7 @@ class Books:
             self.ledger.out[0, 0] = 0
             if self.record:
                 self.grow()
-            close_entries(self.ledger, self.record)
+            entry_point(close_entries)(self.ledger, self.record)
 
     def tables(self) -> Tables:
         """Return what was recorded; an entry still in use counts to the last step."""

@@ -17,6 +17,7 @@ from numba import typeof, types
 from asgrad.kernels import Bound, BoundType, compiled, entry_point, inlined, is_compiled
 from asgrad.methods.base import RULE
 from asgrad.moments import is_later, put_back, rounded_off, time_at
+from asgrad.references import reference_to
 from asgrad.simulation.arrays import ledger_type
 from asgrad.simulation.gradients import weigh_entry
 from asgrad.simulation.jobs import arrive_job, next_delivery, next_job, send_job
@@ -33,10 +34,13 @@ from asgrad.tournament import (
     CHANGES_LAST,
     TREE,
     finish_place,
+    first_around,
     first_worker,
-    prefetch_arrivals,
+    is_large,
+    prefetch_matches,
     reschedule,
 )
+from asgrad.vectors import prefetch
 
 # The clock: the present moment; the last job's time; the remainder, which added to the moment gives
 # the true sum of all the times that led to the arrival that is dealt with. An arrival is its job's
@@ -221,13 +225,51 @@ def _schedule(ledger, tree, scales, clock, worker, slot, duration):
             workers[worker]["remainder"] = remainder - again + rounded_off(now, duration)
     reschedule(tree, counts[0]["started"], worker, finish)
     counts[0]["started"] += 1
-    prefetch_arrivals(slots, workers, ledger.entries, tree, scales, worker)
+    if is_large(tree):
+        # Over links a worker begins a job when its last has arrived, and is idle when that is sent.
+        has_sent = ledger.links.size > 0 and slot >= 0
+        _prefetch_events(ledger, tree, scales, worker + has_sent * workers.size)
     return True
+
+
+@inlined
+def _prefetch_events(ledger, tree, scales, line):
+    """Prefetch what coming events will touch, after one of `line`.
+
+    With many workers an event misses the cache a dozen times. The first among a 64th of the lines
+    is some 64 events away; it can have changed only in the part of the tree around `line`. A job's
+    slot is asked for later, when its worker's record is there.
+    """
+    slots, workers, entries, links = ledger.slots, ledger.workers, ledger.entries, ledger.links
+    coming = first_around(tree, line, 64) % workers.size
+    prefetch(workers, coming)
+    prefetch(scales, coming)
+    prefetch_matches(tree, coming)
+    if links.size > 0:
+        prefetch(links, coming)
+        prefetch(links, coming + 1)  # a record may lie in two lines
+        prefetch(ledger.presence, coming)
+        prefetch_matches(tree, workers.size + coming)
+    # Where a table has an entry a worker, or two, the first and the last of them begin here.
+    others = entries.size - workers.size
+    if others >= 0:
+        prefetch(entries, coming)
+        prefetch(entries, others + coming)
+    sooner = first_around(tree, line, 8) % workers.size
+    slot = workers[sooner]["running"]
+    if links.size > 0:
+        slot = max(0, slot if slot >= 0 else links[sooner]["head"])
+        prefetch(ledger.transit, slot)
+    if slot >= 0:
+        prefetch(slots, slot)
+        if others >= 0:
+            prefetch(slots, max(0, entries[sooner]["tail"]))
+            prefetch(slots, max(0, entries[others + sooner]["tail"]))
 
 
 _LEDGER, _TREE, _ENDS = ledger_type(), typeof(np.zeros(1, TREE)), typeof(Ends(1, 1, 1.0, 1))
 _CLOCK, _LINES = types.float64[::1], typeof(Lines(1, 1, 1, 1))
-_SLOWING = typeof(NO_SLOWING)
+_SLOWING, _CHANGES = reference_to(NO_SLOWING), reference_to(NO_CHANGES)
 
 
 @inlined
@@ -245,9 +287,7 @@ def _n_jobs(ledger, worker):
     return n_jobs
 
 
-CHANGING = types.int64(
-    _LEDGER, _TREE, typeof(NO_CHANGES), types.int64, _CLOCK, types.boolean, _LINES
-)
+CHANGING = types.int64(_LEDGER, _TREE, _CHANGES, types.int64, _CLOCK, types.boolean, _LINES)
 
 
 @compiled(CHANGING)
@@ -278,19 +318,14 @@ def change(ledger, tree, changes, key, clock, record, lines):
     return GOES_ON
 
 
-_OF_TURNS = ("counts", "slots", "starting", "links", "server", "transit")
-TURNING = types.void(
-    *(_LEDGER.types[_LEDGER.fields.index(name)] for name in _OF_TURNS),
-    *(_TREE, types.float64, _LINES),
-)
+TURNING = types.void(_LEDGER, _TREE, types.float64, _LINES)
 
 
 @compiled(TURNING)
-def take_turns(counts, slots, starting, links, server, transit, tree, now, lines):
-    """Where the server's link is free let the next message go, and say when it is free again.
-
-    It is given what it needs of the ledger: all of that takes as long to pass on as an event.
-    """
+def take_turns(ledger, tree, now, lines):
+    """Where the server's link is free let the next message go, and say when it is free again."""
+    counts, slots, starting = ledger.counts, ledger.slots, ledger.starting
+    links, server, transit = ledger.links, ledger.server, ledger.transit
     for way in range(server.size):
         slot = server[way]["head"]
         if slot >= 0 and not is_later(server[way]["free"], now):
@@ -332,7 +367,7 @@ _SIGNATURE = types.int64(
     _LEDGER,
     _TREE,
     types.int64[::1],  # the method's state
-    typeof(Pace(np.zeros(1), 1.0, 1, NO_SLOWING, NO_CHANGES, Lines(1, 1, 1, 1))),
+    reference_to(Pace(np.zeros(1), 1.0, 1, NO_SLOWING, NO_CHANGES, Lines(1, 1, 1, 1))),
     _CLOCK,
     types.boolean,  # record
     _ENDS,
@@ -370,17 +405,7 @@ def run(calls, ledger, tree, state, pace, clock, record, ends):
                 break
         counts[0]["pending"] = _NOTHING
         if counts[0]["turns"] != 0:
-            calls.take_turns(
-                counts,
-                slots,
-                ledger.starting,
-                ledger.links,
-                ledger.server,
-                ledger.transit,
-                tree,
-                clock[NOW],
-                pace.lines,
-            )
+            calls.take_turns(ledger, tree, clock[NOW], pace.lines)
         for i in range(counts[0]["n_starting"]):
             worker = ledger.starting[i]
             slot = _begin(ledger, tree, clock, record, pace.lines, worker)
@@ -442,7 +467,7 @@ def _run_in_python() -> Callable[..., int]:
     return FunctionType(run.py_func.__code__, {**globals(), **names})
 
 
-@compiled(types.void(_LEDGER, _TREE, typeof(NO_CHANGES), types.int64, _LINES))
+@compiled(types.void(_LEDGER, _TREE, _CHANGES, types.int64, _LINES))
 def schedule(ledger, tree, changes, key, lines):
     """Enter the first alarms, and when each worker goes first, into the tournament."""
     for alarm in range(ledger.alarms.size):

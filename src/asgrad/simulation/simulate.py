@@ -16,6 +16,7 @@ from asgrad.errors import (
     check_positive,
 )
 from asgrad.gossip import Gossip
+from asgrad.kernels import entry_point
 from asgrad.machine import check_memory
 from asgrad.methods.base import opening_of
 from asgrad.progress import Progress, progress_of
@@ -278,7 +279,9 @@ class _Run:
         )
         self.tree = new_tree(lines.alarms + self.opening.alarms.size)
         if self.opening.alarms.size or watch.changes.own.size:  # else it need not be compiled
-            events.schedule(self.books.ledger, self.tree, watch.changes, watch.key, lines)
+            entry_point(events.schedule)(
+                self.books.ledger, self.tree, watch.changes, watch.key, lines
+            )
         self.loop = events.Loop.of(self.opening.rule, watch.seconds, lines)
         self.stopped_by = ""
         self.started = 0.0

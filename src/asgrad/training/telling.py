@@ -9,13 +9,22 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import cache
 from types import FunctionType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numba import typeof, types
 
-from asgrad.kernels import compiled, entry_point, inlined, is_compiled, make_ready
+from asgrad.kernels import (
+    Bound,
+    BoundType,
+    compiled,
+    entry_point,
+    inlined,
+    is_compiled,
+    make_ready,
+)
 from asgrad.methods.base import RULE, Opening
+from asgrad.references import reference_to
 from asgrad.simulation.arrays import ledger_type
 from asgrad.simulation.books import Books
 from asgrad.simulation.jobs import job_at, unlink_job
@@ -89,7 +98,7 @@ def _is_arrival(kind):
 
 _LEDGER = ledger_type()
 _TOLD = typeof(Told(0, 0, 0, 0.0, 0.0))
-_PAGE = typeof(Page(np.zeros(1, EVENTS), np.zeros(1, SAID), np.zeros(2, np.int64)))
+_PAGE = reference_to(Page(np.zeros(1, EVENTS), np.zeros(1, SAID), np.zeros(2, np.int64)))
 _TELL = types.int64(_LEDGER, _PAGE, _TOLD)
 
 
@@ -188,7 +197,7 @@ def _repeat(ledger, page, decide, record, live):
 
 
 _RETELL = types.int64(
-    types.FunctionType(RULE),
+    BoundType(RULE),
     _LEDGER,
     types.int64[::1],  # the method's state
     _PAGE,
@@ -232,19 +241,17 @@ def _retell_in_python() -> Callable[..., int]:
     return FunctionType(_retell.py_func.__code__, {**globals(), **names})
 
 
-@compiled(RULE)
-def _silent(state, worker, read_step, step, out):
-    """A rule that is not asked."""
-
-
 def retell(books: Books, opening: Opening, parts: Iterable[Part], *, decide: bool) -> bool:
     """Carry out in new books what a journal tells; say whether all of it could happen so.
 
     With `decide`, the method decides again, and must decide as it did; then the books are those of
     a live run. Without, the books record the trace.
     """
-    rule = opening.rule if decide else _silent
-    loop = _retell if is_compiled(rule) else _retell_in_python()
+    rule: Any = opening.rule
+    if decide and not is_compiled(rule):
+        loop = _retell_in_python()
+    else:
+        loop, rule = entry_point(_retell), Bound(rule, RULE) if decide else 0
     for part in parts:
         page = Page(*part.arrays(), np.zeros(2, np.int64))
         status = LEDGER_FULL
@@ -276,7 +283,7 @@ def tell(books: Books, journal: Journal, told: Told) -> int:
 @cache
 def teller() -> Callable[..., int]:
     """Return the entry point of `_tell`, compiled or loaded when it is first asked for."""
-    return entry_point(_tell, _TELL)
+    return entry_point(_tell)
 
 
 def compile_books() -> None:

@@ -8,6 +8,7 @@ from typing import ClassVar
 import numpy as np
 
 from asgrad.kernels import inlined, piece
+from asgrad.vectors import flattened
 
 
 class Work(ABC):
@@ -37,7 +38,7 @@ class Work(ABC):
 @inlined
 def _step_away(y, x, eta, g):
     """y = x − η g."""
-    flat_y, flat_x, flat_g = y.reshape(y.size), x.reshape(y.size), g.reshape(y.size)
+    flat_y, flat_x, flat_g = flattened(y), flattened(x), flattened(g)
     for i in range(flat_y.size):
         flat_y[i] = flat_x[i] - eta * flat_g[i]
 
@@ -45,7 +46,7 @@ def _step_away(y, x, eta, g):
 @inlined
 def _step_on(total, y, eta, g):
     """total += g and y −= η g, in one pass."""
-    flat_total, flat_y, flat_g = total.reshape(y.size), y.reshape(y.size), g.reshape(y.size)
+    flat_total, flat_y, flat_g = flattened(total), flattened(y), flattened(g)
     for i in range(flat_y.size):
         flat_total[i] += flat_g[i]
         flat_y[i] -= eta * flat_g[i]
