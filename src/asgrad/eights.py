@@ -86,6 +86,21 @@ def times(typing, one, other):
 
 
 @intrinsic
+def over(typing, one, other):
+    """Return one / other."""
+    return _elementwise(lambda builder, a, b: builder.fdiv(a, b), one, other)
+
+
+@intrinsic
+def where_above(typing, one, other, then, otherwise):
+    """Return `then` where one > other, else `otherwise`."""
+    return _elementwise(
+        lambda builder, a, b, c, d: builder.select(builder.fcmp_ordered(">", a, b), c, d),
+        *(one, other, then, otherwise),
+    )
+
+
+@intrinsic
 def plus_product(typing, sums, factor, eight):
     """Return sums + factor · eight, rounded twice, as of a plain loop."""
     return _elementwise(

@@ -13,7 +13,7 @@ from asgrad.problems.base import Problem
 from asgrad.recipes import Parts
 from asgrad.registry import label
 from asgrad.stepsizes import Constant
-from asgrad.vectors import space_of_squares
+from asgrad.vectors import aligned, space_of_squares
 
 _RUN = 512  # numbers in a run of the stepsizes
 _COLUMNS = 32  # models evaluated together
@@ -94,8 +94,7 @@ def new_blocks(
     `follows`: x̃ is followed beside the model, for these.
     """
     dim, lanes = problem.dim, stepsizes.size
-    columns = columns_of(dim, lanes)
-    n_floats, n_picks = problem.workspace(columns)
+    n_floats, n_picks = problem.workspace(lanes)
     n_corrected, n_optimized = _remembered(problem, parts)
     n_encoded = n_remembered(parts.encoder)
     return Blocks(
@@ -104,23 +103,23 @@ def new_blocks(
         runs=_repeated(stepsizes.astype(dtype)),
         scales=np.zeros(lanes, dtype),
         shares=np.zeros(3, dtype),
-        models=np.empty((n_slots, dim, lanes), dtype),
-        gradient=np.zeros((dim, lanes), dtype),
-        direction=np.zeros((dim, lanes), dtype),
+        models=aligned((n_slots, dim, lanes), dtype),
+        gradient=aligned((dim, lanes), dtype),
+        direction=aligned((dim, lanes), dtype),
         gathered=np.zeros((dim if gathers(parts) else 0, lanes), dtype),
-        table=np.zeros((n_entries, dim, lanes), dtype),
-        table_sum=np.zeros((dim if n_entries else 1, lanes), dtype),
-        encoder_memory=np.zeros(
+        table=aligned((n_entries, dim, lanes), dtype),
+        table_sum=aligned((dim if n_entries else 1, lanes), dtype),
+        encoder_memory=aligned(
             (problem.n_workers if n_encoded else 0, n_encoded, dim, lanes), dtype
         ),
-        local=np.empty((2, dim if local or strays_of(parts.encoder) else 1, lanes), dtype),
-        correction_memory=np.zeros((n_corrected, dim, lanes), dtype),
-        optimizer_memory=np.zeros((n_optimized, dim, lanes), dtype),
-        followed=np.zeros((2 * follows, dim, lanes), dtype),
+        local=aligned((2, dim if local or strays_of(parts.encoder) else 1, lanes), dtype),
+        correction_memory=aligned((n_corrected, dim, lanes), dtype),
+        optimizer_memory=aligned((n_optimized, dim, lanes), dtype),
+        followed=aligned((2 * follows, dim, lanes), dtype),
         distances=np.zeros((N_MEASURED, n_measured, lanes)),
         distance_sums=space_of_squares(lanes),
         table_weights=np.zeros(n_entries),
-        snapshots=np.empty((dim, columns), dtype),
+        snapshots=np.empty((dim, 0), dtype),
         scratch=np.empty(n_floats, dtype),
         picks=np.arange(n_picks),
         encoder_scratch=np.zeros(parts.encoder.n_scratch(dim) if parts.encoder else 0, np.int64),
@@ -205,6 +204,4 @@ def keep_lanes(blocks: Blocks, lanes: np.ndarray) -> Blocks:
     }
     kept["runs"] = _repeated(kept["stepsizes"])
     kept["distance_sums"] = space_of_squares(n_lanes)
-    columns = blocks.snapshots.shape[1] // lanes.size * n_lanes
-    snapshots = np.empty((blocks.snapshots.shape[0], columns), blocks.snapshots.dtype)
-    return blocks._replace(snapshots=snapshots, **kept)
+    return blocks._replace(**kept)

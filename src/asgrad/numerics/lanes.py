@@ -12,7 +12,14 @@ from typing import NamedTuple
 import numpy as np
 
 from asgrad.machine import check_memory
-from asgrad.numerics.blocks import Blocks, bytes_of_blocks, keep_lanes, named_blocks, new_blocks
+from asgrad.numerics.blocks import (
+    Blocks,
+    bytes_of_blocks,
+    columns_of,
+    keep_lanes,
+    named_blocks,
+    new_blocks,
+)
 from asgrad.numerics.plan import Plan
 from asgrad.numerics.probes import N_MEASURED, Probe
 from asgrad.numerics.result import Status
@@ -33,6 +40,7 @@ from asgrad.numerics.walk import (
 from asgrad.problems.base import CompiledProblem, Packed, Problem
 from asgrad.recipes import Parts
 from asgrad.streams import Purpose, stream_key
+from asgrad.vectors import aligned
 
 REMEDY = (
     "replay fewer stepsizes or seeds at once, on fewer threads or in float32, or insist: "
@@ -177,7 +185,7 @@ def _run_block(task: Task, seed: int, first: int, stepsizes: np.ndarray) -> Done
     alive = np.arange(stepsizes.size)
     limits = np.full(stepsizes.size, np.inf)
     key = stream_key(seed, Purpose.GRADIENT)
-    blocks = task.blocks(stepsizes)
+    blocks = _with_snapshots(task, task.blocks(stepsizes), n_lanes)
     evaluate = task.problem.kernels().evaluation
     go_on, calls = task.walk()
     cursor = np.zeros(N_CURSORS, np.int64)
@@ -214,6 +222,7 @@ def _run_block(task: Task, seed: int, first: int, stepsizes: np.ndarray) -> Done
             models[:, alive[ended]] = seen[0][first_bad, :, ended].T
             if task.probe:
                 task.show(evaluated, first + alive[:n_own], good[:, :n_own], seen)
+            del seen  # before the next ones are made
             evaluated += len(values)
             task.tell(len(values) * n_lanes / n_evaluations)
             cursor[TAKEN] = 0
@@ -222,8 +231,10 @@ def _run_block(task: Task, seed: int, first: int, stepsizes: np.ndarray) -> Done
                 last_steps = task.plan.evaluated[evaluated - len(values) + first_bad]
                 for lane, step in zip(alive[ended], last_steps, strict=True):
                     distances[:, step:, lane] = np.nan
-                blocks = task.keep_lanes(blocks, good[-1])
                 alive = alive[good[-1]]
+                blocks = _with_snapshots(
+                    task, task.keep_lanes(blocks, good[-1]), n_own - ended.size
+                )
     if alive.size < stepsizes.size:
         distances = _kept(distances, blocks, alive, int(cursor[STEP]), stepsizes.size)
     else:
@@ -255,6 +266,17 @@ def _judged(problem: Problem, values: np.ndarray) -> np.ndarray:
     return judged
 
 
+def _with_snapshots(task: Task, blocks: Blocks, n_own: int) -> Blocks:
+    """Return the blocks with room for as many models of `n_own` lanes as are evaluated together."""
+    problem, n_lanes, n_own = task.problem, blocks.stepsizes.size, max(1, n_own)
+    n_columns = columns_of(problem.dim, n_own)
+    n_floats, n_picks = problem.workspace(max(n_lanes, n_columns + problem.lanes_beside(n_columns)))
+    snapshots = aligned((problem.dim, n_columns // n_own * n_lanes), task.dtype)
+    return blocks._replace(
+        snapshots=snapshots, scratch=aligned(n_floats, task.dtype), picks=np.arange(n_picks)
+    )
+
+
 def _is_full(blocks: Blocks, cursor: np.ndarray) -> bool:
     """Say whether no further snapshot fits."""
     return bool(cursor[TAKEN] + blocks.stepsizes.size > blocks.snapshots.shape[1])
@@ -265,20 +287,18 @@ def _evaluate(
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Return the metrics of the models that wait; of the first `n_own` lanes also these, and ∇f.
 
-    Evaluations come first. The other lanes are as the last of these: they are not evaluated, unless
-    so many models together take less time.
+    Evaluations come first. The other lanes are as the last of these, and are not evaluated.
     """
-    n_lanes, waiting = blocks.stepsizes.size, blocks.snapshots[:, :taken]
-    n_evaluated = n_lanes
-    if n_own < n_lanes and task.problem.lanes_beside(taken // n_lanes * n_own) == 0:
-        n_evaluated = n_own
-        waiting = waiting.reshape(len(waiting), -1, n_lanes)[..., :n_own].reshape(len(waiting), -1)
-    x = np.ascontiguousarray(waiting)
-    metrics, gradients = np.full((4, x.shape[1]), np.nan), np.full_like(x, np.nan)
+    dim, n_lanes = task.problem.dim, blocks.stepsizes.size
+    own = blocks.snapshots[:, :taken].reshape(dim, -1, n_lanes)[..., :n_own].reshape(dim, -1)
+    n_columns = own.shape[1]
+    shape = dim, n_columns + task.problem.lanes_beside(n_columns)
+    x, gradients = aligned(shape, task.dtype), aligned(shape, task.dtype)
+    x[:, :n_columns], gradients[:] = own, np.nan
+    metrics = np.full((4, shape[1]), np.nan)
     evaluate(*task.packed, x, metrics, gradients, blocks.scratch, blocks.picks)
-    of_lanes = np.minimum(np.arange(n_lanes), n_evaluated - 1)
-    one, two, three = (
-        found.reshape(len(found), -1, n_evaluated).swapaxes(0, 1)
+    metrics, x, gradients = (
+        found[:, :n_columns].reshape(len(found), -1, n_own).swapaxes(0, 1)
         for found in (metrics, x, gradients)
     )
-    return one[..., of_lanes], two[..., :n_own], three[..., :n_own]
+    return metrics[..., np.minimum(np.arange(n_lanes), n_own - 1)], x, gradients

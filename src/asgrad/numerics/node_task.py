@@ -99,8 +99,7 @@ class NodeTask(Task):
     def blocks(self, stepsizes: np.ndarray, nodes: Any = slice(None)) -> Any:
         """Return the working space of some lanes, all nodes at x_0, or some."""
         n, dim, lanes = self.problem.n_workers, self.problem.dim, stepsizes.size
-        columns = columns_of(dim, lanes)
-        n_floats, n_picks = self.problem.workspace(columns)
+        n_floats, n_picks = self.problem.workspace(lanes)
         gammas, method = stepsizes.astype(self.dtype), self.method
         encoder = self.parts.encoder
         # What is mixed is read up to a tenth faster where it begins with a cache line.
@@ -119,7 +118,7 @@ class NodeTask(Task):
             models=np.zeros((1, dim, lanes), self.dtype),
             distances=np.zeros((N_MEASURED, self.n_measured, lanes)),
             distance_sums=space_of_squares(lanes),
-            snapshots=np.empty((dim, columns), self.dtype),
+            snapshots=np.empty((dim, 0), self.dtype),
             scratch=np.empty(n_floats, self.dtype),
             picks=np.arange(n_picks),
             encoder_scratch=np.zeros(encoder.n_scratch(dim) if encoder else 0, np.int64),
@@ -138,9 +137,7 @@ class NodeTask(Task):
             if name not in _WITHOUT_LANES
         }
         n_lanes = int(lanes.sum())
-        columns = blocks.snapshots.shape[1] // lanes.size * n_lanes
-        snapshots = np.empty((len(blocks.snapshots), columns), self.dtype)
-        return blocks._replace(snapshots=snapshots, distance_sums=space_of_squares(n_lanes), **kept)
+        return blocks._replace(distance_sums=space_of_squares(n_lanes), **kept)
 
 
 def bytes_of_nodes(problem: Problem, method: Gossip, n_lanes: int, dtype: str) -> int:

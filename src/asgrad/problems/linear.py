@@ -18,10 +18,13 @@ from asgrad.eights import (
     load,
     minus,
     nothing,
+    over,
     plus,
     plus_product,
     store,
     times,
+    where_above,
+    widened,
 )
 from asgrad.kernels import called, inlined
 from asgrad.problems.rows import (
@@ -107,7 +110,7 @@ def _scores_of_one(values, indices, starts, x, first, picks, begin, end, z):
 
     In the sum of a row every addition waits for the one before; of four rows they do not.
     """
-    flat, scores, last = x.reshape(x.size), z.reshape(z.size), end - begin - 1
+    flat, scores, last = flattened(x), flattened(z), end - begin - 1
     for r in range(0, last + 1, 4):
         r1, r2, r3 = min(r + 1, last), min(r + 2, last), min(r + 3, last)
         row = first + picks[begin + r]
@@ -188,34 +191,44 @@ def _add_product(array, at, factor, eight):
 @inlined
 def _logistic_slope(y, t, e, scale):
     """Return scale · d log(1 + exp(−y z))/dz, where t = y z and e = exp(−|t|)."""
-    return -y * scale * ((e if t >= 0 else 1.0) / (1.0 + e))
+    return times(-y * scale, over(where_above(widened(t), 0.0, e, 1.0), plus(1.0, e)))
 
 
 @called
 def _logistic(targets, first, picks, begin, end, scale, z, metrics, wanted, powers):
     """Scores to coefficients of log(1 + exp(−y z)); with `wanted`, add losses and right answers.
 
-    Of as many rows at a time as stay in the fastest cache; `powers` has room for exp(−|y z|).
+    Of as many rows at a time as stay in the fastest cache; `powers` has room for exp(−|z|).
     """
-    width = z.shape[1]
-    n_rows = max(1, _TOGETHER // width)
+    width, scores = z.shape[1], flattened(z)
+    n_rows, eights = max(1, _TOGETHER // width), width - width % EIGHT
     for row in range(0, end - begin, n_rows):
         past = min(row + n_rows, end - begin)
-        for r in range(row, past):
-            y, power = targets[first + picks[begin + r]], powers[(r - row) * width :]
-            for w in range(width):
-                z[r, w] *= y
-                power[w] = -abs(z[r, w])
-        _exponentials(powers, 0, (past - row) * width)
-        for r in range(row, past):
-            y, power = targets[first + picks[begin + r]], powers[(r - row) * width :]
-            for w in range(width):
-                t, e = z[r, w], power[w]
-                z[r, w] = _logistic_slope(y, t, e, scale)
-                if wanted:
-                    metrics[PRODUCT, w] *= 1.0 + e
-                    metrics[LOSS_SUM, w] += scale * max(-t, 0.0)
-                    metrics[CORRECT, w] += t > 0
+        some = scores[row * width : past * width]
+        for i in range(some.size):
+            powers[i] = -abs(some[i])
+        _exponentials(powers, 0, some.size)
+        for r in range(past - row):
+            y = np.float64(targets[first + picks[begin + row + r]])
+            for w in range(0, eights, EIGHT):
+                _slopes(
+                    y, scale, some, r * width + w, load(powers, r * width + w), metrics, w, wanted
+                )
+            for w in range(eights, width):
+                _slopes(y, scale, some, r * width + w, powers[r * width + w], metrics, w, wanted)
+
+
+@inlined
+def _slopes(y, scale, scores, at, e, metrics, lane, wanted):
+    """Do that for eight neighbouring scores, or for one, whose exp(−|z|) is `e`; y = ±1."""
+    t = times(y, widened(load(scores, at, e)))
+    store(scores, at, _logistic_slope(y, t, e, scale))
+    if wanted:
+        products, losses, right = metrics[PRODUCT], metrics[LOSS_SUM], metrics[CORRECT]
+        short = larger(minus(0.0, t), 0.0)
+        store(products, lane, times(widened(load(products, lane, e)), plus(1.0, e)))
+        store(losses, lane, plus_product(widened(load(losses, lane, e)), scale, short))
+        store(right, lane, plus(widened(load(right, lane, e)), where_above(t, 0.0, 1.0, 0.0)))
 
 
 @inlined
