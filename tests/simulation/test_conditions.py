@@ -349,6 +349,29 @@ def test_a_worker_that_was_called_off_while_it_was_away_has_no_job_when_it_is_ba
     assert trace.jobs.worker.tolist() == [0, 1, 0, 0, 0]
 
 
+def test_who_has_waited_longest_takes_over_where_workers_take_turns():
+    """Two jobs of 1 s; 2 and 3 wait. 0 goes at 0.5: 2 takes over. 3 goes at 0.75, so that 1 follows
+    itself at 1. 0 is back at 1.25, and follows 2 at 1.5; 3 is back at 1.75, behind 2."""
+    times = (Fixed(), Away((0, 3), (0.5, 0.75), (1.25, 1.75)))
+    jobs = simulate("buffered:size=2,concurrency=2", times, n_workers=4, until_time=2.5).jobs
+    assert jobs.worker.tolist() == [0, 1, 2, 1, 0, 2, 3]
+    assert jobs.assign_time.tolist() == [0, 0, 0.5, 1, 1.5, 2, 2.5]
+    assert jobs.fate.tolist() == [LOST, *[APPLIED] * 4, IN_FLIGHT, IN_FLIGHT]
+
+
+@pytest.mark.parametrize("links", ["", "+links:latency=0.2"])
+@pytest.mark.parametrize("cap", [1, 3, 5])
+def test_as_many_jobs_are_in_flight_as_the_cap_and_those_who_are_there_allow(cap, links):
+    """One a worker at most, and none of a worker that is away."""
+    times = f"exponential:scale=1+outages:uptime=3,downtime=3{links}"
+    trace = simulate(f"buffered:size=2,concurrency={cap}", times, n_workers=6, until_time=200)
+    jobs, (who, begin, end) = trace.jobs, trace.absences
+    for now in np.arange(0.0, 200.0, 0.37):
+        away = set(who[(begin <= now) & ~(end <= now)])
+        busy = jobs.worker[(jobs.assign_time <= now) & ~(jobs.arrival_time <= now)]
+        assert len(set(busy) - away) == busy.size == min(cap, 6 - len(away))
+
+
 def test_who_is_late_by_nothing_is_in_time():
     """A gradient that arrives at the moment at which its worker goes has arrived."""
     trace = simulate("pure", (Fixed(), Away(0, 2.0, 3.0)), n_workers=1, until_time=4.0)

@@ -11,6 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import asgrad as ag
+from asgrad.errors import AsgradWarning
 from asgrad.registry import catalogue
 from asgrad.training import Ending
 from asgrad.training.checkpoint import list_checkpoints
@@ -63,6 +64,28 @@ def test_a_run_is_what_simulate_and_replay_say(method, times):
     assert check(method, times, until_time=4.2).status == Ending.TIME  # 6 · 0.7
     check(method, times, steps=0)
     check(method, times, jobs=0)
+
+
+@pytest.mark.parametrize("links", ["", "+links:latency=0.2"])
+@pytest.mark.parametrize("cap", [1, 2, 3])
+def test_workers_that_come_and_go_take_turns_alike(cap, links):
+    """Also where nobody is there, and jobs are owed."""
+    times = f"exponential:scale=1+outages:uptime=3,downtime=3{links}"
+    assert check(f"buffered:size=2,concurrency={cap}", times, steps=60).trace.summary.n_lost > 10
+
+
+def test_steps_without_any_gradient_are_warned_of_alike():
+    """Jobs of 1 s are given up after 0.5."""
+    with pytest.warns(AsgradWarning, match="no gradient arrived in 3 steps") as said:
+        check("mindflayer:allotted=0.5", "fixed", steps=3)
+    assert len(said) == 2
+
+
+def test_a_norm_that_overflows_from_the_start_is_divergence_alike():
+    """Every number of the gradient is finite."""
+    problem = ag.problems.Tridiagonal(4, n_workers=2, x0=np.full(4, 1e200))
+    run = ag.train(problem, "pure", 0.1, workers=ag.Virtual("fixed"), steps=5)
+    assert [run.status] == ag.replay(run.trace, problem, 0.1).status == ["diverged"]
 
 
 def test_what_rounding_takes_is_put_back_alike():

@@ -21,6 +21,12 @@ def new_ages(n_workers: int) -> np.ndarray:
     return np.concatenate([np.zeros(2 * n_workers, np.int64), ring, ring])
 
 
+def in_order(n_workers: int) -> np.ndarray:
+    """Return the same with all workers in the ring, worker 0 the oldest."""
+    ring = np.arange(n_workers + 1)
+    return np.concatenate([np.zeros(2 * n_workers, np.int64), np.roll(ring, -1), np.roll(ring, 1)])
+
+
 @inlined
 def _n_workers(ages):
     """Return for how many workers ages are kept."""

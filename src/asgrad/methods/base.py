@@ -74,6 +74,9 @@ class Opening(NamedTuple):
     """float64, one an alarm: when it goes off first, in seconds; infinity: not before it is set."""
     keeps_ages: bool = False
     """Whether the state ends with `ages.new_ages`, which whoever plays the method then keeps."""
+    takes_turns: bool = False
+    """Whether a worker that is assigned a job lines up for one, and the job goes to the first in
+    line, as is one that is lost. At first all stand there in their order; who is away does not."""
 
     def decision_table(self, n_workers: int) -> np.ndarray:
         """Return an empty table large enough for the decisions of any one arrival."""

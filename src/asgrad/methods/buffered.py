@@ -14,21 +14,14 @@ from asgrad.methods.decisions import assign
 from asgrad.methods.gather import gather
 from asgrad.theorems import Theorem, smooth
 
-# state: K, arrivals since the last step, idle workers, whose turn is next, then who they are
-_SIZE, _COUNT, _IDLE, _NEXT, _QUEUE = 0, 1, 2, 3, 4
+_SIZE, _COUNT = 0, 1  # state: K, arrivals since the last step
 
 
 @compiled(RULE)
 def _rule(state, worker, read_step, step, out):
     """Gather K arrivals for a step; the worker, or who has waited longest, goes on at once."""
     gather(state, _SIZE, _COUNT, out)
-    following = worker
-    if state[_IDLE] > 0:
-        place = _QUEUE + state[_NEXT]
-        following = state[place]
-        state[place] = worker
-        state[_NEXT] = (state[_NEXT] + 1) % state[_IDLE]
-    assign(out, following)
+    assign(out, worker)
 
 
 @dataclass(frozen=True)
@@ -48,8 +41,8 @@ class Buffered(CompiledMethod):
         K. It may exceed the number of workers: a worker may deliver several gradients of a step.
     concurrency : int >= 1, optional
         The most jobs in flight, by default one a worker. With fewer, who delivers waits until all
-        that wait already have had their turn. The job of a worker that goes away is not taken over
-        by one that waits, but given to it when it is back; `Random` has others take it over.
+        that wait already have had their turn. Who goes away leaves its job to the first of
+        them, and waits behind the last when it is back.
 
     References
     ----------
@@ -79,6 +72,5 @@ class Buffered(CompiledMethod):
         """Return the opening: the first workers have a job at x_0."""
         at_work = self.concurrency or n_workers
         batch_size("Buffered", "concurrency", at_work, n_workers, "one job a worker")
-        idle = np.arange(at_work, n_workers)
-        state = np.array([self.size, 0, idle.size, 0, *idle], np.int64)
-        return Opening(state, np.arange(at_work), _rule, 0)
+        state = np.array([self.size, 0], np.int64)
+        return Opening(state, np.arange(at_work), _rule, 0, takes_turns=at_work < n_workers)

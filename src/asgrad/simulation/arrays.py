@@ -159,6 +159,8 @@ class Ledger(NamedTuple):
     """int64: the alarms that the decisions have set or taken back."""
     ages: np.ndarray
     """int64, the part of the method's state that is kept for it (`methods.ages`); empty: none."""
+    idle: np.ndarray
+    """int64, likewise: who waits for a job, the longest first; empty: nobody takes turns."""
     links: np.ndarray
     """LINK, one a worker; empty where messages take no time, as for a live ledger."""
     server: np.ndarray
@@ -196,6 +198,7 @@ def ledger_type() -> Any:
         "alarms": np.float64,
         "alarmed": np.int64,
         "ages": np.int64,
+        "idle": np.int64,
         "links": LINK,
         "server": SERVER_LINK,
         "transit": TRANSIT,

@@ -6,7 +6,7 @@ import numpy as np
 
 from asgrad.kernels import entry_point
 from asgrad.machine import check_memory
-from asgrad.methods.ages import new_ages
+from asgrad.methods.ages import in_order, new_ages
 from asgrad.methods.base import Opening
 from asgrad.methods.decisions import (
     ALARM,
@@ -87,7 +87,7 @@ class Books:
         counts = np.zeros(1, COUNTS)
         for name in ("free", "batch_head", "batch_tail", "arriving"):
             counts[name] = -1
-        counts["any_worker"] = any_worker
+        counts["any_worker"] = any_worker or opening.takes_turns
         rule = getattr(opening.rule, "py_func", opening.rule)
         counts["trusted"] = str(rule.__module__).startswith("asgrad.methods.")
         # One that is not looked after may say so without a word of it in its opening.
@@ -123,6 +123,7 @@ class Books:
             ages=opening.state[
                 -new_ages(n_workers).size if opening.keeps_ages else opening.state.size :
             ],
+            idle=in_order(n_workers) if opening.takes_turns else np.empty(0, np.int64),
             links=np.empty(0, LINK) if links is None else links,
             server=NO_SERVER_LINK if server is None else server,
             transit=np.empty(0, TRANSIT),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from asgrad.errors import AsgradError
+from asgrad.errors import AsgradError, mention
 from asgrad.kernels import is_compiled
 
 # Whether a run will ever get there cannot be told: a method may be waiting for something rare. So
@@ -78,4 +78,14 @@ class Patience:
             f"{self._owner}: the run does not come nearer to its end: {' and '.join(lacking)} from "
             f"{self._reached[2]:g} to {now:g} s, in {n_events} events (arrivals, alarms, workers "
             "that go or come back); see what the method waits for, or give until_time as well."
+        )
+
+
+def warn_of_empty_steps(method: Any, n_steps: int, n_arrived: int) -> None:
+    """Warn of a run that has come to its end by alarms alone; a single empty step is bad luck."""
+    if n_steps > 1 and n_arrived == 0:
+        mention(
+            f"{method.label}: no gradient arrived in {n_steps} steps, so that nothing was "
+            "learnt; allow a job more time than the fastest worker takes.",
+            stacklevel=3,
         )

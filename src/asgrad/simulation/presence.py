@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from asgrad.kernels import called, inlined
-from asgrad.methods.ages import leave
+from asgrad.methods.ages import join_youngest, leave, next_younger
 from asgrad.simulation.jobs import add_job, gather_jobs, give_up, unlink_job
 from asgrad.trace.tables import Fate
 
@@ -24,13 +24,35 @@ def assign(ledger, record, live, deferred, worker, work, now):
             leave(ledger.ages, worker)
         return
     heir = worker
-    if counts[0]["n_away"] > 0 and ledger.presence[worker]["away"] != 0:
+    if ledger.idle.size > 0:
+        heir = _first_in_line(ledger, worker)
+    elif counts[0]["n_away"] > 0 and ledger.presence[worker]["away"] != 0:
         heir = _lose_at_once(ledger, record, live, worker, work, now)
     if heir >= 0:
         add_job(ledger, record, live, heir, work, now)
         if not live and ledger.workers[heir]["running"] < 0:
             ledger.starting[counts[0]["n_starting"]] = heir
             counts[0]["n_starting"] += 1
+
+
+@inlined
+def _line_up(ledger, worker):
+    """Let a worker wait behind all others, unless it is away, has a job, or waits already."""
+    is_free = ledger.presence[worker]["away"] == 0 and ledger.workers[worker]["head"] < 0
+    if is_free and next_younger(ledger.idle, worker) == worker:
+        join_youngest(ledger.idle, worker, 0, 0.0)
+
+
+@called
+def _first_in_line(ledger, worker):
+    """Let a worker line up; return who gets a job in its place, −1: nobody waits, it is owed."""
+    _line_up(ledger, worker)
+    first = next_younger(ledger.idle, ledger.workers.size)
+    if first == ledger.workers.size:
+        ledger.counts[0]["owed"] += 1
+        return -1
+    leave(ledger.idle, first)
+    return first
 
 
 @called
@@ -55,7 +77,7 @@ def _lose_to_heir(ledger, record, live, slot, worker, now):
     give_up(ledger, record, live, slot, now, _LOST)
     if ledger.ages.size > 0:
         leave(ledger.ages, worker)
-    if presence[worker]["away"] == 0:
+    if presence[worker]["away"] == 0 or ledger.idle.size > 0:  # `assign` knows whose turn it is
         return worker
     if counts[0]["any_worker"] == 0:
         presence[worker]["owed"] = work
@@ -97,6 +119,8 @@ def note_leaving(ledger, record, worker, now):
         presence[worker]["away"] = 1
         counts[0]["n_away"] += 1
         presence[worker]["forgot"] = 1
+        if ledger.idle.size > 0:
+            leave(ledger.idle, worker)
         if record:
             row = counts[0]["n_absences"]
             ledger.absences[row]["worker"] = worker
@@ -128,6 +152,8 @@ def join_worker(ledger, record, live, worker, now):
     if presence[worker]["away"] != 0:
         presence[worker]["away"] = 0
         counts[0]["n_away"] -= 1
+        if ledger.idle.size > 0:
+            _line_up(ledger, worker)
         if record:
             ledger.absences[presence[worker]["row"]]["end"] = now
     work = presence[worker]["owed"]

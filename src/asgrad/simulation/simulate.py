@@ -26,7 +26,7 @@ from asgrad.simulation.books import RESERVED, Books, refused_decision
 from asgrad.simulation.cost import BYTES_A_WORKER, Cost, Limits, Point, check_cost, expected
 from asgrad.simulation.gossip import play_gossip
 from asgrad.simulation.header import header_of
-from asgrad.simulation.patience import Patience
+from asgrad.simulation.patience import Patience, warn_of_empty_steps
 from asgrad.times import AnyTimes, times_of
 from asgrad.times.base import endless, refused_seconds
 from asgrad.tournament import new_tree
@@ -142,6 +142,7 @@ def simulate(
             return trace if record else trace.summary
         run = asked.run(seed, record)
         run.play(tell, insist)
+    warn_of_empty_steps(run.method, run.books.count("steps"), run.books.count("arrived"))
     return run.trace() if record else run.summary()
 
 

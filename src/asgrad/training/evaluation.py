@@ -106,7 +106,8 @@ class Evaluator:
         first, last = _size(self.done[0]), _size(self.done[-1])
         if self._problem.evaluates_gradient and len(self.done) > self._n_before:
             last = self.done[-1][3]  # a NaN too is a computed one
-        return not last <= BLOW_UP * max(1.0, first)
+        is_finite = math.isfinite(self.done[-1][2]) and math.isfinite(last)
+        return not (is_finite and last <= BLOW_UP * max(1.0, first))
 
     def reached(self, target: float | None) -> bool:
         """Say whether one of the last evaluations has seen ‖∇f‖ at or below `target`."""

@@ -27,6 +27,7 @@ from asgrad.problems.base import Problem, check_problem
 from asgrad.recipes import AnyRecipe, Recipe, recipe_of
 from asgrad.recipes.trial import check_code
 from asgrad.simulation.header import header_of
+from asgrad.simulation.patience import warn_of_empty_steps
 from asgrad.simulation.played import mixings_of
 from asgrad.trace import Tables, Trace
 from asgrad.training.asked import Asked
@@ -261,10 +262,9 @@ def train(
         opened.pop_all()
     server.sends = session.sends
     status, end_time = _played(run, session, evaluator, keeper)
-    header = header_of(
-        said, workers.times_label, problem.n_workers, seed, end_time, status, bound=dict(bound),
-        **session.facts(),
-    )  # fmt: skip
+    warn_of_empty_steps(decisions, server.n_steps, run.facts.n_arrived)
+    facts = {"bound": dict(bound), **session.facts()}
+    header = header_of(said, workers.times_label, server.n_workers, seed, end_time, status, **facts)
     return Training(
         trace=Trace.of(_tables(server, decisions, problem.n_workers), header, said),
         model=server.x[:, 0].copy(),
