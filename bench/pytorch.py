@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import statistics
+import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from importlib.util import find_spec
@@ -17,7 +19,7 @@ import asgrad as ag
 if TYPE_CHECKING:
     import torch
 
-N_ROWS, BATCH, PAIRS = 512, 32, 5
+N_ROWS, BATCH, PAIRS, TURNS = 512, 32, 5, 40
 Clock = Callable[[], float]
 
 
@@ -79,19 +81,19 @@ def problem_of(module: Any, rows: Any, n_workers: int) -> ag.Problem:
     return TorchProblem(module, loss, rows, n_workers=n_workers, batch=BATCH, evaluation_rows=32)
 
 
-def plain(module: Any, rows: tuple[torch.Tensor, torch.Tensor], case: Case, clock: Clock) -> float:
+def plain(module: Any, rows: tuple[torch.Tensor, torch.Tensor], steps: int, clock: Clock) -> float:
     """Return steps a second of a loop that draws a batch, differentiates and steps."""
     import torch
 
     inputs, targets = rows
     parameters = list(module.parameters())
     start = clock()
-    for _ in range(case.steps):
+    for _ in range(steps):
         picked = torch.randperm(N_ROWS)[:BATCH]
         value = loss(module(inputs[picked]), targets[picked])
         for part, slope in zip(parameters, torch.autograd.grad(value, parameters), strict=True):
             part.data.sub_(slope, alpha=1e-3)
-    return case.steps / (clock() - start)
+    return steps / (clock() - start)
 
 
 def live(problem: ag.Problem, steps: int, clock: Clock, workers: Any = None) -> float:
@@ -104,19 +106,54 @@ def live(problem: ag.Problem, steps: int, clock: Clock, workers: Any = None) -> 
     return steps / (moments[-1] - moments[-1 - steps])
 
 
+def by_turns(
+    problem: ag.Problem, loop: Callable[[], float], steps: int
+) -> list[tuple[float, float]]:
+    """Return steps a processor second of `train` on one worker, and what `loop` returns, in pairs.
+
+    The run waits for the loop after every so many steps: a machine's pace changes within seconds by
+    more than the two differ.
+    """
+    turn, stopped, resumed, rates = threading.Barrier(2, timeout=600), [], [], []
+
+    def pause(step: int, now: float) -> None:
+        if step % steps == 0:
+            stopped.append(time.process_time())
+            turn.wait()
+            turn.wait()
+            resumed.append(time.process_time())
+
+    with ThreadPoolExecutor(1) as beside:
+        options = {"steps": TURNS * steps + 1, "evaluate_every": None, "on_step": pause}
+        beside.submit(ag.train, problem, "pure", 1e-3, **options)
+        try:
+            for _ in range(TURNS + 1):
+                turn.wait()
+                rates.append(loop())
+                turn.wait()
+        except BaseException:
+            turn.abort()
+            raise
+    return list(zip(steps / np.subtract(stopped[1:], resumed[:-1]), rates[1:], strict=True))
+
+
 def trained(case: Case, n_workers: int) -> dict[str, object]:
     """Compare `train` on threads with the plain loop; the ratio is the median over pairs.
 
     Both take turns, since others may be at work on the machine. What one worker does is measured in
     processor time for the same reason.
     """
-    clock = time.process_time if n_workers == 1 else time.perf_counter
     module, rows = module_and_rows(case.name)
     problem = problem_of(module, rows, n_workers)
-    pairs = [
-        (live(problem, n_workers * case.steps, clock), plain(module, rows, case, clock))
-        for _ in range(PAIRS)
-    ]
+    if n_workers == 1:
+        few = case.steps // 8
+        pairs = by_turns(problem, partial(plain, module, rows, few, time.process_time), few)
+    else:
+        steps, clock = case.steps, time.perf_counter
+        pairs = [
+            (live(problem, n_workers * steps, clock), plain(module, rows, steps, clock))
+            for _ in range(PAIRS)
+        ]
     rate, loop = (statistics.median(column) for column in zip(*pairs, strict=True))
     return {
         "job": f"train a PyTorch {case.name} on {n_workers} thread(s)",

@@ -42,6 +42,15 @@ def aligned(shape: int | tuple[int, ...], dtype: Any) -> np.ndarray:
     return raw[offset : offset + size].view(dtype).reshape(shape)
 
 
+def squared_length(x: np.ndarray) -> float:
+    """Return ‖x‖², added up in float64; infinity where that overflows.
+
+    Not by BLAS, whose threads would then spin for a tenth of a second on the workers' processors.
+    """
+    with np.errstate(over="ignore"):
+        return float(np.einsum("i,i", x.ravel(), x.ravel(), dtype=np.float64))
+
+
 def prefetch(array: np.ndarray, index: int) -> None:
     """Ask for the cache line where array[index] begins, without waiting; nothing in plain Python.
 

@@ -58,6 +58,7 @@ from asgrad.problems.base import CompiledProblem, Problem, gradient_type, sparse
 from asgrad.recipes import Parts
 from asgrad.stepsizes.base import FACTOR
 from asgrad.trace.tables import Tables
+from asgrad.vectors import squared_length
 from asgrad.workers.base import worker_buffers
 
 _PATIENCE = 1e-3  # seconds
@@ -125,7 +126,7 @@ class Team:
         """Set once a thread has found that the run is over."""
         self._is_broken_off = False
         self._dim, self._dtype, self._stepsize = problem.dim, dtype, stepsize
-        self._size = _length(x)
+        self._size = math.sqrt(squared_length(x))
         self._data, self._key = problem.packed(x.dtype), key
         self._work = _loop_of(problem, scheme.takes_sparse and encoder is None, parts, dtype)
         self._look = loop.look(dtype)
@@ -260,7 +261,7 @@ class Team:
         if counts.size > LINE:
             found["apart"] = steps_apart(counts, self.n_steps)
         if self._dtype == "float32":  # in double precision it comes to nothing
-            size = max(self._size, _length(self.look()[1]))
+            size = max(self._size, math.sqrt(squared_length(self.look()[1])))
             if np.isfinite(size):
                 found["rounding"] = float(np.finfo(self._dtype).eps) * size / self._stepsize
         return found
@@ -340,9 +341,3 @@ def _loop_of(problem: Problem, takes_sparse: bool, parts: Parts, dtype: str) -> 
         gradient = Bound(kernels.sparse, sparse_type(f))
         return partial(touching.compiled_loop(dtype), gradient, *others)
     return partial(loop.compiled_loop(dtype), Bound(kernels.gradient, gradient_type(f)), *others)
-
-
-def _length(x: np.ndarray) -> float:
-    """Return ‖x‖; infinity for a model that has diverged."""
-    with np.errstate(over="ignore"):
-        return float(np.linalg.norm(x))

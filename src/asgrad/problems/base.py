@@ -25,6 +25,7 @@ from asgrad.errors import (
 )
 from asgrad.kernels import Bound, is_ours
 from asgrad.streams import generator, job_stream
+from asgrad.vectors import squared_length
 
 __all__ = [
     "N_REMEMBERED",
@@ -319,7 +320,7 @@ class Problem(ABC):
         metrics[1] = np.nan
         if self.evaluates_gradient:
             out[:] = self._checked("full_gradient", self.full_gradient(model.copy()))
-            metrics[1] = out @ out
+            metrics[1] = squared_length(out)
         for row, name in ((0, "loss"), (2, "accuracy"), (3, "test_loss")):
             found = getattr(self, name)(model.copy())
             metrics[row] = as_number(type(self).__name__, f"what {name} returns", found)
