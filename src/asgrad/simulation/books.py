@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import struct
+
 import numpy as np
 
 from asgrad.kernels import entry_point
@@ -43,6 +45,8 @@ from asgrad.trace.tables import Absences, completed, empty_table
 from asgrad.vectors import aligned
 
 RESERVED = 1 << 25  # the most jobs that memory is reserved for before they come up
+_PLACES = {name: place for place, name in enumerate(COUNTS.names or ())}
+_ACT = struct.Struct("".join(ACTS[name].char for name in ACTS.names or ()))
 
 
 class Books:
@@ -85,6 +89,8 @@ class Books:
         self.insist = False
         """Whether memory may run out."""
         counts = np.zeros(1, COUNTS)
+        # Plain memory: a live run looks at both for every gradient, and NumPy's records are slow.
+        self._counts, self._acts = counts.view(np.int64).data, memoryview(b"")
         for name in ("free", "batch_head", "batch_tail", "arriving"):
             counts[name] = -1
         counts["any_worker"] = any_worker or opening.takes_turns
@@ -137,7 +143,15 @@ class Books:
 
     def count(self, name: str) -> int:
         """Return one of the ledger's counters."""
-        return int(self.ledger.counts[name][0])
+        return self._counts[_PLACES[name]]
+
+    def set_count(self, name: str, value: int) -> None:
+        """Set one of them."""
+        self._counts[_PLACES[name]] = value
+
+    def acts(self) -> list[tuple]:
+        """Return what the driver of a live ledger has to do after the last event, see `ACTS`."""
+        return list(_ACT.iter_unpack(self._acts[: self.count("n_acts") * _ACT.size]))
 
     def reserve(self, n_jobs: int) -> None:
         """Make room in the trace in advance; memory that is never written costs nothing."""
@@ -180,6 +194,7 @@ class Books:
         steps = int((self.ledger.out[1 : int(self.ledger.out[0, 0]) + 1, 0] == STEP).sum())
         needed = n_acts_at_most.py_func(self.ledger, steps)
         self.ledger = self.ledger._replace(acts=larger(self.ledger.acts, int(needed)))
+        self._acts = self.ledger.acts.view(np.uint8).data
 
     def _add_slots(self, n: int) -> None:
         """Add free slots."""

@@ -27,6 +27,7 @@ from asgrad.training.telling import OVERFLOW, WRONG, Told, retell, tell, teller
 from asgrad.workers.base import Job
 
 _ASSIGNED, _CANCELLED, _ROW, _SHOWN, _STEP, _FINISHED, _APPLIED, _HELD, _CLEARED = map(int, Act)
+_FATES = {int(fate): fate for fate in Fate}
 
 
 @dataclass(slots=True)
@@ -94,10 +95,8 @@ class Server:
     @property
     def waiting(self) -> list[int]:
         """Workers whose next job waits for `assign_waiting`."""
-        waiting: list[int] = self._books.ledger.waiting["worker"][
-            : self._books.count("n_waiting")
-        ].tolist()
-        return waiting
+        n_waiting = self._books.count("n_waiting")
+        return self._books.ledger.waiting["worker"][:n_waiting].tolist() if n_waiting else []
 
     @property
     def all_present(self) -> bool:
@@ -132,7 +131,7 @@ class Server:
         self._note_sending(job, now)
         out = ledger.out
         out[0, 0], out[0, 1], out[0, 2] = 0, now, now - job.start_time
-        ledger.counts["arriving"] = job.slot
+        self._books.set_count("arriving", job.slot)
         self._rule(self.opening.state, job.worker, job.read_step, self.n_steps, out)
         job.arrival_time, job.gradient = now, gradient
         kind = Event.ARRIVED_WITH_OTHERS if more else Event.ARRIVED
@@ -284,8 +283,7 @@ class Server:
                 f"arrival, got {out[0, 0]:.0f}."
             )
         orders, numbers = Orders(), self._numbers
-        for act in books.ledger.acts[: books.count("n_acts")].tolist():
-            code, slot, entry, weight, flag, work = act
+        for code, slot, entry, weight, flag, work in books.acts():
             if code == _APPLIED:
                 numbers.apply(self._jobs[slot], weight)
             elif code == _ROW:
@@ -295,7 +293,7 @@ class Server:
                 orders.n_steps += 1
             elif code == _FINISHED:
                 job = self._jobs.pop(slot)
-                job.fate, job.gradient = Fate(flag), None
+                job.fate, job.gradient = _FATES[flag], None
                 numbers.release(job.read_step)
             elif code == _ASSIGNED:
                 # Read off the act: the slot may have been given back, and used again, since.

@@ -321,7 +321,8 @@ class _Worker:
                 mark = self.lineage.follow(job) if self.lineage else None
                 finite = compute(x, job.draw, gradient, job.work, mark)
                 pause = pauses.after(index, job.draw, job.start_time, now() - job.start_time)
-                self._sleep(job, now() + pause)
+                if pause > 0:
+                    self._sleep(job, now() + pause)
             except BaseException as error:  # whatever a user's problem raises, sys.exit() as well
                 failure, finite = in_one_line(error), False
             if job.fate == Fate.IN_FLIGHT:

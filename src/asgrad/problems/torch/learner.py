@@ -114,13 +114,12 @@ class Learner:
             if in_place:
                 return
             pieces = [
-                (torch.zeros_like(part) if part.grad is None else part.grad).reshape(-1)
-                for part in parameters
+                torch.zeros_like(part) if part.grad is None else part.grad for part in parameters
             ]
-            if self._vector is self._numbers:
-                torch.cat(pieces, out=torch.from_numpy(out))
+            if self._vector is self._numbers:  # torch takes longer to flatten them than to copy
+                np.concatenate([piece.numpy().ravel() for piece in pieces], out=out)
             else:
-                out[:] = torch.cat(pieces).cpu().numpy()
+                out[:] = torch.cat([piece.reshape(-1) for piece in pieces]).cpu().numpy()
         finally:
             for part in parameters:
                 part.grad = None
