@@ -12,9 +12,10 @@ from scipy import sparse
 import asgrad as ag
 from asgrad.problems import linear
 from asgrad.problems.rows import FEATURES, HEAD, N_SHARDS, N_STORED
+from asgrad.vectors import aligned
 from bench import notebook
 
-MODELS = 64  # that are evaluated together
+MODELS = 32  # that are evaluated together
 ROWS = 64  # likewise, at a time
 N_TURNS = 20
 
@@ -43,11 +44,13 @@ def passes(features: sparse.csr_matrix, targets: np.ndarray) -> list[Callable[[]
     problem = ag.problems.Logistic((features, targets), n_workers=1, split="shared")
     packed, picks = problem.packed(np.dtype(float)), np.arange(targets.size)
     rng = np.random.default_rng(0)
-    x, z = (rng.normal(size=(rows, MODELS)) for rows in (features.shape[1], 2 * ROWS))
-    out, metrics = np.zeros_like(x), np.zeros((5, MODELS))
+    x, out = aligned((2, features.shape[1], MODELS), float)
+    x[:] = rng.normal(size=x.shape)
+    z, metrics = rng.normal(size=(2 * ROWS, MODELS)), np.zeros((5, MODELS))
+    scratch = aligned(z.shape, float)
 
     def part(which: int) -> Callable[[], object]:
-        return lambda: _part(which, *packed, x, picks, z.copy(), metrics, out)
+        return lambda: _part(which, *packed, x, picks, np.positive(z, out=scratch), metrics, out)
 
     return [part(which) for which in range(3)]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 from collections.abc import Callable, Iterator
@@ -13,12 +14,23 @@ import pytest
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 
 from asgrad.errors import AsgradError
+from asgrad.machine import processors
 
 RAY = "Ray"
 """The group of tests that start Ray: no two clusters run at once."""
 FIRST = (RAY, str(Path(__file__).parent / "elastic" / "test_processes.py"))
 """The groups that come first: the longest, and beside it one for which nothing is compiled, while
 the other's process compiles what all need."""
+
+
+def pytest_configure() -> None:
+    """Have Python look for garbage as seldom as the command line does, which some tests call."""
+    gc.set_threshold(20_000)
+
+
+def pytest_xdist_auto_num_workers() -> int:
+    """Return how many processes share the tests: one more than can compute, for many wait."""
+    return processors() + 1
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -15,7 +15,7 @@ from numba.core import event
 from numba.core.errors import TypingError
 
 from asgrad.errors import AsgradError
-from asgrad.kernels import Bound, BoundType, compiled, entry_point, inlined, is_compiled, make_ready
+from asgrad.kernels import Bound, BoundType, compiled, inlined, is_compiled, make_ready
 from asgrad.vectors import (
     add_scaled,
     copy_columns,
@@ -238,7 +238,7 @@ def test_a_kernel_is_compiled_when_it_is_first_needed_and_for_its_types_alone(an
     def sextuple(n):
         return double(triple(n))
 
-    @compiled(types.int64(BoundType(_OF_INTEGERS), types.int64))
+    @compiled(types.int64(types.FunctionType(_OF_INTEGERS), types.int64))
     def apply(function, n):
         return function(n)
 
@@ -247,7 +247,7 @@ def test_a_kernel_is_compiled_when_it_is_first_needed_and_for_its_types_alone(an
     with pytest.raises(TypeError, match="No matching definition"):
         apply(lambda n: n, 7)
     assert [len(kernel.overloads) for kernel in kernels] == [0, 0, 0, 1]
-    assert entry_point(apply)(Bound(sextuple, _OF_INTEGERS), 7) == 42
+    assert apply(sextuple, 7) == 42
     assert double(np.int32(21)) == 42  # as it ever was: what fits is converted
     with pytest.raises(TypeError, match="No matching definition"):
         double(np.zeros(1))

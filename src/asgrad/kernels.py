@@ -50,8 +50,14 @@ __all__ = [
 
 
 # Without Numba's reference counting (_nrt): a kernel borrows its arrays and allocates none. The
-# counting is atomic, and cost the event loop four fifths of its time. Nobody calls from C.
-_OPTIONS = {"nogil": True, "error_model": "numpy", "_nrt": False, "no_cfunc_wrapper": True}
+# counting is atomic, and cost the event loop four fifths of its time.
+_OPTIONS = {"nopython": True, "nogil": True, "error_model": "numpy", "_nrt": False}
+
+
+def _options(function: Callable) -> dict[str, Any]:
+    """Return how a function is compiled. Ours are handed on as `Bound` alone, and do without the
+    wrapper that Numba's own first-class functions need."""
+    return {**_OPTIONS, "no_cfunc_wrapper": is_ours(function)}
 
 
 def compiled(signature: Any) -> Callable[[Callable], Kernel]:
@@ -71,7 +77,7 @@ class Kernel(CPUDispatcher):  # type: ignore[misc]
     """
 
     def __init__(self, function: Callable, signatures: tuple[Any, ...]):
-        super().__init__(function, targetoptions={"nopython": True, **_OPTIONS})
+        super().__init__(function, targetoptions=_options(function))
         self._can_compile = False
         self._signatures = signatures
         self._maker = CPUDispatcher(
@@ -225,10 +231,11 @@ class Helper(CPUDispatcher):  # type: ignore[misc]
     """
 
     def __init__(self, function: Callable, always_inlined: bool):
-        options = {"nopython": True, **_OPTIONS}
+        options = _options(function)
         super().__init__(function, targetoptions=options, pipeline_class=KernelCompiler)
         keep(self)
-        bare = {**options, "no_cpython_wrapper": True, "forceinline": always_inlined}
+        bare = {**options, "no_cpython_wrapper": True, "no_cfunc_wrapper": True}
+        bare["forceinline"] = always_inlined
         self._bare = CPUDispatcher(function, targetoptions=bare, pipeline_class=HelperCompiler)
 
     def get_call_template(self, args: Any, kws: Any) -> Any:

@@ -5,8 +5,10 @@ Nothing slow is imported before `main` runs, so that Ctrl-C is heard from the be
 
 from __future__ import annotations
 
+import atexit
 import codecs
 import errno
+import gc
 import io
 import os
 import signal
@@ -29,6 +31,7 @@ def main() -> None:
         for number in ends:
             signal.signal(number, _end)
         _prepare_streams()
+        _collect_seldom()
         with warnings.catch_warnings():
             warnings.showwarning = _show_warning
             sys.unraisablehook = _interrupt_again
@@ -56,6 +59,13 @@ def main() -> None:
         for number in ends:
             signal.signal(number, signal.SIG_DFL)
     sys.exit(code)
+
+
+def _collect_seldom() -> None:
+    """Have Python look for garbage less often, and not in the end: among the objects of Numba and
+    matplotlib, which are none, that took a tenth of a comparison's time."""
+    gc.set_threshold(20_000)
+    atexit.register(gc.freeze)
 
 
 def _ends() -> Iterator[int]:

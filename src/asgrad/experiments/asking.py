@@ -73,7 +73,7 @@ def ask(
     with compiled_beside(first) as is_beside:
         for recipe in recipes if is_beside else ():
             with suppress(AsgradError):  # which is raised again where it is simulated in earnest
-                _ = simulate(recipe, Fixed(), n_workers=first.n_workers, steps=1).summary
+                simulate(recipe, Fixed(), n_workers=first.n_workers, steps=1)
     return Question(
         problems=problems,
         times=times,

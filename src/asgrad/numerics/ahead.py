@@ -48,13 +48,17 @@ def compiled_beside(problem: Problem) -> Iterator[bool]:
 
 def _begun(what: str, dtype: str) -> subprocess.Popen:
     """Begin a process that calls one of the functions below."""
-    task = f"from {__name__} import compile_{what}; compile_{what}({dtype!r})"
+    # It neither looks for garbage nor clears up in the end: somebody waits for it.
+    task = (
+        f"import gc, os; gc.disable(); from {__name__} import compile_{what}; "
+        f"compile_{what}({dtype!r}); os._exit(0)"
+    )
     command, nothing = [sys.executable, "-c", task], subprocess.DEVNULL
     return subprocess.Popen(command, stdin=nothing, stdout=nothing, stderr=nothing)
 
 
 def compile_linear(dtype: str) -> None:
-    """Replay one step of one worker, whose trace is written here by hand.
+    """Replay and sum up one step of one worker, whose trace is written here by hand.
 
     A third process compiles what the problem's kernels are while this one compiles their loop.
     """
@@ -66,6 +70,7 @@ def compile_linear(dtype: str) -> None:
     header = Header("pure", "fixed", n_workers=1, seed=0, end_time=1.0, stopped_by="steps")
     trace = Trace(jobs._replace(fate=jobs.fate.astype(np.int8)), rows, one, header)
     replay(trace, _PROBLEM, 1.0, dtype=dtype)
+    _ = trace.summary
 
 
 def compile_kernels(dtype: str) -> None:
