@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 
@@ -32,6 +33,12 @@ def sequential(chosen: ag.Problem, steps: int) -> float:
         compute(*packed, x, step % N_WORKERS, step, 0, g, scratch, picks)
         x -= 0.01 * g
     return steps / (time.perf_counter() - start)
+
+
+def side_by_side(chosen: ag.Problem, steps: int) -> float:
+    """Updates a second of such loops that share nothing: the most that the machine gives."""
+    with ThreadPoolExecutor(N_WORKERS) as pool:
+        return sum(pool.map(sequential, [chosen] * N_WORKERS, [steps // N_WORKERS] * N_WORKERS))
 
 
 def live(chosen: ag.Problem, steps: int) -> float:
@@ -70,14 +77,14 @@ def run(path: str | None) -> Iterator[dict[str, object]]:
     for n_rows, steps in ((15, 8000), (150, 6000), (900, 2000), (1800, 1000)):
         chosen = problem(n_rows)
         live(chosen, 10)
-        rates = [(sequential(chosen, steps), live(chosen, steps)) for _ in range(3)]
-        plain, rate = (max(column) for column in zip(*rates, strict=True))
-        own = N_WORKERS / rate - 1 / plain  # of a worker's time for one update
-        share = f", the run itself takes {100 * own * rate / N_WORKERS:.0f}%"
+        ways = sequential, side_by_side, live
+        rates = np.array([[way(chosen, steps // 4) for way in ways] for _ in range(12)])
+        plain, _, rate = np.median(rates, axis=0)
+        _, most, ratio = np.median(rates / rates[:, :1], axis=0)
         yield {
             "job": f"train on {N_WORKERS} threads, gradients of {1e6 / plain:.0f} µs",
-            "asgrad": f"{rate:.0f} updates/s{share}",
+            "asgrad": f"{rate:.0f} updates/s; free loops reach {most:.2f}×",
             "plain": f"{plain:.0f} updates/s (one thread)",
-            "ratio": rate / plain,
+            "ratio": float(ratio),
             "goal": 1.8 if plain < 1000 else None,
         }

@@ -96,6 +96,21 @@ def test_lanes_that_are_only_computed_beside_others_are_not_seen():
     np.testing.assert_array_equal(result.models[:, 6], alone.models[:, 0])
 
 
+def test_lanes_that_are_only_computed_beside_others_are_not_evaluated(monkeypatch):
+    """Five stepsizes are computed as eight. Their 12 · 5 models are twice 30, filled up to 32."""
+    problem, widths = ag.problems.Logistic("breast-cancer", n_workers=2), []
+    kernels = problem.kernels()
+
+    def evaluate(values, indices, layout, x, *rest):
+        widths.append(x.shape[1])
+        kernels.evaluation(values, indices, layout, x, *rest)
+
+    monkeypatch.setattr(type(problem), "kernels", lambda _: kernels._replace(evaluation=evaluate))
+    trace = ag.simulate("pure", "linear", n_workers=2, steps=11)
+    ag.replay(trace, problem, [0.01, 0.02, 0.03, 0.04, 0.05], threads=1)
+    assert widths == [32, 32]
+
+
 def test_a_probe_is_a_function(refused):
     trace = trace_of("pure", 3)
     assert "replay: probe must be a function, got 3" in refused(

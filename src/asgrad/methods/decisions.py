@@ -41,12 +41,13 @@ ALARM = 10
 @inlined
 def _write(out, code, target, weight):
     """Append one decision."""
-    row = int(out[0, 0]) + 1
-    out[0, 0] = row
+    count = out[0, 0] + 1
+    row = int(count)
     if row < out.shape[0]:  # what does not fit is refused by whoever carries it out
         out[row, 0] = code
         out[row, 1] = target
         out[row, 2] = weight
+    out[0, 0] = count  # last, so that the next decision need not read it again
 
 
 @inlined
