@@ -297,8 +297,8 @@ def _evaluate(
     x[:, :n_columns], gradients[:] = own, np.nan
     metrics = np.full((4, shape[1]), np.nan)
     evaluate(*task.packed, x, metrics, gradients, blocks.scratch, blocks.picks)
-    metrics, x, gradients = (
+    values, models, slopes = (
         found[:, :n_columns].reshape(len(found), -1, n_own).swapaxes(0, 1)
         for found in (metrics, x, gradients)
     )
-    return metrics[..., np.minimum(np.arange(n_lanes), n_own - 1)], x, gradients
+    return values[..., np.minimum(np.arange(n_lanes), n_own - 1)], models, slopes
