@@ -12,8 +12,16 @@ from types import BuiltinFunctionType
 from typing import Any
 
 from numba import types
+from numba.core import ir
 from numba.core.codegen import JITCodeLibrary
 from numba.core.compiler import Compiler, Flags
+from numba.core.compiler_machinery import FunctionPass, register_pass
+from numba.core.typed_passes import NoPythonSupportedFeatureValidation
+
+
+def is_ours(thing: Any) -> bool:
+    """Say whether a class or function is asgrad's, not a user's."""
+    return str(thing.__module__).partition(".")[0] == "asgrad"
 
 
 @contextmanager
@@ -71,6 +79,45 @@ class _Flags(Flags):  # type: ignore[misc]
         return same or bool(super().__eq__(other))
 
 
+@register_pass(mutates_CFG=False, analysis_only=False)
+class _UnsignedIndices(FunctionPass):  # type: ignore[misc]
+    """In our own kernels an index that is computed is never negative: none counts from the end.
+
+    Numba would ask each for its sign, which makes every access wait three cycles longer, and keeps
+    LLVM from vectorising many a loop. Slices, and constants as in x[i, -1], mean what they always
+    do. With NUMBA_BOUNDSCHECK=1 a negative index is an IndexError.
+    """
+
+    _name = "asgrad_unsigned_indices"
+
+    def __init__(self) -> None:
+        FunctionPass.__init__(self)
+
+    def run_pass(self, state: Any) -> bool:
+        """Change the types of the accesses to arrays."""
+        if not is_ours(state.func_id.func):
+            return False
+        for node, call in list(state.calltypes.items()):
+            is_access = isinstance(node, ir.SetItem) or getattr(node, "op", "") == "getitem"
+            if is_access and isinstance(call.args[0], types.Array):
+                array, index, *value = call.args
+                index = _unsigned(index, state.typemap[node.index.name])
+                del state.calltypes[node]  # nothing there may be overwritten
+                state.calltypes[node] = call.replace(args=(array, index, *value))
+        return True
+
+
+def _unsigned(index: Any, written: Any) -> Any:
+    """Return the type of an index, or of a tuple of them, whose integers have no sign.
+
+    The type as it is `written` knows which are constants.
+    """
+    if isinstance(index, types.BaseTuple):
+        return types.Tuple([_unsigned(*pair) for pair in zip(index, written, strict=True)])
+    is_from_end = isinstance(written, types.IntegerLiteral) and written.literal_value < 0
+    return types.uintp if isinstance(index, types.Integer) and not is_from_end else index
+
+
 class KernelCompiler(Compiler):  # type: ignore[misc]
     """Compile a kernel, which Python or other kernels call."""
 
@@ -78,6 +125,13 @@ class KernelCompiler(Compiler):  # type: ignore[misc]
         self, typing: Any, target: Any, library: Any, args: Any, result: Any, flags: Any, names: Any
     ):
         super().__init__(typing, target, library, args, result, _Flags(flags), names)
+
+    def define_pipelines(self) -> list[Any]:
+        """Return Numba's passes, and ours."""
+        (passes,) = super().define_pipelines()
+        passes.add_pass_after(_UnsignedIndices, NoPythonSupportedFeatureValidation)
+        passes.finalize()
+        return [passes]
 
     def compile_extra(self, function: Callable) -> Any:
         """Return what has become of a function."""

@@ -30,7 +30,7 @@ from numba.extending import (
 )
 
 from asgrad.code_cache import choose_folder, keep
-from asgrad.compiler import HelperCompiler, KernelCompiler, no_collection
+from asgrad.compiler import HelperCompiler, KernelCompiler, is_ours, no_collection
 from asgrad.errors import AsgradError, KindError, check_parameters, n_axes, shown
 
 __all__ = [
@@ -299,11 +299,6 @@ def make_ready(*functions: Any) -> None:
                 function.make()
             except NumbaError as error:
                 raise _refused(function, function._signatures[0], error) from error
-
-
-def is_ours(thing: Any) -> bool:
-    """Say whether a class or function is asgrad's, not a user's."""
-    return str(thing.__module__).partition(".")[0] == "asgrad"
 
 
 class HasKernel:

@@ -62,13 +62,13 @@ def _gather(values, low, found, bits, flags):
 @called
 def _select(found, bits, count, least, ties):
     """Keep those of `count` numbers that are above `least`, and the first `ties` that are it."""
-    n_kept = np.uint64(0)
+    n_kept = 0
     for i in range(count):
         size = bits[i] & SIZE
         found[n_kept], bits[n_kept] = found[i], bits[i]
-        n_kept += np.uint64(size > least or (size == least and ties > 0))
+        n_kept += size > least or (size == least and ties > 0)
         ties -= size == least
-    return np.int64(n_kept)
+    return n_kept
 
 
 @called

@@ -101,7 +101,7 @@ def _take_part(gradient, encode, factor, data, key, shared, own):
             unlock(cells, LOCK)
         n_numbers = touched[1] * touched[2]
         if arrives(shared, own, _is_finite(g, n_numbers)):
-            columns = data.indices[touched[0] : touched[0] + touched[1]].view(np.uint32)
+            columns = data.indices[touched[0] : touched[0] + touched[1]]
             if kind in (LOCKED, HALF_LOCKED):
                 lock(cells, LOCK)
             measure(shared, own, model, n_numbers)

@@ -123,10 +123,10 @@ def _scores_of_one(values, indices, starts, x, first, picks, begin, end, z):
         )
         total = total1 = total2 = total3 = flat.dtype.type(0)
         for _ in range(n_common):
-            total += values[FEATURES + p] * flat[np.uint32(indices[p])]
-            total1 += values[FEATURES + p1] * flat[np.uint32(indices[p1])]
-            total2 += values[FEATURES + p2] * flat[np.uint32(indices[p2])]
-            total3 += values[FEATURES + p3] * flat[np.uint32(indices[p3])]
+            total += values[FEATURES + p] * flat[indices[p]]
+            total1 += values[FEATURES + p1] * flat[indices[p1]]
+            total2 += values[FEATURES + p2] * flat[indices[p2]]
+            total3 += values[FEATURES + p3] * flat[indices[p3]]
             p, p1, p2, p3 = p + 1, p1 + 1, p2 + 1, p3 + 1
         scores[r] = _rest_of_row(values, indices, flat, p, starts[row + 1], total)
         scores[r1] = _rest_of_row(values, indices, flat, p1, starts[row1 + 1], total1)
@@ -138,7 +138,7 @@ def _scores_of_one(values, indices, starts, x, first, picks, begin, end, z):
 def _rest_of_row(values, indices, x, begin, end, total):
     """Add the products of a row's features begin, ..., end − 1 to `total`."""
     for p in range(begin, end):
-        total += values[FEATURES + p] * x[np.uint32(indices[p])]
+        total += values[FEATURES + p] * x[indices[p]]
     return total
 
 
@@ -178,8 +178,8 @@ def _spread(values, indices, starts, z, first, picks, begin, end, out):
 
 @inlined
 def _entry(values, indices, p):
-    """Return a stored number and its feature, p >= 0; without asking whether it is below zero."""
-    return load(values, FEATURES + p, 0.0), load(indices, p, 0)
+    """Return a stored number and its feature."""
+    return values[FEATURES + p], indices[p]
 
 
 @inlined
@@ -417,7 +417,7 @@ def sparse_gradient(values, indices, layout, x, worker, draw, key, touched, out,
     begin, end = starts[row], starts[row + 1]
     touched[0], touched[1], touched[2] = begin, end - begin, n_outputs
     if n_outputs == 1:
-        columns = indices[begin:end].view(np.uint32)  # never below zero: need not be looked at
+        columns = indices[begin:end]
         entries = values[FEATURES + begin : FEATURES + end]
         _sparse_of_one(columns, entries, flattened(x), targets[row], layout[LOSS], out)
         return

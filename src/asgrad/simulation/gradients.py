@@ -6,8 +6,6 @@ enters every step while the entry has a weight. Both are lists of slots, chained
 
 from __future__ import annotations
 
-import numpy as np
-
 from asgrad.kernels import inlined
 from asgrad.simulation.arrays import Act
 from asgrad.simulation.jobs import drop_job, free_slot, tell
@@ -109,7 +107,7 @@ def _use_gradient(ledger, record, slot, entry, first_step, end_step, weight):
             longest = first_step - slots[slot]["read_step"]
             counts[0]["max_delay"] = max(counts[0]["max_delay"], longest)
     if record:
-        row = np.uint64(counts[0]["rows"])  # as in `add_job`
+        row = counts[0]["rows"]
         rows.job[row] = slots[slot]["row"]
         rows.entry[row] = entry
         rows.first_step[row] = first_step

@@ -66,20 +66,19 @@ def add_job(ledger, record, live, worker, work, now):
     slots[slot]["start_time"] = np.nan
     slots[slot]["link"] = -1
     if record:
-        at = np.uint64(row)  # else every column is asked how long it is, in case that it is < 0
-        jobs.worker[at] = worker
-        jobs.read_step[at] = counts[0]["steps"]
-        jobs.draw[at] = draw
-        jobs.assign_time[at] = now
-        jobs.start_time[at] = np.nan
-        jobs.arrival_time[at] = np.nan
-        jobs.fate[at] = _IN_FLIGHT
+        jobs.worker[row] = worker
+        jobs.read_step[row] = counts[0]["steps"]
+        jobs.draw[row] = draw
+        jobs.assign_time[row] = now
+        jobs.start_time[row] = np.nan
+        jobs.arrival_time[row] = np.nan
+        jobs.fate[row] = _IN_FLIGHT
         if jobs.work.size > 0:
-            jobs.work[at] = work
+            jobs.work[row] = work
         if jobs.finish_time.size > 0:
-            jobs.finish_time[at] = np.nan
+            jobs.finish_time[row] = np.nan
         if jobs.fresh.size > 0:
-            jobs.fresh[at] = 0
+            jobs.fresh[row] = 0
     if workers[worker]["head"] < 0:
         workers[worker]["head"] = slot
     else:
