@@ -164,19 +164,18 @@ def set_normals(key, first, count, out):
     half = N_TOGETHER // 2
     state = np.uint64(key) + np.uint64(first // 2) * _GOLDEN
     for start in range(0, count, N_TOGETHER):
-        ones, others = out[start:], out[start + half :]
-        for i in range(half):
+        for i in range(start, start + half):
             state += _GOLDEN
             z = _scramble(state)
-            ones[i] = np.int32(z).view(np.float32)
-            others[i] = np.int32(z >> np.uint64(32)).view(np.float32)
+            out[i] = np.int32(z).view(np.float32)
+            out[i + half] = np.int32(z >> np.uint64(32)).view(np.float32)
     # A loop of its own: numbers read right after they were stored cost half as much again.
     for start in range(0, count, N_TOGETHER):
-        ones, others = out[start:], out[start + half :]
-        for i in range(half):
-            angle, bits = np.float32(ones[i]).view(np.int32), np.float32(others[i]).view(np.int32)
+        for i in range(start, start + half):
+            angle = np.float32(out[i]).view(np.int32)
+            bits = np.float32(out[i + half]).view(np.int32)
             u = (np.float32(bits & np.int32(0x7FFFFFFF)) + np.float32(0.5)) * np.float32(2.0**-31)
-            radius = np.float32(math.copysign(_radius(u), others[i]))
+            radius = np.float32(math.copysign(_radius(u), out[i + half]))
             sine, cosine = _sin_cos(np.float32(angle) * np.float32(math.pi * 2.0**-32))
-            ones[i] = radius * cosine
-            others[i] = radius * sine
+            out[i] = radius * cosine
+            out[i + half] = radius * sine

@@ -11,7 +11,7 @@ import numpy as np
 from scipy.linalg import solveh_banded
 
 from asgrad.errors import AsgradError, check_integer, check_positive, counted, shown
-from asgrad.kernels import inlined
+from asgrad.kernels import called, inlined
 from asgrad.machine import check_memory
 from asgrad.problems.base import WHOLE, CompiledProblem, Kernels, Packed
 from asgrad.problems.start import start
@@ -38,18 +38,16 @@ def _set_noise(deviation, stream, first, count, noise):
 @inlined
 def _finish(b, deviation, stream, first, count, out, noise):
     """out ← (out − b) + N(0, deviation²) noise, the same in every lane; for some coordinates."""
-    n_lanes = out.shape[1]
-    flat = flattened(out)
+    n_lanes, flat = out.shape[1], flattened(out)
     _set_noise(deviation, stream, first, count, noise)
-    part, run = b[first:], flat[first * n_lanes :]
     if n_lanes == 1:  # one contiguous run: LLVM vectorises over the coordinates
-        for i in range(count):
-            run[i] = (run[i] - part[i]) + deviation * noise[i]
+        for i in range(first, first + count):
+            flat[i] = (flat[i] - b[i]) + deviation * noise[i - first]
     else:
-        for i in range(count):
-            row, shift, noise_i = run[i * n_lanes :], part[i], deviation * noise[i]
+        for i in range(first, first + count):
+            shift, noise_i = b[i], deviation * noise[i - first]
             for lane in range(n_lanes):
-                row[lane] = (row[lane] - shift) + noise_i
+                out[i, lane] = (out[i, lane] - shift) + noise_i
 
 
 @inlined
@@ -58,59 +56,43 @@ def _tridiagonal_product(matrix, first, count, x, out):
 
     The dimension is at least 2.
     """
-    dim, n_lanes = x.shape
+    dim, n_lanes = x.shape  # the neighbours of an element stand n_lanes before and after it
     diagonal, beside = matrix[0], matrix[1]
-    size = dim * n_lanes  # the neighbours of an element stand n_lanes before and after it
     flat, result = flattened(x), flattened(out)
     if first == 0:
-        following = flat[n_lanes:]
         for j in range(n_lanes):
-            result[j] = diagonal * flat[j] + beside * following[j]
-    start, end = max(first, 1), min(first + count, dim - 1)
-    # Views instead of index arithmetic: indices that cannot be negative let LLVM vectorise.
-    before, middle = flat[(start - 1) * n_lanes :], flat[start * n_lanes :]
-    after, inner = flat[(start + 1) * n_lanes :], result[start * n_lanes :]
-    for j in range((end - start) * n_lanes):
-        inner[j] = diagonal * middle[j] + beside * (before[j] + after[j])
+            result[j] = diagonal * flat[j] + beside * flat[j + n_lanes]
+    for j in range(max(first, 1) * n_lanes, min(first + count, dim - 1) * n_lanes):
+        result[j] = diagonal * flat[j] + beside * (flat[j - n_lanes] + flat[j + n_lanes])
     if first + count == dim:
-        last, before = flat[size - n_lanes :], flat[size - 2 * n_lanes :]
-        edge = result[size - n_lanes :]
-        for j in range(n_lanes):
-            edge[j] = diagonal * last[j] + beside * before[j]
+        for j in range(flat.size - n_lanes, flat.size):
+            result[j] = diagonal * flat[j] + beside * flat[j - n_lanes]
 
 
 @inlined
-def _tridiagonal_lane(matrix, b, deviation, key, worker, draw, x, out, scratch):
-    """What `_tridiagonal_product` and `_finish` give for one lane, in one pass."""
-    dim, diagonal, beside = x.size, matrix[0], matrix[1]
-    flat, result = flattened(x), flattened(out)
-    if not deviation > 0:  # it is added all the same, for the sign of a zero
-        result[0] = (diagonal * flat[0] + beside * flat[1] - b[0]) + deviation
-        result[dim - 1] = (
-            diagonal * flat[dim - 1] + beside * flat[dim - 2] - b[dim - 1]
-        ) + deviation
-        middle, after, inner, shift = flat[1:], flat[2:], result[1:], b[1:]
-        for i in range(dim - 2):
-            product = diagonal * middle[i] + beside * (flat[i] + after[i])
-            inner[i] = (product - shift[i]) + deviation
-        return
-    stream = job_stream(key, worker, draw)
-    noise = scratch.view(np.float32)
-    for first in range(0, dim, _TILE):
-        count = min(_TILE, dim - first)
-        _set_noise(deviation, stream, first, count, noise)
-        if first == 0:
-            product = diagonal * flat[0] + beside * flat[1]
-            result[0] = (product - b[0]) + deviation * noise[0]
-        if first + count == dim:
-            product = diagonal * flat[dim - 1] + beside * flat[dim - 2]
-            result[dim - 1] = (product - b[dim - 1]) + deviation * noise[count - 1]
-        start, end = max(first, 1), min(first + count, dim - 1)
-        before, middle, after = flat[start - 1 :], flat[start:], flat[start + 1 :]
-        inner, shift, normals = result[start:], b[start:], noise[start - first :]
-        for i in range(end - start):
-            product = diagonal * middle[i] + beside * (before[i] + after[i])
-            inner[i] = (product - shift[i]) + deviation * normals[i]
+def _tridiagonal_lane(values, b, deviation, first, end, x, out, noise):
+    """What `_tridiagonal_product` and `_finish` give for one lane, in one pass; x and out are flat.
+
+    The vector b begins at values[b]. Without `noise` a zero is added all the same, for the sign.
+    """
+    last, diagonal, beside = x.size - 1, values[_MATRIX], values[_MATRIX + 1]
+    if first == 0:
+        product = diagonal * x[0] + beside * x[1]
+        out[0] = (product - values[b]) + _scaled(deviation, noise, 0)
+    for i in range(max(first, 1), min(end, last)):
+        product = diagonal * x[i] + beside * (x[i - 1] + x[i + 1])
+        out[i] = (product - values[b + i]) + _scaled(deviation, noise, i - first)
+    if end > last:
+        product = diagonal * x[last] + beside * x[last - 1]
+        out[last] = (product - values[b + last]) + _scaled(deviation, noise, last - first)
+
+
+@inlined
+def _scaled(deviation, noise, i):
+    """Return a number of the noise; where there is none, `deviation` is a zero."""
+    if noise is None:
+        return deviation
+    return deviation * noise[i]
 
 
 @inlined
@@ -151,18 +133,28 @@ def _start_of_b(layout, size, worker):
 @inlined
 def _tridiagonal_gradient(values, indices, layout, x, worker, draw, key, out, scratch, picks):
     """A x − b_worker + noise."""
-    b = values[_start_of_b(layout, 2, worker) :]
-    deviation = values[_NOISE]
+    b, deviation = _start_of_b(layout, 2, worker), values[_NOISE]
     if draw == WHOLE:
         deviation -= deviation  # a zero of the same type
-    if x.shape[1] == 1:
-        _tridiagonal_lane(values[_MATRIX:], b, deviation, key, worker, draw, x, out, scratch)
-        return
-    stream, noise, dim = job_stream(key, worker, draw), scratch.view(np.float32), x.shape[0]
-    for first in range(0, dim, _TILE):  # a tile stays in the cache in between
+    if x.shape[1] == 1 and not deviation > 0:
+        _tridiagonal_lane(values, b, deviation, 0, x.size, flattened(x), flattened(out), None)
+    else:
+        _tridiagonal_tiles(values, b, deviation, job_stream(key, worker, draw), x, out, scratch)
+
+
+@called
+def _tridiagonal_tiles(values, b, deviation, stream, x, out, scratch):
+    """The same with noise, or of several lanes: tile by tile, which stays in the cache."""
+    noise, dim = scratch.view(np.float32), x.shape[0]
+    for first in range(0, dim, _TILE):
         count = min(_TILE, dim - first)
-        _tridiagonal_product(values[_MATRIX:], first, count, x, out)
-        _finish(b, deviation, stream, first, count, out, noise)
+        if x.shape[1] == 1:
+            set_normals(stream, first, count, noise)
+            flat, result = flattened(x), flattened(out)
+            _tridiagonal_lane(values, b, deviation, first, first + count, flat, result, noise)
+        else:
+            _tridiagonal_product(values[_MATRIX:], first, count, x, out)
+            _finish(values[b:], deviation, stream, first, count, out, noise)
 
 
 @inlined
