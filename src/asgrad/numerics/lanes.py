@@ -176,88 +176,96 @@ def run_blocks(task: Task, blocks: list[tuple[int, int, np.ndarray]], threads: i
 
 def _run_block(task: Task, seed: int, first: int, stepsizes: np.ndarray) -> Done:
     """Run some lanes, of which `first` is the number of the first among all."""
-    n_evaluations, n_lanes = task.plan.evaluated.size, stepsizes.size
-    # The last lane once or several times more, if so many are computed faster; they are cut off.
-    stepsizes = np.pad(stepsizes, (0, task.problem.lanes_beside(n_lanes)), "edge")
-    metrics = np.full((n_evaluations, 4, stepsizes.size), np.nan)
-    distances = None  # until a lane has diverged
-    models = np.empty((task.problem.dim, stepsizes.size), task.dtype)
-    alive = np.arange(stepsizes.size)
-    limits = np.full(stepsizes.size, np.inf)
+    lanes, n_evaluations = _Lanes(task, first, stepsizes), task.plan.evaluated.size
     key = stream_key(seed, Purpose.GRADIENT)
-    blocks = _with_snapshots(task, task.blocks(stepsizes), n_lanes)
-    evaluate = task.problem.kernels().evaluation
     go_on, calls = task.walk()
     cursor = np.zeros(N_CURSORS, np.int64)
     cursor[PAUSE] = 64
-    n_steps = task.n_steps
-    evaluated, unevaluated = 0, n_steps if n_evaluations == 0 else 0
+    unevaluated = task.n_steps if n_evaluations == 0 else 0
     with np.errstate(all="ignore"):
-        while alive.size and (evaluated < n_evaluations or cursor[STEP] < unevaluated):
+        while lanes.alive.size and (lanes.evaluated < n_evaluations or cursor[STEP] < unevaluated):
             if task.stop.is_set():
                 raise Interrupted
             start, before = time.perf_counter(), cursor[STEP]
-            go_on(calls, task.packed, key, task.plan, task.rules, blocks, cursor)
+            go_on(calls, task.packed, key, task.plan, task.rules, lanes.blocks, cursor)
             if time.perf_counter() - start < _SHORT:  # coming back costs some 50 µs
                 cursor[PAUSE] = min(2 * cursor[PAUSE], _MOST_STEPS)
             if n_evaluations == 0:
-                task.tell((cursor[STEP] - before) * n_lanes / n_steps)
-                continue
-            if task.plan.evaluated.size > cursor[EVALUATION] and not _is_full(blocks, cursor):
-                continue
-            n_own = int(np.searchsorted(alive, n_lanes))
-            values, *seen = _evaluate(task, evaluate, blocks, int(cursor[TAKEN]), n_own)
-            judged = _judged(task.problem, values)
-            if evaluated == 0:
-                limits[alive] = BLOW_UP * np.maximum(1.0, judged[0])
-            # A lane has diverged from its first bad evaluation on.
-            good = np.isfinite(values[:, 0]) & np.isfinite(judged) & (judged <= limits[alive])
-            good = np.logical_and.accumulate(good, axis=0)
-            shown = np.where(good[:, None], values, np.nan)
-            metrics[evaluated : evaluated + len(values), :, alive] = shown
-            models[:, alive] = task.model(blocks, cursor[STEP])
-            # How many models are evaluated at once depends on the lanes; where one ends may not.
-            ended = np.flatnonzero(~good[-1, :n_own])
-            first_bad = good[:, ended].sum(axis=0)
-            models[:, alive[ended]] = seen[0][first_bad, :, ended].T
-            if task.probe:
-                task.show(evaluated, first + alive[:n_own], good[:, :n_own], seen)
-            del seen  # before the next ones are made
-            evaluated += len(values)
-            task.tell(len(values) * n_lanes / n_evaluations)
-            cursor[TAKEN] = 0
-            if not good[-1].all():
-                distances = _kept(distances, blocks, alive, int(cursor[STEP]), stepsizes.size)
-                last_steps = task.plan.evaluated[evaluated - len(values) + first_bad]
-                for lane, step in zip(alive[ended], last_steps, strict=True):
-                    distances[:, step:, lane] = np.nan
-                alive = alive[good[-1]]
-                blocks = _with_snapshots(
-                    task, task.keep_lanes(blocks, good[-1]), n_own - ended.size
-                )
-    if alive.size < stepsizes.size:
-        distances = _kept(distances, blocks, alive, int(cursor[STEP]), stepsizes.size)
-    else:
-        distances = blocks.distances
-    if n_evaluations == 0:
-        models[:] = task.model(blocks, n_steps)
-        alive = alive[np.isfinite(models).all(axis=0)]
-    else:
-        task.tell((n_evaluations - evaluated) * n_lanes / n_evaluations)  # all lanes have diverged
-    done = set(alive.tolist())
-    status = [Status.FINISHED if lane in done else Status.DIVERGED for lane in range(n_lanes)]
-    return Done(metrics[..., :n_lanes], models[:, :n_lanes], status, distances[..., :n_lanes])
+                task.tell((cursor[STEP] - before) * stepsizes.size / task.n_steps)
+            elif cursor[EVALUATION] == n_evaluations or _is_full(lanes.blocks, cursor):
+                lanes.evaluate(int(cursor[STEP]), int(cursor[TAKEN]))
+                cursor[TAKEN] = 0
+    return lanes.done(int(cursor[STEP]))
 
 
-def _kept(
-    distances: np.ndarray | None, blocks: Blocks, alive: np.ndarray, step: int, n_lanes: int
-) -> np.ndarray:
-    """Return what has been measured of all lanes, with that of some before `step`; else NaN."""
-    measured = blocks.distances
-    if distances is None:
-        distances = np.full((*measured.shape[:2], n_lanes), np.nan)
-    distances[:, :step, alive] = measured[:, :step]
-    return distances
+class _Lanes:
+    """A block of lanes under way: those that go on, and what is known of all."""
+
+    def __init__(self, task: Task, first: int, stepsizes: np.ndarray):
+        self._task, self._first, self._n_lanes = task, first, stepsizes.size
+        # The last lane once or several times more, if so many are computed faster; `done` cuts off.
+        padded = np.pad(stepsizes, (0, task.problem.lanes_beside(stepsizes.size)), "edge")
+        self.blocks = _with_snapshots(task, task.blocks(padded), stepsizes.size)
+        self.alive = np.arange(padded.size)
+        """Those that have not diverged, and stand in the blocks."""
+        self.evaluated = 0
+        """How many models have been."""
+        self._kernel = task.problem.kernels().evaluation
+        self._metrics = np.full((task.plan.evaluated.size, 4, padded.size), np.nan)
+        self._models = np.empty((task.problem.dim, padded.size), task.dtype)
+        self._limits = np.full(padded.size, np.inf)
+        self._distances: np.ndarray | None = None  # until a lane has diverged
+
+    def evaluate(self, step: int, taken: int) -> None:
+        """Evaluate the `taken` columns that wait, the walk being at `step`; end what diverged."""
+        task, alive, begin = self._task, self.alive, self.evaluated
+        n_own = int(np.searchsorted(alive, self._n_lanes))
+        values, *seen = _evaluate(task, self._kernel, self.blocks, taken, n_own)
+        judged = _judged(task.problem, values)
+        if begin == 0:
+            self._limits[alive] = BLOW_UP * np.maximum(1.0, judged[0])
+        # A lane has diverged from its first bad evaluation on.
+        good = np.isfinite(values[:, 0]) & np.isfinite(judged) & (judged <= self._limits[alive])
+        good = np.logical_and.accumulate(good, axis=0)
+        self.evaluated += len(values)
+        self._metrics[begin : self.evaluated, :, alive] = np.where(good[:, None], values, np.nan)
+        self._models[:, alive] = task.model(self.blocks, step)
+        # How many models are evaluated at once depends on the lanes; where one ends may not.
+        ended = np.flatnonzero(~good[-1, :n_own])
+        first_bad = good[:, ended].sum(axis=0)
+        self._models[:, alive[ended]] = seen[0][first_bad, :, ended].T
+        if task.probe:
+            task.show(begin, self._first + alive[:n_own], good[:, :n_own], seen)
+        del seen  # before the blocks are made anew
+        task.tell(len(values) * self._n_lanes / task.plan.evaluated.size)
+        if not good[-1].all():
+            distances = self._measured(step)
+            for lane, end in zip(alive[ended], task.plan.evaluated[begin + first_bad], strict=True):
+                distances[:, end:, lane] = np.nan
+            self.alive, kept = alive[good[-1]], task.keep_lanes(self.blocks, good[-1])
+            self.blocks = _with_snapshots(task, kept, n_own - ended.size)
+
+    def done(self, step: int) -> Done:
+        """Return what the lanes that were asked for came to, the walk having ended at `step`."""
+        task, n_lanes, alive = self._task, self._n_lanes, self.alive
+        n_evaluations, models = task.plan.evaluated.size, self._models
+        distances = self.blocks.distances if self._distances is None else self._measured(step)
+        if n_evaluations == 0:
+            models[:] = task.model(self.blocks, task.n_steps)
+            alive = alive[np.isfinite(models).all(axis=0)]
+        else:  # some are left where all lanes have diverged
+            task.tell((n_evaluations - self.evaluated) * n_lanes / n_evaluations)
+        status = [Status.FINISHED if lane in alive else Status.DIVERGED for lane in range(n_lanes)]
+        own = np.s_[..., :n_lanes]
+        return Done(self._metrics[own], models[own], status, distances[own])
+
+    def _measured(self, step: int) -> np.ndarray:
+        """Return what is measured of all lanes, of those that are alive up to `step`; else NaN."""
+        measured = self.blocks.distances
+        if self._distances is None:
+            self._distances = np.full((*measured.shape[:2], self._limits.size), np.nan)
+        self._distances[:, :step, self.alive] = measured[:, :step]
+        return self._distances
 
 
 def _judged(problem: Problem, values: np.ndarray) -> np.ndarray:
