@@ -20,6 +20,7 @@ from torch.utils.data import DataLoader  # noqa: E402
 from asgrad.errors import AsgradWarning  # noqa: E402
 from asgrad.problems.torch import TorchProblem  # noqa: E402
 from asgrad.problems.torch import problem as torch_module  # noqa: E402
+from asgrad.problems.torch.module import FlatModule  # noqa: E402
 
 LOSS = nn.functional.cross_entropy
 
@@ -139,6 +140,47 @@ def test_lanes_at_once_equal_lanes_one_by_one(module):
         np.testing.assert_allclose(
             together.models[:, lane], alone.models[:, 0], rtol=1e-7, atol=1e-9
         )
+
+
+class Centred(nn.CrossEntropyLoss):
+    """A loss in which rows meet, and which only looks like PyTorch's."""
+
+    def forward(self, scores, labels):
+        """The loss of the scores less their mean."""
+        return super().forward(scores - scores.mean(0), labels)
+
+
+@pytest.mark.parametrize(
+    ("loss", "outputs", "targets"),
+    [
+        (LOSS, (3,), torch.arange(12) % 3),
+        (LOSS, (3,), torch.arange(36.0).view(12, 3).sin().softmax(1)),
+        (LOSS, (3, 2), torch.arange(24).view(12, 2) % 3),
+        (LOSS, (), torch.arange(12.0).softmax(0)),
+        (
+            nn.CrossEntropyLoss(torch.tensor([1.0, 5, 2]), ignore_index=2, label_smoothing=0.1),
+            (3,),
+            torch.arange(12) % 3,
+        ),
+        (Centred(), (3,), torch.arange(12) % 3),
+    ],
+    ids=["classes", "shares", "two a row", "rows as classes", "weighted", "derived"],
+)
+def test_the_cross_entropy_of_all_lanes_at_once_is_that_of_each(loss, outputs, targets):
+    """Also beside a lane that has diverged."""
+    torch.manual_seed(0)
+    last = nn.Unflatten(1, outputs) if outputs else nn.Flatten(0)
+    module = nn.Sequential(nn.Linear(4, int(np.prod(outputs))), last)
+    flat, inputs = FlatModule(module, loss), torch.randn(12, 4)
+    flat.bring_to(torch.device("cpu"))
+    models = torch.randn(3, flat.dim)
+    models[1] = torch.nan
+    flat.sum_of_losses(models.requires_grad_(), inputs, targets).backward()
+    for lane in (0, 2):
+        nn.utils.vector_to_parameters(models[lane].detach(), module.parameters())
+        slopes = torch.autograd.grad(loss(module(inputs), targets), module.parameters())
+        expected = nn.utils.parameters_to_vector(slopes)
+        torch.testing.assert_close(models.grad[lane], expected)
 
 
 def test_a_module_without_batching_rules_falls_back_to_single_lanes():

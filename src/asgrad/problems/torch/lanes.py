@@ -114,7 +114,7 @@ class ManyModels(Problem):
                 for first in range(0, n_lanes, together):
                     lanes = slice(first, first + together)
                     flats = self._flat(np.ascontiguousarray(x[:, lanes].T)).requires_grad_()
-                    self._module.losses(flats, *batch)[0].sum().backward()
+                    self._module.sum_of_losses(flats, *batch).backward()
                     out[:, lanes] = as_array(flats.grad).T
         except Exception:  # no batching rule, or it only fits one by one, or one lane fails
             self._lanes_work = self._lanes_work and is_astray(x)

@@ -194,6 +194,21 @@ class FlatModule:
         with self.casting():
             return self.loss(outputs, self.as_targets(targets, flat.dtype)), outputs
 
+    def sum_of_losses(self, flats: torch.Tensor, inputs: Any, targets: Any) -> torch.Tensor:
+        """Return the sum of the losses on some rows, of each row of parameters in `flats`.
+
+        PyTorch's cross-entropy is taken of all lanes' rows at once, of which it is a mean: vmap
+        takes it apart in Python, which is a quarter of the time of a small network's gradients.
+        """
+        if flats.ndim == 1 or not _is_cross_entropy(self.loss):
+            return self.losses(flats, inputs, targets)[0].sum()
+        outputs = vmap(lambda one: self.outputs(one, inputs))(flats)
+        targets = self.as_targets(targets, flats.dtype)
+        with self.casting():
+            if outputs.ndim < 3:  # one score a row: to the loss the rows are the classes
+                return torch.stack([self.loss(one, targets) for one in outputs]).sum()
+            return len(flats) * self.loss(outputs.flatten(0, 1), torch.cat([targets] * len(flats)))
+
     def as_targets(self, targets: Any, dtype: torch.dtype) -> Any:
         """Return targets as the loss takes them: real numbers in the dtype of the model."""
         return each_tensor(lambda part: self._own(_in_dtype(part, dtype), part), targets)
@@ -351,6 +366,13 @@ class FlatModule:
             if self.autocast and isinstance(part, torch.nn.TransformerEncoder):
                 part.use_nested_tensor = False  # there PyTorch mixes up the dtypes of padded rows
         return made
+
+
+def _is_cross_entropy(loss: Any) -> bool:
+    """Say whether a loss is PyTorch's own cross-entropy, and nothing that is derived from it."""
+    if type(loss) is torch.nn.CrossEntropyLoss:
+        return loss.reduction == "mean"
+    return loss is torch.nn.functional.cross_entropy
 
 
 def _check_that_gradients_stay(module: torch.nn.Module) -> None:

@@ -465,7 +465,7 @@ def lanes_work(module: FlatModule, flat: torch.Tensor, batch: Batch) -> bool:
     with warnings.catch_warnings(record=True) as said:
         warnings.simplefilter("always")
         try:
-            module.losses(both, *batch)[0].sum().backward()
+            module.sum_of_losses(both, *batch).backward()
         except Exception:
             return False
     return not any("batching rule" in str(warning.message) for warning in said)
@@ -481,7 +481,7 @@ def lanes_pay(module: FlatModule, flats: torch.Tensor, batch: Batch) -> bool:
     def seconds(blocks: list[torch.Tensor]) -> float:
         began = time.thread_time()
         for block in blocks:
-            module.losses(block.detach().requires_grad_(), *batch)[0].sum().backward()
+            module.sum_of_losses(block.detach().requires_grad_(), *batch).backward()
         return time.thread_time() - began
 
     together, alone, began = math.inf, math.inf, time.thread_time()
