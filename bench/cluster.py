@@ -97,9 +97,9 @@ def run(path: str | None) -> Iterator[dict[str, object]]:
 
     ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
     for dim, steps, pairs, goal in (
-        (300, 3000, 9, 1.0),
-        (100_000, 1000, 3, 1.5),
-        (10_000_000, 160, 3, 2.5),
+        (300, 3000, 9, 1.2),
+        (100_000, 1000, 3, 2.2),
+        (10_000_000, 160, 3, 2.1),
     ):
         loop, own = np.array([rates(dim, steps) for _ in range(pairs)]).T
         yield {

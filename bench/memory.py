@@ -102,7 +102,7 @@ def shared_network() -> dict[str, object]:
 
 
 def epochs() -> Iterator[dict[str, object]]:
-    """Compare an epoch of logistic regression."""
+    """Compare an epoch of logistic regression; what is right is the mean over the seeds."""
     rows, targets = data()
     test, answers = rows[N_ROWS:], targets[N_ROWS:]
     rows, targets = rows[:N_ROWS], targets[:N_ROWS]
@@ -113,11 +113,10 @@ def epochs() -> Iterator[dict[str, object]]:
         held = problem.packed(np.dtype(dtype))  # once for all runs
         theirs, free = rows.astype(dtype), free_processors(n_threads)
         pairs = [(ours(problem, dtype, i), sklearns(theirs, targets, i)) for i in range(REPEATS)]
-        (took, model), (plain, other) = (
-            min(each, key=itemgetter(0)) for each in zip(*pairs, strict=True)
-        )
+        measured = [[(t, np.mean(np.sign(test @ x) == answers)) for t, x in pair] for pair in pairs]
+        took, plain = np.min(measured, axis=0)[:, 0]
         in_order = min(sklearns(theirs, targets, i, shuffle=False)[0] for i in range(REPEATS))
-        right = [f"{np.mean(np.sign(test @ x) == answers):.1%}" for x in (model, other)]
+        right = [f"{share:.2%}" for share in np.mean(measured, axis=0)[:, 1]]
         speeds = [f"{N_ROWS / seconds / 1e6:.2f}" for seconds in (took, plain, in_order)]
         yield {
             "job": f"sparse logistic SGD, {dtype}, {n_threads} threads, {free:.1f} CPUs free"

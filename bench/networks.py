@@ -28,15 +28,18 @@ def run(path: str | None) -> Iterator[dict[str, object]]:
     stepsizes = 0.01 * 1.3 ** np.arange(N_LANES)
     for dtype in ("float32", "float64"):
         seconds(trace, problem, stepsizes, dtype)
-        together = min(seconds(trace, problem, stepsizes, dtype) for _ in range(3))
-        single = min(
-            sum(seconds(trace, problem, stepsizes[i : i + 1], dtype) for i in range(N_LANES))
-            for _ in range(2)
-        )
+        turns = [
+            [
+                sum(seconds(trace, problem, some, dtype) for some in np.split(stepsizes, n_runs))
+                for n_runs in (1, N_LANES)
+            ]
+            for _ in range(5)
+        ]
+        together, single = np.median(turns, axis=0)
         yield {
             "job": f"replay a perceptron over {N_LANES} stepsizes, {STEPS} steps, {dtype}",
             "asgrad": f"{together:.2f} s together",
             "plain": f"{single:.2f} s one by one",
             "ratio": single / together,
-            "goal": 4.0,
+            "goal": 4.3,
         }

@@ -14,8 +14,8 @@ DIM, N_WORKERS, NOISE, STEPSIZE = 1729, 1000, 0.01, 0.05
 THRESHOLD = N_WORKERS // 8
 
 
-def loop(method: str, n_arrivals: int) -> tuple[int, float]:
-    """A plain heap loop that computes every gradient when its job is given out."""
+def loop(method: str, n_arrivals: int) -> float:
+    """Updates a second of a plain heap loop that computes a gradient when its job is given out."""
     rng = np.random.default_rng(0)
 
     def gradient(x: np.ndarray) -> np.ndarray:
@@ -47,7 +47,7 @@ def loop(method: str, n_arrivals: int) -> tuple[int, float]:
                 x = x - STEPSIZE * batch / THRESHOLD
                 steps, gathered, batch = steps + 1, 0, np.zeros(DIM)
         heapq.heapreplace(heap, (now + seconds(worker), worker, steps, gradient(x)))
-    return steps, time.perf_counter() - start
+    return steps / (time.perf_counter() - start)
 
 
 def ours(method: ag.Method, steps: int, n_lanes: int) -> float:
@@ -62,23 +62,23 @@ def ours(method: ag.Method, steps: int, n_lanes: int) -> float:
 
 def cases() -> Iterator[tuple[str, ag.Method, int, int, float]]:
     """Yield name, method, arrivals for the plain loop, steps for ours, goal."""
-    yield "pure", ag.methods.Pure(), 20_000, 40_000, 4.0
+    yield "pure", ag.methods.Pure(), 20_000, 40_000, 10.0
     yield "ringmaster", ag.methods.Ringmaster(max_delay=THRESHOLD), 20_000, 20_000, 20.0
-    yield "rennala", ag.methods.Rennala(batch=THRESHOLD), 20_000, 400, 15.0
+    yield "rennala", ag.methods.Rennala(batch=THRESHOLD), 20_000, 400, 27.0
 
 
 def run(path: str | None) -> Iterator[dict[str, object]]:
-    """Measure one stepsize, and ten at once; the plain loop runs ten one after the other."""
+    """Measure one stepsize, and ten at once, by turns with the plain loop; the best counts."""
     for name, method, arrivals, steps, goal in cases():
-        n_steps, took = loop(name, arrivals)
         for n_lanes in (1, 10):
             ours(method, 2, n_lanes)
-            rate = max(ours(method, steps, n_lanes) for _ in range(3))
+            pairs = [(ours(method, steps, n_lanes), loop(name, arrivals)) for _ in range(3)]
+            rate, plain = np.max(pairs, axis=0)
             what = "one stepsize" if n_lanes == 1 else f"{n_lanes} stepsizes"
             yield {
                 "job": f"quadratic, d = {DIM}, n = {N_WORKERS}, {name}, {what}",
                 "asgrad": f"{rate:.0f} updates/s",
-                "plain": f"{n_steps / took:.0f} updates/s",
-                "ratio": rate * took / n_steps,
+                "plain": f"{plain:.0f} updates/s",
+                "ratio": rate / plain,
                 "goal": goal,
             }

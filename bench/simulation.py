@@ -46,7 +46,7 @@ def run(path: str | None) -> Iterator[dict[str, object]]:
     """Measure."""
     ours(2, 100, True)
     loop = plain(100, 300_000)
-    for n_workers, record, goal in ((100, True, 5e6), (100, False, 10e6), (1_000_000, True, 1e6)):
+    for n_workers, record, goal in ((100, True, 10e6), (100, False, 10e6), (1_000_000, True, 3e6)):
         rate = ours(n_workers, 5_000_000, record)
         what = "whole trace" if record else "statistics only"
         yield {

@@ -86,5 +86,5 @@ def run(path: str | None) -> Iterator[dict[str, object]]:
             "asgrad": f"{rate:.0f} updates/s; free loops reach {most:.2f}×",
             "plain": f"{plain:.0f} updates/s (one thread)",
             "ratio": float(ratio),
-            "goal": 1.8 if plain < 1000 else None,
+            "goal": 1.9 if plain < 1000 else None,
         }

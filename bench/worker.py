@@ -35,8 +35,8 @@ def local_steps(name: str, problem: ag.Problem) -> dict[str, object]:
         for draw in range(N_LOCAL):
             compute(x, draw, out)
 
-    together = shortest(lambda: compute(x, 0, out, N_LOCAL), 200)
-    apart = shortest(singly, 200)
+    ways = lambda: compute(x, 0, out, N_LOCAL), singly
+    together, apart = np.min([[shortest(way, 10) for way in ways] for _ in range(20)], axis=0)
     return {
         "job": f"{N_LOCAL} local steps, {name}, beside {N_LOCAL} gradients",
         "asgrad": f"{together * 1e6:.0f} µs",
