@@ -37,6 +37,8 @@ class Facts:
     failures: list[str]
     due: float = math.nan
     """When the next evaluation is due; NaN before the first."""
+    evaluated: int = -1
+    """The step whose model was evaluated last because that was due, not because a run ended."""
     workers: Any = None
     """What the session of the workers wants to know when the run goes on."""
 
@@ -74,8 +76,6 @@ class Live:
         self._status: Ending | None = None
         self._error: BaseException | None = None
         self._whole = True
-        self._evaluated = -1
-        """The step whose model was evaluated last."""
         self._n_events = 0
 
     def interrupt(self) -> None:
@@ -107,7 +107,6 @@ class Live:
             if math.isnan(self.facts.due):
                 self._evaluate(now)
             else:
-                self._evaluated = evaluator.done[-1][0] if evaluator.done else -1
                 self.facts.due = min(self.facts.due, now + self.bounds.evaluate_every)
             if self.server.has_begun:
                 self._status = self._reached(now)
@@ -148,13 +147,13 @@ class Live:
     @property
     def _is_evaluated(self) -> bool:
         """Whether the model is still the one that was evaluated last."""
-        return self.server.n_steps == self._evaluated
+        return self.server.n_steps == self.facts.evaluated
 
     def _evaluate(self, now: float) -> None:
         """Have the model evaluated, unless it is still the same."""
         if not self._is_evaluated:
             self.evaluator.ask(self.server.n_steps, now, self.server.snapshot_of_model())
-            self._evaluated = self.server.n_steps
+            self.facts.evaluated = self.server.n_steps
         self.facts.due = now + self.bounds.evaluate_every
 
     def deliver(self, events: Sequence[Event]) -> bool:
