@@ -12,6 +12,9 @@ from hypothesis import strategies as st
 
 import asgrad as ag
 from asgrad.errors import AsgradWarning
+from asgrad.kernels import compiled
+from asgrad.methods import decisions
+from asgrad.methods.base import RULE, CompiledMethod, Opening
 from asgrad.registry import catalogue
 from asgrad.training import Ending
 from asgrad.training.checkpoint import list_checkpoints
@@ -97,6 +100,33 @@ def test_what_rounding_takes_is_put_back_alike():
 def test_a_worker_that_needs_no_time_is_played_alike(method):
     """Nobody else gets a turn if it is given job after job."""
     check(method, ag.times.Fixed(scale=[0.3, 0.0, 0.3, 0.1]), jobs=45)
+
+
+@compiled(RULE)
+def _restart_once(state, worker, read_step, step, out):
+    """Pure, which restarts worker 1 at its first step."""
+    decisions.apply(out, 1.0)
+    decisions.take_step(out)
+    if step == 0:
+        decisions.restart(out, 1)
+    decisions.assign(out, worker)
+
+
+class InTurns(CompiledMethod):
+    """Two jobs, for which all take turns."""
+
+    name = "in-turns"
+
+    def begin(self, n_workers, seed):
+        return Opening(np.zeros(1, np.int64), np.arange(2), _restart_once, 0, takes_turns=True)
+
+
+def test_who_is_restarted_and_has_to_wait_for_its_turn_finishes_nothing():
+    """At 1 the jobs of 1 and 0 go to 2 and 3, which have waited longer; so nothing ends at 1.5. At
+    10 it is their turn again."""
+    trace = check(InTurns(), ag.times.Fixed([1.0, 1.5, 9.0, 9.0]), steps=5).trace
+    assert trace.step_times.tolist() == [1, 10, 10, 11, 11.5]
+    assert trace.jobs.worker.tolist() == [0, 1, 2, 3, 1, 0, 2, 3]
 
 
 class Whim(ag.Method):
@@ -396,6 +426,18 @@ def test_gradients_of_jobs_that_are_called_off_are_not_computed():
     )
     assert run.trace.header.end_time == 20.0
     assert computed == [(0, 0), *((0, draw) for draw in range(20))]  # the first compiles
+
+
+@pytest.mark.parametrize("limit", [{"steps": 5}, {"steps": 11}, {"until_time": 3.1}])
+def test_the_evaluation_at_a_runs_end_moves_none_of_those_after_it(limit, tmp_path):
+    """The next is due before another step is taken."""
+    pytest.importorskip("safetensors")
+    problem, kept = ag.problems.Tridiagonal(4, n_workers=3), ag.Checkpoints(tmp_path)
+    options = {"workers": ag.Virtual("linear"), "evaluate_every": 3.3}
+    whole = ag.train(problem, "pure", 0.1, steps=40, **options)
+    short = ag.train(problem, "pure", 0.1, checkpoints=kept, **limit, **options)
+    rest = ag.train(problem, "pure", 0.1, steps=40, checkpoints=kept, resume=True, **options)
+    assert rest.steps.tolist() == sorted({*whole.steps, short.trace.n_steps})
 
 
 def test_a_checkpoint_is_resumed_with_the_same_times_only(tmp_path, refused):

@@ -121,7 +121,7 @@ class Books:
             presence=np.zeros(n_workers, PRESENCE),
             limits=_limits(n_workers, opening),
             out=out,
-            starting=np.empty(out.shape[0] + 2, np.int64),
+            starting=np.empty(2 * out.shape[0] + 2, np.int64),  # a restart may name two
             waiting=np.empty(0, WAITING),
             works=np.empty(0, np.int16) if works is None else works,
             alarms=opening.alarms.copy(),
@@ -184,7 +184,7 @@ class Books:
         waiting = larger(ledger.waiting, coming)
         self.ledger = self.ledger._replace(
             waiting=waiting,
-            starting=larger(ledger.starting, coming + ledger.out.shape[0] + 2),
+            starting=larger(ledger.starting, coming + 2 * ledger.out.shape[0] + 2),
         )
         if self.record:
             self._grow_tables(coming)

@@ -80,7 +80,7 @@ def carry_out(ledger, record, live, deferred, now):
             drop_job(ledger, record, live, slot)
         elif code in (CANCEL, RESTART):
             cancel_jobs(ledger, record, live, target, now)
-            n_cancels += 1
+            n_cancels += code == CANCEL or ledger.idle.size > 0
         elif code == HOLD:
             hold_job(ledger, record, live, slot, target)
         elif code == WEIGH:
@@ -93,10 +93,10 @@ def carry_out(ledger, record, live, deferred, now):
             counts[0]["n_alarmed"] += 1
         if code in (ASSIGN, RESTART):  # once here: it is inlined, and compiled, at every place
             assign(ledger, record, live, deferred, target, int(out[i, 2]), now)
-    # Last those that may be left without work.
+    # Last those that may be left without work: where workers take turns, by a restart as well.
     n_starting = counts[0]["n_starting"]
     for i in range(1, int(out[0, 0]) + 1 if n_cancels > 0 else 1):
-        if int(out[i, 0]) == CANCEL:
+        if int(out[i, 0]) == CANCEL or (int(out[i, 0]) == RESTART and ledger.idle.size > 0):
             starting[n_starting] = int(out[i, 1])
             n_starting += 1
     if arrived >= 0:
