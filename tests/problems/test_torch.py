@@ -150,6 +150,13 @@ class Centred(nn.CrossEntropyLoss):
         return super().forward(scores - scores.mean(0), labels)
 
 
+def squared() -> nn.Module:
+    """PyTorch's own cross-entropy, of which a hook makes its square."""
+    loss = nn.CrossEntropyLoss()
+    loss.register_forward_hook(lambda module, given, value: value**2)
+    return loss
+
+
 @pytest.mark.parametrize(
     ("loss", "outputs", "targets"),
     [
@@ -163,8 +170,9 @@ class Centred(nn.CrossEntropyLoss):
             torch.arange(12) % 3,
         ),
         (Centred(), (3,), torch.arange(12) % 3),
+        (squared(), (3,), torch.arange(12) % 3),
     ],
-    ids=["classes", "shares", "two a row", "rows as classes", "weighted", "derived"],
+    ids=["classes", "shares", "two a row", "rows as classes", "weighted", "derived", "hooked"],
 )
 def test_the_cross_entropy_of_all_lanes_at_once_is_that_of_each(loss, outputs, targets):
     """Also beside a lane that has diverged."""

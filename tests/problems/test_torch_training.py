@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import weakref
+from functools import partial
 
 import numpy as np
 import pytest
@@ -375,3 +376,52 @@ def test_only_those_who_compute_have_a_copy_of_the_module(recipe, monkeypatch):
         on_step=lambda step, now: most.append(len(alive)),
     )  # fmt: skip
     assert max(most) <= 2
+
+
+def noisy(inputs, rng, deviation=0.1):
+    """Inputs with noise."""
+    return inputs + deviation * float(rng.normal())
+
+
+@pytest.mark.parametrize(
+    ("then", "now", "said"),
+    [
+        (
+            {"loss": nn.CrossEntropyLoss()},
+            {"loss": nn.CrossEntropyLoss(label_smoothing=0.1)},
+            "loss.label_smoothing = 0.0, this one has 0.1",
+        ),
+        (
+            {"loss": nn.CrossEntropyLoss(torch.ones(2))},
+            {"loss": nn.CrossEntropyLoss(torch.tensor([1.0, 2.0]))},
+            "other loss.weight",
+        ),
+        (
+            {"loss": partial(nn.functional.cross_entropy, ignore_index=-1)},
+            {"loss": partial(nn.functional.cross_entropy, ignore_index=-2)},
+            "loss.ignore_index = -1, this one has -2",
+        ),
+        (
+            {"loss": nn.CrossEntropyLoss(), "augment": partial(noisy)},
+            {"loss": nn.CrossEntropyLoss(), "augment": partial(noisy, deviation=0.2)},
+            "augment.deviation = 0.1, this one has 0.2",
+        ),
+    ],
+    ids=["smoothing", "weights", "partial", "augment"],
+)
+def test_a_run_goes_on_with_the_same_options_of_its_loss_only(then, now, said, tmp_path, refused):
+    """Near x_0 they may hardly change f, and nobody may have looked at it."""
+    pytest.importorskip("safetensors")
+    module, kept = nn.Linear(3, 2), ag.Checkpoints(tmp_path)
+    rows = torch.arange(24.0).view(8, 3).sin(), torch.arange(8) % 2
+
+    def train(options, steps):
+        problem = TorchProblem(module, data=rows, n_workers=1, **options)
+        return ag.train(
+            problem, "pure", 0.1, steps=steps, evaluate_every=None, checkpoints=kept,
+            resume=kept.begun,
+        )  # fmt: skip
+
+    train(then, 2)
+    assert said in refused(lambda: train(now, 4))
+    assert train(then, 4).trace.n_steps == 4

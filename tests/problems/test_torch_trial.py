@@ -748,3 +748,24 @@ def test_a_buffer_that_is_to_learn_is_warned_of():
     """Running statistics, with which nothing is learnt, are not."""
     with pytest.warns(AsgradWarning, match="learns with 0.scale, which it changes"):
         TorchProblem(nn.Sequential(Annealed()), CROSS, CLASSES, n_workers=2)
+
+
+class HalfHead(nn.Module):
+    """Its last layer is frozen, in bfloat16."""
+
+    def __init__(self):
+        super().__init__()
+        self.first, self.head = nn.Linear(5, 16), nn.Linear(16, 10).bfloat16().requires_grad_(False)
+
+    def forward(self, rows):
+        """Scores in bfloat16."""
+        return self.head(self.first(rows).relu().bfloat16())
+
+
+def test_a_mean_in_bfloat16_is_not_taken_for_a_sum_by_its_rounding(refused):
+    """With this seed the loss of eight rows and of the same twice are neighbouring numbers."""
+    torch.manual_seed(4)
+    module, rows = HalfHead(), (torch.randn(60, 5), torch.randint(0, 10, (60,)))
+    assert TorchProblem(module, nn.CrossEntropyLoss(), rows, n_workers=2, batch=8).dim == 96
+    summed = nn.CrossEntropyLoss(reduction="sum")
+    assert "must be a mean" in refused(lambda: TorchProblem(module, summed, rows, n_workers=2))

@@ -369,9 +369,10 @@ class FlatModule:
 
 
 def _is_cross_entropy(loss: Any) -> bool:
-    """Say whether a loss is PyTorch's own cross-entropy, and nothing that is derived from it."""
+    """Say whether a loss is PyTorch's own cross-entropy, and nothing that is made of it."""
     if type(loss) is torch.nn.CrossEntropyLoss:
-        return loss.reduction == "mean"
+        changes = (part for name, part in vars(loss).items() if name.endswith(("hooks", "forward")))
+        return loss.reduction == "mean" and not any(changes)
     return loss is torch.nn.functional.cross_entropy
 
 

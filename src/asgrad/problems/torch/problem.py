@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import copy
+import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
+from numbers import Real
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -361,7 +364,7 @@ class TorchProblem(ManyModels):
             )
 
     def parts(self) -> dict[str, Any]:
-        """Return what the numbers follow from; of functions no more than their names is known."""
+        """Return what the numbers follow from; of functions their names, and options."""
         module, test = self._module, self._evaluation.test
         frozen = [*module.buffers.values(), *module.module.parameters()]
         return {
@@ -370,6 +373,8 @@ class TorchProblem(ManyModels):
             "loss": _function_name(module.loss),
             "augment": _function_name(self._augment),
             "collate_fn": _function_name(self._collate),
+            **_options_of("loss", module.loss),
+            **_options_of("augment", self._augment),
             "module": np.frombuffer(without_addresses(f"{module.module!r}").encode(), np.uint8),
             "training": np.array([part.training for part in module.module.modules()]),
             "parameters": list(numbers_of(frozen)),
@@ -530,6 +535,26 @@ def _function_name(function: Any) -> str:
         return without_addresses(str(function))
     named = function if hasattr(function, "__qualname__") else type(function)
     return f"{named.__module__}.{named.__qualname__}"
+
+
+def _options_of(owner: str, function: Any) -> dict[str, Any]:
+    """Return the numbers that a function is set to: its defaults, or what an object was made with.
+
+    Other attributes may count calls, or keep what was computed last.
+    """
+    is_function = inspect.isroutine(function) or isinstance(function, partial)
+    try:
+        named = inspect.signature(function if is_function else type(function)).parameters
+    except (TypeError, ValueError):  # written in another language
+        return {}
+    found: dict[str, Any] = {}
+    for name, parameter in named.items():
+        value = parameter.default if is_function else getattr(function, name, parameter.empty)
+        if isinstance(value, torch.Tensor):
+            found[f"{owner}.{name}"] = list(numbers_of(value))
+        elif value is None or isinstance(value, Real):
+            found[f"{owner}.{name}"] = value
+    return found
 
 
 def _remedy(error: Exception, few: Batch, module: FlatModule) -> str:

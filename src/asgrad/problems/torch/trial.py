@@ -235,8 +235,10 @@ def check_that_loss_is_a_mean(
         with module.casting():
             return float(module.loss(pick(outputs, rows), targets))
 
-    every, tolerance = torch.arange(n_rows), 0.05 if module.autocast else 1e-3
     with torch.no_grad():
+        computed = module.losses(flat, *batch)[0], *module.frozen.values()
+        halves = module.autocast or any(part.element_size() <= 2 for part in computed)
+        every, tolerance = torch.arange(n_rows), 0.05 if halves else 1e-3
         if of_inputs(every) == of_inputs(every):
             sums = _sums(of_inputs, every, tolerance)
         else:
