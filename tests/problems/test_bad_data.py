@@ -46,6 +46,8 @@ NAN, INF = float("nan"), float("inf")
         ([[1, INF]], [1], ["finite", "inf", "row 0", "column 1"]),
         ([[1, -INF]], [1], ["finite", "-inf"]),
         (sparse.csr_matrix([[0, 0], [0, NAN]]), [1, -1], ["finite", "row 1", "column 1"]),
+        (sparse.csr_matrix(([1.0, 2], [0, -1], [0, 1, 2]), (2, 3)), [1, -1], ["indices", "(2, 3)"]),
+        (sparse.csc_array(([1.0, 2], [0, 7], [0, 1, 2]), (2, 2)), [1, -1], ["indices", "(2, 2)"]),
         (ROWS, [1, -1], ["one target a row", "(2,)", "4 rows"]),
         (ROWS, SIGNS[:, None], ["one target a row", "(4, 1)", "np.ravel(targets)"]),
         (ROWS, [1, -1, NAN, 1], ["targets", "finite", "nan", "row 2"]),

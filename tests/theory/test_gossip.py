@@ -234,6 +234,12 @@ def test_of_a_run_that_takes_too_long_a_theorem_speaks_of_its_beginning(monkeypa
     assert ag.gossip.ADPSGD("path").symbols_of_run(trace)["T_0"] == 10
 
 
+def test_meetings_of_workers_that_are_not_there_are_not_followed(refused):
+    trace = ag.simulate("ad-psgd", "linear", n_workers=3, steps=10)
+    wrong = replace(trace, jobs=trace.jobs._replace(worker=trace.jobs.worker - 1))
+    assert "worker must lie in" in refused(lambda: ag.gossip.ADPSGD().symbols_of_run(wrong))
+
+
 def test_the_rate_of_meetings_by_hand(refused):
     """Two workers in turns, both of whose gradients were taken at x_0: c is 0, then −½.
 

@@ -10,7 +10,7 @@ from asgrad.methods.decisions import apply, take_step
 def gather(state, size, count, out):
     """Apply the arrival with weight 1/b; at the b-th, take the step and return True.
 
-    state[size] is b, state[count] the arrivals since the last step.
+    state[size] is b, state[count] the arrivals since the last step; both places are >= 0.
     """
     apply(out, 1.0 / state[size])
     state[count] += 1

@@ -19,6 +19,7 @@ from asgrad.errors import (
     KindError,
     check_integer,
     check_positive,
+    in_one_line,
     legible,
     shown,
     unknown_name,
@@ -254,6 +255,14 @@ def _features(features: Any, name: str, where: _Where) -> sparse.csr_matrix:
         raise AsgradError(
             f"{name}: there must be at most {MOST_COLUMNS} columns, got {features.shape[1]}."
         )
+    if hasattr(features, "check_format"):  # SciPy builds them from any indices
+        try:
+            features.copy().check_format(full_check=True)
+        except ValueError as error:
+            raise AsgradError(
+                f"{name}: the indices of sparse features must lie within their shape "
+                f"{features.shape}, and rows follow one another: {in_one_line(error)}"
+            ) from error
     rows = sparse.csr_matrix(features, dtype=np.float64, copy=True)
     rows.sum_duplicates()
     bad = ~(np.abs(rows.data) <= LARGEST)
