@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import threading
+import time
 
 import numpy as np
 import pytest
@@ -14,6 +15,7 @@ from asgrad.errors import GradientError
 from asgrad.trace import Fate
 from asgrad.trace.consistency import check
 from asgrad.training.checkpoint import list_checkpoints, load_checkpoint
+from asgrad.training.evaluation import Evaluator
 from counting import Counting
 
 pytest.importorskip("safetensors")
@@ -212,3 +214,29 @@ def test_ctrl_c_keeps_the_run(tmp_path):
     assert more.trace.n_steps == run.trace.n_steps + 50
     assert (np.diff(more.trace.step_times) >= 0).all()
     np.testing.assert_array_equal(ag.replay(more.trace, softmax(), 0.05).models[:, 0], more.model)
+
+
+@pytest.mark.parametrize(("recipe", "workers"), [("pure", ag.SharedMemory()), ("d-psgd", None)])
+def test_what_is_done_before_threads_begin_is_no_time_of_the_run(
+    recipe, workers, monkeypatch, tmp_path
+):
+    """Such as to compile the evaluation; nor has a run any that goes on with nothing left to do."""
+    prepare = Evaluator.__init__
+
+    def slowly(*given, **named):
+        time.sleep(0.3)
+        prepare(*given, **named)
+
+    def train(steps, resume):
+        options = {"checkpoints": ag.Checkpoints(tmp_path), "resume": resume, "workers": workers}
+        return ag.train(softmax(), recipe, 0.1, steps=steps, **options).trace
+
+    monkeypatch.setattr(Evaluator, "__init__", slowly)
+    assert train(0, False).header.end_time == 0
+    ended = train(20, True).header.end_time
+    assert train(20, True).header.end_time == ended
+
+    began = []
+    monkeypatch.setattr(Evaluator, "ask", lambda *_: began.append(time.perf_counter()))
+    run = ag.train(softmax(), recipe, 0.1, steps=20, workers=workers)
+    assert run.trace.header.end_time <= began[-1] - began[0]  # x_0 and the last model

@@ -140,7 +140,7 @@ class Team:
         ]  # fmt: skip
         self.logs: list[np.ndarray] = []
         """What was handed in, in this order, each by one thread: arrays of `JOB`."""
-        self._zero = now()
+        self._zero, self._before = now(), 0.0  # the clock begins anew with the threads
         self._together = threading.Barrier(n_threads + 1)  # whoever looks on is one of them
         self._threads = [
             threading.Thread(target=self._run, args=(own,), daemon=True, name="asgrad-memory")
@@ -166,18 +166,17 @@ class Team:
         draws = np.bincount(log["worker"][arrived], minlength=self.n_threads)
         for own, memory, draw in zip(self._own, state["memories"], draws, strict=True):
             own.memory[:], own.cursor[DRAW] = memory, draw
-        self._zero = now() - int(1e9 * seconds)
+        self._before = seconds
 
     def start(self) -> None:
-        """Let the threads begin."""
-        seconds = self.clock()
+        """Let the threads begin, and the clock: to compile was no time of the run."""
         try:
             for thread in self._threads:
                 thread.start()
         except BaseException:  # there may be no more threads
             self._together.abort()
             raise
-        self._zero = now() - int(1e9 * seconds)
+        self._zero = now() - int(1e9 * self._before)
         self._meet()
 
     def pause(self) -> bool:
@@ -214,7 +213,7 @@ class Team:
         return True
 
     def clock(self) -> float:
-        """Return the seconds since the start."""
+        """Return the seconds of the run, once it has started."""
         return (now() - self._zero) / 1e9
 
     def state(self) -> dict[str, Any]:

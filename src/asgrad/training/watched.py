@@ -67,21 +67,22 @@ class Watched(ABC):
         BaseException
             What a gradient or an evaluation raised; the run is saved all the same.
         """
-        team = self.team
+        team, has_started = self.team, False
         try:
             with ctrl_c_ends(self):
                 self._evaluate(evaluator, self._began)
-                self._save(evaluator, keeper)
+                self._save(evaluator, keeper, self._began)
                 status = self._reached(evaluator, self._began)  # resumed past its limits
                 if status is None:
+                    has_started = True
                     team.start()
                     status = self._watch(evaluator, keeper)
         finally:
             team.stop()
-            end_time = team.clock()
+            end_time = team.clock() if has_started else self._began
             self._evaluate(evaluator, end_time)
             evaluator.close()
-            self._save(evaluator, keeper)
+            self._save(evaluator, keeper, end_time)
             if keeper:
                 keeper.close()
         for error in (team.error, evaluator.error):
@@ -102,16 +103,16 @@ class Watched(ABC):
                 due = now + self.bounds.evaluate_every
             if keeper and keeper.due(team.n_steps) and team.pause():
                 try:
-                    self._save(evaluator, keeper)
+                    self._save(evaluator, keeper, team.clock())
                 finally:
                     team.go_on()
             team.ended.wait(max(0.0, min(_LOOK, self.bounds.until_time - now)))
 
-    def _save(self, evaluator: Evaluator, keeper: Keeper | None) -> None:
+    def _save(self, evaluator: Evaluator, keeper: Keeper | None, now: float) -> None:
         """Have a checkpoint written, while no thread works."""
         if keeper is None:
             return
-        team, now = self.team, self.team.clock()
+        team = self.team
         facts = Facts(now, team.n_arrived, team.n_refused, list(self.failures))
         journal = [Part.of(log, np.empty(0, SAID)) for log in team.logs]
         seen = {"evaluations": list(evaluator.done)}
