@@ -226,6 +226,15 @@ def test_a_comparison_says_what_workers_sent_one_another():
     assert sent.endswith(": d-psgd 24 kB; choco:share=0.2+top-k:k=10 3.6 kB.")
 
 
+def test_defacto_sends_whole_sums_whatever_its_gradients_were_cut_to():
+    """On a path of three the sum goes two edges up, and the mean down: 4 · 5 vectors of 800 B."""
+    problem = ag.problems.Quadratic(np.linspace(0.1, 1, 100), n_workers=3)
+    methods = ["defacto:path+top-k:k=10"]
+    found = ag.compare(problem, "fixed", methods, steps=5, seeds=1, stepsizes=[0.1])
+    (sent,) = (note for note in found.notes if "Sent from worker to worker" in note)
+    assert sent.endswith("top-k:k=10 16 kB.")
+
+
 def test_meetings_at_one_moment():
     """0.1 + 0.1 + 0.1 and 0.3 are one to the clock, and the trace has one number for both."""
     trace = ag.simulate("ad-psgd:ring", "fixed:scale=0.1/0.3/0.7", n_workers=3, steps=60)

@@ -406,7 +406,9 @@ class Question:
         for recipe in self.recipes:
             counts = [traces[Key(panel, recipe.label, seed)].n_sent for seed in self.seeds]
             if any(counts):
-                vector = self._vector_bytes(panel, recipe)
+                # With one model for all it is sums of codes that travel, and those are whole.
+                has_own = isinstance(recipe.method, Gossip) and recipe.method.own_models
+                vector = self._vector_bytes(panel, recipe if has_own else Recipe(recipe.method))
                 found[recipe.label] = in_bytes(vector * float(np.mean(counts)))
         return "; ".join(f"{label} {said}" for label, said in found.items())
 

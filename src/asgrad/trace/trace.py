@@ -117,7 +117,8 @@ class Trace:
     def n_sent(self) -> int:
         """How many vectors workers without a server sent one another.
 
-        Each has a model's size, or that of its code where the recipe has an encoder.
+        Each has a model's size, or that of its code where they have models of their own, and the
+        recipe an encoder.
         """
         rows = self.mixings
         return int(2 * ((rows.end_step - rows.first_step) * rows.vectors).sum())
