@@ -663,12 +663,19 @@ def test_systems_stand_side_by_side():
     """As many rows as were asked for, with what landed of faults."""
     told = asgrad("consistency", "--systems", "sync sync+faults:n=2 atomic", "--workers", "4",
                   "--steps", "50").stdout.splitlines()  # fmt: skip
-    rows = [line.split() for line in told[-3:]]
+    rows = [line.split() for line in told if "had no part" not in line][-3:]
     assert [row[0] for row in rows] == ["sync", "sync+faults:n=2", "atomic"]
     assert rows[0][1:4] == ["0", "0", "0"]
     assert "100" in rows[1]
     told = asgrad("simulate", "sync+sign+faults:n=2", "--workers", "4", "--steps", "50")
     assert "\n100 messages were lost or late\n" in told.stdout
+
+
+def test_workers_that_were_never_heard_are_named():
+    """One step of pure is one worker's, one of sync everybody's."""
+    told = asgrad("consistency", "--systems", "sync pure", "--workers", "4", "--steps", "1").stdout
+    assert "pure: 3 workers had no part in any step" in told
+    assert told.count("had no part") == 1
 
 
 @pytest.mark.parametrize("ended_by", [DivergedError("it diverged."), KeyboardInterrupt()])

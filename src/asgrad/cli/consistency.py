@@ -10,6 +10,7 @@ import typer
 from asgrad.cli.options import Config, with_options
 from asgrad.cli.output import label, print_notes
 from asgrad.console import new_table, print_whole
+from asgrad.errors import counted
 from asgrad.experiments.config import ProblemConfig
 from asgrad.progress import progress_bar
 
@@ -70,3 +71,8 @@ def _print(found: list[Any]) -> None:
     for one in found:
         if one.found.bound == math.inf:
             print(f"{one.name}: nothing bounds B, {one.found.formula}.")
+        if one.n_unheard:
+            print(
+                f"{one.name}: {counted(one.n_unheard, 'worker')} had no part in any step; rows "
+                "that only they have were not seen (all have all with --split shared)."
+            )

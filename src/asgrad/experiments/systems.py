@@ -76,6 +76,8 @@ class System(NamedTuple):
     """f of the last model."""
     speed: float
     """Updates of the model a second; NaN where the run was in virtual time."""
+    n_unheard: int = 0
+    """Workers of which no gradient was used: a short run may be over before their turn comes."""
 
 
 def systems(
@@ -164,23 +166,22 @@ def _measured(
 ) -> System:
     """Train by one system, and say what it came to."""
     try:
-        found, model, speed = _trained(problem, stepsize, name, how, steps, seed)
+        return _trained(problem, stepsize, name, how, steps, seed)
     except DivergedError:
         nothing = Consistency(np.inf, np.inf, np.nan, np.inf, np.inf, "the run diverged")
         return System(name, nothing, np.inf, np.nan)
-    return System(name, found, problem.loss(model), speed)
 
 
 def _trained(
     problem: Problem, stepsize: float, name: str, how: _Live | None, steps: int, seed: int
-) -> tuple[Consistency, np.ndarray, float]:
-    """Train by one system; return how consistent it was, its last model, and its speed."""
+) -> System:
+    """Train by one system, which is not to diverge."""
     if how is None:
         layers = elastic.Layers(exchange=4.0)  # longer than the passes, so that some are late
         rounds = elastic.schedule(
             problem, stepsize, name, layers=layers, steps=steps, seed=seed, evaluations=1
         )
-        return rounds.consistency, rounds.model, np.nan
+        return System(name, rounds.consistency, problem.loss(rounds.model), np.nan)
     workers, recipe = how
     try:
         run = train(
@@ -191,4 +192,6 @@ def _trained(
         found = consistency(run.trace, problem, stepsize)
     except AsgradError as error:
         raise type(error)(f"{name}: {error}") from error
-    return found, run.model, run.trace.n_steps / max(float(run.trace.step_times[-1]), 1e-300)
+    speed = run.trace.n_steps / max(float(run.trace.step_times[-1]), 1e-300)
+    n_unheard = int((run.trace.summary.work_shares == 0).sum())
+    return System(name, found, problem.loss(run.model), speed, n_unheard)
