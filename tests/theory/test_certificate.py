@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pickle
 from collections import defaultdict
+from functools import partial
 
 import numpy as np
 import pytest
@@ -193,7 +194,33 @@ def test_of_jobs_of_several_gradients_a_model_counts_by_their_number():
     assert float(rate) == pytest.approx(4 / 3)
     assert rate.conditions[0].left == pytest.approx(2 / 4 + 2 / 4)  # D = 0, L η H = 1/2
     assert not found.violated
-    assert "views" not in str(found)
+    assert found.consistency.measured == 0  # one worker reads the model itself
+
+
+@pytest.mark.parametrize("part", ["accumulation", "local-steps:n=3+sign:feedback=true"])
+def test_of_jobs_of_several_gradients_b_is_said_too(part):
+    problem = ag.problems.Tridiagonal(5, n_workers=3)
+    trace = ag.simulate(f"pure+{part}", "linear", n_workers=3, steps=20)
+    alone = theory.consistency(trace, problem, 0.05)
+    assert alone.measured > 0
+    assert str(alone) in str(theory.certify(trace, problem, 0.05))
+
+
+@pytest.mark.parametrize(
+    ("recipe", "workers"),
+    [("pure", ag.Virtual("linear")), ("pure", ag.SharedMemory(scheme="locked")), ("d-psgd", None)],
+)
+def test_theory_measures_no_other_run_than_that_which_began_at_x0(
+    recipe, workers, refused, tmp_path
+):
+    problem, x0 = ag.problems.Tridiagonal(5, n_workers=2), np.full(5, 3.0)
+    ag.train(problem, recipe, 0.1, workers=workers, steps=20, x0=x0).trace.save(tmp_path / "t")
+    trace = ag.Trace.load(tmp_path / "t")
+    for measure in (theory.consistency, theory.certify, partial(theory.variation, period=2)):
+        said = refused(lambda measure=measure: measure(trace, problem, 0.1))
+        assert "must begin where the run did" in said
+    found = theory.consistency(trace, ag.problems.Tridiagonal(5, n_workers=2, x0=x0), 0.1)
+    assert found.gradient == pytest.approx(np.hypot(1.0, 0.75))  # ∇f(x0) = (1, 0, 0, 0, 3/4)
 
 
 def test_theorems_on_convex_f_ask_for_one_job_a_step_and_for_convexity():

@@ -22,10 +22,10 @@ from asgrad.stepsizes import Constant, Stepsize
 from asgrad.theorems import GRADIENT, Constants, Promise
 from asgrad.theorems.formulas import AnyRun, Delays
 from asgrad.theory.certificate import Certificate
-from asgrad.theory.consistency import NotFollowedError, check_plain, of_views
+from asgrad.theory.consistency import check_plain
 from asgrad.theory.constants import constants_of
 from asgrad.theory.findings import ARRIVALS, SEVERAL, Findings, holder_of, symbols_of_several
-from asgrad.theory.visited import Stages, check_evaluates, visit
+from asgrad.theory.visited import Stages, check_evaluates, check_start, visit
 from asgrad.trace import Trace
 
 
@@ -84,6 +84,7 @@ def certify(
     """
     check_kind("certify", "trace", trace, Trace, "ag.Trace.load(path)")
     check_problem("certify", problem)
+    check_start("certify", trace, problem)
     stepsize = check_positive("certify", "stepsize", stepsize)
     check_flag("certify", "along", along)
     recipe = _plain(trace)
@@ -120,12 +121,9 @@ def certify(
     if recipe.is_direct:  # first, since of equal promises the first is shown
         found.by_parts(recipe)
         found.by_asgrad(visited)
-    apart = None
-    try:
-        apart = of_views(visited.result, trace, problem)
+    apart = found.views_of(visited)
+    if apart is not None:
         found.by_views(recipe, max(apart.measured, apart.model))
-    except NotFollowedError as error:
-        found.left_out.append(str(error))
     return found.certificate(
         measured,
         steps.size,

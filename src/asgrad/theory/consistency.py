@@ -23,6 +23,7 @@ from asgrad.registry import build, label
 from asgrad.theorems import Theorem
 from asgrad.theory.kept_back import kept_back, n_missed
 from asgrad.theory.mixing import MOST_WORKERS, mixing_time
+from asgrad.theory.visited import check_start
 from asgrad.trace import Trace
 from asgrad.trace.tables import Fate
 
@@ -49,6 +50,7 @@ _OF_CODES = replace(
 )
 
 
+_FROM_THE_MODEL = "How far views were from the model itself says replay(..., views=True).views."
 _DIVERGED = "consistency: the run diverged; take a smaller stepsize."
 
 
@@ -170,6 +172,7 @@ def consistency(trace: Trace, problem: Problem, stepsize: float) -> Consistency:
         raise AsgradError("consistency: the run must have taken a step, it took none.")
     if not trace.header.replayable:
         return of_threads(trace)
+    check_start("consistency", trace, problem)
     result = replay(trace, problem, stepsize, evaluations=0, views=True)
     assert result.views is not None
     own_models = trace.header.own_models
@@ -243,7 +246,8 @@ def _check_lasting(parts: Parts) -> None:
     if others:
         raise AsgradError(
             "consistency: a gradient must move the model by a multiple of itself in the end, "
-            f"whatever else does; the run was made with {' and '.join(map(label, others))}."
+            "whenever it comes and whatever else does; the run was made with "
+            f"{' and '.join(map(label, others))}. {_FROM_THE_MODEL}"
         )
 
 

@@ -28,9 +28,11 @@ from asgrad.theory.certificate import Certificate
 from asgrad.theory.consistency import (
     OF_MODELS,
     Consistency,
+    NotFollowedError,
     lags_of,
     of_models,
     of_threads,
+    of_views,
     overlap,
     scheme_of,
     theorem_of,
@@ -210,9 +212,17 @@ class Findings:
             self.rates.append(SEVERAL.bound(symbols, self.stepsize))
         self.left_out.append("other theorems: they are about jobs of one gradient")
         run, steps = (self.trace, self.problem, self.stepsize), stages.steps
-        visited = visit(*run, steps[:0], seeds, evaluated=steps)
+        visited = visit(*run, steps[:0], seeds, evaluated=steps, views=True)
         measured = self.mean_square(visited.norms(steps), stages.summed(taken))
-        return self.certificate(measured, steps.size)
+        return self.certificate(measured, steps.size, consistency=self.views_of(visited))
+
+    def views_of(self, visited: Visited) -> Consistency | None:
+        """Return how far the views of a run with a server were; or note why nobody knows."""
+        try:
+            return of_views(visited.result, self.trace, self.problem)
+        except NotFollowedError as error:
+            self.left_out.append(str(error))
+            return None
 
     def of_models(self, recipe: Parts, stages: Stages, seeds: Any) -> Certificate:
         """Return what is known where workers have models of their own, of the mean of them."""

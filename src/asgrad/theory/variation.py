@@ -10,7 +10,7 @@ from asgrad.errors import AsgradError, check_flag, check_integer, check_kind, ch
 from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
 from asgrad.theory.gradients import Gradients
-from asgrad.theory.visited import Visited, visit
+from asgrad.theory.visited import Visited, check_start, visit
 from asgrad.trace import Trace
 from asgrad.trace.order import arrived, asked
 
@@ -104,6 +104,7 @@ def variation(
     """
     check_kind("variation", "trace", trace, Trace, "ag.Trace.load(path)")
     check_problem("variation", problem)
+    check_start("variation", trace, problem)
     check_positive("variation", "stepsize", stepsize)
     check_flag("variation", "assigned", assigned)
     looked = Periods(trace, period, n_periods, assigned)

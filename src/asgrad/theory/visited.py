@@ -11,8 +11,10 @@ import numpy as np
 from asgrad.errors import AsgradError
 from asgrad.machine import check_memory
 from asgrad.numerics import Result, replay
+from asgrad.numerics.replay import checked_start
 from asgrad.numerics.result import Status
 from asgrad.problems import Problem
+from asgrad.problems.fingerprint import hashed
 from asgrad.trace import Trace
 
 
@@ -72,6 +74,15 @@ class Visited:
     def norms(self, steps: np.ndarray) -> np.ndarray:
         """Return ‖∇f(x_s)‖ at steps that were evaluated, of shape (len(steps), n_lanes)."""
         return self.result.gradient_norm[np.searchsorted(self.result.steps, steps)]
+
+
+def check_start(owner: str, trace: Trace, problem: Problem) -> None:
+    """Refuse a run that began elsewhere than its problem does: another one would be measured."""
+    if trace.header.start and trace.header.start != hashed([checked_start(owner, problem, None)]):
+        raise AsgradError(
+            f"{owner}: the problem must begin where the run did, got a run to which train was "
+            "given another x0; build the problem with that x0."
+        )
 
 
 def check_evaluates(problem: Problem) -> None:

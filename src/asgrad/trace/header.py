@@ -59,6 +59,8 @@ class Header:
         Which machine took which worker's place when, where they have names.
     names : list of str
         What the workers are called in the table of their times; empty where they are numbers.
+    start : str
+        The SHA-256 of the x0 that `train` was given; empty where the run began at its problem's.
     """
 
     method: str
@@ -77,6 +79,7 @@ class Header:
     gradients: str = field(default="recomputed", metadata=_SKIPPED)
     nodes: list[list] = field(default_factory=list, metadata=_SKIPPED)
     names: list[str] = field(default_factory=list, metadata=_SKIPPED)
+    start: str = field(default="", compare=False, metadata=_SKIPPED)
 
     def __post_init__(self) -> None:
         if not self.recipe:

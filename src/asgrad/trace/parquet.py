@@ -32,7 +32,7 @@ from asgrad.trace.tables import (
 )
 
 _HEADER = "header.json"
-_LEFT_OUT = ("replayable", "own_models", "quantity", "gradients", "nodes", "names")
+_LEFT_OUT = ("replayable", "own_models", "quantity", "gradients", "nodes", "names", "start")
 """Fields of the header that are written only where they say something else than usual."""
 
 
@@ -181,6 +181,7 @@ def _check_header(header: Header, folder: Path) -> None:
         'quantity must be "gradient" or "delta"': header.quantity in ("gradient", "delta"),
         'gradients must be "recomputed", "stored" or "not kept"': header.gradients
         in ("recomputed", "stored", "not kept"),
+        "start must be a text": isinstance(header.start, str),
         "nodes must be a list": isinstance(header.nodes, list),
         "names must be texts, one for each worker or none": isinstance(header.names, list)
         and len(header.names) in (0, header.n_workers)

@@ -67,8 +67,8 @@ class Training:
     Attributes
     ----------
     trace : Trace
-        Replaying it with the same problem and stepsize gives back `model` bit for bit; where the
-        run diverged, with evaluations=0: else the replay ends where that shows.
+        Replaying it with the same problem, stepsize and x0 gives back `model` bit for bit; where
+        the run diverged, with evaluations=0: else the replay ends where that shows.
     model : numpy.ndarray
         float of shape (dim,).
     status : Ending
@@ -223,6 +223,7 @@ def train(
     start = checked_start("train", problem, x0)
     asked = Asked(problem, recipe, workers, float(stepsize), start, dtype, bounds, seed)
     settings = asked.settings(saved=checkpoints is not None)
+    began = "" if x0 is None else settings["x0"]
     never = evaluate_every is None or not problem.is_evaluated
     has_nodes = isinstance(decisions, Gossip) and decisions.own_models
     if isinstance(workers, SharedMemory) or has_nodes:
@@ -231,7 +232,7 @@ def train(
         alone.listen(**called)
         earlier = _before(checkpoints, settings | alone.bound, resume, alone.events)
         evaluator = earlier.evaluator(problem, dtype, start, resume, on_evaluation, never)
-        return _without_server(alone, evaluator, earlier, checkpoints, said)
+        return _without_server(alone, evaluator, earlier, checkpoints, said, began)
     earlier = _before(checkpoints, settings, resume)
     server, bound = asked.server(earlier.settings)
     earlier = earlier._replace(settings=earlier.settings | bound)
@@ -263,7 +264,7 @@ def train(
     server.sends = session.sends
     status, end_time = _played(run, session, evaluator, keeper)
     warn_of_empty_steps(decisions, server.n_steps, run.facts.n_arrived)
-    facts = {"bound": dict(bound), **session.facts()}
+    facts = {"bound": dict(bound), "start": began, **session.facts()}
     header = header_of(said, workers.times_label, server.n_workers, seed, end_time, status, **facts)
     return Training(
         trace=Trace.of(_tables(server, decisions, problem.n_workers), header, said),
@@ -303,16 +304,18 @@ def _without_server(
     earlier: _Earlier,
     checkpoints: Checkpoints | None,
     recipe: Recipe,
+    began: str,
 ) -> Training:
-    """Play a run of threads that share the model, or have one each."""
+    """Play a run of threads that share the model, or have one each; `began`: `Header.start`."""
     if earlier.state:
         run.restore(earlier.state, earlier.parts, earlier.facts)
     keeper = earlier.keeper(checkpoints, run.team.n_steps)
     with _way_on(keeper):
         status, end_time = run.play(evaluator, keeper)
     trace = run.trace(end_time, status)  # whose header names the parts as fitted to the problem
+    header = replace(trace.header, recipe=recipe.label, start=began)
     return Training(
-        trace=replace(trace, recipe=recipe, header=replace(trace.header, recipe=recipe.label)),
+        trace=replace(trace, recipe=recipe, header=header),
         model=run.team.look()[1][:, 0],
         status=status,
         stepsize=run.stepsize,
