@@ -4,7 +4,7 @@ BIN := .venv/bin
 # Processes share the tests by files; more than four would need more memory than they save time.
 SHARED := -n logical --maxprocesses 4 --dist loadgroup --no-loadscope-reorder
 
-.PHONY: compare test test-lowest check docs tables elastic soak bench clean same-python
+.PHONY: compare test test-bounds test-lowest check docs tables elastic soak bench clean same-python
 
 ## Compare the methods on the bundled digits; figures and tables land in runs/compare.
 compare: .venv/installed
@@ -24,6 +24,10 @@ check: test
 docs: .venv/installed-for-tests
 	$(BIN)/sphinx-build --fail-on-warning --keep-going --quiet docs build/docs
 	@echo "build/docs/index.html"
+
+## The tests with every index of every kernel looked at; after a change to kernels.
+test-bounds: .venv/installed-for-tests
+	NUMBA_BOUNDSCHECK=1 $(BIN)/pytest $(SHARED)
 
 ## The tests on the lowest versions of all that pyproject.toml asks for; a CI job of its own.
 test-lowest: .venv-lowest/installed

@@ -107,6 +107,7 @@ def test_code_of_what_returns_nothing_serves_calls_from_python_too(tmp_path, mon
     assert loaded.signature == declared
 
 
+@pytest.mark.skipif(bool(code_cache.numba.config.BOUNDSCHECK), reason="all looks at every index")
 def test_code_that_looks_at_every_index_stands_beside_that_which_does_not(line, monkeypatch):
     """Both are found again, whichever was made last."""
     assert line() == (30, 0)

@@ -2,7 +2,7 @@ import gc
 
 import numpy as np
 import pytest
-from numba import types
+from numba import config, types
 from numba.core.compiler import Flags
 from numba.core.errors import TypingError
 
@@ -58,6 +58,7 @@ def as_ours(function):
     return function
 
 
+@pytest.mark.skipif(bool(config.BOUNDSCHECK), reason="it goes beyond an array on purpose")
 def test_an_index_that_is_computed_counts_from_the_end_for_users_alone():
     def theirs(x, i):
         return x[i]
