@@ -469,3 +469,42 @@ def test_several_backward_passes_make_one_step():
     backward(plain, 1)
     torch.optim.SGD(plain.parameters(), lr=0.1).step()
     assert np.array_equal(vector(module), vector(plain))
+
+
+@pytest.mark.parametrize("how", ["scaler", "fused", "data"])
+def test_changes_of_gradients_that_no_version_counts_are_refused_too(how, refused):
+    """They would be passed over: a step 128 times too long, say."""
+    module = three_layers().float()
+    optimizer = torch.optim.SGD(module.parameters(), lr=0.1, fused=how == "fused")
+    ag.elastic.Scheduler(module, optimizer)
+    scaler = torch.amp.GradScaler("cpu", init_scale=128.0, enabled=how != "data")
+    scaler.scale(module(torch.ones(2, 6)).square().mean()).backward()
+    if how == "data":
+        module[0].weight.grad.data.clamp_(-1e-4, 1e-4)
+    assert "gradients must stay as they are" in refused(lambda: scaler.step(optimizer))
+
+
+@pytest.mark.parametrize("steps_the_rest", [False, True])
+def test_what_a_second_optimizer_steps_is_said_not_to_be_averaged(
+    steps_the_rest, monkeypatch, recwarn
+):
+    """Once; layers that nobody steps may have gradients."""
+    module, begin = three_layers(), Processes.__init__
+
+    def as_two(processes, timeout):
+        begin(processes, timeout)
+        processes.count = 2
+
+    monkeypatch.setattr(Processes, "__init__", as_two)
+    monkeypatch.setattr(Processes, "check_alike", lambda *_: None)
+    optimizer, other = (torch.optim.SGD(module[i].parameters(), lr=0.1) for i in (4, 0))
+    scheduler = ag.elastic.Scheduler(module, optimizer)
+    scheduler._processes.count = 1
+    for step in range(4):
+        backward(module, step)
+        optimizer.step()
+        if steps_the_rest:
+            other.step()
+    said = [str(each.message) for each in recwarn]
+    assert len(said) == steps_the_rest
+    assert all("0.weight is not the optimizer's, and changes" in text for text in said)

@@ -50,8 +50,8 @@ class Part:
     tensors: list[torch.nn.Parameter]
     groups: list[int]
     """Of the optimizer, that of each of them."""
-    ready: dict[int, tuple[torch.Tensor, int]] = field(default_factory=dict)
-    """Those whose gradient of this step is complete: that, and its version."""
+    ready: dict[int, tuple[torch.Tensor, tuple[int, str]]] = field(default_factory=dict)
+    """Those whose gradient of this step is complete: that, and its `mark_of`."""
     norm: float = 0.0
     """Of this process's gradient of the last step."""
     under_way: deque[Exchange] = field(default_factory=deque)
@@ -76,8 +76,8 @@ class Part:
     def was_changed(self) -> bool:
         """Whether somebody has changed a gradient after it was complete."""
         return any(
-            self.tensors[i].grad is not gradient or gradient._version != version
-            for i, (gradient, version) in self.ready.items()
+            self.tensors[i].grad is not gradient or mark_of(gradient) != mark
+            for i, (gradient, mark) in self.ready.items()
         )
 
     def lines(self) -> list[str]:
@@ -134,6 +134,12 @@ class Part:
     def copied(self) -> list[torch.Tensor]:
         """Return a copy of the parameters."""
         return [tensor.detach().clone() for tensor in self.tensors]
+
+
+def mark_of(gradient: torch.Tensor) -> tuple[int, str]:
+    """Return what changes with a gradient: its version, and its length, since versions miss what is
+    written through `.data` or by a GradScaler."""
+    return gradient._version, float(torch.linalg.vector_norm(gradient.detach())).hex()
 
 
 def parts_of(module: torch.nn.Module, optimizer: torch.optim.Optimizer) -> list[Part]:

@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 
 from asgrad.elastic.log import Log
-from asgrad.elastic.parts import Exchange, Part, parts_of
+from asgrad.elastic.parts import Exchange, Part, mark_of, parts_of
 from asgrad.elastic.processes import Processes
 from asgrad.elastic.record import Rounds
 from asgrad.elastic.rules import Rule, rule_of
@@ -41,9 +41,12 @@ class Scheduler:
     - Several backward passes a step stand in `no_sync`, but for the last.
     - A parameter without a gradient counts as zero; it does not step if it has none anywhere.
     - Buffers (BatchNorm's) are each process's own until `finish` gives all those of process 0.
-    - Gradients cannot be changed between `backward` and `step`, as by clipping: they are under way.
-      Hooks of parameters may do so before (`parameter.register_hook(lambda g: g.clamp(-1, 1))`).
-      After `step` `grad` is what this process has computed, not the mean.
+    - Gradients cannot be changed between `backward` and `step`, as by clipping or a GradScaler:
+      they are under way. Hooks of parameters may do so before
+      (`parameter.register_hook(lambda g: g.clamp(-1, 1))`). After `step` `grad` is what this
+      process has computed, not the mean.
+    - Only what this one optimizer steps is averaged. Its hooks are also called whenever some layers
+      take their step, so that they may be called several times a step.
     - All processes take as many steps; otherwise all end with an error.
 
     Parameters
@@ -123,6 +126,12 @@ class Scheduler:
         lines = (line for part in self._parts for line in part.lines())
         self._processes.check_alike([self.rule.label, *lines, *_settings_of(optimizer)])
         self._processes.share([*module.parameters(), *module.buffers()])
+        own = set(map(id, self._tensors))
+        self._others = [
+            (name, tensor, tensor._version)
+            for name, tensor in module.named_parameters()
+            if id(tensor) not in own and self._processes.count > 1
+        ]
         self._module, self._steps = module, Steps(optimizer)
         self._log = Log(self.rule, measure, isinstance(optimizer, torch.optim.SGD))
         self._n_steps = 0
@@ -170,7 +179,8 @@ class Scheduler:
         self._send_the_rest(takes_part=False)  # meets what is not there: another's next step
         while self._under_way:
             self._await(self._under_way.popleft(), n_taking_part=0)
-        size = np.linalg.norm([float(tensor.detach().double().norm()) for tensor in self._tensors])
+        trained = [*self._tensors, *(one for one in self._module.parameters() if one.requires_grad)]
+        size = np.linalg.norm([float(each.detach().double().norm()) for each in trained])
         sizes = self._processes.gathered(np.array([size]))
         if np.ptp(sizes) > 1e-6 * sizes.max():
             mention(
@@ -313,7 +323,7 @@ class Scheduler:
                 f"Scheduler: gradients must be dense, got a sparse one of {part.name}; make the "
                 "layer with sparse=False."
             )
-        part.ready[index] = tensor.grad, tensor.grad._version
+        part.ready[index] = tensor.grad, mark_of(tensor.grad)
         if not part.is_ready:
             return
         if self._n_steps == 0:
@@ -377,17 +387,20 @@ class Scheduler:
             return
         if any(given is not None for given in (*arguments[1:], *named.values())):
             raise AsgradError("Scheduler: optimizer.step must be called without a closure.")
-        if any(part.was_changed for part in self._parts):
+        is_scaled = getattr(optimizer, "grad_scale", None) is not None  # a fused one would unscale
+        if is_scaled or any(part.was_changed for part in self._parts):
             raise AsgradError(
                 "Scheduler: gradients must stay as they are between backward and step, since they "
                 "are under way by then; got some that were changed. Clip each as it is computed: "
-                "parameter.register_hook(lambda g: g.clamp(-1, 1))."
+                "parameter.register_hook(lambda g: g.clamp(-1, 1)); in place of a GradScaler take "
+                "bfloat16, which needs none."
             )
         if self._steps.has_others(self._parts):
             raise AsgradError(
                 "Scheduler: the optimizer must step the parameters that it had in the beginning, "
                 "got a gradient of another; finish, and make a new Scheduler."
             )
+        self._warn_of_others()
         self._send_the_rest(takes_part=True)
         groups = self._steps.groups()
         for exchange in self._under_way:
@@ -403,6 +416,17 @@ class Scheduler:
         self._gradients = [tensor.grad for tensor in self._tensors]
         set_gradients(self._tensors, [None] * len(self._tensors))
         self._n_steps_within = 1
+
+    def _warn_of_others(self) -> None:
+        """Say, once, where somebody else steps parameters, whose gradients nobody averages."""
+        for name, tensor, version in self._others:
+            if tensor.grad is not None and tensor._version != version:
+                self._others = []
+                mention(
+                    f"Scheduler: {name} is not the optimizer's, and changes; its gradients are not "
+                    "averaged, so that processes go apart. Give one optimizer all, in groups."
+                )
+                return
 
     def _after_step(self, optimizer: Any, arguments: Any, named: Any) -> None:
         """Give the gradients back, which are the caller's."""

@@ -91,6 +91,9 @@ def _work(problem: TorchProblem, settings: _Settings) -> tuple[Rounds, float, np
     module = problem.module_at(problem.x0).train()
     trained = [each for each in module.parameters() if each.requires_grad]
     optimizer = torch.optim.SGD(trained, lr=settings.stepsize, momentum=settings.momentum)
+    # The first takes longest: it is no time of the run, for which all meet in the next line.
+    first = generator(job_stream(key, worker, 0))
+    problem.sampled_loss(problem.module_at(problem.x0).train(), worker, 0, first).backward()
     scheduler = Scheduler(module, optimizer, settings.rule, timeout=settings.timeout)
     begun = time.perf_counter()
     for step in range(settings.steps):
