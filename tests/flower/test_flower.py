@@ -819,3 +819,31 @@ def test_threads_end_with_a_run():
         return [one.name for one in set(threading.enumerate()) - before]
 
     until(lambda: not any(name.startswith("asgrad-") for name in left()))
+
+
+@pytest.mark.parametrize("other", [{"weighted_by_key": None}, {"jobs_per_node": 2}])
+def test_a_run_goes_on_with_its_clients_weighed_as_they_were(other, tmp_path, refused):
+    started(federation(2), n=2, folder=tmp_path, jobs=4)
+    said = refused(
+        lambda: started(federation(2), n=2, nodes=other, folder=tmp_path, jobs=8, resume=True)
+    )
+    assert f"must have the same {next(iter(other))}" in said
+
+
+def test_a_test_loss_is_one_and_an_old_loss_is_not_the_last(tmp_path):
+    losses = MetricRecord({"train_loss": 1.0, "test_loss": 2.0})
+    run = started(federation(), folder=tmp_path, jobs=4, evaluate_fn=lambda *_: losses).run
+    assert (run.loss[-1], run.test_loss[-1]) == (1.0, 2.0)
+    assert "loss 1" in repr(run)
+    assert "loss" not in repr(started(federation(), folder=tmp_path, jobs=8, resume=True).run)
+
+
+@pytest.mark.parametrize(
+    ("recipe", "n_said"), [("sync", 0), ("sync+sgd:weight_decay=0.01", 1), ("sync+clip", 1)]
+)
+def test_whole_numbers_that_are_taken_for_weights_are_warned_of(recipe, n_said, monkeypatch):
+    said = []
+    monkeypatch.setattr(asgrad.flower.run.LOG, "warning", lambda *words: said.append(words))
+    start = record_of(w=np.ones(2), position_ids=np.arange(3))
+    ag.Flower(recipe, 1).start(federation(1), start, jobs=1)
+    assert [words[1] for words in said] == ["position_ids"] * n_said

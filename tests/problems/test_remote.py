@@ -144,3 +144,20 @@ def test_nothing_is_evaluated_where_nothing_can_be():
     result = ag.replay(trace, Remote(ARRAYS, 2), 1.0, evaluations=5)
     assert result.steps.size == 0
     np.testing.assert_array_equal(result.models[:, 0], Remote(ARRAYS, 2).x0)
+
+
+def test_a_client_that_changes_nothing_has_moved_nothing():
+    """Whatever the server has that does not show in the types of the arrays yet."""
+    problem = Remote(ARRAYS, 2)
+    x = (problem.x0 + 1e-4).astype(problem.dtype)
+    assert not problem.moved(x, problem.arrays(x)).any()
+
+
+def test_whole_numbers_stay_what_they_are_and_within_their_type(refused):
+    large = np.array([123_456_789, 2**31 - 1], "int32")
+    problem = Remote({"w": np.ones(1, "float32"), "n": large}, 1)
+    assert problem.arrays(problem.x0.astype(problem.dtype))["n"].tolist() == large.tolist()
+    small = Remote({"bytes": np.zeros(2, "uint8"), "flags": np.zeros(2, bool)}, 1)
+    found = small.arrays(np.array([260.0, -4.0, -0.9, 1.7], "float32"))
+    assert (found["bytes"].tolist(), found["flags"].tolist()) == ([255, 0], [False, True])
+    assert "at most 2^53" in refused(lambda: Remote({"seed": np.array(2**60)}, 1))

@@ -29,7 +29,9 @@ def read_toml(path: Path) -> dict[str, Any]:
         return tomllib.loads(path.read_text(encoding="utf-8-sig"))
     except OSError as error:
         remedy = "" if path.suffix else _OPTIONS
-        if path.is_dir():
+        if (path / "trace").is_dir() and not (path / "config.toml").is_file():  # of Flower, say
+            remedy = " That run has no file of settings; asgrad show says what it was."
+        elif path.is_dir():
             remedy = f" To go on with a run say --resume {path}; settings are a file, as "
             remedy += f"{path / 'config.toml'}."
         raise AsgradError(f"cannot read {path}: {error.strerror}.{remedy}") from error

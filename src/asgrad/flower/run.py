@@ -23,6 +23,11 @@ from asgrad.workers.flower.session import LOG
 Evaluate = Callable[[int, Any], Any]
 """Takes a step and its model, an ArrayRecord; returns metrics or None."""
 _TRACE, _LAST = "trace", "arrays.safetensors"
+_ENDS = {
+    "loss": ("loss",),
+    "accuracy": ("accuracy", "acc"),
+    "test_loss": ("test_loss", "test-loss"),
+}
 _TRAINED, _ON_CLIENTS, _ON_SERVER = "clients", "evaluations-of-clients", "evaluations"
 
 
@@ -195,12 +200,13 @@ def _records(notes: Notes, numbers: np.ndarray) -> dict[int, Any]:
 
 
 def _measures_in(record: Any) -> dict[str, float]:
-    """Return loss and accuracy, which may have longer names; a list of numbers is neither."""
+    """Return loss, accuracy and test loss, which may have longer names; a list is none."""
     measures, numbers = {}, [name for name in record if not isinstance(record[name], list)]
-    for measure, ends in (("loss", ("loss",)), ("accuracy", ("accuracy", "acc"))):
+    for measure, ends in _ENDS.items():
         names = [name for name in numbers if name.endswith(ends)]
-        if names:
-            measures[measure] = float(record[min(names, key=len)])
+        if names:  # a test loss is the loss only where there is no other
+            name = min(names, key=lambda name: (name.endswith(_ENDS["test_loss"]), len(name)))
+            measures[measure] = float(record[name])
     return measures
 
 

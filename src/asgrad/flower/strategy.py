@@ -183,6 +183,7 @@ class Flower:
         )
         on_clients = None if evaluate_config is None else nodes.evaluation(evaluate_config)
         problem = Remote(arrays, self.n_workers, recorder.evaluation(evaluate_fn, on_clients))
+        _warn_of_whole_numbers(problem, self.recipe)
         on_open = _then(partial(recorder.opened, problem), "on_open", options)
         on_arrival = _then(recorder.arrived, "on_arrival", options)
         with _stopped_once(recorder):
@@ -215,6 +216,17 @@ def _check_evaluation(evaluate: Any) -> None:
         raise KindError(
             f"Flower: evaluate_fn is called as evaluate_fn(step, arrays), got one of {signature}."
         ) from None
+
+
+def _warn_of_whole_numbers(problem: Remote, recipe: Recipe) -> None:
+    """Say where counters and indices are taken for weights, to the harm of either."""
+    whole = [tensor.name for tensor in problem.tensors if tensor.dtype.kind != "f"]
+    if whole and (recipe.encoder is not None or recipe.optimizer.weight_decay > 0):
+        LOG.warning(
+            "%s holds whole numbers, which %s takes for weights: they decay like these, and count "
+            "in lengths and among the largest; leave them out of the arrays, here and at clients",
+            whole[0], recipe.label,
+        )  # fmt: skip
 
 
 def _then(own: Callable[[Any], None], name: str, options: dict[str, Any]) -> Callable[[Any], None]:

@@ -49,7 +49,8 @@ class Remote(Problem):
     ----------
     arrays : mapping of str to array, or sequence of arrays
         The model at the start, such as a `state_dict` of NumPy arrays. Whole numbers, such as the
-        counters of BatchNorm, are carried as floats, and rounded where the model leaves.
+        counters of BatchNorm, are carried as floats, and rounded into their type's range where the
+        model leaves.
     n_workers : int >= 1
     evaluate : callable, optional
         evaluate(step, arrays) with the arrays by name returns f, or a mapping with "loss",
@@ -94,7 +95,7 @@ class Remote(Problem):
             raise AsgradError("Remote: arrays must hold at least one number, got none.")
         self.shapes = tuple(tensor.shape for tensor in self.tensors)
         is_double = any(array.dtype == np.float64 for array in found.values())
-        self.dtype = "float64" if is_double else "float32"
+        self.dtype = "float64" if is_double or _largest_whole(found) > 2**24 else "float32"
         self._x0 = self.flat(found, np.float64)
         self._evaluate = evaluate
         self._deltas = None if deltas is None else Deltas(deltas)
@@ -142,7 +143,7 @@ class Remote(Problem):
         for name, shape, dtype, begin, end in self.tensors:
             numbers = x[begin:end]
             if dtype.kind != "f":
-                numbers = np.rint(numbers)
+                numbers = np.clip(np.rint(numbers, dtype=np.float64), *_range_of(dtype))
             found[name] = numbers.astype(dtype, copy=False).reshape(shape)
         return found
 
@@ -162,15 +163,18 @@ class Remote(Problem):
     def moved(self, x: np.ndarray, arrays: Mapping[str, Any]) -> np.ndarray:
         """Return x, of shape (dim,), less the model of these arrays, as a new vector.
 
+        Of x as it leaves, rounded to the types of its arrays: else a client that changes nothing
+        would take back the small steps that have not come to a number of these types yet.
+
         Raises
         ------
         AsgradError
             As `flat`.
         """
-        delta = np.empty_like(x)
+        delta, sent = np.empty_like(x), self.arrays(x)
         for tensor, numbers in self._pieces(arrays):
-            place = slice(tensor.begin, tensor.end)
-            np.subtract(x[place], numbers, out=delta[place], casting="same_kind")
+            read = sent[tensor.name].reshape(-1).astype(x.dtype, copy=False)
+            np.subtract(read, numbers, out=delta[tensor.begin : tensor.end], casting="same_kind")
         return delta
 
     def _pieces(self, arrays: Mapping[str, Any]) -> Iterator[tuple[_Tensor, np.ndarray]]:
@@ -251,6 +255,27 @@ def read_start(folder: Path) -> dict[str, np.ndarray]:
         raise AsgradError(f"{folder} holds no run of ag.Flower; nothing to resume or to replay.")
     arrays = read_arrays(folder / _START)
     return {name.partition(".")[2]: arrays[name] for name in sorted(arrays)}
+
+
+def _largest_whole(arrays: Mapping[str, np.ndarray]) -> int:
+    """Return the size of the largest whole number; refuse one that no float holds exactly."""
+    largest = 0
+    for name, array in arrays.items():
+        if array.dtype.kind in "iu" and array.size:
+            largest = max(largest, int(array.max()), -int(array.min()))
+            if largest > 2**53:
+                raise AsgradError(
+                    f"Remote: whole numbers are carried as floats, and must be at most 2^53 in "
+                    f"size, got {largest} in {name!r}; leave it out of the model."
+                )
+    return largest
+
+
+def _range_of(dtype: np.dtype) -> tuple[int, int]:
+    """Return the least and the largest whole number of a type that floats hold exactly."""
+    if dtype.kind == "b":
+        return 0, 1
+    return max(np.iinfo(dtype).min, -(2**53)), min(np.iinfo(dtype).max, 2**53)
 
 
 def _named(arrays: Any) -> dict[str, Any]:

@@ -104,7 +104,8 @@ class Training:
         """What it is, in one line."""
         header = self.trace.header
         found = self.loss, self.gradient_norm, self.accuracy, self.test_loss
-        last = in_words(*(values[-1] for values in found)) if self.loss.size else ""
+        is_known = self.steps.size and self.steps[-1] == self.trace.n_steps
+        last = in_words(*(values[-1] for values in found)) if is_known else ""
         return (
             f"<Training by {header.recipe} on {counted(header.n_workers, 'worker')}: "
             f"{counted(self.trace.n_steps, 'step')} in {header.end_time:.3g} s, stopped by "

@@ -48,7 +48,7 @@ class Letters:
     """
 
     def __init__(self, problem: Remote, config: Mapping[str, Any], keys: Keys):
-        self._problem, self._config, self._keys = problem, config, keys
+        self._problem, self._config, self.keys = problem, config, keys
         check_config("train_config", config)
         self._latest: tuple[int, Any] = (-1, None)
         """The newest model that was written, and its step."""
@@ -57,7 +57,7 @@ class Letters:
         """Return the message that asks a node whether it is there, and which partition it has."""
         from flwr.app import ConfigRecord, Message, RecordDict
 
-        content = RecordDict({self._keys.config: ConfigRecord({**self._config})})
+        content = RecordDict({self.keys.config: ConfigRecord({**self._config})})
         return Message(content, node, "query", ttl=ttl)
 
     def job(self, node: int | None, step: int, x: np.ndarray, ttl: float) -> Any:
@@ -68,12 +68,12 @@ class Letters:
             arrays = self._problem.arrays(x[:, 0])
             record = ArrayRecord({name: written(array) for name, array in arrays.items()})
             self._latest = step, record
-        return message("train", node, step, self._latest[1], self._config, self._keys, ttl)
+        return message("train", node, step, self._latest[1], self._config, self.keys, ttl)
 
     def n_examples(self, reply: Any) -> float:
         """Return how many examples a client says that it has; NaN if it does not."""
         with suppress(AsgradError, ValueError):  # an error, or nothing of the kind
-            return weighed(reply, self._keys)[1]
+            return weighed(reply, self.keys)[1]
         return math.nan
 
     def read(self, reply: Any) -> Answer:
@@ -90,7 +90,7 @@ class Letters:
                 f"a reply to a job must hold one ArrayRecord, its model, got {len(records)}."
             )
         arrays = {name: _numbers_in(array) for name, array in records[0].items()}
-        metrics, n_examples = weighed(reply, self._keys)
+        metrics, n_examples = weighed(reply, self.keys)
         return Answer(arrays, n_examples, metrics)
 
 

@@ -131,6 +131,12 @@ class SuperNodes(Workers):
                 "SuperNodes: what a worker does and remembers is its ClientApp's business; leave "
                 f"{label(context.work or encoder)} out of the recipe."
             )
+        for name in ("jobs_per_node", "weighted_by_key"):  # which say what f is
+            now = getattr(self, name)
+            if (then := (context.kept or {}).get(name, now)) != now:
+                raise AsgradError(
+                    f"SuperNodes: a resumed run must have the same {name}, {then!r}, got {now!r}."
+                )
         letters = Letters(problem, self.train_config, self._keys)
         n_examples = list((context.kept or {}).get("n_examples", [math.nan] * problem.n_workers))
         deliveries = Deliveries(

@@ -192,6 +192,8 @@ class FlowerSession(Session):
             "nodes": list(self._nodes),
             "n_examples": list(self._deliveries.n_examples),
             "deltas": self._deliveries.are_kept,
+            "jobs_per_node": self._per_node,
+            "weighted_by_key": self._letters.keys.weighted_by,
         }
 
     def facts(self) -> dict[str, Any]:
