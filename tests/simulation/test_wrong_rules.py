@@ -31,6 +31,14 @@ def rule(state, worker, read_step, step, out):
         drop(out)
     elif kind == 5:
         apply(out, 1.0)
+    elif kind == 6:
+        apply(out, np.nan)
+    elif kind == 7:
+        apply(out, 1.0)
+        assign(out, worker, state[1])
+    elif kind == 8:
+        apply(out, 1.0)
+        set_alarm(out, 0, -5.0)
     assign(out, max(worker, 0))
 
 
@@ -42,7 +50,8 @@ class Wrong(CompiledMethod):
 
     def begin(self, n_workers, seed):
         alarms = np.array([0.5]) if self.kind == 5 else np.empty(0)
-        return Opening(np.array([self.kind]), np.arange(n_workers), rule, 0, alarms=alarms)
+        alarms = np.array([np.inf]) if self.kind == 8 else alarms
+        return Opening(np.append(self.kind, 0), np.arange(n_workers), rule, 0, alarms=alarms)
 
 
 @pytest.mark.parametrize(
@@ -54,6 +63,10 @@ class Wrong(CompiledMethod):
         (3, "Wrong: an alarm must be one that its opening has, which has none, got 0."),
         (4, "Wrong: of a gradient that arrives exactly one of apply, hold and drop is said."),
         (5, "Wrong: when an alarm goes off there is no gradient to apply, hold or drop."),
+        (6, "Wrong: a weight must be finite, got nan."),
+        ((7, 65537), r"Wrong: a job's work must be an integer in \[0, 32767\], got 65537."),
+        ((7, -1), r"Wrong: a job's work must be an integer in \[0, 32767\], got -1."),
+        (8, "Wrong: an alarm's seconds must be >= 0, got -5."),
     ],
 )
 def test_a_compiled_rule_that_says_what_cannot_be_is_refused(kind, said):

@@ -112,19 +112,53 @@ def _restart_once(state, worker, read_step, step, out):
     decisions.assign(out, worker)
 
 
+@compiled(RULE)
+def _name_another(state, worker, read_step, step, out):
+    """Pure, whose jobs go to the next worker; but none comes after one of worker state[0]."""
+    decisions.apply(out, 1.0)
+    decisions.take_step(out)
+    if worker != state[0]:
+        decisions.assign(out, (worker + state[1]) % N)
+
+
 class InTurns(CompiledMethod):
-    """Two jobs, for which all take turns."""
+    """A rule for whose jobs all take turns."""
 
     name = "in-turns"
 
+    def __init__(self, rule, first, state=(0,)):
+        self.opening = np.array(state), np.array(first), rule
+
     def begin(self, n_workers, seed):
-        return Opening(np.zeros(1, np.int64), np.arange(2), _restart_once, 0, takes_turns=True)
+        return Opening(*self.opening, 0, takes_turns=True)
+
+
+@pytest.mark.parametrize("times", ["linear", "linear+links:latency=0.7"])
+def test_who_is_at_work_does_not_line_up(times):
+    """Nor one whose gradient is on its way: no job ever waits for another."""
+    jobs = check(InTurns(_name_another, range(N), (-1, 1)), times, until_time=12.0).trace.jobs
+    for worker in range(N):
+        own = jobs.worker == worker
+        assert (jobs.assign_time[own][1:] >= jobs.arrival_time[own][:-1]).all()
+
+
+def test_a_job_that_is_owed_stays_so_when_a_run_goes_on(tmp_path):
+    """There are five jobs for four workers, and worker 0 lines up no more."""
+    pytest.importorskip("safetensors")
+    method = InTurns(_name_another, [*range(N), 0], (0, 0))
+    whole = check(method, "linear", steps=9)
+    kept = {"workers": ag.Virtual("linear"), "checkpoints": ag.Checkpoints(tmp_path), "seed": 3}
+    ag.train(quadratic(), method, 0.05, steps=4, **kept)
+    rest = ag.train(quadratic(), method, 0.05, steps=9, resume=True, **kept)
+    assert rest.trace.equals(whole.trace)
 
 
 def test_who_is_restarted_and_has_to_wait_for_its_turn_finishes_nothing():
     """At 1 the jobs of 1 and 0 go to 2 and 3, which have waited longer; so nothing ends at 1.5. At
     10 it is their turn again."""
-    trace = check(InTurns(), ag.times.Fixed([1.0, 1.5, 9.0, 9.0]), steps=5).trace
+    trace = check(
+        InTurns(_restart_once, [0, 1]), ag.times.Fixed([1.0, 1.5, 9.0, 9.0]), steps=5
+    ).trace
     assert trace.step_times.tolist() == [1, 10, 10, 11, 11.5]
     assert trace.jobs.worker.tolist() == [0, 1, 2, 3, 1, 0, 2, 3]
 

@@ -27,8 +27,6 @@ from asgrad.registry import label
 from asgrad.streams import Purpose, generator, stream_key
 from asgrad.theorems import HasTheorems
 
-_MOST_WORK = 2**15 - 1  # as a slot of the ledger holds it
-
 __all__ = [
     "RULE",
     "AnyMethod",
@@ -123,7 +121,7 @@ def opening_of(method: AnyMethod, n_workers: int, seed: int) -> Opening:
     if not callable(opening.rule):
         raise KindError(f"{owner}: the opening's rule must be a function, got {opening.rule!r}.")
     check_integer(owner, "the opening's n_entries", opening.n_entries, minimum=0)
-    check_integer(owner, "the opening's work", opening.work, minimum=0, maximum=_MOST_WORK)
+    check_integer(owner, "the opening's work", opening.work, minimum=0, maximum=decisions.MOST_WORK)
     opening = opening._replace(
         state=_row(owner, "state", opening.state, np.int64),
         workers=_row(owner, "workers", opening.workers, np.int64),
@@ -395,7 +393,9 @@ class Server:
         """Check how many gradients a job is to be made of; 0 leaves it to the recipe."""
         if work is None:
             return 0.0
-        return float(check_integer(self._name, "work", work, minimum=1, maximum=_MOST_WORK))
+        return float(
+            check_integer(self._name, "work", work, minimum=1, maximum=decisions.MOST_WORK)
+        )
 
     def _entry(self, entry: Any) -> int:
         """Check an entry's index."""

@@ -18,6 +18,7 @@ from asgrad.methods.decisions import (
     CLEAR,
     DROP,
     HOLD,
+    MOST_WORK,
     RESTART,
     STEP,
     WEIGH,
@@ -288,7 +289,11 @@ def refused_decision(owner: str, ledger: Ledger) -> str:
         if ledger.counts["arriving"][0] < 0:
             return f"{owner}: when an alarm goes off there is no gradient to apply, hold or drop."
         return f"{owner}: of a gradient that arrives exactly one of apply, hold and drop is said."
-    code, target = int(out[place, 0]), int(out[place, 1])
+    code, target, number = int(out[place, 0]), int(out[place, 1]), out[place, 2]
+    if 0 <= code < ledger.limits.size and 0 <= target < ledger.limits[code]:
+        work = f"a job's work must be an integer in [0, {MOST_WORK}]"
+        rules = {ASSIGN: work, RESTART: work, ALARM: "an alarm's seconds must be >= 0"}
+        return f"{owner}: {rules.get(code, 'a weight must be finite')}, got {number:g}."
     if code in (HOLD, WEIGH, CLEAR):
         what, most = "an entry", ledger.entries.size
     elif code == ALARM:

@@ -11,6 +11,8 @@ room for them.
 
 from __future__ import annotations
 
+import math
+
 from asgrad.kernels import inlined
 from asgrad.methods.decisions import (
     ALARM,
@@ -20,6 +22,7 @@ from asgrad.methods.decisions import (
     CLEAR,
     DROP,
     HOLD,
+    MOST_WORK,
     RESTART,
     STEP,
     WEIGH,
@@ -32,11 +35,20 @@ _LAST_VERDICT = max(APPLY, HOLD, DROP)  # whose codes come before all others
 
 
 @inlined
+def _will_do(code, number):
+    """Say whether a decision can have this number: as its work, its seconds, or its weight."""
+    if code in (ASSIGN, RESTART):
+        return 0 <= number <= MOST_WORK and number == int(number)
+    return number >= 0 if code == ALARM else abs(number) < math.inf
+
+
+@inlined
 def wrong_decision(ledger):
     """Return the place in `out` of a decision that cannot be carried out; 0 if there is none.
 
     A rule that is compiled is not looked after: it may name a worker, an entry or an alarm that is
-    not there, or say not one thing of the gradient that arrived, or one where none did.
+    not there, or a number that will not do, or say not one thing of the gradient that arrived, or
+    one where none did.
     """
     if ledger.counts[0]["trusted"] != 0:
         return 0
@@ -46,6 +58,8 @@ def wrong_decision(ledger):
     for i in range(1, n_decisions + 1):
         code, target = int(out[i, 0]), int(out[i, 1])
         if code < 0 or code >= limits.size or target < 0 or target >= limits[code]:
+            return i
+        if not _will_do(code, out[i, 2]):
             return i
         n_verdicts += code <= _LAST_VERDICT
     if n_verdicts != (1 if ledger.counts[0]["arriving"] >= 0 else 0):

@@ -38,7 +38,10 @@ def assign(ledger, record, live, deferred, worker, work, now):
 @inlined
 def _line_up(ledger, worker):
     """Let a worker wait behind all others, unless it is away, has a job, or waits already."""
-    is_free = ledger.presence[worker]["away"] == 0 and ledger.workers[worker]["head"] < 0
+    # In a live run all its jobs stand in its queue; here one may be in work, or on its way.
+    has_job = ledger.workers[worker]["head"] >= 0 or ledger.workers[worker]["running"] >= 0
+    has_job = has_job or (ledger.links.size > 0 and ledger.links[worker]["head"] >= 0)
+    is_free = ledger.presence[worker]["away"] == 0 and not has_job
     if is_free and next_younger(ledger.idle, worker) == worker:
         join_youngest(ledger.idle, worker, 0, 0.0)
 

@@ -117,7 +117,7 @@ class Live:
                     self.wanted.set()
                     return self._status
                 for worker in range(self.server.n_workers):
-                    if not session.is_away(worker):
+                    if self.server.is_away(worker) and not session.is_away(worker):
                         self._give_out(self.server.join(worker, now), now)
                 self._give_out(self.server.assign_waiting(now), now)
             else:

@@ -103,6 +103,10 @@ class Server:
         """Whether every worker takes jobs."""
         return not self._books.ledger.presence["away"].any()
 
+    def is_away(self, worker: int) -> bool:
+        """Say whether a worker takes no jobs."""
+        return bool(self._books.ledger.presence["away"][worker])
+
     def start(self, now: float) -> Orders:
         """Assign the first jobs."""
         return self._tell(Event.BEGUN, 0, -1, now)
@@ -173,7 +177,7 @@ class Server:
 
     def leave(self, worker: int, now: float) -> None:
         """Note that a worker takes no more jobs."""
-        if not self._books.ledger.presence["away"][worker]:
+        if not self.is_away(worker):
             self._tell_of(Event.LEFT, worker, -1, now)
 
     def join(self, worker: int, now: float) -> Orders:
