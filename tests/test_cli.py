@@ -259,6 +259,10 @@ def test_train_then_verify_then_ask_what_if(tmp_path):
     assert from_trace.stdout == what_if.stdout  # the run knows the problem
     moved = asgrad("verify", str(folder), "--data", "digits")
     assert moved.returncode == 0, moved.stderr
+    for command in ("replay", "certify"):
+        assert "is of a run with another x0" in refused(command, str(folder), "--x0", "ones")
+    assert asgrad("replay", str(folder), "--data", "digits").returncode == 0
+    assert asgrad("replay", str(folder / "trace"), "--x0", "ones").returncode == 0
     for option in (["--batch", "3"], ["--config", "nowhere.toml"]):
         assert "names its own problem" in refused("replay", str(folder), *option)
     certified = asgrad("certify", str(folder), "--constants", "f_star=0", "--quick")
@@ -669,6 +673,15 @@ def test_systems_stand_side_by_side():
     assert "100" in rows[1]
     told = asgrad("simulate", "sync+sign+faults:n=2", "--workers", "4", "--steps", "50")
     assert "\n100 messages were lost or late\n" in told.stdout
+
+
+def test_a_comparison_is_certified_on_its_own_data_alone(tmp_path):
+    out = str(tmp_path / "run")
+    asgrad("compare", "--workers", "2", "--data", "breast-cancer", "--methods", "sync", "--seeds",
+           "1", "--steps", "5", "--stepsizes", "0.1", "--out", out)  # fmt: skip
+    assert "is of a run with another x0" in refused("certify", out, "--quick", "--x0", "ones")
+    same = asgrad("certify", out, "--quick", "--data", "breast-cancer", "--constants", "f_star=0")
+    assert same.returncode == 0, same.stderr
 
 
 def test_workers_that_were_never_heard_are_named():

@@ -631,3 +631,37 @@ def test_a_folder_that_cannot_be_cleared_away_costs_no_result(tmp_path, monkeypa
     with pytest.warns(UserWarning, match="could not be cleared away"):
         path = save_training(done, config)
     assert StoredTraining.load(path).verify(problem)[-1] == 5
+
+
+class Scaled(ag.encoders.Encoder):
+    """c g; no dataclass, so that its label is the same for every c."""
+
+    def __init__(self, factor):
+        self._factor = factor
+
+    def parameters(self):
+        return [self._factor]
+
+    def kernel(parameters, g, worker, draw, key, memory, scratch):
+        for i in range(g.shape[0]):
+            for lane in range(g.shape[1]):
+                g[i, lane] *= parameters[0]
+
+
+def test_a_part_of_ones_own_must_be_set_as_it_was(tmp_path, refused):
+    problem, kept = ag.problems.Tridiagonal(4, n_workers=2), ag.Checkpoints(tmp_path / "kept")
+
+    def train(factor, resume):
+        recipe = "pure", Scaled(factor)
+        return ag.train(problem, recipe, 0.1, steps=5, checkpoints=kept, resume=resume)
+
+    def compare(factor, resume):
+        said = {"steps": 5, "seeds": 1, "stepsizes": [0.1], "out": tmp_path / "compared"}
+        return ag.compare(problem, "linear", [("pure", Scaled(factor))], resume=resume, **said)
+
+    for run in (train, compare):
+        run(1.0, False)
+        said = refused(lambda run=run: run(3.0, True))
+        assert "Scaled._factor" in said
+        assert "= 1.0, this one has 3.0" in said
+        run(1.0, True)

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from asgrad.cli.output import print_notes
+from asgrad.cli.recorded import check_moved
 from asgrad.console import new_table, print_whole
 from asgrad.errors import AsgradError, unknown_name
 from asgrad.progress import progress_bar
@@ -34,6 +35,9 @@ def certify_comparison(
         raise unknown_name(f"method of {run}", method, first)
     lines = [line for line in found.lines if method in (None, line.method)]
     problems = _problems(run, options, [panel.name for panel in found.panels])
+    if options:
+        for name, then in found.origin["identity"]["problems"].items():
+            check_moved("certify", run, then, problems[name])
     n_made = 0
     for panel in found.traced:
         judge = judge_of(problems[panel.name])

@@ -44,12 +44,13 @@ def recorded(
     from asgrad.trace import Trace
     from asgrad.trace.parquet import is_trace
 
+    is_what_if = is_trace(path)
     norms = {"gradient_norm": True} if with_norms else {}
     if config is None:  # the run that a trace lies in knows the problem
         within = path.absolute().parent
         beside = within.parent / "config.toml"
         if path.name == "trace" and is_training(within):
-            if options.keys() - _MOVED:  # a what-if on another problem, in all else the run's
+            if options.keys() - _MOVED:  # another problem, which in all else is the run's
                 config = within / "config.toml"
             else:
                 path = within
@@ -65,6 +66,8 @@ def recorded(
         refuse_other_problem(command, path, config, options)
         stored = StoredTraining.load(path)
         problem = stored.config.model_copy(update={**options, **norms}).build_problem()
+        if options and not is_what_if:
+            check_moved(command, path, stored.facts["problem"], problem)
         print_notes(problem)
         return Recorded(stored.trace, problem, stored.stepsize, dtype_of(stored.config))
     if not is_trace(path):
@@ -74,6 +77,17 @@ def recorded(
     problem = ProblemConfig.read(config, options).build_problem()
     print_notes(problem)
     return Recorded(trace, problem, None, None)
+
+
+def check_moved(command: str, path: Path, then: dict[str, str], problem: Any) -> None:
+    """Refuse files that are said to have moved, and make another problem than the run's."""
+    from asgrad.problems.fingerprint import difference, fingerprint
+
+    if text := difference(then, fingerprint(problem)):
+        raise AsgradError(
+            f"{command}: {path} is of a run with {text}; --data, --test and --x0 say where its "
+            "files have moved. For another problem give a trace of the run in its place."
+        )
 
 
 def refuse_other_problem(

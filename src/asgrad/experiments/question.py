@@ -88,6 +88,11 @@ class Question:
             "problems": {name: fingerprint(each) for name, each in self.problems.items()},
             "times": times if are_own else next(iter(times.values())),
             **dataclasses.asdict(self.horizon),
+            **{
+                f"{name} in {recipe.label}": text
+                for recipe in self.recipes
+                for name, text in recipe.attributes.items()
+            },
         }
 
     def asked(self) -> dict[str, Any]:

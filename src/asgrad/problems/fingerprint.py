@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import is_dataclass
 from typing import Any
 
 import numpy as np
 
+from asgrad.kernels import is_ours
 from asgrad.problems.base import CompiledProblem, Problem
 
 _HASH, _NUMBERS = "sha256:", "numbers:"
@@ -38,6 +40,20 @@ def fingerprint(problem: Problem) -> dict[str, str]:
         parts = {name: text for name, text in parts.items() if after.get(name) == text}
         parts |= numbers
     return {**found, "x0": hashed([problem.x0]), **parts}
+
+
+def attributes_of(things: Iterable[Any]) -> dict[str, str]:
+    """Return the numbers and arrays that users' own parts are set to, likewise.
+
+    A label has those of a dataclass; of other classes it is their name alone.
+    """
+    own = (one for one in things if not (is_ours(type(one)) or is_dataclass(one)))
+    texts = (
+        (f"{type(one).__name__}.{name}", _text(value))
+        for one in own
+        for name, value in getattr(one, "__dict__", {}).items()
+    )
+    return {name: text for name, text in texts if text}
 
 
 def difference(then: Mapping[str, Any], now: Mapping[str, Any]) -> str:

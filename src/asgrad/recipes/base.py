@@ -15,6 +15,7 @@ from asgrad.errors import AsgradError, check_kind, check_positive
 from asgrad.kernels import HasKernel
 from asgrad.methods import AnyMethod
 from asgrad.optimizers import SGD, Optimizer
+from asgrad.problems.fingerprint import attributes_of
 from asgrad.recipes.trial import Model, check_reach
 from asgrad.registry import label
 from asgrad.schedules import Schedule
@@ -98,6 +99,12 @@ class Parts:
         if self.encoder is None:
             return self
         return replace(self, encoder=self.encoder.fitted(dim, shapes).among(n_workers))
+
+    @property
+    def attributes(self) -> dict[str, str]:
+        """What parts of one's own are set to, where no label says it; as a fingerprint has it."""
+        parts = (getattr(self, kind) for kind in KINDS if kind != "encoder")
+        return attributes_of([*parts, *links_of(self.encoder)])
 
     @property
     def largest_stepsize(self) -> float:

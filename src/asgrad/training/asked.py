@@ -53,6 +53,7 @@ class Asked(NamedTuple):
             "x0": hashed([self.start]),
             "times": "measured" if is_measured else self.workers.times_label,
             "problem": fingerprint(self.problem) if saved else {},
+            **self.recipe.attributes,
         }
 
     def server(self, settings: dict[str, Any]) -> tuple[Server, dict[str, float]]:
