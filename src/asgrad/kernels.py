@@ -139,6 +139,8 @@ def _why(said: str, file: str) -> str:
     why = next((line for line in lines if line and not line.startswith("Failed in")), "")
     if "NRT required" in said:  # its runtime, by which arrays are allocated
         why = "a new array is made; write loops over numbers"
+    elif why.startswith("Only accept returning of array"):  # as older Numbas say it
+        why = "it must return nothing, but change its arrays"
     elif returned := re.match(r"No conversion from .* to (\w+) for '\$", why):
         wanted = "nothing, but change its arrays" if returned[1] == "none" else "a number"
         why = f"it must return {wanted}"

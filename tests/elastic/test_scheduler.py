@@ -508,3 +508,9 @@ def test_what_a_second_optimizer_steps_is_said_not_to_be_averaged(
     said = [str(each.message) for each in recwarn]
     assert len(said) == steps_the_rest
     assert all("0.weight is not the optimizer's, and changes" in text for text in said)
+
+
+def test_it_finishes_once(refused):
+    _, _, scheduler = trained("norm-bounded", 2, lr=0.1)
+    scheduler.finish()
+    assert "it has finished" in refused(scheduler.finish)

@@ -9,7 +9,8 @@ from scipy import sparse
 import asgrad as ag
 from asgrad.streams import Purpose, stream_key
 
-ROWS = sparse.random_array((300, 200), density=0.05, rng=np.random.default_rng(0), format="csr")
+_NUMBERS = np.random.default_rng(0).random((2, 300, 200))
+ROWS = sparse.csr_array(_NUMBERS[0] * (_NUMBERS[1] < 0.05))
 CLASSES = np.arange(300) % 3
 KINDS = {"logistic": CLASSES > 0, "softmax": CLASSES, "least-squares": CLASSES - 0.5}
 

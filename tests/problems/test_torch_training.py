@@ -141,6 +141,9 @@ def test_autocast_computes_in_bfloat16(one_thread):
     np.testing.assert_array_equal(ag.replay(run.trace, several, 0.1).models[:, 0], run.model)
 
 
+@pytest.mark.skipif(
+    torch.__version__ < "2.6", reason="there its layers fail as well, by themselves"
+)
 def test_padded_sentences_are_read_in_bfloat16():
     """PyTorch's own encoder fails there in evaluation mode: it takes padding out in one dtype, and
     goes on in the other."""

@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import re
 import time
-from collections.abc import Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any
@@ -18,6 +19,7 @@ from asgrad.errors import AsgradError, check_positive
 
 _LOOK = 5e-5
 """Seconds between two looks at what is under way: a wait within gloo would not hear Ctrl-C."""
+_KEPT = 4  # works; gloo has two threads
 
 
 def connect(timeout: float = 300.0) -> None:
@@ -85,11 +87,12 @@ class Processes:
         except (RuntimeError, ValueError) as error:
             raise _refused("Scheduler", error) from error
         self.count = dist.get_world_size(self._group)
+        self._last: deque[Any] = deque(maxlen=_KEPT)
 
     def add_up(self, flat: torch.Tensor) -> Any:
         """Begin to replace a vector by its sum over all processes; return the work."""
         with self.expected("the gradients"):
-            return dist.all_reduce(flat, group=self._group, async_op=True)
+            return self._begin(dist.all_reduce, flat)
 
     def wait_for(self, work: Any, what: str) -> None:
         """Wait until a work is done."""
@@ -102,14 +105,14 @@ class Processes:
         """Give all processes the numbers of process 0."""
         with self.expected("the model of process 0"), torch.no_grad():
             for tensor in tensors:
-                dist.broadcast(tensor, 0, group=self._group)
+                self._begin(dist.broadcast, tensor, 0).wait()
 
     def gathered(self, numbers: np.ndarray) -> np.ndarray:
         """Return the numbers of all processes, of equal shapes, along a new first axis."""
         own = torch.from_numpy(np.ascontiguousarray(numbers))
         found = [torch.empty_like(own) for _ in range(self.count)]
         with self.expected("the records"):
-            dist.all_gather(found, own, group=self._group)
+            self._begin(dist.all_gather, found, own).wait()
         return torch.stack(found).numpy()
 
     def check_alike(self, lines: Sequence[str]) -> None:
@@ -130,6 +133,17 @@ class Processes:
     def close(self) -> None:
         """Give up the group."""
         dist.destroy_process_group(self._group)
+        del self._group
+        self._last.clear()
+
+    def _begin(self, collective: Callable[..., Any], *arguments: Any) -> Any:
+        """Begin a collective; return its work, of which the last few outlive the group.
+
+        Else a thread of gloo may be the last to let go of a tensor, for which it needs the GIL;
+        and PyTorch 2.5 holds that while it waits for those threads to end.
+        """
+        self._last.append(collective(*arguments, group=self._group, async_op=True))
+        return self._last[-1]
 
     @contextmanager
     def expected(self, what: str) -> Iterator[None]:

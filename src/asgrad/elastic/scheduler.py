@@ -192,6 +192,7 @@ class Scheduler:
         record = self._log.record(self._processes)
         self._let_go()
         self._processes.close()
+        self._error = AsgradError("Scheduler: it has finished; to go on make a new one.")
         return record
 
     def _hook_in(self, module: Any, optimizer: Any) -> Iterator[Any]:

@@ -269,9 +269,7 @@ class Network:
         if self.n_nodes == 1:
             return 0
         if self.shape is not None:  # one node stands for all
-            from scipy.sparse.csgraph import dijkstra
-
-            return int(dijkstra(self.matrix, indices=0, unweighted=True).max())
+            return self.tree.height
         import networkx as nx  # only here: importing it takes a quarter of a second
 
         graph = nx.Graph()

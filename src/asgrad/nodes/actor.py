@@ -108,6 +108,7 @@ class _Apart(Rounds):
         """Take a node's place, at a step."""
         n_told = self.method.n_told
         self._node, self._part, self._is_known = node, part, False
+        self._actors = neighbours  # in older Rays a method holds its actor weakly
         # Events of every call, for Ray's dashboard, would cost more than a small model.
         self._hearers = [
             other.hear.options(enable_task_events=False) for other in neighbours.values()
