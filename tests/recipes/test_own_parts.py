@@ -8,10 +8,14 @@ from dataclasses import dataclass, replace
 from functools import cache
 from typing import Any
 
+import numba
 import numpy as np
 import pytest
 
 import asgrad as ag
+
+RETURNS = "return 0.5 * g: " if numba.version_info.short > (0, 61) else ""
+"""Older Numbas do not say in which line."""
 
 
 class Halved(ag.encoders.Encoder):
@@ -179,7 +183,7 @@ def returning(parameters, g, worker, draw, key, memory, scratch):
         (two_arguments, "function takes 2 arguments"),
         (allocating, "built-in function zeros"),
         (unknown, "Unknown attribute 'sign'"),
-        (returning, "return 0.5 * g: it must return nothing, but change its arrays."),
+        (returning, f"{RETURNS}it must return nothing, but change its arrays."),
     ],
 )
 def test_a_kernel_that_cannot_be_compiled_is_refused(kernel, said, refused):
