@@ -18,7 +18,10 @@ def trace_of(recipe, steps: int = 60) -> ag.Trace:
 
 @pytest.mark.parametrize(
     "recipe",
-    ["pure", "buffered:size=3", "ringleader", "ringleader+private-momentum", "rennala:batch=3"],
+    [
+        *("pure", "buffered:size=3", "ringleader", "rennala:batch=3"),
+        "ringleader+private-momentum+delay-compensation",  # remembers, and has no x̃
+    ],
 )
 def test_views_are_as_far_as_the_models_that_jobs_read(recipe):
     """‖x_s − x_read‖/γ from all models of the run, for the gradients that step s is the first or

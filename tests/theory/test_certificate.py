@@ -289,7 +289,8 @@ def test_what_no_theorem_is_about_is_said(refused):
     assert "one gradient" in certified("sync").left_out[0]
     assert "along=True" in certified("pure", along=False).left_out[0]
     assert any("no theorem" in why for why in certified("pure+fleet").left_out)
-    assert "each must enter one step" in certified("pure+koloskova+heavy-ball").left_out[-1]
+    assert "must not change" in certified("pure+koloskova+heavy-ball").left_out[-1]
+    assert "no other step" in certified("ace+top-k:k=1").left_out[-1]
     unknown = theory.Constants(smoothness=1, variance=0, heterogeneity=0, f_start=1)
     found = certified("pure", constants=unknown)
     assert not found.rates

@@ -48,8 +48,7 @@ def test_views_of_gradients_that_are_kept_grow_old(method):
     """Every step uses the whole table; the model goes on from where its gradients were taken."""
     trace = ag.simulate(method, "linear", n_workers=3, steps=30)
     found, rows = theory.consistency(trace, PROBLEM, 0.02), trace.contributions
-    passed: list[np.ndarray] = []
-    ag.replay(trace, PROBLEM, 0.02, probe=lambda *seen: passed.append(seen[2][:, 0].copy()))
+    passed = passed_by(trace, 0.02)
     apart = [
         np.linalg.norm(passed[step] - passed[read]) / 0.02
         for read, first, end in zip(
@@ -79,8 +78,6 @@ def test_no_run_is_less_consistent_than_its_bound(steps):
          "ringleader", "sync", "pure+koloskova"]
     ):  # fmt: skip
         for part in ("", "+top-k:k=3,feedback=true", "+sign:feedback=true"):
-            if part and method in ("ace", "ringleader", "pure+koloskova"):
-                continue
             trace = ag.simulate(method + part, "pareto", n_workers=4, steps=steps, seed=seed)
             found = theory.consistency(trace, problem, 0.05)
             assert found.measured <= found.bound * (1 + 1e-9), (method, part, str(found))
@@ -288,18 +285,78 @@ def test_the_bound_of_threads_knows_of_rounding():
     assert found.formula.startswith("(τ + (P − 2) i) M and rounding")
 
 
-def test_what_has_no_single_path_to_follow_is_refused(refused):
-    def found(recipe):
-        trace = ag.simulate(recipe, "linear", n_workers=3, steps=20)
-        return theory.consistency(trace, PROBLEM, 0.2)
+def passed_by(trace, stepsize):
+    """Return the models x_0, …, x_T of a run on PROBLEM."""
+    passed: list[np.ndarray] = []
 
-    assert "with adam" in refused(lambda: found("pure+adam"))
+    def probe(step, lanes, models, gradients):
+        passed.append(models[:, 0].copy())
+
+    ag.replay(trace, PROBLEM, stepsize, evaluations=trace.n_steps, probe=probe)
+    return passed
+
+
+@pytest.mark.parametrize(
+    "parts",
+    ["adam", "adam+top-k:k=2", "heavy-ball:weight_decay=0.1", "delay-compensation+heavy-ball"],
+)
+def test_where_there_is_no_path_to_follow_views_are_measured_from_the_model(parts):
+    trace = ag.simulate(f"pure+{parts}", "linear", n_workers=3, steps=30)
+    found, x = theory.consistency(trace, PROBLEM, 0.02), passed_by(trace, 0.02)
+    apart = [np.linalg.norm(x[s] - x[r]) / 0.02 for s, r in enumerate(theory.arrived(trace)[1])]
+    assert found.measured == pytest.approx(max(apart), rel=1e-9)
+    assert np.isnan(found.model)
+    assert (found.bound, found.formula) == (np.inf, "what a gradient brings depends on others")
+
+
+@pytest.mark.parametrize("method", ["pure", "buffered:size=3", "ace", "ringleader", "malenia"])
+@pytest.mark.parametrize(
+    ("parts", "reach"),
+    [("top-k:k=2,feedback=true", 1), ("heavy-ball:0.5", 2), ("sign+nesterov:0.5", 2)],
+)
+@pytest.mark.parametrize("changes", ["", "+mishchenko", "+cosine:600,warm_up=20"])
+def test_the_path_is_followed_through_tables_rules_and_schedules(method, parts, reach, changes):
+    """x̃ by its definition, from the trace and the models; long enough for a table's sum afresh."""
+    recipe, gamma = ag.recipes.recipe_of("test", f"{method}+{parts}{changes}"), 0.05
+    trace = ag.simulate(recipe, "exponential", n_workers=3, steps=300, seed=1)
+    x, rows, read = passed_by(trace, gamma), trace.contributions, trace.jobs.read_step
+    first, last = trace.first_steps, trace.last_steps
+    followed, apart, behind = x[0], [0.0], [0.0]
+    for step in range(300):
+        here = np.flatnonzero((rows.first_step <= step) & (step < rows.end_step))
+        looked_at = [job for job in rows.job[here] if step in (first[job], last[job])]
+        apart += [np.linalg.norm(followed - x[read[job]]) for job in looked_at]
+        factor = 1.0
+        if recipe.schedule:
+            factor = type(recipe.schedule).kernel(recipe.schedule.parameters(), step, 0.0, 0)
+        for job, weight in zip(rows.job[here], rows.weight[here], strict=True):
+            g = PROBLEM.full_gradient(x[read[job]])
+            if "mishchenko" in changes:
+                g *= 3 / max(3, first[job] - read[job] + 1)
+            followed = followed - gamma * factor * reach * weight * g
+        behind.append(np.linalg.norm(followed - x[step + 1]))
+    found = theory.consistency(trace, PROBLEM, gamma)
+    assert found.measured == pytest.approx(max(apart) / (gamma * reach), rel=1e-9)
+    assert found.model == pytest.approx(max(behind) / (gamma * reach), rel=1e-9)
+    assert found.measured <= found.bound
+    unseen = ag.replay(trace, PROBLEM, [gamma, 0.01]).models
+    assert np.array_equal(ag.replay(trace, PROBLEM, [gamma, 0.01], views=True).models, unseen)
+
+
+def test_a_schedule_that_rises_and_falls_counts_twice():
+    """From 1/20 up to 1 and down to the last factor s: S = s + 19/20 + (1 − s)."""
+
+    def longest(schedule):
+        trace = ag.simulate(f"pure{schedule}", "linear", n_workers=3, steps=100)
+        return theory.consistency(trace, PROBLEM, 1e-9).gradient
+
+    assert longest("+cosine:200") == pytest.approx(longest(""), rel=1e-6)
+    assert longest("+cosine:200,warm_up=20") == pytest.approx(1.95 * longest(""), rel=1e-6)
+
+
+def test_a_run_without_steps_or_end_is_refused(refused):
     none = ag.train(PROBLEM, "pure", 0.1, workers=ag.Virtual("linear"), until_time=1e-9).trace
     assert "it took none" in refused(lambda: theory.consistency(none, PROBLEM, 0.1))
-    assert "with heavy-ball:weight_decay=" in refused(
-        lambda: found("pure+heavy-ball:weight_decay=0.1")
-    )
-    assert "one step" in refused(lambda: found("ringleader+top-k:k=2"))
     trace = ag.simulate("pure", "linear", n_workers=3, steps=300)
     assert "diverged" in refused(lambda: theory.consistency(trace, PROBLEM, 1e6))
 

@@ -15,6 +15,8 @@ from asgrad.registry import label
 from asgrad.stepsizes import Constant
 from asgrad.vectors import aligned, space_of_squares
 
+FOLLOWED_TABLE = 2
+"""Where in `Blocks.followed` the table's sum stands, and behind it the entries."""
 _RUN = 512  # numbers in a run of the stepsizes
 _COLUMNS = 32  # models evaluated together
 _SNAPSHOT_BYTES = 1 << 26
@@ -61,7 +63,8 @@ class Blocks(NamedTuple):
     """(n_blocks, dim, n_lanes)."""
     followed: np.ndarray
     """Where views are measured and gradients encoded: x̃_s, which moves by gradients as they were
-    computed, and the sum of the step's, (2, dim, n_lanes); else no block."""
+    computed, and the sum of the step's, (2, dim, n_lanes), then the sum of a table of such
+    gradients and its entries, where there is one; else no block."""
     distances: np.ndarray
     """What `replay` measures of views, squares as `Views` has them, float64 of shape
     (N_MEASURED, n_steps, n_lanes); no step where nobody asks."""
@@ -115,7 +118,7 @@ def new_blocks(
         local=aligned((2, dim if local or strays_of(parts.encoder) else 1, lanes), dtype),
         correction_memory=aligned((n_corrected, dim, lanes), dtype),
         optimizer_memory=aligned((n_optimized, dim, lanes), dtype),
-        followed=aligned((2 * follows, dim, lanes), dtype),
+        followed=aligned((follows * _n_followed(n_entries), dim, lanes), dtype),
         distances=np.zeros((N_MEASURED, n_measured, lanes)),
         distance_sums=space_of_squares(lanes),
         table_weights=np.zeros(n_entries),
@@ -135,10 +138,11 @@ def bytes_of_blocks(
     n_entries: int,
     *,
     local: bool = False,
+    follows: bool = False,
 ) -> int:
     """Return how many bytes `new_blocks` takes, and evaluations beside it, nearly."""
     n_blocks = n_slots + 2 + n_entries + (n_entries > 0)  # gradient, direction; the table's sum
-    n_blocks += sum(_remembered(problem, parts)) + gathers(parts) + 2 * is_followed(parts)
+    n_blocks += sum(_remembered(problem, parts)) + gathers(parts) + follows * _n_followed(n_entries)
     n_blocks += 2 * (local or strays_of(parts.encoder) > 0)
     n_blocks += problem.n_workers * n_remembered(parts.encoder)
     columns = columns_of(problem.dim, n_lanes)
@@ -168,12 +172,13 @@ def gathers(parts: Parts) -> bool:
 
 def is_followed(parts: Parts) -> bool:
     """Say whether x̃ has to be followed beside x, and can be: gradients are encoded, or there is
-    momentum; and each brings in the end what it is, with one stepsize."""
-    if parts.correction is not None or not isinstance(parts.stepsize, Constant):
-        return False
-    if parts.reach != 1.0 and parts.schedule is not None:
-        return False
-    return isfinite(parts.reach) and (parts.encoder is not None or parts.reach != 1.0)
+    momentum; and what each brings in the end depends on no other."""
+    return parts.correction is None and isfinite(parts.reach) and not parts.is_direct
+
+
+def _n_followed(n_entries: int) -> int:
+    """Return how many blocks it takes to follow x̃."""
+    return FOLLOWED_TABLE + n_entries + (n_entries > 0)
 
 
 def _remembered(problem: Problem, parts: Parts) -> tuple[int, int]:

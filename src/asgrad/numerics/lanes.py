@@ -116,7 +116,7 @@ class Task:
         """Refuse what memory cannot hold: working spaces of so many lanes each, and the result."""
         working = bytes_of_blocks(
             self.problem, self.parts, n_lanes, self.dtype, self.n_slots, self.n_entries,
-            local=self.local,
+            local=self.local, follows=self.follows,
         )  # fmt: skip
         models = 2 * np.dtype(self.dtype).itemsize * self.problem.dim  # joined in the end
         result = self.n_lanes * (models + 2 * 4 * 8 * self.plan.evaluated.size)

@@ -31,6 +31,7 @@ from asgrad.problems.start import checked_model
 from asgrad.progress import Progress, progress_of
 from asgrad.recipes import Bound, Part, Parts, parts_of
 from asgrad.registry import label
+from asgrad.stepsizes import Constant
 from asgrad.streams import Purpose, stream_key
 from asgrad.trace import Trace
 from asgrad.work import Work
@@ -158,7 +159,7 @@ def replay(
     task.n_lanes = len(lanes) * len(seed_list)
     check_callable("replay", "probe", probe)
     task.views, task.probe = views, probe
-    task.follows = task.views and is_followed(parts) and trace.contributions.enter_once
+    task.follows = task.views and is_followed(parts)
     if stop is not None:
         check_kind("replay", "stop", stop, threading.Event, "threading.Event()")
         task.stop = stop
@@ -244,7 +245,8 @@ def _task(prepared: Prepared, parts: Parts, x0: np.ndarray | None, views: bool =
     if trace.header.own_models:
         return task_of_nodes(prepared, parts, checked_start("replay", problem, x0))
     run = bound_to(problem, lambda: trace.summary.tau_c, trace.header.bound)
-    plan, n_slots, n_entries = prepared.planned(n_remembered(parts.encoder) > 0, views)
+    again = views and not strays_of(parts.encoder)  # a worker's own model is not kept for later
+    plan, n_slots, n_entries = prepared.planned(n_remembered(parts.encoder) > 0, again)
     return Task(
         problem=problem,
         plan=plan,
@@ -297,7 +299,7 @@ def rules_of(parts: Parts, run: Mapping[str, float], problem: Problem) -> Rules:
         reach=parts.reach,
         local_stepsize=parts.work.local_stepsize if parts.work else 0.0,
         descends=parts.optimizer == SGD() and not (is_followed(parts) or strays_of(encoder)),
-        follows=parts.reach == 1 and not strays_of(encoder),
+        follows=parts.reach == 1 and parts.stepsize == Constant() and not strays_of(encoder),
         refresh=refresh_after(problem.n_workers),
         decayed=parts.optimizer.ranges_decayed(problem.dim, problem.shapes),
     )

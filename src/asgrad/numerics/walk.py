@@ -26,7 +26,7 @@ from asgrad.kernels import (
     inlined,
     piece,
 )
-from asgrad.numerics.blocks import Blocks
+from asgrad.numerics.blocks import FOLLOWED_TABLE, Blocks
 from asgrad.numerics.plan import AGED, USED, Plan
 from asgrad.numerics.probes import LARGEST, LENGTH, MEAN, MODEL, NOISE
 from asgrad.optimizers.base import optimizer_type
@@ -100,7 +100,7 @@ class Rules(NamedTuple):
     descends: bool
     """Whether steps are plain, x − γ d, and x̃ is x."""
     follows: bool
-    """Whether x̃ moves by γ d, and workers have no models of their own."""
+    """Whether x̃ moves by γ · weight · g, and workers have no models of their own."""
     refresh: int
     """After so many steps the table is summed up afresh."""
     decayed: np.ndarray
@@ -148,6 +148,8 @@ def walk(calls, data, key, plan, rules, blocks, cursor):
                 continue
             held = plan.entry[row] >= 0
             begins, ends = held and _begins(plan, step, row), held and _ends(plan, step, row)
+            if begins and blocks.followed.shape[0] > 0:
+                _open_followed_entry(plan, blocks, row)
             if begins and not ends:
                 _open_entry(plan, blocks, row)
             # The first gradient of a step is computed where it will stand, which saves a copy.
@@ -290,13 +292,65 @@ def _follow(plan, rules, blocks, x, step):
         for worker in range(blocks.encoder_memory.shape[0]):
             squares_apart(blocks.encoder_memory[worker, 0], d, sums)
             _take_largest(sums, blocks.distances[NOISE, step])
-    if not (rules.follows and _has_one_view(plan, blocks, step)):  # else it has moved already
+    if blocks.table_weights.size > 0:
+        _add_followed_table(rules, blocks, step)
+    if not _follows_at_once(plan, rules, blocks, step):  # else it has moved already
         for lane in range(blocks.scales.size):
             blocks.scales[lane] = -np.float64(blocks.stepsizes[lane]) * rules.reach
         add_scaled(followed, blocks.scales, d)
         set_zero(d)
     squares_apart(followed, x, sums)
     _take_largest(sums, blocks.distances[MODEL, step])
+
+
+@piece
+def _follows_at_once(plan, rules, blocks, step):
+    """Say whether x̃ moves by a step's only gradient as soon as that is computed."""
+    return rules.follows and blocks.table_weights.size == 0 and _has_one_view(plan, blocks, step)
+
+
+@piece
+def _follow_gradient(calls, plan, rules, blocks, step, row, g):
+    """Add a gradient, as it was computed, to what x̃ moves by; note how long its factor makes it."""
+    followed, sums, shares = blocks.followed, blocks.distance_sums, blocks.shares
+    shares[0] = plan.weight[row]
+    if _follows_at_once(plan, rules, blocks, step):
+        descend_by_share(followed[0], blocks.runs, shares[0], g, sums)
+    else:
+        _set_scales(calls, rules, blocks, 1.0, step - plan.read_step[row])
+        squares(g, sums)
+        if plan.entry[row] >= 0:
+            add_scaled(followed[FOLLOWED_TABLE + 1 + plan.entry[row]], blocks.scales, g)
+        for lane in range(blocks.scales.size):
+            sums[lane] *= np.float64(blocks.scales[lane]) * blocks.scales[lane]
+            blocks.scales[lane] *= shares[0]
+        add_scaled(followed[FOLLOWED_TABLE if plan.entry[row] >= 0 else 1], blocks.scales, g)
+    _take_largest(sums, blocks.distances[LENGTH, step])
+
+
+@piece
+def _open_followed_entry(plan, blocks, row):
+    """Give an entry of x̃'s table its new weight in the sum, or empty it; before `_open_entry`."""
+    entry, table = plan.entry[row], blocks.followed[FOLLOWED_TABLE:]
+    blocks.shares[0] = plan.keeps[row] * plan.weight[row] - blocks.table_weights[entry]
+    add_scaled(table[0], blocks.shares[:1], table[1 + entry])
+    if plan.keeps[row] == 0:
+        set_zero(table[1 + entry])
+
+
+@piece
+def _add_followed_table(rules, blocks, step):
+    """Add the sum of x̃'s table to what it moves by, and note how long that is."""
+    d, table, shares = blocks.followed[1], blocks.followed[FOLLOWED_TABLE:], blocks.shares
+    if step % rules.refresh == 0:
+        set_zero(table[0])
+        for entry in range(blocks.table_weights.size):
+            shares[0] = blocks.table_weights[entry]
+            add_scaled(table[0], shares[:1], table[1 + entry])
+    shares[0] = 1.0
+    add_scaled(d, shares[:1], table[0])
+    squares(d, blocks.distance_sums)
+    _take_largest(blocks.distance_sums, blocks.distances[LENGTH, step])
 
 
 @piece
@@ -395,15 +449,14 @@ def _compute(calls, data, key, plan, rules, blocks, step, row, g):
     weight = plan.weight[row] if entry < 0 and blocks.gathered.shape[0] == 0 else 1.0
     # A rule may drop a gradient by the factor 0. A correction that remembers sees it all the same:
     # else what a lane remembers would depend on the lanes beside it. So does an encoder.
-    needed = blocks.correction_memory.shape[0] > 0
-    for lane in range(blocks.scales.size):
-        blocks.scales[lane] = weight * calls.factor(rules.stepsize, blocks.stepsizes[lane], delay)
-        needed = needed or blocks.scales[lane] != 0
-    needed = needed and plan.computes[row] == USED
+    counts = _set_scales(calls, rules, blocks, weight, delay)
+    needed = (counts or blocks.correction_memory.shape[0] > 0) and plan.computes[row] == USED
     if needed or blocks.encoder_memory.shape[0] > 0:
         _deliver(calls, data, key, plan, rules, blocks, step, row, g)
     if not needed:
         return False
+    if blocks.followed.shape[0] > 0 and not _follows_at_once(plan, rules, blocks, step):
+        _set_scales(calls, rules, blocks, weight, delay)  # they were working space meanwhile
     if rules.corrects:
         x_read = blocks.models[plan.slot[plan.read_step[row]]]
         x = blocks.models[plan.slot[step]]
@@ -412,6 +465,16 @@ def _compute(calls, data, key, plan, rules, blocks, step, row, g):
             blocks.correction_memory,
         )  # fmt: skip
     return blocks.gathered.shape[0] == 0 or _gather(plan, blocks, step, row, g)
+
+
+@piece
+def _set_scales(calls, rules, blocks, weight, delay):
+    """Write weight · factor(τ) of every lane into `scales`; say whether any is not 0."""
+    counts = False
+    for lane in range(blocks.scales.size):
+        blocks.scales[lane] = weight * calls.factor(rules.stepsize, blocks.stepsizes[lane], delay)
+        counts = counts or blocks.scales[lane] != 0
+    return counts
 
 
 @piece
@@ -477,14 +540,7 @@ def _deliver(calls, data, key, plan, rules, blocks, step, row, g):
         (blocks.local, blocks.scratch, blocks.picks),
     )  # fmt: skip
     if blocks.followed.shape[0] > 0 and plan.computes[row] == USED:
-        blocks.shares[0] = plan.weight[row]
-        if rules.follows and _has_one_view(plan, blocks, step):
-            share, sums = blocks.shares[0], blocks.distance_sums
-            descend_by_share(blocks.followed[0], blocks.runs, share, g, sums)
-        else:
-            add_scaled(blocks.followed[1], blocks.shares[:1], g)
-            squares(g, blocks.distance_sums)
-        _take_largest(blocks.distance_sums, blocks.distances[LENGTH, step])
+        _follow_gradient(calls, plan, rules, blocks, step, row, g)
     if not rules.encodes:
         return
     # Where nothing is remembered, any memory without blocks will do.

@@ -22,7 +22,7 @@ from asgrad.stepsizes import Constant, Stepsize
 from asgrad.theorems import GRADIENT, Constants, Promise
 from asgrad.theorems.formulas import AnyRun, Delays
 from asgrad.theory.certificate import Certificate
-from asgrad.theory.consistency import check_plain
+from asgrad.theory.consistency import check_plain, of_views
 from asgrad.theory.constants import constants_of
 from asgrad.theory.findings import ARRIVALS, SEVERAL, Findings, holder_of, symbols_of_several
 from asgrad.theory.visited import Stages, check_evaluates, check_start, visit
@@ -121,9 +121,8 @@ def certify(
     if recipe.is_direct:  # first, since of equal promises the first is shown
         found.by_parts(recipe)
         found.by_asgrad(visited)
-    apart = found.views_of(visited)
-    if apart is not None:
-        found.by_views(recipe, max(apart.measured, apart.model))
+    apart = of_views(visited.result, trace, problem)
+    found.by_views(recipe, max(apart.measured, apart.model))
     return found.certificate(
         measured,
         steps.size,

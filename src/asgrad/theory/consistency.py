@@ -50,7 +50,6 @@ _OF_CODES = replace(
 )
 
 
-_FROM_THE_MODEL = "How far views were from the model itself says replay(..., views=True).views."
 _DIVERGED = "consistency: the run diverged; take a smaller stepsize."
 
 
@@ -71,10 +70,12 @@ class Consistency:
     typical : float
         Its root mean square, likewise.
     model : float
-        The largest ‖x_t − x̃_t‖/γ, of the model; 0 where x̃ is the model, NaN where nobody has
-        followed x̃: then `measured` is how far views were from the model itself.
+        The largest ‖x_t − x̃_t‖/γ, of the model; 0 where x̃ is the model, NaN where there is no x̃
+        (adaptive optimizers, weight decay) or nobody has followed it: then `measured` is how far
+        views were from the model itself.
     gradient : float
-        M: the longest gradient, or direction of a step, that was met.
+        M: the longest gradient, or direction of a step, that was met; under a schedule times S,
+        which is 1 where the stepsize only falls from γ.
     bound : float
         What B can be at most with this M, and as models are rounded; infinity where nothing bounds
         it.
@@ -144,16 +145,16 @@ def consistency(trace: Trace, problem: Problem, stepsize: float) -> Consistency:
     Parameters
     ----------
     trace : Trace
-        Of steps of SGD, with momentum or without, whose gradients may be compressed, or sums of
-        local ones. Of threads that read what others
-        were writing it says how far their views were, as far as they were measured: that is taken.
+        Of any recipe. Of threads that read what others were writing it says how far their views
+        were, as far as they were measured: that is taken.
     problem : Problem
     stepsize : float > 0
+        γ; what a schedule makes of it changes M, not the unit of B.
 
     Raises
     ------
     AsgradError
-        If the run took other steps or none, or diverged.
+        If the run took no step, or diverged.
 
     Examples
     --------
@@ -167,7 +168,6 @@ def consistency(trace: Trace, problem: Problem, stepsize: float) -> Consistency:
     check_kind("consistency", "trace", trace, Trace, "ag.Trace.load(path)")
     check_problem("consistency", problem)
     stepsize = check_positive("consistency", "stepsize", stepsize)
-    _check_lasting(parts_of("consistency", trace.recipe, trace.header))
     if trace.n_steps == 0:
         raise AsgradError("consistency: the run must have taken a step, it took none.")
     if not trace.header.replayable:
@@ -195,6 +195,8 @@ def of_models(views: Views, trace: Trace) -> Consistency:
     formula = "none where more is mixed than models"
     if trace.absences.worker.size:
         formula = "none where workers were away, whose models stayed behind"
+    elif parts.schedule is not None:
+        formula = "none is derived where the stepsize changes"
     elif method.in_pairs:
         formula = "t_mix is not known of a run so short, or of so many workers"
         mixes = mixing_time(trace) if trace.n_workers <= MOST_WORKERS else np.inf
@@ -233,21 +235,8 @@ def check_plain(owner: str, trace: Trace, parts: Parts, *, several: bool = False
     if others or (not several and (trace.jobs.work > 1).any()):
         raise AsgradError(
             f"{owner}: theorems are about plain steps of SGD, with one gradient a job; the run was "
-            f"made with {' and '.join(map(label, others)) or 'jobs of several gradients'}."
-        )
-
-
-def _check_lasting(parts: Parts) -> None:
-    """Refuse a run in which what a gradient brings in the end depends on more than itself."""
-    optimizer = parts.optimizer if np.isfinite(parts.optimizer.reach) else SGD()
-    others = parts.beside(
-        Parts(stepsize=parts.stepsize, encoder=parts.encoder, work=parts.work, optimizer=optimizer)
-    )
-    if others:
-        raise AsgradError(
-            "consistency: a gradient must move the model by a multiple of itself in the end, "
-            "whenever it comes and whatever else does; the run was made with "
-            f"{' and '.join(map(label, others))}. {_FROM_THE_MODEL}"
+            f"made with {' and '.join(map(label, others)) or 'jobs of several gradients'}. "
+            "ag.theory.consistency measures B of any run."
         )
 
 
@@ -273,10 +262,6 @@ def overlap(trace: Trace) -> float:
     )
 
 
-class NotFollowedError(AsgradError):
-    """There is no sequence x̃ that a run's gradients make up."""
-
-
 def of_views(result: Result, trace: Trace, problem: Problem) -> Consistency:
     """Return the constants of a run that a replay has measured, over all its lanes.
 
@@ -284,8 +269,6 @@ def of_views(result: Result, trace: Trace, problem: Problem) -> Consistency:
 
     Raises
     ------
-    NotFollowedError
-        If its gradients are encoded, or bring momentum, and there is no x̃ to follow.
     AsgradError
         If it diverged.
     """
@@ -293,17 +276,14 @@ def of_views(result: Result, trace: Trace, problem: Problem) -> Consistency:
     views = result.views
     assert views is not None
     parts = parts.fitted(problem.dim, problem.shapes, problem.n_workers)
-    is_model = parts.is_direct  # what is followed
-    if not (is_model or (is_followed(parts) and rows.enter_once)):
-        raise NotFollowedError(
-            "consistency: of gradients that are compressed, or bring momentum, each must enter one "
-            f"step, with one stepsize; {trace.header.recipe} does otherwise."
-        )
     if not np.isfinite(views.direction).all():
         raise DivergedError(_DIVERGED)
     longest, noise = (float(each.max(initial=0.0)) for each in (views.direction, views.noise))
-    if not is_model:  # of what each step adds up only the longest gradient is known
+    follows = is_followed(parts)
+    if follows:  # of what each step adds up only the longest gradient is known
         longest *= max(1.0, float(np.bincount(rows.first_step, abs(rows.weight)).max(initial=0.0)))
+    longest *= _swing(trace, parts)
+    reach = parts.reach if follows else 1.0
     seeds = np.unique(result.seeds).tolist()
     of_seeds = [kept_back(trace, problem.dim, parts, seed) for seed in seeds]
     kept = max(of_seeds, key=lambda each: each.weight)
@@ -318,9 +298,9 @@ def of_views(result: Result, trace: Trace, problem: Problem) -> Consistency:
     if substitutes and bound < np.inf and parts.optimizer.reach == 1 and _in_rounds(trace):
         bound, formula = 2 * strays_of(parts.encoder) * noise, "2 σ f/p"
     return Consistency(
-        measured=float(views.largest.max(initial=0.0)) / parts.reach,
-        typical=float(np.sqrt(np.square(views.root_mean_square).mean())) / parts.reach,
-        model=float(views.model.max(initial=0.0)) / parts.reach,
+        measured=float(views.largest.max(initial=0.0)) / reach,
+        typical=float(np.sqrt(np.square(views.root_mean_square).mean())) / reach,
+        model=float(views.model.max(initial=0.0)) / reach if follows or parts.is_direct else np.nan,
         gradient=longest,
         bound=bound,
         formula=formula,
@@ -328,6 +308,23 @@ def of_views(result: Result, trace: Trace, problem: Problem) -> Consistency:
         mixing_time=max(each.mixing_time for each in of_seeds),
         in_mean=kept.in_mean,
     )
+
+
+def _swing(trace: Trace, parts: Parts) -> float:
+    """Return S: the last factor of the run's schedule, and all by which it has risen and fallen."""
+    if parts.schedule is None:
+        return 1.0
+    first, used = trace.first_steps, np.unique(trace.contributions.job)
+    n_used = np.append(0, np.cumsum(np.bincount(first[used], trace.jobs.work[used], trace.n_steps)))
+    kernel, numbers = (
+        type(parts.schedule).kernel,
+        parts.schedule.numbers(parts.schedule.parameters()),
+    )
+    factors = [
+        kernel(numbers, step, moment, int(n_used[step]))
+        for step, moment in enumerate(trace.step_times.tolist())
+    ]
+    return float(abs(factors[-1]) + np.abs(np.diff(factors)).sum())
 
 
 def _rounded_off(result: Result, problem: Problem) -> float:

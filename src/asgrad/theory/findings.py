@@ -28,7 +28,6 @@ from asgrad.theory.certificate import Certificate
 from asgrad.theory.consistency import (
     OF_MODELS,
     Consistency,
-    NotFollowedError,
     lags_of,
     of_models,
     of_threads,
@@ -214,15 +213,8 @@ class Findings:
         run, steps = (self.trace, self.problem, self.stepsize), stages.steps
         visited = visit(*run, steps[:0], seeds, evaluated=steps, views=True)
         measured = self.mean_square(visited.norms(steps), stages.summed(taken))
-        return self.certificate(measured, steps.size, consistency=self.views_of(visited))
-
-    def views_of(self, visited: Visited) -> Consistency | None:
-        """Return how far the views of a run with a server were; or note why nobody knows."""
-        try:
-            return of_views(visited.result, self.trace, self.problem)
-        except NotFollowedError as error:
-            self.left_out.append(str(error))
-            return None
+        apart = of_views(visited.result, self.trace, self.problem)
+        return self.certificate(measured, steps.size, consistency=apart)
 
     def of_models(self, recipe: Parts, stages: Stages, seeds: Any) -> Certificate:
         """Return what is known where workers have models of their own, of the mean of them."""

@@ -9,7 +9,9 @@ import numpy as np
 from asgrad.encoders import Drops, Encoder
 from asgrad.encoders.base import strays_of
 from asgrad.encoders.chained import links_of
+from asgrad.numerics.blocks import is_followed
 from asgrad.recipes import Parts
+from asgrad.stepsizes import Constant
 from asgrad.streams import Purpose, stream_key
 from asgrad.trace import Fate, Trace
 from asgrad.trace.tables import NEVER
@@ -39,6 +41,8 @@ def kept_back(trace: Trace, dim: int, parts: Parts, seed: int) -> KeptBack:
     or where the server does not use all that it is sent alike.
     """
     rows, mixed = trace.contributions, trace.oldest + 1
+    if not (parts.is_direct or is_followed(parts)):
+        return KeptBack(np.inf, "what a gradient brings depends on others", np.inf)
     later = parts.optimizer.reach - 1.0  # β/(1 − β), of the server's momentum
     if parts.encoder is None:
         formula = "(τ_max + β/(1 − β)) M" if later else "τ_max M"
@@ -61,7 +65,8 @@ def kept_back(trace: Trace, dim: int, parts: Parts, seed: int) -> KeptBack:
         return KeptBack(np.inf, why, np.inf)
     heaviest = np.zeros(trace.n_workers)
     np.maximum.at(heaviest, worker, rows.weight)
-    if _drops(trace) or not (rows.weight == heaviest[worker]).all():
+    alike = rows.enter_once and isinstance(parts.stepsize, Constant)
+    if _drops(trace) or not (alike and (rows.weight == heaviest[worker]).all()):
         why = "gradients are dropped, or weigh differently"
         return KeptBack(np.inf, why, np.inf)
     terms, weight, longest = ["τ_max", *([f"W {what}"] if code else [])], heaviest.sum() * left, 0
