@@ -665,3 +665,33 @@ def test_a_part_of_ones_own_must_be_set_as_it_was(tmp_path, refused):
         assert "Scaled._factor" in said
         assert "= 1.0, this one has 3.0" in said
         run(1.0, True)
+
+
+class Paced(ag.times.Times):
+    """Every worker takes so long, twice that after a while; it counts how often it is asked."""
+
+    def __init__(self, paces, after):
+        self.paces, self._after, self.n_asked = paces, after, 0
+
+    def seconds(self, worker, draw, start):
+        self.n_asked += 1
+        return self.paces[worker] * (2 if start > self._after else 1)
+
+
+@pytest.mark.parametrize("other", [Paced([1, 3], 9), Paced([1, 2], 50)])
+def test_worker_times_of_ones_own_must_be_set_as_they_were(tmp_path, refused, other):
+    problem, kept = ag.problems.Tridiagonal(4, n_workers=2), ag.Checkpoints(tmp_path / "kept")
+
+    def train(times, resume):
+        workers = ag.Virtual(ag.times.Conditions(times, (ag.times.Outages(100),)))
+        ag.train(problem, "pure", 0.1, workers=workers, steps=5, checkpoints=kept, resume=resume)
+
+    def compare(times, resume):
+        said = {"steps": 5, "seeds": 1, "stepsizes": [0.1], "out": tmp_path / "compared"}
+        ag.compare(problem, times, ["pure"], resume=resume, **said)
+
+    for run in (train, compare):
+        times = Paced([1, 2], 9)
+        run(times, False)
+        assert "Paced." in refused(lambda run=run: run(other, True))
+        run(times, True)

@@ -32,7 +32,7 @@ from asgrad.numerics.blocks import bytes_of_blocks
 from asgrad.numerics.node_task import bytes_of_nodes
 from asgrad.numerics.prepared import checked_dtype
 from asgrad.problems import Problem
-from asgrad.problems.fingerprint import fingerprint
+from asgrad.problems.fingerprint import attributes_of, fingerprint
 from asgrad.recipes import Recipe, recipe_of
 from asgrad.simulation import simulate
 from asgrad.simulation.simulate import expected_cost
@@ -92,6 +92,11 @@ class Question:
                 f"{name} in {recipe.label}": text
                 for recipe in self.recipes
                 for name, text in recipe.attributes.items()
+            },
+            **{
+                f"{name} in {panel}" if len(times) > 1 else name: text
+                for panel, each in self.times.items()
+                for name, text in attributes_of(each.things, remember=True).items()
             },
         }
 

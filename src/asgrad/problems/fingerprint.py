@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import hashlib
+import inspect
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import is_dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -42,18 +44,37 @@ def fingerprint(problem: Problem) -> dict[str, str]:
     return {**found, "x0": hashed([problem.x0]), **parts}
 
 
-def attributes_of(things: Iterable[Any]) -> dict[str, str]:
-    """Return the numbers and arrays that users' own parts are set to, likewise.
+def attributes_of(things: Iterable[Any], *, remember: bool = False) -> dict[str, str]:
+    """Return the numbers and arrays that users' own parts, or worker times, are set to, likewise.
 
-    A label has those of a dataclass; of other classes it is their name alone.
+    A label has those of a dataclass; of other classes it is their name alone. Of things that may
+    `remember` only what they were made with.
     """
     own = (one for one in things if not (is_ours(type(one)) or is_dataclass(one)))
     texts = (
         (f"{type(one).__name__}.{name}", _text(value))
         for one in own
-        for name, value in getattr(one, "__dict__", {}).items()
+        for name, value in (made_with(one) if remember else getattr(one, "__dict__", {})).items()
     )
     return {name: text for name, text in texts if text}
+
+
+def made_with(thing: Any) -> dict[str, Any]:
+    """Return the defaults of a function, or the attributes that are named as an object's class
+    names its parameters. Other attributes may count calls, or keep what was computed last."""
+    is_function = inspect.isroutine(thing) or isinstance(thing, partial)
+    try:
+        named = inspect.signature(thing if is_function else type(thing)).parameters
+    except (TypeError, ValueError):  # written in another language
+        return {}
+    empty = inspect.Parameter.empty
+    found = {
+        name: one.default
+        if is_function
+        else getattr(thing, name, getattr(thing, f"_{name}", empty))
+        for name, one in named.items()
+    }
+    return {name: value for name, value in found.items() if value is not empty}
 
 
 def difference(then: Mapping[str, Any], now: Mapping[str, Any]) -> str:
@@ -92,6 +113,8 @@ def _text(part: Any) -> str:
         return str(part)
     if hasattr(part, "indptr"):  # a sparse matrix, by rows or columns
         part = (part.data, part.indices, part.indptr)
+    if isinstance(part, tuple | list) and part and all(type(one) in (int, float) for one in part):
+        part = np.array(part, np.float64)
     several = part if isinstance(part, tuple | list) else (part,)
     try:
         arrays = [np.asarray(one) for one in several if hasattr(one, "__array__")]

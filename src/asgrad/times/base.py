@@ -147,6 +147,11 @@ class AnyTimes(ABC):
         """The times with their parameters, as the command line takes them."""
         return label(self)
 
+    @property
+    def things(self) -> tuple[Any, ...]:
+        """The times, and the conditions under which they are."""
+        return (self,)
+
 
 class Times(AnyTimes):
     """How long each job takes. Subclass it, with `seconds`, for worker times of your own.

@@ -88,6 +88,11 @@ class Conditions(AnyTimes):
         """The times and their conditions, as the command line takes them."""
         return "+".join([self.times.label, *(condition.label for condition in self.conditions)])
 
+    @property
+    def things(self) -> tuple[Any, ...]:
+        """The times, and the conditions under which they are."""
+        return (self.times, *self.conditions)
+
     def sized(self, code: CodeBytes, dim: int | None = None, itemsize: int = 8) -> Conditions:
         """Return the times where messages have the bytes that are left open, as far as known."""
         sized = tuple(condition.sized(code, dim, itemsize) for condition in self.conditions)

@@ -12,7 +12,7 @@ from asgrad.methods.base import opening_of
 from asgrad.numerics.ahead import compiled_beside
 from asgrad.numerics.replay import bound_to, rules_of
 from asgrad.problems.base import Problem
-from asgrad.problems.fingerprint import fingerprint, hashed
+from asgrad.problems.fingerprint import attributes_of, fingerprint, hashed
 from asgrad.recipes import Recipe
 from asgrad.simulation.simulate import simulate
 from asgrad.streams import Purpose, stream_key
@@ -44,6 +44,7 @@ class Asked(NamedTuple):
     def settings(self, *, saved: bool) -> dict[str, Any]:
         """Return what a resumed run must have in common with the one before, by name."""
         is_measured = isinstance(self.workers, Workers) and not self.workers.is_virtual
+        times = self.workers.times.things if isinstance(self.workers, Virtual) else ()
         return {
             "recipe": self.recipe.label,
             "dtype": self.dtype,
@@ -54,6 +55,7 @@ class Asked(NamedTuple):
             "times": "measured" if is_measured else self.workers.times_label,
             "problem": fingerprint(self.problem) if saved else {},
             **self.recipe.attributes,
+            **attributes_of(times, remember=True),
         }
 
     def server(self, settings: dict[str, Any]) -> tuple[Server, dict[str, float]]:

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import copy
-import inspect
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
 from numbers import Real
 from pathlib import Path
 from typing import Any, ClassVar
@@ -28,6 +26,7 @@ from asgrad.errors import (
 )
 from asgrad.problems.base import Packed, Problem
 from asgrad.problems.data import Dataset, check_columns, check_order, columns_of
+from asgrad.problems.fingerprint import made_with
 from asgrad.problems.split import split as split_rows
 from asgrad.problems.split import warn_of_small_shards
 from asgrad.problems.start import start
@@ -537,23 +536,12 @@ def _function_name(function: Any) -> str:
 
 
 def _options_of(owner: str, function: Any) -> dict[str, Any]:
-    """Return the numbers that a function is set to: its defaults, or what an object was made with.
-
-    Other attributes may count calls, or keep what was computed last.
-    """
-    is_function = inspect.isroutine(function) or isinstance(function, partial)
-    try:
-        named = inspect.signature(function if is_function else type(function)).parameters
-    except (TypeError, ValueError):  # written in another language
-        return {}
-    found: dict[str, Any] = {}
-    for name, parameter in named.items():
-        value = parameter.default if is_function else getattr(function, name, parameter.empty)
-        if isinstance(value, torch.Tensor):
-            found[f"{owner}.{name}"] = list(numbers_of(value))
-        elif value is None or isinstance(value, Real):
-            found[f"{owner}.{name}"] = value
-    return found
+    """Return the numbers and tensors that a function is set to."""
+    return {
+        f"{owner}.{name}": list(numbers_of(value)) if isinstance(value, torch.Tensor) else value
+        for name, value in made_with(function).items()
+        if value is None or isinstance(value, Real | torch.Tensor)
+    }
 
 
 def _device(wanted: Any) -> torch.device:
