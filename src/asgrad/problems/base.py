@@ -8,6 +8,7 @@ import threading
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from functools import cached_property
 from typing import Any, ClassVar, NamedTuple
 
@@ -255,6 +256,12 @@ class Problem(ABC):
     def gains_by_threads(self) -> bool:
         """Whether a replay of many lanes is faster on several threads than in one."""
         return True
+
+    @property
+    def shared_lock(self) -> AbstractContextManager[Any] | None:
+        """What gradients hold while they use something that a callback may use too, such as a
+        global generator; a live run calls `on_evaluation` with it. By default there is none."""
+        return None
 
     def lanes_beside(self, n_lanes: int) -> int:
         """Return how many lanes are computed beside `n_lanes`, since all are done faster so."""

@@ -17,7 +17,7 @@ from asgrad.numerics.lanes import BLOW_UP
 from asgrad.problems.base import CompiledProblem, Problem
 from asgrad.problems.remote import Remote
 from asgrad.training.snapshot import Snapshot
-from asgrad.workers.base import worker_buffers
+from asgrad.workers.base import holding_up, worker_buffers
 
 _REST = 3.0  # times as long as an evaluation took: workers compute on the same processors
 
@@ -133,7 +133,8 @@ class Evaluator:
             loss, norm, accuracy, test_loss = self._compute(x, step)
             self.done.append((step, now, loss, norm, accuracy, test_loss))
             if self._tell:
-                said = self._tell(*self.done[-1], x[:, 0])
+                with holding_up(self._problem.shared_lock):
+                    said = self._tell(*self.done[-1], x[:, 0])
                 self.stopped = self.stopped or _is_true(said)
 
 

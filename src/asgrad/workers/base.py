@@ -9,9 +9,9 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from copy import copy
 from dataclasses import dataclass, field, fields
 from typing import Any, ClassVar, NamedTuple
@@ -305,11 +305,25 @@ class Record:
         return self.failures > self.limits.restarts
 
 
+_HOLDERS: list[object] = []
+
+
+@contextmanager
+def holding_up(lock: AbstractContextManager[Any] | None) -> Iterator[None]:
+    """Hold a lock for which workers may wait, if there is one; their deadlines stand still."""
+    with ExitStack() as held:
+        if lock is not None:
+            held.enter_context(lock)
+            _HOLDERS.append(lock)
+            held.callback(_HOLDERS.remove, lock)
+        yield
+
+
 class Awake:
     """How long jobs have been under way while this process was awake.
 
     One that is stopped, by Ctrl-Z or along with its machine, does not hear of what has ended
-    meanwhile, or stops it too: nobody is late for that.
+    meanwhile, or stops it too: nobody is late for that. Nor for having waited, see `holding_up`.
     """
 
     def __init__(self, clock: Callable[[], float]):
@@ -318,7 +332,7 @@ class Awake:
     def look(self) -> None:
         """Notice whether it was stopped; to be called again within `LOOK` seconds or so."""
         now = self._clock()
-        if now - self._looked > _HELD_UP:
+        if now - self._looked > _HELD_UP or _HOLDERS:
             self._since = now
         self._looked = now
 

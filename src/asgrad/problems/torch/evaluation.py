@@ -51,6 +51,8 @@ class Evaluation:
     ignored : int, optional
         Targets of this value are left out of a mean, which is over all others: a piece weighs as
         many as it has.
+    n_unscored : int
+        So many at the beginning of a row are left out as well, whatever they are.
     turns : bool
         Whether images are given with their channels last, which makes a CPU faster.
     known : dict
@@ -66,6 +68,7 @@ class Evaluation:
     predicts: bool = False
     draws: bool = False
     ignored: int | None = None
+    n_unscored: int = 0
     turns: bool = False
     known: dict[tuple[bool, int], _Weighed] = field(default_factory=dict, repr=False)
 
@@ -133,6 +136,8 @@ class Evaluation:
             counts, weights = [len(part) for part in rows.dealt(i, self.piece)], []
             if self.ignored is not None or _weighs_classes(loss):
                 targets = [batch.targets for batch in rows.pieces(i, self.piece)]
+                if self.n_unscored:
+                    targets = [part[:, self.n_unscored :] for part in targets]
                 if self.ignored is not None:
                     counts = [int((part != self.ignored).sum()) for part in targets]
                 if _weighs_classes(loss) and not targets[0].is_floating_point():

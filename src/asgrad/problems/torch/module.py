@@ -128,8 +128,8 @@ class FlatModule:
                 "keep pairs of real numbers, of which forward() makes complex ones with "
                 "torch.view_as_complex"
                 if any(part.is_complex() for _, part in named)
-                else "bring them to one, for instance with module.float(), and give "
-                "autocast='bfloat16' to compute in that"
+                else "bring them to one, with module.float() or part.data = part.data.float() for "
+                "those that are trained, and give autocast='bfloat16' to compute in that"
             )
             raise AsgradError(
                 "TorchProblem: the module's parameters must all be float32 or all be float64, got "
@@ -154,6 +154,8 @@ class FlatModule:
         named = self.module.named_parameters()
         self.frozen = {name: part.detach() for name, part in named if not part.requires_grad}
         self.buffers = dict(self.module.named_buffers())
+        # Inputs of such a dtype are meant for the frozen layers that have it.
+        self._halves = {torch.bfloat16, torch.float16} & {one.dtype for one in self.frozen.values()}
         self.forget()
 
     def forget(self) -> None:
@@ -305,14 +307,14 @@ class FlatModule:
         for name, value in (buffers.values if buffers else {}).items():
             place, _, leaf = name.rpartition(".")
             given = self.buffers[name].dtype
-            module.get_submodule(place).register_buffer(leaf, value.to(given, copy=True))
+            module.get_submodule(place)._buffers[leaf] = value.to(given, copy=True)
         return module
 
     def _as_input(self, part: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
         """Return a tensor as the module takes it."""
         if self.scales_bytes and part.dtype == torch.uint8:
             return part.to(dtype) / 255
-        return self._own(_in_dtype(part, dtype), part)
+        return self._own(part if part.dtype in self._halves else _in_dtype(part, dtype), part)
 
     def _own(self, part: torch.Tensor, given: torch.Tensor) -> torch.Tensor:
         """Return a tensor to which may be written, if that is done: not what was given itself."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from numbers import Real
 from pathlib import Path
@@ -42,7 +43,7 @@ from asgrad.problems.torch.dealt import (
 from asgrad.problems.torch.evaluation import Evaluation
 from asgrad.problems.torch.lanes import MEMORY, ManyModels
 from asgrad.problems.torch.module import FlatModule, as_array, own_settings
-from asgrad.problems.torch.random import generators_seeded, generators_state
+from asgrad.problems.torch.random import ONE_AT_A_TIME, generators_seeded, generators_state
 from asgrad.problems.torch.remedies import remedy_of
 from asgrad.problems.torch.rows import Rows
 from asgrad.problems.torch.state import is_state, write_state
@@ -55,18 +56,21 @@ from asgrad.problems.torch.trial import (
     check_that_loss_is_a_mean,
     check_that_loss_sees_outputs,
     check_that_parameters_count,
+    count_unscored,
     find_classes,
     find_ignored,
     lanes_work,
     takes_channels_last,
     warn_of_evaluation_mode,
     what_training_changes,
+    without_zeros,
     writes_to_rows,
 )
 
 _AUTO = "auto"
 _MOST_ROWS = 500  # of a piece of an evaluation, unless asked for
 _CACHED = 3 << 20  # bytes; beyond them a CPU fetches memory from the system every time
+_TRIED_WORKERS = 32
 _TRIED_ROWS = 8  # or as many as a batch has, of which a large model may take no more
 
 
@@ -296,17 +300,20 @@ class TorchProblem(ManyModels):
             module.writes = writes_to_rows(module, flat, few) or module.differentiates
             before = generators_state(self.device)
             module.losses(flat, *few)
+            self._go_through_others(flat, n_rows)
             evaluation.draws = generators_state(self.device) != before
             self._check_repetition(flat)
-            check_that_loss_sees_outputs(module, flat, few)
-            check_that_parameters_count(module, flat, few)
+            stirred = without_zeros(flat)
+            check_that_loss_sees_outputs(module, stirred, few)
+            check_that_parameters_count(module, stirred, few)
             self._draws_again = self._draws and calls_layers_again(module, flat, few)
             check_that_loss_is_a_mean(module, flat, few, n_rows)
-            evaluation.counts, evaluation.predicts = what_training_changes(module, flat, few.inputs)
+            evaluation.counts, predicts = what_training_changes(module, stirred, few.inputs)
+            evaluation.predicts = predicts or evaluation.draws
             if evaluation.test is not None:
                 check_test_loss(module, flat, few)
             on_cpu = self.device.type == "cpu"
-            evaluation.turns = on_cpu and takes_channels_last(module, flat, few.inputs)
+            evaluation.turns = on_cpu and takes_channels_last(module, stirred, few.inputs)
             self._row_bytes = bytes_of_a_row(module, flat, few, n_rows)
             if chooses_piece:
                 least = max(self._n_drawn(worker) for worker in range(self.n_workers))
@@ -326,8 +333,16 @@ class TorchProblem(ManyModels):
         with module.casting():
             evaluation.classes = find_classes(outputs, few.targets, known, module.loss)
             evaluation.ignored = find_ignored(outputs, few.targets, known, module.loss)
+        evaluation.n_unscored = count_unscored(module, flat, few, evaluation.ignored)
         is_large = flat.nbytes > MEMORY  # its numbers alone take more than lanes may together
         self._lanes_work = not is_large and lanes_work(module, flat, few)
+
+    def _go_through_others(self, flat: torch.Tensor, n_rows: int) -> None:
+        """Call the module on a few rows of other workers: it may draw for some data only."""
+        n_shards = len(self._training.evaluated)
+        for worker in np.unique(np.linspace(0, n_shards - 1, _TRIED_WORKERS, dtype=int))[1:]:
+            with torch.no_grad(), suppress(Exception):  # what fails on some rows costs their jobs
+                self._module.losses(flat, *self._training.shard(int(worker), n_rows))
 
     def _try_bytes(self, flat: torch.Tensor, few: Batch) -> Any:
         """Return the module's outputs; find out whether it takes images in bytes as they are."""
@@ -346,6 +361,7 @@ class TorchProblem(ManyModels):
         self._draws = self._draws_again = False
         first = self.gradient(start, 0)
         self._draws = generators_state(self.device) != before or self._training.source.draws
+        self._draws |= self._evaluation.draws
         if self._draws:
             first = self.gradient(start, 0)  # with seeded generators
         second = self.gradient(start, 0)
@@ -374,6 +390,7 @@ class TorchProblem(ManyModels):
             **_options_of("loss", module.loss),
             **_options_of("augment", self._augment),
             "module": np.frombuffer(without_addresses(f"{module.module!r}").encode(), np.uint8),
+            **_settings_of(module.module),
             "training": np.array([part.training for part in module.module.modules()]),
             "parameters": list(numbers_of(frozen)),
             "split": np.asarray(self._training.bounds),
@@ -387,6 +404,11 @@ class TorchProblem(ManyModels):
         return "loss"
 
     @property
+    def shared_lock(self) -> AbstractContextManager[Any] | None:
+        """That of the global generators and of `collate_fn`, if gradients use them."""
+        return ONE_AT_A_TIME if self._draws or self._collate is not None else None
+
+    @property
     def x0(self) -> np.ndarray:
         """Where a run starts: by default the parameters that the module had, in their dtype."""
         return as_array(self._module.start) if self._x0 is None else self._x0.copy()
@@ -398,17 +420,25 @@ class TorchProblem(ManyModels):
         return f"{kind} with {self.dim} parameters, {counted(self.n_workers, 'worker')}"
 
     def __getstate__(self) -> dict[str, Any]:
-        """Return all that there is; with device "auto" on the CPU: there may be no other."""
+        """Return all that there is; with device "auto" on the CPU: there may be no other.
+
+        With it what PyTorch is set to for the whole process, as far as numbers follow from that.
+        """
+        settings = {"_settings": (torch.get_default_dtype(), torch.backends.mkldnn.enabled)}
         if self._wanted == _AUTO and self.device.type != "cpu":
             moved = object.__new__(type(self))
             moved.__dict__.update(self.__dict__, _module=copy.deepcopy(self._module))
             moved._bring_to(torch.device("cpu"))
-            return moved.__dict__
-        return self.__dict__.copy()
+            return moved.__dict__ | settings
+        return self.__dict__ | settings
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Take over what `__getstate__` returned."""
         self.__dict__.update(state)
+        dtype, uses_mkldnn = self.__dict__.pop("_settings")
+        if (dtype, uses_mkldnn) != (torch.get_default_dtype(), torch.backends.mkldnn.enabled):
+            torch.set_default_dtype(dtype)  # this is another process
+            torch.backends.mkldnn.enabled = uses_mkldnn
         if self._wanted == _AUTO:
             self._bring_to(_device(_AUTO))
 
@@ -542,6 +572,20 @@ def _options_of(owner: str, function: Any) -> dict[str, Any]:
         for name, value in made_with(function).items()
         if value is None or isinstance(value, Real | torch.Tensor)
     }
+
+
+def _settings_of(module: torch.nn.Module) -> dict[str, Any]:
+    """Return the numbers that layers were made with, by class and name; of PyTorch's own layers
+    they stand in the module's text."""
+    found: dict[str, list[float]] = {}
+    for layer in module.modules():
+        if type(layer).__module__.startswith("torch."):
+            continue
+        for name, value in made_with(layer).items():
+            for one in value.values() if isinstance(value, dict) else (value,):  # by adapter
+                if isinstance(one, Real):
+                    found.setdefault(f"{type(layer).__name__}.{name}", []).append(float(one))
+    return {name: each[0] if len(set(each)) == 1 else each for name, each in found.items()}
 
 
 def _device(wanted: Any) -> torch.device:

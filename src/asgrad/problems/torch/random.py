@@ -1,7 +1,8 @@
 """The global generators of torch, NumPy and Python, from which modules and data sets draw.
 
 All threads share them. What draws from them is therefore computed by one thread at a time, and
-finds them seeded by what it is computed for: so it draws the same again in a replay.
+finds them seeded by what it is computed for: so it draws the same again in a replay. They share a
+user's collate_fn too, and its tokenizer, which is set anew for every text.
 """
 
 from __future__ import annotations
@@ -15,14 +16,14 @@ from typing import Any
 import numpy as np
 import torch
 
-_ONE_AT_A_TIME = threading.RLock()
+ONE_AT_A_TIME = threading.RLock()
 
 
 @contextmanager
 def generators_seeded(*words: int) -> Iterator[None]:
     """Seed the global generators by some integers >= 0, then give them back as they were."""
     seed = int(np.random.SeedSequence(words).generate_state(1)[0])
-    with _ONE_AT_A_TIME, torch.random.fork_rng(devices=range(torch.cuda.device_count())):
+    with ONE_AT_A_TIME, torch.random.fork_rng(devices=range(torch.cuda.device_count())):
         numpys, pythons = np.random.get_state(), random.getstate()  # noqa: NPY002
         try:
             torch.manual_seed(seed)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from itertools import pairwise
 from typing import Any
 
@@ -22,7 +23,7 @@ from asgrad.problems.torch.batch import (
     numbers_of,
     tensors_of,
 )
-from asgrad.problems.torch.random import generators_seeded
+from asgrad.problems.torch.random import ONE_AT_A_TIME, generators_seeded
 from asgrad.streams import Purpose, generator, stream_key
 
 
@@ -183,13 +184,15 @@ def read_item(data: Any, i: int) -> Any:
 
 def put_together(collate: Callable[[list], Any], items: list) -> Any:
     """Return a batch of items; say what to do if they are of different shapes."""
+    is_default = collate is torch.utils.data.default_collate
     try:
-        return collate(items)
+        with nullcontext() if is_default else ONE_AT_A_TIME:
+            return collate(items)
     except Exception as error:
         remedy = (
             "; give a collate_fn that puts such items together, for instance by padding them, or, "
             "if each has all rows of a worker, TensorDataset(inputs, targets) in its place"
-            if collate is torch.utils.data.default_collate
+            if is_default
             else "; mend it, or leave out what it does not take with torch.utils.data.Subset"
         )
         raise AsgradError(

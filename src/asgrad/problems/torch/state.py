@@ -18,7 +18,10 @@ _SAFE, _TORCHS = ".safetensors", (".pt", ".pth", ".bin", ".ckpt", ".tar")  # as 
 COMPILED = "_orig_mod"
 """Where a module that `torch.compile` made has the one of which it was made."""
 _WRAPPER = "module."  # DistributedDataParallel
-_ADAPTER = re.compile(r"(\.modules_to_save)?\.default(?=\.|$)")  # what peft's files leave out
+_ADAPTER = re.compile(  # what peft's files leave out
+    r"\.modules_to_save|\.default(?=\.|$)|(?<=lora_magnitude_vector\.default)\.weight"
+)
+_PROMPT = {"prompt_embeddings": "prompt_encoder.embedding.weight"}  # and what they call otherwise
 
 
 def is_state(given: Any) -> bool:
@@ -47,8 +50,10 @@ def load_state(module: torch.nn.Module, given: Any) -> None:
     own = module.state_dict()
     learnt = {name for name, part in module.named_parameters() if part.requires_grad}
     in_files = {_ADAPTER.sub("", name): name for name in learnt}
-    if set(state) == set(in_files):
-        state = {in_files[name]: part for name, part in state.items()}
+    used = (name for name in state if ".original_module." not in name)  # what a head was before
+    plain = {_PROMPT.get(name, _ADAPTER.sub("", name)): state[name] for name in used}
+    if set(plain) == set(in_files):
+        state = {in_files[name]: part for name, part in plain.items()}
     if set(state) == learnt != {name for name, _ in module.named_parameters()}:
         state = {**own, **state}  # adapters, without what they adapt
     state = _with_tied(own, state)

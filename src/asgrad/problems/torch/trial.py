@@ -68,6 +68,8 @@ def warn_of_evaluation_mode(module: torch.nn.Module) -> None:
     """Warn of a module that is in evaluation mode throughout, and would learn otherwise."""
     parts = list(module.modules())
     learns = any(part.training for part in parts)
+    if hasattr(module, "peft_config") and hasattr(module, "get_base_model"):
+        learns = module.get_base_model().training  # type: ignore[operator]  # what is new does
     if not learns and any(isinstance(part, _HAVE_MODES) for part in parts):
         warnings.warn(
             "TorchProblem: the module is in evaluation mode, as from_pretrained returns it, and "
@@ -76,6 +78,17 @@ def warn_of_evaluation_mode(module: torch.nn.Module) -> None:
             AsgradWarning,
             stacklevel=3,
         )
+
+
+def without_zeros(flat: torch.Tensor) -> torch.Tensor:
+    """Return parameters with small numbers in the place of 0, as they are after some steps.
+
+    A layer that begins with zeros, as adapters do, hides all that is done before it.
+    """
+    if bool(flat.all()):
+        return flat
+    stirred = torch.rand(len(flat), dtype=flat.dtype, generator=torch.Generator().manual_seed(0))
+    return stirred.to(flat.device).mul_(flat == 0).mul_(0.02).add_(flat)
 
 
 def scores_of(outputs: Any) -> torch.Tensor | None:
@@ -414,6 +427,42 @@ def find_ignored(outputs: Any, some: Any, targets: Any, loss: Any) -> int | None
             continue
     # Where it is none of any target, something else is the reason.
     return of_nothing[0] if 0 < len(of_nothing) < len(values) else None
+
+
+def count_unscored(
+    module: FlatModule, flat: torch.Tensor, batch: Batch, ignored: int | None
+) -> int:
+    """Return how many targets at the beginning of every row the loss never looks at.
+
+    That of next words has none for the first. Where only such a place has a target, the loss is
+    what it is without any. A module that computes its loss has the targets among its inputs.
+    """
+    given = batch.targets
+    if ignored is None or given.ndim != 2 or bool((given == ignored).all()):
+        return 0
+
+    def of_outputs(targets: torch.Tensor) -> torch.Tensor:
+        with module.casting():
+            return module.loss(outputs, targets)
+
+    def of_inputs(targets: torch.Tensor) -> torch.Tensor:
+        inputs = each_tensor(lambda part: targets if _equal(part, given) else part, batch.inputs)
+        with generators_seeded(0):
+            return module.losses(flat, inputs, targets)[0]
+
+    def only(place: slice) -> torch.Tensor:
+        targets = torch.full_like(given, ignored)
+        targets[:, place] = given[given != ignored][0]
+        return targets
+
+    with torch.no_grad(), suppress(Exception):  # of a loss that takes no such targets
+        outputs = module.outputs(flat, batch.inputs)
+        for loss in (of_outputs, of_inputs):
+            of_none = loss(only(slice(0)))
+            if not _equal(loss(only(slice(None))), of_none):
+                places = range(given.shape[1])
+                return next(k for k in places if not _equal(loss(only(slice(k + 1))), of_none))
+    return 0
 
 
 def _are_shares(targets: torch.Tensor, n_classes: int) -> bool:

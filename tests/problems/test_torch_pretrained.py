@@ -1,0 +1,224 @@
+"""What pretrained models bring along, in small: adapters, next words, tokenizers, half floats."""
+
+from __future__ import annotations
+
+import copy
+import time
+
+import numpy as np
+import pytest
+
+import asgrad as ag
+from asgrad.errors import AsgradWarning
+
+torch = pytest.importorskip("torch")
+
+from torch import nn  # noqa: E402
+from torch.nn.utils.rnn import pad_sequence  # noqa: E402
+from torch.utils.data import TensorDataset, default_collate  # noqa: E402
+
+from asgrad.problems.torch import TorchProblem  # noqa: E402
+from asgrad.problems.torch.state import load_state  # noqa: E402
+
+CROSS = nn.functional.cross_entropy
+ROWS = torch.randn(40, 4, generator=torch.Generator().manual_seed(0)), torch.arange(40) % 3
+
+
+class Adapted(nn.Module):
+    """A frozen layer, and beside it one of low rank with Dropout, which adds nothing at first."""
+
+    def __init__(self, alpha=1.0):
+        super().__init__()
+        torch.manual_seed(0)
+        self.alpha, self.dropout = {"default": alpha}, nn.Dropout(0.5)
+        self.layer, self.down = nn.Linear(4, 3).requires_grad_(False), nn.Linear(4, 2)
+        self.up = nn.Linear(2, 3, bias=False)
+        nn.init.zeros_(self.up.weight)
+
+    def forward(self, x):
+        return self.layer(x) + self.alpha["default"] * self.up(self.down(self.dropout(x)))
+
+
+def replays(run: ag.Training, problem: ag.Problem) -> bool:
+    """Say whether the trace gives back the model."""
+    again = ag.replay(run.trace, problem, run.stepsize, evaluations=0)
+    return np.array_equal(again.models[:, 0], run.model)
+
+
+def test_test_rows_meet_no_dropout_that_zeros_had_hidden():
+    problem = TorchProblem(Adapted(), CROSS, ROWS, n_workers=1, batch=8, test=ROWS)
+    run = ag.train(problem, "pure", 0.5, steps=30)
+    with torch.no_grad():
+        wanted = CROSS(problem.module_at(run.model).eval()(ROWS[0]), ROWS[1])
+    assert run.test_loss[-1] == pytest.approx(float(wanted), rel=1e-6)
+
+
+def test_a_run_goes_on_with_layers_that_are_set_as_they_were(tmp_path, refused):
+    def train(alpha, resume):
+        problem = TorchProblem(Adapted(alpha), CROSS, ROWS, n_workers=1, batch=8)
+        ag.train(problem, "pure", 0.1, steps=3, checkpoints=ag.Checkpoints(tmp_path), resume=resume)
+
+    train(8, False)
+    assert "Adapted.alpha = 8.0, this one has 256.0" in refused(lambda: train(256, True))
+    train(8, True)
+
+
+def next_word(scores, words):
+    """The loss of a language model."""
+    return CROSS(scores[:, :-1].flatten(0, 1), words[:, 1:].flatten())
+
+
+def each_word(scores, words):
+    """That of one which tags them."""
+    return CROSS(scores.flatten(0, 1), words.flatten())
+
+
+class Speaker(nn.Module):
+    """Scores of words from the word alone; with labels it says its loss."""
+
+    def __init__(self, loss):
+        super().__init__()
+        torch.manual_seed(0)
+        self.scores, self.loss = nn.Embedding(9, 9), loss
+
+    def forward(self, words, labels=None):
+        return self.scores(words) if labels is None else self.loss(self.scores(words), labels)
+
+
+@pytest.mark.parametrize("loss", [next_word, each_word])
+@pytest.mark.parametrize("inside", [False, True])
+def test_a_loss_of_words_is_the_mean_over_those_that_it_looks_at(loss, inside):
+    """Of a row of one word nothing is predicted."""
+    texts = [torch.arange(length) * 4 % 9 for length in (2, 7, 3, 1, 8)]
+
+    def padded(items):
+        words, labels = (pad_sequence(items, True, filler) for filler in (0, -100))
+        return (words, labels) if inside else words, labels
+
+    said = (lambda value, _: value) if inside else loss
+    problem = TorchProblem(
+        Speaker(loss), said, texts, n_workers=1, batch=4, collate_fn=padded, evaluation_batch=1
+    )
+    words, labels = (pad_sequence(texts, True, filler) for filler in (0, -100))
+    assert problem.loss(problem.x0) == pytest.approx(Speaker(loss)(words, labels).item(), rel=1e-6)
+
+
+def test_a_callback_may_draw_and_take_its_time():
+    """Workers wait for it beyond their deadlines, and draw what a replay draws."""
+    problem, calls = TorchProblem(Adapted(), CROSS, ROWS, n_workers=2, batch=8), []
+
+    def sample(step):
+        calls.append(step)
+        end = time.monotonic() + (1.5 if len(calls) == 2 else 0.0)
+        while time.monotonic() < end:
+            torch.rand(10)
+        return len(calls) == 2
+
+    workers = ag.Threads(least_deadline=0.7, deadline=2)
+    options = {"until_time": 60, "evaluate_every": 0.2, "on_evaluation": sample}
+    run = ag.train(problem, "pure", 0.01, workers=workers, **options)
+    assert (run.status, run.failures) == ("callback", [])
+    assert replays(run, problem)
+
+
+def test_threads_call_a_collate_function_in_turn():
+    """As a tokenizer it is set for what it does next."""
+    inside, most = [], []
+
+    def collate(items):
+        inside.append(None)
+        time.sleep(0.001)
+        most.append(len(inside))
+        inside.pop()
+        return default_collate(items)
+
+    items = list(zip(*ROWS, strict=True))
+    problem = TorchProblem(nn.Linear(4, 3), CROSS, items, n_workers=3, batch=4, collate_fn=collate)
+    ag.train(problem, "pure", 0.01, steps=30)
+    assert len(most) > 30
+    assert max(most) == 1
+
+
+class Filling(nn.Linear):
+    """Draws what is missing."""
+
+    def forward(self, x):
+        return super().forward(x.where(x != 9, torch.rand_like(x)) if (x == 9).any() else x)
+
+
+def test_what_draws_for_the_rows_of_a_later_worker_is_seeded():
+    holes = ROWS[0].clone()
+    holes[:, 0] = 9
+    data = [TensorDataset(*ROWS), TensorDataset(holes, ROWS[1])]
+    problem = TorchProblem(Filling(4, 3), CROSS, data, batch=8)
+    assert problem.loss(problem.x0) == problem.loss(problem.x0)
+    assert replays(ag.train(problem, "sync", 0.1, steps=5), problem)
+
+
+def test_a_problem_takes_the_default_dtype_along():
+    problem = TorchProblem(nn.Linear(4, 3), CROSS, ROWS, n_workers=1)
+    try:
+        torch.set_default_dtype(torch.float64)
+        sent = problem.__getstate__()
+        torch.set_default_dtype(torch.float32)  # as in another process
+        copy.copy(problem).__setstate__(sent)
+        assert torch.get_default_dtype() == torch.float64
+    finally:
+        torch.set_default_dtype(torch.float32)
+
+
+def test_buffers_that_are_no_part_of_a_state_stay_so(tmp_path):
+    module = nn.Sequential(nn.Linear(4, 3), nn.BatchNorm1d(3))
+    module.register_buffer("places", torch.arange(3), persistent=False)
+    problem = TorchProblem(module, CROSS, ROWS, n_workers=1, batch=8)
+    problem.save(problem.x0, tmp_path / "model.pt")
+    assert set(torch.load(tmp_path / "model.pt", weights_only=True)) == set(module.state_dict())
+
+
+class Halves(nn.Module):
+    """A frozen layer in bfloat16 below one that learns."""
+
+    def __init__(self):
+        super().__init__()
+        self.below, self.head = nn.Linear(4, 5).bfloat16().requires_grad_(False), nn.Linear(5, 3)
+
+    def forward(self, x):
+        return self.head(self.below(x).float())
+
+
+def test_inputs_in_the_dtype_of_frozen_layers_stay_in_it():
+    module, rows = Halves(), (ROWS[0].bfloat16(), ROWS[1])
+    problem = TorchProblem(module, CROSS, rows, n_workers=1, split="contiguous")
+    assert problem.loss(problem.x0) == pytest.approx(CROSS(module(rows[0]), rows[1]).item())
+
+
+def test_a_wrapper_does_not_hide_that_its_model_is_in_evaluation_mode():
+    class Wrapper(nn.Sequential):
+        peft_config = None
+
+        def get_base_model(self):
+            return self[0]
+
+    with pytest.warns(AsgradWarning, match="evaluation mode"):
+        TorchProblem(Wrapper(Adapted().eval()), CROSS, ROWS, n_workers=1)
+    TorchProblem(Wrapper(Adapted()), CROSS, ROWS, n_workers=1)
+
+
+@pytest.mark.parametrize(
+    ("own", "written"),
+    [
+        ("lora_magnitude_vector.default", ["lora_magnitude_vector"]),
+        ("prompt_encoder.default.embedding", ["prompt_embeddings"]),
+        (
+            "head.modules_to_save.default",
+            ["head.weight", "head.modules_to_save.weight", "head.original_module.weight"],
+        ),
+    ],
+)
+def test_other_names_in_files_of_adapters(own, written):
+    layer = module = nn.Linear(2, 3, bias=False)
+    for name in reversed(own.split(".")):
+        module = nn.ModuleDict({name: module})
+    module["frozen"] = nn.Linear(2, 2).requires_grad_(False)
+    load_state(module, {name: torch.full((3, 2), 1.0 - ("original" in name)) for name in written})
+    assert layer.weight.sum().item() == 6
