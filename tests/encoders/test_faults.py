@@ -8,7 +8,9 @@ import pytest
 import asgrad as ag
 from asgrad import theory
 from asgrad.encoders import Faults
+from asgrad.recipes import recipe_of
 from asgrad.streams import Purpose, stream_key
+from asgrad.workers.base import Computation
 
 GAMMA = 0.1
 
@@ -175,3 +177,22 @@ def test_directions_cannot_be_encoded_again_beside_messages_that_fail(refused):
         lambda: ag.simulate("sync+quantize:twice=true+faults", "fixed", n_workers=2, steps=1)
     )
     assert "leave twice out" in text
+
+
+@pytest.mark.parametrize("dtype", ["float64", "float32"])
+@pytest.mark.parametrize("failing", ["faults:n=1", "drops:0.3", "drops:0.3,feedback=true"])
+@pytest.mark.parametrize("code", ["top-k:k=5,feedback=true", "qsgd", "quantize:bits=4"])
+def test_codes_travel_where_messages_fail(code, failing, dtype):
+    """With one byte more; what was late may make a message longer, and none is changed."""
+    problem = ag.problems.Tridiagonal(2000, n_workers=4, noise=1.0)
+    encoder = recipe_of("test", f"sync+{code}+{failing}").fitted(2000, (), 4).encoder
+    compute, g = Computation(problem, dtype, 5, 1, encoder), np.empty((2000, 1), dtype)
+    missed = encoder.missed(np.ones(30, int), np.arange(30), 5)
+    for draw in range(30):
+        compute(np.ones_like(g), draw, g)
+        sent = compute.code(g)
+        assert encoder.unpack(sent, 2000, dtype).tobytes() == g.tobytes()
+        if not (draw and missed[draw - 1]):
+            assert len(sent) <= 1 + encoder.n_bytes(2000, g.itemsize)
+    assert missed.any()
+    assert encoder.sends_codes

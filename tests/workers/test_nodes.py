@@ -6,6 +6,7 @@ import os
 import re
 import sys
 import threading
+import time
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -122,6 +123,39 @@ def test_an_actor_that_dies_has_an_heir(fake):
     assert (np.diff(run.steps) > 0).all()
     assert_array_equal(ag.train(NOISY, "dsgt", GAMMA, steps=1500).model, run.model)
     replays(run, NOISY)
+
+
+def test_an_actor_that_is_frozen_is_given_up_at_its_deadline(fake, monkeypatch):
+    """It cannot say so itself; a first job might take an hour."""
+    thawed, first = threading.Event(), []
+
+    class Freezes(Node):
+        """The first that has come so far answers no more."""
+
+        def report(self, n_steps):
+            """See above."""
+            if n_steps > 10 and not first:
+                first.append(self)
+                thawed.wait(60)
+            return super().report(n_steps)
+
+    monkeypatch.setattr("asgrad.nodes.cluster.Node", Freezes)
+    monkeypatch.setattr("asgrad.nodes.cluster._GRACE", 0.0)
+    workers, began = ag.Ray(least_deadline=1.0), time.monotonic()
+    try:
+        run = ag.train(NOISY, "d-psgd", GAMMA, workers=workers, steps=1000, evaluate_every=None)
+    finally:
+        thawed.set()
+    assert time.monotonic() - began < 50
+    assert run.status == "steps"
+    assert "no answer within 1 s" in run.failures[0]
+    replays(run, NOISY)
+
+
+def test_codes_of_messages_that_are_lost_travel_too(fake):
+    recipe = "choco:share=0.2+top-k:k=2+drops:0.3"
+    run = ag.train(NOISY, recipe, GAMMA, workers=ag.Ray(), steps=30)
+    assert_array_equal(ag.train(NOISY, recipe, GAMMA, steps=30).model, run.model)
 
 
 def test_actors_that_die_again_and_again_end_the_run(fake):

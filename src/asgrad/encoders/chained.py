@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import cache, reduce
 from types import FunctionType
 from typing import Any
@@ -20,6 +21,8 @@ from asgrad.errors import AsgradError
 from asgrad.registry import label
 
 _NUMBERS, _BLOCKS, _HEAD = range(3)
+_ZEROS = -0.0, 0.0  # the first changes no bit; the second, nothing that was late, makes 0 of −0
+_SOME, _ALL = 2, 3
 
 
 class Chained(Encoder):
@@ -70,6 +73,38 @@ class Chained(Encoder):
     def n_bytes(self, dim: int, itemsize: int) -> int:
         """Return how long the code is."""
         return self.code.n_bytes(dim, itemsize)
+
+    @property
+    def sends_codes(self) -> bool:  # type: ignore[override]
+        """Return whether the code travels."""
+        return self.code.sends_codes
+
+    def pack(self, g: np.ndarray, scratch: np.ndarray) -> bytes:
+        """Return a byte that says what follows: the code, of a message that is nothing else; of
+        one that is empty, or has what was late, its numbers but the zeros, or all of them."""
+        bits = g.tobytes()
+        with suppress(Exception):  # a code need not be made of any numbers
+            code = self.code.pack(g, scratch)
+            again = self.code.unpack(code, g.size, g.dtype.name)
+            for kind, zero in enumerate(_ZEROS):
+                if (again + g.dtype.type(zero)).tobytes() == bits:
+                    return bytes([kind]) + code
+        places = np.flatnonzero((g != 0) | np.signbit(g)).astype(np.uint32)
+        if g.size < 2**32 and places.size * (4 + g.itemsize) < len(bits):
+            return bytes([_SOME]) + places.tobytes() + g.reshape(-1)[places].tobytes()
+        return bytes([_ALL]) + bits
+
+    def unpack(self, code: bytes, dim: int, dtype: str) -> np.ndarray:
+        """Return the message."""
+        kind, rest, numbers = code[0], code[1:], np.dtype(dtype)
+        if kind == _ALL:
+            return np.frombuffer(rest, numbers).reshape(dim, 1).copy()
+        if kind != _SOME:
+            found: np.ndarray = self.code.unpack(rest, dim, dtype) + numbers.type(_ZEROS[kind])
+            return found
+        n, g = len(rest) // (4 + numbers.itemsize), np.zeros((dim, 1), numbers)
+        g[np.frombuffer(rest[: 4 * n], np.uint32), 0] = np.frombuffer(rest[4 * n :], numbers)
+        return g
 
     def missed(self, workers: np.ndarray, draws: np.ndarray, key: int) -> np.ndarray:
         """Return which messages are lost or late, for whatever reason."""

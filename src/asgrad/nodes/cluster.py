@@ -19,6 +19,7 @@ from asgrad.numerics.nodes import Turn
 from asgrad.workers import Ray
 
 _ANSWER = 0.02  # seconds that a look waits for reports
+_GRACE = 2.0  # seconds by which a node that can speak says first that it is late
 _LAST_WORDS = 10.0  # seconds within which a node must say what it has
 
 
@@ -36,7 +37,6 @@ class Cluster(Rounds):
     ):  # fmt: skip
         self._crew = Crew(Node, task, network, workers, stepsize, seed, steps, jobs)
         super().__init__(task, network, stepsize, seed, self._crew.threads, steps, jobs)
-        self._ray = workers
         self._reports: list[Any] = []
         """What each was asked for and has not answered yet, and since when."""
         self._asked_at = np.zeros(self.n_nodes)
@@ -66,9 +66,10 @@ class Cluster(Rounds):
         self._crew.close()
 
     def look_after(self) -> None:
-        """Hear how far the nodes are; who hangs they find out themselves."""
+        """Hear how far the nodes are; they find out themselves who hangs, unless it is frozen."""
         if self._closed or not self._crew.actors:
             return
+        self._while_awake.look()
         for node, actor in enumerate(self._crew.actors):
             if self._reports[node] is None:
                 self._reports[node] = actor.report.remote(self.n_steps).future()
@@ -81,8 +82,10 @@ class Cluster(Rounds):
                     self._lost({node: future.exception()})
                     return
                 self._read(node, future.result())
-            elif self.clock() - self._asked_at[node] > self._ray.first_deadline:
-                self._lost({node: TimeoutError("no answer")})  # a gradient that lets nobody speak
+                continue
+            limit = self._records[node].deadline  # of a gradient that lets nobody speak
+            if self._while_awake.after(self._asked_at[node]) > limit + _GRACE:
+                self._lost({node: TimeoutError(f"no answer within {limit:.3g} s")})
                 return
         self._advance()
 
@@ -93,6 +96,7 @@ class Cluster(Rounds):
         for _, _, draw, started, ended, done in report.rows.tolist():
             turn = Turn(node, draw // self._turns, 0, draw, 0, 0)
             self._write(turn, ALONE, (started, ended), done)
+            self._records[node].took.append(ended - started)
         self._reached[node], self._draws[node] = report.reached, report.draw
         self._under_way[:, node] = report.under_way
         self.failures += report.failures

@@ -36,19 +36,20 @@ from asgrad.workers.ray.shared_memory import Loan, OwnPlaces
 from asgrad.workers.ray.worker import Status, Worker
 
 _LAST_WORDS = 10.0
-"""Seconds within which an actor must have ended its job, or what its encoder remembers is lost."""
+"""Seconds within which an actor must have ended its job, beyond twice the longest so far, or what
+its encoder remembers is lost."""
 _DEPTH = 9  # of attributes in attributes, which may go round in a circle
 
 
 class _Recalled:
     """What encoders remember, an array as soon as all actors have answered; NaN of who does not."""
 
-    def __init__(self, found: list[Any], blank: np.ndarray):
-        self._found, self._blank = found, blank
+    def __init__(self, found: list[Any], blank: np.ndarray, patience: float):
+        self._found, self._blank, self._patience = found, blank, patience
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> np.ndarray:
         """Wait for the answers."""
-        end = time.monotonic() + _LAST_WORDS
+        end = time.monotonic() + self._patience
         return np.array([self._of(each, end) for each in self._found], dtype)
 
     def _of(self, found: Any, end: float) -> np.ndarray:
@@ -56,7 +57,13 @@ class _Recalled:
         if isinstance(found, Future):
             try:
                 found = found.result(max(0.0, end - time.monotonic()))
-            except Exception:  # the actor is dead, or takes too long
+            except TimeoutError:
+                mention(
+                    f"Ray: a worker did not end its job within {self._patience:.3g} s, so that a "
+                    "checkpoint lacks what its encoder remembers; resumed, it begins without that."
+                )
+                found = None
+            except Exception:  # the actor is dead
                 found = None
         return np.full_like(self._blank, np.nan) if found is None else np.asarray(found)
 
@@ -217,7 +224,9 @@ class RaySession(Session):
         soon as their actors have said so."""
         if self._blank is None or not self._workers:
             return self._last_memories
-        return _Recalled([worker.remembered() for worker in self._workers], self._blank)
+        longest = max(max(worker.record.took, default=0.0) for worker in self._workers)
+        found = [worker.remembered() for worker in self._workers]
+        return _Recalled(found, self._blank, _LAST_WORDS + 2 * longest)
 
     def close(self) -> None:
         """Kill the actors; stop Ray if it was started here."""
