@@ -328,3 +328,12 @@ def test_idle_time_is_that_of_whole_rounds():
     trace = ag.simulate("sync", "linear", n_workers=3, until_time=10)
     standing = race.Standing("sync", 1.0, 9.0, 9.0, 9.0, 1, trace)
     assert Choice.of(standing, None, False, None).idle == pytest.approx(1 / 3)
+
+
+def test_rounds_that_are_too_long_for_the_race_have_their_idle_time(monkeypatch):
+    """In a round of 1000 s four workers compute for 1021."""
+    monkeypatch.setattr(race, "_BUDGET", 1e9)
+    found = ag.advise("fixed:1/10/10/1000", noise_ratio=0.0)
+    (sync,) = (each for each in found.ranking if each.recipe == BASELINE)
+    assert sync.idle == pytest.approx(1 - 1021 / 4000)
+    assert math.isfinite(sync.predicted)

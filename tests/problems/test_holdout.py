@@ -192,3 +192,15 @@ def test_a_share_that_leaves_one_class_is_refused(refused):
         "Logistic: the training rows that test leaves are of one class only; take a smaller share, "
         "or another seed.",
     }
+
+
+@pytest.mark.parametrize("names", [[0, 1, 2], ["a", 1, (2, 3)]])
+def test_columns_of_any_names_must_stand_in_their_order(names, refused):
+    pd = pytest.importorskip("pandas")
+    rows, signs = pd.DataFrame(np.eye(3), columns=names), np.array([1, -1, 1])
+
+    def made(test):
+        return ag.problems.Logistic(rows, signs, n_workers=1, test=(test, signs))
+
+    assert "in their order" in refused(lambda: made(rows.iloc[:, ::-1]))
+    made(pd.DataFrame(np.eye(3)))

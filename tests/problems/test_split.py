@@ -181,3 +181,27 @@ def test_owners_of_every_make_are_taken_in_sorted_order(owners):
 def test_rows_without_an_owner_are_refused(refused, owners, said):
     """What is missing among texts is no worker called nan."""
     assert said in refused(lambda: split(Dataset.of(np.ones((4, 1)), np.zeros(4)), 2, owners))
+
+
+def test_small_classes_favour_no_worker():
+    """Of 10 rows a class 16 workers get 0 or 1 each: a sum of 100 such, 62.5 ± 5."""
+    data = Dataset.of(np.ones((1000, 1)), np.arange(1000) % 100)
+    sizes = split(data, 16, "dirichlet", alpha=100.0).sizes
+    assert np.abs(sizes - 62.5).max() < 25
+
+
+def test_real_targets_are_dealt_out_by_their_ranges():
+    """With a small α each tenth of them goes to one worker, nearly."""
+    data = Dataset.of(np.ones((1000, 1)), np.random.default_rng(0).permutation(1000) / 100)
+    counts = [
+        np.bincount(data.targets[rows].astype(int), minlength=10)
+        for rows in parts("dirichlet", 3, data, alpha=0.01)
+    ]
+    assert np.max(counts, axis=0).mean() > 90
+
+
+def test_owners_in_digits_stand_in_the_order_of_their_numbers(refused):
+    """As workers do in a table of times."""
+    data = Dataset.of(np.ones((3, 1)), np.zeros(3))
+    assert split(data, 3, ["10", "9", "2"]).order.tolist() == [2, 1, 0]
+    assert "masked" in refused(lambda: split(data, 2, np.ma.array([0, 1, 1], mask=[0, 0, 1])))

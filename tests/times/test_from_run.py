@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad.errors import AsgradWarning
 from asgrad.experiments import CompareConfig
 from asgrad.times import measured_times
 
@@ -102,3 +103,23 @@ def test_the_way_of_models_and_gradients_is_part_of_a_measured_time(tmp_path):
     assert np.array_equal(again.step_times, trace.step_times)
     queued = ag.simulate("random", "fixed:scale=1+links:latency=0.5", n_workers=1, steps=20)
     assert set(measured_times(queued)[0]) == {2.0}
+
+
+@pytest.mark.parametrize("method", ["d-psgd", "detag", "defacto", "ad-psgd"])
+def test_waiting_for_neighbours_is_no_computing(method):
+    trace = ag.simulate(method, "fixed:1/2/10", n_workers=3, steps=20)
+    assert [set(took) for took in measured_times(trace)] == [{1.0}, {2.0}, {10.0}]
+
+
+def test_a_run_that_called_jobs_off_knows_only_the_faster_ones(tmp_path):
+    folder = ag.simulate("m-sync:m=2", "exponential:scale=1", n_workers=4, steps=50).save(
+        tmp_path / "a"
+    )
+    with pytest.warns(AsgradWarning, match=r"called off 100 of 200 jobs.*asgrad profile"):
+        ag.simulate("pure", folder, n_workers=4, steps=5)
+
+
+def test_workers_keep_their_names(tmp_path):
+    (tmp_path / "times.csv").write_text("worker,seconds\n1,1\n2,2\n3,3\n")
+    folder = ag.simulate("pure", tmp_path / "times.csv", n_workers=3, steps=9).save(tmp_path / "a")
+    assert ag.times.FromRun(str(folder)).names == ("1", "2", "3")

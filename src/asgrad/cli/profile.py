@@ -56,6 +56,8 @@ def profile(
     folder = trace.save(folder, overwrite=overwrite, elsewhere=True)
     print_failures(done)
     print(f"{label(built)}, {settings.on}: {trace.header.end_time:.3g} s measured")
+    if (trace.jobs.work > 1).any():
+        print("Seconds are of one gradient, of which a job has several.")
     print_times(measured_times(trace))
     times = shlex.quote(text_of(FromRun(str(folder))))
     print(f"Compare methods on these workers: asgrad compare --times {times}")

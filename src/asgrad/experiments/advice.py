@@ -27,6 +27,7 @@ from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
 from asgrad.progress import Progress, progress_of
 from asgrad.recipes import recipe_of
+from asgrad.simulation import simulate
 from asgrad.stepsizes.base import usable_smoothness
 from asgrad.times import AnyTimes, known_workers, times_of
 from asgrad.times.outages import outages_until
@@ -34,6 +35,7 @@ from asgrad.times.outages import outages_until
 _FIRST_JOBS = 10  # a worker, on average, in the first runs
 _SINGLE = "minibatch:batch=1"  # single gradients, each at the model that the last one led to
 _LONGER = 2.0  # times as many of them as the fastest method took
+_SOME_ROUNDS = 10
 _FEWEST = 20.0  # steps that are tried at first
 _NOISE_RATIO = 10.0  # where nothing is said of it
 
@@ -301,7 +303,13 @@ def _demand(
         late = race.steps_of_late(batched)
         steps = late.time, late.least, late.most
         median, least, most = (_end_of(count, times, race.problem) for count in steps)
-        late = dataclasses.replace(late, time=median, least=least, most=most, trace=base.trace)
+        trace = base.trace
+        if trace.n_steps < _SOME_ROUNDS and math.isfinite(median):  # too few to say who is idle
+            sized, n = _sized(times, race.problem, BASELINE), speeds.size
+            trace = simulate(
+                BASELINE, sized, n_workers=n, steps=min(_SOME_ROUNDS, round(late.time))
+            )
+        late = dataclasses.replace(late, time=median, least=least, most=most, trace=trace)
         standings = in_order([late if each is base else each for each in standings])
     return Demand.of(single.time, batched.time, speeds.size), standings
 

@@ -60,10 +60,13 @@ class AdviseConfig(ProblemConfig):
         real workers, the times are those that it measured.
         """
         from asgrad.experiments.training_folder import is_training
+        from asgrad.times import FromRun
 
         if not values.keys() & {"method", "methods"}:
             return values
         found = {k: v for k, v in values.items() if k in {*ProblemConfig.model_fields, "times"}}
         if is_training(folder):
-            found.setdefault("times", str(folder.absolute()))
+            found.setdefault("times", FromRun(str(folder.absolute())).label)
+        elif values.get("sleep"):  # all that is known before it has run
+            found.setdefault("times", values["sleep"])
         return found

@@ -113,8 +113,8 @@ class Dataset:
 
 def columns_of(features: Any) -> tuple[str, ...] | None:
     """Return what the columns of a table are called; None if they have no names."""
-    names = tuple(getattr(features, "columns", ()))
-    return names if names and all(isinstance(name, str) for name in names) else None
+    names: Any = getattr(features, "column_names", None) or getattr(features, "columns", ())
+    return tuple(map(str, names)) or None
 
 
 def check_columns(
@@ -122,6 +122,9 @@ def check_columns(
 ) -> None:
     """Refuse test rows whose columns are called otherwise, or stand in another order."""
     if not (training and test):
+        return
+    are_numbered = any(all(map(str.isdecimal, names)) for names in (training, test))
+    if are_numbered and set(training) != set(test):  # as a table is that was made of an array
         return
     for name, found in zip(training, test, strict=False):
         if name != found:
@@ -307,6 +310,11 @@ def _numbers(values: Any, what: str, rule: str, where: _Where) -> np.ndarray:
         found = np.asarray(values)
     except ValueError as error:  # rows of unequal length
         raise AsgradError(f"{what} must be {rule}: {shown(str(error))}.") from error
+    except (RuntimeError, TypeError) as error:  # tensors that NumPy cannot look at
+        raise AsgradError(
+            f"{what} must be numbers that NumPy can read: {in_one_line(error).rstrip('.')}; of a "
+            "tensor give tensor.detach().cpu().double()."
+        ) from error
     for place, value in _of_no_number(found):
         at = f" in {where(place[0], place[1] if len(place) > 1 else None)}" if place else ""
         is_european = isinstance(value, str) and re.fullmatch(r"\s*-?[\d.]*,\d+\s*", value)

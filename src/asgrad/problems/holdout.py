@@ -77,7 +77,7 @@ def _with_features_of(owner: str, data: Dataset, rows: Dataset) -> tuple[Dataset
     note = f"{rows.targets.size} rows of {rows.name} are for testing"
     n_features, found = data.features.shape[1], rows.features.shape[1]
     if rows.zero_based is not None and data.zero_based is not None:
-        if rows.zero_based and not data.zero_based:
+        if rows.zero_based and rows.features.nnz and not data.zero_based:
             raise AsgradError(
                 f"{owner}: test rows must count features as the training rows do, got index 0 in "
                 f"{rows.name}, and none in {data.name}."

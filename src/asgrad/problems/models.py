@@ -323,7 +323,7 @@ class Logistic(LinearModel):
         smaller, larger = classes
         if (smaller, larger) == (-1, 1):
             return []
-        return [f"label {smaller:g} of {data.name} counts as -1, label {larger:g} as 1"]
+        return [f"label {smaller:.15g} of {data.name} counts as -1, label {larger:.15g} as 1"]
 
 
 class Softmax(LinearModel):

@@ -25,6 +25,8 @@ from asgrad.streams import Purpose, generator, stream_key
 
 SPLITS = ("contiguous", "dirichlet", "label", "shared", "shuffled")
 
+_N_RANGES = 10
+
 
 @dataclass(frozen=True, eq=False)
 class Shards:
@@ -87,9 +89,11 @@ def split(
         "contiguous": equal parts in file order. "shuffled": equal parts of a random order. "label":
         equal parts after sorting by target, so that a worker sees few classes. "dirichlet": each
         class is dealt out in proportions drawn from Dirichlet(α), fewer classes a worker for
-        smaller α; shares are unequal. "shared": every worker has all rows; they are held once.
+        smaller α; shares are unequal, and classes of real targets are their ten ranges of equally
+        many rows. "shared": every worker has all rows; they are held once.
         An array names the owner of every row, by numbers or texts, as many different ones as there
-        are workers, which have their rows in sorted order of these.
+        are workers, which have their rows in sorted order of these; of numbers, if all are written
+        in digits.
     alpha : float > 0, optional
         For "dirichlet", by default 0.5.
     equal : bool
@@ -140,6 +144,8 @@ def owners_of(owners: Any, n_rows: int | None = None) -> np.ndarray:
     KindError
         If there are more or fewer, or a row has none.
     """
+    if np.ma.is_masked(owners):
+        raise KindError("split: owners must have no masked entries; leave those rows out.")
     try:
         found = np.asarray(owners)
         if found.dtype.kind not in "biu":
@@ -192,6 +198,8 @@ def _owned(owners: Any, n_workers: int, n_rows: int) -> Shards:
     """Give every row to its owner."""
     found = owners_of(owners, n_rows)
     names, owner = np.unique(found, return_inverse=True)
+    if names.dtype.kind == "U" and all(name.isdecimal() for name in names):  # as tables of times
+        owner = np.argsort(sorted(range(names.size), key=lambda i: int(names[i])))[owner]
     if names.size != n_workers:
         raise AsgradError(
             f"split: every worker needs rows of its own, got {names.size} owners and {n_workers} "
@@ -223,17 +231,26 @@ def _dealt(targets: np.ndarray, n_workers: int, how: str, alpha: float, seed: in
     return Shards(order, np.concatenate([[0], np.cumsum(sizes)]))
 
 
+def _classes_of(targets: np.ndarray) -> list[np.ndarray]:
+    """Return the rows of each class; where most have a target of their own, of each tenth."""
+    order = np.argsort(targets, kind="stable")
+    begins = np.unique(targets[order], return_index=True)[1]
+    if 2 * begins.size > targets.size:
+        return np.array_split(order, min(_N_RANGES, targets.size))
+    return np.split(order, begins[1:])
+
+
 def _dirichlet(
     targets: np.ndarray, n_workers: int, alpha: float, rng: np.random.Generator
 ) -> Shards:
     """Deal each class out in Dirichlet(α) proportions; draw again while a worker has no row."""
-    classes = np.unique(targets)
+    classes = _classes_of(targets)
     for _ in range(1000):
         owner = np.empty(targets.size, np.int64)
-        for label in classes:
-            rows = rng.permutation(np.flatnonzero(targets == label))
+        for rows in map(rng.permutation, classes):
             shares = np.cumsum(rng.dirichlet(np.full(n_workers, alpha)))
-            cuts = np.round(shares[:-1] * rows.size).astype(np.int64)
+            # Rounded at random: else of every small class the same workers would get a row more.
+            cuts = np.floor(shares[:-1] * rows.size + rng.random()).astype(np.int64)
             owner[rows] = np.searchsorted(cuts, np.arange(rows.size), side="right")
         shards = Shards.of(owner, n_workers)
         if shards.sizes.min() > 0:

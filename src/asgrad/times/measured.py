@@ -12,12 +12,14 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from asgrad.errors import AsgradError, UnknownNameError, shown
+from asgrad.errors import AsgradError, UnknownNameError, mention, shown
 from asgrad.kernels import compiled
 from asgrad.streams import Purpose, stream_key, uniform
 from asgrad.tables import name_of, place_of, read_csv
 from asgrad.times.base import SECONDS, AnyTimes, Clock, worker_key
-from asgrad.trace import Trace
+from asgrad.trace import Fate, Trace
+
+_FEW = 0.01  # of the jobs; so many may be missing among those that are measured
 
 
 @compiled(SECONDS)
@@ -48,7 +50,9 @@ class Measured(AnyTimes):
     @property
     def names(self) -> tuple[str, ...]:
         """What the workers are called there; none if they are numbers from 0."""
-        return ()
+        self._measured_once()
+        found: tuple[str, ...] = vars(self).get("_names", ())
+        return found
 
     def begin(self, n_workers: int, seed: int) -> Clock:
         """Return the clock of a run; the draws follow from `seed`.
@@ -134,13 +138,23 @@ class FromRun(Measured):
                 "FromRun: say from which run, by its folder: from-run:run=runs/profile, got "
                 f"{shown(self.run)}; a trace writes one with trace.save(folder)."
             )
-        times = measured_times(Trace.load(self._folder()))
+        trace = Trace.load(self._folder())
+        times = measured_times(trace)
         for worker, took in enumerate(times):
             if took.size == 0:
                 raise AsgradError(
                     f"FromRun: worker {worker} delivered nothing in {self.run}; its times are not "
                     "known."
                 )
+        n_cut = int(((trace.jobs.fate == Fate.CANCELLED) & ~np.isnan(trace.jobs.start_time)).sum())
+        n_begun = n_cut + sum(took.size for took in times)
+        if n_cut > _FEW * n_begun:
+            mention(
+                f"FromRun: {trace.header.recipe} called off {n_cut} of {n_begun} jobs in "
+                f"{self.run}, and times are those of the others, which were the faster ones; "
+                "measure with asgrad profile, which lets all jobs end."
+            )
+        vars(self)["_names"] = tuple(trace.header.names)
         return times
 
 
@@ -172,13 +186,6 @@ class FromTable(Measured):
     def source(self) -> str:
         """The file."""
         return str(self.path)
-
-    @property
-    def names(self) -> tuple[str, ...]:
-        """What the workers are called in the table."""
-        self._measured_once()
-        found: tuple[str, ...] = vars(self)["_names"]
-        return found
 
     def _stamp(self) -> Any:
         """Return what changes when the file does."""
@@ -241,10 +248,15 @@ class FromTable(Measured):
         types = pyarrow.types
         if types.is_dictionary(kind):
             kind = kind.value_type
-        if not (types.is_integer(kind) or types.is_string(kind) or types.is_large_string(kind)):
+        if not (types.is_integer(kind) or str(kind) in ("string", "large_string", "string_view")):
             raise AsgradError(
                 f"FromTable: {self.path}: column {self.worker!r} must name workers by integers or "
                 f"texts, got {kind}."
+            )
+        if types.is_timestamp(table[columns[1]].type) or types.is_date(table[columns[1]].type):
+            raise AsgradError(
+                f"FromTable: {self.path}: column {self.seconds!r} must say how long jobs took, got "
+                f"{table[columns[1]].type}; give the end of each less its start, in seconds."
             )
         names, times = (table[name].to_pylist() for name in columns)
         for row, (name, said) in enumerate(zip(names, times, strict=True)):
@@ -302,17 +314,20 @@ def measured_times(trace: Trace) -> list[np.ndarray]:
     """Return for every worker the seconds of a gradient in each delivered job, float64.
 
     Where models and gradients take time on their way, that is part of them: a job then counts from
-    its assignment, or from the end of the worker's job before, if that was later.
+    its assignment, or from the end of the worker's job before, if that was later. Without a server
+    it is not, since what a worker waits for there are its neighbours.
     """
-    jobs = trace.jobs
+    jobs, header = trace.jobs, trace.header
+    has_server = not (header.own_models or header.method.partition(":")[0] == "defacto")
+    ended = jobs.arrival_time if has_server else np.fmin(jobs.finish_time, jobs.arrival_time)
     delivered = jobs.delivered & ~np.isnan(jobs.start_time)
     began, times = jobs.start_time.copy(), []
-    is_sent = not np.isnan(jobs.finish_time).all()
+    is_sent = has_server and not np.isnan(jobs.finish_time).all()
     for worker in range(trace.n_workers):
         rows = np.flatnonzero(jobs.worker == worker)
         if is_sent:
             ends = np.fmax.accumulate(np.append(-np.inf, jobs.arrival_time[rows]))[:-1]
             began[rows] = np.maximum(jobs.assign_time[rows], ends)
         rows = rows[delivered[rows]]
-        times.append((jobs.arrival_time[rows] - began[rows]) / jobs.work[rows])
+        times.append((ended[rows] - began[rows]) / jobs.work[rows])
     return times

@@ -57,7 +57,8 @@ def of_panel(run: Comparison, panel: Panel) -> str:
             f"{first.method}, went from {measure.symbol} {measure.text(start)} to "
             f"{measure.text(end)}."
         )
-    is_first = "is first, with" if len(lines) > 1 else "ends at"
+    is_first = "is first by time, and ends at" if run.rule.by_time else "is first, with"
+    is_first = is_first if len(lines) > 1 else "ends at"
     said = f"{where}{first.method} {is_first} {measure.symbol} {measure.text(_end(run, first))}"
     base = next((line for line in settled if line.method == BASELINE), None)
     other = base if base is not None and base is not first else None
