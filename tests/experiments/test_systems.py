@@ -38,7 +38,7 @@ def test_a_system_that_diverges_costs_no_other():
     assert found[0].found.formula == "the run diverged"
 
 
-@pytest.mark.parametrize("name", ["pure+top-k:k=9", "lap:groups=3", "pure+adam", "norm-bounded:2"])
+@pytest.mark.parametrize("name", ["pure+top-k:k=9", "lap:groups=3", "pure+adan", "norm-bounded:2"])
 def test_what_cannot_be_is_refused_before_the_first_trains(refused, name):
     problem, parts = ag.problems.Quadratic([1.0, 2.0], n_workers=2), []
     refused(lambda: list(systems(problem, 0.1, ["sync", name], steps=5, progress=parts.append)))
