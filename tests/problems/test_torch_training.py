@@ -428,3 +428,20 @@ def test_a_run_goes_on_with_the_same_options_of_its_loss_only(then, now, said, t
     train(then, 2)
     assert said in refused(lambda: train(now, 4))
     assert train(then, 4).trace.n_steps == 4
+
+
+def test_a_module_may_forget_its_gradients_as_it_is_called():
+    """As one does that has looked for adversarial inputs."""
+
+    class Forgets(nn.Sequential):
+        def forward(self, rows):
+            self[1].zero_grad()
+            return super().forward(rows)
+
+    torch.manual_seed(0)
+    module = Forgets(nn.Linear(INPUTS.shape[1], 5), nn.Linear(5, int(LABELS.max()) + 1))
+    problem = TorchProblem(module, CROSS, (INPUTS, LABELS), n_workers=1, split="contiguous")
+    slopes = torch.autograd.grad(CROSS(module(INPUTS), LABELS), list(module.parameters()))
+    for _ in range(3):
+        found = problem.gradient(problem.x0, 0)
+        np.testing.assert_array_equal(found, torch.cat([part.flatten() for part in slopes]))

@@ -71,6 +71,9 @@ class Learner:
                 f"given, got a {type(module).__name__} that makes others; of a compiled module "
                 "give the one from which it was made."
             )
+        is_small = self._vector is self._numbers and not is_large(self._numbers)
+        self._slopes = np.empty_like(self._host) if is_small else None
+        """Where all gradients of a small model are added up: to gather them would take longer."""
         self._buffers = [
             (part._buffers, name, buffer)
             for part in self.module.modules()
@@ -100,26 +103,32 @@ class Learner:
         its engine is called by itself, since all that is checked before takes as long as to
         differentiate a small layer.
         """
-        parameters, one = self._parameters, self._one
-        if loss.shape or loss.dtype != one.dtype:
-            one = torch.ones_like(loss)
-        in_place = self._vector is self._numbers and is_large(out) and out.flags.c_contiguous
+        one = self._one if not loss.shape and loss.dtype == self.dtype else torch.ones_like(loss)
+        if self._slopes is not None:
+            for part in self._parameters:
+                if part.grad is None:  # at first, and if the module has called zero_grad()
+                    self._add_up_in(torch.from_numpy(self._slopes))
+            self._slopes.fill(0)
+            _backward(loss, one)
+            out[:] = self._slopes
+            return
+        in_place = self._vector is self._numbers and out.flags.c_contiguous
+        slopes = torch.from_numpy(out) if in_place else torch.empty_like(self._vector)
         try:
-            if in_place:  # it grows where it will stand, layer by layer
-                out[:] = 0
-                places = torch.split(torch.from_numpy(out), self._sizes)
-                for part, place in zip(parameters, places, strict=True):
-                    part.grad = place.view(part.shape)
-            _ENGINE.run_backward((loss,), (one,), False, False, (), True, accumulate_grad=True)
-            if in_place:
-                return
-            pieces = [
-                torch.zeros_like(part) if part.grad is None else part.grad for part in parameters
-            ]
-            if self._vector is self._numbers:  # torch takes longer to flatten them than to copy
-                np.concatenate([piece.numpy().ravel() for piece in pieces], out=out)
-            else:
-                out[:] = torch.cat([piece.reshape(-1) for piece in pieces]).cpu().numpy()
+            self._add_up_in(slopes.zero_())
+            _backward(loss, one)
         finally:
-            for part in parameters:
+            for part in self._parameters:
                 part.grad = None
+        if not in_place:
+            out[:] = slopes.cpu().numpy()
+
+    def _add_up_in(self, slopes: torch.Tensor) -> None:
+        """Have gradients grow in a vector, where they will stand, layer by layer."""
+        for part, place in zip(self._parameters, torch.split(slopes, self._sizes), strict=True):
+            part.grad = place.view(part.shape)
+
+
+def _backward(loss: torch.Tensor, one: torch.Tensor) -> None:
+    """Add the gradient of a loss to those that parameters have."""
+    _ENGINE.run_backward((loss,), (one,), False, False, (), True, accumulate_grad=True)

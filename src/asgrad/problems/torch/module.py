@@ -7,6 +7,7 @@ import inspect
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from functools import cache
 from itertools import chain
 from typing import Any
 
@@ -452,7 +453,13 @@ def own_settings(device: torch.device) -> AbstractContextManager[None]:
 
 def _casts(device: torch.device) -> bool:
     """Say whether operations compute in another dtype."""
-    return torch.is_autocast_enabled(device.type)
+    return torch.is_autocast_enabled(_type_of(device))
+
+
+@cache
+def _type_of(device: torch.device) -> str:
+    """Return "cpu" or the like; PyTorch writes that anew every time, which takes microseconds."""
+    return device.type
 
 
 @contextmanager
