@@ -654,3 +654,20 @@ def test_images_are_turned_where_the_module_lets_them():
         assert problem._evaluation.turns == turns
         expected = CROSS(module(images), labels).item()
         assert problem.loss(problem.x0) == pytest.approx(expected, rel=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("asked", "n_looks"),
+    [
+        ({"steps": 450}, 30),
+        ({"until_time": 300}, 30),
+        ({"steps": 100}, 20),
+        ({"steps": 930}, 60),
+        ({"steps": 100, "evaluations": 45}, 45),
+    ],
+)
+def test_a_comparison_evaluates_no_longer_than_it_trains(asked, n_looks):
+    """90 rows forward are 15 gradients of 2 rows; two workers compute 1.5 in a second."""
+    problem = TorchProblem(net(), CROSS, ROWS, n_workers=2, batch=2, test=TEST)
+    found = ag.compare(problem, "linear", "pure", stepsizes=[0.1], seeds=1, **asked)
+    assert found.horizon.evaluations == n_looks

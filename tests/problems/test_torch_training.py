@@ -430,6 +430,7 @@ def test_a_run_goes_on_with_the_same_options_of_its_loss_only(then, now, said, t
     assert train(then, 4).trace.n_steps == 4
 
 
+@pytest.mark.filterwarnings("ignore:The .grad attribute")
 def test_a_module_may_forget_its_gradients_as_it_is_called():
     """As one does that has looked for adversarial inputs."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -30,6 +31,8 @@ from asgrad.times import AnyTimes, Fixed, times_of
 
 _WIDEN = 6  # stepsizes on either side of it
 
+_FEWEST_LOOKS, _MOST_LOOKS = 20, 60
+
 
 def ask(
     problem: Any,
@@ -38,7 +41,7 @@ def ask(
     *,
     grid: tuple[Any, Any, int | None],
     seeds: Any,
-    horizon: Horizon,
+    horizon: tuple[Any, Any, Any],
     best: str | None,
     window: float,
     target: Any,
@@ -54,7 +57,7 @@ def ask(
         problem = dict.fromkeys(times, problem)
     problems = _checked_problems(problem)
     times = _checked_times(times, problems)
-    horizon = horizon.checked()
+    limits = _checked_horizon(*horizon, problems, times)
     recipes = _recipes(methods, before.get("methods", []))
     seed_list = list(dict.fromkeys([*before.get("seeds", []), *_checked_seeds(seeds)]))
     given, extra, are_measured = asked_grid(stepsizes, extra_stepsizes, before)
@@ -85,7 +88,7 @@ def ask(
         are_measured=are_measured,
         most_wider=most_wider,
         seeds=seed_list,
-        horizon=horizon,
+        horizon=limits,
         rule=rule,
         panels=[
             _panel(name, each, rule, target, given is None, measured.get(name))
@@ -138,6 +141,27 @@ def start_of(problem: Problem) -> dict[str, float]:
     trace = simulate(Pure(), Fixed(), n_workers=problem.n_workers, steps=1)
     first = replay(trace, problem, 1.0, evaluations=[0])
     return {measure: float(getattr(first, measure)[0, 0]) for measure in MEASURES}
+
+
+def _checked_horizon(
+    steps: Any, until_time: Any, evaluations: Any, problems: Mapping[str, Problem], times: Any
+) -> Horizon:
+    """Return how far runs go and how often they are looked at; unless that is said, not so often
+    that it takes longer than the gradients of a run in which nobody waits."""
+    horizon = Horizon(steps, until_time, _MOST_LOOKS if evaluations is None else evaluations)
+    horizon = horizon.checked()
+    for panel, problem in problems.items():
+        if evaluations is None and problem.evaluation_cost > 0:
+            sized = times[panel].sized(
+                Parts().code_bytes, problem.dim, np.dtype(problem.dtype).itemsize
+            )
+            enough = math.ceil(horizon.evaluations * problem.evaluation_cost)
+            limits: Any = {"steps": horizon.steps, "until_time": horizon.until_time, "jobs": enough}
+            with suppress(AsgradError):  # the runs themselves say better what is wrong
+                n_used = simulate(Pure(), sized, n_workers=problem.n_workers, **limits).n_steps
+                paid_for = max(int(n_used / problem.evaluation_cost), _FEWEST_LOOKS)
+                horizon = replace(horizon, evaluations=min(horizon.evaluations, paid_for))
+    return horizon
 
 
 def _checked_problems(problem: Any) -> dict[str, Problem]:

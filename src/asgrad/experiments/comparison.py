@@ -217,7 +217,7 @@ def compare(
     best: str | None = None,
     window: float = 0.2,
     target: float | Sequence[float] | None = None,
-    evaluations: int = 60,
+    evaluations: int | None = None,
     out: str | Path | RunFolder | None = None,
     overwrite: bool = False,
     resume: bool = False,
@@ -272,8 +272,9 @@ def compare(
         Of the measure that is chosen by. By default what tuned "sync" reaches, or the best method
         where "sync" is not compared or does not gain: 1.25 times its gradient norm; for other
         measures nine tenths of the way from the start.
-    evaluations : int >= 1
-        At even distances of the limit.
+    evaluations : int >= 1, optional
+        At even distances of the limit. By default 60; of a PyTorch module as many as take no longer
+        than a run's gradients, 20 to 60.
     out : path, optional
         Write the run to this folder, piece by piece while it is computed; its run.json says what
         was compared and how.
@@ -329,7 +330,7 @@ def compare(
             methods,
             grid=(stepsizes, extra_stepsizes, widen),
             seeds=seeds,
-            horizon=Horizon(steps, until_time, evaluations),
+            horizon=(steps, until_time, evaluations),
             best=best,
             window=window,
             target=target,

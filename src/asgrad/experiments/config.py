@@ -398,7 +398,9 @@ class CompareConfig(ProblemConfig):
         description="values to reach of what stepsizes are chosen by, with a column of times each; "
         "by default what tuned sync reaches",
     )
-    evaluations: int = Field(60, ge=1, description="evaluations of each run")
+    evaluations: int | None = Field(
+        None, ge=1, description="evaluations of each run; by default 60, of networks 20 to 60"
+    )
     out: str | None = Field(None, description="folder of the run; by default a fresh one")
 
     def build_problems(self) -> Problem | dict[str, Problem]:

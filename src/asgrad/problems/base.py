@@ -258,6 +258,12 @@ class Problem(ABC):
         return True
 
     @property
+    def evaluation_cost(self) -> float:
+        """How many stochastic gradients take about as long as an evaluation, where comparisons are
+        to make fewer for that; by default 0."""
+        return 0.0
+
+    @property
     def shared_lock(self) -> AbstractContextManager[Any] | None:
         """What gradients hold while they use something that a callback may use too, such as a
         global generator; a live run calls `on_evaluation` with it. By default there is none."""

@@ -156,10 +156,12 @@ class Evaluation:
     ) -> tuple[Any, Any]:
         """Return the mean over shards, or one, of the mean loss, and the share of right answers.
 
+        Answers are not counted of training rows where there are test rows.
         Gradients are added piece by piece, so that no more than one piece's activations are held.
         """
         value: Any = 0.0
-        share: Any = 0.0 if self.classes is not None else np.nan
+        classes = self.classes if rows is (self.test or self.training) else None
+        share: Any = 0.0 if classes is not None else np.nan
         shards = range(len(rows.evaluated)) if shard is None else [shard]
         n_rows, lanes = 0.0, flat.ndim == 2
         for i in shards:
@@ -177,9 +179,8 @@ class Evaluation:
                     if losses.requires_grad:  # it may draw again what layers drew
                         (losses * weight).sum().backward()
                 value = value + weight * losses.detach().double().cpu().numpy()
-                if self.classes is not None:
-                    scores = scores_of(outputs)
-                    n_right = n_right + self.classes.n_right(scores, batch.targets, lanes)
+                if classes is not None:
+                    n_right = n_right + classes.n_right(scores_of(outputs), batch.targets, lanes)
             size = int(rows.bounds[i + 1] - rows.bounds[i])
             share = share + n_right * (size / len(evaluated))
             n_rows += size * sum(self.weighed(rows, i)[0]) / len(evaluated)

@@ -404,6 +404,14 @@ class TorchProblem(ManyModels):
         return "loss"
 
     @property
+    def evaluation_cost(self) -> float:
+        """By the rows that go through the module; a way forward is a third of a gradient."""
+        both = self._evaluation.training, self._evaluation.test
+        n_training, n_test = (sum(map(len, rows.evaluated)) if rows else 0 for rows in both)
+        n_drawn = np.mean([self._n_drawn(worker) for worker in range(self.n_workers)])
+        return float((n_training * (3 if self.evaluates_gradient else 1) + n_test) / (3 * n_drawn))
+
+    @property
     def shared_lock(self) -> AbstractContextManager[Any] | None:
         """That of the global generators and of `collate_fn`, if gradients use them."""
         return ONE_AT_A_TIME if self._draws or self._collate is not None else None
