@@ -17,15 +17,16 @@ from asgrad.problems.base import WHOLE, Problem, is_astray
 from asgrad.problems.torch.batch import Batch, each_tensor
 from asgrad.problems.torch.choice import FirstChoice
 from asgrad.problems.torch.evaluation import Evaluation
-from asgrad.problems.torch.learner import is_large
+from asgrad.problems.torch.learner import Learner, is_large
 from asgrad.problems.torch.module import FlatModule, as_array, own_settings
 from asgrad.problems.torch.random import generators_seeded
-from asgrad.problems.torch.rows import Rows
+from asgrad.problems.torch.rows import Rows, Tensors, Tray
 from asgrad.problems.torch.trial import lanes_pay
 from asgrad.streams import job_stream
 
 MEMORY = 1 << 26
 """Bytes that what is computed together may hold, unless a single batch needs more."""
+_FEW_ROWS = 256
 _FEW_FLOPS = 4_000_000
 _TIMING = threading.Lock()  # one thread decides for all, so that they compute the same bits
 
@@ -82,7 +83,7 @@ class ManyModels(Problem):
             learner = self._module.learner(out.dtype)
             module = learner.learn(x)
             with self._seeded(rng):
-                batch = self._sample(worker, draw, rng)
+                batch = self._sample(worker, draw, rng, self._tray_of(learner))
                 loss = self._module.losses_of(module, *batch, learner.dtype)[0]
                 if self._draws_again:
                     learner.differentiate(loss, out)
@@ -209,9 +210,20 @@ class ManyModels(Problem):
         """Seed the global generators for one gradient, if something draws from them."""
         return generators_seeded(int(rng.integers(2**63))) if self._draws else nullcontext()
 
-    def _sample(self, worker: int, draw: int, rng: np.random.Generator) -> Batch:
+    def _tray_of(self, learner: Learner) -> Tray | None:
+        """Return where a thread's batches are gathered, if they are small and stay as they are."""
+        source = self._training.source
+        if not (type(source) is Tensors and self._augment is None and 0 < self.batch <= _FEW_ROWS):
+            return None
+        if learner.tray is None or learner.tray.source is not source:
+            learner.tray = Tray(source, self.batch)
+        return learner.tray
+
+    def _sample(
+        self, worker: int, draw: int, rng: np.random.Generator, tray: Tray | None = None
+    ) -> Batch:
         """Return the rows of one stochastic gradient."""
-        batch = self._training.drawn(worker, draw, self.batch, rng)
+        batch = self._training.drawn(worker, draw, self.batch, rng, tray)
         if self._augment is None:
             return batch
         if self._n_drawn(worker) == self._training.size(worker):

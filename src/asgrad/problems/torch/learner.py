@@ -10,6 +10,7 @@ import numpy as np
 import torch
 
 from asgrad.errors import AsgradError
+from asgrad.problems.torch.rows import Tray
 
 _ENGINE: Any = torch.autograd.Variable._execution_engine
 _LARGE = 1 << 24  # bytes
@@ -74,6 +75,8 @@ class Learner:
         is_small = self._vector is self._numbers and not is_large(self._numbers)
         self._slopes = np.empty_like(self._host) if is_small else None
         """Where all gradients of a small model are added up: to gather them would take longer."""
+        self.tray: Tray | None = None
+        """Where its thread gathers rows."""
         self._buffers = [
             (part._buffers, name, buffer)
             for part in self.module.modules()

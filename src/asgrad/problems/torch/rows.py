@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from itertools import pairwise
 from typing import Any
 
@@ -65,6 +65,32 @@ class Tensors:
     def parts(self) -> tuple[np.ndarray, ...]:
         """Return what tells these rows from others."""
         return tuple(numbers_of((self.inputs, self.targets)))
+
+
+class Tray:
+    """One thread's batch, into which it gathers rows again and again.
+
+    NumPy does that in a fifth of the time in which PyTorch makes new tensors. These are PyTorch's
+    own, aligned as ever: bits may depend on that.
+    """
+
+    def __init__(self, source: Tensors, n_rows: int):
+        self.source, self.n_rows = source, n_rows
+        self._batch = source.take(np.zeros(n_rows, np.int64))
+        pairs = zip(tensors_of(source.take(slice(None))), tensors_of(self._batch), strict=True)
+        self._pairs: list[tuple[np.ndarray, np.ndarray]] | None = None
+        with suppress(TypeError, RuntimeError):  # of another dtype, layout or device than NumPy's
+            arrays = [(whole.numpy(), part.numpy()) for whole, part in pairs]
+            if all(one.flags.c_contiguous for pair in arrays for one in pair):
+                self._pairs = arrays
+
+    def take(self, rows: np.ndarray) -> Batch:
+        """Return some rows, which stay until others are taken."""
+        if self._pairs is None:
+            return self.source.take(rows)
+        for whole, part in self._pairs:
+            whole.take(rows, 0, part, "clip")  # "raise" would go by way of a copy
+        return self._batch
 
 
 class Items:
@@ -264,12 +290,14 @@ class Rows:
         """Return how many rows a stochastic gradient takes."""
         return min(batch or self.size(worker), self.size(worker))
 
-    def drawn(self, worker: int, draw: int, batch: int, rng: np.random.Generator) -> Batch:
+    def drawn(
+        self, worker: int, draw: int, batch: int, rng: np.random.Generator, tray: Tray | None = None
+    ) -> Batch:
         """Return the rows of one stochastic gradient, without replacement; all for batch 0."""
         first, end = self._place(worker)
         if not 0 < batch < end - first:
             return self.shard(worker)
-        return self.source.take(first + rng.choice(end - first, batch, replace=False))
+        return (tray or self.source).take(first + rng.choice(end - first, batch, replace=False))
 
     def dealt(self, i: int, most: int) -> list[np.ndarray]:
         """Return which evaluated rows of a shard go into which piece, of at most so many rows.

@@ -17,7 +17,7 @@ from asgrad.errors import AsgradError, in_one_line
 from asgrad.problems.torch.batch import Batch, as_batch, brought_to, numbers_of
 from asgrad.problems.torch.data import read_data
 from asgrad.problems.torch.random import generators_seeded
-from asgrad.problems.torch.rows import Items, Rows, Tensors, put_together
+from asgrad.problems.torch.rows import Items, Rows, Tensors, Tray, put_together
 
 _TRIED = 8  # items that are read by two iterators at once
 
@@ -102,7 +102,9 @@ class Streams(Rows):
         """Return how many rows a stochastic gradient takes."""
         return batch
 
-    def drawn(self, worker: int, draw: int, batch: int, rng: np.random.Generator) -> Batch:
+    def drawn(
+        self, worker: int, draw: int, batch: int, rng: np.random.Generator, tray: Tray | None = None
+    ) -> Batch:
         """Return batch number `draw` of a worker's stream."""
         places: dict[int, _Place] = self._local.__dict__.setdefault("places", {})
         place = places.pop(worker, None)  # put back once it could be read
