@@ -51,9 +51,10 @@ def sklearns(rows: sparse.csr_matrix, targets: np.ndarray, seed: int, shuffle: b
 
 def ours(problem: ag.Problem, dtype: str, seed: int) -> tuple[float, np.ndarray]:
     """Return the seconds of one epoch, and the model."""
+    workers = ag.SharedMemory(scheme="downpour", evenly=True)
     run = ag.train(
-        problem, "pure", STEPSIZE, workers=ag.SharedMemory(scheme="downpour"), steps=N_ROWS,
-        seed=seed, dtype=dtype, evaluate_every=None,
+        problem, "pure", STEPSIZE, workers=workers, steps=N_ROWS, seed=seed, dtype=dtype,
+        evaluate_every=None,
     )  # fmt: skip
     return run.trace.header.end_time, run.model
 

@@ -451,6 +451,7 @@ class TrainConfig(ProblemConfig):
     measure_every: int = Field(
         32, ge=1, description="of so many jobs of such a thread, one has its view measured"
     )
+    evenly: bool = Field(False, description="such threads do equally many of the steps, or jobs")
     times: str | None = Field(
         None, description="worker times in virtual time, e.g. normal:scale=sqrt; by default linear"
     )

@@ -70,7 +70,7 @@ _OF_REAL = ("slowdown", "deadline", "least_deadline", "first_deadline")
 _KNOWN_ON = {
     **dict.fromkeys(_OF_REAL, ("threads", "ray")),
     **dict.fromkeys(_OF_RAY, ("ray",)),
-    **dict.fromkeys(("scheme", "measure_every"), ("memory",)),
+    **dict.fromkeys(("scheme", "measure_every", "evenly"), ("memory",)),
     "restarts": ("threads", "ray", "virtual"),
     "sleep": ("threads",),
     "times": ("virtual",),
@@ -299,7 +299,7 @@ def workers_of(config: TrainConfig) -> Workers | SharedMemory:
             )
     if config.on == "memory":
         scheme = config.scheme or "leashed"
-        return SharedMemory(scheme=scheme, measure_every=config.measure_every)
+        return SharedMemory(scheme=scheme, measure_every=config.measure_every, evenly=config.evenly)
     if config.on == "virtual":
         return Virtual(times_of("train", config.times or "linear"), restarts=config.restarts)
     shared = {key: getattr(config, key) for key in (*_OF_REAL, "restarts")}

@@ -44,6 +44,7 @@ from asgrad.memory.shared import (
     IN_FLIGHT,
     JOBS,
     KIND,
+    LAST,
     LOCK,
     LOGGED,
     MAX_REFUSED,
@@ -101,12 +102,14 @@ def _descend_atomic(x, g, stepsize, scale):
 
 @inlined
 def begins(shared, own):
-    """Say whether there is another job: not if the run has ended or pauses, or the log is full.
+    """Say whether there is another job: not if the run has ended or pauses, the log is full, or
+    the thread has done its share.
 
     A job's view is measured when the thread has written enough numbers since the last time.
     """
     cursor = own.cursor
     goes_on = cursor[LOGGED] < own.log.shape[0] and load_atomic(shared.cells, STOP) == 0
+    goes_on &= cursor[DRAW] < cursor[LAST]
     if shared.settings[KIND] == DOWNPOUR:
         goes_on = take_turn(shared, own, goes_on)
     if not goes_on:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
-from asgrad.errors import check_integer, check_kind
+from asgrad.errors import check_flag, check_integer, check_kind
 from asgrad.memory import schemes
 from asgrad.memory.schemes import Leashed, Scheme
 from asgrad.registry import build
@@ -32,17 +32,23 @@ class SharedMemory:
     measure_every : int >= 1
         Of so many jobs of a thread, one has its view measured: ‖x_now − view‖/γ when its gradient
         is used, of which the constant B of elastic consistency is a bound.
+    evenly : bool
+        Every thread does as many of the run's `steps` or `jobs`, and waits at the end for the
+        others. With `reshuffle`, and as many batches as there are, that is an epoch: otherwise a
+        faster thread takes rows twice, and a slower one leaves some out.
     """
 
     threads: int | None = None
     scheme: Any = field(default_factory=Leashed)
     measure_every: int = 32
+    evenly: bool = False
 
     def __post_init__(self) -> None:
         owner = type(self).__name__
         if self.threads is not None:
             check_integer(owner, "threads", self.threads, minimum=1, maximum=_MOST_THREADS)
         check_integer(owner, "measure_every", self.measure_every, minimum=1)
+        check_flag(owner, "evenly", self.evenly)
         if isinstance(self.scheme, str):
             object.__setattr__(self, "scheme", build("scheme", schemes, self.scheme))
         check_kind(owner, "scheme", self.scheme, Scheme, "ag.memory.Leashed()")

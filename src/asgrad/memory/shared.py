@@ -49,10 +49,11 @@ NEVER = 2**62
 # cursor: who a thread is, where its job stands, and the block of coordinates that it owns
 WORKER, DRAW, LOGGED, PLACE, READ, WRITTEN, MEASURED, FIRST, END = range(9)
 HOME, READ_HERE = 9, 10
+LAST = 11  # the draw before which it waits for the others
 # and of a thread with a copy of its own, see `downpour`: steps that it may still make, and has made
 # since it read the model; numbers that it has written since; up to where its log knows its steps,
 # and where the job stands whose view it has noted
-LEFT, MADE, SINCE, TOLD, NOTED, N_CURSORS = range(11, 17)
+LEFT, MADE, SINCE, TOLD, NOTED, N_CURSORS = range(12, 18)
 NOTHING_READ = -1
 # Which coordinates a thread writes, unless it is all: those of its block, or both by turns.
 OWN_BLOCK, BY_TURNS = 1, 2
@@ -154,6 +155,7 @@ def new_own(
     cursor, touched = _apart(N_CURSORS, np.int64), _apart(3 + N_REMEMBERED, np.int64)
     cursor[WORKER], cursor[HOME], cursor[PLACE] = worker, *places
     cursor[FIRST], cursor[END] = block
+    cursor[LAST] = NEVER
     cursor[WRITTEN] = NEVER  # so that the first job's view is measured
     cursor[READ], cursor[SINCE], cursor[NOTED] = NOTHING_READ, NEVER, -1
     log = np.empty(LOG_ROWS, JOB)

@@ -14,7 +14,7 @@ import numba
 import numpy as np
 
 from asgrad.encoders.base import encode_nothing, encoder_type, n_remembered
-from asgrad.errors import mention
+from asgrad.errors import AsgradError, mention
 from asgrad.kernels import Bound
 from asgrad.machine import check_memory
 from asgrad.memory import loop, touching
@@ -33,6 +33,7 @@ from asgrad.memory.shared import (
     JOB,
     JOBS,
     KIND,
+    LAST,
     LINE,
     LOG_ROWS,
     LOGGED,
@@ -78,6 +79,15 @@ class Limits(NamedTuple):
         """Return what the loop of the threads reads."""
         steps, jobs = (int(min(limit, NEVER)) for limit in (self.steps, self.jobs))
         return {STEPS: steps, JOBS: jobs, MAX_REFUSED: self.refused}
+
+    def share(self, n_threads: int) -> int:
+        """Return how many jobs each of so many threads does if all do as many."""
+        if min(self.steps, self.jobs) == math.inf:
+            raise AsgradError(
+                "SharedMemory: evenly shares out steps or jobs, got a run without such a limit; "
+                "give one, or leave evenly out."
+            )
+        return -(-int(min(self.steps, self.jobs, NEVER)) // n_threads)
 
 
 class Team:
@@ -138,6 +148,9 @@ class Team:
             )
             for i in range(n_threads)
         ]  # fmt: skip
+        self._share = limits.share(n_threads) if workers.evenly else NEVER
+        for own in self._own:
+            own.cursor[LAST] = self._share
         self.logs: list[np.ndarray] = []
         """What was handed in, in this order, each by one thread: arrays of `JOB`."""
         self._zero, self._before = now(), 0.0  # the clock begins anew with the threads
@@ -287,7 +300,7 @@ class Team:
     def _take_part(self, own: Own) -> None:
         """Work until the run ends or pauses; hand in each log that is full."""
         n_jobs = LOG_ROWS
-        while n_jobs == LOG_ROWS or self._is_needed():
+        while n_jobs == LOG_ROWS or self._is_needed(own):
             try:
                 with np.errstate(all="ignore"):
                     self._work(self._data, self._key, self.shared, own)
@@ -301,9 +314,15 @@ class Team:
                     self.logs.append(log.view(JOB)[:, 0])
                 own.cursor[LOGGED] = own.cursor[TOLD] = 0
 
-    def _is_needed(self) -> bool:
-        """Wait while others are at the last steps; say whether one has given some back."""
+    def _is_needed(self, own: Own) -> bool:
+        """Wait while others are at their share, or at the last steps; say whether some are left:
+        given back, or not made by jobs that were dropped."""
         cells, steps = self.shared.cells, self.shared.settings[STEPS]
+        while cells[STOP] == 0 and own.cursor[DRAW] >= own.cursor[LAST]:
+            if all(other.cursor[DRAW] >= self._share for other in self._own):
+                own.cursor[LAST] = NEVER
+            else:
+                self.ended.wait(_PATIENCE)
         while cells[STOP] == 0 and cells[PROMISED] >= steps:
             time.sleep(_PATIENCE)
         return bool(cells[STOP] == 0)
