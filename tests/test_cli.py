@@ -971,3 +971,12 @@ def test_long_names_and_deep_nesting_are_one_line(arguments, tmp_path):
     before = sorted(tmp_path.rglob("*"))
     assert len(refused(*arguments, cwd=tmp_path)) < 2000
     assert sorted(tmp_path.rglob("*")) == before
+
+
+def test_a_run_of_which_no_theorem_speaks_has_its_b(tmp_path):
+    problem = ag.problems.Tridiagonal(9, n_workers=3)
+    trace = ag.simulate("pure+adam", "linear", n_workers=3, steps=20)
+    options = "--problem", "tridiagonal", "--dim", "9", "--noise", "0", "--stepsize", "0.1"
+    said = asgrad("certify", str(trace.save(tmp_path / "trace")), *options).stdout
+    assert str(ag.theory.consistency(trace, problem, 0.1)) in said
+    assert "the run was made with adam" in said

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +29,7 @@ def certify_comparison(
     """
     from asgrad.experiments import Comparison
     from asgrad.experiments.grid import first_seeds
+    from asgrad.theory.consistency import NotPlainError, consistency
 
     found = Comparison.load(run)
     first = first_seeds(found.traces)
@@ -53,6 +55,9 @@ def certify_comparison(
                     rows.append((line.method, judge(trace, stepsize=used)))
                 except AsgradError as error:  # the others have their certificates all the same
                     silent.append(f"no certificate of {line.method}: {error}")
+                    if isinstance(error, NotPlainError):
+                        with suppress(AsgradError):  # at a stepsize that is given it may diverge
+                            silent.append(f"  {consistency(trace, problems[panel.name], used)}")
                 tell(1 / len(mine))
         n_made += len(rows)
         print(panel.title)

@@ -44,6 +44,7 @@ def certify(
     from asgrad.theory import certify as measure
     from asgrad.theory import constants_of
     from asgrad.theory.certify import asked_stepsize
+    from asgrad.theory.consistency import NotPlainError, consistency
 
     given = _given(constants)
     if stepsize is not None:
@@ -71,7 +72,10 @@ def certify(
     known = judge.keywords["constants"]
     if stepsize is None:
         stepsize = used or asked_stepsize(trace, known, problem.dim)
-    found = judge(trace, stepsize=stepsize)
+    try:
+        found = str(judge(trace, stepsize=stepsize))
+    except NotPlainError as error:
+        found = f"{consistency(trace, problem, stepsize)}\nsays nothing more here: {error}"
     print(f"{trace.header.recipe}, {trace.n_steps} steps; {label(problem)}")
     print(known)
     print(found)

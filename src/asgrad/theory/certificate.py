@@ -41,7 +41,7 @@ class Certificate:
         Theorems that say nothing of this run, and why.
     constants : Constants
     consistency : Consistency, optional
-        How far views were from the model, over all seeds; not where jobs are several gradients.
+        How far views were from the model, over all seeds.
     excess : dict of str to Mean
         How far f was above f*, with standard errors, where a theorem bounds that.
     variation : Variation, optional

@@ -70,8 +70,8 @@ def certify(
     Raises
     ------
     AsgradError
-        If the run diverged, or took other steps than those of SGD. Where a constant is missing, the
-        theorem is left out, and says which.
+        If the run diverged, or took other steps than those of SGD, of which `consistency` measures
+        B all the same. Where a constant is missing, the theorem is left out, and says which.
 
     Examples
     --------

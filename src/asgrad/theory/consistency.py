@@ -220,6 +220,10 @@ def of_models(views: Views, trace: Trace) -> Consistency:
     )
 
 
+class NotPlainError(AsgradError):
+    """No theorem is about the steps of a run; its B can be measured all the same."""
+
+
 def check_plain(owner: str, trace: Trace, parts: Parts, *, several: bool = False) -> None:
     """Refuse a run whose steps are not those of SGD; its gradients may have been encoded, or have
     momentum.
@@ -233,10 +237,9 @@ def check_plain(owner: str, trace: Trace, parts: Parts, *, several: bool = False
         Parts(stepsize=parts.stepsize, encoder=parts.encoder, work=work, optimizer=optimizer)
     )
     if others or (not several and (trace.jobs.work > 1).any()):
-        raise AsgradError(
+        raise NotPlainError(
             f"{owner}: theorems are about plain steps of SGD, with one gradient a job; the run was "
-            f"made with {' and '.join(map(label, others)) or 'jobs of several gradients'}. "
-            "ag.theory.consistency measures B of any run."
+            f"made with {' and '.join(map(label, others)) or 'jobs of several gradients'}."
         )
 
 
