@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import threading
 import time
 
 import numpy as np
@@ -155,15 +156,19 @@ def test_what_draws_for_the_rows_of_a_later_worker_is_seeded():
     assert replays(ag.train(problem, "sync", 0.1, steps=5), problem)
 
 
-def test_a_problem_takes_the_default_dtype_along():
+def test_a_problem_takes_the_default_dtype_to_other_processes(monkeypatch):
     problem = TorchProblem(nn.Linear(4, 3), CROSS, ROWS, n_workers=1)
     try:
         torch.set_default_dtype(torch.float64)
         sent = problem.__getstate__()
-        torch.set_default_dtype(torch.float32)  # as in another process
+        torch.set_default_dtype(torch.float32)
+        copy.copy(problem).__setstate__(sent)
+        assert torch.get_default_dtype() == torch.float32
+        monkeypatch.setattr("os.getpid", lambda: -1)
         copy.copy(problem).__setstate__(sent)
         assert torch.get_default_dtype() == torch.float64
     finally:
+        monkeypatch.undo()
         torch.set_default_dtype(torch.float32)
 
 
@@ -222,3 +227,70 @@ def test_other_names_in_files_of_adapters(own, written):
     module["frozen"] = nn.Linear(2, 2).requires_grad_(False)
     load_state(module, {name: torch.full((3, 2), 1.0 - ("original" in name)) for name in written})
     assert layer.weight.sum().item() == 6
+
+
+def test_a_callback_may_replay_on_threads_of_its_own():
+    problem, found = TorchProblem(Adapted(), CROSS, ROWS, n_workers=2, batch=8), []
+    vars(problem)["gains_by_threads"] = True
+    trace = ag.simulate("pure", "linear", n_workers=2, steps=4)
+
+    def go_on(model):
+        found.append(ag.replay(trace, problem, [0.1, 0.2], x0=model, threads=2, evaluations=0))
+
+    ag.train(problem, "pure", 0.01, steps=20, on_evaluation=go_on)
+    assert len(found) >= 2
+
+
+def test_a_call_of_collate_that_hangs_costs_its_job_alone(monkeypatch):
+    monkeypatch.setattr("asgrad.problems.torch.rows._PATIENCE", 0.1)
+    over, calls = threading.Event(), []
+
+    def collate(items):
+        calls.append(threading.current_thread().name)
+        if calls[-1] == "asgrad-0" and calls.count("asgrad-0") == 2:
+            over.wait(60)
+        return default_collate(items)
+
+    items = list(zip(*ROWS, strict=True))
+    problem = TorchProblem(nn.Linear(4, 3), CROSS, items, n_workers=2, batch=4, collate_fn=collate)
+    try:
+        run = ag.train(problem, "pure", 0.01, steps=300, until_time=30)
+    finally:
+        over.set()
+    assert run.status == "steps"
+
+
+class Odd(nn.Linear):
+    """Does to its inputs or gradients what few modules do."""
+
+    def __init__(self, how):
+        torch.manual_seed(0)
+        super().__init__(4, 3)
+        self.how = how
+
+    def forward(self, x):
+        if self.how == "clamps":
+            x.data = x.data.clamp(-1, 1)
+        if self.how == "goes back" and torch.is_grad_enabled() and self.weight.requires_grad:
+            super().forward(x).square().mean().backward()
+        if self.how == "limits":
+            self.weight.data = torch.renorm(self.weight.data, 2, 0, 100.0)
+        return super().forward(x)
+
+
+@pytest.mark.parametrize("how", ["clamps", "goes back"])
+def test_gradients_of_odd_modules_are_those_of_backward(how):
+    problem = TorchProblem(Odd(how), CROSS, ROWS, n_workers=1, batch=8, split="contiguous")
+    for seed in range(3):
+        module, rows = Odd(how), np.random.default_rng(seed).choice(40, 8, replace=False)
+        CROSS(module(ROWS[0][rows]), ROWS[1][rows]).backward()
+        wanted = torch.cat([part.grad.flatten() for part in module.parameters()])
+        found = problem.gradient(problem.x0, 0, rng=np.random.default_rng(seed))
+        np.testing.assert_array_equal(found, wanted)
+
+
+def test_a_module_that_gives_its_parameters_other_memory_is_refused(refused):
+    """Though with the same numbers: it would stay at the first model."""
+    assert "changes weight" in refused(
+        lambda: TorchProblem(Odd("limits"), CROSS, ROWS, n_workers=1)
+    )

@@ -324,6 +324,8 @@ def compare(
         check_path("compare", "out", out)
         opened = open_run(Path(out).expanduser(), overwrite=overwrite, resume=resume)
     with opened as run, bar as tell:
+        if evaluations is None and run:  # one that goes on is looked at as it was
+            evaluations = run.facts.get("identity", {}).get("evaluations")
         question = ask(
             problem,
             times,

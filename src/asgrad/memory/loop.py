@@ -47,6 +47,7 @@ from asgrad.memory.shared import (
     LAST,
     LOCK,
     LOGGED,
+    LONGEST,
     MAX_REFUSED,
     MAX_RETRIES,
     MEASURED,
@@ -212,6 +213,9 @@ def _write_in_place(factor, shared, own):
     locked = kind in (LOCKED, HALF_LOCKED)
     if locked:
         lock(shared.cells, LOCK)
+    delay = load_atomic(shared.cells, STEP) - own.cursor[READ]
+    if kind != DOWNPOUR and delay > own.cursor[LONGEST]:  # few, and the farthest views among them
+        own.cursor[LONGEST], own.cursor[MEASURED] = delay, 1
     measure(shared, own, x, own.gradient.size)
     step = claim_step(factor, shared, own)
     if step >= 0:

@@ -31,7 +31,8 @@ class SharedMemory:
         "hogwild", "downpour", "passm", "lap", "fsgdla".
     measure_every : int >= 1
         Of so many jobs of a thread, one has its view measured: ‖x_now − view‖/γ when its gradient
-        is used, of which the constant B of elastic consistency is a bound.
+        is used, of which the constant B of elastic consistency is a bound. Of dense gradients that
+        are written in place so has every job that is later than all its thread's before.
     evenly : bool
         Every thread does as many of the run's `steps` or `jobs`, and waits at the end for the
         others. With `reshuffle`, and as many batches as there are, that is an epoch: otherwise a

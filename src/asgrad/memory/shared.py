@@ -49,11 +49,11 @@ NEVER = 2**62
 # cursor: who a thread is, where its job stands, and the block of coordinates that it owns
 WORKER, DRAW, LOGGED, PLACE, READ, WRITTEN, MEASURED, FIRST, END = range(9)
 HOME, READ_HERE = 9, 10
-LAST = 11  # the draw before which it waits for the others
+LAST, LONGEST = 11, 12  # the draw before which it waits for the others; its longest delay so far
 # and of a thread with a copy of its own, see `downpour`: steps that it may still make, and has made
 # since it read the model; numbers that it has written since; up to where its log knows its steps,
 # and where the job stands whose view it has noted
-LEFT, MADE, SINCE, TOLD, NOTED, N_CURSORS = range(12, 18)
+LEFT, MADE, SINCE, TOLD, NOTED, N_CURSORS = range(13, 19)
 NOTHING_READ = -1
 # Which coordinates a thread writes, unless it is all: those of its block, or both by turns.
 OWN_BLOCK, BY_TURNS = 1, 2

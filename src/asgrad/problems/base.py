@@ -263,10 +263,9 @@ class Problem(ABC):
         to make fewer for that; by default 0."""
         return 0.0
 
-    @property
-    def shared_lock(self) -> AbstractContextManager[Any] | None:
-        """What gradients hold while they use something that a callback may use too, such as a
-        global generator; a live run calls `on_evaluation` with it. By default there is none."""
+    def undisturbed(self) -> AbstractContextManager[Any] | None:
+        """Return what has workers wait while `on_evaluation` is called, if gradients use something
+        that it may use too, such as a global generator; by default None."""
         return None
 
     def lanes_beside(self, n_lanes: int) -> int:

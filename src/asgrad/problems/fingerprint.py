@@ -54,9 +54,21 @@ def attributes_of(things: Iterable[Any], *, remember: bool = False) -> dict[str,
     texts = (
         (f"{type(one).__name__}.{name}", _text(value))
         for one in own
-        for name, value in (made_with(one) if remember else getattr(one, "__dict__", {})).items()
+        for name, value in (_settled(one) if remember else getattr(one, "__dict__", {})).items()
     )
     return {name: text for name, text in texts if text}
+
+
+def _settled(thing: Any) -> dict[str, Any]:
+    """Return what a thing was made with, but for what it may fill in; a list that has grown is
+    another by its name."""
+    found = {}
+    for name, value in made_with(thing).items():
+        if isinstance(value, tuple | list) and all(type(one) in (int, float) for one in value):
+            found[f"{name} of {len(value)} numbers"] = np.array(value, np.float64)
+        elif value is not None:
+            found[name] = value
+    return found
 
 
 def made_with(thing: Any) -> dict[str, Any]:
@@ -113,8 +125,6 @@ def _text(part: Any) -> str:
         return str(part)
     if hasattr(part, "indptr"):  # a sparse matrix, by rows or columns
         part = (part.data, part.indices, part.indptr)
-    if isinstance(part, tuple | list) and part and all(type(one) in (int, float) for one in part):
-        part = np.array(part, np.float64)
     several = part if isinstance(part, tuple | list) else (part,)
     try:
         arrays = [np.asarray(one) for one in several if hasattr(one, "__array__")]

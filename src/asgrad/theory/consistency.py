@@ -92,6 +92,11 @@ class Consistency:
     own_models : bool
         Workers had models of their own, and B is how far those were from their mean. Of workers
         that meet in pairs a gradient may be of an older one, which can be farther away.
+    share : float
+        Of the gradients, whose views were measured; less than 1 of threads that did so themselves.
+    of_copies : bool
+        Threads changed copies that were averaged, and a view is compared with the copy of its own
+        group; how far the copies were from one another nobody has measured.
 
     References
     ----------
@@ -109,6 +114,8 @@ class Consistency:
     mixing_time: float = np.inf
     in_mean: bool = False
     own_models: bool = False
+    share: float = 1.0
+    of_copies: bool = False
 
     @property
     def ratio(self) -> float:
@@ -133,6 +140,8 @@ class Consistency:
         if self.bound == np.inf:
             bound = f"nothing bounds that: {self.formula}"
         who, whom = ("models", "their mean") if self.own_models else ("views", "the model")
+        who += f", as far as measured ({self.share:.2g} of them)," if self.share < 1 else ""
+        whom = "their group's copy of the model" if self.of_copies else whom
         return (
             f"{who} were at most B = {self.measured:.4g} stepsizes from {whom}, typically "
             f"{self.typical:.4g}; {bound}{missed}"
@@ -402,6 +411,8 @@ def of_threads(trace: Trace) -> Consistency:
         bound=bound,
         formula=formula,
         n_missed=n_missed(trace, parts),
+        share=float(measured[jobs.fate == Fate.APPLIED].mean()),
+        of_copies=scheme.n_copies > 1,
     )
 
 

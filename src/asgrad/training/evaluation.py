@@ -133,7 +133,7 @@ class Evaluator:
             loss, norm, accuracy, test_loss = self._compute(x, step)
             self.done.append((step, now, loss, norm, accuracy, test_loss))
             if self._tell:
-                with holding_up(self._problem.shared_lock):
+                with holding_up(self._problem.undisturbed()):
                     said = self._tell(*self.done[-1], x[:, 0])
                 self.stopped = self.stopped or _is_true(said)
 

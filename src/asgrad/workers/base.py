@@ -305,17 +305,19 @@ class Record:
         return self.failures > self.limits.restarts
 
 
-_HOLDERS: list[object] = []
+_HELD: deque[list[float]] = deque(maxlen=1000)
+"""From when to when workers were last held up, by the system's monotonic clock."""
 
 
 @contextmanager
-def holding_up(lock: AbstractContextManager[Any] | None) -> Iterator[None]:
-    """Hold a lock for which workers may wait, if there is one; their deadlines stand still."""
+def holding_up(workers_wait: AbstractContextManager[Any] | None) -> Iterator[None]:
+    """Enter what has workers wait, if anything does; their deadlines stand still meanwhile."""
     with ExitStack() as held:
-        if lock is not None:
-            held.enter_context(lock)
-            _HOLDERS.append(lock)
-            held.callback(_HOLDERS.remove, lock)
+        if workers_wait is not None:
+            held.enter_context(workers_wait)
+            span = [time.monotonic(), math.inf]
+            _HELD.append(span)
+            held.callback(lambda: span.__setitem__(1, time.monotonic()))
         yield
 
 
@@ -332,13 +334,15 @@ class Awake:
     def look(self) -> None:
         """Notice whether it was stopped; to be called again within `LOOK` seconds or so."""
         now = self._clock()
-        if now - self._looked > _HELD_UP or _HOLDERS:
+        if now - self._looked > _HELD_UP:
             self._since = now
         self._looked = now
 
     def after(self, started: float) -> float:
         """Return the seconds since a job was started, or since the process woke up."""
-        return self._clock() - max(started, self._since)
+        passed, now = self._clock() - max(started, self._since), time.monotonic()
+        spans = (min(end, now) - max(begin, now - passed) for begin, end in _HELD.copy())
+        return passed - sum(span for span in spans if span > 0)
 
 
 def check_same_number(

@@ -75,6 +75,11 @@ class Learner:
         is_small = self._vector is self._numbers and not is_large(self._numbers)
         self._slopes = np.empty_like(self._host) if is_small else None
         """Where all gradients of a small model are added up: to gather them would take longer."""
+        self._places = (
+            [] if self._slopes is None else self._pieces_of(torch.from_numpy(self._slopes))
+        )
+        if self._places:
+            self._add_up_in(self._places)
         self.tray: Tray | None = None
         """Where its thread gathers rows."""
         self._buffers = [
@@ -94,6 +99,7 @@ class Learner:
     def learn(self, x: np.ndarray) -> torch.nn.Module:
         """Return the module with the parameters `x`, of shape (dim,), and buffers as at first."""
         self.hold(x)
+        self._forget_gradients()
         fresh = {id(buffer): buffer.clone() for _, _, buffer in self._buffers}
         for place, name, buffer in self._buffers:  # a module may also set new tensors
             place[name] = fresh[id(buffer)]
@@ -108,28 +114,39 @@ class Learner:
         """
         one = self._one if not loss.shape and loss.dtype == self.dtype else torch.ones_like(loss)
         if self._slopes is not None:
-            for part in self._parameters:
-                if part.grad is None:  # at first, and if the module has called zero_grad()
-                    self._add_up_in(torch.from_numpy(self._slopes))
-            self._slopes.fill(0)
+            self._add_up_in(self._places)
             _backward(loss, one)
             out[:] = self._slopes
             return
         in_place = self._vector is self._numbers and out.flags.c_contiguous
         slopes = torch.from_numpy(out) if in_place else torch.empty_like(self._vector)
         try:
-            self._add_up_in(slopes.zero_())
+            self._add_up_in(self._pieces_of(slopes))
             _backward(loss, one)
         finally:
-            for part in self._parameters:
-                part.grad = None
+            self._forget_gradients()
         if not in_place:
             out[:] = slopes.cpu().numpy()
 
-    def _add_up_in(self, slopes: torch.Tensor) -> None:
-        """Have gradients grow in a vector, where they will stand, layer by layer."""
-        for part, place in zip(self._parameters, torch.split(slopes, self._sizes), strict=True):
-            part.grad = place.view(part.shape)
+    def _pieces_of(self, slopes: torch.Tensor) -> list[torch.Tensor]:
+        """Return the places of the parameters' gradients in a vector."""
+        pieces = zip(torch.split(slopes, self._sizes), self._parameters, strict=True)
+        return [piece.view(part.shape) for piece, part in pieces]
+
+    def _add_up_in(self, places: list[torch.Tensor]) -> None:
+        """Have gradients grow where they will stand, from what the module's call has left of them:
+        it may have called backward() or zero_grad() itself."""
+        for part, place in zip(self._parameters, places, strict=True):
+            if (left := part.grad) is not place:
+                part.grad = place.zero_() if left is None else place.copy_(left)
+
+    def _forget_gradients(self) -> None:
+        """Let the next gradient begin with nothing."""
+        if self._slopes is not None:
+            self._slopes.fill(0)
+            return
+        for part in self._parameters:
+            part.grad = None
 
 
 def _backward(loss: torch.Tensor, one: torch.Tensor) -> None:

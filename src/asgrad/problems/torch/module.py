@@ -26,6 +26,7 @@ from asgrad.problems.torch.state import COMPILED, load_state
 # in the modes that the module was given in; predictions, all of it in evaluation mode.
 LEARNS, COUNTS, PREDICTS = "learns", "counts", "predicts"
 
+HALVES = torch.bfloat16, torch.float16
 _BATCH_NORMS = (torch.nn.BatchNorm1d, torch.nn.BatchNorm2d, torch.nn.BatchNorm3d)
 
 
@@ -63,6 +64,8 @@ class FlatModule:
         Theirs.
     scales_bytes : bool
         Whether inputs that are bytes are given to the module as numbers in [0, 1].
+    keeps_halves : bool
+        Whether real numbers of 16 bits are given to it as they are.
     writes : bool
         Whether module or loss may write to what they are given, and get copies of it.
     differentiates : bool
@@ -71,7 +74,7 @@ class FlatModule:
         Attributes that the loss reads, if it has the module at hand that was given.
     """
 
-    scales_bytes, writes, differentiates = False, True, False
+    scales_bytes, keeps_halves, writes, differentiates = False, False, True, False
 
     def __init__(
         self,
@@ -155,8 +158,6 @@ class FlatModule:
         named = self.module.named_parameters()
         self.frozen = {name: part.detach() for name, part in named if not part.requires_grad}
         self.buffers = dict(self.module.named_buffers())
-        # Inputs of such a dtype are meant for the frozen layers that have it.
-        self._halves = {torch.bfloat16, torch.float16} & {one.dtype for one in self.frozen.values()}
         self.forget()
 
     def forget(self) -> None:
@@ -315,7 +316,8 @@ class FlatModule:
         """Return a tensor as the module takes it."""
         if self.scales_bytes and part.dtype == torch.uint8:
             return part.to(dtype) / 255
-        return self._own(part if part.dtype in self._halves else _in_dtype(part, dtype), part)
+        stays = self.keeps_halves and part.dtype in HALVES
+        return self._own(part if stays else _in_dtype(part, dtype), part)
 
     def _own(self, part: torch.Tensor, given: torch.Tensor) -> torch.Tensor:
         """Return a tensor to which may be written, if that is done: not what was given itself."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import os
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
@@ -42,8 +43,8 @@ from asgrad.problems.torch.dealt import (
 )
 from asgrad.problems.torch.evaluation import Evaluation
 from asgrad.problems.torch.lanes import MEMORY, ManyModels
-from asgrad.problems.torch.module import FlatModule, as_array, own_settings
-from asgrad.problems.torch.random import ONE_AT_A_TIME, generators_seeded, generators_state
+from asgrad.problems.torch.module import HALVES, FlatModule, as_array, own_settings
+from asgrad.problems.torch.random import generators_seeded, generators_state, workers_kept_out
 from asgrad.problems.torch.remedies import remedy_of
 from asgrad.problems.torch.rows import Rows
 from asgrad.problems.torch.state import is_state, write_state
@@ -345,14 +346,18 @@ class TorchProblem(ManyModels):
                 self._module.losses(flat, *self._training.shard(int(worker), n_rows))
 
     def _try_bytes(self, flat: torch.Tensor, few: Batch) -> Any:
-        """Return the module's outputs; find out whether it takes images in bytes as they are."""
+        """Return the module's outputs; find out whether it takes images in bytes as they are, and
+        needs numbers of 16 bits so, for frozen layers."""
         try:
             return check_outputs(self._module, flat, few)
         except RuntimeError:
-            if all(part.dtype != torch.uint8 for part in tensors_of(few.inputs)):
+            kinds = {part.dtype for part in tensors_of(few.inputs)}
+            if not kinds & {torch.uint8, *HALVES}:
                 raise
-        self._module.scales_bytes = True
-        self.notes = (*self.notes, "the module takes no bytes: inputs are divided by 255")
+        self._module.keeps_halves = torch.uint8 not in kinds
+        if torch.uint8 in kinds:
+            self._module.scales_bytes = True
+            self.notes = (*self.notes, "the module takes no bytes: inputs are divided by 255")
         return check_outputs(self._module, flat, few)
 
     def _check_repetition(self, flat: torch.Tensor) -> None:
@@ -411,10 +416,9 @@ class TorchProblem(ManyModels):
         n_drawn = np.mean([self._n_drawn(worker) for worker in range(self.n_workers)])
         return float((n_training * (3 if self.evaluates_gradient else 1) + n_test) / (3 * n_drawn))
 
-    @property
-    def shared_lock(self) -> AbstractContextManager[Any] | None:
-        """That of the global generators and of `collate_fn`, if gradients use them."""
-        return ONE_AT_A_TIME if self._draws or self._collate is not None else None
+    def undisturbed(self) -> AbstractContextManager[Any] | None:
+        """Return what keeps workers from the global generators, if gradients draw from them."""
+        return workers_kept_out() if self._draws else None
 
     @property
     def x0(self) -> np.ndarray:
@@ -430,9 +434,9 @@ class TorchProblem(ManyModels):
     def __getstate__(self) -> dict[str, Any]:
         """Return all that there is; with device "auto" on the CPU: there may be no other.
 
-        With it what PyTorch is set to for the whole process, as far as numbers follow from that.
+        With it the default dtype, which another process takes over: modules make tensors in it.
         """
-        settings = {"_settings": (torch.get_default_dtype(), torch.backends.mkldnn.enabled)}
+        settings = {"_settings": (os.getpid(), torch.get_default_dtype())}
         if self._wanted == _AUTO and self.device.type != "cpu":
             moved = object.__new__(type(self))
             moved.__dict__.update(self.__dict__, _module=copy.deepcopy(self._module))
@@ -443,10 +447,9 @@ class TorchProblem(ManyModels):
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Take over what `__getstate__` returned."""
         self.__dict__.update(state)
-        dtype, uses_mkldnn = self.__dict__.pop("_settings")
-        if (dtype, uses_mkldnn) != (torch.get_default_dtype(), torch.backends.mkldnn.enabled):
-            torch.set_default_dtype(dtype)  # this is another process
-            torch.backends.mkldnn.enabled = uses_mkldnn
+        process, dtype = self.__dict__.pop("_settings")
+        if process != os.getpid():
+            torch.set_default_dtype(dtype)
         if self._wanted == _AUTO:
             self._bring_to(_device(_AUTO))
 

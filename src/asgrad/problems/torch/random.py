@@ -1,8 +1,7 @@
 """The global generators of torch, NumPy and Python, from which modules and data sets draw.
 
 All threads share them. What draws from them is therefore computed by one thread at a time, and
-finds them seeded by what it is computed for: so it draws the same again in a replay. They share a
-user's collate_fn too, and its tokenizer, which is set anew for every text.
+finds them seeded by what it is computed for: so it draws the same again in a replay.
 """
 
 from __future__ import annotations
@@ -16,14 +15,15 @@ from typing import Any
 import numpy as np
 import torch
 
-ONE_AT_A_TIME = threading.RLock()
+_ONE_AT_A_TIME = threading.Condition(threading.RLock())
+_KEPT_OUT: list[set[threading.Thread]] = []
 
 
 @contextmanager
 def generators_seeded(*words: int) -> Iterator[None]:
     """Seed the global generators by some integers >= 0, then give them back as they were."""
     seed = int(np.random.SeedSequence(words).generate_state(1)[0])
-    with ONE_AT_A_TIME, torch.random.fork_rng(devices=range(torch.cuda.device_count())):
+    with _in_turn(), torch.random.fork_rng(devices=range(torch.cuda.device_count())):
         numpys, pythons = np.random.get_state(), random.getstate()  # noqa: NPY002
         try:
             torch.manual_seed(seed)
@@ -33,6 +33,31 @@ def generators_seeded(*words: int) -> Iterator[None]:
         finally:
             np.random.set_state(numpys)  # noqa: NPY002
             random.setstate(pythons)
+
+
+@contextmanager
+def _in_turn() -> Iterator[None]:
+    """Have the generators to oneself."""
+    me = threading.current_thread()
+    with _ONE_AT_A_TIME:
+        _ONE_AT_A_TIME.wait_for(lambda: not any(me in threads for threads in _KEPT_OUT))
+        yield
+
+
+@contextmanager
+def workers_kept_out() -> Iterator[None]:
+    """Let no worker of a live run draw, so that a callback may; threads of its own may as well."""
+    ours = (one for one in threading.enumerate() if one.name.startswith("asgrad-"))
+    workers = {one for one in ours if one.name != "asgrad-evaluation"}
+    workers.discard(threading.current_thread())
+    with _ONE_AT_A_TIME:
+        _KEPT_OUT.append(workers)
+    try:
+        yield
+    finally:
+        with _ONE_AT_A_TIME:
+            _KEPT_OUT.remove(workers)
+            _ONE_AT_A_TIME.notify_all()
 
 
 def generators_state(device: torch.device) -> list[bytes]:

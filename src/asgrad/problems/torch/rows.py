@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import copy
+import threading
+import time
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from itertools import pairwise
 from typing import Any
 
@@ -23,8 +25,11 @@ from asgrad.problems.torch.batch import (
     numbers_of,
     tensors_of,
 )
-from asgrad.problems.torch.random import ONE_AT_A_TIME, generators_seeded
+from asgrad.problems.torch.random import generators_seeded
 from asgrad.streams import Purpose, generator, stream_key
+
+_PATIENCE = 2.0  # seconds
+_COLLATING: list[Any] = [threading.RLock(), 0.0]  # and since when it is held
 
 
 class Tensors:
@@ -90,7 +95,8 @@ class Tray:
             return self.source.take(rows)
         for whole, part in self._pairs:
             whole.take(rows, 0, part, "clip")  # "raise" would go by way of a copy
-        return self._batch
+        # New objects: a module may give them a gradient or other numbers, or know them again.
+        return Batch(*(each_tensor(torch.Tensor.detach, part) for part in self._batch))
 
 
 class Items:
@@ -208,11 +214,27 @@ def read_item(data: Any, i: int) -> Any:
         ) from error
 
 
+@contextmanager
+def _collating() -> Iterator[None]:
+    """Let threads call a user's collate_fn in turn: its tokenizer is set anew for every text.
+
+    Who has waited long takes another lock, from now on: the call before may never end.
+    """
+    while not (lock := _COLLATING[0]).acquire(timeout=_PATIENCE):
+        if _COLLATING[0] is lock and time.monotonic() - _COLLATING[1] >= _PATIENCE:
+            _COLLATING[0] = threading.RLock()
+    _COLLATING[1] = time.monotonic()
+    try:
+        yield
+    finally:
+        lock.release()
+
+
 def put_together(collate: Callable[[list], Any], items: list) -> Any:
     """Return a batch of items; say what to do if they are of different shapes."""
     is_default = collate is torch.utils.data.default_collate
     try:
-        with nullcontext() if is_default else ONE_AT_A_TIME:
+        with nullcontext() if is_default else _collating():
             return collate(items)
     except Exception as error:
         remedy = (

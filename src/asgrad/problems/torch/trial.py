@@ -150,9 +150,11 @@ def _check_that_parameters_stay(module: FlatModule, batch: Batch) -> None:
     model is not copied for that: what is changed here is refused.
     """
 
-    def mark(part: torch.Tensor) -> int:
+    def mark(part: torch.Tensor) -> tuple[int, int]:
         numbers: Any = next(numbers_of(part))
-        return zlib.crc32(numbers)
+        # Where they lie, too: with part.data = ... it would no longer be given models.
+        is_trained_here = part.requires_grad and part.is_cpu
+        return zlib.crc32(numbers), part.data_ptr() if is_trained_here else 0
 
     called = copied(module.module, module.module.parameters())
     kept = _kept_tensors(called)
