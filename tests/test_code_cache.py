@@ -120,3 +120,14 @@ def test_code_that_looks_at_every_index_stands_beside_that_which_does_not(line, 
 
 def _nothing(n):
     """Return nothing."""
+
+
+def test_code_of_the_sources_before_is_not_taken_for_that_of_a_new_index(line, monkeypatch):
+    """As a process finds it while another is writing, or after that was killed."""
+    assert line() == (30, 0)
+    changed = _FACTORS.replace("3, 0", "4, 0")
+    with monkeypatch.context() as patch:
+        patch.setattr("numba.core.caching.IndexDataCacheFile._save_data", lambda *_: None)
+        assert line(changed) == (40, 0)
+    assert line(changed) == (40, 0)
+    assert line(changed) == (40, 1)

@@ -21,10 +21,27 @@ from typing import Any
 import numba
 import numpy as np
 from numba import types
-from numba.core.caching import FunctionCache
+from numba.core.caching import FunctionCache, IndexDataCacheFile
 from numba.core.sigutils import normalize_signature
 
 from asgrad.files import locked
+
+
+class _Files(IndexDataCacheFile):  # type: ignore[misc]
+    """Index and machine code, which says itself of which sources it is.
+
+    Numba writes the index first. Until the code follows, or for ever if the process is killed, the
+    file that it names is that of the sources before.
+    """
+
+    def save(self, key: Any, data: Any) -> None:
+        """Keep code."""
+        super().save(key, (self._source_stamp, data))
+
+    def load(self, key: Any) -> Any:
+        """Return code, None if there is none of these sources."""
+        found = super().load(key)
+        return found[1] if found and found[0] == self._source_stamp else None
 
 
 class CodeCache(FunctionCache):  # type: ignore[misc]
@@ -43,7 +60,8 @@ class CodeCache(FunctionCache):  # type: ignore[misc]
         """Let the index be that of the sources as they are; late, for what is called may follow."""
         if not self._is_stamped:
             own = self._impl.locator.get_source_stamp()
-            self._cache_file._source_stamp = (own, fingerprint(self._py_func))
+            stamp = own, fingerprint(self._py_func)
+            self._cache_file = _Files(self.cache_path, self._impl.filename_base, stamp)
             self._is_stamped = True
 
     _is_stamped = False
