@@ -847,3 +847,39 @@ def test_whole_numbers_that_are_taken_for_weights_are_warned_of(recipe, n_said, 
     start = record_of(w=np.ones(2), position_ids=np.arange(3))
     ag.Flower(recipe, 1).start(federation(1), start, jobs=1)
     assert [words[1] for words in said] == ["position_ids"] * n_said
+
+
+def test_jobs_that_are_called_off_do_not_line_up_at_a_node():
+    """One node is held up at its first job, for thirty arrivals; it gets no other meanwhile."""
+    arrived, grid = [], federation(2)
+    slow = grid.nodes[grid.add(trained(2, first=lambda: len(arrived) >= 30), 2)]
+    waiting = []
+
+    def note(job):
+        arrived.append(job.worker)
+        waiting.append(slow.inbox.qsize())
+
+    started(grid, "rennala:batch=2,stop_stale=true", jobs=90, on_arrival=note)
+    assert max(waiting[:30]) == 0
+    assert jobs_of(slow) > 1
+
+
+def test_examples_of_a_reply_that_is_refused_change_no_weight():
+    """Two clients move halfway to 0 and to 1, equally; a third says NaN, of many examples."""
+    grid = federation(2, rate=0.5)
+    grid.add(trained(2, rate=np.nan, n_examples=10_000), 2)
+    run = started(grid, stepsize=0.3, jobs=60).run
+    assert run.n_refused > 0
+    assert np.abs(run.model - 0.5).max() < 0.4
+
+
+def test_a_short_outage_of_the_grid_costs_nothing():
+    grid = federation(10)
+
+    def breaks(job):
+        if job.row == 7:
+            grid.broken = ConnectionError("no route to the SuperLink")
+            threading.Timer(0.5, setattr, (grid, "broken", None)).start()
+
+    run = started(grid, n=10, jobs=40, on_arrival=breaks).run
+    assert (run.status, run.failures) == (Ending.JOBS, [])

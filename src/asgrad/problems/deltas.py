@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from asgrad.errors import AsgradError, in_one_line
+from asgrad.errors import AsgradError, in_one_line, mention
 from asgrad.files import need_safetensors, write_arrays
 
 _FILE = 1 << 26  # bytes of deltas in a file, about
@@ -59,7 +59,10 @@ class Deltas:
                 worker, draw, model = map(int, name.split("."))
                 self._places[worker, draw] = _Place(path, name, model)
         if not self._places:
-            raise AsgradError(f"{self.folder} holds no deltas of a run.")
+            raise AsgradError(
+                f"{self.folder} holds no deltas of a run: none are kept where they outgrow "
+                "most_bytes, or the disk. Its times serve all the same: --times from-run:FOLDER."
+            )
 
     def of(self, worker: int, draw: int, x: np.ndarray) -> np.ndarray:
         """Return what a job delivered, if `x` is the model that it had read.
@@ -160,6 +163,10 @@ class DeltaWriter:
 
     def _give_up(self) -> None:
         """Remove all."""
+        mention(
+            f"{self.folder}: deltas outgrew most_bytes, or the disk, and are not kept; the run "
+            "goes on, and cannot be replayed."
+        )
         self.is_whole = False
         shutil.rmtree(self.folder, ignore_errors=True)
 

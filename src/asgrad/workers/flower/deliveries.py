@@ -111,6 +111,8 @@ class Deliveries:
         except Exception as error:  # a client may send anything
             why = str(error) if isinstance(error, AsgradError) else in_one_line(error)
             return Failure(why.rstrip("."))
+        if not np.isfinite(delta).all():  # before its examples change what others weigh
+            return Failure(NOT_FINITE)
         with np.errstate(all="ignore"):
             if (weight := self._weight(job.worker, n_examples)) != 1.0:
                 delta *= delta.dtype.type(weight)

@@ -20,7 +20,9 @@ _PATIENCE = 1.0  # seconds after which another thread pulls beside one that has 
 _MOST_SWEEPS = 8
 _CALLS = 32  # about, in which all replies are asked for
 _NODES_EVERY = 2.0  # seconds
-_MOST_FAILURES = 5  # calls that fail one after the other, before the grid is given up
+_MOST_FAILURES = 5  # calls that fail one after the other, before the grid is given up,
+_LEAST_OUTAGE = 3.0  # and seconds for which they do; a message is tried as long
+_AGAIN = 0.2  # seconds between two tries
 _UNAUTHORIZED = 401
 
 Take = Callable[[Any], None]
@@ -52,7 +54,7 @@ class Mail:
         self._grid, self._pause, self._hear, self._stop = grid, pause, hear, stop
         self.failure = ""
         """Why the grid is of no use any more."""
-        self._n_failures = 0
+        self._n_failures, self._failed_at = 0, 0.0
         self._outbox: queue.SimpleQueue[tuple[Callable, Take, Callable] | None]
         self._outbox = queue.SimpleQueue()
         self._open: dict[str, Take] = {}
@@ -83,7 +85,10 @@ class Mail:
                 self._stop()
             else:
                 self._n_failures += 1
-                if self._n_failures >= _MOST_FAILURES:
+                if self._n_failures == 1:
+                    self._failed_at = time.monotonic()
+                is_long = time.monotonic() - self._failed_at >= _LEAST_OUTAGE
+                if self._n_failures >= _MOST_FAILURES and is_long:
                     self.failure = in_one_line(error)
             return None
         self._n_failures = 0
@@ -96,7 +101,10 @@ class Mail:
             message = write()
             if message is None:  # nobody wants it any more
                 continue
-            ids = self._ask(self._grid.push_messages, [message])
+            end = time.monotonic() + _LEAST_OUTAGE
+            while (ids := self._ask(self._grid.push_messages, [message])) is None:
+                if time.monotonic() > end or self._closed.wait(_AGAIN):
+                    break
             if ids and ids[0]:
                 sent()
                 with self._changing:

@@ -164,10 +164,11 @@ class FlowerSession(Session):
         self._check_grid()
         for index, worker in enumerate(self._workers):
             job = worker.running
-            if job and job.fate == Fate.IN_FLIGHT and self._clock() > worker.given_up_at:
-                self._fail(index, job, "nothing was heard of it")
-            if worker.waiting:  # what it was at may have been called off
-                self._send_next(index)
+            if job and self._clock() > worker.given_up_at:
+                if job.fate == Fate.IN_FLIGHT:
+                    self._fail(index, job, "nothing was heard of it")
+                else:
+                    self._is_over(job)
         happened, self._happened = self._happened, []
         return happened
 
@@ -301,12 +302,12 @@ class FlowerSession(Session):
     def _send_next(self, index: int) -> None:
         """Send a worker the next job that is wanted, unless it is at one.
 
-        One that was called off, with which a node goes on to its end, is not waited for.
+        A node goes on to the end with one that was called off. Others would line up behind that,
+        each called off before its turn, and a node that was slow once would never catch up.
         """
         worker, node = self._workers[index], self._node_of(index)
-        if worker.running is not None and worker.running.fate == Fate.IN_FLIGHT:
-            return
-        worker.running = None
+        while worker.waiting and worker.waiting[0][0].fate != Fate.IN_FLIGHT:
+            worker.waiting.popleft()
         while worker.waiting and worker.running is None:
             job, x = worker.waiting.popleft()
             if job.fate == Fate.IN_FLIGHT:
@@ -322,6 +323,7 @@ class FlowerSession(Session):
     def _written(self, job: Job, node: int | None, x: np.ndarray, limit: float) -> Any:
         """Return the message of a job; None if it was called off. Done in the thread that sends."""
         if job.fate != Fate.IN_FLIGHT:
+            self._later(self._is_over, job)
             return None
         return self._letters.job(node, job.read_step, x, limit)
 
@@ -334,6 +336,14 @@ class FlowerSession(Session):
         self._deliveries.note_times(job, node, reply)
         if job.fate == Fate.IN_FLIGHT:
             self._later(self._ended, job, node, self._deliveries.read(job, x, reply))
+        else:
+            self._later(self._is_over, job)
+
+    def _is_over(self, job: Job) -> None:
+        """Go on after a job that was called off."""
+        if self._workers[job.worker].running is job:
+            self._workers[job.worker].running = None
+            self._send_next(job.worker)
 
     def _ended(self, job: Job, node: int | None, found: Any) -> None:
         """Take what a job has brought, or why it has brought nothing."""
