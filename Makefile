@@ -41,8 +41,9 @@ tables: .venv/installed
 elastic: .venv/installed
 	$(BIN)/python .ci/elastic.py
 
-## Long random searches for counterexamples, not part of the tests.
+## Long random searches for counterexamples, and examples that need large packages.
 soak: .venv/installed-for-tests
+	$(BIN)/pip install --quiet --disable-pip-version-check -e '.[soak]'
 	$(BIN)/pytest -m soak -o faulthandler_timeout=0
 
 ## Speed, as ratios against plain loops. W7A=path/to/w7a uses that LIBSVM file.

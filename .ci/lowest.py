@@ -7,6 +7,7 @@ from pathlib import Path
 project = tomllib.loads(Path("pyproject.toml").read_text("utf-8"))["project"]
 extras = project["optional-dependencies"]
 del extras["flower"]  # Flower itself asks for newer versions of what others take older ones of
+del extras["soak"]  # what examples need, not asgrad
 for line in [*project["dependencies"], *(line for extra in extras.values() for line in extra)]:
     if found := re.fullmatch(r"([\w-]+)>=([\w.]+)", line):
         print("==".join(found.groups()))

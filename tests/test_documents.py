@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import runpy
 import shlex
+import subprocess
 import sys
 from importlib.util import find_spec
 from pathlib import Path
@@ -192,3 +193,17 @@ def test_embeddings_are_trained_as_shown(tmp_path, monkeypatch):
     assert run.loss[-1] < run.loss[0] / 2
     read = library.SentenceTransformer("embeddings", device="cpu")
     _is_what_was_trained(read, run)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("package", ["transformers", "wandb", "mlflow"])
+def test_examples_that_need_a_large_package_run(package, tmp_path, monkeypatch, capsys):
+    """`make soak` installs them."""
+    pytest.importorskip(package)
+    monkeypatch.chdir(tmp_path)
+    blocks = (block for _, block in _CODE.findall((ROOT / "docs/pytorch.md").read_text("utf-8")))
+    for block in (block for block in blocks if block.startswith(f"# needs {package}\n")):
+        done = subprocess.run([sys.executable, "-c", block], capture_output=True, text=True)
+        assert done.returncode == 0, done.stderr
+        print(done.stdout, end="")
+    assert capsys.readouterr().out

@@ -671,3 +671,22 @@ def test_a_comparison_evaluates_no_longer_than_it_trains(asked, n_looks):
     problem = TorchProblem(net(), CROSS, ROWS, n_workers=2, batch=2, test=TEST)
     found = ag.compare(problem, "linear", "pure", stepsizes=[0.1], seeds=1, **asked)
     assert found.horizon.evaluations == n_looks
+
+
+def test_ten_live_runs_replay_whatever_the_caller_sets_meanwhile(torch_threads):
+    problem = wide()
+    for number in range(10):
+        torch.set_num_threads(1 + number % 3)
+        run = ag.train(problem, "pure", 0.05, steps=3, seed=number, evaluate_every=None)
+        torch.set_num_threads(1 + (number + 1) % 3)
+        again = ag.replay(run.trace, problem, 0.05, evaluations=0)
+        np.testing.assert_array_equal(again.models[:, 0], run.model)
+
+
+def test_a_run_stops_early_by_a_measure_of_ones_own():
+    """The third value is the best; two worse ones end it."""
+    values = iter([3.0, 2.0, 1.0, 1.5, 1.2, 0.0])
+    stop = ag.training.EarlyStop(lambda model: next(values), patience=2)
+    options = {"workers": ag.Virtual("fixed"), "evaluate_every": 1, "on_evaluation": stop}
+    run = ag.train(TorchProblem(net(), CROSS, ROWS, n_workers=1), "pure", 0.1, steps=50, **options)
+    assert (run.status, stop.best, stop.step) == ("callback", 1.0, run.steps[2])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import threading
 import time
+from typing import NamedTuple
 
 import numpy as np
 import pytest
@@ -294,3 +295,55 @@ def test_a_module_that_gives_its_parameters_other_memory_is_refused(refused):
     assert "changes weight" in refused(
         lambda: TorchProblem(Odd("limits"), CROSS, ROWS, n_workers=1)
     )
+
+
+@pytest.mark.parametrize("augment", [lambda x, rng: x * 1.0, lambda x, rng: x / 255])
+def test_bytes_that_are_augmented_are_divided_once(augment):
+    rows = torch.randint(256, (40, 4), dtype=torch.uint8), ROWS[1]
+    plain, augmented = (
+        TorchProblem(Odd(""), CROSS, rows, n_workers=1, augment=one) for one in (None, augment)
+    )
+    np.testing.assert_array_equal(augmented.gradient(plain.x0, 0), plain.gradient(plain.x0, 0))
+
+
+class Pair(NamedTuple):
+    one: torch.Tensor
+    other: torch.Tensor
+
+
+@pytest.mark.parametrize("nested", [Pair, lambda one, other: ((one, other),)])
+def test_nested_items_need_no_collate_function(nested):
+    class Both(nn.Linear):
+        def forward(self, pair):
+            return super().forward(pair.one + pair.other if nested is Pair else sum(pair))
+
+    module, items = Both(4, 3), [(nested(x, x), y) for x, y in zip(*ROWS, strict=True)]
+    problem = TorchProblem(module, CROSS, items, n_workers=1)
+    wanted = CROSS(nn.Linear.forward(module, 2 * ROWS[0]), ROWS[1]).item()
+    assert problem.loss(problem.x0) == pytest.approx(wanted)
+
+
+def test_lists_of_rows_are_no_data_sets(refused):
+    items = list(zip(*ROWS, strict=True))
+    assert "Subset(rows" in refused(lambda: TorchProblem(Odd(""), CROSS, [items[:9], items[9:]]))
+
+
+@pytest.mark.parametrize("is_stream", [False, True])
+def test_data_that_draw_or_stream_must_not_change(is_stream, refused):
+    class Noisy(torch.utils.data.IterableDataset if is_stream else torch.utils.data.Dataset):
+        shift = 0.0
+
+        def __len__(self):
+            return 40
+
+        def __getitem__(self, i):
+            return ROWS[0][i] + self.shift + torch.rand(4), ROWS[1][i]
+
+        def __iter__(self):
+            return (self[i] for i in range(40))
+
+    data = Noisy()
+    problem = TorchProblem(Odd(""), CROSS, data, n_workers=2, batch=4)
+    ag.train(problem, "pure", 0.1, steps=5)
+    data.shift = 1.0
+    assert "must stay as it was" in refused(lambda: ag.train(problem, "pure", 0.1, steps=5))

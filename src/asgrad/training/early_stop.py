@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 
 import numpy as np
 
@@ -18,7 +19,8 @@ class EarlyStop:
 
     Parameters
     ----------
-    measure : "test_loss", "loss", "gradient_norm" or "accuracy"
+    measure : "test_loss", "loss", "gradient_norm", "accuracy" or callable
+        measure(model) → a number of your own, the lower the better.
     patience : int >= 1
         After so many evaluations in a row without a better one the run ends.
     least : float >= 0
@@ -50,8 +52,15 @@ class EarlyStop:
     ('callback', True)
     """
 
-    def __init__(self, measure: str = "test_loss", patience: int = 5, least: float = 0.0):
-        self._measure = check_choice("measure", measure, _MEASURES)
+    def __init__(
+        self,
+        measure: str | Callable[[np.ndarray], float] = "test_loss",
+        patience: int = 5,
+        least: float = 0.0,
+    ):
+        self._measure = (
+            measure if callable(measure) else check_choice("measure", measure, _MEASURES)
+        )
         self._patience = check_integer("EarlyStop", "patience", patience, minimum=1)
         self._least = check_positive("EarlyStop", "least", least, zero=True)
         self.model: np.ndarray | None = None
@@ -73,12 +82,16 @@ class EarlyStop:
         model: np.ndarray,
     ) -> bool:
         """Look at an evaluation; return whether the run is to end."""
-        found = {
+        known = {
             "loss": loss,
             "gradient_norm": gradient_norm,
             "test_loss": test_loss,
             "accuracy": accuracy,
-        }[self._measure]
+        }
+        if isinstance(self._measure, str):
+            found, sign = known[self._measure], _MEASURES[self._measure]
+        else:
+            found, sign = float(self._measure(model)), 1
         if step == 0:  # another run
             self.model, self._n_worse = None, 0
         if self.model is None and math.isnan(found):
@@ -87,7 +100,6 @@ class EarlyStop:
                 "evaluation; take another measure, or give the problem what it needs: test rows "
                 "for test_loss, gradient_norm=True for the norm."
             )
-        sign = _MEASURES[self._measure]
         if self.model is None or sign * (self.best - found) > self._least:
             self.model, self.step, self.best, self._n_worse = model, step, found, 0
         else:  # NaN is never better

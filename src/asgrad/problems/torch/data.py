@@ -225,15 +225,21 @@ def _checked(batch: Batch, name: str) -> Tensors:
     return Tensors(*each_tensor(lambda part: part.cpu(), (inputs, targets)))
 
 
+def _is_part(one: Any) -> bool:
+    """Say whether what stands in a list is a part of a batch, and no row."""
+    return isinstance(one, torch.Tensor | Mapping)
+
+
 def _as_tensors(part: Any, name: str) -> Any:
     """Return arrays, lists of numbers and tensors, in tuples and dicts, as tensors."""
     if isinstance(part, Mapping):
         return {key: _as_tensors(value, f"{key!r} in the {name}") for key, value in part.items()}
     if isinstance(part, tuple):
-        return tuple(_as_tensors(value, name) for value in part)
+        parts = [_as_tensors(value, name) for value in part]
+        return type(part)(*parts) if hasattr(part, "_fields") else tuple(parts)
     if isinstance(part, Sequence) and not isinstance(part, str | list):
         part = part[:]  # a column that is read when it is asked for
-    if isinstance(part, list) and any(isinstance(one, torch.Tensor | Mapping) for one in part):
+    if isinstance(part, list) and (tensors_of(part[:1]) or any(map(_is_part, part))):
         return [_as_tensors(value, name) for value in part]
     if hasattr(part, "__array__") and not isinstance(part, torch.Tensor):  # pandas has its own
         part = np.require(part, requirements="W")  # torch warns of what it might write to

@@ -44,7 +44,16 @@ def count_workers(given: int | None, data: Any, split: Any) -> int:
         check_integer("TorchProblem", "n_workers", given, minimum=1)
     several = data_sets(data)
     if several is None:
-        return given or workers_of(split)
+        count = given or workers_of(split)
+        are_lists = isinstance(data, list) and all(isinstance(one, tuple | list) for one in data)
+        is_shared = isinstance(split, str) and split == "shared"
+        if are_lists and not is_shared and 0 < len(data) < count:
+            raise KindError(
+                f"TorchProblem: data must have a row for each of {count} workers, got a list of "
+                f"{len(data)} items. If each has all rows of a worker, make a data set of it: "
+                "TensorDataset(inputs, targets), or Subset(rows, range(len(rows)))."
+            )
+        return count
     if given not in (None, len(several)):
         raise AsgradError(
             f"TorchProblem: n_workers must be the number of data sets, {len(several)}, got "

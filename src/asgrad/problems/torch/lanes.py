@@ -14,7 +14,7 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from asgrad.errors import AsgradError, GradientError, KindError, in_one_line, shown
 from asgrad.problems.base import WHOLE, Problem, is_astray
-from asgrad.problems.torch.batch import Batch, each_tensor
+from asgrad.problems.torch.batch import Batch, each_tensor, tensors_of
 from asgrad.problems.torch.choice import FirstChoice
 from asgrad.problems.torch.evaluation import Evaluation
 from asgrad.problems.torch.learner import Learner, is_large
@@ -44,6 +44,8 @@ class ManyModels(Problem):
     _evaluation: Evaluation
     _augment: Callable[..., Any] | None
     _augments_targets: bool
+    _augments_bytes = False
+    """Whether `augment` makes real numbers of bytes, which are still to be divided by 255."""
     _draws: bool
     """Whether something draws from the global generators in a gradient."""
     _draws_again: bool
@@ -228,15 +230,29 @@ class ManyModels(Problem):
             return batch
         if self._n_drawn(worker) == self._training.size(worker):
             batch = Batch(*each_tensor(torch.clone, batch))  # not to change the data themselves
-        if self._augments_targets:
-            made = self._augment(*batch, rng)
-            if not (isinstance(made, tuple | list) and len(made) == 2):
-                raise KindError(
-                    "TorchProblem: augment(inputs, targets, rng) must return (inputs, targets), "
-                    f"got {shown(made)}; one that changes inputs alone is to take (inputs, rng)."
-                )
-            return Batch(*made)
-        return batch._replace(inputs=self._augment(batch.inputs, rng))
+        made = self._augmented(batch, rng)
+        if not self._augments_bytes:
+            return made
+        given = iter(tensors_of(batch.inputs))
+
+        def scaled(part: torch.Tensor) -> torch.Tensor:
+            was_bytes = next(given, part).dtype == torch.uint8
+            return part / 255 if was_bytes and part.is_floating_point() else part
+
+        return made._replace(inputs=each_tensor(scaled, made.inputs))
+
+    def _augmented(self, batch: Batch, rng: np.random.Generator) -> Batch:
+        """Return what `augment` makes of some rows."""
+        assert self._augment is not None
+        if not self._augments_targets:
+            return batch._replace(inputs=self._augment(batch.inputs, rng))
+        made = self._augment(*batch, rng)
+        if not (isinstance(made, tuple | list) and len(made) == 2):
+            raise KindError(
+                "TorchProblem: augment(inputs, targets, rng) must return (inputs, targets), "
+                f"got {shown(made)}; one that changes inputs alone is to take (inputs, rng)."
+            )
+        return Batch(*made)
 
     def _flat(self, x: np.ndarray) -> torch.Tensor:
         """Return a copy of x as a tensor on the device."""

@@ -32,7 +32,13 @@ from asgrad.problems.fingerprint import made_with
 from asgrad.problems.split import split as split_rows
 from asgrad.problems.split import warn_of_small_shards
 from asgrad.problems.start import start
-from asgrad.problems.torch.batch import Batch, numbers_of, tensors_of, without_addresses
+from asgrad.problems.torch.batch import (
+    Batch,
+    each_tensor,
+    numbers_of,
+    tensors_of,
+    without_addresses,
+)
 from asgrad.problems.torch.data import data_sets, labels_of, read_data
 from asgrad.problems.torch.dealt import (
     check_alike,
@@ -60,6 +66,7 @@ from asgrad.problems.torch.trial import (
     count_unscored,
     find_classes,
     find_ignored,
+    keeps_scale_of_bytes,
     lanes_work,
     takes_channels_last,
     warn_of_evaluation_mode,
@@ -298,6 +305,11 @@ class TorchProblem(ManyModels):
         few = self._training.shard(0, n_rows)
         try:
             outputs = self._try_bytes(flat, few)
+            if module.scales_bytes and self._augment is not None:
+                made = self._augmented(
+                    Batch(*each_tensor(torch.clone, few)), np.random.default_rng(0)
+                )
+                self._augments_bytes = keeps_scale_of_bytes(few.inputs, made.inputs)
             module.writes = writes_to_rows(module, flat, few) or module.differentiates
             before = generators_state(self.device)
             module.losses(flat, *few)

@@ -268,6 +268,7 @@ class Rows:
         self, source: Tensors | Items, bounds: np.ndarray, n_evaluated: int | None, seed: int
     ):
         self.source, self.bounds = source, bounds
+        self._marks: dict[Any, tuple[int, int]] = {}
         self.evaluated = [np.arange(first, end) for first, end in pairwise(bounds)]
         if n_evaluated is not None and n_evaluated < source.n_rows:
             rng = generator(stream_key(seed, Purpose.EVALUATION))
@@ -330,6 +331,15 @@ class Rows:
         n_pieces = -(-len(self.evaluated[i]) // most)
         return [self.evaluated[i][k::n_pieces] for k in range(n_pieces)]
 
+    def _check_same(self, key: Any, found: Any) -> None:
+        """Refuse what is not as it was when it was first read."""
+        mark = mark_of(found)
+        if self._marks.setdefault(key, mark) != mark:
+            raise AsgradError(
+                "TorchProblem: the data set must stay as it was when the problem was built, got "
+                "other items in an evaluation; give it back what it had, and resume."
+            )
+
     def pieces(self, i: int, most: int) -> Iterator[Batch]:
         """Yield the evaluated rows of a shard, piece by piece.
 
@@ -339,6 +349,8 @@ class Rows:
             if self.source.draws:
                 with generators_seeded(i, k):
                     batch = self.source.take(rows)
+                if k == 0:  # other rows are looked at whenever they are read
+                    self._check_same((i, most), batch)
             else:
                 batch = self.source.take(rows)
             yield batch

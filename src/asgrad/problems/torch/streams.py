@@ -19,6 +19,7 @@ from asgrad.problems.torch.data import read_data
 from asgrad.problems.torch.random import generators_seeded
 from asgrad.problems.torch.rows import Items, Rows, Tensors, Tray, put_together
 
+_LOOKED_AT = 4  # items of a stream, at every evaluation
 _TRIED = 8  # items that are read by two iterators at once
 
 
@@ -70,6 +71,8 @@ class Streams(Rows):
         if isinstance(source, Items):
             self._collate = source.collate  # it leaves items alone, which a data set may keep
         super().__init__(source, np.cumsum([0, *map(len, parts)]), None, seed)
+        for worker in range(n_workers):
+            self._check_same(worker, self._first(worker, _LOOKED_AT))
         self._device = torch.device("cpu")
         self._local = threading.local()
 
@@ -119,6 +122,11 @@ class Streams(Rows):
                     break
         places[worker] = place
         return Batch(*brought_to(self._device, made))
+
+    def pieces(self, i: int, most: int) -> Iterator[Batch]:
+        """Yield the evaluated rows of a worker, if its stream still begins as it did."""
+        self._check_same(i, self._first(i, _LOOKED_AT))
+        yield from super().pieces(i, most)
 
     def _stream(self, worker: int) -> Iterator[Any]:
         """Begin one pass over a worker's items."""

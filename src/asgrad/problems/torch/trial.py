@@ -321,8 +321,20 @@ def check_that_parameters_count(module: FlatModule, flat: torch.Tensor, batch: B
     if np.linalg.norm(found) > 0.01 * size:  # NaN passes
         raise AsgradError(
             "TorchProblem: the module must compute with the parameters of its layers, got one that "
-            "holds some elsewhere, as in a list; take them from the layers in forward()."
+            "holds some elsewhere, as in a list, or that calls backward(); take them from the "
+            "layers in forward(), and slopes from torch.autograd.grad."
         )
+
+
+def keeps_scale_of_bytes(given: Any, made: Any) -> bool:
+    """Say whether real numbers that were made of images in bytes, as by Mixup, are as large as
+    these; others may have been divided already."""
+    return any(
+        before.dtype == torch.uint8
+        and after.is_floating_point()
+        and float(after.abs().max()) > 0.25 * float(before.max())
+        for before, after in zip(tensors_of(given), tensors_of(made), strict=False)
+    )
 
 
 def writes_to_rows(module: FlatModule, flat: torch.Tensor, batch: Batch) -> bool:
