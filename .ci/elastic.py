@@ -8,7 +8,7 @@ from asgrad.problems import Softmax
 
 PAGE = Path(__file__).parents[1] / "docs" / "elastic.md"
 BEGIN, END = "<!-- systems: made by make elastic -->\n", "<!-- end of systems -->\n"
-HEAD = "| system | | B measured | bound | | ratio | loss | updates a second |"
+HEAD = "| system | | B measured | bound | | ratio | t_mix | 2 M t_mix | loss | updates a second |"
 
 
 def row(one: System) -> str:
@@ -22,6 +22,7 @@ def row(one: System) -> str:
         b.formula,
         f"{b.bound:.2g}" if b.bound < 100 else f"{b.bound:.0f}" if bounded else "none",
         "" if math.isnan(b.ratio) else f"{b.ratio:.2g}",
+        *(f"{each:.0f}" if each < math.inf else "" for each in (b.mixing_time, b.mixed)),
         f"{one.loss:.4f}",
         "" if math.isnan(one.speed) else f"{one.speed:.0f}",
     ]
@@ -31,7 +32,7 @@ def row(one: System) -> str:
 def renewed(text: str, found: list[System]) -> str:
     """Return the page with a table of these systems."""
     before, _, rest = text.partition(BEGIN)
-    table = "\n".join([HEAD, "|---|---|---|---|---|---|---|---|", *map(row, found)])
+    table = "\n".join([HEAD, "|---" * (HEAD.count("|") - 1) + "|", *map(row, found)])
     return f"{before}{BEGIN}\n{table}\n\n{END}{rest.partition(END)[2]}"
 
 

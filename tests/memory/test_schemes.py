@@ -264,6 +264,11 @@ def test_a_million_updates(scheme):
     if scheme == "passm":
         mine = np.bincount(jobs.worker[jobs.fate == Fate.APPLIED])
         np.testing.assert_array_equal(run.model, -np.repeat(mine, 500))
+    if scheme in ("passm:alternate=true", "fsgdla:groups=1"):  # odd draws: the own block only
+        used = jobs.fate == Fate.APPLIED
+        partial = used & (jobs.draw % 2 == 1)
+        mine = np.bincount(jobs.worker[partial])
+        np.testing.assert_array_equal(run.model, -np.repeat(mine + (used & ~partial).sum(), 500))
     if scheme.partition(":")[0] in ("locked", "leashed"):
         assert problem.n_torn == 0
 

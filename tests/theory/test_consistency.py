@@ -535,3 +535,18 @@ def test_where_a_write_undoes_others_nothing_is_promised(refused):
     assert "measure_every" in refused(
         lambda: theory.consistency(ag.Trace.of(tables, run.trace.header), problem, 0.01)
     )
+
+
+def test_strong_convexity_has_its_rate():
+    """μ = 0.2 and L = 1, without noise."""
+    problem = ag.problems.Quadratic([0.2, 0.5, 1.0], n_workers=3, x0="ones")
+    trace, gamma = ag.simulate("pure", "linear", n_workers=3, steps=200), 0.05
+    found = theory.certify(trace, problem, gamma, along=False)
+    (rate,) = (each for each in found.rates if "strongly convex" in each.theorem.source)
+    views = 2 * (gamma * found.consistency.measured) ** 2 * (25 + 2 * gamma / 0.2)
+    known = theory.constants_of(problem)
+    assert rate.value == pytest.approx((known.distance**2 * np.exp(-0.2 * gamma * 100) + views) / 2)
+    last = problem.loss(ag.replay(trace, problem, gamma).models[:, 0]) - known.f_star
+    assert rate.holds
+    assert found.slack(rate) == pytest.approx(rate.value / last)
+    assert not found.violated

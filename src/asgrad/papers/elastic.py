@@ -94,7 +94,7 @@ class ElasticCNN(Timed):
         problem = self._problem(case.threads, data)
         run, told = run_case(problem, case, steps=self.steps)
         loss, constant = problem.loss(run.model), np.nan
-        if case.seed in self._judged and data == self.stand_in and np.isfinite(loss):
+        if case.seed in self._judged and np.isfinite(loss):
             constant = consistency(run.trace, problem, case.stepsize).measured
         yield {**told, "loss": loss, "accuracy": problem.accuracy(run.model), "B": constant}
 

@@ -114,7 +114,7 @@ def certify(
         )
     steps = stages.steps
     models = found.choose_models(recipe, steps)
-    seen = steps if models is None else np.union1d(steps, models.steps)
+    seen = np.union1d(steps, [trace.n_steps] if models is None else models.steps)
     visited = visit(trace, problem, stepsize, found.steps(), seeds, evaluated=seen, views=True)
     counts = stages.summed(_counts(trace, problem, recipe, stepsize))
     measured = found.mean_square(visited.norms(steps), counts)
@@ -123,12 +123,14 @@ def certify(
         found.by_asgrad(visited)
     apart = of_views(visited.result, trace, problem)
     found.by_views(recipe, max(apart.measured, apart.model))
+    excess = found.by_strong_convexity(recipe, apart.measured, visited.result.loss[-1])
+    excess |= models.excess(visited.result, counts, constants.f_star) if models else {}
     return found.certificate(
         measured,
         steps.size,
         consistency=apart,
         variation=found.variations.get(ARRIVALS.source),
-        excess=models.excess(visited.result, counts, constants.f_star) if models else {},
+        excess=excess,
     )
 
 

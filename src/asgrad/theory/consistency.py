@@ -20,7 +20,7 @@ from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
 from asgrad.recipes import Parts, parts_of
 from asgrad.registry import build, label
-from asgrad.theorems import Theorem
+from asgrad.theorems import LAST, Theorem
 from asgrad.theory.kept_back import kept_back, n_missed
 from asgrad.theory.mixing import MOST_WORKERS, mixing_time
 from asgrad.theory.visited import check_start
@@ -40,6 +40,19 @@ _OF_VIEWS = Theorem(
 )
 OF_MODELS = replace(_OF_VIEWS, stepsize={"speed": "1 / L"}, conditions=("L * γ <= 1",))
 """Of a mean of models, whose steps have one gradient of every worker: their data may differ."""
+OF_STRONGLY_CONVEX = replace(
+    _OF_VIEWS,
+    source="elastic consistency, strongly convex, docs/elastic.md",
+    stepsize={"speed": "μ / (4 * L**2)"},
+    rate={
+        "speed": "L / 2 * R_0**2 * exp(-μ * γ * T / 2)",
+        "noise": "L * γ * ω * σ**2 / μ",
+        "views": "L * (L * γ * B)**2 * (1 / μ**2 + 2 * γ / μ)",
+    },
+    conditions=("4 * L**2 * γ <= μ", "ζ <= 0"),
+    bounds=LAST,
+)
+"""Where the model is what is followed."""
 _OF_CODES = replace(
     _OF_VIEWS,
     rate={

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import numpy as np
@@ -16,6 +16,7 @@ from asgrad.recipes import Parts, Recipe
 from asgrad.stepsizes import Constant, Stepsize
 from asgrad.theorems import (
     GRADIENT,
+    LAST,
     Constants,
     HasTheorems,
     Promise,
@@ -27,6 +28,7 @@ from asgrad.theorems import (
 from asgrad.theory.certificate import Certificate
 from asgrad.theory.consistency import (
     OF_MODELS,
+    OF_STRONGLY_CONVEX,
     Consistency,
     lags_of,
     of_models,
@@ -252,6 +254,22 @@ class Findings:
             symbols = symbols_of(self.constants, self.trace.n_steps, self.trace)
             stepsize = self.stepsize * recipe.reach
             self.rates.append(theorem.bound(symbols.and_also(known), stepsize))
+
+    def by_strong_convexity(self, recipe: Parts, b: float, last: np.ndarray) -> dict[str, Mean]:
+        """Note what follows from views where f is strongly convex; `last` is f(x_T) by seed.
+
+        Returns what that bounds; nothing is said where it is not known to be so.
+        """
+        if not (recipe.is_direct and isinstance(recipe.stepsize, Constant)):
+            return {}
+        with suppress(AsgradError):
+            if self.constants.needed("strong_convexity") > 0:
+                excess = Mean.of(last - self.constants.needed("f_star"))
+                symbols = symbols_of(self.constants, self.trace.n_steps, self.trace)
+                known = symbols.and_also({"B": b, "ω": overlap(self.trace)})
+                self.rates.append(OF_STRONGLY_CONVEX.bound(known, self.stepsize))
+                return {LAST: excess}
+        return {}
 
     @contextmanager
     def _or_why_not(self, theorem: Theorem) -> Iterator[None]:
