@@ -632,10 +632,10 @@ def test_a_server_that_is_killed_goes_on_and_replays(tmp_path):
 @pytest.mark.parametrize("how", ["signals", "grid"])
 def test_a_run_that_is_stopped_ends_as_by_ctrl_c(how):
     """`flwr stop`: Flower says it by signals, and by what its grid raises."""
-    grid = federation(3)
+    grid, arrivals = federation(3), itertools.count(1)
 
     def stops(job):
-        if job.row == 5:
+        if next(arrivals) == 5:
             if how == "signals":
                 for _ in range(3):
                     signal.raise_signal(signal.SIGINT)
