@@ -19,7 +19,6 @@ from asgrad.kernels import Bound, BoundType, compiled, inlined, is_compiled, mak
 from asgrad.vectors import (
     add_scaled,
     copy_columns,
-    descend_by_share,
     descend_measured,
     exp_nonpositive,
     flattened,
@@ -100,7 +99,7 @@ def test_squares_are_those_of_each_lane(dtype, n_lanes):
 @pytest.mark.parametrize("dtype", [np.float64, np.float32])
 @pytest.mark.parametrize("n_lanes", [1, 2, 4, 8])
 def test_what_is_measured_in_passing_is_what_is_measured_apart(dtype, n_lanes):
-    """To the bit, also where the new model takes the place of the view."""
+    """To the bit, also where the new model takes the place of the view, or of the old one."""
     gammas = np.random.default_rng(0).normal(size=n_lanes).astype(dtype)
     run, sums, alone = np.tile(gammas, 8), space_of_squares(n_lanes), space_of_squares(n_lanes)
     for dim in (1, 7, 8, 24, 41):
@@ -114,8 +113,8 @@ def test_what_is_measured_in_passing_is_what_is_measured_apart(dtype, n_lanes):
         np.testing.assert_array_equal(apart, expected)
         squares(d, alone)
         np.testing.assert_array_equal(sums[:n_lanes], alone[:n_lanes])
-        wanted, share = x - gammas * (dtype(0.3) * d), dtype(0.3)
-        descend_by_share(x, run, share, d, sums)
+        view = x.copy()
+        descend_measured(x, run, d, view, x, apart, sums)
         np.testing.assert_array_equal(x, wanted, strict=True)
         np.testing.assert_array_equal(sums[:n_lanes], alone[:n_lanes])
 

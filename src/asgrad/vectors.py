@@ -305,23 +305,6 @@ def descend_measured(x, stepsizes, d, view, x_new, apart, sums):
         x_new[i] = x[i] - stepsizes[i - done] * d[i]
 
 
-@called
-def descend_by_share(x, stepsizes, share, g, sums):
-    """x −= γ (share · g), in place; sums[lane] = ‖g‖² of every lane; likewise in one pass."""
-    n_lanes, x, g, gammas = x.shape[1], flattened(x), flattened(g), load(stepsizes, 0)
-    first = second = nothing(sums)
-    done = 0
-    while done + EIGHT <= x.size:
-        first, second = second, _plus_square(first, g, None, done)
-        d = plus_product(nothing(x), share, load(g, done))
-        store(x, done, minus(load(x, done), times(gammas, d)))
-        done += EIGHT
-    store(sums, 0, plus(first, second))
-    _add_rest(g, None, done, n_lanes, sums)
-    for i in range(done, x.size):
-        x[i] -= stepsizes[i - done] * (share * g[i])
-
-
 @inlined
 def copy_columns(out, first, x):
     """Copy `x` into the columns of `out` from `first` on."""

@@ -38,7 +38,6 @@ from asgrad.stepsizes.base import FACTOR
 from asgrad.vectors import (
     add_scaled,
     copy_columns,
-    descend_by_share,
     descend_measured,
     flattened,
     multiply,
@@ -157,7 +156,8 @@ def walk(calls, data, key, plan, rules, blocks, cursor):
             if plan.computes[row] == USED:
                 largest_delay = max(largest_delay, step - plan.read_step[row])
                 n_used += 1
-                if blocks.distances.shape[1] > 0 and not at_once:
+                later = at_once or _follows_at_once(plan, rules, blocks, step)
+                if blocks.distances.shape[1] > 0 and not later:
                     _measure(plan, rules, blocks, step, row, n_used)
             computed = False
             if plan.computes[row] != 0:
@@ -305,26 +305,27 @@ def _follow(plan, rules, blocks, x, step):
 
 @piece
 def _follows_at_once(plan, rules, blocks, step):
-    """Say whether x̃ moves by a step's only gradient as soon as that is computed."""
-    return rules.follows and blocks.table_weights.size == 0 and _has_one_view(plan, blocks, step)
+    """Say whether x̃ moves by a step's only gradient as soon as that is computed, in the pass in
+    which its view is measured."""
+    is_plain = rules.follows and blocks.followed.shape[0] == FOLLOWED_TABLE  # without a table
+    return is_plain and _has_one_view(plan, blocks, step) and plan.weight[plan.first_row[step]] == 1
 
 
 @piece
 def _follow_gradient(calls, plan, rules, blocks, step, row, g):
     """Add a gradient, as it was computed, to what x̃ moves by; note how long its factor makes it."""
-    followed, sums, shares = blocks.followed, blocks.distance_sums, blocks.shares
-    shares[0] = plan.weight[row]
+    followed, sums = blocks.followed, blocks.distance_sums
     if _follows_at_once(plan, rules, blocks, step):
-        descend_by_share(followed[0], blocks.runs, shares[0], g, sums)
-    else:
-        _set_scales(calls, rules, blocks, 1.0, step - plan.read_step[row])
-        squares(g, sums)
-        if plan.entry[row] >= 0:
-            add_scaled(followed[FOLLOWED_TABLE + 1 + plan.entry[row]], blocks.scales, g)
-        for lane in range(blocks.scales.size):
-            sums[lane] *= np.float64(blocks.scales[lane]) * blocks.scales[lane]
-            blocks.scales[lane] *= shares[0]
-        add_scaled(followed[FOLLOWED_TABLE if plan.entry[row] >= 0 else 1], blocks.scales, g)
+        _descend_measured(plan, blocks, step, g, followed[0], followed[0])
+        return
+    _set_scales(calls, rules, blocks, 1.0, step - plan.read_step[row])
+    squares(g, sums)
+    if plan.entry[row] >= 0:
+        add_scaled(followed[FOLLOWED_TABLE + 1 + plan.entry[row]], blocks.scales, g)
+    for lane in range(blocks.scales.size):
+        sums[lane] *= np.float64(blocks.scales[lane]) * blocks.scales[lane]
+        blocks.scales[lane] *= plan.weight[row]
+    add_scaled(followed[FOLLOWED_TABLE if plan.entry[row] >= 0 else 1], blocks.scales, g)
     _take_largest(sums, blocks.distances[LENGTH, step])
 
 
