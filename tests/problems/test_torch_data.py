@@ -6,6 +6,7 @@ import pickle
 import re
 from collections import UserDict
 from collections.abc import Sequence
+from functools import partial
 from types import SimpleNamespace
 
 import numpy as np
@@ -861,3 +862,29 @@ def test_a_tray_has_the_rows_that_are_taken(dtype):
         found = tray.take(np.array(rows))
         assert found.targets.tolist() == rows
         assert all(torch.equal(found.inputs[name], part[rows]) for name, part in inputs.items())
+
+
+class Shaken(torch.utils.data.Dataset):
+    """400 kB of rows, with a random transform."""
+
+    def __init__(self, seed):
+        self.rows = torch.randn(100, 1000, generator=torch.Generator().manual_seed(seed))
+
+    def __len__(self):
+        return len(self.rows)
+
+    def __getitem__(self, i):
+        return self.rows[i] + 0.1 * torch.randn(1000), i % 2
+
+
+def test_a_worker_is_sent_the_function_that_opens_its_data(refused):
+    """With a module of 8 kB; it computes the same."""
+    module, loss = nn.Linear(1000, 2), nn.functional.cross_entropy
+    problem = TorchProblem(module, loss, [partial(Shaken, 0), partial(Shaken, 1)], batch=4)
+    given = TorchProblem(module, loss, [Shaken(0), Shaken(1)], batch=4)
+    sent = pickle.dumps(problem.part_of(1))
+    assert len(sent) < 50_000 < 400_000 < len(pickle.dumps(given.part_of(1)))
+    np.testing.assert_array_equal(
+        pickle.loads(sent).gradient(given.x0, 1), given.gradient(given.x0, 1)
+    )
+    assert "called without arguments" in refused(lambda: TorchProblem(module, loss, Shaken))

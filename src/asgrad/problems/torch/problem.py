@@ -50,6 +50,7 @@ from asgrad.problems.torch.dealt import (
 from asgrad.problems.torch.evaluation import Evaluation
 from asgrad.problems.torch.lanes import MEMORY, ManyModels
 from asgrad.problems.torch.module import HALVES, FlatModule, as_array, own_settings
+from asgrad.problems.torch.opened import opened
 from asgrad.problems.torch.random import generators_seeded, generators_state, workers_kept_out
 from asgrad.problems.torch.remedies import remedy_of
 from asgrad.problems.torch.rows import Rows
@@ -124,7 +125,8 @@ class TorchProblem(ManyModels):
     data : (inputs, targets), data set, or list of data sets
         Tensors or arrays with one row a sample, or tuples and dicts of them; a map-style data set;
         or an iterable one, of which `asgrad.problems.torch.streams.Streams` says what is asked. A
-        list has one for every worker, of any sizes.
+        list has one for every worker, of any sizes. A function that returns a data set may stand
+        for it: workers in other processes then open theirs, unless items are read once.
         Items are (input, target), (input, input, ..., target), or dicts with "labels" or the like;
         inputs alone are the targets, too. They are read once if they are the same every time, and
         fit into a quarter of the free memory; otherwise for every gradient.
@@ -193,6 +195,7 @@ class TorchProblem(ManyModels):
         x0: Any = None,
         seed: int = 0,
     ):
+        data, test = opened(data), opened(test)
         if isinstance(data, tuple) and all(isinstance(one, TorchDataset) for one in data):
             data = list(data)
         check_no_pair("data", data)
