@@ -29,8 +29,8 @@ class Views:
     The elastic consistency constant B bounds it (arXiv 2001.05918, Definition 1). Steps that a lane
     did not come to are NaN; a step that uses no new gradient has 0.
 
-    Where gradients are encoded, and steps are plain but for that, x̃_s takes the place of x_s: it
-    begins with x_0, and moves by the gradients as they were computed.
+    Where gradients are encoded, or have momentum, and nothing else is done to them, x̃_s takes the
+    place of x_s: it begins with x_0, and moves by the gradients as they were computed.
 
     Where every worker has a model of its own, its view is that, and x_s the mean of all: this is
     how far they are from agreement. `direction` is then the longest gradient of the step, and what

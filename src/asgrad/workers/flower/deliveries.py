@@ -116,9 +116,10 @@ class Deliveries:
         with np.errstate(all="ignore"):
             if (weight := self._weight(job.worker, n_examples)) != 1.0:
                 delta *= delta.dtype.type(weight)
-        is_finite = np.isfinite(delta).all()
-        found = self._encode(delta, job) if self._encode and is_finite else delta
-        if not np.isfinite(found).all():
+        if weight > 1 and not np.isfinite(delta).all():
+            return Failure(NOT_FINITE)
+        found = self._encode(delta, job) if self._encode else delta
+        if self._encode and not np.isfinite(found).all():
             return Failure(NOT_FINITE)
         if self.deltas:
             self.deltas.keep(job.worker, job.draw, x, delta)
