@@ -183,3 +183,12 @@ def numbers_of(nested: Any, within: tuple[int, ...] = ()) -> Iterator[np.ndarray
 def without_addresses(text: str) -> str:
     """Return what objects say of themselves without where they lie in memory."""
     return re.sub(r" at 0x[0-9a-fA-F]+", "", text)
+
+
+def are_equal(one: torch.Tensor, other: torch.Tensor) -> bool:
+    """Say whether two tensors hold the same, NaN included."""
+    return one.shape == other.shape and all(
+        mine.shape == its.shape
+        and torch.allclose(mine.to(its.dtype), its, rtol=0, atol=0, equal_nan=True)
+        for mine, its in zip(dense_parts(one), dense_parts(other), strict=True)
+    )

@@ -23,7 +23,8 @@ from asgrad.problems.torch.module import (
 )
 from asgrad.problems.torch.random import generators_seeded
 from asgrad.problems.torch.rows import Rows
-from asgrad.problems.torch.trial import IGNORED, Classes, channels_last, scores_of
+from asgrad.problems.torch.targets import IGNORED, Classes, scores_of
+from asgrad.problems.torch.trial import channels_last
 
 _Weighed = tuple[list[int], list[float]]
 

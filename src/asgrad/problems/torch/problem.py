@@ -56,6 +56,7 @@ from asgrad.problems.torch.remedies import remedy_of
 from asgrad.problems.torch.rows import Rows
 from asgrad.problems.torch.state import is_state, write_state
 from asgrad.problems.torch.streams import Streams, first_items
+from asgrad.problems.torch.targets import count_unscored, find_classes, find_ignored
 from asgrad.problems.torch.trial import (
     bytes_of_a_row,
     calls_layers_again,
@@ -64,9 +65,6 @@ from asgrad.problems.torch.trial import (
     check_that_loss_is_a_mean,
     check_that_loss_sees_outputs,
     check_that_parameters_count,
-    count_unscored,
-    find_classes,
-    find_ignored,
     keeps_scale_of_bytes,
     lanes_work,
     takes_channels_last,

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import copy
 import math
 import time
 import warnings
 import zlib
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import torch
@@ -17,6 +16,7 @@ import torch
 from asgrad.errors import AsgradError, AsgradWarning, in_one_line
 from asgrad.problems.torch.batch import (
     Batch,
+    are_equal,
     dense_parts,
     each_tensor,
     leaves_of,
@@ -35,7 +35,6 @@ from asgrad.problems.torch.module import (
 from asgrad.problems.torch.random import generators_seeded
 
 _HAVE_MODES = torch.nn.modules.dropout._DropoutNd, torch.nn.modules.batchnorm._BatchNorm
-IGNORED = -100  # by PyTorch's losses, unless they are told otherwise
 NO_SLOPE = "not require grad"  # in what autograd raises where it is off
 _CLEARLY = 1.1  # a tie is not to be decided by chance
 _MOST_TIMED, _ENOUGH = 6, 0.4  # times that two ways are compared, unless that takes so many seconds
@@ -45,23 +44,6 @@ NEEDS_TARGETS = (
     "; a module that computes its loss itself, or decodes, needs the targets among its inputs: let "
     'collate_fn return (batch, batch["labels"])'
 )
-
-
-class Classes(NamedTuple):
-    """How an output becomes a class."""
-
-    threshold: float | None
-    """Above it a row's one output says class 1; None: the largest of several outputs counts, and
-    where targets are shares of the classes, the largest share."""
-
-    def n_right(self, outputs: torch.Tensor, targets: torch.Tensor, lanes: bool) -> Any:
-        """Return how many predictions are right, for each lane if `outputs` begins with lanes."""
-        if self.threshold is None:
-            right = outputs.argmax(dim=-1) == (targets.argmax(-1) if targets.ndim > 1 else targets)
-        else:
-            of_rows = outputs.reshape(*outputs.shape[:lanes], len(targets))
-            right = (of_rows > self.threshold) == (targets.reshape(-1) == 1)
-        return right.sum(dim=-1).double().cpu().numpy()
 
 
 def warn_of_evaluation_mode(module: torch.nn.Module) -> None:
@@ -89,14 +71,6 @@ def without_zeros(flat: torch.Tensor) -> torch.Tensor:
         return flat
     stirred = torch.rand(len(flat), dtype=flat.dtype, generator=torch.Generator().manual_seed(0))
     return stirred.to(flat.device).mul_(flat == 0).mul_(0.02).add_(flat)
-
-
-def scores_of(outputs: Any) -> torch.Tensor | None:
-    """Return the tensor that classes are read off: the output, or what it calls its logits."""
-    if isinstance(outputs, dict):
-        outputs = outputs.get("logits")
-    found = getattr(outputs, "logits", outputs)
-    return found.detach() if isinstance(found, torch.Tensor) else None
 
 
 def check_outputs(module: FlatModule, flat: torch.Tensor, batch: Batch) -> Any:
@@ -355,12 +329,12 @@ def what_training_changes(module: FlatModule, flat: torch.Tensor, inputs: Any) -
         outputs = module.outputs(flat, inputs, COUNTS, buffers)
         predicted = module.outputs(flat, inputs, PREDICTS)
         after = buffers.values
-        changed = [name for name, old in before.values.items() if not _equal(after[name], old)]
+        changed = [name for name, old in before.values.items() if not are_equal(after[name], old)]
         if changed:
             _warn_of_buffers(module, flat, inputs, buffers, changed)
     counts = bool(changed)
     both = tensors_of(outputs), tensors_of(predicted)
-    return counts, counts or not all(map(_equal, *both))
+    return counts, counts or not all(map(are_equal, *both))
 
 
 def _warn_of_buffers(
@@ -371,7 +345,7 @@ def _warn_of_buffers(
     for values in (None, buffers):
         with generators_seeded(0):
             found.append(tensors_of(module.outputs(flat, inputs, LEARNS, values)))
-    if not all(map(_equal, *found)):
+    if not all(map(are_equal, *found)):
         warnings.warn(
             f"TorchProblem: the module learns with {' and '.join(changed)}, which it changes in "
             "training, as a moving average or a counter; every gradient begins with what was there "
@@ -379,112 +353,6 @@ def _warn_of_buffers(
             AsgradWarning,
             stacklevel=5,
         )
-
-
-def find_classes(outputs: Any, some: Any, targets: Any, loss: Any) -> Classes | None:
-    """Return how the outputs for rows with targets `some` become classes; None if they do not.
-
-    Several outputs a row, and integers, or as many shares of 1 (one-hot or soft labels): the
-    largest. One output and targets 0 and 1, or -1 and 1:
-    above 0 it says 1, unless the loss likes no output above 1 (probabilities, least squares): then
-    above the middle of the targets.
-    """
-    outputs = scores_of(outputs)
-    if outputs is None or not isinstance(some, torch.Tensor) or some.ndim == 0:
-        return None
-    n_rows = len(some)
-    if outputs.ndim == 0 or outputs.shape[0] != n_rows:
-        return None
-    if outputs.ndim == 2 and outputs.shape[1] > 1:
-        whole = not targets.is_floating_point() and targets.ndim == 1
-        return Classes(None) if whole or _are_shares(targets, outputs.shape[1]) else None
-    if outputs.numel() != n_rows or some.numel() != n_rows:
-        return None
-    values = {float(value) for value in torch.unique(targets)}
-    if values <= {-1.0, 1.0} and -1.0 in values:
-        return Classes(0.0)
-    if not values <= {0.0, 1.0}:
-        return None
-    if isinstance(loss, torch.nn.Module):
-        loss = copy.deepcopy(loss).cpu()
-    output, target = outputs[:1].cpu(), torch.ones_like(some[:1].cpu())
-    if target.is_floating_point():
-        target = target.to(output.dtype)
-    try:
-        at_one, beyond = (float(loss(torch.full_like(output, at), target)) for at in (1.0, 2.0))
-    except Exception:  # no loss beyond 1: probabilities
-        return Classes(0.5)
-    return Classes(0.0 if beyond < at_one else 0.5)
-
-
-def find_ignored(outputs: Any, some: Any, targets: Any, loss: Any) -> int | None:
-    """Return the target that the loss leaves out of its mean, if there is one among `targets`.
-
-    A loss that is a function does not say which; of targets that are all left out it is the mean of
-    nothing, NaN. What fills rows up is the most frequent one, the smallest or the largest.
-    """
-    if not isinstance(targets, torch.Tensor) or targets.is_floating_point():
-        return None
-    ignored = int(getattr(loss, "ignore_index", IGNORED))
-    others = targets[targets != ignored]
-    if len(others) < targets.numel() and bool((others >= 0).all()):  # no numbers of a regression
-        return ignored
-    if targets.dtype == torch.bool:
-        return None
-    values = {int(found) for found in (targets.min(), targets.max(), some.flatten().mode()[0])}
-    of_nothing = []
-    for value in values:
-        try:
-            if bool(torch.isnan(loss(outputs, torch.full_like(some, value)))):
-                of_nothing.append(value)
-        except Exception:  # no such target in every place
-            continue
-    # Where it is none of any target, something else is the reason.
-    return of_nothing[0] if 0 < len(of_nothing) < len(values) else None
-
-
-def count_unscored(
-    module: FlatModule, flat: torch.Tensor, batch: Batch, ignored: int | None
-) -> int:
-    """Return how many targets at the beginning of every row the loss never looks at.
-
-    That of next words has none for the first. Where only such a place has a target, the loss is
-    what it is without any. A module that computes its loss has the targets among its inputs.
-    """
-    given = batch.targets
-    if ignored is None or given.ndim != 2 or bool((given == ignored).all()):
-        return 0
-
-    def of_outputs(targets: torch.Tensor) -> torch.Tensor:
-        with module.casting():
-            return module.loss(outputs, targets)
-
-    def of_inputs(targets: torch.Tensor) -> torch.Tensor:
-        inputs = each_tensor(lambda part: targets if _equal(part, given) else part, batch.inputs)
-        with generators_seeded(0):
-            return module.losses(flat, inputs, targets)[0]
-
-    def only(place: slice) -> torch.Tensor:
-        targets = torch.full_like(given, ignored)
-        targets[:, place] = given[given != ignored][0]
-        return targets
-
-    with torch.no_grad(), suppress(Exception):  # of a loss that takes no such targets
-        outputs = module.outputs(flat, batch.inputs)
-        for loss in (of_outputs, of_inputs):
-            of_none = loss(only(slice(0)))
-            if not _equal(loss(only(slice(None))), of_none):
-                places = range(given.shape[1])
-                return next(k for k in places if not _equal(loss(only(slice(k + 1))), of_none))
-    return 0
-
-
-def _are_shares(targets: torch.Tensor, n_classes: int) -> bool:
-    """Say whether targets have a share >= 0 for each class, which sum to 1 in every row."""
-    if targets.ndim != 2 or targets.shape[1] != n_classes:
-        return False
-    sums = targets.double().sum(dim=1)
-    return bool((targets >= 0).all()) and bool(((sums - 1).abs() < 1e-3).all())
 
 
 def bytes_of_a_row(module: FlatModule, flat: torch.Tensor, batch: Batch, n_rows: int) -> int:
@@ -586,12 +454,3 @@ def takes_channels_last(module: FlatModule, flat: torch.Tensor, inputs: Any) -> 
         )
     except RuntimeError:
         return False
-
-
-def _equal(one: torch.Tensor, other: torch.Tensor) -> bool:
-    """Say whether two tensors hold the same, NaN included."""
-    return one.shape == other.shape and all(
-        mine.shape == its.shape
-        and torch.allclose(mine.to(its.dtype), its, rtol=0, atol=0, equal_nan=True)
-        for mine, its in zip(dense_parts(one), dense_parts(other), strict=True)
-    )
