@@ -137,9 +137,9 @@ def walk(calls, data, key, plan, rules, blocks, cursor):
 
         if rules.schedules:
             _set_stepsizes(calls, plan, rules, blocks, step)
-        empty = True
+        empty, largest_delay, n_used = True, 0, 0
         at_once = rules.descends and _has_one_view(plan, blocks, step)
-        largest_delay = n_used = 0
+        follows_at_once = _follows_at_once(plan, rules, blocks, step)
         for row in range(plan.first_row[step], plan.first_row[step + 1]):
             if plan.computes[row] == AGED:
                 n_used += 1
@@ -156,8 +156,7 @@ def walk(calls, data, key, plan, rules, blocks, cursor):
             if plan.computes[row] == USED:
                 largest_delay = max(largest_delay, step - plan.read_step[row])
                 n_used += 1
-                later = at_once or _follows_at_once(plan, rules, blocks, step)
-                if blocks.distances.shape[1] > 0 and not later:
+                if blocks.distances.shape[1] > 0 and not (at_once or follows_at_once):
                     _measure(plan, rules, blocks, step, row, n_used)
             computed = False
             if plan.computes[row] != 0:
