@@ -434,7 +434,7 @@ def write_arrays(path: Path, arrays: dict[str, np.ndarray]) -> int:
     from safetensors.numpy import save_file
 
     try:
-        save_file({name: np.ascontiguousarray(array) for name, array in arrays.items()}, path)
+        save_file({name: np.asarray(array, order="C") for name, array in arrays.items()}, path)
     except OSError:
         raise
     except Exception as error:  # safetensors raises its own kinds
