@@ -28,7 +28,7 @@ def played(scheme: str, *, steps: int = 4000, dim: int = 300, n_threads: int = 4
     team.ended.wait(60)
     team.stop()
     n_groups = team.shared.counts.size // 16
-    return team.shared.models[:n_groups, :, 0], team, team.tables().jobs
+    return team.shared.models[:n_groups, :dim, 0], team, team.tables().jobs
 
 
 def test_groups_that_are_never_averaged_go_their_own_ways():
@@ -56,7 +56,7 @@ def test_averaging_brings_copies_together():
         for step in range(30):
             settings = {GROUPS: 3, SAMPLED: sampled}
             shared = new_shared(7, np.zeros(2), settings, 1.0)
-            shared.models[:3, :, 0] = [[0, 0], [-2, -2], [-10, -10]]
+            shared.models[:3, :2, 0] = [[0, 0], [-2, -2], [-10, -10]]
             average(shared, step, 5)
             assert (shared.models[:3, 0] == shared.models[:3, 1]).all()
             found.add(tuple(shared.models[:3, 0, 0].tolist()))
@@ -73,7 +73,7 @@ def test_an_average_moves_a_copy_by_what_groups_did_since_the_last_one_began():
         shared.models[0], shared.models[1] = view, shared.models[1] - n_each
         shared.cells[STEP] = n_steps
         average(shared, n_steps, 5)
-        moved = np.abs(shared.models[0] - view).max()
+        moved = np.abs(shared.models[0] - view)[:3].max()
         assert moved == n_each <= steps_apart(shared.counts, n_steps) == 100
     assert steps_apart(shared.counts, 400) == 400 - 137
 

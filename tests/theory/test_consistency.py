@@ -478,20 +478,39 @@ def test_of_a_run_that_diverged_there_is_no_b(scheme, refused):
     assert text == "consistency: the run diverged; take a smaller stepsize."
 
 
-def test_threads_whose_gradients_are_encoded_follow_the_model_alone():
-    """What top-k leaves out for good is in x̃, which no thread has: no bound on B would hold."""
-    problem = ag.problems.Softmax("digits", n_workers=2, batch=4)
-    for part in ("top-k:share=0.05", "private-momentum:0.75", "drops:0.5,feedback=true"):
-        workers = ag.SharedMemory(scheme="atomic", measure_every=1)
-        run = ag.train(
-            problem, f"pure+{part}", 0.05, workers=workers, steps=300, evaluate_every=None
-        )
-        found = theory.consistency(run.trace, problem, 0.05)
-        assert found.bound == np.inf
-        assert np.isnan(found.model)
-        share = 0.25 if "momentum" in part else 1.0  # γ/(1 − β) stands for γ
-        assert found.measured == share * np.nanmax(run.trace.jobs.view_distance)
-        assert (found.n_missed > 0) == ("drops" in part)
+KEEPING_BACK = ["top-k:share=0.3,feedback=true", "private-momentum:0.75", "drops:0.5,feedback=true"]
+
+
+@pytest.mark.parametrize("part", KEEPING_BACK)
+@pytest.mark.parametrize("scheme", ["atomic", "assm", "passm", "downpour", "lap"])
+def test_threads_whose_gradients_are_encoded_stay_within_their_bound(scheme, part):
+    """Of x̃, which they follow themselves."""
+    problem = ag.problems.Softmax("digits", n_workers=4, batch=4, split="shared")
+    workers = ag.SharedMemory(scheme=scheme, measure_every=1)
+    run = ag.train(problem, f"pure+{part}", 0.02, workers=workers, steps=600, evaluate_every=None)
+    found = theory.consistency(run.trace, problem, 0.02)
+    assert 0 < found.measured <= found.bound < np.inf
+    assert "(1 + 2s)" in found.formula
+    share = 0.25 if "momentum" in part else 1.0  # γ/(1 − β) stands for γ
+    assert found.measured == share * np.nanmax(run.trace.jobs.view_distance)
+    assert (found.n_missed > 0) == ("drops" in part)
+
+
+@pytest.mark.parametrize(
+    ("scheme", "part", "why"),
+    [
+        ("atomic", "top-k:share=0.3", "never made up for"),
+        ("passm:alternate=true", "top-k:share=0.3,feedback=true", "thrown away"),
+        ("atomic", "top-k:share=0.3,feedback=true+mishchenko", "weigh differently"),
+    ],
+)
+def test_what_threads_may_keep_back_for_ever_has_no_bound(scheme, part, why):
+    problem = ag.problems.Softmax("digits", n_workers=2, batch=4, split="shared")
+    workers = ag.SharedMemory(scheme=scheme)
+    run = ag.train(problem, f"pure+{part}", 0.02, workers=workers, steps=100, evaluate_every=None)
+    found = theory.consistency(run.trace, problem, 0.02)
+    assert found.bound == np.inf
+    assert why in found.formula
 
 
 @pytest.mark.parametrize("is_sparse", [False, True])

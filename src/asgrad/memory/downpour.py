@@ -1,7 +1,7 @@
 """Downpour SGD: every thread changes a copy of its own, and brings what it has done now and then.
 
 The model stands in the first place, behind it P copies, one of each thread; then what each had read
-of the model, and the last view that it has noted to be measured.
+of the model, and what it has noted of the last view that is to be measured.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ from asgrad.memory.shared import (
     STEPS,
     STOP,
     TOLD,
+    WORKER,
     WRITTEN,
 )
 from asgrad.streams import mix
@@ -112,12 +113,15 @@ def make_step(shared, own):
 
 @inlined
 def note_view(shared, own, x):
-    """Keep the view `x` until the thread knows what others have done meanwhile.
+    """Keep how far the view `x` is ahead of x̃ by what the thread itself has done, until it knows
+    what others have meanwhile.
 
     The next one is that of another place between two exchanges: they might come in step.
     """
-    place = own.cursor[HOME] + 2 * (shared.models.shape[0] // N_EACH)
-    copy_columns(shared.models[place], 0, x)
+    n_threads = shared.models.shape[0] // N_EACH
+    read = flattened(shared.models[own.cursor[HOME] + n_threads][: shared.dim])
+    ahead = flattened(shared.models[own.cursor[HOME] + 2 * n_threads][: shared.dim])
+    _set_ahead(ahead, flattened(x), read, flattened(own.kept_back), shared.stepsize[0], n_threads)
     own.cursor[NOTED] = own.cursor[LOGGED]
     if shared.settings[EVERY] > x.size:
         period = shared.settings[PERIOD] * x.size
@@ -132,16 +136,23 @@ def exchange(shared, own):
     """
     cursor, cells, home = own.cursor, shared.cells, own.cursor[HOME]
     n_threads = shared.models.shape[0] // N_EACH
-    model, mine = flattened(shared.models[0]), flattened(shared.models[home])
-    read = flattened(shared.models[home + n_threads])
+    model, mine = (
+        flattened(shared.models[0][: shared.dim]),
+        flattened(shared.models[home][: shared.dim]),
+    )
+    read = flattened(shared.models[home + n_threads][: shared.dim])
     lock(cells, LOCK)
     step = load_atomic(cells, STEP)
     if cursor[NOTED] >= 0:
-        view = flattened(shared.models[home + 2 * n_threads])
-        own.distances[cursor[NOTED], 0] = _square_apart(model, read, view, n_threads)
+        ahead = flattened(shared.models[home + 2 * n_threads][: shared.dim])
+        own.distances[cursor[NOTED], 0] = _square_apart(shared, cursor[WORKER], model, read, ahead)
+    if shared.kept_back.shape[0] > 0:
+        copy_columns(shared.kept_back[cursor[WORKER]], 0, own.kept_back)
     if cursor[READ] == NOTHING_READ:
-        copy_columns(shared.models[home], 0, shared.models[0])
-        copy_columns(shared.models[home + n_threads], 0, shared.models[0])
+        copy_columns(shared.models[home][: shared.dim], 0, shared.models[0][: shared.dim])
+        copy_columns(
+            shared.models[home + n_threads][: shared.dim], 0, shared.models[0][: shared.dim]
+        )
     else:
         _bring(model, mine, read, n_threads)
     store_atomic(cells, STEP, step + cursor[MADE])
@@ -165,12 +176,25 @@ def _bring(model, mine, read, n_threads):
 
 
 @called
-def _square_apart(model, read, view, n_threads):
-    """Return ‖x̃ − view‖², x̃ the model with the steps that the thread had made before it."""
-    found, rest = 0.0, 1.0 - 1.0 / n_threads
+def _set_ahead(ahead, view, read, kept_back, pace, n_threads):
+    """A copy goes P times as far as x̃, at the pace P γ, but for what is kept back."""
+    rest, stepsize = view.dtype.type(1.0 - 1.0 / n_threads), view.dtype.type(pace / n_threads)
+    for i in range(ahead.size):
+        ahead[i] = rest * (view[i] - read[i])
+    for i in range(kept_back.size):
+        ahead[i] += stepsize * kept_back[i]
+
+
+@called
+def _square_apart(shared, worker, model, read, ahead):
+    """Return ‖x̃ − view‖², x̃ with the steps that the thread had made before the view."""
+    found, n_encoding = 0.0, shared.kept_back.shape[0]
+    stepsize = np.float64(shared.stepsize[0]) / max(n_encoding, 1)
     for i in range(model.size):
-        of_others = float(model[i]) - float(read[i])
-        found += (of_others - rest * (float(view[i]) - float(read[i]))) ** 2
+        of_others = np.float64(model[i]) - read[i]
+        for other in range(n_encoding):
+            of_others -= stepsize * shared.kept_back[other, i, 0] * (other != worker)
+        found += (of_others - ahead[i]) ** 2
     return found
 
 

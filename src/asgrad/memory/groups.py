@@ -88,7 +88,7 @@ def average(shared, step, key):
     """s_i = copy of x_i, a = mean of the s_i, x_i += a − s_i, over some groups or all."""
     began = load_atomic(shared.cells, STEP)
     n_groups, wanted = shared.settings[GROUPS], shared.settings[SAMPLED]
-    mean = shared.models[shared.models.shape[0] - 1]
+    mean = shared.models[shared.models.shape[0] - 1][: shared.dim]
     first = shared.models.shape[0] - 1 - n_groups
     set_zero(mean)
     n_chosen = 0
@@ -98,8 +98,8 @@ def average(shared, step, key):
         # Each set of so many groups is as likely as the others.
         draw = uniform(key, -8 - step * n_groups - group)
         if draw * (n_groups - group) < wanted - n_chosen:
-            copy = shared.models[first + n_chosen]
-            copy_columns(copy, 0, shared.models[group])
+            copy = shared.models[first + n_chosen][: shared.dim]
+            copy_columns(copy, 0, shared.models[group][: shared.dim])
             for i in range(mean.shape[0]):
                 mean[i, 0] += copy[i, 0]
             shared.counts[at + _LAST + 1] = first + n_chosen
@@ -111,7 +111,10 @@ def average(shared, step, key):
     for group in range(n_groups):
         place = shared.counts[group * LINE + _LAST + 1]
         if place > 0:
-            x, copy = flattened(shared.models[group]), shared.models[place]
+            x, copy = (
+                flattened(shared.models[group][: shared.dim]),
+                shared.models[place][: shared.dim],
+            )
             for i in range(x.size):
                 add_atomic(x, i, mean[i, 0] - copy[i, 0])
     ended, counts = load_atomic(shared.cells, STEP), shared.counts

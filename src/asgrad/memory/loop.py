@@ -25,6 +25,7 @@ from asgrad.memory.atomics import (
     store_atomic,
     unlock,
 )
+from asgrad.memory.auxiliary import keep_back, square_from_path
 from asgrad.memory.downpour import exchange, make_step, note_view, refuse, take_turn
 from asgrad.memory.groups import average_if_due, count_step, join, set_mean
 from asgrad.memory.leash import hold_latest, let_go, place_of, publish, step_of, take_free
@@ -122,17 +123,19 @@ def begins(shared, own):
 
 @inlined
 def measure(shared, own, x, n_numbers):
-    """Note how far `x`, which is about to be changed, is from what the thread has read, and how
-    long its gradient is, which stands in the first numbers.
+    """Note how far `x`, which is about to be changed, or its x̃, is from what the thread has read,
+    and how long its gradient is, which stands in the first numbers.
 
     Before its step is counted: whatever others have written by then, they have counted before.
     """
     if own.cursor[MEASURED]:
-        found, g = own.distances[own.cursor[LOGGED]], flattened(own.gradient)
+        found, g = own.distances[own.cursor[LOGGED]], flattened(own.computed)
         if shared.settings[KIND] == DOWNPOUR:
             note_view(shared, own, x)
+        elif shared.settings[ENCODES] != 0 or shared.settings[GROUPS] > 1:
+            found[0] = square_from_path(shared, x, shared.models[own.cursor[PLACE]][: shared.dim])
         else:
-            squares_apart(x, shared.models[own.cursor[PLACE]], own.sums)
+            squares_apart(x, shared.models[own.cursor[PLACE]][: shared.dim], own.sums)
             found[0] = own.sums[0]
         squares(g[:n_numbers], own.sums)
         found[1] = own.sums[0]
@@ -154,7 +157,9 @@ def _begin(shared, own):
     cursor[READ] = load_atomic(shared.cells, STEP)
     if shared.settings[GROUPS] > 1:
         join(shared, cursor)
-    copy_columns(shared.models[cursor[PLACE]], 0, shared.models[cursor[HOME]])
+    copy_columns(
+        shared.models[cursor[PLACE]][: shared.dim], 0, shared.models[cursor[HOME]][: shared.dim]
+    )
     if kind == LOCKED:
         unlock(shared.cells, LOCK)
     return True
@@ -209,7 +214,7 @@ def written(shared, own):
 @inlined
 def _write_in_place(factor, shared, own):
     """Change the one model, under a lock or without; return the step that this was."""
-    kind, x = shared.settings[KIND], shared.models[own.cursor[HOME]]
+    kind, x = shared.settings[KIND], shared.models[own.cursor[HOME]][: shared.dim]
     locked = kind in (LOCKED, HALF_LOCKED)
     if locked:
         lock(shared.cells, LOCK)
@@ -225,6 +230,8 @@ def _write_in_place(factor, shared, own):
             _descend_atomic(some, g, shared.stepsize, own.scale)
         else:
             _descend(some, g, shared.stepsize, own.scale)
+        if shared.settings[ENCODES] != 0:
+            keep_back(shared, own, first, end)
     if locked:
         unlock(shared.cells, LOCK)
     return step
@@ -240,17 +247,19 @@ def _write_anew(factor, shared, own, row):
     g = flattened(own.gradient)
     while step == DROPPED and row[2] <= shared.settings[MAX_RETRIES]:
         word = hold_latest(shared)
-        latest = shared.models[place_of(word)]
+        latest = shared.models[place_of(word)][: shared.dim]
         if not _may_step(shared, step_of(word)):
             step = IN_FLIGHT
         else:
             delay = step_of(word) - own.cursor[READ]
             own.scale[0] = factor(shared.rule, shared.stepsize[0], delay)
-            x, x_new = flattened(latest), flattened(shared.models[place])
+            x, x_new = flattened(latest), flattened(shared.models[place][: shared.dim])
             _descend_anew(x, g, shared.stepsize, own.scale, x_new)
             if publish(shared, word, place):
                 step = step_of(word)
                 measure(shared, own, latest, g.size)
+                if shared.settings[ENCODES] != 0:
+                    keep_back(shared, own, 0, g.size)
             else:
                 row[2] += 1
         let_go(shared, place_of(word))
@@ -310,6 +319,7 @@ def _finish(encode, factor, key, shared, own):
     encodes = settings[ENCODES] != 0 and may_step
     if encodes:
         _copy(own.memory, own.before)
+        _copy(own.gradient, own.computed)
         encode_job(
             encode, shared.encoder, settings[FEEDBACK], own.gradient, cursor[WORKER], cursor[DRAW],
             key, own.memory, own.encoder_scratch,
@@ -333,7 +343,7 @@ def take_part(begin, finish, gradient, encode, factor, data, key, shared, own):
     """Do job after job until the run has ended or the log is full; compiled, or as plain Python."""
     cursor = own.cursor
     while begin(shared, own):
-        x = shared.models[cursor[PLACE]]
+        x = shared.models[cursor[PLACE]][: shared.dim]
         gradient(
             data.values, data.indices, data.layout, x, cursor[WORKER], cursor[DRAW], key,
             own.gradient, own.scratch, own.picks,
@@ -347,13 +357,13 @@ def _look(shared, x):
     kind, cells = shared.settings[KIND], shared.cells
     if kind == LEASHED:
         word = hold_latest(shared)
-        copy_columns(x, 0, shared.models[place_of(word)])
+        copy_columns(x, 0, shared.models[place_of(word)][: shared.dim])
         let_go(shared, place_of(word))
         return step_of(word)
     if kind in (LOCKED, HALF_LOCKED, DOWNPOUR):
         lock(cells, LOCK)
     step = load_atomic(cells, STEP)
-    copy_columns(x, 0, shared.models[0])
+    copy_columns(x, 0, shared.models[0][: shared.dim])
     if shared.settings[GROUPS] > 1:
         set_mean(shared, x)
     if kind in (LOCKED, HALF_LOCKED, DOWNPOUR):

@@ -67,11 +67,17 @@ class Scheme(ABC):
         """Why delays do not bound how far views are from the model, "" where they do."""
         return ""
 
+    @property
+    def why_feedback_fails(self) -> str:
+        """Why what an encoder keeps back may never come, "" where it does."""
+        by_turns = self.settings().get(BLOCKS) == BY_TURNS
+        return "what was kept back may be thrown away with other blocks" if by_turns else ""
+
     def lags(
         self, step: np.ndarray, read_step: np.ndarray, worker: np.ndarray, n_threads: int
     ) -> np.ndarray:
-        """Return the same of each gradient, by the steps that it made and had read: others may be
-        in the midst of writes that they had begun before the thread read."""
+        """Return of how many steps the view of each gradient may be from the model, by the steps
+        that it made and had read: others may be in the midst of writes that they began before."""
         return step - read_step + n_threads - 1
 
     @property
@@ -83,6 +89,11 @@ class Scheme(ABC):
     def takes_all(self) -> bool:
         """Whether the model has all of each gradient, not only a block of it."""
         return BLOCKS not in self.settings()
+
+    @property
+    def needs_same_data(self) -> bool:
+        """Whether coordinates only ever see the data of one thread."""
+        return self.settings().get(BLOCKS) == OWN_BLOCK
 
     @property
     def label(self) -> str:

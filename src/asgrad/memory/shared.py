@@ -13,6 +13,7 @@ from asgrad.vectors import aligned, space_of_squares
 
 LINE = 16
 """Numbers between two cells that different threads write: two cache lines, which come together."""
+_ALIGNED = 64  # bytes
 LOG_ROWS = 1 << 14
 """Jobs after which a thread hands in its log."""
 JOB = np.dtype(
@@ -68,8 +69,13 @@ class Shared(NamedTuple):
     """What all threads read and write."""
 
     models: np.ndarray
-    """float of shape (n_places, dim, 1). Leashed-SGD publishes one after the other; else the model
-    stands in the first place, and behind it what each thread has read."""
+    """float of shape (n_places, dim and a little more, 1): each vector begins with a cache line, as
+    PyTorch's own tensors do, whose bits may depend on that. Leashed-SGD publishes one after the
+    other; else the model stands in the first place, and behind it what each thread has read."""
+    dim: int
+    kept_back: np.ndarray
+    """float of shape (n_threads, dim, 1), by which x̃ is followed, see `auxiliary`; without an
+    encoder of no thread."""
     references: np.ndarray
     """int64 of shape (n_places · LINE,): how many hold each place; it is free at 0."""
     cells: np.ndarray
@@ -85,6 +91,8 @@ class Shared(NamedTuple):
     """float64: what the stepsize rule reads."""
     encoder: np.ndarray
     """float64: what the encoder reads."""
+    reach: float
+    """See `Encoder.reach`."""
 
 
 class Own(NamedTuple):
@@ -105,6 +113,11 @@ class Own(NamedTuple):
     before: np.ndarray
     """What it did before the job: a gradient may be dropped in the end, or come too late."""
     encoder_scratch: np.ndarray
+    computed: np.ndarray
+    """The gradient before it was encoded, float of shape (dim, 1); without an encoder `gradient`
+    itself."""
+    kept_back: np.ndarray
+    """Its part of `Shared.kept_back`; of a thread with a copy of its own, until it brings it."""
     log: np.ndarray
     """int64 of shape (LOG_ROWS, 7), a row a job: the numbers of `JOB`."""
     distances: np.ndarray
@@ -120,10 +133,13 @@ def new_shared(
     stepsize: float,
     rule: np.ndarray = _NOTHING,
     encoder: np.ndarray = _NOTHING,
+    n_encoding: int = 0,
+    reach: float = 1.0,
 ) -> Shared:
     """Return what the threads of a run share, with the model `x`, of shape (dim,), in the first
-    place, published."""
-    models = np.empty((n_places, x.size, 1), x.dtype)
+    place, published. `n_encoding` threads have an encoder."""
+    models = aligned((n_places, x.size + -x.size % (_ALIGNED // x.itemsize), 1), x.dtype)
+    kept_back = np.zeros((n_encoding, x.size, 1), x.dtype)
     references = aligned(n_places * LINE, np.int64)
     references[0] = 1
     cells = aligned(N_CELLS + MUTEX, np.int64)
@@ -131,10 +147,11 @@ def new_shared(
     chosen[GROUPS] = 1
     for which, value in settings.items():
         chosen[which] = value
-    models[: chosen[GROUPS], :, 0] = x
+    models[: chosen[GROUPS], : x.size, 0] = x
     counts = aligned(int(chosen[GROUPS]) * LINE, np.int64)
+    gamma = np.array([stepsize], x.dtype)
     return Shared(
-        models, references, cells, counts, chosen, np.array([stepsize], x.dtype), rule, encoder
+        models, x.size, kept_back, references, cells, counts, chosen, gamma, rule, encoder, reach
     )
 
 
@@ -146,6 +163,7 @@ def new_own(
     dtype: Any,
     buffers: tuple[Any, Any],
     encoder: Encoder | None = None,
+    kept_back: np.ndarray | None = None,
 ) -> Own:
     """Return what a thread has for itself.
 
@@ -160,8 +178,9 @@ def new_own(
     cursor[READ], cursor[SINCE], cursor[NOTED] = NOTHING_READ, NEVER, -1
     log = np.empty(LOG_ROWS, JOB)
     log["worker"] = worker
+    gradient = np.zeros((dim, 1), dtype)
     return Own(
-        gradient=np.zeros((dim, 1), dtype),
+        gradient=gradient,
         scale=_apart(1, dtype),
         scratch=buffers[0],
         picks=buffers[1],
@@ -170,6 +189,8 @@ def new_own(
         memory=np.zeros((n_remembered(encoder), dim, 1), dtype),
         before=np.zeros((n_remembered(encoder), dim, 1), dtype),
         encoder_scratch=np.zeros(encoder.n_scratch(dim) if encoder else 0, np.int64),
+        computed=np.zeros_like(gradient) if encoder else gradient,
+        kept_back=np.zeros((dim if encoder else 0, 1), dtype) if kept_back is None else kept_back,
         log=log.view(np.int64).reshape(LOG_ROWS, -1),
         distances=log.view(np.float64).reshape(LOG_ROWS, -1)[:, _MEASURED_FROM:],
         sums=space_of_squares(1),

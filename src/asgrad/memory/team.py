@@ -50,6 +50,7 @@ from asgrad.memory.shared import (
     STEPS,
     STOP,
     TOLD,
+    WORKER,
     Own,
     new_own,
     new_shared,
@@ -123,13 +124,18 @@ class Team:
             FEEDBACK: rules.feedback,
         }
         numbers, n_places = (rules.stepsize, rules.encoder), scheme.n_places(n_threads)
-        # Of its own each thread has a gradient, what the encoder remembers, and what it did before.
-        n_vectors = n_places + n_threads * (1 + 2 * n_remembered(encoder))
+        has_copies = settings[KIND] == loop.DOWNPOUR
+        # Of its own each thread has a gradient; with an encoder that as it was computed, what it
+        # has kept back, what the encoder remembers, and what it did before.
+        n_own = 1 + (2 + has_copies + 2 * n_remembered(encoder) if encoder else 0)
+        n_vectors = n_places + n_threads * n_own
         spaces = 8 * n_threads * (encoder.n_scratch(problem.dim) if encoder else 0)
         what = f"{n_vectors} vectors of dimension {problem.dim}"
         check_memory("SharedMemory", what, n_vectors * x.nbytes + spaces, "take fewer workers")
-        pace = n_threads if settings[KIND] == loop.DOWNPOUR else 1  # of a copy; γP g, not γ (P g)
-        self.shared = new_shared(n_places, x, settings, pace * stepsize, *numbers)
+        pace = n_threads if has_copies else 1  # of a copy; γP g, not γ (P g)
+        encoding = (n_threads, encoder.reach) if encoder else (0, 1.0)
+        self.shared = new_shared(n_places, x, settings, pace * stepsize, *numbers, *encoding)
+        problem = problem.lying_on(list(self.shared.models[:, : problem.dim, 0]))
         self.error: BaseException | None = None
         """What a gradient has raised."""
         self.ended = threading.Event()
@@ -145,6 +151,7 @@ class Team:
             new_own(
                 i, scheme.places(i, n_threads), scheme.block(i, problem.dim, n_threads),
                 problem.dim, dtype, worker_buffers(problem, dtype), encoder,
+                self.shared.kept_back[i] if encoder and not has_copies else None,
             )
             for i in range(n_threads)
         ]  # fmt: skip
@@ -167,7 +174,9 @@ class Team:
         """
         shared, log = self.shared, np.concatenate([np.empty(0, JOB), *logs])
         self.logs = [one for mixed in logs for one in by_thread(mixed)]
-        shared.models[: len(state["models"])] = state["models"]
+        shared.models[: len(state["models"]), : self._dim] = state["models"]
+        for own, kept in zip(self._own, state.get("kept_back", ()), strict=False):
+            own.kept_back[:] = shared.kept_back[own.cursor[WORKER]] = kept
         shared.counts[:] = state["counts"]
         steps, arrived = log["step"], log["step"] != IN_FLIGHT
         shared.cells[STEP], shared.cells[ARRIVED] = (steps >= 0).sum(), arrived.sum()
@@ -232,9 +241,10 @@ class Team:
     def state(self) -> dict[str, Any]:
         """Return copies of what `restore` needs beside the logs, while no thread works."""
         n_groups = int(self.shared.settings[GROUPS])
-        models = self.shared.models[:n_groups].copy() if n_groups > 1 else self.look()[1][None]
+        copies = self.shared.models[:n_groups, : self._dim]
         return {
-            "models": models,
+            "models": copies.copy() if n_groups > 1 else self.look()[1][None],
+            "kept_back": self.shared.kept_back.copy(),
             "counts": self.shared.counts.copy(),
             "memories": np.stack([own.memory for own in self._own]),
         }

@@ -82,7 +82,7 @@ def _descend(x, columns, n_outputs, g, shared, own):
 def _take_part(gradient, encode, factor, data, key, shared, own):
     """Do job after job until the run has ended or the log is full; nothing is encoded."""
     cursor, cells, kind = own.cursor, shared.cells, shared.settings[KIND]
-    model, touched = shared.models[cursor[HOME]], own.touched
+    model, touched = shared.models[cursor[HOME]][: shared.dim], own.touched
     x, g = flattened(model), flattened(own.gradient)
     while begins(shared, own):
         if kind == LOCKED:
@@ -92,7 +92,7 @@ def _take_part(gradient, encode, factor, data, key, shared, own):
         if shared.settings[GROUPS] > 1:
             join(shared, cursor)
         if cursor[MEASURED] and cursor[PLACE] != cursor[HOME]:
-            copy_columns(shared.models[cursor[PLACE]], 0, model)
+            copy_columns(shared.models[cursor[PLACE]][: shared.dim], 0, model)
         gradient(
             data.values, data.indices, data.layout, model, cursor[WORKER], cursor[DRAW], key,
             touched, g, own.scratch,

@@ -7,7 +7,7 @@ import math
 import threading
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from functools import cached_property
 from typing import Any, ClassVar, NamedTuple
@@ -229,6 +229,18 @@ class Problem(ABC):
         Its gradients for that worker must be the same, bit for bit; nothing is evaluated there.
         """
         return self
+
+    def lying_on(self, places: Sequence[np.ndarray]) -> Problem:
+        """Return the problem for threads whose models all stand in these arrays, of shape (dim,).
+
+        One that copies models may compute at them there instead; by default the problem itself.
+        """
+        return self
+
+    @property
+    def is_split(self) -> bool:
+        """Whether it is known that workers have different rows."""
+        return False
 
     def known_constants(self) -> dict[str, Any]:
         """Return, by name, what is known exactly of the constants that theorems ask for.

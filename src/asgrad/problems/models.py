@@ -228,6 +228,11 @@ class LinearModel(CompiledProblem):
         part.test_features, part.test_targets = self.features[:0], self.targets[:0]
         return part
 
+    @property
+    def is_split(self) -> bool:
+        """Whether workers have different rows."""
+        return self.n_workers > 1 and self.split_name != "shared"
+
     def pack(self, dtype: Any) -> Packed:
         """Return the data that the kernels read, with floats of `dtype`."""
         rows, targets = self.features, np.concatenate([self.targets, self.test_targets])

@@ -84,8 +84,8 @@ class Consistency:
         Its root mean square, likewise.
     model : float
         The largest ‖x_t − x̃_t‖/γ, of the model; 0 where x̃ is the model, NaN where there is no x̃
-        (adaptive optimizers, weight decay) or nobody has followed it: then `measured` is how far
-        views were from the model itself.
+        (adaptive optimizers, weight decay), so that `measured` is how far views were from the model
+        itself, and of threads that measured only views.
     gradient : float
         M: the longest gradient, or direction of a step, that was met; under a schedule times S,
         which is 1 where the stepsize only falls from γ.
@@ -107,9 +107,6 @@ class Consistency:
         that meet in pairs a gradient may be of an older one, which can be farther away.
     share : float
         Of the gradients, whose views were measured; less than 1 of threads that did so themselves.
-    of_copies : bool
-        Threads changed copies that were averaged, and a view is compared with the copy of its own
-        group; how far the copies were from one another nobody has measured.
 
     References
     ----------
@@ -128,7 +125,6 @@ class Consistency:
     in_mean: bool = False
     own_models: bool = False
     share: float = 1.0
-    of_copies: bool = False
 
     @property
     def ratio(self) -> float:
@@ -154,7 +150,6 @@ class Consistency:
             bound = f"nothing bounds that: {self.formula}"
         who, whom = ("models", "their mean") if self.own_models else ("views", "the model")
         who += f", as far as measured ({self.share:.2g} of them)," if self.share < 1 else ""
-        whom = "their group's copy of the model" if self.of_copies else whom
         return (
             f"{who} were at most B = {self.measured:.4g} stepsizes from {whom}, typically "
             f"{self.typical:.4g}; {bound}{missed}"
@@ -193,7 +188,7 @@ def consistency(trace: Trace, problem: Problem, stepsize: float) -> Consistency:
     if trace.n_steps == 0:
         raise AsgradError("consistency: the run must have taken a step, it took none.")
     if not trace.header.replayable:
-        return of_threads(trace)
+        return of_threads(trace, problem)
     check_start("consistency", trace, problem)
     result = replay(trace, problem, stepsize, evaluations=0, views=True)
     assert result.views is not None
@@ -375,11 +370,11 @@ def lags_of(trace: Trace) -> np.ndarray:
     return scheme_of(trace).lags(*steps, jobs.worker[used], trace.n_workers)
 
 
-def of_threads(trace: Trace) -> Consistency:
+def of_threads(trace: Trace, problem: Problem) -> Consistency:
     """Return the constants of a run whose threads shared the model, from what they measured.
 
-    That is how far the model was. Where gradients are encoded x̃ is another path, which nobody can
-    compute again.
+    Of a step that comes between a read and a write they may have seen any part of the code, and of
+    what was kept back: s M and (1 + s) M at most.
 
     Raises
     ------
@@ -397,19 +392,24 @@ def of_threads(trace: Trace) -> Consistency:
             "more steps, or ag.SharedMemory(measure_every=1)."
         )
     parts = parts_of("consistency", trace.recipe, trace.header)
+    parts = parts.fitted(problem.dim, problem.shapes, problem.n_workers)
     apart = jobs.view_distance[measured] / parts.reach
     is_known = ~np.isnan(jobs.gradient_length)  # also where no view was noted
     longest = float(jobs.gradient_length[is_known].max())
     scheme = scheme_of(trace)
     bound, formula, names = np.inf, scheme.why_unbounded, scheme.lag
+    kept = kept_back(trace, problem.dim, parts, trace.header.seed)
     if parts.encoder is not None and not formula:
-        formula = "of encoded gradients nobody has followed x̃, only the model"
+        formula = kept.formula if kept.weight == np.inf else scheme.why_feedback_fails
     lag = int(lags_of(trace).max(initial=0))
     if scheme.n_copies > 1 and not formula:
         names = names.replace("τ_max", "τ_max + A")
         lag += int(trace.header.bound.get("apart", trace.n_steps))
     if not formula:
         bound, formula = lag * longest, f"({names}) M"
+        if parts.encoder is not None:
+            bound = (lag * (1 + 2 * kept.sent) + kept.weight) * longest
+            formula = kept.formula.replace("τ_max", f"({names}) (1 + 2s)")
         rounding = lag * trace.header.bound.get("rounding", 0.0)
         formula += " and rounding" if rounding > 1e-3 * bound else ""
         bound += rounding
@@ -425,7 +425,7 @@ def of_threads(trace: Trace) -> Consistency:
         formula=formula,
         n_missed=n_missed(trace, parts),
         share=float(measured[jobs.fate == Fate.APPLIED].mean()),
-        of_copies=scheme.n_copies > 1,
+        in_mean=kept.in_mean,
     )
 
 

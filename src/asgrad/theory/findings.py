@@ -176,10 +176,10 @@ class Findings:
         They measured some views; by its delay each is bounded, and the theorem asks for the mean
         square of them all.
         """
-        apart, scheme = of_threads(self.trace), scheme_of(self.trace)
+        apart, scheme = of_threads(self.trace, self.problem), scheme_of(self.trace)
         lags = lags_of(self.trace)
         if recipe.encoder is not None:
-            why = "of encoded gradients nobody has followed x̃"
+            why = "of encoded gradients threads follow x̃ only now and then"
         elif apart.bound == np.inf:
             why = "nothing bounds how far views were from the model"
         elif scheme.n_copies > 1:

@@ -28,6 +28,8 @@ class KeptBack(NamedTuple):
     """After how many steps at most a step stands in all views; infinity where that is not known."""
     in_mean: bool = False
     """Chance says what is left out: the bound is on the root mean square."""
+    sent: float = 1.0
+    """s: a message is at most so many times M long."""
 
 
 def kept_back(trace: Trace, dim: int, parts: Parts, seed: int) -> KeptBack:
@@ -82,7 +84,7 @@ def kept_back(trace: Trace, dim: int, parts: Parts, seed: int) -> KeptBack:
     in_mean = code is not None and code.reach == 1 and not code.is_certain
     formula = f"({' + '.join(terms)}) M"
     mixing_time = mixed + longest if spreads else np.inf
-    return KeptBack(float(weight), formula, mixing_time, in_mean)
+    return KeptBack(float(weight), formula, mixing_time, in_mean, float(sent))
 
 
 def _drops(trace: Trace) -> bool:

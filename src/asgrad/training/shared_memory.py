@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from asgrad.encoders.base import strays_of
-from asgrad.errors import AsgradError
+from asgrad.errors import AsgradError, mention
 from asgrad.memory import Scheme, SharedMemory
 from asgrad.memory.atomics import check_system
 from asgrad.memory.shared import JOB
@@ -46,6 +46,12 @@ class SharedRun(Watched):
         workers = replace(workers, threads=problem.n_workers)  # which refuses too many
         _check_recipe(recipe)
         _check_stepsize(recipe, workers.scheme)
+        if workers.scheme.needs_same_data and problem.is_split:
+            mention(
+                f"{workers.scheme.label}: each block of the model learns from the rows of one "
+                "thread alone, which may lead anywhere; give all the same: split='shared'.",
+                stacklevel=3,
+            )
         self.bound: Bound = bound_to(problem, lambda: problem.n_workers, {})
         rules = rules_of(recipe, self.bound, problem)
         limits = Limits(bounds.steps, bounds.jobs, bounds.max_refused)

@@ -38,6 +38,8 @@ class Learner:
     dtype : torch.dtype
         Of the models.
     device : torch.device
+    shared : sequence of numpy.ndarray
+        Of shape (dim,). A model that is one of them is not copied: the parameters lie on it.
 
     Raises
     ------
@@ -52,6 +54,7 @@ class Learner:
         others: dict[int, torch.Tensor],
         dtype: torch.dtype,
         device: torch.device,
+        shared: Sequence[np.ndarray] = (),
     ):
         self.dtype, self._sizes = dtype, [part.numel() for part in trained]
         self._numbers = torch.empty(sum(self._sizes), dtype=dtype)
@@ -62,6 +65,10 @@ class Learner:
             torch.nn.Parameter(piece.view(part.shape))
             for piece, part in zip(pieces, trained, strict=True)
         ]
+        self._shared = {_address(place): place for place in shared}
+        self._views = {_address(self._host): [part.data for part in self._parameters]}
+        """What the parameters are, by the address of their model."""
+        self._lies_at = _address(self._host)
         self._one = torch.ones((), dtype=dtype, device=device)
         own = dict(zip(map(id, trained), self._parameters, strict=True))
         self.module = copy.deepcopy(module, {**others, **own})
@@ -91,10 +98,25 @@ class Learner:
 
     def hold(self, x: np.ndarray) -> torch.Tensor:
         """Return the vector of all parameters, which are `x` until others are taken."""
+        if self._shared:
+            is_shared = x.flags.c_contiguous and _address(x) in self._shared
+            self._lie_at(_address(x if is_shared else self._host))
+            if is_shared:
+                return torch.from_numpy(x)
         self._host[:] = x
         if self._vector is not self._numbers:
             self._vector.copy_(self._numbers)
         return self._vector
+
+    def _lie_at(self, address: int) -> None:
+        """Let the parameters be views of the model at an address."""
+        if address == self._lies_at:
+            return
+        if address not in self._views:
+            self._views[address] = self._pieces_of(torch.from_numpy(self._shared[address]))
+        for part, view in zip(self._parameters, self._views[address], strict=True):
+            part.data = view
+        self._lies_at = address
 
     def learn(self, x: np.ndarray) -> torch.nn.Module:
         """Return the module with the parameters `x`, of shape (dim,), and buffers as at first."""
@@ -129,7 +151,7 @@ class Learner:
             out[:] = slopes.cpu().numpy()
 
     def _pieces_of(self, slopes: torch.Tensor) -> list[torch.Tensor]:
-        """Return the places of the parameters' gradients in a vector."""
+        """Return the places of the parameters, or of their gradients, in a vector."""
         pieces = zip(torch.split(slopes, self._sizes), self._parameters, strict=True)
         return [piece.view(part.shape) for piece, part in pieces]
 
@@ -147,6 +169,11 @@ class Learner:
             return
         for part in self._parameters:
             part.grad = None
+
+
+def _address(x: np.ndarray) -> int:
+    """Return where an array begins."""
+    return int(x.__array_interface__["data"][0])
 
 
 def _backward(loss: torch.Tensor, one: torch.Tensor) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import inspect
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import cache
 from itertools import chain
@@ -75,6 +75,7 @@ class FlatModule:
     """
 
     scales_bytes, keeps_halves, writes, differentiates = False, False, True, False
+    _places: Sequence[np.ndarray] = ()
 
     def __init__(
         self,
@@ -163,6 +164,12 @@ class FlatModule:
     def forget(self) -> None:
         """Let go of the threads' own copies, and of the models that were last put into them."""
         self._local = threading.local()
+
+    def lying_on(self, places: Sequence[np.ndarray]) -> FlatModule:
+        """Return the same, whose learners compute at models in these arrays without a copy."""
+        lying = copy.copy(self)  # with learners of its own
+        lying._places = places
+        return lying
 
     def let_go(self) -> None:
         """Let go of the model that `outputs` was last called with in this thread, here alone."""
@@ -284,7 +291,8 @@ class FlatModule:
                 else:
                     frozen = self._as(part.detach(), own)
                     others[id(part)] = torch.nn.Parameter(frozen, requires_grad=False)
-            known[dtype] = Learner(self._new_copy(LEARNS), trained, others, own, self.device)
+            layers = self._new_copy(LEARNS)
+            known[dtype] = Learner(layers, trained, others, own, self.device, self._places)
         return known[dtype]
 
     def _arguments(self, inputs: Any, dtype: torch.dtype) -> tuple[tuple[Any, ...], dict[str, Any]]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from numbers import Real
@@ -71,6 +71,7 @@ from asgrad.problems.torch.trial import (
     warn_of_evaluation_mode,
     what_training_changes,
     without_zeros,
+    writes_to,
     writes_to_rows,
 )
 
@@ -474,6 +475,25 @@ class TorchProblem(ManyModels):
         part._training = self._training.part_of(worker)
         part._evaluation = replace(self._evaluation, training=part._training, test=None)
         return part
+
+    @property
+    def is_split(self) -> bool:
+        """Whether workers have different rows."""
+        return not self._training.is_shared
+
+    def lying_on(self, places: Sequence[np.ndarray]) -> Problem:
+        """Return the problem whose modules have their parameters in these arrays themselves.
+
+        Not on a GPU, nor a module that may write to them: those take copies.
+        """
+        if self.device.type != "cpu":
+            return self
+        lying = copy.copy(self)
+        lying._module, own = self._module.lying_on(places), places[0].copy()
+        numbers = lying._module.learner(own.dtype).hold(own)
+        writes = writes_to(numbers, lambda: lying.gradient(own, 0))
+        lying._module.forget()
+        return self if writes else lying
 
     def pack(self, dtype: Any) -> Packed:
         """Return no data; refuse a dtype in which the module cannot compute."""
