@@ -418,6 +418,55 @@ def test_a_pull_that_hangs_holds_up_nobody_else():
     assert np.sum((jobs.fate == Fate.APPLIED) & (jobs.worker == 2)) > 10
 
 
+def test_a_push_that_hangs_holds_up_nobody_else():
+    """The message to one node is never taken."""
+    grid, over = federation(3), threading.Event()
+    push, unlucky = grid.push_messages, min(grid.nodes)
+
+    def hangs(messages):
+        (message,) = messages
+        if (message.metadata.dst_node_id, message.metadata.message_type) == (unlucky, "train"):
+            over.wait()
+        return push(messages)
+
+    grid.push_messages = hangs
+    run = started(grid, jobs=10, until_time=30.0).run
+    over.set()
+    assert run.status == Ending.JOBS
+    assert set(run.trace.jobs.worker[run.trace.jobs.fate == Fate.APPLIED]) == {1, 2}
+
+
+@pytest.mark.parametrize("part", ["sgd:weight_decay=0.1", "sign", "clip:0.5"])
+def test_whole_numbers_are_not_taken_for_weights(part, tmp_path):
+    """Indices stay, and a counter that leaps counts in no length: the weights are those of a model
+    without them. So after a resume, and in a replay."""
+
+    def app(message):
+        arrays = {name: array.numpy() for name, array in message.content["arrays"].items()}
+        assert arrays.get("places", 999) == 999
+        moves = {"weight": -1, "seen": 1000, "places": 0}
+        new = {name: array + moves[name] for name, array in arrays.items()}
+        return a_reply(record_of(**new), **{"num-examples": 1})
+
+    def ended(folder, **arrays):
+        for jobs in (2, 4):
+            grid = FakeGrid()
+            grid.add(app, 0)
+            result = ag.Flower(f"pure+{part}", n_workers=1, stepsize=1.0).start(
+                grid=grid, initial_arrays=record_of(**arrays), jobs=jobs, folder=folder,
+                resume=jobs == 4,
+            )  # fmt: skip
+        return result
+
+    weight = np.arange(4, dtype=np.float32)
+    found = ended(tmp_path / "a", seen=5, weight=weight, places=999)
+    plain = ended(tmp_path / "b", weight=weight)
+    assert found.arrays["weight"].numpy().tolist() == plain.arrays["weight"].numpy().tolist()
+    assert (found.arrays["seen"].numpy(), found.arrays["places"].numpy()) == (5, 999)
+    again = ag.replay(found.run.trace, ag.problems.Remote.of_run(tmp_path / "a"), 1.0)
+    assert np.array_equal(again.models[:, 0], found.run.model)
+
+
 @pytest.mark.parametrize("says", ["no reply in time", "nothing was heard of it"])
 def test_a_job_past_its_deadline_is_lost(says, monkeypatch):
     """Flower says so when the message's time is over; if it says nothing, a while later."""
@@ -841,7 +890,7 @@ def test_a_test_loss_is_one_and_an_old_loss_is_not_the_last(tmp_path):
 @pytest.mark.parametrize(
     ("recipe", "n_said"), [("sync", 0), ("sync+sgd:weight_decay=0.01", 1), ("sync+clip", 1)]
 )
-def test_whole_numbers_that_are_taken_for_weights_are_warned_of(recipe, n_said, monkeypatch):
+def test_whole_numbers_that_stay_are_warned_of(recipe, n_said, monkeypatch):
     said = []
     monkeypatch.setattr(asgrad.flower.run.LOG, "warning", lambda *words: said.append(words))
     start = record_of(w=np.ones(2), position_ids=np.arange(3))

@@ -168,7 +168,9 @@ class Flower:
         if folder is not None:
             check_path("Flower", "folder", folder)
         place = None if folder is None else Path(folder).expanduser()
-        arrays = read_start(place) if resume and place else numbers_of(initial_arrays)
+        arrays, fixed = (
+            read_start(place) if resume and place else _begun_with(initial_arrays, self.recipe)
+        )
         if place:
             try:  # before anybody waits for nodes
                 place.mkdir(parents=True, exist_ok=True)
@@ -182,8 +184,8 @@ class Flower:
             deltas=place and place / DELTAS,
         )
         on_clients = None if evaluate_config is None else nodes.evaluation(evaluate_config)
-        problem = Remote(arrays, self.n_workers, recorder.evaluation(evaluate_fn, on_clients))
-        _warn_of_whole_numbers(problem, self.recipe)
+        evaluate = recorder.evaluation(evaluate_fn, on_clients)
+        problem = Remote(arrays, self.n_workers, evaluate, fixed=fixed)
         on_open = _then(partial(recorder.opened, problem), "on_open", options)
         on_arrival = _then(recorder.arrived, "on_arrival", options)
         with _stopped_once(recorder):
@@ -218,15 +220,19 @@ def _check_evaluation(evaluate: Any) -> None:
         ) from None
 
 
-def _warn_of_whole_numbers(problem: Remote, recipe: Recipe) -> None:
-    """Say where counters and indices are taken for weights, to the harm of either."""
-    whole = [tensor.name for tensor in problem.tensors if tensor.dtype.kind != "f"]
-    if whole and (recipe.encoder is not None or recipe.optimizer.weight_decay > 0):
-        LOG.warning(
-            "%s holds whole numbers, which %s takes for weights: they decay like these, and count "
-            "in lengths and among the largest; leave them out of the arrays, here and at clients",
-            whole[0], recipe.label,
-        )  # fmt: skip
+def _begun_with(initial_arrays: Any, recipe: Recipe) -> tuple[dict[str, np.ndarray], list[str]]:
+    """Return the arrays of the start, and which of them stay as they are: counters and indices,
+    where the recipe would take them for weights, to the harm of both."""
+    arrays = numbers_of(initial_arrays)
+    whole = [name for name, array in arrays.items() if np.asarray(array).dtype.kind in "iub"]
+    is_harmless = recipe.encoder is None and recipe.optimizer.weight_decay == 0
+    if is_harmless or len(whole) in (0, len(arrays)):
+        return arrays, []
+    LOG.warning(
+        "%s, like all arrays of whole numbers, stays as it is: %s would take it for weights",
+        whole[0], recipe.label,
+    )  # fmt: skip
+    return arrays, whole
 
 
 def _then(own: Callable[[Any], None], name: str, options: dict[str, Any]) -> Callable[[Any], None]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -24,6 +24,7 @@ from asgrad.problems.deltas import Deltas
 from asgrad.trace import Trace
 
 DELTAS, _START = "deltas", "start.safetensors"
+_FIXED = "-fixed"
 _MEASURES = ("loss", "accuracy", "test_loss")
 
 
@@ -36,6 +37,8 @@ class _Tensor(NamedTuple):
     begin: int
     end: int
     """Its numbers are x[begin:end]."""
+    fixed: np.ndarray | None = None
+    """What it always is, if it is no part of x."""
 
 
 class Remote(Problem):
@@ -58,6 +61,8 @@ class Remote(Problem):
         evaluated.
     deltas : path, optional
         The folder with what the workers of a recorded run delivered; with them it can be replayed.
+    fixed : collection of str
+        Names of arrays that are no part of x: they stay what they are, whatever workers return.
 
     Attributes
     ----------
@@ -81,21 +86,24 @@ class Remote(Problem):
         evaluate: Callable[[int, dict[str, np.ndarray]], Any] | None = None,
         *,
         deltas: str | Path | None = None,
+        fixed: Collection[str] = (),
     ):
         self.n_workers = check_integer("Remote", "n_workers", n_workers, minimum=1)
         check_callable("Remote", "evaluate", evaluate)
         found = {name: _checked(name, array) for name, array in _named(arrays).items()}
-        ends = np.cumsum([array.size for array in found.values()]).tolist()
-        self.tensors = tuple(
-            _Tensor(name, array.shape, array.dtype, end - array.size, end)
-            for (name, array), end in zip(found.items(), ends, strict=True)
-        )
-        self.dim = ends[-1] if ends else 0
+        for name in fixed:
+            check_choice("array", name, list(found))
+        tensors, self.dim = [], 0
+        for name, array in found.items():
+            size, kept = (0, array.copy()) if name in fixed else (array.size, None)
+            tensors.append(_Tensor(name, array.shape, array.dtype, self.dim, self.dim + size, kept))
+            self.dim += size
+        self.tensors, moving = tuple(tensors), {n: a for n, a in found.items() if n not in fixed}
         if self.dim == 0:
             raise AsgradError("Remote: arrays must hold at least one number, got none.")
-        self.shapes = tuple(tensor.shape for tensor in self.tensors)
-        is_double = any(array.dtype == np.float64 for array in found.values())
-        self.dtype = "float64" if is_double or _largest_whole(found) > 2**24 else "float32"
+        self.shapes = tuple(array.shape for array in moving.values())
+        is_double = any(array.dtype == np.float64 for array in moving.values())
+        self.dtype = "float64" if is_double or _largest_whole(moving) > 2**24 else "float32"
         self._x0 = self.flat(found, np.float64)
         self._evaluate = evaluate
         self._deltas = None if deltas is None else Deltas(deltas)
@@ -115,12 +123,16 @@ class Remote(Problem):
         """
         folder = Path(folder)
         n_workers = Trace.load(folder / "trace").n_workers
-        return cls(read_start(folder), n_workers, evaluate, deltas=folder / DELTAS)
+        arrays, fixed = read_start(folder)
+        return cls(arrays, n_workers, evaluate, deltas=folder / DELTAS, fixed=fixed)
 
     def write_start(self, folder: Path) -> None:
         """Write the model at the start, for `read_start`."""
         arrays = self.arrays(self._x0)
-        named = {f"{place:06}.{name}": array for place, (name, array) in enumerate(arrays.items())}
+        named = {
+            f"{place:06}{'' if tensor.fixed is None else _FIXED}.{tensor.name}": arrays[tensor.name]
+            for place, tensor in enumerate(self.tensors)
+        }
         write_arrays(folder / _START, named)
 
     @property
@@ -140,9 +152,9 @@ class Remote(Problem):
     def arrays(self, x: np.ndarray) -> dict[str, np.ndarray]:
         """Return a model of shape (dim,) as its arrays by name, views of `x` where they can be."""
         found = {}
-        for name, shape, dtype, begin, end in self.tensors:
-            numbers = x[begin:end]
-            if dtype.kind != "f":
+        for name, shape, dtype, begin, end, fixed in self.tensors:
+            numbers = x[begin:end] if fixed is None else fixed.copy()
+            if dtype.kind != "f" and fixed is None:
                 numbers = np.clip(np.rint(numbers, dtype=np.float64), *_range_of(dtype))
             found[name] = numbers.astype(dtype, copy=False).reshape(shape)
         return found
@@ -178,7 +190,7 @@ class Remote(Problem):
         return delta
 
     def _pieces(self, arrays: Mapping[str, Any]) -> Iterator[tuple[_Tensor, np.ndarray]]:
-        """Yield the numbers of each array, once all are known to be those of a model."""
+        """Yield the numbers of each array of x, once all are known to be those of a model."""
         names = [tensor.name for tensor in self.tensors]
         if arrays.keys() != set(names):
             other = sorted(arrays.keys() ^ set(names))[0]
@@ -191,7 +203,8 @@ class Remote(Problem):
                     f"{tensor.name!r} must hold real numbers of shape {tensor.shape}, got "
                     f"{array.dtype} of shape {array.shape}."
                 )
-            yield tensor, array.reshape(-1)
+            if tensor.fixed is None:
+                yield tensor, array.reshape(-1)
 
     def gradient(
         self, x: np.ndarray, worker: int, draw: int = 0, rng: np.random.Generator | None = None
@@ -249,12 +262,14 @@ class Remote(Problem):
             metrics[:, column] = self.measured(x[:, column].copy())
 
 
-def read_start(folder: Path) -> dict[str, np.ndarray]:
-    """Read the model with which a run began, its arrays in their order."""
+def read_start(folder: Path) -> tuple[dict[str, np.ndarray], list[str]]:
+    """Read the model with which a run began: its arrays in their order, and which are fixed."""
     if not (folder / _START).exists():
         raise AsgradError(f"{folder} holds no run of ag.Flower; nothing to resume or to replay.")
     arrays = read_arrays(folder / _START)
-    return {name.partition(".")[2]: arrays[name] for name in sorted(arrays)}
+    names = {stored: stored.partition(".") for stored in sorted(arrays)}
+    fixed = [name for place, _, name in names.values() if place.endswith(_FIXED)]
+    return {name: arrays[stored] for stored, (_, _, name) in names.items()}, fixed
 
 
 def _largest_whole(arrays: Mapping[str, np.ndarray]) -> int:

@@ -16,8 +16,8 @@ from typing import Any
 
 from asgrad.errors import in_one_line
 
-_PATIENCE = 1.0  # seconds after which another thread pulls beside one that has not come back
-_MOST_SWEEPS = 8
+_PATIENCE = 1.0  # seconds after which another thread calls beside one that has not come back
+_MOST_AT_ONCE = 8  # pushes, and sweeps for replies
 _CALLS = 32  # about, in which all replies are asked for
 _NODES_EVERY = 2.0  # seconds
 _MOST_FAILURES = 5  # calls that fail one after the other, before the grid is given up,
@@ -61,7 +61,7 @@ class Mail:
         self._changing = threading.Lock()
         self._closed = threading.Event()
         for work in (self._push, self._pull, self._look):
-            threading.Thread(target=work, daemon=True, name="asgrad-mail").start()
+            _started("asgrad-mail", work)
 
     def send(
         self, write: Callable[[], Any], take: Take, sent: Callable[[], None] = lambda: None
@@ -95,22 +95,33 @@ class Mail:
         return found
 
     def _push(self) -> None:
-        """Send one message after the other."""
-        while (item := self._outbox.get()) is not None and not self._closed.is_set():
-            write, take, sent = item
+        """Have one message after the other sent; one that hangs is left behind."""
+        pushes: list[threading.Thread] = []
+        while (item := self._outbox.get()) is not None:
+            while len(pushes := [push for push in pushes if push.is_alive()]) == _MOST_AT_ONCE:
+                if self._closed.wait(_AGAIN):
+                    return
+            if self._closed.is_set():
+                return
+            write, *told = item
             message = write()
             if message is None:  # nobody wants it any more
                 continue
-            end = time.monotonic() + _LEAST_OUTAGE
-            while (ids := self._ask(self._grid.push_messages, [message])) is None:
-                if time.monotonic() > end or self._closed.wait(_AGAIN):
-                    break
-            if ids and ids[0]:
-                sent()
-                with self._changing:
-                    self._open[str(ids[0])] = take
-            else:
-                take("the grid did not take the message: its node is gone, or it is too large")
+            pushes.append(_started("asgrad-push", self._hand_over, message, *told))
+            pushes[-1].join(_PATIENCE)
+
+    def _hand_over(self, message: Any, take: Take, sent: Callable[[], None]) -> None:
+        """Give Flower a message."""
+        end = time.monotonic() + _LEAST_OUTAGE
+        while (ids := self._ask(self._grid.push_messages, [message])) is None:
+            if time.monotonic() > end or self._closed.wait(_AGAIN):
+                break
+        if ids and ids[0]:
+            sent()
+            with self._changing:
+                self._open[str(ids[0])] = take
+        else:
+            take("the grid did not take the message: its node is gone, or it is too large")
 
     def _pull(self) -> None:
         """Have looked for replies now and then, whatever has become of the looks before."""
@@ -119,11 +130,10 @@ class Mail:
         while not self._closed.wait(self._pause()):
             is_busy = sweeps and sweeps[-1].is_alive() and time.monotonic() - began < _PATIENCE
             sweeps = [sweep for sweep in sweeps if sweep.is_alive()]
-            if is_busy or len(sweeps) == _MOST_SWEEPS:
+            if is_busy or len(sweeps) == _MOST_AT_ONCE:
                 continue
             began = time.monotonic()
-            sweeps.append(threading.Thread(target=self._sweep, daemon=True, name="asgrad-pull"))
-            sweeps[-1].start()
+            sweeps.append(_started("asgrad-pull", self._sweep))
 
     def _sweep(self) -> None:
         """Ask for all replies, in several calls: one that hangs holds up no others than its own.
@@ -155,6 +165,13 @@ class Mail:
             if nodes is not None:
                 self._hear(heartbeats.missed(nodes, asked, time.monotonic()))
             self._closed.wait(_NODES_EVERY)
+
+
+def _started(name: str, work: Callable[..., None], *arguments: Any) -> threading.Thread:
+    """Return a thread that is at work, and for which the process does not wait."""
+    thread = threading.Thread(target=work, args=arguments, daemon=True, name=name)
+    thread.start()
+    return thread
 
 
 class Heartbeats:
