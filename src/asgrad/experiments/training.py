@@ -355,6 +355,7 @@ def _written(
                 "gradient_norm": training.gradient_norm,
                 "accuracy": training.accuracy,
                 "test_loss": training.test_loss,
+                **{f"own.{name}": column for name, column in training.metrics.items()},
             },
         )
         write_arrays(folder / MODEL, {"model": training.model})

@@ -44,6 +44,7 @@ from asgrad.files import (
     write_text,
 )
 from asgrad.problems.fingerprint import difference
+from asgrad.training.evaluation import as_arrays
 from asgrad.training.journal import EVENTS, SAID, Part
 from asgrad.training.snapshot import Snapshot
 
@@ -307,8 +308,7 @@ class Keeper:
     ) -> None:
         """Write a checkpoint and remove the oldest."""
         arrays = state.arrays()  # first of all: the run has to spare what is not copied yet
-        # There may be as many as seconds: as JSON they would hold up the run.
-        arrays["evaluations"] = np.array(facts.pop("evaluations"), np.float64).reshape(-1, 6)
+        arrays |= as_arrays(facts.pop("evaluations"), facts.pop("metrics", {}))
         segments = self._segments.write(journal)
         self._digests[str(step)] = digest(arrays["models"][-1])
         with new_folder(

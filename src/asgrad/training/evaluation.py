@@ -7,12 +7,12 @@ import math
 import queue
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import numpy as np
 
-from asgrad.errors import AsgradError, KindError
+from asgrad.errors import AsgradError, KindError, as_number, shown
 from asgrad.numerics.lanes import BLOW_UP
 from asgrad.problems.base import CompiledProblem, Problem
 from asgrad.problems.remote import Remote
@@ -25,7 +25,12 @@ Evaluation = tuple[int, float, float, float, float, float]
 """Step, time, f, ‖∇f‖, accuracy, loss on test rows."""
 
 OnEvaluation = Callable[..., Any]
-"""Called with what it has parameters for, see `taking_all`. True ends the run."""
+"""Called with what it has parameters for, see `taking_all`. True ends the run; numbers by name are
+kept, see `metrics_in`."""
+
+Metrics = dict[str, dict[int, float]]
+"""What a user has measured: by name, and by the number of the evaluation."""
+_STOP, _METRIC = "stop", "metric."
 
 
 class Evaluator:
@@ -55,6 +60,7 @@ class Evaluator:
         beside: bool = True,
     ):
         self.done, self._n_before = done, len(done)
+        self.metrics: Metrics = {}
         self.beside, self._asked, self._rests_until = beside, False, -math.inf
         self.stopped = False
         """Whether `tell` has asked for the run to end."""
@@ -97,6 +103,16 @@ class Evaluator:
         columns = {name: column.copy() for name, column in zip(names, table.T, strict=True)}
         return columns | {"steps": columns["steps"].astype(np.int64)}
 
+    def own_columns(self) -> dict[str, np.ndarray]:
+        """Return what a user has measured, by name, of all evaluations; NaN where nothing was."""
+        return columns_of(self.metrics, len(self.done))
+
+    def so_far(self) -> dict[str, Any]:
+        """Return what a checkpoint keeps, while evaluations go on."""
+        done = list(self.done)
+        metrics = {name: found.copy() for name, found in self.metrics.copy().items()}
+        return {"evaluations": done, "metrics": metrics}
+
     def blown_up(self) -> bool:
         """Say whether an evaluation has seen the run diverge, by the rule of `replay`."""
         if not self.done:
@@ -135,7 +151,53 @@ class Evaluator:
             if self._tell:
                 with holding_up(self._problem.undisturbed()):
                     said = self._tell(*self.done[-1], x[:, 0])
-                self.stopped = self.stopped or _is_true(said)
+                for name, number in metrics_in(said).items():
+                    self.metrics.setdefault(name, {})[len(self.done) - 1] = number
+                stops = said.get(_STOP) if isinstance(said, Mapping) else said
+                self.stopped = self.stopped or _is_true(stops)
+
+
+def metrics_in(said: Any) -> dict[str, float]:
+    """Return the numbers by name that a callback returned, if it did; "stop" is none of them.
+
+    Raises
+    ------
+    KindError
+        If they are something else.
+    """
+    found = {}
+    for name, value in said.items() if isinstance(said, Mapping) else ():
+        if not isinstance(name, str):
+            raise KindError(
+                f"train: what on_evaluation returns must be named by texts, got {shown(name)}."
+            )
+        if name != _STOP:
+            number = value.detach() if hasattr(value, "detach") else value
+            found[name] = as_number("train", f"the {name} that on_evaluation returns", number)
+    return found
+
+
+def columns_of(metrics: Metrics, n_evaluations: int) -> dict[str, np.ndarray]:
+    """Return each metric as an array over so many evaluations."""
+    return {
+        name: np.array([found.get(i, math.nan) for i in range(n_evaluations)])
+        for name, found in metrics.items()
+    }
+
+
+def as_arrays(evaluations: list[Evaluation], metrics: Metrics) -> dict[str, np.ndarray]:
+    """Return what `Evaluator.so_far` does as arrays: there may be as many as a run has seconds."""
+    own = columns_of(metrics, len(evaluations))
+    table = np.array(evaluations, np.float64).reshape(-1, 6)
+    return {"evaluations": table} | {_METRIC + name: column for name, column in own.items()}
+
+
+def taken_from(arrays: dict[str, np.ndarray]) -> tuple[list[Evaluation], Metrics]:
+    """Return what `as_arrays` was given, and remove it from the arrays."""
+    done = [(int(step), *numbers) for step, *numbers in arrays.pop("evaluations").tolist()]
+    names = [name for name in arrays if name.startswith(_METRIC)]
+    own = {name.removeprefix(_METRIC): dict(enumerate(arrays.pop(name).tolist())) for name in names}
+    return done, own
 
 
 def _is_true(said: Any) -> bool:
@@ -203,10 +265,14 @@ def taking_all(tell: OnEvaluation | None) -> OnEvaluation | None:
     return tell_all
 
 
-def followed_by(note: Callable[..., None], tell: OnEvaluation | None) -> OnEvaluation:
+def followed_by(
+    note: Callable[..., None],
+    tell: OnEvaluation | None,
+    hear: Callable[[int, Any], None] = lambda step, said: None,
+) -> OnEvaluation:
     """Return a callback that gives `note` an `Evaluation`, and `tell` that and the model.
 
-    It returns what `tell` does, which is called as `taking_all` says.
+    It returns what `tell` does, which is called as `taking_all` says; `hear` is told of that.
     """
     tell_all = taking_all(tell)
 
@@ -216,7 +282,9 @@ def followed_by(note: Callable[..., None], tell: OnEvaluation | None) -> OnEvalu
     ) -> Any:  # fmt: skip
         found = step, now, loss, norm, accuracy, test_loss
         note(*found)
-        return tell_all(*found, model) if tell_all else None
+        said = tell_all(*found, model) if tell_all else None
+        hear(step, said)
+        return said
 
     return both
 

@@ -332,8 +332,8 @@ class Live:
         """Have a checkpoint written."""
         if self.keeper:
             self.facts.elapsed, self.facts.workers = now, self.session.state()
-            facts: dict[str, Any] = {**vars(self.facts), "evaluations": self.evaluator.done}
-            facts = {name: list(v) if isinstance(v, list) else v for name, v in facts.items()}
+            facts: dict[str, Any] = {**vars(self.facts), **self.evaluator.so_far()}
+            facts["failures"] = list(self.facts.failures)
             state, memories = self.server.snapshot(), self.session.memories()
             if memories is not None:
                 state.kept["memories"] = memories

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from asgrad.errors import AsgradError, in_one_line, mention
-from asgrad.training.evaluation import OnEvaluation, followed_by
+from asgrad.training.evaluation import OnEvaluation, followed_by, metrics_in
 
 __all__ = ["logged"]
 
@@ -25,7 +25,8 @@ def logged(
     """Give an `on_evaluation` for `train` that logs to a folder and calls the one given here.
 
     Logged at every evaluation: loss, gradient norm, accuracy and test loss, what there is of them,
-    and steps a second since the one before. Without tensorboard it is the one given here.
+    steps a second since the one before, and the numbers that the one given here returns by name.
+    Without tensorboard it is that itself.
 
     Raises
     ------
@@ -50,7 +51,11 @@ def logged(
         before[:] = step, now
         file.write(step, numbers)
 
-    yield followed_by(log, on_evaluation)
+    def log_own(step: int, said: Any) -> None:
+        if numbers := metrics_in(said):
+            file.write(step, numbers)
+
+    yield followed_by(log, on_evaluation, log_own)
 
 
 class _File:

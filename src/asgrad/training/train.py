@@ -42,10 +42,12 @@ from asgrad.training.checkpoint import (
 from asgrad.training.evaluation import (
     Evaluation,
     Evaluator,
+    Metrics,
     OnEvaluation,
     check_beginning,
     check_target,
     in_words,
+    taken_from,
 )
 from asgrad.training.journal import EVENTS, Part
 from asgrad.training.live import Facts, Live, ctrl_c_ends
@@ -84,6 +86,9 @@ class Training:
         Gradients refused because they held NaN or infinity.
     settings : dict
         What the numbers follow from, by name, as checkpoints have it.
+    metrics : dict of str to numpy.ndarray
+        What `on_evaluation` has returned by name, each of shape (n_evaluations,); NaN where it has
+        not.
     """
 
     trace: Trace
@@ -99,6 +104,7 @@ class Training:
     failures: list[str] = field(default_factory=list)
     n_refused: int = 0
     settings: dict[str, Any] = field(default_factory=dict)
+    metrics: dict[str, np.ndarray] = field(default_factory=dict)
 
     def __repr__(self) -> str:
         """What it is, in one line."""
@@ -185,8 +191,9 @@ def train(
     on_evaluation : callable, optional
         Called from the evaluating thread with what it has parameters for: `step`, `time`, `loss`,
         `gradient_norm`, `accuracy`, `test_loss` and `model`, of shape (dim,). The run ends if it
-        returns True, see `EarlyStop`. What a callback raises ends the run, and is raised here once
-        the run is saved.
+        returns True, see `EarlyStop`. It may return a dict of numbers instead, which are kept as
+        `metrics`, in checkpoints too; there `"stop": True` ends the run. What a callback raises
+        ends the run, and is raised here once the run is saved.
 
     Returns
     -------
@@ -275,6 +282,7 @@ def train(
         failures=earlier.facts.failures,
         n_refused=earlier.facts.n_refused,
         settings=earlier.settings,
+        metrics=evaluator.own_columns(),
         **evaluator.columns(),
     )
 
@@ -323,6 +331,7 @@ def _without_server(
         failures=run.failures + (keeper.failures if keeper else []),
         n_refused=run.team.n_refused,
         settings=earlier.settings,
+        metrics=evaluator.own_columns(),
         **evaluator.columns(),
     )
 
@@ -372,6 +381,7 @@ class _Earlier(NamedTuple):
     settings: dict[str, Any]
     facts: Facts
     done: list[Evaluation]
+    metrics: Metrics
     digests: dict[str, str]
     segments: list[list[Any]]
     state: dict[str, np.ndarray]
@@ -390,6 +400,7 @@ class _Earlier(NamedTuple):
         """
         check_beginning(problem, dtype, x0, self.done)
         evaluator = Evaluator(problem, dtype, self.done, tell, never=never, beside=beside)
+        evaluator.metrics = self.metrics
         if resume and not self.done:
             evaluator.ask(0, 0.0, Snapshot({"models": [x0.astype(dtype).reshape(-1, 1)]}, {}, []))
         return evaluator
@@ -418,12 +429,12 @@ def _before(
                 f"train: {checkpoints.folder} holds the checkpoints of another run; resume it, or "
                 "choose another folder."
             )
-        return _Earlier(settings, Facts(0.0, 0, 0, []), [], {}, [], {}, [])
+        return _Earlier(settings, Facts(0.0, 0, 0, []), [], {}, {}, [], {}, [])
     if checkpoints is None:
         raise AsgradError("train: to resume, say from which checkpoints: Checkpoints(folder).")
     state, parts, head = load_newest(checkpoints.folder, settings, events)
     facts = head["facts"]
-    done = [(int(step), *numbers) for step, *numbers in state.pop("evaluations").tolist()]
+    measured = taken_from(state)
     digests = facts.pop("digests")
     settings = head["settings"] | settings
-    return _Earlier(settings, Facts(**facts), done, digests, head["journal"], state, parts)
+    return _Earlier(settings, Facts(**facts), *measured, digests, head["journal"], state, parts)

@@ -115,7 +115,7 @@ class Watched(ABC):
         team = self.team
         facts = Facts(now, team.n_arrived, team.n_refused, list(self.failures))
         journal = [Part.of(log, np.empty(0, SAID)) for log in team.logs]
-        seen = {"evaluations": list(evaluator.done)}
+        seen = evaluator.so_far()
         keeper.save(team.n_steps, Snapshot(team.state(), {}, []), journal, vars(facts) | seen)
 
     def _evaluate(self, evaluator: Evaluator, now: float) -> None:
