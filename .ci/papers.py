@@ -1,7 +1,8 @@
 """Copy verdicts and figures of reproduced papers into the docs: python .ci/papers.py RUN...
 
 RUN is a folder that `asgrad paper` wrote. In docs/papers/ its verdicts take the place of the table
-after the line `<!-- verdicts: NAME -->`, if there is one, and its figure that of NAME.png.
+after the line `<!-- verdicts: NAME -->`, if there is one, its summary.csv likewise after
+`<!-- summary: NAME -->`, and its figure that of NAME.png.
 """
 
 import csv
@@ -25,9 +26,17 @@ def table(run: Path) -> str:
     return "\n".join(lines) + "\n"
 
 
-def renewed(text: str, name: str, made: str) -> str:
+def summary(run: Path) -> str:
+    """Return a run's summary as a table: words in the first column, then numbers."""
+    with open(run / "summary.csv", encoding="utf-8") as file:
+        names, *rows = csv.reader(file)
+    cells = [[f"`{row[0]}`", *(f"{float(number):.3g}" for number in row[1:])] for row in rows]
+    return "".join(f"| {' | '.join(row)} |\n" for row in (names, ["---"] * len(names), *cells))
+
+
+def renewed(text: str, name: str, made: str, what: str = "verdicts") -> str:
     """Return a page with a run's table as it is now."""
-    mark = f"<!-- verdicts: {name} -->\n"
+    mark = f"<!-- {what}: {name} -->\n"
     return re.sub(rf"{re.escape(mark)}(\|.*\n)*", lambda _: mark + made, text)
 
 
@@ -37,4 +46,6 @@ if __name__ == "__main__":
         shutil.copyfile(run / "figures" / "paper.png", DOCS / f"{name}.png")
         for page in DOCS.glob("*.md"):
             text = page.read_text("utf-8")
+            if (run / "summary.csv").exists():
+                text = renewed(text, name, summary(run), "summary")
             page.write_text(renewed(text, name, table(run)), "utf-8")

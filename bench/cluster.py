@@ -6,6 +6,7 @@ import sys
 import time
 from collections.abc import Iterator
 from typing import Any
+from unittest import mock
 
 import numpy as np
 
@@ -91,11 +92,38 @@ def rates(dim: int, steps: int) -> tuple[float, float]:
     return loop, ours(dim, steps)
 
 
+def traffic(dim: int = 10_000_000, steps: int = 16) -> dict[str, object]:
+    """Count the bytes of the codes that come from actors; stage a link of 100 MB/s with as many."""
+    recipe, came, unpack = "pure+top-k:share=0.01", [], ag.encoders.TopK.unpack
+
+    def counted(self, code, *how):
+        came.append(len(code))
+        return unpack(self, code, *how)
+
+    start = np.random.default_rng(0).normal(size=dim)
+    with mock.patch.object(ag.encoders.TopK, "unpack", counted):
+        ag.train(
+            Half(dim), recipe, STEPSIZE, workers=ag.Ray(), steps=steps, x0=start,
+            evaluate_every=None,
+        )  # fmt: skip
+    sent, times = np.mean(came), f"fixed+links:bandwidth=1e8,size={start.nbytes}"
+    jobs = (ag.simulate(one, times, n_workers=1, steps=1).jobs for one in (recipe, "pure"))
+    coded, whole = (each.arrival_time[0] - each.finish_time[0] for each in jobs)
+    return {
+        "job": f"TopK 1 % on Ray, d = {dim}: bytes of a gradient, and their time at 100 MB/s",
+        "asgrad": f"{sent / 1e6:.1f} MB, {coded * 1e3:.0f} ms",
+        "plain": f"{start.nbytes / 1e6:.1f} MB, {whole * 1e3:.0f} ms",
+        "ratio": min(start.nbytes / sent, whole / coded),
+        "goal": 40.0,
+    }
+
+
 def run(path: str | None) -> Iterator[dict[str, object]]:
     """Alternate the two several times; the ratio is the median of the pairs' ratios."""
     import ray
 
     ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
+    yield traffic()
     for dim, steps, pairs, goal in (
         (300, 3000, 9, 1.2),
         (100_000, 1000, 3, 2.2),

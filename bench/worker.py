@@ -109,27 +109,6 @@ def quantisation(encoder: ag.encoders.Encoder, dtype: str) -> dict[str, object]:
     }
 
 
-def traffic(encoder: ag.encoders.Encoder) -> dict[str, object]:
-    """What a worker sends: the bytes of a code, and how long a link of 100 MB/s is at them."""
-    dim = 10 * DIM
-    fitted, out = encoder.fitted(dim), np.random.default_rng(0).normal(size=(dim, 1))
-    scratch, nothing = np.zeros(fitted.n_scratch(dim), np.int64), np.zeros((0, dim, 1))
-    type(fitted).kernel(fitted.parameters(), out, 0, 0, 0, nothing, scratch)
-    took = []
-    for recipe in (("pure", encoder), "pure"):
-        times = f"fixed+links:bandwidth=1e8,size={out.nbytes}"
-        trace = ag.simulate(recipe, times, n_workers=1, steps=1)
-        took.append(trace.jobs.arrival_time[0] - 1 - out.nbytes / 1e8)  # work, and the model
-    n_bytes = len(fitted.pack(out, scratch))
-    return {
-        "job": f"{encoder}, d = {dim}: bytes sent, at 100 MB/s",
-        "asgrad": f"{n_bytes / 1e6:.1f} MB, {took[0] * 1e3:.0f} ms",
-        "plain": f"{out.nbytes / 1e6:.1f} MB, {took[1] * 1e3:.0f} ms",
-        "ratio": min(out.nbytes / n_bytes, took[1] / took[0]),
-        "goal": 40.0,
-    }
-
-
 def run(path: str | None) -> Iterator[dict[str, object]]:
     """Measure."""
     digits = ag.problems.Softmax("digits", n_workers=4, batch=16)
@@ -141,6 +120,5 @@ def run(path: str | None) -> Iterator[dict[str, object]]:
     yield compression(ag.encoders.TopK(0.01, feedback=True), DIM, 8)
     yield compression(ag.encoders.TopK(0.01), 10 * DIM, 5)
     yield compression(ag.encoders.RandK(0.01), DIM, 8)
-    yield traffic(ag.encoders.TopK(0.01))
     for dtype in ("float64", "float32"):
         yield quantisation(ag.encoders.Quantize(4), dtype)

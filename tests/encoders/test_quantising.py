@@ -6,9 +6,6 @@ import math
 
 import numpy as np
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
-from hypothesis.extra.numpy import arrays
 
 import asgrad as ag
 from asgrad.encoders import QSGD, Natural, PowerSGD, Quantize, RandK, Sign, TopK
@@ -131,35 +128,8 @@ def test_zero_stays_and_what_blew_up_is_seen(encoder, dtype):
         np.testing.assert_array_equal(found[:, [0, 2]], wanted[:, [0, 2]])
 
 
-VECTORS = arrays(
-    np.float64,
-    st.integers(1, 12),
-    elements=st.sampled_from([0.0, 1.0, -1.0, 1 / 15, 1e-3, -0.5, 1e4])
-    | st.floats(-100, 100, allow_subnormal=False),
-)
 DECLARING = [*QUANTISING[:-1], PowerSGD(2, reuse=False), Quantize(4, bucket=4), QSGD(9),
              QSGD(2, feedback=True), TopK(k=1), RandK(k=1), RandK(k=1, unbiased=False)]  # fmt: skip
-
-
-@pytest.mark.parametrize("encoder", DECLARING, ids=str)
-@settings(max_examples=12, deadline=None, derandomize=True)
-@given(g=VECTORS)
-def test_declared_constants_hold(encoder, g):
-    """‖C(g) − g‖² <= γ ‖g‖², or ω ‖g‖², in the mean over draws; and E C(g) = g, where ω is given.
-
-    To within five standard errors, and what rounding and CGX's least unit add.
-    """
-    draws, dim = 60, g.size
-    found = np.array([encoded(encoder, g[:, None], draw)[:, 0] for draw in range(draws)])
-    errors = ((found - g) ** 2).sum(axis=1)
-    slack = 5 * errors.std() / math.sqrt(draws) + 1e-12 * (g @ g) + 1e-14
-    declared = [encoder.contraction(dim), encoder.variance(dim)]
-    assert not np.isnan(declared).all()
-    for bound in declared:
-        assert np.isnan(bound) or errors.mean() <= bound * (g @ g) + slack
-    if not math.isnan(omega := encoder.variance(dim)):
-        tolerance = 5 * math.sqrt(omega / draws) + 1e-12
-        assert np.linalg.norm(found.mean(axis=0) - g) <= tolerance * np.linalg.norm(g) + 1e-7
 
 
 @both_precisions

@@ -110,7 +110,7 @@ def test_what_stands_there_is_not_mixed_with_other_settings(tmp_path, refused):
 
 
 def test_other_images_may_be_named(tmp_path, refused):
-    """Those of CIFAR-10, of which B is not measured; where there are none, nothing is left."""
+    """Those of CIFAR-10, of which B is measured too; where there are none, nothing is left."""
     small = papers.ElasticCNN(steps=1, threads=1, shares=0.001, stepsizes=0.01, seeds=1)
     text = refused(lambda: papers.reproduce(small, data="nowhere", out=tmp_path / "run"))
     assert text.startswith("CIFAR-10: data must be a folder, got nowhere")
@@ -120,6 +120,10 @@ def test_other_images_may_be_named(tmp_path, refused):
         records.tofile(tmp_path / f"{name}.bin")
     done = papers.reproduce(small, data=str(tmp_path), out=tmp_path / "run")
     assert done.verdicts[-1].outcome == "cannot be judged"
+    assert [run["B"][-1] for run in done.found.of(seed=1)] == [0, 0, 0]  # at x_0
+    summary = (done.folder / "summary.csv").read_text().splitlines()
+    assert summary[0] == "recipe,threads,stepsize,accuracy,loss,B,steps a second"
+    assert [row.count(",1,0.01,") for row in summary[1:]] == [1, 1, 1]
     assert done.verdicts[0].claim.startswith("where 0.1% of")
     assert done.figure.is_file()
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+from functools import partial
+
 import numpy as np
 import pytest
 
@@ -39,4 +42,30 @@ def test_a_run_with_dropout_and_data_sets_of_unequal_size_replays(monkeypatch):
     run = ag.train(problem, "pure+private-momentum:0.5", 0.05, workers=workers, steps=60)
     assert not run.failures
     assert sizes == [500, 4500]
+    np.testing.assert_array_equal(ag.replay(run.trace, problem, 0.05).models[:, 0], run.model)
+
+
+@pytest.mark.soak
+def test_actors_open_their_own_data_and_send_codes_that_may_be_lost(tmp_path):
+    """Each leaves its process's number where it opens its data set."""
+
+    def opened(worker):
+        (tmp_path / f"{worker}.{os.getpid()}").touch()
+
+        class Noisy(torch.utils.data.Dataset):
+            def __len__(self):
+                return 50
+
+            def __getitem__(self, i):
+                return torch.randn(20) + i % 2 + worker, i % 2
+
+        return Noisy()
+
+    data = [partial(opened, worker) for worker in range(2)]
+    problem = TorchProblem(nn.Linear(20, 2), nn.functional.cross_entropy, data, batch=16)
+    recipe = "pure+top-k:share=0.2,feedback=true+drops:share=0.2,feedback=true"
+    run = ag.train(problem, recipe, 0.05, workers=ag.Ray(patience=600.0), steps=60)
+    assert not run.failures
+    elsewhere = [path for path in tmp_path.iterdir() if path.suffix != f".{os.getpid()}"]
+    assert sorted(path.stem for path in elsewhere) == ["0", "1"]
     np.testing.assert_array_equal(ag.replay(run.trace, problem, 0.05).models[:, 0], run.model)

@@ -129,6 +129,16 @@ class ElasticCNN(Timed):
         )
         return [*verdicts, as_well, self._explained(found)]
 
+    def table(self, found: Runs) -> list[dict[str, Any]]:
+        """Return a row for each recipe and number of threads: medians at its best stepsize."""
+        measures = {"accuracy": _accuracy, "loss": _loss, "B": _constant, "steps a second": speed}
+        return [
+            {"recipe": recipe, "threads": n, "stepsize": self._best(found, n, recipe)}
+            | {name: self._at_best(found, one, n, recipe) for name, one in measures.items()}
+            for recipe in self._recipes
+            for n in self.threads
+        ]
+
     def draw(self, found: Runs) -> Any:
         """Return loss by threads for every share, and below what else was measured."""
         from matplotlib.figure import Figure

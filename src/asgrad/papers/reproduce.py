@@ -6,7 +6,7 @@ import csv
 import io
 import shlex
 import tomllib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
@@ -150,11 +150,14 @@ def _timed(
     if not found.complete:
         return Reproduction(found, [], place, notes)
     verdicts = chosen.judge(found)
-    _write(place, partial(chosen.draw, found), settings, verdicts)
+    _write(place, partial(chosen.draw, found), settings, verdicts, chosen.table(found))
     return Reproduction(found, verdicts, place, notes)
 
 
-def _write(folder: Path, figure: Callable[[], Any], settings: str, verdicts: list[Verdict]) -> None:
+def _write(
+    folder: Path, figure: Callable[[], Any], settings: str, verdicts: list[Verdict],
+    summed_up: Sequence[dict[str, Any]] = (),
+) -> None:  # fmt: skip
     """Write what an experiment leaves beside its numbers."""
     try:
         path = folder / PAPER_FIGURE
@@ -163,6 +166,8 @@ def _write(folder: Path, figure: Callable[[], Any], settings: str, verdicts: lis
             path.write_bytes(image)
         write_text(folder / SETTINGS, settings)
         write_text(folder / VERDICTS, _table(verdicts))
+        if summed_up:
+            write_text(folder / "summary.csv", _csv(summed_up[0], map(dict.values, summed_up)))
     except OSError as error:
         raise cannot_write(str(folder), error) from error
 
@@ -181,8 +186,12 @@ def _settings(experiment: Experiment, data: str | None) -> str:
 
 def _table(verdicts: list[Verdict]) -> str:
     """Return verdicts as CSV."""
+    rows = ([each.claim, each.outcome, each.measured, each.rule] for each in verdicts)
+    return _csv(["claim", "verdict", "measured", "rule"], rows)
+
+
+def _csv(names: Iterable[str], rows: Iterable[Iterable[Any]]) -> str:
+    """Return a table as CSV."""
     text = io.StringIO()
-    rows = csv.writer(text, lineterminator="\n")
-    rows.writerow(["claim", "verdict", "measured", "rule"])
-    rows.writerows([each.claim, each.outcome, each.measured, each.rule] for each in verdicts)
+    csv.writer(text, lineterminator="\n").writerows([names, *rows])
     return text.getvalue()

@@ -82,6 +82,10 @@ class Timed(Experiment, ABC):
     def draw(self, found: Runs) -> Any:
         """Return a matplotlib figure."""
 
+    def table(self, found: Runs) -> list[dict[str, Any]]:
+        """Return rows of numbers by name that sum the runs up, if there are such."""
+        return []
+
 
 def run_case(problem: Problem, case: Case, **said: Any) -> tuple[Training, dict[str, Any]]:
     """Train as a case says; return the run, and what can be told of it in numbers.

@@ -1,0 +1,103 @@
+"""The constants that encoders declare, on random vectors and on those that are worst for them."""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from hypothesis.extra.numpy import arrays
+
+from asgrad.encoders import QSGD, Natural, PowerSGD, Quantize, RandK, Sign, TopK
+from coding import encoded
+
+DRAWS = 40
+SHARES = st.sampled_from([0.01, 0.1, 0.5, 1.0])
+BUCKETS = st.sampled_from([2, 3, 4, 8, 40, 1024])
+KINDS = {
+    "top-k": st.builds(TopK, share=SHARES),
+    "rand-k": st.builds(RandK, share=SHARES, unbiased=st.booleans()),
+    "sign": st.just(Sign()),
+    "qsgd": st.builds(QSGD, st.integers(1, 15), bucket=BUCKETS, feedback=st.booleans()),
+    "nearest": st.builds(Quantize, st.integers(6, 12), bucket=BUCKETS),
+    "few levels": st.builds(Quantize, st.integers(2, 4), bucket=st.integers(2, 8)),
+    "stochastic": st.builds(
+        Quantize, st.integers(1, 8), bucket=BUCKETS, rounding=st.just("stochastic")
+    ),
+    "natural": st.just(Natural()),
+    "power-sgd": st.builds(PowerSGD, st.integers(1, 3), reuse=st.just(False)),
+}
+
+
+def shaped(dim: int, seed: int, kind: str) -> np.ndarray:
+    """Vectors that are worst for some encoder, and ordinary ones."""
+    rng = np.random.default_rng(seed)
+    signs, spike = rng.choice([-1.0, 1.0], dim), np.eye(1, dim, rng.integers(dim))[0]
+    return {
+        "normal": rng.normal(size=dim),
+        "heavy tails": rng.standard_cauchy(dim),
+        "all alike": signs,
+        "one alone": spike,
+        "between powers": signs * 4 / 3,
+        "between levels": np.resize([1.0, -1.0, *[0.0] * int(rng.integers(1, 7))], dim),
+    }[kind]
+
+
+SHAPES = ["normal", "heavy tails", "all alike", "one alone", "between powers", "between levels"]
+NUMBERS = st.sampled_from([0.0, 1.0, -1.0, 1 / 15, 1e-3, 1e4]) | st.floats(-100, 100).filter(
+    lambda number: abs(number) > 1e-9
+)
+VECTORS = arrays(np.float64, st.integers(1, 12), elements=NUMBERS) | st.builds(
+    shaped, st.sampled_from([1, 2, 9, 64, 100, 1030]), st.integers(0, 99), st.sampled_from(SHAPES)
+)
+
+
+def errors_of(encoder, g: np.ndarray, draws: int) -> np.ndarray:
+    """(C(g) − g)/‖g‖ in so many draws, a row each."""
+    found = np.array([encoded(encoder, g[:, None], draw)[:, 0] for draw in range(draws)], float)
+    return (found - g) / (np.linalg.norm(g.astype(float)) or 1.0)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@settings(max_examples=60, deadline=None, derandomize=True)
+@given(data=st.data(), g=VECTORS, dtype=st.sampled_from([np.float64, np.float32]),
+       power=st.sampled_from([-40, 0, 30]))  # fmt: skip
+def test_declared_constants_hold(kind, data, g, dtype, power):
+    """‖C(g) − g‖² <= γ ‖g‖², or ω ‖g‖²: of each draw where it is called certain, else in the mean,
+    to within five standard errors; and E C(g) = g where ω is given, likewise.
+
+    What is rare may not come in so few draws, and then the error is not seen: it is at most 1/DRAWS
+    for a code that leaves out nearly everything nearly always.
+    """
+    encoder, g = data.draw(KINDS[kind]), (g * 2.0**power).astype(dtype)
+    errors = errors_of(encoder, g, 2 if encoder.is_certain else DRAWS)
+    squares, rounding = np.square(errors).sum(axis=1), 20 * np.finfo(dtype).eps
+    slack = 0 if encoder.is_certain else 5 * squares.std() / math.sqrt(DRAWS) + 5 / DRAWS
+    gamma, omega = encoder.contraction(g.size), encoder.variance(g.size)
+    assert not (math.isnan(gamma) and math.isnan(omega))
+    for bound in (gamma, omega):
+        assert not squares.mean() > bound + min(slack, 5 * bound) + rounding
+    assert not np.linalg.norm(errors.mean(axis=0)) > 5 * math.sqrt(omega / DRAWS) + rounding
+
+
+@pytest.mark.parametrize(
+    ("encoder", "worst", "constant"),
+    [
+        (TopK(k=4), np.ones(16), 1 - 4 / 16),
+        (RandK(k=4, unbiased=False), np.ones(16), 1 - 4 / 16),
+        (RandK(k=4), np.ones(16), 16 / 4 - 1),
+        (Sign(), np.eye(1, 16)[0], 1 - 1 / 16),
+        (Natural(), np.full(16, 4 / 3), 1 / 8),
+        (QSGD(2, bucket=None), np.ones(16), 1.0),  # each 1/4 of the norm: off by 1/4 either way
+    ],
+    ids=str,
+)
+def test_no_smaller_constant_would_hold(encoder, worst, constant):
+    """Each at its worst vector, by hand."""
+    assert np.nanmin([encoder.contraction(16), encoder.variance(16)]) >= constant - 1e-12
+    squares = np.square(errors_of(encoder, worst, 2000)).sum(axis=1)
+    assert squares.mean() == pytest.approx(constant, rel=0.02)
+    if not isinstance(encoder, QSGD):  # whose paper has a bound that is wider
+        assert np.nanmin([encoder.contraction(16), encoder.variance(16)]) == pytest.approx(constant)
