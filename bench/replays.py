@@ -110,12 +110,13 @@ def views() -> Iterator[dict[str, object]]:
                 ag.replay(trace, problem, 0.01, threads=1, prepared=ready, views=measures)
                 return (time.thread_time() - start) / N_GRADIENTS
 
-            without, measured = in_turns([lambda: seconds(False), lambda: seconds(True)], 12)
+            pairs = np.array([(seconds(False), seconds(True)) for _ in range(30)])
+            without, measured = np.median(pairs, axis=0)
             yield {
                 "job": f"replay {recipe}, {name}, how far views are",
                 "asgrad": f"{measured * 1e9:.0f} ns a step",
                 "plain": f"{without * 1e9:.0f} ns (not measured)",
-                "ratio": measured / without,
+                "ratio": float(np.median(pairs[:, 1] / pairs[:, 0])),
                 "goal": 1.15,
             }
 

@@ -57,12 +57,13 @@ def run(path: str | None) -> Iterator[dict[str, object]]:
             "goal": None,
         }
     for n_workers in (1_000, 10_000, 100_000):
-        rate = ours(n_workers, 2_000_000, False, "ringleader")
+        # So many that each worker has some rounds; Pure says what the caches alone do to a rate.
+        rate, pure = (ours(n_workers, 5_000_000, False, name) for name in ("ringleader", "pure"))
         yield {
             "job": f"simulate Ringleader, {n_workers} workers, exponential times, statistics only",
             "asgrad": f"{rate / 1e6:.2f} M jobs/s",
-            "plain": f"{loop / 1e6:.2f} M jobs/s (100 workers, Pure)",
-            "ratio": rate / loop,
+            "plain": f"{pure / 1e6:.2f} M jobs/s (asgrad, Pure)",
+            "ratio": rate / pure,
             "goal": None,
         }
     links = "links:latency=0.1,bandwidth=1e7,size=1e6"

@@ -265,10 +265,11 @@ class Books:
     def is_in_use(self) -> np.ndarray:
         """Return for every slot whether it holds a job whose story is not over."""
         used = np.ones(self.ledger.slots.size, bool)
-        slot = self.count("free")
+        links, free, slot = self.ledger.slots["link"].tolist(), [], self.count("free")
         while slot >= 0:
-            used[slot] = False
-            slot = int(self.ledger.slots["link"][slot])
+            free.append(slot)
+            slot = links[slot]
+        used[free] = False
         return used
 
 

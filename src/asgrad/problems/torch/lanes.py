@@ -17,7 +17,7 @@ from asgrad.problems.base import WHOLE, Problem, is_astray
 from asgrad.problems.torch.batch import Batch, each_tensor, tensors_of
 from asgrad.problems.torch.choice import FirstChoice
 from asgrad.problems.torch.evaluation import Evaluation
-from asgrad.problems.torch.learner import Learner, is_large
+from asgrad.problems.torch.learner import Learner, backward, is_large
 from asgrad.problems.torch.module import FlatModule, as_array, own_settings
 from asgrad.problems.torch.random import generators_seeded
 from asgrad.problems.torch.rows import Rows, Tensors, Tray
@@ -109,15 +109,15 @@ class ManyModels(Problem):
         if together == 1 or not self._gains_by_lanes(x[:, :together], int(worker)):
             self._gradients_one_by_one(x, int(worker), int(draw), seed, out)
             return
-        rng = np.random.default_rng(seed)
+        rng = self._generator(seed)
         try:
             with own_settings(self.device):
                 with self._seeded(rng):  # of a module that draws no lanes are computed together
                     batch = self._sample(int(worker), int(draw), rng)
                 for first in range(0, n_lanes, together):
                     lanes = slice(first, first + together)
-                    flats = self._flat(np.ascontiguousarray(x[:, lanes].T)).requires_grad_()
-                    self._module.sum_of_losses(flats, *batch).backward()
+                    flats = self._rows(x[:, lanes]).requires_grad_()
+                    backward(self._module.sum_of_losses(flats, *batch))
                     out[:, lanes] = as_array(flats.grad).T
         except Exception:  # no batching rule, or it only fits one by one, or one lane fails
             self._lanes_work = self._lanes_work and is_astray(x)
@@ -127,9 +127,8 @@ class ManyModels(Problem):
         self, x: np.ndarray, worker: int, draw: int, seed: int, out: np.ndarray
     ) -> None:
         """Compute the gradient lane by lane."""
-        others_draw = self._draws or self._augment is not None
         for lane in range(x.shape[1]):
-            rng: Any = np.random.default_rng(seed) if others_draw else FirstChoice(seed)
+            rng = self._generator(seed)
             try:
                 self._differentiate(x[:, lane], worker, draw, rng, out[:, lane])
             except AsgradError:
@@ -145,7 +144,7 @@ class ManyModels(Problem):
             if self._lanes_pay is None:
                 with own_settings(self.device):
                     batch = self._training.shard(worker, self._n_drawn(worker))
-                    flats = self._flat(np.ascontiguousarray(x.T))
+                    flats = self._rows(x)
                     on_cpu = self.device.type == "cpu"
                     self._lanes_pay = not on_cpu or lanes_pay(self._module, flats, batch)
             return self._lanes_pay
@@ -208,6 +207,11 @@ class ManyModels(Problem):
         """Return how many rows a stochastic gradient takes."""
         return self._training.n_drawn(worker, self.batch)
 
+    def _generator(self, seed: int) -> Any:
+        """Return the generator of one gradient, or what stands for it where it only picks rows."""
+        others_draw = self._draws or self._augment is not None
+        return np.random.default_rng(seed) if others_draw else FirstChoice(seed)
+
     def _seeded(self, rng: np.random.Generator) -> AbstractContextManager[None]:
         """Seed the global generators for one gradient, if something draws from them."""
         return generators_seeded(int(rng.integers(2**63))) if self._draws else nullcontext()
@@ -253,6 +257,12 @@ class ManyModels(Problem):
                 f"got {shown(made)}; one that changes inputs alone is to take (inputs, rng)."
             )
         return Batch(*made)
+
+    def _rows(self, x: np.ndarray) -> torch.Tensor:
+        """Return a copy of models, of shape (dim, n_lanes), with a row for each, on the device."""
+        rows = torch.empty(x.shape[::-1], dtype=getattr(torch, x.dtype.name))
+        rows.numpy()[:] = x.T
+        return rows.to(self.device)
 
     def _flat(self, x: np.ndarray) -> torch.Tensor:
         """Return a copy of x as a tensor on the device."""

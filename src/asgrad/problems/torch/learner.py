@@ -137,14 +137,14 @@ class Learner:
         one = self._one if not loss.shape and loss.dtype == self.dtype else torch.ones_like(loss)
         if self._slopes is not None:
             self._add_up_in(self._places)
-            _backward(loss, one)
+            backward(loss, one)
             out[:] = self._slopes
             return
         in_place = self._vector is self._numbers and out.flags.c_contiguous
         slopes = torch.from_numpy(out) if in_place else torch.empty_like(self._vector)
         try:
             self._add_up_in(self._pieces_of(slopes))
-            _backward(loss, one)
+            backward(loss, one)
         finally:
             self._forget_gradients()
         if not in_place:
@@ -176,6 +176,7 @@ def _address(x: np.ndarray) -> int:
     return int(x.__array_interface__["data"][0])
 
 
-def _backward(loss: torch.Tensor, one: torch.Tensor) -> None:
+def backward(loss: torch.Tensor, one: torch.Tensor | None = None) -> None:
     """Add the gradient of a loss to those that parameters have."""
+    one = torch.ones_like(loss) if one is None else one
     _ENGINE.run_backward((loss,), (one,), False, False, (), True, accumulate_grad=True)
