@@ -26,11 +26,16 @@ def table(run: Path) -> str:
     return "\n".join(lines) + "\n"
 
 
+def _three_digits(number: str) -> str:
+    """Return a number rounded; a thousand has no exponent."""
+    return format(float(f"{float(number):.3g}"), "g")
+
+
 def summary(run: Path) -> str:
     """Return a run's summary as a table: words in the first column, then numbers."""
     with open(run / "summary.csv", encoding="utf-8") as file:
         names, *rows = csv.reader(file)
-    cells = [[f"`{row[0]}`", *(f"{float(number):.3g}" for number in row[1:])] for row in rows]
+    cells = [[f"`{row[0]}`", *(_three_digits(number) for number in row[1:])] for row in rows]
     return "".join(f"| {' | '.join(row)} |\n" for row in (names, ["---"] * len(names), *cells))
 
 
