@@ -15,7 +15,7 @@ from numba import types
 
 from asgrad.corrections.base import correction_type
 from asgrad.eights import EIGHT
-from asgrad.encoders.base import encode_job, encoder_type, stray
+from asgrad.encoders.base import encode_job, encoder_type
 from asgrad.kernels import (
     Bound,
     BoundType,
@@ -26,9 +26,20 @@ from asgrad.kernels import (
     inlined,
     piece,
 )
-from asgrad.numerics.blocks import FOLLOWED_TABLE, Blocks
+from asgrad.numerics.blocks import Blocks
 from asgrad.numerics.plan import AGED, USED, Plan
-from asgrad.numerics.probes import LARGEST, LENGTH, MEAN, MODEL, NOISE
+from asgrad.numerics.probes import LENGTH
+from asgrad.numerics.views import (
+    follow,
+    follow_gradient,
+    follows_at_once,
+    has_one_view,
+    measure_view,
+    open_followed_entry,
+    step_measured,
+    take_largest,
+    view_of,
+)
 from asgrad.optimizers.base import optimizer_type
 from asgrad.problems.base import Packed, gradient_type
 from asgrad.recipes import Parts
@@ -38,13 +49,11 @@ from asgrad.stepsizes.base import FACTOR
 from asgrad.vectors import (
     add_scaled,
     copy_columns,
-    descend_measured,
     flattened,
     multiply,
     prefetch,
     set_zero,
     squares,
-    squares_apart,
 )
 from asgrad.work.base import add_up_gradients
 
@@ -138,17 +147,17 @@ def walk(calls, data, key, plan, rules, blocks, cursor):
         if rules.schedules:
             _set_stepsizes(calls, plan, rules, blocks, step)
         empty, largest_delay, n_used = True, 0, 0
-        at_once = rules.descends and _has_one_view(plan, blocks, step)
-        follows_at_once = _follows_at_once(plan, rules, blocks, step)
+        at_once = rules.descends and has_one_view(plan, blocks, step)
+        is_followed = follows_at_once(plan, rules, blocks, step)
         for row in range(plan.first_row[step], plan.first_row[step + 1]):
             if plan.computes[row] == AGED:
                 n_used += 1
-                _measure(plan, rules, blocks, step, row, n_used)
+                measure_view(plan, rules, blocks, step, row, n_used)
                 continue
             held = plan.entry[row] >= 0
             begins, ends = held and _begins(plan, step, row), held and _ends(plan, step, row)
             if begins and blocks.followed.shape[0] > 0:
-                _open_followed_entry(plan, blocks, row)
+                open_followed_entry(plan, blocks, row)
             if begins and not ends:
                 _open_entry(plan, blocks, row)
             # The first gradient of a step is computed where it will stand, which saves a copy.
@@ -156,8 +165,8 @@ def walk(calls, data, key, plan, rules, blocks, cursor):
             if plan.computes[row] == USED:
                 largest_delay = max(largest_delay, step - plan.read_step[row])
                 n_used += 1
-                if blocks.distances.shape[1] > 0 and not (at_once or follows_at_once):
-                    _measure(plan, rules, blocks, step, row, n_used)
+                if blocks.distances.shape[1] > 0 and not (at_once or is_followed):
+                    measure_view(plan, rules, blocks, step, row, n_used)
             computed = False
             if plan.computes[row] != 0:
                 computed = _compute(calls, data, key, plan, rules, blocks, step, row, g)
@@ -179,12 +188,12 @@ def walk(calls, data, key, plan, rules, blocks, cursor):
             calls.encoder(rules.encoder, d, -1, step, key, nothing, blocks.encoder_scratch)
         x_next = blocks.models[plan.slot[step + 1]]
         if at_once:
-            _descend_measured(plan, blocks, step, d, x, x_next)
+            step_measured(plan, blocks, step, d, x, x_next)
             cursor[STEP] = step + 1
             continue
         if blocks.distances.shape[1] > 0 and blocks.followed.shape[0] == 0:
             squares(d, blocks.distance_sums)
-            _take_largest(blocks.distance_sums, blocks.distances[LENGTH, step])
+            take_largest(blocks.distance_sums, blocks.distances[LENGTH, step])
         if rules.weight_decay > 0:
             _decay(rules, blocks, d, x, x_next)
             d, x = d if rules.decoupled else blocks.gradient, x_next
@@ -192,7 +201,7 @@ def walk(calls, data, key, plan, rules, blocks, cursor):
             rules.optimizer, blocks.runs, step, largest_delay, d, blocks.optimizer_memory, x, x_next
         )
         if blocks.followed.shape[0] > 0:
-            _follow(plan, rules, blocks, x_next, step)
+            follow(plan, rules, blocks, x_next, step)
         cursor[STEP] = step + 1
 
 
@@ -228,129 +237,6 @@ def _decay(rules, blocks, d, x, x_new):
     blocks.shares[0] = rules.weight_decay
     for begin, end in rules.decayed:
         add_scaled(blocks.gradient[begin:end], blocks.shares[:1], x[begin:end])
-
-
-@piece
-def _has_one_view(plan, blocks, step):
-    """Say whether a step's views are measured, and there is one, of another model: then that can be
-    done in the same pass as a plain step."""
-    row = plan.first_row[step]
-    is_alone = plan.first_row[step + 1] - row == 1 and plan.computes[row] == USED
-    measured = blocks.distances.shape[1] > 0 and blocks.distance_sums.size == EIGHT
-    return measured and is_alone and plan.read_step[row] != step
-
-
-@piece
-def _descend_measured(plan, blocks, step, d, x, x_next):
-    """Take a plain step, and note how far the view of its one gradient was, and how long d is."""
-    view = blocks.models[plan.slot[plan.read_step[plan.first_row[step]]]]
-    mean, sums = blocks.distances[MEAN, step], blocks.distance_sums
-    descend_measured(x, blocks.runs, d, view, x_next, mean, sums)
-    _take_largest(mean, blocks.distances[LARGEST, step])
-    _take_largest(sums, blocks.distances[LENGTH, step])
-
-
-@piece
-def _measure(plan, rules, blocks, step, row, n_used):
-    """Note how far the model is from a row's view, the n-th that is measured at a step.
-
-    For every lane the largest ‖x − view‖² so far, and the mean. Where gradients are encoded x̃ is
-    what moves, see `Blocks.followed`.
-    """
-    sums, means = blocks.distance_sums, blocks.distances[MEAN, step]
-    x_read = blocks.models[plan.slot[plan.read_step[row]]]
-    view = _view(plan, rules, blocks, row, x_read, blocks.local[0])
-    if blocks.followed.shape[0] > 0:
-        squares_apart(blocks.followed[0], view, sums)
-    elif plan.read_step[row] != step or rules.strays != 0:
-        squares_apart(blocks.models[plan.slot[step]], view, sums)
-    else:
-        sums[:] = 0.0
-    for lane in range(means.size):
-        means[lane] += (sums[lane] - means[lane]) / n_used
-    _take_largest(sums, blocks.distances[LARGEST, step])
-
-
-@inlined
-def _take_largest(sums, found):
-    """found = max(found, sum), lane by lane."""
-    for lane in range(found.size):
-        found[lane] = max(found[lane], sums[lane])
-
-
-@piece
-def _follow(plan, rules, blocks, x, step):
-    """x̃ −= γ d, d the sum of the step's gradients as they were computed; note how far x is from x̃.
-
-    With momentum by as much as they bring in the end.
-
-    Workers with models of their own remember their last gradients: it is noted how far d is.
-    """
-    followed, d, sums = blocks.followed[0], blocks.followed[1], blocks.distance_sums
-    if rules.strays != 0:
-        for worker in range(blocks.encoder_memory.shape[0]):
-            squares_apart(blocks.encoder_memory[worker, 0], d, sums)
-            _take_largest(sums, blocks.distances[NOISE, step])
-    if blocks.table_weights.size > 0:
-        _add_followed_table(rules, blocks, step)
-    if not _follows_at_once(plan, rules, blocks, step):  # else it has moved already
-        for lane in range(blocks.scales.size):
-            blocks.scales[lane] = -np.float64(blocks.stepsizes[lane]) * rules.reach
-        add_scaled(followed, blocks.scales, d)
-        set_zero(d)
-    squares_apart(followed, x, sums)
-    _take_largest(sums, blocks.distances[MODEL, step])
-
-
-@piece
-def _follows_at_once(plan, rules, blocks, step):
-    """Say whether x̃ moves by a step's only gradient as soon as that is computed, in the pass in
-    which its view is measured."""
-    is_plain = rules.follows and blocks.followed.shape[0] == FOLLOWED_TABLE  # without a table
-    return is_plain and _has_one_view(plan, blocks, step) and plan.weight[plan.first_row[step]] == 1
-
-
-@piece
-def _follow_gradient(calls, plan, rules, blocks, step, row, g):
-    """Add a gradient, as it was computed, to what x̃ moves by; note how long its factor makes it."""
-    followed, sums = blocks.followed, blocks.distance_sums
-    if _follows_at_once(plan, rules, blocks, step):
-        _descend_measured(plan, blocks, step, g, followed[0], followed[0])
-        return
-    _set_scales(calls, rules, blocks, 1.0, step - plan.read_step[row])
-    squares(g, sums)
-    if plan.entry[row] >= 0:
-        add_scaled(followed[FOLLOWED_TABLE + 1 + plan.entry[row]], blocks.scales, g)
-    for lane in range(blocks.scales.size):
-        sums[lane] *= np.float64(blocks.scales[lane]) * blocks.scales[lane]
-        blocks.scales[lane] *= plan.weight[row]
-    add_scaled(followed[FOLLOWED_TABLE if plan.entry[row] >= 0 else 1], blocks.scales, g)
-    _take_largest(sums, blocks.distances[LENGTH, step])
-
-
-@piece
-def _open_followed_entry(plan, blocks, row):
-    """Give an entry of x̃'s table its new weight in the sum, or empty it; before `_open_entry`."""
-    entry, table = plan.entry[row], blocks.followed[FOLLOWED_TABLE:]
-    blocks.shares[0] = plan.keeps[row] * plan.weight[row] - blocks.table_weights[entry]
-    add_scaled(table[0], blocks.shares[:1], table[1 + entry])
-    if plan.keeps[row] == 0:
-        set_zero(table[1 + entry])
-
-
-@piece
-def _add_followed_table(rules, blocks, step):
-    """Add the sum of x̃'s table to what it moves by, and note how long that is."""
-    d, table, shares = blocks.followed[1], blocks.followed[FOLLOWED_TABLE:], blocks.shares
-    if step % rules.refresh == 0:
-        set_zero(table[0])
-        for entry in range(blocks.table_weights.size):
-            shares[0] = blocks.table_weights[entry]
-            add_scaled(table[0], shares[:1], table[1 + entry])
-    shares[0] = 1.0
-    add_scaled(d, shares[:1], table[0])
-    squares(d, blocks.distance_sums)
-    _take_largest(blocks.distance_sums, blocks.distances[LENGTH, step])
 
 
 @piece
@@ -455,7 +341,7 @@ def _compute(calls, data, key, plan, rules, blocks, step, row, g):
         _deliver(calls, data, key, plan, rules, blocks, step, row, g)
     if not needed:
         return False
-    if blocks.followed.shape[0] > 0 and not _follows_at_once(plan, rules, blocks, step):
+    if blocks.followed.shape[0] > 0 and not follows_at_once(plan, rules, blocks, step):
         _set_scales(calls, rules, blocks, weight, delay)  # they were working space meanwhile
     if rules.corrects:
         x_read = blocks.models[plan.slot[plan.read_step[row]]]
@@ -514,19 +400,6 @@ def _is_joined(plan, step, row, way):
 
 
 @piece
-def _view(plan, rules, blocks, row, x_read, own):
-    """Return the model at which the worker of a row computes: `x_read`, or `own`, made of that."""
-    worker = plan.worker[row]
-    if plan.fresh[row] != 0 and blocks.encoder_memory.shape[0] > 0:
-        for block in range(blocks.encoder_memory.shape[1]):
-            set_zero(blocks.encoder_memory[worker, block])
-    if rules.strays == 0:
-        return x_read
-    stray(own, x_read, blocks.stepsizes, rules.strays, blocks.encoder_memory[worker, 0])
-    return own
-
-
-@piece
 def _deliver(calls, data, key, plan, rules, blocks, step, row, g):
     """Write into `g` what the worker of a row delivered."""
     worker, draw = plan.worker[row], plan.draw[row]
@@ -534,13 +407,15 @@ def _deliver(calls, data, key, plan, rules, blocks, step, row, g):
     own = blocks.local[0]
     # Where it has been measured how far the worker's own model was, that stands there already.
     stands = rules.strays != 0 and blocks.distances.shape[1] > 0 and plan.computes[row] == USED
-    view = own if stands else _view(plan, rules, blocks, row, x_read, own)
+    view = own if stands else view_of(plan, rules, blocks, row, x_read, own)
     add_up_gradients(
         calls.gradient, data, view, worker, draw, plan.work[row], rules.local_stepsize, key, g,
         (blocks.local, blocks.scratch, blocks.picks),
     )  # fmt: skip
     if blocks.followed.shape[0] > 0 and plan.computes[row] == USED:
-        _follow_gradient(calls, plan, rules, blocks, step, row, g)
+        if not follows_at_once(plan, rules, blocks, step):
+            _set_scales(calls, rules, blocks, 1.0, step - plan.read_step[row])
+        follow_gradient(plan, rules, blocks, step, row, g)
     if not rules.encodes:
         return
     # Where nothing is remembered, any memory without blocks will do.
