@@ -184,6 +184,23 @@ def local_steps(part: Any) -> Callable[[np.ndarray, Take], np.ndarray]:
     return delivered
 
 
+def local_adam(part: Any) -> Callable[[np.ndarray, Take], np.ndarray]:
+    """(y_0 − y_Q)/η after Q steps of AdamW, as Loshchilov and Hutter write it."""
+
+    def deliver(x: np.ndarray, take: Take) -> np.ndarray:
+        y, m, v = x, 0.0, 0.0
+        for t in range(1, np.atleast_1d(part.n)[0] + 1):
+            g = take(y)
+            m = part.momentum * m + (1 - part.momentum) * g
+            v = part.decay * v + (1 - part.decay) * g**2
+            root = np.sqrt(v / (1 - part.decay**t)) + part.epsilon
+            y = y * (1 - part.stepsize * part.weight_decay)
+            y = y - part.stepsize * m / (1 - part.momentum**t) / root
+        return (x - y) / part.stepsize
+
+    return deliver
+
+
 def top_k(part: Any) -> Callable[[np.ndarray, Take], np.ndarray]:
     """The K largest of a = g + e; e = a less those, with feedback."""
     error: Any = 0.0
@@ -334,6 +351,9 @@ ROWS: dict[str, Row] = {
     "step-decay": Row(
         ("length=9,factor=0.5", "length=8,warm_up=5"),
         moves=lambda part: Scheduled(warmed(part, lambda t: part.factor ** (t // part.length))),
+    ),
+    "local-adam": Row(
+        ("n=3,stepsize=0.1,weight_decay=0.2", "n=1/3/2/5,stepsize=0.05,momentum=0.5"), local_adam
     ),
     "accumulation": Row(
         ("n=3", "n=3/1/2/5"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import weakref
 from functools import partial
 
@@ -101,6 +102,29 @@ def test_weights_may_decay_without_biases(decoupled, one_thread):
     flat = nn.utils.parameters_to_vector(module.parameters()).detach().numpy()
     np.testing.assert_allclose(run.model, flat, rtol=1e-4, atol=1e-5)
     np.testing.assert_array_equal(ag.replay(run.trace, problem, 0.01).models[:, 0], run.model)
+
+
+def test_a_round_of_diloco_is_pytorchs():
+    """Four steps of a new AdamW, and Nesterov's momentum over what they come to, three times."""
+    torch.manual_seed(0)
+    module, rows = nn.Linear(3, 2).double(), torch.randn(20, 3, dtype=torch.float64)
+    data, loss = (rows, rows[:, :2] ** 2), nn.MSELoss()
+    problem = TorchProblem(module, loss, data, n_workers=1)
+    recipe = "pure+local-adam:n=4,stepsize=0.01,weight_decay=0.1+nesterov:0.9"
+    run = ag.train(problem, recipe, 0.7 * 0.01, steps=3, evaluate_every=None)
+    outer = torch.optim.SGD(module.parameters(), lr=0.7, momentum=0.9, nesterov=True)
+    for _ in range(3):
+        local = copy.deepcopy(module)
+        inner = torch.optim.AdamW(local.parameters(), lr=0.01, weight_decay=0.1)
+        for _ in range(4):
+            inner.zero_grad()
+            loss(local(data[0]), data[1]).backward()
+            inner.step()
+        for part, moved in zip(module.parameters(), local.parameters(), strict=True):
+            part.grad = (part - moved).detach()
+        outer.step()
+    wanted = nn.utils.parameters_to_vector(module.parameters()).detach()
+    np.testing.assert_allclose(run.model, wanted, rtol=1e-10)
 
 
 def test_a_vector_has_no_matrices_to_decay(refused):

@@ -14,6 +14,7 @@ from asgrad.recipes import Parts
 from asgrad.registry import label
 from asgrad.stepsizes import Constant
 from asgrad.vectors import aligned, space_of_squares
+from asgrad.work.base import n_local_blocks
 
 FOLLOWED_TABLE = 2
 """Where in `Blocks.followed` the table's sum stands, and behind it the entries."""
@@ -99,7 +100,7 @@ def new_blocks(
     dim, lanes = problem.dim, stepsizes.size
     n_floats, n_picks = problem.workspace(lanes)
     n_corrected, n_optimized = _remembered(problem, parts)
-    n_encoded = n_remembered(parts.encoder)
+    n_encoded, n_local = n_remembered(parts.encoder), _n_local(parts, local)
     return Blocks(
         gammas=stepsizes.astype(dtype),
         stepsizes=stepsizes.astype(dtype),
@@ -115,7 +116,7 @@ def new_blocks(
         encoder_memory=aligned(
             (problem.n_workers if n_encoded else 0, n_encoded, dim, lanes), dtype
         ),
-        local=aligned((2, dim if local or strays_of(parts.encoder) else 1, lanes), dtype),
+        local=aligned((n_local or 2, dim if n_local else 1, lanes), dtype),
         correction_memory=aligned((n_corrected, dim, lanes), dtype),
         optimizer_memory=aligned((n_optimized, dim, lanes), dtype),
         followed=aligned((follows * _n_followed(n_entries), dim, lanes), dtype),
@@ -143,7 +144,7 @@ def bytes_of_blocks(
     """Return how many bytes `new_blocks` takes, and evaluations beside it, nearly."""
     n_blocks = n_slots + 2 + n_entries + (n_entries > 0)  # gradient, direction; the table's sum
     n_blocks += sum(_remembered(problem, parts)) + gathers(parts) + follows * _n_followed(n_entries)
-    n_blocks += 2 * (local or strays_of(parts.encoder) > 0)
+    n_blocks += _n_local(parts, local)
     n_blocks += problem.n_workers * n_remembered(parts.encoder)
     columns = columns_of(problem.dim, n_lanes)
     n_floats, n_picks = problem.workspace(columns)
@@ -174,6 +175,11 @@ def is_followed(parts: Parts) -> bool:
     """Say whether x̃ has to be followed beside x, and can be: gradients are encoded, or there is
     momentum; and what each brings in the end depends on no other."""
     return parts.correction is None and isfinite(parts.reach) and not parts.is_direct
+
+
+def _n_local(parts: Parts, several: bool) -> int:
+    """Return how many blocks a worker needs for a model of its own."""
+    return n_local_blocks(parts.work, several or strays_of(parts.encoder) > 0)
 
 
 def _n_followed(n_entries: int) -> int:

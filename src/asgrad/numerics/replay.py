@@ -34,7 +34,7 @@ from asgrad.registry import label
 from asgrad.stepsizes import Constant
 from asgrad.streams import Purpose, stream_key
 from asgrad.trace import Trace
-from asgrad.work import Work
+from asgrad.work.base import Work, rule_of
 
 _LANES_A_BLOCK = 32
 
@@ -297,7 +297,7 @@ def rules_of(parts: Parts, run: Mapping[str, float], problem: Problem) -> Rules:
         twice=parts.encoder is not None and parts.encoder.twice,
         strays=strays_of(encoder),
         reach=parts.reach,
-        local_stepsize=parts.work.local_stepsize if parts.work else 0.0,
+        work=rule_of(parts.work),
         descends=parts.optimizer == SGD() and not (is_followed(parts) or strays_of(encoder)),
         follows=parts.reach == 1 and parts.stepsize == Constant() and not strays_of(encoder),
         refresh=refresh_after(problem.n_workers),

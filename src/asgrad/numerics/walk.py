@@ -103,8 +103,8 @@ class Rules(NamedTuple):
     """How far workers go on by themselves, see `Encoder.strays`."""
     reach: float
     """How far gradients move the model in the end, see `Parts.reach`."""
-    local_stepsize: float
-    """η of a job of several gradients."""
+    work: np.ndarray
+    """How a job goes from one gradient to the next, see `work.base.rule_of`."""
     descends: bool
     """Whether steps are plain, x − γ d, and x̃ is x."""
     follows: bool
@@ -409,7 +409,7 @@ def _deliver(calls, data, key, plan, rules, blocks, step, row, g):
     stands = rules.strays != 0 and blocks.distances.shape[1] > 0 and plan.computes[row] == USED
     view = own if stands else view_of(plan, rules, blocks, row, x_read, own)
     add_up_gradients(
-        calls.gradient, data, view, worker, draw, plan.work[row], rules.local_stepsize, key, g,
+        calls.gradient, data, view, worker, draw, plan.work[row], rules.work, key, g,
         (blocks.local, blocks.scratch, blocks.picks),
     )  # fmt: skip
     if blocks.followed.shape[0] > 0 and plan.computes[row] == USED:
@@ -527,7 +527,7 @@ def compiled_walk(dtype: str) -> Callable[..., None]:
     pairs = np.zeros((1, 2), np.int64)
     numbers = f8, f8, f8, f8, f8
     rules = Rules(
-        *numbers, False, False, False, 0.0, False, 0, False, 0.0, 1.0, 0.0, False, False, 1, pairs
+        *numbers, False, False, False, 0.0, False, 0, False, 0.0, 1.0, f8, False, False, 1, pairs
     )  # fmt: skip
     signature = types.void(
         Reference(types.NamedTuple([BoundType(kind) for kind in _kinds(dtype)], Calls)),

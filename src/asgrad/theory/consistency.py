@@ -247,7 +247,7 @@ def check_plain(owner: str, trace: Trace, parts: Parts, *, several: bool = False
 
     `several`: a job may be several gradients, which then have none.
     """
-    work = parts.work if several else None
+    work = parts.work if several and not (parts.work and parts.work.adam) else None
     once = (trace.jobs.work == 1).all() and not trace.header.own_models
     optimizer = parts.optimizer if once and np.isfinite(parts.optimizer.reach) else SGD()
     others = parts.beside(

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from typing import ClassVar
 
 import numpy as np
 
-from asgrad.kernels import inlined, piece
-from asgrad.vectors import flattened
+from asgrad.kernels import called, inlined, piece
+from asgrad.vectors import copy_columns, flattened, set_zero
 
 
 class Work(ABC):
@@ -34,6 +35,21 @@ class Work(ABC):
     def local_stepsize(self) -> float:
         """η."""
 
+    @property
+    def adam(self) -> tuple[float, ...]:
+        """β₁, β₂, ε and λ, where AdamW's directions take the place of gradients; else nothing."""
+        return ()
+
+
+def rule_of(work: Work | None) -> np.ndarray:
+    """Return what `add_up_gradients` reads."""
+    return np.array([work.local_stepsize, *work.adam] if work else [0.0], np.float64)
+
+
+def n_local_blocks(work: Work | None, several: bool) -> int:
+    """Return how many model-sized blocks a job needs; `several`: it may be several gradients."""
+    return 4 if work and work.adam else 2 * several
+
 
 @inlined
 def _step_away(y, x, eta, g):
@@ -52,15 +68,43 @@ def _step_on(total, y, eta, g):
         flat_y[i] -= eta * flat_g[i]
 
 
+@called
+def _step_by_adam(total, local, rule, n_steps):
+    """total += d and y −= η d, AdamW's direction; y, its gradient, m and v stand in `local`."""
+    eta, first, second, epsilon, decay = rule[0], rule[1], rule[2], rule[3], rule[4]
+    first_share, second_share = 1.0 - first ** float(n_steps), 1.0 - second ** float(n_steps)
+    flat_total, y, g = flattened(total), flattened(local[0]), flattened(local[1])
+    m, v = flattened(local[2]), flattened(local[3])
+    for i in range(y.size):
+        m[i] = first * m[i] + (1.0 - first) * g[i]
+        v[i] = second * v[i] + (1.0 - second) * (g[i] * g[i])
+        d = m[i] / first_share / (math.sqrt(v[i] / second_share) + epsilon) + decay * y[i]
+        flat_total[i] += d
+        y[i] -= eta * d
+
+
 @piece
-def add_up_gradients(gradient, data, x, worker, draw, work, eta, key, out, room):
+def add_up_gradients(gradient, data, x, worker, draw, work, rule, key, out, room):
     """out = Σ_{q<work} g(y_q; draw + q), y_0 = x, y_{q+1} = y_q − η g(y_q): what a job delivers.
 
-    `room` holds scratch and picks, as `gradient` takes them, after `local`, of shape (2, dim,
-    n_lanes): there stand y and its gradient; it is not touched by a job of one gradient. Workers
-    and replays call the same code, so that their bits agree.
+    `room` holds scratch and picks, as `gradient` takes them, after `local`, as many blocks of
+    shape (dim, n_lanes) as `n_local_blocks` says: there stand y and its gradient. Workers and
+    replays call the same code, so that their bits agree.
     """
     local, scratch, picks = room
+    eta = rule[0]
+    if rule.size > 1:
+        copy_columns(local[0], 0, x)
+        set_zero(local[2])
+        set_zero(local[3])
+        set_zero(out)
+        for q in range(work):
+            gradient(
+                data.values, data.indices, data.layout, local[0], worker, draw + q, key, local[1],
+                scratch, picks,
+            )  # fmt: skip
+            _step_by_adam(out, local, rule, q + 1)
+        return
     gradient(
         data.values, data.indices, data.layout, x, worker, draw, key, out, scratch, picks
     )  # fmt: skip

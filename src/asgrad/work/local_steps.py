@@ -60,12 +60,12 @@ class LocalSteps(Work):
     reference: ClassVar[str] = "arXiv 2106.06639"
 
     def __post_init__(self) -> None:
-        check_positive("LocalSteps", "stepsize", self.stepsize, zero=True)
-        object.__setattr__(self, "n", checked_steps("LocalSteps", "n", self.n))
+        check_positive(type(self).__name__, "stepsize", self.stepsize, zero=True)
+        object.__setattr__(self, "n", checked_steps(type(self).__name__, "n", self.n))
 
     def gradients(self, n_workers: int) -> np.ndarray:
         """Return Q of every worker, int16 of shape (n_workers,)."""
-        return of_each_worker("LocalSteps", self.n, n_workers)
+        return of_each_worker(type(self).__name__, self.n, n_workers)
 
     @property
     def local_stepsize(self) -> float:

@@ -42,7 +42,7 @@ from asgrad.problems.base import Problem
 from asgrad.trace import Fate, Tables
 from asgrad.vectors import is_finite
 from asgrad.work import Work
-from asgrad.work.base import add_up_gradients
+from asgrad.work.base import add_up_gradients, n_local_blocks, rule_of
 from asgrad.workers.memory import Lineage, Mark, Memory
 
 NOT_FINITE = "the gradient, or its code, holds NaN or infinity"
@@ -403,9 +403,10 @@ class Computation:
         self._scratch = np.zeros(encoder.n_scratch(problem.dim) if encoder else 0, np.int64)
         self.remembered = Memory(n_remembered(encoder), problem.dim, dtype)
         """What the encoder remembers."""
-        self._local_stepsize = work.local_stepsize if work else 0.0
+        self._rule = rule_of(work)
         self._strays, self._stepsizes = strays_of(encoder), np.array([stepsize], dtype)
-        self._local = np.empty((2, problem.dim if self._strays else 0, 1), dtype)
+        n_local = n_local_blocks(work, self._strays > 0)
+        self._local = np.empty((n_local or 2, problem.dim if n_local else 0, 1), dtype)
 
     def __call__(
         self, x: np.ndarray, draw: int, out: np.ndarray, work: int = 1, mark: Mark | None = None
@@ -425,7 +426,7 @@ class Computation:
             stray(self._local[0], x, self._stepsizes, self._strays, self.remembered.blocks[0])
             x = self._local[0]
         add_up_gradients(
-            self._gradient, self._packed, x, self._worker, draw, work, self._local_stepsize,
+            self._gradient, self._packed, x, self._worker, draw, work, self._rule,
             self._key, out, (self._local, *self._buffers),
         )  # fmt: skip
         finite = bool(is_finite(out))
