@@ -179,6 +179,17 @@ def test_b_stays_within_its_bound(n_workers, n_layers, beta, most, exchange, see
     assert (found.apart > 0).sum() == (found.late > 0).sum()
 
 
+def test_rounds_have_a_promise():
+    """2 F0/(γT) + Lγσ²/n + (LγB)², with L = 1."""
+    problem = ag.problems.Quadratic(np.linspace(0.2, 1.0, 6), n_workers=3, noise=0.1, x0="normal")
+    found = schedule(problem, 0.1, "norm-bounded:beta=0", layers=Layers(3, exchange=9), steps=50)
+    known, b = ag.theory.constants_of(problem), found.consistency
+    wanted = 2 * known.gap / (0.1 * 50) + 0.1 * known.variance / 3 + (0.1 * b.typical) ** 2
+    assert found.promise(problem).holds
+    assert found.promise(problem).value == pytest.approx(wanted)
+    assert 0 < b.measured <= b.mixed == 2 * b.gradient * (found.behind + 1)
+
+
 def test_variance_bounded_stays_within_three_deviations():
     """E‖x − v‖² ≤ (3σγ)² with the σ that the noise has, for γ ≤ 1/(6L); nobody waits.
 

@@ -21,13 +21,13 @@ KINDS = {
     "rand-k": st.builds(RandK, share=SHARES, unbiased=st.booleans()),
     "sign": st.just(Sign()),
     "qsgd": st.builds(QSGD, st.integers(1, 15), bucket=BUCKETS, feedback=st.booleans()),
-    "nearest": st.builds(Quantize, st.integers(6, 12), bucket=BUCKETS),
-    "few levels": st.builds(Quantize, st.integers(2, 4), bucket=st.integers(2, 8)),
+    "nearest": st.builds(Quantize, st.integers(1, 12), bucket=BUCKETS),
+    "CGX": st.just(Quantize()),
     "stochastic": st.builds(
         Quantize, st.integers(1, 8), bucket=BUCKETS, rounding=st.just("stochastic")
     ),
     "natural": st.just(Natural()),
-    "power-sgd": st.builds(PowerSGD, st.integers(1, 3), reuse=st.just(False)),
+    "power-sgd": st.builds(PowerSGD, st.integers(1, 3), reuse=st.booleans()),
 }
 
 
@@ -76,8 +76,8 @@ def test_declared_constants_hold(kind, data, g, dtype, power):
     squares, rounding = np.square(errors).sum(axis=1), 20 * np.finfo(dtype).eps
     slack = 0 if encoder.is_certain else 5 * squares.std() / math.sqrt(DRAWS) + 5 / DRAWS
     gamma, omega = encoder.contraction(g.size), encoder.variance(g.size)
-    assert not (math.isnan(gamma) and math.isnan(omega))
-    for bound in (gamma, omega):
+    assert math.isfinite(encoder.distortion(g.size))
+    for bound in (gamma, omega, encoder.distortion(g.size)):
         assert not squares.mean() > bound + min(slack, 5 * bound) + rounding
     assert not np.linalg.norm(errors.mean(axis=0)) > 5 * math.sqrt(omega / DRAWS) + rounding
 
@@ -101,3 +101,11 @@ def test_no_smaller_constant_would_hold(encoder, worst, constant):
     assert squares.mean() == pytest.approx(constant, rel=0.02)
     if not isinstance(encoder, QSGD):  # whose paper has a bound that is wider
         assert np.nanmin([encoder.contraction(16), encoder.variance(16)]) == pytest.approx(constant)
+
+
+def test_four_bits_in_a_bucket_of_1024_are_no_contraction():
+    """Between −1 and 1 all zeros are half a unit of 2/15 off: 1022/15² against ‖g‖² = 2."""
+    g = np.append([1.0, -1.0], np.zeros(1022))
+    assert np.square(errors_of(Quantize(), g, 1)).sum() == pytest.approx(1022 / 15**2 / 2)
+    assert Quantize().distortion(1024) == pytest.approx(1022 / 15**2 / 2)
+    assert math.isnan(Quantize().contraction(1024))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 import numpy as np
 import pytest
 
@@ -117,3 +119,26 @@ def test_an_average_is_of_two_copies_at_least(refused):
     text = refused(lambda: ag.memory.Federated(groups=3, sampled=1))
     assert text.startswith("Federated: sampled must be at least 2, or 0 for all groups, got 1; ")
     assert ag.memory.Groups(groups=1, sampled=1).sampled == 1
+
+
+@pytest.mark.parametrize(
+    ("sizes", "edges"),
+    [((48, 8, 24, 3), [0, 48, 56, 83]), ((1, 1, 90), [0, 1, 2, 92]), ((45, 45), [0, 30, 60, 90])],
+)
+def test_blocks_are_whole_tensors_where_there_are_enough(sizes, edges):
+    """Three threads; each has at least one, however unequal they are."""
+    scheme, shapes = ag.memory.PartialGroups(groups=1), tuple((size,) for size in sizes)
+    assert [scheme.block(i, sum(sizes), 3, shapes) for i in range(3)] == list(pairwise(edges))
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("scheme", ["lpp", "fsgdla:blocking=true", "fsgdla:groups=3,sampled=2"])
+def test_a_million_updates_of_groups_with_blocks(scheme):
+    """The sum of the copies has every whole gradient, and every block in its place; halves of
+    halves are rounded."""
+    n_groups = 3 if "groups" in scheme else 2
+    copies, _, jobs = played(scheme, steps=1_000_000, n_threads=2 * n_groups)
+    used = jobs.fate == Fate.APPLIED
+    partial = used & (jobs.draw % 2 == 1)
+    halves = np.bincount(jobs.worker[partial] % 2) + (used & ~partial).sum()
+    np.testing.assert_allclose(copies.sum(axis=0), -np.repeat(halves, 150), rtol=0, atol=1e-3)

@@ -42,24 +42,51 @@ def test_threads_train_a_module(scheme):
 
 
 class Spy(torch.nn.Linear):
-    """Tells where its weights lie; may clip them, of which there is no need at the start."""
+    """Tells where its weights lie."""
 
     seen: ClassVar[set[int]] = set()
-    limit = None
 
     def forward(self, rows):
-        if self.limit and torch.is_grad_enabled():
-            self.weight.data.clamp_(-self.limit, self.limit)
         if threading.current_thread().name == "asgrad-memory":
             self.seen.add(self.weight.data_ptr())
         return super().forward(rows)
 
 
-def team_of(module: torch.nn.Module, scheme: str) -> Team:
-    """Return the two threads of a run that has ended; its weights grow to 3."""
+class Viewing(torch.nn.Linear):
+    """Keeps a view of its weights."""
+
+    kept = None
+
+    def forward(self, rows):
+        if self.kept is None or self.kept[0] is not self.weight:
+            self.kept = self.weight, self.weight.detach().t()
+        return super().forward(rows) + 0.1 * rows @ self.kept[1]
+
+
+class Clipping(torch.nn.Linear):
+    """Clips its weights once there is need, in their place or in another."""
+
+    in_place = True
+
+    def forward(self, rows):
+        if self.weight.abs().max() > 1:
+            if self.in_place:
+                self.weight.data.clamp_(-1, 1)
+            else:
+                self.weight.data = self.weight.data.clamp(-1, 1)
+        return super().forward(rows)
+
+
+def growing(module: torch.nn.Module) -> ag.Problem:
+    """Seven weights grow to 3."""
     rows = torch.randn(64, 7, generator=torch.Generator().manual_seed(0))
     data = rows, 3 * rows.sum(dim=1, keepdim=True)
-    problem = TorchProblem(module, torch.nn.MSELoss(), data, n_workers=2, batch=8)
+    return TorchProblem(module, torch.nn.MSELoss(), data, n_workers=2, batch=8)
+
+
+def team_of(module: torch.nn.Module, scheme: str) -> Team:
+    """Return the two threads of a run that has ended."""
+    problem = growing(module)
     parts, workers = ag.recipes.Parts(), ag.SharedMemory(scheme=scheme)
     team = Team(
         problem, workers, parts, rules_of(parts, {}, problem), problem.x0, 0.05, 0, Limits(99)
@@ -81,14 +108,39 @@ def test_the_modules_of_threads_lie_on_the_shared_memory(scheme):
     assert not any(address % 64 for address in Spy.seen)
 
 
-def test_a_module_that_may_write_to_its_parameters_takes_copies():
-    """Else it would change what was published, and others are reading."""
-    module = Spy(7, 1, bias=False)
-    module.limit = 1.0
-    team = team_of(module, "leashed")
-    assert Spy.seen
-    assert not Spy.seen & {place.ctypes.data for place in team.shared.models}
-    assert team.look()[1].max() > 2
+def test_a_module_that_keeps_views_of_its_parameters_takes_copies():
+    """Which would stay with the first vector that was published."""
+    problem = growing(Viewing(7, 1, bias=False))
+    run = ag.train(problem, "pure", 0.05, workers=ag.SharedMemory(), steps=40, evaluate_every=None)
+    again = ag.replay(run.trace, problem, 0.05, evaluations=0)
+    np.testing.assert_array_equal(again.models[:, 0], run.model)
+
+
+@pytest.mark.parametrize("in_place", [True, False])
+def test_a_module_that_changes_what_is_shared_is_refused_when_it_does(in_place, refused):
+    module = Clipping(7, 1, bias=False)
+    module.in_place = in_place
+    options = {"workers": ag.SharedMemory(), "steps": 99, "evaluate_every": None}
+    text = refused(lambda: ag.train(growing(module), "pure", 0.05, **options))
+    assert "must leave its parameters alone, got one that has changed them in the run" in text
+
+
+def test_a_partial_gradient_differentiates_its_own_tensors_only():
+    """Of 48, 8, 24 and 3 numbers the block has the third and a part of the second."""
+    problem = module_on_digits(0)
+    in_part = problem.for_threads([problem.x0], lambda worker, draw: (50, 80) if draw else (0, 83))
+    whole, part = problem.gradient(problem.x0, 0, 1), in_part.gradient(problem.x0, 0, 1)
+    assert whole.all()
+    np.testing.assert_array_equal(part, np.concatenate([np.zeros(48), whole[48:80], np.zeros(3)]))
+    np.testing.assert_array_equal(in_part.gradient(problem.x0, 0, 0), whole)
+
+
+@pytest.mark.parametrize("scheme", ["passm", "lpp:groups=1"])
+def test_threads_learn_by_partial_gradients(scheme):
+    problem, workers = module_on_digits(0), ag.SharedMemory(scheme=scheme, evenly=True)
+    run = ag.train(problem, "pure", 0.2, workers=workers, steps=400)
+    assert (run.model != problem.x0).all()
+    assert run.loss[-1] < 0.7 * run.loss[0]
 
 
 def test_blocks_that_see_the_rows_of_one_thread_are_warned_of():

@@ -257,7 +257,7 @@ def test_a_million_updates(scheme):
     problem, run = counted(scheme, dim=1000, steps=1_000_000)
     assert run.trace.n_steps == 1_000_000
     jobs = run.trace.jobs
-    if scheme in LOSES_NOTHING or scheme == "lap:groups=1":
+    if scheme in (*LOSES_NOTHING, "lap:groups=1", "downpour:every=1"):
         assert (run.model == -1_000_000).all()
     if scheme.startswith("lap") and "groups" not in scheme:
         assert (run.model == -500_000).all()  # the mean of two copies

@@ -122,7 +122,10 @@ def test_other_images_may_be_named(tmp_path, refused):
     assert done.verdicts[-1].outcome == "cannot be judged"
     assert [run["B"][-1] for run in done.found.of(seed=1)] == [0, 0, 0]  # at x_0
     summary = (done.folder / "summary.csv").read_text().splitlines()
-    assert summary[0] == "recipe,threads,stepsize,accuracy,loss,B,steps a second"
+    assert (
+        summary[0]
+        == "recipe,threads,stepsize,accuracy,loss,B,steps a second,least loss,largest loss"
+    )
     assert [row.count(",1,0.01,") for row in summary[1:]] == [1, 1, 1]
     assert done.verdicts[0].claim.startswith("where 0.1% of")
     assert done.figure.is_file()

@@ -401,6 +401,7 @@ def test_threads_that_lose_no_write_stay_within_their_bound(scheme):
         lengths = run.trace.jobs.gradient_length
         assert found.gradient == np.nanmax(lengths)
         assert found.bound == (run.trace.delays.max() + n_threads - 1) * found.gradient
+        assert found.mixing_time == run.trace.delays.max() + n_threads
 
 
 @pytest.mark.parametrize("n_threads", [2, 6])

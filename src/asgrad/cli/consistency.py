@@ -53,8 +53,9 @@ def consistency(
 def _print(found: list[Any]) -> None:
     """Print what systems came to."""
     table = new_table(
-        "system", "B measured", "typical", "bound", "ratio", "lost or late", "loss", "updates/s"
-    )
+        "system", "B measured", "typical", "bound", "ratio", "t_mix", "lost or late", "loss",
+        "updates/s",
+    )  # fmt: skip
     for one in found:
         b = one.found
         table.add_row(
@@ -63,6 +64,7 @@ def _print(found: list[Any]) -> None:
             f"{b.typical:.3g}",
             "none" if b.bound == math.inf else f"{b.bound:.3g}",
             "" if math.isnan(b.ratio) else f"{b.ratio:.2g}",
+            "" if b.mixing_time == math.inf else f"{b.mixing_time:g}",
             str(b.n_missed or ""),
             f"{one.loss:.4g}",
             "" if math.isnan(one.speed) else f"{one.speed:.0f}",

@@ -73,6 +73,7 @@ class Rounds:
             gradient=self.gradient,
             bound=bound + rounding,
             formula=formula,
+            mixing_time=np.inf if self.rule.substitutes else self.behind + 1,
         )
 
     def __repr__(self) -> str:

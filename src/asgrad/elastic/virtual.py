@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any
 
@@ -17,6 +17,7 @@ from asgrad.errors import AsgradError, DivergedError, check_integer, check_kind,
 from asgrad.moments import latest_of
 from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
+from asgrad.theorems import Promise
 from asgrad.theory.gradients import Gradients
 from asgrad.times import Conditions, times_of
 
@@ -35,6 +36,7 @@ class Schedule(Rounds):
         Likewise, the problem's.
     model : numpy.ndarray
         float64 of shape (dim,): the last one, with all that was under way.
+    stepsize : float
     """
 
     steps: np.ndarray
@@ -42,6 +44,25 @@ class Schedule(Rounds):
     loss: np.ndarray
     accuracy: np.ndarray
     model: np.ndarray
+    stepsize: float = field(kw_only=True)
+
+    def promise(self, problem: Problem) -> Promise:
+        """Return what B, as it was measured, promises of the mean of ‖∇f(x_t)‖² over the run.
+
+        Raises
+        ------
+        AsgradError
+            If a constant of the problem is not known.
+        """
+        from asgrad.theorems.formulas import Delays, symbols_of
+        from asgrad.theory import constants_of
+        from asgrad.theory.consistency import OF_MODELS
+
+        n_steps, n_workers = self.apart.shape
+        run = Delays(n_workers, self.behind, n_workers)
+        known = {"B": self.consistency.typical, "ω": 1 / n_workers}
+        symbols = symbols_of(constants_of(problem), n_steps, run).and_also(known)
+        return OF_MODELS.bound(symbols, self.stepsize)
 
 
 def schedule(
@@ -138,6 +159,7 @@ def schedule(
         loss=loss,
         accuracy=accuracy,
         model=model.x,
+        stepsize=stepsize,
     )
 
 

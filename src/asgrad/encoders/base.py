@@ -114,6 +114,10 @@ class Encoder(HasKernel, ABC):
         """
         return float("nan")
 
+    def distortion(self, dim: int) -> float:
+        """Return c of E‖C(g) − g‖² <= c ‖g‖², also if it is biased and c >= 1; NaN: unknown."""
+        return float(np.fmin(self.contraction(dim), self.variance(dim)))
+
     def missed(self, workers: np.ndarray, draws: np.ndarray, key: int) -> np.ndarray:
         """Return which jobs' messages are lost or late, bool; they are given by worker and draw."""
         return np.zeros(workers.size, bool)

@@ -218,3 +218,7 @@ class PowerSGD(Coded):
         n_rows, n_columns, rank = self._sides(dim)
         worst = float((1 - rank / np.minimum(n_rows, n_columns)).max(initial=0.0))
         return math.nan if self.reuse else worst
+
+    def distortion(self, dim: int) -> float:
+        """Return that; with the last Q it is 1: a projection, which may miss the gradient."""
+        return 1.0 if self.reuse else self.contraction(dim)

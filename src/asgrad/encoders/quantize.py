@@ -79,7 +79,7 @@ class Quantize(Bucketed):
         is_coded = not shape or (len(shape) > 1 and size >= _FEW)
         return super().pieces(first, size, shape) if is_coded else []
 
-    def _error(self, dim: int) -> float:
+    def distortion(self, dim: int) -> float:
         """Return (n − 2)/(2 (2^b − 1)²): half a unit off at most, or in the mean square."""
         return max(self.longest(dim) - 2, 0) / (2 * self.n_levels**2)
 
@@ -90,9 +90,9 @@ class Quantize(Bucketed):
 
     def contraction(self, dim: int) -> float:
         """Return (n − 2)/(2 (2^b − 1)²), if that is below 1."""
-        error = self._error(dim)
+        error = self.distortion(dim)
         return error if error < 1 else math.nan
 
     def variance(self, dim: int) -> float:
         """Return the same if it rounds at random; NaN to the nearest level, which is biased."""
-        return self._error(dim) if self.rounding == "stochastic" else math.nan
+        return self.distortion(dim) if self.rounding == "stochastic" else math.nan

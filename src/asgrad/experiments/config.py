@@ -446,7 +446,7 @@ class TrainConfig(ProblemConfig):
     scheme: str | None = Field(
         None,
         description="how threads share the model: leashed (by default), locked, assm, atomic, "
-        "hogwild, downpour, passm, lap, fsgdla, with parameters as in leashed:max_retries=0",
+        "hogwild, downpour, passm, lap, lpp, fsgdla, with parameters as in leashed:max_retries=0",
     )
     measure_every: int = Field(
         32, ge=1, description="of so many jobs of such a thread, one has its view measured"

@@ -11,6 +11,7 @@ from asgrad.memory.schemes import (
     Hogwild,
     Leashed,
     Locked,
+    PartialGroups,
     Scheme,
 )
 
@@ -24,6 +25,7 @@ __all__ = [
     "Hogwild",
     "Leashed",
     "Locked",
+    "PartialGroups",
     "Scheme",
     "SharedMemory",
 ]

@@ -14,7 +14,7 @@ import numpy as np
 from numba import types
 
 from asgrad.encoders.base import encode_job, encoder_type
-from asgrad.kernels import Bound, BoundType, called, compiled, entry_point, inlined
+from asgrad.kernels import Bound, BoundType, called, compiled, entry_point, inlined, piece
 from asgrad.memory.atomics import (
     add_atomic,
     load_atomic,
@@ -200,13 +200,17 @@ def claim_step(factor, shared, own):
     return step
 
 
+@piece
+def is_partial(settings, draw):
+    """Say whether a gradient changes only the block of its thread."""
+    by_turns = settings[BLOCKS] == BY_TURNS and draw % 2 == 1 and draw >= settings[PARTIAL_FROM]
+    return settings[BLOCKS] == OWN_BLOCK or by_turns
+
+
 @inlined
 def written(shared, own):
     """Return which coordinates the job's gradient changes: from the first to before the last."""
-    blocks = shared.settings[BLOCKS]
-    draw = own.cursor[DRAW]
-    by_turns = blocks == BY_TURNS and draw % 2 == 1 and draw >= shared.settings[PARTIAL_FROM]
-    if blocks == OWN_BLOCK or by_turns:
+    if is_partial(shared.settings, own.cursor[DRAW]):
         return own.cursor[FIRST], own.cursor[END]
     return 0, own.gradient.size
 

@@ -28,7 +28,7 @@ class SharedMemory:
         gradients of f_i. More than there are processors take turns, and come back with long delays.
     scheme : Scheme or str
         How they read and write: `Leashed()`, "leashed:max_retries=0", "locked", "assm", "atomic",
-        "hogwild", "downpour", "passm", "lap", "fsgdla".
+        "hogwild", "downpour", "passm", "lap", "lpp", "fsgdla".
     measure_every : int >= 1
         Of so many jobs of a thread, one has its view measured: ‖x_now − view‖/γ when its gradient
         is used, of which the constant B of elastic consistency is a bound. Of dense gradients that

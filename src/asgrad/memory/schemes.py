@@ -9,6 +9,7 @@ from typing import ClassVar
 
 import numpy as np
 
+from asgrad.encoders.base import Shapes
 from asgrad.errors import AsgradError, check_flag, check_integer
 from asgrad.memory import loop
 from asgrad.memory.downpour import N_EACH
@@ -38,6 +39,7 @@ __all__ = [
     "Hogwild",
     "Leashed",
     "Locked",
+    "PartialGroups",
     "Scheme",
 ]
 
@@ -108,7 +110,7 @@ class Scheme(ABC):
         """Return where the model of a thread stands, and where it puts what it reads."""
         return 0, 1 + worker
 
-    def block(self, worker: int, dim: int, n_threads: int) -> tuple[int, int]:
+    def block(self, worker: int, dim: int, n_threads: int, shapes: Shapes = ()) -> tuple[int, int]:
         """Return which coordinates a thread owns, the first and the one after the last: ⌊d/P⌋, and
         the rest for the last thread."""
         size = dim // n_threads
@@ -310,8 +312,8 @@ class Blocks(Scheme):
 
     References
     ----------
-    Kungurtsev, Egan, Chatterjee, Alistarh, arXiv 1905.11845. Deviations: of a partial gradient the
-    whole is computed and the rest thrown away, which saves no time; blocks need not be of tensors.
+    Kungurtsev, Egan, Chatterjee, Alistarh, arXiv 1905.11845. Deviations: only of a PyTorch module
+    does a partial gradient take less time; of other problems the whole is computed.
     """
 
     alternate: bool = False
@@ -348,7 +350,7 @@ class Groups(Scheme):
         Before this step of the run K is 1 ("post-local").
     partial : bool
         LPP-SGD: every other gradient of a thread changes only its own block, one of as many as its
-        group has threads.
+        group has threads: whole tensors, where the model has so many.
     partial_from : int >= 0
         From which of its gradients on.
     sampled : int >= 0
@@ -361,7 +363,7 @@ class Groups(Scheme):
     Chatterjee, Kungurtsev, Alistarh: Scaling the Wild, 2022. Deviations: each thread has rows of
     its own, where those of a group share theirs; the thread whose step makes it due averages all
     copies, by the count of its own group, where the authors' code compares the fastest group's with
-    the oldest count at an average; of a partial gradient the whole is computed.
+    the oldest count at an average; partial gradients as of `Blocks`.
     """
 
     groups: int = 2
@@ -408,11 +410,16 @@ class Groups(Scheme):
         """Return the place of the group's copy, and the thread's own behind those."""
         return worker * self.groups // n_threads, self.groups + worker
 
-    def block(self, worker: int, dim: int, n_threads: int) -> tuple[int, int]:
-        """Return the block of a thread among those of its group."""
+    def block(self, worker: int, dim: int, n_threads: int, shapes: Shapes = ()) -> tuple[int, int]:
+        """Return the block of a thread among those of its group; of whole tensors, where there are
+        enough of them."""
         group = self.places(worker, n_threads)[0]
         first, end = (-(-each * n_threads // self.groups) for each in (group, group + 1))
-        return super().block(worker - first, dim, end - first)
+        sizes = [size for size in map(math.prod, shapes) if size]
+        if len(sizes) < end - first:
+            return super().block(worker - first, dim, end - first)
+        edges = _between_tensors(sizes, end - first)
+        return edges[worker - first], edges[worker - first + 1]
 
     def settings(self) -> dict[int, int]:
         """Return all of them."""
@@ -426,6 +433,35 @@ class Groups(Scheme):
             WAITS: int(self.blocking),
             **blocks,
         }
+
+
+def _between_tensors(sizes: list[int], n_blocks: int) -> list[int]:
+    """Return where blocks of about equal size begin, and the last ends; each has a tensor."""
+    edges, chosen = np.cumsum([0, *sizes]), [0]
+    for block in range(1, n_blocks):
+        nearest = int(np.abs(edges - edges[-1] * block / n_blocks).argmin())
+        chosen.append(min(max(nearest, chosen[-1] + 1), len(sizes) - (n_blocks - block)))
+    return [int(edges[at]) for at in (*chosen, -1)]
+
+
+@dataclass(frozen=True)
+class PartialGroups(Groups):
+    """LPP-SGD: LAP-SGD in which every other gradient of a thread is of its own block only.
+
+    Parameters
+    ----------
+    groups, every, local_from, partial, partial_from, sampled, blocking
+        As of `Groups`.
+
+    References
+    ----------
+    Chatterjee, Kungurtsev, Alistarh: Scaling the Wild, 2022. Deviations: those of `Groups`.
+    """
+
+    partial: bool = True
+
+    name: ClassVar[str] = "lpp"
+    reference: ClassVar[str] = "LPP-SGD, 2022"
 
 
 @dataclass(frozen=True)

@@ -135,7 +135,12 @@ class Team:
         pace = n_threads if has_copies else 1  # of a copy; γP g, not γ (P g)
         encoding = (n_threads, encoder.reach) if encoder else (0, 1.0)
         self.shared = new_shared(n_places, x, settings, pace * stepsize, *numbers, *encoding)
-        problem = problem.lying_on(list(self.shared.models[:, : problem.dim, 0]))
+        blocks = [scheme.block(i, problem.dim, n_threads, problem.shapes) for i in range(n_threads)]
+        needed = partial(_needed, self.shared.settings, blocks, problem.dim)
+        problem = problem.for_threads(  # an encoder sees all of a gradient
+            list(self.shared.models[:, : problem.dim, 0]),
+            None if scheme.takes_all or encoder else needed,
+        )
         self.error: BaseException | None = None
         """What a gradient has raised."""
         self.ended = threading.Event()
@@ -149,7 +154,7 @@ class Team:
         loop.prepare(self.shared.cells)
         self._own = [
             new_own(
-                i, scheme.places(i, n_threads), scheme.block(i, problem.dim, n_threads),
+                i, scheme.places(i, n_threads), blocks[i],
                 problem.dim, dtype, worker_buffers(problem, dtype), encoder,
                 self.shared.kept_back[i] if encoder and not has_copies else None,
             )
@@ -356,6 +361,13 @@ def _aloud() -> Iterator[None]:
         yield
     finally:
         timer.cancel()
+
+
+def _needed(
+    settings: np.ndarray, blocks: list[tuple[int, int]], dim: int, worker: int, draw: int
+) -> tuple[int, int]:
+    """Return which coordinates a gradient changes."""
+    return blocks[worker] if loop.is_partial(settings, draw) else (0, dim)
 
 
 def _loop_of(problem: Problem, takes_sparse: bool, parts: Parts, dtype: str) -> Callable[..., None]:

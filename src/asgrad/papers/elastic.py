@@ -135,6 +135,8 @@ class ElasticCNN(Timed):
         return [
             {"recipe": recipe, "threads": n, "stepsize": self._best(found, n, recipe)}
             | {name: self._at_best(found, one, n, recipe) for name, one in measures.items()}
+            | {"least loss": self._at_best(found, _loss, n, recipe, np.min)}
+            | {"largest loss": self._at_best(found, _loss, n, recipe, np.max)}
             for recipe in self._recipes
             for n in self.threads
         ]
@@ -225,12 +227,13 @@ class ElasticCNN(Timed):
         return min(sorted(worse), key=lambda stepsize: worse[stepsize])
 
     def _at_best(
-        self, found: Runs, measure: Callable[[Run], float], threads: int, recipe: str
-    ) -> float:
-        """Return the median over the seeds at the best stepsize."""
+        self, found: Runs, measure: Callable[[Run], float], threads: int, recipe: str,
+        over: Callable[[list[float]], Any] = np.median,
+    ) -> float:  # fmt: skip
+        """Return the median over the seeds at the best stepsize, or what is asked for."""
         best = self._best(found, threads, recipe)
         said = {"threads": threads, "recipe": recipe, "stepsize": best}
-        return float(np.median([found.median(measure, seed=s, **said) for s in self._judged]))
+        return float(over([found.median(measure, seed=s, **said) for s in self._judged]))
 
     def _ratio(self, found: Runs, high: str, low: str) -> dict[int, float]:
         """Return one recipe's loss over another's, by threads."""

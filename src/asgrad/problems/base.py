@@ -33,6 +33,7 @@ __all__ = [
     "WHOLE",
     "CompiledProblem",
     "Kernels",
+    "Needed",
     "Packed",
     "Problem",
     "check_problem",
@@ -46,6 +47,10 @@ _ASTRAY = 1e5  # the products of some layers' numbers overflow in float32 before
 
 WHOLE = -1
 """In a draw's place: asks a gradient kernel for ∇f_i itself, over all data and without noise."""
+
+
+Needed = Callable[[int, int], tuple[int, int]]
+"""needed(worker, draw) says which coordinates of a gradient are used: from where to where."""
 
 
 def gradient_type(f: Any) -> Any:
@@ -230,10 +235,11 @@ class Problem(ABC):
         """
         return self
 
-    def lying_on(self, places: Sequence[np.ndarray]) -> Problem:
+    def for_threads(self, places: Sequence[np.ndarray], needed: Needed | None) -> Problem:
         """Return the problem for threads whose models all stand in these arrays, of shape (dim,).
 
-        One that copies models may compute at them there instead; by default the problem itself.
+        One that copies models may compute at them there instead, and leave at 0 what is not
+        `needed`; by default the problem itself.
         """
         return self
 

@@ -63,6 +63,7 @@ _OF_CODES = replace(
 )
 
 
+_ROUNDED = 1e-5  # of what threads add up in single precision
 _DIVERGED = "consistency: the run diverged; take a smaller stepsize."
 
 
@@ -405,14 +406,18 @@ def of_threads(trace: Trace, problem: Problem) -> Consistency:
     if scheme.n_copies > 1 and not formula:
         names = names.replace("τ_max", "τ_max + A")
         lag += int(trace.header.bound.get("apart", trace.n_steps))
+    mixes = np.inf
     if not formula:
         bound, formula = lag * longest, f"({names}) M"
+        if parts.encoder is None and scheme.knows_delays:
+            mixes = lag + 1
         if parts.encoder is not None:
-            bound = (lag * (1 + 2 * kept.sent) + kept.weight) * longest
+            bound = (lag * (1 + 2 * kept.sent) + kept.weight) * longest * (1 + _ROUNDED)
             formula = kept.formula.replace("τ_max", f"({names}) (1 + 2s)")
         rounding = lag * trace.header.bound.get("rounding", 0.0)
         formula += " and rounding" if rounding > 1e-3 * bound else ""
         bound += rounding
+        formula += "" if scheme.takes_all else ", a block standing for a gradient"
         share = is_known[jobs.fate == Fate.APPLIED].mean()
         if share < 1:
             formula += f", estimated, since M is that of {share:.2g} of the gradients"
@@ -424,6 +429,7 @@ def of_threads(trace: Trace, problem: Problem) -> Consistency:
         bound=bound,
         formula=formula,
         n_missed=n_missed(trace, parts),
+        mixing_time=mixes,
         share=float(measured[jobs.fate == Fate.APPLIED].mean()),
         in_mean=kept.in_mean,
     )

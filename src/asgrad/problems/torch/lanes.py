@@ -13,7 +13,7 @@ import torch
 from torch.utils.flop_counter import FlopCounterMode
 
 from asgrad.errors import AsgradError, GradientError, KindError, in_one_line, shown
-from asgrad.problems.base import WHOLE, Problem, is_astray
+from asgrad.problems.base import WHOLE, Needed, Problem, is_astray
 from asgrad.problems.torch.batch import Batch, each_tensor, tensors_of
 from asgrad.problems.torch.choice import FirstChoice
 from asgrad.problems.torch.evaluation import Evaluation
@@ -54,6 +54,7 @@ class ManyModels(Problem):
     """What a row needs while a gradient is computed."""
     _lanes_work: bool
     """Whether the module can be computed at several models together."""
+    _needed: Needed | None = None
     _lanes_pay: bool | None = None
     """Whether lanes are faster together than one by one; None until there are some."""
 
@@ -83,14 +84,14 @@ class ManyModels(Problem):
         """Write a stochastic gradient of f_worker at x into `out`, in whose type it is computed."""
         with own_settings(self.device):
             learner = self._module.learner(out.dtype)
-            module = learner.learn(x)
+            module, needed = learner.learn(x), self._needed and self._needed(worker, draw)
             with self._seeded(rng):
                 batch = self._sample(worker, draw, rng, self._tray_of(learner))
                 loss = self._module.losses_of(module, *batch, learner.dtype)[0]
                 if self._draws_again:
-                    learner.differentiate(loss, out)
+                    learner.differentiate(loss, out, needed)
                     return
-            learner.differentiate(loss, out)
+            learner.differentiate(loss, out, needed)
 
     def _gradient_of_lanes(
         self, values: Any, indices: Any, layout: Any, x: Any, worker: Any, draw: Any, key: Any,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Sequence
+from itertools import accumulate
 from typing import Any
 
 import numpy as np
@@ -69,6 +70,8 @@ class Learner:
         self._views = {_address(self._host): [part.data for part in self._parameters]}
         """What the parameters are, by the address of their model."""
         self._lies_at = _address(self._host)
+        self._mark = 0
+        """Of the shared model, before the module was called."""
         self._one = torch.ones((), dtype=dtype, device=device)
         own = dict(zip(map(id, trained), self._parameters, strict=True))
         self.module = copy.deepcopy(module, {**others, **own})
@@ -102,6 +105,7 @@ class Learner:
             is_shared = x.flags.c_contiguous and _address(x) in self._shared
             self._lie_at(_address(x if is_shared else self._host))
             if is_shared:
+                self._mark = _mark_of(x)
                 return torch.from_numpy(x)
         self._host[:] = x
         if self._vector is not self._numbers:
@@ -127,28 +131,51 @@ class Learner:
             place[name] = fresh[id(buffer)]
         return self.module
 
-    def differentiate(self, loss: torch.Tensor, out: np.ndarray) -> None:
-        """Write the gradient of a loss of the module into `out`, of shape (dim,).
+    def differentiate(
+        self, loss: torch.Tensor, out: np.ndarray, needed: tuple[int, int] | None = None
+    ) -> None:
+        """Write the gradient of a loss of the module into `out`, of shape (dim,); 0 in tensors that
+        have none of the coordinates that are `needed`, from where to where.
 
         As `loss.backward()` does, so that layers may compute again what they need (checkpointing);
         its engine is called by itself, since all that is checked before takes as long as to
         differentiate a small layer.
         """
+        self._check_parameters()
+        some = self._within(*needed) if needed and needed != (0, out.size) else ()
         one = self._one if not loss.shape and loss.dtype == self.dtype else torch.ones_like(loss)
         if self._slopes is not None:
             self._add_up_in(self._places)
-            backward(loss, one)
+            backward(loss, one, some)
             out[:] = self._slopes
             return
         in_place = self._vector is self._numbers and out.flags.c_contiguous
         slopes = torch.from_numpy(out) if in_place else torch.empty_like(self._vector)
         try:
             self._add_up_in(self._pieces_of(slopes))
-            backward(loss, one)
+            backward(loss, one, some)
         finally:
             self._forget_gradients()
         if not in_place:
             out[:] = slopes.cpu().numpy()
+
+    def _check_parameters(self) -> None:
+        """Refuse a module that has changed what others read, or no longer has the models that it is
+        given: at the start it may have had nothing to clip."""
+        shared = self._shared.get(self._lies_at)
+        pairs = zip(self._parameters, self._views[self._lies_at], strict=True)
+        stay = all(part.is_set_to(view) for part, view in pairs)
+        if not (stay and (shared is None or _mark_of(shared) == self._mark)):
+            raise AsgradError(
+                "TorchProblem: the module must leave its parameters alone, got one that has "
+                "changed them in the run, as if to clip them; compute with a changed copy, and do "
+                "not store it."
+            )
+
+    def _within(self, first: int, end: int) -> tuple[torch.Tensor, ...]:
+        """Return the parameters that have some of these coordinates."""
+        places = zip(self._parameters, accumulate(self._sizes), strict=True)
+        return tuple(part for part, last in places if last > first and last - part.numel() < end)
 
     def _pieces_of(self, slopes: torch.Tensor) -> list[torch.Tensor]:
         """Return the places of the parameters, or of their gradients, in a vector."""
@@ -176,7 +203,12 @@ def _address(x: np.ndarray) -> int:
     return int(x.__array_interface__["data"][0])
 
 
-def backward(loss: torch.Tensor, one: torch.Tensor | None = None) -> None:
-    """Add the gradient of a loss to those that parameters have."""
+def _mark_of(x: np.ndarray) -> int:
+    """Return what changes with the bits of a model, at the speed of reading them."""
+    return int(np.add.reduce(x.view(np.uint32), dtype=np.uint32))
+
+
+def backward(loss: torch.Tensor, one: torch.Tensor | None = None, some: tuple = ()) -> None:
+    """Add the gradient of a loss to those that parameters have: `some`, by default all."""
     one = torch.ones_like(loss) if one is None else one
-    _ENGINE.run_backward((loss,), (one,), False, False, (), True, accumulate_grad=True)
+    _ENGINE.run_backward((loss,), (one,), False, False, some, True, accumulate_grad=True)

@@ -26,7 +26,7 @@ from asgrad.errors import (
     in_one_line,
     shown,
 )
-from asgrad.problems.base import Packed, Problem
+from asgrad.problems.base import Needed, Packed, Problem
 from asgrad.problems.data import Dataset, check_columns, check_order, columns_of
 from asgrad.problems.fingerprint import made_with
 from asgrad.problems.split import split as split_rows
@@ -71,9 +71,9 @@ from asgrad.problems.torch.trial import (
     warn_of_evaluation_mode,
     what_training_changes,
     without_zeros,
-    writes_to,
     writes_to_rows,
 )
+from asgrad.vectors import aligned
 
 _AUTO = "auto"
 _MOST_ROWS = 500  # of a piece of an evaluation, unless asked for
@@ -481,19 +481,38 @@ class TorchProblem(ManyModels):
         """Whether workers have different rows."""
         return not self._training.is_shared
 
-    def lying_on(self, places: Sequence[np.ndarray]) -> Problem:
-        """Return the problem whose modules have their parameters in these arrays themselves.
+    def for_threads(self, places: Sequence[np.ndarray], needed: Needed | None) -> Problem:
+        """Return the problem whose modules have their parameters in these arrays themselves, and
+        differentiate only the tensors that are needed; either as far as the module allows."""
+        found = self
+        if self.device.type == "cpu" and self._may_lie(places[0]):
+            found = self._lying_on(places)
+        if needed is not None:
+            in_part = copy.copy(found)
+            in_part._needed = needed
+            with suppress(RuntimeError):  # layers that are computed again need all
+                for draw in range(2):
+                    in_part.gradient(self.x0.astype(places[0].dtype), 0, draw)
+                found = in_part
+        found._module.forget()
+        return found
 
-        Not on a GPU, nor a module that may write to them: those take copies.
-        """
-        if self.device.type != "cpu":
-            return self
+    def _lying_on(self, places: Sequence[np.ndarray]) -> TorchProblem:
+        """Return the problem that computes at models in these arrays without a copy."""
         lying = copy.copy(self)
-        lying._module, own = self._module.lying_on(places), places[0].copy()
-        numbers = lying._module.learner(own.dtype).hold(own)
-        writes = writes_to(numbers, lambda: lying.gradient(own, 0))
-        lying._module.forget()
-        return self if writes else lying
+        lying._module = self._module.lying_on(places)
+        return lying
+
+    def _may_lie(self, x: np.ndarray) -> bool:
+        """Say whether the module follows its parameters from one array to another: one that keeps
+        views of them does not."""
+        places = [aligned(x.size, x.dtype) for _ in range(2)]
+        places[0][:], places[1][:] = x, 0.9 * x + 0.01
+        lying = self._lying_on(places)
+        with suppress(Exception):  # what fails on some rows costs their jobs
+            found = [lying.gradient(place, 0) for place in places][-1]
+            return np.array_equal(found, self.gradient(places[1], 0))
+        return False
 
     def pack(self, dtype: Any) -> Packed:
         """Return no data; refuse a dtype in which the module cannot compute."""

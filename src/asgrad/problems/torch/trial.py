@@ -12,7 +12,6 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils._python_dispatch import TorchDispatchMode
 
 from asgrad.errors import AsgradError, AsgradWarning, in_one_line
 from asgrad.problems.torch.batch import (
@@ -321,32 +320,6 @@ def writes_to_rows(module: FlatModule, flat: torch.Tensor, batch: Batch) -> bool
         module.outputs(flat, given.inputs, PREDICTS)
         module.losses(flat, *given)
     return before != [part._version for part in tensors_of(given)]
-
-
-class _Writes(TorchDispatchMode):  # type: ignore[misc]
-    """Notices operations that write to where some numbers lie, be it what stands there already."""
-
-    def __init__(self, numbers: torch.Tensor):
-        super().__init__()
-        self._storage, self.seen = numbers.untyped_storage().data_ptr(), False
-
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        """Look at an operation, and do it."""
-        known = func._schema.arguments
-        given = dict(zip((one.name for one in known), args, strict=False)) | (kwargs or {})
-        written = [given.get(one.name) for one in known if one.is_write]
-        places = (part.untyped_storage().data_ptr() for part in tensors_of(written))
-        self.seen = self.seen or self._storage in places
-        return func(*args, **(kwargs or {}))
-
-
-def writes_to(numbers: torch.Tensor, compute: Callable[[], Any]) -> bool:
-    """Say whether something may change these numbers, as a module does that clips its parameters:
-    at the start there may be nothing to clip."""
-    with suppress(Exception), _Writes(numbers) as writes:
-        compute()
-        return writes.seen
-    return True
 
 
 def what_training_changes(module: FlatModule, flat: torch.Tensor, inputs: Any) -> tuple[bool, bool]:
