@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import pickle
 import re
 from collections import UserDict
@@ -749,14 +750,23 @@ def strict(items):
     return default_collate(items)
 
 
-def test_an_item_that_an_evaluation_needs_ends_the_run(refused):
-    """In a line that says what to do, and who failed."""
+def test_an_item_that_an_evaluation_needs_ends_the_run(refused, tmp_path):
+    """In a line that says what to do, and who failed; once that is mended the run goes on."""
     items = [(INPUTS[i % N_ROWS], 7 if i == 200 else i % 3) for i in range(300)]
     options = {"n_workers": 1, "split": "contiguous", "evaluation_batch": 10, "batch": 2}
     problem = TorchProblem(net(), CROSS, items, collate_fn=strict, **options)
-    text = refused(lambda: ag.train(problem, "pure", 0.1, workers=ag.Virtual("linear"), steps=5))
+    said = {"workers": ag.Virtual("linear"), "steps": 5, "checkpoints": ag.Checkpoints(tmp_path)}
+    text = refused(lambda: ag.train(problem, "pure", 0.1, **said))
     assert text.startswith("TorchProblem: collate_fn fails on 10 items of the data set: KeyError:")
+    assert "on item 200 alone" in text
     assert "Subset" in text
+
+    @functools.wraps(strict)
+    def mended(items):
+        return default_collate([(row, label % 3) for row, label in items])
+
+    problem = TorchProblem(net(), CROSS, items, collate_fn=mended, **options)
+    assert ag.train(problem, "pure", 0.1, resume=True, **said).trace.n_steps == 5
 
 
 class Growing(Dataset):
@@ -888,3 +898,27 @@ def test_a_worker_is_sent_the_function_that_opens_its_data(refused):
         pickle.loads(sent).gradient(given.x0, 1), given.gradient(given.x0, 1)
     )
     assert "called without arguments" in refused(lambda: TorchProblem(module, loss, Shaken))
+
+
+class Shifting(torch.utils.data.Dataset):
+    """Noise on rows that somebody may move."""
+
+    shift = 0.0
+
+    def __len__(self):
+        return N_ROWS
+
+    def __getitem__(self, i):
+        return INPUTS[i] + self.shift + 0.1 * torch.randn(INPUTS.shape[1:]), LABELS[i]
+
+
+def test_rows_that_are_drawn_and_change_are_noticed_without_evaluations():
+    data = Shifting()
+    problem = TorchProblem(net(), CROSS, data, n_workers=1, batch=2)
+
+    def moves(step, now):
+        data.shift = float(step >= 5)
+
+    run = ag.train(problem, "pure", 0.1, steps=60, evaluate_every=None, on_step=moves)
+    assert run.trace.n_steps <= 6 + 16
+    assert "must stay as it was when the problem was built" in run.failures[0]

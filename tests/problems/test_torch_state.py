@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 
@@ -286,3 +288,19 @@ def test_large_models_are_computed_one_by_one(monkeypatch):
     both = ag.replay(trace, problem, [0.05, 0.1], evaluations=0, threads=1)
     alone = ag.replay(trace, problem, 0.1, evaluations=0)
     np.testing.assert_array_equal(both.models[:, 1], alone.models[:, 0])
+
+
+@pytest.mark.parametrize(("together", "pays"), [(3.0, True), (4.2, True), (10.0, False)])
+def test_lanes_pay_unless_they_are_clearly_slower(together, pays, monkeypatch):
+    """By a clock on which each of four models alone takes a second."""
+    from asgrad.problems.torch import trial
+
+    now = [0.0]
+
+    def sum_of_losses(flats):
+        now[0] += together if flats.ndim == 2 else 1.0
+        return flats.sum()
+
+    monkeypatch.setattr(trial, "time", SimpleNamespace(thread_time=lambda: now[0]))
+    module = SimpleNamespace(sum_of_losses=sum_of_losses)
+    assert trial.lanes_pay(module, torch.ones(4, 3), ()) == pays

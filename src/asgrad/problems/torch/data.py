@@ -16,7 +16,7 @@ from asgrad.machine import available_memory
 from asgrad.problems.data import check_order
 from asgrad.problems.torch.batch import Batch, as_batch, each_tensor, held_alone, tensors_of
 from asgrad.problems.torch.random import generators_seeded, generators_state
-from asgrad.problems.torch.rows import Items, Tensors, mark_of, put_together, read_item
+from asgrad.problems.torch.rows import Items, Tensors, drawn_mark, mark_of, put_together, read_item
 
 _TRIED = 100  # items that are read several times
 _COLLATED = 8  # items that are put together to see what becomes of them
@@ -107,7 +107,8 @@ def read_data(data: Any, name: str, collate: Callable[[list], Any] | None) -> Te
     n_bytes = sum(size for size, _ in marks) / len(known) * len(data)
     if draws or n_bytes > _SHARE * available_memory():
         kept = {} if draws else dict(zip(known, marks, strict=True))
-        return Items(data, collate or default_collate, known, draws or draws_together, kept)
+        drawn = {i: drawn_mark(data, i) for i in known if draws}
+        return Items(data, collate or default_collate, known, draws or draws_together, kept, drawn)
     with generators_seeded(0):
         items = [read_item(data, i) for i in range(len(data))]
     if collate is not None:

@@ -28,6 +28,7 @@ from asgrad.problems.torch.batch import (
 from asgrad.problems.torch.random import generators_seeded
 from asgrad.streams import Purpose, generator, stream_key
 
+_LOOKS_EVERY = 16  # batches
 _PATIENCE = 2.0  # seconds
 _COLLATING: list[Any] = [threading.RLock(), 0.0]  # and since when it is held
 
@@ -114,6 +115,8 @@ class Items:
         are read.
     marks : dict of int to tuple, optional
         What `mark_of` says of some items, which must stay as they are.
+    drawn_marks : dict of int to tuple, optional
+        The same of items that are drawn anew, see `drawn_mark`; one is read again now and then.
     """
 
     def __init__(
@@ -123,9 +126,10 @@ class Items:
         known: Sequence[int],
         draws: bool = False,
         marks: Mapping[int, tuple[int, int]] | None = None,
+        drawn_marks: Mapping[int, tuple[int, int]] | None = None,
     ):
         self.data, self.collate, self.known, self.draws = data, collate, known, draws
-        self.marks = marks or {}
+        self.marks, self.drawn_marks, self._n_taken = marks or {}, drawn_marks or {}, 0
         self.n_rows = self.n_items = len(data)
         self.order = np.arange(self.n_rows)
         self.device = torch.device("cpu")
@@ -140,12 +144,14 @@ class Items:
             )
         items = [read_item(self.data, i) for i in picked]
         for i, item in zip(picked, items, strict=True):
-            if i in self.marks and mark_of(item) != self.marks[i]:
-                raise AsgradError(
-                    f"TorchProblem: item {i} of the data set must stay as it was when the problem "
-                    "was built, got another."
-                )
-        batch = as_batch(put_together(self.collate, items))
+            if i in self.marks:
+                _check_mark(i, mark_of(item), self.marks[i])
+        turn, rest = divmod(self._n_taken, _LOOKS_EVERY)
+        if self.drawn_marks and rest == 0:
+            i = list(self.drawn_marks)[turn % len(self.drawn_marks)]
+            _check_mark(i, drawn_mark(self.data, i), self.drawn_marks[i])
+        self._n_taken += 1  # not before: what has changed is refused from then on
+        batch = as_batch(put_together(self.collate, items, picked))
         return Batch(*brought_to(self.device, batch))
 
     def ordered(self, order: np.ndarray) -> Items:
@@ -163,7 +169,7 @@ class Items:
         kept, picked = self.ordered(rows), self.order[rows]
         if isinstance(self.data, list):
             kept.data = [held_alone(self.data[i]) for i in picked]
-            kept.order = np.arange(picked.size)
+            kept.order, kept.drawn_marks = np.arange(picked.size), {}
         elif isinstance(self.data, ConcatDataset):
             ends = np.array(self.data.cumulative_sizes)
             owner = int(np.searchsorted(ends, picked[0], side="right"))
@@ -172,6 +178,8 @@ class Items:
                 return kept
             kept.data, kept.order = self.data.datasets[owner], picked - first
             kept.marks = {i - first: mark for i, mark in self.marks.items()}
+            drawn = self.drawn_marks.items()
+            kept.drawn_marks = {i - first: mark for i, mark in drawn if first <= i < ends[owner]}
         kept.n_items, kept.known = len(kept.data), [0]
         return kept
 
@@ -184,7 +192,9 @@ class Items:
     def known_targets(self) -> Any:
         """Return the targets of some rows."""
         with generators_seeded(0):
-            made = put_together(self.collate, [read_item(self.data, i) for i in self.known])
+            made = put_together(
+                self.collate, [read_item(self.data, i) for i in self.known], self.known
+            )
             return as_batch(made).targets
 
     def parts(self) -> tuple[np.ndarray, ...]:
@@ -201,6 +211,21 @@ def mark_of(item: Any) -> tuple[int, int]:
         n_bytes += numbers.nbytes
         mark = zlib.crc32(np.ascontiguousarray(numbers).tobytes(), mark)
     return n_bytes, mark
+
+
+def drawn_mark(data: Any, i: int) -> tuple[int, int]:
+    """Return `mark_of` an item that is drawn anew, as it is when generators are seeded by 0."""
+    with generators_seeded(0):
+        return mark_of(read_item(data, i))
+
+
+def _check_mark(i: int, found: tuple[int, int], known: tuple[int, int]) -> None:
+    """Refuse an item that has changed."""
+    if found != known:
+        raise AsgradError(
+            f"TorchProblem: item {i} of the data set must stay as it was when the problem was "
+            "built, got another."
+        )
 
 
 def read_item(data: Any, i: int) -> Any:
@@ -230,8 +255,8 @@ def _collating() -> Iterator[None]:
         lock.release()
 
 
-def put_together(collate: Callable[[list], Any], items: list) -> Any:
-    """Return a batch of items; say what to do if they are of different shapes."""
+def put_together(collate: Callable[[list], Any], items: list, numbers: Sequence[int] = ()) -> Any:
+    """Return a batch of items, which have these numbers; say what to do if there is none."""
     is_default = collate is torch.utils.data.default_collate
     try:
         with nullcontext() if is_default else _collating():
@@ -240,13 +265,24 @@ def put_together(collate: Callable[[list], Any], items: list) -> Any:
         remedy = (
             "; give a collate_fn that puts such items together, for instance by padding them, or, "
             "if each has all rows of a worker, TensorDataset(inputs, targets) in its place"
-            if is_default
-            else "; mend it, or leave out what it does not take with torch.utils.data.Subset"
         )
+        if not is_default:
+            found = [i for i, item in zip(numbers, items, strict=False) if _fails(collate, item)]
+            is_known = 0 < len(found) < max(len(items), 2)
+            remedy = f"; it fails on item {found[0]} alone" if is_known else ""
+            remedy += "; mend it, or begin anew without what it does not take, by a Subset"
         raise AsgradError(
             f"TorchProblem: collate_fn fails on {len(items)} items of the data set: "
             f"{in_one_line(error)}{remedy}"
         ) from error
+
+
+def _fails(collate: Callable[[list], Any], item: Any) -> bool:
+    """Say whether an item alone cannot be made a batch."""
+    with suppress(Exception), _collating():
+        collate([item])
+        return False
+    return True
 
 
 class Rows:
