@@ -6,6 +6,7 @@ import itertools
 import os
 import random
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -22,9 +23,13 @@ import asgrad as ag
 import asgrad.flower.run
 import asgrad.workers.flower.session
 from accounting import Account
+from asgrad.cli.recorded import recorded
+from asgrad.experiments.anything import load_anything
+from asgrad.experiments.federation import verify_federation
 from asgrad.trace import Fate
 from asgrad.training import Ending
 from asgrad.workers.flower import mail
+from asgrad.workers.flower.seats import Seats
 
 pytest.importorskip("flwr")
 sys.path.insert(0, os.path.dirname(__file__))
@@ -799,14 +804,77 @@ def test_a_state_dict_goes_and_comes_back():
     assert last[1].num_batches_tracked.dtype == torch.int64
 
 
-def test_variances_below_zero_are_named(monkeypatch):
-    """What several clients take off a running variance adds up, and the model returns NaN."""
-    said = []
-    monkeypatch.setattr(asgrad.flower.run.LOG, "warning", lambda text, *parts: said.append(parts))
-    start = record_of(**{"norm.running_var": np.ones(2), "norm.running_mean": np.ones(2)})
-    for stepsize in (1.0, 10.0):
-        ag.Flower("pure", 1, stepsize).start(federation(1), start, num_rounds=1)
-    assert said == [("norm.running_var",)]
+@pytest.mark.parametrize("recipe", ["pure", "ringmaster:max_delay=8", "fedbuff:size=2+heavy-ball"])
+def test_running_statistics_are_a_mean_of_what_clients_return(recipe, tmp_path):
+    """All three return 0.01 for a variance of 1: three such changes would end at −1.97."""
+
+    def app(message):
+        w = message.content["arrays"]["w"].numpy()
+        seen.append(float(message.content["arrays"]["norm.running_var"].numpy()[0]))
+        return a_reply(record_of(w=w / 2, **{"norm.running_var": [0.01]}), **{"num-examples": 1})
+
+    start = record_of(w=np.ones(2), **{"norm.running_var": [1.0]})
+    for jobs in (6, 9):
+        grid, seen = FakeGrid(), []
+        for worker in range(3):
+            grid.add(app, worker)
+        result = ag.Flower(recipe, 3).start(
+            grid, start, jobs=jobs, folder=tmp_path, resume=jobs > 6
+        )
+        assert result.arrays["norm.running_var"].numpy() == pytest.approx(0.01)
+    assert seen == pytest.approx([0.01] * len(seen))
+    problem = ag.problems.Remote.of_run(tmp_path)
+    again = problem.arrays(ag.replay(result.run.trace, problem, 1.0).models[:, 0])
+    assert all(np.array_equal(again[name], result.arrays[name].numpy()) for name in again)
+
+
+def test_a_run_that_loses_its_grid_is_written_and_the_commands_read_it(tmp_path, refused):
+    grid = federation(3)
+
+    def breaks(step, now):
+        if step == 5:
+            grid.broken = ConnectionError("no route")
+
+    measured = {"evaluate_fn": lambda *_: MetricRecord({"loss": 1.0}), "on_step": breaks}
+    assert "grid is gone" in refused(lambda: started(grid, folder=tmp_path, jobs=99, **measured))
+    trace, page = load_anything(tmp_path), (tmp_path / "report.html").read_bytes()
+    assert verify_federation(tmp_path) == trace.n_steps > 5
+    assert ag.report.write_page(tmp_path).read_bytes() == page
+    assert "whose data are at its clients" in refused(
+        lambda: recorded("replay", tmp_path, None, {})
+    )
+    shutil.move(tmp_path / "trace", tmp_path / "old")  # as if the next part were killed
+    assert "was not finished" in refused(lambda: load_anything(tmp_path))
+    assert started(federation(3), folder=tmp_path, resume=True, steps=0).run.trace.n_steps > 5
+    started(federation(3), folder=tmp_path, resume=True, steps=trace.n_steps + 3)
+    shutil.rmtree(tmp_path / "trace")
+    shutil.move(tmp_path / "old", tmp_path / "trace")
+    with pytest.warns(ag.errors.AsgradWarning, match="has gone on to step"):
+        load_anything(tmp_path)
+
+
+def test_a_run_goes_on_with_its_own_model_only(tmp_path, refused):
+    started(federation(), folder=tmp_path, jobs=2)
+    other = record_of(**{**START, "w": np.ones(77)})
+    text = refused(
+        lambda: ag.Flower("pure", 3).start(federation(), other, 1, folder=tmp_path, resume=True)
+    )
+    assert "must have the same model, of whose 'w' the shape is" in text
+
+
+def test_nodes_that_name_no_partition_keep_their_workers_when_a_run_goes_on():
+    seats = Seats(3)
+    seats.had = {0: 30, 1: 99, 2: 10}
+    for node in seats.hear([5, 10, 30]):
+        seats.apply(node, None)
+        seats.taken(node)
+    assert seats.nodes == [30, 5, 10]
+
+
+def test_a_method_that_gathers_for_a_node_that_never_came_says_so(refused):
+    with pytest.warns(ag.errors.AsgradWarning, match="2 of 3 nodes"):
+        text = refused(lambda: started(federation(2), "ringleader", patience=1.0, num_rounds=2))
+    assert "no step was taken, since the method waits for worker 2" in text
 
 
 def test_a_run_that_cannot_be_written_is_returned(tmp_path):

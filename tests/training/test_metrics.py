@@ -6,6 +6,8 @@ import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad.training.evaluation import Evaluator
+from asgrad.training.snapshot import Snapshot
 from asgrad.training.tensorboard import logged
 
 
@@ -69,3 +71,22 @@ def test_tensorboard_has_them(tmp_path):
         run = ag.train(PROBLEM, "pure", 0.5, steps=3, on_evaluation=log, **VIRTUAL)
     found = events.EventAccumulator(str(tmp_path)).Reload().Scalars("size")
     assert [(one.step, one.value) for one in found] == [(s, 0.5**s) for s in run.steps]
+
+
+def test_truths_and_nothing_are_numbers_too():
+    said = {"none": None, "true": True, "one": np.ones(1), "stop": 1}
+    run = ag.train(PROBLEM, "pure", 0.5, steps=9, on_evaluation=lambda: said, **VIRTUAL)
+    assert run.status == "callback"
+    np.testing.assert_array_equal([found[0] for found in run.metrics.values()], [np.nan, 1, 1])
+
+
+def test_a_checkpoint_has_no_evaluation_that_is_still_being_measured():
+    """A run that goes on from it would never have its metrics."""
+    evaluator = Evaluator(PROBLEM, "float64", [], lambda: {"n": len(saved())}, beside=False)
+
+    def saved():
+        return evaluator.so_far()["evaluations"]
+
+    evaluator.ask(0, 0.0, Snapshot({"models": [np.ones((1, 1))]}, {}, []))
+    evaluator.close()
+    assert (evaluator.metrics, len(saved())) == ({"n": {0: 0}}, 1)

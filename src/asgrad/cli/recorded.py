@@ -38,16 +38,22 @@ def recorded(
     train; where `path` is a trace, what is `options` overrides it. `with_norms`: evaluations of
     networks compute ∇f too.
     """
+    from asgrad.experiments.federation import is_federation
     from asgrad.experiments.stored import is_run
     from asgrad.experiments.training import StoredTraining, dtype_of
     from asgrad.experiments.training_folder import is_training, refuse_unfinished
     from asgrad.trace import Trace
     from asgrad.trace.parquet import is_trace
 
+    within = path.absolute().parent
+    if is_federation(path) or (is_federation(within) and config is None and not options):
+        raise AsgradError(
+            f"{command}: {path} is of ag.Flower, whose data are at its clients; verify replays "
+            "what they delivered. For its trace on another problem give that, with --problem."
+        )
     is_what_if = is_trace(path)
     norms = {"gradient_norm": True} if with_norms else {}
     if config is None:  # the run that a trace lies in knows the problem
-        within = path.absolute().parent
         beside = within.parent / "config.toml"
         if path.name == "trace" and is_training(within):
             if options.keys() - _MOVED:  # another problem, which in all else is the run's

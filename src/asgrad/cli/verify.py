@@ -22,10 +22,15 @@ def verify(
 
     The options say where files of the problem are, if they have moved.
     """
+    from asgrad.experiments.federation import is_federation, verify_federation
     from asgrad.experiments.training import StoredTraining
     from asgrad.experiments.training_folder import is_training
     from asgrad.trace.parquet import is_trace
 
+    if is_federation(run):
+        step = verify_federation(run)
+        print(f"{run}: the replay gives back the model of step {step} bit for bit.")
+        return
     if run.name == "trace" and is_training(run.absolute().parent):
         run = run.absolute().parent
     if is_trace(run):

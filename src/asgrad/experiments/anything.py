@@ -6,6 +6,7 @@ from pathlib import Path
 
 from asgrad.errors import AsgradError
 from asgrad.experiments.comparison import Comparison
+from asgrad.experiments.federation import is_federation, trace_of_federation
 from asgrad.experiments.run import refuse_begun
 from asgrad.experiments.stored import is_run
 from asgrad.experiments.training import StoredTraining
@@ -24,7 +25,9 @@ def load_anything(folder: Path) -> Comparison | StoredTraining | Trace:
     """
     if is_training(folder):
         return StoredTraining.load(folder)
-    for place in (folder, folder / TRACE):  # the latter of a run on a federation
+    if is_federation(folder):
+        return trace_of_federation(folder)
+    for place in (folder, folder / TRACE):
         if is_trace(place):
             return Trace.load(place)
     if not is_run(folder):

@@ -6,6 +6,7 @@ import json
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,7 @@ import numpy as np
 
 from asgrad.errors import AsgradError, KindError, in_one_line, shown
 from asgrad.files import write_arrays
-from asgrad.problems.remote import Remote
+from asgrad.problems.remote import LAST, Remote
 from asgrad.report import leave_page
 from asgrad.training import Training
 from asgrad.workers.base import Job, Session
@@ -22,7 +23,7 @@ from asgrad.workers.flower.session import LOG
 
 Evaluate = Callable[[int, Any], Any]
 """Takes a step and its model, an ArrayRecord; returns metrics or None."""
-_TRACE, _LAST = "trace", "arrays.safetensors"
+_TRACE = "trace"
 _ENDS = {
     "loss": ("loss",),
     "accuracy": ("accuracy", "acc"),
@@ -137,10 +138,11 @@ class Recorder:
 
     def opened(self, problem: Remote, session: Session) -> None:
         """Take the run's session, which hears what clients say; write down how the run begins."""
-        self._session = session
-        place = self._folder
+        self._session, place = session, self._folder
         if place:
-            problem.write_start(place)
+            session.rescue = partial(self._write, problem)
+            if not self._resume:
+                problem.write_start(place)
         for name in self._notes:
             self._notes[name] = Notes(place and place / f"{name}.jsonl", self._resume)
 
@@ -148,15 +150,18 @@ class Recorder:
         """Note what a client has said of a job."""
         self._notes[_TRAINED].note(job.row, self._session.metrics.pop(job.row))
 
-    def result(self, problem: Remote, run: Training) -> FlowerRun:
-        """Return what the run came to, and write it."""
-        arrays = problem.arrays(run.model)
-        _warn_of_variances(arrays)
+    def _write(self, problem: Remote, run: Training) -> None:
+        """Write trace, last model and page, if there is a folder."""
         if self._folder:
             with _told():
                 run.trace.save(self._folder / _TRACE)
-                write_arrays(self._folder / _LAST, arrays)
+                write_arrays(self._folder / LAST, problem.arrays(run.model))
                 leave_page(run, self._folder)
+
+    def result(self, problem: Remote, run: Training) -> FlowerRun:
+        """Return what the run came to, and write it."""
+        arrays = problem.arrays(run.model)
+        self._write(problem, run)
         # What a process had done after its last checkpoint did not happen: others have the numbers.
         arrived = np.flatnonzero(run.trace.jobs.delivered)
         return FlowerRun(
@@ -165,17 +170,6 @@ class Recorder:
             _records(self._notes[_ON_CLIENTS], run.steps),
             _records(self._notes[_ON_SERVER], run.steps),
             run,
-        )
-
-
-def _warn_of_variances(arrays: dict[str, np.ndarray]) -> None:
-    """Say why a model with BatchNorm may return no numbers."""
-    below = [name for name, part in arrays.items() if "running_var" in name and (part < 0).any()]
-    if below:
-        LOG.warning(
-            "%s fell below 0, which no variance can, since changes from several clients add up; "
-            "take fedasync or sync for a model with BatchNorm, or GroupNorm in its place",
-            " and ".join(below[:2]),
         )
 
 

@@ -26,6 +26,7 @@ from asgrad.errors import (
 from asgrad.files import cannot_write
 from asgrad.flower.run import FlowerRun, Recorder, numbers_of
 from asgrad.machine import on_ctrl_c
+from asgrad.methods import Sync
 from asgrad.problems.remote import DELTAS, Remote, read_start
 from asgrad.recipes import Recipe, recipe_of
 from asgrad.trace import Fate
@@ -36,6 +37,7 @@ from asgrad.workers.flower.session import LOG
 
 _OWN = {"problem", "recipe", "stepsize", "workers", "x0", "checkpoints"}
 """Of what `train` takes, what is said in another way here."""
+_STATISTICS = ("running_mean", "running_var", "moving_mean", "moving_variance")
 _ANY_NUMBER = 2**62
 """Of NaN: a client that returns nothing else gets no more jobs, and the others go on."""
 _OPTIONS = {one.name for one in fields(SuperNodes)} - {
@@ -135,7 +137,8 @@ class Flower:
             Where the run is written: checkpoints, trace, what clients delivered, the last model
             and a page. By default nowhere.
         resume : bool
-            Go on with the run that stands there, from its model, whatever `initial_arrays` hold.
+            Go on with the run that stands there, from its model: of `initial_arrays` only names and
+            shapes count.
         options
             Further options of `ag.train`: steps, jobs, evaluate_every, seed, on_step, on_arrival,
             on_evaluation, ...
@@ -168,9 +171,10 @@ class Flower:
         if folder is not None:
             check_path("Flower", "folder", folder)
         place = None if folder is None else Path(folder).expanduser()
-        arrays, fixed = (
-            read_start(place) if resume and place else _begun_with(initial_arrays, self.recipe)
-        )
+        if resume and place:
+            arrays, beside = _gone_on_with(initial_arrays, place)
+        else:
+            arrays, beside = _begun_with(initial_arrays, self.recipe, self.stepsize)
         if place:
             try:  # before anybody waits for nodes
                 place.mkdir(parents=True, exist_ok=True)
@@ -185,7 +189,7 @@ class Flower:
         )
         on_clients = None if evaluate_config is None else nodes.evaluation(evaluate_config)
         evaluate = recorder.evaluation(evaluate_fn, on_clients)
-        problem = Remote(arrays, self.n_workers, evaluate, fixed=fixed)
+        problem = Remote(arrays, self.n_workers, evaluate, beside=beside)
         on_open = _then(partial(recorder.opened, problem), "on_open", options)
         on_arrival = _then(recorder.arrived, "on_arrival", options)
         with _stopped_once(recorder):
@@ -220,19 +224,42 @@ def _check_evaluation(evaluate: Any) -> None:
         ) from None
 
 
-def _begun_with(initial_arrays: Any, recipe: Recipe) -> tuple[dict[str, np.ndarray], list[str]]:
-    """Return the arrays of the start, and which of them stay as they are: counters and indices,
-    where the recipe would take them for weights, to the harm of both."""
+def _begun_with(
+    initial_arrays: Any, recipe: Recipe, stepsize: float
+) -> tuple[dict[str, np.ndarray], list[str]]:
+    """Return the arrays of the start, and those which steps would harm.
+
+    Running statistics bear only means of models: changes from several clients add up, and variances
+    fall below 0. Counters and indices do not bear what is meant for weights.
+    """
     arrays = numbers_of(initial_arrays)
-    whole = [name for name, array in arrays.items() if np.asarray(array).dtype.kind in "iub"]
     is_harmless = recipe.encoder is None and recipe.optimizer.weight_decay == 0
-    if is_harmless or len(whole) in (0, len(arrays)):
+    averages = recipe.largest_stepsize < np.inf or (recipe.method == Sync() and stepsize <= 1)
+    mixes = averages and recipe.is_direct
+    whole = [name for name in arrays if not is_harmless and arrays[name].dtype.kind in "iub"]
+    running = [name for name in arrays if not mixes and name.endswith(_STATISTICS)]
+    if len({*whole, *running}) == len(arrays):
         return arrays, []
-    LOG.warning(
-        "%s, like all arrays of whole numbers, stays as it is: %s would take it for weights",
-        whole[0], recipe.label,
-    )  # fmt: skip
-    return arrays, whole
+    if whole:
+        LOG.warning(
+            "%s, like all arrays of whole numbers, stays as it is: %s would take it for weights",
+            whole[0], recipe.label,
+        )  # fmt: skip
+    return arrays, whole + running
+
+
+def _gone_on_with(initial_arrays: Any, folder: Path) -> tuple[dict[str, np.ndarray], list[str]]:
+    """Return the same of the run in a folder; refuse arrays of another model."""
+    arrays, beside = read_start(folder)
+    given = arrays if initial_arrays is None else numbers_of(initial_arrays)
+    for name in sorted(arrays.keys() | given.keys()):
+        then, now = (each[name].shape if name in each else "none" for each in (arrays, given))
+        if then != now:
+            raise AsgradError(
+                f"Flower: a resumed run must have the same model, of whose {name!r} the shape is "
+                f"{then}, got {now}; for another model choose another folder."
+            )
+    return arrays, beside
 
 
 def _then(own: Callable[[Any], None], name: str, options: dict[str, Any]) -> Callable[[Any], None]:
@@ -263,8 +290,12 @@ def _stopped_once(recorder: Recorder) -> AbstractContextManager[None]:
 
 def _check_done(run: Training) -> None:
     """Refuse to return a run in which nothing was done, and say why."""
-    if run.status == Ending.TOO_FEW_WORKERS and run.trace.n_steps == 0:
-        jobs, why = run.trace.jobs, run.failures[0] if run.failures else ""
+    jobs, why = run.trace.jobs, run.failures[0] if run.failures else ""
+    never_came = set(range(run.trace.n_workers)) - {place[0] for place in run.trace.header.nodes}
+    # Some methods wait for all, and have the others go on meanwhile.
+    in_vain = never_came and jobs.delivered.sum() >= run.trace.n_workers
+    in_vain = in_vain and run.status in (Ending.JOBS, Ending.TIME)
+    if run.trace.n_steps == 0 and (run.status == Ending.TOO_FEW_WORKERS or in_vain):
         heard = np.unique(jobs.worker[jobs.fate != Fate.LOST])
         if heard.size == 0:
             raise AsgradError(f"Flower: no node delivers anything: {why or 'all nodes have gone'}.")

@@ -23,8 +23,8 @@ from asgrad.problems.base import Problem
 from asgrad.problems.deltas import Deltas
 from asgrad.trace import Trace
 
-DELTAS, _START = "deltas", "start.safetensors"
-_FIXED = "-fixed"
+DELTAS, START, LAST = "deltas", "start.safetensors", "arrays.safetensors"
+_BESIDE = "-beside"
 _MEASURES = ("loss", "accuracy", "test_loss")
 
 
@@ -37,8 +37,6 @@ class _Tensor(NamedTuple):
     begin: int
     end: int
     """Its numbers are x[begin:end]."""
-    fixed: np.ndarray | None = None
-    """What it always is, if it is no part of x."""
 
 
 class Remote(Problem):
@@ -61,13 +59,16 @@ class Remote(Problem):
         evaluated.
     deltas : path, optional
         The folder with what the workers of a recorded run delivered; with them it can be replayed.
-    fixed : collection of str
-        Names of arrays that are no part of x: they stay what they are, whatever workers return.
+    beside : collection of str
+        Names of arrays that are no part of x. Whole numbers stay what they are; others, such as
+        running statistics, follow what workers return (`mix`).
 
     Attributes
     ----------
     tensors : tuple
         Name, shape, dtype and place of every array.
+    beside : dict of str to numpy.ndarray
+        Those that are no part of x, as they are now.
 
     Examples
     --------
@@ -86,19 +87,20 @@ class Remote(Problem):
         evaluate: Callable[[int, dict[str, np.ndarray]], Any] | None = None,
         *,
         deltas: str | Path | None = None,
-        fixed: Collection[str] = (),
+        beside: Collection[str] = (),
     ):
         self.n_workers = check_integer("Remote", "n_workers", n_workers, minimum=1)
         check_callable("Remote", "evaluate", evaluate)
         found = {name: _checked(name, array) for name, array in _named(arrays).items()}
-        for name in fixed:
+        for name in beside:
             check_choice("array", name, list(found))
         tensors, self.dim = [], 0
         for name, array in found.items():
-            size, kept = (0, array.copy()) if name in fixed else (array.size, None)
-            tensors.append(_Tensor(name, array.shape, array.dtype, self.dim, self.dim + size, kept))
+            size = 0 if name in beside else array.size
+            tensors.append(_Tensor(name, array.shape, array.dtype, self.dim, self.dim + size))
             self.dim += size
-        self.tensors, moving = tuple(tensors), {n: a for n, a in found.items() if n not in fixed}
+        self.tensors, moving = tuple(tensors), {n: a for n, a in found.items() if n not in beside}
+        self.beside = {name: found[name].copy() for name in beside}
         if self.dim == 0:
             raise AsgradError("Remote: arrays must hold at least one number, got none.")
         self.shapes = tuple(array.shape for array in moving.values())
@@ -116,6 +118,8 @@ class Remote(Problem):
     ) -> Remote:
         """Return the problem of a run that `ag.Flower` left in a folder, to replay it.
 
+        What is no part of x is as it was at the end.
+
         Raises
         ------
         AsgradError
@@ -123,17 +127,21 @@ class Remote(Problem):
         """
         folder = Path(folder)
         n_workers = Trace.load(folder / "trace").n_workers
-        arrays, fixed = read_start(folder)
-        return cls(arrays, n_workers, evaluate, deltas=folder / DELTAS, fixed=fixed)
+        arrays, beside = read_start(folder)
+        problem = cls(arrays, n_workers, evaluate, deltas=folder / DELTAS, beside=beside)
+        if beside:
+            last = read_arrays(folder / LAST)
+            problem.beside = {name: last[name] for name in beside}
+        return problem
 
     def write_start(self, folder: Path) -> None:
         """Write the model at the start, for `read_start`."""
-        arrays = self.arrays(self._x0)
+        arrays = self.arrays(self._x0).items()
         named = {
-            f"{place:06}{'' if tensor.fixed is None else _FIXED}.{tensor.name}": arrays[tensor.name]
-            for place, tensor in enumerate(self.tensors)
+            f"{place:06}{_BESIDE * (name in self.beside)}.{name}": array
+            for place, (name, array) in enumerate(arrays)
         }
-        write_arrays(folder / _START, named)
+        write_arrays(folder / START, named)
 
     @property
     def x0(self) -> np.ndarray:
@@ -151,10 +159,10 @@ class Remote(Problem):
 
     def arrays(self, x: np.ndarray) -> dict[str, np.ndarray]:
         """Return a model of shape (dim,) as its arrays by name, views of `x` where they can be."""
-        found = {}
-        for name, shape, dtype, begin, end, fixed in self.tensors:
-            numbers = x[begin:end] if fixed is None else fixed.copy()
-            if dtype.kind != "f" and fixed is None:
+        found, beside = {}, self.beside
+        for name, shape, dtype, begin, end in self.tensors:
+            numbers = beside[name].copy() if name in beside else x[begin:end]
+            if dtype.kind != "f" and name not in beside:
                 numbers = np.clip(np.rint(numbers, dtype=np.float64), *_range_of(dtype))
             found[name] = numbers.astype(dtype, copy=False).reshape(shape)
         return found
@@ -189,6 +197,15 @@ class Remote(Problem):
             np.subtract(read, numbers, out=delta[tensor.begin : tensor.end], casting="same_kind")
         return delta
 
+    def mix(self, arrays: Mapping[str, Any], share: float) -> None:
+        """Move the real numbers beside x by a share in [0, 1] of the way to those of a model."""
+        self.beside = {
+            name: (now + share * (arrays[name] - now)).astype(now.dtype)
+            if now.dtype.kind == "f" and np.isfinite(arrays[name]).all()
+            else now
+            for name, now in self.beside.items()
+        }
+
     def _pieces(self, arrays: Mapping[str, Any]) -> Iterator[tuple[_Tensor, np.ndarray]]:
         """Yield the numbers of each array of x, once all are known to be those of a model."""
         names = [tensor.name for tensor in self.tensors]
@@ -203,7 +220,7 @@ class Remote(Problem):
                     f"{tensor.name!r} must hold real numbers of shape {tensor.shape}, got "
                     f"{array.dtype} of shape {array.shape}."
                 )
-            if tensor.fixed is None:
+            if tensor.name not in self.beside:
                 yield tensor, array.reshape(-1)
 
     def gradient(
@@ -263,13 +280,13 @@ class Remote(Problem):
 
 
 def read_start(folder: Path) -> tuple[dict[str, np.ndarray], list[str]]:
-    """Read the model with which a run began: its arrays in their order, and which are fixed."""
-    if not (folder / _START).exists():
+    """Read the arrays with which a run began, in their order, and which are no part of x."""
+    if not (folder / START).exists():
         raise AsgradError(f"{folder} holds no run of ag.Flower; nothing to resume or to replay.")
-    arrays = read_arrays(folder / _START)
+    arrays = read_arrays(folder / START)
     names = {stored: stored.partition(".") for stored in sorted(arrays)}
-    fixed = [name for place, _, name in names.values() if place.endswith(_FIXED)]
-    return {name: arrays[stored] for stored, (_, _, name) in names.items()}, fixed
+    beside = [name for place, _, name in names.values() if place.endswith(_BESIDE)]
+    return {name: arrays[stored] for stored, (_, _, name) in names.items()}, beside
 
 
 def _largest_whole(arrays: Mapping[str, np.ndarray]) -> int:

@@ -8,6 +8,7 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -61,6 +62,8 @@ class Evaluator:
     ):
         self.done, self._n_before = done, len(done)
         self.metrics: Metrics = {}
+        self._n_told = len(done)
+        """Of so many evaluations `tell` has come back."""
         self.beside, self._asked, self._rests_until = beside, False, -math.inf
         self.stopped = False
         """Whether `tell` has asked for the run to end."""
@@ -109,7 +112,7 @@ class Evaluator:
 
     def so_far(self) -> dict[str, Any]:
         """Return what a checkpoint keeps, while evaluations go on."""
-        done = list(self.done)
+        done = self.done[: self._n_told]
         metrics = {name: found.copy() for name, found in self.metrics.copy().items()}
         return {"evaluations": done, "metrics": metrics}
 
@@ -148,13 +151,31 @@ class Evaluator:
         if not self.done or self.done[-1][0] != step:
             loss, norm, accuracy, test_loss = self._compute(x, step)
             self.done.append((step, now, loss, norm, accuracy, test_loss))
-            if self._tell:
-                with holding_up(self._problem.undisturbed()):
-                    said = self._tell(*self.done[-1], x[:, 0])
-                for name, number in metrics_in(said).items():
-                    self.metrics.setdefault(name, {})[len(self.done) - 1] = number
-                stops = said.get(_STOP) if isinstance(said, Mapping) else said
-                self.stopped = self.stopped or _is_true(stops)
+            try:
+                self._tell_of(x[:, 0])
+            finally:
+                self._n_told = len(self.done)
+
+    def _tell_of(self, x: np.ndarray) -> None:
+        """Tell of the last evaluation, and take what is said to it."""
+        if self._tell is None:
+            return
+        with holding_up(self._problem.undisturbed()):
+            said = self._tell(*self.done[-1], x)
+        for name, number in metrics_in(said).items():
+            self.metrics.setdefault(name, {})[len(self.done) - 1] = number
+        if isinstance(said, Mapping):
+            said = _number(_STOP, said.get(_STOP)) > 0
+        self.stopped = self.stopped or _is_true(said)
+
+
+def _number(name: str, value: Any) -> float:
+    """Return a number, a truth, or an array of one, as a float; None is NaN."""
+    with suppress(AttributeError, ValueError, RuntimeError):
+        value = value.item()
+    if value is None or isinstance(value, bool):
+        return math.nan if value is None else float(value)
+    return as_number("train", f"the {name} that on_evaluation returns", value)
 
 
 def metrics_in(said: Any) -> dict[str, float]:
@@ -172,8 +193,7 @@ def metrics_in(said: Any) -> dict[str, float]:
                 f"train: what on_evaluation returns must be named by texts, got {shown(name)}."
             )
         if name != _STOP:
-            number = value.detach() if hasattr(value, "detach") else value
-            found[name] = as_number("train", f"the {name} that on_evaluation returns", number)
+            found[name] = _number(name, value)
     return found
 
 

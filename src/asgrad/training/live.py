@@ -75,7 +75,8 @@ class Live:
         more than it brings never comes to an end of what others left."""
         self._status: Ending | None = None
         self._error: BaseException | None = None
-        self._whole = True
+        self.is_whole = True
+        """Whether the server is in the midst of nothing."""
         self._n_events = 0
 
     def interrupt(self) -> None:
@@ -235,13 +236,13 @@ class Live:
         If `play` was broken off, another thread may still be in the middle of something. It is
         waited for; if it hangs, what it does is not saved.
         """
-        self._whole = self._lock.acquire(timeout=_PATIENCE) and self._whole
+        self.is_whole = self._lock.acquire(timeout=_PATIENCE) and self.is_whole
         try:
             self.evaluator.ask(self.server.n_steps, now, self.server.snapshot_of_model())
         finally:  # in virtual time what an evaluation raises comes up here
             self.evaluator.close()
             if self.keeper:
-                if self._whole:
+                if self.is_whole:
                     self._save(now)
                 self.keeper.close()
                 self.facts.failures += self.keeper.failures
@@ -292,9 +293,9 @@ class Live:
             self._give_out(self.server.lose(job, now), now)
             return
         self.facts.n_arrived += 1
-        self._whole = False  # if the method raises, the server is not to be saved
+        self.is_whole = False  # if the method raises, the server is not to be saved
         orders = self.server.arrive(job, arrival.gradient, now, more=more)
-        self._whole = True
+        self.is_whole = True
         if self.on_arrival:
             self.on_arrival(job)
         self._carry_out(orders, now)
@@ -307,9 +308,9 @@ class Live:
     def _ring(self, now: float) -> None:
         """Let the method's alarm go off that is due."""
         self._n_events += 1
-        self._whole = False
+        self.is_whole = False
         orders = self.server.ring(now)
-        self._whole = True
+        self.is_whole = True
         self._carry_out(orders, now)
 
     def _carry_out(self, orders: Orders, now: float) -> None:

@@ -16,6 +16,7 @@ from asgrad.errors import (
     check_kind,
     check_positive,
     counted,
+    warned,
 )
 from asgrad.files import need_safetensors
 from asgrad.gossip import Gossip
@@ -270,21 +271,16 @@ def train(
             on_open(session)
         opened.pop_all()
     server.sends = session.sends
-    status, end_time = _played(run, session, evaluator, keeper)
-    warn_of_empty_steps(decisions, server.n_steps, run.facts.n_arrived)
-    facts = {"bound": dict(bound), "start": began, **session.facts()}
-    header = header_of(said, workers.times_label, server.n_workers, seed, end_time, status, **facts)
-    return Training(
-        trace=Trace.of(_tables(server, decisions, problem.n_workers), header, said),
-        model=server.x[:, 0].copy(),
-        status=status,
-        stepsize=stepsize,
-        failures=earlier.facts.failures,
-        n_refused=earlier.facts.n_refused,
-        settings=earlier.settings,
-        metrics=evaluator.own_columns(),
-        **evaluator.columns(),
-    )
+
+    def so_far(status: Ending, end_time: float) -> Training:
+        facts = {"bound": dict(bound), "start": began, **session.facts()}
+        n_workers, times = server.n_workers, workers.times_label
+        header = header_of(said, times, n_workers, seed, end_time, status, **facts)
+        trace = Trace.of(_tables(server, decisions, n_workers), header, said)
+        lost = earlier.facts.failures, earlier.facts.n_refused
+        return earlier.training(trace, server.x, status, stepsize, evaluator, *lost)
+
+    return _played(run, session, evaluator, keeper, so_far)
 
 
 def _tables(server: Server, decisions: Any, n_workers: int) -> Tables:
@@ -323,23 +319,17 @@ def _without_server(
         status, end_time = run.play(evaluator, keeper)
     trace = run.trace(end_time, status)  # whose header names the parts as fitted to the problem
     header = replace(trace.header, recipe=recipe.label, start=began)
-    return Training(
-        trace=replace(trace, recipe=recipe, header=header),
-        model=run.team.look()[1][:, 0],
-        status=status,
-        stepsize=run.stepsize,
-        failures=run.failures + (keeper.failures if keeper else []),
-        n_refused=run.team.n_refused,
-        settings=earlier.settings,
-        metrics=evaluator.own_columns(),
-        **evaluator.columns(),
-    )
+    trace = replace(trace, recipe=recipe, header=header)
+    lost = run.failures + (keeper.failures if keeper else []), run.team.n_refused
+    return earlier.training(trace, run.team.look()[1], status, run.stepsize, evaluator, *lost)
 
 
 def _played(
-    run: Live, session: Session, evaluator: Evaluator, keeper: Keeper | None
-) -> tuple[Ending, float]:
-    """Run to the end, save the run, and stop its workers; return why and when it ended.
+    run: Live, session: Session, evaluator: Evaluator, keeper: Keeper | None,
+    so_far: Callable[[Ending, float], Training],
+) -> Training:  # fmt: skip
+    """Run to the end, save the run, and stop its workers; return what `so_far` makes of why and
+    when it ended.
 
     Raises
     ------
@@ -348,17 +338,24 @@ def _played(
     """
     with _way_on(keeper):
         try:
-            with ctrl_c_ends(run):
-                status = run.play(session, evaluator, keeper)
-        finally:
-            end_time = run.clock()
             try:
-                session.close()
+                with ctrl_c_ends(run):
+                    status = run.play(session, evaluator, keeper)
             finally:
-                run.end(end_time)
-        if evaluator.error is not None:
-            raise evaluator.error
-    return (Ending.DIVERGED if evaluator.blown_up() else status), end_time
+                end_time = run.clock()
+                try:
+                    session.close()
+                finally:
+                    run.end(end_time)
+            if evaluator.error is not None:
+                raise evaluator.error
+        except Exception:
+            if session.rescue and run.is_whole:
+                with warned("train: what was done could not be written"):
+                    session.rescue(so_far(Ending.INTERRUPTED, end_time))
+            raise
+    warn_of_empty_steps(run.server.method, run.server.n_steps, run.facts.n_arrived)
+    return so_far(Ending.DIVERGED if evaluator.blown_up() else status, end_time)
 
 
 @contextmanager
@@ -404,6 +401,23 @@ class _Earlier(NamedTuple):
         if resume and not self.done:
             evaluator.ask(0, 0.0, Snapshot({"models": [x0.astype(dtype).reshape(-1, 1)]}, {}, []))
         return evaluator
+
+    def training(
+        self, trace: Trace, x: np.ndarray, status: Ending, stepsize: float, evaluator: Evaluator,
+        failures: list[str], n_refused: int,
+    ) -> Training:  # fmt: skip
+        """Return the run that has ended at `x`, of shape (dim, 1)."""
+        return Training(
+            trace=trace,
+            model=x[:, 0].copy(),
+            status=status,
+            stepsize=stepsize,
+            failures=failures,
+            n_refused=n_refused,
+            settings=self.settings,
+            metrics=evaluator.own_columns(),
+            **evaluator.columns(),
+        )
 
     def keeper(self, checkpoints: Checkpoints | None, step: int) -> Keeper | None:
         """Return what writes the next checkpoints, from this step on."""

@@ -213,6 +213,10 @@ class Session(ABC):
     """Whether gradients take time of their own on their way: each job then says when it was sent.
     """
 
+    rescue: Callable[[Any], None] | None = None
+    """If somebody sets it, called with the `Training` so far before `train` raises what has ended
+    the run."""
+
     @abstractmethod
     def submit(self, job: Job, x: np.ndarray) -> bool:
         """Queue a job at model `x`, of shape (dim, 1); False if its worker is gone."""

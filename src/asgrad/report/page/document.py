@@ -18,6 +18,7 @@ from pathlib import Path
 
 from asgrad.errors import AsgradError, KindError, check_path, shown, warned
 from asgrad.experiments.anything import load_anything
+from asgrad.experiments.federation import is_federation
 from asgrad.files import PAGE, cannot_write, write_text
 from asgrad.report.page.parts import Section
 from asgrad.report.page.sections import SECTIONS
@@ -64,6 +65,8 @@ def write_page(run: Run | str | Path, path: str | Path | None = None) -> Path:
         if folder.name in ("", ".."):  # it is called by its name
             folder = folder.resolve()
         found, target = load_anything(folder), folder / PAGE if path is None else Path(path)
+        if is_federation(folder) and path is None and target.is_file():
+            return target  # the run has written it, and knew more than its trace says
     elif isinstance(run, Run):
         if path is None:
             raise AsgradError("report: a run that is no folder needs path, the name of a file.")

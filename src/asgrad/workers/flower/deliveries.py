@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -68,6 +69,7 @@ class Deliveries:
         self.n_examples, self.deltas = n_examples, deltas
         self._problem, self._letters, self._clock = problem, letters, clock
         self._encode = encode
+        self._n_mixed, self._mixing = 0, threading.Lock()
         self._nodes: dict[int | None, _Node] = {}
 
     @property
@@ -123,7 +125,23 @@ class Deliveries:
             return Failure(NOT_FINITE)
         if self.deltas:
             self.deltas.keep(job.worker, job.draw, x, delta)
+        with self._mixing:  # the mean of all so far, then of about the last round
+            self._n_mixed += 1
+            share = max(1 / self._n_mixed, min(1.0, weight / len(self.n_examples)))
+            self._problem.mix(arrays, share)
         return Delivery(found, metrics)
+
+    def statistics(self) -> dict[str, Any]:
+        """Return what was mixed beside the model, as JSON can hold it."""
+        beside = self._problem.beside.items()
+        mixed = {name: array.tolist() for name, array in beside if array.dtype.kind == "f"}
+        return {"n_mixed": self._n_mixed, "arrays": mixed}
+
+    def restore(self, statistics: dict[str, Any]) -> None:
+        """Go on from what `statistics` returned."""
+        self._n_mixed, beside = statistics["n_mixed"], self._problem.beside
+        mixed = statistics["arrays"].items()
+        self._problem.beside = beside | {n: np.array(kept, beside[n].dtype) for n, kept in mixed}
 
     def _weight(self, worker: int, n_examples: float) -> float:
         """Return a worker's examples over the mean of all that have delivered."""

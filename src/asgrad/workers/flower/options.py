@@ -142,6 +142,8 @@ class SuperNodes(Workers):
         deliveries = Deliveries(
             problem, letters, context.clock, encoding_of(context), n_examples, self._writer(context)
         )
+        if "statistics" in (context.kept or {}):
+            deliveries.restore(context.kept["statistics"])
         session = FlowerSession(
             self.grid, context, letters, deliveries,
             [Record(limits) for _ in range(problem.n_workers)], self.jobs_per_node, self.patience,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from functools import partial
 
 
 class Seats:
@@ -15,6 +16,8 @@ class Seats:
 
     def __init__(self, n_seats: int):
         self.nodes: list[int | None] = [None] * n_seats
+        self.had: dict[int, int] = {}
+        """Who had which seat before the run was taken up again."""
         self._there: set[int] = set()
         self._silent: set[int] = set()
         """Those that have missed a heartbeat."""
@@ -66,7 +69,7 @@ class Seats:
             heard = self._there - self._silent
             free = [seat for seat in seats if is_anew or self.nodes[seat] not in heard]
             if free:
-                seat = min(free, key=lambda seat: self.nodes[seat] in self._there)
+                seat = min(free, key=partial(self._rank, node))
                 del self._waiting[node]
                 before = self.nodes[seat]
                 if before in self._there:
@@ -75,3 +78,9 @@ class Seats:
                 found.append((seat, before))
                 self.nodes[seat] = node
         return found
+
+    def _rank(self, node: int, seat: int) -> tuple[bool, bool, bool]:
+        """Say how unfit a free seat is: a silent node has it; it was not this one's, but that of
+        another which is there."""
+        had = self.had.get(seat)
+        return self.nodes[seat] in self._there, had != node, had in self._there

@@ -98,6 +98,7 @@ class FlowerSession(Session):
         self._seats = Seats(len(records) // jobs_per_node)
         self._nodes: list[list[Any]] = list((context.kept or {}).get("nodes", []))
         """Which node took which worker's place when."""
+        self._seats.had = {index // jobs_per_node: int(node) for index, node, _ in self._nodes}
         self.metrics: dict[int, dict[str, Any]] = {}
         """What clients said of their jobs, by the job's row in the trace."""
         self._to_do: queue.SimpleQueue[tuple[Callable, tuple]] = queue.SimpleQueue()
@@ -192,6 +193,7 @@ class FlowerSession(Session):
         return {
             "nodes": list(self._nodes),
             "n_examples": list(self._deliveries.n_examples),
+            "statistics": self._deliveries.statistics(),
             "deltas": self._deliveries.are_kept,
             "jobs_per_node": self._per_node,
             "weighted_by_key": self._letters.keys.weighted_by,
