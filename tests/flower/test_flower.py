@@ -26,6 +26,7 @@ from accounting import Account
 from asgrad.cli.recorded import recorded
 from asgrad.experiments.anything import load_anything
 from asgrad.experiments.federation import verify_federation
+from asgrad.files import write_arrays
 from asgrad.trace import Fate
 from asgrad.training import Ending
 from asgrad.workers.flower import mail
@@ -843,6 +844,8 @@ def test_a_run_that_loses_its_grid_is_written_and_the_commands_read_it(tmp_path,
     assert "whose data are at its clients" in refused(
         lambda: recorded("replay", tmp_path, None, {})
     )
+    write_arrays(tmp_path / "arrays.safetensors", START)
+    assert "is not what the run came to" in refused(lambda: verify_federation(tmp_path))
     shutil.move(tmp_path / "trace", tmp_path / "old")  # as if the next part were killed
     assert "was not finished" in refused(lambda: load_anything(tmp_path))
     assert started(federation(3), folder=tmp_path, resume=True, steps=0).run.trace.n_steps > 5

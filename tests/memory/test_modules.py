@@ -15,6 +15,8 @@ from asgrad.numerics.replay import rules_of
 
 torch = pytest.importorskip("torch")
 
+from torch.utils.checkpoint import checkpoint  # noqa: E402
+
 from asgrad.problems.torch import TorchProblem  # noqa: E402
 
 
@@ -123,6 +125,38 @@ def test_a_module_that_changes_what_is_shared_is_refused_when_it_does(in_place, 
     options = {"workers": ag.SharedMemory(), "steps": 99, "evaluate_every": None}
     text = refused(lambda: ag.train(growing(module), "pure", 0.05, **options))
     assert "must leave its parameters alone, got one that has changed them in the run" in text
+
+
+class Tempered(torch.nn.Linear):
+    """Clips in every call, as CLIP does its temperature."""
+
+    def forward(self, rows):
+        self.weight.data.clamp_(-1, 1)
+        return super().forward(rows)
+
+
+def test_a_module_that_always_clips_takes_copies():
+    problem = growing(Tempered(7, 1, bias=False))
+    run = ag.train(problem, "pure", 0.05, workers=ag.SharedMemory(), steps=40, evaluate_every=None)
+    again = ag.replay(run.trace, problem, 0.05, evaluations=0)
+    np.testing.assert_array_equal(again.models[:, 0], run.model)
+
+
+class Again(torch.nn.Sequential):
+    """Computes its first layer again in the backward pass, where no graph knows its parameters."""
+
+    def forward(self, rows):
+        if not torch.is_grad_enabled():
+            return super().forward(rows)
+        return self[1](checkpoint(self[0], rows.detach().requires_grad_(), use_reentrant=True))
+
+
+def test_layers_that_are_computed_again_are_differentiated_whole():
+    problem = growing(Again(torch.nn.Linear(7, 2), torch.nn.Linear(2, 1)))
+    in_part = problem.for_threads([problem.x0], lambda worker, draw: (0, 16))
+    whole = problem.gradient(problem.x0, 0)
+    assert whole.all()
+    np.testing.assert_array_equal(in_part.gradient(problem.x0, 0)[:16], whole[:16])
 
 
 def test_a_partial_gradient_differentiates_its_own_tensors_only():

@@ -161,3 +161,12 @@ def test_whole_numbers_stay_what_they_are_and_within_their_type(refused):
     found = small.arrays(np.array([260.0, -4.0, -0.9, 1.7], "float32"))
     assert (found["bytes"].tolist(), found["flags"].tolist()) == ([255, 0], [False, True])
     assert "at most 2^53" in refused(lambda: Remote({"seed": np.array(2**60)}, 1))
+
+
+def test_what_is_beside_the_model_follows_sound_replies_only():
+    """A quarter of the way from 1 to 5; not to what float32 cannot hold, nor below 0."""
+    start = {"w": np.ones(2, np.float32), "running_var": np.ones(1, np.float32)}
+    problem = ag.problems.Remote(start, 2, beside=["running_var"])
+    for said in (5.0, 1e300, -1.0, np.nan):
+        problem.mix({"running_var": np.array([said])}, 0.25)
+    assert (problem.dim, problem.arrays(problem.x0)["running_var"].tolist()) == (2, [2.0])

@@ -922,3 +922,19 @@ def test_rows_that_are_drawn_and_change_are_noticed_without_evaluations():
     run = ag.train(problem, "pure", 0.1, steps=60, evaluate_every=None, on_step=moves)
     assert run.trace.n_steps <= 6 + 16
     assert "must stay as it was when the problem was built" in run.failures[0]
+
+
+def test_rows_that_are_drawn_stay_the_same_whatever_threads_the_caller_has():
+    """A long sum has other bits on two."""
+
+    class Normalised(Shifting):
+        def __getitem__(self, i):
+            return INPUTS[i] + torch.randn(200_000).sum() / 1e3, LABELS[i]
+
+    before = torch.get_num_threads()
+    torch.set_num_threads(2)
+    try:
+        problem = TorchProblem(net(), CROSS, Normalised(), n_workers=1, batch=2)
+    finally:
+        torch.set_num_threads(before)
+    assert not ag.train(problem, "pure", 0.1, steps=40, evaluate_every=None).failures

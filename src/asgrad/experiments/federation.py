@@ -4,15 +4,20 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import numpy as np
+
 from asgrad.errors import AsgradError, mention
 from asgrad.experiments.training_folder import CHECKPOINTS, TRACE
+from asgrad.files import read_arrays
 from asgrad.numerics import replay
-from asgrad.problems.remote import START, Remote
+from asgrad.problems.remote import LAST, START, Remote
 from asgrad.trace import Trace
 from asgrad.trace.parquet import is_trace
 from asgrad.training.checkpoint import digest, list_checkpoints, load_checkpoint, load_head
 
-_WAY_ON = "start(..., resume=True) goes on with it, and with steps=0 only writes it"
+_WAY_ON = (
+    "start(..., resume=True) goes on with it once a node is there, with steps=0 only to write it"
+)
 
 
 def is_federation(folder: Path) -> bool:
@@ -46,6 +51,8 @@ def verify_federation(folder: Path) -> int:
         If that was not kept, or a bit differs.
     """
     trace = trace_of_federation(folder)
+    if trace.n_steps == 0:
+        raise AsgradError(f"verify: {folder} must have taken a step, it took none.")
     kept = (load_checkpoint(path) for path in list_checkpoints(folder / CHECKPOINTS))
     last = next((found for found in kept if found[1]["step"] == trace.n_steps), None)
     if last is None:
@@ -55,4 +62,8 @@ def verify_federation(folder: Path) -> int:
     again = replay(trace, problem, settings["stepsize"], dtype=settings["dtype"], evaluations=0)
     if digest(again.models[:, 0]) != digest(state["models"][-1]):
         raise AsgradError(f"verify: the model at step {trace.n_steps} differs from the replay.")
+    written = read_arrays(folder / LAST)
+    for name, array in problem.arrays(again.models[:, 0]).items():
+        if not np.array_equal(array, written.get(name, np.nan), equal_nan=True):
+            raise AsgradError(f"verify: {name!r} in {folder / LAST} is not what the run came to.")
     return trace.n_steps

@@ -14,7 +14,7 @@ import numpy as np
 
 from asgrad.errors import AsgradError, KindError, in_one_line, shown
 from asgrad.files import write_arrays
-from asgrad.problems.remote import LAST, Remote
+from asgrad.problems.remote import LAST, Remote, is_negative_variance
 from asgrad.report import leave_page
 from asgrad.training import Training
 from asgrad.workers.base import Job, Session
@@ -161,6 +161,11 @@ class Recorder:
     def result(self, problem: Remote, run: Training) -> FlowerRun:
         """Return what the run came to, and write it."""
         arrays = problem.arrays(run.model)
+        for name in [name for name in arrays if is_negative_variance(name, arrays[name])][:1]:
+            LOG.warning(
+                "%s fell below 0: until all clients have said how many examples they have, a round "
+                "is no mean; take more rounds, or let them say so when they are greeted", name,
+            )  # fmt: skip
         self._write(problem, run)
         # What a process had done after its last checkpoint did not happen: others have the numbers.
         arrived = np.flatnonzero(run.trace.jobs.delivered)

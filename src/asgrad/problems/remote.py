@@ -198,13 +198,18 @@ class Remote(Problem):
         return delta
 
     def mix(self, arrays: Mapping[str, Any], share: float) -> None:
-        """Move the real numbers beside x by a share in [0, 1] of the way to those of a model."""
-        self.beside = {
-            name: (now + share * (arrays[name] - now)).astype(now.dtype)
-            if now.dtype.kind == "f" and np.isfinite(arrays[name]).all()
-            else now
-            for name, now in self.beside.items()
-        }
+        """Move the real numbers beside x by a share in [0, 1] of the way to those of a model.
+
+        Not to what is not finite in their type, nor to variances below 0.
+        """
+        mixed = dict(self.beside)
+        for name, now in self.beside.items():
+            if now.dtype.kind == "f":
+                with np.errstate(all="ignore"):
+                    new = np.asarray(now + share * (arrays[name] - now), now.dtype)
+                if np.isfinite(new).all() and not is_negative_variance(name, arrays[name]):
+                    mixed[name] = new
+        self.beside = mixed
 
     def _pieces(self, arrays: Mapping[str, Any]) -> Iterator[tuple[_Tensor, np.ndarray]]:
         """Yield the numbers of each array of x, once all are known to be those of a model."""
@@ -277,6 +282,11 @@ class Remote(Problem):
         """Evaluate column by column, each once."""
         for column in range(x.shape[1]):
             metrics[:, column] = self.measured(x[:, column].copy())
+
+
+def is_negative_variance(name: str, array: np.ndarray) -> bool:
+    """Say whether an array is called like a running variance, and cannot be one."""
+    return name.endswith(("running_var", "moving_variance")) and bool((array < 0).any())
 
 
 def read_start(folder: Path) -> tuple[dict[str, np.ndarray], list[str]]:

@@ -17,6 +17,7 @@ from asgrad.problems.data import check_order
 from asgrad.problems.torch.batch import Batch, as_batch, each_tensor, held_alone, tensors_of
 from asgrad.problems.torch.random import generators_seeded, generators_state
 from asgrad.problems.torch.rows import Items, Tensors, drawn_mark, mark_of, put_together, read_item
+from asgrad.problems.torch.settings import own_settings
 
 _TRIED = 100  # items that are read several times
 _COLLATED = 8  # items that are put together to see what becomes of them
@@ -123,7 +124,7 @@ def _marks_of(data: Any, name: str, known: list[int]) -> tuple[list[tuple[int, i
     """
     marks, draws = [], False
     for seed in (0, 1, 0):
-        with generators_seeded(seed):
+        with generators_seeded(seed), own_settings(_CPU):  # as when gradients read them
             before = generators_state(_CPU)
             marks.append([mark_of(read_item(data, i)) for i in known])
             draws = generators_state(_CPU) != before  # a rare transform may not have changed any

@@ -18,9 +18,10 @@ from asgrad.problems.torch.batch import Batch, each_tensor, tensors_of
 from asgrad.problems.torch.choice import FirstChoice
 from asgrad.problems.torch.evaluation import Evaluation
 from asgrad.problems.torch.learner import Learner, backward, is_large
-from asgrad.problems.torch.module import FlatModule, as_array, own_settings
+from asgrad.problems.torch.module import FlatModule, as_array
 from asgrad.problems.torch.random import generators_seeded
 from asgrad.problems.torch.rows import Rows, Tensors, Tray
+from asgrad.problems.torch.settings import own_settings
 from asgrad.problems.torch.trial import lanes_pay
 from asgrad.streams import job_stream
 

@@ -5,9 +5,8 @@ from __future__ import annotations
 import copy
 import inspect
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from functools import cache
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from itertools import chain
 from typing import Any
 
@@ -448,45 +447,6 @@ def _in_dtype(part: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
     if part.dtype == dtype or not part.is_floating_point():
         return part
     return part.to(dtype)
-
-
-def own_settings(device: torch.device) -> AbstractContextManager[None]:
-    """Compute with one torch thread, with autograd and without autocast; give the settings back.
-
-    Bits depend on all of them, and a caller may have set any in one thread and not in another.
-    """
-    as_wanted = torch.get_num_threads() == 1 and torch.is_grad_enabled()
-    if as_wanted and not (torch.is_inference_mode_enabled() or _casts(device)):
-        return nullcontext()
-    return _changed_settings(device)
-
-
-def _casts(device: torch.device) -> bool:
-    """Say whether operations compute in another dtype."""
-    return torch.is_autocast_enabled(_type_of(device))
-
-
-@cache
-def _type_of(device: torch.device) -> str:
-    """Return "cpu" or the like; PyTorch writes that anew every time, which takes microseconds."""
-    return device.type
-
-
-@contextmanager
-def _changed_settings(device: torch.device) -> Iterator[None]:
-    """Change all settings that are not as `own_settings` says."""
-    with ExitStack() as given_back:
-        n_threads = torch.get_num_threads()
-        if n_threads != 1:
-            torch.set_num_threads(1)
-            given_back.callback(torch.set_num_threads, n_threads)
-        if torch.is_inference_mode_enabled():
-            given_back.enter_context(torch.inference_mode(False))
-        if not torch.is_grad_enabled():
-            given_back.enter_context(torch.enable_grad())
-        if _casts(device):
-            given_back.enter_context(torch.autocast(device.type, enabled=False))
-        yield
 
 
 def as_array(tensor: torch.Tensor) -> np.ndarray:

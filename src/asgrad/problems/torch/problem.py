@@ -49,11 +49,13 @@ from asgrad.problems.torch.dealt import (
 )
 from asgrad.problems.torch.evaluation import Evaluation
 from asgrad.problems.torch.lanes import MEMORY, ManyModels
-from asgrad.problems.torch.module import HALVES, FlatModule, as_array, own_settings
+from asgrad.problems.torch.module import HALVES, FlatModule, as_array
 from asgrad.problems.torch.opened import opened
 from asgrad.problems.torch.random import generators_seeded, generators_state, workers_kept_out
 from asgrad.problems.torch.remedies import remedy_of
 from asgrad.problems.torch.rows import Rows
+from asgrad.problems.torch.settings import own_settings
+from asgrad.problems.torch.sharing import adapted
 from asgrad.problems.torch.state import is_state, write_state
 from asgrad.problems.torch.streams import Streams, first_items
 from asgrad.problems.torch.targets import count_unscored, find_classes, find_ignored
@@ -73,7 +75,6 @@ from asgrad.problems.torch.trial import (
     without_zeros,
     writes_to_rows,
 )
-from asgrad.vectors import aligned
 
 _AUTO = "auto"
 _MOST_ROWS = 500  # of a piece of an evaluation, unless asked for
@@ -484,35 +485,7 @@ class TorchProblem(ManyModels):
     def for_threads(self, places: Sequence[np.ndarray], needed: Needed | None) -> Problem:
         """Return the problem whose modules have their parameters in these arrays themselves, and
         differentiate only the tensors that are needed; either as far as the module allows."""
-        found = self
-        if self.device.type == "cpu" and self._may_lie(places[0]):
-            found = self._lying_on(places)
-        if needed is not None:
-            in_part = copy.copy(found)
-            in_part._needed = needed
-            with suppress(RuntimeError):  # layers that are computed again need all
-                for draw in range(2):
-                    in_part.gradient(self.x0.astype(places[0].dtype), 0, draw)
-                found = in_part
-        found._module.forget()
-        return found
-
-    def _lying_on(self, places: Sequence[np.ndarray]) -> TorchProblem:
-        """Return the problem that computes at models in these arrays without a copy."""
-        lying = copy.copy(self)
-        lying._module = self._module.lying_on(places)
-        return lying
-
-    def _may_lie(self, x: np.ndarray) -> bool:
-        """Say whether the module follows its parameters from one array to another: one that keeps
-        views of them does not."""
-        places = [aligned(x.size, x.dtype) for _ in range(2)]
-        places[0][:], places[1][:] = x, 0.9 * x + 0.01
-        lying = self._lying_on(places)
-        with suppress(Exception):  # what fails on some rows costs their jobs
-            found = [lying.gradient(place, 0) for place in places][-1]
-            return np.array_equal(found, self.gradient(places[1], 0))
-        return False
+        return adapted(self, places, needed)
 
     def pack(self, dtype: Any) -> Packed:
         """Return no data; refuse a dtype in which the module cannot compute."""

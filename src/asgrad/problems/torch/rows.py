@@ -26,6 +26,7 @@ from asgrad.problems.torch.batch import (
     tensors_of,
 )
 from asgrad.problems.torch.random import generators_seeded
+from asgrad.problems.torch.settings import own_settings
 from asgrad.streams import Purpose, generator, stream_key
 
 _LOOKS_EVERY = 16  # batches
@@ -215,7 +216,7 @@ def mark_of(item: Any) -> tuple[int, int]:
 
 def drawn_mark(data: Any, i: int) -> tuple[int, int]:
     """Return `mark_of` an item that is drawn anew, as it is when generators are seeded by 0."""
-    with generators_seeded(0):
+    with generators_seeded(0), own_settings(torch.device("cpu")):
         return mark_of(read_item(data, i))
 
 
