@@ -60,6 +60,24 @@ class HeavyBall:
         return x - gamma * self.m
 
 
+class Delayed:
+    """Liu et al.'s rule, by a list of the directions since the momentum last moved."""
+
+    def __init__(self, part: Any) -> None:
+        """Nothing is seen yet."""
+        self.part, self.m = part, 0.0
+        self.seen: list[np.ndarray] = []
+
+    def __call__(self, x: np.ndarray, d: np.ndarray, gamma: float, delay: int) -> np.ndarray:
+        """Return the next model."""
+        beta, n, c = self.part.momentum, self.part.every, self.part.share
+        self.seen.append(d.copy())
+        if len(self.seen) < n:
+            return x - gamma * (c * beta * self.m + d / n)
+        self.m, self.seen = beta * self.m + np.mean(self.seen, axis=0), []
+        return x - gamma * ((1 - c * n + c) * beta * self.m + d / n)
+
+
 class Again(Descent):
     """x − γ C(d), the direction quantised once more."""
 
@@ -403,6 +421,9 @@ ROWS: dict[str, Row] = {
     "nesterov": Row(
         ("", "momentum=0.3,weight_decay=0.2"),
         moves=lambda part: Decayed(part, reference.Nesterov(part.momentum)),
+    ),
+    "delayed-nesterov": Row(
+        ("", "momentum=0.5,every=3,share=0.2"), moves=lambda part: Delayed(part)
     ),
     "s-ggt": Row(
         ("window=3,share=0.5,epsilon=0.1",),

@@ -107,3 +107,21 @@ def test_a_run_with_an_encoder_replays_bit_for_bit(name, dtype):
     np.testing.assert_array_equal(again.models[:, 0], run.model)
     plain = ag.replay(run.trace, problem, 0.3, dtype=dtype, recipe="pure")
     assert (plain.models[:, 0] != run.model).any()
+
+
+def test_a_gradient_is_clipped_then_has_momentum_then_is_encoded():
+    """In whatever order that is written; against the three, one after the other, in NumPy."""
+    problem = ag.problems.Quadratic(np.linspace(0.1, 1, 6), n_workers=1, x0="normal")
+    recipe = "pure+top-k:k=2,feedback=true+private-momentum:0.5+clip:0.3"
+    run = ag.train(problem, recipe, 0.2, steps=20)
+    x, m, e = problem.x0, 0.0, 0.0
+    for _ in range(20):
+        g = problem.gradient(x, 0)
+        m = 0.5 * m + g * min(1, 0.3 / np.linalg.norm(g))
+        a = m + e
+        code = np.where(abs(a) >= np.sort(abs(a))[-2], a, 0)
+        x, e = x - 0.2 * code, a - code
+    np.testing.assert_allclose(run.model, x, rtol=1e-10)
+    np.testing.assert_array_equal(ag.replay(run.trace, problem, 0.2).models[:, 0], run.model)
+    assert run.trace.recipe.code_bytes(6, 8) == ag.encoders.TopK(k=2).n_bytes(6, 8)
+    assert ag.theory.consistency(run.trace, problem, 0.2).bound == np.inf

@@ -297,7 +297,11 @@ ROWS: dict[str, Row] = {
         queues=True,
         alone=lambda b: (methods.ATA(batch=1), 1),
     ),
-    "local-sgd": Row(lambda n, k: methods.LocalSGD(n=1, least=1), balanced=True),
+    "local-sgd": Row(
+        lambda n, k: methods.LocalSGD(n=2 * k, least=1),
+        balanced=True,
+        alone=lambda b: (methods.LocalSGD(n=1, least=1), 1),
+    ),
     "ace": Row(lambda n, k: methods.ACE(), weights=latest_of_each, drops=True),
     "ace, no wait": Row(lambda n, k: methods.ACE(wait=False), weights=latest_of_each),
 }
@@ -418,7 +422,7 @@ def workers_do_their_jobs_in_order_one_at_a_time(row: Row, case: Case, trace: Tr
     assert (np.diff(jobs.assign_time) >= 0).all()
     assert (np.diff(jobs.read_step) >= 0).all()
     for own in jobs_by_worker(trace):
-        assert_array_equal(jobs.draw[own], np.arange(own.size))
+        assert_array_equal(jobs.draw[own], np.cumsum(jobs.work[own]) - jobs.work[own])
         ends = jobs.arrival_time[own]
         # np.maximum hands on the NaN of a job that has not ended: the next one has not started.
         free = np.concatenate([[0.0], ends])[: own.size]

@@ -300,3 +300,14 @@ def test_ata_takes_whole_numbers_for_the_numbers_that_they_are():
         method = ag.methods.ATA(batch=5, alpha=alpha, width=width)
         trace = ag.simulate(method, times, n_workers=5, steps=4)
         assert trace.jobs.worker[:20].tolist() == [0, 1, 2, 3, 4] * 4
+
+
+@pytest.mark.parametrize("begins", [0, 100])
+def test_ata_asks_nothing_of_who_is_away(begins):
+    """Twelve gradients take three workers of a second 4 s, two of them 6 s; the fourth needs 50."""
+    times = f"fixed:scale=1/1/1/50+away:workers=0,begins={begins},ends=1000"
+    trace = simulate(ATA(12, width=0), times, n_workers=4, until_time=1100)
+    rounds = np.diff(trace.step_times)
+    assert set(rounds[(trace.step_times[1:] > 500) & (trace.step_times[1:] < 1000)]) == {6}
+    assert rounds[-1] == 4
+    assert trace.summary.n_lost <= 4

@@ -250,3 +250,16 @@ def test_a_name_goes_with_a_part_that_it_stands_for():
     recipe = dataclasses.replace(ag.recipes.FedAsync().recipe, correction=None)
     assert recipe.label == "pure+polynomial"
     assert recipe_of("test", recipe.label) == recipe
+
+
+def test_what_is_mixed_in_is_the_workers_own_model(refused):
+    """Both parts have an η."""
+
+    def simulated(recipe):
+        return ag.simulate(recipe, "fixed", n_workers=1, steps=1)
+
+    text = refused(lambda: simulated("fedasync+local-steps:n=3,stepsize=0.1"))
+    assert "local_stepsize of fedasync must be that of +local-steps, 0.1" in text
+    with pytest.warns(ag.errors.AsgradWarning, match="local_stepsize of mixing must be"):
+        simulated("pure+mixing+local-steps")
+    assert simulated("fedasync:local_stepsize=0.1+local-steps:n=3,stepsize=0.1").n_steps == 1

@@ -7,10 +7,11 @@ import pytest
 
 import asgrad as ag
 from asgrad.errors import AsgradError
+from asgrad.memory.shared import JOB
 from asgrad.simulation.books import Books
 from asgrad.training import checkpoint, journal
 from asgrad.training.arithmetic import Arithmetic
-from asgrad.training.checkpoint import _read_segments, _Segments, list_checkpoints
+from asgrad.training.checkpoint import _read_segments, _Segments, list_checkpoints, load_newest
 from asgrad.training.journal import Part
 from asgrad.training.server import Server
 from asgrad.training.telling import retell
@@ -141,8 +142,8 @@ def edges(written) -> list[list[int]]:
 
 def read(folder, written) -> bytes:
     """All events and decisions of some segments."""
-    parts = _read_segments(folder, written)
-    return b"".join(part[name].tobytes() for name in ("events", "said") for part in parts)
+    parts = _read_segments(folder, written, journal.EVENTS)
+    return b"".join(column.tobytes() for column in columns(parts))
 
 
 def test_segments_are_appended(tmp_path, short_pages, monkeypatch):
@@ -203,3 +204,22 @@ def test_a_damaged_segment_damages_what_needs_it(tmp_path, monkeypatch):
         run = train(tmp_path, 120, resume=True)
     assert older == 2
     assert run.trace.equals(whole.trace)
+
+
+@pytest.mark.parametrize("workers", [ag.Virtual("linear"), ag.SharedMemory(scheme="locked")])
+def test_a_long_past_lies_in_a_file_before_a_run_goes_on(workers, short_pages, tmp_path):
+    problem, kept = ag.problems.Tridiagonal(3, n_workers=2, noise=0.1), ag.Checkpoints(tmp_path)
+    ag.train(problem, "pure", 0.1, workers=workers, steps=50, checkpoints=kept)
+    events = journal.EVENTS if isinstance(workers, ag.Virtual) else JOB
+    assert load_newest(tmp_path, events=events)[1][-1].spool is not None
+    run = ag.train(problem, "pure", 0.1, workers=workers, steps=80, checkpoints=kept, resume=True)
+    np.testing.assert_array_equal(ag.replay(run.trace, problem, 0.1).models[:, 0], run.model)
+
+
+def test_a_plan_that_forgets_its_past_knows_the_models_that_are_still_read(monkeypatch):
+    """One worker is 1500 steps late; the plan is made anew every 3."""
+    monkeypatch.setattr("asgrad.training.arithmetic._STEPS_AHEAD", 3)
+    problem, workers = ag.problems.Tridiagonal(3, n_workers=2), ag.Virtual("fixed:scale=1/1500")
+    recipe = "pure+delay-compensation+cosine:length=4000"
+    run = ag.train(problem, recipe, 0.01, workers=workers, steps=3100, evaluate_every=None)
+    np.testing.assert_array_equal(ag.replay(run.trace, problem, 0.01).models[:, 0], run.model)

@@ -69,6 +69,9 @@ class Encoder(HasKernel, ABC):
     is_of_messages: ClassVar[bool] = False
     """Whether it says what becomes of messages, whatever they carry: a recipe may have several
     such encoders beside another."""
+    prepares: ClassVar[bool] = False
+    """Whether it changes a gradient before any code is made of it: a recipe may have several such
+    encoders before another, in the order of their names."""
     sends_codes: ClassVar[bool] = False
     """Whether `pack` and `unpack` are there; otherwise all numbers of a gradient are sent."""
 

@@ -1,4 +1,4 @@
-"""A gradient that is compressed, and whose message then fails, in one way or several."""
+"""Encoders one after the other: a gradient is prepared, compressed, and its message may fail."""
 
 from __future__ import annotations
 
@@ -27,12 +27,15 @@ _SOME, _ALL = 2, 3
 
 class Chained(Encoder):
     """What `code` makes of a gradient is what `message` loses or delays, which may be chained, too.
+    Where `code` only prepares the gradient, a code may be the first of what follows.
 
     Each remembers what it does by itself; what happens to messages has the first blocks.
     """
 
     def __init__(self, code: Encoder, message: Encoder):
         self.code, self.message = code, message
+        self._passes_on = code.prepares and not links_of(message)[0].is_of_messages
+        """Whether what follows says what is sent."""
         self.name = f"{label(code)}+{label(message)}"  # type: ignore[misc]
 
     def __eq__(self, other: object) -> bool:
@@ -72,16 +75,18 @@ class Chained(Encoder):
 
     def n_bytes(self, dim: int, itemsize: int) -> int:
         """Return how long the code is."""
-        return self.code.n_bytes(dim, itemsize)
+        return (self.message if self._passes_on else self.code).n_bytes(dim, itemsize)
 
     @property
     def sends_codes(self) -> bool:  # type: ignore[override]
         """Return whether the code travels."""
-        return self.code.sends_codes
+        return (self.message if self._passes_on else self.code).sends_codes
 
     def pack(self, g: np.ndarray, scratch: np.ndarray) -> bytes:
         """Return a byte that says what follows: the code, of a message that is nothing else; of
         one that is empty, or has what was late, its numbers but the zeros, or all of them."""
+        if self._passes_on:
+            return self.message.pack(g, scratch)
         bits = g.tobytes()
         with suppress(Exception):  # a code need not be made of any numbers
             code = self.code.pack(g, scratch)
@@ -96,6 +101,8 @@ class Chained(Encoder):
 
     def unpack(self, code: bytes, dim: int, dtype: str) -> np.ndarray:
         """Return the message."""
+        if self._passes_on:
+            return self.message.unpack(code, dim, dtype)
         kind, rest, numbers = code[0], code[1:], np.dtype(dtype)
         if kind == _ALL:
             return np.frombuffer(rest, numbers).reshape(dim, 1).copy()
@@ -131,21 +138,23 @@ def links_of(encoder: Encoder | None) -> list[Encoder]:
 def together(one: Encoder, other: Encoder) -> Encoder | None:
     """Return what is made of two encoders that a recipe has side by side; None, if it cannot.
 
-    There is one code, and each thing that messages meet once, in the order of their names.
+    There is one code; before it each thing that prepares, and behind it each that messages meet,
+    once, in the order of their names.
     """
     links = links_of(one) + links_of(other)
-    links.sort(key=lambda link: (link.is_of_messages, link.name))
-    if len({type(link) if link.is_of_messages else Encoder for link in links}) < len(links):
+    links.sort(key=lambda link: (link.is_of_messages, not link.prepares, link.name))
+    kinds = {type(link) if link.is_of_messages or link.prepares else Encoder for link in links}
+    if len(kinds) < len(links):
         return None
     return reduce(lambda last, before: chained(before, last), reversed(links))
 
 
 def chained(code: Encoder, message: Encoder) -> Chained:
     """Return both as one encoder."""
-    if code.twice:
+    if code.twice or message.twice:
         raise AsgradError(
             f"{label(code)}+{label(message)}: what encodes directions again cannot stand beside "
-            "messages that fail; leave twice out."
+            "other encoders; leave twice out."
         )
     kind = _class_of(type(code), feedback_of(code), type(message), feedback_of(message))
     return kind(code, message)

@@ -51,6 +51,7 @@ class Clip(Encoder):
     name: ClassVar[str] = "clip"
     reference: ClassVar[str] = "arXiv 2606.13287"
     kernel: ClassVar = _clip
+    prepares: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         check_positive("Clip", "threshold", self.threshold)

@@ -33,6 +33,7 @@ class PrivateMomentum(Encoder):
 
     name: ClassVar[str] = "private-momentum"
     reference: ClassVar[str] = "arXiv 1905.11845"
+    prepares: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         check_decay("PrivateMomentum", "momentum", self.momentum)

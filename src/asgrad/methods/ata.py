@@ -16,7 +16,8 @@ from asgrad.methods.state import real, set_real
 from asgrad.theorems import Theorem, smooth
 
 # state: B, n, gradients that lack, the round, α and the width as numbers (α < 0: from the mean);
-# then of every worker the gradients so far, K_i, the sum of their times, its score, and a_i
+# then of every worker the gradients so far, K_i, the sum of their times, its score, a_i, and
+# whether it is away
 _BATCH, _N, _MISSING, _ROUND, _ALPHA, _WIDTH, _OWN = range(7)
 
 
@@ -27,6 +28,9 @@ def _set_scores(state):
     log = math.log(2.0 * state[_ROUND] * state[_ROUND])
     n_low = 0
     for i in range(n):
+        if state[_OWN + 4 * n + i]:
+            set_real(state, _OWN + 2 * n + i, np.inf)
+            continue
         share = log / state[_OWN + i]
         mean = real(state, _OWN + n + i) / state[_OWN + i]
         alpha = real(state, _ALPHA)
@@ -43,19 +47,20 @@ def _allot(state):
     """Share the B gradients of the coming round out: a_i.
 
     Among workers that were never heard, if there are some; else among those with scores not above
-    0; else one at a time to whom it makes the least (a_i + 1) s_i.
+    0; else one at a time to whom it makes the least (a_i + 1) s_i. Never to who is away, unless
+    all are.
     """
     n = state[_N]
-    counts, scores, shares = _OWN, _OWN + 2 * n, _OWN + 3 * n
+    counts, scores, shares, absent = _OWN, _OWN + 2 * n, _OWN + 3 * n, _OWN + 4 * n
     n_unheard = 0
     for i in range(n):
         state[shares + i] = 0
-        n_unheard += state[counts + i] == 0
+        n_unheard += state[counts + i] + state[absent + i] == 0
     n_low = _set_scores(state) if n_unheard == 0 else 0
     left = state[_BATCH]
     while left > 0 and n_unheard + n_low > 0:
         for i in range(n):
-            unheard = state[counts + i] == 0
+            unheard = state[counts + i] + state[absent + i] == 0
             low = n_unheard == 0 and real(state, scores + i) <= 0.0
             if left > 0 and (unheard or low):
                 state[shares + i] += 1
@@ -113,7 +118,7 @@ class ATA(CompiledMethod):
     References
     ----------
     Maranjyan, El Mehdi, Richtárik et al.: ATA, arXiv 2502.00775. Deviations: the first rounds are
-    shared out among workers that were never heard.
+    shared out among workers that were never heard, and none among those that are away.
     """
 
     batch: int | None = None
@@ -144,10 +149,10 @@ class ATA(CompiledMethod):
         """Return the opening: the first round, shared out evenly."""
         n, batch = n_workers, self.batch or n_workers
         check_jobs("ATA", "batch", batch)
-        state = np.zeros(_OWN + 4 * n, np.int64)
+        state = np.zeros(_OWN + 5 * n, np.int64)
         state[_BATCH] = state[_MISSING] = batch
         state[_N], state[_ROUND] = n, 1
         numbers = np.array([-1.0 if self.alpha is None else self.alpha, self.width], float)
         state[[_ALPHA, _WIDTH]] = numbers.view(np.int64)
         shares = batch // n + (np.arange(n) < batch % n)
-        return Opening(state, np.repeat(np.arange(n), shares), _rule, 0)
+        return Opening(state, np.repeat(np.arange(n), shares), _rule, 0, keeps_absent=True)

@@ -75,6 +75,9 @@ class Opening(NamedTuple):
     takes_turns: bool = False
     """Whether a worker that is assigned a job lines up for one, and the job goes to the first in
     line, as is one that is lost. At first all stand there in their order; who is away does not."""
+    keeps_absent: bool = False
+    """Whether the state ends with a number for each worker, instead of ages, which whoever plays
+    the method keeps: 1 while it is away, else 0."""
 
     def decision_table(self, n_workers: int) -> np.ndarray:
         """Return an empty table large enough for the decisions of any one arrival."""
@@ -131,6 +134,11 @@ def opening_of(method: AnyMethod, n_workers: int, seed: int) -> Opening:
         raise AsgradError(
             f"{owner}: with keeps_ages the opening's state must end with new_ages({n_workers}), "
             f"{4 * n_workers + 2} numbers, got {opening.state.size} in all."
+        )
+    if opening.keeps_absent and (opening.keeps_ages or opening.state.size < n_workers):
+        raise AsgradError(
+            f"{owner}: with keeps_absent the opening's state must end with {n_workers} zeros, and "
+            f"no ages, got {opening.state.size} numbers in all."
         )
     for worker in opening.workers[(opening.workers < 0) | (opening.workers >= n_workers)]:
         raise AsgradError(

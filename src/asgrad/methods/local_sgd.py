@@ -59,7 +59,8 @@ class LocalSGD(CompiledMethod):
     References
     ----------
     Liu et al.: Asynchronous Local-SGD Training for Language Modeling, arXiv 2401.09135 (dynamic
-    local updates). Deviations: none.
+    local updates); its server's steps are `+delayed-nesterov`. Deviations: a worker's time is that
+    until its job arrives, so that one whose uploads take long is taken for slow.
     """
 
     n: int = 50

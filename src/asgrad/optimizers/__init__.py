@@ -2,12 +2,14 @@
 
 from asgrad.optimizers.adam import Adam, AMSGrad
 from asgrad.optimizers.base import Optimizer
+from asgrad.optimizers.delayed_nesterov import DelayedNesterov
 from asgrad.optimizers.efcp import SparseGGT, SparseMFAC
 from asgrad.optimizers.sgd import SGD, HeavyBall, Nesterov
 
 __all__ = [
     "AMSGrad",
     "Adam",
+    "DelayedNesterov",
     "HeavyBall",
     "Nesterov",
     "Optimizer",

@@ -14,9 +14,10 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any
 
+from asgrad.corrections import Mixing
 from asgrad.encoders import Encoder
 from asgrad.encoders.chained import together
-from asgrad.errors import AsgradError, KindError, UnknownNameError, shown
+from asgrad.errors import AsgradError, KindError, UnknownNameError, mention, shown
 from asgrad.gossip import Gossip
 from asgrad.methods import AnyMethod
 from asgrad.recipes.base import KINDS, Named, Parts, Recipe, head_of, kind_of
@@ -212,7 +213,27 @@ def _assembled(owner: str, said: Any, things: Iterable[Any]) -> Parts:
                 f"of one kind; a recipe has one {KINDS[name].words}."
             )
         parts[name] = both or thing
-    return Parts(**parts) if head is None else replace(head, **parts)
+    found = Parts(**parts) if head is None else replace(head, **parts)
+    _check_mixing(owner, found)
+    return found
+
+
+def _check_mixing(owner: str, parts: Parts) -> None:
+    """Speak up where what is mixed in is not the model that a worker has come to; refuse it under
+    an algorithm's name."""
+    if not (isinstance(parts.correction, Mixing) and parts.work):
+        return
+    mixed, own = parts.correction.local_stepsize, parts.work.local_stepsize
+    if own in (0, mixed):
+        return
+    named = getattr(parts, "named", None)
+    text = (
+        f"{owner}: local_stepsize of {_name(named or parts.correction)} must be that of "
+        f"+{_name(parts.work)}, {own:g}, for the worker's own model to be mixed in, got {mixed:g}."
+    )
+    if named and isinstance(named.build().correction, Mixing):
+        raise AsgradError(text)
+    mention(text)
 
 
 def _whole(owner: str, said: Any, things: list[Any]) -> Recipe:

@@ -159,6 +159,8 @@ class Ledger(NamedTuple):
     """int64: the alarms that the decisions have set or taken back."""
     ages: np.ndarray
     """int64, the part of the method's state that is kept for it (`methods.ages`); empty: none."""
+    absent: np.ndarray
+    """int64, likewise: who is away."""
     idle: np.ndarray
     """int64, likewise: who waits for a job, the longest first; empty: nobody takes turns."""
     links: np.ndarray
@@ -198,6 +200,7 @@ def ledger_type() -> Any:
         "alarms": np.float64,
         "alarmed": np.int64,
         "ages": np.int64,
+        "absent": np.int64,
         "idle": np.int64,
         "links": LINK,
         "server": SERVER_LINK,

@@ -130,6 +130,7 @@ class Books:
             ages=opening.state[
                 -new_ages(n_workers).size if opening.keeps_ages else opening.state.size :
             ],
+            absent=opening.state[opening.state.size - n_workers * opening.keeps_absent :],
             idle=in_order(n_workers) if opening.takes_turns else np.empty(0, np.int64),
             links=np.empty(0, LINK) if links is None else links,
             server=NO_SERVER_LINK if server is None else server,

@@ -121,6 +121,8 @@ def note_leaving(ledger, record, worker, now):
     if presence[worker]["away"] == 0:
         presence[worker]["away"] = 1
         counts[0]["n_away"] += 1
+        if ledger.absent.size > 0:
+            ledger.absent[worker] = 1
         presence[worker]["forgot"] = 1
         if ledger.idle.size > 0:
             leave(ledger.idle, worker)
@@ -155,6 +157,8 @@ def join_worker(ledger, record, live, worker, now):
     if presence[worker]["away"] != 0:
         presence[worker]["away"] = 0
         counts[0]["n_away"] -= 1
+        if ledger.absent.size > 0:
+            ledger.absent[worker] = 0
         if ledger.idle.size > 0:
             _line_up(ledger, worker)
         if record:

@@ -53,6 +53,8 @@ def kept_back(trace: Trace, dim: int, parts: Parts, seed: int) -> KeptBack:
     links = links_of(parts.encoder)
     messages = [link for link in links if link.is_of_messages]
     code = next((link for link in links if not link.is_of_messages), None)
+    if len(links) - len(messages) > 1:
+        return KeptBack(np.inf, "none is derived where a gradient is changed twice", np.inf)
     left, sent, what = _of_code(code, dim)
     if parts.encoder.twice:
         why = "what is left out of a direction is never made up for"

@@ -5,10 +5,10 @@ A step is the walk of `replay`, compiled once for both, over a plan that grows w
 
 from __future__ import annotations
 
+import mmap
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Any
 
 import numpy as np
 
@@ -36,6 +36,8 @@ ARITHMETIC = 4
 _MEMORY = ("table", "table_sum", "table_weights", "correction_memory", "optimizer_memory")
 """What steps change in place: of the table the entries that they name, of all else everything."""
 _DIRECTION = Blocks._fields.index("direction")
+_BY_STEP = ("first_row", "slot", "n_used", "moment")
+_STEPS_AHEAD = 1 << 16
 _NO_INDICES = np.zeros(1, np.int32)
 _NO_LAYOUT = np.zeros(1, np.int64)
 
@@ -160,7 +162,7 @@ class Arithmetic:
         """
         row = self._n_rows
         if row >= self._plan.entry.size:
-            self._plan = _resized(self._plan, self._plan.slot.size, 2 * row)
+            self._resize(self._plan.slot.size, 2 * row)
         plan = self._plan
         plan.entry[row], plan.weight[row], plan.keeps[row] = entry, weight, keeps
         plan.worker[row], plan.read_step[row] = worker, read_step
@@ -223,7 +225,7 @@ class Arithmetic:
             self._spare_snapshots()
         step = self.n_steps
         if step + 2 > self._plan.slot.size:
-            self._plan = _resized(self._plan, 2 * self._plan.slot.size, self._plan.entry.size)
+            self._resize(step + 2 + min(step, _STEPS_AHEAD), self._plan.entry.size)
         if not self._free:
             self._grow_models()
         # Last readers may leave with this step: their slots are free only after it.
@@ -305,7 +307,7 @@ class Arithmetic:
             raise ValueError(f"versions {steps} are stored, {sorted(readers)} are held.")
         self.n_steps, self._readers = n_steps, readers
         if n_steps + 2 > self._plan.slot.size:
-            self._plan = _resized(self._plan, 2 * n_steps + 2, self._plan.entry.size)
+            self._plan = _empty_plan(n_steps + 2 + _STEPS_AHEAD, self._plan.entry.size)
         self._n_used = int(arrays.get("n_used", np.zeros(1))[0])
         self._plan.n_used[n_steps] = self._n_used
         self._free = list(range(self._blocks.models.shape[0]))
@@ -348,6 +350,15 @@ class Arithmetic:
         """
         return gradient.flags.writeable or (self._only_read and self._plan.weight[0] == 1.0)
 
+    def _resize(self, n_steps: int, n_rows: int) -> None:
+        """Make room in the plan. Of the past only the steps that are held come along: memory that
+        nobody writes to costs nothing, so that a run needs none for its length."""
+        grown, held = _empty_plan(n_steps, n_rows), list(self._readers)
+        for name, old, new in zip(Plan._fields, self._plan, grown, strict=True):
+            kept = held if name in _BY_STEP else slice(old.size)
+            new[kept] = old[kept]
+        self._plan = grown
+
     def _grow_models(self) -> None:
         """Make room for more model versions; views that workers hold stay valid."""
         old = self._blocks.models
@@ -361,17 +372,8 @@ def _empty_plan(n_steps: int, n_rows: int) -> Plan:
     """Return an empty plan with room for so many steps, and rows within one step."""
     row: dict[str, np.ndarray] = {name: np.zeros(n_rows, np.int64) for name in Plan._fields}
     row["weight"] = np.zeros(n_rows)
-    for name in ("first_row", "slot", "n_used"):
-        row[name] = np.zeros(n_steps, np.int64)
-    row["moment"] = np.zeros(n_steps)
+    for name in _BY_STEP:  # from the system itself: np.zeros may write to all of it
+        pages = mmap.mmap(-1, 8 * n_steps)
+        row[name] = np.frombuffer(pages, np.float64 if name == "moment" else np.int64)
     row["evaluated"] = np.zeros(0, np.int64)
     return Plan(**row)
-
-
-def _resized(plan: Plan, n_steps: int, n_rows: int) -> Plan:
-    """Return a copy of the plan with more room."""
-    grown: Any = _empty_plan(n_steps, n_rows)
-    for name in Plan._fields:
-        old = getattr(plan, name)
-        getattr(grown, name)[: old.size] = old
-    return grown  # type: ignore[no-any-return]

@@ -45,7 +45,7 @@ from asgrad.files import (
 )
 from asgrad.problems.fingerprint import difference
 from asgrad.training.evaluation import as_arrays
-from asgrad.training.journal import EVENTS, SAID, Part
+from asgrad.training.journal import EVENTS, SAID, Journal, Part
 from asgrad.training.snapshot import Snapshot
 
 _STATE, _FACTS, _PREFIX = "state.safetensors", "checkpoint.json", "step-"
@@ -189,9 +189,12 @@ def _rest(parts: Sequence[Part], column: int, skipped: int) -> np.ndarray:
     return np.concatenate(found) if found else np.zeros(0, (EVENTS, SAID)[column])
 
 
-def _read_segments(folder: Path, segments: list[list[Any]]) -> list[dict[str, np.ndarray]]:
-    """Return the journal of a checkpoint, as bytes."""
-    return [read_arrays(folder / _JOURNAL / name, found) for name, _, _, found in segments]
+def _read_segments(folder: Path, segments: list[list[Any]], events: np.dtype) -> list[Part]:
+    """Return the journal of a checkpoint, which holds such events."""
+    read = (read_arrays(folder / _JOURNAL / name, found) for name, _, _, found in segments)
+    return Journal().taken(
+        Part.of(one["events"].view(events), one["said"].view(SAID)) for one in read
+    )
 
 
 @contextmanager
@@ -358,7 +361,7 @@ def load_newest(
     AsgradError
         If there is none, or it is one of a run with other settings.
     """
-    found, columns = list_checkpoints(folder), {"events": events, "said": SAID}
+    found = list_checkpoints(folder)
     if not found:
         raise AsgradError(
             f"there is no checkpoint in {folder}, nothing to resume; to begin a run there, or go "
@@ -367,7 +370,7 @@ def load_newest(
     for path in reversed(found):
         try:
             state, head = load_checkpoint(path)
-            journal = _read_segments(Path(folder), head["journal"])
+            parts = _read_segments(Path(folder), head["journal"], events)
         except _OtherVersion:
             raise
         except AsgradError as error:
@@ -380,7 +383,6 @@ def load_newest(
             continue
         if settings is not None:
             _check_same(path, head["settings"], settings)
-        parts = [Part.of(*(part[n].view(k) for n, k in columns.items())) for part in journal]
         return state, parts, head
     raise AsgradError(f"every checkpoint in {folder} is damaged; the run cannot be resumed.")
 

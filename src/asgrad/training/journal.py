@@ -10,7 +10,7 @@ import os
 import tempfile
 import threading
 import weakref
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import BinaryIO, NamedTuple
@@ -101,6 +101,8 @@ class Part:
     spool: _Spool | None = None
     begin: int = 0
     """Where it stands in the file."""
+    kind: np.dtype = EVENTS
+    """Of the events there."""
 
     @classmethod
     def of(cls, events: np.ndarray, said: np.ndarray) -> Part:
@@ -110,9 +112,9 @@ class Part:
     def arrays(self) -> tuple[np.ndarray, np.ndarray]:
         """Return the events, EVENTS, and what was said on them, SAID."""
         if self.spool is not None:
-            edge = self.n_events * EVENTS.itemsize
+            edge = self.n_events * self.kind.itemsize
             content = self.spool.read(self.begin, edge + self.n_said * SAID.itemsize)
-            return content[:edge].view(EVENTS), content[edge:].view(SAID)
+            return content[:edge].view(self.kind), content[edge:].view(SAID)
         assert self.events is not None
         assert self.said is not None
         return self.events, self.said
@@ -146,15 +148,28 @@ class Journal:
             self._parts = self.parts()
         size = max(4 * _CHUNK, n_said)
         self.page = Page(np.empty(_CHUNK, EVENTS), np.empty(size, SAID), np.zeros(2, np.int64))
-        for place in range(len(self._parts) - _IN_MEMORY):  # after a resume there are several
+        for place in range(len(self._parts) - _IN_MEMORY):
             if self._parts[place].spool is None:
                 self._parts[place] = self._spilled(self._parts[place])
+
+    def taken(self, parts: Iterable[Part]) -> list[Part]:
+        """Return parts that are read one after the other; but for the first, in a file.
+
+        Before a run goes on: it would wait for all of them to be written.
+        """
+        found, room = [], _IN_MEMORY * _CHUNK
+        for part in parts:
+            room -= part.n_events
+            found.append(part if room >= 0 else self._spilled(part))
+        return found
 
     def _spilled(self, part: Part) -> Part:
         """Return a part that lies in the journal's temporary file, of which there is one."""
         try:
             self._spool = self._spool or _Spool()
-            begin = self._spool.append(part.arrays())
+            begin = self._spool.append(arrays := part.arrays())
         except OSError:  # a full disk: memory may yet do
             return part
-        return Part(part.n_events, part.n_said, spool=self._spool, begin=begin)
+        return Part(
+            part.n_events, part.n_said, spool=self._spool, begin=begin, kind=arrays[0].dtype
+        )

@@ -243,7 +243,7 @@ class Server:
     def tables(self) -> Tables:
         """Return the trace's tables up to now; the run may go on."""
         books = Books(
-            self.opening._replace(keeps_ages=False),  # which are those of the run
+            self.opening._replace(keeps_ages=False, keeps_absent=False),  # those of the run
             self.n_workers,
             record=True,
             works=self._works,
