@@ -17,6 +17,11 @@ def by_step(run: ag.Training) -> np.ndarray:
     return run.trace.jobs.view_distance[run.trace.contributions.job]
 
 
+def delays(run: ag.Training) -> np.ndarray:
+    """Likewise, how late they were."""
+    return np.arange(run.trace.n_steps) - run.trace.jobs.read_step[run.trace.contributions.job]
+
+
 @pytest.mark.parametrize("part", PARTS)
 @pytest.mark.parametrize(
     ("scheme", "n_threads"), [("locked", 3), ("leashed", 1), ("atomic", 1), ("downpour", 1)]
@@ -49,13 +54,13 @@ def test_a_run_that_goes_on_knows_what_was_kept_back(tmp_path):
 def test_threads_with_copies_know_what_others_had_kept_back():
     """Of gradients of ones top-k sends the first coordinate alone: in the other three no copy ever
     moves, and x̃ by 1 in each step. In the first the view lacks the steps of others that the model
-    has, and has the thread's own i of them twice."""
+    has."""
     workers = ag.SharedMemory(scheme="downpour:every=1", measure_every=1)
     run = ag.train(
         Counting(4, 2), "pure+top-k:k=1", 1.0, workers=workers, steps=3000, evaluate_every=None
     )
     steps = np.arange(3000)
-    np.testing.assert_allclose(by_step(run) ** 2, 3 * steps**2 + run.trace.delays**2)
+    np.testing.assert_allclose(by_step(run) ** 2, 3 * steps**2 + delays(run) ** 2)
 
 
 def test_views_of_groups_are_measured_against_the_mean_of_the_copies():
@@ -66,5 +71,5 @@ def test_views_of_groups_are_measured_against_the_mean_of_the_copies():
     run = ag.train(Counting(4, 2), "pure", 1.0, workers=workers, steps=400, evaluate_every=None)
     jobs, used = run.trace.jobs, run.trace.contributions.job
     own, others = jobs.draw[used], np.arange(400) - jobs.draw[used]
-    assert (np.abs(by_step(run) - np.abs(own - others)) <= run.trace.delays + 1).all()
+    assert (np.abs(by_step(run) - np.abs(own - others)) <= delays(run) + 1).all()
     assert by_step(run).max() > 0

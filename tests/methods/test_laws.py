@@ -435,7 +435,7 @@ def workers_do_their_jobs_in_order_one_at_a_time(row: Row, case: Case, trace: Tr
     if isinstance(case.times, times.Fixed):
         scale = np.array(case.times.scale)
         arrived = ~np.isnan(jobs.arrival_time) & (jobs.fate != Fate.CANCELLED)
-        due = jobs.start_time + scale[jobs.worker]
+        due = jobs.start_time + scale[jobs.worker] * jobs.work
         # Moments that differ by rounding only are one, that of the first.
         assert_allclose(jobs.arrival_time[arrived], due[arrived], rtol=2.0**-43, atol=1e-300)
         cut = jobs.fate == Fate.CANCELLED

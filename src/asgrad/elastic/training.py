@@ -82,6 +82,8 @@ def train(
         loss=np.array([problem.loss(x) for x in ends]),
         accuracy=np.array([problem.accuracy(x) for x in ends]),
         model=model,
+        stepsize=settings.stepsize,
+        momentum=settings.momentum,
     )
 
 

@@ -36,7 +36,7 @@ class Schedule(Rounds):
         Likewise, the problem's.
     model : numpy.ndarray
         float64 of shape (dim,): the last one, with all that was under way.
-    stepsize : float
+    stepsize, momentum : float
     """
 
     steps: np.ndarray
@@ -45,6 +45,7 @@ class Schedule(Rounds):
     accuracy: np.ndarray
     model: np.ndarray
     stepsize: float = field(kw_only=True)
+    momentum: float = field(default=0.0, kw_only=True)
 
     def promise(self, problem: Problem) -> Promise:
         """Return what B, as it was measured, promises of the mean of ‖∇f(x_t)‖² over the run.
@@ -52,12 +53,14 @@ class Schedule(Rounds):
         Raises
         ------
         AsgradError
-            If a constant of the problem is not known.
+            If a constant of the problem is not known, or there was momentum.
         """
         from asgrad.theorems.formulas import Delays, symbols_of
         from asgrad.theory import constants_of
         from asgrad.theory.consistency import OF_MODELS
 
+        if self.momentum:
+            raise AsgradError(f"promise: it is about plain steps, got momentum {self.momentum:g}.")
         n_steps, n_workers = self.apart.shape
         run = Delays(n_workers, self.behind, n_workers)
         known = {"B": self.consistency.typical, "ω": 1 / n_workers}

@@ -370,7 +370,8 @@ def load_newest(
     for path in reversed(found):
         try:
             state, head = load_checkpoint(path)
-            parts = _read_segments(Path(folder), head["journal"], events)
+            fits = settings is None or not _difference(head["settings"], settings)
+            parts = _read_segments(Path(folder), head["journal"], events) if fits else []
         except _OtherVersion:
             raise
         except AsgradError as error:
@@ -387,11 +388,15 @@ def load_newest(
     raise AsgradError(f"every checkpoint in {folder} is damaged; the run cannot be resumed.")
 
 
+def _difference(then: dict[str, Any], now: dict[str, Any]) -> str:
+    """Return in what the settings of two runs differ, their problems first; "" if in nothing."""
+    problems = then["problem"], now["problem"]
+    return difference(*problems) or difference({**then, "problem": 0}, {**now, "problem": 0})
+
+
 def _check_same(path: Path, then: dict[str, Any], now: dict[str, Any]) -> None:
     """Refuse a checkpoint of a run with other settings, or of another problem."""
-    problems = then["problem"], now["problem"]
-    text = difference(*problems) or difference({**then, "problem": 0}, {**now, "problem": 0})
-    if text:
+    if text := _difference(then, now):
         seeded = "" if " = " in text else ", so seed what it begins with"
         raise AsgradError(
             f"{path} is of a run with {text}; a resumed run must have the same{seeded}. A new run "
