@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import copy
+import os
 import statistics
 import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from importlib.util import find_spec
@@ -96,6 +99,14 @@ def plain(module: Any, rows: tuple[torch.Tensor, torch.Tensor], steps: int, cloc
     return steps / (clock() - start)
 
 
+def free_loops(module: Any, rows: Any, steps: int, n_threads: int) -> float:
+    """Return steps a second of so many plain loops at once, which share nothing: what the machine
+    has for as many workers."""
+    with ThreadPoolExecutor(n_threads) as threads:
+        modules = [copy.deepcopy(module) for _ in range(n_threads)]
+        return sum(threads.map(lambda own: plain(own, rows, steps, time.perf_counter), modules))
+
+
 def live(problem: ag.Problem, steps: int, clock: Clock, workers: Any = None) -> float:
     """Return steps a second of `train`, without its beginning and its end."""
     moments: list[float] = []
@@ -104,6 +115,21 @@ def live(problem: ag.Problem, steps: int, clock: Clock, workers: Any = None) -> 
         workers=workers or ag.Threads(), on_step=lambda step, now: moments.append(clock()),
     )  # fmt: skip
     return steps / (moments[-1] - moments[-1 - steps])
+
+
+@contextmanager
+def on_one_processor() -> Iterator[None]:
+    """Keep this thread, and those that it starts, on one processor, where the system can: of a
+    shared machine one may be a tenth slower than the other, for minutes."""
+    if not hasattr(os, "sched_setaffinity"):
+        yield
+        return
+    allowed = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, {min(allowed)})
+    try:
+        yield
+    finally:
+        os.sched_setaffinity(0, allowed)
 
 
 def by_turns(
@@ -123,7 +149,7 @@ def by_turns(
             turn.wait()
             resumed.append(time.process_time())
 
-    with ThreadPoolExecutor(1) as beside:
+    with on_one_processor(), ThreadPoolExecutor(1) as beside:
         options = {"steps": TURNS * steps + 1, "evaluate_every": None, "on_step": pause}
         beside.submit(ag.train, problem, "pure", 1e-3, **options)
         try:
@@ -145,19 +171,23 @@ def trained(case: Case, n_workers: int) -> dict[str, object]:
     """
     module, rows = module_and_rows(case.name)
     problem = problem_of(module, rows, n_workers)
+    beside = ""
     if n_workers == 1:
         few = case.steps // 8
         pairs = by_turns(problem, partial(plain, module, rows, few, time.process_time), few)
     else:
         steps, clock = case.steps, time.perf_counter
-        pairs = [
-            (live(problem, n_workers * steps, clock), plain(module, rows, steps, clock))
-            for _ in range(PAIRS)
-        ]
+        pairs, free = [], []
+        for _ in range(PAIRS):
+            pairs.append(
+                (live(problem, n_workers * steps, clock), plain(module, rows, steps, clock))
+            )
+            free.append(free_loops(module, rows, steps, n_workers) / pairs[-1][1])
+        beside = f"; free loops reach {statistics.median(free):.2f}×"
     rate, loop = (statistics.median(column) for column in zip(*pairs, strict=True))
     return {
         "job": f"train a PyTorch {case.name} on {n_workers} thread(s)",
-        "asgrad": f"{rate:.1f} steps/s",
+        "asgrad": f"{rate:.1f} steps/s{beside}",
         "plain": f"{loop:.1f} steps/s (plain PyTorch)",
         "ratio": statistics.median(ours / theirs for ours, theirs in pairs),
         "goal": case.goals.get(n_workers),

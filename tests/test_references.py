@@ -1,3 +1,4 @@
+import sys
 import tracemalloc
 from typing import NamedTuple
 
@@ -6,7 +7,7 @@ import pytest
 from numba import types
 
 from asgrad.kernels import called, compiled, entry_point
-from asgrad.references import reference_to
+from asgrad.references import LaidOut, reference_to
 
 
 class Inner(NamedTuple):
@@ -69,3 +70,16 @@ def test_nothing_is_left_of_calls_nor_of_those_that_are_refused():
     finally:
         tracemalloc.stop()
     assert sum(trace.size for trace in here.traces) < 5000 * 100
+
+
+def test_a_tuple_that_comes_again_is_laid_out_once_and_another_anew():
+    laid_out, first, second = LaidOut(), example(1.0), example(2.0)
+    entry_point(_look)(laid_out(first))
+    layout = laid_out(first)[1]
+    n_references, first.out[:] = sys.getrefcount(layout), 0
+    for _ in range(3):
+        entry_point(_look)(laid_out(first))
+    assert laid_out(first)[1] is layout
+    assert sys.getrefcount(layout) == n_references
+    entry_point(_look)(laid_out(second))
+    assert (first.out[2], second.out[2]) == (1.0, 2.0)

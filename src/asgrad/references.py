@@ -70,24 +70,61 @@ class _Fields(AttributeTemplate):  # type: ignore[misc]
         return kind.field(name) if name in kind.whole.fields else None
 
 
+class LaidOut:
+    """Stands for a tuple that is given to kernels again and again, and is laid out once.
+
+    That takes a microsecond for every ten arrays, and several times as long after a gradient has
+    had the caches.
+    """
+
+    def __init__(self) -> None:
+        self._pair: list[Any] = [None, None]
+
+    def __call__(self, whole: tuple) -> list[Any]:
+        """Return what a kernel takes in the place of a tuple: it, and room for its layout."""
+        if self._pair[0] is not whole:
+            self._pair = [whole, None]
+        return self._pair
+
+
 @unbox(Reference)
 def _address(kind, given, c):
-    """Lay a tuple out in a bytes object, which lasts as long as the call.
+    """Lay a tuple out in a bytes object, which lasts as long as the call, or the `LaidOut`.
 
     Not on the stack: LLVM is told that fields never change, so it must not see them being written.
     """
-    whole = c.unbox(kind.whole, given)
+    builder, api, first, second = c.builder, c.pyapi, cgutils.intp_t(0), cgutils.intp_t(1)
+    is_pair = builder.icmp_unsigned("==", api.get_type(given), api.get_c_object("PyList_Type"))
+    whole = cgutils.alloca_once_value(builder, given)
+    kept = cgutils.alloca_once_value(builder, api.borrow_none())
+    with builder.if_then(is_pair):
+        builder.store(api.list_getitem(given, first), whole)
+        builder.store(api.list_getitem(given, second), kept)
+    is_new = builder.icmp_unsigned("==", builder.load(kept), api.borrow_none())
+    with builder.if_else(is_new) as (then, otherwise):
+        with then:
+            made = _laid_out(kind, builder.load(whole), c)
+            builder.store(made, kept)
+            with builder.if_then(builder.and_(is_pair, cgutils.is_not_null(builder, made))):
+                api.incref(made)
+                api.list_setitem(given, second, made)
+        with otherwise:
+            api.incref(builder.load(kept))
+    found, address = builder.load(kept), cgutils.alloca_once(builder, cgutils.voidptr_t)
+    failed = cgutils.is_null(builder, found)
+    with builder.if_then(builder.not_(failed)):
+        builder.store(api.bytes_as_string(found), address)
+    return NativeValue(builder.load(address), failed, cleanup=lambda: api.decref(found))
+
+
+def _laid_out(kind, given, c):
+    """Return a new bytes object with the fields of a tuple; NULL if it is of another type."""
+    whole, made = c.unbox(kind.whole, given), cgutils.alloca_once(c.builder, c.pyapi.pyobj)
     place = c.builder.bitcast(cgutils.alloca_once_value(c.builder, whole.value), cgutils.voidptr_t)
     size = cgutils.intp_t(c.context.get_abi_sizeof(whole.value.type))
-    kept = c.pyapi.bytes_from_string_and_size(place, size)
-    failed = c.builder.or_(whole.is_error, cgutils.is_null(c.builder, kept))
-    address = cgutils.alloca_once(c.builder, cgutils.voidptr_t)
-    with c.builder.if_else(failed) as (then, otherwise):
-        with then:
-            c.pyapi.decref(kept)
-        with otherwise:
-            c.builder.store(c.pyapi.bytes_as_string(kept), address)
-    return NativeValue(c.builder.load(address), failed, cleanup=lambda: c.pyapi.decref(kept))
+    with c.builder.if_then(c.builder.not_(whole.is_error)):
+        c.builder.store(c.pyapi.bytes_from_string_and_size(place, size), made)
+    return c.builder.load(made)
 
 
 @lower_getattr_generic(Reference)

@@ -23,6 +23,7 @@ from asgrad.methods.decisions import (
     STEP,
     WEIGH,
 )
+from asgrad.references import LaidOut
 from asgrad.simulation.arrays import (
     ABSENCES,
     ACTS,
@@ -87,6 +88,7 @@ class Books:
         forgets: bool = False,
     ):
         self.record = record
+        self.laid_out = LaidOut()
         self.insist = False
         """Whether memory may run out."""
         counts = np.zeros(1, COUNTS)

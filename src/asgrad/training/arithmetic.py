@@ -9,12 +9,13 @@ import mmap
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from typing import Any
 
 import numpy as np
 
 from asgrad.machine import check_memory
 from asgrad.methods.base import Opening
-from asgrad.numerics.blocks import Blocks, bytes_of_blocks, gathers, named_blocks, new_blocks
+from asgrad.numerics.blocks import bytes_of_blocks, gathers, named_blocks, new_blocks
 from asgrad.numerics.plan import Plan
 from asgrad.numerics.replay import rules_of
 from asgrad.numerics.walk import (
@@ -28,6 +29,7 @@ from asgrad.numerics.walk import (
 )
 from asgrad.problems.base import Packed, Problem
 from asgrad.recipes import Parts
+from asgrad.references import LaidOut
 from asgrad.training.snapshot import Snapshot
 from asgrad.workers.base import Job
 
@@ -35,9 +37,9 @@ ARITHMETIC = 4
 """Raised whenever the same trace and problem give other bits than before, from whatever change."""
 _MEMORY = ("table", "table_sum", "table_weights", "correction_memory", "optimizer_memory")
 """What steps change in place: of the table the entries that they name, of all else everything."""
-_DIRECTION = Blocks._fields.index("direction")
 _BY_STEP = ("first_row", "slot", "n_used", "moment")
 _STEPS_AHEAD = 1 << 16
+_FEW = 1 << 13  # numbers, to copy which takes less time than to lay out other blocks
 _NO_INDICES = np.zeros(1, np.int32)
 _NO_LAYOUT = np.zeros(1, np.int64)
 
@@ -95,7 +97,8 @@ class Arithmetic:
             numbers = encoder.numbers(encoder.parameters())
             self._rules = self._rules._replace(encoder=numbers, twice=True)
             n_scratch = encoder.n_scratch(problem.dim)
-        self._calls, self._key = bound(calls, dtype), key
+        self._calls, self._key = LaidOut()(bound(calls, dtype)), key
+        self._laid_out = LaidOut(), LaidOut(), LaidOut()
         n_slots, lane = opening.workers.size + 2, np.array([gamma])
         check_memory(
             "train",
@@ -328,18 +331,19 @@ class Arithmetic:
 
     def _walk_one_step(self) -> None:
         """Let the walk compute the next version."""
-        plan, blocks, values = self._plan, self._blocks, self._no_values
+        plan, values, (as_plan, as_rules, as_blocks) = self._plan, self._no_values, self._laid_out
         step, gradients = self.n_steps, self._gradients
+        blocks: Any = as_blocks(self._blocks)
         plan.first_row[step], plan.first_row[step + 1] = 0, self._n_rows
-        if len(gradients) == 1 and plan.entry[0] < 0 and self._may_stand(gradients[0]):
-            # As _replace(direction=...) does, which takes longer than all else of a small step.
-            blocks = Blocks._make((*blocks[:_DIRECTION], gradients[0], *blocks[_DIRECTION + 1 :]))
-            plan.draw[0] = -1
-        elif gradients:
-            values = np.concatenate(gradients).reshape(-1)
-        data = Packed(values, _NO_INDICES, _NO_LAYOUT)
+        if len(gradients) != 1:
+            values = np.concatenate(gradients).reshape(-1) if gradients else values
+        elif gradients[0].size > _FEW and plan.entry[0] < 0 and self._may_stand(gradients[0]):
+            blocks, plan.draw[0] = self._blocks._replace(direction=gradients[0]), -1
+        else:
+            values = gradients[0].ravel()  # it is only read
+        data, rules = Packed(values, _NO_INDICES, _NO_LAYOUT), as_rules(self._rules)
         self._cursor[STEP] = step
-        self._walk(self._calls, data, self._key, plan, self._rules, blocks, self._cursor)
+        self._walk(self._calls, data, self._key, as_plan(plan), rules, blocks, self._cursor)
         self._n_rows = 0
         self._gradients = []
 

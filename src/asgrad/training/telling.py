@@ -271,7 +271,7 @@ def tell(books: Books, journal: Journal, told: Told) -> int:
     status = LEDGER_FULL
     call = teller()
     while status in (LEDGER_FULL, JOURNAL_FULL):
-        status = call(books.ledger, journal.page, told)
+        status = call(books.laid_out(books.ledger), journal.page, told)
         if status == LEDGER_FULL:
             books.grow()
             books.grow_acts()

@@ -92,7 +92,6 @@ def add_up_gradients(gradient, data, x, worker, draw, work, rule, key, out, room
     replays call the same code, so that their bits agree.
     """
     local, scratch, picks = room
-    eta = rule[0]
     if rule.size > 1:
         copy_columns(local[0], 0, x)
         set_zero(local[2])
@@ -110,7 +109,7 @@ def add_up_gradients(gradient, data, x, worker, draw, work, rule, key, out, room
     )  # fmt: skip
     if work <= 1:
         return
-    y, g = local[0], local[1]
+    y, g, eta = local[0], local[1], rule[0]
     _step_away(y, x, eta, out)
     for q in range(1, work):
         gradient(

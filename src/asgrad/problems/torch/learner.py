@@ -163,8 +163,7 @@ class Learner:
         """Refuse a module that has changed what others read, or no longer has the models that it is
         given: at the start it may have had nothing to clip."""
         shared = self._shared.get(self._lies_at)
-        pairs = zip(self._parameters, self._views[self._lies_at], strict=True)
-        stay = all(part.is_set_to(view) for part, view in pairs)
+        stay = all(map(torch.Tensor.is_set_to, self._parameters, self._views[self._lies_at]))
         if not (stay and (shared is None or _mark_of(shared) == self._mark)):
             raise AsgradError(
                 "TorchProblem: the module must leave its parameters alone, got one that has "
