@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.memory.groups import average, steps_apart
-from asgrad.memory.shared import GROUPS, SAMPLED, STEP, new_shared
+from asgrad.memory.groups import average, average_if_due, steps_apart
+from asgrad.memory.shared import GROUPS, OLDEST, PERIOD, SAMPLED, STEP, new_own, new_shared
 from asgrad.memory.team import Limits, Team
 from asgrad.numerics.replay import rules_of
 from asgrad.trace import Fate
@@ -142,3 +142,17 @@ def test_a_million_updates_of_groups_with_blocks(scheme):
     partial = used & (jobs.draw % 2 == 1)
     halves = np.bincount(jobs.worker[partial] % 2) + (used & ~partial).sum()
     np.testing.assert_allclose(copies.sum(axis=0), -np.repeat(halves, 150), rtol=0, atol=1e-3)
+
+
+@pytest.mark.parametrize(("oldest", "averaged_at"), [(0, [3, 6]), (1, [3, 4, 5, 6, 7])])
+def test_when_a_group_that_works_alone_averages(oldest, averaged_at):
+    """K = 3: every third step by its own count; by the other's, which stays 0, from then on."""
+    settings = {GROUPS: 2, SAMPLED: 2, PERIOD: 3, OLDEST: oldest}
+    shared, found = new_shared(5, np.zeros(2), settings, 1.0), []
+    own = new_own(0, (0, 0), (0, 2), 2, np.float64, (np.zeros(1), np.zeros(1, np.int64)))
+    for step in range(1, 8):
+        shared.models[0, :2] -= 1
+        shared.counts[0] = step
+        average_if_due(shared, own, step, 5)
+        found += [step] * int(shared.models[0, 0, 0] == shared.models[1, 0, 0])
+    assert found == averaged_at

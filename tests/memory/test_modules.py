@@ -159,6 +159,14 @@ def test_layers_that_are_computed_again_are_differentiated_whole():
     np.testing.assert_array_equal(in_part.gradient(problem.x0, 0)[:16], whole[:16])
 
 
+def test_a_layer_that_the_trial_has_not_seen_at_work_may_be_such_a_one():
+    module = torch.nn.Linear(7, 1)
+    module.register_parameter("seldom", torch.nn.Parameter(torch.ones(2)))
+    problem = growing(module)
+    in_part = problem.for_threads([problem.x0], lambda worker, draw: (0, 7))
+    assert in_part.gradient(problem.x0, 0)[7] != 0  # the bias, too
+
+
 def test_a_partial_gradient_differentiates_its_own_tensors_only():
     """Of 48, 8, 24 and 3 numbers the block has the third and a part of the second."""
     problem = module_on_digits(0)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import warnings
 
 import numpy as np
 import pytest
@@ -252,14 +253,20 @@ def test_a_name_goes_with_a_part_that_it_stands_for():
     assert recipe_of("test", recipe.label) == recipe
 
 
-def test_what_is_mixed_in_is_the_workers_own_model(refused):
+def test_what_is_mixed_in_is_the_workers_own_model():
     """Both parts have an η."""
 
     def simulated(recipe):
         return ag.simulate(recipe, "fixed", n_workers=1, steps=1)
 
-    text = refused(lambda: simulated("fedasync+local-steps:n=3,stepsize=0.1"))
-    assert "local_stepsize of fedasync must be that of +local-steps, 0.1" in text
+    with pytest.warns(
+        ag.errors.AsgradWarning, match="of fedasync must be that of .local-steps, 0.1"
+    ):
+        simulated("fedasync+local-steps:n=3,stepsize=0.1")
     with pytest.warns(ag.errors.AsgradWarning, match="local_stepsize of mixing must be"):
         simulated("pure+mixing+local-steps")
-    assert simulated("fedasync:local_stepsize=0.1+local-steps:n=3,stepsize=0.1").n_steps == 1
+    with warnings.catch_warnings(record=True) as said:
+        warnings.simplefilter("always")
+        simulated("fedasync:local_stepsize=0.1+local-steps:n=3,stepsize=0.1")
+        simulated("fedasync+local-steps:n=1")
+    assert not said

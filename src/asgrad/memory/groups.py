@@ -23,6 +23,7 @@ from asgrad.memory.shared import (
     LINE,
     LOCAL_FROM,
     LOCK,
+    OLDEST,
     PERIOD,
     READ_HERE,
     SAMPLED,
@@ -72,7 +73,10 @@ def average_if_due(shared, own, step, key):
     at, settings = own.cursor[HOME] * LINE, shared.settings
     period = settings[PERIOD] if step >= settings[LOCAL_FROM] else 1
     count = load_atomic(shared.counts, at)
-    if count - load_atomic(shared.counts, at + _LAST) < period:
+    last = load_atomic(shared.counts, at + _LAST)
+    for group in range(settings[GROUPS] if settings[OLDEST] else 0):
+        last = min(last, load_atomic(shared.counts, group * LINE + _LAST))
+    if count - last < period:
         return
     if replace_atomic(shared.cells, AVERAGING, 0, 1):
         if settings[WAITS]:

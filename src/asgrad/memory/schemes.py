@@ -21,6 +21,7 @@ from asgrad.memory.shared import (
     LOCAL_FROM,
     MAX_RETRIES,
     NEVER,
+    OLDEST,
     OWN_BLOCK,
     PARTIAL_FROM,
     PERIOD,
@@ -357,13 +358,15 @@ class Groups(Scheme):
         How many groups are averaged, drawn anew each time; 0: all. One alone would change nothing.
     blocking : bool
         Whether no thread begins a gradient while copies are averaged.
+    oldest : bool
+        K counts from the lowest count that any group had at the last average, as in the authors'
+        code, not from the group's own: one that is K steps ahead then averages after every step.
 
     References
     ----------
     Chatterjee, Kungurtsev, Alistarh: Scaling the Wild, 2022. Deviations: each thread has rows of
     its own, where those of a group share theirs; the thread whose step makes it due averages all
-    copies, by the count of its own group, where the authors' code compares the fastest group's with
-    the oldest count at an average; partial gradients as of `Blocks`.
+    copies; `oldest` is off by default; partial gradients as of `Blocks`.
     """
 
     groups: int = 2
@@ -373,6 +376,7 @@ class Groups(Scheme):
     partial_from: int = 0
     sampled: int = 0
     blocking: bool = False
+    oldest: bool = False
 
     name: ClassVar[str] = "lap"
     reference: ClassVar[str] = "LAP-SGD, 2022"
@@ -389,6 +393,7 @@ class Groups(Scheme):
             )
         check_flag(owner, "partial", self.partial)
         check_flag(owner, "blocking", self.blocking)
+        check_flag(owner, "oldest", self.oldest)
 
     @property
     def why_unbounded(self) -> str:
@@ -431,6 +436,7 @@ class Groups(Scheme):
             LOCAL_FROM: self.local_from,
             SAMPLED: self.sampled or self.groups,
             WAITS: int(self.blocking),
+            OLDEST: int(self.oldest),
             **blocks,
         }
 
@@ -450,7 +456,7 @@ class PartialGroups(Groups):
 
     Parameters
     ----------
-    groups, every, local_from, partial, partial_from, sampled, blocking
+    groups, every, local_from, partial, partial_from, sampled, blocking, oldest
         As of `Groups`.
 
     References
@@ -473,7 +479,7 @@ class Federated(Groups):
 
     Parameters
     ----------
-    groups, every, local_from, partial, partial_from, sampled, blocking
+    groups, every, local_from, partial, partial_from, sampled, blocking, oldest
         As of `Groups`; the groups are the clients.
 
     References

@@ -44,7 +44,7 @@ OVER, PAUSED = 1, 2
 KIND, MAX_RETRIES, BLOCKS, ENCODES, FEEDBACK = range(5)
 EVERY, STEPS, JOBS, MAX_REFUSED = range(5, 9)
 # settings of groups, see `schemes.Groups`
-GROUPS, PERIOD, LOCAL_FROM, PARTIAL_FROM, SAMPLED, WAITS, N_SETTINGS = range(9, 16)
+GROUPS, PERIOD, LOCAL_FROM, PARTIAL_FROM, SAMPLED, WAITS, OLDEST, N_SETTINGS = range(9, 17)
 NEVER = 2**62
 """A limit that there is not."""
 # cursor: who a thread is, where its job stands, and the block of coordinates that it owns

@@ -214,26 +214,22 @@ def _assembled(owner: str, said: Any, things: Iterable[Any]) -> Parts:
             )
         parts[name] = both or thing
     found = Parts(**parts) if head is None else replace(head, **parts)
-    _check_mixing(owner, found)
+    _warn_of_mixing(owner, found)
     return found
 
 
-def _check_mixing(owner: str, parts: Parts) -> None:
-    """Speak up where what is mixed in is not the model that a worker has come to; refuse it under
-    an algorithm's name."""
-    if not (isinstance(parts.correction, Mixing) and parts.work):
+def _warn_of_mixing(owner: str, parts: Parts) -> None:
+    """Speak up where what is mixed in is not the model that a worker has come to."""
+    work = parts.work
+    if not (isinstance(parts.correction, Mixing) and work):
         return
-    mixed, own = parts.correction.local_stepsize, parts.work.local_stepsize
-    if own in (0, mixed):
-        return
-    named = getattr(parts, "named", None)
-    text = (
-        f"{owner}: local_stepsize of {_name(named or parts.correction)} must be that of "
-        f"+{_name(parts.work)}, {own:g}, for the worker's own model to be mixed in, got {mixed:g}."
-    )
-    if named and isinstance(named.build().correction, Mixing):
-        raise AsgradError(text)
-    mention(text)
+    mixed, is_one_gradient = parts.correction.local_stepsize, getattr(work, "n", 0) == 1
+    if work.local_stepsize not in (0, mixed) and (work.adam or not is_one_gradient):
+        name = _name(getattr(parts, "named", None) or parts.correction)
+        mention(
+            f"{owner}: local_stepsize of {name} must be that of +{_name(work)}, "
+            f"{work.local_stepsize:g}, for the worker's own model to be mixed in, got {mixed:g}."
+        )
 
 
 def _whole(owner: str, said: Any, things: list[Any]) -> Recipe:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import math
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
@@ -31,7 +32,14 @@ def adapted(problem: ManyModels, places: Sequence[np.ndarray], needed: Needed | 
         lies = problem.device.type == "cpu" and _may_lie(problem, tried, plain)
         # All tensors, but by name: layers that are computed again would be left out, or refuse.
         by_name = _with(problem, needed=lambda worker, draw: (0, problem.dim + 1))
-        in_part = needed is not None and np.allclose(by_name.gradient(tried[1], 0), plain, atol=0)
+        # Of a layer that was skipped, by chance or for these rows, the trial says nothing.
+        ends = np.cumsum([math.prod(shape) for shape in problem.shapes])[:-1]
+        is_telling = all(part.any() or not part.size for part in np.split(plain, ends))
+        in_part = (
+            needed is not None
+            and is_telling
+            and np.allclose(by_name.gradient(tried[1], 0), plain, atol=0)
+        )
     return _with(problem, places if lies else (), needed if in_part else None)
 
 
