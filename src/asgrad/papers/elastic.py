@@ -151,11 +151,12 @@ class ElasticCNN(Timed):
         names = ("all coordinates", "without error feedback", "with error feedback")
         styles = line_styles(list(names))
         for axes, share in zip(panels[0], self.shares, strict=False):
+            axes.sharey(panels[0, 0])  # before it is drawn in: else it takes the first one's limits
             for name, recipe in zip(names, (_DENSE, *_sparse(share)), strict=True):
                 losses = [self._at_best(found, _loss, n, recipe) for n in self.threads]
                 axes.plot(self.threads, losses, marker=".", label=name, **styles[name])
             axes.set(title=_percent(share), xlabel="threads", xscale="log")
-            axes.sharey(panels[0, 0])
+        for axes in panels[0, : len(self.shares)]:
             in_decades(axes, "y")
         panels[0, 0].set_ylabel("loss")
         for axes, (words, measure) in zip(
