@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import subprocess
 import sys
 
 import pytest
@@ -131,3 +132,40 @@ def test_code_of_the_sources_before_is_not_taken_for_that_of_a_new_index(line, m
         assert line(changed) == (40, 0)
     assert line(changed) == (40, 0)
     assert line(changed) == (40, 1)
+
+
+_TWINS = """
+from typing import NamedTuple
+import numpy as np
+from numba import types
+from asgrad.kernels import called, compiled, entry_point
+from asgrad.references import reference_to
+
+class Box(NamedTuple):
+    numbers: np.ndarray
+
+@called
+def _count_up(box):
+    for i in range(box.numbers.size):
+        box.numbers[i] = i + 1
+
+def _fill(box):
+    _count_up(box)
+
+def filled(dtype):
+    room = np.zeros(4, dtype)
+    signature = types.void(reference_to(Box(room)))
+    entry_point(compiled(signature)(_fill), signature)(Box(room[:2]))
+    return room.tolist()
+"""
+
+
+def test_helpers_that_two_processes_have_made_are_not_taken_for_each_other(tmp_path, monkeypatch):
+    """Each process would give its helper the same number, and single precision would then be
+    written as double: beyond the end of the array."""
+    monkeypatch.setenv("NUMBA_CACHE_DIR", str(tmp_path / "kept"))
+    (tmp_path / "twins.py").write_text(_TWINS)
+    for dtypes in (["float64"], ["float32"], ["float64", "float32"]):
+        code = f"import twins; print([twins.filled(dtype) for dtype in {dtypes}])"
+        said = subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, text=True)
+        assert said.strip() == str([[1.0, 2.0, 0.0, 0.0]] * len(dtypes))

@@ -6,6 +6,7 @@ A third of the time in which all is compiled that a first comparison calls.
 from __future__ import annotations
 
 import gc
+import secrets
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import BuiltinFunctionType
@@ -137,6 +138,15 @@ class KernelCompiler(Compiler):  # type: ignore[misc]
         """Return what has become of a function."""
         with no_collection(), _operators_remembered():
             return super().compile_extra(function)
+
+    def _compile_bytecode(self) -> Any:
+        """Give the machine code a name that no other process gives.
+
+        Numba counts from 1 in each. Of two helpers of one name in code that is loaded from disk,
+        the first would stand for both, whatever types and constants they were made for.
+        """
+        self.state.func_id.unique_id = secrets.randbits(63)
+        return super()._compile_bytecode()
 
 
 class HelperCompiler(KernelCompiler):

@@ -40,7 +40,7 @@ class Reference(types.Type):  # type: ignore[misc]
 
     @property
     def mangling_args(self) -> tuple[str, tuple]:
-        """What stands for it in the names of functions, which Numba numbers anyway."""
+        """What stands for it in the names of functions, which our compiler tells apart anyway."""
         return self.whole.instance_class.__name__, ()
 
     def field(self, name: str) -> Any:
