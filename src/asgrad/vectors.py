@@ -305,6 +305,23 @@ def descend_measured(x, stepsizes, d, view, x_new, apart, sums):
         x_new[i] = x[i] - stepsizes[i - done] * d[i]
 
 
+@called
+def descend_apart(x, stepsizes, d, x_new, other, sums):
+    """x_new = x − γ d, and sums[lane] = ‖other − x_new‖² of every lane, in one pass likewise."""
+    n_lanes, x, d = x.shape[1], flattened(x), flattened(d)
+    other, x_new, gammas = flattened(other), flattened(x_new), load(stepsizes, 0)
+    one = two = nothing(sums)
+    done = 0
+    while done + EIGHT <= x.size:
+        store(x_new, done, minus(load(x, done), times(gammas, load(d, done))))
+        one, two = two, _plus_square(one, other, x_new, done)
+        done += EIGHT
+    for i in range(done, x.size):
+        x_new[i] = x[i] - stepsizes[i - done] * d[i]
+    store(sums, 0, plus(one, two))
+    _add_rest(other, x_new, done, n_lanes, sums)
+
+
 @inlined
 def copy_columns(out, first, x):
     """Copy `x` into the columns of `out` from `first` on."""

@@ -282,6 +282,7 @@ def rules_of(parts: Parts, run: Mapping[str, float], problem: Problem) -> Rules:
     """Return the parameters of the kernels."""
     nothing = np.zeros(1)
     encoder, correction, schedule = parts.encoder, parts.correction, parts.schedule
+    is_plain = parts.optimizer == SGD() and not strays_of(encoder)
     return Rules(
         parts.stepsize.numbers(parts.stepsize.parameters(run)),
         encoder.numbers(encoder.parameters()) if encoder else nothing,
@@ -298,8 +299,8 @@ def rules_of(parts: Parts, run: Mapping[str, float], problem: Problem) -> Rules:
         strays=strays_of(encoder),
         reach=parts.reach,
         work=rule_of(parts.work),
-        descends=parts.optimizer == SGD() and not (is_followed(parts) or strays_of(encoder)),
-        follows=parts.reach == 1 and parts.stepsize == Constant() and not strays_of(encoder),
+        descends=is_plain and not is_followed(parts),
+        follows=is_plain and parts.reach == 1 and parts.stepsize == Constant(),
         refresh=refresh_after(problem.n_workers),
         decayed=parts.optimizer.ranges_decayed(problem.dim, problem.shapes),
     )

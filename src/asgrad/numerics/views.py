@@ -10,7 +10,14 @@ from asgrad.kernels import inlined, piece
 from asgrad.numerics.blocks import FOLLOWED_TABLE
 from asgrad.numerics.plan import USED
 from asgrad.numerics.probes import LARGEST, LENGTH, MEAN, MODEL, NOISE
-from asgrad.vectors import add_scaled, descend_measured, set_zero, squares, squares_apart
+from asgrad.vectors import (
+    add_scaled,
+    descend_apart,
+    descend_measured,
+    set_zero,
+    squares,
+    squares_apart,
+)
 
 
 @piece
@@ -75,7 +82,7 @@ def take_largest(sums, found):
 
 
 @piece
-def follow(plan, rules, blocks, x, step):
+def follow(rules, blocks, x, step):
     """x̃ −= γ d, d the sum of the step's gradients as they were computed; note how far x is from x̃.
 
     With momentum by as much as they bring in the end.
@@ -89,11 +96,10 @@ def follow(plan, rules, blocks, x, step):
             take_largest(sums, blocks.distances[NOISE, step])
     if blocks.table_weights.size > 0:
         _add_followed_table(rules, blocks, step)
-    if not follows_at_once(plan, rules, blocks, step):  # else it has moved already
-        for lane in range(blocks.scales.size):
-            blocks.scales[lane] = -np.float64(blocks.stepsizes[lane]) * rules.reach
-        add_scaled(followed, blocks.scales, d)
-        set_zero(d)
+    for lane in range(blocks.scales.size):
+        blocks.scales[lane] = -np.float64(blocks.stepsizes[lane]) * rules.reach
+    add_scaled(followed, blocks.scales, d)
+    set_zero(d)
     squares_apart(followed, x, sums)
     take_largest(sums, blocks.distances[MODEL, step])
 
@@ -104,6 +110,13 @@ def follows_at_once(plan, rules, blocks, step):
     which its view is measured."""
     is_plain = rules.follows and blocks.followed.shape[0] == FOLLOWED_TABLE  # without a table
     return is_plain and has_one_view(plan, blocks, step) and plan.weight[plan.first_row[step]] == 1
+
+
+@piece
+def step_behind(blocks, step, d, x, x_next):
+    """Take a plain step after x̃ has moved at once, and note how far from that it ends."""
+    descend_apart(x, blocks.runs, d, x_next, blocks.followed[0], blocks.distance_sums)
+    take_largest(blocks.distance_sums, blocks.distances[MODEL, step])
 
 
 @piece

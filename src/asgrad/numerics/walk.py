@@ -36,6 +36,7 @@ from asgrad.numerics.views import (
     has_one_view,
     measure_view,
     open_followed_entry,
+    step_behind,
     step_measured,
     take_largest,
     view_of,
@@ -108,7 +109,7 @@ class Rules(NamedTuple):
     descends: bool
     """Whether steps are plain, x − γ d, and x̃ is x."""
     follows: bool
-    """Whether x̃ moves by γ · weight · g, and workers have no models of their own."""
+    """Whether steps are plain, x̃ moves by γ · weight · g, and workers have no own models."""
     refresh: int
     """After so many steps the table is summed up afresh."""
     decayed: np.ndarray
@@ -189,20 +190,27 @@ def walk(calls, data, key, plan, rules, blocks, cursor):
         x_next = blocks.models[plan.slot[step + 1]]
         if at_once:
             step_measured(plan, blocks, step, d, x, x_next)
-            cursor[STEP] = step + 1
-            continue
-        if blocks.distances.shape[1] > 0 and blocks.followed.shape[0] == 0:
-            squares(d, blocks.distance_sums)
-            take_largest(blocks.distance_sums, blocks.distances[LENGTH, step])
-        if rules.weight_decay > 0:
-            _decay(rules, blocks, d, x, x_next)
-            d, x = d if rules.decoupled else blocks.gradient, x_next
-        calls.optimizer(
-            rules.optimizer, blocks.runs, step, largest_delay, d, blocks.optimizer_memory, x, x_next
-        )
-        if blocks.followed.shape[0] > 0:
-            follow(plan, rules, blocks, x_next, step)
+        elif is_followed:
+            step_behind(blocks, step, d, x, x_next)
+        else:
+            _step(calls, rules, blocks, step, largest_delay, d, x, x_next)
         cursor[STEP] = step + 1
+
+
+@piece
+def _step(calls, rules, blocks, step, largest_delay, d, x, x_next):
+    """Have the optimizer take a step, and measure what is asked for in passes of their own."""
+    if blocks.distances.shape[1] > 0 and blocks.followed.shape[0] == 0:
+        squares(d, blocks.distance_sums)
+        take_largest(blocks.distance_sums, blocks.distances[LENGTH, step])
+    if rules.weight_decay > 0:
+        _decay(rules, blocks, d, x, x_next)
+        d, x = d if rules.decoupled else blocks.gradient, x_next
+    calls.optimizer(
+        rules.optimizer, blocks.runs, step, largest_delay, d, blocks.optimizer_memory, x, x_next
+    )
+    if blocks.followed.shape[0] > 0:
+        follow(rules, blocks, x_next, step)
 
 
 @piece
