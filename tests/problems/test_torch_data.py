@@ -921,7 +921,7 @@ def test_rows_that_are_drawn_and_change_are_noticed_without_evaluations():
 
     run = ag.train(problem, "pure", 0.1, steps=60, evaluate_every=None, on_step=moves)
     assert run.trace.n_steps <= 6 + 16
-    assert "must stay as it was when the problem was built" in run.failures[0]
+    assert "must stay as it was when" in run.failures[0]
 
 
 def test_rows_that_are_drawn_stay_the_same_whatever_threads_the_caller_has():
@@ -938,3 +938,73 @@ def test_rows_that_are_drawn_stay_the_same_whatever_threads_the_caller_has():
     finally:
         torch.set_num_threads(before)
     assert not ag.train(problem, "pure", 0.1, steps=40, evaluate_every=None).failures
+
+
+def named_items():
+    """Items as a folder of images has them."""
+    return [{"x": INPUTS[i], "file": f"{i}.png", "label": LABELS[i]} for i in range(N_ROWS)]
+
+
+class Endless(IterableDataset):
+    """The same, one after the other."""
+
+    def __iter__(self):
+        return iter(named_items())
+
+
+@pytest.mark.parametrize("kind", ["items", "columns", "read", "stream"])
+def test_texts_in_dicts_are_left_out(kind, monkeypatch):
+    """The gradient is that of the rows alone."""
+    monkeypatch.setattr(torch_data, "_SHARE", 0.0 if kind == "read" else 0.25)
+    data = {"columns": default_collate(named_items()), "stream": Endless()}.get(kind, named_items())
+    module = net()
+    problem = TorchProblem(module, CROSS, data, n_workers=1, batch=N_ROWS, test=named_items())
+    slopes = torch.autograd.grad(CROSS(module(INPUTS), LABELS), list(module.parameters()))
+    wanted = torch.cat([part.reshape(-1) for part in slopes])
+    np.testing.assert_allclose(problem.gradient(problem.x0, 0), wanted, atol=1e-6)
+
+
+@pytest.mark.parametrize("as_columns", [False, True])
+def test_a_module_is_given_the_texts_that_it_names(as_columns):
+    """Here one that it could do without."""
+
+    class Reads(nn.Linear):
+        def forward(self, x, file=()):
+            return super().forward(x * torch.tensor([len(name) for name in file])[:, None])
+
+    module, batch = Reads(4, 3), default_collate(named_items())
+    problem = TorchProblem(module, CROSS, batch if as_columns else named_items(), n_workers=2)
+    wanted = CROSS(module(INPUTS, batch["file"]), LABELS).item()
+    assert problem.loss(problem.x0) == pytest.approx(wanted, rel=1e-5)
+    run_and_replay(problem)
+
+
+def test_any_single_item_that_changes_after_it_was_read_is_noticed(monkeypatch, refused):
+    """Item 1 of 1000 is none of those that are tried at first."""
+    monkeypatch.setattr(torch_data, "_SHARE", 0.0)
+    rows = torch.randn(1000, 4)
+    data = TensorDataset(rows, torch.arange(1000) % 3)
+    problem = TorchProblem(net(), CROSS, data, n_workers=1)
+    problem.gradient(problem.x0, 0)
+    rows[1, 2] += 1
+    assert "item 1 of the data set must stay" in refused(lambda: problem.gradient(problem.x0, 0))
+
+
+@pytest.mark.parametrize("draws", [False, True])
+def test_data_that_all_workers_need_are_sent_once_and_read_where_they_lie(draws):
+    """As Ray sends them: buffers beside the rest, which are not copied again."""
+    data = Shaken(0)
+    data.rows = rows = data.rows.repeat(10, 1)
+    if draws:
+        given, options = random_split(data, [900, 100])[0], {}
+    else:
+        given, options = (rows, torch.arange(1000) % 2), {"split": "shared"}
+    problem = TorchProblem(nn.Linear(1000, 2), CROSS, given, n_workers=2, batch=4, **options)
+    assert problem.part_of(0) is problem.part_of(1)
+    buffers = []
+    rest = pickle.dumps(problem.part_of(1), 5, buffer_callback=buffers.append)
+    assert len(rest) < rows.nbytes / 20
+    assert sum(one.raw().nbytes for one in buffers) < 1.1 * rows.nbytes
+    assert data.rows is rows
+    sent = pickle.loads(rest, buffers=[one.raw().toreadonly() for one in buffers])
+    np.testing.assert_array_equal(sent.gradient(sent.x0, 1), problem.gradient(sent.x0, 1))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import inspect
 import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
@@ -11,6 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 from torch.nn.utils.rnn import PackedSequence
+from torch.utils.data import default_collate
 
 from asgrad.errors import AsgradError, shown
 
@@ -26,6 +28,39 @@ class Batch(NamedTuple):
 
     inputs: Any
     targets: Any
+
+
+class Stacked(NamedTuple):
+    """Puts items together where no collate function is given: as PyTorch does, but that of dicts it
+    leaves out texts, such as names of files, unless the module has a parameter for them."""
+
+    taken: frozenset[str]
+    """What the module's parameters are called."""
+
+    @classmethod
+    def of(cls, module: torch.nn.Module) -> Stacked:
+        """Return it for a module."""
+        with suppress(TypeError, ValueError):  # what has no signature
+            return cls(frozenset(inspect.signature(module.forward).parameters))
+        return cls(frozenset())
+
+    def __call__(self, items: list) -> Any:
+        """Return a batch."""
+        return self.kept_of(default_collate(items))
+
+    def kept_of(self, made: Any) -> Any:
+        """Return a batch without the texts that nobody takes; as it is, if it has no more."""
+        if not isinstance(made, Mapping):
+            return made
+        wanted = {*self.taken, *_TARGETS}
+        kept = {name: part for name, part in made.items() if name in wanted or not are_texts(part)}
+        return kept if 2 <= len(kept) < len(made) else made
+
+
+def are_texts(part: Any) -> bool:
+    """Say whether a part of a batch is a text of every row."""
+    is_row = isinstance(part, list | tuple) or (isinstance(part, np.ndarray) and part.ndim == 1)
+    return is_row and len(part) > 0 and isinstance(part[0], str)
 
 
 def as_batch(made: Any) -> Batch:

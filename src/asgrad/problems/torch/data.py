@@ -9,12 +9,20 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import ConcatDataset, DataLoader, IterableDataset, default_collate
+from torch.utils.data import ConcatDataset, DataLoader, IterableDataset
 
 from asgrad.errors import AsgradError, KindError, shown
 from asgrad.machine import available_memory
 from asgrad.problems.data import check_order
-from asgrad.problems.torch.batch import Batch, as_batch, each_tensor, held_alone, tensors_of
+from asgrad.problems.torch.batch import (
+    Batch,
+    Stacked,
+    are_texts,
+    as_batch,
+    each_tensor,
+    held_alone,
+    tensors_of,
+)
 from asgrad.problems.torch.random import generators_seeded, generators_state
 from asgrad.problems.torch.rows import Items, Tensors, drawn_mark, mark_of, put_together, read_item
 from asgrad.problems.torch.settings import own_settings
@@ -44,11 +52,12 @@ def _is_column(part: Any) -> bool:
     return hasattr(part, "__array__") or isinstance(part, Sequence)
 
 
-def read_data(data: Any, name: str, collate: Callable[[list], Any] | None) -> Tensors | Items:
+def read_data(data: Any, name: str, collate: Callable[[list], Any]) -> Tensors | Items:
     """Return rows of numbers, finite and of equal length, or the items of a data set.
 
     Items are read once, and kept, if they are the same whenever they are read and take no more than
-    a quarter of the free memory; they are kept as tensors where no `collate` is given.
+    a quarter of the free memory; they are kept as tensors where they are `Stacked`, unless the
+    module takes texts.
 
     Raises
     ------
@@ -70,8 +79,9 @@ def read_data(data: Any, name: str, collate: Callable[[list], Any] | None) -> Te
                 f"none in number {empty[0]}; leave it out."
             )
         data = ConcatDataset(several)
+    stacked = collate if isinstance(collate, Stacked) else None
     if hasattr(data, "__array__"):
-        data = (data,) if collate is None else _items_of(data, name)
+        data = (data,) if stacked else _items_of(data, name)
     is_named = isinstance(data, Mapping)
     others = [one for one in data.values() if not _is_column(one)] if is_named else []
     if data_sets(others):
@@ -85,19 +95,29 @@ def read_data(data: Any, name: str, collate: Callable[[list], Any] | None) -> Te
         check_order("TorchProblem", "targets", *data)
     are_arrays = isinstance(data, tuple) and all(hasattr(part, "__array__") for part in data)
     if is_pair or (are_arrays and data) or is_named:
-        if collate is None:
-            return _checked(as_batch(data), name)
+        if stacked and not _has_texts(batch := as_batch(stacked.kept_of(data))):
+            return _checked(batch, name)
         data = _items_of(data, name)
     if isinstance(data, str) or not (hasattr(data, "__len__") and hasattr(data, "__getitem__")):
         raise KindError(
             f"TorchProblem: {name} must be (inputs, targets) or a data set, got {shown(data)}."
         )
+    return _read_items(data, name, collate)
+
+
+def _has_texts(batch: Batch) -> bool:
+    """Say whether the module is given texts by name."""
+    return isinstance(batch.inputs, Mapping) and any(map(are_texts, batch.inputs.values()))
+
+
+def _read_items(data: Any, name: str, collate: Callable[[list], Any]) -> Tensors | Items:
+    """Return what `read_data` does, of a map-style data set."""
     if len(data) == 0:
         raise AsgradError(f"TorchProblem: the data set given as {name} is empty.")
     known = np.linspace(0, len(data) - 1, min(len(data), _TRIED)).round().astype(int).tolist()
     marks, draws = _marks_of(data, name, known)
     draws_together = False  # as a collate function does that masks words
-    if collate is not None:
+    if not isinstance(collate, Stacked):
         # The longest, of which a collate function may take a random part.
         largest = sorted(zip(marks, known, strict=True), reverse=True)[:_COLLATED]
         with generators_seeded(0):
@@ -109,12 +129,14 @@ def read_data(data: Any, name: str, collate: Callable[[list], Any] | None) -> Te
     if draws or n_bytes > _SHARE * available_memory():
         kept = {} if draws else dict(zip(known, marks, strict=True))
         drawn = {i: drawn_mark(data, i) for i in known if draws}
-        return Items(data, collate or default_collate, known, draws or draws_together, kept, drawn)
+        return Items(data, collate, known, draws or draws_together, kept, drawn)
     with generators_seeded(0):
         items = [read_item(data, i) for i in range(len(data))]
-    if collate is not None:
-        return Items([*map(held_alone, items)], collate, known, draws_together)
-    return _checked(as_batch(put_together(default_collate, items)), name)
+    if isinstance(collate, Stacked):
+        batch = as_batch(put_together(collate, items))
+        if not _has_texts(batch):
+            return _checked(batch, name)
+    return Items([*map(held_alone, items)], collate, known, draws_together)
 
 
 def _marks_of(data: Any, name: str, known: list[int]) -> tuple[list[tuple[int, int]], bool]:

@@ -34,6 +34,7 @@ from asgrad.problems.split import warn_of_small_shards
 from asgrad.problems.start import start
 from asgrad.problems.torch.batch import (
     Batch,
+    Stacked,
     each_tensor,
     numbers_of,
     tensors_of,
@@ -215,7 +216,8 @@ class TorchProblem(ManyModels):
         self.evaluates_gradient = check_flag("TorchProblem", "gradient_norm", gradient_norm)
         check_callable("TorchProblem", "augment", augment)
         check_callable("TorchProblem", "collate_fn", collate_fn)
-        self._augment, self._collate = augment, collate_fn
+        self._augment = augment
+        self._collate = Stacked.of(module) if collate_fn is None else collate_fn
         self._augments_targets = takes_targets(augment)
         self.dim, self.shapes = self._module.dim, self._module.shapes
         self.dtype = str(self._module.dtype).removeprefix("torch.")
@@ -229,7 +231,7 @@ class TorchProblem(ManyModels):
         tested = None
         if test is not None:
             rows = first_items(test, evaluation_rows) if is_iterable(test) else test
-            source = read_data(rows, "test", collate_fn)
+            source = read_data(rows, "test", self._collate)
             check_alike(source, training.source)
             if isinstance(data, tuple) and isinstance(test, tuple):
                 check_columns("TorchProblem", columns_of(data[0]), columns_of(test[0]))
@@ -399,14 +401,14 @@ class TorchProblem(ManyModels):
 
     def parts(self) -> dict[str, Any]:
         """Return what the numbers follow from; of functions their names, and options."""
-        module, test = self._module, self._evaluation.test
+        module, test, collate = self._module, self._evaluation.test, self._collate
         frozen = [*module.buffers.values(), *module.module.parameters()]
         return {
             "batch": self.batch,
             "autocast": module.autocast,
             "loss": _function_name(module.loss),
             "augment": _function_name(self._augment),
-            "collate_fn": _function_name(self._collate),
+            "collate_fn": _function_name(None if isinstance(collate, Stacked) else collate),
             **_options_of("loss", module.loss),
             **_options_of("augment", self._augment),
             "module": np.frombuffer(without_addresses(f"{module.module!r}").encode(), np.uint8),
@@ -472,8 +474,11 @@ class TorchProblem(ManyModels):
         """Return the problem with the rows of one worker alone, unless all share them."""
         if self.n_workers > 1 and self._training.is_shared:
             return self
+        rows = self._training.part_of(worker)
+        if rows is self._training:  # it is sent once for all
+            return self
         part = copy.copy(self)
-        part._training = self._training.part_of(worker)
+        part._training = rows
         part._evaluation = replace(self._evaluation, training=part._training, test=None)
         return part
 

@@ -18,6 +18,7 @@ from torch.utils.data import ConcatDataset
 from asgrad.errors import AsgradError, in_one_line
 from asgrad.problems.torch.batch import (
     Batch,
+    Stacked,
     as_batch,
     brought_to,
     each_tensor,
@@ -26,6 +27,7 @@ from asgrad.problems.torch.batch import (
     tensors_of,
 )
 from asgrad.problems.torch.random import generators_seeded
+from asgrad.problems.torch.sent import as_sent
 from asgrad.problems.torch.settings import own_settings
 from asgrad.streams import Purpose, generator, stream_key
 
@@ -43,6 +45,10 @@ class Tensors:
     def __init__(self, inputs: Any, targets: Any):
         self.inputs, self.targets = inputs, targets
         self.n_rows = len(tensors_of((inputs, targets))[0])
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Return what another process is sent."""
+        return Tensors, as_sent((self.inputs, self.targets))
 
     def take(self, rows: Any) -> Batch:
         """Return some rows: a slice, or int64 of shape (n_rows,)."""
@@ -115,7 +121,8 @@ class Items:
         Whether items, or batches of them, are drawn anew, from a global generator, whenever they
         are read.
     marks : dict of int to tuple, optional
-        What `mark_of` says of some items, which must stay as they are.
+        What `mark_of` says of some items. They must stay as they are, and all others as they are
+        when they are first read.
     drawn_marks : dict of int to tuple, optional
         The same of items that are drawn anew, see `drawn_mark`; one is read again now and then.
     """
@@ -130,10 +137,28 @@ class Items:
         drawn_marks: Mapping[int, tuple[int, int]] | None = None,
     ):
         self.data, self.collate, self.known, self.draws = data, collate, known, draws
-        self.marks, self.drawn_marks, self._n_taken = marks or {}, drawn_marks or {}, 0
+        self.drawn_marks, self._n_taken = drawn_marks or {}, 0
         self.n_rows = self.n_items = len(data)
+        self._marks = np.zeros(self.n_items if marks else 0, np.uint32)
+        """Of every item that has been read its CRC-32, or 1 for 0."""
+        for i, (_, mark) in (marks or {}).items():
+            self._marks[i] = mark or 1
         self.order = np.arange(self.n_rows)
         self.device = torch.device("cpu")
+
+    def __copy__(self) -> Items:
+        """Return the same, with the very data."""
+        made = object.__new__(Items)
+        vars(made).update(vars(self))
+        return made
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Return what another process is sent."""
+        return vars(self) | {"data": as_sent(self.data)}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Take it over; marks are written to."""
+        vars(self).update(state, _marks=state["_marks"].copy())
 
     def take(self, rows: Any) -> Batch:
         """Return some rows: a slice, or int64 of shape (n_rows,)."""
@@ -144,9 +169,10 @@ class Items:
                 f"{len(self.data)}."
             )
         items = [read_item(self.data, i) for i in picked]
-        for i, item in zip(picked, items, strict=True):
-            if i in self.marks:
-                _check_mark(i, mark_of(item), self.marks[i])
+        for i, item in zip(picked, items if self._marks.size else (), strict=False):
+            mark = mark_of(item)[1] or 1
+            self._marks[i] = self._marks[i] or mark
+            _check_mark(i, mark, self._marks[i])
         turn, rest = divmod(self._n_taken, _LOOKS_EVERY)
         if self.drawn_marks and rest == 0:
             i = list(self.drawn_marks)[turn % len(self.drawn_marks)]
@@ -171,6 +197,7 @@ class Items:
         if isinstance(self.data, list):
             kept.data = [held_alone(self.data[i]) for i in picked]
             kept.order, kept.drawn_marks = np.arange(picked.size), {}
+            kept._marks = self._marks[:0]  # nobody else has these items
         elif isinstance(self.data, ConcatDataset):
             ends = np.array(self.data.cumulative_sizes)
             owner = int(np.searchsorted(ends, picked[0], side="right"))
@@ -178,7 +205,7 @@ class Items:
             if picked.min() < first or picked.max() >= ends[owner]:
                 return kept
             kept.data, kept.order = self.data.datasets[owner], picked - first
-            kept.marks = {i - first: mark for i, mark in self.marks.items()}
+            kept._marks = self._marks[first : ends[owner]]
             drawn = self.drawn_marks.items()
             kept.drawn_marks = {i - first: mark for i, mark in drawn if first <= i < ends[owner]}
         kept.n_items, kept.known = len(kept.data), [0]
@@ -220,12 +247,12 @@ def drawn_mark(data: Any, i: int) -> tuple[int, int]:
         return mark_of(read_item(data, i))
 
 
-def _check_mark(i: int, found: tuple[int, int], known: tuple[int, int]) -> None:
+def _check_mark(i: int, found: Any, known: Any) -> None:
     """Refuse an item that has changed."""
     if found != known:
         raise AsgradError(
-            f"TorchProblem: item {i} of the data set must stay as it was when the problem was "
-            "built, got another."
+            f"TorchProblem: item {i} of the data set must stay as it was when it was first read, "
+            "got another."
         )
 
 
@@ -258,7 +285,7 @@ def _collating() -> Iterator[None]:
 
 def put_together(collate: Callable[[list], Any], items: list, numbers: Sequence[int] = ()) -> Any:
     """Return a batch of items, which have these numbers; say what to do if there is none."""
-    is_default = collate is torch.utils.data.default_collate
+    is_default = collate is torch.utils.data.default_collate or isinstance(collate, Stacked)
     try:
         with nullcontext() if is_default else _collating():
             return collate(items)
@@ -315,9 +342,13 @@ class Rows:
             ]
 
     def part_of(self, worker: int) -> Rows:
-        """Return the rows of one worker alone; whoever asks for a shard gets that."""
+        """Return the rows of one worker alone, whoever asks for a shard gets that; or these very
+        rows, where their data set would go whole to every worker."""
         own = np.arange(*self._place(worker))
-        return Rows(self.source.part(own), np.array([0, own.size]), 1, 0)
+        part = self.source.part(own)
+        if isinstance(part, Items) and part.data is getattr(self.source, "data", None):
+            return self
+        return Rows(part, np.array([0, own.size]), 1, 0)
 
     def brought_to(self, device: torch.device) -> Rows:
         """Return the rows on a device."""

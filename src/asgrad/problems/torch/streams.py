@@ -11,7 +11,6 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import default_collate
 
 from asgrad.errors import AsgradError, in_one_line
 from asgrad.problems.torch.batch import Batch, as_batch, brought_to, numbers_of
@@ -46,7 +45,7 @@ class Streams(Rows):
     data : list of IterableDataset
         One a worker, or one for all.
     n_workers : int
-    collate : callable, optional
+    collate : callable
     n_evaluated : int, optional
         So many items, the first of every stream, are evaluated; None: one pass over all.
     seed : int
@@ -56,12 +55,12 @@ class Streams(Rows):
         self,
         data: list[Any],
         n_workers: int,
-        collate: Callable[[list], Any] | None,
+        collate: Callable[[list], Any],
         n_evaluated: int | None,
         seed: int,
     ):
         self._data, self._n_workers, self._seed = data, n_workers, seed
-        self._collate = collate or default_collate
+        self._collate = collate
         for one in data:
             _check_beginning(one)
         most = None if n_evaluated is None else max(1, n_evaluated // n_workers)
