@@ -230,6 +230,12 @@ def squares(x, sums):
 
 
 @inlined
+def square_of(flat, sums):
+    """sums[0] = ‖x‖² of a flat array, without a call: for a few dozen numbers."""
+    _add_squares(flat, None, 1, sums)
+
+
+@inlined
 def _plus_square(sums, x, y, index):
     """Return sums + (x[index] − y[index])², of flat arrays; where `y` is None, sums + x[index]².
 

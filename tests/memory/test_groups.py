@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import threading
 from itertools import pairwise
 
 import numpy as np
 import pytest
+from scipy import sparse
 
 import asgrad as ag
 from asgrad.memory.groups import average, average_if_due, steps_apart
@@ -156,3 +158,57 @@ def test_when_a_group_that_works_alone_averages(oldest, averaged_at):
         average_if_due(shared, own, step, 5)
         found += [step] * int(shared.models[0, 0, 0] == shared.models[1, 0, 0])
     assert found == averaged_at
+
+
+class Noted(ag.Problem):
+    """Workers with data of their own; it notes which thread asks for whose, and for what part."""
+
+    dim, n_workers, is_split = 6, 5, True
+
+    def __init__(self):
+        self.seen, self.needed = [], None
+
+    def for_threads(self, places, needed):
+        self.needed = needed
+        return self
+
+    def gradient(self, x, worker, draw, rng):
+        self.seen.append((threading.get_ident(), worker, draw, self.needed(worker, draw)))
+        return np.ones(6)
+
+    def loss(self, x):
+        return 0.0
+
+
+def test_the_threads_of_a_group_have_their_rows_in_common():
+    """Groups of 3 and of 2: each thread goes round, and keeps its own block at odd draws."""
+    problem, workers = Noted(), ag.SharedMemory(scheme="lpp", evenly=True)
+    ag.train(problem, "pure", 0.1, workers=workers, steps=30, evaluate_every=None)
+    by_thread = {}
+    for thread, owner, draw, part in problem.seen:
+        by_thread.setdefault(thread, []).append((owner, part if draw % 2 else None))
+    found = {
+        (*(owner for owner, _ in jobs[:4]), jobs[1][1], jobs[3][1]) for jobs in by_thread.values()
+    }
+    assert found == {
+        (0, 1, 2, 0, (0, 2), (0, 2)), (1, 2, 0, 1, (2, 4), (2, 4)), (2, 0, 1, 2, (4, 6), (4, 6)),
+        (3, 4, 3, 4, (0, 3), (0, 3)), (4, 3, 4, 3, (3, 6), (3, 6)),
+    }  # fmt: skip
+
+
+def test_sparse_gradients_of_a_group_are_of_all_its_rows():
+    """Every row has a column of its own: after one epoch each has moved once, by γ/2."""
+    rows, targets = sparse.identity(400, format="csr"), np.resize([1.0, -1.0], 400)
+    problem = ag.problems.Logistic(rows, targets, n_workers=2, batch=1, reshuffle=1)
+    assert problem.kernels().sparse is not None
+    workers = ag.SharedMemory(scheme="lap:groups=1", evenly=True)
+    run = ag.train(problem, "pure", 1.0, workers=workers, steps=400, evaluate_every=None)
+    np.testing.assert_allclose(run.model, targets / 2)
+
+
+def test_views_are_not_measured_in_step_with_averages():
+    """One job in 32, at all places between two averages that are 16 steps apart."""
+    jobs = played("lap:groups=1", steps=32_000, dim=4, n_threads=1)[2]
+    measured = jobs.draw[~np.isnan(jobs.view_distance)]
+    assert measured.size == pytest.approx(1000, rel=0.05)
+    assert np.bincount(measured % 16).min() > 30

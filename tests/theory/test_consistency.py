@@ -520,8 +520,7 @@ def test_threads_measure_how_long_gradients_are(is_sparse):
     _, run = counted("atomic", dim=500, steps=4000, is_sparse=is_sparse)
     lengths = run.trace.jobs.gradient_length
     measured = ~np.isnan(lengths)
-    assert (measured == ~np.isnan(run.trace.jobs.view_distance)).all()
-    assert measured.sum() > 100
+    assert measured.sum() == 4000
     np.testing.assert_allclose(lengths[measured], np.sqrt(500), rtol=1e-12)
 
 
@@ -570,3 +569,18 @@ def test_strong_convexity_has_its_rate():
     assert rate.holds
     assert found.slack(rate) == pytest.approx(rate.value / last)
     assert not found.violated
+
+
+@pytest.mark.parametrize("scheme", ["downpour", "lap", "atomic"])
+def test_a_rare_long_gradient_of_threads_counts_for_the_bound(scheme):
+    """One row in 500 has a gradient of about 10⁵ ‖a‖; views are measured of one job in 1000."""
+    rows, targets = np.random.default_rng(0).standard_normal((500, 20)), np.zeros(500)
+    targets[7] = 1e5
+    problem = ag.problems.LeastSquares(
+        rows, targets, n_workers=2, batch=1, split="shared", reshuffle=1
+    )
+    workers = ag.SharedMemory(scheme=scheme, measure_every=1000)
+    run = ag.train(problem, "pure", 1e-6, workers=workers, steps=2000, evaluate_every=None)
+    found = ag.theory.consistency(run.trace, problem, 1e-6)
+    assert found.gradient == pytest.approx(1e5 * np.linalg.norm(rows[7]), rel=0.01)
+    assert found.measured <= found.bound

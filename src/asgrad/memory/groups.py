@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from asgrad.kernels import called, inlined
+from asgrad.kernels import called, inlined, piece
 from asgrad.memory.atomics import (
     add_atomic,
     load_atomic,
@@ -18,17 +18,21 @@ from asgrad.memory.atomics import (
 )
 from asgrad.memory.shared import (
     AVERAGING,
+    DRAW,
     GROUPS,
     HOME,
     LINE,
     LOCAL_FROM,
     LOCK,
+    MATES,
+    N_MATES,
     OLDEST,
     PERIOD,
     READ_HERE,
     SAMPLED,
     STEP,
     WAITS,
+    WORKER,
 )
 from asgrad.streams import uniform
 from asgrad.vectors import copy_columns, flattened, set_zero
@@ -37,6 +41,15 @@ _LAST = LINE // 2  # behind a group's count: the count when its copy was last av
 # Behind those of the first group: the run's step when the last average began, and the most steps
 # that there were from the beginning of one to the end of the next.
 _BEGAN, _APART = _LAST + 2, _LAST + 3
+
+
+@piece
+def owner_of(cursor):
+    """Return whose rows a thread's job takes. Those of a group go round: at every draw each has
+    another's, so that all rows count alike, however fast who is, and no draw is taken twice."""
+    if cursor[N_MATES] == 1:
+        return cursor[WORKER]
+    return cursor[MATES] + (cursor[WORKER] - cursor[MATES] + cursor[DRAW]) % cursor[N_MATES]
 
 
 @inlined

@@ -27,7 +27,7 @@ from asgrad.memory.atomics import (
 )
 from asgrad.memory.auxiliary import keep_back, square_from_path
 from asgrad.memory.downpour import exchange, make_step, note_view, refuse, take_turn
-from asgrad.memory.groups import average_if_due, count_step, join, set_mean
+from asgrad.memory.groups import average_if_due, count_step, join, owner_of, set_mean
 from asgrad.memory.leash import hold_latest, let_go, place_of, publish, step_of, take_free
 from asgrad.memory.shared import (
     ARRIVED,
@@ -73,7 +73,8 @@ from asgrad.memory.shared import (
 from asgrad.problems.base import Packed, gradient_type
 from asgrad.references import reference_to
 from asgrad.stepsizes.base import FACTOR
-from asgrad.vectors import copy_columns, flattened, is_finite, squares, squares_apart
+from asgrad.streams import mix
+from asgrad.vectors import copy_columns, flattened, is_finite, square_of, squares_apart
 
 HOGWILD, ATOMIC, HALF_LOCKED, LOCKED, LEASHED, DOWNPOUR = range(6)
 
@@ -107,7 +108,8 @@ def begins(shared, own):
     """Say whether there is another job: not if the run has ended or pauses, the log is full, or
     the thread has done its share.
 
-    A job's view is measured when the thread has written enough numbers since the last time.
+    A job's view is measured when the thread has written enough numbers since the last time: half
+    to one and a half times as many as was asked for, or it might keep step with averages.
     """
     cursor = own.cursor
     goes_on = cursor[LOGGED] < own.log.shape[0] and load_atomic(shared.cells, STOP) == 0
@@ -117,19 +119,36 @@ def begins(shared, own):
     if not goes_on:
         return False
     cursor[MEASURED] = cursor[WRITTEN] >= shared.settings[EVERY]
-    cursor[WRITTEN] *= 1 - cursor[MEASURED]
+    if cursor[MEASURED]:
+        half = shared.settings[EVERY] // shared.dim // 2
+        chance = np.int64(mix(cursor[WORKER], cursor[DRAW]) >> np.uint64(1))
+        cursor[WRITTEN] = shared.dim * (chance % (2 * half + 1) - half)
     return True
 
 
 @inlined
-def measure(shared, own, x, n_numbers):
-    """Note how far `x`, which is about to be changed, or its x̃, is from what the thread has read,
-    and how long its gradient is, which stands in the first numbers.
+def is_usable(g, sums):
+    """Say whether all numbers of a gradient are finite; its squared length is left in sums[0].
+
+    Of every gradient, for M: a single long one may be all that moves the model.
+    """
+    square_of(g, sums)
+    if sums[0] < np.inf:
+        return True
+    found = 0
+    for i in range(g.size):  # their squares may be too large, and not they
+        found |= g[i] - g[i] != 0
+    return found == 0
+
+
+@inlined
+def measure(shared, own, x):
+    """Note how far `x`, which is about to be changed, or its x̃, is from what the thread has read.
 
     Before its step is counted: whatever others have written by then, they have counted before.
     """
     if own.cursor[MEASURED]:
-        found, g = own.distances[own.cursor[LOGGED]], flattened(own.computed)
+        found = own.distances[own.cursor[LOGGED]]
         if shared.settings[KIND] == DOWNPOUR:
             note_view(shared, own, x)
         elif shared.settings[ENCODES] != 0 or shared.settings[GROUPS] > 1:
@@ -137,8 +156,6 @@ def measure(shared, own, x, n_numbers):
         else:
             squares_apart(x, shared.models[own.cursor[PLACE]][: shared.dim], own.sums)
             found[0] = own.sums[0]
-        squares(g[:n_numbers], own.sums)
-        found[1] = own.sums[0]
 
 
 def _begin(shared, own):
@@ -225,7 +242,7 @@ def _write_in_place(factor, shared, own):
     delay = load_atomic(shared.cells, STEP) - own.cursor[READ]
     if kind != DOWNPOUR and delay > own.cursor[LONGEST]:  # few, and the farthest views among them
         own.cursor[LONGEST], own.cursor[MEASURED] = delay, 1
-    measure(shared, own, x, own.gradient.size)
+    measure(shared, own, x)
     step = claim_step(factor, shared, own)
     if step >= 0:
         first, end = written(shared, own)
@@ -261,7 +278,7 @@ def _write_anew(factor, shared, own, row):
             _descend_anew(x, g, shared.stepsize, own.scale, x_new)
             if publish(shared, word, place):
                 step = step_of(word)
-                measure(shared, own, latest, g.size)
+                measure(shared, own, latest)
                 if shared.settings[ENCODES] != 0:
                     keep_back(shared, own, 0, g.size)
             else:
@@ -274,9 +291,10 @@ def _write_anew(factor, shared, own, row):
 
 @inlined
 def arrives(shared, own, is_finite):
-    """Begin the job's row in the log; say whether its gradient may be used."""
+    """Begin the job's row in the log, after `is_usable`; say whether its gradient may be used."""
     row = own.log[own.cursor[LOGGED]]
-    own.distances[own.cursor[LOGGED]] = np.nan
+    own.distances[own.cursor[LOGGED], 0] = np.nan
+    own.distances[own.cursor[LOGGED], 1] = own.sums[0]
     # Steps are counted on beyond the limit, by those who come too late for it.
     row[0] = min(own.cursor[READ], shared.settings[STEPS])
     row[1], row[2] = IN_FLIGHT, 0
@@ -318,7 +336,8 @@ def _finish(encode, factor, key, shared, own):
     late for the last step, the encoder remembers what it did before. What is too late is in flight,
     and computed again if the run goes on.
     """
-    cursor, settings, may_step = own.cursor, shared.settings, is_finite(own.gradient)
+    cursor, settings = own.cursor, shared.settings
+    may_step = is_usable(flattened(own.gradient), own.sums)
     row, is_leashed = own.log[cursor[LOGGED]], settings[KIND] == LEASHED
     encodes = settings[ENCODES] != 0 and may_step
     if encodes:
@@ -349,7 +368,7 @@ def take_part(begin, finish, gradient, encode, factor, data, key, shared, own):
     while begin(shared, own):
         x = shared.models[cursor[PLACE]][: shared.dim]
         gradient(
-            data.values, data.indices, data.layout, x, cursor[WORKER], cursor[DRAW], key,
+            data.values, data.indices, data.layout, x, owner_of(cursor), cursor[DRAW], key,
             own.gradient, own.scratch, own.picks,
         )  # fmt: skip
         finish(encode, factor, key, shared, own)

@@ -30,9 +30,10 @@ class SharedMemory:
         How they read and write: `Leashed()`, "leashed:max_retries=0", "locked", "assm", "atomic",
         "hogwild", "downpour", "passm", "lap", "lpp", "fsgdla".
     measure_every : int >= 1
-        Of so many jobs of a thread, one has its view measured: ‖x_now − view‖/γ when its gradient
-        is used, of which the constant B of elastic consistency is a bound. Of dense gradients that
-        are written in place so has every job that is later than all its thread's before.
+        Of so many jobs of a thread, in the mean, one has its view measured: ‖x_now − view‖/γ when
+        its gradient is used, of which the constant B of elastic consistency is a bound. Of dense
+        gradients that are written in place so has every job that is later than all its thread's
+        before. The length of every gradient is measured, for M.
     evenly : bool
         Every thread does as many of the run's `steps` or `jobs`, and waits at the end for the
         others. With `reshuffle`, and as many batches as there are, that is an epoch: otherwise a

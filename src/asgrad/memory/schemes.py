@@ -111,6 +111,10 @@ class Scheme(ABC):
         """Return where the model of a thread stands, and where it puts what it reads."""
         return 0, 1 + worker
 
+    def mates(self, worker: int, n_threads: int) -> range:
+        """Return the threads that have their rows in common with one."""
+        return range(worker, worker + 1)
+
     def block(self, worker: int, dim: int, n_threads: int, shapes: Shapes = ()) -> tuple[int, int]:
         """Return which coordinates a thread owns, the first and the one after the last: ⌊d/P⌋, and
         the rest for the last thread."""
@@ -339,7 +343,8 @@ class Groups(Scheme):
     Once a group has made K steps since the last time: s_i = copy of x_i, a = mean of the s_i,
     x_i ← x_i + a − s_i, by atomic additions, so that no step that is made meanwhile is lost. The
     model of the run is the mean of the copies. A thread's delay counts the steps of its group; the
-    trace numbers all.
+    trace numbers all. The threads of a group have their rows in common: draw k of its i-th thread
+    is of the rows of its (i + k)-th, round and round.
 
     Parameters
     ----------
@@ -364,9 +369,8 @@ class Groups(Scheme):
 
     References
     ----------
-    Chatterjee, Kungurtsev, Alistarh: Scaling the Wild, 2022. Deviations: each thread has rows of
-    its own, where those of a group share theirs; the thread whose step makes it due averages all
-    copies; `oldest` is off by default; partial gradients as of `Blocks`.
+    Chatterjee, Kungurtsev, Alistarh: Scaling the Wild, 2022. Deviations: the thread whose step
+    makes it due averages all copies; `oldest` is off by default; partial gradients as of `Blocks`.
     """
 
     groups: int = 2
@@ -415,16 +419,20 @@ class Groups(Scheme):
         """Return the place of the group's copy, and the thread's own behind those."""
         return worker * self.groups // n_threads, self.groups + worker
 
+    def mates(self, worker: int, n_threads: int) -> range:
+        """Return the threads of its group."""
+        group = self.places(worker, n_threads)[0]
+        return range(*(-(-each * n_threads // self.groups) for each in (group, group + 1)))
+
     def block(self, worker: int, dim: int, n_threads: int, shapes: Shapes = ()) -> tuple[int, int]:
         """Return the block of a thread among those of its group; of whole tensors, where there are
         enough of them."""
-        group = self.places(worker, n_threads)[0]
-        first, end = (-(-each * n_threads // self.groups) for each in (group, group + 1))
-        sizes = [size for size in map(math.prod, shapes) if size]
-        if len(sizes) < end - first:
-            return super().block(worker - first, dim, end - first)
-        edges = _between_tensors(sizes, end - first)
-        return edges[worker - first], edges[worker - first + 1]
+        mates = self.mates(worker, n_threads)
+        sizes, place = [size for size in map(math.prod, shapes) if size], mates.index(worker)
+        if len(sizes) < len(mates):
+            return super().block(place, dim, len(mates))
+        edges = _between_tensors(sizes, len(mates))
+        return edges[place], edges[place + 1]
 
     def settings(self) -> dict[int, int]:
         """Return all of them."""

@@ -28,8 +28,8 @@ JOB = np.dtype(
     ]
 )
 """A row of a log: the step that the job read, and the one that it made, or what became of it; how
-often it tried in vain; the clock's nanoseconds at its end; ‖x_now − view‖² and ‖g‖² where they were
-measured, else NaN."""
+often it tried in vain; the clock's nanoseconds at its end; ‖x_now − view‖² where that was measured,
+else NaN; ‖g‖²."""
 _MEASURED_FROM = 5  # of these columns
 
 # cells: counters, and what is published, each on lines of its own
@@ -54,7 +54,9 @@ LAST, LONGEST = 11, 12  # the draw before which it waits for the others; its lon
 # and of a thread with a copy of its own, see `downpour`: steps that it may still make, and has made
 # since it read the model; numbers that it has written since; up to where its log knows its steps,
 # and where the job stands whose view it has noted
-LEFT, MADE, SINCE, TOLD, NOTED, N_CURSORS = range(13, 19)
+LEFT, MADE, SINCE, TOLD, NOTED = range(13, 18)
+# the threads with which it shares its rows: the first, and how many, see `groups.owner_of`
+MATES, N_MATES, N_CURSORS = range(18, 21)
 NOTHING_READ = -1
 # Which coordinates a thread writes, unless it is all: those of its block, or both by turns.
 OWN_BLOCK, BY_TURNS = 1, 2
@@ -173,6 +175,7 @@ def new_own(
     cursor, touched = _apart(N_CURSORS, np.int64), _apart(3 + N_REMEMBERED, np.int64)
     cursor[WORKER], cursor[HOME], cursor[PLACE] = worker, *places
     cursor[FIRST], cursor[END] = block
+    cursor[MATES], cursor[N_MATES] = worker, 1
     cursor[LAST] = NEVER
     cursor[WRITTEN] = NEVER  # so that the first job's view is measured
     cursor[READ], cursor[SINCE], cursor[NOTED] = NOTHING_READ, NEVER, -1

@@ -38,7 +38,9 @@ from asgrad.memory.shared import (
     LOG_ROWS,
     LOGGED,
     MADE,
+    MATES,
     MAX_REFUSED,
+    N_MATES,
     NEVER,
     OVER,
     PLACE_BITS,
@@ -136,7 +138,10 @@ class Team:
         encoding = (n_threads, encoder.reach) if encoder else (0, 1.0)
         self.shared = new_shared(n_places, x, settings, pace * stepsize, *numbers, *encoding)
         blocks = [scheme.block(i, problem.dim, n_threads, problem.shapes) for i in range(n_threads)]
-        needed = partial(_needed, self.shared.settings, blocks, problem.dim)
+        mates = [scheme.mates(i, n_threads) for i in range(n_threads)]
+        if not problem.is_split:  # all have the same rows anyway
+            mates = [range(i, i + 1) for i in range(n_threads)]
+        needed = partial(_needed, self.shared.settings, blocks, mates, problem.dim)
         problem = problem.for_threads(  # an encoder sees all of a gradient
             list(self.shared.models[:, : problem.dim, 0]),
             None if scheme.takes_all or encoder else needed,
@@ -161,8 +166,8 @@ class Team:
             for i in range(n_threads)
         ]  # fmt: skip
         self._share = limits.share(n_threads) if workers.evenly else NEVER
-        for own in self._own:
-            own.cursor[LAST] = self._share
+        for own, some in zip(self._own, mates, strict=True):
+            own.cursor[[LAST, MATES, N_MATES]] = self._share, some.start, len(some)
         self.logs: list[np.ndarray] = []
         """What was handed in, in this order, each by one thread: arrays of `JOB`."""
         self._zero, self._before = now(), 0.0  # the clock begins anew with the threads
@@ -364,10 +369,13 @@ def _aloud() -> Iterator[None]:
 
 
 def _needed(
-    settings: np.ndarray, blocks: list[tuple[int, int]], dim: int, worker: int, draw: int
-) -> tuple[int, int]:
-    """Return which coordinates a gradient changes."""
-    return blocks[worker] if loop.is_partial(settings, draw) else (0, dim)
+    settings: np.ndarray, blocks: list[tuple[int, int]], mates: list[range], dim: int, owner: int,
+    draw: int,
+) -> tuple[int, int]:  # fmt: skip
+    """Return which coordinates a gradient changes that is of the rows of `owner`."""
+    some = mates[owner]
+    thread = some[(some.index(owner) - draw) % len(some)]
+    return blocks[thread] if loop.is_partial(settings, draw) else (0, dim)
 
 
 def _loop_of(problem: Problem, takes_sparse: bool, parts: Parts, dtype: str) -> Callable[..., None]:

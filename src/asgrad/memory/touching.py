@@ -15,7 +15,7 @@ from numba import types
 from asgrad.encoders.base import encoder_type
 from asgrad.kernels import BoundType, compiled, entry_point, inlined
 from asgrad.memory.atomics import add_atomic, load_atomic, lock, unlock
-from asgrad.memory.groups import average_if_due, join
+from asgrad.memory.groups import average_if_due, join, owner_of
 from asgrad.memory.loop import (
     ATOMIC,
     DOWNPOUR,
@@ -25,6 +25,7 @@ from asgrad.memory.loop import (
     begins,
     claim_step,
     ends,
+    is_usable,
     kinds,
     measure,
     written,
@@ -37,10 +38,10 @@ from asgrad.memory.shared import (
     LOCK,
     LOGGED,
     MEASURED,
+    N_MATES,
     PLACE,
     READ,
     STEP,
-    WORKER,
 )
 from asgrad.problems.base import sparse_type
 from asgrad.stepsizes.base import FACTOR
@@ -48,15 +49,6 @@ from asgrad.vectors import copy_columns, flattened
 
 _LOOKS_EVERY = 8
 """Jobs after which a thread looks at the clock, which takes a twentieth of the time of one."""
-
-
-@inlined
-def _is_finite(g, size):
-    """Say whether none of the first numbers is NaN or infinite."""
-    found = 0
-    for i in range(size):
-        found |= g[i] - g[i] != 0
-    return found == 0
 
 
 @inlined
@@ -91,20 +83,22 @@ def _take_part(gradient, encode, factor, data, key, shared, own):
             cursor[READ] = load_atomic(cells, STEP)
         if shared.settings[GROUPS] > 1:
             join(shared, cursor)
+        if cursor[N_MATES] > 1:
+            touched[:] = 0  # what the kernel remembers is of another's rows
         if cursor[MEASURED] and cursor[PLACE] != cursor[HOME]:
             copy_columns(shared.models[cursor[PLACE]][: shared.dim], 0, model)
         gradient(
-            data.values, data.indices, data.layout, model, cursor[WORKER], cursor[DRAW], key,
+            data.values, data.indices, data.layout, model, owner_of(cursor), cursor[DRAW], key,
             touched, g, own.scratch,
         )  # fmt: skip
         if kind == LOCKED:
             unlock(cells, LOCK)
         n_numbers = touched[1] * touched[2]
-        if arrives(shared, own, _is_finite(g, n_numbers)):
+        if arrives(shared, own, is_usable(g[:n_numbers], own.sums)):
             columns = data.indices[touched[0] : touched[0] + touched[1]]
             if kind in (LOCKED, HALF_LOCKED):
                 lock(cells, LOCK)
-            measure(shared, own, model, n_numbers)
+            measure(shared, own, model)
             step = claim_step(factor, shared, own)
             if step >= 0:
                 _descend(x, columns, touched[2], g, shared, own)

@@ -63,7 +63,7 @@ class Jobs(NamedTuple):
     """float64: ‖x_now − view‖/γ when its gradient entered the model, view what the worker had read,
     where that was measured; by default NaN."""
     gradient_length: np.ndarray = _NONE["float64"]
-    """float64: ‖g‖ of that gradient, likewise."""
+    """float64: ‖g‖ of its gradient, where threads that share the model have used it; else NaN."""
 
     @property
     def delivered(self) -> np.ndarray:
