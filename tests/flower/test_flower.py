@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import itertools
 import os
 import random
@@ -35,7 +36,7 @@ from asgrad.workers.flower.seats import Seats
 pytest.importorskip("flwr")
 sys.path.insert(0, os.path.dirname(__file__))
 from fake_grid import FakeGrid, Node, a_reply, record_of
-from flwr.app import MetricRecord, RecordDict
+from flwr.app import Message, MetricRecord, RecordDict
 from flwr.supercore.run import RunNotRunningException
 
 START = {"w": np.array([[1.0, -2.0], [0.5, 4.0]]), "b": np.zeros(3)}
@@ -55,6 +56,27 @@ METHODS = [
 def quick_looks(monkeypatch):
     """Replies are looked for more often than over a network."""
     monkeypatch.setattr(asgrad.workers.flower.session, "_LEAST_PAUSE", 0.01)
+
+
+@pytest.fixture(autouse=True)
+def nodes_as_if_apart(monkeypatch):
+    """Nodes are threads here: they parse the heads of arrays in turn, since some Pythons
+    may fail at two at once, and end with the test."""
+    parse, turn, begin, nodes = ast.literal_eval, threading.RLock(), Node.__init__, []
+
+    def in_turn(text):
+        with turn:
+            return parse(text)
+
+    def noted(node, *said):
+        begin(node, *said)
+        nodes.append(node)
+
+    monkeypatch.setattr(ast, "literal_eval", in_turn)
+    monkeypatch.setattr(Node, "__init__", noted)
+    yield
+    for node in nodes:
+        node.inbox.put(None)
 
 
 def until(there, seconds: float = 60.0) -> None:
@@ -524,7 +546,10 @@ def test_what_fedavg_would_take_is_refused_by_name(refused):
     text = refused(lambda: ag.Flower("pure", 3, fraction_train=0.5))
     assert "unknown option of ag.Flower 'fraction_train'" in text
     text = refused(lambda: started(federation(), num_rounds=1, timeout=60))
-    assert "unknown option of Flower.start 'timeout'" in text
+    assert "start takes no timeout" in text
+    assert "first_deadline=" in text
+    text = refused(lambda: started(federation(), num_rounds=1, step=60))
+    assert "unknown option of Flower.start 'step'" in text
     for function in (lambda arrays: None, lambda step, arrays, config: None):
         text = refused(partial(started, federation(), num_rounds=1, evaluate_fn=function))
         assert "evaluate_fn(step, arrays)" in text
@@ -1003,3 +1028,56 @@ def test_a_short_outage_of_the_grid_costs_nothing():
 
     run = started(grid, n=10, jobs=40, on_arrival=breaks).run
     assert (run.status, run.failures) == (Ending.JOBS, [])
+
+
+@pytest.mark.parametrize(("later", "status"), [(None, "jobs"), ({}, "jobs"), (np.nan, "diverged")])
+def test_an_evaluation_without_a_loss_is_no_divergence(later, status):
+    """Flower's users evaluate every few rounds, and return None in between."""
+
+    def evaluate(step, arrays):
+        said = 1.0 if step == 0 else later
+        return MetricRecord({"loss": said}) if isinstance(said, float) else said
+
+    run = started(federation(), jobs=30, evaluate_fn=evaluate, evaluate_every=0.01).run
+    assert run.status == status
+    assert run.loss[0] == 1
+
+
+@pytest.mark.parametrize("method", ["ringleader", "malenia"])
+def test_a_run_that_ends_before_the_slowest_has_delivered_says_so(method, refused):
+    """Fast nodes have done all its jobs; the model of the start is no result."""
+    grid, over = federation(2), threading.Event()
+    grid.add(trained(2, first=over.is_set), 2)
+    text = refused(lambda: started(grid, method, num_rounds=2))
+    over.set()
+    assert "waits for worker 2: the run was over before its first job" in text
+
+
+def test_a_table_that_waits_for_a_client_with_other_shapes_says_so(refused):
+    grid = federation(2)
+    grid.add(lambda message: a_reply(record_of(w=np.zeros(9)), **{"num-examples": 1}), 2)
+    text = refused(lambda: started(grid, "ringleader", jobs=40))
+    assert "no step was taken, since the method waits for worker 2" in text
+    assert "first job" not in text
+
+
+def test_the_mod_of_the_documentation_says_how_long_a_client_has_trained():
+    """What its node waits before is no part of that."""
+    page = (Path(__file__).parents[2] / "docs/flower.md").read_text("utf-8")
+    made, inner = {}, []
+    exec(re.search(r"```py\n(import time\n.*?)```", page, re.DOTALL)[1], made)
+
+    def app(message, context):
+        began = time.perf_counter()
+        reply = Message(trained(0)(message), reply_to=message)
+        inner.append(time.perf_counter() - began)
+        return reply
+
+    def node(message):
+        time.sleep(0.3)
+        return made["timed"](message, None, app).content
+
+    grid = FakeGrid()
+    grid.add(node, 0)
+    jobs = started(grid, n=1, jobs=1).run.trace.jobs
+    assert inner[0] <= jobs.finish_time[0] - jobs.start_time[0] + 1e-6 < inner[0] + 0.2

@@ -47,6 +47,12 @@ _OPTIONS = {one.name for one in fields(SuperNodes)} - {
     "deltas",
 }
 
+_NO_NODE = "no node is there for it; start more of them, or take a smaller n_workers"
+_TOO_SLOW = (
+    "the run was over before its first job; num_rounds counts the jobs of all, of which fast nodes "
+    "do most, so give steps, or more until_time"
+)
+
 
 class Flower:
     """A recipe that trains on a Flower federation, without rounds: nobody waits for the slowest.
@@ -158,6 +164,11 @@ class Flower:
                 "training on a federation needs Flower: pip install 'asgrad[flower]'."
             )
         known = inspect.signature(train).parameters.keys() - _OWN
+        if "timeout" in options:
+            raise AsgradError(
+                "Flower: start takes no timeout, since no round waits; a job is given up by "
+                "ag.Flower(..., first_deadline=seconds, least_deadline=seconds, deadline=factor)."
+            )
         for name in options:
             check_choice("option of Flower.start", name, sorted(known))
         _check_evaluation(evaluate_fn)
@@ -291,17 +302,18 @@ def _stopped_once(recorder: Recorder) -> AbstractContextManager[None]:
 def _check_done(run: Training) -> None:
     """Refuse to return a run in which nothing was done, and say why."""
     jobs, why = run.trace.jobs, run.failures[0] if run.failures else ""
-    never_came = set(range(run.trace.n_workers)) - {place[0] for place in run.trace.header.nodes}
+    heard = np.unique(jobs.worker[jobs.delivered & (jobs.fate != Fate.LOST)])
+    silent = np.setdiff1d(np.arange(run.trace.n_workers), heard)
     # Some methods wait for all, and have the others go on meanwhile.
-    in_vain = never_came and jobs.delivered.sum() >= run.trace.n_workers
+    in_vain = silent.size and jobs.delivered.sum() >= run.trace.n_workers
     in_vain = in_vain and run.status in (Ending.JOBS, Ending.TIME)
     if run.trace.n_steps == 0 and (run.status == Ending.TOO_FEW_WORKERS or in_vain):
-        heard = np.unique(jobs.worker[jobs.fate != Fate.LOST])
         if heard.size == 0:
             raise AsgradError(f"Flower: no node delivers anything: {why or 'all nodes have gone'}.")
-        silent = ", ".join(map(str, np.setdiff1d(jobs.worker, heard)))
-        why = why or "no node is there for it; start more of them, or take a smaller n_workers"
+        came = {place[0] for place in run.trace.header.nodes}
+        remedy = _TOO_SLOW if in_vain and came.issuperset(silent.tolist()) else _NO_NODE
         raise AsgradError(
-            f"Flower: no step was taken, since the method waits for worker {silent}: {why}."
+            "Flower: no step was taken, since the method waits for worker "
+            f"{', '.join(map(str, silent))}: {why or remedy}."
         )
     LOG.info("%r", run)

@@ -108,6 +108,8 @@ class Remote(Problem):
         self.dtype = "float64" if is_double or _largest_whole(moving) > 2**24 else "float32"
         self._x0 = self.flat(found, np.float64)
         self._evaluate = evaluate
+        self.said_nan = False
+        """Whether the last evaluation had a loss that is NaN, and not just none."""
         self._deltas = None if deltas is None else Deltas(deltas)
 
     @classmethod
@@ -125,7 +127,7 @@ class Remote(Problem):
         AsgradError
             If there is none, or its deltas were not kept.
         """
-        folder = Path(folder)
+        folder = Path(folder).expanduser()
         n_workers = Trace.load(folder / "trace").n_workers
         arrays, beside = read_start(folder)
         problem = cls(arrays, n_workers, evaluate, deltas=folder / DELTAS, beside=beside)
@@ -273,6 +275,7 @@ class Remote(Problem):
             as_number("Remote", f"the {name} that evaluate returns", found.get(name, math.nan))
             for name in _MEASURES
         )
+        self.said_nan = "loss" in found and math.isnan(loss)
         return loss, math.nan, accuracy, test_loss
 
     def _evaluate_columns(

@@ -120,9 +120,14 @@ class Evaluator:
         """Say whether an evaluation has seen the run diverge, by the rule of `replay`."""
         if not self.done:
             return False
-        if isinstance(self._problem, Remote) and math.isnan(self.done[0][2]):
-            return False  # its user measures something else than a loss
-        first, last = _size(self.done[0]), _size(self.done[-1])
+        begun: Evaluation | None = self.done[0]
+        if isinstance(self._problem, Remote):  # whose user may measure no loss, or not every time
+            if math.isnan(self.done[-1][2]) and not self._problem.said_nan:
+                return False
+            begun = next((one for one in self.done if not math.isnan(one[2])), None)
+        if begun is None:
+            return False
+        first, last = _size(begun), _size(self.done[-1])
         if self._problem.evaluates_gradient and len(self.done) > self._n_before:
             last = self.done[-1][3]  # a NaN too is a computed one
         is_finite = math.isfinite(self.done[-1][2]) and math.isfinite(last)

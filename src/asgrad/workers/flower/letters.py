@@ -16,7 +16,6 @@ from asgrad.errors import AsgradError, KindError, shown
 from asgrad.problems.remote import Remote
 
 _PARTITION, _SECONDS = "partition-id", "train-time"
-_NPY = npy.magic(1, 0)
 
 
 @dataclass(frozen=True)
@@ -144,22 +143,28 @@ def written(array: np.ndarray) -> Any:
 
     if not array.flags.c_contiguous:
         return Array(array)
-    head = BytesIO()
-    npy.write_array_header_1_0(head, npy.header_data_from_array_1_0(array))
-    data = b"".join((head.getvalue(), array.reshape(-1).view(np.uint8).data))
+    data = b"".join((_head_of(array.dtype, array.shape), array.reshape(-1).view(np.uint8).data))
     return Array(str(array.dtype), array.shape, "numpy.ndarray", data)
 
 
 def _numbers_in(array: Any) -> np.ndarray:
-    """Return an array of Flower's, without a copy where it is such a file."""
-    if array.stype == "numpy.ndarray" and array.data.startswith(_NPY):
-        head = BytesIO(array.data)
-        npy.read_magic(head)
-        shape, is_fortran, dtype = npy.read_array_header_1_0(head)
-        if not (is_fortran or dtype.hasobject):
-            return np.frombuffer(array.data, dtype, offset=head.tell()).reshape(shape)
+    """Return an array of Flower's, without a copy where it is such a file as it says.
+
+    Its head is compared, not read: in some versions of Python threads that parse at once may fail.
+    """
+    with suppress(TypeError, ValueError):  # no type of NumPy's, or not of numbers
+        dtype, shape = np.dtype(array.dtype), tuple(array.shape)
+        if array.data.startswith(head := _head_of(dtype, shape)):
+            return np.frombuffer(array.data, dtype, offset=len(head)).reshape(shape)
     found: np.ndarray = array.numpy()
     return found
+
+
+def _head_of(dtype: np.dtype, shape: tuple[int, ...]) -> bytes:
+    """Return what a .npy file begins with, whose numbers stand row by row."""
+    head, said = BytesIO(), {"descr": npy.dtype_to_descr(dtype), "fortran_order": False}
+    npy.write_array_header_1_0(head, said | {"shape": shape})
+    return head.getvalue()
 
 
 def partition_of(reply: Any) -> int | None:
