@@ -465,7 +465,7 @@ def test_training_learns():
         ((nn.Linear(2, 2), LOSS, DataLoader([(np.ones(2), 0)])), "give its .dataset"),
         ((nn.Linear(2, 2), LOSS, [DataLoader([(np.ones(2), 0)])] * 2), "give its .dataset"),
         ((nn.Linear(2, 2), LOSS, [{"x": np.ones(2), "z": 1, "y": 0}] * 4), "the dict itself"),
-        ((nn.Linear(2, 2), LOSS, [{"x": np.ones(2), "id": "a", "y": 0}] * 4), "'id' in the inputs"),
+        ((nn.Linear(2, 2), LOSS, [{"x": np.ones(2), "y": "a"}] * 4), "the targets of data must be"),
     ],
 )  # fmt: skip
 def test_what_is_no_problem_is_refused(arguments, said):

@@ -1008,3 +1008,43 @@ def test_data_that_all_workers_need_are_sent_once_and_read_where_they_lie(draws)
     assert data.rows is rows
     sent = pickle.loads(rest, buffers=[one.raw().toreadonly() for one in buffers])
     np.testing.assert_array_equal(sent.gradient(sent.x0, 1), problem.gradient(sent.x0, 1))
+
+
+@pytest.mark.parametrize("collate", [None, default_collate])
+def test_a_single_input_keeps_the_name_of_a_later_argument(collate):
+    """In the place of the first it would be taken for something else."""
+
+    class Either(nn.Linear):
+        def forward(self, text=None, x=None):
+            return super().forward(-text if x is None else x)
+
+    module, items = Either(4, 3), [{"x": x, "y": y} for x, y in zip(INPUTS, LABELS, strict=True)]
+    problem = TorchProblem(module, CROSS, items, n_workers=1, collate_fn=collate)
+    assert problem.loss(problem.x0) == pytest.approx(CROSS(module(x=INPUTS), LABELS).item())
+
+
+@pytest.mark.parametrize("kind", ["itself", "divided by the loss", "mask"])
+def test_images_in_bytes_that_are_targets_are_on_the_scale_of_the_inputs(kind):
+    """Once, whoever divides them; a mask stays 0 and 1."""
+    images = torch.randint(256, (8, 5), generator=torch.Generator().manual_seed(0)).byte()
+    module, mean_square = nn.Linear(5, 5), nn.functional.mse_loss
+    data, loss, wanted = images, mean_square, images / 255
+    if kind == "mask":
+        data, wanted = (images, (images > 99).byte()), (images > 99).float()
+    elif kind != "itself":
+        loss = lambda outputs, targets: mean_square(outputs, targets / 255)  # noqa: E731
+    problem = TorchProblem(module, loss, data, n_workers=1)
+    found = problem.loss(problem.x0)
+    assert found == pytest.approx(mean_square(module(images / 255), wanted).item(), rel=1e-5)
+
+
+def test_targets_that_only_the_test_rows_leave_out_do_not_count():
+    """In its loss and its accuracy, also where a whole piece has none."""
+    module, some = net(), torch.where(torch.arange(N_ROWS) % 2 == 0, -100, LABELS)
+    problem = TorchProblem(
+        module, nn.CrossEntropyLoss(), (INPUTS, LABELS), n_workers=1, test=(INPUTS, some),
+        evaluation_batch=15,
+    )  # fmt: skip
+    right = (module(INPUTS).argmax(1) == LABELS)[1::2].double().mean().item()
+    assert problem.accuracy(problem.x0) == pytest.approx(right)
+    assert problem.test_loss(problem.x0) == pytest.approx(CROSS(module(INPUTS), some).item())

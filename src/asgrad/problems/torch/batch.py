@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import copy
-import inspect
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -30,19 +30,13 @@ class Batch(NamedTuple):
     targets: Any
 
 
-class Stacked(NamedTuple):
+@dataclass(frozen=True)
+class Stacked:
     """Puts items together where no collate function is given: as PyTorch does, but that of dicts it
     leaves out texts, such as names of files, unless the module has a parameter for them."""
 
-    taken: frozenset[str]
+    taken: Sequence[str]
     """What the module's parameters are called."""
-
-    @classmethod
-    def of(cls, module: torch.nn.Module) -> Stacked:
-        """Return it for a module."""
-        with suppress(TypeError, ValueError):  # what has no signature
-            return cls(frozenset(inspect.signature(module.forward).parameters))
-        return cls(frozenset())
 
     def __call__(self, items: list) -> Any:
         """Return a batch."""
@@ -63,19 +57,21 @@ def are_texts(part: Any) -> bool:
     return is_row and len(part) > 0 and isinstance(part[0], str)
 
 
-def as_batch(made: Any) -> Batch:
+def as_batch(made: Any, taken: Sequence[str] = ()) -> Batch:
     """Return what a collate function made as inputs and targets.
 
     Of a tuple or a list the last is the targets. Of a dict it is the entry that is called so, and a
-    single other entry is an argument without a name. What stands alone is both: an autoencoder is
-    to return its inputs, and other losses know what to take of them.
+    single other entry is the module's first argument, unless it has the name of a later one, of
+    those that are `taken`. What stands alone is both: an autoencoder is to return its inputs, and
+    other losses know what to take of them.
     """
     if isinstance(made, Mapping):
         named = [name for name in _TARGETS if name in made]
         if len(named) == 1 and len(made) > 1:
             inputs = {name: part for name, part in made.items() if name != named[0]}
-            single = next(iter(inputs.values()))
-            return Batch(inputs if len(inputs) > 1 else single, made[named[0]])
+            first = next(iter(inputs))
+            by_name = len(inputs) > 1 or first in taken[1:]
+            return Batch(inputs if by_name else inputs[first], made[named[0]])
         raise AsgradError(
             "TorchProblem: a batch that is a dict must have inputs and one of "
             f"{', '.join(_TARGETS)}, got {', '.join(map(str, made)) or 'nothing'}; give a "

@@ -52,12 +52,14 @@ def _is_column(part: Any) -> bool:
     return hasattr(part, "__array__") or isinstance(part, Sequence)
 
 
-def read_data(data: Any, name: str, collate: Callable[[list], Any]) -> Tensors | Items:
+def read_data(
+    data: Any, name: str, collate: Callable[[list], Any] | None, taken: Sequence[str]
+) -> Tensors | Items:
     """Return rows of numbers, finite and of equal length, or the items of a data set.
 
     Items are read once, and kept, if they are the same whenever they are read and take no more than
-    a quarter of the free memory; they are kept as tensors where they are `Stacked`, unless the
-    module takes texts.
+    a quarter of the free memory; they are kept as tensors where no `collate` is given, unless
+    there are texts among what the module's parameters are called, `taken`.
 
     Raises
     ------
@@ -79,9 +81,8 @@ def read_data(data: Any, name: str, collate: Callable[[list], Any]) -> Tensors |
                 f"none in number {empty[0]}; leave it out."
             )
         data = ConcatDataset(several)
-    stacked = collate if isinstance(collate, Stacked) else None
     if hasattr(data, "__array__"):
-        data = (data,) if stacked else _items_of(data, name)
+        data = (data,) if collate is None else _items_of(data, name)
     is_named = isinstance(data, Mapping)
     others = [one for one in data.values() if not _is_column(one)] if is_named else []
     if data_sets(others):
@@ -95,14 +96,16 @@ def read_data(data: Any, name: str, collate: Callable[[list], Any]) -> Tensors |
         check_order("TorchProblem", "targets", *data)
     are_arrays = isinstance(data, tuple) and all(hasattr(part, "__array__") for part in data)
     if is_pair or (are_arrays and data) or is_named:
-        if stacked and not _has_texts(batch := as_batch(stacked.kept_of(data))):
-            return _checked(batch, name)
+        if collate is None:
+            batch = as_batch(Stacked(taken).kept_of(data), taken)
+            if not _has_texts(batch):
+                return _checked(batch, name)
         data = _items_of(data, name)
     if isinstance(data, str) or not (hasattr(data, "__len__") and hasattr(data, "__getitem__")):
         raise KindError(
             f"TorchProblem: {name} must be (inputs, targets) or a data set, got {shown(data)}."
         )
-    return _read_items(data, name, collate)
+    return _read_items(data, name, Stacked(taken) if collate is None else collate, taken)
 
 
 def _has_texts(batch: Batch) -> bool:
@@ -110,7 +113,9 @@ def _has_texts(batch: Batch) -> bool:
     return isinstance(batch.inputs, Mapping) and any(map(are_texts, batch.inputs.values()))
 
 
-def _read_items(data: Any, name: str, collate: Callable[[list], Any]) -> Tensors | Items:
+def _read_items(
+    data: Any, name: str, collate: Callable[[list], Any], taken: Sequence[str]
+) -> Tensors | Items:
     """Return what `read_data` does, of a map-style data set."""
     if len(data) == 0:
         raise AsgradError(f"TorchProblem: the data set given as {name} is empty.")
@@ -129,14 +134,14 @@ def _read_items(data: Any, name: str, collate: Callable[[list], Any]) -> Tensors
     if draws or n_bytes > _SHARE * available_memory():
         kept = {} if draws else dict(zip(known, marks, strict=True))
         drawn = {i: drawn_mark(data, i) for i in known if draws}
-        return Items(data, collate, known, draws or draws_together, kept, drawn)
+        return Items(data, collate, taken, known, draws or draws_together, kept, drawn)
     with generators_seeded(0):
         items = [read_item(data, i) for i in range(len(data))]
     if isinstance(collate, Stacked):
-        batch = as_batch(put_together(collate, items))
+        batch = as_batch(put_together(collate, items), taken)
         if not _has_texts(batch):
             return _checked(batch, name)
-    return Items([*map(held_alone, items)], collate, known, draws_together)
+    return Items([*map(held_alone, items)], collate, taken, known, draws_together)
 
 
 def _marks_of(data: Any, name: str, known: list[int]) -> tuple[list[tuple[int, int]], bool]:

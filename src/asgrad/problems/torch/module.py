@@ -6,7 +6,7 @@ import copy
 import inspect
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from itertools import chain
 from typing import Any
 
@@ -74,6 +74,8 @@ class FlatModule:
     """
 
     scales_bytes, keeps_halves, writes, differentiates = False, False, True, False
+    scales_targets = False
+    """Whether targets in bytes are images, and divided by 255 like the inputs."""
     _places: Sequence[np.ndarray] = ()
 
     def __init__(
@@ -219,8 +221,17 @@ class FlatModule:
                 return torch.stack([self.loss(one, targets) for one in outputs]).sum()
             return len(flats) * self.loss(outputs.flatten(0, 1), torch.cat([targets] * len(flats)))
 
+    @property
+    def taken(self) -> tuple[str, ...]:
+        """What the parameters of the module's `forward` are called."""
+        with suppress(TypeError, ValueError):  # it has no signature
+            return tuple(inspect.signature(self.module.forward).parameters)
+        return ()
+
     def as_targets(self, targets: Any, dtype: torch.dtype) -> Any:
         """Return targets as the loss takes them: real numbers in the dtype of the model."""
+        if self.scales_targets and targets.dtype == torch.uint8:
+            return targets.to(dtype) / 255
         return each_tensor(lambda part: self._own(_in_dtype(part, dtype), part), targets)
 
     def outputs(

@@ -34,7 +34,6 @@ from asgrad.problems.split import warn_of_small_shards
 from asgrad.problems.start import start
 from asgrad.problems.torch.batch import (
     Batch,
-    Stacked,
     each_tensor,
     numbers_of,
     tensors_of,
@@ -59,7 +58,12 @@ from asgrad.problems.torch.settings import own_settings
 from asgrad.problems.torch.sharing import adapted
 from asgrad.problems.torch.state import is_state, write_state
 from asgrad.problems.torch.streams import Streams, first_items
-from asgrad.problems.torch.targets import count_unscored, find_classes, find_ignored
+from asgrad.problems.torch.targets import (
+    are_images_in_bytes,
+    count_unscored,
+    find_classes,
+    find_ignored,
+)
 from asgrad.problems.torch.trial import (
     bytes_of_a_row,
     calls_layers_again,
@@ -216,8 +220,7 @@ class TorchProblem(ManyModels):
         self.evaluates_gradient = check_flag("TorchProblem", "gradient_norm", gradient_norm)
         check_callable("TorchProblem", "augment", augment)
         check_callable("TorchProblem", "collate_fn", collate_fn)
-        self._augment = augment
-        self._collate = Stacked.of(module) if collate_fn is None else collate_fn
+        self._augment, self._collate = augment, collate_fn
         self._augments_targets = takes_targets(augment)
         self.dim, self.shapes = self._module.dim, self._module.shapes
         self.dtype = str(self._module.dtype).removeprefix("torch.")
@@ -231,7 +234,7 @@ class TorchProblem(ManyModels):
         tested = None
         if test is not None:
             rows = first_items(test, evaluation_rows) if is_iterable(test) else test
-            source = read_data(rows, "test", self._collate)
+            source = read_data(rows, "test", collate_fn, self._module.taken)
             check_alike(source, training.source)
             if isinstance(data, tuple) and isinstance(test, tuple):
                 check_columns("TorchProblem", columns_of(data[0]), columns_of(test[0]))
@@ -256,7 +259,10 @@ class TorchProblem(ManyModels):
         self, data: Any, split: Any, options: tuple[Any, Any], n_evaluated: int | None, seed: int
     ) -> Rows:
         """Read data and deal them out to the workers."""
-        source, several = read_data(data, "data", self._collate), data_sets(data)
+        source, several = (
+            read_data(data, "data", self._collate, self._module.taken),
+            data_sets(data),
+        )
         if isinstance(data, tuple):
             check_order("TorchProblem", "split", data[0], split)
         if several:
@@ -287,7 +293,9 @@ class TorchProblem(ManyModels):
                     "worker."
                 )
         several = data if isinstance(data, list) else [data]
-        return Streams(several, self.n_workers, self._collate, n_evaluated, seed)
+        return Streams(
+            several, self.n_workers, self._collate, self._module.taken, n_evaluated, seed
+        )
 
     def _bring_to(self, device: torch.device) -> None:
         """Bring module and rows to a device."""
@@ -351,6 +359,9 @@ class TorchProblem(ManyModels):
         with module.casting():
             evaluation.classes = find_classes(outputs, few.targets, known, module.loss)
             evaluation.ignored = find_ignored(outputs, few.targets, known, module.loss)
+            if evaluation.ignored is None and evaluation.test is not None:
+                tested = evaluation.test.source.known_targets()
+                evaluation.ignored = find_ignored(outputs, few.targets, tested, module.loss)
         evaluation.n_unscored = count_unscored(module, flat, few, evaluation.ignored)
         is_large = flat.nbytes > MEMORY  # its numbers alone take more than lanes may together
         self._lanes_work = not is_large and lanes_work(module, flat, few)
@@ -374,7 +385,9 @@ class TorchProblem(ManyModels):
         self._module.keeps_halves = torch.uint8 not in kinds
         if torch.uint8 in kinds:
             self._module.scales_bytes = True
-            self.notes = (*self.notes, "the module takes no bytes: inputs are divided by 255")
+            self._module.scales_targets = are_images_in_bytes(few, self._module.loss)
+            what = "inputs and targets" if self._module.scales_targets else "inputs"
+            self.notes = (*self.notes, f"the module takes no bytes: {what} are divided by 255")
         return check_outputs(self._module, flat, few)
 
     def _check_repetition(self, flat: torch.Tensor) -> None:
@@ -401,14 +414,14 @@ class TorchProblem(ManyModels):
 
     def parts(self) -> dict[str, Any]:
         """Return what the numbers follow from; of functions their names, and options."""
-        module, test, collate = self._module, self._evaluation.test, self._collate
+        module, test = self._module, self._evaluation.test
         frozen = [*module.buffers.values(), *module.module.parameters()]
         return {
             "batch": self.batch,
             "autocast": module.autocast,
             "loss": _function_name(module.loss),
             "augment": _function_name(self._augment),
-            "collate_fn": _function_name(None if isinstance(collate, Stacked) else collate),
+            "collate_fn": _function_name(self._collate),
             **_options_of("loss", module.loss),
             **_options_of("augment", self._augment),
             "module": np.frombuffer(without_addresses(f"{module.module!r}").encode(), np.uint8),

@@ -115,6 +115,8 @@ class Items:
     data : map-style data set, or a list of items
     collate : callable
         collate(items) → a batch.
+    taken : sequence of str
+        What the module's parameters are called.
     known : array of int
         Some items, from which is seen what all are like.
     draws : bool
@@ -131,13 +133,14 @@ class Items:
         self,
         data: Any,
         collate: Callable[[list], Any],
+        taken: Sequence[str],
         known: Sequence[int],
         draws: bool = False,
         marks: Mapping[int, tuple[int, int]] | None = None,
         drawn_marks: Mapping[int, tuple[int, int]] | None = None,
     ):
         self.data, self.collate, self.known, self.draws = data, collate, known, draws
-        self.drawn_marks, self._n_taken = drawn_marks or {}, 0
+        self._taken, self.drawn_marks, self._n_batches = taken, drawn_marks or {}, 0
         self.n_rows = self.n_items = len(data)
         self._marks = np.zeros(self.n_items if marks else 0, np.uint32)
         """Of every item that has been read its CRC-32, or 1 for 0."""
@@ -173,12 +176,12 @@ class Items:
             mark = mark_of(item)[1] or 1
             self._marks[i] = self._marks[i] or mark
             _check_mark(i, mark, self._marks[i])
-        turn, rest = divmod(self._n_taken, _LOOKS_EVERY)
+        turn, rest = divmod(self._n_batches, _LOOKS_EVERY)
         if self.drawn_marks and rest == 0:
             i = list(self.drawn_marks)[turn % len(self.drawn_marks)]
             _check_mark(i, drawn_mark(self.data, i), self.drawn_marks[i])
-        self._n_taken += 1  # not before: what has changed is refused from then on
-        batch = as_batch(put_together(self.collate, items, picked))
+        self._n_batches += 1  # not before: what has changed is refused from then on
+        batch = as_batch(put_together(self.collate, items, picked), self._taken)
         return Batch(*brought_to(self.device, batch))
 
     def ordered(self, order: np.ndarray) -> Items:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any
@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from asgrad.errors import AsgradError, in_one_line
-from asgrad.problems.torch.batch import Batch, as_batch, brought_to, numbers_of
+from asgrad.problems.torch.batch import Batch, Stacked, as_batch, brought_to, numbers_of
 from asgrad.problems.torch.data import read_data
 from asgrad.problems.torch.random import generators_seeded
 from asgrad.problems.torch.rows import Items, Rows, Tensors, Tray, put_together
@@ -45,7 +45,9 @@ class Streams(Rows):
     data : list of IterableDataset
         One a worker, or one for all.
     n_workers : int
-    collate : callable
+    collate : callable, optional
+    taken : sequence of str
+        What the module's parameters are called.
     n_evaluated : int, optional
         So many items, the first of every stream, are evaluated; None: one pass over all.
     seed : int
@@ -55,18 +57,19 @@ class Streams(Rows):
         self,
         data: list[Any],
         n_workers: int,
-        collate: Callable[[list], Any],
+        collate: Callable[[list], Any] | None,
+        taken: Sequence[str],
         n_evaluated: int | None,
         seed: int,
     ):
         self._data, self._n_workers, self._seed = data, n_workers, seed
-        self._collate = collate
+        self._collate, self._taken = Stacked(taken) if collate is None else collate, taken
         for one in data:
             _check_beginning(one)
         most = None if n_evaluated is None else max(1, n_evaluated // n_workers)
         parts = [self._first(worker, most) for worker in range(n_workers)]
         items = [item for part in parts for item in part]
-        source: Tensors | Items = read_data(items, "data", collate)
+        source: Tensors | Items = read_data(items, "data", collate, taken)
         if isinstance(source, Items):
             self._collate = source.collate  # it leaves items alone, which a data set may keep
         super().__init__(source, np.cumsum([0, *map(len, parts)]), None, seed)
@@ -117,7 +120,7 @@ class Streams(Rows):
                 items = list(islice(place.items, batch))
                 place.next_draw += 1
                 if place.next_draw > draw:
-                    made = as_batch(put_together(self._collate, items))
+                    made = as_batch(put_together(self._collate, items), self._taken)
                     break
         places[worker] = place
         return Batch(*brought_to(self._device, made))

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from asgrad.problems.torch.batch import Batch, are_equal, each_tensor
+from asgrad.problems.torch.batch import Batch, are_equal, each_tensor, tensors_of
 from asgrad.problems.torch.module import FlatModule
 from asgrad.problems.torch.random import generators_seeded
 
@@ -100,6 +100,20 @@ def find_ignored(outputs: Any, some: Any, targets: Any, loss: Any) -> int | None
             continue
     # Where it is none of any target, something else is the reason.
     return of_nothing[0] if 0 < len(of_nothing) < len(values) else None
+
+
+def are_images_in_bytes(batch: Batch, loss: Any) -> bool:
+    """Say whether targets are images like the inputs, which the loss takes as they are: it prefers
+    outputs up to 255. Masks of 0 and 1 are none."""
+    targets = batch.targets
+    if not (isinstance(targets, torch.Tensor) and targets.dtype == torch.uint8):
+        return False
+    shapes = [part.shape for part in tensors_of(batch.inputs) if part.dtype == torch.uint8]
+    if targets.shape not in shapes or targets.max() <= 1:
+        return False
+    with suppress(Exception):  # it takes other outputs
+        return bool(loss(targets.float(), targets) < loss(targets / 255, targets))
+    return False
 
 
 def count_unscored(
