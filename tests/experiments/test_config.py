@@ -544,3 +544,9 @@ def test_a_problem_that_is_not_split_is_read_from_the_file_of_a_comparison(tmp_p
     (tmp_path / "config.toml").write_text(to_toml(config.model_dump()))
     read = ProblemConfig.read(tmp_path / "config.toml", {})
     assert (read.problem, read.dim) == ("tridiagonal", 4)
+
+
+def test_jobs_of_local_sgd_are_profiled_at_their_full_size():
+    """Of a slow worker too: what a job costs beside its gradients is shared out among them."""
+    config = TrainConfig(method="local-sgd:n=7+local-steps", problem="tridiagonal", workers=2)
+    assert set(profile(config, config.build_problem(), 0.3).trace.jobs.work) == {7}

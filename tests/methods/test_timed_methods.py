@@ -311,3 +311,22 @@ def test_ata_asks_nothing_of_who_is_away(begins):
     assert set(rounds[(trace.step_times[1:] > 500) & (trace.step_times[1:] < 1000)]) == {6}
     assert rounds[-1] == 4
     assert trace.summary.n_lost <= 4
+
+
+def test_a_lucky_job_does_not_make_local_sgd_take_all_for_slow():
+    """Mean times of 1, 2 and 4 seconds: H_i comes to 48, 24 and 12, as far as means are known."""
+    jobs = ag.simulate("local-sgd:n=48", "exponential:scale=1/2/4", n_workers=3, steps=6000).jobs
+    last = [jobs.work[jobs.worker == worker][-1] for worker in range(3)]
+    assert last[0] == 48
+    assert last == pytest.approx([48, 24, 12], rel=0.15)
+
+
+def test_local_sgd_goes_by_who_is_fastest_now():
+    """Worker 0 took 1 s a gradient, then 9: its mean of 5 is beyond worker 1's 2."""
+    opening = LocalSGD(n=10, least=1).begin(2, 0)
+    said, out = [], np.zeros((8, 3))
+    for worker, seconds in ((0, 10 * 1.0), (1, 10 * 2.0), (0, 10 * 9.0), (1, 5 * 2.0)):
+        out[0] = 0, 0, seconds
+        opening.rule(opening.state, worker, 0, 0, out)
+        said.append(out[int(out[0, 0]), 2])
+    assert said == [10, 5, 4, 10]

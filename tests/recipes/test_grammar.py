@@ -370,3 +370,8 @@ def test_a_method_of_a_users_own_need_not_be_made_anew(refused):
 )
 def test_separators_within_quotes_do_not_separate(text, pieces):
     assert split(text, ",") == pieces
+
+
+def test_a_condition_in_a_recipe_is_sent_to_the_times(refused):
+    text = refused(lambda: ag.simulate("pure+outages", "linear", n_workers=2, steps=3))
+    assert "It is said of worker times, as in 'linear+outages'." in text

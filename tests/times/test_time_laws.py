@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from scipy import stats
 
+from asgrad import simulate
 from asgrad import times as room
 from asgrad.registry import catalogue
 from asgrad.times import (
@@ -234,3 +235,12 @@ def test_a_parameter_that_cannot_be_is_refused(cls, name, refused):
 def test_conditions_that_are_none_are_refused(refused):
     for said in (None, Outages(), "outages", (Fixed(),)):
         assert refused(lambda s=said: Conditions(Fixed(), s)).startswith("Conditions: ")
+
+
+@pytest.mark.parametrize("seconds", [1e6, 1e25])
+def test_phases_that_a_long_job_has_outlasted_are_not_gone_through(seconds):
+    """The next job begins in a slow one for its share of the time, 1/6: within 4 σ of 3000 jobs."""
+    trace = simulate("pure", f"fixed:scale={seconds}+phases", n_workers=1, steps=3000)
+    took = np.diff(trace.step_times) / seconds
+    assert set(took.round(6)) == {1, 5}
+    assert (took > 2).mean() == pytest.approx(1 / 6, abs=4 * (5 / 36 / 3000) ** 0.5)

@@ -48,7 +48,7 @@ from asgrad.files import (
     write_table,
 )
 from asgrad.memory import SharedMemory
-from asgrad.methods import Pure
+from asgrad.methods import LocalSGD, Pure
 from asgrad.numerics.replay import replayed_models
 from asgrad.problems import Problem
 from asgrad.problems.fingerprint import difference, fingerprint
@@ -267,9 +267,12 @@ def profile(config: TrainConfig, problem: Problem, seconds: float, **callbacks: 
             "it out."
         )
     recipe = recipe_of("profile", config.method)
+    # A method that says itself how large jobs are has them as large as they may be.
+    asked = recipe.method
+    method = LocalSGD(asked.n, least=asked.n) if isinstance(asked, LocalSGD) else Pure()
     run = train(
         problem,
-        Recipe(Pure(), work=recipe.work, encoder=recipe.encoder),  # all that workers have to do
+        Recipe(method, work=recipe.work, encoder=recipe.encoder),  # all that workers have to do
         1e-9,  # the model hardly moves
         workers=workers_of(config),
         until_time=seconds,

@@ -104,9 +104,8 @@ class MindFlayer(CompiledMethod):
         B; by default the number of workers.
     success : float in (0, 1], or one a worker, optional
         p_i. By default what the trials so far say, gradients over trials, with which a step is
-        nearly unbiased, and exactly the mean of the gradients where all p_i are equal. With the
-        true p_i steps are longer in the mean: trials that succeed are over sooner, so that they are
-        more than their share of the first B.
+        nearly unbiased. With the true p_i steps are longer in the mean: trials that succeed are
+        over sooner, so that they are more than their share of the first B.
 
     References
     ----------

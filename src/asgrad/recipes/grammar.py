@@ -22,6 +22,7 @@ from asgrad.gossip import Gossip
 from asgrad.methods import AnyMethod
 from asgrad.recipes.base import KINDS, Named, Parts, Recipe, head_of, kind_of
 from asgrad.registry import build, catalogue, split, unknown
+from asgrad.times.conditions import Condition
 from asgrad.trace import Header
 
 __all__ = ["GRAMMAR", "parts_of", "recipe_of", "recipes_of", "rooms", "words_of"]
@@ -180,6 +181,8 @@ def _built(text: str, is_method: bool) -> Any:
             words = known[meant.partition(":")[0]]
             kind = "" if is_method and words == "method" else f" ({words})"
             hint = f" Did you mean {meant!r}{kind}?"
+        if issubclass(catalogue(import_module("asgrad.times")).get(name, object), Condition):
+            hint = f" It is said of worker times, as in 'linear+{name}'."
         if len(several := name.replace(",", " ").split()) > 1 and several[0] in known:
             hint = f" A text is one recipe; where several may stand, give a list: {several[:2]}."
         listed = "; ".join(f"{words} {', '.join(sorted(names))}" for words, names in valid.items())

@@ -15,6 +15,18 @@ from asgrad.times.base import Clock, Slowing
 from asgrad.times.conditions import Condition
 
 _OF_MIXTURE, _OF_PHASES = 1 << 50, 1 << 51  # streams beside that of the times
+_LONG = 1000.0  # cycles, after which nothing is known any more of a worker's phase
+
+
+@inlined
+def _begin_anew(phase, numbers, stream, start):
+    """Draw the phase at a moment long after the last, as the share of time has it, and what is left
+    of it: to go through all phases between might take for ever."""
+    index = phase["index"] + 2
+    is_slow = uniform(stream, index - 1) * (numbers[3] + numbers[4]) < numbers[4]
+    index += index % 2 != is_slow
+    left = -numbers[3 + is_slow] * math.log(uniform(stream, index))
+    phase["index"], phase["until"] = index, max(start + left, start * (1 + 2.0**-52))
 
 
 @inlined
@@ -28,7 +40,10 @@ def slowness(slowing, key, worker, draw, start):
             longer = numbers[1]
     if phases.size > 0:
         stream = np.int64(mix(mix(key, _OF_PHASES), worker))
-        while phases[worker]["until"] <= start:  # an even phase is fast
+        cycle = numbers[3] + numbers[4]
+        if start - phases[worker]["until"] > _LONG * cycle or start + cycle / _LONG == start:
+            _begin_anew(phases[worker], numbers, stream, start)
+        while phases[worker]["until"] <= start < math.inf:  # an even phase is fast
             index = phases[worker]["index"] + 1
             mean = numbers[3] if index % 2 == 0 else numbers[4]
             phases[worker]["index"] = index
