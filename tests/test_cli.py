@@ -980,3 +980,9 @@ def test_a_run_of_which_no_theorem_speaks_has_its_b(tmp_path):
     said = asgrad("certify", str(trace.save(tmp_path / "trace")), *options).stdout
     assert str(ag.theory.consistency(trace, problem, 0.1)) in said
     assert "the run was made with adam" in said
+
+
+def test_of_a_single_rule_schedule_says_what_its_b_promises():
+    done = asgrad("schedule", "--rules", "norm-bounded", "--problem", "tridiagonal", "--steps", "5")
+    assert "bound, derived: τ M" in done.stdout
+    assert "views: (L γ B)²" in done.stdout

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import io
 
 import numpy as np
 import pytest
@@ -514,3 +515,17 @@ def test_it_finishes_once(refused):
     _, _, scheduler = trained("norm-bounded", 2, lr=0.1)
     scheduler.finish()
     assert "it has finished" in refused(scheduler.finish)
+
+
+def test_a_module_can_be_saved_whole_and_so_can_its_copy():
+    """What is loaded computes the same, and knows no scheduler."""
+    module, inputs = nn.Linear(3, 1), torch.ones(2, 3)
+    scheduler = ag.elastic.Scheduler(module, torch.optim.SGD(module.parameters(), lr=0.1))
+    files, best = [io.BytesIO(), io.BytesIO()], copy.deepcopy(module)
+    torch.save(module, files[0])
+    scheduler.finish()
+    torch.save(best, files[1])
+    for file in files:
+        again = torch.load(io.BytesIO(file.getvalue()), weights_only=False)
+        again.load_state_dict(again.state_dict())
+        assert torch.equal(again(inputs), module(inputs))

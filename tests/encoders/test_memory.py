@@ -270,3 +270,23 @@ def test_what_is_remembered_is_counted():
     ]
     assert sizes[0] - sizes[1] == 8 * 7 * 1000 * 5
     assert math.isfinite(sizes[0])
+
+
+@pytest.mark.parametrize("code", ["rand-k:k=1", "top-k:k=1", "sign", "qsgd", "natural", "quantize"])
+def test_no_code_hides_from_a_replay_that_a_gradient_was_no_number(code):
+    """In one coordinate of 40, once."""
+
+    class Faulty(ag.Problem):
+        dim, n_workers = 40, 1
+
+        def gradient(self, x, worker, draw, rng):
+            return np.where((np.arange(40) == 3) & (draw == 2), np.nan, x + 1)
+
+        def loss(self, x):
+            return float(x @ x / 2 + x.sum())
+
+        def full_gradient(self, x):
+            return x + 1
+
+    trace = ag.simulate(f"pure+{code}", "fixed", n_workers=1, steps=5)
+    assert ag.replay(trace, Faulty(), 0.01).status == ["diverged"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
+from scipy import sparse
 
 import asgrad as ag
 from asgrad.numerics.replay import replayed_models
@@ -119,3 +120,26 @@ def test_a_probe_is_a_function(refused):
     assert "replay: probe must be a function, got 3" in refused(
         lambda: ag.replay(trace, PROBLEM, 0.1, probe=3)
     )
+
+
+@pytest.mark.parametrize("kind", ["quadratic", "sparse"])
+def test_lanes_of_a_large_model_that_share_nothing_go_one_by_one_to_the_same_bits(
+    kind, monkeypatch
+):
+    if kind == "quadratic":
+        problem = ag.problems.Tridiagonal(1 << 16, n_workers=2, noise=0.1)
+    else:
+        rows = sparse.eye(8, 1 << 16, format="csr")
+        problem = ag.problems.Logistic(rows, np.resize([1, -1], 8), n_workers=2, batch=2)
+    trace, widths = ag.simulate("pure", "linear", n_workers=2, steps=6), []
+
+    def probe(step, lanes, models, gradients):
+        widths.append(lanes.size)
+
+    options = {"threads": 1, "evaluations": 1, "probe": probe}
+    single = ag.replay(trace, problem, [0.1, 0.2, 0.3], **options)
+    monkeypatch.setattr(type(problem), "gains_by_lanes", True)
+    together = ag.replay(trace, problem, [0.1, 0.2, 0.3], **options)
+    assert widths == [1] * 6 + [3] * 2
+    assert np.array_equal(single.models, together.models)
+    assert np.array_equal(single.loss, together.loss)

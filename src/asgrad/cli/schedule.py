@@ -39,7 +39,8 @@ def schedule(
 ) -> None:
     """Train in rounds in which layers may come late: what time that saves, and at what loss.
 
-    In virtual time, or with --real over torch.distributed, where the seconds are the machine's.
+    In virtual time, or with --real over torch.distributed, where the seconds are the machine's. Of
+    a single rule it also says what its B promises, as certify does of other runs.
     """
     from asgrad import elastic
     from asgrad.elastic.rules import rule_of
@@ -88,3 +89,14 @@ def schedule(
             print_schedules(found)
             for each in diverged:
                 print(each)
+    if len(rules.split()) == 1:
+        print(f"{found[0].consistency}\n{_promised(found[0], problem)}")
+
+
+def _promised(rounds: Any, problem: Any) -> str:
+    """Return what B promises of a run in rounds, in the words of `asgrad certify`."""
+    try:
+        promise = rounds.promise(problem)
+    except AsgradError as error:
+        return f"says nothing here: {error}"
+    return f"{'promised' if promise.holds else 'no promise, since a condition fails:'} {promise}"

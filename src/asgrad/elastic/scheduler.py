@@ -21,6 +21,22 @@ from asgrad.elastic.steps import Steps, set_gradients
 from asgrad.errors import AsgradError, check_flag, check_kind, check_positive, mention
 
 
+class _Hook:
+    """Calls a function; of a module that is copied or saved it calls nothing."""
+
+    def __init__(self, function: Callable[..., None] | None = None):
+        self._function = function
+
+    def __call__(self, *told: Any) -> None:
+        """Call it."""
+        if self._function:
+            self._function(*told)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Return one without a function."""
+        return _Hook, ()
+
+
 class Scheduler:
     """Averages the gradients of several processes layer by layer; an elastic rule says who waits.
 
@@ -211,17 +227,17 @@ class Scheduler:
         yield optimizer.register_step_pre_hook(self._before_step)
         yield optimizer.register_step_post_hook(self._after_step)
         for thing in (*module.modules(), optimizer):
-            yield thing.register_state_dict_pre_hook(lambda *_: self.drain())
-            yield thing.register_load_state_dict_pre_hook(lambda *_: self.drain())
+            yield thing.register_state_dict_pre_hook(_Hook(lambda *_: self.drain()))
+            yield thing.register_load_state_dict_pre_hook(_Hook(lambda *_: self.drain()))
 
     def _hook_of(self, module: Any, parts: list[Part]) -> Callable[[Any, Any], None]:
-        """Return what is called before a module, and does nothing before a copy of it."""
+        """Return what is called before a module; not before a shallow copy, which has its hooks."""
 
         def before_forward(called: Any, inputs: Any) -> None:
             if called is module:
                 self._before_forward(parts, module)
 
-        return before_forward
+        return _Hook(before_forward)
 
     def _let_go(self) -> None:
         """Have module and optimizer tell nothing any more."""

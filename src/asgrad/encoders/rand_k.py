@@ -33,7 +33,7 @@ def _keep_some(parameters, g, worker, draw, key, memory, scratch):
                 g[picks[i], lane] *= scale
     for i in range(k, dim):
         for lane in range(lanes):
-            g[picks[i], lane] = 0
+            g[picks[i], lane] -= g[picks[i], lane]  # 0, but what is no number is not hidden
 
 
 @dataclass(frozen=True)

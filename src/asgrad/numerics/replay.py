@@ -37,6 +37,7 @@ from asgrad.trace import Trace
 from asgrad.work.base import Work, rule_of
 
 _LANES_A_BLOCK = 32
+_LARGE = 1 << 16  # numbers of a model, of which the versions in several lanes fit no cache
 
 
 def replay(
@@ -163,8 +164,7 @@ def replay(
     if stop is not None:
         check_kind("replay", "stop", stop, threading.Event, "threading.Event()")
         task.stop = stop
-    n_blocks = threads if problem.gains_by_threads else 1
-    share = min(_LANES_A_BLOCK, -(-len(lanes) * len(seed_list) // n_blocks))
+    share = _lanes_a_block(problem, task.n_lanes, threads)
     blocks = [
         (seed, n * len(lanes) + i, np.array(lanes[i : i + share]))
         for n, seed in enumerate(seed_list)
@@ -192,6 +192,13 @@ def replay(
         models=np.concatenate([part.models for part in done], axis=1),
         views=views_of(_side_by_side([part.distances for part in done]), every) if views else None,
     )
+
+
+def _lanes_a_block(problem: Problem, n_lanes: int, threads: int) -> int:
+    """Return how many lanes are computed together."""
+    if problem.dim >= _LARGE and not problem.gains_by_lanes:
+        return 1
+    return min(_LANES_A_BLOCK, -(-n_lanes // (threads if problem.gains_by_threads else 1)))
 
 
 def _check_work(trace: Trace, work: Work) -> None:

@@ -276,6 +276,12 @@ class Problem(ABC):
         return True
 
     @property
+    def gains_by_lanes(self) -> bool:
+        """Whether lanes share much of a gradient's work, such as reading its rows; else those of a
+        large model are replayed one by one, for which caches have room."""
+        return True
+
+    @property
     def evaluation_cost(self) -> float:
         """How many stochastic gradients take about as long as an evaluation, where comparisons are
         to make fewer for that; by default 0."""

@@ -218,6 +218,12 @@ class LinearModel(CompiledProblem):
             "split": (self.shards.order, self.shards.bounds),
         }
 
+    @property
+    def gains_by_lanes(self) -> bool:
+        """Whether the rows of a gradient hold more numbers than a tenth of the model has."""
+        a_row = self.features.nnz * self.n_outputs / self.features.shape[0]
+        return bool(10 * (self.batch or self._largest_shard) * a_row > self.dim)
+
     def part_of(self, worker: int) -> LinearModel:
         """Return the problem with the rows of one worker alone, unless all share them."""
         if self.shards.sizes.size == 1:

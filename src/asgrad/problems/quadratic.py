@@ -269,6 +269,7 @@ class Tridiagonal(_Quadratic):
     """
 
     name: ClassVar[str] = "tridiagonal"
+    gains_by_lanes = False
 
     def __init__(
         self,
