@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from asgrad.eights import EIGHT
 from asgrad.encoders.base import n_remembered, strays_of
 from asgrad.numerics.probes import N_MEASURED
 from asgrad.problems.base import Problem
@@ -22,7 +23,7 @@ _RUN = 512  # numbers in a run of the stepsizes
 _COLUMNS = 32  # models evaluated together
 _SNAPSHOT_BYTES = 1 << 26
 _WITHOUT_LANES = (
-    *("runs", "shares", "distance_sums", "table_weights"),
+    *("runs", "paces", "shares", "distance_sums", "table_weights"),
     *("snapshots", "scratch", "picks", "encoder_scratch"),
 )
 
@@ -36,6 +37,8 @@ class Blocks(NamedTuple):
     """What a schedule makes of them in the step at hand, of the same shape."""
     runs: np.ndarray
     """The stepsizes over and over, float of shape (a multiple of n_lanes,)."""
+    paces: np.ndarray
+    """Working space: the first eight of them, times how far momentum takes a gradient."""
     scales: np.ndarray
     """Working space, one number a lane."""
     shares: np.ndarray
@@ -105,6 +108,7 @@ def new_blocks(
         gammas=stepsizes.astype(dtype),
         stepsizes=stepsizes.astype(dtype),
         runs=_repeated(stepsizes.astype(dtype)),
+        paces=np.zeros(EIGHT, dtype),
         scales=np.zeros(lanes, dtype),
         shares=np.zeros(3, dtype),
         models=aligned((n_slots, dim, lanes), dtype),

@@ -289,7 +289,6 @@ def rules_of(parts: Parts, run: Mapping[str, float], problem: Problem) -> Rules:
     """Return the parameters of the kernels."""
     nothing = np.zeros(1)
     encoder, correction, schedule = parts.encoder, parts.correction, parts.schedule
-    is_plain = parts.optimizer == SGD() and not strays_of(encoder)
     return Rules(
         parts.stepsize.numbers(parts.stepsize.parameters(run)),
         encoder.numbers(encoder.parameters()) if encoder else nothing,
@@ -306,8 +305,8 @@ def rules_of(parts: Parts, run: Mapping[str, float], problem: Problem) -> Rules:
         strays=strays_of(encoder),
         reach=parts.reach,
         work=rule_of(parts.work),
-        descends=is_plain and not is_followed(parts),
-        follows=is_plain and parts.reach == 1 and parts.stepsize == Constant(),
+        descends=parts.optimizer == SGD() and not strays_of(encoder),
+        follows=parts.stepsize == Constant() and not strays_of(encoder),
         refresh=refresh_after(problem.n_workers),
         decayed=parts.optimizer.ranges_decayed(problem.dim, problem.shapes),
     )

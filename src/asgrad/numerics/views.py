@@ -44,11 +44,11 @@ def has_one_view(plan, blocks, step):
 
 
 @piece
-def step_measured(plan, blocks, step, d, x, x_next):
+def step_measured(plan, blocks, step, stepsizes, d, x, x_next):
     """Take a plain step, and note how far the view of its one gradient was, and how long d is."""
     view = blocks.models[plan.slot[plan.read_step[plan.first_row[step]]]]
     mean, sums = blocks.distances[MEAN, step], blocks.distance_sums
-    descend_measured(x, blocks.runs, d, view, x_next, mean, sums)
+    descend_measured(x, stepsizes, d, view, x_next, mean, sums)
     take_largest(mean, blocks.distances[LARGEST, step])
     take_largest(sums, blocks.distances[LENGTH, step])
 
@@ -82,7 +82,7 @@ def take_largest(sums, found):
 
 
 @piece
-def follow(rules, blocks, x, step):
+def follow(rules, blocks, x, step, has_moved):
     """x̃ −= γ d, d the sum of the step's gradients as they were computed; note how far x is from x̃.
 
     With momentum by as much as they bring in the end.
@@ -96,10 +96,11 @@ def follow(rules, blocks, x, step):
             take_largest(sums, blocks.distances[NOISE, step])
     if blocks.table_weights.size > 0:
         _add_followed_table(rules, blocks, step)
-    for lane in range(blocks.scales.size):
-        blocks.scales[lane] = -np.float64(blocks.stepsizes[lane]) * rules.reach
-    add_scaled(followed, blocks.scales, d)
-    set_zero(d)
+    if not has_moved:  # at once
+        for lane in range(blocks.scales.size):
+            blocks.scales[lane] = -np.float64(blocks.stepsizes[lane]) * rules.reach
+        add_scaled(followed, blocks.scales, d)
+        set_zero(d)
     squares_apart(followed, x, sums)
     take_largest(sums, blocks.distances[MODEL, step])
 
@@ -127,7 +128,9 @@ def follow_gradient(plan, rules, blocks, step, row, g):
     """
     followed, sums = blocks.followed, blocks.distance_sums
     if follows_at_once(plan, rules, blocks, step):
-        step_measured(plan, blocks, step, g, followed[0], followed[0])
+        for i in range(EIGHT):
+            blocks.paces[i] = np.float64(blocks.runs[i]) * rules.reach
+        step_measured(plan, blocks, step, blocks.paces, g, followed[0], followed[0])
         return
     squares(g, sums)
     if plan.entry[row] >= 0:

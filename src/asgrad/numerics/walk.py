@@ -107,9 +107,9 @@ class Rules(NamedTuple):
     work: np.ndarray
     """How a job goes from one gradient to the next, see `work.base.rule_of`."""
     descends: bool
-    """Whether steps are plain, x − γ d, and x̃ is x."""
+    """Whether steps are plain, x − γ d, and workers have no models of their own."""
     follows: bool
-    """Whether steps are plain, x̃ moves by γ · weight · g, and workers have no own models."""
+    """Whether x̃ moves by γ · reach · weight · g, and workers have no models of their own."""
     refresh: int
     """After so many steps the table is summed up afresh."""
     decayed: np.ndarray
@@ -148,7 +148,8 @@ def walk(calls, data, key, plan, rules, blocks, cursor):
         if rules.schedules:
             _set_stepsizes(calls, plan, rules, blocks, step)
         empty, largest_delay, n_used = True, 0, 0
-        at_once = rules.descends and has_one_view(plan, blocks, step)
+        is_itself = blocks.followed.shape[0] == 0  # x̃ is x, or there is none
+        at_once = rules.descends and is_itself and has_one_view(plan, blocks, step)
         is_followed = follows_at_once(plan, rules, blocks, step)
         for row in range(plan.first_row[step], plan.first_row[step + 1]):
             if plan.computes[row] == AGED:
@@ -189,17 +190,19 @@ def walk(calls, data, key, plan, rules, blocks, cursor):
             calls.encoder(rules.encoder, d, -1, step, key, nothing, blocks.encoder_scratch)
         x_next = blocks.models[plan.slot[step + 1]]
         if at_once:
-            step_measured(plan, blocks, step, d, x, x_next)
-        elif is_followed:
+            step_measured(plan, blocks, step, blocks.runs, d, x, x_next)
+        elif is_followed and rules.descends:
             step_behind(blocks, step, d, x, x_next)
         else:
             _step(calls, rules, blocks, step, largest_delay, d, x, x_next)
+            if not is_itself:
+                follow(rules, blocks, x_next, step, is_followed)
         cursor[STEP] = step + 1
 
 
 @piece
 def _step(calls, rules, blocks, step, largest_delay, d, x, x_next):
-    """Have the optimizer take a step, and measure what is asked for in passes of their own."""
+    """Have the optimizer take a step, and measure its direction if that is asked for."""
     if blocks.distances.shape[1] > 0 and blocks.followed.shape[0] == 0:
         squares(d, blocks.distance_sums)
         take_largest(blocks.distance_sums, blocks.distances[LENGTH, step])
@@ -209,8 +212,6 @@ def _step(calls, rules, blocks, step, largest_delay, d, x, x_next):
     calls.optimizer(
         rules.optimizer, blocks.runs, step, largest_delay, d, blocks.optimizer_memory, x, x_next
     )
-    if blocks.followed.shape[0] > 0:
-        follow(rules, blocks, x_next, step)
 
 
 @piece
@@ -508,6 +509,7 @@ def compiled_walk(dtype: str) -> Callable[..., None]:
     one, two, three, four = (np.zeros((1,) * axes, dtype) for axes in (1, 2, 3, 4))
     plan = Plan(*[i8, i8, f8, *([i8] * 9), f8, i8])
     blocks = Blocks(
+        one,
         one,
         one,
         one,

@@ -32,11 +32,10 @@ def _sgd(parameters, stepsizes, step, delay, direction, memory, x, x_new):
 @inlined
 def _heavy_ball(parameters, stepsizes, step, delay, direction, memory, x, x_new):
     """m ← β m + d, x − γ m."""
-    momentum = memory[0]
-    for i in range(direction.shape[0]):
-        for lane in range(direction.shape[1]):
-            momentum[i, lane] = parameters[0] * momentum[i, lane] + direction[i, lane]
-    _descend(stepsizes, momentum, x, x_new)
+    momentum, d, m = parameters[0], flattened(direction), flattened(memory[0])
+    for i in range(m.size):
+        m[i] = momentum * m[i] + d[i]
+    _descend(stepsizes, memory[0], x, x_new)
 
 
 @inlined
