@@ -1050,7 +1050,7 @@ def test_a_run_that_ends_before_the_slowest_has_delivered_says_so(method, refuse
     grid.add(trained(2, first=over.is_set), 2)
     text = refused(lambda: started(grid, method, num_rounds=2))
     over.set()
-    assert "waits for worker 2: the run was over before its first job" in text
+    assert "over before its first step, and before worker 2 had delivered" in text
 
 
 def test_a_table_that_waits_for_a_client_with_other_shapes_says_so(refused):
@@ -1058,7 +1058,6 @@ def test_a_table_that_waits_for_a_client_with_other_shapes_says_so(refused):
     grid.add(lambda message: a_reply(record_of(w=np.zeros(9)), **{"num-examples": 1}), 2)
     text = refused(lambda: started(grid, "ringleader", jobs=40))
     assert "no step was taken, since the method waits for worker 2" in text
-    assert "first job" not in text
 
 
 def test_the_mod_of_the_documentation_says_how_long_a_client_has_trained():

@@ -163,7 +163,7 @@ def test_when_a_group_that_works_alone_averages(oldest, averaged_at):
 class Noted(ag.Problem):
     """Workers with data of their own; it notes which thread asks for whose, and for what part."""
 
-    dim, n_workers, is_split = 6, 5, True
+    dim, n_workers = 6, 5
 
     def __init__(self):
         self.seen, self.needed = [], None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import pickle
 import re
+import threading
 from collections import UserDict
 from collections.abc import Sequence
 from functools import partial
@@ -20,6 +21,7 @@ torch = pytest.importorskip("torch")
 from torch import nn  # noqa: E402
 from torch.nn.utils.rnn import pack_sequence, pad_sequence  # noqa: E402
 from torch.utils.data import (  # noqa: E402
+    ConcatDataset,
     Dataset,
     IterableDataset,
     TensorDataset,
@@ -964,17 +966,23 @@ def test_texts_in_dicts_are_left_out(kind, monkeypatch):
     np.testing.assert_allclose(problem.gradient(problem.x0, 0), wanted, atol=1e-6)
 
 
-@pytest.mark.parametrize("as_columns", [False, True])
-def test_a_module_is_given_the_texts_that_it_names(as_columns):
+@pytest.mark.parametrize(
+    ("as_columns", "takes_any"), [(False, False), (True, False), (False, True)]
+)
+def test_a_module_is_given_the_texts_that_it_names(as_columns, takes_any):
     """Here one that it could do without."""
 
     class Reads(nn.Linear):
         def forward(self, x, file=()):
             return super().forward(x * torch.tensor([len(name) for name in file])[:, None])
 
-    module, batch = Reads(4, 3), default_collate(named_items())
+    class Takes(Reads):
+        def forward(self, x, **others):
+            return super().forward(x, **others)
+
+    module, batch = (Takes if takes_any else Reads)(4, 3), default_collate(named_items())
     problem = TorchProblem(module, CROSS, batch if as_columns else named_items(), n_workers=2)
-    wanted = CROSS(module(INPUTS, batch["file"]), LABELS).item()
+    wanted = CROSS(module(INPUTS, file=batch["file"]), LABELS).item()
     assert problem.loss(problem.x0) == pytest.approx(wanted, rel=1e-5)
     run_and_replay(problem)
 
@@ -996,11 +1004,12 @@ def test_data_that_all_workers_need_are_sent_once_and_read_where_they_lie(draws)
     data = Shaken(0)
     data.rows = rows = data.rows.repeat(10, 1)
     if draws:
-        given, options = random_split(data, [900, 100])[0], {}
+        given, options = ConcatDataset(random_split(data, [600, 400])), {"test": Shaken(1)}
+        data.itself, options["test"].lock = [data], threading.Lock()  # test rows stay here
     else:
         given, options = (rows, torch.arange(1000) % 2), {"split": "shared"}
     problem = TorchProblem(nn.Linear(1000, 2), CROSS, given, n_workers=2, batch=4, **options)
-    assert problem.part_of(0) is problem.part_of(1)
+    assert problem.part_of(0) is problem or problem.part_of(0).serves_all
     buffers = []
     rest = pickle.dumps(problem.part_of(1), 5, buffer_callback=buffers.append)
     assert len(rest) < rows.nbytes / 20
@@ -1023,19 +1032,22 @@ def test_a_single_input_keeps_the_name_of_a_later_argument(collate):
     assert problem.loss(problem.x0) == pytest.approx(CROSS(module(x=INPUTS), LABELS).item())
 
 
-@pytest.mark.parametrize("kind", ["itself", "divided by the loss", "mask"])
+@pytest.mark.parametrize("kind", ["itself", "divided by the loss", "logits", "mask"])
 def test_images_in_bytes_that_are_targets_are_on_the_scale_of_the_inputs(kind):
     """Once, whoever divides them; a mask stays 0 and 1."""
     images = torch.randint(256, (8, 5), generator=torch.Generator().manual_seed(0)).byte()
-    module, mean_square = nn.Linear(5, 5), nn.functional.mse_loss
-    data, loss, wanted = images, mean_square, images / 255
+    module, distance = nn.Linear(5, 5), nn.functional.mse_loss
+    data, loss, wanted = images, distance, images / 255
     if kind == "mask":
         data, wanted = (images, (images > 99).byte()), (images > 99).float()
-    elif kind != "itself":
-        loss = lambda outputs, targets: mean_square(outputs, targets / 255)  # noqa: E731
+    elif kind == "logits":  # of which 255 says more than 1
+        data, wanted = (images, 255 * (images > 99).byte()), (images > 99).float()
+        distance = nn.functional.binary_cross_entropy_with_logits
+    if kind in ("logits", "divided by the loss"):
+        loss = lambda outputs, targets: distance(outputs, targets / 255)  # noqa: E731
     problem = TorchProblem(module, loss, data, n_workers=1)
     found = problem.loss(problem.x0)
-    assert found == pytest.approx(mean_square(module(images / 255), wanted).item(), rel=1e-5)
+    assert found == pytest.approx(distance(module(images / 255), wanted).item(), rel=1e-5)
 
 
 def test_targets_that_only_the_test_rows_leave_out_do_not_count():

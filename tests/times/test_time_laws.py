@@ -5,12 +5,13 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import math
+from functools import partial
 
 import numpy as np
 import pytest
 from scipy import stats
 
-from asgrad import simulate
+import asgrad as ag
 from asgrad import times as room
 from asgrad.registry import catalogue
 from asgrad.times import (
@@ -240,7 +241,17 @@ def test_conditions_that_are_none_are_refused(refused):
 @pytest.mark.parametrize("seconds", [1e6, 1e25])
 def test_phases_that_a_long_job_has_outlasted_are_not_gone_through(seconds):
     """The next job begins in a slow one for its share of the time, 1/6: within 4 σ of 3000 jobs."""
-    trace = simulate("pure", f"fixed:scale={seconds}+phases", n_workers=1, steps=3000)
+    trace = ag.simulate("pure", f"fixed:scale={seconds}+phases", n_workers=1, steps=3000)
     took = np.diff(trace.step_times) / seconds
     assert set(took.round(6)) == {1, 5}
     assert (took > 2).mean() == pytest.approx(1 / 6, abs=4 * (5 / 36 / 3000) ** 0.5)
+
+
+def test_phases_follow_from_the_moment_alone(tmp_path):
+    """A run that is resumed after many of them goes on as if it had not ended."""
+    problem = ag.problems.Tridiagonal(2, n_workers=2)
+    workers = ag.Virtual("fixed:scale=100+phases:fast_time=1,slow_time=1")
+    train = partial(ag.train, problem, "pure", 0.01, workers=workers, evaluate_every=None)
+    train(steps=100, checkpoints=ag.Checkpoints(tmp_path))
+    resumed = train(steps=200, checkpoints=ag.Checkpoints(tmp_path), resume=True)
+    assert np.array_equal(resumed.trace.step_times, train(steps=200).trace.step_times)

@@ -9,6 +9,7 @@ import numpy as np
 
 from asgrad.encoders.base import Encoder
 from asgrad.errors import check_decay
+from asgrad.vectors import flattened
 
 
 @dataclass(frozen=True)
@@ -54,8 +55,7 @@ class PrivateMomentum(Encoder):
     @staticmethod
     def kernel(parameters, g, worker, draw, key, memory, scratch):
         """m ← β m + g."""
-        momentum = memory[0]
-        for i in range(g.shape[0]):
-            for lane in range(g.shape[1]):
-                momentum[i, lane] = parameters[0] * momentum[i, lane] + g[i, lane]
-                g[i, lane] = momentum[i, lane]
+        momentum, m, flat = parameters[0], flattened(memory[0]), flattened(g)
+        for i in range(m.size):
+            m[i] = momentum * m[i] + flat[i]
+            flat[i] = m[i]

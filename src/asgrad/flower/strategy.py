@@ -49,8 +49,8 @@ _OPTIONS = {one.name for one in fields(SuperNodes)} - {
 
 _NO_NODE = "no node is there for it; start more of them, or take a smaller n_workers"
 _TOO_SLOW = (
-    "the run was over before its first job; num_rounds counts the jobs of all, of which fast nodes "
-    "do most, so give steps, or more until_time"
+    "Flower: the run was over before its first step, and before worker {} had delivered anything; "
+    "num_rounds counts the jobs of all, of which fast nodes do most: give steps, or more time."
 )
 
 
@@ -311,9 +311,11 @@ def _check_done(run: Training) -> None:
         if heard.size == 0:
             raise AsgradError(f"Flower: no node delivers anything: {why or 'all nodes have gone'}.")
         came = {place[0] for place in run.trace.header.nodes}
-        remedy = _TOO_SLOW if in_vain and came.issuperset(silent.tolist()) else _NO_NODE
+        who = ", ".join(map(str, silent))
+        if in_vain and not why and came.issuperset(silent.tolist()):
+            raise AsgradError(_TOO_SLOW.format(who))
         raise AsgradError(
             "Flower: no step was taken, since the method waits for worker "
-            f"{', '.join(map(str, silent))}: {why or remedy}."
+            f"{who}: {why or _NO_NODE}."
         )
     LOG.info("%r", run)

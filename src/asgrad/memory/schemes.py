@@ -344,7 +344,8 @@ class Groups(Scheme):
     x_i ← x_i + a − s_i, by atomic additions, so that no step that is made meanwhile is lost. The
     model of the run is the mean of the copies. A thread's delay counts the steps of its group; the
     trace numbers all. The threads of a group have their rows in common: draw k of its i-th thread
-    is of the rows of its (i + k)-th, round and round.
+    is of the rows of its (i + k)-th, round and round. So each reads all their streams, where
+    data are such.
 
     Parameters
     ----------

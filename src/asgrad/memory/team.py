@@ -139,8 +139,6 @@ class Team:
         self.shared = new_shared(n_places, x, settings, pace * stepsize, *numbers, *encoding)
         blocks = [scheme.block(i, problem.dim, n_threads, problem.shapes) for i in range(n_threads)]
         mates = [scheme.mates(i, n_threads) for i in range(n_threads)]
-        if not problem.is_split:  # all have the same rows anyway
-            mates = [range(i, i + 1) for i in range(n_threads)]
         needed = partial(_needed, self.shared.settings, blocks, mates, problem.dim)
         problem = problem.for_threads(  # an encoder sees all of a gradient
             list(self.shared.models[:, : problem.dim, 0]),

@@ -228,6 +228,9 @@ class Problem(ABC):
             and not isinstance(getattr(type(self), name, None), cached_property)
         }
 
+    serves_all = False
+    """Of what `part_of` returns: that of every worker is the same, and need be sent only once."""
+
     def part_of(self, worker: int) -> Problem:
         """Return what a worker in another process needs of the problem, by default all of it.
 

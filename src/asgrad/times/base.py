@@ -55,7 +55,7 @@ Scale = float | str | Sequence[float]
 
 
 # The phase that a worker is in, and until when.
-PHASES = np.dtype([("until", np.float64), ("index", np.int64)])
+PHASES = np.dtype([("until", np.float64), ("began", np.float64), ("index", np.int64)])
 # A worker's link: seconds that a message occupies it each way, its latency, when it is free again;
 # and the list of the jobs whose gradients are on their way, as slots of the ledger.
 LINK = np.dtype(

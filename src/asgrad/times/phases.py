@@ -15,18 +15,29 @@ from asgrad.times.base import Clock, Slowing
 from asgrad.times.conditions import Condition
 
 _OF_MIXTURE, _OF_PHASES = 1 << 50, 1 << 51  # streams beside that of the times
-_LONG = 1000.0  # cycles, after which nothing is known any more of a worker's phase
+_LONG = 4096.0  # cycles of a fast and a slow phase
 
 
 @inlined
-def _begin_anew(phase, numbers, stream, start):
-    """Draw the phase at a moment long after the last, as the share of time has it, and what is left
-    of it: to go through all phases between might take for ever."""
-    index = phase["index"] + 2
-    is_slow = uniform(stream, index - 1) * (numbers[3] + numbers[4]) < numbers[4]
-    index += index % 2 != is_slow
-    left = -numbers[3 + is_slow] * math.log(uniform(stream, index))
-    phase["index"], phase["until"] = index, max(start + left, start * (1 + 2.0**-52))
+def _is_slow(phase, numbers, stream, start):
+    """Say whether a worker is slow at a moment; `phase` is where it was asked last.
+
+    To go through all phases that a long job outlasts might take for ever. So they begin anew after
+    very many, slow for their share of the time; and still follow from the moment alone.
+    """
+    cycle = numbers[3] + numbers[4]
+    within = start % (_LONG * cycle)
+    began = np.float64(start - within)
+    if began > 0:
+        stream = np.int64(mix(stream, began.view(np.int64)))
+    if began != phase["began"]:
+        phase["began"], phase["until"] = began, 0.0
+        phase["index"] = 2 if uniform(stream, 0) * cycle < numbers[4] else 1
+    while phase["until"] <= within:  # an even phase is fast
+        phase["index"] += 1
+        mean = numbers[3] if phase["index"] % 2 == 0 else numbers[4]
+        phase["until"] -= mean * math.log(uniform(stream, phase["index"]))
+    return phase["index"] % 2 == 1
 
 
 @inlined
@@ -40,15 +51,7 @@ def slowness(slowing, key, worker, draw, start):
             longer = numbers[1]
     if phases.size > 0:
         stream = np.int64(mix(mix(key, _OF_PHASES), worker))
-        cycle = numbers[3] + numbers[4]
-        if start - phases[worker]["until"] > _LONG * cycle or start + cycle / _LONG == start:
-            _begin_anew(phases[worker], numbers, stream, start)
-        while phases[worker]["until"] <= start < math.inf:  # an even phase is fast
-            index = phases[worker]["index"] + 1
-            mean = numbers[3] if index % 2 == 0 else numbers[4]
-            phases[worker]["index"] = index
-            phases[worker]["until"] -= mean * math.log(uniform(stream, index))
-        if phases[worker]["index"] % 2 == 1:
+        if _is_slow(phases[worker], numbers, stream, start):
             longer *= numbers[2]
     return longer
 
@@ -87,7 +90,8 @@ class Phases(Condition):
     """Every worker is fast for a while, then slow for a while; a job's time is set at its start.
 
     The phases follow one another by exponential times, of each worker by itself; all begin fast. A
-    job that starts in a slow phase takes k times as long, whatever comes after.
+    job that starts in a slow phase takes k times as long, whatever comes after. Every 4096
+    cycles a worker's phase is drawn anew, by the shares of the time.
 
     Parameters
     ----------

@@ -44,7 +44,7 @@ class Stacked:
 
     def kept_of(self, made: Any) -> Any:
         """Return a batch without the texts that nobody takes; as it is, if it has no more."""
-        if not isinstance(made, Mapping):
+        if not isinstance(made, Mapping) or "**" in self.taken:
             return made
         wanted = {*self.taken, *_TARGETS}
         kept = {name: part for name, part in made.items() if name in wanted or not are_texts(part)}

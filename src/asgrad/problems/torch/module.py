@@ -223,9 +223,10 @@ class FlatModule:
 
     @property
     def taken(self) -> tuple[str, ...]:
-        """What the parameters of the module's `forward` are called."""
+        """What the parameters of the module's `forward` are called; "**" where it takes any."""
         with suppress(TypeError, ValueError):  # it has no signature
-            return tuple(inspect.signature(self.module.forward).parameters)
+            found = inspect.signature(self.module.forward).parameters.values()
+            return tuple("**" if one.kind is one.VAR_KEYWORD else one.name for one in found)
         return ()
 
     def as_targets(self, targets: Any, dtype: torch.dtype) -> Any:

@@ -487,11 +487,9 @@ class TorchProblem(ManyModels):
         """Return the problem with the rows of one worker alone, unless all share them."""
         if self.n_workers > 1 and self._training.is_shared:
             return self
-        rows = self._training.part_of(worker)
-        if rows is self._training:  # it is sent once for all
-            return self
         part = copy.copy(self)
-        part._training = rows
+        part._training = self._training.part_of(worker)
+        part.serves_all = part._training is self._training
         part._evaluation = replace(self._evaluation, training=part._training, test=None)
         return part
 

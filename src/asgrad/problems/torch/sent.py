@@ -6,9 +6,10 @@ makes a copy. So large tensors travel as arrays.
 
 from __future__ import annotations
 
-import copy
 import warnings
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -16,18 +17,19 @@ import torch
 
 _LARGE = 1 << 20  # bytes
 _FEW = 1000  # longer lists are of items
-_DEPTH = 8
+_DEPTH = 12
 
 
-class _Array:
-    """Arrives as a tensor."""
+class _StandIn:
+    """Arrives as what a function makes, which is then given a state."""
 
-    def __init__(self, array: np.ndarray):
-        self._array = array
+    def __init__(self, make: Callable[[Any], Any], said: Any):
+        self._make, self._said = make, said
+        self.state: Any = None
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Return how it becomes one."""
-        return _tensor_of, (self._array,)
+        """Return how it becomes that."""
+        return self._make, (self._said,), self.state
 
 
 def _tensor_of(array: np.ndarray) -> torch.Tensor:
@@ -36,30 +38,44 @@ def _tensor_of(array: np.ndarray) -> torch.Tensor:
         return torch.from_numpy(array)
 
 
-def as_sent(data: Any, depth: int = _DEPTH) -> Any:
+def _blank(kind: Any) -> Any:
+    """Return an object of a class, without attributes."""
+    return kind.__new__(kind)
+
+
+def as_sent(data: Any, known: dict[int, Any] | None = None, depth: int = _DEPTH) -> Any:
     """Return what arrives as `data` does, with arrays for its large tensors; `data` is not changed.
 
-    They are looked for in tuples, lists, dicts, and the attributes of plain data sets.
+    They are looked for in tuples, lists, dicts, and the attributes of plain data sets. What stands
+    in several places is sent once: `known` has what it became, by its id.
     """
-    with suppress(TypeError, RuntimeError):  # of another dtype, layout or device than NumPy's
-        if type(data) is torch.Tensor and data.nbytes >= _LARGE and data.is_contiguous():
-            return _Array(data.numpy())
-    if depth == 0:
-        return data
-    if type(data) in (tuple, list, dict) and len(data) <= _FEW:
-        parts = list(data.values() if isinstance(data, dict) else data)
-        sent = [as_sent(part, depth - 1) for part in parts]
-        if all(one is other for one, other in zip(sent, parts, strict=True)):
-            return data
-        return type(data)(zip(data, sent, strict=True) if isinstance(data, dict) else sent)
-    if _is_plain(data) and (own := as_sent(vars(data), depth - 1)) is not vars(data):
-        data = copy.copy(data)
-        vars(data).update(own)
-    return data
+    known = {} if known is None else known
+    if id(data) in known or depth == 0:
+        return known.get(id(data), data)
+    inner = partial(as_sent, known=known, depth=depth - 1)
+    made: Any
+    if type(data) is torch.Tensor:
+        with suppress(TypeError, RuntimeError):  # of another dtype, layout or device than NumPy's
+            if data.nbytes >= _LARGE and data.is_contiguous():
+                known[id(data)] = _StandIn(_tensor_of, data.numpy())
+    elif type(data) is dict and len(data) <= _FEW:
+        made = known[id(data)] = {}
+        made.update({name: inner(part) for name, part in data.items()})
+    elif type(data) is list and len(data) <= _FEW:
+        made = known[id(data)] = []
+        made.extend(map(inner, data))
+    elif type(data) is tuple and len(data) <= _FEW:
+        return tuple(map(inner, data))
+    elif _is_plain(data):
+        made = known[id(data)] = _StandIn(_blank, type(data))
+        made.state = inner(vars(data)) or None
+    return known.get(id(data), data)
 
 
 def _is_plain(data: Any) -> bool:
-    """Say whether something is a data set that has no say in how it is sent."""
-    kind, ways = type(data), ("__getstate__", "__reduce__", "__reduce_ex__")
+    """Say whether something is a data set that is all in its attributes, and has no say in how it
+    is sent."""
+    kind, ways = type(data), ("__getstate__", "__reduce__", "__reduce_ex__", "__new__")
     as_any = all(getattr(kind, way) is getattr(object, way) for way in ways)
-    return as_any and hasattr(kind, "__getitem__") and hasattr(data, "__dict__")
+    has_slots = any(vars(base).get("__slots__") for base in kind.__mro__)
+    return as_any and not has_slots and hasattr(kind, "__getitem__") and hasattr(data, "__dict__")

@@ -103,16 +103,17 @@ def find_ignored(outputs: Any, some: Any, targets: Any, loss: Any) -> int | None
 
 
 def are_images_in_bytes(batch: Batch, loss: Any) -> bool:
-    """Say whether targets are images like the inputs, which the loss takes as they are: it prefers
-    outputs up to 255. Masks of 0 and 1 are none."""
+    """Say whether targets are images like the inputs, which the loss takes as they are: it is 0
+    of outputs that are the same numbers, up to 255. Masks of 0 and 1 are none."""
     targets = batch.targets
     if not (isinstance(targets, torch.Tensor) and targets.dtype == torch.uint8):
         return False
     shapes = [part.shape for part in tensors_of(batch.inputs) if part.dtype == torch.uint8]
     if targets.shape not in shapes or targets.max() <= 1:
         return False
+    some = (torch.arange(targets.numel()) * 7 % 250 + 3).reshape(targets.shape).to(targets)
     with suppress(Exception):  # it takes other outputs
-        return bool(loss(targets.float(), targets) < loss(targets / 255, targets))
+        return bool(loss(some.float(), some) == 0 < loss(some / 255, some))
     return False
 
 

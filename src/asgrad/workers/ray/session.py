@@ -80,9 +80,10 @@ def put_problems(ray: Any, whole: Problem) -> list[Any]:
     try:
         for worker in range(whole.n_workers):
             part = whole.part_of(worker)
-            if part is whole:
-                shared = shared or ray.put(whole)
-            found.append(shared if part is whole else ray.put(part))
+            is_shared = part is whole or part.serves_all
+            if is_shared:
+                shared = shared or ray.put(part)
+            found.append(shared if is_shared else ray.put(part))
     except Exception as error:  # pickle's own, or what __getstate__ raises
         raise AsgradError(
             "Ray: the problem cannot be sent to workers in other processes: "
