@@ -36,23 +36,23 @@ class FirstChoice(NamedTuple):
         """Return `count` different numbers of 0, ..., size − 1, int64."""
         if replace or (size > _LARGE and count > size // _SHARE):
             return np.random.default_rng(self.seed).choice(size, count, replace=replace)
-        found = np.empty(count, np.int64)
-        taken = np.empty(1 << int(1.2 * count).bit_length(), np.int64)
-        _chooser()(self.seed, size, found, taken, np.zeros(_N_STATE, np.uint64))
-        return found
+        room = np.zeros(count + _N_STATE + (1 << int(1.2 * count).bit_length()), np.int64)
+        _chooser()(self.seed, size, count, room)
+        return room[:count]
 
 
-_CHOOSE = types.void(
-    types.int64, types.int64, types.int64[::1], types.int64[::1], types.uint64[::1]
-)
+_CHOOSE = types.void(types.int64, types.int64, types.int64, types.int64[::1])
 
 
 @compiled(_CHOOSE)
-def _choose(seed, size, found, taken, state):
-    """Write different numbers below `size` into `found`.
+def _choose(seed, size, count, room):
+    """Write so many different numbers below `size` at the beginning of `room`, which is zeros.
 
-    `taken` becomes a hash table of them, −1 where there is none; its length is a power of 2.
+    Behind them stand the generator's state and a hash table of them, −1 where there is none; its
+    length is a power of 2.
     """
+    found, taken = room[:count], room[count + _N_STATE :]
+    state = room[count : count + _N_STATE].view(np.uint64)
     taken[:] = -1
     _begin(np.uint64(seed), state)
     first = size - found.size

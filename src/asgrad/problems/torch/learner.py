@@ -70,6 +70,7 @@ class Learner:
         self._views = {_address(self._host): [part.data for part in self._parameters]}
         """What the parameters are, by the address of their model."""
         self._lies_at = _address(self._host)
+        self._starts = [part.data_ptr() for part in self._parameters]
         self._mark = 0
         """Of the shared model, before the module was called."""
         self._one = torch.ones((), dtype=dtype, device=device)
@@ -120,7 +121,7 @@ class Learner:
             self._views[address] = self._pieces_of(torch.from_numpy(self._shared[address]))
         for part, view in zip(self._parameters, self._views[address], strict=True):
             part.data = view
-        self._lies_at = address
+        self._lies_at, self._starts = address, [part.data_ptr() for part in self._parameters]
 
     def learn(self, x: np.ndarray) -> torch.nn.Module:
         """Return the module with the parameters `x`, of shape (dim,), and buffers as at first."""
@@ -163,7 +164,7 @@ class Learner:
         """Refuse a module that has changed what others read, or no longer has the models that it is
         given: at the start it may have had nothing to clip."""
         shared = self._shared.get(self._lies_at)
-        stay = all(map(torch.Tensor.is_set_to, self._parameters, self._views[self._lies_at]))
+        stay = list(map(torch.Tensor.data_ptr, self._parameters)) == self._starts
         if not (stay and (shared is None or _mark_of(shared) == self._mark)):
             raise AsgradError(
                 "TorchProblem: the module must leave its parameters alone, got one that has "

@@ -233,6 +233,8 @@ class FlatModule:
         """Return targets as the loss takes them: real numbers in the dtype of the model."""
         if self.scales_targets and targets.dtype == torch.uint8:
             return targets.to(dtype) / 255
+        if type(targets) is torch.Tensor:
+            return self._own(_in_dtype(targets, dtype), targets)
         return each_tensor(lambda part: self._own(_in_dtype(part, dtype), part), targets)
 
     def outputs(
@@ -308,6 +310,8 @@ class FlatModule:
 
     def _arguments(self, inputs: Any, dtype: torch.dtype) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Return the inputs as the module's arguments, in order and by name."""
+        if type(inputs) is torch.Tensor:
+            return (self._as_input(inputs, dtype),), {}
         inputs = each_tensor(lambda part: self._as_input(part, dtype), inputs)
         if isinstance(inputs, Mapping):
             return (), dict(inputs)

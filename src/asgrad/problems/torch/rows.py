@@ -97,14 +97,15 @@ class Tray:
             if all(one.flags.c_contiguous for pair in arrays for one in pair):
                 self._pairs = arrays
 
-    def take(self, rows: np.ndarray) -> Batch:
-        """Return some rows, which stay until others are taken."""
+    def take(self, rows: np.ndarray, first: int = 0) -> Batch:
+        """Return some rows, counted from `first`, which stay until others are taken."""
         if self._pairs is None:
-            return self.source.take(rows)
+            return self.source.take(first + rows)
         for whole, part in self._pairs:
-            whole.take(rows, 0, part, "clip")  # "raise" would go by way of a copy
+            whole[first:].take(rows, 0, part, "clip")  # "raise" would go by way of a copy
         # New objects: a module may give them a gradient or other numbers, or know them again.
-        return Batch(*(each_tensor(torch.Tensor.detach, part) for part in self._batch))
+        (inputs, targets), anew = self._batch, torch.Tensor.detach
+        return Batch(each_tensor(anew, inputs), each_tensor(anew, targets))
 
 
 class Items:
@@ -391,7 +392,8 @@ class Rows:
         first, end = self._place(worker)
         if not 0 < batch < end - first:
             return self.shard(worker)
-        return (tray or self.source).take(first + rng.choice(end - first, batch, replace=False))
+        rows = rng.choice(end - first, batch, replace=False)
+        return tray.take(rows, first) if tray else self.source.take(first + rows)
 
     def dealt(self, i: int, most: int) -> list[np.ndarray]:
         """Return which evaluated rows of a shard go into which piece, of at most so many rows.

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from functools import cache
 
 import torch
+
+_CPU = torch.device("cpu")
 
 
 def own_settings(device: torch.device) -> AbstractContextManager[None]:
@@ -22,13 +23,9 @@ def own_settings(device: torch.device) -> AbstractContextManager[None]:
 
 def _casts(device: torch.device) -> bool:
     """Say whether operations compute in another dtype."""
-    return torch.is_autocast_enabled(_type_of(device))
-
-
-@cache
-def _type_of(device: torch.device) -> str:
-    """Return "cpu" or the like; PyTorch writes that anew every time, which takes microseconds."""
-    return device.type
+    # To name the device takes microseconds.
+    is_any = device != _CPU or torch._C._is_any_autocast_enabled()
+    return is_any and torch.is_autocast_enabled(device.type)
 
 
 @contextmanager
