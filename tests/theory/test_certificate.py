@@ -80,6 +80,11 @@ def test_no_bound_is_broken():
     assert sum("constants from docs" in source for source in found) == 7
 
 
+def test_a_bound_below_what_f_is_rounded_by_is_not_broken():
+    """This run is promised to end within 5e-17 of f*."""
+    assert min(least_slack(range(2027, 2028)).values()) >= 1
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("first", range(1000, 3000, 100))
 def test_no_bound_is_broken_in_a_long_search(first):

@@ -11,6 +11,8 @@ from asgrad.theorems import DRAWN, LAST
 from asgrad.trace import Trace
 from asgrad.trace.order import arrived, asked
 
+_ROUNDING = 64 * np.finfo(np.float64).eps
+
 
 class Mean(NamedTuple):
     """What was measured, the mean over the seeds, and its standard error; NaN for a single one."""
@@ -30,6 +32,12 @@ class Mean(NamedTuple):
         return cls(float(lanes.mean()), float(error))
 
 
+def above(loss: np.ndarray, f_star: float) -> np.ndarray:
+    """Return f − f*; 0 where that is what rounding makes of them, below which bounds may lie."""
+    found: np.ndarray = loss - f_star
+    return np.where(np.abs(found) <= _ROUNDING * abs(f_star), 0.0, found)
+
+
 class Models:
     """The models whose f theorems are about: where the gradients of some steps were taken, and x_T.
 
@@ -46,6 +54,6 @@ class Models:
 
     def excess(self, result: Result, counts: np.ndarray, f_star: float) -> dict[str, Mean]:
         """Return what theorems bound, by its name; `counts` are the factors of the steps."""
-        above = result.loss[np.searchsorted(result.steps, self.steps)] - f_star
-        drawn = np.average(above[:-1], axis=0, weights=counts)
-        return {DRAWN: Mean.of(drawn), LAST: Mean.of(above[-1])}
+        found = above(result.loss[np.searchsorted(result.steps, self.steps)], f_star)
+        drawn = np.average(found[:-1], axis=0, weights=counts)
+        return {DRAWN: Mean.of(drawn), LAST: Mean.of(found[-1])}

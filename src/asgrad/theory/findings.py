@@ -38,7 +38,7 @@ from asgrad.theory.consistency import (
     scheme_of,
     theorem_of,
 )
-from asgrad.theory.excess import Mean, Models
+from asgrad.theory.excess import Mean, Models, above
 from asgrad.theory.gradients import Gradients
 from asgrad.theory.variation import Periods, Variation
 from asgrad.theory.visited import Stages, Visited, visit
@@ -264,7 +264,7 @@ class Findings:
             return {}
         with suppress(AsgradError):
             if self.constants.needed("strong_convexity") > 0:
-                excess = Mean.of(last - self.constants.needed("f_star"))
+                excess = Mean.of(above(last, self.constants.needed("f_star")))
                 symbols = symbols_of(self.constants, self.trace.n_steps, self.trace)
                 known = symbols.and_also({"B": b, "ω": overlap(self.trace)})
                 self.rates.append(OF_STRONGLY_CONVEX.bound(known, self.stepsize))
