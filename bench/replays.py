@@ -12,6 +12,7 @@ from asgrad.numerics import prepare
 
 DIM, N_WORKERS, N_GRADIENTS, N_LANES = 1729, 1000, 12_000, 10
 LARGE, LARGE_JOBS = 100_000, (40, 240)
+MEASURED = ("pure", "pure+sign:feedback=true", "pure+heavy-ball", "ringleader", "ace")
 RECIPES = {"FedBuff": ("fedbuff", 1.3), "ACE": ("ace", 2.0), "Ringleader": ("ringleader", 2.0)}
 
 
@@ -101,14 +102,15 @@ def views() -> Iterator[dict[str, object]]:
         "softmax, d = 640, batches of 32": ag.problems.Softmax("digits", n_workers=8, batch=32),
         "quadratic, d = 1729": ag.problems.Tridiagonal(1729, n_workers=8, noise=0.01),
     }.items():
-        for recipe in ("pure", "pure+sign:feedback=true"):
-            trace = ag.simulate(recipe, "linear", n_workers=8, steps=N_GRADIENTS)
+        for recipe in MEASURED:
+            n_steps = N_GRADIENTS // (4 if recipe == "ringleader" else 1)
+            trace = ag.simulate(recipe, "linear", n_workers=8, steps=n_steps)
             ready = prepare(trace, problem, 0)
 
             def seconds(measures: bool, trace=trace, problem=problem, ready=ready) -> float:
                 start = time.thread_time()
                 ag.replay(trace, problem, 0.01, threads=1, prepared=ready, views=measures)
-                return (time.thread_time() - start) / N_GRADIENTS
+                return (time.thread_time() - start) / trace.n_steps
 
             pairs = np.array([(seconds(False), seconds(True)) for _ in range(30)])
             without, measured = np.median(pairs, axis=0)

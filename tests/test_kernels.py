@@ -19,13 +19,13 @@ from asgrad.kernels import Bound, BoundType, compiled, inlined, is_compiled, mak
 from asgrad.vectors import (
     add_scaled,
     copy_columns,
-    descend_measured,
     exp_nonpositive,
     flattened,
     is_finite,
     multiply,
     prefetch,
     prefetch_once,
+    repeat,
     space_of_squares,
     squares,
     squares_apart,
@@ -96,27 +96,11 @@ def test_squares_are_those_of_each_lane(dtype, n_lanes):
     assert sums[0] == 2470
 
 
-@pytest.mark.parametrize("dtype", [np.float64, np.float32])
-@pytest.mark.parametrize("n_lanes", [1, 2, 4, 8])
-def test_what_is_measured_in_passing_is_what_is_measured_apart(dtype, n_lanes):
-    """To the bit, also where the new model takes the place of the view, or of the old one."""
-    gammas = np.random.default_rng(0).normal(size=n_lanes).astype(dtype)
-    run, sums, alone = np.tile(gammas, 8), space_of_squares(n_lanes), space_of_squares(n_lanes)
-    for dim in (1, 7, 8, 24, 41):
-        rng = np.random.default_rng(dim)
-        x, d, view = (rng.normal(size=(dim, n_lanes)).astype(dtype) for _ in range(3))
-        apart, wanted = np.zeros(n_lanes), x - gammas * d
-        squares_apart(x, view, alone)
-        expected = alone[:n_lanes].copy()
-        descend_measured(x, run, d, view, view, apart, sums)
-        np.testing.assert_array_equal(view, wanted, strict=True)
-        np.testing.assert_array_equal(apart, expected)
-        squares(d, alone)
-        np.testing.assert_array_equal(sums[:n_lanes], alone[:n_lanes])
-        view = x.copy()
-        descend_measured(x, run, d, view, x, apart, sums)
-        np.testing.assert_array_equal(x, wanted, strict=True)
-        np.testing.assert_array_equal(sums[:n_lanes], alone[:n_lanes])
+@pytest.mark.parametrize("size", [3, 6, 21, 48])
+def test_a_few_numbers_are_repeated_up_to_the_end_and_not_beyond(size):
+    out = np.zeros(size + 1)
+    repeat(out[:size], np.array([1.0, 2.0, 3.0]))
+    assert out.tolist() == [1.0, 2.0, 3.0] * (size // 3) + [0.0]
 
 
 def test_copy_columns_writes_its_columns_and_no_other():

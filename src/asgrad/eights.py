@@ -181,6 +181,16 @@ def widened(typing, eight):
 
 
 @intrinsic
+def rounded(typing, eight, like):
+    """Return float64 numbers in the precision of `like`, which are as many."""
+
+    def emit(context, builder, signature, args):
+        return args[0] if args[0].type == args[1].type else builder.fptrunc(args[0], args[1].type)
+
+    return like(eight, like), emit
+
+
+@intrinsic
 def nothing(typing, array):
     """Return eight zeros, of the type of an array."""
 
@@ -192,9 +202,9 @@ def nothing(typing, array):
 
 @intrinsic
 def load(typing, array, index, like=None):
-    """Return array[index], ..., array[index + 7] of a flat array; the first, if `like` is a number.
+    """Return array[index], ..., array[index + 7]; the first, if `like` is a number.
 
-    0 <= index is not checked.
+    Of an array without gaps, as if it were flat; 0 <= index is not checked.
     """
     is_one = like is not None and not isinstance(like, _Eight)
     kind = array.dtype if is_one else _Eight(array.dtype)

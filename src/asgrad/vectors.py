@@ -212,6 +212,19 @@ def set_zero(out):
         flat[i] = 0
 
 
+@called
+def repeat(out, few):
+    """Fill `out`, which is no shorter, with the same few numbers over and over."""
+    for i in range(few.size):
+        out[i] = few[i]
+    done = few.size
+    while done < out.size:  # twice as many each time, in one run
+        rest = out[done : 2 * done]
+        for i in range(rest.size):
+            rest[i] = out[i]
+        done *= 2
+
+
 def space_of_squares(n_lanes: int) -> np.ndarray:
     """Return the working space of `squares`: so many sums, none of which waits for another."""
     return np.zeros(EIGHT if n_lanes in (1, 2, 4, EIGHT) else 2 * EIGHT * n_lanes)
@@ -281,51 +294,6 @@ def _add_rest(x, y, done, n_lanes, sums):
             total += sums[i]
             i += n_lanes
         sums[lane] = total
-
-
-@called
-def descend_measured(x, stepsizes, d, view, x_new, apart, sums):
-    """x_new = x − γ d; apart[lane] = ‖x − view‖², and sums[lane] = ‖d‖², of every lane.
-
-    With the bits of `squares_apart`, `squares` and the step, but in one pass: most of their time
-    goes into reading. For `EIGHT` sums; `stepsizes` are those of the lanes over and over. `x_new`
-    may lie where x or the view does.
-    """
-    n_lanes, x, d = x.shape[1], flattened(x), flattened(d)
-    view, x_new, gammas = flattened(view), flattened(x_new), load(stepsizes, 0)
-    one = two = first = second = nothing(sums)
-    done = 0
-    while done + EIGHT <= x.size:
-        # Two sums each, by turns; the last is the first's where their number is odd.
-        one, two = two, _plus_square(one, x, view, done)
-        first, second = second, _plus_square(first, d, None, done)
-        store(x_new, done, minus(load(x, done), times(gammas, load(d, done))))
-        done += EIGHT
-    store(sums, 0, plus(one, two))
-    _add_rest(x, view, done, n_lanes, sums)
-    for lane in range(n_lanes):
-        apart[lane] = sums[lane]
-    store(sums, 0, plus(first, second))
-    _add_rest(d, None, done, n_lanes, sums)
-    for i in range(done, x.size):
-        x_new[i] = x[i] - stepsizes[i - done] * d[i]
-
-
-@called
-def descend_apart(x, stepsizes, d, x_new, other, sums):
-    """x_new = x − γ d, and sums[lane] = ‖other − x_new‖² of every lane, in one pass likewise."""
-    n_lanes, x, d = x.shape[1], flattened(x), flattened(d)
-    other, x_new, gammas = flattened(other), flattened(x_new), load(stepsizes, 0)
-    one = two = nothing(sums)
-    done = 0
-    while done + EIGHT <= x.size:
-        store(x_new, done, minus(load(x, done), times(gammas, load(d, done))))
-        one, two = two, _plus_square(one, other, x_new, done)
-        done += EIGHT
-    for i in range(done, x.size):
-        x_new[i] = x[i] - stepsizes[i - done] * d[i]
-    store(sums, 0, plus(one, two))
-    _add_rest(other, x_new, done, n_lanes, sums)
 
 
 @inlined

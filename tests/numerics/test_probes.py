@@ -42,6 +42,56 @@ def test_views_are_as_far_as_the_models_that_jobs_read(recipe):
     assert (views.largest > 0).any() == (recipe != "rennala:batch=3")  # whose delays are all 0
 
 
+class Halved(ag.optimizers.Optimizer):
+    """A user's own, of which asgrad knows only how far it goes: x − γ d/2."""
+
+    reach = 0.5
+
+    @staticmethod
+    def kernel(parameters, stepsizes, step, delay, direction, memory, x, x_new):
+        for i in range(x.shape[0]):
+            for lane in range(x.shape[1]):
+                x_new[i, lane] = x[i, lane] - 0.5 * stepsizes[lane] * direction[i, lane]
+
+    def parameters(self):
+        return np.zeros(1)
+
+
+@pytest.mark.parametrize("dtype", ["float64", "float32"])
+@pytest.mark.parametrize(
+    "recipe",
+    [
+        *("pure", "ace", "pure+adam", "pure+heavy-ball", "buffered:size=5+nesterov"),
+        *("ace+nesterov+cosine:50", "pure+private-momentum", "ringleader+sign+mishchenko"),
+        "sync+faults:n=1,substitute=true",
+    ],
+)
+def test_any_number_of_lanes_is_measured_as_one_is_and_goes_to_the_same_bits(recipe, dtype):
+    """Of models shorter than an eight, with a rest, and longer than is gone through at once."""
+    trace = trace_of(recipe, 20)
+    for dim, n_lanes in ((3, 2), (7, 3), (1031, 8), (530, 12)):
+        problem = ag.problems.Quadratic(np.linspace(0.1, 1.0, dim), n_workers=4, noise=0.1)
+        stepsizes, options = np.geomspace(0.01, 0.1, n_lanes), {"dtype": dtype, "threads": 1}
+        together = ag.replay(trace, problem, stepsizes, views=True, **options)
+        unseen = ag.replay(trace, problem, stepsizes, **options)
+        assert np.array_equal(together.models, unseen.models)
+        for lane in (0, n_lanes - 1):
+            alone = ag.replay(trace, problem, stepsizes[lane], views=True, **options)
+            for name, found in vars(together.views).items():
+                expected = getattr(alone.views, name)[:, 0]
+                np.testing.assert_allclose(found[:, lane], expected, rtol=1e-12, err_msg=name)
+
+
+def test_the_path_is_followed_beside_an_optimizer_of_ones_own():
+    """Half a step of γ is a step of γ/2, and x̃ the model itself."""
+    trace = trace_of("buffered:size=3")
+    own = ag.replay(trace, PROBLEM, 0.2, recipe=Halved(), views=True).views
+    plain = ag.replay(trace, PROBLEM, 0.1, views=True).views
+    np.testing.assert_allclose(2 * own.largest, plain.largest, rtol=1e-12, atol=1e-13)
+    np.testing.assert_allclose(own.direction, plain.direction, rtol=1e-12)
+    assert own.model.max() < 1e-13 < own.largest.max()
+
+
 def test_views_of_many_lanes_are_those_of_each_alone_and_end_where_it_diverges():
     """In float32 too, whose squares are added up in float64; 40 lanes make two blocks."""
     trace, stepsizes = trace_of("pure"), np.append(np.geomspace(0.01, 0.5, 39), 90.0)

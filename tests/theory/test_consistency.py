@@ -32,12 +32,12 @@ def test_b_of_compressed_gradients_is_that_of_a_plain_loop(feedback):
     for worker, read in zip(*theory.arrived(trace), strict=True):
         view = models[read]
         apart.append(np.linalg.norm(followed - view) / stepsize)
+        behind.append(np.linalg.norm(followed - models[-1]) / stepsize)
         g = PROBLEM.full_gradient(view)
         sent = top_two(g + memory[worker])
         memory[worker] = (g + memory[worker] - sent) * feedback
         followed = followed - stepsize * g
         models.append(models[-1] - stepsize * sent)
-        behind.append(np.linalg.norm(followed - models[-1]) / stepsize)
     assert found.measured == pytest.approx(max(apart), rel=1e-9)
     assert found.model == pytest.approx(max(behind), rel=1e-9)
     assert (found.bound < np.inf) == feedback
@@ -326,6 +326,7 @@ def test_the_path_is_followed_through_tables_rules_and_schedules(method, parts, 
         here = np.flatnonzero((rows.first_step <= step) & (step < rows.end_step))
         looked_at = [job for job in rows.job[here] if step in (first[job], last[job])]
         apart += [np.linalg.norm(followed - x[read[job]]) for job in looked_at]
+        behind.append(np.linalg.norm(followed - x[step]))
         factor = 1.0
         if recipe.schedule:
             factor = type(recipe.schedule).kernel(recipe.schedule.parameters(), step, 0.0, 0)
@@ -334,7 +335,6 @@ def test_the_path_is_followed_through_tables_rules_and_schedules(method, parts, 
             if "mishchenko" in changes:
                 g *= 3 / max(3, first[job] - read[job] + 1)
             followed = followed - gamma * factor * reach * weight * g
-        behind.append(np.linalg.norm(followed - x[step + 1]))
     found = theory.consistency(trace, PROBLEM, gamma)
     assert found.measured == pytest.approx(max(apart) / (gamma * reach), rel=1e-9)
     assert found.model == pytest.approx(max(behind) / (gamma * reach), rel=1e-9)

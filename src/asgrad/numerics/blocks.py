@@ -9,12 +9,14 @@ import numpy as np
 
 from asgrad.eights import EIGHT
 from asgrad.encoders.base import n_remembered, strays_of
-from asgrad.numerics.probes import N_MEASURED
+from asgrad.numerics.passes import space_of_sums
+from asgrad.numerics.probes import MODEL, N_MEASURED, NOISE
+from asgrad.optimizers.sgd import has_momentum
 from asgrad.problems.base import Problem
 from asgrad.recipes import Parts
 from asgrad.registry import label
 from asgrad.stepsizes import Constant
-from asgrad.vectors import aligned, space_of_squares
+from asgrad.vectors import aligned
 from asgrad.work.base import n_local_blocks
 
 FOLLOWED_TABLE = 2
@@ -38,7 +40,7 @@ class Blocks(NamedTuple):
     runs: np.ndarray
     """The stepsizes over and over, float of shape (a multiple of n_lanes,)."""
     paces: np.ndarray
-    """Working space: the first eight of them, times how far momentum takes a gradient."""
+    """For x̃: the factors of the stepsize rule, over and over for a period of `distance_sums`."""
     scales: np.ndarray
     """Working space, one number a lane."""
     shares: np.ndarray
@@ -66,14 +68,14 @@ class Blocks(NamedTuple):
     optimizer_memory: np.ndarray
     """(n_blocks, dim, n_lanes)."""
     followed: np.ndarray
-    """Where views are measured and gradients encoded: x̃_s, which moves by gradients as they were
-    computed, and the sum of the step's, (2, dim, n_lanes), then the sum of a table of such
-    gradients and its entries, where there is one; else no block."""
+    """Where views are measured against x̃_s, and that does not follow from the momentum: x̃_s,
+    (1, dim, n_lanes). It moves by gradients as they were computed: where they are encoded the sum
+    of the step's comes next, then that of a table of them and its entries, if there is one."""
     distances: np.ndarray
     """What `replay` measures of views, squares as `Views` has them, float64 of shape
     (N_MEASURED, n_steps, n_lanes); no step where nobody asks."""
     distance_sums: np.ndarray
-    """Working space for them, float64 of shape (a multiple of n_lanes,)."""
+    """Working space for them, see `space_of_sums`."""
     table_weights: np.ndarray
     """float64 of shape (n_entries,)."""
     snapshots: np.ndarray
@@ -93,22 +95,22 @@ def new_blocks(
     *,
     local: bool = False,
     n_measured: int = 0,
-    follows: bool = False,
 ) -> Blocks:
     """Allocate the numbers of some lanes; the models are left to be filled in.
 
     `local`: there are jobs of several gradients. `n_measured`: steps whose views are measured.
-    `follows`: x̃ is followed beside the model, for these.
     """
     dim, lanes = problem.dim, stepsizes.size
     n_floats, n_picks = problem.workspace(lanes)
     n_corrected, n_optimized = _remembered(problem, parts)
     n_encoded, n_local = n_remembered(parts.encoder), _n_local(parts, local)
+    sums, distances = space_of_sums(lanes), np.zeros((N_MEASURED, n_measured, lanes))
+    distances[: n_kinds_measured(parts)] = 0.0  # a new page that is read first is made twice
     return Blocks(
         gammas=stepsizes.astype(dtype),
         stepsizes=stepsizes.astype(dtype),
         runs=_repeated(stepsizes.astype(dtype)),
-        paces=np.zeros(EIGHT, dtype),
+        paces=np.ones(sums.shape[1], dtype),
         scales=np.zeros(lanes, dtype),
         shares=np.zeros(3, dtype),
         models=aligned((n_slots, dim, lanes), dtype),
@@ -123,9 +125,9 @@ def new_blocks(
         local=aligned((n_local or 2, dim if n_local else 1, lanes), dtype),
         correction_memory=aligned((n_corrected, dim, lanes), dtype),
         optimizer_memory=aligned((n_optimized, dim, lanes), dtype),
-        followed=aligned((follows * _n_followed(n_entries), dim, lanes), dtype),
-        distances=np.zeros((N_MEASURED, n_measured, lanes)),
-        distance_sums=space_of_squares(lanes),
+        followed=aligned((_n_followed(parts, n_entries) if n_measured else 0, dim, lanes), dtype),
+        distances=distances,
+        distance_sums=sums,
         table_weights=np.zeros(n_entries),
         snapshots=np.empty((dim, 0), dtype),
         scratch=np.empty(n_floats, dtype),
@@ -143,12 +145,12 @@ def bytes_of_blocks(
     n_entries: int,
     *,
     local: bool = False,
-    follows: bool = False,
+    views: bool = False,
 ) -> int:
     """Return how many bytes `new_blocks` takes, and evaluations beside it, nearly."""
     n_blocks = n_slots + 2 + n_entries + (n_entries > 0)  # gradient, direction; the table's sum
-    n_blocks += sum(_remembered(problem, parts)) + gathers(parts) + follows * _n_followed(n_entries)
-    n_blocks += _n_local(parts, local)
+    n_blocks += sum(_remembered(problem, parts)) + gathers(parts)
+    n_blocks += _n_local(parts, local) + views * _n_followed(parts, n_entries)
     n_blocks += problem.n_workers * n_remembered(parts.encoder)
     columns = columns_of(problem.dim, n_lanes)
     n_floats, n_picks = problem.workspace(columns)
@@ -181,13 +183,22 @@ def is_followed(parts: Parts) -> bool:
     return parts.correction is None and isfinite(parts.reach) and not parts.is_direct
 
 
+def n_kinds_measured(parts: Parts) -> int:
+    """Return how many of `Blocks.distances` may be more than 0; they stand first."""
+    return MODEL if not is_followed(parts) else N_MEASURED if strays_of(parts.encoder) else NOISE
+
+
 def _n_local(parts: Parts, several: bool) -> int:
     """Return how many blocks a worker needs for a model of its own."""
     return n_local_blocks(parts.work, several or strays_of(parts.encoder) > 0)
 
 
-def _n_followed(n_entries: int) -> int:
+def _n_followed(parts: Parts, n_entries: int) -> int:
     """Return how many blocks it takes to follow x̃."""
+    if not is_followed(parts):
+        return 0
+    if parts.encoder is None:
+        return int(parts.schedule is not None or not has_momentum(parts.optimizer))
     return FOLLOWED_TABLE + n_entries + (n_entries > 0)
 
 
@@ -206,7 +217,7 @@ def columns_of(dim: int, lanes: int) -> int:
 
 def _repeated(stepsizes: np.ndarray) -> np.ndarray:
     """Return the stepsizes over and over: a long run, but one that stays in the fastest cache."""
-    return np.tile(stepsizes, max(1, _RUN // max(1, stepsizes.size)))
+    return np.tile(stepsizes, max(EIGHT, _RUN // max(1, stepsizes.size)))
 
 
 def keep_lanes(blocks: Blocks, lanes: np.ndarray) -> Blocks:
@@ -218,5 +229,6 @@ def keep_lanes(blocks: Blocks, lanes: np.ndarray) -> Blocks:
         if name not in _WITHOUT_LANES
     }
     kept["runs"] = _repeated(kept["stepsizes"])
-    kept["distance_sums"] = space_of_squares(n_lanes)
+    kept["distance_sums"] = space_of_sums(n_lanes)
+    kept["paces"] = np.ones(kept["distance_sums"].shape[1], blocks.paces.dtype)
     return blocks._replace(**kept)

@@ -70,8 +70,6 @@ class Task:
     packed: Packed
     n_lanes: int = 1
     views: bool = False
-    follows: bool = False
-    """Whether x̃ is followed beside the model, see `Blocks.followed`."""
     probe: Probe | None = None
     one_by_one: threading.Lock = field(default_factory=threading.Lock)
     progress: Callable[[float], None] | None = None
@@ -107,7 +105,7 @@ class Task:
 
     def walk(self) -> tuple[Callable, Calls]:
         """Return the walk and what it calls."""
-        calls = calls_of(self.problem.kernels().gradient, self.parts)
+        calls = calls_of(self.problem.kernels().gradient, self.parts, views=self.views)
         if isinstance(self.problem, CompiledProblem):
             return compiled_walk(self.dtype), bound(calls, self.dtype)
         return walk, unbound(calls, self.dtype)
@@ -116,7 +114,7 @@ class Task:
         """Refuse what memory cannot hold: working spaces of so many lanes each, and the result."""
         working = bytes_of_blocks(
             self.problem, self.parts, n_lanes, self.dtype, self.n_slots, self.n_entries,
-            local=self.local, follows=self.follows,
+            local=self.local, views=self.views,
         )  # fmt: skip
         models = 2 * np.dtype(self.dtype).itemsize * self.problem.dim  # joined in the end
         result = self.n_lanes * (models + 2 * 4 * 8 * self.plan.evaluated.size)
@@ -133,7 +131,7 @@ class Task:
         """Return the working space of some lanes, at x_0."""
         blocks = new_blocks(
             self.problem, self.parts, stepsizes, self.dtype, self.n_slots, self.n_entries,
-            local=self.local, n_measured=self.n_measured, follows=self.follows,
+            local=self.local, n_measured=self.n_measured,
         )  # fmt: skip
         blocks.models[self.plan.slot[0]] = self.x0[:, None]
         blocks.followed[:1] = self.x0[:, None]

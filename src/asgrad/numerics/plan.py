@@ -11,7 +11,9 @@ from asgrad.errors import TraceError
 from asgrad.kernels import compiled
 from asgrad.trace import Fate, Trace
 
-USED, SEEN, AGED = 1, 2, 3
+USED, SEEN = 1, 2
+_STEP_BITS = 32
+_NOTHING = np.zeros(0, np.int64)
 
 
 class Plan(NamedTuple):
@@ -28,8 +30,7 @@ class Plan(NamedTuple):
     """float64."""
     computes: np.ndarray
     """int64: 0 if the entry has the job's gradient already, USED if it is computed here, SEEN if it
-    is only for what its worker's encoder remembers: it was delivered, and no step uses it; AGED if
-    the table has it, and the step is the last to use it: only its view is measured again."""
+    is only for what its worker's encoder remembers: it was delivered, and no step uses it."""
     keeps: np.ndarray
     """int64: 1 if the entry's gradients stay when this row's are added, 0 if they leave."""
     worker: np.ndarray
@@ -50,6 +51,13 @@ class Plan(NamedTuple):
     """float64 of shape (n_steps,): when step s is taken."""
     n_used: np.ndarray
     """int64 of shape (n_steps,): how many gradients the steps before s have used."""
+    first_view: np.ndarray = _NOTHING
+    """int64 of shape (n_steps + 1,), where views are measured: like `first_row`, of the models at
+    which the gradients of a step were taken, each of which stands once."""
+    viewed: np.ndarray = _NOTHING
+    """int64: the step of each of these models."""
+    n_viewed: np.ndarray = _NOTHING
+    """int64, with one more: how many gradients were taken at those that stand before it."""
 
 
 @compiled(types.int64(types.int64[::1], types.int64[::1], types.int64[::1]))
@@ -83,18 +91,16 @@ def _assign_slots(last_use, slot, chain):
 
 def no_plan(evaluated: np.ndarray) -> Plan:
     """Return a plan that says only what is to be evaluated."""
-    nothing = np.zeros(0, np.int64)
-    columns = dict.fromkeys(Plan._fields, nothing) | {"weight": np.zeros(0), "moment": np.zeros(0)}
+    columns = dict.fromkeys(Plan._fields, _NOTHING) | {"weight": np.zeros(0), "moment": np.zeros(0)}
     return Plan(**columns | {"evaluated": evaluated})
 
 
 def plan_replay(
-    trace: Trace, evaluated: np.ndarray, *, remembers: bool = False, views: bool = False
+    trace: Trace, evaluated: np.ndarray, *, remembers: bool = False
 ) -> tuple[Plan, int, int]:
     """Return the plan of a replay, the number of model versions it keeps, and of table entries.
 
-    With `remembers` there are also rows of what was delivered and no step uses, with `views` those
-    at which a table's gradients are used for the last time.
+    With `remembers` there are also rows of what was delivered and no step uses.
     """
     rows, jobs, n_steps = trace.contributions, trace.jobs, trace.n_steps
     computes = rows.first_step == trace.first_steps[rows.job]
@@ -117,16 +123,10 @@ def plan_replay(
         columns = _with_table(columns, rows.end_step, n_steps)
     if remembers:
         columns = _with_unused(columns, trace)
-    if views:
-        columns = _with_aged(columns, trace)
     first = columns.pop("first")
 
-    last_use = np.arange(n_steps + 1)
     used = columns["computes"] != 0
-    # Rows are sorted by step, and of equal indices the last assignment stays: the latest use.
-    last_use[columns["read_step"][used]] = first[used]
-    slot = np.empty(n_steps + 1, np.int64)
-    n_slots = int(_assign_slots(last_use, slot, np.full(3 * (n_steps + 1), -1)))
+    slot, n_slots = _slots(n_steps, first[used], columns["read_step"][used])
     first_row = np.searchsorted(first, np.arange(n_steps + 1))
     gradients = np.append(0, np.cumsum(np.where(columns["computes"] == USED, columns["work"], 0)))
     plan = Plan(
@@ -138,6 +138,38 @@ def plan_replay(
         **columns,
     )
     return plan, n_slots, n_entries
+
+
+def _slots(n_steps: int, step: np.ndarray, read: np.ndarray) -> tuple[np.ndarray, int]:
+    """Return where each version is kept and in how many places, if steps need those `read`."""
+    last_use, slot = np.arange(n_steps + 1), np.empty(n_steps + 1, np.int64)
+    np.maximum.at(last_use, read, step)
+    return slot, int(_assign_slots(last_use, slot, np.full(3 * (n_steps + 1), -1)))
+
+
+def with_views(plan: Plan, n_slots: int, trace: Trace, again: bool) -> tuple[Plan, int]:
+    """Return a plan that says which views each step measures, and how many versions it keeps.
+
+    They are those of the gradients that it is the first to use; with `again` also the last, where
+    a table has kept them: by then the model has gone on.
+    """
+    n_steps, used = trace.n_steps, plan.computes == USED
+    first = np.repeat(np.arange(n_steps), np.diff(plan.first_row))
+    step, read = first[used], plan.read_step[used]
+    if again:
+        old, seen = trace.last_steps > trace.first_steps, plan.computes == SEEN
+        step = np.append(step, trace.last_steps[old])
+        read = np.append(read, trace.jobs.read_step[old])
+        slot, n_slots = _slots(
+            n_steps, np.append(step, first[seen]), np.append(read, plan.read_step[seen])
+        )
+        plan = plan._replace(slot=slot)
+    pairs = np.sort(step << _STEP_BITS | read, kind="stable")  # which is fast on what is in order
+    begins = np.flatnonzero(np.diff(pairs, prepend=-1, append=-1))
+    pairs = pairs[begins[:-1]]
+    first_view = np.append(0, np.cumsum(np.bincount(pairs >> _STEP_BITS, minlength=n_steps)))
+    viewed = pairs & ((1 << _STEP_BITS) - 1)
+    return plan._replace(first_view=first_view, viewed=viewed, n_viewed=begins), n_slots
 
 
 def _with_table(
@@ -165,18 +197,6 @@ def _with_table(
     gone["keeps"][:] = 1  # a weight of 0 may be followed by another: only a new start empties
     columns = {name: np.append(column, gone[name]) for name, column in columns.items()}
     order = np.lexsort((columns["entry"], columns["first"]))
-    return {name: column[order] for name, column in columns.items()}
-
-
-def _with_aged(columns: dict[str, np.ndarray], trace: Trace) -> dict[str, np.ndarray]:
-    """Add rows for gradients that a table has kept, behind all others of the last step that uses
-    them: by then the model has gone on from their views."""
-    old = np.flatnonzero(trace.last_steps > trace.first_steps)
-    extra = {name: np.zeros(old.size, column.dtype) for name, column in columns.items()}
-    extra["first"], extra["read_step"] = trace.last_steps[old], trace.jobs.read_step[old]
-    extra["entry"][:], extra["computes"][:] = -1, AGED
-    columns = {name: np.append(column, extra[name]) for name, column in columns.items()}
-    order = np.argsort(columns["first"], kind="stable")
     return {name: column[order] for name, column in columns.items()}
 
 

@@ -18,7 +18,14 @@ from asgrad.errors import (
     n_axes,
     shown,
 )
-from asgrad.numerics.plan import Plan, count_gradients, model_times, no_plan, plan_replay
+from asgrad.numerics.plan import (
+    Plan,
+    count_gradients,
+    model_times,
+    no_plan,
+    plan_replay,
+    with_views,
+)
 from asgrad.problems.base import Packed, Problem, check_problem
 from asgrad.trace import Trace
 from asgrad.trace.consistency import check
@@ -53,20 +60,22 @@ class Prepared:
     gradients: np.ndarray
 
     @cached_property
-    def _plans(self) -> dict[tuple[bool, bool], tuple[Plan, int, int]]:
+    def _plans(self) -> dict[tuple[bool, bool, bool], tuple[Plan, int, int]]:
         """What `planned` has made."""
-        return {(False, False): (self.plan, self.n_slots, self.n_entries)}
+        return {(False, False, False): (self.plan, self.n_slots, self.n_entries)}
 
-    def planned(self, remembers: bool, views: bool) -> tuple[Plan, int, int]:
+    def planned(self, remembers: bool, views: bool, again: bool) -> tuple[Plan, int, int]:
         """Return plan, versions and entries, made when they are first asked for.
 
-        `remembers` says that an encoder does, `views` that workers' views are measured.
+        `remembers` says that an encoder does, `views` that workers' views are measured; `again`,
+        once more when a table's gradients are used for the last time.
         """
-        wanted = remembers, views and self.n_entries > 0  # without a table one look is enough
-        if wanted not in self._plans:
-            self._plans[wanted] = plan_replay(
-                self.trace, self.plan.evaluated, remembers=remembers, views=views
-            )
+        wanted = remembers, views, views and again and self.n_entries > 0
+        if wanted not in self._plans and views:
+            plan, n_slots, n_entries = self.planned(remembers, False, False)
+            self._plans[wanted] = *with_views(plan, n_slots, self.trace, wanted[2]), n_entries
+        elif wanted not in self._plans:
+            self._plans[wanted] = plan_replay(self.trace, self.plan.evaluated, remembers=remembers)
         return self._plans[wanted]
 
 

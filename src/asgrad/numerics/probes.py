@@ -6,6 +6,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 import numpy as np
+from numba import types
+
+from asgrad.kernels import compiled
 
 LARGEST, MEAN, LENGTH, MODEL, NOISE, N_MEASURED = range(6)
 """What the walk measures of a step, squares all: see `Views`, in this order."""
@@ -44,9 +47,9 @@ class Views:
         float64 of shape (n_steps, n_lanes).
     direction : numpy.ndarray
         ‖d_s‖, likewise: a plain step is x_{s+1} = x_s − γ d_s, so that a view which lags by τ steps
-        is at most τ times the longest away. Where x̃ is followed, the longest gradient of the step.
+        is at most τ times the longest away. Where gradients are encoded, the longest of the step.
     model : numpy.ndarray
-        ‖x_{s+1} − x̃_{s+1}‖/γ; 0 where x̃ is x.
+        ‖x_s − x̃_s‖/γ; 0 where x̃ is x.
     noise : numpy.ndarray
         Where workers have models of their own (`Encoder.strays`), how far the last gradient of any
         was from d_s; else 0.
@@ -59,15 +62,24 @@ class Views:
     noise: np.ndarray
 
 
-def views_of(distances: np.ndarray, stepsizes: np.ndarray) -> Views:
-    """Return what was measured, from squares of shape (N_MEASURED, n_steps, n_lanes).
+def views_of(distances: np.ndarray, stepsizes: np.ndarray, n_measured: int) -> Views:
+    """Return what was measured, from squares of shape (N_MEASURED, n_steps, n_lanes); all but the
+    first `n_measured` are 0.
 
     In their place: new memory costs more than the numbers that are written there, and what nobody
-    has written to costs nothing.
+    looks at costs nothing.
     """
-    with np.errstate(invalid="ignore"):
-        for which, found in enumerate(distances):
-            if found.any():
-                np.sqrt(found, found)
-                found /= stepsizes if which in (LARGEST, MEAN, MODEL) else 1.0
+    distances = np.ascontiguousarray(distances)
+    units = np.tile(1.0 / stepsizes, 64)  # a run that is long enough for LLVM's vectors
+    for which, found in enumerate(distances[:n_measured]):
+        _take_roots(found.ravel(), units if which in (LARGEST, MEAN, MODEL) else np.ones(64))
     return Views(*distances)
+
+
+@compiled(types.void(types.float64[::1], types.float64[::1]))
+def _take_roots(squares, units):
+    """Squares to their roots, times the units, which are gone through over and over."""
+    for first in range(0, squares.size, units.size):
+        run = squares[first : first + units.size]
+        for i in range(run.size):
+            run[i] = np.sqrt(run[i]) * units[i]

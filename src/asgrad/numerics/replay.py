@@ -18,20 +18,18 @@ from asgrad.errors import (
     check_positive,
 )
 from asgrad.machine import processors
-from asgrad.numerics.blocks import is_followed
+from asgrad.numerics.blocks import n_kinds_measured
 from asgrad.numerics.lanes import Task, run_blocks
 from asgrad.numerics.node_task import task_of_nodes
 from asgrad.numerics.prepared import Prepared, listed, prepare
 from asgrad.numerics.probes import Probe, views_of
 from asgrad.numerics.result import Result
 from asgrad.numerics.walk import N_CURSORS, PAUSE, STEP, Rules, refresh_after
-from asgrad.optimizers import SGD
 from asgrad.problems.base import Problem
 from asgrad.problems.start import checked_model
 from asgrad.progress import Progress, progress_of
 from asgrad.recipes import Bound, Part, Parts, parts_of
 from asgrad.registry import label
-from asgrad.stepsizes import Constant
 from asgrad.streams import Purpose, stream_key
 from asgrad.trace import Trace
 from asgrad.work.base import Work, rule_of
@@ -160,7 +158,6 @@ def replay(
     task.n_lanes = len(lanes) * len(seed_list)
     check_callable("replay", "probe", probe)
     task.views, task.probe = views, probe
-    task.follows = task.views and is_followed(parts)
     if stop is not None:
         check_kind("replay", "stop", stop, threading.Event, "threading.Event()")
         task.stop = stop
@@ -177,6 +174,7 @@ def replay(
         task.progress = tell
         done = run_blocks(task, blocks, threads)
     metrics = np.concatenate([part.metrics for part in done], axis=2)
+    distances = _side_by_side([part.distances for part in done])
     every = np.tile(lanes, len(seed_list))
     return Result(
         stepsizes=every,
@@ -190,7 +188,7 @@ def replay(
         accuracy=metrics[:, 2],
         test_loss=metrics[:, 3],
         models=np.concatenate([part.models for part in done], axis=1),
-        views=views_of(_side_by_side([part.distances for part in done]), every) if views else None,
+        views=views_of(distances, every, n_kinds_measured(parts)) if views else None,
     )
 
 
@@ -252,8 +250,8 @@ def _task(prepared: Prepared, parts: Parts, x0: np.ndarray | None, views: bool =
     if trace.header.own_models:
         return task_of_nodes(prepared, parts, checked_start("replay", problem, x0))
     run = bound_to(problem, lambda: trace.summary.tau_c, trace.header.bound)
-    again = views and not strays_of(parts.encoder)  # a worker's own model is not kept for later
-    plan, n_slots, n_entries = prepared.planned(n_remembered(parts.encoder) > 0, again)
+    again = not strays_of(parts.encoder)  # a worker's own model is not kept for later
+    plan, n_slots, n_entries = prepared.planned(n_remembered(parts.encoder) > 0, views, again)
     return Task(
         problem=problem,
         plan=plan,
@@ -305,8 +303,6 @@ def rules_of(parts: Parts, run: Mapping[str, float], problem: Problem) -> Rules:
         strays=strays_of(encoder),
         reach=parts.reach,
         work=rule_of(parts.work),
-        descends=parts.optimizer == SGD() and not strays_of(encoder),
-        follows=parts.stepsize == Constant() and not strays_of(encoder),
         refresh=refresh_after(problem.n_workers),
         decayed=parts.optimizer.ranges_decayed(problem.dim, problem.shapes),
     )

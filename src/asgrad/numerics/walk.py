@@ -15,7 +15,7 @@ from numba import types
 
 from asgrad.corrections.base import correction_type
 from asgrad.eights import EIGHT
-from asgrad.encoders.base import encode_job, encoder_type
+from asgrad.encoders.base import encode_job, encoder_type, stray
 from asgrad.kernels import (
     Bound,
     BoundType,
@@ -26,21 +26,9 @@ from asgrad.kernels import (
     inlined,
     piece,
 )
-from asgrad.numerics.blocks import Blocks
-from asgrad.numerics.plan import AGED, USED, Plan
-from asgrad.numerics.probes import LENGTH
-from asgrad.numerics.views import (
-    follow,
-    follow_gradient,
-    follows_at_once,
-    has_one_view,
-    measure_view,
-    open_followed_entry,
-    step_behind,
-    step_measured,
-    take_largest,
-    view_of,
-)
+from asgrad.numerics.blocks import FOLLOWED_TABLE, Blocks
+from asgrad.numerics.plan import USED, no_plan
+from asgrad.numerics.views import Measures, measures_of, open_followed_entry
 from asgrad.optimizers.base import optimizer_type
 from asgrad.problems.base import Packed, gradient_type
 from asgrad.recipes import Parts
@@ -53,8 +41,8 @@ from asgrad.vectors import (
     flattened,
     multiply,
     prefetch,
+    repeat,
     set_zero,
-    squares,
 )
 from asgrad.work.base import add_up_gradients
 
@@ -77,6 +65,10 @@ class Calls(NamedTuple):
     correction: Any
     optimizer: Any
     schedule: Any
+    measure: Any
+    """This and the next two are the `Measures` of views."""
+    follow: Any
+    own: Any
 
 
 class Rules(NamedTuple):
@@ -106,10 +98,6 @@ class Rules(NamedTuple):
     """How far gradients move the model in the end, see `Parts.reach`."""
     work: np.ndarray
     """How a job goes from one gradient to the next, see `work.base.rule_of`."""
-    descends: bool
-    """Whether steps are plain, x − γ d, and workers have no models of their own."""
-    follows: bool
-    """Whether x̃ moves by γ · reach · weight · g, and workers have no models of their own."""
     refresh: int
     """After so many steps the table is summed up afresh."""
     decayed: np.ndarray
@@ -147,18 +135,11 @@ def walk(calls, data, key, plan, rules, blocks, cursor):
 
         if rules.schedules:
             _set_stepsizes(calls, plan, rules, blocks, step)
-        empty, largest_delay, n_used = True, 0, 0
-        is_itself = blocks.followed.shape[0] == 0  # x̃ is x, or there is none
-        at_once = rules.descends and is_itself and has_one_view(plan, blocks, step)
-        is_followed = follows_at_once(plan, rules, blocks, step)
+        empty, largest_delay = True, 0
         for row in range(plan.first_row[step], plan.first_row[step + 1]):
-            if plan.computes[row] == AGED:
-                n_used += 1
-                measure_view(plan, rules, blocks, step, row, n_used)
-                continue
             held = plan.entry[row] >= 0
             begins, ends = held and _begins(plan, step, row), held and _ends(plan, step, row)
-            if begins and blocks.followed.shape[0] > 0:
+            if begins and blocks.followed.shape[0] > FOLLOWED_TABLE:
                 open_followed_entry(plan, blocks, row)
             if begins and not ends:
                 _open_entry(plan, blocks, row)
@@ -166,9 +147,6 @@ def walk(calls, data, key, plan, rules, blocks, cursor):
             g = blocks.direction if empty and not held else blocks.gradient
             if plan.computes[row] == USED:
                 largest_delay = max(largest_delay, step - plan.read_step[row])
-                n_used += 1
-                if blocks.distances.shape[1] > 0 and not (at_once or is_followed):
-                    measure_view(plan, rules, blocks, step, row, n_used)
             computed = False
             if plan.computes[row] != 0:
                 computed = _compute(calls, data, key, plan, rules, blocks, step, row, g)
@@ -189,23 +167,14 @@ def walk(calls, data, key, plan, rules, blocks, cursor):
             d, nothing = blocks.gradient, blocks.models[:0]
             calls.encoder(rules.encoder, d, -1, step, key, nothing, blocks.encoder_scratch)
         x_next = blocks.models[plan.slot[step + 1]]
-        if at_once:
-            step_measured(plan, blocks, step, blocks.runs, d, x, x_next)
-        elif is_followed and rules.descends:
-            step_behind(blocks, step, d, x, x_next)
-        else:
+        if blocks.distances.shape[1] == 0 or not calls.measure(plan, rules, blocks, step, -1, d):
             _step(calls, rules, blocks, step, largest_delay, d, x, x_next)
-            if not is_itself:
-                follow(rules, blocks, x_next, step, is_followed)
         cursor[STEP] = step + 1
 
 
 @piece
 def _step(calls, rules, blocks, step, largest_delay, d, x, x_next):
-    """Have the optimizer take a step, and measure its direction if that is asked for."""
-    if blocks.distances.shape[1] > 0 and blocks.followed.shape[0] == 0:
-        squares(d, blocks.distance_sums)
-        take_largest(blocks.distance_sums, blocks.distances[LENGTH, step])
+    """Have the optimizer take a step."""
     if rules.weight_decay > 0:
         _decay(rules, blocks, d, x, x_next)
         d, x = d if rules.decoupled else blocks.gradient, x_next
@@ -224,8 +193,7 @@ def _set_stepsizes(calls, plan, rules, blocks, step):
     factor = np.float64(calls.schedule(rules.schedule, step, plan.moment[step], plan.n_used[step]))
     for lane in range(blocks.gammas.size):
         blocks.stepsizes[lane] = factor * blocks.gammas[lane]
-    for i in range(blocks.runs.size):
-        blocks.runs[i] = blocks.stepsizes[i % blocks.gammas.size]
+    repeat(blocks.runs, blocks.stepsizes)
 
 
 @piece
@@ -350,8 +318,6 @@ def _compute(calls, data, key, plan, rules, blocks, step, row, g):
         _deliver(calls, data, key, plan, rules, blocks, step, row, g)
     if not needed:
         return False
-    if blocks.followed.shape[0] > 0 and not follows_at_once(plan, rules, blocks, step):
-        _set_scales(calls, rules, blocks, weight, delay)  # they were working space meanwhile
     if rules.corrects:
         x_read = blocks.models[plan.slot[plan.read_step[row]]]
         x = blocks.models[plan.slot[step]]
@@ -412,19 +378,22 @@ def _is_joined(plan, step, row, way):
 def _deliver(calls, data, key, plan, rules, blocks, step, row, g):
     """Write into `g` what the worker of a row delivered."""
     worker, draw = plan.worker[row], plan.draw[row]
-    x_read = blocks.models[plan.slot[plan.read_step[row]]]
-    own = blocks.local[0]
-    # Where it has been measured how far the worker's own model was, that stands there already.
-    stands = rules.strays != 0 and blocks.distances.shape[1] > 0 and plan.computes[row] == USED
-    view = own if stands else view_of(plan, rules, blocks, row, x_read, own)
+    view = blocks.models[plan.slot[plan.read_step[row]]]
+    is_measured = blocks.distances.shape[1] > 0 and plan.computes[row] == USED
+    if plan.fresh[row] != 0 and blocks.encoder_memory.shape[0] > 0:
+        set_zero(blocks.encoder_memory[worker])
+    if rules.strays != 0:
+        last = blocks.encoder_memory[worker, 0]
+        stray(blocks.local[0], view, blocks.stepsizes, rules.strays, last)
+        view = blocks.local[0]
+        if is_measured:
+            calls.own(plan, rules, blocks, step, row, view)
     add_up_gradients(
         calls.gradient, data, view, worker, draw, plan.work[row], rules.work, key, g,
         (blocks.local, blocks.scratch, blocks.picks),
     )  # fmt: skip
-    if blocks.followed.shape[0] > 0 and plan.computes[row] == USED:
-        if not follows_at_once(plan, rules, blocks, step):
-            _set_scales(calls, rules, blocks, 1.0, step - plan.read_step[row])
-        follow_gradient(plan, rules, blocks, step, row, g)
+    if is_measured and blocks.followed.shape[0] >= FOLLOWED_TABLE:
+        calls.follow(plan, rules, blocks, step, row, g)
     if not rules.encodes:
         return
     # Where nothing is remembered, any memory without blocks will do.
@@ -470,7 +439,7 @@ def delivered(values, indices, layout, x, worker, draw, key, out, scratch, picks
         flat[i] = given[i]
 
 
-def calls_of(gradient: Any, parts: Parts) -> Calls:
+def calls_of(gradient: Any, parts: Parts, *, views: bool = False) -> Calls:
     """Return what the walk calls, for plain Python."""
     return Calls(
         gradient,
@@ -479,6 +448,7 @@ def calls_of(gradient: Any, parts: Parts) -> Calls:
         type(parts.correction).kernel if parts.correction else None,
         type(parts.optimizer).kernel,
         type(parts.schedule).kernel if parts.schedule else None,
+        *(measures_of(parts) if views else Measures()),
     )
 
 
@@ -490,62 +460,45 @@ def bound(calls: Calls, dtype: str) -> Calls:
 
 def unbound(calls: Calls, dtype: str) -> Calls:
     """Return what plain Python calls; refuse what Numba would not compile there."""
-    check_own(calls, _kinds(dtype))
-    return calls
+    kinds = _kinds(dtype)
+    check_own(calls, kinds)
+    measures = {name: getattr(calls, name) for name in Calls._fields[-len(Measures._fields) :]}
+    return calls._replace(
+        **{name: call and entry_point(call, kinds.measure) for name, call in measures.items()}
+    )
 
 
+@cache
 def _kinds(dtype: str) -> Calls:
     """Return the signatures of what the walk calls."""
     f = numba.from_dtype(np.dtype(dtype))
-    return Calls(
-        gradient_type(f), FACTOR, encoder_type(f), correction_type(f), optimizer_type(f), SCHEDULE
-    )
+    measure = types.boolean(*_references(dtype), types.int64, types.int64, types.Array(f, 2, "C"))
+    parts = FACTOR, encoder_type(f), correction_type(f), optimizer_type(f), SCHEDULE
+    return Calls(gradient_type(f), *parts, measure, measure, measure)
+
+
+def _references(dtype: str) -> tuple[Reference, Reference, Reference]:
+    """Return the types of plan, rules and blocks."""
+    i8, f8 = np.zeros(1, np.int64), np.zeros(1)
+    one, two, three, four = (np.zeros((1,) * axes, dtype) for axes in (1, 2, 3, 4))
+    blocks = Blocks(
+        one, one, one, one, one, one, three, two, two, two, three, two, four, three, three, three,
+        three, np.zeros((1, 1, 1)), np.zeros((1, 1)), f8, two, one, i8, i8,
+    )  # fmt: skip
+    pairs, numbers = np.zeros((1, 2), np.int64), (f8, f8, f8, f8, f8)
+    rules = Rules(*numbers, False, False, False, 0.0, False, 0, False, 0.0, 1.0, f8, 1, pairs)
+    return reference_to(no_plan(i8)), reference_to(rules), reference_to(blocks)
 
 
 @cache
 def compiled_walk(dtype: str) -> Callable[..., None]:
     """Return `walk` compiled for floats of `dtype`, as its `entry_point`."""
-    i8, f8 = np.zeros(1, np.int64), np.zeros(1)
-    one, two, three, four = (np.zeros((1,) * axes, dtype) for axes in (1, 2, 3, 4))
-    plan = Plan(*[i8, i8, f8, *([i8] * 9), f8, i8])
-    blocks = Blocks(
-        one,
-        one,
-        one,
-        one,
-        one,
-        one,
-        three,
-        two,
-        two,
-        two,
-        three,
-        two,
-        four,
-        three,
-        three,
-        three,
-        three,
-        np.zeros((1, 1, 1)),
-        f8,
-        f8,
-        two,
-        one,
-        i8,
-        i8,
-    )
-    pairs = np.zeros((1, 2), np.int64)
-    numbers = f8, f8, f8, f8, f8
-    rules = Rules(
-        *numbers, False, False, False, 0.0, False, 0, False, 0.0, 1.0, f8, False, False, 1, pairs
-    )  # fmt: skip
+    data = Packed(np.zeros(1, dtype), np.zeros(1, np.int32), np.zeros(1, np.int64))
     signature = types.void(
         Reference(types.NamedTuple([BoundType(kind) for kind in _kinds(dtype)], Calls)),
-        reference_to(Packed(one, np.zeros(1, np.int32), i8)),
+        reference_to(data),
         types.int64,
-        reference_to(plan),
-        reference_to(rules),
-        reference_to(blocks),
+        *_references(dtype),
         types.int64[::1],
     )
     return entry_point(compiled(signature)(walk))

@@ -7,6 +7,7 @@ from typing import ClassVar
 
 import numpy as np
 
+from asgrad.eights import EIGHT, load, minus, plus_product, rounded, store, times, widened
 from asgrad.errors import check_decay
 from asgrad.kernels import inlined
 from asgrad.optimizers.base import Optimizer, check_weight_decay, reach_of
@@ -14,9 +15,9 @@ from asgrad.vectors import flattened
 
 
 @inlined
-def _descend(stepsizes, d, x, x_new):
+def _sgd(parameters, stepsizes, step, delay, direction, memory, x, x_new):
     """x_new = x − γ d, lane by lane."""
-    flat_d, flat_x, flat_new = flattened(d), flattened(x), flattened(x_new)
+    flat_d, flat_x, flat_new = flattened(direction), flattened(x), flattened(x_new)
     for start in range(0, flat_x.size, stepsizes.size):
         run_d, run_x, run_new = flat_d[start:], flat_x[start:], flat_new[start:]
         for i in range(min(stepsizes.size, run_x.size)):
@@ -24,30 +25,32 @@ def _descend(stepsizes, d, x, x_new):
 
 
 @inlined
-def _sgd(parameters, stepsizes, step, delay, direction, memory, x, x_new):
-    """x − γ d."""
-    _descend(stepsizes, direction, x, x_new)
+def with_momentum(momentum, looks_ahead, x, stepsize, d, m):
+    """Return m ← β m + d, and x − γ m or Nesterov's x − γ (d + β m); of eight numbers, or one."""
+    m = rounded(plus_product(widened(d), momentum, widened(m)), d)
+    if looks_ahead:
+        ahead = plus_product(widened(d), momentum, widened(m))
+        return m, rounded(minus(widened(x), times(widened(stepsize), ahead)), x)
+    return m, minus(x, times(stepsize, m))
 
 
 @inlined
-def _heavy_ball(parameters, stepsizes, step, delay, direction, memory, x, x_new):
-    """m ← β m + d, x − γ m."""
-    momentum, d, m = parameters[0], flattened(direction), flattened(memory[0])
-    for i in range(m.size):
-        m[i] = momentum * m[i] + d[i]
-    _descend(stepsizes, memory[0], x, x_new)
-
-
-@inlined
-def _nesterov(parameters, stepsizes, step, delay, direction, memory, x, x_new):
-    """m ← β m + d, x − γ (d + β m)."""
-    momentum, size, run = parameters[0], x.size, stepsizes.size
+def _momentum(parameters, stepsizes, step, delay, direction, memory, x, x_new):
+    """The step of either kind of momentum, in one pass."""
+    momentum, looks_ahead, size, run = parameters[0], parameters[1] != 0, x.size, stepsizes.size
     d, m = flattened(direction), flattened(memory[0])
     old, new = flattened(x), flattened(x_new)
     for start in range(0, size, run):
-        for i in range(start, min(start + run, size)):
-            m[i] = momentum * m[i] + d[i]
-            new[i] = old[i] - stepsizes[i - start] * (d[i] + momentum * m[i])
+        end = min(start + run, size)
+        whole = end - (end - start) % EIGHT
+        for i in range(start, whole, EIGHT):
+            given = load(old, i), load(stepsizes, i - start), load(d, i), load(m, i)
+            remembered, moved = with_momentum(momentum, looks_ahead, *given)
+            store(m, i, remembered)
+            store(new, i, moved)
+        for i in range(whole, end):
+            last = old[i], stepsizes[i - start], d[i], m[i]
+            m[i], new[i] = with_momentum(momentum, looks_ahead, *last)
 
 
 @dataclass(frozen=True)
@@ -94,6 +97,9 @@ class _WithMomentum(Optimizer):
     decoupled: bool = False
     weight_decay_on: str = "all"
 
+    kernel: ClassVar = _momentum
+    looks_ahead: ClassVar[bool] = False
+
     def __post_init__(self) -> None:
         check_decay(type(self).__name__, "momentum", self.momentum)
         check_weight_decay(self)
@@ -104,8 +110,8 @@ class _WithMomentum(Optimizer):
         return reach_of(self, self.momentum)
 
     def parameters(self) -> np.ndarray:
-        """Return β."""
-        return np.array([self.momentum])
+        """Return β, and 1 if the momentum is Nesterov's."""
+        return np.array([self.momentum, self.looks_ahead], np.float64)
 
     def n_blocks(self) -> int:
         """Return 1: the momentum."""
@@ -134,7 +140,6 @@ class HeavyBall(_WithMomentum):
 
     name: ClassVar[str] = "heavy-ball"
     reference: ClassVar[str] = "Polyak 1964"
-    kernel: ClassVar = _heavy_ball
 
 
 @dataclass(frozen=True)
@@ -162,4 +167,9 @@ class Nesterov(_WithMomentum):
 
     name: ClassVar[str] = "nesterov"
     reference: ClassVar[str] = "Nesterov 1983"
-    kernel: ClassVar = _nesterov
+    looks_ahead: ClassVar[bool] = True
+
+
+def has_momentum(optimizer: Optimizer) -> bool:
+    """Say whether an optimizer's step is `with_momentum`, and nothing else."""
+    return type(optimizer) in (HeavyBall, Nesterov) and optimizer.weight_decay == 0

@@ -84,7 +84,7 @@ class Consistency:
     typical : float
         Its root mean square, likewise.
     model : float
-        The largest ‖x_t − x̃_t‖/γ, of the model; 0 where x̃ is the model, NaN where there is no x̃
+        The largest ‖x_t − x̃_t‖/γ before a step; 0 where x̃ is the model, NaN where there is no x̃
         (adaptive optimizers, weight decay), so that `measured` is how far views were from the model
         itself, and of threads that measured only views.
     gradient : float
@@ -301,7 +301,7 @@ def of_views(result: Result, trace: Trace, problem: Problem) -> Consistency:
         raise DivergedError(_DIVERGED)
     longest, noise = (float(each.max(initial=0.0)) for each in (views.direction, views.noise))
     follows = is_followed(parts)
-    if follows:  # of what each step adds up only the longest gradient is known
+    if follows and parts.encoder is not None:  # of a step only the longest gradient is known
         longest *= max(1.0, float(np.bincount(rows.first_step, abs(rows.weight)).max(initial=0.0)))
     longest *= _swing(trace, parts)
     reach = parts.reach if follows else 1.0
