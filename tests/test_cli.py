@@ -986,3 +986,30 @@ def test_of_a_single_rule_schedule_says_what_its_b_promises():
     done = asgrad("schedule", "--rules", "norm-bounded", "--problem", "tridiagonal", "--steps", "5")
     assert "bound, derived: τ M" in done.stdout
     assert "views: (L γ B)²" in done.stdout
+
+
+def test_runs_in_rounds_are_kept_shown_and_certified(tmp_path):
+    out, options = str(tmp_path / "rounds"), ("--problem", "tridiagonal", "--workers", "3")
+    made = asgrad("schedule", *options, "--steps", "20", "--out", out).stdout.splitlines()
+    assert asgrad("show", out).stdout.splitlines() == made[1:-1]
+    problem = ProblemConfig.read(None, {"problem": "tridiagonal", "workers": 3}).build_problem()
+    layers = ag.elastic.Layers(None, 1.0, 2.0, 3.0)
+    run = ag.elastic.schedule(problem, 0.1, "variance-bounded", layers=layers, steps=20)
+    said = asgrad("certify", out).stdout
+    assert said.count("bound, derived") == 4
+    assert f"= {np.mean(run.gradient_norm[:-1] ** 2):.4g} over 20 of 20 steps" in said
+    assert run.gradient_norm[-1] == pytest.approx(np.linalg.norm(problem.full_gradient(run.model)))
+    said = asgrad("certify", out, "--method", "variance-bounded", "--constants", "smoothness=2")
+    known = ag.theory.constants_of(problem).replace(smoothness=2.0)
+    assert said.stdout.endswith(f"{run.consistency}\npromised {run.promise(problem, known)}\n")
+    assert said.stdout.count("bound, derived") == 1
+    for arguments, why in {
+        ("schedule", *options, "--out", out): "holds a run in rounds already",
+        ("certify", out, "--method", "norm-bounded:beta=0.3"): "must be a rule of",
+        ("certify", out, "--stepsize", "0.2"): "the run's own, 0.1",
+        ("certify", out, "--problem", "softmax"): "names its own problem",
+        ("replay", out): "which have no trace",
+        ("report", out): "which have no trace",
+    }.items():
+        done = asgrad(*arguments)
+        assert (done.returncode, why in done.stderr) == (2, True), done.stderr

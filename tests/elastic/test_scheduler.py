@@ -284,6 +284,65 @@ def test_whoever_looks_sees_the_whole_model(late):
     scheduler.finish()
 
 
+@pytest.mark.parametrize("rule", ["norm-bounded:beta=0", "variance-bounded"])
+def test_whoever_looks_between_forward_and_backward_sees_what_the_loss_was_of(late, rule):
+    """Save the best, ask a teacher: the backward pass still finds what the forward pass used."""
+    late(1, 1, 1)
+    module, optimizer, scheduler = trained(rule, 3, lr=0.1)
+    (inputs, targets), saved = batch(3), three_layers()
+    optimizer.zero_grad()
+    outputs = module(inputs)
+    saved.load_state_dict(module.state_dict())
+    with torch.no_grad():
+        assert torch.equal(module.eval()(inputs), outputs)
+    assert torch.equal(saved(inputs), outputs)
+    nn.functional.cross_entropy(outputs, targets).backward()
+    module.state_dict()
+    # Nothing holds the layers any more; what an only process has guessed was right.
+    assert np.array_equal(vector(module), vector(saved)) == (rule == "variance-bounded")
+    optimizer.step()
+    unseen, _, other = trained(rule, 4, lr=0.1)
+    scheduler.finish(), other.finish()
+    assert np.array_equal(vector(module), vector(unseen))
+
+
+def test_a_weight_that_is_read_before_its_layer_is_called_stays_for_the_pass(late):
+    """Its gradient arrives while the pass is between the two."""
+    network = late(1, 1, 1)
+
+    class Tied(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.first, _, self.middle, _, self.last = three_layers()
+
+        def forward(self, inputs):
+            hidden = nn.functional.linear(self.first(inputs), self.middle.weight.t())
+            seen = self.middle.weight.detach().clone()
+            network.n_sent += 3
+            outputs = self.last(self.middle(hidden.tanh()))
+            network.n_sent -= 3
+            assert torch.equal(seen, self.middle.weight)
+            return outputs
+
+    module = Tied()
+    optimizer = torch.optim.SGD(module.parameters(), lr=0.1)
+    scheduler = ag.elastic.Scheduler(module, optimizer, "norm-bounded:beta=0")
+    for step in range(4):
+        optimizer.zero_grad()
+        backward(module, step)
+        optimizer.step()
+    assert type(copy.deepcopy(module).middle._parameters) is dict
+    assert scheduler.finish().late[1:, 0] == pytest.approx(2 / 3)  # the last layer has its step
+    assert type(module.middle._parameters) is dict
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+def test_torchscript_is_refused(refused):
+    module = nn.Sequential(torch.jit.script(nn.Linear(2, 2)))
+    optimizer = torch.optim.SGD(module.parameters(), lr=0.1)
+    assert "script that afterwards" in refused(lambda: ag.elastic.Scheduler(module, optimizer))
+
+
 def test_an_evaluation_may_take_the_first_step(late):
     """In inference mode, where what an optimizer begins to remember could not be changed later."""
     late(1, 1, 1)

@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from asgrad.cli.output import print_notes
+from asgrad.cli.output import label, print_notes
 from asgrad.cli.recorded import check_moved
 from asgrad.console import new_table, print_whole
 from asgrad.errors import AsgradError, unknown_name
@@ -114,3 +114,51 @@ def _print_table(rows: list[tuple[str, Any]]) -> None:
         own = f"{best.own_stepsize:.3g}"
         table.add_row(method, *numbers, promise, own, why or best.theorem.source)
     print_whole(table)
+
+
+def certify_schedules(
+    run: Path, moved: dict[str, Any], rule: str | None, stepsize: float | None, known: Callable
+) -> None:
+    """Print B, and what it promises, of runs in rounds: all, or that of one rule.
+
+    `known` returns the constants of a problem; `moved` says where files are now.
+    """
+    from asgrad.elastic.rules import rule_of
+    from asgrad.experiments.schedules import load_schedules
+
+    stored = load_schedules(run)
+    runs = [each for each in stored.runs if rule is None or each.rule == rule_of("certify", rule)]
+    if not runs:
+        rules = ", ".join(each.rule.label for each in stored.runs)
+        raise AsgradError(f"certify: --method must be a rule of {run}, one of {rules}, got {rule}.")
+    if stepsize not in (None, runs[0].stepsize):
+        raise AsgradError(
+            f"certify: --stepsize must be the run's own, {runs[0].stepsize:g}, on which it depends "
+            f"which layers came late, got {stepsize:g}; leave it out."
+        )
+    problem = stored.config.model_copy(update=moved).build_problem()
+    check_moved("certify", run, stored.problem, problem)
+    print_notes(problem)
+    constants = known(problem)
+    print(f"{label(problem)}, {runs[0].steps[-1]} steps, stepsize {runs[0].stepsize:g}")
+    print(constants)
+    for each in runs:
+        print(f"\n{each.rule.label}\n{promised(each, problem, constants)}")
+
+
+def promised(run: Any, problem: Any, constants: Any = None) -> str:
+    """Return what a run in rounds has achieved, its B, and what that promises."""
+    squares, n_steps = run.gradient_norm[:-1] ** 2, run.steps[-1]
+    mean = float(squares @ (run.steps[1:] - run.steps[:-1]) / n_steps)  # each until the next
+    achieved = f"= {mean:.4g} over {squares.size} of {n_steps} steps"
+    if squares.size == 1 < n_steps:
+        achieved = "is not known: processes are not evaluated while they train"
+    elif math.isnan(mean):
+        achieved = "is not known: ∇f was not evaluated, as it is with --gradient-norm"
+    try:
+        promise = run.promise(problem, constants)
+        says = "promised" if promise.holds else "no promise, since a condition fails:"
+        says += f" {promise}"
+    except AsgradError as error:
+        says = f"says nothing here: {error}"
+    return f"mean ‖∇f(x_t)‖² {achieved}\n{run.consistency}\n{says}"

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
-from asgrad.cli.certificates import certify_comparison
+from asgrad.cli.certificates import certify_comparison, certify_schedules
 from asgrad.cli.options import ConfigOf, with_options
 from asgrad.cli.output import label
 from asgrad.cli.recorded import recorded, refuse_other_problem
@@ -19,9 +19,10 @@ from asgrad.experiments.config import ProblemConfig
 @with_options(ProblemConfig, leave_out={"workers", "gradient_norm"}, of_a_run=True)
 def certify(
     options: dict[str, Any],
-    run: Annotated[Path, typer.Argument(help="A run of compare or train, or a trace.")],
+    run: Annotated[Path, typer.Argument(help="A run of compare, train or schedule; a trace.")],
     method: Annotated[
-        str | None, typer.Option(help="Of a comparison: the method of which all is shown.")
+        str | None,
+        typer.Option(help="Of several methods, or rules: that of which all is shown."),
     ] = None,
     stepsize: Annotated[
         float | None,
@@ -40,6 +41,7 @@ def certify(
     Of a comparison every method has a line, at its best stepsize. The problem is that of the run;
     of a trace alone --config or the options given here say it.
     """
+    from asgrad.experiments.schedules import is_schedules
     from asgrad.experiments.stored import is_run
     from asgrad.theory import certify as measure
     from asgrad.theory import constants_of
@@ -50,12 +52,19 @@ def certify(
     if stepsize is not None:
         check_positive("certify", "stepsize", stepsize)
 
+    def known_of(problem: Any) -> Any:
+        """Return the constants of a problem, with those that are given."""
+        others = {name: value for name, value in given.items() if name != "f_star"}
+        return constants_of(problem, f_star=given.get("f_star")).replace(**others)
+
     def judge_of(problem: Any) -> Any:
         """Return what makes the certificate of a trace and a stepsize on a problem."""
-        others = {name: value for name, value in given.items() if name != "f_star"}
-        known = constants_of(problem, f_star=given.get("f_star")).replace(**others)
-        return partial(measure, problem=problem, constants=known, along=not quick)
+        return partial(measure, problem=problem, constants=known_of(problem), along=not quick)
 
+    if is_schedules(run):
+        refuse_other_problem("certify", run, config, options)
+        certify_schedules(run, options, method, stepsize, known_of)
+        return
     if is_run(run):
         refuse_other_problem("certify", run, config, options)
         certify_comparison(run, options, method, stepsize, judge_of)

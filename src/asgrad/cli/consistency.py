@@ -75,6 +75,6 @@ def _print(found: list[Any]) -> None:
             print(f"{one.name}: nothing bounds B, {one.found.formula}.")
         if one.n_unheard:
             print(
-                f"{one.name}: {counted(one.n_unheard, 'worker')} had no part in any step; rows "
-                "that only they have were not seen (all have all with --split shared)."
+                f"{one.name}: {counted(one.n_unheard, 'worker')} had no part in any step; if "
+                "they have rows of their own, those were not seen. Take more --steps."
             )

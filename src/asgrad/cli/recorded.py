@@ -39,12 +39,14 @@ def recorded(
     networks compute ∇f too.
     """
     from asgrad.experiments.federation import is_federation
+    from asgrad.experiments.schedules import refuse_schedules
     from asgrad.experiments.stored import is_run
     from asgrad.experiments.training import StoredTraining, dtype_of
     from asgrad.experiments.training_folder import is_training, refuse_unfinished
     from asgrad.trace import Trace
     from asgrad.trace.parquet import is_trace
 
+    refuse_schedules(path)
     within = path.absolute().parent
     if is_federation(path) or (is_federation(within) and config is None and not options):
         raise AsgradError(

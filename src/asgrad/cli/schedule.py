@@ -2,23 +2,28 @@
 
 from __future__ import annotations
 
+import os
 from typing import Annotated, Any
 
 import typer
 
-from asgrad.cli.options import Config, numbers, with_options
+from asgrad.cli.certificates import promised
+from asgrad.cli.options import Config, Out, Overwrite, numbers, with_options
 from asgrad.cli.output import label, print_notes, print_schedules
 from asgrad.errors import AsgradError, DivergedError, shown
 from asgrad.experiments.config import ProblemConfig
+from asgrad.registry import program
 
 _RULES = "norm-bounded:beta=1 norm-bounded:beta=0.5 norm-bounded:beta=0 variance-bounded"
 _SECONDS = "1,2,3"
+_EVALUATIONS = 50
 
 
 @with_options(ProblemConfig)
 def schedule(
     options: dict[str, Any],
     config: Config = None,
+    *,
     rules: Annotated[str, typer.Option(help="Who may go on when; joined by spaces.")] = _RULES,
     stepsize: Annotated[float, typer.Option(help="γ of all.")] = 0.1,
     steps: Annotated[int, typer.Option(help="Rounds.")] = 200,
@@ -36,16 +41,25 @@ def schedule(
     real: Annotated[
         bool, typer.Option("--real", help="Train a network in real processes, one a worker.")
     ] = False,
+    out: Out = None,
+    overwrite: Overwrite = False,
 ) -> None:
     """Train in rounds in which layers may come late: what time that saves, and at what loss.
 
     In virtual time, or with --real over torch.distributed, where the seconds are the machine's. Of
-    a single rule it also says what its B promises, as certify does of other runs.
+    a single rule it also says what its B promises; certify does of all that --out has kept.
     """
     from asgrad import elastic
     from asgrad.elastic.rules import rule_of
+    from asgrad.experiments.folder import quoted
+    from asgrad.experiments.schedules import SCHEDULES, save_schedules
+    from asgrad.files import check_target
 
-    problem = ProblemConfig.read(config, options).build_problem()
+    target = None
+    if out is not None:  # before the work, not after it
+        target = check_target(os.path.expanduser(out), SCHEDULES, overwrite=overwrite)
+    settings = ProblemConfig.read(config, options)
+    problem = settings.build_problem()
     print_notes(problem)
     if real and problem.name != "torch":
         raise AsgradError("schedule: --real trains networks only; give --problem mlp or cnn.")
@@ -71,7 +85,7 @@ def schedule(
             layers=elastic.Layers(layers, *durations),
             steps=steps,
             times=times,
-            evaluations=1,
+            evaluations=_EVALUATIONS if target or len(rules.split()) == 1 else 1,
             seed=seed,
         )
 
@@ -89,14 +103,8 @@ def schedule(
             print_schedules(found)
             for each in diverged:
                 print(each)
+        if found and target:
+            path = save_schedules(target, found, settings, problem, overwrite)
+            print(f"Run: {path}   What B promises: {program()} certify {quoted(path)}")
     if len(rules.split()) == 1:
-        print(f"{found[0].consistency}\n{_promised(found[0], problem)}")
-
-
-def _promised(rounds: Any, problem: Any) -> str:
-    """Return what B promises of a run in rounds, in the words of `asgrad certify`."""
-    try:
-        promise = rounds.promise(problem)
-    except AsgradError as error:
-        return f"says nothing here: {error}"
-    return f"{'promised' if promise.holds else 'no promise, since a condition fails:'} {promise}"
+        print(promised(found[0], problem))

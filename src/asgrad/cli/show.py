@@ -7,17 +7,21 @@ from typing import Annotated
 
 import typer
 
-from asgrad.cli.output import print_summary, print_table, print_training
+from asgrad.cli.output import print_schedules, print_summary, print_table, print_training
 
 
 def show(
-    run: Annotated[Path, typer.Argument(help="A folder that compare, train or simulate wrote.")],
+    run: Annotated[Path, typer.Argument(help="A folder that another command wrote.")],
 ) -> None:
     """Print the table of a finished comparison, how a training ended, or what a trace holds."""
     from asgrad.experiments.anything import load_anything
+    from asgrad.experiments.schedules import is_schedules, load_schedules
     from asgrad.experiments.training import StoredTraining
     from asgrad.trace import Trace
 
+    if is_schedules(run):
+        print_schedules(load_schedules(run).runs)
+        return
     found = load_anything(run)
     if isinstance(found, StoredTraining):
         print_training(str(run), found)

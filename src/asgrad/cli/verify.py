@@ -23,10 +23,12 @@ def verify(
     The options say where files of the problem are, if they have moved.
     """
     from asgrad.experiments.federation import is_federation, verify_federation
+    from asgrad.experiments.schedules import refuse_schedules
     from asgrad.experiments.training import StoredTraining
     from asgrad.experiments.training_folder import is_training
     from asgrad.trace.parquet import is_trace
 
+    refuse_schedules(run)
     if is_federation(run):
         step = verify_federation(run)
         print(f"{run}: the replay gives back the model of step {step} bit for bit.")

@@ -37,6 +37,24 @@ class _Hook:
         return _Hook, ()
 
 
+class _Watched(dict[str, Any]):
+    """A module's parameters, which tell when one is read by name; a copy tells nothing."""
+
+    def __init__(self, parameters: dict[str, Any], tell: Callable[[Any], None]):
+        super().__init__(parameters)
+        self._tell = tell
+
+    def __getitem__(self, name: str) -> Any:
+        """Return a parameter."""
+        found = super().__getitem__(name)
+        self._tell(found)
+        return found
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Return a plain one."""
+        return dict, (), None, None, iter(self.items())
+
+
 class Scheduler:
     """Averages the gradients of several processes layer by layer; an elastic rule says who waits.
 
@@ -53,7 +71,8 @@ class Scheduler:
 
     - An evaluation (`module.eval()` under `torch.no_grad()`) and `state_dict()`, of the module or
       the optimizer, wait for all that is under way and see the whole model. Call `drain` before
-      you read or change parameters yourself, unless beta = 1.
+      you read or change parameters yourself, unless beta = 1. Between a forward pass in training
+      and its backward pass they see the layers as that pass has used them.
     - Several backward passes a step stand in `no_sync`, but for the last.
     - A parameter without a gradient counts as zero; it does not step if it has none anywhere.
     - Buffers (BatchNorm's) are each process's own until `finish` gives all those of process 0.
@@ -126,6 +145,11 @@ class Scheduler:
                 "Scheduler: the optimizer must treat each parameter by itself, as SGD does, got "
                 "LBFGS."
             )
+        if any(isinstance(each, torch.jit.ScriptModule) for each in module.modules()):
+            raise AsgradError(
+                "Scheduler: the module must take hooks, got one with TorchScript in it; train the "
+                "plain one, and script that afterwards."
+            )
         self.rule = rule_of("Scheduler", rule)
         check_positive("Scheduler", "timeout", timeout)
         self._measures = measure = check_flag("Scheduler", "measure", measure)
@@ -157,6 +181,9 @@ class Scheduler:
         """Parts in the order in which the first backward pass was done with them."""
         self._under_way: deque[Exchange] = deque()
         self._sends, self._in_pass = True, False
+        self._has_graph = False
+        """Whether a backward pass is to come, which needs the parts as they were used."""
+        self._homes = {id(tensor): part for part in self._parts for tensor in part.tensors}
         self._n_steps_within = 0
         """How many calls of `step` are under way: a class may call that which it inherits."""
         self._used_by_call: set[Part] = set()
@@ -166,9 +193,18 @@ class Scheduler:
 
     def drain(self) -> None:
         """Wait for all steps that are under way, and let the layers take them."""
+        self._drain(self._parts)
+
+    def _show(self, *_: Any) -> None:
+        """Drain for somebody who only looks; a pass that is under way keeps what it has used."""
+        held = self._n_steps if self._has_graph else None
+        self._drain([part for part in self._parts if part.used_at != held])
+
+    def _drain(self, parts: list[Part]) -> None:
+        """Wait for all steps that are under way, and let some parts take them."""
         while self._under_way and self._under_way[0].groups is not None:
             self._await(self._under_way.popleft())
-        self._catch_up(self._parts)
+        self._catch_up(parts)
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
@@ -213,9 +249,11 @@ class Scheduler:
 
     def _hook_in(self, module: Any, optimizer: Any) -> Iterator[Any]:
         """Have the module and the optimizer tell what happens."""
-        homes = {id(tensor): part for part in self._parts for tensor in part.tensors}
+        homes = self._homes
         for each in module.modules():
             held = [homes[id(t)] for t in each.parameters(recurse=False) if id(t) in homes]
+            if held:
+                each._parameters = _Watched(each._parameters, self._before_read)
             if held or each is module:
                 hook = self._hook_of(each, list(dict.fromkeys(held)))
                 # Before hooks that make weights of parameters, as pruning does, or they are old.
@@ -227,7 +265,7 @@ class Scheduler:
         yield optimizer.register_step_pre_hook(self._before_step)
         yield optimizer.register_step_post_hook(self._after_step)
         for thing in (*module.modules(), optimizer):
-            yield thing.register_state_dict_pre_hook(_Hook(lambda *_: self.drain()))
+            yield thing.register_state_dict_pre_hook(_Hook(self._show))
             yield thing.register_load_state_dict_pre_hook(_Hook(lambda *_: self.drain()))
 
     def _hook_of(self, module: Any, parts: list[Part]) -> Callable[[Any, Any], None]:
@@ -244,20 +282,30 @@ class Scheduler:
         for hook in self._hooks:
             hook.remove()
         self._hooks.clear()
+        for each in self._module.modules():
+            if isinstance(each._parameters, _Watched):
+                each._parameters = dict(each._parameters.items())
 
     # Forward: parts take the steps that are there, and wait for others as the rule says.
 
     def _before_forward(self, parts: list[Part], module: Any) -> None:
         """Let the parts that a module is about to use take the steps that have arrived."""
         if not (module.training or torch.is_grad_enabled()):
-            self.drain()
+            self._show()
             return
         if self._error:
             raise self._error
         if not self._in_pass:
             self._begin_pass()
+        self._has_graph |= module.training and torch.is_grad_enabled()
         for part in parts:
             self._used_by_call.add(part)
+            self._use(part)
+
+    def _before_read(self, tensor: Any) -> None:
+        """Likewise where a pass reads a parameter before its module is called, as tied ones are."""
+        part = self._homes.get(id(tensor))
+        if part is not None and self._in_pass and not self._error:
             self._use(part)
 
     def _begin_pass(self) -> None:
@@ -330,6 +378,7 @@ class Scheduler:
         """Send the gradients that are complete, in the order that all processes keep."""
         if not self._sends:
             return
+        self._has_graph = False
         if index in part.ready:
             raise AsgradError(
                 "Scheduler: one backward pass must follow each step, got a second one; put all but "
@@ -426,7 +475,7 @@ class Scheduler:
         if self._n_steps == 0:
             self._agree_on_order()
         self._n_steps += 1
-        self._n_sent, self._in_pass = 0, False
+        self._n_sent, self._in_pass, self._has_graph = 0, False, False
         self._log.next_pass(len(self._parts))
         for part in self._parts:
             part.ready.clear()

@@ -13,7 +13,7 @@ from asgrad.elastic.launching import launch
 from asgrad.elastic.record import Rounds
 from asgrad.elastic.rules import Rule, rule_of
 from asgrad.elastic.scheduler import Scheduler
-from asgrad.elastic.virtual import Schedule
+from asgrad.elastic.virtual import Schedule, metrics_at
 from asgrad.errors import check_decay, check_integer, check_kind, check_positive
 from asgrad.problems import Problem
 from asgrad.problems.torch import TorchProblem
@@ -75,12 +75,14 @@ def train(
     found = launch(_work, problem.n_workers, problem, settings, timeout=timeout)
     record, seconds, model = found[0]
     ends = np.array(problem.x0, np.float64), model
+    loss, accuracy, gradient_norm = np.array([metrics_at(problem, x) for x in ends]).T
     return Schedule(
         **vars(record),
         steps=np.array([0, steps]),
         times=np.array([0.0, seconds]),
-        loss=np.array([problem.loss(x) for x in ends]),
-        accuracy=np.array([problem.accuracy(x) for x in ends]),
+        loss=loss,
+        accuracy=accuracy,
+        gradient_norm=gradient_norm,
         model=model,
         stepsize=settings.stepsize,
         momentum=settings.momentum,

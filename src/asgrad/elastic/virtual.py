@@ -17,9 +17,10 @@ from asgrad.errors import AsgradError, DivergedError, check_integer, check_kind,
 from asgrad.moments import latest_of
 from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
-from asgrad.theorems import Promise
+from asgrad.theorems import Constants, Promise
 from asgrad.theory.gradients import Gradients
 from asgrad.times import Conditions, times_of
+from asgrad.vectors import squared_length
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -32,8 +33,8 @@ class Schedule(Rounds):
         int64 of shape (n_evaluations,): the evaluated models x_t.
     times : numpy.ndarray
         float64 of shape (n_evaluations,): when the last layer of each had arrived, in seconds.
-    loss, accuracy : numpy.ndarray
-        Likewise, the problem's.
+    loss, accuracy, gradient_norm : numpy.ndarray
+        Likewise, the problem's; ‖∇f‖ is NaN where that does not evaluate it.
     model : numpy.ndarray
         float64 of shape (dim,): the last one, with all that was under way.
     stepsize, momentum : float
@@ -43,12 +44,15 @@ class Schedule(Rounds):
     times: np.ndarray
     loss: np.ndarray
     accuracy: np.ndarray
+    gradient_norm: np.ndarray
     model: np.ndarray
     stepsize: float = field(kw_only=True)
     momentum: float = field(default=0.0, kw_only=True)
 
-    def promise(self, problem: Problem) -> Promise:
+    def promise(self, problem: Problem, constants: Constants | None = None) -> Promise:
         """Return what B, as it was measured, promises of the mean of ‖∇f(x_t)‖² over the run.
+
+        `constants` are by default `theory.constants_of(problem)`.
 
         Raises
         ------
@@ -64,7 +68,7 @@ class Schedule(Rounds):
         n_steps, n_workers = self.apart.shape
         run = Delays(n_workers, self.behind, n_workers)
         known = {"B": self.consistency.typical, "ω": 1 / n_workers}
-        symbols = symbols_of(constants_of(problem), n_steps, run).and_also(known)
+        symbols = symbols_of(constants or constants_of(problem), n_steps, run).and_also(known)
         return OF_MODELS.bound(symbols, self.stepsize)
 
 
@@ -142,12 +146,12 @@ def schedule(
     with np.errstate(all="ignore"):  # a run that diverges is refused
         for t in range(steps + 1):
             if t in evaluated:
-                measured.append((problem.loss(model.x), problem.accuracy(model.x)))
+                measured.append(metrics_at(problem, model.x))
             if t < steps:
                 clock.compute(t)
                 norms = model.step(t, clock.used[t])
                 clock.exchange(t, norms, slowed)
-    loss, accuracy = np.array(measured).T
+    loss, accuracy, gradient_norm = np.array(measured).T
     return Schedule(
         rule=rule,
         waited=clock.waited,
@@ -161,9 +165,16 @@ def schedule(
         times=np.concatenate([[0.0], clock.arrived.max(axis=1)])[evaluated],
         loss=loss,
         accuracy=accuracy,
+        gradient_norm=gradient_norm,
         model=model.x,
         stepsize=stepsize,
     )
+
+
+def metrics_at(problem: Problem, x: np.ndarray) -> tuple[float, float, float]:
+    """Return loss, accuracy and ‖∇f‖ of a model, the last if the problem evaluates it."""
+    square = squared_length(problem.full_gradient(x)) if problem.evaluates_gradient else np.nan
+    return problem.loss(x), problem.accuracy(x), float(np.sqrt(square))
 
 
 class _Clock:

@@ -74,12 +74,14 @@ class Sparse(Encoder):
         return int(n_kept.py_func(self.parameters(), dim))
 
     def n_bytes(self, dim: int, itemsize: int) -> int:
-        """Return how long the code of a gradient is; zeros that make up K may be left out."""
+        """Return how long the code of a gradient is."""
         return self.n_kept(dim) * (_INDEX.itemsize + itemsize)
 
     def pack(self, g: np.ndarray, scratch: np.ndarray) -> bytes:
         """Return indices and values of what was kept."""
         indices = scratch[1 : 1 + scratch[0]] if scratch[0] >= 0 else np.arange(len(g))
+        # Of zeros that make up K nobody has made a list: the first number stands for them.
+        indices = np.pad(indices, (0, max(0, self.n_kept(len(g)) - indices.size)))
         return indices.astype(_INDEX).tobytes() + g[indices, 0].tobytes()
 
     def unpack(self, code: bytes, dim: int, dtype: str) -> np.ndarray:

@@ -8,6 +8,7 @@ from asgrad.errors import AsgradError
 from asgrad.experiments.comparison import Comparison
 from asgrad.experiments.federation import is_federation, trace_of_federation
 from asgrad.experiments.run import refuse_begun
+from asgrad.experiments.schedules import refuse_schedules
 from asgrad.experiments.stored import is_run
 from asgrad.experiments.training import StoredTraining
 from asgrad.experiments.training_folder import TRACE, is_training, refuse_unfinished
@@ -23,6 +24,7 @@ def load_anything(folder: Path) -> Comparison | StoredTraining | Trace:
     AsgradError
         If there is none, it was not finished, or it is damaged.
     """
+    refuse_schedules(folder)
     if is_training(folder):
         return StoredTraining.load(folder)
     if is_federation(folder):

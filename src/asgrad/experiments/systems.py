@@ -53,16 +53,18 @@ SYSTEMS = {
     "assm": "they read while one writes",
     "atomic": "all write, by atomic additions",
     "passm": "each writes its own block",
+    "passm:alternate=true": "PASSM+: by turns all, and its own block",
     "hogwild": "a write may undo another",
     "downpour": "each changes a copy of its own, and now and then brings what it has done",
     "lap": "groups of threads on copies, which are averaged while they go on",
-    "fsgdla": "the same, and every other gradient changes only the thread's block",
+    "lpp": "the same, and every other gradient changes only the thread's block",
+    "fsgdla:blocking=true": "the same, but nobody begins a gradient while copies are averaged",
     "norm-bounded:beta=0.5": "rounds in which layers come late",
     "norm-bounded:beta=0": "nobody waits for a layer, with ten steps under way at most",
     "variance-bounded": "each takes its own gradient in place of a late layer's",
 }
 """What each of the systems is that are measured unless others are named."""
-_OF_SEVERAL = {"sync+faults:n=2", "sync+faults:n=2,substitute=true", "lap", "fsgdla"}
+_OF_SEVERAL = {one for one in SYSTEMS if one.startswith(("sync+faults", "lap", "lpp", "fsgdla"))}
 """Those that one worker alone cannot be."""
 
 
