@@ -15,20 +15,24 @@ CLASSES = np.arange(300) % 3
 KINDS = {"logistic": CLASSES > 0, "softmax": CLASSES, "least-squares": CLASSES - 0.5}
 
 
-def problem_of(kind: str, n_workers: int, **options) -> ag.Problem:
-    """300 rows of about 10 numbers in 200 columns."""
+def problem_of(kind: str, n_workers: int, batch: int = 1, **options) -> ag.Problem:
+    """300 rows of about 10 numbers in 200 columns; for batches in four times as many."""
+    rows = ROWS if batch == 1 else sparse.kron(ROWS, np.eye(1, 4), format="csr")
+    rows.eliminate_zeros()
     made = {"logistic": "Logistic", "softmax": "Softmax", "least-squares": "LeastSquares"}[kind]
     return getattr(ag.problems, made)(
-        ROWS, KINDS[kind].astype(float), n_workers=n_workers, batch=1, **options
+        rows, KINDS[kind].astype(float), n_workers=n_workers, batch=batch, **options
     )
 
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("scheme", ["hogwild", "atomic", "downpour", "passm", "lap:groups=1"])
 @pytest.mark.parametrize("reshuffle", [True, False, 16])
-def test_one_thread_is_sequential_sgd(kind, scheme, reshuffle):
+@pytest.mark.parametrize("batch", [1, 7])
+def test_one_thread_is_sequential_sgd(kind, scheme, reshuffle, batch):
     """With whole gradients, in plain NumPy, to the last bit."""
-    problem = problem_of(kind, 1, reshuffle=reshuffle)
+    problem = problem_of(kind, 1, batch, reshuffle=reshuffle)
+    assert problem.kernels().sparse is not None
     run = ag.train(problem, "pure", 0.5, workers=ag.SharedMemory(scheme=scheme), steps=700)
     x, key = problem.x0, stream_key(0, Purpose.GRADIENT)
     for draw in range(700):
@@ -50,9 +54,10 @@ def test_a_few_rows_come_in_the_same_order(n_rows):
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("dtype", ["float64", "float32"])
-def test_runs_under_a_lock_replay_bit_for_bit(kind, dtype):
+@pytest.mark.parametrize("batch", [1, 3])
+def test_runs_under_a_lock_replay_bit_for_bit(kind, dtype, batch):
     """With a stepsize rule; measured views are those of the replay, and rarer than dense ones."""
-    problem = problem_of(kind, 2)
+    problem = problem_of(kind, 2, batch)
     workers = ag.SharedMemory(scheme="locked", measure_every=2)
     run = ag.train(problem, "pure+polynomial", 0.05, workers=workers, steps=20_000, dtype=dtype)
     again = ag.replay(run.trace, problem, 0.05, views=True, dtype=dtype)
@@ -66,9 +71,10 @@ def test_runs_under_a_lock_replay_bit_for_bit(kind, dtype):
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize(("scheme", "share"), [("passm", 1.0), ("lap", 0.5), ("fsgdla", 0.5)])
-def test_a_first_step_moves_what_its_scheme_says(kind, scheme, share):
+@pytest.mark.parametrize("batch", [1, 5])
+def test_a_first_step_moves_what_its_scheme_says(kind, scheme, share, batch):
     """A block of half the coordinates; one of two copies, of which the model is the mean."""
-    problem = problem_of(kind, 2)
+    problem = problem_of(kind, 2, batch)
     run = ag.train(problem, "pure", 0.5, workers=ag.SharedMemory(scheme=scheme), steps=1)
     worker = int(run.trace.jobs.worker[run.trace.contributions.job[0]])
     gradient = problem.gradient(problem.x0, worker, 0, key=stream_key(0, Purpose.GRADIENT))
@@ -93,3 +99,24 @@ def test_with_a_regulariser_gradients_are_whole():
     """λ x is nowhere zero."""
     assert problem_of("logistic", 2).kernels().sparse is not None
     assert problem_of("logistic", 2, strength=0.1).kernels().sparse is None
+
+
+def test_a_batch_that_holds_an_eighth_of_all_columns_is_whole():
+    assert problem_of("logistic", 2, 9).kernels().sparse is not None
+    assert problem_of("logistic", 2, 11).kernels().sparse is None
+
+
+@pytest.mark.parametrize("dtype", ["float64", "float32"])
+def test_a_batch_lists_each_of_its_columns_once(dtype):
+    """Of an odd number, nearly all empty; a worker has no more rows than a batch."""
+    rows = sparse.hstack([ROWS[:9], sparse.csr_array((9, 1001))], format="csr")
+    problem = ag.problems.Logistic(rows, np.arange(9) % 2, n_workers=2, batch=4)
+    workers = ag.SharedMemory(scheme="locked")
+    run = ag.train(problem, "pure", 0.5, workers=workers, steps=20_000, dtype=dtype)
+    assert problem.kernels().sparse is not None
+    assert np.array_equal(run.model != 0, rows.sum(axis=0) != 0)
+    again = ag.replay(run.trace, problem, 0.5, views=True, dtype=dtype)
+    np.testing.assert_array_equal(again.models[:, 0], run.model)
+    used = run.trace.contributions.job
+    lengths = run.trace.jobs.gradient_length[used]
+    np.testing.assert_allclose(lengths, again.views.direction[:, 0], rtol=1e-6)

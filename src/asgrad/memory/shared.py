@@ -8,7 +8,7 @@ import numpy as np
 
 from asgrad.encoders.base import Encoder, n_remembered
 from asgrad.memory.atomics import MUTEX
-from asgrad.problems.base import N_REMEMBERED
+from asgrad.problems.base import N_TOLD
 from asgrad.vectors import aligned, space_of_squares
 
 LINE = 16
@@ -172,7 +172,9 @@ def new_own(
     `places` are those of the model that it changes and of its copies of that; it owns the
     coordinates of `block`, from the first to before the last.
     """
-    cursor, touched = _apart(N_CURSORS, np.int64), _apart(3 + N_REMEMBERED, np.int64)
+    cursor, touched = _apart(N_CURSORS, np.int64), _apart(N_TOLD + buffers[1].size, np.int64)
+    picks = touched[N_TOLD : N_TOLD + buffers[1].size]
+    picks[:] = buffers[1]
     cursor[WORKER], cursor[HOME], cursor[PLACE] = worker, *places
     cursor[FIRST], cursor[END] = block
     cursor[MATES], cursor[N_MATES] = worker, 1
@@ -186,7 +188,7 @@ def new_own(
         gradient=gradient,
         scale=_apart(1, dtype),
         scratch=buffers[0],
-        picks=buffers[1],
+        picks=picks,
         cursor=cursor,
         touched=touched,
         memory=np.zeros((n_remembered(encoder), dim, 1), dtype),

@@ -1,6 +1,6 @@
 """The loop of a thread whose gradients are sparse: it reads and writes only what they touch.
 
-As Hogwild! was meant: nothing is copied. A job costs what its row holds, whatever the model's size.
+As Hogwild! was meant: nothing is copied. A job costs what its rows hold, whatever the model's size.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from asgrad.memory.shared import (
     READ,
     STEP,
 )
-from asgrad.problems.base import sparse_type
+from asgrad.problems.base import N_TOLD, sparse_type
 from asgrad.stepsizes.base import FACTOR
 from asgrad.vectors import copy_columns, flattened
 
@@ -84,7 +84,7 @@ def _take_part(gradient, encode, factor, data, key, shared, own):
         if shared.settings[GROUPS] > 1:
             join(shared, cursor)
         if cursor[N_MATES] > 1:
-            touched[:] = 0  # what the kernel remembers is of another's rows
+            touched[:N_TOLD] = 0  # what the kernel remembers is of another's rows
         if cursor[MEASURED] and cursor[PLACE] != cursor[HOME]:
             copy_columns(shared.models[cursor[PLACE]][: shared.dim], 0, model)
         gradient(
@@ -95,13 +95,14 @@ def _take_part(gradient, encode, factor, data, key, shared, own):
             unlock(cells, LOCK)
         n_numbers = touched[1] * touched[2]
         if arrives(shared, own, is_usable(g[:n_numbers], own.sums)):
-            columns = data.indices[touched[0] : touched[0] + touched[1]]
             if kind in (LOCKED, HALF_LOCKED):
                 lock(cells, LOCK)
             measure(shared, own, model)
             step = claim_step(factor, shared, own)
-            if step >= 0:
-                _descend(x, columns, touched[2], g, shared, own)
+            if step >= 0 and touched[0] >= 0:
+                _descend(x, data.indices[touched[0] :][: touched[1]], touched[2], g, shared, own)
+            elif step >= 0:
+                _descend(x, touched[-touched[0] :][: touched[1]], touched[2], g, shared, own)
             if kind in (LOCKED, HALF_LOCKED):
                 unlock(cells, LOCK)
             if shared.settings[GROUPS] > 1 and step >= 0:

@@ -29,7 +29,7 @@ from asgrad.streams import generator, job_stream
 from asgrad.vectors import squared_length
 
 __all__ = [
-    "N_REMEMBERED",
+    "N_TOLD",
     "WHOLE",
     "CompiledProblem",
     "Kernels",
@@ -74,7 +74,8 @@ def evaluation_type(f: Any) -> Any:
     return types.void(*data, block, types.float64[:, ::1], block, numbers, types.int64[::1])
 
 
-N_REMEMBERED = 17
+N_TOLD = 20
+"""Where in `touched` the picks begin, see `sparse_type`."""
 
 
 def sparse_type(f: Any) -> Any:
@@ -83,9 +84,10 @@ def sparse_type(f: Any) -> Any:
     sparse(values, indices, layout, x, worker, draw, key, touched, out, scratch) writes into `out`
     the numbers, with the bits of `gradient` for one lane, and into `touched` where they
     stand: coordinate indices[touched[0] + i] · K + k has out[i · K + k], for i < touched[1] and
-    k < K = touched[2]. It reads x there only. What stands in `touched` behind that, N_REMEMBERED
-    numbers that are 0 before the first call, is the kernel's own: what it has worked out for the
-    draws to come of this worker and key.
+    k < K = touched[2]. It reads x there only. What stands in `touched` behind that, up to
+    N_TOLD, is 0 before the first call, and the kernel's own: what it has worked out for the
+    draws to come of this worker and key. From N_TOLD on it holds the picks of `gradient`. Columns
+    that are no run of `indices` the kernel lists there: then touched[0] is minus where they begin.
     """
     numbers, integers = types.Array(f, 1, "C"), types.int64[::1]
     data = (numbers, types.int32[::1], integers)

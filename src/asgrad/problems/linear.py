@@ -26,7 +26,8 @@ from asgrad.eights import (
     where_above,
     widened,
 )
-from asgrad.kernels import called, inlined
+from asgrad.kernels import called, inlined, piece
+from asgrad.problems.base import N_TOLD
 from asgrad.problems.rows import (
     FEATURES,
     HEAD,
@@ -42,7 +43,7 @@ from asgrad.problems.rows import (
     row_of,
     take_rows,
 )
-from asgrad.vectors import exp_nonpositive, flattened, set_zero
+from asgrad.vectors import exp_nonpositive, flattened, prefetch_once, set_zero
 
 _TILE = 64  # rows
 
@@ -411,7 +412,7 @@ def sparse_gradient(values, indices, layout, x, worker, draw, key, touched, out,
     n_shards, n_outputs = layout[N_SHARDS], layout[N_OUTPUTS]
     starts = layout[HEAD + n_shards + 2 :]
     targets = values[FEATURES + layout[N_STORED] :]
-    known, picks = touched[4:], touched[3:4]  # the only row of a batch: number 0
+    known, picks = touched[4:N_TOLD], touched[3:4]  # the only row of a batch: number 0
     fetch_ahead(values, indices, layout, starts, worker, draw, key, known)
     row = row_of(layout, worker, draw, key, known)
     begin, end = starts[row], starts[row + 1]
@@ -443,6 +444,69 @@ def _sparse_of_one(columns, entries, x, y, loss, out):
         slope = x.dtype.type(z - y)
     for i in range(entries.size):
         out[i] = entries[i] * slope
+
+
+@inlined
+def sparse_batch(values, indices, layout, x, worker, draw, key, touched, out, scratch):
+    """The same of a batch: each column that its rows hold is listed once, unless its sums are 0.
+
+    They are added up as `gradient` does, in the end of `scratch`; the list is that of `touched`.
+    """
+    n_features, n_outputs = layout[N_FEATURES], layout[N_OUTPUTS]
+    picks, rest = touched[N_TOLD:], scratch.size - n_sums(x.size)
+    shard, count = take_rows(layout, worker, draw, key, picks)
+    starts = layout[HEAD + layout[N_SHARDS] + 2 + layout[HEAD + shard] :]
+    rows, sums = picks[:count], scratch[rest : rest + x.size]
+    listed = touched[touched.size - n_features :]
+    for row in rows:  # they lie anywhere: all are on their way at once
+        if starts[row + 1] > starts[row]:
+            prefetch_once(indices, starts[row], starts[row + 1])
+            prefetch_once(values, FEATURES + starts[row], FEATURES + starts[row + 1])
+    if n_outputs == 1:  # for which LLVM leaves out the innermost loops
+        _clear(indices, starts, rows, sums, 1)
+    else:
+        _clear(indices, starts, rows, sums, n_outputs)
+    table, spread = x.reshape(n_features, n_outputs), sums.reshape(n_features, n_outputs)
+    data = values, indices, layout
+    _pass(data, table, shard, picks, count, 1.0 / count, spread, spread, GRADIENT, scratch[:rest])
+    if n_outputs == 1:
+        n_listed = _list(indices, starts, rows, sums, 1, listed, out)
+    else:
+        n_listed = _list(indices, starts, rows, sums, n_outputs, listed, out)
+    put_back(layout, worker, draw, key, picks, shard, count)
+    touched[0], touched[1], touched[2] = listed.size - touched.size, n_listed, n_outputs
+
+
+@inlined
+def _clear(indices, starts, rows, sums, n_outputs):
+    """Set the sums of the columns that some rows hold to 0."""
+    for row in rows:
+        for p in range(starts[row], starts[row + 1]):
+            for k in range(n_outputs):
+                sums[indices[p] * n_outputs + k] = 0
+
+
+@inlined
+def _list(indices, starts, rows, sums, n_outputs, listed, out):
+    """Move those sums to `out`, one column after the other; return how many are `listed`."""
+    n_listed = 0
+    for row in rows:
+        for p in range(starts[row], starts[row + 1]):
+            at, is_new = indices[p] * n_outputs, False
+            for k in range(n_outputs):
+                is_new |= sums[at + k] != 0
+            if is_new:
+                for k in range(n_outputs):
+                    out[n_listed * n_outputs + k], sums[at + k] = sums[at + k], 0
+                listed[n_listed] = indices[p]
+                n_listed += 1
+    return n_listed
+
+
+@piece
+def n_sums(dim):
+    """Return how many floats `sparse_batch` needs for its sums: whole float64, as all the rest."""
+    return dim + dim % 2
 
 
 @inlined

@@ -280,13 +280,24 @@ class LinearModel(CompiledProblem):
     def workspace(self, n_columns: int) -> tuple[int, int]:
         """Return how many floats and how many integers the kernels need beside their arguments."""
         n_picks = int(max(self.shards.sizes.max(), self.test_targets.size))
-        return linear.n_floats(self.n_outputs, n_columns), n_picks
+        n_floats = linear.n_floats(self.n_outputs, n_columns)
+        if self._sparse_kernel() is linear.sparse_batch:
+            return n_floats + linear.n_sums(self.dim), n_picks + self.features.shape[1]
+        return n_floats, n_picks
 
     def kernels(self) -> Kernels:
         """Return what computes gradients and evaluations."""
-        is_sparse = self.batch == 1 and self.strength == 0
-        return Kernels(
-            linear.gradient, linear.evaluate, linear.sparse_gradient if is_sparse else None
+        return Kernels(linear.gradient, linear.evaluate, self._sparse_kernel())
+
+    def _sparse_kernel(self) -> Any:
+        """Return what computes a gradient only where it is not zero, if that is little of it."""
+        if self.strength > 0 or self.batch == 0:  # λ x is nowhere zero
+            return None
+        n_rows, n_columns = self.features.shape
+        # Beyond an eighth of the columns it takes longer to list them than to go through all.
+        is_few = 8 * self.batch * self.features.nnz <= n_rows * n_columns
+        return (
+            linear.sparse_gradient if self.batch == 1 else linear.sparse_batch if is_few else None
         )
 
     @property
