@@ -1,7 +1,8 @@
 """Threads that share one model: on sparse data against scikit-learn's SGDClassifier, an epoch each;
 a network with Leashed-SGD against Hogwild!.
 
-Two threads are fast only where two processors are free: how many were, is said.
+Two threads are fast only where two processors are free: how many were, is said, and how fast two
+runs are that share nothing ("apart").
 """
 
 from __future__ import annotations
@@ -10,6 +11,8 @@ import hashlib
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from itertools import product
 from operator import itemgetter
 
@@ -70,6 +73,22 @@ def free_processors(n_threads: int) -> float:
     return (time.process_time() - busy) / (time.perf_counter() - start)
 
 
+def apart(rows: sparse.csr_matrix, targets: np.ndarray, dtype: str) -> float:
+    """Return the rows a second of two runs at once that share nothing: what the machine allows.
+
+    Two processors that are free may still be the two halves of one core.
+    """
+    problem = ag.problems.Logistic(rows, targets, n_workers=1, batch=1, reshuffle=True)
+    held = problem.packed(np.dtype(dtype))
+    with ThreadPoolExecutor(2) as pool:
+        pairs = [
+            max(took for took, _ in pool.map(partial(ours, problem, dtype), (2 * i, 2 * i + 1)))
+            for i in range(REPEATS)
+        ]
+    del held
+    return 2 * N_ROWS / min(pairs)
+
+
 def run(path: str | None) -> Iterator[dict[str, object]]:
     """Measure by turns; the best of each counts."""
     yield from epochs()
@@ -119,6 +138,8 @@ def epochs() -> Iterator[dict[str, object]]:
         in_order = min(sklearns(theirs, targets, i, shuffle=False)[0] for i in range(REPEATS))
         right = [f"{share:.2%}" for share in np.mean(measured, axis=0)[:, 1]]
         speeds = [f"{N_ROWS / seconds / 1e6:.2f}" for seconds in (took, plain, in_order)]
+        if n_threads == 2 and together == 1:
+            speeds[0] += f" (apart {apart(rows, targets, dtype) / 1e6:.2f})"
         yield {
             "job": f"sparse logistic SGD, {dtype}, {n_threads} threads, {free:.1f} CPUs free"
             + ", rows by 16" * (together > 1),
