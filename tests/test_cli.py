@@ -1013,3 +1013,6 @@ def test_runs_in_rounds_are_kept_shown_and_certified(tmp_path):
     }.items():
         done = asgrad(*arguments)
         assert (done.returncode, why in done.stderr) == (2, True), done.stderr
+    asgrad("schedule", *options, "--steps", "20", "--stepsize", "0.2", "--out", f"{out}-2")
+    (tmp_path / "rounds-2" / "rounds.parquet").replace(tmp_path / "rounds" / "rounds.parquet")
+    assert "rounds.parquet and run.json are of different runs" in asgrad("show", out).stderr

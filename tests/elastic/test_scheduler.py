@@ -306,6 +306,36 @@ def test_whoever_looks_between_forward_and_backward_sees_what_the_loss_was_of(la
     assert np.array_equal(vector(module), vector(unseen))
 
 
+def test_a_pass_that_nobody_keeps_holds_no_layer_back(late):
+    late(3, 3, 3)
+    module, *_ = trained("norm-bounded:beta=0", 5, lr=0.1)
+    module(batch(0)[0]).sum().item()
+    module.state_dict()
+    assert vector(module) == pytest.approx(by_formula((3, 3, 3), 5, 0.1)[0])
+
+
+@pytest.mark.parametrize("rule", ["norm-bounded:beta=0.5", "variance-bounded"])
+@pytest.mark.parametrize("when", ["pre", "post"])
+def test_an_optimizers_hook_that_reads_weights_changes_nothing(late, rule, when):
+    """It is called within a pass, while layers step."""
+    late(1, 1, 1)
+    plain, _, scheduler = trained(rule, 6, lr=0.1, momentum=0.5)
+    scheduler.finish()
+    late(1, 1, 1)
+    module, optimizer, scheduler = trained(rule, 0, lr=0.1, momentum=0.5)
+    seen = []
+    getattr(optimizer, f"register_step_{when}_hook")(
+        lambda *_: seen.extend(module[i].weight for i in (0, 2, 4))
+    )
+    for step in range(6):
+        optimizer.zero_grad()
+        backward(module, step)
+        optimizer.step()
+    scheduler.finish()
+    assert len(seen) > 3 * 6
+    assert np.array_equal(vector(module), vector(plain))
+
+
 def test_a_weight_that_is_read_before_its_layer_is_called_stays_for_the_pass(late):
     """Its gradient arrives while the pass is between the two."""
     network = late(1, 1, 1)

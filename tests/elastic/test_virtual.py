@@ -284,3 +284,18 @@ def test_layers_of_a_network_are_its_matrices_with_their_biases():
 )  # fmt: skip
 def test_what_does_not_fit_is_refused(refused, call, text):
     assert refused(call) == text
+
+
+def test_rounds_do_without_the_full_gradient():
+    class Bowl(ag.Problem):
+        dim, n_workers = 4, 2
+
+        def gradient(self, x, worker, draw, rng):
+            return x - 1.0
+
+        def loss(self, x):
+            return 0.5 * float((x - 1.0) @ (x - 1.0))
+
+    run = ag.elastic.schedule(Bowl(), 0.5, "norm-bounded:beta=1", steps=3, evaluations=1)
+    assert run.loss.tolist() == [2.0, 2.0 / 4**3]
+    assert np.isnan(run.gradient_norm).all()

@@ -139,7 +139,11 @@ def certify_schedules(
     problem = stored.config.model_copy(update=moved).build_problem()
     check_moved("certify", run, stored.problem, problem)
     print_notes(problem)
-    constants = known(problem)
+    try:
+        constants = known(problem)
+    except AsgradError:  # B needs none
+        print(*(f"{each.rule.label}: {each.consistency}" for each in runs), sep="\n")
+        raise
     print(f"{label(problem)}, {runs[0].steps[-1]} steps, stepsize {runs[0].stepsize:g}")
     print(constants)
     for each in runs:
@@ -154,7 +158,9 @@ def promised(run: Any, problem: Any, constants: Any = None) -> str:
     if squares.size == 1 < n_steps:
         achieved = "is not known: processes are not evaluated while they train"
     elif math.isnan(mean):
-        achieved = "is not known: ∇f was not evaluated, as it is with --gradient-norm"
+        achieved = (
+            "is not known: ∇f was not evaluated, as that of a network is with --gradient-norm"
+        )
     try:
         promise = run.promise(problem, constants)
         says = "promised" if promise.holds else "no promise, since a condition fails:"

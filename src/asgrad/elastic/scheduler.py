@@ -12,6 +12,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
+from asgrad.elastic.hooks import Graphs, Hook, Watched
 from asgrad.elastic.log import Log
 from asgrad.elastic.parts import Exchange, Part, mark_of, parts_of
 from asgrad.elastic.processes import Processes
@@ -19,40 +20,6 @@ from asgrad.elastic.record import Rounds
 from asgrad.elastic.rules import Rule, rule_of
 from asgrad.elastic.steps import Steps, set_gradients
 from asgrad.errors import AsgradError, check_flag, check_kind, check_positive, mention
-
-
-class _Hook:
-    """Calls a function; of a module that is copied or saved it calls nothing."""
-
-    def __init__(self, function: Callable[..., None] | None = None):
-        self._function = function
-
-    def __call__(self, *told: Any) -> None:
-        """Call it."""
-        if self._function:
-            self._function(*told)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Return one without a function."""
-        return _Hook, ()
-
-
-class _Watched(dict[str, Any]):
-    """A module's parameters, which tell when one is read by name; a copy tells nothing."""
-
-    def __init__(self, parameters: dict[str, Any], tell: Callable[[Any], None]):
-        super().__init__(parameters)
-        self._tell = tell
-
-    def __getitem__(self, name: str) -> Any:
-        """Return a parameter."""
-        found = super().__getitem__(name)
-        self._tell(found)
-        return found
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Return a plain one."""
-        return dict, (), None, None, iter(self.items())
 
 
 class Scheduler:
@@ -72,7 +39,8 @@ class Scheduler:
     - An evaluation (`module.eval()` under `torch.no_grad()`) and `state_dict()`, of the module or
       the optimizer, wait for all that is under way and see the whole model. Call `drain` before
       you read or change parameters yourself, unless beta = 1. Between a forward pass in training
-      and its backward pass they see the layers as that pass has used them.
+      and its backward pass, while its outputs are kept, they see the layers as it has
+      used them.
     - Several backward passes a step stand in `no_sync`, but for the last.
     - A parameter without a gradient counts as zero; it does not step if it has none anywhere.
     - Buffers (BatchNorm's) are each process's own until `finish` gives all those of process 0.
@@ -181,8 +149,7 @@ class Scheduler:
         """Parts in the order in which the first backward pass was done with them."""
         self._under_way: deque[Exchange] = deque()
         self._sends, self._in_pass = True, False
-        self._has_graph = False
-        """Whether a backward pass is to come, which needs the parts as they were used."""
+        self._graphs = Graphs()
         self._homes = {id(tensor): part for part in self._parts for tensor in part.tensors}
         self._n_steps_within = 0
         """How many calls of `step` are under way: a class may call that which it inherits."""
@@ -197,7 +164,7 @@ class Scheduler:
 
     def _show(self, *_: Any) -> None:
         """Drain for somebody who only looks; a pass that is under way keeps what it has used."""
-        held = self._n_steps if self._has_graph else None
+        held = self._n_steps if self._graphs.any_waits else None
         self._drain([part for part in self._parts if part.used_at != held])
 
     def _drain(self, parts: list[Part]) -> None:
@@ -253,11 +220,12 @@ class Scheduler:
         for each in module.modules():
             held = [homes[id(t)] for t in each.parameters(recurse=False) if id(t) in homes]
             if held:
-                each._parameters = _Watched(each._parameters, self._before_read)
+                each._parameters = Watched(each._parameters, self._before_read)
             if held or each is module:
                 hook = self._hook_of(each, list(dict.fromkeys(held)))
                 # Before hooks that make weights of parameters, as pruning does, or they are old.
                 yield each.register_forward_pre_hook(hook, prepend=True)
+                yield each.register_forward_hook(Hook(self._graphs.note))
         for part in self._parts:
             for i, tensor in enumerate(part.tensors):
                 hook = partial(self._after_backward, part, i)
@@ -265,8 +233,8 @@ class Scheduler:
         yield optimizer.register_step_pre_hook(self._before_step)
         yield optimizer.register_step_post_hook(self._after_step)
         for thing in (*module.modules(), optimizer):
-            yield thing.register_state_dict_pre_hook(_Hook(self._show))
-            yield thing.register_load_state_dict_pre_hook(_Hook(lambda *_: self.drain()))
+            yield thing.register_state_dict_pre_hook(Hook(self._show))
+            yield thing.register_load_state_dict_pre_hook(Hook(lambda *_: self.drain()))
 
     def _hook_of(self, module: Any, parts: list[Part]) -> Callable[[Any, Any], None]:
         """Return what is called before a module; not before a shallow copy, which has its hooks."""
@@ -275,7 +243,7 @@ class Scheduler:
             if called is module:
                 self._before_forward(parts, module)
 
-        return _Hook(before_forward)
+        return Hook(before_forward)
 
     def _let_go(self) -> None:
         """Have module and optimizer tell nothing any more."""
@@ -283,7 +251,7 @@ class Scheduler:
             hook.remove()
         self._hooks.clear()
         for each in self._module.modules():
-            if isinstance(each._parameters, _Watched):
+            if isinstance(each._parameters, Watched):
                 each._parameters = dict(each._parameters.items())
 
     # Forward: parts take the steps that are there, and wait for others as the rule says.
@@ -297,7 +265,6 @@ class Scheduler:
             raise self._error
         if not self._in_pass:
             self._begin_pass()
-        self._has_graph |= module.training and torch.is_grad_enabled()
         for part in parts:
             self._used_by_call.add(part)
             self._use(part)
@@ -305,7 +272,7 @@ class Scheduler:
     def _before_read(self, tensor: Any) -> None:
         """Likewise where a pass reads a parameter before its module is called, as tied ones are."""
         part = self._homes.get(id(tensor))
-        if part is not None and self._in_pass and not self._error:
+        if part is not None and self._in_pass and not (self._error or self._steps.under_way):
             self._use(part)
 
     def _begin_pass(self) -> None:
@@ -378,7 +345,7 @@ class Scheduler:
         """Send the gradients that are complete, in the order that all processes keep."""
         if not self._sends:
             return
-        self._has_graph = False
+        self._graphs.forget()
         if index in part.ready:
             raise AsgradError(
                 "Scheduler: one backward pass must follow each step, got a second one; put all but "
@@ -475,7 +442,8 @@ class Scheduler:
         if self._n_steps == 0:
             self._agree_on_order()
         self._n_steps += 1
-        self._n_sent, self._in_pass, self._has_graph = 0, False, False
+        self._n_sent, self._in_pass = 0, False
+        self._graphs.forget()
         self._log.next_pass(len(self._parts))
         for part in self._parts:
             part.ready.clear()

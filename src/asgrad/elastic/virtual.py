@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any
@@ -173,7 +174,9 @@ def schedule(
 
 def metrics_at(problem: Problem, x: np.ndarray) -> tuple[float, float, float]:
     """Return loss, accuracy and ‖∇f‖ of a model, the last if the problem evaluates it."""
-    square = squared_length(problem.full_gradient(x)) if problem.evaluates_gradient else np.nan
+    square = np.nan
+    with suppress(AsgradError):  # of one that has no ∇f: rounds do without
+        square = squared_length(problem.full_gradient(x)) if problem.evaluates_gradient else square
     return problem.loss(x), problem.accuracy(x), float(np.sqrt(square))
 
 

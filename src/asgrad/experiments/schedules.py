@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -61,15 +62,19 @@ def save_schedules(
     def written(place: Path) -> Path:
         with new_folder(place, SCHEDULES, overwrite=overwrite, elsewhere=True) as folder:
             write_config(folder.folder, config.model_dump())
+            sums = {}
             for file, names in _TABLES.items():
                 columns = {name: np.ravel([getattr(run, name) for run in runs]) for name in names}
                 rules = np.repeat([run.rule.label for run in runs], getattr(runs[0], names[0]).size)
                 write_table(folder / file, {"rule": rules, **columns})
+                sums[file] = _checksum(columns, names)
             told = [
                 {"rule": run.rule.label} | {name: getattr(run, name) for name in _NUMBERS}
                 for run in runs
             ]
-            write_facts(folder.folder, {"problem": fingerprint(problem), "runs": told})
+            write_facts(
+                folder.folder, {"problem": fingerprint(problem), "runs": told, "tables": sums}
+            )
         return folder.path
 
     return rescued(written, path, SCHEDULES.what)
@@ -85,6 +90,9 @@ def load_schedules(folder: Path) -> StoredSchedules:
     """
     facts, config = read_facts(folder), ProblemConfig.read(folder / CONFIG, {})
     tables = {file: read_table(folder / file) for file in _TABLES}
+    for file, table in tables.items():
+        if _checksum(table, _TABLES[file]) != facts.get("tables", {}).get(file):
+            raise AsgradError(f"run {folder} is damaged: {file} and {FACTS} are of different runs.")
     runs, n_runs = [], len(facts["runs"])
     for i, told in enumerate(facts["runs"]):
         found: dict[str, Any] = {key: np.nan if it is None else it for key, it in told.items()}
@@ -93,3 +101,8 @@ def load_schedules(folder: Path) -> StoredSchedules:
         found |= {name: found[name].reshape(found["steps"][-1], -1) for name in _TABLES[_ROUNDS]}
         runs.append(Schedule(**found | {"rule": rule_of(str(folder), told["rule"])}))
     return StoredSchedules(runs, config, facts["problem"])
+
+
+def _checksum(table: dict[str, np.ndarray], names: Sequence[str]) -> int:
+    """Return the CRC-32 of some columns of numbers, as far as they are there."""
+    return zlib.crc32(b"".join(table[name].tobytes() for name in names if name in table))
