@@ -167,9 +167,9 @@ def exchange(shared, own):
 @called
 def _bring(model, mine, read, n_threads):
     """Exchange; where nobody else has written the model is the copy to the last bit, if P = 1."""
-    share = model.dtype.type(1.0 / n_threads)
+    count = model.dtype.type(n_threads)  # else single precision is divided in double
     for i in range(model.size):
-        new = mine[i] if n_threads == 1 else model[i] + share * (mine[i] - read[i])
+        new = mine[i] if n_threads == 1 else model[i] + (mine[i] - read[i]) / count
         model[i] = new
         mine[i] = new
         read[i] = new
