@@ -22,14 +22,14 @@ N_TURNS = 20
 
 @njit
 def _part(which, values, indices, layout, x, picks, z, metrics, out):
-    """Do one part of what `linear._pass` does for all rows, tile by tile; `z` has its scratch."""
+    """Do one part of what `linear.pass_rows` does for all rows, tile by tile; `z` has its scratch."""
     starts = layout[HEAD + layout[N_SHARDS] + 2 :]
     targets = values[FEATURES + layout[N_STORED] :]
     scores, powers = z[:ROWS], z[ROWS:].reshape(-1)
     for begin in range(0, picks.size, ROWS):
         end = min(begin + ROWS, picks.size)
         if which == 0:
-            linear._scores(values, indices, starts, x, 0, picks, begin, end, scores)
+            linear.take_scores(values, indices, starts, x, 0, picks, begin, end, scores)
         elif which == 1:
             metrics[linear.PRODUCT] = 1.0
             linear._logistic(

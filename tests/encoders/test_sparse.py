@@ -191,3 +191,15 @@ def test_feedback_of_what_is_scaled_up_is_refused(refused):
     said = refused(lambda: RandK(feedback=True, unbiased=True))
     assert said.startswith("RandK: unbiased must be false with feedback")
     assert not RandK(feedback=True).is_unbiased
+
+
+@pytest.mark.parametrize("first", [0.0, 3.0])
+def test_a_code_is_as_long_as_declared_also_where_zeros_make_up_k(first):
+    """Of 9001 numbers 900 are sent, and 75 are not 0."""
+    encoder, g = TopK(share=0.1), np.zeros((9001, 1))
+    g[0], g[100:7600:100] = first, 1.0
+    kept, scratch = g.copy(), np.zeros(encoder.n_scratch(9001), np.int64)
+    TopK.kernel(encoder.parameters(), kept, 0, 0, 0, np.zeros((0, 9001, 1)), scratch)
+    code = encoder.pack(kept, scratch)
+    assert len(code) == encoder.n_bytes(9001, 8) == 900 * 12
+    assert np.array_equal(encoder.unpack(code, 9001, "float64"), g)

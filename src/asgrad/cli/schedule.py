@@ -61,18 +61,7 @@ def schedule(
     settings = ProblemConfig.read(config, options)
     problem = settings.build_problem()
     print_notes(problem)
-    if real and problem.name != "torch":
-        raise AsgradError("schedule: --real trains networks only; give --problem mlp or cnn.")
-    if real and (layers is not None or times != "fixed" or seconds != _SECONDS):
-        raise AsgradError(
-            "schedule: with --real layers are the network's and times the machine's; leave out "
-            "--layers, --seconds and --times."
-        )
-    if not rules.split():
-        raise AsgradError(f"schedule: --rules must name a rule, such as {_RULES.split()[1]}.")
-    durations = numbers("seconds", seconds)
-    if len(durations) != 3:
-        raise AsgradError(f"seconds: must be three numbers joined by commas, got {shown(seconds)}.")
+    durations = _checked(problem, rules, real, layers, seconds, times)
     found, diverged = [], list[DivergedError]()
 
     def run(rule: Any) -> Any:
@@ -108,3 +97,22 @@ def schedule(
             print(f"Run: {path}   What B promises: {program()} certify {quoted(path)}")
     if len(rules.split()) == 1:
         print(promised(found[0], problem))
+
+
+def _checked(
+    problem: Any, rules: str, real: bool, layers: int | None, seconds: str, times: str
+) -> list[float]:
+    """Refuse options that do not go together; return the seconds."""
+    if real and problem.name != "torch":
+        raise AsgradError("schedule: --real trains networks only; give --problem mlp or cnn.")
+    if real and (layers is not None or times != "fixed" or seconds != _SECONDS):
+        raise AsgradError(
+            "schedule: with --real layers are the network's and times the machine's; leave out "
+            "--layers, --seconds and --times."
+        )
+    if not rules.split():
+        raise AsgradError(f"schedule: --rules must name a rule, such as {_RULES.split()[1]}.")
+    durations = numbers("seconds", seconds)
+    if len(durations) != 3:
+        raise AsgradError(f"seconds: must be three numbers joined by commas, got {shown(seconds)}.")
+    return durations

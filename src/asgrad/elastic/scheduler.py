@@ -39,8 +39,7 @@ class Scheduler:
     - An evaluation (`module.eval()` under `torch.no_grad()`) and `state_dict()`, of the module or
       the optimizer, wait for all that is under way and see the whole model. Call `drain` before
       you read or change parameters yourself, unless beta = 1. Between a forward pass in training
-      and its backward pass, while its outputs are kept, they see the layers as it has
-      used them.
+      and its backward pass, while its outputs are kept, they see the layers as it used them.
     - Several backward passes a step stand in `no_sync`, but for the last.
     - A parameter without a gradient counts as zero; it does not step if it has none anywhere.
     - Buffers (BatchNorm's) are each process's own until `finish` gives all those of process 0.

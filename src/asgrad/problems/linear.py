@@ -26,8 +26,7 @@ from asgrad.eights import (
     where_above,
     widened,
 )
-from asgrad.kernels import called, inlined, piece
-from asgrad.problems.base import N_TOLD
+from asgrad.kernels import called, inlined
 from asgrad.problems.rows import (
     FEATURES,
     HEAD,
@@ -38,12 +37,10 @@ from asgrad.problems.rows import (
     N_STORED,
     REGULARIZER,
     STRENGTH,
-    fetch_ahead,
     put_back,
-    row_of,
     take_rows,
 )
-from asgrad.vectors import exp_nonpositive, flattened, prefetch_once, set_zero
+from asgrad.vectors import exp_nonpositive, flattened, set_zero
 
 _TILE = 64  # rows
 
@@ -65,7 +62,7 @@ def n_floats(n_outputs: int, n_columns: int) -> int:
 
 
 @called
-def _scores(values, indices, starts, x, first, picks, begin, end, z):
+def take_scores(values, indices, starts, x, first, picks, begin, end, z):
     """z[r] = a_row · x for the picked rows begin, ..., end − 1.
 
     Of a few columns at a time, so that their part of the model stays in the fastest cache. Of four
@@ -107,7 +104,7 @@ def _scores(values, indices, starts, x, first, picks, begin, end, z):
 
 @called
 def _scores_of_one(values, indices, starts, x, first, picks, begin, end, z):
-    """What `_scores` computes, with the same bits, for one lane: four rows at a time.
+    """What `take_scores` computes, with the same bits, for one lane: four rows at a time.
 
     In the sum of a row every addition waits for the one before; of four rows they do not.
     """
@@ -190,7 +187,7 @@ def _add_product(array, at, factor, eight):
 
 
 @inlined
-def _logistic_slope(y, t, e, scale):
+def logistic_slope(y, t, e, scale):
     """Return scale · d log(1 + exp(−y z))/dz, where t = y z and e = exp(−|t|)."""
     return times(-y * scale, over(where_above(widened(t), 0.0, e, 1.0), plus(1.0, e)))
 
@@ -223,7 +220,7 @@ def _logistic(targets, first, picks, begin, end, scale, z, metrics, wanted, powe
 def _slopes(y, scale, scores, at, e, metrics, lane, wanted):
     """Do that for eight neighbouring scores, or for one, whose exp(−|z|) is `e`; y = ±1."""
     t = times(y, widened(load(scores, at, e)))
-    store(scores, at, _logistic_slope(y, t, e, scale))
+    store(scores, at, logistic_slope(y, t, e, scale))
     if wanted:
         products, losses, right = metrics[PRODUCT], metrics[LOSS_SUM], metrics[CORRECT]
         short = larger(minus(0.0, t), 0.0)
@@ -243,7 +240,7 @@ def _exponentials(x, begin, end):
 
 
 @called
-def _softmax(targets, first, picks, begin, end, scale, z, metrics, wanted, aux):
+def softmax_slopes(targets, first, picks, begin, end, scale, z, metrics, wanted, aux):
     """Scores to coefficients of the cross-entropy; with `wanted`, add losses and right answers.
 
     Of as many rows at a time as stay in the fastest cache.
@@ -333,7 +330,7 @@ def _squares(targets, first, picks, begin, end, scale, z, metrics, wanted):
 
 
 @called
-def _pass(data, x, shard, picks, count, scale, out, metrics, wanted, scratch):
+def pass_rows(data, x, shard, picks, count, scale, out, metrics, wanted, scratch):
     """Add scale · Σ over `count` picked rows of a shard of the loss's gradient to `out`."""
     values, indices, layout = data
     n_shards, n_outputs = layout[N_SHARDS], layout[N_OUTPUTS]
@@ -351,14 +348,14 @@ def _pass(data, x, shard, picks, count, scale, out, metrics, wanted, scratch):
         if width == 1:
             _scores_of_one(values, indices, starts, x, first, picks, begin, end, z)
         else:
-            _scores(values, indices, starts, x, first, picks, begin, end, z)
+            take_scores(values, indices, starts, x, first, picks, begin, end, z)
         if wanted:
             for lane in range(n_lanes):
                 metrics[PRODUCT, lane] = 1.0
         if layout[LOSS] == LOGISTIC:
             _logistic(targets, first, picks, begin, end, scale, z, metrics, wanted, powers)
         elif layout[LOSS] == SOFTMAX:
-            _softmax(targets, first, picks, begin, end, scale, z, metrics, wanted, aux)
+            softmax_slopes(targets, first, picks, begin, end, scale, z, metrics, wanted, aux)
         else:
             _squares(targets, first, picks, begin, end, scale, z, metrics, wanted)
         if wanted:
@@ -396,117 +393,10 @@ def gradient(values, indices, layout, x, worker, draw, key, out, scratch, picks)
     shard, count = take_rows(layout, worker, draw, key, picks)
     scale = 1.0 / count
     data = values, indices, layout
-    _pass(data, table, shard, picks, count, scale, sums, out, GRADIENT, scratch)
+    pass_rows(data, table, shard, picks, count, scale, sums, out, GRADIENT, scratch)
     put_back(layout, worker, draw, key, picks, shard, count)
     if values[STRENGTH] > 0:
         _regularize(layout[REGULARIZER], values[STRENGTH], x, out, out, False)
-
-
-@inlined
-def sparse_gradient(values, indices, layout, x, worker, draw, key, touched, out, scratch):
-    """What `gradient` computes for a batch of one without a regulariser, only where it is not zero.
-
-    With the same bits. `touched` says where: coordinate indices[touched[0] + i] · K + k has the
-    number out[i · K + k], for i < touched[1] and k < K = touched[2].
-    """
-    n_shards, n_outputs = layout[N_SHARDS], layout[N_OUTPUTS]
-    starts = layout[HEAD + n_shards + 2 :]
-    targets = values[FEATURES + layout[N_STORED] :]
-    known, picks = touched[4:N_TOLD], touched[3:4]  # the only row of a batch: number 0
-    fetch_ahead(values, indices, layout, starts, worker, draw, key, known)
-    row = row_of(layout, worker, draw, key, known)
-    begin, end = starts[row], starts[row + 1]
-    touched[0], touched[1], touched[2] = begin, end - begin, n_outputs
-    if n_outputs == 1:
-        columns = indices[begin:end]
-        entries = values[FEATURES + begin : FEATURES + end]
-        _sparse_of_one(columns, entries, flattened(x), targets[row], layout[LOSS], out)
-        return
-    z, aux = scratch[:n_outputs].reshape(1, n_outputs), scratch[n_outputs : n_outputs + 2]
-    table, unused = x.reshape(layout[N_FEATURES], n_outputs), out.reshape(1, out.size)
-    _scores(values, indices, starts, table, row, picks, 0, 1, z)
-    _softmax(targets, row, picks, 0, 1, 1.0, z, unused, GRADIENT, aux)
-    for i in range(end - begin):
-        for k in range(n_outputs):
-            out[i * n_outputs + k] = values[FEATURES + begin + i] * z[0, k]
-
-
-@inlined
-def _sparse_of_one(columns, entries, x, y, loss, out):
-    """Compute `sparse_gradient` for one output, which is logistic or least squares."""
-    z = x.dtype.type(0)
-    for i in range(columns.size):
-        z += entries[i] * x[columns[i]]
-    if loss == LOGISTIC:
-        t = y * z
-        slope = x.dtype.type(_logistic_slope(y, t, exp_nonpositive(-abs(t)), 1.0))
-    else:
-        slope = x.dtype.type(z - y)
-    for i in range(entries.size):
-        out[i] = entries[i] * slope
-
-
-@inlined
-def sparse_batch(values, indices, layout, x, worker, draw, key, touched, out, scratch):
-    """The same of a batch: each column that its rows hold is listed once, unless its sums are 0.
-
-    They are added up as `gradient` does, in the end of `scratch`; the list is that of `touched`.
-    """
-    n_features, n_outputs = layout[N_FEATURES], layout[N_OUTPUTS]
-    picks, rest = touched[N_TOLD:], scratch.size - n_sums(x.size)
-    shard, count = take_rows(layout, worker, draw, key, picks)
-    starts = layout[HEAD + layout[N_SHARDS] + 2 + layout[HEAD + shard] :]
-    rows, sums = picks[:count], scratch[rest : rest + x.size]
-    listed = touched[touched.size - n_features :]
-    for row in rows:  # they lie anywhere: all are on their way at once
-        if starts[row + 1] > starts[row]:
-            prefetch_once(indices, starts[row], starts[row + 1])
-            prefetch_once(values, FEATURES + starts[row], FEATURES + starts[row + 1])
-    if n_outputs == 1:  # for which LLVM leaves out the innermost loops
-        _clear(indices, starts, rows, sums, 1)
-    else:
-        _clear(indices, starts, rows, sums, n_outputs)
-    table, spread = x.reshape(n_features, n_outputs), sums.reshape(n_features, n_outputs)
-    data = values, indices, layout
-    _pass(data, table, shard, picks, count, 1.0 / count, spread, spread, GRADIENT, scratch[:rest])
-    if n_outputs == 1:
-        n_listed = _list(indices, starts, rows, sums, 1, listed, out)
-    else:
-        n_listed = _list(indices, starts, rows, sums, n_outputs, listed, out)
-    put_back(layout, worker, draw, key, picks, shard, count)
-    touched[0], touched[1], touched[2] = listed.size - touched.size, n_listed, n_outputs
-
-
-@inlined
-def _clear(indices, starts, rows, sums, n_outputs):
-    """Set the sums of the columns that some rows hold to 0."""
-    for row in rows:
-        for p in range(starts[row], starts[row + 1]):
-            for k in range(n_outputs):
-                sums[indices[p] * n_outputs + k] = 0
-
-
-@inlined
-def _list(indices, starts, rows, sums, n_outputs, listed, out):
-    """Move those sums to `out`, one column after the other; return how many are `listed`."""
-    n_listed = 0
-    for row in rows:
-        for p in range(starts[row], starts[row + 1]):
-            at, is_new = indices[p] * n_outputs, False
-            for k in range(n_outputs):
-                is_new |= sums[at + k] != 0
-            if is_new:
-                for k in range(n_outputs):
-                    out[n_listed * n_outputs + k], sums[at + k] = sums[at + k], 0
-                listed[n_listed] = indices[p]
-                n_listed += 1
-    return n_listed
-
-
-@piece
-def n_sums(dim):
-    """Return how many floats `sparse_batch` needs for its sums: whole float64, as all the rest."""
-    return dim + dim % 2
 
 
 @inlined
@@ -529,7 +419,7 @@ def evaluate(values, indices, layout, x, metrics, out, scratch, picks):
                 metrics[LOSS_SUM, lane] = 0.0
                 metrics[CORRECT, lane] = 0.0
         data = values, indices, layout
-        _pass(data, table, shard, picks, size, scale, sums, metrics, wanted, scratch)
+        pass_rows(data, table, shard, picks, size, scale, sums, metrics, wanted, scratch)
     for lane in range(metrics.shape[1]):
         metrics[TEST_LOSS, lane] = np.nan
         if n_test > 0:

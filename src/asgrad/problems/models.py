@@ -22,7 +22,7 @@ from asgrad.errors import (
     shown,
 )
 from asgrad.machine import check_memory
-from asgrad.problems import linear
+from asgrad.problems import linear, touched
 from asgrad.problems.base import CompiledProblem, Kernels, Packed
 from asgrad.problems.curvature import largest_eigenvalue
 from asgrad.problems.data import LARGEST, Dataset, check_order, load
@@ -281,8 +281,8 @@ class LinearModel(CompiledProblem):
         """Return how many floats and how many integers the kernels need beside their arguments."""
         n_picks = int(max(self.shards.sizes.max(), self.test_targets.size))
         n_floats = linear.n_floats(self.n_outputs, n_columns)
-        if self._sparse_kernel() is linear.sparse_batch:
-            return n_floats + linear.n_sums(self.dim), n_picks + self.features.shape[1]
+        if self._sparse_kernel() is touched.sparse_batch:
+            return n_floats + touched.n_sums(self.dim), n_picks + self.features.shape[1]
         return n_floats, n_picks
 
     def kernels(self) -> Kernels:
@@ -293,12 +293,12 @@ class LinearModel(CompiledProblem):
         """Return what computes a gradient only where it is not zero, if that is little of it."""
         if self.strength > 0 or self.batch == 0:  # λ x is nowhere zero
             return None
+        if self.batch == 1:
+            return touched.sparse_gradient
         n_rows, n_columns = self.features.shape
         # Beyond an eighth of the columns it takes longer to list them than to go through all.
         is_few = 8 * self.batch * self.features.nnz <= n_rows * n_columns
-        return (
-            linear.sparse_gradient if self.batch == 1 else linear.sparse_batch if is_few else None
-        )
+        return touched.sparse_batch if is_few else None
 
     @property
     def label(self) -> str:
