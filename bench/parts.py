@@ -22,7 +22,7 @@ N_TURNS = 20
 
 @njit
 def _part(which, values, indices, layout, x, picks, z, metrics, out):
-    """Do one part of what `linear.pass_rows` does for all rows, tile by tile; `z` has its scratch."""
+    """Do one part of what `linear.pass_rows` does for all rows, tile by tile; `z` is scratch."""
     starts = layout[HEAD + layout[N_SHARDS] + 2 :]
     targets = values[FEATURES + layout[N_STORED] :]
     scores, powers = z[:ROWS], z[ROWS:].reshape(-1)
