@@ -4,9 +4,9 @@ import runpy
 from pathlib import Path
 
 from asgrad import gossip, graphs, methods, stepsizes, times
+from asgrad._utils.registry import catalogue, references
 from asgrad.memory import schemes
 from asgrad.recipes.grammar import rooms
-from asgrad.registry import catalogue, references
 from asgrad.theorems import GRADIENT
 from asgrad.theorems.formulas import shown
 

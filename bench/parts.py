@@ -10,9 +10,9 @@ from numba import njit
 from scipy import sparse
 
 import asgrad as ag
+from asgrad.kernels.vectors import aligned
 from asgrad.problems import linear
 from asgrad.problems.rows import FEATURES, HEAD, N_SHARDS, N_STORED
-from asgrad.vectors import aligned
 from bench import notebook
 
 MODELS = 32  # that are evaluated together

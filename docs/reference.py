@@ -10,9 +10,9 @@ from types import ModuleType
 from typing import Any
 
 import asgrad as ag
+from asgrad._utils.registry import catalogue
 from asgrad.memory import schemes
 from asgrad.recipes.grammar import rooms
-from asgrad.registry import catalogue
 from asgrad.report.figures import gantt
 from asgrad.theorems import Theorem
 from asgrad.theorems.formulas import shown

@@ -6,7 +6,7 @@ import numpy as np
 
 from asgrad.encoders import Encoder
 from asgrad.encoders.base import Shapes
-from asgrad.streams import encoder_stream, uniform
+from asgrad.kernels.random import encoder_stream, uniform
 
 WORKER, KEY = 2, 11
 

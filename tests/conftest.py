@@ -13,8 +13,8 @@ from typing import IO, Any
 import pytest
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 
+from asgrad._utils.system import processors
 from asgrad.errors import AsgradError
-from asgrad.machine import processors
 
 RAY = "Ray"
 """The group of tests that start Ray: no two clusters run at once."""

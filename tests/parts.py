@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 import reference
-from asgrad.streams import Purpose, encoder_stream, normal, stream_key, uniform
+from asgrad.kernels.random import Purpose, encoder_stream, normal, stream_key, uniform
 from coding import chances
 
 Take = Callable[[np.ndarray], np.ndarray]

@@ -58,7 +58,7 @@ def asgrad(
         threading.Thread(target=press, daemon=True).start()
     with pytest.MonkeyPatch.context() as patch, redirect_stdout(output), redirect_stderr(errors):
         patch.setattr(sys, "argv", ["asgrad", *arguments])
-        patch.setattr("asgrad.progress._FIRST", float("inf"))  # a slow machine says no more
+        patch.setattr("asgrad._utils.progress._FIRST", float("inf"))  # a slow machine says no more
         for name, value in (env or {}).items():
             patch.setenv(name, value)
         if cwd:

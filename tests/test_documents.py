@@ -17,9 +17,9 @@ import typer
 from matplotlib import rc_context
 
 import asgrad as ag
+from asgrad._utils.registry import catalogue
 from asgrad.cli import main
 from asgrad.cli.app import app
-from asgrad.registry import catalogue
 
 ROOT = Path(__file__).parents[1]
 _ADVICE = set[str]()

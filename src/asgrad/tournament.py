@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 
 from asgrad.kernels import inlined
-from asgrad.moments import SAME, place
-from asgrad.vectors import aligned, prefetch
+from asgrad.kernels.timestamps import SAME, place
+from asgrad.kernels.vectors import aligned, prefetch
 
 # The workers are the leaves, or lines for all kinds of events that a run has. Node i > 0 holds the
 # earliest of its children 2i and 2i + 1. A leaf's path to the root is known in advance, so its

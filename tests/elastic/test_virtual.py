@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 import asgrad as ag
 from asgrad.elastic import Layers, NormBounded, VarianceBounded, schedule
-from asgrad.streams import Purpose, stream_key
+from asgrad.kernels.random import Purpose, stream_key
 
 
 class Pulled(ag.Problem):

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad.kernels.random import Purpose, stream_key
 from asgrad.recipes import parts_of
-from asgrad.streams import Purpose, stream_key
 from asgrad.theory.kept_back import n_missed
 from asgrad.trace import Fate
 

@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad._utils.registry import catalogue
 from asgrad.encoders.base import Encoder
 from asgrad.kernels import inlined
-from asgrad.registry import catalogue
 from asgrad.workers.base import Computation
 
 
@@ -49,7 +49,7 @@ def test_an_encoder_is_told_worker_draw_and_stream():
 
 def test_a_replay_encodes_as_the_worker_does():
     """Two workers one after the other: x_0 − γ Σ (1000 worker + draw + key), by hand."""
-    from asgrad.streams import Purpose, stream_key
+    from asgrad.kernels.random import Purpose, stream_key
 
     trace = ag.simulate(ag.methods.Pure(), ag.times.Fixed([1.0, 1.5]), n_workers=2, steps=3)
     result = ag.replay(trace, PROBLEM, 0.5, recipe=Mark(), x0=np.zeros(3), evaluations=0)

@@ -8,8 +8,8 @@ import pytest
 import asgrad as ag
 from asgrad import theory
 from asgrad.encoders import Faults
+from asgrad.kernels.random import Purpose, stream_key
 from asgrad.recipes import recipe_of
-from asgrad.streams import Purpose, stream_key
 from asgrad.workers.base import Computation
 
 GAMMA = 0.1

@@ -10,7 +10,7 @@ import pytest
 import asgrad as ag
 from asgrad.encoders import QSGD, Natural, PowerSGD, Quantize, RandK, Sign, TopK
 from asgrad.encoders.levels import AT_ONCE
-from asgrad.streams import Purpose, stream_key
+from asgrad.kernels.random import Purpose, stream_key
 from coding import chances, encoded, sent
 
 both_precisions = pytest.mark.parametrize("dtype", [np.float64, np.float32])

@@ -12,7 +12,7 @@ import pandas as pd
 import pytest
 
 import asgrad as ag
-from asgrad import machine
+from asgrad._utils import system as machine
 from asgrad.experiments import work as work_module
 from asgrad.experiments.toml import to_toml
 from asgrad.report.page.document import as_html

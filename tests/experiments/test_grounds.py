@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad._utils.files import read_json
 from asgrad.experiments import grounds
 from asgrad.experiments.folder import write_facts
 from asgrad.experiments.grounds import Demands, Grounds
-from asgrad.files import read_json
 
 ROUNDS, NORMS = np.array([0.0, 10.0, 30.0]), np.array([1.0, 0.1, 0.01])
 

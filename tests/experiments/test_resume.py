@@ -12,13 +12,13 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad import files
+from asgrad._utils import files
+from asgrad._utils.files import read_json, write_json
 from asgrad.errors import AsgradWarning
 from asgrad.experiments import TrainConfig, folder, training
 from asgrad.experiments.folder import write_facts
 from asgrad.experiments.training import StoredTraining, run_training, save_training
 from asgrad.experiments.training_folder import check_training, read_facts, resume_training
-from asgrad.files import read_json, write_json
 from asgrad.training import CheckpointWarning, tensorboard
 from asgrad.training.checkpoint import list_checkpoints, load_checkpoint
 

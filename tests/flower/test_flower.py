@@ -24,10 +24,10 @@ import asgrad as ag
 import asgrad.flower.run
 import asgrad.workers.flower.session
 from accounting import Account
+from asgrad._utils.files import write_arrays
 from asgrad.cli.recorded import recorded
 from asgrad.experiments.anything import load_anything
 from asgrad.experiments.federation import verify_federation
-from asgrad.files import write_arrays
 from asgrad.trace import Fate
 from asgrad.training import Ending
 from asgrad.workers.flower import mail

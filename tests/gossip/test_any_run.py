@@ -12,7 +12,7 @@ from numpy.testing import assert_allclose, assert_array_equal
 
 import asgrad as ag
 import twins
-from asgrad.streams import Purpose, stream_key
+from asgrad.kernels.random import Purpose, stream_key
 from asgrad.trace.consistency import check
 
 DIM, GAMMA = 3, 0.1

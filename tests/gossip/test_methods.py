@@ -11,9 +11,9 @@ from numpy.testing import assert_allclose, assert_array_equal
 import asgrad as ag
 import twins
 from asgrad import gossip
+from asgrad._utils.registry import catalogue
 from asgrad.graphs import Network
-from asgrad.registry import catalogue
-from asgrad.streams import Purpose, stream_key
+from asgrad.kernels.random import Purpose, stream_key
 
 N, DIM, SEED, GAMMA = 6, 5, 3, 0.1
 EXACT = ag.problems.Quadratic(np.linspace(0.2, 1.0, DIM), n_workers=N, heterogeneity=1.0)

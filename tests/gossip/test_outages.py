@@ -7,7 +7,7 @@ import pytest
 from numpy.testing import assert_allclose, assert_array_equal
 
 import asgrad as ag
-from asgrad.streams import Purpose, stream_key
+from asgrad.kernels.random import Purpose, stream_key
 from asgrad.trace.tables import Fate
 
 N, DIM, SEED, GAMMA = 4, 5, 3, 0.1

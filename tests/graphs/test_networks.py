@@ -13,10 +13,10 @@ from numpy.testing import assert_allclose, assert_array_equal
 from scipy.sparse import csr_array
 
 from asgrad import gossip, graphs
+from asgrad._utils.registry import build, catalogue
 from asgrad.errors import AsgradWarning
 from asgrad.gossip.base import network_of
 from asgrad.graphs import Network
-from asgrad.registry import build, catalogue
 
 THEIRS = {
     "complete": nx.complete_graph,

@@ -208,7 +208,7 @@ def test_what_memory_cannot_hold_is_refused(refused, monkeypatch):
     """3 P + 1 places of Leashed-SGD, and for each of 2 threads a gradient, its code, what was kept
     back, an error, and the last one: 17 vectors of 8 bytes a number, with room for 10."""
     problem = ag.problems.Tridiagonal(1000, n_workers=2)
-    monkeypatch.setattr("asgrad.machine.available_memory", lambda: 80_000.0)
+    monkeypatch.setattr("asgrad._utils.system.available_memory", lambda: 80_000.0)
     text = refused(
         lambda: ag.train(problem, "pure+sign:feedback=true", 0.1, workers=SHARED, steps=1)
     )

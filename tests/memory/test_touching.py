@@ -7,7 +7,7 @@ import pytest
 from scipy import sparse
 
 import asgrad as ag
-from asgrad.streams import Purpose, stream_key
+from asgrad.kernels.random import Purpose, stream_key
 
 _NUMBERS = np.random.default_rng(0).random((2, 300, 200))
 ROWS = sparse.csr_array(_NUMBERS[0] * (_NUMBERS[1] < 0.05))

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from asgrad import methods
+from asgrad._utils.registry import catalogue
 from asgrad.methods import Minibatch, MSync, Pure, Random, Rennala, Ringmaster, Shuffled
-from asgrad.registry import catalogue
 from asgrad.simulation import simulate
 from asgrad.times import Fixed
 

@@ -13,8 +13,8 @@ from numpy.testing import assert_allclose, assert_array_equal
 
 import asgrad as ag
 from asgrad.gossip.base import network_of
+from asgrad.kernels.random import Purpose, stream_key
 from asgrad.recipes import recipe_of
-from asgrad.streams import Purpose, stream_key
 from asgrad.trace import Fate
 from asgrad.trace.consistency import check
 

@@ -20,10 +20,10 @@ from scipy.stats import chisquare
 
 import reference
 from asgrad import corrections, methods, optimizers, problems, stepsizes, times
+from asgrad.kernels.random import Purpose, stream_key
 from asgrad.numerics import Result, replay
 from asgrad.numerics.plan import count_gradients
 from asgrad.simulation import simulate
-from asgrad.streams import Purpose, stream_key
 from asgrad.trace import Trace
 from asgrad.trace.tables import Fate
 

@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 import asgrad as ag
-from asgrad.code_cache import is_kept
+from asgrad.kernels.cache import is_kept
 from asgrad.numerics import ahead
 from asgrad.problems.linear import gradient
 

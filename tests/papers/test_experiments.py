@@ -11,9 +11,9 @@ import pytest
 
 import asgrad as ag
 from asgrad import papers
+from asgrad._utils.registry import catalogue
 from asgrad.experiments import run, work
 from asgrad.papers.experiment import Compared
-from asgrad.registry import catalogue
 
 SMALL = {
     "asgrad": papers.AsgradFigure(steps=20, evaluations=10),

@@ -12,11 +12,11 @@ import numpy as np
 import pytest
 
 from asgrad import papers, problems
+from asgrad._utils.registry import catalogue
 from asgrad.papers import elastic, leashed
 from asgrad.papers.leashed import mnist_like
 from asgrad.papers.timed import Runs, Timed
 from asgrad.problems import Perceptron, load
-from asgrad.registry import catalogue
 
 SMALL = {
     "elastic-cnn": papers.ElasticCNN(

@@ -11,7 +11,7 @@ import pandas as pd
 import pytest
 from scipy import sparse
 
-from asgrad import machine
+from asgrad._utils import system as machine
 from asgrad.errors import AsgradError, KindError, UnknownNameError
 from asgrad.problems import (
     LeastSquares,

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 from scipy import stats
 
+from asgrad.kernels.random import Purpose, stream_key
 from asgrad.problems import LeastSquares
-from asgrad.streams import Purpose, stream_key
 
 KEY = stream_key(1, Purpose.GRADIENT)
 

@@ -9,7 +9,8 @@ import numpy as np
 import pytest
 from scipy import sparse, special
 
-from asgrad import errors, machine
+from asgrad import errors
+from asgrad._utils import system as machine
 from asgrad.problems import (
     LeastSquares,
     Logistic,

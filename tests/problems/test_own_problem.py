@@ -12,6 +12,7 @@ from asgrad.corrections import DelayCompensation
 from asgrad.encoders import Clip
 from asgrad.experiments import advise, compare
 from asgrad.kernels import inlined
+from asgrad.kernels.random import Purpose, stream_key
 from asgrad.methods import ACE, Pure, Rennala, Ringleader, Sync
 from asgrad.numerics import replay
 from asgrad.optimizers import AMSGrad, HeavyBall
@@ -19,7 +20,6 @@ from asgrad.problems import Logistic, Problem, Tridiagonal
 from asgrad.problems.base import Kernels, Packed
 from asgrad.simulation import simulate
 from asgrad.stepsizes import Koloskova
-from asgrad.streams import Purpose, stream_key
 from asgrad.times import Exponential, Linear
 from asgrad.training import train
 

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 from scipy import stats
 
+from asgrad.kernels.random import Purpose, stream_key
 from asgrad.problems import Quadratic, Tridiagonal
-from asgrad.streams import Purpose, stream_key
 
 KEY = stream_key(4, Purpose.GRADIENT)
 

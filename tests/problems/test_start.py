@@ -9,8 +9,8 @@ import pytest
 from scipy import stats
 
 import asgrad as ag
+from asgrad._utils.files import write_arrays
 from asgrad.errors import KindError, UnknownNameError
-from asgrad.files import write_arrays
 from asgrad.problems import Logistic, Problem, Quadratic, Softmax, Tridiagonal
 
 ROWS, SIGNS = np.eye(4), np.array([1.0, -1.0, 1.0, -1.0])

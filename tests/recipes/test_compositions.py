@@ -16,9 +16,9 @@ from numpy.testing import assert_array_equal
 
 import asgrad as ag
 from asgrad import methods
+from asgrad._utils.registry import catalogue
 from asgrad.encoders.base import n_remembered
 from asgrad.recipes.grammar import recipe_of, rooms
-from asgrad.registry import catalogue
 from asgrad.trace import Fate, consistency
 from parts import ROWS, N, spelt
 

@@ -14,11 +14,11 @@ from numpy.testing import assert_allclose, assert_array_equal
 
 import asgrad as ag
 from asgrad import methods, recipes
+from asgrad._utils.registry import catalogue
+from asgrad.kernels.random import Purpose, stream_key
 from asgrad.recipes import parts_of
 from asgrad.recipes.base import KINDS
 from asgrad.recipes.grammar import recipe_of, rooms, words_of
-from asgrad.registry import catalogue
-from asgrad.streams import Purpose, stream_key
 from parts import GAMMA, NAMED, PARTS, RECIPES, ROWS, SEED, N
 
 METHODS = [

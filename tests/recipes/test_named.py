@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad.kernels.random import Purpose, stream_key
 from asgrad.recipes.grammar import recipe_of
-from asgrad.streams import Purpose, stream_key
 
 N, STEPS, SEED = 4, 60, 5
 

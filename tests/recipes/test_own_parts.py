@@ -318,7 +318,7 @@ def by_chance(parameters, g, worker, draw, key, memory, scratch):
         (ag.optimizers.Optimizer, in_part, {}, "write all of x_new."),
         (ag.optimizers.Optimizer, too_late, {"n_blocks": lambda _: 1}, "may be the same array."),
         (ag.corrections.Correction, halfway, {}, "only read x_now, but changes it."),
-        (ag.encoders.Encoder, by_chance, {}, "draw random numbers from asgrad.streams."),
+        (ag.encoders.Encoder, by_chance, {}, "draw random numbers from asgrad.kernels.random."),
         (ag.stepsizes.Stepsize, by_delay, {}, "also where step and delay are 0, as at first."),
         (ag.optimizers.Optimizer, by_step, {}, "also where step and delay are 0, as at first."),
     ],

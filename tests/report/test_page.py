@@ -13,11 +13,11 @@ import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad._utils.files import PAGE
 from asgrad.cli import main
 from asgrad.cli.output import print_page
 from asgrad.experiments.config import TrainConfig
 from asgrad.experiments.training import run_training, save_training
-from asgrad.files import PAGE
 from asgrad.report import leave_page, write_page
 from asgrad.report.page import document
 from asgrad.report.page.sections import SECTIONS

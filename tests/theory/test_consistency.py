@@ -7,7 +7,7 @@ import pytest
 
 import asgrad as ag
 from asgrad import theory
-from asgrad.streams import Purpose, stream_key
+from asgrad.kernels.random import Purpose, stream_key
 from counting import counted
 
 PROBLEM = ag.problems.Quadratic(np.linspace(0.2, 1.0, 6), n_workers=3, x0="normal", seed=4)

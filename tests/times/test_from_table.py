@@ -12,7 +12,7 @@ from pyarrow import parquet
 
 import asgrad as ag
 from asgrad import times as room
-from asgrad.registry import build
+from asgrad._utils.registry import build
 from asgrad.report.figures import gantt
 from asgrad.report.page.activity import activity_of
 from asgrad.times import FromTable

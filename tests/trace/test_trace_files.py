@@ -10,7 +10,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from asgrad import files
+from asgrad._utils import files
 from asgrad.errors import AsgradWarning, TraceError
 from asgrad.methods import ACE, MSync, Pure, Ringleader, Ringmaster
 from asgrad.simulation import simulate

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.registry import catalogue
+from asgrad._utils.registry import catalogue
 from asgrad.trace import Fate
 from asgrad.training import CheckpointWarning, Ending
 from asgrad.training.checkpoint import list_checkpoints, load_newest

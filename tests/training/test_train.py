@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.registry import catalogue
+from asgrad._utils.registry import catalogue
 from asgrad.trace import Fate
 from asgrad.training import Ending, evaluation
 from asgrad.training.snapshot import Snapshot
@@ -198,7 +198,7 @@ def test_one_worker_is_sequential_sgd():
     """One worker never has a delay: x ← x − γ g(x; draw), step by step."""
     problem = ag.problems.Tridiagonal(6, n_workers=1, noise=0.1)
     run = ag.train(problem, ag.methods.Pure(), 0.2, steps=50, seed=9)
-    from asgrad.streams import Purpose, stream_key
+    from asgrad.kernels.random import Purpose, stream_key
 
     key = stream_key(9, Purpose.GRADIENT)
     x = problem.x0

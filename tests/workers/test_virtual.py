@@ -11,11 +11,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import asgrad as ag
+from asgrad._utils.registry import catalogue
 from asgrad.errors import AsgradWarning
 from asgrad.kernels import compiled
 from asgrad.methods import decisions
 from asgrad.methods.base import RULE, CompiledMethod, Opening
-from asgrad.registry import catalogue
 from asgrad.training import Ending
 from asgrad.training.checkpoint import list_checkpoints
 from asgrad.training.live import Live

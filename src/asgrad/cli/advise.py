@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
+from asgrad._utils.console import terminal
+from asgrad._utils.progress import progress_bar
 from asgrad.cli.options import Config, with_options
 from asgrad.cli.output import label, print_notes
-from asgrad.console import terminal
 from asgrad.errors import counted
 from asgrad.experiments.advice_config import AdviseConfig
 from asgrad.experiments.config import ProblemConfig
-from asgrad.progress import progress_bar
 
 
 @with_options(AdviseConfig)

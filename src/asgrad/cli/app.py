@@ -113,7 +113,7 @@ def start(
         print(f"asgrad {__version__}")
         raise typer.Exit
     for path in own or []:
-        from asgrad.registry import take_in
+        from asgrad._utils.registry import take_in
 
         take_in(path)
     if context.invoked_subcommand is None:

@@ -8,11 +8,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from asgrad._utils.console import new_table, print_whole
+from asgrad._utils.progress import progress_bar
 from asgrad.cli.output import label, print_notes
 from asgrad.cli.recorded import check_moved
-from asgrad.console import new_table, print_whole
 from asgrad.errors import AsgradError, unknown_name
-from asgrad.progress import progress_bar
 
 
 def certify_comparison(

@@ -7,12 +7,12 @@ from typing import Annotated, Any
 
 import typer
 
+from asgrad._utils.console import new_table, print_whole
+from asgrad._utils.progress import progress_bar
 from asgrad.cli.options import Config, with_options
 from asgrad.cli.output import label, print_notes
-from asgrad.console import new_table, print_whole
 from asgrad.errors import counted
 from asgrad.experiments.config import ProblemConfig
-from asgrad.progress import progress_bar
 
 
 @with_options(ProblemConfig, leave_out={"gradient_norm"})

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from asgrad.console import new_table, print_whole
+from asgrad._utils.console import new_table, print_whole
 from asgrad.errors import unknown_name
 
 
@@ -15,9 +15,9 @@ def methods(
 ) -> None:
     """List methods, parts of recipes, worker times, graphs, and ways to share a model."""
     from asgrad import graphs, times
+    from asgrad._utils.registry import references
     from asgrad.memory import schemes
     from asgrad.recipes.grammar import GRAMMAR, rooms
-    from asgrad.registry import references
 
     homes = {**rooms(), "--times": times, "graph": graphs, "--scheme": schemes}
     known = {title: list(references(room)) for title, room in homes.items()}

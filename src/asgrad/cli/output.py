@@ -10,7 +10,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from asgrad.console import new_table, print_whole, terminal
+from asgrad._utils.console import new_table, print_whole, terminal
 from asgrad.errors import AsgradError, counted
 
 
@@ -110,8 +110,8 @@ def _number(value: float, form: str) -> str:
 
 def print_page(folder: Path) -> None:
     """Print where a run's page stands, or how to get one."""
+    from asgrad._utils.files import PAGE
     from asgrad.experiments.folder import quoted
-    from asgrad.files import PAGE
 
     if (folder / PAGE).exists():
         print(f"Report for a browser: {folder / PAGE}")
@@ -163,8 +163,8 @@ def print_summary(trace: Any) -> None:
 
 def _size_of_messages(trace: Any) -> str:
     """Return how large a vector was that workers sent one another."""
+    from asgrad._utils.registry import label
     from asgrad.recipes import parts_of
-    from asgrad.registry import label
 
     with suppress(AsgradError):
         encoder = parts_of("show", None, trace.header).encoder

@@ -7,9 +7,9 @@ from typing import Annotated
 
 import typer
 
+from asgrad._utils.console import new_table, print_whole
+from asgrad._utils.progress import progress_bar
 from asgrad.cli.options import Out, Overwrite
-from asgrad.console import new_table, print_whole
-from asgrad.progress import progress_bar
 
 
 def paper(
@@ -52,7 +52,7 @@ def paper(
 def _list() -> None:
     """Print all experiments."""
     from asgrad import papers
-    from asgrad.registry import catalogue
+    from asgrad._utils.registry import catalogue
 
     table = new_table("experiment", "what it shows", "paper", "--data", n_words=4)
     for name, kind in catalogue(papers).items():

@@ -34,9 +34,9 @@ def profile(
 
     What is written is a trace: runs/profile, runs/profile-2, ... unless --out says where.
     """
+    from asgrad._utils.files import check_target, free_name
+    from asgrad._utils.registry import label as text_of
     from asgrad.experiments.training import profile as measure
-    from asgrad.files import check_target, free_name
-    from asgrad.registry import label as text_of
     from asgrad.times import FromRun
     from asgrad.times.measured import measured_times
     from asgrad.trace.parquet import TRACE, is_trace

@@ -7,11 +7,11 @@ from typing import Annotated, Any
 
 import typer
 
+from asgrad._utils.progress import progress_bar
 from asgrad.cli.options import ConfigOf, Insist, numbers, with_options
 from asgrad.cli.output import label, print_lanes
 from asgrad.cli.recorded import recorded
 from asgrad.experiments.config import ProblemConfig
-from asgrad.progress import progress_bar
 
 
 @with_options(ProblemConfig, leave_out={"workers"}, of_a_run=True)

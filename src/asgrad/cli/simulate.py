@@ -7,10 +7,10 @@ from typing import Annotated, Any
 
 import typer
 
+from asgrad._utils.progress import progress_bar
 from asgrad.cli.options import Insist, Out, Overwrite, with_options
 from asgrad.cli.output import print_summary
 from asgrad.experiments.config import CompareConfig
-from asgrad.progress import progress_bar
 
 
 @with_options(CompareConfig, only=("times", "workers"))
@@ -31,7 +31,7 @@ def simulate(
     insist: Insist = False,
 ) -> None:
     """Play a method in virtual time; write its trace with --out, print what can be read off it."""
-    from asgrad.files import check_target
+    from asgrad._utils.files import check_target
     from asgrad.simulation import simulate as run
     from asgrad.times import known_workers, times_of
     from asgrad.trace.parquet import TRACE

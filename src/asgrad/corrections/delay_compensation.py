@@ -11,7 +11,7 @@ import numpy as np
 from asgrad.corrections.base import Correction
 from asgrad.errors import check_decay, check_positive
 from asgrad.kernels import inlined
-from asgrad.vectors import flattened
+from asgrad.kernels.vectors import flattened
 
 _EPSILON = 1e-7
 

@@ -10,7 +10,7 @@ import numpy as np
 from asgrad.corrections.base import Correction
 from asgrad.errors import check_positive
 from asgrad.kernels import inlined
-from asgrad.vectors import flattened
+from asgrad.kernels.vectors import flattened
 
 
 @inlined

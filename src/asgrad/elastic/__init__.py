@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from asgrad.on_use import imported_on_use
+from asgrad._utils.lazy import imported_on_use
 
 if TYPE_CHECKING:
     from asgrad.elastic.launching import launch

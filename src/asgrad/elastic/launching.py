@@ -21,9 +21,9 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from asgrad._utils.system import processors
 from asgrad.elastic.processes import open_group
 from asgrad.errors import AsgradError, check_callable, check_integer, check_positive, in_one_line
-from asgrad.machine import processors
 
 _GRACE = 3.0
 """Seconds that the others have to end by themselves after one has failed."""

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
+from asgrad._utils.registry import build, label
 from asgrad.errors import AsgradError, check_fraction, check_integer, check_kind
-from asgrad.registry import build, label
 
 __all__ = ["NormBounded", "Rule", "VarianceBounded", "rule_of"]
 

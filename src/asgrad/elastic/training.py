@@ -15,9 +15,9 @@ from asgrad.elastic.rules import Rule, rule_of
 from asgrad.elastic.scheduler import Scheduler
 from asgrad.elastic.virtual import Schedule, metrics_at
 from asgrad.errors import check_decay, check_integer, check_kind, check_positive
+from asgrad.kernels.random import Purpose, generator, job_stream, stream_key
 from asgrad.problems import Problem
 from asgrad.problems.torch import TorchProblem
-from asgrad.streams import Purpose, generator, job_stream, stream_key
 
 
 class _Settings(NamedTuple):

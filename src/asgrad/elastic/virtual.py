@@ -15,13 +15,13 @@ from asgrad.elastic.layers import Layers
 from asgrad.elastic.record import Rounds
 from asgrad.elastic.rules import Rule, rule_of
 from asgrad.errors import AsgradError, DivergedError, check_integer, check_kind, check_positive
-from asgrad.moments import latest_of
+from asgrad.kernels.timestamps import latest_of
+from asgrad.kernels.vectors import squared_length
 from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
 from asgrad.theorems import Constants, Promise
 from asgrad.theory.gradients import Gradients
 from asgrad.times import Conditions, times_of
-from asgrad.vectors import squared_length
 
 
 @dataclass(frozen=True, eq=False, repr=False)

@@ -9,7 +9,7 @@ import numpy as np
 from numba import types
 
 from asgrad.kernels import HasKernel, called, inlined, piece
-from asgrad.vectors import flattened, prefetch
+from asgrad.kernels.vectors import flattened, prefetch
 
 
 def encoder_type(f: Any) -> Any:

@@ -12,7 +12,7 @@ from asgrad.encoders.coded import Coded, give_back, take_out
 from asgrad.encoders.levels import AT_ONCE, n_packed, n_words, pack_levels, unpack_levels
 from asgrad.encoders.units import N_APART, RANGE, unit_of
 from asgrad.kernels import called, inlined
-from asgrad.streams import encoder_stream, uniform
+from asgrad.kernels.random import encoder_stream, uniform
 
 _RULE, _BITS, _LEVELS, _TOP, _CENTRE, _ROUNDING, _SHRINKS, _BUCKETS = range(8)
 _CODE = AT_ONCE // 2 + AT_ONCE + N_APART  # where it begins in `scratch`, behind working space

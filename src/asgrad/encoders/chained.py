@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._utils.registry import label
 from asgrad.encoders.base import (
     Encoder,
     Shapes,
@@ -18,7 +19,6 @@ from asgrad.encoders.base import (
     n_remembered,
 )
 from asgrad.errors import AsgradError
-from asgrad.registry import label
 
 _NUMBERS, _BLOCKS, _HEAD = range(3)
 _ZEROS = -0.0, 0.0  # the first changes no bit; the second, nothing that was late, makes 0 of −0

@@ -10,7 +10,7 @@ import numpy as np
 from asgrad.encoders.messages import Messages, fails
 from asgrad.errors import AsgradError, as_number, check_flag
 from asgrad.kernels import inlined
-from asgrad.vectors import set_zero
+from asgrad.kernels.vectors import set_zero
 
 
 @inlined

@@ -9,7 +9,7 @@ from numba import types
 
 from asgrad.encoders.base import Encoder
 from asgrad.kernels import compiled, inlined
-from asgrad.streams import encoder_stream, uniform
+from asgrad.kernels.random import encoder_stream, uniform
 
 _OWN = -1
 """A number of an encoder's stream that no code takes, for codes must not depend on what fails."""

@@ -11,8 +11,8 @@ from asgrad.encoders.base import Encoder
 from asgrad.encoders.levels import AT_ONCE, n_packed, pack_all, unpack_all
 from asgrad.errors import check_flag
 from asgrad.kernels import inlined
-from asgrad.streams import encoder_stream, mix
-from asgrad.vectors import flattened
+from asgrad.kernels.random import encoder_stream, mix
+from asgrad.kernels.vectors import flattened
 
 _BITS = {8: (52, np.uint64), 4: (23, np.uint32)}
 """Of a number's bytes: the bits of its mantissa, and all of its bits as a whole number."""

@@ -11,7 +11,7 @@ import numpy as np
 from asgrad.encoders.coded import Coded, give_back, take_out
 from asgrad.errors import check_flag, check_integer
 from asgrad.kernels import called, inlined
-from asgrad.streams import encoder_stream, normal
+from asgrad.kernels.random import encoder_stream, normal
 
 _APART = 32  # products that are added up apart, so that none waits for another
 _LOST = 1e-6  # of a column's length: what is left of one that depends on those before it

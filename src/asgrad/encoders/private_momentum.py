@@ -9,7 +9,7 @@ import numpy as np
 
 from asgrad.encoders.base import Encoder
 from asgrad.errors import check_decay
-from asgrad.vectors import flattened
+from asgrad.kernels.vectors import flattened
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,7 @@ import numpy as np
 from asgrad.encoders.sparse import Sparse, n_kept
 from asgrad.errors import AsgradError, check_flag
 from asgrad.kernels import inlined
-from asgrad.streams import below, encoder_stream
+from asgrad.kernels.random import below, encoder_stream
 
 
 @inlined

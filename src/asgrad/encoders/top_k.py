@@ -12,8 +12,8 @@ import numpy as np
 from asgrad.encoders.coded import give_back, take_out
 from asgrad.encoders.sparse import Sparse, n_kept
 from asgrad.kernels import called, inlined
-from asgrad.largest import N_BINS, SIZE, threshold
-from asgrad.vectors import first_marked
+from asgrad.kernels.selection import N_BINS, SIZE, threshold
+from asgrad.kernels.vectors import first_marked
 
 _SAMPLE = 4096
 _BLOCK = 2048  # numbers whose flags stay in the nearest cache

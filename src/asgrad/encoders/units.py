@@ -6,8 +6,8 @@ import math
 
 import numpy as np
 
-from asgrad.eights import EIGHT, larger, load, minus, nothing, plus, store, widened
 from asgrad.kernels import called
+from asgrad.kernels.simd import EIGHT, larger, load, minus, nothing, plus, store, widened
 
 _APART = 32
 N_APART = 3 * _APART

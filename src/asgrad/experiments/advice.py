@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._utils.progress import Progress, progress_of
 from asgrad.errors import AsgradError, as_number, check_integer, check_positive
 from asgrad.experiments.asking import start_of
 from asgrad.experiments.candidates import BASELINE, candidates, on_graph, paces
@@ -25,7 +26,6 @@ from asgrad.numerics.prepared import checked_dtype
 from asgrad.numerics.replay import checked_threads
 from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
-from asgrad.progress import Progress, progress_of
 from asgrad.recipes import recipe_of
 from asgrad.simulation import simulate
 from asgrad.stepsizes.base import usable_smoothness

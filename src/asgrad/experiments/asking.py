@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._utils.registry import program
 from asgrad.errors import AsgradError, KindError, as_number, check_integer, n_axes, shown
 from asgrad.experiments.choice import MEASURES, Rule
 from asgrad.experiments.first_grid import asked_grid, check_smoothness, without_noise
@@ -23,7 +24,6 @@ from asgrad.numerics.replay import bound_to, rules_of
 from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
 from asgrad.recipes import Named, Parts, Recipe, is_part, recipe_of, recipes_of
-from asgrad.registry import program
 from asgrad.simulation import simulate
 from asgrad.theorems import Constants
 from asgrad.theory import constants_of

@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._utils.progress import Progress, progress_of
 from asgrad.errors import AsgradError, check_flag, check_path, counted, unknown_name
 from asgrad.experiments.asking import ask, checked_recipes
 from asgrad.experiments.choice import MEASURES, Measure, Rule
@@ -35,7 +36,6 @@ from asgrad.experiments.work import Horizon, Key, Work
 from asgrad.numerics import Result
 from asgrad.numerics.replay import checked_threads
 from asgrad.problems import Problem
-from asgrad.progress import Progress, progress_of
 from asgrad.recipes import AnyRecipe
 from asgrad.times import AnyTimes
 from asgrad.trace import Trace

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, ValidationInfo, field_validator
 
+from asgrad._utils.registry import build, own_problems, recall, unknown
 from asgrad.errors import AsgradError, shown, unknown_name
 from asgrad.experiments.named_files import (
     FILES,
@@ -21,7 +22,6 @@ from asgrad.experiments.named_files import (
     whole_times,
 )
 from asgrad.experiments.toml import read_toml
-from asgrad.registry import build, own_problems, recall, unknown
 
 if TYPE_CHECKING:  # the command line makes its options from these classes before it does anything
     from asgrad.problems import Problem

@@ -12,11 +12,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from asgrad._utils.files import locked, move_out, write_json, write_text
+from asgrad._utils.registry import own_files
 from asgrad.errors import AsgradError, warned
 from asgrad.experiments.config import WITH
 from asgrad.experiments.toml import to_toml
-from asgrad.files import locked, move_out, write_json, write_text
-from asgrad.registry import own_files
 
 CONFIG, FACTS, METRICS = "config.toml", "run.json", "metrics.parquet"
 SETTINGS, VERDICTS, PAPER_FIGURE = "settings.toml", "verdicts.csv", "figures/paper.png"

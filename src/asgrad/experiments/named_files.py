@@ -11,9 +11,9 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+from asgrad._utils.registry import build, catalogue, split
 from asgrad.errors import AsgradError, shown
 from asgrad.experiments.toml import OF_PATHS
-from asgrad.registry import build, catalogue, split
 
 FILES = ("data", "test", "x0")
 """The keys that take the path of a file."""

@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._utils.system import check_memory, in_bytes, own_time
 from asgrad.errors import AsgradError
 from asgrad.experiments.candidates import BASELINE
 from asgrad.experiments.choice import Rule, gains, moves, windowed
@@ -25,7 +26,6 @@ from asgrad.experiments.grid import Cell, Panel, cells_of, choice_among
 from asgrad.experiments.grounds import GroundsOfPanels
 from asgrad.experiments.work import Horizon, Key, Work
 from asgrad.gossip import Gossip
-from asgrad.machine import check_memory, in_bytes, own_time
 from asgrad.methods import Pure
 from asgrad.numerics import Result, replay
 from asgrad.numerics.blocks import bytes_of_blocks

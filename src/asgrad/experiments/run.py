@@ -15,6 +15,8 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
+from asgrad._utils.files import cannot_write, check_target, names
+from asgrad._utils.registry import program
 from asgrad.errors import AsgradError
 from asgrad.experiments.folder import (
     CONFIG,
@@ -45,10 +47,8 @@ from asgrad.experiments.stored import (
 )
 from asgrad.experiments.training_folder import is_training_begun
 from asgrad.experiments.work import Key
-from asgrad.files import cannot_write, check_target, names
 from asgrad.numerics import Result
 from asgrad.problems.fingerprint import difference
-from asgrad.registry import program
 
 FRESH = "runs/compare"
 """Where a comparison goes that is given no folder: there, or under this name and a number."""

@@ -9,13 +9,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from asgrad._utils.files import Kind, new_folder, read_table, rescued, write_table
 from asgrad.elastic import Schedule
 from asgrad.elastic.rules import rule_of
 from asgrad.errors import AsgradError
 from asgrad.experiments.config import ProblemConfig
 from asgrad.experiments.folder import CONFIG, FACTS, METRICS, write_config, write_facts
 from asgrad.experiments.training_folder import read_facts
-from asgrad.files import Kind, new_folder, read_table, rescued, write_table
 from asgrad.problems import Problem
 from asgrad.problems.fingerprint import fingerprint
 

@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._utils.files import Kind, new_folder, read_json, write_table
 from asgrad.errors import AsgradError, fault_of, in_one_line
 from asgrad.experiments.choice import MEASURES
 from asgrad.experiments.folder import (
@@ -26,7 +27,6 @@ from asgrad.experiments.folder import (
 )
 from asgrad.experiments.grid import Cell, Found
 from asgrad.experiments.work import Key, join_lanes, take_lanes
-from asgrad.files import Kind, new_folder, read_json, write_table
 from asgrad.numerics import Result, Status
 from asgrad.problems.fingerprint import hashed
 from asgrad.recipes import Recipe

@@ -9,6 +9,7 @@ from typing import NamedTuple
 import numpy as np
 
 from asgrad import elastic, memory
+from asgrad._utils.registry import build, catalogue
 from asgrad.elastic import rules
 from asgrad.errors import (
     AsgradError,
@@ -21,7 +22,6 @@ from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
 from asgrad.recipes import Recipe, recipe_of
 from asgrad.recipes.grammar import words_of
-from asgrad.registry import build, catalogue
 from asgrad.theory import Consistency, consistency
 from asgrad.training import train
 from asgrad.training.bounds import Ending

@@ -11,6 +11,17 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._utils.files import (
+    RESCUED,
+    copy_folder,
+    new_folder,
+    read_arrays,
+    read_table,
+    rescued,
+    write_arrays,
+    write_table,
+)
+from asgrad._utils.registry import program
 from asgrad.errors import AsgradError
 from asgrad.experiments.config import TrainConfig
 from asgrad.experiments.folder import (
@@ -37,23 +48,12 @@ from asgrad.experiments.training_folder import (
     refuse_unfinished,
     unfinished_run,
 )
-from asgrad.files import (
-    RESCUED,
-    copy_folder,
-    new_folder,
-    read_arrays,
-    read_table,
-    rescued,
-    write_arrays,
-    write_table,
-)
 from asgrad.memory import SharedMemory
 from asgrad.methods import LocalSGD, Pure
 from asgrad.numerics.replay import replayed_models
 from asgrad.problems import Problem
 from asgrad.problems.fingerprint import difference, fingerprint
 from asgrad.recipes import Recipe, recipe_of
-from asgrad.registry import program
 from asgrad.stepsizes.base import usable_smoothness
 from asgrad.times import times_of
 from asgrad.times.measured import measured_times

@@ -16,6 +16,16 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from asgrad._utils.files import (
+    Kind,
+    cannot_write,
+    check_target,
+    copy_folder,
+    hold,
+    need_safetensors,
+    read_json,
+)
+from asgrad._utils.registry import program
 from asgrad.errors import AsgradError, AsgradWarning, fault_of, in_one_line
 from asgrad.experiments.config import TrainConfig
 from asgrad.experiments.folder import (
@@ -32,16 +42,6 @@ from asgrad.experiments.folder import (
     unfinished,
     write_config,
 )
-from asgrad.files import (
-    Kind,
-    cannot_write,
-    check_target,
-    copy_folder,
-    hold,
-    need_safetensors,
-    read_json,
-)
-from asgrad.registry import program
 from asgrad.training.checkpoint import list_checkpoints
 from asgrad.training.evaluation import OnEvaluation, followed_by
 

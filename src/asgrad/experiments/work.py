@@ -14,7 +14,7 @@ import numpy as np
 
 from asgrad.errors import AsgradError, check_integer, check_positive
 from asgrad.experiments.choice import MEASURES
-from asgrad.moments import latest_of
+from asgrad.kernels.timestamps import latest_of
 from asgrad.numerics import Interrupted, Prepared, Result, prepare, replay
 from asgrad.numerics.plan import model_times
 from asgrad.problems import Problem

@@ -12,8 +12,8 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._utils.files import write_arrays
 from asgrad.errors import AsgradError, KindError, in_one_line, shown
-from asgrad.files import write_arrays
 from asgrad.problems.remote import LAST, Remote, is_negative_variance
 from asgrad.report import leave_page
 from asgrad.training import Training

@@ -14,6 +14,8 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._utils.files import cannot_write
+from asgrad._utils.system import on_ctrl_c
 from asgrad.errors import (
     AsgradError,
     KindError,
@@ -23,9 +25,7 @@ from asgrad.errors import (
     check_path,
     check_positive,
 )
-from asgrad.files import cannot_write
 from asgrad.flower.run import FlowerRun, Recorder, numbers_of
-from asgrad.machine import on_ctrl_c
 from asgrad.methods import Sync
 from asgrad.problems.remote import DELTAS, Remote, read_start
 from asgrad.recipes import Recipe, recipe_of

@@ -17,6 +17,7 @@ from typing import Any, ClassVar
 import numpy as np
 from numba import types
 
+from asgrad._utils.registry import label
 from asgrad.encoders import Encoder
 from asgrad.encoders.base import n_remembered
 from asgrad.encoders.chained import links_of
@@ -24,9 +25,8 @@ from asgrad.errors import AsgradError
 from asgrad.graphs import Network
 from asgrad.graphs.network import check_weights, graph_of
 from asgrad.kernels import inlined
+from asgrad.kernels.vectors import add_scaled
 from asgrad.methods.base import AnyMethod, Opening
-from asgrad.registry import label
-from asgrad.vectors import add_scaled
 
 LOOKED_AT = 1000
 """Workers up to which all eigenvalues take little time."""

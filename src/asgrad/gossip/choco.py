@@ -17,8 +17,8 @@ from asgrad.encoders.sparse import Sparse
 from asgrad.errors import AsgradError, AsgradWarning, check_positive
 from asgrad.gossip.base import NO_PARTS, Gossip, network_of
 from asgrad.kernels import called
+from asgrad.kernels.vectors import add_scaled, flattened
 from asgrad.theorems import Theorem, drifting
-from asgrad.vectors import add_scaled, flattened
 
 
 @called

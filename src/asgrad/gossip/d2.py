@@ -11,8 +11,8 @@ from asgrad.errors import AsgradError
 from asgrad.gossip.base import LOOKED_AT, Gossip, network_of
 from asgrad.graphs import Network
 from asgrad.kernels import called
+from asgrad.kernels.vectors import add_scaled, flattened
 from asgrad.theorems import Theorem, corrected
-from asgrad.vectors import add_scaled, flattened
 
 
 @called

@@ -14,9 +14,9 @@ from asgrad.gossip.base import LOOKED_AT, Gossip, network_of
 from asgrad.gossip.dsgt import answers, track
 from asgrad.graphs import Network
 from asgrad.kernels import called
+from asgrad.kernels.vectors import add_scaled, copy_columns, flattened, set_zero
 from asgrad.theorems import Constants, Symbols, Theorem, corrected, corrected_with_momentum
 from asgrad.theorems.formulas import value_of
-from asgrad.vectors import add_scaled, copy_columns, flattened, set_zero
 
 # What a node tells: its gossiped copy x̃, and its tracker y. What it keeps: the model x, v of the
 # last phase, the sum g of this one, x̃ and y of the round before, and y as the phase began.

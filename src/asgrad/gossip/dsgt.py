@@ -10,8 +10,8 @@ import numpy as np
 from asgrad.errors import check_flag
 from asgrad.gossip.base import Gossip, network_of
 from asgrad.kernels import called
+from asgrad.kernels.vectors import add_scaled, flattened
 from asgrad.theorems import Theorem, corrected
-from asgrad.vectors import add_scaled, flattened
 
 
 def answers(eigenvalues: np.ndarray, *, atc: bool) -> dict[str, float]:

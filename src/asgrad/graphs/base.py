@@ -7,7 +7,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from asgrad.registry import label
+from asgrad._utils.registry import label
 
 
 class Graph(ABC):

@@ -13,9 +13,9 @@ from typing import Any, ClassVar
 
 import numpy as np
 
+from asgrad._utils.text_io import read_text
 from asgrad.errors import AsgradError, AsgradWarning, KindError, shown
 from asgrad.graphs.base import Graph, tidied
-from asgrad.tables import read_text
 
 _BETWEEN = str.maketrans(dict.fromkeys(',;"', " "))
 """What may stand around the nodes of a file."""

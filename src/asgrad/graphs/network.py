@@ -15,6 +15,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from asgrad._utils.registry import resolve
+from asgrad._utils.system import check_memory
 from asgrad.errors import (
     AsgradError,
     AsgradWarning,
@@ -26,8 +28,6 @@ from asgrad.errors import (
 )
 from asgrad.graphs.base import Graph
 from asgrad.graphs.given import Edges, Weighted, in_order
-from asgrad.machine import check_memory
-from asgrad.registry import resolve
 
 _DENSE = 1000  # nodes up to which all eigenvalues are computed where one is asked for
 _MOST_DENSE = 6000  # and where all of them are

@@ -10,9 +10,9 @@ from typing import ClassVar
 
 import numpy as np
 
+from asgrad._utils.system import check_memory
 from asgrad.errors import AsgradError, check_integer
 from asgrad.graphs.base import Graph, tidied
-from asgrad.machine import check_memory
 
 
 class _Symmetric(Graph):

@@ -10,8 +10,8 @@ from __future__ import annotations
 import numpy as np
 
 from asgrad.kernels import called
+from asgrad.kernels.vectors import flattened
 from asgrad.memory.shared import GROUPS
-from asgrad.vectors import flattened
 
 
 @called

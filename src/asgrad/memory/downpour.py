@@ -9,7 +9,7 @@ from __future__ import annotations
 import numpy as np
 
 from asgrad.kernels import called, inlined
-from asgrad.memory.atomics import (
+from asgrad.kernels.atomics import (
     add_atomic,
     load_atomic,
     lock,
@@ -17,6 +17,8 @@ from asgrad.memory.atomics import (
     store_atomic,
     unlock,
 )
+from asgrad.kernels.random import mix
+from asgrad.kernels.vectors import copy_columns, flattened
 from asgrad.memory.shared import (
     DRAW,
     EVERY,
@@ -40,8 +42,6 @@ from asgrad.memory.shared import (
     WORKER,
     WRITTEN,
 )
-from asgrad.streams import mix
-from asgrad.vectors import copy_columns, flattened
 
 N_EACH = 3
 """How many vectors of the model's size a thread has."""

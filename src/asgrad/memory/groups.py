@@ -8,7 +8,7 @@ from __future__ import annotations
 import numpy as np
 
 from asgrad.kernels import called, inlined, piece
-from asgrad.memory.atomics import (
+from asgrad.kernels.atomics import (
     add_atomic,
     load_atomic,
     lock,
@@ -16,6 +16,8 @@ from asgrad.memory.atomics import (
     store_atomic,
     unlock,
 )
+from asgrad.kernels.random import uniform
+from asgrad.kernels.vectors import copy_columns, flattened, set_zero
 from asgrad.memory.shared import (
     AVERAGING,
     DRAW,
@@ -34,8 +36,6 @@ from asgrad.memory.shared import (
     WAITS,
     WORKER,
 )
-from asgrad.streams import uniform
-from asgrad.vectors import copy_columns, flattened, set_zero
 
 _LAST = LINE // 2  # behind a group's count: the count when its copy was last averaged
 # Behind those of the first group: the run's step when the last average began, and the most steps

@@ -9,7 +9,7 @@ thread holds at most three: the model that it read, the one that it writes, and 
 from __future__ import annotations
 
 from asgrad.kernels import inlined
-from asgrad.memory.atomics import add_atomic, load_atomic, replace_atomic
+from asgrad.kernels.atomics import add_atomic, load_atomic, replace_atomic
 from asgrad.memory.shared import LINE, PLACE_BITS, PUBLISHED
 
 __all__ = ["hold_latest", "let_go", "place_of", "publish", "step_of", "take_free"]

@@ -15,7 +15,7 @@ from numba import types
 
 from asgrad.encoders.base import encode_job, encoder_type
 from asgrad.kernels import Bound, BoundType, called, compiled, entry_point, inlined, piece
-from asgrad.memory.atomics import (
+from asgrad.kernels.atomics import (
     add_atomic,
     load_atomic,
     lock,
@@ -25,6 +25,9 @@ from asgrad.memory.atomics import (
     store_atomic,
     unlock,
 )
+from asgrad.kernels.random import mix
+from asgrad.kernels.struct_ref import reference_to
+from asgrad.kernels.vectors import copy_columns, flattened, is_finite, square_of, squares_apart
 from asgrad.memory.auxiliary import keep_back, square_from_path
 from asgrad.memory.downpour import exchange, make_step, note_view, refuse, take_turn
 from asgrad.memory.groups import average_if_due, count_step, join, owner_of, set_mean
@@ -71,10 +74,7 @@ from asgrad.memory.shared import (
     new_shared,
 )
 from asgrad.problems.base import Packed, gradient_type
-from asgrad.references import reference_to
 from asgrad.stepsizes.base import FACTOR
-from asgrad.streams import mix
-from asgrad.vectors import copy_columns, flattened, is_finite, square_of, squares_apart
 
 HOGWILD, ATOMIC, HALF_LOCKED, LOCKED, LEASHED, DOWNPOUR = range(6)
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
+from asgrad._utils.registry import build
 from asgrad.errors import check_flag, check_integer, check_kind
 from asgrad.memory import schemes
 from asgrad.memory.schemes import Leashed, Scheme
-from asgrad.registry import build
 
 _MOST_THREADS = 1024
 

@@ -9,6 +9,7 @@ from typing import ClassVar
 
 import numpy as np
 
+from asgrad._utils.registry import label
 from asgrad.encoders.base import Shapes
 from asgrad.errors import AsgradError, check_flag, check_integer
 from asgrad.memory import loop
@@ -28,7 +29,6 @@ from asgrad.memory.shared import (
     SAMPLED,
     WAITS,
 )
-from asgrad.registry import label
 
 __all__ = [
     "Atomic",

@@ -7,9 +7,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from asgrad.encoders.base import Encoder, n_remembered
-from asgrad.memory.atomics import MUTEX
+from asgrad.kernels.atomics import MUTEX
+from asgrad.kernels.vectors import aligned, space_of_squares
 from asgrad.problems.base import N_TOLD
-from asgrad.vectors import aligned, space_of_squares
 
 LINE = 16
 """Numbers between two cells that different threads write: two cache lines, which come together."""

@@ -13,12 +13,13 @@ from typing import Any, NamedTuple
 import numba
 import numpy as np
 
+from asgrad._utils.system import check_memory
 from asgrad.encoders.base import encode_nothing, encoder_type, n_remembered
 from asgrad.errors import AsgradError, mention
 from asgrad.kernels import Bound
-from asgrad.machine import check_memory
+from asgrad.kernels.atomics import now
+from asgrad.kernels.vectors import squared_length
 from asgrad.memory import loop, touching
-from asgrad.memory.atomics import now
 from asgrad.memory.groups import steps_apart
 from asgrad.memory.options import SharedMemory
 from asgrad.memory.record import by_thread, tables_of
@@ -62,7 +63,6 @@ from asgrad.problems.base import CompiledProblem, Problem, gradient_type, sparse
 from asgrad.recipes import Parts
 from asgrad.stepsizes.base import FACTOR
 from asgrad.trace.tables import Tables
-from asgrad.vectors import squared_length
 from asgrad.workers.base import worker_buffers
 
 _PATIENCE = 1e-3  # seconds

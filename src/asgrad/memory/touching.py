@@ -14,7 +14,8 @@ from numba import types
 
 from asgrad.encoders.base import encoder_type
 from asgrad.kernels import BoundType, compiled, entry_point, inlined
-from asgrad.memory.atomics import add_atomic, load_atomic, lock, unlock
+from asgrad.kernels.atomics import add_atomic, load_atomic, lock, unlock
+from asgrad.kernels.vectors import copy_columns, flattened
 from asgrad.memory.groups import average_if_due, join, owner_of
 from asgrad.memory.loop import (
     ATOMIC,
@@ -45,7 +46,6 @@ from asgrad.memory.shared import (
 )
 from asgrad.problems.base import N_TOLD, sparse_type
 from asgrad.stepsizes.base import FACTOR
-from asgrad.vectors import copy_columns, flattened
 
 _LOOKS_EVERY = 8
 """Jobs after which a thread looks at the clock, which takes a twentieth of the time of one."""

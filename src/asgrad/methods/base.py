@@ -11,6 +11,8 @@ from typing import Any, ClassVar, NamedTuple
 import numpy as np
 from numba import types
 
+from asgrad._utils.registry import label
+from asgrad._utils.system import check_memory
 from asgrad.errors import (
     AsgradError,
     KindError,
@@ -20,11 +22,9 @@ from asgrad.errors import (
     n_axes,
     shown,
 )
-from asgrad.machine import check_memory
+from asgrad.kernels.random import Purpose, generator, stream_key
 from asgrad.methods import decisions
 from asgrad.methods.trial import check_reach
-from asgrad.registry import label
-from asgrad.streams import Purpose, generator, stream_key
 from asgrad.theorems import HasTheorems
 
 __all__ = [

@@ -11,6 +11,7 @@ import numpy as np
 
 from asgrad.errors import AsgradError, as_number, check_integer, n_axes
 from asgrad.kernels import compiled, inlined
+from asgrad.kernels.timestamps import is_later
 from asgrad.methods.ages import assigned_at, new_ages
 from asgrad.methods.base import RULE, CompiledMethod, Opening
 from asgrad.methods.decisions import (
@@ -24,7 +25,6 @@ from asgrad.methods.decisions import (
     weigh,
 )
 from asgrad.methods.state import real
-from asgrad.moments import is_later
 from asgrad.theorems import Theorem, weighed
 from asgrad.theorems.formulas import AnyRun
 from asgrad.trace import Trace

@@ -9,10 +9,10 @@ import numpy as np
 
 from asgrad.errors import check_integer
 from asgrad.kernels import compiled
+from asgrad.kernels.random import Purpose, below, stream_key
 from asgrad.methods.base import RULE, CompiledMethod, Opening, batch_size, check_jobs
 from asgrad.methods.decisions import assign
 from asgrad.methods.gather import gather
-from asgrad.streams import Purpose, below, stream_key
 from asgrad.theorems import Theorem, drawn, smooth
 
 # state: stream key and position (as `below` wants them), n, b, arrivals gathered

@@ -9,10 +9,10 @@ import numpy as np
 
 from asgrad.errors import check_flag, check_integer
 from asgrad.kernels import compiled, inlined
+from asgrad.kernels.random import Purpose, shuffle, stream_key
 from asgrad.methods.base import RULE, CompiledMethod, Opening, batch_size
 from asgrad.methods.decisions import assign
 from asgrad.methods.gather import gather
-from asgrad.streams import Purpose, shuffle, stream_key
 from asgrad.theorems import Theorem, smooth
 
 # state: stream key and position (as `shuffle` wants them), b, arrivals gathered, whether one

@@ -13,9 +13,9 @@ from contextlib import contextmanager, suppress
 import numba
 import numpy as np
 
-from asgrad.code_cache import is_kept
+from asgrad._utils.system import processors
 from asgrad.kernels import entry_point
-from asgrad.machine import processors
+from asgrad.kernels.cache import is_kept
 from asgrad.numerics.replay import replay
 from asgrad.numerics.walk import compiled_walk
 from asgrad.problems import LeastSquares, Problem

@@ -7,16 +7,16 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from asgrad.eights import EIGHT
+from asgrad._utils.registry import label
 from asgrad.encoders.base import n_remembered, strays_of
+from asgrad.kernels.simd import EIGHT
+from asgrad.kernels.vectors import aligned
 from asgrad.numerics.passes import space_of_sums
 from asgrad.numerics.probes import MODEL, N_MEASURED, NOISE
 from asgrad.optimizers.sgd import has_momentum
 from asgrad.problems.base import Problem
 from asgrad.recipes import Parts
-from asgrad.registry import label
 from asgrad.stepsizes import Constant
-from asgrad.vectors import aligned
 from asgrad.work.base import n_local_blocks
 
 FOLLOWED_TABLE = 2

@@ -11,7 +11,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from asgrad.machine import check_memory
+from asgrad._utils.system import check_memory
+from asgrad.kernels.random import Purpose, stream_key
+from asgrad.kernels.vectors import aligned
 from asgrad.numerics.blocks import (
     Blocks,
     bytes_of_blocks,
@@ -39,8 +41,6 @@ from asgrad.numerics.walk import (
 )
 from asgrad.problems.base import CompiledProblem, Packed, Problem
 from asgrad.recipes import Parts
-from asgrad.streams import Purpose, stream_key
-from asgrad.vectors import aligned
 
 REMEDY = (
     "replay fewer stepsizes or seeds at once, on fewer threads or in float32, or insist: "

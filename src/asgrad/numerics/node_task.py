@@ -8,12 +8,13 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._utils.system import check_memory
 from asgrad.encoders.base import encode_nothing
 from asgrad.errors import TraceError
 from asgrad.gossip import Gossip
 from asgrad.gossip.base import plain_step
 from asgrad.graphs import Network
-from asgrad.machine import check_memory
+from asgrad.kernels.vectors import aligned, space_of_squares
 from asgrad.numerics.blocks import columns_of
 from asgrad.numerics.lanes import REMEDY, Task
 from asgrad.numerics.node_plan import NodePlan, entries_of, plan_nodes
@@ -36,7 +37,6 @@ from asgrad.recipes import Parts, Recipe
 from asgrad.recipes.grammar import recipe_of
 from asgrad.recipes.trial import check_rule
 from asgrad.trace import Header
-from asgrad.vectors import aligned, space_of_squares
 
 _WITHOUT_LANES = (
     *("weights", "distance_sums", "snapshots"),

@@ -26,13 +26,8 @@ from asgrad.kernels import (
     inlined,
     piece,
 )
-from asgrad.numerics.node_plan import NodePlan
-from asgrad.numerics.probes import LARGEST, LENGTH, MEAN
-from asgrad.numerics.walk import EVALUATION, PAUSE, STEP, TURNED, photographed
-from asgrad.problems.base import Packed, gradient_type
-from asgrad.references import Reference, reference_to
-from asgrad.schedules.base import SCHEDULE
-from asgrad.vectors import (
+from asgrad.kernels.struct_ref import Reference, reference_to
+from asgrad.kernels.vectors import (
     add_scaled,
     copy_columns,
     flattened,
@@ -40,6 +35,11 @@ from asgrad.vectors import (
     squares,
     squares_apart,
 )
+from asgrad.numerics.node_plan import NodePlan
+from asgrad.numerics.probes import LARGEST, LENGTH, MEAN
+from asgrad.numerics.walk import EVALUATION, PAUSE, STEP, TURNED, photographed
+from asgrad.problems.base import Packed, gradient_type
+from asgrad.schedules.base import SCHEDULE
 
 
 class NodeRules(NamedTuple):

@@ -10,8 +10,8 @@ import math
 
 import numpy as np
 
-from asgrad.eights import EIGHT, load, minus, multiply_add, nothing, store, times, widened
 from asgrad.kernels import called, inlined
+from asgrad.kernels.simd import EIGHT, load, minus, multiply_add, nothing, store, times, widened
 from asgrad.optimizers.sgd import with_momentum
 
 ONE, OTHER, DIRECTION, BEHIND, N_SUMS = range(5)

@@ -8,6 +8,9 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._utils.progress import Progress, progress_of
+from asgrad._utils.registry import label
+from asgrad._utils.system import processors
 from asgrad.encoders.base import feedback_of, n_remembered, strays_of
 from asgrad.errors import (
     AsgradError,
@@ -17,7 +20,7 @@ from asgrad.errors import (
     check_kind,
     check_positive,
 )
-from asgrad.machine import processors
+from asgrad.kernels.random import Purpose, stream_key
 from asgrad.numerics.blocks import n_kinds_measured
 from asgrad.numerics.lanes import Task, run_blocks
 from asgrad.numerics.node_task import task_of_nodes
@@ -27,10 +30,7 @@ from asgrad.numerics.result import Result
 from asgrad.numerics.walk import N_CURSORS, PAUSE, STEP, Rules, refresh_after
 from asgrad.problems.base import Problem
 from asgrad.problems.start import checked_model
-from asgrad.progress import Progress, progress_of
 from asgrad.recipes import Bound, Part, Parts, parts_of
-from asgrad.registry import label
-from asgrad.streams import Purpose, stream_key
 from asgrad.trace import Trace
 from asgrad.work.base import Work, rule_of
 

@@ -9,9 +9,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from asgrad.eights import EIGHT, larger, load, plus_product, store
 from asgrad.encoders.base import strays_of
 from asgrad.kernels import called, inlined, piece
+from asgrad.kernels.simd import EIGHT, larger, load, plus_product, store
+from asgrad.kernels.vectors import add_scaled, repeat, set_zero
 from asgrad.numerics.blocks import FOLLOWED_TABLE, is_followed
 from asgrad.numerics.passes import BEHIND, DIRECTION, ONE, OTHER, pass_over
 from asgrad.numerics.plan import USED
@@ -19,7 +20,6 @@ from asgrad.numerics.probes import LARGEST, LENGTH, MEAN, MODEL, NOISE
 from asgrad.optimizers import SGD
 from asgrad.optimizers.sgd import has_momentum
 from asgrad.recipes import Parts
-from asgrad.vectors import add_scaled, repeat, set_zero
 
 _NO_NUMBERS = (0.0, 0.0, 0.0, False)
 

@@ -14,7 +14,6 @@ import numpy as np
 from numba import types
 
 from asgrad.corrections.base import correction_type
-from asgrad.eights import EIGHT
 from asgrad.encoders.base import encode_job, encoder_type, stray
 from asgrad.kernels import (
     Bound,
@@ -26,16 +25,9 @@ from asgrad.kernels import (
     inlined,
     piece,
 )
-from asgrad.numerics.blocks import FOLLOWED_TABLE, Blocks
-from asgrad.numerics.plan import USED, no_plan
-from asgrad.numerics.views import Measures, measures_of, open_followed_entry
-from asgrad.optimizers.base import optimizer_type
-from asgrad.problems.base import Packed, gradient_type
-from asgrad.recipes import Parts
-from asgrad.references import Reference, reference_to
-from asgrad.schedules.base import SCHEDULE
-from asgrad.stepsizes.base import FACTOR
-from asgrad.vectors import (
+from asgrad.kernels.simd import EIGHT
+from asgrad.kernels.struct_ref import Reference, reference_to
+from asgrad.kernels.vectors import (
     add_scaled,
     copy_columns,
     flattened,
@@ -44,6 +36,14 @@ from asgrad.vectors import (
     repeat,
     set_zero,
 )
+from asgrad.numerics.blocks import FOLLOWED_TABLE, Blocks
+from asgrad.numerics.plan import USED, no_plan
+from asgrad.numerics.views import Measures, measures_of, open_followed_entry
+from asgrad.optimizers.base import optimizer_type
+from asgrad.problems.base import Packed, gradient_type
+from asgrad.recipes import Parts
+from asgrad.schedules.base import SCHEDULE
+from asgrad.stepsizes.base import FACTOR
 from asgrad.work.base import add_up_gradients
 
 STEP, EVALUATION, TAKEN, PAUSE, TURNED, N_CURSORS = range(6)

@@ -10,8 +10,8 @@ import numpy as np
 
 from asgrad.errors import check_decay, check_integer, check_positive
 from asgrad.kernels import inlined
+from asgrad.kernels.vectors import flattened
 from asgrad.optimizers.base import Optimizer, check_weight_decay
-from asgrad.vectors import flattened
 
 
 @inlined

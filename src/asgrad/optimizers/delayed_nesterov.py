@@ -9,8 +9,8 @@ import numpy as np
 
 from asgrad.errors import AsgradError, check_decay, check_fraction, check_integer
 from asgrad.kernels import inlined
+from asgrad.kernels.vectors import flattened
 from asgrad.optimizers.base import Optimizer
-from asgrad.vectors import flattened
 
 
 @inlined

@@ -7,11 +7,11 @@ from typing import ClassVar
 
 import numpy as np
 
-from asgrad.eights import EIGHT, load, minus, plus_product, rounded, store, times, widened
 from asgrad.errors import check_decay
 from asgrad.kernels import inlined
+from asgrad.kernels.simd import EIGHT, load, minus, plus_product, rounded, store, times, widened
+from asgrad.kernels.vectors import flattened
 from asgrad.optimizers.base import Optimizer, check_weight_decay, reach_of
-from asgrad.vectors import flattened
 
 
 @inlined

@@ -8,10 +8,10 @@ from typing import ClassVar, NamedTuple
 import numpy as np
 
 from asgrad.kernels import called, inlined
-from asgrad.largest import N_BINS, SIZE, threshold
+from asgrad.kernels.selection import N_BINS, SIZE, threshold
+from asgrad.kernels.vectors import flattened
 from asgrad.optimizers.base import Optimizer
 from asgrad.optimizers.matrices import diagonalise, solve
-from asgrad.vectors import flattened
 
 _RULE, _LENGTH, _SHARE, _DAMPING = range(4)
 GGT, MFAC = range(2)

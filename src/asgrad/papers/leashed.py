@@ -9,8 +9,8 @@ from typing import Any, ClassVar
 
 import numpy as np
 
+from asgrad._utils.system import processors
 from asgrad.errors import AsgradError
-from asgrad.machine import processors
 from asgrad.papers.measured import CLEARLY, each
 from asgrad.papers.timed import (
     Case,

@@ -12,10 +12,10 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._utils.files import flush, read_table, write_table, write_text
 from asgrad.errors import AsgradError
 from asgrad.experiments.folder import SETTINGS, alone_in
 from asgrad.experiments.stored import is_run
-from asgrad.files import flush, read_table, write_table, write_text
 from asgrad.memory import SharedMemory
 from asgrad.papers.experiment import Experiment
 from asgrad.papers.verdict import Verdict

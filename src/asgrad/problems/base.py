@@ -25,8 +25,8 @@ from asgrad.errors import (
     shown,
 )
 from asgrad.kernels import Bound, is_ours
-from asgrad.streams import generator, job_stream
-from asgrad.vectors import squared_length
+from asgrad.kernels.random import generator, job_stream
+from asgrad.kernels.vectors import squared_length
 
 __all__ = [
     "N_TOLD",

@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 from scipy import sparse
 
+from asgrad._utils.system import check_memory
 from asgrad.errors import (
     AsgradError,
     KindError,
@@ -24,10 +25,9 @@ from asgrad.errors import (
     shown,
     unknown_name,
 )
-from asgrad.machine import check_memory
+from asgrad.kernels.random import Purpose, generator, stream_key
 from asgrad.problems.fetched import FETCHED, fetch, is_fetched
 from asgrad.problems.libsvm import MOST_COLUMNS, line_of_row, read_libsvm
-from asgrad.streams import Purpose, generator, stream_key
 
 # Squares of a thousand million numbers of this size can still be added.
 LARGEST = 1e140

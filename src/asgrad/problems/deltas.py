@@ -16,8 +16,8 @@ from typing import NamedTuple
 
 import numpy as np
 
+from asgrad._utils.files import need_safetensors, write_arrays
 from asgrad.errors import AsgradError, in_one_line, mention
-from asgrad.files import need_safetensors, write_arrays
 
 _FILE = 1 << 26  # bytes of deltas in a file, about
 

@@ -11,8 +11,8 @@ import numpy as np
 from scipy import sparse
 
 from asgrad.errors import AsgradError, KindError, shown
+from asgrad.kernels.random import Purpose, generator, stream_key
 from asgrad.problems.data import Dataset, check_columns, load
-from asgrad.streams import Purpose, generator, stream_key
 
 
 def hold_out(

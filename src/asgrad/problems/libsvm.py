@@ -13,9 +13,9 @@ from typing import Any
 import numpy as np
 from scipy import sparse
 
+from asgrad._utils.system import check_memory
+from asgrad._utils.text_io import opened
 from asgrad.errors import AsgradError, shown
-from asgrad.machine import check_memory
-from asgrad.tables import opened
 
 _BOM = b"\xef\xbb\xbf"
 MOST_COLUMNS = 2**31 - 1  # kernels hold columns as int32

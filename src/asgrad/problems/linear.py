@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from asgrad.eights import (
+from asgrad.kernels import called, inlined
+from asgrad.kernels.simd import (
     EIGHT,
     count_reached,
     larger,
@@ -26,7 +27,7 @@ from asgrad.eights import (
     where_above,
     widened,
 )
-from asgrad.kernels import called, inlined
+from asgrad.kernels.vectors import exp_nonpositive, flattened, set_zero
 from asgrad.problems.rows import (
     FEATURES,
     HEAD,
@@ -40,7 +41,6 @@ from asgrad.problems.rows import (
     put_back,
     take_rows,
 )
-from asgrad.vectors import exp_nonpositive, flattened, set_zero
 
 _TILE = 64  # rows
 

@@ -12,7 +12,7 @@ import numpy as np
 from scipy import sparse
 from threadpoolctl import threadpool_limits
 
-from asgrad.eights import EIGHT
+from asgrad._utils.system import check_memory
 from asgrad.errors import (
     AsgradError,
     check_choice,
@@ -21,7 +21,7 @@ from asgrad.errors import (
     counted,
     shown,
 )
-from asgrad.machine import check_memory
+from asgrad.kernels.simd import EIGHT
 from asgrad.problems import linear, touched
 from asgrad.problems.base import CompiledProblem, Kernels, Packed
 from asgrad.problems.curvature import largest_eigenvalue

@@ -8,15 +8,15 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from asgrad.eights import EIGHT, load, nothing, plus_product, store
+from asgrad._utils.system import check_memory
 from asgrad.errors import KindError, check_integer, shown
 from asgrad.kernels import called, inlined
-from asgrad.machine import check_memory
+from asgrad.kernels.random import Purpose, generator, stream_key
+from asgrad.kernels.simd import EIGHT, load, nothing, plus_product, store
+from asgrad.kernels.vectors import exp_nonpositive
 from asgrad.problems.base import Kernels, Packed
 from asgrad.problems.models import Softmax
 from asgrad.problems.rows import FEATURES, HEAD, N_SHARDS, N_STORED, put_back, take_rows
-from asgrad.streams import Purpose, generator, stream_key
-from asgrad.vectors import exp_nonpositive
 
 _ROWS = 2 * EIGHT  # that go through the layers together
 _AT_ONCE = 4  # products that are added to a sum before it goes back to memory

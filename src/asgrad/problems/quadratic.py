@@ -10,13 +10,13 @@ from typing import Any, ClassVar
 import numpy as np
 from scipy.linalg import solveh_banded
 
+from asgrad._utils.system import check_memory
 from asgrad.errors import AsgradError, check_integer, check_positive, counted, shown
 from asgrad.kernels import called, inlined
-from asgrad.machine import check_memory
+from asgrad.kernels.random import Purpose, generator, job_stream, set_normals, stream_key
+from asgrad.kernels.vectors import flattened, set_zero
 from asgrad.problems.base import WHOLE, CompiledProblem, Kernels, Packed
 from asgrad.problems.start import start
-from asgrad.streams import Purpose, generator, job_stream, set_normals, stream_key
-from asgrad.vectors import flattened, set_zero
 
 # layout: workers, dimension, how many vectors b there are (1: all workers share it)
 _N_WORKERS, _DIM, _N_B = 0, 1, 2

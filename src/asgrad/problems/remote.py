@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from asgrad._utils.files import read_arrays, write_arrays
 from asgrad.errors import (
     AsgradError,
     KindError,
@@ -18,7 +19,6 @@ from asgrad.errors import (
     check_integer,
     shown,
 )
-from asgrad.files import read_arrays, write_arrays
 from asgrad.problems.base import Problem
 from asgrad.problems.deltas import Deltas
 from asgrad.trace import Trace

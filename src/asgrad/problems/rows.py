@@ -5,9 +5,9 @@ from __future__ import annotations
 import numpy as np
 
 from asgrad.kernels import inlined
+from asgrad.kernels.random import job_stream, mix
+from asgrad.kernels.vectors import prefetch, prefetch_once
 from asgrad.problems.base import WHOLE
-from asgrad.streams import job_stream, mix
-from asgrad.vectors import prefetch, prefetch_once
 
 # layout: sizes and offsets, then bounds of the shards' rows and of the test rows, which come last,
 # then row pointers. A worker has the shard of its number, or all share the only one.

@@ -20,8 +20,8 @@ from asgrad.errors import (
     counted,
     shown,
 )
+from asgrad.kernels.random import Purpose, generator, stream_key
 from asgrad.problems.data import Dataset
-from asgrad.streams import Purpose, generator, stream_key
 
 SPLITS = ("contiguous", "dirichlet", "label", "shared", "shuffled")
 

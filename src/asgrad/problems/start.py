@@ -9,9 +9,9 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._utils.files import read_arrays
 from asgrad.errors import AsgradError, KindError, check_integer, in_one_line, shown, unknown_name
-from asgrad.files import read_arrays
-from asgrad.streams import Purpose, generator, stream_key
+from asgrad.kernels.random import Purpose, generator, stream_key
 
 STARTS = ("normal", "ones", "zeros")
 

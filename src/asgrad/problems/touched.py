@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from asgrad.kernels import inlined, piece
+from asgrad.kernels.vectors import exp_nonpositive, flattened, prefetch_once
 from asgrad.problems.base import N_TOLD
 from asgrad.problems.linear import (
     GRADIENT,
@@ -25,7 +26,6 @@ from asgrad.problems.rows import (
     row_of,
     take_rows,
 )
-from asgrad.vectors import exp_nonpositive, flattened, prefetch_once
 
 
 @inlined

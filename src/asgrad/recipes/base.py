@@ -7,6 +7,7 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, NamedTuple, Self
 
+from asgrad._utils.registry import label
 from asgrad.corrections import Correction
 from asgrad.encoders import Encoder
 from asgrad.encoders.base import Shapes
@@ -17,7 +18,6 @@ from asgrad.methods import AnyMethod
 from asgrad.optimizers import SGD, Optimizer
 from asgrad.problems.fingerprint import attributes_of
 from asgrad.recipes.trial import Model, check_reach
-from asgrad.registry import label
 from asgrad.schedules import Schedule
 from asgrad.stepsizes import Constant, Stepsize
 from asgrad.work import Work

@@ -14,6 +14,7 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any
 
+from asgrad._utils.registry import build, catalogue, split, unknown
 from asgrad.corrections import Mixing
 from asgrad.encoders import Encoder
 from asgrad.encoders.chained import together
@@ -21,7 +22,6 @@ from asgrad.errors import AsgradError, KindError, UnknownNameError, mention, sho
 from asgrad.gossip import Gossip
 from asgrad.methods import AnyMethod
 from asgrad.recipes.base import KINDS, Named, Parts, Recipe, head_of, kind_of
-from asgrad.registry import build, catalogue, split, unknown
 from asgrad.times.conditions import Condition
 from asgrad.trace import Header
 

@@ -228,7 +228,7 @@ def _misdeed(part: Any, room: _Room, model: Model) -> str:
         return ""
     if isinstance(part, Optimizer):
         return "read what it needs of x before it writes x_new, which may be the same array"
-    return "answer the same when asked again; draw random numbers from asgrad.streams"
+    return "answer the same when asked again; draw random numbers from asgrad.kernels.random"
 
 
 def _arguments(part: Any, dim: int, job: tuple[Any, ...], spaces: tuple[Any, ...]) -> tuple:

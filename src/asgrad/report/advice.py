@@ -6,7 +6,7 @@ import math
 from html import escape
 from typing import Any
 
-from asgrad.console import new_table, print_whole
+from asgrad._utils.console import new_table, print_whole
 from asgrad.report.table import as_text, brief, paragraphs, say, seconds, span
 
 _SHOWN = 10  # recipes, the fastest first

@@ -11,7 +11,7 @@ from typing import Any
 from rich.console import Console
 from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 
-from asgrad.progress import notebook_text
+from asgrad._utils.progress import notebook_text
 from asgrad.training.evaluation import OnEvaluation, followed_by, in_words
 
 _BETWEEN = 0.1  # seconds

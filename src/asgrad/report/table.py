@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from html import escape
 from typing import Any
 
-from asgrad.console import new_table, print_whole
+from asgrad._utils.console import new_table, print_whole
 from asgrad.experiments.candidates import BASELINE
 
 _LEAST_MISSED = (

@@ -7,10 +7,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from asgrad.references import reference_to
+from asgrad.kernels.struct_ref import reference_to
+from asgrad.kernels.vectors import aligned
 from asgrad.times.base import LINK, SERVER_LINK
 from asgrad.trace.tables import Contributions, Jobs, empty_table
-from asgrad.vectors import aligned
 
 SLOTS = np.dtype(
     [

@@ -6,8 +6,10 @@ import struct
 
 import numpy as np
 
+from asgrad._utils.system import check_memory
 from asgrad.kernels import entry_point
-from asgrad.machine import check_memory
+from asgrad.kernels.struct_ref import LaidOut
+from asgrad.kernels.vectors import aligned
 from asgrad.methods.ages import in_order, new_ages
 from asgrad.methods.base import Opening
 from asgrad.methods.decisions import (
@@ -23,7 +25,6 @@ from asgrad.methods.decisions import (
     STEP,
     WEIGH,
 )
-from asgrad.references import LaidOut
 from asgrad.simulation.arrays import (
     ABSENCES,
     ACTS,
@@ -44,7 +45,6 @@ from asgrad.simulation.room import n_acts_at_most
 from asgrad.times.base import LINK, NO_SERVER_LINK
 from asgrad.trace import Contributions, Fate, Jobs, Tables
 from asgrad.trace.tables import Absences, completed, empty_table
-from asgrad.vectors import aligned
 
 RESERVED = 1 << 25  # the most jobs that memory is reserved for before they come up
 _PLACES = {name: place for place, name in enumerate(COUNTS.names or ())}

@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
+from asgrad._utils.system import available_memory, check_memory
 from asgrad.errors import AsgradError
-from asgrad.machine import available_memory, check_memory
 
 BYTES_A_WORKER = 700  # of a method with a table; of another one 430
 _A_JOB, _A_ROW, _A_STEP = 61, 36, 8  # bytes: the job and its arrival, a contribution, a step

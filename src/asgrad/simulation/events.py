@@ -15,9 +15,10 @@ import numpy as np
 from numba import typeof, types
 
 from asgrad.kernels import Bound, BoundType, compiled, entry_point, inlined, is_compiled
+from asgrad.kernels.struct_ref import reference_to
+from asgrad.kernels.timestamps import is_later, put_back, rounded_off, time_at
+from asgrad.kernels.vectors import prefetch
 from asgrad.methods.base import RULE
-from asgrad.moments import is_later, put_back, rounded_off, time_at
-from asgrad.references import reference_to
 from asgrad.simulation.arrays import ledger_type
 from asgrad.simulation.gradients import weigh_entry
 from asgrad.simulation.jobs import arrive_job, next_delivery, next_job, send_job
@@ -40,7 +41,6 @@ from asgrad.tournament import (
     prefetch_matches,
     reschedule,
 )
-from asgrad.vectors import prefetch
 
 # The clock: the present moment; the last job's time; the remainder, which added to the moment gives
 # the true sum of all the times that led to the arrival that is dealt with. An arrival is its job's

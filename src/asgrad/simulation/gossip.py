@@ -11,12 +11,12 @@ from collections.abc import Callable
 
 import numpy as np
 
+from asgrad._utils.system import check_memory
 from asgrad.errors import AsgradError
 from asgrad.gossip import Gossip
 from asgrad.gossip.base import network_of
 from asgrad.graphs import Network
-from asgrad.machine import check_memory
-from asgrad.moments import latest_of
+from asgrad.kernels.timestamps import latest_of
 from asgrad.recipes import Recipe
 from asgrad.simulation.cost import Limits
 from asgrad.simulation.events import UNLIMITED

@@ -12,8 +12,8 @@ from numba import typeof, types
 from asgrad.gossip import Gossip
 from asgrad.graphs import Network
 from asgrad.kernels import Bound, BoundType, compiled, entry_point, inlined, is_compiled, piece
-from asgrad.moments import time_at
-from asgrad.streams import Purpose, below, stream_key
+from asgrad.kernels.random import Purpose, below, stream_key
+from asgrad.kernels.timestamps import time_at
 from asgrad.times import Clock
 from asgrad.times.base import NO_CHANGES, NO_SLOWING, SECONDS, Changes, Slowing
 from asgrad.times.outages import next_change

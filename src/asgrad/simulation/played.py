@@ -9,7 +9,7 @@ import numpy as np
 
 from asgrad.gossip import Gossip
 from asgrad.graphs import Network
-from asgrad.moments import latest_of
+from asgrad.kernels.timestamps import latest_of
 from asgrad.trace import Fate
 from asgrad.trace.tables import NEVER, Absences, Contributions, Jobs, Mixings, Tables
 

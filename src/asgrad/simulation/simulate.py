@@ -9,6 +9,8 @@ from typing import Literal, NamedTuple, overload
 
 import numpy as np
 
+from asgrad._utils.progress import Progress, progress_of
+from asgrad._utils.system import check_memory
 from asgrad.errors import (
     AsgradError,
     check_flag,
@@ -17,9 +19,7 @@ from asgrad.errors import (
 )
 from asgrad.gossip import Gossip
 from asgrad.kernels import entry_point
-from asgrad.machine import check_memory
 from asgrad.methods.base import opening_of
-from asgrad.progress import Progress, progress_of
 from asgrad.recipes import AnyRecipe, Recipe, recipe_of
 from asgrad.simulation import events
 from asgrad.simulation.books import RESERVED, Books, refused_decision

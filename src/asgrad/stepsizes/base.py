@@ -9,9 +9,9 @@ from typing import ClassVar
 import numpy as np
 from numba import types
 
+from asgrad._utils.registry import label
 from asgrad.errors import AsgradError, check_integer, check_positive
 from asgrad.kernels import HasKernel
-from asgrad.registry import label
 from asgrad.theorems import HasTheorems
 
 FACTOR = types.float64(types.float64[::1], types.float64, types.int64)

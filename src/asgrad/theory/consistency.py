@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from asgrad import memory
+from asgrad._utils.registry import build, label
 from asgrad.encoders import Faults
 from asgrad.encoders.base import strays_of
 from asgrad.errors import AsgradError, DivergedError, check_kind, check_positive
@@ -19,7 +20,6 @@ from asgrad.optimizers import SGD
 from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
 from asgrad.recipes import Parts, parts_of
-from asgrad.registry import build, label
 from asgrad.theorems import LAST, Theorem
 from asgrad.theory.kept_back import kept_back, n_missed
 from asgrad.theory.mixing import MOST_WORKERS, mixing_time

@@ -6,10 +6,10 @@ from typing import Any
 
 import numpy as np
 
+from asgrad.kernels.random import Purpose, stream_key
 from asgrad.numerics.prepared import checked_dtype
 from asgrad.problems import Problem
 from asgrad.problems.base import WHOLE
-from asgrad.streams import Purpose, stream_key
 
 _TOGETHER = 64  # models; more of them do not stay in the cache
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._utils.system import check_memory
 from asgrad.errors import AsgradError
-from asgrad.machine import check_memory
 from asgrad.numerics import Result, replay
 from asgrad.numerics.replay import checked_start
 from asgrad.numerics.result import Status

@@ -11,10 +11,10 @@ from typing import Any, ClassVar, NamedTuple
 import numpy as np
 from numba import types
 
+from asgrad._utils.registry import label
 from asgrad.errors import AsgradError, KindError, as_number, check_parameters, n_axes, shown
 from asgrad.kernels import inlined, is_compiled
-from asgrad.registry import label
-from asgrad.streams import Purpose, generator, job_stream, mix, stream_key
+from asgrad.kernels.random import Purpose, generator, job_stream, mix, stream_key
 from asgrad.trace import Tables
 
 __all__ = [

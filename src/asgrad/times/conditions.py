@@ -10,8 +10,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, ClassVar
 
+from asgrad._utils.registry import build, catalogue, label, split
 from asgrad.errors import AsgradError, KindError, check_kind, shown
-from asgrad.registry import build, catalogue, label, split
 from asgrad.times.base import AnyTimes, Clock, CodeBytes, ScaledTimes
 from asgrad.times.measured import Measured, measured_at
 

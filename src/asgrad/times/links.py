@@ -10,7 +10,7 @@ import numpy as np
 
 from asgrad.errors import AsgradError, as_number, check_positive
 from asgrad.kernels import inlined
-from asgrad.moments import is_later
+from asgrad.kernels.timestamps import is_later
 from asgrad.times.base import (
     LINK,
     NO_SERVER_LINK,

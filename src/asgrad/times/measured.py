@@ -12,10 +12,10 @@ from typing import Any, ClassVar
 
 import numpy as np
 
+from asgrad._utils.text_io import name_of, place_of, read_csv
 from asgrad.errors import AsgradError, UnknownNameError, mention, shown
 from asgrad.kernels import compiled
-from asgrad.streams import Purpose, stream_key, uniform
-from asgrad.tables import name_of, place_of, read_csv
+from asgrad.kernels.random import Purpose, stream_key, uniform
 from asgrad.times.base import SECONDS, AnyTimes, Clock, worker_key
 from asgrad.trace import Fate, Trace
 

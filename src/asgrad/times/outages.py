@@ -12,10 +12,10 @@ from typing import Any, ClassVar
 import numpy as np
 from numba import typeof, types
 
+from asgrad._utils.text_io import read_csv
 from asgrad.errors import AsgradError, KindError, as_number, n_axes, shown
 from asgrad.kernels import compiled, inlined
-from asgrad.streams import mix, uniform
-from asgrad.tables import read_csv
+from asgrad.kernels.random import mix, uniform
 from asgrad.times.base import (
     CHANGES,
     NO_CHANGES,

@@ -10,7 +10,7 @@ import numpy as np
 
 from asgrad.errors import check_fraction, check_positive
 from asgrad.kernels import inlined
-from asgrad.streams import mix, uniform
+from asgrad.kernels.random import mix, uniform
 from asgrad.times.base import Clock, Slowing
 from asgrad.times.conditions import Condition
 

@@ -10,7 +10,7 @@ import numpy as np
 
 from asgrad.errors import check_positive
 from asgrad.kernels import compiled, inlined
-from asgrad.streams import mix, normal, uniform
+from asgrad.kernels.random import mix, normal, uniform
 from asgrad.times.base import SECONDS, ScaledTimes, worker_key
 
 # Po(μ) is normal to six digits from here on, and logarithms of its weights lose theirs.

@@ -13,9 +13,9 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._utils.files import Kind, new_folder, read_json, rescued, write_json, write_table
+from asgrad._utils.system import check_memory
 from asgrad.errors import AsgradError, TraceError, check_path, fault_of, shown
-from asgrad.files import Kind, new_folder, read_json, rescued, write_json, write_table
-from asgrad.machine import check_memory
 from asgrad.trace.consistency import check
 from asgrad.trace.header import MAY_SKIP, SCHEMA_VERSION, Header
 from asgrad.trace.tables import (

@@ -13,7 +13,8 @@ from typing import Any
 
 import numpy as np
 
-from asgrad.machine import check_memory
+from asgrad._utils.system import check_memory
+from asgrad.kernels.struct_ref import LaidOut
 from asgrad.methods.base import Opening
 from asgrad.numerics.blocks import bytes_of_blocks, gathers, named_blocks, new_blocks
 from asgrad.numerics.plan import Plan
@@ -29,7 +30,6 @@ from asgrad.numerics.walk import (
 )
 from asgrad.problems.base import Packed, Problem
 from asgrad.recipes import Parts
-from asgrad.references import LaidOut
 from asgrad.training.snapshot import Snapshot
 from asgrad.workers.base import Job
 

@@ -21,15 +21,7 @@ from typing import Any
 
 import numpy as np
 
-from asgrad.errors import (
-    AsgradError,
-    AsgradWarning,
-    check_integer,
-    check_path,
-    check_positive,
-    mention,
-)
-from asgrad.files import (
+from asgrad._utils.files import (
     Kind,
     cannot_write,
     checksum,
@@ -42,6 +34,14 @@ from asgrad.files import (
     uninterrupted,
     write_arrays,
     write_text,
+)
+from asgrad.errors import (
+    AsgradError,
+    AsgradWarning,
+    check_integer,
+    check_path,
+    check_positive,
+    mention,
 )
 from asgrad.problems.fingerprint import difference
 from asgrad.training.evaluation import as_arrays

@@ -11,9 +11,9 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any, Protocol
 
+from asgrad._utils.system import on_ctrl_c
 from asgrad.errors import AsgradError
-from asgrad.machine import on_ctrl_c
-from asgrad.moments import is_later
+from asgrad.kernels.timestamps import is_later
 from asgrad.simulation.patience import Patience
 from asgrad.training.bounds import Bounds, Ending
 from asgrad.training.checkpoint import Keeper

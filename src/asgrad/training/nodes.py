@@ -6,10 +6,10 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._utils.system import check_memory
 from asgrad.errors import AsgradError, KindError
 from asgrad.gossip import Gossip
 from asgrad.gossip.base import network_of
-from asgrad.machine import check_memory
 from asgrad.nodes import Cluster, Meetings, Pairs, Rounds
 from asgrad.nodes.log import ROW
 from asgrad.numerics.node_task import bytes_of_nodes, task_of_network

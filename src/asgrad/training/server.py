@@ -15,8 +15,8 @@ import numpy as np
 
 from asgrad.errors import AsgradError
 from asgrad.kernels import entry_point, is_compiled, make_ready
+from asgrad.kernels.timestamps import latest_of
 from asgrad.methods.base import RULE, Method, Opening
-from asgrad.moments import latest_of
 from asgrad.simulation.arrays import Act
 from asgrad.simulation.books import RESERVED, Books, refused_decision
 from asgrad.trace import Fate, Tables

@@ -9,8 +9,9 @@ import numpy as np
 
 from asgrad.encoders.base import strays_of
 from asgrad.errors import AsgradError, mention
+from asgrad.kernels.atomics import check_system
+from asgrad.kernels.random import Purpose, stream_key
 from asgrad.memory import Scheme, SharedMemory
-from asgrad.memory.atomics import check_system
 from asgrad.memory.shared import JOB
 from asgrad.memory.team import Limits, Team
 from asgrad.methods import Pure
@@ -19,7 +20,6 @@ from asgrad.problems import Problem
 from asgrad.recipes import Bound, Recipe
 from asgrad.simulation.header import header_of
 from asgrad.stepsizes import Constant
-from asgrad.streams import Purpose, stream_key
 from asgrad.trace import Trace
 from asgrad.training.bounds import Bounds, Ending
 from asgrad.training.watched import Watched, refuse_server

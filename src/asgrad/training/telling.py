@@ -23,8 +23,8 @@ from asgrad.kernels import (
     is_compiled,
     make_ready,
 )
+from asgrad.kernels.struct_ref import reference_to
 from asgrad.methods.base import RULE, Opening
-from asgrad.references import reference_to
 from asgrad.simulation.arrays import ledger_type
 from asgrad.simulation.books import Books
 from asgrad.simulation.jobs import job_at, unlink_job

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from asgrad._utils.files import need_safetensors
 from asgrad.errors import (
     AsgradError,
     check_callable,
@@ -18,7 +19,6 @@ from asgrad.errors import (
     counted,
     warned,
 )
-from asgrad.files import need_safetensors
 from asgrad.gossip import Gossip
 from asgrad.gossip.base import network_of
 from asgrad.memory import SharedMemory

@@ -8,8 +8,8 @@ from typing import Any, ClassVar
 
 import numpy as np
 
+from asgrad._utils.system import available_memory
 from asgrad.errors import AsgradError, AsgradWarning
-from asgrad.machine import available_memory
 from asgrad.trace import Trace
 from asgrad.training.bounds import Bounds, Ending
 from asgrad.training.checkpoint import Keeper

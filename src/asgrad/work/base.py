@@ -9,7 +9,7 @@ from typing import ClassVar
 import numpy as np
 
 from asgrad.kernels import called, inlined, piece
-from asgrad.vectors import copy_columns, flattened, set_zero
+from asgrad.kernels.vectors import copy_columns, flattened, set_zero
 
 
 class Work(ABC):

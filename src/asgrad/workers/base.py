@@ -38,9 +38,9 @@ from asgrad.errors import (
     shown,
 )
 from asgrad.kernels import Bound
+from asgrad.kernels.vectors import is_finite
 from asgrad.problems.base import Problem
 from asgrad.trace import Fate, Tables
-from asgrad.vectors import is_finite
 from asgrad.work import Work
 from asgrad.work.base import add_up_gradients, n_local_blocks, rule_of
 from asgrad.workers.memory import Lineage, Mark, Memory

@@ -14,7 +14,7 @@ import numpy as np
 from asgrad.encoders.base import n_remembered
 from asgrad.errors import check_integer, in_one_line
 from asgrad.kernels import make_ready
-from asgrad.moments import is_later, put_back, rounded_off, time_at
+from asgrad.kernels.timestamps import is_later, put_back, rounded_off, time_at
 from asgrad.recipes import Parts
 from asgrad.times import AnyTimes, times_of
 from asgrad.times.base import endless, refused_seconds, remind

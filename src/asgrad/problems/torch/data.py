@@ -11,8 +11,8 @@ import numpy as np
 import torch
 from torch.utils.data import ConcatDataset, DataLoader, IterableDataset
 
+from asgrad._utils.system import available_memory
 from asgrad.errors import AsgradError, KindError, shown
-from asgrad.machine import available_memory
 from asgrad.problems.data import check_order
 from asgrad.problems.torch.batch import (
     Batch,

@@ -13,6 +13,7 @@ import torch
 from torch.utils.flop_counter import FlopCounterMode
 
 from asgrad.errors import AsgradError, GradientError, KindError, in_one_line, shown
+from asgrad.kernels.random import job_stream
 from asgrad.problems.base import WHOLE, Needed, Problem, is_astray
 from asgrad.problems.torch.batch import Batch, each_tensor, tensors_of
 from asgrad.problems.torch.choice import FirstChoice
@@ -23,7 +24,6 @@ from asgrad.problems.torch.random import generators_seeded
 from asgrad.problems.torch.rows import Rows, Tensors, Tray
 from asgrad.problems.torch.settings import own_settings
 from asgrad.problems.torch.trial import lanes_pay
-from asgrad.streams import job_stream
 
 MEMORY = 1 << 26
 """Bytes that what is computed together may hold, unless a single batch needs more."""

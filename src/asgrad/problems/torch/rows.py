@@ -16,6 +16,7 @@ import torch
 from torch.utils.data import ConcatDataset
 
 from asgrad.errors import AsgradError, in_one_line
+from asgrad.kernels.random import Purpose, generator, stream_key
 from asgrad.problems.torch.batch import (
     Batch,
     Stacked,
@@ -29,7 +30,6 @@ from asgrad.problems.torch.batch import (
 from asgrad.problems.torch.random import generators_seeded
 from asgrad.problems.torch.sent import as_sent
 from asgrad.problems.torch.settings import own_settings
-from asgrad.streams import Purpose, generator, stream_key
 
 _LOOKS_EVERY = 16  # batches
 _PATIENCE = 2.0  # seconds

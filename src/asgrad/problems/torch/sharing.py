@@ -12,10 +12,10 @@ import numpy as np
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from asgrad.kernels.vectors import aligned
 from asgrad.problems.base import Needed
 from asgrad.problems.torch.batch import tensors_of
 from asgrad.problems.torch.lanes import ManyModels
-from asgrad.vectors import aligned
 
 
 def adapted(problem: ManyModels, places: Sequence[np.ndarray], needed: Needed | None) -> ManyModels:

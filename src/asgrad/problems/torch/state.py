@@ -11,8 +11,8 @@ from typing import Any
 
 import torch
 
+from asgrad._utils.files import need_safetensors
 from asgrad.errors import AsgradError, check_path, in_one_line, shown
-from asgrad.files import need_safetensors
 
 _SAFE, _TORCHS = ".safetensors", (".pt", ".pth", ".bin", ".ckpt", ".tar")  # as in .pth.tar
 COMPILED = "_orig_mod"

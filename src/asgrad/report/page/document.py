@@ -16,10 +16,10 @@ from html import escape
 from importlib.util import find_spec
 from pathlib import Path
 
+from asgrad._utils.files import PAGE, cannot_write, write_text
 from asgrad.errors import AsgradError, KindError, check_path, shown, warned
 from asgrad.experiments.anything import load_anything
 from asgrad.experiments.federation import is_federation
-from asgrad.files import PAGE, cannot_write, write_text
 from asgrad.report.page.parts import Section
 from asgrad.report.page.sections import SECTIONS
 from asgrad.report.page.sections.answer import answer

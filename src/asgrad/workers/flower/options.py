@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from asgrad._utils.registry import label
 from asgrad.encoders.base import n_remembered, strays_of
 from asgrad.errors import AsgradError, KindError, check_flag, check_integer, check_positive, shown
 from asgrad.problems.deltas import DeltaWriter
 from asgrad.problems.remote import Remote
-from asgrad.registry import label
 from asgrad.workers.base import Limits, Record, RunContext, Workers
 from asgrad.workers.flower.deliveries import Deliveries, encoding_of
 from asgrad.workers.flower.evaluation import ClientEvaluation

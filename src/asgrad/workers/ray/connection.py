@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
+from asgrad._utils.system import processors
 from asgrad.errors import AsgradError, in_one_line
-from asgrad.machine import processors
 from asgrad.workers.ray.actor import INLINE
 
 _INLINE_HERE = 1_000_000  # as INLINE, in a Ray that is started for this run

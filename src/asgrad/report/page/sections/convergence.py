@@ -9,10 +9,10 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._utils.registry import first_sentence
 from asgrad.errors import AsgradError
 from asgrad.experiments.choice import MEASURES, Measure
 from asgrad.recipes import recipe_of
-from asgrad.registry import first_sentence
 from asgrad.report.figures import axis_label, band_of, common_curves
 from asgrad.report.page.parts import (
     SCALE,

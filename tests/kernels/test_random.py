@@ -10,7 +10,7 @@ import pytest
 from scipy import stats
 
 from asgrad.errors import KindError
-from asgrad.streams import (
+from asgrad.kernels.random import (
     N_TOGETHER,
     Purpose,
     below,

@@ -8,7 +8,7 @@ import pytest
 from rich.console import Console
 from rich.table import Table
 
-from asgrad.console import print_whole
+from asgrad._utils.console import print_whole
 
 
 @pytest.mark.parametrize("width", [1, 30, 200])

@@ -20,13 +20,14 @@ from typing import Any
 import pytest
 from numba.core.caching import FunctionCache, IndexDataCacheFile
 
-from asgrad import code_cache, kernels
+from asgrad import kernels
+from asgrad._utils.system import processors
 from asgrad.cli import main, process
-from asgrad.machine import processors
+from asgrad.kernels import cache as code_cache
 from asgrad.numerics.replay import checked_threads
 from asgrad.training.live import ctrl_c_ends
 
-FOLDER = Path(kernels.__file__).parent
+FOLDER = Path(kernels.__file__).parents[1]
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import pytest
 from numba import types
 
 from asgrad.kernels import called, compiled, entry_point
-from asgrad.references import LaidOut, reference_to
+from asgrad.kernels.struct_ref import LaidOut, reference_to
 
 
 class Inner(NamedTuple):

@@ -9,9 +9,9 @@ import sys
 import pytest
 from numba import types
 
-from asgrad import code_cache
-from asgrad.code_cache import is_kept
+from asgrad.kernels import cache as code_cache
 from asgrad.kernels import inlined
+from asgrad.kernels.cache import is_kept
 
 _KERNEL = """
 from numba import types
@@ -139,7 +139,7 @@ from typing import NamedTuple
 import numpy as np
 from numba import types
 from asgrad.kernels import called, compiled, entry_point
-from asgrad.references import reference_to
+from asgrad.kernels.struct_ref import reference_to
 
 class Box(NamedTuple):
     numbers: np.ndarray

@@ -23,8 +23,8 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._utils.system import on_ctrl_c
 from asgrad.errors import AsgradError, check_flag, fault_of, in_one_line, mention, shown
-from asgrad.machine import on_ctrl_c
 
 try:
     import fcntl

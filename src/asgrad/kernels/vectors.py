@@ -14,7 +14,8 @@ from numba.core import cgutils
 from numba.core.errors import TypingError
 from numba.extending import intrinsic, overload
 
-from asgrad.eights import (
+from asgrad.kernels.decorators import called, compiled, inlined
+from asgrad.kernels.simd import (
     EIGHT,
     larger,
     load,
@@ -28,7 +29,6 @@ from asgrad.eights import (
     times,
     widened,
 )
-from asgrad.kernels import called, compiled, inlined
 
 
 def aligned(shape: int | tuple[int, ...], dtype: Any) -> np.ndarray:

@@ -16,7 +16,7 @@ from numba.core.errors import TypingError
 
 from asgrad.errors import AsgradError
 from asgrad.kernels import Bound, BoundType, compiled, inlined, is_compiled, make_ready
-from asgrad.vectors import (
+from asgrad.kernels.vectors import (
     add_scaled,
     copy_columns,
     exp_nonpositive,
@@ -144,7 +144,7 @@ def test_prefetch_touches_nothing_inside_or_outside_of_an_array():
 @pytest.fixture
 def anew(monkeypatch) -> None:
     """Nothing is loaded that an earlier run of the tests has kept."""
-    monkeypatch.setattr("asgrad.kernels.keep", lambda dispatcher: None)
+    monkeypatch.setattr("asgrad.kernels.decorators.keep", lambda dispatcher: None)
 
 
 def test_flattened_is_a_view_without_a_call(anew):

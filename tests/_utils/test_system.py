@@ -7,8 +7,8 @@ import time
 
 import pytest
 
-from asgrad import machine
-from asgrad.machine import available_memory, check_memory
+from asgrad._utils import system as machine
+from asgrad._utils.system import available_memory, check_memory
 
 
 @pytest.mark.parametrize(

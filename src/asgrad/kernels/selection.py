@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from asgrad.kernels import called
+from asgrad.kernels.decorators import called
 
 N_BINS = (1 << 11) + 1
 """The last is for numbers that are in none."""

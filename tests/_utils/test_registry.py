@@ -9,13 +9,14 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad import gossip, optimizers, registry, times, work
+from asgrad import gossip, optimizers, times, work
+from asgrad._utils import registry
+from asgrad._utils.registry import build, label, take_in
 from asgrad.errors import AsgradError, AsgradWarning
 from asgrad.experiments.config import CompareConfig, TrainConfig
 from asgrad.experiments.folder import write_config
 from asgrad.optimizers import HeavyBall
 from asgrad.recipes.grammar import recipe_of
-from asgrad.registry import build, label, take_in
 from asgrad.times import Fixed, FromRun, Links
 from asgrad.work import LocalSteps
 

@@ -6,8 +6,8 @@ from numba import config, types
 from numba.core.compiler import Flags
 from numba.core.errors import TypingError
 
-from asgrad.compiler import _Flags
 from asgrad.kernels import compiled, inlined
+from asgrad.kernels.compiler import _Flags
 
 
 def test_options_are_equal_where_their_values_are_however_they_were_set():

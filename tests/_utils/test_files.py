@@ -9,9 +9,9 @@ import sys
 
 import pytest
 
-from asgrad import files
+from asgrad._utils import files
+from asgrad._utils.files import Kind, check_target, free_name, new_folder, settle_all, write_text
 from asgrad.errors import AsgradError
-from asgrad.files import Kind, check_target, free_name, new_folder, settle_all, write_text
 
 fcntl = pytest.importorskip("fcntl")
 
@@ -111,7 +111,7 @@ def test_work_that_is_done_finds_another_name(tmp_path, kind):
 def test_what_the_dead_left_goes_and_what_the_living_write_stays(tmp_path):
     """A process that is killed gives its lock back."""
     script = (
-        "import os, sys; from asgrad.files import Kind, new_folder\n"
+        "import os, sys; from asgrad._utils.files import Kind, new_folder\n"
         "with new_folder(sys.argv[1], Kind('box', bool, ())) as new:\n"
         "    print(new.folder.name, flush=True); sys.stdin.readline()\n"
     )

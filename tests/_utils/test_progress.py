@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from asgrad import progress
+from asgrad._utils import progress
 from asgrad.report import live_line
 
 

@@ -24,7 +24,7 @@ from numba import types
 from numba.core.caching import FunctionCache, IndexDataCacheFile
 from numba.core.sigutils import normalize_signature
 
-from asgrad.files import locked
+from asgrad._utils.files import locked
 
 
 class _Files(IndexDataCacheFile):  # type: ignore[misc]
@@ -146,7 +146,7 @@ def _compiler() -> bytes:
     """Return how functions are compiled, which shows in the machine code as well."""
     here, names = (
         Path(__file__).parent,
-        ("compiler.py", "kernels.py", "references.py", "vectors.py"),
+        ("compiler.py", "decorators.py", "struct_ref.py", "vectors.py"),
     )
     return b"".join((here / name).read_bytes() for name in names)
 
@@ -199,7 +199,7 @@ def choose_folder() -> None:
     said = os.environ.get("NUMBA_CACHE_DIR")
     if said and _is_writable([Path(said)]):
         return
-    sources = {path.parent for path in Path(__file__).parent.rglob("*.py")}
+    sources = {path.parent for path in Path(__file__).parents[1].rglob("*.py")}
     if _is_writable(folder / "__pycache__" for folder in sources):
         return
     users = Path(os.environ.get("XDG_CACHE_HOME", os.path.expanduser("~/.cache")), "numba")

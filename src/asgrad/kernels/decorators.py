@@ -29,25 +29,9 @@ from numba.extending import (
     unbox,
 )
 
-from asgrad.code_cache import choose_folder, keep
-from asgrad.compiler import HelperCompiler, KernelCompiler, is_ours, no_collection
 from asgrad.errors import AsgradError, KindError, check_parameters, n_axes, shown
-
-__all__ = [
-    "Bound",
-    "BoundType",
-    "HasKernel",
-    "called",
-    "check_own",
-    "compiled",
-    "entry_point",
-    "inlined",
-    "is_compiled",
-    "is_ours",
-    "make_ready",
-    "piece",
-]
-
+from asgrad.kernels.cache import choose_folder, keep
+from asgrad.kernels.compiler import HelperCompiler, KernelCompiler, is_ours, no_collection
 
 # Without Numba's reference counting (_nrt): a kernel borrows its arrays and allocates none. The
 # counting is atomic, and cost the event loop four fifths of its time.

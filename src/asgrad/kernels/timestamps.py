@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from asgrad.kernels import inlined
+from asgrad.kernels.decorators import inlined
 
 # Moments at most this far apart are one; counted in steps between neighbouring numbers, of which
 # 2^52 make a moment twice as late. Sums of the same times in another order, or in other units, come

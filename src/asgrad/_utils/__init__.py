@@ -1,0 +1,1 @@
+"""Internal utilities: files, the name registry, terminal output and system limits."""
