@@ -6,7 +6,7 @@ from pathlib import Path
 from asgrad import gossip, graphs, methods, stepsizes, times
 from asgrad._utils.registry import catalogue, references
 from asgrad.memory import schemes
-from asgrad.recipes.grammar import rooms
+from asgrad.recipes.parser import rooms
 from asgrad.theorems import GRADIENT
 from asgrad.theorems.formulas import shown
 

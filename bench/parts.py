@@ -12,7 +12,7 @@ from scipy import sparse
 import asgrad as ag
 from asgrad.kernels.vectors import aligned
 from asgrad.problems import linear
-from asgrad.problems.rows import FEATURES, HEAD, N_SHARDS, N_STORED
+from asgrad.problems.sampling import FEATURES, HEAD, N_SHARDS, N_STORED
 from bench import notebook
 
 MODELS = 32  # that are evaluated together

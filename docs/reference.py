@@ -12,7 +12,7 @@ from typing import Any
 import asgrad as ag
 from asgrad._utils.registry import catalogue
 from asgrad.memory import schemes
-from asgrad.recipes.grammar import rooms
+from asgrad.recipes.parser import rooms
 from asgrad.report.figures import gantt
 from asgrad.theorems import Theorem
 from asgrad.theorems.formulas import shown

@@ -16,7 +16,7 @@ from asgrad.errors import AsgradError, AsgradWarning
 from asgrad.experiments.config import CompareConfig, TrainConfig
 from asgrad.experiments.folder import write_config
 from asgrad.optimizers import HeavyBall
-from asgrad.recipes.grammar import recipe_of
+from asgrad.recipes.parser import recipe_of
 from asgrad.times import Fixed, FromRun, Links
 from asgrad.work import LocalSteps
 

@@ -9,7 +9,7 @@ import pytest
 
 import asgrad as ag
 from asgrad.encoders import QSGD, Natural, PowerSGD, Quantize, RandK, Sign, TopK
-from asgrad.encoders.levels import AT_ONCE
+from asgrad.encoders.bit_packing import AT_ONCE
 from asgrad.kernels.random import Purpose, stream_key
 from coding import chances, encoded, sent
 

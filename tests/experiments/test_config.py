@@ -21,7 +21,7 @@ from asgrad.experiments.training import (
     save_training,
     workers_of,
 )
-from asgrad.recipes.grammar import recipe_of
+from asgrad.recipes.parser import recipe_of
 
 _NO_TORCH = """
 import sys

@@ -13,7 +13,7 @@ from numpy.testing import assert_allclose, assert_array_equal
 import asgrad as ag
 import twins
 from asgrad.kernels.random import Purpose, stream_key
-from asgrad.trace.consistency import check
+from asgrad.trace.validation import check
 
 DIM, GAMMA = 3, 0.1
 WEIGHTS = {

@@ -7,8 +7,8 @@ import pytest
 from numpy.testing import assert_allclose, assert_array_equal
 
 import asgrad as ag
-from asgrad.trace.consistency import check
 from asgrad.trace.tables import Fate
+from asgrad.trace.validation import check
 
 PATH = "d-psgd:graph=path"  # 0 – 1 – 2
 

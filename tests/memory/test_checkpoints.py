@@ -13,7 +13,7 @@ import pytest
 import asgrad as ag
 from asgrad.errors import GradientError
 from asgrad.trace import Fate
-from asgrad.trace.consistency import check
+from asgrad.trace.validation import check
 from asgrad.training.checkpoint import list_checkpoints, load_checkpoint
 from asgrad.training.evaluation import Evaluator
 from counting import Counting

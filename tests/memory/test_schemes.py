@@ -15,7 +15,7 @@ from asgrad.memory.shared import LINE, new_shared
 from asgrad.memory.team import Limits, Team
 from asgrad.numerics.replay import rules_of
 from asgrad.trace import Fate
-from asgrad.trace.consistency import check
+from asgrad.trace.validation import check
 from counting import Counting, Hesitant, counted
 
 SCHEMES = [

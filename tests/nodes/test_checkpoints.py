@@ -14,7 +14,7 @@ import asgrad as ag
 from asgrad.experiments.config import TrainConfig
 from asgrad.experiments.training import StoredTraining, run_training, save_training
 from asgrad.experiments.training_folder import resume_training
-from asgrad.trace.consistency import check
+from asgrad.trace.validation import check
 from asgrad.training.checkpoint import digest, list_checkpoints, load_checkpoint
 
 pytest.importorskip("safetensors")

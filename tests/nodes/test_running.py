@@ -16,7 +16,7 @@ from asgrad.gossip.base import network_of
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.recipes import recipe_of
 from asgrad.trace import Fate
-from asgrad.trace.consistency import check
+from asgrad.trace.validation import check
 
 N, DIM, GAMMA = 5, 4, 0.1
 NOISY = ag.problems.Quadratic(np.linspace(0.2, 1.0, DIM), n_workers=N, heterogeneity=1.0, noise=0.3)

@@ -18,8 +18,9 @@ import asgrad as ag
 from asgrad import methods
 from asgrad._utils.registry import catalogue
 from asgrad.encoders.base import n_remembered
-from asgrad.recipes.grammar import recipe_of, rooms
-from asgrad.trace import Fate, consistency
+from asgrad.recipes.parser import recipe_of, rooms
+from asgrad.trace import Fate
+from asgrad.trace import validation as consistency
 from parts import ROWS, N, spelt
 
 FIELD = {

@@ -26,7 +26,7 @@ from asgrad import (
 from asgrad._utils.registry import catalogue, label, split
 from asgrad.recipes import Recipe, parts_of, recipe_of, recipes_of
 from asgrad.recipes.base import KINDS
-from asgrad.recipes.grammar import words_of
+from asgrad.recipes.parser import words_of
 from asgrad.trace import Header
 
 COUNT = st.one_of(st.none(), st.integers(1, 2**40))

@@ -18,7 +18,7 @@ from asgrad._utils.registry import catalogue
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.recipes import parts_of
 from asgrad.recipes.base import KINDS
-from asgrad.recipes.grammar import recipe_of, rooms, words_of
+from asgrad.recipes.parser import recipe_of, rooms, words_of
 from parts import GAMMA, NAMED, PARTS, RECIPES, ROWS, SEED, N
 
 METHODS = [

@@ -10,7 +10,7 @@ import pytest
 
 import asgrad as ag
 from asgrad.kernels.random import Purpose, stream_key
-from asgrad.recipes.grammar import recipe_of
+from asgrad.recipes.parser import recipe_of
 
 N, STEPS, SEED = 4, 60, 5
 

@@ -24,7 +24,7 @@ from asgrad.times import (
     times_of,
 )
 from asgrad.trace import Fate, Trace
-from asgrad.trace.consistency import check
+from asgrad.trace.validation import check
 
 IN_FLIGHT, APPLIED, CANCELLED, LOST = Fate.IN_FLIGHT, Fate.APPLIED, Fate.CANCELLED, Fate.LOST
 NONE = math.nan

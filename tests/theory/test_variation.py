@@ -9,7 +9,7 @@ from numpy.testing import assert_allclose
 import asgrad as ag
 from asgrad.numerics.replay import replayed_models
 from asgrad.theory import certify, variation
-from asgrad.trace.order import arrived, asked
+from asgrad.trace.sequences import arrived, asked
 
 STEPSIZE, N_STEPS = 0.05, 23
 

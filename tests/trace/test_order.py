@@ -8,7 +8,7 @@ from numpy.testing import assert_array_equal
 
 import asgrad as ag
 from asgrad.errors import TraceError
-from asgrad.trace import order
+from asgrad.trace import sequences as order
 
 
 def test_sequences_of_a_run_by_hand():

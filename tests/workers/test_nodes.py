@@ -17,7 +17,7 @@ from numpy.testing import assert_array_equal
 import asgrad as ag
 from asgrad.nodes.actor import Asked, Guest, Node
 from asgrad.recipes import recipe_of
-from asgrad.trace.consistency import check
+from asgrad.trace.validation import check
 from asgrad.workers.ray.connection import connect
 
 sys.path.insert(0, os.path.dirname(__file__))

@@ -17,7 +17,7 @@ def methods(
     from asgrad import graphs, times
     from asgrad._utils.registry import references
     from asgrad.memory import schemes
-    from asgrad.recipes.grammar import GRAMMAR, rooms
+    from asgrad.recipes.parser import GRAMMAR, rooms
 
     homes = {**rooms(), "--times": times, "graph": graphs, "--scheme": schemes}
     known = {title: list(references(room)) for title, room in homes.items()}

@@ -8,9 +8,9 @@ from typing import ClassVar
 
 import numpy as np
 
-from asgrad.encoders.coded import Coded, give_back, take_out
-from asgrad.encoders.levels import AT_ONCE, n_packed, n_words, pack_levels, unpack_levels
-from asgrad.encoders.units import N_APART, RANGE, unit_of
+from asgrad.encoders.bit_packing import AT_ONCE, n_packed, n_words, pack_levels, unpack_levels
+from asgrad.encoders.codec import Coded, give_back, take_out
+from asgrad.encoders.scales import N_APART, RANGE, unit_of
 from asgrad.kernels import called, inlined
 from asgrad.kernels.random import encoder_stream, uniform
 

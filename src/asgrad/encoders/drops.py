@@ -7,7 +7,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from asgrad.encoders.messages import Messages, fails
+from asgrad.encoders.lossy import Messages, fails
 from asgrad.errors import AsgradError, as_number, check_flag
 from asgrad.kernels import inlined
 from asgrad.kernels.vectors import set_zero

@@ -8,7 +8,7 @@ from typing import ClassVar, Self
 
 import numpy as np
 
-from asgrad.encoders.messages import Messages, fails
+from asgrad.encoders.lossy import Messages, fails
 from asgrad.errors import AsgradError, check_flag, check_integer
 from asgrad.kernels import inlined
 

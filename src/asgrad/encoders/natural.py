@@ -8,7 +8,7 @@ from typing import ClassVar
 import numpy as np
 
 from asgrad.encoders.base import Encoder
-from asgrad.encoders.levels import AT_ONCE, n_packed, pack_all, unpack_all
+from asgrad.encoders.bit_packing import AT_ONCE, n_packed, pack_all, unpack_all
 from asgrad.errors import check_flag
 from asgrad.kernels import inlined
 from asgrad.kernels.random import encoder_stream, mix

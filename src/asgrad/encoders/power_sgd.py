@@ -8,7 +8,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from asgrad.encoders.coded import Coded, give_back, take_out
+from asgrad.encoders.codec import Coded, give_back, take_out
 from asgrad.errors import check_flag, check_integer
 from asgrad.kernels import called, inlined
 from asgrad.kernels.random import encoder_stream, normal

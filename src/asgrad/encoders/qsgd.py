@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from asgrad.encoders.bucketed import RANDOM, Bucketed
-from asgrad.encoders.units import NORM
+from asgrad.encoders.scales import NORM
 from asgrad.errors import check_flag, check_integer
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from asgrad.encoders.bucketed import RANDOM, Bucketed
-from asgrad.encoders.units import RANGE
+from asgrad.encoders.scales import RANGE
 from asgrad.errors import check_choice, check_flag, check_integer
 
 _FEW = 1024

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from asgrad.encoders.bucketed import Bucketed
-from asgrad.encoders.units import SIZE
+from asgrad.encoders.scales import SIZE
 from asgrad.errors import check_flag
 
 

@@ -9,7 +9,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from asgrad.encoders.coded import give_back, take_out
+from asgrad.encoders.codec import give_back, take_out
 from asgrad.encoders.sparse import Sparse, n_kept
 from asgrad.kernels import called, inlined
 from asgrad.kernels.selection import N_BINS, SIZE, threshold

@@ -28,7 +28,7 @@ _EDGES = r'\bedges:(edges=)?(?P<path>"[^"]*"|[^,+"]+)'
 def names_of(key: str) -> Collection[str]:
     """Return the names that a key takes which are no paths of files."""
     from asgrad.problems.data import BUNDLED
-    from asgrad.problems.start import STARTS
+    from asgrad.problems.initialization import STARTS
 
     return STARTS if key == "x0" else BUNDLED
 

@@ -21,7 +21,7 @@ from asgrad.errors import (
 from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
 from asgrad.recipes import Recipe, recipe_of
-from asgrad.recipes.grammar import words_of
+from asgrad.recipes.parser import words_of
 from asgrad.theory import Consistency, consistency
 from asgrad.training import train
 from asgrad.training.bounds import Ending

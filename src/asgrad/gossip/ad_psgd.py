@@ -17,7 +17,7 @@ from asgrad.kernels import compiled, inlined
 from asgrad.theorems import Theorem
 from asgrad.theorems.formulas import AnyRun
 from asgrad.trace import Trace
-from asgrad.trace.consistency import check
+from asgrad.trace.validation import check
 
 _MOST_SHARES, _MOST_LOOKED_AT = 5_000_000, 2_000_000_000
 """How many numbers what a theorem asks of a run may take at once, and how many it may look at."""

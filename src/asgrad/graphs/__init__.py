@@ -1,10 +1,10 @@
 """Who talks to whom where no server is, and how fast gossip among them mixes."""
 
 from asgrad.graphs.base import Graph
-from asgrad.graphs.given import Edges, Weighted
+from asgrad.graphs.explicit import Edges, Weighted
+from asgrad.graphs.irregular import Path, RandomRegular, Star
 from asgrad.graphs.network import Network
 from asgrad.graphs.symmetric import Complete, Exponential, Hypercube, Ring, Torus
-from asgrad.graphs.uneven import Path, RandomRegular, Star
 
 __all__ = [
     "Complete",

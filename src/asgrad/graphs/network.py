@@ -27,7 +27,7 @@ from asgrad.errors import (
     n_axes,
 )
 from asgrad.graphs.base import Graph
-from asgrad.graphs.given import Edges, Weighted, in_order
+from asgrad.graphs.explicit import Edges, Weighted, in_order
 
 _DENSE = 1000  # nodes up to which all eigenvalues are computed where one is asked for
 _MOST_DENSE = 6000  # and where all of them are

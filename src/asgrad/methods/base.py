@@ -24,7 +24,7 @@ from asgrad.errors import (
 )
 from asgrad.kernels.random import Purpose, generator, stream_key
 from asgrad.methods import decisions
-from asgrad.methods.trial import check_reach
+from asgrad.methods.validation import check_reach
 from asgrad.theorems import HasTheorems
 
 __all__ = [

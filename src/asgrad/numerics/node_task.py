@@ -34,8 +34,8 @@ from asgrad.numerics.prepared import Prepared
 from asgrad.numerics.probes import N_MEASURED
 from asgrad.problems.base import CompiledProblem, Packed, Problem
 from asgrad.recipes import Parts, Recipe
-from asgrad.recipes.grammar import recipe_of
-from asgrad.recipes.trial import check_rule
+from asgrad.recipes.parser import recipe_of
+from asgrad.recipes.validation import check_rule
 from asgrad.trace import Header
 
 _WITHOUT_LANES = (

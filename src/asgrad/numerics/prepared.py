@@ -28,7 +28,7 @@ from asgrad.numerics.plan import (
 )
 from asgrad.problems.base import Packed, Problem, check_problem
 from asgrad.trace import Trace
-from asgrad.trace.consistency import check
+from asgrad.trace.validation import check
 
 
 @dataclass(frozen=True, eq=False)

@@ -29,7 +29,7 @@ from asgrad.numerics.probes import Probe, views_of
 from asgrad.numerics.result import Result
 from asgrad.numerics.walk import N_CURSORS, PAUSE, STEP, Rules, refresh_after
 from asgrad.problems.base import Problem
-from asgrad.problems.start import checked_model
+from asgrad.problems.initialization import checked_model
 from asgrad.recipes import Bound, Part, Parts, parts_of
 from asgrad.trace import Trace
 from asgrad.work.base import Work, rule_of

@@ -26,7 +26,7 @@ from asgrad.errors import (
     unknown_name,
 )
 from asgrad.kernels.random import Purpose, generator, stream_key
-from asgrad.problems.fetched import FETCHED, fetch, is_fetched
+from asgrad.problems.download import FETCHED, fetch, is_fetched
 from asgrad.problems.libsvm import MOST_COLUMNS, line_of_row, read_libsvm
 
 # Squares of a thousand million numbers of this size can still be added.

@@ -28,7 +28,7 @@ from asgrad.kernels.simd import (
     widened,
 )
 from asgrad.kernels.vectors import exp_nonpositive, flattened, set_zero
-from asgrad.problems.rows import (
+from asgrad.problems.sampling import (
     FEATURES,
     HEAD,
     LOSS,

@@ -22,12 +22,14 @@ from asgrad.errors import (
     shown,
 )
 from asgrad.kernels.simd import EIGHT
-from asgrad.problems import linear, touched
+from asgrad.problems import linear
+from asgrad.problems import sparse_gradients as touched
 from asgrad.problems.base import CompiledProblem, Kernels, Packed
 from asgrad.problems.curvature import largest_eigenvalue
 from asgrad.problems.data import LARGEST, Dataset, check_order, load
 from asgrad.problems.holdout import hold_out
-from asgrad.problems.rows import (
+from asgrad.problems.initialization import start
+from asgrad.problems.sampling import (
     BATCH,
     HEAD,
     LOSS,
@@ -40,7 +42,6 @@ from asgrad.problems.rows import (
 )
 from asgrad.problems.split import Shards, owners_of, warn_of_small_shards, workers_of
 from asgrad.problems.split import split as split_rows
-from asgrad.problems.start import start
 
 _REGULARIZERS = {"l2": linear.L2, "nonconvex": linear.NONCONVEX}
 _CURVATURE = {"l2": 1.0, "nonconvex": 2.0}

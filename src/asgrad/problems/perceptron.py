@@ -16,7 +16,7 @@ from asgrad.kernels.simd import EIGHT, load, nothing, plus_product, store
 from asgrad.kernels.vectors import exp_nonpositive
 from asgrad.problems.base import Kernels, Packed
 from asgrad.problems.models import Softmax
-from asgrad.problems.rows import FEATURES, HEAD, N_SHARDS, N_STORED, put_back, take_rows
+from asgrad.problems.sampling import FEATURES, HEAD, N_SHARDS, N_STORED, put_back, take_rows
 
 _ROWS = 2 * EIGHT  # that go through the layers together
 _AT_ONCE = 4  # products that are added to a sum before it goes back to memory

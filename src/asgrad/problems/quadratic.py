@@ -16,7 +16,7 @@ from asgrad.kernels import called, inlined
 from asgrad.kernels.random import Purpose, generator, job_stream, set_normals, stream_key
 from asgrad.kernels.vectors import flattened, set_zero
 from asgrad.problems.base import WHOLE, CompiledProblem, Kernels, Packed
-from asgrad.problems.start import start
+from asgrad.problems.initialization import start
 
 # layout: workers, dimension, how many vectors b there are (1: all workers share it)
 _N_WORKERS, _DIM, _N_B = 0, 1, 2

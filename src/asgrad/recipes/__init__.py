@@ -1,10 +1,10 @@
 """A paper's algorithm as one thing: a method, a stepsize rule, and what happens to gradients."""
 
 from asgrad.recipes.base import AnyRecipe, Named, Part, Parts, Recipe, is_part
-from asgrad.recipes.bound import Bound
-from asgrad.recipes.compensated import DCASGD
+from asgrad.recipes.dc_asgd import DCASGD
 from asgrad.recipes.federated import FADAS, FedAsync, FedBuff
-from asgrad.recipes.grammar import parts_of, recipe_of, recipes_of
+from asgrad.recipes.parser import parts_of, recipe_of, recipes_of
+from asgrad.recipes.run_constants import Bound
 
 __all__ = [
     "AnyRecipe",

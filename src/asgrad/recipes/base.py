@@ -17,7 +17,7 @@ from asgrad.kernels import HasKernel
 from asgrad.methods import AnyMethod
 from asgrad.optimizers import SGD, Optimizer
 from asgrad.problems.fingerprint import attributes_of
-from asgrad.recipes.trial import Model, check_reach
+from asgrad.recipes.validation import Model, check_reach
 from asgrad.schedules import Schedule
 from asgrad.stepsizes import Constant, Stepsize
 from asgrad.work import Work

@@ -19,7 +19,7 @@ from asgrad.theory.limits import (
 from asgrad.theory.mixing import mixing_time
 from asgrad.theory.rounds import Rounds, enough_rounds, least_rounds
 from asgrad.theory.variation import Variation, variation
-from asgrad.trace.order import arrived, asked, concurrency
+from asgrad.trace.sequences import arrived, asked, concurrency
 
 __all__ = [
     "Certificate",

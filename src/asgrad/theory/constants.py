@@ -11,7 +11,7 @@ from threadpoolctl import threadpool_limits
 from asgrad.errors import AsgradError, KindError, as_number, check_integer, n_axes, shown
 from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
-from asgrad.problems.start import checked_model
+from asgrad.problems.initialization import checked_model
 from asgrad.theorems import Constants, Source
 from asgrad.theory.curvature import largest_curvature
 from asgrad.theory.gradients import Gradients

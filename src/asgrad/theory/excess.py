@@ -9,7 +9,7 @@ import numpy as np
 from asgrad.numerics import Result
 from asgrad.theorems import DRAWN, LAST
 from asgrad.trace import Trace
-from asgrad.trace.order import arrived, asked
+from asgrad.trace.sequences import arrived, asked
 
 _ROUNDING = 64 * np.finfo(np.float64).eps
 

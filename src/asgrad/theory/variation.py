@@ -12,7 +12,7 @@ from asgrad.problems.base import check_problem
 from asgrad.theory.gradients import Gradients
 from asgrad.theory.visited import Visited, check_start, visit
 from asgrad.trace import Trace
-from asgrad.trace.order import arrived, asked
+from asgrad.trace.sequences import arrived, asked
 
 _MOST_STEPS = 5000  # of a run whose every period is looked at unless told otherwise
 

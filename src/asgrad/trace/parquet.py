@@ -16,7 +16,6 @@ import numpy as np
 from asgrad._utils.files import Kind, new_folder, read_json, rescued, write_json, write_table
 from asgrad._utils.system import check_memory
 from asgrad.errors import AsgradError, TraceError, check_path, fault_of, shown
-from asgrad.trace.consistency import check
 from asgrad.trace.header import MAY_SKIP, SCHEMA_VERSION, Header
 from asgrad.trace.tables import (
     COLUMNS,
@@ -30,6 +29,7 @@ from asgrad.trace.tables import (
     completed,
     stored,
 )
+from asgrad.trace.validation import check
 
 _HEADER = "header.json"
 _LEFT_OUT = ("replayable", "own_models", "quantity", "gradients", "nodes", "names", "start")

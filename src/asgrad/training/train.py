@@ -26,7 +26,7 @@ from asgrad.numerics.prepared import checked_dtype
 from asgrad.numerics.replay import checked_start
 from asgrad.problems.base import Problem, check_problem
 from asgrad.recipes import AnyRecipe, Recipe, recipe_of
-from asgrad.recipes.trial import check_code
+from asgrad.recipes.validation import check_code
 from asgrad.simulation.header import header_of
 from asgrad.simulation.patience import warn_of_empty_steps
 from asgrad.simulation.played import mixings_of

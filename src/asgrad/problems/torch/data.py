@@ -24,8 +24,15 @@ from asgrad.problems.torch.batch import (
     tensors_of,
 )
 from asgrad.problems.torch.random import generators_seeded, generators_state
-from asgrad.problems.torch.rows import Items, Tensors, drawn_mark, mark_of, put_together, read_item
 from asgrad.problems.torch.settings import own_settings
+from asgrad.problems.torch.shards import (
+    Items,
+    Tensors,
+    drawn_mark,
+    mark_of,
+    put_together,
+    read_item,
+)
 
 _TRIED = 100  # items that are read several times
 _COLLATED = 8  # items that are put together to see what becomes of them

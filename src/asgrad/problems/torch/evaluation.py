@@ -12,7 +12,8 @@ from torch import nn
 
 from asgrad.errors import AsgradError
 from asgrad.problems.torch.batch import Batch
-from asgrad.problems.torch.learner import is_large
+from asgrad.problems.torch.gradient import is_large
+from asgrad.problems.torch.model_checks import channels_last
 from asgrad.problems.torch.module import (
     COUNTS,
     LEARNS,
@@ -22,9 +23,8 @@ from asgrad.problems.torch.module import (
     as_array,
 )
 from asgrad.problems.torch.random import generators_seeded
-from asgrad.problems.torch.rows import Rows
+from asgrad.problems.torch.shards import Rows
 from asgrad.problems.torch.targets import IGNORED, Classes, scores_of
-from asgrad.problems.torch.trial import channels_last
 
 _Weighed = tuple[list[int], list[float]]
 

@@ -18,7 +18,7 @@ from torch.nn.utils.parametrize import is_parametrized
 
 from asgrad.errors import AsgradError, KindError, in_one_line, shown
 from asgrad.problems.torch.batch import each_tensor
-from asgrad.problems.torch.learner import Learner
+from asgrad.problems.torch.gradient import Learner
 from asgrad.problems.torch.state import COMPILED, load_state
 
 # What a copy of the module is for: stochastic gradients; an evaluation that also updates buffers,

@@ -29,9 +29,9 @@ from asgrad.errors import (
 from asgrad.problems.base import Needed, Packed, Problem
 from asgrad.problems.data import Dataset, check_columns, check_order, columns_of
 from asgrad.problems.fingerprint import made_with
+from asgrad.problems.initialization import start
 from asgrad.problems.split import split as split_rows
 from asgrad.problems.split import warn_of_small_shards
-from asgrad.problems.start import start
 from asgrad.problems.torch.batch import (
     Batch,
     each_tensor,
@@ -40,31 +40,18 @@ from asgrad.problems.torch.batch import (
     without_addresses,
 )
 from asgrad.problems.torch.data import data_sets, labels_of, read_data
-from asgrad.problems.torch.dealt import (
+from asgrad.problems.torch.data_checks import (
     check_alike,
     check_no_pair,
     count_workers,
     is_iterable,
     takes_targets,
 )
+from asgrad.problems.torch.error_hints import remedy_of
 from asgrad.problems.torch.evaluation import Evaluation
-from asgrad.problems.torch.lanes import MEMORY, ManyModels
-from asgrad.problems.torch.module import HALVES, FlatModule, as_array
-from asgrad.problems.torch.opened import opened
-from asgrad.problems.torch.random import generators_seeded, generators_state, workers_kept_out
-from asgrad.problems.torch.remedies import remedy_of
-from asgrad.problems.torch.rows import Rows
-from asgrad.problems.torch.settings import own_settings
-from asgrad.problems.torch.sharing import adapted
-from asgrad.problems.torch.state import is_state, write_state
-from asgrad.problems.torch.streams import Streams, first_items
-from asgrad.problems.torch.targets import (
-    are_images_in_bytes,
-    count_unscored,
-    find_classes,
-    find_ignored,
-)
-from asgrad.problems.torch.trial import (
+from asgrad.problems.torch.iterable import Streams, first_items
+from asgrad.problems.torch.lazy_dataset import opened
+from asgrad.problems.torch.model_checks import (
     bytes_of_a_row,
     calls_layers_again,
     check_outputs,
@@ -80,6 +67,19 @@ from asgrad.problems.torch.trial import (
     without_zeros,
     writes_to_rows,
 )
+from asgrad.problems.torch.module import HALVES, FlatModule, as_array
+from asgrad.problems.torch.random import generators_seeded, generators_state, workers_kept_out
+from asgrad.problems.torch.settings import own_settings
+from asgrad.problems.torch.shards import Rows
+from asgrad.problems.torch.shared_memory import adapted
+from asgrad.problems.torch.state import is_state, write_state
+from asgrad.problems.torch.targets import (
+    are_images_in_bytes,
+    count_unscored,
+    find_classes,
+    find_ignored,
+)
+from asgrad.problems.torch.vectorized import MEMORY, ManyModels
 
 _AUTO = "auto"
 _MOST_ROWS = 500  # of a piece of an evaluation, unless asked for
@@ -129,7 +129,7 @@ class TorchProblem(ManyModels):
         is not seen.
     data : (inputs, targets), data set, or list of data sets
         Tensors or arrays with one row a sample, or tuples and dicts of them; a map-style data set;
-        or an iterable one, of which `asgrad.problems.torch.streams.Streams` says what is asked. A
+        or an iterable one, of which `asgrad.problems.torch.iterable.Streams` says what is asked. A
         list has one for every worker, of any sizes. A function that returns a data set may stand
         for it: workers in other processes then open theirs, unless items are read once.
         Items are (input, target), (input, input, ..., target), or dicts with "labels" or the like;

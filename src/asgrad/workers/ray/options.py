@@ -8,7 +8,7 @@ from typing import Any
 
 from asgrad.errors import AsgradError, KindError, check_choice, check_positive, shown
 from asgrad.problems.base import CompiledProblem
-from asgrad.recipes.trial import check_code
+from asgrad.recipes.validation import check_code
 from asgrad.workers.base import Limits, Record, RunContext, Workers, check_slowdown, warm_up
 from asgrad.workers.ray.connection import connect, imported
 from asgrad.workers.ray.session import RaySession

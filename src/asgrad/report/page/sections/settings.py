@@ -10,7 +10,7 @@ from asgrad._utils.registry import program
 from asgrad.errors import AsgradError
 from asgrad.experiments import Comparison
 from asgrad.experiments.folder import CONFIG, quoted
-from asgrad.recipes.grammar import recipe_of
+from asgrad.recipes.parser import recipe_of
 from asgrad.report.page.parts import Section
 from asgrad.report.page.subject import Subject
 from asgrad.times import times_of

@@ -28,7 +28,7 @@ from asgrad.problems.torch.batch import (
     tensors_of,
 )
 from asgrad.problems.torch.random import generators_seeded
-from asgrad.problems.torch.sent import as_sent
+from asgrad.problems.torch.serialization import as_sent
 from asgrad.problems.torch.settings import own_settings
 
 _LOOKS_EVERY = 16  # batches

@@ -13,7 +13,7 @@ from asgrad.errors import AsgradError, KindError, check_integer, shown
 from asgrad.problems.split import workers_of
 from asgrad.problems.torch.batch import tensors_of
 from asgrad.problems.torch.data import data_sets
-from asgrad.problems.torch.rows import Tensors
+from asgrad.problems.torch.shards import Tensors
 
 
 def is_iterable(data: Any) -> bool:

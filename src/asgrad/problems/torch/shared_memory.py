@@ -15,7 +15,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from asgrad.kernels.vectors import aligned
 from asgrad.problems.base import Needed
 from asgrad.problems.torch.batch import tensors_of
-from asgrad.problems.torch.lanes import ManyModels
+from asgrad.problems.torch.vectorized import ManyModels
 
 
 def adapted(problem: ManyModels, places: Sequence[np.ndarray], needed: Needed | None) -> ManyModels:

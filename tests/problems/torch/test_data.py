@@ -31,7 +31,7 @@ from torch.utils.data import (  # noqa: E402
 
 from asgrad.problems.torch import TorchProblem  # noqa: E402
 from asgrad.problems.torch import data as torch_data  # noqa: E402
-from asgrad.problems.torch.rows import Tensors, Tray  # noqa: E402
+from asgrad.problems.torch.shards import Tensors, Tray  # noqa: E402
 
 CROSS = nn.functional.cross_entropy
 N_ROWS = 30

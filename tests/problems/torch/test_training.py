@@ -18,9 +18,9 @@ from torch.nn.utils.parametrize import register_parametrization  # noqa: E402
 from torch.utils.checkpoint import checkpoint  # noqa: E402
 
 from asgrad.problems.torch import TorchProblem  # noqa: E402
-from asgrad.problems.torch import learner as torch_learner  # noqa: E402
+from asgrad.problems.torch import gradient as torch_learner  # noqa: E402
 from asgrad.problems.torch import module as torch_module  # noqa: E402
-from asgrad.problems.torch.learner import Learner  # noqa: E402
+from asgrad.problems.torch.gradient import Learner  # noqa: E402
 
 CROSS = nn.functional.cross_entropy
 INPUTS = torch.randn(40, 6, generator=torch.Generator().manual_seed(0))

@@ -248,7 +248,7 @@ class Attention(nn.Module):
 @pytest.mark.parametrize("pays", [True, False])
 def test_lanes_are_computed_as_is_faster(monkeypatch, pays):
     """One decision for a problem: one by one the bits are those of single runs."""
-    from asgrad.problems.torch import lanes as home
+    from asgrad.problems.torch import vectorized as home
 
     timed = []
     monkeypatch.setattr(home, "lanes_pay", lambda *_: timed.append(1) or pays)
@@ -293,7 +293,7 @@ def test_large_models_are_computed_one_by_one(monkeypatch):
 @pytest.mark.parametrize(("together", "pays"), [(3.0, True), (4.2, True), (10.0, False)])
 def test_lanes_pay_unless_they_are_clearly_slower(together, pays, monkeypatch):
     """By a clock on which each of four models alone takes a second."""
-    from asgrad.problems.torch import trial
+    from asgrad.problems.torch import model_checks as trial
 
     now = [0.0]
 

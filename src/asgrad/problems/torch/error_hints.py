@@ -9,8 +9,8 @@ import torch
 
 from asgrad.errors import shown
 from asgrad.problems.torch.batch import Batch, numbers_of
+from asgrad.problems.torch.model_checks import NEEDS_TARGETS, NO_SLOPE
 from asgrad.problems.torch.module import FlatModule
-from asgrad.problems.torch.trial import NEEDS_TARGETS, NO_SLOPE
 
 
 def remedy_of(error: Exception, few: Batch, module: FlatModule) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from asgrad.problems.torch.choice import FirstChoice
+from asgrad.problems.torch.sampling import FirstChoice
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 64, 1437, 10_000, 10_001, 5_000_000])

@@ -13,7 +13,7 @@ from asgrad.problems.linear import (
     softmax_slopes,
     take_scores,
 )
-from asgrad.problems.rows import (
+from asgrad.problems.sampling import (
     FEATURES,
     HEAD,
     LOSS,

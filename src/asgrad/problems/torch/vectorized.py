@@ -16,14 +16,14 @@ from asgrad.errors import AsgradError, GradientError, KindError, in_one_line, sh
 from asgrad.kernels.random import job_stream
 from asgrad.problems.base import WHOLE, Needed, Problem, is_astray
 from asgrad.problems.torch.batch import Batch, each_tensor, tensors_of
-from asgrad.problems.torch.choice import FirstChoice
 from asgrad.problems.torch.evaluation import Evaluation
-from asgrad.problems.torch.learner import Learner, backward, is_large
+from asgrad.problems.torch.gradient import Learner, backward, is_large
+from asgrad.problems.torch.model_checks import lanes_pay
 from asgrad.problems.torch.module import FlatModule, as_array
 from asgrad.problems.torch.random import generators_seeded
-from asgrad.problems.torch.rows import Rows, Tensors, Tray
+from asgrad.problems.torch.sampling import FirstChoice
 from asgrad.problems.torch.settings import own_settings
-from asgrad.problems.torch.trial import lanes_pay
+from asgrad.problems.torch.shards import Rows, Tensors, Tray
 
 MEMORY = 1 << 26
 """Bytes that what is computed together may hold, unless a single batch needs more."""

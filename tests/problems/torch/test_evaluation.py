@@ -17,9 +17,9 @@ from torch import nn  # noqa: E402
 
 from asgrad.problems.networks import digits_mlp  # noqa: E402
 from asgrad.problems.torch import TorchProblem  # noqa: E402
-from asgrad.problems.torch import lanes as torch_lanes  # noqa: E402
-from asgrad.problems.torch import learner as torch_learner  # noqa: E402
+from asgrad.problems.torch import gradient as torch_learner  # noqa: E402
 from asgrad.problems.torch import problem as torch_module  # noqa: E402
+from asgrad.problems.torch import vectorized as torch_lanes  # noqa: E402
 
 CROSS = nn.functional.cross_entropy
 F = nn.functional

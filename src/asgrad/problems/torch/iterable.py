@@ -16,7 +16,7 @@ from asgrad.errors import AsgradError, in_one_line
 from asgrad.problems.torch.batch import Batch, Stacked, as_batch, brought_to, numbers_of
 from asgrad.problems.torch.data import read_data
 from asgrad.problems.torch.random import generators_seeded
-from asgrad.problems.torch.rows import Items, Rows, Tensors, Tray, put_together
+from asgrad.problems.torch.shards import Items, Rows, Tensors, Tray, put_together
 
 _LOOKED_AT = 4  # items of a stream, at every evaluation
 _TRIED = 8  # items that are read by two iterators at once

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 
 from asgrad.errors import AsgradError
-from asgrad.problems.torch.rows import Tray
+from asgrad.problems.torch.shards import Tray
 
 _ENGINE: Any = torch.autograd.Variable._execution_engine
 _LARGE = 1 << 24  # bytes
