@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import numpy as np
 
 import asgrad as ag
-from asgrad.numerics import prepare
+from asgrad.engine.replay import prepare
 
 DIM = 100
 

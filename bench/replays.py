@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 import numpy as np
 
 import asgrad as ag
-from asgrad.numerics import prepare
+from asgrad.engine.replay import prepare
 
 DIM, N_WORKERS, N_GRADIENTS, N_LANES = 1729, 1000, 12_000, 10
 LARGE, LARGE_JOBS = 100_000, (40, 240)

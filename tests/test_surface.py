@@ -16,8 +16,8 @@ from asgrad.experiments.training import StoredTraining
 
 PACKAGES = [
     "asgrad",
-    "asgrad.numerics",
-    "asgrad.simulation",
+    "asgrad.engine.replay",
+    "asgrad.engine.simulation",
     "asgrad.training",
     "asgrad.workers",
     "asgrad.corrections",

@@ -35,15 +35,15 @@ if TYPE_CHECKING:
         times,
         work,
     )
+    from asgrad.engine.replay import Result, replay
+    from asgrad.engine.simulation import simulate
     from asgrad.errors import AsgradError, TraceError
     from asgrad.experiments import Advice, Comparison, advise, compare
     from asgrad.flower import Flower
     from asgrad.memory import SharedMemory
     from asgrad.methods import Method
-    from asgrad.numerics import Result, replay
     from asgrad.problems import Problem
     from asgrad.recipes import Recipe
-    from asgrad.simulation import simulate
     from asgrad.times import Times
     from asgrad.trace import Summary, Trace
     from asgrad.training import Checkpoints, Training, train
@@ -60,7 +60,7 @@ _HOMES = {
     "Problem": "asgrad.problems",
     "Ray": "asgrad.workers",
     "Recipe": "asgrad.recipes",
-    "Result": "asgrad.numerics",
+    "Result": "asgrad.engine.replay",
     "SharedMemory": "asgrad.memory",
     "Summary": "asgrad.trace",
     "Threads": "asgrad.workers",
@@ -71,8 +71,8 @@ _HOMES = {
     "Virtual": "asgrad.workers",
     "advise": "asgrad.experiments",
     "compare": "asgrad.experiments",
-    "replay": "asgrad.numerics",
-    "simulate": "asgrad.simulation",
+    "replay": "asgrad.engine.replay",
+    "simulate": "asgrad.engine.simulation",
     "train": "asgrad.training",
 }
 

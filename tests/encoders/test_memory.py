@@ -10,9 +10,9 @@ import pytest
 
 import asgrad as ag
 from asgrad._utils.registry import catalogue
+from asgrad.engine.replay.buffers import bytes_of_blocks
+from asgrad.engine.replay.plan import SEEN, plan_replay
 from asgrad.kernels.random import Purpose, stream_key
-from asgrad.numerics.blocks import bytes_of_blocks
-from asgrad.numerics.plan import SEEN, plan_replay
 from asgrad.trace import Fate
 from asgrad.training.checkpoint import list_checkpoints
 from asgrad.workers.base import Computation, Job

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad.engine.replay import prepare, prepared
 from asgrad.experiments.work import Horizon, Key, Work
-from asgrad.numerics import prepare, prepared
 
 
 @pytest.mark.parametrize("threads", [1, 2, 4])

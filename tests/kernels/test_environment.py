@@ -23,8 +23,8 @@ from numba.core.caching import FunctionCache, IndexDataCacheFile
 from asgrad import kernels
 from asgrad._utils.system import processors
 from asgrad.cli import main, process
+from asgrad.engine.replay.replay import checked_threads
 from asgrad.kernels import cache as code_cache
-from asgrad.numerics.replay import checked_threads
 from asgrad.training.live import ctrl_c_ends
 
 FOLDER = Path(kernels.__file__).parents[1]
@@ -213,7 +213,7 @@ def test_nothing_is_compiled_that_a_run_does_not_need():
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.splitlines() == [
         "",
-        "asgrad.methods.pure._rule asgrad.simulation.events.run asgrad.times.random._poisson",
+        "asgrad.methods.pure._rule asgrad.engine.simulation.event_loop.run asgrad.times.random._poisson",
     ]
 
 
@@ -347,7 +347,7 @@ def test_ctrl_c_is_one_line_at_any_moment_of_the_start(tmp_path):
     main()
     """
     (tmp_path / "start.py").write_text("\n".join(line[4:] for line in script.splitlines()))
-    moments = ["asgrad.cli.process", "typer", "numba", "asgrad.simulation.events"]
+    moments = ["asgrad.cli.process", "typer", "numba", "asgrad.engine.simulation.event_loop"]
     found = {}
     for moment in moments:
         done = subprocess.run(

@@ -10,10 +10,10 @@ import pytest
 from scipy import sparse
 
 import asgrad as ag
+from asgrad.engine.replay.replay import rules_of
 from asgrad.memory.groups import average, average_if_due, steps_apart
 from asgrad.memory.shared import GROUPS, OLDEST, PERIOD, SAMPLED, STEP, new_own, new_shared
 from asgrad.memory.team import Limits, Team
-from asgrad.numerics.replay import rules_of
 from asgrad.trace import Fate
 from counting import Counting
 

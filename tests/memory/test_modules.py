@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad.engine.replay.replay import rules_of
 from asgrad.memory.team import Limits, Team
-from asgrad.numerics.replay import rules_of
 
 torch = pytest.importorskip("torch")
 

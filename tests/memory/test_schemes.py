@@ -9,11 +9,11 @@ import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad.engine.replay.replay import rules_of
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.memory.leash import hold_latest, let_go, place_of, publish, step_of, take_free
 from asgrad.memory.shared import LINE, new_shared
 from asgrad.memory.team import Limits, Team
-from asgrad.numerics.replay import rules_of
 from asgrad.trace import Fate
 from asgrad.trace.validation import check
 from counting import Counting, Hesitant, counted

@@ -21,7 +21,7 @@ from numpy.testing import assert_allclose, assert_array_equal
 
 from asgrad import methods, times
 from asgrad._utils.registry import catalogue
-from asgrad.simulation import simulate
+from asgrad.engine.simulation import simulate
 from asgrad.trace import Trace
 from asgrad.trace.tables import Fate
 

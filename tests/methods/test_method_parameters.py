@@ -9,8 +9,8 @@ import pytest
 
 from asgrad import methods
 from asgrad._utils.registry import catalogue
+from asgrad.engine.simulation import simulate
 from asgrad.methods import Minibatch, MSync, Pure, Random, Rennala, Ringmaster, Shuffled
-from asgrad.simulation import simulate
 from asgrad.times import Fixed
 
 ALL = [kind() for kind in catalogue(methods).values()]

@@ -9,9 +9,9 @@ import pytest
 from numpy.testing import assert_allclose, assert_array_equal
 
 import asgrad as ag
+from asgrad.engine.simulation import simulate
 from asgrad.errors import AsgradError
 from asgrad.methods import ATA, LocalSGD, MindFlayer, Random, Rennala
-from asgrad.simulation import simulate
 from asgrad.times import Exponential, Fixed, Linear, Pareto
 from asgrad.trace import Fate
 

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from asgrad.engine.replay import Status
 from asgrad.experiments.choice import Rule
-from asgrad.numerics import Status
 from asgrad.papers.detag import DetagSlack
 from asgrad.papers.koloskova import KoloskovaMinibatch, KoloskovaSlowWorker, _is_slowed, _settled
 from asgrad.papers.measured import best, ends_lower, mean_square, reached

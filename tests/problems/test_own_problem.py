@@ -10,15 +10,15 @@ from scipy import special
 
 from asgrad.corrections import DelayCompensation
 from asgrad.encoders import Clip
+from asgrad.engine.replay import replay
+from asgrad.engine.simulation import simulate
 from asgrad.experiments import advise, compare
 from asgrad.kernels import inlined
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.methods import ACE, Pure, Rennala, Ringleader, Sync
-from asgrad.numerics import replay
 from asgrad.optimizers import AMSGrad, HeavyBall
 from asgrad.problems import Logistic, Problem, Tridiagonal
 from asgrad.problems.base import Kernels, Packed
-from asgrad.simulation import simulate
 from asgrad.stepsizes import Koloskova
 from asgrad.times import Exponential, Linear
 from asgrad.training import train

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.numerics.replay import replayed_models
+from asgrad.engine.replay.replay import replayed_models
 
 GAMMA = 0.3
 

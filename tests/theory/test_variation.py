@@ -7,7 +7,7 @@ import pytest
 from numpy.testing import assert_allclose
 
 import asgrad as ag
-from asgrad.numerics.replay import replayed_models
+from asgrad.engine.replay.replay import replayed_models
 from asgrad.theory import certify, variation
 from asgrad.trace.sequences import arrived, asked
 

@@ -11,9 +11,9 @@ import pandas as pd
 import pytest
 
 from asgrad._utils import files
+from asgrad.engine.simulation import simulate
 from asgrad.errors import AsgradWarning, TraceError
 from asgrad.methods import ACE, MSync, Pure, Ringleader, Ringmaster
-from asgrad.simulation import simulate
 from asgrad.times import Exponential, Linear
 from asgrad.trace import Contributions, Fate, Header, Jobs, Trace
 from asgrad.trace.tables import stored

@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad.engine.simulation.state_storage import Books
 from asgrad.errors import AsgradError
 from asgrad.memory.shared import JOB
-from asgrad.simulation.books import Books
 from asgrad.training import checkpoint, journal
 from asgrad.training.arithmetic import Arithmetic
 from asgrad.training.checkpoint import _read_segments, _Segments, list_checkpoints, load_newest

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.numerics.walk import refresh_after
+from asgrad.engine.replay.loop import refresh_after
 from asgrad.training.arithmetic import Arithmetic
 from asgrad.training.server import Server
 

@@ -253,7 +253,7 @@ def test_times_that_are_none_are_refused_as_in_simulate(refused):
 
 def test_a_run_whose_time_stands_still_is_refused(refused, monkeypatch):
     """Unless a limit ends it."""
-    monkeypatch.setattr("asgrad.simulation.patience._EVENTS", 50)
+    monkeypatch.setattr("asgrad.engine.simulation.stall_detection._EVENTS", 50)
     workers, method = ag.Virtual(Still()), ag.methods.Pure()
     assert "train: time stands still at 0 s: the last 40" in refused(
         lambda: ag.train(quadratic(), method, 0.1, workers=workers, until_time=1.0)

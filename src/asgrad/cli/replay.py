@@ -38,8 +38,8 @@ def replay(
     The problem is that of the run in which the trace lies, or of --config, else the default of
     train; of a trace the options given here override it.
     """
+    from asgrad.engine.replay import replay as run
     from asgrad.experiments.first_grid import POWERS
-    from asgrad.numerics import replay as run
     from asgrad.stepsizes.base import usable_smoothness
 
     grid = [] if stepsizes is None else numbers("stepsizes", stepsizes)

@@ -32,7 +32,7 @@ def simulate(
 ) -> None:
     """Play a method in virtual time; write its trace with --out, print what can be read off it."""
     from asgrad._utils.files import check_target
-    from asgrad.simulation import simulate as run
+    from asgrad.engine.simulation import simulate as run
     from asgrad.times import known_workers, times_of
     from asgrad.trace.parquet import TRACE
 

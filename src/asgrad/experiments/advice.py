@@ -12,6 +12,9 @@ from typing import Any
 import numpy as np
 
 from asgrad._utils.progress import Progress, progress_of
+from asgrad.engine.replay.prepared import checked_dtype
+from asgrad.engine.replay.replay import checked_threads
+from asgrad.engine.simulation import simulate
 from asgrad.errors import AsgradError, as_number, check_integer, check_positive
 from asgrad.experiments.asking import start_of
 from asgrad.experiments.candidates import BASELINE, candidates, on_graph, paces
@@ -22,12 +25,9 @@ from asgrad.experiments.ranking import Choice
 from asgrad.experiments.reasons import reasons_of, reasons_on_graph
 from asgrad.experiments.stand_in import SHARE, stand_in
 from asgrad.gossip import ADPSGD
-from asgrad.numerics.prepared import checked_dtype
-from asgrad.numerics.replay import checked_threads
 from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
 from asgrad.recipes import recipe_of
-from asgrad.simulation import simulate
 from asgrad.stepsizes.base import usable_smoothness
 from asgrad.times import AnyTimes, known_workers, times_of
 from asgrad.times.outages import outages_until

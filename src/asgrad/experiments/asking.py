@@ -11,6 +11,10 @@ from typing import Any
 import numpy as np
 
 from asgrad._utils.registry import program
+from asgrad.engine.replay import replay
+from asgrad.engine.replay.precompile import compiled_beside
+from asgrad.engine.replay.replay import bound_to, rules_of
+from asgrad.engine.simulation import simulate
 from asgrad.errors import AsgradError, KindError, as_number, check_integer, n_axes, shown
 from asgrad.experiments.choice import MEASURES, Rule
 from asgrad.experiments.first_grid import asked_grid, check_smoothness, without_noise
@@ -18,13 +22,9 @@ from asgrad.experiments.grid import Panel
 from asgrad.experiments.question import Question
 from asgrad.experiments.work import Horizon
 from asgrad.methods import AnyMethod, Pure
-from asgrad.numerics import replay
-from asgrad.numerics.ahead import compiled_beside
-from asgrad.numerics.replay import bound_to, rules_of
 from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
 from asgrad.recipes import Named, Parts, Recipe, is_part, recipe_of, recipes_of
-from asgrad.simulation import simulate
 from asgrad.theorems import Constants
 from asgrad.theory import constants_of
 from asgrad.times import AnyTimes, Fixed, times_of

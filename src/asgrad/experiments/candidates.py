@@ -7,9 +7,9 @@ from typing import Any
 
 import numpy as np
 
+from asgrad.engine.simulation import simulate
 from asgrad.gossip import ADPSGD, D2, DPSGD, DSGT, DeFacto, DeTAG
 from asgrad.graphs import Network
-from asgrad.simulation import simulate
 from asgrad.times import AnyTimes
 from asgrad.trace import Fate
 

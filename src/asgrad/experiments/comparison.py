@@ -15,6 +15,8 @@ from typing import Any
 import numpy as np
 
 from asgrad._utils.progress import Progress, progress_of
+from asgrad.engine.replay import Result
+from asgrad.engine.replay.replay import checked_threads
 from asgrad.errors import AsgradError, check_flag, check_path, counted, unknown_name
 from asgrad.experiments.asking import ask, checked_recipes
 from asgrad.experiments.choice import MEASURES, Measure, Rule
@@ -33,8 +35,6 @@ from asgrad.experiments.stored import (
     write_run,
 )
 from asgrad.experiments.work import Horizon, Key, Work
-from asgrad.numerics import Result
-from asgrad.numerics.replay import checked_threads
 from asgrad.problems import Problem
 from asgrad.recipes import AnyRecipe
 from asgrad.times import AnyTimes

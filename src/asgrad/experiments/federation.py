@@ -7,9 +7,9 @@ from pathlib import Path
 import numpy as np
 
 from asgrad._utils.files import read_arrays
+from asgrad.engine.replay import replay
 from asgrad.errors import AsgradError, mention
 from asgrad.experiments.training_folder import CHECKPOINTS, TRACE
-from asgrad.numerics import replay
 from asgrad.problems.remote import LAST, START, Remote
 from asgrad.trace import Trace
 from asgrad.trace.parquet import is_trace

@@ -10,16 +10,16 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from asgrad.engine.replay import Status
+from asgrad.engine.replay.plan import model_times
 from asgrad.errors import AsgradError, legible
 from asgrad.experiments.choice import MEASURES, Rule, choose, gains, windowed
-from asgrad.numerics import Status
-from asgrad.numerics.plan import model_times
 from asgrad.recipes import recipe_of
 
 if TYPE_CHECKING:
+    from asgrad.engine.replay import Result
     from asgrad.experiments.grounds import Grounds
     from asgrad.experiments.work import Horizon, Key
-    from asgrad.numerics import Result
     from asgrad.trace import Trace
 
 

@@ -10,13 +10,13 @@ from typing import Any
 
 import numpy as np
 
+from asgrad.engine.replay import replay
+from asgrad.engine.simulation import simulate
 from asgrad.errors import AsgradError
 from asgrad.experiments.candidates import BASELINE, paces
 from asgrad.experiments.work import Key
-from asgrad.numerics import replay
 from asgrad.problems import Problem
 from asgrad.problems.base import CompiledProblem
-from asgrad.simulation import simulate
 from asgrad.theorems import Constants, Source
 from asgrad.theorems.constants import SYMBOLS
 from asgrad.theory import constants_of, least_time

@@ -14,9 +14,9 @@ from typing import Any
 
 import numpy as np
 
+from asgrad.engine.simulation import simulate
 from asgrad.errors import AsgradError
 from asgrad.recipes import recipe_of
-from asgrad.simulation import simulate
 from asgrad.theorems import Constants
 from asgrad.theory import asynchrony_gain
 from asgrad.times import AnyTimes

@@ -13,6 +13,12 @@ from typing import Any
 import numpy as np
 
 from asgrad._utils.system import check_memory, in_bytes, own_time
+from asgrad.engine.replay import Result, replay
+from asgrad.engine.replay.buffers import bytes_of_blocks
+from asgrad.engine.replay.gossip_task import bytes_of_nodes
+from asgrad.engine.replay.prepared import checked_dtype
+from asgrad.engine.simulation import simulate
+from asgrad.engine.simulation.simulate import expected_cost
 from asgrad.errors import AsgradError
 from asgrad.experiments.candidates import BASELINE
 from asgrad.experiments.choice import Rule, gains, moves, windowed
@@ -27,15 +33,9 @@ from asgrad.experiments.grounds import GroundsOfPanels
 from asgrad.experiments.work import Horizon, Key, Work
 from asgrad.gossip import Gossip
 from asgrad.methods import Pure
-from asgrad.numerics import Result, replay
-from asgrad.numerics.blocks import bytes_of_blocks
-from asgrad.numerics.node_task import bytes_of_nodes
-from asgrad.numerics.prepared import checked_dtype
 from asgrad.problems import Problem
 from asgrad.problems.fingerprint import attributes_of, fingerprint
 from asgrad.recipes import Recipe, recipe_of
-from asgrad.simulation import simulate
-from asgrad.simulation.simulate import expected_cost
 from asgrad.theorems import Constants
 from asgrad.theory.certify import asked_stepsize
 from asgrad.times import AnyTimes, Fixed

@@ -17,6 +17,7 @@ from typing import Any
 
 from asgrad._utils.files import cannot_write, check_target, names
 from asgrad._utils.registry import program
+from asgrad.engine.replay import Result
 from asgrad.errors import AsgradError
 from asgrad.experiments.folder import (
     CONFIG,
@@ -47,7 +48,6 @@ from asgrad.experiments.stored import (
 )
 from asgrad.experiments.training_folder import is_training_begun
 from asgrad.experiments.work import Key
-from asgrad.numerics import Result
 from asgrad.problems.fingerprint import difference
 
 FRESH = "runs/compare"

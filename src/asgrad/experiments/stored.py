@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 
 from asgrad._utils.files import Kind, new_folder, read_json, write_table
+from asgrad.engine.replay import Result, Status
 from asgrad.errors import AsgradError, fault_of, in_one_line
 from asgrad.experiments.choice import MEASURES
 from asgrad.experiments.folder import (
@@ -27,7 +28,6 @@ from asgrad.experiments.folder import (
 )
 from asgrad.experiments.grid import Cell, Found
 from asgrad.experiments.work import Key, join_lanes, take_lanes
-from asgrad.numerics import Result, Status
 from asgrad.problems.fingerprint import hashed
 from asgrad.recipes import Recipe
 from asgrad.trace import Trace

@@ -22,6 +22,7 @@ from asgrad._utils.files import (
     write_table,
 )
 from asgrad._utils.registry import program
+from asgrad.engine.replay.replay import replayed_models
 from asgrad.errors import AsgradError
 from asgrad.experiments.config import TrainConfig
 from asgrad.experiments.folder import (
@@ -50,7 +51,6 @@ from asgrad.experiments.training_folder import (
 )
 from asgrad.memory import SharedMemory
 from asgrad.methods import LocalSGD, Pure
-from asgrad.numerics.replay import replayed_models
 from asgrad.problems import Problem
 from asgrad.problems.fingerprint import difference, fingerprint
 from asgrad.recipes import Recipe, recipe_of

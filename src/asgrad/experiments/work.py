@@ -12,11 +12,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from asgrad.engine.replay import Interrupted, Prepared, Result, prepare, replay
+from asgrad.engine.replay.plan import model_times
 from asgrad.errors import AsgradError, check_integer, check_positive
 from asgrad.experiments.choice import MEASURES
 from asgrad.kernels.timestamps import latest_of
-from asgrad.numerics import Interrupted, Prepared, Result, prepare, replay
-from asgrad.numerics.plan import model_times
 from asgrad.problems import Problem
 from asgrad.recipes import Recipe
 from asgrad.trace import Trace

@@ -15,6 +15,7 @@ import numpy as np
 
 from asgrad._utils.system import check_memory
 from asgrad.encoders.base import encode_nothing, encoder_type, n_remembered
+from asgrad.engine.replay.loop import Rules
 from asgrad.errors import AsgradError, mention
 from asgrad.kernels import Bound
 from asgrad.kernels.atomics import now
@@ -58,7 +59,6 @@ from asgrad.memory.shared import (
     new_own,
     new_shared,
 )
-from asgrad.numerics.walk import Rules
 from asgrad.problems.base import CompiledProblem, Problem, gradient_type, sparse_type
 from asgrad.recipes import Parts
 from asgrad.stepsizes.base import FACTOR

@@ -6,14 +6,14 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from asgrad.engine.replay.gossip_loop import Turn
+from asgrad.engine.replay.gossip_task import task_of_network
 from asgrad.errors import in_one_line
 from asgrad.graphs import Network
 from asgrad.nodes.log import ROW
 from asgrad.nodes.pairs import Pairs
 from asgrad.nodes.rounds import TOLD, Rounds
 from asgrad.nodes.team import Team
-from asgrad.numerics.node_task import task_of_network
-from asgrad.numerics.nodes import Turn
 from asgrad.problems import Problem
 from asgrad.recipes import Recipe
 from asgrad.workers import Threads

@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from concurrent.futures import Future, wait
 from typing import Any
 
+from asgrad.engine.replay.gossip_task import NodeTask
 from asgrad.errors import AsgradError, in_one_line
 from asgrad.graphs import Network
 from asgrad.nodes.actor import Asked
-from asgrad.numerics.node_task import NodeTask
 from asgrad.workers import Ray, Threads
 from asgrad.workers.base import LONGEST
 from asgrad.workers.ray.connection import Connection, connect, imported

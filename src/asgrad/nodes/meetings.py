@@ -8,14 +8,14 @@ from typing import Any
 
 import numpy as np
 
+from asgrad.engine.replay.gossip_loop import Turn
+from asgrad.engine.replay.gossip_task import NodeTask
 from asgrad.errors import AsgradError, in_one_line
 from asgrad.graphs import Network
 from asgrad.nodes.actor import Guest
 from asgrad.nodes.crew import Crew
 from asgrad.nodes.log import LOST, ROW, Log, kept_rows
 from asgrad.nodes.pairs import Pairs
-from asgrad.numerics.node_task import NodeTask
-from asgrad.numerics.nodes import Turn
 from asgrad.workers import Ray
 
 

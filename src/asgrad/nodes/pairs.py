@@ -8,11 +8,11 @@ from typing import Any
 
 import numpy as np
 
+from asgrad.engine.replay.gossip_loop import Turn
+from asgrad.engine.simulation.gossip_trace import Played, pairs_played
 from asgrad.kernels.random import Purpose, below, job_stream, stream_key
 from asgrad.nodes.log import LOST
 from asgrad.nodes.team import Team
-from asgrad.numerics.nodes import Turn
-from asgrad.simulation.played import Played, pairs_played
 
 
 class Pairs(Team):

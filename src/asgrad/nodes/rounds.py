@@ -8,12 +8,12 @@ from typing import Any
 
 import numpy as np
 
+from asgrad.engine.replay.gossip_loop import Turn
+from asgrad.engine.replay.gossip_task import entries_of_network
+from asgrad.engine.simulation.gossip_trace import Played, rounds_played, step_times_of
 from asgrad.graphs import Network
 from asgrad.nodes.log import ALONE, LOST, ROW
 from asgrad.nodes.team import Team
-from asgrad.numerics.node_task import entries_of_network
-from asgrad.numerics.nodes import Turn
-from asgrad.simulation.played import Played, rounds_played, step_times_of
 
 TOLD, _GONE, _OVER = range(3)  # what lies in a letter box
 

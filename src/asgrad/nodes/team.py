@@ -11,16 +11,16 @@ from typing import Any
 
 import numpy as np
 
+from asgrad.engine.replay.gossip_loop import NodeBlocks, Turn
+from asgrad.engine.replay.gossip_plan import NodePlan
+from asgrad.engine.replay.gossip_task import NodeTask
+from asgrad.engine.simulation.gossip_trace import Played, tables_of_nodes
 from asgrad.errors import in_one_line
 from asgrad.graphs import Network
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.kernels.vectors import is_finite
 from asgrad.nodes.log import ANEW, LOST, Log, kept_rows
-from asgrad.numerics.node_plan import NodePlan
-from asgrad.numerics.node_task import NodeTask
-from asgrad.numerics.nodes import NodeBlocks, Turn
 from asgrad.problems.base import CompiledProblem
-from asgrad.simulation.played import Played, tables_of_nodes
 from asgrad.trace.tables import Absences, Tables
 from asgrad.workers import Threads
 from asgrad.workers.base import (

@@ -7,9 +7,9 @@ from typing import Any, ClassVar
 
 import numpy as np
 
+from asgrad.engine.replay import Result, replay
 from asgrad.errors import counted
 from asgrad.experiments import Comparison
-from asgrad.numerics import Result, replay
 from asgrad.papers.asgrad import PAPER, AsgradNotebook, logistic
 from asgrad.papers.experiment import Compared, Conclusion
 from asgrad.papers.figure import Curve

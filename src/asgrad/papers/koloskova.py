@@ -9,13 +9,13 @@ from typing import Any, ClassVar
 
 import numpy as np
 
+from asgrad.engine.replay import Result
+from asgrad.engine.simulation import simulate
 from asgrad.experiments import Comparison
-from asgrad.numerics import Result
 from asgrad.papers.experiment import Compared, Conclusion
 from asgrad.papers.measured import CLEARLY, best, each, mean_square
 from asgrad.papers.verdict import Verdict
 from asgrad.problems import LeastSquares, Logistic, Quadratic
-from asgrad.simulation import simulate
 from asgrad.times import Fixed
 
 PAPER = "arXiv 2206.08307"

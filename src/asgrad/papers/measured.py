@@ -9,9 +9,9 @@ from typing import Any
 
 import numpy as np
 
+from asgrad.engine.replay import Result, Status
 from asgrad.experiments import Comparison
 from asgrad.experiments.choice import moves
-from asgrad.numerics import Result, Status
 from asgrad.papers.verdict import Verdict
 
 CLEARLY = 1.25

@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 
+from asgrad.engine.replay.replay import bound_to
 from asgrad.errors import (
     AsgradError,
     check_flag,
@@ -14,7 +15,6 @@ from asgrad.errors import (
     check_positive,
 )
 from asgrad.gossip import Gossip
-from asgrad.numerics.replay import bound_to
 from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
 from asgrad.recipes import Parts, Recipe, parts_of, recipe_of

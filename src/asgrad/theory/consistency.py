@@ -10,12 +10,12 @@ from asgrad import memory
 from asgrad._utils.registry import build, label
 from asgrad.encoders import Faults
 from asgrad.encoders.base import strays_of
+from asgrad.engine.replay import Result, replay
+from asgrad.engine.replay.buffers import is_followed
+from asgrad.engine.replay.diagnostics import Views
+from asgrad.engine.replay.gossip_task import gossip_of
 from asgrad.errors import AsgradError, DivergedError, check_kind, check_positive
 from asgrad.gossip.base import network_of
-from asgrad.numerics import Result, replay
-from asgrad.numerics.blocks import is_followed
-from asgrad.numerics.node_task import gossip_of
-from asgrad.numerics.probes import Views
 from asgrad.optimizers import SGD
 from asgrad.problems import Problem
 from asgrad.problems.base import check_problem

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from asgrad.numerics import Result
+from asgrad.engine.replay import Result
 from asgrad.theorems import DRAWN, LAST
 from asgrad.trace import Trace
 from asgrad.trace.sequences import arrived, asked

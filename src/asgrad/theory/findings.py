@@ -8,9 +8,9 @@ from typing import Any
 
 import numpy as np
 
+from asgrad.engine.replay.gossip_task import gossip_of
 from asgrad.errors import AsgradError
 from asgrad.gossip import Choco
-from asgrad.numerics.node_task import gossip_of
 from asgrad.problems import Problem
 from asgrad.recipes import Parts, Recipe
 from asgrad.stepsizes import Constant, Stepsize

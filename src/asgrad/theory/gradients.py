@@ -6,8 +6,8 @@ from typing import Any
 
 import numpy as np
 
+from asgrad.engine.replay.prepared import checked_dtype
 from asgrad.kernels.random import Purpose, stream_key
-from asgrad.numerics.prepared import checked_dtype
 from asgrad.problems import Problem
 from asgrad.problems.base import WHOLE
 

@@ -9,8 +9,8 @@ import numpy as np
 from asgrad.encoders import Drops, Encoder
 from asgrad.encoders.base import strays_of
 from asgrad.encoders.chained import links_of
+from asgrad.engine.replay.buffers import is_followed
 from asgrad.kernels.random import Purpose, stream_key
-from asgrad.numerics.blocks import is_followed
 from asgrad.recipes import Parts
 from asgrad.stepsizes import Constant
 from asgrad.trace import Fate, Trace

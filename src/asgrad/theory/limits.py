@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from asgrad.engine.simulation import simulate
 from asgrad.errors import (
     AsgradError,
     check_choice,
@@ -21,7 +22,6 @@ from asgrad.errors import (
     shown,
 )
 from asgrad.methods import Sync
-from asgrad.simulation import simulate
 from asgrad.theorems import Constants, Symbols, Term
 from asgrad.theorems.formulas import shown as written
 from asgrad.theorems.formulas import value_of

@@ -6,9 +6,9 @@ from typing import Any
 
 import numpy as np
 
+from asgrad.engine.replay.gossip_plan import matrices_of
+from asgrad.engine.replay.gossip_task import gossip_of
 from asgrad.errors import AsgradError, check_kind
-from asgrad.numerics.node_plan import matrices_of
-from asgrad.numerics.node_task import gossip_of
 from asgrad.recipes import parts_of
 from asgrad.trace import Trace
 

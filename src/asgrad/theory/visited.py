@@ -9,10 +9,10 @@ from typing import Any
 import numpy as np
 
 from asgrad._utils.system import check_memory
+from asgrad.engine.replay import Result, replay
+from asgrad.engine.replay.replay import checked_start
+from asgrad.engine.replay.result import Status
 from asgrad.errors import AsgradError
-from asgrad.numerics import Result, replay
-from asgrad.numerics.replay import checked_start
-from asgrad.numerics.result import Status
 from asgrad.problems import Problem
 from asgrad.problems.fingerprint import hashed
 from asgrad.trace import Trace

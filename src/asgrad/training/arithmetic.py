@@ -14,12 +14,8 @@ from typing import Any
 import numpy as np
 
 from asgrad._utils.system import check_memory
-from asgrad.kernels.struct_ref import LaidOut
-from asgrad.methods.base import Opening
-from asgrad.numerics.blocks import bytes_of_blocks, gathers, named_blocks, new_blocks
-from asgrad.numerics.plan import Plan
-from asgrad.numerics.replay import rules_of
-from asgrad.numerics.walk import (
+from asgrad.engine.replay.buffers import bytes_of_blocks, gathers, named_blocks, new_blocks
+from asgrad.engine.replay.loop import (
     N_CURSORS,
     PAUSE,
     STEP,
@@ -28,6 +24,10 @@ from asgrad.numerics.walk import (
     compiled_walk,
     delivered,
 )
+from asgrad.engine.replay.plan import Plan
+from asgrad.engine.replay.replay import rules_of
+from asgrad.kernels.struct_ref import LaidOut
+from asgrad.methods.base import Opening
 from asgrad.problems.base import Packed, Problem
 from asgrad.recipes import Parts
 from asgrad.training.snapshot import Snapshot

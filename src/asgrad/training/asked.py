@@ -7,15 +7,15 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from asgrad.engine.replay.precompile import compiled_beside
+from asgrad.engine.replay.replay import bound_to, rules_of
+from asgrad.engine.simulation.simulate import simulate
 from asgrad.errors import AsgradError
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.methods.base import opening_of
-from asgrad.numerics.ahead import compiled_beside
-from asgrad.numerics.replay import bound_to, rules_of
 from asgrad.problems.base import Problem
 from asgrad.problems.fingerprint import attributes_of, fingerprint, hashed
 from asgrad.recipes import Recipe
-from asgrad.simulation.simulate import simulate
 from asgrad.training.arithmetic import ARITHMETIC, Arithmetic
 from asgrad.training.bounds import Bounds
 from asgrad.training.server import Server

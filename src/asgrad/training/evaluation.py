@@ -13,8 +13,8 @@ from typing import Any
 
 import numpy as np
 
+from asgrad.engine.replay.batching import BLOW_UP
 from asgrad.errors import AsgradError, KindError, as_number, shown
-from asgrad.numerics.lanes import BLOW_UP
 from asgrad.problems.base import CompiledProblem, Problem
 from asgrad.problems.remote import Remote
 from asgrad.training.snapshot import Snapshot

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from asgrad._utils.system import on_ctrl_c
+from asgrad.engine.simulation.stall_detection import Patience
 from asgrad.errors import AsgradError
 from asgrad.kernels.timestamps import is_later
-from asgrad.simulation.patience import Patience
 from asgrad.training.bounds import Bounds, Ending
 from asgrad.training.checkpoint import Keeper
 from asgrad.training.evaluation import Evaluator

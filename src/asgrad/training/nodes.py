@@ -7,15 +7,15 @@ from typing import Any
 import numpy as np
 
 from asgrad._utils.system import check_memory
+from asgrad.engine.replay.gossip_task import bytes_of_nodes, task_of_network
+from asgrad.engine.simulation.header import header_of
 from asgrad.errors import AsgradError, KindError
 from asgrad.gossip import Gossip
 from asgrad.gossip.base import network_of
 from asgrad.nodes import Cluster, Meetings, Pairs, Rounds
 from asgrad.nodes.log import ROW
-from asgrad.numerics.node_task import bytes_of_nodes, task_of_network
 from asgrad.problems import CompiledProblem, Problem
 from asgrad.recipes import Recipe
-from asgrad.simulation.header import header_of
 from asgrad.trace import Trace
 from asgrad.training.bounds import Bounds, Ending
 from asgrad.training.checkpoint import Keeper

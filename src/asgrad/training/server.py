@@ -13,12 +13,12 @@ from typing import Any
 
 import numpy as np
 
+from asgrad.engine.simulation.state_arrays import Act
+from asgrad.engine.simulation.state_storage import RESERVED, Books, refused_decision
 from asgrad.errors import AsgradError
 from asgrad.kernels import entry_point, is_compiled, make_ready
 from asgrad.kernels.timestamps import latest_of
 from asgrad.methods.base import RULE, Method, Opening
-from asgrad.simulation.arrays import Act
-from asgrad.simulation.books import RESERVED, Books, refused_decision
 from asgrad.trace import Fate, Tables
 from asgrad.training.arithmetic import Arithmetic
 from asgrad.training.journal import Event, Journal, Part

@@ -8,6 +8,8 @@ from typing import Any
 import numpy as np
 
 from asgrad.encoders.base import strays_of
+from asgrad.engine.replay.replay import bound_to, rules_of
+from asgrad.engine.simulation.header import header_of
 from asgrad.errors import AsgradError, mention
 from asgrad.kernels.atomics import check_system
 from asgrad.kernels.random import Purpose, stream_key
@@ -15,10 +17,8 @@ from asgrad.memory import Scheme, SharedMemory
 from asgrad.memory.shared import JOB
 from asgrad.memory.team import Limits, Team
 from asgrad.methods import Pure
-from asgrad.numerics.replay import bound_to, rules_of
 from asgrad.problems import Problem
 from asgrad.recipes import Bound, Recipe
-from asgrad.simulation.header import header_of
 from asgrad.stepsizes import Constant
 from asgrad.trace import Trace
 from asgrad.training.bounds import Bounds, Ending

@@ -14,6 +14,12 @@ from typing import Any, NamedTuple
 import numpy as np
 from numba import typeof, types
 
+from asgrad.engine.simulation.capacity import lacks_room
+from asgrad.engine.simulation.jobs import job_at, unlink_job
+from asgrad.engine.simulation.membership import join_worker, lose_job, note_leaving
+from asgrad.engine.simulation.server_state import carry_out, give_out_waiting, wrong_decision
+from asgrad.engine.simulation.state_arrays import ledger_type
+from asgrad.engine.simulation.state_storage import Books
 from asgrad.kernels import (
     Bound,
     BoundType,
@@ -25,12 +31,6 @@ from asgrad.kernels import (
 )
 from asgrad.kernels.struct_ref import reference_to
 from asgrad.methods.base import RULE, Opening
-from asgrad.simulation.arrays import ledger_type
-from asgrad.simulation.books import Books
-from asgrad.simulation.jobs import job_at, unlink_job
-from asgrad.simulation.ledger import carry_out, give_out_waiting, wrong_decision
-from asgrad.simulation.presence import join_worker, lose_job, note_leaving
-from asgrad.simulation.room import lacks_room
 from asgrad.training.journal import EVENTS, SAID, Event, Journal, Page, Part
 
 (

@@ -10,6 +10,11 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from asgrad._utils.files import need_safetensors
+from asgrad.engine.replay.prepared import checked_dtype
+from asgrad.engine.replay.replay import checked_start
+from asgrad.engine.simulation.gossip_trace import mixings_of
+from asgrad.engine.simulation.header import header_of
+from asgrad.engine.simulation.stall_detection import warn_of_empty_steps
 from asgrad.errors import (
     AsgradError,
     check_callable,
@@ -22,14 +27,9 @@ from asgrad.errors import (
 from asgrad.gossip import Gossip
 from asgrad.gossip.base import network_of
 from asgrad.memory import SharedMemory
-from asgrad.numerics.prepared import checked_dtype
-from asgrad.numerics.replay import checked_start
 from asgrad.problems.base import Problem, check_problem
 from asgrad.recipes import AnyRecipe, Recipe, recipe_of
 from asgrad.recipes.validation import check_code
-from asgrad.simulation.header import header_of
-from asgrad.simulation.patience import warn_of_empty_steps
-from asgrad.simulation.played import mixings_of
 from asgrad.trace import Tables, Trace
 from asgrad.training.asked import Asked
 from asgrad.training.bounds import Bounds, Ending

@@ -12,6 +12,13 @@ from typing import Any, ClassVar
 import numpy as np
 
 from asgrad.encoders.base import n_remembered
+from asgrad.engine.simulation.event_queue import (
+    CHANGES_LAST,
+    finish_place,
+    first_worker,
+    new_tree,
+    reschedule,
+)
 from asgrad.errors import check_integer, in_one_line
 from asgrad.kernels import make_ready
 from asgrad.kernels.timestamps import is_later, put_back, rounded_off, time_at
@@ -21,7 +28,6 @@ from asgrad.times.base import endless, refused_seconds, remind
 from asgrad.times.links import DOWN, UP, cut_off, delivered_at, received_at
 from asgrad.times.outages import next_change
 from asgrad.times.phases import slowness
-from asgrad.tournament import CHANGES_LAST, finish_place, first_worker, new_tree, reschedule
 from asgrad.trace import Fate
 from asgrad.workers.base import (
     NOT_FINITE,

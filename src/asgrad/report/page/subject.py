@@ -9,14 +9,14 @@ from typing import Any
 
 import numpy as np
 
+from asgrad.engine.replay import Result, Status
+from asgrad.engine.replay.plan import count_gradients
 from asgrad.errors import AsgradError, counted
 from asgrad.experiments import Comparison
 from asgrad.experiments.choice import MEASURES, Measure
 from asgrad.experiments.grid import Cell, first_seeds
 from asgrad.experiments.grounds import Grounds
 from asgrad.experiments.training import StoredTraining
-from asgrad.numerics import Result, Status
-from asgrad.numerics.plan import count_gradients
 from asgrad.recipes import recipe_of
 from asgrad.report.figures import line_styles
 from asgrad.report.page.activity import Activity, activity_of, shown_workers

@@ -7,12 +7,12 @@ from typing import Any
 
 import numpy as np
 
+from asgrad.engine.replay import Status
 from asgrad.errors import legible
 from asgrad.experiments import Comparison
 from asgrad.experiments.choice import Measure
 from asgrad.experiments.first_grid import unite_stepsizes
 from asgrad.experiments.grid import Cell, Panel
-from asgrad.numerics import Status
 from asgrad.report.page.parts import Chart, Section, Table, View, as_label
 from asgrad.report.page.subject import Subject
 

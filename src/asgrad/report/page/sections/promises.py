@@ -9,10 +9,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from asgrad._utils.registry import program
+from asgrad.engine.replay import Result, Status
 from asgrad.errors import AsgradError
 from asgrad.experiments import Comparison
 from asgrad.experiments.folder import CONFIG, SETTINGS, quoted
-from asgrad.numerics import Result, Status
 from asgrad.report.page.parts import Chart, Section, Table, View, as_label, number, written_table
 from asgrad.report.page.subject import Curves, Subject
 from asgrad.theorems import Promise

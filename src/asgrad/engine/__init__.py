@@ -1,0 +1,1 @@
+"""The engine: `simulation` produces traces, and `replay` computes their results."""
