@@ -49,8 +49,8 @@ def live(chosen: ag.Problem, steps: int) -> float:
 
 def server_cost(steps: int) -> float:
     """Microseconds that the server alone takes an update: arrivals are handed to it at once."""
-    from asgrad.training.arithmetic import Arithmetic
-    from asgrad.training.server import Server
+    from asgrad.training.server.server import Server
+    from asgrad.training.server.updates import Arithmetic
 
     chosen = problem(2)
     method = ag.methods.Pure()

@@ -10,7 +10,7 @@ import numpy as np
 import asgrad as ag
 from asgrad.encoders.base import encode_job, feedback_of
 from asgrad.kernels.vectors import multiply
-from asgrad.workers.base import Computation
+from asgrad.training.workers.base import Computation
 
 N_LOCAL, DIM = 10, 1_000_000
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from asgrad.trace import Fate
 from asgrad.training import Training
-from asgrad.workers.base import Job, Session
+from asgrad.training.workers.base import Job, Session
 
 
 class Account:

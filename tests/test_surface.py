@@ -19,7 +19,7 @@ PACKAGES = [
     "asgrad.engine.replay",
     "asgrad.engine.simulation",
     "asgrad.training",
-    "asgrad.workers",
+    "asgrad.training.workers",
     "asgrad.corrections",
     "asgrad.elastic",
     "asgrad.encoders",

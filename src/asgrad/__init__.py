@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from asgrad.times import Times
     from asgrad.trace import Summary, Trace
     from asgrad.training import Checkpoints, Training, train
-    from asgrad.workers import Ray, Threads, Virtual
+    from asgrad.training.workers import Ray, Threads, Virtual
 
 # Imported on first use, so that `import asgrad` and `asgrad --help` answer at once.
 _HOMES = {
@@ -58,17 +58,17 @@ _HOMES = {
     "Flower": "asgrad.flower",
     "Method": "asgrad.methods",
     "Problem": "asgrad.problems",
-    "Ray": "asgrad.workers",
+    "Ray": "asgrad.training.workers",
     "Recipe": "asgrad.recipes",
     "Result": "asgrad.engine.replay",
     "SharedMemory": "asgrad.memory",
     "Summary": "asgrad.trace",
-    "Threads": "asgrad.workers",
+    "Threads": "asgrad.training.workers",
     "Times": "asgrad.times",
     "Trace": "asgrad.trace",
     "TraceError": "asgrad.errors",
     "Training": "asgrad.training",
-    "Virtual": "asgrad.workers",
+    "Virtual": "asgrad.training.workers",
     "advise": "asgrad.experiments",
     "compare": "asgrad.experiments",
     "replay": "asgrad.engine.replay",

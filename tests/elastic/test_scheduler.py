@@ -14,7 +14,7 @@ from torch import nn  # noqa: E402
 from torch.nn.utils import prune  # noqa: E402
 
 import asgrad as ag  # noqa: E402
-from asgrad.elastic.processes import Processes  # noqa: E402
+from asgrad.elastic.process_group import Processes  # noqa: E402
 from asgrad.errors import AsgradWarning, KindError  # noqa: E402
 
 

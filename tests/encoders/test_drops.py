@@ -8,7 +8,7 @@ import pytest
 import asgrad as ag
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.recipes import parts_of
-from asgrad.theory.kept_back import n_missed
+from asgrad.theory.residuals import n_missed
 from asgrad.trace import Fate
 
 # f = x²/2 for one worker: the gradient is x, and a step of 1 ends at 0 unless it is lost.

@@ -15,8 +15,8 @@ from asgrad.engine.replay.plan import SEEN, plan_replay
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.trace import Fate
 from asgrad.training.checkpoint import list_checkpoints
-from asgrad.workers.base import Computation, Job
-from asgrad.workers.memory import Lineage
+from asgrad.training.workers.base import Computation, Job
+from asgrad.training.workers.encoder_state import Lineage
 
 N, DIM, SEED = 3, 8, 2
 RECIPES = [*catalogue(ag.methods), "rennala:batch=5", "rennala:batch=2,stop_stale=true",

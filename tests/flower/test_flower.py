@@ -21,17 +21,17 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-import asgrad.flower.run
-import asgrad.workers.flower.session
+import asgrad.flower.results
+import asgrad.flower.session
 from accounting import Account
 from asgrad._utils.files import write_arrays
 from asgrad.cli.recorded import recorded
 from asgrad.experiments.anything import load_anything
 from asgrad.experiments.federation import verify_federation
+from asgrad.flower import transport as mail
+from asgrad.flower.node_ids import Seats
 from asgrad.trace import Fate
 from asgrad.training import Ending
-from asgrad.workers.flower import mail
-from asgrad.workers.flower.seats import Seats
 
 pytest.importorskip("flwr")
 sys.path.insert(0, os.path.dirname(__file__))
@@ -55,7 +55,7 @@ METHODS = [
 @pytest.fixture(autouse=True)
 def quick_looks(monkeypatch):
     """Replies are looked for more often than over a network."""
-    monkeypatch.setattr(asgrad.workers.flower.session, "_LEAST_PAUSE", 0.01)
+    monkeypatch.setattr(asgrad.flower.session, "_LEAST_PAUSE", 0.01)
 
 
 @pytest.fixture(autouse=True)
@@ -498,7 +498,7 @@ def test_whole_numbers_are_not_taken_for_weights(part, tmp_path):
 @pytest.mark.parametrize("says", ["no reply in time", "nothing was heard of it"])
 def test_a_job_past_its_deadline_is_lost(says, monkeypatch):
     """Flower says so when the message's time is over; if it says nothing, a while later."""
-    monkeypatch.setattr(asgrad.workers.flower.session, "_GRACE", 0.3)
+    monkeypatch.setattr(asgrad.flower.session, "_GRACE", 0.3)
     grid = federation(2)
 
     def hangs(message):
@@ -988,7 +988,7 @@ def test_a_test_loss_is_one_and_an_old_loss_is_not_the_last(tmp_path):
 )
 def test_whole_numbers_that_stay_are_warned_of(recipe, n_said, monkeypatch):
     said = []
-    monkeypatch.setattr(asgrad.flower.run.LOG, "warning", lambda *words: said.append(words))
+    monkeypatch.setattr(asgrad.flower.results.LOG, "warning", lambda *words: said.append(words))
     start = record_of(w=np.ones(2), position_ids=np.arange(3))
     ag.Flower(recipe, 1).start(federation(1), start, jobs=1)
     assert [words[1] for words in said] == ["position_ids"] * n_said

@@ -13,10 +13,10 @@ pytest.importorskip("flwr")
 sys.path.insert(0, os.path.dirname(__file__))
 from flwr.app import Array
 
-from asgrad.workers.flower.deliveries import _Node, failure_of
-from asgrad.workers.flower.letters import _numbers_in, written
-from asgrad.workers.flower.mail import Heartbeats
-from asgrad.workers.flower.seats import Seats
+from asgrad.flower.messages import _numbers_in, written
+from asgrad.flower.node_ids import Seats
+from asgrad.flower.replies import _Node, failure_of
+from asgrad.flower.transport import Heartbeats
 
 
 def seated(*applications) -> Seats:

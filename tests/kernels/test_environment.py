@@ -25,7 +25,7 @@ from asgrad._utils.system import processors
 from asgrad.cli import main, process
 from asgrad.engine.replay.replay import checked_threads
 from asgrad.kernels import cache as code_cache
-from asgrad.training.live import ctrl_c_ends
+from asgrad.training.server.loop import ctrl_c_ends
 
 FOLDER = Path(kernels.__file__).parents[1]
 

@@ -13,8 +13,8 @@ import asgrad as ag
 from asgrad import theory
 from asgrad.theorems import DRAWN, LAST, smooth
 from asgrad.theory.certify import promised
-from asgrad.theory.findings import ARRIVALS, ASSIGNMENTS
-from asgrad.theory.visited import Stages
+from asgrad.theory.guarantees import ARRIVALS, ASSIGNMENTS
+from asgrad.theory.iterates import Stages
 
 METHODS = [
     "pure", "pure:wait=2", "random", "random:wait=2", "random:concurrency=12,wait=3",

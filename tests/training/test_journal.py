@@ -8,13 +8,14 @@ import pytest
 import asgrad as ag
 from asgrad.engine.simulation.state_storage import Books
 from asgrad.errors import AsgradError
-from asgrad.memory.shared import JOB
-from asgrad.training import checkpoint, journal
-from asgrad.training.arithmetic import Arithmetic
+from asgrad.training import checkpoint
+from asgrad.training import event_log as journal
 from asgrad.training.checkpoint import _read_segments, _Segments, list_checkpoints, load_newest
-from asgrad.training.journal import Part
-from asgrad.training.server import Server
-from asgrad.training.telling import retell
+from asgrad.training.event_log import Part
+from asgrad.training.server.events import retell
+from asgrad.training.server.server import Server
+from asgrad.training.server.updates import Arithmetic
+from asgrad.training.shared_memory.buffers import JOB
 
 N_WORKERS = 4
 
@@ -218,7 +219,7 @@ def test_a_long_past_lies_in_a_file_before_a_run_goes_on(workers, short_pages, t
 
 def test_a_plan_that_forgets_its_past_knows_the_models_that_are_still_read(monkeypatch):
     """One worker is 1500 steps late; the plan is made anew every 3."""
-    monkeypatch.setattr("asgrad.training.arithmetic._STEPS_AHEAD", 3)
+    monkeypatch.setattr("asgrad.training.server.updates._STEPS_AHEAD", 3)
     problem, workers = ag.problems.Tridiagonal(3, n_workers=2), ag.Virtual("fixed:scale=1/1500")
     recipe = "pure+delay-compensation+cosine:length=4000"
     run = ag.train(problem, recipe, 0.01, workers=workers, steps=3100, evaluate_every=None)

@@ -7,8 +7,8 @@ import pytest
 
 import asgrad as ag
 from asgrad.training import snapshot
-from asgrad.training.arithmetic import Arithmetic
-from asgrad.training.server import Server
+from asgrad.training.server.server import Server
+from asgrad.training.server.updates import Arithmetic
 
 DIM, N = 11, 3
 

@@ -176,7 +176,7 @@ def _size_of_messages(trace: Any) -> str:
 def _count_missed(trace: Any) -> int:
     """Return how many messages failed; 0 where only its user knows the recipe."""
     from asgrad.recipes import parts_of
-    from asgrad.theory.kept_back import n_missed
+    from asgrad.theory.residuals import n_missed
 
     with suppress(AsgradError):
         return n_missed(trace, parts_of("show", None, trace.header))

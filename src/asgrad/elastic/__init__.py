@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING
 from asgrad._utils.lazy import imported_on_use
 
 if TYPE_CHECKING:
-    from asgrad.elastic.launching import launch
+    from asgrad.elastic.launcher import launch
     from asgrad.elastic.layers import Layers
-    from asgrad.elastic.processes import connect
-    from asgrad.elastic.record import Rounds
+    from asgrad.elastic.process_group import connect
     from asgrad.elastic.rules import NormBounded, Rule, VarianceBounded
     from asgrad.elastic.scheduler import Scheduler
+    from asgrad.elastic.simulation import Schedule, schedule
+    from asgrad.elastic.statistics import Rounds
     from asgrad.elastic.training import train
-    from asgrad.elastic.virtual import Schedule, schedule
 
 # Imported on first use: half needs torch, and processes of a training need only that half.
 _HOMES = {

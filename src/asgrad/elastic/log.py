@@ -9,10 +9,10 @@ from contextlib import contextmanager
 import numpy as np
 import torch
 
-from asgrad.elastic.parts import Exchange
-from asgrad.elastic.processes import Processes
-from asgrad.elastic.record import Rounds
+from asgrad.elastic.layer_groups import Exchange
+from asgrad.elastic.process_group import Processes
 from asgrad.elastic.rules import Rule
+from asgrad.elastic.statistics import Rounds
 
 _COLUMNS = ("waited", "late", "apart", "direction", "deviation", "rounding")
 """Seconds, layers, and squares of lengths in stepsizes, of every step."""

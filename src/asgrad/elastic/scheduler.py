@@ -13,12 +13,12 @@ import torch
 import torch.distributed as dist
 
 from asgrad.elastic.hooks import Graphs, Hook, Watched
+from asgrad.elastic.layer_groups import Exchange, Part, mark_of, parts_of
 from asgrad.elastic.log import Log
-from asgrad.elastic.parts import Exchange, Part, mark_of, parts_of
-from asgrad.elastic.processes import Processes
-from asgrad.elastic.record import Rounds
+from asgrad.elastic.optimizer_steps import Steps, set_gradients
+from asgrad.elastic.process_group import Processes
 from asgrad.elastic.rules import Rule, rule_of
-from asgrad.elastic.steps import Steps, set_gradients
+from asgrad.elastic.statistics import Rounds
 from asgrad.errors import AsgradError, check_flag, check_kind, check_positive, mention
 
 

@@ -9,11 +9,11 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from asgrad.elastic.launching import launch
-from asgrad.elastic.record import Rounds
+from asgrad.elastic.launcher import launch
 from asgrad.elastic.rules import Rule, rule_of
 from asgrad.elastic.scheduler import Scheduler
-from asgrad.elastic.virtual import Schedule, metrics_at
+from asgrad.elastic.simulation import Schedule, metrics_at
+from asgrad.elastic.statistics import Rounds
 from asgrad.errors import check_decay, check_integer, check_kind, check_positive
 from asgrad.kernels.random import Purpose, generator, job_stream, stream_key
 from asgrad.problems import Problem

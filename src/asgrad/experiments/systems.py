@@ -24,8 +24,8 @@ from asgrad.recipes import Recipe, recipe_of
 from asgrad.recipes.parser import words_of
 from asgrad.theory import Consistency, consistency
 from asgrad.training import train
-from asgrad.training.bounds import Ending
-from asgrad.workers import Threads
+from asgrad.training.stopping import Ending
+from asgrad.training.workers import Threads
 
 _Live = tuple[Threads | memory.SharedMemory, Recipe]
 

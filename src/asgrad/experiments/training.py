@@ -62,8 +62,8 @@ from asgrad.training import Checkpoints, Training, train
 from asgrad.training.checkpoint import digest, list_checkpoints, load_checkpoint, load_head
 from asgrad.training.evaluation import OnEvaluation
 from asgrad.training.tensorboard import logged
-from asgrad.workers import Ray, Threads, Virtual
-from asgrad.workers.base import Job, Workers
+from asgrad.training.workers import Ray, Threads, Virtual
+from asgrad.training.workers.base import Job, Workers
 
 _OF_RAY = ("address", "cpus", "gpus", "resources", "strategy", "patience", "start_deadline")
 _OF_REAL = ("slowdown", "deadline", "least_deadline", "first_deadline")

@@ -25,15 +25,15 @@ from asgrad.errors import (
     check_path,
     check_positive,
 )
-from asgrad.flower.run import FlowerRun, Recorder, numbers_of
+from asgrad.flower.options import SuperNodes
+from asgrad.flower.results import FlowerRun, Recorder, numbers_of
+from asgrad.flower.session import LOG
 from asgrad.methods import Sync
 from asgrad.problems.remote import DELTAS, Remote, read_start
 from asgrad.recipes import Recipe, recipe_of
 from asgrad.trace import Fate
 from asgrad.training import Checkpoints, Training, train
-from asgrad.training.bounds import Ending
-from asgrad.workers.flower import SuperNodes
-from asgrad.workers.flower.session import LOG
+from asgrad.training.stopping import Ending
 
 _OWN = {"problem", "recipe", "stepsize", "workers", "x0", "checkpoints"}
 """Of what `train` takes, what is said in another way here."""
@@ -75,7 +75,7 @@ class Flower:
     stepsize : float > 0
         γ; for `fedasync` the weight α of a model that arrives.
     nodes
-        Further options of `asgrad.workers.SuperNodes`, such as weighted_by_key="num-examples",
+        Further options of `asgrad.training.workers.SuperNodes`, such as weighted_by_key="num-examples",
         jobs_per_node=1 or deadline=50. Where models are mixed, as in `fedasync`, all weigh alike
         unless told otherwise.
 

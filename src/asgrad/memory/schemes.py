@@ -12,9 +12,8 @@ import numpy as np
 from asgrad._utils.registry import label
 from asgrad.encoders.base import Shapes
 from asgrad.errors import AsgradError, check_flag, check_integer
-from asgrad.memory import loop
-from asgrad.memory.downpour import N_EACH
-from asgrad.memory.shared import (
+from asgrad.training.shared_memory import loop
+from asgrad.training.shared_memory.buffers import (
     BLOCKS,
     BY_TURNS,
     GROUPS,
@@ -29,6 +28,7 @@ from asgrad.memory.shared import (
     SAMPLED,
     WAITS,
 )
+from asgrad.training.shared_memory.downpour import N_EACH
 
 __all__ = [
     "Atomic",

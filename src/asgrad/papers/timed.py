@@ -21,7 +21,7 @@ from asgrad.papers.experiment import Experiment
 from asgrad.papers.verdict import Verdict
 from asgrad.problems import Problem
 from asgrad.training import Training, train
-from asgrad.training.bounds import Ending
+from asgrad.training.stopping import Ending
 
 _MEASURED = "measured.parquet"
 

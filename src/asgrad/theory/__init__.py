@@ -1,12 +1,12 @@
 """What the papers promise for a problem and a trace, what was achieved, and what is possible."""
 
 from asgrad.theorems import Constants
+from asgrad.theory.batch_times import gathering_times
 from asgrad.theory.certificate import Certificate
 from asgrad.theory.certify import certify
 from asgrad.theory.consistency import Consistency, consistency
 from asgrad.theory.constants import constants_of
-from asgrad.theory.gathering import gathering_times
-from asgrad.theory.limits import (
+from asgrad.theory.lower_bounds import (
     LeastTime,
     asynchrony_gain,
     harmonic_means,
@@ -17,7 +17,7 @@ from asgrad.theory.limits import (
     window_time,
 )
 from asgrad.theory.mixing import mixing_time
-from asgrad.theory.rounds import Rounds, enough_rounds, least_rounds
+from asgrad.theory.round_complexity import Rounds, enough_rounds, least_rounds
 from asgrad.theory.variation import Variation, variation
 from asgrad.trace.sequences import arrived, asked, concurrency
 

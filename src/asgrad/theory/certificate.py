@@ -9,7 +9,7 @@ import numpy as np
 
 from asgrad.theorems import Constants, Promise
 from asgrad.theory.consistency import Consistency
-from asgrad.theory.excess import Mean
+from asgrad.theory.suboptimality import Mean
 from asgrad.theory.variation import Variation
 
 _WHY_LESS = (

@@ -24,8 +24,8 @@ from asgrad.theorems.formulas import AnyRun, Delays
 from asgrad.theory.certificate import Certificate
 from asgrad.theory.consistency import check_plain, of_views
 from asgrad.theory.constants import constants_of
-from asgrad.theory.findings import ARRIVALS, SEVERAL, Findings, holder_of, symbols_of_several
-from asgrad.theory.visited import Stages, check_evaluates, check_start, visit
+from asgrad.theory.guarantees import ARRIVALS, SEVERAL, Findings, holder_of, symbols_of_several
+from asgrad.theory.iterates import Stages, check_evaluates, check_start, visit
 from asgrad.trace import Trace
 
 

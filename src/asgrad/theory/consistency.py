@@ -21,9 +21,9 @@ from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
 from asgrad.recipes import Parts, parts_of
 from asgrad.theorems import LAST, Theorem
-from asgrad.theory.kept_back import kept_back, n_missed
+from asgrad.theory.iterates import check_start
 from asgrad.theory.mixing import MOST_WORKERS, mixing_time
-from asgrad.theory.visited import check_start
+from asgrad.theory.residuals import kept_back, n_missed
 from asgrad.trace import Trace
 from asgrad.trace.tables import Fate
 

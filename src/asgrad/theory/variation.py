@@ -10,7 +10,7 @@ from asgrad.errors import AsgradError, check_flag, check_integer, check_kind, ch
 from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
 from asgrad.theory.gradients import Gradients
-from asgrad.theory.visited import Visited, check_start, visit
+from asgrad.theory.iterates import Visited, check_start, visit
 from asgrad.trace import Trace
 from asgrad.trace.sequences import arrived, asked
 

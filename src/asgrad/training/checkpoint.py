@@ -45,7 +45,7 @@ from asgrad.errors import (
 )
 from asgrad.problems.fingerprint import difference
 from asgrad.training.evaluation import as_arrays
-from asgrad.training.journal import EVENTS, SAID, Journal, Part
+from asgrad.training.event_log import EVENTS, SAID, Journal, Part
 from asgrad.training.snapshot import Snapshot
 
 _STATE, _FACTS, _PREFIX = "state.safetensors", "checkpoint.json", "step-"

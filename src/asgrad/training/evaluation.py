@@ -18,7 +18,7 @@ from asgrad.errors import AsgradError, KindError, as_number, shown
 from asgrad.problems.base import CompiledProblem, Problem
 from asgrad.problems.remote import Remote
 from asgrad.training.snapshot import Snapshot
-from asgrad.workers.base import holding_up, worker_buffers
+from asgrad.training.workers.base import holding_up, worker_buffers
 
 _REST = 3.0  # times as long as an evaluation took: workers compute on the same processors
 

@@ -31,8 +31,6 @@ from asgrad.problems.base import Problem, check_problem
 from asgrad.recipes import AnyRecipe, Recipe, recipe_of
 from asgrad.recipes.validation import check_code
 from asgrad.trace import Tables, Trace
-from asgrad.training.asked import Asked
-from asgrad.training.bounds import Bounds, Ending
 from asgrad.training.checkpoint import (
     Checkpoints,
     Keeper,
@@ -40,6 +38,7 @@ from asgrad.training.checkpoint import (
     list_checkpoints,
     load_newest,
 )
+from asgrad.training.decentralized.run import NodeRun
 from asgrad.training.evaluation import (
     Evaluation,
     Evaluator,
@@ -50,15 +49,16 @@ from asgrad.training.evaluation import (
     in_words,
     taken_from,
 )
-from asgrad.training.journal import EVENTS, Part
-from asgrad.training.live import Facts, Live, ctrl_c_ends
-from asgrad.training.nodes import NodeRun
-from asgrad.training.server import Server
-from asgrad.training.shared_memory import SharedRun
+from asgrad.training.event_log import EVENTS, Part
+from asgrad.training.server.loop import Facts, Live, ctrl_c_ends
+from asgrad.training.server.server import Server
+from asgrad.training.settings import Asked
+from asgrad.training.shared_memory.run import SharedRun
 from asgrad.training.snapshot import Snapshot
-from asgrad.training.watched import Watched
-from asgrad.workers.base import Job, RunContext, Session, Workers
-from asgrad.workers.threads import Threads
+from asgrad.training.stopping import Bounds, Ending
+from asgrad.training.supervisor import Watched
+from asgrad.training.workers.base import Job, RunContext, Session, Workers
+from asgrad.training.workers.threads import Threads
 
 _WAY_ON = "asgrad: the run is kept in {}; go on with resume=True, as a command with --resume."
 

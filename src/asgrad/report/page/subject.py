@@ -25,7 +25,7 @@ from asgrad.theorems import Delays
 from asgrad.theorems.formulas import AnyRun
 from asgrad.trace import Trace
 from asgrad.training import Training
-from asgrad.training.bounds import Ending
+from asgrad.training.stopping import Ending
 
 Run = Comparison | StoredTraining | Training | Trace
 

@@ -1,0 +1,104 @@
+"""A live run in which every worker has a model of its own, and tells its neighbours of it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from asgrad._utils.system import check_memory
+from asgrad.engine.replay.gossip_task import bytes_of_nodes, task_of_network
+from asgrad.engine.simulation.header import header_of
+from asgrad.errors import AsgradError, KindError
+from asgrad.gossip import Gossip
+from asgrad.gossip.base import network_of
+from asgrad.problems import CompiledProblem, Problem
+from asgrad.recipes import Recipe
+from asgrad.trace import Trace
+from asgrad.training.checkpoint import Keeper
+from asgrad.training.decentralized import Cluster, Meetings, Pairs, Rounds
+from asgrad.training.decentralized.log import ROW
+from asgrad.training.evaluation import Evaluator
+from asgrad.training.stopping import Bounds, Ending
+from asgrad.training.supervisor import Watched, refuse_server
+from asgrad.training.workers import Ray, Threads
+from asgrad.training.workers.base import Workers, in_passing
+
+
+class NodeRun(Watched):
+    """A run of threads that are the nodes of a graph.
+
+    Raises
+    ------
+    AsgradError
+        If the workers are no threads, or the recipe asks for what no node knows.
+    """
+
+    events = ROW
+
+    def __init__(
+        self, problem: Problem, recipe: Recipe, workers: Workers, stepsize: float,
+        start: np.ndarray, bounds: Bounds, seed: int,
+    ):  # fmt: skip
+        method = recipe.method
+        assert isinstance(method, Gossip)
+        _check(method, recipe, workers)
+        dtype, network = start.dtype.name, network_of(method, problem.n_workers)
+        what = f"{problem.n_workers} models of dimension {problem.dim}"
+        n_bytes = 2 * bytes_of_nodes(problem, method, 1, dtype)  # with what is kept of them
+        check_memory("train", what, n_bytes, "take fewer workers")
+        self.bound = method.bound(network)
+        task = task_of_network(problem, recipe, dtype, start, network, self.bound)
+        kind: Any = Pairs if method.in_pairs else Rounds
+        if isinstance(workers, Ray):
+            kind = Meetings if method.in_pairs else Cluster
+        team = kind(task, network, stepsize, seed, workers, bounds.steps, bounds.jobs)
+        if isinstance(problem, CompiledProblem) or not isinstance(workers, Ray):
+            in_passing(team.warm_up)
+        super().__init__(team, bounds, stepsize)
+        self.failures = team.failures
+        self._workers, self._recipe, self._seed = workers, recipe, seed
+
+    def listen(self, **callbacks: Any) -> None:
+        """Take all but `on_open`: there is no session that one could look at."""
+        self.team.on_step = callbacks.pop("on_step")
+        self.team.on_arrival = callbacks.pop("on_arrival")
+        refuse_server("the workers of this method", "take another method", **callbacks)
+
+    def trace(self, end_time: float, status: Ending) -> Trace:
+        """Return the trace of the run."""
+        header = header_of(
+            self._recipe, self._workers.times_label, self.team.n_nodes, self._seed, end_time,
+            status, bound=dict(self.bound), own_models=True,
+        )  # fmt: skip
+        return Trace.of(self.team.tables(end_time, str(status)), header)
+
+    def play(self, evaluator: Evaluator, keeper: Keeper | None) -> tuple[Ending, float]:
+        """See `Watched`; an actor may be lost as the run ends, with the last steps."""
+        status, end_time = super().play(evaluator, keeper)
+        lost = self.team.deserted and status != Ending.DIVERGED
+        return (Ending.TOO_FEW_WORKERS if lost else status), end_time
+
+    def _reached(self, evaluator: Evaluator, now: float) -> Ending | None:
+        """Return the first limit that is reached, or that too few workers are left."""
+        self.team.look_after()
+        if self.team.deserted:
+            return Ending.TOO_FEW_WORKERS
+        if self.team.n_refused > 0:  # there is no other gradient for its round
+            return Ending.DIVERGED
+        return super()._reached(evaluator, now)
+
+
+def _check(method: Gossip, recipe: Recipe, workers: Workers) -> None:
+    """Refuse workers that cannot be nodes, and a schedule by a clock that they do not share."""
+    owner = type(method).__name__
+    if not isinstance(workers, Threads | Ray):
+        raise KindError(
+            f"{owner}: workers must be ag.Threads() or ag.Ray(), which tell one another of their "
+            f"models, got {type(workers).__name__}; or simulate and replay it."
+        )
+    if getattr(recipe.schedule, "by", "") == "seconds" and not method.in_pairs:
+        raise AsgradError(
+            f"{owner}: a schedule must go by steps or gradients, since workers take a step at "
+            f"different moments, got {recipe.label!r}; leave by=seconds out."
+        )

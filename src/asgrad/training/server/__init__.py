@@ -1,0 +1,1 @@
+"""Parameter-server training: the server, its event loop and its model updates."""

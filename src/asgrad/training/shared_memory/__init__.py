@@ -1,0 +1,1 @@
+"""Training on threads that share one model in memory."""

@@ -1,0 +1,211 @@
+"""Downpour SGD: every thread changes a copy of its own, and brings what it has done now and then.
+
+The model stands in the first place, behind it P copies, one of each thread; then what each had read
+of the model, and what it has noted of the last view that is to be measured.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from asgrad.kernels import called, inlined
+from asgrad.kernels.atomics import (
+    add_atomic,
+    load_atomic,
+    lock,
+    replace_atomic,
+    store_atomic,
+    unlock,
+)
+from asgrad.kernels.random import mix
+from asgrad.kernels.vectors import copy_columns, flattened
+from asgrad.training.shared_memory.buffers import (
+    DRAW,
+    EVERY,
+    HOME,
+    IN_FLIGHT,
+    LEFT,
+    LOCK,
+    LOGGED,
+    MADE,
+    NOTED,
+    NOTHING_READ,
+    OVER,
+    PERIOD,
+    PROMISED,
+    READ,
+    SINCE,
+    STEP,
+    STEPS,
+    STOP,
+    TOLD,
+    WORKER,
+    WRITTEN,
+)
+
+N_EACH = 3
+"""How many vectors of the model's size a thread has."""
+_SHARE = 64
+"""Steps that a thread promises to make at once, so that a run has as many as it was asked for: to
+count each in one place would take as long as to write it."""
+_NO_WORD = -1
+"""In the place of steps that are left: the last gradient was refused, and nothing is promised until
+one is not."""
+
+
+@inlined
+def _promise(shared):
+    """Return how many steps the thread may make, none if others have promised all that are left.
+
+    Never more than there are, not even for a moment: another thread might leave because of it. And
+    few towards the end, so that nobody has many left when the others are done.
+    """
+    portions = 4 * (shared.models.shape[0] // N_EACH)
+    while True:
+        promised = load_atomic(shared.cells, PROMISED)
+        left = shared.settings[STEPS] - promised
+        if left <= 0:
+            return 0
+        count = min(left // portions + 1, _SHARE)
+        if replace_atomic(shared.cells, PROMISED, promised, promised + count):
+            return count
+
+
+@inlined
+def _give_back(shared, own, left):
+    """Let others make the steps that the thread had promised."""
+    add_atomic(shared.cells, PROMISED, -max(own.cursor[LEFT], 0))
+    own.cursor[LEFT] = left
+
+
+@inlined
+def refuse(shared, own):
+    """Promise nothing after a gradient that cannot be used: there might be no other."""
+    _give_back(shared, own, _NO_WORD)
+
+
+@inlined
+def take_turn(shared, own, goes_on):
+    """Exchange if that is due, or the thread does not go on; say whether it has a step to make."""
+    cursor = own.cursor
+    if goes_on and cursor[LEFT] == 0:
+        cursor[LEFT] = _promise(shared)
+        goes_on = cursor[LEFT] > 0
+    if not goes_on:
+        _give_back(shared, own, 0)
+    if not goes_on or cursor[SINCE] >= shared.settings[PERIOD] * own.gradient.size:
+        exchange(shared, own)
+    return goes_on
+
+
+@inlined
+def make_step(shared, own):
+    """Count a step of the thread, which has no number yet."""
+    if own.cursor[LEFT] == _NO_WORD:
+        own.cursor[LEFT] = _promise(shared)
+        if own.cursor[LEFT] == 0:
+            return IN_FLIGHT
+    own.cursor[MADE] += 1
+    own.cursor[LEFT] -= 1
+    own.scale[0] = 1.0
+    return 0
+
+
+@inlined
+def note_view(shared, own, x):
+    """Keep how far the view `x` is ahead of x̃ by what the thread itself has done, until it knows
+    what others have meanwhile.
+
+    The next one is that of another place between two exchanges: they might come in step.
+    """
+    n_threads = shared.models.shape[0] // N_EACH
+    read = flattened(shared.models[own.cursor[HOME] + n_threads][: shared.dim])
+    ahead = flattened(shared.models[own.cursor[HOME] + 2 * n_threads][: shared.dim])
+    _set_ahead(ahead, flattened(x), read, flattened(own.kept_back), shared.stepsize[0], n_threads)
+    own.cursor[NOTED] = own.cursor[LOGGED]
+    if shared.settings[EVERY] > x.size:
+        period = shared.settings[PERIOD] * x.size
+        own.cursor[WRITTEN] = -(np.int64(mix(0, own.cursor[DRAW]) >> np.uint64(1)) % period)
+
+
+@called
+def exchange(shared, own):
+    """x ← x + (x_i − r_i)/P, x_i ← x, r_i ← x: bring the thread's steps, and read those of others.
+
+    The steps get their numbers, one after the other.
+    """
+    cursor, cells, home = own.cursor, shared.cells, own.cursor[HOME]
+    n_threads = shared.models.shape[0] // N_EACH
+    model, mine = (
+        flattened(shared.models[0][: shared.dim]),
+        flattened(shared.models[home][: shared.dim]),
+    )
+    read = flattened(shared.models[home + n_threads][: shared.dim])
+    lock(cells, LOCK)
+    step = load_atomic(cells, STEP)
+    if cursor[NOTED] >= 0:
+        ahead = flattened(shared.models[home + 2 * n_threads][: shared.dim])
+        own.distances[cursor[NOTED], 0] = _square_apart(shared, cursor[WORKER], model, read, ahead)
+    if shared.kept_back.shape[0] > 0:
+        copy_columns(shared.kept_back[cursor[WORKER]], 0, own.kept_back)
+    if cursor[READ] == NOTHING_READ:
+        copy_columns(shared.models[home][: shared.dim], 0, shared.models[0][: shared.dim])
+        copy_columns(
+            shared.models[home + n_threads][: shared.dim], 0, shared.models[0][: shared.dim]
+        )
+    else:
+        _bring(model, mine, read, n_threads)
+    store_atomic(cells, STEP, step + cursor[MADE])
+    unlock(cells, LOCK)
+    if step + cursor[MADE] >= shared.settings[STEPS]:
+        store_atomic(cells, STOP, OVER)
+    _number(own, step, n_threads)
+    cursor[READ] = step + cursor[MADE]
+    cursor[TOLD], cursor[MADE], cursor[SINCE], cursor[NOTED] = cursor[LOGGED], 0, 0, -1
+
+
+@called
+def _bring(model, mine, read, n_threads):
+    """Exchange; where nobody else has written the model is the copy to the last bit, if P = 1."""
+    count = model.dtype.type(n_threads)  # else single precision is divided in double
+    for i in range(model.size):
+        new = mine[i] if n_threads == 1 else model[i] + (mine[i] - read[i]) / count
+        model[i] = new
+        mine[i] = new
+        read[i] = new
+
+
+@called
+def _set_ahead(ahead, view, read, kept_back, pace, n_threads):
+    """A copy goes P times as far as x̃, at the pace P γ, but for what is kept back."""
+    rest, stepsize = view.dtype.type(1.0 - 1.0 / n_threads), view.dtype.type(pace / n_threads)
+    for i in range(ahead.size):
+        ahead[i] = rest * (view[i] - read[i])
+    for i in range(kept_back.size):
+        ahead[i] += stepsize * kept_back[i]
+
+
+@called
+def _square_apart(shared, worker, model, read, ahead):
+    """Return ‖x̃ − view‖², x̃ with the steps that the thread had made before the view."""
+    found, n_encoding = 0.0, shared.kept_back.shape[0]
+    stepsize = np.float64(shared.stepsize[0]) / max(n_encoding, 1)
+    for i in range(model.size):
+        of_others = np.float64(model[i]) - read[i]
+        for other in range(n_encoding):
+            of_others -= stepsize * shared.kept_back[other, i, 0] * (other != worker)
+        found += (of_others - ahead[i]) ** 2
+    return found
+
+
+@called
+def _number(own, step, n_threads):
+    """Write the steps into the log. One thread alone has read what it had written before each."""
+    read = own.cursor[READ]
+    for at in range(own.cursor[TOLD], own.cursor[LOGGED]):
+        row = own.log[at]
+        row[0] = read
+        if row[1] >= 0:
+            row[1] = step
+            step += 1
+            read += n_threads == 1

@@ -1,0 +1,354 @@
+"""Workers as threads of one process: the kernels, and torch, release the GIL."""
+
+from __future__ import annotations
+
+import atexit
+import queue
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from asgrad.encoders.base import n_remembered
+from asgrad.errors import KindError, check_kind, check_positive, in_one_line
+from asgrad.kernels import make_ready
+from asgrad.problems.base import Packed
+from asgrad.times import AnyTimes, Conditions, times_of
+from asgrad.times.base import remind
+from asgrad.trace import Fate, Tables
+from asgrad.training.workers.base import (
+    LONGEST,
+    LOOK,
+    NOT_FINITE,
+    Arrival,
+    Awake,
+    Computation,
+    Job,
+    Joined,
+    Limits,
+    Record,
+    RunContext,
+    Session,
+    Workers,
+    arrival_of,
+    begins_anew,
+    check_slowdown,
+    computation_of,
+    failed,
+    in_passing,
+    lineage_of,
+    warm_up,
+)
+
+_FAREWELL = 30.0  # seconds
+_LEAVING: weakref.WeakKeyDictionary[threading.Thread, float] = weakref.WeakKeyDictionary()
+"""Threads at their last job, and the seconds that a process which ends waits for each."""
+
+
+def see_off(threads: Iterable[threading.Thread], records: Iterable[Record]) -> None:
+    """Let threads go that may be at their last job; the process waits for them before it ends.
+
+    One that came back to Python from torch while that shuts down would abort the process.
+    A last job may take twice as long as the longest in the records of the run.
+    """
+    took = [seconds for record in records for seconds in list(record.took)]
+    _LEAVING.update(dict.fromkeys(threads, max([_FAREWELL, *(2 * seconds for seconds in took)])))
+
+
+@atexit.register
+def _wait_for_last_jobs() -> None:
+    """Wait for them, but not for ever."""
+    began = time.monotonic()
+    with suppress(KeyboardInterrupt):
+        for thread, patience in list(_LEAVING.items()):
+            thread.join(timeout=max(0.0, began + patience - time.monotonic()))
+
+
+@dataclass(frozen=True)
+class Threads(Workers):
+    """Workers that are threads of this process.
+
+    Parameters
+    ----------
+    n_workers : int, optional
+        If given, must be the problem's.
+    slowdown : sequence of float >= 1, optional
+        Each worker's factor: after a gradient it sleeps until the job has taken that many times as
+        long. Stages unequal machines; jobs of less than a millisecond get slower than asked for, by
+        what the system takes to wake a thread.
+    sleep : Times or str, optional
+        Seconds that a worker sleeps in every job, on top of computing.
+    deadline : float > 0
+        A job that takes longer than this many times its worker's median is given up and its thread
+        left behind. It counts from the sixth job on.
+    least_deadline : float > 0
+        Seconds below which no job is given up.
+    first_deadline : float > 0
+        Seconds after which one of a worker's first five jobs is given up.
+    restarts : int >= 0
+        How often in a row a worker may fail before it gets no more jobs. A job that hangs counts to
+        the end: its thread stays.
+    """
+
+    n_workers: int | None = None
+    slowdown: Sequence[float] | None = None
+    sleep: AnyTimes | None = None
+    deadline: float = 50.0
+    least_deadline: float = 10.0
+    first_deadline: float = 3600.0
+    restarts: int = 3
+
+    def __post_init__(self) -> None:
+        if self.sleep is not None:
+            if isinstance(self.sleep, str):
+                object.__setattr__(self, "sleep", times_of("Threads", self.sleep))
+            check_kind("Threads", "sleep", self.sleep, AnyTimes, "ag.times.Exponential(0.1)")
+            if isinstance(self.sleep, Conditions):
+                raise KindError(
+                    "Threads: sleep must be worker times without conditions, which are for virtual "
+                    f"time, got {self.sleep.label}."
+                )
+        Limits.of(self)
+
+    def open(self, context: RunContext) -> Session:
+        """Start the threads, after one gradient has compiled or loaded the kernels."""
+        n, limits = context.problem.n_workers, Limits.of(self)
+        limits.check_workers(n)
+        pauses = Pauses(self, n, context.seed, context.past)
+        data = context.problem.packed(np.dtype(context.dtype))  # one copy for all, to the end
+        in_passing(partial(warm_up, context))
+        session = _Session(context, data, pauses.names)
+        try:
+            for i in range(n):
+                anew = begins_anew(context, i)
+                session.add(_Worker(context, pauses, i, Record(limits), anew))
+        except BaseException:  # no memory, or no more threads
+            session.close()
+            raise
+        return session
+
+
+class Pauses:
+    """How long the threads of a run sleep beside computing."""
+
+    def __init__(
+        self,
+        workers: Threads,
+        n_workers: int,
+        seed: int,
+        past: Callable[[], Tables] | None = None,
+    ):
+        self._slowdown = check_slowdown("Threads", workers.slowdown, n_workers)
+        self._sleep = workers.sleep.begin(n_workers, seed) if workers.sleep else None
+        if self._sleep:
+            remind(self._sleep, past)
+        self.names = list(self._sleep.names) if self._sleep else []
+        make_ready(self._sleep and self._sleep.seconds)
+
+    def after(self, worker: int, draw: int, start: float, took: float) -> float:
+        """Return the seconds that a worker sleeps after a job that took so long."""
+        pause, sleep = (self._slowdown[worker] - 1.0) * took, self._sleep
+        if sleep is None:
+            return min(pause, LONGEST)
+        asleep = sleep.seconds(sleep.scales, sleep.shape, sleep.key, worker, draw, start)
+        what = f"the time of worker {worker} for draw {draw}"
+        return min(pause + check_positive("Threads", what, asleep, zero=True), LONGEST)
+
+
+class _Session(Session):
+    """The threads of one run."""
+
+    def __init__(self, context: RunContext, data: Packed | None, names: list[str]):
+        self._context, self._data, self._names = context, data, names
+        self._workers: list[_Worker] = []
+        self._while_awake = Awake(context.clock)
+        self._swapping = threading.Lock()
+
+    def add(self, worker: _Worker) -> None:
+        """Take on a worker, before the run begins."""
+        self._workers.append(worker)
+
+    def submit(self, job: Job, x: np.ndarray) -> bool:
+        """Queue a job for its worker; False if the worker takes no more."""
+        with self._swapping:
+            worker = self._workers[job.worker]
+            if worker.gone:
+                return False
+            worker.put(job, x)
+            return True
+
+    def wait(self, until: float) -> Sequence[Arrival | Joined]:
+        """Wait until the run wants its thread, or as told; return the jobs past their deadline.
+
+        All else the workers deliver themselves: a thread less to wake for every gradient.
+        """
+        now = self._context.clock
+        self._context.wanted.wait(min(max(until - now(), 0.0), LOOK))
+        self._while_awake.look()
+        late: list[Arrival] = []
+        for index, worker in enumerate(self._workers):
+            job, limit = worker.running, worker.record.deadline
+            if job is None:
+                continue
+            if self._while_awake.after(job.start_time) > limit:
+                with self._swapping:  # no job may be put into the inbox that is given up
+                    fresh = worker.replaced(job)
+                    if fresh is None:
+                        continue
+                    self._workers[index] = fresh
+                late.append(failed(job, f"no answer within {limit:.3g} s", gone=fresh.fail()))
+        return late
+
+    def memories(self) -> list[np.ndarray] | None:
+        """Return what the encoders remembered after the last job of each that the server took."""
+        if n_remembered(self._context.encoder) == 0:
+            return None
+        return [worker.remembered() for worker in self._workers]
+
+    def facts(self) -> dict[str, Any]:
+        """Return what the workers are called where they sleep by a table of times."""
+        return {"names": self._names}
+
+    def close(self) -> None:
+        """Tell the workers to stop after the job they are at; do not wait for one that hangs."""
+        for worker in self._workers:
+            worker.stop()
+        for worker in self._workers:
+            worker.thread.join(timeout=0.5)
+        records = [worker.record for worker in self._workers]
+        see_off([worker.thread for worker in self._workers], records)
+        self._data = None
+
+
+class _Worker:
+    """One worker: a thread, its inbox, and how it has done."""
+
+    def __init__(
+        self,
+        context: RunContext,
+        pauses: Pauses,
+        index: int,
+        record: Record,
+        fresh: bool = False,
+    ):
+        self._settings = (context, pauses, index, record)
+        self.lineage = lineage_of(context, fresh)
+        self.inbox: queue.SimpleQueue[tuple[Job, np.ndarray] | None] = queue.SimpleQueue()
+        self.running: Job | None = None
+        self.record = record
+        self.gone = False
+        self._stopped = False
+        self._ending = threading.Lock()
+        self._awake = threading.Event()
+        # Made here, where an error is raised; held by the thread alone, and no longer than it runs.
+        compute = computation_of(context, index)
+        self.memory = compute.remembered
+        if context.memories is not None and not fresh:
+            self.memory.blocks[:] = context.memories[index]
+        self.thread = threading.Thread(
+            target=self._work, args=(compute,), daemon=True, name=f"asgrad-{index}"
+        )
+        self.thread.start()
+
+    def remembered(self) -> np.ndarray:
+        """Return what the encoder remembered after the last job that the server took; NaN if there
+        is none since the worker began anew."""
+        assert self.lineage is not None
+        if self.lineage.has_forgotten:
+            return np.full_like(self.memory.blocks, np.nan)
+        return self.memory.after(self.lineage.delivered)
+
+    def put(self, job: Job, x: np.ndarray) -> None:
+        """Queue a job; one that was called off is slept through no further."""
+        self.inbox.put((job, x))
+        running = self.running
+        if running is not None and running.fate != Fate.IN_FLIGHT:
+            self._awake.set()
+
+    def stop(self) -> None:
+        """Take no further job."""
+        self._stopped = True
+        self._awake.set()
+        self.inbox.put(None)
+
+    def fail(self) -> bool:
+        """Count a failure; say whether the worker takes no more jobs."""
+        self.gone = self.record.fail()
+        return self.gone
+
+    def replaced(self, late: Job) -> _Worker | None:
+        """Return a fresh worker with the jobs that wait; this thread is left to itself.
+
+        None if it has just ended its late job: it may be at the next one.
+        """
+        with self._ending:
+            if self.running is not late:  # or another thread has found it late, too
+                return None
+            self.running, self._stopped = None, True
+        self._awake.set()
+        self.record.left_behind += 1
+        fresh = _Worker(*self._settings, fresh=True)
+        while not self.inbox.empty():
+            fresh.inbox.put(self.inbox.get())
+        return fresh
+
+    def _work(self, compute: Computation) -> None:
+        """Compute one job after the other."""
+        context, pauses, index, record = self._settings
+        shape, dtype = (context.problem.dim, 1), np.dtype(context.dtype)
+        now = context.clock
+        while not self._stopped:
+            item = self.inbox.get()
+            if item is None or self._stopped:
+                return
+            if context.deliver(()):  # who has dealt with it has had a turn
+                context.wanted.set()  # nobody else may be left to deal with what waits
+            job, x = item
+            if job.fate != Fate.IN_FLIGHT:
+                continue  # called off while it waited
+            job.start_time = now()
+            self.running = job
+            failure, finite, mark = "", False, None
+            gradient: np.ndarray | None = None
+            try:
+                gradient = np.empty(shape, dtype)
+                mark = self.lineage.follow(job) if self.lineage else None
+                finite = compute(x, job.draw, gradient, job.work, mark)
+                pause = pauses.after(index, job.draw, job.start_time, now() - job.start_time)
+                if pause > 0:
+                    self._sleep(job, now() + pause)
+            except BaseException as error:  # whatever a user's problem raises, sys.exit() as well
+                failure, finite = in_one_line(error), False
+            if job.fate == Fate.IN_FLIGHT:
+                record.took.append(now() - job.start_time)
+            with self._ending:
+                self.running = None
+                if self._stopped:
+                    return
+            if self.lineage and mark and not finite:
+                self.lineage.drop(job)
+                self.memory.go_back(mark)
+            if failure:
+                arrival = failed(job, failure, gone=self.fail())
+            else:
+                assert gradient is not None
+                record.failures = record.left_behind
+                arrival = arrival_of(job, gradient if finite else NOT_FINITE)
+            something_waits = context.deliver([arrival])
+            gradient = None  # neither is to be held while the next one is computed
+            del arrival
+            while something_waits and self.inbox.empty():
+                something_waits = context.deliver(())
+
+    def _sleep(self, job: Job, end: float) -> None:
+        """Sleep until `end` on the run's clock, as long as the job is wanted."""
+        now = self._settings[0].clock
+        while job.fate == Fate.IN_FLIGHT and not self._stopped and (left := end - now()) > 0:
+            self._awake.wait(left)
+            self._awake.clear()

@@ -1,0 +1,297 @@
+"""Threads that share one model: what each scheme promises."""
+
+from __future__ import annotations
+
+from itertools import groupby
+from operator import itemgetter
+
+import numpy as np
+import pytest
+
+import asgrad as ag
+from asgrad.engine.replay.replay import rules_of
+from asgrad.kernels.random import Purpose, stream_key
+from asgrad.trace import Fate
+from asgrad.trace.validation import check
+from asgrad.training.shared_memory.buffers import LINE, new_shared
+from asgrad.training.shared_memory.leashed import (
+    hold_latest,
+    let_go,
+    place_of,
+    publish,
+    step_of,
+    take_free,
+)
+from asgrad.training.shared_memory.thread_pool import Limits, Team
+from counting import Counting, Hesitant, counted
+
+SCHEMES = [
+    "hogwild", "atomic", "assm", "locked", "leashed", "leashed:max_retries=0", "passm",
+    "passm:alternate=true", "lap:groups=1", "fsgdla:groups=1", "downpour", "downpour:every=1",
+]  # fmt: skip
+CONSISTENT = ["locked", "leashed", "leashed:max_retries=1"]
+LOSES_NOTHING = ["atomic", "assm", "locked", "leashed", "leashed:max_retries=0", "downpour"]
+
+
+def softmax(n_workers: int) -> ag.Problem:
+    """Digits, dim = 640."""
+    return ag.problems.Softmax("digits", n_workers=n_workers, batch=8)
+
+
+@pytest.mark.parametrize("scheme", SCHEMES)
+def test_one_thread_is_sequential_sgd(scheme):
+    """x ← x − γ g, gradient after gradient, in plain NumPy, to the last bit."""
+    problem = softmax(1)
+    run = ag.train(problem, "pure", 0.05, workers=ag.SharedMemory(1, scheme=scheme), steps=60)
+    x, key = problem.x0, stream_key(0, Purpose.GRADIENT)
+    for draw in range(60):
+        x = x - 0.05 * problem.gradient(x, 0, draw, key=key)
+    np.testing.assert_array_equal(run.model, x)
+    assert run.trace.header.replayable
+    assert run.steps.tolist() == [0, 60]
+
+
+@pytest.mark.parametrize("scheme", CONSISTENT)
+def test_consistent_runs_replay_bit_for_bit(scheme):
+    """Also with a stepsize that depends on the delay; the measured views are those of a replay."""
+    problem, recipe = softmax(2), "pure+polynomial"
+    workers = ag.SharedMemory(scheme=scheme, measure_every=3)
+    run = ag.train(problem, recipe, 0.05, workers=workers, steps=4000)
+    check(run.trace.tables, 2, scheme)
+    again = ag.replay(run.trace, problem, 0.05, views=True)
+    np.testing.assert_array_equal(again.models[:, 0], run.model)
+    assert again.loss[-1, 0] == pytest.approx(run.loss[-1], rel=1e-12)
+    measured = run.trace.jobs.view_distance
+    which = ~np.isnan(measured)
+    assert which.sum() > 1000
+    seen = again.views.largest[run.trace.first_steps[which], 0]
+    np.testing.assert_allclose(measured[which], seen, rtol=1e-9)
+
+
+@pytest.mark.parametrize("scheme", ["hogwild", "locked", "leashed"])
+def test_many_threads_take_turns(scheme):
+    """Far more than there are processors; those that come after the last step are in flight."""
+    problem = ag.problems.Tridiagonal(20, n_workers=32, noise=0.01)
+    for _ in range(5):
+        run = ag.train(problem, "pure", 0.05, workers=ag.SharedMemory(scheme=scheme), steps=20_000)
+        check(run.trace.tables, 32, scheme)
+        assert run.trace.n_steps == 20_000
+
+
+@pytest.mark.parametrize("scheme", ["locked", "leashed:max_retries=0"])
+@pytest.mark.parametrize(
+    "encoder", [ag.encoders.TopK(0.1, feedback=True), ag.encoders.PrivateMomentum(0.5)]
+)
+def test_what_an_encoder_remembers_is_each_threads_own(scheme, encoder):
+    """Also of gradients that were dropped: the run replays bit for bit."""
+    problem, workers = softmax(2), ag.SharedMemory(scheme=scheme)
+    run = ag.train(problem, ("pure", encoder), 0.02, workers=workers, steps=2000)
+    again = ag.replay(run.trace, problem, 0.02, recipe=encoder)
+    np.testing.assert_array_equal(again.models[:, 0], run.model)
+
+
+def test_private_momentum_of_one_thread_is_the_heavy_ball():
+    """m ← β m + g, x ← x − γ m, in plain NumPy."""
+    problem, recipe = softmax(1), ("pure", ag.encoders.PrivateMomentum(0.5))
+    run = ag.train(problem, recipe, 0.05, workers=ag.SharedMemory(), steps=60)
+    x, m, key = problem.x0, 0.0, stream_key(0, Purpose.GRADIENT)
+    for draw in range(60):
+        m = 0.5 * m + problem.gradient(x, 0, draw, key=key)
+        x = x - 0.05 * m
+    np.testing.assert_array_equal(run.model, x)
+
+
+def test_a_gradient_that_is_dropped_does_not_move_the_private_momentum():
+    """Of gradients of ones the k-th that enters, of a thread, brings (1 − β^k)/(1 − β)."""
+    for _ in range(20):  # until somebody was late: threads may run one after the other
+        recipe = "pure", ag.encoders.PrivateMomentum(0.999), Hesitant()
+        _, run = counted("leashed:max_retries=0", dim=2000, steps=3000, recipe=recipe)
+        jobs = run.trace.jobs
+        entered = np.bincount(jobs.worker[jobs.fate == Fate.APPLIED], minlength=2)
+        brought = sum(((1 - 0.999 ** np.arange(1, n + 1)) / (1 - 0.999)).sum() for n in entered)
+        np.testing.assert_allclose(run.model, -brought, rtol=1e-9)
+        if (jobs.fate == Fate.DROPPED).sum() > 10:
+            return
+    raise AssertionError("no gradient was dropped in twenty runs")
+
+
+def test_a_thread_writes_only_its_own_block():
+    """PASSM: of each step one block has changed; with PASSM+ every other one is whole."""
+    _, run = counted("passm", dim=501, steps=5000)
+    mine = np.bincount(run.trace.jobs.worker[run.trace.jobs.fate == Fate.APPLIED], minlength=2)
+    np.testing.assert_array_equal(run.model, -np.repeat(mine, [250, 251]))
+    _, run = counted("passm:alternate=true", dim=501, steps=5000)
+    used = run.trace.jobs.fate == Fate.APPLIED
+    partial = used & (run.trace.jobs.draw % 2 == 1)
+    mine = np.bincount(run.trace.jobs.worker[partial], minlength=2)
+    whole = used.sum() - partial.sum()
+    np.testing.assert_array_equal(run.model, -np.repeat(mine + whole, [250, 251]))
+
+
+@pytest.mark.parametrize("scheme", LOSES_NOTHING)
+def test_no_update_is_lost(scheme):
+    """Every step has taken 1 from every coordinate."""
+    _, run = counted(scheme, dim=500, steps=20_000)
+    assert run.trace.n_steps == 20_000
+    assert (run.model == -20_000).all()
+
+
+@pytest.mark.parametrize("scheme", ["locked", "leashed", "leashed:max_retries=0"])
+def test_no_reader_sees_a_torn_model(scheme):
+    """Where writes are long and gradients short."""
+    problem, _ = counted(scheme, dim=20_000, steps=3000)
+    assert problem.n_torn == 0
+
+
+@pytest.mark.parametrize("scheme", ["atomic", "assm", "locked", "downpour"])
+def test_sparse_updates_promise_the_same(scheme):
+    """Of a gradient that says which coordinates it touches: here all of them."""
+    problem, run = counted(scheme, dim=2000, steps=20_000, is_sparse=True)
+    assert (run.model == -20_000).all()
+    assert problem.n_torn == 0 or scheme != "locked"
+
+
+def test_views_are_measured_anywhere_between_two_exchanges():
+    """Every fourth job would else be the first after one, whose view is nearest."""
+    workers = ag.SharedMemory(scheme="downpour:every=4", measure_every=8)
+    run = ag.train(Counting(50), "pure", 1.0, workers=workers, steps=4000, evaluate_every=None)
+    places = run.trace.jobs.draw[~np.isnan(run.trace.jobs.view_distance)] % 4
+    assert np.bincount(places, minlength=4).min() > 20
+
+
+@pytest.mark.parametrize("is_sparse", [False, True])
+def test_a_copy_is_as_far_from_the_model_as_its_trace_says(is_sparse):
+    """Two threads, gradients of ones, γ = 1. Before its (i + 1)-th step since it read a thread has
+    changed its copy by 2 i, the model by i, and the τ steps that others brought are not in it."""
+    problem, dim = Counting(100, is_sparse=is_sparse), 100
+    workers = ag.SharedMemory(scheme="downpour:every=5", measure_every=1)
+    run = ag.train(problem, "pure", 1.0, workers=workers, steps=20_000, evaluate_every=None)
+    jobs, step = run.trace.jobs, run.trace.first_steps
+    check(run.trace.tables, 2, "downpour")
+    measured = np.flatnonzero(~np.isnan(jobs.view_distance))
+    assert measured.size > 20_000 / 10  # one each time that a thread exchanges
+    first: dict[tuple[int, int], int] = {}
+    keys = list(zip(jobs.worker.tolist(), jobs.read_step.tolist(), strict=True))
+    for key, at in zip(keys, step.tolist(), strict=True):
+        first[key] = min(first.get(key, at), at)
+    for at in measured.tolist():
+        begun = first[keys[at]]
+        lacks, ahead = begun - keys[at][1], step[at] - begun
+        assert jobs.view_distance[at] == pytest.approx(abs(lacks - ahead) * dim**0.5)
+
+
+def test_copies_are_exchanged_as_the_rule_says():
+    """In plain NumPy, from who read what when: the run's last model, to the last bit.
+
+    From r, which it read, a thread goes on by x_i ← x_i − γP g; then x ← x + (x_i − r)/P.
+    """
+    problem, n_threads, key = softmax(3), 3, stream_key(0, Purpose.GRADIENT)
+    workers = ag.SharedMemory(scheme="downpour:every=2")
+    run = ag.train(problem, "pure", 0.05, workers=workers, steps=600, evaluate_every=None)
+    jobs, x = run.trace.jobs, problem.x0
+    rows = sorted(zip(run.trace.first_steps, jobs.worker, jobs.read_step, jobs.draw, strict=True))
+    models, n_steps = {0: x}, 0
+    for (worker, read), brought in groupby(rows, itemgetter(1, 2)):
+        copy = models[read]
+        for *_, draw in brought:
+            copy = copy - n_threads * 0.05 * problem.gradient(copy, worker, draw, key=key)
+            n_steps += 1
+        x = models[n_steps] = x + (copy - models[read]) / n_threads
+    np.testing.assert_array_equal(run.model, x)
+    assert len(models) > 100
+
+
+def test_a_torn_model_would_be_seen():
+    """ASSM reads while others write: the same threads, without the lock for reading."""
+    for _ in range(20):
+        problem, run = counted("assm", dim=20_000, steps=3000)
+        if problem.n_torn:
+            break
+    assert problem.n_torn > 0
+    assert (run.model == -3000).all()
+
+
+def test_a_gradient_is_dropped_after_its_last_attempt():
+    """Failures are counted; with T_p = 1 a gradient has two attempts."""
+    for _ in range(20):
+        recipe = "pure", Hesitant()
+        _, run = counted("leashed:max_retries=1", dim=2000, steps=3000, recipe=recipe)
+        jobs = run.trace.jobs
+        dropped = jobs.fate == Fate.DROPPED
+        assert (jobs.retries[dropped] == 2).all()
+        assert jobs.retries[~dropped].max() <= 1
+        if dropped.any():
+            break
+    assert dropped.any()
+
+
+def test_leashed_gives_every_vector_back():
+    """When the threads have gone, only what is published is referred to, of 3 P + 1 vectors."""
+    parts = ag.recipes.Parts()
+    problem = Counting(2000)
+    rules = rules_of(parts, {}, problem)
+    team = Team(problem, ag.SharedMemory(), parts, rules, np.zeros(2000), 1.0, 0, Limits(10_000))
+    team.start()
+    team.ended.wait(60)
+    team.stop()
+    held = team.shared.references[::LINE]
+    assert held.size == 7
+    assert sorted(held) == [0] * 6 + [1]
+    step, x = team.look()
+    assert step == 10_000
+    assert (x == -10_000).all()
+
+
+def test_what_was_published_since_makes_a_swap_fail():
+    """Also where the latest model stands in the place of the first again: the ABA problem."""
+    shared = new_shared(2, np.zeros(2), {}, 1.0)
+    first = hold_latest(shared)
+    let_go(shared, place_of(first))
+    for place in (1, 0):
+        word = hold_latest(shared)
+        assert take_free(shared) == place
+        assert publish(shared, word, place)
+        let_go(shared, place_of(word))
+    latest = hold_latest(shared)
+    assert (step_of(latest), place_of(latest)) == (2, place_of(first))
+    assert not publish(shared, first, take_free(shared))
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("scheme", [*SCHEMES, "lap", "lap:blocking=true"])
+def test_a_million_updates(scheme):
+    """Nothing is lost where that is promised, nothing torn where that is."""
+    problem, run = counted(scheme, dim=1000, steps=1_000_000)
+    assert run.trace.n_steps == 1_000_000
+    jobs = run.trace.jobs
+    if scheme in (*LOSES_NOTHING, "lap:groups=1", "downpour:every=1"):
+        assert (run.model == -1_000_000).all()
+    if scheme.startswith("lap") and "groups" not in scheme:
+        assert (run.model == -500_000).all()  # the mean of two copies
+    if scheme == "passm":
+        mine = np.bincount(jobs.worker[jobs.fate == Fate.APPLIED])
+        np.testing.assert_array_equal(run.model, -np.repeat(mine, 500))
+    if scheme in ("passm:alternate=true", "fsgdla:groups=1"):  # odd draws: the own block only
+        used = jobs.fate == Fate.APPLIED
+        partial = used & (jobs.draw % 2 == 1)
+        mine = np.bincount(jobs.worker[partial])
+        np.testing.assert_array_equal(run.model, -np.repeat(mine + (used & ~partial).sum(), 500))
+    if scheme.partition(":")[0] in ("locked", "leashed"):
+        assert problem.n_torn == 0
+
+
+def test_threads_begin_together():
+    """A run that takes some milliseconds is not the first thread's alone."""
+    problem = ag.problems.Softmax("digits", n_workers=2, batch=64)
+    shares = []
+    for _ in range(5):
+        run = ag.train(problem, "pure", 0.01, workers=ag.SharedMemory(scheme="locked"), steps=400)
+        shares.append(run.trace.summary.work_shares.min())
+    assert max(shares) > 0.02
+
+
+def test_more_threads_than_may_be_are_refused_wherever_they_are_said(refused):
+    problem = ag.problems.Quadratic([1.0], n_workers=1025)
+    assert "1024" in refused(
+        lambda: ag.train(problem, "pure", 0.1, workers=ag.SharedMemory(), steps=9)
+    )
