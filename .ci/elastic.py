@@ -3,7 +3,7 @@
 import math
 from pathlib import Path
 
-from asgrad.experiments.systems import SYSTEMS, System, systems
+from asgrad.experiments.consistency import SYSTEMS, System, systems
 from asgrad.problems import Softmax
 
 PAGE = Path(__file__).parents[1] / "docs" / "elastic.md"

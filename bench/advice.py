@@ -27,8 +27,8 @@ from sklearn.preprocessing import StandardScaler
 
 import asgrad as ag
 from asgrad.errors import AsgradWarning
-from asgrad.experiments.candidates import candidates
-from asgrad.experiments.stand_in import start_of
+from asgrad.experiments.advice.candidates import candidates
+from asgrad.experiments.advice.surrogate import start_of
 
 SEEDS = range(100, 112)
 SCOUT = 99  # the seed that says how long runs must be

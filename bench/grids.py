@@ -17,7 +17,7 @@ from collections.abc import Iterator
 import numpy as np
 
 import asgrad as ag
-from asgrad.experiments.config import CompareConfig
+from asgrad._runs.config import CompareConfig
 
 TIMES = ("linear", "stragglers", "exponential", "log-normal:scale=1.0")
 WIDE = 2.0 ** np.arange(-12, 13)  # over L

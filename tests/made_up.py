@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from types import SimpleNamespace
 
-from asgrad.experiments.choice import MEASURES, Rule
-from asgrad.experiments.grid import Line, Panel
+from asgrad._runs.results import Line, Panel
+from asgrad._runs.selection import MEASURES, Rule
 
 NAN, NEVER = math.nan, math.inf
 

@@ -10,11 +10,11 @@ import pytest
 
 import asgrad as ag
 from asgrad import gossip, optimizers, times, work
+from asgrad._runs.config import CompareConfig, TrainConfig
+from asgrad._runs.folder import write_config
 from asgrad._utils import registry
 from asgrad._utils.registry import build, label, take_in
 from asgrad.errors import AsgradError, AsgradWarning
-from asgrad.experiments.config import CompareConfig, TrainConfig
-from asgrad.experiments.folder import write_config
 from asgrad.optimizers import HeavyBall
 from asgrad.recipes.parser import recipe_of
 from asgrad.times import Fixed, FromRun, Links

@@ -24,10 +24,10 @@ import asgrad as ag
 import asgrad.flower.results
 import asgrad.flower.session
 from accounting import Account
+from asgrad._runs.flower_folder import verify_federation
+from asgrad._runs.load import load_anything
 from asgrad._utils.files import write_arrays
-from asgrad.cli.recorded import recorded
-from asgrad.experiments.anything import load_anything
-from asgrad.experiments.federation import verify_federation
+from asgrad.cli.load_run import recorded
 from asgrad.flower import transport as mail
 from asgrad.flower.node_ids import Seats
 from asgrad.trace import Fate

@@ -22,7 +22,8 @@ from numba.core.caching import FunctionCache, IndexDataCacheFile
 
 from asgrad import kernels
 from asgrad._utils.system import processors
-from asgrad.cli import main, process
+from asgrad.cli import entry as process
+from asgrad.cli import main
 from asgrad.engine.replay.replay import checked_threads
 from asgrad.kernels import cache as code_cache
 from asgrad.training.server.loop import ctrl_c_ends
@@ -347,7 +348,7 @@ def test_ctrl_c_is_one_line_at_any_moment_of_the_start(tmp_path):
     main()
     """
     (tmp_path / "start.py").write_text("\n".join(line[4:] for line in script.splitlines()))
-    moments = ["asgrad.cli.process", "typer", "numba", "asgrad.engine.simulation.event_loop"]
+    moments = ["asgrad.cli.entry", "typer", "numba", "asgrad.engine.simulation.event_loop"]
     found = {}
     for moment in moments:
         done = subprocess.run(

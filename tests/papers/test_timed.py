@@ -15,7 +15,7 @@ from asgrad import papers, problems
 from asgrad._utils.registry import catalogue
 from asgrad.papers import elastic, leashed
 from asgrad.papers.leashed import mnist_like
-from asgrad.papers.timed import Runs, Timed
+from asgrad.papers.thread_benchmarks import Runs, Timed
 from asgrad.problems import Perceptron, load
 
 SMALL = {

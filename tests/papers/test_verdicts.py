@@ -8,11 +8,11 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from asgrad._runs.selection import Rule
 from asgrad.engine.replay import Status
-from asgrad.experiments.choice import Rule
 from asgrad.papers.detag import DetagSlack
 from asgrad.papers.koloskova import KoloskovaMinibatch, KoloskovaSlowWorker, _is_slowed, _settled
-from asgrad.papers.measured import best, ends_lower, mean_square, reached
+from asgrad.papers.metrics import best, ends_lower, mean_square, reached
 from asgrad.papers.verdict import Verdict
 
 

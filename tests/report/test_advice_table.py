@@ -7,9 +7,9 @@ import math
 import numpy as np
 import pytest
 
-from asgrad.experiments.advice import Advice
-from asgrad.experiments.ranking import Choice
-from asgrad.experiments.reasons import reasons_of
+from asgrad.experiments.advice.advice import Advice
+from asgrad.experiments.advice.explanation import reasons_of
+from asgrad.experiments.advice.ranking import Choice
 from asgrad.report import advice_html, advice_text
 
 

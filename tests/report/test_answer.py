@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from asgrad.report.page.paper import Paper
-from asgrad.report.page.sections.answer import of_panel, of_training
+from asgrad.report.page.sections.summary import of_panel, of_training
 from made_up import NAN, NEVER, comparison, line
 
 

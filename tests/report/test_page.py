@@ -13,19 +13,19 @@ import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad._runs.config import TrainConfig
+from asgrad._runs.train_run import run_training, save_training
 from asgrad._utils.files import PAGE
 from asgrad.cli import main
 from asgrad.cli.output import print_page
-from asgrad.experiments.config import TrainConfig
-from asgrad.experiments.training import run_training, save_training
 from asgrad.report import leave_page, write_page
 from asgrad.report.page import document
+from asgrad.report.page.context import Subject
 from asgrad.report.page.sections import SECTIONS
 from asgrad.report.page.sections.by_worker import by_worker
 from asgrad.report.page.sections.convergence import convergence
 from asgrad.report.page.sections.grid import grid
 from asgrad.report.page.sections.settings import command_of
-from asgrad.report.page.subject import Subject
 
 pytest.importorskip("plotly")
 

@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.experiments.config import TrainConfig
-from asgrad.experiments.training import StoredTraining, run_training, save_training
-from asgrad.report.page.sections.limits import limits
-from asgrad.report.page.sections.promises import promises
-from asgrad.report.page.subject import Subject
+from asgrad._runs.config import TrainConfig
+from asgrad._runs.train_run import StoredTraining, run_training, save_training
+from asgrad.report.page.context import Subject
+from asgrad.report.page.sections.certificates import promises
+from asgrad.report.page.sections.lower_bounds import limits
 
 STEPS = 3
 

@@ -1,7 +1,7 @@
 """The command line; `app.py` lists its commands."""
 
 try:
-    from asgrad.cli.process import main
+    from asgrad.cli.entry import main
 except KeyboardInterrupt:  # Ctrl-C while modules are imported
     import sys
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
+from asgrad._runs.config import ProblemConfig
 from asgrad._utils.console import terminal
 from asgrad._utils.progress import progress_bar
 from asgrad.cli.options import Config, with_options
 from asgrad.cli.output import label, print_notes
 from asgrad.errors import counted
-from asgrad.experiments.advice_config import AdviseConfig
-from asgrad.experiments.config import ProblemConfig
+from asgrad.experiments.advice.config import AdviseConfig
 
 
 @with_options(AdviseConfig)
@@ -21,8 +21,8 @@ def advise(options: dict[str, Any], config: Config = None) -> None:
     in, and what is assumed is printed. CONFIG may also be the folder of a run, whose problem and
     workers are then taken, or that of a profile.
     """
+    from asgrad._runs.folder import CONFIG
     from asgrad.experiments import advise as ask
-    from asgrad.experiments.folder import CONFIG
     from asgrad.report import print_advice
     from asgrad.times import FromRun
 

@@ -10,8 +10,8 @@ from typing import Any
 
 from asgrad._utils.console import new_table, print_whole
 from asgrad._utils.progress import progress_bar
+from asgrad.cli.load_run import check_moved
 from asgrad.cli.output import label, print_notes
-from asgrad.cli.recorded import check_moved
 from asgrad.errors import AsgradError, unknown_name
 
 
@@ -27,8 +27,8 @@ def certify_comparison(
     `options` says where files of the problems are, if they have moved; `judge_of` returns for a
     problem what makes the certificate of a trace and a stepsize.
     """
+    from asgrad._runs.results import first_seeds
     from asgrad.experiments import Comparison
-    from asgrad.experiments.grid import first_seeds
     from asgrad.theory.consistency import NotPlainError, consistency
 
     found = Comparison.load(run)
@@ -79,8 +79,8 @@ def certify_comparison(
 
 def _problems(run: Path, options: dict[str, Any], panels: list[str]) -> dict[str, Any]:
     """Return the problems of a comparison by panel, as what stands beside it has them."""
-    from asgrad.experiments.config import CompareConfig
-    from asgrad.experiments.folder import CONFIG, SETTINGS, check_config
+    from asgrad._runs.config import CompareConfig
+    from asgrad._runs.folder import CONFIG, SETTINGS, check_config
     from asgrad.papers.reproduce import problems_of
 
     if (run / SETTINGS).is_file():
@@ -123,8 +123,8 @@ def certify_schedules(
 
     `known` returns the constants of a problem; `moved` says where files are now.
     """
+    from asgrad._runs.elastic_folder import load_schedules
     from asgrad.elastic.rules import rule_of
-    from asgrad.experiments.schedules import load_schedules
 
     stored = load_schedules(run)
     runs = [each for each in stored.runs if rule is None or each.rule == rule_of("certify", rule)]

@@ -8,12 +8,12 @@ from typing import Annotated, Any
 
 import typer
 
+from asgrad._runs.config import ProblemConfig
 from asgrad.cli.certificates import certify_comparison, certify_schedules
+from asgrad.cli.load_run import recorded, refuse_other_problem
 from asgrad.cli.options import ConfigOf, with_options
 from asgrad.cli.output import label
-from asgrad.cli.recorded import recorded, refuse_other_problem
 from asgrad.errors import AsgradError, check_positive, shown
-from asgrad.experiments.config import ProblemConfig
 
 
 @with_options(ProblemConfig, leave_out={"workers", "gradient_norm"}, of_a_run=True)
@@ -41,8 +41,8 @@ def certify(
     Of a comparison every method has a line, at its best stepsize. The problem is that of the run;
     of a trace alone --config or the options given here say it.
     """
-    from asgrad.experiments.schedules import is_schedules
-    from asgrad.experiments.stored import is_run
+    from asgrad._runs.compare_io import is_run
+    from asgrad._runs.elastic_folder import is_schedules
     from asgrad.theory import certify as measure
     from asgrad.theory import constants_of
     from asgrad.theory.certify import asked_stepsize

@@ -8,11 +8,11 @@ from typing import Annotated, Any
 
 import typer
 
+from asgrad._runs.config import CompareConfig, ProblemConfig
 from asgrad._utils.progress import progress_bar
 from asgrad.cli.options import Config, Insist, Overwrite, with_options
 from asgrad.cli.output import print_notes, print_page, print_table
 from asgrad.errors import AsgradError
-from asgrad.experiments.config import CompareConfig, ProblemConfig
 
 _ADDABLE = {"methods", "seeds", "stepsizes", "best", "window", "target", "widen"}
 """What may be said of a comparison that goes on."""
@@ -37,9 +37,9 @@ def compare(
     Without arguments: softmax on the bundled digits over ten workers with linear speeds, once with
     equal data, once split by label.
     """
+    from asgrad._runs.compare_folder import open_run, stored_config
     from asgrad._utils.registry import label as text_of
     from asgrad.experiments import compare as run
-    from asgrad.experiments.run import open_run, stored_config
     from asgrad.times import FromRun
 
     if options.get("times") == FromRun.name and config is not None and config.is_dir():

@@ -7,12 +7,12 @@ from typing import Annotated, Any
 
 import typer
 
+from asgrad._runs.config import ProblemConfig
 from asgrad._utils.console import new_table, print_whole
 from asgrad._utils.progress import progress_bar
 from asgrad.cli.options import Config, with_options
 from asgrad.cli.output import label, print_notes
 from asgrad.errors import counted
-from asgrad.experiments.config import ProblemConfig
 
 
 @with_options(ProblemConfig, leave_out={"gradient_norm"})
@@ -34,8 +34,8 @@ def consistency(
 
     Faults, compression, asynchrony, threads that share the model: see docs/elastic.md.
     """
-    from asgrad.experiments.systems import System
-    from asgrad.experiments.systems import systems as measure
+    from asgrad.experiments.consistency import System
+    from asgrad.experiments.consistency import systems as measure
 
     problem = ProblemConfig.read(config, options).build_problem()
     print_notes(problem)

@@ -11,9 +11,9 @@ from typing import Annotated, Any, Literal, NamedTuple, Union, get_args, get_ori
 import typer
 from typer.models import ArgumentInfo
 
+from asgrad._runs.config import ProblemConfig
 from asgrad._utils.registry import split
 from asgrad.errors import AsgradError, shown
-from asgrad.experiments.config import ProblemConfig
 
 Config = Annotated[
     Path | None,

@@ -110,8 +110,8 @@ def _number(value: float, form: str) -> str:
 
 def print_page(folder: Path) -> None:
     """Print where a run's page stands, or how to get one."""
+    from asgrad._runs.folder import quoted
     from asgrad._utils.files import PAGE
-    from asgrad.experiments.folder import quoted
 
     if (folder / PAGE).exists():
         print(f"Report for a browser: {folder / PAGE}")

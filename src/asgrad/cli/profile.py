@@ -8,10 +8,10 @@ from typing import Annotated, Any
 
 import typer
 
+from asgrad._runs.config import TrainConfig
 from asgrad.cli.options import Config, Out, Overwrite, with_options
 from asgrad.cli.output import label, live_line, print_failures, print_times
 from asgrad.errors import check_positive
-from asgrad.experiments.config import TrainConfig
 
 _OF_A_RUN = {
     *("stepsize", "steps", "until_time", "target", "max_refused", "evaluate_every"),
@@ -34,9 +34,9 @@ def profile(
 
     What is written is a trace: runs/profile, runs/profile-2, ... unless --out says where.
     """
+    from asgrad._runs.train_run import profile as measure
     from asgrad._utils.files import check_target, free_name
     from asgrad._utils.registry import label as text_of
-    from asgrad.experiments.training import profile as measure
     from asgrad.times import FromRun
     from asgrad.times.measured import measured_times
     from asgrad.trace.parquet import TRACE, is_trace

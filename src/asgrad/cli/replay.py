@@ -7,11 +7,11 @@ from typing import Annotated, Any
 
 import typer
 
+from asgrad._runs.config import ProblemConfig
 from asgrad._utils.progress import progress_bar
+from asgrad.cli.load_run import recorded
 from asgrad.cli.options import ConfigOf, Insist, numbers, with_options
 from asgrad.cli.output import label, print_lanes
-from asgrad.cli.recorded import recorded
-from asgrad.experiments.config import ProblemConfig
 
 
 @with_options(ProblemConfig, leave_out={"workers"}, of_a_run=True)
@@ -39,7 +39,7 @@ def replay(
     train; of a trace the options given here override it.
     """
     from asgrad.engine.replay import replay as run
-    from asgrad.experiments.first_grid import POWERS
+    from asgrad.experiments.comparison.initial_grid import POWERS
     from asgrad.stepsizes.base import usable_smoothness
 
     grid = [] if stepsizes is None else numbers("stepsizes", stepsizes)

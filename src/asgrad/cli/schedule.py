@@ -7,12 +7,12 @@ from typing import Annotated, Any
 
 import typer
 
+from asgrad._runs.config import ProblemConfig
 from asgrad._utils.registry import program
 from asgrad.cli.certificates import promised
 from asgrad.cli.options import Config, Out, Overwrite, numbers, with_options
 from asgrad.cli.output import label, print_notes, print_schedules
 from asgrad.errors import AsgradError, DivergedError, shown
-from asgrad.experiments.config import ProblemConfig
 
 _RULES = "norm-bounded:beta=1 norm-bounded:beta=0.5 norm-bounded:beta=0 variance-bounded"
 _SECONDS = "1,2,3"
@@ -50,10 +50,10 @@ def schedule(
     a single rule it also says what its B promises; certify does of all that --out has kept.
     """
     from asgrad import elastic
+    from asgrad._runs.elastic_folder import SCHEDULES, save_schedules
+    from asgrad._runs.folder import quoted
     from asgrad._utils.files import check_target
     from asgrad.elastic.rules import rule_of
-    from asgrad.experiments.folder import quoted
-    from asgrad.experiments.schedules import SCHEDULES, save_schedules
 
     target = None
     if out is not None:  # before the work, not after it

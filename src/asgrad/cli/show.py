@@ -14,9 +14,9 @@ def show(
     run: Annotated[Path, typer.Argument(help="A folder that another command wrote.")],
 ) -> None:
     """Print the table of a finished comparison, how a training ended, or what a trace holds."""
-    from asgrad.experiments.anything import load_anything
-    from asgrad.experiments.schedules import is_schedules, load_schedules
-    from asgrad.experiments.training import StoredTraining
+    from asgrad._runs.elastic_folder import is_schedules, load_schedules
+    from asgrad._runs.load import load_anything
+    from asgrad._runs.train_run import StoredTraining
     from asgrad.trace import Trace
 
     if is_schedules(run):

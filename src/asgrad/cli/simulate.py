@@ -7,10 +7,10 @@ from typing import Annotated, Any
 
 import typer
 
+from asgrad._runs.config import CompareConfig
 from asgrad._utils.progress import progress_bar
 from asgrad.cli.options import Insist, Out, Overwrite, with_options
 from asgrad.cli.output import print_summary
-from asgrad.experiments.config import CompareConfig
 
 
 @with_options(CompareConfig, only=("times", "workers"))

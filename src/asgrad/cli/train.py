@@ -9,6 +9,7 @@ from typing import Annotated, Any
 
 import typer
 
+from asgrad._runs.config import TrainConfig
 from asgrad._utils.registry import program
 from asgrad.cli.options import Config, with_options
 from asgrad.cli.output import (
@@ -20,7 +21,6 @@ from asgrad.cli.output import (
     print_training,
 )
 from asgrad.errors import AsgradError
-from asgrad.experiments.config import TrainConfig
 
 _GO_ON = "go on with: {} train --resume {}"
 _AFTER = {
@@ -49,9 +49,9 @@ def train(
     Without arguments: pure on the bundled digits, softmax split by label over ten threads, for ten
     seconds. The exit code is 130 after Ctrl-C, 1 if the run diverged or lost its workers.
     """
+    from asgrad._runs.train_folder import check_training, is_training, resume_training
+    from asgrad._runs.train_run import StoredTraining, run_training, save_training
     from asgrad._utils.files import names
-    from asgrad.experiments.training import StoredTraining, run_training, save_training
-    from asgrad.experiments.training_folder import check_training, is_training, resume_training
     from asgrad.report import leave_page
 
     if resume is not None:

@@ -7,10 +7,10 @@ from typing import Annotated, Any
 
 import typer
 
+from asgrad._runs.config import ProblemConfig
 from asgrad.cli.options import with_options
 from asgrad.cli.output import print_notes
 from asgrad.errors import AsgradError
-from asgrad.experiments.config import ProblemConfig
 
 
 @with_options(ProblemConfig, only=("data", "test", "x0"), of_a_run=True)
@@ -22,10 +22,10 @@ def verify(
 
     The options say where files of the problem are, if they have moved.
     """
-    from asgrad.experiments.federation import is_federation, verify_federation
-    from asgrad.experiments.schedules import refuse_schedules
-    from asgrad.experiments.training import StoredTraining
-    from asgrad.experiments.training_folder import is_training
+    from asgrad._runs.elastic_folder import refuse_schedules
+    from asgrad._runs.flower_folder import is_federation, verify_federation
+    from asgrad._runs.train_folder import is_training
+    from asgrad._runs.train_run import StoredTraining
     from asgrad.trace.parquet import is_trace
 
     refuse_schedules(run)

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 from asgrad._utils.lazy import imported_on_use
 
 if TYPE_CHECKING:
-    from asgrad.experiments.advice import Advice, advise
-    from asgrad.experiments.comparison import Comparison, compare
-    from asgrad.experiments.config import CompareConfig, TrainConfig
+    from asgrad._runs.config import CompareConfig, TrainConfig
+    from asgrad.experiments.advice.advice import Advice, advise
+    from asgrad.experiments.comparison.comparison import Comparison, compare
 
 # Imported on first use: the command line needs the configurations alone to know its options.
 _HOMES = {

@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 
 from asgrad.experiments import Comparison
 from asgrad.papers.experiment import Compared, Conclusion
-from asgrad.papers.measured import CLEARLY, each, ends_lower, moved, reached
+from asgrad.papers.metrics import CLEARLY, each, ends_lower, moved, reached
 from asgrad.papers.verdict import Verdict
 from asgrad.problems import Logistic, synthetic
 

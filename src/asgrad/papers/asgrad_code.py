@@ -13,7 +13,7 @@ from asgrad.experiments import Comparison
 from asgrad.papers.asgrad import PAPER, AsgradNotebook, logistic
 from asgrad.papers.experiment import Compared, Conclusion
 from asgrad.papers.figure import Curve
-from asgrad.papers.measured import CLEARLY, each, last_fifth, reached
+from asgrad.papers.metrics import CLEARLY, each, last_fifth, reached
 from asgrad.papers.published import published
 from asgrad.papers.verdict import Verdict
 

@@ -12,7 +12,7 @@ from asgrad.errors import check_integer
 from asgrad.experiments import Comparison
 from asgrad.papers.asgrad import PAPER, logistic
 from asgrad.papers.experiment import Compared, Conclusion
-from asgrad.papers.measured import best, mean_square
+from asgrad.papers.metrics import best, mean_square
 from asgrad.papers.verdict import Verdict
 from asgrad.problems import synthetic
 from asgrad.recipes import recipe_of

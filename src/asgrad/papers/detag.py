@@ -9,10 +9,10 @@ from typing import Any, ClassVar
 import numpy as np
 
 from asgrad.experiments import Comparison
-from asgrad.experiments.work import Key
+from asgrad.experiments.comparison.executor import Key
 from asgrad.gossip import Gossip
 from asgrad.papers.experiment import Compared, Conclusion
-from asgrad.papers.measured import AXES, CLEARLY, are_known, each, gain, moved
+from asgrad.papers.metrics import AXES, CLEARLY, are_known, each, gain, moved
 from asgrad.papers.verdict import Verdict
 from asgrad.problems import Problem, Softmax, load
 from asgrad.recipes import recipe_of

@@ -9,10 +9,10 @@ from typing import Any, ClassVar
 
 import numpy as np
 
+from asgrad._runs.selection import MEASURES, gains
 from asgrad.errors import check_fraction
-from asgrad.experiments.choice import MEASURES, gains
-from asgrad.papers.measured import CLEARLY, each
-from asgrad.papers.timed import (
+from asgrad.papers.metrics import CLEARLY, each
+from asgrad.papers.thread_benchmarks import (
     Case,
     Run,
     Runs,

@@ -13,7 +13,7 @@ from asgrad.engine.replay import Result
 from asgrad.engine.simulation import simulate
 from asgrad.experiments import Comparison
 from asgrad.papers.experiment import Compared, Conclusion
-from asgrad.papers.measured import CLEARLY, best, each, mean_square
+from asgrad.papers.metrics import CLEARLY, best, each, mean_square
 from asgrad.papers.verdict import Verdict
 from asgrad.problems import LeastSquares, Logistic, Quadratic
 from asgrad.times import Fixed

@@ -11,8 +11,8 @@ import numpy as np
 
 from asgrad._utils.system import processors
 from asgrad.errors import AsgradError
-from asgrad.papers.measured import CLEARLY, each
-from asgrad.papers.timed import (
+from asgrad.papers.metrics import CLEARLY, each
+from asgrad.papers.thread_benchmarks import (
     Case,
     Run,
     Runs,

@@ -9,7 +9,7 @@ import numpy as np
 
 from asgrad.experiments import Comparison
 from asgrad.papers.experiment import Compared, Conclusion
-from asgrad.papers.measured import CLEARLY, ends_lower
+from asgrad.papers.metrics import CLEARLY, ends_lower
 from asgrad.problems import LeastSquares
 from asgrad.times import Exponential, Fixed
 

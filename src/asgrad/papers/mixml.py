@@ -10,7 +10,7 @@ import numpy as np
 from asgrad.experiments import Comparison
 from asgrad.papers.detag import LINKS
 from asgrad.papers.experiment import Compared, Conclusion
-from asgrad.papers.measured import AXES, CLEARLY, each, moved, reached
+from asgrad.papers.metrics import AXES, CLEARLY, each, moved, reached
 from asgrad.papers.verdict import Verdict
 from asgrad.problems import Softmax
 from asgrad.theory import consistency, mixing_time

@@ -13,18 +13,18 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
+from asgrad._runs.compare_folder import open_run
+from asgrad._runs.compare_io import is_begun, is_run
+from asgrad._runs.folder import PAPER_FIGURE, SETTINGS, VERDICTS, quoted, unfinished
+from asgrad._runs.toml import to_toml
 from asgrad._utils.files import cannot_write, write_text
 from asgrad._utils.progress import Progress, progress_of
 from asgrad._utils.registry import label, resolve
 from asgrad.errors import AsgradError, in_one_line
 from asgrad.experiments import Comparison, compare
-from asgrad.experiments.folder import PAPER_FIGURE, SETTINGS, VERDICTS, quoted, unfinished
-from asgrad.experiments.run import open_run
-from asgrad.experiments.stored import is_begun, is_run
-from asgrad.experiments.toml import to_toml
 from asgrad.papers.experiment import Compared, Experiment
 from asgrad.papers.figure import draw
-from asgrad.papers.timed import Runs, Timed, measure_all
+from asgrad.papers.thread_benchmarks import Runs, Timed, measure_all
 from asgrad.papers.verdict import Verdict
 from asgrad.report import leave_page
 from asgrad.report.figures import as_png

@@ -11,8 +11,8 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._runs.results import first_seeds
 from asgrad.errors import legible, warned
-from asgrad.experiments.grid import first_seeds
 from asgrad.trace import Fate, Trace
 
 __all__ = [

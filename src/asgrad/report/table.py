@@ -9,7 +9,7 @@ from html import escape
 from typing import Any
 
 from asgrad._utils.console import new_table, print_whole
-from asgrad.experiments.candidates import BASELINE
+from asgrad.experiments.advice.candidates import BASELINE
 
 _LEAST_MISSED = (
     "gradients", "τ_avg", "wasted", "τ_max", "test loss", "steps", "loss", "accuracy",

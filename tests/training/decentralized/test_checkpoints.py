@@ -11,9 +11,9 @@ import pytest
 from numpy.testing import assert_array_equal
 
 import asgrad as ag
-from asgrad.experiments.config import TrainConfig
-from asgrad.experiments.training import StoredTraining, run_training, save_training
-from asgrad.experiments.training_folder import resume_training
+from asgrad._runs.config import TrainConfig
+from asgrad._runs.train_folder import resume_training
+from asgrad._runs.train_run import StoredTraining, run_training, save_training
 from asgrad.trace.validation import check
 from asgrad.training.checkpoint import digest, list_checkpoints, load_checkpoint
 

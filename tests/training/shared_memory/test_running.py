@@ -10,10 +10,10 @@ import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad._runs.config import TrainConfig
+from asgrad._runs.train_folder import resume_training
+from asgrad._runs.train_run import StoredTraining, run_training, save_training
 from asgrad.errors import AsgradError, AsgradWarning, GradientError, KindError, TraceError
-from asgrad.experiments.config import TrainConfig
-from asgrad.experiments.training import StoredTraining, run_training, save_training
-from asgrad.experiments.training_folder import resume_training
 from asgrad.trace import Fate
 
 QUADRATIC = ag.problems.Tridiagonal(8, n_workers=2, noise=0.01)

@@ -16,14 +16,14 @@ from html import escape
 from importlib.util import find_spec
 from pathlib import Path
 
+from asgrad._runs.flower_folder import is_federation
+from asgrad._runs.load import load_anything
 from asgrad._utils.files import PAGE, cannot_write, write_text
 from asgrad.errors import AsgradError, KindError, check_path, shown, warned
-from asgrad.experiments.anything import load_anything
-from asgrad.experiments.federation import is_federation
-from asgrad.report.page.parts import Section
+from asgrad.report.page.components import Section
+from asgrad.report.page.context import Run, Subject
 from asgrad.report.page.sections import SECTIONS
-from asgrad.report.page.sections.answer import answer
-from asgrad.report.page.subject import Run, Subject
+from asgrad.report.page.sections.summary import answer
 
 _MARK = '<meta name="generator" content="asgrad">'
 """By which a page of ours is told from somebody else's file."""

@@ -7,8 +7,8 @@ import tomllib
 from dataclasses import dataclass
 from pathlib import Path
 
+from asgrad._runs.folder import SETTINGS, VERDICTS
 from asgrad.errors import AsgradError, in_one_line
-from asgrad.experiments.folder import SETTINGS, VERDICTS
 
 
 @dataclass(frozen=True)

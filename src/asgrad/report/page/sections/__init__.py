@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from asgrad.report.page.parts import Section
+from asgrad.report.page.components import Section
+from asgrad.report.page.context import Subject
 from asgrad.report.page.sections.by_worker import by_worker
+from asgrad.report.page.sections.certificates import promises
 from asgrad.report.page.sections.convergence import convergence
 from asgrad.report.page.sections.gantt import gantt
 from asgrad.report.page.sections.grid import grid
-from asgrad.report.page.sections.limits import limits
+from asgrad.report.page.sections.lower_bounds import limits
 from asgrad.report.page.sections.paper_figure import paper_figure
-from asgrad.report.page.sections.promises import promises
 from asgrad.report.page.sections.results import results
 from asgrad.report.page.sections.settings import settings
-from asgrad.report.page.subject import Subject
 
 __all__ = ["SECTIONS"]
 

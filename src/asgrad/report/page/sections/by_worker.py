@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 
 from asgrad.report.page.activity import Activity
-from asgrad.report.page.parts import Chart, Section, Table, View, as_label, number, shortened
-from asgrad.report.page.subject import Subject
+from asgrad.report.page.components import Chart, Section, Table, View, as_label, number, shortened
+from asgrad.report.page.context import Subject
 
 
 def by_worker(subject: Subject) -> Section:

@@ -9,12 +9,12 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._runs.selection import MEASURES, Measure
 from asgrad._utils.registry import first_sentence
 from asgrad.errors import AsgradError
-from asgrad.experiments.choice import MEASURES, Measure
 from asgrad.recipes import recipe_of
 from asgrad.report.figures import axis_label, band_of, common_curves
-from asgrad.report.page.parts import (
+from asgrad.report.page.components import (
     SCALE,
     Chart,
     Section,
@@ -26,7 +26,7 @@ from asgrad.report.page.parts import (
     number,
     shortened,
 )
-from asgrad.report.page.subject import Curves, Subject
+from asgrad.report.page.context import Curves, Subject
 
 _AXES = {"times": "time (s)", "steps": "server step", "gradients": "gradients computed"}
 _POINTS = 6000  # of all lines together, for each choice of axis and measure

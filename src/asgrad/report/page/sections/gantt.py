@@ -9,8 +9,8 @@ import numpy as np
 
 from asgrad.report.figures import FATES
 from asgrad.report.page.activity import AWAY, SENDING, Activity, Window
-from asgrad.report.page.parts import Chart, Section, Switch, Table, View, as_label, number
-from asgrad.report.page.subject import Subject
+from asgrad.report.page.components import Chart, Section, Switch, Table, View, as_label, number
+from asgrad.report.page.context import Subject
 from asgrad.trace import Fate
 
 _PATTERNS = {Fate.DROPPED: "\\", Fate.CANCELLED: "-", Fate.IN_FLIGHT: ".", Fate.LOST: "+"}

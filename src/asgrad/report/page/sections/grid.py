@@ -7,14 +7,14 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._runs.results import Cell, Panel
+from asgrad._runs.selection import Measure
 from asgrad.engine.replay import Status
 from asgrad.errors import legible
 from asgrad.experiments import Comparison
-from asgrad.experiments.choice import Measure
-from asgrad.experiments.first_grid import unite_stepsizes
-from asgrad.experiments.grid import Cell, Panel
-from asgrad.report.page.parts import Chart, Section, Table, View, as_label
-from asgrad.report.page.subject import Subject
+from asgrad.experiments.comparison.initial_grid import unite_stepsizes
+from asgrad.report.page.components import Chart, Section, Table, View, as_label
+from asgrad.report.page.context import Subject
 
 _MARKS = {
     "not tried": ("line-ew", "#888888", "#888888"),

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from base64 import b64encode
 
-from asgrad.experiments.folder import PAPER_FIGURE
-from asgrad.report.page.parts import Section
-from asgrad.report.page.subject import Subject
+from asgrad._runs.folder import PAPER_FIGURE
+from asgrad.report.page.components import Section
+from asgrad.report.page.context import Subject
 
 
 def paper_figure(subject: Subject) -> Section | None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from html import escape
 
 from asgrad.experiments import Comparison
-from asgrad.report.page.parts import Section, Table, written_table
-from asgrad.report.page.subject import Subject
+from asgrad.report.page.components import Section, Table, written_table
+from asgrad.report.page.context import Subject
 from asgrad.report.table import remarks_on, rows_of
 
 

@@ -6,13 +6,13 @@ import dataclasses
 import json
 from html import escape
 
+from asgrad._runs.folder import CONFIG, quoted
 from asgrad._utils.registry import program
 from asgrad.errors import AsgradError
 from asgrad.experiments import Comparison
-from asgrad.experiments.folder import CONFIG, quoted
 from asgrad.recipes.parser import recipe_of
-from asgrad.report.page.parts import Section
-from asgrad.report.page.subject import Subject
+from asgrad.report.page.components import Section
+from asgrad.report.page.context import Subject
 from asgrad.times import times_of
 from asgrad.trace import Trace
 from asgrad.training import Training

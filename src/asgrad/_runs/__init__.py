@@ -1,0 +1,1 @@
+"""Result records, configuration files and run folders."""

@@ -1,0 +1,108 @@
+"""The folder of runs in rounds whose layers came late: one problem, a run for each rule."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from asgrad._runs.config import ProblemConfig
+from asgrad._runs.folder import CONFIG, FACTS, METRICS, write_config, write_facts
+from asgrad._runs.train_folder import read_facts
+from asgrad._utils.files import Kind, new_folder, read_table, rescued, write_table
+from asgrad.elastic import Schedule
+from asgrad.elastic.rules import rule_of
+from asgrad.errors import AsgradError
+from asgrad.problems import Problem
+from asgrad.problems.fingerprint import fingerprint
+
+_ROUNDS = "rounds.parquet"
+_TABLES = {
+    _ROUNDS: ("waited", "late", "apart"),
+    METRICS: ("steps", "times", "loss", "accuracy", "gradient_norm"),
+    "models.parquet": ("model",),
+}
+"""The arrays of all runs, one after the other."""
+_NUMBERS = ("behind", "gradient", "deviation", "rounding", "is_linear", "stepsize", "momentum")
+
+
+class StoredSchedules(NamedTuple):
+    """What `asgrad schedule` has written."""
+
+    runs: list[Schedule]
+    config: ProblemConfig
+    problem: dict[str, str]
+    """Its fingerprint."""
+
+
+def is_schedules(folder: Path) -> bool:
+    """Say whether a folder holds runs in rounds, be they damaged."""
+    return (folder / _ROUNDS).is_file() and (folder / CONFIG).is_file()
+
+
+SCHEDULES = Kind("run in rounds", is_schedules, (CONFIG, FACTS, *_TABLES))
+
+
+def refuse_schedules(folder: Path) -> None:
+    """Refuse them where a trace is needed."""
+    if is_schedules(folder):
+        raise AsgradError(
+            f"{folder} holds runs in rounds, which have no trace; show and certify read them."
+        )
+
+
+def save_schedules(
+    path: Path, runs: Sequence[Schedule], config: ProblemConfig, problem: Problem, overwrite: bool
+) -> Path:
+    """Write runs of as many steps on one problem; return where they are."""
+
+    def written(place: Path) -> Path:
+        with new_folder(place, SCHEDULES, overwrite=overwrite, elsewhere=True) as folder:
+            write_config(folder.folder, config.model_dump())
+            sums = {}
+            for file, names in _TABLES.items():
+                columns = {name: np.ravel([getattr(run, name) for run in runs]) for name in names}
+                rules = np.repeat([run.rule.label for run in runs], getattr(runs[0], names[0]).size)
+                write_table(folder / file, {"rule": rules, **columns})
+                sums[file] = _checksum(columns, names)
+            told = [
+                {"rule": run.rule.label} | {name: getattr(run, name) for name in _NUMBERS}
+                for run in runs
+            ]
+            write_facts(
+                folder.folder, {"problem": fingerprint(problem), "runs": told, "tables": sums}
+            )
+        return folder.path
+
+    return rescued(written, path, SCHEDULES.what)
+
+
+def load_schedules(folder: Path) -> StoredSchedules:
+    """Read them.
+
+    Raises
+    ------
+    AsgradError
+        If they are damaged.
+    """
+    facts, config = read_facts(folder), ProblemConfig.read(folder / CONFIG, {})
+    tables = {file: read_table(folder / file) for file in _TABLES}
+    for file, table in tables.items():
+        if _checksum(table, _TABLES[file]) != facts.get("tables", {}).get(file):
+            raise AsgradError(f"run {folder} is damaged: {file} and {FACTS} are of different runs.")
+    runs, n_runs = [], len(facts["runs"])
+    for i, told in enumerate(facts["runs"]):
+        found: dict[str, Any] = {key: np.nan if it is None else it for key, it in told.items()}
+        for file, names in _TABLES.items():
+            found |= {name: tables[file][name].reshape(n_runs, -1)[i] for name in names}
+        found |= {name: found[name].reshape(found["steps"][-1], -1) for name in _TABLES[_ROUNDS]}
+        runs.append(Schedule(**found | {"rule": rule_of(str(folder), told["rule"])}))
+    return StoredSchedules(runs, config, facts["problem"])
+
+
+def _checksum(table: dict[str, np.ndarray], names: Sequence[str]) -> int:
+    """Return the CRC-32 of some columns of numbers, as far as they are there."""
+    return zlib.crc32(b"".join(table[name].tobytes() for name in names if name in table))

@@ -1,0 +1,1 @@
+"""Recommendation of a method for given workers."""

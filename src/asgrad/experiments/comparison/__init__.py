@@ -1,0 +1,1 @@
+"""Tuned comparisons of several methods."""

@@ -1,0 +1,331 @@
+"""The replays of a comparison: spread over threads, widened at the edges, each kept as it ends."""
+
+from __future__ import annotations
+
+import dataclasses
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from asgrad._runs.selection import MEASURES
+from asgrad.engine.replay import Interrupted, Prepared, Result, prepare, replay
+from asgrad.engine.replay.plan import model_times
+from asgrad.errors import AsgradError, check_integer, check_positive
+from asgrad.kernels.timestamps import latest_of
+from asgrad.problems import Problem
+from asgrad.recipes import Recipe
+from asgrad.trace import Trace
+
+_SAME = 1e-12  # stepsizes nearer than this, relatively, are one: L may differ in its last bit
+
+
+class Key(NamedTuple):
+    """What a `Result` belongs to; its lanes are stepsizes."""
+
+    panel: str
+    method: str
+    seed: int
+
+
+@dataclass(frozen=True)
+class Horizon:
+    """How far every run goes, and at which moments it is looked at."""
+
+    steps: int | None
+    until_time: float | None
+    evaluations: int
+
+    def moments(self, trace: Trace) -> tuple[np.ndarray, np.ndarray]:
+        """Return the steps whose models are looked at, and when.
+
+        With a limit in time the moments are evenly spread in time and common to all methods and
+        seeds: at each stands the model that is there then, so that one which takes few steps
+        holds its model. With a limit in steps they are evenly spread in steps.
+        """
+        if self.until_time is None:
+            count = min(self.evaluations, trace.n_steps)
+            steps = np.linspace(0, trace.n_steps, count + 1).round().astype(np.int64)
+            return steps, model_times(trace, steps)
+        times = np.linspace(0.0, self.until_time, self.evaluations + 1)
+        # What differs from a moment by rounding only counts as there, as in the event loop.
+        steps = np.searchsorted(trace.step_times, latest_of(times), side="right")
+        steps[0] = 0
+        return steps, times
+
+    def checked(self) -> Horizon:
+        """Return the same in plain numbers, refusing what is none."""
+        steps, time = self.steps, self.until_time
+        if steps is None and time is None:
+            raise AsgradError("compare: give a limit: until_time, for equal time, or steps.")
+        return Horizon(
+            None if steps is None else check_integer("compare", "steps", steps, minimum=0),
+            None if time is None else check_positive("compare", "until_time", time, zero=True),
+            check_integer("compare", "evaluations", self.evaluations, minimum=1),
+        )
+
+    @property
+    def most_moments(self) -> int:
+        """At how many moments a run is looked at, at most."""
+        if self.until_time is None and self.steps is not None:
+            return min(self.evaluations, self.steps) + 1
+        return self.evaluations + 1
+
+    @property
+    def words(self) -> str:
+        """The horizon in words."""
+        if self.until_time is None:
+            return f"{self.steps} steps, looked at {min(self.evaluations, self.steps or 1)} times"
+        every = self.until_time / self.evaluations
+        limit = "" if self.steps is None else f" or {self.steps} steps"
+        return f"{self.until_time:g} s{limit}, looked at every {every:.3g} s"
+
+
+@dataclass
+class _Shared:
+    """What the parts of one replay share: made by the first of them, forgotten after the last."""
+
+    n_left: int
+    prepared: Prepared | None = None
+    lock: threading.Lock = field(default_factory=threading.Lock)
+
+    def get(self, make: Callable[[], Prepared]) -> Prepared:
+        """Return it, made if it is not there; who comes meanwhile waits."""
+        with self.lock:
+            if self.prepared is None:
+                self.prepared = make()
+            return self.prepared
+
+
+@dataclass
+class Work:
+    """The replays of all recipes on all panels.
+
+    Parameters
+    ----------
+    problems : mapping
+        By panel.
+    recipes : mapping
+        By label.
+    traces : mapping
+        By panel, method and seed; panels may share them.
+    horizon : Horizon
+    known : dict
+        Lanes that need no computing.
+    keep : callable, optional
+        Called with key and result as soon as a replay ends.
+    progress : callable, optional
+        Called with the share of the work done since the last call; they sum to 1.
+    insist : bool
+        Whether replays that take more memory than there is are computed too.
+    """
+
+    problems: Mapping[str, Problem]
+    recipes: Mapping[str, Recipe]
+    traces: Mapping[Key, Trace]
+    horizon: Horizon
+    threads: int
+    known: dict[Key, Result]
+    keep: Callable[[Key, Result], None] | None = None
+    progress: Callable[[float], None] | None = None
+    insist: bool = False
+    results: dict[Key, Result] = field(default_factory=dict)
+    """What is computed, or was known and asked for; lanes rise."""
+    complete: bool = True
+    _shared: dict[Key, _Shared] = field(default_factory=dict)
+    _stop: threading.Event = field(default_factory=threading.Event)
+    _lock: threading.Lock = field(default_factory=threading.Lock)
+    _left: float = 0.0
+    _told: float = 0.0
+
+    def run(
+        self,
+        grids: Mapping[tuple[str, str], np.ndarray],
+        widen: Callable[[tuple[str, str]], np.ndarray],
+        meanwhile: Callable[[], None] | None = None,
+    ) -> None:
+        """Replay every method of every panel at its stepsizes; Ctrl-C keeps what is finished.
+
+        `grids` are the stepsizes by panel and method; once all seeds of such a pair are there,
+        `widen` says at which further stepsizes it is to be tried. `meanwhile` is called once, while
+        threads compute.
+        """
+        open_pairs: dict[tuple[str, str], int] = {}
+        whole: set[tuple[str, str]] = set()  # those whose first grid is done
+        waiting: dict[Future, Key] = {}
+        with ThreadPoolExecutor(self.threads) as pool:
+
+            def ask(pair: tuple[str, str], stepsizes: np.ndarray) -> None:
+                """Submit a pair's stepsizes; widen at once what needs no computing."""
+                while stepsizes.size:
+                    pieces = list(self._pieces(pair, stepsizes))
+                    open_pairs[pair] = len(pieces)
+                    self._left += sum(self._load(key, part) for key, part in pieces)
+                    for key, count in Counter(key for key, _ in pieces).items():
+                        self._shared[key] = _Shared(count)
+                    for key, part in pieces:
+                        waiting[pool.submit(self._replay, key, part)] = key
+                    if pieces:
+                        return
+                    whole.add(pair)
+                    stepsizes = widen(pair)
+
+            def take(future: Future) -> tuple[str, str]:
+                """Keep what a replay has ended with; return whose it was."""
+                key = waiting.pop(future)
+                self._take(key, future.result())
+                pair = key.panel, key.method
+                open_pairs[pair] -= 1
+                if open_pairs[pair] == 0:
+                    whole.add(pair)
+                return pair
+
+            try:
+                for pair, grid in grids.items():
+                    ask(pair, grid)
+                if meanwhile:
+                    meanwhile()
+                while waiting:
+                    for future in wait(waiting, return_when=FIRST_COMPLETED).done:
+                        pair = take(future)
+                        if open_pairs[pair] == 0:
+                            ask(pair, widen(pair))
+            except KeyboardInterrupt:
+                self.complete = False
+                self._stop.set()
+                for future in [future for future in waiting if future.done()]:
+                    if future.exception() is None:  # ended, and not looked at yet
+                        take(future)
+                for pair in grids:  # also of one that was just to be widened
+                    self._keep_common(pair, pair in whole)
+            finally:
+                self._stop.set()
+                for future in waiting:
+                    future.cancel()
+
+    def _keep_common(self, pair: tuple[str, str], any_lane: bool) -> None:
+        """Keep of an interrupted pair the stepsizes that all seeds have, or nothing."""
+        keys = self._keys(pair)
+        mine = [self.results.pop(key, None) for key in keys]
+        if not any_lane:  # nothing can be chosen among a part of the grid
+            return
+        found = [result for result in mine if result is not None]
+        common = set.intersection(*(set(result.stepsizes.tolist()) for result in found))
+        for key, result in zip(keys, found, strict=True):
+            self.results[key] = take_lanes(result, np.isin(result.stepsizes, sorted(common)))
+
+    def _keys(self, pair: tuple[str, str]) -> list[Key]:
+        """Return the keys of a panel and method, one a seed."""
+        return [key for key in self.traces if key[:2] == pair]
+
+    def _pieces(
+        self, pair: tuple[str, str], stepsizes: np.ndarray
+    ) -> Iterable[tuple[Key, np.ndarray]]:
+        """Yield what has to be computed; what is known is taken at once."""
+        for key in self._keys(pair):
+            missing = stepsizes
+            if key in self.known:
+                old = self.known[key].stepsizes
+                near = np.abs(old[:, None] - stepsizes) <= _SAME * stepsizes
+                is_known = near.any(axis=0)
+                if is_known.any():
+                    lanes = take_lanes(self.known[key], near.argmax(axis=0)[is_known])
+                    # As it is now, for all seeds alike.
+                    self._add(key, dataclasses.replace(lanes, stepsizes=stepsizes[is_known]))
+                missing = stepsizes[~is_known]
+            # Enough parts to keep all threads busy to the end, but none that saves no time.
+            wanted = -(-4 * self.threads // len(self.traces))
+            useful = -(-missing.size // self.problems[key.panel].lanes_at_once)
+            for part in np.array_split(missing, max(1, min(wanted, useful))):
+                if part.size:
+                    yield key, part
+
+    def _replay(self, key: Key, stepsizes: np.ndarray) -> Result:
+        """Replay one trace for some stepsizes, looked at as the horizon says."""
+        if self._stop.is_set():
+            raise Interrupted
+        trace = self.traces[key]
+        steps, times = self.horizon.moments(trace)
+        evaluated, inverse = np.unique(steps, return_inverse=True)
+        load = self._load(key, stepsizes)
+        problem = self.problems[key.panel]
+        prepared = self._shared[key].get(lambda: prepare(trace, problem, evaluated.tolist()))
+        result = replay(
+            trace,
+            problem,
+            stepsizes,
+            seeds=key.seed,
+            recipe=self.recipes[key.method],
+            prepared=prepared,
+            threads=1,
+            progress=lambda share: self._tell(share * load),
+            stop=self._stop,
+            insist=self.insist,
+        )
+        held = {name: getattr(result, name)[inverse] for name in ("gradients", *MEASURES)}
+        return dataclasses.replace(result, steps=steps, times=times, **held)
+
+    def _take(self, key: Key, result: Result) -> None:
+        """Keep a finished replay."""
+        self._shared[key].n_left -= 1
+        if self._shared[key].n_left == 0:
+            del self._shared[key]
+        if self.keep:
+            self.keep(key, result)
+        self._add(key, result)
+
+    def _add(self, key: Key, result: Result) -> None:
+        """Put lanes beside those that are there."""
+        mine = [self.results[key], result] if key in self.results else [result]
+        self.results[key] = join_lanes(mine)
+
+    def _load(self, key: Key, stepsizes: np.ndarray) -> float:
+        """Return how much work a replay is, in gradients; an evaluation is some 20."""
+        trace = self.traces[key]
+        return float(
+            stepsizes.size * (trace.contributions.job.size + 20 * self.horizon.evaluations)
+        )
+
+    def _tell(self, load: float) -> None:
+        """Report progress; what is left may still grow, so that a share is one of what is left."""
+        if not self.progress:
+            return
+        with self._lock:
+            share = (1.0 - self._told) * min(1.0, load / max(self._left, load))
+            self._left = max(self._left - load, 0.0)
+            self._told += share
+        self.progress(share)
+
+
+def take_lanes(result: Result, lanes: np.ndarray) -> Result:
+    """Return some lanes of a result."""
+    return dataclasses.replace(
+        result,
+        stepsizes=result.stepsizes[lanes],
+        seeds=result.seeds[lanes],
+        status=[result.status[i] for i in np.arange(result.stepsizes.size)[lanes]],
+        models=result.models[:, lanes],
+        **{name: getattr(result, name)[:, lanes] for name in MEASURES},
+    )
+
+
+def join_lanes(parts: Sequence[Result]) -> Result:
+    """Put the lanes of several results on one trace side by side, stepsizes rising."""
+    # Models are not stored: where one part has none, the whole has none.
+    n_rows = min(len(part.models) for part in parts)
+    metrics: Any = {
+        name: np.concatenate([getattr(p, name) for p in parts], axis=1) for name in MEASURES
+    }
+    joined = dataclasses.replace(
+        parts[0],
+        stepsizes=np.concatenate([part.stepsizes for part in parts]),
+        seeds=np.concatenate([part.seeds for part in parts]),
+        status=[status for part in parts for status in part.status],
+        models=np.concatenate([part.models[:n_rows] for part in parts], axis=1),
+        **metrics,
+    )
+    return take_lanes(joined, np.argsort(joined.stepsizes, kind="stable"))
