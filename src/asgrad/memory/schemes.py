@@ -12,14 +12,20 @@ import numpy as np
 from asgrad._utils.registry import label
 from asgrad.encoders.base import Shapes
 from asgrad.errors import AsgradError, check_flag, check_integer
-from asgrad.training.shared_memory import loop
-from asgrad.training.shared_memory.buffers import (
+from asgrad.memory.constants import (
+    ATOMIC,
     BLOCKS,
     BY_TURNS,
+    DOWNPOUR,
     GROUPS,
+    HALF_LOCKED,
+    HOGWILD,
     KIND,
+    LEASHED,
     LOCAL_FROM,
+    LOCKED,
     MAX_RETRIES,
+    N_EACH,
     NEVER,
     OLDEST,
     OWN_BLOCK,
@@ -28,7 +34,6 @@ from asgrad.training.shared_memory.buffers import (
     SAMPLED,
     WAITS,
 )
-from asgrad.training.shared_memory.downpour import N_EACH
 
 __all__ = [
     "Atomic",
@@ -146,7 +151,7 @@ class Hogwild(Scheme):
 
     name: ClassVar[str] = "hogwild"
     reference: ClassVar[str] = "Hogwild!, arXiv 1106.5730"
-    kind: ClassVar[int] = loop.HOGWILD
+    kind: ClassVar[int] = HOGWILD
 
     @property
     def why_unbounded(self) -> str:
@@ -165,7 +170,7 @@ class Atomic(Scheme):
 
     name: ClassVar[str] = "atomic"
     reference: ClassVar[str] = "Hogwild!, arXiv 1106.5730, Alg. 1"
-    kind: ClassVar[int] = loop.ATOMIC
+    kind: ClassVar[int] = ATOMIC
 
 
 @dataclass(frozen=True)
@@ -179,7 +184,7 @@ class HalfLocked(Scheme):
 
     name: ClassVar[str] = "assm"
     reference: ClassVar[str] = "arXiv 1905.11845"
-    kind: ClassVar[int] = loop.HALF_LOCKED
+    kind: ClassVar[int] = HALF_LOCKED
 
 
 @dataclass(frozen=True)
@@ -195,7 +200,7 @@ class Locked(Scheme):
 
     name: ClassVar[str] = "locked"
     reference: ClassVar[str] = "Leashed-SGD, IPDPS 2021"
-    kind: ClassVar[int] = loop.LOCKED
+    kind: ClassVar[int] = LOCKED
     is_consistent: ClassVar[bool] = True
 
 
@@ -222,7 +227,7 @@ class Leashed(Scheme):
 
     name: ClassVar[str] = "leashed"
     reference: ClassVar[str] = "Leashed-SGD, IPDPS 2021"
-    kind: ClassVar[int] = loop.LEASHED
+    kind: ClassVar[int] = LEASHED
     is_consistent: ClassVar[bool] = True
     takes_sparse: ClassVar[bool] = False
 
@@ -271,7 +276,7 @@ class Downpour(Scheme):
 
     name: ClassVar[str] = "downpour"
     reference: ClassVar[str] = "Downpour SGD, 2012"
-    kind: ClassVar[int] = loop.DOWNPOUR
+    kind: ClassVar[int] = DOWNPOUR
     knows_delays: ClassVar[bool] = False
     lag: ClassVar[str] = "τ + (P − 2) i"
 
@@ -332,8 +337,8 @@ class Blocks(Scheme):
     def settings(self) -> dict[int, int]:
         """Return how threads write, and which blocks."""
         if self.alternate:
-            return {KIND: loop.ATOMIC, BLOCKS: BY_TURNS}
-        return {KIND: loop.HOGWILD, BLOCKS: OWN_BLOCK}
+            return {KIND: ATOMIC, BLOCKS: BY_TURNS}
+        return {KIND: HOGWILD, BLOCKS: OWN_BLOCK}
 
 
 @dataclass(frozen=True)
@@ -439,7 +444,7 @@ class Groups(Scheme):
         """Return all of them."""
         blocks = {BLOCKS: BY_TURNS, PARTIAL_FROM: self.partial_from} if self.partial else {}
         return {
-            KIND: loop.ATOMIC,
+            KIND: ATOMIC,
             GROUPS: self.groups,
             PERIOD: self.every,
             LOCAL_FROM: self.local_from,

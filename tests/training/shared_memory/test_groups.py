@@ -11,16 +11,9 @@ from scipy import sparse
 
 import asgrad as ag
 from asgrad.engine.replay.replay import rules_of
+from asgrad.memory.constants import GROUPS, OLDEST, PERIOD, SAMPLED
 from asgrad.trace import Fate
-from asgrad.training.shared_memory.buffers import (
-    GROUPS,
-    OLDEST,
-    PERIOD,
-    SAMPLED,
-    STEP,
-    new_own,
-    new_shared,
-)
+from asgrad.training.shared_memory.buffers import STEP, new_own, new_shared
 from asgrad.training.shared_memory.groups import average, average_if_due, steps_apart
 from asgrad.training.shared_memory.thread_pool import Limits, Team
 from counting import Counting

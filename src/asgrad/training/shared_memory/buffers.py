@@ -9,6 +9,7 @@ import numpy as np
 from asgrad.encoders.base import Encoder, n_remembered
 from asgrad.kernels.atomics import MUTEX
 from asgrad.kernels.vectors import aligned, space_of_squares
+from asgrad.memory.constants import GROUPS, N_SETTINGS, NEVER
 from asgrad.problems.base import N_TOLD
 
 LINE = 16
@@ -40,13 +41,6 @@ PLACE_BITS = 16
 """Of what stands in PUBLISHED those that say the place; 47 are left for the step."""
 # In the cell STOP: why threads begin no other job.
 OVER, PAUSED = 1, 2
-# settings: of the scheme and the encoder; how seldom views are measured, and limits of the run
-KIND, MAX_RETRIES, BLOCKS, ENCODES, FEEDBACK = range(5)
-EVERY, STEPS, JOBS, MAX_REFUSED = range(5, 9)
-# settings of groups, see `schemes.Groups`
-GROUPS, PERIOD, LOCAL_FROM, PARTIAL_FROM, SAMPLED, WAITS, OLDEST, N_SETTINGS = range(9, 17)
-NEVER = 2**62
-"""A limit that there is not."""
 # cursor: who a thread is, where its job stands, and the block of coordinates that it owns
 WORKER, DRAW, LOGGED, PLACE, READ, WRITTEN, MEASURED, FIRST, END = range(9)
 HOME, READ_HERE = 9, 10
@@ -58,8 +52,6 @@ LEFT, MADE, SINCE, TOLD, NOTED = range(13, 18)
 # the threads with which it shares its rows: the first, and how many, see `groups.owner_of`
 MATES, N_MATES, N_CURSORS = range(18, 21)
 NOTHING_READ = -1
-# Which coordinates a thread writes, unless it is all: those of its block, or both by turns.
-OWN_BLOCK, BY_TURNS = 1, 2
 # In a log, in the place of the step that a gradient made, where it made none.
 DROPPED, REFUSED, IN_FLIGHT = -1, -2, -3
 

@@ -19,9 +19,9 @@ from asgrad.kernels.atomics import (
 )
 from asgrad.kernels.random import mix
 from asgrad.kernels.vectors import copy_columns, flattened
+from asgrad.memory.constants import EVERY, N_EACH, PERIOD, STEPS
 from asgrad.training.shared_memory.buffers import (
     DRAW,
-    EVERY,
     HOME,
     IN_FLIGHT,
     LEFT,
@@ -31,20 +31,16 @@ from asgrad.training.shared_memory.buffers import (
     NOTED,
     NOTHING_READ,
     OVER,
-    PERIOD,
     PROMISED,
     READ,
     SINCE,
     STEP,
-    STEPS,
     STOP,
     TOLD,
     WORKER,
     WRITTEN,
 )
 
-N_EACH = 3
-"""How many vectors of the model's size a thread has."""
 _SHARE = 64
 """Steps that a thread promises to make at once, so that a run has as many as it was asked for: to
 count each in one place would take as long as to write it."""

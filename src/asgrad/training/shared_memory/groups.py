@@ -18,22 +18,17 @@ from asgrad.kernels.atomics import (
 )
 from asgrad.kernels.random import uniform
 from asgrad.kernels.vectors import copy_columns, flattened, set_zero
+from asgrad.memory.constants import GROUPS, LOCAL_FROM, OLDEST, PERIOD, SAMPLED, WAITS
 from asgrad.training.shared_memory.buffers import (
     AVERAGING,
     DRAW,
-    GROUPS,
     HOME,
     LINE,
-    LOCAL_FROM,
     LOCK,
     MATES,
     N_MATES,
-    OLDEST,
-    PERIOD,
     READ_HERE,
-    SAMPLED,
     STEP,
-    WAITS,
     WORKER,
 )
 

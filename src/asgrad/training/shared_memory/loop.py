@@ -28,35 +28,43 @@ from asgrad.kernels.atomics import (
 from asgrad.kernels.random import mix
 from asgrad.kernels.struct_ref import reference_to
 from asgrad.kernels.vectors import copy_columns, flattened, is_finite, square_of, squares_apart
+from asgrad.memory.constants import (
+    ATOMIC,
+    BLOCKS,
+    BY_TURNS,
+    DOWNPOUR,
+    ENCODES,
+    EVERY,
+    FEEDBACK,
+    GROUPS,
+    HALF_LOCKED,
+    JOBS,
+    KIND,
+    LEASHED,
+    LOCKED,
+    MAX_REFUSED,
+    MAX_RETRIES,
+    NEVER,
+    OWN_BLOCK,
+    PARTIAL_FROM,
+    STEPS,
+)
 from asgrad.problems.base import Packed, gradient_type
 from asgrad.stepsizes.base import FACTOR
 from asgrad.training.shared_memory.buffers import (
     ARRIVED,
-    BLOCKS,
-    BY_TURNS,
     DRAW,
     DROPPED,
-    ENCODES,
     END,
-    EVERY,
-    FEEDBACK,
     FIRST,
-    GROUPS,
     HOME,
     IN_FLIGHT,
-    JOBS,
-    KIND,
     LAST,
     LOCK,
     LOGGED,
     LONGEST,
-    MAX_REFUSED,
-    MAX_RETRIES,
     MEASURED,
-    NEVER,
     OVER,
-    OWN_BLOCK,
-    PARTIAL_FROM,
     PAUSED,
     PLACE,
     READ,
@@ -64,7 +72,6 @@ from asgrad.training.shared_memory.buffers import (
     REFUSED_JOBS,
     SINCE,
     STEP,
-    STEPS,
     STOP,
     WORKER,
     WRITTEN,
@@ -88,8 +95,6 @@ from asgrad.training.shared_memory.leashed import (
     take_free,
 )
 from asgrad.training.shared_memory.virtual_iterate import keep_back, square_from_path
-
-HOGWILD, ATOMIC, HALF_LOCKED, LOCKED, LEASHED, DOWNPOUR = range(6)
 
 
 @called

@@ -16,13 +16,12 @@ from asgrad.encoders.base import encoder_type
 from asgrad.kernels import BoundType, compiled, entry_point, inlined
 from asgrad.kernels.atomics import add_atomic, load_atomic, lock, unlock
 from asgrad.kernels.vectors import copy_columns, flattened
+from asgrad.memory.constants import ATOMIC, DOWNPOUR, GROUPS, HALF_LOCKED, KIND, LOCKED
 from asgrad.problems.base import N_TOLD, sparse_type
 from asgrad.stepsizes.base import FACTOR
 from asgrad.training.shared_memory.buffers import (
     DRAW,
-    GROUPS,
     HOME,
-    KIND,
     LOCK,
     LOGGED,
     MEASURED,
@@ -33,10 +32,6 @@ from asgrad.training.shared_memory.buffers import (
 )
 from asgrad.training.shared_memory.groups import average_if_due, join, owner_of
 from asgrad.training.shared_memory.loop import (
-    ATOMIC,
-    DOWNPOUR,
-    HALF_LOCKED,
-    LOCKED,
     arrives,
     begins,
     claim_step,

@@ -20,6 +20,18 @@ from asgrad.errors import AsgradError, mention
 from asgrad.kernels import Bound
 from asgrad.kernels.atomics import now
 from asgrad.kernels.vectors import squared_length
+from asgrad.memory.constants import (
+    DOWNPOUR,
+    ENCODES,
+    EVERY,
+    FEEDBACK,
+    GROUPS,
+    JOBS,
+    KIND,
+    MAX_REFUSED,
+    NEVER,
+    STEPS,
+)
 from asgrad.memory.options import SharedMemory
 from asgrad.problems.base import CompiledProblem, Problem, gradient_type, sparse_type
 from asgrad.recipes import Parts
@@ -30,23 +42,15 @@ from asgrad.training.shared_memory import sparse_loop as touching
 from asgrad.training.shared_memory.buffers import (
     ARRIVED,
     DRAW,
-    ENCODES,
-    EVERY,
-    FEEDBACK,
-    GROUPS,
     IN_FLIGHT,
     JOB,
-    JOBS,
-    KIND,
     LAST,
     LINE,
     LOG_ROWS,
     LOGGED,
     MADE,
     MATES,
-    MAX_REFUSED,
     N_MATES,
-    NEVER,
     OVER,
     PLACE_BITS,
     PROMISED,
@@ -54,7 +58,6 @@ from asgrad.training.shared_memory.buffers import (
     REFUSED,
     REFUSED_JOBS,
     STEP,
-    STEPS,
     STOP,
     TOLD,
     WORKER,
@@ -127,7 +130,7 @@ class Team:
             FEEDBACK: rules.feedback,
         }
         numbers, n_places = (rules.stepsize, rules.encoder), scheme.n_places(n_threads)
-        has_copies = settings[KIND] == loop.DOWNPOUR
+        has_copies = settings[KIND] == DOWNPOUR
         # Of its own each thread has a gradient; with an encoder that as it was computed, what it
         # has kept back, what the encoder remembers, and what it did before.
         n_own = 1 + (2 + has_copies + 2 * n_remembered(encoder) if encoder else 0)

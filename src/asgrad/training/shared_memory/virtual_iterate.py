@@ -11,7 +11,7 @@ import numpy as np
 
 from asgrad.kernels import called
 from asgrad.kernels.vectors import flattened
-from asgrad.training.shared_memory.buffers import GROUPS
+from asgrad.memory.constants import GROUPS
 
 
 @called

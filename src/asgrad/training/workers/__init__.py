@@ -1,4 +1,4 @@
-"""Who computes in a live run."""
+"""Worker backends of `train`: virtual time, threads and Ray."""
 
 from __future__ import annotations
 
@@ -7,14 +7,11 @@ from typing import TYPE_CHECKING
 from asgrad._utils.lazy import imported_on_use
 
 if TYPE_CHECKING:
-    from asgrad.flower import SuperNodes
     from asgrad.training.workers.ray import Ray
     from asgrad.training.workers.threads import Threads
     from asgrad.training.workers.virtual import Virtual
 
-__all__ = ["Ray", "SuperNodes", "Threads", "Virtual"]
+__all__ = ["Ray", "Threads", "Virtual"]
 
-# A worker in a process of its own needs none of them.
-__getattr__ = imported_on_use(
-    __name__, {"Ray": "ray", "SuperNodes": "flower", "Threads": "threads", "Virtual": "virtual"}
-)
+# Imported lazily, because a remote worker process needs none of the backends.
+__getattr__ = imported_on_use(__name__, {"Ray": "ray", "Threads": "threads", "Virtual": "virtual"})
