@@ -1,0 +1,94 @@
+"""Run the scripts in examples/ and check their output."""
+
+from __future__ import annotations
+
+import math
+import runpy
+from pathlib import Path
+
+import pytest
+from matplotlib.image import imread
+
+EXAMPLES = Path(__file__).parents[2] / "examples"
+SCRIPTS = sorted(path.stem for path in EXAMPLES.glob("*.py"))
+
+
+@pytest.fixture
+def run_example(tmp_path, monkeypatch, capsys):
+    """Return a function that runs a script in an empty folder and parses its `key: value` lines."""
+    monkeypatch.chdir(tmp_path)
+
+    def run(name):
+        runpy.run_path(str(EXAMPLES / f"{name}.py"), run_name="__main__")
+        lines = capsys.readouterr().out.splitlines()
+        return dict(line.split(": ", 1) for line in lines if ": " in line)
+
+    return run
+
+
+def test_every_script_is_listed_and_tested():
+    readme = (EXAMPLES / "README.md").read_text("utf-8")
+    assert SCRIPTS
+    for name in SCRIPTS:
+        assert f"]({name}.py)" in readme
+        assert f"test_{name}" in globals()
+
+
+def test_simulate_delays(run_example):
+    # The workers take 1, 1 and 3 s for 30 s. Synchronous SGD steps every 3 s, of which two workers
+    # idle for 2 s. Pure steps at every arrival, six times during each job of the slow worker.
+    assert run_example("simulate_delays") == {
+        "sync steps": "10",
+        "sync maximum delay": "0",
+        "sync idle seconds": "40",
+        "pure steps": "70",
+        "pure maximum delay": "6",
+        "pure idle seconds": "0",
+    }
+
+
+def test_sweep_stepsizes(run_example):
+    initial, *final = map(float, run_example("sweep_stepsizes").values())
+    assert initial == pytest.approx(math.log(2), abs=1e-4)  # the logistic loss at x = 0
+    assert initial > final[0] > final[1] > final[2] > 0
+
+
+def test_compare_methods(run_example, tmp_path):
+    # On non-IID data, pure is biased toward the fast workers and sync takes only 30 steps.
+    assert run_example("compare_methods")["lowest gradient norm"] == "ace"
+    assert imread(tmp_path / "comparison.png").std() > 0
+
+
+def test_custom_data(run_example):
+    output = run_example("custom_data")
+    assert output["workers"] == "3"
+    coefficients = [float(value) for value in output["coefficients"].split()]
+    assert coefficients == pytest.approx([1, 2, 3, 4], abs=0.01)  # these generated the targets
+
+
+def test_train_on_threads(run_example):
+    output = run_example("train_on_threads")
+    assert output["steps"] == "1000"
+    assert float(output["training accuracy"]) > 0.85
+    assert output["replay is identical"] == "True"
+
+
+def test_resume_from_checkpoint(run_example):
+    assert run_example("resume_from_checkpoint") == {
+        "stopped at step": "200",
+        "resumed until step": "400",
+        "same model as without interruption": "True",
+    }
+
+
+def test_custom_method(run_example):
+    # In 50 s, the two fast workers deliver 100 gradients with delay at most 1. The slow worker
+    # delivers 10 gradients with delay 10.
+    assert run_example("custom_method") == {"applied gradients": "100", "dropped gradients": "10"}
+
+
+def test_pytorch_module(run_example):
+    pytest.importorskip("torch")
+    reported, recomputed = map(float, run_example("pytorch_module").values())
+    assert recomputed > 0.85
+    assert reported == pytest.approx(recomputed, abs=0.002)
