@@ -1,0 +1,80 @@
+"""Compare the results of a frozen program with its recorded values.
+
+The programs import this module as `golden`. The values of NAME.py are in expected/NAME.json. With
+GOLDEN=record in the environment, a program writes that file if it does not exist yet.
+"""
+
+import atexit
+import hashlib
+import json
+import os
+import sys
+from pathlib import Path
+
+import numpy as np
+from command_line import command
+
+__all__ = ["command", "differs", "digest", "expect"]
+
+_PROGRAM = Path(sys.argv[0]).resolve()
+_FILE = _PROGRAM.parent / "expected" / f"{_PROGRAM.stem}.json"
+_RECORDING = os.environ.get("GOLDEN") == "record" and not _FILE.exists()
+_VALUES = json.loads(_FILE.read_text("utf-8")) if _FILE.exists() else {}
+_COLUMNS = {
+    "jobs": ("worker", "draw", "read_step", "assign_time", "start_time", "arrival_time", "fate"),
+    "contributions": ("job", "entry", "first_step", "end_step", "weight"),
+}
+
+
+def differs(name, value, rtol=1e-9):
+    """Describe how a value differs from the recorded one; return "" if they match.
+
+    Strings, integers and booleans must be equal. Floats must agree to `rtol`, with an absolute
+    tolerance of `rtol / 1000` times the largest magnitude in the array.
+    """
+    actual = np.asarray(value)
+    if _RECORDING:
+        assert name not in _VALUES, f"{name} is recorded twice"
+        _VALUES[name] = actual.tolist()
+        return ""
+    if name not in _VALUES:
+        return f"{name}: no value is recorded"
+    expected = np.asarray(_VALUES[name])
+    if actual.shape != expected.shape:
+        return f"{name}: shape {actual.shape}, recorded {expected.shape}"
+    if expected.dtype.kind == "f":
+        scale = np.abs(expected[np.isfinite(expected)]).max(initial=0.0)
+        same = np.isclose(actual, expected, rtol=rtol, atol=rtol * scale / 1000, equal_nan=True)
+    else:
+        same = np.asarray(actual == expected)
+    if same.all():
+        return ""
+    return f"{name}: {actual[~same].tolist()[0]!r}, recorded {expected[~same].tolist()[0]!r}"
+
+
+def expect(name, value, rtol=1e-9):
+    """Assert that a value matches the recorded one."""
+    difference = differs(name, value, rtol)
+    assert not difference, difference
+
+
+def digest(trace):
+    """Return a hash of the jobs, contributions and step times of a trace."""
+    columns = [getattr(getattr(trace, table), c) for table in _COLUMNS for c in _COLUMNS[table]]
+    columns += [trace.step_times, trace.absences.worker, trace.mixings.worker]
+    hashed = hashlib.sha256()
+    for column in columns:
+        values = np.asarray(column, "<f8")  # so that the dtype of a column may change
+        hashed.update(np.where(np.isnan(values), -1e300, values).tobytes() + b"|")
+    return hashed.hexdigest()[:16]
+
+
+def _write_values():
+    if _VALUES and not hasattr(sys, "last_value"):  # set after an uncaught exception
+        rows = (f"{json.dumps(name)}: {json.dumps(value)}" for name, value in _VALUES.items())
+        _FILE.parent.mkdir(exist_ok=True)
+        _FILE.write_text("{\n" + ",\n".join(rows) + "\n}\n", "utf-8")
+
+
+if _RECORDING:
+    atexit.register(_write_values)

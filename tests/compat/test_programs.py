@@ -1,0 +1,71 @@
+"""Programs written against a release still run and compute the recorded values."""
+
+import os
+import re
+import runpy
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from compat.versions import RELEASES, release_dir
+
+pytestmark = [pytest.mark.compat, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+
+GOLDEN_DIR = str(Path(__file__).resolve().parent)
+TIMEOUT = 1800  # seconds; with an empty Numba cache, a program first compiles its kernels
+CHANGES_GLOBAL_STATE = re.compile(r"^(class |import torch)", re.MULTILINE)
+"""Matches programs that define components or use PyTorch. Each runs in a separate process."""
+
+
+def programs(release):
+    return sorted((release_dir(release) / "programs").glob("[0-9]*.py"))
+
+
+def run_in_subprocess(path, search_path):
+    environment = os.environ | {
+        "PYTHONPATH": os.pathsep.join(search_path),
+        "PYTHONUTF8": "1",
+        "MPLBACKEND": "Agg",
+    }
+    process = subprocess.run(
+        [sys.executable, path],
+        env=environment,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        encoding="utf-8",
+        timeout=TIMEOUT,
+    )
+    assert process.returncode == 0, process.stdout + process.stderr
+
+
+def run_in_this_process(path, monkeypatch):
+    monkeypatch.syspath_prepend(GOLDEN_DIR)
+    try:
+        runpy.run_path(str(path), run_name="__main__")
+    finally:
+        sys.modules.pop("golden", None)  # it loads one program's values on import
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_no_program_is_missing(release):
+    names = {path.stem for path in programs(release)}
+    recorded = {path.stem for path in (release_dir(release) / "programs/expected").glob("*.json")}
+    assert names
+    assert recorded <= names
+
+
+@pytest.mark.parametrize(
+    "path",
+    [pytest.param(path, id=f"{r}-{path.stem}") for r in RELEASES for path in programs(r)],
+)
+def test_program(path, tmp_path, monkeypatch):
+    inherited = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
+    search_path = [*map(os.path.abspath, inherited), GOLDEN_DIR]  # before changing directory
+    monkeypatch.delenv("GOLDEN", raising=False)
+    monkeypatch.chdir(tmp_path)
+    if CHANGES_GLOBAL_STATE.search(path.read_text("utf-8")):
+        run_in_subprocess(path, search_path)
+    else:
+        run_in_this_process(path, monkeypatch)

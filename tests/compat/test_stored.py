@@ -1,0 +1,258 @@
+"""Files stored by a release still load completely and work with every command that applies."""
+
+import json
+import shutil
+import tomllib
+from pathlib import Path
+
+import numpy as np
+import pyarrow.parquet as pq
+import pytest
+from safetensors.numpy import load_file
+
+import asgrad as ag
+from compat.command_line import command
+from compat.versions import RELEASES, release_dir
+
+pytestmark = [pytest.mark.compat, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+
+TESTED_KINDS = set()
+
+
+def read_json(path):
+    return json.loads(Path(path).read_text("utf-8"))
+
+
+def read_table(path):
+    """Read a Parquet file without asgrad."""
+    return pq.read_table(path).to_pydict()
+
+
+def manifest(release):
+    return read_json(release_dir(release) / "stored" / "manifest.json")
+
+
+def for_each(*kinds, skip_read_only=False):
+    """Parametrize a test over the stored artifacts of these kinds, in all releases."""
+    TESTED_KINDS.update(kinds)
+    cases = [
+        pytest.param(release, name, id=f"{release}-{name}")
+        for release in RELEASES
+        for name, entry in manifest(release).items()
+        if entry["kind"] in kinds and not (skip_read_only and entry.get("read_only"))
+    ]
+    return lambda test: pytest.mark.parametrize(("release", "name"), cases)(
+        pytest.mark.usefixtures("fresh_copy")(test)
+    )
+
+
+@pytest.fixture
+def fresh_copy(release, name, tmp_path, monkeypatch):
+    """Copy the artifact into an empty working directory, because some commands write to it."""
+    folder = Path(name).parts[0]
+    shutil.copytree(release_dir(release) / "stored" / folder, tmp_path / folder)
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def entry(release, name):
+    """The manifest entry of the artifact."""
+    return manifest(release)[name]
+
+
+def make_problem(entry):
+    return ag.problems.Logistic("breast-cancer", **entry["problem"])
+
+
+def assert_same(actual, expected, label, rtol=0.0):
+    """Assert that two arrays are equal; floats may differ by `rtol`."""
+    actual, expected = np.asarray(actual), np.asarray(expected)
+    assert actual.shape == expected.shape, f"{label} has a different shape"
+    if expected.dtype.kind == "f":
+        atol = rtol * np.abs(expected[np.isfinite(expected)]).max(initial=0.0) / 1000
+        assert np.allclose(actual, expected, rtol, atol, equal_nan=True), f"{label} differs"
+    else:
+        assert (actual == expected).all(), f"{label} differs"
+
+
+def assert_trace_complete(folder):
+    """Assert that the loaded trace has every column and header field in its files."""
+    tables = {path.stem: read_table(path) for path in Path(folder).glob("*.parquet")}
+    header = read_json(Path(folder, "header.json"))
+    trace = ag.Trace.load(folder)
+    assert_same(trace.step_times, tables.pop("steps")["time"], "step_times")
+    for table, columns in tables.items():
+        for column, values in columns.items():
+            assert_same(getattr(getattr(trace, table), column), values, f"{table}.{column}")
+    for key in header.keys() - {"may_skip", "checksum", "schema_version"}:
+        assert getattr(trace.header, key) == header[key], f"header.{key} differs"
+
+
+def assert_comparison_complete(folder):
+    """Assert that the loaded comparison has every stored value and trace."""
+    metrics = read_table(f"{folder}/metrics.parquet")
+    results = read_table(f"{folder}/results.parquet")
+    n_traces = len(list(Path(folder, "traces").iterdir()))
+    comparison = ag.Comparison.load(folder)
+    frame = comparison.to_frame()
+    for column, values in metrics.items():
+        assert_same(frame[column].tolist(), values, f"to_frame().{column}")
+    for column, values in results.items():
+        assert_same([getattr(cell, column) for cell in comparison.cells], values, f"cells.{column}")
+    assert sum(trace.n_steps > 0 for trace in comparison.traces.values()) == n_traces
+
+
+def result_rows(folder):
+    """Return the sorted (method, stepsize, seed, gradient norm) rows of a comparison."""
+    table = read_table(f"{folder}/results.parquet")
+    columns = (table[key] for key in ("method", "stepsize", "seed", "gradient_norm"))
+    return sorted(zip(*columns, strict=True))
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_every_kind_is_tested(release):
+    kinds = {entry["kind"] for entry in manifest(release).values()}
+    assert kinds
+    assert kinds <= TESTED_KINDS
+
+
+@for_each("trace", "profile", "comparison", "paper")
+def test_show(name):
+    assert command(f"show {name}")
+
+
+@for_each("trace", "profile", "comparison", "paper", "training")
+def test_report(name):
+    command(f"report {name} --out page.html")
+    assert Path("page.html").stat().st_size > 0
+
+
+@for_each("trace", "profile")
+def test_trace_loads(name):
+    assert_trace_complete(name)
+
+
+@for_each("trace")
+def test_trace_replays_to_recorded_model(name, entry):
+    result = ag.replay(ag.Trace.load(name), make_problem(entry), entry["stepsize"])
+    assert_same(result.models[:, 0], entry["model"], "the model", rtol=1e-9)
+
+
+@for_each("trace")
+def test_trace_replay_command(name):
+    command(f"replay {name} --data breast-cancer --stepsizes 0.05")
+
+
+@for_each("profile")
+def test_profile_as_worker_times(name):
+    command(f"simulate pure --times from-run:{name} --workers 3 --steps 9")
+
+
+@for_each("comparison", "paper")
+def test_comparison_loads(name):
+    assert_comparison_complete(name)
+
+
+@for_each("comparison", skip_read_only=True)
+def test_comparison_resumes_with_new_method(name):
+    before = result_rows(name)
+    command(f"compare --resume {name} --methods ace")
+    assert set(before) < set(result_rows(name))
+
+
+@for_each("comparison", skip_read_only=True)
+def test_comparison_config_reproduces_results(name):
+    command(f"compare {name}/config.toml --out again")
+    actual, expected = ([row[3] for row in result_rows(folder)] for folder in ("again", name))
+    assert_same(actual, expected, "gradient_norm", rtol=1e-9)
+
+
+@for_each("unfinished comparison")
+def test_unfinished_comparison_resumes(name):
+    target = name.removesuffix("-unfinished")
+    command(f"compare --resume {target}")
+    assert_comparison_complete(target)
+
+
+@for_each("training")
+def test_training_trace_loads(name):
+    assert_trace_complete(f"{name}/trace")
+
+
+@for_each("training")
+def test_training_show(name, entry):
+    assert f"steps {entry['steps']} " in command(f"show {name}")
+
+
+@for_each("training")
+def test_training_verifies(name):
+    command(f"verify {name}")
+
+
+@for_each("training")
+def test_training_replay_command(name):
+    command(f"replay {name} --stepsizes 0.05")
+
+
+@for_each("training", "unfinished training")
+def test_training_resumes(name, entry):
+    target, steps = name.removesuffix("-unfinished"), entry["steps"] + 15
+    latest = max(Path(name, "checkpoints").glob("step-*"))
+    digests = read_json(latest / "checkpoint.json")["facts"]["digests"]
+    command(f"train --resume {target} --steps {steps}")
+    assert ag.Trace.load(f"{target}/trace").n_steps == steps
+    resumed = read_json(Path(target, "run.json"))["digests"]
+    assert digests.items() <= resumed.items(), "the run restarted instead of resuming"
+    command(f"verify {target}")
+
+
+@for_each("training")
+def test_training_config_runs(name):
+    command(f"train {name}/config.toml --steps 9 --out again")
+
+
+@for_each("training")
+def test_training_model_as_x0(name):
+    command(f"train --data breast-cancer --workers 3 --steps 9 --x0 {name}/model.safetensors")
+
+
+@for_each("checkpoints")
+def test_checkpoint_model_loads(name):
+    stored = load_file(max(Path(name).glob("step-*")) / "state.safetensors")["models"][-1]
+    assert_same(ag.Checkpoints(name).model, stored.reshape(-1), "the model")
+
+
+@for_each("checkpoints")
+def test_checkpoint_resumes(name, entry):
+    result = ag.train(
+        make_problem(entry),
+        entry["recipe"],
+        entry["stepsize"],
+        workers=ag.Virtual(entry["times"]) if "times" in entry else ag.Threads(),
+        steps=entry["resume_to"],
+        checkpoints=ag.Checkpoints(name),
+        resume=True,
+    )
+    assert result.trace.n_steps == entry["resume_to"]
+    if "model" in entry:  # only a run in virtual time is deterministic
+        assert_same(result.model, entry["model"], "the model", rtol=1e-9)
+
+
+@for_each("schedule")
+def test_elastic_run_show(name):
+    assert "variance-bounded" in command(f"show {name}")
+
+
+@for_each("schedule")
+def test_elastic_run_certifies(name):
+    command(f"certify {name} --method variance-bounded --quick")
+
+
+@for_each("config")
+def test_config_runs_with_same_settings(name, entry):
+    command(f"{entry['command']} {name} --out again")
+    expected = tomllib.loads(Path(name).read_text("utf-8"))
+    actual = tomllib.loads(Path("again/config.toml").read_text("utf-8"))
+    # The recipe in "method" may absorb other keys, such as the optimizer.
+    for key in (expected.keys() & actual.keys()) - {"method"}:
+        assert actual[key] == expected[key], key

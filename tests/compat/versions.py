@@ -1,0 +1,9 @@
+"""The releases that are checked, and the location of their data."""
+
+from pathlib import Path
+
+RELEASES = ("5490280c",)
+
+
+def release_dir(release):
+    return Path(__file__).resolve().parent / "releases" / release
