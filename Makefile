@@ -4,7 +4,7 @@ BIN := .venv/bin
 # Processes share the tests by files; more than four would need more memory than they save time.
 SHARED := -n logical --maxprocesses 4 --dist loadgroup --no-loadscope-reorder
 
-.PHONY: compare test test-bounds test-lowest check docs tables elastic soak bench clean same-python
+.PHONY: compare test test-compat test-bounds test-lowest check docs tables elastic soak bench clean same-python
 
 ## Compare the methods on the bundled digits; figures and tables land in runs/compare.
 compare: .venv/installed
@@ -19,6 +19,10 @@ test: .venv/installed-for-tests
 	$(BIN)/pytest $(SHARED)
 
 check: test
+
+## Check that programs and stored runs of the releases still work.
+test-compat: .venv/installed-for-tests
+	$(BIN)/pytest tests/compat -m compat
 
 ## The documentation as a site, in build/docs; a warning is an error.
 docs: .venv/installed-for-tests
