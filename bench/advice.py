@@ -117,8 +117,8 @@ def reference(case: Case) -> dict[str, float]:
     def times(until_time: float, seeds: Sequence[int]) -> dict[str, float]:
         found = ag.compare(
             problem, case.times, [*candidates(case.n_workers), *ALSO], until_time=until_time,
-            stepsizes=STEPSIZES / problem.smoothness, widen=12, best="time_to_target",
-            target=target, evaluations=LOOKS, seeds=seeds, insist=True,
+            stepsizes=STEPSIZES / problem.smoothness, max_grid_extensions=12, metric="time_to_target",
+            target=target, evaluations=LOOKS, seeds=seeds, force=True,
         )  # fmt: skip
         return {line.method: line.times_to_target[0][0] for line in found.lines}
 

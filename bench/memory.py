@@ -54,7 +54,7 @@ def sklearns(rows: sparse.csr_matrix, targets: np.ndarray, seed: int, shuffle: b
 
 def ours(problem: ag.Problem, dtype: str, seed: int) -> tuple[float, np.ndarray]:
     """Return the seconds of one epoch, and the model."""
-    workers = ag.SharedMemory(scheme="downpour", evenly=True)
+    workers = ag.SharedMemory(scheme="downpour", balanced=True)
     run = ag.train(
         problem, "pure", STEPSIZE, workers=workers, steps=N_ROWS, seed=seed, dtype=dtype,
         evaluate_every=None,
@@ -99,7 +99,7 @@ def shared_network() -> dict[str, object]:
     """Return the steps a second of two threads on Leashed-SGD's network, with and without leash."""
     problem, free = mnist_like(2), free_processors(2)
     held = problem.packed(np.dtype(problem.dtype))
-    best: dict[str, tuple[float, ag.Training]] = {}
+    best: dict[str, tuple[float, ag.TrainingResult]] = {}
     for _ in range(REPEATS):
         for scheme in ("leashed", "hogwild"):
             run = ag.train(

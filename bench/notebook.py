@@ -38,7 +38,7 @@ def ours(features: sparse.csr_matrix, targets: np.ndarray) -> dict[str, np.ndarr
     """Simulate three traces and replay ten stepsizes on each; return all gradient norms."""
     problem = ag.problems.Logistic(
         (features, targets), n_workers=N_WORKERS, split="contiguous",
-        regularizer="nonconvex", strength=STRENGTH,
+        regularizer="nonconvex", regularization=STRENGTH,
     )  # fmt: skip
     threads = processors()
     traces = {

@@ -36,7 +36,7 @@ _FUNCTIONS = (
     *("report.write_page", "report.live_line", "training.tensorboard.logged"),
 )
 _CLASSES = (
-    *("training.EarlyStop", "trace.Header", "trace.Jobs", "trace.Fate", "trace.Contributions"),
+    *("training.EarlyStop", "trace.Header", "trace.Jobs", "trace.JobStatus", "trace.Contributions"),
     *("trace.tables.Absences", "trace.Mixings"),
 )
 """What else is told of, beside all classes that `asgrad` itself has."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from asgrad.trace import Fate
-from asgrad.training import Training
+from asgrad.trace import JobStatus
+from asgrad.training import TrainingResult
 from asgrad.training.workers.base import Job, Session
 
 
@@ -52,13 +52,16 @@ class Account:
         assert len({id(job) for job in self.arrived}) == len(self.arrived)  # none enters twice
         arrived = {id(job) for job in self.arrived}
         ended = [job for job in self.given if id(job) not in arrived]
-        assert all(job.fate in (Fate.APPLIED, Fate.DROPPED, Fate.IN_FLIGHT) for job in self.arrived)
-        assert not {Fate.APPLIED, Fate.DROPPED} & {job.fate for job in ended}
-        under_way = [job for job in ended if job.fate == Fate.IN_FLIGHT]
+        assert all(
+            job.fate in (JobStatus.APPLIED, JobStatus.DROPPED, JobStatus.IN_FLIGHT)
+            for job in self.arrived
+        )
+        assert not {JobStatus.APPLIED, JobStatus.DROPPED} & {job.fate for job in ended}
+        under_way = [job for job in ended if job.fate == JobStatus.IN_FLIGHT]
         assert len(under_way) <= self._n_workers  # one a worker, for every built-in method
-        return sum(job.fate == Fate.LOST for job in ended)
+        return sum(job.fate == JobStatus.LOST for job in ended)
 
-    def check(self, run: Training, resumed: bool = False) -> None:
+    def check(self, run: TrainingResult, resumed: bool = False) -> None:
         """Check the trace of the ended run: each job's fate is what was seen of it.
 
         Of a resumed run, what was before is not known here.
@@ -69,18 +72,18 @@ class Account:
         n_never_given = 0
         for row in range(run.trace.n_jobs):
             if row not in given and not resumed:  # called off at once, or its worker was away
-                assert jobs.fate[row] in (Fate.CANCELLED, Fate.LOST)
-                n_never_given += jobs.fate[row] == Fate.LOST
+                assert jobs.fate[row] in (JobStatus.CANCELLED, JobStatus.LOST)
+                n_never_given += jobs.fate[row] == JobStatus.LOST
         for job in self.given:
             assert (jobs.worker[job.row], jobs.draw[job.row]) == (job.worker, job.draw)
             assert jobs.fate[job.row] == job.fate or (  # held, and in the table of a step
-                job.fate == Fate.IN_FLIGHT and jobs.fate[job.row] == Fate.APPLIED
+                job.fate == JobStatus.IN_FLIGHT and jobs.fate[job.row] == JobStatus.APPLIED
             )
         if len(run.failures) < 100 and not resumed:
             said = {text.partition(":")[0] for text in run.failures if text.startswith("worker")}
-            lost = [job for job in self.given if job.fate == Fate.LOST]
+            lost = [job for job in self.given if job.fate == JobStatus.LOST]
             silent = {id(job) for job in self.refused}
             seen = {f"worker {j.worker}, draw {j.draw}" for j in lost if id(j) not in silent}
             assert seen == said
         n_lost += n_never_given
-        assert n_lost == int((jobs.fate == Fate.LOST).sum()) or resumed
+        assert n_lost == int((jobs.fate == JobStatus.LOST).sum()) or resumed

@@ -84,7 +84,7 @@ class Counting(CompiledProblem):
 
 def counted(
     scheme: str, *, dim: int, steps: int, is_sparse: bool = False, recipe="pure"
-) -> tuple[Counting, ag.Training]:
+) -> tuple[Counting, ag.TrainingResult]:
     """Return the problem and the run of two threads."""
     problem = Counting(dim, is_sparse=is_sparse)
     workers = ag.SharedMemory(scheme=scheme)

@@ -125,10 +125,10 @@ class Decayed:
 
     def __call__(self, x: np.ndarray, d: np.ndarray, gamma: float, delay: int) -> np.ndarray:
         """Return the next model."""
-        strength = self.part.weight_decay
+        regularization = self.part.weight_decay
         if self.part.decoupled:
-            return self.inner(x - gamma * strength * x, d, gamma, delay)
-        return self.inner(x, d + strength * x, gamma, delay)
+            return self.inner(x - gamma * regularization * x, d, gamma, delay)
+        return self.inner(x, d + regularization * x, gamma, delay)
 
 
 class Scheduled(Descent):

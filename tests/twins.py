@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 import numpy as np
 
-from asgrad.trace import Fate
+from asgrad.trace import JobStatus
 
 Gradients = Callable[[np.ndarray, int], np.ndarray]
 
@@ -134,7 +134,7 @@ def without_some(trace, w: np.ndarray, x: np.ndarray, g: Gradients, gamma: float
     jobs, everybody = trace.jobs, np.arange(trace.n_workers)
     known, seen = x, [x]
     for k in range(trace.n_steps):
-        done = (jobs.draw == k) & (jobs.fate == Fate.APPLIED)
+        done = (jobs.draw == k) & (jobs.fate == JobStatus.APPLIED)
         there = np.isin(everybody, jobs.worker[done])
         told = there if "every" in how else np.isin(everybody, jobs.worker[jobs.draw == k])
         mixing = w * np.outer(told, told)

@@ -11,7 +11,8 @@ numerical work for many stepsizes at once; compare tunes and compares methods.
 
 from __future__ import annotations
 
-from importlib import import_module
+from asgrad._compat import modules as _moved
+from asgrad._utils.lazy import lazy_exports
 
 TYPE_CHECKING = False  # typing itself takes longer to import than all of this
 if TYPE_CHECKING:
@@ -46,11 +47,11 @@ if TYPE_CHECKING:
     from asgrad.recipes import Recipe
     from asgrad.times import Times
     from asgrad.trace import Summary, Trace
-    from asgrad.training import Checkpoints, Training, train
+    from asgrad.training import Checkpoints, TrainingResult, train
     from asgrad.training.workers import Ray, Threads, Virtual
 
 # Imported on first use, so that `import asgrad` and `asgrad --help` answer at once.
-_HOMES = {
+_MODULES = {
     "Advice": "asgrad.experiments",
     "AsgradError": "asgrad.errors",
     "Checkpoints": "asgrad.training",
@@ -67,7 +68,7 @@ _HOMES = {
     "Times": "asgrad.times",
     "Trace": "asgrad.trace",
     "TraceError": "asgrad.errors",
-    "Training": "asgrad.training",
+    "TrainingResult": "asgrad.training",
     "Virtual": "asgrad.training.workers",
     "advise": "asgrad.experiments",
     "compare": "asgrad.experiments",
@@ -93,7 +94,7 @@ __all__ = [
     "Times",
     "Trace",
     "TraceError",
-    "Training",
+    "TrainingResult",
     "Virtual",
     "advise",
     "compare",
@@ -118,18 +119,17 @@ __all__ = [
     "work",
 ]
 
+_get_export = lazy_exports(__name__, {name: f".{name}" for name in __all__} | _MODULES)
+_moved.install()
+
 
 def __getattr__(name: str) -> Any:
-    """Import what is asked for."""
+    """Import a public name on first use."""
     if name == "__version__":
         from importlib.metadata import version
 
         return version("asgrad")
-    if name in _HOMES:
-        return getattr(import_module(_HOMES[name]), name)
-    if name in __all__:
-        return import_module(f"asgrad.{name}")
-    raise AttributeError(f"module 'asgrad' has no attribute {name!r}")
+    return _get_export(name)
 
 
 def __dir__() -> list[str]:

@@ -629,7 +629,7 @@ def test_a_smoothness_that_differs_in_its_last_bit_makes_no_other_stepsizes(tmp_
 
     there = Elsewhere(np.linspace(0.1, 1.0, 4), n_workers=3, heterogeneity=1.0, noise=0.05)
     there.__class__.__name__ = "Quadratic"
-    asked = {"stepsizes": None, "widen": 0}
+    asked = {"stepsizes": None, "max_grid_extensions": 0}
     compare(tmp_path / "run", ["sync"], seeds=1, **asked)
     found = compare(tmp_path / "run", ["sync"], problem=there, seeds=2, resume=True, **asked)
     assert len({cell.stepsize for cell in found.cells}) == 8

@@ -21,7 +21,7 @@ from asgrad._runs.train_run import (
     workers_of,
 )
 from asgrad.experiments.comparison import plan as question
-from asgrad.recipes.parser import recipe_of
+from asgrad.recipes.parser import parse_recipe
 
 _NO_TORCH = """
 import sys
@@ -231,7 +231,7 @@ def test_a_file_says_all_that_workers_take(tmp_path, refused):
     config = TrainConfig.read(path, {})
     found = workers_of(config)
     wanted = ag.Ray(cpus=[1.0, 0.5], gpus=0.5, strategy="SPREAD", resources=[{"a100": 1.0}, {}],
-                    patience=5.0, first_deadline=60.0, restarts=1)  # fmt: skip
+                    wait_timeout=5.0, first_deadline=60.0, restarts=1)  # fmt: skip
     assert found == wanted
     path.write_text(to_toml(config.model_dump()))
     assert TrainConfig.read(path, {}) == config
@@ -417,7 +417,7 @@ def test_edges_in_a_file_are_relative_to_its_folder(tmp_path, monkeypatch):
     (tmp_path / "there" / "config.toml").write_text(said)
     found, pairs, pure = CompareConfig.read(Path("there/config.toml"), {}).methods
     assert (pairs, pure) == ("dsgt:graph=edges:0/1/1/2", "pure")
-    graph = str(recipe_of("test", found).method.graph)
+    graph = str(parse_recipe("test", found).method.graph)
     assert str(tmp_path / "there" / "ring of 3.txt") in graph
 
 

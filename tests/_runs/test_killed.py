@@ -17,7 +17,7 @@ import pytest
 import asgrad as ag
 from asgrad._runs.train_folder import check_training, resume_training
 from asgrad._runs.train_run import StoredTraining, run_training, save_training
-from asgrad.trace import Fate
+from asgrad.trace import JobStatus
 
 pytest.importorskip("safetensors")
 
@@ -54,7 +54,7 @@ def check_run(folder: Path, steps: int) -> None:
     trace = stored.trace
     assert trace.n_steps == steps
     jobs = trace.jobs
-    assert sum(int((jobs.fate == fate).sum()) for fate in Fate) == trace.n_jobs
+    assert sum(int((jobs.fate == fate).sum()) for fate in JobStatus) == trace.n_jobs
     keys = set(zip(jobs.worker.tolist(), jobs.draw.tolist(), strict=True))
     assert len(keys) == trace.n_jobs
     assert not folder.with_name(f"{folder.name}-unfinished").exists()

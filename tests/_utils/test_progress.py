@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from asgrad._utils import progress
-from asgrad.report import live_line
+from asgrad.report import progress_callbacks
 
 
 @pytest.fixture
@@ -37,7 +37,7 @@ def test_a_notebook_shows_a_line_that_changes(monkeypatch, cell, capsys):
             now[0] = quarter / 4
             tell(0.25)
     assert cell == ["counting: 50% after 0 s", "counting: 100% after 1 s", ""]
-    with live_line("pure") as callbacks:
+    with progress_callbacks("pure") as callbacks:
         callbacks["on_step"](0, 1.0)
     assert cell[3].startswith("pure: step 1, ")
     assert capsys.readouterr() == ("", "")

@@ -16,7 +16,7 @@ from asgrad._utils import registry
 from asgrad._utils.registry import build, label, take_in
 from asgrad.errors import AsgradError, AsgradWarning
 from asgrad.optimizers import HeavyBall
-from asgrad.recipes.parser import recipe_of
+from asgrad.recipes.parser import parse_recipe
 from asgrad.times import Fixed, FromRun, Links
 from asgrad.work import LocalSteps
 
@@ -237,7 +237,10 @@ def test_a_run_names_the_file_that_it_was_made_with_and_runs_it_only_when_told(
     monkeypatch.setattr(registry, "_OWN", {})  # another process
     monkeypatch.setattr(registry, "_TAKEN", {})
     assert TrainConfig.read(tmp_path / "config.toml", {}) == config
-    for ask in (lambda: recipe_of("train", "gather"), lambda: recipe_of("train", "pure+Halved")):
+    for ask in (
+        lambda: parse_recipe("train", "gather"),
+        lambda: parse_recipe("train", "pure+Halved"),
+    ):
         assert refused(ask).endswith(
             " The run was made with a file of yours; for names that it holds: asgrad --with "
             f"{file} ..."
@@ -263,12 +266,12 @@ def test_a_run_names_the_file_that_it_was_made_with_and_runs_it_only_when_told(
     ],
 )
 def test_what_a_users_class_is_given_is_refused_in_a_line(said, rule, refused):
-    assert refused(lambda: recipe_of("train", said)) == rule
+    assert refused(lambda: parse_recipe("train", said)) == rule
 
 
 @pytest.mark.usefixtures("mine")
 def test_defaults_of_a_users_class_are_its_own_business():
-    assert recipe_of("train", "late").method.scale is None
+    assert parse_recipe("train", "late").method.scale is None
 
 
 @pytest.mark.usefixtures("mine")

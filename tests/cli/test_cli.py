@@ -208,7 +208,7 @@ def test_a_simulated_run_is_certified_with_the_stepsize_that_theory_asks_for(tmp
     assert done.returncode == 0, done.stderr
     problem = ag.problems.Tridiagonal(9, n_workers=10)
     stepsize = ag.methods.Pure().theory_stepsize(
-        ag.theory.constants_of(problem), 50, ag.Trace.load(path)
+        ag.theory.estimate_constants(problem), 50, ag.Trace.load(path)
     )
     assert f"stepsize {float(stepsize):.4g}" in done.stdout
     assert "AsGrad, arXiv 2310.20452, Theorem 2" in done.stdout
@@ -225,7 +225,9 @@ def test_a_comparison_is_certified_whole_or_one_method_of_it(run):
     shown = [row[:2] for row in rows if row and row[0] in {"sync", "pure+mishchenko", "ace"}]
     assert shown == [[line.method, f"{line.stepsize:.3g}"] for line in found.lines]
 
-    shared = ag.problems.Softmax("digits", n_workers=3, split="shared", batch=32, strength=1e-3)
+    shared = ag.problems.Softmax(
+        "digits", n_workers=3, split="shared", batch=32, regularization=1e-3
+    )
     stepsize = next(line.stepsize for line in found.lines if line.method == "sync")
     expected = ag.theory.certify(found.traces["sync", 0], shared, stepsize, along=False)
     whole = asgrad("certify", str(run), "--quick", "--method", "sync").stdout
@@ -605,7 +607,7 @@ def test_an_interrupted_profile_does_not_replace_a_whole_one(tmp_path, monkeypat
     assert asgrad(*small, "--seconds", "0.2").returncode == 0
     whole = ag.Trace.load(folder)
     line = lambda title: nullcontext({"on_arrival": press})  # noqa: E731
-    monkeypatch.setattr(sys.modules["asgrad.cli.profile"], "live_line", line)
+    monkeypatch.setattr(sys.modules["asgrad.cli.profile"], "progress_callbacks", line)
     done = asgrad(*small, "--seconds", "60", "--overwrite")
     assert done.returncode == 130, done.stderr
     assert "interrupted" in done.stderr
@@ -1000,7 +1002,7 @@ def test_runs_in_rounds_are_kept_shown_and_certified(tmp_path):
     assert f"= {np.mean(run.gradient_norm[:-1] ** 2):.4g} over 20 of 20 steps" in said
     assert run.gradient_norm[-1] == pytest.approx(np.linalg.norm(problem.full_gradient(run.model)))
     said = asgrad("certify", out, "--method", "variance-bounded", "--constants", "smoothness=2")
-    known = ag.theory.constants_of(problem).replace(smoothness=2.0)
+    known = ag.theory.estimate_constants(problem).replace(smoothness=2.0)
     assert said.stdout.endswith(f"{run.consistency}\npromised {run.promise(problem, known)}\n")
     assert said.stdout.count("bound, derived") == 1
     for arguments, why in {

@@ -183,7 +183,7 @@ def test_rounds_have_a_promise():
     """2 F0/(γT) + Lγσ²/n + (LγB)², with L = 1."""
     problem = ag.problems.Quadratic(np.linspace(0.2, 1.0, 6), n_workers=3, noise=0.1, x0="normal")
     found = schedule(problem, 0.1, "norm-bounded:beta=0", layers=Layers(3, exchange=9), steps=50)
-    known, b = ag.theory.constants_of(problem), found.consistency
+    known, b = ag.theory.estimate_constants(problem), found.consistency
     wanted = 2 * known.gap / (0.1 * 50) + 0.1 * known.variance / 3 + (0.1 * b.typical) ** 2
     assert found.promise(problem).holds
     assert found.promise(problem).value == pytest.approx(wanted)

@@ -72,9 +72,9 @@ def test_declared_constants_hold(kind, data, g, dtype, power):
     for a code that leaves out nearly everything nearly always.
     """
     encoder, g = data.draw(KINDS[kind]), (g * 2.0**power).astype(dtype)
-    errors = errors_of(encoder, g, 2 if encoder.is_certain else DRAWS)
+    errors = errors_of(encoder, g, 2 if encoder.is_deterministic else DRAWS)
     squares, rounding = np.square(errors).sum(axis=1), 20 * np.finfo(dtype).eps
-    slack = 0 if encoder.is_certain else 5 * squares.std() / math.sqrt(DRAWS) + 5 / DRAWS
+    slack = 0 if encoder.is_deterministic else 5 * squares.std() / math.sqrt(DRAWS) + 5 / DRAWS
     gamma, omega = encoder.contraction(g.size), encoder.variance(g.size)
     assert math.isfinite(encoder.distortion(g.size))
     for bound in (gamma, omega, encoder.distortion(g.size)):

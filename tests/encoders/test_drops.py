@@ -9,7 +9,7 @@ import asgrad as ag
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.recipes import parts_of
 from asgrad.theory.residuals import n_missed
-from asgrad.trace import Fate
+from asgrad.trace import JobStatus
 
 # f = x²/2 for one worker: the gradient is x, and a step of 1 ends at 0 unless it is lost.
 PROBLEM = ag.problems.LeastSquares([[1.0]], [0.0], n_workers=1, x0="ones")
@@ -47,7 +47,7 @@ def test_every_message_that_is_lost_counts_once(method):
     """Also one whose gradient many steps use, or none: Ringleader weighs some anew."""
     trace = ag.simulate(f"{method}+drops:share=0.3", "linear", n_workers=4, steps=60)
     jobs = trace.jobs
-    settled = np.isin(jobs.fate, (Fate.APPLIED, Fate.DROPPED))
+    settled = np.isin(jobs.fate, (JobStatus.APPLIED, JobStatus.DROPPED))
     key = stream_key(0, Purpose.GRADIENT)
     lost = ag.encoders.Drops(0.3).missed(jobs.worker, jobs.draw, key)
     found = n_missed(trace, parts_of("test", trace.recipe, trace.header))

@@ -9,7 +9,7 @@ import asgrad as ag
 from asgrad import theory
 from asgrad.encoders import Faults
 from asgrad.kernels.random import Purpose, stream_key
-from asgrad.recipes import recipe_of
+from asgrad.recipes import parse_recipe
 from asgrad.training.workers.base import Computation
 
 GAMMA = 0.1
@@ -185,7 +185,7 @@ def test_directions_cannot_be_encoded_again_beside_messages_that_fail(refused):
 def test_codes_travel_where_messages_fail(code, failing, dtype):
     """With one byte more; what was late may make a message longer, and none is changed."""
     problem = ag.problems.Tridiagonal(2000, n_workers=4, noise=1.0)
-    encoder = recipe_of("test", f"sync+{code}+{failing}").fitted(2000, (), 4).encoder
+    encoder = parse_recipe("test", f"sync+{code}+{failing}").fitted(2000, (), 4).encoder
     compute, g = Computation(problem, dtype, 5, 1, encoder), np.empty((2000, 1), dtype)
     missed = encoder.missed(np.ones(30, int), np.arange(30), 5)
     for draw in range(30):

@@ -13,7 +13,7 @@ from asgrad._utils.registry import catalogue
 from asgrad.engine.replay.buffers import bytes_of_blocks
 from asgrad.engine.replay.plan import SEEN, plan_replay
 from asgrad.kernels.random import Purpose, stream_key
-from asgrad.trace import Fate
+from asgrad.trace import JobStatus
 from asgrad.training.checkpoint import list_checkpoints
 from asgrad.training.workers.base import Computation, Job
 from asgrad.training.workers.encoder_state import Lineage
@@ -72,10 +72,10 @@ def test_the_model_is_that_of_error_feedback_by_hand(recipe):
     trace = ag.simulate(text, "normal", n_workers=N, steps=50, seed=SEED)
     jobs, rows = trace.jobs, trace.contributions
     key = stream_key(SEED, Purpose.GRADIENT)
-    came = np.isin(jobs.fate, (Fate.APPLIED, Fate.DROPPED))
+    came = np.isin(jobs.fate, (JobStatus.APPLIED, JobStatus.DROPPED))
     order = [np.flatnonzero(came & (jobs.worker == worker)).tolist() for worker in range(N)]
     if recipe in ("rennala:batch=4", "ringmaster:max_delay=1", "malenia"):
-        assert (jobs.fate == Fate.DROPPED).any()
+        assert (jobs.fate == JobStatus.DROPPED).any()
     errors, codes, models = [np.zeros(DIM) for _ in range(N)], {}, [problem.x0]
 
     def code(job: int) -> np.ndarray:
@@ -153,8 +153,8 @@ class Failing(ag.Problem):
 def test_a_job_that_failed_has_moved_nothing(workers):
     problem = Failing()
     run = ag.train(problem, "random+top-k:k=2,feedback=true", 0.05, steps=80, workers=workers,
-                   max_refused=99)  # fmt: skip
-    assert (run.trace.jobs.fate == Fate.LOST).any()
+                   max_nonfinite=99)  # fmt: skip
+    assert (run.trace.jobs.fate == JobStatus.LOST).any()
     assert not run.trace.jobs.fresh.any()
     again = ag.replay(run.trace, problem, 0.05)
     np.testing.assert_array_equal(again.models[:, 0], run.model)
@@ -193,7 +193,7 @@ def test_what_was_called_off_is_undone_and_what_was_delivered_is_not():
     jobs[0].delivered = True
     assert sent(jobs[1], 0, 2) == [0, 3]  # e = (0, 0)
     assert sent(jobs[2], 5, 1) == [5, 0]  # e = (0, 1)
-    jobs[1].fate = jobs[2].fate = Fate.CANCELLED
+    jobs[1].fate = jobs[2].fate = JobStatus.CANCELLED
     assert sent(jobs[3], 0, 4) == [0, 5]  # on e = (0, 1) of draw 0
     assert not any(job.fresh for job in jobs)
 
@@ -203,7 +203,7 @@ def test_the_first_job_that_counts_is_fresh():
     lineage = Lineage(fresh=True)
     jobs = [a_job(draw) for draw in range(5, 10)]
     assert lineage.follow(jobs[0]) == (-1, -1)
-    jobs[0].fate = Fate.CANCELLED
+    jobs[0].fate = JobStatus.CANCELLED
     assert lineage.follow(jobs[1]) == (-1, -1)
     assert lineage.follow(jobs[2]) == (-1, 6)
     lineage.drop(jobs[2])
@@ -220,7 +220,7 @@ def test_rows_that_no_step_uses_stand_between_those_of_their_worker():
     assert not (plan_replay(trace, steps)[0].computes == SEEN).any()
     plan, _, _ = plan_replay(trace, steps, remembers=True)
     seen = plan.computes == SEEN
-    dropped = trace.jobs.fate == Fate.DROPPED
+    dropped = trace.jobs.fate == JobStatus.DROPPED
     assert 0 < seen.sum() <= dropped.sum()
     for worker in range(N):
         draws = plan.draw[plan.worker == worker]

@@ -150,7 +150,7 @@ def test_what_is_too_large_for_a_code_is_refused(workers):
     """‖g‖ is beyond the largest float: the run ends, with the model that it had."""
     problem = ag.problems.Quadratic(np.ones(9), n_workers=2)
     x0 = np.full(9, 1.5e308)
-    limits = {"steps": 50, "max_refused": 3, "evaluate_every": None}  # f(x_0) would end it first
+    limits = {"steps": 50, "max_nonfinite": 3, "evaluate_every": None}  # f(x_0) would end it first
     run = ag.train(problem, "pure+qsgd:1", 1.0, x0=x0, workers=workers, **limits)
     assert (run.status, run.n_refused) == ("diverged", 4)
     np.testing.assert_array_equal(run.model, x0)

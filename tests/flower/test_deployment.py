@@ -12,7 +12,7 @@ import pytest
 
 import asgrad as ag
 from asgrad.problems.deltas import Deltas
-from asgrad.trace import Fate
+from asgrad.trace import JobStatus
 
 pytest.importorskip("flwr")
 sys.path.insert(0, os.path.dirname(__file__))
@@ -64,7 +64,7 @@ def test_the_app_of_the_documentation_trains_on_a_federation(place):
     deployment.flwr("stop", number)
     waited_for((run / "report.html").exists, 150, lambda: deployment.log("superlink"))
     trace = checked(run)
-    assert set(trace.jobs.worker[trace.jobs.fate == Fate.APPLIED]) == {0, 1, 2}
+    assert set(trace.jobs.worker[trace.jobs.fate == JobStatus.APPLIED]) == {0, 1, 2}
     assert len(trace.header.nodes) == 3
 
 
@@ -96,7 +96,7 @@ def test_a_node_is_killed_and_started_anew_and_the_run_is_stopped(place):
     assert trace.header.stopped_by == "interrupted"
     changed = [entry for entry in trace.header.nodes if entry[2] > 0]
     assert [entry[0] for entry in changed] == [1]
-    assert set(jobs.worker[jobs.fate == Fate.LOST]) == {1}
+    assert set(jobs.worker[jobs.fate == JobStatus.LOST]) == {1}
     assert np.any(
-        (jobs.worker == 1) & (jobs.fate == Fate.APPLIED) & (jobs.assign_time > changed[0][2])
+        (jobs.worker == 1) & (jobs.fate == JobStatus.APPLIED) & (jobs.assign_time > changed[0][2])
     )

@@ -30,8 +30,8 @@ from asgrad._utils.files import write_arrays
 from asgrad.cli.load_run import recorded
 from asgrad.flower import transport as mail
 from asgrad.flower.node_ids import Seats
-from asgrad.trace import Fate
-from asgrad.training import Ending
+from asgrad.trace import JobStatus
+from asgrad.training import StopReason
 
 pytest.importorskip("flwr")
 sys.path.insert(0, os.path.dirname(__file__))
@@ -115,9 +115,9 @@ def federation(n=3, **options) -> FakeGrid:
     return grid
 
 
-def started(grid, method="pure", n=3, patience=2.0, stepsize=1.0, nodes=None, **options):
+def started(grid, method="pure", n=3, wait_timeout=2.0, stepsize=1.0, nodes=None, **options):
     """A run from `START`."""
-    strategy = ag.Flower(method, n, stepsize, patience=patience, **(nodes or {}))
+    strategy = ag.Flower(method, n, stepsize, wait_timeout=wait_timeout, **(nodes or {}))
     return strategy.start(grid, record_of(**START), **options)
 
 
@@ -129,7 +129,7 @@ def test_a_run_replays_bit_for_bit_from_what_clients_delivered(method, tmp_path)
         federation(), method, folder=tmp_path, jobs=12, on_open=account.on_open,
         on_arrival=account.on_arrival,
     ).run  # fmt: skip
-    assert run.status == Ending.JOBS
+    assert run.status == StopReason.JOBS
     account.check(run)
     problem = ag.problems.Remote.of_run(tmp_path)
     trace = ag.Trace.load(tmp_path / "trace")
@@ -324,8 +324,8 @@ def test_a_node_that_dies_loses_its_job_and_another_takes_its_place(monkeypatch)
     assert [entry[:2] for entry in nodes[:3]] == [[i, str(node)] for i, node in enumerate(first)]
     assert [entry[0] for entry in nodes[3:]] == [1]
     jobs = run.trace.jobs
-    assert np.sum(jobs.fate == Fate.LOST) >= 1
-    assert np.all(jobs.worker[jobs.fate == Fate.LOST] == 1)
+    assert np.sum(jobs.fate == JobStatus.LOST) >= 1
+    assert np.all(jobs.worker[jobs.fate == JobStatus.LOST] == 1)
     assert np.any((jobs.worker == 1) & (jobs.assign_time >= nodes[3][2]) & (jobs.fate == 1))
 
 
@@ -351,10 +351,10 @@ def test_a_node_that_missed_a_heartbeat_gives_way_to_the_one_it_has_become(monke
 
     run = started(grid, until_time=60.0, on_arrival=at).run
     ended.set()
-    assert run.status == Ending.INTERRUPTED
+    assert run.status == StopReason.INTERRUPTED
     assert [entry[:2] for entry in run.trace.header.nodes[3:]] == [[1, str(max(grid.nodes))]]
     jobs = run.trace.jobs
-    assert set(jobs.worker[jobs.fate == Fate.LOST]) == {1}
+    assert set(jobs.worker[jobs.fate == JobStatus.LOST]) == {1}
 
 
 def test_a_node_that_keeps_its_id_comes_back(monkeypatch):
@@ -418,7 +418,7 @@ def test_whatever_happens_every_job_is_counted_once(method, tmp_path, monkeypatc
 
     account = Account(4, at)
     run = started(
-        grid, method, n=4, folder=tmp_path, jobs=40, until_time=60.0, max_refused=1000,
+        grid, method, n=4, folder=tmp_path, jobs=40, until_time=60.0, max_nonfinite=1000,
         on_open=account.on_open, on_arrival=account.on_arrival, nodes={"restarts": 100},
     ).run  # fmt: skip
     assert run.trace.n_steps > 3
@@ -443,7 +443,7 @@ def test_a_pull_that_hangs_holds_up_nobody_else():
     run = started(grid, until_time=60.0, on_open=dies, on_arrival=at).run
     grid.blocked.set()
     jobs = run.trace.jobs
-    assert np.sum((jobs.fate == Fate.APPLIED) & (jobs.worker == 2)) > 10
+    assert np.sum((jobs.fate == JobStatus.APPLIED) & (jobs.worker == 2)) > 10
 
 
 def test_a_push_that_hangs_holds_up_nobody_else():
@@ -460,8 +460,8 @@ def test_a_push_that_hangs_holds_up_nobody_else():
     grid.push_messages = hangs
     run = started(grid, jobs=10, until_time=30.0).run
     over.set()
-    assert run.status == Ending.JOBS
-    assert set(run.trace.jobs.worker[run.trace.jobs.fate == Fate.APPLIED]) == {1, 2}
+    assert run.status == StopReason.JOBS
+    assert set(run.trace.jobs.worker[run.trace.jobs.fate == JobStatus.APPLIED]) == {1, 2}
 
 
 @pytest.mark.parametrize("part", ["sgd:weight_decay=0.1", "sign", "clip:0.5"])
@@ -510,7 +510,7 @@ def test_a_job_past_its_deadline_is_lost(says, monkeypatch):
         grid.is_late = lambda message: False
     run = started(grid, "sync", jobs=3, nodes={"first_deadline": 1.0}).run
     assert run.failures == [f"worker 2, draw 0: {says}"]
-    lost = run.trace.jobs.fate == Fate.LOST
+    lost = run.trace.jobs.fate == JobStatus.LOST
     assert run.trace.jobs.worker[lost].tolist() == [2]
     assert run.trace.jobs.arrival_time[lost][0] >= 1.0
 
@@ -521,7 +521,7 @@ def test_a_client_that_returns_other_shapes_is_named(refused):
     grid.add(
         lambda message: a_reply(record_of(w=np.zeros(4), b=np.zeros(3)), **{"num-examples": 1})
     )
-    line = refused(lambda: started(grid, n=1, patience=1.0, jobs=5))
+    line = refused(lambda: started(grid, n=1, wait_timeout=1.0, jobs=5))
     assert "'w' must hold real numbers of shape (2, 2), got float64 of shape (4,)" in line
 
 
@@ -535,7 +535,7 @@ def test_an_app_that_no_node_can_run_ends_the_run_at_once(refused):
     for worker in range(3):
         grid.add(broken, worker)
     began = time.monotonic()
-    text = refused(lambda: started(grid, patience=60.0, num_rounds=2))
+    text = refused(lambda: started(grid, wait_timeout=60.0, num_rounds=2))
     assert time.monotonic() - began < 50
     assert "no node delivers anything: " in text
     assert "no such column" in text
@@ -583,7 +583,7 @@ def test_a_client_that_returns_nan_gets_no_more_and_the_others_go_on():
         lambda m: a_reply(record_of(w=START["w"] * np.nan, b=np.zeros(3)), **{"num-examples": 1})
     )
     run = started(grid, jobs=60).run
-    assert run.status == Ending.JOBS
+    assert run.status == StopReason.JOBS
     assert run.n_refused == 4  # restarts = 3
     assert np.isfinite(run.model).all()
 
@@ -598,29 +598,29 @@ def test_a_client_that_fails_now_and_then_stays():
         return whole(message)
 
     grid.add(fails, 0)
-    run = started(grid, n=1, jobs=5, patience=1.0, nodes={"restarts": 1}).run
-    assert run.status == Ending.JOBS
+    run = started(grid, n=1, jobs=5, wait_timeout=1.0, nodes={"restarts": 1}).run
+    assert run.status == StopReason.JOBS
     assert len(run.failures) == 5
 
 
 def test_no_node_and_too_few_nodes(refused):
     """None at all is refused; with fewer than were asked for the run begins, and says so."""
     assert "no node answered within 0.3 s" in refused(
-        lambda: started(FakeGrid(), patience=0.3, jobs=1)
+        lambda: started(FakeGrid(), wait_timeout=0.3, jobs=1)
     )
     grid = federation(1)
     grid.kill(next(iter(grid.nodes)))
     grid.get_node_ids = lambda: grid.nodes  # Flower has not noticed yet, or it installs the app
-    assert "or give more patience" in refused(lambda: started(grid, patience=1.0, jobs=1))
+    assert "or give more patience" in refused(lambda: started(grid, wait_timeout=1.0, jobs=1))
     with pytest.warns(ag.errors.AsgradWarning, match="1 of 3 nodes"):
-        run = started(federation(1), patience=1.0, jobs=3).run
+        run = started(federation(1), wait_timeout=1.0, jobs=3).run
     assert run.trace.n_steps == 3
 
 
 def test_a_method_that_waits_for_a_node_that_is_missing_names_it(refused):
     """Others have delivered, so that nobody looks for the fault in the ClientApp."""
     with pytest.warns(ag.errors.AsgradWarning, match="2 of 3 nodes"):
-        text = refused(lambda: started(federation(2), "sync", patience=1.0, num_rounds=2))
+        text = refused(lambda: started(federation(2), "sync", wait_timeout=1.0, num_rounds=2))
     assert "waits for worker 2: no node is there for it; start more of them" in text
 
 
@@ -641,7 +641,7 @@ def test_nodes_of_one_partition_are_named():
     for _ in range(3):
         grid.add(trained(0), 0)
     with pytest.warns(ag.errors.AsgradWarning, match="2 more have partitions that are taken"):
-        started(grid, patience=1.0, jobs=3)
+        started(grid, wait_timeout=1.0, jobs=3)
 
 
 def test_a_grid_that_is_gone_ends_the_run_which_goes_on_later(tmp_path, refused):
@@ -655,12 +655,12 @@ def test_a_grid_that_is_gone_ends_the_run_which_goes_on_later(tmp_path, refused)
     line = refused(lambda: started(grid, folder=tmp_path, jobs=50, on_arrival=breaks))
     assert line == "Flower: the grid is gone: ConnectionError: no route to the SuperLink."
     other = {name: array + 1.0 for name, array in START.items()}  # a new process, a new start
-    strategy = ag.Flower("pure", 3, patience=2.0)
+    strategy = ag.Flower("pure", 3, wait_timeout=2.0)
     result = strategy.start(
         federation(3), record_of(**other), folder=tmp_path, resume=True, jobs=20
     )
     trace = ag.Trace.load(tmp_path / "trace")
-    assert np.sum(trace.jobs.fate == Fate.APPLIED) == 20
+    assert np.sum(trace.jobs.fate == JobStatus.APPLIED) == 20
     again = ag.replay(trace, ag.problems.Remote.of_run(tmp_path), 1.0)
     assert np.array_equal(again.models[:, 0], result.run.model)
     assert len(trace.header.nodes) == 6
@@ -670,7 +670,7 @@ def test_a_run_goes_on_with_fewer_nodes(tmp_path):
     """Its trace, which says who was away when, can be read."""
     started(federation(3), folder=tmp_path, jobs=9)
     with pytest.warns(ag.errors.AsgradWarning, match="1 of 3 nodes answered"):
-        started(federation(1), folder=tmp_path, jobs=20, resume=True, patience=0.5)
+        started(federation(1), folder=tmp_path, jobs=20, resume=True, wait_timeout=0.5)
     absences = ag.Trace.load(tmp_path / "trace").absences
     assert sorted(absences.worker) == [1, 2]
     assert np.isnan(absences.end_time).all()
@@ -700,10 +700,10 @@ def test_a_server_that_is_killed_goes_on_and_replays(tmp_path):
     assert killed.returncode == -signal.SIGKILL, killed.stderr
     result = started(federation(3), folder=tmp_path, jobs=50, resume=True)
     trace = ag.Trace.load(tmp_path / "trace")
-    assert np.sum(trace.jobs.fate == Fate.APPLIED) == 50
+    assert np.sum(trace.jobs.fate == JobStatus.APPLIED) == 50
     assert set(trace.jobs.worker) == {0, 1, 2}
     said, jobs = result.train_metrics_clientapp, trace.jobs
-    assert set(said) == set(np.flatnonzero(jobs.fate == Fate.APPLIED))  # also from before
+    assert set(said) == set(np.flatnonzero(jobs.fate == JobStatus.APPLIED))  # also from before
     assert all(metrics["loss"] == jobs.worker[row] for row, metrics in said.items())
     again = ag.replay(trace, ag.problems.Remote.of_run(tmp_path), 1.0)
     assert np.array_equal(again.models[:, 0], result.run.model)
@@ -724,7 +724,7 @@ def test_a_run_that_is_stopped_ends_as_by_ctrl_c(how):
 
     before = signal.getsignal(signal.SIGINT)
     run = started(grid, jobs=1000, on_arrival=stops).run
-    assert run.status == Ending.INTERRUPTED
+    assert run.status == StopReason.INTERRUPTED
     assert run.trace.n_steps >= 5
     assert signal.getsignal(signal.SIGINT) is before
 
@@ -771,8 +771,8 @@ def test_clients_may_say_for_how_long_they_have_trained():
     grid.add(lambda message: said(trained(1)(message), 1e9), 1)
     jobs = started(grid, "sync", n=2, num_rounds=3).run.trace.jobs
     took = jobs.finish_time - jobs.start_time
-    assert np.all(took[jobs.fate == Fate.APPLIED] >= 0)
-    assert np.all(took[(jobs.fate == Fate.APPLIED) & (jobs.worker == 0)] == 0)
+    assert np.all(took[jobs.fate == JobStatus.APPLIED] >= 0)
+    assert np.all(took[(jobs.fate == JobStatus.APPLIED) & (jobs.worker == 0)] == 0)
 
 
 def test_what_a_client_has_to_say_is_not_said_by_a_recipe(refused):
@@ -797,7 +797,7 @@ def test_a_grid_that_fails_now_and_then_is_used_all_the_same():
 
     grid.pull_messages = fails
     run = started(grid, jobs=15).run
-    assert run.status == Ending.JOBS
+    assert run.status == StopReason.JOBS
     assert not run.failures
 
 
@@ -901,7 +901,7 @@ def test_nodes_that_name_no_partition_keep_their_workers_when_a_run_goes_on():
 
 def test_a_method_that_gathers_for_a_node_that_never_came_says_so(refused):
     with pytest.warns(ag.errors.AsgradWarning, match="2 of 3 nodes"):
-        text = refused(lambda: started(federation(2), "ringleader", patience=1.0, num_rounds=2))
+        text = refused(lambda: started(federation(2), "ringleader", wait_timeout=1.0, num_rounds=2))
     assert "no step was taken, since the method waits for worker 2" in text
 
 
@@ -932,7 +932,7 @@ def test_what_is_no_model_is_refused(refused):
 def test_folders_that_will_not_do_are_refused_before_nodes_are_awaited(tmp_path, refused):
     """A file, and one that holds nothing to go on with."""
     (tmp_path / "file").write_text("mine")
-    start = lambda **options: started(FakeGrid(), patience=60, jobs=1, **options)  # noqa: E731
+    start = lambda **options: started(FakeGrid(), wait_timeout=60, jobs=1, **options)  # noqa: E731
     assert "cannot write run" in refused(lambda: start(folder=tmp_path / "file"))
     assert "holds no run" in refused(lambda: start(folder=tmp_path / "none", resume=True))
 
@@ -1027,7 +1027,7 @@ def test_a_short_outage_of_the_grid_costs_nothing():
             threading.Timer(0.5, setattr, (grid, "broken", None)).start()
 
     run = started(grid, n=10, jobs=40, on_arrival=breaks).run
-    assert (run.status, run.failures) == (Ending.JOBS, [])
+    assert (run.status, run.failures) == (StopReason.JOBS, [])
 
 
 @pytest.mark.parametrize(("later", "status"), [(None, "jobs"), ({}, "jobs"), (np.nan, "diverged")])

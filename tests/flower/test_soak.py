@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.trace import Fate
+from asgrad.trace import JobStatus
 
 pytest.importorskip("flwr")
 sys.path.insert(0, os.path.dirname(__file__))
@@ -139,14 +139,14 @@ def check(run: Path, killed: Counter[int]) -> None:
             done[token] = worker, step
     for row, token in tokens.items():
         assert done[token] == (jobs.worker[row], jobs.read_step[row])
-    arrived = np.isin(jobs.fate, (Fate.APPLIED, Fate.DROPPED))
+    arrived = np.isin(jobs.fate, (JobStatus.APPLIED, JobStatus.DROPPED))
     assert set(np.flatnonzero(arrived)) <= set(tokens)
-    assert trace.n_steps == np.sum(jobs.fate == Fate.APPLIED)
-    assert np.sum(jobs.fate == Fate.IN_FLIGHT) <= 3
+    assert trace.n_steps == np.sum(jobs.fate == JobStatus.APPLIED)
+    assert np.sum(jobs.fate == JobStatus.IN_FLIGHT) <= 3
     for worker in range(3):  # each draw is one job
         draws = jobs.draw[jobs.worker == worker]
         assert sorted(draws) == list(range(draws.size))
-    lost = Counter(jobs.worker[jobs.fate == Fate.LOST].tolist())
+    lost = Counter(jobs.worker[jobs.fate == JobStatus.LOST].tolist())
     assert all(lost[worker] <= killed[worker] for worker in range(3))
     places = Counter(worker for worker, _, _ in trace.header.nodes)
     assert places == {worker: 2 + killed[worker] for worker in range(3)}  # 2 ServerApps

@@ -47,7 +47,7 @@ def drawn(problem: ag.problems.Quadratic):
 
 def w_of(text: str) -> np.ndarray:
     """W, as the method mixes with it."""
-    return gossip.base.network_of(ag.recipes.recipe_of("test", text).method, N).matrix.toarray()
+    return gossip.base.network_of(ag.recipes.parse_recipe("test", text).method, N).matrix.toarray()
 
 
 def mean_models(trace: ag.Trace, problem: ag.Problem, **options) -> np.ndarray:
@@ -369,7 +369,7 @@ def test_trackers_have_no_such_bound():
 def test_defacto_has_the_rate_of_a_server_with_larger_batches():
     """2 F0/(γ T) + L γ σ²/(n R), which a run keeps."""
     trace = ag.simulate("defacto:ring,rounds=4", "fixed", n_workers=N, steps=200, seed=SEED)
-    known = ag.theory.constants_of(NOISY)
+    known = ag.theory.estimate_constants(NOISY)
     rate = gossip.DeFacto("ring", rounds=4).rate(known, 200, trace, GAMMA)
     wanted = 2 * known.gap / (GAMMA * 200)
     wanted += known.smoothness * GAMMA * known.variance / (4 * N)
@@ -385,7 +385,7 @@ def test_defacto_has_the_rate_of_a_server_with_larger_batches():
 def test_the_mean_model_keeps_its_promise(text):
     """2 F0/(γ T) + L γ σ²/n + (L γ B)², whatever data workers have; B the measured mean square."""
     trace = ag.simulate(text, "fixed", n_workers=N, steps=100, seed=SEED)
-    known = ag.theory.constants_of(NOISY)
+    known = ag.theory.estimate_constants(NOISY)
     found = ag.theory.certify(trace, NOISY, GAMMA, constants=known, seeds=[1, 2, 3])
     b = ag.replay(trace, NOISY, GAMMA, seeds=[1, 2, 3], views=True).views.root_mean_square
     wanted = 2 * known.gap / (GAMMA * 100) + known.smoothness * GAMMA * known.variance / N
@@ -446,6 +446,6 @@ def test_choco_warns_where_models_would_run_apart():
         assert [str(each.message)[-16:] for each in told] == ["take share=0.02."] * (share == 0.5)
         apart[share] = found.views.largest[-1, 0]
     assert apart[0.5] > 100 * apart[0.02]
-    lossy = ag.recipes.recipe_of("", "choco+top-k:share=0.1+drops:share=0.5")
+    lossy = ag.recipes.parse_recipe("", "choco+top-k:share=0.1+drops:share=0.5")
     with pytest.warns(UserWarning, match=r"a round tells 0\.05 of a model"):
         lossy.method.check_encoder(lossy.encoder, 50)

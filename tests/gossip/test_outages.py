@@ -8,7 +8,7 @@ from numpy.testing import assert_allclose, assert_array_equal
 
 import asgrad as ag
 from asgrad.kernels.random import Purpose, stream_key
-from asgrad.trace.tables import Fate
+from asgrad.trace.tables import JobStatus
 
 N, DIM, SEED, GAMMA = 4, 5, 3, 0.1
 PROBLEM = ag.problems.Quadratic(
@@ -50,7 +50,7 @@ def test_others_go_on(text):
     """A step a second, whoever is away; the gradient at hand is lost."""
     trace = ag.simulate(text, AWAY, n_workers=N, steps=9)
     assert_allclose(trace.step_times, np.arange(1.0, 10.0))
-    done, lost = int(Fate.APPLIED), int(Fate.LOST)
+    done, lost = int(JobStatus.APPLIED), int(JobStatus.LOST)
     mixed = 8.0 if text.startswith("local") else 7.2  # in round 7 it waits for others' gradients
     assert jobs_of(trace, 1)[3:5] == [(3, 3.0, 3.5, lost), (7, 6.2, mixed, done)]
     assert [x.tolist() for x in trace.absences] == [[1], [3.5], [6.2]]
@@ -118,7 +118,7 @@ def test_a_step_is_over_once_it_is_known_who_has_a_part_in_it():
 
     x̄_1 is theirs alone, but only from then on; its neighbours wait as long for its second message.
     """
-    times = ag.times.Fixed((1.0, 5.0, 1.0, 1.0)), ag.times.Away(1, 4.5)
+    times = ag.times.Fixed((1.0, 5.0, 1.0, 1.0)), ag.times.ScheduledOutages(1, 4.5)
     for steps, seconds in ((1, [4.5]), (4, [4.5, 4.5, 5.5, 6.5])):
         trace = ag.simulate("d-psgd", times, n_workers=N, steps=steps, seed=SEED)
         assert_allclose(trace.step_times, seconds)
@@ -131,7 +131,7 @@ def test_others_wait(text):
     """The numbers are those of a run without outages; only time is not."""
     trace = ag.simulate(text, OUTAGES, n_workers=N, steps=12, seed=SEED)
     calm = ag.simulate(text, "exponential:scale=1", n_workers=N, steps=12, seed=SEED)
-    assert (trace.jobs.fate == Fate.LOST).sum() > 0
+    assert (trace.jobs.fate == JobStatus.LOST).sum() > 0
     assert trace.header.end_time > calm.header.end_time
     # DeFacto adds up gradients in the order in which they came.
     rounding = 1e-14 if text == "defacto" else 0
@@ -146,7 +146,7 @@ def test_who_waits_for_whom():
     """
     trace = ag.simulate("dsgt", AWAY, n_workers=N, steps=5)
     assert_allclose(trace.step_times, [1.0, 2.0, 3.0, 7.2, 8.2])
-    done, lost = int(Fate.APPLIED), int(Fate.LOST)
+    done, lost = int(JobStatus.APPLIED), int(JobStatus.LOST)
     assert jobs_of(trace, 1)[3:5] == [(3, 3.0, 3.5, lost), (3, 6.2, 7.2, done)]
     assert jobs_of(trace, 0)[3:5] == [(3, 3.0, 6.2, done), (4, 6.2, 7.2, done)]
     assert jobs_of(trace, 3)[3:5] == [(3, 3.0, 4.0, done), (4, 4.0, 6.2, done)]
@@ -155,7 +155,7 @@ def test_who_waits_for_whom():
 def test_ad_psgd_waits_for_nobody():
     """Who would meet a worker that is away steps alone; it begins its gradient anew when back."""
     trace = ag.simulate("ad-psgd", AWAY, n_workers=N, until_time=9, seed=SEED)
-    done, lost = int(Fate.APPLIED), int(Fate.LOST)
+    done, lost = int(JobStatus.APPLIED), int(JobStatus.LOST)
     assert jobs_of(trace, 1)[3:5] == [(3, 3.0, 3.5, lost), (3, 6.2, 7.2, done)]
     assert [len(jobs_of(trace, worker)) for worker in (0, 2, 3)] == [10, 10, 10]
     times = trace.step_times[trace.mixings.first_step]
@@ -229,7 +229,7 @@ def test_times_of_ones_own():
             """1."""
             return 1.0
 
-    gone = ag.times.Away(1, 3.5, 6.2)
+    gone = ag.times.ScheduledOutages(1, 3.5, 6.2)
     for text in ("d-psgd", "dsgt", "ad-psgd"):
         mine = ag.simulate(text, (Mine(), gone), n_workers=N, steps=12)
         assert mine.equals(ag.simulate(text, ("fixed", gone), n_workers=N, steps=12))

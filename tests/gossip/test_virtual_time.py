@@ -7,7 +7,7 @@ import pytest
 from numpy.testing import assert_allclose, assert_array_equal
 
 import asgrad as ag
-from asgrad.trace.tables import Fate
+from asgrad.trace.tables import JobStatus
 from asgrad.trace.validation import check
 
 PATH = "d-psgd:graph=path"  # 0 – 1 – 2
@@ -32,7 +32,7 @@ def test_a_round_waits_for_neighbours_only():
     assert starts(trace, 1) == [0.0, 1.0, 5.0, 10.0]
     assert starts(trace, 0) == [0.0, 1.0, 2.0, 5.0, 10.0]
     assert trace.header.end_time == 10.0
-    applied = trace.jobs.fate == Fate.APPLIED
+    applied = trace.jobs.fate == JobStatus.APPLIED
     assert applied.sum() == 6
     assert trace.n_sent == 2 * 2 * 2  # two edges, two steps, both ways
 
@@ -96,7 +96,7 @@ def test_ad_psgd_waits_for_nobody():
     assert trace.header.stopped_by == "time"
     met = np.abs(trace.mixings.worker - trace.mixings.other)
     assert set(met.tolist()) == {1, 3}  # the ring's edges
-    assert (trace.jobs.fate == Fate.IN_FLIGHT).sum() == 4
+    assert (trace.jobs.fate == JobStatus.IN_FLIGHT).sum() == 4
 
 
 def test_who_meets_at_one_moment_has_its_gradient_by_then():

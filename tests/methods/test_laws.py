@@ -23,7 +23,7 @@ from asgrad import methods, times
 from asgrad._utils.registry import catalogue
 from asgrad.engine.simulation import simulate
 from asgrad.trace import Trace
-from asgrad.trace.tables import Fate
+from asgrad.trace.tables import JobStatus
 
 Law = Callable[["Row", "Case", Trace], None]
 
@@ -146,13 +146,13 @@ def in_time_over_trials(row: Row, case: Case, trace: Trace) -> None:
     assert_array_equal(used.first_step, jobs.read_step[used.job])
     assert_array_equal(used.weight, 1 / trials)
     assert (np.bincount(used.first_step, minlength=1) <= trials).all()
-    took = (jobs.arrival_time - jobs.start_time)[jobs.fate == Fate.CANCELLED]
+    took = (jobs.arrival_time - jobs.start_time)[jobs.fate == JobStatus.CANCELLED]
     assert (took <= ALLOTTED * (1 + 1e-9)).all()
     for step in range(trace.n_steps):  # every trial is one that ended in time, or at its alarm
         own = jobs.read_step == step
-        stopped = own & (jobs.fate == Fate.CANCELLED)
+        stopped = own & (jobs.fate == JobStatus.CANCELLED)
         before = stopped & (jobs.arrival_time < trace.step_times[step])
-        ended = int((own & (jobs.fate == Fate.APPLIED)).sum() + before.sum())
+        ended = int((own & (jobs.fate == JobStatus.APPLIED)).sum() + before.sum())
         assert ended <= trials <= ended + int((stopped & ~before).sum())
 
 
@@ -395,21 +395,26 @@ def jobs_by_worker(trace: Trace) -> list[np.ndarray]:
 def every_job_ends_once(row: Row, case: Case, trace: Trace):
     """A job has one fate, and what the tables say of it fits that fate and no other."""
     jobs, used = trace.jobs, trace.contributions
-    applied = jobs.fate == Fate.APPLIED
-    assert set(jobs.fate.tolist()) <= {Fate.IN_FLIGHT, Fate.APPLIED, Fate.DROPPED, Fate.CANCELLED}
-    assert row.drops or not (jobs.fate == Fate.DROPPED).any()
-    assert row.cancels or not (jobs.fate == Fate.CANCELLED).any()
+    applied = jobs.fate == JobStatus.APPLIED
+    assert set(jobs.fate.tolist()) <= {
+        JobStatus.IN_FLIGHT,
+        JobStatus.APPLIED,
+        JobStatus.DROPPED,
+        JobStatus.CANCELLED,
+    }
+    assert row.drops or not (jobs.fate == JobStatus.DROPPED).any()
+    assert row.cancels or not (jobs.fate == JobStatus.CANCELLED).any()
     # A job is in the contributions if and only if it was applied.
     assert_array_equal(np.bincount(used.job, minlength=trace.n_jobs) > 0, applied)
     assert_array_equal(trace.first_steps >= 0, applied)
     # Whatever has a verdict had its moment; what had none may have arrived and wait for a step.
     ended = ~np.isnan(jobs.arrival_time)
-    assert ended[jobs.fate != Fate.IN_FLIGHT].all()
-    waiting = int((ended & (jobs.fate == Fate.IN_FLIGHT)).sum())
+    assert ended[jobs.fate != JobStatus.IN_FLIGHT].all()
+    waiting = int((ended & (jobs.fate == JobStatus.IN_FLIGHT)).sum())
     if row.weights is None:
         assert waiting < row.batch(case.n_workers, case.k)
     # Every arrival is counted: the run ends by steps or by this many of them.
-    arrivals = int(ended.sum() - (jobs.fate == Fate.CANCELLED).sum())
+    arrivals = int(ended.sum() - (jobs.fate == JobStatus.CANCELLED).sum())
     assert arrivals <= MAX_JOBS
     assert trace.n_steps <= case.steps
     assert arrivals == MAX_JOBS or trace.n_steps == case.steps
@@ -434,11 +439,11 @@ def workers_do_their_jobs_in_order_one_at_a_time(row: Row, case: Case, trace: Tr
         assert_array_equal(jobs.start_time, jobs.assign_time)
     if isinstance(case.times, times.Fixed):
         scale = np.array(case.times.scale)
-        arrived = ~np.isnan(jobs.arrival_time) & (jobs.fate != Fate.CANCELLED)
+        arrived = ~np.isnan(jobs.arrival_time) & (jobs.fate != JobStatus.CANCELLED)
         due = jobs.start_time + scale[jobs.worker] * jobs.work
         # Moments that differ by rounding only are one, that of the first.
         assert_allclose(jobs.arrival_time[arrived], due[arrived], rtol=2.0**-43, atol=1e-300)
-        cut = jobs.fate == Fate.CANCELLED
+        cut = jobs.fate == JobStatus.CANCELLED
         assert (jobs.arrival_time[cut] <= due[cut] * (1 + 2.0**-43)).all()
 
 
@@ -550,7 +555,7 @@ def a_longer_run_begins_as_the_shorter_one(row: Row, case: Case, trace: Trace):
         mine, theirs = getattr(trace.jobs, column), getattr(longer.jobs, column)[:n_jobs]
         assert_array_equal(mine, theirs, err_msg=column)
     for column in ("start_time", "arrival_time", "fate"):
-        settled = trace.jobs.fate != Fate.IN_FLIGHT
+        settled = trace.jobs.fate != JobStatus.IN_FLIGHT
         mine, theirs = getattr(trace.jobs, column), getattr(longer.jobs, column)[:n_jobs]
         assert_array_equal(mine[settled], theirs[settled], err_msg=column)
 
@@ -587,7 +592,7 @@ def test_one_worker_is_sequential(name: str, batch: int):
     n_applied = steps * size
     assert_array_equal(jobs.read_step, np.append(np.repeat(np.arange(steps), size), steps))
     assert_array_equal(jobs.draw, np.arange(n_applied + 1))
-    assert_array_equal(jobs.fate, [Fate.APPLIED] * n_applied + [Fate.IN_FLIGHT])
+    assert_array_equal(jobs.fate, [JobStatus.APPLIED] * n_applied + [JobStatus.IN_FLIGHT])
     assert_array_equal(used.job, np.arange(n_applied))
     assert_array_equal(used.first_step, np.repeat(np.arange(steps), size))
     assert_array_equal(used.end_step, used.first_step + 1)
@@ -606,7 +611,7 @@ def test_delays_are_paid_for_by_jobs_in_flight(name: str, case: Case):
     row, n_steps = ROWS[name], case.steps
     trace = play(row, case, jobs=None)
     jobs = trace.jobs
-    waiting = jobs.fate == Fate.IN_FLIGHT
+    waiting = jobs.fate == JobStatus.IN_FLIGHT
     paid = trace.delays.sum() + (n_steps - jobs.read_step[waiting]).sum()
     # An arrival answered by one assignment leaves as much in flight as there was at the start.
     assert trace.n_steps == n_steps
@@ -623,7 +628,7 @@ def test_delays_are_paid_for_by_jobs_counted_on_the_clock(name: str):
         int(((jobs.assign_time < now) & ~(jobs.arrival_time < now)).sum())
         for now in trace.step_times
     ]
-    waiting = jobs.fate == Fate.IN_FLIGHT
+    waiting = jobs.fate == JobStatus.IN_FLIGHT
     paid = trace.delays.sum() + (T - jobs.read_step[waiting]).sum()
     assert paid == sum(in_flight) - T
 

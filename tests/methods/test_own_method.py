@@ -9,7 +9,7 @@ import pytest
 
 import asgrad as ag
 from asgrad.kernels import compiled
-from asgrad.methods.base import RULE, CompiledMethod, Opening
+from asgrad.methods.base import RULE, CompiledMethod, MethodInit
 from asgrad.methods.decisions import apply, assign, take_step
 
 
@@ -141,7 +141,7 @@ class Counting(CompiledMethod):
 
     def begin(self, n_workers, seed):
         """As it says."""
-        return Opening(np.zeros(self.size, np.int64), np.arange(n_workers), counts_by_worker, 0)
+        return MethodInit(np.zeros(self.size, np.int64), np.arange(n_workers), counts_by_worker, 0)
 
 
 def test_a_compiled_rule_that_goes_beyond_its_state_is_refused(refused):

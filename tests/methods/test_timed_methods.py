@@ -13,7 +13,7 @@ from asgrad.engine.simulation import simulate
 from asgrad.errors import AsgradError
 from asgrad.methods import ATA, LocalSGD, MindFlayer, Random, Rennala
 from asgrad.times import Exponential, Fixed, Linear, Pareto
-from asgrad.trace import Fate
+from asgrad.trace import JobStatus
 
 
 def test_mindflayer_by_hand():
@@ -30,7 +30,7 @@ def test_mindflayer_by_hand():
     assert jobs.start_time.tolist() == [0, 0, 1, 1.5, 2, 3, 3, 4, 4.5, 5, 6, 6]
     ends = [1, 1.5, 2, 3, 3, 4, 4.5, 5, 6, 6, math.nan, math.nan]
     assert_array_equal(jobs.arrival_time, ends)
-    done, off, now = Fate.APPLIED, Fate.CANCELLED, Fate.IN_FLIGHT
+    done, off, now = JobStatus.APPLIED, JobStatus.CANCELLED, JobStatus.IN_FLIGHT
     assert jobs.fate.tolist() == [done, off, done, off, done] * 2 + [now, now]
     assert used.job.tolist() == [0, 2, 4, 5, 7, 9]
     assert_allclose(used.weight, 1 / 3)

@@ -36,7 +36,7 @@ def test_steps_count_as_rounds_and_the_best_of_one_name_is_shown():
 def test_who_diverged_or_stood_still_is_not_steadier(stepsize, steps):
     """At all stepsizes; and in the second half of a single step nothing changes."""
     problem = ag.problems.Quadratic([0.5, 1.0], n_workers=4, x0="normal")
-    said = {"until_time": steps, "seeds": 1, "stepsizes": [stepsize], "widen": 0}
+    said = {"until_time": steps, "seeds": 1, "stepsizes": [stepsize], "max_grid_extensions": 0}
     found = ag.compare(problem, "fixed", ["d-psgd", "dsgt", "d2", "detag"], **said)
     assert _steadier(found, "").outcome == "cannot be judged"
 

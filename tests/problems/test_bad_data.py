@@ -287,12 +287,18 @@ def logistic(**options):
             lambda: logistic(batch=0),
             "Logistic: batch must be an integer >= 1, or None for all rows, got 0.",
         ),
-        (lambda: logistic(strength=-0.5), "Logistic: strength must be finite and >= 0, got -0.5."),
         (
-            lambda: logistic(strength=1e308),
-            "Logistic: strength must be at most 1e+140, got 1e+308.",
+            lambda: logistic(regularization=-0.5),
+            "Logistic: regularization must be finite and >= 0, got -0.5.",
         ),
-        (lambda: logistic(strength=NAN), "Logistic: strength must be finite and >= 0, got nan."),
+        (
+            lambda: logistic(regularization=1e308),
+            "Logistic: regularization must be at most 1e+140, got 1e+308.",
+        ),
+        (
+            lambda: logistic(regularization=NAN),
+            "Logistic: regularization must be finite and >= 0, got nan.",
+        ),
         (lambda: Tridiagonal(1), "Tridiagonal: dim must be an integer >= 2, got 1."),
         (lambda: Tridiagonal(9, noise=-1), "Tridiagonal: noise must be finite and >= 0, got -1."),
         (
@@ -328,8 +334,11 @@ def test_a_parameter_out_of_range_is_refused(refused, make, text):
             lambda: logistic(batch="5"),
             "Logistic: batch must be an integer, or None for all rows, got '5'.",
         ),
-        (lambda: logistic(strength="0.1"), "Logistic: strength must be a number, got '0.1'."),
-        (lambda: logistic(strength=""), "Logistic: strength must be a number, got ''."),
+        (
+            lambda: logistic(regularization="0.1"),
+            "Logistic: regularization must be a number, got '0.1'.",
+        ),
+        (lambda: logistic(regularization=""), "Logistic: regularization must be a number, got ''."),
         (lambda: Tridiagonal(10.0), "Tridiagonal: dim must be an integer, got 10.0."),
         (lambda: synthetic(None, 1), "synthetic: alpha must be a number, got None."),
     ],

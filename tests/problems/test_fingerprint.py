@@ -24,7 +24,7 @@ def flipped(array: np.ndarray, place: int) -> np.ndarray:
 
 def logistic(rows=ROWS, labels=LABELS, **changed) -> ag.Problem:
     """A linear model."""
-    said = {"n_workers": 3, "batch": 8, "strength": 0.1, "split": "contiguous"}
+    said = {"n_workers": 3, "batch": 8, "regularization": 0.1, "split": "contiguous"}
     return ag.problems.Logistic((rows, labels), **{**said, **changed})
 
 
@@ -83,7 +83,7 @@ class Declared(Own):
     [
         (logistic(), logistic(n_workers=4), "n_workers = 3, this one has 4"),
         (logistic(), logistic(batch=None), "batch = 8, this one has 0"),
-        (logistic(), logistic(strength=0.2), "strength = 0.1, this one has 0.2"),
+        (logistic(), logistic(regularization=0.2), "strength = 0.1, this one has 0.2"),
         (logistic(), logistic(regularizer="nonconvex"), "regularizer = l2, this one has nonconvex"),
         (logistic(), logistic(split="shuffled"), "other split"),
         (logistic(split="shuffled"), logistic(split="shuffled", seed=1), "other split"),

@@ -14,7 +14,7 @@ from asgrad.problems import LeastSquares, Logistic, Softmax, Tridiagonal, load
 RNG = np.random.default_rng(0)
 ROWS, LABELS = RNG.normal(size=(90, 4)), RNG.choice([2.0, 5.0, 9.0], 90)
 OTHER, NAMES = RNG.normal(size=(31, 4)), RNG.choice([2.0, 5.0, 9.0], 31)
-SAID = {"n_workers": 3, "split": "contiguous", "strength": 0.1}
+SAID = {"n_workers": 3, "split": "contiguous", "regularization": 0.1}
 
 
 def test_accuracy_and_test_loss_are_those_of_the_test_rows():

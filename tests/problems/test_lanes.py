@@ -22,7 +22,7 @@ def data(targets: str) -> tuple[np.ndarray, np.ndarray]:
     return rows, kinds[targets]
 
 
-OPTIONS = {"n_workers": 3, "strength": 0.1}
+OPTIONS = {"n_workers": 3, "regularization": 0.1}
 PROBLEMS = {
     "logistic": lambda: Logistic(data("two"), **OPTIONS),
     "logistic, nonconvex, batch": lambda: Logistic(

@@ -47,9 +47,11 @@ def labels(kind: str, seed: int = 1, n_rows: int = N_ROWS) -> np.ndarray:
 class Twin:
     """The same model in dense NumPy: mean loss over some rows, and the regulariser."""
 
-    def __init__(self, kind: str, rows: np.ndarray, targets: np.ndarray, regularizer, strength):
+    def __init__(
+        self, kind: str, rows: np.ndarray, targets: np.ndarray, regularizer, regularization
+    ):
         self.kind, self.rows, self.targets = kind, rows, targets
-        self.regularizer, self.strength = regularizer, strength
+        self.regularizer, self.regularization = regularizer, regularization
         self.classes = np.unique(targets) if kind == "softmax" else np.zeros(1)
 
     def scores(self, x: np.ndarray, rows=slice(None)) -> np.ndarray:
@@ -67,7 +69,7 @@ class Twin:
         else:
             data = ((z - y) ** 2).mean() / 2
         extra = x**2 / 2 if self.regularizer == "l2" else x**2 / (1 + x**2)
-        return data + self.strength * extra.sum()
+        return data + self.regularization * extra.sum()
 
     def gradient(self, x: np.ndarray, rows=slice(None)) -> np.ndarray:
         z, y = self.scores(x, rows), self.targets[rows]
@@ -79,7 +81,7 @@ class Twin:
             slope = z - y
         data = (self.rows[rows].T @ slope / y.size).ravel()
         extra = x if self.regularizer == "l2" else 2 * x / (1 + x**2) ** 2
-        return data + self.strength * extra
+        return data + self.regularization * extra
 
     def accuracy(self, x: np.ndarray) -> float:
         z = self.scores(x)
@@ -90,7 +92,9 @@ class Twin:
         return float("nan")
 
 
-def pair(kind, regularizer="l2", strength=0.1, split="dirichlet", n_workers=5, sparse_rows=False):
+def pair(
+    kind, regularizer="l2", regularization=0.1, split="dirichlet", n_workers=5, sparse_rows=False
+):
     """A problem and its twin on the same data."""
     rows, targets = features(), labels(kind)
     problem = MODELS[kind](
@@ -98,10 +102,10 @@ def pair(kind, regularizer="l2", strength=0.1, split="dirichlet", n_workers=5, s
         n_workers=n_workers,
         split=split,
         regularizer=regularizer,
-        strength=strength,
+        regularization=regularization,
         seed=3,
     )
-    return problem, Twin(kind, rows, targets, regularizer, strength)
+    return problem, Twin(kind, rows, targets, regularizer, regularization)
 
 
 def rows_of(problem, worker: int) -> np.ndarray:
@@ -119,7 +123,7 @@ def assert_close(got, wanted, tolerance: float = 1e-12) -> None:
 
 every_kind = pytest.mark.parametrize("kind", MODELS)
 every_regularizer = pytest.mark.parametrize(
-    ("regularizer", "strength"), [("l2", 0.0), ("l2", 0.1), ("nonconvex", 0.1)]
+    ("regularizer", "regularization"), [("l2", 0.0), ("l2", 0.1), ("nonconvex", 0.1)]
 )
 
 
@@ -128,9 +132,9 @@ every_regularizer = pytest.mark.parametrize(
 @pytest.mark.parametrize("sparse_rows", [False, True], ids=["dense", "sparse"])
 @pytest.mark.parametrize("split", ["shuffled", "dirichlet"])
 def test_values_and_gradients_are_those_of_the_twin(
-    kind, regularizer, strength, sparse_rows, split
+    kind, regularizer, regularization, sparse_rows, split
 ):
-    problem, twin = pair(kind, regularizer, strength, split, sparse_rows=sparse_rows)
+    problem, twin = pair(kind, regularizer, regularization, split, sparse_rows=sparse_rows)
     shards = [rows_of(problem, worker) for worker in range(problem.n_workers)]
     assert len({len(rows) for rows in shards}) > 1  # unequal shards: the mean is over workers
     for x in np.random.default_rng(4).normal(size=(3, problem.dim)):
@@ -155,8 +159,8 @@ def test_extreme_models_neither_overflow_nor_lose_digits(kind):
 
 @every_kind
 @every_regularizer
-def test_the_gradient_is_the_slope_of_the_loss(kind, regularizer, strength):
-    problem, _ = pair(kind, regularizer, strength)
+def test_the_gradient_is_the_slope_of_the_loss(kind, regularizer, regularization):
+    problem, _ = pair(kind, regularizer, regularization)
     rng = np.random.default_rng(6)
     x, h = rng.normal(size=problem.dim), 1e-5
     for way in rng.normal(size=(5, problem.dim)):
@@ -223,8 +227,8 @@ def test_the_model_that_suits_the_targets(targets, model, said):
 def test_shared_rows_are_held_once_and_every_worker_draws_from_all(kind):
     """f_i = f; the rows of a job still depend on the worker."""
     rows, targets = features(), labels(kind)
-    alone = MODELS[kind](rows, targets, n_workers=1, split="contiguous", strength=0.1)
-    shared = MODELS[kind](rows, targets, n_workers=500, split="shared", strength=0.1)
+    alone = MODELS[kind](rows, targets, n_workers=1, split="contiguous", regularization=0.1)
+    shared = MODELS[kind](rows, targets, n_workers=500, split="shared", regularization=0.1)
     x = np.random.default_rng(8).normal(size=alone.dim)
     assert shared.loss(x) == alone.loss(x)
     assert shared.accuracy(x) == pytest.approx(alone.accuracy(x), nan_ok=True)
@@ -282,8 +286,11 @@ def test_a_batch_of_a_whole_shard_is_no_surprise():
 def test_a_regularizer_without_strength_is_refused(refused):
     data = features(), labels("logistic")
     text = refused(lambda: Logistic(*data, regularizer="nonconvex"))
-    assert text == "Logistic: regularizer 'nonconvex' needs a strength, for instance strength=0.1."
-    assert Logistic(*data, regularizer="nonconvex", strength=0).strength == 0.0
+    assert (
+        text
+        == "Logistic: regularizer 'nonconvex' needs a strength, for instance regularization=0.1."
+    )
+    assert Logistic(*data, regularizer="nonconvex", regularization=0).regularization == 0.0
 
 
 @pytest.mark.parametrize("n_classes", [40_000, 70_000])
@@ -336,7 +343,9 @@ def test_numbers_of_the_largest_size_give_a_finite_problem():
 
 @pytest.mark.parametrize("shape", [(20, 3), (2500, 2400)])
 def test_workers_without_a_feature_have_no_curvature(shape):
-    problem = LeastSquares(sparse.csr_matrix(shape), np.ones(shape[0]), n_workers=1, strength=0.1)
+    problem = LeastSquares(
+        sparse.csr_matrix(shape), np.ones(shape[0]), n_workers=1, regularization=0.1
+    )
     assert problem.smoothness == 0.1
 
 
@@ -371,7 +380,7 @@ def test_neither_data_nor_model_are_changed(kind):
     rows, targets = features(), labels(kind)
     kept = rows.copy(), targets.copy()
     problem = MODELS[kind](
-        (rows, targets), n_workers=3, batch=5, regularizer="nonconvex", strength=1
+        (rows, targets), n_workers=3, batch=5, regularizer="nonconvex", regularization=1
     )
     x = np.random.default_rng(9).normal(size=problem.dim)
     model = x.copy()
@@ -399,18 +408,20 @@ def hessian(problem, x: np.ndarray, worker: int) -> np.ndarray:
 
 @every_kind
 @every_regularizer
-def test_smoothness_is_the_largest_curvature_that_the_model_can_have(kind, regularizer, strength):
-    problem, _ = pair(kind, regularizer, strength)
+def test_smoothness_is_the_largest_curvature_that_the_model_can_have(
+    kind, regularizer, regularization
+):
+    problem, _ = pair(kind, regularizer, regularization)
     curvature = {"logistic": 1 / 4, "softmax": 1 / 2, "least-squares": 1.0}[kind]
-    extra = strength if regularizer == "l2" else 2 * strength
+    extra = regularization if regularizer == "l2" else 2 * regularization
     wanted = curvature * max(largest_eigenvalues(problem)) + extra
     assert problem.smoothness == pytest.approx(wanted, rel=1e-12)
 
 
 @every_kind
 @every_regularizer
-def test_no_hessian_exceeds_the_smoothness(kind, regularizer, strength):
-    problem, _ = pair(kind, regularizer, strength)
+def test_no_hessian_exceeds_the_smoothness(kind, regularizer, regularization):
+    problem, _ = pair(kind, regularizer, regularization)
     rng = np.random.default_rng(10)
     models = [np.zeros(problem.dim), *rng.normal(scale=0.5, size=(2, problem.dim))]
     for x in models:
@@ -419,14 +430,16 @@ def test_no_hessian_exceeds_the_smoothness(kind, regularizer, strength):
             assert size <= problem.smoothness * (1 + 1e-6)
 
 
-@pytest.mark.parametrize(("regularizer", "strength"), [("l2", 0.3), ("nonconvex", 0.3)])
+@pytest.mark.parametrize(("regularizer", "regularization"), [("l2", 0.3), ("nonconvex", 0.3)])
 @pytest.mark.parametrize("kind", ["logistic", "two-class softmax", "least-squares"])
-def test_smoothness_is_attained_at_zero(kind, regularizer, strength):
+def test_smoothness_is_attained_at_zero(kind, regularizer, regularization):
     # At x = 0 every p is 1/2: the logistic curvature is 1/4 and that of two-class softmax 1/2;
     # the curvature of x²/2 is 1 and that of x²/(1 + x²) is 2.
     model = MODELS[kind.split()[-1]]
     targets = labels("least-squares" if kind == "least-squares" else "logistic")
-    problem = model((features(), targets), n_workers=3, regularizer=regularizer, strength=strength)
+    problem = model(
+        (features(), targets), n_workers=3, regularizer=regularizer, regularization=regularization
+    )
     x = np.zeros(problem.dim)
     top = max(np.linalg.eigvalsh(hessian(problem, x, worker))[-1] for worker in range(3))
     assert top == pytest.approx(problem.smoothness, rel=1e-6)
@@ -477,9 +490,11 @@ def picked_rows(kind: str, worker: int, draw: int, key: int) -> np.ndarray:
 
 @every_kind
 @every_regularizer
-def test_a_stochastic_gradient_is_the_twins_over_the_rows_of_its_batch(kind, regularizer, strength):
-    whole, twin = pair(kind, regularizer, strength)
-    problem = batched(kind, features(), regularizer=regularizer, strength=strength)
+def test_a_stochastic_gradient_is_the_twins_over_the_rows_of_its_batch(
+    kind, regularizer, regularization
+):
+    whole, twin = pair(kind, regularizer, regularization)
+    problem = batched(kind, features(), regularizer=regularizer, regularization=regularization)
     x = np.random.default_rng(12).normal(size=problem.dim)
     for worker in range(5):
         held = rows_of(whole, worker)
@@ -493,7 +508,7 @@ def test_a_stochastic_gradient_is_the_twins_over_the_rows_of_its_batch(kind, reg
 @every_kind
 def test_a_batch_larger_than_the_shard_is_the_shard(kind):
     whole, _ = pair(kind)
-    large = batched(kind, features(), batch=10_000, strength=0.1)
+    large = batched(kind, features(), batch=10_000, regularization=0.1)
     x = np.random.default_rng(13).normal(size=whole.dim)
     for worker in range(5):
         for draw in range(2):

@@ -18,7 +18,7 @@ PROBLEMS = {
     "quadratic": ag.problems.Quadratic([0.5, 1.0, 2.0], n_workers=3, heterogeneity=1.0, noise=2.0),
     "tridiagonal": ag.problems.Tridiagonal(5, n_workers=3, noise=2.0),
     "logistic": ag.problems.Logistic(
-        ROWS, LABELS, n_workers=3, batch=2, regularizer="nonconvex", strength=0.1
+        ROWS, LABELS, n_workers=3, batch=2, regularizer="nonconvex", regularization=0.1
     ),
     "softmax shared": ag.problems.Softmax(ROWS, LABELS, n_workers=3, batch=2, split="shared"),
     "perceptron": ag.problems.Perceptron(ROWS, LABELS, hidden=(4,), n_workers=3, batch=2),

@@ -75,7 +75,9 @@ def problems() -> tuple[Logistic, OwnLogistic]:
     """The same problem, compiled and plain."""
     rng = np.random.default_rng(0)
     rows, targets = rng.normal(size=(40, 5)), rng.choice([-1.0, 1.0], 40)
-    compiled = Logistic((rows, targets), n_workers=N_WORKERS, split="contiguous", strength=0.05)
+    compiled = Logistic(
+        (rows, targets), n_workers=N_WORKERS, split="contiguous", regularization=0.05
+    )
     return compiled, OwnLogistic(rows, targets, np.repeat(range(N_WORKERS), [14, 13, 13]), 0.05)
 
 

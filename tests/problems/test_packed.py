@@ -62,7 +62,7 @@ def test_what_is_changed_between_runs_is_seen():
     del before
     gc.collect()
     problem.features.data *= 2.0
-    problem.strength = 0.25
+    problem.regularization = 0.25
     assert problem.packed("float64").values[0] == 0.25
     np.testing.assert_array_equal(
         problem.packed("float64").values[1 : 1 + 24], 2.0 * values[1 : 1 + 24]
@@ -78,7 +78,7 @@ def test_a_copy_is_another_problem_and_nothing_packed_is_sent():
     held = problem.packed("float64")
     assert len(pickle.dumps(problem)) == size
     other = copy.copy(problem)
-    other.strength = 0.5
+    other.regularization = 0.5
     assert other.packed("float64").values[0] == 0.5
     assert held.values[0] == 0.0
     assert pickle.loads(pickle.dumps(problem)).packed("float64").values[0] == 0.0

@@ -61,14 +61,14 @@ def drawn_options(rng: np.random.Generator) -> dict:
         "split": str(rng.choice(["contiguous", "shuffled", "label", "dirichlet", "shared"])),
         "equal": bool(rng.random() < 0.1),
         "regularizer": str(rng.choice(["l2", "nonconvex"])),
-        "strength": float(rng.choice(strengths, p=[0.2] * 4 + [0.1, 0.05, 0.05])),
+        "regularization": float(rng.choice(strengths, p=[0.2] * 4 + [0.1, 0.05, 0.05])),
         "test": None if rng.random() < 0.7 else float(rng.choice([0.2, 0.5, 0.01])),
         "x0": [None, "ones", "normal"][rng.integers(3)],
         "seed": int(rng.integers(1000)),
     }  # fmt: skip
 
 
-def reference(problem, rows, targets, x, strength):
+def reference(problem, rows, targets, x, regularization):
     """Loss and gradient over some rows, and who is answered right, in long double.
 
     Then which of the answers rounding may change, and the sizes of what is added up in both.
@@ -95,9 +95,9 @@ def reference(problem, rows, targets, x, strength):
         losses, margin = (slope[:, 0] ** 2) / 2, np.zeros(m)
     q = 1 / (1 + x * x)
     l2 = problem.regularizer == "l2"
-    loud = strength * np.square(x).sum()  # x² comes first, also where x²/(1 + x²) is meant
-    extra = (x * x / 2 if l2 else x * x * q).sum() * strength
-    push = (x if l2 else 2 * x * q * q) * strength
+    loud = regularization * np.square(x).sum()  # x² comes first, also where x²/(1 + x²) is meant
+    extra = (x * x / 2 if l2 else x * x * q).sum() * regularization
+    push = (x if l2 else 2 * x * q * q) * regularization
     size = 1 + np.abs(slope).max() + reach.max()
     return (
         losses.mean() + extra,
@@ -119,7 +119,7 @@ def assert_near(got, wanted, size) -> None:
 def check_values(problem, x: np.ndarray) -> None:
     """Losses, gradients and answers at a model, worker by worker."""
     shards = [
-        reference(problem, problem.features[a:b], problem.targets[a:b], x, problem.strength)
+        reference(problem, problem.features[a:b], problem.targets[a:b], x, problem.regularization)
         for a, b in pairwise(problem.shards.bounds)
     ]
     losses, gradients, right, close, sizes, slopes = zip(*shards, strict=True)
@@ -149,7 +149,7 @@ def check_smoothness(problem, x: np.ndarray, y: np.ndarray) -> None:
     for a, b in pairwise(problem.shards.bounds):
         targets = problem.targets[a:b] * (not isinstance(problem, LeastSquares))
         one, two = (
-            reference(problem, problem.features[a:b], targets, at, problem.strength)
+            reference(problem, problem.features[a:b], targets, at, problem.regularization)
             for at in (x, y)
         )
         if max(one[5], two[5]) > 1e140:

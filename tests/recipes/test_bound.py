@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.recipes import Bound
+from asgrad.recipes import RunConstants
 
 
 def test_numbers_are_found_out_once_and_only_if_they_are_asked_for():
@@ -15,7 +15,7 @@ def test_numbers_are_found_out_once_and_only_if_they_are_asked_for():
     def find(name, number):
         return lambda: asked.append(name) or number
 
-    run = Bound(
+    run = RunConstants(
         {"concurrency": 7.0},
         concurrency=find("concurrency", 1),
         n_workers=find("n_workers", np.int64(3)),

@@ -18,8 +18,8 @@ import asgrad as ag
 from asgrad import methods
 from asgrad._utils.registry import catalogue
 from asgrad.encoders.base import n_remembered
-from asgrad.recipes.parser import recipe_of, rooms
-from asgrad.trace import Fate
+from asgrad.recipes.parser import parse_recipe, rooms
+from asgrad.trace import JobStatus
 from asgrad.trace import validation as consistency
 from parts import ROWS, N, spelt
 
@@ -35,7 +35,7 @@ CONDITIONS = [
     [ag.times.Links(latency=0.1), ag.times.Links([0.0, 0.1, 0.2, 0.7], 100.0, 50.0, size=20.0)],
     [
         ag.times.Outages(2.0, [0.1, 0.5, 0.5, 1.0]),
-        ag.times.Away([1, 2, 1], [0.3, 0.7, 2.0], [0.9, 6.5, 2.1]),
+        ag.times.ScheduledOutages([1, 2, 1], [0.3, 0.7, 2.0], [0.9, 6.5, 2.1]),
     ],
     [ag.times.Phases(3.0, 1.0, 0.5)],
     [ag.times.Mixture(0.3, 2.0)],
@@ -143,7 +143,7 @@ def cases(draw: st.DrawFn) -> Case:
             name = draw(st.sampled_from([*catalogue(room)]))
             things.append(spelt(name, draw(st.sampled_from(ROWS[name].settings))))
     try:
-        recipe = recipe_of("test", tuple(things))
+        recipe = parse_recipe("test", tuple(things))
     except ag.AsgradError as error:  # not all parts go with one another, nor with all methods
         if not any(why in str(error) for why in ("must not have", "does not go with")):
             raise
@@ -169,7 +169,7 @@ def check_trace(case: Case, folder: Path) -> None:
     jobs = trace.jobs
     consistency.check(trace.tables, N, "trace")
     assert (trace.delays >= 0).all()
-    ended = np.isin(jobs.fate, (Fate.APPLIED, Fate.DROPPED))
+    ended = np.isin(jobs.fate, (JobStatus.APPLIED, JobStatus.DROPPED))
     assert len(set(zip(jobs.worker.tolist(), jobs.draw.tolist(), strict=True))) == trace.n_jobs
     assert not np.isnan(jobs.arrival_time[ended]).any()
 
@@ -180,7 +180,7 @@ def check_trace(case: Case, folder: Path) -> None:
     over = np.searchsorted(np.sort(jobs.arrival_time), moments, side="right")
     assert trace.summary.tau_c == (begun - over).max(initial=0)
 
-    given_up = np.isin(jobs.fate, (Fate.CANCELLED, Fate.LOST))
+    given_up = np.isin(jobs.fate, (JobStatus.CANCELLED, JobStatus.LOST))
     limits, arrived = case.limits, ~np.isnan(jobs.arrival_time) & ~given_up
     assert trace.n_steps <= limits.get("steps", np.inf)
     assert arrived.sum() <= limits["jobs"]
@@ -191,11 +191,11 @@ def check_trace(case: Case, folder: Path) -> None:
 
     # One that is lost is made up for by as many gradients, whoever computes them.
     says_work = recipe.method.begin(N, 0).says_work
-    if recipe.work is not None and not says_work and not (jobs.fate == Fate.LOST).any():
+    if recipe.work is not None and not says_work and not (jobs.fate == JobStatus.LOST).any():
         assert_array_equal(jobs.work, recipe.work.gradients(N)[jobs.worker])
     assert ag.Trace.load(trace.save(folder / "trace")).equals(trace)
     if not isinstance(recipe.method, Wilful):  # a text does not say what that is
-        assert recipe_of("test", trace.header.recipe) == recipe
+        assert parse_recipe("test", trace.header.recipe) == recipe
 
 
 def check_live(case: Case, folder: Path) -> None:

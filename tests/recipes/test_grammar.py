@@ -24,7 +24,7 @@ from asgrad import (
     work,
 )
 from asgrad._utils.registry import catalogue, label, split
-from asgrad.recipes import Recipe, parts_of, recipe_of, recipes_of
+from asgrad.recipes import Recipe, parse_recipe, parts_of, recipes_of
 from asgrad.recipes.base import KINDS
 from asgrad.recipes.parser import words_of
 from asgrad.trace import Header
@@ -68,13 +68,13 @@ RECIPES = st.builds(
 @given(recipe=RECIPES, order=st.permutations(list(KINDS)))
 def test_a_label_is_the_text_of_its_recipe(recipe: Recipe, order: list[str]):
     """Numbers such as 1e+300 included; parts may stand in any order."""
-    assert recipe_of("test", recipe.label) == recipe
-    assert recipe_of("test", recipe.label).label == recipe.label
+    assert parse_recipe("test", recipe.label) == recipe
+    assert parse_recipe("test", recipe.label).label == recipe.label
     parts = [part for kind in order if (part := getattr(recipe, kind)) is not None]
     pieces = [recipe.method.label, *map(label, parts)]
-    assert recipe_of("test", "+".join(pieces)) == recipe
-    assert recipe_of("test", tuple(pieces)) == recipe
-    assert recipe_of("test", (recipe.method, *parts)) == recipe
+    assert parse_recipe("test", "+".join(pieces)) == recipe
+    assert parse_recipe("test", tuple(pieces)) == recipe
+    assert parse_recipe("test", (recipe.method, *parts)) == recipe
 
 
 @dataclass(frozen=True)
@@ -130,13 +130,13 @@ def test_any_text_survives_its_label_whatever_signs_it_has(text: str, other: str
     ],
 )  # fmt: skip
 def test_texts_as_a_person_writes_them(text, recipe):
-    assert recipe_of("test", text) == recipe
+    assert parse_recipe("test", text) == recipe
 
 
 def test_a_label_has_its_parts_in_a_fixed_order_and_no_default():
-    recipe = recipe_of("test", "pure:wait=1+heavy-ball:momentum=0.9+sgd"[:-4])
+    recipe = parse_recipe("test", "pure:wait=1+heavy-ball:momentum=0.9+sgd"[:-4])
     assert recipe.label == "pure+heavy-ball"
-    assert recipe_of("test", "pure+clip+heavy-ball+mishchenko").label == (
+    assert parse_recipe("test", "pure+clip+heavy-ball+mishchenko").label == (
         "pure+mishchenko+clip+heavy-ball"
     )
 
@@ -210,7 +210,7 @@ def test_a_list_is_for_where_several_recipes_are_taken(refused):
     ],
 )  # fmt: skip
 def test_what_is_no_recipe_is_refused_in_one_line(text, said, refused):
-    assert said in refused(lambda: recipe_of("test", text))
+    assert said in refused(lambda: parse_recipe("test", text))
 
 
 @pytest.mark.parametrize("part", ["Accumulation", "LocalSteps"])
@@ -265,15 +265,15 @@ class Gentle(recipes.Named):
 def test_a_recipe_with_a_name_stands_in_a_methods_place(offered):
     """It keeps its name; parts that are said take the place of its own."""
     offered(recipes, Gentle)
-    plain = recipe_of("test", "gentle")
-    assert plain == Gentle().build() == recipe_of("test", Gentle())
+    plain = parse_recipe("test", "gentle")
+    assert plain == Gentle().build() == parse_recipe("test", Gentle())
     assert plain.label == "gentle"
-    changed = recipe_of("test", "gentle:threshold=2+constant+heavy-ball")
+    changed = parse_recipe("test", "gentle:threshold=2+constant+heavy-ball")
     assert changed == dataclasses.replace(
         Gentle(2).build(), stepsize=stepsizes.Constant(), optimizer=optimizers.HeavyBall()
     )
     assert changed.label == "gentle:threshold=2+constant+heavy-ball"
-    assert recipe_of("test", changed.label) == changed
+    assert parse_recipe("test", changed.label) == changed
     assert [each.label for each in recipes_of("test", "gentle:1|2")] == [
         "gentle:threshold=1", "gentle:threshold=2",
     ]  # fmt: skip

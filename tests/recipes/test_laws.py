@@ -18,7 +18,7 @@ from asgrad._utils.registry import catalogue
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.recipes import parts_of
 from asgrad.recipes.base import KINDS
-from asgrad.recipes.parser import recipe_of, rooms, words_of
+from asgrad.recipes.parser import parse_recipe, rooms, words_of
 from parts import GAMMA, NAMED, PARTS, RECIPES, ROWS, SEED, N
 
 METHODS = [
@@ -107,7 +107,7 @@ def test_a_lane_depends_neither_on_its_neighbours_nor_on_threads(text, method):
 def test_one_worker_without_delay_is_a_sequential_loop(name, setting, batch):
     """In plain NumPy, its gradients one after the other, `batch` of them a step."""
     row, problem, steps = ROWS[name], a_problem(1), 30
-    recipe = recipe_of("test", f"buffered:{batch}+{name}:{setting}")
+    recipe = parse_recipe("test", f"buffered:{batch}+{name}:{setting}")
     part = next(p for k in KINDS if (p := getattr(recipe, k)) and p.name == name)
     delivered, moved = row.delivers(part), row.moves(part)
     draws, key = itertools.count(), stream_key(SEED, Purpose.GRADIENT)
@@ -172,17 +172,17 @@ def check_virtual(text: str, times: ag.times.AnyTimes, dtype: str = "float64") -
 @pytest.mark.parametrize(("text", "written_out"), RECIPES.items())
 def test_a_named_recipe_is_the_parts_that_it_stands_for(text, written_out):
     """The same objects, hence the same run."""
-    assert recipe_of("test", text) == recipe_of("test", written_out)
+    assert parse_recipe("test", text) == parse_recipe("test", written_out)
 
 
 @pytest.mark.parametrize("text", [*(f"pure+{text}" for text in PARTS), *RECIPES])
 def test_a_label_reads_back_as_its_recipe(text):
     """Also from the header of a trace; the label is then its own."""
-    recipe = recipe_of("test", text)
-    assert recipe_of("test", recipe.label) == recipe
-    assert recipe_of("test", recipe.label).label == recipe.label
+    recipe = parse_recipe("test", text)
+    assert parse_recipe("test", recipe.label) == recipe
+    assert parse_recipe("test", recipe.label).label == recipe.label
     trace = ag.simulate(recipe, "linear", n_workers=N, steps=2)
-    assert recipe_of("test", trace.header.recipe) == recipe
+    assert parse_recipe("test", trace.header.recipe) == recipe
 
 
 FIELDS = [
@@ -205,7 +205,7 @@ def test_a_parameter_that_cannot_be_is_refused(cls, field, refused):
         if isinstance(value, float | int | str):
             begin = "" if issubclass(cls, recipes.Named | methods.AnyMethod) else "pure+"
             said = f"{begin}{cls.name}:{field.name}={value}"
-            assert refused(lambda s=said: recipe_of("test", s)).endswith(text)
+            assert refused(lambda s=said: parse_recipe("test", s)).endswith(text)
 
 
 @every_whole

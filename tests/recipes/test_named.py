@@ -10,7 +10,7 @@ import pytest
 
 import asgrad as ag
 from asgrad.kernels.random import Purpose, stream_key
-from asgrad.recipes.parser import recipe_of
+from asgrad.recipes.parser import parse_recipe
 
 N, STEPS, SEED = 4, 60, 5
 
@@ -26,7 +26,7 @@ def gradients(problem: ag.Problem, trace: ag.Trace, models: list[np.ndarray], st
     That is the sum of its gradients, each at where the local step before has led.
     """
     rows, jobs = trace.contributions, trace.jobs
-    work = recipe_of("test", trace.header.recipe).work
+    work = parse_recipe("test", trace.header.recipe).work
     eta = work.local_stepsize if work else np.nan
     key, found = stream_key(SEED, Purpose.GRADIENT), []
     for job in rows.job[rows.first_step == step].tolist():
@@ -130,7 +130,7 @@ def test_a_named_recipe_is_the_papers_rule(text):
     run = ag.train(problem, text, gamma, steps=30)
     again = ag.replay(run.trace, problem, gamma)
     np.testing.assert_array_equal(again.models[:, 0], run.model)
-    assert run.trace.header.recipe == recipe_of("test", text).label
+    assert run.trace.header.recipe == parse_recipe("test", text).label
 
 
 class Bowl(ag.Problem):
@@ -224,7 +224,7 @@ def test_they_are_contended():
     ],
 )
 def test_what_cannot_be_is_refused(refused, text, said):
-    assert said in refused(lambda: recipe_of("test", text))
+    assert said in refused(lambda: parse_recipe("test", text))
 
 
 def test_the_weight_of_fedasync_is_at_most_one(refused):
@@ -242,15 +242,15 @@ def test_the_weight_of_fedasync_is_at_most_one(refused):
 
 
 def test_parameters_that_would_mean_nothing_are_refused(refused):
-    assert "rule='hinge'" in refused(lambda: recipe_of("test", "fedasync:max_delay=3"))
-    assert "given once" in refused(lambda: recipe_of("test", "pure:wait=5,wait=6"))
+    assert "rule='hinge'" in refused(lambda: parse_recipe("test", "fedasync:max_delay=3"))
+    assert "given once" in refused(lambda: parse_recipe("test", "pure:wait=5,wait=6"))
 
 
 def test_a_name_goes_with_a_part_that_it_stands_for():
     """Without its mixing FedAsync is another recipe, whose label reads back as such."""
     recipe = dataclasses.replace(ag.recipes.FedAsync().recipe, correction=None)
     assert recipe.label == "pure+polynomial"
-    assert recipe_of("test", recipe.label) == recipe
+    assert parse_recipe("test", recipe.label) == recipe
 
 
 def test_what_is_mixed_in_is_the_workers_own_model():

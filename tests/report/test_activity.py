@@ -6,7 +6,7 @@ import numpy as np
 
 import asgrad as ag
 from asgrad.report.page.activity import AWAY, SENDING, activity_of, shown_workers
-from asgrad.trace import Contributions, Fate, Header, Jobs, Tables
+from asgrad.trace import Contributions, Header, Jobs, JobStatus, Tables
 from asgrad.trace.tables import Absences
 
 
@@ -20,7 +20,7 @@ def by_hand() -> ag.Trace:
         assign_time=np.array([0.0, 1.5]),
         start_time=np.array([0.0, 2.0]),
         arrival_time=np.array([1.5, 3.5]),
-        fate=np.array([Fate.APPLIED, Fate.DROPPED], np.int8),
+        fate=np.array([JobStatus.APPLIED, JobStatus.DROPPED], np.int8),
         finish_time=np.array([nan, 3.0]),
     )
     rows = Contributions(*(np.array([value]) for value in (0, -1, 0, 1, 1.0)))
@@ -32,14 +32,14 @@ def by_hand() -> ag.Trace:
 def test_shares_of_a_trace_that_was_worked_out_by_hand():
     """Of four spans of a second each."""
     found = activity_of(by_hand(), np.array([0]), 4, 10)
-    wanted = np.zeros((len(Fate) + 2, 4))
-    wanted[Fate.APPLIED] = [1, 0.5, 0, 0]
-    wanted[Fate.DROPPED] = [0, 0, 1, 0]
+    wanted = np.zeros((len(JobStatus) + 2, 4))
+    wanted[JobStatus.APPLIED] = [1, 0.5, 0, 0]
+    wanted[JobStatus.DROPPED] = [0, 0, 1, 0]
     wanted[SENDING] = wanted[AWAY] = [0, 0, 0, 0.5]
     np.testing.assert_allclose(found.shares[:, 0], wanted, atol=1e-12)
     (window,) = found.windows
     assert (window.begin, window.end) == (0.0, 4.0)
-    assert window.state.tolist() == [Fate.APPLIED, Fate.DROPPED, AWAY]
+    assert window.state.tolist() == [JobStatus.APPLIED, JobStatus.DROPPED, AWAY]
     assert window.start.tolist() == [0.0, 2.0, 3.5]
     assert window.finish.tolist() == [1.5, 3.0, 4.0]
     assert window.stop.tolist() == [1.5, 3.5, 4.0]

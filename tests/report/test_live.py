@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import asgrad as ag
-from asgrad.report import live_line
+from asgrad.report import progress_callbacks
 from asgrad.report.live import _Line
 
 
@@ -63,7 +63,7 @@ def test_a_callback_of_ones_own_is_called_beside_the_line():
         seen.append((step, model.shape))
         return step > 0
 
-    with live_line("pure", enough) as callbacks:
+    with progress_callbacks("pure", enough) as callbacks:
         options = {"workers": ag.Virtual("linear"), "evaluate_every": 5}
         run = ag.train(problem, "pure", 0.1, steps=1000, **options, **callbacks)
     assert str(run.status) == "callback"

@@ -18,7 +18,7 @@ from asgrad._runs.train_run import run_training, save_training
 from asgrad._utils.files import PAGE
 from asgrad.cli import main
 from asgrad.cli.output import print_page
-from asgrad.report import leave_page, write_page
+from asgrad.report import write_page, write_page_if_available
 from asgrad.report.page import document
 from asgrad.report.page.context import Subject
 from asgrad.report.page.sections import SECTIONS
@@ -287,9 +287,9 @@ def test_a_page_never_costs_the_run(tmp_path, found, monkeypatch, refused, capsy
     """One that fails is a warning; without Plotly there is none, and the command says why."""
     monkeypatch.setattr(document, "as_html", lambda *_: 1 / 0)
     with pytest.warns(UserWarning, match="the run is written, but not its page: ZeroDivision"):
-        leave_page(found, tmp_path)
+        write_page_if_available(found, tmp_path)
     monkeypatch.setattr(document, "find_spec", lambda _: None)
-    leave_page(found, tmp_path)
+    write_page_if_available(found, tmp_path)
     assert not list(tmp_path.iterdir())
     monkeypatch.setattr("asgrad.cli.output.find_spec", lambda _: None)
     print_page(tmp_path)

@@ -273,7 +273,7 @@ def test_mindflayer_by_the_weights_of_its_steps(refused):
 def test_a_missing_constant_is_named_with_its_remedy(summary, refused):
     text = refused(lambda: methods.Sync().rate(Constants(smoothness=1), 10, summary))
     assert "constants.replace(" in text
-    assert "constants_of" in refused(lambda: methods.Sync().rate(None, 10, summary))
+    assert "estimate_constants" in refused(lambda: methods.Sync().rate(None, 10, summary))
 
 
 def test_a_theorem_of_ones_own(summary):
@@ -290,7 +290,7 @@ def test_a_theorem_of_ones_own(summary):
 def test_a_stepsize_can_be_given_where_a_number_can():
     problem = ag.problems.Tridiagonal(8, n_workers=2)
     trace = ag.simulate("pure", "linear", n_workers=2, steps=20)
-    stepsize = methods.Pure().theory_stepsize(ag.theory.constants_of(problem), 20, trace)
+    stepsize = methods.Pure().theory_stepsize(ag.theory.estimate_constants(problem), 20, trace)
     assert ag.replay(trace, problem, stepsize).stepsizes == [stepsize.value]
 
 

@@ -58,7 +58,7 @@ def least_slack(seeds: range) -> dict[str, float]:
     least: dict[str, float] = defaultdict(lambda: np.inf)
     for seed in seeds:
         trace, problem = random_case(seed)
-        constants = theory.constants_of(problem)
+        constants = theory.estimate_constants(problem)
         noises = range(12) if problem.noise else None
         stepsizes = set()
         for known in (constants, constants.replace(variance=0)):  # without noise: the largest
@@ -114,7 +114,7 @@ def test_the_start_of_a_long_run_counts_no_more_than_it_lasted():
     """f = x²/2, γ = 1: x_1 = 0, so that the mean over T steps is 1/T = 2F0/(γT), and no more."""
     problem = ag.problems.LeastSquares([[1.0]], [0.0], n_workers=1, x0="ones")
     trace = ag.simulate("sync", "fixed", n_workers=1, steps=3000)
-    known = theory.constants_of(problem).replace(f_star=0)
+    known = theory.estimate_constants(problem).replace(f_star=0)
     found = theory.certify(trace, problem, 1.0, constants=known)
     assert found.n_evaluated <= 1000
     assert found.measured == pytest.approx(1 / 3000)
@@ -171,7 +171,7 @@ def test_of_convex_f_is_measured_what_theorems_are_about():
     problem = ag.problems.LeastSquares([[1.0], [1.0]], [0.0, 0.0], n_workers=2, x0="ones")
     times = ag.times.Fixed([1.0, 3.5])
     trace = ag.simulate("pure+mishchenko:setting=convex", times, n_workers=2, steps=4)
-    known = theory.constants_of(problem).replace(f_star=0, distance=1, variance=0)
+    known = theory.estimate_constants(problem).replace(f_star=0, distance=1, variance=0)
     found = theory.certify(trace, problem, 0.125, constants=known)
     (drawn,) = (rate for rate in found.rates if rate.theorem.bounds == DRAWN)
     read = np.array([1.0, 7 / 8, 49 / 64, 1.0])
@@ -234,7 +234,7 @@ def test_theorems_on_convex_f_ask_for_one_job_a_step_and_for_convexity():
     said = "; ".join(theory.certify(trace, problem, 0.01).left_out)
     assert "convex, constants from docs/theory.md: trace: every step must be one gradient" in said
     trace = ag.simulate("pure+mishchenko:setting=convex", "linear", n_workers=3, steps=20)
-    unknown = theory.constants_of(problem).replace(strong_convexity=float("nan"))
+    unknown = theory.estimate_constants(problem).replace(strong_convexity=float("nan"))
     said = "; ".join(theory.certify(trace, problem, 0.01, constants=unknown).left_out)
     assert "convex, constants from docs/theory.md: constants: μ (strong_convexity) must be" in said
 
@@ -258,7 +258,7 @@ def test_a_method_of_a_users_own_brings_its_theorems():
 
     problem = ag.problems.Tridiagonal(5, n_workers=1, noise=0.1)
     trace = ag.simulate(Own(), "fixed", n_workers=1, steps=9)
-    known = theory.constants_of(problem)
+    known = theory.estimate_constants(problem)
     rate = theory.certify(trace, problem, 0.1, constants=known, along=False).rates[0]
     noise = 0.1 * known.smoothness * known.variance / 2
     assert [term.value for term in rate.terms if term.name == "noise"] == pytest.approx([noise])
@@ -271,7 +271,7 @@ def test_a_broken_bound_is_found():
     """With an L that is too small: without a worker's delay 2F0/(γT) holds for any γ <= 1/L."""
     problem = ag.problems.LeastSquares([[1.0]], [0.0], n_workers=1, x0="ones")
     trace = ag.simulate("pure", "fixed", n_workers=1, steps=50)
-    wrong = theory.constants_of(problem).replace(smoothness=0.5)
+    wrong = theory.estimate_constants(problem).replace(smoothness=0.5)
     found = theory.certify(trace, problem, 1.99, constants=wrong)
     sources = ["elastic consistency, docs/elastic.md", "the descent lemma, docs/theory.md"]
     assert sorted(rate.theorem.source for rate in found.violated) == sources
@@ -314,7 +314,7 @@ def test_what_no_theorem_is_about_is_said(refused):
 def test_a_summary_promises_no_more_than_a_certificate(refused, recipe, times, said):
     problem = ag.problems.Quadratic([1.0, 0.3], n_workers=4)
     run = ag.simulate(recipe, times, n_workers=4, steps=50)
-    known = theory.constants_of(problem)
+    known = theory.estimate_constants(problem)
     assert said in refused(lambda: promised(recipe, known, 50, run.summary, 0.01))
     trace_says_it = recipe == "ace"
     assert any(r.holds for r in theory.certify(run, problem, 0.01).rates) == trace_says_it

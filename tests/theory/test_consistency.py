@@ -29,7 +29,7 @@ def test_b_of_compressed_gradients_is_that_of_a_plain_loop(feedback):
     found = theory.consistency(trace, PROBLEM, stepsize)
     models, memory = [PROBLEM.x0.copy()], np.zeros((3, 6))
     followed, apart, behind = PROBLEM.x0.copy(), [0.0], [0.0]
-    for worker, read in zip(*theory.arrived(trace), strict=True):
+    for worker, read in zip(*theory.arrivals(trace), strict=True):
         view = models[read]
         apart.append(np.linalg.norm(followed - view) / stepsize)
         behind.append(np.linalg.norm(followed - models[-1]) / stepsize)
@@ -303,7 +303,7 @@ def passed_by(trace, stepsize):
 def test_where_there_is_no_path_to_follow_views_are_measured_from_the_model(parts):
     trace = ag.simulate(f"pure+{parts}", "linear", n_workers=3, steps=30)
     found, x = theory.consistency(trace, PROBLEM, 0.02), passed_by(trace, 0.02)
-    apart = [np.linalg.norm(x[s] - x[r]) / 0.02 for s, r in enumerate(theory.arrived(trace)[1])]
+    apart = [np.linalg.norm(x[s] - x[r]) / 0.02 for s, r in enumerate(theory.arrivals(trace)[1])]
     assert found.measured == pytest.approx(max(apart), rel=1e-9)
     assert np.isnan(found.model)
     assert (found.bound, found.formula) == (np.inf, "what a gradient brings depends on others")
@@ -317,7 +317,7 @@ def test_where_there_is_no_path_to_follow_views_are_measured_from_the_model(part
 @pytest.mark.parametrize("changes", ["", "+mishchenko", "+cosine:600,warm_up=20"])
 def test_the_path_is_followed_through_tables_rules_and_schedules(method, parts, reach, changes):
     """x̃ by its definition, from the trace and the models; long enough for a table's sum afresh."""
-    recipe, gamma = ag.recipes.recipe_of("test", f"{method}+{parts}{changes}"), 0.05
+    recipe, gamma = ag.recipes.parse_recipe("test", f"{method}+{parts}{changes}"), 0.05
     trace = ag.simulate(recipe, "exponential", n_workers=3, steps=300, seed=1)
     x, rows, read = passed_by(trace, gamma), trace.contributions, trace.jobs.read_step
     first, last = trace.first_steps, trace.last_steps
@@ -367,7 +367,7 @@ def test_a_compressed_run_has_a_certificate():
     (rate,) = found.rates
     assert rate.holds
     assert not found.violated
-    f0 = theory.constants_of(PROBLEM).gap
+    f0 = theory.estimate_constants(PROBLEM).gap
     apart = theory.consistency(trace, PROBLEM, 0.1)
     b = max(apart.measured, apart.model)
     expected = 4 * f0 / (0.1 * 200) + 4 * (PROBLEM.smoothness * 0.1 * b) ** 2
@@ -381,7 +381,7 @@ def test_momentum_has_a_certificate(part):
     (rate,) = theory.certify(trace, PROBLEM, 0.02).rates
     apart = theory.consistency(trace, PROBLEM, 0.02)
     b = max(apart.measured, apart.model)
-    f0 = theory.constants_of(PROBLEM).gap
+    f0 = theory.estimate_constants(PROBLEM).gap
     expected = 4 * f0 / (0.04 * 200) + 4 * (PROBLEM.smoothness * 0.04 * b) ** 2
     assert rate.holds
     assert rate.value == pytest.approx(expected)
@@ -532,7 +532,7 @@ def test_a_run_whose_threads_read_what_others_wrote_has_a_certificate():
     (rate,) = found.rates
     assert rate.holds
     assert np.isnan(found.measured)
-    constants = theory.constants_of(problem)
+    constants = theory.estimate_constants(problem)
     lγ = constants.smoothness * 1e-3
     expected = 2 * constants.gap / (1e-3 * 2000) + lγ * constants.variance
     lags = found.consistency.gradient * (run.trace.delays + 1)  # of two threads
@@ -563,7 +563,7 @@ def test_strong_convexity_has_its_rate():
     found = theory.certify(trace, problem, gamma, along=False)
     (rate,) = (each for each in found.rates if "strongly convex" in each.theorem.source)
     views = 2 * (gamma * found.consistency.measured) ** 2 * (25 + 2 * gamma / 0.2)
-    known = theory.constants_of(problem)
+    known = theory.estimate_constants(problem)
     assert rate.value == pytest.approx((known.distance**2 * np.exp(-0.2 * gamma * 100) + views) / 2)
     last = problem.loss(ag.replay(trace, problem, gamma).models[:, 0]) - known.f_star
     assert rate.holds

@@ -10,7 +10,7 @@ from numpy.testing import assert_allclose
 import asgrad as ag
 from asgrad.problems.torch import TorchProblem
 from asgrad.theorems import Constants
-from asgrad.theory import constants_of
+from asgrad.theory import estimate_constants
 
 
 def hessian_of(problem) -> np.ndarray:
@@ -29,7 +29,7 @@ def hessian_of(problem) -> np.ndarray:
     ids=["tridiagonal", "quadratic"],
 )
 def test_quadratics_are_known_exactly(problem):
-    found = constants_of(problem)
+    found = estimate_constants(problem)
     matrix, b = hessian_of(problem), -problem.full_gradient(np.zeros(problem.dim))
     spectrum = np.linalg.eigvalsh(matrix)
     minimiser = np.linalg.solve(matrix, b)
@@ -62,7 +62,7 @@ def least_squares(**options):
 
 
 def test_estimates_at_a_point_by_hand():
-    found = constants_of(least_squares(batch=1), [np.ones(1)], n_samples=400, f_star=0.0)
+    found = estimate_constants(least_squares(batch=1), [np.ones(1)], n_samples=400, f_star=0.0)
     assert_allclose(found.heterogeneities, [(1 / 2 - 7 / 4) ** 2, (3 - 7 / 4) ** 2])
     assert found.heterogeneity == pytest.approx(25 / 16)
     assert found.gradient_bound == pytest.approx(3)
@@ -77,7 +77,7 @@ def test_estimates_at_a_point_by_hand():
 
 def test_the_minimum_is_found_where_it_is_not_known():
     """f(x) = (x² + (2x − 2)² + (x − 4)² + 9x²)/8 is least at 8/15, where it is (20 − 64/15)/8."""
-    found = constants_of(least_squares())
+    found = estimate_constants(least_squares())
     assert found.f_star == pytest.approx((20 - 64 / 15) / 8)
     assert found.distance == pytest.approx(8 / 15)
     assert found.variance == 0  # whole shards: what rounding leaves is nothing
@@ -85,8 +85,8 @@ def test_the_minimum_is_found_where_it_is_not_known():
 
 
 def test_workers_with_the_same_data_have_no_heterogeneity():
-    problem = ag.problems.Logistic("breast-cancer", n_workers=3, split="shared", strength=0.1)
-    found = constants_of(problem)
+    problem = ag.problems.Logistic("breast-cancer", n_workers=3, split="shared", regularization=0.1)
+    found = estimate_constants(problem)
     assert found.heterogeneity == 0
     assert found.strong_convexity == 0.1
 
@@ -100,7 +100,7 @@ def test_the_curvature_of_a_module(split, largest):
         module, lambda out, y: 0.5 * ((out - y) ** 2).mean(), (features, targets), n_workers=2,
         split=split, x0="zeros",
     )  # fmt: skip
-    found = constants_of(problem)
+    found = estimate_constants(problem)
     assert found.smoothness == pytest.approx(largest)
     assert found.gap == pytest.approx(64 / 15 / 8)
     assert "lower bound" in found.source("smoothness").how
@@ -126,7 +126,7 @@ class Wave(ag.Problem):
 
 
 def test_the_curvature_of_a_problem_of_ones_own():
-    found = constants_of(Wave(), [np.zeros(2), np.array([0.0, 1.0])])
+    found = estimate_constants(Wave(), [np.zeros(2), np.array([0.0, 1.0])])
     assert found.smoothness == pytest.approx(2 * np.sin(1), rel=1e-5)
     assert found.f_star == pytest.approx(-3)
 
@@ -139,14 +139,14 @@ def test_constants_can_be_given(refused):
     assert repr(known) == "Constants(smoothness=2, variance=3)"
     assert "smoothness" in refused(lambda: known.replace(smoothnes=1))
     assert ">= 0" in refused(lambda: known.replace(variance=-1))
-    assert "at least one point" in refused(lambda: constants_of(Wave(), []))
+    assert "at least one point" in refused(lambda: estimate_constants(Wave(), []))
 
 
 def test_without_local_gradients_the_rest_is_found():
     class Whole(Wave):
         local_gradient = ag.Problem.local_gradient
 
-    found = constants_of(Whole())
+    found = estimate_constants(Whole())
     assert found.f_star == pytest.approx(-3)
     assert np.isnan([found.smoothness, found.variance, found.heterogeneity]).all()
     assert "local_gradient" in str(found)

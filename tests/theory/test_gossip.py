@@ -14,7 +14,7 @@ import asgrad as ag
 import twins
 from asgrad import theory
 from asgrad.gossip import ad_psgd
-from asgrad.recipes import recipe_of
+from asgrad.recipes import parse_recipe
 from asgrad.theorems import Delays
 from asgrad.theory import Constants
 from asgrad.theory.certify import asked_stepsize
@@ -290,7 +290,7 @@ def random_case(seed: int) -> tuple[ag.Trace, ag.Problem]:
     text = METHODS[seed % len(METHODS)]
     slack = rng.choice([0.5, 0.05] if text.startswith(("d2", "detag")) else [1.0, 0.3, 0.05])
     in_pairs = text == "ad-psgd"
-    recipe, slack = recipe_of("", text), 1.0 if in_pairs else float(slack)
+    recipe, slack = parse_recipe("", text), 1.0 if in_pairs else float(slack)
     method = replace(recipe.method, graph=random_graph(rng, n_workers), slack=slack)
     recipe, times = replace(recipe, method=method), "linear" if in_pairs else "fixed"
     if rng.random() < 0.5:
@@ -315,7 +315,7 @@ def least_slack(seeds: range) -> dict[str, float]:
     least: dict[str, float] = defaultdict(lambda: np.inf)
     for seed in seeds:
         trace, problem = random_case(seed)
-        constants = theory.constants_of(problem)
+        constants = theory.estimate_constants(problem)
         exact = constants.replace(variance=0, heterogeneity=0)
         largest = asked_stepsize(trace, exact, problem.dim)
         noises = range(12) if constants.variance else None

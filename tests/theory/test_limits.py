@@ -31,7 +31,9 @@ CONSTANTS = Constants(
     ],
 )
 def test_the_six_bounds(curvature, same_data, speed, noise, n_useful):
-    found = theory.least_time([3, 1], CONSTANTS, 0.5, curvature=curvature, same_data=same_data)
+    found = theory.time_lower_bound(
+        [3, 1], CONSTANTS, 0.5, curvature=curvature, same_data=same_data
+    )
     assert [term.value for term in found.terms] == pytest.approx([speed, noise])
     assert float(found) == pytest.approx(speed + noise)
     assert found.n_useful == n_useful
@@ -39,19 +41,23 @@ def test_the_six_bounds(curvature, same_data, speed, noise, n_useful):
 
 def test_slow_workers_are_of_no_use_without_noise():
     quiet = CONSTANTS.replace(variance=0)
-    found = theory.least_time([1, 3, np.inf], quiet, 0.5)
+    found = theory.time_lower_bound([1, 3, np.inf], quiet, 0.5)
     assert (found.n_useful, found.value) == (1, 12)
-    assert theory.least_time([1, np.inf], quiet, 0.5, same_data=False).value == np.inf
+    assert theory.time_lower_bound([1, np.inf], quiet, 0.5, same_data=False).value == np.inf
 
 
 def test_what_is_missing_is_named(refused):
     known = Constants(smoothness=1, variance=0)
-    text = refused(lambda: theory.least_time([1], known, 0.1))
+    text = refused(lambda: theory.time_lower_bound([1], known, 0.1))
     assert "f(x_0) (f_start) and f* (f_star)" in text
     assert "constants.replace(f_start=..., f_star=...)" in text
-    assert "distance" in refused(lambda: theory.least_time([1], known, 0.1, curvature="convex"))
-    assert "mean_times" in refused(lambda: theory.least_time([0, 1], CONSTANTS, 0.1))
-    assert "convex" in refused(lambda: theory.least_time([1], CONSTANTS, 0.1, curvature="conves"))
+    assert "distance" in refused(
+        lambda: theory.time_lower_bound([1], known, 0.1, curvature="convex")
+    )
+    assert "mean_times" in refused(lambda: theory.time_lower_bound([0, 1], CONSTANTS, 0.1))
+    assert "convex" in refused(
+        lambda: theory.time_lower_bound([1], CONSTANTS, 0.1, curvature="conves")
+    )
 
 
 def test_what_asynchrony_can_buy_at_most():

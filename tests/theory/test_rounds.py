@@ -27,7 +27,7 @@ HALF = np.diag([0.5, 0, 0, 0.5]) + 0.5 * (np.eye(4, k=1) + np.eye(4, k=-1))
 )
 def test_lower_bounds(protocol, noise, graph):
     network = ag.graphs.Network.of(HALF, 4)
-    found = theory.least_rounds(network, CONSTANTS, 0.5, protocol=protocol, batch=2)
+    found = theory.rounds_lower_bound(network, CONSTANTS, 0.5, protocol=protocol, batch=2)
     assert [term.value for term in found.terms] == pytest.approx([noise, graph])
     assert float(found) == pytest.approx(noise + graph)
 
@@ -45,21 +45,21 @@ def test_lower_bounds(protocol, noise, graph):
 )
 def test_upper_bounds(method, graph):
     network = ag.graphs.Network.of("ring", 4)
-    found = theory.enough_rounds(method, network, CONSTANTS, 0.5, batch=2)
+    found = theory.rounds_upper_bound(method, network, CONSTANTS, 0.5, batch=2)
     assert [term.value for term in found.terms] == pytest.approx([48, graph])
 
 
 def test_what_the_errata_withdrew_is_refused(refused):
     """The bound for gossip holds for λ = cos(π/n); other graphs are told what holds for them."""
     ring = ag.graphs.Network.of("ring", 4)
-    text = refused(lambda: theory.least_rounds(ring, CONSTANTS, 0.5, protocol="gossip"))
+    text = refused(lambda: theory.rounds_lower_bound(ring, CONSTANTS, 0.5, protocol="gossip"))
     assert "cos(π/n) = 0.7071" in text
     assert "got 0.3333; ask for protocol='synchronous'" in text
     assert "gossip" in refused(
-        lambda: theory.least_rounds(ring, CONSTANTS, 0.5, protocol="gossips")
+        lambda: theory.rounds_lower_bound(ring, CONSTANTS, 0.5, protocol="gossips")
     )
     assert "ζ² (heterogeneity)" in refused(
-        lambda: theory.enough_rounds("d2", ring, Constants(1, 1, f_start=1, f_star=0), 0.5)
+        lambda: theory.rounds_upper_bound("d2", ring, Constants(1, 1, f_start=1, f_star=0), 0.5)
     )
 
 
@@ -91,7 +91,7 @@ def test_a_run_of_detag_is_certified_by_its_papers_theorem():
     trace = ag.simulate("detag:ring,rounds=2", "fixed", n_workers=4, steps=50)
     mine, rate = theory.certify(trace, problem, 0.02).rates
     assert mine.holds
-    constants = theory.constants_of(problem)
+    constants = theory.estimate_constants(problem)
     a = problem.smoothness * constants.gap / 50
     assert float(rate) == pytest.approx(a + math.sqrt(a * constants.variance / 8))
     assert not rate.holds

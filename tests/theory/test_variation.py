@@ -9,7 +9,7 @@ from numpy.testing import assert_allclose
 import asgrad as ag
 from asgrad.engine.replay.replay import replayed_models
 from asgrad.theory import certify, variation
-from asgrad.trace.sequences import arrived, asked
+from asgrad.trace.sequences import arrivals, assignments
 
 STEPSIZE, N_STEPS = 0.05, 23
 
@@ -30,7 +30,7 @@ def apart(problem, worker: int, x: np.ndarray) -> np.ndarray:
 
 def definitions(trace, problem, period: int) -> tuple[list[float], list[float]]:
     """Return σ²_{k,τ} for every k, and ‖Σ_{j=π_t}^{t−1} h_j(x_{π_j})‖² for every t."""
-    workers, reads = arrived(trace)
+    workers, reads = arrivals(trace)
     x = [np.array(v) for v in replayed_models(trace, problem, STEPSIZE, range(trace.n_steps + 1))]
     correlations = []
     for k in range(-(-trace.n_steps // period)):
@@ -84,7 +84,7 @@ def test_the_sequence_in_which_workers_are_asked(problem):
     trace = ag.simulate("shuffled", "linear", n_workers=4, steps=N_STEPS)
     found = variation(trace, problem, STEPSIZE, 4, assigned=True)
     (x1,) = (np.array(x) for x in replayed_models(trace, problem, STEPSIZE, [1]))
-    sums = np.cumsum([apart(problem, k, x1) for k in asked(trace).worker[:4]], axis=0)
+    sums = np.cumsum([apart(problem, k, x1) for k in assignments(trace).worker[:4]], axis=0)
     assert found.correlations[0] == pytest.approx(np.square(sums).sum(axis=1).max())
     assert_allclose(sums[-1], 0, atol=1e-12)  # a permutation hears everyone once
     assert found.delay_variance == 0

@@ -23,7 +23,7 @@ from asgrad.times import (
     Uniform,
 )
 from asgrad.times.base import ScaledTimes
-from asgrad.trace import Fate
+from asgrad.trace import JobStatus
 
 RANDOM = [
     Poisson(),
@@ -68,7 +68,7 @@ def test_a_simulated_job_takes_the_time_of_its_worker_and_draw(times):
     wanted = table(times, 4, seed=3, n_draws=200)
     for method in (Pure(), Random(concurrency=6), Ringmaster(max_delay=2, stop_stale=True)):
         jobs = simulate(method, times, n_workers=4, steps=60, seed=3).jobs
-        arrived = ~np.isnan(jobs.arrival_time) & (jobs.fate != Fate.CANCELLED)
+        arrived = ~np.isnan(jobs.arrival_time) & (jobs.fate != JobStatus.CANCELLED)
         assert arrived.sum() >= 60
         seconds = wanted[jobs.worker[arrived], jobs.draw[arrived]]
         np.testing.assert_array_equal(

@@ -22,7 +22,7 @@ def test_sequences_of_a_run_by_hand():
     3        0 (x_3)      0 at x_4
     """
     trace = ag.simulate("pure", "linear", n_workers=2, steps=4)
-    arrived, asked = order.arrived(trace), order.asked(trace)
+    arrived, asked = order.arrivals(trace), order.assignments(trace)
     assert arrived.worker.tolist() == [0, 1, 0, 0]
     assert arrived.read_step.tolist() == [0, 0, 1, 3]
     assert asked.worker.tolist() == [0, 1, 0, 0]
@@ -49,7 +49,7 @@ def test_delays_are_paid_for_by_jobs_in_flight(method):
     before = np.concatenate([[0.0], trace.step_times[:-1]])  # when step t became due
     assert_array_equal(moments, np.unique(np.concatenate([before, trace.step_times])))
     at_step = counts[np.searchsorted(moments, before)]
-    arrived, in_flight = order.arrived(trace), trace.jobs.fate == 0
+    arrived, in_flight = order.arrivals(trace), trace.jobs.fate == 0
     ages = (np.arange(300) - arrived.read_step).sum()
     ages += (300 - trace.jobs.read_step[in_flight]).sum()
     assert ages == (at_step - 1).sum()
@@ -58,11 +58,11 @@ def test_delays_are_paid_for_by_jobs_in_flight(method):
 def test_other_runs_are_refused():
     waiting = ag.simulate("pure:wait=2", "linear", n_workers=3, steps=4)
     with pytest.raises(TraceError, match="one gradient with weight 1"):
-        order.arrived(waiting)
+        order.arrivals(waiting)
     dropping = ag.simulate("ringmaster:max_delay=1", "linear", n_workers=3, steps=9)
-    assert order.arrived(dropping).worker.size == 9
+    assert order.arrivals(dropping).worker.size == 9
     with pytest.raises(TraceError, match="one assignment"):
-        order.asked(dropping)
+        order.assignments(dropping)
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from asgrad.engine.simulation import simulate
 from asgrad.errors import TraceError
 from asgrad.methods import Ringmaster
 from asgrad.times import Linear
-from asgrad.trace import Fate, Trace
+from asgrad.trace import JobStatus, Trace
 
 NAN, INF = float("nan"), float("inf")
 TABLE_FILES = ("jobs", "contributions", "steps")
@@ -52,7 +52,7 @@ def rewrite(file: Path, change: Callable[[pa.Table], pa.Table]) -> None:
     pq.write_table(change(pq.read_table(file)), file)
 
 
-def first_job(trace: Trace, fate: Fate) -> int:
+def first_job(trace: Trace, fate: JobStatus) -> int:
     """The row of the first job of a fate."""
     return int(np.flatnonzero(trace.jobs.fate == fate)[0])
 
@@ -445,23 +445,25 @@ def test_a_job_used_before_the_model_it_read_is_refused(damaged, folder, trace):
     assert "read" in damaged()
 
 
-@pytest.mark.parametrize("fate", [Fate.DROPPED, Fate.IN_FLIGHT, Fate.CANCELLED, Fate.LOST])
+@pytest.mark.parametrize(
+    "fate", [JobStatus.DROPPED, JobStatus.IN_FLIGHT, JobStatus.CANCELLED, JobStatus.LOST]
+)
 def test_a_used_job_of_another_fate_is_refused(damaged, folder, trace, fate):
-    row = first_job(trace, Fate.APPLIED)
+    row = first_job(trace, JobStatus.APPLIED)
     set_cell(folder, "jobs", "fate", row, fate)
     assert f"row {row}" in damaged()
 
 
-@pytest.mark.parametrize("fate", [Fate.DROPPED, Fate.IN_FLIGHT])
+@pytest.mark.parametrize("fate", [JobStatus.DROPPED, JobStatus.IN_FLIGHT])
 def test_an_applied_job_that_no_step_used_is_refused(damaged, folder, trace, fate):
     row = first_job(trace, fate)
-    set_cell(folder, "jobs", "fate", row, Fate.APPLIED)
+    set_cell(folder, "jobs", "fate", row, JobStatus.APPLIED)
     text = damaged()
     assert "applied" in text
     assert f"row {row}" in text
 
 
-@pytest.mark.parametrize("fate", [Fate.APPLIED, Fate.DROPPED])
+@pytest.mark.parametrize("fate", [JobStatus.APPLIED, JobStatus.DROPPED])
 @pytest.mark.parametrize("column", ["arrival_time", "start_time"])
 def test_a_job_that_arrived_without_a_time_is_refused(damaged, folder, trace, fate, column):
     set_cell(folder, "jobs", column, first_job(trace, fate), NAN)
@@ -469,7 +471,7 @@ def test_a_job_that_arrived_without_a_time_is_refused(damaged, folder, trace, fa
 
 
 def test_a_job_that_arrives_before_it_starts_is_refused(damaged, folder, trace):
-    set_cell(folder, "jobs", "arrival_time", first_job(trace, Fate.DROPPED), -1.0)
+    set_cell(folder, "jobs", "arrival_time", first_job(trace, JobStatus.DROPPED), -1.0)
     assert "jobs" in damaged()
 
 

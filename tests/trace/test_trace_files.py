@@ -15,7 +15,7 @@ from asgrad.engine.simulation import simulate
 from asgrad.errors import AsgradWarning, TraceError
 from asgrad.methods import ACE, MSync, Pure, Ringleader, Ringmaster
 from asgrad.times import Exponential, Linear
-from asgrad.trace import Contributions, Fate, Header, Jobs, Trace
+from asgrad.trace import Contributions, Header, Jobs, JobStatus, Trace
 from asgrad.trace.tables import stored
 
 FILES = {"header.json", "jobs.parquet", "contributions.parquet", "steps.parquet"}
@@ -110,7 +110,7 @@ def test_a_trace_made_by_hand_round_trips(tmp_path):
         assign_time=np.array([0.0, 0.0, 0.1]),
         start_time=np.array([0.0, 0.0, np.nan]),
         arrival_time=np.array([0.1, 1 / 3, np.nan]),
-        fate=np.array([Fate.APPLIED, Fate.DROPPED, Fate.IN_FLIGHT], np.int8),
+        fate=np.array([JobStatus.APPLIED, JobStatus.DROPPED, JobStatus.IN_FLIGHT], np.int8),
     )
     rows = Contributions(
         np.array([0]), np.array([-1], np.int32), np.array([0]), np.array([1]), np.array([0.1])

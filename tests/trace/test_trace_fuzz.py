@@ -12,7 +12,7 @@ from asgrad.engine.simulation import simulate
 from asgrad.errors import TraceError
 from asgrad.methods import Ringleader, Ringmaster
 from asgrad.times import Exponential, Linear
-from asgrad.trace import Fate, Trace
+from asgrad.trace import JobStatus, Trace
 
 N_CHANGES = 120
 FILES = ("header.json", "jobs.parquet", "contributions.parquet", "steps.parquet")
@@ -46,7 +46,7 @@ def assert_valid(trace: Trace) -> None:
     assert ((jobs.worker >= 0) & (jobs.worker < header.n_workers)).all()
     assert ((jobs.read_step >= 0) & (jobs.read_step <= n_steps)).all()
     assert (jobs.draw >= 0).all()
-    assert np.isin(jobs.fate, list(Fate)).all()
+    assert np.isin(jobs.fate, list(JobStatus)).all()
     assert ((rows.job >= 0) & (rows.job < jobs.worker.size)).all()
     assert (rows.first_step >= jobs.read_step[rows.job]).all()
     assert (rows.first_step < rows.end_step).all()
@@ -58,7 +58,7 @@ def assert_valid(trace: Trace) -> None:
     assert (np.diff(trace.step_times) >= 0).all()
     used = np.zeros(jobs.worker.size, bool)
     used[rows.job] = True
-    np.testing.assert_array_equal(used, jobs.fate == Fate.APPLIED)
+    np.testing.assert_array_equal(used, jobs.fate == JobStatus.APPLIED)
     assert trace.summary.n_jobs == jobs.worker.size
 
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from asgrad.engine.simulation import simulate
 from asgrad.errors import TraceError
-from asgrad.trace import Contributions, Fate, Header, Jobs, Trace
+from asgrad.trace import Contributions, Header, Jobs, JobStatus, Trace
 from asgrad.trace.summary import summarize
 
 NAN = float("nan")
@@ -87,7 +87,7 @@ def test_what_happens_at_one_moment_counts_as_one(trace):
 
 def test_a_worker_without_a_judged_job_has_no_delay(trace):
     fate = trace.jobs.fate.copy()
-    fate[2] = Fate.CANCELLED
+    fate[2] = JobStatus.CANCELLED
     other = Trace(
         trace.jobs._replace(fate=fate), trace.contributions, trace.step_times, trace.header
     )
@@ -111,8 +111,8 @@ def test_a_trace_without_steps_has_a_summary():
 def twin(trace: Trace) -> dict[str, object]:
     """The numbers that are read off job by job, in plain NumPy."""
     jobs, n = trace.jobs, trace.n_workers
-    applied, waiting = jobs.fate == Fate.APPLIED, jobs.fate == Fate.IN_FLIGHT
-    given_up = np.isin(jobs.fate, (Fate.CANCELLED, Fate.LOST))
+    applied, waiting = jobs.fate == JobStatus.APPLIED, jobs.fate == JobStatus.IN_FLIGHT
+    given_up = np.isin(jobs.fate, (JobStatus.CANCELLED, JobStatus.LOST))
     counted = applied | waiting
     terms = (np.where(applied, trace.first_steps, trace.n_steps) - jobs.read_step)[counted]
     counts = np.bincount(jobs.worker[counted], minlength=n)
@@ -125,7 +125,7 @@ def twin(trace: Trace) -> dict[str, object]:
     arrived = np.sort(jobs.arrival_time[~np.isnan(jobs.arrival_time)])
     in_flight = np.searchsorted(np.sort(jobs.assign_time), moments, side="right")
     in_flight = in_flight - np.searchsorted(arrived, moments, side="right")
-    fates = [int((jobs.fate == fate).sum()) for fate in Fate]
+    fates = [int((jobs.fate == fate).sum()) for fate in JobStatus]
     names = ("n_in_flight", "n_applied", "n_dropped", "n_cancelled", "n_lost")
     return {
         **dict(zip(names, fates, strict=True)),
@@ -177,21 +177,21 @@ def test_the_summary_of_any_trace_is_that_of_plain_numpy(seed, n_jobs, n_moments
     rng = np.random.default_rng(seed)
     n_steps, n_workers = int(rng.integers(1, 9)), int(rng.integers(1, 5))
     moments = np.sort(rng.exponential(size=n_moments))
-    fate = rng.integers(len(Fate), size=n_jobs).astype(np.int8)
+    fate = rng.integers(len(JobStatus), size=n_jobs).astype(np.int8)
     read_step = rng.integers(n_steps, size=n_jobs)
     assign_time = rng.choice(moments, n_jobs)
     if seed % 2:
         assign_time.sort()
     start_time = np.maximum(rng.choice(moments, n_jobs), assign_time)
     arrival_time = np.maximum(rng.choice(moments, n_jobs), start_time)
-    waited = (rng.random(n_jobs) < 0.3) & (fate != Fate.APPLIED) & (fate != Fate.DROPPED)
+    waited = (rng.random(n_jobs) < 0.3) & (fate != JobStatus.APPLIED) & (fate != JobStatus.DROPPED)
     start_time[waited] = NAN
-    arrival_time[(rng.random(n_jobs) < 0.5) & (fate == Fate.IN_FLIGHT)] = NAN
+    arrival_time[(rng.random(n_jobs) < 0.5) & (fate == JobStatus.IN_FLIGHT)] = NAN
     jobs = Jobs(
         rng.integers(n_workers, size=n_jobs).astype(np.int32), read_step, np.arange(n_jobs),
         assign_time, start_time, arrival_time, fate,
     )  # fmt: skip
-    used = np.flatnonzero(fate == Fate.APPLIED)
+    used = np.flatnonzero(fate == JobStatus.APPLIED)
     used = np.concatenate([used, rng.choice(used, 5)]) if used.size else used
     first = rng.integers(read_step[used], n_steps)
     order = np.argsort(first, kind="stable")

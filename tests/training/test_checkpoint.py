@@ -12,8 +12,8 @@ import pytest
 
 import asgrad as ag
 from asgrad._utils.registry import catalogue
-from asgrad.trace import Fate
-from asgrad.training import CheckpointWarning, Ending
+from asgrad.trace import JobStatus
+from asgrad.training import CheckpointWarning, StopReason
 from asgrad.training.checkpoint import list_checkpoints, load_newest
 
 pytest.importorskip("safetensors")
@@ -82,7 +82,7 @@ def test_a_resumed_run_replays_bit_for_bit(method, tmp_path):
     cut_off(tmp_path, recipe, 25, seed=5)
     options = {"seed": 5, "checkpoints": ag.Checkpoints(tmp_path), "resume": True}
     first = ag.train(quadratic(), recipe, 0.05, steps=40, **options)
-    assert first.status == Ending.STEPS
+    assert first.status == StopReason.STEPS
     run = ag.train(quadratic(), recipe, 0.05, steps=60, **options)
     assert run.trace.n_steps == 60
     assert run.trace.header.end_time > first.trace.header.end_time
@@ -93,7 +93,7 @@ def test_a_resumed_run_replays_bit_for_bit(method, tmp_path):
     np.testing.assert_array_equal(again.models[:, 0], run.model)
     # What had happened before is still the same.
     early = first.trace.jobs
-    settled = np.flatnonzero(early.fate == Fate.APPLIED)
+    settled = np.flatnonzero(early.fate == JobStatus.APPLIED)
     for name in ("worker", "draw", "read_step", "arrival_time", "start_time"):
         np.testing.assert_array_equal(getattr(jobs, name)[settled], getattr(early, name)[settled])
     assert (np.diff(run.trace.step_times) >= 0).all()
@@ -349,7 +349,7 @@ def test_a_run_goes_on_with_its_own_problem_and_start_only(tmp_path):
     pure = ag.methods.Pure()
 
     def problem(rows, **changed):
-        said = {"n_workers": 2, "split": "shuffled", "batch": 4, "strength": 0.1, **changed}
+        said = {"n_workers": 2, "split": "shuffled", "batch": 4, "regularization": 0.1, **changed}
         return ag.problems.Logistic((rows, labels), **said)
 
     ag.train(problem(rows), pure, 0.1, **options)
@@ -358,7 +358,7 @@ def test_a_run_goes_on_with_its_own_problem_and_start_only(tmp_path):
         (problem(other), None, "other data"),
         (problem(rows, batch=None), None, "batch = 4, this one has 0"),
         (
-            problem(rows, strength=0.2),
+            problem(rows, regularization=0.2),
             None,
             r"strength = 0.1, this one has 0.2; .* the same\. A new",
         ),
@@ -377,7 +377,7 @@ def test_a_checkpoint_that_cannot_be_written_is_said_and_the_run_goes_on(tmp_pat
             quadratic(), ag.methods.Pure(), 0.05, steps=20,
             checkpoints=ag.Checkpoints(tmp_path / "taken"),
         )  # fmt: skip
-    assert run.status == Ending.STEPS
+    assert run.status == StopReason.STEPS
     assert any("cannot write" in failure for failure in run.failures)
     assert (tmp_path / "taken").read_text() == "mine"
 

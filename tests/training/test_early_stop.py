@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.training import EarlyStop, Ending
+from asgrad.training import EarlyStop, StopReason
 
 OPTIONS = {"workers": ag.Virtual("fixed"), "evaluate_every": 1}
 
@@ -35,7 +35,7 @@ def test_a_callback_that_returns_true_ends_the_run():
         return step == 7
 
     run = ag.train(Bowl(), "pure", 0.1, steps=100, on_evaluation=look, **OPTIONS)
-    assert run.status == Ending.CALLBACK
+    assert run.status == StopReason.CALLBACK
     assert run.trace.header.stopped_by == "callback"
     assert [step for step, _ in seen] == list(range(8))
     np.testing.assert_allclose([x[0] for _, x in seen], 0.9 ** np.arange(8.0))
@@ -51,11 +51,11 @@ def test_threads_are_ended_too(workers):
     run = ag.train(
         Bowl(), "pure", 1e-9, on_evaluation=lambda *_: seen.append(1) or len(seen) >= 3, **options
     )
-    assert run.status == Ending.CALLBACK
+    assert run.status == StopReason.CALLBACK
     more = ag.train(
         Bowl(), "pure", 0.1, steps=9, on_evaluation=lambda *_: "no", workers=ag.Virtual("fixed")
     )
-    assert more.status == Ending.STEPS
+    assert more.status == StopReason.STEPS
 
 
 @pytest.mark.parametrize("kind", ["numpy", "torch"])
@@ -64,16 +64,16 @@ def test_a_comparison_ends_a_run_whoever_makes_it(kind):
     number = np.float32 if kind == "numpy" else pytest.importorskip("torch").tensor
     told = {"on_evaluation": lambda step, loss: number(loss) < 0.3, **OPTIONS}
     run = ag.train(Bowl(), "pure", 0.1, steps=50, **told)
-    assert (run.status, run.trace.n_steps) == (Ending.CALLBACK, 3)  # 0.81³/2 = 0.266
+    assert (run.status, run.trace.n_steps) == (StopReason.CALLBACK, 3)  # 0.81³/2 = 0.266
     told["on_evaluation"] = lambda step, loss: number(loss)
-    assert ag.train(Bowl(), "pure", 0.1, steps=5, **told).status == Ending.STEPS
+    assert ag.train(Bowl(), "pure", 0.1, steps=5, **told).status == StopReason.STEPS
 
 
 def test_a_run_ends_when_a_measure_does_not_improve():
     """x jumps to −1.1 x: f grows, the best model is the first; three worse ones are enough."""
     stop = EarlyStop("loss", patience=3)
     run = ag.train(Bowl(), "pure", 2.1, steps=100, on_evaluation=stop, **OPTIONS)
-    assert run.status == Ending.CALLBACK
+    assert run.status == StopReason.CALLBACK
     assert run.steps.tolist() == [0, 1, 2, 3]
     assert (stop.step, stop.best, stop.model.tolist()) == (0, 0.5, [1.0])
     assert repr(stop) == "<EarlyStop('loss', patience=3, least=0): 0.5 at step 0>"

@@ -122,7 +122,7 @@ def test_another_decision_is_noticed():
             assert not repeats(*changed), field
 
 
-def train(folder, steps: int, **options) -> ag.Training:
+def train(folder, steps: int, **options) -> ag.TrainingResult:
     """A run in virtual time, saved every ten steps."""
     problem = ag.problems.Quadratic(np.ones(3), n_workers=N_WORKERS)
     return ag.train(

@@ -8,7 +8,7 @@ import pytest
 import asgrad as ag
 from asgrad.training.evaluation import Evaluator
 from asgrad.training.snapshot import Snapshot
-from asgrad.training.tensorboard import logged
+from asgrad.training.tensorboard import tensorboard_callback
 
 
 class Square(ag.Problem):
@@ -67,7 +67,7 @@ def test_what_is_no_number_by_name_is_refused(said, text, refused):
 
 def test_tensorboard_has_them(tmp_path):
     events = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
-    with logged(tmp_path, size) as log:
+    with tensorboard_callback(tmp_path, size) as log:
         run = ag.train(PROBLEM, "pure", 0.5, steps=3, on_evaluation=log, **VIRTUAL)
     found = events.EventAccumulator(str(tmp_path)).Reload().Scalars("size")
     assert [(one.step, one.value) for one in found] == [(s, 0.5**s) for s in run.steps]

@@ -17,7 +17,7 @@ class Played:
     """A server whose workers deliver in turn, whatever their gradients."""
 
     def __init__(self, text: str):
-        recipe = ag.recipes.recipe_of("test", text)
+        recipe = ag.recipes.parse_recipe("test", text)
         problem = ag.problems.Quadratic(np.ones(DIM), n_workers=N)
         opening = recipe.method.begin(N, 0)
         numbers = Arithmetic(problem, recipe, opening, np.ones(DIM), 0.1, "float64", {})

@@ -8,7 +8,7 @@ import shutil
 import pytest
 
 from asgrad.errors import AsgradWarning
-from asgrad.training.tensorboard import logged
+from asgrad.training.tensorboard import tensorboard_callback
 
 
 def test_evaluations_are_logged_and_passed_on(tmp_path):
@@ -17,7 +17,7 @@ def test_evaluations_are_logged_and_passed_on(tmp_path):
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
     seen = []
-    with logged(tmp_path, lambda *values: seen.append(values)) as log:
+    with tensorboard_callback(tmp_path, lambda *values: seen.append(values)) as log:
         log(0, 0.0, 2.0, 1.0)
         log(50, 0.5, 1.5, 0.25)
         log(80, 1.5, 1.25, 0.125, accuracy=0.75, test_loss=2.5)
@@ -45,7 +45,7 @@ def test_tensorboard_is_loaded_before_the_run(tmp_path, monkeypatch):
         return load(name, *more)
 
     monkeypatch.setattr(builtins, "__import__", look)
-    with logged(tmp_path):
+    with tensorboard_callback(tmp_path):
         assert "tensorboard.summary.writer.record_writer" in loaded
 
 
@@ -56,7 +56,7 @@ def test_without_tensorboard_nothing_is_written(tmp_path, monkeypatch):
     def callback(*values):
         """Not called."""
 
-    with logged(tmp_path / "logs", callback) as log:
+    with tensorboard_callback(tmp_path / "logs", callback) as log:
         assert log is callback
     assert not (tmp_path / "logs").exists()
 
@@ -65,7 +65,7 @@ def test_a_file_in_the_place_of_the_folder_is_refused(tmp_path, refused):
     pytest.importorskip("tensorboard")
     (tmp_path / "logs").write_text("mine")
     assert "is a file; give the name of a folder" in refused(
-        lambda: logged(tmp_path / "logs").__enter__()
+        lambda: tensorboard_callback(tmp_path / "logs").__enter__()
     )
 
 
@@ -73,7 +73,7 @@ def test_logs_that_fail_cost_nothing_but_the_logs(tmp_path):
     """One warning; the callback is called all the same."""
     pytest.importorskip("tensorboard")
     seen = []
-    with logged(tmp_path / "logs", lambda *values: seen.append(values)) as log:
+    with tensorboard_callback(tmp_path / "logs", lambda *values: seen.append(values)) as log:
         log(0, 0.0, 2.0, 1.0)
         shutil.rmtree(tmp_path / "logs")
         log(10, 0.1, 2.0, 1.0)  # the folder is made again

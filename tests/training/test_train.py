@@ -12,8 +12,8 @@ import pytest
 
 import asgrad as ag
 from asgrad._utils.registry import catalogue
-from asgrad.trace import Fate
-from asgrad.training import Ending, evaluation
+from asgrad.trace import JobStatus
+from asgrad.training import StopReason, evaluation
 from asgrad.training.snapshot import Snapshot
 
 METHODS = [cls() for cls in catalogue(ag.methods).values() if cls is not ag.methods.LocalSGD] + [
@@ -35,12 +35,12 @@ def quadratic(noise: float = 0.1) -> ag.Problem:
 def check_books(trace: ag.Trace) -> None:
     """Every job ended once: assigned = applied + dropped + cancelled + lost + in flight."""
     jobs = trace.jobs
-    counts = [int((jobs.fate == fate).sum()) for fate in Fate]
+    counts = [int((jobs.fate == fate).sum()) for fate in JobStatus]
     assert sum(counts) == trace.n_jobs
     keys = set(zip(jobs.worker.tolist(), jobs.draw.tolist(), strict=True))
     assert len(keys) == trace.n_jobs
     assert set(trace.contributions.job.tolist()) == set(
-        np.flatnonzero(jobs.fate == Fate.APPLIED).tolist()
+        np.flatnonzero(jobs.fate == JobStatus.APPLIED).tolist()
     )
 
 
@@ -56,7 +56,7 @@ def test_a_run_on_threads_replays_bit_for_bit(method, dtype, tmp_path):
         method, stepsize=ag.stepsizes.Koloskova(), optimizer=ag.optimizers.HeavyBall(0.5)
     )
     run = ag.train(problem, recipe, 0.05, steps=150, seed=4, dtype=dtype)
-    assert run.status == Ending.STEPS
+    assert run.status == StopReason.STEPS
     assert run.trace.n_steps == 150
     check_books(run.trace)
     run.trace.save(tmp_path / "trace")
@@ -140,9 +140,12 @@ def test_in_virtual_time_a_rule_takes_what_the_whole_run_will_be(tmp_path):
 
 def test_in_virtual_time_a_run_whose_workers_leave_for_good_ends_whatever_its_rule():
     """`simulate` refuses it; the rule then takes the number of first jobs."""
-    times = (ag.times.Fixed(1.0), ag.times.Away([0, 1, 2], [3.5, 3.5, 3.5], [np.inf] * 3))
+    times = (
+        ag.times.Fixed(1.0),
+        ag.times.ScheduledOutages([0, 1, 2], [3.5, 3.5, 3.5], [np.inf] * 3),
+    )
     run = ag.train(quadratic(), "sync+koloskova", 0.2, workers=ag.Virtual(times), steps=20)
-    assert run.status == Ending.TOO_FEW_WORKERS
+    assert run.status == StopReason.TOO_FEW_WORKERS
     assert run.trace.n_steps == 3
     assert run.trace.header.bound["concurrency"] == 3
 
@@ -187,7 +190,9 @@ def test_stepsizes_of_the_delay_alone_replay_bit_for_bit(rule):
 
 def test_softmax_replays_bit_for_bit():
     """A finite sum with sampled rows too."""
-    problem = ag.problems.Softmax("digits", n_workers=3, split="label", batch=16, strength=0.01)
+    problem = ag.problems.Softmax(
+        "digits", n_workers=3, split="label", batch=16, regularization=0.01
+    )
     run = ag.train(problem, ag.methods.Random(), 0.05, steps=100, seed=1)
     again = ag.replay(run.trace, problem, 0.05)
     np.testing.assert_array_equal(again.models[:, 0], run.model)
@@ -217,20 +222,20 @@ def test_limits_and_callbacks():
         on_arrival=lambda job: seen["jobs"].append(job.row),
         on_evaluation=lambda step, now, loss, norm: seen["evaluations"].append(step),
     )  # fmt: skip
-    assert run.status == Ending.JOBS
+    assert run.status == StopReason.JOBS
     assert seen["steps"] == list(range(run.trace.n_steps)) == list(range(10))
     assert len(seen["jobs"]) == 30
     assert seen["evaluations"] == run.steps.tolist()
     assert run.steps[0] == 0
     assert run.steps[-1] == 10
     by_time = ag.train(problem, ag.methods.Pure(), 0.1, until_time=0.1)
-    assert by_time.status == Ending.TIME
+    assert by_time.status == StopReason.TIME
     assert by_time.trace.header.end_time >= 0.1
     reached = ag.train(
         quadratic(noise=0.0), ag.methods.Sync(), 1.0, target=0.5, evaluate_every=0.01,
         until_time=60,
     )  # fmt: skip
-    assert reached.status == Ending.TARGET
+    assert reached.status == StopReason.TARGET
     assert reached.gradient_norm[-1] <= 0.5
 
 
@@ -321,7 +326,7 @@ def test_a_gradient_norm_that_is_no_number_ends_a_run():
 
     with np.errstate(all="ignore"):
         run = ag.train(Broken(), ag.methods.Sync(), 0.1, steps=5)
-        assert run.status == Ending.DIVERGED
+        assert run.status == StopReason.DIVERGED
         assert ag.replay(run.trace, Broken(), 0.1).status == ["diverged"]
 
 
@@ -381,7 +386,7 @@ def test_times_may_be_numbers_of_every_make():
         ({"steps": 5, "evaluate_every": 0.0}, "evaluate_every must be finite and > 0"),
         ({"target": 1.0, "evaluate_every": None}, "a target is seen by evaluations"),
         ({"steps": 5, "dtype": "int8"}, "unknown dtype 'int8'"),
-        ({"steps": 5, "max_refused": None}, "max_refused must be an integer, got None"),
+        ({"steps": 5, "max_nonfinite": None}, "max_nonfinite must be an integer, got None"),
         ({"steps": 5, "workers": ag.Threads(slowdown=[1.0])}, "one number for each of the 3"),
         ({"steps": 5, "method": ag.methods.Pure(wait=9)}, "wait must be at most 3"),
     ],

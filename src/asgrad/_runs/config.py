@@ -58,6 +58,18 @@ _TIMES = "times", "sleep"
 _WITH_GRAPHS = {"methods", "method", "graph"}
 """The keys whose texts may name a file of edges."""
 
+KEYWORDS = {
+    "best": "metric",
+    "deadline": "timeout_factor",
+    "evenly": "balanced",
+    "least_deadline": "min_timeout",
+    "max_refused": "max_nonfinite",
+    "patience": "wait_timeout",
+    "strength": "regularization",
+    "widen": "max_grid_extensions",
+}
+"""Python keyword of each configuration key that differs from it. Stored keys never change."""
+
 
 class ProblemConfig(BaseModel):
     """A problem and its workers; every field is a key of CONFIG.toml."""
@@ -272,7 +284,7 @@ class ProblemConfig(BaseModel):
             n_workers=self.workers,
             test=self.test,
             regularizer=self.regularizer,
-            strength=self.strength,
+            regularization=self.strength,
             **dealt,
         )
         if why:

@@ -13,7 +13,7 @@ from asgrad._runs.config import ProblemConfig
 from asgrad._runs.folder import CONFIG, FACTS, METRICS, write_config, write_facts
 from asgrad._runs.train_folder import read_facts
 from asgrad._utils.files import Kind, new_folder, read_table, rescued, write_table
-from asgrad.elastic import Schedule
+from asgrad.elastic import ElasticResult
 from asgrad.elastic.rules import rule_of
 from asgrad.errors import AsgradError
 from asgrad.problems import Problem
@@ -32,7 +32,7 @@ _NUMBERS = ("behind", "gradient", "deviation", "rounding", "is_linear", "stepsiz
 class StoredSchedules(NamedTuple):
     """What `asgrad schedule` has written."""
 
-    runs: list[Schedule]
+    runs: list[ElasticResult]
     config: ProblemConfig
     problem: dict[str, str]
     """Its fingerprint."""
@@ -55,7 +55,11 @@ def refuse_schedules(folder: Path) -> None:
 
 
 def save_schedules(
-    path: Path, runs: Sequence[Schedule], config: ProblemConfig, problem: Problem, overwrite: bool
+    path: Path,
+    runs: Sequence[ElasticResult],
+    config: ProblemConfig,
+    problem: Problem,
+    overwrite: bool,
 ) -> Path:
     """Write runs of as many steps on one problem; return where they are."""
 
@@ -99,7 +103,7 @@ def load_schedules(folder: Path) -> StoredSchedules:
         for file, names in _TABLES.items():
             found |= {name: tables[file][name].reshape(n_runs, -1)[i] for name in names}
         found |= {name: found[name].reshape(found["steps"][-1], -1) for name in _TABLES[_ROUNDS]}
-        runs.append(Schedule(**found | {"rule": rule_of(str(folder), told["rule"])}))
+        runs.append(ElasticResult(**found | {"rule": rule_of(str(folder), told["rule"])}))
     return StoredSchedules(runs, config, facts["problem"])
 
 

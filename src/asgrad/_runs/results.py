@@ -14,7 +14,7 @@ from asgrad._runs.selection import MEASURES, Rule, choose, gains, windowed
 from asgrad.engine.replay import Status
 from asgrad.engine.replay.plan import model_times
 from asgrad.errors import AsgradError, legible
-from asgrad.recipes import recipe_of
+from asgrad.recipes import parse_recipe
 
 if TYPE_CHECKING:
     from asgrad._runs.theory_inputs import Grounds
@@ -209,7 +209,7 @@ def _line(panel: Panel, cells: Sequence[Cell], rule: Rule) -> Line:
     stepsize = chosen[0].stepsize if chosen else math.nan
     ends = {} if len(grid) == 1 else {grid[0]: "smallest", grid[-1]: "largest"}
     with suppress(AsgradError):  # of one's own its name says nothing
-        ends.pop(recipe_of("compare", cells[0].method).largest_stepsize, None)
+        ends.pop(parse_recipe("compare", cells[0].method).largest_stepsize, None)
     measures = {name: median(name) if chosen else math.nan for name in MEASURES}
     times = np.array([cell.times_to_target for cell in shown]).reshape(len(shown), -1)
     spread = [np.median(times, axis=0), times.min(axis=0), times.max(axis=0)]

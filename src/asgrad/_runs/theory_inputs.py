@@ -19,7 +19,7 @@ from asgrad.problems import Problem
 from asgrad.problems.base import CompiledProblem
 from asgrad.theorems import Constants, Source
 from asgrad.theorems.constants import SYMBOLS
-from asgrad.theory import constants_of, least_time
+from asgrad.theory import estimate_constants, time_lower_bound
 from asgrad.theory.gradients import Gradients
 from asgrad.times import AnyTimes
 from asgrad.trace import Trace
@@ -67,7 +67,7 @@ class Demands:
         left = 0.25 * _PATIENCE - _LOOKS * _seconds(lambda: gradients.full(lanes))
         affordable = 2 ** int(math.log2(max(left / max(step, 1e-9), 1.0)))
         try:
-            return cls(constants_of(problem), *_descent(problem, min(n_rounds, affordable)))
+            return cls(estimate_constants(problem), *_descent(problem, min(n_rounds, affordable)))
         except AsgradError:  # f cannot be evaluated where it starts
             return unknown
 
@@ -76,7 +76,7 @@ class Demands:
     ) -> float:
         """Return the least seconds in which theory lets workers reach a ‖∇f‖; NaN if not known.
 
-        The lower bound of `ag.theory.least_time` is about the hardest f with these constants. Here
+        The lower bound of `ag.theory.time_lower_bound` is about the hardest f with these constants. Here
         L F0/ε, its number of rounds, is such that synchronous SGD takes as many as it did. `speeds`
         are seconds a gradient of every worker, `leaves` when each goes for good: from then on the
         others do what is left, at the rate that is theirs.
@@ -92,7 +92,7 @@ class Demands:
         leaves = np.broadcast_to(leaves, speeds.shape)
         now, left = 0.0, 1.0  # seconds, and the share that is not done
         for end in np.unique(leaves):
-            whole = float(least_time(speeds[leaves >= end], scaled, norm**2, same_data=same))
+            whole = float(time_lower_bound(speeds[leaves >= end], scaled, norm**2, same_data=same))
             if now + left * whole <= end:
                 return now + left * whole
             now, left = float(end), left - (end - now) / whole

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._runs.config import TrainConfig
+from asgrad._runs.config import KEYWORDS, TrainConfig
 from asgrad._runs.folder import (
     METRICS,
     alone_in,
@@ -53,15 +53,15 @@ from asgrad.memory import SharedMemory
 from asgrad.methods import LocalSGD, Pure
 from asgrad.problems import Problem
 from asgrad.problems.fingerprint import difference, fingerprint
-from asgrad.recipes import Recipe, recipe_of
+from asgrad.recipes import Recipe, parse_recipe
 from asgrad.stepsizes.base import usable_smoothness
-from asgrad.times import times_of
+from asgrad.times import parse_times
 from asgrad.times.measured import measured_times
 from asgrad.trace import Trace
-from asgrad.training import Checkpoints, Training, train
+from asgrad.training import Checkpoints, TrainingResult, train
 from asgrad.training.checkpoint import digest, list_checkpoints, load_checkpoint, load_head
 from asgrad.training.evaluation import OnEvaluation
-from asgrad.training.tensorboard import logged
+from asgrad.training.tensorboard import tensorboard_callback
 from asgrad.training.workers import Ray, Threads, Virtual
 from asgrad.training.workers.base import Job, Workers
 
@@ -203,7 +203,7 @@ def run_training(
     on_step: Callable[[int, float], None] | None = None,
     on_arrival: Callable[[Job], None] | None = None,
     on_evaluation: OnEvaluation | None = None,
-) -> Training:
+) -> TrainingResult:
     """Run what the configuration says, with checkpoints in its unfinished folder."""
     stepsize = config.stepsize
     if stepsize is None:
@@ -216,7 +216,9 @@ def run_training(
     with (
         _way_on(config),
         unfinished_run(config, resume) as folder,
-        logged(folder / LOGS, kept_there(folder, config, on_evaluation, looked_at)) as tell,
+        tensorboard_callback(
+            folder / LOGS, kept_there(folder, config, on_evaluation, looked_at)
+        ) as tell,
     ):
         checkpoints = Checkpoints(
             folder / CHECKPOINTS, seconds=config.checkpoint_seconds, steps=config.checkpoint_steps
@@ -232,7 +234,7 @@ def run_training(
             seed=config.seed,
             dtype=dtype_of(config),
             evaluate_every=config.evaluate_every or None,
-            max_refused=config.max_refused,
+            max_nonfinite=config.max_refused,
             on_evaluation=tell,
             checkpoints=checkpoints,
             resume=resume and bool(list_checkpoints(checkpoints.folder)),
@@ -252,7 +254,9 @@ def _way_on(config: TrainConfig) -> Iterator[None]:
         raise
 
 
-def profile(config: TrainConfig, problem: Problem, seconds: float, **callbacks: Any) -> Training:
+def profile(
+    config: TrainConfig, problem: Problem, seconds: float, **callbacks: Any
+) -> TrainingResult:
     """Run the workers that the configuration asks for, only to see how long they take.
 
     Raises
@@ -266,7 +270,7 @@ def profile(config: TrainConfig, problem: Problem, seconds: float, **callbacks: 
             f"profile: it measures workers on threads or ray, got on = {config.on!r}, {why}; leave "
             "it out."
         )
-    recipe = recipe_of("profile", config.method)
+    recipe = parse_recipe("profile", config.method)
     # A method that says itself how large jobs are has them as large as they may be.
     asked = recipe.method
     method = LocalSGD(asked.n, least=asked.n) if isinstance(asked, LocalSGD) else Pure()
@@ -302,17 +306,21 @@ def workers_of(config: TrainConfig) -> Workers | SharedMemory:
             )
     if config.on == "memory":
         scheme = config.scheme or "leashed"
-        return SharedMemory(scheme=scheme, measure_every=config.measure_every, evenly=config.evenly)
+        return SharedMemory(
+            scheme=scheme, measure_every=config.measure_every, balanced=config.evenly
+        )
     if config.on == "virtual":
-        return Virtual(times_of("train", config.times or "linear"), restarts=config.restarts)
-    shared = {key: getattr(config, key) for key in (*_OF_REAL, "restarts")}
+        return Virtual(parse_times("train", config.times or "linear"), restarts=config.restarts)
+    shared = {KEYWORDS.get(key, key): getattr(config, key) for key in (*_OF_REAL, "restarts")}
     if config.on == "ray":
-        return Ray(**{key: getattr(config, key) for key in _OF_RAY}, **shared)
-    sleep = times_of("sleep", config.sleep) if config.sleep else None
+        return Ray(**{KEYWORDS.get(key, key): getattr(config, key) for key in _OF_RAY}, **shared)
+    sleep = parse_times("sleep", config.sleep) if config.sleep else None
     return Threads(sleep=sleep, **shared)
 
 
-def save_training(training: Training, config: TrainConfig, problem: Problem | None = None) -> Path:
+def save_training(
+    training: TrainingResult, config: TrainConfig, problem: Problem | None = None
+) -> Path:
     """Write the finished run; it takes the place of its unfinished folder. Return where it is.
 
     Where it cannot be written, on a full disk for instance, it is saved among the temporary files
@@ -343,7 +351,7 @@ def save_training(training: Training, config: TrainConfig, problem: Problem | No
 
 
 def _written(
-    training: Training, config: TrainConfig, path: Path, beside: Path, grounds: dict | None
+    training: TrainingResult, config: TrainConfig, path: Path, beside: Path, grounds: dict | None
 ) -> Path:
     """Write a finished run to `path`, or beside it; return where it is."""
     with new_folder(path, TRAINING, overwrite=True, elsewhere=True) as folder:

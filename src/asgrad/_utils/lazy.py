@@ -1,18 +1,34 @@
-"""What a package offers, imported on first use, so that processes which need little start soon."""
+"""Lazy package exports, which keep `import asgrad` and the start of worker processes fast."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from importlib import import_module
-from typing import Any
+
+from asgrad._compat.names import deprecated_names
+
+TYPE_CHECKING = False  # importing typing would take longer than importing asgrad
+if TYPE_CHECKING:
+    from typing import Any
 
 
-def imported_on_use(package: str, homes: Mapping[str, str]) -> Callable[[str], Any]:
-    """Return the `__getattr__` of a package, which knows in which of its files a name lives."""
+def lazy_exports(package: str, modules: Mapping[str, str]) -> Callable[[str], Any]:
+    """Return a package's ``__getattr__`` that imports each export on first use.
+
+    Parameters
+    ----------
+    package : str
+        The name of the package.
+    modules : mapping of str to str
+        The module that defines each export, absolute or relative to `package`. A subpackage is
+        exported by mapping its name to its relative path.
+    """
+    fallback = deprecated_names(package)
 
     def __getattr__(name: str) -> Any:
-        if name in homes:
-            return getattr(import_module(f"{package}.{homes[name]}"), name)
-        raise AttributeError(f"module {package!r} has no attribute {name!r}")
+        if name not in modules:
+            return fallback(name)
+        module = import_module(modules[name], package)
+        return module if modules[name] == f".{name}" else getattr(module, name)
 
     return __getattr__

@@ -44,7 +44,7 @@ def certify(
     from asgrad._runs.compare_io import is_run
     from asgrad._runs.elastic_folder import is_schedules
     from asgrad.theory import certify as measure
-    from asgrad.theory import constants_of
+    from asgrad.theory import estimate_constants
     from asgrad.theory.certify import asked_stepsize
     from asgrad.theory.consistency import NotPlainError, consistency
 
@@ -55,7 +55,7 @@ def certify(
     def known_of(problem: Any) -> Any:
         """Return the constants of a problem, with those that are given."""
         others = {name: value for name, value in given.items() if name != "f_star"}
-        return constants_of(problem, f_star=given.get("f_star")).replace(**others)
+        return estimate_constants(problem, f_star=given.get("f_star")).replace(**others)
 
     def judge_of(problem: Any) -> Any:
         """Return what makes the certificate of a trace and a stepsize on a problem."""

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
-from asgrad._runs.config import CompareConfig, ProblemConfig
+from asgrad._runs.config import KEYWORDS, CompareConfig, ProblemConfig
 from asgrad._utils.progress import progress_bar
 from asgrad.cli.options import Config, Insist, Overwrite, with_options
 from asgrad.cli.output import print_notes, print_page, print_table
@@ -57,6 +57,7 @@ def compare(
     print_notes(*(built.values() if isinstance(built, dict) else [built]))
     place = resume or settings.out
     asked = settings.model_dump(exclude={*ProblemConfig.model_fields, "times", "methods", "out"})
+    asked = {KEYWORDS.get(key, key): value for key, value in asked.items()}
     # The folder's own name is not in its config: with that the run can be made again elsewhere.
     stored = settings.model_dump(exclude={"out"})
     with (
@@ -71,7 +72,7 @@ def compare(
                 **asked,
                 out=folder,
                 progress=tell,
-                insist=insist,
+                force=insist,
             )
         except KeyboardInterrupt:
             print(f"asgrad: interrupted. {folder.way_on}", file=sys.stderr)

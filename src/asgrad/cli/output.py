@@ -184,12 +184,12 @@ def _count_missed(trace: Any) -> int:
 
 
 @contextmanager
-def live_line(title: str) -> Iterator[dict[str, Any]]:
+def progress_callbacks(title: str) -> Iterator[dict[str, Any]]:
     """Follow a live run on a terminal; stay quiet elsewhere."""
     if not sys.stderr.isatty():
         yield {}
         return
-    from asgrad.report.live import live_line
+    from asgrad.report.live import progress_callbacks
 
-    with live_line(title) as callbacks:
+    with progress_callbacks(title) as callbacks:
         yield callbacks

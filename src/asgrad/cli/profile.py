@@ -10,7 +10,7 @@ import typer
 
 from asgrad._runs.config import TrainConfig
 from asgrad.cli.options import Config, Out, Overwrite, with_options
-from asgrad.cli.output import label, live_line, print_failures, print_times
+from asgrad.cli.output import label, print_failures, print_times, progress_callbacks
 from asgrad.errors import check_positive
 
 _OF_A_RUN = {
@@ -48,7 +48,7 @@ def profile(
     else:
         folder = check_target(out, TRACE, overwrite=overwrite)
     built = settings.build_problem()
-    with live_line("profile") as callbacks:
+    with progress_callbacks("profile") as callbacks:
         done = measure(settings, built, seconds, **callbacks)
     trace, interrupted = done.trace, done.status == "interrupted"
     if interrupted and overwrite and is_trace(folder):  # what is whole is worth more

@@ -50,7 +50,7 @@ def replay(
         smoothness = usable_smoothness("replay", problem.smoothness, "--stepsizes 0.01,0.1")
         grid = [2.0**k / smoothness for k in POWERS]
     with progress_bar("replaying") as tell:
-        result = run(read, problem, grid, recipe=recipe, dtype=dtype, progress=tell, insist=insist)
+        result = run(read, problem, grid, recipe=recipe, dtype=dtype, progress=tell, force=insist)
     replayed = f"{read.header.recipe}, replayed with {recipe}" if recipe else read.header.recipe
     print(f"{replayed}, {read.n_steps} steps, {read.header.end_time:g} s; {label(problem)}")
     print_lanes(result)

@@ -33,7 +33,7 @@ def simulate(
     """Play a method in virtual time; write its trace with --out, print what can be read off it."""
     from asgrad._utils.files import check_target
     from asgrad.engine.simulation import simulate as run
-    from asgrad.times import known_workers, times_of
+    from asgrad.times import known_workers, parse_times
     from asgrad.trace.parquet import TRACE
 
     if steps is jobs is until_time is None:
@@ -41,7 +41,7 @@ def simulate(
     if out is not None:  # before the work, not after it
         out = os.path.expanduser(out)
         check_target(out, TRACE, overwrite=overwrite)
-    times = times_of("simulate", options.get("times", "linear"))
+    times = parse_times("simulate", options.get("times", "linear"))
     with progress_bar("simulating") as tell:
         trace = run(
             recipe,
@@ -52,7 +52,7 @@ def simulate(
             until_time=until_time,
             seed=seed,
             progress=tell,
-            insist=insist,
+            force=insist,
         )
     print_summary(trace)
     if out is not None:

@@ -14,11 +14,11 @@ from asgrad._utils.registry import program
 from asgrad.cli.options import Config, with_options
 from asgrad.cli.output import (
     label,
-    live_line,
     print_failures,
     print_notes,
     print_page,
     print_training,
+    progress_callbacks,
 )
 from asgrad.errors import AsgradError
 
@@ -52,7 +52,7 @@ def train(
     from asgrad._runs.train_folder import check_training, is_training, resume_training
     from asgrad._runs.train_run import StoredTraining, run_training, save_training
     from asgrad._utils.files import names
-    from asgrad.report import leave_page
+    from asgrad.report import write_page_if_available
 
     if resume is not None:
         others = sorted(
@@ -72,13 +72,13 @@ def train(
         check_training(settings.out)
     built = settings.build_problem()
     print_notes(built)
-    with live_line(settings.method) as callbacks:
+    with progress_callbacks(settings.method) as callbacks:
         done = run_training(settings, built, resume=resume is not None, **callbacks)
     folder = save_training(done, settings, built)
     print_failures(done)
     stored = StoredTraining.load(folder)
     print_training(label(built), stored)
-    leave_page(stored, folder)
+    write_page_if_available(stored, folder)
     quoted = shlex.quote(str(folder))
     check = f"   Check it: {program()} verify {quoted}" if done.trace.header.replayable else ""
     print(f"Run: {folder}{check}")

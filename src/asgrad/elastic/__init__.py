@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from asgrad._utils.lazy import imported_on_use
+from asgrad._utils.lazy import lazy_exports
 
 if TYPE_CHECKING:
     from asgrad.elastic.launcher import launch
@@ -12,31 +12,31 @@ if TYPE_CHECKING:
     from asgrad.elastic.process_group import connect
     from asgrad.elastic.rules import NormBounded, Rule, VarianceBounded
     from asgrad.elastic.scheduler import Scheduler
-    from asgrad.elastic.simulation import Schedule, schedule
+    from asgrad.elastic.simulation import ElasticResult, schedule
     from asgrad.elastic.statistics import Rounds
     from asgrad.elastic.training import train
 
 # Imported on first use: half needs torch, and processes of a training need only that half.
-_HOMES = {
-    "Layers": "layers",
-    "NormBounded": "rules",
-    "Rounds": "record",
-    "Rule": "rules",
-    "Schedule": "virtual",
-    "Scheduler": "scheduler",
-    "VarianceBounded": "rules",
-    "connect": "processes",
-    "launch": "launching",
-    "schedule": "virtual",
-    "train": "training",
+_MODULES = {
+    "Layers": ".layers",
+    "NormBounded": ".rules",
+    "Rounds": ".statistics",
+    "Rule": ".rules",
+    "ElasticResult": ".simulation",
+    "Scheduler": ".scheduler",
+    "VarianceBounded": ".rules",
+    "connect": ".process_group",
+    "launch": ".launcher",
+    "schedule": ".simulation",
+    "train": ".training",
 }
 
 __all__ = [
+    "ElasticResult",
     "Layers",
     "NormBounded",
     "Rounds",
     "Rule",
-    "Schedule",
     "Scheduler",
     "VarianceBounded",
     "connect",
@@ -45,4 +45,4 @@ __all__ = [
     "train",
 ]
 
-__getattr__ = imported_on_use(__name__, _HOMES)
+__getattr__ = lazy_exports(__name__, _MODULES)

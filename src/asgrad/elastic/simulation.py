@@ -21,11 +21,11 @@ from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
 from asgrad.theorems import Constants, Promise
 from asgrad.theory.gradients import Gradients
-from asgrad.times import Conditions, times_of
+from asgrad.times import Conditions, parse_times
 
 
 @dataclass(frozen=True, eq=False, repr=False)
-class Schedule(Rounds):
+class ElasticResult(Rounds):
     """Rounds in virtual time, and what they trained.
 
     Attributes
@@ -53,7 +53,7 @@ class Schedule(Rounds):
     def promise(self, problem: Problem, constants: Constants | None = None) -> Promise:
         """Return what B, as it was measured, promises of the mean of ‖∇f(x_t)‖² over the run.
 
-        `constants` are by default `theory.constants_of(problem)`.
+        `constants` are by default `theory.estimate_constants(problem)`.
 
         Raises
         ------
@@ -61,7 +61,7 @@ class Schedule(Rounds):
             If a constant of the problem is not known, or there was momentum.
         """
         from asgrad.theorems.formulas import Delays, symbols_of
-        from asgrad.theory import constants_of
+        from asgrad.theory import estimate_constants
         from asgrad.theory.consistency import OF_MODELS
 
         if self.momentum:
@@ -69,7 +69,7 @@ class Schedule(Rounds):
         n_steps, n_workers = self.apart.shape
         run = Delays(n_workers, self.behind, n_workers)
         known = {"B": self.consistency.typical, "ω": 1 / n_workers}
-        symbols = symbols_of(constants or constants_of(problem), n_steps, run).and_also(known)
+        symbols = symbols_of(constants or estimate_constants(problem), n_steps, run).and_also(known)
         return OF_MODELS.bound(symbols, self.stepsize)
 
 
@@ -84,7 +84,7 @@ def schedule(
     network: Any = "fixed",
     evaluations: int = 20,
     seed: int = 0,
-) -> Schedule:
+) -> ElasticResult:
     """Train in data-parallel rounds in virtual time, layer by layer under an elastic rule.
 
     All workers compute a gradient, forward and backward. As soon as all have that of a layer it is
@@ -153,7 +153,7 @@ def schedule(
                 norms = model.step(t, clock.used[t])
                 clock.exchange(t, norms, slowed)
     loss, accuracy, gradient_norm = np.array(measured).T
-    return Schedule(
+    return ElasticResult(
         rule=rule,
         waited=clock.waited,
         late=(clock.used < np.arange(steps)[:, None, None]).mean(axis=2),
@@ -283,7 +283,7 @@ _Pace = Callable[[int, int, float], float]
 
 def _pace(name: str, said: Any, count: int, seed: int) -> _Pace:
     """Return worker times as factors."""
-    times = times_of("schedule", said)
+    times = parse_times("schedule", said)
     if isinstance(times, Conditions):
         raise AsgradError(
             f"schedule: {name} must be worker times without conditions, got {times.label}; layers "

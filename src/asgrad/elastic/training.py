@@ -12,7 +12,7 @@ import torch.distributed as dist
 from asgrad.elastic.launcher import launch
 from asgrad.elastic.rules import Rule, rule_of
 from asgrad.elastic.scheduler import Scheduler
-from asgrad.elastic.simulation import Schedule, metrics_at
+from asgrad.elastic.simulation import ElasticResult, metrics_at
 from asgrad.elastic.statistics import Rounds
 from asgrad.errors import check_decay, check_integer, check_kind, check_positive
 from asgrad.kernels.random import Purpose, generator, job_stream, stream_key
@@ -40,7 +40,7 @@ def train(
     momentum: float = 0.0,
     seed: int = 0,
     timeout: float = 300.0,
-) -> Schedule:
+) -> ElasticResult:
     """Train a network in real processes of this machine, one a worker, under an elastic rule.
 
     What `schedule` plays in virtual time, with `Scheduler` and `torch.optim.SGD`; the stochastic
@@ -76,7 +76,7 @@ def train(
     record, seconds, model = found[0]
     ends = np.array(problem.x0, np.float64), model
     loss, accuracy, gradient_norm = np.array([metrics_at(problem, x) for x in ends]).T
-    return Schedule(
+    return ElasticResult(
         **vars(record),
         steps=np.array([0, steps]),
         times=np.array([0.0, seconds]),

@@ -8,6 +8,7 @@ from typing import Any, ClassVar
 import numpy as np
 from numba import types
 
+from asgrad._compat.members import has_deprecated_members
 from asgrad.kernels import HasKernel, called, inlined, piece
 from asgrad.kernels.vectors import flattened, prefetch
 
@@ -25,6 +26,7 @@ Shapes = tuple[tuple[int, ...], ...]
 """Of the tensors that a gradient is made of, one after the other; none, where it is one vector."""
 
 
+@has_deprecated_members
 class Encoder(HasKernel, ABC):
     """A map C of one job's gradient at the worker that computed it: clipping, compression.
 
@@ -53,7 +55,7 @@ class Encoder(HasKernel, ABC):
     """
 
     @property
-    def strays(self) -> float:
+    def local_drift(self) -> float:
         """c, where workers compute at models of their own, x_read − γ c g; 0: at what they read.
 
         g is the last gradient that the worker has computed, which the kernel leaves in the first
@@ -106,7 +108,7 @@ class Encoder(HasKernel, ABC):
         return float("nan")
 
     @property
-    def is_certain(self) -> bool:
+    def is_deterministic(self) -> bool:
         """Whether that holds for each gradient, not only in the mean over chance."""
         return False
 
@@ -150,7 +152,7 @@ def n_remembered(encoder: Encoder | None) -> int:
 
 def strays_of(encoder: Encoder | None) -> float:
     """Return how far workers go on by themselves; 0: not at all."""
-    return encoder.strays if encoder else 0.0
+    return encoder.local_drift if encoder else 0.0
 
 
 @called

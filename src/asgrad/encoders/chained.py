@@ -118,9 +118,9 @@ class Chained(Encoder):
         return self.code.missed(workers, draws, key) | self.message.missed(workers, draws, key)
 
     @property
-    def strays(self) -> float:
+    def local_drift(self) -> float:
         """Return how far workers go on, by the last code."""
-        return self.message.strays
+        return self.message.local_drift
 
     @property
     def reach(self) -> float:

@@ -84,6 +84,6 @@ class Faults(Messages):
         return 1 + self.substitute
 
     @property
-    def strays(self) -> float:
+    def local_drift(self) -> float:
         """f/p, with substitution."""
         return self.n / max(self._n_workers, self.n) if self.substitute else 0.0

@@ -84,7 +84,7 @@ class Quantize(Bucketed):
         return max(self.longest(dim) - 2, 0) / (2 * self.n_levels**2)
 
     @property
-    def is_certain(self) -> bool:
+    def is_deterministic(self) -> bool:
         """Say whether nothing is left to chance."""
         return self.rounding == "nearest"
 

@@ -40,7 +40,7 @@ class Sign(Bucketed):
         check_flag("Sign", "feedback", self.feedback)
 
     @property
-    def is_certain(self) -> bool:
+    def is_deterministic(self) -> bool:
         """Return yes: nothing is left to chance."""
         return True
 

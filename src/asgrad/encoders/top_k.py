@@ -142,7 +142,7 @@ class TopK(Sparse):
         return 1 + N_BINS + _BLOCK // 8 + 3 * dim
 
     @property
-    def is_certain(self) -> bool:
+    def is_deterministic(self) -> bool:
         """Return yes: nothing is left to chance."""
         return True
 

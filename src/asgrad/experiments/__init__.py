@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from asgrad._utils.lazy import imported_on_use
+from asgrad._utils.lazy import lazy_exports
 
 if TYPE_CHECKING:
     from asgrad._runs.config import CompareConfig, TrainConfig
@@ -12,15 +12,15 @@ if TYPE_CHECKING:
     from asgrad.experiments.comparison.comparison import Comparison, compare
 
 # Imported on first use: the command line needs the configurations alone to know its options.
-_HOMES = {
-    "Advice": "advice",
-    "CompareConfig": "config",
-    "Comparison": "comparison",
-    "TrainConfig": "config",
-    "advise": "advice",
-    "compare": "comparison",
+_MODULES = {
+    "Advice": "asgrad.experiments.advice.advice",
+    "CompareConfig": "asgrad._runs.config",
+    "Comparison": "asgrad.experiments.comparison.comparison",
+    "TrainConfig": "asgrad._runs.config",
+    "advise": "asgrad.experiments.advice.advice",
+    "compare": "asgrad.experiments.comparison.comparison",
 }
 
 __all__ = ["Advice", "CompareConfig", "Comparison", "TrainConfig", "advise", "compare"]
 
-__getattr__ = imported_on_use(__name__, _HOMES)
+__getattr__ = lazy_exports(__name__, _MODULES)

@@ -20,11 +20,11 @@ from asgrad.errors import (
 )
 from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
-from asgrad.recipes import Recipe, recipe_of
+from asgrad.recipes import Recipe, parse_recipe
 from asgrad.recipes.parser import words_of
 from asgrad.theory import Consistency, consistency
 from asgrad.training import train
-from asgrad.training.stopping import Ending
+from asgrad.training.stopping import StopReason
 from asgrad.training.workers import Threads
 
 _Live = tuple[Threads | memory.SharedMemory, Recipe]
@@ -155,12 +155,12 @@ def _asked(name: str) -> _Live | None:
     if called in schemes:
         scheme = build("scheme", memory, head)
         shared = memory.SharedMemory(scheme=scheme, measure_every=1)
-        return shared, recipe_of("systems", f"pure{plus}{parts}")
+        return shared, parse_recipe("systems", f"pure{plus}{parts}")
     kinds = words_of()
     if called not in kinds:
         begun = [word for word, kind in kinds.items() if kind in ("method", "gossip", "recipe")]
         raise unknown_name("system", called, [*begun, *schemes, *late])
-    return Threads(), recipe_of("systems", name)
+    return Threads(), parse_recipe("systems", name)
 
 
 def _measured(
@@ -189,7 +189,7 @@ def _trained(
         run = train(
             problem, recipe, stepsize, workers=workers, steps=steps, seed=seed, evaluate_every=None
         )
-        if run.status == Ending.INTERRUPTED:
+        if run.status == StopReason.INTERRUPTED:
             raise KeyboardInterrupt
         found = consistency(run.trace, problem, stepsize)
     except AsgradError as error:

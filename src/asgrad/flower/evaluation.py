@@ -30,13 +30,13 @@ class ClientEvaluation:
     config : mapping
         Sent with the model; "server-round" is added, its step.
     keys : Keys
-    patience : float > 0
+    wait_timeout : float > 0
         Seconds after which no reply is waited for any more.
     """
 
-    def __init__(self, grid: Any, config: Mapping[str, Any], keys: Keys, patience: float):
+    def __init__(self, grid: Any, config: Mapping[str, Any], keys: Keys, wait_timeout: float):
         check_config("evaluate_config", config)
-        self._grid, self._config, self._keys, self._patience = grid, config, keys, patience
+        self._grid, self._config, self._keys, self._patience = grid, config, keys, wait_timeout
 
     def __call__(self, step: int, arrays: Any) -> dict[str, Any] | None:
         """Return the clients' metrics, weighed by their examples; None if nobody says any."""

@@ -8,6 +8,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from asgrad._compat.members import has_deprecated_members
+from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad._utils.registry import label
 from asgrad.encoders.base import n_remembered, strays_of
 from asgrad.errors import AsgradError, KindError, check_flag, check_integer, check_positive, shown
@@ -20,6 +22,8 @@ from asgrad.problems.remote import Remote
 from asgrad.training.workers.base import Limits, Record, RunContext, Workers
 
 
+@has_deprecated_members
+@accepts_deprecated_keywords
 @dataclass(frozen=True)
 class SuperNodes(Workers):
     """Workers that are nodes of a Flower federation; `ag.Flower` is the short way to them.
@@ -55,11 +59,11 @@ class SuperNodes(Workers):
         Where what is delivered is kept, so that the run can be replayed; by default nowhere.
     most_bytes : float > 0
         Of that; once there would be more, nothing is kept.
-    deadline, least_deadline, first_deadline
+    timeout_factor, min_timeout, first_deadline
         As for `Threads`; a job's message is valid for so long.
     restarts : int >= 0
         How often in a row a node may fail before it gets no more jobs, until it is started anew.
-    patience : float > 0
+    wait_timeout : float > 0
         Seconds to wait for nodes at the start; those that come later join then. A run in which
         nobody works any more waits as long for one.
     """
@@ -74,17 +78,17 @@ class SuperNodes(Workers):
     configrecord_key: str = "config"
     deltas: str | Path | None = None
     most_bytes: float = 1e9
-    deadline: float = 50.0
-    least_deadline: float = 120.0
+    timeout_factor: float = 50.0
+    min_timeout: float = 120.0
     first_deadline: float = 3600.0
     restarts: int = 3
-    patience: float = 120.0
+    wait_timeout: float = 120.0
 
     def __post_init__(self) -> None:
         Limits.of(self)
         check_integer("SuperNodes", "jobs_per_node", self.jobs_per_node, minimum=1)
         check_flag("SuperNodes", "asks_partition", self.asks_partition)
-        check_positive("SuperNodes", "patience", self.patience)
+        check_positive("SuperNodes", "wait_timeout", self.wait_timeout)
         check_positive("SuperNodes", "most_bytes", self.most_bytes)
         if not isinstance(self.train_config, Mapping):
             raise KindError(
@@ -146,7 +150,7 @@ class SuperNodes(Workers):
             deliveries.restore(context.kept["statistics"])
         session = FlowerSession(
             self.grid, context, letters, deliveries,
-            [Record(limits) for _ in range(problem.n_workers)], self.jobs_per_node, self.patience,
+            [Record(limits) for _ in range(problem.n_workers)], self.jobs_per_node, self.wait_timeout,
             self.asks_partition,
         )  # fmt: skip
         try:

@@ -17,8 +17,8 @@ from asgrad.errors import AsgradError, KindError, in_one_line, shown
 from asgrad.flower.messages import written
 from asgrad.flower.session import LOG
 from asgrad.problems.remote import LAST, Remote, is_negative_variance
-from asgrad.report import leave_page
-from asgrad.training import Training
+from asgrad.report import write_page_if_available
+from asgrad.training import TrainingResult
 from asgrad.training.workers.base import Job, Session
 
 Evaluate = Callable[[int, Any], Any]
@@ -54,7 +54,7 @@ class FlowerRun:
     train_metrics_clientapp: dict[int, Any]
     evaluate_metrics_clientapp: dict[int, Any]
     evaluate_metrics_serverapp: dict[int, Any]
-    run: Training
+    run: TrainingResult
 
     def __repr__(self) -> str:
         """What it is, in one line."""
@@ -150,15 +150,15 @@ class Recorder:
         """Note what a client has said of a job."""
         self._notes[_TRAINED].note(job.row, self._session.metrics.pop(job.row))
 
-    def _write(self, problem: Remote, run: Training) -> None:
+    def _write(self, problem: Remote, run: TrainingResult) -> None:
         """Write trace, last model and page, if there is a folder."""
         if self._folder:
             with _told():
                 run.trace.save(self._folder / _TRACE)
                 write_arrays(self._folder / LAST, problem.arrays(run.model))
-                leave_page(run, self._folder)
+                write_page_if_available(run, self._folder)
 
-    def result(self, problem: Remote, run: Training) -> FlowerRun:
+    def result(self, problem: Remote, run: TrainingResult) -> FlowerRun:
         """Return what the run came to, and write it."""
         arrays = problem.arrays(run.model)
         for name in [name for name in arrays if is_negative_variance(name, arrays[name])][:1]:

@@ -20,7 +20,7 @@ from asgrad.flower.messages import Letters, partition_of
 from asgrad.flower.node_ids import Seats
 from asgrad.flower.replies import RAISED, Deliveries, Failure, failure_of
 from asgrad.flower.transport import Mail
-from asgrad.trace import Fate
+from asgrad.trace import JobStatus
 from asgrad.training.workers.base import (
     LOOK,
     NOT_FINITE,
@@ -74,7 +74,7 @@ class FlowerSession(Session):
         One a worker.
     jobs_per_node : int
         So many workers are one node.
-    patience, asks_partition
+    wait_timeout, asks_partition
         As in `SuperNodes`.
     """
 
@@ -88,12 +88,12 @@ class FlowerSession(Session):
         deliveries: Deliveries,
         records: list[Record],
         jobs_per_node: int,
-        patience: float,
+        wait_timeout: float,
         asks_partition: bool,
     ):
         self._asks = asks_partition
         self._clock, self._letters, self._deliveries = context.clock, letters, deliveries
-        self._per_node, self._patience = jobs_per_node, patience
+        self._per_node, self._patience = jobs_per_node, wait_timeout
         self._workers = [_Worker(record) for record in records]
         self._seats = Seats(len(records) // jobs_per_node)
         self._nodes: list[list[Any]] = list((context.kept or {}).get("nodes", []))
@@ -166,7 +166,7 @@ class FlowerSession(Session):
         for index, worker in enumerate(self._workers):
             job = worker.running
             if job and self._clock() > worker.given_up_at:
-                if job.fate == Fate.IN_FLIGHT:
+                if job.fate == JobStatus.IN_FLIGHT:
                     self._fail(index, job, "nothing was heard of it")
                 else:
                     self._is_over(job)
@@ -308,11 +308,11 @@ class FlowerSession(Session):
         each called off before its turn, and a node that was slow once would never catch up.
         """
         worker, node = self._workers[index], self._node_of(index)
-        while worker.waiting and worker.waiting[0][0].fate != Fate.IN_FLIGHT:
+        while worker.waiting and worker.waiting[0][0].fate != JobStatus.IN_FLIGHT:
             worker.waiting.popleft()
         while worker.waiting and worker.running is None:
             job, x = worker.waiting.popleft()
-            if job.fate == Fate.IN_FLIGHT:
+            if job.fate == JobStatus.IN_FLIGHT:
                 limit = worker.record.deadline
                 worker.running, worker.asked_at = job, self._clock()
                 worker.given_up_at = worker.asked_at + limit + _GRACE
@@ -324,7 +324,7 @@ class FlowerSession(Session):
 
     def _written(self, job: Job, node: int | None, x: np.ndarray, limit: float) -> Any:
         """Return the message of a job; None if it was called off. Done in the thread that sends."""
-        if job.fate != Fate.IN_FLIGHT:
+        if job.fate != JobStatus.IN_FLIGHT:
             self._later(self._is_over, job)
             return None
         return self._letters.job(node, job.read_step, x, limit)
@@ -336,7 +336,7 @@ class FlowerSession(Session):
     def _read(self, job: Job, node: int | None, x: np.ndarray, reply: Any) -> None:
         """Read a reply to a job, in the thread that has received it, unless it was called off."""
         self._deliveries.note_times(job, node, reply)
-        if job.fate == Fate.IN_FLIGHT:
+        if job.fate == JobStatus.IN_FLIGHT:
             self._later(self._ended, job, node, self._deliveries.read(job, x, reply))
         else:
             self._later(self._is_over, job)

@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad._utils.files import cannot_write
 from asgrad._utils.system import on_ctrl_c
 from asgrad.errors import (
@@ -30,10 +31,10 @@ from asgrad.flower.results import FlowerRun, Recorder, numbers_of
 from asgrad.flower.session import LOG
 from asgrad.methods import Sync
 from asgrad.problems.remote import DELTAS, Remote, read_start
-from asgrad.recipes import Recipe, recipe_of
-from asgrad.trace import Fate
-from asgrad.training import Checkpoints, Training, train
-from asgrad.training.stopping import Ending
+from asgrad.recipes import Recipe, parse_recipe
+from asgrad.trace import JobStatus
+from asgrad.training import Checkpoints, TrainingResult, train
+from asgrad.training.stopping import StopReason
 
 _OWN = {"problem", "recipe", "stepsize", "workers", "x0", "checkpoints"}
 """Of what `train` takes, what is said in another way here."""
@@ -54,6 +55,7 @@ _TOO_SLOW = (
 )
 
 
+@accepts_deprecated_keywords
 class Flower:
     """A recipe that trains on a Flower federation, without rounds: nobody waits for the slowest.
 
@@ -76,7 +78,7 @@ class Flower:
         γ; for `fedasync` the weight α of a model that arrives.
     nodes
         Further options of `asgrad.training.workers.SuperNodes`, such as weighted_by_key="num-examples",
-        jobs_per_node=1 or deadline=50. Where models are mixed, as in `fedasync`, all weigh alike
+        jobs_per_node=1 or timeout_factor=50. Where models are mixed, as in `fedasync`, all weigh alike
         unless told otherwise.
 
     Examples
@@ -94,7 +96,7 @@ class Flower:
     ):
         for name in nodes:
             check_choice("option of ag.Flower", name, _OPTIONS)
-        self.recipe: Recipe = recipe_of("Flower", recipe)
+        self.recipe: Recipe = parse_recipe("Flower", recipe)
         self.n_workers = check_integer("Flower", "n_workers", n_workers, minimum=1)
         self.stepsize = check_positive("Flower", "stepsize", stepsize)
         self.recipe.check_stepsize("Flower", self.stepsize)
@@ -105,6 +107,7 @@ class Flower:
     def __repr__(self) -> str:
         return f"Flower({self.recipe.label!r}, {self.n_workers}, stepsize={self.stepsize:g})"
 
+    @accepts_deprecated_keywords
     def start(
         self,
         grid: Any,
@@ -167,7 +170,7 @@ class Flower:
         if "timeout" in options:
             raise AsgradError(
                 "Flower: start takes no timeout, since no round waits; a job is given up by "
-                "ag.Flower(..., first_deadline=seconds, least_deadline=seconds, deadline=factor)."
+                "ag.Flower(..., first_deadline=seconds, min_timeout=seconds, timeout_factor=factor)."
             )
         for name in options:
             check_choice("option of Flower.start", name, sorted(known))
@@ -178,7 +181,7 @@ class Flower:
             rounds = check_integer("Flower", "num_rounds", num_rounds, minimum=1)
             options["jobs"] = rounds * self.n_workers
         options.setdefault("evaluate_every", 10.0 if evaluate_config is None else 300.0)
-        options.setdefault("max_refused", _ANY_NUMBER)
+        options.setdefault("max_nonfinite", _ANY_NUMBER)
         if folder is not None:
             check_path("Flower", "folder", folder)
         place = None if folder is None else Path(folder).expanduser()
@@ -299,15 +302,15 @@ def _stopped_once(recorder: Recorder) -> AbstractContextManager[None]:
     return on_ctrl_c(again)
 
 
-def _check_done(run: Training) -> None:
+def _check_done(run: TrainingResult) -> None:
     """Refuse to return a run in which nothing was done, and say why."""
     jobs, why = run.trace.jobs, run.failures[0] if run.failures else ""
-    heard = np.unique(jobs.worker[jobs.delivered & (jobs.fate != Fate.LOST)])
+    heard = np.unique(jobs.worker[jobs.delivered & (jobs.fate != JobStatus.LOST)])
     silent = np.setdiff1d(np.arange(run.trace.n_workers), heard)
     # Some methods wait for all, and have the others go on meanwhile.
     in_vain = silent.size and jobs.delivered.sum() >= run.trace.n_workers
-    in_vain = in_vain and run.status in (Ending.JOBS, Ending.TIME)
-    if run.trace.n_steps == 0 and (run.status == Ending.TOO_FEW_WORKERS or in_vain):
+    in_vain = in_vain and run.status in (StopReason.JOBS, StopReason.TIME)
+    if run.trace.n_steps == 0 and (run.status == StopReason.TOO_FEW_WORKERS or in_vain):
         if heard.size == 0:
             raise AsgradError(f"Flower: no node delivers anything: {why or 'all nodes have gone'}.")
         came = {place[0] for place in run.trace.header.nodes}

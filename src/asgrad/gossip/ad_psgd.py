@@ -147,7 +147,7 @@ class ADPSGD(Gossip):
         ),
     )
     asks_for_trace: ClassVar[bool] = True
-    outlasts: ClassVar[bool] = True
+    fault_tolerant: ClassVar[bool] = True
     rule: ClassVar[Callable] = plain_step
     refuses = NO_PARTS | {"correction": "its workers mix models that read others' steps"}
     n_own: ClassVar[int] = 1

@@ -17,6 +17,7 @@ from typing import Any, ClassVar
 import numpy as np
 from numba import types
 
+from asgrad._compat.members import has_deprecated_members
 from asgrad._utils.registry import label
 from asgrad.encoders import Encoder
 from asgrad.encoders.base import n_remembered
@@ -26,7 +27,7 @@ from asgrad.graphs import Network
 from asgrad.graphs.network import check_weights, graph_of
 from asgrad.kernels import inlined
 from asgrad.kernels.vectors import add_scaled
-from asgrad.methods.base import AnyMethod, Opening
+from asgrad.methods.base import AnyMethod, MethodInit
 
 LOOKED_AT = 1000
 """Workers up to which all eigenvalues take little time."""
@@ -65,6 +66,7 @@ def plain_step(numbers, turn, n_turns, down, told, mixed, own, g):
     add_scaled(mixed[0], down, g)
 
 
+@has_deprecated_members
 @dataclass(frozen=True)
 class Gossip(AnyMethod):
     """SGD without a server; a subclass is a frozen dataclass with a `rule`.
@@ -86,7 +88,7 @@ class Gossip(AnyMethod):
     refuses: ClassVar[Mapping[str, str]] = NO_PARTS
     own_models: ClassVar[bool] = True
     """Whether workers have models of their own; if not, they all take the steps of a server."""
-    n_told: ClassVar[int] = 1
+    n_sent: ClassVar[int] = 1
     """How many vectors of the model's size a node tells its neighbours in a round."""
     n_own: ClassVar[int] = 0
     """How many it keeps to itself."""
@@ -109,7 +111,7 @@ class Gossip(AnyMethod):
     strays_by_steps: ClassVar[bool] = False
     """Whether all that models differ by is γ times gradients that are not mixed yet. They are then
     2 M t_mix γ from their mean at most, in the mean square over the workers."""
-    outlasts: ClassVar[bool] = False
+    fault_tolerant: ClassVar[bool] = False
     """Whether the others go on when a worker is gone; else they wait for it. Not where nodes keep
     parts of a sum over all: what is lost of it would pull them in one direction for ever."""
     rule: ClassVar[Callable]
@@ -133,7 +135,7 @@ class Gossip(AnyMethod):
         or that errs by more than there is, if the dimension is known."""
         if encoder is None:
             return
-        if n_remembered(encoder) or encoder.twice or encoder.strays:
+        if n_remembered(encoder) or encoder.twice or encoder.local_drift:
             raise AsgradError(
                 f"{type(self).__name__}: an encoder must remember nothing, got +{label(encoder)}; "
                 "take drops for lost messages, top-k or another without feedback for codes, "
@@ -150,7 +152,7 @@ class Gossip(AnyMethod):
                     "or rand-k:unbiased=false."
                 )
 
-    def begin(self, n_workers: int, seed: int) -> Opening:
+    def begin(self, n_workers: int, seed: int) -> MethodInit:
         """Refuse to decide for a server."""
         raise AsgradError(
             f"{type(self).__name__}: there must be no server, which runs of this kind have; "

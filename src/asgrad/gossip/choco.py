@@ -65,7 +65,7 @@ class Choco(Gossip):
     theorems: ClassVar[tuple[Theorem, ...]] = (drifting(),)
     left_out: ClassVar[float] = 0.0
     """c of E‖C(v) − v‖² <= c ‖v‖², for the theorem: see `told_in`."""
-    outlasts: ClassVar[bool] = True
+    fault_tolerant: ClassVar[bool] = True
     refuses: ClassVar[Mapping[str, str]] = {k: v for k, v in NO_PARTS.items() if k != "encoder"}
     n_own: ClassVar[int] = 1
     n_own_models: ClassVar[int] = 1

@@ -49,7 +49,7 @@ class DPSGD(Gossip):
             assumes=("workers that are always there",),
         ),
     )
-    outlasts: ClassVar[bool] = True
+    fault_tolerant: ClassVar[bool] = True
     rule: ClassVar[Callable] = plain_step
 
     def symbols(self, n_workers: int) -> dict[str, float]:

@@ -12,7 +12,7 @@ from asgrad.errors import check_integer
 from asgrad.gossip.base import Gossip, network_of
 from asgrad.graphs import Network
 from asgrad.kernels import compiled
-from asgrad.methods.base import RULE, Opening
+from asgrad.methods.base import RULE, MethodInit
 from asgrad.methods.decisions import assign
 from asgrad.methods.gather import gather
 from asgrad.theorems import Theorem, smooth
@@ -74,12 +74,12 @@ class DeFacto(Gossip):
         """Return R."""
         return {"rounds": float(self.rounds or max(1, 2 * network.tree.height))}
 
-    def begin(self, n_workers: int, seed: int) -> Opening:
+    def begin(self, n_workers: int, seed: int) -> MethodInit:
         """Return the opening of a real run, where whoever counts the gradients takes their mean."""
         rounds = self.turns(self.bound(network_of(self, n_workers)))
         state = np.zeros(_GIVEN + n_workers, np.int64)
         state[_ALL], state[_EACH] = n_workers * rounds, rounds
-        return Opening(state, np.arange(n_workers), _rule, 0)
+        return MethodInit(state, np.arange(n_workers), _rule, 0)
 
     def defaults(self, n_workers: int) -> str:
         """Return what R comes to if it was left open, else nothing."""

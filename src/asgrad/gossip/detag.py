@@ -106,7 +106,7 @@ class DeTAG(Gossip):
         corrected(in_phases=True),
         corrected_with_momentum(),
     )
-    n_told: ClassVar[int] = 2
+    n_sent: ClassVar[int] = 2
     n_own: ClassVar[int] = 6
     n_own_models: ClassVar[int] = 1
     rests: ClassVar[bool] = True
@@ -168,7 +168,9 @@ class DeTAG(Gossip):
             T, the rounds of the whole run; there is a step in every R of them.
         n_workers : int >= 1
         """
-        check_kind("DeTAG", "constants", constants, Constants, "ag.theory.constants_of(problem)")
+        check_kind(
+            "DeTAG", "constants", constants, Constants, "ag.theory.estimate_constants(problem)"
+        )
         known = {
             "n": check_integer("DeTAG", "n_workers", n_workers, minimum=1),
             "T": check_integer("DeTAG", "n_rounds", n_rounds, minimum=1),

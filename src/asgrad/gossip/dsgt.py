@@ -65,7 +65,7 @@ class DSGT(Gossip):
     name: ClassVar[str] = "dsgt"
     reference: ClassVar[str] = "arXiv 1805.11454"
     theorems: ClassVar[tuple[Theorem, ...]] = (corrected(),)
-    n_told: ClassVar[int] = 2
+    n_sent: ClassVar[int] = 2
     n_own: ClassVar[int] = 1
 
     def __post_init__(self) -> None:

@@ -40,7 +40,7 @@ class LocalGossip(Gossip):
     strays_by_steps: ClassVar[bool] = True
     reference: ClassVar[str] = "arXiv 2003.10422"
     theorems: ClassVar[tuple[Theorem, ...]] = (drifting(),)
-    outlasts: ClassVar[bool] = True
+    fault_tolerant: ClassVar[bool] = True
     rule: ClassVar[Callable] = plain_step
     tells_late: ClassVar[bool] = True
 

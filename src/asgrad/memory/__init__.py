@@ -1,31 +1,35 @@
 """One model in memory, many threads: Hogwild!, Leashed-SGD and their kin."""
 
+from asgrad._compat.names import deprecated_names
 from asgrad.memory.options import SharedMemory
 from asgrad.memory.schemes import (
+    ASSM,
+    FSGDLA,
+    LAP,
+    LPP,
+    PASSM,
     Atomic,
-    Blocks,
     Downpour,
-    Federated,
-    Groups,
-    HalfLocked,
     Hogwild,
     Leashed,
     Locked,
-    PartialGroups,
     Scheme,
 )
 
 __all__ = [
+    "ASSM",
     "Atomic",
-    "Blocks",
     "Downpour",
-    "Federated",
-    "Groups",
-    "HalfLocked",
+    "FSGDLA",
     "Hogwild",
+    "LAP",
+    "LPP",
     "Leashed",
     "Locked",
-    "PartialGroups",
+    "PASSM",
     "Scheme",
     "SharedMemory",
 ]
+
+
+__getattr__ = deprecated_names(__name__)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
+from asgrad._compat.members import has_deprecated_members
+from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad._utils.registry import build
 from asgrad.errors import check_flag, check_integer, check_kind
 from asgrad.memory import schemes
@@ -13,6 +15,8 @@ from asgrad.memory.schemes import Leashed, Scheme
 _MOST_THREADS = 1024
 
 
+@has_deprecated_members
+@accepts_deprecated_keywords
 @dataclass(frozen=True)
 class SharedMemory:
     """Threads that share one model in memory: there is no server, each goes on with itself.
@@ -34,7 +38,7 @@ class SharedMemory:
         its gradient is used, of which the constant B of elastic consistency is a bound. Of dense
         gradients that are written in place so has every job that is later than all its thread's
         before. The length of every gradient is measured, for M.
-    evenly : bool
+    balanced : bool
         Every thread does as many of the run's `steps` or `jobs`, and waits at the end for the
         others. With `reshuffle`, and as many batches as there are, that is an epoch: otherwise a
         faster thread takes rows twice, and a slower one leaves some out.
@@ -43,14 +47,14 @@ class SharedMemory:
     threads: int | None = None
     scheme: Any = field(default_factory=Leashed)
     measure_every: int = 32
-    evenly: bool = False
+    balanced: bool = False
 
     def __post_init__(self) -> None:
         owner = type(self).__name__
         if self.threads is not None:
             check_integer(owner, "threads", self.threads, minimum=1, maximum=_MOST_THREADS)
         check_integer(owner, "measure_every", self.measure_every, minimum=1)
-        check_flag(owner, "evenly", self.evenly)
+        check_flag(owner, "balanced", self.balanced)
         if isinstance(self.scheme, str):
             object.__setattr__(self, "scheme", build("scheme", schemes, self.scheme))
         check_kind(owner, "scheme", self.scheme, Scheme, "ag.memory.Leashed()")

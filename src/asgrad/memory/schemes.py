@@ -9,6 +9,7 @@ from typing import ClassVar
 
 import numpy as np
 
+from asgrad._compat.names import deprecated_names
 from asgrad._utils.registry import label
 from asgrad.encoders.base import Shapes
 from asgrad.errors import AsgradError, check_flag, check_integer
@@ -36,16 +37,16 @@ from asgrad.memory.constants import (
 )
 
 __all__ = [
+    "ASSM",
     "Atomic",
-    "Blocks",
     "Downpour",
-    "Federated",
-    "Groups",
-    "HalfLocked",
+    "FSGDLA",
     "Hogwild",
+    "LAP",
+    "LPP",
     "Leashed",
     "Locked",
-    "PartialGroups",
+    "PASSM",
     "Scheme",
 ]
 
@@ -174,7 +175,7 @@ class Atomic(Scheme):
 
 
 @dataclass(frozen=True)
-class HalfLocked(Scheme):
+class ASSM(Scheme):
     """ASSM: one thread writes at a time, under a lock; reads are free, and may be torn.
 
     References
@@ -309,7 +310,7 @@ class Downpour(Scheme):
 
 
 @dataclass(frozen=True)
-class Blocks(Scheme):
+class PASSM(Scheme):
     """PASSM: each thread reads everything and writes only its own block, so that no two ever meet.
 
     Blocks are of ⌊d/P⌋ coordinates, the last thread has the rest. Coordinates of a block only ever
@@ -332,7 +333,7 @@ class Blocks(Scheme):
     reference: ClassVar[str] = "arXiv 1905.11845"
 
     def __post_init__(self) -> None:
-        check_flag("Blocks", "alternate", self.alternate)
+        check_flag("PASSM", "alternate", self.alternate)
 
     def settings(self) -> dict[int, int]:
         """Return how threads write, and which blocks."""
@@ -342,7 +343,7 @@ class Blocks(Scheme):
 
 
 @dataclass(frozen=True)
-class Groups(Scheme):
+class LAP(Scheme):
     """LAP-SGD: groups of lock-free threads, each on its own copy, averaged while they go on.
 
     Once a group has made K steps since the last time: s_i = copy of x_i, a = mean of the s_i,
@@ -376,7 +377,7 @@ class Groups(Scheme):
     References
     ----------
     Chatterjee, Kungurtsev, Alistarh: Scaling the Wild, 2022. Deviations: the thread whose step
-    makes it due averages all copies; `oldest` is off by default; partial gradients as of `Blocks`.
+    makes it due averages all copies; `oldest` is off by default; partial gradients as of `PASSM`.
     """
 
     groups: int = 2
@@ -465,17 +466,17 @@ def _between_tensors(sizes: list[int], n_blocks: int) -> list[int]:
 
 
 @dataclass(frozen=True)
-class PartialGroups(Groups):
+class LPP(LAP):
     """LPP-SGD: LAP-SGD in which every other gradient of a thread is of its own block only.
 
     Parameters
     ----------
     groups, every, local_from, partial, partial_from, sampled, blocking, oldest
-        As of `Groups`.
+        As of `LAP`.
 
     References
     ----------
-    Chatterjee, Kungurtsev, Alistarh: Scaling the Wild, 2022. Deviations: those of `Groups`.
+    Chatterjee, Kungurtsev, Alistarh: Scaling the Wild, 2022. Deviations: those of `LAP`.
     """
 
     partial: bool = True
@@ -485,24 +486,27 @@ class PartialGroups(Groups):
 
 
 @dataclass(frozen=True)
-class Federated(Groups):
+class FSGDLA(LAP):
     """FSGDLA: clients of lock-free threads each, partial gradients, copies averaged by samples.
 
-    It is `Groups` with partial gradients, whose switches make its ablations: one thread a client is
+    It is `LAP` with partial gradients, whose switches make its ablations: one thread a client is
     non-blocking local SGD.
 
     Parameters
     ----------
     groups, every, local_from, partial, partial_from, sampled, blocking, oldest
-        As of `Groups`; the groups are the clients.
+        As of `LAP`; the groups are the clients.
 
     References
     ----------
     Federated SGD with Local Asynchrony, ICDCS 2024, of which only the abstract was at hand.
-    Deviations: unknown, and those of `Groups`.
+    Deviations: unknown, and those of `LAP`.
     """
 
     partial: bool = True
 
     name: ClassVar[str] = "fsgdla"
     reference: ClassVar[str] = "FSGDLA, ICDCS 2024"
+
+
+__getattr__ = deprecated_names(__name__)

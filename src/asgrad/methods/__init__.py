@@ -1,8 +1,9 @@
 """The server's decisions, a file each: who computes what next, and which gradients make a step."""
 
+from asgrad._compat.names import deprecated_names
 from asgrad.methods.ace import ACE
 from asgrad.methods.ata import ATA
-from asgrad.methods.base import AnyMethod, Method, Opening, Server
+from asgrad.methods.base import AnyMethod, Method, MethodInit, Server
 from asgrad.methods.buffered import Buffered
 from asgrad.methods.local_sgd import LocalSGD
 from asgrad.methods.malenia import Malenia
@@ -25,9 +26,9 @@ __all__ = [
     "MSync",
     "Malenia",
     "Method",
+    "MethodInit",
     "MindFlayer",
     "Minibatch",
-    "Opening",
     "Pure",
     "Random",
     "Rennala",
@@ -38,3 +39,6 @@ __all__ = [
     "Shuffled",
     "Sync",
 ]
+
+
+__getattr__ = deprecated_names(__name__)

@@ -9,7 +9,7 @@ import numpy as np
 
 from asgrad.errors import AsgradError, check_flag
 from asgrad.kernels import compiled
-from asgrad.methods.base import RULE, CompiledMethod, Opening
+from asgrad.methods.base import RULE, CompiledMethod, MethodInit
 from asgrad.methods.decisions import assign, clear, hold, take_step, weigh
 from asgrad.theorems import Theorem, balanced, balanced_with_noise
 from asgrad.theorems.formulas import AnyRun, Delays
@@ -94,8 +94,8 @@ class ACE(CompiledMethod):
             )
         return {"D": 2.0 * delays.tau_max}
 
-    def begin(self, n_workers: int, seed: int) -> Opening:
+    def begin(self, n_workers: int, seed: int) -> MethodInit:
         """Return the opening: every worker has a job at x_0; the table is empty."""
         state = np.zeros(_HEARD + n_workers, np.int64)
         state[_N], state[_MISSING] = n_workers, n_workers if self.wait else 0
-        return Opening(state, np.arange(n_workers), _rule, n_workers)
+        return MethodInit(state, np.arange(n_workers), _rule, n_workers)

@@ -10,7 +10,7 @@ import numpy as np
 
 from asgrad.errors import check_integer, check_positive
 from asgrad.kernels import compiled, inlined
-from asgrad.methods.base import RULE, CompiledMethod, Opening, check_jobs
+from asgrad.methods.base import RULE, CompiledMethod, MethodInit, check_jobs
 from asgrad.methods.decisions import apply, assign, job_time, take_step
 from asgrad.methods.state import real, set_real
 from asgrad.theorems import Theorem, smooth
@@ -145,7 +145,7 @@ class ATA(CompiledMethod):
         """Return what the formulas of the theorems call the parameters."""
         return {"B": self.batch or n_workers}
 
-    def begin(self, n_workers: int, seed: int) -> Opening:
+    def begin(self, n_workers: int, seed: int) -> MethodInit:
         """Return the opening: the first round, shared out evenly."""
         n, batch = n_workers, self.batch or n_workers
         check_jobs("ATA", "batch", batch)
@@ -155,4 +155,4 @@ class ATA(CompiledMethod):
         numbers = np.array([-1.0 if self.alpha is None else self.alpha, self.width], float)
         state[[_ALPHA, _WIDTH]] = numbers.view(np.int64)
         shares = batch // n + (np.arange(n) < batch % n)
-        return Opening(state, np.repeat(np.arange(n), shares), _rule, 0, keeps_absent=True)
+        return MethodInit(state, np.repeat(np.arange(n), shares), _rule, 0, keeps_absent=True)

@@ -11,6 +11,7 @@ from typing import Any, ClassVar, NamedTuple
 import numpy as np
 from numba import types
 
+from asgrad._compat.names import deprecated_names
 from asgrad._utils.registry import label
 from asgrad._utils.system import check_memory
 from asgrad.errors import (
@@ -28,11 +29,11 @@ from asgrad.methods.validation import check_reach
 from asgrad.theorems import HasTheorems
 
 __all__ = [
-    "RULE",
     "AnyMethod",
     "CompiledMethod",
     "Method",
-    "Opening",
+    "MethodInit",
+    "RULE",
     "Server",
     "batch_size",
     "check_jobs",
@@ -53,7 +54,7 @@ RULE = types.void(types.int64[::1], types.int64, types.int64, types.int64, types
 after `step` steps; the rule changes `state` and writes its decisions into `out`."""
 
 
-class Opening(NamedTuple):
+class MethodInit(NamedTuple):
     """What a method begins a run with."""
 
     state: np.ndarray
@@ -97,7 +98,7 @@ class AnyMethod(HasTheorems, ABC):
     """Whether a job whose worker is gone may be given to any other worker."""
 
     @abstractmethod
-    def begin(self, n_workers: int, seed: int) -> Opening:
+    def begin(self, n_workers: int, seed: int) -> MethodInit:
         """Return the opening of a run; every random choice of the method follows from `seed`."""
 
     def defaults(self, n_workers: int) -> str:
@@ -110,7 +111,7 @@ class AnyMethod(HasTheorems, ABC):
         return label(self)
 
 
-def opening_of(method: AnyMethod, n_workers: int, seed: int) -> Opening:
+def opening_of(method: AnyMethod, n_workers: int, seed: int) -> MethodInit:
     """Begin a run with a method, which may be of one's own.
 
     Raises
@@ -119,7 +120,7 @@ def opening_of(method: AnyMethod, n_workers: int, seed: int) -> Opening:
         If what it returns is no opening.
     """
     owner, opening = type(method).__name__, method.begin(n_workers, seed)
-    if not isinstance(opening, Opening):
+    if not isinstance(opening, MethodInit):
         raise KindError(f"{owner}: begin() must return an Opening, got {shown(opening)}.")
     if not callable(opening.rule):
         raise KindError(f"{owner}: the opening's rule must be a function, got {opening.rule!r}.")
@@ -201,13 +202,13 @@ class Method(AnyMethod):
         """Return how many table entries the method holds gradients in (0 for most)."""
         return 0
 
-    def begin(self, n_workers: int, seed: int) -> Opening:
+    def begin(self, n_workers: int, seed: int) -> MethodInit:
         """Return the opening of a run; every random choice of the method follows from `seed`."""
         for name, given in _WRITTEN.items():
             check_parameters(type(self).__name__, name, getattr(self, name), *given)
         server = Server(self, n_workers, seed)
         workers, alarms = server.first_jobs()
-        return Opening(
+        return MethodInit(
             np.zeros(1, np.int64),
             np.array(workers, np.int64),
             server.rule,
@@ -422,3 +423,6 @@ def batch_size(owner: str, name: str, value: int, limit: int, what: str) -> int:
 def check_jobs(owner: str, name: str, count: int) -> None:
     """Refuse more first jobs than there is memory for, some 100 bytes each."""
     check_memory(owner, f"{count} first jobs", 100.0 * count, f"take a smaller {name}")
+
+
+__getattr__ = deprecated_names(__name__)

@@ -10,7 +10,7 @@ import numpy as np
 
 from asgrad.errors import AsgradError, check_integer
 from asgrad.kernels import compiled, inlined
-from asgrad.methods.base import RULE, CompiledMethod, Opening
+from asgrad.methods.base import RULE, CompiledMethod, MethodInit
 from asgrad.methods.decisions import apply, assign, job_time, take_step
 from asgrad.methods.state import real, set_real
 from asgrad.theorems import Theorem, several
@@ -100,8 +100,8 @@ class LocalSGD(CompiledMethod):
         """Return what the formulas call the parameters; without +local-steps η = 0."""
         return {"H": self.n, "h": self.least, "η": 0.0}
 
-    def begin(self, n_workers: int, seed: int) -> Opening:
+    def begin(self, n_workers: int, seed: int) -> MethodInit:
         """Return the opening: every worker has a job of H gradients at x_0."""
         each = np.array([self.n, 0, np.array(np.inf).view(np.int64)])
         state = np.concatenate([[self.n, self.least, _OWN], np.tile(each, n_workers)])
-        return Opening(state, np.arange(n_workers), _rule, 0, says_work=True, work=self.n)
+        return MethodInit(state, np.arange(n_workers), _rule, 0, says_work=True, work=self.n)

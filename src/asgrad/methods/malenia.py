@@ -8,7 +8,7 @@ from typing import ClassVar
 import numpy as np
 
 from asgrad.kernels import compiled, inlined
-from asgrad.methods.base import RULE, Opening
+from asgrad.methods.base import RULE, MethodInit
 from asgrad.methods.decisions import assign, clear, drop, hold, restart, take_step, weigh
 from asgrad.methods.rennala import Rennala
 from asgrad.theorems import Theorem, smooth
@@ -92,9 +92,9 @@ class Malenia(Rennala):
     reference: ClassVar[str] = "Malenia SGD, arXiv 2305.12387"
     theorems: ClassVar[tuple[Theorem, ...]] = (smooth("σ**2 / S", data=""),)
 
-    def begin(self, n_workers: int, seed: int) -> Opening:
+    def begin(self, n_workers: int, seed: int) -> MethodInit:
         """Return the opening: every worker has a job at x_0; the table is empty."""
         state = np.zeros(_SIZES + n_workers, np.int64)
         state[_BATCH], state[_STOP] = self.batch or n_workers, self.stop_stale
         state[_N] = state[_MISSING] = n_workers
-        return Opening(state, np.arange(n_workers), _rule, n_workers)
+        return MethodInit(state, np.arange(n_workers), _rule, n_workers)

@@ -13,7 +13,7 @@ from asgrad.errors import AsgradError, as_number, check_integer, n_axes
 from asgrad.kernels import compiled, inlined
 from asgrad.kernels.timestamps import is_later
 from asgrad.methods.ages import assigned_at, new_ages
-from asgrad.methods.base import RULE, CompiledMethod, Opening
+from asgrad.methods.base import RULE, CompiledMethod, MethodInit
 from asgrad.methods.decisions import (
     assign,
     clear,
@@ -153,7 +153,7 @@ class MindFlayer(CompiledMethod):
         typical = np.square(rows.weight).sum() / rows.weight.sum()
         return {"s": sums.mean(), "s_max": sums.max(), "w": typical}
 
-    def begin(self, n_workers: int, seed: int) -> Opening:
+    def begin(self, n_workers: int, seed: int) -> MethodInit:
         """Return the opening: every worker has a job at x_0, and an alarm."""
         n = n_workers
         allotted = _numbers("allotted", self.allotted, n, math.inf)
@@ -163,7 +163,7 @@ class MindFlayer(CompiledMethod):
         state[_TRIALS], state[_N], state[_GIVEN] = self.trials or n, n, given
         state[_OWN : _OWN + n] = allotted.view(np.int64)
         state[_OWN + n : _OWN + 2 * n] = chances.view(np.int64)
-        return Opening(state, np.arange(n), _rule, 1, alarms=allotted, keeps_ages=True)
+        return MethodInit(state, np.arange(n), _rule, 1, alarms=allotted, keeps_ages=True)
 
 
 def _numbers(name: str, value: Any, n_workers: int | None, most: float) -> np.ndarray:

@@ -9,7 +9,7 @@ import numpy as np
 
 from asgrad.errors import check_integer
 from asgrad.kernels import compiled
-from asgrad.methods.base import RULE, CompiledMethod, Opening, batch_size
+from asgrad.methods.base import RULE, CompiledMethod, MethodInit, batch_size
 from asgrad.methods.decisions import assign
 from asgrad.methods.gather import gather
 from asgrad.theorems import Theorem, smooth
@@ -92,9 +92,9 @@ class Pure(CompiledMethod):
         """Return what the formulas of the theorems call the parameters."""
         return {"b": self.wait}
 
-    def begin(self, n_workers: int, seed: int) -> Opening:
+    def begin(self, n_workers: int, seed: int) -> MethodInit:
         """Return the opening: every worker has a job at x_0."""
         wait = batch_size("Pure", "wait", self.wait, n_workers, "one job a worker")
         state = np.zeros(_GATHERED + wait, np.int64)
         state[_WAIT] = wait
-        return Opening(state, np.arange(n_workers), _rule, 0)
+        return MethodInit(state, np.arange(n_workers), _rule, 0)

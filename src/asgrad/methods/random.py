@@ -10,7 +10,7 @@ import numpy as np
 from asgrad.errors import check_integer
 from asgrad.kernels import compiled
 from asgrad.kernels.random import Purpose, below, stream_key
-from asgrad.methods.base import RULE, CompiledMethod, Opening, batch_size, check_jobs
+from asgrad.methods.base import RULE, CompiledMethod, MethodInit, batch_size, check_jobs
 from asgrad.methods.decisions import assign
 from asgrad.methods.gather import gather
 from asgrad.theorems import Theorem, drawn, smooth
@@ -89,7 +89,7 @@ class Random(CompiledMethod):
         """Return what the formulas of the theorems call the parameters."""
         return {"b": self.wait}
 
-    def begin(self, n_workers: int, seed: int) -> Opening:
+    def begin(self, n_workers: int, seed: int) -> MethodInit:
         """Return the opening: one job a worker, or `concurrency` uniform draws."""
         concurrency = self.concurrency or n_workers
         batch_size("Random", "wait", self.wait, concurrency, "the concurrency")
@@ -100,4 +100,4 @@ class Random(CompiledMethod):
             workers = np.arange(n_workers)
         else:
             workers = np.array([below(state, n_workers) for _ in range(concurrency)], np.int64)
-        return Opening(state, workers, _rule, 0)
+        return MethodInit(state, workers, _rule, 0)

@@ -9,7 +9,7 @@ import numpy as np
 
 from asgrad.errors import check_flag, check_integer
 from asgrad.kernels import compiled
-from asgrad.methods.base import RULE, CompiledMethod, Opening
+from asgrad.methods.base import RULE, CompiledMethod, MethodInit
 from asgrad.methods.decisions import assign, drop, restart
 from asgrad.methods.gather import gather
 from asgrad.theorems import Theorem, smooth
@@ -75,8 +75,8 @@ class Rennala(CompiledMethod):
         """Return what the formulas of the theorems call the parameters."""
         return {"S": self.batch or n_workers}
 
-    def begin(self, n_workers: int, seed: int) -> Opening:
+    def begin(self, n_workers: int, seed: int) -> MethodInit:
         """Return the opening: every worker has a job at x_0."""
         batch = self.batch or n_workers
         state = np.array([batch, int(self.stop_stale), n_workers, 0], np.int64)
-        return Opening(state, np.arange(n_workers), _rule, 0)
+        return MethodInit(state, np.arange(n_workers), _rule, 0)

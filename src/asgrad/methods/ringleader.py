@@ -8,7 +8,7 @@ from typing import ClassVar
 import numpy as np
 
 from asgrad.kernels import compiled, inlined
-from asgrad.methods.base import RULE, CompiledMethod, Opening
+from asgrad.methods.base import RULE, CompiledMethod, MethodInit
 from asgrad.methods.decisions import assign, clear, hold, take_step, weigh
 from asgrad.theorems import Theorem, balanced, balanced_with_noise
 
@@ -98,8 +98,8 @@ class Ringleader(CompiledMethod):
         balanced_with_noise("(2 * n - 2)"),
     )
 
-    def begin(self, n_workers: int, seed: int) -> Opening:
+    def begin(self, n_workers: int, seed: int) -> MethodInit:
         """Return the opening: every worker has a job at x_0; the table is empty."""
         state = np.zeros(_ARRAYS + 3 * n_workers, np.int64)
         state[_N] = n_workers
-        return Opening(state, np.arange(n_workers), _rule, 2 * n_workers)
+        return MethodInit(state, np.arange(n_workers), _rule, 2 * n_workers)

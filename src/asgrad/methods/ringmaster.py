@@ -10,7 +10,7 @@ import numpy as np
 from asgrad.errors import check_flag, check_integer
 from asgrad.kernels import compiled
 from asgrad.methods.ages import new_ages, next_younger, read_step_of
-from asgrad.methods.base import RULE, CompiledMethod, Opening
+from asgrad.methods.base import RULE, CompiledMethod, MethodInit
 from asgrad.methods.decisions import apply, assign, drop, restart, take_step
 from asgrad.theorems import Theorem, smooth
 
@@ -87,9 +87,9 @@ class Ringmaster(CompiledMethod):
         """Return what the formulas of the theorems call the parameters."""
         return {"R": self.max_delay or n_workers}
 
-    def begin(self, n_workers: int, seed: int) -> Opening:
+    def begin(self, n_workers: int, seed: int) -> MethodInit:
         """Return the opening: every worker has a job at x_0."""
         state = np.array([self.max_delay or n_workers, self.stop_stale, n_workers], np.int64)
         if self.stop_stale:
             state = np.concatenate([state, new_ages(n_workers)])
-        return Opening(state, np.arange(n_workers), _rule, 0, keeps_ages=self.stop_stale)
+        return MethodInit(state, np.arange(n_workers), _rule, 0, keeps_ages=self.stop_stale)

@@ -10,7 +10,7 @@ import numpy as np
 from asgrad.errors import check_flag, check_integer
 from asgrad.kernels import compiled, inlined
 from asgrad.kernels.random import Purpose, shuffle, stream_key
-from asgrad.methods.base import RULE, CompiledMethod, Opening, batch_size
+from asgrad.methods.base import RULE, CompiledMethod, MethodInit, batch_size
 from asgrad.methods.decisions import assign
 from asgrad.methods.gather import gather
 from asgrad.theorems import Theorem, smooth
@@ -108,7 +108,7 @@ class Shuffled(CompiledMethod):
         """Return what the formulas of the theorems call the parameters."""
         return {"b": self.wait}
 
-    def begin(self, n_workers: int, seed: int) -> Opening:
+    def begin(self, n_workers: int, seed: int) -> MethodInit:
         """Return the opening: one job a worker, or the head of the first permutation."""
         concurrency = self.concurrency or n_workers
         batch_size("Shuffled", "concurrency", concurrency, n_workers, "the number of workers")
@@ -119,7 +119,7 @@ class Shuffled(CompiledMethod):
             workers = np.arange(n_workers)
         else:
             workers = np.array([_next_worker(state) for _ in range(concurrency)], np.int64)
-        return Opening(state, workers, _rule, 0)
+        return MethodInit(state, workers, _rule, 0)
 
 
 @dataclass(frozen=True)
@@ -163,6 +163,6 @@ class Reshuffling(CompiledMethod):
     def __post_init__(self) -> None:
         check_flag("Reshuffling", "once", self.once)
 
-    def begin(self, n_workers: int, seed: int) -> Opening:
+    def begin(self, n_workers: int, seed: int) -> MethodInit:
         """Return the opening: `Shuffled` with a single job in flight."""
         return Shuffled(once=self.once, concurrency=1).begin(n_workers, seed)

@@ -9,7 +9,7 @@ import numpy as np
 
 from asgrad.errors import check_integer
 from asgrad.kernels import compiled
-from asgrad.methods.base import RULE, CompiledMethod, Opening, batch_size
+from asgrad.methods.base import RULE, CompiledMethod, MethodInit, batch_size
 from asgrad.methods.decisions import restart
 from asgrad.methods.gather import gather
 from asgrad.theorems import Theorem, smooth
@@ -63,13 +63,13 @@ class MSync(CompiledMethod):
         """Return what the formulas of the theorems call the parameters."""
         return {"m": self.m or (n_workers + 1) // 2}
 
-    def begin(self, n_workers: int, seed: int) -> Opening:
+    def begin(self, n_workers: int, seed: int) -> MethodInit:
         """Return the opening: every worker has a job at x_0."""
         m = self.m or (n_workers + 1) // 2
         batch_size("MSync", "m", m, n_workers, "the number of workers")
         state = np.zeros(_ARRIVED + n_workers, np.int64)
         state[_M] = m
-        return Opening(state, np.arange(n_workers), _rule, 0)
+        return MethodInit(state, np.arange(n_workers), _rule, 0)
 
 
 @dataclass(frozen=True)
@@ -88,6 +88,6 @@ class Sync(CompiledMethod):
     reference: ClassVar[str] = "synchronous data-parallel SGD"
     theorems: ClassVar[tuple[Theorem, ...]] = (smooth("σ**2 / n", data=""),)
 
-    def begin(self, n_workers: int, seed: int) -> Opening:
+    def begin(self, n_workers: int, seed: int) -> MethodInit:
         """Return the opening: `MSync` that waits for every worker."""
         return MSync(m=n_workers).begin(n_workers, seed)

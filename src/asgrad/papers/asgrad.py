@@ -21,7 +21,7 @@ _HALF_DECADE = math.sqrt(10)
 def logistic(data: Any, **others: Any) -> Logistic:
     """Return the paper's problem: ten workers, contiguous shards of one size, λ Σ x²/(1 + x²)."""
     return Logistic(
-        data, n_workers=10, split="contiguous", equal=True, regularizer="nonconvex", strength=0.1,
+        data, n_workers=10, split="contiguous", equal=True, regularizer="nonconvex", regularization=0.1,
         **others,
     )  # fmt: skip
 

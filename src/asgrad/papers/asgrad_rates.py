@@ -15,9 +15,9 @@ from asgrad.papers.experiment import Compared, Conclusion
 from asgrad.papers.metrics import best, mean_square
 from asgrad.papers.verdict import Verdict
 from asgrad.problems import synthetic
-from asgrad.recipes import recipe_of
+from asgrad.recipes import parse_recipe
 from asgrad.report.figures import line_styles
-from asgrad.theory import constants_of
+from asgrad.theory import estimate_constants
 
 _NEAR = 0.1  # what a fitted exponent may be off by
 _BATCHES = (1, 2, 5)
@@ -61,11 +61,11 @@ class AsgradRates(Compared):
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
         """Judge whether the mean of ‖∇f(x_t)‖² falls as fast as the rate does."""
         horizons = [self.steps >> k for k in range(6, -1, -1)]
-        constants = constants_of(question["problem"])
+        constants = estimate_constants(question["problem"])
         errors, rates = {}, {}
         for line in found.lines:
             runs, trace = found.runs("", line.method), found.traces[line.method, 0]
-            method = recipe_of("reproduce", line.method).method
+            method = parse_recipe("reproduce", line.method).method
             errors[line.method] = [best(runs, partial(mean_square, steps=t)) for t in horizons]
             rates[line.method] = [
                 next(

@@ -15,7 +15,7 @@ from asgrad.papers.experiment import Compared, Conclusion
 from asgrad.papers.metrics import AXES, CLEARLY, are_known, each, gain, moved
 from asgrad.papers.verdict import Verdict
 from asgrad.problems import Problem, Softmax, load
-from asgrad.recipes import recipe_of
+from asgrad.recipes import parse_recipe
 from asgrad.report.figures import common_curves
 
 PAPER = "arXiv 2006.08085"
@@ -301,7 +301,7 @@ class DetagSlack(Compared):
         panels = {slack: f"κ = {slack:g}" for slack in self.slacks}
 
         def places(key: Key) -> list[tuple[str, str]]:
-            method = recipe_of("detag", key.method).method
+            method = parse_recipe("detag", key.method).method
             mine = (
                 [method.slack] if isinstance(method, Gossip) else self.slacks
             )  # a server has none

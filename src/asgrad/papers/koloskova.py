@@ -160,7 +160,7 @@ class KoloskovaMinibatch(Compared):
         """Return the arguments of `ag.compare`."""
         return {
             "problem": Logistic(
-                data, n_workers=10, split="shared", batch=self.batch, strength=0.01
+                data, n_workers=10, split="shared", batch=self.batch, regularization=0.01
             ),
             "times": {
                 "equal": "fixed",

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from asgrad.trace import Fate, Trace
+from asgrad.trace import JobStatus, Trace
 from asgrad.trace.header import Header
 from asgrad.trace.tables import Contributions, Jobs
 
@@ -71,7 +71,7 @@ def _trace(rows: list[tuple[int, int, float]], n_workers: int, seed: int) -> Tra
         assign_time=np.append(0.0, times)[read_step],
         start_time=np.append(0.0, times)[read_step],
         arrival_time=times,
-        fate=np.full(times.size, Fate.APPLIED, np.int8),
+        fate=np.full(times.size, JobStatus.APPLIED, np.int8),
     )
     used = Contributions(
         job=count,

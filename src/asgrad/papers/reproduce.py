@@ -26,7 +26,7 @@ from asgrad.papers.experiment import Compared, Experiment
 from asgrad.papers.figure import draw
 from asgrad.papers.thread_benchmarks import Runs, Timed, measure_all
 from asgrad.papers.verdict import Verdict
-from asgrad.report import leave_page
+from asgrad.report import write_page_if_available
 from asgrad.report.figures import as_png
 
 
@@ -106,14 +106,14 @@ def reproduce(
     goes_on = not overwrite and (is_run(place) or is_begun(unfinished(place)))
     with open_run(place, overwrite=overwrite, resume=goes_on) as run:
         run.is_shown = False
-        found = compare(**question, out=run, threads=threads, progress=progress, insist=True)
+        found = compare(**question, out=run, threads=threads, progress=progress, force=True)
     if not found.complete:
         return Reproduction(found, [], run.target, notes)
     concluded = chosen.conclude(found, question)
     step = "round" if concluded.by_round else "server step"
     curves = partial(draw, concluded.by_round or found, concluded.curves, step)
     _write(run.target, concluded.draw or curves, _settings(chosen, data), concluded.verdicts)
-    leave_page(found, run.target)
+    write_page_if_available(found, run.target)
     return Reproduction(found, concluded.verdicts, run.target, notes)
 
 

@@ -20,8 +20,8 @@ from asgrad.memory import SharedMemory
 from asgrad.papers.experiment import Experiment
 from asgrad.papers.verdict import Verdict
 from asgrad.problems import Problem
-from asgrad.training import Training, train
-from asgrad.training.stopping import Ending
+from asgrad.training import TrainingResult, train
+from asgrad.training.stopping import StopReason
 
 _MEASURED = "measured.parquet"
 
@@ -87,7 +87,7 @@ class Timed(Experiment, ABC):
         return []
 
 
-def run_case(problem: Problem, case: Case, **said: Any) -> tuple[Training, dict[str, Any]]:
+def run_case(problem: Problem, case: Case, **said: Any) -> tuple[TrainingResult, dict[str, Any]]:
     """Train as a case says; return the run, and what can be told of it in numbers.
 
     No model is evaluated meanwhile, which would take a processor from the threads. `processors` is
@@ -100,7 +100,7 @@ def run_case(problem: Problem, case: Case, **said: Any) -> tuple[Training, dict[
         **{"seed": case.seed, **said},
     )  # fmt: skip
     busy, passed = time.process_time() - busy, time.perf_counter() - begin
-    if run.status == Ending.INTERRUPTED:
+    if run.status == StopReason.INTERRUPTED:
         raise KeyboardInterrupt
     jobs, summary = run.trace.jobs, run.trace.summary
     apart = jobs.view_distance[np.isfinite(jobs.view_distance)]

@@ -29,13 +29,13 @@ from asgrad.kernels.random import generator, job_stream
 from asgrad.kernels.vectors import squared_length
 
 __all__ = [
-    "N_TOLD",
-    "WHOLE",
     "CompiledProblem",
     "Kernels",
+    "N_TOLD",
     "Needed",
     "Packed",
     "Problem",
+    "WHOLE",
     "check_problem",
     "gradient_type",
     "is_astray",
@@ -257,7 +257,7 @@ class Problem(ABC):
         """Return, by name, what is known exactly of the constants that theorems ask for.
 
         The names are those of `asgrad.theorems.Constants`, and `minimiser`, of shape (dim,). What
-        is left out is estimated by `ag.theory.constants_of`; L is `smoothness`.
+        is left out is estimated by `ag.theory.estimate_constants`; L is `smoothness`.
         """
         return {}
 

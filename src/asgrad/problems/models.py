@@ -12,6 +12,8 @@ import numpy as np
 from scipy import sparse
 from threadpoolctl import threadpool_limits
 
+from asgrad._compat.members import has_deprecated_members
+from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad._utils.system import check_memory
 from asgrad.errors import (
     AsgradError,
@@ -48,6 +50,8 @@ _CURVATURE = {"l2": 1.0, "nonconvex": 2.0}
 _MOST_CLASSES = 1000
 
 
+@has_deprecated_members
+@accepts_deprecated_keywords
 class LinearModel(CompiledProblem):
     """f_i(x) = mean over worker i's rows of ℓ(a·x, y) + a regulariser; concrete classes choose ℓ.
 
@@ -77,7 +81,7 @@ class LinearModel(CompiledProblem):
         together, which memory gives faster; a split that shuffles has drawn them at random.
     regularizer : str
         "l2": (λ/2) ‖x‖². "nonconvex": λ Σ x²/(1 + x²), as in AsGrad, arXiv 2310.20452.
-    strength : float in [0, 1e140], optional
+    regularization : float in [0, 1e140], optional
         λ; by default 0.
     x0 : str, path or array, optional
         Where a run starts: "zeros" (the default), "ones", "normal" (x_0 ~ N(0, I) under `seed`), a
@@ -109,7 +113,7 @@ class LinearModel(CompiledProblem):
         batch: int | None = None,
         reshuffle: bool | int = False,
         regularizer: str = "l2",
-        strength: float | None = None,
+        regularization: float | None = None,
         x0: Any = None,
         seed: int = 0,
     ):
@@ -122,17 +126,17 @@ class LinearModel(CompiledProblem):
         if isinstance(reshuffle, bool):
             reshuffle = int(reshuffle)
         self.reshuffle = check_integer(owner, "reshuffle", reshuffle, minimum=0)
-        self.strength = check_positive(
-            owner, "strength", 0 if strength is None else strength, zero=True
+        self.regularization = check_positive(
+            owner, "regularization", 0 if regularization is None else regularization, zero=True
         )
-        if not self.strength <= LARGEST:
+        if not self.regularization <= LARGEST:
             raise AsgradError(
-                f"{owner}: strength must be at most {LARGEST:g}, got {self.strength:g}."
+                f"{owner}: regularization must be at most {LARGEST:g}, got {self.regularization:g}."
             )
         self.regularizer = check_choice("regularizer", regularizer, _REGULARIZERS)
-        if strength is None and regularizer != "l2":
+        if regularization is None and regularizer != "l2":
             raise AsgradError(
-                f"{owner}: regularizer {regularizer!r} needs a strength, for instance strength=0.1."
+                f"{owner}: regularizer {regularizer!r} needs a strength, for instance regularization=0.1."
             )
         whole = load(data if targets is None else _pair(owner, data, targets))
         classes = self._classes(whole)
@@ -203,19 +207,19 @@ class LinearModel(CompiledProblem):
             largest = max(
                 largest_eigenvalue(self.features[a:b]) / (b - a) for a, b in pairwise(bounds)
             )
-        return self._loss_curvature * largest + _CURVATURE[self.regularizer] * self.strength
+        return self._loss_curvature * largest + _CURVATURE[self.regularizer] * self.regularization
 
     def known_constants(self) -> dict[str, Any]:
         """Return μ >= λ where (λ/2) ‖x‖² is added; the data may make f more convex."""
-        is_convex = self.regularizer == "l2" or self.strength == 0
-        return {"strong_convexity": self.strength} if is_convex else {}
+        is_convex = self.regularizer == "l2" or self.regularization == 0
+        return {"strong_convexity": self.regularization} if is_convex else {}
 
     def parts(self) -> dict[str, Any]:
         """Return the settings of which a change is to be named."""
         return {
             "batch": self.batch,
             "regularizer": self.regularizer,
-            "strength": self.strength,
+            "strength": self.regularization,
             "split": (self.shards.order, self.shards.bounds),
         }
 
@@ -258,7 +262,7 @@ class LinearModel(CompiledProblem):
         head[REGULARIZER] = _REGULARIZERS[self.regularizer]
         head[N_STORED] = rows.nnz
         return Packed(
-            np.concatenate([[self.strength], rows.data, targets]).astype(dtype),
+            np.concatenate([[self.regularization], rows.data, targets]).astype(dtype),
             rows.indices.astype(np.int32),
             np.concatenate([head, self.shards.bounds, [rows.shape[0]], rows.indptr]).astype(
                 np.int64
@@ -292,7 +296,7 @@ class LinearModel(CompiledProblem):
 
     def _sparse_kernel(self) -> Any:
         """Return what computes a gradient only where it is not zero, if that is little of it."""
-        if self.strength > 0 or self.batch == 0:  # λ x is nowhere zero
+        if self.regularization > 0 or self.batch == 0:  # λ x is nowhere zero
             return None
         if self.batch == 1:
             return touched.sparse_gradient

@@ -1,14 +1,14 @@
 """A paper's algorithm as one thing: a method, a stepsize rule, and what happens to gradients."""
 
+from asgrad._compat.names import deprecated_names
 from asgrad.recipes.base import AnyRecipe, Named, Part, Parts, Recipe, is_part
 from asgrad.recipes.dc_asgd import DCASGD
 from asgrad.recipes.federated import FADAS, FedAsync, FedBuff
-from asgrad.recipes.parser import parts_of, recipe_of, recipes_of
-from asgrad.recipes.run_constants import Bound
+from asgrad.recipes.parser import parse_recipe, parts_of, recipes_of
+from asgrad.recipes.run_constants import RunConstants
 
 __all__ = [
     "AnyRecipe",
-    "Bound",
     "DCASGD",
     "FADAS",
     "FedAsync",
@@ -17,8 +17,12 @@ __all__ = [
     "Part",
     "Parts",
     "Recipe",
+    "RunConstants",
     "is_part",
+    "parse_recipe",
     "parts_of",
-    "recipe_of",
     "recipes_of",
 ]
+
+
+__getattr__ = deprecated_names(__name__)

@@ -79,7 +79,7 @@ class Parts:
                 check_kind(type(self).__name__, name, part, kind.base, kind.remedy)
             if isinstance(part, HasKernel):
                 part.check_kernel()
-        if self.schedule is not None and self.encoder is not None and self.encoder.strays:
+        if self.schedule is not None and self.encoder is not None and self.encoder.local_drift:
             raise AsgradError(
                 f"{type(self).__name__}: +{label(self.schedule)} does not go with "
                 f"+{label(self.encoder)}: workers that go on by themselves do not know how far the "

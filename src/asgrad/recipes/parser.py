@@ -25,7 +25,7 @@ from asgrad.recipes.base import KINDS, Named, Parts, Recipe, head_of, kind_of
 from asgrad.times.conditions import Condition
 from asgrad.trace import Header
 
-__all__ = ["GRAMMAR", "parts_of", "recipe_of", "recipes_of", "rooms", "words_of"]
+__all__ = ["GRAMMAR", "parse_recipe", "parts_of", "recipes_of", "rooms", "words_of"]
 
 GRAMMAR = "METHOD:name=value,…+PART:name=value,…, in which value|value stands for a recipe each"
 """In one line, for people."""
@@ -52,7 +52,7 @@ def recipes_of(owner: str, said: Any) -> list[Recipe]:
     return [_whole(owner, text, _things(owner, text)) for text in _spelt_out(said)]
 
 
-def recipe_of(owner: str, said: Any) -> Recipe:
+def parse_recipe(owner: str, said: Any) -> Recipe:
     """Return the recipe that an argument is: a text, a method, a recipe, or a tuple of its parts.
 
     Raises

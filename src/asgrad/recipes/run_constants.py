@@ -8,7 +8,7 @@ from typing import Any
 from asgrad.errors import AsgradError
 
 
-class Bound(dict[str, float]):
+class RunConstants(dict[str, float]):
     """Numbers of a run by name, each found out when a part first asks for it, and then kept.
 
     What a live run has bound stands in its trace: a replay that begins with that cannot differ from

@@ -114,7 +114,7 @@ def check_rule(method: Gossip, numbers: np.ndarray, n_turns: int) -> None:
     function = getattr(method.rule, "py_func", method.rule)
     if is_ours(function):
         return
-    told, mixed = np.ones((2, method.n_told, _RUN, 1))
+    told, mixed = np.ones((2, method.n_sent, _RUN, 1))
     own, g = np.ones((method.n_own, _RUN, 1)), np.ones((_RUN, 1))
     try:
         with np.errstate(all="ignore"):

@@ -1,9 +1,10 @@
 """What people look at: tables, figures, pages, the line that follows a live run; runs nothing."""
 
+from asgrad._compat.names import deprecated_names
 from asgrad.report.advice import advice_html, advice_text, print_advice
 from asgrad.report.figures import convergence, draw_traces, write_figures
-from asgrad.report.live import live_line
-from asgrad.report.page import leave_page, write_page
+from asgrad.report.live import progress_callbacks
+from asgrad.report.page import write_page, write_page_if_available
 from asgrad.report.table import print_comparison, table_html, table_text
 
 __all__ = [
@@ -11,12 +12,15 @@ __all__ = [
     "advice_text",
     "convergence",
     "draw_traces",
-    "leave_page",
-    "live_line",
     "print_advice",
     "print_comparison",
+    "progress_callbacks",
     "table_html",
     "table_text",
     "write_figures",
     "write_page",
+    "write_page_if_available",
 ]
+
+
+__getattr__ = deprecated_names(__name__)

@@ -13,7 +13,7 @@ import numpy as np
 
 from asgrad._runs.results import first_seeds
 from asgrad.errors import legible, warned
-from asgrad.trace import Fate, Trace
+from asgrad.trace import JobStatus, Trace
 
 __all__ = [
     "FATES",
@@ -32,11 +32,11 @@ __all__ = [
 # Okabe and Ito's colours, told apart by most colour-blind readers.
 _COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
 FATES = {
-    Fate.APPLIED: ("#0072B2", "applied"),
-    Fate.DROPPED: ("#D55E00", "dropped"),
-    Fate.CANCELLED: ("#CC79A7", "cancelled"),
-    Fate.IN_FLIGHT: ("#BBBBBB", "in flight"),
-    Fate.LOST: ("#000000", "lost"),
+    JobStatus.APPLIED: ("#0072B2", "applied"),
+    JobStatus.DROPPED: ("#D55E00", "dropped"),
+    JobStatus.CANCELLED: ("#CC79A7", "cancelled"),
+    JobStatus.IN_FLIGHT: ("#BBBBBB", "in flight"),
+    JobStatus.LOST: ("#000000", "lost"),
 }
 _SENDING: dict[str, Any] = {"alpha": 0.45, "hatch": "////", "edgecolor": "white", "linewidth": 0.0}
 _AWAY: dict[str, Any] = {
@@ -356,9 +356,9 @@ def _gantt_legend(traces: Iterable[Trace]) -> list[Any]:
     from matplotlib.patches import Patch
 
     traces = list(traces)
-    fates: list[Fate] = [fate for fate in FATES if fate != Fate.LOST]
-    if any((trace.jobs.fate == Fate.LOST).any() for trace in traces):
-        fates.append(Fate.LOST)
+    fates: list[JobStatus] = [fate for fate in FATES if fate != JobStatus.LOST]
+    if any((trace.jobs.fate == JobStatus.LOST).any() for trace in traces):
+        fates.append(JobStatus.LOST)
     handles = [Patch(color=FATES[fate][0], label=FATES[fate][1]) for fate in fates]
     if any(not np.isnan(trace.jobs.finish_time).all() for trace in traces):
         awaits = any(trace.mixings.worker.size for trace in traces)

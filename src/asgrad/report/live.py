@@ -77,7 +77,7 @@ class _Line:
 
 
 @contextmanager
-def live_line(
+def progress_callbacks(
     title: str, on_evaluation: OnEvaluation | None = None
 ) -> Iterator[dict[str, Callable]]:
     """Give callbacks for `train` that show speed, delays and loss on the terminal or in a notebook.

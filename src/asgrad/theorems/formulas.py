@@ -50,7 +50,9 @@ class Symbols(dict[str, Any]):
     """
 
     def __init__(self, constants: Constants, known: Mapping[str, Any]):
-        check_kind("theory", "constants", constants, Constants, "ag.theory.constants_of(problem)")
+        check_kind(
+            "theory", "constants", constants, Constants, "ag.theory.estimate_constants(problem)"
+        )
         super().__init__(known)
         self._constants = constants
 

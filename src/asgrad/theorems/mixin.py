@@ -43,7 +43,7 @@ class HasTheorems:
         Parameters
         ----------
         constants : Constants
-            From `ag.theory.constants_of(problem)`.
+            From `ag.theory.estimate_constants(problem)`.
         n_steps : int >= 1
             T, the steps that will be taken.
         trace : Trace or Summary
@@ -134,7 +134,7 @@ class HasTheorems:
                 f"{name}: asgrad knows no theorem that gives a stepsize or a rate; tune the "
                 "stepsize with ag.compare."
             )
-        check_kind(name, "constants", constants, Constants, "ag.theory.constants_of(problem)")
+        check_kind(name, "constants", constants, Constants, "ag.theory.estimate_constants(problem)")
         n_steps = check_integer(name, "n_steps", n_steps, minimum=1)
         found = symbols_of(constants, n_steps, trace, self.symbols)
         return found.and_also(self.symbols_of_run(trace))

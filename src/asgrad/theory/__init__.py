@@ -1,25 +1,26 @@
 """What the papers promise for a problem and a trace, what was achieved, and what is possible."""
 
+from asgrad._compat.names import deprecated_names
 from asgrad.theorems import Constants
 from asgrad.theory.batch_times import gathering_times
 from asgrad.theory.certificate import Certificate
 from asgrad.theory.certify import certify
 from asgrad.theory.consistency import Consistency, consistency
-from asgrad.theory.constants import constants_of
+from asgrad.theory.constants import estimate_constants
 from asgrad.theory.lower_bounds import (
     LeastTime,
     asynchrony_gain,
     harmonic_means,
-    least_time,
     m_sync_time,
     mean_times,
     step_time,
+    time_lower_bound,
     window_time,
 )
 from asgrad.theory.mixing import mixing_time
-from asgrad.theory.round_complexity import Rounds, enough_rounds, least_rounds
+from asgrad.theory.round_complexity import Rounds, rounds_lower_bound, rounds_upper_bound
 from asgrad.theory.variation import Variation, variation
-from asgrad.trace.sequences import arrived, asked, concurrency
+from asgrad.trace.sequences import arrivals, assignments, concurrency
 
 __all__ = [
     "Certificate",
@@ -28,22 +29,25 @@ __all__ = [
     "LeastTime",
     "Rounds",
     "Variation",
-    "arrived",
-    "asked",
+    "arrivals",
+    "assignments",
     "asynchrony_gain",
     "certify",
     "concurrency",
     "consistency",
-    "constants_of",
-    "enough_rounds",
+    "estimate_constants",
     "gathering_times",
     "harmonic_means",
-    "least_rounds",
-    "least_time",
     "m_sync_time",
     "mean_times",
     "mixing_time",
+    "rounds_lower_bound",
+    "rounds_upper_bound",
     "step_time",
+    "time_lower_bound",
     "variation",
     "window_time",
 ]
+
+
+__getattr__ = deprecated_names(__name__)

@@ -17,13 +17,13 @@ from asgrad.errors import (
 from asgrad.gossip import Gossip
 from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
-from asgrad.recipes import Parts, Recipe, parts_of, recipe_of
+from asgrad.recipes import Parts, Recipe, parse_recipe, parts_of
 from asgrad.stepsizes import Constant, Stepsize
 from asgrad.theorems import GRADIENT, Constants, Promise
 from asgrad.theorems.formulas import AnyRun, Delays
 from asgrad.theory.certificate import Certificate
 from asgrad.theory.consistency import check_plain, of_views
-from asgrad.theory.constants import constants_of
+from asgrad.theory.constants import estimate_constants
 from asgrad.theory.guarantees import ARRIVALS, SEVERAL, Findings, holder_of, symbols_of_several
 from asgrad.theory.iterates import Stages, check_evaluates, check_start, visit
 from asgrad.trace import Trace
@@ -51,7 +51,7 @@ def certify(
         One that evaluates ∇f: for a PyTorch module gradient_norm=True.
     stepsize : float > 0
     constants : Constants, optional
-        By default `constants_of(problem)`.
+        By default `estimate_constants(problem)`.
     seeds : int or sequence of int, optional
         Of noise and sampled rows, by default the trace's; a number means that seed. Bounds are on
         the mean over all of them.
@@ -95,8 +95,10 @@ def certify(
     if trace.header.replayable:
         check_evaluates(problem)
     if constants is None:
-        constants = constants_of(problem)
-    check_kind("certify", "constants", constants, Constants, "ag.theory.constants_of(problem)")
+        constants = estimate_constants(problem)
+    check_kind(
+        "certify", "constants", constants, Constants, "ag.theory.estimate_constants(problem)"
+    )
     if n_periods is not None:
         check_integer("certify", "n_periods", n_periods, minimum=1)
     found = Findings(trace, problem, stepsize, constants)
@@ -176,7 +178,7 @@ def promised(
     AsgradError
         If no theorem speaks of it, or a constant is missing.
     """
-    parts = recipe_of("certify", recipe)
+    parts = parse_recipe("certify", recipe)
     changes_steps = parts.beside(Parts(stepsize=parts.stepsize))  # no theorem is about these
     holder = None if changes_steps else holder_of(parts)
     delays = Delays.of(run)
@@ -189,7 +191,7 @@ def promised(
             f"{parts.label}: theorems about it are of gradients at models of the run, and threads "
             "read what others were writing."
         )
-    if isinstance(holder, Gossip) and holder.outlasts and delays.wasted_share > 0:
+    if isinstance(holder, Gossip) and holder.fault_tolerant and delays.wasted_share > 0:
         raise AsgradError(f"{parts.label}: theorems about it are of workers that are always there.")
     return holder.rates(constants, n_steps, run, stepsize, bounds=GRADIENT)
 
@@ -204,7 +206,7 @@ def _plain(trace: Trace) -> Parts:
     if isinstance(parts, Recipe):
         return parts
     try:
-        return recipe_of("certify", trace.header.recipe)
+        return parse_recipe("certify", trace.header.recipe)
     except AsgradError:
         return parts
 

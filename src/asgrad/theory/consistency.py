@@ -25,7 +25,7 @@ from asgrad.theory.iterates import check_start
 from asgrad.theory.mixing import MOST_WORKERS, mixing_time
 from asgrad.theory.residuals import kept_back, n_missed
 from asgrad.trace import Trace
-from asgrad.trace.tables import Fate
+from asgrad.trace.tables import JobStatus
 
 _OF_VIEWS = Theorem(
     "elastic consistency, docs/elastic.md",
@@ -366,7 +366,7 @@ def scheme_of(trace: Trace) -> memory.Scheme:
 def lags_of(trace: Trace) -> np.ndarray:
     """Return of how many steps the view of each gradient may have been from x̃, as the scheme by
     which threads shared the model has it."""
-    jobs, used = trace.jobs, trace.jobs.fate == Fate.APPLIED
+    jobs, used = trace.jobs, trace.jobs.fate == JobStatus.APPLIED
     steps = trace.first_steps[used], jobs.read_step[used]
     return scheme_of(trace).lags(*steps, jobs.worker[used], trace.n_workers)
 
@@ -418,7 +418,7 @@ def of_threads(trace: Trace, problem: Problem) -> Consistency:
         formula += " and rounding" if rounding > 1e-3 * bound else ""
         bound += rounding
         formula += "" if scheme.takes_all else ", a block standing for a gradient"
-        share = is_known[jobs.fate == Fate.APPLIED].mean()
+        share = is_known[jobs.fate == JobStatus.APPLIED].mean()
         if share < 1:
             formula += f", estimated, since M is that of {share:.2g} of the gradients"
     return Consistency(
@@ -430,7 +430,7 @@ def of_threads(trace: Trace, problem: Problem) -> Consistency:
         formula=formula,
         n_missed=n_missed(trace, parts),
         mixing_time=mixes,
-        share=float(measured[jobs.fate == Fate.APPLIED].mean()),
+        share=float(measured[jobs.fate == JobStatus.APPLIED].mean()),
         in_mean=kept.in_mean,
     )
 

@@ -21,7 +21,7 @@ _OF_WORKERS = ("variance", "heterogeneity", "gradient_bound", "smoothness")
 """What is measured on the gradients of single workers."""
 
 
-def constants_of(
+def estimate_constants(
     problem: Problem,
     points: Sequence[np.ndarray] | None = None,
     *,
@@ -62,13 +62,13 @@ def constants_of(
     --------
     >>> import asgrad as ag
     >>> problem = ag.problems.Tridiagonal(10, n_workers=2, noise=0.1)
-    >>> round(ag.theory.constants_of(problem).variance, 6)
+    >>> round(ag.theory.estimate_constants(problem).variance, 6)
     0.1
     """
-    check_problem("constants_of", problem)
-    check_integer("constants_of", "n_samples", n_samples, minimum=2)
+    check_problem("estimate_constants", problem)
+    check_integer("estimate_constants", "n_samples", n_samples, minimum=2)
     gradients = Gradients(problem, seed)
-    x0 = checked_model("constants_of", problem.x0, problem.dim)
+    x0 = checked_model("estimate_constants", problem.x0, problem.dim)
     found: dict[str, Any] = {"f_start": float(gradients.full(x0[:, None])[0][0])}
     sources = {"f_start": Source("exact")}
 
@@ -79,7 +79,7 @@ def constants_of(
     known = problem.known_constants()
     minimiser = known.pop("minimiser", None)
     if f_star is not None:
-        note({"f_star": as_number("constants_of", "f_star", f_star)}, Source("given"))
+        note({"f_star": as_number("estimate_constants", "f_star", f_star)}, Source("given"))
     note(known, Source("the problem's own"))
     if np.isfinite(problem.smoothness):
         note({"smoothness": problem.smoothness}, Source(problem.smoothness_source))
@@ -107,10 +107,12 @@ def _points(
     """Return the models at which is measured, of shape (dim, n_points), and what they are."""
     if points is not None:
         if n_axes(points) == 0:
-            raise KindError(f"constants_of: points must be a list of models, got {shown(points)}.")
-        models = [checked_model("constants_of", x, problem.dim) for x in points]
+            raise KindError(
+                f"estimate_constants: points must be a list of models, got {shown(points)}."
+            )
+        models = [checked_model("estimate_constants", x, problem.dim) for x in points]
         if not models:
-            raise AsgradError("constants_of: give at least one point, or leave points out.")
+            raise AsgradError("estimate_constants: give at least one point, or leave points out.")
         return np.stack(models, axis=1), f"at {len(models)} given points"
     if minimiser is None:
         return x0[:, None], "at x_0"

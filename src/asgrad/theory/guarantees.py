@@ -225,7 +225,7 @@ class Findings:
         assert visited.result.views is not None
         apart = of_models(visited.result.views, self.trace)
         # Where neighbours wait for who is away, the numbers are those of a run without outages.
-        if self.trace.absences.worker.size and gossip_of(self.trace.header, recipe).outlasts:
+        if self.trace.absences.worker.size and gossip_of(self.trace.header, recipe).fault_tolerant:
             text = "theorems about it are of workers that are always there"
             self.left_out.append(f"{self.trace.header.recipe}: {text}")
         else:

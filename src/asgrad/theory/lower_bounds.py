@@ -25,7 +25,7 @@ from asgrad.methods import Sync
 from asgrad.theorems import Constants, Symbols, Term
 from asgrad.theorems.formulas import shown as written
 from asgrad.theorems.formulas import value_of
-from asgrad.trace import Fate
+from asgrad.trace import JobStatus
 
 _SOURCE = "Tyurin, Richtárik, arXiv 2305.12387"
 _SPEED = {
@@ -67,7 +67,7 @@ class LeastTime:
         return self.value
 
 
-def least_time(
+def time_lower_bound(
     times: Any,
     constants: Constants,
     accuracy: float,
@@ -210,7 +210,7 @@ def mean_times(times: Any, n_workers: int, *, n_draws: int = 100, seed: int = 0)
     """
     trace = simulate(Sync(), times, n_workers=n_workers, steps=n_draws, seed=seed)
     took = trace.jobs.arrival_time - trace.jobs.assign_time
-    used = trace.jobs.fate == Fate.APPLIED
+    used = trace.jobs.fate == JobStatus.APPLIED
     return np.bincount(trace.jobs.worker[used], took[used], n_workers) / n_draws
 
 

@@ -13,7 +13,7 @@ from asgrad.engine.replay.buffers import is_followed
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.recipes import Parts
 from asgrad.stepsizes import Constant
-from asgrad.trace import Fate, Trace
+from asgrad.trace import JobStatus, Trace
 from asgrad.trace.tables import NEVER
 
 
@@ -83,7 +83,7 @@ def kept_back(trace: Trace, dim: int, parts: Parts, seed: int) -> KeptBack:
         weight += later * sent
         terms.append("s β/(1 − β)")
     spreads = code is None and not later
-    in_mean = code is not None and code.reach == 1 and not code.is_certain
+    in_mean = code is not None and code.reach == 1 and not code.is_deterministic
     formula = f"({' + '.join(terms)}) M"
     mixing_time = mixed + longest if spreads else np.inf
     return KeptBack(float(weight), formula, mixing_time, in_mean, float(sent))
@@ -97,7 +97,7 @@ def _drops(trace: Trace) -> bool:
     jobs, last = trace.jobs, np.full(trace.n_workers, -1)
     used = trace.contributions.job
     np.maximum.at(last, jobs.worker[used], jobs.draw[used])
-    dropped = (jobs.fate == Fate.DROPPED) & (jobs.retries == 0)
+    dropped = (jobs.fate == JobStatus.DROPPED) & (jobs.retries == 0)
     return bool((dropped & (jobs.draw < last[jobs.worker])).any())
 
 
@@ -129,7 +129,7 @@ def n_missed(trace: Trace, parts: Parts, seed: int | None = None) -> int:
     trace's seed. Each counts once, whether steps used it often or never."""
     if parts.encoder is None:
         return 0
-    settled = np.flatnonzero(np.isin(trace.jobs.fate, (Fate.APPLIED, Fate.DROPPED)))
+    settled = np.flatnonzero(np.isin(trace.jobs.fate, (JobStatus.APPLIED, JobStatus.DROPPED)))
     seed = trace.header.seed if seed is None else seed
     return int(_missed(trace, parts.encoder, settled, seed).sum())
 

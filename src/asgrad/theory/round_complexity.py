@@ -62,7 +62,7 @@ class Rounds:
         )
 
 
-def least_rounds(
+def rounds_lower_bound(
     network: Network,
     constants: Constants,
     accuracy: float,
@@ -116,7 +116,7 @@ def least_rounds(
     return _rounds(*_LEAST[protocol], symbols)
 
 
-def enough_rounds(
+def rounds_upper_bound(
     method: str, network: Network, constants: Constants, accuracy: float, *, batch: int = 1
 ) -> Rounds:
     """Return the upper bound on the rounds that a method takes to an accuracy, at its best.
@@ -132,7 +132,7 @@ def enough_rounds(
     constants : Constants
         L, σ², F0 and ζ².
     accuracy, batch
-        As of `least_rounds`.
+        As of `rounds_lower_bound`.
 
     References
     ----------
@@ -152,7 +152,7 @@ def enough_rounds(
 def _symbols(network: Network, constants: Constants, accuracy: float, batch: int) -> Symbols:
     """Return what the formulas may use."""
     check_kind("rounds", "network", network, Network, 'ag.graphs.Network.of("ring", 8)')
-    check_kind("rounds", "constants", constants, Constants, "ag.theory.constants_of(problem)")
+    check_kind("rounds", "constants", constants, Constants, "ag.theory.estimate_constants(problem)")
     known: Mapping[str, float] = {
         "n": network.n_nodes,
         "D": network.diameter,

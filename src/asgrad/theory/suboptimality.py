@@ -9,7 +9,7 @@ import numpy as np
 from asgrad.engine.replay import Result
 from asgrad.theorems import DRAWN, LAST
 from asgrad.trace import Trace
-from asgrad.trace.sequences import arrived, asked
+from asgrad.trace.sequences import arrivals, assignments
 
 _ROUNDING = 64 * np.finfo(np.float64).eps
 
@@ -48,8 +48,8 @@ class Models:
     """
 
     def __init__(self, trace: Trace, steps: np.ndarray):
-        asked(trace)
-        self.steps = np.append(arrived(trace).read_step[steps], trace.n_steps)
+        assignments(trace)
+        self.steps = np.append(arrivals(trace).read_step[steps], trace.n_steps)
         """Where f must be evaluated."""
 
     def excess(self, result: Result, counts: np.ndarray, f_star: float) -> dict[str, Mean]:

@@ -12,7 +12,7 @@ from asgrad.problems.base import check_problem
 from asgrad.theory.gradients import Gradients
 from asgrad.theory.iterates import Visited, check_start, visit
 from asgrad.trace import Trace
-from asgrad.trace.sequences import arrived, asked
+from asgrad.trace.sequences import arrivals, assignments
 
 _MOST_STEPS = 5000  # of a run whose every period is looked at unless told otherwise
 
@@ -121,7 +121,7 @@ class Periods:
         self.period = min(
             check_integer("variation", "period", period, minimum=1), max(trace.n_steps, 1)
         )
-        self.sequence = asked(trace) if assigned else arrived(trace)
+        self.sequence = assignments(trace) if assigned else arrivals(trace)
         self.first_step = int(assigned)  # to which the first entry of the sequence belongs
         n_entries = self.sequence.worker.size
         if n_entries == 0:

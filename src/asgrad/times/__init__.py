@@ -1,11 +1,12 @@
 """How long a job takes, a distribution each."""
 
+from asgrad._compat.names import deprecated_names
 from asgrad.times.base import AnyTimes, Clock, ScaledTimes, Times
-from asgrad.times.conditions import Condition, Conditions, known_workers, times_of
+from asgrad.times.conditions import Condition, Conditions, known_workers, parse_times
 from asgrad.times.fixed import Fixed, Linear, Sqrt
 from asgrad.times.links import Links
 from asgrad.times.measured import FromRun, FromTable, Measured, measured_at, measured_times
-from asgrad.times.outages import Availability, Away, Outages
+from asgrad.times.outages import Availability, Outages, ScheduledOutages
 from asgrad.times.phases import Mixture, Phases
 from asgrad.times.random import (
     Exponential,
@@ -24,7 +25,6 @@ from asgrad.times.stragglers import Stragglers
 __all__ = [
     "AnyTimes",
     "Availability",
-    "Away",
     "Clock",
     "Condition",
     "Conditions",
@@ -45,6 +45,7 @@ __all__ = [
     "Phases",
     "Poisson",
     "ScaledTimes",
+    "ScheduledOutages",
     "ShiftedExponential",
     "Sqrt",
     "Stragglers",
@@ -54,5 +55,8 @@ __all__ = [
     "known_workers",
     "measured_at",
     "measured_times",
-    "times_of",
+    "parse_times",
 ]
+
+
+__getattr__ = deprecated_names(__name__)

@@ -18,15 +18,15 @@ from asgrad.kernels.random import Purpose, generator, job_stream, mix, stream_ke
 from asgrad.trace import Tables
 
 __all__ = [
-    "CHANGES",
-    "CodeBytes",
-    "LINK",
-    "SECONDS",
-    "NO_SERVER_LINK",
-    "SERVER_LINK",
     "AnyTimes",
+    "CHANGES",
     "Changes",
     "Clock",
+    "CodeBytes",
+    "LINK",
+    "NO_SERVER_LINK",
+    "SECONDS",
+    "SERVER_LINK",
     "Scale",
     "ScaledTimes",
     "Slowing",

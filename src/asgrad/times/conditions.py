@@ -57,7 +57,7 @@ class Conditions(AnyTimes):
     times : worker times
         How long a gradient takes where no condition makes it longer.
     conditions : conditions
-        `Links`, `Outages`, `Away`, `Availability`, `Phases`, `Mixture`; one of each kind at most.
+        `Links`, `Outages`, `ScheduledOutages`, `Availability`, `Phases`, `Mixture`; one of each kind at most.
     """
 
     times: AnyTimes
@@ -106,7 +106,7 @@ class Conditions(AnyTimes):
         return clock
 
 
-def times_of(owner: str, said: Any) -> AnyTimes:
+def parse_times(owner: str, said: Any) -> AnyTimes:
     """Return the worker times that an argument is: an object, a text, or a tuple with conditions.
 
     The path of a recorded run or of a table stands for what was measured there, unless it is the

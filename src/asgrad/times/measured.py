@@ -17,7 +17,7 @@ from asgrad.errors import AsgradError, UnknownNameError, mention, shown
 from asgrad.kernels import compiled
 from asgrad.kernels.random import Purpose, stream_key, uniform
 from asgrad.times.base import SECONDS, AnyTimes, Clock, worker_key
-from asgrad.trace import Fate, Trace
+from asgrad.trace import JobStatus, Trace
 
 _FEW = 0.01  # of the jobs; so many may be missing among those that are measured
 
@@ -146,7 +146,9 @@ class FromRun(Measured):
                     f"FromRun: worker {worker} delivered nothing in {self.run}; its times are not "
                     "known."
                 )
-        n_cut = int(((trace.jobs.fate == Fate.CANCELLED) & ~np.isnan(trace.jobs.start_time)).sum())
+        n_cut = int(
+            ((trace.jobs.fate == JobStatus.CANCELLED) & ~np.isnan(trace.jobs.start_time)).sum()
+        )
         n_begun = n_cut + sum(took.size for took in times)
         if n_cut > _FEW * n_begun:
             mention(

@@ -113,7 +113,7 @@ class Outages(Condition):
 
 
 @dataclass(frozen=True)
-class Away(Condition):
+class ScheduledOutages(Condition):
     """Workers are away between given moments, in seconds.
 
     What becomes of their jobs `Outages` says.
@@ -137,8 +137,12 @@ class Away(Condition):
         for name in ("workers", "begins", "ends"):
             value = getattr(self, name)
             if isinstance(value, str) or n_axes(value) > 1:
-                raise KindError(f"Away: {name} must be a number or several, got {shown(value)}.")
-            numbers = tuple(as_number("Away", name, number) for number in _listed(value))
+                raise KindError(
+                    f"ScheduledOutages: {name} must be a number or several, got {shown(value)}."
+                )
+            numbers = tuple(
+                as_number("ScheduledOutages", name, number) for number in _listed(value)
+            )
             if name == "workers":  # counted, so that a label says 3 and not 3.0
                 numbers = tuple(int(n) if n.is_integer() else n for n in map(float, numbers))
             if n_axes(value) == 1:
@@ -146,14 +150,16 @@ class Away(Condition):
         sizes = {len(column) for column in self._columns() if isinstance(column, tuple)}
         if len(sizes) > 1 or 0 in sizes:
             raise AsgradError(
-                "Away: workers, begins and ends must be equally many, or one for all, got "
+                "ScheduledOutages: workers, begins and ends must be equally many, or one for all, got "
                 f"{' and '.join(map(str, sorted(sizes)))}."
             )
 
     def add_to(self, clock: Clock, n_workers: int) -> Clock:
         """Return the clock with these absences."""
         rows = np.transpose(np.broadcast_arrays(*map(np.atleast_1d, self._columns())))
-        return clock._replace(changes=_changes((("Away", *row) for row in rows), n_workers))
+        return clock._replace(
+            changes=_changes((("ScheduledOutages", *row) for row in rows), n_workers)
+        )
 
     def _columns(self) -> tuple[float | Sequence[float], ...]:
         """Return the numbers as they are given."""

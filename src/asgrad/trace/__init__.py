@@ -1,8 +1,12 @@
 """The trace of a run: its tables, Parquet in and out, and what can be read off it."""
 
+from asgrad._compat.names import deprecated_names
 from asgrad.trace.header import Header
 from asgrad.trace.summary import Summary
-from asgrad.trace.tables import Contributions, Fate, Jobs, Mixings, Tables
+from asgrad.trace.tables import Contributions, Jobs, JobStatus, Mixings, Tables
 from asgrad.trace.trace import Trace
 
-__all__ = ["Contributions", "Fate", "Header", "Jobs", "Mixings", "Summary", "Tables", "Trace"]
+__all__ = ["Contributions", "Header", "JobStatus", "Jobs", "Mixings", "Summary", "Tables", "Trace"]
+
+
+__getattr__ = deprecated_names(__name__)

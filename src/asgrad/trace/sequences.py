@@ -7,7 +7,7 @@ from typing import NamedTuple
 import numpy as np
 
 from asgrad.errors import TraceError, check_kind
-from asgrad.trace.tables import Fate
+from asgrad.trace.tables import JobStatus
 from asgrad.trace.trace import Trace
 
 
@@ -20,7 +20,7 @@ class Asked(NamedTuple):
     """int64: π_t, or α_t: the gradient is taken at the model x of this number."""
 
 
-def arrived(trace: Trace) -> Asked:
+def arrivals(trace: Trace) -> Asked:
     """Return (i_t, π_t) for t = 0, 1, …: step t uses the gradient of worker i_t at x_{π_t}.
 
     Raises
@@ -39,7 +39,7 @@ def arrived(trace: Trace) -> Asked:
     return Asked(trace.jobs.worker[rows.job].astype(np.int64), trace.jobs.read_step[rows.job])
 
 
-def asked(trace: Trace) -> Asked:
+def assignments(trace: Trace) -> Asked:
     """Return (k_t, α_t) for t = 1, 2, …: the job that is assigned at x_t, after step t − 1.
 
     A job is always assigned at the current model, so that α_t = t and its delay τ̃_t = t − α_t is 0.
@@ -49,7 +49,7 @@ def asked(trace: Trace) -> Asked:
     TraceError
         If not every arrival is a step that is answered by one assignment.
     """
-    arrived(trace)
+    arrivals(trace)
     jobs = trace.jobs
     first = int(np.searchsorted(jobs.read_step, 1))
     follows = np.arange(1, jobs.worker.size - first + 1)
@@ -63,7 +63,7 @@ def asked(trace: Trace) -> Asked:
 
 def _all_are_used(trace: Trace) -> bool:
     """Say whether every job was applied, or is in flight."""
-    return bool(np.isin(trace.jobs.fate, (Fate.APPLIED, Fate.IN_FLIGHT)).all())
+    return bool(np.isin(trace.jobs.fate, (JobStatus.APPLIED, JobStatus.IN_FLIGHT)).all())
 
 
 def concurrency(trace: Trace) -> tuple[np.ndarray, np.ndarray]:

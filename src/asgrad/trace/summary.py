@@ -9,7 +9,7 @@ from numba import types
 
 from asgrad.errors import TraceError
 from asgrad.kernels import compiled
-from asgrad.trace.tables import COLUMNS, Fate, Jobs, Tables, stored
+from asgrad.trace.tables import COLUMNS, Jobs, JobStatus, Tables, stored
 
 
 @dataclass(frozen=True, repr=False)
@@ -92,7 +92,7 @@ def summarize(tables: Tables, first_steps: np.ndarray, n_workers: int, end_time:
     n, end = n_workers, float(end_time)
     delays, busy = np.zeros(n), np.zeros(n)
     terms, applied = np.zeros(n, np.int64), np.zeros(n, np.int64)
-    fates, totals = np.zeros(len(Fate), np.int64), np.zeros(3, np.int64)
+    fates, totals = np.zeros(len(JobStatus), np.int64), np.zeros(3, np.int64)
     sums = delays, terms, applied, busy, fates, totals
     stop_time = jobs.arrival_time
     if "finish_time" in stored(tables.jobs):
@@ -109,11 +109,11 @@ def summarize(tables: Tables, first_steps: np.ndarray, n_workers: int, end_time:
     return Summary(
         n_steps=tables.n_steps,
         n_jobs=tables.n_jobs,
-        n_applied=int(fates[Fate.APPLIED]),
-        n_dropped=int(fates[Fate.DROPPED]),
-        n_cancelled=int(fates[Fate.CANCELLED]),
-        n_lost=int(fates[Fate.LOST]),
-        n_in_flight=int(fates[Fate.IN_FLIGHT]),
+        n_applied=int(fates[JobStatus.APPLIED]),
+        n_dropped=int(fates[JobStatus.DROPPED]),
+        n_cancelled=int(fates[JobStatus.CANCELLED]),
+        n_lost=int(fates[JobStatus.LOST]),
+        n_in_flight=int(fates[JobStatus.IN_FLIGHT]),
         n_computed=n_computed,
         end_time=end_time,
         tau_max=longest,
@@ -126,8 +126,8 @@ def summarize(tables: Tables, first_steps: np.ndarray, n_workers: int, end_time:
 
 
 _I, _F = types.int64[::1], types.float64[::1]
-_APPLIED, _IN_FLIGHT = int(Fate.APPLIED), int(Fate.IN_FLIGHT)
-_CANCELLED, _LOST = int(Fate.CANCELLED), int(Fate.LOST)
+_APPLIED, _IN_FLIGHT = int(JobStatus.APPLIED), int(JobStatus.IN_FLIGHT)
+_CANCELLED, _LOST = int(JobStatus.CANCELLED), int(JobStatus.LOST)
 
 
 @compiled(

@@ -10,7 +10,7 @@ import numpy as np
 from asgrad.errors import TraceError, shown
 
 
-class Fate(IntEnum):
+class JobStatus(IntEnum):
     """What became of a job."""
 
     IN_FLIGHT = 0
@@ -47,7 +47,7 @@ class Jobs(NamedTuple):
     """float64, seconds; for a cancelled or lost job the moment when the server gave it up; NaN for
     a job that had not arrived when the run ended."""
     fate: np.ndarray
-    """int8, see `Fate`."""
+    """int8, see `JobStatus`."""
     work: np.ndarray = _NONE["int32"]
     """int32: how many gradients the job is made of, by default 1; it has so many draws."""
     fresh: np.ndarray = _NONE["int8"]
@@ -68,7 +68,7 @@ class Jobs(NamedTuple):
     @property
     def delivered(self) -> np.ndarray:
         """Which came to the server, bool, whatever it did with them, or had not done by the end."""
-        given_up = np.isin(self.fate, (Fate.CANCELLED, Fate.LOST))
+        given_up = np.isin(self.fate, (JobStatus.CANCELLED, JobStatus.LOST))
         return ~np.isnan(self.arrival_time) & ~given_up
 
 

@@ -16,8 +16,8 @@ from asgrad.trace.summary import Summary, summarize
 from asgrad.trace.tables import (
     Absences,
     Contributions,
-    Fate,
     Jobs,
+    JobStatus,
     Mixings,
     Tables,
     completed,
@@ -134,7 +134,7 @@ class Trace:
     @cached_property
     def delays(self) -> np.ndarray:
         """int64: the delay τ = first_step − read_step of every applied job, in job order."""
-        used = self.jobs.fate == Fate.APPLIED
+        used = self.jobs.fate == JobStatus.APPLIED
         return self.first_steps[used] - self.jobs.read_step[used]
 
     @cached_property
@@ -150,7 +150,7 @@ class Trace:
     def oldest(self) -> int:
         """How many steps the model had taken at most since a gradient was read that it used: the
         longest delay, and more where a table has gradients for several steps."""
-        used = self.jobs.fate == Fate.APPLIED
+        used = self.jobs.fate == JobStatus.APPLIED
         return int((self.last_steps[used] - self.jobs.read_step[used]).max(initial=0))
 
     @cached_property
@@ -192,11 +192,11 @@ class Trace:
         single = np.zeros(self.n_jobs, bool)
         single[self.contributions.job[self.contributions.entry < 0]] = True
         came = used | (jobs.arrival_time < end) | (jobs.arrival_time == end) & (ahead | ~single)
-        settled = used | came & (jobs.fate != Fate.APPLIED)
+        settled = used | came & (jobs.fate != JobStatus.APPLIED)
         jobs = jobs._replace(
             read_step=np.minimum(jobs.read_step, step),
             arrival_time=np.where(came, jobs.arrival_time, np.nan),
-            fate=np.where(settled, jobs.fate, np.int8(Fate.IN_FLIGHT)),
+            fate=np.where(settled, jobs.fate, np.int8(JobStatus.IN_FLIGHT)),
             fresh=np.where(came, jobs.fresh, np.int8(0)),
             finish_time=np.where(jobs.finish_time <= end, jobs.finish_time, np.nan),
             view_distance=np.where(used, jobs.view_distance, np.nan),

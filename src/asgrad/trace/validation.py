@@ -7,7 +7,7 @@ from numba import types
 
 from asgrad.errors import TraceError
 from asgrad.kernels import compiled
-from asgrad.trace.tables import Contributions, Fate, Tables
+from asgrad.trace.tables import Contributions, JobStatus, Tables
 
 
 def check(tables: Tables, n_workers: int, what: str) -> None:
@@ -23,11 +23,11 @@ def check(tables: Tables, n_workers: int, what: str) -> None:
     known = (rows.job >= 0) & (rows.job < n_jobs)
     _require(what, "contributions: job must lie in [0, n_jobs)", known)
     contributes = np.bincount(rows.job, minlength=n_jobs) > 0
-    arrived = np.isin(jobs.fate, (Fate.APPLIED, Fate.DROPPED))
+    arrived = np.isin(jobs.fate, (JobStatus.APPLIED, JobStatus.DROPPED))
     order = np.diff(rows.first_step)
     rules = {
         "jobs: worker must lie in [0, n_workers)": (jobs.worker >= 0) & (jobs.worker < n_workers),
-        "jobs: fate must be a known one": np.isin(jobs.fate, list(Fate)),
+        "jobs: fate must be a known one": np.isin(jobs.fate, list(JobStatus)),
         "jobs: read_step must lie in [0, n_steps]": (jobs.read_step >= 0)
         & (jobs.read_step <= n_steps),
         "jobs: draw must be >= 0": jobs.draw >= 0,
@@ -48,7 +48,7 @@ def check(tables: Tables, n_workers: int, what: str) -> None:
         "jobs: an applied or dropped job has a start_time and an arrival_time": ~arrived
         | ~np.isnan(jobs.arrival_time) & ~np.isnan(jobs.start_time),
         "jobs: the applied jobs, and no others, have contributions": contributes
-        == (jobs.fate == Fate.APPLIED),
+        == (jobs.fate == JobStatus.APPLIED),
         "contributions: entry must be >= -1": rows.entry >= -1,
         "contributions: first_step < end_step <= n_steps": (rows.first_step < rows.end_step)
         & (rows.end_step <= n_steps),

@@ -1,8 +1,12 @@
 """A method over real workers, recorded as a trace."""
 
+from asgrad._compat.names import deprecated_names
 from asgrad.training.checkpoint import Checkpoints, CheckpointWarning
 from asgrad.training.early_stop import EarlyStop
-from asgrad.training.stopping import Ending
-from asgrad.training.train import Training, train
+from asgrad.training.stopping import StopReason
+from asgrad.training.train import TrainingResult, train
 
-__all__ = ["CheckpointWarning", "Checkpoints", "EarlyStop", "Ending", "Training", "train"]
+__all__ = ["CheckpointWarning", "Checkpoints", "EarlyStop", "StopReason", "TrainingResult", "train"]
+
+
+__getattr__ = deprecated_names(__name__)

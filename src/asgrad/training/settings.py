@@ -86,7 +86,7 @@ class Asked(NamedTuple):
         if isinstance(self.workers, Virtual) and limits:
             itemsize = np.dtype(self.dtype).itemsize
             times = self.workers.times.sized(self.recipe.code_bytes, self.problem.dim, itemsize)
-            options: Any = {"n_workers": n, "seed": self.seed, "record": False, "insist": True}
+            options: Any = {"n_workers": n, "seed": self.seed, "record": False, "force": True}
             with suppress(AsgradError):
                 return int(simulate(self.recipe, times, **options, **limits).tau_c)
         method: Any = self.recipe.method

@@ -11,7 +11,7 @@ from typing import Any
 from asgrad.errors import AsgradError, check_integer, check_positive
 
 
-class Ending(StrEnum):
+class StopReason(StrEnum):
     """Why a live run ended."""
 
     STEPS = "steps"
@@ -33,7 +33,7 @@ class Bounds:
     until_time: float
     target: float | None
     evaluate_every: float
-    max_refused: int
+    max_nonfinite: int
 
     @property
     def limits(self) -> dict[str, Any]:
@@ -49,7 +49,7 @@ class Bounds:
         until_time: float | None,
         target: float | None,
         evaluate_every: float | None,
-        max_refused: int,
+        max_nonfinite: int,
     ) -> Bounds:
         """Return the bounds that `train` is given; refuse what is none, and a run without end."""
         if steps is None and jobs is None and until_time is None and target is None:
@@ -62,5 +62,5 @@ class Bounds:
             math.inf if until_time is None else positive("until_time", until_time),
             None if target is None else positive("target", target),
             math.inf if evaluate_every is None else positive("evaluate_every", evaluate_every),
-            count("max_refused", max_refused),
+            count("max_nonfinite", max_nonfinite),
         )

@@ -16,7 +16,7 @@ from asgrad.training.evaluation import Evaluator
 from asgrad.training.event_log import SAID, Part
 from asgrad.training.server.loop import Facts, ctrl_c_ends
 from asgrad.training.snapshot import Snapshot
-from asgrad.training.stopping import Bounds, Ending
+from asgrad.training.stopping import Bounds, StopReason
 
 _LOOK = 0.05  # seconds
 _BYTES_A_JOB = 200  # of log and trace, while one is made from the other
@@ -50,7 +50,7 @@ class Watched(ABC):
         """Take the callbacks of `train`, by name, or refuse them."""
 
     @abstractmethod
-    def trace(self, end_time: float, status: Ending) -> Trace:
+    def trace(self, end_time: float, status: StopReason) -> Trace:
         """Return the trace of the run, once it is over."""
 
     def restore(self, state: dict[str, np.ndarray], parts: list[Part], facts: Facts) -> None:
@@ -59,7 +59,7 @@ class Watched(ABC):
         self._began = facts.elapsed
         self.failures += facts.failures
 
-    def play(self, evaluator: Evaluator, keeper: Keeper | None) -> tuple[Ending, float]:
+    def play(self, evaluator: Evaluator, keeper: Keeper | None) -> tuple[StopReason, float]:
         """Run until the first limit that is reached; return why and when it ended.
 
         Raises
@@ -88,9 +88,9 @@ class Watched(ABC):
         for error in (team.error, evaluator.error):
             if error is not None:
                 raise error
-        return (Ending.DIVERGED if evaluator.blown_up() else status), end_time
+        return (StopReason.DIVERGED if evaluator.blown_up() else status), end_time
 
-    def _watch(self, evaluator: Evaluator, keeper: Keeper | None) -> Ending:
+    def _watch(self, evaluator: Evaluator, keeper: Keeper | None) -> StopReason:
         """Have the model evaluated and saved when that is due, until the run is over; say why it
         is."""
         team, due = self.team, self._began + self.bounds.evaluate_every
@@ -123,22 +123,22 @@ class Watched(ABC):
         step, x = self.team.look()
         evaluator.ask(step, now, Snapshot({"models": [x]}, {}, [step]))
 
-    def _reached(self, evaluator: Evaluator, now: float) -> Ending | None:
+    def _reached(self, evaluator: Evaluator, now: float) -> StopReason | None:
         """Return the first limit that is reached, if any."""
         team, bounds = self.team, self.bounds
-        if team.n_refused > bounds.max_refused or evaluator.blown_up():
-            return Ending.DIVERGED
+        if team.n_refused > bounds.max_nonfinite or evaluator.blown_up():
+            return StopReason.DIVERGED
         if team.n_steps >= bounds.steps:
-            return Ending.STEPS
+            return StopReason.STEPS
         if team.n_arrived >= bounds.jobs or team.ended.is_set():
-            return Ending.JOBS  # or by no limit if a gradient has raised, which is raised again
+            return StopReason.JOBS  # or by no limit if a gradient has raised, which is raised again
         if evaluator.reached(bounds.target):
-            return Ending.TARGET
+            return StopReason.TARGET
         if evaluator.stopped:
-            return Ending.CALLBACK
+            return StopReason.CALLBACK
         if self.interrupted or evaluator.error is not None or self._is_full():
-            return Ending.INTERRUPTED
-        return Ending.TIME if now >= bounds.until_time else None
+            return StopReason.INTERRUPTED
+        return StopReason.TIME if now >= bounds.until_time else None
 
     def _is_full(self) -> bool:
         """Say, with a warning, whether the trace will soon be too large for the memory left."""

@@ -12,14 +12,15 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+from asgrad._compat.names import deprecated_names
 from asgrad.errors import AsgradError, in_one_line, mention
 from asgrad.training.evaluation import OnEvaluation, followed_by, metrics_in
 
-__all__ = ["logged"]
+__all__ = ["tensorboard_callback"]
 
 
 @contextmanager
-def logged(
+def tensorboard_callback(
     folder: str | Path, on_evaluation: OnEvaluation | None = None
 ) -> Iterator[OnEvaluation | None]:
     """Give an `on_evaluation` for `train` that logs to a folder and calls the one given here.
@@ -102,3 +103,6 @@ def _parts() -> tuple[Any, Any, Any]:
     from tensorboard.summary.writer.record_writer import RecordWriter
 
     return Event, Summary, RecordWriter
+
+
+__getattr__ = deprecated_names(__name__)

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad._utils.files import need_safetensors
 from asgrad.engine.replay.prepared import checked_dtype
 from asgrad.engine.replay.replay import checked_start
@@ -28,7 +29,7 @@ from asgrad.gossip import Gossip
 from asgrad.gossip.base import network_of
 from asgrad.memory import SharedMemory
 from asgrad.problems.base import Problem, check_problem
-from asgrad.recipes import AnyRecipe, Recipe, recipe_of
+from asgrad.recipes import AnyRecipe, Recipe, parse_recipe
 from asgrad.recipes.validation import check_code
 from asgrad.trace import Tables, Trace
 from asgrad.training.checkpoint import (
@@ -55,7 +56,7 @@ from asgrad.training.server.server import Server
 from asgrad.training.settings import Asked
 from asgrad.training.shared_memory.run import SharedRun
 from asgrad.training.snapshot import Snapshot
-from asgrad.training.stopping import Bounds, Ending
+from asgrad.training.stopping import Bounds, StopReason
 from asgrad.training.supervisor import Watched
 from asgrad.training.workers.base import Job, RunContext, Session, Workers
 from asgrad.training.workers.threads import Threads
@@ -64,7 +65,7 @@ _WAY_ON = "asgrad: the run is kept in {}; go on with resume=True, as a command w
 
 
 @dataclass(frozen=True, eq=False)
-class Training:
+class TrainingResult:
     """A finished live run.
 
     Attributes
@@ -94,7 +95,7 @@ class Training:
 
     trace: Trace
     model: np.ndarray
-    status: Ending
+    status: StopReason
     stepsize: float
     steps: np.ndarray
     times: np.ndarray
@@ -120,6 +121,7 @@ class Training:
         )
 
 
+@accepts_deprecated_keywords
 def train(
     problem: Problem,
     recipe: AnyRecipe,
@@ -134,14 +136,14 @@ def train(
     x0: np.ndarray | None = None,
     dtype: str | None = None,
     evaluate_every: float | None = 1.0,
-    max_refused: int = 10,
+    max_nonfinite: int = 10,
     checkpoints: Checkpoints | None = None,
     resume: bool = False,
     on_open: Callable[[Session], None] | None = None,
     on_step: Callable[[int, float], None] | None = None,
     on_arrival: Callable[[Job], None] | None = None,
     on_evaluation: OnEvaluation | None = None,
-) -> Training:
+) -> TrainingResult:
     """Run a recipe over real workers until the first limit that is reached.
 
     The server's step is the compiled code of `replay`. A gradient enters at most once: what arrives
@@ -174,8 +176,8 @@ def train(
     evaluate_every : float > 0, optional
         Seconds between evaluations, which a thread of their own does; x_0 and the last model are
         evaluated too. None: nothing is ever evaluated, and a run that diverges is noticed only by
-        `max_refused`.
-    max_refused : int >= 0
+        `max_nonfinite`.
+    max_nonfinite : int >= 0
         Stop as diverged after more gradients than this with NaN or infinity.
     checkpoints : Checkpoints, optional
         Where and how often the run is saved.
@@ -216,14 +218,14 @@ def train(
     True
     """
     check_problem("train", problem)
-    said = recipe_of("train", recipe)
+    said = parse_recipe("train", recipe)
     recipe = said.fitted(problem.dim, problem.shapes, problem.n_workers)
     decisions: Any = recipe.method
     workers = Threads() if workers is None else workers
     called = {"on_open": on_open, "on_step": on_step, "on_arrival": on_arrival}
     check_flag("train", "resume", resume)
     _check_kinds(workers, checkpoints, {**called, "on_evaluation": on_evaluation})
-    bounds = Bounds.checked(steps, jobs, until_time, target, evaluate_every, max_refused)
+    bounds = Bounds.checked(steps, jobs, until_time, target, evaluate_every, max_nonfinite)
     check_target(problem, target, evaluate_every)
     recipe.check_stepsize("train", check_positive("train", "stepsize", stepsize))
     dtype = checked_dtype(problem, dtype)
@@ -272,7 +274,7 @@ def train(
         opened.pop_all()
     server.sends = session.sends
 
-    def so_far(status: Ending, end_time: float) -> Training:
+    def so_far(status: StopReason, end_time: float) -> TrainingResult:
         facts = {"bound": dict(bound), "start": began, **session.facts()}
         n_workers, times = server.n_workers, workers.times_label
         header = header_of(said, times, n_workers, seed, end_time, status, **facts)
@@ -310,7 +312,7 @@ def _without_server(
     checkpoints: Checkpoints | None,
     recipe: Recipe,
     began: str,
-) -> Training:
+) -> TrainingResult:
     """Play a run of threads that share the model, or have one each; `began`: `Header.start`."""
     if earlier.state:
         run.restore(earlier.state, earlier.parts, earlier.facts)
@@ -326,8 +328,8 @@ def _without_server(
 
 def _played(
     run: Live, session: Session, evaluator: Evaluator, keeper: Keeper | None,
-    so_far: Callable[[Ending, float], Training],
-) -> Training:  # fmt: skip
+    so_far: Callable[[StopReason, float], TrainingResult],
+) -> TrainingResult:  # fmt: skip
     """Run to the end, save the run, and stop its workers; return what `so_far` makes of why and
     when it ended.
 
@@ -352,10 +354,10 @@ def _played(
         except Exception:
             if session.rescue and run.is_whole:
                 with warned("train: what was done could not be written"):
-                    session.rescue(so_far(Ending.INTERRUPTED, end_time))
+                    session.rescue(so_far(StopReason.INTERRUPTED, end_time))
             raise
     warn_of_empty_steps(run.server.method, run.server.n_steps, run.facts.n_arrived)
-    return so_far(Ending.DIVERGED if evaluator.blown_up() else status, end_time)
+    return so_far(StopReason.DIVERGED if evaluator.blown_up() else status, end_time)
 
 
 @contextmanager
@@ -403,11 +405,11 @@ class _Earlier(NamedTuple):
         return evaluator
 
     def training(
-        self, trace: Trace, x: np.ndarray, status: Ending, stepsize: float, evaluator: Evaluator,
+        self, trace: Trace, x: np.ndarray, status: StopReason, stepsize: float, evaluator: Evaluator,
         failures: list[str], n_refused: int,
-    ) -> Training:  # fmt: skip
+    ) -> TrainingResult:  # fmt: skip
         """Return the run that has ended at `x`, of shape (dim, 1)."""
-        return Training(
+        return TrainingResult(
             trace=trace,
             model=x[:, 0].copy(),
             status=status,

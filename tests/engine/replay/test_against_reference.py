@@ -25,7 +25,7 @@ from asgrad.engine.replay.plan import count_gradients
 from asgrad.engine.simulation import simulate
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.trace import Trace
-from asgrad.trace.tables import Fate
+from asgrad.trace.tables import JobStatus
 
 SOAK = pytest.mark.soak
 N = 5
@@ -33,10 +33,10 @@ STEPS = 30
 SEED = 3
 STEPSIZES = [0.03, 0.2]
 FATES = {
-    Fate.IN_FLIGHT: reference.IN_FLIGHT,
-    Fate.APPLIED: reference.APPLIED,
-    Fate.DROPPED: reference.DROPPED,
-    Fate.CANCELLED: reference.CANCELLED,
+    JobStatus.IN_FLIGHT: reference.IN_FLIGHT,
+    JobStatus.APPLIED: reference.APPLIED,
+    JobStatus.DROPPED: reference.DROPPED,
+    JobStatus.CANCELLED: reference.CANCELLED,
 }
 
 
@@ -170,7 +170,7 @@ def problem_named(name: str) -> problems.Problem:
         return OwnQuadratic()
     if name == "logistic":
         return problems.Logistic(
-            dataset(), n_workers=N, batch=3, regularizer="nonconvex", strength=0.1
+            dataset(), n_workers=N, batch=3, regularizer="nonconvex", regularization=0.1
         )
     return problems.Quadratic([1.0, 0.6, 0.2, 0.05], n_workers=N, heterogeneity=1.0, noise=0.1)
 
@@ -193,7 +193,7 @@ def durations(row: str, kind: str, n: int) -> Callable[[int, int], float]:
     if kind == "fixed":
         return lambda worker, draw: 1.0
     jobs = trace_of(row, kind, n, 2 * STEPS).jobs
-    known = (jobs.fate != Fate.CANCELLED) & np.isfinite(jobs.arrival_time)
+    known = (jobs.fate != JobStatus.CANCELLED) & np.isfinite(jobs.arrival_time)
     keys = zip(jobs.worker[known].tolist(), jobs.draw[known].tolist(), strict=True)
     took = (jobs.arrival_time - jobs.start_time)[known].tolist()
     table = dict(zip(keys, took, strict=True))
@@ -256,7 +256,7 @@ def assert_lanes_agree(
 def job_rows(trace: Trace) -> list[tuple[int, int, int, str]]:
     """Return worker, draw, read step and fate of every job."""
     jobs = trace.jobs
-    fates = [FATES[Fate(fate)] for fate in jobs.fate.tolist()]
+    fates = [FATES[JobStatus(fate)] for fate in jobs.fate.tolist()]
     columns = (jobs.worker.tolist(), jobs.draw.tolist(), jobs.read_step.tolist(), fates)
     return list(zip(*columns, strict=True))
 

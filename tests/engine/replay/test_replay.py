@@ -20,7 +20,9 @@ PROBLEMS = {
         np.linspace(0.1, 1.0, 7), n_workers=4, heterogeneity=1.0, noise=0.1
     ),
     "tridiagonal": ag.problems.Tridiagonal(11, n_workers=4, noise=0.1),
-    "softmax": ag.problems.Softmax("digits", n_workers=4, split="label", batch=8, strength=0.01),
+    "softmax": ag.problems.Softmax(
+        "digits", n_workers=4, split="label", batch=8, regularization=0.01
+    ),
     "logistic": ag.problems.Logistic("breast-cancer", n_workers=4, batch=5),
 }
 STEPSIZES = np.geomspace(0.01, 0.3, 9)
@@ -148,7 +150,7 @@ def test_a_replay_that_memory_cannot_hold_is_refused_before_it_begins(method, mo
     assert text.startswith("replay: 8 lanes with 10 models and ")
     assert "of dimension 20000 would take" in text
     assert text.endswith("--insist.")
-    assert play(insist=True).status == ["finished"] * 8
+    assert play(force=True).status == ["finished"] * 8
 
 
 def test_threads_hold_their_lanes_at_once(monkeypatch, refused):

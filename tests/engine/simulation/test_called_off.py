@@ -14,7 +14,7 @@ import pytest
 from numpy.testing import assert_allclose
 
 import asgrad as ag
-from asgrad.trace import Fate
+from asgrad.trace import JobStatus
 
 INF = math.inf
 
@@ -27,7 +27,7 @@ class Job:
     read_step: int
     assigned: float
     end: float = INF
-    fate: Fate = Fate.IN_FLIGHT
+    fate: JobStatus = JobStatus.IN_FLIGHT
     start: float = INF
     finish: float = INF
     arrival: float = INF
@@ -82,9 +82,9 @@ class Loop:
         self.jobs.append(job)
         self.due[worker] = self.now + self.allotted
         if self.away[worker]:
-            job.end, job.fate, self.owed[worker] = self.now, Fate.LOST, True
+            job.end, job.fate, self.owed[worker] = self.now, JobStatus.LOST, True
 
-    def stop(self, worker, fate=Fate.CANCELLED):
+    def stop(self, worker, fate=JobStatus.CANCELLED):
         """End all that a worker has; say whether it had anything."""
         had = [job for job in self.jobs if job.worker == worker and job.end == INF]
         for job in had:
@@ -100,7 +100,7 @@ class Loop:
     def plan(self):
         """Work out all that is to come, if nothing more is decided."""
         workers, jobs = self.workers, self.jobs
-        ends = [INF if job.fate == Fate.APPLIED else job.end for job in jobs]
+        ends = [INF if job.fate == JobStatus.APPLIED else job.end for job in jobs]
         sent = [(job.assigned, job.worker, end) for job, end in zip(jobs, ends, strict=True)]
         ready = travel(sent, workers.own[0], workers.shared[0], workers.latency)
         free, done = [0.0] * self.n, []
@@ -131,12 +131,12 @@ class Loop:
             if self.now > until:
                 return self
             if first.arrival == self.now:
-                first.end, first.fate = self.now, Fate.APPLIED
+                first.end, first.fate = self.now, JobStatus.APPLIED
                 self.decide(self, first.worker, first.read_step)
             elif change == self.now:
                 _, worker, self.away[worker] = changes.pop(0)
                 if self.away[worker]:
-                    self.owed[worker] |= self.stop(worker, Fate.LOST)
+                    self.owed[worker] |= self.stop(worker, JobStatus.LOST)
                 elif self.owed[worker]:
                     self.owed[worker] = False
                     self.assign(worker)
@@ -189,7 +189,7 @@ def drawn(rng):
         if rng.random() < 0.4
     ]
     if rows:
-        times.append(ag.times.Away(*map(list, zip(*rows, strict=True))))
+        times.append(ag.times.ScheduledOutages(*map(list, zip(*rows, strict=True))))
         for worker, begin, end in rows:
             workers.changes += [(begin, worker, True), (end, worker, False)]
     return workers, tuple(times)
@@ -214,13 +214,13 @@ def test_a_second_loop_says_the_same(method, seed):
     trace = ag.simulate(f"{method}:{text}", times, n_workers=n, until_time=until)
     assert_allclose(trace.step_times, expected.step_times, rtol=1e-9)
     jobs = trace.jobs
-    fates = np.where(np.isin(jobs.fate, (Fate.CANCELLED, Fate.LOST)), jobs.fate, 0)
+    fates = np.where(np.isin(jobs.fate, (JobStatus.CANCELLED, JobStatus.LOST)), jobs.fate, 0)
     found = [jobs.worker, jobs.read_step, fates, jobs.assign_time, jobs.start_time]
     wanted = [
         (
             job.worker,
             job.read_step,
-            job.fate if job.fate in (Fate.CANCELLED, Fate.LOST) else 0,
+            job.fate if job.fate in (JobStatus.CANCELLED, JobStatus.LOST) else 0,
             *(
                 moment if moment <= min(job.end, until) else math.nan
                 for moment in (job.assigned, job.start, job.finish, job.end)

@@ -13,7 +13,6 @@ from asgrad.engine.simulation import simulate
 from asgrad.errors import AsgradError
 from asgrad.times import (
     Availability,
-    Away,
     Conditions,
     Fixed,
     Linear,
@@ -21,12 +20,18 @@ from asgrad.times import (
     Mixture,
     Outages,
     Phases,
-    times_of,
+    ScheduledOutages,
+    parse_times,
 )
-from asgrad.trace import Fate, Trace
+from asgrad.trace import JobStatus, Trace
 from asgrad.trace.validation import check
 
-IN_FLIGHT, APPLIED, CANCELLED, LOST = Fate.IN_FLIGHT, Fate.APPLIED, Fate.CANCELLED, Fate.LOST
+IN_FLIGHT, APPLIED, CANCELLED, LOST = (
+    JobStatus.IN_FLIGHT,
+    JobStatus.APPLIED,
+    JobStatus.CANCELLED,
+    JobStatus.LOST,
+)
 NONE = math.nan
 
 
@@ -227,7 +232,7 @@ def test_who_goes_gives_up_its_turn():
     So worker 1 has its own from 1 to 3 and answers at 4; worker 0, back at 2, waits for 3 to 5.
     """
     links = Links(server_bandwidth=1.0, size=2.0, upload=0.0)
-    trace = simulate("pure", (Fixed(), links, Away(0, 1.0, 2.0)), n_workers=2, jobs=2)
+    trace = simulate("pure", (Fixed(), links, ScheduledOutages(0, 1.0, 2.0)), n_workers=2, jobs=2)
     assert_rows(
         trace,
         [
@@ -242,7 +247,7 @@ def test_who_goes_gives_up_its_turn():
 
 def test_a_worker_that_is_away_has_a_job_when_it_is_back():
     """Pure: nobody else may take the job over."""
-    times = (Linear(), Away((0,), (2.5,), (4.0,)))
+    times = (Linear(), ScheduledOutages((0,), (2.5,), (4.0,)))
     trace = simulate("pure", times, n_workers=2, until_time=5.0)
     assert_rows(
         trace,
@@ -267,7 +272,7 @@ def test_ringmaster_stops_what_is_stale_and_nobody_who_came_back():
     Nothing is given to it meanwhile. Its new job reads x_4, so that it may go on to 6.5 s, when
     the model is x_6; worker 0 takes a step every second.
     """
-    times = (Fixed((1.0, 2.5)), Away(1, 0.5, 4.0))
+    times = (Fixed((1.0, 2.5)), ScheduledOutages(1, 0.5, 4.0))
     trace = simulate("ringmaster:max_delay=3,stop_stale=true", times, n_workers=2, steps=7)
     steady = [(0, k, k, k, NONE, k + 1, APPLIED) for k in range(6)]
     assert_rows(
@@ -287,7 +292,7 @@ def test_ringmaster_stops_what_is_stale_and_nobody_who_came_back():
 
 def test_mindflayer_gives_all_its_time_to_who_came_back():
     """A worker of 1.5 s has 2 s; the job begun at 1.5, after an outage, is in time at 3."""
-    times = (Fixed(1.5), Away(0, 1.0, 1.5))
+    times = (Fixed(1.5), ScheduledOutages(0, 1.0, 1.5))
     trace = simulate("mindflayer:allotted=2", times, n_workers=1, steps=1)
     assert_rows(
         trace,
@@ -304,7 +309,7 @@ def test_a_job_that_is_lost_goes_to_another_worker():
 
     Worker 1 is away for good from 0.5 on: what it is given is lost at once, and its heir is 0.
     """
-    times = (Fixed(), Away(1, 0.5))
+    times = (Fixed(), ScheduledOutages(1, 0.5))
     method = ag.methods.Shuffled(concurrency=1, once=True)
     trace = simulate(method, times, n_workers=2, until_time=3.0)
     fates, workers = trace.jobs.fate, trace.jobs.worker
@@ -320,7 +325,7 @@ def test_a_job_that_is_lost_goes_to_another_worker():
 @pytest.mark.parametrize("method", ["m-sync:m=1", "random"])
 def test_a_job_in_the_place_of_a_lost_one_has_as_many_gradients_as_its_worker_takes(method):
     """Also one that was assigned while its worker was away, and one that another takes over."""
-    times = (Fixed(), Away(1, 0.5, 3.5))
+    times = (Fixed(), ScheduledOutages(1, 0.5, 3.5))
     trace = simulate(f"{method}+local-steps:n=2/3/4", times, n_workers=3, until_time=20.0)
     jobs = trace.jobs
     assert ((jobs.fate == LOST) & (jobs.worker == 1)).any()
@@ -344,7 +349,7 @@ class WithoutOne(ag.Method):
 
 def test_a_worker_that_was_called_off_while_it_was_away_has_no_job_when_it_is_back():
     """It lost one at 0.5; another was owed to it until worker 0 arrived at 1."""
-    times = (Fixed((1.0, 9.0)), Away(1, 0.5, 1.5))
+    times = (Fixed((1.0, 9.0)), ScheduledOutages(1, 0.5, 1.5))
     trace = simulate(WithoutOne(), times, n_workers=2, steps=3)
     assert trace.jobs.worker.tolist() == [0, 1, 0, 0, 0]
 
@@ -352,7 +357,7 @@ def test_a_worker_that_was_called_off_while_it_was_away_has_no_job_when_it_is_ba
 def test_who_has_waited_longest_takes_over_where_workers_take_turns():
     """Two jobs of 1 s; 2 and 3 wait. 0 goes at 0.5: 2 takes over. 3 goes at 0.75, so that 1 follows
     itself at 1. 0 is back at 1.25, and follows 2 at 1.5; 3 is back at 1.75, behind 2."""
-    times = (Fixed(), Away((0, 3), (0.5, 0.75), (1.25, 1.75)))
+    times = (Fixed(), ScheduledOutages((0, 3), (0.5, 0.75), (1.25, 1.75)))
     jobs = simulate("buffered:size=2,concurrency=2", times, n_workers=4, until_time=2.5).jobs
     assert jobs.worker.tolist() == [0, 1, 2, 1, 0, 2, 3]
     assert jobs.assign_time.tolist() == [0, 0, 0.5, 1, 1.5, 2, 2.5]
@@ -374,7 +379,7 @@ def test_as_many_jobs_are_in_flight_as_the_cap_and_those_who_are_there_allow(cap
 
 def test_who_is_late_by_nothing_is_in_time():
     """A gradient that arrives at the moment at which its worker goes has arrived."""
-    trace = simulate("pure", (Fixed(), Away(0, 2.0, 3.0)), n_workers=1, until_time=4.0)
+    trace = simulate("pure", (Fixed(), ScheduledOutages(0, 2.0, 3.0)), n_workers=1, until_time=4.0)
     assert trace.jobs.arrival_time[:2].tolist() == [1, 2]
     assert trace.jobs.fate[:3].tolist() == [APPLIED, APPLIED, LOST]
     assert trace.step_times.tolist() == [1, 2, 4]
@@ -422,7 +427,7 @@ def test_a_mixture_and_phases_lengthen_jobs():
 def test_nothing_lost_and_no_links_is_as_without():
     """Conditions that do nothing leave the trace as it is, but for the label."""
     plain = simulate("ringmaster:max_delay=3", Linear(), n_workers=4, steps=50)
-    nothing = (Linear(), Links(), Away(0, 1e9), Mixture(0.0), Phases(factor=1.0))
+    nothing = (Linear(), Links(), ScheduledOutages(0, 1e9), Mixture(0.0), Phases(factor=1.0))
     other = simulate("ringmaster:max_delay=3", nothing, n_workers=4, steps=50)
     for name in ("worker", "read_step", "draw", "start_time", "arrival_time", "fate"):
         assert_array_equal(getattr(plain.jobs, name), getattr(other.jobs, name), name)
@@ -510,19 +515,19 @@ def test_an_availability_trace(tmp_path):
     path = tmp_path / "away.csv"
     path.write_text("worker,begin,end\n1,2.5,4\n0,1,\n")
     from_file = simulate("pure", (Fixed(), Availability(str(path))), n_workers=2, until_time=6.0)
-    said = (Fixed(), Away((1, 0), (2.5, 1.0), (4.0, math.inf)))
+    said = (Fixed(), ScheduledOutages((1, 0), (2.5, 1.0), (4.0, math.inf)))
     listed = simulate("pure", said, n_workers=2, until_time=6.0)
     for mine, theirs in zip(from_file.jobs, listed.jobs, strict=True):
         assert_array_equal(mine, theirs)
 
 
 def test_texts_and_objects_are_the_same():
-    made = times_of("x", (Linear("sqrt"), Links(latency=0.5), Outages(uptime=7.0)))
-    assert made == times_of("x", made.label)
+    made = parse_times("x", (Linear("sqrt"), Links(latency=0.5), Outages(uptime=7.0)))
+    assert made == parse_times("x", made.label)
     assert made.label == "linear:scale=sqrt+links:latency=0.5+outages:uptime=7.0"
-    more = times_of("x", ("linear+links:latency=0.5", Phases(2.0)))
+    more = parse_times("x", ("linear+links:latency=0.5", Phases(2.0)))
     assert isinstance(more, Conditions)
-    assert times_of("x", more.label) == more
+    assert parse_times("x", more.label) == more
 
 
 @pytest.mark.parametrize(
@@ -554,7 +559,7 @@ def test_wrong_conditions_are_named(said, error):
 
 def test_workers_that_are_all_gone_are_named():
     with pytest.raises(AsgradError, match="all were away for good after 1 s"):
-        simulate("pure", (Linear(), Away((0, 1), (0.5, 1.0))), n_workers=2, steps=30)
+        simulate("pure", (Linear(), ScheduledOutages((0, 1), (0.5, 1.0))), n_workers=2, steps=30)
 
 
 def test_time_passes_though_a_method_waits_for_who_is_gone():
@@ -570,5 +575,5 @@ def test_time_passes_though_a_method_waits_for_who_is_gone():
 
 
 def test_a_label_calls_workers_that_are_away_by_whole_numbers():
-    away = ag.times.Away((0, 3), (10, 20), (30, 40))
+    away = ag.times.ScheduledOutages((0, 3), (10, 20), (30, 40))
     assert away.label == "away:workers=0/3,begins=10.0/20.0,ends=30.0/40.0"

@@ -13,8 +13,8 @@ import asgrad as ag
 from asgrad.engine.simulation import simulate
 from asgrad.engine.simulation import stall_detection as patience
 from asgrad.errors import AsgradError
-from asgrad.times import Away, Fixed, Times
-from asgrad.trace import Fate
+from asgrad.times import Fixed, ScheduledOutages, Times
+from asgrad.trace import JobStatus
 
 PROBLEM = ag.problems.Tridiagonal(4, n_workers=2)
 
@@ -127,7 +127,7 @@ class Hangs(Times):
 
 
 IN_FLIGHT, APPLIED, CANCELLED, LOST = map(int, (
-    Fate.IN_FLIGHT, Fate.APPLIED, Fate.CANCELLED, Fate.LOST
+    JobStatus.IN_FLIGHT, JobStatus.APPLIED, JobStatus.CANCELLED, JobStatus.LOST
 ))  # fmt: skip
 
 
@@ -142,7 +142,7 @@ IN_FLIGHT, APPLIED, CANCELLED, LOST = map(int, (
         ]),
         # Its worker goes at 3.5: then it is lost, and another follows when the worker is back, at
         # 4; that, its third, takes 2 s.
-        ("pure", (Hangs(), Away(1, 3.5, 4.0)), 6.0, [
+        ("pure", (Hangs(), ScheduledOutages(1, 3.5, 4.0)), 6.0, [
             (0, 0, 0, 1, APPLIED), (1, 0, 0, 2, APPLIED), (0, 1, 1, 2, APPLIED),
             (1, 2, 2, 3.5, LOST), (0, 3, 2, 3, APPLIED), (0, 4, 3, 4, APPLIED),
             (0, 5, 4, 5, APPLIED), (1, 5, 4, 6, APPLIED), (0, 6, 5, 6, APPLIED),
@@ -174,7 +174,7 @@ def test_a_job_that_never_ends(method, times, until, expected):
 
 def test_a_lost_job_that_never_ended_has_an_heir():
     """Random's jobs go to anyone: worker 1 goes at 50, and worker 0 takes over what hung there."""
-    trace = simulate("random", (Hangs(), Away(1, 50.0)), n_workers=2, until_time=60.0)
+    trace = simulate("random", (Hangs(), ScheduledOutages(1, 50.0)), n_workers=2, until_time=60.0)
     jobs = trace.jobs
     hung = int(np.flatnonzero((jobs.worker == 1) & (jobs.draw == 1))[0])
     assert (jobs.fate[hung], jobs.arrival_time[hung]) == (LOST, 50.0)

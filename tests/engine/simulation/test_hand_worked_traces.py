@@ -22,9 +22,9 @@ from numpy.testing import assert_allclose, assert_array_equal
 
 from asgrad import methods, times
 from asgrad.engine.simulation import simulate
-from asgrad.trace.tables import COLUMNS, Contributions, Fate, Jobs
+from asgrad.trace.tables import COLUMNS, Contributions, Jobs, JobStatus
 
-F, A, D, C = Fate.IN_FLIGHT, Fate.APPLIED, Fate.DROPPED, Fate.CANCELLED
+F, A, D, C = JobStatus.IN_FLIGHT, JobStatus.APPLIED, JobStatus.DROPPED, JobStatus.CANCELLED
 NAN = np.nan
 STEPS = 10
 

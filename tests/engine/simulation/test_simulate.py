@@ -268,7 +268,7 @@ def test_a_run_that_is_too_large_is_refused_before_it_is_played(refused, monkeyp
     assert "12.6 MB of memory, 1 MB are available" in refused(
         lambda: ag.simulate("pure", "fixed", **small)
     )
-    assert ag.simulate("pure", "fixed", **small, insist=True).n_steps == 120_000
+    assert ag.simulate("pure", "fixed", **small, force=True).n_steps == 120_000
     assert ag.simulate("pure", "fixed", **small, record=False).n_steps == 120_000
 
 
@@ -386,11 +386,11 @@ def test_a_long_run_answers_ctrl_c(monkeypatch):
         raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        ag.simulate("pure", "fixed", n_workers=10, until_time=1e12, progress=interrupt, insist=True)
+        ag.simulate("pure", "fixed", n_workers=10, until_time=1e12, progress=interrupt, force=True)
     assert len(calls) == 1
 
 
-@pytest.mark.parametrize("name", ["record", "insist"])
+@pytest.mark.parametrize("name", ["record", "force"])
 @pytest.mark.parametrize("value", [None, 1, "no"])
 def test_a_flag_is_true_or_false(refused, name, value):
     text = refused(lambda: ag.simulate("pure", "fixed", n_workers=2, steps=3, **{name: value}))

@@ -19,13 +19,13 @@ import reference
 from asgrad import methods, simulate, times
 from asgrad.engine.replay.plan import count_gradients
 from asgrad.trace import Trace
-from asgrad.trace.tables import Fate
+from asgrad.trace.tables import JobStatus
 
 FATES = {
-    reference.IN_FLIGHT: Fate.IN_FLIGHT,
-    reference.APPLIED: Fate.APPLIED,
-    reference.DROPPED: Fate.DROPPED,
-    reference.CANCELLED: Fate.CANCELLED,
+    reference.IN_FLIGHT: JobStatus.IN_FLIGHT,
+    reference.APPLIED: JobStatus.APPLIED,
+    reference.DROPPED: JobStatus.DROPPED,
+    reference.CANCELLED: JobStatus.CANCELLED,
 }
 
 
@@ -86,7 +86,7 @@ def exactly_played(method: object, paces: list[Fraction], jobs: int) -> referenc
 
 def n_arrived(trace: Trace) -> int:
     """How many jobs arrived."""
-    ended = ~np.isnan(trace.jobs.arrival_time) & (trace.jobs.fate != Fate.CANCELLED)
+    ended = ~np.isnan(trace.jobs.arrival_time) & (trace.jobs.fate != JobStatus.CANCELLED)
     return int(ended.sum())
 
 

@@ -8,7 +8,7 @@ import pytest
 import asgrad as ag
 from asgrad.errors import AsgradError
 from asgrad.kernels import compiled
-from asgrad.methods.base import RULE, CompiledMethod, Opening
+from asgrad.methods.base import RULE, CompiledMethod, MethodInit
 from asgrad.methods.decisions import apply, assign, drop, hold, set_alarm, take_step
 
 
@@ -51,7 +51,7 @@ class Wrong(CompiledMethod):
     def begin(self, n_workers, seed):
         alarms = np.array([0.5]) if self.kind == 5 else np.empty(0)
         alarms = np.array([np.inf]) if self.kind == 8 else alarms
-        return Opening(np.append(self.kind, 0), np.arange(n_workers), rule, 0, alarms=alarms)
+        return MethodInit(np.append(self.kind, 0), np.arange(n_workers), rule, 0, alarms=alarms)
 
 
 @pytest.mark.parametrize(
@@ -118,7 +118,7 @@ class Opened(CompiledMethod):
     def begin(self, n_workers, seed):
         if "opening" in self.said:
             return self.said["opening"]
-        opening = Opening(np.array([5]), np.arange(n_workers), rule, 0)
+        opening = MethodInit(np.array([5]), np.arange(n_workers), rule, 0)
         return opening._replace(**self.said)
 
 
@@ -162,7 +162,7 @@ def allocating(state, worker, read_step, step, out):
 
 def test_a_rule_that_cannot_be_compiled_is_refused_alike_everywhere(refused, monkeypatch):
     """By `train` as by `simulate`, in one line."""
-    opening = Opening(np.zeros(1, np.int64), np.arange(2), allocating, 0)
+    opening = MethodInit(np.zeros(1, np.int64), np.arange(2), allocating, 0)
     monkeypatch.setattr(Wrong, "begin", lambda *_: opening)
     problem = ag.problems.Tridiagonal(3, n_workers=2)
     text = refused(lambda: ag.train(problem, Wrong(0), 0.1, steps=1))

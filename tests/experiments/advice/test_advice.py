@@ -14,8 +14,8 @@ from asgrad.experiments.advice.advice import _end_of, _leaves
 from asgrad.experiments.advice.candidates import BASELINE, candidates, on_graph, paces
 from asgrad.experiments.advice.prediction import Demand, moment_of_step
 from asgrad.experiments.advice.ranking import Choice
-from asgrad.recipes import recipe_of
-from asgrad.times import times_of
+from asgrad.recipes import parse_recipe
+from asgrad.times import parse_times
 
 
 @pytest.fixture(scope="module")
@@ -67,7 +67,7 @@ def test_without_a_server_it_says_whether_one_would_be_faster(bandwidth, said):
     links = f"links:latency=0,bandwidth=1e9,server_bandwidth={bandwidth:g}"
     same = bandwidth == 60
     found = ag.advise(f"fixed+{links}", n_workers=4, noise_ratio=0.0, graph="ring", same_data=same)
-    method = recipe_of("test", found.best.recipe).method
+    method = parse_recipe("test", found.best.recipe).method
     assert isinstance(method, ag.gossip.Gossip)
     assert ("corrects for that" in found.reasons[-1]) == (not same and not method.strays_by_steps)
     assert re.search(said, found.reasons[0])
@@ -95,7 +95,7 @@ def test_candidates_fit_their_workers(n_workers):
     """Each begins a run of so many workers, and none stands there twice."""
     found = candidates(n_workers)
     assert found[0] == BASELINE
-    recipes = [recipe_of("test", text) for text in found]
+    recipes = [parse_recipe("test", text) for text in found]
     assert len({recipe.label for recipe in recipes}) == len(found)
     for recipe in recipes:
         recipe.method.begin(n_workers, 0)
@@ -103,7 +103,7 @@ def test_candidates_fit_their_workers(n_workers):
 
 def test_pace_counts_what_comes_beside_the_gradient():
     """A model travels for half a second and so does its gradient; who is away never answers."""
-    times = times_of("test", "fixed:scale=1/3/1+links:latency=0.5+away:workers=2")
+    times = parse_times("test", "fixed:scale=1/3/1+links:latency=0.5+away:workers=2")
     np.testing.assert_allclose(paces(times, 3), [2, 4, math.inf])
 
 
@@ -124,7 +124,7 @@ def test_who_waits_for_everybody_never_steps_again(method, back, gone):
     3 s, and the first of two is there every second whoever is gone.
     """
     for ends, moment in (10, back), (math.inf, gone):
-        times = times_of("test", (ag.times.Fixed(), ag.times.Away(1, 3.5, ends)))
+        times = parse_times("test", (ag.times.Fixed(), ag.times.ScheduledOutages(1, 3.5, ends)))
         assert moment is None or moment_of_step(method, times, 2, 7) == moment
 
 
@@ -153,12 +153,12 @@ def test_synchronous_sgd_is_as_slow_as_its_slowest_worker():
     """Also where it was too slow for the race. One that is gone never answers."""
     problem, times = ag.problems.Tridiagonal(3, n_workers=3), ag.times.Fixed((1.0, 1.0, 50.0))
     assert _end_of(7.0, times, problem) == 350
-    gone = times_of("test", (times, ag.times.Away(2, 60.0)))
+    gone = parse_times("test", (times, ag.times.ScheduledOutages(2, 60.0)))
     assert _end_of(1.0, gone, problem) == 50
     assert _end_of(7.0, gone, problem) == math.inf
     np.testing.assert_array_equal(_leaves(gone, problem, 70.0), [math.inf, math.inf, 60.0])
     np.testing.assert_array_equal(_leaves(gone, problem, 50.0), [math.inf] * 3)
-    slow = times_of("test", "fixed+links:bandwidth=9+away:workers=1,begins=2")
+    slow = parse_times("test", "fixed+links:bandwidth=9+away:workers=1,begins=2")
     np.testing.assert_array_equal(_leaves(slow, problem, 3.0), [math.inf, 2.0, math.inf])
 
 

@@ -153,7 +153,7 @@ def test_a_network_is_compared_by_its_loss(refused):
         }
         assert {c.stepsize for c in cells if c.chosen} == {min(medians, key=medians.get)}
     assert found.plot().axes[0].get_ylabel() == "loss"
-    text = refused(lambda: ag.compare(problem, times, ["pure"], best="gradient_norm", **options))
+    text = refused(lambda: ag.compare(problem, times, ["pure"], metric="gradient_norm", **options))
     assert "build it with gradient_norm=True" in text
 
 
@@ -279,18 +279,20 @@ def test_a_grid_grows_where_its_best_lies_at_the_edge(problem):
     """
     exact = ag.problems.Quadratic(np.ones(2), n_workers=2, noise=0.0)
     asked = {"stepsizes": [1 / 16, 1 / 8], "seeds": 1, "steps": 12}
-    (line,) = ag.compare(exact, "fixed", "sync", widen=6, **asked).lines
+    (line,) = ag.compare(exact, "fixed", "sync", max_grid_extensions=6, **asked).lines
     assert (line.stepsize, line.edge) == (1.0, "")
-    found = ag.compare(exact, "fixed", "sync", widen=2, **asked)
+    found = ag.compare(exact, "fixed", "sync", max_grid_extensions=2, **asked)
     assert found.results["", "sync", 0].stepsizes.tolist() == [1 / 16, 1 / 8, 1 / 4, 1 / 2]
     assert (found.lines[0].stepsize, found.lines[0].edge) == (0.5, "largest")
     (line,) = ag.compare(exact, "fixed", "sync", **asked).lines  # stepsizes given: not at all
     assert (line.stepsize, line.edge) == (1 / 8, "largest")
-    down = ag.compare(exact, "fixed", "sync", widen=3, **{**asked, "stepsizes": [4.0, 8.0]})
+    down = ag.compare(
+        exact, "fixed", "sync", max_grid_extensions=3, **{**asked, "stepsizes": [4.0, 8.0]}
+    )
     assert down.lines[0].stepsize == 1.0  # 4 and 8 only harm, 2 stands still
     # FedAsync's α is a share: the larger the better here, and none is beyond 1.
     asked["stepsizes"] = [0.3, 0.6]
-    (line,) = ag.compare(exact, "fixed", "fedasync:0.5", widen=2, **asked).lines
+    (line,) = ag.compare(exact, "fixed", "fedasync:0.5", max_grid_extensions=2, **asked).lines
     assert (line.stepsize, line.edge) == (1.0, "")
 
 
@@ -340,7 +342,7 @@ def test_the_time_to_a_target_can_decide(problem):
     """By hand from the curves: least median time, over all stepsizes, of the first target."""
     found = ag.compare(
         problem, "linear", ["pure"], stepsizes=[0.02, 0.1, 0.5], seeds=3, until_time=100,
-        best="time_to_target", target=[0.9, 1.5],
+        metric="time_to_target", target=[0.9, 1.5],
     )  # fmt: skip
     assert found.panels[0].targets == [1.5, 0.9]  # the easiest first
     times = np.array([[c.times_to_target[0] for c in found.cells if c.seed == s] for s in range(3)])
@@ -364,11 +366,11 @@ def test_a_network_is_tuned_by_its_loss(problem):
     asked = {"stepsizes": [0.02, 0.2], "seeds": 1, "until_time": 50}
     found = ag.compare(twin, "linear", ["sync"], **asked)
     assert (found.rule.best, found.rule.measure) == ("loss", "loss")
-    assert ag.compare(twin, "linear", "sync", best="gradient_norm", **asked).rule.best == (
+    assert ag.compare(twin, "linear", "sync", metric="gradient_norm", **asked).rule.best == (
         "gradient_norm"
     )
     with pytest.raises(ag.AsgradError, match="its accuracy is not defined"):
-        ag.compare(twin, "linear", "sync", best="accuracy", **asked)
+        ag.compare(twin, "linear", "sync", metric="accuracy", **asked)
 
 
 def test_a_name_that_a_method_sets_itself_counts(problem):
@@ -489,11 +491,17 @@ def test_the_stepsizes_of_theory_are_in_the_middle_of_grids(noise, stepsizes, as
     f = Σ λ x²/2 − Σ x, σ² = d · noise²."""
     spectrum = np.linspace(0.1, 1.0, 6)
     problem = ag.problems.Quadratic(spectrum, n_workers=3, noise=noise)
-    said = {"stepsizes": stepsizes, "widen": 0, "seeds": 1, "steps": 4000, "evaluations": 2}
+    said = {
+        "stepsizes": stepsizes,
+        "max_grid_extensions": 0,
+        "seeds": 1,
+        "steps": 4000,
+        "evaluations": 2,
+    }
     found = ag.compare(problem, "linear", ["sync", "pure", "fedasync"], **said)
     summary = found.traces["pure", 0].summary
     roots = np.roots([2.0 * summary.tau_max * summary.tau_c, 1.0, -1.0])
-    constants = ag.theory.constants_of(problem)
+    constants = ag.theory.estimate_constants(problem)
     if asks_sync is None:
         asks_sync = np.sqrt(2 * constants.gap * 3 / (4000 * 6 * noise**2))
         assert asks_sync < 0.5
@@ -511,7 +519,13 @@ def test_a_method_with_a_largest_stepsize_is_tried_at_it_and_at_those_that_are_a
     """However small L is."""
     problem = ag.problems.Quadratic([0.001, 0.002], n_workers=2)
     found = ag.compare(
-        problem, "linear", "fedasync", extra_stepsizes=[0.3, 3.0], widen=0, seeds=1, steps=9
+        problem,
+        "linear",
+        "fedasync",
+        extra_stepsizes=[0.3, 3.0],
+        max_grid_extensions=0,
+        seeds=1,
+        steps=9,
     )
     grid = found.results["", "fedasync", 0].stepsizes
     assert 0.3 in grid
@@ -542,7 +556,9 @@ def test_a_grid_by_theory_needs_no_smoothness():
         smoothness = np.nan
 
     problem = Silent(np.linspace(0.1, 1.0, 6), n_workers=2)
-    found = ag.compare(problem, "linear", "sync", stepsizes="theory", widen=0, seeds=1, steps=9)
+    found = ag.compare(
+        problem, "linear", "sync", stepsizes="theory", max_grid_extensions=0, seeds=1, steps=9
+    )
     np.testing.assert_allclose(found.results["", "sync", 0].stepsizes[3], 1.0, rtol=1e-3)
 
 
@@ -672,7 +688,7 @@ def test_ctrl_c_as_a_grid_is_about_to_grow_keeps_what_all_seeds_have(problem, mo
         yield from real(self, pair, stepsizes)
 
     monkeypatch.setattr(work_module.Work, "_pieces", pieces)
-    found = ag.compare(problem, "linear", ["sync"], **asked, seeds=2, widen=1)
+    found = ag.compare(problem, "linear", ["sync"], **asked, seeds=2, max_grid_extensions=1)
     assert not found.complete
     kept = [result.stepsizes.tolist() for result in found.results.values()]
     assert kept == [[0.005, 0.01]] * 2  # it has grown downwards, too

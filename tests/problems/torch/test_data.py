@@ -45,7 +45,7 @@ def net(n_inputs: int = 4) -> nn.Module:
     return nn.Linear(n_inputs, 3)
 
 
-def run_and_replay(problem: TorchProblem, **options) -> ag.Training:
+def run_and_replay(problem: TorchProblem, **options) -> ag.TrainingResult:
     """Train with threads; the replay has the same bits."""
     run = ag.train(problem, "pure", 0.1, steps=15, **options)
     assert not run.failures

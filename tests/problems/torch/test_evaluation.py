@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.training import Ending
+from asgrad.training import StopReason
 
 torch = pytest.importorskip("torch")
 
@@ -334,7 +334,7 @@ def test_a_run_without_gradient_norms_diverges_by_its_loss():
         assert np.isnan(result.loss[last + 1 :, 0]).all()
         assert 0 < last < 100
         run = ag.train(linear(wanted), ag.methods.Pure(), 10.0, steps=100, evaluate_every=1e-3)
-        assert run.status == Ending.DIVERGED
+        assert run.status == StopReason.DIVERGED
 
 
 def test_a_target_needs_gradient_norms(refused):
@@ -346,7 +346,7 @@ def test_a_target_needs_gradient_norms(refused):
     )
     assert "evaluate_every None" in text
     run = ag.train(linear(True), ag.methods.Pure(), 0.2, target=0.1, evaluate_every=1e-3)
-    assert run.status == Ending.TARGET
+    assert run.status == StopReason.TARGET
 
 
 def test_a_run_may_go_on_with_gradient_norms(tmp_path):
@@ -355,7 +355,7 @@ def test_a_run_may_go_on_with_gradient_norms(tmp_path):
     options = {"checkpoints": ag.Checkpoints(tmp_path), "evaluate_every": 1e-3}
     ag.train(linear(), ag.methods.Pure(), 0.2, steps=5, **options)
     run = ag.train(linear(True), ag.methods.Pure(), 0.2, target=0.1, resume=True, **options)
-    assert run.status == Ending.TARGET
+    assert run.status == StopReason.TARGET
     assert np.isnan(run.gradient_norm[0])
     assert np.nanmin(run.gradient_norm) <= 0.1  # by the end the model has moved on
 
@@ -392,7 +392,7 @@ def test_nothing_is_evaluated_if_asked_for():
     Watched.seen.clear()
     run = ag.train(problem, ag.methods.Pure(), 0.1, steps=20, evaluate_every=None)
     assert set(Watched.seen) == {7}
-    assert run.status == Ending.STEPS
+    assert run.status == StopReason.STEPS
     assert run.steps.size == run.loss.size == run.gradient_norm.size == run.accuracy.size == 0
     again = ag.replay(run.trace, problem, 0.1, evaluations=0)
     np.testing.assert_array_equal(again.models[:, 0], run.model)

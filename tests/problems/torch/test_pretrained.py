@@ -41,7 +41,7 @@ class Adapted(nn.Module):
         return self.layer(x) + self.alpha["default"] * self.up(self.down(self.dropout(x)))
 
 
-def replays(run: ag.Training, problem: ag.Problem) -> bool:
+def replays(run: ag.TrainingResult, problem: ag.Problem) -> bool:
     """Say whether the trace gives back the model."""
     again = ag.replay(run.trace, problem, run.stepsize, evaluations=0)
     return np.array_equal(again.models[:, 0], run.model)
@@ -116,7 +116,7 @@ def test_a_callback_may_draw_and_take_its_time():
             torch.rand(10)
         return len(calls) == 2
 
-    workers = ag.Threads(least_deadline=0.7, deadline=2)
+    workers = ag.Threads(min_timeout=0.7, timeout_factor=2)
     options = {"until_time": 60, "evaluate_every": 0.2, "on_evaluation": sample}
     run = ag.train(problem, "pure", 0.01, workers=workers, **options)
     assert (run.status, run.failures) == ("callback", [])

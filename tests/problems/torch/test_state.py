@@ -38,7 +38,7 @@ def net(seed: int = 0) -> nn.Module:
 
 
 @pytest.fixture(scope="module")
-def trained() -> tuple[TorchProblem, ag.Training]:
+def trained() -> tuple[TorchProblem, ag.TrainingResult]:
     """A short run."""
     problem = TorchProblem(net(), CROSS, DATA, n_workers=2, batch=8, test=TEST)
     return problem, ag.train(problem, "pure", 0.1, steps=30)

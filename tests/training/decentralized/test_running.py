@@ -14,8 +14,8 @@ from numpy.testing import assert_allclose, assert_array_equal
 import asgrad as ag
 from asgrad.gossip.base import network_of
 from asgrad.kernels.random import Purpose, stream_key
-from asgrad.recipes import recipe_of
-from asgrad.trace import Fate
+from asgrad.recipes import parse_recipe
+from asgrad.trace import JobStatus
 from asgrad.trace.validation import check
 
 N, DIM, GAMMA = 5, 4, 0.1
@@ -52,7 +52,7 @@ class Plain(ag.Problem):
         return x - (N - 1) / 2
 
 
-def replayed(run: ag.Training, problem: ag.Problem) -> np.ndarray:
+def replayed(run: ag.TrainingResult, problem: ag.Problem) -> np.ndarray:
     """The last model, as the trace gives it back; the trace is sound."""
     check(run.trace.tables, run.trace.n_workers, "test")
     return ag.replay(run.trace, problem, run.stepsize).models[:, 0]
@@ -135,7 +135,7 @@ def test_pairs_wait_for_nobody():
     options = {"workers": ag.Threads(sleep=FallsAsleep()), "until_time": 60.0}
     run = ag.train(Plain(), "ad-psgd:path", GAMMA, steps=400, **options)
     assert run.status == "steps"
-    assert (run.trace.jobs.worker[run.trace.jobs.fate == Fate.APPLIED] == 0).sum() <= 4
+    assert (run.trace.jobs.worker[run.trace.jobs.fate == JobStatus.APPLIED] == 0).sum() <= 4
     assert_array_equal(replayed(run, Plain()), run.model)
 
 
@@ -192,7 +192,7 @@ def test_neighbours_go_on_without_a_worker_that_is_gone(text):
     """
     run = ag.train(breaking(), text, GAMMA, steps=40)
     assert (run.status, run.trace.n_steps, len(run.failures)) == ("steps", 40, 4)
-    w = network_of(recipe_of("test", text).method, N).matrix.toarray()
+    w = network_of(parse_recipe("test", text).method, N).matrix.toarray()
     x, data, late = np.zeros((N, DIM)), np.arange(N)[:, None], "local" in text
     for step in range(40):
         if step == 7 + (not late):
@@ -227,7 +227,7 @@ def test_a_step_is_over_once_it_is_known_who_has_a_part_in_it():
     run = ag.train(Plain(fails), "d-psgd:ring", GAMMA, steps=12)
     assert run.trace.step_times[7] >= run.trace.absences.begin_time[0]
     early = run.trace.until(8)
-    assert (early.jobs.fate == Fate.LOST).sum() == 1
+    assert (early.jobs.fate == JobStatus.LOST).sum() == 1
     assert_array_equal(replayed(run, Plain()), run.model)
 
 
@@ -239,7 +239,7 @@ def test_pairs_go_on_without_one():
     gone, mixings = run.trace.absences.begin_time[0], run.trace.mixings
     met = (mixings.worker == 1) | (mixings.other == 1)
     assert (run.trace.step_times[mixings.first_step[met]] <= gone).all()
-    assert (run.trace.jobs.worker[run.trace.jobs.fate == Fate.APPLIED] == 1).sum() == 7
+    assert (run.trace.jobs.worker[run.trace.jobs.fate == JobStatus.APPLIED] == 1).sum() == 7
     last = int(np.searchsorted(run.trace.step_times, gone))  # x̄ has its model up to here
     seen: dict[int, np.ndarray] = {}
     options = {"evaluations": 1000, "probe": lambda s, lanes, x, g: seen.update({s: x[:, 0]})}
@@ -270,7 +270,7 @@ def test_a_worker_that_hangs_is_given_up():
         if (worker, draw) == (3, 8):
             over.wait(30.0)
 
-    over, workers = threading.Event(), ag.Threads(least_deadline=1.0)
+    over, workers = threading.Event(), ag.Threads(min_timeout=1.0)
     run = ag.train(Plain(hangs), "d-psgd", GAMMA, workers=workers, steps=30)
     assert (run.status, run.trace.n_steps) == ("steps", 30)
     assert run.failures == ["worker 3, draw 8: no answer within 1 s"]
@@ -302,7 +302,7 @@ def test_limits_and_callbacks(text):
     assert run.trace.n_steps == len(told)
     known = {(job.worker, job.draw): job.read_step for job in came}
     jobs = run.trace.jobs
-    assert len(known) == len(came) == (jobs.fate == Fate.APPLIED).sum()
+    assert len(known) == len(came) == (jobs.fate == JobStatus.APPLIED).sum()
     for worker, draw, read_step in zip(jobs.worker, jobs.draw, jobs.read_step, strict=True):
         assert known.get((worker, draw), read_step) == read_step
     options = {"until_time": 60.0, "evaluate_every": 0.01}

@@ -13,8 +13,8 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.trace import Fate
-from asgrad.training import Ending, checkpoint
+from asgrad.trace import JobStatus
+from asgrad.training import StopReason, checkpoint
 from asgrad.training.server import loop as live
 from asgrad.training.workers.base import Arrival, Joined, Session, Stopwatch, Workers
 
@@ -101,8 +101,8 @@ def test_a_worker_that_joins_when_the_method_gives_it_a_job_gets_one(method):
         return []
 
     workers = Scripted(back, stop, away=[2])
-    assert train(method, workers, steps=5).status == Ending.INTERRUPTED
-    in_flight = [job for job in workers.jobs[2] if job.fate == Fate.IN_FLIGHT]
+    assert train(method, workers, steps=5).status == StopReason.INTERRUPTED
+    in_flight = [job for job in workers.jobs[2] if job.fate == JobStatus.IN_FLIGHT]
     assert len(in_flight) == 1
 
 
@@ -115,7 +115,7 @@ def test_a_run_goes_on_if_the_last_worker_leaves_when_another_joins():
 
     workers = Scripted(swap, lambda workers: [workers.gradient(1)], away=[1, 2])
     run = train(ag.methods.Pure(), workers, steps=1, until_time=60)
-    assert run.status == Ending.STEPS
+    assert run.status == StopReason.STEPS
 
 
 def test_a_run_without_workers_ends():
@@ -123,8 +123,8 @@ def test_a_run_without_workers_ends():
     workers = Scripted(lambda workers: [workers.gone(worker) for worker in range(3)])
     workers.away = set()
     run = train(ag.methods.Sync(), workers, steps=5, until_time=60)
-    assert run.status == Ending.TOO_FEW_WORKERS
-    assert (run.trace.jobs.fate == Fate.LOST).all()
+    assert run.status == StopReason.TOO_FEW_WORKERS
+    assert (run.trace.jobs.fate == JobStatus.LOST).all()
 
 
 def test_what_an_evaluation_raises_ends_the_run():
@@ -171,7 +171,7 @@ def test_a_sleep_that_raises_is_the_jobs_failure():
             return clock._replace(seconds=seconds)
 
     run = train(ag.methods.Pure(), ag.Threads(sleep=Broken(), restarts=1), steps=50)
-    assert run.status == Ending.TOO_FEW_WORKERS
+    assert run.status == StopReason.TOO_FEW_WORKERS
     assert "no such time" in run.failures[0]
 
 
@@ -236,7 +236,7 @@ def test_the_server_steps_while_a_model_is_evaluated():
         problem, ag.methods.Pure(), 0.05, target=0.5, until_time=60.0, evaluate_every=0.01,
         on_step=problem.count,
     )  # fmt: skip
-    assert run.status == Ending.TARGET
+    assert run.status == StopReason.TARGET
     assert len(problem.gained) == 2
     assert min(problem.gained) >= 10
 
@@ -284,7 +284,7 @@ def test_a_method_that_leaves_all_workers_idle_is_named(refused):
     """It is no lack of workers."""
     text = refused(lambda: train(Idle(), None, steps=50))
     assert text.startswith("idle: every worker is idle after 3 steps and none was assigned a job")
-    assert train(Idle(), None, steps=3).status == Ending.STEPS
+    assert train(Idle(), None, steps=3).status == StopReason.STEPS
 
 
 def test_ctrl_c_takes_no_lock_that_the_run_may_hold():
@@ -380,7 +380,7 @@ def test_a_limit_that_was_seen_ends_the_run(monkeypatch):
     monkeypatch.setattr(live.Evaluator, "blown_up", lambda evaluator: next(seen, False))
     workers = Scripted(lambda s: [s.gradient(0), s.gradient(1), s.gradient(2)])
     run = train(ag.methods.Pure(), workers, steps=20)
-    assert run.status == Ending.DIVERGED
+    assert run.status == StopReason.DIVERGED
     assert run.trace.n_steps == 0
 
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.trace import Fate
+from asgrad.trace import JobStatus
 from asgrad.training.server.server import Server
 from asgrad.training.server.updates import Arithmetic
 
@@ -120,4 +120,4 @@ def test_state_restores_whatever_happened(method):
         sames = same if isinstance(same, tuple) else (same,)
         for mine, theirs in zip(columns, sames, strict=True):
             np.testing.assert_array_equal(mine, theirs)
-    assert (server.tables()[0].fate == Fate.LOST).any()
+    assert (server.tables()[0].fate == JobStatus.LOST).any()

@@ -44,7 +44,7 @@ def test_waiting_costs_a_vector_whatever_it_lasts(method, rule):
 
     Also where their factor is not known yet: they were all taken at x_0, so it will be the same.
     """
-    server = served(ag.recipes.recipe_of("test", method + rule), 3)
+    server = served(ag.recipes.parse_recipe("test", method + rule), 3)
     assert grown(server, 200) < 3
     assert server.n_steps == 0
 
@@ -54,7 +54,7 @@ def test_with_a_rule_of_the_delay_there_is_a_sum_for_each_model():
 
     It goes on at x_1, which two of its jobs read before step 1, that of worker 1; then at x_2.
     """
-    server = served(ag.recipes.recipe_of("test", "ringleader+polynomial"), 3)
+    server = served(ag.recipes.parse_recipe("test", "ringleader+polynomial"), 3)
     jobs = {job.worker: job for job in server.start(0.0).assigned}
     for moment, worker in enumerate([0, 1, 2, 2, 1, *[2] * 20]):
         gradient = np.full((DIM, 1), 1.0)
@@ -69,7 +69,7 @@ def test_with_a_rule_of_the_delay_there_is_a_sum_for_each_model():
 
 def test_a_correction_keeps_each_gradient():
     """It changes each by itself, at the step that uses it."""
-    server = served(ag.recipes.recipe_of("test", "ringleader+delay-compensation"), 3)
+    server = served(ag.recipes.parse_recipe("test", "ringleader+delay-compensation"), 3)
     assert 50 <= grown(server, 50) < 53
 
 
@@ -126,7 +126,7 @@ def test_what_an_encoder_sees_between_them_does_not_part_a_sum():
     workers = ag.Virtual("exponential")
     run = ag.train(problem, recipe, 0.05, workers=workers, steps=40, evaluate_every=None)
     jobs = run.trace.jobs
-    assert (jobs.fate == ag.trace.Fate.DROPPED).sum() > 40
+    assert (jobs.fate == ag.trace.JobStatus.DROPPED).sum() > 40
     again = ag.replay(run.trace, problem, 0.05)
     np.testing.assert_array_equal(again.models[:, 0], run.model)
 

@@ -12,12 +12,12 @@ PARTS = ["top-k:share=0.1,feedback=true", "top-k:share=0.1", "private-momentum:0
          "drops:0.3,feedback=true", "sign:feedback=true+polynomial"]  # fmt: skip
 
 
-def by_step(run: ag.Training) -> np.ndarray:
+def by_step(run: ag.TrainingResult) -> np.ndarray:
     """How far views were, in the order of the steps that they made."""
     return run.trace.jobs.view_distance[run.trace.contributions.job]
 
 
-def delays(run: ag.Training) -> np.ndarray:
+def delays(run: ag.TrainingResult) -> np.ndarray:
     """Likewise, how late they were."""
     return np.arange(run.trace.n_steps) - run.trace.jobs.read_step[run.trace.contributions.job]
 
@@ -67,7 +67,7 @@ def test_views_of_groups_are_measured_against_the_mean_of_the_copies():
     """Two copies that are never averaged, a thread each: after a and b steps they are at −a and −b,
     |a − b|/2 from their mean in every coordinate. The other's steps are those that were written
     when the view was measured: one less than were counted at the read at least."""
-    workers = ag.SharedMemory(scheme="lap:every=100000", measure_every=1, evenly=True)
+    workers = ag.SharedMemory(scheme="lap:every=100000", measure_every=1, balanced=True)
     run = ag.train(Counting(4, 2), "pure", 1.0, workers=workers, steps=400, evaluate_every=None)
     jobs, used = run.trace.jobs, run.trace.contributions.job
     own, others = jobs.draw[used], np.arange(400) - jobs.draw[used]

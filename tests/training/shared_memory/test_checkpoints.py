@@ -12,7 +12,7 @@ import pytest
 
 import asgrad as ag
 from asgrad.errors import GradientError
-from asgrad.trace import Fate
+from asgrad.trace import JobStatus
 from asgrad.trace.validation import check
 from asgrad.training.checkpoint import list_checkpoints, load_checkpoint
 from asgrad.training.evaluation import Evaluator
@@ -62,7 +62,7 @@ def test_a_run_that_goes_on_replays_bit_for_bit(scheme, recipe, tmp_path, monkey
     check(run.trace.tables, 2, scheme)
     jobs = run.trace.jobs
     assert len(set(zip(jobs.worker.tolist(), jobs.draw.tolist(), strict=True))) == run.trace.n_jobs
-    assert (jobs.fate == Fate.IN_FLIGHT).sum() <= 2
+    assert (jobs.fate == JobStatus.IN_FLIGHT).sum() <= 2
     again = ag.replay(run.trace, softmax(), 0.05)
     np.testing.assert_array_equal(again.models[:, 0], run.model)
 
@@ -101,7 +101,7 @@ def test_what_comes_too_late_is_not_lost_on_an_encoder(scheme):
         TooLate(), "pure+top-k:k=1,feedback=true", 0.05, workers=ag.SharedMemory(scheme=scheme),
         steps=1, evaluate_every=None,
     )  # fmt: skip
-    assert run.trace.jobs.fate.tolist() == [Fate.APPLIED, Fate.IN_FLIGHT]
+    assert run.trace.jobs.fate.tolist() == [JobStatus.APPLIED, JobStatus.IN_FLIGHT]
 
 
 @pytest.mark.parametrize("scheme", ["atomic", "assm", "locked", "leashed", "leashed:max_retries=0"])
@@ -136,7 +136,7 @@ def test_limits_count_from_the_beginning(tmp_path):
     options = {"workers": ag.SharedMemory(), "checkpoints": ag.Checkpoints(tmp_path)}
     ag.train(softmax(), "pure", 0.05, jobs=500, **options)
     run = ag.train(softmax(), "pure", 0.05, jobs=800, resume=True, **options)
-    arrived = np.isin(run.trace.jobs.fate, (Fate.APPLIED, Fate.DROPPED))
+    arrived = np.isin(run.trace.jobs.fate, (JobStatus.APPLIED, JobStatus.DROPPED))
     assert (arrived.sum(), run.status) == (800, "jobs")
     for limit in ({"jobs": 600}, {"steps": 600}):
         again = ag.train(softmax(), "pure", 0.05, resume=True, **limit, **options)

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.trace import Fate
+from asgrad.trace import JobStatus
 
 SCHEMES = ["leashed", "locked", "hogwild", "downpour", "lap:groups=3"]
 
@@ -34,10 +34,10 @@ class Uneven(ag.Problem):
 
 def trained(problem, scheme, **options):
     """Return the run, and how many steps each thread made."""
-    workers = ag.SharedMemory(scheme=scheme, evenly=True)
+    workers = ag.SharedMemory(scheme=scheme, balanced=True)
     run = ag.train(problem, "pure", 0.01, workers=workers, evaluate_every=None, **options)
     jobs = run.trace.jobs
-    return run, np.bincount(jobs.worker[jobs.fate == Fate.APPLIED]).tolist()
+    return run, np.bincount(jobs.worker[jobs.fate == JobStatus.APPLIED]).tolist()
 
 
 @pytest.mark.parametrize("limit", ["steps", "jobs"])

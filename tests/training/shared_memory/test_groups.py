@@ -12,7 +12,7 @@ from scipy import sparse
 import asgrad as ag
 from asgrad.engine.replay.replay import rules_of
 from asgrad.memory.constants import GROUPS, OLDEST, PERIOD, SAMPLED
-from asgrad.trace import Fate
+from asgrad.trace import JobStatus
 from asgrad.training.shared_memory.buffers import STEP, new_own, new_shared
 from asgrad.training.shared_memory.groups import average, average_if_due, steps_apart
 from asgrad.training.shared_memory.thread_pool import Limits, Team
@@ -39,7 +39,7 @@ def played(scheme: str, *, steps: int = 4000, dim: int = 300, n_threads: int = 4
 def test_groups_that_are_never_averaged_go_their_own_ways():
     """Each copy has the steps of its two threads, the model is their mean."""
     copies, team, jobs = played("lap:every=100000")
-    used = jobs.fate == Fate.APPLIED
+    used = jobs.fate == JobStatus.APPLIED
     counts = np.bincount(jobs.worker[used] // 2, minlength=2)
     assert counts.sum() == 4000
     np.testing.assert_array_equal(copies, -np.repeat(counts, 300).reshape(2, 300))
@@ -92,7 +92,7 @@ def test_a_sample_of_the_groups_is_averaged():
 def test_partial_gradients_change_the_block_of_a_thread_in_its_group():
     """Two groups of two: threads 0 and 2 own the first half, 1 and 3 the other; from draw 10 on."""
     copies, _, jobs = played("lap:every=7,partial=true,partial_from=10")
-    used = jobs.fate == Fate.APPLIED
+    used = jobs.fate == JobStatus.APPLIED
     some = used & (jobs.draw % 2 == 1) & (jobs.draw >= 10)
     mine = np.bincount(jobs.worker[some] % 2, minlength=2)
     whole = used.sum() - some.sum()
@@ -109,7 +109,7 @@ def test_clients_learn():
 
 def test_threads_are_shared_out_evenly(refused):
     """Each group has one at least; a group's threads own all of the model between them."""
-    scheme = ag.memory.Groups(groups=3)
+    scheme = ag.memory.LAP(groups=3)
     assert [scheme.places(worker, 5)[0] for worker in range(5)] == [0, 0, 1, 1, 2]
     blocks = [scheme.block(worker, 10, 5) for worker in range(5)]
     assert blocks == [(0, 5), (5, 10), (0, 5), (5, 10), (0, 10)]
@@ -119,9 +119,9 @@ def test_threads_are_shared_out_evenly(refused):
 
 def test_an_average_is_of_two_copies_at_least(refused):
     """One alone would stay as it is, and groups would never hear of each other."""
-    text = refused(lambda: ag.memory.Federated(groups=3, sampled=1))
+    text = refused(lambda: ag.memory.FSGDLA(groups=3, sampled=1))
     assert text.startswith("Federated: sampled must be at least 2, or 0 for all groups, got 1; ")
-    assert ag.memory.Groups(groups=1, sampled=1).sampled == 1
+    assert ag.memory.LAP(groups=1, sampled=1).sampled == 1
 
 
 @pytest.mark.parametrize(
@@ -130,7 +130,7 @@ def test_an_average_is_of_two_copies_at_least(refused):
 )
 def test_blocks_are_whole_tensors_where_there_are_enough(sizes, edges):
     """Three threads; each has at least one, however unequal they are."""
-    scheme, shapes = ag.memory.PartialGroups(groups=1), tuple((size,) for size in sizes)
+    scheme, shapes = ag.memory.LPP(groups=1), tuple((size,) for size in sizes)
     assert [scheme.block(i, sum(sizes), 3, shapes) for i in range(3)] == list(pairwise(edges))
 
 
@@ -141,7 +141,7 @@ def test_a_million_updates_of_groups_with_blocks(scheme):
     halves are rounded."""
     n_groups = 3 if "groups" in scheme else 2
     copies, _, jobs = played(scheme, steps=1_000_000, n_threads=2 * n_groups)
-    used = jobs.fate == Fate.APPLIED
+    used = jobs.fate == JobStatus.APPLIED
     partial = used & (jobs.draw % 2 == 1)
     halves = np.bincount(jobs.worker[partial] % 2) + (used & ~partial).sum()
     np.testing.assert_allclose(copies.sum(axis=0), -np.repeat(halves, 150), rtol=0, atol=1e-3)
@@ -183,7 +183,7 @@ class Noted(ag.Problem):
 
 def test_the_threads_of_a_group_have_their_rows_in_common():
     """Groups of 3 and of 2: each thread goes round, and keeps its own block at odd draws."""
-    problem, workers = Noted(), ag.SharedMemory(scheme="lpp", evenly=True)
+    problem, workers = Noted(), ag.SharedMemory(scheme="lpp", balanced=True)
     ag.train(problem, "pure", 0.1, workers=workers, steps=30, evaluate_every=None)
     by_thread = {}
     for thread, owner, draw, part in problem.seen:
@@ -202,7 +202,7 @@ def test_sparse_gradients_of_a_group_are_of_all_its_rows():
     rows, targets = sparse.identity(400, format="csr"), np.resize([1.0, -1.0], 400)
     problem = ag.problems.Logistic(rows, targets, n_workers=2, batch=1, reshuffle=1)
     assert problem.kernels().sparse is not None
-    workers = ag.SharedMemory(scheme="lap:groups=1", evenly=True)
+    workers = ag.SharedMemory(scheme="lap:groups=1", balanced=True)
     run = ag.train(problem, "pure", 1.0, workers=workers, steps=400, evaluate_every=None)
     np.testing.assert_allclose(run.model, targets / 2)
 

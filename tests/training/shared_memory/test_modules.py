@@ -179,7 +179,7 @@ def test_a_partial_gradient_differentiates_its_own_tensors_only():
 
 @pytest.mark.parametrize("scheme", ["passm", "lpp:groups=1"])
 def test_threads_learn_by_partial_gradients(scheme):
-    problem, workers = module_on_digits(0), ag.SharedMemory(scheme=scheme, evenly=True)
+    problem, workers = module_on_digits(0), ag.SharedMemory(scheme=scheme, balanced=True)
     run = ag.train(problem, "pure", 0.2, workers=workers, steps=400)
     assert (run.model != problem.x0).all()
     assert run.loss[-1] < 0.7 * run.loss[0]

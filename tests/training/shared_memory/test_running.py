@@ -14,7 +14,7 @@ from asgrad._runs.config import TrainConfig
 from asgrad._runs.train_folder import resume_training
 from asgrad._runs.train_run import StoredTraining, run_training, save_training
 from asgrad.errors import AsgradError, AsgradWarning, GradientError, KindError, TraceError
-from asgrad.trace import Fate
+from asgrad.trace import JobStatus
 
 QUADRATIC = ag.problems.Tridiagonal(8, n_workers=2, noise=0.01)
 SHARED = ag.SharedMemory()
@@ -54,7 +54,7 @@ def test_limits_are_met(scheme):
     run = ag.train(QUADRATIC, "pure", 0.1, workers=workers, steps=777)
     assert (run.trace.n_steps, run.status) == (777, "steps")
     run = ag.train(QUADRATIC, "pure", 0.1, workers=workers, jobs=500)
-    arrived = np.isin(run.trace.jobs.fate, (Fate.APPLIED, Fate.DROPPED))
+    arrived = np.isin(run.trace.jobs.fate, (JobStatus.APPLIED, JobStatus.DROPPED))
     assert (arrived.sum(), run.status) == (500, "jobs")
     assert ag.train(QUADRATIC, "pure", 0.1, workers=workers, steps=0).trace.n_steps == 0
     run = ag.train(QUADRATIC, "pure", 0.1, workers=workers, target=0.1, evaluate_every=0.01)
@@ -94,12 +94,12 @@ def test_what_a_gradient_raises_ends_the_run():
 
 
 def test_gradients_with_nan_are_refused():
-    """They are lost, the rest replays; beyond max_refused the run has diverged."""
+    """They are lost, the rest replays; beyond max_nonfinite the run has diverged."""
     problem = Plain(lambda x: np.nan * x)
     run = ag.train(problem, "pure", 0.1, workers=SHARED, steps=50)
-    assert run.n_refused == (run.trace.jobs.fate == Fate.LOST).sum() > 0
+    assert run.n_refused == (run.trace.jobs.fate == JobStatus.LOST).sum() > 0
     np.testing.assert_array_equal(ag.replay(run.trace, Plain(), 0.1).models[:, 0], run.model)
-    run = ag.train(problem, "pure", 0.1, workers=SHARED, jobs=10_000, max_refused=0)
+    run = ag.train(problem, "pure", 0.1, workers=SHARED, jobs=10_000, max_nonfinite=0)
     assert run.status == "diverged"
 
 
@@ -120,7 +120,7 @@ def test_a_gradient_may_be_as_large_as_a_float(scheme):
     problem, workers = Plain(lambda x: np.full(3, 1.5 * 2.0**1023)), ag.SharedMemory(scheme=scheme)
     run = ag.train(problem, "pure", 2.0**-1033, workers=workers, steps=400)
     jobs = run.trace.jobs
-    n_large = np.sum((jobs.draw == 5) & (jobs.fate == Fate.APPLIED))
+    n_large = np.sum((jobs.draw == 5) & (jobs.fate == JobStatus.APPLIED))
     assert n_large >= 1
     np.testing.assert_allclose(run.model, 1 - n_large * 1.5 * 2.0**-10)
 
@@ -130,7 +130,7 @@ def test_a_thread_whose_gradients_are_refused_leaves_all_steps_to_others(scheme)
     """Also those that it had promised to make, when they were gone."""
     for _ in range(3):  # until it has come before the other was done
         workers = ag.SharedMemory(scheme=scheme)
-        run = ag.train(Half(), "pure", 0.1, workers=workers, steps=300, max_refused=30_000)
+        run = ag.train(Half(), "pure", 0.1, workers=workers, steps=300, max_nonfinite=30_000)
         assert (run.status, run.trace.n_steps) == ("steps", 300)
 
 

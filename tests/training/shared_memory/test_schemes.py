@@ -11,7 +11,7 @@ import pytest
 import asgrad as ag
 from asgrad.engine.replay.replay import rules_of
 from asgrad.kernels.random import Purpose, stream_key
-from asgrad.trace import Fate
+from asgrad.trace import JobStatus
 from asgrad.trace.validation import check
 from asgrad.training.shared_memory.buffers import LINE, new_shared
 from asgrad.training.shared_memory.leashed import (
@@ -107,10 +107,10 @@ def test_a_gradient_that_is_dropped_does_not_move_the_private_momentum():
         recipe = "pure", ag.encoders.PrivateMomentum(0.999), Hesitant()
         _, run = counted("leashed:max_retries=0", dim=2000, steps=3000, recipe=recipe)
         jobs = run.trace.jobs
-        entered = np.bincount(jobs.worker[jobs.fate == Fate.APPLIED], minlength=2)
+        entered = np.bincount(jobs.worker[jobs.fate == JobStatus.APPLIED], minlength=2)
         brought = sum(((1 - 0.999 ** np.arange(1, n + 1)) / (1 - 0.999)).sum() for n in entered)
         np.testing.assert_allclose(run.model, -brought, rtol=1e-9)
-        if (jobs.fate == Fate.DROPPED).sum() > 10:
+        if (jobs.fate == JobStatus.DROPPED).sum() > 10:
             return
     raise AssertionError("no gradient was dropped in twenty runs")
 
@@ -118,10 +118,10 @@ def test_a_gradient_that_is_dropped_does_not_move_the_private_momentum():
 def test_a_thread_writes_only_its_own_block():
     """PASSM: of each step one block has changed; with PASSM+ every other one is whole."""
     _, run = counted("passm", dim=501, steps=5000)
-    mine = np.bincount(run.trace.jobs.worker[run.trace.jobs.fate == Fate.APPLIED], minlength=2)
+    mine = np.bincount(run.trace.jobs.worker[run.trace.jobs.fate == JobStatus.APPLIED], minlength=2)
     np.testing.assert_array_equal(run.model, -np.repeat(mine, [250, 251]))
     _, run = counted("passm:alternate=true", dim=501, steps=5000)
-    used = run.trace.jobs.fate == Fate.APPLIED
+    used = run.trace.jobs.fate == JobStatus.APPLIED
     partial = used & (run.trace.jobs.draw % 2 == 1)
     mine = np.bincount(run.trace.jobs.worker[partial], minlength=2)
     whole = used.sum() - partial.sum()
@@ -217,7 +217,7 @@ def test_a_gradient_is_dropped_after_its_last_attempt():
         recipe = "pure", Hesitant()
         _, run = counted("leashed:max_retries=1", dim=2000, steps=3000, recipe=recipe)
         jobs = run.trace.jobs
-        dropped = jobs.fate == Fate.DROPPED
+        dropped = jobs.fate == JobStatus.DROPPED
         assert (jobs.retries[dropped] == 2).all()
         assert jobs.retries[~dropped].max() <= 1
         if dropped.any():
@@ -269,10 +269,10 @@ def test_a_million_updates(scheme):
     if scheme.startswith("lap") and "groups" not in scheme:
         assert (run.model == -500_000).all()  # the mean of two copies
     if scheme == "passm":
-        mine = np.bincount(jobs.worker[jobs.fate == Fate.APPLIED])
+        mine = np.bincount(jobs.worker[jobs.fate == JobStatus.APPLIED])
         np.testing.assert_array_equal(run.model, -np.repeat(mine, 500))
     if scheme in ("passm:alternate=true", "fsgdla:groups=1"):  # odd draws: the own block only
-        used = jobs.fate == Fate.APPLIED
+        used = jobs.fate == JobStatus.APPLIED
         partial = used & (jobs.draw % 2 == 1)
         mine = np.bincount(jobs.worker[partial])
         np.testing.assert_array_equal(run.model, -np.repeat(mine + (used & ~partial).sum(), 500))

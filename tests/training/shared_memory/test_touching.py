@@ -98,7 +98,7 @@ def test_blocks_and_groups_learn(scheme):
 def test_with_a_regulariser_gradients_are_whole():
     """λ x is nowhere zero."""
     assert problem_of("logistic", 2).kernels().sparse is not None
-    assert problem_of("logistic", 2, strength=0.1).kernels().sparse is None
+    assert problem_of("logistic", 2, regularization=0.1).kernels().sparse is None
 
 
 def test_a_batch_that_holds_an_eighth_of_all_columns_is_whole():

@@ -15,7 +15,7 @@ import pytest
 from numpy.testing import assert_array_equal
 
 import asgrad as ag
-from asgrad.recipes import recipe_of
+from asgrad.recipes import parse_recipe
 from asgrad.trace.validation import check
 from asgrad.training.decentralized.actor import Asked, Guest, Node
 from asgrad.training.workers.ray.connection import connect
@@ -38,7 +38,7 @@ def fake(monkeypatch):
     return module
 
 
-def replays(run: ag.Training, problem: ag.Problem) -> None:
+def replays(run: ag.TrainingResult, problem: ag.Problem) -> None:
     """Check that the trace is sound, and gives back the model."""
     check(run.trace.tables, run.trace.n_workers, "test")
     assert_array_equal(ag.replay(run.trace, problem, GAMMA).models[:, 0], run.model)
@@ -80,7 +80,7 @@ def test_actors_send_codes(encoder, fake, monkeypatch):
         assert not codes
     else:
         assert len(heard) - len(codes) == 2 * N
-        assert {len(code) for code in codes} == {recipe_of("", recipe).encoder.n_bytes(6, 8)}
+        assert {len(code) for code in codes} == {parse_recipe("", recipe).encoder.n_bytes(6, 8)}
 
 
 def _allocated() -> int:
@@ -95,7 +95,7 @@ def test_an_actor_has_room_for_itself_and_its_neighbours():
     The least of three, since what else goes on in the process takes memory as well.
     """
     problem = ag.problems.Tridiagonal(100_000, n_workers=200)
-    recipe = recipe_of("test", "d-psgd")
+    recipe = parse_recipe("test", "d-psgd")
     network = ag.graphs.Network.of("ring", 200)
     asked = Asked(recipe, network, "float64", problem.x0, {}, 0.1, 0, ag.Threads(), 1.0, np.inf)
     nodes, taken = [], []
@@ -141,7 +141,7 @@ def test_an_actor_that_is_frozen_is_given_up_at_its_deadline(fake, monkeypatch):
 
     monkeypatch.setattr("asgrad.training.decentralized.ray_rounds.Node", Freezes)
     monkeypatch.setattr("asgrad.training.decentralized.ray_rounds._GRACE", 0.0)
-    workers, began = ag.Ray(least_deadline=1.0), time.monotonic()
+    workers, began = ag.Ray(min_timeout=1.0), time.monotonic()
     try:
         run = ag.train(NOISY, "d-psgd", GAMMA, workers=workers, steps=1000, evaluate_every=None)
     finally:
@@ -249,8 +249,8 @@ class DiesAsItMeets(Guest):
         return super().meet(turn, *models)
 
 
-@pytest.mark.parametrize(("always", "patience"), [(False, 60.0), (True, 60.0), (True, 1e-9)])
-def test_an_actor_that_dies_as_it_meets(always, patience, fake, monkeypatch, tmp_path):
+@pytest.mark.parametrize(("always", "wait_timeout"), [(False, 60.0), (True, 60.0), (True, 1e-9)])
+def test_an_actor_that_dies_as_it_meets(always, wait_timeout, fake, monkeypatch, tmp_path):
     """Its heir computes its gradient again, and meets; if none can, the run ends with the steps
     before, as far as there is patience to take them again, and goes on from there."""
     pytest.importorskip("safetensors")
@@ -258,7 +258,7 @@ def test_an_actor_that_dies_as_it_meets(always, patience, fake, monkeypatch, tmp
     monkeypatch.setattr(DiesAsItMeets, "deaths", iter([True]))
     monkeypatch.setattr("asgrad.training.decentralized.ray_pairs.Guest", DiesAsItMeets)
     options = {"steps": 200, "checkpoints": ag.Checkpoints(tmp_path)}
-    workers = ag.Ray(restarts=1, patience=patience)
+    workers = ag.Ray(restarts=1, wait_timeout=wait_timeout)
     run = ag.train(NOISY, "ad-psgd", GAMMA, workers=workers, **options)
     replays(run, NOISY)
     if not always:
@@ -266,7 +266,7 @@ def test_an_actor_that_dies_as_it_meets(always, patience, fake, monkeypatch, tmp
         return
     assert run.status == "too few workers"
     assert run.trace.n_steps == run.steps[-1] <= 50
-    assert run.trace.n_steps == 50 or patience < 1
+    assert run.trace.n_steps == 50 or wait_timeout < 1
     assert run.failures[-1].startswith("Ray: models are lost, and known up to step ")
     run = ag.train(NOISY, "ad-psgd", GAMMA, workers=ag.Threads(), resume=True, **options)
     assert (run.status, run.trace.n_steps) == ("steps", 200)
@@ -350,10 +350,14 @@ def test_a_process_that_is_killed(tmp_path, monkeypatch):
 
     connection = connect(ray, None, 3)  # for both
     try:
-        options = {"workers": ag.Ray(patience=600.0), "steps": 50}
+        options = {"workers": ag.Ray(wait_timeout=600.0), "steps": 50}
         rounds = ag.train(Dies(tmp_path / "rounds"), "d-psgd", GAMMA, **options)
         sign = tmp_path / "pairs"
-        options = {"workers": ag.Ray(patience=600.0), "until_time": 300.0, "evaluate_every": 0.1}
+        options = {
+            "workers": ag.Ray(wait_timeout=600.0),
+            "until_time": 300.0,
+            "evaluate_every": 0.1,
+        }
         options["on_evaluation"] = lambda *_: (sign / "heir").exists()
         pairs = ag.train(Dies(sign), "ad-psgd", GAMMA, **options)
     finally:

@@ -14,8 +14,8 @@ import pytest
 
 import asgrad as ag
 from accounting import Account
-from asgrad.trace import Fate
-from asgrad.training import Ending
+from asgrad.trace import JobStatus
+from asgrad.training import StopReason
 
 pytest.importorskip("ray")
 pytestmark = pytest.mark.xdist_group("Ray")
@@ -39,7 +39,7 @@ def cluster():
 
 def small() -> ag.Problem:
     """Four workers on the digits."""
-    return ag.problems.Softmax("digits", n_workers=4, split="label", batch=16, strength=0.01)
+    return ag.problems.Softmax("digits", n_workers=4, split="label", batch=16, regularization=0.01)
 
 
 def large() -> ag.Problem:
@@ -120,7 +120,7 @@ class Killer:
         self.last = now
 
 
-def check(run: ag.Training, killer: Killer, problem: ag.Problem) -> None:
+def check(run: ag.TrainingResult, killer: Killer, problem: ag.Problem) -> None:
     """The faults landed; every job has one fate; the bits come back."""
     for comer in killer.comers:
         comer.join()
@@ -130,9 +130,9 @@ def check(run: ag.Training, killer: Killer, problem: ag.Problem) -> None:
     assert killer.n_lost == sorted(killer.n_lost)
     assert killer.n_lost[-1] > 0
     jobs = run.trace.jobs
-    counts = {fate: int((jobs.fate == fate).sum()) for fate in Fate}
+    counts = {fate: int((jobs.fate == fate).sum()) for fate in JobStatus}
     assert sum(counts.values()) == run.trace.n_jobs
-    assert counts[Fate.LOST] >= 1
+    assert counts[JobStatus.LOST] >= 1
     keys = set(zip(jobs.worker.tolist(), jobs.draw.tolist(), strict=True))
     assert len(keys) == run.trace.n_jobs
     assert run.trace.n_steps > max(killer.steps)
@@ -175,7 +175,7 @@ def test_a_ray_of_ones_own_listens_on_loopback_only():
     """Whoever can reach a Ray can run code in it."""
     found = []
     ag.train(
-        small(), ag.methods.Pure(), 0.05, workers=ag.Ray(patience=600.0), steps=1,
+        small(), ag.methods.Pure(), 0.05, workers=ag.Ray(wait_timeout=600.0), steps=1,
         on_step=lambda step, now: found.append(listening(descendants(os.getpid()))),
     )  # fmt: skip
     loopback = {"0100007F", "0000000000000000FFFF00000100007F", "00000000000000000000000001000000"}
@@ -187,10 +187,10 @@ def test_a_killed_process_and_a_killed_node(cluster):
     """A worker is killed, then a node with its workers; a new node takes their place."""
     killer = Killer(cluster, [(1.0, "process"), (4.0, "node")])
     run = ag.train(
-        small(), "pure", 0.05, workers=ag.Ray(restarts=20, patience=600.0), until_time=120.0,
+        small(), "pure", 0.05, workers=ag.Ray(restarts=20, wait_timeout=600.0), until_time=120.0,
         on_open=killer.on_open, on_step=killer, on_arrival=killer.on_arrival,
     )  # fmt: skip
-    assert run.status == Ending.INTERRUPTED
+    assert run.status == StopReason.INTERRUPTED
     assert len(killer.killed) == 2
     check(run, killer, small())
 
@@ -221,7 +221,7 @@ def test_many_faults_at_random_moments(method, cluster):
         large(), method, 0.05, workers=ag.Ray(restarts=50), until_time=now + 600,
         on_open=killer.on_open, on_step=killer, on_arrival=killer.on_arrival,
     )  # fmt: skip
-    assert run.status == Ending.INTERRUPTED
+    assert run.status == StopReason.INTERRUPTED
     assert plan == []
     check(run, killer, large())
 
@@ -242,7 +242,7 @@ def test_a_machine_is_lost_with_models_on_it(cluster):
         large(), "ad-psgd", 0.05, workers=ag.Ray(cpus=0.5), until_time=600.0, evaluate_every=1e6,
         on_step=kill,
     )  # fmt: skip
-    assert run.status == Ending.TOO_FEW_WORKERS
+    assert run.status == StopReason.TOO_FEW_WORKERS
     assert run.failures[-1].startswith("Ray: models are lost, and known up to step ")
     assert run.trace.n_steps >= 190  # of the last steps some may not have been taken
     again = ag.replay(run.trace, large(), 0.05, evaluations=1)

@@ -13,7 +13,7 @@ import pandas as pd
 import pytest
 
 import asgrad as ag
-from asgrad.trace import Fate
+from asgrad.trace import JobStatus
 from asgrad.training.workers import threads as workers
 from asgrad.training.workers.base import Awake, Job, Limits, Record, RunContext, Stopwatch
 
@@ -46,7 +46,7 @@ class Waits(ag.Problem):
 def session_of_one():
     """A session of one thread that is busy with a late job, the job, and what was delivered."""
     problem, delivered = Waits(), []
-    session = ag.Threads(least_deadline=0.01, deadline=1e-9).open(
+    session = ag.Threads(min_timeout=0.01, timeout_factor=1e-9).open(
         RunContext(problem, 7, "float64", 0, Stopwatch(0.0), delivered.extend, threading.Event())
     )
     late = Job(0, 0, 0, 1, 0.0)
@@ -159,7 +159,7 @@ def test_a_gradient_that_would_end_its_thread_is_the_jobs_failure(place):
     problem.gradient = leaves
     run = ag.train(problem, "pure", 0.1, x0=np.ones(2), steps=6, workers=place)
     assert run.failures == ["worker 0, draw 3: SystemExit: enough"]
-    assert run.trace.jobs.fate[3] == Fate.LOST
+    assert run.trace.jobs.fate[3] == JobStatus.LOST
 
 
 def test_a_worker_that_cannot_begin_is_said_before_the_run(monkeypatch):

@@ -38,7 +38,7 @@ def test_a_run_with_dropout_and_data_sets_of_unequal_size_replays(monkeypatch):
         return part
 
     monkeypatch.setattr(TorchProblem, "part_of", noted)
-    workers = ag.Ray(patience=600.0)  # on a busy machine PyTorch is loaded late
+    workers = ag.Ray(wait_timeout=600.0)  # on a busy machine PyTorch is loaded late
     run = ag.train(problem, "pure+private-momentum:0.5", 0.05, workers=workers, steps=60)
     assert not run.failures
     assert sizes == [500, 4500]
@@ -64,7 +64,7 @@ def test_actors_open_their_own_data_and_send_codes_that_may_be_lost(tmp_path):
     data = [partial(opened, worker) for worker in range(2)]
     problem = TorchProblem(nn.Linear(20, 2), nn.functional.cross_entropy, data, batch=16)
     recipe = "pure+top-k:share=0.2,feedback=true+drops:share=0.2,feedback=true"
-    run = ag.train(problem, recipe, 0.05, workers=ag.Ray(patience=600.0), steps=60)
+    run = ag.train(problem, recipe, 0.05, workers=ag.Ray(wait_timeout=600.0), steps=60)
     assert not run.failures
     elsewhere = [path for path in tmp_path.iterdir() if path.suffix != f".{os.getpid()}"]
     assert sorted(path.stem for path in elsewhere) == ["0", "1"]

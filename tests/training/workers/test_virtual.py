@@ -15,8 +15,8 @@ from asgrad._utils.registry import catalogue
 from asgrad.errors import AsgradWarning
 from asgrad.kernels import compiled
 from asgrad.methods import decisions
-from asgrad.methods.base import RULE, CompiledMethod, Opening
-from asgrad.training import Ending
+from asgrad.methods.base import RULE, CompiledMethod, MethodInit
+from asgrad.training import StopReason
 from asgrad.training.checkpoint import list_checkpoints
 from asgrad.training.server.loop import Live
 
@@ -62,9 +62,9 @@ def check(method, times, *, seed=3, **limits):
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method.label)
 def test_a_run_is_what_simulate_and_replay_say(method, times):
     """Ended by each kind of limit, also where it is met in the middle of a tie, or at once."""
-    assert check(method, times, steps=30).status == Ending.STEPS
-    assert check(method, times, jobs=45, seed=4).status == Ending.JOBS
-    assert check(method, times, until_time=4.2).status == Ending.TIME  # 6 · 0.7
+    assert check(method, times, steps=30).status == StopReason.STEPS
+    assert check(method, times, jobs=45, seed=4).status == StopReason.JOBS
+    assert check(method, times, until_time=4.2).status == StopReason.TIME  # 6 · 0.7
     check(method, times, steps=0)
     check(method, times, jobs=0)
 
@@ -130,7 +130,7 @@ class InTurns(CompiledMethod):
         self.opening = np.array(state), np.array(first), rule
 
     def begin(self, n_workers, seed):
-        return Opening(*self.opening, 0, takes_turns=True)
+        return MethodInit(*self.opening, 0, takes_turns=True)
 
 
 @pytest.mark.parametrize("times", ["linear", "linear+links:latency=0.7"])
@@ -374,7 +374,7 @@ def test_a_run_that_is_stopped_at_any_event_goes_on_as_if_it_had_not_been(
     monkeypatch.setattr(Live, "handle", counted)
     options = {"workers": ag.Virtual(times), "evaluate_every": None}
     whole = ag.train(quadratic(), Three(), 0.05, until_time=14.0, **options)
-    assert (whole.trace.jobs.fate == ag.trace.Fate.LOST).sum() == 3
+    assert (whole.trace.jobs.fate == ag.trace.JobStatus.LOST).sum() == 3
     assert whole.trace.n_steps > 2
     for stop_at in range(1, heard + 1):
         options["checkpoints"] = ag.Checkpoints(tmp_path / str(stop_at), steps=1)
@@ -406,7 +406,7 @@ def test_a_target_ends_a_run_at_the_same_step_every_time():
         ag.train(quadratic(), "sync", 0.2, workers=ag.Virtual("exponential"), **options)
         for _ in range(2)
     ]
-    assert {run.status for run in runs} == {Ending.TARGET}
+    assert {run.status for run in runs} == {StopReason.TARGET}
     assert runs[0].trace.equals(runs[1].trace)
     np.testing.assert_array_equal(runs[0].times, runs[1].times)
     # The end is the moment of the evaluation that saw it; no other before did.
@@ -431,7 +431,7 @@ def test_ctrl_c_ends_a_run_in_order():
             signal.raise_signal(signal.SIGINT)
 
     run = ag.train(quadratic(), "pure", 0.1, workers=ag.Virtual("linear"), steps=50, on_step=stop)
-    assert run.status == Ending.INTERRUPTED
+    assert run.status == StopReason.INTERRUPTED
     assert run.trace.n_steps == 11
 
 

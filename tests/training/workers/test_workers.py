@@ -23,8 +23,8 @@ import pytest
 
 import asgrad as ag
 import asgrad.training.workers.ray.session
-from asgrad.trace import Fate
-from asgrad.training import Ending
+from asgrad.trace import JobStatus
+from asgrad.training import StopReason
 from asgrad.training.checkpoint import list_checkpoints
 from asgrad.training.workers.base import Job, RunContext, Stopwatch
 from asgrad.training.workers.ray import shared_memory
@@ -78,7 +78,7 @@ def workers_on(on, request):
         return partial(ag.Virtual, ag.times.Exponential(0.01))
     if on == "ray":
         request.getfixturevalue("real_ray")
-        return partial(ag.Ray, patience=PATIENCE)
+        return partial(ag.Ray, wait_timeout=PATIENCE)
     request.getfixturevalue("fake")
     return ag.Ray
 
@@ -165,13 +165,13 @@ def train(problem, method, workers, on_arrival=None, on_open=None, **options):
     jobs = run.trace.jobs
     keys = set(zip(jobs.worker.tolist(), jobs.draw.tolist(), strict=True))
     assert len(keys) == run.trace.n_jobs
-    counts = {fate: int((jobs.fate == fate).sum()) for fate in Fate}
+    counts = {fate: int((jobs.fate == fate).sum()) for fate in JobStatus}
     assert sum(counts.values()) == run.trace.n_jobs
-    applied = set(np.flatnonzero(jobs.fate == Fate.APPLIED).tolist())
+    applied = set(np.flatnonzero(jobs.fate == JobStatus.APPLIED).tolist())
     assert set(run.trace.contributions.job.tolist()) == applied
     # A worker computes one job at a time, in the order of their assignment.
     for worker in range(problem.n_workers):
-        own = (jobs.worker == worker) & np.isin(jobs.fate, (Fate.APPLIED, Fate.DROPPED))
+        own = (jobs.worker == worker) & np.isin(jobs.fate, (JobStatus.APPLIED, JobStatus.DROPPED))
         start_times, ends = jobs.start_time[own], jobs.arrival_time[own]
         assert (jobs.assign_time[own] <= start_times).all()
         assert (start_times <= ends).all()
@@ -189,8 +189,8 @@ def train(problem, method, workers, on_arrival=None, on_open=None, **options):
 def test_a_run_replays_bit_for_bit(method, kind):
     """Whatever the method; its books balance."""
     run, counts = train(Faulty(), method, kind(), steps=40, seed=3)
-    assert run.status == Ending.STEPS
-    assert counts[Fate.LOST] == 0
+    assert run.status == StopReason.STEPS
+    assert counts[JobStatus.LOST] == 0
     assert run.failures == []
 
 
@@ -211,8 +211,8 @@ def test_what_workers_remember_and_local_steps_replay_bit_for_bit(recipe, kind):
     # So many since a method may call jobs off before they fail.
     refused = {(worker, draw): "nan" for worker in range(3) for draw in (3, 7, 11)}
     run, counts = train(Faulty({**refused, (0, 4): "raise"}), recipe, kind(), steps=60, seed=3)
-    assert run.status == Ending.STEPS
-    assert counts[Fate.LOST] > 0
+    assert run.status == StopReason.STEPS
+    assert counts[JobStatus.LOST] > 0
     assert not run.trace.jobs.fresh.any()
 
 
@@ -242,9 +242,9 @@ def test_an_actor_that_dies_has_forgotten(recipe, fake):
         problem, recipe, ag.Ray(), until_time=60.0, seed=3,
         on_arrival=until(lambda job: job.worker == 1 and job.draw > (problem.died or [99])[0] + 1),
     )  # fmt: skip
-    assert run.status == Ending.INTERRUPTED
+    assert run.status == StopReason.INTERRUPTED
     jobs = run.trace.jobs
-    came = (jobs.worker == 1) & np.isin(jobs.fate, (Fate.APPLIED, Fate.DROPPED))
+    came = (jobs.worker == 1) & np.isin(jobs.fate, (JobStatus.APPLIED, JobStatus.DROPPED))
     later = np.flatnonzero(came & (jobs.draw > problem.died[0]))
     assert np.flatnonzero(jobs.fresh).tolist() == later[:1].tolist()
 
@@ -252,10 +252,10 @@ def test_an_actor_that_dies_has_forgotten(recipe, fake):
 def test_a_thread_that_is_given_up_has_forgotten():
     """Likewise, after its deadline."""
     run, counts = train(
-        Faulty({(2, 8): "hang"}), REMEMBERING[0], ag.Threads(deadline=1.0, least_deadline=1.0),
+        Faulty({(2, 8): "hang"}), REMEMBERING[0], ag.Threads(timeout_factor=1.0, min_timeout=1.0),
         until_time=60.0, on_arrival=until(lambda job: (job.worker, job.draw) == (2, 10)),
     )  # fmt: skip
-    assert counts[Fate.LOST] == 1
+    assert counts[JobStatus.LOST] == 1
     assert run.trace.jobs.worker[run.trace.jobs.fresh == 1].tolist() == [2]
 
 
@@ -280,7 +280,7 @@ def test_actors_that_do_not_say_what_they_remember_have_forgotten(fake, tmp_path
     assert not before.trace.jobs.fresh.any()
     run, _ = train(Faulty(), REMEMBERING[0], ag.Ray(), steps=90, checkpoints=kept, resume=True)
     jobs = run.trace.jobs
-    came = (jobs.fate == Fate.APPLIED) & (jobs.arrival_time > before.trace.header.end_time)
+    came = (jobs.fate == JobStatus.APPLIED) & (jobs.arrival_time > before.trace.header.end_time)
     assert came.sum() == 60
     first = [np.flatnonzero(came & (jobs.worker == worker))[:1] for worker in range(3)]
     assert np.flatnonzero(jobs.fresh).tolist() == sorted(np.concatenate(first).tolist())
@@ -347,22 +347,24 @@ def test_large_gradients_stay_as_long_as_they_are_read(ray_in_use, method, reach
     run, counts = train(
         problem,
         method,
-        ag.Ray(patience=PATIENCE),
+        ag.Ray(wait_timeout=PATIENCE),
         steps=steps,
         seed=3,
         on_open=opened.append,
         on_arrival=look,
     )
-    assert run.status == Ending.STEPS
+    assert run.status == StopReason.STEPS
     assert reached in seen
     assert not (seen - {reached, False})  # False as well while an actor is started anew
-    assert counts[Fate.LOST] >= 1
+    assert counts[JobStatus.LOST] >= 1
 
 
 @pytest.mark.parametrize("dtype", ["float64", "float32"])
 def test_compiled_problems_give_the_same_bits(kind, dtype):
     """Kernels in workers, encoders too, on arrays as they are handed over, and in replay."""
-    problem = ag.problems.Softmax("digits", n_workers=3, split="label", batch=16, strength=0.01)
+    problem = ag.problems.Softmax(
+        "digits", n_workers=3, split="label", batch=16, regularization=0.01
+    )
     recipe = "pure+clip:0.2+delay-compensation:0.5,decay=0.9"
     run = ag.train(problem, recipe, 0.1, workers=kind(), steps=30, dtype=dtype)
     again = ag.replay(run.trace, problem, 0.1, dtype=dtype, evaluations=1)
@@ -375,17 +377,17 @@ def test_compiled_problems_give_the_same_bits(kind, dtype):
 def test_large_models_give_the_same_bits(kind):
     """Models that do not travel with the call."""
     run, counts = train(Faulty(dim=150_000), ag.methods.Pure(), kind(), steps=30)
-    assert run.status == Ending.STEPS
-    assert counts[Fate.APPLIED] == 30
+    assert run.status == StopReason.STEPS
+    assert counts[JobStatus.APPLIED] == 30
 
 
 def test_what_a_worker_raises_loses_its_job_and_the_run_goes_on(kind):
     """The worker gets another job; NaN is refused likewise. Every step waits for all workers."""
     faults = {(1, 3): "raise", (1, 5): "raise", (0, 7): "nan"}
     run, _ = train(Faulty(faults), ag.methods.Sync(), kind(), steps=20)
-    assert run.status == Ending.STEPS
+    assert run.status == StopReason.STEPS
     jobs = run.trace.jobs
-    lost = jobs.fate == Fate.LOST
+    lost = jobs.fate == JobStatus.LOST
     pairs = zip(jobs.worker[lost].tolist(), jobs.draw[lost].tolist(), strict=True)
     assert sorted(pairs) == sorted(faults)
     assert run.n_refused == 1
@@ -407,8 +409,8 @@ class Stumbling(Faulty):
 def test_a_worker_that_fails_now_and_then_stays(kind):
     """However long the run: a few rows that nobody can read are no reason to go on without it."""
     run, counts = train(Stumbling(), ag.methods.Sync(), kind(restarts=1), steps=10)
-    assert run.status == Ending.STEPS
-    assert counts[Fate.LOST] >= 3 * 5
+    assert run.status == StopReason.STEPS
+    assert counts[JobStatus.LOST] >= 3 * 5
 
 
 class Broken(Faulty):
@@ -442,11 +444,11 @@ def test_a_worker_that_dies_is_started_anew(real):
         problem, ag.methods.Pure(), real(), until_time=60.0, on_arrival=until(all_are_back)
     )
     jobs = run.trace.jobs
-    lost = jobs.fate == Fate.LOST
+    lost = jobs.fate == JobStatus.LOST
     pairs = set(zip(jobs.worker[lost].tolist(), jobs.draw[lost].tolist(), strict=True))
     assert pairs == {(1, 3), (2, 4)}
     for worker in (1, 2):
-        assert (jobs.worker[jobs.fate == Fate.APPLIED] == worker).sum() > 8
+        assert (jobs.worker[jobs.fate == JobStatus.APPLIED] == worker).sum() > 8
 
 
 @pytest.mark.parametrize(
@@ -458,27 +460,29 @@ def test_jobs_of_a_worker_that_is_gone_go_to_others(method, kind):
     """Where the method gives jobs to any worker; as many stay under way as before."""
     problem = Faulty(always={2: "raise"})
     run, counts = train(problem, method, kind(restarts=1), steps=60)
-    assert run.status == Ending.STEPS
-    assert counts[Fate.LOST] > 2
+    assert run.status == StopReason.STEPS
+    assert counts[JobStatus.LOST] > 2
     concurrency = method.begin(3, 0).workers.size
-    assert counts[Fate.IN_FLIGHT] <= concurrency
+    assert counts[JobStatus.IN_FLIGHT] <= concurrency
 
 
 def test_a_worker_that_fails_too_often_leaves(kind):
     """The others go on; a method that needs it ends with a clear status."""
     problem = Faulty(always={2: "raise"})
     run, counts = train(problem, ag.methods.Pure(), kind(restarts=2), steps=40)
-    assert run.status == Ending.STEPS
-    assert counts[Fate.LOST] == 3
+    assert run.status == StopReason.STEPS
+    assert counts[JobStatus.LOST] == 3
     stuck, _ = train(problem, ag.methods.Sync(), kind(restarts=0), steps=40)
-    assert stuck.status == Ending.TOO_FEW_WORKERS
+    assert stuck.status == StopReason.TOO_FEW_WORKERS
 
 
 def test_a_worker_that_hangs_is_replaced(real):
     """Past its deadline its job is lost, and it comes back."""
     problem = Faulty({(0, 8): "hang"})
-    run, _ = train(problem, ag.methods.Sync(), real(deadline=20.0, least_deadline=1.5), steps=20)
-    assert run.status == Ending.STEPS  # of all workers; on a busy machine others may be late, too
+    run, _ = train(problem, ag.methods.Sync(), real(timeout_factor=20.0, min_timeout=1.5), steps=20)
+    assert (
+        run.status == StopReason.STEPS
+    )  # of all workers; on a busy machine others may be late, too
     assert any(text.startswith("worker 0, draw 8: no answer within") for text in run.failures)
 
 
@@ -486,14 +490,14 @@ def test_a_thread_that_hangs_is_never_forgiven():
     """Each that is left behind holds memory, however many jobs go well in between."""
     problem, limits = Faulty({(0, 1): "hang", (0, 4): "hang"}), {"first_deadline": 1.0}
     run, _ = train(problem, ag.methods.Sync(), ag.Threads(restarts=1, **limits), steps=20)
-    assert run.status == Ending.TOO_FEW_WORKERS
+    assert run.status == StopReason.TOO_FEW_WORKERS
     assert run.trace.n_steps == 3
 
 
 def test_a_worker_that_hangs_in_one_of_its_first_jobs_is_replaced(real):
     """There is no median yet to measure it by."""
     run, _ = train(Faulty({(2, 1): "hang"}), ag.methods.Sync(), real(first_deadline=1.5), steps=20)
-    assert run.status == Ending.STEPS
+    assert run.status == StopReason.STEPS
     assert "worker 2, draw 1: no answer within 1.5 s" in run.failures
 
 
@@ -509,19 +513,19 @@ def test_a_worker_that_hangs_in_a_job_that_was_called_off_is_replaced(method, re
     """The jobs that wait behind it are done."""
     run, _ = train(
         Faulty({(1, 40): "hang long"}), method,
-        real(least_deadline=0.5, deadline=2.0, restarts=20),  # a busy machine is late at times
+        real(min_timeout=0.5, timeout_factor=2.0, restarts=20),  # a busy machine is late at times
         until_time=100.0, on_arrival=until(lambda job: job.worker == 1 and job.draw > 40),
     )  # fmt: skip
     jobs = run.trace.jobs
-    assert jobs.fate[(jobs.worker == 1) & (jobs.draw == 40)] == Fate.CANCELLED
-    assert run.status == Ending.INTERRUPTED
+    assert jobs.fate[(jobs.worker == 1) & (jobs.draw == 40)] == JobStatus.CANCELLED
+    assert run.status == StopReason.INTERRUPTED
 
 
 def test_too_many_bad_gradients_end_the_run_as_diverged(kind):
     """Refused, counted, and the model stays finite."""
     problem = Faulty(always=dict.fromkeys(range(3), "nan"))
-    run, _ = train(problem, ag.methods.Pure(), kind(), steps=1000, max_refused=5)
-    assert run.status == Ending.DIVERGED
+    run, _ = train(problem, ag.methods.Pure(), kind(), steps=1000, max_nonfinite=5)
+    assert run.status == StopReason.DIVERGED
     assert run.n_refused == 6
     assert np.isfinite(run.model).all()
 
@@ -530,7 +534,7 @@ def test_slow_workers_take_longer(real):
     """By the factor that is asked for."""
     run, _ = train(Faulty(), ag.methods.Pure(), real(slowdown=[1.0, 1.0, 20.0]), steps=400)
     took = run.trace.jobs.arrival_time - run.trace.jobs.start_time
-    done = run.trace.jobs.fate == Fate.APPLIED
+    done = run.trace.jobs.fate == JobStatus.APPLIED
     slow = done & (run.trace.jobs.worker == 2)
     fast = done & (run.trace.jobs.worker == 0)
     assert slow.sum() >= 1
@@ -541,7 +545,7 @@ def test_a_worker_may_sleep_longer_than_a_system_can_wait(real):
     """Its job is still under way when the run ends."""
     run, _ = train(Faulty(), "pure", real(slowdown=[1, 1, 1e308]), until_time=0.5)
     assert run.failures == []
-    assert 2 not in run.trace.jobs.worker[run.trace.jobs.fate == Fate.APPLIED]
+    assert 2 not in run.trace.jobs.worker[run.trace.jobs.fate == JobStatus.APPLIED]
 
 
 def test_a_cut_off_run_is_resumed(kind, tmp_path):
@@ -556,11 +560,11 @@ def test_a_cut_off_run_is_resumed(kind, tmp_path):
 def test_workers_are_used_again_while_a_job_of_the_run_before_still_runs(real):
     again = real()
     run, _ = train(Faulty({(1, 1): 2.0}), ag.methods.Pure(), again, steps=20)
-    assert run.status == Ending.STEPS
+    assert run.status == StopReason.STEPS
     late = (run.trace.jobs.worker == 1) & (run.trace.jobs.draw == 1)
-    assert run.trace.jobs.fate[late] == Fate.IN_FLIGHT
+    assert run.trace.jobs.fate[late] == JobStatus.IN_FLIGHT
     run, _ = train(Faulty(dim=7), ag.methods.Sync(), again, steps=20)
-    assert run.status == Ending.STEPS
+    assert run.status == StopReason.STEPS
 
 
 def test_one_object_serves_two_runs_at_once(kind):
@@ -579,9 +583,9 @@ def test_one_object_serves_two_runs_at_once(kind):
         runs = [run for run, _ in pool.map(one, (4, 7))]
     assert len({id(session) for session in sessions}) == 2
     assert [run.model.size for run in runs] == [4, 7]
-    assert {run.status for run in runs} == {Ending.STEPS}
+    assert {run.status for run in runs} == {StopReason.STEPS}
     run, _ = one(5)
-    assert run.status == Ending.STEPS
+    assert run.status == StopReason.STEPS
     with pytest.raises(dataclasses.FrozenInstanceError):
         workers.restarts = 5
 
@@ -616,7 +620,7 @@ def test_what_is_refused_of_workers_that_take_time(real):
         ag.train(Faulty(), method, 0.1, steps=5, workers=real(slowdown=[1.0]))
     with pytest.raises(ag.AsgradError, match="slowdown must be >= 1"):
         ag.train(Faulty(), method, 0.1, steps=5, workers=real(slowdown=[0.5, 1, 1]))
-    for name in ("deadline", "least_deadline", "first_deadline"):
+    for name in ("timeout_factor", "min_timeout", "first_deadline"):
         with pytest.raises(ag.AsgradError, match=f"{name} must be finite and > 0"):
             real(**{name: 0})
 
@@ -660,7 +664,7 @@ def test_the_last_of_several_runs_stops_the_ray_that_the_first_has_started(fake)
         Faulty(), ag.methods.Pure(), ag.Ray(), steps=5, on_open=start_first, on_step=beside
     )
     running.join()
-    assert run.status == Ending.STEPS
+    assert run.status == StopReason.STEPS
     assert not fake.is_initialized()
 
 
@@ -669,7 +673,7 @@ def test_a_cluster_without_room_is_said(fake):
     fake.room = 0
     said = r"no worker was ready within 0\.05 s: each asks for .* or give more patience"
     with pytest.raises(ag.AsgradError, match=said):
-        train(Faulty(), ag.methods.Pure(), ag.Ray(patience=0.05), steps=10)
+        train(Faulty(), ag.methods.Pure(), ag.Ray(wait_timeout=0.05), steps=10)
     assert not fake.is_initialized()  # what was started is stopped
 
 
@@ -677,7 +681,7 @@ def test_a_cluster_with_room_for_some_is_said(fake):
     """The data of the others would not be heard, without a word."""
     fake.room = 2
     with pytest.warns(ag.errors.AsgradWarning, match=r"[12] of 3 workers were ready .* others"):
-        train(Faulty(), ag.methods.Pure(), ag.Ray(patience=0.5), steps=10)
+        train(Faulty(), ag.methods.Pure(), ag.Ray(wait_timeout=0.5), steps=10)
 
 
 class HangsAtStart(Faulty):
@@ -702,13 +706,13 @@ def hanging(fake):
     HangsAtStart.go_on.set()
 
 
-@pytest.mark.parametrize("patience", [20.0, 0.5])
-def test_an_actor_that_hangs_while_it_starts_is_replaced(patience, hanging):
+@pytest.mark.parametrize("wait_timeout", [20.0, 0.5])
+def test_an_actor_that_hangs_while_it_starts_is_replaced(wait_timeout, hanging):
     """Before the run begins, and while all wait for it."""
     HangsAtStart.n_hangs = 2
-    workers = ag.Ray(patience=patience, start_deadline=1.0)
+    workers = ag.Ray(wait_timeout=wait_timeout, start_deadline=1.0)
     run, _ = train(HangsAtStart(), ag.methods.Sync(), workers, steps=20, until_time=60.0)
-    assert run.status == Ending.STEPS
+    assert run.status == StopReason.STEPS
     assert len(hanging.actors) == 3 + 2
 
 
@@ -716,15 +720,15 @@ def test_an_actor_that_always_hangs_while_it_starts_is_given_up(hanging):
     """A method that needs its worker ends; where all do, it is said."""
     HangsAtStart.n_hangs = 10**9
     options = {"start_deadline": 0.5, "restarts": 1}
-    workers = ag.Ray(patience=0.3, **options)
+    workers = ag.Ray(wait_timeout=0.3, **options)
     run, _ = train(HangsAtStart(), ag.methods.Sync(), workers, steps=20, until_time=60.0)
-    assert run.status == Ending.TOO_FEW_WORKERS
+    assert run.status == StopReason.TOO_FEW_WORKERS
     assert len(hanging.actors) == 4
     one = HangsAtStart()
     one.n_workers = 2
     one.gradient = lambda x, worker, *of: HangsAtStart.gradient(one, x, 1, 0)
     with pytest.raises(ag.AsgradError, match=r"no worker could start: not ready within 0\.5 s"):
-        ag.train(one, ag.methods.Pure(), 0.1, workers=ag.Ray(patience=20.0, **options), steps=5)
+        ag.train(one, ag.methods.Pure(), 0.1, workers=ag.Ray(wait_timeout=20.0, **options), steps=5)
 
 
 def test_actors_that_take_long_for_their_first_gradient_are_waited_for(fake, monkeypatch):
@@ -741,15 +745,15 @@ def test_actors_that_take_long_for_their_first_gradient_are_waited_for(fake, mon
         "mention",
         lambda text: (said.append(text), warned.set()),
     )
-    run = ag.train(Loads(), ag.methods.Pure(), 0.1, workers=ag.Ray(patience=0.5), steps=5)
-    assert run.status == Ending.STEPS
+    run = ag.train(Loads(), ag.methods.Pure(), 0.1, workers=ag.Ray(wait_timeout=0.5), steps=5)
+    assert run.status == StopReason.STEPS
     assert "no worker is ready after 0.5 s, but some have started, and" in said[0]
 
 
 def test_a_deadline_of_starting_does_not_count_while_there_is_no_room(fake):
     """An actor that Ray has not placed yet may wait for hours."""
     fake.room = 2
-    workers = ag.Ray(patience=0.5, start_deadline=1.0, restarts=0)
+    workers = ag.Ray(wait_timeout=0.5, start_deadline=1.0, restarts=0)
 
     def comes_at_last(job):
         if job.arrival_time > 1.6:  # a look every half second
@@ -759,7 +763,7 @@ def test_a_deadline_of_starting_does_not_count_while_there_is_no_room(fake):
     run, _ = train(
         Faulty(), ag.methods.Pure(), workers, until_time=60.0, on_arrival=until(comes_at_last)
     )
-    assert run.status == Ending.INTERRUPTED
+    assert run.status == StopReason.INTERRUPTED
     assert len(fake.actors) == 3
 
 
@@ -770,7 +774,7 @@ def test_the_actor_of_a_worker_that_is_gone_for_good_is_killed(fake):
         Faulty(always={1: "raise"}), ag.methods.Pure(), ag.Ray(restarts=1), steps=60,
         on_step=lambda step, now: running.append([not actor.dead for actor in fake.actors]),
     )  # fmt: skip
-    assert run.status == Ending.STEPS
+    assert run.status == StopReason.STEPS
     assert running[0] == [True, True, True]
     assert running[-1] == [True, False, True]
 
@@ -789,17 +793,19 @@ def test_workers_that_come_late_join(method, fake):
         return came == {0, 1, 2}
 
     run, counts = train(
-        Faulty(), method, ag.Ray(patience=1.0), until_time=60.0, on_arrival=until(all_came)
+        Faulty(), method, ag.Ray(wait_timeout=1.0), until_time=60.0, on_arrival=until(all_came)
     )
-    assert run.status == Ending.INTERRUPTED
+    assert run.status == StopReason.INTERRUPTED
     jobs = run.trace.jobs
-    workers = [int((jobs.worker[jobs.fate == Fate.APPLIED] == worker).sum()) for worker in range(3)]
+    workers = [
+        int((jobs.worker[jobs.fate == JobStatus.APPLIED] == worker).sum()) for worker in range(3)
+    ]
     assert min(workers) > 0
-    assert counts[Fate.LOST] >= 1
+    assert counts[JobStatus.LOST] >= 1
 
 
 def test_a_run_in_which_all_wait_for_one_that_left_waits_too(fake):
-    """For so long as `patience` says; then there are too few workers."""
+    """For so long as `wait_timeout` says; then there are too few workers."""
     sessions, timers = [], []
 
     def leave(step, now):
@@ -809,24 +815,24 @@ def test_a_run_in_which_all_wait_for_one_that_left_waits_too(fake):
             timers[0].start()
 
     run, counts = train(
-        Faulty(), ag.methods.Sync(), ag.Ray(patience=20.0), steps=30, on_open=sessions.append,
+        Faulty(), ag.methods.Sync(), ag.Ray(wait_timeout=20.0), steps=30, on_open=sessions.append,
         on_step=leave,
     )  # fmt: skip
-    assert run.status == Ending.STEPS
-    assert counts[Fate.LOST] <= 1
+    assert run.status == StopReason.STEPS
+    assert counts[JobStatus.LOST] <= 1
     run, _ = train(
-        Faulty(), ag.methods.Sync(), ag.Ray(patience=0.3), steps=30, on_open=sessions.append,
+        Faulty(), ag.methods.Sync(), ag.Ray(wait_timeout=0.3), steps=30, on_open=sessions.append,
         on_step=lambda step, now: step == 10 and sessions[-1].leave(1),
     )  # fmt: skip
-    assert run.status == Ending.TOO_FEW_WORKERS
+    assert run.status == StopReason.TOO_FEW_WORKERS
     assert 10 < run.trace.n_steps < 30
 
 
 def test_a_run_does_not_wait_for_room_for_ever(fake):
     """Sync has all three workers wait for one; another run may have its room, and wait for ours."""
     fake.room = 2
-    run, _ = train(Faulty(), ag.methods.Sync(), ag.Ray(patience=0.5), steps=20)
-    assert run.status == Ending.TOO_FEW_WORKERS
+    run, _ = train(Faulty(), ag.methods.Sync(), ag.Ray(wait_timeout=0.5), steps=20)
+    assert run.status == StopReason.TOO_FEW_WORKERS
 
 
 def test_versions_that_nobody_reads_are_freed(fake):
@@ -901,7 +907,7 @@ def test_workers_leave_and_join(fake):
         on_step=change,
         on_arrival=until(lambda job: job.worker == 1 and job.start_time > (joined_at or [60.0])[0]),
     )  # fmt: skip
-    assert counts[Fate.LOST] == 1
+    assert counts[JobStatus.LOST] == 1
     jobs, times = run.trace.jobs, run.trace.step_times
     own = jobs.assign_time[jobs.worker == 1]
     # What had arrived before it left is taken first: at most a job of each worker.
@@ -935,7 +941,7 @@ def test_large_gradients_that_wait_are_in_the_checkpoint(dtype, fake, tmp_path):
         ({"resources": {"a100": "one"}}, "a100 must be a number, got 'one'"),
         ({"cpus": "2"}, "cpus must be a number, got '2'"),
         ({"strategy": "PACK"}, "unknown strategy 'PACK'"),
-        ({"patience": 0}, "patience must be finite and > 0"),
+        ({"wait_timeout": 0}, "wait_timeout must be finite and > 0"),
     ],
 )
 def test_what_ray_is_not_asked_for(options, said, fake):

@@ -44,7 +44,7 @@ from asgrad.recipes import Parts
 
 REMEDY = (
     "replay fewer stepsizes or seeds at once, on fewer threads or in float32, or insist: "
-    "insist=True, on the command line --insist"
+    "force=True, on the command line --insist"
 )
 BLOW_UP = 1e8
 _SHORT = 0.05  # seconds that a request to stop may well go unheard

@@ -102,7 +102,7 @@ def _follow_gradients(plan, rules, blocks, step, row, d):
     if _is_alone(plan, rules, blocks, step):
         return False
     computed = blocks.followed[1]
-    for worker in range(blocks.encoder_memory.shape[0] if rules.strays != 0 else 0):
+    for worker in range(blocks.encoder_memory.shape[0] if rules.local_drift != 0 else 0):
         _apart(blocks, computed, blocks.encoder_memory[worker, 0])
         _note(blocks, ONE, NOISE, step)
     if blocks.table_weights.size > 0:
@@ -148,7 +148,7 @@ def _is_alone(plan, rules, blocks, step):
     row = plan.first_row[step]
     is_only = plan.first_row[step + 1] - row == 1 and plan.computes[row] == USED
     is_plain = blocks.gathered.shape[0] == 0 and blocks.table_weights.size == 0
-    return is_only and is_plain and rules.strays == 0 and plan.weight[row] != 0
+    return is_only and is_plain and rules.local_drift == 0 and plan.weight[row] != 0
 
 
 @inlined
@@ -162,7 +162,7 @@ def _follow(plan, rules, blocks, step, pace, d):
 def _pass(plan, rules, blocks, step, pace, d, x_new, m, followed):
     """Measure the views of a step, two at a time; with the last `pass_over` does all the rest."""
     x, view, end = blocks.models[plan.slot[step]], plan.first_view[step], plan.first_view[step + 1]
-    if rules.strays != 0:  # those are measured as they are made
+    if rules.local_drift != 0:  # those are measured as they are made
         view = end
     while end - view > 2:
         _look_at_two(plan, rules, blocks, step, view, m, followed)

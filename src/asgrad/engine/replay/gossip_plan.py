@@ -9,7 +9,7 @@ import numpy as np
 
 from asgrad.errors import TraceError
 from asgrad.gossip import Gossip
-from asgrad.trace import Fate, Mixings, Trace
+from asgrad.trace import JobStatus, Mixings, Trace
 from asgrad.trace.tables import NEVER
 
 _ROUNDING = 1e-9
@@ -87,7 +87,7 @@ def _absences(trace: Trace, method: Gossip) -> tuple[np.ndarray, np.ndarray, np.
         worker = gone.worker
         left, back = gone.steps(trace.step_times)
     else:  # the steps for which it has no gradient, between those for which it has
-        kept = jobs.fate != Fate.LOST
+        kept = jobs.fate != JobStatus.LOST
         everybody, step = np.arange(n), jobs.draw[kept] // method.turns(trace.header.bound)
         who = np.concatenate([everybody, jobs.worker[kept], everybody])
         step = np.concatenate([np.full(n, -1), step, np.full(n, NEVER)])

@@ -34,7 +34,7 @@ from asgrad.graphs import Network
 from asgrad.kernels.vectors import aligned, space_of_squares
 from asgrad.problems.base import CompiledProblem, Packed, Problem
 from asgrad.recipes import Parts, Recipe
-from asgrad.recipes.parser import recipe_of
+from asgrad.recipes.parser import parse_recipe
 from asgrad.recipes.validation import check_rule
 from asgrad.trace import Header
 
@@ -103,7 +103,7 @@ class NodeTask(Task):
         gammas, method = stepsizes.astype(self.dtype), self.method
         encoder = self.parts.encoder
         # What is mixed is read up to a tenth faster where it begins with a cache line.
-        told = aligned((2, n, method.n_told, dim, lanes), self.dtype)
+        told = aligned((2, n, method.n_sent, dim, lanes), self.dtype)
         own = np.zeros((n, method.n_own, dim, lanes), self.dtype)
         told[0, nodes, 0] = self.x0[:, None]
         own[nodes, : method.n_own_models] = self.x0[:, None]
@@ -142,7 +142,7 @@ class NodeTask(Task):
 
 def bytes_of_nodes(problem: Problem, method: Gossip, n_lanes: int, dtype: str) -> int:
     """Return how many bytes some lanes take, and evaluations beside them, nearly."""
-    n_vectors = problem.n_workers * (2 * method.n_told + method.n_own) + 2
+    n_vectors = problem.n_workers * (2 * method.n_sent + method.n_own) + 2
     evaluated = 3 * columns_of(problem.dim, n_lanes)
     return np.dtype(dtype).itemsize * problem.dim * (n_vectors * n_lanes + evaluated)
 
@@ -220,7 +220,7 @@ def gossip_of(header: Header, parts: Parts) -> Gossip:
         If the trace names none.
     """
     method = (
-        parts.method if isinstance(parts, Recipe) else recipe_of("replay", header.method).method
+        parts.method if isinstance(parts, Recipe) else parse_recipe("replay", header.method).method
     )
     if not isinstance(method, Gossip):
         raise TraceError(f"replay: the trace is of workers without a server, not {header.method}.")

@@ -92,7 +92,7 @@ class Rules(NamedTuple):
     """Of the encoder, as `feedback_of` says."""
     twice: bool
     """Whether directions are encoded, too."""
-    strays: float
+    local_drift: float
     """How far workers go on by themselves, see `Encoder.strays`."""
     reach: float
     """How far gradients move the model in the end, see `Parts.reach`."""
@@ -382,9 +382,9 @@ def _deliver(calls, data, key, plan, rules, blocks, step, row, g):
     is_measured = blocks.distances.shape[1] > 0 and plan.computes[row] == USED
     if plan.fresh[row] != 0 and blocks.encoder_memory.shape[0] > 0:
         set_zero(blocks.encoder_memory[worker])
-    if rules.strays != 0:
+    if rules.local_drift != 0:
         last = blocks.encoder_memory[worker, 0]
-        stray(blocks.local[0], view, blocks.stepsizes, rules.strays, last)
+        stray(blocks.local[0], view, blocks.stepsizes, rules.local_drift, last)
         view = blocks.local[0]
         if is_measured:
             calls.own(plan, rules, blocks, step, row, view)

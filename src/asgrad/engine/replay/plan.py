@@ -9,7 +9,7 @@ from numba import types
 
 from asgrad.errors import TraceError
 from asgrad.kernels import compiled
-from asgrad.trace import Fate, Trace
+from asgrad.trace import JobStatus, Trace
 
 USED, SEEN = 1, 2
 _STEP_BITS = 32
@@ -209,8 +209,10 @@ def _with_unused(columns: dict[str, np.ndarray], trace: Trace) -> dict[str, np.n
     shares the model has dropped, after it had tried in vain, has left nothing behind.
     """
     jobs, n_steps, n_rows = trace.jobs, trace.n_steps, columns["first"].size
-    came = np.isin(jobs.fate, (Fate.DROPPED, Fate.IN_FLIGHT)) & ~np.isnan(jobs.arrival_time)
-    came &= ~((jobs.fate == Fate.DROPPED) & (jobs.retries > 0))
+    came = np.isin(jobs.fate, (JobStatus.DROPPED, JobStatus.IN_FLIGHT)) & ~np.isnan(
+        jobs.arrival_time
+    )
+    came &= ~((jobs.fate == JobStatus.DROPPED) & (jobs.retries > 0))
     unused = np.flatnonzero(came)
     coming = np.searchsorted(trace.step_times, jobs.arrival_time[unused], side="left")
     extra = {name: np.zeros(unused.size, column.dtype) for name, column in columns.items()}
@@ -270,7 +272,7 @@ def count_gradients(trace: Trace, steps: np.ndarray) -> np.ndarray:
     jobs, rows = trace.jobs, trace.contributions
     came = np.flatnonzero(jobs.delivered)
     # What waits for a step that was not taken came after all steps; not so what a table holds.
-    last = (jobs.fate[came] == Fate.IN_FLIGHT) & bool((rows.entry < 0).all())
+    last = (jobs.fate[came] == JobStatus.IN_FLIGHT) & bool((rows.entry < 0).all())
     order = came[np.lexsort((jobs.start_time[came], last, jobs.arrival_time[came]))]
     place = np.zeros(trace.n_jobs, np.int64)
     place[order] = np.arange(1, order.size + 1)

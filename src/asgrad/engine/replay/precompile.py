@@ -23,7 +23,7 @@ from asgrad.problems.base import gradient_type
 from asgrad.problems.linear import evaluate, gradient
 from asgrad.trace import Trace
 from asgrad.trace.header import Header
-from asgrad.trace.tables import Contributions, Fate, Jobs
+from asgrad.trace.tables import Contributions, Jobs, JobStatus
 
 _PROBLEM = LeastSquares([[1.0]], [0.0], n_workers=1)
 
@@ -65,7 +65,7 @@ def compile_linear(dtype: str) -> None:
     with suppress(OSError), _begun("kernels", dtype):
         compiled_walk(dtype)
     none, one = np.zeros(1, np.int64), np.ones(1)
-    jobs = Jobs(none.astype(np.int32), none, none, 0 * one, 0 * one, one, Fate.APPLIED * one)
+    jobs = Jobs(none.astype(np.int32), none, none, 0 * one, 0 * one, one, JobStatus.APPLIED * one)
     rows = Contributions(none, none.astype(np.int32) - 1, none, none + 1, one)
     header = Header("pure", "fixed", n_workers=1, seed=0, end_time=1.0, stopped_by="steps")
     trace = Trace(jobs._replace(fate=jobs.fate.astype(np.int8)), rows, one, header)

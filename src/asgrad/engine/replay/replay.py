@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad._utils.progress import Progress, progress_of
 from asgrad._utils.registry import label
 from asgrad._utils.system import processors
@@ -30,7 +31,7 @@ from asgrad.errors import (
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.problems.base import Problem
 from asgrad.problems.initialization import checked_model
-from asgrad.recipes import Bound, Part, Parts, parts_of
+from asgrad.recipes import Part, Parts, RunConstants, parts_of
 from asgrad.trace import Trace
 from asgrad.work.base import Work, rule_of
 
@@ -38,6 +39,7 @@ _LANES_A_BLOCK = 32
 _LARGE = 1 << 16  # numbers of a model, of which the versions in several lanes fit no cache
 
 
+@accepts_deprecated_keywords
 def replay(
     trace: Trace,
     problem: Problem,
@@ -54,7 +56,7 @@ def replay(
     progress: Progress = None,
     stop: threading.Event | None = None,
     prepared: Prepared | None = None,
-    insist: bool = False,
+    force: bool = False,
 ) -> Result:
     """Compute the run that `trace` describes, on `problem`, for every stepsize and seed.
 
@@ -111,7 +113,7 @@ def replay(
     prepared : Prepared, optional
         From `numerics.prepare(trace, problem, evaluations, dtype)`, for many replays of one trace
         on one problem; evaluations and dtype are what it was made with.
-    insist : bool
+    force : bool
         Compute also what takes more memory than there is; otherwise such a replay is refused.
 
     Returns
@@ -133,7 +135,7 @@ def replay(
     >>> bool(result.gradient_norm[-1, 1] < result.gradient_norm[0, 1])
     True
     """
-    for name, flag in {"views": views, "insist": insist}.items():
+    for name, flag in {"views": views, "force": force}.items():
         check_flag("replay", name, flag)
     if prepared is None:
         prepared = prepare(trace, problem, evaluations, dtype)
@@ -167,7 +169,7 @@ def replay(
         for n, seed in enumerate(seed_list)
         for i in range(0, len(lanes), share)
     ]
-    if not insist:
+    if not force:
         widest = max(part.size for *_, part in blocks)
         task.check_memory(widest + problem.lanes_beside(widest), min(threads, len(blocks)))
     with progress_of("replay", "replaying", progress) as tell:
@@ -270,12 +272,14 @@ def _side_by_side(parts: list[np.ndarray]) -> np.ndarray:
     return np.concatenate(parts, axis=-1) if len(parts) > 1 else parts[0]
 
 
-def bound_to(problem: Problem, concurrency: Callable[[], int], known: Mapping[str, Any]) -> Bound:
+def bound_to(
+    problem: Problem, concurrency: Callable[[], int], known: Mapping[str, Any]
+) -> RunConstants:
     """Return what parts may take from a run on this problem; L is computed only if it is asked for.
 
     `known` has what the run has bound before, among whatever else.
     """
-    return Bound(
+    return RunConstants(
         known,
         concurrency=concurrency,
         n_workers=lambda: problem.n_workers,
@@ -300,7 +304,7 @@ def rules_of(parts: Parts, run: Mapping[str, float], problem: Problem) -> Rules:
         decoupled=bool(parts.optimizer.decoupled),
         feedback=feedback_of(parts.encoder),
         twice=parts.encoder is not None and parts.encoder.twice,
-        strays=strays_of(encoder),
+        local_drift=strays_of(encoder),
         reach=parts.reach,
         work=rule_of(parts.work),
         refresh=refresh_after(problem.n_workers),

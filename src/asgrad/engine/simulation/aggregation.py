@@ -9,9 +9,9 @@ from __future__ import annotations
 from asgrad.engine.simulation.jobs import drop_job, free_slot, tell
 from asgrad.engine.simulation.state_arrays import Act
 from asgrad.kernels import inlined
-from asgrad.trace.tables import Fate
+from asgrad.trace.tables import JobStatus
 
-_USED = int(Fate.APPLIED)
+_USED = int(JobStatus.APPLIED)
 
 _ROW = int(Act.ROW)
 _SHOWN = int(Act.SHOWN)

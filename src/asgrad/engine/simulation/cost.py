@@ -15,7 +15,7 @@ _NO_LIMIT = 2**61  # a limit on a count that is not there is larger
 _LONG = 600.0  # seconds that are asked about first
 _REMEDY = (
     "lower steps, jobs or until_time, keep the summary alone (record=False), or insist: "
-    "insist=True, on the command line --insist"
+    "force=True, on the command line --insist"
 )
 
 

@@ -47,7 +47,7 @@ def play_gossip(
     seed: int,
     limits: Limits,
     tell: Callable[[float], None] | None = None,
-    insist: bool = False,
+    force: bool = False,
 ) -> Trace:
     """Return the trace of a method without a server, as `simulate` says."""
     method = recipe.method
@@ -58,7 +58,7 @@ def play_gossip(
     bound = method.bound(network)
     pace = Pace.of(clock, network, method, method.turns(bound))
     run = _Pairs if method.in_pairs else _Rounds
-    progress = _Progress(limits, tell, insist)
+    progress = _Progress(limits, tell, force)
     played = run(method, bound, network, pace, clock, times, seed, progress).play(limits)
     progress.end()
     latest = end = played.end_time
@@ -80,8 +80,8 @@ def play_gossip(
 class _Progress:
     """How far a run has come: told to whom it concerns, and a guess of what it will take."""
 
-    def __init__(self, limits: Limits, tell: Callable[[float], None] | None, insist: bool):
-        self._limits, self._tell, self._insist = limits, tell, insist
+    def __init__(self, limits: Limits, tell: Callable[[float], None] | None, force: bool):
+        self._limits, self._tell, self._insist = limits, tell, force
         self._told = 0.0
 
     def note(self, n_steps: float, n_jobs: int, now: float) -> None:
@@ -98,7 +98,7 @@ class _Progress:
                 "simulate",
                 f"about {n_jobs:.2g} jobs",
                 _BYTES_A_JOB * n_jobs,
-                "lower steps, jobs or until_time, or insist: insist=True, on the command line "
+                "lower steps, jobs or until_time, or insist: force=True, on the command line "
                 "--insist",
             )
 

@@ -82,7 +82,7 @@ class Pace(NamedTuple):
         """Return what a run needs of its worker times and its graph; a step is so many rounds."""
         size = clock.links["upload" if method.tells_changes else "download"]
         in_tree = not method.own_models
-        goes_on = method.outlasts and not method.in_pairs and turns == 1
+        goes_on = method.fault_tolerant and not method.in_pairs and turns == 1
         ends = np.concatenate([network.edges, network.edges[:, ::-1]])
         ends = ends[np.lexsort((ends[:, 1], ends[:, 0]))]
         nothing = np.zeros(0, np.int64)
@@ -92,7 +92,7 @@ class Pace(NamedTuple):
             key=int(clock.key),
             slowing=clock.slowing,
             latency=np.ascontiguousarray(clock.links["latency"]),
-            sending=method.n_told * size,
+            sending=method.n_sent * size,
             first=np.searchsorted(ends[:, 0], np.arange(network.n_nodes + 1)),
             neighbour=np.ascontiguousarray(ends[:, 1]),
             order=network.tree.order if in_tree else nothing,

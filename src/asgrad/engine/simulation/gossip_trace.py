@@ -10,7 +10,7 @@ import numpy as np
 from asgrad.gossip import Gossip
 from asgrad.graphs import Network
 from asgrad.kernels.timestamps import latest_of
-from asgrad.trace import Fate
+from asgrad.trace import JobStatus
 from asgrad.trace.tables import NEVER, Absences, Contributions, Jobs, Mixings, Tables
 
 
@@ -92,7 +92,9 @@ def tables_of_nodes(played: Played, n_workers: int, turns: int, absences: Absenc
         assign_time=started,
         start_time=started,
         arrival_time=np.where(lost, gone, np.where(is_done, done, np.nan)),
-        fate=np.select([used, lost], [Fate.APPLIED, Fate.LOST], Fate.IN_FLIGHT).astype(np.int8),
+        fate=np.select(
+            [used, lost], [JobStatus.APPLIED, JobStatus.LOST], JobStatus.IN_FLIGHT
+        ).astype(np.int8),
     )
     if waited.any():
         jobs = jobs._replace(finish_time=ended)
@@ -234,7 +236,7 @@ def mixings_of(
         first_step=told(first[:, None], "int64"),
         end_step=told(end[:, None], "int64"),
         weight=told(weights, "float64"),
-        vectors=told(method.n_told * max(1, turns // period), "int32"),
+        vectors=told(method.n_sent * max(1, turns // period), "int32"),
     )
 
 

@@ -13,12 +13,12 @@ from asgrad.engine.simulation.state_arrays import Act
 from asgrad.kernels import called, inlined
 from asgrad.methods.ages import join_youngest
 from asgrad.times.links import DOWN, UP, cut_off, delivered_at, is_busy, received_at
-from asgrad.trace.tables import Fate
+from asgrad.trace.tables import JobStatus
 
-_IN_FLIGHT = int(Fate.IN_FLIGHT)
-_DROPPED = int(Fate.DROPPED)
-_CANCELLED = int(Fate.CANCELLED)
-_LOST = int(Fate.LOST)
+_IN_FLIGHT = int(JobStatus.IN_FLIGHT)
+_DROPPED = int(JobStatus.DROPPED)
+_CANCELLED = int(JobStatus.CANCELLED)
+_LOST = int(JobStatus.LOST)
 
 _ASSIGNED = int(Act.ASSIGNED)
 _CALLED_OFF = int(Act.CANCELLED)

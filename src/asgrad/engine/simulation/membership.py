@@ -7,9 +7,9 @@ import numpy as np
 from asgrad.engine.simulation.jobs import add_job, gather_jobs, give_up, unlink_job
 from asgrad.kernels import called, inlined
 from asgrad.methods.ages import join_youngest, leave, next_younger
-from asgrad.trace.tables import Fate
+from asgrad.trace.tables import JobStatus
 
-_LOST = int(Fate.LOST)
+_LOST = int(JobStatus.LOST)
 
 
 @inlined

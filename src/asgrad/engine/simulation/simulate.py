@@ -9,6 +9,7 @@ from typing import Literal, NamedTuple, overload
 
 import numpy as np
 
+from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad._utils.progress import Progress, progress_of
 from asgrad._utils.system import check_memory
 from asgrad.engine.simulation import event_loop as events
@@ -27,8 +28,8 @@ from asgrad.errors import (
 from asgrad.gossip import Gossip
 from asgrad.kernels import entry_point
 from asgrad.methods.base import opening_of
-from asgrad.recipes import AnyRecipe, Recipe, recipe_of
-from asgrad.times import AnyTimes, times_of
+from asgrad.recipes import AnyRecipe, Recipe, parse_recipe
+from asgrad.times import AnyTimes, parse_times
 from asgrad.times.base import endless, refused_seconds
 from asgrad.trace import Summary, Trace
 
@@ -49,7 +50,7 @@ def simulate(
     seed: int = ...,
     record: Literal[True] = ...,
     progress: Progress = ...,
-    insist: bool = ...,
+    force: bool = ...,
 ) -> Trace: ...
 
 
@@ -65,10 +66,11 @@ def simulate(
     seed: int = ...,
     record: Literal[False],
     progress: Progress = ...,
-    insist: bool = ...,
+    force: bool = ...,
 ) -> Summary: ...
 
 
+@accepts_deprecated_keywords
 def simulate(
     recipe: AnyRecipe,
     times: AnyTimes | str,
@@ -80,7 +82,7 @@ def simulate(
     seed: int = 0,
     record: bool = True,
     progress: Progress = None,
-    insist: bool = False,
+    force: bool = False,
 ) -> Trace | Summary:
     """Play a recipe's method on workers that take `times`, in virtual time, without gradients.
 
@@ -113,7 +115,7 @@ def simulate(
     progress : callable or bool, optional
         Called with the share of the run that was played since the last call; True shows a bar, on a
         terminal or in a notebook.
-    insist : bool
+    force : bool
         Play a run that seems to need more memory than there is, or more than ten minutes. Both are
         guessed from its first jobs, and otherwise such a run is refused.
 
@@ -135,13 +137,13 @@ def simulate(
     [0, 1, 2, 3, 3, 3, 3, 3]
     """
     asked = _asked(recipe, times, n_workers, steps, jobs, until_time, record)
-    check_flag("simulate", "insist", insist)
+    check_flag("simulate", "force", force)
     with progress_of("simulate", "simulating", progress) as tell:
         if isinstance(asked.recipe.method, Gossip):
-            trace = asked.play_gossip(seed, tell, insist)
+            trace = asked.play_gossip(seed, tell, force)
             return trace if record else trace.summary
         run = asked.run(seed, record)
-        run.play(tell, insist)
+        run.play(tell, force)
     warn_of_empty_steps(run.method, run.books.count("steps"), run.books.count("arrived"))
     return run.trace() if record else run.summary()
 
@@ -193,11 +195,11 @@ class _Asked(NamedTuple):
         return run
 
     def play_gossip(
-        self, seed: int, tell: Callable[[float], None] | None = None, insist: bool = False
+        self, seed: int, tell: Callable[[float], None] | None = None, force: bool = False
     ) -> Trace:
         """Return the trace of a run without a server."""
         recipe, times, n_workers, limits = self
-        return play_gossip(recipe, times, n_workers, seed, limits, tell, insist)
+        return play_gossip(recipe, times, n_workers, seed, limits, tell, force)
 
     def cost_of_gossip(self, seed: int) -> Cost:
         """Return what a run without a server would take, guessed from its first jobs."""
@@ -221,8 +223,8 @@ def _asked(
     record: bool,
 ) -> _Asked:
     """Check what a run is asked to be."""
-    chosen = recipe_of("simulate", recipe)
-    pace = times_of("simulate", times)
+    chosen = parse_recipe("simulate", recipe)
+    pace = parse_times("simulate", times)
     n_workers = check_integer("simulate", "n_workers", n_workers, minimum=1)
     check_memory("simulate", f"{n_workers} workers", BYTES_A_WORKER * n_workers)
     if steps is None and jobs is None and until_time is None:
@@ -287,11 +289,11 @@ class _Run:
         self.stopped_by = ""
         self.started = 0.0
 
-    def play(self, tell: Callable[[float], None] | None, insist: bool) -> None:
+    def play(self, tell: Callable[[float], None] | None, force: bool) -> None:
         """Run the event loop to a limit; `stopped_by` then says which one it was."""
         points = self.begin()
-        self.books.insist = insist
-        is_guessed, told = insist, 0.0
+        self.books.force = force
+        is_guessed, told = force, 0.0
         while not self.stopped_by:
             point = self.point()
             if not is_guessed and point.ended > points[0].ended:

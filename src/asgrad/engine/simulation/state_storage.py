@@ -28,7 +28,7 @@ from asgrad.kernels import entry_point
 from asgrad.kernels.struct_ref import LaidOut
 from asgrad.kernels.vectors import aligned
 from asgrad.methods.ages import in_order, new_ages
-from asgrad.methods.base import Opening
+from asgrad.methods.base import MethodInit
 from asgrad.methods.decisions import (
     ALARM,
     APPLY,
@@ -43,7 +43,7 @@ from asgrad.methods.decisions import (
     WEIGH,
 )
 from asgrad.times.base import LINK, NO_SERVER_LINK
-from asgrad.trace import Contributions, Fate, Jobs, Tables
+from asgrad.trace import Contributions, Jobs, JobStatus, Tables
 from asgrad.trace.tables import Absences, completed, empty_table
 
 RESERVED = 1 << 25  # the most jobs that memory is reserved for before they come up
@@ -76,7 +76,7 @@ class Books:
 
     def __init__(
         self,
-        opening: Opening,
+        opening: MethodInit,
         n_workers: int,
         record: bool,
         *,
@@ -89,7 +89,7 @@ class Books:
     ):
         self.record = record
         self.laid_out = LaidOut()
-        self.insist = False
+        self.force = False
         """Whether memory may run out."""
         counts = np.zeros(1, COUNTS)
         # Plain memory: a live run looks at both for every gradient, and NumPy's records are slow.
@@ -219,7 +219,7 @@ class Books:
         ledger = self.ledger
         n_jobs = self.count("assigned") + 2 * coming
         n_rows = max(self.count("needed_rows"), self.count("rows") + self.count("kept"))
-        if self.count("rows") > RESERVED and not self.insist:
+        if self.count("rows") > RESERVED and not self.force:
             check_memory("simulate", "a trace of as many jobs again", 105 * n_rows)
         self.ledger = ledger._replace(
             jobs=Jobs._make(
@@ -252,7 +252,7 @@ class Books:
                 column[:] = column[order]
         arrived = ledger.log[: self.count("arrived")]
         ledger.jobs.arrival_time[arrived["row"]] = arrived["time"]
-        ledger.jobs.fate[rows.job] = Fate.APPLIED
+        ledger.jobs.fate[rows.job] = JobStatus.APPLIED
         return Tables(
             completed(Jobs._make(column[:n_jobs] for column in ledger.jobs)),
             rows,
@@ -276,7 +276,7 @@ class Books:
         return used
 
 
-def _limits(n_workers: int, opening: Opening) -> np.ndarray:
+def _limits(n_workers: int, opening: MethodInit) -> np.ndarray:
     """Return below which number lies what a decision names, by its code."""
     limits = np.zeros(ALARM + 1, np.int64)
     limits[[APPLY, DROP, STEP]] = 1

@@ -27,9 +27,9 @@ from asgrad.experiments.comparison.validation import start_of
 from asgrad.gossip import ADPSGD
 from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
-from asgrad.recipes import recipe_of
+from asgrad.recipes import parse_recipe
 from asgrad.stepsizes.base import usable_smoothness
-from asgrad.times import AnyTimes, known_workers, times_of
+from asgrad.times import AnyTimes, known_workers, parse_times
 from asgrad.times.outages import outages_until
 
 _FIRST_JOBS = 10  # a worker, on average, in the first runs
@@ -170,7 +170,7 @@ def advise(
     >>> ag.advise("fixed", n_workers=4).best.recipe
     'sync'
     """
-    workers = times_of("advise", times)
+    workers = parse_times("advise", times)
     margin = check_positive("advise", "margin", margin, zero=True)
     noise_ratio = check_positive("advise", "noise_ratio", noise_ratio, zero=True)
     if n_workers is not None:
@@ -255,7 +255,7 @@ def _speeds(times: AnyTimes, problem: Problem, nobody_waits: str) -> np.ndarray:
 def _sized(times: AnyTimes, problem: Problem, recipe: str) -> AnyTimes:
     """Return the times where messages have the bytes that they have with a problem and a recipe."""
     itemsize = np.dtype(checked_dtype(problem, None)).itemsize
-    return times.sized(recipe_of("advise", recipe).code_bytes, problem.dim, itemsize)
+    return times.sized(parse_recipe("advise", recipe).code_bytes, problem.dim, itemsize)
 
 
 def _if_any_goes(times: AnyTimes, problem: Problem, recipe: str) -> AnyTimes | None:

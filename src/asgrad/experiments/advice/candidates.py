@@ -11,7 +11,7 @@ from asgrad.engine.simulation import simulate
 from asgrad.gossip import ADPSGD, D2, DPSGD, DSGT, DeFacto, DeTAG
 from asgrad.graphs import Network
 from asgrad.times import AnyTimes
-from asgrad.trace import Fate
+from asgrad.trace import JobStatus
 
 BASELINE = "sync"  # which every asynchronous method has to beat
 _WITHOUT_PARAMETERS = ("pure", "shuffled", "ringleader", "ace", "malenia")
@@ -70,7 +70,7 @@ def paces(times: AnyTimes, n_workers: int, method: str = "pure") -> np.ndarray:
     for often in _MORE:
         jobs = often * _ANSWERS * n_workers
         trace = simulate(method, times, n_workers=n_workers, jobs=jobs)
-        arrived = np.isin(trace.jobs.fate, (Fate.APPLIED, Fate.DROPPED))
+        arrived = np.isin(trace.jobs.fate, (JobStatus.APPLIED, JobStatus.DROPPED))
         counts = np.bincount(trace.jobs.worker[arrived], minlength=n_workers)
         if counts.all():
             break

@@ -11,7 +11,7 @@ from asgrad.experiments.advice.candidates import BASELINE
 from asgrad.experiments.advice.prediction import Demand
 from asgrad.experiments.advice.ranking import Choice
 from asgrad.gossip.base import Gossip, network_of
-from asgrad.recipes import recipe_of
+from asgrad.recipes import parse_recipe
 from asgrad.trace import Trace
 
 _EQUAL = 1.2  # times the fastest worker: who is no slower is as fast
@@ -52,7 +52,7 @@ def reasons_on_graph(
         found = [f"{server}, {ratio:.1f} times as long."]
     else:
         found = [f"{server}, and be {1 / ratio:.1f} times as fast."]
-    method = recipe_of("advise", best.recipe).method
+    method = parse_recipe("advise", best.recipe).method
     assert isinstance(method, Gossip)
     if demand is not None:
         n_workers, summary = trace.n_workers, trace.summary

@@ -16,7 +16,7 @@ import numpy as np
 
 from asgrad.engine.simulation import simulate
 from asgrad.errors import AsgradError
-from asgrad.recipes import recipe_of
+from asgrad.recipes import parse_recipe
 from asgrad.theorems import Constants
 from asgrad.theory import asynchrony_gain
 from asgrad.times import AnyTimes
@@ -94,7 +94,7 @@ class Demand:
             f_start=0.5 * self.rounds,
             f_star=0.0,
         )
-        method: Any = recipe_of("advise", recipe).method
+        method: Any = parse_recipe("advise", recipe).method
 
         def promises(log_steps: float) -> bool:
             try:

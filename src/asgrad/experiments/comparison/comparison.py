@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad._runs.compare_folder import RunFolder, open_run
 from asgrad._runs.compare_io import (
     StoredTraces,
@@ -152,7 +153,7 @@ class Comparison(Found):
                 "another name."
             )
         path = write_run(self, target, None, self.draw)
-        _report().leave_page(self, path)
+        _report().write_page_if_available(self, path)
         return path
 
     def to_frame(self) -> Any:
@@ -203,6 +204,7 @@ def _report() -> Any:
     return import_module("asgrad.report")
 
 
+@accepts_deprecated_keywords
 def compare(
     problem: Problem | Mapping[str, Problem],
     times: str | AnyTimes | Mapping[str, str | AnyTimes],
@@ -210,11 +212,11 @@ def compare(
     *,
     stepsizes: Sequence[float] | str | None = None,
     extra_stepsizes: Sequence[float] | None = None,
-    widen: int | None = None,
+    max_grid_extensions: int | None = None,
     seeds: int | Sequence[int] = 3,
     steps: int | None = None,
     until_time: float | None = None,
-    best: str | None = None,
+    metric: str | None = None,
     window: float = 0.2,
     target: float | Sequence[float] | None = None,
     evaluations: int | None = None,
@@ -223,7 +225,7 @@ def compare(
     resume: bool = False,
     threads: int | None = None,
     progress: Progress = None,
-    insist: bool = False,
+    force: bool = False,
 ) -> Comparison:
     """Run every method with every stepsize and seed; choose each method's best stepsize.
 
@@ -252,7 +254,7 @@ def compare(
     extra_stepsizes : sequence of float, optional
         Tried beside the grid, as are those that are given to a run on the default grid that goes
         on.
-    widen : int >= 0, optional
+    max_grid_extensions : int >= 0, optional
         By how many stepsizes the grid of a method may grow on either side while its best lies at
         the edge (downwards only where it ends better than it began); by default 6 for the default
         grid, and not at all for stepsizes that are given. With 0 nothing is tried but the grid.
@@ -262,7 +264,7 @@ def compare(
         Server steps.
     until_time : float, optional
         Seconds of virtual time.
-    best : str, optional
+    metric : str, optional
         What the stepsize is chosen by: "gradient_norm", "loss", "test_loss", "accuracy", or
         "time_to_target"; by default the problem's own measure, which is the loss for networks and
         else the gradient norm.
@@ -288,7 +290,7 @@ def compare(
     progress : callable or bool, optional
         Called with the share of the work done since the last call; True shows a bar, on a terminal
         or in a notebook.
-    insist : bool
+    force : bool
         Compute also what seems to need more memory than there is, or more than two hours; both are
         guessed from the beginning, and otherwise such a comparison is refused.
 
@@ -313,7 +315,7 @@ def compare(
     <Comparison of 2 methods over 1 seed; best pure; print it>
     """
     bar = progress_of("compare", "comparing", progress)
-    for name, flag in {"overwrite": overwrite, "resume": resume, "insist": insist}.items():
+    for name, flag in {"overwrite": overwrite, "resume": resume, "force": force}.items():
         check_flag("compare", name, flag)
     if resume and out is None:
         raise AsgradError("compare: resume needs out, the run that is to go on.")
@@ -330,17 +332,17 @@ def compare(
             problem,
             times,
             methods,
-            grid=(stepsizes, extra_stepsizes, widen),
+            grid=(stepsizes, extra_stepsizes, max_grid_extensions),
             seeds=seeds,
             horizon=(steps, until_time, evaluations),
-            best=best,
+            best=metric,
             window=window,
             target=target,
             before=run.facts.get("asked") if run else None,
         )
-        if not insist and not (run and run.resume):  # what stands there already costs nothing
+        if not force and not (run and run.resume):  # what stands there already costs nothing
             question.check_cost(threads)
-        traces = question.simulate(insist)
+        traces = question.simulate(force)
         question = question.with_theory(traces)
         origin = {"identity": question.identity(), "asked": question.asked()}
         if run:
@@ -348,8 +350,8 @@ def compare(
                 **origin,
                 played=digests(_of_first_panel(traces)),
                 said={
-                    "widen": widen,
-                    "best": best,
+                    "widen": max_grid_extensions,
+                    "best": metric,
                     "window": question.rule.window,
                     "target": None if target is None else np.ravel(target).tolist(),
                 },
@@ -363,7 +365,7 @@ def compare(
             known=run.known if run else {},
             keep=run.keep if run else None,
             progress=tell,
-            insist=insist,
+            force=force,
         )
         grounds = question.grounds(traces)
         drawn = _compute(question, work, grounds, run)
@@ -374,7 +376,7 @@ def compare(
             draw = partial(_report().write_figures, comparison, drawn=drawn)
             path = run.finish(comparison, draw if run.is_shown else Path.mkdir)
             if run.is_shown:
-                _report().leave_page(comparison, path)
+                _report().write_page_if_available(comparison, path)
     return comparison
 
 

@@ -120,7 +120,7 @@ class Work:
         Called with key and result as soon as a replay ends.
     progress : callable, optional
         Called with the share of the work done since the last call; they sum to 1.
-    insist : bool
+    force : bool
         Whether replays that take more memory than there is are computed too.
     """
 
@@ -132,7 +132,7 @@ class Work:
     known: dict[Key, Result]
     keep: Callable[[Key, Result], None] | None = None
     progress: Callable[[float], None] | None = None
-    insist: bool = False
+    force: bool = False
     results: dict[Key, Result] = field(default_factory=dict)
     """What is computed, or was known and asked for; lanes rise."""
     complete: bool = True
@@ -264,7 +264,7 @@ class Work:
             threads=1,
             progress=lambda share: self._tell(share * load),
             stop=self._stop,
-            insist=self.insist,
+            force=self.force,
         )
         held = {name: getattr(result, name)[inverse] for name in ("gradients", *MEASURES)}
         return dataclasses.replace(result, steps=steps, times=times, **held)

@@ -35,7 +35,7 @@ from asgrad.gossip import Gossip
 from asgrad.methods import Pure
 from asgrad.problems import Problem
 from asgrad.problems.fingerprint import attributes_of, fingerprint
-from asgrad.recipes import Recipe, recipe_of
+from asgrad.recipes import Recipe, parse_recipe
 from asgrad.theorems import Constants
 from asgrad.theory.certify import asked_stepsize
 from asgrad.times import AnyTimes, Fixed
@@ -50,7 +50,7 @@ _TRIALS = ((1, 3), (4, 1), (32, 1), (256, 1), (2048, 1))
 _ROW_BYTES = 300  # of an evaluation in a result, and in the table that becomes metrics.parquet
 _FEWER = "ask for fewer evaluations, methods, seeds or stepsizes, or insist"
 _REMEDY = (
-    "compare fewer methods, seeds or stepsizes, lower the limit, or insist: insist=True, on the "
+    "compare fewer methods, seeds or stepsizes, lower the limit, or insist: force=True, on the "
     "command line --insist"
 )
 
@@ -204,7 +204,7 @@ class Question:
         fitted = recipe.fitted(problem.dim, problem.shapes, problem.n_workers)
         return self.times[panel].sized(fitted.code_bytes, problem.dim, itemsize)
 
-    def simulate(self, insist: bool) -> dict[Key, Trace]:
+    def simulate(self, force: bool) -> dict[Key, Trace]:
         """Return the traces by panel, method and seed."""
         found = {}
         for panels in self._with_shared_traces():
@@ -216,14 +216,14 @@ class Question:
                     steps=self.horizon.steps,
                     until_time=self.horizon.until_time,
                     seed=seed,
-                    insist=insist,
+                    force=force,
                 )
                 found.update({Key(panel, recipe.label, seed): trace for panel in panels})
         return found
 
     def grounds(self, traces: Mapping[Key, Trace]) -> GroundsOfPanels:
         """Return what theory must know of each panel."""
-        plain = recipe_of("compare", Pure())
+        plain = parse_recipe("compare", Pure())
         panels = {
             panel: (problem, self._sized(panel, plain)) for panel, problem in self.problems.items()
         }

@@ -24,10 +24,10 @@ from asgrad.experiments.comparison.plan import Question
 from asgrad.methods import AnyMethod, Pure
 from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
-from asgrad.recipes import Named, Parts, Recipe, is_part, recipe_of, recipes_of
+from asgrad.recipes import Named, Parts, Recipe, is_part, parse_recipe, recipes_of
 from asgrad.theorems import Constants
-from asgrad.theory import constants_of
-from asgrad.times import AnyTimes, Fixed, times_of
+from asgrad.theory import estimate_constants
+from asgrad.times import AnyTimes, Fixed, parse_times
 
 _WIDEN = 6  # stepsizes on either side of it
 
@@ -51,7 +51,7 @@ def ask(
 
     `grid` are its stepsizes, extra_stepsizes and widen.
     """
-    stepsizes, extra_stepsizes, widen = grid
+    stepsizes, extra_stepsizes, max_grid_extensions = grid
     before = before or {}
     if isinstance(times, Mapping) and not isinstance(problem, Mapping):
         problem = dict.fromkeys(times, problem)
@@ -62,7 +62,7 @@ def ask(
     seed_list = list(dict.fromkeys([*before.get("seeds", []), *_checked_seeds(seeds)]))
     given, extra, are_measured = asked_grid(stepsizes, extra_stepsizes, before)
     most_wider = check_integer(
-        "compare", "widen", (0 if given is not None else _WIDEN) if widen is None else widen,
+        "compare", "max_grid_extensions", (0 if given is not None else _WIDEN) if max_grid_extensions is None else max_grid_extensions,
         minimum=0,
     )  # fmt: skip
     first = next(iter(problems.values()))
@@ -100,7 +100,8 @@ def ask(
 def _constants(problems: Mapping[str, Problem]) -> dict[str, Constants]:
     """Return the constants of every panel's problem; panels may share it."""
     found = {
-        id(each): constants_of(each) for each in {id(p): p for p in problems.values()}.values()
+        id(each): estimate_constants(each)
+        for each in {id(p): p for p in problems.values()}.values()
     }
     return {name: found[id(each)] for name, each in problems.items()}
 
@@ -188,13 +189,13 @@ def _checked_problems(problem: Any) -> dict[str, Problem]:
 def _checked_times(times: Any, problems: Mapping[str, Problem]) -> dict[str, AnyTimes]:
     """Return the worker times by panel: those that were given for it, or the same for all."""
     if not isinstance(times, Mapping):
-        return dict.fromkeys(problems, times_of("compare", times))
+        return dict.fromkeys(problems, parse_times("compare", times))
     if times.keys() != problems.keys():
         raise AsgradError(
             "compare: worker times by panel must have the names of the problems, "
             f"{', '.join(problems)}; got {', '.join(map(str, times))}."
         )
-    return {panel: times_of("compare", times[panel]) for panel in problems}
+    return {panel: parse_times("compare", times[panel]) for panel in problems}
 
 
 def checked_recipes(owner: str, methods: Any) -> list[Recipe]:
@@ -226,7 +227,7 @@ def _recipes(methods: Any, before: Sequence[str]) -> list[Recipe]:
     found = []
     for label in before:
         try:
-            found.append(new.pop(label) if label in new else recipe_of("compare", label))
+            found.append(new.pop(label) if label in new else parse_recipe("compare", label))
         except AsgradError as error:
             files = f", or name its file: {program()} ..." if "--with" in program() else "."
             raise AsgradError(

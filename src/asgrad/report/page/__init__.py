@@ -1,5 +1,5 @@
 """The page of a run: one HTML file that holds all it needs, also the library that draws."""
 
-from asgrad.report.page.document import leave_page, write_page
+from asgrad.report.page.document import write_page, write_page_if_available
 
-__all__ = ["leave_page", "write_page"]
+__all__ = ["write_page", "write_page_if_available"]

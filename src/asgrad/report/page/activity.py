@@ -11,11 +11,11 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from asgrad.trace import Fate, Trace
+from asgrad.trace import JobStatus, Trace
 
-SENDING, AWAY = len(Fate), len(Fate) + 1
+SENDING, AWAY = len(JobStatus), len(JobStatus) + 1
 """What a worker may be at beside computing jobs of every fate, which are counted first."""
-_N_STATES = len(Fate) + 2
+_N_STATES = len(JobStatus) + 2
 _MOST_WORKERS = 40  # rows that can still be told apart
 _CHUNK = 1 << 20  # jobs at once, so that memory does not grow with the run
 
@@ -104,7 +104,7 @@ def activity_of(trace: Trace, workers: np.ndarray, n_bins: int, n_jobs: int) -> 
     seconds.add(np.full(gone[0].size, AWAY), *gone)
     summary = trace.summary
     longest = np.full(trace.n_workers, -1, np.int64)
-    applied, flying = (trace.jobs.fate == fate for fate in (Fate.APPLIED, Fate.IN_FLIGHT))
+    applied, flying = (trace.jobs.fate == fate for fate in (JobStatus.APPLIED, JobStatus.IN_FLIGHT))
     np.maximum.at(longest, trace.jobs.worker[applied], trace.delays)
     ages = trace.n_steps - trace.jobs.read_step[flying]
     np.maximum.at(longest, trace.jobs.worker[flying], ages)
@@ -187,7 +187,7 @@ def _windows(trace: Trace, place: np.ndarray, n_jobs: int) -> list[Window]:
     starts = jobs.start_time[shown]
     first, last = np.partition(starts, (n_jobs, starts.size - n_jobs))[[n_jobs, -n_jobs]]
     found = [("the first jobs", 0.0, float(first)), ("the last jobs", float(last), end)]
-    used = shown[jobs.fate[shown] == Fate.APPLIED]
+    used = shown[jobs.fate[shown] == JobStatus.APPLIED]
     if used.size:
         delays = trace.first_steps[used] - jobs.read_step[used]
         moment = jobs.arrival_time[used[np.argmax(delays)]]

@@ -17,17 +17,17 @@ from asgrad.engine.replay import Result, Status
 from asgrad.engine.replay.plan import count_gradients
 from asgrad.errors import AsgradError, counted
 from asgrad.experiments import Comparison
-from asgrad.recipes import recipe_of
+from asgrad.recipes import parse_recipe
 from asgrad.report.figures import line_styles
 from asgrad.report.page.activity import Activity, activity_of, shown_workers
 from asgrad.report.page.paper import Paper
 from asgrad.theorems import Delays
 from asgrad.theorems.formulas import AnyRun
 from asgrad.trace import Trace
-from asgrad.training import Training
-from asgrad.training.stopping import Ending
+from asgrad.training import TrainingResult
+from asgrad.training.stopping import StopReason
 
-Run = Comparison | StoredTraining | Training | Trace
+Run = Comparison | StoredTraining | TrainingResult | Trace
 
 _SPANS = 1 << 18  # over all methods and workers, whose shares are shown
 _JOBS = 9000  # in each window, over all methods
@@ -57,7 +57,7 @@ class Curves:
 class Subject:
     """A run and what several sections need of it."""
 
-    run: Comparison | Training | Trace
+    run: Comparison | TrainingResult | Trace
     title: str
     curves: list[Curves]
     activities: dict[str, Activity]
@@ -69,7 +69,7 @@ class Subject:
     paper: Paper | None
     """The experiment that the run is, if it is one."""
     recipes: Mapping[str, Any]
-    """By method, what `recipe_of` takes: a text, or where the trace knows it the recipe itself."""
+    """By method, what `parse_recipe` takes: a text, or where the trace knows it the recipe itself."""
 
     @property
     def n_workers(self) -> int:
@@ -95,7 +95,7 @@ class Subject:
         if isinstance(run, Trace):
             methods = [run.header.recipe]
             title, curves, traces = f"Trace of {methods[0]}", [], [(methods[0], run)]
-        elif isinstance(run, Training):
+        elif isinstance(run, TrainingResult):
             methods = [run.trace.header.recipe]
             title = f"Training with {methods[0]}"
             curves, traces = _curves_of_training(run, grounds), [(methods[0], run.trace)]
@@ -178,7 +178,7 @@ def _asked_traces(run: Comparison, methods: Iterable[str]) -> dict[str, Trace]:
     found = {}
     for method, seed in run.traces:
         try:
-            asks = recipe_of("report", method).method.asks_for_trace
+            asks = parse_recipe("report", method).method.asks_for_trace
         except AsgradError:  # only its user can make it
             continue
         if asks and method in methods and method not in found:
@@ -186,14 +186,14 @@ def _asked_traces(run: Comparison, methods: Iterable[str]) -> dict[str, Trace]:
     return found
 
 
-def _as_it_was(run: StoredTraining) -> Training:
+def _as_it_was(run: StoredTraining) -> TrainingResult:
     """Return a training that was stored as it was when it ended."""
     metrics = run.metrics
     measured: Any = {name: metrics[name] for name in MEASURES}
-    return Training(
+    return TrainingResult(
         trace=run.trace,
         model=run.model,
-        status=Ending(run.facts["status"]),
+        status=StopReason(run.facts["status"]),
         stepsize=run.stepsize,
         steps=metrics["step"].astype(np.int64),
         times=metrics["time"],
@@ -202,7 +202,7 @@ def _as_it_was(run: StoredTraining) -> Training:
     )
 
 
-def _curves_of_training(run: Training, grounds: Grounds | None) -> list[Curves]:
+def _curves_of_training(run: TrainingResult, grounds: Grounds | None) -> list[Curves]:
     """Return the evaluations of a training as those of a run with one lane."""
     if not run.steps.size:
         return []

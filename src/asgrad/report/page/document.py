@@ -78,7 +78,7 @@ def write_page(run: Run | str | Path, path: str | Path | None = None) -> Path:
     return target
 
 
-def leave_page(run: Run, folder: Path) -> None:
+def write_page_if_available(run: Run, folder: Path) -> None:
     """Put the page into the folder of a run that has just been written, if Plotly is installed.
 
     The run is worth more than its page: whatever goes wrong is a warning.

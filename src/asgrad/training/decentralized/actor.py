@@ -106,7 +106,7 @@ class _Apart(Rounds):
         self, node: int, part: int, neighbours: dict[int, Any], step: int, state: np.ndarray
     ) -> None:
         """Take a node's place, at a step."""
-        n_told = self.method.n_told
+        n_told = self.method.n_sent
         self._node, self._part, self._is_known = node, part, False
         self._actors = neighbours  # in older Rays a method holds its actor weakly
         # Events of every call, for Ray's dashboard, would cost more than a small model.

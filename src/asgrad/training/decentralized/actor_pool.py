@@ -16,7 +16,7 @@ from asgrad.training.workers.base import LONGEST
 from asgrad.training.workers.ray.connection import Connection, connect, imported
 from asgrad.training.workers.ray.session import put_problems
 
-_SHARED = ("n_workers", "slowdown", "deadline", "least_deadline", "first_deadline", "restarts")
+_SHARED = ("n_workers", "slowdown", "timeout_factor", "min_timeout", "first_deadline", "restarts")
 
 
 class Crew:
@@ -90,10 +90,10 @@ class Crew:
             If one takes too long, or the problem cannot be used there.
         """
         assert self._connection is not None
-        patience, ray = self._ray.start_deadline, self._connection.ray
-        if wait(calls, timeout=min(patience, LONGEST)).not_done:
+        wait_timeout, ray = self._ray.start_deadline, self._connection.ray
+        if wait(calls, timeout=min(wait_timeout, LONGEST)).not_done:
             raise AsgradError(
-                f"Ray: not all {self.n_nodes} workers were ready within {patience:g} s, and each "
+                f"Ray: not all {self.n_nodes} workers were ready within {wait_timeout:g} s, and each "
                 "needs its neighbours; take fewer, or give a longer start_deadline."
             )
         failed = {node: error for node, call in enumerate(calls) if (error := call.exception())}

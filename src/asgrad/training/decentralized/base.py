@@ -191,7 +191,7 @@ class Team(ABC):
 
     def _place(self, states: list[np.ndarray | None]) -> None:
         """Give the nodes what they had."""
-        n_told = self.method.n_told
+        n_told = self.method.n_sent
         for node, found in enumerate(states):
             if found is not None:
                 self.blocks.told[0, node], self.blocks.own[node] = found[:n_told], found[n_told:]
@@ -230,7 +230,7 @@ class Team(ABC):
         """Return the step and the mean of the models, (dim, 1), as they are now."""
         with self._held():
             step, states = self.n_steps, self._states()
-        place = self.method.n_told if self.method.tells_changes else 0
+        place = self.method.n_sent if self.method.tells_changes else 0
         models = [state[place] for state in states if state is not None]
         mean = np.zeros_like(models[0])
         for model in models:  # in the order and with the rounding of a replay
@@ -240,7 +240,7 @@ class Team(ABC):
     def state(self) -> dict[str, np.ndarray]:
         """Return what `restore` needs beside the logs, while the run is kept as it is."""
         states = self._states()
-        nothing = np.zeros((self.method.n_told + self.method.n_own, *self.blocks.gradient.shape))
+        nothing = np.zeros((self.method.n_sent + self.method.n_own, *self.blocks.gradient.shape))
         found = [nothing if state is None else state for state in states]
         return {
             "nodes": np.array(found, self.task.dtype),
@@ -378,7 +378,7 @@ class Team(ABC):
         schedule = self.task.parts.schedule  # in rounds nobody knows how many gradients others used
         counts = schedule is not None and getattr(schedule, "by", "") != "steps"
         counts &= not self.method.in_pairs
-        if not (self.method.outlasts and there.any()) or counts:
+        if not (self.method.fault_tolerant and there.any()) or counts:
             return False
         parts = self.network.matrix[there][:, there]
         return bool(connected_components(parts, directed=False, return_labels=False) == 1)

@@ -37,7 +37,7 @@ class Meetings(Pairs):
         """Whose actors are."""
         self._torn = np.inf
         """The first step that is written down and was not taken, since its nodes could not meet."""
-        self._patience = workers.patience
+        self._patience = workers.wait_timeout
         self._models: list[Any] = []
         """The newest model of each, as Ray's reference to it."""
         self._read_models: list[Any] = []

@@ -19,7 +19,7 @@ from asgrad.training.checkpoint import Keeper
 from asgrad.training.decentralized import Cluster, Meetings, Pairs, Rounds
 from asgrad.training.decentralized.log import ROW
 from asgrad.training.evaluation import Evaluator
-from asgrad.training.stopping import Bounds, Ending
+from asgrad.training.stopping import Bounds, StopReason
 from asgrad.training.supervisor import Watched, refuse_server
 from asgrad.training.workers import Ray, Threads
 from asgrad.training.workers.base import Workers, in_passing
@@ -65,7 +65,7 @@ class NodeRun(Watched):
         self.team.on_arrival = callbacks.pop("on_arrival")
         refuse_server("the workers of this method", "take another method", **callbacks)
 
-    def trace(self, end_time: float, status: Ending) -> Trace:
+    def trace(self, end_time: float, status: StopReason) -> Trace:
         """Return the trace of the run."""
         header = header_of(
             self._recipe, self._workers.times_label, self.team.n_nodes, self._seed, end_time,
@@ -73,19 +73,19 @@ class NodeRun(Watched):
         )  # fmt: skip
         return Trace.of(self.team.tables(end_time, str(status)), header)
 
-    def play(self, evaluator: Evaluator, keeper: Keeper | None) -> tuple[Ending, float]:
+    def play(self, evaluator: Evaluator, keeper: Keeper | None) -> tuple[StopReason, float]:
         """See `Watched`; an actor may be lost as the run ends, with the last steps."""
         status, end_time = super().play(evaluator, keeper)
-        lost = self.team.deserted and status != Ending.DIVERGED
-        return (Ending.TOO_FEW_WORKERS if lost else status), end_time
+        lost = self.team.deserted and status != StopReason.DIVERGED
+        return (StopReason.TOO_FEW_WORKERS if lost else status), end_time
 
-    def _reached(self, evaluator: Evaluator, now: float) -> Ending | None:
+    def _reached(self, evaluator: Evaluator, now: float) -> StopReason | None:
         """Return the first limit that is reached, or that too few workers are left."""
         self.team.look_after()
         if self.team.deserted:
-            return Ending.TOO_FEW_WORKERS
+            return StopReason.TOO_FEW_WORKERS
         if self.team.n_refused > 0:  # there is no other gradient for its round
-            return Ending.DIVERGED
+            return StopReason.DIVERGED
         return super()._reached(evaluator, now)
 
 

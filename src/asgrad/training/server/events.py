@@ -30,7 +30,7 @@ from asgrad.kernels import (
     make_ready,
 )
 from asgrad.kernels.struct_ref import reference_to
-from asgrad.methods.base import RULE, Opening
+from asgrad.methods.base import RULE, MethodInit
 from asgrad.training.event_log import EVENTS, SAID, Event, Journal, Page, Part
 
 (
@@ -241,7 +241,7 @@ def _retell_in_python() -> Callable[..., int]:
     return FunctionType(_retell.py_func.__code__, {**globals(), **names})
 
 
-def retell(books: Books, opening: Opening, parts: Iterable[Part], *, decide: bool) -> bool:
+def retell(books: Books, opening: MethodInit, parts: Iterable[Part], *, decide: bool) -> bool:
     """Carry out in new books what a journal tells; say whether all of it could happen so.
 
     With `decide`, the method decides again, and must decide as it did; then the books are those of

@@ -18,7 +18,7 @@ from asgrad.kernels.timestamps import is_later
 from asgrad.training.checkpoint import Keeper
 from asgrad.training.evaluation import Evaluator
 from asgrad.training.server.server import Orders, Server
-from asgrad.training.stopping import Bounds, Ending
+from asgrad.training.stopping import Bounds, StopReason
 from asgrad.training.workers.base import Arrival, Job, Joined, Left, Session, Stopwatch
 
 _SHOWN = 100  # failures that are kept in words
@@ -73,7 +73,7 @@ class Live:
         self._turn = max(2, server.n_workers)
         """After so many batches a thread goes back to its own work. At least two: who deals with no
         more than it brings never comes to an end of what others left."""
-        self._status: Ending | None = None
+        self._status: StopReason | None = None
         self._error: BaseException | None = None
         self.is_whole = True
         """Whether the server is in the midst of nothing."""
@@ -83,7 +83,7 @@ class Live:
         """End soon, as after Ctrl-C."""
         self.interrupted = True
 
-    def play(self, session: Session, evaluator: Evaluator, keeper: Keeper | None) -> Ending:
+    def play(self, session: Session, evaluator: Evaluator, keeper: Keeper | None) -> StopReason:
         """Run from the first jobs, or those that were under way at the checkpoint, to the end.
 
         `session` was opened with this run's `deliver`.
@@ -226,7 +226,7 @@ class Live:
                 n_steps, n_arrived = self.server.n_steps, self.facts.n_arrived
                 self._patience.look(self._n_events, n_steps, n_arrived, now)
         except BaseException as error:  # raised again where the run was started
-            self._error, self._status = error, Ending.INTERRUPTED
+            self._error, self._status = error, StopReason.INTERRUPTED
         if self._status is not None:
             self.wanted.set()
 
@@ -249,24 +249,24 @@ class Live:
             # It knows this run in turn: all models would stay until somebody looks for circles.
             vars(self).pop("session", None)
 
-    def _reached(self, now: float, idle: bool = False) -> Ending | None:
+    def _reached(self, now: float, idle: bool = False) -> StopReason | None:
         """Return the first limit that is reached, if any."""
         server, facts, bounds = self.server, self.facts, self.bounds
         if server.n_steps >= bounds.steps:
-            return Ending.STEPS
+            return StopReason.STEPS
         if facts.n_arrived >= bounds.jobs:
-            return Ending.JOBS
-        if facts.n_refused > bounds.max_refused or self.evaluator.blown_up():
-            return Ending.DIVERGED
+            return StopReason.JOBS
+        if facts.n_refused > bounds.max_nonfinite or self.evaluator.blown_up():
+            return StopReason.DIVERGED
         if self.evaluator.reached(bounds.target):
-            return Ending.TARGET
+            return StopReason.TARGET
         if self.evaluator.stopped:
-            return Ending.CALLBACK
+            return StopReason.CALLBACK
         if self.interrupted:
-            return Ending.INTERRUPTED
-        return Ending.TIME if _has_passed(bounds.until_time, now, idle) else None
+            return StopReason.INTERRUPTED
+        return StopReason.TIME if _has_passed(bounds.until_time, now, idle) else None
 
-    def _deserted(self) -> Ending | None:
+    def _deserted(self) -> StopReason | None:
         """Say whether nobody works any more, once all events are dealt with."""
         waits = self.server.next_alarm < math.inf
         if waits or self.server.n_in_flight > 0 or self.session.may_join():
@@ -277,7 +277,7 @@ class Live:
                 "steps and none was assigned a job; a method must assign a job before the last "
                 "one in flight is used up."
             )
-        return Ending.TOO_FEW_WORKERS
+        return StopReason.TOO_FEW_WORKERS
 
     def _take(self, arrival: Arrival, now: float, more: bool) -> None:
         """Deal with what came of one job; `more`: of one of several."""

@@ -18,8 +18,8 @@ from asgrad.engine.simulation.state_storage import RESERVED, Books, refused_deci
 from asgrad.errors import AsgradError
 from asgrad.kernels import entry_point, is_compiled, make_ready
 from asgrad.kernels.timestamps import latest_of
-from asgrad.methods.base import RULE, Method, Opening
-from asgrad.trace import Fate, Tables
+from asgrad.methods.base import RULE, Method, MethodInit
+from asgrad.trace import JobStatus, Tables
 from asgrad.training.event_log import Event, Journal, Part
 from asgrad.training.server.events import OVERFLOW, WRONG, Told, retell, tell, teller
 from asgrad.training.server.updates import Arithmetic
@@ -27,7 +27,7 @@ from asgrad.training.snapshot import Snapshot
 from asgrad.training.workers.base import Job
 
 _ASSIGNED, _CANCELLED, _ROW, _SHOWN, _STEP, _FINISHED, _APPLIED, _HELD, _CLEARED = map(int, Act)
-_FATES = {int(fate): fate for fate in Fate}
+_FATES = {int(fate): fate for fate in JobStatus}
 
 
 @dataclass(slots=True)
@@ -57,7 +57,7 @@ class Server:
     def __init__(
         self,
         method: Method,
-        opening: Opening,
+        opening: MethodInit,
         n_workers: int,
         numbers: Arithmetic,
         works: np.ndarray | None = None,
@@ -167,7 +167,7 @@ class Server:
 
     def expects(self, job: Job) -> bool:
         """Say whether a job is still to arrive: not cancelled, given up, or arrived before."""
-        return job.fate == Fate.IN_FLIGHT and math.isnan(job.arrival_time)
+        return job.fate == JobStatus.IN_FLIGHT and math.isnan(job.arrival_time)
 
     def lose(self, job: Job, now: float) -> Orders:
         """Give a job up whose worker failed; another in its place is given out, or owed."""
@@ -316,7 +316,7 @@ class Server:
                 job.arrival_time = now
                 orders.cancelled.append(job)
         # What was called off at once, or given to a worker that is away, is not given out.
-        orders.assigned = [job for job in orders.assigned if job.fate == Fate.IN_FLIGHT]
+        orders.assigned = [job for job in orders.assigned if job.fate == JobStatus.IN_FLIGHT]
         for job in orders.cancelled:
             self._note_start(job, now)
         return orders

@@ -27,7 +27,7 @@ from asgrad.engine.replay.loop import (
 from asgrad.engine.replay.plan import Plan
 from asgrad.engine.replay.replay import rules_of
 from asgrad.kernels.struct_ref import LaidOut
-from asgrad.methods.base import Opening
+from asgrad.methods.base import MethodInit
 from asgrad.problems.base import Packed, Problem
 from asgrad.recipes import Parts
 from asgrad.training.snapshot import Snapshot
@@ -78,7 +78,7 @@ class Arithmetic:
         self,
         problem: Problem,
         parts: Parts,
-        opening: Opening,
+        opening: MethodInit,
         x0: np.ndarray,
         gamma: float,
         dtype: str,

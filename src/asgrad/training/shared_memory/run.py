@@ -16,12 +16,12 @@ from asgrad.kernels.random import Purpose, stream_key
 from asgrad.memory import Scheme, SharedMemory
 from asgrad.methods import Pure
 from asgrad.problems import Problem
-from asgrad.recipes import Bound, Recipe
+from asgrad.recipes import Recipe, RunConstants
 from asgrad.stepsizes import Constant
 from asgrad.trace import Trace
 from asgrad.training.shared_memory.buffers import JOB
 from asgrad.training.shared_memory.thread_pool import Limits, Team
-from asgrad.training.stopping import Bounds, Ending
+from asgrad.training.stopping import Bounds, StopReason
 from asgrad.training.supervisor import Watched, refuse_server
 from asgrad.training.workers.base import check_same_number
 
@@ -52,9 +52,9 @@ class SharedRun(Watched):
                 "thread alone, which may lead anywhere; give all the same: split='shared'.",
                 stacklevel=3,
             )
-        self.bound: Bound = bound_to(problem, lambda: problem.n_workers, {})
+        self.bound: RunConstants = bound_to(problem, lambda: problem.n_workers, {})
         rules = rules_of(recipe, self.bound, problem)
-        limits = Limits(bounds.steps, bounds.jobs, bounds.max_refused)
+        limits = Limits(bounds.steps, bounds.jobs, bounds.max_nonfinite)
         key = stream_key(seed, Purpose.GRADIENT)
         team = Team(problem, workers, recipe, rules, start, stepsize, key, limits)
         super().__init__(team, bounds, stepsize)
@@ -64,7 +64,7 @@ class SharedRun(Watched):
         """See `Watched`."""
         refuse_server("threads that share the model", "take ag.Threads()", **callbacks)
 
-    def trace(self, end_time: float, status: Ending) -> Trace:
+    def trace(self, end_time: float, status: StopReason) -> Trace:
         """Return the trace of the run. One thread alone reads what it has written."""
         header = header_of(
             self._recipe, self._workers.times_label, self.team.n_threads, self._seed, end_time,

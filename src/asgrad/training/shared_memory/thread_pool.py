@@ -167,7 +167,7 @@ class Team:
             )
             for i in range(n_threads)
         ]  # fmt: skip
-        self._share = limits.share(n_threads) if workers.evenly else NEVER
+        self._share = limits.share(n_threads) if workers.balanced else NEVER
         for own, some in zip(self._own, mates, strict=True):
             own.cursor[[LAST, MATES, N_MATES]] = self._share, some.start, len(some)
         self.logs: list[np.ndarray] = []

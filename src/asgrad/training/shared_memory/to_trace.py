@@ -6,11 +6,11 @@ from itertools import pairwise
 
 import numpy as np
 
-from asgrad.trace import Fate
+from asgrad.trace import JobStatus
 from asgrad.trace.tables import Contributions, Jobs, Tables
 from asgrad.training.shared_memory.buffers import DROPPED, IN_FLIGHT, JOB, REFUSED
 
-_FATES = {DROPPED: Fate.DROPPED, REFUSED: Fate.LOST, IN_FLIGHT: Fate.IN_FLIGHT}
+_FATES = {DROPPED: JobStatus.DROPPED, REFUSED: JobStatus.LOST, IN_FLIGHT: JobStatus.IN_FLIGHT}
 
 
 def by_thread(log: np.ndarray) -> list[np.ndarray]:
@@ -49,7 +49,7 @@ def tables_of(logs: list[np.ndarray], stepsize: float) -> Tables:
         mine = ends[begin:end]
         np.maximum.accumulate(mine, out=mine)
         starts[begin + 1 : end], draw[begin:end] = mine[:-1], np.arange(end - begin)
-    fate = np.full(len(rows), Fate.APPLIED, np.int8)
+    fate = np.full(len(rows), JobStatus.APPLIED, np.int8)
     for code, became in _FATES.items():
         fate[step == code] = became
     # A view may have been measured before it was clear that there is no step.
@@ -63,7 +63,7 @@ def tables_of(logs: list[np.ndarray], stepsize: float) -> Tables:
         draw=draw[order],
         assign_time=starts[order],
         start_time=starts[order],
-        arrival_time=np.where(fate == Fate.IN_FLIGHT, np.nan, ends)[order],
+        arrival_time=np.where(fate == JobStatus.IN_FLIGHT, np.nan, ends)[order],
         fate=fate[order],
         retries=rows["retries"][order].astype(np.int32),
         view_distance=distance[order],

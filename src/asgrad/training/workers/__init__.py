@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from asgrad._utils.lazy import imported_on_use
+from asgrad._utils.lazy import lazy_exports
 
 if TYPE_CHECKING:
     from asgrad.training.workers.ray import Ray
@@ -14,4 +14,4 @@ if TYPE_CHECKING:
 __all__ = ["Ray", "Threads", "Virtual"]
 
 # Imported lazily, because a remote worker process needs none of the backends.
-__getattr__ = imported_on_use(__name__, {"Ray": "ray", "Threads": "threads", "Virtual": "virtual"})
+__getattr__ = lazy_exports(__name__, {"Ray": ".ray", "Threads": ".threads", "Virtual": ".virtual"})

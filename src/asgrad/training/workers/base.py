@@ -40,7 +40,7 @@ from asgrad.errors import (
 from asgrad.kernels import Bound
 from asgrad.kernels.vectors import is_finite
 from asgrad.problems.base import Problem
-from asgrad.trace import Fate, Tables
+from asgrad.trace import JobStatus, Tables
 from asgrad.training.workers.encoder_state import Lineage, Mark, Memory
 from asgrad.work import Work
 from asgrad.work.base import add_up_gradients, n_local_blocks, rule_of
@@ -69,7 +69,7 @@ class Job:
     finish_time: float = math.nan
     """When its gradient was sent, where that takes time of its own."""
     arrival_time: float = math.nan
-    fate: Fate = Fate.IN_FLIGHT
+    fate: JobStatus = JobStatus.IN_FLIGHT
     gradient: np.ndarray | None = None
     """Between its arrival and the first step that uses it."""
     slot: int = -1
@@ -262,8 +262,8 @@ class Limits:
 
     owner: str
     n_workers: int | None
-    deadline: float
-    least_deadline: float
+    timeout_factor: float
+    min_timeout: float
     first_deadline: float
     restarts: int
 
@@ -276,7 +276,7 @@ class Limits:
     def __post_init__(self) -> None:
         if self.n_workers is not None:
             check_integer(self.owner, "n_workers", self.n_workers, minimum=1)
-        for name in ("deadline", "least_deadline", "first_deadline"):
+        for name in ("timeout_factor", "min_timeout", "first_deadline"):
             check_positive(self.owner, name, getattr(self, name))
         check_integer(self.owner, "restarts", self.restarts, minimum=0)
 
@@ -301,7 +301,9 @@ class Record:
         """The seconds after which a job of this worker is given up."""
         if len(self.took) < _FEWEST:
             return self.limits.first_deadline
-        return max(self.limits.least_deadline, self.limits.deadline * statistics.median(self.took))
+        return max(
+            self.limits.min_timeout, self.limits.timeout_factor * statistics.median(self.took)
+        )
 
     def fail(self) -> bool:
         """Count a failure; say whether the worker has had its last chance."""

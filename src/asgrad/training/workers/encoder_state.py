@@ -13,14 +13,14 @@ from typing import NamedTuple, Protocol
 
 import numpy as np
 
-from asgrad.trace import Fate
+from asgrad.trace import JobStatus
 
 
 class Job(Protocol):
     """What is looked at, and noted, in a job."""
 
     draw: int
-    fate: Fate
+    fate: JobStatus
     delivered: bool
     fresh: bool
 
@@ -55,7 +55,7 @@ class Lineage:
                 self._delivered = self._jobs.popleft().draw
             # Whatever was called off, all that its worker had not delivered was.
             for place, earlier in enumerate(self._jobs):
-                if earlier.fate == Fate.CANCELLED:
+                if earlier.fate == JobStatus.CANCELLED:
                     self._jobs = deque(list(self._jobs)[:place])
                     break
             after = self._jobs[-1].draw if self._jobs else self._delivered

@@ -15,13 +15,15 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._compat.members import has_deprecated_members
+from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad.encoders.base import n_remembered
 from asgrad.errors import KindError, check_kind, check_positive, in_one_line
 from asgrad.kernels import make_ready
 from asgrad.problems.base import Packed
-from asgrad.times import AnyTimes, Conditions, times_of
+from asgrad.times import AnyTimes, Conditions, parse_times
 from asgrad.times.base import remind
-from asgrad.trace import Fate, Tables
+from asgrad.trace import JobStatus, Tables
 from asgrad.training.workers.base import (
     LONGEST,
     LOOK,
@@ -66,10 +68,12 @@ def _wait_for_last_jobs() -> None:
     """Wait for them, but not for ever."""
     began = time.monotonic()
     with suppress(KeyboardInterrupt):
-        for thread, patience in list(_LEAVING.items()):
-            thread.join(timeout=max(0.0, began + patience - time.monotonic()))
+        for thread, wait_timeout in list(_LEAVING.items()):
+            thread.join(timeout=max(0.0, began + wait_timeout - time.monotonic()))
 
 
+@has_deprecated_members
+@accepts_deprecated_keywords
 @dataclass(frozen=True)
 class Threads(Workers):
     """Workers that are threads of this process.
@@ -84,10 +88,10 @@ class Threads(Workers):
         what the system takes to wake a thread.
     sleep : Times or str, optional
         Seconds that a worker sleeps in every job, on top of computing.
-    deadline : float > 0
+    timeout_factor : float > 0
         A job that takes longer than this many times its worker's median is given up and its thread
         left behind. It counts from the sixth job on.
-    least_deadline : float > 0
+    min_timeout : float > 0
         Seconds below which no job is given up.
     first_deadline : float > 0
         Seconds after which one of a worker's first five jobs is given up.
@@ -99,15 +103,15 @@ class Threads(Workers):
     n_workers: int | None = None
     slowdown: Sequence[float] | None = None
     sleep: AnyTimes | None = None
-    deadline: float = 50.0
-    least_deadline: float = 10.0
+    timeout_factor: float = 50.0
+    min_timeout: float = 10.0
     first_deadline: float = 3600.0
     restarts: int = 3
 
     def __post_init__(self) -> None:
         if self.sleep is not None:
             if isinstance(self.sleep, str):
-                object.__setattr__(self, "sleep", times_of("Threads", self.sleep))
+                object.__setattr__(self, "sleep", parse_times("Threads", self.sleep))
             check_kind("Threads", "sleep", self.sleep, AnyTimes, "ag.times.Exponential(0.1)")
             if isinstance(self.sleep, Conditions):
                 raise KindError(
@@ -268,7 +272,7 @@ class _Worker:
         """Queue a job; one that was called off is slept through no further."""
         self.inbox.put((job, x))
         running = self.running
-        if running is not None and running.fate != Fate.IN_FLIGHT:
+        if running is not None and running.fate != JobStatus.IN_FLIGHT:
             self._awake.set()
 
     def stop(self) -> None:
@@ -310,7 +314,7 @@ class _Worker:
             if context.deliver(()):  # who has dealt with it has had a turn
                 context.wanted.set()  # nobody else may be left to deal with what waits
             job, x = item
-            if job.fate != Fate.IN_FLIGHT:
+            if job.fate != JobStatus.IN_FLIGHT:
                 continue  # called off while it waited
             job.start_time = now()
             self.running = job
@@ -325,7 +329,7 @@ class _Worker:
                     self._sleep(job, now() + pause)
             except BaseException as error:  # whatever a user's problem raises, sys.exit() as well
                 failure, finite = in_one_line(error), False
-            if job.fate == Fate.IN_FLIGHT:
+            if job.fate == JobStatus.IN_FLIGHT:
                 record.took.append(now() - job.start_time)
             with self._ending:
                 self.running = None
@@ -349,6 +353,6 @@ class _Worker:
     def _sleep(self, job: Job, end: float) -> None:
         """Sleep until `end` on the run's clock, as long as the job is wanted."""
         now = self._settings[0].clock
-        while job.fate == Fate.IN_FLIGHT and not self._stopped and (left := end - now()) > 0:
+        while job.fate == JobStatus.IN_FLIGHT and not self._stopped and (left := end - now()) > 0:
             self._awake.wait(left)
             self._awake.clear()

@@ -23,12 +23,12 @@ from asgrad.errors import check_integer, in_one_line
 from asgrad.kernels import make_ready
 from asgrad.kernels.timestamps import is_later, put_back, rounded_off, time_at
 from asgrad.recipes import Parts
-from asgrad.times import AnyTimes, times_of
+from asgrad.times import AnyTimes, parse_times
 from asgrad.times.base import endless, refused_seconds, remind
 from asgrad.times.links import DOWN, UP, cut_off, delivered_at, received_at
 from asgrad.times.outages import next_change
 from asgrad.times.phases import slowness
-from asgrad.trace import Fate
+from asgrad.trace import JobStatus
 from asgrad.training.workers.base import (
     NOT_FINITE,
     Arrival,
@@ -79,7 +79,7 @@ class Virtual(Workers):
     is_virtual: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
-        times = times_of("Virtual", self.times)
+        times = parse_times("Virtual", self.times)
         object.__setattr__(self, "times", times)
         if self.n_workers is not None:
             check_integer("Virtual", "n_workers", self.n_workers, minimum=1)
@@ -284,7 +284,7 @@ class _Session(Session):
         """Let the next message go each way; return the worker that has a model on its way now."""
         to_start = []
         for way, waiting in enumerate(self._turns if self._has_turns else ()):
-            while waiting and waiting[0].job.fate != Fate.IN_FLIGHT:
+            while waiting and waiting[0].job.fate != JobStatus.IN_FLIGHT:
                 waiting.popleft()
             if waiting and not is_later(self._pace.server[way]["free"], self._moment):
                 held = waiting.popleft()
@@ -313,7 +313,7 @@ class _Session(Session):
             return Joined(worker)
         running = self._running[worker]
         had = [*self._sent[worker], *([running] if running else []), *self._queues[worker]]
-        self._lost.extend(held.job for held in had if held.job.fate == Fate.IN_FLIGHT)
+        self._lost.extend(held.job for held in had if held.job.fate == JobStatus.IN_FLIGHT)
         self._compute[worker].remembered.blocks[:] = 0
         self._forgot[worker] = True
         self._running[worker] = None
@@ -453,7 +453,7 @@ class _Session(Session):
         to_start = [*self._to_start, *self._last]
         # It goes on with its queue first, before jobs that are assigned now, unless all that stood
         # there has been called off.
-        if any(job.fate == Fate.IN_FLIGHT for job in self._queued):
+        if any(job.fate == JobStatus.IN_FLIGHT for job in self._queued):
             to_start.insert(0, self._arrived)
         if self._arrived >= 0:
             to_start.append(self._arrived)
@@ -463,12 +463,12 @@ class _Session(Session):
     def _notice_called_off(self, worker: int) -> None:
         """Let a worker stop what was called off since, and free its links."""
         running, queue, sent = self._running[worker], self._queues[worker], self._sent[worker]
-        stops = running is not None and running.job.fate != Fate.IN_FLIGHT
+        stops = running is not None and running.job.fate != JobStatus.IN_FLIGHT
         if stops:
             self._running[worker] = None
             self._last.append(worker)
-        wanted = [held for held in queue if held.job.fate == Fate.IN_FLIGHT]
-        on_way = [held for held in sent if held.job.fate == Fate.IN_FLIGHT]
+        wanted = [held for held in queue if held.job.fate == JobStatus.IN_FLIGHT]
+        on_way = [held for held in sent if held.job.fate == JobStatus.IN_FLIGHT]
         if stops or len(wanted) < len(queue) or len(on_way) < len(sent):
             self._queues[worker], self._sent[worker] = deque(wanted), deque(on_way)
             self._free_links(worker)

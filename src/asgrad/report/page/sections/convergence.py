@@ -12,7 +12,7 @@ import numpy as np
 from asgrad._runs.selection import MEASURES, Measure
 from asgrad._utils.registry import first_sentence
 from asgrad.errors import AsgradError
-from asgrad.recipes import recipe_of
+from asgrad.recipes import parse_recipe
 from asgrad.report.figures import axis_label, band_of, common_curves
 from asgrad.report.page.components import (
     SCALE,
@@ -78,7 +78,7 @@ def _explained(subject: Subject, methods: list[str]) -> str:
     said = []
     for method in methods:
         with suppress(AsgradError):  # only its user can make it
-            recipe = recipe_of("report", subject.recipes[method])
+            recipe = parse_recipe("report", subject.recipes[method])
             does = " ".join(first_sentence(type(thing)) for thing in recipe.things).strip()
             if does:
                 said.append(f"<li><strong>{escape(method)}</strong> – {escape(does)}</li>")

@@ -11,9 +11,14 @@ from asgrad.report.figures import FATES
 from asgrad.report.page.activity import AWAY, SENDING, Activity, Window
 from asgrad.report.page.components import Chart, Section, Switch, Table, View, as_label, number
 from asgrad.report.page.context import Subject
-from asgrad.trace import Fate
+from asgrad.trace import JobStatus
 
-_PATTERNS = {Fate.DROPPED: "\\", Fate.CANCELLED: "-", Fate.IN_FLIGHT: ".", Fate.LOST: "+"}
+_PATTERNS = {
+    JobStatus.DROPPED: "\\",
+    JobStatus.CANCELLED: "-",
+    JobStatus.IN_FLIGHT: ".",
+    JobStatus.LOST: "+",
+}
 _STATES = {
     **{
         int(fate): (words, color, _PATTERNS.get(fate, "")) for fate, (color, words) in FATES.items()

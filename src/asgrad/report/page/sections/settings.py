@@ -10,12 +10,12 @@ from asgrad._runs.folder import CONFIG, quoted
 from asgrad._utils.registry import program
 from asgrad.errors import AsgradError
 from asgrad.experiments import Comparison
-from asgrad.recipes.parser import recipe_of
+from asgrad.recipes.parser import parse_recipe
 from asgrad.report.page.components import Section
 from asgrad.report.page.context import Subject
-from asgrad.times import times_of
+from asgrad.times import parse_times
 from asgrad.trace import Trace
-from asgrad.training import Training
+from asgrad.training import TrainingResult
 
 
 def settings(subject: Subject) -> Section:
@@ -48,7 +48,7 @@ def command_of(subject: Subject) -> str:
     if subject.paper:
         return subject.paper.command
     if folder is not None and (folder / CONFIG).is_file():
-        verb = "train" if isinstance(run, Training) else "compare"
+        verb = "train" if isinstance(run, TrainingResult) else "compare"
         again = folder.with_name(f"{folder.name}-again")
         return f"{program()} {verb} {quoted(folder / CONFIG)} --out {quoted(again)}"
     if not isinstance(run, Trace):
@@ -62,8 +62,8 @@ def command_of(subject: Subject) -> str:
     if header.stopped_by not in limits:  # by hand, say
         return ""
     try:  # a method of somebody's own, or real workers, are in no command
-        recipe_of("report", header.recipe)
-        times_of("report", header.times)
+        parse_recipe("report", header.recipe)
+        parse_times("report", header.times)
     except AsgradError:
         return ""
     return (

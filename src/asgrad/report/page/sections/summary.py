@@ -13,7 +13,7 @@ from asgrad.experiments.advice.candidates import BASELINE
 from asgrad.report.page.context import Subject
 from asgrad.report.table import seconds
 from asgrad.trace import Trace
-from asgrad.training import Training
+from asgrad.training import TrainingResult
 
 _ENDINGS = {
     "steps": "took all its steps",
@@ -36,7 +36,7 @@ def answer(subject: Subject) -> list[str]:
     if isinstance(run, Comparison):
         verdicts = subject.paper.verdicts if subject.paper else []
         return list(verdicts) or [of_panel(run, panel) for panel in run.panels]
-    return [of_training(run) if isinstance(run, Training) else of_trace(run)]
+    return [of_training(run) if isinstance(run, TrainingResult) else of_trace(run)]
 
 
 def of_panel(run: Comparison, panel: Panel) -> str:
@@ -121,7 +121,7 @@ def _soonest(run: Comparison, panel: Panel, lines: list[Line], base: Line | None
     return f"{said}; synchronous SGD needs {seconds(late, ' s')}{factor}."
 
 
-def of_training(run: Training) -> str:
+def of_training(run: TrainingResult) -> str:
     """Say how a training ended, and what became of its model."""
     trace, status = run.trace, str(run.status)
     how = _ENDINGS.get(status, f"ended: {status}")

@@ -6,6 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from asgrad._compat.members import has_deprecated_members
+from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad.errors import AsgradError, KindError, check_choice, check_positive, shown
 from asgrad.problems.base import CompiledProblem
 from asgrad.recipes.validation import check_code
@@ -21,6 +23,8 @@ from asgrad.training.workers.ray.connection import connect, imported
 from asgrad.training.workers.ray.session import RaySession
 
 
+@has_deprecated_members
+@accepts_deprecated_keywords
 @dataclass(frozen=True)
 class Ray(Workers):
     """Workers that are actors of Ray, one call in flight each.
@@ -53,13 +57,13 @@ class Ray(Workers):
         Ray's scheduling strategy.
     slowdown : sequence of float >= 1, optional
         Each worker's factor, to stage unequal machines.
-    deadline, least_deadline, first_deadline, restarts
+    timeout_factor, min_timeout, first_deadline, restarts
         As for `Threads`; a worker that hangs is killed and started anew.
     start_deadline : float > 0
         Seconds that an actor may take from the start of its process to the end of its first
         gradient, data and compilation included; past them it is killed and started anew. While the
         cluster has no room for it, it waits as long as others work.
-    patience : float > 0
+    wait_timeout : float > 0
         Seconds to wait for workers at the start; those that come later join then. If none is ready
         by then, those whose process runs are waited for as `start_deadline` says. A run in which
         nobody works any more waits as long for one that has left, or for room for one.
@@ -73,16 +77,16 @@ class Ray(Workers):
     resources: Mapping[str, float] | Sequence[Mapping[str, float]] | None = None
     strategy: str = "DEFAULT"
     slowdown: Sequence[float] | None = None
-    deadline: float = 50.0
-    least_deadline: float = 10.0
+    timeout_factor: float = 50.0
+    min_timeout: float = 10.0
     first_deadline: float = 3600.0
     restarts: int = 3
-    patience: float = 60.0
+    wait_timeout: float = 60.0
     start_deadline: float = 300.0
 
     def __post_init__(self) -> None:
         Limits.of(self)
-        check_positive("Ray", "patience", self.patience)
+        check_positive("Ray", "wait_timeout", self.wait_timeout)
         check_positive("Ray", "start_deadline", self.start_deadline)
         check_choice("strategy", self.strategy, ("DEFAULT", "SPREAD"))
 
@@ -99,7 +103,7 @@ class Ray(Workers):
         if encoder and encoder.sends_codes:  # what reads them is compiled before the clock starts
             check_code(encoder, dim, context.dtype)
         connection = connect(ray, self.address, sum(each["num_cpus"] for each in options))
-        session = RaySession(connection, context, self.patience, self.start_deadline)
+        session = RaySession(connection, context, self.wait_timeout, self.start_deadline)
         try:
             session.start(options, slowdown, [Record(limits) for _ in range(n)])
         except BaseException:

@@ -14,7 +14,7 @@ import numpy as np
 from asgrad.encoders.base import n_remembered
 from asgrad.errors import AsgradError, check_integer, in_one_line, mention
 from asgrad.problems.base import Problem
-from asgrad.trace import Fate
+from asgrad.trace import JobStatus
 from asgrad.training.workers.base import (
     LOOK,
     Arrival,
@@ -44,8 +44,8 @@ _DEPTH = 9  # of attributes in attributes, which may go round in a circle
 class _Recalled:
     """What encoders remember, an array as soon as all actors have answered; NaN of who does not."""
 
-    def __init__(self, found: list[Any], blank: np.ndarray, patience: float):
-        self._found, self._blank, self._patience = found, blank, patience
+    def __init__(self, found: list[Any], blank: np.ndarray, wait_timeout: float):
+        self._found, self._blank, self._patience = found, blank, wait_timeout
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> np.ndarray:
         """Wait for the answers."""
@@ -120,17 +120,21 @@ class RaySession(Session):
     connection : Connection
         Closed with the session.
     context : RunContext
-    patience, start_deadline : float
+    wait_timeout, start_deadline : float
         As in `Ray`.
     """
 
     def __init__(
-        self, connection: Connection, context: RunContext, patience: float, start_deadline: float
+        self,
+        connection: Connection,
+        context: RunContext,
+        wait_timeout: float,
+        start_deadline: float,
     ):
         self._connection, (self._ray, self._inline) = connection, connection
         self._context, self._clock = context, context.clock
         self._while_awake = Awake(context.clock)
-        self._patience, self._start_deadline = patience, start_deadline
+        self._patience, self._start_deadline = wait_timeout, start_deadline
         self._dim, self._dtype = context.problem.dim, context.dtype
         self._workers: list[Worker] = []
         self._to_do: queue.SimpleQueue[tuple[Callable, tuple]] = queue.SimpleQueue()
@@ -361,7 +365,7 @@ class RaySession(Session):
         """Send a worker the next job that is still wanted, if it is free."""
         while worker.running is None and worker.waiting:
             job, model = worker.waiting.popleft()
-            if job.fate != Fate.IN_FLIGHT:
+            if job.fate != JobStatus.IN_FLIGHT:
                 continue  # called off while it waited
             worker.running = job
             job.start_time = self._clock()

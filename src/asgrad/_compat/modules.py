@@ -1,0 +1,46 @@
+"""Deprecated import paths of modules that have moved."""
+
+from __future__ import annotations
+
+import sys
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+
+from asgrad._compat.warn import warn_deprecated
+
+MOVED: dict[str, str] = {
+    "asgrad.numerics": "asgrad.engine.replay",
+    "asgrad.recipes.grammar": "asgrad.recipes.parser",
+    "asgrad.simulation": "asgrad.engine.simulation",
+    "asgrad.workers": "asgrad.training.workers",
+}
+"""The current path of each deprecated one."""
+
+
+class MovedModuleImporter:
+    """An import hook that serves each deprecated path as a proxy of the current module."""
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        """Claim the import of a deprecated path."""
+        return ModuleSpec(name, self) if name in MOVED else None  # type: ignore[arg-type]
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        """Use the default module object."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        """Forward attribute access to the current module."""
+        warn_deprecated(module.__name__, MOVED[module.__name__])
+        current = import_module(MOVED[module.__name__])
+
+        def forward(name: str) -> object:
+            if name == "__path__":  # submodules would be executed again under the old path
+                raise AttributeError(name)
+            return getattr(current, name)
+
+        vars(module)["__getattr__"] = forward
+
+
+def install() -> None:
+    """Make the deprecated paths importable."""
+    sys.meta_path.append(MovedModuleImporter())

@@ -1,0 +1,57 @@
+"""Deprecated names of module-level classes, functions and constants."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from importlib import import_module
+
+from asgrad._compat.warn import warn_deprecated
+
+TYPE_CHECKING = False  # importing typing would take longer than importing asgrad
+if TYPE_CHECKING:
+    from typing import Any
+
+_SCHEMES = {
+    "HalfLocked": "ASSM",
+    "Blocks": "PASSM",
+    "Groups": "LAP",
+    "PartialGroups": "LPP",
+    "Federated": "FSGDLA",
+}
+
+RENAMED: dict[str, dict[str, str]] = {
+    "asgrad": {"Training": "TrainingResult"},
+    "asgrad.elastic": {"Schedule": "ElasticResult"},
+    "asgrad.memory": _SCHEMES,
+    "asgrad.memory.schemes": _SCHEMES,
+    "asgrad.methods": {"Opening": "MethodInit"},
+    "asgrad.methods.base": {"Opening": "MethodInit"},
+    "asgrad.recipes": {"Bound": "RunConstants", "recipe_of": "parse_recipe"},
+    "asgrad.report": {"leave_page": "write_page_if_available", "live_line": "progress_callbacks"},
+    "asgrad.theory": {
+        "arrived": "arrivals",
+        "asked": "assignments",
+        "constants_of": "estimate_constants",
+        "enough_rounds": "rounds_upper_bound",
+        "least_rounds": "rounds_lower_bound",
+        "least_time": "time_lower_bound",
+    },
+    "asgrad.times": {"Away": "ScheduledOutages", "times_of": "parse_times"},
+    "asgrad.trace": {"Fate": "JobStatus"},
+    "asgrad.training": {"Ending": "StopReason", "Training": "TrainingResult"},
+    "asgrad.training.tensorboard": {"logged": "tensorboard_callback"},
+}
+"""For each module, the current name of each deprecated one."""
+
+
+def deprecated_names(module: str) -> Callable[[str], Any]:
+    """Return a module-level ``__getattr__`` that resolves the deprecated names of `module`."""
+
+    def __getattr__(name: str) -> Any:
+        new = RENAMED.get(module, {}).get(name)
+        if new is None:
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        warn_deprecated(f"{module}.{name}", f"{module}.{new}")
+        return getattr(import_module(module), new)
+
+    return __getattr__

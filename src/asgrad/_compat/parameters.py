@@ -1,0 +1,64 @@
+"""Deprecated keyword arguments."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import wraps
+from typing import Any, TypeVar
+
+from asgrad._compat.warn import warn_deprecated
+
+T = TypeVar("T", bound=Callable[..., Any])
+
+TIMEOUTS = {"deadline": "timeout_factor", "least_deadline": "min_timeout"}
+"""Renamed options of every real worker backend."""
+REMOTE_TIMEOUTS = {**TIMEOUTS, "patience": "wait_timeout"}
+"""Renamed options of Ray and Flower."""
+
+RENAMED: dict[str, dict[str, str]] = {
+    "compare": {"best": "metric", "insist": "force", "widen": "max_grid_extensions"},
+    "replay": {"insist": "force"},
+    "simulate": {"insist": "force"},
+    "train": {"max_refused": "max_nonfinite"},
+    "Flower": REMOTE_TIMEOUTS,
+    "Flower.start": {"max_refused": "max_nonfinite"},
+    "LinearModel": {"strength": "regularization"},
+    "Ray": REMOTE_TIMEOUTS,
+    "SharedMemory": {"evenly": "balanced"},
+    "SuperNodes": REMOTE_TIMEOUTS,
+    "Threads": TIMEOUTS,
+}
+"""For each function or class, the current name of each deprecated keyword."""
+
+
+def accepts_deprecated_keywords(target: T) -> T:
+    """Let a function or class accept the deprecated keywords that `RENAMED` lists for it.
+
+    The signature shows only the current names. They are recorded in ``__renamed_parameters__``,
+    which the compatibility tests read.
+    """
+    renamed = RENAMED[target.__qualname__]
+    result: Any = target
+    if isinstance(target, type):
+        result.__init__ = _translating(result.__init__, target.__qualname__, renamed)
+    else:
+        result = _translating(target, target.__qualname__, renamed)
+    result.__renamed_parameters__ = renamed
+    return result
+
+
+def _translating(
+    function: Callable[..., Any], caller: str, renamed: Mapping[str, str]
+) -> Callable[..., Any]:
+    """Wrap `function` so that it receives deprecated keywords under their current names."""
+
+    @wraps(function)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        for old, new in renamed.items():
+            if old in kwargs:
+                # The old keyword wins: dataclasses.replace also passes the unchanged new one.
+                warn_deprecated(f"{caller}({old}=)", f"{new}=")
+                kwargs[new] = kwargs.pop(old)
+        return function(*args, **kwargs)
+
+    return wrapper
