@@ -48,9 +48,12 @@ class Deployment:
             for file in distribution("flwr").files or ()
             if file.name == "flower-superlink"
         )
+        paths = [str(Path(asgrad.__file__).parents[1]), os.environ.get("PYTHONPATH")]
         self._environment = os.environ | {
             "PATH": os.pathsep.join([str(scripts), os.environ["PATH"]]),
-            "PYTHONPATH": str(Path(asgrad.__file__).parents[1]),  # the one that is tested
+            "PYTHONPATH": os.pathsep.join(filter(None, paths)),
+            "RAY_USAGE_STATS_ENABLED": "0",
+            "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # the simulation's Ray uses loopback only
             "FLWR_HOME": str(folder / "flwr"),
             "FLWR_TELEMETRY_ENABLED": "0",
             "FLWR_DISABLE_UPDATE_CHECK": "1",

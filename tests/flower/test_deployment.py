@@ -1,4 +1,4 @@
-"""The app of docs/flower.md on Flower's own deployment: a SuperLink and three SuperNodes."""
+"""The app of docs/guide/flower.md on Flower's own deployment: a SuperLink and three SuperNodes."""
 
 from __future__ import annotations
 
@@ -13,12 +13,13 @@ import pytest
 import asgrad as ag
 from asgrad.problems.deltas import Deltas
 from asgrad.trace import JobStatus
+from training.workers.loopback import run_isolated
 
 pytest.importorskip("flwr")
 sys.path.insert(0, os.path.dirname(__file__))
 from deployment import Deployment, app_of_document
 
-DOCUMENT = Path(__file__).parents[2] / "docs/flower.md"
+DOCUMENT = Path(__file__).parents[2] / "docs/guide/flower.md"
 
 
 @pytest.fixture
@@ -68,15 +69,32 @@ def test_the_app_of_the_documentation_trains_on_a_federation(place):
     assert len(trace.header.nodes) == 3
 
 
+def simulate(folder: Path) -> None:
+    """Run the app in Flower's simulation, which starts Ray. Call this only in isolation."""
+    app = app_of_document(DOCUMENT, folder / "digits")
+    with Deployment(folder / "deployment", simulated=True) as deployment:
+        deployment.run(app, seconds=20, folder=str(folder / "run"))
+        is_done = (folder / "run" / "report.html").exists
+        waited_for(is_done, 150, lambda: deployment.log("superlink"))
+
+
 @pytest.mark.soak
-def test_the_app_runs_in_the_simulation(tmp_path):
-    """Without a change; Flower starts a Ray for it."""
-    app = app_of_document(DOCUMENT, tmp_path / "digits")
-    with Deployment(tmp_path / "deployment", simulated=True) as deployment:
-        deployment.run(app, seconds=20, folder=str(tmp_path / "run"))
-        there = (tmp_path / "run" / "report.html").exists
-        waited_for(there, 150, lambda: deployment.log("superlink"))
+def test_guide_app_runs_in_simulation(tmp_path):
+    here = Path(__file__).parent
+    code = (
+        f"import sys; sys.path[:0] = {[str(here), str(here.parent)]!r}\n"
+        "import test_deployment as tests\n"
+        f"tests.simulate(tests.Path({str(tmp_path)!r}))"
+    )
+    run_isolated(code, tmp_path)  # Ray continues without the blocked dashboard
     assert checked(tmp_path / "run").n_steps > 20
+
+
+def test_telemetry_and_update_check_are_disabled():
+    from flwr.supercore import constant, telemetry
+
+    assert telemetry.FLWR_TELEMETRY_ENABLED == "0"
+    assert os.environ[constant.FLWR_DISABLE_UPDATE_CHECK] == "1"
 
 
 @pytest.mark.soak

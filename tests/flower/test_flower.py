@@ -948,7 +948,7 @@ def test_recipes_with_parts_at_the_server_run(recipe, tmp_path):
 
 def test_the_recipes_of_the_documentation_are_accepted():
     """All that its table names."""
-    page = (Path(__file__).parents[2] / "docs/flower.md").read_text("utf-8")
+    page = (Path(__file__).parents[2] / "docs/guide/flower.md").read_text("utf-8")
     recipes = re.findall(r'ag\.Flower\("([^"]+)"', page)
     assert len(recipes) > 4
     for recipe in recipes:
@@ -1062,7 +1062,7 @@ def test_a_table_that_waits_for_a_client_with_other_shapes_says_so(refused):
 
 def test_the_mod_of_the_documentation_says_how_long_a_client_has_trained():
     """What its node waits before is no part of that."""
-    page = (Path(__file__).parents[2] / "docs/flower.md").read_text("utf-8")
+    page = (Path(__file__).parents[2] / "docs/guide/flower.md").read_text("utf-8")
     made, inner = {}, []
     exec(re.search(r"```py\n(import time\n.*?)```", page, re.DOTALL)[1], made)
 

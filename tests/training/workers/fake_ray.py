@@ -152,6 +152,10 @@ class FakeRay(SimpleNamespace):
     def __init__(self) -> None:
         super().__init__()
         self.exceptions = SimpleNamespace(RayTaskError=RayTaskError, RayActorError=RayActorError)
+        self._private = SimpleNamespace(
+            node=SimpleNamespace(Node=SimpleNamespace(start_api_server=lambda **options: None)),
+            ray_constants=SimpleNamespace(ENABLE_RAY_CLUSTER=True),
+        )
         self.actors: list[Handle] = []
         self.n_puts = 0
         self.room = 10**9

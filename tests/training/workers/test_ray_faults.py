@@ -16,6 +16,7 @@ import asgrad as ag
 from accounting import Account
 from asgrad.trace import JobStatus
 from asgrad.training import StopReason
+from asgrad.training.workers.ray.connection import local_only
 
 pytest.importorskip("ray")
 pytestmark = pytest.mark.xdist_group("Ray")
@@ -29,12 +30,13 @@ def cluster():
 
     sooner = {"health_check_initial_delay_ms": 1000, "health_check_period_ms": 1000}
     head = {"num_cpus": 0, "_system_config": sooner}  # a node is seen to be dead after 5 periods
-    made = Cluster(initialize_head=True, head_node_args=head)
-    made.nodes = [made.add_node(num_cpus=2), made.add_node(num_cpus=2)]
-    ray.init(address=made.address, log_to_driver=False, logging_level="critical")
-    yield made
-    ray.shutdown()
-    made.shutdown()
+    with local_only(ray):  # stays active, because tests add nodes
+        made = Cluster(initialize_head=True, head_node_args=head)
+        made.nodes = [made.add_node(num_cpus=2), made.add_node(num_cpus=2)]
+        ray.init(address=made.address, log_to_driver=False, logging_level="critical")
+        yield made
+        ray.shutdown()
+        made.shutdown()
 
 
 def small() -> ag.Problem:

@@ -28,6 +28,7 @@ from asgrad.training import StopReason
 from asgrad.training.checkpoint import list_checkpoints
 from asgrad.training.workers.base import Job, RunContext, Stopwatch
 from asgrad.training.workers.ray import shared_memory
+from asgrad.training.workers.ray.connection import local_only
 
 sys.path.insert(0, os.path.dirname(__file__))
 from fake_ray import Death, FakeRay
@@ -57,13 +58,14 @@ def real_ray():
         pytest.skip("Ray is not installed")
     import ray
 
-    ray.init(
-        address="local",
-        num_cpus=6,  # for two runs at once
-        include_dashboard=False,
-        log_to_driver=False,
-        logging_level="error",
-    )
+    with local_only(ray):
+        ray.init(
+            address="local",
+            num_cpus=6,  # for two runs at once
+            include_dashboard=False,
+            log_to_driver=False,
+            logging_level="error",
+        )
     ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
     ray.cloudpickle.register_pickle_by_value(sys.modules["fake_ray"])
     yield
@@ -986,7 +988,7 @@ def test_a_ray_that_does_not_start_is_said(fake, monkeypatch, refused):
 
     monkeypatch.setattr(fake, "init", init)
     text = refused(lambda: ag.train(Faulty(), "pure", 0.1, workers=ag.Ray(), steps=5))
-    assert "none could be started on this machine: Exception: The current node timed out" in text
+    assert "could not start a local instance: Exception: The current node timed out" in text
 
 
 def test_a_problem_that_cannot_be_sent_is_refused(fake, monkeypatch):

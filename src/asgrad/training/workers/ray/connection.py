@@ -18,6 +18,7 @@ from asgrad.training.workers.ray.actor import INLINE
 
 _INLINE_HERE = 1_000_000  # as INLINE, in a Ray that is started for this run
 _KNOCK = 5.0  # seconds to wait for a cluster's address to answer
+_CLUSTER_VARIABLE = "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"  # ENABLE_RAY_CLUSTER in child processes
 _QUIET = {"log_to_driver": False, "logging_level": "error"}
 # A process has one Ray at most. Runs at the same time share it, and the last to end stops it, if it
 # was started, or connected, for the first.
@@ -94,7 +95,6 @@ def _join(ray: Any, address: str) -> None:
 @_sigterm_kept()
 def _start(ray: Any, room: int) -> None:
     """Start a Ray with room for so many CPUs."""
-    os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
     os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
     if not os.access(os.path.expanduser("~"), os.W_OK):  # where Ray would keep its token
         os.environ.setdefault("RAY_AUTH_TOKEN", secrets.token_hex(32))
@@ -104,40 +104,61 @@ def _start(ray: Any, room: int) -> None:
         "free_objects_batch_size": 1,  # at once: fresh memory costs more than a copy
         "event_stats": False,  # of every small message, for Ray's own developers
     }
-    try:
-        with _loopback_only():
+    with local_only(ray):
+        try:
             ray.init(
-                address="local",  # not a cluster that runs here already
+                address="local",  # never an existing cluster on this machine
                 num_cpus=room,
                 include_dashboard=False,
                 _system_config=limits,
                 **_QUIET,
             )
-    except Exception as error:  # Ray raises plain Exceptions, too
-        reason = in_one_line(error).rstrip(".")
-        raise AsgradError(
-            f"Ray: none could be started on this machine: {reason}. Where it is busy, try again; "
-            "or use ag.Threads."
-        ) from error
+        except Exception as error:  # Ray also raises plain Exception
+            raise AsgradError(
+                f"Ray: could not start a local instance: {in_one_line(error).rstrip('.')}. Try "
+                "again if the machine is busy, or use ag.Threads."
+            ) from error
 
 
 @contextmanager
-def _loopback_only() -> Iterator[None]:
-    """Let a Ray that starts listen on the loopback interface only, where nobody else can reach it.
+def local_only(ray: Any) -> Iterator[None]:
+    """Confine the Ray nodes that start inside this context to the machine.
 
-    Ray does so by itself on systems on which it makes no clusters; it has no option for others.
+    They listen only on the loopback interface, because anyone who can reach Ray can run code in it.
+    They also start no dashboard process: it probes cloud metadata addresses even if the dashboard
+    and usage statistics are disabled. Ray has no public option for either, so two private
+    attributes are replaced temporarily.
+
+    Parameters
+    ----------
+    ray : module
+        The `ray` module.
+
+    Raises
+    ------
+    AsgradError
+        If this version of Ray lacks one of the attributes.
     """
     try:
-        from ray._private import ray_constants
-    except ImportError:  # another version of Ray: what it listens on is its own choice
-        yield
-        return
-    before = getattr(ray_constants, "ENABLE_RAY_CLUSTER", None)
-    ray_constants.ENABLE_RAY_CLUSTER = False
+        constants, node = ray._private.ray_constants, ray._private.node.Node
+        originals = constants.ENABLE_RAY_CLUSTER, node.start_api_server
+    except AttributeError as error:
+        raise AsgradError(
+            f"Ray: cannot confine this version of Ray to the local machine ({error}). Install Ray "
+            "2.60, or call ray.init() yourself before training."
+        ) from error
+    os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
+    previous = os.environ.get(_CLUSTER_VARIABLE)
+    os.environ[_CLUSTER_VARIABLE] = "0"
+    constants.ENABLE_RAY_CLUSTER, node.start_api_server = False, lambda *args, **kwargs: None
     try:
         yield
     finally:
-        ray_constants.ENABLE_RAY_CLUSTER = before
+        constants.ENABLE_RAY_CLUSTER, node.start_api_server = originals
+        if previous is None:
+            os.environ.pop(_CLUSTER_VARIABLE, None)
+        else:
+            os.environ[_CLUSTER_VARIABLE] = previous
 
 
 def _knock(address: str) -> None:
