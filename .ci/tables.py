@@ -4,7 +4,7 @@ import runpy
 from pathlib import Path
 
 from asgrad import gossip, graphs, methods, stepsizes, times
-from asgrad._utils.registry import catalogue, references
+from asgrad._utils.registry import catalogue, describe_classes
 from asgrad.memory import schemes
 from asgrad.recipes.parser import rooms
 from asgrad.theorems import GRADIENT
@@ -20,7 +20,7 @@ def names() -> str:
     tables = []
     for room in (*rooms().values(), times, graphs, schemes):
         rows = [("name", "what it does", "from"), ("---",) * 3]
-        for name, _, sentence, reference in references(room):
+        for name, _, sentence, reference in describe_classes(room):
             text = sentence.replace("|", r"\|")
             rows.append((f"`{'+' * (room in parts)}{name}`", text, reference))
         width = 3 if any(row[2] for row in rows[2:]) else 2

@@ -10,7 +10,7 @@ import sys
 from importlib.util import find_spec
 from pathlib import Path
 
-from asgrad.errors import in_one_line
+from asgrad.errors import describe_error
 from bench import (
     cluster,
     flower,
@@ -75,7 +75,7 @@ def main() -> int:
                     goal = "" if row["goal"] is None else f"{row['goal']:g}×"
                     show(row["job"], row["asgrad"], row["plain"], ratio, goal)
             except Exception as error:  # the other suites have nothing to do with it
-                print(f"{name}: could not be measured: {in_one_line(error)}", flush=True)
+                print(f"{name}: could not be measured: {describe_error(error)}", flush=True)
                 code = 1
     except KeyboardInterrupt:
         print("interrupted", flush=True)

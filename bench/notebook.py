@@ -12,7 +12,7 @@ import numpy as np
 from scipy import sparse
 
 import asgrad as ag
-from asgrad._utils.system import processors
+from asgrad._utils.system import cpu_count
 
 N_WORKERS, N_ROWS, N_STEPS, STRENGTH = 10, 24_600, 500, 0.1
 STEPSIZES = np.geomspace(1e-4, 5e-2, 10)
@@ -40,7 +40,7 @@ def ours(features: sparse.csr_matrix, targets: np.ndarray) -> dict[str, np.ndarr
         (features, targets), n_workers=N_WORKERS, split="contiguous",
         regularizer="nonconvex", regularization=STRENGTH,
     )  # fmt: skip
-    threads = processors()
+    threads = cpu_count()
     traces = {
         name: ag.simulate(method, ag.times.Normal(), n_workers=N_WORKERS, steps=N_STEPS)
         for name, method in METHODS.items()

@@ -10,7 +10,7 @@ from numba import njit
 from scipy import sparse
 
 import asgrad as ag
-from asgrad.kernels.vectors import aligned
+from asgrad.kernels.vectors import aligned_zeros
 from asgrad.problems import linear
 from asgrad.problems.sampling import FEATURES, HEAD, N_SHARDS, N_STORED
 from bench import notebook
@@ -44,10 +44,10 @@ def passes(features: sparse.csr_matrix, targets: np.ndarray) -> list[Callable[[]
     problem = ag.problems.Logistic((features, targets), n_workers=1, split="shared")
     packed, picks = problem.packed(np.dtype(float)), np.arange(targets.size)
     rng = np.random.default_rng(0)
-    x, out = aligned((2, features.shape[1], MODELS), float)
+    x, out = aligned_zeros((2, features.shape[1], MODELS), float)
     x[:] = rng.normal(size=x.shape)
     z, metrics = rng.normal(size=(2 * ROWS, MODELS)), np.zeros((5, MODELS))
-    scratch = aligned(z.shape, float)
+    scratch = aligned_zeros(z.shape, float)
 
     def part(which: int) -> Callable[[], object]:
         return lambda: _part(which, *packed, x, picks, np.positive(z, out=scratch), metrics, out)

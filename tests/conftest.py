@@ -13,7 +13,7 @@ from typing import IO, Any
 import pytest
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 
-from asgrad._utils.system import processors
+from asgrad._utils.system import cpu_count
 from asgrad.errors import AsgradError
 
 RAY = "Ray"
@@ -30,7 +30,7 @@ def pytest_configure() -> None:
 
 def pytest_xdist_auto_num_workers() -> int:
     """Return how many processes share the tests: one more than can compute, for many wait."""
-    return processors() + 1
+    return cpu_count() + 1
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

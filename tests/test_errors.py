@@ -12,18 +12,18 @@ import pytest
 import asgrad as ag
 from asgrad.errors import (
     AsgradError,
-    KindError,
+    ArgumentTypeError,
     TraceError,
     UnknownNameError,
     check_decay,
     check_fraction,
     check_integer,
     check_positive,
-    fault_of,
-    in_one_line,
-    legible,
-    n_axes,
-    unknown_name,
+    describe_read_failure,
+    describe_error,
+    sanitize_name,
+    safe_ndim,
+    unknown_name_error,
 )
 
 
@@ -31,8 +31,8 @@ def test_the_errors_are_value_errors_of_one_family():
     assert issubclass(AsgradError, ValueError)
     assert issubclass(TraceError, AsgradError)
     assert issubclass(UnknownNameError, AsgradError)
-    assert issubclass(KindError, AsgradError)
-    assert issubclass(KindError, TypeError)
+    assert issubclass(ArgumentTypeError, AsgradError)
+    assert issubclass(ArgumentTypeError, TypeError)
 
 
 @pytest.mark.parametrize("value", [1, 7, np.int64(7), np.uint8(7)])
@@ -56,7 +56,7 @@ def test_an_integer_out_of_range_is_refused(refused, value, limits, text):
 
 @pytest.mark.parametrize("value", [1.0, 2.5, "3", None, True, False, [1], math.nan])
 def test_what_is_no_integer_is_a_type_error(refused, value):
-    text = refused(lambda: check_integer("Thing", "count", value, minimum=0), KindError)
+    text = refused(lambda: check_integer("Thing", "count", value, minimum=0), ArgumentTypeError)
     assert text == f"Thing: count must be an integer, got {value!r}."
 
 
@@ -75,13 +75,13 @@ def test_what_is_no_integer_is_a_type_error(refused, value):
 )
 def test_what_is_no_path_is_refused_through_every_door(refused, call):
     assert "must be a path, for instance 'runs/first', got 3." in refused(
-        lambda: call(3), KindError
+        lambda: call(3), ArgumentTypeError
     )
 
 
 def test_an_array_is_no_integer(refused):
     wrong = np.eye(2)
-    text = refused(lambda: check_integer("Thing", "count", wrong, minimum=0), KindError)
+    text = refused(lambda: check_integer("Thing", "count", wrong, minimum=0), ArgumentTypeError)
     assert text.startswith("Thing: count must be an integer, got ")
 
 
@@ -109,13 +109,13 @@ def test_zero_may_be_allowed(refused):
 
 @pytest.mark.parametrize("value", ["1.0", None, True, [1.0], 1j])
 def test_what_is_no_number_is_a_type_error(refused, value):
-    text = refused(lambda: check_positive("Thing", "size", value), KindError)
+    text = refused(lambda: check_positive("Thing", "size", value), ArgumentTypeError)
     assert text == f"Thing: size must be a number, got {value!r}."
 
 
 @pytest.mark.parametrize("value", [np.array([1.0, 2.0]), np.eye(2)])
 def test_an_array_is_no_number(refused, value):
-    text = refused(lambda: check_positive("Thing", "size", value), KindError)
+    text = refused(lambda: check_positive("Thing", "size", value), ArgumentTypeError)
     assert text.startswith("Thing: size must be a number, got ")
 
 
@@ -128,7 +128,7 @@ def test_a_number_too_large_for_a_float_is_refused(refused):
 def test_what_only_turns_into_a_number_is_refused(refused, value):
     """A part would keep it as it is, and fail where it computes."""
     for check in (check_positive, check_fraction, check_decay):
-        text = refused(lambda check=check: check("Thing", "size", value), KindError)
+        text = refused(lambda check=check: check("Thing", "size", value), ArgumentTypeError)
         assert text == (
             f"Thing: size must be a plain number, got {value!r}; make it one with float()."
         )
@@ -136,8 +136,8 @@ def test_what_only_turns_into_a_number_is_refused(refused, value):
 
 def test_names_are_part_of_a_line():
     """Whatever somebody called a worker in a table; a long name keeps its end."""
-    assert legible("a\nb\t[red] 😀\x1b[31m", 40) == "a b [red] 😀 [31m"
-    assert legible("worker-" + "0" * 50 + "7", 12) == "worker-0…0007"
+    assert sanitize_name("a\nb\t[red] 😀\x1b[31m", 40) == "a b [red] 😀 [31m"
+    assert sanitize_name("worker-" + "0" * 50 + "7", 12) == "worker-0…0007"
 
 
 @pytest.mark.parametrize("value", [0, 1, 0.5, Fraction(1, 2)])
@@ -152,31 +152,31 @@ def test_what_is_no_fraction_is_refused(refused, value, said):
 
 
 def test_a_misspelt_name_gets_the_closest_one_and_all_valid_ones():
-    error = unknown_name("fruit", "aple", ["pear", "apple", "fig"])
+    error = unknown_name_error("fruit", "aple", ["pear", "apple", "fig"])
     assert type(error) is UnknownNameError
     assert str(error) == "unknown fruit 'aple'. Did you mean 'apple'? Valid: apple, fig, pear."
 
 
 def test_a_name_like_no_other_gets_the_valid_ones_alone():
-    error = unknown_name("fruit", "zzzzzz", ["pear", "apple"])
+    error = unknown_name_error("fruit", "zzzzzz", ["pear", "apple"])
     assert str(error) == "unknown fruit 'zzzzzz'. Valid: apple, pear."
 
 
 def test_an_error_in_one_line_is_its_own_unless_another_error_caused_it():
     """Ray puts what a worker raised into `cause`; others may use the name as they like."""
     error = RuntimeError("first line\nsecond line")
-    assert in_one_line(error) == "RuntimeError: first line"
+    assert describe_error(error) == "RuntimeError: first line"
     outer = ValueError("a page of traceback")
     outer.cause = error
-    assert in_one_line(outer) == "RuntimeError: first line"
+    assert describe_error(outer) == "RuntimeError: first line"
     outer.cause = "disk"
-    assert in_one_line(outer) == "ValueError: a page of traceback"
+    assert describe_error(outer) == "ValueError: a page of traceback"
 
 
 def test_the_axes_of_what_is_no_array_are_two():
     """Lists of unequal length are refused by what was asked for, not by NumPy."""
     values = [3, "abc", None, [1, 2], np.ones(2), np.ones((2, 2)), [[1], [1, 2]]]
-    assert [n_axes(value) for value in values] == [0, 0, 0, 1, 1, 2, 2]
+    assert [safe_ndim(value) for value in values] == [0, 0, 0, 1, 1, 2, 2]
 
 
 def test_lists_of_unequal_length_are_refused_by_every_door(refused):
@@ -221,7 +221,7 @@ def test_arguments_of_another_kind_are_named(name, call, refused, tmp_path, monk
 
 def test_a_file_that_may_not_be_read_is_not_damaged():
     """Its owner can help."""
-    assert [fault_of(error) for error in (PermissionError(), OSError(), ValueError())] == [
+    assert [describe_read_failure(error) for error in (PermissionError(), OSError(), ValueError())] == [
         "may not be read",
         "is damaged",
         "is damaged",

@@ -25,7 +25,7 @@ class AsgradWarning(UserWarning):
     """What went wrong beside a run that goes on all the same; one plain line."""
 
 
-class KindError(AsgradError, TypeError):
+class ArgumentTypeError(AsgradError, TypeError):
     """A value of the wrong kind."""
 
 
@@ -42,7 +42,7 @@ class GradientError(AsgradError):
     def of(cls, owner: str, worker: int, draw: int, cause: BaseException) -> GradientError:
         """Return the error that names the job."""
         error = cls(
-            f"{owner}: the gradient of worker {worker}, draw {draw} failed: {in_one_line(cause)}"
+            f"{owner}: the gradient of worker {worker}, draw {draw} failed: {describe_error(cause)}"
         )
         error.cause = cause
         return error
@@ -65,7 +65,7 @@ def check_integer(
     """
     none = none and f", or None for {none}"
     if isinstance(value, bool) or not isinstance(value, Integral):
-        raise KindError(f"{owner}: {name} must be an integer{none}, got {shown(value)}.")
+        raise ArgumentTypeError(f"{owner}: {name} must be an integer{none}, got {short_repr(value)}.")
     number = int(value)
     if not number >= minimum:
         raise AsgradError(f"{owner}: {name} must be an integer >= {minimum}{none}, got {number}.")
@@ -86,32 +86,32 @@ def check_positive(owner: str, name: str, value: Any, *, zero: bool = False) -> 
 def check_flag(owner: str, name: str, value: Any) -> bool:
     """Return `value` if it is True or False, else raise."""
     if not isinstance(value, bool):
-        raise KindError(f"{owner}: {name} must be true or false, got {shown(value)}.")
+        raise ArgumentTypeError(f"{owner}: {name} must be true or false, got {short_repr(value)}.")
     return value
 
 
-def check_kind(owner: str, name: str, value: Any, kind: type, remedy: str) -> None:
+def check_type(owner: str, name: str, value: Any, kind: type, remedy: str) -> None:
     """Raise unless `value` is an instance of `kind`; `remedy` shows how to make one."""
     if isinstance(value, type) or not isinstance(value, kind):
         what = kind.__name__.removeprefix("Any")  # AnyMethod: a Method, or one that is compiled
         article = "an" if what[0] in "AEIOU" else "a"
-        raise KindError(
-            f"{owner}: {name} must be {article} {what}, for instance {remedy}, got {shown(value)}."
+        raise ArgumentTypeError(
+            f"{owner}: {name} must be {article} {what}, for instance {remedy}, got {short_repr(value)}."
         )
 
 
 def check_path(owner: str, name: str, value: Any) -> None:
     """Raise unless `value` is the path of a file or folder."""
     if not isinstance(value, str | os.PathLike):
-        raise KindError(
-            f"{owner}: {name} must be a path, for instance 'runs/first', got {shown(value)}."
+        raise ArgumentTypeError(
+            f"{owner}: {name} must be a path, for instance 'runs/first', got {short_repr(value)}."
         )
 
 
 def check_callable(owner: str, name: str, value: Any) -> None:
     """Raise unless `value` can be called, or is None."""
     if value is not None and not callable(value):
-        raise KindError(f"{owner}: {name} must be a function, got {shown(value)}.")
+        raise ArgumentTypeError(f"{owner}: {name} must be a function, got {short_repr(value)}.")
 
 
 def check_parameters(
@@ -125,9 +125,9 @@ def check_parameters(
 
     wanted = ", ".join((*given, *named))
     if not callable(function):
-        raise KindError(
+        raise ArgumentTypeError(
             f"{owner}: {name} must be a method, {name}({', '.join(('self', *given, *named))}), got "
-            f"{shown(function)}."
+            f"{short_repr(function)}."
         )
     try:
         signature = inspect.signature(function)
@@ -136,7 +136,7 @@ def check_parameters(
     try:
         signature.bind(*given, **dict.fromkeys(named))
     except TypeError:
-        raise KindError(
+        raise ArgumentTypeError(
             f"{owner}: {name} must take the parameters ({wanted}), got {signature}."
         ) from None
 
@@ -161,19 +161,19 @@ def check_choice(kind: str, name: Any, choices: Iterable[str]) -> str:
     """Return `name` if it is one of `choices`, else raise."""
     valid = list(choices)
     if not (isinstance(name, str) and name in valid):
-        raise unknown_name(kind, name, valid)
+        raise unknown_name_error(kind, name, valid)
     return name
 
 
-def unknown_name(kind: str, name: Any, choices: Iterable[str]) -> UnknownNameError:
+def unknown_name_error(kind: str, name: Any, choices: Iterable[str]) -> UnknownNameError:
     """Build the error for a misspelt name: it names the closest valid one."""
     valid = sorted(choices)
     near = difflib.get_close_matches(str(name)[:100].lower(), valid, n=1, cutoff=0.5)
     hint = f" Did you mean {near[0]!r}?" if near else ""
-    return UnknownNameError(f"unknown {kind} {shown(name)}.{hint} Valid: {', '.join(valid)}.")
+    return UnknownNameError(f"unknown {kind} {short_repr(name)}.{hint} Valid: {', '.join(valid)}.")
 
 
-def in_one_line(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """Return what went wrong, without a traceback."""
     cause = error
     while isinstance(inner := getattr(cause, "cause", None), BaseException):
@@ -182,13 +182,13 @@ def in_one_line(error: BaseException) -> str:
     return f"{type(cause).__name__}: {text[0] if text else ''}"
 
 
-def line_of(error: Exception) -> str:
+def describe_error_line(error: Exception) -> str:
     """Return the line of code in which something went wrong, as it is written."""
     frame = traceback.extract_tb(error.__traceback__)[-1]
     return f"in line {frame.lineno}, {frame.line}" if frame.line else f"in line {frame.lineno}"
 
 
-def fault_of(error: Exception) -> str:
+def describe_read_failure(error: Exception) -> str:
     """Return what is wrong with a file that could not be read, in words."""
     return "may not be read" if isinstance(error, PermissionError) else "is damaged"
 
@@ -200,15 +200,15 @@ def mention(text: str, kind: type[AsgradWarning] = AsgradWarning, *, stacklevel:
 
 
 @contextmanager
-def warned(text: str) -> Iterator[None]:
+def warn_on_error(text: str) -> Iterator[None]:
     """Turn whatever goes wrong with something that a run can do without into a warning."""
     try:
         yield
     except Exception as error:
-        mention(f"{text}: {in_one_line(error)}", stacklevel=3)
+        mention(f"{text}: {describe_error(error)}", stacklevel=3)
 
 
-def shown(value: Any) -> str:
+def short_repr(value: Any) -> str:
     """Return a value as one short line for an error message."""
     if isinstance(value, type):  # mostly where an object of it is meant
         return f"the class {value.__name__}, not {value.__name__}()"
@@ -219,19 +219,19 @@ def shown(value: Any) -> str:
     return text if len(text) <= 80 else text[:77] + "..."
 
 
-def legible(text: str, most: int) -> str:
+def sanitize_name(text: str, most: int) -> str:
     """Return a name that somebody gave as part of a line: one without signs that control a
     terminal, and without its middle if it is long."""
     text = " ".join(re.sub(r"[\x00-\x1f\x7f-\x9f]", " ", text).split())
     return text if len(text) <= most else f"{text[: most * 2 // 3]}…{text[-most // 3 :]}"
 
 
-def counted(number: int, what: str) -> str:
+def pluralize(number: int, what: str) -> str:
     """Return how many there are of something, in words: 1 worker, 2 workers."""
     return f"{number} {what}{'s' * (number != 1)}"
 
 
-def n_axes(value: Any) -> int:
+def safe_ndim(value: Any) -> int:
     """Return how many axes a value has as an array: 0 of a number, 2 of lists of unequal length."""
     import numpy as np  # not with this module: it is imported before Ctrl-C is heard
 
@@ -250,7 +250,7 @@ def as_number(owner: str, name: str, value: Any) -> float:
     except OverflowError:
         return math.inf
     except (TypeError, ValueError):
-        raise KindError(f"{owner}: {name} must be a number, got {shown(value)}.") from None
+        raise ArgumentTypeError(f"{owner}: {name} must be a number, got {short_repr(value)}.") from None
 
 
 def _real(owner: str, name: str, value: Any) -> float:
@@ -259,7 +259,7 @@ def _real(owner: str, name: str, value: Any) -> float:
     number = as_number(owner, name, value)
     is_odd = isinstance(value, Number) or hasattr(value, "shape")
     if is_odd and not isinstance(value, Real):
-        raise KindError(
-            f"{owner}: {name} must be a plain number, got {shown(value)}; make it one with float()."
+        raise ArgumentTypeError(
+            f"{owner}: {name} must be a plain number, got {short_repr(value)}; make it one with float()."
         )
     return number

@@ -629,7 +629,7 @@ def test_a_folder_that_cannot_be_cleared_away_costs_no_result(tmp_path, monkeypa
 
     config, problem = small(tmp_path, steps=5)
     done = run_training(config, problem)
-    monkeypatch.setattr("asgrad._runs.folder.move_out", fail)
+    monkeypatch.setattr("asgrad._runs.folder.move_user_files", fail)
     with pytest.warns(UserWarning, match="could not be cleared away"):
         path = save_training(done, config)
     assert StoredTraining.load(path).verify(problem)[-1] == 5

@@ -8,7 +8,7 @@ import pytest
 from rich.console import Console
 from rich.table import Table
 
-from asgrad._utils.console import print_whole
+from asgrad._utils.console import print_untruncated
 
 
 @pytest.mark.parametrize("width", [1, 30, 200])
@@ -21,7 +21,7 @@ def test_numbers_are_whole_and_names_too(width):
         table.add_column(title, justify="right")
     table.add_row(name, *numbers)
     console = Console(file=text, width=width)
-    print_whole(table, console)
+    print_untruncated(table, console)
     lines = text.getvalue().splitlines()
     assert "…" not in text.getvalue()
     assert lines[0].startswith("[b]method")

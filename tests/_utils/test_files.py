@@ -10,12 +10,12 @@ import sys
 import pytest
 
 from asgrad._utils import files
-from asgrad._utils.files import Kind, check_target, free_name, new_folder, settle_all, write_text
+from asgrad._utils.files import FolderKind, check_target, reserve_free_name, new_folder, recover_replacements, write_text
 from asgrad.errors import AsgradError
 
 fcntl = pytest.importorskip("fcntl")
 
-BOX = Kind("box", lambda folder: (folder / "box").is_file(), ("box",))
+BOX = FolderKind("box", lambda folder: (folder / "box").is_file(), ("box",))
 
 
 def write(path, text, **options):
@@ -132,11 +132,11 @@ def test_a_name_that_is_free_stays_free_for_one(tmp_path, monkeypatch):
     """Until something is written there, or its process ends, which leaves no folder."""
     monkeypatch.setattr(files.atexit, "register", lambda *of: ends.append(of))
     ends = []
-    found = [free_name(tmp_path / "runs" / "a") for _ in range(3)]
+    found = [reserve_free_name(tmp_path / "runs" / "a") for _ in range(3)]
     assert [path.name for path in found] == ["a", "a-2", "a-3"]
     (tmp_path / "runs" / "a-4").write_text("mine")
     (tmp_path / "runs" / "a-5").symlink_to(tmp_path)
-    assert free_name(tmp_path / "runs" / "a").name == "a-6"
+    assert reserve_free_name(tmp_path / "runs" / "a").name == "a-6"
     assert write(found[1], "new") == found[1]
     for act, *arguments in ends:
         act(*arguments)
@@ -149,15 +149,15 @@ def test_a_name_that_another_process_keeps_is_not_free(tmp_path):
     (tmp_path / "a").mkdir()
     handle = os.open(tmp_path / "a", os.O_RDONLY)
     fcntl.flock(handle, fcntl.LOCK_EX)
-    assert free_name(tmp_path / "a").name == "a-2"
+    assert reserve_free_name(tmp_path / "a").name == "a-2"
     os.close(handle)
-    assert free_name(tmp_path / "a").name == "a"
+    assert reserve_free_name(tmp_path / "a").name == "a"
 
 
 @pytest.mark.parametrize("path", ["file/a", "n" * 400])
 def test_a_name_that_cannot_be_had_is_refused(tmp_path, refused, path):
     (tmp_path / "file").write_text("mine")
-    assert "cannot write" in refused(lambda: free_name(tmp_path / path))
+    assert "cannot write" in refused(lambda: reserve_free_name(tmp_path / path))
     assert "cannot write" in refused(lambda: check_target(tmp_path / path, BOX))
 
 
@@ -179,7 +179,7 @@ def test_links_do_not_lead_out_of_a_folder(tmp_path):
     write_text(inside / "box", "new")
     assert content(inside) == "new"
     write(inside / "a", "new")
-    settle_all(inside, BOX)
+    recover_replacements(inside, BOX)
     (inside / "a" / "link").symlink_to(outside)
     (inside / "a" / "file").symlink_to(outside / "box")
     files.copy_folder(inside / "a", inside / "b")
@@ -195,7 +195,7 @@ def test_a_replacement_that_was_cut_off_is_undone(tmp_path):
     """Killed between the two renames."""
     write(tmp_path / "a", "whole")
     (tmp_path / "a").rename(tmp_path / ".a.01234567.old")
-    settle_all(tmp_path, BOX)
+    recover_replacements(tmp_path, BOX)
     assert names(tmp_path) == ["a"]
     assert content(tmp_path / "a") == "whole"
 
@@ -208,9 +208,9 @@ def test_folders_can_be_written_where_there_are_no_locks(tmp_path, monkeypatch):
 
     monkeypatch.setattr(files.fcntl, "flock", no_locks)
     (tmp_path / ".a.01234567.writing").mkdir()
-    assert write(free_name(tmp_path / "a"), "new") == tmp_path / "a"
-    assert free_name(tmp_path / "a").name == "a-2"
-    assert free_name(tmp_path / "a").name == "a-3"
+    assert write(reserve_free_name(tmp_path / "a"), "new") == tmp_path / "a"
+    assert reserve_free_name(tmp_path / "a").name == "a-2"
+    assert reserve_free_name(tmp_path / "a").name == "a-3"
     assert ".a.01234567.writing" in names(tmp_path)
 
 

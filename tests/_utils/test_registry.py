@@ -13,7 +13,7 @@ from asgrad import gossip, optimizers, times, work
 from asgrad._runs.config import CompareConfig, TrainConfig
 from asgrad._runs.folder import write_config
 from asgrad._utils import registry
-from asgrad._utils.registry import build, label, take_in
+from asgrad._utils.registry import build, label, load_plugin
 from asgrad.errors import AsgradError, AsgradWarning
 from asgrad.optimizers import HeavyBall
 from asgrad.recipes.parser import parse_recipe
@@ -181,7 +181,7 @@ def mine(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "path", [*sys.path])
     (tmp_path / "mine.py").write_text(MINE)
     (tmp_path / "beside_mine.py").write_text("HALF = 0.5")
-    take_in(tmp_path / "mine.py")
+    load_plugin(tmp_path / "mine.py")
     yield
     del sys.modules["beside_mine"]
 
@@ -216,7 +216,7 @@ def test_a_users_file_that_adds_nothing_is_refused(text, said, tmp_path, monkeyp
     monkeypatch.setattr(sys, "path", [*sys.path])
     if text is not None:
         (tmp_path / "mine.py").write_bytes(text if isinstance(text, bytes) else text.encode())
-    assert said in refused(lambda: take_in(tmp_path / "mine.py"))
+    assert said in refused(lambda: load_plugin(tmp_path / "mine.py"))
 
 
 @pytest.mark.usefixtures("mine")
@@ -232,7 +232,7 @@ def test_a_run_names_the_file_that_it_was_made_with_and_runs_it_only_when_told(
     file = tmp_path / "mine.py"
     write_config(tmp_path, {"method": "gather+Halved"})
     config = TrainConfig.read(tmp_path / "config.toml", {})
-    assert registry.program() == f"asgrad --with {file}"
+    assert registry.command_prefix() == f"asgrad --with {file}"
 
     monkeypatch.setattr(registry, "_OWN", {})  # another process
     monkeypatch.setattr(registry, "_TAKEN", {})
@@ -245,10 +245,10 @@ def test_a_run_names_the_file_that_it_was_made_with_and_runs_it_only_when_told(
             " The run was made with a file of yours; for names that it holds: asgrad --with "
             f"{file} ..."
         )
-    registry.recall({"/home/somebody/mine.py": ""})  # elsewhere it may lie anywhere
-    assert registry.program() == "asgrad --with mine.py"
+    registry.check_plugin_files({"/home/somebody/mine.py": ""})  # elsewhere it may lie anywhere
+    assert registry.command_prefix() == "asgrad --with mine.py"
     file.write_text(f"{MINE}\n")
-    take_in(file)
+    load_plugin(file)
     with pytest.warns(AsgradWarning, match=r"mine\.py is not what it was when the run was made"):
         TrainConfig.read(tmp_path / "config.toml", {})
     (tmp_path / "config.toml").write_text('with = "mine.py"')
@@ -279,10 +279,10 @@ def test_two_files_of_one_name_are_told_apart(tmp_path, recwarn):
     (tmp_path / "other").mkdir()
     file = tmp_path / "other" / "mine.py"
     file.write_text("import asgrad\nclass Another(asgrad.methods.Pure):\n    name = 'another'")
-    take_in(file)
-    registry.recall(registry.own_files())
+    load_plugin(file)
+    registry.check_plugin_files(registry.plugin_files())
     assert not recwarn.list
-    assert registry.program() == f"asgrad --with {tmp_path / 'mine.py'} --with {file}"
+    assert registry.command_prefix() == f"asgrad --with {tmp_path / 'mine.py'} --with {file}"
 
 
 @pytest.mark.usefixtures("mine")

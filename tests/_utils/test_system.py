@@ -38,6 +38,6 @@ def test_the_available_memory_is_that_of_a_machine():
 
 @pytest.mark.skipif(machine._queued() is None, reason="the system does not tell it")
 def test_what_a_thread_waits_for_is_its_own_time():
-    began = machine.own_time()
+    began = machine.thread_clock()
     time.sleep(0.02)
-    assert machine.own_time() - began > 0.015  # without the wait for a processor after it
+    assert machine.thread_clock() - began > 0.015  # without the wait for a processor after it

@@ -15,7 +15,7 @@ from torch.nn.utils import prune  # noqa: E402
 
 import asgrad as ag  # noqa: E402
 from asgrad.elastic.process_group import Processes  # noqa: E402
-from asgrad.errors import AsgradWarning, KindError  # noqa: E402
+from asgrad.errors import AsgradWarning, ArgumentTypeError  # noqa: E402
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -438,7 +438,7 @@ def test_what_does_not_fit_is_refused(refused):
     def told(*arguments, kind=ag.AsgradError):
         return refused(lambda: ag.elastic.Scheduler(*arguments), kind)
 
-    assert "module must be a Module" in told(optimizer, module, kind=KindError)
+    assert "module must be a Module" in told(optimizer, module, kind=ArgumentTypeError)
     assert "got LBFGS" in told(module, torch.optim.LBFGS(module.parameters()))
     assert "got 6 that require a gradient, 2 of them the module's." in told(module[0], optimizer)
     ag.elastic.Scheduler(module, optimizer)

@@ -7,7 +7,7 @@ import pytest
 pytest.importorskip("torch")
 
 import asgrad as ag
-from asgrad.errors import KindError
+from asgrad.errors import ArgumentTypeError
 from asgrad.problems.networks import digits_mlp
 
 
@@ -24,5 +24,5 @@ def test_synchronous_training_is_that_of_virtual_time():
 
 def test_only_networks_are_trained_so(refused):
     problem = ag.problems.Softmax("digits")
-    text = refused(lambda: ag.elastic.train(problem, 0.1), KindError)
+    text = refused(lambda: ag.elastic.train(problem, 0.1), ArgumentTypeError)
     assert text.startswith("train: problem must be a TorchProblem")

@@ -11,7 +11,7 @@ from numba import types
 
 from asgrad.kernels import cache as code_cache
 from asgrad.kernels import inlined
-from asgrad.kernels.cache import is_kept
+from asgrad.kernels.cache import is_cached
 
 _KERNEL = """
 from numba import types
@@ -90,7 +90,7 @@ def test_what_a_kernel_does_not_use_does_not_count(line):
 
 def test_code_of_older_sources_does_not_count_as_kept(line):
     line()
-    assert is_kept(sys.modules["lines"].line._maker)
+    assert is_cached(sys.modules["lines"].line._maker)
     line(factors=_FACTORS.replace("n + n", "n * 2"))
     sys.modules["factors"].OFFSET = 1
     sys.modules["lines"].OFFSET = 1

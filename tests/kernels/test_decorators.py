@@ -15,7 +15,7 @@ from numba.core import event
 from numba.core.errors import TypingError
 
 from asgrad.errors import AsgradError
-from asgrad.kernels import Bound, BoundType, compiled, inlined, is_compiled, make_ready
+from asgrad.kernels import KernelPointer, KernelPointerType, compiled, inlined, is_compiled, precompile
 from asgrad.kernels.vectors import (
     add_scaled,
     copy_columns,
@@ -26,9 +26,9 @@ from asgrad.kernels.vectors import (
     prefetch,
     prefetch_once,
     repeat,
-    space_of_squares,
-    squares,
-    squares_apart,
+    new_norm_buffer,
+    squared_norms,
+    squared_distances,
 )
 
 
@@ -81,18 +81,18 @@ def test_multiply_is_the_plain_product(dtype, scale):
 @pytest.mark.parametrize("n_lanes", [1, 2, 3, 8, 10, 32])
 def test_squares_are_those_of_each_lane(dtype, n_lanes):
     """Of lengths with and without a rest; what the working space held before does not count."""
-    sums = space_of_squares(n_lanes)
+    sums = new_norm_buffer(n_lanes)
     for dim in (1, 7, 8, 15, 16, 41, 200):
         x, y = (np.random.default_rng(dim + k).normal(size=(dim, n_lanes)) for k in range(2))
         x, y = x.astype(dtype), y.astype(dtype)
-        for found, what in ((squares, (x,)), (squares_apart, (x, y))):
+        for found, what in ((squared_norms, (x,)), (squared_distances, (x, y))):
             sums[:] = np.nan
             found(*what, sums)
             apart = x.astype(float) - (y.astype(float) if len(what) > 1 else 0)
             expected = [math.fsum(column**2) for column in apart.T]
             np.testing.assert_allclose(sums[:n_lanes], expected, rtol=1e-14)
     run = np.arange(20.0, dtype=dtype)
-    squares(run, sums := space_of_squares(1))
+    squared_norms(run, sums := new_norm_buffer(1))
     assert sums[0] == 2470
 
 
@@ -144,7 +144,7 @@ def test_prefetch_touches_nothing_inside_or_outside_of_an_array():
 @pytest.fixture
 def anew(monkeypatch) -> None:
     """Nothing is loaded that an earlier run of the tests has kept."""
-    monkeypatch.setattr("asgrad.kernels.decorators.keep", lambda dispatcher: None)
+    monkeypatch.setattr("asgrad.kernels.decorators.enable_cache", lambda dispatcher: None)
 
 
 def test_flattened_is_a_view_without_a_call(anew):
@@ -168,13 +168,13 @@ def test_flattened_is_a_view_without_a_call(anew):
         flattened(array)
 
     with pytest.raises(AsgradError) as found:
-        make_ready(refused)
+        precompile(refused)
     assert "without gaps" in str(found.value.__cause__)
 
 
 def test_one_compiled_caller_takes_any_bound_function():
     signature = types.float64(types.float64)
-    applied = types.float64(BoundType(signature), types.float64)
+    applied = types.float64(KernelPointerType(signature), types.float64)
 
     @compiled(applied)
     def twice(function, x):
@@ -185,7 +185,7 @@ def test_one_compiled_caller_takes_any_bound_function():
         def scale(x):
             return factor * x
 
-        return Bound(scale, signature)
+        return KernelPointer(scale, signature)
 
     call = twice.get_compile_result(applied).entry_point
     functions = [bound(factor) for factor in (3.0, 5.0)]
@@ -263,7 +263,7 @@ def test_what_cannot_be_compiled_says_so_when_it_is_made_ready():
     assert is_compiled(wrong)
     for _ in range(2):
         with pytest.raises(AsgradError, match="nothing"):
-            make_ready(lambda n: n, wrong)
+            precompile(lambda n: n, wrong)
         with pytest.raises(TypingError, match="nothing"):
             wrong(1)
 

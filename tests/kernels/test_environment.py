@@ -21,7 +21,7 @@ import pytest
 from numba.core.caching import FunctionCache, IndexDataCacheFile
 
 from asgrad import kernels
-from asgrad._utils.system import processors
+from asgrad._utils.system import cpu_count
 from asgrad.cli import entry as process
 from asgrad.cli import main
 from asgrad.engine.replay.replay import checked_threads
@@ -51,11 +51,11 @@ def closed(monkeypatch, tmp_path):
 
 
 def test_a_closed_installation_gets_a_private_cache(closed):
-    code_cache.choose_folder()
+    code_cache.ensure_cache_folder()
     folder = Path(os.environ["NUMBA_CACHE_DIR"])
     assert folder == closed / f"asgrad-numba-{os.getuid()}"
     assert folder.stat().st_mode & 0o777 == 0o700
-    code_cache.choose_folder()  # as the next process will
+    code_cache.ensure_cache_folder()  # as the next process will
     assert os.environ["NUMBA_CACHE_DIR"] == str(folder)
 
 
@@ -76,18 +76,18 @@ def test_a_cache_that_somebody_else_may_have_prepared_is_left_alone(prepared, cl
         mine = os.getuid()
         folder.rename(closed / f"asgrad-numba-{mine + 1}")
         monkeypatch.setattr(os, "getuid", lambda: mine + 1)
-    code_cache.choose_folder()
+    code_cache.ensure_cache_folder()
     assert os.environ["NUMBA_CACHE_DIR"] == "/proc/nothing"
 
 
 def test_a_writable_place_of_numba_is_used_as_it_is(closed, monkeypatch):
     kept = closed / "kept"
     monkeypatch.setenv("NUMBA_CACHE_DIR", str(kept))
-    code_cache.choose_folder()
+    code_cache.ensure_cache_folder()
     assert os.environ["NUMBA_CACHE_DIR"] == str(kept)
     monkeypatch.delenv("NUMBA_CACHE_DIR")
     monkeypatch.setenv("XDG_CACHE_HOME", str(closed / "users"))
-    code_cache.choose_folder()
+    code_cache.ensure_cache_folder()
     assert "NUMBA_CACHE_DIR" not in os.environ
     monkeypatch.undo()
     assert code_cache._is_writable([FOLDER / "__pycache__"])  # as where these tests run
@@ -231,7 +231,7 @@ def test_processors_are_those_that_the_process_may_use(monkeypatch):
     monkeypatch.setattr(Path, "read_text", lambda *_: quota[0])
     assert checked_threads("replay", None) == 3
     for quota[0], expected in (("200000 100000", 2), ("50000 100000", 1), ("900000 100000", 3)):
-        assert processors() == expected
+        assert cpu_count() == expected
 
 
 def run_here(monkeypatch, *arguments: str) -> int:

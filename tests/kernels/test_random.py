@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from asgrad.errors import KindError
+from asgrad.errors import ArgumentTypeError
 from asgrad.kernels.random import (
     N_TOGETHER,
     Purpose,
@@ -198,5 +198,5 @@ def test_a_key_belongs_to_one_seed_and_one_purpose():
 
 def test_a_seed_must_be_a_whole_number(refused):
     assert "must be an integer >= 0, got -1." in refused(lambda: stream_key(-1, Purpose.DATA))
-    text = refused(lambda: stream_key(1.5, Purpose.DATA), KindError)
+    text = refused(lambda: stream_key(1.5, Purpose.DATA), ArgumentTypeError)
     assert "must be an integer, got 1.5." in text

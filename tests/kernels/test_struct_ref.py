@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 from numba import types
 
-from asgrad.kernels import called, compiled, entry_point
-from asgrad.kernels.struct_ref import LaidOut, reference_to
+from asgrad.kernels import noinline, compiled, entry_point
+from asgrad.kernels.struct_ref import LayoutCache, struct_ref_type
 
 
 class Inner(NamedTuple):
@@ -28,12 +28,12 @@ def example(number=1.5, flags=(True, False)):
     return Outer(flags[0], number, Inner(block, flags[1]), np.arange(9.0)[::3], np.zeros(8))
 
 
-@called
+@noinline
 def _change(inner):
     inner.block[-1, 0, 3] = inner.block[0, 0, 2]
 
 
-@compiled(types.void(reference_to(example())))
+@compiled(types.void(struct_ref_type(example())))
 def _look(whole):
     block, out = whole.inner.block, whole.out
     _change(whole.inner)
@@ -73,7 +73,7 @@ def test_nothing_is_left_of_calls_nor_of_those_that_are_refused():
 
 
 def test_a_tuple_that_comes_again_is_laid_out_once_and_another_anew():
-    laid_out, first, second = LaidOut(), example(1.0), example(2.0)
+    laid_out, first, second = LayoutCache(), example(1.0), example(2.0)
     entry_point(_look)(laid_out(first))
     layout = laid_out(first)[1]
     n_references, first.out[:] = sys.getrefcount(layout), 0

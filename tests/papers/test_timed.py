@@ -183,7 +183,7 @@ def of_two_threads(processors: float) -> Runs:
 
 def test_throughput_is_judged_where_the_processors_were_free(monkeypatch):
     """1.8/1.6 = 1.125 is more than 1.1; with half a processor each nothing can be said."""
-    monkeypatch.setattr(leashed, "processors", lambda: 2)
+    monkeypatch.setattr(leashed, "cpu_count", lambda: 2)
     experiment = papers.LeashedThreads(threads=(1, 2), seeds=1)
     outcomes = [verdict.outcome for verdict in experiment.judge(of_two_threads(1.9))]
     assert outcomes == ["holds", "does not hold", "does not hold", "does not hold", "holds"]

@@ -12,7 +12,7 @@ import pytest
 from scipy import sparse
 
 from asgrad._utils import system as machine
-from asgrad.errors import AsgradError, KindError, UnknownNameError
+from asgrad.errors import AsgradError, ArgumentTypeError, UnknownNameError
 from asgrad.problems import (
     LeastSquares,
     Logistic,
@@ -86,7 +86,7 @@ def test_arrays_that_are_no_data_are_refused(refused, features, targets, words):
 
 @pytest.mark.parametrize("source", [[ROWS, SIGNS], ROWS, (ROWS, SIGNS, 1), 3, None])
 def test_what_is_no_source_of_data_is_a_type_error(refused, source):
-    text = refused(lambda: load(source), KindError)
+    text = refused(lambda: load(source), ArgumentTypeError)
     assert text.startswith("data: give a name, a path or (features, targets)")
 
 
@@ -344,7 +344,7 @@ def test_a_parameter_out_of_range_is_refused(refused, make, text):
     ],
 )
 def test_a_parameter_of_the_wrong_kind_is_refused(refused, make, start):
-    assert refused(make, KindError) == start
+    assert refused(make, ArgumentTypeError) == start
 
 
 @pytest.mark.parametrize("wrong", [None, 3, ["l2"]])

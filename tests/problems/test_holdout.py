@@ -8,7 +8,7 @@ import pytest
 from scipy import special, stats
 
 import asgrad as ag
-from asgrad.errors import KindError
+from asgrad.errors import ArgumentTypeError
 from asgrad.problems import LeastSquares, Logistic, Softmax, Tridiagonal, load
 
 RNG = np.random.default_rng(0)
@@ -172,7 +172,7 @@ def test_test_rows_that_are_none_are_refused(refused, test, said):
 
 @pytest.mark.parametrize("test", [True, OTHER, [OTHER, NAMES], {"rows": 3}])
 def test_test_rows_of_another_kind_are_refused(refused, test):
-    text = refused(lambda: Softmax(ROWS, LABELS, test=test, **SAID), KindError)
+    text = refused(lambda: Softmax(ROWS, LABELS, test=test, **SAID), ArgumentTypeError)
     assert text.startswith("Softmax: test must be a share such as 0.2, a name, a path or")
 
 

@@ -10,7 +10,7 @@ from scipy import stats
 
 import asgrad as ag
 from asgrad._utils.files import write_arrays
-from asgrad.errors import KindError, UnknownNameError
+from asgrad.errors import ArgumentTypeError, UnknownNameError
 from asgrad.problems import Logistic, Problem, Quadratic, Softmax, Tridiagonal
 
 ROWS, SIGNS = np.eye(4), np.array([1.0, -1.0, 1.0, -1.0])
@@ -106,7 +106,7 @@ def test_a_start_that_is_none_is_refused(refused, make, x0, said):
     "x0", [["a"] * 4, np.zeros(4, complex), np.ma.masked_equal(SIGNS, 1), [[1], [2, 3]], {"x": 1}]
 )
 def test_a_start_of_another_kind_is_refused(refused, make, x0):
-    assert ": x0 must be an array of numbers, got " in refused(lambda: make(x0=x0), KindError)
+    assert ": x0 must be an array of numbers, got " in refused(lambda: make(x0=x0), ArgumentTypeError)
 
 
 def test_a_misspelt_start_gets_the_closest_name(refused):

@@ -25,8 +25,8 @@ from asgrad import (
 )
 from asgrad._utils.registry import catalogue, label, split
 from asgrad.recipes import Recipe, parse_recipe, parts_of, recipes_of
-from asgrad.recipes.base import KINDS
-from asgrad.recipes.parser import words_of
+from asgrad.recipes.base import PART_KINDS
+from asgrad.recipes.parser import kinds_by_name
 from asgrad.trace import Header
 
 COUNT = st.one_of(st.none(), st.integers(1, 2**40))
@@ -65,7 +65,7 @@ RECIPES = st.builds(
 
 
 @settings(max_examples=150, deadline=None, derandomize=True)
-@given(recipe=RECIPES, order=st.permutations(list(KINDS)))
+@given(recipe=RECIPES, order=st.permutations(list(PART_KINDS)))
 def test_a_label_is_the_text_of_its_recipe(recipe: Recipe, order: list[str]):
     """Numbers such as 1e+300 included; parts may stand in any order."""
     assert parse_recipe("test", recipe.label) == recipe
@@ -236,7 +236,7 @@ def test_every_name_is_of_one_kind():
         methods, gossip, recipes, stepsizes, schedules, work, encoders, corrections, optimizers,
     )  # fmt: skip
     names = [name for room in rooms for name in catalogue(room)]
-    assert sorted(names) == sorted(words_of())
+    assert sorted(names) == sorted(kinds_by_name())
 
 
 @dataclass(frozen=True)
@@ -309,8 +309,8 @@ HEADER = Header("pure:wait=2", "linear", 3, 0, 1.0, "steps", recipe="pure:wait=2
 def test_a_replay_takes_the_traces_parts_or_others(said, parts):
     """The method is left out, or is the trace's."""
     found = parts_of("replay", said, HEADER)
-    assert {kind: getattr(found, kind) for kind in KINDS} == {
-        kind: getattr(parts, kind) for kind in KINDS
+    assert {kind: getattr(found, kind) for kind in PART_KINDS} == {
+        kind: getattr(parts, kind) for kind in PART_KINDS
     }
 
 

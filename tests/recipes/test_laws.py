@@ -17,8 +17,8 @@ from asgrad import methods, recipes
 from asgrad._utils.registry import catalogue
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.recipes import parts_of
-from asgrad.recipes.base import KINDS
-from asgrad.recipes.parser import parse_recipe, rooms, words_of
+from asgrad.recipes.base import PART_KINDS
+from asgrad.recipes.parser import parse_recipe, rooms, kinds_by_name
 from parts import GAMMA, NAMED, PARTS, RECIPES, ROWS, SEED, N
 
 METHODS = [
@@ -60,7 +60,7 @@ def test_the_table_has_every_part_and_every_named_recipe():
             + ("which recipe, written out, each of them is." if room is recipes else
                "what it does without a delay, in plain NumPy.")
         )  # fmt: skip
-    gone = sorted({*ROWS, *NAMED} - set(words_of()))
+    gone = sorted({*ROWS, *NAMED} - set(kinds_by_name()))
     assert not gone, f"rows for what there is no more: {gone}"
 
 
@@ -108,7 +108,7 @@ def test_one_worker_without_delay_is_a_sequential_loop(name, setting, batch):
     """In plain NumPy, its gradients one after the other, `batch` of them a step."""
     row, problem, steps = ROWS[name], a_problem(1), 30
     recipe = parse_recipe("test", f"buffered:{batch}+{name}:{setting}")
-    part = next(p for k in KINDS if (p := getattr(recipe, k)) and p.name == name)
+    part = next(p for k in PART_KINDS if (p := getattr(recipe, k)) and p.name == name)
     delivered, moved = row.delivers(part), row.moves(part)
     draws, key = itertools.count(), stream_key(SEED, Purpose.GRADIENT)
     x = problem.x0

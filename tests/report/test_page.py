@@ -15,7 +15,7 @@ import pytest
 import asgrad as ag
 from asgrad._runs.config import TrainConfig
 from asgrad._runs.train_run import run_training, save_training
-from asgrad._utils.files import PAGE
+from asgrad._utils.files import REPORT_FILE
 from asgrad.cli import main
 from asgrad.cli.output import print_page
 from asgrad.report import write_page, write_page_if_available
@@ -198,13 +198,13 @@ def test_a_training_a_trace_and_a_run_on_disk_have_pages(tmp_path, monkeypatch, 
         with pytest.raises(SystemExit) as ended:
             main()
         assert not ended.value.code
-        assert capsys.readouterr().out == f"Report: {tmp_path / name / PAGE}\n"
-        text = (tmp_path / name / PAGE).read_text("utf-8")
+        assert capsys.readouterr().out == f"Report: {tmp_path / name / REPORT_FILE}\n"
+        text = (tmp_path / name / REPORT_FILE).read_text("utf-8")
         assert f"<h1>{title}" in text
         for section in ("What theory promises", "The least possible time"):
             assert (section in text) == (title != "Trace")
     monkeypatch.chdir(tmp_path / "c")
-    assert write_page(".") == tmp_path / "c" / PAGE
+    assert write_page(".") == tmp_path / "c" / REPORT_FILE
     command = command_of(Subject.of(trace, None))
     monkeypatch.setattr(sys, "argv", [*shlex.split(command), "--out", str(tmp_path / "again")])
     with pytest.raises(SystemExit) as ended:
@@ -300,12 +300,12 @@ def test_a_page_never_costs_the_run(tmp_path, found, monkeypatch, refused, capsy
 def test_a_page_goes_with_its_run(tmp_path, found):
     """A comparison leaves one; when the run is replaced it is not kept as somebody else's file."""
     run = found.save(tmp_path / "run")
-    assert (run / PAGE).is_file()
-    (run / PAGE).write_text("old")
+    assert (run / REPORT_FILE).is_file()
+    (run / REPORT_FILE).write_text("old")
     (run / "notes.txt").write_text("mine")
     again = found.save(run, overwrite=True)
-    assert {path.name for path in again.iterdir()} >= {PAGE, "notes.txt"}
-    assert "<h1>" in (run / PAGE).read_text("utf-8")
+    assert {path.name for path in again.iterdir()} >= {REPORT_FILE, "notes.txt"}
+    assert "<h1>" in (run / REPORT_FILE).read_text("utf-8")
 
 
 def test_a_run_without_a_server(tmp_path):

@@ -7,7 +7,7 @@ import math
 import numpy as np
 import pytest
 
-from asgrad.errors import KindError
+from asgrad.errors import ArgumentTypeError
 from asgrad.times import (
     Exponential,
     Fixed,
@@ -161,7 +161,7 @@ def test_stragglers_out_of_range_are_refused(refused, make, text):
 
 @pytest.mark.parametrize("times", [3, None, "linear", Stragglers()])
 def test_stragglers_need_times_with_a_scale(refused, times):
-    text = refused(lambda: Stragglers(times=times), KindError)
+    text = refused(lambda: Stragglers(times=times), ArgumentTypeError)
     assert text.startswith("Stragglers: times must be worker times with a scale")
 
 

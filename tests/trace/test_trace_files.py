@@ -16,7 +16,7 @@ from asgrad.errors import AsgradWarning, TraceError
 from asgrad.methods import ACE, MSync, Pure, Ringleader, Ringmaster
 from asgrad.times import Exponential, Linear
 from asgrad.trace import Contributions, Header, Jobs, JobStatus, Trace
-from asgrad.trace.tables import stored
+from asgrad.trace.tables import stored_columns
 
 FILES = {"header.json", "jobs.parquet", "contributions.parquet", "steps.parquet"}
 
@@ -78,7 +78,7 @@ def test_pandas_reads_the_tables(tmp_path, make):
     trace = make()
     path = trace.save(tmp_path / "trace")
     tables = {
-        "jobs": stored(trace.jobs),
+        "jobs": stored_columns(trace.jobs),
         "contributions": trace.contributions._asdict(),
         "steps": {"time": trace.step_times},
     }

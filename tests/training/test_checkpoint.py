@@ -230,7 +230,7 @@ def test_what_the_last_evaluation_raises_in_virtual_time_leaves_the_run_kept(tmp
     with pytest.raises(ZeroDivisionError):
         ag.train(quadratic(), "sync", 0.05, checkpoints=kept, **options)
     assert list_checkpoints(kept.folder)[-1].name.endswith("20")
-    with pytest.raises(ag.errors.KindError):  # it cannot be called: no worker is started
+    with pytest.raises(ag.errors.ArgumentTypeError):  # it cannot be called: no worker is started
         ag.train(quadratic(), "sync", 0.05, steps=3, on_evaluation=lambda loss, other: None)
     assert set(threading.enumerate()) <= before
 

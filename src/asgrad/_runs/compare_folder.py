@@ -43,8 +43,8 @@ from asgrad._runs.folder import (
 )
 from asgrad._runs.results import Found
 from asgrad._runs.train_folder import is_training_begun
-from asgrad._utils.files import cannot_write, check_target, names
-from asgrad._utils.registry import program
+from asgrad._utils.files import write_error, check_target, numbered_names
+from asgrad._utils.registry import command_prefix
 from asgrad.engine.replay import Result
 from asgrad.errors import AsgradError
 from asgrad.experiments.comparison.executor import Key
@@ -130,7 +130,7 @@ class RunFolder:
                 write_config(self.working, self.config)
             write_facts(self.working, facts)
         except OSError as error:
-            raise cannot_write(str(self.working), error) from error
+            raise write_error(str(self.working), error) from error
 
     def keep(self, key: Key, result: Result) -> None:
         """Write what was computed, at once."""
@@ -139,7 +139,7 @@ class RunFolder:
         try:
             write_piece(path, key, result)
         except OSError as error:
-            raise AsgradError(f"{cannot_write(str(path), error)} {self.way_on}") from error
+            raise AsgradError(f"{write_error(str(path), error)} {self.way_on}") from error
 
     def finish(self, comparison: Found, draw: Callable[[Path], None]) -> Path:
         """Write the whole run in the place where it belongs; return that."""
@@ -161,7 +161,7 @@ class RunFolder:
             return (
                 f"What was computed is kept; go on with resume=True and out={str(self.target)!r}."
             )
-        again = f"{program()} compare --resume {quoted(self.target)}"
+        again = f"{command_prefix()} compare --resume {quoted(self.target)}"
         return f"What was computed is kept; go on with: {again}"
 
 
@@ -194,7 +194,7 @@ def open_run(
     try:
         working.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise cannot_write(str(working), error) from error
+        raise write_error(str(working), error) from error
     with alone_in(working):
         by_command = config is not None
         run = RunFolder(target, working, resume, config, by_command=by_command, replaces=overwrite)
@@ -257,7 +257,7 @@ def _check_place(target: Path, working: Path, overwrite: bool, resume: bool) -> 
 
 def _fresh() -> Path:
     """Return a name at which nothing stands, and reserve it for this process."""
-    for path in names(FRESH):
+    for path in numbered_names(FRESH):
         working = unfinished(path)
         if path.exists() or working.exists():
             continue
@@ -267,7 +267,7 @@ def _fresh() -> Path:
         except FileExistsError:  # another process was quicker
             continue
         except OSError as error:
-            raise cannot_write(str(working), error) from error
+            raise write_error(str(working), error) from error
         return path
     raise AssertionError("unreachable")
 
@@ -321,5 +321,5 @@ def refuse_begun(path: Path) -> None:
     n_pieces = len(list((folder / PIECES).glob("*.parquet")))
     raise AsgradError(
         f"{target} was not finished, {n_pieces} of its replays are kept; go on with it: "
-        f"{program()} compare --resume {quoted(target)}."
+        f"{command_prefix()} compare --resume {quoted(target)}."
     )

@@ -24,14 +24,14 @@ from asgrad._runs.folder import (
 )
 from asgrad._runs.results import Cell, Found
 from asgrad._runs.selection import MEASURES
-from asgrad._utils.files import Kind, new_folder, read_json, write_table
+from asgrad._utils.files import FolderKind, new_folder, read_json, write_table
 from asgrad.engine.replay import Result, Status
-from asgrad.errors import AsgradError, fault_of, in_one_line
+from asgrad.errors import AsgradError, describe_read_failure, describe_error
 from asgrad.experiments.comparison.executor import Key, join_lanes, take_lanes
 from asgrad.problems.fingerprint import hashed
 from asgrad.recipes import Recipe
 from asgrad.trace import Trace
-from asgrad.trace.tables import stored
+from asgrad.trace.tables import stored_columns
 
 _RESULTS, _TRACES, _FIGURES = "results.parquet", "traces", "figures"
 SCHEMA_VERSION = 3
@@ -43,7 +43,7 @@ def is_run(folder: Path) -> bool:
     return (folder / FACTS).is_file() and (folder / _RESULTS).is_file()
 
 
-RUN = Kind("comparison", is_run, (CONFIG, _RESULTS, METRICS, FACTS, _TRACES, _FIGURES))
+RUN = FolderKind("comparison", is_run, (CONFIG, _RESULTS, METRICS, FACTS, _TRACES, _FIGURES))
 
 
 def is_begun(folder: Path) -> bool:
@@ -114,7 +114,7 @@ def digests(traces: Mapping[tuple[str, int], Trace]) -> dict[str, str]:
     """Return what tells every method's decisions, and their moments, from all others."""
     return {
         f"{method} (seed {seed})": hashed(
-            [*stored(trace.jobs).values(), *trace.contributions, trace.step_times]
+            [*stored_columns(trace.jobs).values(), *trace.contributions, trace.step_times]
         )
         for (method, seed), trace in traces.items()
     }
@@ -148,7 +148,7 @@ def read_facts(path: str | Path) -> dict[str, Any]:
     try:
         facts = _read_facts(folder / FACTS)
     except (OSError, ValueError, RecursionError) as error:
-        text = f"run {folder} {fault_of(error)}: {FACTS}: {in_one_line(error)}."
+        text = f"run {folder} {describe_read_failure(error)}: {FACTS}: {describe_error(error)}."
         if (folder / CONFIG).is_file():
             text += f" It is made again by: asgrad compare {quoted(folder / CONFIG)} --out NAME."
         raise AsgradError(text) from error
@@ -217,7 +217,7 @@ def _damaged(path: Path, error: Exception) -> AsgradError:
     said = str(error).splitlines() or [type(error).__name__]
     if isinstance(error, FileNotFoundError):  # of which Arrow says no more than the name
         said = ["the file is missing"]
-    return AsgradError(f"run {path} {fault_of(error)}: {said[0].rstrip('.')}.")
+    return AsgradError(f"run {path} {describe_read_failure(error)}: {said[0].rstrip('.')}.")
 
 
 class StoredTraces(Mapping[tuple[str, int], Trace]):

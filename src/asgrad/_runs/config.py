@@ -20,8 +20,8 @@ from asgrad._runs.paths import (
     whole_times,
 )
 from asgrad._runs.toml import read_toml
-from asgrad._utils.registry import build, own_problems, recall, unknown
-from asgrad.errors import AsgradError, shown, unknown_name
+from asgrad._utils.registry import build, plugin_problems, check_plugin_files, add_plugin_hint
+from asgrad.errors import AsgradError, short_repr, unknown_name_error
 
 if TYPE_CHECKING:  # the command line makes its options from these classes before it does anything
     from asgrad.problems import Problem
@@ -135,7 +135,7 @@ class ProblemConfig(BaseModel):
         values = {} if path is None else cls._values_of(path)
         for key in options:
             if key not in cls.model_fields:
-                raise unknown_name("option", key, cls.model_fields)
+                raise unknown_name_error("option", key, cls.model_fields)
         if path is not None:
             for key in {*FILES} & values.keys() - options.keys():
                 values[key] = whole_path(path, key, values[key])
@@ -170,9 +170,9 @@ class ProblemConfig(BaseModel):
         if not isinstance(own, dict):
             raise AsgradError(
                 f"{path}: files of your own are named on the command line only, since they are "
-                f"run: asgrad --with FILE.py ..., got {WITH} = {shown(own)}."
+                f"run: asgrad --with FILE.py ..., got {WITH} = {short_repr(own)}."
             )
-        recall(own)
+        check_plugin_files(own)
         values = cls._taken(values, path.parent)
         known = {**cls.model_fields}
         for kind in cls.__subclasses__():
@@ -181,7 +181,7 @@ class ProblemConfig(BaseModel):
             if key not in known:
                 others = [k for k in ProblemConfig.__subclasses__() if key in k.model_fields]
                 takes = f", which only asgrad {others[0].command()} takes:" if others else ""
-                raise unknown_name(f"key of {path}{takes}", key, known)
+                raise unknown_name_error(f"key of {path}{takes}", key, known)
         return {key: value for key, value in values.items() if key in cls.model_fields}
 
     @classmethod
@@ -192,7 +192,7 @@ class ProblemConfig(BaseModel):
             return cls.model_fields["split"].default
         if len(splits) != 1:
             raise AsgradError(
-                f"split: must be one, {path} has {shown(splits)}; choose, on the command line as "
+                f"split: must be one, {path} has {short_repr(splits)}; choose, on the command line as "
                 "in --split label."
             )
         return splits[0]
@@ -208,7 +208,7 @@ class ProblemConfig(BaseModel):
             rule = re.sub("^(Input|List) should", "must", first["msg"].partition(" after ")[0])
             meaning = cls.model_fields[key].description
             raise AsgradError(
-                f"{key}: {rule}, got {shown(first['input'])}. It means: {meaning}."
+                f"{key}: {rule}, got {short_repr(first['input'])}. It means: {meaning}."
             ) from error
 
     @classmethod
@@ -249,13 +249,13 @@ class ProblemConfig(BaseModel):
         if _is_own(self.problem):
             return self._own_problem()
         if self.problem not in _PROBLEMS:
-            raise unknown(unknown_name("problem", self.problem, [*_PROBLEMS, *own_problems()]))
+            raise add_plugin_hint(unknown_name_error("problem", self.problem, [*_PROBLEMS, *plugin_problems()]))
         if self.problem == "tridiagonal":
             return problems.Tridiagonal(
                 self.dim, n_workers=self.workers, noise=self.noise, x0=self.x0
             )
         if self.split not in SPLITS:
-            raise unknown_name("split", self.split, SPLITS)
+            raise unknown_name_error("split", self.split, SPLITS)
         alpha = self.alpha if self.split == "dirichlet" else None
         dealt: dict[str, Any] = {
             "split": self.split,
@@ -297,7 +297,7 @@ class ProblemConfig(BaseModel):
         A file may repeat a default: that of a run holds every key.
         """
         splits = {self.split} if isinstance(self.split, str) else set(self.split)
-        where = f"problem {shown(self.problem)}"
+        where = f"problem {short_repr(self.problem)}"
         of_own = (*_OF_DATA, *_OF_NETWORKS, "dim", "noise", "x0") if _is_own(self.problem) else ()
         idle = dict.fromkeys(_IDLE.get(self.problem, of_own), where)
         if "dirichlet" not in splits:
@@ -308,7 +308,7 @@ class ProblemConfig(BaseModel):
             value = getattr(self, key)
             if key in options or value != type(self).model_fields[key].default:
                 raise AsgradError(
-                    f"{key}: does not apply to {where}, got {shown(value)}; leave it out."
+                    f"{key}: does not apply to {where}, got {short_repr(value)}; leave it out."
                 )
 
     def _own_problem(self) -> Problem:
@@ -316,7 +316,7 @@ class ProblemConfig(BaseModel):
         from asgrad import problems
 
         name, _, said = self.problem.partition(":")
-        fields = getattr(own_problems()[name], "__dataclass_fields__", {})
+        fields = getattr(plugin_problems()[name], "__dataclass_fields__", {})
         if "n_workers" in fields and "n_workers" not in re.split("[,=]", said):
             said = ",".join(filter(None, (said, f"n_workers={self.workers}")))
         built: Problem = build("problem", problems, f"{name}:{said}")
@@ -331,13 +331,13 @@ class ProblemConfig(BaseModel):
         """Return a neural network; nothing else imports torch."""
         if self.problem not in _ON_CIFAR and self.data != "digits":
             raise AsgradError(
-                f"data: must be 'digits' for problem {shown(self.problem)}, got {shown(self.data)}."
+                f"data: must be 'digits' for problem {short_repr(self.problem)}, got {short_repr(self.data)}."
             )
         try:
             from asgrad.problems import networks
         except ImportError as error:
             raise AsgradError(
-                f"problem {shown(self.problem)} needs PyTorch: pip install 'asgrad[torch]'."
+                f"problem {short_repr(self.problem)} needs PyTorch: pip install 'asgrad[torch]'."
             ) from error
         if self.problem in _ON_CIFAR:
             named = {"lenet": networks.cifar10_lenet, "resnet20": networks.cifar10_resnet20}
@@ -517,9 +517,9 @@ class TrainConfig(ProblemConfig):
 def _is_own(problem: str) -> bool:
     """Say whether a problem is of a file that was taken in."""
     name = problem.partition(":")[0]
-    if name in own_problems() and name in _PROBLEMS:
+    if name in plugin_problems() and name in _PROBLEMS:
         raise AsgradError(f"problem {name!r} is one of asgrad's; give yours another name.")
-    return name in own_problems()
+    return name in plugin_problems()
 
 
 def _is_split(problem: str) -> bool:

@@ -12,7 +12,7 @@ import numpy as np
 from asgrad._runs.config import ProblemConfig
 from asgrad._runs.folder import CONFIG, FACTS, METRICS, write_config, write_facts
 from asgrad._runs.train_folder import read_facts
-from asgrad._utils.files import Kind, new_folder, read_table, rescued, write_table
+from asgrad._utils.files import FolderKind, new_folder, read_table, write_with_fallback, write_table
 from asgrad.elastic import ElasticResult
 from asgrad.elastic.rules import rule_of
 from asgrad.errors import AsgradError
@@ -43,7 +43,7 @@ def is_schedules(folder: Path) -> bool:
     return (folder / _ROUNDS).is_file() and (folder / CONFIG).is_file()
 
 
-SCHEDULES = Kind("run in rounds", is_schedules, (CONFIG, FACTS, *_TABLES))
+SCHEDULES = FolderKind("run in rounds", is_schedules, (CONFIG, FACTS, *_TABLES))
 
 
 def refuse_schedules(folder: Path) -> None:
@@ -81,7 +81,7 @@ def save_schedules(
             )
         return folder.path
 
-    return rescued(written, path, SCHEDULES.what)
+    return write_with_fallback(written, path, SCHEDULES.what)
 
 
 def load_schedules(folder: Path) -> StoredSchedules:

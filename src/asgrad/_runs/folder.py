@@ -14,9 +14,9 @@ from typing import Any
 
 from asgrad._runs.config import WITH
 from asgrad._runs.toml import to_toml
-from asgrad._utils.files import locked, move_out, write_json, write_text
-from asgrad._utils.registry import own_files
-from asgrad.errors import AsgradError, warned
+from asgrad._utils.files import locked, move_user_files, write_json, write_text
+from asgrad._utils.registry import plugin_files
+from asgrad.errors import AsgradError, warn_on_error
 
 CONFIG, FACTS, METRICS = "config.toml", "run.json", "metrics.parquet"
 SETTINGS, VERDICTS, PAPER_FIGURE = "settings.toml", "verdicts.csv", "figures/paper.png"
@@ -84,7 +84,7 @@ def write_config(folder: Path, config: dict[str, Any]) -> None:
 
     Its last line tells one that is whole from one that was cut.
     """
-    text = to_toml({**config, WITH: {**config.get(WITH, {}), **own_files()} or None})
+    text = to_toml({**config, WITH: {**config.get(WITH, {}), **plugin_files()} or None})
     write_text(folder / CONFIG, f"{text}{_WHOLE}{zlib.crc32(text.encode()):08x}\n")
 
 
@@ -127,11 +127,11 @@ def clear_away(folder: Path, target: Path, parts: Collection[str]) -> None:
     """
     if not folder.exists():
         return
-    with warned(
+    with warn_on_error(
         f"{target} is written, but {folder} could not be cleared away (take out of it what is "
         "yours, and remove it)"
     ):
-        move_out(folder, target, parts)
+        move_user_files(folder, target, parts)
         gone = folder.with_name(f".{folder.name}.old")  # at once, or it would look like a run
         shutil.rmtree(gone, ignore_errors=True)
         os.replace(folder, gone)

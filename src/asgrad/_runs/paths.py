@@ -13,7 +13,7 @@ from typing import Any
 
 from asgrad._runs.toml import OF_PATHS
 from asgrad._utils.registry import build, catalogue, split
-from asgrad.errors import AsgradError, shown
+from asgrad.errors import AsgradError, short_repr
 
 FILES = ("data", "test", "x0")
 """The keys that take the path of a file."""
@@ -43,7 +43,7 @@ def whole_path(config: Path, key: str, said: Any) -> Any:
         return found
     if path.suffix or len(path.parts) > 1 or os.path.exists(path):
         rule = f"paths in {config} are relative to its folder" if said.isprintable() else OF_PATHS
-        raise AsgradError(f"{key}: no file {shown(found)}; {rule}.")
+        raise AsgradError(f"{key}: no file {short_repr(found)}; {rule}.")
     return said  # a misspelt name
 
 

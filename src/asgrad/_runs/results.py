@@ -13,7 +13,7 @@ import numpy as np
 from asgrad._runs.selection import MEASURES, Rule, choose, gains, windowed
 from asgrad.engine.replay import Status
 from asgrad.engine.replay.plan import model_times
-from asgrad.errors import AsgradError, legible
+from asgrad.errors import AsgradError, sanitize_name
 from asgrad.recipes import parse_recipe
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ class Panel:
     @property
     def title(self) -> str:
         """What stands above its table and figures."""
-        return legible(f"{self.name}: {self.problem}" if self.name else self.problem, 200)
+        return sanitize_name(f"{self.name}: {self.problem}" if self.name else self.problem, 200)
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from asgrad.errors import AsgradError, as_number, check_choice, check_positive, n_axes
+from asgrad.errors import AsgradError, as_number, check_choice, check_positive, safe_ndim
 
 _TIME = "time_to_target"
 _NEAR = 1.25  # times the norm that is reached at the end, where noise decides
@@ -122,7 +122,7 @@ class Rule:
         """Return the targets that were asked for, the easiest first; one that is met is refused."""
         measure = self.judged
         found = []
-        for target in [targets] if n_axes(targets) == 0 else targets:
+        for target in [targets] if safe_ndim(targets) == 0 else targets:
             if measure.name == "loss":  # it may well be negative
                 found.append(as_number("compare", "target", target))
             else:

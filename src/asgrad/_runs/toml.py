@@ -8,7 +8,7 @@ import tomllib
 from pathlib import Path
 from typing import Any
 
-from asgrad.errors import AsgradError, shown
+from asgrad.errors import AsgradError, short_repr
 
 OF_PATHS = r"a path with \ stands in single quotes, as in 'C:\data\a9a'"
 _OPTIONS = (
@@ -52,7 +52,7 @@ def _line_of(path: Path, error: Exception) -> str:
     rule = "texts stand in straight quotes, decimals have a point, and truth is true or false"
     if "\\" in line:
         rule = OF_PATHS
-    return f" It says {shown(line)}: {rule}."
+    return f" It says {short_repr(line)}: {rule}."
 
 
 def to_toml(config: dict[str, Any]) -> str:
@@ -70,7 +70,7 @@ def _toml(value: Any) -> str:
     text = json.dumps(value, ensure_ascii=False)  # TOML knows no surrogates, which JSON writes
     if not text.isascii() and text.encode(errors="replace").decode() != text:
         raise AsgradError(
-            f"{shown(value)} cannot be written to a configuration: it is no text in Unicode. "
+            f"{short_repr(value)} cannot be written to a configuration: it is no text in Unicode. "
             "Rename the file."
         )
     return text.replace("\x7f", "\\u007f")

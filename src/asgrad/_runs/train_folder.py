@@ -32,16 +32,16 @@ from asgrad._runs.folder import (
     write_config,
 )
 from asgrad._utils.files import (
-    Kind,
-    cannot_write,
+    FolderKind,
+    write_error,
     check_target,
     copy_folder,
-    hold,
-    need_safetensors,
+    lock_until_exit,
+    require_safetensors,
     read_json,
 )
-from asgrad._utils.registry import program
-from asgrad.errors import AsgradError, AsgradWarning, fault_of, in_one_line
+from asgrad._utils.registry import command_prefix
+from asgrad.errors import AsgradError, AsgradWarning, describe_read_failure, describe_error
 from asgrad.training.checkpoint import list_checkpoints
 from asgrad.training.evaluation import OnEvaluation, followed_by
 
@@ -60,7 +60,7 @@ def is_training(folder: Path) -> bool:
     return (folder / MODEL).is_file() and (folder / TRACE).is_dir()  # one file must not hide it
 
 
-TRAINING = Kind(
+TRAINING = FolderKind(
     "training run",
     is_training,
     (CONFIG, FACTS, MODEL, LOGS, TRACE, METRICS, CHECKPOINTS),
@@ -72,7 +72,7 @@ def refuse_unfinished(path: Path) -> None:
     run = run_of(path)
     if is_training_begun(unfinished(run)):
         raise AsgradError(
-            f"{run} was not finished; go on with it: {program()} train --resume {quoted(run)}."
+            f"{run} was not finished; go on with it: {command_prefix()} train --resume {quoted(run)}."
         )
 
 
@@ -104,8 +104,8 @@ def read_facts(folder: Path) -> dict[str, Any]:
     except (OSError, ValueError, RecursionError) as error:
         way = ""
         if list_checkpoints(folder / CHECKPOINTS):
-            way = f" Its checkpoints are there: {program()} train --resume {quoted(folder)}."
-        text = f"run {folder} {fault_of(error)}: {FACTS}: {in_one_line(error)}.{way}"
+            way = f" Its checkpoints are there: {command_prefix()} train --resume {quoted(folder)}."
+        text = f"run {folder} {describe_read_failure(error)}: {FACTS}: {describe_error(error)}.{way}"
         raise AsgradError(text) from error
 
 
@@ -117,7 +117,7 @@ def check_training(path: str | Path) -> None:
     AsgradError
         Also if there is another run of that name, finished or not: it may have cost days.
     """
-    need_safetensors()
+    require_safetensors()
     target, folder = check_target(path, TRAINING, overwrite=True), unfinished(path)
     check_name(target)
     _refuse_comparison(folder)
@@ -180,7 +180,7 @@ def unfinished_run(config: TrainConfig, resume: bool) -> Iterator[Path]:
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise cannot_write(str(folder), error) from error
+        raise write_error(str(folder), error) from error
     before = list[Path]()
     with alone_in(folder):
         try:
@@ -191,7 +191,7 @@ def unfinished_run(config: TrainConfig, resume: bool) -> Iterator[Path]:
                 if resume:
                     _copy_finished(Path(config.out), folder)
             except OSError as error:
-                raise cannot_write(str(folder), error) from error
+                raise write_error(str(folder), error) from error
             before += list_checkpoints(folder / CHECKPOINTS)
             yield folder
         except AsgradError:
@@ -223,7 +223,7 @@ def kept_there(
             text = f"{folder} was removed while the run goes on; it is made again."
             with suppress(OSError, AsgradWarning):  # the next checkpoint warns if it cannot be
                 folder.mkdir(parents=True, exist_ok=True)
-                hold(folder, is_new=True)  # the lock went with the old one
+                lock_until_exit(folder, is_new=True)  # the lock went with the old one
                 write_config(folder, config.model_dump())
                 warnings.warn(text, AsgradWarning, stacklevel=1)
         if on_step and step > 0:

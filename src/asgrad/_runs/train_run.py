@@ -37,16 +37,16 @@ from asgrad._runs.train_folder import (
     unfinished_run,
 )
 from asgrad._utils.files import (
-    RESCUED,
+    FALLBACK_FOLDER,
     copy_folder,
     new_folder,
     read_arrays,
     read_table,
-    rescued,
+    write_with_fallback,
     write_arrays,
     write_table,
 )
-from asgrad._utils.registry import program
+from asgrad._utils.registry import command_prefix
 from asgrad.engine.replay.replay import replayed_models
 from asgrad.errors import AsgradError
 from asgrad.memory import SharedMemory
@@ -249,7 +249,7 @@ def _way_on(config: TrainConfig) -> Iterator[None]:
         yield
     except (AsgradError, KeyboardInterrupt) as error:
         if hasattr(error, "__notes__"):  # by `train`, if it had begun
-            again = f"{program()} train --resume {quoted(config.out)}"
+            again = f"{command_prefix()} train --resume {quoted(config.out)}"
             error.args = (f"{error} What was done is kept; go on with: {again}".lstrip(),)
         raise
 
@@ -340,12 +340,12 @@ def save_training(
         demands = Demands.of(problem, n_rounds)
         grounds = Grounds.of(demands, np.array(speeds), training.trace).as_plain()
     with alone_in(beside):
-        path = rescued(
+        path = write_with_fallback(
             lambda place: _written(training, config, place, beside, grounds),
             Path(config.out),
             "run",
         )
-        if path.parent.name != RESCUED:
+        if path.parent.name != FALLBACK_FOLDER:
             clear_away(beside, path, TRAINING.parts)
     return path
 

@@ -9,7 +9,7 @@ _WORD = 12  # letters of a name that stand in a line at least
 _GAP = 2  # between columns
 
 
-def terminal(wide: int = 160) -> Any:
+def make_console(wide: int = 160) -> Any:
     """Return a console of rich, `wide` where nobody watches."""
     from rich.console import Console
 
@@ -17,7 +17,7 @@ def terminal(wide: int = 160) -> Any:
 
 
 def new_table(*titles: str, n_words: int = 1) -> Any:
-    """Return an empty table for `print_whole`: some columns of words, then those of numbers."""
+    """Return an empty table for `print_untruncated`: some columns of words, then those of numbers."""
     from rich.table import Table
 
     table = Table(box=None, header_style="bold", pad_edge=False)
@@ -26,7 +26,7 @@ def new_table(*titles: str, n_words: int = 1) -> Any:
     return table
 
 
-def print_whole(table: Any, console: Any = None, *, wide: int = 160) -> None:
+def print_untruncated(table: Any, console: Any = None, *, wide: int = 160) -> None:
     """Print a table of rich without a box, `wide` where nobody watches.
 
     Numbers stand in columns on the right: of 2.58e-05 the first half would be another one. What
@@ -34,7 +34,7 @@ def print_whole(table: Any, console: Any = None, *, wide: int = 160) -> None:
     """
     from rich.cells import cell_len
 
-    console = terminal(wide) if console is None else console
+    console = make_console(wide) if console is None else console
     least = _GAP * (len(table.columns) - 1)
     for column in table.columns:
         longest = max(cell_len(str(cell)) for cell in (column.header, *column.cells))

@@ -24,7 +24,7 @@ from typing import Any
 import numpy as np
 
 from asgrad._utils.system import on_ctrl_c
-from asgrad.errors import AsgradError, check_flag, fault_of, in_one_line, mention, shown
+from asgrad.errors import AsgradError, check_flag, describe_read_failure, describe_error, mention, short_repr
 
 try:
     import fcntl
@@ -32,15 +32,15 @@ except ImportError:  # not on Windows
     fcntl = None  # type: ignore[assignment]
 
 
-PAGE = "report.html"
+REPORT_FILE = "report.html"
 """In any folder of ours the page that shows what stands there; it goes when that is replaced."""
 _WRITING, _OLD, _RANDOM = ".writing", ".old", "[0-9a-f]" * 8
-RESCUED = "asgrad-saved"
+FALLBACK_FOLDER = "asgrad-saved"
 _AT_ONCE = 16  # files that are flushed
 
 
 @dataclass(frozen=True)
-class Kind:
+class FolderKind:
     """A kind of folder that asgrad writes."""
 
     what: str
@@ -65,7 +65,7 @@ class NewFolder:
         return self.folder / name
 
 
-def check_target(path: str | Path, kind: Kind, *, overwrite: bool = False) -> Path:
+def check_target(path: str | Path, kind: FolderKind, *, overwrite: bool = False) -> Path:
     """Return `path` if a folder can be written there.
 
     What is not ours is left as it is, and so is what is, unless it is to be overwritten. A
@@ -82,7 +82,7 @@ def check_target(path: str | Path, kind: Kind, *, overwrite: bool = False) -> Pa
         raise AsgradError(f"cannot write a {what} to {str(path)!r}: give the name of a folder.")
     if re.search(r"[\x00-\x1f\x7f-\x9f]", target.name):
         raise AsgradError(
-            f"cannot write a {what} to {shown(str(path))}: a name must have no line breaks "
+            f"cannot write a {what} to {short_repr(str(path))}: a name must have no line breaks "
             "or other control signs; choose another."
         )
     try:
@@ -106,21 +106,21 @@ def check_target(path: str | Path, kind: Kind, *, overwrite: bool = False) -> Pa
         probe_folder.mkdir()
         probe_folder.rmdir()
     except OSError as error:
-        raise cannot_write(f"{what} {target}", error) from error
+        raise write_error(f"{what} {target}", error) from error
     return target
 
 
-def free_name(path: str | Path) -> Path:
+def reserve_free_name(path: str | Path) -> Path:
     """Return `path`, or with -2, -3, ... the first name that is free, kept free for this process.
 
     It is an empty folder until something is written there, or the process ends.
     """
-    for candidate in names(path):
+    for candidate in numbered_names(path):
         try:
             if _is_reserved(candidate):
                 return candidate
         except OSError as error:
-            raise cannot_write(str(candidate), error) from error
+            raise write_error(str(candidate), error) from error
     raise AssertionError("names do not end")
 
 
@@ -132,14 +132,14 @@ def _is_reserved(folder: Path) -> bool:
             folder.mkdir(parents=True)
     elif folder.is_symlink() or not folder.is_dir():
         return False
-    if not hold(folder, is_new) or any(folder.iterdir()):
+    if not lock_until_exit(folder, is_new) or any(folder.iterdir()):
         return False
     if is_new:
         atexit.register(_remove_empty, folder)
     return True
 
 
-def hold(folder: Path, is_new: bool) -> bool:
+def lock_until_exit(folder: Path, is_new: bool) -> bool:
     """Hold a folder's lock as long as this process lives, however that ends; say whether it does.
 
     One that was made just now is taken to be held where there are no locks.
@@ -155,7 +155,7 @@ def hold(folder: Path, is_new: bool) -> bool:
 
 @contextmanager
 def new_folder(
-    path: str | Path, kind: Kind, *, overwrite: bool = False, elsewhere: bool = False
+    path: str | Path, kind: FolderKind, *, overwrite: bool = False, elsewhere: bool = False
 ) -> Iterator[NewFolder]:
     """Give a temporary folder to fill; at the end it takes the place of `path`, or vanishes.
 
@@ -174,13 +174,13 @@ def new_folder(
     except AsgradError:
         if not elsewhere:
             raise
-        target = free_name(path)
+        target = reserve_free_name(path)
     new = NewFolder(_temporary(target), target)
     old = _identity(target) if overwrite and kind.may_replace(target) else None
     try:
         with uninterrupted(), ExitStack() as stack:
             target.parent.mkdir(parents=True, exist_ok=True)
-            remove_left(target.parent, target.name)
+            remove_stale_temporaries(target.parent, target.name)
             with locked(target.parent):  # nobody takes it for one that was left
                 new.folder.mkdir()
                 stack.enter_context(_filled(new.folder))
@@ -193,31 +193,31 @@ def new_folder(
             text = f"{path} has been taken in the meantime; the {kind.what} is in {new.path}."
             mention(text, stacklevel=3)
     except OSError as error:
-        raise cannot_write(f"{kind.what} {target}", error) from error
+        raise write_error(f"{kind.what} {target}", error) from error
     finally:
         shutil.rmtree(new.folder, ignore_errors=True)
 
 
-def rescued(write: Callable[[Path], Path], path: Path, what: str) -> Path:
+def write_with_fallback(write: Callable[[Path], Path], path: Path, what: str) -> Path:
     """Have something written that took long to compute; return where it is.
 
     Where that cannot be at `path`, on a full disk for instance, it is saved among the temporary
-    files of the system, in a folder `RESCUED`.
+    files of the system, in a folder `FALLBACK_FOLDER`.
     """
     try:
         return write(path)
     except AsgradError as error:
-        found = write(Path(gettempdir(), RESCUED, path.name))
+        found = write(Path(gettempdir(), FALLBACK_FOLDER, path.name))
         mention(f"{error} The {what} is in {found}; move it to where there is room.", stacklevel=3)
         return found
 
 
-def _put(temporary: Path, target: Path, kind: Kind, old: tuple[int, int] | None) -> Path:
+def _put(temporary: Path, target: Path, kind: FolderKind, old: tuple[int, int] | None) -> Path:
     """Rename a folder that is whole; return its name. Only the folder `old` makes way for it."""
     try:
         if old is not None and _identity(target) == old:
             os.rename(target, _beside(target, _OLD))
-        for candidate in names(target):
+        for candidate in numbered_names(target):
             try:
                 os.rename(temporary, candidate)  # an empty folder gives way, nothing else does
             except OSError as error:
@@ -231,7 +231,7 @@ def _put(temporary: Path, target: Path, kind: Kind, old: tuple[int, int] | None)
     raise AssertionError("names do not end")
 
 
-def remove_left(folder: Path, name: str | None = None) -> None:
+def remove_stale_temporaries(folder: Path, name: str | None = None) -> None:
     """Remove from `folder` what processes that are dead left when they wrote `name`, or anything.
 
     Where there are no locks nobody knows who is dead, and it stays.
@@ -245,7 +245,7 @@ def remove_left(folder: Path, name: str | None = None) -> None:
                 shutil.rmtree(left, ignore_errors=True)
 
 
-def settle_all(folder: Path, kind: Kind) -> None:
+def recover_replacements(folder: Path, kind: FolderKind) -> None:
     """End all replacements in a folder that were cut off, as far as it can be written."""
     olds = [path for path in folder.glob(f".*.{_RANDOM}{_OLD}") if not path.is_symlink()]
     if olds:
@@ -254,7 +254,7 @@ def settle_all(folder: Path, kind: Kind) -> None:
                 _settle(folder / name, kind)
 
 
-def move_out(source: Path, target: Path, parts: Collection[str]) -> None:
+def move_user_files(source: Path, target: Path, parts: Collection[str]) -> None:
     """Move what somebody else has put into `source` to `target`, under a free name."""
     for path in sorted(source.iterdir()):
         if path.name in parts or (path.name.startswith(".") and path.suffix == _WRITING):
@@ -281,7 +281,7 @@ def _linked(source: str, target: str) -> None:
         shutil.copy2(source, target)
 
 
-def cannot_write(what: str, error: OSError) -> AsgradError:
+def write_error(what: str, error: OSError) -> AsgradError:
     """Return the error that says what could not be written, why, and at which file."""
     path = error.filename
     if path and str(path).endswith(_WRITING):  # a name that nobody has given
@@ -347,7 +347,7 @@ def _beside(target: Path, suffix: str) -> Path:
     return target.with_name(f".{target.name}.{secrets.token_hex(4)}{suffix}")
 
 
-def names(path: str | Path) -> Iterator[Path]:
+def numbered_names(path: str | Path) -> Iterator[Path]:
     """Yield a name and its successors, with -2, -3, ..."""
     yield (target := Path(path))
     for number in itertools.count(2):
@@ -373,13 +373,13 @@ def _remove_empty(folder: Path) -> None:
         folder.rmdir()
 
 
-def _settle(target: Path, kind: Kind) -> None:
+def _settle(target: Path, kind: FolderKind) -> None:
     """End replacements: an old folder comes back, or gives what is not ours to the new one."""
     for aside in target.parent.glob(f".{glob.escape(target.name)}.{_RANDOM}{_OLD}"):
         if aside.is_symlink() or not aside.is_dir():
             continue
         if target.exists():
-            move_out(aside, target, {*kind.parts, PAGE})
+            move_user_files(aside, target, {*kind.parts, REPORT_FILE})
             shutil.rmtree(aside)
         else:
             os.replace(aside, target)
@@ -430,7 +430,7 @@ def checksum(facts: dict[str, Any]) -> int:
 
 def write_arrays(path: Path, arrays: dict[str, np.ndarray]) -> int:
     """Write arrays as a safetensors file, flush it to the disk, and return its checksum."""
-    need_safetensors()
+    require_safetensors()
     from safetensors.numpy import save_file
 
     try:
@@ -438,7 +438,7 @@ def write_arrays(path: Path, arrays: dict[str, np.ndarray]) -> int:
     except OSError:
         raise
     except Exception as error:  # safetensors raises its own kinds
-        raise AsgradError(f"cannot write {path}: {in_one_line(error)}.") from error
+        raise AsgradError(f"cannot write {path}: {describe_error(error)}.") from error
     flush(path)
     return _checksum(path)
 
@@ -451,7 +451,7 @@ def read_arrays(path: Path, checksum: int | None = None) -> dict[str, np.ndarray
     AsgradError
         If it is damaged, or its checksum is another one.
     """
-    need_safetensors()
+    require_safetensors()
     from safetensors.numpy import load_file
 
     try:
@@ -469,10 +469,10 @@ def _unreadable(path: Path, error: Exception) -> AsgradError:
     """Say why a file cannot be read."""
     if isinstance(error, FileNotFoundError):
         return AsgradError(f"{path} is missing.")
-    return AsgradError(f"{path} {fault_of(error)}: {in_one_line(error)}")
+    return AsgradError(f"{path} {describe_read_failure(error)}: {describe_error(error)}")
 
 
-def need_safetensors() -> None:
+def require_safetensors() -> None:
     """Refuse what needs safetensors where it is not installed."""
     if find_spec("safetensors") is None:
         raise AsgradError("models are stored as safetensors: pip install 'asgrad[train]'.")

@@ -19,7 +19,7 @@ _FIRST, _RAREST = 10.0, 600.0  # seconds until the first line, and between later
 _BLINK = 0.5  # the same in a notebook, where a text takes the place of the one before
 
 
-def progress_of(
+def progress_context(
     owner: str, what: str, said: Any
 ) -> AbstractContextManager[Callable[[float], None] | None]:
     """Give whom to tell how far work is, of what somebody has `said` as a `Progress`; or None."""

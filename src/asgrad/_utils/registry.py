@@ -24,12 +24,12 @@ from typing import Any
 from asgrad.errors import (
     AsgradError,
     AsgradWarning,
-    KindError,
+    ArgumentTypeError,
     UnknownNameError,
-    check_kind,
-    in_one_line,
-    shown,
-    unknown_name,
+    check_type,
+    describe_error,
+    short_repr,
+    unknown_name_error,
 )
 
 __all__ = [
@@ -37,15 +37,15 @@ __all__ = [
     "catalogue",
     "first_sentence",
     "label",
-    "own_files",
-    "own_problems",
-    "program",
-    "recall",
-    "references",
+    "plugin_files",
+    "plugin_problems",
+    "command_prefix",
+    "check_plugin_files",
+    "describe_classes",
     "resolve",
     "split",
-    "take_in",
-    "unknown",
+    "load_plugin",
+    "add_plugin_hint",
 ]
 
 _NUMBERS: dict[Any, tuple[str, Any]] = {
@@ -72,7 +72,7 @@ def catalogue(room: ModuleType) -> dict[str, type]:
     return dict(sorted({**named, **_OWN.get(room.__name__, {})}.items()))
 
 
-def take_in(path: str | Path) -> None:
+def load_plugin(path: str | Path) -> None:
     """Let the classes of a Python file be called by name wherever those of asgrad are.
 
     A class goes by its `name`, or else by what it is called in the file; one with parameters must
@@ -99,7 +99,7 @@ def take_in(path: str | Path) -> None:
     except (Exception, SystemExit) as error:  # a script may end with sys.exit()
         lines = [each.lineno for each in traceback.extract_tb(error.__traceback__)[1:]]
         where = f", line {lines[0]}" if lines else ""
-        raise AsgradError(f"{path}{where} cannot be run: {in_one_line(error)}") from error
+        raise AsgradError(f"{path}{where} cannot be run: {describe_error(error)}") from error
     finally:
         del sys.modules[name]  # so that actors are sent the classes, not told where they stand
     found = False
@@ -115,7 +115,7 @@ def take_in(path: str | Path) -> None:
         if re.search(r'[:+|,"\x00-\x1f]', str(called)):
             raise AsgradError(
                 f'{path}: a name must do without : + | , " and line breaks, which mean something '
-                f"in a recipe, got {shown(called)}; choose another."
+                f"in a recipe, got {short_repr(called)}; choose another."
             )
         if called in catalogue(import_module(room)):
             raise AsgradError(
@@ -130,22 +130,22 @@ def take_in(path: str | Path) -> None:
     _TAKEN[str(path)] = hashlib.sha256(source).hexdigest()
 
 
-def own_problems() -> dict[str, type]:
+def plugin_problems() -> dict[str, type]:
     """Return the problems that were taken in, by name."""
     return _OWN.get(_PROBLEMS, {})
 
 
-def own_files() -> dict[str, str]:
+def plugin_files() -> dict[str, str]:
     """Return the whole path of each file that was taken in, with its SHA-256."""
     return {os.path.abspath(path): digest for path, digest in _TAKEN.items()}
 
 
-def recall(files: dict[str, str]) -> None:
-    """Be told what `own_files` were when a run was made; warn of those that have changed.
+def check_plugin_files(files: dict[str, str]) -> None:
+    """Be told what `plugin_files` were when a run was made; warn of those that have changed.
 
     None is run for that: a run's folder may come from anybody.
     """
-    there = own_files()
+    there = plugin_files()
     moved = {Path(path).name: digest for path, digest in there.items() if path not in files}
     found = {path: there.get(path, moved.get(Path(path).name)) for path in files}
     lacking = [path for path, digest in found.items() if digest is None]
@@ -158,17 +158,17 @@ def recall(files: dict[str, str]) -> None:
             warnings.warn(text, AsgradWarning, stacklevel=2)
 
 
-def program() -> str:
+def command_prefix() -> str:
     """Return how a command begins that knows the same names."""
     return " ".join(["asgrad", *(f"--with {shlex.quote(path)}" for path in [*_TAKEN, *_LACKING])])
 
 
-def unknown(error: UnknownNameError) -> UnknownNameError:
+def add_plugin_hint(error: UnknownNameError) -> UnknownNameError:
     """Return the error for a name that may be of a file which the run was made with."""
     if not _LACKING:
         return error
     return UnknownNameError(
-        f"{error} The run was made with a file of yours; for names that it holds: {program()} ..."
+        f"{error} The run was made with a file of yours; for names that it holds: {command_prefix()} ..."
     )
 
 
@@ -196,7 +196,7 @@ def build(kind: str, room: ModuleType, text: str) -> Any:
     name, _, said = text.partition(":")
     name = name.strip()
     if name not in classes:
-        raise unknown(unknown_name(kind, name, classes))
+        raise add_plugin_hint(unknown_name_error(kind, name, classes))
     cls = classes[name]
     known = dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ()
     defaults = {field.name: _default(field) for field in known}
@@ -207,7 +207,7 @@ def build(kind: str, room: ModuleType, text: str) -> Any:
     parts = [piece.strip() for piece in split(said, ",") if piece.strip()]
     if parts and not fields:
         remedy = "" if dataclasses.is_dataclass(cls) else "; make the class a dataclass"
-        raise AsgradError(f"{kind} {shown(text)}: {name} takes no parameters{remedy}.")
+        raise AsgradError(f"{kind} {short_repr(text)}: {name} takes no parameters{remedy}.")
     while parts:
         part = parts.pop(0)
         key, equals, value = (piece.strip() for piece in part.partition("="))
@@ -218,12 +218,12 @@ def build(kind: str, room: ModuleType, text: str) -> Any:
         if not equals:
             hint = "" if isinstance(_value(part), str) else f" {_LISTS}"
             raise AsgradError(
-                f"{kind} {shown(text)}: write parameters as name=value, got {shown(part)}.{hint}"
+                f"{kind} {short_repr(text)}: write parameters as name=value, got {short_repr(part)}.{hint}"
             )
         if key not in fields:
-            raise unknown_name(f"parameter of {name}", key, fields)
+            raise unknown_name_error(f"parameter of {name}", key, fields)
         if key in values:
-            raise AsgradError(f"{kind} {shown(text)}: {key} must be given once, got it twice.")
+            raise AsgradError(f"{kind} {short_repr(text)}: {key} must be given once, got it twice.")
         if key in texts:
             values[key] = _unquoted(value)
         # "sqrt" may be a scale or worker times; what follows belongs to the object inside.
@@ -236,17 +236,17 @@ def build(kind: str, room: ModuleType, text: str) -> Any:
     hint = f" {_LISTS}" if "|" in said else ""
     try:
         made = cls(**values)
-    except KindError as error:
-        raise AsgradError(f"{kind} {shown(text)}: {error}{hint}") from error
+    except ArgumentTypeError as error:
+        raise AsgradError(f"{kind} {short_repr(text)}: {error}{hint}") from error
     except AsgradError as error:
         raise type(error)(f"{error}{hint}") from error
     except Exception as error:  # no default, or what a class of a user's own refuses
-        raise AsgradError(f"{kind} {shown(text)}: {in_one_line(error)}") from error
+        raise AsgradError(f"{kind} {short_repr(text)}: {describe_error(error)}") from error
     types = {field.name: getattr(field.type, "__name__", field.type) for field in known}
     for key, value in values.items():  # a class of a user's own seldom looks at what it is given
         words, fits = _NUMBERS.get(types[key], ("", object))
         if not isinstance(value, fits) or (isinstance(value, bool) and fits not in (bool, object)):
-            raise AsgradError(f"{kind} {shown(text)}: {key} must be {words}, got {shown(value)}.")
+            raise AsgradError(f"{kind} {short_repr(text)}: {key} must be {words}, got {short_repr(value)}.")
     return made
 
 
@@ -275,7 +275,7 @@ def resolve(owner: str, parameter: str, said: Any, kind: type, remedy: str) -> A
     """
     if isinstance(said, str):
         return build(parameter, import_module(kind.__module__.rpartition(".")[0]), said)
-    check_kind(owner, parameter, said, kind, remedy)
+    check_type(owner, parameter, said, kind, remedy)
     return said
 
 
@@ -291,7 +291,7 @@ def label(thing: Any) -> str:
     return f"{name}:{','.join(said)}" if said else name
 
 
-def references(room: ModuleType) -> Iterable[tuple[str, str, str, str]]:
+def describe_classes(room: ModuleType) -> Iterable[tuple[str, str, str, str]]:
     """Yield name, parameters, first sentence and reference of every class a package exports."""
     for name, cls in catalogue(room).items():
         fields = dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ()

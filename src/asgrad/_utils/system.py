@@ -15,7 +15,7 @@ from typing import Any
 from asgrad.errors import AsgradError
 
 
-def processors() -> int:
+def cpu_count() -> int:
     """Return how many processors this process may use, which may be fewer than the machine has."""
     try:
         count = len(os.sched_getaffinity(0))
@@ -46,7 +46,7 @@ def on_ctrl_c(react: Callable[[Any, Any], None]) -> Iterator[None]:
         signal.signal(signal.SIGINT, before)
 
 
-def own_time() -> float:
+def thread_clock() -> float:
     """Return seconds, of which differences say how long this thread took for something.
 
     What it computed counts, and what it waited for, such as an answer from elsewhere, but not the
@@ -75,7 +75,7 @@ def check_memory(owner: str, what: str, n_bytes: float, remedy: str = "") -> Non
     free = available_memory()
     if not n_bytes <= free:
         raise AsgradError(
-            f"{owner}: {what} would take {in_bytes(n_bytes)} of memory, {in_bytes(free)} are "
+            f"{owner}: {what} would take {format_bytes(n_bytes)} of memory, {format_bytes(free)} are "
             f"available{'; ' + remedy if remedy else ''}."
         )
 
@@ -95,7 +95,7 @@ def available_memory() -> float:
     return min(number for number in known if number > 0)
 
 
-def in_bytes(n_bytes: float) -> str:
+def format_bytes(n_bytes: float) -> str:
     """Return a number of bytes in the unit that suits it."""
     unit = 0
     while n_bytes >= 999.5 and unit < 6:

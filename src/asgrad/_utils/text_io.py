@@ -17,7 +17,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from asgrad.errors import AsgradError, shown, unknown_name
+from asgrad.errors import AsgradError, short_repr, unknown_name_error
 
 _PACKED: dict[bytes, Callable[..., Any]] = {
     b"\x1f\x8b": gzip.open,
@@ -32,7 +32,7 @@ _WITH_THOUSANDS = re.compile(r"^([+-]?\d{1,3}(?:([.,\s])\d{3})+)((?!\2)[.,]\d+)$
 """1,250.5 or 1.250,5"""
 
 
-def opened(path: str | Path) -> Any:
+def open_decompressed(path: str | Path) -> Any:
     """Open a file to read its bytes, unpacked by gzip, bzip2 or xz, and UTF-16 as UTF-8."""
     with open(path, "rb") as file:
         start = file.read(6)
@@ -53,10 +53,10 @@ def read_text(owner: str, path: str | Path) -> str:
         If the file cannot be read or holds no text.
     """
     try:
-        with opened(os.path.expanduser(path)) as file:
+        with open_decompressed(os.path.expanduser(path)) as file:
             content: bytes = file.read()
     except (OSError, EOFError, ValueError, zlib.error, lzma.LZMAError) as error:
-        reason = getattr(error, "strerror", None) or shown(str(error))[1:-1]
+        reason = getattr(error, "strerror", None) or short_repr(str(error))[1:-1]
         raise AsgradError(f"{owner}: {path} cannot be read: {reason}.") from error
     try:
         text = content.decode("utf-8-sig")
@@ -84,7 +84,7 @@ def read_csv(
     separator, top, header = _header(text, columns)
     if not any(header):
         raise AsgradError(f"{owner}: {path} is empty.")
-    places = [place_of(path, name, header) for name in columns]
+    places = [column_index(path, name, header) for name in columns]
     n_named = max(place for place, name in enumerate(header, 1) if name)
     decimals = _Decimals(owner, separator)
     lines = _lines(text, separator, strict=True)
@@ -99,7 +99,7 @@ def read_csv(
                     "comma needs quotes around its number, or semicolons between columns."
                 )
             name, *cells = (row[at].strip() if at < len(row) else "" for at in places)
-            yield place, name_of(name), [decimals.with_point(place, cell) for cell in cells]
+            yield place, normalize_worker_name(name), [decimals.with_point(place, cell) for cell in cells]
     except csv.Error as error:
         raise AsgradError(f"{owner}: {path}, line {lines.line_num}: {error}.") from error
     decimals.check()
@@ -145,19 +145,19 @@ class _Decimals:
 
 
 @lru_cache(10_000)
-def name_of(worker: str) -> str:
+def normalize_worker_name(worker: str) -> str:
     """Return a worker's name; a spreadsheet may write the number 1 as 01 or 1.0."""
     number = re.fullmatch(r"(\d{1,18})(?:[.,]0+)?", worker)
     return str(int(number[1])) if number else worker
 
 
-def place_of(path: str | Path, name: str, header: Sequence[str]) -> int:
+def column_index(path: str | Path, name: str, header: Sequence[str]) -> int:
     """Return the place of a column, which may have its name in another letter case."""
     found = [place for place, each in enumerate(header) if each == name] or [
         place for place, each in enumerate(header) if each.casefold() == name.casefold()
     ]
     if not found:
-        raise unknown_name(f"column of {path}", name, filter(None, header))
+        raise unknown_name_error(f"column of {path}", name, filter(None, header))
     if len(found) > 1:
         raise AsgradError(
             f"{path}: column {name!r} is there {len(found)} times; rename the others."

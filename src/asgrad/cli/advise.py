@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 from asgrad._runs.config import ProblemConfig
-from asgrad._utils.console import terminal
+from asgrad._utils.console import make_console
 from asgrad._utils.progress import progress_bar
 from asgrad.cli.options import Config, with_options
 from asgrad.cli.output import label, print_notes
-from asgrad.errors import counted
+from asgrad.errors import pluralize
 from asgrad.experiments.advice.config import AdviseConfig
 
 
@@ -36,7 +36,7 @@ def advise(options: dict[str, Any], config: Config = None) -> None:
         problem = settings.build_problem()
         print_notes(problem)
         print(label(problem))
-    print(f"times {settings.times}, {counted(settings.workers, 'worker')}")
+    print(f"times {settings.times}, {pluralize(settings.workers, 'worker')}")
     with progress_bar("advising") as tell:
         found = ask(
             settings.times,
@@ -51,4 +51,4 @@ def advise(options: dict[str, Any], config: Config = None) -> None:
             stepsizes=settings.stepsizes,
             progress=tell,
         )
-    print_advice(terminal(), found)
+    print_advice(make_console(), found)

@@ -25,7 +25,7 @@ from asgrad.cli.show import show
 from asgrad.cli.simulate import simulate
 from asgrad.cli.train import train
 from asgrad.cli.verify import verify
-from asgrad.errors import AsgradError, shown
+from asgrad.errors import AsgradError, short_repr
 
 # Newer releases of typer carry their own copy of click: this is the usage error of either.
 _UsageError: Any = typer.BadParameter.__bases__[0]
@@ -84,7 +84,7 @@ def _in_words(error: Any) -> str:
     if values is not None:
         first = values()[0]
         rule = first["msg"].partition(",")[0].replace("Input should", "must")
-        value = shown(first["input"])
+        value = short_repr(first["input"])
     else:
         value, _, kind = error.message.rstrip(".").removeprefix("Path ").partition(" is not ")
         rule = f"must be {kind.replace('float', 'number')}"
@@ -113,9 +113,9 @@ def start(
         print(f"asgrad {__version__}")
         raise typer.Exit
     for path in own or []:
-        from asgrad._utils.registry import take_in
+        from asgrad._utils.registry import load_plugin
 
-        take_in(path)
+        load_plugin(path)
     if context.invoked_subcommand is None:
         print(context.get_help())
 

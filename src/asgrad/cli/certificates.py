@@ -8,11 +8,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from asgrad._utils.console import new_table, print_whole
+from asgrad._utils.console import new_table, print_untruncated
 from asgrad._utils.progress import progress_bar
 from asgrad.cli.load_run import check_moved
 from asgrad.cli.output import label, print_notes
-from asgrad.errors import AsgradError, unknown_name
+from asgrad.errors import AsgradError, unknown_name_error
 
 
 def certify_comparison(
@@ -34,7 +34,7 @@ def certify_comparison(
     found = Comparison.load(run)
     first = first_seeds(found.traces)
     if method is not None and method not in first:
-        raise unknown_name(f"method of {run}", method, first)
+        raise unknown_name_error(f"method of {run}", method, first)
     lines = [line for line in found.lines if method in (None, line.method)]
     problems = _problems(run, options, [panel.name for panel in found.panels])
     if options:
@@ -113,7 +113,7 @@ def _print_table(rows: list[tuple[str, Any]]) -> None:
         why = "; ".join(f"{each.formula} ({each.left:.3g})" for each in failing)
         own = f"{best.own_stepsize:.3g}"
         table.add_row(method, *numbers, promise, own, why or best.theorem.source)
-    print_whole(table)
+    print_untruncated(table)
 
 
 def certify_schedules(

@@ -13,7 +13,7 @@ from asgrad.cli.certificates import certify_comparison, certify_schedules
 from asgrad.cli.load_run import recorded, refuse_other_problem
 from asgrad.cli.options import ConfigOf, with_options
 from asgrad.cli.output import label
-from asgrad.errors import AsgradError, check_positive, shown
+from asgrad.errors import AsgradError, check_positive, short_repr
 
 
 @with_options(ProblemConfig, leave_out={"workers", "gradient_norm"}, of_a_run=True)
@@ -97,5 +97,5 @@ def _given(text: str) -> dict[str, float]:
         return {name.strip(): float(value) for name, value in pairs}
     except ValueError:
         raise AsgradError(
-            f"constants: write them as name=value, joined by commas, got {shown(text)}."
+            f"constants: write them as name=value, joined by commas, got {short_repr(text)}."
         ) from None

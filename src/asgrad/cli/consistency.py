@@ -8,11 +8,11 @@ from typing import Annotated, Any
 import typer
 
 from asgrad._runs.config import ProblemConfig
-from asgrad._utils.console import new_table, print_whole
+from asgrad._utils.console import new_table, print_untruncated
 from asgrad._utils.progress import progress_bar
 from asgrad.cli.options import Config, with_options
 from asgrad.cli.output import label, print_notes
-from asgrad.errors import counted
+from asgrad.errors import pluralize
 
 
 @with_options(ProblemConfig, leave_out={"gradient_norm"})
@@ -69,12 +69,12 @@ def _print(found: list[Any]) -> None:
             f"{one.loss:.4g}",
             "" if math.isnan(one.speed) else f"{one.speed:.0f}",
         )
-    print_whole(table)
+    print_untruncated(table)
     for one in found:
         if one.found.bound == math.inf:
             print(f"{one.name}: nothing bounds B, {one.found.formula}.")
         if one.n_unheard:
             print(
-                f"{one.name}: {counted(one.n_unheard, 'worker')} had no part in any step; if "
+                f"{one.name}: {pluralize(one.n_unheard, 'worker')} had no part in any step; if "
                 "they have rows of their own, those were not seen. Take more --steps."
             )

@@ -18,7 +18,7 @@ import warnings
 from collections.abc import Iterator
 from typing import Any, TextIO
 
-from asgrad.errors import AsgradError, legible
+from asgrad.errors import AsgradError, sanitize_name
 
 # What stands for our signs where the output's encoding lacks them: one for one, as tables need it.
 _PLAIN = dict(zip("‖∇γλτα→×…≤≥·±−—", "|Dylta>x.<>*+--", strict=True))
@@ -87,7 +87,7 @@ def _end(number: int, frame: Any) -> None:
 
 def _say(text: str, code: int) -> int:
     """Say why the command ends; return its exit code."""
-    print(f"asgrad: {' '.join(legible(word, 300) for word in text.split())}", file=sys.stderr)
+    print(f"asgrad: {' '.join(sanitize_name(word, 300) for word in text.split())}", file=sys.stderr)
     return code
 
 

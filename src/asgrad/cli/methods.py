@@ -6,8 +6,8 @@ from typing import Annotated
 
 import typer
 
-from asgrad._utils.console import new_table, print_whole
-from asgrad.errors import unknown_name
+from asgrad._utils.console import new_table, print_untruncated
+from asgrad.errors import unknown_name_error
 
 
 def methods(
@@ -15,17 +15,17 @@ def methods(
 ) -> None:
     """List methods, parts of recipes, worker times, graphs, and ways to share a model."""
     from asgrad import graphs, times
-    from asgrad._utils.registry import references
+    from asgrad._utils.registry import describe_classes
     from asgrad.memory import schemes
     from asgrad.recipes.parser import GRAMMAR, rooms
 
     homes = {**rooms(), "--times": times, "graph": graphs, "--scheme": schemes}
-    known = {title: list(references(room)) for title, room in homes.items()}
+    known = {title: list(describe_classes(room)) for title, room in homes.items()}
     valid = {row[0] for rows in known.values() for row in rows}
     names = [name.partition(":")[0] for name in names or ()]  # as it stands in a recipe
     for name in names:
         if name not in valid:
-            raise unknown_name("name", name, valid)
+            raise unknown_name_error("name", name, valid)
     for title, listed in known.items():
         rows = [row for row in listed if not names or row[0] in names]
         if not rows:
@@ -33,7 +33,7 @@ def methods(
         table = new_table(title, "parameters", "what it does", "reference", n_words=4)
         for row in rows:
             table.add_row(*row)
-        print_whole(table, wide=200)
+        print_untruncated(table, wide=200)
         print()
     print(
         f"A recipe is {GRAMMAR}. What is None follows from the run, such as its number of workers. "

@@ -13,7 +13,7 @@ from typer.models import ArgumentInfo
 
 from asgrad._runs.config import ProblemConfig
 from asgrad._utils.registry import split
-from asgrad.errors import AsgradError, shown
+from asgrad.errors import AsgradError, short_repr
 
 Config = Annotated[
     Path | None,
@@ -175,7 +175,7 @@ def numbers(name: str, text: str) -> list[float]:
     try:
         return [float(piece) for piece in text.split(",")]
     except ValueError:
-        raise AsgradError(f"{name}: write numbers joined by commas, got {shown(text)}.") from None
+        raise AsgradError(f"{name}: write numbers joined by commas, got {short_repr(text)}.") from None
 
 
 def _one_or_several_numbers(name: str, text: str) -> float | list[float]:
@@ -191,7 +191,7 @@ def _one_or_several_integers(name: str, text: str) -> int | list[int]:
     except ValueError:
         found = []
     if not found:
-        raise AsgradError(f"{name}: write integers joined by commas, got {shown(text)}.")
+        raise AsgradError(f"{name}: write integers joined by commas, got {short_repr(text)}.")
     return found if "," in text else found[0]
 
 
@@ -214,7 +214,7 @@ def _words(name: str, text: str) -> list[str]:
     for word in words:
         if "," in word.partition(":")[0]:  # after a colon it stands between parameters
             raise AsgradError(
-                f"{name}: write them joined by spaces, got {shown(word)}: --{name} "
+                f"{name}: write them joined by spaces, got {short_repr(word)}: --{name} "
                 f'"{word.replace(",", " ")}".'
             )
     return words

@@ -10,8 +10,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from asgrad._utils.console import new_table, print_whole, terminal
-from asgrad.errors import AsgradError, counted
+from asgrad._utils.console import new_table, print_untruncated, make_console
+from asgrad.errors import AsgradError, pluralize
 
 
 def label(problem: Any) -> str:
@@ -36,7 +36,7 @@ def print_times(times: Any) -> None:
         numbers = (medians[worker], took.mean(), took.std(), np.quantile(took, 0.99),
                    medians[worker] / np.nanmin(medians)) if took.size else ()  # fmt: skip
         table.add_row(str(worker), str(took.size), *(f"{number:.3g}" for number in numbers))
-    print_whole(table)
+    print_untruncated(table)
 
 
 def share(accuracy: float) -> str:
@@ -64,7 +64,7 @@ def print_training(title: str, run: Any) -> None:
 def print_failures(done: Any) -> None:
     """Print how many jobs and checkpoints of a live run failed, if any, and how the first did."""
     if done.failures:
-        print(f"{counted(len(done.failures), 'failure')}, first: {done.failures[0]}")
+        print(f"{pluralize(len(done.failures), 'failure')}, first: {done.failures[0]}")
 
 
 def print_lanes(result: Any) -> None:
@@ -81,7 +81,7 @@ def print_lanes(result: Any) -> None:
             *[_number(result.test_loss[-1, lane], ".5g")] * tested,
             share(result.accuracy[-1, lane]),
         )
-    print_whole(table)
+    print_untruncated(table)
 
 
 def print_schedules(schedules: Any) -> None:
@@ -99,7 +99,7 @@ def print_schedules(schedules: Any) -> None:
             f"{each.loss[-1]:.5g}",
             share(each.accuracy[-1]),
         )
-    print_whole(table)
+    print_untruncated(table)
     print("waited: of the time; late: of the layers used; B: how far views were, in stepsizes")
 
 
@@ -111,10 +111,10 @@ def _number(value: float, form: str) -> str:
 def print_page(folder: Path) -> None:
     """Print where a run's page stands, or how to get one."""
     from asgrad._runs.folder import quoted
-    from asgrad._utils.files import PAGE
+    from asgrad._utils.files import REPORT_FILE
 
-    if (folder / PAGE).exists():
-        print(f"Report for a browser: {folder / PAGE}")
+    if (folder / REPORT_FILE).exists():
+        print(f"Report for a browser: {folder / REPORT_FILE}")
     elif find_spec("plotly") is None:
         way = f"pip install 'asgrad[report]', then asgrad report {quoted(folder)}"
         print(f"No report for a browser, which needs Plotly: {way}")
@@ -124,7 +124,7 @@ def print_table(comparison: Any) -> None:
     """Print the tables of a comparison, as wide as they need where nobody watches."""
     from asgrad.report import print_comparison
 
-    print_comparison(terminal(), comparison)
+    print_comparison(make_console(), comparison)
 
 
 def print_summary(trace: Any) -> None:
@@ -132,7 +132,7 @@ def print_summary(trace: Any) -> None:
     import numpy as np
 
     summary = trace.summary
-    workers = counted(trace.n_workers, "worker")
+    workers = pluralize(trace.n_workers, "worker")
     print(f"{trace.header.recipe}, times {trace.header.times}, {workers}")
     print(f"steps {summary.n_steps} in {summary.end_time:g} s")
     lost = f"lost {summary.n_lost}, " if summary.n_lost else ""

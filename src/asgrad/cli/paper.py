@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from asgrad._utils.console import new_table, print_whole
+from asgrad._utils.console import new_table, print_untruncated
 from asgrad._utils.progress import progress_bar
 from asgrad.cli.options import Out, Overwrite
 
@@ -44,7 +44,7 @@ def paper(
     table = new_table("verdict", "what the paper says", "what was measured", n_words=3)
     for verdict in done.verdicts:
         table.add_row(verdict.outcome, verdict.claim, verdict.measured)
-    print_whole(table, wide=200)
+    print_untruncated(table, wide=200)
     figure = f"   Figure: {done.figure}" if done.figure.exists() else ""
     print(f"Run: {done.folder}{figure}")
 
@@ -58,4 +58,4 @@ def _list() -> None:
     for name, kind in catalogue(papers).items():
         sentence = str(kind.__doc__).partition("\n")[0]
         table.add_row(name, sentence, kind.reference, kind.data)  # type: ignore[attr-defined]
-    print_whole(table, wide=200)
+    print_untruncated(table, wide=200)

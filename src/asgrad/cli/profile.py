@@ -35,7 +35,7 @@ def profile(
     What is written is a trace: runs/profile, runs/profile-2, ... unless --out says where.
     """
     from asgrad._runs.train_run import profile as measure
-    from asgrad._utils.files import check_target, free_name
+    from asgrad._utils.files import check_target, reserve_free_name
     from asgrad._utils.registry import label as text_of
     from asgrad.times import FromRun
     from asgrad.times.measured import measured_times
@@ -44,7 +44,7 @@ def profile(
     check_positive("profile", "seconds", seconds)
     settings = TrainConfig.read(config, options)
     if out is None:
-        folder = free_name("runs/profile")
+        folder = reserve_free_name("runs/profile")
     else:
         folder = check_target(out, TRACE, overwrite=overwrite)
     built = settings.build_problem()
@@ -52,7 +52,7 @@ def profile(
         done = measure(settings, built, seconds, **callbacks)
     trace, interrupted = done.trace, done.status == "interrupted"
     if interrupted and overwrite and is_trace(folder):  # what is whole is worth more
-        folder, overwrite = free_name(f"{folder}-interrupted"), False
+        folder, overwrite = reserve_free_name(f"{folder}-interrupted"), False
     folder = trace.save(folder, overwrite=overwrite, elsewhere=True)
     print_failures(done)
     print(f"{label(built)}, {settings.on}: {trace.header.end_time:.3g} s measured")

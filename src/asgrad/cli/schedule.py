@@ -8,11 +8,11 @@ from typing import Annotated, Any
 import typer
 
 from asgrad._runs.config import ProblemConfig
-from asgrad._utils.registry import program
+from asgrad._utils.registry import command_prefix
 from asgrad.cli.certificates import promised
 from asgrad.cli.options import Config, Out, Overwrite, numbers, with_options
 from asgrad.cli.output import label, print_notes, print_schedules
-from asgrad.errors import AsgradError, DivergedError, shown
+from asgrad.errors import AsgradError, DivergedError, short_repr
 
 _RULES = "norm-bounded:beta=1 norm-bounded:beta=0.5 norm-bounded:beta=0 variance-bounded"
 _SECONDS = "1,2,3"
@@ -94,7 +94,7 @@ def schedule(
                 print(each)
         if found and target:
             path = save_schedules(target, found, settings, problem, overwrite)
-            print(f"Run: {path}   What B promises: {program()} certify {quoted(path)}")
+            print(f"Run: {path}   What B promises: {command_prefix()} certify {quoted(path)}")
     if len(rules.split()) == 1:
         print(promised(found[0], problem))
 
@@ -114,5 +114,5 @@ def _checked(
         raise AsgradError(f"schedule: --rules must name a rule, such as {_RULES.split()[1]}.")
     durations = numbers("seconds", seconds)
     if len(durations) != 3:
-        raise AsgradError(f"seconds: must be three numbers joined by commas, got {shown(seconds)}.")
+        raise AsgradError(f"seconds: must be three numbers joined by commas, got {short_repr(seconds)}.")
     return durations

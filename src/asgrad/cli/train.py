@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from asgrad._runs.config import TrainConfig
-from asgrad._utils.registry import program
+from asgrad._utils.registry import command_prefix
 from asgrad.cli.options import Config, with_options
 from asgrad.cli.output import (
     label,
@@ -51,7 +51,7 @@ def train(
     """
     from asgrad._runs.train_folder import check_training, is_training, resume_training
     from asgrad._runs.train_run import StoredTraining, run_training, save_training
-    from asgrad._utils.files import names
+    from asgrad._utils.files import numbered_names
     from asgrad.report import write_page_if_available
 
     if resume is not None:
@@ -67,7 +67,7 @@ def train(
     else:
         settings = TrainConfig.read(config, options)
         if "out" not in settings.model_fields_set:
-            out = next(path for path in names(settings.out) if not is_training(path))
+            out = next(path for path in numbered_names(settings.out) if not is_training(path))
             settings = settings.model_copy(update={"out": str(out)})
         check_training(settings.out)
     built = settings.build_problem()
@@ -80,10 +80,10 @@ def train(
     print_training(label(built), stored)
     write_page_if_available(stored, folder)
     quoted = shlex.quote(str(folder))
-    check = f"   Check it: {program()} verify {quoted}" if done.trace.header.replayable else ""
+    check = f"   Check it: {command_prefix()} verify {quoted}" if done.trace.header.replayable else ""
     print(f"Run: {folder}{check}")
     print_page(folder)
     remedy, code = _AFTER.get(done.status, ("", 0))
     if remedy:
-        print(f"asgrad: {done.status}; {remedy.format(program(), quoted)}", file=sys.stderr)
+        print(f"asgrad: {done.status}; {remedy.format(command_prefix(), quoted)}", file=sys.stderr)
         raise typer.Exit(code)

@@ -21,9 +21,9 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from asgrad._utils.system import processors
+from asgrad._utils.system import cpu_count
 from asgrad.elastic.process_group import open_group
-from asgrad.errors import AsgradError, check_callable, check_integer, check_positive, in_one_line
+from asgrad.errors import AsgradError, check_callable, check_integer, check_positive, describe_error
 
 _GRACE = 3.0
 """Seconds that the others have to end by themselves after one has failed."""
@@ -70,7 +70,7 @@ def launch(
     except Exception as error:  # of many kinds
         raise AsgradError(
             "launch: function and arguments must be such that other processes can import them, got "
-            f"{in_one_line(error)}."
+            f"{describe_error(error)}."
         ) from error
     context = multiprocessing.get_context("spawn")
     with tempfile.TemporaryDirectory(prefix="asgrad-") as folder:
@@ -108,13 +108,13 @@ def _run(rank: int, place: tuple[str, int, float], pipe: Connection) -> None:
     path, n_processes, timeout = place
     threading.Thread(target=_end_with_parent, daemon=True).start()
     try:
-        torch.set_num_threads(max(1, processors() // n_processes))
+        torch.set_num_threads(max(1, cpu_count() // n_processes))
         store = dist.FileStore(path, n_processes)
         open_group(timeout, store=store, rank=rank, world_size=n_processes)
         function, arguments = pickle.loads(pipe.recv_bytes())
         pipe.send_bytes(pickle.dumps((True, function(*arguments), "")))
     except BaseException as error:
-        text = str(error) if isinstance(error, AsgradError) else in_one_line(error)
+        text = str(error) if isinstance(error, AsgradError) else describe_error(error)
         pipe.send_bytes(pickle.dumps((False, text, traceback.format_exc())))
         sys.stdout.flush()
         os._exit(1)  # gloo would wait for those who do not answer

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from asgrad.errors import AsgradError, as_number, check_integer, check_positive, n_axes, shown
+from asgrad.errors import AsgradError, as_number, check_integer, check_positive, safe_ndim, short_repr
 from asgrad.problems import Problem
 
 Seconds = float | Sequence[float]
@@ -51,7 +51,7 @@ class Layers:
         object.__setattr__(self, "bandwidth", as_number("Layers", "bandwidth", self.bandwidth))
         if not self.bandwidth > 0:
             raise AsgradError(f"Layers: bandwidth must be > 0, got {self.bandwidth:g}.")
-        if n_axes(self.sizes) == 0 and self.sizes is not None:
+        if safe_ndim(self.sizes) == 0 and self.sizes is not None:
             sizes: Any = check_integer("Layers", "sizes", self.sizes, minimum=1)
             object.__setattr__(self, "sizes", sizes)
         elif self.sizes is not None:
@@ -89,10 +89,10 @@ class Layers:
 
 def _checked(name: str, seconds: Any) -> Seconds:
     """Return seconds as a number or a tuple."""
-    if n_axes(seconds) == 0:
+    if safe_ndim(seconds) == 0:
         return check_positive("Layers", name, seconds, zero=True)
-    if n_axes(seconds) > 1:
-        raise AsgradError(f"Layers: {name} must hold one number a layer, got {shown(seconds)}.")
+    if safe_ndim(seconds) > 1:
+        raise AsgradError(f"Layers: {name} must hold one number a layer, got {short_repr(seconds)}.")
     return tuple(check_positive("Layers", name, each, zero=True) for each in seconds)
 
 

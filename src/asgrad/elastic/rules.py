@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from asgrad._utils.registry import build, label
-from asgrad.errors import AsgradError, check_fraction, check_integer, check_kind
+from asgrad.errors import AsgradError, check_fraction, check_integer, check_type
 
 __all__ = ["NormBounded", "Rule", "VarianceBounded", "rule_of"]
 
@@ -130,6 +130,6 @@ def rule_of(owner: str, said: Any) -> Rule:
         except AsgradError as error:
             raise type(error)(f"{owner}: {error}") from None
         return built
-    check_kind(owner, "rule", said, Rule, "ag.elastic.NormBounded(beta=0.5)")
+    check_type(owner, "rule", said, Rule, "ag.elastic.NormBounded(beta=0.5)")
     found: Rule = said
     return found

@@ -19,7 +19,7 @@ from asgrad.elastic.optimizer_steps import Steps, set_gradients
 from asgrad.elastic.process_group import Processes
 from asgrad.elastic.rules import Rule, rule_of
 from asgrad.elastic.statistics import Rounds
-from asgrad.errors import AsgradError, check_flag, check_kind, check_positive, mention
+from asgrad.errors import AsgradError, check_flag, check_type, check_positive, mention
 
 
 class Scheduler:
@@ -104,9 +104,9 @@ class Scheduler:
         timeout: float = 300.0,
         measure: bool = True,
     ):
-        check_kind("Scheduler", "module", module, torch.nn.Module, "torch.nn.Linear(2, 1)")
+        check_type("Scheduler", "module", module, torch.nn.Module, "torch.nn.Linear(2, 1)")
         remedy = "torch.optim.SGD(module.parameters(), lr=0.1)"
-        check_kind("Scheduler", "optimizer", optimizer, torch.optim.Optimizer, remedy)
+        check_type("Scheduler", "optimizer", optimizer, torch.optim.Optimizer, remedy)
         if isinstance(optimizer, torch.optim.LBFGS):
             raise AsgradError(
                 "Scheduler: the optimizer must treat each parameter by itself, as SGD does, got "

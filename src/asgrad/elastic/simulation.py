@@ -14,9 +14,9 @@ import numpy as np
 from asgrad.elastic.layers import Layers
 from asgrad.elastic.rules import Rule, rule_of
 from asgrad.elastic.statistics import Rounds
-from asgrad.errors import AsgradError, DivergedError, check_integer, check_kind, check_positive
-from asgrad.kernels.timestamps import latest_of
-from asgrad.kernels.vectors import squared_length
+from asgrad.errors import AsgradError, DivergedError, check_integer, check_type, check_positive
+from asgrad.kernels.timestamps import latest_tied
+from asgrad.kernels.vectors import squared_norm
 from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
 from asgrad.theorems import Constants, Promise
@@ -133,7 +133,7 @@ def schedule(
     stepsize = check_positive("schedule", "stepsize", stepsize)
     rule = rule_of("schedule", rule)
     layers = Layers() if layers is None else layers
-    check_kind("schedule", "layers", layers, Layers, "ag.elastic.Layers(4)")
+    check_type("schedule", "layers", layers, Layers, "ag.elastic.Layers(4)")
     check_integer("schedule", "steps", steps, minimum=1)
     check_integer("schedule", "evaluations", evaluations, minimum=1)
     bounds = layers.bounds(problem)
@@ -176,7 +176,7 @@ def metrics_at(problem: Problem, x: np.ndarray) -> tuple[float, float, float]:
     """Return loss, accuracy and ‖∇f‖ of a model, the last if the problem evaluates it."""
     square = np.nan
     with suppress(AsgradError):  # of one that has no ∇f: rounds do without
-        square = squared_length(problem.full_gradient(x)) if problem.evaluates_gradient else square
+        square = squared_norm(problem.full_gradient(x)) if problem.evaluates_gradient else square
     return problem.loss(x), problem.accuracy(x), float(np.sqrt(square))
 
 
@@ -215,7 +215,7 @@ class _Clock:
                 begun = max(now, min(arrived[-1], self.passed[i])) if t else now
                 self.waited[t, i] += begun - now
                 if t and begun < arrived[-1]:
-                    self.used[t, i, layer] = first + (arrived <= latest_of(np.array(begun))).sum()
+                    self.used[t, i, layer] = first + (arrived <= latest_tied(np.array(begun))).sum()
                 now = begun + pace * taken
             for layer in reversed(range(self.backward.size)):
                 now += pace * self.backward[layer]

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from asgrad.elastic.rules import Rule
-from asgrad.errors import counted
+from asgrad.errors import pluralize
 
 if TYPE_CHECKING:
     from asgrad.theory import Consistency
@@ -80,8 +80,8 @@ class Rounds:
         """What it is, in one line."""
         n_steps, n_workers = self.apart.shape
         return (
-            f"<{type(self).__name__} of {self.rule.label}: {counted(n_workers, 'worker')}, "
-            f"{counted(n_steps, 'step')}, {_mean(self.late):.1%} of the layers late, "
+            f"<{type(self).__name__} of {self.rule.label}: {pluralize(n_workers, 'worker')}, "
+            f"{pluralize(n_steps, 'step')}, {_mean(self.late):.1%} of the layers late, "
             f"{self.waited.sum():.3g} s waited>"
         )
 

@@ -14,7 +14,7 @@ from asgrad.elastic.rules import Rule, rule_of
 from asgrad.elastic.scheduler import Scheduler
 from asgrad.elastic.simulation import ElasticResult, metrics_at
 from asgrad.elastic.statistics import Rounds
-from asgrad.errors import check_decay, check_integer, check_kind, check_positive
+from asgrad.errors import check_decay, check_integer, check_type, check_positive
 from asgrad.kernels.random import Purpose, generator, job_stream, stream_key
 from asgrad.problems import Problem
 from asgrad.problems.torch import TorchProblem
@@ -63,7 +63,7 @@ def train(
     Schedule
         Evaluated at its beginning and end; times are in seconds since all processes were ready.
     """
-    check_kind("train", "problem", problem, TorchProblem, "asgrad.problems.networks.digits_mlp(2)")
+    check_type("train", "problem", problem, TorchProblem, "asgrad.problems.networks.digits_mlp(2)")
     settings = _Settings(
         check_positive("train", "stepsize", stepsize),
         rule_of("train", rule),

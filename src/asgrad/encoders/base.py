@@ -9,7 +9,7 @@ import numpy as np
 from numba import types
 
 from asgrad._compat.members import has_deprecated_members
-from asgrad.kernels import HasKernel, called, inlined, piece
+from asgrad.kernels import HasKernel, noinline, inlined, jitable
 from asgrad.kernels.vectors import flattened, prefetch
 
 
@@ -155,7 +155,7 @@ def strays_of(encoder: Encoder | None) -> float:
     return encoder.local_drift if encoder else 0.0
 
 
-@called
+@noinline
 def stray(view, x, stepsizes, share, g):
     """view = x − γ c g, lane by lane: the worker's own model."""
     for i in range(x.shape[0]):
@@ -199,7 +199,7 @@ def _leave_listed(error, g, listed):
             flat_error[at] -= flat_g[at]
 
 
-@piece
+@jitable
 def encode_job(encode, parameters, feedback, g, worker, draw, key, memory, scratch):
     """Encode a gradient with what its worker remembers; error feedback has the last block."""
     if feedback == 0:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from asgrad.kernels import called, inlined
+from asgrad.kernels import noinline, inlined
 
 AT_ONCE = 1024
 """How many numbers are coded together: they stay in the nearest cache."""
@@ -22,7 +22,7 @@ def n_packed(count, bits):
     return count // AT_ONCE * n_words(AT_ONCE, bits) + n_words(count % AT_ONCE, bits)
 
 
-@called
+@noinline
 def pack_levels(levels, count, bits, words):
     """Write `count` <= `AT_ONCE` numbers of `bits` bits into `words`, both int32.
 
@@ -44,7 +44,7 @@ def pack_levels(levels, count, bits, words):
                 second[j] |= np.int32(some[j] >> (_WORD - shift))
 
 
-@called
+@noinline
 def unpack_levels(words, count, bits, levels):
     """Write the numbers that `words` hold back into `levels`."""
     m, mask = (count + _WORD - 1) // _WORD, (np.int64(1) << bits) - 1
@@ -61,7 +61,7 @@ def unpack_levels(words, count, bits, levels):
                 some[j] = np.int32((np.int64(np.uint32(first[j])) >> shift) & mask)
 
 
-@called
+@noinline
 def pack_all(numbers, bits, levels, words):
     """Pack any count of numbers; `levels` is working space for `AT_ONCE`."""
     word = 0
@@ -73,7 +73,7 @@ def pack_all(numbers, bits, levels, words):
         word += n_words(some.size, bits)
 
 
-@called
+@noinline
 def unpack_all(words, bits, levels, numbers):
     """Bring them back."""
     word = 0

@@ -11,7 +11,7 @@ import numpy as np
 from asgrad.encoders.bit_packing import AT_ONCE, n_packed, n_words, pack_levels, unpack_levels
 from asgrad.encoders.codec import Coded, give_back, take_out
 from asgrad.encoders.scales import N_APART, RANGE, unit_of
-from asgrad.kernels import called, inlined
+from asgrad.kernels import noinline, inlined
 from asgrad.kernels.random import encoder_stream, uniform
 
 _RULE, _BITS, _LEVELS, _TOP, _CENTRE, _ROUNDING, _SHRINKS, _BUCKETS = range(8)
@@ -32,7 +32,7 @@ def _shrunk(unit, size, levels):
     return unit / (1.0 + min(size / levels**2, math.sqrt(size) / levels))
 
 
-@called
+@noinline
 def _to_levels(parameters, values, least, unit, noise, levels):
     """⌊(v − least)/unit + r⌋ + ⌈centre⌉ for every number, within the levels that there are."""
     # np.floor leaves floats: of those eight become whole numbers at once.
@@ -43,7 +43,7 @@ def _to_levels(parameters, values, least, unit, noise, levels):
         levels[i] = np.int32(level if level < top else top)
 
 
-@called
+@noinline
 def _encode(parameters, values, stream, scratch):
     """Write the code of one lane: units, then levels."""
     levels = scratch[: AT_ONCE // 2].view(np.int32)
@@ -75,7 +75,7 @@ def _encode(parameters, values, stream, scratch):
             word += n_words(some.size, bits)
 
 
-@called
+@noinline
 def _decode(parameters, scratch, out):
     """least + unit (level − centre) for every number of a code; what is in no bucket stays."""
     levels, code = scratch[: AT_ONCE // 2].view(np.int32), scratch[_CODE:]

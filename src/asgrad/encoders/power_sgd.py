@@ -10,7 +10,7 @@ import numpy as np
 
 from asgrad.encoders.codec import Coded, give_back, take_out
 from asgrad.errors import check_flag, check_integer
-from asgrad.kernels import called, inlined
+from asgrad.kernels import noinline, inlined
 from asgrad.kernels.random import encoder_stream, normal
 
 _APART = 32  # products that are added up apart, so that none waits for another
@@ -18,7 +18,7 @@ _LOST = 1e-6  # of a column's length: what is left of one that depends on those 
 _PIECE = 4  # numbers that the kernel is told of a matrix: first, last, columns, rank
 
 
-@called
+@noinline
 def _dot(x, y, apart):
     """Return x·y, added up in one order."""
     for i in range(_APART):
@@ -33,14 +33,14 @@ def _dot(x, y, apart):
     return total
 
 
-@called
+@noinline
 def _add(out, factor, x):
     """out += factor x."""
     for i in range(x.size):
         out[i] += factor * x[i]
 
 
-@called
+@noinline
 def _level(x):
     """Multiply by a power of two, which rounds nothing, so that the largest is near 1.
 
@@ -55,7 +55,7 @@ def _level(x):
             x[i] = x[i] * factor
 
 
-@called
+@noinline
 def _orthonormalise(p, apart):
     """Gram and Schmidt, over the rows of `p`, each twice; one that depends on others becomes 0."""
     for c in range(p.shape[0]):
@@ -70,7 +70,7 @@ def _orthonormalise(p, apart):
             p[c, i] *= factor
 
 
-@called
+@noinline
 def _approximate(values, n_columns, p, q, apart):
     """P = M Q, made orthonormal, and Q = Mᵀ P; both stand transposed, M's last row may be short."""
     for c in range(q.shape[0]):
@@ -85,7 +85,7 @@ def _approximate(values, n_columns, p, q, apart):
             _add(q[c], p[c, i], row)
 
 
-@called
+@noinline
 def _begin(q, stream, at, memory, lane):
     """Q as the worker's last gradient left it; a column that is 0, as at first, is drawn anew."""
     n_columns = q.shape[1]
@@ -100,7 +100,7 @@ def _begin(q, stream, at, memory, lane):
         _level(q[c])
 
 
-@called
+@noinline
 def _multiply_out(parameters, scratch, out):
     """M = P Qᵀ for every matrix of a code."""
     factors, at = scratch[_APART:].view(out.dtype), 0

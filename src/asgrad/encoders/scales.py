@@ -6,8 +6,8 @@ import math
 
 import numpy as np
 
-from asgrad.kernels import called
-from asgrad.kernels.simd import EIGHT, larger, load, minus, nothing, plus, store, widened
+from asgrad.kernels import noinline
+from asgrad.kernels.simd import SIMD_WIDTH, maximum, load, minus, zero_vector, plus, store, to_float64
 
 _APART = 32
 N_APART = 3 * _APART
@@ -19,35 +19,35 @@ SIZE, NORM, RANGE = range(3)
 it is sent as; or from the least to the largest of them, by the number of levels but one."""
 
 
-@called
+@noinline
 def _ends(values, apart):
     """Return the least and the largest number; NaN for both, if one is not finite.
 
     Eight at a time, which stay in registers: through `apart` this took most of an encoding.
     """
     least, most, sick, done = np.float64(values[0]), np.float64(values[0]), 0.0, 0
-    if values.size >= EIGHT:
-        zero = nothing(values)
+    if values.size >= SIMD_WIDTH:
+        zero = zero_vector(values)
         ill, high = zero, load(values, 0)
         low = minus(zero, high)  # the largest of −v
-        while done + EIGHT <= values.size:
+        while done + SIMD_WIDTH <= values.size:
             some = load(values, done)
-            high, low = larger(high, some), larger(low, minus(zero, some))
+            high, low = maximum(high, some), maximum(low, minus(zero, some))
             ill = plus(ill, minus(some, some))
-            done += EIGHT
-        store(apart, 0, widened(low))
-        store(apart, EIGHT, widened(high))
-        store(apart, 2 * EIGHT, widened(ill))
-        for i in range(EIGHT):
-            least, most = min(least, -apart[i]), max(most, apart[EIGHT + i])
-            sick += apart[2 * EIGHT + i]
+            done += SIMD_WIDTH
+        store(apart, 0, to_float64(low))
+        store(apart, SIMD_WIDTH, to_float64(high))
+        store(apart, 2 * SIMD_WIDTH, to_float64(ill))
+        for i in range(SIMD_WIDTH):
+            least, most = min(least, -apart[i]), max(most, apart[SIMD_WIDTH + i])
+            sick += apart[2 * SIMD_WIDTH + i]
     for i in range(done, values.size):
         value = np.float64(values[i])
         least, most, sick = min(least, value), max(most, value), sick + (value - value)
     return least + sick, most + sick
 
 
-@called
+@noinline
 def _total(values, by, is_squared, sums):
     """Return Σ |v|/by, or Σ (v/by)², added up in one order whatever stands beside them."""
     for i in range(_APART):
@@ -63,7 +63,7 @@ def _total(values, by, is_squared, sums):
     return total
 
 
-@called
+@noinline
 def unit_of(rule, levels, values, apart):
     """Return (least, unit) of a bucket; the unit is NaN if a number is not finite.
 

@@ -11,8 +11,8 @@ import numpy as np
 
 from asgrad.encoders.codec import give_back, take_out
 from asgrad.encoders.sparse import Sparse, n_kept
-from asgrad.kernels import called, inlined
-from asgrad.kernels.selection import N_BINS, SIZE, threshold
+from asgrad.kernels import noinline, inlined
+from asgrad.kernels.selection import N_BINS, MAGNITUDE_MASK, threshold
 from asgrad.kernels.vectors import first_marked
 
 _SAMPLE = 4096
@@ -20,7 +20,7 @@ _BLOCK = 2048  # numbers whose flags stay in the nearest cache
 _FIRST_IS_LOW = sys.byteorder == "little"
 
 
-@called
+@noinline
 def _guess(values, k, bits, bins):
     """Return what is hardly ever above the k-th largest, so that few numbers need a second look."""
     n = values.size
@@ -34,7 +34,7 @@ def _guess(values, k, bits, bins):
     return np.int64(least).view(np.float64)
 
 
-@called
+@noinline
 def _gather(values, low, found, bits, flags):
     """Write where |value| > low, or NaN, into `found`, rising, and its bits into `bits`.
 
@@ -59,19 +59,19 @@ def _gather(values, low, found, bits, flags):
     return count
 
 
-@called
+@noinline
 def _select(found, bits, count, least, ties):
     """Keep those of `count` numbers that are above `least`, and the first `ties` that are it."""
     n_kept = 0
     for i in range(count):
-        size = bits[i] & SIZE
+        size = bits[i] & MAGNITUDE_MASK
         found[n_kept], bits[n_kept] = found[i], bits[i]
         n_kept += size > least or (size == least and ties > 0)
         ties -= size == least
     return n_kept
 
 
-@called
+@noinline
 def _keep_of_lane(values, k, found, bits, bins, flags):
     """Set all but the k largest of a lane to zero; return how many stay; where, is in `found`."""
     low = _guess(values, k, bits, bins)

@@ -16,12 +16,12 @@ from asgrad.errors import (
     DivergedError,
     check_integer,
     check_positive,
-    unknown_name,
+    unknown_name_error,
 )
 from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
 from asgrad.recipes import Recipe, parse_recipe
-from asgrad.recipes.parser import words_of
+from asgrad.recipes.parser import kinds_by_name
 from asgrad.theory import Consistency, consistency
 from asgrad.training import train
 from asgrad.training.stopping import StopReason
@@ -156,10 +156,10 @@ def _asked(name: str) -> _Live | None:
         scheme = build("scheme", memory, head)
         shared = memory.SharedMemory(scheme=scheme, measure_every=1)
         return shared, parse_recipe("systems", f"pure{plus}{parts}")
-    kinds = words_of()
+    kinds = kinds_by_name()
     if called not in kinds:
         begun = [word for word, kind in kinds.items() if kind in ("method", "gossip", "recipe")]
-        raise unknown_name("system", called, [*begun, *schemes, *late])
+        raise unknown_name_error("system", called, [*begun, *schemes, *late])
     return Threads(), parse_recipe("systems", name)
 
 

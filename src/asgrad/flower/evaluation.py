@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from asgrad.errors import in_one_line
+from asgrad.errors import describe_error
 from asgrad.flower.messages import Keys, check_config, message, weighed
 from asgrad.flower.replies import failure_of
 from asgrad.flower.session import LOG
@@ -48,7 +48,7 @@ class ClientEvaluation:
             try:
                 metrics, n_examples = weighed(reply, self._keys)
             except Exception as error:  # a client may send anything
-                LOG.warning("step %d is not evaluated by a client: %s", step, in_one_line(error))
+                LOG.warning("step %d is not evaluated by a client: %s", step, describe_error(error))
                 continue
             metrics.pop(self._keys.weighted_by or "", None)
             found.append((metrics, n_examples))

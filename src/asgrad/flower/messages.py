@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.lib import format as npy
 
-from asgrad.errors import AsgradError, KindError, shown
+from asgrad.errors import AsgradError, ArgumentTypeError, short_repr
 from asgrad.problems.remote import Remote
 
 _PARTITION, _SECONDS = "partition-id", "train-time"
@@ -100,9 +100,9 @@ def check_config(name: str, config: Mapping[str, Any]) -> None:
     try:
         ConfigRecord({**config})
     except (TypeError, ValueError) as error:
-        raise KindError(
+        raise ArgumentTypeError(
             f"SuperNodes: {name} must hold numbers, texts, bytes, or lists of them, by name, got "
-            f"{shown(config)}."
+            f"{short_repr(config)}."
         ) from error
 
 

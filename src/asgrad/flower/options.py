@@ -12,7 +12,7 @@ from asgrad._compat.members import has_deprecated_members
 from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad._utils.registry import label
 from asgrad.encoders.base import n_remembered, strays_of
-from asgrad.errors import AsgradError, KindError, check_flag, check_integer, check_positive, shown
+from asgrad.errors import AsgradError, ArgumentTypeError, check_flag, check_integer, check_positive, short_repr
 from asgrad.flower.evaluation import ClientEvaluation
 from asgrad.flower.messages import Keys, Letters
 from asgrad.flower.replies import Deliveries, encoding_of
@@ -91,9 +91,9 @@ class SuperNodes(Workers):
         check_positive("SuperNodes", "wait_timeout", self.wait_timeout)
         check_positive("SuperNodes", "most_bytes", self.most_bytes)
         if not isinstance(self.train_config, Mapping):
-            raise KindError(
+            raise ArgumentTypeError(
                 "SuperNodes: train_config must be a mapping, for instance {'lr': 0.1}, got "
-                f"{shown(self.train_config)}."
+                f"{short_repr(self.train_config)}."
             )
 
     @property
@@ -114,14 +114,14 @@ class SuperNodes(Workers):
         """Wait for the nodes."""
         problem, limits = context.problem, Limits.of(self)
         if not hasattr(self.grid, "push_messages"):
-            raise KindError(
+            raise ArgumentTypeError(
                 "SuperNodes: grid must be the Grid that a ServerApp's main is given, got "
-                f"{shown(self.grid)}."
+                f"{short_repr(self.grid)}."
             )
         if not isinstance(problem, Remote):
-            raise KindError(
+            raise ArgumentTypeError(
                 "SuperNodes: the nodes have the data, the problem is only what a model is made of: "
-                f"ag.problems.Remote(arrays, n_workers=10), got {shown(problem)}."
+                f"ag.problems.Remote(arrays, n_workers=10), got {short_repr(problem)}."
             )
         limits.check_workers(problem.n_workers)
         if problem.n_workers % self.jobs_per_node:

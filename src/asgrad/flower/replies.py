@@ -11,9 +11,9 @@ import numpy as np
 from numba import from_dtype
 
 from asgrad.encoders.base import encode_job, encoder_type
-from asgrad.errors import AsgradError, in_one_line
+from asgrad.errors import AsgradError, describe_error
 from asgrad.flower.messages import Letters, seconds_of
-from asgrad.kernels import Bound
+from asgrad.kernels import KernelPointer
 from asgrad.problems.deltas import DeltaWriter
 from asgrad.problems.remote import Remote
 from asgrad.training.workers.base import NOT_FINITE, Job, RunContext, Stopwatch
@@ -111,7 +111,7 @@ class Deliveries:
             with np.errstate(all="ignore"):
                 delta = self._problem.moved(x[:, 0], arrays).reshape(-1, 1)
         except Exception as error:  # a client may send anything
-            why = str(error) if isinstance(error, AsgradError) else in_one_line(error)
+            why = str(error) if isinstance(error, AsgradError) else describe_error(error)
             return Failure(why.rstrip("."))
         if not np.isfinite(delta).all():  # before its examples change what others weigh
             return Failure(NOT_FINITE)
@@ -160,7 +160,7 @@ def encoding_of(context: RunContext) -> Encode | None:
     if encoder is None:
         return None
     kernel, numbers = type(encoder).kernel, encoder.numbers(encoder.parameters())
-    Bound(kernel, encoder_type(from_dtype(np.dtype(context.dtype))))  # compiled before the run
+    KernelPointer(kernel, encoder_type(from_dtype(np.dtype(context.dtype))))  # compiled before the run
     nothing = np.zeros((0, dim, 1), context.dtype)
 
     def encode(delta: np.ndarray, job: Job) -> np.ndarray:

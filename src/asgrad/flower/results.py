@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from asgrad._utils.files import write_arrays
-from asgrad.errors import AsgradError, KindError, in_one_line, shown
+from asgrad.errors import AsgradError, ArgumentTypeError, describe_error, short_repr
 from asgrad.flower.messages import written
 from asgrad.flower.session import LOG
 from asgrad.problems.remote import LAST, Remote, is_negative_variance
@@ -185,9 +185,9 @@ def _metrics_of(found: Any) -> Any:
     try:
         return MetricRecord({**found})
     except (TypeError, ValueError) as error:
-        raise KindError(
+        raise ArgumentTypeError(
             "Flower: evaluate_fn must return None or a MetricRecord, for instance "
-            f"MetricRecord({{'loss': 0.5}}), got {shown(found)}."
+            f"MetricRecord({{'loss': 0.5}}), got {short_repr(found)}."
         ) from error
 
 
@@ -215,7 +215,7 @@ def _told() -> Iterator[None]:
     try:
         yield
     except (OSError, AsgradError) as error:
-        LOG.warning("the run could not be written: %s", in_one_line(error))
+        LOG.warning("the run could not be written: %s", describe_error(error))
 
 
 def numbers_of(record: Any) -> dict[str, np.ndarray]:
@@ -223,9 +223,9 @@ def numbers_of(record: Any) -> dict[str, np.ndarray]:
     try:
         return {name: array.numpy() for name, array in record.items()}
     except (AttributeError, TypeError) as error:
-        raise KindError(
+        raise ArgumentTypeError(
             "Flower: initial_arrays must be an ArrayRecord, for instance "
-            f"ArrayRecord(model.state_dict()), got {shown(record)}."
+            f"ArrayRecord(model.state_dict()), got {short_repr(record)}."
         ) from error
 
 

@@ -15,11 +15,11 @@ from typing import Any
 import numpy as np
 
 from asgrad._compat.parameters import accepts_deprecated_keywords
-from asgrad._utils.files import cannot_write
+from asgrad._utils.files import write_error
 from asgrad._utils.system import on_ctrl_c
 from asgrad.errors import (
     AsgradError,
-    KindError,
+    ArgumentTypeError,
     check_callable,
     check_choice,
     check_integer,
@@ -193,7 +193,7 @@ class Flower:
             try:  # before anybody waits for nodes
                 place.mkdir(parents=True, exist_ok=True)
             except OSError as error:
-                raise cannot_write(f"run {place}", error) from error
+                raise write_error(f"run {place}", error) from error
         recorder = Recorder(place, resume)
         nodes = replace(
             self._nodes,
@@ -233,7 +233,7 @@ def _check_evaluation(evaluate: Any) -> None:
     try:
         signature.bind(0, None)
     except TypeError:
-        raise KindError(
+        raise ArgumentTypeError(
             f"Flower: evaluate_fn is called as evaluate_fn(step, arrays), got one of {signature}."
         ) from None
 

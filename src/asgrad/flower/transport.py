@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from asgrad.errors import in_one_line
+from asgrad.errors import describe_error
 
 _PATIENCE = 1.0  # seconds after which another thread calls beside one that has not come back
 _MOST_AT_ONCE = 8  # pushes, and sweeps for replies
@@ -89,7 +89,7 @@ class Mail:
                     self._failed_at = time.monotonic()
                 is_long = time.monotonic() - self._failed_at >= _LEAST_OUTAGE
                 if self._n_failures >= _MOST_FAILURES and is_long:
-                    self.failure = in_one_line(error)
+                    self.failure = describe_error(error)
             return None
         self._n_failures = 0
         return found

@@ -16,12 +16,12 @@ from asgrad.encoders.chained import links_of
 from asgrad.encoders.sparse import Sparse
 from asgrad.errors import AsgradError, AsgradWarning, check_positive
 from asgrad.gossip.base import NO_PARTS, Gossip, network_of
-from asgrad.kernels import called
+from asgrad.kernels import noinline
 from asgrad.kernels.vectors import add_scaled, flattened
 from asgrad.theorems import Theorem, drifting
 
 
-@called
+@noinline
 def _draw_near(x, g, told, mixed, share):
     """x += δ (W x̂ − x̂), g = x − x̂."""
     size = x.size

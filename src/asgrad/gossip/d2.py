@@ -10,12 +10,12 @@ import numpy as np
 from asgrad.errors import AsgradError
 from asgrad.gossip.base import LOOKED_AT, Gossip, network_of
 from asgrad.graphs import Network
-from asgrad.kernels import called
+from asgrad.kernels import noinline
 from asgrad.kernels.vectors import add_scaled, flattened
 from asgrad.theorems import Theorem, corrected
 
 
-@called
+@noinline
 def _add(x, change):
     """x += change."""
     flat, more = flattened(x), flattened(change)

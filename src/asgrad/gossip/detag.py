@@ -9,11 +9,11 @@ from typing import ClassVar
 
 import numpy as np
 
-from asgrad.errors import check_decay, check_flag, check_integer, check_kind
+from asgrad.errors import check_decay, check_flag, check_integer, check_type
 from asgrad.gossip.base import LOOKED_AT, Gossip, network_of
 from asgrad.gossip.dsgt import answers, track
 from asgrad.graphs import Network
-from asgrad.kernels import called
+from asgrad.kernels import noinline
 from asgrad.kernels.vectors import add_scaled, copy_columns, flattened, set_zero
 from asgrad.theorems import Constants, Symbols, Theorem, corrected, corrected_with_momentum
 from asgrad.theorems.formulas import value_of
@@ -27,7 +27,7 @@ _LEAST_ROUNDS = "max(log(n), log(ζ**2 * {} / (L * F0))) / (2 * sqrt(1 - λ))"
 """R as the paper sets it, by how many rounds a run has."""
 
 
-@called
+@noinline
 def _accelerate(mixed, told, before, eta):
     """mixed = (1 + η) mixed − η before, before = told: a round of accelerated gossip."""
     size = mixed.size
@@ -37,7 +37,7 @@ def _accelerate(mixed, told, before, eta):
         last[i] = now[i]
 
 
-@called
+@noinline
 def _add_momentum(v, beta, last):
     """v += β last."""
     size = v.size
@@ -46,7 +46,7 @@ def _add_momentum(v, beta, last):
         new[i] += beta * old[i]
 
 
-@called
+@noinline
 def _add_share(total, g, n_turns):
     """total += g/R."""
     size = g.size
@@ -168,7 +168,7 @@ class DeTAG(Gossip):
             T, the rounds of the whole run; there is a step in every R of them.
         n_workers : int >= 1
         """
-        check_kind(
+        check_type(
             "DeTAG", "constants", constants, Constants, "ag.theory.estimate_constants(problem)"
         )
         known = {

@@ -9,7 +9,7 @@ import numpy as np
 
 from asgrad.errors import check_flag
 from asgrad.gossip.base import Gossip, network_of
-from asgrad.kernels import called
+from asgrad.kernels import noinline
 from asgrad.kernels.vectors import add_scaled, flattened
 from asgrad.theorems import Theorem, corrected
 
@@ -30,7 +30,7 @@ def answers(eigenvalues: np.ndarray, *, atc: bool) -> dict[str, float]:
     return {name: float(each.max(initial=0.0)) for name, each in found.items()}
 
 
-@called
+@noinline
 def track(y, g, last):
     """y += g − last, last = g."""
     size = g.size

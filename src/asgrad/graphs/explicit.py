@@ -14,7 +14,7 @@ from typing import Any, ClassVar
 import numpy as np
 
 from asgrad._utils.text_io import read_text
-from asgrad.errors import AsgradError, AsgradWarning, KindError, shown
+from asgrad.errors import AsgradError, AsgradWarning, ArgumentTypeError, short_repr
 from asgrad.graphs.base import Graph, tidied
 
 _BETWEEN = str.maketrans(dict.fromkeys(',;"', " "))
@@ -57,9 +57,9 @@ class Edges(Graph):
         except ValueError:
             good = False
         if not (good and (numbers >= 0).all()):
-            raise KindError(
+            raise ArgumentTypeError(
                 "Edges: edges must be pairs of nodes, numbered from 0, such as "
-                f"[(0, 1), (1, 2)], got {shown(given)}."
+                f"[(0, 1), (1, 2)], got {short_repr(given)}."
             )
         object.__setattr__(self, "edges", tuple(numbers.ravel().tolist()))
 
@@ -94,18 +94,18 @@ class Weighted(Graph):
         if numbers.size and numbers.ndim == 2 and numbers.shape[0] == numbers.shape[1]:
             numbers = _above_diagonal(numbers)
         elif not (numbers.ndim == 1 and numbers.size % 3 == 0 and numbers.size):
-            raise KindError(
+            raise ArgumentTypeError(
                 "Weighted: weights must be a square matrix, or i, j, w for each edge, got "
-                f"{shown(given)}."
+                f"{short_repr(given)}."
             )
         rows = numbers.reshape(-1, 3)
         nodes = rows[:, :2]
         if not ((nodes >= 0) & (nodes == np.floor(nodes)) & (nodes < 2**31)).all():
             raise AsgradError(
-                f"Weighted: weights must name nodes by numbers from 0, got {shown(given)}."
+                f"Weighted: weights must name nodes by numbers from 0, got {short_repr(given)}."
             )
         if not (np.isfinite(rows[:, 2]) & (rows[:, 2] > 0)).all():
-            raise AsgradError(f"Weighted: weights must be finite and > 0, got {shown(given)}.")
+            raise AsgradError(f"Weighted: weights must be finite and > 0, got {short_repr(given)}.")
         pairs = nodes.astype(np.int64)
         if tidied(pairs, int(pairs.max()) + 1).shape != pairs.shape:
             raise AsgradError("Weighted: weights must name each edge once, from node to node.")
@@ -140,7 +140,7 @@ def _read(path: str | Path) -> np.ndarray:
             remedy = " What edges weigh is said by a matrix." if len(words) > 2 else ""
             raise AsgradError(
                 f"Edges: {path}, line {number}: there must be a pair of nodes from 0 on, got "
-                f"{shown(line)}.{remedy}"
+                f"{short_repr(line)}.{remedy}"
             )
         else:
             has_names = has_names or bool(words)

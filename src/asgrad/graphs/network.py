@@ -24,7 +24,7 @@ from asgrad.errors import (
     check_decay,
     check_integer,
     check_positive,
-    n_axes,
+    safe_ndim,
 )
 from asgrad.graphs.base import Graph
 from asgrad.graphs.explicit import Edges, Weighted, in_order
@@ -365,7 +365,7 @@ def graph_of(owner: str, said: Any) -> Graph:
             said = said.loc[names := in_order(said.index), names]
         said = said.to_numpy()
     if isinstance(said, list | tuple) and len(said):  # rows of W, or two pairs of whole numbers
-        is_square = all(n_axes(row) == 1 and len(row) == len(said) for row in said)
+        is_square = all(safe_ndim(row) == 1 and len(row) == len(said) for row in said)
         said = np.array(said) if is_square else said
     if getattr(said, "shape", None) == (1, 1) and said.sum() == 1:
         said = [(0, 0)]  # one node by itself

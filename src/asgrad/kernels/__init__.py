@@ -1,33 +1,33 @@
 """Numba compilation and the compiled primitives that the rest of asgrad builds on."""
 
-from asgrad.kernels.compiler import is_ours
+from asgrad.kernels.compiler import is_builtin
 from asgrad.kernels.decorators import (
-    Bound,
-    BoundType,
+    KernelPointer,
+    KernelPointerType,
     HasKernel,
     Kernel,
-    called,
-    check_own,
+    noinline,
+    check_user_kernels,
     compiled,
     entry_point,
     inlined,
     is_compiled,
-    make_ready,
-    piece,
+    precompile,
+    jitable,
 )
 
 __all__ = [
-    "Bound",
-    "BoundType",
+    "KernelPointer",
+    "KernelPointerType",
     "HasKernel",
     "Kernel",
-    "called",
-    "check_own",
+    "noinline",
+    "check_user_kernels",
     "compiled",
     "entry_point",
     "inlined",
     "is_compiled",
-    "is_ours",
-    "make_ready",
-    "piece",
+    "is_builtin",
+    "precompile",
+    "jitable",
 ]

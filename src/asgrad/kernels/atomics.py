@@ -16,7 +16,7 @@ from numba.extending import intrinsic
 
 from asgrad.errors import AsgradError
 
-MUTEX = 16
+MUTEX_WORDS = 16
 """How many int64 a mutex takes, with room to spare on every system."""
 _CLOCK = getattr(time, "CLOCK_MONOTONIC", None)
 _ORDER = "seq_cst"
@@ -79,7 +79,7 @@ def add_atomic(typing, array, index, value):
 
 
 @intrinsic
-def replace_atomic(typing, array, index, old, new):
+def compare_and_swap(typing, array, index, old, new):
     """Compare and swap: array[index] = new if it is `old`, both int64; say whether it was."""
 
     def emit(context, builder, signature, args):

@@ -106,13 +106,13 @@ class CodeCache(FunctionCache):  # type: ignore[misc]
                     super().save_overload(signature, made)
 
 
-def keep(dispatcher: Any) -> None:
+def enable_cache(dispatcher: Any) -> None:
     """Have what Numba compiles for a function kept on disk, if it can be."""
     with suppress(RuntimeError):  # there is no folder that a cache could be in
         dispatcher._cache = CodeCache(dispatcher.py_func)
 
 
-def is_kept(function: Any) -> bool:
+def is_cached(function: Any) -> bool:
     """Say whether machine code of a function, as its sources are now, is kept on disk."""
     with suppress(Exception):  # nothing can be kept, or what is there is damaged
         return bool(function._cache.has_any())
@@ -191,7 +191,7 @@ def _shown(value: Any) -> str:
     return str(getattr(value, "_fields", getattr(value, "__qualname__", type(value))))
 
 
-def choose_folder() -> None:
+def ensure_cache_folder() -> None:
     """See to it that Numba can keep machine code somewhere, though all its own places be closed.
 
     Those are NUMBA_CACHE_DIR, __pycache__ beside each source, and the user's cache folder.

@@ -20,13 +20,13 @@ from numba.core.compiler_machinery import FunctionPass, register_pass
 from numba.core.typed_passes import NoPythonSupportedFeatureValidation
 
 
-def is_ours(thing: Any) -> bool:
+def is_builtin(thing: Any) -> bool:
     """Say whether a class or function is asgrad's, not a user's."""
     return str(thing.__module__).partition(".")[0] == "asgrad"
 
 
 @contextmanager
-def no_collection() -> Iterator[None]:
+def gc_paused() -> Iterator[None]:
     """Have Python look for no garbage: the compiler makes much that is none."""
     was_on = gc.isenabled()
     gc.disable()
@@ -96,7 +96,7 @@ class _UnsignedIndices(FunctionPass):  # type: ignore[misc]
 
     def run_pass(self, state: Any) -> bool:
         """Change the types of the accesses to arrays."""
-        if not is_ours(state.func_id.func):
+        if not is_builtin(state.func_id.func):
             return False
         for node, call in list(state.calltypes.items()):
             is_access = isinstance(node, ir.SetItem) or getattr(node, "op", "") == "getitem"
@@ -136,7 +136,7 @@ class KernelCompiler(Compiler):  # type: ignore[misc]
 
     def compile_extra(self, function: Callable) -> Any:
         """Return what has become of a function."""
-        with no_collection(), _operators_remembered():
+        with gc_paused(), _operators_remembered():
             return super().compile_extra(function)
 
     def _compile_bytecode(self) -> Any:

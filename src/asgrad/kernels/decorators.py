@@ -29,9 +29,9 @@ from numba.extending import (
     unbox,
 )
 
-from asgrad.errors import AsgradError, KindError, check_parameters, n_axes, shown
-from asgrad.kernels.cache import choose_folder, keep
-from asgrad.kernels.compiler import HelperCompiler, KernelCompiler, is_ours, no_collection
+from asgrad.errors import AsgradError, ArgumentTypeError, check_parameters, safe_ndim, short_repr
+from asgrad.kernels.cache import ensure_cache_folder, enable_cache
+from asgrad.kernels.compiler import HelperCompiler, KernelCompiler, is_builtin, gc_paused
 
 # Without Numba's reference counting (_nrt): a kernel borrows its arrays and allocates none. The
 # counting is atomic, and cost the event loop four fifths of its time.
@@ -39,9 +39,9 @@ _OPTIONS = {"nopython": True, "nogil": True, "error_model": "numpy", "_nrt": Fal
 
 
 def _options(function: Callable) -> dict[str, Any]:
-    """Return how a function is compiled. Ours are handed on as `Bound` alone, and do without the
+    """Return how a function is compiled. Ours are handed on as `KernelPointer` alone, and do without the
     wrapper that Numba's own first-class functions need."""
-    return {**_OPTIONS, "no_cfunc_wrapper": is_ours(function)}
+    return {**_OPTIONS, "no_cfunc_wrapper": is_builtin(function)}
 
 
 def compiled(signature: Any) -> Callable[[Callable], Kernel]:
@@ -67,13 +67,13 @@ class Kernel(CPUDispatcher):  # type: ignore[misc]
         self._maker = CPUDispatcher(
             function, targetoptions=self.targetoptions, pipeline_class=KernelCompiler
         )
-        keep(self._maker)
+        enable_cache(self._maker)
 
     def make(self) -> None:
         """Compile it, or load it, unless that has been done; from any thread."""
         if len(self.overloads) == len(self._signatures):
             return
-        with global_compiler_lock, no_collection():  # another thread may be at it
+        with global_compiler_lock, gc_paused():  # another thread may be at it
             for signature in self._signatures[len(self.overloads) :]:
                 self._maker.compile(signature)
                 self.add_overload(next(reversed(self._maker.overloads.values())))
@@ -114,7 +114,7 @@ def _check_compiler() -> None:
 
 
 _check_compiler()
-choose_folder()
+ensure_cache_folder()
 
 
 def _why(said: str, file: str) -> str:
@@ -143,10 +143,10 @@ def _refused(function: Any, signature: Any, error: Exception) -> AsgradError:
     )
 
 
-class Bound(int):
-    """The address of a compiled function, for a parameter of `BoundType`; it keeps it alive."""
+class KernelPointer(int):
+    """The address of a compiled function, for a parameter of `KernelPointerType`; it keeps it alive."""
 
-    def __new__(cls, function: Any, signature: Any) -> Bound:
+    def __new__(cls, function: Any, signature: Any) -> KernelPointer:
         """Compile `function` for `signature`, unless that has been done.
 
         Raises
@@ -166,24 +166,24 @@ class Bound(int):
     function: Any
 
 
-def check_own(calls: Iterable[Any], kinds: Iterable[Any]) -> None:
+def check_user_kernels(calls: Iterable[Any], kinds: Iterable[Any]) -> None:
     """Refuse what a user has written and Numba does not compile, where plain Python calls it."""
     for call, kind in zip(calls, kinds, strict=True):
-        if isinstance(call, CPUDispatcher) and not is_ours(call):
-            Bound(call, kind)
+        if isinstance(call, CPUDispatcher) and not is_builtin(call):
+            KernelPointer(call, kind)
 
 
-class BoundType(types.FunctionType):  # type: ignore[misc]
-    """The type of a parameter that takes a `Bound`, a first-class function in compiled code.
+class KernelPointerType(types.FunctionType):  # type: ignore[misc]
+    """The type of a parameter that takes a `KernelPointer`, a first-class function in compiled code.
 
     For Numba's own such type every call looks the address up in Python, which takes 6 to 30 µs.
     """
 
 
-register_model(BoundType)(FunctionModel)
+register_model(KernelPointerType)(FunctionModel)
 
 
-@unbox(BoundType)
+@unbox(KernelPointerType)
 def _address(kind, number, c):
     """Read the address, which is called without the wrapper that calls from C would need."""
     function = cgutils.create_struct_proxy(kind)(c.context, c.builder)
@@ -191,24 +191,24 @@ def _address(kind, number, c):
     return NativeValue(function._getvalue())
 
 
-def inlined(function: Callable) -> Helper:
+def inlined(function: Callable) -> HelperKernel:
     """Compile a helper that only other kernels call; LLVM inlines it there, whatever its size.
 
     A call would pass every array as seven numbers, which cost the event loop a fifth of its time.
     """
-    return Helper(function, always_inlined=True)
+    return HelperKernel(function, always_inlined=True)
 
 
-def called(function: Callable) -> Helper:
+def noinline(function: Callable) -> HelperKernel:
     """Compile a helper that only other kernels call; it stays a function there.
 
     For loops over many numbers, beside which a call costs nothing: inlined at every place, as LLVM
     would have it, they took a third of the time in which a walk is compiled.
     """
-    return Helper(function, always_inlined=False)
+    return HelperKernel(function, always_inlined=False)
 
 
-class Helper(CPUDispatcher):  # type: ignore[misc]
+class HelperKernel(CPUDispatcher):  # type: ignore[misc]
     """A helper, compiled for whatever types it is called with; once for Python, once for kernels.
 
     For kernels it is made without what only Python needs, which took most of the time, and for an
@@ -219,7 +219,7 @@ class Helper(CPUDispatcher):  # type: ignore[misc]
     def __init__(self, function: Callable, always_inlined: bool):
         options = _options(function)
         super().__init__(function, targetoptions=options, pipeline_class=KernelCompiler)
-        keep(self)
+        enable_cache(self)
         bare = {**options, "no_cpython_wrapper": True, "no_cfunc_wrapper": True}
         bare["forceinline"] = always_inlined
         self._bare = CPUDispatcher(function, targetoptions=bare, pipeline_class=HelperCompiler)
@@ -241,7 +241,7 @@ class Helper(CPUDispatcher):  # type: ignore[misc]
         }
 
     @classmethod
-    def _rebuild(cls, function: Callable, always_inlined: bool) -> Helper:
+    def _rebuild(cls, function: Callable, always_inlined: bool) -> HelperKernel:
         """Return the same in another process."""
         return cls(function, always_inlined)
 
@@ -259,7 +259,7 @@ def entry_point(function: Any, signature: Any = None) -> Callable[..., Any]:
     return entry
 
 
-def piece(function: Callable) -> Any:
+def jitable(function: Callable) -> Any:
     """Let compiled code inline `function`, as `inlined` does, but leave it plain Python elsewhere.
 
     For the pieces of a kernel whose source also runs as plain Python: they may call what is passed
@@ -277,7 +277,7 @@ def is_compiled(function: Any) -> bool:
     return isinstance(function, Kernel) or bool(getattr(function, "signatures", ()))
 
 
-def make_ready(*functions: Any) -> None:
+def precompile(*functions: Any) -> None:
     """Have kernels compiled now, before a clock is looked at, and errors in them raised as such."""
     for function in functions:
         if isinstance(function, Kernel):
@@ -305,7 +305,7 @@ class HasKernel:
     @property
     def is_own(self) -> bool:
         """Whether a user has written it."""
-        return not is_ours(type(self))
+        return not is_builtin(type(self))
 
     def check_kernel(self) -> None:
         """Refuse what a user has written without a kernel, or with methods that take less."""
@@ -331,9 +331,9 @@ class HasKernel:
             numbers = np.ascontiguousarray(found, np.float64)
         except (TypeError, ValueError):
             numbers = None
-        if numbers is None or n_axes(found) != 1:
-            raise KindError(
+        if numbers is None or safe_ndim(found) != 1:
+            raise ArgumentTypeError(
                 f"{type(self).__name__}: parameters() must return a row of numbers, "
-                f"got {shown(found)}."
+                f"got {short_repr(found)}."
             )
         return numbers if numbers.size else np.zeros(1)  # a kernel may need none

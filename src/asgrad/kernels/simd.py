@@ -15,7 +15,7 @@ from llvmlite import ir
 from numba import types
 from numba.extending import intrinsic, models, register_model
 
-EIGHT = 8
+SIMD_WIDTH = 8
 
 
 class _Eight(types.Type):  # type: ignore[misc]
@@ -32,7 +32,7 @@ class _Model(models.PrimitiveModel):  # type: ignore[misc]
 
     def __init__(self, manager, kind):
         one = manager.lookup(kind.dtype).get_value_type()
-        super().__init__(manager, kind, ir.VectorType(one, EIGHT))
+        super().__init__(manager, kind, ir.VectorType(one, SIMD_WIDTH))
 
 
 def _place(context, builder, signature, args, like):
@@ -49,7 +49,7 @@ def _everywhere(builder, number, like):
         return number
     free, place = ir.Constant(like, ir.Undefined), ir.IntType(32)
     first = builder.insert_element(free, number, place(0))
-    zeros = ir.Constant(ir.VectorType(place, EIGHT), [0] * EIGHT)
+    zeros = ir.Constant(ir.VectorType(place, SIMD_WIDTH), [0] * SIMD_WIDTH)
     return builder.shuffle_vector(first, free, zeros)
 
 
@@ -86,13 +86,13 @@ def times(typing, one, other):
 
 
 @intrinsic
-def over(typing, one, other):
+def divide(typing, one, other):
     """Return one / other."""
     return _elementwise(lambda builder, a, b: builder.fdiv(a, b), one, other)
 
 
 @intrinsic
-def where_above(typing, one, other, then, otherwise):
+def select_greater(typing, one, other, then, otherwise):
     """Return `then` where one > other, else `otherwise`."""
     return _elementwise(
         lambda builder, a, b, c, d: builder.select(builder.fcmp_ordered(">", a, b), c, d),
@@ -114,7 +114,7 @@ def multiply_add(typing, a, b, c):
 
     def operation(builder, *numbers):
         kind = numbers[0].type
-        name = "llvm.fma.f64" if kind == ir.DoubleType() else f"llvm.fma.v{EIGHT}f64"
+        name = "llvm.fma.f64" if kind == ir.DoubleType() else f"llvm.fma.v{SIMD_WIDTH}f64"
         call = ir.FunctionType(kind, [kind] * 3)
         return builder.call(builder.module.declare_intrinsic(name, (), call), numbers)
 
@@ -122,7 +122,7 @@ def multiply_add(typing, a, b, c):
 
 
 @intrinsic
-def larger(typing, one, other):
+def maximum(typing, one, other):
     """Return `other` where it is the larger one, else `one`: as Python's max does."""
     return _elementwise(
         lambda builder, a, b: builder.select(builder.fcmp_ordered(">", b, a), b, a), one, other
@@ -130,7 +130,7 @@ def larger(typing, one, other):
 
 
 @intrinsic
-def count_reached(typing, count, one, other):
+def count_at_least(typing, count, one, other):
     """Return `count`, and one more where one >= other."""
 
     def operation(builder, count, one, other):
@@ -141,14 +141,14 @@ def count_reached(typing, count, one, other):
 
 
 @intrinsic
-def last_of(typing, eight, count):
+def keep_last(typing, eight, count):
     """Return an eight whose last `count` numbers are kept; the others are 0."""
 
     def emit(context, builder, signature, args):
-        kind = ir.VectorType(ir.IntType(64), EIGHT)
-        left = ir.Constant(kind, list(range(EIGHT, 0, -1)))
+        kind = ir.VectorType(ir.IntType(64), SIMD_WIDTH)
+        left = ir.Constant(kind, list(range(SIMD_WIDTH, 0, -1)))
         kept = builder.icmp_signed("<=", left, _everywhere(builder, args[1], kind))
-        return builder.select(kept, args[0], ir.Constant(args[0].type, [0.0] * EIGHT))
+        return builder.select(kept, args[0], ir.Constant(args[0].type, [0.0] * SIMD_WIDTH))
 
     return eight(eight, types.int64), emit
 
@@ -160,8 +160,8 @@ def power_of_two(typing, shifted):
     def operation(builder, shifted):
         number = ir.IntType(64)
         is_one = shifted.type == ir.DoubleType()
-        kind = number if is_one else ir.VectorType(number, EIGHT)
-        bias, place = (ir.Constant(kind, n if is_one else [n] * EIGHT) for n in (1023, 52))
+        kind = number if is_one else ir.VectorType(number, SIMD_WIDTH)
+        bias, place = (ir.Constant(kind, n if is_one else [n] * SIMD_WIDTH) for n in (1023, 52))
         exponent = builder.add(builder.bitcast(shifted, kind), bias)
         return builder.bitcast(builder.shl(exponent, place), shifted.type)
 
@@ -169,7 +169,7 @@ def power_of_two(typing, shifted):
 
 
 @intrinsic
-def widened(typing, eight):
+def to_float64(typing, eight):
     """Return the same as float64."""
     kind = _Eight(types.float64) if isinstance(eight, _Eight) else types.float64
 
@@ -181,7 +181,7 @@ def widened(typing, eight):
 
 
 @intrinsic
-def rounded(typing, eight, like):
+def round_like(typing, eight, like):
     """Return float64 numbers in the precision of `like`, which are as many."""
 
     def emit(context, builder, signature, args):
@@ -191,11 +191,11 @@ def rounded(typing, eight, like):
 
 
 @intrinsic
-def nothing(typing, array):
+def zero_vector(typing, array):
     """Return eight zeros, of the type of an array."""
 
     def emit(context, builder, signature, args):
-        return ir.Constant(context.get_value_type(signature.return_type), [0.0] * EIGHT)
+        return ir.Constant(context.get_value_type(signature.return_type), [0.0] * SIMD_WIDTH)
 
     return _Eight(array.dtype)(array), emit
 

@@ -22,7 +22,7 @@ from numba.extending import (
 )
 
 
-class Reference(types.Type):  # type: ignore[misc]
+class StructRef(types.Type):  # type: ignore[misc]
     """The type of a parameter that takes a named tuple of type `whole`, and reads fields by name.
 
     Python calls such a kernel by its `entry_point`. A field that is a named tuple with arrays is a
@@ -48,29 +48,29 @@ class Reference(types.Type):  # type: ignore[misc]
         kind = self.whole[self.whole.fields.index(name)]
         is_tuple = isinstance(kind, types.BaseNamedTuple)
         has_arrays = is_tuple and any(isinstance(each, types.Array) for each in kind)
-        return Reference(kind) if has_arrays else kind
+        return StructRef(kind) if has_arrays else kind
 
 
-def reference_to(example: tuple) -> Reference:
+def struct_ref_type(example: tuple) -> StructRef:
     """Return the type of a parameter that takes named tuples like this one."""
-    return Reference(typeof(example))
+    return StructRef(typeof(example))
 
 
-register_model(Reference)(models.OpaqueModel)
+register_model(StructRef)(models.OpaqueModel)
 
 
 @infer_getattr
 class _Fields(AttributeTemplate):  # type: ignore[misc]
     """Tells Numba which fields there are."""
 
-    key = Reference
+    key = StructRef
 
-    def generic_resolve(self, kind: Reference, name: str) -> Any:
+    def generic_resolve(self, kind: StructRef, name: str) -> Any:
         """Return the type of a field; None if there is no such."""
         return kind.field(name) if name in kind.whole.fields else None
 
 
-class LaidOut:
+class LayoutCache:
     """Stands for a tuple that is given to kernels again and again, and is laid out once.
 
     That takes a microsecond for every ten arrays, and several times as long after a gradient has
@@ -87,9 +87,9 @@ class LaidOut:
         return self._pair
 
 
-@unbox(Reference)
+@unbox(StructRef)
 def _address(kind, given, c):
-    """Lay a tuple out in a bytes object, which lasts as long as the call, or the `LaidOut`.
+    """Lay a tuple out in a bytes object, which lasts as long as the call, or the `LayoutCache`.
 
     Not on the stack: LLVM is told that fields never change, so it must not see them being written.
     """
@@ -127,13 +127,13 @@ def _laid_out(kind, given, c):
     return c.builder.load(made)
 
 
-@lower_getattr_generic(Reference)
+@lower_getattr_generic(StructRef)
 def _read(context, builder, kind, address, name):
     """Read a field."""
     number, field = kind.whole.fields.index(name), kind.field(name)
     layout = context.get_value_type(kind.whole)
     place = cgutils.gep_inbounds(builder, builder.bitcast(address, layout.as_pointer()), 0, number)
-    if isinstance(field, Reference):
+    if isinstance(field, StructRef):
         return builder.bitcast(place, cgutils.voidptr_t)
     if isinstance(field, types.Array) and field.layout == "C":
         return _array_at(context, builder, field, place)

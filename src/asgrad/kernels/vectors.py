@@ -14,24 +14,24 @@ from numba.core import cgutils
 from numba.core.errors import TypingError
 from numba.extending import intrinsic, overload
 
-from asgrad.kernels.decorators import called, compiled, inlined
+from asgrad.kernels.decorators import noinline, compiled, inlined
 from asgrad.kernels.simd import (
-    EIGHT,
-    larger,
+    SIMD_WIDTH,
+    maximum,
     load,
     minus,
     multiply_add,
-    nothing,
+    zero_vector,
     plus,
     plus_product,
     power_of_two,
     store,
     times,
-    widened,
+    to_float64,
 )
 
 
-def aligned(shape: int | tuple[int, ...], dtype: Any) -> np.ndarray:
+def aligned_zeros(shape: int | tuple[int, ...], dtype: Any) -> np.ndarray:
     """Return zeros that begin with a cache line; like np.zeros, they take memory once written to.
 
     What fills a line, such as a job's slot or a worker's record, would cost two misses astride two.
@@ -42,7 +42,7 @@ def aligned(shape: int | tuple[int, ...], dtype: Any) -> np.ndarray:
     return raw[offset : offset + size].view(dtype).reshape(shape)
 
 
-def squared_length(x: np.ndarray) -> float:
+def squared_norm(x: np.ndarray) -> float:
     """Return ‖x‖², added up in float64; infinity where that overflows.
 
     Not by BLAS, whose threads would then spin for a tenth of a second on the workers' processors.
@@ -149,7 +149,7 @@ def exp_nonpositive(x):
     degree 12; the power of two is built in the exponent bits. Below -708 the result is exp(-708)
     (about 3e-308), NaN stays NaN.
     """
-    x = larger(widened(x), -708.0)
+    x = maximum(to_float64(x), -708.0)
     # 1.5 * 2**52: rounds to an integer
     shifted = multiply_add(x, 1.4426950408889634, 6755399441055744.0)
     k = minus(6755399441055744.0, shifted)
@@ -178,7 +178,7 @@ def _is_uniform(scale):
     return same
 
 
-@called
+@noinline
 def add_scaled(out, scale, v):
     """out[:, lane] += scale[lane] * v[:, lane], in place."""
     if _is_uniform(scale):  # one contiguous run, which LLVM vectorises
@@ -191,7 +191,7 @@ def add_scaled(out, scale, v):
                 out[i, lane] += scale[lane] * v[i, lane]
 
 
-@called
+@noinline
 def multiply(out, scale):
     """out[:, lane] *= scale[lane], in place."""
     if not _is_uniform(scale):
@@ -204,7 +204,7 @@ def multiply(out, scale):
             flat[i] *= scale[0]
 
 
-@called
+@noinline
 def set_zero(out):
     """out = 0, in place."""
     flat = flattened(out)
@@ -212,7 +212,7 @@ def set_zero(out):
         flat[i] = 0
 
 
-@called
+@noinline
 def repeat(out, few):
     """Fill `out`, which is no shorter, with the same few numbers over and over."""
     for i in range(few.size):
@@ -225,25 +225,25 @@ def repeat(out, few):
         done *= 2
 
 
-def space_of_squares(n_lanes: int) -> np.ndarray:
-    """Return the working space of `squares`: so many sums, none of which waits for another."""
-    return np.zeros(EIGHT if n_lanes in (1, 2, 4, EIGHT) else 2 * EIGHT * n_lanes)
+def new_norm_buffer(n_lanes: int) -> np.ndarray:
+    """Return the working space of `squared_norms`: so many sums, none of which waits for another."""
+    return np.zeros(SIMD_WIDTH if n_lanes in (1, 2, 4, SIMD_WIDTH) else 2 * SIMD_WIDTH * n_lanes)
 
 
-@called
-def squares_apart(x, y, sums):
+@noinline
+def squared_distances(x, y, sums):
     """sums[lane] = ‖x − y‖² of every lane, in float64 whatever the blocks are."""
     _add_squares(flattened(x), flattened(y), x.size // x.shape[0], sums)
 
 
-@called
-def squares(x, sums):
+@noinline
+def squared_norms(x, sums):
     """sums[lane] = ‖x‖² of every lane, likewise."""
     _add_squares(flattened(x), None, x.size // x.shape[0], sums)
 
 
 @inlined
-def square_of(flat, sums):
+def flat_squared_norm(flat, sums):
     """sums[0] = ‖x‖² of a flat array, without a call: for a few dozen numbers."""
     _add_squares(flat, None, 1, sums)
 
@@ -254,9 +254,9 @@ def _plus_square(sums, x, y, index):
 
     Of eight neighbours, or one number, as `sums` are float64; whatever the arrays are.
     """
-    apart = widened(load(x, index, sums))
+    apart = to_float64(load(x, index, sums))
     if y is not None:
-        apart = minus(apart, widened(load(y, index, sums)))
+        apart = minus(apart, to_float64(load(y, index, sums)))
     return plus_product(sums, apart, apart)
 
 
@@ -264,20 +264,20 @@ def _plus_square(sums, x, y, index):
 def _add_squares(x, y, n_lanes, sums):
     """Add up squares apart, by their place modulo the size of `sums`, then those of each lane."""
     size, n_sums, done = x.size, sums.size, 0
-    if n_sums == EIGHT:  # they stay in registers
-        one = two = nothing(sums)
-        while done + 2 * EIGHT <= size:
+    if n_sums == SIMD_WIDTH:  # they stay in registers
+        one = two = zero_vector(sums)
+        while done + 2 * SIMD_WIDTH <= size:
             one = _plus_square(one, x, y, done)
-            two = _plus_square(two, x, y, done + EIGHT)
-            done += 2 * EIGHT
-        if done + EIGHT <= size:
+            two = _plus_square(two, x, y, done + SIMD_WIDTH)
+            done += 2 * SIMD_WIDTH
+        if done + SIMD_WIDTH <= size:
             one = _plus_square(one, x, y, done)
-            done += EIGHT
+            done += SIMD_WIDTH
         store(sums, 0, plus(one, two))
     else:
         sums[:] = 0.0
         while done + n_sums <= size:
-            for i in range(0, n_sums, EIGHT):
+            for i in range(0, n_sums, SIMD_WIDTH):
                 store(sums, i, _plus_square(load(sums, i), x, y, done + i))
             done += n_sums
     _add_rest(x, y, done, n_lanes, sums)

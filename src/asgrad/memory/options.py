@@ -8,7 +8,7 @@ from typing import Any
 from asgrad._compat.members import has_deprecated_members
 from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad._utils.registry import build
-from asgrad.errors import check_flag, check_integer, check_kind
+from asgrad.errors import check_flag, check_integer, check_type
 from asgrad.memory import schemes
 from asgrad.memory.schemes import Leashed, Scheme
 
@@ -57,7 +57,7 @@ class SharedMemory:
         check_flag(owner, "balanced", self.balanced)
         if isinstance(self.scheme, str):
             object.__setattr__(self, "scheme", build("scheme", schemes, self.scheme))
-        check_kind(owner, "scheme", self.scheme, Scheme, "ag.memory.Leashed()")
+        check_type(owner, "scheme", self.scheme, Scheme, "ag.memory.Leashed()")
 
     @property
     def times_label(self) -> str:

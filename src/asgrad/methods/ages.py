@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from asgrad.kernels import called, inlined
+from asgrad.kernels import noinline, inlined
 
 # For n workers: the step that each one's job reads; when it was assigned, a float64's bits; and a
 # ring of those that have one, the oldest first: next, then previous, with n as the ring's head.
@@ -33,7 +33,7 @@ def _n_workers(ages):
     return (ages.size - 2) // 4
 
 
-@called
+@noinline
 def leave(ages, worker):
     """Note that a worker has lost its job, or waits for one."""
     follow, precede = 2 * _n_workers(ages), 3 * _n_workers(ages) + 1
@@ -43,7 +43,7 @@ def leave(ages, worker):
     ages[follow + worker] = ages[precede + worker] = worker
 
 
-@called
+@noinline
 def join_youngest(ages, worker, step, now):
     """Note that a worker is given a job, which reads x_step."""
     leave(ages, worker)

@@ -16,12 +16,12 @@ from asgrad._utils.registry import label
 from asgrad._utils.system import check_memory
 from asgrad.errors import (
     AsgradError,
-    KindError,
+    ArgumentTypeError,
     as_number,
     check_integer,
     check_parameters,
-    n_axes,
-    shown,
+    safe_ndim,
+    short_repr,
 )
 from asgrad.kernels.random import Purpose, generator, stream_key
 from asgrad.methods import decisions
@@ -121,9 +121,9 @@ def opening_of(method: AnyMethod, n_workers: int, seed: int) -> MethodInit:
     """
     owner, opening = type(method).__name__, method.begin(n_workers, seed)
     if not isinstance(opening, MethodInit):
-        raise KindError(f"{owner}: begin() must return an Opening, got {shown(opening)}.")
+        raise ArgumentTypeError(f"{owner}: begin() must return an Opening, got {short_repr(opening)}.")
     if not callable(opening.rule):
-        raise KindError(f"{owner}: the opening's rule must be a function, got {opening.rule!r}.")
+        raise ArgumentTypeError(f"{owner}: the opening's rule must be a function, got {opening.rule!r}.")
     check_integer(owner, "the opening's n_entries", opening.n_entries, minimum=0)
     check_integer(owner, "the opening's work", opening.work, minimum=0, maximum=decisions.MOST_WORK)
     opening = opening._replace(
@@ -154,11 +154,11 @@ def opening_of(method: AnyMethod, n_workers: int, seed: int) -> MethodInit:
 def _row(owner: str, name: str, found: Any, kind: type) -> np.ndarray:
     """Return one of an opening's arrays, as compiled code reads it."""
     kinds = "iub" if kind is np.int64 else "iubf"
-    array = np.asarray(found) if n_axes(found) == 1 else np.empty((0, 0))
+    array = np.asarray(found) if safe_ndim(found) == 1 else np.empty((0, 0))
     if array.ndim != 1 or (array.size and array.dtype.kind not in kinds):
         what = "integers" if kind is np.int64 else "numbers"
-        raise KindError(
-            f"{owner}: the opening's {name} must be {what} in a row, got {shown(found)}."
+        raise ArgumentTypeError(
+            f"{owner}: the opening's {name} must be {what} in a row, got {short_repr(found)}."
         )
     return np.ascontiguousarray(array, kind)
 

@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from asgrad.errors import AsgradError, as_number, check_integer, n_axes
+from asgrad.errors import AsgradError, as_number, check_integer, safe_ndim
 from asgrad.kernels import compiled, inlined
 from asgrad.kernels.timestamps import is_later
 from asgrad.methods.ages import assigned_at, new_ages
@@ -125,7 +125,7 @@ class MindFlayer(CompiledMethod):
     def __post_init__(self) -> None:
         for name in ("allotted", "success"):
             value = getattr(self, name)
-            if value is not None and n_axes(value) == 1 and not isinstance(value, str):
+            if value is not None and safe_ndim(value) == 1 and not isinstance(value, str):
                 object.__setattr__(
                     self, name, tuple(as_number("MindFlayer", name, v) for v in value)
                 )

@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 
-from asgrad.errors import AsgradError, line_of
-from asgrad.kernels import is_ours
+from asgrad.errors import AsgradError, describe_error_line
+from asgrad.kernels import is_builtin
 from asgrad.methods import decisions
 
 _ARRIVALS = 300  # a millisecond or two of Python
@@ -21,7 +21,7 @@ def check_reach(owner: str, opening: Any, n_workers: int) -> None:
     wrong only later is not found.
     """
     rule = getattr(opening.rule, "py_func", None)
-    if rule is None or is_ours(rule) or opening.keeps_ages:  # those are kept by whoever plays it
+    if rule is None or is_builtin(rule) or opening.keeps_ages:  # those are kept by whoever plays it
         return
     state, out, step = opening.state.copy(), opening.decision_table(n_workers), 0
     jobs = [(worker, 0) for worker in opening.workers[-_ARRIVALS:].tolist()]
@@ -37,7 +37,7 @@ def check_reach(owner: str, opening: Any, n_workers: int) -> None:
                 rule(state, *first, step, out)
         except IndexError as error:
             raise AsgradError(
-                f"{owner}: its rule must stay within its arrays, but {line_of(error)}: {error}; "
+                f"{owner}: its rule must stay within its arrays, but {describe_error_line(error)}: {error}; "
                 f"begin() returned a state of {state.size} numbers."
             ) from None
         except Exception:  # whatever it is, the compiler says so

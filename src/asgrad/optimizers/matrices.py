@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import math
 
-from asgrad.kernels import called
+from asgrad.kernels import noinline
 
 _MOST_SWEEPS = 30
 _NEGLIGIBLE = 1e-30  # of the squares of a matrix, those beside its diagonal
 
 
-@called
+@noinline
 def diagonalise(a, v, n):
     """Write a = V D Vᵀ: D into a, of which rows and columns 0 to n − 1 count, V's columns into v's
     rows. By Jacobi's rotations, row after row.
@@ -36,7 +36,7 @@ def diagonalise(a, v, n):
                     _rotate(a, v, n, p, q)
 
 
-@called
+@noinline
 def _rotate(a, v, n, p, q):
     """Turn rows and columns p and q so that a[p, q] becomes 0."""
     theta = (a[q, q] - a[p, p]) / (2.0 * a[p, q])
@@ -54,7 +54,7 @@ def _rotate(a, v, n, p, q):
         v[p, i], v[q, i] = c * one - s * other, s * one + c * other
 
 
-@called
+@noinline
 def solve(a, y, n):
     """Write A⁻¹ y into y, A positive definite; by Cholesky's L, which replaces a's lower half."""
     for i in range(n):

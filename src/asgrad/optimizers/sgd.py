@@ -9,7 +9,7 @@ import numpy as np
 
 from asgrad.errors import check_decay
 from asgrad.kernels import inlined
-from asgrad.kernels.simd import EIGHT, load, minus, plus_product, rounded, store, times, widened
+from asgrad.kernels.simd import SIMD_WIDTH, load, minus, plus_product, round_like, store, times, to_float64
 from asgrad.kernels.vectors import flattened
 from asgrad.optimizers.base import Optimizer, check_weight_decay, reach_of
 
@@ -27,10 +27,10 @@ def _sgd(parameters, stepsizes, step, delay, direction, memory, x, x_new):
 @inlined
 def with_momentum(momentum, looks_ahead, x, stepsize, d, m):
     """Return m ← β m + d, and x − γ m or Nesterov's x − γ (d + β m); of eight numbers, or one."""
-    m = rounded(plus_product(widened(d), momentum, widened(m)), d)
+    m = round_like(plus_product(to_float64(d), momentum, to_float64(m)), d)
     if looks_ahead:
-        ahead = plus_product(widened(d), momentum, widened(m))
-        return m, rounded(minus(widened(x), times(widened(stepsize), ahead)), x)
+        ahead = plus_product(to_float64(d), momentum, to_float64(m))
+        return m, round_like(minus(to_float64(x), times(to_float64(stepsize), ahead)), x)
     return m, minus(x, times(stepsize, m))
 
 
@@ -42,8 +42,8 @@ def _momentum(parameters, stepsizes, step, delay, direction, memory, x, x_new):
     old, new = flattened(x), flattened(x_new)
     for start in range(0, size, run):
         end = min(start + run, size)
-        whole = end - (end - start) % EIGHT
-        for i in range(start, whole, EIGHT):
+        whole = end - (end - start) % SIMD_WIDTH
+        for i in range(start, whole, SIMD_WIDTH):
             given = load(old, i), load(stepsizes, i - start), load(d, i), load(m, i)
             remembered, moved = with_momentum(momentum, looks_ahead, *given)
             store(m, i, remembered)

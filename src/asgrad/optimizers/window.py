@@ -7,8 +7,8 @@ from typing import ClassVar, NamedTuple
 
 import numpy as np
 
-from asgrad.kernels import called, inlined
-from asgrad.kernels.selection import N_BINS, SIZE, threshold
+from asgrad.kernels import noinline, inlined
+from asgrad.kernels.selection import N_BINS, MAGNITUDE_MASK, threshold
 from asgrad.kernels.vectors import flattened
 from asgrad.optimizers.base import Optimizer
 from asgrad.optimizers.matrices import diagonalise, solve
@@ -51,7 +51,7 @@ def layout_of(parameters, dim):
     return Layout(dim, length, k, matrix, n_cells, values, places, products, n_numbers)
 
 
-@called
+@noinline
 def _enter(at, slot, direction, lane, numbers, places, work):
     """a = e + d; its K largest, c, take a place in the window and stand in `work`; e = a − c."""
     lanes, bits = direction.shape[1], work.view(np.int64)
@@ -63,7 +63,7 @@ def _enter(at, slot, direction, lane, numbers, places, work):
     least, ties = threshold(bits, at.dim, at.k, bits[at.dim : at.dim + N_BINS])
     n_kept = 0
     for i in range(at.dim):
-        size = bits[i] & SIZE
+        size = bits[i] & MAGNITUDE_MASK
         if size > least or (size == least and ties > 0):
             ties -= size == least
             entry = slot * at.k + n_kept
@@ -75,7 +75,7 @@ def _enter(at, slot, direction, lane, numbers, places, work):
             work[i] = 0.0
 
 
-@called
+@noinline
 def _multiply(at, count, slot, lanes, lane, numbers, places, work, y):
     """y = Gᵀ c, which is row `slot` of GᵀG as well."""
     wide = numbers.itemsize // 4
@@ -92,7 +92,7 @@ def _multiply(at, count, slot, lanes, lane, numbers, places, work, y):
             numbers[place + at.length * at.length * lanes] = rest
 
 
-@called
+@noinline
 def _weigh(parameters, at, count, a, v, y, z):
     """Have y say how much of each remembered direction is taken from c: u = (c − G y)/damping."""
     damping = parameters[_DAMPING]

@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 import numpy as np
 
 from asgrad.engine.replay import Result, replay
-from asgrad.errors import counted
+from asgrad.errors import pluralize
 from asgrad.experiments import Comparison
 from asgrad.papers.asgrad import PAPER, AsgradNotebook, logistic
 from asgrad.papers.experiment import Compared, Conclusion
@@ -100,7 +100,7 @@ class AsgradCode(Compared):
 
 def _stood(lasted: list[int], steps: int) -> str:
     """Return how far runs of so many steps came, a run a seed, until nobody had anything to do."""
-    seeds = counted(len(lasted), "seed")
+    seeds = pluralize(len(lasted), "seed")
     if min(lasted) == steps:
         return f"somebody works to the end, T = {steps} ({seeds})"
     return (

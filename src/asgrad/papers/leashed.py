@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from asgrad._utils.system import processors
+from asgrad._utils.system import cpu_count
 from asgrad.errors import AsgradError
 from asgrad.papers.metrics import CLEARLY, each
 from asgrad.papers.thread_benchmarks import (
@@ -106,7 +106,7 @@ class LeashedThreads(Timed):
         speeds = {name: self._by_threads(found, name, speed) for name in _SCHEMES}
         few, more = self.threads[0], self.threads[min(1, len(self.threads) - 1)]
         had = found.median(_processors, threads=more)
-        is_free = had >= _FREE * min(more, processors())
+        is_free = had >= _FREE * min(more, cpu_count())
         gains = {name: speeds[name][more] / speeds[name][few] for name in ("hogwild", "leashed")}
         near = {n: speeds["hogwild"][n] / speeds["leashed"][n] for n in self.threads}
         slower = {n: speeds["leashed"][n] / speeds["locked"][n] for n in self.threads}
@@ -119,7 +119,7 @@ class LeashedThreads(Timed):
             Verdict(
                 f"without locks {more} threads take clearly more steps a second than {few}",
                 f"times as many: {each(gains)}; {more} threads had {had:.2f} of "
-                f"{processors()} processors",
+                f"{cpu_count()} processors",
                 f"{CLEARLY:g} times as many",
                 by_time=min(gains.values()) >= CLEARLY if is_free and few < more else None,
             ),

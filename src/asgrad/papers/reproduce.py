@@ -17,10 +17,10 @@ from asgrad._runs.compare_folder import open_run
 from asgrad._runs.compare_io import is_begun, is_run
 from asgrad._runs.folder import PAPER_FIGURE, SETTINGS, VERDICTS, quoted, unfinished
 from asgrad._runs.toml import to_toml
-from asgrad._utils.files import cannot_write, write_text
-from asgrad._utils.progress import Progress, progress_of
+from asgrad._utils.files import write_error, write_text
+from asgrad._utils.progress import Progress, progress_context
 from asgrad._utils.registry import label, resolve
-from asgrad.errors import AsgradError, in_one_line
+from asgrad.errors import AsgradError, describe_error
 from asgrad.experiments import Comparison, compare
 from asgrad.papers.experiment import Compared, Experiment
 from asgrad.papers.figure import draw
@@ -131,7 +131,7 @@ def problems_of(folder: Path, panels: Sequence[str], data: str | None = None) ->
         said = tomllib.loads((folder / SETTINGS).read_text(encoding="utf-8"))
         text = shlex.split(str(said["command"]))[2]
     except (OSError, ValueError, KeyError, IndexError) as error:
-        raise AsgradError(f"run {folder} is damaged: {SETTINGS}: {in_one_line(error)}.") from error
+        raise AsgradError(f"run {folder} is damaged: {SETTINGS}: {describe_error(error)}.") from error
     chosen = resolve("certify", "experiment", text, Compared, "ag.papers.AsgradFigure()")
     problem = chosen.question(data or said.get("data", ""))["problem"]
     return dict(problem) if isinstance(problem, Mapping) else dict.fromkeys(panels, problem)
@@ -143,7 +143,7 @@ def _timed(
 ) -> Reproduction:  # fmt: skip
     """Measure, or go on with it, and judge."""
     settings = _settings(chosen, data)
-    with progress_of("reproduce", "measuring", progress) as tell:
+    with progress_context("reproduce", "measuring", progress) as tell:
         found = measure_all(
             chosen, data or chosen.stand_in, settings, place, overwrite=overwrite, progress=tell
         )
@@ -169,7 +169,7 @@ def _write(
         if summed_up:
             write_text(folder / "summary.csv", _csv(summed_up[0], map(dict.values, summed_up)))
     except OSError as error:
-        raise cannot_write(str(folder), error) from error
+        raise write_error(str(folder), error) from error
 
 
 def _settings(experiment: Experiment, data: str | None) -> str:

@@ -18,15 +18,15 @@ from numba import from_dtype, types
 from asgrad.errors import (
     AsgradError,
     GradientError,
-    KindError,
+    ArgumentTypeError,
     as_number,
     check_integer,
-    check_kind,
-    shown,
+    check_type,
+    short_repr,
 )
-from asgrad.kernels import Bound, is_ours
+from asgrad.kernels import KernelPointer, is_builtin
 from asgrad.kernels.random import generator, job_stream
-from asgrad.kernels.vectors import squared_length
+from asgrad.kernels.vectors import squared_norm
 
 __all__ = [
     "CompiledProblem",
@@ -361,7 +361,7 @@ class Problem(ABC):
         metrics[1] = np.nan
         if self.evaluates_gradient:
             out[:] = self._checked("full_gradient", self.full_gradient(model.copy()))
-            metrics[1] = squared_length(out)
+            metrics[1] = squared_norm(out)
         for row, name in ((0, "loss"), (2, "accuracy"), (3, "test_loss")):
             found = getattr(self, name)(model.copy())
             metrics[row] = as_number(type(self).__name__, f"what {name} returns", found)
@@ -374,7 +374,7 @@ class Problem(ABC):
             vector = np.asarray(None)
         if vector.shape != (self.dim,) or vector.dtype.kind not in "fiu":
             is_array = isinstance(found, np.ndarray)
-            got = f"{vector.dtype} of shape {vector.shape}" if is_array else shown(found)
+            got = f"{vector.dtype} of shape {vector.shape}" if is_array else short_repr(found)
             raise AsgradError(
                 f"{type(self).__name__}: {name} must return real numbers of shape ({self.dim},), "
                 f"got {got}."
@@ -405,37 +405,37 @@ def _begun_again(rng: np.random.Generator, begun: Any, stream: int) -> np.random
 
 def check_problem(owner: str, problem: Any) -> None:
     """Refuse what is no problem, or is an unfinished one, before anything is computed with it."""
-    check_kind(owner, "problem", problem, Problem, "ag.problems.Softmax('digits')")
+    check_type(owner, "problem", problem, Problem, "ag.problems.Softmax('digits')")
     name = type(problem).__name__
     for size in ("n_workers", "dim"):
         check_integer(name, size, getattr(problem, size, None), minimum=1)
     try:
         held = sum(math.prod(shape) for shape in problem.shapes)
     except TypeError:
-        raise KindError(
+        raise ArgumentTypeError(
             f"{name}: shapes must hold one tuple for each tensor of a model, such as "
-            f"((30, 40), (40,)), got {shown(problem.shapes)}."
+            f"((30, 40), (40,)), got {short_repr(problem.shapes)}."
         ) from None
     if problem.shapes and held != problem.dim:
         raise AsgradError(
             f"{name}: shapes must hold the model's {problem.dim} numbers, got tensors of {held}."
         )
-    if isinstance(problem, CompiledProblem) and not is_ours(type(problem)):
+    if isinstance(problem, CompiledProblem) and not is_builtin(type(problem)):
         kinds = gradient_type, evaluation_type, sparse_type
         kernels = problem.kernels() if type(problem).kernels is not Problem.kernels else None
         if not (isinstance(kernels, Kernels) and all(map(callable, kernels[:2]))):
-            raise KindError(
+            raise ArgumentTypeError(
                 f"{name}: kernels() must return Kernels(gradient, evaluation), got "
-                f"{shown(kernels)}."
+                f"{short_repr(kernels)}."
             )
         for kernel, kind in zip(kernels, kinds, strict=True):
             if inspect.isfunction(kernel):
-                raise KindError(
+                raise ArgumentTypeError(
                     f"{name}: kernels must return compiled functions, got the plain "
                     f"{kernel.__name__}; write @inlined above it, from asgrad.kernels."
                 )
-            if kernel is not None and not is_ours(kernel):
-                Bound(kernel, kind(from_dtype(np.dtype(problem.dtype))))  # or it is refused
+            if kernel is not None and not is_builtin(kernel):
+                KernelPointer(kernel, kind(from_dtype(np.dtype(problem.dtype))))  # or it is refused
     try:
         signature = inspect.signature(problem.gradient, follow_wrapped=False)
     except ValueError:
@@ -443,7 +443,7 @@ def check_problem(owner: str, problem: Any) -> None:
     try:
         signature.bind(None, 0, 0, None)
     except TypeError as error:
-        raise KindError(
+        raise ArgumentTypeError(
             f"{name}: gradient is called as gradient(x, worker, draw, rng): {error}."
         ) from None
 
@@ -494,13 +494,13 @@ class CompiledProblem(Problem):
         """Return what `pack` does, if the kernels can read it."""
         owner, found = type(self).__name__, self.pack(dtype)
         if not (isinstance(found, tuple) and len(found) == len(Packed._fields)):
-            raise KindError(f"{owner}: pack(dtype) must return a Packed, got {shown(found)}.")
+            raise ArgumentTypeError(f"{owner}: pack(dtype) must return a Packed, got {short_repr(found)}.")
         arrays = [np.asarray(each) for each in found]
         for name, array, kind in zip(
             Packed._fields, arrays, map(np.dtype, (dtype, np.int32, np.int64)), strict=True
         ):
             if array.ndim != 1 or array.dtype != kind:
-                raise KindError(
+                raise ArgumentTypeError(
                     f"{owner}: of what pack({np.dtype(dtype)}) returns, {name} must be {kind} in a "
                     f"row, got {array.dtype} of shape {array.shape}."
                 )
@@ -564,8 +564,8 @@ class CompiledProblem(Problem):
         try:
             model = np.ascontiguousarray(x, np.float64)
         except (TypeError, ValueError) as error:
-            raise KindError(
-                f"{type(self).__name__}: a model must be an array of numbers, got {shown(x)}."
+            raise ArgumentTypeError(
+                f"{type(self).__name__}: a model must be an array of numbers, got {short_repr(x)}."
             ) from error
         if model.shape != (self.dim,):
             raise AsgradError(

@@ -17,13 +17,13 @@ from scipy import sparse
 from asgrad._utils.system import check_memory
 from asgrad.errors import (
     AsgradError,
-    KindError,
+    ArgumentTypeError,
     check_integer,
     check_positive,
-    in_one_line,
-    legible,
-    shown,
-    unknown_name,
+    describe_error,
+    sanitize_name,
+    short_repr,
+    unknown_name_error,
 )
 from asgrad.kernels.random import Purpose, generator, stream_key
 from asgrad.problems.download import FETCHED, fetch, is_fetched
@@ -43,7 +43,7 @@ def _where_in(features: Any) -> _Where:
     def where(row: int, column: int | None) -> str:
         if column is None:
             return f"row {row}"
-        return f"row {row}, column {column if names is None else shown(names[column])}"
+        return f"row {row}, column {column if names is None else short_repr(names[column])}"
 
     return where
 
@@ -171,7 +171,7 @@ def load(source: Any) -> Dataset:
     if isinstance(source, tuple) and len(source) == 2:
         return Dataset.of(*source)
     if not isinstance(source, str | Path):
-        raise KindError(f"data: give a name, a path or (features, targets), got {shown(source)}.")
+        raise ArgumentTypeError(f"data: give a name, a path or (features, targets), got {short_repr(source)}.")
     if str(source) in BUNDLED:
         return BUNDLED[str(source)]()
     path = Path(os.path.expanduser(source))
@@ -180,10 +180,10 @@ def load(source: Any) -> Dataset:
     if isinstance(source, str) and is_fetched(source):
         return _libsvm(fetch(str(source)))
     if source and os.path.isdir(path):
-        raise AsgradError(f"data: {legible(str(path), 200)} is a folder; name a file in it.")
+        raise AsgradError(f"data: {sanitize_name(str(path), 200)} is a folder; name a file in it.")
     if path.suffix or len(path.parts) > 1:
-        raise AsgradError(f"data: no file {legible(str(path), 200)}.")
-    raise unknown_name("data set", str(source), [*BUNDLED, *FETCHED])
+        raise AsgradError(f"data: no file {sanitize_name(str(path), 200)}.")
+    raise unknown_name_error("data set", str(source), [*BUNDLED, *FETCHED])
 
 
 def synthetic(
@@ -264,7 +264,7 @@ def _features(features: Any, name: str, where: _Where) -> sparse.csr_matrix:
         except ValueError as error:
             raise AsgradError(
                 f"{name}: the indices of sparse features must lie within their shape "
-                f"{features.shape}, and rows follow one another: {in_one_line(error)}"
+                f"{features.shape}, and rows follow one another: {describe_error(error)}"
             ) from error
     rows = sparse.csr_matrix(features, dtype=np.float64, copy=True)
     rows.sum_duplicates()
@@ -309,17 +309,17 @@ def _numbers(values: Any, what: str, rule: str, where: _Where) -> np.ndarray:
     try:
         found = np.asarray(values)
     except ValueError as error:  # rows of unequal length
-        raise AsgradError(f"{what} must be {rule}: {shown(str(error))}.") from error
+        raise AsgradError(f"{what} must be {rule}: {short_repr(str(error))}.") from error
     except (RuntimeError, TypeError) as error:  # tensors that NumPy cannot look at
         raise AsgradError(
-            f"{what} must be numbers that NumPy can read: {in_one_line(error).rstrip('.')}; of a "
+            f"{what} must be numbers that NumPy can read: {describe_error(error).rstrip('.')}; of a "
             "tensor give tensor.detach().cpu().double()."
         ) from error
     for place, value in _of_no_number(found):
         at = f" in {where(place[0], place[1] if len(place) > 1 else None)}" if place else ""
         is_european = isinstance(value, str) and re.fullmatch(r"\s*-?[\d.]*,\d+\s*", value)
         remedy = " Read it with pandas.read_csv(..., decimal=',')." if is_european else ""
-        raise AsgradError(f"{what} must be {rule}; got {shown(value)}{at}.{remedy}")
+        raise AsgradError(f"{what} must be {rule}; got {short_repr(value)}{at}.{remedy}")
     _real(found.dtype, what, "biufO")
     with np.errstate(over="ignore"):  # longer floats become infinite, which is refused
         numbers: np.ndarray = found.astype(np.float64)

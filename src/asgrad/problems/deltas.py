@@ -16,8 +16,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from asgrad._utils.files import need_safetensors, write_arrays
-from asgrad.errors import AsgradError, in_one_line, mention
+from asgrad._utils.files import require_safetensors, write_arrays
+from asgrad.errors import AsgradError, describe_error, mention
 
 _FILE = 1 << 26  # bytes of deltas in a file, about
 
@@ -51,7 +51,7 @@ class Deltas:
     """
 
     def __init__(self, folder: str | Path):
-        need_safetensors()
+        require_safetensors()
         self.folder = Path(folder)
         self._places: dict[tuple[int, int], _Place] = {}
         for path in _files(self.folder):
@@ -98,7 +98,7 @@ class DeltaWriter:
     """
 
     def __init__(self, folder: Path, most_bytes: float, resumed: bool = False):
-        need_safetensors()
+        require_safetensors()
         self.folder, self._left = folder, most_bytes
         self.is_whole = True
         """Whether all that was delivered is kept."""
@@ -188,4 +188,4 @@ def _opened(path: Path):  # type: ignore[no-untyped-def]
     try:
         return safe_open(path, framework="numpy")
     except Exception as error:  # safetensors raises its own kinds
-        raise AsgradError(f"{path} is damaged: {in_one_line(error)}") from error
+        raise AsgradError(f"{path} is damaged: {describe_error(error)}") from error

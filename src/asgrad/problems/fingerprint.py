@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from asgrad.kernels import is_ours
+from asgrad.kernels import is_builtin
 from asgrad.problems.base import CompiledProblem, Problem
 
 _HASH, _NUMBERS = "sha256:", "numbers:"
@@ -50,7 +50,7 @@ def attributes_of(things: Iterable[Any], *, remember: bool = False) -> dict[str,
     A label has those of a dataclass; of other classes it is their name alone. Of things that may
     `remember` only what they were made with.
     """
-    own = (one for one in things if not (is_ours(type(one)) or is_dataclass(one)))
+    own = (one for one in things if not (is_builtin(type(one)) or is_dataclass(one)))
     texts = (
         (f"{type(one).__name__}.{name}", _text(value))
         for one in own

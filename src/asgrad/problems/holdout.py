@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from scipy import sparse
 
-from asgrad.errors import AsgradError, KindError, shown
+from asgrad.errors import AsgradError, ArgumentTypeError, short_repr
 from asgrad.kernels.random import Purpose, generator, stream_key
 from asgrad.problems.data import Dataset, check_columns, load
 
@@ -45,9 +45,9 @@ def hold_out(
         note = f"{held.sum()} of {every.size} rows, drawn at random, are for testing"
         return data.take(every[~held]), data.take(every[held]), every[~held], [note]
     if not isinstance(test, str | Path | Dataset | tuple):
-        raise KindError(
+        raise ArgumentTypeError(
             f"{owner}: test must be a share such as 0.2, a name, a path or (features, targets), "
-            f"got {shown(test)}."
+            f"got {short_repr(test)}."
         )
     try:
         rows = load(test)

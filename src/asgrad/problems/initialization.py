@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from asgrad._utils.files import read_arrays
-from asgrad.errors import AsgradError, KindError, check_integer, in_one_line, shown, unknown_name
+from asgrad.errors import AsgradError, ArgumentTypeError, check_integer, describe_error, short_repr, unknown_name_error
 from asgrad.kernels.random import Purpose, generator, stream_key
 
 STARTS = ("normal", "ones", "zeros")
@@ -51,12 +51,12 @@ def start(owner: str, x0: Any, dim: int, seed: int) -> np.ndarray | None:
     path = Path(os.path.expanduser(x0))
     if path.is_dir():
         raise AsgradError(
-            f"{owner}: x0 must be a file, got the folder {shown(str(path))}; name the file in it."
+            f"{owner}: x0 must be a file, got the folder {short_repr(str(path))}; name the file in it."
         )
     if not os.path.isfile(path):
         if path.suffix or len(path.parts) > 1:
-            raise AsgradError(f"{owner}: x0: no file {shown(str(path))}.")
-        raise unknown_name("x0", str(x0), [*STARTS, "a .npy file"])
+            raise AsgradError(f"{owner}: x0: no file {short_repr(str(path))}.")
+        raise unknown_name_error("x0", str(x0), [*STARTS, "a .npy file"])
     return checked_model(f"{owner}: {path}", _read(owner, path), dim).copy()
 
 
@@ -69,8 +69,8 @@ def checked_model(owner: str, x0: Any, dim: int) -> np.ndarray:
         numbers: np.ndarray = np.asarray(found, np.float64)
     except (TypeError, ValueError, OverflowError):
         remedy = "; names, files and state_dicts are for the x0 of a problem"
-        raise KindError(
-            f"{owner}: x0 must be an array of numbers, got {shown(x0)}"
+        raise ArgumentTypeError(
+            f"{owner}: x0 must be an array of numbers, got {short_repr(x0)}"
             f"{remedy if isinstance(x0, str | Path | Mapping) else ''}."
         ) from None
     if numbers.shape != (dim,):
@@ -87,7 +87,7 @@ def _read(owner: str, path: Path) -> np.ndarray:
         if list(arrays) != ["model"]:
             raise AsgradError(
                 f"{owner}: x0: {path} must be the model of a run, one array of that name, got "
-                f"{shown(list(arrays))}."
+                f"{short_repr(list(arrays))}."
             )
         return arrays["model"]
     try:
@@ -95,6 +95,6 @@ def _read(owner: str, path: Path) -> np.ndarray:
     except Exception as error:  # NumPy raises many kinds
         raise AsgradError(
             f"{owner}: x0: {path} is no .npy file of numbers, as np.save writes them: "
-            f"{in_one_line(error)}"
+            f"{describe_error(error)}"
         ) from error
     return found

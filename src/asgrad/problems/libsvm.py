@@ -14,8 +14,8 @@ import numpy as np
 from scipy import sparse
 
 from asgrad._utils.system import check_memory
-from asgrad._utils.text_io import opened
-from asgrad.errors import AsgradError, shown
+from asgrad._utils.text_io import open_decompressed
+from asgrad.errors import AsgradError, short_repr
 
 _BOM = b"\xef\xbb\xbf"
 MOST_COLUMNS = 2**31 - 1  # kernels hold columns as int32
@@ -91,7 +91,7 @@ class _Lines:
         """Yield line by line."""
         self._size, self._checked = 0, self.path.stat().st_size
         check_memory("data", f"the rows of {self.path}", self._checked)
-        with opened(self.path) as file:
+        with open_decompressed(self.path) as file:
             while line := self._line(file):
                 self.number += 1
                 yield line.removeprefix(_BOM) if self.number == 1 else line
@@ -123,10 +123,10 @@ def _reason(error: BaseException) -> str:
         return "features must be written index:value"
     if text.startswith("could not convert string to float: b"):
         said = literal_eval(text.partition(": ")[2]).decode(errors="replace")
-        return f"labels and values must be numbers, got {shown(said)}"
+        return f"labels and values must be numbers, got {short_repr(said)}"
     if text.startswith("invalid literal for int() with base 10: b"):
         said = literal_eval(text.partition(": ")[2]).decode(errors="replace")
-        return f"a feature's index must be an integer, got {shown(said)}"
+        return f"a feature's index must be an integer, got {short_repr(said)}"
     if "sorted and unique" in text:
         return "the indices of the features must rise, each only once"
-    return shown(text)[1:-1] if text else type(error).__name__
+    return short_repr(text)[1:-1] if text else type(error).__name__

@@ -10,22 +10,22 @@ from __future__ import annotations
 
 import numpy as np
 
-from asgrad.kernels import called, inlined
+from asgrad.kernels import noinline, inlined
 from asgrad.kernels.simd import (
-    EIGHT,
-    count_reached,
-    larger,
-    last_of,
+    SIMD_WIDTH,
+    count_at_least,
+    maximum,
+    keep_last,
     load,
     minus,
-    nothing,
-    over,
+    zero_vector,
+    divide,
     plus,
     plus_product,
     store,
     times,
-    where_above,
-    widened,
+    select_greater,
+    to_float64,
 )
 from asgrad.kernels.vectors import exp_nonpositive, flattened, set_zero
 from asgrad.problems.sampling import (
@@ -61,7 +61,7 @@ def n_floats(n_outputs: int, n_columns: int) -> int:
     return tile + 2 * n_columns + powers
 
 
-@called
+@noinline
 def take_scores(values, indices, starts, x, first, picks, begin, end, z):
     """z[r] = a_row · x for the picked rows begin, ..., end − 1.
 
@@ -69,27 +69,27 @@ def take_scores(values, indices, starts, x, first, picks, begin, end, z):
     eights, where there are as many: additions to one sum wait for each other.
     """
     width, table, scores = x.shape[1], flattened(x), flattened(z)
-    fours, is_narrow = width - width % (4 * EIGHT), width < EIGHT
-    for w in range(0, fours, 4 * EIGHT):
+    fours, is_narrow = width - width % (4 * SIMD_WIDTH), width < SIMD_WIDTH
+    for w in range(0, fours, 4 * SIMD_WIDTH):
         for r in range(end - begin):
             row = first + picks[begin + r]
-            sums = sums1 = sums2 = sums3 = nothing(table)
+            sums = sums1 = sums2 = sums3 = zero_vector(table)
             for p in range(starts[row], starts[row + 1]):
                 value, feature = _entry(values, indices, p)
                 at = feature * width + w
                 sums = plus_product(sums, value, load(table, at))
-                sums1 = plus_product(sums1, value, load(table, at + EIGHT))
-                sums2 = plus_product(sums2, value, load(table, at + 2 * EIGHT))
-                sums3 = plus_product(sums3, value, load(table, at + 3 * EIGHT))
+                sums1 = plus_product(sums1, value, load(table, at + SIMD_WIDTH))
+                sums2 = plus_product(sums2, value, load(table, at + 2 * SIMD_WIDTH))
+                sums3 = plus_product(sums3, value, load(table, at + 3 * SIMD_WIDTH))
             store(scores, r * width + w, sums)
-            store(scores, r * width + w + EIGHT, sums1)
-            store(scores, r * width + w + 2 * EIGHT, sums2)
-            store(scores, r * width + w + 3 * EIGHT, sums3)
+            store(scores, r * width + w + SIMD_WIDTH, sums1)
+            store(scores, r * width + w + 2 * SIMD_WIDTH, sums2)
+            store(scores, r * width + w + 3 * SIMD_WIDTH, sums3)
     for r in range(end - begin):
         row = first + picks[begin + r]
-        for w in range(fours, 0 if is_narrow else width, EIGHT):
-            column = min(w, width - EIGHT)  # some are computed twice, to the same
-            sums = nothing(table)
+        for w in range(fours, 0 if is_narrow else width, SIMD_WIDTH):
+            column = min(w, width - SIMD_WIDTH)  # some are computed twice, to the same
+            sums = zero_vector(table)
             for p in range(starts[row], starts[row + 1]):
                 value, feature = _entry(values, indices, p)
                 sums = plus_product(sums, value, load(table, feature * width + column))
@@ -102,7 +102,7 @@ def take_scores(values, indices, starts, x, first, picks, begin, end, z):
             scores[r * width + w] = total
 
 
-@called
+@noinline
 def _scores_of_one(values, indices, starts, x, first, picks, begin, end, z):
     """What `take_scores` computes, with the same bits, for one lane: four rows at a time.
 
@@ -140,30 +140,30 @@ def _rest_of_row(values, indices, x, begin, end, total):
     return total
 
 
-@called
+@noinline
 def _spread(values, indices, starts, z, first, picks, begin, end, out):
     """Add Aᵀ z over the picked rows to `out`, of as many columns at a time."""
     width, sums, scores = out.shape[1], flattened(out), flattened(z)
-    fours, is_narrow = width - width % (4 * EIGHT), width < EIGHT
-    for w in range(0, fours, 4 * EIGHT):
+    fours, is_narrow = width - width % (4 * SIMD_WIDTH), width < SIMD_WIDTH
+    for w in range(0, fours, 4 * SIMD_WIDTH):
         for r in range(end - begin):
             row = first + picks[begin + r]
             entry = load(scores, r * width + w)
-            entry1 = load(scores, r * width + w + EIGHT)
-            entry2 = load(scores, r * width + w + 2 * EIGHT)
-            entry3 = load(scores, r * width + w + 3 * EIGHT)
+            entry1 = load(scores, r * width + w + SIMD_WIDTH)
+            entry2 = load(scores, r * width + w + 2 * SIMD_WIDTH)
+            entry3 = load(scores, r * width + w + 3 * SIMD_WIDTH)
             for p in range(starts[row], starts[row + 1]):
                 value, feature = _entry(values, indices, p)
                 at = feature * width + w
                 _add_product(sums, at, value, entry)
-                _add_product(sums, at + EIGHT, value, entry1)
-                _add_product(sums, at + 2 * EIGHT, value, entry2)
-                _add_product(sums, at + 3 * EIGHT, value, entry3)
+                _add_product(sums, at + SIMD_WIDTH, value, entry1)
+                _add_product(sums, at + 2 * SIMD_WIDTH, value, entry2)
+                _add_product(sums, at + 3 * SIMD_WIDTH, value, entry3)
     for r in range(end - begin):
         row = first + picks[begin + r]
-        for w in range(fours, 0 if is_narrow else width, EIGHT):
-            column = min(w, width - EIGHT)  # to some, zeros are added: no sum is −0
-            entry = last_of(load(scores, r * width + column), width - w)
+        for w in range(fours, 0 if is_narrow else width, SIMD_WIDTH):
+            column = min(w, width - SIMD_WIDTH)  # to some, zeros are added: no sum is −0
+            entry = keep_last(load(scores, r * width + column), width - w)
             for p in range(starts[row], starts[row + 1]):
                 value, feature = _entry(values, indices, p)
                 _add_product(sums, feature * width + column, value, entry)
@@ -189,17 +189,17 @@ def _add_product(array, at, factor, eight):
 @inlined
 def logistic_slope(y, t, e, scale):
     """Return scale · d log(1 + exp(−y z))/dz, where t = y z and e = exp(−|t|)."""
-    return times(-y * scale, over(where_above(widened(t), 0.0, e, 1.0), plus(1.0, e)))
+    return times(-y * scale, divide(select_greater(to_float64(t), 0.0, e, 1.0), plus(1.0, e)))
 
 
-@called
+@noinline
 def _logistic(targets, first, picks, begin, end, scale, z, metrics, wanted, powers):
     """Scores to coefficients of log(1 + exp(−y z)); with `wanted`, add losses and right answers.
 
     Of as many rows at a time as stay in the fastest cache; `powers` has room for exp(−|z|).
     """
     width, scores = z.shape[1], flattened(z)
-    n_rows, eights = max(1, _TOGETHER // width), width - width % EIGHT
+    n_rows, eights = max(1, _TOGETHER // width), width - width % SIMD_WIDTH
     for row in range(0, end - begin, n_rows):
         past = min(row + n_rows, end - begin)
         some = scores[row * width : past * width]
@@ -208,7 +208,7 @@ def _logistic(targets, first, picks, begin, end, scale, z, metrics, wanted, powe
         _exponentials(powers, 0, some.size)
         for r in range(past - row):
             y = np.float64(targets[first + picks[begin + row + r]])
-            for w in range(0, eights, EIGHT):
+            for w in range(0, eights, SIMD_WIDTH):
                 _slopes(
                     y, scale, some, r * width + w, load(powers, r * width + w), metrics, w, wanted
                 )
@@ -219,27 +219,27 @@ def _logistic(targets, first, picks, begin, end, scale, z, metrics, wanted, powe
 @inlined
 def _slopes(y, scale, scores, at, e, metrics, lane, wanted):
     """Do that for eight neighbouring scores, or for one, whose exp(−|z|) is `e`; y = ±1."""
-    t = times(y, widened(load(scores, at, e)))
+    t = times(y, to_float64(load(scores, at, e)))
     store(scores, at, logistic_slope(y, t, e, scale))
     if wanted:
         products, losses, right = metrics[PRODUCT], metrics[LOSS_SUM], metrics[CORRECT]
-        short = larger(minus(0.0, t), 0.0)
-        store(products, lane, times(widened(load(products, lane, e)), plus(1.0, e)))
-        store(losses, lane, plus_product(widened(load(losses, lane, e)), scale, short))
-        store(right, lane, plus(widened(load(right, lane, e)), where_above(t, 0.0, 1.0, 0.0)))
+        short = maximum(minus(0.0, t), 0.0)
+        store(products, lane, times(to_float64(load(products, lane, e)), plus(1.0, e)))
+        store(losses, lane, plus_product(to_float64(load(losses, lane, e)), scale, short))
+        store(right, lane, plus(to_float64(load(right, lane, e)), select_greater(t, 0.0, 1.0, 0.0)))
 
 
 @inlined
 def _exponentials(x, begin, end):
     """Numbers <= 0 to their exponentials, eight at a time: these do not wait for each other."""
-    eights = end - (end - begin) % EIGHT
-    for i in range(begin, eights, EIGHT):
+    eights = end - (end - begin) % SIMD_WIDTH
+    for i in range(begin, eights, SIMD_WIDTH):
         store(x, i, exp_nonpositive(load(x, i)))
     for i in range(eights, end):
         x[i] = exp_nonpositive(x[i])
 
 
-@called
+@noinline
 def softmax_slopes(targets, first, picks, begin, end, scale, z, metrics, wanted, aux):
     """Scores to coefficients of the cross-entropy; with `wanted`, add losses and right answers.
 
@@ -250,13 +250,13 @@ def softmax_slopes(targets, first, picks, begin, end, scale, z, metrics, wanted,
     for row in range(0, end - begin, n_rows):
         past = min(row + n_rows, end - begin)
         labels = targets, first, picks, begin
-        if n_lanes % EIGHT == 0:
-            _below_top(labels, row, past, scale, z, metrics, wanted, aux, EIGHT, nothing(z))
+        if n_lanes % SIMD_WIDTH == 0:
+            _below_top(labels, row, past, scale, z, metrics, wanted, aux, SIMD_WIDTH, zero_vector(z))
         else:
             _below_top(labels, row, past, scale, z, metrics, wanted, aux, 1, z.dtype.type(0))
         _exponentials(scores, row * width, past * width)
-        if n_lanes % EIGHT == 0:
-            _shares(labels, row, past, scale, z, metrics, wanted, aux, EIGHT, nothing(z))
+        if n_lanes % SIMD_WIDTH == 0:
+            _shares(labels, row, past, scale, z, metrics, wanted, aux, SIMD_WIDTH, zero_vector(z))
         else:
             _shares(labels, row, past, scale, z, metrics, wanted, aux, 1, z.dtype.type(0))
 
@@ -276,11 +276,11 @@ def _below_top(labels, row, past, scale, z, metrics, wanted, aux, at_once, none)
             at, end = r * width + lane, (r + 1) * width
             top = load(scores, at, none)
             for i in range(at + n_lanes, end, n_lanes):
-                top = larger(top, load(scores, i, none))
+                top = maximum(top, load(scores, i, none))
             if wanted:
                 own, reached = load(scores, at + label * n_lanes, none), none
                 for i in range(at, end, n_lanes):
-                    reached = count_reached(reached, load(scores, i, none), own)
+                    reached = count_at_least(reached, load(scores, i, none), own)
                 store(ahead, lane, minus(top, own))
                 store(rivals, lane, reached)
                 for i in range(lane, lane + at_once):
@@ -317,7 +317,7 @@ def _shares(labels, row, past, scale, z, metrics, wanted, aux, at_once, none):
                         metrics[PRODUCT, i] = 1.0
 
 
-@called
+@noinline
 def _squares(targets, first, picks, begin, end, scale, z, metrics, wanted):
     """Scores to coefficients of (z − y)²/2; with `wanted`, add losses."""
     for r in range(end - begin):
@@ -329,7 +329,7 @@ def _squares(targets, first, picks, begin, end, scale, z, metrics, wanted):
                 metrics[LOSS_SUM, w] += 0.5 * scale * residual * residual
 
 
-@called
+@noinline
 def pass_rows(data, x, shard, picks, count, scale, out, metrics, wanted, scratch):
     """Add scale · Σ over `count` picked rows of a shard of the loss's gradient to `out`."""
     values, indices, layout = data
@@ -366,7 +366,7 @@ def pass_rows(data, x, shard, picks, count, scale, out, metrics, wanted, scratch
             _spread(values, indices, starts, z, first, picks, begin, end, out)
 
 
-@called
+@noinline
 def _regularize(kind, strength, x, out, metrics, wanted):
     """Add the regulariser's gradient to `out`; with `wanted`, its value to the losses."""
     for i in range(x.shape[0]):

@@ -20,10 +20,10 @@ from asgrad.errors import (
     check_choice,
     check_integer,
     check_positive,
-    counted,
-    shown,
+    pluralize,
+    short_repr,
 )
-from asgrad.kernels.simd import EIGHT
+from asgrad.kernels.simd import SIMD_WIDTH
 from asgrad.problems import linear
 from asgrad.problems import sparse_gradients as touched
 from asgrad.problems.base import CompiledProblem, Kernels, Packed
@@ -95,7 +95,7 @@ class LinearModel(CompiledProblem):
         If the data, the labels or a parameter are refused.
     """
 
-    lanes_at_once: ClassVar[int] = EIGHT
+    lanes_at_once: ClassVar[int] = SIMD_WIDTH
 
     _loss: ClassVar[int]
     _loss_curvature: ClassVar[float]
@@ -310,7 +310,7 @@ class LinearModel(CompiledProblem):
         """The problem in a few words."""
         batch = f", batch {self.batch}" if self.batch else ""
         test = f", {self.test_targets.size} test rows" if self.test_targets.size else ""
-        workers = f"{counted(self.n_workers, 'worker')}, split {self.split_name}"
+        workers = f"{pluralize(self.n_workers, 'worker')}, split {self.split_name}"
         return f"{self.name} on {self.data_name}, {workers}{batch}{test}"
 
     @property
@@ -419,7 +419,7 @@ def _pair(owner: str, data: Any, targets: Any) -> tuple[Any, Any]:
     """Return features and targets that were given one after the other."""
     if isinstance(data, str | Path | Dataset | tuple):
         raise AsgradError(
-            f"{owner}: targets are given beside {shown(data)}, which has its own; give features "
+            f"{owner}: targets are given beside {short_repr(data)}, which has its own; give features "
             "and targets as two arrays, or leave the targets out."
         )
     return data, targets

@@ -9,16 +9,16 @@ from typing import Any, ClassVar
 import numpy as np
 
 from asgrad._utils.system import check_memory
-from asgrad.errors import KindError, check_integer, shown
-from asgrad.kernels import called, inlined
+from asgrad.errors import ArgumentTypeError, check_integer, short_repr
+from asgrad.kernels import noinline, inlined
 from asgrad.kernels.random import Purpose, generator, stream_key
-from asgrad.kernels.simd import EIGHT, load, nothing, plus_product, store
+from asgrad.kernels.simd import SIMD_WIDTH, load, zero_vector, plus_product, store
 from asgrad.kernels.vectors import exp_nonpositive
 from asgrad.problems.base import Kernels, Packed
 from asgrad.problems.models import Softmax
 from asgrad.problems.sampling import FEATURES, HEAD, N_SHARDS, N_STORED, put_back, take_rows
 
-_ROWS = 2 * EIGHT  # that go through the layers together
+_ROWS = 2 * SIMD_WIDTH  # that go through the layers together
 _AT_ONCE = 4  # products that are added to a sum before it goes back to memory
 
 
@@ -31,7 +31,7 @@ def _add_four(sums, a, at, step, table, row):
         sums[j] += (a0 * t0[j] + a1 * t1[j]) + (a2 * t2[j] + a3 * t3[j])
 
 
-@called
+@noinline
 def _forward(units, weights, n_in, n_out):
     """Take the rows through a layer: its outputs stand behind its inputs, b behind W."""
     inputs, outputs = units[: _ROWS * n_in], units[_ROWS * n_in : _ROWS * (n_in + n_out)]
@@ -49,7 +49,7 @@ def _forward(units, weights, n_in, n_out):
                 sums[r, j] += inputs[r * n_in + i] * table[i, j]
 
 
-@called
+@noinline
 def _spread(units, out, n_in, n_out):
     """Add inputsᵀ slopes to the gradient of W, and the slopes to that of b."""
     inputs = units[: _ROWS * n_in]
@@ -63,7 +63,7 @@ def _spread(units, out, n_in, n_out):
             sums[n_in, j] += slopes[r, j]
 
 
-@called
+@noinline
 def _backward(units, weights, n_in, n_out, spare):
     """inputs ← slopes Wᵀ where the inputs are above zero, else 0: the slopes one layer before."""
     inputs = units[: _ROWS * n_in].reshape(_ROWS, n_in)
@@ -73,12 +73,12 @@ def _backward(units, weights, n_in, n_out, spare):
         for j in range(n_out):
             turned[j * _ROWS + r] = slopes[r, j]
     for i in range(n_in):
-        low, high = nothing(sums), nothing(sums)  # of the rows, two eights that stay in registers
+        low, high = zero_vector(sums), zero_vector(sums)  # of the rows, two eights that stay in registers
         for j in range(n_out):
             low = plus_product(low, table[i, j], load(turned, j * _ROWS))
-            high = plus_product(high, table[i, j], load(turned, j * _ROWS + EIGHT))
+            high = plus_product(high, table[i, j], load(turned, j * _ROWS + SIMD_WIDTH))
         store(sums, 0, low)
-        store(sums, EIGHT, high)
+        store(sums, SIMD_WIDTH, high)
         for r in range(_ROWS):
             inputs[r, i] = sums[r] if inputs[r, i] > 0 else 0
 
@@ -101,7 +101,7 @@ def _judge(scores, label, scale):
     return ahead + np.log(total), rivals == 1  # a tie is no right answer
 
 
-@called
+@noinline
 def _climb(sizes, x, scratch):
     """Take the rows at the front of `scratch` through the layers; return where the scores begin."""
     at = place = 0
@@ -117,7 +117,7 @@ def _climb(sizes, x, scratch):
     return at
 
 
-@called
+@noinline
 def _descend(sizes, x, scratch, at, out):
     """Add the gradient to `out`; the slopes of the scores begin at `at`, behind all other units."""
     place, spare = x.size, scratch[at + _ROWS * sizes[sizes.size - 1] :]
@@ -130,7 +130,7 @@ def _descend(sizes, x, scratch, at, out):
             _backward(scratch[at:], x[place : place + size], n_in, n_out, spare)
 
 
-@called
+@noinline
 def _pass(values, layout, x, shard, picks, count, scale, out, scratch, is_test):
     """Add scale · Σ of the loss's gradient over `count` picked rows of a shard to `out`, unless
     they are for testing; return scale · Σ of the losses, and how many were right."""
@@ -260,9 +260,9 @@ class Perceptron(Softmax):
         seed: int = 0,
     ):
         if not isinstance(hidden, list | tuple):
-            raise KindError(
+            raise ArgumentTypeError(
                 f"Perceptron: hidden must be a list of layers' units, such as (32,), got "
-                f"{shown(hidden)}."
+                f"{short_repr(hidden)}."
             )
         self.hidden = tuple(
             check_integer("Perceptron", "units of a hidden layer", n, minimum=1) for n in hidden

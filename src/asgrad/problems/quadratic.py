@@ -11,8 +11,8 @@ import numpy as np
 from scipy.linalg import solveh_banded
 
 from asgrad._utils.system import check_memory
-from asgrad.errors import AsgradError, check_integer, check_positive, counted, shown
-from asgrad.kernels import called, inlined
+from asgrad.errors import AsgradError, check_integer, check_positive, pluralize, short_repr
+from asgrad.kernels import noinline, inlined
 from asgrad.kernels.random import Purpose, generator, job_stream, set_normals, stream_key
 from asgrad.kernels.vectors import flattened, set_zero
 from asgrad.problems.base import WHOLE, CompiledProblem, Kernels, Packed
@@ -142,7 +142,7 @@ def _tridiagonal_gradient(values, indices, layout, x, worker, draw, key, out, sc
         _tridiagonal_tiles(values, b, deviation, job_stream(key, worker, draw), x, out, scratch)
 
 
-@called
+@noinline
 def _tridiagonal_tiles(values, b, deviation, stream, x, out, scratch):
     """The same with noise, or of several lanes: tile by tile, which stays in the cache."""
     noise, dim = scratch.view(np.float32), x.shape[0]
@@ -231,7 +231,7 @@ class _Quadratic(CompiledProblem):
     @property
     def label(self) -> str:
         """The problem in a few words."""
-        return f"{self.name}, dimension {self.dim}, {counted(self.n_workers, 'worker')}"
+        return f"{self.name}, dimension {self.dim}, {pluralize(self.n_workers, 'worker')}"
 
     @abstractmethod
     def _matrix(self) -> np.ndarray:
@@ -350,7 +350,7 @@ class Quadratic(_Quadratic):
             eigenvalues = np.asarray(spectrum, np.float64)
         except (TypeError, ValueError, OverflowError):
             raise AsgradError(
-                f"Quadratic: spectrum must be a list of numbers, got {shown(spectrum)}."
+                f"Quadratic: spectrum must be a list of numbers, got {short_repr(spectrum)}."
             ) from None
         if eigenvalues.ndim != 1 or eigenvalues.size < 1:
             raise AsgradError("Quadratic: spectrum must be a list of at least one eigenvalue.")

@@ -12,12 +12,12 @@ import numpy as np
 from asgrad._utils.files import read_arrays, write_arrays
 from asgrad.errors import (
     AsgradError,
-    KindError,
+    ArgumentTypeError,
     as_number,
     check_callable,
     check_choice,
     check_integer,
-    shown,
+    short_repr,
 )
 from asgrad.problems.base import Problem
 from asgrad.problems.deltas import Deltas
@@ -329,9 +329,9 @@ def _named(arrays: Any) -> dict[str, Any]:
         return dict(arrays)
     if isinstance(arrays, Sequence) and not isinstance(arrays, str):
         return {str(place): array for place, array in enumerate(arrays)}
-    raise KindError(
+    raise ArgumentTypeError(
         "Remote: arrays must be arrays by name, or a list of them, for instance "
-        f"{{'weight': np.zeros((10, 784))}}, got {shown(arrays)}."
+        f"{{'weight': np.zeros((10, 784))}}, got {short_repr(arrays)}."
     )
 
 
@@ -339,7 +339,7 @@ def _checked(name: str, array: Any) -> np.ndarray:
     """Return an array of finite real numbers."""
     found = np.asarray(array)
     if found.dtype.kind not in "fiub":
-        raise KindError(f"Remote: {name!r} must hold real numbers, got {found.dtype}.")
+        raise ArgumentTypeError(f"Remote: {name!r} must hold real numbers, got {found.dtype}.")
     if not np.isfinite(found).all():
         raise AsgradError(f"Remote: {name!r} must hold finite numbers, got NaN or infinity.")
     return found

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from asgrad.kernels import inlined, piece
+from asgrad.kernels import inlined, jitable
 from asgrad.kernels.vectors import exp_nonpositive, flattened, prefetch_once
 from asgrad.problems.base import N_TOLD
 from asgrad.problems.linear import (
@@ -130,7 +130,7 @@ def _list(indices, starts, rows, sums, n_outputs, listed, out):
     return n_listed
 
 
-@piece
+@jitable
 def n_sums(dim):
     """Return how many floats `sparse_batch` needs for its sums: whole float64, as all the rest."""
     return dim + dim % 2

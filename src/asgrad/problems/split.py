@@ -12,13 +12,13 @@ import numpy as np
 from asgrad.errors import (
     AsgradError,
     AsgradWarning,
-    KindError,
+    ArgumentTypeError,
     check_choice,
     check_flag,
     check_integer,
     check_positive,
-    counted,
-    shown,
+    pluralize,
+    short_repr,
 )
 from asgrad.kernels.random import Purpose, generator, stream_key
 from asgrad.problems.data import Dataset
@@ -117,7 +117,7 @@ def split(
     check_choice("split", how, SPLITS)
     if alpha is not None and how != "dirichlet":
         raise AsgradError(
-            f"split: alpha is for the split 'dirichlet' only, got {shown(alpha)} with {how!r}; "
+            f"split: alpha is for the split 'dirichlet' only, got {short_repr(alpha)} with {how!r}; "
             "leave it out."
         )
     if check_flag("split", "equal", equal) and how in ("dirichlet", "shared"):
@@ -145,7 +145,7 @@ def owners_of(owners: Any, n_rows: int | None = None) -> np.ndarray:
         If there are more or fewer, or a row has none.
     """
     if np.ma.is_masked(owners):
-        raise KindError("split: owners must have no masked entries; leave those rows out.")
+        raise ArgumentTypeError("split: owners must have no masked entries; leave those rows out.")
     try:
         found = np.asarray(owners)
         if found.dtype.kind not in "biu":
@@ -155,9 +155,9 @@ def owners_of(owners: Any, n_rows: int | None = None) -> np.ndarray:
     if found.ndim == 1 and n_rows in (None, found.size):
         return found if found.dtype.kind in "biu" else np.array(_named(found.tolist()))
     each = "row" if n_rows is None else f"of the {n_rows} rows"
-    raise KindError(
+    raise ArgumentTypeError(
         f"split: owners must be numbers or names, one for each {each}, as np.repeat([0, 1], "
-        f"[20, 80]) makes them for parts of 20 and 80 rows, got {shown(owners)}."
+        f"[20, 80]) makes them for parts of 20 and 80 rows, got {short_repr(owners)}."
     )
 
 
@@ -170,8 +170,8 @@ def _named(owners: list[Any]) -> list[Any]:
     """Return owners if each is a number or a text."""
     for row, owner in enumerate(owners):
         if not (isinstance(owner, str | bytes) or (isinstance(owner, Real) and owner == owner)):
-            raise KindError(
-                f"split: the owner of row {row} must be a number or a name, got {shown(owner)}."
+            raise ArgumentTypeError(
+                f"split: the owner of row {row} must be a number or a name, got {short_repr(owner)}."
             )
     return owners
 
@@ -182,9 +182,9 @@ def warn_of_small_shards(owner: str, sizes: np.ndarray, batch: int) -> None:
     if sizes[worker] < batch:
         n_others = int((sizes < batch).sum()) - 1
         does = "does" if n_others == 1 else "do"
-        others = f", as {does} {counted(n_others, 'other')}" if n_others else ""
+        others = f", as {does} {pluralize(n_others, 'other')}" if n_others else ""
         who = f"worker {worker} has" if sizes.size > 1 else "the workers share"
-        rows = counted(int(sizes[worker]), "row")
+        rows = pluralize(int(sizes[worker]), "row")
         warnings.warn(
             f"{owner}: {who} {rows}, fewer than the batch of {batch}, and computes with all of "
             f"them{others}; take a batch of at most {sizes[worker]}, or all rows (None, on the "

@@ -12,12 +12,12 @@ from asgrad.corrections import Correction
 from asgrad.encoders import Encoder
 from asgrad.encoders.base import Shapes
 from asgrad.encoders.chained import links_of
-from asgrad.errors import AsgradError, check_kind, check_positive
+from asgrad.errors import AsgradError, check_type, check_positive
 from asgrad.kernels import HasKernel
 from asgrad.methods import AnyMethod
 from asgrad.optimizers import SGD, Optimizer
 from asgrad.problems.fingerprint import attributes_of
-from asgrad.recipes.validation import Model, check_reach
+from asgrad.recipes.validation import ModelLayout, check_user_part
 from asgrad.schedules import Schedule
 from asgrad.stepsizes import Constant, Stepsize
 from asgrad.work import Work
@@ -25,7 +25,7 @@ from asgrad.work import Work
 Part = Stepsize | Schedule | Work | Encoder | Correction | Optimizer
 
 
-class Kind(NamedTuple):
+class PartKind(NamedTuple):
     """A kind of part; the package that its base is from exports the classes."""
 
     words: str
@@ -33,13 +33,13 @@ class Kind(NamedTuple):
     remedy: str
 
 
-KINDS = {
-    "stepsize": Kind("stepsize rule", Stepsize, "ag.stepsizes.Mishchenko()"),
-    "schedule": Kind("schedule", Schedule, "ag.schedules.Cosine(10_000)"),
-    "work": Kind("work", Work, "ag.work.LocalSteps(10, 0.1)"),
-    "encoder": Kind("encoder", Encoder, "ag.encoders.Clip(1.0)"),
-    "correction": Kind("correction", Correction, "ag.corrections.DelayCompensation(0.04)"),
-    "optimizer": Kind("optimizer", Optimizer, "ag.optimizers.HeavyBall(0.9)"),
+PART_KINDS = {
+    "stepsize": PartKind("stepsize rule", Stepsize, "ag.stepsizes.Mishchenko()"),
+    "schedule": PartKind("schedule", Schedule, "ag.schedules.Cosine(10_000)"),
+    "work": PartKind("work", Work, "ag.work.LocalSteps(10, 0.1)"),
+    "encoder": PartKind("encoder", Encoder, "ag.encoders.Clip(1.0)"),
+    "correction": PartKind("correction", Correction, "ag.corrections.DelayCompensation(0.04)"),
+    "optimizer": PartKind("optimizer", Optimizer, "ag.optimizers.HeavyBall(0.9)"),
 }
 """By the field of `Parts` that holds one, in the order in which a label has them."""
 _MAY_LACK = ("schedule", "work", "encoder", "correction")
@@ -73,10 +73,10 @@ class Parts:
     optimizer: Optimizer = field(default_factory=SGD)
 
     def __post_init__(self) -> None:
-        for name, kind in KINDS.items():
+        for name, kind in PART_KINDS.items():
             part = getattr(self, name)
             if part is not None or name not in _MAY_LACK:
-                check_kind(type(self).__name__, name, part, kind.base, kind.remedy)
+                check_type(type(self).__name__, name, part, kind.base, kind.remedy)
             if isinstance(part, HasKernel):
                 part.check_kernel()
         if self.schedule is not None and self.encoder is not None and self.encoder.local_drift:
@@ -95,7 +95,7 @@ class Parts:
         others = (self.stepsize, self.schedule, self.correction, self.optimizer)
         for part in (*others, *links_of(self.encoder)):
             if part is not None:
-                check_reach(part, Model(dim, shapes, n_workers))
+                check_user_part(part, ModelLayout(dim, shapes, n_workers))
         if self.encoder is None:
             return self
         return replace(self, encoder=self.encoder.fitted(dim, shapes).among(n_workers))
@@ -103,7 +103,7 @@ class Parts:
     @property
     def attributes(self) -> dict[str, str]:
         """What parts of one's own are set to, where no label says it; as a fingerprint has it."""
-        parts = (getattr(self, kind) for kind in KINDS if kind != "encoder")
+        parts = (getattr(self, kind) for kind in PART_KINDS if kind != "encoder")
         return attributes_of([*parts, *links_of(self.encoder)])
 
     @property
@@ -123,7 +123,7 @@ class Parts:
     def check_method(self, method: AnyMethod) -> None:
         """Refuse parts that do not go with a method."""
         plain = Parts()
-        for kind in KINDS:
+        for kind in PART_KINDS:
             part = getattr(self, kind)
             why = part and (method.refuses.get(kind) or method.refuses.get(part.name))
             if why and part != getattr(plain, kind):
@@ -152,7 +152,7 @@ class Parts:
 
     def beside(self, other: Parts) -> list[Part]:
         """Return the parts that are not those of `other`, in their order."""
-        mine = {name: getattr(self, name) for name in KINDS}
+        mine = {name: getattr(self, name) for name in PART_KINDS}
         return [part for name, part in mine.items() if part != getattr(other, name) and part]
 
 
@@ -183,7 +183,7 @@ class Recipe(Parts):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        check_kind("Recipe", "method", self.method, AnyMethod, "ag.methods.Pure()")
+        check_type("Recipe", "method", self.method, AnyMethod, "ag.methods.Pure()")
         self.check_method(self.method)
 
     @property
@@ -224,7 +224,7 @@ AnyRecipe = Recipe | Named | AnyMethod | str | tuple[Any, ...]
 """What stands for a recipe: also a text, or a tuple of a method and parts."""
 
 
-def head_of(thing: Any) -> Recipe | None:
+def as_recipe(thing: Any) -> Recipe | None:
     """Return the recipe that an object is the beginning of; None for a part."""
     if isinstance(thing, Named):
         return thing.recipe
@@ -233,11 +233,11 @@ def head_of(thing: Any) -> Recipe | None:
     return thing if isinstance(thing, Recipe) else None
 
 
-def kind_of(thing: Any) -> str | None:
+def part_field(thing: Any) -> str | None:
     """Return the field of `Parts` that an object belongs to; None for what is no part."""
-    return next((name for name, kind in KINDS.items() if isinstance(thing, kind.base)), None)
+    return next((name for name, kind in PART_KINDS.items() if isinstance(thing, kind.base)), None)
 
 
 def is_part(thing: Any) -> bool:
     """Say whether an object is a part."""
-    return kind_of(thing) is not None
+    return part_field(thing) is not None

@@ -14,18 +14,18 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any
 
-from asgrad._utils.registry import build, catalogue, split, unknown
+from asgrad._utils.registry import build, catalogue, split, add_plugin_hint
 from asgrad.corrections import Mixing
 from asgrad.encoders import Encoder
 from asgrad.encoders.chained import together
-from asgrad.errors import AsgradError, KindError, UnknownNameError, mention, shown
+from asgrad.errors import AsgradError, ArgumentTypeError, UnknownNameError, mention, short_repr
 from asgrad.gossip import Gossip
 from asgrad.methods import AnyMethod
-from asgrad.recipes.base import KINDS, Named, Parts, Recipe, head_of, kind_of
+from asgrad.recipes.base import PART_KINDS, Named, Parts, Recipe, as_recipe, part_field
 from asgrad.times.conditions import Condition
 from asgrad.trace import Header
 
-__all__ = ["GRAMMAR", "parse_recipe", "parts_of", "recipes_of", "rooms", "words_of"]
+__all__ = ["GRAMMAR", "parse_recipe", "parts_of", "recipes_of", "rooms", "kinds_by_name"]
 
 GRAMMAR = "METHOD:name=value,…+PART:name=value,…, in which value|value stands for a recipe each"
 """In one line, for people."""
@@ -69,7 +69,7 @@ def parse_recipe(owner: str, said: Any) -> Recipe:
 def _of_several(owner: str, said: Any, count: int) -> AsgradError:
     """Return the error for a text that stands for several recipes where one is wanted."""
     return AsgradError(
-        f"{owner}: {shown(said)} stands for {count} recipes; give one of them, or join a list of "
+        f"{owner}: {short_repr(said)} stands for {count} recipes; give one of them, or join a list of "
         "numbers by /, as in 1/2/5."
     )
 
@@ -115,7 +115,7 @@ def parts_of(owner: str, said: Any, header: Header) -> Parts:
                 "methods=... to ag.Comparison.load, to a command by asgrad --with FILE.py ..."
             )
         raise AsgradError(
-            f"{owner}: the trace is of the recipe {shown(header.recipe)}: {why}"
+            f"{owner}: the trace is of the recipe {short_repr(header.recipe)}: {why}"
         ) from error
     if isinstance(found, Recipe) and found.method.label != header.method:
         raise AsgradError(
@@ -125,7 +125,7 @@ def parts_of(owner: str, said: Any, header: Header) -> Parts:
     return found
 
 
-def words_of() -> dict[str, str]:
+def kinds_by_name() -> dict[str, str]:
     """Return every name that a recipe may be written with, and of which kind it is."""
     found: dict[str, str] = {}
     for words, room in rooms().items():
@@ -136,7 +136,7 @@ def words_of() -> dict[str, str]:
 def rooms() -> dict[str, ModuleType]:
     """Return where names are looked up, by what they name; first what a recipe begins with."""
     bases: dict[str, type] = {"method": AnyMethod, "gossip": Gossip, "recipe": Named}
-    bases |= {kind.words: kind.base for kind in KINDS.values()}
+    bases |= {kind.words: kind.base for kind in PART_KINDS.values()}
     return {
         words: import_module(base.__module__.rpartition(".")[0]) for words, base in bases.items()
     }
@@ -148,11 +148,11 @@ def _things(owner: str, said: Any, *, begins: bool = True) -> list[Any]:
         pieces = [piece.strip() for piece in split(said, _PLUS)]
         if begins and not said.strip():
             raise AsgradError(
-                f"{owner}: a recipe must begin with a method, such as 'pure', got {shown(said)}."
+                f"{owner}: a recipe must begin with a method, such as 'pure', got {short_repr(said)}."
             )
         if not all(pieces):
             raise AsgradError(
-                f"{owner}: recipe {shown(said)}: a '+' joins two parts; one is missing."
+                f"{owner}: recipe {short_repr(said)}: a '+' joins two parts; one is missing."
             )
         return [_built(piece, begins and place == 0) for place, piece in enumerate(pieces)]
     if isinstance(said, tuple):
@@ -167,7 +167,7 @@ def _things(owner: str, said: Any, *, begins: bool = True) -> list[Any]:
 def _built(text: str, is_method: bool) -> Any:
     """Make the method or part that a piece of a recipe describes; `is_method`: it is to be one."""
     name = text.partition(":")[0].strip()
-    known = words_of()
+    known = kinds_by_name()
     if name not in known:
         heads = ("method", "gossip", "recipe")
         valid: dict[str, list[str]] = {}
@@ -187,8 +187,8 @@ def _built(text: str, is_method: bool) -> Any:
             hint = f" A text is one recipe; where several may stand, give a list: {several[:2]}."
         listed = "; ".join(f"{words} {', '.join(sorted(names))}" for words, names in valid.items())
         what = "method" if is_method else "part"
-        text = f"unknown {what} {shown(name)}.{hint} Valid: {listed}."
-        raise unknown(UnknownNameError(text))
+        text = f"unknown {what} {short_repr(name)}.{hint} Valid: {listed}."
+        raise add_plugin_hint(UnknownNameError(text))
     return build(known[name], rooms()[known[name]], text)
 
 
@@ -197,23 +197,23 @@ def _assembled(owner: str, said: Any, things: Iterable[Any]) -> Parts:
     head: Recipe | None = None
     parts: dict[str, Any] = {}
     for place, thing in enumerate(things):
-        if (begun := head_of(thing)) is not None:
+        if (begun := as_recipe(thing)) is not None:
             if place:
                 raise AsgradError(
-                    f"{owner}: recipe {shown(said)}: {_name(thing)!r} is a method, not a part; a "
+                    f"{owner}: recipe {short_repr(said)}: {_name(thing)!r} is a method, not a part; a "
                     "recipe has one method, with which it begins."
                 )
             head = begun
             continue
-        name = kind_of(thing)
+        name = part_field(thing)
         if name is None:
-            raise KindError(f"{owner}: a recipe is {_REMEDY}, got {shown(thing)}.")
+            raise ArgumentTypeError(f"{owner}: a recipe is {_REMEDY}, got {short_repr(thing)}.")
         before = parts.get(name)
         both = together(before, thing) if isinstance(before, Encoder) else None
         if name in parts and both is None:
             raise AsgradError(
-                f"{owner}: recipe {shown(said)}: {_name(parts[name])!r} and {_name(thing)!r} are "
-                f"of one kind; a recipe has one {KINDS[name].words}."
+                f"{owner}: recipe {short_repr(said)}: {_name(parts[name])!r} and {_name(thing)!r} are "
+                f"of one kind; a recipe has one {PART_KINDS[name].words}."
             )
         parts[name] = both or thing
     found = Parts(**parts) if head is None else replace(head, **parts)
@@ -241,10 +241,10 @@ def _whole(owner: str, said: Any, things: list[Any]) -> Recipe:
     if isinstance(found, Recipe):
         return found
     if not things:
-        raise KindError(f"{owner}: a recipe is {_REMEDY}, got {shown(said)}.")
+        raise ArgumentTypeError(f"{owner}: a recipe is {_REMEDY}, got {short_repr(said)}.")
     first = _name(things[0])
     raise AsgradError(
-        f"{owner}: recipe {shown(said)}: {first!r} is no method; a recipe begins with one, as in "
+        f"{owner}: recipe {short_repr(said)}: {first!r} is no method; a recipe begins with one, as in "
         f"pure+{first}."
     )
 
@@ -266,7 +266,7 @@ def _spelt_out(text: str) -> list[str]:
                 key, equals, value = "", "", parameter
             values = split(value, r"\|")
             if len(values) > 1 and not all(each.strip() for each in values):
-                raise AsgradError(f"recipe {shown(text)}: a '|' joins two values; one is missing.")
+                raise AsgradError(f"recipe {short_repr(text)}: a '|' joins two values; one is missing.")
             comma = "," if place else ""
             slots.append([f"{comma}{key}{equals}{each}" for each in values])
     return ["".join(chosen) for chosen in itertools.product(*slots)]

@@ -15,15 +15,15 @@ from asgrad.encoders import Encoder
 from asgrad.encoders.base import Shapes, encoder_type
 from asgrad.errors import (
     AsgradError,
-    KindError,
+    ArgumentTypeError,
     check_flag,
     check_integer,
-    in_one_line,
-    line_of,
-    shown,
+    describe_error,
+    describe_error_line,
+    short_repr,
 )
 from asgrad.gossip import Gossip
-from asgrad.kernels import Bound, HasKernel, is_ours
+from asgrad.kernels import KernelPointer, HasKernel, is_builtin
 from asgrad.optimizers import Optimizer
 from asgrad.optimizers.base import check_weight_decay
 from asgrad.schedules import Schedule
@@ -37,7 +37,7 @@ _UNWRITTEN = 1.2345e67  # what no kernel would write
 _RUN = 64  # stepsizes of one lane that an optimizer is given at least
 
 
-class Model(NamedTuple):
+class ModelLayout(NamedTuple):
     """What parts are told of a model, and how many workers there are."""
 
     dim: int
@@ -45,12 +45,12 @@ class Model(NamedTuple):
     n_workers: int
 
     @property
-    def small(self) -> Model:
+    def small(self) -> ModelLayout:
         """The same, if it is small, else one with as many tensors of as many axes."""
         if self.dim <= _MOST:
             return self
         shapes = tuple(tuple(min(size, _CUT) for size in shape) for shape in self.shapes)
-        return Model(sum(map(math.prod, shapes)) or _MOST, shapes, self.n_workers)
+        return ModelLayout(sum(map(math.prod, shapes)) or _MOST, shapes, self.n_workers)
 
 
 class _Room(NamedTuple):
@@ -63,7 +63,7 @@ class _Room(NamedTuple):
     """Of a block."""
 
 
-def check_reach(part: HasKernel, model: Model) -> None:
+def check_user_part(part: HasKernel, model: ModelLayout) -> None:
     """Refuse a user's part whose kernel goes beyond the memory and parameters that it asks for, or
     does not keep to what it is given: see `_misdeed`.
 
@@ -104,15 +104,15 @@ def check_reach(part: HasKernel, model: Model) -> None:
     ):
         return  # with a model as large as its own it may be right
     raise AsgradError(
-        f"{type(part).__name__}: its kernel must stay within its arrays, but {line_of(error)}: "
+        f"{type(part).__name__}: its kernel must stay within its arrays, but {describe_error_line(error)}: "
         f"{error}; {_remedy(part, room, plenty, small)}."
     )
 
 
-def check_rule(method: Gossip, numbers: np.ndarray, n_turns: int) -> None:
+def check_gossip_rule(method: Gossip, numbers: np.ndarray, n_turns: int) -> None:
     """Refuse a user's rule of gossip that goes beyond its arrays, likewise."""
     function = getattr(method.rule, "py_func", method.rule)
-    if is_ours(function):
+    if is_builtin(function):
         return
     told, mixed = np.ones((2, method.n_sent, _RUN, 1))
     own, g = np.ones((method.n_own, _RUN, 1)), np.ones((_RUN, 1))
@@ -121,7 +121,7 @@ def check_rule(method: Gossip, numbers: np.ndarray, n_turns: int) -> None:
             function(numbers, 0, n_turns, np.full(1, -0.1), told, mixed, own, g)
     except IndexError as error:
         raise AsgradError(
-            f"{type(method).__name__}: its rule must stay within its arrays, but {line_of(error)}: "
+            f"{type(method).__name__}: its rule must stay within its arrays, but {describe_error_line(error)}: "
             f"{error}; n_told and n_own say how many vectors there are, parameters() which numbers."
         ) from None
     except Exception:  # whatever it is, the compiler says so
@@ -137,14 +137,14 @@ def _check_flags(part: HasKernel) -> None:
         check_weight_decay(part)
 
 
-def _fitted(part: Any, model: Model) -> Any:
+def _fitted(part: Any, model: ModelLayout) -> Any:
     """Return the part of a run with such a model."""
     if isinstance(part, Encoder):
         return part.fitted(model.dim, model.shapes).among(model.n_workers)
     return part
 
 
-def _room_of(part: Any, model: Model) -> _Room:
+def _room_of(part: Any, model: ModelLayout) -> _Room:
     """Return what a part asks for."""
     n_blocks = n_scratch = 0
     of_run: tuple[Any, ...] = ()
@@ -167,11 +167,11 @@ def _room_of(part: Any, model: Model) -> _Room:
     )
 
 
-def _beyond(part: Any, room: _Room, model: Model) -> IndexError | None:
+def _beyond(part: Any, room: _Room, model: ModelLayout) -> IndexError | None:
     """Return the error of an index that is in none of the arrays, if the kernel has one."""
     kernel = type(part).kernel
     function, last = getattr(kernel, "py_func", kernel), np.int64(model.n_workers - 1)
-    if is_ours(function):  # inherited; its helpers would have to be compiled for Python
+    if is_builtin(function):  # inherited; its helpers would have to be compiled for Python
         return None
     try:
         spaces = np.zeros((room.n_blocks, room.length, 1)), np.zeros(room.n_scratch, np.int64)
@@ -187,7 +187,7 @@ def _beyond(part: Any, room: _Room, model: Model) -> IndexError | None:
     return None
 
 
-def _misdeed(part: Any, room: _Room, model: Model) -> str:
+def _misdeed(part: Any, room: _Room, model: ModelLayout) -> str:
     """Return what a kernel must do and does not, empty where nothing is found.
 
     It is asked at first, and twice later on, the last time with x_new = x if it is an optimizer's,
@@ -195,7 +195,7 @@ def _misdeed(part: Any, room: _Room, model: Model) -> str:
     """
     kernel, last = type(part).kernel, np.int64(model.n_workers - 1)
     function = getattr(kernel, "py_func", kernel)
-    if is_ours(function):
+    if is_builtin(function):
         return ""
     found = []
     for step, again in ((0, False), (1, False), (1, True)):
@@ -249,7 +249,7 @@ def _arguments(part: Any, dim: int, job: tuple[Any, ...], spaces: tuple[Any, ...
             return stepsizes, step, delay, g, memory, x, other
 
 
-def _remedy(part: HasKernel, room: _Room, plenty: _Room, model: Model) -> str:
+def _remedy(part: HasKernel, room: _Room, plenty: _Room, model: ModelLayout) -> str:
     """Return what would help."""
     for n_blocks in range(room.n_blocks + 1, plenty.n_blocks + 1):
         if _beyond(part, room._replace(n_blocks=n_blocks), model) is None:
@@ -261,10 +261,10 @@ def _remedy(part: HasKernel, room: _Room, plenty: _Room, model: Model) -> str:
     return "compiled, it would read or change what is not its own"
 
 
-def check_code(encoder: Encoder, dim: int, dtype: str) -> None:
+def check_pack_roundtrip(encoder: Encoder, dim: int, dtype: str) -> None:
     """Refuse an encoder whose `unpack` does not undo `pack`; what both need is compiled by it."""
     owner, kernel = type(encoder).__name__, type(encoder).kernel
-    Bound(kernel, encoder_type(from_dtype(np.dtype(dtype))))  # or it is refused
+    KernelPointer(kernel, encoder_type(from_dtype(np.dtype(dtype))))  # or it is refused
     g = np.sin(np.arange(1, dim + 1)).astype(dtype).reshape(-1, 1)
     memory = np.zeros((encoder.n_blocks(), dim, 1), dtype)
     scratch = np.zeros(encoder.n_scratch(dim), np.int64)
@@ -272,10 +272,10 @@ def check_code(encoder: Encoder, dim: int, dtype: str) -> None:
     try:
         found = encoder.unpack(encoder.pack(g.copy(), scratch), dim, dtype)
     except Exception as error:
-        raise AsgradError(f"{owner}: pack or unpack failed: {in_one_line(error)}") from error
+        raise AsgradError(f"{owner}: pack or unpack failed: {describe_error(error)}") from error
     wanted = f"{owner}: unpack(pack(g, scratch), {dim}, {dtype!r}) must be g, "
     if not isinstance(found, np.ndarray):
-        raise KindError(f"{wanted}an array, got {shown(found)}.")
+        raise ArgumentTypeError(f"{wanted}an array, got {short_repr(found)}.")
     if (found.shape, found.dtype) != (g.shape, g.dtype):
         raise AsgradError(
             f"{wanted}{g.dtype} of shape {g.shape}, got {found.dtype} of shape {found.shape}."

@@ -6,7 +6,7 @@ import math
 from html import escape
 from typing import Any
 
-from asgrad._utils.console import new_table, print_whole
+from asgrad._utils.console import new_table, print_untruncated
 from asgrad.report.table import as_text, brief, paragraphs, say, seconds, span
 
 _SHOWN = 10  # recipes, the fastest first
@@ -24,7 +24,7 @@ def print_advice(console: Any, advice: Any) -> None:
     table = new_table(*_HEADER)
     for row, is_best in _rows(advice):
         table.add_row(*map(Text, row), style="bold" if is_best else None)
-    print_whole(table, console)
+    print_untruncated(table, console)
     console.print()
     for note in _notes(advice):
         say(console, note, "dim")

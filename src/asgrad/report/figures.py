@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from asgrad._runs.results import first_seeds
-from asgrad.errors import legible, warned
+from asgrad.errors import sanitize_name, warn_on_error
 from asgrad.trace import JobStatus, Trace
 
 __all__ = [
@@ -75,7 +75,7 @@ def as_png(name: str, draw: Callable[[], Any], dpi: int = 150) -> dict[str, byte
     from matplotlib.backends.backend_agg import FigureCanvasAgg
 
     image = BytesIO()
-    with warned(f"the run has no figure {name}.png"):
+    with warn_on_error(f"the run has no figure {name}.png"):
         figure = draw()
         with warnings.catch_warnings():  # a sign that the font lacks is drawn as a box
             warnings.filterwarnings("ignore", "Glyph .* missing from font")
@@ -90,7 +90,7 @@ def _plain(text: str, most: int = 70) -> str:
 
     One that would leave no room for the axes is shortened.
     """
-    text = legible(text, most)
+    text = sanitize_name(text, most)
     return (" " if text.startswith("_") else "") + text.replace("$", r"\$")
 
 

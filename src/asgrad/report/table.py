@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from html import escape
 from typing import Any
 
-from asgrad._utils.console import new_table, print_whole
+from asgrad._utils.console import new_table, print_untruncated
 from asgrad.experiments.advice.candidates import BASELINE
 
 _LEAST_MISSED = (
@@ -20,7 +20,7 @@ _LIST = re.compile(r"((?:[\d.e+-]+/){6})(?:[\d.e+-]+/){8,}(?=[\d.e+-]+/[\d.e+-]+
 """Numbers that stand in a recipe: the edges of a graph, for instance."""
 
 
-def print_comparison(console: Any, comparison: Any) -> None:
+def print_comparison(console: Any, comparison: Any, *, verbose: bool = False) -> None:
     """Print a table for every panel, best method first, and how its numbers came about.
 
     Parameters
@@ -47,7 +47,7 @@ def print_comparison(console: Any, comparison: Any) -> None:
         table = _rich(rows, hidden)
         if panel.name:
             say(console, panel.title, "bold")
-        print_whole(table, console)
+        print_untruncated(table, console)
         for note in remarks_on(comparison, panel, mine):
             say(console, note)
         if panel is not comparison.panels[-1]:

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from asgrad.errors import AsgradError, as_number, unknown_name
+from asgrad.errors import AsgradError, as_number, unknown_name_error
 
 NAN = float("nan")
 
@@ -110,7 +110,7 @@ class Constants:
         """
         for name in values:
             if name not in SYMBOLS:
-                raise unknown_name("constant", name, SYMBOLS)
+                raise unknown_name_error("constant", name, SYMBOLS)
         for whole, each in (("variance", "variances"), ("heterogeneity", "heterogeneities")):
             if whole in values:
                 values[each] = np.zeros(0)

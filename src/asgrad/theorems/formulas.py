@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import numpy as np
 
-from asgrad.errors import check_kind
+from asgrad.errors import check_type
 from asgrad.theorems.constants import Constants
 
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ class Symbols(dict[str, Any]):
     """
 
     def __init__(self, constants: Constants, known: Mapping[str, Any]):
-        check_kind(
+        check_type(
             "theory", "constants", constants, Constants, "ag.theory.estimate_constants(problem)"
         )
         super().__init__(known)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import ClassVar
 
-from asgrad.errors import AsgradError, check_integer, check_kind, check_positive
+from asgrad.errors import AsgradError, check_integer, check_type, check_positive
 from asgrad.theorems.constants import Constants
 from asgrad.theorems.formulas import AnyRun, Symbols, symbols_of
 from asgrad.theorems.theorem import Promise, Theorem
@@ -134,7 +134,7 @@ class HasTheorems:
                 f"{name}: asgrad knows no theorem that gives a stepsize or a rate; tune the "
                 "stepsize with ag.compare."
             )
-        check_kind(name, "constants", constants, Constants, "ag.theory.estimate_constants(problem)")
+        check_type(name, "constants", constants, Constants, "ag.theory.estimate_constants(problem)")
         n_steps = check_integer(name, "n_steps", n_steps, minimum=1)
         found = symbols_of(constants, n_steps, trace, self.symbols)
         return found.and_also(self.symbols_of_run(trace))

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from asgrad.errors import AsgradError, KindError, check_integer, check_positive, shown
+from asgrad.errors import AsgradError, ArgumentTypeError, check_integer, check_positive, short_repr
 
 _SLACK = 1e-9  # of a gradient: what rounding may take from a sum
 
@@ -77,16 +77,16 @@ def _checked_speeds(breaks: Any, speeds: Any) -> tuple[np.ndarray, np.ndarray]:
     try:
         pieces, rates = np.asarray(breaks, np.float64), np.asarray(speeds, np.float64)
     except (TypeError, ValueError):
-        raise KindError(
-            f"limits: breaks and speeds must be arrays of numbers, got {shown(breaks)} and "
-            f"{shown(speeds)}."
+        raise ArgumentTypeError(
+            f"limits: breaks and speeds must be arrays of numbers, got {short_repr(breaks)} and "
+            f"{short_repr(speeds)}."
         ) from None
     if not (pieces.ndim == 1 and pieces.size and pieces[0] == 0 and (np.diff(pieces) > 0).all()):
-        raise AsgradError(f"limits: breaks must begin with 0 and rise, got {shown(breaks)}.")
+        raise AsgradError(f"limits: breaks must begin with 0 and rise, got {short_repr(breaks)}.")
     good = rates.ndim == 2 and len(rates) and rates.shape[1] == pieces.size
     if not (good and np.isfinite(rates).all() and (rates >= 0).all()):
         raise AsgradError(
             f"limits: speeds must be finite and >= 0, of shape (n_workers, {pieces.size}), got "
-            f"{shown(speeds)}."
+            f"{short_repr(speeds)}."
         )
     return pieces, rates

@@ -11,7 +11,7 @@ from asgrad.errors import (
     AsgradError,
     check_flag,
     check_integer,
-    check_kind,
+    check_type,
     check_positive,
 )
 from asgrad.gossip import Gossip
@@ -82,7 +82,7 @@ def certify(
     >>> found.measured < found.rates[0].value
     True
     """
-    check_kind("certify", "trace", trace, Trace, "ag.Trace.load(path)")
+    check_type("certify", "trace", trace, Trace, "ag.Trace.load(path)")
     check_problem("certify", problem)
     check_start("certify", trace, problem)
     stepsize = check_positive("certify", "stepsize", stepsize)
@@ -96,7 +96,7 @@ def certify(
         check_evaluates(problem)
     if constants is None:
         constants = estimate_constants(problem)
-    check_kind(
+    check_type(
         "certify", "constants", constants, Constants, "ag.theory.estimate_constants(problem)"
     )
     if n_periods is not None:

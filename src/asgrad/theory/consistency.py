@@ -14,7 +14,7 @@ from asgrad.engine.replay import Result, replay
 from asgrad.engine.replay.buffers import is_followed
 from asgrad.engine.replay.diagnostics import Views
 from asgrad.engine.replay.gossip_task import gossip_of
-from asgrad.errors import AsgradError, DivergedError, check_kind, check_positive
+from asgrad.errors import AsgradError, DivergedError, check_type, check_positive
 from asgrad.gossip.base import network_of
 from asgrad.optimizers import SGD
 from asgrad.problems import Problem
@@ -183,7 +183,7 @@ def consistency(trace: Trace, problem: Problem, stepsize: float) -> Consistency:
     >>> 0 < found.measured <= found.bound
     True
     """
-    check_kind("consistency", "trace", trace, Trace, "ag.Trace.load(path)")
+    check_type("consistency", "trace", trace, Trace, "ag.Trace.load(path)")
     check_problem("consistency", problem)
     stepsize = check_positive("consistency", "stepsize", stepsize)
     if trace.n_steps == 0:

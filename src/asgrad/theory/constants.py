@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from threadpoolctl import threadpool_limits
 
-from asgrad.errors import AsgradError, KindError, as_number, check_integer, n_axes, shown
+from asgrad.errors import AsgradError, ArgumentTypeError, as_number, check_integer, safe_ndim, short_repr
 from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
 from asgrad.problems.initialization import checked_model
@@ -106,9 +106,9 @@ def _points(
 ) -> tuple[np.ndarray, str]:
     """Return the models at which is measured, of shape (dim, n_points), and what they are."""
     if points is not None:
-        if n_axes(points) == 0:
-            raise KindError(
-                f"estimate_constants: points must be a list of models, got {shown(points)}."
+        if safe_ndim(points) == 0:
+            raise ArgumentTypeError(
+                f"estimate_constants: points must be a list of models, got {short_repr(points)}."
             )
         models = [checked_model("estimate_constants", x, problem.dim) for x in points]
         if not models:

@@ -19,11 +19,11 @@ from asgrad.errors import (
     check_flag,
     check_integer,
     check_positive,
-    shown,
+    short_repr,
 )
 from asgrad.methods import Sync
 from asgrad.theorems import Constants, Symbols, Term
-from asgrad.theorems.formulas import shown as written
+from asgrad.theorems.formulas import short_repr as written
 from asgrad.theorems.formulas import value_of
 from asgrad.trace import JobStatus
 
@@ -223,7 +223,7 @@ def _checked_times(times: Any) -> np.ndarray:
     if not (found.size and found[0] > 0 and np.isfinite(found[0]) and found[-1] > 0):
         raise AsgradError(
             "limits: times must hold the seconds of a gradient, > 0, for every worker, got "
-            f"{shown(times)}; of worker times they are ag.theory.mean_times(times, n_workers)."
+            f"{short_repr(times)}; of worker times they are ag.theory.mean_times(times, n_workers)."
         )
     return found
 

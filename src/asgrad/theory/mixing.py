@@ -8,7 +8,7 @@ import numpy as np
 
 from asgrad.engine.replay.gossip_plan import matrices_of
 from asgrad.engine.replay.gossip_task import gossip_of
-from asgrad.errors import AsgradError, check_kind
+from asgrad.errors import AsgradError, check_type
 from asgrad.recipes import parts_of
 from asgrad.trace import Trace
 
@@ -44,7 +44,7 @@ def mixing_time(trace: Trace) -> float:
     >>> mixing_time(ag.simulate("d-psgd:complete", "fixed", n_workers=4, steps=9))
     1.0
     """
-    check_kind("mixing_time", "trace", trace, Trace, "ag.Trace.load(path)")
+    check_type("mixing_time", "trace", trace, Trace, "ag.Trace.load(path)")
     if not trace.header.own_models:
         return 1.0 + trace.oldest
     n_workers, n_steps = trace.n_workers, trace.n_steps

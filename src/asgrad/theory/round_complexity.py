@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from math import cos, isclose, pi
 
-from asgrad.errors import AsgradError, check_choice, check_integer, check_kind, check_positive
+from asgrad.errors import AsgradError, check_choice, check_integer, check_type, check_positive
 from asgrad.graphs import Network
 from asgrad.theorems import Constants, Symbols, Term
 from asgrad.theorems.formulas import shown, value_of
@@ -151,8 +151,8 @@ def rounds_upper_bound(
 
 def _symbols(network: Network, constants: Constants, accuracy: float, batch: int) -> Symbols:
     """Return what the formulas may use."""
-    check_kind("rounds", "network", network, Network, 'ag.graphs.Network.of("ring", 8)')
-    check_kind("rounds", "constants", constants, Constants, "ag.theory.estimate_constants(problem)")
+    check_type("rounds", "network", network, Network, 'ag.graphs.Network.of("ring", 8)')
+    check_type("rounds", "constants", constants, Constants, "ag.theory.estimate_constants(problem)")
     known: Mapping[str, float] = {
         "n": network.n_nodes,
         "D": network.diameter,

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from asgrad.errors import AsgradError, check_flag, check_integer, check_kind, check_positive
+from asgrad.errors import AsgradError, check_flag, check_integer, check_type, check_positive
 from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
 from asgrad.theory.gradients import Gradients
@@ -102,7 +102,7 @@ def variation(
     ----------
     Islamov, Safaryan, Alistarh: AsGrad, arXiv 2310.20452, Definitions 3 and 4.
     """
-    check_kind("variation", "trace", trace, Trace, "ag.Trace.load(path)")
+    check_type("variation", "trace", trace, Trace, "ag.Trace.load(path)")
     check_problem("variation", problem)
     check_start("variation", trace, problem)
     check_positive("variation", "stepsize", stepsize)

@@ -12,7 +12,7 @@ import numpy as np
 from numba import types
 
 from asgrad._utils.registry import label
-from asgrad.errors import AsgradError, KindError, as_number, check_parameters, n_axes, shown
+from asgrad.errors import AsgradError, ArgumentTypeError, as_number, check_parameters, safe_ndim, short_repr
 from asgrad.kernels import inlined, is_compiled
 from asgrad.kernels.random import Purpose, generator, job_stream, mix, stream_key
 from asgrad.trace import Tables
@@ -255,7 +255,7 @@ class ScaledTimes(AnyTimes):
 
     def __repr__(self) -> str:
         """The parameters; many scales in short."""
-        said = (f"{each.name}={shown(getattr(self, each.name))}" for each in fields(self))
+        said = (f"{each.name}={short_repr(getattr(self, each.name))}" for each in fields(self))
         return f"{type(self).__name__}({', '.join(said)})"
 
     @property
@@ -271,7 +271,7 @@ class ScaledTimes(AnyTimes):
         """Return the clock of a run; random times follow from `seed`."""
         kernel: Any = getattr(type(self), "kernel", None)
         if kernel is None:
-            raise KindError(
+            raise ArgumentTypeError(
                 f"{type(self).__name__}: kernel must be a function seconds(scales, shape, key, "
                 "worker, draw, start), got none."
             )
@@ -313,13 +313,13 @@ def check_scale(owner: str, name: str, scale: Any) -> Scale:
         if scale not in ("linear", "sqrt"):
             raise AsgradError(
                 f"{owner}: {name} must be a number, a number for every worker, 'linear' or 'sqrt', "
-                f"got {shown(scale)}."
+                f"got {short_repr(scale)}."
             )
         return scale
-    if n_axes(scale) == 0:
+    if safe_ndim(scale) == 0:
         return as_number(owner, name, scale)
-    if n_axes(scale) > 1:
-        raise KindError(f"{owner}: {name} must hold one number a worker, got {shown(scale)}.")
+    if safe_ndim(scale) > 1:
+        raise ArgumentTypeError(f"{owner}: {name} must hold one number a worker, got {short_repr(scale)}.")
     return tuple(as_number(owner, name, number) for number in scale)
 
 

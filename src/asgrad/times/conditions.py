@@ -11,7 +11,7 @@ from types import ModuleType
 from typing import Any, ClassVar
 
 from asgrad._utils.registry import build, catalogue, label, split
-from asgrad.errors import AsgradError, KindError, check_kind, shown
+from asgrad.errors import AsgradError, ArgumentTypeError, check_type, short_repr
 from asgrad.times.base import AnyTimes, Clock, CodeBytes, ScaledTimes
 from asgrad.times.measured import Measured, measured_at
 
@@ -64,18 +64,18 @@ class Conditions(AnyTimes):
     conditions: tuple[Condition, ...] = ()
 
     def __post_init__(self) -> None:
-        check_kind("Conditions", "times", self.times, AnyTimes, "ag.times.Linear()")
+        check_type("Conditions", "times", self.times, AnyTimes, "ag.times.Linear()")
         if isinstance(self.times, Conditions):
-            raise KindError("Conditions: times must be worker times without conditions.")
+            raise ArgumentTypeError("Conditions: times must be worker times without conditions.")
         if not isinstance(self.conditions, tuple | list):
-            raise KindError(
+            raise ArgumentTypeError(
                 f"Conditions: conditions must be several, as in (ag.times.Outages(100),), got "
-                f"{shown(self.conditions)}."
+                f"{short_repr(self.conditions)}."
             )
         object.__setattr__(self, "conditions", tuple(self.conditions))
         taken: dict[str, Condition] = {}
         for condition in self.conditions:
-            check_kind("Conditions", "a condition", condition, Condition, "ag.times.Outages(100)")
+            check_type("Conditions", "a condition", condition, Condition, "ag.times.Outages(100)")
             if condition.about in taken:
                 raise AsgradError(
                     f"Conditions: {taken[condition.about].name!r} and {condition.name!r} are both "
@@ -122,12 +122,12 @@ def parse_times(owner: str, said: Any) -> AnyTimes:
         return parts[0]
     if parts and isinstance(parts[0], Condition):
         raise AsgradError(
-            f"{owner}: times {shown(said)}: {parts[0].name!r} is a condition; it follows worker "
+            f"{owner}: times {short_repr(said)}: {parts[0].name!r} is a condition; it follows worker "
             f"times, as in linear+{parts[0].name}."
         )
-    check_kind(owner, "times", parts[0] if parts else said, AnyTimes, _REMEDY)
+    check_type(owner, "times", parts[0] if parts else said, AnyTimes, _REMEDY)
     for part in parts[1:]:
-        check_kind(owner, "a condition", part, Condition, "ag.times.Outages(100)")
+        check_type(owner, "a condition", part, Condition, "ag.times.Outages(100)")
     first, rest = parts[0], tuple(parts[1:])
     if isinstance(first, Conditions):
         return Conditions(first.times, (*first.conditions, *rest))
@@ -156,10 +156,10 @@ def _parts(owner: str, said: Any) -> list[Any]:
     texts = [text.strip() for text in split(said, r"\+(?![\d.])")]
     if not said.strip():
         raise AsgradError(
-            f"{owner}: times must say something, such as 'linear', got {shown(said)}."
+            f"{owner}: times must say something, such as 'linear', got {short_repr(said)}."
         )
     if not all(texts):
-        raise AsgradError(f"{owner}: times {shown(said)}: a '+' joins two parts; one is missing.")
+        raise AsgradError(f"{owner}: times {short_repr(said)}: a '+' joins two parts; one is missing.")
     return [_part(owner, room, text) for text in texts]
 
 
@@ -173,11 +173,11 @@ def _part(owner: str, room: ModuleType, text: str) -> Any:
             seconds = "/".join(re.findall(r"[\d.]+", text))
             raise AsgradError(
                 f"{owner}: times must say what the numbers are: seconds for each worker are "
-                f"fixed:{seconds}, got {shown(text)}."
+                f"fixed:{seconds}, got {short_repr(text)}."
             )
         if "/" in name or "." in name:
             raise AsgradError(
-                f"{owner}: times: no recorded run or table at {shown(text)}. A path with a + in it "
+                f"{owner}: times: no recorded run or table at {short_repr(text)}. A path with a + in it "
                 'is written from-table:"PATH", or from-run:"PATH".'
             )
     return build("worker times", room, text)

@@ -12,8 +12,8 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from asgrad._utils.text_io import name_of, place_of, read_csv
-from asgrad.errors import AsgradError, UnknownNameError, mention, shown
+from asgrad._utils.text_io import normalize_worker_name, column_index, read_csv
+from asgrad.errors import AsgradError, UnknownNameError, mention, short_repr
 from asgrad.kernels import compiled
 from asgrad.kernels.random import Purpose, stream_key, uniform
 from asgrad.times.base import SECONDS, AnyTimes, Clock, worker_key
@@ -64,7 +64,7 @@ class Measured(AnyTimes):
         """
         times = self._measured_once()
         if len(times) != n_workers:
-            called = f" They are {shown(self.names)[1:-1]}." if self.names else ""
+            called = f" They are {short_repr(self.names)[1:-1]}." if self.names else ""
             raise AsgradError(
                 f"{type(self).__name__}: {self.source} has {len(times)} workers, {n_workers} are "
                 f"wanted; ask for as many: --workers {len(times)}, in Python "
@@ -136,7 +136,7 @@ class FromRun(Measured):
         if not isinstance(self.run, str | Path) or not str(self.run):
             raise AsgradError(
                 "FromRun: say from which run, by its folder: from-run:run=runs/profile, got "
-                f"{shown(self.run)}; a trace writes one with trace.save(folder)."
+                f"{short_repr(self.run)}; a trace writes one with trace.save(folder)."
             )
         trace = Trace.load(self._folder())
         times = measured_times(trace)
@@ -198,7 +198,7 @@ class FromTable(Measured):
         if not isinstance(self.path, str | Path) or not str(self.path):
             raise AsgradError(
                 "FromTable: say from which file: from-table:path=times.csv, got "
-                f"{shown(self.path)}."
+                f"{short_repr(self.path)}."
             )
         path = Path(os.path.expanduser(self.path))
         found: dict[str, list[float]] = {}
@@ -239,7 +239,7 @@ class FromTable(Measured):
             with parquet.ParquetFile(path) as file:
                 header = file.schema_arrow.names
                 columns = [
-                    header[place_of(self.path, name, header)]
+                    header[column_index(self.path, name, header)]
                     for name in (self.worker, self.seconds)
                 ]
                 table = file.read(columns)
@@ -264,7 +264,7 @@ class FromTable(Measured):
         for row, (name, said) in enumerate(zip(names, times, strict=True)):
             yield (
                 f"{self.path}, row {row}",
-                "" if name is None else name_of(str(name).strip()),
+                "" if name is None else normalize_worker_name(str(name).strip()),
                 said,
             )
 
@@ -308,7 +308,7 @@ def _duration(place: str, column: str, said: Any) -> float:
     except (TypeError, ValueError):
         number = math.nan
     if not number >= 0:
-        raise AsgradError(f"FromTable: {place}: {column} must be a number >= 0, got {shown(said)}.")
+        raise AsgradError(f"FromTable: {place}: {column} must be a number >= 0, got {short_repr(said)}.")
     return number
 
 

@@ -13,7 +13,7 @@ import numpy as np
 from numba import typeof, types
 
 from asgrad._utils.text_io import read_csv
-from asgrad.errors import AsgradError, KindError, as_number, n_axes, shown
+from asgrad.errors import AsgradError, ArgumentTypeError, as_number, safe_ndim, short_repr
 from asgrad.kernels import compiled, inlined
 from asgrad.kernels.random import mix, uniform
 from asgrad.times.base import (
@@ -136,16 +136,16 @@ class ScheduledOutages(Condition):
     def __post_init__(self) -> None:
         for name in ("workers", "begins", "ends"):
             value = getattr(self, name)
-            if isinstance(value, str) or n_axes(value) > 1:
-                raise KindError(
-                    f"ScheduledOutages: {name} must be a number or several, got {shown(value)}."
+            if isinstance(value, str) or safe_ndim(value) > 1:
+                raise ArgumentTypeError(
+                    f"ScheduledOutages: {name} must be a number or several, got {short_repr(value)}."
                 )
             numbers = tuple(
                 as_number("ScheduledOutages", name, number) for number in _listed(value)
             )
             if name == "workers":  # counted, so that a label says 3 and not 3.0
                 numbers = tuple(int(n) if n.is_integer() else n for n in map(float, numbers))
-            if n_axes(value) == 1:
+            if safe_ndim(value) == 1:
                 object.__setattr__(self, name, numbers)
         sizes = {len(column) for column in self._columns() if isinstance(column, tuple)}
         if len(sizes) > 1 or 0 in sizes:
@@ -200,7 +200,7 @@ class Availability(Condition):
         if not isinstance(self.path, str | Path) or not str(self.path):
             raise AsgradError(
                 "Availability: say from which file: availability:path=away.csv, got "
-                f"{shown(self.path)}."
+                f"{short_repr(self.path)}."
             )
         rows = []
         for place, name, (begin, end) in read_csv(
@@ -209,7 +209,7 @@ class Availability(Condition):
             owner = f"Availability: {place}"
             if self._names and name not in self._names:
                 raise AsgradError(
-                    f"{owner}: worker must be one of the table of times, {shown(self._names)}, got "
+                    f"{owner}: worker must be one of the table of times, {short_repr(self._names)}, got "
                     f"{name!r}."
                 )
             try:
@@ -218,7 +218,7 @@ class Availability(Condition):
             except ValueError as error:
                 raise AsgradError(
                     f"{owner}: worker, begin and end must be numbers, got "
-                    f"{shown([name, begin, end])}."
+                    f"{short_repr([name, begin, end])}."
                 ) from error
         return rows
 

@@ -8,7 +8,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from asgrad.errors import KindError, check_fraction, check_positive, shown
+from asgrad.errors import ArgumentTypeError, check_fraction, check_positive, short_repr
 from asgrad.times.base import AnyTimes, Clock, ScaledTimes
 from asgrad.times.fixed import Fixed
 
@@ -40,8 +40,8 @@ class Stragglers(AnyTimes):
         check_fraction("Stragglers", "share", self.share)
         check_positive("Stragglers", "slowdown", self.slowdown)
         if not isinstance(self.times, ScaledTimes):
-            raise KindError(
-                f"Stragglers: times must be worker times with a scale, got {shown(self.times)}."
+            raise ArgumentTypeError(
+                f"Stragglers: times must be worker times with a scale, got {short_repr(self.times)}."
             )
 
     def begin(self, n_workers: int, seed: int) -> Clock:

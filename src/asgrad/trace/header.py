@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, fields
 
-from asgrad.errors import legible
+from asgrad.errors import sanitize_name
 
 SCHEMA_VERSION = 1
 _SKIPPED = {"may_skip": True}
@@ -87,7 +87,7 @@ class Header:
 
     def called(self, worker: int) -> str:
         """Return a worker's name as part of a line, or its number where it has none."""
-        return legible(self.names[worker], 40) if self.names else str(worker)
+        return sanitize_name(self.names[worker], 40) if self.names else str(worker)
 
 
 MAY_SKIP = [each.name for each in fields(Header) if each.metadata.get("may_skip")]

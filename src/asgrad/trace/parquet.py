@@ -13,21 +13,21 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._utils.files import Kind, new_folder, read_json, rescued, write_json, write_table
+from asgrad._utils.files import FolderKind, new_folder, read_json, write_with_fallback, write_json, write_table
 from asgrad._utils.system import check_memory
-from asgrad.errors import AsgradError, TraceError, check_path, fault_of, shown
+from asgrad.errors import AsgradError, TraceError, check_path, describe_read_failure, short_repr
 from asgrad.trace.header import MAY_SKIP, SCHEMA_VERSION, Header
 from asgrad.trace.tables import (
     COLUMNS,
-    MAY_LACK,
-    OPTIONAL,
+    OPTIONAL_TABLES,
+    OPTIONAL_COLUMNS,
     Absences,
     Contributions,
     Jobs,
     Mixings,
     Tables,
-    completed,
-    stored,
+    with_default_columns,
+    stored_columns,
 )
 from asgrad.trace.validation import check
 
@@ -44,7 +44,7 @@ def write(
     target = Path(os.path.expanduser(path))
     if not elsewhere:
         return _write(tables, header, target, overwrite, elsewhere=False)
-    return rescued(
+    return write_with_fallback(
         lambda place: _write(tables, header, place, overwrite, elsewhere=True), target, "trace"
     )
 
@@ -53,10 +53,10 @@ def _write(tables: Tables, header: Header, path: Path, overwrite: bool, elsewher
     """Write it to one folder."""
     try:
         with new_folder(path, TRACE, overwrite=overwrite, elsewhere=elsewhere) as folder:
-            write_table(folder / _file("jobs"), stored(tables.jobs))
+            write_table(folder / _file("jobs"), stored_columns(tables.jobs))
             write_table(folder / _file("contributions"), tables.contributions._asdict())
             write_table(folder / _file("steps"), {"time": tables.step_times})
-            for name in MAY_LACK:
+            for name in OPTIONAL_TABLES:
                 table, is_needed = getattr(tables, name), name == "mixings" and header.own_models
                 if table.worker.size or is_needed:
                     write_table(folder / _file(name), table._asdict())
@@ -91,11 +91,11 @@ def read(path: str | Path) -> tuple[Tables, Header]:
     names = [
         name
         for name in COLUMNS
-        if name not in MAY_LACK or name in needed or (folder / _file(name)).exists()
+        if name not in OPTIONAL_TABLES or name in needed or (folder / _file(name)).exists()
     ]
     found = {name: _read_table(folder, name) for name in names}
     tables = Tables(
-        jobs=completed(Jobs(**found["jobs"])),
+        jobs=with_default_columns(Jobs(**found["jobs"])),
         contributions=Contributions(**found["contributions"]),
         step_times=found["steps"]["time"],
         absences=Absences(**found.get("absences", {})),
@@ -128,7 +128,7 @@ def _file(name: str) -> str:
     return f"{name}.parquet"
 
 
-TRACE = Kind("trace", _may_replace, (_HEADER, *map(_file, COLUMNS)))
+TRACE = FolderKind("trace", _may_replace, (_HEADER, *map(_file, COLUMNS)))
 
 
 def _read_header(folder: Path) -> Header:
@@ -139,26 +139,26 @@ def _read_header(folder: Path) -> Header:
         raise TraceError(f"trace {folder} is damaged: {_HEADER} is nested too deeply.") from error
     except (OSError, ValueError) as error:
         reason = str(error).splitlines()[0] if str(error) else type(error).__name__
-        raise TraceError(f"trace {folder} {fault_of(error)}: {_HEADER}: {reason}.") from error
+        raise TraceError(f"trace {folder} {describe_read_failure(error)}: {_HEADER}: {reason}.") from error
     damaged = f"trace {folder} is damaged: {_HEADER}"
     if not isinstance(said, dict):
-        raise TraceError(f"{damaged} must hold a table, {{...}}, got {shown(said)}.")
+        raise TraceError(f"{damaged} must hold a table, {{...}}, got {short_repr(said)}.")
     optional = {"versions", "recipe", "bound", *_LEFT_OUT}
     names = {field.name for field in dataclasses.fields(Header)}
     skipped = said.pop("may_skip", [])
     if not (isinstance(skipped, list) and all(isinstance(name, str) for name in skipped)):
-        raise TraceError(f"{damaged}: may_skip must be a list of texts, got {shown(skipped)}.")
+        raise TraceError(f"{damaged}: may_skip must be a list of texts, got {short_repr(skipped)}.")
     version = said.get("schema_version")
     if "schema_version" in said and (type(version) is not int or version != SCHEMA_VERSION):
         raise TraceError(
-            f"trace {folder} has schema version {shown(version)}; "
+            f"trace {folder} has schema version {short_repr(version)}; "
             f"this asgrad reads version {SCHEMA_VERSION}."
         )
     if lacking := sorted(names - said.keys() - optional):
         raise TraceError(f"{damaged} lacks {', '.join(lacking)}.")
     if foreign := sorted(said.keys() - names - set(skipped)):
         raise TraceError(
-            f"{damaged} has an entry {shown(foreign[0])} that this asgrad does not know; it may "
+            f"{damaged} has an entry {short_repr(foreign[0])} that this asgrad does not know; it may "
             "change what the trace means."
         )
     header = Header(**{name: value for name, value in said.items() if name in names})
@@ -226,12 +226,12 @@ def _read_table(folder: Path, name: str) -> dict[str, np.ndarray]:
         found = {c.name: str(c.type).replace("double", "float64") for c in table.schema}
     except (OSError, ValueError, OverflowError, pa.ArrowException) as error:
         reason = str(error).splitlines()[0] if str(error) else type(error).__name__
-        raise TraceError(f"trace {folder} {fault_of(error)}: {file}: {reason}") from error
-    optional = {column: kind for column, (kind, _) in OPTIONAL.get(name, {}).items()}
+        raise TraceError(f"trace {folder} {describe_read_failure(error)}: {file}: {reason}") from error
+    optional = {column: kind for column, (kind, _) in OPTIONAL_COLUMNS.get(name, {}).items()}
     wanted |= {column: kind for column, kind in optional.items() if column in found}
     if found != wanted:
         wrong = {name: kind for name, kind in found.items() if wanted.get(name) != kind}
-        has = f"has columns {shown(wrong)}" if wrong else "lacks columns"
+        has = f"has columns {short_repr(wrong)}" if wrong else "lacks columns"
         raise TraceError(f"trace {folder}: {file} {has}, expected {wanted}.")
     if any(column.null_count for column in table.columns):
         raise TraceError(f"trace {folder} is damaged: {file} has empty cells.")

@@ -6,12 +6,12 @@ from typing import NamedTuple
 
 import numpy as np
 
-from asgrad.errors import TraceError, check_kind
+from asgrad.errors import TraceError, check_type
 from asgrad.trace.tables import JobStatus
 from asgrad.trace.trace import Trace
 
 
-class Asked(NamedTuple):
+class JobSequence(NamedTuple):
     """A sequence of workers and models, as AsGrad's Algorithm 1 has two of them."""
 
     worker: np.ndarray
@@ -20,7 +20,7 @@ class Asked(NamedTuple):
     """int64: π_t, or α_t: the gradient is taken at the model x of this number."""
 
 
-def arrivals(trace: Trace) -> Asked:
+def arrivals(trace: Trace) -> JobSequence:
     """Return (i_t, π_t) for t = 0, 1, …: step t uses the gradient of worker i_t at x_{π_t}.
 
     Raises
@@ -28,7 +28,7 @@ def arrivals(trace: Trace) -> Asked:
     TraceError
         If a step is not one gradient with weight 1, as in AsGrad's Algorithm 1.
     """
-    check_kind("arrived", "trace", trace, Trace, "ag.Trace.load(path)")
+    check_type("arrived", "trace", trace, Trace, "ag.Trace.load(path)")
     rows, n_steps = trace.contributions, trace.n_steps
     single = rows.job.size == n_steps and np.array_equal(rows.first_step, np.arange(n_steps))
     if not (single and (rows.weight == 1).all() and (rows.end_step == rows.first_step + 1).all()):
@@ -36,10 +36,10 @@ def arrivals(trace: Trace) -> Asked:
             "trace: every step must be one gradient with weight 1, as in AsGrad's Algorithm 1; "
             f"{trace.header.method} takes other steps."
         )
-    return Asked(trace.jobs.worker[rows.job].astype(np.int64), trace.jobs.read_step[rows.job])
+    return JobSequence(trace.jobs.worker[rows.job].astype(np.int64), trace.jobs.read_step[rows.job])
 
 
-def assignments(trace: Trace) -> Asked:
+def assignments(trace: Trace) -> JobSequence:
     """Return (k_t, α_t) for t = 1, 2, …: the job that is assigned at x_t, after step t − 1.
 
     A job is always assigned at the current model, so that α_t = t and its delay τ̃_t = t − α_t is 0.
@@ -58,7 +58,7 @@ def assignments(trace: Trace) -> Asked:
             "trace: every arrival must be a step, and be answered by one assignment, as in "
             f"AsGrad's Algorithm 1; with {trace.header.method} it is not so."
         )
-    return Asked(jobs.worker[first:].astype(np.int64), jobs.read_step[first:])
+    return JobSequence(jobs.worker[first:].astype(np.int64), jobs.read_step[first:])
 
 
 def _all_are_used(trace: Trace) -> bool:
@@ -77,7 +77,7 @@ def concurrency(trace: Trace) -> tuple[np.ndarray, np.ndarray]:
         int64: jobs assigned and not yet arrived, after all that happens at that moment, and until
         the next.
     """
-    check_kind("concurrency", "trace", trace, Trace, "ag.Trace.load(path)")
+    check_type("concurrency", "trace", trace, Trace, "ag.Trace.load(path)")
     given = np.sort(trace.jobs.assign_time, kind="stable")  # sorted already, mostly
     gone = trace.jobs.arrival_time
     gone = np.sort(gone[~np.isnan(gone)], kind="stable")

@@ -9,7 +9,7 @@ from numba import types
 
 from asgrad.errors import TraceError
 from asgrad.kernels import compiled
-from asgrad.trace.tables import COLUMNS, Jobs, JobStatus, Tables, stored
+from asgrad.trace.tables import COLUMNS, Jobs, JobStatus, Tables, stored_columns
 
 
 @dataclass(frozen=True, repr=False)
@@ -95,7 +95,7 @@ def summarize(tables: Tables, first_steps: np.ndarray, n_workers: int, end_time:
     fates, totals = np.zeros(len(JobStatus), np.int64), np.zeros(3, np.int64)
     sums = delays, terms, applied, busy, fates, totals
     stop_time = jobs.arrival_time
-    if "finish_time" in stored(tables.jobs):
+    if "finish_time" in stored_columns(tables.jobs):
         finish_time = tables.jobs.finish_time
         stop_time = np.where(np.isnan(finish_time), stop_time, finish_time)
     columns = jobs.worker, jobs.read_step, jobs.start_time, jobs.arrival_time, stop_time, jobs.fate

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
-from asgrad.errors import TraceError, shown
+from asgrad.errors import TraceError, short_repr
 
 
 class JobStatus(IntEnum):
@@ -193,9 +193,9 @@ COLUMNS: dict[str, dict[str, str]] = {
     },
 }
 """NumPy types of the columns that every trace has, table by table."""
-MAY_LACK = ("absences", "mixings")
+OPTIONAL_TABLES = ("absences", "mixings")
 """The tables that a trace may lack: they then have no row."""
-OPTIONAL: dict[str, dict[str, tuple[str, float]]] = {
+OPTIONAL_COLUMNS: dict[str, dict[str, tuple[str, float]]] = {
     "jobs": {
         "work": ("int32", 1),
         "fresh": ("int8", 0),
@@ -217,7 +217,7 @@ def empty_table(kind: type[Table], size: int) -> Table:
     return kind(*(np.empty(size, dtype) for dtype in COLUMNS[_NAMES[kind]].values()))
 
 
-def typed(name: str, table: AnyTable) -> AnyTable:
+def cast_columns(name: str, table: AnyTable) -> AnyTable:
     """Return a table with columns of their types, which who writes it by hand may not know.
 
     Raises
@@ -225,7 +225,7 @@ def typed(name: str, table: AnyTable) -> AnyTable:
     TraceError
         If an integer is none, or too large.
     """
-    kinds = COLUMNS[name] | {key: kind for key, (kind, _) in OPTIONAL.get(name, {}).items()}
+    kinds = COLUMNS[name] | {key: kind for key, (kind, _) in OPTIONAL_COLUMNS.get(name, {}).items()}
     return table._replace(
         **{key: _typed(f"{name}: {key}", getattr(table, key), kind) for key, kind in kinds.items()}
     )
@@ -238,27 +238,27 @@ def _typed(what: str, given: Any, kind: str) -> np.ndarray:
         with np.errstate(invalid="ignore"):  # NaN is no integer
             found = column.astype(kind, copy=False)
     except (TypeError, ValueError) as error:
-        raise TraceError(f"{what} must be numbers, got {shown(given)}.") from error
+        raise TraceError(f"{what} must be numbers, got {short_repr(given)}.") from error
     if found is not column and kind.startswith("int") and (bad := found != column).any():
         row = int(np.argmax(bad))
         raise TraceError(f"{what} must be whole numbers of {kind}, got {column[row]} in row {row}.")
     return found
 
 
-def completed(jobs: Jobs) -> Jobs:
+def with_default_columns(jobs: Jobs) -> Jobs:
     """Return the jobs with all columns; a default takes no memory, and cannot be written to."""
     n_jobs = jobs.worker.size
     lacking = {
         name: np.broadcast_to(np.array(default, kind), n_jobs)
-        for name, (kind, default) in OPTIONAL["jobs"].items()
+        for name, (kind, default) in OPTIONAL_COLUMNS["jobs"].items()
         if getattr(jobs, name).size != n_jobs
     }
     return jobs._replace(**lacking)
 
 
-def stored(jobs: Jobs) -> dict[str, np.ndarray]:
+def stored_columns(jobs: Jobs) -> dict[str, np.ndarray]:
     """Return the columns by name, without those that say of every row what they say by default."""
-    optional = OPTIONAL["jobs"]
+    optional = OPTIONAL_COLUMNS["jobs"]
     return {
         name: column
         for name, column in jobs._asdict().items()

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from asgrad.errors import TraceError, counted
+from asgrad.errors import TraceError, pluralize
 from asgrad.trace import parquet
 from asgrad.trace.header import Header
 from asgrad.trace.summary import Summary, summarize
@@ -20,8 +20,8 @@ from asgrad.trace.tables import (
     JobStatus,
     Mixings,
     Tables,
-    completed,
-    typed,
+    with_default_columns,
+    cast_columns,
 )
 
 _NO_ABSENCES, _NO_MIXINGS = Absences(), Mixings()
@@ -71,8 +71,8 @@ class Trace:
     def __post_init__(self) -> None:
         """Bring all columns to their types."""
         for name in ("contributions", "absences", "mixings"):
-            object.__setattr__(self, name, typed(name, getattr(self, name)))
-        object.__setattr__(self, "jobs", completed(typed("jobs", self.jobs)))
+            object.__setattr__(self, name, cast_columns(name, getattr(self, name)))
+        object.__setattr__(self, "jobs", with_default_columns(cast_columns("jobs", self.jobs)))
         object.__setattr__(self, "step_times", np.asarray(self.step_times, np.float64))
 
     def __getstate__(self) -> dict[str, Any]:
@@ -84,8 +84,8 @@ class Trace:
         header = self.header
         return (
             f"<Trace of {header.recipe}, times {header.times:.60}: "
-            f"{counted(self.n_workers, 'worker')}, {counted(self.n_steps, 'step')}, "
-            f"{counted(self.n_jobs, 'job')}, {header.end_time:g} s>"
+            f"{pluralize(self.n_workers, 'worker')}, {pluralize(self.n_steps, 'step')}, "
+            f"{pluralize(self.n_jobs, 'job')}, {header.end_time:g} s>"
         )
 
     @property

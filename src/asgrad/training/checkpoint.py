@@ -22,15 +22,15 @@ from typing import Any
 import numpy as np
 
 from asgrad._utils.files import (
-    Kind,
-    cannot_write,
+    FolderKind,
+    write_error,
     checksum,
     locked,
-    need_safetensors,
+    require_safetensors,
     new_folder,
     read_arrays,
-    remove_left,
-    settle_all,
+    remove_stale_temporaries,
+    recover_replacements,
     uninterrupted,
     write_arrays,
     write_text,
@@ -54,7 +54,7 @@ _JOURNAL = "journal"
 _SMALL = 1 << 14  # events; a last segment with fewer is written anew, with what follows it
 
 
-_CHECKPOINT = Kind("checkpoint", lambda path: path.name.startswith(_PREFIX), (_STATE, _FACTS))
+_CHECKPOINT = FolderKind("checkpoint", lambda path: path.name.startswith(_PREFIX), (_STATE, _FACTS))
 
 
 class CheckpointWarning(AsgradWarning):
@@ -143,7 +143,7 @@ class _Segments:
         try:
             return self._written(parts)
         except OSError as error:
-            raise cannot_write(str(self._folder), error) from error
+            raise write_error(str(self._folder), error) from error
 
     def _written(self, parts: Sequence[Part]) -> list[list[Any]]:
         """Write what is new."""
@@ -242,7 +242,7 @@ class Keeper:
         digests: dict[str, str],
         segments: list[list[Any]],
     ):
-        need_safetensors()
+        require_safetensors()
         self._rule, self._settings = rule, settings
         self.folder = Path(rule.folder)
         self._step, self._time, self._digests = step, time.monotonic(), digests
@@ -251,7 +251,7 @@ class Keeper:
         self.failures: list[str] = []
         self._alone = ExitStack()
         self._take_folder()
-        remove_left(self.folder)
+        remove_stale_temporaries(self.folder)
         self._thread = threading.Thread(target=self._work, daemon=True, name="asgrad-checkpoints")
         self._thread.start()
 
@@ -345,7 +345,7 @@ def digest(model: np.ndarray) -> str:
 
 def list_checkpoints(folder: str | Path) -> list[Path]:
     """Return the checkpoints in a folder, the oldest first."""
-    settle_all(Path(folder), _CHECKPOINT)
+    recover_replacements(Path(folder), _CHECKPOINT)
     return sorted(Path(folder).glob(f"{_PREFIX}*"))
 
 

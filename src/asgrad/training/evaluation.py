@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from asgrad.engine.replay.batching import BLOW_UP
-from asgrad.errors import AsgradError, KindError, as_number, shown
+from asgrad.errors import AsgradError, ArgumentTypeError, as_number, short_repr
 from asgrad.problems.base import CompiledProblem, Problem
 from asgrad.problems.remote import Remote
 from asgrad.training.snapshot import Snapshot
@@ -194,8 +194,8 @@ def metrics_in(said: Any) -> dict[str, float]:
     found = {}
     for name, value in said.items() if isinstance(said, Mapping) else ():
         if not isinstance(name, str):
-            raise KindError(
-                f"train: what on_evaluation returns must be named by texts, got {shown(name)}."
+            raise ArgumentTypeError(
+                f"train: what on_evaluation returns must be named by texts, got {short_repr(name)}."
             )
         if name != _STOP:
             found[name] = _number(name, value)
@@ -278,7 +278,7 @@ def taking_all(tell: OnEvaluation | None) -> OnEvaluation | None:
     try:
         signature.bind(*_NAMES[:n_first], **dict.fromkeys(wanted))
     except TypeError:
-        raise KindError(
+        raise ArgumentTypeError(
             f"train: on_evaluation must take some of {', '.join(_NAMES)}, by these names, got "
             f"{signature}."
         ) from None

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from asgrad._compat.names import deprecated_names
-from asgrad.errors import AsgradError, in_one_line, mention
+from asgrad.errors import AsgradError, describe_error, mention
 from asgrad.training.evaluation import OnEvaluation, followed_by, metrics_in
 
 __all__ = ["tensorboard_callback"]
@@ -80,7 +80,7 @@ class _File:
             self._append(step, numbers)
         except Exception as error:  # of TensorBoard, of what it imports, of the disk
             self._fails = True
-            mention(f"logs for TensorBoard are given up, the run goes on: {in_one_line(error)}.")
+            mention(f"logs for TensorBoard are given up, the run goes on: {describe_error(error)}.")
 
     def _append(self, step: int, numbers: dict[str, float]) -> None:
         """Add an event to the file; folder and file are made where they are not there."""

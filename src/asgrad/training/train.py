@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from asgrad._compat.parameters import accepts_deprecated_keywords
-from asgrad._utils.files import need_safetensors
+from asgrad._utils.files import require_safetensors
 from asgrad.engine.replay.prepared import checked_dtype
 from asgrad.engine.replay.replay import checked_start
 from asgrad.engine.simulation.gossip_trace import mixings_of
@@ -20,17 +20,17 @@ from asgrad.errors import (
     AsgradError,
     check_callable,
     check_flag,
-    check_kind,
+    check_type,
     check_positive,
-    counted,
-    warned,
+    pluralize,
+    warn_on_error,
 )
 from asgrad.gossip import Gossip
 from asgrad.gossip.base import network_of
 from asgrad.memory import SharedMemory
 from asgrad.problems.base import Problem, check_problem
 from asgrad.recipes import AnyRecipe, Recipe, parse_recipe
-from asgrad.recipes.validation import check_code
+from asgrad.recipes.validation import check_pack_roundtrip
 from asgrad.trace import Tables, Trace
 from asgrad.training.checkpoint import (
     Checkpoints,
@@ -115,8 +115,8 @@ class TrainingResult:
         is_known = self.steps.size and self.steps[-1] == self.trace.n_steps
         last = in_words(*(values[-1] for values in found)) if is_known else ""
         return (
-            f"<Training by {header.recipe} on {counted(header.n_workers, 'worker')}: "
-            f"{counted(self.trace.n_steps, 'step')} in {header.end_time:.3g} s, stopped by "
+            f"<Training by {header.recipe} on {pluralize(header.n_workers, 'worker')}: "
+            f"{pluralize(self.trace.n_steps, 'step')} in {header.end_time:.3g} s, stopped by "
             f"{self.status}{last}>"
         )
 
@@ -230,7 +230,7 @@ def train(
     recipe.check_stepsize("train", check_positive("train", "stepsize", stepsize))
     dtype = checked_dtype(problem, dtype)
     if recipe.encoder and recipe.encoder.is_own and recipe.encoder.sends_codes:
-        check_code(recipe.encoder, problem.dim, dtype)
+        check_pack_roundtrip(recipe.encoder, problem.dim, dtype)
     start = checked_start("train", problem, x0)
     asked = Asked(problem, recipe, workers, float(stepsize), start, dtype, bounds, seed)
     settings = asked.settings(saved=checkpoints is not None)
@@ -298,9 +298,9 @@ def _tables(server: Server, decisions: Any, n_workers: int) -> Tables:
 def _check_kinds(workers: Any, checkpoints: Any, called: dict[str, Any]) -> None:
     """Refuse what is of another kind than it has to be."""
     if not isinstance(workers, SharedMemory):
-        check_kind("train", "workers", workers, Workers, "ag.Threads()")
+        check_type("train", "workers", workers, Workers, "ag.Threads()")
     if checkpoints is not None:
-        check_kind("train", "checkpoints", checkpoints, Checkpoints, "ag.Checkpoints('kept')")
+        check_type("train", "checkpoints", checkpoints, Checkpoints, "ag.Checkpoints('kept')")
     for name, function in called.items():
         check_callable("train", name, function)
 
@@ -353,7 +353,7 @@ def _played(
                 raise evaluator.error
         except Exception:
             if session.rescue and run.is_whole:
-                with warned("train: what was done could not be written"):
+                with warn_on_error("train: what was done could not be written"):
                     session.rescue(so_far(StopReason.INTERRUPTED, end_time))
             raise
     warn_of_empty_steps(run.server.method, run.server.n_steps, run.facts.n_arrived)
@@ -436,7 +436,7 @@ def _before(
 ) -> _Earlier:
     """Return what was before this part of the run, whose journal holds such events."""
     if checkpoints is not None:
-        need_safetensors()
+        require_safetensors()
         with alone_with(checkpoints.folder):  # what is half written would be taken for damaged
             pass
     if not resume:

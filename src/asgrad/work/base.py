@@ -8,7 +8,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from asgrad.kernels import called, inlined, piece
+from asgrad.kernels import noinline, inlined, jitable
 from asgrad.kernels.vectors import copy_columns, flattened, set_zero
 
 
@@ -68,7 +68,7 @@ def _step_on(total, y, eta, g):
         flat_y[i] -= eta * flat_g[i]
 
 
-@called
+@noinline
 def _step_by_adam(total, local, rule, n_steps):
     """total += d and y −= η d, AdamW's direction; y, its gradient, m and v stand in `local`."""
     eta, first, second, epsilon, decay = rule[0], rule[1], rule[2], rule[3], rule[4]
@@ -83,7 +83,7 @@ def _step_by_adam(total, local, rule, n_steps):
         y[i] -= eta * d
 
 
-@piece
+@jitable
 def add_up_gradients(gradient, data, x, worker, draw, work, rule, key, out, room):
     """out = Σ_{q<work} g(y_q; draw + q), y_0 = x, y_{q+1} = y_q − η g(y_q): what a job delivers.
 

@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from asgrad.errors import AsgradError, KindError, check_integer, check_positive, n_axes, shown
+from asgrad.errors import AsgradError, ArgumentTypeError, check_integer, check_positive, safe_ndim, short_repr
 from asgrad.work.base import Work
 
 MOST_WORK = 2**15 - 1
@@ -17,9 +17,9 @@ MOST_WORK = 2**15 - 1
 
 def checked_steps(owner: str, name: str, said: Any) -> int | tuple[int, ...]:
     """Return a number of gradients, or one a worker, if it is such."""
-    if n_axes(said) > 1 or isinstance(said, str) or np.size(said) == 0:
-        raise KindError(f"{owner}: {name} must be an integer, or one a worker, got {shown(said)}.")
-    if n_axes(said) == 0:
+    if safe_ndim(said) > 1 or isinstance(said, str) or np.size(said) == 0:
+        raise ArgumentTypeError(f"{owner}: {name} must be an integer, or one a worker, got {short_repr(said)}.")
+    if safe_ndim(said) == 0:
         return check_integer(owner, name, said, minimum=1, maximum=MOST_WORK)
     return tuple(check_integer(owner, name, n, minimum=1, maximum=MOST_WORK) for n in said)
 

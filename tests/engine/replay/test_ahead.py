@@ -7,7 +7,7 @@ import sys
 
 import asgrad as ag
 from asgrad.engine.replay import precompile as ahead
-from asgrad.kernels.cache import is_kept
+from asgrad.kernels.cache import is_cached
 from asgrad.problems.linear import gradient
 
 
@@ -21,13 +21,13 @@ def test_another_process_compiles_the_numerics_of_a_linear_model(monkeypatch):
         return begun[-1]
 
     monkeypatch.setattr(ahead.subprocess, "Popen", begin)
-    monkeypatch.setattr(ahead, "processors", lambda: 2)
-    monkeypatch.setattr(ahead, "is_kept", lambda function: False)
+    monkeypatch.setattr(ahead, "cpu_count", lambda: 2)
+    monkeypatch.setattr(ahead, "is_cached", lambda function: False)
     with ahead.compiled_beside(problem) as is_beside:
         assert is_beside
     assert begun[0].args[0] == sys.executable
-    assert is_kept(gradient)
-    monkeypatch.setattr(ahead, "is_kept", is_kept)
+    assert is_cached(gradient)
+    monkeypatch.setattr(ahead, "is_cached", is_cached)
     with ahead.compiled_beside(problem) as is_beside:
         assert not is_beside
     assert len(begun) == 1

@@ -13,7 +13,7 @@ import asgrad as ag
 from asgrad._runs.config import TrainConfig
 from asgrad._runs.train_folder import resume_training
 from asgrad._runs.train_run import StoredTraining, run_training, save_training
-from asgrad.errors import AsgradError, AsgradWarning, GradientError, KindError, TraceError
+from asgrad.errors import AsgradError, AsgradWarning, GradientError, ArgumentTypeError, TraceError
 from asgrad.trace import JobStatus
 
 QUADRATIC = ag.problems.Tridiagonal(8, n_workers=2, noise=0.01)
@@ -283,6 +283,6 @@ def test_the_command_line_has_the_same(tmp_path, refused):
 
 def test_errors_are_of_their_kind():
     """A wrong type is a TypeError, too."""
-    with pytest.raises(KindError):
+    with pytest.raises(ArgumentTypeError):
         ag.SharedMemory("two")
-    assert issubclass(KindError, AsgradError)
+    assert issubclass(ArgumentTypeError, AsgradError)

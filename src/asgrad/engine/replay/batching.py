@@ -38,7 +38,7 @@ from asgrad.engine.replay.loop import (
 from asgrad.engine.replay.plan import Plan
 from asgrad.engine.replay.result import Status
 from asgrad.kernels.random import Purpose, stream_key
-from asgrad.kernels.vectors import aligned
+from asgrad.kernels.vectors import aligned_zeros
 from asgrad.problems.base import CompiledProblem, Packed, Problem
 from asgrad.recipes import Parts
 
@@ -277,9 +277,9 @@ def _with_snapshots(task: Task, blocks: Blocks, n_own: int) -> Blocks:
     problem, n_lanes, n_own = task.problem, blocks.stepsizes.size, max(1, n_own)
     n_columns = columns_of(problem.dim, n_own)
     n_floats, n_picks = problem.workspace(max(n_lanes, n_columns + problem.lanes_beside(n_columns)))
-    snapshots = aligned((problem.dim, n_columns // n_own * n_lanes), task.dtype)
+    snapshots = aligned_zeros((problem.dim, n_columns // n_own * n_lanes), task.dtype)
     return blocks._replace(
-        snapshots=snapshots, scratch=aligned(n_floats, task.dtype), picks=np.arange(n_picks)
+        snapshots=snapshots, scratch=aligned_zeros(n_floats, task.dtype), picks=np.arange(n_picks)
     )
 
 
@@ -299,7 +299,7 @@ def _evaluate(
     own = blocks.snapshots[:, :taken].reshape(dim, -1, n_lanes)[..., :n_own].reshape(dim, -1)
     n_columns = own.shape[1]
     shape = dim, n_columns + task.problem.lanes_beside(n_columns)
-    x, gradients = aligned(shape, task.dtype), aligned(shape, task.dtype)
+    x, gradients = aligned_zeros(shape, task.dtype), aligned_zeros(shape, task.dtype)
     x[:, :n_columns], gradients[:] = own, np.nan
     metrics = np.full((4, shape[1]), np.nan)
     evaluate(*task.packed, x, metrics, gradients, blocks.scratch, blocks.picks)

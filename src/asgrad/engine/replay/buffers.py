@@ -11,8 +11,8 @@ from asgrad._utils.registry import label
 from asgrad.encoders.base import n_remembered, strays_of
 from asgrad.engine.replay.diagnostics import MODEL, N_MEASURED, NOISE
 from asgrad.engine.replay.fused_step import space_of_sums
-from asgrad.kernels.simd import EIGHT
-from asgrad.kernels.vectors import aligned
+from asgrad.kernels.simd import SIMD_WIDTH
+from asgrad.kernels.vectors import aligned_zeros
 from asgrad.optimizers.sgd import has_momentum
 from asgrad.problems.base import Problem
 from asgrad.recipes import Parts
@@ -113,19 +113,19 @@ def new_blocks(
         paces=np.ones(sums.shape[1], dtype),
         scales=np.zeros(lanes, dtype),
         shares=np.zeros(3, dtype),
-        models=aligned((n_slots, dim, lanes), dtype),
-        gradient=aligned((dim, lanes), dtype),
-        direction=aligned((dim, lanes), dtype),
+        models=aligned_zeros((n_slots, dim, lanes), dtype),
+        gradient=aligned_zeros((dim, lanes), dtype),
+        direction=aligned_zeros((dim, lanes), dtype),
         gathered=np.zeros((dim if gathers(parts) else 0, lanes), dtype),
-        table=aligned((n_entries, dim, lanes), dtype),
-        table_sum=aligned((dim if n_entries else 1, lanes), dtype),
-        encoder_memory=aligned(
+        table=aligned_zeros((n_entries, dim, lanes), dtype),
+        table_sum=aligned_zeros((dim if n_entries else 1, lanes), dtype),
+        encoder_memory=aligned_zeros(
             (problem.n_workers if n_encoded else 0, n_encoded, dim, lanes), dtype
         ),
-        local=aligned((n_local or 2, dim if n_local else 1, lanes), dtype),
-        correction_memory=aligned((n_corrected, dim, lanes), dtype),
-        optimizer_memory=aligned((n_optimized, dim, lanes), dtype),
-        followed=aligned((_n_followed(parts, n_entries) if n_measured else 0, dim, lanes), dtype),
+        local=aligned_zeros((n_local or 2, dim if n_local else 1, lanes), dtype),
+        correction_memory=aligned_zeros((n_corrected, dim, lanes), dtype),
+        optimizer_memory=aligned_zeros((n_optimized, dim, lanes), dtype),
+        followed=aligned_zeros((_n_followed(parts, n_entries) if n_measured else 0, dim, lanes), dtype),
         distances=distances,
         distance_sums=sums,
         table_weights=np.zeros(n_entries),
@@ -217,7 +217,7 @@ def columns_of(dim: int, lanes: int) -> int:
 
 def _repeated(stepsizes: np.ndarray) -> np.ndarray:
     """Return the stepsizes over and over: a long run, but one that stays in the fastest cache."""
-    return np.tile(stepsizes, max(EIGHT, _RUN // max(1, stepsizes.size)))
+    return np.tile(stepsizes, max(SIMD_WIDTH, _RUN // max(1, stepsizes.size)))
 
 
 def keep_lanes(blocks: Blocks, lanes: np.ndarray) -> Blocks:

@@ -14,8 +14,8 @@ from asgrad.engine.replay.buffers import FOLLOWED_TABLE, is_followed
 from asgrad.engine.replay.diagnostics import LARGEST, LENGTH, MEAN, MODEL, NOISE
 from asgrad.engine.replay.fused_step import BEHIND, DIRECTION, ONE, OTHER, pass_over
 from asgrad.engine.replay.plan import USED
-from asgrad.kernels import called, inlined, piece
-from asgrad.kernels.simd import EIGHT, larger, load, plus_product, store
+from asgrad.kernels import noinline, inlined, jitable
+from asgrad.kernels.simd import SIMD_WIDTH, maximum, load, plus_product, store
 from asgrad.kernels.vectors import add_scaled, repeat, set_zero
 from asgrad.optimizers import SGD
 from asgrad.optimizers.sgd import has_momentum
@@ -199,7 +199,7 @@ def _look_at_two(plan, rules, blocks, step, view, m, followed):
     _note_view(plan, blocks, step, OTHER, _count(plan, view + 1))
 
 
-@called
+@noinline
 def _measure(blocks, numbers, x, one, other, m):
     """Leave in the sums how far two vectors are from x, or from the x̃ that `m` makes of it."""
     pass_over(blocks.runs, numbers, x, None, None, one, other, m, None, blocks.distance_sums)
@@ -211,7 +211,7 @@ def _apart(blocks, x, y):
     _measure(blocks, _NO_NUMBERS, x, y, None, None)
 
 
-@called
+@noinline
 def _add(blocks, total, weight, g):
     """total += weight · g times the paces of the lanes; ‖g‖² is left in the sums."""
     numbers = -np.float64(weight), 0.0, 0.0, False
@@ -241,9 +241,9 @@ def _note_view(plan, blocks, step, which, count):
     total = plan.n_viewed[plan.first_view[step + 1]] - plan.n_viewed[plan.first_view[step]]
     sums, means = blocks.distance_sums[which], blocks.distances[MEAN, step]
     share, lane = 1.0 if count == total else count / total, 0
-    while lane + EIGHT <= means.size:
+    while lane + SIMD_WIDTH <= means.size:
         store(means, lane, plus_product(load(means, lane), share, load(sums, lane)))
-        lane += EIGHT
+        lane += SIMD_WIDTH
     while lane < means.size:
         means[lane] += share * sums[lane]
         lane += 1
@@ -254,15 +254,15 @@ def _note_view(plan, blocks, step, which, count):
 def _note(blocks, which, what, step):
     """Keep a sum as what is measured of a step, lane by lane, unless that is more already."""
     sums, found, lane = blocks.distance_sums[which], blocks.distances[what, step], 0
-    while lane + EIGHT <= found.size:
-        store(found, lane, larger(load(found, lane), load(sums, lane)))
-        lane += EIGHT
+    while lane + SIMD_WIDTH <= found.size:
+        store(found, lane, maximum(load(found, lane), load(sums, lane)))
+        lane += SIMD_WIDTH
     while lane < found.size:
         found[lane] = max(found[lane], sums[lane])
         lane += 1
 
 
-@piece
+@jitable
 def open_followed_entry(plan, blocks, row):
     """Give an entry of x̃'s table its new weight in the sum, or empty it; before `_open_entry`."""
     entry, table = plan.entry[row], blocks.followed[FOLLOWED_TABLE:]

@@ -10,8 +10,8 @@ import math
 
 import numpy as np
 
-from asgrad.kernels import called, inlined
-from asgrad.kernels.simd import EIGHT, load, minus, multiply_add, nothing, store, times, widened
+from asgrad.kernels import noinline, inlined
+from asgrad.kernels.simd import SIMD_WIDTH, load, minus, multiply_add, zero_vector, store, times, to_float64
 from asgrad.optimizers.sgd import with_momentum
 
 ONE, OTHER, DIRECTION, BEHIND, N_SUMS = range(5)
@@ -24,7 +24,7 @@ def space_of_sums(n_lanes: int) -> np.ndarray:
 
     After a period the same lanes stand at the same places of an eight again.
     """
-    return np.zeros((N_SUMS, math.lcm(max(1, n_lanes), EIGHT)))
+    return np.zeros((N_SUMS, math.lcm(max(1, n_lanes), SIMD_WIDTH)))
 
 
 @inlined
@@ -41,11 +41,11 @@ def pass_over(stepsizes, numbers, x, d, x_new, one, other, m, followed, sums):
         x − γ · lag · m: `BEHIND` is then ‖m‖².
     """
     pace, lag, momentum, looks_ahead = numbers
-    period, whole, begin = sums.shape[1], x.size - x.size % EIGHT, 0
+    period, whole, begin = sums.shape[1], x.size - x.size % SIMD_WIDTH, 0
     while begin == 0 or begin < whole:
         end, place = min(begin + _ROUNDS * period, whole), 0
         while place < period:
-            zeros, at, stepsize = nothing(sums), begin + place, load(stepsizes, place)
+            zeros, at, stepsize = zero_vector(sums), begin + place, load(stepsizes, place)
             found = _loaded(sums, place, zeros) if begin else (zeros, zeros, zeros, zeros)
             # A loop for either kind of momentum: with a choice within it sums leave the registers.
             while m is not None and at < end and looks_ahead:
@@ -57,9 +57,9 @@ def pass_over(stepsizes, numbers, x, d, x_new, one, other, m, followed, sums):
                 found = _visit(at, found, given, x, d, x_new, one, other, m, followed)
                 at += period
             _store(sums, place, found)
-            place += EIGHT
+            place += SIMD_WIDTH
         begin += _ROUNDS * period
-    place = 0 if period == EIGHT else whole % period
+    place = 0 if period == SIMD_WIDTH else whole % period
     for at in range(whole, x.size):
         rest, last = _loaded(sums, place, 0.0), (load(stepsizes, place, 0.0), *numbers)
         _store(sums, place, _visit(at, rest, last, x, d, x_new, one, other, m, followed))
@@ -85,24 +85,24 @@ def _visit(at, sums, numbers, x, d, x_new, one, other, m, followed):
     stepsize, pace, lag, momentum, looks_ahead = numbers
     # All is read before anything is written: the new model may take a view's place.
     here = slope = old = load(x, at, length)
-    path = widened(here)
+    path = to_float64(here)
     if d is not None:
         slope = load(d, at, length)
-        length = _plus_square(length, widened(slope))
+        length = _plus_square(length, to_float64(slope))
     if m is not None:
         old = load(m, at, length)
     if followed is not None:
-        path = widened(load(followed, at, length))
-        behind = _plus_square(behind, minus(path, widened(here)))
+        path = to_float64(load(followed, at, length))
+        behind = _plus_square(behind, minus(path, to_float64(here)))
     elif m is not None:
-        path = multiply_add(times(widened(stepsize), -lag), widened(old), path)
-        behind = _plus_square(behind, widened(old))
+        path = multiply_add(times(to_float64(stepsize), -lag), to_float64(old), path)
+        behind = _plus_square(behind, to_float64(old))
     if one is not None:
-        of_one = _plus_square(of_one, minus(path, widened(load(one, at, length))))
+        of_one = _plus_square(of_one, minus(path, to_float64(load(one, at, length))))
     if other is not None:
-        of_other = _plus_square(of_other, minus(path, widened(load(other, at, length))))
+        of_other = _plus_square(of_other, minus(path, to_float64(load(other, at, length))))
     if followed is not None:
-        store(followed, at, multiply_add(times(widened(stepsize), -pace), widened(slope), path))
+        store(followed, at, multiply_add(times(to_float64(stepsize), -pace), to_float64(slope), path))
     if x_new is not None:
         new = minus(here, times(stepsize, slope))
         if m is not None:
@@ -139,13 +139,13 @@ def _store(sums, place, found):
 def _fold(sums, which, of):
     """Add up the eight sums of an only lane, in the first place; unless they are `of` None."""
     if of is not None:
-        total = load(sums, which * EIGHT, 0.0)
-        for at in range(1, EIGHT):
-            total += load(sums, which * EIGHT + at, 0.0)
-        store(sums, which * EIGHT, total)
+        total = load(sums, which * SIMD_WIDTH, 0.0)
+        for at in range(1, SIMD_WIDTH):
+            total += load(sums, which * SIMD_WIDTH + at, 0.0)
+        store(sums, which * SIMD_WIDTH, total)
 
 
-@called
+@noinline
 def _fold_lanes(sums, n_lanes):
     """Do that for several lanes."""
     for which in range(N_SUMS):

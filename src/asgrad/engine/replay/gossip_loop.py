@@ -20,23 +20,23 @@ from asgrad.engine.replay.gossip_plan import NodePlan
 from asgrad.engine.replay.loop import EVALUATION, PAUSE, STEP, TURNED, photographed
 from asgrad.gossip.base import rule_type
 from asgrad.kernels import (
-    Bound,
-    BoundType,
-    called,
-    check_own,
+    KernelPointer,
+    KernelPointerType,
+    noinline,
+    check_user_kernels,
     compiled,
     entry_point,
     inlined,
-    piece,
+    jitable,
 )
-from asgrad.kernels.struct_ref import Reference, reference_to
+from asgrad.kernels.struct_ref import StructRef, struct_ref_type
 from asgrad.kernels.vectors import (
     add_scaled,
     copy_columns,
     flattened,
     set_zero,
-    squares,
-    squares_apart,
+    squared_norms,
+    squared_distances,
 )
 from asgrad.problems.base import Packed, gradient_type
 from asgrad.schedules.base import SCHEDULE
@@ -149,7 +149,7 @@ def walk_of_nodes(calls, data, key, plan, rules, blocks, cursor):
         cursor[STEP] = step + 1
 
 
-@piece
+@jitable
 def _set_stepsizes(calls, rules, blocks, step, moment, n_used):
     """Set every lane's stepsize in a step."""
     factor = 1.0
@@ -160,7 +160,7 @@ def _set_stepsizes(calls, rules, blocks, step, moment, n_used):
         blocks.down[lane] = -blocks.stepsizes[lane]
 
 
-@piece
+@jitable
 def _take(calls, data, key, rules, blocks, step, told, node, draw):
     """Compute a node's gradient at its model."""
     x = blocks.own[node, 0] if rules.rests else told[node, 0]
@@ -172,7 +172,7 @@ def _take(calls, data, key, rules, blocks, step, told, node, draw):
         _note_length(blocks, step)
 
 
-@piece
+@jitable
 def _prepare(calls, rules, blocks, told, node, turn):
     """Make what a node tells that needs its gradient first."""
     calls.rule(
@@ -181,7 +181,7 @@ def _prepare(calls, rules, blocks, told, node, turn):
     )  # fmt: skip
 
 
-@piece
+@jitable
 def _listen(calls, key, plan, rules, blocks, told, mixed, place):
     """Mix what a node has with what its neighbours have, and make of it what it tells next."""
     matrix, node, draw, turn = place
@@ -210,7 +210,7 @@ def _listen(calls, key, plan, rules, blocks, told, mixed, place):
         _grow(told[node, 0], g, mixed[node, 0])
 
 
-@piece
+@jitable
 def _pass_round(calls, data, key, plan, rules, blocks, cursor, step, turn):
     """Let every node compute, and mix what it has with what its neighbours have."""
     told, mixed = blocks.told[cursor[TURNED]], blocks.told[1 - cursor[TURNED]]
@@ -233,7 +233,7 @@ def _pass_round(calls, data, key, plan, rules, blocks, cursor, step, turn):
     cursor[TURNED] = 1 - cursor[TURNED]
 
 
-@piece
+@jitable
 def _meet(calls, data, key, plan, rules, blocks, step):
     """Let a node compute, and meet another."""
     node = plan.matrix[step]
@@ -241,7 +241,7 @@ def _meet(calls, data, key, plan, rules, blocks, step):
     _agree(calls, rules, blocks, node, plan.other[step])
 
 
-@piece
+@jitable
 def _agree(calls, rules, blocks, node, other):
     """Let a node and the one it meets take their mean; then it steps, and looks at its model."""
     one, two, own = blocks.told[0, node], blocks.told[0, other], blocks.own[node]
@@ -274,7 +274,7 @@ def mix_alone(calls, data, key, plan, rules, blocks, turn):
         _listen(calls, key, plan, rules, blocks, told, mixed, place)
 
 
-@called
+@noinline
 def _grow(told, change, out):
     """out = told + change."""
     size = out.size
@@ -352,7 +352,7 @@ def _add(out, w, x):
         out[i] += w * x[i]
 
 
-@called
+@noinline
 def _take_mean(one, other):
     """Both become their mean."""
     size = one.size
@@ -387,7 +387,7 @@ def _count(plan, n_nodes, step):
     return count
 
 
-@called
+@noinline
 def _average(told, plan, step, mean):
     """mean = Σ x_i/n over the n nodes that are there, in their order."""
     set_zero(mean)
@@ -403,16 +403,16 @@ def _average(told, plan, step, mean):
             flat[i] /= count
 
 
-@called
+@noinline
 def _note_length(blocks, step):
     """Note how long the longest gradient of a step is, squared."""
     sums, longest = blocks.distance_sums, blocks.distances[LENGTH, step]
-    squares(blocks.gradient, sums)
+    squared_norms(blocks.gradient, sums)
     for lane in range(longest.size):
         longest[lane] = max(longest[lane], sums[lane])
 
 
-@called
+@noinline
 def _measure(blocks, told, plan, step):
     """Note how far the models are from their mean, squared: the largest, and the mean."""
     n_there, sums = _count(plan, told.shape[0], step), blocks.distance_sums
@@ -420,7 +420,7 @@ def _measure(blocks, told, plan, step):
     for node in range(told.shape[0]):
         if _is_away(plan, node, step - 1):
             continue
-        squares_apart(told[node, 0], blocks.models[0], sums)
+        squared_distances(told[node, 0], blocks.models[0], sums)
         for lane in range(means.size):
             farthest[lane] = max(farthest[lane], sums[lane])
             means[lane] += sums[lane] / n_there
@@ -435,12 +435,12 @@ def _kinds(dtype: str) -> NodeCalls:
 def bound_calls(calls: NodeCalls, dtype: str) -> NodeCalls:
     """Return what the compiled walk calls."""
     kinds = zip(calls, _kinds(dtype), strict=True)
-    return NodeCalls(*(Bound(call, kind) if call else 0 for call, kind in kinds))
+    return NodeCalls(*(KernelPointer(call, kind) if call else 0 for call, kind in kinds))
 
 
 def unbound_calls(calls: NodeCalls, dtype: str) -> NodeCalls:
     """Return what plain Python calls; refuse what Numba would not compile there."""
-    check_own(calls, _kinds(dtype))
+    check_user_kernels(calls, _kinds(dtype))
     return calls
 
 
@@ -465,12 +465,12 @@ def _made(function: Callable[..., None], dtype: str, last: Any) -> Callable[...,
         one, one, one, one, five, four, two, three, np.zeros((1, 1, 1)), f8, two, one, i8, i8
     )
     signature = types.void(
-        Reference(types.NamedTuple([BoundType(kind) for kind in _kinds(dtype)], NodeCalls)),
-        reference_to(Packed(one, np.zeros(1, np.int32), i8)),
+        StructRef(types.NamedTuple([KernelPointerType(kind) for kind in _kinds(dtype)], NodeCalls)),
+        struct_ref_type(Packed(one, np.zeros(1, np.int32), i8)),
         types.int64,
-        reference_to(NodePlan(i8, i8, i8, i8, i8, i8, f8, i8, i8, i8, i8)),
-        reference_to(NodeRules(f8, f8, False, 1, 1, False, False, False, False, False, f8)),
-        reference_to(blocks),
+        struct_ref_type(NodePlan(i8, i8, i8, i8, i8, i8, f8, i8, i8, i8, i8)),
+        struct_ref_type(NodeRules(f8, f8, False, 1, 1, False, False, False, False, False, f8)),
+        struct_ref_type(blocks),
         last,
     )
     return entry_point(compiled(signature)(function), signature)

@@ -31,11 +31,11 @@ from asgrad.errors import TraceError
 from asgrad.gossip import Gossip
 from asgrad.gossip.base import plain_step
 from asgrad.graphs import Network
-from asgrad.kernels.vectors import aligned, space_of_squares
+from asgrad.kernels.vectors import aligned_zeros, new_norm_buffer
 from asgrad.problems.base import CompiledProblem, Packed, Problem
 from asgrad.recipes import Parts, Recipe
 from asgrad.recipes.parser import parse_recipe
-from asgrad.recipes.validation import check_rule
+from asgrad.recipes.validation import check_gossip_rule
 from asgrad.trace import Header
 
 _WITHOUT_LANES = (
@@ -103,7 +103,7 @@ class NodeTask(Task):
         gammas, method = stepsizes.astype(self.dtype), self.method
         encoder = self.parts.encoder
         # What is mixed is read up to a tenth faster where it begins with a cache line.
-        told = aligned((2, n, method.n_sent, dim, lanes), self.dtype)
+        told = aligned_zeros((2, n, method.n_sent, dim, lanes), self.dtype)
         own = np.zeros((n, method.n_own, dim, lanes), self.dtype)
         told[0, nodes, 0] = self.x0[:, None]
         own[nodes, : method.n_own_models] = self.x0[:, None]
@@ -114,10 +114,10 @@ class NodeTask(Task):
             weights=self.weights.astype(self.dtype),
             told=told,
             own=own,
-            gradient=aligned((dim, lanes), self.dtype),
+            gradient=aligned_zeros((dim, lanes), self.dtype),
             models=np.zeros((1, dim, lanes), self.dtype),
             distances=np.zeros((N_MEASURED, self.n_measured, lanes)),
-            distance_sums=space_of_squares(lanes),
+            distance_sums=new_norm_buffer(lanes),
             snapshots=np.empty((dim, 0), self.dtype),
             scratch=np.empty(n_floats, self.dtype),
             picks=np.arange(n_picks),
@@ -137,7 +137,7 @@ class NodeTask(Task):
             if name not in _WITHOUT_LANES
         }
         n_lanes = int(lanes.sum())
-        return blocks._replace(distance_sums=space_of_squares(n_lanes), **kept)
+        return blocks._replace(distance_sums=new_norm_buffer(n_lanes), **kept)
 
 
 def bytes_of_nodes(problem: Problem, method: Gossip, n_lanes: int, dtype: str) -> int:
@@ -231,7 +231,7 @@ def _rules(method: Gossip, bound: Mapping[str, float], parts: Parts) -> NodeRule
     """Return what the walk reads of a method and a schedule."""
     schedule, encoder = parts.schedule, parts.encoder
     numbers = np.array(method.parameters(bound), np.float64)
-    check_rule(method, numbers, method.turns(bound))
+    check_gossip_rule(method, numbers, method.turns(bound))
     return NodeRules(
         numbers=numbers,
         schedule=schedule.numbers(schedule.parameters()) if schedule else np.zeros(1),

@@ -19,17 +19,17 @@ from asgrad.engine.replay.buffers import FOLLOWED_TABLE, Blocks
 from asgrad.engine.replay.consistency import Measures, measures_of, open_followed_entry
 from asgrad.engine.replay.plan import USED, no_plan
 from asgrad.kernels import (
-    Bound,
-    BoundType,
-    called,
-    check_own,
+    KernelPointer,
+    KernelPointerType,
+    noinline,
+    check_user_kernels,
     compiled,
     entry_point,
     inlined,
-    piece,
+    jitable,
 )
-from asgrad.kernels.simd import EIGHT
-from asgrad.kernels.struct_ref import Reference, reference_to
+from asgrad.kernels.simd import SIMD_WIDTH
+from asgrad.kernels.struct_ref import StructRef, struct_ref_type
 from asgrad.kernels.vectors import (
     add_scaled,
     copy_columns,
@@ -172,7 +172,7 @@ def walk(calls, data, key, plan, rules, blocks, cursor):
         cursor[STEP] = step + 1
 
 
-@piece
+@jitable
 def _step(calls, rules, blocks, step, largest_delay, d, x, x_next):
     """Have the optimizer take a step."""
     if rules.weight_decay > 0:
@@ -183,7 +183,7 @@ def _step(calls, rules, blocks, step, largest_delay, d, x, x_next):
     )
 
 
-@piece
+@jitable
 def _set_stepsizes(calls, plan, rules, blocks, step):
     """Bring the stepsizes to those of a step, γ_s = γ · factor(s).
 
@@ -196,7 +196,7 @@ def _set_stepsizes(calls, plan, rules, blocks, step):
     repeat(blocks.runs, blocks.stepsizes)
 
 
-@piece
+@jitable
 def _decay(rules, blocks, d, x, x_new):
     """Write x into `x_new`, from where it is moved, shrunk by 1 − γ λ; or d + λ x into `gradient`.
 
@@ -216,7 +216,7 @@ def _decay(rules, blocks, d, x, x_new):
         add_scaled(blocks.gradient[begin:end], blocks.shares[:1], x[begin:end])
 
 
-@piece
+@jitable
 def photographed(plan, blocks, cursor, x):
     """Copy x_s to the snapshots if it is to be evaluated; say False if they have no room for it."""
     due, taken = cursor[EVALUATION], cursor[TAKEN]
@@ -230,19 +230,19 @@ def photographed(plan, blocks, cursor, x):
     return True
 
 
-@piece
+@jitable
 def _begins(plan, step, row):
     """Say whether a row is the first of its entry in the step; those of an entry stand together."""
     return row == plan.first_row[step] or plan.entry[row - 1] != plan.entry[row]
 
 
-@piece
+@jitable
 def _ends(plan, step, row):
     """Say whether a row is the last of its entry in the step."""
     return row + 1 == plan.first_row[step + 1] or plan.entry[row + 1] != plan.entry[row]
 
 
-@piece
+@jitable
 def _open_entry(plan, blocks, row):
     """Take an entry's old share out of the table's sum, and empty it unless it is added to.
 
@@ -256,14 +256,14 @@ def _open_entry(plan, blocks, row):
         set_zero(blocks.table[entry])
 
 
-@piece
+@jitable
 def _add_share(blocks, entry, weight):
     """Add weight · entry to the table's sum."""
     blocks.shares[0] = weight
     add_scaled(blocks.table_sum, blocks.shares[:1], blocks.table[entry])
 
 
-@piece
+@jitable
 def _change_entry(plan, blocks, row, computed):
     """Do what `_open_entry`, a gradient if one was `computed`, and `_add_share` do, in one pass.
 
@@ -281,7 +281,7 @@ def _change_entry(plan, blocks, row, computed):
     _exchange(blocks.table[entry], blocks.table_sum, blocks.gradient, shares)
 
 
-@called
+@noinline
 def _exchange(entry, table_sum, gradient, shares):
     """Change an entry, and its share in the table's sum.
 
@@ -292,7 +292,7 @@ def _exchange(entry, table_sum, gradient, shares):
     held, total, g = flattened(entry), flattened(table_sum), flattened(gradient)
     before, after, keeps = shares[0], shares[1], shares[2]
     for first in range(0, size, _PIECE):
-        for i in range(first, first + _PIECE, EIGHT):
+        for i in range(first, first + _PIECE, SIMD_WIDTH):
             prefetch(held, i + _AHEAD)
         for i in range(first, min(first + _PIECE, size)):
             new = keeps * held[i] + g[i]
@@ -300,7 +300,7 @@ def _exchange(entry, table_sum, gradient, shares):
             held[i] = new
 
 
-@piece
+@jitable
 def _compute(calls, data, key, plan, rules, blocks, step, row, g):
     """Compute a row's gradient into `g`, and into `scales` what it is to be multiplied by.
 
@@ -328,7 +328,7 @@ def _compute(calls, data, key, plan, rules, blocks, step, row, g):
     return blocks.gathered.shape[0] == 0 or _gather(plan, blocks, step, row, g)
 
 
-@piece
+@jitable
 def _set_scales(calls, rules, blocks, weight, delay):
     """Write weight · factor(τ) of every lane into `scales`; say whether any is not 0."""
     counts = False
@@ -338,7 +338,7 @@ def _set_scales(calls, rules, blocks, weight, delay):
     return counts
 
 
-@piece
+@jitable
 def _gather(plan, blocks, step, row, g):
     """Add a row's gradient to those of the same model beside which it stands in its entry.
 
@@ -358,7 +358,7 @@ def _gather(plan, blocks, step, row, g):
     return ends
 
 
-@piece
+@jitable
 def _is_joined(plan, step, row, way):
     """Say whether the next gradient that a step uses, before or behind, is added up with a row's.
 
@@ -374,7 +374,7 @@ def _is_joined(plan, step, row, way):
     return same_entry and plan.read_step[other] == plan.read_step[row]
 
 
-@piece
+@jitable
 def _deliver(calls, data, key, plan, rules, blocks, step, row, g):
     """Write into `g` what the worker of a row delivered."""
     worker, draw = plan.worker[row], plan.draw[row]
@@ -405,7 +405,7 @@ def _deliver(calls, data, key, plan, rules, blocks, step, row, g):
     )  # fmt: skip
 
 
-@piece
+@jitable
 def _is_of_table(rules, blocks, step, empty):
     """Add Σ weight · entry, which the table's sum is up to rounding, to the direction.
 
@@ -455,13 +455,13 @@ def calls_of(gradient: Any, parts: Parts, *, views: bool = False) -> Calls:
 def bound(calls: Calls, dtype: str) -> Calls:
     """Return what the compiled walk calls, looked up once and not at every pause."""
     kinds = zip(calls, _kinds(dtype), strict=True)
-    return Calls(*(Bound(call, kind) if call else 0 for call, kind in kinds))
+    return Calls(*(KernelPointer(call, kind) if call else 0 for call, kind in kinds))
 
 
 def unbound(calls: Calls, dtype: str) -> Calls:
     """Return what plain Python calls; refuse what Numba would not compile there."""
     kinds = _kinds(dtype)
-    check_own(calls, kinds)
+    check_user_kernels(calls, kinds)
     measures = {name: getattr(calls, name) for name in Calls._fields[-len(Measures._fields) :]}
     return calls._replace(
         **{name: call and entry_point(call, kinds.measure) for name, call in measures.items()}
@@ -477,7 +477,7 @@ def _kinds(dtype: str) -> Calls:
     return Calls(gradient_type(f), *parts, measure, measure, measure)
 
 
-def _references(dtype: str) -> tuple[Reference, Reference, Reference]:
+def _references(dtype: str) -> tuple[StructRef, StructRef, StructRef]:
     """Return the types of plan, rules and blocks."""
     i8, f8 = np.zeros(1, np.int64), np.zeros(1)
     one, two, three, four = (np.zeros((1,) * axes, dtype) for axes in (1, 2, 3, 4))
@@ -487,7 +487,7 @@ def _references(dtype: str) -> tuple[Reference, Reference, Reference]:
     )  # fmt: skip
     pairs, numbers = np.zeros((1, 2), np.int64), (f8, f8, f8, f8, f8)
     rules = Rules(*numbers, False, False, False, 0.0, False, 0, False, 0.0, 1.0, f8, 1, pairs)
-    return reference_to(no_plan(i8)), reference_to(rules), reference_to(blocks)
+    return struct_ref_type(no_plan(i8)), struct_ref_type(rules), struct_ref_type(blocks)
 
 
 @cache
@@ -495,8 +495,8 @@ def compiled_walk(dtype: str) -> Callable[..., None]:
     """Return `walk` compiled for floats of `dtype`, as its `entry_point`."""
     data = Packed(np.zeros(1, dtype), np.zeros(1, np.int32), np.zeros(1, np.int64))
     signature = types.void(
-        Reference(types.NamedTuple([BoundType(kind) for kind in _kinds(dtype)], Calls)),
-        reference_to(data),
+        StructRef(types.NamedTuple([KernelPointerType(kind) for kind in _kinds(dtype)], Calls)),
+        struct_ref_type(data),
         types.int64,
         *_references(dtype),
         types.int64[::1],

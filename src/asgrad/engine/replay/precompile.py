@@ -13,11 +13,11 @@ from contextlib import contextmanager, suppress
 import numba
 import numpy as np
 
-from asgrad._utils.system import processors
+from asgrad._utils.system import cpu_count
 from asgrad.engine.replay.loop import compiled_walk
 from asgrad.engine.replay.replay import replay
 from asgrad.kernels import entry_point
-from asgrad.kernels.cache import is_kept
+from asgrad.kernels.cache import is_cached
 from asgrad.problems import LeastSquares, Problem
 from asgrad.problems.base import gradient_type
 from asgrad.problems.linear import evaluate, gradient
@@ -34,7 +34,7 @@ def compiled_beside(problem: Problem) -> Iterator[bool]:
 
     Yields whether that is so: not where it is there already, nor where there is one core.
     """
-    if problem.kernels().gradient is not gradient or is_kept(gradient) or processors() == 1:
+    if problem.kernels().gradient is not gradient or is_cached(gradient) or cpu_count() == 1:
         yield False
         return
     try:

@@ -22,9 +22,9 @@ from asgrad.errors import (
     TraceError,
     check_choice,
     check_integer,
-    check_kind,
-    n_axes,
-    shown,
+    check_type,
+    safe_ndim,
+    short_repr,
 )
 from asgrad.problems.base import Packed, Problem, check_problem
 from asgrad.trace import Trace
@@ -86,7 +86,7 @@ def prepare(
     dtype: str | None = None,
 ) -> Prepared:
     """Plan the replays of a trace on a problem, with arguments as of `replay`."""
-    check_kind("replay", "trace", trace, Trace, "ag.Trace.load(path)")
+    check_type("replay", "trace", trace, Trace, "ag.Trace.load(path)")
     check_problem("replay", problem)
     if not trace.n_workers == problem.n_workers:
         raise TraceError(
@@ -136,7 +136,7 @@ def checked_dtype(problem: Problem, dtype: Any) -> str:
 
 def listed(values: Any) -> list[Any]:
     """Return one value, or several, as a list."""
-    if isinstance(values, str) or n_axes(values) == 0:
+    if isinstance(values, str) or safe_ndim(values) == 0:
         return [values]
     return list(values.tolist() if isinstance(values, np.ndarray) else values)
 
@@ -146,14 +146,14 @@ def _evaluated_steps(n_steps: int, evaluations: int | Sequence[int]) -> np.ndarr
 
     For a number above 0 these are 0, n_steps and evenly spread steps between.
     """
-    if n_axes(evaluations) == 1 and not isinstance(evaluations, str):
+    if safe_ndim(evaluations) == 1 and not isinstance(evaluations, str):
         steps = [
             check_integer("replay", "an evaluated step", step, minimum=0, maximum=n_steps)
             for step in listed(evaluations)
         ]
         if sorted({0, *steps}) != steps:
             raise AsgradError(
-                f"replay: the steps to evaluate must begin with 0 and rise, got {shown(steps)}."
+                f"replay: the steps to evaluate must begin with 0 and rise, got {short_repr(steps)}."
             )
         return np.array(steps, np.int64)
     count = check_integer("replay", "evaluations", evaluations, minimum=0)

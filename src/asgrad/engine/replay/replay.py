@@ -9,9 +9,9 @@ from typing import Any
 import numpy as np
 
 from asgrad._compat.parameters import accepts_deprecated_keywords
-from asgrad._utils.progress import Progress, progress_of
+from asgrad._utils.progress import Progress, progress_context
 from asgrad._utils.registry import label
-from asgrad._utils.system import processors
+from asgrad._utils.system import cpu_count
 from asgrad.encoders.base import feedback_of, n_remembered, strays_of
 from asgrad.engine.replay.batching import Task, run_blocks
 from asgrad.engine.replay.buffers import n_kinds_measured
@@ -25,7 +25,7 @@ from asgrad.errors import (
     check_callable,
     check_flag,
     check_integer,
-    check_kind,
+    check_type,
     check_positive,
 )
 from asgrad.kernels.random import Purpose, stream_key
@@ -139,7 +139,7 @@ def replay(
         check_flag("replay", name, flag)
     if prepared is None:
         prepared = prepare(trace, problem, evaluations, dtype)
-    check_kind("replay", "prepared", prepared, Prepared, "numerics.prepare(trace, problem)")
+    check_type("replay", "prepared", prepared, Prepared, "numerics.prepare(trace, problem)")
     if not (prepared.trace is trace and prepared.problem is problem):
         raise AsgradError("replay: what is prepared must be of this very trace and problem.")
     parts = parts_of("replay", trace.recipe if recipe is None else recipe, trace.header).fitted(
@@ -161,7 +161,7 @@ def replay(
     check_callable("replay", "probe", probe)
     task.views, task.probe = views, probe
     if stop is not None:
-        check_kind("replay", "stop", stop, threading.Event, "threading.Event()")
+        check_type("replay", "stop", stop, threading.Event, "threading.Event()")
         task.stop = stop
     share = _lanes_a_block(problem, task.n_lanes, threads)
     blocks = [
@@ -172,7 +172,7 @@ def replay(
     if not force:
         widest = max(part.size for *_, part in blocks)
         task.check_memory(widest + problem.lanes_beside(widest), min(threads, len(blocks)))
-    with progress_of("replay", "replaying", progress) as tell:
+    with progress_context("replay", "replaying", progress) as tell:
         task.progress = tell
         done = run_blocks(task, blocks, threads)
     metrics = np.concatenate([part.metrics for part in done], axis=2)
@@ -315,7 +315,7 @@ def rules_of(parts: Parts, run: Mapping[str, float], problem: Problem) -> Rules:
 def checked_threads(owner: str, threads: int | None) -> int:
     """Return the number of threads; by default one a processor."""
     if threads is None:
-        return processors()
+        return cpu_count()
     return check_integer(owner, "threads", threads, minimum=1)
 
 

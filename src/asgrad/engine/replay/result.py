@@ -8,7 +8,7 @@ from enum import StrEnum
 import numpy as np
 
 from asgrad.engine.replay.diagnostics import Views
-from asgrad.errors import counted
+from asgrad.errors import pluralize
 
 
 class Status(StrEnum):
@@ -68,7 +68,7 @@ class Result:
         """What it is, in one line."""
         n_diverged = sum(status == Status.DIVERGED for status in self.status)
         return (
-            f"<Result of {counted(self.stepsizes.size, 'lane')}, {n_diverged} diverged: dim "
-            f"{len(self.models)}, {counted(self.steps.size, 'evaluation')} up to step "
+            f"<Result of {pluralize(self.stepsizes.size, 'lane')}, {n_diverged} diverged: dim "
+            f"{len(self.models)}, {pluralize(self.steps.size, 'evaluation')} up to step "
             f"{max(self.steps, default=0)}>"
         )

@@ -32,9 +32,9 @@ from asgrad.engine.simulation.link_queue import give_up_turn
 from asgrad.engine.simulation.membership import join_worker, leave_worker
 from asgrad.engine.simulation.server_state import carry_out, wrong_decision
 from asgrad.engine.simulation.state_arrays import ledger_type
-from asgrad.kernels import Bound, BoundType, compiled, entry_point, inlined, is_compiled
-from asgrad.kernels.struct_ref import reference_to
-from asgrad.kernels.timestamps import is_later, put_back, rounded_off, time_at
+from asgrad.kernels import KernelPointer, KernelPointerType, compiled, entry_point, inlined, is_compiled
+from asgrad.kernels.struct_ref import struct_ref_type
+from asgrad.kernels.timestamps import is_later, due_correction, rounding_error, from_ordinal
 from asgrad.kernels.vectors import prefetch
 from asgrad.methods.base import RULE
 from asgrad.times.base import NO_CHANGES, NO_SLOWING, SECONDS, Changes, Clock, Slowing
@@ -116,7 +116,7 @@ def _take_event(ledger, tree, clock, record, lines, ends):
         return JOBS
     if counts[0]["happened"] >= ends.pause:
         return PAUSE
-    time = time_at(tree[1]["finish"])
+    time = from_ordinal(tree[1]["finish"])
     waits = counts[0]["flying"] > 0 or counts[0]["n_away"] > 0
     if time == _INFINITE and (not waits or ends.time == _INFINITE):
         return STALLED  # else time passes while the server waits for what never comes
@@ -130,7 +130,7 @@ def _take_event(ledger, tree, clock, record, lines, ends):
     line = first_worker(tree, clock[NOW])
     worker = line
     if line < ledger.workers.size and ledger.links.size == 0:
-        finished = time_at(finish_place(tree, line))
+        finished = from_ordinal(finish_place(tree, line))
         clock[REMAINDER] = ledger.workers[line]["remainder"] + (finished - clock[NOW])
     else:
         clock[REMAINDER] = 0.0
@@ -199,7 +199,7 @@ def _begin(ledger, tree, clock, record, lines, worker):
     """Let a worker take its next job; return the job's slot, −1 for none, `_BUSY` if it has one."""
     if ledger.links.size > 0 and ledger.links[worker]["head"] < 0:
         line = lines.sending + worker
-        if time_at(finish_place(tree, line)) < _INFINITE:  # what was on its way was called off
+        if from_ordinal(finish_place(tree, line)) < _INFINITE:  # what was on its way was called off
             reschedule(tree, ledger.counts[0]["started"], line, _INFINITE)
     if ledger.workers[worker]["running"] >= 0:
         return _BUSY
@@ -218,11 +218,11 @@ def _schedule(ledger, tree, scales, clock, worker, slot, duration):
             clock[DURATION] = duration
             return False
         now, remainder = slots[slot]["start_time"], clock[REMAINDER]
-        again = put_back(now, remainder)
+        again = due_correction(now, remainder)
         duration += again
         finish = now + duration
         if finish < _INFINITE:  # a job that never ends leaves no remainder
-            workers[worker]["remainder"] = remainder - again + rounded_off(now, duration)
+            workers[worker]["remainder"] = remainder - again + rounding_error(now, duration)
     reschedule(tree, counts[0]["started"], worker, finish)
     counts[0]["started"] += 1
     if is_large(tree):
@@ -269,7 +269,7 @@ def _prefetch_events(ledger, tree, scales, line):
 
 _LEDGER, _TREE, _ENDS = ledger_type(), typeof(np.zeros(1, TREE)), typeof(Ends(1, 1, 1.0, 1))
 _CLOCK, _LINES = types.float64[::1], typeof(Lines(1, 1, 1, 1))
-_SLOWING, _CHANGES = reference_to(NO_SLOWING), reference_to(NO_CHANGES)
+_SLOWING, _CHANGES = struct_ref_type(NO_SLOWING), struct_ref_type(NO_CHANGES)
 
 
 @inlined
@@ -342,7 +342,7 @@ def take_turns(ledger, tree, now, lines):
                     reschedule(tree, counts[0]["started"], lines.sending + worker, moment)
                     counts[0]["started"] += 1
         free = server[way]["free"] if server[way]["head"] >= 0 else _INFINITE
-        if time_at(finish_place(tree, lines.turns + way)) != free:
+        if from_ordinal(finish_place(tree, lines.turns + way)) != free:
             reschedule(tree, 0, lines.turns + way, free)  # of one moment it comes first
     counts[0]["turns"] = 0
 
@@ -363,11 +363,11 @@ class Calls(NamedTuple):
 
 
 _SIGNATURE = types.int64(
-    types.NamedTuple([BoundType(kind) for kind in (RULE, SECONDS, CHANGING, TURNING)], Calls),
+    types.NamedTuple([KernelPointerType(kind) for kind in (RULE, SECONDS, CHANGING, TURNING)], Calls),
     _LEDGER,
     _TREE,
     types.int64[::1],  # the method's state
-    reference_to(Pace(np.zeros(1), 1.0, 1, NO_SLOWING, NO_CHANGES, Lines(1, 1, 1, 1))),
+    struct_ref_type(Pace(np.zeros(1), 1.0, 1, NO_SLOWING, NO_CHANGES, Lines(1, 1, 1, 1))),
     _CLOCK,
     types.boolean,  # record
     _ENDS,
@@ -436,20 +436,20 @@ class Loop(NamedTuple):
         The pieces that it calls are machine code there as well.
         """
         compiles = is_compiled(rule) and is_compiled(seconds)
-        made: Callable[..., Any] = Bound if compiles else entry_point
+        made: Callable[..., Any] = KernelPointer if compiles else entry_point
         own = (
             made(change, CHANGING) if lines.changes < lines.alarms else 0,
             made(take_turns, TURNING) if lines.turns < lines.changes else 0,
         )
         if compiles:
-            calls = Calls(Bound(rule, RULE), Bound(seconds, SECONDS), *own)
+            calls = Calls(KernelPointer(rule, RULE), KernelPointer(seconds, SECONDS), *own)
             return cls(entry_point(run, _SIGNATURE), calls)
         return cls(_run_in_python(), Calls(rule, seconds, *own))
 
     @property
     def is_compiled(self) -> bool:
         """Whether it is machine code."""
-        return isinstance(self.calls.rule, Bound)
+        return isinstance(self.calls.rule, KernelPointer)
 
 
 @cache

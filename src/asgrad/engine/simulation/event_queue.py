@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 
 from asgrad.kernels import inlined
-from asgrad.kernels.timestamps import SAME, place
-from asgrad.kernels.vectors import aligned, prefetch
+from asgrad.kernels.timestamps import TIE_ULPS, to_ordinal
+from asgrad.kernels.vectors import aligned_zeros, prefetch
 
 # The workers are the leaves, or lines for all kinds of events that a run has. Node i > 0 holds the
 # earliest of its children 2i and 2i + 1. A leaf's path to the root is known in advance, so its
@@ -23,8 +23,8 @@ _NODES_IN_CACHE = 1 << 14  # the top of the tree, which every arrival touches
 def new_tree(n_workers: int) -> np.ndarray:
     """Return the tournament of idle workers."""
     leaves = max(2, 1 << (n_workers - 1).bit_length())
-    tree = aligned(2 * leaves, TREE)
-    tree["finish"], tree["ticket"] = place(np.inf), 0
+    tree = aligned_zeros(2 * leaves, TREE)
+    tree["finish"], tree["ticket"] = to_ordinal(np.inf), 0
     return tree
 
 
@@ -39,7 +39,7 @@ def first_worker(tree, moment):
     """Return the worker whose job, of those that finish at `moment`, started first."""
     leaves = tree.size // 2
     worker = tree[1]["ticket"] & (leaves - 1)
-    latest = place(moment) + SAME
+    latest = to_ordinal(moment) + TIE_ULPS
     if finish_place(tree, worker) > latest:
         # On its way up it met one that is near to both it and the first, which are not near.
         ticket = _LAST
@@ -59,7 +59,7 @@ def reschedule(tree, started, worker, time):
     leaves = tree.size // 2
     node = leaves + worker
     ticket = started * leaves + worker
-    finish = place(time)
+    finish = to_ordinal(time)
     tree[node]["finish"] = finish
     tree[node]["ticket"] = ticket
     while node > 1:
@@ -67,8 +67,8 @@ def reschedule(tree, started, worker, time):
         contender = tree[node ^ 1]["ticket"]
         # Of one moment, the ticket decides. No branch, since who wins cannot be predicted: signs
         # are spread over masks. Compared and chosen, LLVM makes it a branch.
-        sooner = (rival + SAME - finish) >> 63
-        near = (rival - SAME - 1 - finish) >> 63
+        sooner = (rival + TIE_ULPS - finish) >> 63
+        near = (rival - TIE_ULPS - 1 - finish) >> 63
         loses = sooner | (near & ((contender - ticket) >> 63))
         ticket += (contender - ticket) & loses
         finish = min(finish, rival)

@@ -29,7 +29,7 @@ from asgrad.errors import AsgradError
 from asgrad.gossip import Gossip
 from asgrad.gossip.base import network_of
 from asgrad.graphs import Network
-from asgrad.kernels.timestamps import latest_of
+from asgrad.kernels.timestamps import latest_tied
 from asgrad.recipes import Recipe
 from asgrad.times import AnyTimes, Clock
 from asgrad.times.base import endless, refused_seconds
@@ -199,7 +199,7 @@ class _Rounds(_Run):
         n_jobs = np.cumsum(np.isfinite(known[1]).sum(axis=1))[turns - 1 :: turns]
         n_steps = int(np.searchsorted(n_jobs, limits.jobs)) + (limits.jobs > 0)  # the last whole
         step_times = step_times_of(known[2], turns)[: min(limits.steps, n_steps)]
-        step_times = step_times[step_times <= latest_of(np.array([end]))]
+        step_times = step_times[step_times <= latest_tied(np.array([end]))]
         known[2][np.isneginf(known[2])] = np.inf  # who had no part in a round could not go on
         return rounds_played(self.method, self.bound, self.network, known, step_times, end, why)
 
@@ -218,7 +218,7 @@ class _Pairs(_Run):
         while True:
             size = min(size, left)
             part = (*np.zeros((2, size), np.int64), *np.zeros((3, size)))
-            until = float(latest_of(np.array([limits.time]))[0]) if limits.time < np.inf else np.inf
+            until = float(latest_tied(np.array([limits.time]))[0]) if limits.time < np.inf else np.inf
             count = loop(self.pace, meetings, until, *part)
             self.refuse(count)
             whole.append(tuple(column[:count] for column in part))

@@ -12,9 +12,9 @@ from numba import typeof, types
 from asgrad.engine.simulation.event_queue import TREE, first_worker, new_tree, reschedule
 from asgrad.gossip import Gossip
 from asgrad.graphs import Network
-from asgrad.kernels import Bound, BoundType, compiled, entry_point, inlined, is_compiled, piece
+from asgrad.kernels import KernelPointer, KernelPointerType, compiled, entry_point, inlined, is_compiled, jitable
 from asgrad.kernels.random import Purpose, below, stream_key
-from asgrad.kernels.timestamps import time_at
+from asgrad.kernels.timestamps import from_ordinal
 from asgrad.times import Clock
 from asgrad.times.base import NO_CHANGES, NO_SLOWING, SECONDS, Changes, Slowing
 from asgrad.times.outages import next_change
@@ -145,7 +145,7 @@ def _from_neighbours(pace, sent, ended, now):
         now[node] = done
 
 
-@piece
+@jitable
 def _compute(seconds, pace, node, draw, start, least):
     """Return since when and until when a node computes a gradient; NaN where its time is none.
 
@@ -186,7 +186,7 @@ def _let_in(pace, now, n_left):
             pace.away[node] = 0
 
 
-@piece
+@jitable
 def _begin_round(seconds, pace, draw, is_late, now, started, ended, sent, lost):
     """Have all nodes compute that are there; return how many have a gradient, or BAD.
 
@@ -312,7 +312,7 @@ def meet(seconds, pace, meetings, until, node, other, started, ended, done):
         else:
             if count == node.size:
                 return count
-            now = time_at(meetings.tree[1]["finish"])
+            now = from_ordinal(meetings.tree[1]["finish"])
             if not (now <= until and now < np.inf):
                 return count
             who = first_worker(meetings.tree, now)
@@ -346,9 +346,9 @@ _PACE = typeof(
 _MEETINGS = typeof(Meetings(np.zeros(1, TREE), _I8, _I8, _F8, _F8, _I8, _OUTLOOK))
 _SIGNATURES = {
     pass_rounds: types.int64(
-        BoundType(SECONDS), _PACE, types.int64, types.int64, types.boolean, _F, _FF, _FF, _FF, _FF
+        KernelPointerType(SECONDS), _PACE, types.int64, types.int64, types.boolean, _F, _FF, _FF, _FF, _FF
     ),
-    meet: types.int64(BoundType(SECONDS), _PACE, _MEETINGS, types.float64, _I, _I, _F, _F, _F),
+    meet: types.int64(KernelPointerType(SECONDS), _PACE, _MEETINGS, types.float64, _I, _I, _F, _F, _F),
 }
 
 
@@ -356,7 +356,7 @@ def playing(loop: Callable[..., int], seconds: Any) -> Callable[..., int]:
     """Return a loop that asks `seconds`: machine code, unless that is plain Python."""
     if not is_compiled(seconds):
         return lambda *rest: loop(seconds, *rest)
-    address = Bound(seconds, SECONDS)
+    address = KernelPointer(seconds, SECONDS)
     return lambda *rest: _compiled(loop)(address, *rest)
 
 

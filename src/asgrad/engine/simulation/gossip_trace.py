@@ -9,7 +9,7 @@ import numpy as np
 
 from asgrad.gossip import Gossip
 from asgrad.graphs import Network
-from asgrad.kernels.timestamps import latest_of
+from asgrad.kernels.timestamps import latest_tied
 from asgrad.trace import JobStatus
 from asgrad.trace.tables import NEVER, Absences, Contributions, Jobs, Mixings, Tables
 
@@ -113,7 +113,7 @@ def tables_of_nodes(played: Played, n_workers: int, turns: int, absences: Absenc
 def _has_begun(work: Work, n_steps: int, end: float) -> np.ndarray:
     """Say of each job whether it had begun by the end; of those that begin with it one a worker."""
     begun = (work.step < n_steps) & np.isfinite(work.started) | (work.started < end)
-    last = np.flatnonzero(~begun & (work.started <= latest_of(np.array([end]))))
+    last = np.flatnonzero(~begun & (work.started <= latest_tied(np.array([end]))))
     begun[last[np.unique(work.worker[last], return_index=True)[1]]] = True
     return begun
 

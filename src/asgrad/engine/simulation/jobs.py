@@ -10,7 +10,7 @@ import numpy as np
 
 from asgrad.engine.simulation.link_queue import give_up_turn, wait_for_turn
 from asgrad.engine.simulation.state_arrays import Act
-from asgrad.kernels import called, inlined
+from asgrad.kernels import noinline, inlined
 from asgrad.methods.ages import join_youngest
 from asgrad.times.links import DOWN, UP, cut_off, delivered_at, is_busy, received_at
 from asgrad.trace.tables import JobStatus
@@ -168,7 +168,7 @@ def _strike_out(ledger, worker):
     ledger.counts[0]["n_starting"] = kept
 
 
-@called
+@noinline
 def cancel_jobs(ledger, record, live, worker, now):
     """Call off the running job of a worker, those in its queue, and what waits or is owed to it."""
     counts, slots, workers = ledger.counts, ledger.slots, ledger.workers

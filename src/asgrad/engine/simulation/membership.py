@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from asgrad.engine.simulation.jobs import add_job, gather_jobs, give_up, unlink_job
-from asgrad.kernels import called, inlined
+from asgrad.kernels import noinline, inlined
 from asgrad.methods.ages import join_youngest, leave, next_younger
 from asgrad.trace.tables import JobStatus
 
@@ -46,7 +46,7 @@ def _line_up(ledger, worker):
         join_youngest(ledger.idle, worker, 0, 0.0)
 
 
-@called
+@noinline
 def _first_in_line(ledger, worker):
     """Let a worker line up; return who gets a job in its place, −1: nobody waits, it is owed."""
     _line_up(ledger, worker)
@@ -58,7 +58,7 @@ def _first_in_line(ledger, worker):
     return first
 
 
-@called
+@noinline
 def _lose_at_once(ledger, record, live, worker, work, now):
     """Give a job to a worker that is away, as the trace is to say, and lose it; return the heir."""
     add_job(ledger, record, live, worker, work, now)

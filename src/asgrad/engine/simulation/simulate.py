@@ -10,7 +10,7 @@ from typing import Literal, NamedTuple, overload
 import numpy as np
 
 from asgrad._compat.parameters import accepts_deprecated_keywords
-from asgrad._utils.progress import Progress, progress_of
+from asgrad._utils.progress import Progress, progress_context
 from asgrad._utils.system import check_memory
 from asgrad.engine.simulation import event_loop as events
 from asgrad.engine.simulation.cost import BYTES_A_WORKER, Cost, Limits, Point, check_cost, expected
@@ -138,7 +138,7 @@ def simulate(
     """
     asked = _asked(recipe, times, n_workers, steps, jobs, until_time, record)
     check_flag("simulate", "force", force)
-    with progress_of("simulate", "simulating", progress) as tell:
+    with progress_context("simulate", "simulating", progress) as tell:
         if isinstance(asked.recipe.method, Gossip):
             trace = asked.play_gossip(seed, tell, force)
             return trace if record else trace.summary

@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from asgrad.kernels.struct_ref import reference_to
-from asgrad.kernels.vectors import aligned
+from asgrad.kernels.struct_ref import struct_ref_type
+from asgrad.kernels.vectors import aligned_zeros
 from asgrad.times.base import LINK, SERVER_LINK
 from asgrad.trace.tables import Contributions, Jobs, empty_table
 
@@ -180,7 +180,7 @@ def larger(array: np.ndarray, size: int) -> np.ndarray:
     """Return a copy with room for at least `size` elements, at least twice what it had."""
     if array.size >= size:
         return array
-    grown = aligned(max(size, 2 * array.size, 1024), array.dtype)
+    grown = aligned_zeros(max(size, 2 * array.size, 1024), array.dtype)
     grown[: array.size] = array
     return grown
 
@@ -206,10 +206,10 @@ def ledger_type() -> Any:
         "server": SERVER_LINK,
         "transit": TRANSIT,
         "absences": ABSENCES,
-        "acts": ACTS,
+        # TEMP
         "step_times": np.float64,
         "log": LOG,
     }
     columns: dict[str, Any] = {name: np.zeros(1, kind) for name, kind in kinds.items()}
     columns |= {"jobs": empty_table(Jobs, 1), "rows": empty_table(Contributions, 1)}
-    return reference_to(Ledger(out=np.zeros((1, 3)), **columns))
+    return struct_ref_type(Ledger(out=np.zeros((1, 3)), acts=np.zeros(1, ACTS), **columns))

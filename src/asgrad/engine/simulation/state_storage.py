@@ -25,8 +25,8 @@ from asgrad.engine.simulation.state_arrays import (
     larger,
 )
 from asgrad.kernels import entry_point
-from asgrad.kernels.struct_ref import LaidOut
-from asgrad.kernels.vectors import aligned
+from asgrad.kernels.struct_ref import LayoutCache
+from asgrad.kernels.vectors import aligned_zeros
 from asgrad.methods.ages import in_order, new_ages
 from asgrad.methods.base import MethodInit
 from asgrad.methods.decisions import (
@@ -44,7 +44,7 @@ from asgrad.methods.decisions import (
 )
 from asgrad.times.base import LINK, NO_SERVER_LINK
 from asgrad.trace import Contributions, Jobs, JobStatus, Tables
-from asgrad.trace.tables import Absences, completed, empty_table
+from asgrad.trace.tables import Absences, with_default_columns, empty_table
 
 RESERVED = 1 << 25  # the most jobs that memory is reserved for before they come up
 _PLACES = {name: place for place, name in enumerate(COUNTS.names or ())}
@@ -88,7 +88,7 @@ class Books:
         forgets: bool = False,
     ):
         self.record = record
-        self.laid_out = LaidOut()
+        self.laid_out = LayoutCache()
         self.force = False
         """Whether memory may run out."""
         counts = np.zeros(1, COUNTS)
@@ -106,7 +106,7 @@ class Books:
         idle = np.zeros(1, WORKERS)
         for name in ("running", "head", "tail"):
             idle[name] = -1
-        workers = aligned(n_workers, WORKERS)
+        workers = aligned_zeros(n_workers, WORKERS)
         workers[:] = idle
         entries = np.zeros(opening.n_entries, ENTRIES)
         entries["head"] = -1
@@ -254,7 +254,7 @@ class Books:
         ledger.jobs.arrival_time[arrived["row"]] = arrived["time"]
         ledger.jobs.fate[rows.job] = JobStatus.APPLIED
         return Tables(
-            completed(Jobs._make(column[:n_jobs] for column in ledger.jobs)),
+            with_default_columns(Jobs._make(column[:n_jobs] for column in ledger.jobs)),
             rows,
             ledger.step_times[: self.count("steps")],
             self._absences(),

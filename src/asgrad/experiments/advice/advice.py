@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from asgrad._runs.selection import MEASURES, Measure
-from asgrad._utils.progress import Progress, progress_of
+from asgrad._utils.progress import Progress, progress_context
 from asgrad.engine.replay.prepared import checked_dtype
 from asgrad.engine.replay.replay import checked_threads
 from asgrad.engine.simulation import simulate
@@ -200,7 +200,7 @@ def advise(
     recipes = candidates(n_workers) if graph is None else on_graph(graph, n_workers)
     speeds = _speeds(workers, problem, "pure" if graph is None else ADPSGD(graph).label)
     horizon = _FIRST_JOBS * n_workers / float(np.sum(1.0 / speeds))
-    with progress_of("advise", "advising", progress) as tell:
+    with progress_context("advise", "advising", progress) as tell:
         race = Race(problem, target, grid, until_time, threads, tell)
         standings = race.run(workers, recipes, horizon)
         taken = standings[0].time

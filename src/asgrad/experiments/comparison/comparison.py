@@ -29,10 +29,10 @@ from asgrad._runs.compare_io import (
 from asgrad._runs.results import Found, Line, Panel, lines_of
 from asgrad._runs.selection import MEASURES, Measure, Rule
 from asgrad._runs.theory_inputs import Grounds
-from asgrad._utils.progress import Progress, progress_of
+from asgrad._utils.progress import Progress, progress_context
 from asgrad.engine.replay import Result
 from asgrad.engine.replay.replay import checked_threads
-from asgrad.errors import AsgradError, check_flag, check_path, counted, unknown_name
+from asgrad.errors import AsgradError, check_flag, check_path, pluralize, unknown_name_error
 from asgrad.experiments.comparison.executor import Horizon, Key, Work
 from asgrad.experiments.comparison.plan import Question
 from asgrad.experiments.comparison.validation import ask, checked_recipes
@@ -118,7 +118,7 @@ class Comparison(Found):
         try:
             keys = [(method, seed) for method, seed in facts["traces"]]
             for name in own.keys() - dict(keys).keys():
-                raise unknown_name(f"method of {folder}", name, dict(keys))
+                raise unknown_name_error(f"method of {folder}", name, dict(keys))
             return cls(
                 panels=[Panel(**_with_nan(panel)) for panel in facts["panels"]],
                 cells=read_cells(folder),
@@ -185,8 +185,8 @@ class Comparison(Found):
 
     def __repr__(self) -> str:
         """What it is, in one line."""
-        methods = counted(len({cell.method for cell in self.cells}), "method")
-        seeds = counted(len({cell.seed for cell in self.cells}), "seed")
+        methods = pluralize(len({cell.method for cell in self.cells}), "method")
+        seeds = pluralize(len({cell.seed for cell in self.cells}), "seed")
         best = "; ".join(
             f"{panel.name + ': ' if panel.name else ''}best {lines[0].method}"
             for panel in self.panels
@@ -314,7 +314,7 @@ def compare(
     >>> found
     <Comparison of 2 methods over 1 seed; best pure; print it>
     """
-    bar = progress_of("compare", "comparing", progress)
+    bar = progress_context("compare", "comparing", progress)
     for name, flag in {"overwrite": overwrite, "resume": resume, "force": force}.items():
         check_flag("compare", name, flag)
     if resume and out is None:

@@ -16,7 +16,7 @@ from asgrad._runs.selection import MEASURES
 from asgrad.engine.replay import Interrupted, Prepared, Result, prepare, replay
 from asgrad.engine.replay.plan import model_times
 from asgrad.errors import AsgradError, check_integer, check_positive
-from asgrad.kernels.timestamps import latest_of
+from asgrad.kernels.timestamps import latest_tied
 from asgrad.problems import Problem
 from asgrad.recipes import Recipe
 from asgrad.trace import Trace
@@ -53,7 +53,7 @@ class Horizon:
             return steps, model_times(trace, steps)
         times = np.linspace(0.0, self.until_time, self.evaluations + 1)
         # What differs from a moment by rounding only counts as there, as in the event loop.
-        steps = np.searchsorted(trace.step_times, latest_of(times), side="right")
+        steps = np.searchsorted(trace.step_times, latest_tied(times), side="right")
         steps[0] = 0
         return steps, times
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from asgrad.errors import AsgradError, KindError, check_positive, n_axes, shown
+from asgrad.errors import AsgradError, ArgumentTypeError, check_positive, safe_ndim, short_repr
 from asgrad.stepsizes.base import usable_smoothness
 from asgrad.theorems import Constants
 
@@ -90,10 +90,10 @@ def unite_stepsizes(grids: Iterable[np.ndarray]) -> np.ndarray:
 
 def _checked_grid(stepsizes: Sequence[float]) -> np.ndarray:
     """Return the stepsizes, checked and rising."""
-    if isinstance(stepsizes, str) or n_axes(stepsizes) != 1:
-        raise KindError(
+    if isinstance(stepsizes, str) or safe_ndim(stepsizes) != 1:
+        raise ArgumentTypeError(
             "compare: stepsizes must be a list of numbers, on the command line numbers joined by "
-            f"commas, or {BY_THEORY!r}, got {shown(stepsizes)}."
+            f"commas, or {BY_THEORY!r}, got {short_repr(stepsizes)}."
         )
     grid = [check_positive("compare", "stepsize", s) for s in stepsizes]
     if not grid:

@@ -15,7 +15,7 @@ import numpy as np
 from asgrad._runs.results import Cell, Panel, cells_of, choice_among
 from asgrad._runs.selection import Rule, gains, moves, windowed
 from asgrad._runs.theory_inputs import GroundsOfPanels
-from asgrad._utils.system import check_memory, in_bytes, own_time
+from asgrad._utils.system import check_memory, format_bytes, thread_clock
 from asgrad.engine.replay import Result, replay
 from asgrad.engine.replay.buffers import bytes_of_blocks
 from asgrad.engine.replay.gossip_task import bytes_of_nodes
@@ -179,9 +179,9 @@ class Question:
             trace = simulate(Pure(), Fixed(), n_workers=problem.n_workers, steps=steps)
             took = math.inf
             for _ in range(n_times):
-                start = own_time()
+                start = thread_clock()
                 replay(trace, problem, self.base(panel), evaluations=0, threads=1)
-                took = min(took, own_time() - start)
+                took = min(took, thread_clock() - start)
             if took > _MEASURABLE:
                 break
         return took / steps
@@ -419,7 +419,7 @@ class Question:
                 # With one model for all it is sums of codes that travel, and those are whole.
                 has_own = isinstance(recipe.method, Gossip) and recipe.method.own_models
                 vector = self._vector_bytes(panel, recipe if has_own else Recipe(recipe.method))
-                found[recipe.label] = in_bytes(vector * float(np.mean(counts)))
+                found[recipe.label] = format_bytes(vector * float(np.mean(counts)))
         return "; ".join(f"{label} {said}" for label, said in found.items())
 
     def _delivered(self, panel: str, traces: Mapping[Key, Trace]) -> str:
@@ -430,7 +430,7 @@ class Question:
             runs = [traces[Key(panel, recipe.label, seed)] for seed in self.seeds]
             count = float(np.mean([run.summary.n_computed for run in runs]))
             vector = self._vector_bytes(panel, recipe)
-            sizes = f"{in_bytes(vector)} a job, {in_bytes(vector * count)} in all"
+            sizes = f"{format_bytes(vector)} a job, {format_bytes(vector * count)} in all"
             found.append(f"{recipe.label} {sizes}")
         return "; ".join(found)
 

@@ -12,12 +12,12 @@ import numpy as np
 
 from asgrad._runs.results import Panel
 from asgrad._runs.selection import MEASURES, Rule
-from asgrad._utils.registry import program
+from asgrad._utils.registry import command_prefix
 from asgrad.engine.replay import replay
 from asgrad.engine.replay.precompile import compiled_beside
 from asgrad.engine.replay.replay import bound_to, rules_of
 from asgrad.engine.simulation import simulate
-from asgrad.errors import AsgradError, KindError, as_number, check_integer, n_axes, shown
+from asgrad.errors import AsgradError, ArgumentTypeError, as_number, check_integer, safe_ndim, short_repr
 from asgrad.experiments.comparison.executor import Horizon
 from asgrad.experiments.comparison.initial_grid import asked_grid, check_smoothness, without_noise
 from asgrad.experiments.comparison.plan import Question
@@ -121,7 +121,7 @@ def _panel(
         if rule.measure == "gradient_norm" and not problem.evaluates_gradient:
             why = "its evaluations leave it out; build it with gradient_norm=True."
         raise AsgradError(
-            f"compare: best must be a measure that the problem has, got {shown(rule.best)}: {why}"
+            f"compare: best must be a measure that the problem has, got {short_repr(rule.best)}: {why}"
         )
     return Panel(
         name=name,
@@ -172,7 +172,7 @@ def _checked_problems(problem: Any) -> dict[str, Problem]:
         raise AsgradError("compare: give at least one problem.")
     for name, each in problems.items():
         if not isinstance(name, str):
-            raise KindError(f"compare: problems are named by texts, got {shown(name)}.")
+            raise ArgumentTypeError(f"compare: problems are named by texts, got {short_repr(name)}.")
         _check_printable("problem", name)
         check_problem("compare", each)
         as_number(type(each).__name__, "smoothness", each.smoothness)
@@ -206,8 +206,8 @@ def checked_recipes(owner: str, methods: Any) -> list[Recipe]:
     try:
         several = [methods] if one else list(methods)
     except TypeError:
-        raise KindError(
-            f"{owner}: methods must be a list of methods, got {shown(methods)}."
+        raise ArgumentTypeError(
+            f"{owner}: methods must be a list of methods, got {short_repr(methods)}."
         ) from None
     return [recipe for said in several for recipe in recipes_of(owner, said)]
 
@@ -229,7 +229,7 @@ def _recipes(methods: Any, before: Sequence[str]) -> list[Recipe]:
         try:
             found.append(new.pop(label) if label in new else parse_recipe("compare", label))
         except AsgradError as error:
-            files = f", or name its file: {program()} ..." if "--with" in program() else "."
+            files = f", or name its file: {command_prefix()} ..." if "--with" in command_prefix() else "."
             raise AsgradError(
                 f"compare: the run that goes on has the method {label!r}, which is none of "
                 f"asgrad's; give it again among the methods{files}"
@@ -247,19 +247,19 @@ def _check_printable(what: str, name: str) -> None:
     if not name.isprintable():
         raise AsgradError(
             f"compare: a {what}'s name must be in one line and of signs that can be printed, got "
-            f"{shown(name)}."
+            f"{short_repr(name)}."
         )
 
 
 def _checked_seeds(seeds: int | Sequence[int]) -> list[int]:
     """Return the seeds as a list, checked."""
-    if not isinstance(seeds, str) and n_axes(seeds) == 1:
+    if not isinstance(seeds, str) and safe_ndim(seeds) == 1:
         found = [
             check_integer("compare", "seed", seed, minimum=0) for seed in np.asarray(seeds).tolist()
         ]
         if not found or len(set(found)) < len(found):
             raise AsgradError(
-                f"compare: give at least one seed, each only once, got {shown(found)}."
+                f"compare: give at least one seed, each only once, got {short_repr(found)}."
             )
         return found
     return list(range(check_integer("compare", "seeds", seeds, minimum=1, maximum=10**6)))

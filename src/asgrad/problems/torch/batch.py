@@ -14,7 +14,7 @@ import torch
 from torch.nn.utils.rnn import PackedSequence
 from torch.utils.data import default_collate
 
-from asgrad.errors import AsgradError, shown
+from asgrad.errors import AsgradError, short_repr
 
 _TARGETS = ("labels", "label", "targets", "target", "y")
 
@@ -85,7 +85,7 @@ def as_batch(made: Any, taken: Sequence[str] = ()) -> Batch:
         return Batch(alone, alone)
     raise AsgradError(
         "TorchProblem: an item of a data set must be (input, target), (input, input, ..., target) "
-        f"or a dict, got {shown(made)}; give a collate_fn that returns (inputs, targets)."
+        f"or a dict, got {short_repr(made)}; give a collate_fn that returns (inputs, targets)."
     )
 
 

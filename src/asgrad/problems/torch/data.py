@@ -12,7 +12,7 @@ import torch
 from torch.utils.data import ConcatDataset, DataLoader, IterableDataset
 
 from asgrad._utils.system import available_memory
-from asgrad.errors import AsgradError, KindError, shown
+from asgrad.errors import AsgradError, ArgumentTypeError, short_repr
 from asgrad.problems.data import check_order
 from asgrad.problems.torch.batch import (
     Batch,
@@ -74,7 +74,7 @@ def read_data(
         Also if an item is another when it is read again, however the generators stand.
     """
     if any(isinstance(one, DataLoader) for one in (data if isinstance(data, list) else [data])):
-        raise KindError(
+        raise ArgumentTypeError(
             f"TorchProblem: {name} must be a data set, got a DataLoader; give its .dataset, "
             "what it has of batch_size and collate_fn as batch and collate_fn, and for a sampler "
             "of its own Subset(dataset, list(sampler))."
@@ -93,8 +93,8 @@ def read_data(
     is_named = isinstance(data, Mapping)
     others = [one for one in data.values() if not _is_column(one)] if is_named else []
     if data_sets(others):
-        names = [shown(name) for name in data]
-        raise KindError(
+        names = [short_repr(name) for name in data]
+        raise ArgumentTypeError(
             f"TorchProblem: {name} must be one data set, got a dict of {', '.join(names)}; give "
             f"the one that is for training, as data[{names[0]}], and another as test."
         )
@@ -109,8 +109,8 @@ def read_data(
                 return _checked(batch, name)
         data = _items_of(data, name)
     if isinstance(data, str) or not (hasattr(data, "__len__") and hasattr(data, "__getitem__")):
-        raise KindError(
-            f"TorchProblem: {name} must be (inputs, targets) or a data set, got {shown(data)}."
+        raise ArgumentTypeError(
+            f"TorchProblem: {name} must be (inputs, targets) or a data set, got {short_repr(data)}."
         )
     return _read_items(data, name, Stacked(taken) if collate is None else collate, taken)
 
@@ -290,7 +290,7 @@ def _as_tensors(part: Any, name: str) -> Any:
         return found
     except (TypeError, ValueError, RuntimeError, OverflowError) as error:
         why = f": {error}" if str(error) else ""
-        raise KindError(
+        raise ArgumentTypeError(
             f"TorchProblem: the {name} must be tensors or arrays of numbers, a row a sample, got "
-            f"{shown(part)}{why}; leave out what the module does not take."
+            f"{short_repr(part)}{why}; leave out what the module does not take."
         ) from error

@@ -9,7 +9,7 @@ from typing import Any
 from torch import nn
 from torch.utils.data import IterableDataset
 
-from asgrad.errors import AsgradError, KindError, check_integer, shown
+from asgrad.errors import AsgradError, ArgumentTypeError, check_integer, short_repr
 from asgrad.problems.split import workers_of
 from asgrad.problems.torch.batch import tensors_of
 from asgrad.problems.torch.data import data_sets
@@ -20,7 +20,7 @@ def is_iterable(data: Any) -> bool:
     """Say whether data come one item after the other, or are a list of data sets that do."""
     kinds = {isinstance(one, IterableDataset) for one in (data_sets(data) or [data])}
     if len(kinds) > 1:
-        raise KindError(
+        raise ArgumentTypeError(
             "TorchProblem: the data sets of a list must all be iterable or all be map-style, got "
             "both; make one of them the other."
         )
@@ -32,7 +32,7 @@ def check_no_pair(name: str, data: Any) -> None:
     several = data if isinstance(data, list) else []
     lengths: list[Any] = [getattr(one, "shape", ())[:1] for one in several]
     if len(lengths) == 2 and lengths[0] == lengths[1] != ():
-        raise KindError(
+        raise ArgumentTypeError(
             f"TorchProblem: {name} must be a tuple (inputs, targets), got a list of two, of "
             f"{lengths[0][0]} rows each; a list is one of items. If they are two items, stack them."
         )
@@ -48,7 +48,7 @@ def count_workers(given: int | None, data: Any, split: Any) -> int:
         are_lists = isinstance(data, list) and all(isinstance(one, tuple | list) for one in data)
         is_shared = isinstance(split, str) and split == "shared"
         if are_lists and not is_shared and 0 < len(data) < count:
-            raise KindError(
+            raise ArgumentTypeError(
                 f"TorchProblem: data must have a row for each of {count} workers, got a list of "
                 f"{len(data)} items. If each has all rows of a worker, make a data set of it: "
                 "TensorDataset(inputs, targets), or Subset(rows, range(len(rows)))."
@@ -61,7 +61,7 @@ def count_workers(given: int | None, data: Any, split: Any) -> int:
         )
     if not (isinstance(split, str) and split == "shuffled"):
         raise AsgradError(
-            f"TorchProblem: split is for one data set, got {shown(split)} with {len(several)}, one "
+            f"TorchProblem: split is for one data set, got {short_repr(split)} with {len(several)}, one "
             "a worker; leave it out."
         )
     return len(several)
@@ -83,7 +83,7 @@ def takes_targets(augment: Callable[..., Any] | None) -> bool:
             return given == 3
         except TypeError:
             continue
-    raise KindError(
+    raise ArgumentTypeError(
         "TorchProblem: augment must take (inputs, rng) or (inputs, targets, rng), got "
         f"{signature}; give lambda inputs, rng: transform(inputs)."
     )

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from asgrad.errors import shown
+from asgrad.errors import short_repr
 from asgrad.problems.torch.batch import Batch, numbers_of
 from asgrad.problems.torch.model_checks import NEEDS_TARGETS, NO_SLOPE
 from asgrad.problems.torch.module import FlatModule
@@ -44,7 +44,7 @@ def remedy_of(error: Exception, few: Batch, module: FlatModule) -> str:
         return NEEDS_TARGETS
     if isinstance(inputs, torch.Tensor | Mapping) and (wanted := _looks_for(module)):
         return (
-            f"; the module looks for {shown(wanted)} in a dict, which it gets if collate_fn "
+            f"; the module looks for {short_repr(wanted)} in a dict, which it gets if collate_fn "
             "returns ((inputs,), targets)"
         )
     if NO_SLOPE in str(error):

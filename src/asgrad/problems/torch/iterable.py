@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from asgrad.errors import AsgradError, in_one_line
+from asgrad.errors import AsgradError, describe_error
 from asgrad.problems.torch.batch import Batch, Stacked, as_batch, brought_to, numbers_of
 from asgrad.problems.torch.data import read_data
 from asgrad.problems.torch.random import generators_seeded
@@ -169,7 +169,7 @@ def _read(begin: Callable[[], Iterator[Any]], most: int | None) -> list[Any]:
     except Exception as error:
         raise AsgradError(
             f"TorchProblem: an iterable data set cannot be read beyond its first {len(found)} "
-            f"items: {in_one_line(error)}; mend it, or evaluate fewer (evaluation_rows)."
+            f"items: {describe_error(error)}; mend it, or evaluate fewer (evaluation_rows)."
         ) from error
     return found
 
@@ -185,7 +185,7 @@ def _check_beginning(data: Any) -> None:
                     kept.extend(islice(items, 1))
     except Exception as error:
         raise AsgradError(
-            f"TorchProblem: the iterable data set cannot be read: {in_one_line(error)}"
+            f"TorchProblem: the iterable data set cannot be read: {describe_error(error)}"
         ) from error
     ones, others = ([part.tobytes() for part in numbers_of(kept)] for kept in found)
     if ones != others:

@@ -8,7 +8,7 @@ from typing import Any
 
 from torch.utils.data import IterableDataset
 
-from asgrad.errors import AsgradError, in_one_line
+from asgrad.errors import AsgradError, describe_error
 
 
 class Opened:
@@ -25,7 +25,7 @@ class Opened:
         except Exception as error:
             raise AsgradError(
                 "TorchProblem: a function that is given for data must return a data set when it is "
-                f"called without arguments, got {in_one_line(error)}"
+                f"called without arguments, got {describe_error(error)}"
             ) from error
 
     def __len__(self) -> int:

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from asgrad.errors import AsgradError, AsgradWarning, in_one_line
+from asgrad.errors import AsgradError, AsgradWarning, describe_error
 from asgrad.problems.torch.batch import (
     Batch,
     are_equal,
@@ -272,7 +272,7 @@ def check_test_loss(module: FlatModule, flat: torch.Tensor, batch: Batch) -> Non
     except Exception as error:
         raise AsgradError(
             "TorchProblem: with test the loss must take what module.eval() returns, got "
-            f"{in_one_line(error).rstrip('.')}; leave test out, and measure with "
+            f"{describe_error(error).rstrip('.')}; leave test out, and measure with "
             "module_at(x).eval() on rows of your own."
         ) from error
 

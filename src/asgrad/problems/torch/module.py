@@ -16,7 +16,7 @@ from torch.func import vmap
 from torch.nn.parameter import is_lazy
 from torch.nn.utils.parametrize import is_parametrized
 
-from asgrad.errors import AsgradError, KindError, in_one_line, shown
+from asgrad.errors import AsgradError, ArgumentTypeError, describe_error, short_repr
 from asgrad.problems.torch.batch import each_tensor
 from asgrad.problems.torch.gradient import Learner
 from asgrad.problems.torch.state import COMPILED, load_state
@@ -87,16 +87,16 @@ class FlatModule:
     ):
         if not callable(loss) or isinstance(loss, type):
             made = f"; make one: {loss.__name__}()" if isinstance(loss, type) else ""
-            raise KindError(f"TorchProblem: loss must be a function, got {shown(loss)}{made}.")
+            raise ArgumentTypeError(f"TorchProblem: loss must be a function, got {short_repr(loss)}{made}.")
         self.loss = loss
         if autocast is not None and str(autocast).removeprefix("torch.") != "bfloat16":
             raise AsgradError(
-                f"TorchProblem: autocast must be 'bfloat16', got {shown(autocast)}; float16 would "
+                f"TorchProblem: autocast must be 'bfloat16', got {short_repr(autocast)}; float16 would "
                 "need losses to be scaled."
             )
         self.autocast = autocast is not None
         if not isinstance(module, torch.nn.Module):
-            raise KindError(f"TorchProblem: module must be an nn.Module, got {shown(module)}.")
+            raise ArgumentTypeError(f"TorchProblem: module must be an nn.Module, got {short_repr(module)}.")
         if any(isinstance(part, torch.jit.ScriptModule) for part in module.modules()):
             raise AsgradError(
                 "TorchProblem: the module must be one of Python, got TorchScript; give that from "
@@ -113,7 +113,7 @@ class FlatModule:
             self.module = copied(module)
         except Exception as error:
             raise AsgradError(
-                f"TorchProblem: the module must be one that can be copied: {in_one_line(error)}"
+                f"TorchProblem: the module must be one that can be copied: {describe_error(error)}"
             ) from error
         if state is not None:
             load_state(self.module, state)

@@ -22,9 +22,9 @@ from asgrad.errors import (
     check_callable,
     check_flag,
     check_integer,
-    counted,
-    in_one_line,
-    shown,
+    pluralize,
+    describe_error,
+    short_repr,
 )
 from asgrad.problems.base import Needed, Packed, Problem
 from asgrad.problems.data import Dataset, check_columns, check_order, columns_of
@@ -248,8 +248,8 @@ class TorchProblem(ManyModels):
         except (RuntimeError, AssertionError, TypeError) as error:  # no such device, or not here
             here = "'cpu' or 'cuda'" if torch.cuda.is_available() else "'cpu'"
             raise AsgradError(
-                f"TorchProblem: the module cannot be brought to device {shown(device)}; here it "
-                f"can be {here}: {in_one_line(error)}"
+                f"TorchProblem: the module cannot be brought to device {short_repr(device)}; here it "
+                f"can be {here}: {describe_error(error)}"
             ) from error
         with own_settings(self.device), generators_seeded(0):
             self._try_out(chooses_piece=evaluation_batch is None)
@@ -288,7 +288,7 @@ class TorchProblem(ManyModels):
         ):
             if not (isinstance(said, type(none)) and said == none):
                 raise AsgradError(
-                    f"TorchProblem: {name} is for rows that can be dealt out, got {shown(said)} "
+                    f"TorchProblem: {name} is for rows that can be dealt out, got {short_repr(said)} "
                     "with an iterable data set; leave it out, or give a list of data sets, one a "
                     "worker."
                 )
@@ -353,7 +353,7 @@ class TorchProblem(ManyModels):
         except Exception as error:
             raise AsgradError(
                 "TorchProblem: the gradient of loss(module(inputs), targets) fails on rows of the "
-                f"data: {in_one_line(error).rstrip('.')}{remedy_of(error, few, module)}"
+                f"data: {describe_error(error).rstrip('.')}{remedy_of(error, few, module)}"
             ) from error
         known = self._training.source.known_targets()
         with module.casting():
@@ -459,7 +459,7 @@ class TorchProblem(ManyModels):
     def label(self) -> str:
         """The problem in a few words."""
         kind = type(self._module.module).__name__
-        return f"{kind} with {self.dim} parameters, {counted(self.n_workers, 'worker')}"
+        return f"{kind} with {self.dim} parameters, {pluralize(self.n_workers, 'worker')}"
 
     def __getstate__(self) -> dict[str, Any]:
         """Return all that there is; with device "auto" on the CPU: there may be no other.
@@ -511,7 +511,7 @@ class TorchProblem(ManyModels):
                 self.gradient(as_array(self._module.start).astype(name), 0)
                 self._computes_in[name] = ""
             except Exception as error:
-                self._computes_in[name] = in_one_line(error)
+                self._computes_in[name] = describe_error(error)
         if self._computes_in[name]:
             raise AsgradError(
                 f"TorchProblem: the module must compute in {name} if a run is to, got "
@@ -584,7 +584,7 @@ class TorchProblem(ManyModels):
         evaluation at x: after .eval() it predicts what the accuracy is the share of.
         """
         if np.shape(x) != (self.dim,):
-            got = np.shape(x) or f"{shown(x)}; of a run give run.model"
+            got = np.shape(x) or f"{short_repr(x)}; of a run give run.model"
             raise AsgradError(f"TorchProblem: a model must have shape ({self.dim},), got {got}.")
         with own_settings(self.device):
             flat = self._flat(x)

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch.utils.data import ConcatDataset
 
-from asgrad.errors import AsgradError, in_one_line
+from asgrad.errors import AsgradError, describe_error
 from asgrad.kernels.random import Purpose, generator, stream_key
 from asgrad.problems.torch.batch import (
     Batch,
@@ -266,7 +266,7 @@ def read_item(data: Any, i: int) -> Any:
         return data[i]
     except Exception as error:
         raise AsgradError(
-            f"TorchProblem: item {i} of the data set cannot be read: {in_one_line(error)}; mend "
+            f"TorchProblem: item {i} of the data set cannot be read: {describe_error(error)}; mend "
             "it, or leave it out with torch.utils.data.Subset."
         ) from error
 
@@ -305,7 +305,7 @@ def put_together(collate: Callable[[list], Any], items: list, numbers: Sequence[
             remedy += "; mend it, or begin anew without what it does not take, by a Subset"
         raise AsgradError(
             f"TorchProblem: collate_fn fails on {len(items)} items of the data set: "
-            f"{in_one_line(error)}{remedy}"
+            f"{describe_error(error)}{remedy}"
         ) from error
 
 

@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from asgrad.kernels.vectors import aligned
+from asgrad.kernels.vectors import aligned_zeros
 from asgrad.problems.base import Needed
 from asgrad.problems.torch.batch import tensors_of
 from asgrad.problems.torch.vectorized import ManyModels
@@ -23,7 +23,7 @@ def adapted(problem: ManyModels, places: Sequence[np.ndarray], needed: Needed | 
 
     Each way is tried against a plain gradient, at a model without zeros: those hide layers.
     """
-    tried = [aligned(problem.dim, places[0].dtype) for _ in range(2)]
+    tried = [aligned_zeros(problem.dim, places[0].dtype) for _ in range(2)]
     tried[0][:] = places[0]
     tried[1][:] = 0.9 * places[0] + np.random.default_rng(0).uniform(0, 0.02, problem.dim)
     lies = in_part = False

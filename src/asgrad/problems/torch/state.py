@@ -11,8 +11,8 @@ from typing import Any
 
 import torch
 
-from asgrad._utils.files import need_safetensors
-from asgrad.errors import AsgradError, check_path, in_one_line, shown
+from asgrad._utils.files import require_safetensors
+from asgrad.errors import AsgradError, check_path, describe_error, short_repr
 
 _SAFE, _TORCHS = ".safetensors", (".pt", ".pth", ".bin", ".ckpt", ".tar")  # as in .pth.tar
 COMPILED = "_orig_mod"
@@ -81,7 +81,7 @@ def load_state(module: torch.nn.Module, given: Any) -> None:
         module.load_state_dict(state)
     except Exception as error:
         raise AsgradError(
-            f"TorchProblem: x0: the state_dict cannot be loaded: {in_one_line(error)}"
+            f"TorchProblem: x0: the state_dict cannot be loaded: {describe_error(error)}"
         ) from error
 
 
@@ -106,14 +106,14 @@ def write_state(module: torch.nn.Module, path: str | Path) -> None:
     target = Path(os.path.expanduser(path))
     if target.suffix not in (_SAFE, *_TORCHS):
         raise AsgradError(
-            f"TorchProblem: a model's file must end in {_SAFE} or .pt, got {shown(str(path))}."
+            f"TorchProblem: a model's file must end in {_SAFE} or .pt, got {short_repr(str(path))}."
         )
     # Copies, since safetensors takes no tensors that share their memory, as tied weights do.
     state = {name: part.detach().cpu().clone() for name, part in module.state_dict().items()}
     unfinished = target.with_name(f".{target.name}-{os.getpid()}")
     try:
         if target.suffix == _SAFE:
-            need_safetensors()
+            require_safetensors()
             from safetensors.torch import save_file
 
             whole = {name: part.contiguous() for name, part in state.items()}
@@ -124,7 +124,7 @@ def write_state(module: torch.nn.Module, path: str | Path) -> None:
     except AsgradError:
         raise
     except Exception as error:  # safetensors and torch raise kinds of their own
-        raise AsgradError(f"TorchProblem: cannot write {target}: {in_one_line(error)}") from error
+        raise AsgradError(f"TorchProblem: cannot write {target}: {describe_error(error)}") from error
     finally:
         unfinished.unlink(missing_ok=True)
 
@@ -132,10 +132,10 @@ def write_state(module: torch.nn.Module, path: str | Path) -> None:
 def _read(path: Path) -> Mapping[str, Any]:
     """Return what stands in a file; no code that stands there is run."""
     if not path.is_file():
-        raise AsgradError(f"TorchProblem: x0: no file {shown(str(path))}.")
+        raise AsgradError(f"TorchProblem: x0: no file {short_repr(str(path))}.")
     try:
         if path.suffix == _SAFE:
-            need_safetensors()
+            require_safetensors()
             from safetensors.torch import load_file
 
             found: Any = load_file(path)
@@ -150,8 +150,8 @@ def _read(path: Path) -> Mapping[str, Any]:
         ) from error
     except Exception as error:
         raise AsgradError(
-            f"TorchProblem: x0: {path} is no file of tensors: {in_one_line(error)}"
+            f"TorchProblem: x0: {path} is no file of tensors: {describe_error(error)}"
         ) from error
     if not isinstance(found, Mapping):
-        raise AsgradError(f"TorchProblem: x0: {path} must hold a state_dict, got {shown(found)}.")
+        raise AsgradError(f"TorchProblem: x0: {path} must hold a state_dict, got {short_repr(found)}.")
     return found

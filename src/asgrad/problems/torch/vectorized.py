@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch.utils.flop_counter import FlopCounterMode
 
-from asgrad.errors import AsgradError, GradientError, KindError, in_one_line, shown
+from asgrad.errors import AsgradError, GradientError, ArgumentTypeError, describe_error, short_repr
 from asgrad.kernels.random import job_stream
 from asgrad.problems.base import WHOLE, Needed, Problem, is_astray
 from asgrad.problems.torch.batch import Batch, each_tensor, tensors_of
@@ -182,7 +182,7 @@ class ManyModels(Problem):
                     if isinstance(error, AsgradError):  # of a row that cannot be read
                         raise
                     raise AsgradError(
-                        f"TorchProblem: an evaluation failed: {in_one_line(error)}"
+                        f"TorchProblem: an evaluation failed: {describe_error(error)}"
                     ) from error
                 metrics[:, first] = np.nan
 
@@ -254,9 +254,9 @@ class ManyModels(Problem):
             return batch._replace(inputs=self._augment(batch.inputs, rng))
         made = self._augment(*batch, rng)
         if not (isinstance(made, tuple | list) and len(made) == 2):
-            raise KindError(
+            raise ArgumentTypeError(
                 "TorchProblem: augment(inputs, targets, rng) must return (inputs, targets), "
-                f"got {shown(made)}; one that changes inputs alone is to take (inputs, rng)."
+                f"got {short_repr(made)}; one that changes inputs alone is to take (inputs, rng)."
             )
         return Batch(*made)
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from asgrad.errors import legible
+from asgrad.errors import sanitize_name
 
 SCALE = "scale"
 """The name of a switch between a linear and a logarithmic axis; it makes no views of its own."""
@@ -179,7 +179,7 @@ def shortened(values: np.ndarray) -> list[float | None]:
 
 def as_label(text: str, most: int = 40) -> str:
     """Return a text as Plotly draws it as it is, which reads some HTML; a long one is shortened."""
-    return escape(legible(text, most), quote=False)
+    return escape(sanitize_name(text, most), quote=False)
 
 
 def as_band(color: str) -> str:

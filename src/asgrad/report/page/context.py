@@ -15,7 +15,7 @@ from asgrad._runs.theory_inputs import Grounds
 from asgrad._runs.train_run import StoredTraining
 from asgrad.engine.replay import Result, Status
 from asgrad.engine.replay.plan import count_gradients
-from asgrad.errors import AsgradError, counted
+from asgrad.errors import AsgradError, pluralize
 from asgrad.experiments import Comparison
 from asgrad.recipes import parse_recipe
 from asgrad.report.figures import line_styles
@@ -101,7 +101,7 @@ class Subject:
             curves, traces = _curves_of_training(run, grounds), [(methods[0], run.trace)]
         else:
             methods = list(dict.fromkeys(cell.method for cell in run.cells))
-            title = f"Comparison of {counted(len(methods), 'method')}"
+            title = f"Comparison of {pluralize(len(methods), 'method')}"
             first = first_seeds(run.traces)
             curves = _curves_of_comparison(run)
             # One after the other: together they may not fit into memory.

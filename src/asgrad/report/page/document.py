@@ -18,8 +18,8 @@ from pathlib import Path
 
 from asgrad._runs.flower_folder import is_federation
 from asgrad._runs.load import load_anything
-from asgrad._utils.files import PAGE, cannot_write, write_text
-from asgrad.errors import AsgradError, KindError, check_path, shown, warned
+from asgrad._utils.files import REPORT_FILE, write_error, write_text
+from asgrad.errors import AsgradError, ArgumentTypeError, check_path, short_repr, warn_on_error
 from asgrad.report.page.components import Section
 from asgrad.report.page.context import Run, Subject
 from asgrad.report.page.sections import SECTIONS
@@ -64,7 +64,7 @@ def write_page(run: Run | str | Path, path: str | Path | None = None) -> Path:
         folder = Path(run).expanduser()
         if folder.name in ("", ".."):  # it is called by its name
             folder = folder.resolve()
-        found, target = load_anything(folder), folder / PAGE if path is None else Path(path)
+        found, target = load_anything(folder), folder / REPORT_FILE if path is None else Path(path)
         if is_federation(folder) and path is None and target.is_file():
             return target  # the run has written it, and knew more than its trace says
     elif isinstance(run, Run):
@@ -72,7 +72,7 @@ def write_page(run: Run | str | Path, path: str | Path | None = None) -> Path:
             raise AsgradError("report: a run that is no folder needs path, the name of a file.")
         found, target = run, Path(path)
     else:
-        raise KindError(f"report: run must be a run or its folder, got {shown(run)}.")
+        raise ArgumentTypeError(f"report: run must be a run or its folder, got {short_repr(run)}.")
     target = target.expanduser()
     _write(found, folder, target)
     return target
@@ -85,8 +85,8 @@ def write_page_if_available(run: Run, folder: Path) -> None:
     """
     if find_spec("plotly") is None:
         return
-    with warned("the run is written, but not its page"):
-        _write(run, folder, folder / PAGE)
+    with warn_on_error("the run is written, but not its page"):
+        _write(run, folder, folder / REPORT_FILE)
 
 
 def _write(run: Run, folder: Path | None, target: Path) -> None:
@@ -101,7 +101,7 @@ def _write(run: Run, folder: Path | None, target: Path) -> None:
         # A path may hold what no Unicode text can.
         write_text(target, text.encode("utf-8", "replace").decode())
     except OSError as error:
-        raise cannot_write(f"report {target}", error) from error
+        raise write_error(f"report {target}", error) from error
 
 
 def _is_ours(path: Path) -> bool:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from asgrad._runs.folder import SETTINGS, VERDICTS
-from asgrad.errors import AsgradError, in_one_line
+from asgrad.errors import AsgradError, describe_error
 
 
 @dataclass(frozen=True)
@@ -42,7 +42,7 @@ class Paper:
             )
         except (OSError, ValueError, KeyError, csv.Error) as error:
             raise AsgradError(
-                f"run {folder} is damaged: {SETTINGS} or {VERDICTS}: {in_one_line(error)}. The "
+                f"run {folder} is damaged: {SETTINGS} or {VERDICTS}: {describe_error(error)}. The "
                 "command that made the run writes both anew, without computing it again."
             ) from error
 

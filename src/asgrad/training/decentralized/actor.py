@@ -8,7 +8,7 @@ import numpy as np
 
 from asgrad.engine.replay.gossip_loop import Turn
 from asgrad.engine.replay.gossip_task import task_of_network
-from asgrad.errors import in_one_line
+from asgrad.errors import describe_error
 from asgrad.graphs import Network
 from asgrad.problems import Problem
 from asgrad.recipes import Recipe
@@ -152,7 +152,7 @@ class _Apart(Rounds):
             return Report(
                 self._part, self._log.take(), int(self._reached[node]), int(self._draws[node]),
                 self._under_way[:, node].copy(), failures, self.n_refused > 0, self.deserted,
-                in_one_line(self.error) if self.error else "",
+                describe_error(self.error) if self.error else "",
             )  # fmt: skip
 
     def _send(self, node: int, side: int) -> None:

@@ -8,7 +8,7 @@ from concurrent.futures import Future, wait
 from typing import Any
 
 from asgrad.engine.replay.gossip_task import NodeTask
-from asgrad.errors import AsgradError, in_one_line
+from asgrad.errors import AsgradError, describe_error
 from asgrad.graphs import Network
 from asgrad.training.decentralized.actor import Asked
 from asgrad.training.workers import Ray, Threads
@@ -99,7 +99,7 @@ class Crew:
         failed = {node: error for node, call in enumerate(calls) if (error := call.exception())}
         for error in failed.values():
             if isinstance(error, ray.exceptions.RayTaskError):
-                raise AsgradError(f"Ray: a worker could not start: {in_one_line(error)}.")
+                raise AsgradError(f"Ray: a worker could not start: {describe_error(error)}.")
         return failed
 
     def kill_all(self) -> None:

@@ -15,7 +15,7 @@ from asgrad.engine.replay.gossip_loop import NodeBlocks, Turn
 from asgrad.engine.replay.gossip_plan import NodePlan
 from asgrad.engine.replay.gossip_task import NodeTask
 from asgrad.engine.simulation.gossip_trace import Played, tables_of_nodes
-from asgrad.errors import in_one_line
+from asgrad.errors import describe_error
 from asgrad.graphs import Network
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.kernels.vectors import is_finite
@@ -292,9 +292,9 @@ class Team(ABC):
                 break
             except BaseException as error:  # whatever a user's problem raises, sys.exit() as well
                 if record.fail():
-                    self._lose(node, in_one_line(error))
+                    self._lose(node, describe_error(error))
                 self._check(node)
-                self._note(node, in_one_line(error))
+                self._note(node, describe_error(error))
         if pause > 0:
             self.ended.wait(pause)
         with self.lock:  # else somebody may be giving it up

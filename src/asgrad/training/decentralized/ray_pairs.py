@@ -10,7 +10,7 @@ import numpy as np
 
 from asgrad.engine.replay.gossip_loop import Turn
 from asgrad.engine.replay.gossip_task import NodeTask
-from asgrad.errors import AsgradError, in_one_line
+from asgrad.errors import AsgradError, describe_error
 from asgrad.graphs import Network
 from asgrad.training.decentralized.actor import Guest
 from asgrad.training.decentralized.actor_pool import Crew
@@ -96,7 +96,7 @@ class Meetings(Pairs):
                 models[other], models[node], self._read_models[node] = theirs, mine, mine
                 return
             except Exception as error:
-                self._note(node, in_one_line(error))
+                self._note(node, describe_error(error))
                 # Where no heir can start others would wait in vain for both nodes.
                 if isinstance(error, AsgradError) or self._records[node].fail():
                     break
@@ -152,7 +152,7 @@ class Meetings(Pairs):
                 ]
             self._known = self.n_steps, states, self._log.parts()
         except Exception as error:  # of Ray: a model is lost with its machine
-            self._go_back(in_one_line(error))
+            self._go_back(describe_error(error))
 
     def _go_back(self, why: str) -> None:
         """End the run with what is known, and what can be computed again since."""

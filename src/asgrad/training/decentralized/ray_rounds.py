@@ -10,7 +10,7 @@ import numpy as np
 
 from asgrad.engine.replay.gossip_loop import Turn
 from asgrad.engine.replay.gossip_task import NodeTask
-from asgrad.errors import AsgradError, in_one_line
+from asgrad.errors import AsgradError, describe_error
 from asgrad.graphs import Network
 from asgrad.training.decentralized.actor import Node, Report
 from asgrad.training.decentralized.actor_pool import Crew
@@ -153,7 +153,7 @@ class Cluster(Rounds):
         self.n_arrived = kept_rows(self._log.parts()).size
         while dead:
             for node, error in dead.items():
-                self._note(node, in_one_line(error))
+                self._note(node, describe_error(error))
                 if self._closed:
                     continue
                 if self._records[node].fail():

@@ -9,7 +9,7 @@ import numpy as np
 from asgrad._utils.system import check_memory
 from asgrad.engine.replay.gossip_task import bytes_of_nodes, task_of_network
 from asgrad.engine.simulation.header import header_of
-from asgrad.errors import AsgradError, KindError
+from asgrad.errors import AsgradError, ArgumentTypeError
 from asgrad.gossip import Gossip
 from asgrad.gossip.base import network_of
 from asgrad.problems import CompiledProblem, Problem
@@ -93,7 +93,7 @@ def _check(method: Gossip, recipe: Recipe, workers: Workers) -> None:
     """Refuse workers that cannot be nodes, and a schedule by a clock that they do not share."""
     owner = type(method).__name__
     if not isinstance(workers, Threads | Ray):
-        raise KindError(
+        raise ArgumentTypeError(
             f"{owner}: workers must be ag.Threads() or ag.Ray(), which tell one another of their "
             f"models, got {type(workers).__name__}; or simulate and replay it."
         )

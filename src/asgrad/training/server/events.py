@@ -21,15 +21,15 @@ from asgrad.engine.simulation.server_state import carry_out, give_out_waiting, w
 from asgrad.engine.simulation.state_arrays import ledger_type
 from asgrad.engine.simulation.state_storage import Books
 from asgrad.kernels import (
-    Bound,
-    BoundType,
+    KernelPointer,
+    KernelPointerType,
     compiled,
     entry_point,
     inlined,
     is_compiled,
-    make_ready,
+    precompile,
 )
-from asgrad.kernels.struct_ref import reference_to
+from asgrad.kernels.struct_ref import struct_ref_type
 from asgrad.methods.base import RULE, MethodInit
 from asgrad.training.event_log import EVENTS, SAID, Event, Journal, Page, Part
 
@@ -98,7 +98,7 @@ def _is_arrival(kind):
 
 _LEDGER = ledger_type()
 _TOLD = typeof(Told(0, 0, 0, 0.0, 0.0))
-_PAGE = reference_to(Page(np.zeros(1, EVENTS), np.zeros(1, SAID), np.zeros(2, np.int64)))
+_PAGE = struct_ref_type(Page(np.zeros(1, EVENTS), np.zeros(1, SAID), np.zeros(2, np.int64)))
 _TELL = types.int64(_LEDGER, _PAGE, _TOLD)
 
 
@@ -197,7 +197,7 @@ def _repeat(ledger, page, decide, record, live):
 
 
 _RETELL = types.int64(
-    BoundType(RULE),
+    KernelPointerType(RULE),
     _LEDGER,
     types.int64[::1],  # the method's state
     _PAGE,
@@ -251,7 +251,7 @@ def retell(books: Books, opening: MethodInit, parts: Iterable[Part], *, decide: 
     if decide and not is_compiled(rule):
         loop = _retell_in_python()
     else:
-        loop, rule = entry_point(_retell), Bound(rule, RULE) if decide else 0
+        loop, rule = entry_point(_retell), KernelPointer(rule, RULE) if decide else 0
     for part in parts:
         page = Page(*part.arrays(), np.zeros(2, np.int64))
         status = LEDGER_FULL
@@ -289,4 +289,4 @@ def teller() -> Callable[..., int]:
 def compile_books() -> None:
     """Have what a live run needs of this compiled now, or loaded."""
     teller()
-    make_ready(_retell)
+    precompile(_retell)

@@ -16,8 +16,8 @@ import numpy as np
 from asgrad.engine.simulation.state_arrays import Act
 from asgrad.engine.simulation.state_storage import RESERVED, Books, refused_decision
 from asgrad.errors import AsgradError
-from asgrad.kernels import entry_point, is_compiled, make_ready
-from asgrad.kernels.timestamps import latest_of
+from asgrad.kernels import entry_point, is_compiled, precompile
+from asgrad.kernels.timestamps import latest_tied
 from asgrad.methods.base import RULE, Method, MethodInit
 from asgrad.trace import JobStatus, Tables
 from asgrad.training.event_log import Event, Journal, Part
@@ -72,7 +72,7 @@ class Server:
         )
         self._jobs: dict[int, Job] = {}  # by slot: those in flight, and those that wait for a step
         self._numbers = numbers
-        make_ready(opening.rule)  # before the run's clock starts
+        precompile(opening.rule)  # before the run's clock starts
         compiled = is_compiled(opening.rule)
         self._rule = entry_point(opening.rule, RULE) if compiled else opening.rule
         teller()
@@ -155,7 +155,7 @@ class Server:
     def ring(self, now: float) -> Orders:
         """Put the first alarm that is due to the method and carry out what it says."""
         ledger = self._books.ledger
-        due = ledger.alarms <= latest_of(ledger.alarms.min(keepdims=True))
+        due = ledger.alarms <= latest_tied(ledger.alarms.min(keepdims=True))
         alarm = int(np.flatnonzero(due)[0])  # of one moment, the lowest number
         ledger.out[0] = 0, now, math.nan
         self._rule(self.opening.state, -1 - alarm, -1, self.n_steps, ledger.out)

@@ -26,7 +26,7 @@ from asgrad.engine.replay.loop import (
 )
 from asgrad.engine.replay.plan import Plan
 from asgrad.engine.replay.replay import rules_of
-from asgrad.kernels.struct_ref import LaidOut
+from asgrad.kernels.struct_ref import LayoutCache
 from asgrad.methods.base import MethodInit
 from asgrad.problems.base import Packed, Problem
 from asgrad.recipes import Parts
@@ -97,8 +97,8 @@ class Arithmetic:
             numbers = encoder.numbers(encoder.parameters())
             self._rules = self._rules._replace(encoder=numbers, twice=True)
             n_scratch = encoder.n_scratch(problem.dim)
-        self._calls, self._key = LaidOut()(bound(calls, dtype)), key
-        self._laid_out = LaidOut(), LaidOut(), LaidOut()
+        self._calls, self._key = LayoutCache()(bound(calls, dtype)), key
+        self._laid_out = LayoutCache(), LayoutCache(), LayoutCache()
         n_slots, lane = opening.workers.size + 2, np.array([gamma])
         check_memory(
             "train",

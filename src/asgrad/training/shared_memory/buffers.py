@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from asgrad.encoders.base import Encoder, n_remembered
-from asgrad.kernels.atomics import MUTEX
-from asgrad.kernels.vectors import aligned, space_of_squares
+from asgrad.kernels.atomics import MUTEX_WORDS
+from asgrad.kernels.vectors import aligned_zeros, new_norm_buffer
 from asgrad.memory.constants import GROUPS, N_SETTINGS, NEVER
 from asgrad.problems.base import N_TOLD
 
@@ -132,17 +132,17 @@ def new_shared(
 ) -> Shared:
     """Return what the threads of a run share, with the model `x`, of shape (dim,), in the first
     place, published. `n_encoding` threads have an encoder."""
-    models = aligned((n_places, x.size + -x.size % (_ALIGNED // x.itemsize), 1), x.dtype)
+    models = aligned_zeros((n_places, x.size + -x.size % (_ALIGNED // x.itemsize), 1), x.dtype)
     kept_back = np.zeros((n_encoding, x.size, 1), x.dtype)
-    references = aligned(n_places * LINE, np.int64)
+    references = aligned_zeros(n_places * LINE, np.int64)
     references[0] = 1
-    cells = aligned(N_CELLS + MUTEX, np.int64)
+    cells = aligned_zeros(N_CELLS + MUTEX_WORDS, np.int64)
     chosen = np.zeros(N_SETTINGS, np.int64)
     chosen[GROUPS] = 1
     for which, value in settings.items():
         chosen[which] = value
     models[: chosen[GROUPS], : x.size, 0] = x
-    counts = aligned(int(chosen[GROUPS]) * LINE, np.int64)
+    counts = aligned_zeros(int(chosen[GROUPS]) * LINE, np.int64)
     gamma = np.array([stepsize], x.dtype)
     return Shared(
         models, x.size, kept_back, references, cells, counts, chosen, gamma, rule, encoder, reach
@@ -190,10 +190,10 @@ def new_own(
         kept_back=np.zeros((dim if encoder else 0, 1), dtype) if kept_back is None else kept_back,
         log=log.view(np.int64).reshape(LOG_ROWS, -1),
         distances=log.view(np.float64).reshape(LOG_ROWS, -1)[:, _MEASURED_FROM:],
-        sums=space_of_squares(1),
+        sums=new_norm_buffer(1),
     )
 
 
 def _apart(size: int, dtype: Any) -> np.ndarray:
     """Return zeros on lines of their own: what one thread writes may not slow another down."""
-    return aligned(-(-size // LINE) * LINE, dtype)
+    return aligned_zeros(-(-size // LINE) * LINE, dtype)

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import numpy as np
 
-from asgrad.kernels import called, inlined
+from asgrad.kernels import noinline, inlined
 from asgrad.kernels.atomics import (
     add_atomic,
     load_atomic,
     lock,
-    replace_atomic,
+    compare_and_swap,
     store_atomic,
     unlock,
 )
@@ -63,7 +63,7 @@ def _promise(shared):
         if left <= 0:
             return 0
         count = min(left // portions + 1, _SHARE)
-        if replace_atomic(shared.cells, PROMISED, promised, promised + count):
+        if compare_and_swap(shared.cells, PROMISED, promised, promised + count):
             return count
 
 
@@ -124,7 +124,7 @@ def note_view(shared, own, x):
         own.cursor[WRITTEN] = -(np.int64(mix(0, own.cursor[DRAW]) >> np.uint64(1)) % period)
 
 
-@called
+@noinline
 def exchange(shared, own):
     """x ← x + (x_i − r_i)/P, x_i ← x, r_i ← x: bring the thread's steps, and read those of others.
 
@@ -160,7 +160,7 @@ def exchange(shared, own):
     cursor[TOLD], cursor[MADE], cursor[SINCE], cursor[NOTED] = cursor[LOGGED], 0, 0, -1
 
 
-@called
+@noinline
 def _bring(model, mine, read, n_threads):
     """Exchange; where nobody else has written the model is the copy to the last bit, if P = 1."""
     count = model.dtype.type(n_threads)  # else single precision is divided in double
@@ -171,7 +171,7 @@ def _bring(model, mine, read, n_threads):
         read[i] = new
 
 
-@called
+@noinline
 def _set_ahead(ahead, view, read, kept_back, pace, n_threads):
     """A copy goes P times as far as x̃, at the pace P γ, but for what is kept back."""
     rest, stepsize = view.dtype.type(1.0 - 1.0 / n_threads), view.dtype.type(pace / n_threads)
@@ -181,7 +181,7 @@ def _set_ahead(ahead, view, read, kept_back, pace, n_threads):
         ahead[i] += stepsize * kept_back[i]
 
 
-@called
+@noinline
 def _square_apart(shared, worker, model, read, ahead):
     """Return ‖x̃ − view‖², x̃ with the steps that the thread had made before the view."""
     found, n_encoding = 0.0, shared.kept_back.shape[0]
@@ -194,7 +194,7 @@ def _square_apart(shared, worker, model, read, ahead):
     return found
 
 
-@called
+@noinline
 def _number(own, step, n_threads):
     """Write the steps into the log. One thread alone has read what it had written before each."""
     read = own.cursor[READ]

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import numpy as np
 
-from asgrad.kernels import called, inlined, piece
+from asgrad.kernels import noinline, inlined, jitable
 from asgrad.kernels.atomics import (
     add_atomic,
     load_atomic,
     lock,
-    replace_atomic,
+    compare_and_swap,
     store_atomic,
     unlock,
 )
@@ -38,7 +38,7 @@ _LAST = LINE // 2  # behind a group's count: the count when its copy was last av
 _BEGAN, _APART = _LAST + 2, _LAST + 3
 
 
-@piece
+@jitable
 def owner_of(cursor):
     """Return whose rows a thread's job takes. Those of a group go round: at every draw each has
     another's, so that all rows count alike, however fast who is, and no draw is taken twice."""
@@ -62,7 +62,7 @@ def count_step(shared, cursor):
     return add_atomic(shared.counts, cursor[HOME] * LINE, 1) - cursor[READ_HERE]
 
 
-@called
+@noinline
 def set_mean(shared, x):
     """x = mean of the groups' copies."""
     n_groups = shared.settings[GROUPS]
@@ -86,7 +86,7 @@ def average_if_due(shared, own, step, key):
         last = min(last, load_atomic(shared.counts, group * LINE + _LAST))
     if count - last < period:
         return
-    if replace_atomic(shared.cells, AVERAGING, 0, 1):
+    if compare_and_swap(shared.cells, AVERAGING, 0, 1):
         if settings[WAITS]:
             lock(shared.cells, LOCK)
         average(shared, step, key)
@@ -95,7 +95,7 @@ def average_if_due(shared, own, step, key):
         store_atomic(shared.cells, AVERAGING, 0)
 
 
-@called
+@noinline
 def average(shared, step, key):
     """s_i = copy of x_i, a = mean of the s_i, x_i += a − s_i, over some groups or all."""
     began = load_atomic(shared.cells, STEP)

@@ -9,7 +9,7 @@ thread holds at most three: the model that it read, the one that it writes, and 
 from __future__ import annotations
 
 from asgrad.kernels import inlined
-from asgrad.kernels.atomics import add_atomic, load_atomic, replace_atomic
+from asgrad.kernels.atomics import add_atomic, load_atomic, compare_and_swap
 from asgrad.training.shared_memory.buffers import LINE, PLACE_BITS, PUBLISHED
 
 __all__ = ["hold_latest", "let_go", "place_of", "publish", "step_of", "take_free"]
@@ -55,7 +55,7 @@ def take_free(shared):
         for place in range(shared.models.shape[0]):
             at = place * LINE
             free = load_atomic(shared.references, at) == 0
-            if free and replace_atomic(shared.references, at, 0, 1):
+            if free and compare_and_swap(shared.references, at, 0, 1):
                 return place
 
 
@@ -66,7 +66,7 @@ def publish(shared, word, place):
     The reference of who wrote it is then that of being published, which the old one loses.
     """
     new = ((step_of(word) + 1) << PLACE_BITS) | place
-    if not replace_atomic(shared.cells, PUBLISHED, word, new):
+    if not compare_and_swap(shared.cells, PUBLISHED, word, new):
         return False
     let_go(shared, place_of(word))
     return True

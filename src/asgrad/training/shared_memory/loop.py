@@ -14,20 +14,20 @@ import numpy as np
 from numba import types
 
 from asgrad.encoders.base import encode_job, encoder_type
-from asgrad.kernels import Bound, BoundType, called, compiled, entry_point, inlined, piece
+from asgrad.kernels import KernelPointer, KernelPointerType, noinline, compiled, entry_point, inlined, jitable
 from asgrad.kernels.atomics import (
     add_atomic,
     load_atomic,
     lock,
     make_mutex,
     nanoseconds,
-    replace_atomic,
+    compare_and_swap,
     store_atomic,
     unlock,
 )
 from asgrad.kernels.random import mix
-from asgrad.kernels.struct_ref import reference_to
-from asgrad.kernels.vectors import copy_columns, flattened, is_finite, square_of, squares_apart
+from asgrad.kernels.struct_ref import struct_ref_type
+from asgrad.kernels.vectors import copy_columns, flattened, is_finite, flat_squared_norm, squared_distances
 from asgrad.memory.constants import (
     ATOMIC,
     BLOCKS,
@@ -97,7 +97,7 @@ from asgrad.training.shared_memory.leashed import (
 from asgrad.training.shared_memory.virtual_iterate import keep_back, square_from_path
 
 
-@called
+@noinline
 def _descend_anew(x, g, stepsize, scale, x_new):
     """x_new = x − γ (factor · g), with the bits of a server's step."""
     stepsize, scale = stepsize[0], scale[0]  # x_new might be where they stand, for LLVM
@@ -105,7 +105,7 @@ def _descend_anew(x, g, stepsize, scale, x_new):
         x_new[i] = x[i] - stepsize * (scale * g[i])
 
 
-@called
+@noinline
 def _descend(x, g, stepsize, scale):
     """x −= γ (factor · g), with the same bits. As x_new = x it would take twice as long: LLVM finds
     that two arrays overlap, and takes one number at a time."""
@@ -114,7 +114,7 @@ def _descend(x, g, stepsize, scale):
         x[i] -= stepsize * (scale * g[i])
 
 
-@called
+@noinline
 def _descend_atomic(x, g, stepsize, scale):
     """x −= γ (factor · g), each coordinate in one piece."""
     for i in range(x.size):
@@ -150,7 +150,7 @@ def is_usable(g, sums):
 
     Of every gradient, for M: a single long one may be all that moves the model.
     """
-    square_of(g, sums)
+    flat_squared_norm(g, sums)
     if sums[0] < np.inf:
         return True
     found = 0
@@ -172,7 +172,7 @@ def measure(shared, own, x):
         elif shared.settings[ENCODES] != 0 or shared.settings[GROUPS] > 1:
             found[0] = square_from_path(shared, x, shared.models[own.cursor[PLACE]][: shared.dim])
         else:
-            squares_apart(x, shared.models[own.cursor[PLACE]][: shared.dim], own.sums)
+            squared_distances(x, shared.models[own.cursor[PLACE]][: shared.dim], own.sums)
             found[0] = own.sums[0]
 
 
@@ -235,7 +235,7 @@ def claim_step(factor, shared, own):
     return step
 
 
-@piece
+@jitable
 def is_partial(settings, draw):
     """Say whether a gradient changes only the block of its thread."""
     by_turns = settings[BLOCKS] == BY_TURNS and draw % 2 == 1 and draw >= settings[PARTIAL_FROM]
@@ -421,7 +421,7 @@ def prepare(cells):
 @compiled(types.boolean(types.int64[::1]))
 def pause(cells):
     """Have threads begin no other job, unless the run is over; say whether it is not."""
-    return replace_atomic(cells, STOP, 0, PAUSED)
+    return compare_and_swap(cells, STOP, 0, PAUSED)
 
 
 @cache
@@ -431,7 +431,7 @@ def kinds(dtype: str) -> tuple[Any, Any, Any]:
     data = Packed(one, np.zeros(1, np.int32), np.zeros(1, np.int64))
     shared = new_shared(1, one, {}, 1.0)
     own = new_own(0, (0, 0), (0, 1), 1, dtype, (one, np.zeros(1, np.int64)))
-    return reference_to(data), reference_to(shared), reference_to(own)
+    return struct_ref_type(data), struct_ref_type(shared), struct_ref_type(own)
 
 
 @cache
@@ -439,8 +439,8 @@ def _pieces(dtype: str) -> tuple[tuple[Any, Any], tuple[Any, Any]]:
     """Return what begins a job and what finishes it, each with its signature."""
     _, shared, own = kinds(dtype)
     begin = types.boolean(shared, own)
-    encode = BoundType(encoder_type(numba.from_dtype(np.dtype(dtype))))
-    finish = types.void(encode, BoundType(FACTOR), types.int64, shared, own)
+    encode = KernelPointerType(encoder_type(numba.from_dtype(np.dtype(dtype))))
+    finish = types.void(encode, KernelPointerType(FACTOR), types.int64, shared, own)
     return (compiled(begin)(_begin), begin), (compiled(finish)(_finish), finish)
 
 
@@ -451,11 +451,11 @@ def compiled_loop(dtype: str) -> Callable[..., None]:
     pieces = _pieces(dtype)
     f = numba.from_dtype(np.dtype(dtype))
     called = [*(kind for _, kind in pieces), gradient_type(f), encoder_type(f), FACTOR]
-    calls = [BoundType(kind) for kind in called]
+    calls = [KernelPointerType(kind) for kind in called]
     signature = types.void(*calls, data, types.int64, shared, own)
     return partial(
         entry_point(compiled(signature)(take_part), signature),
-        *(Bound(function, kind) for function, kind in pieces),
+        *(KernelPointer(function, kind) for function, kind in pieces),
     )
 
 

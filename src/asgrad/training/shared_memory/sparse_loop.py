@@ -13,7 +13,7 @@ import numpy as np
 from numba import types
 
 from asgrad.encoders.base import encoder_type
-from asgrad.kernels import BoundType, compiled, entry_point, inlined
+from asgrad.kernels import KernelPointerType, compiled, entry_point, inlined
 from asgrad.kernels.atomics import add_atomic, load_atomic, lock, unlock
 from asgrad.kernels.vectors import copy_columns, flattened
 from asgrad.memory.constants import ATOMIC, DOWNPOUR, GROUPS, HALF_LOCKED, KIND, LOCKED
@@ -111,6 +111,6 @@ def compiled_loop(dtype: str) -> Callable[..., None]:
     """Return the loop, whose first argument is the kernel of the sparse gradient."""
     data, shared, own = kinds(dtype)
     f = numba.from_dtype(np.dtype(dtype))
-    calls = (BoundType(kind) for kind in (sparse_type(f), encoder_type(f), FACTOR))
+    calls = (KernelPointerType(kind) for kind in (sparse_type(f), encoder_type(f), FACTOR))
     signature = types.void(*calls, data, types.int64, shared, own)
     return entry_point(compiled(signature)(_take_part), signature)

@@ -17,9 +17,9 @@ from asgrad._utils.system import check_memory
 from asgrad.encoders.base import encode_nothing, encoder_type, n_remembered
 from asgrad.engine.replay.loop import Rules
 from asgrad.errors import AsgradError, mention
-from asgrad.kernels import Bound
+from asgrad.kernels import KernelPointer
 from asgrad.kernels.atomics import now
-from asgrad.kernels.vectors import squared_length
+from asgrad.kernels.vectors import squared_norm
 from asgrad.memory.constants import (
     DOWNPOUR,
     ENCODES,
@@ -154,7 +154,7 @@ class Team:
         """Set once a thread has found that the run is over."""
         self._is_broken_off = False
         self._dim, self._dtype, self._stepsize = problem.dim, dtype, stepsize
-        self._size = math.sqrt(squared_length(x))
+        self._size = math.sqrt(squared_norm(x))
         self._data, self._key = problem.packed(x.dtype), key
         self._work = _loop_of(problem, scheme.takes_sparse and encoder is None, parts, dtype)
         self._look = loop.look(dtype)
@@ -295,7 +295,7 @@ class Team:
         if counts.size > LINE:
             found["apart"] = steps_apart(counts, self.n_steps)
         if self._dtype == "float32":  # in double precision it comes to nothing
-            size = max(self._size, math.sqrt(squared_length(self.look()[1])))
+            size = max(self._size, math.sqrt(squared_norm(self.look()[1])))
             if np.isfinite(size):
                 found["rounding"] = float(np.finfo(self._dtype).eps) * size / self._stepsize
         return found
@@ -384,10 +384,10 @@ def _loop_of(problem: Problem, takes_sparse: bool, parts: Parts, dtype: str) -> 
     """Return what a thread does over and over, with the kernels that it calls."""
     kernels, f = problem.kernels(), numba.from_dtype(np.dtype(dtype))
     encode = type(parts.encoder).kernel if parts.encoder else encode_nothing
-    others = Bound(encode, encoder_type(f)), Bound(type(parts.stepsize).kernel, FACTOR)
+    others = KernelPointer(encode, encoder_type(f)), KernelPointer(type(parts.stepsize).kernel, FACTOR)
     if not isinstance(problem, CompiledProblem):
         return partial(loop.plain_loop(dtype), kernels.gradient, *others)
     if kernels.sparse is not None and takes_sparse:
-        gradient = Bound(kernels.sparse, sparse_type(f))
+        gradient = KernelPointer(kernels.sparse, sparse_type(f))
         return partial(touching.compiled_loop(dtype), gradient, *others)
-    return partial(loop.compiled_loop(dtype), Bound(kernels.gradient, gradient_type(f)), *others)
+    return partial(loop.compiled_loop(dtype), KernelPointer(kernels.gradient, gradient_type(f)), *others)

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import numpy as np
 
-from asgrad.kernels import called
+from asgrad.kernels import noinline
 from asgrad.kernels.vectors import flattened
 from asgrad.memory.constants import GROUPS
 
 
-@called
+@noinline
 def keep_back(shared, own, first, end):
     """Note what a step has not had of the thread's gradient, in the coordinates that it wrote."""
     kept = flattened(own.kept_back)[first:end]
@@ -24,7 +24,7 @@ def keep_back(shared, own, first, end):
         kept[i] += factor * (reach * computed[i] - code[i])
 
 
-@called
+@noinline
 def square_from_path(shared, x, view):
     """Return ‖x̃ − view‖², as far as others have written; `x` is the model, or one of its copies."""
     n_groups, stepsize, found = shared.settings[GROUPS], np.float64(shared.stepsize[0]), 0.0

@@ -30,14 +30,14 @@ from asgrad.encoders.base import (
 )
 from asgrad.errors import (
     AsgradError,
-    KindError,
+    ArgumentTypeError,
     as_number,
     check_integer,
     check_positive,
-    n_axes,
-    shown,
+    safe_ndim,
+    short_repr,
 )
-from asgrad.kernels import Bound
+from asgrad.kernels import KernelPointer
 from asgrad.kernels.vectors import is_finite
 from asgrad.problems.base import Problem
 from asgrad.trace import JobStatus, Tables
@@ -366,10 +366,10 @@ def check_slowdown(owner: str, slowdown: Sequence[float] | None, n_workers: int)
     """Return each worker's factor; by default 1."""
     if slowdown is None:
         return [1.0] * n_workers
-    if n_axes(slowdown) != 1:
-        raise KindError(
+    if safe_ndim(slowdown) != 1:
+        raise ArgumentTypeError(
             f"{owner}: slowdown must hold one number for each worker, for instance [1, 1, 5], got "
-            f"{shown(slowdown)}."
+            f"{short_repr(slowdown)}."
         )
     factors = [as_number(owner, "a slowdown", factor) for factor in slowdown]
     for factor in factors:
@@ -403,7 +403,7 @@ class Computation:
         self._encoder = encoder
         self._encode = type(encoder).kernel if encoder else None
         if self._encode is not None:  # one that cannot be compiled is refused before the run
-            Bound(self._encode, encoder_type(from_dtype(np.dtype(dtype))))
+            KernelPointer(self._encode, encoder_type(from_dtype(np.dtype(dtype))))
         self._parameters = encoder.numbers(encoder.parameters()) if encoder else None
         self._feedback = feedback_of(encoder)
         self._scratch = np.zeros(encoder.n_scratch(problem.dim) if encoder else 0, np.int64)

@@ -18,8 +18,8 @@ import numpy as np
 from asgrad._compat.members import has_deprecated_members
 from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad.encoders.base import n_remembered
-from asgrad.errors import KindError, check_kind, check_positive, in_one_line
-from asgrad.kernels import make_ready
+from asgrad.errors import ArgumentTypeError, check_type, check_positive, describe_error
+from asgrad.kernels import precompile
 from asgrad.problems.base import Packed
 from asgrad.times import AnyTimes, Conditions, parse_times
 from asgrad.times.base import remind
@@ -112,9 +112,9 @@ class Threads(Workers):
         if self.sleep is not None:
             if isinstance(self.sleep, str):
                 object.__setattr__(self, "sleep", parse_times("Threads", self.sleep))
-            check_kind("Threads", "sleep", self.sleep, AnyTimes, "ag.times.Exponential(0.1)")
+            check_type("Threads", "sleep", self.sleep, AnyTimes, "ag.times.Exponential(0.1)")
             if isinstance(self.sleep, Conditions):
-                raise KindError(
+                raise ArgumentTypeError(
                     "Threads: sleep must be worker times without conditions, which are for virtual "
                     f"time, got {self.sleep.label}."
                 )
@@ -153,7 +153,7 @@ class Pauses:
         if self._sleep:
             remind(self._sleep, past)
         self.names = list(self._sleep.names) if self._sleep else []
-        make_ready(self._sleep and self._sleep.seconds)
+        precompile(self._sleep and self._sleep.seconds)
 
     def after(self, worker: int, draw: int, start: float, took: float) -> float:
         """Return the seconds that a worker sleeps after a job that took so long."""
@@ -328,7 +328,7 @@ class _Worker:
                 if pause > 0:
                     self._sleep(job, now() + pause)
             except BaseException as error:  # whatever a user's problem raises, sys.exit() as well
-                failure, finite = in_one_line(error), False
+                failure, finite = describe_error(error), False
             if job.fate == JobStatus.IN_FLIGHT:
                 record.took.append(now() - job.start_time)
             with self._ending:

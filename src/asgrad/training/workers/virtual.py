@@ -19,9 +19,9 @@ from asgrad.engine.simulation.event_queue import (
     new_tree,
     reschedule,
 )
-from asgrad.errors import check_integer, in_one_line
-from asgrad.kernels import make_ready
-from asgrad.kernels.timestamps import is_later, put_back, rounded_off, time_at
+from asgrad.errors import check_integer, describe_error
+from asgrad.kernels import precompile
+from asgrad.kernels.timestamps import is_later, due_correction, rounding_error, from_ordinal
 from asgrad.recipes import Parts
 from asgrad.times import AnyTimes, parse_times
 from asgrad.times.base import endless, refused_seconds, remind
@@ -141,7 +141,7 @@ class _Session(Session):
         code, itemsize = Parts(encoder=context.encoder).code_bytes, np.dtype(context.dtype).itemsize
         times = options.times.sized(code, context.problem.dim, itemsize)
         self._pace = pace = times.begin(n, context.seed)
-        make_ready(pace.seconds)
+        precompile(pace.seconds)
         remind(pace, context.past)
         warm_up(context)
         first = computation_of(context, 0)
@@ -213,7 +213,7 @@ class _Session(Session):
             return (failed(self._lost.popleft(), "its worker is away"),)
         self._start_jobs()
         while True:
-            time = time_at(int(self._tree[1]["finish"]))
+            time = from_ordinal(int(self._tree[1]["finish"]))
             first = min(time, self._context.next_alarm())
             if first == until == math.inf and any(self._running):
                 raise endless(self._options.times, self._moment)
@@ -235,7 +235,7 @@ class _Session(Session):
         """Return what happens on a line of the tournament; None if the run need not hear of it."""
         n = len(self._running)
         if not self._has_links and line < n:
-            finished = time_at(finish_place(self._tree, line))
+            finished = from_ordinal(finish_place(self._tree, line))
             self._remainder = self._remainders[line] + (finished - self._moment)
             done, self._running[line] = self._running[line], None
             return self._arrive(line, done)
@@ -332,7 +332,7 @@ class _Session(Session):
             return True
         ends = self._tree["finish"][self._tree.size // 2 + self._changes_line :]
         return any(
-            away and time_at(int(ends[worker])) < math.inf for worker, away in enumerate(self._away)
+            away and from_ordinal(int(ends[worker])) < math.inf for worker, away in enumerate(self._away)
         )
 
     def is_away(self, worker: int) -> bool:
@@ -396,7 +396,7 @@ class _Session(Session):
     def _line(self, line: int) -> list[Any]:
         """Return the time that stands on a line of the tournament, and its ticket."""
         leaf = self._tree[self._tree.size // 2 + line]
-        return [time_at(int(leaf["finish"])), int(leaf["ticket"])]
+        return [from_ordinal(int(leaf["finish"])), int(leaf["ticket"])]
 
     def _go_on_from(self, state: dict[str, Any]) -> None:
         """Take over what `state` returned; the jobs themselves are submitted again."""
@@ -449,7 +449,7 @@ class _Session(Session):
             self._moment = self._clock.moment
         for worker in range(len(self._running)):
             self._notice_called_off(worker)
-        again = put_back(self._moment, self._remainder)
+        again = due_correction(self._moment, self._remainder)
         to_start = [*self._to_start, *self._last]
         # It goes on with its queue first, before jobs that are assigned now, unless all that stood
         # there has been called off.
@@ -496,7 +496,7 @@ class _Session(Session):
             duration = self._seconds(held.job) + again
             end = now + duration
             if end < math.inf:
-                self._remainders[worker] = self._remainder - again + rounded_off(now, duration)
+                self._remainders[worker] = self._remainder - again + rounding_error(now, duration)
         reschedule(self._tree, self._n_started, worker, end)
         self._n_started += 1
 
@@ -531,7 +531,7 @@ class _Session(Session):
         except Exception as error:  # whatever a user's problem raises is the job's failure
             self._n_failures[job.worker] += 1
             gone = self._n_failures[job.worker] > self._options.restarts
-            return failed(job, in_one_line(error), gone=gone)
+            return failed(job, describe_error(error), gone=gone)
         self._n_failures[job.worker] = 0
         if finite:
             job.fresh, self._forgot[job.worker] = self._forgot[job.worker], False

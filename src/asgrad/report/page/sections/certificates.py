@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from asgrad._runs.folder import CONFIG, SETTINGS, quoted
-from asgrad._utils.registry import program
+from asgrad._utils.registry import command_prefix
 from asgrad.engine.replay import Result, Status
 from asgrad.errors import AsgradError
 from asgrad.experiments import Comparison
@@ -117,7 +117,7 @@ def certify_command(subject: Subject) -> str:
     folder = subject.folder
     if folder is None or not any((folder / name).is_file() for name in (CONFIG, SETTINGS)):
         return "ag.theory.certify(trace, problem, stepsize) in Python."
-    return f"{program()} certify {quoted(folder)}"
+    return f"{command_prefix()} certify {quoted(folder)}"
 
 
 def _kept(subject: Subject, curves: Curves, silent: dict[str, str]) -> dict[str, _Kept]:

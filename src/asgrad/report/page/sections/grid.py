@@ -10,7 +10,7 @@ import numpy as np
 from asgrad._runs.results import Cell, Panel
 from asgrad._runs.selection import Measure
 from asgrad.engine.replay import Status
-from asgrad.errors import legible
+from asgrad.errors import sanitize_name
 from asgrad.experiments import Comparison
 from asgrad.experiments.comparison.initial_grid import unite_stepsizes
 from asgrad.report.page.components import Chart, Section, Table, View, as_label
@@ -144,7 +144,7 @@ def _data(values: np.ndarray, marks: np.ndarray, measure: Measure) -> list[dict[
 
 def _in_two_lines(method: str) -> str:
     """Return a recipe's name so that it leaves room for the map on a phone."""
-    text = legible(method, 28)
+    text = sanitize_name(method, 28)
     end = len(text) if len(text) <= 16 else 1 + max(text.rfind(sign, 9, 16) for sign in "+:,") or 14
     return "<br>".join(as_label(line) for line in (text[:end], text[end:]) if line)
 

@@ -7,7 +7,7 @@ import json
 from html import escape
 
 from asgrad._runs.folder import CONFIG, quoted
-from asgrad._utils.registry import program
+from asgrad._utils.registry import command_prefix
 from asgrad.errors import AsgradError
 from asgrad.experiments import Comparison
 from asgrad.recipes.parser import parse_recipe
@@ -50,7 +50,7 @@ def command_of(subject: Subject) -> str:
     if folder is not None and (folder / CONFIG).is_file():
         verb = "train" if isinstance(run, TrainingResult) else "compare"
         again = folder.with_name(f"{folder.name}-again")
-        return f"{program()} {verb} {quoted(folder / CONFIG)} --out {quoted(again)}"
+        return f"{command_prefix()} {verb} {quoted(folder / CONFIG)} --out {quoted(again)}"
     if not isinstance(run, Trace):
         return ""
     header = run.header
@@ -67,6 +67,6 @@ def command_of(subject: Subject) -> str:
     except AsgradError:
         return ""
     return (
-        f"{program()} simulate {quoted(header.recipe)} --times {quoted(header.times)} "
+        f"{command_prefix()} simulate {quoted(header.recipe)} --times {quoted(header.times)} "
         f"--workers {run.n_workers} --seed {header.seed} {limits[header.stopped_by]}"
     )

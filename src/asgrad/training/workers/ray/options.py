@@ -8,9 +8,9 @@ from typing import Any
 
 from asgrad._compat.members import has_deprecated_members
 from asgrad._compat.parameters import accepts_deprecated_keywords
-from asgrad.errors import AsgradError, KindError, check_choice, check_positive, shown
+from asgrad.errors import AsgradError, ArgumentTypeError, check_choice, check_positive, short_repr
 from asgrad.problems.base import CompiledProblem
-from asgrad.recipes.validation import check_code
+from asgrad.recipes.validation import check_pack_roundtrip
 from asgrad.training.workers.base import (
     Limits,
     Record,
@@ -101,7 +101,7 @@ class Ray(Workers):
             warm_up(context)  # what is compiled here the workers of this machine need only load
         encoder, dim = context.encoder, context.problem.dim
         if encoder and encoder.sends_codes:  # what reads them is compiled before the clock starts
-            check_code(encoder, dim, context.dtype)
+            check_pack_roundtrip(encoder, dim, context.dtype)
         connection = connect(ray, self.address, sum(each["num_cpus"] for each in options))
         session = RaySession(connection, context, self.wait_timeout, self.start_deadline)
         try:
@@ -134,8 +134,8 @@ def _of(value: Any, name: str, worker: int, n: int) -> Any:
     if name != "resources":
         return check_positive("Ray", name, value, zero=True)
     if not isinstance(value, Mapping):
-        raise KindError(
+        raise ArgumentTypeError(
             f"Ray: resources must map names to amounts, for instance {{'a100': 1}}, got "
-            f"{shown(value)}."
+            f"{short_repr(value)}."
         )
     return {key: check_positive("Ray", key, amount, zero=True) for key, amount in value.items()}

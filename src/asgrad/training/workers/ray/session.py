@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from asgrad.encoders.base import n_remembered
-from asgrad.errors import AsgradError, check_integer, in_one_line, mention
+from asgrad.errors import AsgradError, check_integer, describe_error, mention
 from asgrad.problems.base import Problem
 from asgrad.trace import JobStatus
 from asgrad.training.workers.base import (
@@ -87,7 +87,7 @@ def put_problems(ray: Any, whole: Problem) -> list[Any]:
     except Exception as error:  # pickle's own, or what __getstate__ raises
         raise AsgradError(
             "Ray: the problem cannot be sent to workers in other processes: "
-            f"{in_one_line(error.__cause__ or error)}{_place_of_fault(ray, whole)}. Make it of "
+            f"{describe_error(error.__cause__ or error)}{_place_of_fault(ray, whole)}. Make it of "
             "data that can be pickled, or use ag.Threads."
         ) from error
     return found
@@ -272,7 +272,7 @@ class RaySession(Session):
             return
         error = future.exception()
         if error is not None:
-            self._restart(index, in_one_line(error))
+            self._restart(index, describe_error(error))
             return
         worker.pid, worker.begun_at = future.result(), time.monotonic()
         places = self._new_places()
@@ -290,7 +290,7 @@ class RaySession(Session):
             worker.places = places if future.result() else None
             self._happened.append(Joined(index))
         else:
-            self._restart(index, in_one_line(error))
+            self._restart(index, describe_error(error))
 
     def _await_first(self, options: list[dict[str, Any]]) -> None:
         """Wait for the workers of the first jobs; later ones will join."""
@@ -405,13 +405,13 @@ class RaySession(Session):
             if worker.lineage:
                 worker.lineage.drop(job)
             gone = worker.record.fail()
-            why = in_one_line(error)
+            why = describe_error(error)
             self._happened.append(failed(job, why, gone=gone))
             if gone:
                 self._happened += worker.abandoned(why)
                 self._kill(worker, Status.GONE)
         else:
-            why = in_one_line(error)
+            why = describe_error(error)
             self._happened += worker.abandoned(why)
             self._restart(job.worker, why)
         self._send_next(worker)
