@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from asgrad.report.page.paper import Paper
-from asgrad.report.page.sections.summary import of_panel, of_training
+from asgrad.report.page.paper import PaperResults
+from asgrad.report.page.sections.summary import summarize_scenario, summarize_training
 from made_up import NAN, NEVER, comparison, line
 
 
@@ -20,7 +20,7 @@ def said(*lines, values=None, **changes) -> str:
         for method, each in (values or {one.method: [one.gradient_norm] for one in lines}).items()
         for value in each
     ]
-    return of_panel(found, found.panels[0])
+    return summarize_scenario(found, found.panels[0])
 
 
 def at(method: str, norm: float, time: float, **changes):
@@ -86,7 +86,7 @@ def test_a_training_that_did_not_help_is_called_so():
             trace=trace, status="time", loss=np.array(loss), gradient_norm=none, accuracy=none,
             test_loss=none,
         )  # fmt: skip
-        return of_training(run)
+        return summarize_training(run)
 
     began = "The training ran for its time: 1,000 steps in 2.5 s."
     assert told([2.0, 1.0]) == f"{began} The loss fell: loss 2 → 1."
@@ -118,7 +118,7 @@ def test_of_a_paper_it_says_first_how_many_claims_hold(verdicts, together, tmp_p
     rows = [f"{verdict},faster,by time 2" for verdict in verdicts]
     (tmp_path / "verdicts.csv").write_text("\n".join(["verdict,claim,measured", *rows]) + "\n")
     each = [f"{verdict.capitalize()}: faster (by time 2)." for verdict in verdicts]
-    assert Paper.of(tmp_path).verdicts == together + each
+    assert PaperResults.of(tmp_path).verdicts == together + each
 
 
 @pytest.mark.parametrize("left", [0, 40, 55])
@@ -127,4 +127,4 @@ def test_verdicts_that_were_cut_are_refused(left, tmp_path, refused):
     (tmp_path / "settings.toml").write_text('experiment = "e"\npaper = "p"\ncommand = "c"\n')
     whole = 'claim,verdict,measured,rule\nfaster,holds,"by time 2, by step 1",above 1\n'
     (tmp_path / "verdicts.csv").write_text(whole[:left])
-    assert "is damaged: settings.toml or verdicts.csv" in refused(lambda: Paper.of(tmp_path))
+    assert "is damaged: settings.toml or verdicts.csv" in refused(lambda: PaperResults.of(tmp_path))

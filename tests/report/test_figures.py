@@ -11,8 +11,8 @@ from matplotlib import cbook
 
 import asgrad as ag
 from asgrad.report.figures import (
-    _delays,
-    band_of,
+    _plot_delays,
+    seed_band,
     common_curves,
     draw_traces,
     line_styles,
@@ -67,7 +67,7 @@ def test_methods_with_the_same_delays_share_a_line():
     """One would lie on the other; with equal workers nobody is late in either."""
     few, many, own = (ag.simulate(m, "fixed", n_workers=2, steps=n) for m, n in
                       (("sync", 3), ("sync", 5), ("pure", 5)))  # fmt: skip
-    figure = _delays({"sync": few, "other": many, "pure": own})
+    figure = _plot_delays({"sync": few, "other": many, "pure": own})
     labels = [line.get_label() for line in figure.axes[0].lines]
     assert labels == ["sync, other", "pure"]
 
@@ -149,9 +149,9 @@ def test_where_all_diverged_the_figure_says_so():
 
 def test_the_extremes_of_many_seeds_are_left_out():
     """Of nine curves the band has all, of ten the middle half: by hand, of 0, 1, …, 9."""
-    low, high, said = band_of(np.arange(9.0)[:, None])
+    low, high, said = seed_band(np.arange(9.0)[:, None])
     assert (low, high, said) == (0, 8, "go from the least to the most")
-    low, high, said = band_of(np.arange(10.0)[:, None])
+    low, high, said = seed_band(np.arange(10.0)[:, None])
     assert (low, high, said) == (2.25, 6.75, "hold the middle half")
 
 

@@ -6,13 +6,13 @@ from types import SimpleNamespace
 
 import asgrad as ag
 from asgrad.report import progress_callbacks
-from asgrad.report.live import _Line
+from asgrad.report.live import _ProgressLine
 
 
 def test_the_line_says_speed_delays_and_loss():
     """Delay of the newest arrival, average over all, steps a second since the first step seen."""
     shown = []
-    line = _Line("pure", shown.append)
+    line = _ProgressLine("pure", shown.append)
     for step in range(29):
         line.on_arrival(SimpleNamespace(read_step=max(step - (2 if step % 2 else 4), 0)))
         line.on_step(step, 10.0 + step / 8)
@@ -30,7 +30,7 @@ def test_the_line_says_speed_delays_and_loss():
 def test_the_line_of_a_slow_run_moves_with_every_step():
     """And with every evaluation; that of a fast one no more than ten times a second."""
     shown = []
-    line = _Line("slow", shown.append)
+    line = _ProgressLine("slow", shown.append)
     line.on_evaluation(0, 0.0, 2.0, 1.0)
     line.on_step(0, 20.0)
     line.on_step(1, 60.0)
@@ -45,7 +45,7 @@ def test_the_line_of_a_slow_run_moves_with_every_step():
 def test_the_line_of_a_resumed_run_counts_from_where_it_goes_on():
     """Jobs whose delay cannot be told yet are not counted."""
     shown = []
-    line = _Line("pure", shown.append)
+    line = _ProgressLine("pure", shown.append)
     line.on_evaluation(3000, 599.0, 2.0, 1.0)
     assert "step 3000, 0 steps/s" in shown[-1]
     for step in range(3000, 3100):

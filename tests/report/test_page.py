@@ -20,12 +20,12 @@ from asgrad.cli import main
 from asgrad.cli.output import print_page
 from asgrad.report import write_page, write_page_if_available
 from asgrad.report.page import document
-from asgrad.report.page.context import Subject
+from asgrad.report.page.context import ReportContext
 from asgrad.report.page.sections import SECTIONS
 from asgrad.report.page.sections.by_worker import by_worker
 from asgrad.report.page.sections.convergence import convergence
 from asgrad.report.page.sections.grid import grid
-from asgrad.report.page.sections.settings import command_of
+from asgrad.report.page.sections.settings import rerun_command
 
 pytest.importorskip("plotly")
 
@@ -174,7 +174,7 @@ def test_tables_hold_the_numbers_of_the_run(found, text):
 def test_figures_are_what_plotly_knows(found):
     """Its own checks refuse an unknown attribute, or a value of the wrong kind."""
     go = pytest.importorskip("plotly.graph_objects")
-    subject = Subject.of(found, None)
+    subject = ReportContext.of(found, None)
     for section in filter(None, (make(subject) for make in SECTIONS)):
         for chart in section.charts:
             figures = [view.figure for view in chart.views.values() if "gantt" not in view.figure]
@@ -205,7 +205,7 @@ def test_a_training_a_trace_and_a_run_on_disk_have_pages(tmp_path, monkeypatch, 
             assert (section in text) == (title != "Trace")
     monkeypatch.chdir(tmp_path / "c")
     assert write_page(".") == tmp_path / "c" / REPORT_FILE
-    command = command_of(Subject.of(trace, None))
+    command = rerun_command(ReportContext.of(trace, None))
     monkeypatch.setattr(sys, "argv", [*shlex.split(command), "--out", str(tmp_path / "again")])
     with pytest.raises(SystemExit) as ended:
         main()
@@ -217,7 +217,7 @@ def test_stepsizes_that_are_near_each_other_have_a_column_each():
     """Whoever adds 0.0938, as it was printed, to a grid that holds 0.09375."""
     problem = ag.problems.Tridiagonal(4, n_workers=2)
     found = ag.compare(problem, "fixed", "sync", stepsizes=[0.0938, 0.09375, 2], seeds=1, steps=3)
-    table = grid(Subject.of(found, None)).charts[0].views[""].table
+    table = grid(ReportContext.of(found, None)).charts[0].views[""].table
     assert table.header[1:] == ["0.09375", "0.0938", "2"]
     ends = {f"{cell.stepsize:g}": f"{cell.gradient_norm:.2e}" for cell in found.cells}
     assert [cell.removeprefix("★ ") for cell in table.rows[0][1:]] == [*ends.values()]
@@ -227,7 +227,7 @@ def test_colours_of_many_decades_have_names_that_do_not_touch():
     """After 9 steps on x²/2 ‖∇f‖ is 10⁻⁹ at γ = 0.9 and 1 at γ = 2: every second decade has one."""
     problem = ag.problems.LeastSquares([[1.0]], [0.0], n_workers=1, x0="ones")
     found = ag.compare(problem, "fixed", "sync", stepsizes=[0.9, 2], seeds=1, steps=9)
-    colours = grid(Subject.of(found, None)).charts[0].views[""].figure["data"][0]["colorbar"]
+    colours = grid(ReportContext.of(found, None)).charts[0].views[""].figure["data"][0]["colorbar"]
     assert colours["ticktext"] == ["1e-09", "1e-07", "1e-05", "0.001", "0.1"]
 
 
@@ -236,7 +236,7 @@ def test_a_live_run_begins_with_its_start(tmp_path):
     problem = ag.problems.Tridiagonal(4, n_workers=2)
     run = ag.train(problem, "sync", 0.5, workers=ag.Virtual("fixed"), steps=9, evaluate_every=1.0)
     late = dataclasses.replace(run, times=run.times + 1e-3)
-    view = convergence(Subject.of(late, None)).charts[0].views["times loss"]
+    view = convergence(ReportContext.of(late, None)).charts[0].views["times loss"]
     assert view.table.rows[0][1:3] == [f"{run.loss[i]:.4g}" for i in (0, 1)]
     assert run.loss[-1] < run.loss[0]
 
@@ -246,7 +246,7 @@ def test_a_run_that_diverged_shows_where_it_began():
     problem = ag.problems.Tridiagonal(4, n_workers=2)
     run = ag.train(problem, "sync", 1e300, workers=ag.Virtual("fixed"), steps=9, evaluate_every=1.0)
     assert run.status == "diverged"
-    view = convergence(Subject.of(run, None)).charts[0].views["times loss"]
+    view = convergence(ReportContext.of(run, None)).charts[0].views["times loss"]
     assert [trace["mode"] for trace in view.figure["data"]] == ["markers"]
 
 
@@ -263,7 +263,7 @@ def test_a_run_of_which_nothing_is_known_has_a_page(tmp_path):
 
 def test_a_target_is_named_where_no_curve_goes(found):
     """On its left, where curves are still on the side of the start."""
-    views = convergence(Subject.of(found, None)).charts[0].views
+    views = convergence(ReportContext.of(found, None)).charts[0].views
     (line,) = views["times gradient_norm"].figure["layout"]["shapes"]
     assert (line["label"]["textposition"], line["label"]["yanchor"]) == ("start", "top")
 
@@ -285,7 +285,7 @@ def test_what_cannot_be_shown_or_written_is_refused_in_one_line(tmp_path, found,
 
 def test_a_page_never_costs_the_run(tmp_path, found, monkeypatch, refused, capsys):
     """One that fails is a warning; without Plotly there is none, and the command says why."""
-    monkeypatch.setattr(document, "as_html", lambda *_: 1 / 0)
+    monkeypatch.setattr(document, "render_page", lambda *_: 1 / 0)
     with pytest.warns(UserWarning, match="the run is written, but not its page: ZeroDivision"):
         write_page_if_available(found, tmp_path)
     monkeypatch.setattr(document, "find_spec", lambda _: None)
@@ -318,7 +318,7 @@ def test_a_run_without_a_server(tmp_path):
 def test_who_never_waits_has_no_empty_charts():
     """One worker's gradients are never late, which is said in words."""
     trace = ag.simulate("pure", "fixed", n_workers=1, steps=3)
-    section = by_worker(Subject.of(trace, None))
+    section = by_worker(ReportContext.of(trace, None))
     assert section.charts == []
     assert section.text[-1] == "Idle time, Mean delay, Longest delay: 0 for every worker."
 
@@ -328,7 +328,7 @@ def test_a_newcomer_reads_what_each_method_does():
     problem = ag.problems.Quadratic(np.ones(1), n_workers=2)
     methods = ["sync", "fedbuff", Named(name="<mine>"), "pure+clip"]
     run = ag.compare(problem, "fixed", methods, stepsizes=[0.5], seeds=1, steps=2)
-    said = convergence(Subject.of(run, None)).html
+    said = convergence(ReportContext.of(run, None)).html
     assert "<strong>sync</strong> – Synchronous SGD: wait for all n" in said
     assert "<strong>fedbuff</strong> – FedBuff: a step with the mean of K arrivals" in said
     assert "<strong>&lt;mine&gt;</strong> – Pure by another name.<" in said

@@ -7,7 +7,7 @@ from io import StringIO
 from rich.console import Console
 
 from asgrad.report import print_comparison, table_html, table_text
-from asgrad.report.table import remarks_on
+from asgrad.report.table import table_remarks
 from made_up import NAN, NEVER, comparison, line
 
 
@@ -58,7 +58,7 @@ def test_who_is_first_is_said_beside_sync():
 def test_what_ends_a_little_better_is_not_said_to_end_no_better():
     """From 0.4 to 0.399 is less than a hundredth: it hardly helps."""
     found = comparison([line("pure", gradient_norm=0.399, helps=False)])
-    (*_, said) = remarks_on(found, found.panels[0], found.lines)
+    (*_, said) = table_remarks(found, found.panels[0], found.lines)
     assert said == "No stepsize helps: pure; at best ‖∇f‖ ends hardly better than it began."
 
 

@@ -8,9 +8,9 @@ import pytest
 import asgrad as ag
 from asgrad._runs.config import TrainConfig
 from asgrad._runs.train_run import StoredTraining, run_training, save_training
-from asgrad.report.page.context import Subject
-from asgrad.report.page.sections.certificates import promises
-from asgrad.report.page.sections.lower_bounds import limits
+from asgrad.report.page.context import ReportContext
+from asgrad.report.page.sections.certificates import guarantees
+from asgrad.report.page.sections.lower_bounds import lower_bound
 
 STEPS = 3
 
@@ -28,7 +28,7 @@ def test_a_promise_by_hand(run):
 
     MindFlayer with one worker and no limit is the same; its theorem asks how much gradients weigh.
     """
-    section = promises(Subject.of(run, None))
+    section = guarantees(ReportContext.of(run, None))
     (chart,) = section.charts
     assert chart.views[""].table.header[1:] == ["measured", "promised", "speed"]
     numbers = ["0.438", "0.667", "0.667"]
@@ -44,7 +44,7 @@ def test_the_start_counts_no_more_than_it_lasted():
     found = ag.compare(
         problem, "fixed", ["sync"], stepsizes=[1.0], seeds=1, steps=100, evaluations=10
     )
-    (chart,) = promises(Subject.of(found, None)).charts
+    (chart,) = guarantees(ReportContext.of(found, None)).charts
     assert chart.views[""].table.rows == [["sync", "0.01", "0.01", "0.01"]]
 
 
@@ -53,7 +53,7 @@ def test_ace_keeps_its_promise_where_workers_are_unequal():
     problem = ag.problems.LeastSquares(np.ones((2, 1)), np.zeros(2), n_workers=2, x0="ones")
     found = ag.compare(problem, "fixed:scale=1/5", "ace", stepsizes=[0.1], seeds=1, steps=9)
     assert found.cells[0].wasted > 0
-    section = promises(Subject.of(found, None))
+    section = guarantees(ReportContext.of(found, None))
     assert [row[0] for row in section.charts[0].views[""].table.rows] == ["ace"]
 
 
@@ -61,7 +61,7 @@ def test_a_condition_that_fails_is_said():
     """At γ = 9 alone nothing is promised; the run goes up, but has not diverged."""
     problem = ag.problems.LeastSquares([[1.0]], [0.0], n_workers=1, x0="ones")
     found = ag.compare(problem, "fixed", ["sync"], stepsizes=[9.0], seeds=1, steps=STEPS)
-    section = promises(Subject.of(found, None))
+    section = guarantees(ReportContext.of(found, None))
     assert "FAILS</td><td>9 ≤ 1</td><td>L γ ≤ 1</td><td>nothing is promised" in section.html
     bars = section.charts[0].views[""].figure["data"]
     assert [bar["marker"]["pattern"]["shape"] for bar in bars] == [["/"], ""]
@@ -71,7 +71,7 @@ def test_what_theory_says_is_seen_beside_a_run_that_went_up():
     """At γ = 99 ‖∇f‖² grows 9604-fold a step, and the bars of the bound, 2 F0/(γ T), have room."""
     problem = ag.problems.LeastSquares([[1.0]], [0.0], n_workers=1, x0="ones")
     found = ag.compare(problem, "fixed", ["sync"], stepsizes=[99.0], seeds=1, steps=STEPS)
-    figure = promises(Subject.of(found, None)).charts[0].views[""].figure
+    figure = guarantees(ReportContext.of(found, None)).charts[0].views[""].figure
     speed, measured = (bar["x"][0] for bar in figure["data"])
     assert speed < measured / 1e3
     assert figure["layout"]["xaxis"]["range"][0] < np.log10(speed)
@@ -81,7 +81,7 @@ def test_the_distance_to_the_least_time():
     """The bound is γ = 1, which is there after one step of 2 s; γ = 1/2 needs 6 s to 1/8."""
     problem = ag.problems.LeastSquares([[1.0]], [0.0], n_workers=1, x0="ones")
     run = ag.compare(problem, "fixed:scale=2", "sync", stepsizes=[0.5], seeds=1, steps=STEPS)
-    (chart,) = limits(Subject.of(run, None)).charts
+    (chart,) = lower_bound(ReportContext.of(run, None)).charts
     bound, sync = chart.views[""].table.rows
     assert chart.views[""].table.header[-1] == "0.125"
     assert bound[-1] == "2 s"
@@ -94,7 +94,7 @@ def test_the_limit_never_goes_back_in_time():
         np.linspace(0.1, 1, 5), n_workers=4, noise=0.3, heterogeneity=1.0
     )
     run = ag.compare(problem, "linear", "sync", stepsizes=[0.5], seeds=1, until_time=200)
-    (chart,) = limits(Subject.of(run, None)).charts
+    (chart,) = lower_bound(ReportContext.of(run, None)).charts
     bound = chart.views[""].figure["data"][-1]
     assert bound["name"] == "limit, estimated"
     assert np.all(np.diff(bound["x"]) >= 0)
@@ -109,7 +109,7 @@ def test_a_training_that_diverged_has_a_page_all_the_same(tmp_path):
     config = TrainConfig(stepsize=1e200, steps=9, workers=1, out=f"{tmp_path}/run")
     stored = save_training(run_training(config, problem), config, problem)
     found = StoredTraining.load(stored)
-    assert "diverged" in promises(Subject.of(found, None)).text[0]
+    assert "diverged" in guarantees(ReportContext.of(found, None)).text[0]
 
 
 def test_nothing_is_promised_where_threads_read_what_others_write(tmp_path):
@@ -118,7 +118,7 @@ def test_nothing_is_promised_where_threads_read_what_others_write(tmp_path):
     config = TrainConfig(stepsize=0.01, steps=9, workers=2, on="memory", scheme="hogwild",
                          out=f"{tmp_path}/run")  # fmt: skip
     found = StoredTraining.load(save_training(run_training(config, problem), config, problem))
-    section = promises(Subject.of(found, None))
+    section = guarantees(ReportContext.of(found, None))
     assert not section.charts
     assert "threads read what others were writing" in section.text[0]
 
@@ -143,8 +143,8 @@ def test_without_constants_it_says_how_to_get_them(tmp_path):
             return np.ones(1)
 
     found = ag.compare(Own(), "fixed", ["sync"], stepsizes=[0.5], seeds=1, steps=STEPS)
-    subject = Subject.of(found, None)
-    assert "certify" in promises(subject).text[0]
-    assert limits(subject) is None
-    trace = Subject.of(found.traces["sync", 0], None)
-    assert promises(trace) is limits(trace) is None
+    subject = ReportContext.of(found, None)
+    assert "certify" in guarantees(subject).text[0]
+    assert lower_bound(subject) is None
+    trace = ReportContext.of(found.traces["sync", 0], None)
+    assert guarantees(trace) is lower_bound(trace) is None

@@ -14,7 +14,7 @@ import asgrad as ag
 from asgrad import times as room
 from asgrad._utils.registry import build
 from asgrad.report.figures import gantt
-from asgrad.report.page.activity import activity_of
+from asgrad.report.page.activity import summarize_activity
 from asgrad.times import FromTable
 
 ROWS = "worker,seconds\n10,4\n2,1.5\n\n10,5\n2,2.5e0\n3,0\n"
@@ -202,4 +202,4 @@ def test_a_trace_knows_the_names_in_the_table(written, tmp_path):
     assert "names" not in json.loads((tmp_path / "plain" / "header.json").read_text())
     panel = gantt({"pure": trace}).axes[0]
     assert [label.get_text() for label in panel.get_yticklabels()] == names
-    assert activity_of(trace, np.arange(2), 4, 10).workers == names
+    assert summarize_activity(trace, np.arange(2), 4, 10).workers == names

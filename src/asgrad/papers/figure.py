@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from asgrad.experiments import Comparison
-from asgrad.report.figures import axis_label, common_curves, handles_of, line_styles
+from asgrad.report.figures import axis_label, common_curves, legend_handles, line_styles
 
 _DEEPEST = 1e-5  # of the highest: who comes to rounding errors would press all others together
 _LETTERS_AN_INCH = 13  # of a legend
@@ -70,7 +70,7 @@ def draw(
     rows[0, 0].set_ylim(bottom=max(lowest, _DEEPEST * highest))
     for axes in rows[:, 0]:
         axes.set_ylabel(axis_label(found.rule.judged))
-    handles = handles_of(figure)
+    handles = legend_handles(figure)
     beside = int(_LETTERS_AN_INCH * figure.get_figwidth()) // (max(map(len, handles)) + 6)
     figure.legend(
         handles.values(), handles.keys(), loc="outside lower center",

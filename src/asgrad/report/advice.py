@@ -7,7 +7,7 @@ from html import escape
 from typing import Any
 
 from asgrad._utils.console import new_table, print_untruncated
-from asgrad.report.table import as_text, brief, paragraphs, say, seconds, span
+from asgrad.report.table import render_text, abbreviate, html_paragraphs, print_text, format_seconds, format_range
 
 _SHOWN = 10  # recipes, the fastest first
 _HEADER = ("method", "stepsize", "time", "range", "seeds", "theory", "idle", "wasted")
@@ -17,9 +17,9 @@ def print_advice(console: Any, advice: Any) -> None:
     """Print what is recommended, why, how all recipes did, and what that rests on."""
     from rich.text import Text
 
-    say(console, _headline(advice), "bold")
+    print_text(console, _headline(advice), "bold")
     for reason in advice.reasons:
-        say(console, reason)
+        print_text(console, reason)
     console.print()
     table = new_table(*_HEADER)
     for row, is_best in _rows(advice):
@@ -27,12 +27,12 @@ def print_advice(console: Any, advice: Any) -> None:
     print_untruncated(table, console)
     console.print()
     for note in _notes(advice):
-        say(console, note, "dim")
+        print_text(console, note, "dim")
 
 
 def advice_text(advice: Any) -> str:
     """Return all of it as plain text."""
-    return as_text(print_advice, advice)
+    return render_text(print_advice, advice)
 
 
 def advice_html(advice: Any) -> str:
@@ -42,9 +42,9 @@ def advice_html(advice: Any) -> str:
     for row, is_best in _rows(advice):
         kind = "th" if is_best else "td"
         body += f"<tr>{''.join(f'<{kind}>{escape(cell)}</{kind}>' for cell in row)}</tr>"
-    headline = f"<p><b>{escape(brief(_headline(advice)))}</b></p>"
+    headline = f"<p><b>{escape(abbreviate(_headline(advice)))}</b></p>"
     table = f"<table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>"
-    return headline + paragraphs(advice.reasons) + table + paragraphs(_notes(advice))
+    return headline + html_paragraphs(advice.reasons) + table + html_paragraphs(_notes(advice))
 
 
 def _headline(advice: Any) -> str:
@@ -52,7 +52,7 @@ def _headline(advice: Any) -> str:
     best = advice.best
     return (
         f"{best.recipe} with stepsize {best.stepsize:.3g}: {_goal(advice)} after about "
-        f"{seconds(best.time, ' s')}."
+        f"{format_seconds(best.time, ' s')}."
     )
 
 
@@ -69,12 +69,12 @@ def _rows(advice: Any) -> list[tuple[list[str], bool]]:
             continue
         reached = math.isfinite(choice.time)
         row = [
-            brief(choice.recipe),
+            abbreviate(choice.recipe),
             f"{choice.stepsize:.3g}" if reached else "",
-            seconds(choice.time, " s"),
-            span(choice.least, choice.most) if reached else "",
+            format_seconds(choice.time, " s"),
+            format_range(choice.least, choice.most) if reached else "",
             str(choice.n_seeds),
-            seconds(choice.predicted, " s"),
+            format_seconds(choice.predicted, " s"),
             f"{choice.idle:.0%}",
             f"{choice.wasted:.0%}",
         ]
@@ -87,7 +87,7 @@ def _notes(advice: Any) -> list[str]:
     found = [*advice.assumptions]
     if math.isfinite(advice.limit):
         found.append(
-            f"Limit: {seconds(advice.limit, ' s')} if no gradient were stale and nobody waited; "
+            f"Limit: {format_seconds(advice.limit, ' s')} if no gradient were stale and nobody waited; "
             f"{advice.best.recipe} takes {advice.best.time / advice.limit:.2g} times as long."
         )
     if math.isfinite(advice.gain):

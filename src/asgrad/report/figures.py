@@ -16,22 +16,22 @@ from asgrad.errors import sanitize_name, warn_on_error
 from asgrad.trace import JobStatus, Trace
 
 __all__ = [
-    "FATES",
+    "STATUS_STYLES",
     "as_png",
     "axis_label",
-    "band_of",
+    "seed_band",
     "common_curves",
     "convergence",
     "draw_traces",
     "gantt",
-    "handles_of",
+    "legend_handles",
     "line_styles",
     "write_figures",
 ]
 
 # Okabe and Ito's colours, told apart by most colour-blind readers.
 _COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
-FATES = {
+STATUS_STYLES = {
     JobStatus.APPLIED: ("#0072B2", "applied"),
     JobStatus.DROPPED: ("#D55E00", "dropped"),
     JobStatus.CANCELLED: ("#CC79A7", "cancelled"),
@@ -62,7 +62,7 @@ def draw_traces(traces: Mapping[tuple[str, int], Trace]) -> dict[str, bytes]:
     """Return what traces alone show, as PNG by name; of each method the first seed."""
     first = {pair[0]: traces[pair] for pair in first_seeds(traces).items()}
     return {
-        **as_png("delays", lambda: _delays(first)),
+        **as_png("delays", lambda: _plot_delays(first)),
         **as_png("gantt", lambda: gantt(first)),
     }
 
@@ -108,7 +108,7 @@ def line_styles(methods: list[str]) -> dict[str, dict[str, Any]]:
 def convergence(comparison: Any) -> Any:
     """Draw the measure by step and by time at the chosen stepsizes, a row a panel.
 
-    Lines are medians over the seeds, bands as `band_of` says. Along the axis of the limit every
+    Lines are medians over the seeds, bands as `seed_band` says. Along the axis of the limit every
     method goes from the start to the horizon. All panels have one scale, so that they compare.
 
     Parameters
@@ -139,7 +139,7 @@ def convergence(comparison: Any) -> Any:
                     **styles[method],
                 )  # fmt: skip
                 if len(runs) > 1:
-                    low, high, _ = band_of(curves)
+                    low, high, _ = seed_band(curves)
                     color = styles[method]["color"]
                     axes.fill_between(grid, low, high, color=color, alpha=0.12, linewidth=0)
         if not chosen:
@@ -172,7 +172,7 @@ def convergence(comparison: Any) -> Any:
     return figure
 
 
-def handles_of(figure: Any) -> dict[str, Any]:
+def legend_handles(figure: Any) -> dict[str, Any]:
     """Return what stands in the legend of a figure, by its label."""
     return {
         label: handle
@@ -183,7 +183,7 @@ def handles_of(figure: Any) -> dict[str, Any]:
 
 def _add_legend(figure: Any) -> None:
     """Put the legend beside the axes, or under them where long names would leave no room."""
-    handles = handles_of(figure)
+    handles = legend_handles(figure)
     longest = max(map(len, handles), default=0)
     place: dict[str, Any] = {"loc": "outside right upper"}
     if longest > 30:
@@ -216,7 +216,7 @@ def common_curves(
     return grid, np.array(curves)
 
 
-def band_of(curves: np.ndarray) -> tuple[np.ndarray, np.ndarray, str]:
+def seed_band(curves: np.ndarray) -> tuple[np.ndarray, np.ndarray, str]:
     """Return how low and how high the seeds' curves go, and what that is, in words.
 
     Of ten and more the middle half: the extremes of many say more of their number than of a method.
@@ -227,7 +227,7 @@ def band_of(curves: np.ndarray) -> tuple[np.ndarray, np.ndarray, str]:
     return low, high, "hold the middle half"
 
 
-def _delays(traces: Mapping[str, Trace]) -> Any:
+def _plot_delays(traces: Mapping[str, Trace]) -> Any:
     """The share of applied gradients whose delay is at least τ."""
     from matplotlib.figure import Figure
 
@@ -325,7 +325,7 @@ def _draw_jobs(axes: Any, trace: Trace, window: float) -> None:
     end = np.where(np.isnan(jobs.arrival_time), end_time, jobs.arrival_time)
     computed = np.where(np.isnan(jobs.finish_time), end, jobs.finish_time)
     shown = ~np.isnan(jobs.start_time) & (jobs.start_time < window) & (jobs.worker < 30)
-    for fate, (color, _) in FATES.items():
+    for fate, (color, _) in STATUS_STYLES.items():
         rows = np.flatnonzero(shown & (jobs.fate == fate))
         workers, begin = jobs.worker[rows], jobs.start_time[rows]
         _draw_bars(axes, workers, begin, computed[rows], 0.8, color=color, edgecolor="white",
@@ -356,10 +356,10 @@ def _gantt_legend(traces: Iterable[Trace]) -> list[Any]:
     from matplotlib.patches import Patch
 
     traces = list(traces)
-    fates: list[JobStatus] = [fate for fate in FATES if fate != JobStatus.LOST]
+    fates: list[JobStatus] = [fate for fate in STATUS_STYLES if fate != JobStatus.LOST]
     if any((trace.jobs.fate == JobStatus.LOST).any() for trace in traces):
         fates.append(JobStatus.LOST)
-    handles = [Patch(color=FATES[fate][0], label=FATES[fate][1]) for fate in fates]
+    handles = [Patch(color=STATUS_STYLES[fate][0], label=STATUS_STYLES[fate][1]) for fate in fates]
     if any(not np.isnan(trace.jobs.finish_time).all() for trace in traces):
         awaits = any(trace.mixings.worker.size for trace in traces)
         label = "sending, or waiting for neighbours" if awaits else "sending"

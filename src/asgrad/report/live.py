@@ -18,7 +18,7 @@ _BETWEEN = 0.1  # seconds
 
 
 @dataclass
-class _Line:
+class _ProgressLine:
     """What the line says; its methods are callbacks of a live run."""
 
     title: str
@@ -85,7 +85,7 @@ def progress_callbacks(
     They call the `on_evaluation` that is given here, too.
     """
     with _shown(title) as show:
-        line = _Line(title, show)
+        line = _ProgressLine(title, show)
         look = followed_by(line.on_evaluation, on_evaluation)
         yield {"on_step": line.on_step, "on_arrival": line.on_arrival, "on_evaluation": look}
 

@@ -36,7 +36,7 @@ def print_comparison(console: Any, comparison: Any, *, verbose: bool = False) ->
         # What is measured decides the order and the choice: it is never left out.
         kept = comparison.rule.judged.symbol
         optional = [column for column in _LEAST_MISSED if column != kept]
-        rows = rows_of(comparison, panel, mine)
+        rows = table_rows(comparison, panel, mine)
         while _width(console, rows, hidden) > console.width and optional:
             hidden.append(optional.pop(0))
         # Names may go on in the next line, but not vanish: the sentences below say when.
@@ -46,35 +46,35 @@ def print_comparison(console: Any, comparison: Any, *, verbose: bool = False) ->
             hidden.append(others.pop())
         table = _rich(rows, hidden)
         if panel.name:
-            say(console, panel.title, "bold")
+            print_text(console, panel.title, "bold")
         print_untruncated(table, console)
-        for note in remarks_on(comparison, panel, mine):
-            say(console, note)
+        for note in table_remarks(comparison, panel, mine):
+            print_text(console, note)
         if panel is not comparison.panels[-1]:
             console.print()
     notes = [*comparison.notes, "τ counts gradients applied and those still in flight at the end."]
     if hidden:
         notes.append(f"Not shown in this width: {', '.join(dict.fromkeys(hidden))}.")
     for note in notes:
-        say(console, note, "dim")
+        print_text(console, note, "dim")
 
 
-def say(console: Any, text: str, style: str | None = None) -> None:
+def print_text(console: Any, text: str, style: str | None = None) -> None:
     """Print a text as it is: names of methods and of files may look like markup."""
-    console.print(brief(text), style=style, highlight=False, markup=False, emoji=False)
+    console.print(abbreviate(text), style=style, highlight=False, markup=False, emoji=False)
 
 
-def brief(text: str) -> str:
+def abbreviate(text: str) -> str:
     """Return a text whose long lists of numbers lack their middle."""
     return _LIST.sub(r"\1…/", text)
 
 
 def table_text(comparison: Any) -> str:
     """Return the tables as plain text."""
-    return as_text(print_comparison, comparison)
+    return render_text(print_comparison, comparison)
 
 
-def as_text(show: Callable[[Any, Any], None], found: Any) -> str:
+def render_text(show: Callable[[Any, Any], None], found: Any) -> str:
     """Return what `show` prints of something on a wide console."""
     from io import StringIO
 
@@ -90,7 +90,7 @@ def table_html(comparison: Any) -> str:
     parts = []
     for panel in comparison.panels:
         mine = [line for line in comparison.lines if line.panel == panel.name]
-        header, *rows = rows_of(comparison, panel, mine)
+        header, *rows = table_rows(comparison, panel, mine)
         caption = f"<caption>{escape(panel.name or panel.problem)}</caption>"
         head = "".join(f"<th>{escape(cell)}</th>" for cell in header)
         body = "".join(
@@ -98,14 +98,14 @@ def table_html(comparison: Any) -> str:
         )
         parts.append(
             f"<table>{caption}<thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>"
-            + paragraphs(remarks_on(comparison, panel, mine))
+            + html_paragraphs(table_remarks(comparison, panel, mine))
         )
-    return "".join(parts) + paragraphs(comparison.notes)
+    return "".join(parts) + html_paragraphs(comparison.notes)
 
 
-def paragraphs(texts: Iterable[str]) -> str:
-    """Return texts as HTML, as `say` has them."""
-    return "".join(f"<p>{escape(brief(text))}</p>" for text in texts)
+def html_paragraphs(texts: Iterable[str]) -> str:
+    """Return texts as HTML, as `print_text` has them."""
+    return "".join(f"<p>{escape(abbreviate(text))}</p>" for text in texts)
 
 
 def _width(console: Any, rows: list[list[str]], hidden: list[str]) -> int:
@@ -127,7 +127,7 @@ def _rich(rows: list[list[str]], hidden: list[str]) -> Any:
     return table
 
 
-def rows_of(comparison: Any, panel: Any, lines: list[Any]) -> list[list[str]]:
+def table_rows(comparison: Any, panel: Any, lines: list[Any]) -> list[list[str]]:
     """Return the header and the rows of a panel's table; the start stands where it belongs."""
     rule, measure = comparison.rule, comparison.rule.judged
     unit = panel.smoothness if panel.in_units else 1.0
@@ -137,7 +137,7 @@ def rows_of(comparison: Any, panel: Any, lines: list[Any]) -> list[list[str]]:
     header += [m.symbol for m in shown] + ["gradients", "wasted", "τ_avg", "τ_max"]
     start = [_START, "", "0", *("" for _ in panel.targets)]
     start += [m.text(panel.start[m.name]) for m in shown] + ["0", "", "", ""]
-    names = [brief(line.method) for line in lines]
+    names = [abbreviate(line.method) for line in lines]
     if len({*names}) < len({line.method for line in lines}):  # graphs that begin and end alike
         names = [line.method for line in lines]
     rows = []
@@ -165,7 +165,7 @@ def rows_of(comparison: Any, panel: Any, lines: list[Any]) -> list[list[str]]:
     return [header, *rows[:place], start, *rows[place:]]
 
 
-def remarks_on(comparison: Any, panel: Any, lines: list[Any]) -> list[str]:
+def table_remarks(comparison: Any, panel: Any, lines: list[Any]) -> list[str]:
     """Return what a reader of a panel's table has to know: who is first, and what went wrong."""
     found = []
     if panel.targets:
@@ -174,10 +174,10 @@ def remarks_on(comparison: Any, panel: Any, lines: list[Any]) -> list[str]:
         soonest = min(times.values(), default=math.inf)
         if math.isfinite(soonest):
             first = [method for method, time in times.items() if time == soonest]
-            said = f"First at {reach}: {', '.join(first)}, after {seconds(soonest, ' s')}"
+            said = f"First at {reach}: {', '.join(first)}, after {format_seconds(soonest, ' s')}"
             base = times.get(BASELINE, math.nan)
             if BASELINE not in first and not math.isnan(base):
-                late = f"after {seconds(base, ' s')}" if math.isfinite(base) else "never"
+                late = f"after {format_seconds(base, ' s')}" if math.isfinite(base) else "never"
                 said += f"; {BASELINE} {late}"
             found.append(f"{said}.")
     edges = {edge: [line.method for line in lines if line.edge == edge and line.helps]
@@ -214,16 +214,16 @@ def _reach(measure: Any, target: float) -> str:
 def _spread(median: float, least: float, most: float) -> str:
     """Return a time as text, with its range over the seeds; a dash for never."""
     if median == least == most:
-        return seconds(median, " s")
-    return f"{seconds(median, ' s')} ({span(least, most)})"
+        return format_seconds(median, " s")
+    return f"{format_seconds(median, ' s')} ({format_range(least, most)})"
 
 
-def span(least: float, most: float) -> str:
+def format_range(least: float, most: float) -> str:
     """Return how long the seeds took, from the fastest to the slowest, which may never end."""
-    return f"{seconds(least)}–{seconds(most)}" if math.isfinite(most) else f"from {seconds(least)}"
+    return f"{format_seconds(least)}–{format_seconds(most)}" if math.isfinite(most) else f"from {format_seconds(least)}"
 
 
-def seconds(value: float, unit: str = "") -> str:
+def format_seconds(value: float, unit: str = "") -> str:
     """Return a time as text to three digits or whole seconds, a dash for never."""
     if not math.isfinite(value):
         return "—"

@@ -15,8 +15,8 @@ import asgrad as ag
 from asgrad._runs.toml import to_toml
 from asgrad._utils import system as machine
 from asgrad.experiments.comparison import executor as work_module
-from asgrad.report.page.context import Subject
-from asgrad.report.page.document import as_html
+from asgrad.report.page.context import ReportContext
+from asgrad.report.page.document import render_page
 
 
 @pytest.fixture(scope="module")
@@ -91,7 +91,7 @@ def test_a_larger_model_takes_its_links_longer_on_its_own_panel():
     assert [panel.name for panel in found.traced] == ["40"]
     sent = [note for note in found.notes if note.startswith("Sent from worker to worker (")]
     assert len(sent) == 2
-    text = as_html(Subject.of(found, None))
+    text = render_page(ReportContext.of(found, None))
     assert "These are the workers of 40" in text
     assert "No promise for ad-psgd on some problems" in text  # whose theorem asks for a trace
 

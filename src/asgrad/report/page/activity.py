@@ -13,7 +13,7 @@ import numpy as np
 
 from asgrad.trace import JobStatus, Trace
 
-SENDING, AWAY = len(JobStatus), len(JobStatus) + 1
+SENDING, OFFLINE = len(JobStatus), len(JobStatus) + 1
 """What a worker may be at beside computing jobs of every fate, which are counted first."""
 _N_STATES = len(JobStatus) + 2
 _MOST_WORKERS = 40  # rows that can still be told apart
@@ -21,7 +21,7 @@ _CHUNK = 1 << 20  # jobs at once, so that memory does not grow with the run
 
 
 @dataclass(frozen=True, eq=False)
-class Window:
+class JobWindow:
     """A part of the run of which every job of the workers shown is there.
 
     Columns of shape (n_jobs,) in the order of the starts; absences stand among the jobs.
@@ -33,7 +33,7 @@ class Window:
     row: np.ndarray
     """Which of the workers shown."""
     state: np.ndarray
-    """The job's fate, or `AWAY`."""
+    """The job's fate, or `OFFLINE`."""
     start: np.ndarray
     finish: np.ndarray
     """When the computation ended; `stop` if it was not sent."""
@@ -55,7 +55,7 @@ class Activity:
     end_time: float
     shares: np.ndarray
     """float64 of shape (n_states, n_rows, n_bins): of every span the share spent at each."""
-    windows: list[Window]
+    windows: list[JobWindow]
     n_jobs: np.ndarray
     """Jobs begun."""
     idle: np.ndarray
@@ -63,11 +63,11 @@ class Activity:
     mean_delay: np.ndarray
     longest_delay: np.ndarray
     """Of the applied jobs, and of those in flight so far; NaN without one."""
-    awaits: bool
+    is_decentralized: bool
     """Whether workers wait for their neighbours, while they send or after it."""
 
 
-def shown_workers(trace: Trace) -> np.ndarray:
+def select_workers(trace: Trace) -> np.ndarray:
     """Return the workers that a page shows: all, or forty from the fastest to the slowest."""
     if trace.n_workers <= _MOST_WORKERS:
         return np.arange(trace.n_workers)
@@ -84,7 +84,7 @@ def shown_workers(trace: Trace) -> np.ndarray:
     return order[places]
 
 
-def activity_of(trace: Trace, workers: np.ndarray, n_bins: int, n_jobs: int) -> Activity:
+def summarize_activity(trace: Trace, workers: np.ndarray, n_bins: int, n_jobs: int) -> Activity:
     """Return what these workers did: shares of `n_bins` spans, and windows of `n_jobs` jobs."""
     end_time = trace.header.end_time or 1.0
     place = np.full(trace.n_workers, -1, np.int64)
@@ -101,7 +101,7 @@ def activity_of(trace: Trace, workers: np.ndarray, n_bins: int, n_jobs: int) -> 
         seconds.add(np.full(sent.size, SENDING), row[sent], finish[sent], stop[sent])
         begun += np.bincount(trace.jobs.worker[rows][at], minlength=trace.n_workers)
     gone = _absences(trace, place)
-    seconds.add(np.full(gone[0].size, AWAY), *gone)
+    seconds.add(np.full(gone[0].size, OFFLINE), *gone)
     summary = trace.summary
     longest = np.full(trace.n_workers, -1, np.int64)
     applied, flying = (trace.jobs.fate == fate for fate in (JobStatus.APPLIED, JobStatus.IN_FLIGHT))
@@ -118,7 +118,7 @@ def activity_of(trace: Trace, workers: np.ndarray, n_bins: int, n_jobs: int) -> 
         idle=summary.idle_times[workers] / end_time,
         mean_delay=summary.worker_delays[workers],
         longest_delay=np.where(longest < 0, np.nan, longest)[workers],
-        awaits=bool(trace.mixings.worker.size),
+        is_decentralized=bool(trace.mixings.worker.size),
     )
 
 
@@ -171,7 +171,7 @@ def _absences(trace: Trace, place: np.ndarray) -> tuple[np.ndarray, np.ndarray, 
     return place[gone.worker[at]], gone.begin_time[at], back
 
 
-def _windows(trace: Trace, place: np.ndarray, n_jobs: int) -> list[Window]:
+def _windows(trace: Trace, place: np.ndarray, n_jobs: int) -> list[JobWindow]:
     """Return the whole run, if it has few jobs; else its start, its longest delay and its end."""
     jobs, end = trace.jobs, trace.header.end_time or 1.0
     shown = np.concatenate(
@@ -200,7 +200,7 @@ def _windows(trace: Trace, place: np.ndarray, n_jobs: int) -> list[Window]:
 
 def _window(
     name: str, trace: Trace, place: np.ndarray, shown: np.ndarray, begin: float, end: float
-) -> Window:
+) -> JobWindow:
     """Return what the workers shown did between two moments."""
     starts = trace.jobs.start_time[shown]
     rows = shown[starts <= end]
@@ -213,12 +213,12 @@ def _window(
     first = trace.first_steps[rows]
     times = trace.step_times
     low, high = np.searchsorted(times, begin), np.searchsorted(times, end, side="right")
-    return Window(
+    return JobWindow(
         name=name,
         begin=begin,
         end=end,
         row=np.append(place[trace.jobs.worker[rows]], gone_row),
-        state=np.append(trace.jobs.fate[rows], np.full(gone_row.size, AWAY)),
+        state=np.append(trace.jobs.fate[rows], np.full(gone_row.size, OFFLINE)),
         start=np.append(trace.jobs.start_time[rows], gone_begin),
         finish=np.append(finish, gone_end),
         stop=np.append(stop, gone_end),

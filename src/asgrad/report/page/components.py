@@ -32,7 +32,7 @@ class Switch:
 
 
 @dataclass(frozen=True)
-class Table:
+class HtmlTable:
     """Rows of texts under a header; the first of a row names it."""
 
     header: Sequence[str]
@@ -40,14 +40,14 @@ class Table:
 
 
 @dataclass(frozen=True)
-class View:
+class ChartView:
     """What a chart shows."""
 
     alt: str
     """The picture in a sentence, for who does not see it."""
     figure: dict[str, Any]
     """Plotly's `data` and `layout`; or `gantt`, of which gantt.js makes them."""
-    table: Table
+    table: HtmlTable
 
 
 @dataclass(frozen=True)
@@ -55,7 +55,7 @@ class Chart:
     """A picture and its table."""
 
     title: str
-    views: Mapping[str, View]
+    views: Mapping[str, ChartView]
     """By the values of the section's switches, joined by a space; "" where there are none."""
     height: int = 380
     """In pixels."""
@@ -77,7 +77,7 @@ class Section:
     html: str = ""
     """Written as it is, below the rest."""
 
-    def written(self, name: str) -> str:
+    def render(self, name: str) -> str:
         """Return the section as HTML; `name` is its anchor, and begins the names of its parts."""
         text = "".join(f"<p>{escape(each)}</p>" for each in self.text)
         switches = "".join(_switch(switch, f"{name}-{switch.name}") for switch in self.switches)
@@ -130,7 +130,7 @@ def _chart(chart: Chart, name: str) -> str:
     """Return a figure: its title, the place where it is drawn, and its tables."""
     tables = "".join(
         f'<div data-view="{escape(key)}"{" hidden" if i else ""}>'
-        f"{written_table(chart.title, view.table)}</div>"
+        f"{render_table(chart.title, view.table)}</div>"
         for i, (key, view) in enumerate(chart.views.items())
     )
     alt = next(iter(chart.views.values())).alt
@@ -142,7 +142,7 @@ def _chart(chart: Chart, name: str) -> str:
     )
 
 
-def written_table(name: str, table: Table) -> str:
+def render_table(name: str, table: HtmlTable) -> str:
     """Return a table whose columns and rows have headers; a wide one scrolls, also by keyboard."""
     kinds = [
         ' class="words"' if i and any(len(row[i]) > _LONG for row in table.rows) else ""
@@ -164,12 +164,12 @@ def written_table(name: str, table: Table) -> str:
     )
 
 
-def number(value: float, form: str = ".3g") -> str:
+def format_number(value: float, form: str = ".3g") -> str:
     """Return a number as text, a dash for none."""
     return format(value, form) if math.isfinite(value) else "—"
 
 
-def shortened(values: np.ndarray) -> list[float | None]:
+def round_values(values: np.ndarray) -> list[float | None]:
     """Return numbers with five digits, as short as they can be; none for what is not finite."""
     return [
         None if text in ("nan", "inf", "-inf") else float(text)
@@ -177,12 +177,12 @@ def shortened(values: np.ndarray) -> list[float | None]:
     ]
 
 
-def as_label(text: str, most: int = 40) -> str:
+def plotly_label(text: str, most: int = 40) -> str:
     """Return a text as Plotly draws it as it is, which reads some HTML; a long one is shortened."""
     return escape(sanitize_name(text, most), quote=False)
 
 
-def as_band(color: str) -> str:
+def band_color(color: str) -> str:
     """Return a colour of six digits as one that lets most of what is behind it through."""
     red, green, blue = (int(color[i : i + 2], 16) for i in (1, 3, 5))
     return f"rgba({red},{green},{blue},0.14)"

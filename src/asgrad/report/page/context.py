@@ -19,8 +19,8 @@ from asgrad.errors import AsgradError, pluralize
 from asgrad.experiments import Comparison
 from asgrad.recipes import parse_recipe
 from asgrad.report.figures import line_styles
-from asgrad.report.page.activity import Activity, activity_of, shown_workers
-from asgrad.report.page.paper import Paper
+from asgrad.report.page.activity import Activity, summarize_activity, select_workers
+from asgrad.report.page.paper import PaperResults
 from asgrad.theorems import Delays
 from asgrad.theorems.formulas import AnyRun
 from asgrad.trace import Trace
@@ -34,7 +34,7 @@ _JOBS = 9000  # in each window, over all methods
 
 
 @dataclass(frozen=True)
-class Curves:
+class ScenarioCurves:
     """The runs of one or several methods on one problem."""
 
     title: str
@@ -54,19 +54,19 @@ class Curves:
 
 
 @dataclass(frozen=True)
-class Subject:
+class ReportContext:
     """A run and what several sections need of it."""
 
     run: Comparison | TrainingResult | Trace
     title: str
-    curves: list[Curves]
+    curves: list[ScenarioCurves]
     activities: dict[str, Activity]
     """By method, of its first seed."""
     styles: dict[str, dict[str, str]]
     """Method → colour and dash, as the figures have them."""
     folder: Path | None
     """Where the run stands, if it does."""
-    paper: Paper | None
+    paper: PaperResults | None
     """The experiment that the run is, if it is one."""
     recipes: Mapping[str, Any]
     """By method, what `parse_recipe` takes: a text, or where the trace knows it the recipe itself."""
@@ -77,14 +77,14 @@ class Subject:
         return next(iter(self.activities.values())).n_workers
 
     @property
-    def whose_workers(self) -> list[str]:
+    def worker_notes(self) -> list[str]:
         """What is to be said where only the workers of the first of several problems are shown."""
         if not isinstance(self.run, Comparison) or len(self.run.traced) == len(self.run.panels):
             return []
         return [f"These are the workers of {self.run.panels[0].name}; others take other times."]
 
     @classmethod
-    def of(cls, run: Run, folder: Path | None) -> Subject:
+    def of(cls, run: Run, folder: Path | None) -> ReportContext:
         """Read all that is shown off a run; `folder` is where it stands, if it does."""
         grounds: Grounds | None = None
         if isinstance(run, StoredTraining):
@@ -109,7 +109,7 @@ class Subject:
         recipes: dict[str, Any] = {}
         activities = _activities(_noted(traces, recipes), len(methods))
         styles = {name: _line(**style) for name, style in line_styles(methods).items()}
-        paper = Paper.of(folder)
+        paper = PaperResults.of(folder)
         title = paper.title if paper else title
         return cls(run, title, curves, activities, styles, folder, paper, recipes)
 
@@ -135,14 +135,14 @@ def _activities(traces: Iterable[tuple[str, Trace]], n_traces: int) -> dict[str,
     found: dict[str, Activity] = {}
     workers: np.ndarray | None = None
     for method, trace in traces:
-        workers = shown_workers(trace) if workers is None else workers
+        workers = select_workers(trace) if workers is None else workers
         n_spans = int(_SPANS / max(workers.size, 1) / n_traces)
         n_spans = min(max(1 << max(n_spans, 1).bit_length() - 1, 256), 8192)
-        found[method] = activity_of(trace, workers, n_spans, max(_JOBS // n_traces, 100))
+        found[method] = summarize_activity(trace, workers, n_spans, max(_JOBS // n_traces, 100))
     return found
 
 
-def _curves_of_comparison(run: Comparison) -> list[Curves]:
+def _curves_of_comparison(run: Comparison) -> list[ScenarioCurves]:
     """Return a panel each, with the methods that have a best stepsize."""
     found = []
     for panel in run.panels:
@@ -155,7 +155,7 @@ def _curves_of_comparison(run: Comparison) -> list[Curves]:
             delays |= _longest(cells, grounds.paces.size)
             delays |= _asked_traces(run, delays) if panel in run.traced else {}
         measure, targets = run.rule.judged, panel.targets
-        found.append(Curves(panel.title, runs, chosen, measure, targets, delays, grounds))
+        found.append(ScenarioCurves(panel.title, runs, chosen, measure, targets, delays, grounds))
     return found
 
 
@@ -202,7 +202,7 @@ def _as_it_was(run: StoredTraining) -> TrainingResult:
     )
 
 
-def _curves_of_training(run: TrainingResult, grounds: Grounds | None) -> list[Curves]:
+def _curves_of_training(run: TrainingResult, grounds: Grounds | None) -> list[ScenarioCurves]:
     """Return the evaluations of a training as those of a run with one lane."""
     if not run.steps.size:
         return []
@@ -221,4 +221,4 @@ def _curves_of_training(run: TrainingResult, grounds: Grounds | None) -> list[Cu
     method = run.trace.header.recipe
     title = str(run.settings["problem"].get("class", "The model"))  # unknown without checkpoints
     asked = {method: run.trace}
-    return [Curves(title, {method: [result]}, {method: run.stepsize}, measure, [], asked, grounds)]
+    return [ScenarioCurves(title, {method: [result]}, {method: run.stepsize}, measure, [], asked, grounds)]

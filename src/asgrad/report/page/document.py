@@ -21,9 +21,9 @@ from asgrad._runs.load import load_anything
 from asgrad._utils.files import REPORT_FILE, write_error, write_text
 from asgrad.errors import AsgradError, ArgumentTypeError, check_path, short_repr, warn_on_error
 from asgrad.report.page.components import Section
-from asgrad.report.page.context import Run, Subject
+from asgrad.report.page.context import Run, ReportContext
 from asgrad.report.page.sections import SECTIONS
-from asgrad.report.page.sections.summary import answer
+from asgrad.report.page.sections.summary import summarize
 
 _MARK = '<meta name="generator" content="asgrad">'
 """By which a page of ours is told from somebody else's file."""
@@ -97,7 +97,7 @@ def _write(run: Run, folder: Path | None, target: Path) -> None:
                 f"{target} exists and is no report of asgrad; it is left as it is. Choose another "
                 "name with --out (path=...)."
             )
-        text = as_html(Subject.of(run, folder))
+        text = render_page(ReportContext.of(run, folder))
         # A path may hold what no Unicode text can.
         write_text(target, text.encode("utf-8", "replace").decode())
     except OSError as error:
@@ -112,15 +112,15 @@ def _is_ours(path: Path) -> bool:
         return _MARK.encode() in file.read(1000)
 
 
-def as_html(subject: Subject) -> str:
+def render_page(subject: ReportContext) -> str:
     """Return the page."""
     made = [section for make in SECTIONS if (section := make(subject)) is not None]
     sections = {f"s{i}": section for i, section in enumerate(made)}
     links = "".join(f'<a href="#{name}">{escape(s.title)}</a>' for name, s in sections.items())
     # A browser would end a line within 1.2e-03.
-    said = "".join(f"<p>{escape(each)}</p>" for each in answer(subject))
+    said = "".join(f"<p>{escape(each)}</p>" for each in summarize(subject))
     said = re.sub(r"(?<=\de)-(?=\d)", "-&NoBreak;", said)
-    body = "".join(section.written(name) for name, section in sections.items())
+    body = "".join(section.render(name) for name, section in sections.items())
     title = escape(subject.title)
     place = str(subject.folder) if subject.folder else "made in Python"
     return f"""<!DOCTYPE html>

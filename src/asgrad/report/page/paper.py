@@ -12,7 +12,7 @@ from asgrad.errors import AsgradError, describe_error
 
 
 @dataclass(frozen=True)
-class Paper:
+class PaperResults:
     """What `asgrad paper` wrote beside a comparison."""
 
     title: str
@@ -23,7 +23,7 @@ class Paper:
     """How many claims hold, where there are several; then a sentence a claim."""
 
     @classmethod
-    def of(cls, folder: Path | None) -> Paper | None:
+    def of(cls, folder: Path | None) -> PaperResults | None:
         """Read them from a run's folder; None where there are none."""
         if folder is None or not (folder / VERDICTS).is_file():
             return None

@@ -5,26 +5,26 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from asgrad.report.page.components import Section
-from asgrad.report.page.context import Subject
+from asgrad.report.page.context import ReportContext
 from asgrad.report.page.sections.by_worker import by_worker
-from asgrad.report.page.sections.certificates import promises
+from asgrad.report.page.sections.certificates import guarantees
 from asgrad.report.page.sections.convergence import convergence
 from asgrad.report.page.sections.gantt import gantt
 from asgrad.report.page.sections.grid import grid
-from asgrad.report.page.sections.lower_bounds import limits
+from asgrad.report.page.sections.lower_bounds import lower_bound
 from asgrad.report.page.sections.paper_figure import paper_figure
 from asgrad.report.page.sections.results import results
 from asgrad.report.page.sections.settings import settings
 
 __all__ = ["SECTIONS"]
 
-SECTIONS: tuple[Callable[[Subject], Section | None], ...] = (
+SECTIONS: tuple[Callable[[ReportContext], Section | None], ...] = (
     paper_figure,
     convergence,
     results,
     grid,
-    promises,
-    limits,
+    guarantees,
+    lower_bound,
     gantt,
     by_worker,
     settings,

@@ -16,13 +16,13 @@ from asgrad.experiments import Comparison
 from asgrad.report.page.components import (
     Chart,
     Section,
-    Table,
-    View,
-    as_label,
-    number,
-    written_table,
+    HtmlTable,
+    ChartView,
+    plotly_label,
+    format_number,
+    render_table,
 )
-from asgrad.report.page.context import Curves, Subject
+from asgrad.report.page.context import ScenarioCurves, ReportContext
 from asgrad.theorems import Promise
 from asgrad.theory.certify import promised
 from asgrad.trace import Trace
@@ -53,7 +53,7 @@ class _Kept(NamedTuple):
         return (*self.rate.rank, off)
 
 
-def promises(subject: Subject) -> Section | None:
+def guarantees(subject: ReportContext) -> Section | None:
     """Return bars for the terms of every method's rate, and whether its conditions hold."""
     if isinstance(subject.run, Trace) or not subject.curves:
         return None
@@ -99,20 +99,20 @@ def promises(subject: Subject) -> Section | None:
     return Section(title, [*text, more], (), charts, html=html)
 
 
-def _constants(subject: Subject) -> str:
+def _constants(subject: ReportContext) -> str:
     """Return what theorems were told of each problem, and how it was got."""
     tables, header = "", ["constant", "value", "standard error", "how it was got"]
     for curves in subject.curves:
         if curves.grounds is not None:
             found = curves.grounds.demands.constants.rows()
             rows = [[f"{symbol} ({name})", *said] for name, symbol, *said in found]
-            table = written_table(f"Constants: {curves.title}", Table(header, rows))
+            table = render_table(f"Constants: {curves.title}", HtmlTable(header, rows))
             tables += f"<h3>{escape(curves.title)}</h3>{table}"
     summary = "<summary>The constants of the problem, and how each was got</summary>"
     return f"<details>{summary}{tables}</details>"
 
 
-def certify_command(subject: Subject) -> str:
+def certify_command(subject: ReportContext) -> str:
     """Return what computes the certificate of a run, with all theorems."""
     folder = subject.folder
     if folder is None or not any((folder / name).is_file() for name in (CONFIG, SETTINGS)):
@@ -120,7 +120,7 @@ def certify_command(subject: Subject) -> str:
     return f"{command_prefix()} certify {quoted(folder)}"
 
 
-def _kept(subject: Subject, curves: Curves, silent: dict[str, str]) -> dict[str, _Kept]:
+def _kept(subject: ReportContext, curves: ScenarioCurves, silent: dict[str, str]) -> dict[str, _Kept]:
     """Return by method the best promise; note in `silent` why there is none."""
     found = {}
     for method, runs in curves.runs.items():
@@ -165,10 +165,10 @@ def _mean_squares(run: Result) -> np.ndarray:
     return np.where(diverged, np.nan, means)
 
 
-def _view(curves: Curves, found: dict[str, _Kept]) -> View:
+def _view(curves: ScenarioCurves, found: dict[str, _Kept]) -> ChartView:
     """Return a group of bars for every method: its terms, and what was measured."""
     labels = [
-        as_label(("~ " if kept.rate.theorem.up_to_constants else "") + method, 24)
+        plotly_label(("~ " if kept.rate.theorem.up_to_constants else "") + method, 24)
         for method, kept in found.items()
     ]
     terms = {
@@ -218,18 +218,18 @@ def _view(curves: Curves, found: dict[str, _Kept]) -> View:
     rows = [
         [
             method,
-            number(kept.measured),
-            number(kept.rate.value),
-            *(number(terms[method][name]) if name in terms[method] else "" for name in names),
+            format_number(kept.measured),
+            format_number(kept.rate.value),
+            *(format_number(terms[method][name]) if name in terms[method] else "" for name in names),
         ]
         for method, kept in found.items()
     ]
     header = ["mean of ‖∇f(x_t)‖²", "measured", "promised", *names]
     alt = f"Bars for {len(found)} methods: the terms of what theorems promise. {curves.title}."
-    return View(alt, {"data": data, "layout": layout}, Table(header, rows))
+    return ChartView(alt, {"data": data, "layout": layout}, HtmlTable(header, rows))
 
 
-def _conditions(curves: Curves, found: dict[str, _Kept]) -> str:
+def _conditions(curves: ScenarioCurves, found: dict[str, _Kept]) -> str:
     """Return which theorem speaks of which method, and what it asks of the run."""
     rows = []
     for method, (rate, measured) in found.items():
@@ -242,5 +242,5 @@ def _conditions(curves: Curves, found: dict[str, _Kept]) -> str:
             about = ["", "", ""] if i else [said, f"{rate.stepsize:.3g}", rate.theorem.source]
             rows.append([method, verdict, here, each.formula, *about])
     header = ["method", "condition", "here", "asked", "promised / measured", "stepsize", "by"]
-    table = written_table(f"Conditions: {curves.title}", Table(header, rows))
+    table = render_table(f"Conditions: {curves.title}", HtmlTable(header, rows))
     return f"<h3>{escape(curves.title)}</h3>{table}"

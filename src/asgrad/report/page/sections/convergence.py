@@ -13,27 +13,27 @@ from asgrad._runs.selection import MEASURES, Measure
 from asgrad._utils.registry import first_sentence
 from asgrad.errors import AsgradError
 from asgrad.recipes import parse_recipe
-from asgrad.report.figures import axis_label, band_of, common_curves
+from asgrad.report.figures import axis_label, seed_band, common_curves
 from asgrad.report.page.components import (
     SCALE,
     Chart,
     Section,
     Switch,
-    Table,
-    View,
-    as_band,
-    as_label,
-    number,
-    shortened,
+    HtmlTable,
+    ChartView,
+    band_color,
+    plotly_label,
+    format_number,
+    round_values,
 )
-from asgrad.report.page.context import Curves, Subject
+from asgrad.report.page.context import ScenarioCurves, ReportContext
 
 _AXES = {"times": "time (s)", "steps": "server step", "gradients": "gradients computed"}
 _POINTS = 6000  # of all lines together, for each choice of axis and measure
 _MOMENTS = 8  # columns of the table
 
 
-def convergence(subject: Subject) -> Section | None:
+def convergence(subject: ReportContext) -> Section | None:
     """Return the curves, medians over the seeds in a band."""
     panels = [curves for curves in subject.curves if curves.runs]
     first = [curves.measure for curves in panels[:1]]
@@ -62,7 +62,7 @@ def convergence(subject: Subject) -> Section | None:
     n_seeds = max(len(runs) for curves in panels for runs in curves.runs.values())
     text = []
     if n_seeds > 1:
-        spread = band_of(np.zeros((n_seeds, 1)))[-1]
+        spread = seed_band(np.zeros((n_seeds, 1)))[-1]
         text.append(f"Lines are medians over {n_seeds} seeds, bands {spread}.")
     if len(subject.styles) > 1:
         text.append("Each method runs at its best stepsize. Press a name to hide its line.")
@@ -73,7 +73,7 @@ def convergence(subject: Subject) -> Section | None:
     return Section("Convergence", text, switches, charts, legend, _explained(subject, list(shown)))
 
 
-def _explained(subject: Subject, methods: list[str]) -> str:
+def _explained(subject: ReportContext, methods: list[str]) -> str:
     """Return what each method and its parts do, in their first sentences; open if they are few."""
     said = []
     for method in methods:
@@ -89,7 +89,7 @@ def _explained(subject: Subject, methods: list[str]) -> str:
     return f"<details{is_open}>{summary}<ul>{''.join(said)}</ul></details>"
 
 
-def _is_known(curves: Curves, measure: Measure) -> bool:
+def _is_known(curves: ScenarioCurves, measure: Measure) -> bool:
     """Say whether a measure is there."""
     return any(
         np.isfinite(getattr(run, measure.name)).any()
@@ -98,13 +98,13 @@ def _is_known(curves: Curves, measure: Measure) -> bool:
     )
 
 
-def _view(subject: Subject, curves: Curves, axis: str, measure: Measure, most: int) -> View:
+def _view(subject: ReportContext, curves: ScenarioCurves, axis: str, measure: Measure, most: int) -> ChartView:
     """Return the lines and bands of all methods along an axis, each of `most` points at most."""
     lines: dict[str, tuple[np.ndarray, ...]] = {}
     data: list[dict[str, Any]] = []
     for method, runs in curves.runs.items():
         grid, seeds = common_curves(runs, curves.stepsizes[method], measure.name, axis)
-        lines[method] = grid, np.median(seeds, axis=0), *band_of(seeds)[:2]
+        lines[method] = grid, np.median(seeds, axis=0), *seed_band(seeds)[:2]
         first = 1 if axis == "steps" else 0  # a logarithmic axis has no 0
         n_points = grid.size - first
         kept = np.unique(np.linspace(0, n_points - 1, min(n_points, most)).round().astype(int))
@@ -115,7 +115,7 @@ def _view(subject: Subject, curves: Curves, axis: str, measure: Measure, most: i
         layout["shapes"] = [_target(target, measure) for target in curves.targets]
     by = _AXES[axis].partition(" (")[0]
     alt = f"Lines of {len(lines)} methods: {measure.words} by {by}. {curves.title}."
-    return View(alt, {"data": data, "layout": layout}, _table(lines, _AXES[axis], measure))
+    return ChartView(alt, {"data": data, "layout": layout}, _table(lines, _AXES[axis], measure))
 
 
 def _drawn(
@@ -130,19 +130,19 @@ def _drawn(
 ) -> list[dict[str, Any]]:
     """Return a method's line, over its band if it has one."""
     band = {
-        "x": shortened(np.append(grid, grid[::-1])),
-        "y": shortened(np.append(low, high[::-1])),
+        "x": round_values(np.append(grid, grid[::-1])),
+        "y": round_values(np.append(low, high[::-1])),
         "fill": "toself",
-        "fillcolor": as_band(style["color"]),
+        "fillcolor": band_color(style["color"]),
         "mode": "none",
         "hoverinfo": "skip",
         "meta": method,
         "type": "scatter",
     }
     line = {
-        "x": shortened(grid),
-        "y": shortened(median),
-        "name": as_label(method),
+        "x": round_values(grid),
+        "y": round_values(median),
+        "name": plotly_label(method),
         "line": {**style, "width": 2},
         "mode": "lines" if np.isfinite(median).sum() > 1 else "markers",
         "meta": method,
@@ -182,7 +182,7 @@ def _target(target: float, measure: Measure) -> dict[str, Any]:
     }  # fmt: skip
 
 
-def _table(lines: dict[str, tuple[np.ndarray, ...]], axis: str, measure: Measure) -> Table:
+def _table(lines: dict[str, tuple[np.ndarray, ...]], axis: str, measure: Measure) -> HtmlTable:
     """Return the medians of all methods at a few places along an axis; a dash beyond its end."""
     end = max(float(grid[-1]) for grid, *_ in lines.values())
     places = np.linspace(0, end, _MOMENTS + 1)
@@ -197,4 +197,4 @@ def _table(lines: dict[str, tuple[np.ndarray, ...]], axis: str, measure: Measure
         beyond = places > grid[-1] * (1 + 1e-12)
         shown = np.where(beyond, np.nan, median[at])
         rows.append([method, *(measure.text(float(value)) for value in shown)])
-    return Table([f"{measure.words} at {axis}", *(number(float(p), ".6g") for p in places)], rows)
+    return HtmlTable([f"{measure.words} at {axis}", *(format_number(float(p), ".6g") for p in places)], rows)

@@ -7,10 +7,10 @@ from typing import Any
 
 import numpy as np
 
-from asgrad.report.figures import FATES
-from asgrad.report.page.activity import AWAY, SENDING, Activity, Window
-from asgrad.report.page.components import Chart, Section, Switch, Table, View, as_label, number
-from asgrad.report.page.context import Subject
+from asgrad.report.figures import STATUS_STYLES
+from asgrad.report.page.activity import OFFLINE, SENDING, Activity, JobWindow
+from asgrad.report.page.components import Chart, Section, Switch, HtmlTable, ChartView, plotly_label, format_number
+from asgrad.report.page.context import ReportContext
 from asgrad.trace import JobStatus
 
 _PATTERNS = {
@@ -21,21 +21,21 @@ _PATTERNS = {
 }
 _STATES = {
     **{
-        int(fate): (words, color, _PATTERNS.get(fate, "")) for fate, (color, words) in FATES.items()
+        int(fate): (words, color, _PATTERNS.get(fate, "")) for fate, (color, words) in STATUS_STYLES.items()
     },
     SENDING: ("sending", "#56B4E9", "/"),
-    AWAY: ("away", "#999999", "x"),
+    OFFLINE: ("away", "#999999", "x"),
 }
 """Words, colour and pattern: colour alone carries nothing."""
 _TICKS = 10**6  # in a window; times are whole numbers of them
 
 
-def gantt(subject: Subject) -> Section:
+def gantt(subject: ReportContext) -> Section:
     """Return the chart of one method at a time, and the shares of its workers' time as a table."""
     activities = subject.activities
     n_rows = next(iter(activities.values())).n_jobs.size
     views = {
-        str(i): View(
+        str(i): ChartView(
             f"Gantt chart of {n_rows} workers under {method}.",
             {"gantt": _figure(activity)},
             _table(activity),
@@ -45,14 +45,14 @@ def gantt(subject: Subject) -> Section:
     text = [
         "Zoom in until single jobs show: by the wheel or two fingers, by dragging over a span, or "
         "by the buttons. From afar a bar is as high as the share of the time that was spent so.",
-        *subject.whose_workers,
+        *subject.worker_notes,
     ]
     if any(len(activity.windows) > 1 for activity in activities.values()):
         text.append(
             "Of a run as long as this, single jobs are kept at its start, around the longest delay "
             "and at its end."
         )
-    if any(activity.awaits for activity in activities.values()):
+    if any(activity.is_decentralized for activity in activities.values()):
         text.append("Where there is no server, sending includes waiting for neighbours.")
     if subject.n_workers > n_rows:
         text.append(
@@ -73,7 +73,7 @@ def _figure(activity: Activity) -> dict[str, Any]:
     shares = (activity.shares[used] * 255).round().astype(np.uint8)
     return {
         "end": activity.end_time,
-        "workers": [as_label(worker, 20) for worker in activity.workers],
+        "workers": [plotly_label(worker, 20) for worker in activity.workers],
         "states": [{"id": state, **_look(state)} for state in used],
         "bins": shares.shape[2],
         "shares": base64.b64encode(shares.tobytes()).decode(),
@@ -87,7 +87,7 @@ def _look(state: int) -> dict[str, str]:
     return {"name": words, "color": color, "pattern": pattern}
 
 
-def _columns(window: Window) -> dict[str, Any]:
+def _columns(window: JobWindow) -> dict[str, Any]:
     """Return a window's jobs; moments count from its begin, in millionths of it."""
     unit = max(window.end - window.begin, 1e-300) / _TICKS
 
@@ -109,7 +109,7 @@ def _columns(window: Window) -> dict[str, Any]:
     }
 
 
-def _table(activity: Activity) -> Table:
+def _table(activity: Activity) -> HtmlTable:
     """Return of every worker the jobs and the shares of its time."""
     shares = activity.shares.mean(axis=2)
     shown = [state for state in _STATES if shares[state].any()]
@@ -118,9 +118,9 @@ def _table(activity: Activity) -> Table:
         [
             worker,
             str(activity.n_jobs[i]),
-            *(number(float(shares[state, i]), ".1%") for state in shown),
-            number(float(activity.idle[i]), ".1%"),
+            *(format_number(float(shares[state, i]), ".1%") for state in shown),
+            format_number(float(activity.idle[i]), ".1%"),
         ]
         for i, worker in enumerate(activity.workers)
     ]
-    return Table(header, rows)
+    return HtmlTable(header, rows)

@@ -13,8 +13,8 @@ from asgrad.engine.replay import Status
 from asgrad.errors import sanitize_name
 from asgrad.experiments import Comparison
 from asgrad.experiments.comparison.initial_grid import unite_stepsizes
-from asgrad.report.page.components import Chart, Section, Table, View, as_label
-from asgrad.report.page.context import Subject
+from asgrad.report.page.components import Chart, Section, HtmlTable, ChartView, plotly_label
+from asgrad.report.page.context import ReportContext
 
 _MARKS = {
     "not tried": ("line-ew", "#888888", "#888888"),
@@ -25,7 +25,7 @@ _MARKS = {
 _MOST_DECADES = 7  # with a name each; beside four methods there is no room for more
 
 
-def grid(subject: Subject) -> Section | None:
+def grid(subject: ReportContext) -> Section | None:
     """Return a heat map for every panel: methods, stepsizes, and the measure they ended at."""
     run = subject.run
     if not isinstance(run, Comparison):
@@ -43,7 +43,7 @@ def grid(subject: Subject) -> Section | None:
     return Section("Stepsizes tried", text, (), charts)
 
 
-def _view(panel: Panel, cells: list[Cell], measure: Measure) -> tuple[View, int]:
+def _view(panel: Panel, cells: list[Cell], measure: Measure) -> tuple[ChartView, int]:
     """Return a panel's heat map, and how many methods it has."""
     methods = list(dict.fromkeys(cell.method for cell in cells))
     unit = panel.smoothness if panel.in_units else 1.0
@@ -71,7 +71,7 @@ def _view(panel: Panel, cells: list[Cell], measure: Measure) -> tuple[View, int]
         f"{panel.name}"
     )
     figure = {"data": _data(values, marks, measure), "layout": _layout(methods, names, words)}
-    return View(alt, figure, Table([words, *names], rows)), len(methods)
+    return ChartView(alt, figure, HtmlTable([words, *names], rows)), len(methods)
 
 
 def _told_apart(numbers: np.ndarray) -> list[str]:
@@ -146,7 +146,7 @@ def _in_two_lines(method: str) -> str:
     """Return a recipe's name so that it leaves room for the map on a phone."""
     text = sanitize_name(method, 28)
     end = len(text) if len(text) <= 16 else 1 + max(text.rfind(sign, 9, 16) for sign in "+:,") or 14
-    return "<br>".join(as_label(line) for line in (text[:end], text[end:]) if line)
+    return "<br>".join(plotly_label(line) for line in (text[:end], text[end:]) if line)
 
 
 def _layout(methods: list[str], names: list[str], words: str) -> dict[str, Any]:

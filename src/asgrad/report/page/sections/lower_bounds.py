@@ -9,15 +9,15 @@ from typing import Any
 import numpy as np
 
 from asgrad.report.figures import common_curves
-from asgrad.report.page.components import Chart, Section, Table, View, as_label, number, shortened
-from asgrad.report.page.context import Curves, Subject
+from asgrad.report.page.components import Chart, Section, HtmlTable, ChartView, plotly_label, format_number, round_values
+from asgrad.report.page.context import ScenarioCurves, ReportContext
 
 _POINTS = 200  # of a line
 _GOALS = 4  # columns of the table
 _STEP = 15  # points of the limit for each of them
 
 
-def limits(subject: Subject) -> Section | None:
+def lower_bound(subject: ReportContext) -> Section | None:
     """Return when every method was at which gradient norm, and the limit beside it."""
     charts = [
         Chart(curves.title, {"": view})
@@ -35,7 +35,7 @@ def limits(subject: Subject) -> Section | None:
     return Section("The least possible time", text, (), charts, subject.styles)
 
 
-def _view(subject: Subject, curves: Curves) -> View | None:
+def _view(subject: ReportContext, curves: ScenarioCurves) -> ChartView | None:
     """Return the lines of a problem; None where the bound needs what is not known."""
     grounds = curves.grounds
     if grounds is None:
@@ -52,7 +52,7 @@ def _view(subject: Subject, curves: Curves) -> View | None:
     if not np.isfinite(least).any():
         return None
     data = [
-        _line(_thinned(line), as_label(method), {**subject.styles[method], "width": 2}, method)
+        _line(_thinned(line), plotly_label(method), {**subject.styles[method], "width": 2}, method)
         for method, line in lines.items()
     ]
     bounded = {"color": "#000000", "dash": "dash", "width": 2.5}
@@ -63,14 +63,14 @@ def _view(subject: Subject, curves: Curves) -> View | None:
         "hovermode": "closest",
     }
     alt = f"{len(lines)} methods and an estimated limit: gradient norm by time. {curves.title}."
-    return View(
+    return ChartView(
         alt,
         {"data": data, "layout": layout},
         _table(lines, goals[_STEP::_STEP], least[_STEP::_STEP]),
     )
 
 
-def _descent(curves: Curves, method: str) -> tuple[np.ndarray, np.ndarray]:
+def _descent(curves: ScenarioCurves, method: str) -> tuple[np.ndarray, np.ndarray]:
     """Return when the median over the seeds was lower than ever before, and how low."""
     runs, stepsize = curves.runs[method], curves.stepsizes[method]
     times, seeds = common_curves(runs, stepsize, "gradient_norm", "times")
@@ -94,24 +94,24 @@ def _line(
     return {
         "type": "scatter",
         "mode": "lines" if seen.sum() > 1 else "markers",
-        "x": shortened(times[seen]),
-        "y": shortened(norms[seen]),
+        "x": round_values(times[seen]),
+        "y": round_values(norms[seen]),
         "name": name,
         "line": {**style, "shape": "hv"},  # "so far" stays what it is until something is lower
         **({"meta": method} if method else {}),
     }
 
 
-def _table(lines: Mapping[str, Any], goals: np.ndarray, least: np.ndarray) -> Table:
+def _table(lines: Mapping[str, Any], goals: np.ndarray, least: np.ndarray) -> HtmlTable:
     """Return, for a few gradient norms, the bound and how many times as long each method took."""
-    rows = [["limit, estimated", *(f"{number(seconds)} s" for seconds in least)]]
+    rows = [["limit, estimated", *(f"{format_number(seconds)} s" for seconds in least)]]
     for method, (times, norms) in lines.items():
         row = [method]
         for goal, seconds in zip(goals, least, strict=True):
             there = np.flatnonzero(norms <= goal * (1 + 1e-9))
             took = float(times[there[0]]) if there.size else math.inf
             row.append(
-                f"{number(took)} s, {number(took / seconds)}×" if there.size and seconds else "—"
+                f"{format_number(took)} s, {format_number(took / seconds)}×" if there.size and seconds else "—"
             )
         rows.append(row)
-    return Table(["time to ‖∇f(x)‖ ≤", *(number(float(goal)) for goal in goals)], rows)
+    return HtmlTable(["time to ‖∇f(x)‖ ≤", *(format_number(float(goal)) for goal in goals)], rows)

@@ -6,10 +6,10 @@ from base64 import b64encode
 
 from asgrad._runs.folder import PAPER_FIGURE
 from asgrad.report.page.components import Section
-from asgrad.report.page.context import Subject
+from asgrad.report.page.context import ReportContext
 
 
-def paper_figure(subject: Subject) -> Section | None:
+def paper_figure(subject: ReportContext) -> Section | None:
     """Return the picture that the verdicts speak of; None of other runs, or where it is gone."""
     path = subject.folder / PAPER_FIGURE if subject.paper and subject.folder else None
     if path is None or not path.is_file():

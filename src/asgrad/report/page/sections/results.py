@@ -5,12 +5,12 @@ from __future__ import annotations
 from html import escape
 
 from asgrad.experiments import Comparison
-from asgrad.report.page.components import Section, Table, written_table
-from asgrad.report.page.context import Subject
-from asgrad.report.table import remarks_on, rows_of
+from asgrad.report.page.components import Section, HtmlTable, render_table
+from asgrad.report.page.context import ReportContext
+from asgrad.report.table import table_remarks, table_rows
 
 
-def results(subject: Subject) -> Section | None:
+def results(subject: ReportContext) -> Section | None:
     """Return the results of a comparison, a table for every problem."""
     run = subject.run
     if not isinstance(run, Comparison):
@@ -18,11 +18,11 @@ def results(subject: Subject) -> Section | None:
     parts = []
     for panel in run.panels:
         lines = [line for line in run.lines if line.panel == panel.name]
-        header, *rows = rows_of(run, panel, lines)
+        header, *rows = table_rows(run, panel, lines)
         parts.append(
-            f"<h3>{escape(panel.title)}</h3>{written_table(panel.title, Table(header, rows))}"
+            f"<h3>{escape(panel.title)}</h3>{render_table(panel.title, HtmlTable(header, rows))}"
         )
-        parts += [f"<p>{escape(remark)}</p>" for remark in remarks_on(run, panel, lines)]
+        parts += [f"<p>{escape(remark)}</p>" for remark in table_remarks(run, panel, lines)]
     notes = "".join(f"<li>{escape(note)}</li>" for note in run.notes)
     parts.append(
         f"<details><summary>How these numbers came about</summary><ul>{notes}</ul></details>"

@@ -12,15 +12,15 @@ from asgrad.errors import AsgradError
 from asgrad.experiments import Comparison
 from asgrad.recipes.parser import parse_recipe
 from asgrad.report.page.components import Section
-from asgrad.report.page.context import Subject
+from asgrad.report.page.context import ReportContext
 from asgrad.times import parse_times
 from asgrad.trace import Trace
 from asgrad.training import TrainingResult
 
 
-def settings(subject: Subject) -> Section:
+def settings(subject: ReportContext) -> Section:
     """Return command and configuration, to be copied."""
-    command = command_of(subject)
+    command = rerun_command(subject)
     html = f"<h3>Configuration</h3><pre tabindex='0'>{escape(_settings(subject))}</pre>"
     if command:
         html = f"<h3>The run again</h3><pre tabindex='0'>{escape(command)}</pre>{html}"
@@ -28,7 +28,7 @@ def settings(subject: Subject) -> Section:
     return Section("Settings", text, html=html)
 
 
-def _settings(subject: Subject) -> str:
+def _settings(subject: ReportContext) -> str:
     """Return what fixes the run, as text."""
     run, folder = subject.run, subject.folder
     if subject.paper:
@@ -42,7 +42,7 @@ def _settings(subject: Subject) -> str:
     return json.dumps(said, indent=1, ensure_ascii=False, default=str)
 
 
-def command_of(subject: Subject) -> str:
+def rerun_command(subject: ReportContext) -> str:
     """Return the command that makes the run again; empty if there is none."""
     run, folder = subject.run, subject.folder
     if subject.paper:

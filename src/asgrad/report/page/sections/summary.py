@@ -10,8 +10,8 @@ from asgrad._runs.results import Line, Panel
 from asgrad._runs.selection import MEASURES, gains
 from asgrad.experiments import Comparison
 from asgrad.experiments.advice.candidates import BASELINE
-from asgrad.report.page.context import Subject
-from asgrad.report.table import seconds
+from asgrad.report.page.context import ReportContext
+from asgrad.report.table import format_seconds
 from asgrad.trace import Trace
 from asgrad.training import TrainingResult
 
@@ -27,7 +27,7 @@ _ENDINGS = {
 }
 
 
-def answer(subject: Subject) -> list[str]:
+def summarize(subject: ReportContext) -> list[str]:
     """Return a paragraph for every problem, or one on the training or the trace.
 
     Of an experiment of a paper it is the verdicts, where there are any.
@@ -35,11 +35,11 @@ def answer(subject: Subject) -> list[str]:
     run = subject.run
     if isinstance(run, Comparison):
         verdicts = subject.paper.verdicts if subject.paper else []
-        return list(verdicts) or [of_panel(run, panel) for panel in run.panels]
-    return [of_training(run) if isinstance(run, TrainingResult) else of_trace(run)]
+        return list(verdicts) or [summarize_scenario(run, panel) for panel in run.panels]
+    return [summarize_training(run) if isinstance(run, TrainingResult) else summarize_trace(run)]
 
 
-def of_panel(run: Comparison, panel: Panel) -> str:
+def summarize_scenario(run: Comparison, panel: Panel) -> str:
     """Say who is first on a problem, by how much, and how soon, beside tuned synchronous SGD."""
     lines = [line for line in run.lines if line.panel == panel.name]
     where = f"{panel.name[0].upper()}{panel.name[1:]}: " if panel.name else ""
@@ -111,17 +111,17 @@ def _soonest(run: Comparison, panel: Panel, lines: list[Line], base: Line | None
     names = " and ".join(method for method, time in times.items() if time == soonest)
     goal = f"{measure.symbol} {sign} {measure.text(target)}"
     said = f" Soonest at {goal}: {names}, after " if len(lines) > 1 else f" It is at {goal} after "
-    said += seconds(soonest, " s")
+    said += format_seconds(soonest, " s")
     if base is None or base.method in names.split(" and "):
         return f"{said}."
     late = times[base.method]
     if not math.isfinite(late):
         return f"{said}; synchronous SGD never gets there."
     factor = f", {late / soonest:.2g} times as long" if soonest else ""
-    return f"{said}; synchronous SGD needs {seconds(late, ' s')}{factor}."
+    return f"{said}; synchronous SGD needs {format_seconds(late, ' s')}{factor}."
 
 
-def of_training(run: TrainingResult) -> str:
+def summarize_training(run: TrainingResult) -> str:
     """Say how a training ended, and what became of its model."""
     trace, status = run.trace, str(run.status)
     how = _ENDINGS.get(status, f"ended: {status}")
@@ -147,7 +147,7 @@ def _is_known(values: np.ndarray) -> bool:
     return bool(values.size and np.isfinite(values[[0, -1]]).all())
 
 
-def of_trace(trace: Trace) -> str:
+def summarize_trace(trace: Trace) -> str:
     """Say how fast the server stepped, and what became of the workers' time."""
     found = trace.summary
     idle = found.idle_times.sum() / max(found.end_time * trace.n_workers, 1e-300)
