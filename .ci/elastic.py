@@ -3,7 +3,7 @@
 import math
 from pathlib import Path
 
-from asgrad.experiments.consistency import SYSTEMS, System, systems
+from asgrad.experiments.consistency import SYSTEMS, SystemResult, systems
 from asgrad.problems import Softmax
 
 PAGE = Path(__file__).parents[1] / "docs" / "elastic.md"
@@ -11,7 +11,7 @@ BEGIN, END = "<!-- systems: made by make elastic -->\n", "<!-- end of systems --
 HEAD = "| system | | B measured | bound | | ratio | t_mix | 2 M t_mix | loss | updates a second |"
 
 
-def row(one: System) -> str:
+def row(one: SystemResult) -> str:
     """Return a line of the table."""
     b = one.found
     bounded = b.bound < math.inf
@@ -29,7 +29,7 @@ def row(one: System) -> str:
     return f"| {' | '.join(cells)} |"
 
 
-def renewed(text: str, found: list[System]) -> str:
+def renewed(text: str, found: list[SystemResult]) -> str:
     """Return the page with a table of these systems."""
     before, _, rest = text.partition(BEGIN)
     table = "\n".join([HEAD, "|---" * (HEAD.count("|") - 1) + "|", *map(row, found)])

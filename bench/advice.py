@@ -28,7 +28,7 @@ from sklearn.preprocessing import StandardScaler
 import asgrad as ag
 from asgrad.errors import AsgradWarning
 from asgrad.experiments.advice.candidates import candidates
-from asgrad.experiments.advice.surrogate import start_of
+from asgrad.experiments.advice.surrogate import initial_metrics
 
 SEEDS = range(100, 112)
 SCOUT = 99  # the seed that says how long runs must be
@@ -112,7 +112,7 @@ def drawn(seed: int) -> Iterator[Case]:
 def reference(case: Case) -> dict[str, float]:
     """Return the seconds to the target of every method, by a full comparison."""
     problem = case.build()
-    target = case.share * start_of(problem)["gradient_norm"]
+    target = case.share * initial_metrics(problem)["gradient_norm"]
 
     def times(until_time: float, seeds: Sequence[int]) -> dict[str, float]:
         found = ag.compare(
@@ -135,7 +135,7 @@ def advised(case: Case) -> dict[str, Any]:
     """Return what is advised, and all that it was chosen from."""
     problem = case.build()
     began = time.process_time()
-    advice = ag.advise(case.times, problem, case.share * start_of(problem)["gradient_norm"])
+    advice = ag.advise(case.times, problem, case.share * initial_metrics(problem)["gradient_norm"])
     return {
         "recipe": advice.best.recipe,
         "ranking": [asdict(choice) for choice in advice.ranking],

@@ -5,13 +5,13 @@ from __future__ import annotations
 import math
 from types import SimpleNamespace
 
-from asgrad._runs.results import Line, Panel
-from asgrad._runs.selection import MEASURES, Rule
+from asgrad._runs.results import MethodSummary, Scenario
+from asgrad._runs.selection import MEASURES, SelectionRule
 
 NAN, NEVER = math.nan, math.inf
 
 
-def line(method: str, **changes) -> Line:
+def line(method: str, **changes) -> MethodSummary:
     """A line with plain numbers."""
     values = {
         "panel": "", "method": method, "stepsize": 0.5, "edge": "", "helps": True, "n_steps": 10.0,
@@ -19,17 +19,17 @@ def line(method: str, **changes) -> Line:
         "test_loss": NAN, "accuracy": 0.875, "n_computed": 40.0, "wasted": 0.125, "tau_avg": 2.25,
         "tau_max": 7.0,
     }  # fmt: skip
-    return Line(**{**values, **changes})
+    return MethodSummary(**{**values, **changes})
 
 
-def panel(**changes) -> Panel:
+def panel(**changes) -> Scenario:
     """A panel with L = 4."""
     values = {
         "name": "", "problem": "toy", "smoothness": 4.0, "smoothness_source": "made up",
         "in_units": True, "targets": [0.3], "target_source": "as given",
         "start": {"gradient_norm": 0.4, "loss": 2.0, "test_loss": NAN, "accuracy": 0.1},
     }  # fmt: skip
-    return Panel(**{**values, **changes})
+    return Scenario(**{**values, **changes})
 
 
 def comparison(lines, best="gradient_norm", **changes) -> SimpleNamespace:
@@ -38,7 +38,7 @@ def comparison(lines, best="gradient_norm", **changes) -> SimpleNamespace:
         panels=[panel(**changes)],
         lines=lines,
         cells=[],
-        rule=Rule.of(best, 0.2, "gradient_norm"),
+        rule=SelectionRule.of(best, 0.2, "gradient_norm"),
         measures=list(MEASURES.values()),
         notes=["Horizon: 9 s."],
     )

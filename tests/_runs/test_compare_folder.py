@@ -14,13 +14,13 @@ import pytest
 import asgrad as ag
 from asgrad._runs import compare_folder as run_module
 from asgrad._runs import compare_io as stored_module
-from asgrad._runs.compare_folder import FRESH, open_run
+from asgrad._runs.compare_folder import DEFAULT_FOLDER, open_comparison
 from asgrad._runs.compare_io import slug, trace_name
-from asgrad._runs.folder import unfinished
-from asgrad._runs.load import load_anything
+from asgrad._runs.folder import unfinished_path
+from asgrad._runs.load import load_traced_run
 from asgrad._runs.train_folder import (
     check_training,
-    refuse_unfinished,
+    reject_unfinished_training,
     resume_training,
 )
 from asgrad.errors import AsgradWarning
@@ -98,7 +98,7 @@ def test_methods_seeds_and_stepsizes_are_added_and_nothing_is_computed_twice(tmp
 def test_what_a_killed_comparison_had_computed_stays(tmp_path, computed, monkeypatch):
     """It dies when its third replay ends; going on computes the other half, to the same end."""
     path = tmp_path / "run"
-    real = work_module.Work._take
+    real = work_module.ReplayPool._take
 
     def die(self, key, result):
         if len(list((tmp_path / "run-unfinished" / "pieces").glob("*.parquet"))) == 2:
@@ -106,7 +106,7 @@ def test_what_a_killed_comparison_had_computed_stays(tmp_path, computed, monkeyp
         real(self, key, result)
 
     with monkeypatch.context() as patch:
-        patch.setattr(work_module.Work, "_take", die)
+        patch.setattr(work_module.ReplayPool, "_take", die)
         with pytest.raises(SystemExit):
             compare(path, ["sync", "pure"])
     assert not path.exists()
@@ -126,7 +126,7 @@ def test_a_damaged_piece_is_computed_again(tmp_path, computed, monkeypatch):
     """And said to be damaged."""
     path = tmp_path / "run"
     with monkeypatch.context() as patch:
-        patch.setattr(run_module.RunFolder, "finish", lambda *_: None)
+        patch.setattr(run_module.ComparisonWriter, "finish", lambda *_: None)
         compare(path, ["sync"])
     computed.clear()
     piece = sorted((tmp_path / "run-unfinished" / "pieces").iterdir())[1]
@@ -247,27 +247,27 @@ def test_nothing_finished_or_begun_is_overwritten_unless_told(tmp_path, refused,
     compare(path, ["pure"], overwrite=True)
     assert {c.method for c in ag.Comparison.load(path).cells} == {"pure"}
     with monkeypatch.context() as patch:
-        patch.setattr(run_module.RunFolder, "finish", lambda *_: None)
+        patch.setattr(run_module.ComparisonWriter, "finish", lambda *_: None)
         compare(tmp_path / "other", ["sync"])
     assert "a comparison that was not finished" in refused(
         lambda: compare(tmp_path / "other", ["sync"])
     )
     with pytest.raises(ag.AsgradError, match="4 of its replays are kept; go on with it: asgrad"):
-        run_module.refuse_begun(tmp_path / "other")
+        run_module.reject_unfinished_comparison(tmp_path / "other")
 
 
 def test_an_interrupted_overwriting_goes_on_without_what_it_replaces(tmp_path, monkeypatch):
     """Another problem's numbers stand at the name; none of them comes into the new comparison."""
     path, other = tmp_path / "run", problem(noise=0.5)
     compare(path, ["sync", "pure"])
-    real = run_module.RunFolder.keep
+    real = run_module.ComparisonWriter.keep
 
     def die(self, key, result):
         real(self, key, result)
         raise SystemExit("killed")
 
     with monkeypatch.context() as patch:
-        patch.setattr(run_module.RunFolder, "keep", die)
+        patch.setattr(run_module.ComparisonWriter, "keep", die)
         with pytest.raises(SystemExit):
             compare(path, ["sync", "pure"], problem=other, overwrite=True)
     found = compare(path, [], problem=other, resume=True)
@@ -280,15 +280,15 @@ def test_an_interrupted_overwriting_goes_on_without_what_it_replaces(tmp_path, m
 
 def test_one_that_another_process_ends_meanwhile_is_not_replaced(tmp_path, refused, monkeypatch):
     """It is looked at again once nobody else works there."""
-    path, real = tmp_path / "run", run_module.alone_in
+    path, real = tmp_path / "run", run_module.lock_folder
 
     def late(folder):
-        monkeypatch.setattr(run_module, "alone_in", real)
+        monkeypatch.setattr(run_module, "lock_folder", real)
         compare(path, ["sync"])
         folder.mkdir(exist_ok=True)
         return real(folder)
 
-    monkeypatch.setattr(run_module, "alone_in", late)
+    monkeypatch.setattr(run_module, "lock_folder", late)
     assert "holds a finished comparison" in refused(lambda: compare(path, ["pure"]))
     assert {c.method for c in ag.Comparison.load(path).cells} == {"sync"}
 
@@ -324,7 +324,7 @@ def test_facts_that_were_changed_are_noticed(tmp_path, refused, change):
 
 def test_two_at_one_name_do_not_mix(tmp_path, refused):
     """The second is refused before it computes anything."""
-    with open_run(tmp_path / "run"):
+    with open_comparison(tmp_path / "run"):
         assert "another process" in refused(lambda: compare(tmp_path / "run", ["sync"]))
     compare(tmp_path / "run", ["sync"])
 
@@ -332,9 +332,9 @@ def test_two_at_one_name_do_not_mix(tmp_path, refused):
 def test_without_a_name_a_fresh_one_is_found(tmp_path, monkeypatch):
     """Those of finished and of running comparisons are left alone."""
     monkeypatch.chdir(tmp_path)
-    (tmp_path / FRESH).mkdir(parents=True)
-    with open_run(None) as second, open_run(None) as third:
-        assert [run.target for run in (second, third)] == [Path(f"{FRESH}-2"), Path(f"{FRESH}-3")]
+    (tmp_path / DEFAULT_FOLDER).mkdir(parents=True)
+    with open_comparison(None) as second, open_comparison(None) as third:
+        assert [run.target for run in (second, third)] == [Path(f"{DEFAULT_FOLDER}-2"), Path(f"{DEFAULT_FOLDER}-3")]
     assert [p.name for p in (tmp_path / "runs").iterdir()] == ["compare"]
 
 
@@ -346,7 +346,7 @@ def test_a_disk_that_is_full_keeps_what_was_computed(tmp_path, monkeypatch, refu
         raise OSError(28, "No space left on device")
 
     with monkeypatch.context() as patch:
-        patch.setattr(stored_module, "metrics_of", full)
+        patch.setattr(stored_module, "metrics_table", full)
         text = refused(lambda: compare(path, ["sync"]))
     assert "No space left on device" in text
     assert "go on with resume=True" in text
@@ -422,7 +422,7 @@ def test_a_comparison_that_dies_at_any_rename_goes_on_or_begins_anew(tmp_path, m
 
 def cut_off(path: Path, monkeypatch, count: int, methods: list, **said) -> None:
     """Begin a comparison that dies after some of its replays."""
-    real = run_module.RunFolder.keep
+    real = run_module.ComparisonWriter.keep
 
     def die(self, key, result):
         real(self, key, result)
@@ -430,7 +430,7 @@ def cut_off(path: Path, monkeypatch, count: int, methods: list, **said) -> None:
             raise SystemExit("killed")
 
     with monkeypatch.context() as patch:
-        patch.setattr(run_module.RunFolder, "keep", die)
+        patch.setattr(run_module.ComparisonWriter, "keep", die)
         with pytest.raises(SystemExit):
             compare(path, methods, **said)
 
@@ -444,7 +444,7 @@ def cut(tmp_path, monkeypatch) -> Path:
 
 def pieces(path: Path) -> list[str]:
     """The pieces that are kept of an unfinished comparison."""
-    return sorted(p.name for p in unfinished(path).glob("pieces/*.parquet"))
+    return sorted(p.name for p in unfinished_path(path).glob("pieces/*.parquet"))
 
 
 def test_a_refused_overwriting_loses_nothing(cut, refused, computed):
@@ -468,7 +468,7 @@ def test_to_go_on_and_to_overwrite_contradict_each_other(cut, refused):
 @pytest.mark.parametrize("name", ["", "pieces", "config.toml", "run.json"])
 def test_no_link_is_followed_out_of_an_unfinished_comparison(name, cut, tmp_path, refused):
     """What it points to stays as it is."""
-    place, outside = unfinished(cut) / name, tmp_path / "outside"
+    place, outside = unfinished_path(cut) / name, tmp_path / "outside"
     if place.exists():
         place.rename(outside)
     place.symlink_to(outside)
@@ -481,39 +481,39 @@ def test_no_link_is_followed_out_of_an_unfinished_comparison(name, cut, tmp_path
 
 def test_what_somebody_else_put_into_an_unfinished_comparison_stays(cut, refused):
     """It goes along when that ends; where nothing is kept of ours it stands where it stood."""
-    (unfinished(cut) / "notes.txt").write_text("mine")
+    (unfinished_path(cut) / "notes.txt").write_text("mine")
     compare(cut, [], resume=True)
     assert (cut / "notes.txt").read_text() == "mine"
-    assert not unfinished(cut).exists()
-    unfinished(cut).mkdir()
-    (unfinished(cut) / "more.txt").write_text("mine")
+    assert not unfinished_path(cut).exists()
+    unfinished_path(cut).mkdir()
+    (unfinished_path(cut) / "more.txt").write_text("mine")
     assert "Did you mean" in refused(lambda: compare(cut, ["puer"], resume=True))
-    assert [p.name for p in unfinished(cut).iterdir()] == ["more.txt"]
+    assert [p.name for p in unfinished_path(cut).iterdir()] == ["more.txt"]
 
 
 def test_a_comparison_that_was_cut_before_its_first_number_can_go_on_again_and_again(cut, refused):
     """Its settings are all that is there, and an attempt that ends early must not remove them."""
     for piece in pieces(cut):
-        (unfinished(cut) / "pieces" / piece).unlink()
-    kept = sorted(path.name for path in unfinished(cut).iterdir())
-    with open_run(cut, resume=True) as run:
-        assert "go on with" in run.way_on
+        (unfinished_path(cut) / "pieces" / piece).unlink()
+    kept = sorted(path.name for path in unfinished_path(cut).iterdir())
+    with open_comparison(cut, resume=True) as run:
+        assert "go on with" in run.resume_hint
     assert "Did you mean" in refused(lambda: compare(cut, ["puer"], resume=True))
-    assert sorted(path.name for path in unfinished(cut).iterdir()) == kept
+    assert sorted(path.name for path in unfinished_path(cut).iterdir()) == kept
     compare(cut, [], resume=True)
-    assert not unfinished(cut).exists()
+    assert not unfinished_path(cut).exists()
 
 
 def test_of_a_folder_of_runs_one_is_named(tmp_path, refused):
     compare(tmp_path / "runs" / "second", ["sync"])
     compare(tmp_path / "runs" / "first", ["sync"])
-    text = refused(lambda: load_anything(tmp_path / "runs"))
+    text = refused(lambda: load_traced_run(tmp_path / "runs"))
     assert text.endswith(f"holds 2: name one, such as {tmp_path / 'runs' / 'first'}.")
 
 
 def test_pieces_without_their_facts_are_not_mixed_with_others(cut, refused):
     """They may be of any problem: nothing begins or goes on there, unless they may go."""
-    (unfinished(cut) / "run.json").unlink()
+    (unfinished_path(cut) / "run.json").unlink()
     assert "was not finished" in refused(lambda: compare(cut, ["sync"], problem=problem(0.5)))
     assert "is damaged: run.json" in refused(lambda: compare(cut, ["sync"], resume=True))
     assert len(pieces(cut)) == 3
@@ -526,10 +526,10 @@ def test_comparisons_and_trainings_leave_each_others_folders_alone(cut, tmp_path
     for call in (check_training, lambda path: resume_training(path, {})):
         refused(lambda call=call: call(cut))
     with pytest.raises(ag.AsgradError, match="asgrad compare --resume"):
-        run_module.refuse_begun(cut)
-    refuse_unfinished(cut)  # says nothing of what is no training
+        run_module.reject_unfinished_comparison(cut)
+    reject_unfinished_training(cut)  # says nothing of what is no training
     assert len(pieces(cut)) == 3
-    kept = unfinished(tmp_path / "trained") / "checkpoints" / "step-0"
+    kept = unfinished_path(tmp_path / "trained") / "checkpoints" / "step-0"
     kept.mkdir(parents=True)
     (kept.parent.parent / "config.toml").write_text("a training's")
     for said in ({}, {"overwrite": True}):
@@ -541,9 +541,9 @@ def test_comparisons_and_trainings_leave_each_others_folders_alone(cut, tmp_path
 
 def test_the_folder_of_an_unfinished_run_is_a_name_to_go_on_by_alone(cut, refused, computed):
     """A new run there would be taken for the beginning of another."""
-    assert f"--resume {cut}" in refused(lambda: compare(unfinished(cut), ["sync"]))
+    assert f"--resume {cut}" in refused(lambda: compare(unfinished_path(cut), ["sync"]))
     computed.clear()
-    compare(unfinished(cut), [], resume=True)
+    compare(unfinished_path(cut), [], resume=True)
     assert len(computed) == 1
     assert cut.is_dir()
 
@@ -579,7 +579,7 @@ def test_missing_metrics_are_said_and_computed_again(tmp_path, refused, computed
 def by_command(tmp_path) -> Path:
     """A finished comparison with a configuration, as the command line makes it."""
     config = {"methods": ["sync"], "window": 0.2, "target": None, "seeds": 2, "stepsizes": [0.1]}
-    with open_run(tmp_path / "run", config=config) as folder:
+    with open_comparison(tmp_path / "run", config=config) as folder:
         asked = {**ASKED, "stepsizes": [0.1]}
         ag.compare(problem(), TIMES, ["sync"], out=folder, **asked)
     return tmp_path / "run"
@@ -610,8 +610,8 @@ def test_a_configuration_that_was_cut_or_changed_is_noticed(by_command, refused)
 
 def test_what_goes_on_is_not_refused_for_its_size(by_command, monkeypatch):
     """By the command line, which opens the folder itself: most of it stands there already."""
-    monkeypatch.setattr(question_module.Question, "check_cost", lambda *_: 1 / 0)
-    with open_run(by_command, config={"methods": []}, resume=True) as folder:
+    monkeypatch.setattr(question_module.ComparisonPlan, "check_cost", lambda *_: 1 / 0)
+    with open_comparison(by_command, config={"methods": []}, resume=True) as folder:
         found = ag.compare(problem(), TIMES, ["pure"], out=folder, **{**ASKED, "stepsizes": [0.1]})
     assert {cell.method for cell in found.cells} == {"sync", "pure"}
 
@@ -642,7 +642,7 @@ def test_a_smoothness_that_differs_in_its_last_bit_makes_no_other_stepsizes(tmp_
 
 def test_somebody_elses_folder_that_took_its_name_meanwhile_stays(tmp_path):
     """The comparison stands beside it, and its folder says where."""
-    with open_run(tmp_path / "run") as folder:
+    with open_comparison(tmp_path / "run") as folder:
 
         def take_the_name(_):
             (tmp_path / "run").mkdir(exist_ok=True)

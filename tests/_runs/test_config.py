@@ -18,7 +18,7 @@ from asgrad._runs.train_run import (
     profile,
     run_training,
     save_training,
-    workers_of,
+    make_workers,
 )
 from asgrad.experiments.comparison import plan as question
 from asgrad.recipes.parser import parse_recipe
@@ -205,7 +205,7 @@ def test_what_only_other_workers_know_is_refused(said, refused):
     config = TrainConfig.read(None, {"workers": 2, **said})
     key = list(said)[-1]
     known = {"times": "virtual", "sleep": "threads", "slowdown": "threads or ray"}.get(key, "ray")
-    text = refused(lambda: workers_of(config))
+    text = refused(lambda: make_workers(config))
     assert text.startswith(f"{key}: is for workers on {known} only, got ")
 
 
@@ -213,10 +213,10 @@ def test_workers_in_virtual_time_have_times_and_an_end(refused):
     """Linear times by default, and the end of a comparison."""
     config = TrainConfig.read(None, {"on": "virtual"})
     assert (config.times, config.until_time) == ("linear", 600.0)
-    assert workers_of(config) == ag.Virtual(ag.times.Linear())
+    assert make_workers(config) == ag.Virtual(ag.times.Linear())
     config = TrainConfig.read(None, {"on": "virtual", "times": "sqrt", "steps": 5, "restarts": 1})
     assert config.until_time is None
-    assert workers_of(config) == ag.Virtual("sqrt", restarts=1)
+    assert make_workers(config) == ag.Virtual("sqrt", restarts=1)
     text = refused(lambda: profile(config, config.build_problem(), 1.0))
     assert text.startswith("profile: it measures workers on threads or ray, got on = 'virtual'")
 
@@ -229,19 +229,19 @@ def test_a_file_says_all_that_workers_take(tmp_path, refused):
         "resources = [{a100 = 1}, {}]\npatience = 5\nfirst_deadline = 60\nrestarts = 1\n"
     )
     config = TrainConfig.read(path, {})
-    found = workers_of(config)
+    found = make_workers(config)
     wanted = ag.Ray(cpus=[1.0, 0.5], gpus=0.5, strategy="SPREAD", resources=[{"a100": 1.0}, {}],
                     wait_timeout=5.0, first_deadline=60.0, restarts=1)  # fmt: skip
     assert found == wanted
     path.write_text(to_toml(config.model_dump()))
     assert TrainConfig.read(path, {}) == config
-    threads = workers_of(TrainConfig.read(None, {"sleep": "exponential:scale=0.1"}))
+    threads = make_workers(TrainConfig.read(None, {"sleep": "exponential:scale=0.1"}))
     assert threads.sleep == ag.times.Exponential(0.1)
     assert "resources: must be a valid" in refused(
         lambda: TrainConfig.read(None, {"resources": "a100"})
     )
     assert "unknown strategy" in refused(
-        lambda: workers_of(TrainConfig.read(None, {"on": "ray", "strategy": "PACK"}))
+        lambda: make_workers(TrainConfig.read(None, {"on": "ray", "strategy": "PACK"}))
     )
 
 

@@ -14,8 +14,8 @@ import pytest
 import asgrad as ag
 from asgrad._runs import folder
 from asgrad._runs import train_run as training
-from asgrad._runs.folder import write_facts
-from asgrad._runs.train_folder import check_training, read_facts, resume_training
+from asgrad._runs.folder import write_metadata
+from asgrad._runs.train_folder import check_training, read_metadata, resume_training
 from asgrad._runs.train_run import StoredTraining, run_training, save_training
 from asgrad._utils import files
 from asgrad._utils.files import read_json, write_json
@@ -87,9 +87,9 @@ def test_what_no_replay_proves_is_verified_too(tmp_path):
         with pytest.raises(ag.AsgradError, match=f"{file.name} is not what the run wrote"):
             StoredTraining.load(run).verify(problem)
         file.write_bytes(whole)
-    facts = read_facts(run)
+    facts = read_metadata(run)
     facts["digests"]["0"] = facts["digests"]["20"]
-    write_facts(run, facts)
+    write_metadata(run, facts)
     with pytest.raises(ag.AsgradError, match="the model at step 0 differs"):
         StoredTraining.load(run).verify(problem)
 

@@ -7,19 +7,19 @@ import math
 import numpy as np
 import pytest
 
-from asgrad._runs.selection import MEASURES, Rule, choose, gains, windowed
+from asgrad._runs.selection import MEASURES, SelectionRule, best_index, has_improved, window_median
 
-NORM = Rule.of(None, 0.2, "gradient_norm")
-LOSS = Rule.of("loss", 0.2, "gradient_norm")
-ACCURACY = Rule.of("accuracy", 0.2, "loss")
+NORM = SelectionRule.of(None, 0.2, "gradient_norm")
+LOSS = SelectionRule.of("loss", 0.2, "gradient_norm")
+ACCURACY = SelectionRule.of("accuracy", 0.2, "loss")
 
 
 def test_best_is_the_least_median_among_stepsizes_that_no_seed_diverged_at():
     """By hand: medians 3, 1, 0.5, but one seed diverged at the third stepsize."""
     norms = np.array([[3.0, 9.0, 0.5], [3.0, 1.0, np.nan], [3.0, 1.0, 0.5]])
     diverged = np.isnan(norms)
-    assert choose(diverged, norms) == 1
-    assert choose(diverged[:, 2:], norms[:, 2:]) is None
+    assert best_index(diverged, norms) == 1
+    assert best_index(diverged[:, 2:], norms[:, 2:]) is None
 
 
 def test_a_second_score_decides_where_the_first_ties():
@@ -27,19 +27,19 @@ def test_a_second_score_decides_where_the_first_ties():
     times = np.array([[5.0, 5.0, np.inf]])
     norms = np.array([[0.3, 0.2, 0.1]])
     none = np.zeros((1, 3), bool)
-    assert choose(none, times, norms) == 1
+    assert best_index(none, times, norms) == 1
     never = np.full((1, 3), np.inf)
-    assert choose(none, never, norms) == 2
-    assert choose(none, never, never) == 0
+    assert best_index(none, never, norms) == 2
+    assert best_index(none, never, never) == 0
 
 
 def test_an_oscillating_run_is_judged_by_its_window():
     """The last of ten evaluations is low by chance; the median of the last four is not."""
     values = np.array([9.0, 5, 5, 5, 5, 5, 4, 8, 4, 8, 0.1])[:, None]
-    assert windowed(values, 0.4)[0] == np.median([8, 4, 8, 0.1])
-    assert windowed(values, 0.01)[0] == 0.1  # at least one
-    assert windowed(values, 1.0)[0] == 5.0  # all but the start
-    assert windowed(values[:1], 0.4)[0] == 9.0
+    assert window_median(values, 0.4)[0] == np.median([8, 4, 8, 0.1])
+    assert window_median(values, 0.01)[0] == 0.1  # at least one
+    assert window_median(values, 1.0)[0] == 5.0  # all but the start
+    assert window_median(values[:1], 0.4)[0] == 9.0
 
 
 @pytest.mark.parametrize(
@@ -80,20 +80,20 @@ def test_first_evaluation_that_meets_a_target():
 
 def test_gaining_is_more_than_noise():
     """A hundredth of the start at least, in the direction of the measure."""
-    assert gains(MEASURES["gradient_norm"], 1.0, 0.98)
-    assert not gains(MEASURES["gradient_norm"], 1.0, 0.995)
-    assert gains(MEASURES["loss"], -1.0, -1.5)
-    assert gains(MEASURES["accuracy"], 0.1, 0.2)
-    assert not gains(MEASURES["accuracy"], 0.5, 0.2)
-    assert not gains(MEASURES["loss"], 1.0, math.nan)
+    assert has_improved(MEASURES["gradient_norm"], 1.0, 0.98)
+    assert not has_improved(MEASURES["gradient_norm"], 1.0, 0.995)
+    assert has_improved(MEASURES["loss"], -1.0, -1.5)
+    assert has_improved(MEASURES["accuracy"], 0.1, 0.2)
+    assert not has_improved(MEASURES["accuracy"], 0.5, 0.2)
+    assert not has_improved(MEASURES["loss"], 1.0, math.nan)
 
 
 def test_rules_are_checked_and_said(refused):
     """A misspelt measure names the closest; the sentence says window, seeds and direction."""
-    assert "Did you mean 'gradient_norm'" in refused(lambda: Rule.of("gradient-norm", 0.2, "loss"))
-    assert "window must lie in (0, 1], got 2" in refused(lambda: Rule.of("loss", 2.0, "loss"))
-    assert Rule.of(None, 0.2, "loss").measure == "loss"
-    by_time = Rule.of("time_to_target", 0.2, "gradient_norm")
+    assert "Did you mean 'gradient_norm'" in refused(lambda: SelectionRule.of("gradient-norm", 0.2, "loss"))
+    assert "window must lie in (0, 1], got 2" in refused(lambda: SelectionRule.of("loss", 2.0, "loss"))
+    assert SelectionRule.of(None, 0.2, "loss").measure == "loss"
+    by_time = SelectionRule.of("time_to_target", 0.2, "gradient_norm")
     assert (by_time.by_time, by_time.measure) == (True, "gradient_norm")
     assert "highest median over 3 seeds of the accuracy" in ACCURACY.sentence(3)
     assert "the last 20% of the run" in NORM.sentence(1)

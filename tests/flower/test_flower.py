@@ -24,8 +24,8 @@ import asgrad as ag
 import asgrad.flower.results
 import asgrad.flower.session
 from accounting import Account
-from asgrad._runs.flower_folder import verify_federation
-from asgrad._runs.load import load_anything
+from asgrad._runs.flower_folder import verify_flower_run
+from asgrad._runs.load import load_traced_run
 from asgrad._utils.files import write_arrays
 from asgrad.cli.load_run import recorded
 from asgrad.flower import transport as mail
@@ -863,22 +863,22 @@ def test_a_run_that_loses_its_grid_is_written_and_the_commands_read_it(tmp_path,
 
     measured = {"evaluate_fn": lambda *_: MetricRecord({"loss": 1.0}), "on_step": breaks}
     assert "grid is gone" in refused(lambda: started(grid, folder=tmp_path, jobs=99, **measured))
-    trace, page = load_anything(tmp_path), (tmp_path / "report.html").read_bytes()
-    assert verify_federation(tmp_path) == trace.n_steps > 5
+    trace, page = load_traced_run(tmp_path), (tmp_path / "report.html").read_bytes()
+    assert verify_flower_run(tmp_path) == trace.n_steps > 5
     assert ag.report.write_page(tmp_path).read_bytes() == page
     assert "whose data are at its clients" in refused(
         lambda: recorded("replay", tmp_path, None, {})
     )
     write_arrays(tmp_path / "arrays.safetensors", START)
-    assert "is not what the run came to" in refused(lambda: verify_federation(tmp_path))
+    assert "is not what the run came to" in refused(lambda: verify_flower_run(tmp_path))
     shutil.move(tmp_path / "trace", tmp_path / "old")  # as if the next part were killed
-    assert "was not finished" in refused(lambda: load_anything(tmp_path))
+    assert "was not finished" in refused(lambda: load_traced_run(tmp_path))
     assert started(federation(3), folder=tmp_path, resume=True, steps=0).run.trace.n_steps > 5
     started(federation(3), folder=tmp_path, resume=True, steps=trace.n_steps + 3)
     shutil.rmtree(tmp_path / "trace")
     shutil.move(tmp_path / "old", tmp_path / "trace")
     with pytest.warns(ag.errors.AsgradWarning, match="has gone on to step"):
-        load_anything(tmp_path)
+        load_traced_run(tmp_path)
 
 
 def test_a_run_goes_on_with_its_own_model_only(tmp_path, refused):

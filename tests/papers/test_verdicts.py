@@ -8,11 +8,11 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from asgrad._runs.selection import Rule
+from asgrad._runs.selection import SelectionRule
 from asgrad.engine.replay import Status
 from asgrad.papers.detag import DetagSlack
 from asgrad.papers.koloskova import KoloskovaMinibatch, KoloskovaSlowWorker, _is_slowed, _settled
-from asgrad.papers.metrics import best, ends_lower, mean_square, reached
+from asgrad.papers.metrics import best_score, judge_ends_lower, mean_square, final_value
 from asgrad.papers.verdict import Verdict
 
 
@@ -33,7 +33,7 @@ def found(**runs: SimpleNamespace) -> SimpleNamespace:
     return SimpleNamespace(
         runs=lambda panel, method: [run for name, run in runs.items() if name == method],
         panels=[SimpleNamespace(name="")],
-        rule=Rule("gradient_norm", "gradient_norm", 0.2),
+        rule=SelectionRule("gradient_norm", "gradient_norm", 0.2),
     )
 
 
@@ -57,9 +57,9 @@ def test_the_last_fifth_decides_at_the_best_stepsize():
     """Steps 9 and 10 of 10. Of the stepsizes the second is best, the third diverged."""
     falling = [10.0 - step for step in range(11)]
     measured = found(pure=run([[4.0] * 11, falling, [0.1] * 11], diverged=(2,)))
-    assert reached(measured, "", "pure", "steps") == pytest.approx(0.5)
-    assert reached(measured, "", "pure", "steps", share=0.5) == pytest.approx(4.0)  # falling: 5
-    assert best([run([[1.0, 1.0]], diverged=(0,))], mean_square) == math.inf
+    assert final_value(measured, "", "pure", "steps") == pytest.approx(0.5)
+    assert final_value(measured, "", "pure", "steps", share=0.5) == pytest.approx(4.0)  # falling: 5
+    assert best_score([run([[1.0, 1.0]], diverged=(0,))], mean_square) == math.inf
 
 
 def test_one_unlucky_seed_decides_nothing():
@@ -67,28 +67,28 @@ def test_one_unlucky_seed_decides_nothing():
     seeds = [run([[2.0] * 11, [end] * 11]) for end in (1.0, 1.5, 9.5)]
     measured = found()
     measured.runs = lambda panel, method: seeds if method == "pure" else []
-    assert reached(measured, "", "pure", "times") == 1.5
+    assert final_value(measured, "", "pure", "times") == 1.5
 
 
 def test_a_slow_method_may_lead_by_step_and_lag_by_time():
     """Both take ten steps; when the quick one ends, after 10 s, the slow one has taken one."""
     quick = run([[1.0] * 11])
     slow = run([[10.0, 2.0, 1.0, 0.5, 0.4, 0.3, 0.2, 0.1, 0.1, 0.1, 0.1]], seconds=10.0)
-    verdict = ends_lower(found(quick=quick, slow=slow), "slow leads", "quick", "slow", 1.25)
+    verdict = judge_ends_lower(found(quick=quick, slow=slow), "slow leads", "quick", "slow", 1.25)
     assert verdict.outcome == "holds by step but not by time"
     assert verdict.measured == "by step 10; by time 0.5"
-    by_time = ends_lower(
+    by_time = judge_ends_lower(
         found(quick=quick, slow=slow), "now", "quick", "slow", 1.25, axes=["times"]
     )
     assert by_time.outcome == "does not hold"
-    bounded = ends_lower(found(quick=quick, slow=slow), "a little", "quick", "slow", 1.25, 5.0)
+    bounded = judge_ends_lower(found(quick=quick, slow=slow), "a little", "quick", "slow", 1.25, 5.0)
     assert bounded.outcome == "does not hold"  # ten times is too much
 
 
 def test_where_nobody_gets_anywhere_nothing_can_be_judged():
     """Neither is a hundredth below its start in the end."""
     still = found(high=run([[1.0] * 4]), low=run([[1.0, 1.0, 1.0, 0.995]]))
-    assert ends_lower(still, "low leads", "high", "low", 1.25).outcome == "cannot be judged"
+    assert judge_ends_lower(still, "low leads", "high", "low", 1.25).outcome == "cannot be judged"
 
 
 @pytest.mark.parametrize(
@@ -144,7 +144,7 @@ def test_the_mean_that_theorems_bound_leaves_the_last_model_out():
 
 def test_of_two_that_diverged_nothing_can_be_judged():
     both = found(high=run([[1.0, 9.0]], diverged=(0,)), low=run([[1.0, 9.0]], diverged=(0,)))
-    assert ends_lower(both, "low leads", "high", "low", 1.25).outcome == "cannot be judged"
+    assert judge_ends_lower(both, "low leads", "high", "low", 1.25).outcome == "cannot be judged"
 
 
 def test_cases_stand_in_the_order_in_which_they_are_judged():

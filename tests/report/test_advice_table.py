@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from asgrad.experiments.advice.advice import Advice
-from asgrad.experiments.advice.explanation import reasons_of
+from asgrad.experiments.advice.explanation import explain
 from asgrad.experiments.advice.ranking import Choice
 from asgrad.report import advice_html, advice_text
 
@@ -29,7 +29,7 @@ SPEEDS = np.array([1.0, 8.0])
 
 def reasons(best: Choice, ranking: list[Choice], differ: bool, called=str) -> tuple[str, ...]:
     """Why `best` is recommended for two workers that stay."""
-    return reasons_of(best, ranking, SPEEDS, np.full(2, np.inf), 0.1, differ, called)
+    return explain(best, ranking, SPEEDS, np.full(2, np.inf), 0.1, differ, called)
 
 
 def advice(*ranking: Choice, **changes) -> Advice:

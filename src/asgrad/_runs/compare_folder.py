@@ -17,32 +17,32 @@ from typing import Any
 
 from asgrad._runs.compare_io import (
     KIND,
-    RUN,
+    COMPARISON,
     SCHEMA_VERSION,
-    is_begun,
-    is_run,
-    read_facts,
+    is_unfinished_comparison,
+    is_comparison,
+    read_comparison_metadata,
     read_results,
     write_piece,
-    write_run,
+    write_comparison,
 )
 from asgrad._runs.folder import (
     CONFIG,
-    FACTS,
+    METADATA,
     PIECES,
-    alone_in,
+    lock_folder,
     check_config,
     check_name,
-    clear_away,
+    remove_unfinished,
     quoted,
-    refuse_links,
-    run_of,
-    unfinished,
+    reject_symlinks,
+    final_path,
+    unfinished_path,
     write_config,
-    write_facts,
+    write_metadata,
 )
-from asgrad._runs.results import Found
-from asgrad._runs.train_folder import is_training_begun
+from asgrad._runs.results import ComparisonResult
+from asgrad._runs.train_folder import is_unfinished_training
 from asgrad._utils.files import write_error, check_target, numbered_names
 from asgrad._utils.registry import command_prefix
 from asgrad.engine.replay import Result
@@ -50,14 +50,14 @@ from asgrad.errors import AsgradError
 from asgrad.experiments.comparison.executor import Key
 from asgrad.problems.fingerprint import difference
 
-FRESH = "runs/compare"
+DEFAULT_FOLDER = "runs/compare"
 """Where a comparison goes that is given no folder: there, or under this name and a number."""
-_PARTS = (CONFIG, FACTS, PIECES)
+_PARTS = (CONFIG, METADATA, PIECES)
 """What is asgrad's in the folder of a comparison that has not ended."""
 
 
 @dataclass
-class RunFolder:
+class ComparisonWriter:
     """Where a comparison goes while it is computed, and in the end."""
 
     target: Path
@@ -77,7 +77,7 @@ class RunFolder:
     """Whether what stands at the target is another comparison, which this one overwrites."""
     stood: bool = False
     """Whether it goes on from a folder that was unfinished before, which stays in any case."""
-    is_shown: bool = True
+    writes_report: bool = True
     """Whether `compare` writes figures and page; an experiment of a paper has its own."""
     _pieces: Iterator[int] = field(default_factory=count)
 
@@ -128,7 +128,7 @@ class RunFolder:
             (self.working / PIECES).mkdir(exist_ok=True)
             if self.config:
                 write_config(self.working, self.config)
-            write_facts(self.working, facts)
+            write_metadata(self.working, facts)
         except OSError as error:
             raise write_error(str(self.working), error) from error
 
@@ -139,23 +139,23 @@ class RunFolder:
         try:
             write_piece(path, key, result)
         except OSError as error:
-            raise AsgradError(f"{write_error(str(path), error)} {self.way_on}") from error
+            raise AsgradError(f"{write_error(str(path), error)} {self.resume_hint}") from error
 
-    def finish(self, comparison: Found, draw: Callable[[Path], None]) -> Path:
+    def finish(self, comparison: ComparisonResult, draw: Callable[[Path], None]) -> Path:
         """Write the whole run in the place where it belongs; return that."""
         try:
-            self.target = write_run(comparison, self.target, self.config, draw, elsewhere=True)
+            self.target = write_comparison(comparison, self.target, self.config, draw, elsewhere=True)
         except AsgradError as error:
-            raise AsgradError(f"{error} {self.way_on}") from error
-        clear_away(self.working, self.target, _PARTS)
+            raise AsgradError(f"{error} {self.resume_hint}") from error
+        remove_unfinished(self.working, self.target, _PARTS)
         return self.target
 
     @property
-    def way_on(self) -> str:
+    def resume_hint(self) -> str:
         """How an interrupted comparison goes on, in words."""
         if not (self.stood or any((self.working / PIECES).glob("*.parquet"))):
             return "Nothing was computed yet."
-        if not self.is_shown:
+        if not self.writes_report:
             return "What was computed is kept; the same command goes on."
         if not self.by_command:
             return (
@@ -166,13 +166,13 @@ class RunFolder:
 
 
 @contextmanager
-def open_run(
+def open_comparison(
     path: str | Path | None,
     *,
     config: dict[str, Any] | None = None,
     overwrite: bool = False,
     resume: bool = False,
-) -> Iterator[RunFolder]:
+) -> Iterator[ComparisonWriter]:
     """Give the folder of a comparison that begins or goes on; one that begins vanishes again if
     nothing is computed.
 
@@ -184,26 +184,26 @@ def open_run(
     """
     if resume and overwrite:
         raise AsgradError("compare: a run goes on or is overwritten, not both; leave one out.")
-    made = [p for p in Path(FRESH if path is None else path).parents if not p.exists()]
+    made = [p for p in Path(DEFAULT_FOLDER if path is None else path).parents if not p.exists()]
     target = _fresh() if path is None else Path(path)
     if resume:
-        target = run_of(target)  # its unfinished folder may be named as well
-    working = unfinished(target)
+        target = final_path(target)  # its unfinished folder may be named as well
+    working = unfinished_path(target)
     if path is not None:
         _check_place(target, working, overwrite, resume)
     try:
         working.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise write_error(str(working), error) from error
-    with alone_in(working):
+    with lock_folder(working):
         by_command = config is not None
-        run = RunFolder(target, working, resume, config, by_command=by_command, replaces=overwrite)
-        run.stood = resume and is_begun(working)
+        run = ComparisonWriter(target, working, resume, config, by_command=by_command, replaces=overwrite)
+        run.stood = resume and is_unfinished_comparison(working)
         try:
             if path is not None:  # again: another process may have ended it meanwhile
                 _check_place(target, working, overwrite, resume)
             if resume:
-                run.facts = read_facts(working if is_begun(working) else target)
+                run.facts = read_comparison_metadata(working if is_unfinished_comparison(working) else target)
                 run.replaces = bool(run.facts.get("replaces"))
                 # What an overwriting comparison was to replace is none of its own.
                 if not run.replaces:
@@ -226,11 +226,11 @@ def _config_of(*folders: Path) -> dict[str, Any] | None:
 
 def _remove_unused(working: Path, made: list[Path]) -> None:
     """Remove the folder of a comparison of which nothing was computed, and those made for it."""
-    if working.is_symlink() or is_training_begun(working):
+    if working.is_symlink() or is_unfinished_training(working):
         return  # none of ours
     shutil.rmtree(working / PIECES, ignore_errors=True)
     with suppress(OSError):  # something else is in it
-        for path in (working / CONFIG, working / FACTS, *working.glob(".*.writing")):
+        for path in (working / CONFIG, working / METADATA, *working.glob(".*.writing")):
             path.unlink(missing_ok=True)
         for folder in (working, *made):
             folder.rmdir()
@@ -239,15 +239,15 @@ def _remove_unused(working: Path, made: list[Path]) -> None:
 def _check_place(target: Path, working: Path, overwrite: bool, resume: bool) -> None:
     """Refuse a place that holds what must not be lost, or holds nothing to go on from."""
     check_name(target)
-    check_target(target, RUN, overwrite=True)  # what is there is refused below, in more words
-    refuse_links(_PARTS, working)
-    if is_training_begun(working):
+    check_target(target, COMPARISON, overwrite=True)  # what is there is refused below, in more words
+    reject_symlinks(_PARTS, working)
+    if is_unfinished_training(working):
         raise AsgradError(f"{working} is of a training that was not finished; choose another name.")
-    begun = is_begun(working)
+    begun = is_unfinished_comparison(working)
     if resume:
-        if not begun and not is_run(target):
+        if not begun and not is_comparison(target):
             raise AsgradError(f"no comparison of asgrad at {target}; nothing to resume.")
-    elif not overwrite and (begun or is_run(target)):
+    elif not overwrite and (begun or is_comparison(target)):
         what = "a comparison that was not finished" if begun else "a finished comparison"
         raise AsgradError(
             f"{target} holds {what}: add to it with --resume {quoted(target)} (resume=True), "
@@ -257,8 +257,8 @@ def _check_place(target: Path, working: Path, overwrite: bool, resume: bool) -> 
 
 def _fresh() -> Path:
     """Return a name at which nothing stands, and reserve it for this process."""
-    for path in numbered_names(FRESH):
-        working = unfinished(path)
+    for path in numbered_names(DEFAULT_FOLDER):
+        working = unfinished_path(path)
         if path.exists() or working.exists():
             continue
         try:
@@ -298,11 +298,11 @@ def stored_config(path: str | Path) -> Path:
     AsgradError
         If there is none.
     """
-    target = run_of(Path(path))
-    beside = unfinished(target)
-    for folder, stands in ((beside, is_begun(beside)), (target, is_run(target))):
+    target = final_path(Path(path))
+    beside = unfinished_path(target)
+    for folder, stands in ((beside, is_unfinished_comparison(beside)), (target, is_comparison(target))):
         if stands:
-            read_facts(folder)  # of another version, say
+            read_comparison_metadata(folder)  # of another version, say
             if not (folder / CONFIG).is_file():
                 raise AsgradError(
                     f"the comparison at {path} has no {CONFIG}: it is one of Python, and goes on "
@@ -312,11 +312,11 @@ def stored_config(path: str | Path) -> Path:
     raise AsgradError(f"no comparison of asgrad at {path}; nothing to resume.")
 
 
-def refuse_begun(path: Path) -> None:
+def reject_unfinished_comparison(path: Path) -> None:
     """Raise if `path` is the name or the folder of a comparison that was not finished."""
-    target = run_of(path)
-    folder = unfinished(target)
-    if not is_begun(folder):
+    target = final_path(path)
+    folder = unfinished_path(target)
+    if not is_unfinished_comparison(folder):
         return
     n_pieces = len(list((folder / PIECES).glob("*.parquet")))
     raise AsgradError(

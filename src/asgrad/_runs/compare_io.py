@@ -15,14 +15,14 @@ import numpy as np
 
 from asgrad._runs.folder import (
     CONFIG,
-    FACTS,
+    METADATA,
     METRICS,
     PIECES,
     quoted,
     write_config,
-    write_facts,
+    write_metadata,
 )
-from asgrad._runs.results import Cell, Found
+from asgrad._runs.results import Cell, ComparisonResult
 from asgrad._runs.selection import MEASURES
 from asgrad._utils.files import FolderKind, new_folder, read_json, write_table
 from asgrad.engine.replay import Result, Status
@@ -38,21 +38,21 @@ SCHEMA_VERSION = 3
 KIND = "asgrad comparison"
 
 
-def is_run(folder: Path) -> bool:
+def is_comparison(folder: Path) -> bool:
     """Say whether a folder holds a finished comparison."""
-    return (folder / FACTS).is_file() and (folder / _RESULTS).is_file()
+    return (folder / METADATA).is_file() and (folder / _RESULTS).is_file()
 
 
-RUN = FolderKind("comparison", is_run, (CONFIG, _RESULTS, METRICS, FACTS, _TRACES, _FIGURES))
+COMPARISON = FolderKind("comparison", is_comparison, (CONFIG, _RESULTS, METRICS, METADATA, _TRACES, _FIGURES))
 
 
-def is_begun(folder: Path) -> bool:
+def is_unfinished_comparison(folder: Path) -> bool:
     """Say whether a folder holds an unfinished comparison, be it damaged."""
-    return (folder / FACTS).is_file() or any((folder / PIECES).glob("*.parquet"))
+    return (folder / METADATA).is_file() or any((folder / PIECES).glob("*.parquet"))
 
 
-def write_run(
-    comparison: Found,
+def write_comparison(
+    comparison: ComparisonResult,
     path: str | Path,
     config: dict[str, Any] | None,
     draw: Callable[[Path], None],
@@ -64,12 +64,12 @@ def write_run(
     `draw` puts the figures into a folder that it makes. With `elsewhere` the run takes a free name
     beside `path` where something else stands there.
     """
-    with new_folder(path, RUN, overwrite=True, elsewhere=elsewhere) as folder:
+    with new_folder(path, COMPARISON, overwrite=True, elsewhere=elsewhere) as folder:
         if config:
             write_config(folder.folder, config)
         cells = {f.name: [getattr(c, f.name) for c in comparison.cells] for f in fields(Cell)}
         write_table(folder / _RESULTS, cells)
-        write_table(folder / METRICS, metrics_of(comparison))
+        write_table(folder / METRICS, metrics_table(comparison))
         for (method, seed), trace in comparison.traces.items():
             trace.save(folder / _TRACES / trace_name(method, seed))
         draw(folder / _FIGURES)
@@ -82,10 +82,10 @@ def write_run(
             "notes": comparison.notes,
             "panels": [asdict(panel) for panel in comparison.panels],
             "traces": [[method, seed] for method, seed in comparison.traces],
-            "played": digests(comparison.traces),
-            "grounds": {panel: each.as_plain() for panel, each in comparison.grounds.items()},
+            "played": trace_digests(comparison.traces),
+            "grounds": {panel: each.to_dict() for panel, each in comparison.grounds.items()},
         }
-        write_facts(folder.folder, {**about, **comparison.origin})
+        write_metadata(folder.folder, {**about, **comparison.origin})
     return folder.path
 
 
@@ -99,7 +99,7 @@ def write_piece(path: Path, key: Key, result: Result) -> None:
     temporary.rename(path)
 
 
-def metrics_of(comparison: Found) -> dict[str, np.ndarray]:
+def metrics_table(comparison: ComparisonResult) -> dict[str, np.ndarray]:
     """Return the metrics of every lane at every evaluation, the chosen ones marked."""
     chosen = {(c.panel, c.method): c.stepsize for c in comparison.cells if c.chosen}
     parts = []
@@ -110,7 +110,7 @@ def metrics_of(comparison: Found) -> dict[str, np.ndarray]:
     return {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
 
 
-def digests(traces: Mapping[tuple[str, int], Trace]) -> dict[str, str]:
+def trace_digests(traces: Mapping[tuple[str, int], Trace]) -> dict[str, str]:
     """Return what tells every method's decisions, and their moments, from all others."""
     return {
         f"{method} (seed {seed})": hashed(
@@ -134,7 +134,7 @@ def trace_name(method: str, seed: int) -> str:
     return f"{slug(method)}-seed{seed}"
 
 
-def read_facts(path: str | Path) -> dict[str, Any]:
+def read_comparison_metadata(path: str | Path) -> dict[str, Any]:
     """Read what a finished or unfinished comparison says of itself.
 
     Raises
@@ -143,12 +143,12 @@ def read_facts(path: str | Path) -> dict[str, Any]:
         If there is no run at `path`, or it is damaged.
     """
     folder = Path(path)
-    if not (folder / FACTS).is_file() and not is_begun(folder):
+    if not (folder / METADATA).is_file() and not is_unfinished_comparison(folder):
         raise AsgradError(f"no run of asgrad at {folder}.")
     try:
-        facts = _read_facts(folder / FACTS)
+        facts = _read_facts(folder / METADATA)
     except (OSError, ValueError, RecursionError) as error:
-        text = f"run {folder} {describe_read_failure(error)}: {FACTS}: {describe_error(error)}."
+        text = f"run {folder} {describe_read_failure(error)}: {METADATA}: {describe_error(error)}."
         if (folder / CONFIG).is_file():
             text += f" It is made again by: asgrad compare {quoted(folder / CONFIG)} --out NAME."
         raise AsgradError(text) from error
@@ -195,7 +195,7 @@ def read_results(
 
     found = dict(before or {})
     for path in [folder / METRICS, *sorted((folder / PIECES).glob("*.parquet"))]:
-        if not path.is_file() and not (path.name == METRICS and is_run(folder)):
+        if not path.is_file() and not (path.name == METRICS and is_comparison(folder)):
             continue
         try:
             table = pq.read_table(path, page_checksum_verification=True)

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, ValidationInfo, field_validator
 
 from asgrad._runs.paths import (
-    FILES,
-    MEASURED,
-    names_of,
-    whole_edges,
-    whole_path,
-    whole_times,
+    FILE_KEYS,
+    MEASURED_TIMES,
+    builtin_names,
+    resolve_edges,
+    resolve_path,
+    resolve_times,
 )
 from asgrad._runs.toml import read_toml
 from asgrad._utils.registry import build, plugin_problems, check_plugin_files, add_plugin_hint
@@ -137,19 +137,19 @@ class ProblemConfig(BaseModel):
             if key not in cls.model_fields:
                 raise unknown_name_error("option", key, cls.model_fields)
         if path is not None:
-            for key in {*FILES} & values.keys() - options.keys():
-                values[key] = whole_path(path, key, values[key])
+            for key in {*FILE_KEYS} & values.keys() - options.keys():
+                values[key] = resolve_path(path, key, values[key])
             for key in {*_TIMES} & values.keys():
-                values[key] = whole_times(values[key], path.parent)
+                values[key] = resolve_times(values[key], path.parent)
             for key in _WITH_GRAPHS & values.keys() - options.keys():
-                values[key] = whole_edges(values[key], path.parent)
+                values[key] = resolve_edges(values[key], path.parent)
         if options.keys() & _LIMITS:  # those of a file may only be what is so by default
             values = {key: value for key, value in values.items() if key not in _LIMITS}
         values.update(options)
         for key in {*_TIMES} & options.keys():
-            values[key] = whole_times(options[key], Path())
+            values[key] = resolve_times(options[key], Path())
         for key in _WITH_GRAPHS & options.keys():
-            values[key] = whole_edges(options[key], Path())
+            values[key] = resolve_edges(options[key], Path())
         if isinstance(values.get("split"), list) and cls.model_fields["split"].annotation is str:
             values["split"] = cls._one_split(values, path)
         for key in _TIMES:
@@ -216,11 +216,11 @@ class ProblemConfig(BaseModel):
         """Return the name of the command whose configuration this is."""
         return cls.__name__.removesuffix("Config").lower()
 
-    @field_validator(*FILES)
+    @field_validator(*FILE_KEYS)
     @classmethod
     def _whole_path(cls, said: Any, info: ValidationInfo) -> Any:
         """Return the path of a file or folder as it is found from anywhere."""
-        if not isinstance(said, str) or said in names_of(str(info.field_name)):
+        if not isinstance(said, str) or said in builtin_names(str(info.field_name)):
             return said
         path = os.path.expanduser(said)
         return os.path.abspath(path) if os.path.exists(path) else said
@@ -529,7 +529,7 @@ def _is_split(problem: str) -> bool:
 
 def _virtual_end(times: str) -> float:
     """Return where runs end by default: at 600 s, or 60 jobs of the slowest measured worker."""
-    if times.strip().partition(":")[0] not in MEASURED:
+    if times.strip().partition(":")[0] not in MEASURED_TIMES:
         return 600.0
     measured: Any = import_module("asgrad.times").times_of("times", times)
     return 60 * float(getattr(measured, "times", measured).slowest())

@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from asgrad._runs.config import ProblemConfig
-from asgrad._runs.folder import CONFIG, FACTS, METRICS, write_config, write_facts
-from asgrad._runs.train_folder import read_facts
+from asgrad._runs.folder import CONFIG, METADATA, METRICS, write_config, write_metadata
+from asgrad._runs.train_folder import read_metadata
 from asgrad._utils.files import FolderKind, new_folder, read_table, write_with_fallback, write_table
 from asgrad.elastic import ElasticResult
 from asgrad.elastic.rules import rule_of
@@ -29,7 +29,7 @@ _TABLES = {
 _NUMBERS = ("behind", "gradient", "deviation", "rounding", "is_linear", "stepsize", "momentum")
 
 
-class StoredSchedules(NamedTuple):
+class StoredElasticRuns(NamedTuple):
     """What `asgrad schedule` has written."""
 
     runs: list[ElasticResult]
@@ -38,23 +38,23 @@ class StoredSchedules(NamedTuple):
     """Its fingerprint."""
 
 
-def is_schedules(folder: Path) -> bool:
+def is_elastic_run(folder: Path) -> bool:
     """Say whether a folder holds runs in rounds, be they damaged."""
     return (folder / _ROUNDS).is_file() and (folder / CONFIG).is_file()
 
 
-SCHEDULES = FolderKind("run in rounds", is_schedules, (CONFIG, FACTS, *_TABLES))
+ELASTIC_RUN = FolderKind("run in rounds", is_elastic_run, (CONFIG, METADATA, *_TABLES))
 
 
-def refuse_schedules(folder: Path) -> None:
+def reject_elastic_run(folder: Path) -> None:
     """Refuse them where a trace is needed."""
-    if is_schedules(folder):
+    if is_elastic_run(folder):
         raise AsgradError(
             f"{folder} holds runs in rounds, which have no trace; show and certify read them."
         )
 
 
-def save_schedules(
+def save_elastic_runs(
     path: Path,
     runs: Sequence[ElasticResult],
     config: ProblemConfig,
@@ -64,7 +64,7 @@ def save_schedules(
     """Write runs of as many steps on one problem; return where they are."""
 
     def written(place: Path) -> Path:
-        with new_folder(place, SCHEDULES, overwrite=overwrite, elsewhere=True) as folder:
+        with new_folder(place, ELASTIC_RUN, overwrite=overwrite, elsewhere=True) as folder:
             write_config(folder.folder, config.model_dump())
             sums = {}
             for file, names in _TABLES.items():
@@ -76,15 +76,15 @@ def save_schedules(
                 {"rule": run.rule.label} | {name: getattr(run, name) for name in _NUMBERS}
                 for run in runs
             ]
-            write_facts(
+            write_metadata(
                 folder.folder, {"problem": fingerprint(problem), "runs": told, "tables": sums}
             )
         return folder.path
 
-    return write_with_fallback(written, path, SCHEDULES.what)
+    return write_with_fallback(written, path, ELASTIC_RUN.what)
 
 
-def load_schedules(folder: Path) -> StoredSchedules:
+def load_elastic_runs(folder: Path) -> StoredElasticRuns:
     """Read them.
 
     Raises
@@ -92,11 +92,11 @@ def load_schedules(folder: Path) -> StoredSchedules:
     AsgradError
         If they are damaged.
     """
-    facts, config = read_facts(folder), ProblemConfig.read(folder / CONFIG, {})
+    facts, config = read_metadata(folder), ProblemConfig.read(folder / CONFIG, {})
     tables = {file: read_table(folder / file) for file in _TABLES}
     for file, table in tables.items():
         if _checksum(table, _TABLES[file]) != facts.get("tables", {}).get(file):
-            raise AsgradError(f"run {folder} is damaged: {file} and {FACTS} are of different runs.")
+            raise AsgradError(f"run {folder} is damaged: {file} and {METADATA} are of different runs.")
     runs, n_runs = [], len(facts["runs"])
     for i, told in enumerate(facts["runs"]):
         found: dict[str, Any] = {key: np.nan if it is None else it for key, it in told.items()}
@@ -104,7 +104,7 @@ def load_schedules(folder: Path) -> StoredSchedules:
             found |= {name: tables[file][name].reshape(n_runs, -1)[i] for name in names}
         found |= {name: found[name].reshape(found["steps"][-1], -1) for name in _TABLES[_ROUNDS]}
         runs.append(ElasticResult(**found | {"rule": rule_of(str(folder), told["rule"])}))
-    return StoredSchedules(runs, config, facts["problem"])
+    return StoredElasticRuns(runs, config, facts["problem"])
 
 
 def _checksum(table: dict[str, np.ndarray], names: Sequence[str]) -> int:

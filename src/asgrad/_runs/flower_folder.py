@@ -20,12 +20,12 @@ _WAY_ON = (
 )
 
 
-def is_federation(folder: Path) -> bool:
+def is_flower_run(folder: Path) -> bool:
     """Say whether `ag.Flower` has begun a run in a folder."""
     return (folder / START).is_file()
 
 
-def trace_of_federation(folder: Path) -> Trace:
+def load_flower_trace(folder: Path) -> Trace:
     """Read the trace; warn if the run has gone on since, and was killed.
 
     Raises
@@ -42,7 +42,7 @@ def trace_of_federation(folder: Path) -> Trace:
     return trace
 
 
-def verify_federation(folder: Path) -> int:
+def verify_flower_run(folder: Path) -> int:
     """Compute the run anew from what clients delivered; return the step whose bits were compared.
 
     Raises
@@ -50,7 +50,7 @@ def verify_federation(folder: Path) -> int:
     AsgradError
         If that was not kept, or a bit differs.
     """
-    trace = trace_of_federation(folder)
+    trace = load_flower_trace(folder)
     if trace.n_steps == 0:
         raise AsgradError(f"verify: {folder} must have taken a step, it took none.")
     kept = (load_checkpoint(path) for path in list_checkpoints(folder / CHECKPOINTS))

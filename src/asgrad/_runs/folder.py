@@ -18,7 +18,7 @@ from asgrad._utils.files import locked, move_user_files, write_json, write_text
 from asgrad._utils.registry import plugin_files
 from asgrad.errors import AsgradError, warn_on_error
 
-CONFIG, FACTS, METRICS = "config.toml", "run.json", "metrics.parquet"
+CONFIG, METADATA, METRICS = "config.toml", "run.json", "metrics.parquet"
 SETTINGS, VERDICTS, PAPER_FIGURE = "settings.toml", "verdicts.csv", "figures/paper.png"
 """Beside a comparison that is the experiment of a paper."""
 PIECES = "pieces"
@@ -26,7 +26,7 @@ PIECES = "pieces"
 _UNFINISHED, _WHOLE = "-unfinished", "# whole: CRC-32 "
 
 
-def unfinished(path: str | Path) -> Path:
+def unfinished_path(path: str | Path) -> Path:
     """Return the folder in which the run that is to become `path` lives until it ends."""
     target = Path(path)
     if not target.name:  # the folder in which one stands, or the root
@@ -34,7 +34,7 @@ def unfinished(path: str | Path) -> Path:
     return target.parent / f"{target.name}{_UNFINISHED}"
 
 
-def run_of(path: Path) -> Path:
+def final_path(path: Path) -> Path:
     """Return the name of the run of which `path` is the name or the unfinished folder."""
     return path.parent / path.name.removesuffix(_UNFINISHED)
 
@@ -44,7 +44,7 @@ def quoted(path: str | Path) -> str:
     return shlex.quote(str(path))
 
 
-def refuse_links(parts: Collection[str], *folders: Path) -> None:
+def reject_symlinks(parts: Collection[str], *folders: Path) -> None:
     """Refuse what would be written, moved or removed outside of a run's folder, through a link."""
     for folder in folders:
         for path in (folder, *(folder / name for name in parts)):
@@ -61,13 +61,13 @@ def check_name(target: Path) -> None:
         raise AsgradError(
             f"{target}: names that end in {_UNFINISHED} are for runs that have not ended; choose "
             "another name with --out, or go on with one by its own name: --resume "
-            f"{quoted(run_of(target))}."
+            f"{quoted(final_path(target))}."
         )
 
 
-def write_facts(folder: Path, facts: dict[str, Any]) -> None:
+def write_metadata(folder: Path, facts: dict[str, Any]) -> None:
     """Write run.json, with a checksum; a number that is not finite becomes null."""
-    write_json(folder / FACTS, _without_nan(facts))
+    write_json(folder / METADATA, _without_nan(facts))
 
 
 def _without_nan(value: Any) -> Any:
@@ -93,7 +93,7 @@ def check_config(folder: Path, command: str) -> Path:
     path = folder / CONFIG
     kept = {
         "train": f"checkpoints=ag.Checkpoints({str(folder / 'checkpoints')!r})",
-        "compare": f"out={str(run_of(folder))!r}",
+        "compare": f"out={str(final_path(folder))!r}",
     }
     way = f"It goes on without from Python: ag.{command}(..., {kept[command]}, resume=True)."
     if not path.is_file():
@@ -109,7 +109,7 @@ def check_config(folder: Path, command: str) -> Path:
 
 
 @contextmanager
-def alone_in(folder: Path) -> Iterator[None]:
+def lock_folder(folder: Path) -> Iterator[None]:
     """Refuse a folder that another process works in, on systems that have such locks."""
     with locked(folder, wait=False) as held:
         if held is False:
@@ -120,7 +120,7 @@ def alone_in(folder: Path) -> Iterator[None]:
         yield
 
 
-def clear_away(folder: Path, target: Path, parts: Collection[str]) -> None:
+def remove_unfinished(folder: Path, target: Path, parts: Collection[str]) -> None:
     """Remove the unfinished folder of a run that is written; what others put there goes to it.
 
     Where that fails the run is there all the same, and a warning says so.

@@ -11,21 +11,21 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from asgrad._runs.toml import OF_PATHS
+from asgrad._runs.toml import BACKSLASH_HINT
 from asgrad._utils.registry import build, catalogue, split
 from asgrad.errors import AsgradError, short_repr
 
-FILES = ("data", "test", "x0")
+FILE_KEYS = ("data", "test", "x0")
 """The keys that take the path of a file."""
-MEASURED = {"from-run": "run", "from-table": "path"}
+MEASURED_TIMES = {"from-run": "run", "from-table": "path"}
 """The worker times that are read from a file, and the parameter that names it."""
-_READ = {**MEASURED, "availability": "path"}
+_READ = {**MEASURED_TIMES, "availability": "path"}
 """All that worker times and their conditions read from files."""
 _EDGES = r'\bedges:(edges=)?(?P<path>"[^"]*"|[^,+"]+)'
 """Edges of a graph in a text, with what they are read from."""
 
 
-def names_of(key: str) -> Collection[str]:
+def builtin_names(key: str) -> Collection[str]:
     """Return the names that a key takes which are no paths of files."""
     from asgrad.problems.data import BUNDLED
     from asgrad.problems.initialization import STARTS
@@ -33,21 +33,21 @@ def names_of(key: str) -> Collection[str]:
     return STARTS if key == "x0" else BUNDLED
 
 
-def whole_path(config: Path, key: str, said: Any) -> Any:
+def resolve_path(config: Path, key: str, said: Any) -> Any:
     """Return the path of a file that a configuration names: relative to the folder it stands in."""
-    if not isinstance(said, str) or said in names_of(key):
+    if not isinstance(said, str) or said in builtin_names(key):
         return said
     path = Path(os.path.expanduser(said))
     found = os.path.abspath(config.parent / path)
     if path.is_absolute() or os.path.exists(found):
         return found
     if path.suffix or len(path.parts) > 1 or os.path.exists(path):
-        rule = f"paths in {config} are relative to its folder" if said.isprintable() else OF_PATHS
+        rule = f"paths in {config} are relative to its folder" if said.isprintable() else BACKSLASH_HINT
         raise AsgradError(f"{key}: no file {short_repr(found)}; {rule}.")
     return said  # a misspelt name
 
 
-def whole_times(said: Any, folder: Path) -> Any:
+def resolve_times(said: Any, folder: Path) -> Any:
     """Return worker times with the paths in them as they are found from anywhere."""
     if not isinstance(said, str):
         return said
@@ -71,10 +71,10 @@ def _whole_part(said: str, folder: Path) -> str:
     return str(dataclasses.replace(part, **{parameter: found}).label)
 
 
-def whole_edges(said: Any, folder: Path) -> Any:
+def resolve_edges(said: Any, folder: Path) -> Any:
     """Return recipes, or a graph, with files of edges as they are found from anywhere."""
     if isinstance(said, list):
-        return [whole_edges(recipe, folder) for recipe in said]
+        return [resolve_edges(recipe, folder) for recipe in said]
 
     def whole(found: re.Match[str]) -> str:
         path = os.path.abspath(folder / os.path.expanduser(found["path"].strip('"')))

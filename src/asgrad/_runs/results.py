@@ -10,21 +10,21 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from asgrad._runs.selection import MEASURES, Rule, choose, gains, windowed
+from asgrad._runs.selection import MEASURES, SelectionRule, best_index, has_improved, window_median
 from asgrad.engine.replay import Status
 from asgrad.engine.replay.plan import model_times
 from asgrad.errors import AsgradError, sanitize_name
 from asgrad.recipes import parse_recipe
 
 if TYPE_CHECKING:
-    from asgrad._runs.theory_inputs import Grounds
+    from asgrad._runs.theory_inputs import TheoryInputs
     from asgrad.engine.replay import Result
     from asgrad.experiments.comparison.executor import Horizon, Key
     from asgrad.trace import Trace
 
 
 @dataclass(frozen=True)
-class Panel:
+class Scenario:
     """One of the problems on which the methods are compared."""
 
     name: str
@@ -78,7 +78,7 @@ class Cell:
 
 
 @dataclass(frozen=True)
-class Line:
+class MethodSummary:
     """A method at its chosen stepsize: medians over the seeds. NaN stepsize: every one diverged."""
 
     panel: str
@@ -103,25 +103,25 @@ class Line:
 
 
 @dataclass(frozen=True, eq=False)
-class Found:
+class ComparisonResult:
     """What a comparison came to: all that is kept of it. `Comparison` says what it is."""
 
-    panels: list[Panel]
+    panels: list[Scenario]
     cells: list[Cell]
     results: dict[Key, Result]
     traces: Mapping[tuple[str, int], Trace]
-    rule: Rule
+    rule: SelectionRule
     horizon: Horizon
     notes: list[str]
     origin: dict[str, Any]
     complete: bool
-    grounds: Mapping[str, Grounds]
+    grounds: Mapping[str, TheoryInputs]
 
 
-def choice_among(
+def select_stepsize(
     results: Sequence[Result],
     traces: Sequence[Trace],
-    rule: Rule,
+    rule: SelectionRule,
     targets: Sequence[float],
 ) -> int | None:
     """Return which of a method's stepsizes is best by the rule; None if every one diverged.
@@ -130,22 +130,22 @@ def choice_among(
     """
     diverged = np.array([[s == Status.DIVERGED for s in result.status] for result in results])
     sign = rule.judged.sign
-    scores = [np.array([sign * windowed(getattr(r, rule.measure), rule.window) for r in results])]
+    scores = [np.array([sign * window_median(getattr(r, rule.measure), rule.window) for r in results])]
     if rule.by_time and targets:
         reach = [
             [_time_to(rule, r, trace, lane, targets[0]) for lane in range(r.stepsizes.size)]
             for r, trace in zip(results, traces, strict=True)
         ]
         scores.insert(0, np.array(reach))
-    return choose(diverged, *scores)
+    return best_index(diverged, *scores)
 
 
-def cells_of(
-    panel: Panel, method: str, seed: int, result: Result, trace: Trace, best: int | None, rule: Rule
+def make_cells(
+    panel: Scenario, method: str, seed: int, result: Result, trace: Trace, best: int | None, rule: SelectionRule
 ) -> list[Cell]:
     """Return the cells of one method and seed."""
     summary = trace.summary
-    last = {name: windowed(getattr(result, name), rule.window) for name in MEASURES}
+    last = {name: window_median(getattr(result, name), rule.window) for name in MEASURES}
     return [
         Cell(
             panel=panel.name,
@@ -168,7 +168,7 @@ def cells_of(
     ]
 
 
-def _time_to(rule: Rule, result: Result, trace: Trace, lane: int, target: float) -> float:
+def _time_to(rule: SelectionRule, result: Result, trace: Trace, lane: int, target: float) -> float:
     """Return when the first evaluated model that meets the target came to be, else infinity."""
     hit = rule.first(getattr(result, rule.measure)[:, lane], target)
     return math.inf if hit is None else float(model_times(trace, result.steps[hit : hit + 1])[0])
@@ -182,14 +182,14 @@ def first_seeds(pairs: Iterable[tuple[str, int]]) -> dict[str, int]:
     return found
 
 
-def lines_of(panel: Panel, cells: Sequence[Cell], rule: Rule) -> list[Line]:
+def summarize_methods(panel: Scenario, cells: Sequence[Cell], rule: SelectionRule) -> list[MethodSummary]:
     """Return a panel's lines, the best first; where every stepsize diverged, last."""
     mine = [cell for cell in cells if cell.panel == panel.name]
     names = dict.fromkeys(cell.method for cell in mine)
     lines = [_line(panel, [c for c in mine if c.method == name], rule) for name in names]
     sign = rule.judged.sign
 
-    def rank(line: Line) -> tuple[float, float]:
+    def rank(line: MethodSummary) -> tuple[float, float]:
         value = sign * getattr(line, rule.measure)
         time = line.times_to_target[0][0] if rule.by_time and line.times_to_target else 0.0
         return (math.inf, 0.0) if math.isnan(line.stepsize) else (time, value)
@@ -197,7 +197,7 @@ def lines_of(panel: Panel, cells: Sequence[Cell], rule: Rule) -> list[Line]:
     return sorted(lines, key=rank)
 
 
-def _line(panel: Panel, cells: Sequence[Cell], rule: Rule) -> Line:
+def _line(panel: Scenario, cells: Sequence[Cell], rule: SelectionRule) -> MethodSummary:
     """Return the line of one method from its cells."""
     grid = sorted({cell.stepsize for cell in cells})
     chosen = [cell for cell in cells if cell.chosen]
@@ -215,12 +215,12 @@ def _line(panel: Panel, cells: Sequence[Cell], rule: Rule) -> Line:
     spread = [np.median(times, axis=0), times.min(axis=0), times.max(axis=0)]
     if not chosen:
         spread = [np.full(times.shape[1], math.inf)] * 3
-    return Line(
+    return MethodSummary(
         panel=panel.name,
         method=cells[0].method,
         stepsize=stepsize,
         edge=ends.get(stepsize, ""),
-        helps=gains(rule.judged, panel.start[rule.measure], measures[rule.measure]),
+        helps=has_improved(rule.judged, panel.start[rule.measure], measures[rule.measure]),
         n_steps=median("n_steps"),
         times_to_target=[(float(m), float(a), float(b)) for m, a, b in zip(*spread, strict=True)],
         **measures,

@@ -47,7 +47,7 @@ MEASURES = {
 
 
 @dataclass(frozen=True)
-class Rule:
+class SelectionRule:
     """What "best" means in a comparison.
 
     Parameters
@@ -66,7 +66,7 @@ class Rule:
     window: float
 
     @classmethod
-    def of(cls, best: str | None, window: float, natural: str) -> Rule:
+    def of(cls, best: str | None, window: float, natural: str) -> SelectionRule:
         """Make the rule from what was asked; `natural` is the problem's own measure."""
         check_choice("measure of a problem", natural, MEASURES)
         best = natural if best is None else check_choice("best", best, [*MEASURES, _TIME])
@@ -143,7 +143,7 @@ class Rule:
         return int(hits[0]) if hits.size else None
 
 
-def windowed(values: np.ndarray, window: float) -> np.ndarray:
+def window_median(values: np.ndarray, window: float) -> np.ndarray:
     """Return the median over the last window of evaluations.
 
     Parameters
@@ -161,7 +161,7 @@ def windowed(values: np.ndarray, window: float) -> np.ndarray:
     return np.median(values[-last:], axis=0)
 
 
-def choose(diverged: np.ndarray, *scores: np.ndarray) -> int | None:
+def best_index(diverged: np.ndarray, *scores: np.ndarray) -> int | None:
     """Return the index of the best stepsize; None if a seed diverged at each of them.
 
     Parameters
@@ -178,11 +178,11 @@ def choose(diverged: np.ndarray, *scores: np.ndarray) -> int | None:
     return int(eligible[np.lexsort(medians[::-1])[0]])
 
 
-def moves(start: float, value: float) -> bool:
+def has_changed(start: float, value: float) -> bool:
     """Say whether a method ends elsewhere than it began, by more than a hundredth of the start."""
     return bool(abs(start - value) > _HELP * abs(start))
 
 
-def gains(measure: Measure, start: float, value: float) -> bool:
+def has_improved(measure: Measure, start: float, value: float) -> bool:
     """Say whether a method ends better than it began, by more than a hundredth of the start."""
-    return moves(start, value) and measure.sign * (start - value) > 0
+    return has_changed(start, value) and measure.sign * (start - value) > 0

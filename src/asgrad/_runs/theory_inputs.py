@@ -32,7 +32,7 @@ _LOOKS = 40
 
 
 @dataclass(frozen=True, eq=False)
-class Demands:
+class ProblemDifficulty:
     """What a problem asks for, whoever computes.
 
     Attributes
@@ -48,7 +48,7 @@ class Demands:
     norms: np.ndarray
 
     @classmethod
-    def of(cls, problem: Problem, n_rounds: int) -> Demands:
+    def of(cls, problem: Problem, n_rounds: int) -> ProblemDifficulty:
         """Measure them if that takes a few seconds at most.
 
         It does for linear models and quadratics, whose L is known, unless they are large; how long
@@ -71,7 +71,7 @@ class Demands:
         except AsgradError:  # f cannot be evaluated where it starts
             return unknown
 
-    def least_time(
+    def lower_bound(
         self, speeds: np.ndarray, norm: float, leaves: np.ndarray | float = math.inf
     ) -> float:
         """Return the least seconds in which theory lets workers reach a ‖∇f‖; NaN if not known.
@@ -123,7 +123,7 @@ def _descent(problem: Problem, n_rounds: int) -> tuple[np.ndarray, np.ndarray]:
 
 
 @dataclass(frozen=True, eq=False)
-class Grounds:
+class TheoryInputs:
     """On what theory's words about some runs rest.
 
     Attributes
@@ -135,44 +135,44 @@ class Grounds:
         When each goes for good, float64, seconds; infinity for one that stays.
     """
 
-    demands: Demands
+    difficulty: ProblemDifficulty
     paces: np.ndarray
     leaves: np.ndarray
 
     @classmethod
-    def of(cls, demands: Demands, paces: np.ndarray, trace: Trace) -> Grounds:
+    def of(cls, demands: ProblemDifficulty, paces: np.ndarray, trace: Trace) -> TheoryInputs:
         """Return them with workers as far as a run saw them: who is away at its end has gone."""
         leaves = np.full(trace.n_workers, np.inf)
         worker, begin, back = trace.absences
         leaves[worker[np.isnan(back)]] = begin[np.isnan(back)]
         return cls(demands, paces, leaves)
 
-    def least_time(self, norm: float) -> float:
+    def lower_bound(self, norm: float) -> float:
         """Return the least seconds in which theory lets these workers reach a ‖∇f‖."""
-        return self.demands.least_time(self.paces, norm, self.leaves)
+        return self.difficulty.lower_bound(self.paces, norm, self.leaves)
 
-    def as_plain(self) -> dict[str, Any]:
+    def to_dict(self) -> dict[str, Any]:
         """Return the same as plain numbers, lists and texts."""
-        constants = self.demands.constants
+        constants = self.difficulty.constants
         return {
             "constants": {name: float(getattr(constants, name)) for name in SYMBOLS},
             "sources": {k: asdict(v) for k, v in constants.sources.items() if k in SYMBOLS},
-            "rounds": self.demands.rounds.tolist(),
-            "norms": self.demands.norms.tolist(),
+            "rounds": self.difficulty.rounds.tolist(),
+            "norms": self.difficulty.norms.tolist(),
             "paces": self.paces.tolist(),
             "leaves": self.leaves.tolist(),
         }
 
     @classmethod
-    def read(cls, said: dict[str, Any]) -> Grounds:
-        """Return what `as_plain` made, from a file that has null for NaN and infinity."""
+    def read(cls, said: dict[str, Any]) -> TheoryInputs:
+        """Return what `to_dict` made, from a file that has null for NaN and infinity."""
         numbers: dict[str, Any] = {k: _number(v) for k, v in said["constants"].items()}
         sources = {
             name: Source(**{**source, "error": _number(source["error"])})
             for name, source in said["sources"].items()
         }
         constants = Constants(**numbers, sources=sources)
-        demands = Demands(constants, np.array(said["rounds"]), np.array(said["norms"]))
+        demands = ProblemDifficulty(constants, np.array(said["rounds"]), np.array(said["norms"]))
         paces = _seconds_of(said["paces"])
         leaves = _seconds_of(said.get("leaves", [None] * paces.size))  # older ones lack them
         return cls(demands, paces, leaves)
@@ -188,7 +188,7 @@ def _seconds_of(said: list[float | None]) -> np.ndarray:
     return np.array([math.inf if each is None else each for each in said])
 
 
-class GroundsOfPanels(Mapping[str, Grounds]):
+class LazyTheoryInputs(Mapping[str, TheoryInputs]):
     """The grounds of a comparison's panels, found out when they are asked for.
 
     Parameters
@@ -201,23 +201,23 @@ class GroundsOfPanels(Mapping[str, Grounds]):
 
     def __init__(self, panels: Mapping[str, tuple[Problem, AnyTimes]], traces: Mapping[Key, Trace]):
         self._panels, self._traces = panels, traces
-        self._demands: dict[int, Demands] = {}  # panels may share their problem
-        self._known: dict[str, Grounds] = {}
+        self._demands: dict[int, ProblemDifficulty] = {}  # panels may share their problem
+        self._known: dict[str, TheoryInputs] = {}
 
-    def __getitem__(self, panel: str) -> Grounds:
+    def __getitem__(self, panel: str) -> TheoryInputs:
         """Return those of one panel."""
         if panel not in self._known:
             problem, times = self._panels[panel]
             if id(problem) not in self._demands:
                 n_gradients = max(trace.n_gradients for trace in self._traces.values())
                 n_rounds = math.ceil(n_gradients / problem.n_workers)
-                self._demands[id(problem)] = Demands.of(problem, n_rounds)
+                self._demands[id(problem)] = ProblemDifficulty.of(problem, n_rounds)
             speeds = paces(times, problem.n_workers)
             longest = max(
                 (trace for key, trace in self._traces.items() if key.panel == panel),
                 key=lambda trace: trace.header.end_time,
             )
-            self._known[panel] = Grounds.of(self._demands[id(problem)], speeds, longest)
+            self._known[panel] = TheoryInputs.of(self._demands[id(problem)], speeds, longest)
         return self._known[panel]
 
     def __iter__(self) -> Iterator[str]:

@@ -10,7 +10,7 @@ from typing import Any
 
 from asgrad.errors import AsgradError, short_repr
 
-OF_PATHS = r"a path with \ stands in single quotes, as in 'C:\data\a9a'"
+BACKSLASH_HINT = r"a path with \ stands in single quotes, as in 'C:\data\a9a'"
 _OPTIONS = (
     ' Methods belong to an option: --method pure; several stand in quotes: --methods "sync pure".'
 )
@@ -51,7 +51,7 @@ def _line_of(path: Path, error: Exception) -> str:
     line = path.read_text(encoding="utf-8-sig").split("\n")[int(number[1]) - 1].strip()
     rule = "texts stand in straight quotes, decimals have a point, and truth is true or false"
     if "\\" in line:
-        rule = OF_PATHS
+        rule = BACKSLASH_HINT
     return f" It says {short_repr(line)}: {rule}."
 
 

@@ -19,16 +19,16 @@ from typing import Any
 from asgrad._runs.config import TrainConfig
 from asgrad._runs.folder import (
     CONFIG,
-    FACTS,
+    METADATA,
     METRICS,
     PIECES,
-    alone_in,
+    lock_folder,
     check_config,
     check_name,
     quoted,
-    refuse_links,
-    run_of,
-    unfinished,
+    reject_symlinks,
+    final_path,
+    unfinished_path,
     write_config,
 )
 from asgrad._utils.files import (
@@ -52,7 +52,7 @@ KIND = "asgrad training"
 def is_training(folder: Path) -> bool:
     """Say whether a folder holds a live run, be it damaged."""
     try:
-        facts = json.loads((folder / FACTS).read_bytes())
+        facts = json.loads((folder / METADATA).read_bytes())
     except (OSError, ValueError, RecursionError):
         facts = None
     if isinstance(facts, dict) and facts.get("kind") == KIND:
@@ -63,20 +63,20 @@ def is_training(folder: Path) -> bool:
 TRAINING = FolderKind(
     "training run",
     is_training,
-    (CONFIG, FACTS, MODEL, LOGS, TRACE, METRICS, CHECKPOINTS),
+    (CONFIG, METADATA, MODEL, LOGS, TRACE, METRICS, CHECKPOINTS),
 )
 
 
-def refuse_unfinished(path: Path) -> None:
+def reject_unfinished_training(path: Path) -> None:
     """Raise if `path` is the name or the folder of a run that was not finished."""
-    run = run_of(path)
-    if is_training_begun(unfinished(run)):
+    run = final_path(path)
+    if is_unfinished_training(unfinished_path(run)):
         raise AsgradError(
             f"{run} was not finished; go on with it: {command_prefix()} train --resume {quoted(run)}."
         )
 
 
-def is_training_begun(folder: Path) -> bool:
+def is_unfinished_training(folder: Path) -> bool:
     """Say whether a folder holds an unfinished training."""
     if os.path.lexists(folder / PIECES):
         return False
@@ -91,7 +91,7 @@ def _refuse_comparison(folder: Path) -> None:
         )
 
 
-def read_facts(folder: Path) -> dict[str, Any]:
+def read_metadata(folder: Path) -> dict[str, Any]:
     """Read run.json.
 
     Raises
@@ -100,12 +100,12 @@ def read_facts(folder: Path) -> dict[str, Any]:
         If it is damaged.
     """
     try:
-        return read_json(folder / FACTS)
+        return read_json(folder / METADATA)
     except (OSError, ValueError, RecursionError) as error:
         way = ""
         if list_checkpoints(folder / CHECKPOINTS):
             way = f" Its checkpoints are there: {command_prefix()} train --resume {quoted(folder)}."
-        text = f"run {folder} {describe_read_failure(error)}: {FACTS}: {describe_error(error)}.{way}"
+        text = f"run {folder} {describe_read_failure(error)}: {METADATA}: {describe_error(error)}.{way}"
         raise AsgradError(text) from error
 
 
@@ -118,7 +118,7 @@ def check_training(path: str | Path) -> None:
         Also if there is another run of that name, finished or not: it may have cost days.
     """
     require_safetensors()
-    target, folder = check_target(path, TRAINING, overwrite=True), unfinished(path)
+    target, folder = check_target(path, TRAINING, overwrite=True), unfinished_path(path)
     check_name(target)
     _refuse_comparison(folder)
     if list_checkpoints(folder / CHECKPOINTS):
@@ -143,11 +143,11 @@ def resume_training(path: str | Path, options: dict[str, Any]) -> TrainConfig:
     AsgradError
         If there is no such run, or nothing from which it can go on.
     """
-    target = run_of(Path(path))  # its unfinished folder may be named as well
-    folder = unfinished(target)
+    target = final_path(Path(path))  # its unfinished folder may be named as well
+    folder = unfinished_path(target)
     kept = folder / CHECKPOINTS
-    if not is_training_begun(folder) and not is_training(target):
-        refuse_unfinished(target)
+    if not is_unfinished_training(folder) and not is_training(target):
+        reject_unfinished_training(target)
         raise AsgradError(f"no training run of asgrad at {target}; nothing to resume.")
     _refuse_comparison(folder)
     check_target(target, TRAINING, overwrite=True)
@@ -168,21 +168,21 @@ def resume_training(path: str | Path, options: dict[str, Any]) -> TrainConfig:
 
 
 @contextmanager
-def unfinished_run(config: TrainConfig, resume: bool) -> Iterator[Path]:
+def open_training(config: TrainConfig, resume: bool) -> Iterator[Path]:
     """Give the folder of a run that begins or goes on; it vanishes if the run is refused.
 
     A finished run that goes on stays as it is: its continuation begins with a copy.
     """
-    folder = unfinished(config.out)
-    refuse_links(TRAINING.parts, folder, Path(config.out))
-    is_new = not is_training_begun(folder)
+    folder = unfinished_path(config.out)
+    reject_symlinks(TRAINING.parts, folder, Path(config.out))
+    is_new = not is_unfinished_training(folder)
     made = [path for path in (folder, *folder.parents) if not path.exists()]
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise write_error(str(folder), error) from error
     before = list[Path]()
-    with alone_in(folder):
+    with lock_folder(folder):
         try:
             try:
                 if not resume:  # again: another process may have ended one of that name
@@ -206,7 +206,7 @@ def unfinished_run(config: TrainConfig, resume: bool) -> Iterator[Path]:
             raise
 
 
-def kept_there(
+def folder_guard(
     folder: Path,
     config: TrainConfig,
     on_evaluation: OnEvaluation | None,

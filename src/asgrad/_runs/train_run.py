@@ -14,15 +14,15 @@ import numpy as np
 from asgrad._runs.config import KEYWORDS, TrainConfig
 from asgrad._runs.folder import (
     METRICS,
-    alone_in,
+    lock_folder,
     check_config,
-    clear_away,
+    remove_unfinished,
     quoted,
-    unfinished,
+    unfinished_path,
     write_config,
-    write_facts,
+    write_metadata,
 )
-from asgrad._runs.theory_inputs import Demands, Grounds
+from asgrad._runs.theory_inputs import ProblemDifficulty, TheoryInputs
 from asgrad._runs.train_folder import (
     CHECKPOINTS,
     KIND,
@@ -31,10 +31,10 @@ from asgrad._runs.train_folder import (
     TRACE,
     TRAINING,
     is_training,
-    kept_there,
-    read_facts,
-    refuse_unfinished,
-    unfinished_run,
+    folder_guard,
+    read_metadata,
+    reject_unfinished_training,
+    open_training,
 )
 from asgrad._utils.files import (
     FALLBACK_FOLDER,
@@ -120,9 +120,9 @@ class StoredTraining:
         """
         folder = Path(path)
         if not is_training(folder):
-            refuse_unfinished(folder)
+            reject_unfinished_training(folder)
             raise AsgradError(f"no training run of asgrad at {folder}.")
-        facts = read_facts(folder)
+        facts = read_metadata(folder)
         model = read_arrays(folder / MODEL).get("model")
         if model is None or model.ndim != 1:
             raise AsgradError(f"run {folder} is damaged: {MODEL} holds no model.")
@@ -163,7 +163,7 @@ class StoredTraining:
         for step, found in noted:
             of_step.setdefault(int(step), set()).add(found)
         steps = sorted(of_step)
-        dtype = dtype_of(self.config)
+        dtype = requested_dtype(self.config)
         again = replayed_models(self.trace, problem, self.stepsize, steps, dtype=dtype)
         for step, model in zip(steps, again, strict=True):
             if {digest(model)} != of_step[step]:
@@ -190,7 +190,7 @@ def _file_digest(path: Path) -> str:
     return hashlib.sha256(path.read_bytes()).hexdigest() if path.is_file() else ""
 
 
-def dtype_of(config: TrainConfig) -> str | None:
+def requested_dtype(config: TrainConfig) -> str | None:
     """Return the dtype that is asked for; None: the problem's own."""
     return None if config.dtype == "auto" else config.dtype
 
@@ -209,15 +209,15 @@ def run_training(
     if stepsize is None:
         stepsize = 0.25 / usable_smoothness("train", problem.smoothness, "--stepsize")
     config = config.model_copy(update={"stepsize": stepsize})
-    workers = workers_of(config)
+    workers = make_workers(config)
     has_server = not isinstance(workers, SharedMemory)  # which calls at every step
     callbacks: Any = {"on_step": on_step, "on_arrival": on_arrival} if has_server else {}
     looked_at = None if has_server else on_step
     with (
         _way_on(config),
-        unfinished_run(config, resume) as folder,
+        open_training(config, resume) as folder,
         tensorboard_callback(
-            folder / LOGS, kept_there(folder, config, on_evaluation, looked_at)
+            folder / LOGS, folder_guard(folder, config, on_evaluation, looked_at)
         ) as tell,
     ):
         checkpoints = Checkpoints(
@@ -232,7 +232,7 @@ def run_training(
             until_time=config.until_time,
             target=config.target,
             seed=config.seed,
-            dtype=dtype_of(config),
+            dtype=requested_dtype(config),
             evaluate_every=config.evaluate_every or None,
             max_nonfinite=config.max_refused,
             on_evaluation=tell,
@@ -278,9 +278,9 @@ def profile(
         problem,
         Recipe(method, work=recipe.work, encoder=recipe.encoder),  # all that workers have to do
         1e-9,  # the model hardly moves
-        workers=workers_of(config),
+        workers=make_workers(config),
         until_time=seconds,
-        dtype=dtype_of(config),
+        dtype=requested_dtype(config),
         seed=config.seed,
         evaluate_every=None,
         **callbacks,
@@ -295,7 +295,7 @@ def profile(
     return run
 
 
-def workers_of(config: TrainConfig) -> Workers | SharedMemory:
+def make_workers(config: TrainConfig) -> Workers | SharedMemory:
     """Return the workers that the configuration asks for."""
     for key, on in _KNOWN_ON.items():
         said = getattr(config, key)
@@ -332,21 +332,21 @@ def save_training(
     AsgradError
         If neither can be written.
     """
-    beside = unfinished(config.out)
+    beside = unfinished_path(config.out)
     grounds = None
     if problem is not None:
         speeds = [took.mean() if took.size else np.inf for took in measured_times(training.trace)]
         n_rounds = -(-training.trace.n_gradients // problem.n_workers)
-        demands = Demands.of(problem, n_rounds)
-        grounds = Grounds.of(demands, np.array(speeds), training.trace).as_plain()
-    with alone_in(beside):
+        demands = ProblemDifficulty.of(problem, n_rounds)
+        grounds = TheoryInputs.of(demands, np.array(speeds), training.trace).to_dict()
+    with lock_folder(beside):
         path = write_with_fallback(
             lambda place: _written(training, config, place, beside, grounds),
             Path(config.out),
             "run",
         )
         if path.parent.name != FALLBACK_FOLDER:
-            clear_away(beside, path, TRAINING.parts)
+            remove_unfinished(beside, path, TRAINING.parts)
     return path
 
 
@@ -384,5 +384,5 @@ def _written(
             "written": {name: _file_digest(folder / name) for name in _WRITTEN},
             "grounds": grounds,
         }
-        write_facts(folder.folder, facts)
+        write_metadata(folder.folder, facts)
     return folder.path

@@ -123,10 +123,10 @@ def certify_schedules(
 
     `known` returns the constants of a problem; `moved` says where files are now.
     """
-    from asgrad._runs.elastic_folder import load_schedules
+    from asgrad._runs.elastic_folder import load_elastic_runs
     from asgrad.elastic.rules import rule_of
 
-    stored = load_schedules(run)
+    stored = load_elastic_runs(run)
     runs = [each for each in stored.runs if rule is None or each.rule == rule_of("certify", rule)]
     if not runs:
         rules = ", ".join(each.rule.label for each in stored.runs)

@@ -41,8 +41,8 @@ def certify(
     Of a comparison every method has a line, at its best stepsize. The problem is that of the run;
     of a trace alone --config or the options given here say it.
     """
-    from asgrad._runs.compare_io import is_run
-    from asgrad._runs.elastic_folder import is_schedules
+    from asgrad._runs.compare_io import is_comparison
+    from asgrad._runs.elastic_folder import is_elastic_run
     from asgrad.theory import certify as measure
     from asgrad.theory import estimate_constants
     from asgrad.theory.certify import asked_stepsize
@@ -61,11 +61,11 @@ def certify(
         """Return what makes the certificate of a trace and a stepsize on a problem."""
         return partial(measure, problem=problem, constants=known_of(problem), along=not quick)
 
-    if is_schedules(run):
+    if is_elastic_run(run):
         refuse_other_problem("certify", run, config, options)
         certify_schedules(run, options, method, stepsize, known_of)
         return
-    if is_run(run):
+    if is_comparison(run):
         refuse_other_problem("certify", run, config, options)
         certify_comparison(run, options, method, stepsize, judge_of)
         return

@@ -37,7 +37,7 @@ def compare(
     Without arguments: softmax on the bundled digits over ten workers with linear speeds, once with
     equal data, once split by label.
     """
-    from asgrad._runs.compare_folder import open_run, stored_config
+    from asgrad._runs.compare_folder import open_comparison, stored_config
     from asgrad._utils.registry import label as text_of
     from asgrad.experiments import compare as run
     from asgrad.times import FromRun
@@ -61,7 +61,7 @@ def compare(
     # The folder's own name is not in its config: with that the run can be made again elsewhere.
     stored = settings.model_dump(exclude={"out"})
     with (
-        open_run(place, config=stored, overwrite=overwrite, resume=resume is not None) as folder,
+        open_comparison(place, config=stored, overwrite=overwrite, resume=resume is not None) as folder,
         progress_bar("comparing") as tell,
     ):
         try:
@@ -75,7 +75,7 @@ def compare(
                 force=insist,
             )
         except KeyboardInterrupt:
-            print(f"asgrad: interrupted. {folder.way_on}", file=sys.stderr)
+            print(f"asgrad: interrupted. {folder.resume_hint}", file=sys.stderr)
             raise typer.Exit(130) from None
     for panel in comparison.panels:
         if not panel.name:
@@ -83,7 +83,7 @@ def compare(
     print(f"times {settings.times}")
     print_table(comparison)
     if not comparison.complete:
-        print(f"asgrad: interrupted. {folder.way_on}", file=sys.stderr)
+        print(f"asgrad: interrupted. {folder.resume_hint}", file=sys.stderr)
         raise typer.Exit(130)
     print(f"Run: {folder.target}   Figures: {folder.target / 'figures'}")
     print_page(folder.target)

@@ -34,13 +34,13 @@ def consistency(
 
     Faults, compression, asynchrony, threads that share the model: see docs/elastic.md.
     """
-    from asgrad.experiments.consistency import System
+    from asgrad.experiments.consistency import SystemResult
     from asgrad.experiments.consistency import systems as measure
 
     problem = ProblemConfig.read(config, options).build_problem()
     print_notes(problem)
     print(f"{label(problem)}, {steps} steps, γ = {stepsize:g}")
-    names, found = None if systems is None else systems.split(), list[System]()
+    names, found = None if systems is None else systems.split(), list[SystemResult]()
     try:
         with progress_bar("measuring") as tell:
             measured = measure(problem, stepsize, names, steps=steps, seed=seed, progress=tell)

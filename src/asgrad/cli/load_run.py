@@ -38,17 +38,17 @@ def recorded(
     train; where `path` is a trace, what is `options` overrides it. `with_norms`: evaluations of
     networks compute ∇f too.
     """
-    from asgrad._runs.compare_io import is_run
-    from asgrad._runs.elastic_folder import refuse_schedules
-    from asgrad._runs.flower_folder import is_federation
-    from asgrad._runs.train_folder import is_training, refuse_unfinished
-    from asgrad._runs.train_run import StoredTraining, dtype_of
+    from asgrad._runs.compare_io import is_comparison
+    from asgrad._runs.elastic_folder import reject_elastic_run
+    from asgrad._runs.flower_folder import is_flower_run
+    from asgrad._runs.train_folder import is_training, reject_unfinished_training
+    from asgrad._runs.train_run import StoredTraining, requested_dtype
     from asgrad.trace import Trace
     from asgrad.trace.parquet import is_trace
 
-    refuse_schedules(path)
+    reject_elastic_run(path)
     within = path.absolute().parent
-    if is_federation(path) or (is_federation(within) and config is None and not options):
+    if is_flower_run(path) or (is_flower_run(within) and config is None and not options):
         raise AsgradError(
             f"{command}: {path} is of ag.Flower, whose data are at its clients; verify replays "
             "what they delivered. For its trace on another problem give that, with --problem."
@@ -65,7 +65,7 @@ def recorded(
         elif within.name == "traces" and is_trace(path):
             if beside.exists():
                 config = beside
-            elif is_run(within.parent) and not options:
+            elif is_comparison(within.parent) and not options:
                 raise AsgradError(
                     f"{command}: {path} lies in a run of Python, or of a paper, which names no "
                     "problem; say which it is, with --config or options such as --data."
@@ -77,9 +77,9 @@ def recorded(
         if options and not is_what_if:
             check_moved(command, path, stored.facts["problem"], problem)
         print_notes(problem)
-        return Recorded(stored.trace, problem, stored.stepsize, dtype_of(stored.config))
+        return Recorded(stored.trace, problem, stored.stepsize, requested_dtype(stored.config))
     if not is_trace(path):
-        refuse_unfinished(path)
+        reject_unfinished_training(path)
     trace = Trace.load(path)
     options = {**options, **norms, "workers": trace.n_workers}
     problem = ProblemConfig.read(config, options).build_problem()

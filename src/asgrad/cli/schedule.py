@@ -50,14 +50,14 @@ def schedule(
     a single rule it also says what its B promises; certify does of all that --out has kept.
     """
     from asgrad import elastic
-    from asgrad._runs.elastic_folder import SCHEDULES, save_schedules
+    from asgrad._runs.elastic_folder import ELASTIC_RUN, save_elastic_runs
     from asgrad._runs.folder import quoted
     from asgrad._utils.files import check_target
     from asgrad.elastic.rules import rule_of
 
     target = None
     if out is not None:  # before the work, not after it
-        target = check_target(os.path.expanduser(out), SCHEDULES, overwrite=overwrite)
+        target = check_target(os.path.expanduser(out), ELASTIC_RUN, overwrite=overwrite)
     settings = ProblemConfig.read(config, options)
     problem = settings.build_problem()
     print_notes(problem)
@@ -93,7 +93,7 @@ def schedule(
             for each in diverged:
                 print(each)
         if found and target:
-            path = save_schedules(target, found, settings, problem, overwrite)
+            path = save_elastic_runs(target, found, settings, problem, overwrite)
             print(f"Run: {path}   What B promises: {command_prefix()} certify {quoted(path)}")
     if len(rules.split()) == 1:
         print(promised(found[0], problem))

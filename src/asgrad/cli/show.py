@@ -14,15 +14,15 @@ def show(
     run: Annotated[Path, typer.Argument(help="A folder that another command wrote.")],
 ) -> None:
     """Print the table of a finished comparison, how a training ended, or what a trace holds."""
-    from asgrad._runs.elastic_folder import is_schedules, load_schedules
-    from asgrad._runs.load import load_anything
+    from asgrad._runs.elastic_folder import is_elastic_run, load_elastic_runs
+    from asgrad._runs.load import load_traced_run
     from asgrad._runs.train_run import StoredTraining
     from asgrad.trace import Trace
 
-    if is_schedules(run):
-        print_schedules(load_schedules(run).runs)
+    if is_elastic_run(run):
+        print_schedules(load_elastic_runs(run).runs)
         return
-    found = load_anything(run)
+    found = load_traced_run(run)
     if isinstance(found, StoredTraining):
         print_training(str(run), found)
     elif isinstance(found, Trace):

@@ -22,15 +22,15 @@ def verify(
 
     The options say where files of the problem are, if they have moved.
     """
-    from asgrad._runs.elastic_folder import refuse_schedules
-    from asgrad._runs.flower_folder import is_federation, verify_federation
+    from asgrad._runs.elastic_folder import reject_elastic_run
+    from asgrad._runs.flower_folder import is_flower_run, verify_flower_run
     from asgrad._runs.train_folder import is_training
     from asgrad._runs.train_run import StoredTraining
     from asgrad.trace.parquet import is_trace
 
-    refuse_schedules(run)
-    if is_federation(run):
-        step = verify_federation(run)
+    reject_elastic_run(run)
+    if is_flower_run(run):
+        step = verify_flower_run(run)
         print(f"{run}: the replay gives back the model of step {step} bit for bit.")
         return
     if run.name == "trace" and is_training(run.absolute().parent):

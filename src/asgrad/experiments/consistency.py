@@ -68,7 +68,7 @@ _OF_SEVERAL = {one for one in SYSTEMS if one.startswith(("sync+faults", "lap", "
 """Those that one worker alone cannot be."""
 
 
-class System(NamedTuple):
+class SystemResult(NamedTuple):
     """What a system came to."""
 
     name: str
@@ -90,7 +90,7 @@ def systems(
     steps: int = 2000,
     seed: int = 0,
     progress: Callable[[float], None] | None = None,
-) -> Iterator[System]:
+) -> Iterator[SystemResult]:
     """Train by one system after the other, on the threads of this machine, and measure B of each.
 
     All are tried for a step before the first takes its time.
@@ -136,7 +136,7 @@ def systems(
         with suppress(DivergedError):
             _trained(problem, stepsize, name, how, 1, seed)
 
-    def measured() -> Iterator[System]:
+    def measured() -> Iterator[SystemResult]:
         for name, how in asked:
             yield _measured(problem, stepsize, name, how, steps, seed)
             if progress:
@@ -165,25 +165,25 @@ def _asked(name: str) -> _Live | None:
 
 def _measured(
     problem: Problem, stepsize: float, name: str, how: _Live | None, steps: int, seed: int
-) -> System:
+) -> SystemResult:
     """Train by one system, and say what it came to."""
     try:
         return _trained(problem, stepsize, name, how, steps, seed)
     except DivergedError:
         nothing = Consistency(np.inf, np.inf, np.nan, np.inf, np.inf, "the run diverged")
-        return System(name, nothing, np.inf, np.nan)
+        return SystemResult(name, nothing, np.inf, np.nan)
 
 
 def _trained(
     problem: Problem, stepsize: float, name: str, how: _Live | None, steps: int, seed: int
-) -> System:
+) -> SystemResult:
     """Train by one system, which is not to diverge."""
     if how is None:
         layers = elastic.Layers(exchange=4.0)  # longer than the passes, so that some are late
         rounds = elastic.schedule(
             problem, stepsize, name, layers=layers, steps=steps, seed=seed, evaluations=1
         )
-        return System(name, rounds.consistency, problem.loss(rounds.model), np.nan)
+        return SystemResult(name, rounds.consistency, problem.loss(rounds.model), np.nan)
     workers, recipe = how
     try:
         run = train(
@@ -196,4 +196,4 @@ def _trained(
         raise type(error)(f"{name}: {error}") from error
     speed = run.trace.n_steps / max(float(run.trace.step_times[-1]), 1e-300)
     n_unheard = int((run.trace.summary.work_shares == 0).sum())
-    return System(name, found, problem.loss(run.model), speed, n_unheard)
+    return SystemResult(name, found, problem.loss(run.model), speed, n_unheard)

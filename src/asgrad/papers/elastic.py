@@ -1,4 +1,4 @@
-"""Nadiradze et al. (arXiv 2001.05918): threads train a convolutional network by few coordinates."""
+"""Error feedback study of Nadiradze et al. (arXiv 2001.05918): sparsified SGD on threads."""
 
 from __future__ import annotations
 
@@ -9,20 +9,20 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from asgrad._runs.selection import MEASURES, gains
+from asgrad._runs.selection import MEASURES, has_improved
 from asgrad.errors import check_fraction
-from asgrad.papers.metrics import CLEARLY, each
+from asgrad.papers.metrics import MIN_FACTOR
 from asgrad.papers.thread_benchmarks import (
-    Case,
-    Run,
-    Runs,
-    Timed,
+    RunMetrics,
+    ThreadCase,
+    ThreadExperiment,
+    ThreadRuns,
     by_threads,
-    in_decades,
     run_case,
+    set_log_scale,
     speed,
 )
-from asgrad.papers.verdict import Verdict
+from asgrad.papers.verdict import Verdict, make_measurements, make_verdict
 from asgrad.problems import Problem
 from asgrad.report.figures import line_styles
 from asgrad.theory import consistency
@@ -31,25 +31,28 @@ _DENSE = "pure"
 
 
 @dataclass(frozen=True)
-class ElasticCNN(Timed):
-    """Threads that share a convolutional network and write few coordinates of each gradient.
+class ElasticCNN(ThreadExperiment):
+    """Top-k sparsification with and without error feedback, on threads that share a CNN.
 
-    A small network learns the bundled digits; with the folder of CIFAR-10's binary files it is a
-    ResNet-20, of which a run takes hours: choose few steps, threads and shares. Every recipe has
-    the best of some stepsizes at every number of threads. It needs PyTorch.
+    By default, a small CNN is trained on the bundled digits. Given the folder of the CIFAR-10
+    binary files, the model is ResNet-20 and a run takes hours, so reduce `steps`, `threads` and
+    `shares`. The stepsize is tuned for each recipe and thread count. Requires PyTorch.
 
     Parameters
     ----------
     steps : int
+        Number of steps per run.
     threads : tuple of int
+        Thread counts.
     shares : tuple of float
-        Of the coordinates, those that are written: the largest.
+        Fractions of the coordinates that top-k keeps.
     stepsizes : tuple of float
-        The search goes from the middle one, then from the best on fewer threads,
-        until both neighbours of the best are worse. Of two seeds the worse run decides: the best
-        with one may be so by luck, and leave the network dead with the next.
+        Stepsize grid. The search starts in the middle, or at the best stepsize of the previous
+        thread count, and stops when both neighbors of the best are worse. The worse of two seeds
+        counts, because a stepsize that wins with one seed may collapse the network with another.
     seeds : int
-        Others, with which the best stepsize then runs; B is measured of each.
+        Number of additional seeds that are run at the best stepsize. The results and the elastic
+        consistency constant B come from these runs.
     """
 
     steps: int = 600
@@ -62,6 +65,9 @@ class ElasticCNN(Timed):
     reference: ClassVar[str] = "arXiv 2001.05918"
     data: ClassVar[str] = "CIFAR-10"
     stand_in: ClassVar[str] = "digits"
+    note: ClassVar[str] = (
+        "only the abstract of the paper was read; the first claim is from it, the others are ours"
+    )
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -69,80 +75,82 @@ class ElasticCNN(Timed):
         for share in self.shares:
             check_fraction("ElasticCNN", "shares", share)
 
-    def cases(self, found: Runs) -> Iterator[Case]:
-        """Yield stepsizes with up to two seeds until the best is found, and that with others."""
+    def cases(self, found: ThreadRuns) -> Iterator[ThreadCase]:
+        """Yield the runs of the stepsize search, then the final runs at the best stepsize."""
         for recipe in self._recipes:
             best = self.stepsizes[len(self.stepsizes) // 2]
             for threads in self.threads:
                 for stepsize in self._search(found, threads, recipe, best):
-                    for seed in self._tried:
-                        yield Case(threads, "leashed", recipe, stepsize, seed)
-                        if self._best(found, threads, recipe) != stepsize:
-                            break  # another run can only make it worse
-                best = self._best(found, threads, recipe)
-                for seed in self._judged:
-                    yield Case(threads, "leashed", recipe, best, seed)
+                    for seed in self._search_seeds:
+                        yield ThreadCase(threads, "leashed", recipe, stepsize, seed)
+                        if self._best_stepsize(found, threads, recipe) != stepsize:
+                            break  # another seed cannot improve the worst loss
+                best = self._best_stepsize(found, threads, recipe)
+                for seed in self._final_seeds:
+                    yield ThreadCase(threads, "leashed", recipe, best, seed)
 
     @property
     def n_cases(self) -> int:
-        """How many runs there are, where the search begins beside the best stepsize."""
-        each_one = len(self._tried) + min(len(self.stepsizes), 4) - 1 + self.seeds
-        return len(self.threads) * len(self._recipes) * each_one
+        """Number of runs if each search starts next to the best stepsize."""
+        per_search = len(self._search_seeds) + min(len(self.stepsizes), 4) - 1 + self.seeds
+        return len(self.threads) * len(self._recipes) * per_search
 
-    def measure(self, case: Case, data: str) -> Iterator[dict[str, Any]]:
-        """Train for some steps; B is measured where the stepsize is chosen: it takes as long."""
-        problem = self._problem(case.threads, data)
-        run, told = run_case(problem, case, steps=self.steps)
+    def measure(self, case: ThreadCase, data: str) -> Iterator[dict[str, Any]]:
+        """Train `case` on `data`. Only the final runs measure B, which doubles the cost."""
+        problem = self._make_problem(case.threads, data)
+        run, stats = run_case(problem, case, steps=self.steps)
         loss, constant = problem.loss(run.model), np.nan
-        if case.seed in self._judged and np.isfinite(loss):
+        if case.seed in self._final_seeds and np.isfinite(loss):
             constant = consistency(run.trace, problem, case.stepsize).measured
-        yield {**told, "loss": loss, "accuracy": problem.accuracy(run.model), "B": constant}
+        yield {**stats, "loss": loss, "accuracy": problem.accuracy(run.model), "B": constant}
 
-    def judge(self, found: Runs) -> list[Verdict]:
-        """Judge whether the memory helps, and whether B says so."""
-        verdicts = []
-        for share in self.shares:
-            without, with_it = _sparse(share)
-            helped = self._ratio(found, without, with_it)
-            right = {
-                words: 100 * self._at_best(found, _accuracy, max(self.threads), recipe)
-                for words, recipe in (("with", with_it), ("without", without))
-            }
-            verdicts.append(
-                Verdict(
-                    f"where {_percent(share)} of the coordinates are written, error feedback "
-                    "need not help",
-                    f"loss without it over that with it: {by_threads(helped)}; right answers on "
-                    f"{max(self.threads)}: {each(right)} %",
-                    f"at most {CLEARLY:g} with every number of threads, medians over the seeds at "
-                    "the best stepsizes",
-                    by_step=self._within(found, helped, without, with_it),
-                )
-            )
-        few = min(self.shares)
-        lost = self._ratio(found, _sparse(few)[1], _DENSE)
-        as_well = Verdict(
-            f"with it {_percent(few)} serve as well as all",
-            f"loss over that of all coordinates: {by_threads(lost)}",
-            f"at most {CLEARLY:g} with every number of threads",
-            by_step=self._within(found, lost, _sparse(few)[1], _DENSE),
+    def judge(self, found: ThreadRuns) -> list[Verdict]:
+        """Check whether error feedback helps, and whether B predicts the loss."""
+        smallest = min(self.shares)
+        recipes = _top_k_recipes(smallest)[1], _DENSE
+        ratios = self._loss_ratios(found, *recipes)
+        matches_dense = make_verdict(
+            f"top {_percent(smallest)} with feedback matches dense gradients",
+            make_measurements("loss, sparse / dense", by_threads(ratios)),
+            f"the ratio is at most {MIN_FACTOR:g} for every thread count",
+            by_step=self._has_no_gap(found, ratios, *recipes),
         )
-        return [*verdicts, as_well, self._explained(found)]
+        return [self._judge_feedback(found), matches_dense, self._judge_consistency(found)]
 
-    def table(self, found: Runs) -> list[dict[str, Any]]:
-        """Return a row for each recipe and number of threads: medians at its best stepsize."""
+    def _judge_feedback(self, runs: ThreadRuns) -> Verdict:
+        """Check the claim that error feedback "may not necessarily help".
+
+        One setting without a gain confirms it. Settings with a gain do not refute it.
+        """
+        measurements, no_gain = [], []
+        for share in self.shares:
+            recipes = _top_k_recipes(share)
+            ratios = self._loss_ratios(runs, *recipes)
+            quantity = f"loss without / with, top {_percent(share)}"
+            measurements += make_measurements(quantity, by_threads(ratios))
+            no_gain.append(self._has_no_gap(runs, ratios, *recipes))
+        return make_verdict(
+            'error feedback "may not necessarily help"',
+            measurements,
+            f"for some fraction, the ratio is at most {MIN_FACTOR:g} for every thread count (medians "
+            "over the seeds at the best stepsizes; n/a marks an unstable stepsize)",
+            by_step=True if True in no_gain else None if None in no_gain else False,
+        )
+
+    def table(self, found: ThreadRuns) -> list[dict[str, Any]]:
+        """Return one row per recipe and thread count, with medians at the best stepsize."""
         measures = {"accuracy": _accuracy, "loss": _loss, "B": _constant, "steps a second": speed}
         return [
-            {"recipe": recipe, "threads": n, "stepsize": self._best(found, n, recipe)}
-            | {name: self._at_best(found, one, n, recipe) for name, one in measures.items()}
+            {"recipe": recipe, "threads": n, "stepsize": self._best_stepsize(found, n, recipe)}
+            | {name: self._at_best(found, measure, n, recipe) for name, measure in measures.items()}
             | {"least loss": self._at_best(found, _loss, n, recipe, np.min)}
             | {"largest loss": self._at_best(found, _loss, n, recipe, np.max)}
             for recipe in self._recipes
             for n in self.threads
         ]
 
-    def draw(self, found: Runs) -> Any:
-        """Return loss by threads for every share, and below what else was measured."""
+    def draw(self, found: ThreadRuns) -> Any:
+        """Return a figure of the loss by thread count, with accuracy, throughput and γB below."""
         from matplotlib.figure import Figure
 
         width = max(len(self.shares), 3)
@@ -151,30 +159,36 @@ class ElasticCNN(Timed):
         names = ("all coordinates", "without error feedback", "with error feedback")
         styles = line_styles(list(names))
         for axes, share in zip(panels[0], self.shares, strict=False):
-            axes.sharey(panels[0, 0])  # before it is drawn in: else it takes the first one's limits
-            for name, recipe in zip(names, (_DENSE, *_sparse(share)), strict=True):
+            axes.sharey(panels[0, 0])  # before plotting, or it takes the first panel's limits
+            for name, recipe in zip(names, (_DENSE, *_top_k_recipes(share)), strict=True):
                 losses = [self._at_best(found, _loss, n, recipe) for n in self.threads]
                 axes.plot(self.threads, losses, marker=".", label=name, **styles[name])
             axes.set(title=_percent(share), xlabel="threads", xscale="log")
         for axes in panels[0, : len(self.shares)]:
-            in_decades(axes, "y")
+            set_log_scale(axes, "y")
         panels[0, 0].set_ylabel("loss")
-        for axes, (words, measure) in zip(
-            panels[1], {"right answers": _accuracy, "steps a second": speed}.items(), strict=False
+        for axes, (label, measure) in zip(
+            panels[1], {"accuracy": _accuracy, "steps per second": speed}.items(), strict=False
         ):
-            for name, recipe in zip(names, (_DENSE, *_sparse(min(self.shares))), strict=True):
-                numbers = [self._at_best(found, measure, n, recipe) for n in self.threads]
-                axes.plot(self.threads, numbers, marker=".", **styles[name])
-            axes.set(xlabel=f"threads, {_percent(min(self.shares))}", ylabel=words, xscale="log")
+            for name, recipe in zip(
+                names, (_DENSE, *_top_k_recipes(min(self.shares))), strict=True
+            ):
+                values = [self._at_best(found, measure, n, recipe) for n in self.threads]
+                axes.plot(self.threads, values, marker=".", **styles[name])
+            axes.set(xlabel=f"threads, {_percent(min(self.shares))}", ylabel=label, xscale="log")
         for axes in (*panels[0], *panels[1, :2]):
             axes.set_xticks(self.threads, self.threads)
             axes.minorticks_off()
             axes.grid(alpha=0.25)
-        for name, recipes in zip(names, self._kinds, strict=True):
-            points = [self._apart(found, n, recipe) for n in self.threads for recipe in recipes]
+        for name, recipes in zip(names, self._recipe_groups, strict=True):
+            points = [
+                self._distance_and_loss(found, n, recipe)
+                for n in self.threads
+                for recipe in recipes
+            ]
             panels[1, 2].plot(*np.transpose(points), ".", color=styles[name]["color"])
         panels[1, 2].set(xlabel="γB", ylabel="loss")
-        in_decades(panels[1, 2], "x", "y")
+        set_log_scale(panels[1, 2], "x", "y")
         panels[1, 2].grid(alpha=0.25)
         for axes in (*panels[0, len(self.shares) :], *panels[1, 3:]):
             axes.set_axis_off()
@@ -183,134 +197,154 @@ class ElasticCNN(Timed):
         return figure
 
     @property
-    def _tried(self) -> range:
-        """The seeds with which all stepsizes are tried."""
+    def _search_seeds(self) -> range:
+        """Seeds of the stepsize search."""
         return range(min(2, self.seeds))
 
     @property
-    def _judged(self) -> range:
-        """The seeds of the runs at the best stepsize."""
-        return range(len(self._tried), len(self._tried) + self.seeds)
+    def _final_seeds(self) -> range:
+        """Seeds of the final runs at the best stepsize."""
+        return range(len(self._search_seeds), len(self._search_seeds) + self.seeds)
 
     @property
-    def _kinds(self) -> tuple[list[str], list[str], list[str]]:
-        """All recipes: whole gradients; without error feedback; with it."""
-        without, with_it = zip(*map(_sparse, self.shares), strict=True)
-        return [_DENSE], list(without), list(with_it)
+    def _recipe_groups(self) -> tuple[list[str], list[str], list[str]]:
+        """Recipes in three groups: dense, top-k without error feedback, and top-k with it."""
+        without, with_feedback = zip(*map(_top_k_recipes, self.shares), strict=True)
+        return [_DENSE], list(without), list(with_feedback)
 
     @property
     def _recipes(self) -> list[str]:
-        """All of them in one list."""
-        return [recipe for kind in self._kinds for recipe in kind]
+        """All recipes as a flat list."""
+        return [recipe for kind in self._recipe_groups for recipe in kind]
 
-    def _problem(self, threads: int, data: str) -> Problem:
-        """Return the network."""
+    def _make_problem(self, threads: int, data: str) -> Problem:
+        """Return the network problem for a thread count and a dataset."""
         if data == self.stand_in:
             return self.networks.digits_cnn(threads, split="shared", batch=32)
         return self.networks.cifar10_resnet20(data, threads, split="shared", batch=32)
 
-    def _search(self, found: Runs, threads: int, recipe: str, best: float) -> Iterator[float]:
-        """Yield a stepsize, and neighbours of the best until it lies between two that are worse."""
+    def _search(self, runs: ThreadRuns, threads: int, recipe: str, best: float) -> Iterator[float]:
+        """Yield `best`, then neighbors of the current best until both have been tried."""
         tried: set[float] = set()
-        near = [best]
-        while near:
-            tried.update(near)
-            yield from near
-            at = self.stepsizes.index(self._best(found, threads, recipe))
-            near = [step for step in self.stepsizes[max(at - 1, 0) : at + 2] if step not in tried]
+        candidates = [best]
+        while candidates:
+            tried.update(candidates)
+            yield from candidates
+            index = self.stepsizes.index(self._best_stepsize(runs, threads, recipe))
+            candidates = [
+                step for step in self.stepsizes[max(index - 1, 0) : index + 2] if step not in tried
+            ]
 
-    def _best(self, found: Runs, threads: int, recipe: str) -> float:
-        """Return the stepsize of which the worse of the first runs ends lowest."""
+    def _best_stepsize(self, runs: ThreadRuns, threads: int, recipe: str) -> float:
+        """Return the stepsize with the lowest worst-case loss over the search seeds."""
         worse: dict[float, float] = {}
-        for case, run in found.measured.items():
-            if (case.threads, case.recipe) == (threads, recipe) and case.seed in self._tried:
+        for case, run in runs.measured.items():
+            if (case.threads, case.recipe) == (threads, recipe) and case.seed in self._search_seeds:
                 worse[case.stepsize] = max(_loss(run), worse.get(case.stepsize, -np.inf))
         return min(sorted(worse), key=lambda stepsize: worse[stepsize])
 
     def _at_best(
-        self, found: Runs, measure: Callable[[Run], float], threads: int, recipe: str,
+        self, runs: ThreadRuns, measure: Callable[[RunMetrics], float], threads: int, recipe: str,
         over: Callable[[list[float]], Any] = np.median,
     ) -> float:  # fmt: skip
-        """Return the median over the seeds at the best stepsize, or what is asked for."""
-        best = self._best(found, threads, recipe)
-        said = {"threads": threads, "recipe": recipe, "stepsize": best}
-        return float(over([found.median(measure, seed=s, **said) for s in self._judged]))
+        """Return `measure` at the best stepsize, reduced over the seeds with `over`."""
+        best = self._best_stepsize(runs, threads, recipe)
+        filters = {"threads": threads, "recipe": recipe, "stepsize": best}
+        return float(over([runs.median(measure, seed=s, **filters) for s in self._final_seeds]))
 
-    def _ratio(self, found: Runs, high: str, low: str) -> dict[int, float]:
-        """Return one recipe's loss over another's, by threads."""
+    def _is_unstable(self, runs: ThreadRuns, threads: int, recipe: str) -> bool:
+        """Return True if some final runs learned and others failed at the selected stepsize."""
+        lowest, highest = (
+            self._at_best(runs, _loss, threads, recipe, over) for over in (np.min, np.max)
+        )
+        return _has_learned(lowest) and not _has_learned(highest)
+
+    def _loss_ratios(self, runs: ThreadRuns, high: str, low: str) -> dict[int, float]:
+        """Return the loss ratio of two recipes by thread count; NaN for an unstable stepsize."""
         return {
-            n: self._at_best(found, _loss, n, high) / self._at_best(found, _loss, n, low)
+            n: math.nan
+            if self._is_unstable(runs, n, high) or self._is_unstable(runs, n, low)
+            else self._at_best(runs, _loss, n, high) / self._at_best(runs, _loss, n, low)
             for n in self.threads
         }
 
-    def _within(self, found: Runs, ratios: dict[int, float], *recipes: str) -> bool | None:
-        """Say whether losses are about equal; None if on some threads no recipe learnt anything."""
+    def _has_no_gap(self, runs: ThreadRuns, ratios: dict[int, float], *recipes: str) -> bool | None:
+        """Return whether no ratio is clearly above 1; None if the runs are inconclusive."""
         if not all(
-            any(_has_learnt(self._at_best(found, _loss, n, recipe)) for recipe in recipes)
+            any(_has_learned(self._at_best(runs, _loss, n, recipe)) for recipe in recipes)
             for n in self.threads
         ):
             return None
-        return max(ratios.values()) <= CLEARLY
+        if any(ratio > MIN_FACTOR for ratio in ratios.values()):
+            return False
+        return None if np.isnan(list(ratios.values())).any() else True
 
-    def _apart(self, found: Runs, threads: int, recipe: str) -> tuple[float, float]:
-        """Return γB and the loss."""
-        far, loss = (
-            self._at_best(found, measure, threads, recipe) for measure in (_constant, _loss)
+    def _distance_and_loss(
+        self, runs: ThreadRuns, threads: int, recipe: str
+    ) -> tuple[float, float]:
+        """Return γB and the loss at the best stepsize γ."""
+        constant, loss = (
+            self._at_best(runs, measure, threads, recipe) for measure in (_constant, _loss)
         )
-        return self._best(found, threads, recipe) * far, loss
+        return self._best_stepsize(runs, threads, recipe) * constant, loss
 
-    def _explained(self, found: Runs) -> Verdict:
-        """Judge whether the recipes whose views are nearer to the model end lower."""
+    def _judge_consistency(self, runs: ThreadRuns) -> Verdict:
+        """Check that recipes with a smaller γB reach a lower loss, at the largest thread count."""
         threads = max(self.threads)
         names = [
-            f"{_percent(share)}{more}" for more in ("", " with feedback") for share in self.shares
+            f"top {_percent(share)}{suffix}"
+            for suffix in ("", " with feedback")
+            for share in self.shares
         ]
-        both = {
-            name: self._apart(found, threads, recipe)
-            for name, recipe in zip(["all", *names], self._recipes, strict=True)
+        points = {
+            name: self._distance_and_loss(runs, threads, recipe)
+            for name, recipe in zip(["dense", *names], self._recipes, strict=True)
+            if not self._is_unstable(runs, threads, recipe)
         }
-        contrary = [
-            (near, far)
-            for near in both.values()
-            for far in both.values()
-            if near[0] < far[0] and near[1] > CLEARLY * far[1]
-        ]
-        is_known = not np.isnan(list(both.values())).any()
-        is_known = is_known and any(_has_learnt(loss) for _, loss in both.values())
-        return Verdict(
-            "how far views are from the model says which recipe ends lower",
-            f"on {threads} threads γB {each({name: pair[0] for name, pair in both.items()})}; "
-            f"loss {each({name: pair[1] for name, pair in both.items()})}",
-            f"no recipe ends {CLEARLY:g} times lower than one with a smaller γB",
-            by_step=not contrary if is_known else None,
+        has_inversion = any(
+            near[0] < far[0] and near[1] > MIN_FACTOR * far[1]
+            for near in points.values()
+            for far in points.values()
+        )
+        conclusive = not np.isnan(list(points.values())).any()
+        conclusive = conclusive and any(_has_learned(loss) for _, loss in points.values())
+        measurements = []
+        for name, (distance, loss) in points.items():
+            measurements += make_measurements(name, {"γB": distance, "loss": loss})
+        return make_verdict(
+            f"on {threads} threads, γB predicts the loss",
+            measurements,
+            f"no recipe with a stable stepsize ends {MIN_FACTOR:g} times lower than one with a "
+            "smaller γB",
+            by_step=not has_inversion if conclusive else None,
         )
 
 
-def _sparse(share: float) -> tuple[str, str]:
-    """Return the recipes that write a share of the coordinates, without and with error feedback."""
+def _top_k_recipes(share: float) -> tuple[str, str]:
+    """Return the top-k recipes for a fraction of coordinates, without and with error feedback."""
     return f"pure+top-k:share={share:g}", f"pure+top-k:share={share:g},feedback=true"
 
 
 def _percent(share: float) -> str:
-    """Return a share as text; a thousandth is 0.1%."""
+    """Return a fraction as a percentage, such as "0.1%"."""
     return f"{100 * share:.3g}%"
 
 
-def _loss(run: Run) -> float:
+def _loss(run: RunMetrics) -> float:
     """Return the loss of the last model; infinity if the run diverged."""
     return float(np.nan_to_num(run["loss"][-1], nan=np.inf))
 
 
-def _has_learnt(loss: float) -> bool:
-    """Say whether a loss is below that of who gives each of the ten classes a tenth."""
-    return gains(MEASURES["loss"], math.log(10), loss)
+def _has_learned(loss: float) -> bool:
+    """Return True if a loss is clearly below ln 10, the loss of a uniform prediction."""
+    return has_improved(MEASURES["loss"], math.log(10), loss)
 
 
-def _accuracy(run: Run) -> float:
-    """Return the share of right answers on the test rows."""
+def _accuracy(run: RunMetrics) -> float:
+    """Return the test accuracy."""
     return float(run["accuracy"][-1])
 
 
-def _constant(run: Run) -> float:
-    """Return B."""
+def _constant(run: RunMetrics) -> float:
+    """Return the measured elastic consistency constant B."""
     return float(run["B"][-1])

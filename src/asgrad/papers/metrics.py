@@ -1,4 +1,4 @@
-"""What verdicts are computed from: how far methods got, each at its best stepsize."""
+"""Metrics behind the verdicts: final values and their ratios at each method's best stepsize."""
 
 from __future__ import annotations
 
@@ -9,135 +9,189 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._runs.selection import moves
+from asgrad._runs.selection import has_changed
 from asgrad.engine.replay import Result, Status
 from asgrad.experiments import Comparison
-from asgrad.papers.verdict import Verdict
+from asgrad.papers.verdict import Verdict, make_measurements, make_verdict
 
-CLEARLY = 1.25
-"""What differs by a smaller factor may as well be chance."""
+MIN_FACTOR = 1.25
+"""Smallest ratio that counts as a difference; smaller ones may be noise."""
 
 AXES = {"steps": "by step", "times": "by time"}
-_MOST = 1e6
-_WINDOW = 0.2  # the last share of a run, over which a median is taken: no instant decides
+_WINDOW = 0.2  # final fraction of a run over which the median is taken, so no single point decides
 
 
-def best(
-    runs: list[Result], judge: Callable[[Result], np.ndarray], over_seeds: Any = np.mean
+def best_score(
+    runs: list[Result], score: Callable[[Result], np.ndarray], over_seeds: Any = np.mean
 ) -> float:
-    """Return the least that `judge` says of a stepsize, in the mean over the seeds or as said.
+    """Return the lowest score over the stepsizes at which no seed diverged, or infinity.
 
-    Of stepsizes at which no seed diverged; infinity if there is none.
+    Parameters
+    ----------
+    runs : list of Result
+        One replay per seed.
+    score : callable
+        Maps a replay to an array with one score per stepsize.
+    over_seeds : callable
+        NumPy reduction that combines the seeds.
     """
     diverged = np.any([[s == Status.DIVERGED for s in run.status] for run in runs], axis=0)
-    scores = over_seeds([judge(run) for run in runs], axis=0)
+    scores = over_seeds([score(run) for run in runs], axis=0)
     return float(np.min(np.where(diverged | np.isnan(scores), np.inf, scores)))
 
 
 def mean_square(run: Result, *, steps: int | None = None) -> np.ndarray:
-    """Return, for every stepsize, the mean of ‖∇f(x_t)‖² over t < steps, which theorems bound."""
-    seen = run.steps < (run.steps[-1] if steps is None else steps)
-    return np.square(run.gradient_norm[seen]).mean(axis=0)
+    """Return the mean of ‖∇f(x_t)‖² for each stepsize, the quantity that the theorems bound.
 
-
-def reached(
-    found: Comparison, panel: str, method: str, axis: str, *, beside: str = "", share: float = 1.0
-) -> float:
-    """Return what the compared measure comes to in the end, at the stepsize that is best then.
-
-    It is the median over the last fifth of an axis, "steps" or "times", and then over the seeds, as
-    where `compare` chooses and in the figure. The axis ends with the method, or with the method
-    `beside` it if that is first, or after a share of that.
+    Parameters
+    ----------
+    run : Result
+        The replay.
+    steps : int, optional
+        Average over t < `steps`; by default over the whole run.
     """
-    runs = found.runs(panel, method)
-    ends = [getattr(run, axis)[-1] for run in (*runs, *found.runs(panel, beside))]
-    judge = partial(last_fifth, axis=axis, end=share * min(ends), measure=found.rule.measure)
-    return best(runs, judge, np.median)
+    included = run.steps < (run.steps[-1] if steps is None else steps)
+    return np.square(run.gradient_norm[included]).mean(axis=0)
 
 
-def last_fifth(
+def final_value(
+    comparison: Comparison,
+    panel: str,
+    method: str,
+    axis: str,
+    *,
+    versus: str = "",
+    fraction: float = 1.0,
+) -> float:
+    """Return a method's final metric value at the stepsize that minimizes it.
+
+    The value is the median over the last fifth of the axis, then over the seeds, as in `compare`
+    and in the figure.
+
+    Parameters
+    ----------
+    comparison : Comparison
+        The finished comparison.
+    panel, method : str
+        Names of the scenario and the method.
+    axis : {"steps", "times"}
+        Axis along which the last fifth is taken.
+    versus : str
+        Another method. The axis ends where the first of the two methods ends.
+    fraction : float
+        Use only this initial fraction of the axis.
+    """
+    runs = comparison.runs(panel, method)
+    ends = [getattr(run, axis)[-1] for run in (*runs, *comparison.runs(panel, versus))]
+    score = partial(
+        tail_median, axis=axis, end=fraction * min(ends), measure=comparison.rule.measure
+    )
+    return best_score(runs, score, np.median)
+
+
+def tail_median(
     run: Result, *, axis: str = "steps", end: float = math.inf, measure: str = "gradient_norm"
 ) -> np.ndarray:
-    """Return, for every stepsize, the median over the last fifth of an axis that ends at `end`."""
-    at = getattr(run, axis)
-    end = min(end, at[-1])
-    n_seen = int(np.searchsorted(at, end, side="right"))
-    first = int(np.searchsorted(at, (1 - _WINDOW) * end, side="right"))
-    return np.median(getattr(run, measure)[min(first, n_seen - 1) : n_seen], axis=0)
+    """Return the median over the last fifth of an axis, for each stepsize.
+
+    Parameters
+    ----------
+    run : Result
+        The replay.
+    axis : {"steps", "times"}
+        Axis along which the last fifth is taken.
+    end : float
+        Truncate the axis here, in steps or seconds.
+    measure : str
+        Name of the metric.
+    """
+    grid = getattr(run, axis)
+    end = min(end, grid[-1])
+    stop = int(np.searchsorted(grid, end, side="right"))
+    first = int(np.searchsorted(grid, (1 - _WINDOW) * end, side="right"))
+    return np.median(getattr(run, measure)[min(first, stop - 1) : stop], axis=0)
 
 
-def moved(found: Comparison, methods: Sequence[str]) -> bool:
-    """Say whether any of some methods got anywhere on a panel; else nothing can be judged."""
-    name = found.rule.measure
+def made_progress(comparison: Comparison, methods: Sequence[str]) -> bool:
+    """Return True if any of `methods` moved the metric by more than 1% in any scenario."""
+    name = comparison.rule.measure
     return any(
-        moves(float(getattr(run, name)[0, 0]), reached(found, panel.name, method, "steps"))
-        for panel in found.panels
+        has_changed(
+            float(getattr(run, name)[0, 0]), final_value(comparison, panel.name, method, "steps")
+        )
+        for panel in comparison.panels
         for method in methods
-        for run in found.runs(panel.name, method)[:1]
+        for run in comparison.runs(panel.name, method)[:1]
     )
 
 
-def gain(found: Comparison, panel: str, high: str, low: str, axis: str) -> float:
-    """Return how many times lower `low` ends than `high`, where the first of the two does."""
-    return reached(found, panel, high, axis, beside=low) / reached(
-        found, panel, low, axis, beside=high
+def final_ratio(comparison: Comparison, panel: str, high: str, low: str, axis: str) -> float:
+    """Return the final value of method `high` divided by that of `low`, at their common end."""
+    return final_value(comparison, panel, high, axis, versus=low) / final_value(
+        comparison, panel, low, axis, versus=high
     )
 
 
-def ends_lower(
-    found: Comparison,
+def judge_ends_lower(
+    comparison: Comparison,
     claim: str,
     high: str,
     low: str,
-    least: float,
-    most: float = math.inf,
+    min_ratio: float,
+    max_ratio: float = math.inf,
     *,
     axes: Sequence[str] = tuple(AXES),
+    paper: str = "",
 ) -> Verdict:
-    """Judge whether `low` ends lower than `high` everywhere, by a factor of `least` to `most`.
+    """Check that one method ends lower than another in every scenario.
 
-    Where neither gets anywhere, for instance since the runs are too short, nothing can be said.
+    The verdict is inconclusive if neither method makes progress, for example in a very short run.
+    It is partial if the factor is in range in some scenarios only, or if `low` is clearly lower
+    everywhere but not by the claimed factor.
+
+    Parameters
+    ----------
+    comparison : Comparison
+        The finished comparison.
+    claim : str
+        The statement that is checked.
+    high, low : str
+        Names of the methods that should end higher and lower.
+    min_ratio, max_ratio : float
+        Accepted range of the ratio high / low.
+    axes : sequence of {"steps", "times"}
+        Axes along which the methods are compared.
+    paper : str
+        The paper's value of the ratio. It is shown for the first of `axes`.
     """
-    gains = {
-        axis: {panel.name: gain(found, panel.name, high, low, axis) for panel in found.panels}
+    ratios = {
+        axis: {
+            panel.name: final_ratio(comparison, panel.name, high, low, axis)
+            for panel in comparison.panels
+        }
         for axis in axes
     }
-    holds = {
-        axis: all(least <= factor <= most for factor in of.values())
-        for axis, of in gains.items()
-        if are_known(of.values())
-    }
-    if not moved(found, [high, low]):
-        holds = {}
-    upto = f" and at most {most:.3g}" if math.isfinite(most) else ""
-    return Verdict(
+    conclusive = made_progress(comparison, [high, low])
+    holds, is_partial, measurements = {}, False, []
+    for axis, by_panel in ratios.items():
+        quantity = f"{high} / {low}, {AXES[axis]}"
+        measurements += make_measurements(quantity, by_panel, paper if axis == axes[0] else "")
+        if conclusive and all_defined(by_panel.values()):
+            in_range = [min_ratio <= ratio <= max_ratio for ratio in by_panel.values()]
+            holds[axis] = all(in_range)
+            is_partial |= any(in_range) or min(by_panel.values()) >= MIN_FACTOR
+    upper = f" and at most {max_ratio:.3g}" if math.isfinite(max_ratio) else ""
+    return make_verdict(
         claim,
-        "; ".join(f"{AXES[axis]} {each(of)}" for axis, of in gains.items()),
-        f"{found.rule.judged.symbol} of {high} over that of {low}, medians over the last fifth "
-        f"before the first of the two ends, at the best stepsizes: at least {least:.3g}{upto} "
-        "everywhere",
+        measurements,
+        f"the ratio of the final {comparison.rule.judged.symbol} is at least {min_ratio:.3g}{upper} in "
+        "every scenario (medians over the last fifth of the common range, at the best stepsizes)",
         holds.get("steps"),
         holds.get("times"),
+        partial=is_partial,
     )
 
 
-def are_known(gains: Iterable[float]) -> bool:
-    """Say whether all gains are numbers: there is none where both methods diverged throughout."""
-    return not any(math.isnan(gain) for gain in gains)
-
-
-def each(numbers: Mapping[str, float]) -> str:
-    """Return numbers with what they are of; a comma stands only between them."""
-    return ", ".join(f"{name.replace(',', '')} {_text(n)}".strip() for name, n in numbers.items())
-
-
-def _text(number: float) -> str:
-    """Return a number to three digits, or whole; in words, if it is none.
-
-    Of what is beyond a million rounding errors decide.
-    """
-    if not math.isfinite(number):
-        return "none" if math.isnan(number) else "never"
-    if number >= _MOST:
-        return f"over {_MOST:.0f}"
-    return f"{number:.0f}" if number >= 1e3 else f"{number:.3g}"
+def all_defined(ratios: Iterable[float]) -> bool:
+    """Return True if no ratio is NaN, which happens when both methods always diverge."""
+    return not any(math.isnan(ratio) for ratio in ratios)

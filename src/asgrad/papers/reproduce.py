@@ -1,4 +1,4 @@
-"""reproduce: run an experiment of a paper, judge its claims, write both down."""
+"""Entry point that runs a paper experiment and saves its verdicts, settings and figure."""
 
 from __future__ import annotations
 
@@ -13,18 +13,19 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from asgrad._runs.compare_folder import open_run
-from asgrad._runs.compare_io import is_begun, is_run
-from asgrad._runs.folder import PAPER_FIGURE, SETTINGS, VERDICTS, quoted, unfinished
+from asgrad._runs.compare_folder import open_comparison
+from asgrad._runs.compare_io import is_comparison, is_unfinished_comparison
+from asgrad._runs.folder import PAPER_FIGURE, SETTINGS, VERDICTS, quoted, unfinished_path
 from asgrad._runs.toml import to_toml
 from asgrad._utils.files import write_error, write_text
 from asgrad._utils.progress import Progress, progress_context
 from asgrad._utils.registry import label, resolve
 from asgrad.errors import AsgradError, describe_error
 from asgrad.experiments import Comparison, compare
-from asgrad.papers.experiment import Compared, Experiment
+from asgrad.papers.experiment import ComparisonExperiment, Experiment
 from asgrad.papers.figure import draw
-from asgrad.papers.thread_benchmarks import Runs, Timed, measure_all
+from asgrad.papers.tables import MEASUREMENT_COLUMNS, measurement_rows
+from asgrad.papers.thread_benchmarks import ThreadExperiment, ThreadRuns, measure_all
 from asgrad.papers.verdict import Verdict
 from asgrad.report import write_page_if_available
 from asgrad.report.figures import as_png
@@ -32,28 +33,28 @@ from asgrad.report.figures import as_png
 
 @dataclass(frozen=True, eq=False)
 class Reproduction:
-    """What an experiment came to.
+    """Result of `reproduce`.
 
     Attributes
     ----------
-    found : Comparison or Runs
-        Runs, of an experiment on real threads.
+    found : Comparison or ThreadRuns
+        The underlying results; `ThreadRuns` for an experiment on real threads.
     verdicts : list of Verdict
-        Empty if it was interrupted.
+        One verdict per claim; empty if the run was interrupted.
     folder : Path
-        Where everything stands; what `ag.Comparison.load` reads, with the settings and verdicts.
+        Run folder with the settings and verdicts. For a comparison, `ag.Comparison.load` reads it.
     notes : tuple of str
-        What was chosen for the user.
+        Caveats, such as a substituted dataset or a shortened run.
     """
 
-    found: Comparison | Runs
+    found: Comparison | ThreadRuns
     verdicts: list[Verdict]
     folder: Path
     notes: tuple[str, ...] = ()
 
     @property
     def figure(self) -> Path:
-        """Where the figure stands."""
+        """Path of the figure."""
         return self.folder / PAPER_FIGURE
 
 
@@ -66,113 +67,151 @@ def reproduce(
     threads: int | None = None,
     progress: Progress = None,
 ) -> Reproduction:
-    """Run an experiment of a paper; one that was interrupted goes on, one that is there is judged.
+    """Run a paper experiment and check the paper's claims.
+
+    An interrupted run is resumed. For a finished run, only the verdicts and the figure are
+    recomputed.
 
     Parameters
     ----------
     experiment : Experiment or str
-        As `asgrad paper` lists them; settings can be changed, as in "asgrad:steps=500".
+        An experiment, or a name listed by `asgrad paper` with optional settings, such as
+        "asgrad:steps=500".
     data : str, optional
-        The file, or the name, of the data set that the paper uses. By default bundled data stand
-        in.
+        Path or name of the paper's dataset. By default, a bundled dataset is used instead.
     out : path, optional
-        By default runs/papers/NAME, or NAME-DATA where data are named.
+        Run folder. Defaults to runs/papers/NAME, or runs/papers/NAME-DATA if `data` is given.
     overwrite : bool
-        Begin anew whatever stands there.
-    threads, progress
-        As of `ag.compare`; an experiment on real threads has its own.
+        Replace an existing run instead of resuming it.
+    threads : int, optional
+        Number of replay threads, as in `ag.compare`. Experiments on real threads ignore it.
+    progress : bool or callable, optional
+        Progress display, as in `ag.compare`.
+
+    Returns
+    -------
+    Reproduction
+        The results, the verdicts and the run folder.
 
     Raises
     ------
     AsgradError
-        If an argument is refused, or what stands in `out` is of other data or settings.
+        If an argument is invalid, or if `out` contains a run with different data or settings.
     """
-    chosen: Experiment = resolve(
+    selected: Experiment = resolve(
         "reproduce", "experiment", experiment, Experiment, "ag.papers.AsgradFigure()"
     )
-    if data is not None and not chosen.data:
-        raise AsgradError(f"{chosen.name}: this experiment makes its own data; leave data out.")
-    missing = bool(chosen.data) and data is None
-    said = f"{chosen.stand_in} stands in for the paper's {chosen.data}, which --data names"
-    notes: tuple[str, ...] = (said,) if missing else ()
-    if chosen.shorter:
-        notes += (f"runs are of {chosen.shorter}: what is judged is this run, not the paper",)
-    beside = f"-{Path(urlsplit(data).path).stem}" if data else ""  # or an address
-    place = Path(out or Path("runs", "papers", f"{chosen.name}{beside}")).expanduser()
-    if isinstance(chosen, Timed):
-        return _timed(chosen, data, place, notes, overwrite, progress)
-    assert isinstance(chosen, Compared)
-    question = chosen.question(data or chosen.stand_in)
-    goes_on = not overwrite and (is_run(place) or is_begun(unfinished(place)))
-    with open_run(place, overwrite=overwrite, resume=goes_on) as run:
-        run.is_shown = False
-        found = compare(**question, out=run, threads=threads, progress=progress, force=True)
-    if not found.complete:
-        return Reproduction(found, [], run.target, notes)
-    concluded = chosen.conclude(found, question)
-    step = "round" if concluded.by_round else "server step"
-    curves = partial(draw, concluded.by_round or found, concluded.curves, step)
-    _write(run.target, concluded.draw or curves, _settings(chosen, data), concluded.verdicts)
-    write_page_if_available(found, run.target)
-    return Reproduction(found, concluded.verdicts, run.target, notes)
+    if data is not None and not selected.data:
+        raise AsgradError(
+            f"{selected.name}: this experiment makes its own data, got data={data!r}; omit --data."
+        )
+    notes: tuple[str, ...] = (selected.note,) if selected.note else ()
+    if selected.data and data is None:
+        notes += (
+            f"using {selected.stand_in} instead of {selected.data}; pass --data to change this",
+        )
+    if selected.shorter:
+        notes += (f"shortened to {selected.shorter}; the verdicts apply to this run only",)
+    suffix = f"-{Path(urlsplit(data).path).stem}" if data else ""  # data may be a URL
+    folder = Path(out or Path("runs", "papers", f"{selected.name}{suffix}")).expanduser()
+    if isinstance(selected, ThreadExperiment):
+        return _reproduce_on_threads(selected, data, folder, notes, overwrite, progress)
+    assert isinstance(selected, ComparisonExperiment)
+    question = selected.question(data or selected.stand_in)
+    resume = not overwrite and (
+        is_comparison(folder) or is_unfinished_comparison(unfinished_path(folder))
+    )
+    with open_comparison(folder, overwrite=overwrite, resume=resume) as run:
+        run.writes_report = False
+        comparison = compare(**question, out=run, threads=threads, progress=progress, force=True)
+    if not comparison.complete:
+        return Reproduction(comparison, [], run.target, notes)
+    conclusion = selected.conclude(comparison, question)
+    step = "round" if conclusion.by_round else "server step"
+    curves = partial(draw, conclusion.by_round or comparison, conclusion.curves, step)
+    _write_outputs(
+        run.target, conclusion.draw or curves, _format_settings(selected, data), conclusion.verdicts
+    )
+    write_page_if_available(comparison, run.target)
+    return Reproduction(comparison, conclusion.verdicts, run.target, notes)
 
 
 def problems_of(folder: Path, panels: Sequence[str], data: str | None = None) -> dict[str, Any]:
-    """Return the problems of an experiment that stands in a folder, by panel.
+    """Return the problems of a saved experiment, by scenario.
 
-    `data` says where its file is, if it has moved.
+    Parameters
+    ----------
+    folder : Path
+        The run folder.
+    panels : sequence of str
+        Names of the scenarios.
+    data : str, optional
+        New path of the dataset, if it has moved.
 
     Raises
     ------
     AsgradError
-        If its settings are damaged.
+        If the settings file is damaged.
     """
     try:
-        said = tomllib.loads((folder / SETTINGS).read_text(encoding="utf-8"))
-        text = shlex.split(str(said["command"]))[2]
+        settings = tomllib.loads((folder / SETTINGS).read_text(encoding="utf-8"))
+        spec = shlex.split(str(settings["command"]))[2]
     except (OSError, ValueError, KeyError, IndexError) as error:
-        raise AsgradError(f"run {folder} is damaged: {SETTINGS}: {describe_error(error)}.") from error
-    chosen = resolve("certify", "experiment", text, Compared, "ag.papers.AsgradFigure()")
-    problem = chosen.question(data or said.get("data", ""))["problem"]
+        raise AsgradError(
+            f"run {folder} is damaged: {SETTINGS}: {describe_error(error)}."
+        ) from error
+    experiment = resolve(
+        "certify", "experiment", spec, ComparisonExperiment, "ag.papers.AsgradFigure()"
+    )
+    problem = experiment.question(data or settings.get("data", ""))["problem"]
     return dict(problem) if isinstance(problem, Mapping) else dict.fromkeys(panels, problem)
 
 
-def _timed(
-    chosen: Timed, data: str | None, place: Path, notes: tuple[str, ...], overwrite: bool,
+def _reproduce_on_threads(
+    experiment: ThreadExperiment, data: str | None, folder: Path, notes: tuple[str, ...], overwrite: bool,
     progress: Progress,
 ) -> Reproduction:  # fmt: skip
-    """Measure, or go on with it, and judge."""
-    settings = _settings(chosen, data)
-    with progress_context("reproduce", "measuring", progress) as tell:
-        found = measure_all(
-            chosen, data or chosen.stand_in, settings, place, overwrite=overwrite, progress=tell
+    """Run or resume an experiment on real threads, and save its verdicts."""
+    settings = _format_settings(experiment, data)
+    with progress_context("reproduce", "measuring", progress) as advance:
+        runs = measure_all(
+            experiment,
+            data or experiment.stand_in,
+            settings,
+            folder,
+            overwrite=overwrite,
+            progress=advance,
         )
-    if not found.complete:
-        return Reproduction(found, [], place, notes)
-    verdicts = chosen.judge(found)
-    _write(place, partial(chosen.draw, found), settings, verdicts, chosen.table(found))
-    return Reproduction(found, verdicts, place, notes)
+    if not runs.complete:
+        return Reproduction(runs, [], folder, notes)
+    verdicts = experiment.judge(runs)
+    _write_outputs(
+        folder, partial(experiment.draw, runs), settings, verdicts, experiment.table(runs)
+    )
+    return Reproduction(runs, verdicts, folder, notes)
 
 
-def _write(
+def _write_outputs(
     folder: Path, figure: Callable[[], Any], settings: str, verdicts: list[Verdict],
-    summed_up: Sequence[dict[str, Any]] = (),
+    summary: Sequence[dict[str, Any]] = (),
 ) -> None:  # fmt: skip
-    """Write what an experiment leaves beside its numbers."""
+    """Write the figure, settings, verdicts, measurements and optional summary table."""
     try:
         path = folder / PAPER_FIGURE
         path.parent.mkdir(exist_ok=True)
         for image in as_png(path.stem, figure, dpi=90).values():
             path.write_bytes(image)
         write_text(folder / SETTINGS, settings)
-        write_text(folder / VERDICTS, _table(verdicts))
-        if summed_up:
-            write_text(folder / "summary.csv", _csv(summed_up[0], map(dict.values, summed_up)))
+        write_text(folder / VERDICTS, _format_verdicts(verdicts))
+        measurements = _format_csv(MEASUREMENT_COLUMNS, measurement_rows(verdicts))
+        write_text(folder / "measurements.csv", measurements)
+        if summary:
+            write_text(folder / "summary.csv", _format_csv(summary[0], map(dict.values, summary)))
     except OSError as error:
         raise write_error(str(folder), error) from error
 
 
-def _settings(experiment: Experiment, data: str | None) -> str:
+def _format_settings(experiment: Experiment, data: str | None) -> str:
     """Return an experiment's settings as TOML."""
     used = {"data": data or experiment.stand_in} if experiment.data else {}
     command = f"asgrad paper {quoted(label(experiment))}"
@@ -184,13 +223,13 @@ def _settings(experiment: Experiment, data: str | None) -> str:
     return to_toml({**about, **used, **asdict(experiment)})
 
 
-def _table(verdicts: list[Verdict]) -> str:
+def _format_verdicts(verdicts: list[Verdict]) -> str:
     """Return verdicts as CSV."""
-    rows = ([each.claim, each.outcome, each.measured, each.rule] for each in verdicts)
-    return _csv(["claim", "verdict", "measured", "rule"], rows)
+    rows = ([item.claim, item.status, item.measured, item.rule] for item in verdicts)
+    return _format_csv(["claim", "verdict", "measured", "rule"], rows)
 
 
-def _csv(names: Iterable[str], rows: Iterable[Iterable[Any]]) -> str:
+def _format_csv(names: Iterable[str], rows: Iterable[Iterable[Any]]) -> str:
     """Return a table as CSV."""
     text = io.StringIO()
     csv.writer(text, lineterminator="\n").writerows([names, *rows])

@@ -1,8 +1,7 @@
-"""Experiments on real threads that share a model: run after run is measured, and kept at once."""
+"""Experiments on real shared-memory threads, saved after every run so that they can resume."""
 
 from __future__ import annotations
 
-import math
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
@@ -12,10 +11,10 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._runs.compare_io import is_run
-from asgrad._runs.folder import SETTINGS, alone_in
+from asgrad._runs.compare_io import is_comparison
+from asgrad._runs.folder import SETTINGS, lock_folder
 from asgrad._utils.files import flush, read_table, write_table, write_text
-from asgrad.errors import AsgradError
+from asgrad.errors import AsgradError, counted
 from asgrad.memory import SharedMemory
 from asgrad.papers.experiment import Experiment
 from asgrad.papers.verdict import Verdict
@@ -27,8 +26,8 @@ _MEASURED = "measured.parquet"
 
 
 @dataclass(frozen=True)
-class Case:
-    """What one run is: how many threads, how they share the model, what they send."""
+class ThreadCase:
+    """Configuration of one run: thread count, shared-memory scheme, recipe, stepsize and seed."""
 
     threads: int
     scheme: str
@@ -37,73 +36,86 @@ class Case:
     seed: int
 
 
-Run = dict[str, np.ndarray]
-"""What was measured of a run, by name: a number for each of its models that was looked at."""
+RunMetrics = dict[str, np.ndarray]
+"""Measurements of one run by name, with one entry per evaluated model."""
 
 
 @dataclass
-class Runs:
-    """All that was measured, by case."""
+class ThreadRuns:
+    """Measurements of all runs of an experiment, by configuration."""
 
-    measured: dict[Case, Run] = field(default_factory=dict)
+    measured: dict[ThreadCase, RunMetrics] = field(default_factory=dict)
     complete: bool = False
-    """Whether nothing is left to be measured."""
+    """Whether all runs have finished."""
 
-    def of(self, **said: Any) -> list[Run]:
-        """Return the runs whose cases are as they are said to be."""
-        return [run for case, run in self.measured.items() if said.items() <= asdict(case).items()]
+    def of(self, **filters: Any) -> list[RunMetrics]:
+        """Return the runs whose configuration has the given field values."""
+        return [
+            run for case, run in self.measured.items() if filters.items() <= asdict(case).items()
+        ]
 
-    def median(self, measure: Callable[[Run], float], **said: Any) -> float:
-        """Return the median, over such runs, of what a function says of each."""
-        return float(np.median([measure(run) for run in self.of(**said)]))
+    def median(self, measure: Callable[[RunMetrics], float], **filters: Any) -> float:
+        """Return the median of `measure` over the runs that match `filters`."""
+        return float(np.median([measure(run) for run in self.of(**filters)]))
 
 
-class Timed(Experiment, ABC):
-    """Runs of threads that share a model, which take the time that they take."""
+class ThreadExperiment(Experiment, ABC):
+    """Experiment that trains on real shared-memory threads, in wall-clock time."""
 
     @abstractmethod
-    def cases(self, found: Runs) -> Iterator[Case]:
-        """Yield the runs to be made, in their order; some may follow from what was `found`."""
+    def cases(self, found: ThreadRuns) -> Iterator[ThreadCase]:
+        """Yield the run configurations in order; later ones may depend on results in `found`."""
 
     @property
     @abstractmethod
     def n_cases(self) -> int:
-        """How many these are, or about how many, where some follow from others."""
+        """Number of runs; an estimate if later runs depend on earlier results."""
 
     @abstractmethod
-    def measure(self, case: Case, data: str) -> Iterator[dict[str, Any]]:
-        """Make a run; yield what is to be kept of each model that is looked at."""
+    def measure(self, case: ThreadCase, data: str) -> Iterator[dict[str, Any]]:
+        """Run `case` on the dataset `data` and yield the measurements of each evaluated model."""
 
     @abstractmethod
-    def judge(self, found: Runs) -> list[Verdict]:
-        """Judge the paper's claims."""
+    def judge(self, found: ThreadRuns) -> list[Verdict]:
+        """Return the verdicts for the finished runs `found`."""
 
     @abstractmethod
-    def draw(self, found: Runs) -> Any:
-        """Return a matplotlib figure."""
+    def draw(self, found: ThreadRuns) -> Any:
+        """Return a matplotlib figure of the finished runs `found`."""
 
-    def table(self, found: Runs) -> list[dict[str, Any]]:
-        """Return rows of numbers by name that sum the runs up, if there are such."""
+    def table(self, found: ThreadRuns) -> list[dict[str, Any]]:
+        """Return the rows of summary.csv for the runs `found`; by default there are none."""
         return []
 
 
-def run_case(problem: Problem, case: Case, **said: Any) -> tuple[TrainingResult, dict[str, Any]]:
-    """Train as a case says; return the run, and what can be told of it in numbers.
+def run_case(
+    problem: Problem, case: ThreadCase, **options: Any
+) -> tuple[TrainingResult, dict[str, Any]]:
+    """Train with one configuration and return the result and its statistics.
 
-    No model is evaluated meanwhile, which would take a processor from the threads. `processors` is
-    how many they had.
+    No model is evaluated during training, because that would take a processor from the threads. The
+    statistic "processors" is the CPU time divided by the wall-clock time.
+
+    Parameters
+    ----------
+    problem : Problem
+        The problem to train.
+    case : ThreadCase
+        The configuration.
+    **options
+        Additional arguments of `ag.train`.
     """
     workers = SharedMemory(scheme=case.scheme)
-    busy, begin = time.process_time(), time.perf_counter()
+    cpu_time, start = time.process_time(), time.perf_counter()
     run = train(
         problem, case.recipe, case.stepsize, workers=workers, evaluate_every=None,
-        **{"seed": case.seed, **said},
+        **{"seed": case.seed, **options},
     )  # fmt: skip
-    busy, passed = time.process_time() - busy, time.perf_counter() - begin
+    cpu_time, elapsed = time.process_time() - cpu_time, time.perf_counter() - start
     if run.status == StopReason.INTERRUPTED:
         raise KeyboardInterrupt
     jobs, summary = run.trace.jobs, run.trace.summary
-    apart = jobs.view_distance[np.isfinite(jobs.view_distance)]
+    distances = jobs.view_distance[np.isfinite(jobs.view_distance)]
     return run, {
         "time": summary.end_time,
         "steps": summary.n_steps,
@@ -112,95 +124,119 @@ def run_case(problem: Problem, case: Case, **said: Any) -> tuple[TrainingResult,
         "retries": int(jobs.retries.sum()),
         "delay": float(run.trace.delays.mean()) if summary.n_applied else np.nan,
         "longest_delay": int(summary.tau_max),
-        "apart": float(apart.max(initial=0.0)),
-        "processors": busy / passed,
+        "apart": float(distances.max(initial=0.0)),
+        "processors": cpu_time / elapsed,
     }
 
 
-def in_decades(axes: Any, *names: str) -> None:
-    """Give axes, "x" or "y", a logarithmic scale, if anything drawn there has a logarithm."""
+def set_log_scale(axes: Any, *names: str) -> None:
+    """Use a log scale for each axis in `names` ("x", "y") that has positive, finite data."""
     for name in names:
         highest = getattr(axes.dataLim, f"interval{name}")[1]
         if 0 < highest < np.inf:
             axes.set(**{f"{name}scale": "log"})
 
 
-def speed(run: Run) -> float:
-    """Return the steps a second."""
+def speed(run: RunMetrics) -> float:
+    """Return the throughput in steps per second."""
     return float(run["steps"].sum() / run["time"].sum())
 
 
-def by_threads(numbers: dict[int, float]) -> str:
-    """Return a number for each number of threads, in words; a dash for what is not known."""
-    words = {n: "—" if math.isnan(number) else f"{number:.3g}" for n, number in numbers.items()}
-    return ", ".join(f"{text} on {n}" for n, text in words.items()) + " threads"
+def by_threads(values: dict[int, float]) -> dict[str, float]:
+    """Return `values` with labels such as "2 threads" as keys."""
+    return {counted(n, "thread"): value for n, value in values.items()}
 
 
 def measure_all(
-    experiment: Timed, data: str, settings: str, folder: Path, *, overwrite: bool,
+    experiment: ThreadExperiment, data: str, settings: str, folder: Path, *, overwrite: bool,
     progress: Callable[[float], None] | None,
-) -> Runs:  # fmt: skip
-    """Make all runs that do not stand in a folder yet; after Ctrl-C those that were made are kept.
+) -> ThreadRuns:  # fmt: skip
+    """Run all configurations that are not yet saved in `folder`. Ctrl-C keeps finished runs.
+
+    Parameters
+    ----------
+    experiment : ThreadExperiment
+        The experiment.
+    data : str
+        Name or path of the dataset.
+    settings : str
+        Contents of the settings file, which must match when a run is resumed.
+    folder : Path
+        The run folder.
+    overwrite : bool
+        Discard saved runs.
+    progress : callable or None
+        Called with each completed fraction of the work.
 
     Raises
     ------
     AsgradError
-        If something else stands there, or the same with other settings.
+        If the folder contains other files, or runs with different settings.
     """
-    kept, path = folder / SETTINGS, folder / _MEASURED
-    if folder.exists() and any(folder.iterdir()) and (is_run(folder) or not kept.is_file()):
-        raise AsgradError(f"{folder} holds something else; choose another name with --out.")
-    goes_on = path.is_file() and not overwrite
-    if goes_on and kept.read_text("utf-8") != settings:
+    settings_path, path = folder / SETTINGS, folder / _MEASURED
+    if (
+        folder.exists()
+        and any(folder.iterdir())
+        and (is_comparison(folder) or not settings_path.is_file())
+    ):
         raise AsgradError(
-            f"{folder} holds runs with other settings, see {SETTINGS} there; choose another name "
-            "with --out, or begin anew with --overwrite."
+            f"reproduce: {folder} contains files that are not from this experiment; choose "
+            "another folder with --out."
+        )
+    resume = path.is_file() and not overwrite
+    if resume and settings_path.read_text("utf-8") != settings:
+        raise AsgradError(
+            f"reproduce: {folder} contains runs with different settings (see {SETTINGS}); "
+            "choose another folder with --out, or replace them with --overwrite."
         )
     folder.mkdir(parents=True, exist_ok=True)
-    with alone_in(folder):
-        found = Runs(_read(path) if goes_on else {})
-        write_text(kept, settings)
-        left = 1.0
+    with lock_folder(folder):
+        runs = ThreadRuns(_read(path) if resume else {})
+        write_text(settings_path, settings)
+        remaining = 1.0
         try:
-            for case in experiment.cases(found):
-                if case not in found.measured:
+            for case in experiment.cases(runs):
+                if case not in runs.measured:
                     rows = list(experiment.measure(case, data))
-                    found.measured[case] = {n: np.array([row[n] for row in rows]) for n in rows[0]}
-                    _write(path, found.measured)
+                    runs.measured[case] = {n: np.array([row[n] for row in rows]) for n in rows[0]}
+                    _write(path, runs.measured)
                 if progress:
-                    done = min(1 / experiment.n_cases, left)
-                    progress(done)
-                    left -= done
+                    increment = min(1 / experiment.n_cases, remaining)
+                    progress(increment)
+                    remaining -= increment
         except KeyboardInterrupt:
-            return found
+            return runs
         finally:
-            if not found.measured:
-                kept.unlink()
+            if not runs.measured:
+                settings_path.unlink()
                 folder.rmdir()
-    found.complete = True
+    runs.complete = True
     if progress:
-        progress(left)
-    return found
+        progress(remaining)
+    return runs
 
 
-def _write(path: Path, measured: dict[Case, Run]) -> None:
-    """Write all runs, a row a look; those that are there stay until the new ones are whole."""
+def _write(path: Path, measured: dict[ThreadCase, RunMetrics]) -> None:
+    """Atomically write all runs, one row per evaluation."""
     rows = [
-        {**asdict(case), **{name: column[look] for name, column in run.items()}}
+        {**asdict(case), **{name: column[index] for name, column in run.items()}}
         for case, run in measured.items()
-        for look in range(len(run["time"]))
+        for index in range(len(run["time"]))
     ]
-    new = path.with_suffix(".new")
-    write_table(new, {name: [row[name] for row in rows] for name in rows[0]})
-    flush(new)
-    new.replace(path)
+    temporary = path.with_suffix(".new")
+    write_table(temporary, {name: [row[name] for row in rows] for name in rows[0]})
+    flush(temporary)
+    temporary.replace(path)
 
 
-def _read(path: Path) -> dict[Case, Run]:
-    """Read what `_write` wrote."""
+def _read(path: Path) -> dict[ThreadCase, RunMetrics]:
+    """Read the runs written by `_write`."""
     columns = read_table(path)
-    names = [field.name for field in fields(Case)]
-    cases = [Case(*said) for said in zip(*(columns.pop(n).tolist() for n in names), strict=True)]
+    names = [field.name for field in fields(ThreadCase)]
+    cases = [
+        ThreadCase(*values)
+        for values in zip(*(columns.pop(n).tolist() for n in names), strict=True)
+    ]
     return {
         case: {name: column[[other == case for other in cases]] for name, column in columns.items()}
         for case in dict.fromkeys(cases)

@@ -11,8 +11,8 @@ import pytest
 import asgrad as ag
 from asgrad.experiments.advice import tuning as race
 from asgrad.experiments.advice.advice import _end_of, _leaves
-from asgrad.experiments.advice.candidates import BASELINE, candidates, on_graph, paces
-from asgrad.experiments.advice.prediction import Demand, moment_of_step
+from asgrad.experiments.advice.candidates import BASELINE, candidates, decentralized_candidates, paces
+from asgrad.experiments.advice.prediction import StepComplexity, time_of_step
 from asgrad.experiments.advice.ranking import Choice
 from asgrad.recipes import parse_recipe
 from asgrad.times import parse_times
@@ -78,9 +78,9 @@ def test_without_a_server_it_says_whether_one_would_be_faster(bandwidth, said):
 
 def test_candidates_on_a_graph():
     """R = ⌈½ ln 16/√(1 − λ)⌉ = 8 on a ring with ½–¼–¼, λ = ½ + ½ cos(π/8); half, and twice."""
-    rounds = [text.partition("rounds=")[2] for text in on_graph("ring", 16) if "detag" in text]
+    rounds = [text.partition("rounds=")[2] for text in decentralized_candidates("ring", 16) if "detag" in text]
     assert rounds == ["1", "4", "8", "16"]
-    assert on_graph("ring", 1) == ["d-psgd"]
+    assert decentralized_candidates("ring", 1) == ["d-psgd"]
 
 
 def test_one_worker_has_no_choice():
@@ -125,23 +125,23 @@ def test_who_waits_for_everybody_never_steps_again(method, back, gone):
     """
     for ends, moment in (10, back), (math.inf, gone):
         times = parse_times("test", (ag.times.Fixed(), ag.times.ScheduledOutages(1, 3.5, ends)))
-        assert moment is None or moment_of_step(method, times, 2, 7) == moment
+        assert moment is None or time_of_step(method, times, 2, 7) == moment
 
 
 def test_demand_follows_from_two_batches():
     """K = A + B/b: with A = 10 and B = 100, K_1 = 110 and K_10 = 20."""
-    demand = Demand.of(110, 20, 10)
+    demand = StepComplexity.of(110, 20, 10)
     assert (demand.rounds, demand.gradients) == (10, 100)
     # 110 gradients at 1 + 1/2 a second, or 10 rounds of the fastest
     assert demand.least_time(np.array([1.0, 2.0])) == pytest.approx(110 / 1.5)
     assert demand.least_rounds(3, 4) == 10 * 3 + 100 / 4
-    assert Demand(10, 0).least_time(np.array([2.0, 2.0, 2.0])) == 20
+    assert StepComplexity(10, 0).least_time(np.array([2.0, 2.0, 2.0])) == 20
     # The faster of two goes after 10 s with 10 gradients; the other has 15 when it is 30 s.
-    assert Demand(1, 24).least_time(np.array([2.0, 1.0]), np.array([np.inf, 10.0])) == 30
-    assert Demand.of(7, 7, 1) == Demand(1, 6)
+    assert StepComplexity(1, 24).least_time(np.array([2.0, 1.0]), np.array([np.inf, 10.0])) == 30
+    assert StepComplexity.of(7, 7, 1) == StepComplexity(1, 6)
 
 
-@pytest.mark.parametrize(("demand", "steps"), [(Demand(1, 4000), 1000), (Demand(50, 0), 50)])
+@pytest.mark.parametrize(("demand", "steps"), [(StepComplexity(1, 4000), 1000), (StepComplexity(50, 0), 50)])
 def test_predicted_time_is_that_of_the_descent_lemma(demand, steps):
     """A + B/b steps where noise decides, or where there is none; here b = 4, 3 s a step."""
     trace = ag.simulate("sync", "fixed:scale=1/1/1/3", n_workers=4, steps=5)
@@ -164,7 +164,7 @@ def test_synchronous_sgd_is_as_slow_as_its_slowest_worker():
 
 def test_how_long_runs_must_be_at_least():
     """From 1 to e⁻² in 2 s, and to e⁻³ in 4 s: at half a unit a second e⁻¹⁰ takes 14 s more."""
-    runs = race.Race(PROBLEM, math.exp(-10), None, None, None, None)
+    runs = race.Tuner(PROBLEM, math.exp(-10), None, None, None, None)
     before, now = (2.0, math.exp(-2)), (4.0, math.exp(-3))
     assert runs._least_horizon(before, now) == pytest.approx(18)
     assert runs._least_horizon((0.0, math.nan), now) == 4  # nothing is known of the first run
@@ -182,7 +182,7 @@ def heats(monkeypatch):
         return compare(problem, times, recipes, **options)
 
     monkeypatch.setattr(race, "compare", slow)
-    monkeypatch.setattr(race.Budget, "left", property(lambda self: self.seconds - spent[0]))
+    monkeypatch.setattr(race.CpuBudget, "left", property(lambda self: self.seconds - spent[0]))
     monkeypatch.setattr(race, "_BUDGET", 100.0)
     return heats
 
@@ -195,14 +195,14 @@ def test_what_is_simplest_runs_again_whatever_a_few_seeds_say(monkeypatch):
     def heat(self, times, recipes, horizon, seeds, grid):
         ran.append(list(recipes))
         standings = [
-            race.Standing(recipe, 1.0, 1.0 + place, 1.0, 1.0, len(seeds), None)
+            race.TunedRecipe(recipe, 1.0, 1.0 + place, 1.0, 1.0, len(seeds), None)
             for place, recipe in enumerate(recipes)
         ]
-        return race.Heat(standings, 2.0, 0.0)
+        return race.TuningRound(standings, 2.0, 0.0)
 
-    monkeypatch.setattr(race.Race, "_until_reached", heat)
-    monkeypatch.setattr(race.Race, "_prepare", lambda *arguments: None)
-    runs = race.Race(PROBLEM, 0.1, None, None, None, None)
+    monkeypatch.setattr(race.Tuner, "_until_reached", heat)
+    monkeypatch.setattr(race.Tuner, "_prepare", lambda *arguments: None)
+    runs = race.Tuner(PROBLEM, 0.1, None, None, None, None)
     runs.run(ag.times.Fixed(), [*others, "pure", "sync"], 2.0)
     assert ran[1] == [*others[:5], "sync", "pure"]
 
@@ -210,7 +210,7 @@ def test_what_is_simplest_runs_again_whatever_a_few_seeds_say(monkeypatch):
 def _standings(recipes, n_seeds, first=1.0):
     """Standings a second apart."""
     return [
-        race.Standing(recipe, 1.0, first + place, 1.0, 1.0, n_seeds, None)
+        race.TunedRecipe(recipe, 1.0, first + place, 1.0, 1.0, n_seeds, None)
         for place, recipe in enumerate(recipes)
     ]
 
@@ -225,13 +225,13 @@ def test_without_a_server_synchronous_sgd_runs_beside_the_others(monkeypatch, is
         ran.append(list(recipes))
         if is_luck and len(ran) == 2:
             raise race._NotReachedError("nobody")
-        return race.Heat(_standings(recipes, len(seeds)), 2.0, 0.0)
+        return race.TuningRound(_standings(recipes, len(seeds)), 2.0, 0.0)
 
-    monkeypatch.setattr(race.Race, "_until_reached", heat)
-    monkeypatch.setattr(race.Race, "_prepare", lambda *arguments: None)
-    monkeypatch.setattr(race.Race, "_compare", lambda self, times, recipes, *options: recipes)
-    monkeypatch.setattr(race.Race, "_standings", lambda self, found: _standings(found, 3, time))
-    found = race.Race(PROBLEM, 0.1, None, None, None, None).run(ag.times.Fixed(), recipes, 2.0)
+    monkeypatch.setattr(race.Tuner, "_until_reached", heat)
+    monkeypatch.setattr(race.Tuner, "_prepare", lambda *arguments: None)
+    monkeypatch.setattr(race.Tuner, "_compare", lambda self, times, recipes, *options: recipes)
+    monkeypatch.setattr(race.Tuner, "_standings", lambda self, found: _standings(found, 3, time))
+    found = race.Tuner(PROBLEM, 0.1, None, None, None, None).run(ag.times.Fixed(), recipes, 2.0)
     assert ran == [recipes, recipes]
     assert [each.recipe for each in found] == [*recipes[:place], "sync", *recipes[place:]]
 
@@ -258,8 +258,8 @@ def test_a_target_below_all_noise_is_given_up_at_once(heats):
 def test_a_longer_heat_is_for_as_many_as_there_is_time_for(monkeypatch):
     """Of 20 s a heat may take half. Four times as long as one of 26 methods and 8 s is 32 s, for 8
     of them 10 s; of one of 20 s 3 would be left, which is no race."""
-    monkeypatch.setattr(race.Budget, "left", race._ASIDE + 20.0)
-    runs = race.Race(PROBLEM, 0.1, None, None, None, None)
+    monkeypatch.setattr(race.CpuBudget, "left", race._ASIDE + 20.0)
+    runs = race.Tuner(PROBLEM, 0.1, None, None, None, None)
     assert [runs._affordable(26, took, 4.0) for took in (0.1, 8.0, 20.0)] == [26, 8, 0]
 
 
@@ -326,7 +326,7 @@ def test_bad_questions_are_refused(arguments, options, said):
 def test_idle_time_is_that_of_whole_rounds():
     """Workers of 1, 2 and 3 s wait 2 + 1 of 9 s a round, also where the last has only begun."""
     trace = ag.simulate("sync", "linear", n_workers=3, until_time=10)
-    standing = race.Standing("sync", 1.0, 9.0, 9.0, 9.0, 1, trace)
+    standing = race.TunedRecipe("sync", 1.0, 9.0, 9.0, 9.0, 1, trace)
     assert Choice.of(standing, None, False, None).idle == pytest.approx(1 / 3)
 
 

@@ -678,7 +678,7 @@ def test_ctrl_c_as_a_grid_is_about_to_grow_keeps_what_all_seeds_have(problem, mo
     """One seed already has, from before, the stepsize that the other is to be tried at."""
     asked = {"stepsizes": [0.01], "until_time": 50, "threads": 1}
     before = ag.compare(problem, "linear", ["sync"], **{**asked, "stepsizes": [0.02]}, seeds=1)
-    real, known = work_module.Work._pieces, before.results["", "sync", 0]
+    real, known = work_module.ReplayPool._pieces, before.results["", "sync", 0]
 
     def pieces(self, pair, stepsizes):
         if 0.02 in stepsizes:
@@ -687,7 +687,7 @@ def test_ctrl_c_as_a_grid_is_about_to_grow_keeps_what_all_seeds_have(problem, mo
             raise KeyboardInterrupt
         yield from real(self, pair, stepsizes)
 
-    monkeypatch.setattr(work_module.Work, "_pieces", pieces)
+    monkeypatch.setattr(work_module.ReplayPool, "_pieces", pieces)
     found = ag.compare(problem, "linear", ["sync"], **asked, seeds=2, max_grid_extensions=1)
     assert not found.complete
     kept = [result.stepsizes.tolist() for result in found.results.values()]
@@ -698,7 +698,7 @@ def test_ctrl_c_before_a_problem_has_any_method_leaves_it_out(problem, monkeypat
     """Of the other one a notebook shows the table."""
     asked = {"stepsizes": [0.01], "until_time": 50, "seeds": 1, "target": 1e-3}
     before = ag.compare({"first": problem}, "linear", ["sync"], **asked)
-    real = work_module.Work._pieces
+    real = work_module.ReplayPool._pieces
 
     def pieces(self, pair, stepsizes):
         if pair[0] == "second":
@@ -706,7 +706,7 @@ def test_ctrl_c_before_a_problem_has_any_method_leaves_it_out(problem, monkeypat
         self.known.update(before.results)
         return real(self, pair, stepsizes)
 
-    monkeypatch.setattr(work_module.Work, "_pieces", pieces)
+    monkeypatch.setattr(work_module.ReplayPool, "_pieces", pieces)
     problems = {"first": problem, "second": problem}
     found = ag.compare(problems, "linear", ["sync"], **asked)
     assert [panel.name for panel in found.panels] == ["first"]

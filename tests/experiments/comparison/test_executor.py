@@ -7,7 +7,7 @@ import pytest
 
 import asgrad as ag
 from asgrad.engine.replay import prepare, prepared
-from asgrad.experiments.comparison.executor import Horizon, Key, Work
+from asgrad.experiments.comparison.executor import Horizon, Key, ReplayPool
 
 
 @pytest.mark.parametrize("threads", [1, 2, 4])
@@ -23,7 +23,7 @@ def test_a_trace_is_planned_once_for_all_parts_of_a_grid(threads, monkeypatch):
         for seed in (0, 1)
     }
     horizon, wider = Horizon(20, None, 4), [np.array([0.4, 0.5])]
-    work = Work(
+    work = ReplayPool(
         {"": problem}, {"pure": ag.stepsizes.Constant()}, traces, horizon, threads, known={}
     )
     grid = np.array([0.05, 0.1, 0.2, 0.3])

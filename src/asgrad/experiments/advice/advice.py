@@ -17,13 +17,13 @@ from asgrad.engine.replay.prepared import checked_dtype
 from asgrad.engine.replay.replay import checked_threads
 from asgrad.engine.simulation import simulate
 from asgrad.errors import AsgradError, as_number, check_integer, check_positive
-from asgrad.experiments.advice.candidates import BASELINE, candidates, on_graph, paces
-from asgrad.experiments.advice.explanation import reasons_of, reasons_on_graph
-from asgrad.experiments.advice.prediction import Demand, moment_of_step
+from asgrad.experiments.advice.candidates import BASELINE, candidates, decentralized_candidates, paces
+from asgrad.experiments.advice.explanation import explain, explain_decentralized
+from asgrad.experiments.advice.prediction import StepComplexity, time_of_step
 from asgrad.experiments.advice.ranking import Choice
-from asgrad.experiments.advice.surrogate import SHARE, stand_in
-from asgrad.experiments.advice.tuning import Race, Standing, in_order
-from asgrad.experiments.comparison.validation import start_of
+from asgrad.experiments.advice.surrogate import DEFAULT_TARGET_RATIO, make_surrogate
+from asgrad.experiments.advice.tuning import Tuner, TunedRecipe, sort_by_time
+from asgrad.experiments.comparison.validation import initial_metrics
 from asgrad.gossip import ADPSGD
 from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
@@ -187,7 +187,7 @@ def advise(
             raise AsgradError(
                 "advise: a target is one of a problem; give the problem too, or leave it out."
             )
-        problem, assumed = stand_in(_checked_workers(workers, n_workers), noise_ratio, same_data)
+        problem, assumed = make_surrogate(_checked_workers(workers, n_workers), noise_ratio, same_data)
         assumptions.append(assumed)
     elif noise_ratio != _NOISE_RATIO or same_data is not True:
         raise AsgradError(
@@ -197,11 +197,11 @@ def advise(
     _check(problem, n_workers, grid)
     target = _checked_target(problem, target)
     n_workers = problem.n_workers
-    recipes = candidates(n_workers) if graph is None else on_graph(graph, n_workers)
+    recipes = candidates(n_workers) if graph is None else decentralized_candidates(graph, n_workers)
     speeds = _speeds(workers, problem, "pure" if graph is None else ADPSGD(graph).label)
     horizon = _FIRST_JOBS * n_workers / float(np.sum(1.0 / speeds))
     with progress_context("advise", "advising", progress) as tell:
-        race = Race(problem, target, grid, until_time, threads, tell)
+        race = Tuner(problem, target, grid, until_time, threads, tell)
         standings = race.run(workers, recipes, horizon)
         taken = standings[0].time
         leaves = _leaves(workers, problem, taken)
@@ -223,11 +223,11 @@ def advise(
     if graph is None:
         best = base if base.time <= (1 + margin) * ranking[0].time else ranking[0]
         called = standings[0].trace.header.called
-        reasons = reasons_of(best, ranking, speeds, leaves, margin, differ, called)
+        reasons = explain(best, ranking, speeds, leaves, margin, differ, called)
     else:
         best = next(choice for choice in ranking if choice is not base)
         trace = next(each.trace for each in standings if each.recipe == best.recipe)
-        reasons = reasons_on_graph(best, base, trace, demand, differ)
+        reasons = explain_decentralized(best, base, trace, demand, differ)
     return Advice(
         best=best,
         ranking=ranking,
@@ -278,12 +278,12 @@ def _end_of(step: float, times: AnyTimes, problem: Problem) -> float:
     if math.isinf(step):
         return math.inf
     sized = _sized(times, problem, BASELINE)
-    return moment_of_step(BASELINE, sized, problem.n_workers, round(step))
+    return time_of_step(BASELINE, sized, problem.n_workers, round(step))
 
 
 def _demand(
-    race: Race, standings: list[Standing], speeds: np.ndarray, times: AnyTimes
-) -> tuple[Demand | None, list[Standing]]:
+    race: Tuner, standings: list[TunedRecipe], speeds: np.ndarray, times: AnyTimes
+) -> tuple[StepComplexity | None, list[TunedRecipe]]:
     """Measure how many rounds and gradients the target asks for; None where that takes too long.
 
     From the steps of single gradients, one after the other, and of synchronous SGD. These do not
@@ -310,8 +310,8 @@ def _demand(
                 BASELINE, sized, n_workers=n, steps=min(_SOME_ROUNDS, round(late.time))
             )
         late = dataclasses.replace(late, time=median, least=least, most=most, trace=trace)
-        standings = in_order([late if each is base else each for each in standings])
-    return Demand.of(single.time, batched.time, speeds.size), standings
+        standings = sort_by_time([late if each is base else each for each in standings])
+    return StepComplexity.of(single.time, batched.time, speeds.size), standings
 
 
 def _checked_workers(times: AnyTimes, said: int | None) -> int:
@@ -337,13 +337,13 @@ def _check(problem: Any, n_workers: int | None, stepsizes: Any) -> None:
 def _checked_target(problem: Problem, target: float | None) -> float:
     """Return the target; refuse one that is met already, or that f never meets."""
     measure = MEASURES[problem.measure]
-    start = start_of(problem)[measure.name]
+    start = initial_metrics(problem)[measure.name]
     if target is None:
         if measure.name != "gradient_norm":
             raise AsgradError(f"advise: say which {measure.words} is wanted: target=..., --target.")
         if start == 0:
             raise AsgradError("advise: ∇f is 0 where the problem starts; give it another x0.")
-        return SHARE * start
+        return DEFAULT_TARGET_RATIO * start
     check = check_positive if measure.name == "gradient_norm" else as_number  # a loss may be < 0
     target = check("advise", "target", target)
     if not target < start:
@@ -362,5 +362,5 @@ def _data_differ(problem: Problem, target: float) -> bool:
         own = [problem.local_gradient(x0, worker) for worker in range(problem.n_workers)]
     except AsgradError:  # a problem of the user's that does not say
         return False
-    most = target if problem.measure == "gradient_norm" else SHARE * float(np.linalg.norm(whole))
+    most = target if problem.measure == "gradient_norm" else DEFAULT_TARGET_RATIO * float(np.linalg.norm(whole))
     return any(float(np.linalg.norm(each - whole)) > most for each in own)

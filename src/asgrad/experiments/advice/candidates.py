@@ -42,7 +42,7 @@ def candidates(n_workers: int) -> list[str]:
     return found
 
 
-def on_graph(graph: Any, n_workers: int) -> list[str]:
+def decentralized_candidates(graph: Any, n_workers: int) -> list[str]:
     """Return the recipes without a server that advice chooses among, on a graph.
 
     DeTAG has the R of its paper, half and twice as many rounds, and a single one. All weigh their

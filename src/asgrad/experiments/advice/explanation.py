@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 import numpy as np
 
 from asgrad.experiments.advice.candidates import BASELINE
-from asgrad.experiments.advice.prediction import Demand
+from asgrad.experiments.advice.prediction import StepComplexity
 from asgrad.experiments.advice.ranking import Choice
 from asgrad.gossip.base import Gossip, network_of
 from asgrad.recipes import parse_recipe
@@ -18,7 +18,7 @@ _EQUAL = 1.2  # times the fastest worker: who is no slower is as fast
 _ALIKE = 0.8  # of an equal share of the steps
 
 
-def reasons_of(
+def explain(
     best: Choice, ranking: Sequence[Choice], speeds: np.ndarray, leaves: np.ndarray,
     margin: float, differ: bool, called: Callable[[int], str],
 ) -> tuple[str, ...]:  # fmt: skip
@@ -38,8 +38,8 @@ def reasons_of(
     return tuple(found)
 
 
-def reasons_on_graph(
-    best: Choice, base: Choice, trace: Trace, demand: Demand | None, differ: bool
+def explain_decentralized(
+    best: Choice, base: Choice, trace: Trace, demand: StepComplexity | None, differ: bool
 ) -> tuple[str, ...]:
     """Return what is to be said of `best`, which needs no server; `trace` is one of its runs."""
     ratio = base.time / best.time

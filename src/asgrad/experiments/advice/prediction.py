@@ -27,7 +27,7 @@ _MOST_JOBS = 100_000  # of a simulation
 
 
 @dataclass(frozen=True)
-class Demand:
+class StepComplexity:
     """What a target asks for.
 
     Attributes
@@ -42,7 +42,7 @@ class Demand:
     gradients: float
 
     @classmethod
-    def of(cls, n_single: float, n_batched: float, batch: int) -> Demand:
+    def of(cls, n_single: float, n_batched: float, batch: int) -> StepComplexity:
         """Return A and B from the steps that single gradients take, and batches of some size."""
         if batch == 1:
             return cls(1.0, max(n_single - 1.0, 0.0))
@@ -113,11 +113,11 @@ class Demand:
             middle = 0.5 * (least + most)
             least, most = (least, middle) if promises(middle) else (middle, most)
         if times is not None:
-            return moment_of_step(recipe, times, trace.n_workers, round(math.exp(most)))
+            return time_of_step(recipe, times, trace.n_workers, round(math.exp(most)))
         return math.exp(most) * trace.summary.end_time / trace.n_steps
 
 
-def moment_of_step(recipe: str, times: AnyTimes, n_workers: int, n_steps: int) -> float:
+def time_of_step(recipe: str, times: AnyTimes, n_workers: int, n_steps: int) -> float:
     """Return when a method has taken so many steps; infinity if it never has.
 
     What comes after very many jobs is taken to go on at their pace, unless the last half of the

@@ -7,14 +7,14 @@ from dataclasses import dataclass, fields
 
 import numpy as np
 
-from asgrad.experiments.advice.prediction import Demand
-from asgrad.experiments.advice.tuning import Arrival, Standing
+from asgrad.experiments.advice.prediction import StepComplexity
+from asgrad.experiments.advice.tuning import TimeToTarget, TunedRecipe
 from asgrad.times import AnyTimes
 from asgrad.trace import Trace
 
 
 @dataclass(frozen=True)
-class Choice(Arrival):
+class Choice(TimeToTarget):
     """One recipe on these workers: when it arrives, and what else is to be said.
 
     Attributes
@@ -39,7 +39,7 @@ class Choice(Arrival):
 
     @classmethod
     def of(
-        cls, standing: Standing, demand: Demand | None, differ: bool, times: AnyTimes | None
+        cls, standing: TunedRecipe, demand: StepComplexity | None, differ: bool, times: AnyTimes | None
     ) -> Choice:
         """Return what a race and theory say of a recipe; `differ`: whether the data do.
 
@@ -54,7 +54,7 @@ class Choice(Arrival):
         if demand:
             predicted = demand.predicted_time(standing.recipe, trace, differ, times)
         return cls(
-            **{each.name: getattr(standing, each.name) for each in fields(Arrival)},
+            **{each.name: getattr(standing, each.name) for each in fields(TimeToTarget)},
             predicted=predicted,
             idle=_idle_share(trace),
             wasted=trace.summary.wasted_share,

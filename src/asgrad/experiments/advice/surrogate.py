@@ -7,25 +7,25 @@ import math
 import numpy as np
 
 from asgrad.errors import check_flag
-from asgrad.experiments.comparison.validation import start_of
+from asgrad.experiments.comparison.validation import initial_metrics
 from asgrad.problems import Problem, Quadratic
 
-SHARE = 0.1  # of the start's gradient norm: the target where none is given
+DEFAULT_TARGET_RATIO = 0.1  # of the start's gradient norm: the target where none is given
 _SPECTRUM = np.geomspace(0.01, 1.0, 30)
 
 
-def stand_in(n_workers: int, noise_ratio: float, same_data: bool) -> tuple[Problem, str]:
+def make_surrogate(n_workers: int, noise_ratio: float, same_data: bool) -> tuple[Problem, str]:
     """Return a quadratic, and what is assumed with it, in a sentence.
 
     Its noise is such that σ²/ε = `noise_ratio` at the target that is a tenth of the start's ‖∇f‖.
     """
     check_flag("advise", "same_data", same_data)
-    start = start_of(Quadratic(_SPECTRUM, n_workers=n_workers))["gradient_norm"]
+    start = initial_metrics(Quadratic(_SPECTRUM, n_workers=n_workers))["gradient_norm"]
     root = math.sqrt(_SPECTRUM.size)
     problem = Quadratic(
         _SPECTRUM,
         n_workers=n_workers,
-        noise=SHARE * start * math.sqrt(noise_ratio) / root,
+        noise=DEFAULT_TARGET_RATIO * start * math.sqrt(noise_ratio) / root,
         heterogeneity=0.0 if same_data or n_workers == 1 else start / root,
     )
     data = (

@@ -42,7 +42,7 @@ class _NotReachedError(AsgradError):
 
 
 @dataclass(frozen=True)
-class Arrival:
+class TimeToTarget:
     """When a recipe reaches the target at its best stepsize.
 
     Attributes
@@ -68,22 +68,22 @@ class Arrival:
 
 
 @dataclass(frozen=True)
-class Standing(Arrival):
+class TunedRecipe(TimeToTarget):
     """An arrival, and the trace of one of its runs."""
 
     trace: Trace
 
 
-def in_order(standings: Sequence[Standing]) -> list[Standing]:
+def sort_by_time(standings: Sequence[TunedRecipe]) -> list[TunedRecipe]:
     """Return standings by time, but none before the first, which ran with the most seeds."""
     return sorted(standings, key=lambda each: max(each.time, standings[0].time))
 
 
 @dataclass(frozen=True)
-class Heat:
+class TuningRound:
     """How recipes did that ran for equally long."""
 
-    standings: list[Standing]
+    standings: list[TunedRecipe]
     """The fastest first."""
     horizon: float
     run_seconds: float
@@ -96,7 +96,7 @@ class Heat:
 
 
 @dataclass
-class Budget:
+class CpuBudget:
     """How long a race may compute, and what was left out for that."""
 
     seconds: float
@@ -121,7 +121,7 @@ class Budget:
 
 
 @dataclass(frozen=True)
-class Race:
+class Tuner:
     """Runs recipes on a problem until the first of them are at the target."""
 
     problem: Problem
@@ -132,9 +132,9 @@ class Race:
     """How far runs go at most; by default as long as the computing can be waited for."""
     threads: int | None
     tell: Callable[[float], None] | None
-    budget: Budget = field(default_factory=lambda: Budget(_BUDGET))
+    budget: CpuBudget = field(default_factory=lambda: CpuBudget(_BUDGET))
 
-    def run(self, times: AnyTimes, recipes: Sequence[str], horizon: float) -> list[Standing]:
+    def run(self, times: AnyTimes, recipes: Sequence[str], horizon: float) -> list[TunedRecipe]:
         """Return how all did, the fastest first; those came first who ran again with more seeds.
 
         The baseline is among them, also where it is none of the recipes: then it runs beside them,
@@ -181,7 +181,7 @@ class Race:
             standings = first.standings
         else:
             slower = [each for each in first.standings if each.recipe not in finalists]
-            standings = in_order([*last.standings, *slower])
+            standings = sort_by_time([*last.standings, *slower])
             if BASELINE in recipes:
                 return self._sharper(times, standings, last, seeds)
         if BASELINE in recipes:
@@ -191,11 +191,11 @@ class Race:
         (base,) = self._standings(self._compare(times, [BASELINE], longest, seeds, _FINE, 0.05))
         if base.time < standings[0].time:
             return [base, *standings]
-        return in_order([*standings, base])
+        return sort_by_time([*standings, base])
 
     def _sharper(
-        self, times: AnyTimes, standings: list[Standing], last: Heat, seeds: Sequence[int]
-    ) -> list[Standing]:
+        self, times: AnyTimes, standings: list[TunedRecipe], last: TuningRound, seeds: Sequence[int]
+    ) -> list[TunedRecipe]:
         """Return standings whose first tried stepsizes between those of the grid.
 
         So does a baseline that is near. With little noise a run is the faster the longer its steps,
@@ -203,7 +203,7 @@ class Race:
         """
         if self.stepsizes:
             return standings
-        near, sharp = _NEAR * standings[0].time, list[Standing]()
+        near, sharp = _NEAR * standings[0].time, list[TunedRecipe]()
         for each in standings:
             if each is standings[0] or (each.recipe == BASELINE and each.time <= near):
                 grid = each.stepsize * self.problem.smoothness * _BETWEEN
@@ -211,7 +211,7 @@ class Race:
                 sharp.append(min(each, *self._standings(again), key=lambda one: one.time))
         sharp.sort(key=lambda one: one.time)
         tried = {each.recipe for each in sharp}
-        return in_order([*sharp, *(each for each in standings if each.recipe not in tried)])
+        return sort_by_time([*sharp, *(each for each in standings if each.recipe not in tried)])
 
     def _prepare(self, times: AnyTimes, recipes: Sequence[str], horizon: float) -> None:
         """Have all compiled that a heat needs, which would else seem to take long, and begin."""
@@ -228,7 +228,7 @@ class Race:
         )
         self.budget.begin()
 
-    def steps(self, recipe: str, likely: float, most: float) -> Standing:
+    def steps(self, recipe: str, likely: float, most: float) -> TunedRecipe:
         """Return how many steps a recipe without delays takes: its time where each takes a second.
 
         At first as many as are `likely` are tried, then more, up to `most`.
@@ -240,7 +240,7 @@ class Race:
                 return standing
             likely = min(likely * _GROWTH, most)
 
-    def steps_of_late(self, found: Standing) -> Standing:
+    def steps_of_late(self, found: TunedRecipe) -> TunedRecipe:
         """Return the steps of a recipe that was too slow for the last heat, with that one's seeds.
 
         What `steps` found with few stays where there is no time, or noise keeps others away.
@@ -269,14 +269,14 @@ class Race:
         horizon: float,
         seeds: Sequence[int],
         grid: np.ndarray,
-    ) -> Heat:
+    ) -> TuningRound:
         """Run recipes, for longer and longer, until one is at the target.
 
         It is to be there well before the end, so that those who are little slower are seen as well.
         Without a limit in time only as many go on, the nearest, as the budget allows; a heat that
         would take too long even so is given up before it begins.
         """
-        share, before, gone = 0.2, (0.0, math.nan), list[Standing]()
+        share, before, gone = 0.2, (0.0, math.nan), list[TunedRecipe]()
         while True:
             if self.until_time is not None:
                 horizon = min(horizon, self.until_time)
@@ -297,7 +297,7 @@ class Race:
                 last = False
             if soonest <= horizon / (1.0 if last else _ROOM):
                 a_run = took / (len(recipes) * len(seeds))
-                return Heat(in_order([*standings, *gone]), horizon, a_run)
+                return TuningRound(sort_by_time([*standings, *gone]), horizon, a_run)
             if last:
                 raise self._not_reached(found, horizon)
             if count < len(recipes):
@@ -360,11 +360,11 @@ class Race:
             raise KeyboardInterrupt
         return found
 
-    def _standings(self, found: Comparison) -> list[Standing]:
+    def _standings(self, found: Comparison) -> list[TunedRecipe]:
         """Return what a comparison came to, the fastest first."""
         seeds = {cell.seed for cell in found.cells}
         return [
-            Standing(
+            TunedRecipe(
                 line.method,
                 line.stepsize,
                 *line.times_to_target[0],

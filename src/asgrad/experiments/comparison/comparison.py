@@ -15,27 +15,27 @@ from typing import Any
 import numpy as np
 
 from asgrad._compat.parameters import accepts_deprecated_keywords
-from asgrad._runs.compare_folder import RunFolder, open_run
+from asgrad._runs.compare_folder import ComparisonWriter, open_comparison
 from asgrad._runs.compare_io import (
     StoredTraces,
-    digests,
-    is_run,
-    metrics_of,
+    trace_digests,
+    is_comparison,
+    metrics_table,
     read_cells,
-    read_facts,
+    read_comparison_metadata,
     read_results,
-    write_run,
+    write_comparison,
 )
-from asgrad._runs.results import Found, Line, Panel, lines_of
-from asgrad._runs.selection import MEASURES, Measure, Rule
-from asgrad._runs.theory_inputs import Grounds
+from asgrad._runs.results import ComparisonResult, MethodSummary, Scenario, summarize_methods
+from asgrad._runs.selection import MEASURES, Measure, SelectionRule
+from asgrad._runs.theory_inputs import TheoryInputs
 from asgrad._utils.progress import Progress, progress_context
 from asgrad.engine.replay import Result
 from asgrad.engine.replay.replay import checked_threads
 from asgrad.errors import AsgradError, check_flag, check_path, pluralize, unknown_name_error
-from asgrad.experiments.comparison.executor import Horizon, Key, Work
-from asgrad.experiments.comparison.plan import Question
-from asgrad.experiments.comparison.validation import ask, checked_recipes
+from asgrad.experiments.comparison.executor import Horizon, Key, ReplayPool
+from asgrad.experiments.comparison.plan import ComparisonPlan
+from asgrad.experiments.comparison.validation import make_plan, parse_methods
 from asgrad.problems import Problem
 from asgrad.recipes import AnyRecipe
 from asgrad.times import AnyTimes
@@ -43,7 +43,7 @@ from asgrad.trace import Trace
 
 
 @dataclass(frozen=True, eq=False, repr=False)
-class Comparison(Found):
+class Comparison(ComparisonResult):
     """What `compare` found.
 
     Attributes
@@ -78,12 +78,12 @@ class Comparison(Found):
         return list(MEASURES.values())
 
     @property
-    def lines(self) -> list[Line]:
+    def lines(self) -> list[MethodSummary]:
         """One line for every method, panel by panel, at its chosen stepsize, the best first."""
-        return [line for panel in self.panels for line in lines_of(panel, self.cells, self.rule)]
+        return [line for panel in self.panels for line in summarize_methods(panel, self.cells, self.rule)]
 
     @property
-    def traced(self) -> list[Panel]:
+    def traced(self) -> list[Scenario]:
         """The panels whose traces are there: the first, where others' workers meet other times."""
         times = self.origin["identity"]["times"]
         own = list(times)[:1] if isinstance(times, dict) else None
@@ -111,25 +111,25 @@ class Comparison(Found):
         """
         check_path("Comparison", "path", path)
         folder = Path(path).expanduser()
-        facts = read_facts(folder)
-        if not is_run(folder):
+        facts = read_comparison_metadata(folder)
+        if not is_comparison(folder):
             raise AsgradError(f"no finished comparison of asgrad at {folder}.")
-        own = {recipe.label: recipe for recipe in checked_recipes("Comparison", methods)}
+        own = {recipe.label: recipe for recipe in parse_methods("Comparison", methods)}
         try:
             keys = [(method, seed) for method, seed in facts["traces"]]
             for name in own.keys() - dict(keys).keys():
                 raise unknown_name_error(f"method of {folder}", name, dict(keys))
             return cls(
-                panels=[Panel(**_with_nan(panel)) for panel in facts["panels"]],
+                panels=[Scenario(**_with_nan(panel)) for panel in facts["panels"]],
                 cells=read_cells(folder),
                 results=read_results(folder),
                 traces=StoredTraces(folder, keys, own),
-                rule=Rule(**facts["rule"]),
+                rule=SelectionRule(**facts["rule"]),
                 horizon=Horizon(**facts["horizon"]),
                 notes=list(facts["notes"]),
                 origin={name: facts[name] for name in ("identity", "asked")},
                 complete=bool(facts["complete"]),
-                grounds={k: Grounds.read(said) for k, said in facts.get("grounds", {}).items()},
+                grounds={k: TheoryInputs.read(said) for k, said in facts.get("grounds", {}).items()},
             )
         except (KeyError, TypeError, ValueError) as error:
             if isinstance(error, AsgradError):
@@ -147,12 +147,12 @@ class Comparison(Found):
         check_path("Comparison", "path", path)
         check_flag("Comparison", "overwrite", overwrite)
         target = Path(path).expanduser()
-        if is_run(target) and not overwrite:
+        if is_comparison(target) and not overwrite:
             raise AsgradError(
                 f"{target} holds a finished comparison; replace it with overwrite=True, or choose "
                 "another name."
             )
-        path = write_run(self, target, None, self.draw)
+        path = write_comparison(self, target, None, self.draw)
         _report().write_page_if_available(self, path)
         return path
 
@@ -169,7 +169,7 @@ class Comparison(Found):
             import pandas as pd
         except ImportError as error:
             raise AsgradError("to_frame needs pandas: pip install pandas.") from error
-        return pd.DataFrame(metrics_of(self))
+        return pd.DataFrame(metrics_table(self))
 
     def draw(self, folder: Path) -> None:
         """Write convergence.png, delays.png and gantt.png into `folder`, which is made."""
@@ -190,7 +190,7 @@ class Comparison(Found):
         best = "; ".join(
             f"{panel.name + ': ' if panel.name else ''}best {lines[0].method}"
             for panel in self.panels
-            if (lines := lines_of(panel, self.cells, self.rule))
+            if (lines := summarize_methods(panel, self.cells, self.rule))
         )
         return f"<Comparison of {methods} over {seeds}; {best}; print it>"
 
@@ -220,7 +220,7 @@ def compare(
     window: float = 0.2,
     target: float | Sequence[float] | None = None,
     evaluations: int | None = None,
-    out: str | Path | RunFolder | None = None,
+    out: str | Path | ComparisonWriter | None = None,
     overwrite: bool = False,
     resume: bool = False,
     threads: int | None = None,
@@ -320,15 +320,15 @@ def compare(
     if resume and out is None:
         raise AsgradError("compare: resume needs out, the run that is to go on.")
     threads = checked_threads("compare", threads)
-    if isinstance(out, RunFolder) or out is None:
-        opened: AbstractContextManager[RunFolder | None] = nullcontext(out)
+    if isinstance(out, ComparisonWriter) or out is None:
+        opened: AbstractContextManager[ComparisonWriter | None] = nullcontext(out)
     else:
         check_path("compare", "out", out)
-        opened = open_run(Path(out).expanduser(), overwrite=overwrite, resume=resume)
+        opened = open_comparison(Path(out).expanduser(), overwrite=overwrite, resume=resume)
     with opened as run, bar as tell:
         if evaluations is None and run:  # one that goes on is looked at as it was
             evaluations = run.facts.get("identity", {}).get("evaluations")
-        question = ask(
+        question = make_plan(
             problem,
             times,
             methods,
@@ -348,7 +348,7 @@ def compare(
         if run:
             run.begin(
                 **origin,
-                played=digests(_of_first_panel(traces)),
+                played=trace_digests(_of_first_panel(traces)),
                 said={
                     "widen": max_grid_extensions,
                     "best": metric,
@@ -356,7 +356,7 @@ def compare(
                     "target": None if target is None else np.ravel(target).tolist(),
                 },
             )
-        work = Work(
+        work = ReplayPool(
             question.problems,
             {recipe.label: recipe for recipe in question.recipes},
             traces,
@@ -374,21 +374,21 @@ def compare(
         comparison = _concluded(question, work, origin, grounds)
         if run and comparison.complete:
             draw = partial(_report().write_figures, comparison, drawn=drawn)
-            path = run.finish(comparison, draw if run.is_shown else Path.mkdir)
-            if run.is_shown:
+            path = run.finish(comparison, draw if run.writes_report else Path.mkdir)
+            if run.writes_report:
                 _report().write_page_if_available(comparison, path)
     return comparison
 
 
 def _compute(
-    question: Question, work: Work, grounds: Mapping[str, Grounds], run: RunFolder | None
+    question: ComparisonPlan, work: ReplayPool, grounds: Mapping[str, TheoryInputs], run: ComparisonWriter | None
 ) -> dict[str, bytes]:
     """Replay everything; return the figures that could be drawn while threads computed."""
     drawn: dict[str, bytes] = {}
 
     def draw() -> None:
         """Draw what traces alone show."""
-        if run and run.is_shown:
+        if run and run.writes_report:
             drawn.update(_report().draw_traces(_of_first_panel(work.traces)))
 
     with ThreadPoolExecutor(1) as beside:
@@ -400,7 +400,7 @@ def _compute(
 
 
 def _concluded(
-    question: Question, work: Work, origin: dict[str, Any], grounds: Mapping[str, Grounds]
+    question: ComparisonPlan, work: ReplayPool, origin: dict[str, Any], grounds: Mapping[str, TheoryInputs]
 ) -> Comparison:
     """Return what the replays come to; traces of methods that were not finished are left out."""
     panels, cells = question.conclude(work)

@@ -102,7 +102,7 @@ class _Shared:
 
 
 @dataclass
-class Work:
+class ReplayPool:
     """The replays of all recipes on all panels.
 
     Parameters

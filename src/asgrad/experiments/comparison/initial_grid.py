@@ -13,7 +13,7 @@ from asgrad.stepsizes.base import usable_smoothness
 from asgrad.theorems import Constants
 
 POWERS = range(-5, 3)  # of two, over L: what is tried where nothing is known of the delays
-N_FIRST = 8  # stepsizes of a comparison's first grid
+GRID_SIZE = 8  # stepsizes of a comparison's first grid
 BY_THEORY = "theory"
 
 
@@ -31,24 +31,24 @@ def check_smoothness(smoothness: float) -> None:
     usable_smoothness("compare", smoothness, remedy)
 
 
-def around(stepsize: float, smoothness: float) -> np.ndarray:
+def grid_around(stepsize: float, smoothness: float) -> np.ndarray:
     """Return powers of four over L, with the one that is nearest to a stepsize in the middle.
 
     Theorems are careful: half of the best stepsizes are 2 to 70 times as long as theirs. So the
     grid reaches far, and of the two in its middle the shorter is the nearest. The powers are the
     same for all methods, whose results can so stand side by side.
     """
-    first = round(math.log(stepsize * smoothness, 4)) - (N_FIRST - 1) // 2
-    return 4.0 ** (first + np.arange(N_FIRST)) / smoothness
+    first = round(math.log(stepsize * smoothness, 4)) - (GRID_SIZE - 1) // 2
+    return 4.0 ** (first + np.arange(GRID_SIZE)) / smoothness
 
 
-def without_noise(smoothness: float, n_workers: int) -> Constants:
+def noiseless_constants(smoothness: float, n_workers: int) -> Constants:
     """Return constants of which L alone limits a stepsize, and with it the delays."""
     none = np.zeros(n_workers)
     return Constants(smoothness, 0.0, 0.0, 0.0, 1.0, 0.0, variances=none, heterogeneities=none)
 
 
-def asked_grid(
+def parse_grid(
     stepsizes: Any, extra_stepsizes: Any, before: Mapping[str, Any]
 ) -> tuple[np.ndarray | None, np.ndarray, bool]:
     """Return the stepsizes that were given, or None; those beside a grid over 1/L; and whether all

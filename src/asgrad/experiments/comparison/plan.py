@@ -12,9 +12,9 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._runs.results import Cell, Panel, cells_of, choice_among
-from asgrad._runs.selection import Rule, gains, moves, windowed
-from asgrad._runs.theory_inputs import GroundsOfPanels
+from asgrad._runs.results import Cell, Scenario, make_cells, select_stepsize
+from asgrad._runs.selection import SelectionRule, has_improved, has_changed, window_median
+from asgrad._runs.theory_inputs import LazyTheoryInputs
 from asgrad._utils.system import check_memory, format_bytes, thread_clock
 from asgrad.engine.replay import Result, replay
 from asgrad.engine.replay.buffers import bytes_of_blocks
@@ -24,11 +24,11 @@ from asgrad.engine.simulation import simulate
 from asgrad.engine.simulation.simulate import expected_cost
 from asgrad.errors import AsgradError
 from asgrad.experiments.advice.candidates import BASELINE
-from asgrad.experiments.comparison.executor import Horizon, Key, Work
+from asgrad.experiments.comparison.executor import Horizon, Key, ReplayPool
 from asgrad.experiments.comparison.initial_grid import (
     BY_THEORY,
-    N_FIRST,
-    around,
+    GRID_SIZE,
+    grid_around,
     unite_stepsizes,
 )
 from asgrad.gossip import Gossip
@@ -56,7 +56,7 @@ _REMEDY = (
 
 
 @dataclass(frozen=True)
-class Question:
+class ComparisonPlan:
     """Everything that a comparison was asked, checked."""
 
     problems: dict[str, Problem]
@@ -74,8 +74,8 @@ class Question:
     most_wider: int
     seeds: list[int]
     horizon: Horizon
-    rule: Rule
-    panels: list[Panel]
+    rule: SelectionRule
+    panels: list[Scenario]
     """With the targets that were asked for."""
     by_theory: Mapping[tuple[str, str], float] = field(default_factory=dict)
     """By panel and method, theory's stepsize, once traces say what the delays are."""
@@ -221,15 +221,15 @@ class Question:
                 found.update({Key(panel, recipe.label, seed): trace for panel in panels})
         return found
 
-    def grounds(self, traces: Mapping[Key, Trace]) -> GroundsOfPanels:
+    def grounds(self, traces: Mapping[Key, Trace]) -> LazyTheoryInputs:
         """Return what theory must know of each panel."""
         plain = parse_recipe("compare", Pure())
         panels = {
             panel: (problem, self._sized(panel, plain)) for panel, problem in self.problems.items()
         }
-        return GroundsOfPanels(panels, traces)
+        return LazyTheoryInputs(panels, traces)
 
-    def with_theory(self, traces: Mapping[Key, Trace]) -> Question:
+    def with_theory(self, traces: Mapping[Key, Trace]) -> ComparisonPlan:
         """Return the question with theory's stepsizes, unless a grid is given."""
         found = {}
         for panel, constants in self.constants.items() if self.given is None else ():
@@ -253,7 +253,7 @@ class Question:
         smoothness = self.constants[panel].smoothness
         label, largest = (recipe.label, recipe.largest_stepsize) if recipe else ("", math.inf)
         middle = min(self.by_theory.get((panel, label), 1.0 / smoothness), largest)
-        grid = np.append(around(middle, smoothness), self.extra)
+        grid = np.append(grid_around(middle, smoothness), self.extra)
         return unite_stepsizes([np.minimum(grid, largest)])
 
     def first_grids(self, finished: Mapping[Key, Any]) -> dict[tuple[str, str], np.ndarray]:
@@ -270,7 +270,7 @@ class Question:
                 grids[pair] = unite_stepsizes([*mine, self.base(panel, recipe)])
         return grids
 
-    def widen(self, work: Work, pair: tuple[str, str]) -> np.ndarray:
+    def widen(self, work: ReplayPool, pair: tuple[str, str]) -> np.ndarray:
         """Return the stepsizes that a method is to be tried at as well.
 
         They lie beyond the edge at which its best lies, unless the grid has grown enough there, or
@@ -282,10 +282,10 @@ class Question:
         base = self.base(panel.name, recipe)
         results, traces = self._runs(work, *pair)
         grid = results[0].stepsizes
-        best = choice_among(results, traces, self.rule, panel.targets)
+        best = select_stepsize(results, traces, self.rule, panel.targets)
         down = best is None
         if best == 0:
-            down = moves(panel.start[self.rule.measure], self._end(results, best))
+            down = has_changed(panel.start[self.rule.measure], self._end(results, best))
         more = []
         if down:
             more += self._beyond(grid, base, -1)
@@ -305,7 +305,7 @@ class Question:
         room = self.most_wider - int((side * grid > side * base[-1]).sum())
         return [grid[-1] * ratio**k for k in range(1, min(room, _AT_ONCE) + 1)]
 
-    def conclude(self, work: Work) -> tuple[list[Panel], list[Cell]]:
+    def conclude(self, work: ReplayPool) -> tuple[list[Scenario], list[Cell]]:
         """Choose targets and stepsizes; return the panels with a finished method, and the grid."""
         begun = [panel for panel in self.panels if self._finished(panel, work)]
         panels = [self._with_targets(panel, work) for panel in begun]
@@ -313,22 +313,22 @@ class Question:
         for panel in panels:
             for label in self._finished(panel, work):
                 results, traces = self._runs(work, panel.name, label)
-                best = choice_among(results, traces, self.rule, panel.targets)
+                best = select_stepsize(results, traces, self.rule, panel.targets)
                 for seed, result, trace in zip(self.seeds, results, traces, strict=True):
-                    cells += cells_of(panel, label, seed, result, trace, best, self.rule)
+                    cells += make_cells(panel, label, seed, result, trace, best, self.rule)
         return panels, cells
 
-    def _runs(self, work: Work, panel: str, method: str) -> tuple[list[Result], list[Trace]]:
+    def _runs(self, work: ReplayPool, panel: str, method: str) -> tuple[list[Result], list[Trace]]:
         """Return a method's results and traces on a panel, one a seed."""
         keys = [Key(panel, method, seed) for seed in self.seeds]
         return [work.results[key] for key in keys], [work.traces[key] for key in keys]
 
     def _end(self, results: list[Result], lane: int) -> float:
         """Return where a method ends at a stepsize, the median over the seeds."""
-        ends = [windowed(getattr(r, self.rule.measure), self.rule.window)[lane] for r in results]
+        ends = [window_median(getattr(r, self.rule.measure), self.rule.window)[lane] for r in results]
         return float(np.median(ends))
 
-    def _finished(self, panel: Panel, work: Work) -> list[str]:
+    def _finished(self, panel: Scenario, work: ReplayPool) -> list[str]:
         """Return the methods that were finished on a panel."""
         labels = [recipe.label for recipe in self.recipes]
         return [
@@ -337,7 +337,7 @@ class Question:
             if all(Key(panel.name, label, seed) in work.results for seed in self.seeds)
         ]
 
-    def _with_targets(self, panel: Panel, work: Work) -> Panel:
+    def _with_targets(self, panel: Scenario, work: ReplayPool) -> Scenario:
         """Return the panel with a target of its own where none was asked for."""
         if panel.targets:
             return panel
@@ -345,10 +345,10 @@ class Question:
         ends: dict[str, float] = {}
         for label in self._finished(panel, work):
             results, traces = self._runs(work, panel.name, label)
-            best = choice_among(results, traces, self.rule, [])
+            best = select_stepsize(results, traces, self.rule, [])
             if best is not None:
                 ends[label] = self._end(results, best)
-        ends = {k: v for k, v in ends.items() if gains(measure, panel.start[measure.name], v)}
+        ends = {k: v for k, v in ends.items() if has_improved(measure, panel.start[measure.name], v)}
         if not ends:
             return dataclasses.replace(panel, target_source="no method gains: there is no target")
         whose = BASELINE if BASELINE in ends else min(ends, key=lambda k: measure.sign * ends[k])
@@ -367,16 +367,16 @@ class Question:
         )
         return {key: results[key] for key in keys if key in results}
 
-    def notes(self, panels: Sequence[Panel], traces: Mapping[Key, Trace]) -> list[str]:
+    def notes(self, panels: Sequence[Scenario], traces: Mapping[Key, Trace]) -> list[str]:
         """Return how the numbers came about, in sentences."""
         found = [f"Horizon: {self.horizon.words}.", self.rule.sentence(len(self.seeds))]
         if self.given is not None:
             grid = f"Grid: {', '.join(f'{s:.4g}' for s in self.given)}"
         elif self.by_theory:
             what = "all constants" if self.are_measured else "L and the delays"
-            grid = f"Grid: {N_FIRST} stepsizes 4^k/L around what theory asks for by {what}"
+            grid = f"Grid: {GRID_SIZE} stepsizes 4^k/L around what theory asks for by {what}"
         else:
-            grid = f"Grid: {N_FIRST} stepsizes 4^k/L around 1/L"
+            grid = f"Grid: {GRID_SIZE} stepsizes 4^k/L around 1/L"
         if self.given is None:
             grid += "".join(f", {stepsize:.4g}" for stepsize in self.extra)
         if self.given is None and self.most_wider:

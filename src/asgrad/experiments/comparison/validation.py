@@ -1,4 +1,4 @@
-"""What `compare` is asked, checked: it becomes a `Question`."""
+"""What `compare` is asked, checked: it becomes a `ComparisonPlan`."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._runs.results import Panel
-from asgrad._runs.selection import MEASURES, Rule
+from asgrad._runs.results import Scenario
+from asgrad._runs.selection import MEASURES, SelectionRule
 from asgrad._utils.registry import command_prefix
 from asgrad.engine.replay import replay
 from asgrad.engine.replay.precompile import compiled_beside
@@ -19,8 +19,8 @@ from asgrad.engine.replay.replay import bound_to, rules_of
 from asgrad.engine.simulation import simulate
 from asgrad.errors import AsgradError, ArgumentTypeError, as_number, check_integer, safe_ndim, short_repr
 from asgrad.experiments.comparison.executor import Horizon
-from asgrad.experiments.comparison.initial_grid import asked_grid, check_smoothness, without_noise
-from asgrad.experiments.comparison.plan import Question
+from asgrad.experiments.comparison.initial_grid import parse_grid, check_smoothness, noiseless_constants
+from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.methods import AnyMethod, Pure
 from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
@@ -34,7 +34,7 @@ _WIDEN = 6  # stepsizes on either side of it
 _FEWEST_LOOKS, _MOST_LOOKS = 20, 60
 
 
-def ask(
+def make_plan(
     problem: Any,
     times: Any,
     methods: Any,
@@ -46,7 +46,7 @@ def ask(
     window: float,
     target: Any,
     before: dict[str, Any] | None,
-) -> Question:
+) -> ComparisonPlan:
     """Check what `compare` was asked; add what was asked `before` by the run that goes on.
 
     `grid` are its stepsizes, extra_stepsizes and widen.
@@ -60,13 +60,13 @@ def ask(
     limits = _checked_horizon(*horizon, problems, times)
     recipes = _recipes(methods, before.get("methods", []))
     seed_list = list(dict.fromkeys([*before.get("seeds", []), *_checked_seeds(seeds)]))
-    given, extra, are_measured = asked_grid(stepsizes, extra_stepsizes, before)
+    given, extra, are_measured = parse_grid(stepsizes, extra_stepsizes, before)
     most_wider = check_integer(
         "compare", "max_grid_extensions", (0 if given is not None else _WIDEN) if max_grid_extensions is None else max_grid_extensions,
         minimum=0,
     )  # fmt: skip
     first = next(iter(problems.values()))
-    rule = Rule.of(best, window, first.measure)
+    rule = SelectionRule.of(best, window, first.measure)
     measured = _constants(problems) if are_measured else {}
     for each in problems.values():
         if given is None and not are_measured:
@@ -77,14 +77,14 @@ def ask(
         for recipe in recipes if is_beside else ():
             with suppress(AsgradError):  # which is raised again where it is simulated in earnest
                 simulate(recipe, Fixed(), n_workers=first.n_workers, steps=1)
-    return Question(
+    return ComparisonPlan(
         problems=problems,
         times=times,
         recipes=recipes,
         given=given,
         extra=extra,
         constants=measured
-        or {k: without_noise(each.smoothness, each.n_workers) for k, each in problems.items()},
+        or {k: noiseless_constants(each.smoothness, each.n_workers) for k, each in problems.items()},
         are_measured=are_measured,
         most_wider=most_wider,
         seeds=seed_list,
@@ -109,13 +109,13 @@ def _constants(problems: Mapping[str, Problem]) -> dict[str, Constants]:
 def _panel(
     name: str,
     problem: Problem,
-    rule: Rule,
+    rule: SelectionRule,
     target: Any,
     in_units: bool,
     constants: Constants | None,
-) -> Panel:
+) -> Scenario:
     """Return a panel: the problem at its start, and the targets that were asked for."""
-    start = start_of(problem)
+    start = initial_metrics(problem)
     if math.isnan(start[rule.measure]):
         why = f"its {rule.judged.words} is not defined."
         if rule.measure == "gradient_norm" and not problem.evaluates_gradient:
@@ -123,7 +123,7 @@ def _panel(
         raise AsgradError(
             f"compare: best must be a measure that the problem has, got {short_repr(rule.best)}: {why}"
         )
-    return Panel(
+    return Scenario(
         name=name,
         problem=str(getattr(problem, "label", problem.name)),
         smoothness=constants.smoothness if constants else float(problem.smoothness),
@@ -137,7 +137,7 @@ def _panel(
     )
 
 
-def start_of(problem: Problem) -> dict[str, float]:
+def initial_metrics(problem: Problem) -> dict[str, float]:
     """Return every measure of the problem where runs start."""
     trace = simulate(Pure(), Fixed(), n_workers=problem.n_workers, steps=1)
     first = replay(trace, problem, 1.0, evaluations=[0])
@@ -198,7 +198,7 @@ def _checked_times(times: Any, problems: Mapping[str, Problem]) -> dict[str, Any
     return {panel: parse_times("compare", times[panel]) for panel in problems}
 
 
-def checked_recipes(owner: str, methods: Any) -> list[Recipe]:
+def parse_methods(owner: str, methods: Any) -> list[Recipe]:
     """Return the recipes that an argument is: one, or a list of them."""
     one = isinstance(methods, str | AnyMethod | Parts | Named) or (
         isinstance(methods, tuple) and any(is_part(each) for each in methods)
@@ -214,7 +214,7 @@ def checked_recipes(owner: str, methods: Any) -> list[Recipe]:
 
 def _recipes(methods: Any, before: Sequence[str]) -> list[Recipe]:
     """Return the recipes, those of the run that goes on first."""
-    asked = checked_recipes("compare", methods)
+    asked = parse_methods("compare", methods)
     new = {recipe.label: recipe for recipe in asked}
     if len(new) < len(asked):
         labels = [recipe.label for recipe in asked]

@@ -11,7 +11,7 @@ import numpy as np
 
 from asgrad._runs.results import Cell, first_seeds
 from asgrad._runs.selection import MEASURES, Measure
-from asgrad._runs.theory_inputs import Grounds
+from asgrad._runs.theory_inputs import TheoryInputs
 from asgrad._runs.train_run import StoredTraining
 from asgrad.engine.replay import Result, Status
 from asgrad.engine.replay.plan import count_gradients
@@ -49,7 +49,7 @@ class ScenarioCurves:
     delays: Mapping[str, AnyRun]
     """By method, what its theorem asks of a run: the longest delays of its seeds, or the trace of
     one of them; empty where `grounds` are not known."""
-    grounds: Grounds | None
+    grounds: TheoryInputs | None
     """What theory must know; None where it does not stand in the run."""
 
 
@@ -86,10 +86,10 @@ class ReportContext:
     @classmethod
     def of(cls, run: Run, folder: Path | None) -> ReportContext:
         """Read all that is shown off a run; `folder` is where it stands, if it does."""
-        grounds: Grounds | None = None
+        grounds: TheoryInputs | None = None
         if isinstance(run, StoredTraining):
             said = run.facts.get("grounds")
-            grounds = Grounds.read(said) if said else None
+            grounds = TheoryInputs.read(said) if said else None
             folder, run = run.folder, _as_it_was(run)
         traces: Iterable[tuple[str, Trace]]
         if isinstance(run, Trace):
@@ -202,7 +202,7 @@ def _as_it_was(run: StoredTraining) -> TrainingResult:
     )
 
 
-def _curves_of_training(run: TrainingResult, grounds: Grounds | None) -> list[ScenarioCurves]:
+def _curves_of_training(run: TrainingResult, grounds: TheoryInputs | None) -> list[ScenarioCurves]:
     """Return the evaluations of a training as those of a run with one lane."""
     if not run.steps.size:
         return []

@@ -16,8 +16,8 @@ from html import escape
 from importlib.util import find_spec
 from pathlib import Path
 
-from asgrad._runs.flower_folder import is_federation
-from asgrad._runs.load import load_anything
+from asgrad._runs.flower_folder import is_flower_run
+from asgrad._runs.load import load_traced_run
 from asgrad._utils.files import REPORT_FILE, write_error, write_text
 from asgrad.errors import AsgradError, ArgumentTypeError, check_path, short_repr, warn_on_error
 from asgrad.report.page.components import Section
@@ -64,8 +64,8 @@ def write_page(run: Run | str | Path, path: str | Path | None = None) -> Path:
         folder = Path(run).expanduser()
         if folder.name in ("", ".."):  # it is called by its name
             folder = folder.resolve()
-        found, target = load_anything(folder), folder / REPORT_FILE if path is None else Path(path)
-        if is_federation(folder) and path is None and target.is_file():
+        found, target = load_traced_run(folder), folder / REPORT_FILE if path is None else Path(path)
+        if is_flower_run(folder) and path is None and target.is_file():
             return target  # the run has written it, and knew more than its trace says
     elif isinstance(run, Run):
         if path is None:

@@ -104,7 +104,7 @@ def _constants(subject: ReportContext) -> str:
     tables, header = "", ["constant", "value", "standard error", "how it was got"]
     for curves in subject.curves:
         if curves.grounds is not None:
-            found = curves.grounds.demands.constants.rows()
+            found = curves.grounds.difficulty.constants.rows()
             rows = [[f"{symbol} ({name})", *said] for name, symbol, *said in found]
             table = render_table(f"Constants: {curves.title}", HtmlTable(header, rows))
             tables += f"<h3>{escape(curves.title)}</h3>{table}"
@@ -124,11 +124,11 @@ def _kept(subject: ReportContext, curves: ScenarioCurves, silent: dict[str, str]
     """Return by method the best promise; note in `silent` why there is none."""
     found = {}
     for method, runs in curves.runs.items():
-        if curves.grounds is None or math.isnan(curves.grounds.demands.constants.smoothness):
+        if curves.grounds is None or math.isnan(curves.grounds.difficulty.constants.smoothness):
             silent[method] = "the problem's constants are not known, or would take long"
             continue
         n_steps = max(min(int(run.steps[-1]) for run in runs), 1)
-        known = curves.grounds.demands.constants, n_steps, curves.delays[method]
+        known = curves.grounds.difficulty.constants, n_steps, curves.delays[method]
         measured = np.mean([_mean_squares(run) for run in runs], axis=0)
         try:
             tried = [

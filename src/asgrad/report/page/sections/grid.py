@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._runs.results import Cell, Panel
+from asgrad._runs.results import Cell, Scenario
 from asgrad._runs.selection import Measure
 from asgrad.engine.replay import Status
 from asgrad.errors import sanitize_name
@@ -43,7 +43,7 @@ def grid(subject: ReportContext) -> Section | None:
     return Section("Stepsizes tried", text, (), charts)
 
 
-def _view(panel: Panel, cells: list[Cell], measure: Measure) -> tuple[ChartView, int]:
+def _view(panel: Scenario, cells: list[Cell], measure: Measure) -> tuple[ChartView, int]:
     """Return a panel's heat map, and how many methods it has."""
     methods = list(dict.fromkeys(cell.method for cell in cells))
     unit = panel.smoothness if panel.in_units else 1.0

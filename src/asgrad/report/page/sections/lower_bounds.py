@@ -48,7 +48,7 @@ def _view(subject: ReportContext, curves: ScenarioCurves) -> ChartView | None:
         return None
     goals = np.geomspace(start, end, _STEP * _GOALS + 1)
     # Estimated for each of them alone: who gets farther was at the others before.
-    least = np.fmax.accumulate([grounds.least_time(n) for n in goals])
+    least = np.fmax.accumulate([grounds.lower_bound(n) for n in goals])
     if not np.isfinite(least).any():
         return None
     data = [

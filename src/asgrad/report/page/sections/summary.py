@@ -6,8 +6,8 @@ import math
 
 import numpy as np
 
-from asgrad._runs.results import Line, Panel
-from asgrad._runs.selection import MEASURES, gains
+from asgrad._runs.results import MethodSummary, Scenario
+from asgrad._runs.selection import MEASURES, has_improved
 from asgrad.experiments import Comparison
 from asgrad.experiments.advice.candidates import BASELINE
 from asgrad.report.page.context import ReportContext
@@ -39,7 +39,7 @@ def summarize(subject: ReportContext) -> list[str]:
     return [summarize_training(run) if isinstance(run, TrainingResult) else summarize_trace(run)]
 
 
-def summarize_scenario(run: Comparison, panel: Panel) -> str:
+def summarize_scenario(run: Comparison, panel: Scenario) -> str:
     """Say who is first on a problem, by how much, and how soon, beside tuned synchronous SGD."""
     lines = [line for line in run.lines if line.panel == panel.name]
     where = f"{panel.name[0].upper()}{panel.name[1:]}: " if panel.name else ""
@@ -73,12 +73,12 @@ def summarize_scenario(run: Comparison, panel: Panel) -> str:
     return f"{said}.{_soonest(run, panel, settled, base)}"
 
 
-def _end(run: Comparison, line: Line) -> float:
+def _end(run: Comparison, line: MethodSummary) -> float:
     """Return where a method ends."""
     return float(getattr(line, run.rule.measure))
 
 
-def _times(run: Comparison, first: Line, other: Line) -> str:
+def _times(run: Comparison, first: MethodSummary, other: MethodSummary) -> str:
     """Say how many times higher the other ends, and whether the seeds agree on the order."""
     measure = run.rule.judged
     ours, theirs = (
@@ -99,7 +99,7 @@ def _times(run: Comparison, first: Line, other: Line) -> str:
     return factor
 
 
-def _soonest(run: Comparison, panel: Panel, lines: list[Line], base: Line | None) -> str:
+def _soonest(run: Comparison, panel: Scenario, lines: list[MethodSummary], base: MethodSummary | None) -> str:
     """Say who is at the first target first, and when synchronous SGD is."""
     reached = [line for line in lines if line.times_to_target]
     times = {line.method: line.times_to_target[0][0] for line in reached}
@@ -137,7 +137,7 @@ def summarize_training(run: TrainingResult) -> str:
     ]
     verdict = "It did not help, the loss did not fall"
     if "loss" in ends and ends["loss"][1] < ends["loss"][0]:
-        fell = gains(MEASURES["loss"], *ends["loss"])
+        fell = has_improved(MEASURES["loss"], *ends["loss"])
         verdict = "The loss fell" if fell else "It hardly helped, the loss fell by less than 1%"
     return f"{said} {verdict}: {', '.join(changes)}."
 
