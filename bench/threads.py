@@ -49,14 +49,14 @@ def live(chosen: ag.Problem, steps: int) -> float:
 
 def server_cost(steps: int) -> float:
     """Microseconds that the server alone takes an update: arrivals are handed to it at once."""
-    from asgrad.training.server.server import Server
-    from asgrad.training.server.updates import Arithmetic
+    from asgrad.training.server.server import ParameterServer
+    from asgrad.training.server.updates import ModelUpdater
 
     chosen = problem(2)
     method = ag.methods.Pure()
     opening = method.begin(2, 0)
-    numbers = Arithmetic(chosen, ag.recipes.Parts(), opening, chosen.x0, 0.01, "float64", {})
-    server = Server(method, opening, 2, numbers)
+    numbers = ModelUpdater(chosen, ag.recipes.Parts(), opening, chosen.x0, 0.01, "float64", {})
+    server = ParameterServer(method, opening, 2, numbers)
     gradient = np.zeros((DIM, 1))
     waiting = list(server.start(0.0).assigned)
     start = time.perf_counter()

@@ -77,15 +77,15 @@ def refused() -> Callable[..., str]:
 @pytest.fixture
 def all_checkpoints(monkeypatch: pytest.MonkeyPatch) -> None:
     """Have a run wait for its checkpoints, so that none is left out, however slow the disk is."""
-    from asgrad.training.checkpoint import Keeper
+    from asgrad.training.checkpoint import CheckpointWriter
 
-    save = Keeper.save
+    save = CheckpointWriter.save
 
-    def save_and_wait(keeper: Keeper, *arguments: Any) -> None:
+    def save_and_wait(keeper: CheckpointWriter, *arguments: Any) -> None:
         save(keeper, *arguments)
         keeper._waiting.join()
 
-    monkeypatch.setattr(Keeper, "save", save_and_wait)
+    monkeypatch.setattr(CheckpointWriter, "save", save_and_wait)
 
 
 @pytest.fixture(autouse=True, scope="session")

@@ -10,22 +10,22 @@ from asgrad.engine.simulation.state_storage import Books
 from asgrad.errors import AsgradError
 from asgrad.training import checkpoint
 from asgrad.training import event_log as journal
-from asgrad.training.checkpoint import _read_segments, _Segments, list_checkpoints, load_newest
-from asgrad.training.event_log import Part
-from asgrad.training.server.events import retell
-from asgrad.training.server.server import Server
-from asgrad.training.server.updates import Arithmetic
-from asgrad.training.shared_memory.buffers import JOB
+from asgrad.training.checkpoint import _read_segments, _SegmentStore, list_checkpoints, load_newest
+from asgrad.training.event_log import LogChunk
+from asgrad.training.server.events import reapply_events
+from asgrad.training.server.server import ParameterServer
+from asgrad.training.server.updates import ModelUpdater
+from asgrad.training.shared_memory.buffers import JOB_DTYPE
 
 N_WORKERS = 4
 
 
-def played(method: ag.Method, n_arrivals: int) -> Server:
+def played(method: ag.Method, n_arrivals: int) -> ParameterServer:
     """A server to which gradients of zeros have arrived, of the worker of the oldest job."""
     problem = ag.problems.Quadratic(np.ones(2), n_workers=N_WORKERS)
     opening = method.begin(N_WORKERS, 0)
-    numbers = Arithmetic(problem, ag.recipes.Parts(), opening, np.ones(2), 0.5, "float64", {})
-    server = Server(method, opening, N_WORKERS, numbers)
+    numbers = ModelUpdater(problem, ag.recipes.Parts(), opening, np.ones(2), 0.5, "float64", {})
+    server = ParameterServer(method, opening, N_WORKERS, numbers)
     jobs = list(server.start(0.0).assigned)
     for moment in range(1, n_arrivals + 1):
         jobs += server.arrive(jobs.pop(0), np.zeros((2, 1)), float(moment)).assigned
@@ -33,7 +33,7 @@ def played(method: ag.Method, n_arrivals: int) -> Server:
     return server
 
 
-def columns(parts: list[Part]) -> list[np.ndarray]:
+def columns(parts: list[LogChunk]) -> list[np.ndarray]:
     """The events of all parts, and what was said on them."""
     return [np.concatenate(column) for column in zip(*(p.arrays() for p in parts), strict=True)]
 
@@ -49,13 +49,13 @@ def short_pages(monkeypatch):
 def test_what_lies_in_files_is_read_again(method, short_pages, monkeypatch):
     """Most pages were spilled; events, decisions and the trace are those of one long page."""
     spilled = played(method, 100)
-    in_files = [part.spool is not None for part in spilled.journal.parts()]
+    in_files = [part.spool is not None for part in spilled.event_log.parts()]
     assert sum(in_files) == len(in_files) - 2
     monkeypatch.undo()
     whole = played(method, 100)
-    assert len(whole.journal.parts()) == 1
+    assert len(whole.event_log.parts()) == 1
     for found, expected in zip(
-        columns(spilled.journal.parts()), columns(whole.journal.parts()), strict=True
+        columns(spilled.event_log.parts()), columns(whole.event_log.parts()), strict=True
     ):
         assert found.tobytes() == expected.tobytes()
     for found, expected in zip(spilled.tables()[:2], whole.tables()[:2], strict=True):
@@ -71,20 +71,20 @@ def test_a_full_disk_keeps_pages_in_memory(short_pages, monkeypatch):
 
     monkeypatch.setattr(journal.tempfile, "TemporaryFile", full)
     server = played(ag.methods.Pure(), 100)
-    assert all(part.spool is None for part in server.journal.parts())
+    assert all(part.spool is None for part in server.event_log.parts())
     assert server.tables().n_steps == 100
 
 
 def test_parts_do_not_change_when_more_is_written():
     """A checkpoint is written while the run goes on."""
     server = played(ag.methods.Pure(), 10)
-    parts = server.journal.parts()
+    parts = server.event_log.parts()
     before = [column.copy() for column in columns(parts)]
     for moment in range(11, 20):
         server.arrive(server.unfinished()[0], np.zeros((2, 1)), float(moment))
     for found, expected in zip(columns(parts), before, strict=True):
         assert found.tobytes() == expected.tobytes()
-    assert server.journal.n_events == 20  # the beginning, and every arrival
+    assert server.event_log.n_events == 20  # the beginning, and every arrival
 
 
 def test_another_decision_is_noticed():
@@ -104,12 +104,12 @@ def test_another_decision_is_noticed():
 
     for method in (ag.methods.Pure(), Own()):
         server = played(method, 30)
-        events, said = columns(server.journal.parts())
+        events, said = columns(server.event_log.parts())
 
         def repeats(events, said, method=method):
             opening = method.begin(N_WORKERS, 0)
             books = Books(opening, N_WORKERS, record=False)
-            return retell(books, opening, [Part.of(events, said)], decide=True)
+            return reapply_events(books, opening, [LogChunk.of(events, said)], decide=True)
 
         assert repeats(events.copy(), said.copy())
         for table, field, value in (
@@ -143,17 +143,17 @@ def edges(written) -> list[list[int]]:
 
 def read(folder, written) -> bytes:
     """All events and decisions of some segments."""
-    parts = _read_segments(folder, written, journal.EVENTS)
+    parts = _read_segments(folder, written, journal.EVENT_DTYPE)
     return b"".join(column.tobytes() for column in columns(parts))
 
 
 def test_segments_are_appended(tmp_path, short_pages, monkeypatch):
     """A short last segment is written anew with what follows it; a long one stays as it is."""
-    monkeypatch.setattr(checkpoint, "_SMALL", 25)
-    files = _Segments(tmp_path, [])
+    monkeypatch.setattr(checkpoint, "_MIN_SEGMENT_EVENTS", 25)
+    files = _SegmentStore(tmp_path, [])
     found = []
     for n_arrivals in (9, 19, 39, 39, 49, 99):  # and the beginning, which is an event, too
-        parts = played(ag.methods.Ringleader(), n_arrivals).journal.parts()
+        parts = played(ag.methods.Ringleader(), n_arrivals).event_log.parts()
         written = files.write(parts)
         found.append(edges(written))
         assert read(tmp_path, written) == b"".join(c.tobytes() for c in columns(parts))
@@ -166,13 +166,13 @@ def test_segments_are_appended(tmp_path, short_pages, monkeypatch):
 
 def test_segments_that_were_removed_are_written_anew(tmp_path, monkeypatch):
     """Somebody empties the folder under the run: the next checkpoint is whole again."""
-    monkeypatch.setattr(checkpoint, "_SMALL", 5)
-    files = _Segments(tmp_path, [])
+    monkeypatch.setattr(checkpoint, "_MIN_SEGMENT_EVENTS", 5)
+    files = _SegmentStore(tmp_path, [])
     for n_arrivals in (9, 19):
-        written = files.write(played(ag.methods.Pure(), n_arrivals).journal.parts())
+        written = files.write(played(ag.methods.Pure(), n_arrivals).event_log.parts())
     assert edges(written) == [[0, 10], [10, 20]]
     (tmp_path / "journal" / written[0][0]).unlink()
-    parts = played(ag.methods.Pure(), 29).journal.parts()
+    parts = played(ag.methods.Pure(), 29).event_log.parts()
     written = files.write(parts)
     assert edges(written) == [[0, 30]]
     assert read(tmp_path, written) == b"".join(c.tobytes() for c in columns(parts))
@@ -187,13 +187,13 @@ def test_what_does_not_fit_the_disk_takes_no_room_there(tmp_path, monkeypatch):
 
     monkeypatch.setattr(checkpoint, "write_arrays", cut_off)
     with pytest.raises(AsgradError, match="No space left"):
-        _Segments(tmp_path, []).write(played(ag.methods.Pure(), 9).journal.parts())
+        _SegmentStore(tmp_path, []).write(played(ag.methods.Pure(), 9).event_log.parts())
     assert list((tmp_path / "journal").iterdir()) == []
 
 
 def test_a_damaged_segment_damages_what_needs_it(tmp_path, monkeypatch):
     """The checkpoint before it is resumed, and the run is the same in the end."""
-    monkeypatch.setattr(checkpoint, "_SMALL", 5)
+    monkeypatch.setattr(checkpoint, "_MIN_SEGMENT_EVENTS", 5)
     whole = train(tmp_path / "whole", 120)
     train(tmp_path, 100)
     newest = tmp_path / "journal" / segments(tmp_path)[-1]
@@ -211,7 +211,7 @@ def test_a_damaged_segment_damages_what_needs_it(tmp_path, monkeypatch):
 def test_a_long_past_lies_in_a_file_before_a_run_goes_on(workers, short_pages, tmp_path):
     problem, kept = ag.problems.Tridiagonal(3, n_workers=2, noise=0.1), ag.Checkpoints(tmp_path)
     ag.train(problem, "pure", 0.1, workers=workers, steps=50, checkpoints=kept)
-    events = journal.EVENTS if isinstance(workers, ag.Virtual) else JOB
+    events = journal.EVENT_DTYPE if isinstance(workers, ag.Virtual) else JOB_DTYPE
     assert load_newest(tmp_path, events=events)[1][-1].spool is not None
     run = ag.train(problem, "pure", 0.1, workers=workers, steps=80, checkpoints=kept, resume=True)
     np.testing.assert_array_equal(ag.replay(run.trace, problem, 0.1).models[:, 0], run.model)

@@ -85,8 +85,8 @@ def test_a_checkpoint_has_no_evaluation_that_is_still_being_measured():
     evaluator = Evaluator(PROBLEM, "float64", [], lambda: {"n": len(saved())}, beside=False)
 
     def saved():
-        return evaluator.so_far()["evaluations"]
+        return evaluator.checkpoint_state()["evaluations"]
 
-    evaluator.ask(0, 0.0, Snapshot({"models": [np.ones((1, 1))]}, {}, []))
+    evaluator.submit(0, 0.0, Snapshot({"models": [np.ones((1, 1))]}, {}, []))
     evaluator.close()
     assert (evaluator.metrics, len(saved())) == ({"n": {0: 0}}, 1)

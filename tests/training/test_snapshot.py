@@ -7,8 +7,8 @@ import pytest
 
 import asgrad as ag
 from asgrad.training import snapshot
-from asgrad.training.server.server import Server
-from asgrad.training.server.updates import Arithmetic
+from asgrad.training.server.server import ParameterServer
+from asgrad.training.server.updates import ModelUpdater
 
 DIM, N = 11, 3
 
@@ -20,8 +20,8 @@ class Played:
         recipe = ag.recipes.parse_recipe("test", text)
         problem = ag.problems.Quadratic(np.ones(DIM), n_workers=N)
         opening = recipe.method.begin(N, 0)
-        numbers = Arithmetic(problem, recipe, opening, np.ones(DIM), 0.1, "float64", {})
-        self.server, self.numbers = Server(recipe.method, opening, N, numbers), numbers
+        numbers = ModelUpdater(problem, recipe, opening, np.ones(DIM), 0.1, "float64", {})
+        self.server, self.numbers = ParameterServer(recipe.method, opening, N, numbers), numbers
         self.rng = np.random.default_rng(1)
         self.jobs = self.server.start(0.0).assigned
 

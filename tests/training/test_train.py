@@ -247,7 +247,7 @@ def test_evaluations_take_no_more_than_a_quarter_of_the_time(monkeypatch):
     evaluator = evaluation.Evaluator(
         problem, "float64", [], lambda step, now, *_: setattr(clock, "now", 10.0)
     )
-    evaluator.ask(0, 0.0, Snapshot({"models": problem.x0[None, :, None]}, {}, [0]))
+    evaluator.submit(0, 0.0, Snapshot({"models": problem.x0[None, :, None]}, {}, [0]))
     evaluator.close()
     assert [evaluator.busy for clock.now in (10.0, 39.0, 41.0)] == [True, True, False]
 

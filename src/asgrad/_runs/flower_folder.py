@@ -13,7 +13,7 @@ from asgrad.errors import AsgradError, mention
 from asgrad.problems.remote import LAST, START, Remote
 from asgrad.trace import Trace
 from asgrad.trace.parquet import is_trace
-from asgrad.training.checkpoint import digest, list_checkpoints, load_checkpoint, load_head
+from asgrad.training.checkpoint import digest, list_checkpoints, load_checkpoint, load_metadata
 
 _WAY_ON = (
     "start(..., resume=True) goes on with it once a node is there, with steps=0 only to write it"
@@ -37,7 +37,7 @@ def load_flower_trace(folder: Path) -> Trace:
         raise AsgradError(f"{folder} holds a run of ag.Flower that was not finished; {_WAY_ON}.")
     trace = Trace.load(folder / TRACE)
     for newest in list_checkpoints(folder / CHECKPOINTS)[-1:]:
-        if (step := load_head(newest)["step"]) > trace.n_steps:
+        if (step := load_metadata(newest)["step"]) > trace.n_steps:
             mention(f"{folder} has gone on to step {step} since this was written; {_WAY_ON}.")
     return trace
 

@@ -43,7 +43,7 @@ from asgrad._utils.files import (
 from asgrad._utils.registry import command_prefix
 from asgrad.errors import AsgradError, AsgradWarning, describe_read_failure, describe_error
 from asgrad.training.checkpoint import list_checkpoints
-from asgrad.training.evaluation import OnEvaluation, followed_by
+from asgrad.training.evaluation import OnEvaluation, chain_callbacks
 
 MODEL, TRACE, CHECKPOINTS, LOGS = "model.safetensors", "trace", "checkpoints", "tensorboard"
 KIND = "asgrad training"
@@ -229,7 +229,7 @@ def folder_guard(
         if on_step and step > 0:
             on_step(step - 1, now)
 
-    return followed_by(look, on_evaluation)
+    return chain_callbacks(look, on_evaluation)
 
 
 def _copy_finished(target: Path, folder: Path) -> None:

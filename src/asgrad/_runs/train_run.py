@@ -59,7 +59,7 @@ from asgrad.times import parse_times
 from asgrad.times.measured import measured_times
 from asgrad.trace import Trace
 from asgrad.training import Checkpoints, TrainingResult, train
-from asgrad.training.checkpoint import digest, list_checkpoints, load_checkpoint, load_head
+from asgrad.training.checkpoint import digest, list_checkpoints, load_checkpoint, load_metadata
 from asgrad.training.evaluation import OnEvaluation
 from asgrad.training.tensorboard import tensorboard_callback
 from asgrad.training.workers import Ray, Threads, Virtual
@@ -181,7 +181,7 @@ def _digests(checkpoints: Path) -> dict[str, str]:
     """Return the digests of the models of all checkpoints, as the newest whole one has them."""
     for path in reversed(list_checkpoints(checkpoints)):
         with suppress(AsgradError):
-            return load_head(path)["facts"]["digests"]
+            return load_metadata(path)["facts"]["digests"]
     return {}
 
 

@@ -6,15 +6,15 @@ HOGWILD, ATOMIC, HALF_LOCKED, LOCKED, LEASHED, DOWNPOUR = range(6)
 # Indices into the settings array: the scheme and the encoder,
 KIND, MAX_RETRIES, BLOCKS, ENCODES, FEEDBACK = range(5)
 # the interval between view measurements and the limits of the run,
-EVERY, STEPS, JOBS, MAX_REFUSED = range(5, 9)
+MEASURE_EVERY, STEPS, JOBS, MAX_NONFINITE = range(5, 9)
 # and the options of schemes with thread groups.
-GROUPS, PERIOD, LOCAL_FROM, PARTIAL_FROM, SAMPLED, WAITS, OLDEST, N_SETTINGS = range(9, 17)
+GROUPS, PERIOD, LOCAL_FROM, PARTIAL_FROM, SAMPLED, BLOCKING, OLDEST, N_SETTINGS = range(9, 17)
 
 # Values of the setting BLOCKS: a thread writes only its own block of coordinates, or alternates
 # between its block and the full model. With 0 it always writes the full model.
-OWN_BLOCK, BY_TURNS = 1, 2
+OWN_BLOCK, ALTERNATING = 1, 2
 
 NEVER = 2**62
 """The value of a limit that is not set."""
-N_EACH = 3
+VECTORS_PER_THREAD = 3
 """Number of model-sized vectors per Downpour thread."""

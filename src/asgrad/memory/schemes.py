@@ -16,7 +16,7 @@ from asgrad.errors import AsgradError, check_flag, check_integer
 from asgrad.memory.constants import (
     ATOMIC,
     BLOCKS,
-    BY_TURNS,
+    ALTERNATING,
     DOWNPOUR,
     GROUPS,
     HALF_LOCKED,
@@ -26,14 +26,14 @@ from asgrad.memory.constants import (
     LOCAL_FROM,
     LOCKED,
     MAX_RETRIES,
-    N_EACH,
+    VECTORS_PER_THREAD,
     NEVER,
     OLDEST,
     OWN_BLOCK,
     PARTIAL_FROM,
     PERIOD,
     SAMPLED,
-    WAITS,
+    BLOCKING,
 )
 
 __all__ = [
@@ -79,7 +79,7 @@ class Scheme(ABC):
     @property
     def why_feedback_fails(self) -> str:
         """Why what an encoder keeps back may never come, "" where it does."""
-        by_turns = self.settings().get(BLOCKS) == BY_TURNS
+        by_turns = self.settings().get(BLOCKS) == ALTERNATING
         return "what was kept back may be thrown away with other blocks" if by_turns else ""
 
     def lags(
@@ -298,7 +298,7 @@ class Downpour(Scheme):
 
     def n_places(self, n_threads: int) -> int:
         """Return how many there are with the model itself."""
-        return 1 + N_EACH * n_threads
+        return 1 + VECTORS_PER_THREAD * n_threads
 
     def places(self, worker: int, n_threads: int) -> tuple[int, int]:
         """Return the thread's copy twice: it reads what it changes."""
@@ -338,7 +338,7 @@ class PASSM(Scheme):
     def settings(self) -> dict[int, int]:
         """Return how threads write, and which blocks."""
         if self.alternate:
-            return {KIND: ATOMIC, BLOCKS: BY_TURNS}
+            return {KIND: ATOMIC, BLOCKS: ALTERNATING}
         return {KIND: HOGWILD, BLOCKS: OWN_BLOCK}
 
 
@@ -443,14 +443,14 @@ class LAP(Scheme):
 
     def settings(self) -> dict[int, int]:
         """Return all of them."""
-        blocks = {BLOCKS: BY_TURNS, PARTIAL_FROM: self.partial_from} if self.partial else {}
+        blocks = {BLOCKS: ALTERNATING, PARTIAL_FROM: self.partial_from} if self.partial else {}
         return {
             KIND: ATOMIC,
             GROUPS: self.groups,
             PERIOD: self.every,
             LOCAL_FROM: self.local_from,
             SAMPLED: self.sampled or self.groups,
-            WAITS: int(self.blocking),
+            BLOCKING: int(self.blocking),
             OLDEST: int(self.oldest),
             **blocks,
         }

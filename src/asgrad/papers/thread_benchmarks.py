@@ -108,9 +108,13 @@ def run_case(
     workers = SharedMemory(scheme=case.scheme)
     cpu_time, start = time.process_time(), time.perf_counter()
     run = train(
-        problem, case.recipe, case.stepsize, workers=workers, evaluate_every=None,
+        problem,
+        case.recipe,
+        case.stepsize,
+        workers=workers,
+        evaluate_every=None,
         **{"seed": case.seed, **options},
-    )  # fmt: skip
+    )
     cpu_time, elapsed = time.process_time() - cpu_time, time.perf_counter() - start
     if run.status == StopReason.INTERRUPTED:
         raise KeyboardInterrupt
@@ -148,9 +152,14 @@ def by_threads(values: dict[int, float]) -> dict[str, float]:
 
 
 def measure_all(
-    experiment: ThreadExperiment, data: str, settings: str, folder: Path, *, overwrite: bool,
+    experiment: ThreadExperiment,
+    data: str,
+    settings: str,
+    folder: Path,
+    *,
+    overwrite: bool,
     progress: Callable[[float], None] | None,
-) -> ThreadRuns:  # fmt: skip
+) -> ThreadRuns:
     """Run all configurations that are not yet saved in `folder`. Ctrl-C keeps finished runs.
 
     Parameters

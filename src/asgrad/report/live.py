@@ -12,7 +12,7 @@ from rich.console import Console
 from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 
 from asgrad._utils.progress import notebook_text
-from asgrad.training.evaluation import OnEvaluation, followed_by, in_words
+from asgrad.training.evaluation import OnEvaluation, chain_callbacks, format_evaluation
 
 _BETWEEN = 0.1  # seconds
 
@@ -58,7 +58,7 @@ class _ProgressLine:
     ) -> None:
         """Remember the newest values."""
         self.n_steps = max(self.n_steps, step)
-        self.values = in_words(loss, norm, accuracy, test_loss)
+        self.values = format_evaluation(loss, norm, accuracy, test_loss)
         self._update(now)
 
     def _update(self, now: float) -> None:
@@ -86,7 +86,7 @@ def progress_callbacks(
     """
     with _shown(title) as show:
         line = _ProgressLine(title, show)
-        look = followed_by(line.on_evaluation, on_evaluation)
+        look = chain_callbacks(line.on_evaluation, on_evaluation)
         yield {"on_step": line.on_step, "on_arrival": line.on_arrival, "on_evaluation": look}
 
 

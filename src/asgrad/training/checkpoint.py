@@ -44,14 +44,14 @@ from asgrad.errors import (
     mention,
 )
 from asgrad.problems.fingerprint import difference
-from asgrad.training.evaluation import as_arrays
-from asgrad.training.event_log import EVENTS, SAID, Journal, Part
+from asgrad.training.evaluation import evaluations_to_arrays
+from asgrad.training.event_log import EVENT_DTYPE, DECISION_DTYPE, EventLog, LogChunk
 from asgrad.training.snapshot import Snapshot
 
 _STATE, _FACTS, _PREFIX = "state.safetensors", "checkpoint.json", "step-"
 _KIND, _VERSION = "asgrad checkpoint", 6
 _JOURNAL = "journal"
-_SMALL = 1 << 14  # events; a last segment with fewer is written anew, with what follows it
+_MIN_SEGMENT_EVENTS = 1 << 14  # events; a last segment with fewer is written anew, with what follows it
 
 
 _CHECKPOINT = FolderKind("checkpoint", lambda path: path.name.startswith(_PREFIX), (_STATE, _FACTS))
@@ -101,7 +101,7 @@ class Checkpoints:
         """
         if not Path(self.folder).exists():
             return False
-        with alone_with(self.folder):
+        with lock_folder(self.folder):
             return bool(list_checkpoints(self.folder))
 
     @property
@@ -124,7 +124,7 @@ class _OtherVersion(AsgradError):
     """A checkpoint is whole, but not for this asgrad."""
 
 
-class _Segments:
+class _SegmentStore:
     """The journal on disk: files that are written once, one after the other.
 
     Parameters
@@ -138,14 +138,14 @@ class _Segments:
     def __init__(self, folder: Path, known: list[list[Any]]):
         self._folder, self.known = folder / _JOURNAL, known
 
-    def write(self, parts: Sequence[Part]) -> list[list[Any]]:
+    def write(self, parts: Sequence[LogChunk]) -> list[list[Any]]:
         """Write what is new in a journal; return all its segments."""
         try:
             return self._written(parts)
         except OSError as error:
             raise write_error(str(self._folder), error) from error
 
-    def _written(self, parts: Sequence[Part]) -> list[list[Any]]:
+    def _written(self, parts: Sequence[LogChunk]) -> list[list[Any]]:
         """Write what is new."""
         self._folder.mkdir(parents=True, exist_ok=True)
         there = {path.name for path in self._folder.iterdir()}
@@ -156,7 +156,7 @@ class _Segments:
         if first == n_events:
             return list(self.known)
         kept = list(self.known)
-        if kept and kept[-1][1] < _SMALL:
+        if kept and kept[-1][1] < _MIN_SEGMENT_EVENTS:
             kept.pop()
         skipped = [sum(segment[i] for segment in kept) for i in (1, 2)]
         name = f"{skipped[0]:012d}-{n_events:012d}.safetensors"
@@ -178,27 +178,27 @@ class _Segments:
                 path.unlink(missing_ok=True)
 
 
-def _rest(parts: Sequence[Part], column: int, skipped: int) -> np.ndarray:
+def _rest(parts: Sequence[LogChunk], column: int, skipped: int) -> np.ndarray:
     """Return the events (0) or what was said on them (1) of all parts, without the first."""
     found = []
     for part in parts:
-        size = part.n_said if column else part.n_events
+        size = part.n_decisions if column else part.n_events
         if skipped < size:
             found.append(part.arrays()[column][skipped:])
         skipped = max(skipped - size, 0)
-    return np.concatenate(found) if found else np.zeros(0, (EVENTS, SAID)[column])
+    return np.concatenate(found) if found else np.zeros(0, (EVENT_DTYPE, DECISION_DTYPE)[column])
 
 
-def _read_segments(folder: Path, segments: list[list[Any]], events: np.dtype) -> list[Part]:
+def _read_segments(folder: Path, segments: list[list[Any]], events: np.dtype) -> list[LogChunk]:
     """Return the journal of a checkpoint, which holds such events."""
     read = (read_arrays(folder / _JOURNAL / name, found) for name, _, _, found in segments)
-    return Journal().taken(
-        Part.of(one["events"].view(events), one["said"].view(SAID)) for one in read
+    return EventLog().spill_excess(
+        LogChunk.of(one["events"].view(events), one["said"].view(DECISION_DTYPE)) for one in read
     )
 
 
 @contextmanager
-def alone_with(folder: str | Path) -> Iterator[None]:
+def lock_folder(folder: str | Path) -> Iterator[None]:
     """Lock a folder of checkpoints; refuse one to which another run writes.
 
     Raises
@@ -213,7 +213,7 @@ def alone_with(folder: str | Path) -> Iterator[None]:
         yield
 
 
-class Keeper:
+class CheckpointWriter:
     """Writes checkpoints in a thread of its own; one that fails is reported, and the run goes on.
 
     Parameters
@@ -246,7 +246,7 @@ class Keeper:
         self._rule, self._settings = rule, settings
         self.folder = Path(rule.folder)
         self._step, self._time, self._digests = step, time.monotonic(), digests
-        self._segments = _Segments(self.folder, segments)
+        self._segments = _SegmentStore(self.folder, segments)
         self._waiting: queue.Queue[Any] = queue.Queue()
         self.failures: list[str] = []
         self._alone = ExitStack()
@@ -260,7 +260,7 @@ class Keeper:
         journal = self.folder / _JOURNAL
         with suppress(OSError):  # then nothing can be written, of which `save` warns
             journal.mkdir(parents=True, exist_ok=True)
-        self._alone.enter_context(alone_with(self.folder))
+        self._alone.enter_context(lock_folder(self.folder))
 
     def release(self) -> None:
         """Let others write to the folder."""
@@ -276,7 +276,7 @@ class Keeper:
         self,
         step: int,
         state: Snapshot,
-        journal: Sequence[Part],
+        journal: Sequence[LogChunk],
         facts: dict[str, Any],
     ) -> None:
         """Have a checkpoint written; `facts` is what JSON can hold, and the evaluations."""
@@ -307,11 +307,11 @@ class Keeper:
                 self._waiting.task_done()
 
     def _write(
-        self, step: int, state: Snapshot, journal: Sequence[Part], facts: dict[str, Any]
+        self, step: int, state: Snapshot, journal: Sequence[LogChunk], facts: dict[str, Any]
     ) -> None:
         """Write a checkpoint and remove the oldest."""
         arrays = state.arrays()  # first of all: the run has to spare what is not copied yet
-        arrays |= as_arrays(facts.pop("evaluations"), facts.pop("metrics", {}))
+        arrays |= evaluations_to_arrays(facts.pop("evaluations"), facts.pop("metrics", {}))
         segments = self._segments.write(journal)
         self._digests[str(step)] = digest(arrays["models"][-1])
         with new_folder(
@@ -334,7 +334,7 @@ class Keeper:
         wanted = {name for name, *_ in segments}
         for path in there[-self._rule.keep :]:
             with suppress(AsgradError):  # damaged: what it names is of no use
-                wanted |= {name for name, *_ in load_head(path)["journal"]}
+                wanted |= {name for name, *_ in load_metadata(path)["journal"]}
         self._segments.prune(wanted)
 
 
@@ -350,8 +350,8 @@ def list_checkpoints(folder: str | Path) -> list[Path]:
 
 
 def load_newest(
-    folder: str | Path, settings: dict[str, Any] | None = None, events: np.dtype = EVENTS
-) -> tuple[dict[str, np.ndarray], list[Part], dict[str, Any]]:
+    folder: str | Path, settings: dict[str, Any] | None = None, events: np.dtype = EVENT_DTYPE
+) -> tuple[dict[str, np.ndarray], list[LogChunk], dict[str, Any]]:
     """Return state, journal (of such events) and head of the newest checkpoint that is whole.
 
     Those that are damaged are warned of and renamed.
@@ -412,11 +412,11 @@ def load_checkpoint(path: Path) -> tuple[dict[str, np.ndarray], dict[str, Any]]:
     AsgradError
         If it is damaged or of another version.
     """
-    head = load_head(path)
+    head = load_metadata(path)
     return read_arrays(path / _STATE, head["state_checksum"]), head
 
 
-def load_head(path: Path) -> dict[str, Any]:
+def load_metadata(path: Path) -> dict[str, Any]:
     """Return the head of a checkpoint, likewise."""
     try:
         head: Any = json.loads((path / _FACTS).read_text(encoding="utf-8"))

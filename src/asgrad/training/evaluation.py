@@ -26,8 +26,8 @@ Evaluation = tuple[int, float, float, float, float, float]
 """Step, time, f, ‖∇f‖, accuracy, loss on test rows."""
 
 OnEvaluation = Callable[..., Any]
-"""Called with what it has parameters for, see `taking_all`. True ends the run; numbers by name are
-kept, see `metrics_in`."""
+"""Called with what it has parameters for, see `adapt_callback`. True ends the run; numbers by name are
+kept, see `extract_metrics`."""
 
 Metrics = dict[str, dict[int, float]]
 """What a user has measured: by name, and by the number of the evaluation."""
@@ -44,7 +44,7 @@ class Evaluator:
     done : list of Evaluation
         Of the part of the run before a checkpoint.
     tell : callable, optional
-        Called as `taking_all` says.
+        Called as `adapt_callback` says.
     never : bool
         Whether nothing is evaluated, whoever asks.
     beside : bool
@@ -60,16 +60,16 @@ class Evaluator:
         never: bool = False,
         beside: bool = True,
     ):
-        self.done, self._n_before = done, len(done)
+        self.history, self._n_before = done, len(done)
         self.metrics: Metrics = {}
         self._n_told = len(done)
         """Of so many evaluations `tell` has come back."""
-        self.beside, self._asked, self._rests_until = beside, False, -math.inf
+        self.background, self._asked, self._rests_until = beside, False, -math.inf
         self.stopped = False
         """Whether `tell` has asked for the run to end."""
         self.error: BaseException | None = None
         """What ended the thread: raised by the problem or by `tell`."""
-        self._problem, self._tell = problem, taking_all(tell)
+        self._problem, self._tell = problem, adapt_callback(tell)
         self._compute = None if never else _evaluation(problem, dtype)
         if self._compute and isinstance(problem, CompiledProblem):
             # Before the clock starts: it may take seconds.
@@ -78,11 +78,11 @@ class Evaluator:
         self._thread = threading.Thread(target=self._work, daemon=True, name="asgrad-evaluation")
         self._thread.start()
 
-    def ask(self, step: int, now: float, model: Snapshot) -> None:
+    def submit(self, step: int, now: float, model: Snapshot) -> None:
         """Have x_step evaluated."""
         if self._compute is None:
-            model.ended = True
-        elif not self.beside:
+            model.released = True
+        elif not self.background:
             self._evaluate(step, now, model)
         else:
             self._asked = True
@@ -102,40 +102,40 @@ class Evaluator:
     def columns(self) -> dict[str, np.ndarray]:
         """Return all evaluations, an array each of steps, times and values."""
         names = ("steps", "times", "loss", "gradient_norm", "accuracy", "test_loss")
-        table = np.array(self.done, np.float64).reshape(-1, len(names))
+        table = np.array(self.history, np.float64).reshape(-1, len(names))
         columns = {name: column.copy() for name, column in zip(names, table.T, strict=True)}
         return columns | {"steps": columns["steps"].astype(np.int64)}
 
-    def own_columns(self) -> dict[str, np.ndarray]:
+    def metric_columns(self) -> dict[str, np.ndarray]:
         """Return what a user has measured, by name, of all evaluations; NaN where nothing was."""
-        return columns_of(self.metrics, len(self.done))
+        return metrics_to_columns(self.metrics, len(self.history))
 
-    def so_far(self) -> dict[str, Any]:
+    def checkpoint_state(self) -> dict[str, Any]:
         """Return what a checkpoint keeps, while evaluations go on."""
-        done = self.done[: self._n_told]
+        done = self.history[: self._n_told]
         metrics = {name: found.copy() for name, found in self.metrics.copy().items()}
         return {"evaluations": done, "metrics": metrics}
 
-    def blown_up(self) -> bool:
+    def has_diverged(self) -> bool:
         """Say whether an evaluation has seen the run diverge, by the rule of `replay`."""
-        if not self.done:
+        if not self.history:
             return False
-        begun: Evaluation | None = self.done[0]
+        begun: Evaluation | None = self.history[0]
         if isinstance(self._problem, Remote):  # whose user may measure no loss, or not every time
-            if math.isnan(self.done[-1][2]) and not self._problem.said_nan:
+            if math.isnan(self.history[-1][2]) and not self._problem.said_nan:
                 return False
-            begun = next((one for one in self.done if not math.isnan(one[2])), None)
+            begun = next((one for one in self.history if not math.isnan(one[2])), None)
         if begun is None:
             return False
-        first, last = _size(begun), _size(self.done[-1])
-        if self._problem.evaluates_gradient and len(self.done) > self._n_before:
-            last = self.done[-1][3]  # a NaN too is a computed one
-        is_finite = math.isfinite(self.done[-1][2]) and math.isfinite(last)
+        first, last = _size(begun), _size(self.history[-1])
+        if self._problem.evaluates_gradient and len(self.history) > self._n_before:
+            last = self.history[-1][3]  # a NaN too is a computed one
+        is_finite = math.isfinite(self.history[-1][2]) and math.isfinite(last)
         return not (is_finite and last <= BLOW_UP * max(1.0, first))
 
     def reached(self, target: float | None) -> bool:
         """Say whether one of the last evaluations has seen ‖∇f‖ at or below `target`."""
-        return target is not None and any(done[3] <= target for done in self.done[-3:])
+        return target is not None and any(done[3] <= target for done in self.history[-3:])
 
     def _work(self) -> None:
         """Evaluate until told to stop."""
@@ -153,22 +153,22 @@ class Evaluator:
         """Evaluate x_step, unless that was done last."""
         assert self._compute is not None
         x = model.arrays()["models"][0]
-        if not self.done or self.done[-1][0] != step:
+        if not self.history or self.history[-1][0] != step:
             loss, norm, accuracy, test_loss = self._compute(x, step)
-            self.done.append((step, now, loss, norm, accuracy, test_loss))
+            self.history.append((step, now, loss, norm, accuracy, test_loss))
             try:
                 self._tell_of(x[:, 0])
             finally:
-                self._n_told = len(self.done)
+                self._n_told = len(self.history)
 
     def _tell_of(self, x: np.ndarray) -> None:
         """Tell of the last evaluation, and take what is said to it."""
         if self._tell is None:
             return
         with holding_up(self._problem.undisturbed()):
-            said = self._tell(*self.done[-1], x)
-        for name, number in metrics_in(said).items():
-            self.metrics.setdefault(name, {})[len(self.done) - 1] = number
+            said = self._tell(*self.history[-1], x)
+        for name, number in extract_metrics(said).items():
+            self.metrics.setdefault(name, {})[len(self.history) - 1] = number
         if isinstance(said, Mapping):
             said = _number(_STOP, said.get(_STOP)) > 0
         self.stopped = self.stopped or _is_true(said)
@@ -183,7 +183,7 @@ def _number(name: str, value: Any) -> float:
     return as_number("train", f"the {name} that on_evaluation returns", value)
 
 
-def metrics_in(said: Any) -> dict[str, float]:
+def extract_metrics(said: Any) -> dict[str, float]:
     """Return the numbers by name that a callback returned, if it did; "stop" is none of them.
 
     Raises
@@ -202,7 +202,7 @@ def metrics_in(said: Any) -> dict[str, float]:
     return found
 
 
-def columns_of(metrics: Metrics, n_evaluations: int) -> dict[str, np.ndarray]:
+def metrics_to_columns(metrics: Metrics, n_evaluations: int) -> dict[str, np.ndarray]:
     """Return each metric as an array over so many evaluations."""
     return {
         name: np.array([found.get(i, math.nan) for i in range(n_evaluations)])
@@ -210,15 +210,15 @@ def columns_of(metrics: Metrics, n_evaluations: int) -> dict[str, np.ndarray]:
     }
 
 
-def as_arrays(evaluations: list[Evaluation], metrics: Metrics) -> dict[str, np.ndarray]:
-    """Return what `Evaluator.so_far` does as arrays: there may be as many as a run has seconds."""
-    own = columns_of(metrics, len(evaluations))
+def evaluations_to_arrays(evaluations: list[Evaluation], metrics: Metrics) -> dict[str, np.ndarray]:
+    """Return what `Evaluator.checkpoint_state` does as arrays: there may be as many as a run has seconds."""
+    own = metrics_to_columns(metrics, len(evaluations))
     table = np.array(evaluations, np.float64).reshape(-1, 6)
     return {"evaluations": table} | {_METRIC + name: column for name, column in own.items()}
 
 
-def taken_from(arrays: dict[str, np.ndarray]) -> tuple[list[Evaluation], Metrics]:
-    """Return what `as_arrays` was given, and remove it from the arrays."""
+def pop_evaluations(arrays: dict[str, np.ndarray]) -> tuple[list[Evaluation], Metrics]:
+    """Return what `evaluations_to_arrays` was given, and remove it from the arrays."""
     done = [(int(step), *numbers) for step, *numbers in arrays.pop("evaluations").tolist()]
     names = [name for name in arrays if name.startswith(_METRIC)]
     own = {name.removeprefix(_METRIC): dict(enumerate(arrays.pop(name).tolist())) for name in names}
@@ -235,7 +235,7 @@ _NAMES = ("step", "time", "loss", "gradient_norm", "accuracy", "test_loss", "mod
 _IN_ORDER = 4
 
 
-def in_words(loss: float, norm: float, accuracy: float, test_loss: float) -> str:
+def format_evaluation(loss: float, norm: float, accuracy: float, test_loss: float) -> str:
     """Return what an evaluation measured, as it stands behind other words in a line."""
     said = "" if math.isnan(norm) else f", ‖∇f‖ {norm:.2e}"
     said += f", loss {loss:.4g}"
@@ -243,7 +243,7 @@ def in_words(loss: float, norm: float, accuracy: float, test_loss: float) -> str
     return said + ("" if math.isnan(accuracy) else f", accuracy {accuracy:.1%}")
 
 
-def taking_all(tell: OnEvaluation | None) -> OnEvaluation | None:
+def adapt_callback(tell: OnEvaluation | None) -> OnEvaluation | None:
     """Return a callback that takes a whole `Evaluation` and the model, and gives on what is taken.
 
     Where the parameters of `tell` have names from `_NAMES`, it is given those, the model of shape
@@ -290,16 +290,16 @@ def taking_all(tell: OnEvaluation | None) -> OnEvaluation | None:
     return tell_all
 
 
-def followed_by(
+def chain_callbacks(
     note: Callable[..., None],
     tell: OnEvaluation | None,
     hear: Callable[[int, Any], None] = lambda step, said: None,
 ) -> OnEvaluation:
     """Return a callback that gives `note` an `Evaluation`, and `tell` that and the model.
 
-    It returns what `tell` does, which is called as `taking_all` says; `hear` is told of that.
+    It returns what `tell` does, which is called as `adapt_callback` says; `hear` is told of that.
     """
-    tell_all = taking_all(tell)
+    tell_all = adapt_callback(tell)
 
     def both(
         step: int, now: float, loss: float, norm: float, accuracy: float = math.nan,
@@ -337,7 +337,7 @@ def check_target(problem: Problem, target: float | None, evaluate_every: float |
         )
 
 
-def check_beginning(problem: Problem, dtype: str, x0: np.ndarray, done: list[Evaluation]) -> None:
+def check_initial_evaluation(problem: Problem, dtype: str, x0: np.ndarray, done: list[Evaluation]) -> None:
     """Refuse to go on with a problem whose f or ‖∇f‖ at x_0 is not what `done` begins with."""
     if not done or done[0][0] != 0 or isinstance(problem, Remote):
         return  # what users measure of a remote model need not be the same twice

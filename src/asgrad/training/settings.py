@@ -16,15 +16,15 @@ from asgrad.methods.base import opening_of
 from asgrad.problems.base import Problem
 from asgrad.problems.fingerprint import attributes_of, fingerprint, hashed
 from asgrad.recipes import Recipe
-from asgrad.training.server.events import compile_books
-from asgrad.training.server.server import Server
-from asgrad.training.server.updates import ARITHMETIC, Arithmetic
-from asgrad.training.stopping import Bounds
+from asgrad.training.server.events import compile_event_kernels
+from asgrad.training.server.server import ParameterServer
+from asgrad.training.server.updates import ARITHMETIC_VERSION, ModelUpdater
+from asgrad.training.stopping import StopCriteria
 from asgrad.training.workers.base import Workers
 from asgrad.training.workers.virtual import Virtual
 
 
-class Asked(NamedTuple):
+class TrainArguments(NamedTuple):
     """The arguments of `train` from which the numbers of a run follow."""
 
     problem: Problem
@@ -33,7 +33,7 @@ class Asked(NamedTuple):
     stepsize: float
     start: np.ndarray
     dtype: str
-    bounds: Bounds
+    bounds: StopCriteria
     seed: int
 
     @property
@@ -50,7 +50,7 @@ class Asked(NamedTuple):
             "dtype": self.dtype,
             "seed": self.seed,
             "stepsize": self.stepsize,
-            "arithmetic": ARITHMETIC,
+            "arithmetic": ARITHMETIC_VERSION,
             "x0": hashed([self.start]),
             "times": "measured" if is_measured else self.workers.times_label,
             "problem": fingerprint(self.problem) if saved else {},
@@ -58,23 +58,23 @@ class Asked(NamedTuple):
             **attributes_of(times, remember=True),
         }
 
-    def server(self, settings: dict[str, Any]) -> tuple[Server, dict[str, float]]:
+    def server(self, settings: dict[str, Any]) -> tuple[ParameterServer, dict[str, float]]:
         """Return a server at x_0, and what its parts take from the run, unless settings say it."""
         problem, recipe, n = self.problem, self.recipe, self.problem.n_workers
         method: Any = recipe.method
         with compiled_beside(problem) as is_beside:  # on a machine that has not trained before
             if is_beside:
-                compile_books()
+                compile_event_kernels()
         bound = bound_to(problem, self._concurrency, settings)
         # Before the method begins: it may remember what it has played.
         rules_of(recipe, bound, problem)
         opening = opening_of(method, n, self.seed)
-        numbers = Arithmetic(
+        numbers = ModelUpdater(
             problem, recipe, opening, self.start, self.stepsize, self.dtype, bound, self.key
         )
         works = recipe.work.gradients(n) if recipe.work else None
         # As it is now: how more could be found out would keep x_0 for as long as the run lasts.
-        return Server(method, opening, n, numbers, works), dict(bound)
+        return ParameterServer(method, opening, n, numbers, works), dict(bound)
 
     def _concurrency(self) -> int:
         """Return τ_C of a run in virtual time, which is simulated to its limits, if it has some.

@@ -29,8 +29,8 @@ class Snapshot:
         changing: dict[str, np.ndarray],
         steps: list[int],
     ):
-        self.kept, self.steps = kept, steps
-        self.ended = False
+        self.frozen, self.steps = kept, steps
+        self.released = False
         """Whether nothing of the run is read any more."""
         self._changing = {name: _Changing(array) for name, array in changing.items()}
 
@@ -43,10 +43,10 @@ class Snapshot:
     def arrays(self) -> dict[str, np.ndarray]:
         """Return copies of all, by name; to be called once."""
         try:
-            copies = {name: np.array(array) for name, array in self.kept.items()}
+            copies = {name: np.array(array) for name, array in self.frozen.items()}
             return copies | {name: array.copied() for name, array in self._changing.items()}
         finally:
-            self.ended = True
+            self.released = True
 
 
 class _Changing:

@@ -25,7 +25,7 @@ class StopReason(StrEnum):
 
 
 @dataclass(frozen=True)
-class Bounds:
+class StopCriteria:
     """When a run ends, and how often it is evaluated."""
 
     steps: float
@@ -50,7 +50,7 @@ class Bounds:
         target: float | None,
         evaluate_every: float | None,
         max_nonfinite: int,
-    ) -> Bounds:
+    ) -> StopCriteria:
         """Return the bounds that `train` is given; refuse what is none, and a run without end."""
         if steps is None and jobs is None and until_time is None and target is None:
             raise AsgradError("train: give a limit: steps, jobs, until_time or target.")

@@ -11,12 +11,12 @@ import numpy as np
 from asgrad._utils.system import available_memory
 from asgrad.errors import AsgradError, AsgradWarning
 from asgrad.trace import Trace
-from asgrad.training.checkpoint import Keeper
+from asgrad.training.checkpoint import CheckpointWriter
 from asgrad.training.evaluation import Evaluator
-from asgrad.training.event_log import SAID, Part
+from asgrad.training.event_log import DECISION_DTYPE, LogChunk
 from asgrad.training.server.loop import Facts, ctrl_c_ends
 from asgrad.training.snapshot import Snapshot
-from asgrad.training.stopping import Bounds, StopReason
+from asgrad.training.stopping import StopCriteria, StopReason
 
 _LOOK = 0.05  # seconds
 _BYTES_A_JOB = 200  # of log and trace, while one is made from the other
@@ -38,7 +38,7 @@ class Watched(ABC):
     bound: dict[str, float]
     """What recipe and method have taken from the run."""
 
-    def __init__(self, team: Any, bounds: Bounds, stepsize: float):
+    def __init__(self, team: Any, bounds: StopCriteria, stepsize: float):
         self.team, self.bounds, self.stepsize = team, bounds, stepsize
         self.interrupted = False
         self.failures: list[str] = []
@@ -53,13 +53,13 @@ class Watched(ABC):
     def trace(self, end_time: float, status: StopReason) -> Trace:
         """Return the trace of the run, once it is over."""
 
-    def restore(self, state: dict[str, np.ndarray], parts: list[Part], facts: Facts) -> None:
+    def restore(self, state: dict[str, np.ndarray], parts: list[LogChunk], facts: Facts) -> None:
         """Go on from a checkpoint."""
         self.team.restore(state, [part.arrays()[0] for part in parts], facts.elapsed)
         self._began = facts.elapsed
         self.failures += facts.failures
 
-    def play(self, evaluator: Evaluator, keeper: Keeper | None) -> tuple[StopReason, float]:
+    def play(self, evaluator: Evaluator, keeper: CheckpointWriter | None) -> tuple[StopReason, float]:
         """Run until the first limit that is reached; return why and when it ended.
 
         Raises
@@ -88,9 +88,9 @@ class Watched(ABC):
         for error in (team.error, evaluator.error):
             if error is not None:
                 raise error
-        return (StopReason.DIVERGED if evaluator.blown_up() else status), end_time
+        return (StopReason.DIVERGED if evaluator.has_diverged() else status), end_time
 
-    def _watch(self, evaluator: Evaluator, keeper: Keeper | None) -> StopReason:
+    def _watch(self, evaluator: Evaluator, keeper: CheckpointWriter | None) -> StopReason:
         """Have the model evaluated and saved when that is due, until the run is over; say why it
         is."""
         team, due = self.team, self._began + self.bounds.evaluate_every
@@ -105,28 +105,28 @@ class Watched(ABC):
                 try:
                     self._save(evaluator, keeper, team.clock())
                 finally:
-                    team.go_on()
+                    team.unpause()
             team.ended.wait(max(0.0, min(_LOOK, self.bounds.until_time - now)))
 
-    def _save(self, evaluator: Evaluator, keeper: Keeper | None, now: float) -> None:
+    def _save(self, evaluator: Evaluator, keeper: CheckpointWriter | None, now: float) -> None:
         """Have a checkpoint written, while no thread works."""
         if keeper is None:
             return
         team = self.team
         facts = Facts(now, team.n_arrived, team.n_refused, list(self.failures))
-        journal = [Part.of(log, np.empty(0, SAID)) for log in team.logs]
-        seen = evaluator.so_far()
+        journal = [LogChunk.of(log, np.empty(0, DECISION_DTYPE)) for log in team.logs]
+        seen = evaluator.checkpoint_state()
         keeper.save(team.n_steps, Snapshot(team.state(), {}, []), journal, vars(facts) | seen)
 
     def _evaluate(self, evaluator: Evaluator, now: float) -> None:
         """Have the model evaluated as it is now."""
         step, x = self.team.look()
-        evaluator.ask(step, now, Snapshot({"models": [x]}, {}, [step]))
+        evaluator.submit(step, now, Snapshot({"models": [x]}, {}, [step]))
 
     def _reached(self, evaluator: Evaluator, now: float) -> StopReason | None:
         """Return the first limit that is reached, if any."""
         team, bounds = self.team, self.bounds
-        if team.n_refused > bounds.max_nonfinite or evaluator.blown_up():
+        if team.n_refused > bounds.max_nonfinite or evaluator.has_diverged():
             return StopReason.DIVERGED
         if team.n_steps >= bounds.steps:
             return StopReason.STEPS

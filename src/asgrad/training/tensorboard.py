@@ -14,7 +14,7 @@ from typing import Any
 
 from asgrad._compat.names import deprecated_names
 from asgrad.errors import AsgradError, describe_error, mention
-from asgrad.training.evaluation import OnEvaluation, followed_by, metrics_in
+from asgrad.training.evaluation import OnEvaluation, chain_callbacks, extract_metrics
 
 __all__ = ["tensorboard_callback"]
 
@@ -53,10 +53,10 @@ def tensorboard_callback(
         file.write(step, numbers)
 
     def log_own(step: int, said: Any) -> None:
-        if numbers := metrics_in(said):
+        if numbers := extract_metrics(said):
             file.write(step, numbers)
 
-    yield followed_by(log, on_evaluation, log_own)
+    yield chain_callbacks(log, on_evaluation, log_own)
 
 
 class _File:

@@ -34,8 +34,8 @@ from asgrad.recipes.validation import check_pack_roundtrip
 from asgrad.trace import Tables, Trace
 from asgrad.training.checkpoint import (
     Checkpoints,
-    Keeper,
-    alone_with,
+    CheckpointWriter,
+    lock_folder,
     list_checkpoints,
     load_newest,
 )
@@ -45,18 +45,18 @@ from asgrad.training.evaluation import (
     Evaluator,
     Metrics,
     OnEvaluation,
-    check_beginning,
+    check_initial_evaluation,
     check_target,
-    in_words,
-    taken_from,
+    format_evaluation,
+    pop_evaluations,
 )
-from asgrad.training.event_log import EVENTS, Part
+from asgrad.training.event_log import EVENT_DTYPE, LogChunk
 from asgrad.training.server.loop import Facts, Live, ctrl_c_ends
-from asgrad.training.server.server import Server
-from asgrad.training.settings import Asked
+from asgrad.training.server.server import ParameterServer
+from asgrad.training.settings import TrainArguments
 from asgrad.training.shared_memory.run import SharedRun
 from asgrad.training.snapshot import Snapshot
-from asgrad.training.stopping import Bounds, StopReason
+from asgrad.training.stopping import StopCriteria, StopReason
 from asgrad.training.supervisor import Watched
 from asgrad.training.workers.base import Job, RunContext, Session, Workers
 from asgrad.training.workers.threads import Threads
@@ -113,7 +113,7 @@ class TrainingResult:
         header = self.trace.header
         found = self.loss, self.gradient_norm, self.accuracy, self.test_loss
         is_known = self.steps.size and self.steps[-1] == self.trace.n_steps
-        last = in_words(*(values[-1] for values in found)) if is_known else ""
+        last = format_evaluation(*(values[-1] for values in found)) if is_known else ""
         return (
             f"<Training by {header.recipe} on {pluralize(header.n_workers, 'worker')}: "
             f"{pluralize(self.trace.n_steps, 'step')} in {header.end_time:.3g} s, stopped by "
@@ -225,14 +225,14 @@ def train(
     called = {"on_open": on_open, "on_step": on_step, "on_arrival": on_arrival}
     check_flag("train", "resume", resume)
     _check_kinds(workers, checkpoints, {**called, "on_evaluation": on_evaluation})
-    bounds = Bounds.checked(steps, jobs, until_time, target, evaluate_every, max_nonfinite)
+    bounds = StopCriteria.checked(steps, jobs, until_time, target, evaluate_every, max_nonfinite)
     check_target(problem, target, evaluate_every)
     recipe.check_stepsize("train", check_positive("train", "stepsize", stepsize))
     dtype = checked_dtype(problem, dtype)
     if recipe.encoder and recipe.encoder.is_own and recipe.encoder.sends_codes:
         check_pack_roundtrip(recipe.encoder, problem.dim, dtype)
     start = checked_start("train", problem, x0)
-    asked = Asked(problem, recipe, workers, float(stepsize), start, dtype, bounds, seed)
+    asked = TrainArguments(problem, recipe, workers, float(stepsize), start, dtype, bounds, seed)
     settings = asked.settings(saved=checkpoints is not None)
     began = "" if x0 is None else settings["x0"]
     never = evaluate_every is None or not problem.is_evaluated
@@ -285,7 +285,7 @@ def train(
     return _played(run, session, evaluator, keeper, so_far)
 
 
-def _tables(server: Server, decisions: Any, n_workers: int) -> Tables:
+def _tables(server: ParameterServer, decisions: Any, n_workers: int) -> Tables:
     """Return what a run was; where it gathered gradients along a graph, with what was sent."""
     tables = server.tables()
     if not isinstance(decisions, Gossip):
@@ -327,10 +327,10 @@ def _without_server(
 
 
 def _played(
-    run: Live, session: Session, evaluator: Evaluator, keeper: Keeper | None,
+    run: Live, session: Session, evaluator: Evaluator, keeper: CheckpointWriter | None,
     so_far: Callable[[StopReason, float], TrainingResult],
 ) -> TrainingResult:  # fmt: skip
-    """Run to the end, save the run, and stop its workers; return what `so_far` makes of why and
+    """Run to the end, save the run, and stop its workers; return what `checkpoint_state` makes of why and
     when it ended.
 
     Raises
@@ -357,11 +357,11 @@ def _played(
                     session.rescue(so_far(StopReason.INTERRUPTED, end_time))
             raise
     warn_of_empty_steps(run.server.method, run.server.n_steps, run.facts.n_arrived)
-    return so_far(StopReason.DIVERGED if evaluator.blown_up() else status, end_time)
+    return so_far(StopReason.DIVERGED if evaluator.has_diverged() else status, end_time)
 
 
 @contextmanager
-def _way_on(keeper: Keeper | None) -> Iterator[None]:
+def _way_on(keeper: CheckpointWriter | None) -> Iterator[None]:
     """Add to what ends a run that is kept how to go on with it."""
     try:
         yield
@@ -384,7 +384,7 @@ class _Earlier(NamedTuple):
     digests: dict[str, str]
     segments: list[list[Any]]
     state: dict[str, np.ndarray]
-    parts: list[Part]
+    parts: list[LogChunk]
 
     def evaluator(
         self, problem: Problem, dtype: str, x0: np.ndarray, resume: bool, tell: OnEvaluation | None,
@@ -397,11 +397,11 @@ class _Earlier(NamedTuple):
         AsgradError
             If the problem is not the one with which the run began.
         """
-        check_beginning(problem, dtype, x0, self.done)
+        check_initial_evaluation(problem, dtype, x0, self.done)
         evaluator = Evaluator(problem, dtype, self.done, tell, never=never, beside=beside)
         evaluator.metrics = self.metrics
         if resume and not self.done:
-            evaluator.ask(0, 0.0, Snapshot({"models": [x0.astype(dtype).reshape(-1, 1)]}, {}, []))
+            evaluator.submit(0, 0.0, Snapshot({"models": [x0.astype(dtype).reshape(-1, 1)]}, {}, []))
         return evaluator
 
     def training(
@@ -417,27 +417,27 @@ class _Earlier(NamedTuple):
             failures=failures,
             n_refused=n_refused,
             settings=self.settings,
-            metrics=evaluator.own_columns(),
+            metrics=evaluator.metric_columns(),
             **evaluator.columns(),
         )
 
-    def keeper(self, checkpoints: Checkpoints | None, step: int) -> Keeper | None:
+    def keeper(self, checkpoints: Checkpoints | None, step: int) -> CheckpointWriter | None:
         """Return what writes the next checkpoints, from this step on."""
         if checkpoints is None:
             return None
-        return Keeper(checkpoints, self.settings, step, self.digests, self.segments)
+        return CheckpointWriter(checkpoints, self.settings, step, self.digests, self.segments)
 
 
 def _before(
     checkpoints: Checkpoints | None,
     settings: dict[str, Any],
     resume: bool,
-    events: np.dtype = EVENTS,
+    events: np.dtype = EVENT_DTYPE,
 ) -> _Earlier:
     """Return what was before this part of the run, whose journal holds such events."""
     if checkpoints is not None:
         require_safetensors()
-        with alone_with(checkpoints.folder):  # what is half written would be taken for damaged
+        with lock_folder(checkpoints.folder):  # what is half written would be taken for damaged
             pass
     if not resume:
         if checkpoints is not None and list_checkpoints(checkpoints.folder):
@@ -450,7 +450,7 @@ def _before(
         raise AsgradError("train: to resume, say from which checkpoints: Checkpoints(folder).")
     state, parts, head = load_newest(checkpoints.folder, settings, events)
     facts = head["facts"]
-    measured = taken_from(state)
+    measured = pop_evaluations(state)
     digests = facts.pop("digests")
     settings = head["settings"] | settings
     return _Earlier(settings, Facts(**facts), *measured, digests, head["journal"], state, parts)

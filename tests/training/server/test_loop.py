@@ -377,7 +377,7 @@ def test_no_thread_overtakes_others(monkeypatch):
 def test_a_limit_that_was_seen_ends_the_run(monkeypatch):
     """Though an evaluation beside the run changes its mind: what was not dealt with is gone."""
     seen = iter([False, True])
-    monkeypatch.setattr(live.Evaluator, "blown_up", lambda evaluator: next(seen, False))
+    monkeypatch.setattr(live.Evaluator, "has_diverged", lambda evaluator: next(seen, False))
     workers = Scripted(lambda s: [s.gradient(0), s.gradient(1), s.gradient(2)])
     run = train(ag.methods.Pure(), workers, steps=20)
     assert run.status == StopReason.DIVERGED

@@ -7,16 +7,16 @@ import pytest
 
 import asgrad as ag
 from asgrad.trace import JobStatus
-from asgrad.training.server.server import Server
-from asgrad.training.server.updates import Arithmetic
+from asgrad.training.server.server import ParameterServer
+from asgrad.training.server.updates import ModelUpdater
 
 
-def make(method: ag.Method, n_workers: int = 3) -> Server:
+def make(method: ag.Method, n_workers: int = 3) -> ParameterServer:
     """A server for f = ‖x‖²/2 in two dimensions, from (1, 1), γ = 0.5."""
     problem = ag.problems.Quadratic(np.ones(2), n_workers=n_workers)
     opening = method.begin(n_workers, 0)
-    numbers = Arithmetic(problem, ag.recipes.Parts(), opening, np.ones(2), 0.5, "float64", {})
-    return Server(method, opening, n_workers, numbers)
+    numbers = ModelUpdater(problem, ag.recipes.Parts(), opening, np.ones(2), 0.5, "float64", {})
+    return ParameterServer(method, opening, n_workers, numbers)
 
 
 def column(*numbers: float) -> np.ndarray:
@@ -80,7 +80,7 @@ def test_state_restores_whatever_happened(method):
     server = make(method)
     open_jobs = list(server.start(0.0).assigned)
 
-    def happen(target: Server, jobs: list, step: int, seed: int) -> list:
+    def happen(target: ParameterServer, jobs: list, step: int, seed: int) -> list:
         rng = np.random.default_rng(seed)
         if step % 7 == 3:
             job = jobs.pop(0)
@@ -107,7 +107,7 @@ def test_state_restores_whatever_happened(method):
     for step in range(1, 60):
         open_jobs = happen(server, open_jobs, step, int(rng.integers(2**40)))
     other = make(method)
-    other.restore(server.journal.parts(), server.snapshot().arrays())
+    other.restore(server.event_log.chunks(), server.snapshot().arrays())
     rows = {job.row: job for job in other.unfinished()}
     others = [rows[job.row] for job in open_jobs]
     for step in range(60, 90):

@@ -9,22 +9,22 @@ import pytest
 
 import asgrad as ag
 from asgrad.engine.replay.loop import refresh_after
-from asgrad.training.server.server import Server
-from asgrad.training.server.updates import Arithmetic
+from asgrad.training.server.server import ParameterServer
+from asgrad.training.server.updates import ModelUpdater
 
 DIM = 20_000
 RUN = {"concurrency": 3.0, "smoothness": 4.0}
 
 
-def served(recipe: ag.Recipe, n_workers: int) -> Server:
+def served(recipe: ag.Recipe, n_workers: int) -> ParameterServer:
     """A server on which gradients can be handed in."""
     problem = ag.problems.Tridiagonal(DIM, n_workers=n_workers)
     opening = recipe.method.begin(n_workers, 0)
-    numbers = Arithmetic(problem, recipe, opening, np.ones(DIM), 0.1, "float64", RUN)
-    return Server(recipe.method, opening, n_workers, numbers)
+    numbers = ModelUpdater(problem, recipe, opening, np.ones(DIM), 0.1, "float64", RUN)
+    return ParameterServer(recipe.method, opening, n_workers, numbers)
 
 
-def grown(server: Server, n_arrivals: int) -> float:
+def grown(server: ParameterServer, n_arrivals: int) -> float:
     """How many model-sized vectors more are held after gradients of the fastest worker."""
     jobs = {job.worker: job for job in server.start(0.0).assigned}
     tracemalloc.start()

@@ -6,17 +6,17 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.training.server.updates import Arithmetic
+from asgrad.training.server.updates import ModelUpdater
 
 
-def make() -> Arithmetic:
+def make() -> ModelUpdater:
     """One number, from 1, two workers, γ = 0.5."""
     problem = ag.problems.Quadratic(np.ones(1), n_workers=2)
     opening = ag.methods.Pure().begin(2, 0)
-    return Arithmetic(problem, ag.recipes.Parts(), opening, np.ones(1), 0.5, "float64", {})
+    return ModelUpdater(problem, ag.recipes.Parts(), opening, np.ones(1), 0.5, "float64", {})
 
 
-def step(numbers: Arithmetic, gradient: float, weight: float = 1.0) -> None:
+def step(numbers: ModelUpdater, gradient: float, weight: float = 1.0) -> None:
     """Take a step on one gradient."""
     numbers.add_row(-1, weight, gradient=np.array([[gradient]]))
     numbers.step()

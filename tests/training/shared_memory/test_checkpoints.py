@@ -57,7 +57,7 @@ def test_a_run_in_parts_is_the_same_run(scheme, tmp_path):
 @pytest.mark.parametrize("recipe", ["pure+polynomial", "pure+top-k:share=0.1,feedback=true"])
 def test_a_run_that_goes_on_replays_bit_for_bit(scheme, recipe, tmp_path, monkeypatch):
     """What came too late for the last step of a part is given out again."""
-    monkeypatch.setattr("asgrad.training.checkpoint._SMALL", 500)  # several segments
+    monkeypatch.setattr("asgrad.training.checkpoint._MIN_SEGMENT_EVENTS", 500)  # several segments
     run = in_parts(tmp_path, softmax(), recipe, scheme, range(300, 3000, 300))
     check(run.trace.tables, 2, scheme)
     jobs = run.trace.jobs
@@ -237,6 +237,6 @@ def test_what_is_done_before_threads_begin_is_no_time_of_the_run(
     assert train(20, True).header.end_time == ended
 
     began = []
-    monkeypatch.setattr(Evaluator, "ask", lambda *_: began.append(time.perf_counter()))
+    monkeypatch.setattr(Evaluator, "submit", lambda *_: began.append(time.perf_counter()))
     run = ag.train(softmax(), recipe, 0.1, steps=20, workers=workers)
     assert run.trace.header.end_time <= began[-1] - began[0]  # x_0 and the last model

@@ -13,9 +13,9 @@ import asgrad as ag
 from asgrad.engine.replay.replay import rules_of
 from asgrad.memory.constants import GROUPS, OLDEST, PERIOD, SAMPLED
 from asgrad.trace import JobStatus
-from asgrad.training.shared_memory.buffers import STEP, new_own, new_shared
-from asgrad.training.shared_memory.groups import average, average_if_due, steps_apart
-from asgrad.training.shared_memory.thread_pool import Limits, Team
+from asgrad.training.shared_memory.buffers import STEP, make_thread_buffers, make_shared_buffers
+from asgrad.training.shared_memory.groups import average, average_if_due, max_averaging_gap
+from asgrad.training.shared_memory.thread_pool import ThreadLimits, SharedMemoryPool
 from counting import Counting
 
 PAIRS = {(-1.0, -1.0, -10.0), (-5.0, -2.0, -5.0), (0.0, -6.0, -6.0)}
@@ -25,9 +25,9 @@ def played(scheme: str, *, steps: int = 4000, dim: int = 300, n_threads: int = 4
     """Return the groups' copies after a run in which each step takes 1 from every coordinate, its
     team, and its jobs."""
     problem, parts = Counting(dim, n_threads), ag.recipes.Parts()
-    team = Team(
+    team = SharedMemoryPool(
         problem, ag.SharedMemory(scheme=scheme), parts, rules_of(parts, {}, problem),
-        np.zeros(dim), 1.0, 5, Limits(steps),
+        np.zeros(dim), 1.0, 5, ThreadLimits(steps),
     )  # fmt: skip
     team.start()
     team.ended.wait(60)
@@ -60,7 +60,7 @@ def test_averaging_brings_copies_together():
         found = set()
         for step in range(30):
             settings = {GROUPS: 3, SAMPLED: sampled}
-            shared = new_shared(7, np.zeros(2), settings, 1.0)
+            shared = make_shared_buffers(7, np.zeros(2), settings, 1.0)
             shared.models[:3, :2, 0] = [[0, 0], [-2, -2], [-10, -10]]
             average(shared, step, 5)
             assert (shared.models[:3, 0] == shared.models[:3, 1]).all()
@@ -71,7 +71,7 @@ def test_averaging_brings_copies_together():
 def test_an_average_moves_a_copy_by_what_groups_did_since_the_last_one_began():
     """Two groups go opposite ways for 50 steps each: then an average moves both by 50 gradients,
     though no step comes between. That is what a bound may count on: 100 steps."""
-    shared = new_shared(5, np.zeros(3), {GROUPS: 2, SAMPLED: 2}, 1.0)
+    shared = make_shared_buffers(5, np.zeros(3), {GROUPS: 2, SAMPLED: 2}, 1.0)
     for first, n_steps in ((0, 100), (100, 130), (130, 137)):
         n_each = (n_steps - first) / 2
         view = shared.models[0].copy() + n_each
@@ -79,8 +79,8 @@ def test_an_average_moves_a_copy_by_what_groups_did_since_the_last_one_began():
         shared.cells[STEP] = n_steps
         average(shared, n_steps, 5)
         moved = np.abs(shared.models[0] - view)[:3].max()
-        assert moved == n_each <= steps_apart(shared.counts, n_steps) == 100
-    assert steps_apart(shared.counts, 400) == 400 - 137
+        assert moved == n_each <= max_averaging_gap(shared.counts, n_steps) == 100
+    assert max_averaging_gap(shared.counts, 400) == 400 - 137
 
 
 def test_a_sample_of_the_groups_is_averaged():
@@ -151,8 +151,8 @@ def test_a_million_updates_of_groups_with_blocks(scheme):
 def test_when_a_group_that_works_alone_averages(oldest, averaged_at):
     """K = 3: every third step by its own count; by the other's, which stays 0, from then on."""
     settings = {GROUPS: 2, SAMPLED: 2, PERIOD: 3, OLDEST: oldest}
-    shared, found = new_shared(5, np.zeros(2), settings, 1.0), []
-    own = new_own(0, (0, 0), (0, 2), 2, np.float64, (np.zeros(1), np.zeros(1, np.int64)))
+    shared, found = make_shared_buffers(5, np.zeros(2), settings, 1.0), []
+    own = make_thread_buffers(0, (0, 0), (0, 2), 2, np.float64, (np.zeros(1), np.zeros(1, np.int64)))
     for step in range(1, 8):
         shared.models[0, :2] -= 1
         shared.counts[0] = step

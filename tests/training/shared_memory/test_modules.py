@@ -11,7 +11,7 @@ import pytest
 
 import asgrad as ag
 from asgrad.engine.replay.replay import rules_of
-from asgrad.training.shared_memory.thread_pool import Limits, Team
+from asgrad.training.shared_memory.thread_pool import ThreadLimits, SharedMemoryPool
 
 torch = pytest.importorskip("torch")
 
@@ -86,12 +86,12 @@ def growing(module: torch.nn.Module) -> ag.Problem:
     return TorchProblem(module, torch.nn.MSELoss(), data, n_workers=2, batch=8)
 
 
-def team_of(module: torch.nn.Module, scheme: str) -> Team:
+def team_of(module: torch.nn.Module, scheme: str) -> SharedMemoryPool:
     """Return the two threads of a run that has ended."""
     problem = growing(module)
     parts, workers = ag.recipes.Parts(), ag.SharedMemory(scheme=scheme)
-    team = Team(
-        problem, workers, parts, rules_of(parts, {}, problem), problem.x0, 0.05, 0, Limits(99)
+    team = SharedMemoryPool(
+        problem, workers, parts, rules_of(parts, {}, problem), problem.x0, 0.05, 0, ThreadLimits(99)
     )
     Spy.seen.clear()
     team.start()

@@ -165,7 +165,7 @@ def test_ctrl_c_twice_breaks_off_a_run_whose_gradient_hangs(tmp_path):
 
 def test_a_gradient_for_which_all_wait_is_said(monkeypatch):
     """The run stands still meanwhile, and nothing else would show that."""
-    monkeypatch.setattr("asgrad.training.shared_memory.thread_pool._LONG", 0.01)
+    monkeypatch.setattr("asgrad.training.shared_memory.thread_pool._HANG_WARNING_SECONDS", 0.01)
     said, texts, presses = threading.Event(), [], threading.Lock()
 
     def mention(text):

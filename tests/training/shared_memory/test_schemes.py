@@ -13,16 +13,16 @@ from asgrad.engine.replay.replay import rules_of
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.trace import JobStatus
 from asgrad.trace.validation import check
-from asgrad.training.shared_memory.buffers import LINE, new_shared
+from asgrad.training.shared_memory.buffers import LINE, make_shared_buffers
 from asgrad.training.shared_memory.leashed import (
-    hold_latest,
-    let_go,
-    place_of,
+    acquire_latest,
+    release_slot,
+    unpack_slot,
     publish,
-    step_of,
-    take_free,
+    unpack_step,
+    acquire_free_slot,
 )
-from asgrad.training.shared_memory.thread_pool import Limits, Team
+from asgrad.training.shared_memory.thread_pool import ThreadLimits, SharedMemoryPool
 from counting import Counting, Hesitant, counted
 
 SCHEMES = [
@@ -230,7 +230,7 @@ def test_leashed_gives_every_vector_back():
     parts = ag.recipes.Parts()
     problem = Counting(2000)
     rules = rules_of(parts, {}, problem)
-    team = Team(problem, ag.SharedMemory(), parts, rules, np.zeros(2000), 1.0, 0, Limits(10_000))
+    team = SharedMemoryPool(problem, ag.SharedMemory(), parts, rules, np.zeros(2000), 1.0, 0, ThreadLimits(10_000))
     team.start()
     team.ended.wait(60)
     team.stop()
@@ -244,17 +244,17 @@ def test_leashed_gives_every_vector_back():
 
 def test_what_was_published_since_makes_a_swap_fail():
     """Also where the latest model stands in the place of the first again: the ABA problem."""
-    shared = new_shared(2, np.zeros(2), {}, 1.0)
-    first = hold_latest(shared)
-    let_go(shared, place_of(first))
+    shared = make_shared_buffers(2, np.zeros(2), {}, 1.0)
+    first = acquire_latest(shared)
+    release_slot(shared, unpack_slot(first))
     for place in (1, 0):
-        word = hold_latest(shared)
-        assert take_free(shared) == place
+        word = acquire_latest(shared)
+        assert acquire_free_slot(shared) == place
         assert publish(shared, word, place)
-        let_go(shared, place_of(word))
-    latest = hold_latest(shared)
-    assert (step_of(latest), place_of(latest)) == (2, place_of(first))
-    assert not publish(shared, first, take_free(shared))
+        release_slot(shared, unpack_slot(word))
+    latest = acquire_latest(shared)
+    assert (unpack_step(latest), unpack_slot(latest)) == (2, unpack_slot(first))
+    assert not publish(shared, first, acquire_free_slot(shared))
 
 
 @pytest.mark.soak

@@ -17,7 +17,7 @@ from numpy.testing import assert_array_equal
 import asgrad as ag
 from asgrad.recipes import parse_recipe
 from asgrad.trace.validation import check
-from asgrad.training.decentralized.actor import Asked, Guest, Node
+from asgrad.training.decentralized.actor import NodeConfig, PairsActor, RoundsActor
 from asgrad.training.workers.ray.connection import connect
 
 sys.path.insert(0, os.path.dirname(__file__))
@@ -62,15 +62,15 @@ def test_actors_send_codes(encoder, fake, monkeypatch):
     """Of how models change, as long as declared, once each neighbour of the ring has heard x_0."""
     heard = []
 
-    class Hears(Node):
+    class Hears(RoundsActor):
         """Notes down what it is told."""
 
-        def hear(self, part, sender, side, told):
+        def receive(self, part, sender, side, told):
             """See above."""
             heard.append(told)
-            super().hear(part, sender, side, told)
+            super().receive(part, sender, side, told)
 
-    monkeypatch.setattr("asgrad.training.decentralized.ray_rounds.Node", Hears)
+    monkeypatch.setattr("asgrad.training.decentralized.ray_rounds.RoundsActor", Hears)
     recipe = f"choco:share=0.2+{encoder}"
     run = ag.train(NOISY, recipe, GAMMA, workers=ag.Ray(), steps=30)
     replays(run, NOISY)
@@ -97,11 +97,11 @@ def test_an_actor_has_room_for_itself_and_its_neighbours():
     problem = ag.problems.Tridiagonal(100_000, n_workers=200)
     recipe = parse_recipe("test", "d-psgd")
     network = ag.graphs.Network.of("ring", 200)
-    asked = Asked(recipe, network, "float64", problem.x0, {}, 0.1, 0, ag.Threads(), 1.0, np.inf)
+    asked = NodeConfig(recipe, network, "float64", problem.x0, {}, 0.1, 0, ag.Threads(), 1.0, np.inf)
     nodes, taken = [], []
     for number in range(4):
         before = _allocated()
-        nodes.append(Node(number, asked))
+        nodes.append(RoundsActor(number, asked))
         nodes[-1].prepare(problem, 0, {}, 0, problem.x0[None, :, None])
         taken.append(_allocated() - before)
     assert min(taken[1:]) < 10 * problem.x0.nbytes  # the first compiles
@@ -129,7 +129,7 @@ def test_an_actor_that_is_frozen_is_given_up_at_its_deadline(fake, monkeypatch):
     """It cannot say so itself; a first job might take an hour."""
     thawed, first = threading.Event(), []
 
-    class Freezes(Node):
+    class Freezes(RoundsActor):
         """The first that has come so far answers no more."""
 
         def report(self, n_steps):
@@ -139,7 +139,7 @@ def test_an_actor_that_is_frozen_is_given_up_at_its_deadline(fake, monkeypatch):
                 thawed.wait(60)
             return super().report(n_steps)
 
-    monkeypatch.setattr("asgrad.training.decentralized.ray_rounds.Node", Freezes)
+    monkeypatch.setattr("asgrad.training.decentralized.ray_rounds.RoundsActor", Freezes)
     monkeypatch.setattr("asgrad.training.decentralized.ray_rounds._GRACE", 0.0)
     workers, began = ag.Ray(min_timeout=1.0), time.monotonic()
     try:
@@ -236,17 +236,17 @@ def test_pairs_of_actors_that_die_have_heirs(fake):
     replays(run, NOISY)
 
 
-class DiesAsItMeets(Guest):
+class DiesAsItMeets(PairsActor):
     """An actor whose process ends in the midst of a meeting, once, or always from a step on."""
 
     always = False
     deaths = iter([True])  # two that meet at once may not both die of one
 
-    def meet(self, turn, *models):
+    def average_with(self, turn, *models):
         """See above."""
         if turn.step >= 50 and (self.always or next(DiesAsItMeets.deaths, False)):
             raise Death
-        return super().meet(turn, *models)
+        return super().average_with(turn, *models)
 
 
 @pytest.mark.parametrize(("always", "wait_timeout"), [(False, 60.0), (True, 60.0), (True, 1e-9)])
@@ -256,7 +256,7 @@ def test_an_actor_that_dies_as_it_meets(always, wait_timeout, fake, monkeypatch,
     pytest.importorskip("safetensors")
     monkeypatch.setattr(DiesAsItMeets, "always", always)
     monkeypatch.setattr(DiesAsItMeets, "deaths", iter([True]))
-    monkeypatch.setattr("asgrad.training.decentralized.ray_pairs.Guest", DiesAsItMeets)
+    monkeypatch.setattr("asgrad.training.decentralized.ray_pairs.PairsActor", DiesAsItMeets)
     options = {"steps": 200, "checkpoints": ag.Checkpoints(tmp_path)}
     workers = ag.Ray(restarts=1, wait_timeout=wait_timeout)
     run = ag.train(NOISY, "ad-psgd", GAMMA, workers=workers, **options)
@@ -286,7 +286,7 @@ def test_an_heir_that_cannot_start(fake, monkeypatch):
             super().prepare(problem)
 
     monkeypatch.setattr(DiesAsItMeets, "deaths", iter([True]))
-    monkeypatch.setattr("asgrad.training.decentralized.ray_pairs.Guest", HasNoHeir)
+    monkeypatch.setattr("asgrad.training.decentralized.ray_pairs.PairsActor", HasNoHeir)
     run = ag.train(NOISY, "ad-psgd", GAMMA, workers=ag.Ray(), steps=500)
     assert (run.status, len(fake.actors)) == ("too few workers", N + 1)
     assert "could not start: OSError: no such file" in run.failures[1]

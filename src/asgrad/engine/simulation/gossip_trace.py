@@ -244,7 +244,7 @@ def pairs_played(
     columns: Sequence[np.ndarray], under_way: tuple[np.ndarray, np.ndarray], end: float, why: str,
     absences: Absences, lost: np.ndarray,
 ) -> Played:  # fmt: skip
-    """Return a run of meetings: a job for every step, and those that were `under_way`.
+    """Return a run of meetings: a job for every step, and those that were `in_flight`.
 
     The columns are who met whom in each step, when its gradient was begun and there, and the moment
     of the meeting; under way is what each worker had begun, and when it is to end; `lost` is

@@ -1,9 +1,9 @@
 """Workers without a server: each has a model of its own, and tells its neighbours."""
 
-from asgrad.training.decentralized.base import Team
-from asgrad.training.decentralized.ray_pairs import Meetings
-from asgrad.training.decentralized.ray_rounds import Cluster
-from asgrad.training.decentralized.thread_pairs import Pairs
-from asgrad.training.decentralized.thread_rounds import Rounds
+from asgrad.training.decentralized.base import NodePool
+from asgrad.training.decentralized.ray_pairs import RayPairs
+from asgrad.training.decentralized.ray_rounds import RayRounds
+from asgrad.training.decentralized.thread_pairs import ThreadPairs
+from asgrad.training.decentralized.thread_rounds import ThreadRounds
 
-__all__ = ["Cluster", "Meetings", "Pairs", "Rounds", "Team"]
+__all__ = ["RayRounds", "RayPairs", "ThreadPairs", "ThreadRounds", "NodePool"]

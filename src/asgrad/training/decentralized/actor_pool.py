@@ -10,7 +10,7 @@ from typing import Any
 from asgrad.engine.replay.gossip_task import NodeTask
 from asgrad.errors import AsgradError, describe_error
 from asgrad.graphs import Network
-from asgrad.training.decentralized.actor import Asked
+from asgrad.training.decentralized.actor import NodeConfig
 from asgrad.training.workers import Ray, Threads
 from asgrad.training.workers.base import LONGEST
 from asgrad.training.workers.ray.connection import Connection, connect, imported
@@ -19,13 +19,13 @@ from asgrad.training.workers.ray.session import put_problems
 _SHARED = ("n_workers", "slowdown", "timeout_factor", "min_timeout", "first_deadline", "restarts")
 
 
-class Crew:
+class NodeActors:
     """An actor of a class for each node; any thread may replace one.
 
     Parameters
     ----------
     kind : type
-        Of an actor, which is made of its node and an `Asked`.
+        Of an actor, which is made of its node and an `NodeConfig`.
     task : NodeTask
     network : Network
         Sent along: a file of edges may be on the driver's machine alone.
@@ -44,7 +44,7 @@ class Crew:
         self.n_nodes = n = task.problem.n_workers
         recipe: Any = task.parts
         asked = stepsize, seed, self.threads, steps, jobs
-        self._asked = Asked(recipe, network, task.dtype, task.x0, dict(task.bound), *asked)
+        self._asked = NodeConfig(recipe, network, task.dtype, task.x0, dict(task.bound), *asked)
         self._options = [workers.asked_for(node, n) for node in range(n)]
         self._connection: Connection | None = None
         self._changing = threading.Lock()

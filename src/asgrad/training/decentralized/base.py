@@ -21,7 +21,7 @@ from asgrad.kernels.random import Purpose, stream_key
 from asgrad.kernels.vectors import is_finite
 from asgrad.problems.base import CompiledProblem
 from asgrad.trace.tables import Absences, Tables
-from asgrad.training.decentralized.log import ANEW, LOST, Log, kept_rows
+from asgrad.training.decentralized.log import ROLLBACK, LOST, NodeLog, valid_rows
 from asgrad.training.workers import Threads
 from asgrad.training.workers.base import (
     NOT_FINITE,
@@ -39,11 +39,11 @@ _SHOWN = 100  # failures that are kept in words
 _PATIENCE = 0.5  # seconds that the end of a run waits for threads
 
 
-class Stopped(Exception):
+class NodeStopped(Exception):
     """The run is over, or has given the node up."""
 
 
-class Team(ABC):
+class NodePool(ABC):
     """Threads that have a model each, for one run.
 
     Parameters
@@ -78,28 +78,28 @@ class Team(ABC):
         self.on_step: Callable[[int, float], None] | None = None
         self.on_arrival: Callable[[Job], None] | None = None
         """Both as of `train`."""
-        self.deserted = False
+        self.too_few_workers = False
         """Whether a node is gone, and the others cannot go on without it."""
         self.ended = threading.Event()
         """Set once the run is over, whatever the reason."""
         self.lock = threading.RLock()
         """Held by whoever writes down what a node has done."""
-        self._gone = np.full(self.n_nodes, np.inf)
-        self._log = Log()
+        self._failed_at = np.full(self.n_nodes, np.inf)
+        self._log = NodeLog()
         self._closed, self._steps, self._jobs = False, steps, jobs
         self._seed = seed
         self._compute, self._mix = task.alone()
         self._calls, self._key = task.calls(), stream_key(seed, Purpose.GRADIENT)
-        self._here = range(self.n_nodes) if here is None else here
-        self.blocks: NodeBlocks = task.blocks(np.array([stepsize]), self._here)
+        self._local_nodes = range(self.n_nodes) if here is None else here
+        self.blocks: NodeBlocks = task.blocks(np.array([stepsize]), self._local_nodes)
         """What the nodes tell, and what they keep to themselves."""
-        self._spaces = {node: self._space() for node in self._here}
+        self._workspaces = {node: self._space() for node in self._local_nodes}
         self._pauses = Pauses(workers, self.n_nodes, seed)
         limits = Limits.of(workers)
         limits.check_workers(self.n_nodes)
         self._records = [Record(limits) for _ in range(self.n_nodes)]
         self._busy_since = np.full(self.n_nodes, np.inf)
-        self._under_way = np.full((2, self.n_nodes), np.inf)
+        self._in_flight = np.full((2, self.n_nodes), np.inf)
         """Since when each node computes the gradient that it has, and until when it did."""
         self._draws = np.zeros(self.n_nodes, np.int64)
         """Which that is."""
@@ -123,7 +123,7 @@ class Team(ABC):
     def warm_up(self, node: int = 0) -> None:
         """Compute a gradient, and mix very little, before the clock starts: kernels are compiled or
         loaded by it."""
-        _, space = self._spaces[node]
+        _, space = self._workspaces[node]
         x = np.ascontiguousarray(self.blocks.told[0, node, 0])
         self.task.problem.kernels().gradient(
             *self.task.packed, x, node, 0, self._key, space.gradient, space.scratch, space.picks
@@ -156,7 +156,7 @@ class Team(ABC):
         """Wake the nodes that wait for one another: the run is over."""
 
     @abstractmethod
-    def _held(self) -> AbstractContextManager[Any]:
+    def _freeze(self) -> AbstractContextManager[Any]:
         """Keep all nodes from changing what `_states` returns."""
 
     @abstractmethod
@@ -165,7 +165,7 @@ class Team(ABC):
         of one that was gone. Nobody changes it any more."""
 
     @abstractmethod
-    def _played(self, rows: np.ndarray, end: float, why: str) -> Played:
+    def _build_record(self, rows: np.ndarray, end: float, why: str) -> Played:
         """Return what the run was, from the rows of its log."""
 
     @abstractmethod
@@ -175,21 +175,21 @@ class Team(ABC):
     def restore(self, state: dict[str, np.ndarray], logs: list[np.ndarray], seconds: float) -> None:
         """Take the place of a team whose `state` and logs were taken after so many seconds."""
         self._stopwatch, self.n_steps = Stopwatch(seconds), int(state["step"][0])
-        self._log = Log(logs)
+        self._log = NodeLog(logs)
         if not self.method.in_pairs:
-            self._log.add(-1, ANEW, self.n_steps * self.rules.turns, 0.0, 0.0, 0.0)
-        rows = kept_rows(self._log.parts())
+            self._log.add(-1, ROLLBACK, self.n_steps * self.rules.turns, 0.0, 0.0, 0.0)
+        rows = valid_rows(self._log.parts())
         lost = rows[rows["other"] == LOST]
-        self._gone[lost["node"]] = lost["done"]
+        self._failed_at[lost["node"]] = lost["done"]
         self.n_arrived = rows.size - lost.size
         there = state["there"].tolist()
         states = [
             x if is_there else None for x, is_there in zip(state["nodes"], there, strict=True)
         ]
-        self._place(states)
+        self._set_states(states)
         self._resume(states, rows)
 
-    def _place(self, states: list[np.ndarray | None]) -> None:
+    def _set_states(self, states: list[np.ndarray | None]) -> None:
         """Give the nodes what they had."""
         n_told = self.method.n_sent
         for node, found in enumerate(states):
@@ -217,18 +217,18 @@ class Team(ABC):
                 see_off([thread], self._records)
 
     def pause(self) -> bool:
-        """Keep the run as it is for a moment: then `go_on` must follow."""
-        self._holding = self._held()
+        """Keep the run as it is for a moment: then `unpause` must follow."""
+        self._holding = self._freeze()
         self._holding.__enter__()
         return True
 
-    def go_on(self) -> None:
+    def unpause(self) -> None:
         """Let it go on."""
         self._holding.__exit__(None, None, None)
 
     def look(self) -> tuple[int, np.ndarray]:
         """Return the step and the mean of the models, (dim, 1), as they are now."""
-        with self._held():
+        with self._freeze():
             step, states = self.n_steps, self._states()
         place = self.method.n_sent if self.method.tells_changes else 0
         models = [state[place] for state in states if state is not None]
@@ -252,8 +252,8 @@ class Team(ABC):
     @property
     def absences(self) -> Absences:
         """Who is gone, and since when."""
-        gone = np.argsort(self._gone, kind="stable")[: np.isfinite(self._gone).sum()]
-        return Absences(gone.astype(np.int32), self._gone[gone], np.full(gone.size, np.nan))
+        gone = np.argsort(self._failed_at, kind="stable")[: np.isfinite(self._failed_at).sum()]
+        return Absences(gone.astype(np.int32), self._failed_at[gone], np.full(gone.size, np.nan))
 
     @property
     def logs(self) -> list[np.ndarray]:
@@ -268,22 +268,22 @@ class Team(ABC):
 
     def tables(self, end: float, why: str) -> Tables:
         """Return the run's tables, once it is over."""
-        played = self._played(kept_rows(self.logs), end, why)
+        played = self._build_record(valid_rows(self.logs), end, why)
         return tables_of_nodes(played, self.n_nodes, self.rules.turns, self.absences)
 
-    def look_after(self) -> None:
+    def poll(self) -> None:
         """Give up the nodes whose gradients take too long."""
         self._while_awake.look()
         for node in np.flatnonzero(np.isfinite(self._busy_since)).tolist():
             limit = self._records[node].deadline
             if self._while_awake.after(self._busy_since[node]) > limit:
-                self._lose(node, f"no answer within {limit:.3g} s")
+                self._drop_node(node, f"no answer within {limit:.3g} s")
 
     def compute(self, turn: Turn) -> tuple[float, float]:
         """Compute a node's gradient, anew where that fails; return since when, and until when."""
         node, record = turn.node, self._records[turn.node]
         started = self.clock()
-        self._under_way[:, node], self._draws[node] = (started, np.inf), turn.draw
+        self._in_flight[:, node], self._draws[node] = (started, np.inf), turn.draw
         while True:
             began = self._busy_since[node] = self.clock()
             try:
@@ -292,25 +292,25 @@ class Team(ABC):
                 break
             except BaseException as error:  # whatever a user's problem raises, sys.exit() as well
                 if record.fail():
-                    self._lose(node, describe_error(error))
-                self._check(node)
-                self._note(node, describe_error(error))
+                    self._drop_node(node, describe_error(error))
+                self._raise_if_stopped(node)
+                self._record_failure(node, describe_error(error))
         if pause > 0:
             self.ended.wait(pause)
         with self.lock:  # else somebody may be giving it up
-            self._check(node)
+            self._raise_if_stopped(node)
             self._busy_since[node] = np.inf
         if not finite:
-            self._refuse(node)
+            self._stop_on_nonfinite(node)
         ended = self.clock()
         record.took.append(ended - began)
-        self._under_way[1, node] = ended
+        self._in_flight[1, node] = ended
         return started, ended
 
     def gradient(self, turn: Turn) -> bool:
         """Compute a node's gradient once; say whether it is finite."""
         self._call(self._compute, turn)
-        return is_finite(self._spaces[turn.node][1].gradient)
+        return is_finite(self._workspaces[turn.node][1].gradient)
 
     def mix(self, turn: Turn) -> None:
         """Let a node mix what it has with what others have, and step."""
@@ -318,19 +318,19 @@ class Team(ABC):
 
     def _call(self, half: Callable[..., None], turn: Turn) -> None:
         """Compute one of the halves of a turn."""
-        plan, blocks = self._spaces[turn.node]
+        plan, blocks = self._workspaces[turn.node]
         half(self._calls, self.task.packed, self._key, plan, self.rules, blocks, turn)
 
-    def _write(self, turn: Turn, other: int, times: tuple[float, float], now: float) -> None:
+    def _log_job(self, turn: Turn, other: int, times: tuple[float, float], now: float) -> None:
         """Write down what a node has done, at the model of turn.step, and whom it met."""
         node, draw = turn.node, turn.draw
         self._log.add(node, other, draw, *times, now)
         if self.on_arrival:
             job = Job(self.n_arrived, node, turn.step, draw, times[0], times[0], times[1], now)
-            self._tell(self.on_arrival, job)
+            self._run_callback(self.on_arrival, job)
         self.n_arrived += 1
 
-    def _tell(self, callback: Callable[..., None] | None, *said: Any) -> None:
+    def _run_callback(self, callback: Callable[..., None] | None, *said: Any) -> None:
         """Call somebody back; what is raised there ends the run."""
         if callback is None:
             return
@@ -340,40 +340,40 @@ class Team(ABC):
             self.error = self.error or error
             self._close()
 
-    def _check(self, node: int) -> None:
+    def _raise_if_stopped(self, node: int) -> None:
         """Raise if there is nothing more to do for a node."""
-        if self._closed or self._gone[node] < np.inf:
-            raise Stopped
+        if self._closed or self._failed_at[node] < np.inf:
+            raise NodeStopped
 
-    def _refuse(self, node: int) -> None:
+    def _stop_on_nonfinite(self, node: int) -> None:
         """End the run, whose models a gradient with NaN or infinity would have spoilt."""
         with self.lock:
-            self._check(node)
+            self._raise_if_stopped(node)
             self.n_refused += 1
-            self._note(node, NOT_FINITE)
+            self._record_failure(node, NOT_FINITE)
             self._close()
-        raise Stopped
+        raise NodeStopped
 
-    def _lose(self, node: int, why: str) -> None:
+    def _drop_node(self, node: int, why: str) -> None:
         """Go on without a node, or end the run where the others cannot."""
         with self.lock:
             if self._closed or self._busy_since[node] == np.inf:
                 return
-            self._note(node, why)
-            if not self._can_spare(node):
-                self.deserted = True
+            self._record_failure(node, why)
+            if not self._can_drop(node):
+                self.too_few_workers = True
                 self._close()
                 return
-            self._gone[node] = now = self.clock()
+            self._failed_at[node] = now = self.clock()
             self._busy_since[node] = np.inf
-            self._log.add(node, LOST, self._draws[node], self._under_way[0, node], np.inf, now)
+            self._log.add(node, LOST, self._draws[node], self._in_flight[0, node], np.inf, now)
             self._leave(node)
 
-    def _can_spare(self, node: int) -> bool:
+    def _can_drop(self, node: int) -> bool:
         """Say whether the others can go on without a node: they must still be connected."""
         from scipy.sparse.csgraph import connected_components
 
-        there = np.isinf(self._gone)
+        there = np.isinf(self._failed_at)
         there[node] = False
         schedule = self.task.parts.schedule  # in rounds nobody knows how many gradients others used
         counts = schedule is not None and getattr(schedule, "by", "") != "steps"
@@ -383,7 +383,7 @@ class Team(ABC):
         parts = self.network.matrix[there][:, there]
         return bool(connected_components(parts, directed=False, return_labels=False) == 1)
 
-    def _note(self, node: int, why: str) -> None:
+    def _record_failure(self, node: int, why: str) -> None:
         """Remember in words what went wrong."""
         if len(self.failures) < _SHOWN:
             self.failures.append(failure_of(node, int(self._draws[node]), why))
@@ -397,10 +397,10 @@ class Team(ABC):
 
     def _run(self, node: int) -> None:
         """Be one of the threads."""
-        if self._gone[node] < np.inf:  # before the checkpoint from which the run goes on
+        if self._failed_at[node] < np.inf:  # before the checkpoint from which the run goes on
             return
         try:
-            with np.errstate(all="ignore"), suppress(Stopped):
+            with np.errstate(all="ignore"), suppress(NodeStopped):
                 self._work(node)
         except BaseException as error:  # raised again where the run was started
             self.error = self.error or error

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-ROW = np.dtype(
+NODE_LOG_DTYPE = np.dtype(
     [
         ("node", np.int32),
         ("other", np.int32),
@@ -15,14 +15,14 @@ ROW = np.dtype(
     ]
 )
 """A node's round, or a meeting: since when it computed, until when, and when it could go on."""
-ALONE, LOST, ANEW = -1, -2, -3
+NO_PARTNER, LOST, ROLLBACK = -1, -2, -3
 """In place of whom it met: nobody, since there are rounds; the node was lost, at `done`; all nodes
 have begun anew with this draw, and what stands above of it and later ones does not count."""
 _CHUNK = 1 << 14
 
 
-class Log:
-    """Rows of `ROW`; who writes sees to it that nobody else does."""
+class NodeLog:
+    """Rows of `NODE_LOG_DTYPE`; who writes sees to it that nobody else does."""
 
     def __init__(self, parts: list[np.ndarray] | None = None):
         self._parts = list(parts or [])
@@ -39,21 +39,21 @@ class Log:
     def take(self) -> np.ndarray:
         """Return all rows, and begin anew."""
         parts, self._parts = self.parts(), []
-        return np.concatenate([np.empty(0, ROW), *parts])
+        return np.concatenate([np.empty(0, NODE_LOG_DTYPE), *parts])
 
     def parts(self) -> list[np.ndarray]:
         """Return all rows, in arrays to which nothing is written any more."""
         if self._rows:
-            self._parts.append(np.array(self._rows, ROW))
+            self._parts.append(np.array(self._rows, NODE_LOG_DTYPE))
             self._rows = []
         return list(self._parts)
 
 
-def kept_rows(parts: list[np.ndarray]) -> np.ndarray:
+def valid_rows(parts: list[np.ndarray]) -> np.ndarray:
     """Return the rows that count."""
-    rows = np.concatenate([np.empty(0, ROW), *parts])
+    rows = np.concatenate([np.empty(0, NODE_LOG_DTYPE), *parts])
     counts = np.ones(rows.size, bool)
-    for place in np.flatnonzero(rows["other"] == ANEW):
+    for place in np.flatnonzero(rows["other"] == ROLLBACK):
         counts[:place] &= rows["draw"][:place] < rows["draw"][place]
         counts[place] = False
     return rows[counts]

@@ -12,14 +12,14 @@ from asgrad.engine.replay.gossip_loop import Turn
 from asgrad.engine.replay.gossip_task import NodeTask
 from asgrad.errors import AsgradError, describe_error
 from asgrad.graphs import Network
-from asgrad.training.decentralized.actor import Guest
-from asgrad.training.decentralized.actor_pool import Crew
-from asgrad.training.decentralized.log import LOST, ROW, Log, kept_rows
-from asgrad.training.decentralized.thread_pairs import Pairs
+from asgrad.training.decentralized.actor import PairsActor
+from asgrad.training.decentralized.actor_pool import NodeActors
+from asgrad.training.decentralized.log import LOST, NODE_LOG_DTYPE, NodeLog, valid_rows
+from asgrad.training.decentralized.thread_pairs import ThreadPairs
 from asgrad.training.workers import Ray
 
 
-class Meetings(Pairs):
+class RayPairs(ThreadPairs):
     """A thread here for each node asks its actor for gradients, and to meet others.
 
     Models are objects of Ray, which are never changed and outlast the actor that made them: if it
@@ -31,7 +31,7 @@ class Meetings(Pairs):
         self, task: NodeTask, network: Network, stepsize: float, seed: int, workers: Ray,
         steps: float, jobs: float,
     ):  # fmt: skip
-        self._crew = Crew(Guest, task, network, workers, stepsize, seed, steps, jobs)
+        self._crew = NodeActors(PairsActor, task, network, workers, stepsize, seed, steps, jobs)
         super().__init__(task, network, stepsize, seed, self._crew.threads, steps, jobs)
         self._dead = np.zeros(self.n_nodes, bool)
         """Whose actors are."""
@@ -64,7 +64,7 @@ class Meetings(Pairs):
     def stop(self) -> None:
         """End the run here, once those that meet are done, and the actors."""
         self._close()
-        with self._held():
+        with self._freeze():
             self._crew.kill_all()
         super().stop()
         self._crew.close()
@@ -73,7 +73,7 @@ class Meetings(Pairs):
         """See `Team`."""
         node = turn.node
         if self._dead[node]:
-            self._check(node)
+            self._raise_if_stopped(node)
             self._busy_since[node] = np.inf  # the start of an actor has a deadline of its own
             try:
                 self._have_heir(node)
@@ -89,20 +89,20 @@ class Meetings(Pairs):
             try:
                 if self._dead[node]:
                     self._have_heir(node)
-                meet = self._crew.actors[node].meet.options(num_returns=3)
+                meet = self._crew.actors[node].average_with.options(num_returns=3)
                 read, models = self._read_models[node], self._models
                 mine, theirs, done = meet.remote(turn, read, models[node], models[other])
                 self._answer(node, done)
                 models[other], models[node], self._read_models[node] = theirs, mine, mine
                 return
             except Exception as error:
-                self._note(node, describe_error(error))
+                self._record_failure(node, describe_error(error))
                 # Where no heir can start others would wait in vain for both nodes.
                 if isinstance(error, AsgradError) or self._records[node].fail():
                     break
         with self.lock:
             self._torn = min(self._torn, turn.step)
-        self.deserted = True
+        self.too_few_workers = True
         self._close()
 
     def _answer(self, node: int, ref: Any) -> Any:
@@ -125,9 +125,9 @@ class Meetings(Pairs):
         super()._leave(node)
         self._crew.kill(node)
 
-    def _held(self) -> AbstractContextManager[Any]:
+    def _freeze(self) -> AbstractContextManager[Any]:
         """See `Team`."""
-        held = super()._held()
+        held = super()._freeze()
         self._fetch()
         return held
 
@@ -157,16 +157,16 @@ class Meetings(Pairs):
     def _go_back(self, why: str) -> None:
         """End the run with what is known, and what can be computed again since."""
         _, states, parts = self._known
-        since = np.concatenate([np.empty(0, ROW), *self._log.parts()])[sum(p.size for p in parts) :]
+        since = np.concatenate([np.empty(0, NODE_LOG_DTYPE), *self._log.parts()])[sum(p.size for p in parts) :]
         met = since["other"] != LOST
-        self._place(states)
+        self._set_states(states)
         n_taken = self._take_again(since[met])
         self.n_steps = self.n_arrived = self._known[0] + n_taken
-        self._log = Log([*parts, since[~met | (np.cumsum(met) <= n_taken)]])
-        super()._resume(states, kept_rows(self._log.parts()))
+        self._log = NodeLog([*parts, since[~met | (np.cumsum(met) <= n_taken)]])
+        super()._resume(states, valid_rows(self._log.parts()))
         self._known = self.n_steps, super()._states(), self._log.parts()
         self.failures.append(f"Ray: models are lost, and known up to step {self.n_steps}: {why}")
-        self.deserted, self._torn = True, np.inf
+        self.too_few_workers, self._torn = True, np.inf
         self._close()
 
     def _take_again(self, rows: np.ndarray) -> int:

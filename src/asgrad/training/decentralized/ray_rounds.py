@@ -12,10 +12,10 @@ from asgrad.engine.replay.gossip_loop import Turn
 from asgrad.engine.replay.gossip_task import NodeTask
 from asgrad.errors import AsgradError, describe_error
 from asgrad.graphs import Network
-from asgrad.training.decentralized.actor import Node, Report
-from asgrad.training.decentralized.actor_pool import Crew
-from asgrad.training.decentralized.log import ALONE, ANEW, kept_rows
-from asgrad.training.decentralized.thread_rounds import Rounds
+from asgrad.training.decentralized.actor import RoundsActor, NodeReport
+from asgrad.training.decentralized.actor_pool import NodeActors
+from asgrad.training.decentralized.log import NO_PARTNER, ROLLBACK, valid_rows
+from asgrad.training.decentralized.thread_rounds import ThreadRounds
 from asgrad.training.workers import Ray
 
 _ANSWER = 0.02  # seconds that a look waits for reports
@@ -23,7 +23,7 @@ _GRACE = 2.0  # seconds by which a node that can speak says first that it is lat
 _LAST_WORDS = 10.0  # seconds within which a node must say what it has
 
 
-class Cluster(Rounds):
+class RayRounds(ThreadRounds):
     """What the driver knows of a run whose nodes are elsewhere.
 
     It asks them now and then how far they are, and at evaluations and checkpoints for all that they
@@ -35,7 +35,7 @@ class Cluster(Rounds):
         self, task: NodeTask, network: Network, stepsize: float, seed: int, workers: Ray,
         steps: float, jobs: float,
     ):  # fmt: skip
-        self._crew = Crew(Node, task, network, workers, stepsize, seed, steps, jobs)
+        self._crew = NodeActors(RoundsActor, task, network, workers, stepsize, seed, steps, jobs)
         super().__init__(task, network, stepsize, seed, self._crew.threads, steps, jobs)
         self._reports: list[Any] = []
         """What each was asked for and has not answered yet, and since when."""
@@ -65,7 +65,7 @@ class Cluster(Rounds):
         self._crew.kill_all()
         self._crew.close()
 
-    def look_after(self) -> None:
+    def poll(self) -> None:
         """Hear how far the nodes are; they find out themselves who hangs, unless it is frozen."""
         if self._closed or not self._crew.actors:
             return
@@ -89,22 +89,22 @@ class Cluster(Rounds):
                 return
         self._advance()
 
-    def _read(self, node: int, report: Report) -> None:
+    def _read(self, node: int, report: NodeReport) -> None:
         """Take down what a node has done."""
-        if report.part != self._part:
+        if report.generation != self._part:
             return
         for _, _, draw, started, ended, done in report.rows.tolist():
             turn = Turn(node, draw // self._turns, 0, draw, 0, 0)
-            self._write(turn, ALONE, (started, ended), done)
+            self._log_job(turn, NO_PARTNER, (started, ended), done)
             self._records[node].took.append(ended - started)
         self._reached[node], self._draws[node] = report.reached, report.draw
-        self._under_way[:, node] = report.under_way
+        self._in_flight[:, node] = report.in_flight
         self.failures += report.failures
         self.n_refused += report.refused
-        self.deserted |= report.deserted
+        self.too_few_workers |= report.too_few_workers
         if report.error:
             self.error = AsgradError(f"Ray: worker {node} failed: {report.error}.")
-        if report.error or report.deserted or report.refused:
+        if report.error or report.too_few_workers or report.refused:
             self._close()
 
     def _prepare(self) -> dict[int, Any]:
@@ -115,7 +115,7 @@ class Cluster(Rounds):
         actors, problems = self._crew.actors, self._crew.problems
         calls = []
         for node, actor in enumerate(actors):
-            others = {other: actors[other] for other in self._boxes[node]}
+            others = {other: actors[other] for other in self._inboxes[node]}
             arguments = problems[node], self._part, others, step, states[node]
             calls.append(actor.prepare.remote(*arguments).future())
         return self._crew.await_ready(calls)
@@ -123,7 +123,7 @@ class Cluster(Rounds):
     def _go(self) -> None:
         """Let all nodes begin."""
         for actor in self._crew.actors:
-            actor.go.remote(self.clock())
+            actor.start_rounds.remote(self.clock())
 
     def _fetch(self) -> None:
         """Ask the nodes for all that they have at the last step to which all have come."""
@@ -146,18 +146,18 @@ class Cluster(Rounds):
 
         If the run is over, or one has died too often, only the first.
         """
-        self.deserted |= self._closed
+        self.too_few_workers |= self._closed
         self.n_steps = self._known[0]
         self._reached[:] = self.n_steps
-        self._log.add(-1, ANEW, self.n_steps * self._turns, 0.0, 0.0, 0.0)
-        self.n_arrived = kept_rows(self._log.parts()).size
+        self._log.add(-1, ROLLBACK, self.n_steps * self._turns, 0.0, 0.0, 0.0)
+        self.n_arrived = valid_rows(self._log.parts()).size
         while dead:
             for node, error in dead.items():
-                self._note(node, describe_error(error))
+                self._record_failure(node, describe_error(error))
                 if self._closed:
                     continue
                 if self._records[node].fail():
-                    self.deserted = True
+                    self.too_few_workers = True
                     self._close()
                 else:
                     self._crew.replace(node)
@@ -166,7 +166,7 @@ class Cluster(Rounds):
             dead = self._prepare()
         self._go()
 
-    def _held(self) -> AbstractContextManager[Any]:
+    def _freeze(self) -> AbstractContextManager[Any]:
         """See `Team`."""
         self._fetch()
         return self.lock

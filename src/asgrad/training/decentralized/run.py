@@ -15,11 +15,11 @@ from asgrad.gossip.base import network_of
 from asgrad.problems import CompiledProblem, Problem
 from asgrad.recipes import Recipe
 from asgrad.trace import Trace
-from asgrad.training.checkpoint import Keeper
-from asgrad.training.decentralized import Cluster, Meetings, Pairs, Rounds
-from asgrad.training.decentralized.log import ROW
+from asgrad.training.checkpoint import CheckpointWriter
+from asgrad.training.decentralized import RayRounds, RayPairs, ThreadPairs, ThreadRounds
+from asgrad.training.decentralized.log import NODE_LOG_DTYPE
 from asgrad.training.evaluation import Evaluator
-from asgrad.training.stopping import Bounds, StopReason
+from asgrad.training.stopping import StopCriteria, StopReason
 from asgrad.training.supervisor import Watched, refuse_server
 from asgrad.training.workers import Ray, Threads
 from asgrad.training.workers.base import Workers, in_passing
@@ -34,11 +34,11 @@ class NodeRun(Watched):
         If the workers are no threads, or the recipe asks for what no node knows.
     """
 
-    events = ROW
+    events = NODE_LOG_DTYPE
 
     def __init__(
         self, problem: Problem, recipe: Recipe, workers: Workers, stepsize: float,
-        start: np.ndarray, bounds: Bounds, seed: int,
+        start: np.ndarray, bounds: StopCriteria, seed: int,
     ):  # fmt: skip
         method = recipe.method
         assert isinstance(method, Gossip)
@@ -49,9 +49,9 @@ class NodeRun(Watched):
         check_memory("train", what, n_bytes, "take fewer workers")
         self.bound = method.bound(network)
         task = task_of_network(problem, recipe, dtype, start, network, self.bound)
-        kind: Any = Pairs if method.in_pairs else Rounds
+        kind: Any = ThreadPairs if method.in_pairs else ThreadRounds
         if isinstance(workers, Ray):
-            kind = Meetings if method.in_pairs else Cluster
+            kind = RayPairs if method.in_pairs else RayRounds
         team = kind(task, network, stepsize, seed, workers, bounds.steps, bounds.jobs)
         if isinstance(problem, CompiledProblem) or not isinstance(workers, Ray):
             in_passing(team.warm_up)
@@ -73,16 +73,16 @@ class NodeRun(Watched):
         )  # fmt: skip
         return Trace.of(self.team.tables(end_time, str(status)), header)
 
-    def play(self, evaluator: Evaluator, keeper: Keeper | None) -> tuple[StopReason, float]:
+    def play(self, evaluator: Evaluator, keeper: CheckpointWriter | None) -> tuple[StopReason, float]:
         """See `Watched`; an actor may be lost as the run ends, with the last steps."""
         status, end_time = super().play(evaluator, keeper)
-        lost = self.team.deserted and status != StopReason.DIVERGED
+        lost = self.team.too_few_workers and status != StopReason.DIVERGED
         return (StopReason.TOO_FEW_WORKERS if lost else status), end_time
 
     def _reached(self, evaluator: Evaluator, now: float) -> StopReason | None:
         """Return the first limit that is reached, or that too few workers are left."""
-        self.team.look_after()
-        if self.team.deserted:
+        self.team.poll()
+        if self.team.too_few_workers:
             return StopReason.TOO_FEW_WORKERS
         if self.team.n_refused > 0:  # there is no other gradient for its round
             return StopReason.DIVERGED

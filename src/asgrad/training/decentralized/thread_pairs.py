@@ -11,11 +11,11 @@ import numpy as np
 from asgrad.engine.replay.gossip_loop import Turn
 from asgrad.engine.simulation.gossip_trace import Played, pairs_played
 from asgrad.kernels.random import Purpose, below, job_stream, stream_key
-from asgrad.training.decentralized.base import Team
+from asgrad.training.decentralized.base import NodePool
 from asgrad.training.decentralized.log import LOST
 
 
-class Pairs(Team):
+class ThreadPairs(NodePool):
     """A lock for each node's model. Whoever meets takes both, that of the smaller number first, so
     that no two meetings wait for one another in a circle; a gradient is computed without any.
 
@@ -37,7 +37,7 @@ class Pairs(Team):
         self._chosen(0, 0)  # which compiles, or loads, what chooses, before the clock starts
 
     def _resume(self, states: list[np.ndarray | None], rows: np.ndarray) -> None:
-        """See `Team`."""
+        """See `NodePool`."""
         met = rows["other"] != LOST
         self._left_at[rows["node"][~met]] = np.cumsum(met)[~met]
         node = rows["node"][met]
@@ -54,14 +54,14 @@ class Pairs(Team):
                 for each in sorted({node, other}):
                     held.enter_context(self._locks[each])
                 with self.lock:
-                    self._check(node)
-                    if self._gone[other] < np.inf:  # since it was chosen
+                    self._raise_if_stopped(node)
+                    if self._failed_at[other] < np.inf:  # since it was chosen
                         other = node
                     step, now = self.n_steps, self.clock()
-                    self._write(turn, other, times, now)
+                    self._log_job(turn, other, times, now)
                     self._done[node] += 1
                     self._read[node] = self.n_steps = step + 1
-                    self._tell(self.on_step, step, now)
+                    self._run_callback(self.on_step, step, now)
                     if self.n_steps >= self._last:
                         self._close()
                 self.mix(turn._replace(step=step, n_used=step, other=other, moment=now))
@@ -69,41 +69,41 @@ class Pairs(Team):
     def _chosen(self, node: int, draw: int) -> int:
         """Return whom a node meets: each of its neighbours alike, itself if there is none."""
         others = self._neighbours[node]
-        others = others[np.isinf(self._gone[others])]
+        others = others[np.isinf(self._failed_at[others])]
         if others.size == 0:
             return node
         chance = np.array([job_stream(self._choices, node, draw), 0])
         return int(others[below(chance, others.size)])
 
     def _leave(self, node: int) -> None:
-        """See `Team`; nobody waits for it, and `_chosen` leaves it out."""
+        """See `NodePool`; nobody waits for it, and `_chosen` leaves it out."""
         self._left_at[node] = self.n_steps
 
     def _wake(self) -> None:
         """Nobody waits."""
 
-    def _held(self) -> AbstractContextManager[Any]:
-        """See `Team`."""
+    def _freeze(self) -> AbstractContextManager[Any]:
+        """See `NodePool`."""
         held = ExitStack()
         for lock in (*self._locks, self.lock):
             held.enter_context(lock)
         return held
 
     def _states(self) -> list[np.ndarray | None]:
-        """See `Team`."""
+        """See `NodePool`."""
         told, own = self.blocks.told[0], self.blocks.own
         return [
             np.concatenate([told[i], own[i]]) if self.n_steps <= self._left_at[i] else None
             for i in range(self.n_nodes)
         ]
 
-    def _played(self, rows: np.ndarray, end: float, why: str) -> Played:
-        """See `Team`."""
+    def _build_record(self, rows: np.ndarray, end: float, why: str) -> Played:
+        """See `NodePool`."""
         met = rows["other"] != LOST
         steps = rows[met]
         columns = [steps[name].astype(np.int64) for name in ("node", "other")]
         columns += [steps[name] for name in ("started", "ended", "done")]
-        at_work = np.where(self._draws >= self._done, self._under_way, np.inf)
+        at_work = np.where(self._draws >= self._done, self._in_flight, np.inf)
         at_work[0, rows["node"][~met]] = rows["started"][~met]
         under_way = at_work[0], at_work[1]
-        return pairs_played(columns, under_way, end, why, self.absences, self._gone)
+        return pairs_played(columns, under_way, end, why, self.absences, self._failed_at)

@@ -12,13 +12,13 @@ from asgrad.engine.replay.gossip_loop import Turn
 from asgrad.engine.replay.gossip_task import entries_of_network
 from asgrad.engine.simulation.gossip_trace import Played, rounds_played, step_times_of
 from asgrad.graphs import Network
-from asgrad.training.decentralized.base import Team
-from asgrad.training.decentralized.log import ALONE, LOST, ROW
+from asgrad.training.decentralized.base import NodePool
+from asgrad.training.decentralized.log import NO_PARTNER, LOST, NODE_LOG_DTYPE
 
-TOLD, _GONE, _OVER = range(3)  # what lies in a letter box
+MESSAGE_READY, _GONE, _OVER = range(3)  # what lies in a letter box
 
 
-class Rounds(Team):
+class ThreadRounds(NodePool):
     """A letter box for each direction of every edge: in it lies that something was told.
 
     What was told stands in the sender's half of `blocks.told`. It writes to that half again in the
@@ -34,17 +34,17 @@ class Rounds(Team):
         n, self._turns, self._period = self.n_nodes, self.rules.turns, self.rules.period
         self._last = min(self._steps, self._jobs / (n * self._turns))
         """How many steps there are room for; of the last a part may be."""
-        self._boxes: list[dict[int, SimpleQueue[int]]] = [{} for _ in range(n)]
+        self._inboxes: list[dict[int, SimpleQueue[int]]] = [{} for _ in range(n)]
         for one, other in self.network.edges.tolist():
-            self._boxes[one][other], self._boxes[other][one] = SimpleQueue(), SimpleQueue()
-        states = [self._copied(node, 0) if node in self._here else None for node in range(n)]
-        self._resume(states, np.empty(0, ROW))
+            self._inboxes[one][other], self._inboxes[other][one] = SimpleQueue(), SimpleQueue()
+        states = [self._copied(node, 0) if node in self._local_nodes else None for node in range(n)]
+        self._resume(states, np.empty(0, NODE_LOG_DTYPE))
 
     def _resume(self, states: list[np.ndarray | None], rows: np.ndarray) -> None:
-        """See `Team`."""
+        """See `NodePool`."""
         self._reached = np.full(self.n_nodes, self.n_steps)
-        self._kept = {self.n_steps: states}
-        for node in np.flatnonzero(self._gone < np.inf).tolist():
+        self._saved_states = {self.n_steps: states}
+        for node in np.flatnonzero(self._failed_at < np.inf).tolist():
             self._leave(node)
 
     def _work(self, node: int) -> None:
@@ -75,52 +75,52 @@ class Rounds(Team):
         ends = turn.number + 1 == self._turns
         state = self._copied(node, side) if ends else None
         with self.lock:
-            self._check(node)
-            self._write(turn, ALONE, times, self.clock())
+            self._raise_if_stopped(node)
+            self._log_job(turn, NO_PARTNER, times, self.clock())
             if state is not None:
-                self._kept.setdefault(turn.step + 1, [None] * self.n_nodes)[node] = state
+                self._saved_states.setdefault(turn.step + 1, [None] * self.n_nodes)[node] = state
                 self._reached[node] = turn.step + 1
                 self._advance()
         return side
 
     def _send(self, node: int, side: int) -> None:
         """Tell the neighbours what a node has; it lies in that half."""
-        self._put(node, TOLD)
+        self._put(node, MESSAGE_READY)
 
     def _put(self, node: int, what: int) -> None:
         """Put something into the neighbours' boxes."""
-        for other in list(self._boxes[node]):
-            self._boxes[other][node].put(what)
+        for other in list(self._inboxes[node]):
+            self._inboxes[other][node].put(what)
 
     def _hear(self, node: int) -> None:
         """Wait until all neighbours have told what they have, but for those that are gone."""
-        for other, box in list(self._boxes[node].items()):
+        for other, box in list(self._inboxes[node].items()):
             found = box.get()
-            self._check(node)
+            self._raise_if_stopped(node)
             if found == _GONE:
                 self._forget(node, other)
 
     def _forget(self, node: int, other: int) -> None:
         """Keep for oneself the weight that a neighbour had."""
-        del self._boxes[node][other]
+        del self._inboxes[node][other]
         edges, there = self.network.edges, np.zeros(self.n_nodes, bool)
-        there[list(self._boxes[node])] = True
+        there[list(self._inboxes[node])] = True
         stays = np.where(edges[:, 0] == node, there[edges[:, 1]], True)
         stays &= np.where(edges[:, 1] == node, there[edges[:, 0]], True)
         left = Network(self.n_nodes, edges[stays], self.network.weights[stays])
         first, column, weights = entries_of_network(left)
-        plan, blocks = self._spaces[node]
+        plan, blocks = self._workspaces[node]
         blocks = blocks._replace(weights=weights.astype(self.task.dtype))
-        self._spaces[node] = plan._replace(first=first, column=column), blocks
+        self._workspaces[node] = plan._replace(first=first, column=column), blocks
 
     def _leave(self, node: int) -> None:
-        """See `Team`."""
+        """See `NodePool`."""
         self._put(node, _GONE)
         self._advance()
 
     def _wake(self) -> None:
-        """See `Team`."""
-        for boxes in self._boxes:
+        """See `NodePool`."""
+        for boxes in self._inboxes:
             for box in list(boxes.values()):
                 box.put(_OVER)
 
@@ -131,36 +131,36 @@ class Rounds(Team):
     def _advance(self) -> None:
         """Take down how far all nodes have come, and forget what they had before."""
         with self.lock:
-            there = np.isinf(self._gone)
+            there = np.isinf(self._failed_at)
             while not self._closed and (self._reached[there] > self.n_steps).all():
-                self._kept.pop(self.n_steps, None)
+                self._saved_states.pop(self.n_steps, None)
                 self.n_steps += 1
-                self._tell(self.on_step, self.n_steps - 1, self.clock())
+                self._run_callback(self.on_step, self.n_steps - 1, self.clock())
             if self.n_steps + 1 > self._last:
                 self._close()
 
-    def _held(self) -> AbstractContextManager[Any]:
-        """See `Team`."""
+    def _freeze(self) -> AbstractContextManager[Any]:
+        """See `NodePool`."""
         return self.lock
 
     def _states(self) -> list[np.ndarray | None]:
-        """See `Team`."""
-        return self._kept[self.n_steps]
+        """See `NodePool`."""
+        return self._saved_states[self.n_steps]
 
-    def _played(self, rows: np.ndarray, end: float, why: str) -> Played:
-        """See `Team`."""
+    def _build_record(self, rows: np.ndarray, end: float, why: str) -> Played:
+        """See `NodePool`."""
         n_rounds = max(self._draws.max(), rows["draw"].max(initial=0)) + 1
         lost = rows[rows["other"] == LOST]
         known = np.full((4 if lost.size else 3, n_rounds, self.n_nodes), np.inf)
         if lost.size:
             known[0, lost["draw"], lost["node"]] = lost["started"]
             known[3, lost["draw"], lost["node"]] = lost["done"]
-        rows = rows[rows["other"] == ALONE]
+        rows = rows[rows["other"] == NO_PARTNER]
         known[:3, rows["draw"], rows["node"]] = rows["started"], rows["ended"], rows["done"]
         for node, draw in enumerate(self._draws.tolist()):
             if np.isinf(known[0, draw, node]):
-                known[:2, draw, node] = self._under_way[:, node]
-        done = np.where(np.isinf(known[2]) & (self._gone < np.inf), 0.0, known[2])
+                known[:2, draw, node] = self._in_flight[:, node]
+        done = np.where(np.isinf(known[2]) & (self._failed_at < np.inf), 0.0, known[2])
         # A step is over once it is known whose it is.
         done[lost["draw"], lost["node"]] = lost["done"]
         step_times = step_times_of(done, self._turns)[: self.n_steps]

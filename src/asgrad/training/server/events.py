@@ -31,18 +31,18 @@ from asgrad.kernels import (
 )
 from asgrad.kernels.struct_ref import struct_ref_type
 from asgrad.methods.base import RULE, MethodInit
-from asgrad.training.event_log import EVENTS, SAID, Event, Journal, Page, Part
+from asgrad.training.event_log import EVENT_DTYPE, DECISION_DTYPE, EventKind, EventLog, LogPage, LogChunk
 
 (
     _BEGUN, _ARRIVED, _WITH_OTHERS, _ALL_TAKEN, _LOST, _LEFT, _JOINED, _STARTED, _RANG, _SENT,
     _FORGOT,
-) = map(int, Event)  # fmt: skip
+) = map(int, EventKind)  # fmt: skip
 # How a call ends.
-DONE, LEDGER_FULL, JOURNAL_FULL, OVERFLOW, OTHERWISE, WRONG = range(6)
+DONE, STATE_FULL, LOG_FULL, OVERFLOW, MISMATCH, INVALID_DECISION = range(6)
 _ASK = -1
 
 
-class Told(NamedTuple):
+class EventRecord(NamedTuple):
     """One event."""
 
     kind: int
@@ -97,8 +97,8 @@ def _is_arrival(kind):
 
 
 _LEDGER = ledger_type()
-_TOLD = typeof(Told(0, 0, 0, 0.0, 0.0))
-_PAGE = struct_ref_type(Page(np.zeros(1, EVENTS), np.zeros(1, SAID), np.zeros(2, np.int64)))
+_TOLD = typeof(EventRecord(0, 0, 0, 0.0, 0.0))
+_PAGE = struct_ref_type(LogPage(np.zeros(1, EVENT_DTYPE), np.zeros(1, DECISION_DTYPE), np.zeros(2, np.int64)))
 _TELL = types.int64(_LEDGER, _PAGE, _TOLD)
 
 
@@ -115,11 +115,11 @@ def _tell(ledger, page, told):
     asked = told.kind in (_ARRIVED, _WITH_OTHERS, _RANG)
     ledger.counts[0]["arriving"] = -1 if told.kind == _RANG else ledger.counts[0]["arriving"]
     if asked and wrong_decision(ledger) > 0:
-        return WRONG
-    if filled[0] + 1 > page.events.size or filled[1] + n_said > page.said.size:
-        return JOURNAL_FULL
+        return INVALID_DECISION
+    if filled[0] + 1 > page.events.size or filled[1] + n_said > page.decisions.size:
+        return LOG_FULL
     if lacks_room(ledger, False, True):
-        return LEDGER_FULL
+        return STATE_FULL
     event = page.events[filled[0]]
     event["kind"] = told.kind
     event["worker"] = told.worker
@@ -128,7 +128,7 @@ def _tell(ledger, page, told):
     event["start_time"] = told.start_time
     event["n_said"] = n_said
     for i in range(n_said):
-        said = page.said[filled[1] + i]
+        said = page.decisions[filled[1] + i]
         said["code"] = int(out[i + 1, 0])
         said["target"] = int(out[i + 1, 1])
         said["weight"] = out[i + 1, 2]
@@ -155,13 +155,13 @@ def _find(ledger, page, decide):
         if 0 <= worker < ledger.workers.size:
             slot = job_at(ledger, worker, event["row"])
         if slot < 0:
-            return OTHERWISE
+            return MISMATCH
         counts[0]["arriving"] = slot
         if _is_arrival(kind) and decide:
             return _ASK
     most = ledger.alarms.size if kind == _RANG else ledger.workers.size
     if kind < 0 or kind > _FORGOT or not 0 <= worker < most:
-        return OTHERWISE
+        return MISMATCH
     return _ASK if kind == _RANG and decide else DONE
 
 
@@ -174,19 +174,19 @@ def _repeat(ledger, page, decide, record, live):
     if not decide and (_is_arrival(event["kind"]) or event["kind"] == _RANG):
         out[0, 0] = n_said
     if n_said != int(out[0, 0]) or n_said >= out.shape[0]:
-        return OTHERWISE
+        return MISMATCH
     for i in range(n_said):
-        said = page.said[filled[1] + i]
+        said = page.decisions[filled[1] + i]
         if not decide:
             out[i + 1, 0] = said["code"]
             out[i + 1, 1] = said["target"]
             out[i + 1, 2] = said["weight"]
         same = out[i + 1, 0] == said["code"] and out[i + 1, 1] == said["target"]
         if not (same and out[i + 1, 2] == said["weight"]):
-            return OTHERWISE
+            return MISMATCH
     if lacks_room(ledger, record, live):
-        return LEDGER_FULL
-    told = Told(
+        return STATE_FULL
+    told = EventRecord(
         int(event["kind"]), int(event["worker"]), event["row"], event["time"], event["start_time"]
     )
     _take(ledger, record, live, told)
@@ -241,7 +241,7 @@ def _retell_in_python() -> Callable[..., int]:
     return FunctionType(_retell.py_func.__code__, {**globals(), **names})
 
 
-def retell(books: Books, opening: MethodInit, parts: Iterable[Part], *, decide: bool) -> bool:
+def reapply_events(books: Books, opening: MethodInit, parts: Iterable[LogChunk], *, decide: bool) -> bool:
     """Carry out in new books what a journal tells; say whether all of it could happen so.
 
     With `decide`, the method decides again, and must decide as it did; then the books are those of
@@ -253,11 +253,11 @@ def retell(books: Books, opening: MethodInit, parts: Iterable[Part], *, decide: 
     else:
         loop, rule = entry_point(_retell), KernelPointer(rule, RULE) if decide else 0
     for part in parts:
-        page = Page(*part.arrays(), np.zeros(2, np.int64))
-        status = LEDGER_FULL
-        while status == LEDGER_FULL:
+        page = LogPage(*part.arrays(), np.zeros(2, np.int64))
+        status = STATE_FULL
+        while status == STATE_FULL:
             status = loop(rule, books.ledger, opening.state, page, decide, books.record, decide)
-            if status == LEDGER_FULL:
+            if status == STATE_FULL:
                 books.grow()
                 if decide:
                     books.grow_acts()
@@ -266,27 +266,27 @@ def retell(books: Books, opening: MethodInit, parts: Iterable[Part], *, decide: 
     return True
 
 
-def tell(books: Books, journal: Journal, told: Told) -> int:
+def record_event(books: Books, journal: EventLog, told: EventRecord) -> int:
     """Tell a live run's books and journal of an event; return DONE, OVERFLOW or WRONG."""
-    status = LEDGER_FULL
-    call = teller()
-    while status in (LEDGER_FULL, JOURNAL_FULL):
+    status = STATE_FULL
+    call = get_recorder()
+    while status in (STATE_FULL, LOG_FULL):
         status = call(books.laid_out(books.ledger), journal.page, told)
-        if status == LEDGER_FULL:
+        if status == STATE_FULL:
             books.grow()
             books.grow_acts()
-        elif status == JOURNAL_FULL:
-            journal.turn(int(books.ledger.out[0, 0]))
+        elif status == LOG_FULL:
+            journal.new_page(int(books.ledger.out[0, 0]))
     return status
 
 
 @cache
-def teller() -> Callable[..., int]:
-    """Return the entry point of `_tell`, compiled or loaded when it is first asked for."""
+def get_recorder() -> Callable[..., int]:
+    """Return the entry point of `_run_callback`, compiled or loaded when it is first asked for."""
     return entry_point(_tell)
 
 
-def compile_books() -> None:
+def compile_event_kernels() -> None:
     """Have what a live run needs of this compiled now, or loaded."""
-    teller()
+    get_recorder()
     precompile(_retell)

@@ -15,10 +15,10 @@ from asgrad._utils.system import on_ctrl_c
 from asgrad.engine.simulation.stall_detection import Patience
 from asgrad.errors import AsgradError
 from asgrad.kernels.timestamps import is_later
-from asgrad.training.checkpoint import Keeper
+from asgrad.training.checkpoint import CheckpointWriter
 from asgrad.training.evaluation import Evaluator
-from asgrad.training.server.server import Orders, Server
-from asgrad.training.stopping import Bounds, StopReason
+from asgrad.training.server.server import ServerActions, ParameterServer
+from asgrad.training.stopping import StopCriteria, StopReason
 from asgrad.training.workers.base import Arrival, Job, Joined, Left, Session, Stopwatch
 
 _SHOWN = 100  # failures that are kept in words
@@ -60,7 +60,7 @@ class Live:
     clock : Stopwatch
     """
 
-    def __init__(self, server: Server, bounds: Bounds, facts: Facts, clock: Stopwatch):
+    def __init__(self, server: ParameterServer, bounds: StopCriteria, facts: Facts, clock: Stopwatch):
         self.server, self.bounds = server, bounds
         self.facts, self.clock = facts, clock
         self.on_step: Callable[[int, float], None] | None = None
@@ -83,7 +83,7 @@ class Live:
         """End soon, as after Ctrl-C."""
         self.interrupted = True
 
-    def play(self, session: Session, evaluator: Evaluator, keeper: Keeper | None) -> StopReason:
+    def play(self, session: Session, evaluator: Evaluator, keeper: CheckpointWriter | None) -> StopReason:
         """Run from the first jobs, or those that were under way at the checkpoint, to the end.
 
         `session` was opened with this run's `deliver`.
@@ -111,9 +111,9 @@ class Live:
                 self.facts.due = min(self.facts.due, now + self.bounds.evaluate_every)
             if self.server.has_begun:
                 self._status = self._reached(now)
-                if self._status is None or not self.evaluator.beside:
+                if self._status is None or not self.evaluator.background:
                     # In virtual time what is under way stays so, though the run may be over.
-                    self._give_out(Orders(assigned=self.server.unfinished()), now)
+                    self._give_out(ServerActions(assigned=self.server.unfinished()), now)
                 if self._status is not None:  # resumed past its limits
                     self.wanted.set()
                     return self._status
@@ -137,11 +137,11 @@ class Live:
     def _next_due(self) -> float:
         """Return the next moment at which something is to be done though nothing happens."""
         due = self.facts.due
-        if self.evaluator.beside and (self._is_evaluated or self.evaluator.busy):
+        if self.evaluator.background and (self._is_evaluated or self.evaluator.busy):
             due = self.clock() + self.bounds.evaluate_every
         elif self._is_evaluated:
             due = math.inf
-        if self.server.has_alarms and self.evaluator.beside:  # virtual workers know of alarms
+        if self.server.has_timers and self.evaluator.background:  # virtual workers know of alarms
             due = min(due, max(self.server.next_alarm, self.clock()), self.clock() + _PUNCTUAL)
         return min(due, self.bounds.until_time)
 
@@ -153,7 +153,7 @@ class Live:
     def _evaluate(self, now: float) -> None:
         """Have the model evaluated, unless it is still the same."""
         if not self._is_evaluated:
-            self.evaluator.ask(self.server.n_steps, now, self.server.snapshot_of_model())
+            self.evaluator.submit(self.server.n_steps, now, self.server.snapshot_of_model())
             self.facts.evaluated = self.server.n_steps
         self.facts.due = now + self.bounds.evaluate_every
 
@@ -212,7 +212,7 @@ class Live:
                     now = self.clock()
             if self.server.waiting:
                 self._give_out(self.server.assign_waiting(now), now)
-            if self.server.has_alarms and self._rings(now, idle):
+            if self.server.has_timers and self._rings(now, idle):
                 self._ring(now)
                 idle = False  # the moment is not over
             if _has_passed(self.facts.due, now, idle) and not self.evaluator.busy:
@@ -238,7 +238,7 @@ class Live:
         """
         self.is_whole = self._lock.acquire(timeout=_PATIENCE) and self.is_whole
         try:
-            self.evaluator.ask(self.server.n_steps, now, self.server.snapshot_of_model())
+            self.evaluator.submit(self.server.n_steps, now, self.server.snapshot_of_model())
         finally:  # in virtual time what an evaluation raises comes up here
             self.evaluator.close()
             if self.keeper:
@@ -256,7 +256,7 @@ class Live:
             return StopReason.STEPS
         if facts.n_arrived >= bounds.jobs:
             return StopReason.JOBS
-        if facts.n_refused > bounds.max_nonfinite or self.evaluator.blown_up():
+        if facts.n_refused > bounds.max_nonfinite or self.evaluator.has_diverged():
             return StopReason.DIVERGED
         if self.evaluator.reached(bounds.target):
             return StopReason.TARGET
@@ -309,18 +309,18 @@ class Live:
         """Let the method's alarm go off that is due."""
         self._n_events += 1
         self.is_whole = False
-        orders = self.server.ring(now)
+        orders = self.server.fire_timer(now)
         self.is_whole = True
         self._carry_out(orders, now)
 
-    def _carry_out(self, orders: Orders, now: float) -> None:
+    def _carry_out(self, orders: ServerActions, now: float) -> None:
         """Tell of the steps that were taken, and hand out the new jobs."""
         if self.on_step:
             for step in range(self.server.n_steps - orders.n_steps, self.server.n_steps):
                 self.on_step(step, now)
         self._give_out(orders, now)
 
-    def _give_out(self, orders: Orders, now: float) -> None:
+    def _give_out(self, orders: ServerActions, now: float) -> None:
         """Hand new jobs to the workers; one for a worker that is gone is lost at once."""
         waiting = list(orders.assigned)
         while waiting:
@@ -333,12 +333,12 @@ class Live:
         """Have a checkpoint written."""
         if self.keeper:
             self.facts.elapsed, self.facts.workers = now, self.session.state()
-            facts: dict[str, Any] = {**vars(self.facts), **self.evaluator.so_far()}
+            facts: dict[str, Any] = {**vars(self.facts), **self.evaluator.checkpoint_state()}
             facts["failures"] = list(self.facts.failures)
             state, memories = self.server.snapshot(), self.session.memories()
             if memories is not None:
-                state.kept["memories"] = memories
-            self.keeper.save(self.server.n_steps, state, self.server.journal.parts(), facts)
+                state.frozen["memories"] = memories
+            self.keeper.save(self.server.n_steps, state, self.server.event_log.chunks(), facts)
 
 
 def _has_passed(moment: float, now: float, idle: bool) -> bool:

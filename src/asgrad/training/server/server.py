@@ -20,9 +20,9 @@ from asgrad.kernels import entry_point, is_compiled, precompile
 from asgrad.kernels.timestamps import latest_tied
 from asgrad.methods.base import RULE, Method, MethodInit
 from asgrad.trace import JobStatus, Tables
-from asgrad.training.event_log import Event, Journal, Part
-from asgrad.training.server.events import OVERFLOW, WRONG, Told, retell, tell, teller
-from asgrad.training.server.updates import Arithmetic
+from asgrad.training.event_log import EventKind, EventLog, LogChunk
+from asgrad.training.server.events import OVERFLOW, INVALID_DECISION, EventRecord, reapply_events, record_event, get_recorder
+from asgrad.training.server.updates import ModelUpdater
 from asgrad.training.snapshot import Snapshot
 from asgrad.training.workers.base import Job
 
@@ -31,7 +31,7 @@ _FATES = {int(fate): fate for fate in JobStatus}
 
 
 @dataclass(slots=True)
-class Orders:
+class ServerActions:
     """What is to be done after an arrival, in this order."""
 
     cancelled: list[Job] = field(default_factory=list)
@@ -39,7 +39,7 @@ class Orders:
     n_steps: int = 0
 
 
-class Server:
+class ParameterServer:
     """The state of a live run.
 
     Parameters
@@ -59,11 +59,11 @@ class Server:
         method: Method,
         opening: MethodInit,
         n_workers: int,
-        numbers: Arithmetic,
+        numbers: ModelUpdater,
         works: np.ndarray | None = None,
     ):
         self.method, self.opening, self.n_workers = method, opening, n_workers
-        self.journal = Journal()
+        self.event_log = EventLog()
         self.sends = False
         """Whether gradients take time on their way, of which the workers tell."""
         self._works = works
@@ -75,7 +75,7 @@ class Server:
         precompile(opening.rule)  # before the run's clock starts
         compiled = is_compiled(opening.rule)
         self._rule = entry_point(opening.rule, RULE) if compiled else opening.rule
-        teller()
+        get_recorder()
 
     @property
     def n_steps(self) -> int:
@@ -107,9 +107,9 @@ class Server:
         """Say whether a worker takes no jobs."""
         return bool(self._books.ledger.presence["away"][worker])
 
-    def start(self, now: float) -> Orders:
+    def start(self, now: float) -> ServerActions:
         """Assign the first jobs."""
-        return self._tell(Event.BEGUN, 0, -1, now)
+        return self._tell(EventKind.RUN_STARTED, 0, -1, now)
 
     def model(self, step: int) -> np.ndarray:
         """Return x_step, of shape (dim, 1); a view that stays valid while a job reads it."""
@@ -122,14 +122,14 @@ class Server:
 
     def arrive(
         self, job: Job, gradient: np.ndarray | None, now: float, *, more: bool = False
-    ) -> Orders:
+    ) -> ServerActions:
         """Put an arrived gradient, of shape (dim, 1), to the method and carry out what it says.
 
         With `more` it is one of several that were waiting: the jobs that the method assigns wait
         for `assign_waiting`, so that they all read the model after the last of these.
         """
         if job.fresh:
-            self._tell_of(Event.FORGOT, job.worker, job.row, now)
+            self._tell_of(EventKind.ENCODER_RESET, job.worker, job.row, now)
         job.delivered = True
         ledger = self._books.ledger
         self._note_sending(job, now)
@@ -138,11 +138,11 @@ class Server:
         self._books.set_count("arriving", job.slot)
         self._rule(self.opening.state, job.worker, job.read_step, self.n_steps, out)
         job.arrival_time, job.gradient = now, gradient
-        kind = Event.ARRIVED_WITH_OTHERS if more else Event.ARRIVED
+        kind = EventKind.ARRIVED_IN_BATCH if more else EventKind.ARRIVED
         return self._tell(kind, job.worker, job.row, now, job.start_time)
 
     @property
-    def has_alarms(self) -> bool:
+    def has_timers(self) -> bool:
         """Whether the method may set alarms."""
         return bool(self._books.ledger.alarms.size)
 
@@ -152,37 +152,37 @@ class Server:
         alarms = self._books.ledger.alarms
         return float(alarms.min()) if alarms.size else math.inf
 
-    def ring(self, now: float) -> Orders:
+    def fire_timer(self, now: float) -> ServerActions:
         """Put the first alarm that is due to the method and carry out what it says."""
         ledger = self._books.ledger
         due = ledger.alarms <= latest_tied(ledger.alarms.min(keepdims=True))
         alarm = int(np.flatnonzero(due)[0])  # of one moment, the lowest number
         ledger.out[0] = 0, now, math.nan
         self._rule(self.opening.state, -1 - alarm, -1, self.n_steps, ledger.out)
-        return self._tell(Event.RANG, alarm, -1, now)
+        return self._tell(EventKind.TIMER_FIRED, alarm, -1, now)
 
-    def assign_waiting(self, now: float) -> Orders:
+    def assign_waiting(self, now: float) -> ServerActions:
         """Assign, at the current model, the jobs that wait since arrivals with `more`."""
-        return self._tell_of(Event.ALL_TAKEN, 0, -1, now)
+        return self._tell_of(EventKind.BATCH_ENDED, 0, -1, now)
 
     def expects(self, job: Job) -> bool:
         """Say whether a job is still to arrive: not cancelled, given up, or arrived before."""
         return job.fate == JobStatus.IN_FLIGHT and math.isnan(job.arrival_time)
 
-    def lose(self, job: Job, now: float) -> Orders:
+    def lose(self, job: Job, now: float) -> ServerActions:
         """Give a job up whose worker failed; another in its place is given out, or owed."""
         self._note_sending(job, now)
         job.arrival_time = now
-        return self._tell_of(Event.LOST, job.worker, job.row, now, job.start_time)
+        return self._tell_of(EventKind.LOST, job.worker, job.row, now, job.start_time)
 
     def leave(self, worker: int, now: float) -> None:
         """Note that a worker takes no more jobs."""
         if not self.is_away(worker):
-            self._tell_of(Event.LEFT, worker, -1, now)
+            self._tell_of(EventKind.LEFT, worker, -1, now)
 
-    def join(self, worker: int, now: float) -> Orders:
+    def join(self, worker: int, now: float) -> ServerActions:
         """Note that a worker takes jobs; it gets at once what is owed to it, or to anyone."""
-        return self._tell_of(Event.JOINED, worker, -1, now)
+        return self._tell_of(EventKind.JOINED, worker, -1, now)
 
     def unfinished(self) -> list[Job]:
         """Return the jobs that are still to arrive, in the order of their assignment."""
@@ -193,14 +193,14 @@ class Server:
         """Return the numbers that `restore` needs beside the journal."""
         waiting = {job.row: job.gradient for job in self._jobs.values() if job.gradient is not None}
         snapshot = self._numbers.snapshot(list(waiting.values()))
-        snapshot.kept["gradient_rows"] = np.array(list(waiting), np.int64)
+        snapshot.frozen["gradient_rows"] = np.array(list(waiting), np.int64)
         return snapshot
 
     def snapshot_of_model(self) -> Snapshot:
         """Return the newest model alone."""
         return self._numbers.snapshot_of_model()
 
-    def restore(self, parts: list[Part], state: dict[str, np.ndarray]) -> None:
+    def restore(self, parts: list[LogChunk], state: dict[str, np.ndarray]) -> None:
         """Bring a new server to where journal and numbers were taken.
 
         The method decides again on all that happened, without any arithmetic; so its own state
@@ -216,9 +216,9 @@ class Server:
             "when the checkpoint was written."
         )
         books = self._books
-        if not retell(books, self.opening, parts, decide=True):
+        if not reapply_events(books, self.opening, parts, decide=True):
             raise other
-        self.journal.read(parts)
+        self.event_log.read(parts)
         gradients = dict(zip(state["gradient_rows"].tolist(), state["gradients"], strict=True))
         readers = {books.count("steps"): 1}
         for slot in np.flatnonzero(books.is_in_use()).tolist():
@@ -251,34 +251,34 @@ class Server:
             sends=self.sends,
         )
         books.reserve(min(self._books.count("assigned"), RESERVED))
-        parts = self.journal.parts()
-        retell(books, self.opening, parts, decide=False)
+        parts = self.event_log.chunks()
+        reapply_events(books, self.opening, parts, decide=False)
         tables = books.tables()
         for job in self.unfinished():
             tables.jobs.start_time[job.row] = job.start_time
             if self.sends:
                 tables.jobs.finish_time[job.row] = job.finish_time
         events = (part.arrays()[0] for part in parts)
-        forgot = np.concatenate([each["row"][each["kind"] == Event.FORGOT] for each in events])
+        forgot = np.concatenate([each["row"][each["kind"] == EventKind.ENCODER_RESET] for each in events])
         if forgot.size:
             fresh = np.zeros(tables.n_jobs, np.int8)
             fresh[forgot] = 1
             tables = tables._replace(jobs=tables.jobs._replace(fresh=fresh))
         return tables
 
-    def _tell_of(self, *told: Any) -> Orders:
+    def _tell_of(self, *told: Any) -> ServerActions:
         """Tell the books of an event on which the method does not decide."""
         self._books.ledger.out[0, 0] = 0
         return self._tell(*told)
 
     def _tell(
-        self, kind: Event, worker: int, row: int, now: float, start_time: float = math.nan
-    ) -> Orders:
+        self, kind: EventKind, worker: int, row: int, now: float, start_time: float = math.nan
+    ) -> ServerActions:
         """Tell the books of an event, and do what follows from it."""
         books = self._books
-        told = Told(int(kind), worker, row, now, start_time)
-        status = tell(books, self.journal, told)
-        if status == WRONG:
+        told = EventRecord(int(kind), worker, row, now, start_time)
+        status = record_event(books, self.event_log, told)
+        if status == INVALID_DECISION:
             raise AsgradError(refused_decision(type(self.method).__name__, books.ledger))
         if status == OVERFLOW:
             out = books.ledger.out
@@ -286,7 +286,7 @@ class Server:
                 f"{type(self.method).__name__}: at most {out.shape[0] - 1} decisions fit one "
                 f"arrival, got {out[0, 0]:.0f}."
             )
-        orders, numbers = Orders(), self._numbers
+        orders, numbers = ServerActions(), self._numbers
         for code, slot, entry, weight, flag, work in books.acts():
             if code == _APPLIED:
                 numbers.apply(self._jobs[slot], weight)
@@ -326,9 +326,9 @@ class Server:
         by now."""
         self._note_sending(job, now)
         if job.start_time <= now:
-            self._tell_of(Event.STARTED, job.worker, job.row, now, job.start_time)
+            self._tell_of(EventKind.STARTED, job.worker, job.row, now, job.start_time)
 
     def _note_sending(self, job: Job, now: float) -> None:
         """Write down when a job's gradient was sent, if that is known and was before now."""
         if self.sends and job.finish_time <= now:
-            self._tell_of(Event.SENT, job.worker, job.row, now, job.finish_time)
+            self._tell_of(EventKind.SENT, job.worker, job.row, now, job.finish_time)

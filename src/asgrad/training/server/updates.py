@@ -33,7 +33,7 @@ from asgrad.recipes import Parts
 from asgrad.training.snapshot import Snapshot
 from asgrad.training.workers.base import Job
 
-ARITHMETIC = 4
+ARITHMETIC_VERSION = 4
 """Raised whenever the same trace and problem give other bits than before, from whatever change."""
 _MEMORY = ("table", "table_sum", "table_weights", "correction_memory", "optimizer_memory")
 """What steps change in place: of the table the entries that they name, of all else everything."""
@@ -54,7 +54,7 @@ class _Sum:
     """The oldest model at which one of them was taken."""
 
 
-class Arithmetic:
+class ModelUpdater:
     """Model versions, kept as long as a job may read them, and the arithmetic of the steps.
 
     Parameters
@@ -279,7 +279,7 @@ class Arithmetic:
 
     def _spare_snapshots(self) -> None:
         """Let go of what has been copied; have copied before what the coming step changes."""
-        for snapshot in [each for each in self._snapshots if each.ended]:
+        for snapshot in [each for each in self._snapshots if each.released]:
             self._snapshots.remove(snapshot)
             for step in snapshot.steps:
                 self.release(step)

@@ -17,7 +17,7 @@ LINE = 16
 _ALIGNED = 64  # bytes
 LOG_ROWS = 1 << 14
 """Jobs after which a thread hands in its log."""
-JOB = np.dtype(
+JOB_DTYPE = np.dtype(
     [
         ("read_step", np.int64),
         ("step", np.int64),
@@ -34,32 +34,32 @@ else NaN; ‖g‖²."""
 _MEASURED_FROM = 5  # of these columns
 
 # cells: counters, and what is published, each on lines of its own
-STEP, STOP, ARRIVED, REFUSED_JOBS, PUBLISHED, AVERAGING, PROMISED, LOCK, N_CELLS = (
+STEP, STOP, ARRIVED, NONFINITE_JOBS, PUBLISHED, AVERAGING, RESERVED_STEPS, LOCK, N_CELLS = (
     i * LINE for i in range(9)
 )
-PLACE_BITS = 16
+SLOT_BITS = 16
 """Of what stands in PUBLISHED those that say the place; 47 are left for the step."""
 # In the cell STOP: why threads begin no other job.
-OVER, PAUSED = 1, 2
+FINISHED, PAUSED = 1, 2
 # cursor: who a thread is, where its job stands, and the block of coordinates that it owns
-WORKER, DRAW, LOGGED, PLACE, READ, WRITTEN, MEASURED, FIRST, END = range(9)
-HOME, READ_HERE = 9, 10
-LAST, LONGEST = 11, 12  # the draw before which it waits for the others; its longest delay so far
+WORKER, DRAW, LOGGED, VIEW_SLOT, READ_STEP, WRITTEN, MEASURED, BLOCK_START, BLOCK_END = range(9)
+MODEL_SLOT, GROUP_READ_STEP = 9, 10
+DRAW_LIMIT, MAX_DELAY = 11, 12  # the draw before which it waits for the others; its longest delay so far
 # and of a thread with a copy of its own, see `downpour`: steps that it may still make, and has made
 # since it read the model; numbers that it has written since; up to where its log knows its steps,
 # and where the job stands whose view it has noted
-LEFT, MADE, SINCE, TOLD, NOTED = range(13, 18)
+STEPS_LEFT, LOCAL_STEPS, WRITTEN_SINCE_EXCHANGE, NUMBERED_ROWS, MEASURED_ROW = range(13, 18)
 # the threads with which it shares its rows: the first, and how many, see `groups.owner_of`
-MATES, N_MATES, N_CURSORS = range(18, 21)
+GROUP_START, GROUP_SIZE, N_CURSORS = range(18, 21)
 NOTHING_READ = -1
 # In a log, in the place of the step that a gradient made, where it made none.
-DROPPED, REFUSED, IN_FLIGHT = -1, -2, -3
+DROPPED, NONFINITE, IN_FLIGHT = -1, -2, -3
 
 
 _NOTHING = np.zeros(1)
 
 
-class Shared(NamedTuple):
+class SharedBuffers(NamedTuple):
     """What all threads read and write."""
 
     models: np.ndarray
@@ -67,7 +67,7 @@ class Shared(NamedTuple):
     PyTorch's own tensors do, whose bits may depend on that. Leashed-SGD publishes one after the
     other; else the model stands in the first place, and behind it what each thread has read."""
     dim: int
-    kept_back: np.ndarray
+    residuals: np.ndarray
     """float of shape (n_threads, dim, 1), by which x̃ is followed, see `auxiliary`; without an
     encoder of no thread."""
     references: np.ndarray
@@ -89,7 +89,7 @@ class Shared(NamedTuple):
     """See `Encoder.reach`."""
 
 
-class Own(NamedTuple):
+class ThreadBuffers(NamedTuple):
     """What one thread has for itself."""
 
     gradient: np.ndarray
@@ -104,23 +104,23 @@ class Own(NamedTuple):
     """int64: where a sparse gradient stands, see `problems.base.sparse_type`."""
     memory: np.ndarray
     """What the encoder remembers, float of shape (n_blocks, dim, 1)."""
-    before: np.ndarray
+    previous_memory: np.ndarray
     """What it did before the job: a gradient may be dropped in the end, or come too late."""
     encoder_scratch: np.ndarray
     computed: np.ndarray
     """The gradient before it was encoded, float of shape (dim, 1); without an encoder `gradient`
     itself."""
-    kept_back: np.ndarray
-    """Its part of `Shared.kept_back`; of a thread with a copy of its own, until it brings it."""
+    residuals: np.ndarray
+    """Its part of `SharedBuffers.residuals`; of a thread with a copy of its own, until it brings it."""
     log: np.ndarray
-    """int64 of shape (LOG_ROWS, 7), a row a job: the numbers of `JOB`."""
+    """int64 of shape (LOG_ROWS, 7), a row a job: the numbers of `JOB_DTYPE`."""
     distances: np.ndarray
     """float64 of shape (LOG_ROWS, 2): the last two of them."""
     sums: np.ndarray
     """Working space for them."""
 
 
-def new_shared(
+def make_shared_buffers(
     n_places: int,
     x: np.ndarray,
     settings: dict[int, int],
@@ -129,7 +129,7 @@ def new_shared(
     encoder: np.ndarray = _NOTHING,
     n_encoding: int = 0,
     reach: float = 1.0,
-) -> Shared:
+) -> SharedBuffers:
     """Return what the threads of a run share, with the model `x`, of shape (dim,), in the first
     place, published. `n_encoding` threads have an encoder."""
     models = aligned_zeros((n_places, x.size + -x.size % (_ALIGNED // x.itemsize), 1), x.dtype)
@@ -144,12 +144,12 @@ def new_shared(
     models[: chosen[GROUPS], : x.size, 0] = x
     counts = aligned_zeros(int(chosen[GROUPS]) * LINE, np.int64)
     gamma = np.array([stepsize], x.dtype)
-    return Shared(
+    return SharedBuffers(
         models, x.size, kept_back, references, cells, counts, chosen, gamma, rule, encoder, reach
     )
 
 
-def new_own(
+def make_thread_buffers(
     worker: int,
     places: tuple[int, int],
     block: tuple[int, int],
@@ -158,7 +158,7 @@ def new_own(
     buffers: tuple[Any, Any],
     encoder: Encoder | None = None,
     kept_back: np.ndarray | None = None,
-) -> Own:
+) -> ThreadBuffers:
     """Return what a thread has for itself.
 
     `places` are those of the model that it changes and of its copies of that; it owns the
@@ -167,16 +167,16 @@ def new_own(
     cursor, touched = _apart(N_CURSORS, np.int64), _apart(N_TOLD + buffers[1].size, np.int64)
     picks = touched[N_TOLD : N_TOLD + buffers[1].size]
     picks[:] = buffers[1]
-    cursor[WORKER], cursor[HOME], cursor[PLACE] = worker, *places
-    cursor[FIRST], cursor[END] = block
-    cursor[MATES], cursor[N_MATES] = worker, 1
-    cursor[LAST] = NEVER
+    cursor[WORKER], cursor[MODEL_SLOT], cursor[VIEW_SLOT] = worker, *places
+    cursor[BLOCK_START], cursor[BLOCK_END] = block
+    cursor[GROUP_START], cursor[GROUP_SIZE] = worker, 1
+    cursor[DRAW_LIMIT] = NEVER
     cursor[WRITTEN] = NEVER  # so that the first job's view is measured
-    cursor[READ], cursor[SINCE], cursor[NOTED] = NOTHING_READ, NEVER, -1
-    log = np.empty(LOG_ROWS, JOB)
+    cursor[READ_STEP], cursor[WRITTEN_SINCE_EXCHANGE], cursor[MEASURED_ROW] = NOTHING_READ, NEVER, -1
+    log = np.empty(LOG_ROWS, JOB_DTYPE)
     log["worker"] = worker
     gradient = np.zeros((dim, 1), dtype)
-    return Own(
+    return ThreadBuffers(
         gradient=gradient,
         scale=_apart(1, dtype),
         scratch=buffers[0],

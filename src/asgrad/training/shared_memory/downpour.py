@@ -19,24 +19,24 @@ from asgrad.kernels.atomics import (
 )
 from asgrad.kernels.random import mix
 from asgrad.kernels.vectors import copy_columns, flattened
-from asgrad.memory.constants import EVERY, N_EACH, PERIOD, STEPS
+from asgrad.memory.constants import MEASURE_EVERY, VECTORS_PER_THREAD, PERIOD, STEPS
 from asgrad.training.shared_memory.buffers import (
     DRAW,
-    HOME,
+    MODEL_SLOT,
     IN_FLIGHT,
-    LEFT,
+    STEPS_LEFT,
     LOCK,
     LOGGED,
-    MADE,
-    NOTED,
+    LOCAL_STEPS,
+    MEASURED_ROW,
     NOTHING_READ,
-    OVER,
-    PROMISED,
-    READ,
-    SINCE,
+    FINISHED,
+    RESERVED_STEPS,
+    READ_STEP,
+    WRITTEN_SINCE_EXCHANGE,
     STEP,
     STOP,
-    TOLD,
+    NUMBERED_ROWS,
     WORKER,
     WRITTEN,
 )
@@ -56,40 +56,40 @@ def _promise(shared):
     Never more than there are, not even for a moment: another thread might leave because of it. And
     few towards the end, so that nobody has many left when the others are done.
     """
-    portions = 4 * (shared.models.shape[0] // N_EACH)
+    portions = 4 * (shared.models.shape[0] // VECTORS_PER_THREAD)
     while True:
-        promised = load_atomic(shared.cells, PROMISED)
+        promised = load_atomic(shared.cells, RESERVED_STEPS)
         left = shared.settings[STEPS] - promised
         if left <= 0:
             return 0
         count = min(left // portions + 1, _SHARE)
-        if compare_and_swap(shared.cells, PROMISED, promised, promised + count):
+        if compare_and_swap(shared.cells, RESERVED_STEPS, promised, promised + count):
             return count
 
 
 @inlined
 def _give_back(shared, own, left):
     """Let others make the steps that the thread had promised."""
-    add_atomic(shared.cells, PROMISED, -max(own.cursor[LEFT], 0))
-    own.cursor[LEFT] = left
+    add_atomic(shared.cells, RESERVED_STEPS, -max(own.cursor[STEPS_LEFT], 0))
+    own.cursor[STEPS_LEFT] = left
 
 
 @inlined
-def refuse(shared, own):
+def release_after_nonfinite(shared, own):
     """Promise nothing after a gradient that cannot be used: there might be no other."""
     _give_back(shared, own, _NO_WORD)
 
 
 @inlined
-def take_turn(shared, own, goes_on):
+def prepare_job(shared, own, goes_on):
     """Exchange if that is due, or the thread does not go on; say whether it has a step to make."""
     cursor = own.cursor
-    if goes_on and cursor[LEFT] == 0:
-        cursor[LEFT] = _promise(shared)
-        goes_on = cursor[LEFT] > 0
+    if goes_on and cursor[STEPS_LEFT] == 0:
+        cursor[STEPS_LEFT] = _promise(shared)
+        goes_on = cursor[STEPS_LEFT] > 0
     if not goes_on:
         _give_back(shared, own, 0)
-    if not goes_on or cursor[SINCE] >= shared.settings[PERIOD] * own.gradient.size:
+    if not goes_on or cursor[WRITTEN_SINCE_EXCHANGE] >= shared.settings[PERIOD] * own.gradient.size:
         exchange(shared, own)
     return goes_on
 
@@ -97,29 +97,29 @@ def take_turn(shared, own, goes_on):
 @inlined
 def make_step(shared, own):
     """Count a step of the thread, which has no number yet."""
-    if own.cursor[LEFT] == _NO_WORD:
-        own.cursor[LEFT] = _promise(shared)
-        if own.cursor[LEFT] == 0:
+    if own.cursor[STEPS_LEFT] == _NO_WORD:
+        own.cursor[STEPS_LEFT] = _promise(shared)
+        if own.cursor[STEPS_LEFT] == 0:
             return IN_FLIGHT
-    own.cursor[MADE] += 1
-    own.cursor[LEFT] -= 1
+    own.cursor[LOCAL_STEPS] += 1
+    own.cursor[STEPS_LEFT] -= 1
     own.scale[0] = 1.0
     return 0
 
 
 @inlined
-def note_view(shared, own, x):
+def record_view(shared, own, x):
     """Keep how far the view `x` is ahead of x̃ by what the thread itself has done, until it knows
     what others have meanwhile.
 
     The next one is that of another place between two exchanges: they might come in step.
     """
-    n_threads = shared.models.shape[0] // N_EACH
-    read = flattened(shared.models[own.cursor[HOME] + n_threads][: shared.dim])
-    ahead = flattened(shared.models[own.cursor[HOME] + 2 * n_threads][: shared.dim])
-    _set_ahead(ahead, flattened(x), read, flattened(own.kept_back), shared.stepsize[0], n_threads)
-    own.cursor[NOTED] = own.cursor[LOGGED]
-    if shared.settings[EVERY] > x.size:
+    n_threads = shared.models.shape[0] // VECTORS_PER_THREAD
+    read = flattened(shared.models[own.cursor[MODEL_SLOT] + n_threads][: shared.dim])
+    ahead = flattened(shared.models[own.cursor[MODEL_SLOT] + 2 * n_threads][: shared.dim])
+    _set_ahead(ahead, flattened(x), read, flattened(own.residuals), shared.stepsize[0], n_threads)
+    own.cursor[MEASURED_ROW] = own.cursor[LOGGED]
+    if shared.settings[MEASURE_EVERY] > x.size:
         period = shared.settings[PERIOD] * x.size
         own.cursor[WRITTEN] = -(np.int64(mix(0, own.cursor[DRAW]) >> np.uint64(1)) % period)
 
@@ -130,8 +130,8 @@ def exchange(shared, own):
 
     The steps get their numbers, one after the other.
     """
-    cursor, cells, home = own.cursor, shared.cells, own.cursor[HOME]
-    n_threads = shared.models.shape[0] // N_EACH
+    cursor, cells, home = own.cursor, shared.cells, own.cursor[MODEL_SLOT]
+    n_threads = shared.models.shape[0] // VECTORS_PER_THREAD
     model, mine = (
         flattened(shared.models[0][: shared.dim]),
         flattened(shared.models[home][: shared.dim]),
@@ -139,25 +139,25 @@ def exchange(shared, own):
     read = flattened(shared.models[home + n_threads][: shared.dim])
     lock(cells, LOCK)
     step = load_atomic(cells, STEP)
-    if cursor[NOTED] >= 0:
+    if cursor[MEASURED_ROW] >= 0:
         ahead = flattened(shared.models[home + 2 * n_threads][: shared.dim])
-        own.distances[cursor[NOTED], 0] = _square_apart(shared, cursor[WORKER], model, read, ahead)
-    if shared.kept_back.shape[0] > 0:
-        copy_columns(shared.kept_back[cursor[WORKER]], 0, own.kept_back)
-    if cursor[READ] == NOTHING_READ:
+        own.distances[cursor[MEASURED_ROW], 0] = _square_apart(shared, cursor[WORKER], model, read, ahead)
+    if shared.residuals.shape[0] > 0:
+        copy_columns(shared.residuals[cursor[WORKER]], 0, own.residuals)
+    if cursor[READ_STEP] == NOTHING_READ:
         copy_columns(shared.models[home][: shared.dim], 0, shared.models[0][: shared.dim])
         copy_columns(
             shared.models[home + n_threads][: shared.dim], 0, shared.models[0][: shared.dim]
         )
     else:
         _bring(model, mine, read, n_threads)
-    store_atomic(cells, STEP, step + cursor[MADE])
+    store_atomic(cells, STEP, step + cursor[LOCAL_STEPS])
     unlock(cells, LOCK)
-    if step + cursor[MADE] >= shared.settings[STEPS]:
-        store_atomic(cells, STOP, OVER)
+    if step + cursor[LOCAL_STEPS] >= shared.settings[STEPS]:
+        store_atomic(cells, STOP, FINISHED)
     _number(own, step, n_threads)
-    cursor[READ] = step + cursor[MADE]
-    cursor[TOLD], cursor[MADE], cursor[SINCE], cursor[NOTED] = cursor[LOGGED], 0, 0, -1
+    cursor[READ_STEP] = step + cursor[LOCAL_STEPS]
+    cursor[NUMBERED_ROWS], cursor[LOCAL_STEPS], cursor[WRITTEN_SINCE_EXCHANGE], cursor[MEASURED_ROW] = cursor[LOGGED], 0, 0, -1
 
 
 @noinline
@@ -184,12 +184,12 @@ def _set_ahead(ahead, view, read, kept_back, pace, n_threads):
 @noinline
 def _square_apart(shared, worker, model, read, ahead):
     """Return ‖x̃ − view‖², x̃ with the steps that the thread had made before the view."""
-    found, n_encoding = 0.0, shared.kept_back.shape[0]
+    found, n_encoding = 0.0, shared.residuals.shape[0]
     stepsize = np.float64(shared.stepsize[0]) / max(n_encoding, 1)
     for i in range(model.size):
         of_others = np.float64(model[i]) - read[i]
         for other in range(n_encoding):
-            of_others -= stepsize * shared.kept_back[other, i, 0] * (other != worker)
+            of_others -= stepsize * shared.residuals[other, i, 0] * (other != worker)
         found += (of_others - ahead[i]) ** 2
     return found
 
@@ -197,8 +197,8 @@ def _square_apart(shared, worker, model, read, ahead):
 @noinline
 def _number(own, step, n_threads):
     """Write the steps into the log. One thread alone has read what it had written before each."""
-    read = own.cursor[READ]
-    for at in range(own.cursor[TOLD], own.cursor[LOGGED]):
+    read = own.cursor[READ_STEP]
+    for at in range(own.cursor[NUMBERED_ROWS], own.cursor[LOGGED]):
         row = own.log[at]
         row[0] = read
         if row[1] >= 0:

@@ -18,16 +18,16 @@ from asgrad.kernels.atomics import (
 )
 from asgrad.kernels.random import uniform
 from asgrad.kernels.vectors import copy_columns, flattened, set_zero
-from asgrad.memory.constants import GROUPS, LOCAL_FROM, OLDEST, PERIOD, SAMPLED, WAITS
+from asgrad.memory.constants import GROUPS, LOCAL_FROM, OLDEST, PERIOD, SAMPLED, BLOCKING
 from asgrad.training.shared_memory.buffers import (
     AVERAGING,
     DRAW,
-    HOME,
+    MODEL_SLOT,
     LINE,
     LOCK,
-    MATES,
-    N_MATES,
-    READ_HERE,
+    GROUP_START,
+    GROUP_SIZE,
+    GROUP_READ_STEP,
     STEP,
     WORKER,
 )
@@ -39,27 +39,27 @@ _BEGAN, _APART = _LAST + 2, _LAST + 3
 
 
 @jitable
-def owner_of(cursor):
+def select_shard(cursor):
     """Return whose rows a thread's job takes. Those of a group go round: at every draw each has
     another's, so that all rows count alike, however fast who is, and no draw is taken twice."""
-    if cursor[N_MATES] == 1:
+    if cursor[GROUP_SIZE] == 1:
         return cursor[WORKER]
-    return cursor[MATES] + (cursor[WORKER] - cursor[MATES] + cursor[DRAW]) % cursor[N_MATES]
+    return cursor[GROUP_START] + (cursor[WORKER] - cursor[GROUP_START] + cursor[DRAW]) % cursor[GROUP_SIZE]
 
 
 @inlined
-def join(shared, cursor):
+def begin_group_job(shared, cursor):
     """Begin a job in the thread's group; wait while copies are averaged, if that is asked for."""
-    if shared.settings[WAITS]:
+    if shared.settings[BLOCKING]:
         lock(shared.cells, LOCK)
         unlock(shared.cells, LOCK)
-    cursor[READ_HERE] = load_atomic(shared.counts, cursor[HOME] * LINE)
+    cursor[GROUP_READ_STEP] = load_atomic(shared.counts, cursor[MODEL_SLOT] * LINE)
 
 
 @inlined
 def count_step(shared, cursor):
     """Count a step of the thread's group; return how many the group has made since it read."""
-    return add_atomic(shared.counts, cursor[HOME] * LINE, 1) - cursor[READ_HERE]
+    return add_atomic(shared.counts, cursor[MODEL_SLOT] * LINE, 1) - cursor[GROUP_READ_STEP]
 
 
 @noinline
@@ -78,7 +78,7 @@ def set_mean(shared, x):
 def average_if_due(shared, own, step, key):
     """Average the copies if the thread's group has made K steps since the last time, and nobody is
     at it."""
-    at, settings = own.cursor[HOME] * LINE, shared.settings
+    at, settings = own.cursor[MODEL_SLOT] * LINE, shared.settings
     period = settings[PERIOD] if step >= settings[LOCAL_FROM] else 1
     count = load_atomic(shared.counts, at)
     last = load_atomic(shared.counts, at + _LAST)
@@ -87,10 +87,10 @@ def average_if_due(shared, own, step, key):
     if count - last < period:
         return
     if compare_and_swap(shared.cells, AVERAGING, 0, 1):
-        if settings[WAITS]:
+        if settings[BLOCKING]:
             lock(shared.cells, LOCK)
         average(shared, step, key)
-        if settings[WAITS]:
+        if settings[BLOCKING]:
             unlock(shared.cells, LOCK)
         store_atomic(shared.cells, AVERAGING, 0)
 
@@ -134,6 +134,6 @@ def average(shared, step, key):
     counts[_BEGAN] = began
 
 
-def steps_apart(counts: np.ndarray, n_steps: int) -> int:
+def max_averaging_gap(counts: np.ndarray, n_steps: int) -> int:
     """Return the most steps of a run from the beginning of one average to the end of the next."""
     return int(max(counts[_APART], n_steps - counts[_BEGAN]))

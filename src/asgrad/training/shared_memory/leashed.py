@@ -10,25 +10,25 @@ from __future__ import annotations
 
 from asgrad.kernels import inlined
 from asgrad.kernels.atomics import add_atomic, load_atomic, compare_and_swap
-from asgrad.training.shared_memory.buffers import LINE, PLACE_BITS, PUBLISHED
+from asgrad.training.shared_memory.buffers import LINE, SLOT_BITS, PUBLISHED
 
-__all__ = ["hold_latest", "let_go", "place_of", "publish", "step_of", "take_free"]
+__all__ = ["acquire_latest", "release_slot", "unpack_slot", "publish", "unpack_step", "acquire_free_slot"]
 
 
 @inlined
-def place_of(word):
+def unpack_slot(word):
     """Return the place of a published model."""
-    return word & ((1 << PLACE_BITS) - 1)
+    return word & ((1 << SLOT_BITS) - 1)
 
 
 @inlined
-def step_of(word):
+def unpack_step(word):
     """Return the step of a published model."""
-    return word >> PLACE_BITS
+    return word >> SLOT_BITS
 
 
 @inlined
-def hold_latest(shared):
+def acquire_latest(shared):
     """Refer to the model that is published now, and return what says so.
 
     Between the look and the reference the place may have been given up, and filled anew by somebody
@@ -36,20 +36,20 @@ def hold_latest(shared):
     """
     while True:
         word = load_atomic(shared.cells, PUBLISHED)
-        add_atomic(shared.references, place_of(word) * LINE, 1)
+        add_atomic(shared.references, unpack_slot(word) * LINE, 1)
         if load_atomic(shared.cells, PUBLISHED) == word:
             return word
-        add_atomic(shared.references, place_of(word) * LINE, -1)
+        add_atomic(shared.references, unpack_slot(word) * LINE, -1)
 
 
 @inlined
-def let_go(shared, place):
+def release_slot(shared, place):
     """Refer to a place no longer."""
     add_atomic(shared.references, place * LINE, -1)
 
 
 @inlined
-def take_free(shared):
+def acquire_free_slot(shared):
     """Return a place to which nobody referred, and refer to it."""
     while True:
         for place in range(shared.models.shape[0]):
@@ -65,8 +65,8 @@ def publish(shared, word, place):
 
     The reference of who wrote it is then that of being published, which the old one loses.
     """
-    new = ((step_of(word) + 1) << PLACE_BITS) | place
+    new = ((unpack_step(word) + 1) << SLOT_BITS) | place
     if not compare_and_swap(shared.cells, PUBLISHED, word, new):
         return False
-    let_go(shared, place_of(word))
+    release_slot(shared, unpack_slot(word))
     return True

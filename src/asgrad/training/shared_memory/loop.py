@@ -31,10 +31,10 @@ from asgrad.kernels.vectors import copy_columns, flattened, is_finite, flat_squa
 from asgrad.memory.constants import (
     ATOMIC,
     BLOCKS,
-    BY_TURNS,
+    ALTERNATING,
     DOWNPOUR,
     ENCODES,
-    EVERY,
+    MEASURE_EVERY,
     FEEDBACK,
     GROUPS,
     HALF_LOCKED,
@@ -42,7 +42,7 @@ from asgrad.memory.constants import (
     KIND,
     LEASHED,
     LOCKED,
-    MAX_REFUSED,
+    MAX_NONFINITE,
     MAX_RETRIES,
     NEVER,
     OWN_BLOCK,
@@ -55,46 +55,46 @@ from asgrad.training.shared_memory.buffers import (
     ARRIVED,
     DRAW,
     DROPPED,
-    END,
-    FIRST,
-    HOME,
+    BLOCK_END,
+    BLOCK_START,
+    MODEL_SLOT,
     IN_FLIGHT,
-    LAST,
+    DRAW_LIMIT,
     LOCK,
     LOGGED,
-    LONGEST,
+    MAX_DELAY,
     MEASURED,
-    OVER,
+    FINISHED,
     PAUSED,
-    PLACE,
-    READ,
-    REFUSED,
-    REFUSED_JOBS,
-    SINCE,
+    VIEW_SLOT,
+    READ_STEP,
+    NONFINITE,
+    NONFINITE_JOBS,
+    WRITTEN_SINCE_EXCHANGE,
     STEP,
     STOP,
     WORKER,
     WRITTEN,
-    new_own,
-    new_shared,
+    make_thread_buffers,
+    make_shared_buffers,
 )
-from asgrad.training.shared_memory.downpour import exchange, make_step, note_view, refuse, take_turn
+from asgrad.training.shared_memory.downpour import exchange, make_step, record_view, release_after_nonfinite, prepare_job
 from asgrad.training.shared_memory.groups import (
     average_if_due,
     count_step,
-    join,
-    owner_of,
+    begin_group_job,
+    select_shard,
     set_mean,
 )
 from asgrad.training.shared_memory.leashed import (
-    hold_latest,
-    let_go,
-    place_of,
+    acquire_latest,
+    release_slot,
+    unpack_slot,
     publish,
-    step_of,
-    take_free,
+    unpack_step,
+    acquire_free_slot,
 )
-from asgrad.training.shared_memory.virtual_iterate import keep_back, square_from_path
+from asgrad.training.shared_memory.virtual_iterate import accumulate_residual, squared_distance_to_virtual
 
 
 @noinline
@@ -122,7 +122,7 @@ def _descend_atomic(x, g, stepsize, scale):
 
 
 @inlined
-def begins(shared, own):
+def begin_job(shared, own):
     """Say whether there is another job: not if the run has ended or pauses, the log is full, or
     the thread has done its share.
 
@@ -131,14 +131,14 @@ def begins(shared, own):
     """
     cursor = own.cursor
     goes_on = cursor[LOGGED] < own.log.shape[0] and load_atomic(shared.cells, STOP) == 0
-    goes_on &= cursor[DRAW] < cursor[LAST]
+    goes_on &= cursor[DRAW] < cursor[DRAW_LIMIT]
     if shared.settings[KIND] == DOWNPOUR:
-        goes_on = take_turn(shared, own, goes_on)
+        goes_on = prepare_job(shared, own, goes_on)
     if not goes_on:
         return False
-    cursor[MEASURED] = cursor[WRITTEN] >= shared.settings[EVERY]
+    cursor[MEASURED] = cursor[WRITTEN] >= shared.settings[MEASURE_EVERY]
     if cursor[MEASURED]:
-        half = shared.settings[EVERY] // shared.dim // 2
+        half = shared.settings[MEASURE_EVERY] // shared.dim // 2
         chance = np.int64(mix(cursor[WORKER], cursor[DRAW]) >> np.uint64(1))
         cursor[WRITTEN] = shared.dim * (chance % (2 * half + 1) - half)
     return True
@@ -160,7 +160,7 @@ def is_usable(g, sums):
 
 
 @inlined
-def measure(shared, own, x):
+def measure_view(shared, own, x):
     """Note how far `x`, which is about to be changed, or its x̃, is from what the thread has read.
 
     Before its step is counted: whatever others have written by then, they have counted before.
@@ -168,32 +168,32 @@ def measure(shared, own, x):
     if own.cursor[MEASURED]:
         found = own.distances[own.cursor[LOGGED]]
         if shared.settings[KIND] == DOWNPOUR:
-            note_view(shared, own, x)
+            record_view(shared, own, x)
         elif shared.settings[ENCODES] != 0 or shared.settings[GROUPS] > 1:
-            found[0] = square_from_path(shared, x, shared.models[own.cursor[PLACE]][: shared.dim])
+            found[0] = squared_distance_to_virtual(shared, x, shared.models[own.cursor[VIEW_SLOT]][: shared.dim])
         else:
-            squared_distances(x, shared.models[own.cursor[PLACE]][: shared.dim], own.sums)
+            squared_distances(x, shared.models[own.cursor[VIEW_SLOT]][: shared.dim], own.sums)
             found[0] = own.sums[0]
 
 
 def _begin(shared, own):
     """Read the model, as the scheme has it, if there is another job."""
     cursor, kind = own.cursor, shared.settings[KIND]
-    if not begins(shared, own):
+    if not begin_job(shared, own):
         return False
     if kind == LEASHED:
-        word = hold_latest(shared)
-        cursor[READ], cursor[PLACE] = step_of(word), place_of(word)
+        word = acquire_latest(shared)
+        cursor[READ_STEP], cursor[VIEW_SLOT] = unpack_step(word), unpack_slot(word)
         return True
     if kind == DOWNPOUR:
         return True
     if kind == LOCKED:
         lock(shared.cells, LOCK)
-    cursor[READ] = load_atomic(shared.cells, STEP)
+    cursor[READ_STEP] = load_atomic(shared.cells, STEP)
     if shared.settings[GROUPS] > 1:
-        join(shared, cursor)
+        begin_group_job(shared, cursor)
     copy_columns(
-        shared.models[cursor[PLACE]][: shared.dim], 0, shared.models[cursor[HOME]][: shared.dim]
+        shared.models[cursor[VIEW_SLOT]][: shared.dim], 0, shared.models[cursor[MODEL_SLOT]][: shared.dim]
     )
     if kind == LOCKED:
         unlock(shared.cells, LOCK)
@@ -204,7 +204,7 @@ def _begin(shared, own):
 def _may_step(shared, step):
     """Say whether the run has such a step; the last one ends it."""
     if step + 1 >= shared.settings[STEPS]:
-        store_atomic(shared.cells, STOP, OVER)
+        store_atomic(shared.cells, STOP, FINISHED)
     return step < shared.settings[STEPS]
 
 
@@ -216,7 +216,7 @@ def _may_arrive(shared):
         return True
     count = add_atomic(shared.cells, ARRIVED, 1) + 1
     if count >= limit:
-        store_atomic(shared.cells, STOP, OVER)
+        store_atomic(shared.cells, STOP, FINISHED)
     return count <= limit
 
 
@@ -228,7 +228,7 @@ def claim_step(factor, shared, own):
     step = add_atomic(shared.cells, STEP, 1)
     if not _may_step(shared, step):
         return IN_FLIGHT
-    delay = step - own.cursor[READ]
+    delay = step - own.cursor[READ_STEP]
     if shared.settings[GROUPS] > 1:
         delay = count_step(shared, own.cursor)
     own.scale[0] = factor(shared.rule, shared.stepsize[0], delay)
@@ -238,39 +238,39 @@ def claim_step(factor, shared, own):
 @jitable
 def is_partial(settings, draw):
     """Say whether a gradient changes only the block of its thread."""
-    by_turns = settings[BLOCKS] == BY_TURNS and draw % 2 == 1 and draw >= settings[PARTIAL_FROM]
+    by_turns = settings[BLOCKS] == ALTERNATING and draw % 2 == 1 and draw >= settings[PARTIAL_FROM]
     return settings[BLOCKS] == OWN_BLOCK or by_turns
 
 
 @inlined
-def written(shared, own):
+def write_range(shared, own):
     """Return which coordinates the job's gradient changes: from the first to before the last."""
     if is_partial(shared.settings, own.cursor[DRAW]):
-        return own.cursor[FIRST], own.cursor[END]
+        return own.cursor[BLOCK_START], own.cursor[BLOCK_END]
     return 0, own.gradient.size
 
 
 @inlined
 def _write_in_place(factor, shared, own):
     """Change the one model, under a lock or without; return the step that this was."""
-    kind, x = shared.settings[KIND], shared.models[own.cursor[HOME]][: shared.dim]
+    kind, x = shared.settings[KIND], shared.models[own.cursor[MODEL_SLOT]][: shared.dim]
     locked = kind in (LOCKED, HALF_LOCKED)
     if locked:
         lock(shared.cells, LOCK)
-    delay = load_atomic(shared.cells, STEP) - own.cursor[READ]
-    if kind != DOWNPOUR and delay > own.cursor[LONGEST]:  # few, and the farthest views among them
-        own.cursor[LONGEST], own.cursor[MEASURED] = delay, 1
-    measure(shared, own, x)
+    delay = load_atomic(shared.cells, STEP) - own.cursor[READ_STEP]
+    if kind != DOWNPOUR and delay > own.cursor[MAX_DELAY]:  # few, and the farthest views among them
+        own.cursor[MAX_DELAY], own.cursor[MEASURED] = delay, 1
+    measure_view(shared, own, x)
     step = claim_step(factor, shared, own)
     if step >= 0:
-        first, end = written(shared, own)
+        first, end = write_range(shared, own)
         some, g = flattened(x)[first:end], flattened(own.gradient)[first:end]
         if kind == ATOMIC:
             _descend_atomic(some, g, shared.stepsize, own.scale)
         else:
             _descend(some, g, shared.stepsize, own.scale)
         if shared.settings[ENCODES] != 0:
-            keep_back(shared, own, first, end)
+            accumulate_residual(shared, own, first, end)
     if locked:
         unlock(shared.cells, LOCK)
     return step
@@ -282,53 +282,53 @@ def _write_anew(factor, shared, own, row):
 
     The delay is that against the model which is replaced, so its factor may change with each try.
     """
-    place, step = take_free(shared), DROPPED
+    place, step = acquire_free_slot(shared), DROPPED
     g = flattened(own.gradient)
     while step == DROPPED and row[2] <= shared.settings[MAX_RETRIES]:
-        word = hold_latest(shared)
-        latest = shared.models[place_of(word)][: shared.dim]
-        if not _may_step(shared, step_of(word)):
+        word = acquire_latest(shared)
+        latest = shared.models[unpack_slot(word)][: shared.dim]
+        if not _may_step(shared, unpack_step(word)):
             step = IN_FLIGHT
         else:
-            delay = step_of(word) - own.cursor[READ]
+            delay = unpack_step(word) - own.cursor[READ_STEP]
             own.scale[0] = factor(shared.rule, shared.stepsize[0], delay)
             x, x_new = flattened(latest), flattened(shared.models[place][: shared.dim])
             _descend_anew(x, g, shared.stepsize, own.scale, x_new)
             if publish(shared, word, place):
-                step = step_of(word)
-                measure(shared, own, latest)
+                step = unpack_step(word)
+                measure_view(shared, own, latest)
                 if shared.settings[ENCODES] != 0:
-                    keep_back(shared, own, 0, g.size)
+                    accumulate_residual(shared, own, 0, g.size)
             else:
                 row[2] += 1
-        let_go(shared, place_of(word))
+        release_slot(shared, unpack_slot(word))
     if step < 0:
-        let_go(shared, place)
+        release_slot(shared, place)
     return step
 
 
 @inlined
-def arrives(shared, own, is_finite):
+def record_arrival(shared, own, is_finite):
     """Begin the job's row in the log, after `is_usable`; say whether its gradient may be used."""
     row = own.log[own.cursor[LOGGED]]
     own.distances[own.cursor[LOGGED], 0] = np.nan
     own.distances[own.cursor[LOGGED], 1] = own.sums[0]
     # Steps are counted on beyond the limit, by those who come too late for it.
-    row[0] = min(own.cursor[READ], shared.settings[STEPS])
+    row[0] = min(own.cursor[READ_STEP], shared.settings[STEPS])
     row[1], row[2] = IN_FLIGHT, 0
     if not _may_arrive(shared):
         return False
     if not is_finite:
-        row[1] = REFUSED
+        row[1] = NONFINITE
         if shared.settings[KIND] == DOWNPOUR:
-            refuse(shared, own)
-        if add_atomic(shared.cells, REFUSED_JOBS, 1) >= shared.settings[MAX_REFUSED]:
-            store_atomic(shared.cells, STOP, OVER)
+            release_after_nonfinite(shared, own)
+        if add_atomic(shared.cells, NONFINITE_JOBS, 1) >= shared.settings[MAX_NONFINITE]:
+            store_atomic(shared.cells, STOP, FINISHED)
     return is_finite
 
 
 @inlined
-def ends(own, n_written, looks):
+def end_job(own, n_written, looks):
     """End the row, and go on to the next job. If the thread does not look at the clock it writes
     the time down that it saw last."""
     cursor = own.cursor
@@ -336,7 +336,7 @@ def ends(own, n_written, looks):
     cursor[LOGGED] += 1
     cursor[DRAW] += 1
     cursor[WRITTEN] += n_written
-    cursor[SINCE] += n_written
+    cursor[WRITTEN_SINCE_EXCHANGE] += n_written
 
 
 @inlined
@@ -359,14 +359,14 @@ def _finish(encode, factor, key, shared, own):
     row, is_leashed = own.log[cursor[LOGGED]], settings[KIND] == LEASHED
     encodes = settings[ENCODES] != 0 and may_step
     if encodes:
-        _copy(own.memory, own.before)
+        _copy(own.memory, own.previous_memory)
         _copy(own.gradient, own.computed)
         encode_job(
             encode, shared.encoder, settings[FEEDBACK], own.gradient, cursor[WORKER], cursor[DRAW],
             key, own.memory, own.encoder_scratch,
         )  # fmt: skip
         may_step = is_finite(own.gradient)
-    if arrives(shared, own, may_step):
+    if record_arrival(shared, own, may_step):
         if is_leashed:
             row[1] = _write_anew(factor, shared, own, row)
         else:
@@ -374,19 +374,19 @@ def _finish(encode, factor, key, shared, own):
             if settings[GROUPS] > 1 and row[1] >= 0:
                 average_if_due(shared, own, row[1], key)
     if encodes and row[1] < 0:
-        _copy(own.before, own.memory)
+        _copy(own.previous_memory, own.memory)
     if is_leashed:
-        let_go(shared, cursor[PLACE])
-    ends(own, own.gradient.size, True)
+        release_slot(shared, cursor[VIEW_SLOT])
+    end_job(own, own.gradient.size, True)
 
 
-def take_part(begin, finish, gradient, encode, factor, data, key, shared, own):
+def run_jobs(begin, finish, gradient, encode, factor, data, key, shared, own):
     """Do job after job until the run has ended or the log is full; compiled, or as plain Python."""
     cursor = own.cursor
     while begin(shared, own):
-        x = shared.models[cursor[PLACE]][: shared.dim]
+        x = shared.models[cursor[VIEW_SLOT]][: shared.dim]
         gradient(
-            data.values, data.indices, data.layout, x, owner_of(cursor), cursor[DRAW], key,
+            data.values, data.indices, data.layout, x, select_shard(cursor), cursor[DRAW], key,
             own.gradient, own.scratch, own.picks,
         )  # fmt: skip
         finish(encode, factor, key, shared, own)
@@ -397,10 +397,10 @@ def _look(shared, x):
     its step."""
     kind, cells = shared.settings[KIND], shared.cells
     if kind == LEASHED:
-        word = hold_latest(shared)
-        copy_columns(x, 0, shared.models[place_of(word)][: shared.dim])
-        let_go(shared, place_of(word))
-        return step_of(word)
+        word = acquire_latest(shared)
+        copy_columns(x, 0, shared.models[unpack_slot(word)][: shared.dim])
+        release_slot(shared, unpack_slot(word))
+        return unpack_step(word)
     if kind in (LOCKED, HALF_LOCKED, DOWNPOUR):
         lock(cells, LOCK)
     step = load_atomic(cells, STEP)
@@ -425,19 +425,19 @@ def pause(cells):
 
 
 @cache
-def kinds(dtype: str) -> tuple[Any, Any, Any]:
+def numba_types(dtype: str) -> tuple[Any, Any, Any]:
     """Return the types of the problem's data, of what is shared, and of what is a thread's own."""
     one = np.zeros(1, dtype)
     data = Packed(one, np.zeros(1, np.int32), np.zeros(1, np.int64))
-    shared = new_shared(1, one, {}, 1.0)
-    own = new_own(0, (0, 0), (0, 1), 1, dtype, (one, np.zeros(1, np.int64)))
+    shared = make_shared_buffers(1, one, {}, 1.0)
+    own = make_thread_buffers(0, (0, 0), (0, 1), 1, dtype, (one, np.zeros(1, np.int64)))
     return struct_ref_type(data), struct_ref_type(shared), struct_ref_type(own)
 
 
 @cache
 def _pieces(dtype: str) -> tuple[tuple[Any, Any], tuple[Any, Any]]:
     """Return what begins a job and what finishes it, each with its signature."""
-    _, shared, own = kinds(dtype)
+    _, shared, own = numba_types(dtype)
     begin = types.boolean(shared, own)
     encode = KernelPointerType(encoder_type(numba.from_dtype(np.dtype(dtype))))
     finish = types.void(encode, KernelPointerType(FACTOR), types.int64, shared, own)
@@ -446,36 +446,36 @@ def _pieces(dtype: str) -> tuple[tuple[Any, Any], tuple[Any, Any]]:
 
 @cache
 def compiled_loop(dtype: str) -> Callable[..., None]:
-    """Return `take_part` for a compiled gradient, which is its first argument."""
-    data, shared, own = kinds(dtype)
+    """Return `run_jobs` for a compiled gradient, which is its first argument."""
+    data, shared, own = numba_types(dtype)
     pieces = _pieces(dtype)
     f = numba.from_dtype(np.dtype(dtype))
     called = [*(kind for _, kind in pieces), gradient_type(f), encoder_type(f), FACTOR]
     calls = [KernelPointerType(kind) for kind in called]
     signature = types.void(*calls, data, types.int64, shared, own)
     return partial(
-        entry_point(compiled(signature)(take_part), signature),
+        entry_point(compiled(signature)(run_jobs), signature),
         *(KernelPointer(function, kind) for function, kind in pieces),
     )
 
 
 @cache
 def plain_loop(dtype: str) -> Callable[..., None]:
-    """Return `take_part` for a gradient in plain Python, which is its first argument."""
-    return partial(take_part, *(entry_point(function, kind) for function, kind in _pieces(dtype)))
+    """Return `run_jobs` for a gradient in plain Python, which is its first argument."""
+    return partial(run_jobs, *(entry_point(function, kind) for function, kind in _pieces(dtype)))
 
 
 @cache
-def bring(dtype: str) -> Callable[..., None]:
+def get_exchange(dtype: str) -> Callable[..., None]:
     """Return the entry point of what brings the steps of a thread with a copy of its own."""
-    _, shared, own = kinds(dtype)
+    _, shared, own = numba_types(dtype)
     signature = types.void(shared, own)
     return entry_point(compiled(signature)(exchange.py_func), signature)
 
 
 @cache
-def look(dtype: str) -> Callable[..., int]:
+def get_model_reader(dtype: str) -> Callable[..., int]:
     """Return the entry point of what copies the model: (shared, x) → its step."""
     block = types.Array(numba.from_dtype(np.dtype(dtype)), 2, "C")
-    signature = types.int64(kinds(dtype)[1], block)
+    signature = types.int64(numba_types(dtype)[1], block)
     return entry_point(compiled(signature)(_look), signature)

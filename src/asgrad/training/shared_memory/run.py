@@ -19,9 +19,9 @@ from asgrad.problems import Problem
 from asgrad.recipes import Recipe, RunConstants
 from asgrad.stepsizes import Constant
 from asgrad.trace import Trace
-from asgrad.training.shared_memory.buffers import JOB
-from asgrad.training.shared_memory.thread_pool import Limits, Team
-from asgrad.training.stopping import Bounds, StopReason
+from asgrad.training.shared_memory.buffers import JOB_DTYPE
+from asgrad.training.shared_memory.thread_pool import ThreadLimits, SharedMemoryPool
+from asgrad.training.stopping import StopCriteria, StopReason
 from asgrad.training.supervisor import Watched, refuse_server
 from asgrad.training.workers.base import check_same_number
 
@@ -35,11 +35,11 @@ class SharedRun(Watched):
         If the recipe asks for a server.
     """
 
-    events = JOB
+    events = JOB_DTYPE
 
     def __init__(
         self, problem: Problem, recipe: Recipe, workers: SharedMemory, stepsize: float,
-        start: np.ndarray, bounds: Bounds, seed: int,
+        start: np.ndarray, bounds: StopCriteria, seed: int,
     ):  # fmt: skip
         check_system()
         check_same_number("SharedMemory", workers.threads, problem.n_workers, "threads")
@@ -54,9 +54,9 @@ class SharedRun(Watched):
             )
         self.bound: RunConstants = bound_to(problem, lambda: problem.n_workers, {})
         rules = rules_of(recipe, self.bound, problem)
-        limits = Limits(bounds.steps, bounds.jobs, bounds.max_nonfinite)
+        limits = ThreadLimits(bounds.steps, bounds.jobs, bounds.max_nonfinite)
         key = stream_key(seed, Purpose.GRADIENT)
-        team = Team(problem, workers, recipe, rules, start, stepsize, key, limits)
+        team = SharedMemoryPool(problem, workers, recipe, rules, start, stepsize, key, limits)
         super().__init__(team, bounds, stepsize)
         self._workers, self._recipe, self._seed = workers, recipe, seed
 

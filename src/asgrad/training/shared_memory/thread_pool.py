@@ -23,12 +23,12 @@ from asgrad.kernels.vectors import squared_norm
 from asgrad.memory.constants import (
     DOWNPOUR,
     ENCODES,
-    EVERY,
+    MEASURE_EVERY,
     FEEDBACK,
     GROUPS,
     JOBS,
     KIND,
-    MAX_REFUSED,
+    MAX_NONFINITE,
     NEVER,
     STEPS,
 )
@@ -43,38 +43,38 @@ from asgrad.training.shared_memory.buffers import (
     ARRIVED,
     DRAW,
     IN_FLIGHT,
-    JOB,
-    LAST,
+    JOB_DTYPE,
+    DRAW_LIMIT,
     LINE,
     LOG_ROWS,
     LOGGED,
-    MADE,
-    MATES,
-    N_MATES,
-    OVER,
-    PLACE_BITS,
-    PROMISED,
+    LOCAL_STEPS,
+    GROUP_START,
+    GROUP_SIZE,
+    FINISHED,
+    SLOT_BITS,
+    RESERVED_STEPS,
     PUBLISHED,
-    REFUSED,
-    REFUSED_JOBS,
+    NONFINITE,
+    NONFINITE_JOBS,
     STEP,
     STOP,
-    TOLD,
+    NUMBERED_ROWS,
     WORKER,
-    Own,
-    new_own,
-    new_shared,
+    ThreadBuffers,
+    make_thread_buffers,
+    make_shared_buffers,
 )
-from asgrad.training.shared_memory.groups import steps_apart
-from asgrad.training.shared_memory.to_trace import by_thread, tables_of
+from asgrad.training.shared_memory.groups import max_averaging_gap
+from asgrad.training.shared_memory.to_trace import split_by_thread, logs_to_tables
 from asgrad.training.workers.base import worker_buffers
 
 _PATIENCE = 1e-3  # seconds
-_LONG = 60.0  # seconds, after which it is said that a gradient may hang
-_END = JOB.names.index("end")  # type: ignore[union-attr]
+_HANG_WARNING_SECONDS = 60.0  # seconds, after which it is said that a gradient may hang
+_END = JOB_DTYPE.names.index("end")  # type: ignore[union-attr]
 
 
-class Limits(NamedTuple):
+class ThreadLimits(NamedTuple):
     """When threads stop by themselves."""
 
     steps: float = math.inf
@@ -85,7 +85,7 @@ class Limits(NamedTuple):
     def settings(self) -> dict[int, int]:
         """Return what the loop of the threads reads."""
         steps, jobs = (int(min(limit, NEVER)) for limit in (self.steps, self.jobs))
-        return {STEPS: steps, JOBS: jobs, MAX_REFUSED: self.refused}
+        return {STEPS: steps, JOBS: jobs, MAX_NONFINITE: self.refused}
 
     def share(self, n_threads: int) -> int:
         """Return how many jobs each of so many threads does if all do as many."""
@@ -97,7 +97,7 @@ class Limits(NamedTuple):
         return -(-int(min(self.steps, self.jobs, NEVER)) // n_threads)
 
 
-class Team:
+class SharedMemoryPool:
     """Threads that share a model, for one run.
 
     Parameters
@@ -118,14 +118,14 @@ class Team:
 
     def __init__(
         self, problem: Problem, workers: SharedMemory, parts: Parts, rules: Rules, x: np.ndarray,
-        stepsize: float, key: int, limits: Limits,
+        stepsize: float, key: int, limits: ThreadLimits,
     ):  # fmt: skip
         scheme, dtype, encoder = workers.scheme, x.dtype.name, parts.encoder
         self.n_threads = n_threads = problem.n_workers
         settings = {
             **scheme.settings(),
             **limits.settings(),
-            EVERY: min(workers.measure_every * problem.dim, NEVER),
+            MEASURE_EVERY: min(workers.measure_every * problem.dim, NEVER),
             ENCODES: int(rules.encodes),
             FEEDBACK: rules.feedback,
         }
@@ -140,7 +140,7 @@ class Team:
         check_memory("SharedMemory", what, n_vectors * x.nbytes + spaces, "take fewer workers")
         pace = n_threads if has_copies else 1  # of a copy; γP g, not γ (P g)
         encoding = (n_threads, encoder.reach) if encoder else (0, 1.0)
-        self.shared = new_shared(n_places, x, settings, pace * stepsize, *numbers, *encoding)
+        self.shared = make_shared_buffers(n_places, x, settings, pace * stepsize, *numbers, *encoding)
         blocks = [scheme.block(i, problem.dim, n_threads, problem.shapes) for i in range(n_threads)]
         mates = [scheme.mates(i, n_threads) for i in range(n_threads)]
         needed = partial(_needed, self.shared.settings, blocks, mates, problem.dim)
@@ -157,21 +157,21 @@ class Team:
         self._size = math.sqrt(squared_norm(x))
         self._data, self._key = problem.packed(x.dtype), key
         self._work = _loop_of(problem, scheme.takes_sparse and encoder is None, parts, dtype)
-        self._look = loop.look(dtype)
+        self._look = loop.get_model_reader(dtype)
         loop.prepare(self.shared.cells)
         self._own = [
-            new_own(
+            make_thread_buffers(
                 i, scheme.places(i, n_threads), blocks[i],
                 problem.dim, dtype, worker_buffers(problem, dtype), encoder,
-                self.shared.kept_back[i] if encoder and not has_copies else None,
+                self.shared.residuals[i] if encoder and not has_copies else None,
             )
             for i in range(n_threads)
         ]  # fmt: skip
         self._share = limits.share(n_threads) if workers.balanced else NEVER
         for own, some in zip(self._own, mates, strict=True):
-            own.cursor[[LAST, MATES, N_MATES]] = self._share, some.start, len(some)
+            own.cursor[[DRAW_LIMIT, GROUP_START, GROUP_SIZE]] = self._share, some.start, len(some)
         self.logs: list[np.ndarray] = []
-        """What was handed in, in this order, each by one thread: arrays of `JOB`."""
+        """What was handed in, in this order, each by one thread: arrays of `JOB_DTYPE`."""
         self._zero, self._before = now(), 0.0  # the clock begins anew with the threads
         self._together = threading.Barrier(n_threads + 1)  # whoever looks on is one of them
         self._threads = [
@@ -184,19 +184,19 @@ class Team:
 
         Threads may be mixed in a log, but what stands in one stays before all of the next.
         """
-        shared, log = self.shared, np.concatenate([np.empty(0, JOB), *logs])
-        self.logs = [one for mixed in logs for one in by_thread(mixed)]
+        shared, log = self.shared, np.concatenate([np.empty(0, JOB_DTYPE), *logs])
+        self.logs = [one for mixed in logs for one in split_by_thread(mixed)]
         shared.models[: len(state["models"]), : self._dim] = state["models"]
         for own, kept in zip(self._own, state.get("kept_back", ()), strict=False):
-            own.kept_back[:] = shared.kept_back[own.cursor[WORKER]] = kept
+            own.residuals[:] = shared.residuals[own.cursor[WORKER]] = kept
         shared.counts[:] = state["counts"]
         steps, arrived = log["step"], log["step"] != IN_FLIGHT
         shared.cells[STEP], shared.cells[ARRIVED] = (steps >= 0).sum(), arrived.sum()
-        shared.cells[PROMISED] = shared.cells[STEP]
-        shared.cells[PUBLISHED] = shared.cells[STEP] << PLACE_BITS  # in the first place
+        shared.cells[RESERVED_STEPS] = shared.cells[STEP]
+        shared.cells[PUBLISHED] = shared.cells[STEP] << SLOT_BITS  # in the first place
         # There may be more already than the run is now to have.
         shared.settings[STEPS] = max(shared.settings[STEPS], shared.cells[STEP])
-        shared.cells[REFUSED_JOBS] = (steps == REFUSED).sum()
+        shared.cells[NONFINITE_JOBS] = (steps == NONFINITE).sum()
         draws = np.bincount(log["worker"][arrived], minlength=self.n_threads)
         for own, memory, draw in zip(self._own, state["memories"], draws, strict=True):
             own.memory[:], own.cursor[DRAW] = memory, draw
@@ -215,7 +215,7 @@ class Team:
 
     def pause(self) -> bool:
         """Have every thread finish its job and wait, so that nothing is half written, whatever the
-        scheme; unless the run is over. Say whether they do: then `go_on` must follow."""
+        scheme; unless the run is over. Say whether they do: then `unpause` must follow."""
         with _aloud():
             try:
                 return bool(loop.pause(self.shared.cells)) and self._meet()
@@ -223,14 +223,14 @@ class Team:
                 self._is_broken_off = True
                 raise
 
-    def go_on(self) -> None:
+    def unpause(self) -> None:
         """Let them begin the next job."""
         self.shared.cells[STOP] = 0
         self._meet()
 
     def stop(self) -> None:
         """Have every thread finish the job that it is at, and wait for them."""
-        self.shared.cells[STOP] = OVER
+        self.shared.cells[STOP] = FINISHED
         if self._is_broken_off:  # nobody waits a second time for what may hang
             raise KeyboardInterrupt
         with _aloud():
@@ -256,7 +256,7 @@ class Team:
         copies = self.shared.models[:n_groups, : self._dim]
         return {
             "models": copies.copy() if n_groups > 1 else self.look()[1][None],
-            "kept_back": self.shared.kept_back.copy(),
+            "kept_back": self.shared.residuals.copy(),
             "counts": self.shared.counts.copy(),
             "memories": np.stack([own.memory for own in self._own]),
         }
@@ -270,7 +270,7 @@ class Team:
     def n_steps(self) -> int:
         """How many steps were made, or begun."""
         counted, published = self.shared.cells[[STEP, PUBLISHED]].tolist()
-        return min(max(counted, published >> PLACE_BITS), int(self.shared.settings[STEPS]))
+        return min(max(counted, published >> SLOT_BITS), int(self.shared.settings[STEPS]))
 
     @property
     def n_arrived(self) -> int:
@@ -285,7 +285,7 @@ class Team:
     @property
     def n_refused(self) -> int:
         """How many gradients held NaN or infinity."""
-        return int(self.shared.cells[REFUSED_JOBS])
+        return int(self.shared.cells[NONFINITE_JOBS])
 
     @property
     def bound(self) -> dict[str, float]:
@@ -293,7 +293,7 @@ class Team:
         averages were apart, and by how many stepsizes a step may be rounded, nearly."""
         counts, found = self.shared.counts, dict[str, float]()
         if counts.size > LINE:
-            found["apart"] = steps_apart(counts, self.n_steps)
+            found["apart"] = max_averaging_gap(counts, self.n_steps)
         if self._dtype == "float32":  # in double precision it comes to nothing
             size = max(self._size, math.sqrt(squared_norm(self.look()[1])))
             if np.isfinite(size):
@@ -302,24 +302,24 @@ class Team:
 
     def tables(self) -> Tables:
         """Return the run's tables, once it has ended."""
-        return tables_of(self.logs, self._stepsize)
+        return logs_to_tables(self.logs, self._stepsize)
 
-    def _run(self, own: Own) -> None:
+    def _run(self, own: ThreadBuffers) -> None:
         """Be one of the threads: work until the run ends, and wait wherever it pauses."""
         try:
             # All at once: else the first may have done a short run before others are there.
             while self._meet():
                 self._take_part(own)
-                if self.shared.cells[STOP] == OVER or not self._meet():
+                if self.shared.cells[STOP] == FINISHED or not self._meet():
                     return
         except BaseException as error:  # raised again where the run was started
             self.error = self.error or error
-            self.shared.cells[STOP] = OVER
+            self.shared.cells[STOP] = FINISHED
         finally:
             self._together.abort()
             self.ended.set()
 
-    def _take_part(self, own: Own) -> None:
+    def _take_part(self, own: ThreadBuffers) -> None:
         """Work until the run ends or pauses; hand in each log that is full."""
         n_jobs = LOG_ROWS
         while n_jobs == LOG_ROWS or self._is_needed(own):
@@ -327,25 +327,25 @@ class Team:
                 with np.errstate(all="ignore"):
                     self._work(self._data, self._key, self.shared, own)
             finally:  # also what was done before a gradient has raised something
-                if own.cursor[MADE]:
-                    loop.bring(self._dtype)(self.shared, own)
+                if own.cursor[LOCAL_STEPS]:
+                    loop.get_exchange(self._dtype)(self.shared, own)
                 n_jobs = int(own.cursor[LOGGED])
                 log = own.log[:n_jobs].copy()
                 log[:, _END] -= self._zero
                 if n_jobs:
-                    self.logs.append(log.view(JOB)[:, 0])
-                own.cursor[LOGGED] = own.cursor[TOLD] = 0
+                    self.logs.append(log.view(JOB_DTYPE)[:, 0])
+                own.cursor[LOGGED] = own.cursor[NUMBERED_ROWS] = 0
 
-    def _is_needed(self, own: Own) -> bool:
+    def _is_needed(self, own: ThreadBuffers) -> bool:
         """Wait while others are at their share, or at the last steps; say whether some are left:
         given back, or not made by jobs that were dropped."""
         cells, steps = self.shared.cells, self.shared.settings[STEPS]
-        while cells[STOP] == 0 and own.cursor[DRAW] >= own.cursor[LAST]:
+        while cells[STOP] == 0 and own.cursor[DRAW] >= own.cursor[DRAW_LIMIT]:
             if all(other.cursor[DRAW] >= self._share for other in self._own):
-                own.cursor[LAST] = NEVER
+                own.cursor[DRAW_LIMIT] = NEVER
             else:
                 self.ended.wait(_PATIENCE)
-        while cells[STOP] == 0 and cells[PROMISED] >= steps:
+        while cells[STOP] == 0 and cells[RESERVED_STEPS] >= steps:
             time.sleep(_PATIENCE)
         return bool(cells[STOP] == 0)
 
@@ -356,12 +356,12 @@ def _aloud() -> Iterator[None]:
 
     def warn() -> None:
         text = (
-            f"SharedMemory: all wait for a gradient that has taken {_LONG:g} s more. If it hangs, "
+            f"SharedMemory: all wait for a gradient that has taken {_HANG_WARNING_SECONDS:g} s more. If it hangs, "
             "Ctrl-C, twice, breaks the run off; its last checkpoint is kept."
         )
         mention(text)
 
-    timer = threading.Timer(_LONG, warn)
+    timer = threading.Timer(_HANG_WARNING_SECONDS, warn)
     timer.daemon = True
     timer.start()
     try:

@@ -8,19 +8,19 @@ import numpy as np
 
 from asgrad.trace import JobStatus
 from asgrad.trace.tables import Contributions, Jobs, Tables
-from asgrad.training.shared_memory.buffers import DROPPED, IN_FLIGHT, JOB, REFUSED
+from asgrad.training.shared_memory.buffers import DROPPED, IN_FLIGHT, JOB_DTYPE, NONFINITE
 
-_FATES = {DROPPED: JobStatus.DROPPED, REFUSED: JobStatus.LOST, IN_FLIGHT: JobStatus.IN_FLIGHT}
+_FATES = {DROPPED: JobStatus.DROPPED, NONFINITE: JobStatus.LOST, IN_FLIGHT: JobStatus.IN_FLIGHT}
 
 
-def by_thread(log: np.ndarray) -> list[np.ndarray]:
+def split_by_thread(log: np.ndarray) -> list[np.ndarray]:
     """Return the jobs of a log apart by threads, each thread's in their order."""
     log = log[np.argsort(log["worker"], kind="stable")]
     edges = np.flatnonzero(np.diff(log["worker"], prepend=-1, append=-1))
     return [log[begin:end] for begin, end in pairwise(edges)]
 
 
-def tables_of(logs: list[np.ndarray], stepsize: float) -> Tables:
+def logs_to_tables(logs: list[np.ndarray], stepsize: float) -> Tables:
     """Return the tables of a run from its logs, each of one thread, and those of one in order.
 
     A thread looks at the clock when it has written, and may be held up before: a step is at the
@@ -28,7 +28,7 @@ def tables_of(logs: list[np.ndarray], stepsize: float) -> Tables:
     Where it did not look after each job those between two looks took the same time.
     """
     logs = sorted(logs, key=lambda log: int(log["worker"][0]))
-    rows = np.concatenate([np.empty(0, JOB), *logs])
+    rows = np.concatenate([np.empty(0, JOB_DTYPE), *logs])
     # What came too late for the last step of a part of the run was given to its thread again.
     worker, late = rows["worker"].astype(np.int32), rows["step"] == IN_FLIGHT
     late &= np.append(worker[1:] == worker[:-1], False)[: late.size]
