@@ -910,7 +910,7 @@ def test_what_ends_a_process_is_taken_for_ctrl_c(name, is_ignored, tmp_path, mon
             signal.raise_signal(signals.pop())
         return []
 
-    monkeypatch.setattr("asgrad.training.workers.threads._Session.wait", wait)
+    monkeypatch.setattr("asgrad.training.workers.threads._ThreadSession.wait", wait)
     before = signal.getsignal(signal.SIGINT)
     if is_ignored:
         signal.signal(signal.SIGINT, signal.SIG_IGN)

@@ -16,7 +16,7 @@ from asgrad.kernels.random import Purpose, stream_key
 from asgrad.trace import JobStatus
 from asgrad.training.checkpoint import list_checkpoints
 from asgrad.training.workers.base import Computation, Job
-from asgrad.training.workers.encoder_state import Lineage
+from asgrad.training.workers.encoder_state import JobHistory
 
 N, DIM, SEED = 3, 8, 2
 RECIPES = [*catalogue(ag.methods), "rennala:batch=5", "rennala:batch=2,stop_stale=true",
@@ -180,7 +180,7 @@ def test_what_was_called_off_is_undone_and_what_was_delivered_is_not():
     The larger number of a = g + e is sent, and the other kept.
     """
     problem = Given()
-    encoder, lineage = ag.encoders.TopK(k=1, feedback=True), Lineage(fresh=False)
+    encoder, lineage = ag.encoders.TopK(k=1, feedback=True), JobHistory(fresh=False)
     compute = Computation(problem, "float64", 0, 0, encoder)
     jobs = [a_job(draw) for draw in range(4)]
 
@@ -200,7 +200,7 @@ def test_what_was_called_off_is_undone_and_what_was_delivered_is_not():
 
 def test_the_first_job_that_counts_is_fresh():
     """Of a worker that was started anew: until one of its jobs has been delivered."""
-    lineage = Lineage(fresh=True)
+    lineage = JobHistory(fresh=True)
     jobs = [a_job(draw) for draw in range(5, 10)]
     assert lineage.follow(jobs[0]) == (-1, -1)
     jobs[0].fate = JobStatus.CANCELLED

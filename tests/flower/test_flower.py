@@ -29,7 +29,7 @@ from asgrad._runs.load import load_traced_run
 from asgrad._utils.files import write_arrays
 from asgrad.cli.load_run import recorded
 from asgrad.flower import transport as mail
-from asgrad.flower.node_ids import Seats
+from asgrad.flower.node_ids import NodeSlots
 from asgrad.trace import JobStatus
 from asgrad.training import StopReason
 
@@ -55,7 +55,7 @@ METHODS = [
 @pytest.fixture(autouse=True)
 def quick_looks(monkeypatch):
     """Replies are looked for more often than over a network."""
-    monkeypatch.setattr(asgrad.flower.session, "_LEAST_PAUSE", 0.01)
+    monkeypatch.setattr(asgrad.flower.session, "_MIN_POLL_INTERVAL", 0.01)
 
 
 @pytest.fixture(autouse=True)
@@ -276,7 +276,7 @@ def test_clients_evaluate_where_they_are_asked_to(tmp_path):
 
 def test_clients_of_a_grid_that_is_gone_are_not_waited_for(monkeypatch):
     """The last model is evaluated in any case, also of a run that ends so."""
-    monkeypatch.setattr(mail, "_NODES_EVERY", 0.2)
+    monkeypatch.setattr(mail, "_NODE_POLL_INTERVAL", 0.2)
     grid, began = federation(2), time.monotonic()
 
     def breaks(job):
@@ -308,7 +308,7 @@ def test_what_evaluations_say_may_differ_when_a_run_goes_on(tmp_path):
 
 def test_a_node_that_dies_loses_its_job_and_another_takes_its_place(monkeypatch):
     """The trace says which node was which worker; the others go on meanwhile."""
-    monkeypatch.setattr(mail, "_NODES_EVERY", 0.1)
+    monkeypatch.setattr(mail, "_NODE_POLL_INTERVAL", 0.1)
     grid = federation(3)
     first = list(grid.nodes)
 
@@ -331,7 +331,7 @@ def test_a_node_that_dies_loses_its_job_and_another_takes_its_place(monkeypatch)
 
 def test_a_node_that_missed_a_heartbeat_gives_way_to_the_one_it_has_become(monkeypatch):
     """Flower lists it for another interval, and nobody says whose data the new node has."""
-    monkeypatch.setattr(mail, "_NODES_EVERY", 0.05)
+    monkeypatch.setattr(mail, "_NODE_POLL_INTERVAL", 0.05)
     grid, dead, beats, ended = FakeGrid(), set[int](), itertools.count(), threading.Event()
     first = [grid.add(trained(worker)) for worker in range(3)]
     grid.get_nodes = lambda: [
@@ -359,7 +359,7 @@ def test_a_node_that_missed_a_heartbeat_gives_way_to_the_one_it_has_become(monke
 
 def test_a_node_that_keeps_its_id_comes_back(monkeypatch):
     """One that authenticates itself, and is there again before anybody has looked who is."""
-    monkeypatch.setattr(mail, "_NODES_EVERY", 0.1)
+    monkeypatch.setattr(mail, "_NODE_POLL_INTERVAL", 0.1)
     grid, may_look = federation(3), threading.Event()
     may_look.set()
     grid.get_node_ids = lambda: may_look.wait(60.0) and FakeGrid.get_node_ids(grid)
@@ -388,7 +388,7 @@ def test_a_node_that_keeps_its_id_comes_back(monkeypatch):
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method.label)
 def test_whatever_happens_every_job_is_counted_once(method, tmp_path, monkeypatch):
     """Nodes die, come, raise and return NaN at random; fates are as seen, and the run replays."""
-    monkeypatch.setattr(mail, "_NODES_EVERY", 0.1)
+    monkeypatch.setattr(mail, "_NODE_POLL_INTERVAL", 0.1)
     rng, grid = random.Random(3), FakeGrid()
 
     def unsteady(worker):
@@ -742,7 +742,7 @@ def one_at_a_time(grid: FakeGrid, node: Node):
 
 def test_two_jobs_a_node_are_two_workers(monkeypatch):
     """A node is at one while the next is on its way; it gets them one after the other."""
-    monkeypatch.setattr(mail, "_PATIENCE", 60.0)  # replies are read one after the other, too
+    monkeypatch.setattr(mail, "_STALL_SECONDS", 60.0)  # replies are read one after the other, too
     grid = federation(2, seconds=0.05)
     for node in grid.nodes.values():
         node.app = one_at_a_time(grid, node)
@@ -891,7 +891,7 @@ def test_a_run_goes_on_with_its_own_model_only(tmp_path, refused):
 
 
 def test_nodes_that_name_no_partition_keep_their_workers_when_a_run_goes_on():
-    seats = Seats(3)
+    seats = NodeSlots(3)
     seats.had = {0: 30, 1: 99, 2: 10}
     for node in seats.hear([5, 10, 30]):
         seats.apply(node, None)

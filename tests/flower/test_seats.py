@@ -13,19 +13,19 @@ pytest.importorskip("flwr")
 sys.path.insert(0, os.path.dirname(__file__))
 from flwr.app import Array
 
-from asgrad.flower.messages import _numbers_in, written
-from asgrad.flower.node_ids import Seats
-from asgrad.flower.replies import _Node, failure_of
+from asgrad.flower.messages import _to_numpy, to_flower_array
+from asgrad.flower.node_ids import NodeSlots
+from asgrad.flower.replies import _NodeTiming, read_failure
 from asgrad.flower.transport import Heartbeats
 
 
-def seated(*applications) -> Seats:
+def seated(*applications) -> NodeSlots:
     """Two seats; nodes 10, 11, ... have come and asked for one, with their partitions."""
-    seats = Seats(2)
-    seats.hear({10 + place for place in range(len(applications))})
+    seats = NodeSlots(2)
+    seats.update({10 + place for place in range(len(applications))})
     for place, partition in enumerate(applications):
-        seats.apply(10 + place, partition)
-    seats.taken()
+        seats.request(10 + place, partition)
+    seats.assign()
     return seats
 
 
@@ -39,22 +39,22 @@ def test_nodes_take_the_seats_of_their_partitions():
 def test_a_node_that_comes_again_is_new():
     """A seat whose node has gone without a word is free for the next."""
     seats = seated(0, 1)
-    assert seats.hear({11, 20}) == [20]
-    seats.apply(20, 0)
-    assert seats.taken() == [(0, 10)]
-    assert seats.hear({10, 11, 20}) == [10]
+    assert seats.update({11, 20}) == [20]
+    seats.request(20, 0)
+    assert seats.assign() == [(0, 10)]
+    assert seats.update({10, 11, 20}) == [10]
 
 
 def test_a_node_that_was_started_anew_is_not_kept_waiting():
     """Flower still lists the node that it was; if that is another one, it is there in reserve."""
     seats = seated(0, 1)
-    assert seats.hear({10, 11, 20}) == [20]
-    seats.apply(20, 0)
-    assert seats.taken(20) == [(0, 10)]
-    assert seats.taken() == []
+    assert seats.update({10, 11, 20}) == [20]
+    seats.request(20, 0)
+    assert seats.assign(20) == [(0, 10)]
+    assert seats.assign() == []
     assert seats.n_waiting == 1
-    seats.hear({10, 11})
-    assert seats.taken() == [(0, 20)]
+    seats.update({10, 11})
+    assert seats.assign() == [(0, 20)]
     assert seats.nodes == [10, 11]
 
 
@@ -64,21 +64,21 @@ def test_a_node_without_a_seat_waits_for_one():
     assert seats.nodes == [10, 11]
     seats.forget(11)
     seats.nodes[1] = None
-    assert seats.taken() == [(1, None)]
+    assert seats.assign() == [(1, None)]
     assert seats.nodes == [10, 12]
 
 
 def test_a_node_that_has_missed_a_heartbeat_gives_way_to_one_that_waits():
     """Which of them it is that was started anew no node has said; seats that are free go first."""
     seats = seated(None, None, None)
-    seats.hear({10, 11, 12})
-    assert seats.taken() == []
-    seats.hear({10, 11, 12}, silent={11})
-    assert seats.taken() == [(1, 11)]
-    assert seats.taken() == []  # a silent node waits until it is heard again
+    seats.update({10, 11, 12})
+    assert seats.assign() == []
+    seats.update({10, 11, 12}, silent={11})
+    assert seats.assign() == [(1, 11)]
+    assert seats.assign() == []  # a silent node waits until it is heard again
     assert seats.n_waiting == 1
-    seats.hear({11, 12}, silent={12})
-    assert seats.taken() == [(0, 10)]
+    seats.update({11, 12}, silent={12})
+    assert seats.assign() == [(0, 10)]
     assert seats.nodes == [11, 12]
 
 
@@ -101,31 +101,31 @@ def test_a_heartbeat_is_missed_once_an_interval_is_over():
 
 def test_clocks_that_disagree_are_set_right():
     """A node an hour ahead: its reply was written after it was asked and before it was there."""
-    node = _Node()
-    assert node.seen(sent=100.0, written=104.0, arrived=105.0) == 1.0  # as far as anybody knows
-    ahead = _Node()
-    assert ahead.seen(sent=100.0, written=3704.0, arrived=105.0) == 0.0
+    node = _NodeTiming()
+    assert node.reply_age(sent=100.0, written=104.0, arrived=105.0) == 1.0  # as far as anybody knows
+    ahead = _NodeTiming()
+    assert ahead.reply_age(sent=100.0, written=3704.0, arrived=105.0) == 0.0
     # It is 3599 s ahead at least, so that the second was written at 205.
-    assert ahead.seen(sent=200.0, written=3804.0, arrived=209.0) == pytest.approx(4.0)
+    assert ahead.reply_age(sent=200.0, written=3804.0, arrived=209.0) == pytest.approx(4.0)
 
 
 def test_a_job_begins_when_the_node_is_free():
     """Its second message waited there from 12 on; the third reply was read before the second."""
-    node = _Node()
-    assert node.began(sent=10.0, ended=30.0, seconds=None) == 10.0
-    assert node.began(sent=12.0, ended=70.0, seconds=None) == 30.0
-    assert node.began(sent=40.0, ended=50.0, seconds=None) == 40.0
-    assert node.began(sent=60.0, ended=100.0, seconds=20.0) == 80.0
-    assert node.began(sent=60.0, ended=110.0, seconds=20.0) == 100.0  # more than can be
+    node = _NodeTiming()
+    assert node.estimate_start(sent=10.0, ended=30.0, seconds=None) == 10.0
+    assert node.estimate_start(sent=12.0, ended=70.0, seconds=None) == 30.0
+    assert node.estimate_start(sent=40.0, ended=50.0, seconds=None) == 40.0
+    assert node.estimate_start(sent=60.0, ended=100.0, seconds=20.0) == 80.0
+    assert node.estimate_start(sent=60.0, ended=110.0, seconds=20.0) == 100.0  # more than can be
 
 
 def test_an_error_is_said_in_its_last_line():
     """A traceback says most there."""
     error = SimpleNamespace(code=2, reason="Traceback\n  line 1\nValueError: no data.\n")
     reply = SimpleNamespace(has_error=lambda: True, error=error)
-    assert failure_of(reply) == ("error 2: ValueError: no data", 2)
-    assert failure_of("gone") == ("gone", 0)
-    assert failure_of(SimpleNamespace(has_error=lambda: False)) is None
+    assert read_failure(reply) == ("error 2: ValueError: no data", 2)
+    assert read_failure("gone") == ("gone", 0)
+    assert read_failure(SimpleNamespace(has_error=lambda: False)) is None
 
 
 @pytest.mark.parametrize(
@@ -140,8 +140,8 @@ def test_an_error_is_said_in_its_last_line():
 )
 def test_arrays_are_written_and_read_as_flower_does(array):
     """One way with its code, one with ours."""
-    for found in (written(array).numpy(), _numbers_in(Array(array)), _numbers_in(written(array))):
+    for found in (to_flower_array(array).numpy(), _to_numpy(Array(array)), _to_numpy(to_flower_array(array))):
         assert found.dtype == array.dtype
         np.testing.assert_array_equal(found, array)
-    assert written(array).shape == Array(array).shape
-    assert written(array).dtype == Array(array).dtype
+    assert to_flower_array(array).shape == Array(array).shape
+    assert to_flower_array(array).dtype == Array(array).dtype

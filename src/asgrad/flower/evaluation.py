@@ -12,10 +12,10 @@ from typing import Any
 import numpy as np
 
 from asgrad.errors import describe_error
-from asgrad.flower.messages import Keys, check_config, message, weighed
-from asgrad.flower.replies import failure_of
+from asgrad.flower.messages import RecordKeys, check_config, make_message, read_metrics
+from asgrad.flower.replies import read_failure
 from asgrad.flower.session import LOG
-from asgrad.flower.transport import Mail
+from asgrad.flower.transport import GridTransport
 
 _PAUSE = 1.0  # seconds between two looks for replies
 _LOOK = 30.0  # seconds after which a grid that does not say who is there is gone
@@ -34,7 +34,7 @@ class ClientEvaluation:
         Seconds after which no reply is waited for any more.
     """
 
-    def __init__(self, grid: Any, config: Mapping[str, Any], keys: Keys, wait_timeout: float):
+    def __init__(self, grid: Any, config: Mapping[str, Any], keys: RecordKeys, wait_timeout: float):
         check_config("evaluate_config", config)
         self._grid, self._config, self._keys, self._patience = grid, config, keys, wait_timeout
 
@@ -42,11 +42,11 @@ class ClientEvaluation:
         """Return the clients' metrics, weighed by their examples; None if nobody says any."""
         found = []
         for reply in self._replies(step, arrays):
-            if failure := failure_of(reply):
+            if failure := read_failure(reply):
                 LOG.warning("step %d is not evaluated by a client: %s", step, failure.why)
                 continue
             try:
-                metrics, n_examples = weighed(reply, self._keys)
+                metrics, n_examples = read_metrics(reply, self._keys)
             except Exception as error:  # a client may send anything
                 LOG.warning("step %d is not evaluated by a client: %s", step, describe_error(error))
                 continue
@@ -58,7 +58,7 @@ class ClientEvaluation:
         """Return what has come until all have answered, or there is no more patience."""
         heard: queue.SimpleQueue[Any] = queue.SimpleQueue()
         # With threads of its own: the last model is evaluated when the run's workers are closed.
-        mail = Mail(self._grid, lambda: _PAUSE, heard.put, lambda: heard.put(None))
+        mail = GridTransport(self._grid, lambda: _PAUSE, heard.put, lambda: heard.put(None))
         replies: list[Any] = []
         n_asked, end = -1, time.monotonic() + _LOOK
         try:
@@ -81,7 +81,7 @@ class ClientEvaluation:
 
     def _written(self, node: int, step: int, arrays: Any) -> Any:
         """Return the message to a node."""
-        return message("evaluate", node, step, arrays, self._config, self._keys, self._patience)
+        return make_message("evaluate", node, step, arrays, self._config, self._keys, self._patience)
 
 
 def average(found: Sequence[tuple[Mapping[str, Any], float]]) -> dict[str, Any]:

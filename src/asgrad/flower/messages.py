@@ -19,7 +19,7 @@ _PARTITION, _SECONDS = "partition-id", "train-time"
 
 
 @dataclass(frozen=True)
-class Keys:
+class RecordKeys:
     """By which names records and numbers stand in messages, as in Flower's own strategies."""
 
     weighted_by: str | None
@@ -27,7 +27,7 @@ class Keys:
     config: str
 
 
-class Answer(NamedTuple):
+class ClientResult(NamedTuple):
     """What a client returned."""
 
     arrays: dict[str, np.ndarray]
@@ -35,7 +35,7 @@ class Answer(NamedTuple):
     metrics: dict[str, Any]
 
 
-class Letters:
+class MessageCodec:
     """Writes and reads the messages of one run.
 
     Parameters
@@ -46,13 +46,13 @@ class Letters:
     keys : Keys
     """
 
-    def __init__(self, problem: Remote, config: Mapping[str, Any], keys: Keys):
+    def __init__(self, problem: Remote, config: Mapping[str, Any], keys: RecordKeys):
         self._problem, self._config, self.keys = problem, config, keys
         check_config("train_config", config)
         self._latest: tuple[int, Any] = (-1, None)
         """The newest model that was written, and its step."""
 
-    def hello(self, node: int, ttl: float) -> Any:
+    def query(self, node: int, ttl: float) -> Any:
         """Return the message that asks a node whether it is there, and which partition it has."""
         from flwr.app import ConfigRecord, Message, RecordDict
 
@@ -65,17 +65,17 @@ class Letters:
 
         if self._latest[0] != step:
             arrays = self._problem.arrays(x[:, 0])
-            record = ArrayRecord({name: written(array) for name, array in arrays.items()})
+            record = ArrayRecord({name: to_flower_array(array) for name, array in arrays.items()})
             self._latest = step, record
-        return message("train", node, step, self._latest[1], self._config, self.keys, ttl)
+        return make_message("train", node, step, self._latest[1], self._config, self.keys, ttl)
 
     def n_examples(self, reply: Any) -> float:
         """Return how many examples a client says that it has; NaN if it does not."""
         with suppress(AsgradError, ValueError):  # an error, or nothing of the kind
-            return weighed(reply, self.keys)[1]
+            return read_metrics(reply, self.keys)[1]
         return math.nan
 
-    def read(self, reply: Any) -> Answer:
+    def read(self, reply: Any) -> ClientResult:
         """Return what stands in a reply to a job.
 
         Raises
@@ -88,9 +88,9 @@ class Letters:
             raise AsgradError(
                 f"a reply to a job must hold one ArrayRecord, its model, got {len(records)}."
             )
-        arrays = {name: _numbers_in(array) for name, array in records[0].items()}
-        metrics, n_examples = weighed(reply, self.keys)
-        return Answer(arrays, n_examples, metrics)
+        arrays = {name: _to_numpy(array) for name, array in records[0].items()}
+        metrics, n_examples = read_metrics(reply, self.keys)
+        return ClientResult(arrays, n_examples, metrics)
 
 
 def check_config(name: str, config: Mapping[str, Any]) -> None:
@@ -106,8 +106,8 @@ def check_config(name: str, config: Mapping[str, Any]) -> None:
         ) from error
 
 
-def message(
-    kind: str, node: int | None, step: int, arrays: Any, config: Mapping[str, Any], keys: Keys,
+def make_message(
+    kind: str, node: int | None, step: int, arrays: Any, config: Mapping[str, Any], keys: RecordKeys,
     ttl: float,
 ) -> Any:  # fmt: skip
     """Return the message that has a node do something with a model, an ArrayRecord."""
@@ -118,7 +118,7 @@ def message(
     return Message(content, node, kind, ttl=ttl, group_id=str(step))
 
 
-def weighed(reply: Any, keys: Keys) -> tuple[dict[str, Any], float]:
+def read_metrics(reply: Any, keys: RecordKeys) -> tuple[dict[str, Any], float]:
     """Return the metrics of a reply, and how many examples they are of.
 
     Raises
@@ -137,7 +137,7 @@ def weighed(reply: Any, keys: Keys) -> tuple[dict[str, Any], float]:
     return metrics, float(n_examples)
 
 
-def written(array: np.ndarray) -> Any:
+def to_flower_array(array: np.ndarray) -> Any:
     """Return an array as Flower's apps take it: a .npy file, made with a single copy."""
     from flwr.app import Array
 
@@ -147,7 +147,7 @@ def written(array: np.ndarray) -> Any:
     return Array(str(array.dtype), array.shape, "numpy.ndarray", data)
 
 
-def _numbers_in(array: Any) -> np.ndarray:
+def _to_numpy(array: Any) -> np.ndarray:
     """Return an array of Flower's, without a copy where it is such a file as it says.
 
     Its head is compared, not read: in some versions of Python threads that parse at once may fail.
@@ -167,7 +167,7 @@ def _head_of(dtype: np.dtype, shape: tuple[int, ...]) -> bytes:
     return head.getvalue()
 
 
-def partition_of(reply: Any) -> int | None:
+def read_partition(reply: Any) -> int | None:
     """Return the partition that a client names in its answer to a query, if it does."""
     if not reply.has_content():
         return None
@@ -178,7 +178,7 @@ def partition_of(reply: Any) -> int | None:
     return None
 
 
-def seconds_of(reply: Any) -> float | None:
+def read_train_time(reply: Any) -> float | None:
     """Return for how long a client says that it has trained, if it does."""
     records = reply.content.metric_records.values() if reply.has_content() else ()
     for record in records:

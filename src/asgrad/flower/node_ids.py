@@ -6,7 +6,7 @@ from collections.abc import Collection
 from functools import partial
 
 
-class Seats:
+class NodeSlots:
     """The seats of a run, each taken by a node or free.
 
     Parameters
@@ -16,7 +16,7 @@ class Seats:
 
     def __init__(self, n_seats: int):
         self.nodes: list[int | None] = [None] * n_seats
-        self.had: dict[int, int] = {}
+        self.previous: dict[int, int] = {}
         """Who had which seat before the run was taken up again."""
         self._there: set[int] = set()
         self._silent: set[int] = set()
@@ -24,7 +24,7 @@ class Seats:
         self._waiting: dict[int, int | None] = {}
         """Nodes without a seat, with the partition that each has, if it has said so."""
 
-    def hear(self, there: Collection[int], silent: Collection[int] = ()) -> list[int]:
+    def update(self, there: Collection[int], silent: Collection[int] = ()) -> list[int]:
         """Take the ids of all nodes that are there, and of the silent ones; return the new ones."""
         new = sorted(set(there) - self._there)
         self._there, self._silent = set(there), set(silent)
@@ -37,11 +37,11 @@ class Seats:
             self._there.discard(node)
             self._waiting.pop(node, None)
 
-    def is_there(self, node: int) -> bool:
+    def is_online(self, node: int) -> bool:
         """Say whether a node was there when it was last looked."""
         return node in self._there
 
-    def apply(self, node: int, partition: int | None) -> None:
+    def request(self, node: int, partition: int | None) -> None:
         """Note that a node wants a seat, that of its partition if it has said which."""
         self._waiting[node] = partition
 
@@ -50,7 +50,7 @@ class Seats:
         """How many nodes have no seat."""
         return len(self._waiting)
 
-    def taken(self, newcomer: int | None = None) -> list[tuple[int, int | None]]:
+    def assign(self, newcomer: int | None = None) -> list[tuple[int, int | None]]:
         """Give free seats to nodes that wait; return which seats were taken, and from whom.
 
         A seat is free too if its node has gone without a word, or is silent: if that comes back,
@@ -82,5 +82,5 @@ class Seats:
     def _rank(self, node: int, seat: int) -> tuple[bool, bool, bool]:
         """Say how unfit a free seat is: a silent node has it; it was not this one's, but that of
         another which is there."""
-        had = self.had.get(seat)
+        had = self.previous.get(seat)
         return self.nodes[seat] in self._there, had != node, had in self._there

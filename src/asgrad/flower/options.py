@@ -14,12 +14,12 @@ from asgrad._utils.registry import label
 from asgrad.encoders.base import n_remembered, strays_of
 from asgrad.errors import AsgradError, ArgumentTypeError, check_flag, check_integer, check_positive, short_repr
 from asgrad.flower.evaluation import ClientEvaluation
-from asgrad.flower.messages import Keys, Letters
-from asgrad.flower.replies import Deliveries, encoding_of
+from asgrad.flower.messages import RecordKeys, MessageCodec
+from asgrad.flower.replies import ReplyReader, make_encode_fn
 from asgrad.flower.session import FlowerSession
 from asgrad.problems.deltas import DeltaWriter
 from asgrad.problems.remote import Remote
-from asgrad.training.workers.base import Limits, Record, RunContext, Workers
+from asgrad.training.workers.base import FailurePolicy, WorkerHealth, RunContext, Workers
 
 
 @has_deprecated_members
@@ -85,7 +85,7 @@ class SuperNodes(Workers):
     wait_timeout: float = 120.0
 
     def __post_init__(self) -> None:
-        Limits.of(self)
+        FailurePolicy.of(self)
         check_integer("SuperNodes", "jobs_per_node", self.jobs_per_node, minimum=1)
         check_flag("SuperNodes", "asks_partition", self.asks_partition)
         check_positive("SuperNodes", "wait_timeout", self.wait_timeout)
@@ -102,9 +102,9 @@ class SuperNodes(Workers):
         return "measured:flower"
 
     @property
-    def _keys(self) -> Keys:
+    def _keys(self) -> RecordKeys:
         """By which names things stand in messages."""
-        return Keys(self.weighted_by_key, self.arrayrecord_key, self.configrecord_key)
+        return RecordKeys(self.weighted_by_key, self.arrayrecord_key, self.configrecord_key)
 
     def evaluation(self, config: Mapping[str, Any]) -> ClientEvaluation:
         """Return what has the nodes evaluate a model."""
@@ -112,7 +112,7 @@ class SuperNodes(Workers):
 
     def open(self, context: RunContext) -> FlowerSession:
         """Wait for the nodes."""
-        problem, limits = context.problem, Limits.of(self)
+        problem, limits = context.problem, FailurePolicy.of(self)
         if not hasattr(self.grid, "push_messages"):
             raise ArgumentTypeError(
                 "SuperNodes: grid must be the Grid that a ServerApp's main is given, got "
@@ -141,20 +141,20 @@ class SuperNodes(Workers):
                 raise AsgradError(
                     f"SuperNodes: a resumed run must have the same {name}, {then!r}, got {now!r}."
                 )
-        letters = Letters(problem, self.train_config, self._keys)
+        letters = MessageCodec(problem, self.train_config, self._keys)
         n_examples = list((context.kept or {}).get("n_examples", [math.nan] * problem.n_workers))
-        deliveries = Deliveries(
-            problem, letters, context.clock, encoding_of(context), n_examples, self._writer(context)
+        deliveries = ReplyReader(
+            problem, letters, context.clock, make_encode_fn(context), n_examples, self._writer(context)
         )
         if "statistics" in (context.kept or {}):
             deliveries.restore(context.kept["statistics"])
         session = FlowerSession(
             self.grid, context, letters, deliveries,
-            [Record(limits) for _ in range(problem.n_workers)], self.jobs_per_node, self.wait_timeout,
+            [WorkerHealth(limits) for _ in range(problem.n_workers)], self.jobs_per_node, self.wait_timeout,
             self.asks_partition,
         )  # fmt: skip
         try:
-            session.await_first(context.clock() if context.resumed else 0.0)
+            session.wait_for_nodes(context.clock() if context.resumed else 0.0)
         except BaseException:
             session.close()
             raise

@@ -12,28 +12,28 @@ from numba import from_dtype
 
 from asgrad.encoders.base import encode_job, encoder_type
 from asgrad.errors import AsgradError, describe_error
-from asgrad.flower.messages import Letters, seconds_of
+from asgrad.flower.messages import MessageCodec, read_train_time
 from asgrad.kernels import KernelPointer
 from asgrad.problems.deltas import DeltaWriter
 from asgrad.problems.remote import Remote
 from asgrad.training.workers.base import NOT_FINITE, Job, RunContext, Stopwatch
 
-RAISED = 2
+CLIENT_APP_ERROR = 2
 """Flower's error code of a ClientApp that raised."""
 
 Encode = Callable[[np.ndarray, Job], np.ndarray]
 """Returns a delta, of shape (dim, 1), as its job's worker would have encoded it."""
 
 
-class Delivery(NamedTuple):
+class ClientUpdate(NamedTuple):
     """What a job has brought."""
 
-    found: np.ndarray
+    delta: np.ndarray
     """x_read − x_returned, weighed, float of shape (dim, 1)."""
     metrics: dict[str, Any]
 
 
-class Failure(NamedTuple):
+class ReplyFailure(NamedTuple):
     """Why a message has brought nothing."""
 
     why: str
@@ -41,7 +41,7 @@ class Failure(NamedTuple):
     """Flower's, if it is its error."""
 
 
-class Deliveries:
+class ReplyReader:
     """Reads the replies to jobs; for a large model that is work.
 
     Parameters
@@ -51,7 +51,7 @@ class Deliveries:
     clock : Stopwatch
         The run's.
     encode : callable, optional
-        As `encoding_of` returns it.
+        As `make_encode_fn` returns it.
     n_examples : list of float
         Of each worker, as its last reply said; NaN before.
     deltas : DeltaWriter, optional
@@ -60,7 +60,7 @@ class Deliveries:
     def __init__(
         self,
         problem: Remote,
-        letters: Letters,
+        letters: MessageCodec,
         clock: Stopwatch,
         encode: Encode | None,
         n_examples: list[float],
@@ -70,41 +70,41 @@ class Deliveries:
         self._problem, self._letters, self._clock = problem, letters, clock
         self._encode = encode
         self._n_mixed, self._mixing = 0, threading.Lock()
-        self._nodes: dict[int | None, _Node] = {}
+        self._nodes: dict[int | None, _NodeTiming] = {}
 
     @property
-    def are_kept(self) -> bool:
+    def has_all_deltas(self) -> bool:
         """Whether all that was delivered is kept."""
         return self.deltas is not None and self.deltas.is_whole
 
-    def greeted(self, node: int | None, sent: float, reply: Any) -> None:
+    def record_query(self, node: int | None, sent: float, reply: Any) -> None:
         """Learn from a reply to a greeting how a node's clock goes, and what else it says."""
-        self._node(node).seen(sent, reply.metadata.created_at, time.time())
+        self._node(node).reply_age(sent, reply.metadata.created_at, time.time())
         self._node(node).n_examples = self._letters.n_examples(reply)
 
-    def seated(self, worker: int, node: int | None) -> None:
+    def bind_worker(self, worker: int, node: int | None) -> None:
         """Take a node for a worker, with the examples of which it has spoken, if it has."""
         if (n_examples := self._node(node).n_examples) > 0:
             self.n_examples[worker] = n_examples
 
-    def note_times(self, job: Job, node: int | None, reply: Any) -> None:
+    def record_times(self, job: Job, node: int | None, reply: Any) -> None:
         """Note when a node has begun and ended a job, as far as its reply shows it.
 
         Until now the job's start is the moment when its message was sent.
         """
-        failure = failure_of(reply)
-        if failure and failure.code != RAISED:
+        failure = read_failure(reply)
+        if failure and failure.code != CLIENT_APP_ERROR:
             return  # nothing was done, or nobody knows when
         now, moment = self._clock(), time.time()
         sent = moment - (now - job.start_time)
-        since = self._node(node).seen(sent, reply.metadata.created_at, moment)
+        since = self._node(node).reply_age(sent, reply.metadata.created_at, moment)
         finish_time = max(now - since, job.start_time)
-        job.start_time = self._node(node).began(job.start_time, finish_time, seconds_of(reply))
+        job.start_time = self._node(node).estimate_start(job.start_time, finish_time, read_train_time(reply))
         job.finish_time = finish_time
 
-    def read(self, job: Job, x: np.ndarray, reply: Any) -> Delivery | Failure:
+    def read(self, job: Job, x: np.ndarray, reply: Any) -> ClientUpdate | ReplyFailure:
         """Read what a node returned for a job that had read `x`."""
-        if failure := failure_of(reply):
+        if failure := read_failure(reply):
             return failure
         try:
             arrays, n_examples, metrics = self._letters.read(reply)
@@ -112,24 +112,24 @@ class Deliveries:
                 delta = self._problem.moved(x[:, 0], arrays).reshape(-1, 1)
         except Exception as error:  # a client may send anything
             why = str(error) if isinstance(error, AsgradError) else describe_error(error)
-            return Failure(why.rstrip("."))
+            return ReplyFailure(why.rstrip("."))
         if not np.isfinite(delta).all():  # before its examples change what others weigh
-            return Failure(NOT_FINITE)
+            return ReplyFailure(NOT_FINITE)
         with np.errstate(all="ignore"):
             if (weight := self._weight(job.worker, n_examples)) != 1.0:
                 delta *= delta.dtype.type(weight)
         if weight > 1 and not np.isfinite(delta).all():
-            return Failure(NOT_FINITE)
+            return ReplyFailure(NOT_FINITE)
         found = self._encode(delta, job) if self._encode else delta
         if self._encode and not np.isfinite(found).all():
-            return Failure(NOT_FINITE)
+            return ReplyFailure(NOT_FINITE)
         if self.deltas:
             self.deltas.keep(job.worker, job.draw, x, delta)
         with self._mixing:  # the mean of all so far, then of about the last round
             self._n_mixed += 1
             share = max(1 / self._n_mixed, min(1.0, weight / len(self.n_examples)))
             self._problem.mix(arrays, share)
-        return Delivery(found, metrics)
+        return ClientUpdate(found, metrics)
 
     def statistics(self) -> dict[str, Any]:
         """Return what was mixed beside the model, as JSON can hold it."""
@@ -149,12 +149,12 @@ class Deliveries:
         known = [n for n in self.n_examples if n > 0]
         return n_examples * len(known) / sum(known)
 
-    def _node(self, node: int | None) -> _Node:
+    def _node(self, node: int | None) -> _NodeTiming:
         """Return what is known of a node's clock and work."""
-        return self._nodes.setdefault(node, _Node())
+        return self._nodes.setdefault(node, _NodeTiming())
 
 
-def encoding_of(context: RunContext) -> Encode | None:
+def make_encode_fn(context: RunContext) -> Encode | None:
     """Return what is done here in the place of workers that know of no encoder, if there is one."""
     encoder, dim = context.encoder, context.problem.dim
     if encoder is None:
@@ -171,7 +171,7 @@ def encoding_of(context: RunContext) -> Encode | None:
     return encode
 
 
-class _Node:
+class _NodeTiming:
     """What a node's replies show of its clock, and of when it was at work.
 
     A reply was written after its message was sent, and before it arrived. Clocks are taken to agree
@@ -185,14 +185,14 @@ class _Node:
         """When it had ended its last job, on the run's clock."""
         self.n_examples = np.nan
 
-    def seen(self, sent: float, written: float, arrived: float) -> float:
+    def reply_age(self, sent: float, written: float, arrived: float) -> float:
         """Return for how many seconds a reply had been there; `written` is by the node's clock."""
         self._least = max(self._least, written - arrived)
         self._most = min(self._most, written - sent)
         ahead = min(max(0.0, self._least), self._most)
         return float(min(max(arrived - (written - ahead), 0.0), arrived - sent))
 
-    def began(self, sent: float, ended: float, seconds: float | None) -> float:
+    def estimate_start(self, sent: float, ended: float, seconds: float | None) -> float:
         """Return when it had begun a job: not before the message was sent, nor during another.
 
         That is the moment itself, unless the client says for how many seconds it has trained.
@@ -202,15 +202,15 @@ class _Node:
         return earliest if seconds is None else max(earliest, ended - seconds)
 
 
-def failure_of(reply: Any) -> Failure | None:
+def read_failure(reply: Any) -> ReplyFailure | None:
     """Return why a reply brings nothing, if so: a text of the mail's, or Flower's error.
 
     Of a traceback the last line says most.
     """
     if isinstance(reply, str):
-        return Failure(reply)
+        return ReplyFailure(reply)
     if not reply.has_error():
         return None
     lines = str(reply.error.reason or "").strip().splitlines()
     why = lines[-1].strip().rstrip(".") if lines else "no reason is given"
-    return Failure(f"error {reply.error.code}: {why}", reply.error.code)
+    return ReplyFailure(f"error {reply.error.code}: {why}", reply.error.code)

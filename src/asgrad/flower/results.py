@@ -14,7 +14,7 @@ import numpy as np
 
 from asgrad._utils.files import write_arrays
 from asgrad.errors import AsgradError, ArgumentTypeError, describe_error, short_repr
-from asgrad.flower.messages import written
+from asgrad.flower.messages import to_flower_array
 from asgrad.flower.session import LOG
 from asgrad.problems.remote import LAST, Remote, is_negative_variance
 from asgrad.report import write_page_if_available
@@ -61,7 +61,7 @@ class FlowerRun:
         return f"<FlowerRun: {self.run!r}>"
 
 
-class Notes:
+class MetricsLog:
     """Metrics by row or step, each on disk as soon as it is noted: nobody can ask for it again.
 
     Parameters
@@ -73,26 +73,26 @@ class Notes:
     """
 
     def __init__(self, path: Path | None, resume: bool):
-        self.said: dict[int, dict[str, Any]] = {}
+        self.records: dict[int, dict[str, Any]] = {}
         self._path = path
         if path and resume and path.exists():
             for line in path.read_text("utf-8").splitlines():
                 with suppress(ValueError):  # the last one, cut off with its process
                     number, metrics = json.loads(line)
-                    self.said[number] = metrics
+                    self.records[number] = metrics
         elif path:
             path.unlink(missing_ok=True)
 
-    def note(self, number: int, metrics: Mapping[str, Any]) -> None:
+    def append(self, number: int, metrics: Mapping[str, Any]) -> None:
         """Keep what was said of a job or a step."""
-        self.said[number] = dict(metrics)
+        self.records[number] = dict(metrics)
         if self._path:
             with _told(), self._path.open("a", encoding="utf-8") as file:
                 # A line break comes first, so that one which was cut off spoils no other.
-                file.write(f"\n{json.dumps([number, self.said[number]])}")
+                file.write(f"\n{json.dumps([number, self.records[number]])}")
 
 
-class Recorder:
+class FlowerRecorder:
     """Notes what is said in a run, beside what `train` keeps, and writes the rest in the end.
 
     Parameters
@@ -104,11 +104,11 @@ class Recorder:
 
     def __init__(self, folder: Path | None, resume: bool):
         self._folder, self._resume = folder, resume
-        self._notes = {name: Notes(None, resume) for name in (_TRAINED, _ON_CLIENTS, _ON_SERVER)}
+        self._notes = {name: MetricsLog(None, resume) for name in (_TRAINED, _ON_CLIENTS, _ON_SERVER)}
         self._session: Any = None
 
     @property
-    def has_begun(self) -> bool:
+    def has_started(self) -> bool:
         """Whether nodes are there, so that the run can begin."""
         return self._session is not None
 
@@ -129,14 +129,14 @@ class Recorder:
                     continue
                 if (found := ask(step, model)) is not None:
                     record = _metrics_of(found)
-                    self._notes[name].note(step, record)
+                    self._notes[name].append(step, record)
                     LOG.info("step %d: %s", step, dict(record))
                     measures = _measures_in(record) | measures
             return measures
 
         return evaluate
 
-    def opened(self, problem: Remote, session: Session) -> None:
+    def on_open(self, problem: Remote, session: Session) -> None:
         """Take the run's session, which hears what clients say; write down how the run begins."""
         self._session, place = session, self._folder
         if place:
@@ -144,11 +144,11 @@ class Recorder:
             if not self._resume:
                 problem.write_start(place)
         for name in self._notes:
-            self._notes[name] = Notes(place and place / f"{name}.jsonl", self._resume)
+            self._notes[name] = MetricsLog(place and place / f"{name}.jsonl", self._resume)
 
-    def arrived(self, job: Job) -> None:
+    def on_arrival(self, job: Job) -> None:
         """Note what a client has said of a job."""
-        self._notes[_TRAINED].note(job.row, self._session.metrics.pop(job.row))
+        self._notes[_TRAINED].append(job.row, self._session.metrics.pop(job.row))
 
     def _write(self, problem: Remote, run: TrainingResult) -> None:
         """Write trace, last model and page, if there is a folder."""
@@ -191,11 +191,11 @@ def _metrics_of(found: Any) -> Any:
         ) from error
 
 
-def _records(notes: Notes, numbers: np.ndarray) -> dict[int, Any]:
+def _records(notes: MetricsLog, numbers: np.ndarray) -> dict[int, Any]:
     """Return what was said of these jobs or steps, as Flower has it."""
     from flwr.app import MetricRecord
 
-    return {n: MetricRecord(notes.said[n]) for n in numbers.tolist() if n in notes.said}
+    return {n: MetricRecord(notes.records[n]) for n in numbers.tolist() if n in notes.records}
 
 
 def _measures_in(record: Any) -> dict[str, float]:
@@ -218,7 +218,7 @@ def _told() -> Iterator[None]:
         LOG.warning("the run could not be written: %s", describe_error(error))
 
 
-def numbers_of(record: Any) -> dict[str, np.ndarray]:
+def to_numpy_arrays(record: Any) -> dict[str, np.ndarray]:
     """Return the arrays of a model that Flower's apps hold."""
     try:
         return {name: array.numpy() for name, array in record.items()}
@@ -233,4 +233,4 @@ def _record_of(arrays: dict[str, np.ndarray]) -> Any:
     """Return a model as Flower's apps take it."""
     from flwr.app import ArrayRecord
 
-    return ArrayRecord({name: written(array) for name, array in arrays.items()})
+    return ArrayRecord({name: to_flower_array(array) for name, array in arrays.items()})

@@ -16,28 +16,28 @@ from typing import Any
 import numpy as np
 
 from asgrad.errors import AsgradError, mention
-from asgrad.flower.messages import Letters, partition_of
-from asgrad.flower.node_ids import Seats
-from asgrad.flower.replies import RAISED, Deliveries, Failure, failure_of
-from asgrad.flower.transport import Mail
+from asgrad.flower.messages import MessageCodec, read_partition
+from asgrad.flower.node_ids import NodeSlots
+from asgrad.flower.replies import CLIENT_APP_ERROR, ReplyReader, ReplyFailure, read_failure
+from asgrad.flower.transport import GridTransport
 from asgrad.trace import JobStatus
 from asgrad.training.workers.base import (
-    LOOK,
+    POLL_INTERVAL,
     NOT_FINITE,
     Arrival,
     Job,
     Joined,
     Left,
-    Record,
+    WorkerHealth,
     RunContext,
     Session,
-    failed,
-    work_off,
+    failed_arrival,
+    run_pending_calls,
 )
 
 LOG = logging.getLogger("flwr")
 """Flower's own, which `flwr log` shows."""
-_LEAST_PAUSE, _MOST_PAUSE = 0.1, 2.0  # seconds between two looks for replies
+_MIN_POLL_INTERVAL, _MOST_PAUSE = 0.1, 2.0  # seconds between two looks for replies
 _GRACE = 30.0
 """Seconds past its deadline after which a job is given up though Flower says nothing."""
 _GONE = 5
@@ -46,14 +46,14 @@ _LATE = (3, 4, _GONE)
 
 
 @dataclass
-class _Worker:
+class _NodeWorker:
     """What the server knows of one worker."""
 
-    record: Record
+    record: WorkerHealth
     running: Job | None = None
-    asked_at: float = math.nan
+    requested_at: float = math.nan
     """When it was given the job that runs, on the run's clock."""
-    given_up_at: float = math.inf
+    expires_at: float = math.inf
     """When that is given up, if nothing is heard of it."""
     waiting: deque[tuple[Job, np.ndarray]] = field(default_factory=deque)
 
@@ -84,9 +84,9 @@ class FlowerSession(Session):
         self,
         grid: Any,
         context: RunContext,
-        letters: Letters,
-        deliveries: Deliveries,
-        records: list[Record],
+        letters: MessageCodec,
+        deliveries: ReplyReader,
+        records: list[WorkerHealth],
         jobs_per_node: int,
         wait_timeout: float,
         asks_partition: bool,
@@ -94,11 +94,11 @@ class FlowerSession(Session):
         self._asks = asks_partition
         self._clock, self._letters, self._deliveries = context.clock, letters, deliveries
         self._per_node, self._patience = jobs_per_node, wait_timeout
-        self._workers = [_Worker(record) for record in records]
-        self._seats = Seats(len(records) // jobs_per_node)
+        self._workers = [_NodeWorker(record) for record in records]
+        self._seats = NodeSlots(len(records) // jobs_per_node)
         self._nodes: list[list[Any]] = list((context.kept or {}).get("nodes", []))
         """Which node took which worker's place when."""
-        self._seats.had = {index // jobs_per_node: int(node) for index, node, _ in self._nodes}
+        self._seats.previous = {index // jobs_per_node: int(node) for index, node, _ in self._nodes}
         self.metrics: dict[int, dict[str, Any]] = {}
         """What clients said of their jobs, by the job's row in the trace."""
         self._to_do: queue.SimpleQueue[tuple[Callable, tuple]] = queue.SimpleQueue()
@@ -110,13 +110,13 @@ class FlowerSession(Session):
         self._has_delivered = context.resumed
         self._given_up: set[int] = set()
         """Seats whose nodes have failed too often."""
-        self._mail = Mail(grid, self._pause, partial(self._later, self._hear), context.interrupt)
+        self._mail = GridTransport(grid, self._pause, partial(self._later, self._hear), context.interrupt)
 
-    def await_first(self, began: float) -> None:
+    def wait_for_nodes(self, began: float) -> None:
         """Wait for nodes on all seats, or as long as there is patience, until the clock starts."""
         end, n_before = time.monotonic() + self._patience, len(self._nodes)
         while None in self._seats.nodes and (left := end - time.monotonic()) > 0:
-            work_off(self._to_do, min(left, LOOK))
+            run_pending_calls(self._to_do, min(left, POLL_INTERVAL))
             self._check_grid()
         self._happened.clear()  # who is there is so from the start
         for place in self._nodes[n_before:]:
@@ -161,11 +161,11 @@ class FlowerSession(Session):
             If the grid is gone.
         """
         if not self._happened:
-            work_off(self._to_do, min(max(until - self._clock(), 0.0), LOOK))
+            run_pending_calls(self._to_do, min(max(until - self._clock(), 0.0), POLL_INTERVAL))
         self._check_grid()
         for index, worker in enumerate(self._workers):
             job = worker.running
-            if job and self._clock() > worker.given_up_at:
+            if job and self._clock() > worker.expires_at:
                 if job.fate == JobStatus.IN_FLIGHT:
                     self._fail(index, job, "nothing was heard of it")
                 else:
@@ -194,14 +194,14 @@ class FlowerSession(Session):
             "nodes": list(self._nodes),
             "n_examples": list(self._deliveries.n_examples),
             "statistics": self._deliveries.statistics(),
-            "deltas": self._deliveries.are_kept,
+            "deltas": self._deliveries.has_all_deltas,
             "jobs_per_node": self._per_node,
             "weighted_by_key": self._letters.keys.weighted_by,
         }
 
     def facts(self) -> dict[str, Any]:
         """Return what the trace's header says of these workers."""
-        kept = "stored" if self._deliveries.are_kept else "not kept"
+        kept = "stored" if self._deliveries.has_all_deltas else "not kept"
         return {"quantity": "delta", "gradients": kept, "nodes": self._nodes}
 
     def close(self) -> None:
@@ -222,22 +222,22 @@ class FlowerSession(Session):
 
     def _pause(self) -> float:
         """Return the seconds between two looks for replies: a tenth of what a job takes."""
-        took = [seconds for worker in self._workers for seconds in worker.record.took.copy()]
+        took = [seconds for worker in self._workers for seconds in worker.record.durations.copy()]
         tenth = statistics.median(took) / 10 if took else 0.0
-        return min(max(tenth, _LEAST_PAUSE), _MOST_PAUSE)
+        return min(max(tenth, _MIN_POLL_INTERVAL), _MOST_PAUSE)
 
     # Nodes come and go.
 
     def _hear(self, there: Mapping[int, bool]) -> None:
         """Greet nodes that are new, and let those go that are not there any more."""
-        for node in self._seats.hear(there, [node for node in there if there[node]]):
+        for node in self._seats.update(there, [node for node in there if there[node]]):
             if self._asks:
-                hello = partial(self._letters.hello, node, self._patience)
+                hello = partial(self._letters.query, node, self._patience)
                 self._mail.send(hello, partial(self._later, self._greeted, node, time.time()))
             else:
-                self._seats.apply(node, None)
+                self._seats.request(node, None)
         for seat, held in enumerate(self._seats.nodes):
-            if held is not None and not self._seats.is_there(held):
+            if held is not None and not self._seats.is_online(held):
                 self._vacate(seat, "its node has gone")
         self._fill_seats()
 
@@ -246,20 +246,20 @@ class FlowerSession(Session):
 
         One whose ClientApp knows no queries has answered as well, with Flower's error.
         """
-        failure = failure_of(reply)
-        if failure and failure.code != RAISED:
+        failure = read_failure(reply)
+        if failure and failure.code != CLIENT_APP_ERROR:
             if failure.code not in _LATE:  # it may still be installing what the app needs
                 self._refusal = f"node {node}: {failure.why}"
             if failure.code in (0, *_LATE):
                 self._seats.forget(node)  # greeted anew when it is next seen
             return
-        self._deliveries.greeted(node, sent, reply)
-        self._seats.apply(node, partition_of(reply))
+        self._deliveries.record_query(node, sent, reply)
+        self._seats.request(node, read_partition(reply))
         self._fill_seats(node)
 
     def _fill_seats(self, newcomer: int | None = None) -> None:
         """Give free places to nodes that wait for one."""
-        for seat, before in self._seats.taken(newcomer):
+        for seat, before in self._seats.assign(newcomer):
             if before is not None:
                 self._lose(seat, "another node has its place")
             self._given_up.discard(seat)
@@ -267,7 +267,7 @@ class FlowerSession(Session):
                 self._workers[index].record.failures = 0
                 node = str(self._seats.nodes[seat])
                 LOG.info("worker %d is node %s", index, node)
-                self._deliveries.seated(index, self._seats.nodes[seat])
+                self._deliveries.bind_worker(index, self._seats.nodes[seat])
                 self._nodes.append([index, node, self._clock()])
                 self._happened.append(Joined(index))
 
@@ -289,7 +289,7 @@ class FlowerSession(Session):
             jobs += [job for job, _ in worker.waiting]
             worker.running = None
             worker.waiting.clear()
-            self._happened += [failed(job, why, gone=True) for job in jobs] or [Left(index)]
+            self._happened += [failed_arrival(job, why, gone=True) for job in jobs] or [Left(index)]
 
     def _workers_of(self, seat: int) -> range:
         """Return the workers that the node of a seat is."""
@@ -313,9 +313,9 @@ class FlowerSession(Session):
         while worker.waiting and worker.running is None:
             job, x = worker.waiting.popleft()
             if job.fate == JobStatus.IN_FLIGHT:
-                limit = worker.record.deadline
-                worker.running, worker.asked_at = job, self._clock()
-                worker.given_up_at = worker.asked_at + limit + _GRACE
+                limit = worker.record.timeout
+                worker.running, worker.requested_at = job, self._clock()
+                worker.expires_at = worker.requested_at + limit + _GRACE
                 self._mail.send(
                     partial(self._written, job, node, x, limit),
                     partial(self._read, job, node, x),
@@ -335,7 +335,7 @@ class FlowerSession(Session):
 
     def _read(self, job: Job, node: int | None, x: np.ndarray, reply: Any) -> None:
         """Read a reply to a job, in the thread that has received it, unless it was called off."""
-        self._deliveries.note_times(job, node, reply)
+        self._deliveries.record_times(job, node, reply)
         if job.fate == JobStatus.IN_FLIGHT:
             self._later(self._ended, job, node, self._deliveries.read(job, x, reply))
         else:
@@ -352,7 +352,7 @@ class FlowerSession(Session):
         worker = self._workers[job.worker]
         if worker.running is not job:
             return  # given up, or of a node that has gone
-        if isinstance(found, Failure):
+        if isinstance(found, ReplyFailure):
             if found.code == _GONE and self._node_of(job.worker) == node:
                 self._vacate(job.worker // self._per_node, "its node has gone")
             else:
@@ -360,19 +360,19 @@ class FlowerSession(Session):
                 self._fail(job.worker, job, why)
             return
         self._worked_at, self._has_delivered = time.monotonic(), True
-        worker.record.took.append(self._clock() - worker.asked_at)
+        worker.record.durations.append(self._clock() - worker.requested_at)
         worker.record.failures = 0
         worker.running = None
         self.metrics[job.row] = found.metrics
-        self._happened.append(Arrival(job, found.found))
+        self._happened.append(Arrival(job, found.delta))
         self._send_next(job.worker)
 
     def _fail(self, index: int, job: Job, why: str) -> None:
         """Give up a worker's job; after too many in a row its node gets no more."""
         worker = self._workers[index]
         worker.running = None
-        gone = worker.record.fail()
-        lost = failed(job, why, gone)
+        gone = worker.record.record_failure()
+        lost = failed_arrival(job, why, gone)
         LOG.warning("lost: %s", lost.failure)
         self._happened.append(lost._replace(refused=why == NOT_FINITE))
         if gone:

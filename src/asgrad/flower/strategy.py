@@ -27,7 +27,7 @@ from asgrad.errors import (
     check_positive,
 )
 from asgrad.flower.options import SuperNodes
-from asgrad.flower.results import FlowerRun, Recorder, numbers_of
+from asgrad.flower.results import FlowerRun, FlowerRecorder, to_numpy_arrays
 from asgrad.flower.session import LOG
 from asgrad.methods import Sync
 from asgrad.problems.remote import DELTAS, Remote, read_start
@@ -194,7 +194,7 @@ class Flower:
                 place.mkdir(parents=True, exist_ok=True)
             except OSError as error:
                 raise write_error(f"run {place}", error) from error
-        recorder = Recorder(place, resume)
+        recorder = FlowerRecorder(place, resume)
         nodes = replace(
             self._nodes,
             grid=grid,
@@ -204,8 +204,8 @@ class Flower:
         on_clients = None if evaluate_config is None else nodes.evaluation(evaluate_config)
         evaluate = recorder.evaluation(evaluate_fn, on_clients)
         problem = Remote(arrays, self.n_workers, evaluate, beside=beside)
-        on_open = _then(partial(recorder.opened, problem), "on_open", options)
-        on_arrival = _then(recorder.arrived, "on_arrival", options)
+        on_open = _then(partial(recorder.on_open, problem), "on_open", options)
+        on_arrival = _then(recorder.on_arrival, "on_arrival", options)
         with _stopped_once(recorder):
             run = train(
                 problem,
@@ -246,7 +246,7 @@ def _begun_with(
     Running statistics bear only means of models: changes from several clients add up, and variances
     fall below 0. Counters and indices do not bear what is meant for weights.
     """
-    arrays = numbers_of(initial_arrays)
+    arrays = to_numpy_arrays(initial_arrays)
     is_harmless = recipe.encoder is None and recipe.optimizer.weight_decay == 0
     averages = recipe.largest_stepsize < np.inf or (recipe.method == Sync() and stepsize <= 1)
     mixes = averages and recipe.is_direct
@@ -265,7 +265,7 @@ def _begun_with(
 def _gone_on_with(initial_arrays: Any, folder: Path) -> tuple[dict[str, np.ndarray], list[str]]:
     """Return the same of the run in a folder; refuse arrays of another model."""
     arrays, beside = read_start(folder)
-    given = arrays if initial_arrays is None else numbers_of(initial_arrays)
+    given = arrays if initial_arrays is None else to_numpy_arrays(initial_arrays)
     for name in sorted(arrays.keys() | given.keys()):
         then, now = (each[name].shape if name in each else "none" for each in (arrays, given))
         if then != now:
@@ -289,14 +289,14 @@ def _then(own: Callable[[Any], None], name: str, options: dict[str, Any]) -> Cal
     return call
 
 
-def _stopped_once(recorder: Recorder) -> AbstractContextManager[None]:
+def _stopped_once(recorder: FlowerRecorder) -> AbstractContextManager[None]:
     """Let a run that is stopped come to its end, however often Flower says that it is.
 
     The first SIGINT ends the run (`ctrl_c_ends`); Flower's own handler would end the process.
     """
 
     def again(before: Any, frame: Any) -> None:
-        if not recorder.has_begun and callable(before):
+        if not recorder.has_started and callable(before):
             before(signal.SIGINT, frame)
 
     return on_ctrl_c(again)

@@ -16,20 +16,20 @@ from typing import Any
 
 from asgrad.errors import describe_error
 
-_PATIENCE = 1.0  # seconds after which another thread calls beside one that has not come back
+_STALL_SECONDS = 1.0  # seconds after which another thread calls beside one that has not come back
 _MOST_AT_ONCE = 8  # pushes, and sweeps for replies
 _CALLS = 32  # about, in which all replies are asked for
-_NODES_EVERY = 2.0  # seconds
+_NODE_POLL_INTERVAL = 2.0  # seconds
 _MOST_FAILURES = 5  # calls that fail one after the other, before the grid is given up,
 _LEAST_OUTAGE = 3.0  # and seconds for which they do; a message is tried as long
 _AGAIN = 0.2  # seconds between two tries
 _UNAUTHORIZED = 401
 
-Take = Callable[[Any], None]
+ReplyCallback = Callable[[Any], None]
 """Called with a reply, or with a text that says why there will be none."""
 
 
-class Mail:
+class GridTransport:
     """The server's end of a grid.
 
     Parameters
@@ -55,16 +55,16 @@ class Mail:
         self.failure = ""
         """Why the grid is of no use any more."""
         self._n_failures, self._failed_at = 0, 0.0
-        self._outbox: queue.SimpleQueue[tuple[Callable, Take, Callable] | None]
+        self._outbox: queue.SimpleQueue[tuple[Callable, ReplyCallback, Callable] | None]
         self._outbox = queue.SimpleQueue()
-        self._open: dict[str, Take] = {}
+        self._open: dict[str, ReplyCallback] = {}
         self._changing = threading.Lock()
         self._closed = threading.Event()
         for work in (self._push, self._pull, self._look):
             _started("asgrad-mail", work)
 
     def send(
-        self, write: Callable[[], Any], take: Take, sent: Callable[[], None] = lambda: None
+        self, write: Callable[[], Any], take: ReplyCallback, sent: Callable[[], None] = lambda: None
     ) -> None:
         """Send the message that `write` returns, and call `sent` once Flower has all of it; `take`
         gets the reply. All three are called in other threads."""
@@ -108,9 +108,9 @@ class Mail:
             if message is None:  # nobody wants it any more
                 continue
             pushes.append(_started("asgrad-push", self._hand_over, message, *told))
-            pushes[-1].join(_PATIENCE)
+            pushes[-1].join(_STALL_SECONDS)
 
-    def _hand_over(self, message: Any, take: Take, sent: Callable[[], None]) -> None:
+    def _hand_over(self, message: Any, take: ReplyCallback, sent: Callable[[], None]) -> None:
         """Give Flower a message."""
         end = time.monotonic() + _LEAST_OUTAGE
         while (ids := self._ask(self._grid.push_messages, [message])) is None:
@@ -128,7 +128,7 @@ class Mail:
         sweeps: list[threading.Thread] = []
         began = 0.0
         while not self._closed.wait(self._pause()):
-            is_busy = sweeps and sweeps[-1].is_alive() and time.monotonic() - began < _PATIENCE
+            is_busy = sweeps and sweeps[-1].is_alive() and time.monotonic() - began < _STALL_SECONDS
             sweeps = [sweep for sweep in sweeps if sweep.is_alive()]
             if is_busy or len(sweeps) == _MOST_AT_ONCE:
                 continue
@@ -164,7 +164,7 @@ class Mail:
             nodes = self._ask(self._grid.get_nodes)
             if nodes is not None:
                 self._hear(heartbeats.missed(nodes, asked, time.monotonic()))
-            self._closed.wait(_NODES_EVERY)
+            self._closed.wait(_NODE_POLL_INTERVAL)
 
 
 def _started(name: str, work: Callable[..., None], *arguments: Any) -> threading.Thread:

@@ -18,7 +18,7 @@ from asgrad.errors import AsgradError, ArgumentTypeError, as_number, short_repr
 from asgrad.problems.base import CompiledProblem, Problem
 from asgrad.problems.remote import Remote
 from asgrad.training.snapshot import Snapshot
-from asgrad.training.workers.base import holding_up, worker_buffers
+from asgrad.training.workers.base import suspend_timeouts, worker_buffers
 
 _REST = 3.0  # times as long as an evaluation took: workers compute on the same processors
 
@@ -58,13 +58,13 @@ class Evaluator:
         done: list[Evaluation],
         tell: OnEvaluation | None,
         never: bool = False,
-        beside: bool = True,
+        background: bool = True,
     ):
         self.history, self._n_before = done, len(done)
         self.metrics: Metrics = {}
         self._n_told = len(done)
         """Of so many evaluations `tell` has come back."""
-        self.background, self._asked, self._rests_until = beside, False, -math.inf
+        self.background, self._asked, self._rests_until = background, False, -math.inf
         self.stopped = False
         """Whether `tell` has asked for the run to end."""
         self.error: BaseException | None = None
@@ -165,7 +165,7 @@ class Evaluator:
         """Tell of the last evaluation, and take what is said to it."""
         if self._tell is None:
             return
-        with holding_up(self._problem.undisturbed()):
+        with suspend_timeouts(self._problem.undisturbed()):
             said = self._tell(*self.history[-1], x)
         for name, number in extract_metrics(said).items():
             self.metrics.setdefault(name, {})[len(self.history) - 1] = number

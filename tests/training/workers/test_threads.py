@@ -15,7 +15,7 @@ import pytest
 import asgrad as ag
 from asgrad.trace import JobStatus
 from asgrad.training.workers import threads as workers
-from asgrad.training.workers.base import Awake, Job, Limits, Record, RunContext, Stopwatch
+from asgrad.training.workers.base import TimeoutClock, Job, FailurePolicy, WorkerHealth, RunContext, Stopwatch
 
 
 class Waits(ag.Problem):
@@ -50,7 +50,7 @@ def session_of_one():
         RunContext(problem, 7, "float64", 0, Stopwatch(0.0), delivered.extend, threading.Event())
     )
     late = Job(0, 0, 0, 1, 0.0)
-    session._workers[0].record.took.extend([0.0] * 5)
+    session._workers[0].record.durations.extend([0.0] * 5)
     session.submit(late, np.ones((2, 1)))
     assert problem.began.wait(20.0)
     yield session, problem, late, delivered
@@ -70,7 +70,7 @@ def test_a_job_given_while_a_late_thread_is_replaced_is_done(session_of_one, mon
     """It comes from another thread between the moving of the inbox and the change of worker."""
     session, problem, late, delivered = session_of_one
     job = Job(1, 0, 0, 2, 0.0)
-    original = type(session._workers[0]).replaced
+    original = type(session._workers[0]).replace_if_running
     giving = threading.Thread(target=session.submit, args=(job, np.ones((2, 1))))
 
     def slowly(worker, which):
@@ -95,7 +95,7 @@ def test_a_thread_that_ends_its_late_job_in_time_is_not_replaced(session_of_one,
     """It has begun the next job, which must not be left behind with it."""
     session, problem, late, delivered = session_of_one
     job, worker = Job(1, 0, 0, 2, 0.0), session._workers[0]
-    original = type(worker).replaced
+    original = type(worker).replace_if_running
 
     def after_its_end(worker, which):
         problem.go_on.set()
@@ -113,7 +113,7 @@ def test_a_thread_that_ends_its_late_job_in_time_is_not_replaced(session_of_one,
 def test_nobody_is_late_while_the_process_is_stopped():
     """As by Ctrl-Z: what is under way then has its whole deadline before it once more."""
     moments = iter((1.0, 1.0, 1.5, 1.5, 3602.0, 3602.0, 3602.5, 3602.5))
-    awake, found = Awake(lambda: next(moments)), []
+    awake, found = TimeoutClock(lambda: next(moments)), []
     for _ in range(4):
         awake.look()
         found.append(awake.after(0.5))
@@ -124,8 +124,8 @@ def test_two_who_find_a_thread_late_replace_it_once(session_of_one):
     """The run's thread, and one that deals with several events, may look at the same time."""
     session, _, late, _ = session_of_one
     worker = session._workers[0]
-    fresh = worker.replaced(late)
-    assert worker.replaced(late) is None
+    fresh = worker.replace_if_running(late)
+    assert worker.replace_if_running(late) is None
     fresh.stop()
 
 
@@ -164,14 +164,14 @@ def test_a_gradient_that_would_end_its_thread_is_the_jobs_failure(place):
 
 def test_a_worker_that_cannot_begin_is_said_before_the_run(monkeypatch):
     """Nobody would ever find it late; the threads that have begun are stopped."""
-    computation_of = workers.computation_of
+    computation_of = workers.make_computation
 
     def scarce(context, worker):
         if worker == 2:
             raise MemoryError("no more")
         return computation_of(context, worker)
 
-    monkeypatch.setattr(workers, "computation_of", scarce)
+    monkeypatch.setattr(workers, "make_computation", scarce)
     problem = ag.problems.Quadratic(np.ones(2), n_workers=4)
     before = set(threading.enumerate())
     with pytest.raises(MemoryError, match="no more"):
@@ -187,13 +187,13 @@ def test_last_jobs_are_waited_for_as_long_as_they_may_take(monkeypatch):
         def join(self, timeout):
             waited.append(timeout)
 
-    monkeypatch.setattr(workers, "_LEAVING", WeakKeyDictionary())
-    slow, fast = Record(Limits.of(ag.Threads())), Record(Limits.of(ag.Threads()))
-    slow.took.extend([200.0, 500.0])
-    fast.took.append(0.1)
+    monkeypatch.setattr(workers, "_EXITING", WeakKeyDictionary())
+    slow, fast = WorkerHealth(FailurePolicy.of(ag.Threads())), WorkerHealth(FailurePolicy.of(ag.Threads()))
+    slow.durations.extend([200.0, 500.0])
+    fast.durations.append(0.1)
     threads = Leaving(), Leaving()
-    workers.see_off(threads[:1], [fast, slow])
-    workers.see_off(threads[1:], [fast])
+    workers.join_at_exit(threads[:1], [fast, slow])
+    workers.join_at_exit(threads[1:], [fast])
     workers._wait_for_last_jobs()
     assert sorted(waited) == [pytest.approx(30, abs=20), pytest.approx(1000, abs=20)]
 
@@ -239,7 +239,7 @@ def test_a_process_ends_after_the_jobs_that_are_under_way(method):
 )
 def test_a_thread_sleeps_no_longer_than_a_system_can_wait(options):
     """Centuries are enough."""
-    pause = workers.Pauses(ag.Threads(**options), 2, seed=0).after(1, 0, 0.0, 1.0)
+    pause = workers.SleepSchedule(ag.Threads(**options), 2, seed=0).after(1, 0, 0.0, 1.0)
     assert 1e8 < pause <= threading.TIMEOUT_MAX
 
 

@@ -276,7 +276,7 @@ def test_actors_that_do_not_say_what_they_remember_have_forgotten(fake, tmp_path
 
     Bit for bit the replay, which forgets just there, says the same of what they did.
     """
-    monkeypatch.setattr("asgrad.training.workers.ray.worker.Worker.remembered", lambda worker: None)
+    monkeypatch.setattr("asgrad.training.workers.ray.worker.RayWorker.encoder_state", lambda worker: None)
     kept = ag.Checkpoints(tmp_path / "kept")
     before, _ = train(Faulty(), REMEMBERING[0], ag.Ray(), steps=30, checkpoints=kept)
     assert not before.trace.jobs.fresh.any()
@@ -315,7 +315,7 @@ def test_only_codes_travel(encoder, dtype, n_bytes, fake, monkeypatch):
     np.testing.assert_array_equal(again.models[:, 0], run.model)
 
 
-class Elsewhere(shared_memory.OwnPlaces):
+class Elsewhere(shared_memory.SlotPool):
     """Memory that no actor reaches, as if all were on other machines."""
 
     def __init__(self, dim, dtype):
@@ -342,7 +342,7 @@ def test_large_gradients_stay_as_long_as_they_are_read(ray_in_use, method, reach
     opened, seen = [], set()
 
     def look(job):
-        seen.update(worker.places is not None for worker in opened[0]._workers)
+        seen.update(worker.slots is not None for worker in opened[0]._workers)
 
     problem = Faulty({(1, 3): "nan", (2, 4): "raise", (0, 4): "die"}, dim=15_000)
     steps = 5 if method.label == "rennala:batch=90" else 40  # more gradients than there are places

@@ -18,8 +18,8 @@ from asgrad.training.decentralized.thread_pairs import ThreadPairs
 from asgrad.training.decentralized.thread_rounds import MESSAGE_READY, ThreadRounds
 from asgrad.training.workers import Threads
 from asgrad.training.workers.base import Stopwatch
-from asgrad.training.workers.ray.actor import INLINE
-from asgrad.training.workers.ray.connection import imported
+from asgrad.training.workers.ray.actor import MAX_INLINE_BYTES
+from asgrad.training.workers.ray.connection import import_ray
 
 
 class NodeConfig(NamedTuple):
@@ -158,8 +158,8 @@ class _Apart(ThreadRounds):
     def _send(self, node: int, side: int) -> None:
         """Tell the neighbours, wherever they are."""
         told: Any = self._said(node, side)
-        if (len(told) if isinstance(told, bytes) else told.nbytes) > INLINE:  # once for all
-            told = imported().put(told)
+        if (len(told) if isinstance(told, bytes) else told.nbytes) > MAX_INLINE_BYTES:  # once for all
+            told = import_ray().put(told)
         for hear in self._hearers:
             hear.remote(self._part, node, side, told)
 

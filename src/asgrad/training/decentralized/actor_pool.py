@@ -12,8 +12,8 @@ from asgrad.errors import AsgradError, describe_error
 from asgrad.graphs import Network
 from asgrad.training.decentralized.actor import NodeConfig
 from asgrad.training.workers import Ray, Threads
-from asgrad.training.workers.base import LONGEST
-from asgrad.training.workers.ray.connection import Connection, connect, imported
+from asgrad.training.workers.base import MAX_WAIT
+from asgrad.training.workers.ray.connection import Connection, connect, import_ray
 from asgrad.training.workers.ray.session import put_problems
 
 _SHARED = ("n_workers", "slowdown", "timeout_factor", "min_timeout", "first_deadline", "restarts")
@@ -45,7 +45,7 @@ class NodeActors:
         recipe: Any = task.parts
         asked = stepsize, seed, self.threads, steps, jobs
         self._asked = NodeConfig(recipe, network, task.dtype, task.x0, dict(task.bound), *asked)
-        self._options = [workers.asked_for(node, n) for node in range(n)]
+        self._options = [workers.actor_options(node, n) for node in range(n)]
         self._connection: Connection | None = None
         self._changing = threading.Lock()
         self.actors: list[Any] = []
@@ -54,7 +54,7 @@ class NodeActors:
 
     def start(self) -> Any:
         """Start all; return the module ray."""
-        ray = imported()
+        ray = import_ray()
         cpus = sum(each["num_cpus"] for each in self._options)
         self._connection = connect(ray, self._ray.address, cpus)
         self.problems = put_problems(ray, self._whole)
@@ -91,7 +91,7 @@ class NodeActors:
         """
         assert self._connection is not None
         wait_timeout, ray = self._ray.start_deadline, self._connection.ray
-        if wait(calls, timeout=min(wait_timeout, LONGEST)).not_done:
+        if wait(calls, timeout=min(wait_timeout, MAX_WAIT)).not_done:
             raise AsgradError(
                 f"Ray: not all {self.n_nodes} workers were ready within {wait_timeout:g} s, and each "
                 "needs its neighbours; take fewer, or give a longer start_deadline."

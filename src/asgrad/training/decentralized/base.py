@@ -25,15 +25,15 @@ from asgrad.training.decentralized.log import ROLLBACK, LOST, NodeLog, valid_row
 from asgrad.training.workers import Threads
 from asgrad.training.workers.base import (
     NOT_FINITE,
-    Awake,
+    TimeoutClock,
     Job,
-    Limits,
-    Record,
+    FailurePolicy,
+    WorkerHealth,
     Stopwatch,
-    failure_of,
+    format_failure,
     worker_buffers,
 )
-from asgrad.training.workers.threads import Pauses, see_off
+from asgrad.training.workers.threads import SleepSchedule, join_at_exit
 
 _SHOWN = 100  # failures that are kept in words
 _PATIENCE = 0.5  # seconds that the end of a run waits for threads
@@ -94,17 +94,17 @@ class NodePool(ABC):
         self.blocks: NodeBlocks = task.blocks(np.array([stepsize]), self._local_nodes)
         """What the nodes tell, and what they keep to themselves."""
         self._workspaces = {node: self._space() for node in self._local_nodes}
-        self._pauses = Pauses(workers, self.n_nodes, seed)
-        limits = Limits.of(workers)
+        self._pauses = SleepSchedule(workers, self.n_nodes, seed)
+        limits = FailurePolicy.of(workers)
         limits.check_workers(self.n_nodes)
-        self._records = [Record(limits) for _ in range(self.n_nodes)]
+        self._records = [WorkerHealth(limits) for _ in range(self.n_nodes)]
         self._busy_since = np.full(self.n_nodes, np.inf)
         self._in_flight = np.full((2, self.n_nodes), np.inf)
         """Since when each node computes the gradient that it has, and until when it did."""
         self._draws = np.zeros(self.n_nodes, np.int64)
         """Which that is."""
         self._stopwatch, self._end_time = Stopwatch(0.0), np.inf
-        self._while_awake = Awake(self.clock)
+        self._while_awake = TimeoutClock(self.clock)
         self._threads = [
             threading.Thread(target=self._run, args=(node,), daemon=True, name=f"asgrad-{node}")
             for node in range(self.n_nodes)
@@ -214,7 +214,7 @@ class NodePool(ABC):
         for thread in self._threads:
             if thread.ident is not None:
                 thread.join(timeout=max(0.0, until - time.monotonic()))
-                see_off([thread], self._records)
+                join_at_exit([thread], self._records)
 
     def pause(self) -> bool:
         """Keep the run as it is for a moment: then `unpause` must follow."""
@@ -275,7 +275,7 @@ class NodePool(ABC):
         """Give up the nodes whose gradients take too long."""
         self._while_awake.look()
         for node in np.flatnonzero(np.isfinite(self._busy_since)).tolist():
-            limit = self._records[node].deadline
+            limit = self._records[node].timeout
             if self._while_awake.after(self._busy_since[node]) > limit:
                 self._drop_node(node, f"no answer within {limit:.3g} s")
 
@@ -291,7 +291,7 @@ class NodePool(ABC):
                 pause = self._pauses.after(node, turn.draw, began, self.clock() - began)
                 break
             except BaseException as error:  # whatever a user's problem raises, sys.exit() as well
-                if record.fail():
+                if record.record_failure():
                     self._drop_node(node, describe_error(error))
                 self._raise_if_stopped(node)
                 self._record_failure(node, describe_error(error))
@@ -303,7 +303,7 @@ class NodePool(ABC):
         if not finite:
             self._stop_on_nonfinite(node)
         ended = self.clock()
-        record.took.append(ended - began)
+        record.durations.append(ended - began)
         self._in_flight[1, node] = ended
         return started, ended
 
@@ -386,7 +386,7 @@ class NodePool(ABC):
     def _record_failure(self, node: int, why: str) -> None:
         """Remember in words what went wrong."""
         if len(self.failures) < _SHOWN:
-            self.failures.append(failure_of(node, int(self._draws[node]), why))
+            self.failures.append(format_failure(node, int(self._draws[node]), why))
 
     def _close(self) -> None:
         """Have nothing more count."""

@@ -98,7 +98,7 @@ class RayPairs(ThreadPairs):
             except Exception as error:
                 self._record_failure(node, describe_error(error))
                 # Where no heir can start others would wait in vain for both nodes.
-                if isinstance(error, AsgradError) or self._records[node].fail():
+                if isinstance(error, AsgradError) or self._records[node].record_failure():
                     break
         with self.lock:
             self._torn = min(self._torn, turn.step)

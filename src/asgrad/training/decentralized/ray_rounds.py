@@ -83,7 +83,7 @@ class RayRounds(ThreadRounds):
                     return
                 self._read(node, future.result())
                 continue
-            limit = self._records[node].deadline  # of a gradient that lets nobody speak
+            limit = self._records[node].timeout  # of a gradient that lets nobody speak
             if self._while_awake.after(self._asked_at[node]) > limit + _GRACE:
                 self._lost({node: TimeoutError(f"no answer within {limit:.3g} s")})
                 return
@@ -96,7 +96,7 @@ class RayRounds(ThreadRounds):
         for _, _, draw, started, ended, done in report.rows.tolist():
             turn = Turn(node, draw // self._turns, 0, draw, 0, 0)
             self._log_job(turn, NO_PARTNER, (started, ended), done)
-            self._records[node].took.append(ended - started)
+            self._records[node].durations.append(ended - started)
         self._reached[node], self._draws[node] = report.reached, report.draw
         self._in_flight[:, node] = report.in_flight
         self.failures += report.failures
@@ -156,7 +156,7 @@ class RayRounds(ThreadRounds):
                 self._record_failure(node, describe_error(error))
                 if self._closed:
                     continue
-                if self._records[node].fail():
+                if self._records[node].record_failure():
                     self.too_few_workers = True
                     self._close()
                 else:

@@ -22,7 +22,7 @@ from asgrad.training.evaluation import Evaluator
 from asgrad.training.stopping import StopCriteria, StopReason
 from asgrad.training.supervisor import Watched, refuse_server
 from asgrad.training.workers import Ray, Threads
-from asgrad.training.workers.base import Workers, in_passing
+from asgrad.training.workers.base import Workers, run_in_temporary_thread
 
 
 class NodeRun(Watched):
@@ -54,7 +54,7 @@ class NodeRun(Watched):
             kind = RayPairs if method.in_pairs else RayRounds
         team = kind(task, network, stepsize, seed, workers, bounds.steps, bounds.jobs)
         if isinstance(problem, CompiledProblem) or not isinstance(workers, Ray):
-            in_passing(team.warm_up)
+            run_in_temporary_thread(team.warm_up)
         super().__init__(team, bounds, stepsize)
         self.failures = team.failures
         self._workers, self._recipe, self._seed = workers, recipe, seed

@@ -23,7 +23,7 @@ from asgrad.training.shared_memory.buffers import JOB_DTYPE
 from asgrad.training.shared_memory.thread_pool import ThreadLimits, SharedMemoryPool
 from asgrad.training.stopping import StopCriteria, StopReason
 from asgrad.training.supervisor import Watched, refuse_server
-from asgrad.training.workers.base import check_same_number
+from asgrad.training.workers.base import check_n_workers
 
 
 class SharedRun(Watched):
@@ -42,7 +42,7 @@ class SharedRun(Watched):
         start: np.ndarray, bounds: StopCriteria, seed: int,
     ):  # fmt: skip
         check_system()
-        check_same_number("SharedMemory", workers.threads, problem.n_workers, "threads")
+        check_n_workers("SharedMemory", workers.threads, problem.n_workers, "threads")
         workers = replace(workers, threads=problem.n_workers)  # which refuses too many
         _check_recipe(recipe)
         _check_stepsize(recipe, workers.scheme)

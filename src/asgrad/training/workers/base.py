@@ -41,14 +41,14 @@ from asgrad.kernels import KernelPointer
 from asgrad.kernels.vectors import is_finite
 from asgrad.problems.base import Problem
 from asgrad.trace import JobStatus, Tables
-from asgrad.training.workers.encoder_state import Lineage, Mark, Memory
+from asgrad.training.workers.encoder_state import JobHistory, RollbackMark, EncoderState
 from asgrad.work import Work
 from asgrad.work.base import add_up_gradients, n_local_blocks, rule_of
 
 NOT_FINITE = "the gradient, or its code, holds NaN or infinity"
-LOOK = 0.5
+POLL_INTERVAL = 0.5
 """Seconds after which `Session.wait` returns in any case, so that deadlines are looked at."""
-LONGEST = 1e9
+MAX_WAIT = 1e9
 """Seconds that anything waits or sleeps at most; systems refuse to wait for centuries."""
 _HELD_UP = 5.0  # seconds without a look after which the process must have been stopped
 _REMEMBERED = 31  # job times that a worker's median is taken over
@@ -95,19 +95,19 @@ class Arrival(NamedTuple):
     """The worker takes no more jobs, unless it joins again."""
 
 
-def arrival_of(job: Job, found: np.ndarray | str) -> Arrival:
+def make_arrival(job: Job, found: np.ndarray | str) -> Arrival:
     """Return the arrival of a gradient, or of the reason why a worker refuses it."""
     if isinstance(found, str):
-        return failed(job, found)._replace(refused=True)
+        return failed_arrival(job, found)._replace(refused=True)
     return Arrival(job, found)
 
 
-def failed(job: Job, why: str, gone: bool = False) -> Arrival:
+def failed_arrival(job: Job, why: str, gone: bool = False) -> Arrival:
     """Return the arrival of a job that brought no gradient."""
-    return Arrival(job, None, failure_of(job.worker, job.draw, why), gone=gone)
+    return Arrival(job, None, format_failure(job.worker, job.draw, why), gone=gone)
 
 
-def failure_of(worker: int, draw: int, why: str) -> str:
+def format_failure(worker: int, draw: int, why: str) -> str:
     """Return what is said of a gradient that failed."""
     return f"worker {worker}, draw {draw}: {why}"
 
@@ -257,7 +257,7 @@ class Session(ABC):
 
 
 @dataclass(frozen=True)
-class Limits:
+class FailurePolicy:
     """How many workers there are to be, when one has failed, and how often it may."""
 
     owner: str
@@ -268,7 +268,7 @@ class Limits:
     restarts: int
 
     @classmethod
-    def of(cls, options: Any) -> Limits:
+    def of(cls, options: Any) -> FailurePolicy:
         """Return those that the options of workers name, checked."""
         names = [each.name for each in fields(cls)[1:]]
         return cls(type(options).__name__, *(getattr(options, name) for name in names))
@@ -282,30 +282,30 @@ class Limits:
 
     def check_workers(self, there: int) -> None:
         """Refuse a problem with another number of workers."""
-        check_same_number(self.owner, self.n_workers, there)
+        check_n_workers(self.owner, self.n_workers, there)
 
 
 @dataclass
-class Record:
+class WorkerHealth:
     """How a worker has done."""
 
-    limits: Limits
-    took: deque[float] = field(default_factory=lambda: deque(maxlen=_REMEMBERED))
+    limits: FailurePolicy
+    durations: deque[float] = field(default_factory=lambda: deque(maxlen=_REMEMBERED))
     failures: int = 0
     """In a row, but for what has no server, where all of them count."""
-    left_behind: int = 0
+    n_abandoned: int = 0
     """Threads that hang; each holds memory, so that one is never forgiven."""
 
     @property
-    def deadline(self) -> float:
+    def timeout(self) -> float:
         """The seconds after which a job of this worker is given up."""
-        if len(self.took) < _FEWEST:
+        if len(self.durations) < _FEWEST:
             return self.limits.first_deadline
         return max(
-            self.limits.min_timeout, self.limits.timeout_factor * statistics.median(self.took)
+            self.limits.min_timeout, self.limits.timeout_factor * statistics.median(self.durations)
         )
 
-    def fail(self) -> bool:
+    def record_failure(self) -> bool:
         """Count a failure; say whether the worker has had its last chance."""
         self.failures += 1
         return self.failures > self.limits.restarts
@@ -316,7 +316,7 @@ _HELD: deque[list[float]] = deque(maxlen=1000)
 
 
 @contextmanager
-def holding_up(workers_wait: AbstractContextManager[Any] | None) -> Iterator[None]:
+def suspend_timeouts(workers_wait: AbstractContextManager[Any] | None) -> Iterator[None]:
     """Enter what has workers wait, if anything does; their deadlines stand still meanwhile."""
     with ExitStack() as held:
         if workers_wait is not None:
@@ -327,18 +327,18 @@ def holding_up(workers_wait: AbstractContextManager[Any] | None) -> Iterator[Non
         yield
 
 
-class Awake:
+class TimeoutClock:
     """How long jobs have been under way while this process was awake.
 
     One that is stopped, by Ctrl-Z or along with its machine, does not hear of what has ended
-    meanwhile, or stops it too: nobody is late for that. Nor for having waited, see `holding_up`.
+    meanwhile, or stops it too: nobody is late for that. Nor for having waited, see `suspend_timeouts`.
     """
 
     def __init__(self, clock: Callable[[], float]):
         self._clock, self._looked, self._since = clock, math.inf, -math.inf
 
     def look(self) -> None:
-        """Notice whether it was stopped; to be called again within `LOOK` seconds or so."""
+        """Notice whether it was stopped; to be called again within `POLL_INTERVAL` seconds or so."""
         now = self._clock()
         if now - self._looked > _HELD_UP:
             self._since = now
@@ -351,7 +351,7 @@ class Awake:
         return passed - sum(span for span in spans if span > 0)
 
 
-def check_same_number(
+def check_n_workers(
     owner: str, n_workers: int | None, there: int, name: str = "n_workers"
 ) -> None:
     """Refuse a problem with another number of workers than was asked for, if it was."""
@@ -407,7 +407,7 @@ class Computation:
         self._parameters = encoder.numbers(encoder.parameters()) if encoder else None
         self._feedback = feedback_of(encoder)
         self._scratch = np.zeros(encoder.n_scratch(problem.dim) if encoder else 0, np.int64)
-        self.remembered = Memory(n_remembered(encoder), problem.dim, dtype)
+        self.encoder_state = EncoderState(n_remembered(encoder), problem.dim, dtype)
         """What the encoder remembers."""
         self._rule = rule_of(work)
         self._strays, self._stepsizes = strays_of(encoder), np.array([stepsize], dtype)
@@ -415,7 +415,7 @@ class Computation:
         self._local = np.empty((n_local or 2, problem.dim if n_local else 0, 1), dtype)
 
     def __call__(
-        self, x: np.ndarray, draw: int, out: np.ndarray, work: int = 1, mark: Mark | None = None
+        self, x: np.ndarray, draw: int, out: np.ndarray, work: int = 1, mark: RollbackMark | None = None
     ) -> bool:
         """Write what a job at `x` delivers into `out`, both of shape (dim, 1); False if it is not
         finite.
@@ -425,11 +425,11 @@ class Computation:
         what the encoder remembers is first brought to where that says, and may be brought back.
         """
         if mark is not None:
-            self.remembered.go_back(mark)
+            self.encoder_state.roll_back(mark)
         if work > 1 and self._local.shape[1] == 0:
             self._local = np.empty((2, *x.shape), self._dtype)
         if self._strays:
-            stray(self._local[0], x, self._stepsizes, self._strays, self.remembered.blocks[0])
+            stray(self._local[0], x, self._stepsizes, self._strays, self.encoder_state.blocks[0])
             x = self._local[0]
         add_up_gradients(
             self._gradient, self._packed, x, self._worker, draw, work, self._rule,
@@ -437,33 +437,33 @@ class Computation:
         )  # fmt: skip
         finite = bool(is_finite(out))
         if self._encode is not None and finite:
-            before = self.remembered.blocks.copy() if mark is None else None
-            if mark is not None and self.remembered.blocks.size:
-                self.remembered.keep(draw)
+            before = self.encoder_state.blocks.copy() if mark is None else None
+            if mark is not None and self.encoder_state.blocks.size:
+                self.encoder_state.save_before(draw)
             encode_job(
                 self._encode, self._parameters, self._feedback, out, self._worker, draw, self._key,
-                self.remembered.blocks, self._scratch,
+                self.encoder_state.blocks, self._scratch,
             )  # fmt: skip
             finite = bool(is_finite(out))
             if before is not None and not finite:  # else whoever gave the mark goes back to it
-                self.remembered.blocks[:] = before
+                self.encoder_state.blocks[:] = before
         return finite
 
-    def code(self, gradient: np.ndarray) -> bytes:
+    def pack_payload(self, gradient: np.ndarray) -> bytes:
         """Return the code of what was computed last."""
         assert self._encoder is not None
         return self._encoder.pack(gradient, self._scratch)
 
-    def of_another(self, worker: int) -> Computation:
+    def for_worker(self, worker: int) -> Computation:
         """Return that of a worker which never computes at the same time: they share their space."""
         other = copy(self)
         other._worker = worker
-        n_blocks, dim, _ = self.remembered.blocks.shape
-        other.remembered = Memory(n_blocks, dim, self._dtype)
+        n_blocks, dim, _ = self.encoder_state.blocks.shape
+        other.encoder_state = EncoderState(n_blocks, dim, self._dtype)
         return other
 
 
-def computation_of(context: RunContext, worker: int) -> Computation:
+def make_computation(context: RunContext, worker: int) -> Computation:
     """Return what a worker of a run computes."""
     return Computation(
         context.problem, context.dtype, context.key, worker, context.encoder, context.work,
@@ -471,18 +471,18 @@ def computation_of(context: RunContext, worker: int) -> Computation:
     )  # fmt: skip
 
 
-def begins_anew(context: RunContext, worker: int) -> bool:
+def has_lost_encoder_state(context: RunContext, worker: int) -> bool:
     """Say whether a worker has forgotten what it did before a run was taken up again."""
     if not context.resumed:
         return False
     return context.memories is None or bool(np.isnan(context.memories[worker]).any())
 
 
-def lineage_of(context: RunContext, fresh: bool) -> Lineage | None:
+def make_job_history(context: RunContext, fresh: bool) -> JobHistory | None:
     """Return the lineage of a worker that begins; None where nothing is remembered."""
     if n_remembered(context.encoder) == 0:
         return None
-    return Lineage(fresh)
+    return JobHistory(fresh)
 
 
 def warm_up(context: RunContext) -> None:
@@ -490,10 +490,10 @@ def warm_up(context: RunContext) -> None:
     x, out = (np.zeros((context.problem.dim, 1), context.dtype) for _ in range(2))
     x[:, 0] = context.problem.x0
     n = context.problem.n_workers
-    some_draw(lambda draw: computation_of(context, draw % n)(x, draw, out))
+    try_first_draws(lambda draw: make_computation(context, draw % n)(x, draw, out))
 
 
-def some_draw(compute: Callable[[int], Any]) -> None:
+def try_first_draws(compute: Callable[[int], Any]) -> None:
     """Compute draw 0, or the next that can be: what fails on some rows only costs their jobs.
 
     Raises
@@ -511,7 +511,7 @@ def some_draw(compute: Callable[[int], Any]) -> None:
     raise errors[0]
 
 
-def in_passing(act: Callable[[], None]) -> None:
+def run_in_temporary_thread(act: Callable[[], None]) -> None:
     """Do something in a thread that ends with it, and takes along what a problem keeps for each.
 
     That of a network is a copy of all that is trained.
@@ -520,7 +520,7 @@ def in_passing(act: Callable[[], None]) -> None:
         thread.submit(act).result()
 
 
-def work_off(to_do: queue.SimpleQueue[tuple[Callable, tuple]], seconds: float) -> None:
+def run_pending_calls(to_do: queue.SimpleQueue[tuple[Callable, tuple]], seconds: float) -> None:
     """Do what other threads want done by this one; wait for the first so long."""
     with suppress(queue.Empty):
         act, arguments = to_do.get(timeout=seconds)

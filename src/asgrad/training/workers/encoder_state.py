@@ -16,7 +16,7 @@ import numpy as np
 from asgrad.trace import JobStatus
 
 
-class Job(Protocol):
+class TrackedJob(Protocol):
     """What is looked at, and noted, in a job."""
 
     draw: int
@@ -25,7 +25,7 @@ class Job(Protocol):
     fresh: bool
 
 
-class Mark(NamedTuple):
+class RollbackMark(NamedTuple):
     """Which jobs stand before one, by their draws, −1 for none."""
 
     delivered: int
@@ -34,7 +34,7 @@ class Mark(NamedTuple):
     """The last that counts: those between were called off."""
 
 
-class Lineage:
+class JobHistory:
     """The jobs of one worker that its memory has seen, as far as it may have to be undone.
 
     Parameters
@@ -45,10 +45,10 @@ class Lineage:
 
     def __init__(self, fresh: bool):
         self._fresh, self._delivered = fresh, -1
-        self._jobs: deque[Job] = deque()
+        self._jobs: deque[TrackedJob] = deque()
         self._changing = threading.Lock()
 
-    def follow(self, job: Job) -> Mark:
+    def begin_job(self, job: TrackedJob) -> RollbackMark:
         """Let a job start; say what stands before it, and note in it if that is forgotten."""
         with self._changing:
             while self._jobs and self._jobs[0].delivered:
@@ -61,7 +61,7 @@ class Lineage:
             after = self._jobs[-1].draw if self._jobs else self._delivered
             job.fresh = self._fresh and after < 0
             self._jobs.append(job)
-            return Mark(self._delivered, after)
+            return RollbackMark(self._delivered, after)
 
     @property
     def delivered(self) -> int:
@@ -70,17 +70,17 @@ class Lineage:
             return max((job.draw for job in self._jobs if job.delivered), default=self._delivered)
 
     @property
-    def has_forgotten(self) -> bool:
+    def was_reset(self) -> bool:
         """Whether the next job that the server takes is the first since the worker began anew."""
         return self._fresh and self.delivered < 0
 
-    def drop(self, job: Job) -> None:
+    def drop(self, job: TrackedJob) -> None:
         """Forget a job that has failed: it has moved nothing."""
         with self._changing:
             self._jobs.remove(job)
 
 
-class Memory:
+class EncoderState:
     """The blocks that one worker remembers, and those before jobs that may have to be undone.
 
     With `keep` before every job no block changes that anybody else has been given.
@@ -91,7 +91,7 @@ class Memory:
         self._before: deque[tuple[int, np.ndarray]] = deque()
         self._changing = threading.Lock()
 
-    def go_back(self, mark: Mark) -> None:
+    def roll_back(self, mark: RollbackMark) -> None:
         """Undo what came after the last job that counts."""
         with self._changing:
             while self._before and self._before[-1][0] > mark.after:
@@ -99,7 +99,7 @@ class Memory:
             while self._before and self._before[0][0] <= mark.delivered:
                 self._before.popleft()
 
-    def keep(self, draw: int) -> None:
+    def save_before(self, draw: int) -> None:
         """Keep what is remembered before a job."""
         with self._changing:
             self._before.append((draw, self.blocks))

@@ -25,42 +25,42 @@ from asgrad.times import AnyTimes, Conditions, parse_times
 from asgrad.times.base import remind
 from asgrad.trace import JobStatus, Tables
 from asgrad.training.workers.base import (
-    LONGEST,
-    LOOK,
+    MAX_WAIT,
+    POLL_INTERVAL,
     NOT_FINITE,
     Arrival,
-    Awake,
+    TimeoutClock,
     Computation,
     Job,
     Joined,
-    Limits,
-    Record,
+    FailurePolicy,
+    WorkerHealth,
     RunContext,
     Session,
     Workers,
-    arrival_of,
-    begins_anew,
+    make_arrival,
+    has_lost_encoder_state,
     check_slowdown,
-    computation_of,
-    failed,
-    in_passing,
-    lineage_of,
+    make_computation,
+    failed_arrival,
+    run_in_temporary_thread,
+    make_job_history,
     warm_up,
 )
 
 _FAREWELL = 30.0  # seconds
-_LEAVING: weakref.WeakKeyDictionary[threading.Thread, float] = weakref.WeakKeyDictionary()
+_EXITING: weakref.WeakKeyDictionary[threading.Thread, float] = weakref.WeakKeyDictionary()
 """Threads at their last job, and the seconds that a process which ends waits for each."""
 
 
-def see_off(threads: Iterable[threading.Thread], records: Iterable[Record]) -> None:
+def join_at_exit(threads: Iterable[threading.Thread], records: Iterable[WorkerHealth]) -> None:
     """Let threads go that may be at their last job; the process waits for them before it ends.
 
     One that came back to Python from torch while that shuts down would abort the process.
     A last job may take twice as long as the longest in the records of the run.
     """
-    took = [seconds for record in records for seconds in list(record.took)]
-    _LEAVING.update(dict.fromkeys(threads, max([_FAREWELL, *(2 * seconds for seconds in took)])))
+    took = [seconds for record in records for seconds in list(record.durations)]
+    _EXITING.update(dict.fromkeys(threads, max([_FAREWELL, *(2 * seconds for seconds in took)])))
 
 
 @atexit.register
@@ -68,7 +68,7 @@ def _wait_for_last_jobs() -> None:
     """Wait for them, but not for ever."""
     began = time.monotonic()
     with suppress(KeyboardInterrupt):
-        for thread, wait_timeout in list(_LEAVING.items()):
+        for thread, wait_timeout in list(_EXITING.items()):
             thread.join(timeout=max(0.0, began + wait_timeout - time.monotonic()))
 
 
@@ -118,27 +118,27 @@ class Threads(Workers):
                     "Threads: sleep must be worker times without conditions, which are for virtual "
                     f"time, got {self.sleep.label}."
                 )
-        Limits.of(self)
+        FailurePolicy.of(self)
 
     def open(self, context: RunContext) -> Session:
         """Start the threads, after one gradient has compiled or loaded the kernels."""
-        n, limits = context.problem.n_workers, Limits.of(self)
+        n, limits = context.problem.n_workers, FailurePolicy.of(self)
         limits.check_workers(n)
-        pauses = Pauses(self, n, context.seed, context.past)
+        pauses = SleepSchedule(self, n, context.seed, context.past)
         data = context.problem.packed(np.dtype(context.dtype))  # one copy for all, to the end
-        in_passing(partial(warm_up, context))
-        session = _Session(context, data, pauses.names)
+        run_in_temporary_thread(partial(warm_up, context))
+        session = _ThreadSession(context, data, pauses.names)
         try:
             for i in range(n):
-                anew = begins_anew(context, i)
-                session.add(_Worker(context, pauses, i, Record(limits), anew))
+                anew = has_lost_encoder_state(context, i)
+                session.add(_ThreadWorker(context, pauses, i, WorkerHealth(limits), anew))
         except BaseException:  # no memory, or no more threads
             session.close()
             raise
         return session
 
 
-class Pauses:
+class SleepSchedule:
     """How long the threads of a run sleep beside computing."""
 
     def __init__(
@@ -159,22 +159,22 @@ class Pauses:
         """Return the seconds that a worker sleeps after a job that took so long."""
         pause, sleep = (self._slowdown[worker] - 1.0) * took, self._sleep
         if sleep is None:
-            return min(pause, LONGEST)
+            return min(pause, MAX_WAIT)
         asleep = sleep.seconds(sleep.scales, sleep.shape, sleep.key, worker, draw, start)
         what = f"the time of worker {worker} for draw {draw}"
-        return min(pause + check_positive("Threads", what, asleep, zero=True), LONGEST)
+        return min(pause + check_positive("Threads", what, asleep, zero=True), MAX_WAIT)
 
 
-class _Session(Session):
+class _ThreadSession(Session):
     """The threads of one run."""
 
     def __init__(self, context: RunContext, data: Packed | None, names: list[str]):
         self._context, self._data, self._names = context, data, names
-        self._workers: list[_Worker] = []
-        self._while_awake = Awake(context.clock)
+        self._workers: list[_ThreadWorker] = []
+        self._while_awake = TimeoutClock(context.clock)
         self._swapping = threading.Lock()
 
-    def add(self, worker: _Worker) -> None:
+    def add(self, worker: _ThreadWorker) -> None:
         """Take on a worker, before the run begins."""
         self._workers.append(worker)
 
@@ -193,27 +193,27 @@ class _Session(Session):
         All else the workers deliver themselves: a thread less to wake for every gradient.
         """
         now = self._context.clock
-        self._context.wanted.wait(min(max(until - now(), 0.0), LOOK))
+        self._context.wanted.wait(min(max(until - now(), 0.0), POLL_INTERVAL))
         self._while_awake.look()
         late: list[Arrival] = []
         for index, worker in enumerate(self._workers):
-            job, limit = worker.running, worker.record.deadline
+            job, limit = worker.running, worker.record.timeout
             if job is None:
                 continue
             if self._while_awake.after(job.start_time) > limit:
                 with self._swapping:  # no job may be put into the inbox that is given up
-                    fresh = worker.replaced(job)
+                    fresh = worker.replace_if_running(job)
                     if fresh is None:
                         continue
                     self._workers[index] = fresh
-                late.append(failed(job, f"no answer within {limit:.3g} s", gone=fresh.fail()))
+                late.append(failed_arrival(job, f"no answer within {limit:.3g} s", gone=fresh.record_failure()))
         return late
 
     def memories(self) -> list[np.ndarray] | None:
         """Return what the encoders remembered after the last job of each that the server took."""
         if n_remembered(self._context.encoder) == 0:
             return None
-        return [worker.remembered() for worker in self._workers]
+        return [worker.encoder_state() for worker in self._workers]
 
     def facts(self) -> dict[str, Any]:
         """Return what the workers are called where they sleep by a table of times."""
@@ -226,23 +226,23 @@ class _Session(Session):
         for worker in self._workers:
             worker.thread.join(timeout=0.5)
         records = [worker.record for worker in self._workers]
-        see_off([worker.thread for worker in self._workers], records)
+        join_at_exit([worker.thread for worker in self._workers], records)
         self._data = None
 
 
-class _Worker:
+class _ThreadWorker:
     """One worker: a thread, its inbox, and how it has done."""
 
     def __init__(
         self,
         context: RunContext,
-        pauses: Pauses,
+        pauses: SleepSchedule,
         index: int,
-        record: Record,
+        record: WorkerHealth,
         fresh: bool = False,
     ):
         self._settings = (context, pauses, index, record)
-        self.lineage = lineage_of(context, fresh)
+        self.history = make_job_history(context, fresh)
         self.inbox: queue.SimpleQueue[tuple[Job, np.ndarray] | None] = queue.SimpleQueue()
         self.running: Job | None = None
         self.record = record
@@ -251,8 +251,8 @@ class _Worker:
         self._ending = threading.Lock()
         self._awake = threading.Event()
         # Made here, where an error is raised; held by the thread alone, and no longer than it runs.
-        compute = computation_of(context, index)
-        self.memory = compute.remembered
+        compute = make_computation(context, index)
+        self.memory = compute.encoder_state
         if context.memories is not None and not fresh:
             self.memory.blocks[:] = context.memories[index]
         self.thread = threading.Thread(
@@ -260,13 +260,13 @@ class _Worker:
         )
         self.thread.start()
 
-    def remembered(self) -> np.ndarray:
+    def encoder_state(self) -> np.ndarray:
         """Return what the encoder remembered after the last job that the server took; NaN if there
         is none since the worker began anew."""
-        assert self.lineage is not None
-        if self.lineage.has_forgotten:
+        assert self.history is not None
+        if self.history.was_reset:
             return np.full_like(self.memory.blocks, np.nan)
-        return self.memory.after(self.lineage.delivered)
+        return self.memory.after(self.history.delivered)
 
     def put(self, job: Job, x: np.ndarray) -> None:
         """Queue a job; one that was called off is slept through no further."""
@@ -281,12 +281,12 @@ class _Worker:
         self._awake.set()
         self.inbox.put(None)
 
-    def fail(self) -> bool:
+    def record_failure(self) -> bool:
         """Count a failure; say whether the worker takes no more jobs."""
-        self.gone = self.record.fail()
+        self.gone = self.record.record_failure()
         return self.gone
 
-    def replaced(self, late: Job) -> _Worker | None:
+    def replace_if_running(self, late: Job) -> _ThreadWorker | None:
         """Return a fresh worker with the jobs that wait; this thread is left to itself.
 
         None if it has just ended its late job: it may be at the next one.
@@ -296,8 +296,8 @@ class _Worker:
                 return None
             self.running, self._stopped = None, True
         self._awake.set()
-        self.record.left_behind += 1
-        fresh = _Worker(*self._settings, fresh=True)
+        self.record.n_abandoned += 1
+        fresh = _ThreadWorker(*self._settings, fresh=True)
         while not self.inbox.empty():
             fresh.inbox.put(self.inbox.get())
         return fresh
@@ -322,7 +322,7 @@ class _Worker:
             gradient: np.ndarray | None = None
             try:
                 gradient = np.empty(shape, dtype)
-                mark = self.lineage.follow(job) if self.lineage else None
+                mark = self.history.begin_job(job) if self.history else None
                 finite = compute(x, job.draw, gradient, job.work, mark)
                 pause = pauses.after(index, job.draw, job.start_time, now() - job.start_time)
                 if pause > 0:
@@ -330,20 +330,20 @@ class _Worker:
             except BaseException as error:  # whatever a user's problem raises, sys.exit() as well
                 failure, finite = describe_error(error), False
             if job.fate == JobStatus.IN_FLIGHT:
-                record.took.append(now() - job.start_time)
+                record.durations.append(now() - job.start_time)
             with self._ending:
                 self.running = None
                 if self._stopped:
                     return
-            if self.lineage and mark and not finite:
-                self.lineage.drop(job)
-                self.memory.go_back(mark)
+            if self.history and mark and not finite:
+                self.history.drop(job)
+                self.memory.roll_back(mark)
             if failure:
-                arrival = failed(job, failure, gone=self.fail())
+                arrival = failed_arrival(job, failure, gone=self.record_failure())
             else:
                 assert gradient is not None
-                record.failures = record.left_behind
-                arrival = arrival_of(job, gradient if finite else NOT_FINITE)
+                record.failures = record.n_abandoned
+                arrival = make_arrival(job, gradient if finite else NOT_FINITE)
             something_waits = context.deliver([arrival])
             gradient = None  # neither is to be held while the next one is computed
             del arrival

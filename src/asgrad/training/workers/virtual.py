@@ -39,10 +39,10 @@ from asgrad.training.workers.base import (
     Session,
     Stopwatch,
     Workers,
-    arrival_of,
-    check_same_number,
-    computation_of,
-    failed,
+    make_arrival,
+    check_n_workers,
+    make_computation,
+    failed_arrival,
     warm_up,
 )
 
@@ -92,16 +92,16 @@ class Virtual(Workers):
 
     def clock(self, elapsed: float) -> Stopwatch:
         """Return a clock that shows what the session sets it to."""
-        return _Clock(elapsed)
+        return _VirtualClock(elapsed)
 
     def open(self, context: RunContext) -> Session:
         """Begin at the run's start, or where a checkpoint has left off."""
-        check_same_number("Virtual", self.n_workers, context.problem.n_workers)
-        return _Session(self, context)
+        check_n_workers("Virtual", self.n_workers, context.problem.n_workers)
+        return _VirtualSession(self, context)
 
 
 @dataclass(slots=True)
-class _Held:
+class _PendingJob:
     """A job that a worker has, and the model that it reads."""
 
     job: Job
@@ -112,7 +112,7 @@ class _Held:
     """When the gradient will have arrived, once it is sent."""
 
 
-class _Clock(Stopwatch):
+class _VirtualClock(Stopwatch):
     """Shows the moment to which a run in virtual time has come."""
 
     def __init__(self, elapsed: float):
@@ -126,7 +126,7 @@ class _Clock(Stopwatch):
         return self.moment
 
 
-class _Session(Session):
+class _VirtualSession(Session):
     """The event loop of `simulate` (simulation/events.py), turned inside out.
 
     There the loop asks the method; here the run asks for the next arrival, and gives out jobs in
@@ -136,7 +136,7 @@ class _Session(Session):
     def __init__(self, options: Virtual, context: RunContext):
         n = context.problem.n_workers
         self._context, self._options = context, options
-        assert isinstance(context.clock, _Clock)
+        assert isinstance(context.clock, _VirtualClock)
         self._clock = context.clock
         code, itemsize = Parts(encoder=context.encoder).code_bytes, np.dtype(context.dtype).itemsize
         times = options.times.sized(code, context.problem.dim, itemsize)
@@ -144,17 +144,17 @@ class _Session(Session):
         precompile(pace.seconds)
         remind(pace, context.past)
         warm_up(context)
-        first = computation_of(context, 0)
-        self._compute = [first, *(first.of_another(worker) for worker in range(1, n))]
+        first = make_computation(context, 0)
+        self._compute = [first, *(first.for_worker(worker) for worker in range(1, n))]
         if context.memories is not None:
             for compute, memory in zip(self._compute, context.memories, strict=True):
-                compute.remembered.blocks[:] = memory
+                compute.encoder_state.blocks[:] = memory
         self._n_failures = [0] * n
-        self._running: list[_Held | None] = [None] * n
-        self._queues: list[deque[_Held]] = [deque() for _ in range(n)]
-        self._sent: list[deque[_Held]] = [deque() for _ in range(n)]
+        self._running: list[_PendingJob | None] = [None] * n
+        self._queues: list[deque[_PendingJob]] = [deque() for _ in range(n)]
+        self._sent: list[deque[_PendingJob]] = [deque() for _ in range(n)]
         """What is on its way from each worker."""
-        self._turns: tuple[deque[_Held], deque[_Held]] = deque(), deque()
+        self._turns: tuple[deque[_PendingJob], deque[_PendingJob]] = deque(), deque()
         """Whose messages wait for the server's link, each way."""
         self._away, self._forgot = [False] * n, [False] * n
         self._to_start: list[int] = []
@@ -198,7 +198,7 @@ class _Session(Session):
         if self._n_failures[worker] > self._options.restarts:
             return False
         self._notice_called_off(worker)
-        self._queues[worker].append(held := _Held(job, x, self._moment))
+        self._queues[worker].append(held := _PendingJob(job, x, self._moment))
         if self._has_links:
             self._send(DOWN, held)
         self._to_start.append(worker)
@@ -210,7 +210,7 @@ class _Session(Session):
         Nothing, too, where an alarm of the method is due: it goes off when nothing else happens.
         """
         if self._lost:
-            return (failed(self._lost.popleft(), "its worker is away"),)
+            return (failed_arrival(self._lost.popleft(), "its worker is away"),)
         self._start_jobs()
         while True:
             time = from_ordinal(int(self._tree[1]["finish"]))
@@ -261,7 +261,7 @@ class _Session(Session):
         self._start_idle([line, *self._take_turns()], 0.0)
         return None
 
-    def _send(self, way: int, held: _Held) -> None:
+    def _send(self, way: int, held: _PendingJob) -> None:
         """Send a model or a gradient, or let it wait for its turn on the server's link."""
         if not self._turns[way] and not is_later(self._pace.server[way]["free"], self._moment):
             self._pass_on(way, held)
@@ -272,7 +272,7 @@ class _Session(Session):
         else:
             held.delivered = math.inf
 
-    def _pass_on(self, way: int, held: _Held) -> None:
+    def _pass_on(self, way: int, held: _PendingJob) -> None:
         """Let a message go."""
         links, server, worker = self._pace.links, self._pace.server, held.job.worker
         if way == DOWN:
@@ -298,7 +298,7 @@ class _Session(Session):
             reschedule(self._tree, 0, self._turns_line + way, free)
         return to_start
 
-    def _arrive(self, worker: int, done: _Held | None) -> Arrival:
+    def _arrive(self, worker: int, done: _PendingJob | None) -> Arrival:
         """Return a gradient that arrives; its worker goes on afterwards."""
         assert done is not None
         self._arrived = worker
@@ -314,7 +314,7 @@ class _Session(Session):
         running = self._running[worker]
         had = [*self._sent[worker], *([running] if running else []), *self._queues[worker]]
         self._lost.extend(held.job for held in had if held.job.fate == JobStatus.IN_FLIGHT)
-        self._compute[worker].remembered.blocks[:] = 0
+        self._compute[worker].encoder_state.blocks[:] = 0
         self._forgot[worker] = True
         self._running[worker] = None
         self._sent[worker].clear()
@@ -383,7 +383,7 @@ class _Session(Session):
         """Return what the encoders remember."""
         if n_remembered(self._context.encoder) == 0:
             return None
-        return np.array([compute.remembered.blocks for compute in self._compute])
+        return np.array([compute.encoder_state.blocks for compute in self._compute])
 
     def facts(self) -> dict[str, Any]:
         """Return what the workers are called, as in a trace of `simulate`."""
@@ -426,7 +426,7 @@ class _Session(Session):
             job.start_time, job.finish_time = numbers
             self._lost.append(job)
             return
-        held = _Held(job, x, numbers[0])
+        held = _PendingJob(job, x, numbers[0])
         if kind == "queued":
             self._queues[worker].append(held)
         elif kind == "sent":
@@ -531,8 +531,8 @@ class _Session(Session):
         except Exception as error:  # whatever a user's problem raises is the job's failure
             self._n_failures[job.worker] += 1
             gone = self._n_failures[job.worker] > self._options.restarts
-            return failed(job, describe_error(error), gone=gone)
+            return failed_arrival(job, describe_error(error), gone=gone)
         self._n_failures[job.worker] = 0
         if finite:
             job.fresh, self._forgot[job.worker] = self._forgot[job.worker], False
-        return arrival_of(job, gradient if finite else NOT_FINITE)
+        return make_arrival(job, gradient if finite else NOT_FINITE)

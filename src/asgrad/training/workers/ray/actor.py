@@ -12,17 +12,17 @@ import numpy as np
 
 from asgrad.encoders import Encoder
 from asgrad.problems.base import Problem
-from asgrad.training.workers.base import LONGEST, NOT_FINITE, Computation, some_draw
-from asgrad.training.workers.encoder_state import Mark
-from asgrad.training.workers.ray.shared_memory import Address, attach
+from asgrad.training.workers.base import MAX_WAIT, NOT_FINITE, Computation, try_first_draws
+from asgrad.training.workers.encoder_state import RollbackMark
+from asgrad.training.workers.ray.shared_memory import SlotFileAddress, attach
 from asgrad.work import Work
 
-HEAD = struct.Struct("<qqqqq")
-"""Of a job: its draw, its gradients, the place of what it delivers or −1, and its `Mark`."""
-INLINE = 100_000  # bytes; smaller arrays are not worth an object, or a place in shared memory
+JOB_HEADER = struct.Struct("<qqqqq")
+"""Of a job: its draw, its gradients, the place of what it delivers or −1, and its `RollbackMark`."""
+MAX_INLINE_BYTES = 100_000  # bytes; smaller arrays are not worth an object, or a place in shared memory
 
 
-class Actor:
+class WorkerActor:
     """One worker, in a process of its own."""
 
     def __init__(
@@ -40,7 +40,7 @@ class Actor:
         self._key, self._dtype, self._encoder, self._work = key, np.dtype(dtype), encoder, work
         self._index, self._slowdown, self._inline = index, slowdown, inline
 
-    def begun(self) -> int:
+    def get_pid(self) -> int:
         """Return the process. From here on, what takes long is the problem's doing."""
         return os.getpid()
 
@@ -49,7 +49,7 @@ class Actor:
         """One for all jobs: what a call returns is copied before the next one begins."""
         return np.empty(self._shape, self._dtype)
 
-    def ready(self, problem: Problem, places: Address | None, memory: np.ndarray | None) -> bool:
+    def ready(self, problem: Problem, places: SlotFileAddress | None, memory: np.ndarray | None) -> bool:
         """Take the problem and compute one gradient, so that kernels are compiled or loaded.
 
         `memory` is what the encoder remembers from before. Returns whether gradients can be written
@@ -67,18 +67,18 @@ class Actor:
         x = np.array(problem.x0, self._dtype)
         slowdown, self._slowdown = self._slowdown, 1.0  # there is nobody yet to be slower than
         n = 2 if self._work else 1
-        some_draw(lambda draw: self.compute(HEAD.pack(draw, n, -1, -1, -1), x.reshape(-1, 1)))
+        try_first_draws(lambda draw: self.compute(JOB_HEADER.pack(draw, n, -1, -1, -1), x.reshape(-1, 1)))
         self._slowdown = slowdown
-        self._compute.remembered.go_back(Mark(-1, -1))
+        self._compute.encoder_state.roll_back(RollbackMark(-1, -1))
         if memory is not None:
-            self._compute.remembered.blocks[:] = memory
+            self._compute.encoder_state.blocks[:] = memory
         if self._places:
             del self._gradient  # hardly needed any more
         return self._places is not None
 
-    def remembered(self, draw: int) -> np.ndarray:
+    def encoder_state(self, draw: int) -> np.ndarray:
         """Return what the encoder remembered after this draw."""
-        return self._compute.remembered.after(draw)
+        return self._compute.encoder_state.after(draw)
 
     def compute(
         self, job: bytes, x: np.ndarray | None = None
@@ -89,23 +89,23 @@ class Actor:
         the gradient lies in the place that the head names; a tuple holds a code.
         """
         began = time.perf_counter()
-        draw, work, place, *mark = HEAD.unpack_from(job)
+        draw, work, place, *mark = JOB_HEADER.unpack_from(job)
         gradient = self._places[place] if self._places and place >= 0 else self._gradient
         if x is None:
-            self._x_bytes[:] = memoryview(job)[HEAD.size :]
+            self._x_bytes[:] = memoryview(job)[JOB_HEADER.size :]
             x = self._x
         else:
             x = _unlocked(x)
-        finite = self._compute(x, draw, gradient, work, Mark(*mark))
+        finite = self._compute(x, draw, gradient, work, RollbackMark(*mark))
         if self._slowdown > 1:
             took = time.perf_counter() - began
-            time.sleep(min((self._slowdown - 1) * took, LONGEST))
+            time.sleep(min((self._slowdown - 1) * took, MAX_WAIT))
         if not finite:
             return NOT_FINITE
         if place >= 0:
             return None
         if self._encoder is not None and self._encoder.sends_codes:
-            return (self._compute.code(gradient),)
+            return (self._compute.pack_payload(gradient),)
         return gradient.tobytes() if gradient.nbytes <= self._inline else gradient
 
 

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from asgrad._utils.system import processors
 from asgrad.errors import AsgradError, in_one_line
-from asgrad.training.workers.ray.actor import INLINE
+from asgrad.training.workers.ray.actor import MAX_INLINE_BYTES
 
 _INLINE_HERE = 1_000_000  # as INLINE, in a Ray that is started for this run
 _KNOCK = 5.0  # seconds to wait for a cluster's address to answer
@@ -43,7 +43,7 @@ class Connection(NamedTuple):
                     self.ray.shutdown()
 
 
-def imported() -> Any:
+def import_ray() -> Any:
     """Return the module ray."""
     try:
         import ray
@@ -58,10 +58,10 @@ def connect(ray: Any, address: str | None, n_cpus: float) -> Connection:
         if _sharing:
             _sharing.append(_sharing[0])
         elif ray.is_initialized():
-            return Connection(ray, INLINE)
+            return Connection(ray, MAX_INLINE_BYTES)
         elif address is not None:
             _join(ray, address)
-            _sharing.append(Connection(ray, INLINE))
+            _sharing.append(Connection(ray, MAX_INLINE_BYTES))
         else:
             _start(ray, max(processors(), math.ceil(n_cpus)))  # there may be more than cores
             _sharing.append(Connection(ray, _INLINE_HERE))

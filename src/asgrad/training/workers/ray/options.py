@@ -12,14 +12,14 @@ from asgrad.errors import AsgradError, ArgumentTypeError, check_choice, check_po
 from asgrad.problems.base import CompiledProblem
 from asgrad.recipes.validation import check_pack_roundtrip
 from asgrad.training.workers.base import (
-    Limits,
-    Record,
+    FailurePolicy,
+    WorkerHealth,
     RunContext,
     Workers,
     check_slowdown,
     warm_up,
 )
-from asgrad.training.workers.ray.connection import connect, imported
+from asgrad.training.workers.ray.connection import connect, import_ray
 from asgrad.training.workers.ray.session import RaySession
 
 
@@ -85,18 +85,18 @@ class Ray(Workers):
     start_deadline: float = 300.0
 
     def __post_init__(self) -> None:
-        Limits.of(self)
+        FailurePolicy.of(self)
         check_positive("Ray", "wait_timeout", self.wait_timeout)
         check_positive("Ray", "start_deadline", self.start_deadline)
         check_choice("strategy", self.strategy, ("DEFAULT", "SPREAD"))
 
     def open(self, context: RunContext) -> RaySession:
         """Start the actors and wait until they are ready."""
-        n, limits = context.problem.n_workers, Limits.of(self)
+        n, limits = context.problem.n_workers, FailurePolicy.of(self)
         limits.check_workers(n)
         slowdown = check_slowdown("Ray", self.slowdown, n)
-        options = [self.asked_for(worker, n) for worker in range(n)]
-        ray = imported()
+        options = [self.actor_options(worker, n) for worker in range(n)]
+        ray = import_ray()
         if isinstance(context.problem, CompiledProblem):
             warm_up(context)  # what is compiled here the workers of this machine need only load
         encoder, dim = context.encoder, context.problem.dim
@@ -105,13 +105,13 @@ class Ray(Workers):
         connection = connect(ray, self.address, sum(each["num_cpus"] for each in options))
         session = RaySession(connection, context, self.wait_timeout, self.start_deadline)
         try:
-            session.start(options, slowdown, [Record(limits) for _ in range(n)])
+            session.start(options, slowdown, [WorkerHealth(limits) for _ in range(n)])
         except BaseException:
             session.close()
             raise
         return session
 
-    def asked_for(self, worker: int, n: int) -> dict[str, Any]:
+    def actor_options(self, worker: int, n: int) -> dict[str, Any]:
         """Return Ray's options of a worker's actors; Ray itself is to repeat nothing."""
         return {
             "num_cpus": _of(self.cpus, "cpus", worker, n),

@@ -16,24 +16,24 @@ from asgrad.errors import AsgradError, check_integer, describe_error, mention
 from asgrad.problems.base import Problem
 from asgrad.trace import JobStatus
 from asgrad.training.workers.base import (
-    LOOK,
+    POLL_INTERVAL,
     Arrival,
-    Awake,
+    TimeoutClock,
     Job,
     Joined,
-    Record,
+    WorkerHealth,
     RunContext,
     Session,
-    arrival_of,
-    begins_anew,
-    failed,
-    lineage_of,
-    work_off,
+    make_arrival,
+    has_lost_encoder_state,
+    failed_arrival,
+    make_job_history,
+    run_pending_calls,
 )
-from asgrad.training.workers.ray.actor import HEAD, INLINE, Actor
+from asgrad.training.workers.ray.actor import JOB_HEADER, MAX_INLINE_BYTES, WorkerActor
 from asgrad.training.workers.ray.connection import Connection
-from asgrad.training.workers.ray.shared_memory import Loan, OwnPlaces
-from asgrad.training.workers.ray.worker import Status, Worker
+from asgrad.training.workers.ray.shared_memory import SlotLease, SlotPool
+from asgrad.training.workers.ray.worker import ActorStatus, RayWorker
 
 _LAST_WORDS = 10.0
 """Seconds within which an actor must have ended its job, beyond twice the longest so far, or what
@@ -133,10 +133,10 @@ class RaySession(Session):
     ):
         self._connection, (self._ray, self._inline) = connection, connection
         self._context, self._clock = context, context.clock
-        self._while_awake = Awake(context.clock)
+        self._while_awake = TimeoutClock(context.clock)
         self._patience, self._start_deadline = wait_timeout, start_deadline
         self._dim, self._dtype = context.problem.dim, context.dtype
-        self._workers: list[Worker] = []
+        self._workers: list[RayWorker] = []
         self._to_do: queue.SimpleQueue[tuple[Callable, tuple]] = queue.SimpleQueue()
         self._happened: list[Arrival | Joined] = []
         self._latest: tuple[int, Any] = (-1, None)
@@ -152,14 +152,14 @@ class RaySession(Session):
         """What actors remembered when they were killed."""
 
     def start(
-        self, options: list[dict[str, Any]], slowdown: list[float], records: list[Record]
+        self, options: list[dict[str, Any]], slowdown: list[float], records: list[WorkerHealth]
     ) -> None:
         """Start the actors, of these options, and wait for those of the first jobs."""
         context = self._context
-        actor_class = self._ray.remote(Actor)
+        actor_class = self._ray.remote(WorkerActor)
         self._problems = put_problems(self._ray, context.problem)
         self._workers = [
-            Worker(
+            RayWorker(
                 actor_class.options(**options[i]),
                 (
                     context.key,
@@ -182,7 +182,7 @@ class RaySession(Session):
     def submit(self, job: Job, x: np.ndarray) -> bool:
         """Queue a job for its worker; False if the worker is away."""
         worker = self._workers[job.worker]
-        if worker.status != Status.READY:
+        if worker.status != ActorStatus.READY:
             return False
         model: Any = x
         if x.nbytes > self._inline:
@@ -199,10 +199,10 @@ class RaySession(Session):
         Nothing is delivered from Ray's own thread, which must not wait for the server.
         """
         if not self._happened:
-            work_off(self._to_do, min(max(until - self._clock(), 0.0), LOOK))
+            run_pending_calls(self._to_do, min(max(until - self._clock(), 0.0), POLL_INTERVAL))
         if time.monotonic() >= self._next_look:
             self._kill_late()
-            self._next_look = time.monotonic() + LOOK
+            self._next_look = time.monotonic() + POLL_INTERVAL
         happened, self._happened = self._happened, []
         return happened
 
@@ -229,8 +229,8 @@ class RaySession(Session):
         soon as their actors have said so."""
         if self._blank is None or not self._workers:
             return self._last_memories
-        longest = max(max(worker.record.took, default=0.0) for worker in self._workers)
-        found = [worker.remembered() for worker in self._workers]
+        longest = max(max(worker.record.durations, default=0.0) for worker in self._workers)
+        found = [worker.encoder_state() for worker in self._workers]
         return _Recalled(found, self._blank, _LAST_WORDS + 2 * longest)
 
     def close(self) -> None:
@@ -259,8 +259,8 @@ class RaySession(Session):
     def _start(self, index: int) -> None:
         """Start a worker's actor; it reports when it is ready."""
         worker = self._workers[index]
-        anew = worker.actor is not None or begins_anew(self._context, index)
-        worker.lineage = lineage_of(self._context, anew)
+        anew = worker.actor is not None or has_lost_encoder_state(self._context, index)
+        worker.history = make_job_history(self._context, anew)
         memories = None if anew else self._context.memories
         worker.memory = self._blank if memories is None else memories[index]
         self._follow(worker.start(), self._has_begun, index, worker.actor)
@@ -274,20 +274,20 @@ class RaySession(Session):
         if error is not None:
             self._restart(index, describe_error(error))
             return
-        worker.pid, worker.begun_at = future.result(), time.monotonic()
+        worker.pid, worker.started_at = future.result(), time.monotonic()
         places = self._new_places()
         ref = actor.ready.remote(self._problems[index], places and places.address, worker.memory)
         self._follow(ref, self._is_ready, index, actor, places)
 
-    def _is_ready(self, index: int, actor: Any, places: OwnPlaces | None, future: Any) -> None:
+    def _is_ready(self, index: int, actor: Any, places: SlotPool | None, future: Any) -> None:
         """Note that an actor has started, or could not."""
         worker = self._workers[index]
         if not worker.is_starting(actor):
             return
         error = future.exception()
         if error is None:
-            worker.status = Status.READY
-            worker.places = places if future.result() else None
+            worker.status = ActorStatus.READY
+            worker.slots = places if future.result() else None
             self._happened.append(Joined(index))
         else:
             self._restart(index, describe_error(error))
@@ -296,7 +296,7 @@ class RaySession(Session):
         """Wait for the workers of the first jobs; later ones will join."""
         end = time.monotonic() + self._patience
         while self.may_join() and (left := end - time.monotonic()) > 0:
-            work_off(self._to_do, min(left, LOOK))
+            run_pending_calls(self._to_do, min(left, POLL_INTERVAL))
             self._kill_late()
         if self._is_near():
             mention(
@@ -305,18 +305,18 @@ class RaySession(Session):
                 f"{self._start_deadline:g} s at most (start_deadline)."
             )
         while self._is_near():
-            work_off(self._to_do, LOOK)
+            run_pending_calls(self._to_do, POLL_INTERVAL)
             self._kill_late()
         self._happened.clear()  # all are present at the start
-        n_ready = sum(worker.status == Status.READY for worker in self._workers)
+        n_ready = sum(worker.status == ActorStatus.READY for worker in self._workers)
         if n_ready < len(self._workers):
             self._say_who_is_missing(n_ready, options)
 
     def _is_near(self) -> bool:
         """Say whether nobody is ready, but somebody's process runs."""
-        starting = [each for each in self._workers if each.status == Status.STARTING]
-        is_ready = any(each.status == Status.READY for each in self._workers)
-        return not is_ready and any(each.begun_at < math.inf for each in starting)
+        starting = [each for each in self._workers if each.status == ActorStatus.STARTING]
+        is_ready = any(each.status == ActorStatus.READY for each in self._workers)
+        return not is_ready and any(each.started_at < math.inf for each in starting)
 
     def _say_who_is_missing(self, n_ready: int, options: list[dict[str, Any]]) -> None:
         """Warn that the run begins without some workers, and say why; raise if there is none."""
@@ -336,15 +336,15 @@ class RaySession(Session):
             f"s; the run begins with them, others may join: {why}"
         )
 
-    def _new_places(self) -> OwnPlaces | None:
+    def _new_places(self) -> SlotPool | None:
         """Return memory for an actor's gradients, in case that it is on this machine."""
         encoder = self._context.encoder
         if (encoder and encoder.sends_codes) or self._dim * np.dtype(
             self._dtype
-        ).itemsize <= INLINE:
+        ).itemsize <= MAX_INLINE_BYTES:
             return None
         try:
-            return OwnPlaces(self._dim, self._dtype)
+            return SlotPool(self._dim, self._dtype)
         except OSError:
             return None
 
@@ -352,16 +352,16 @@ class RaySession(Session):
         """Kill a worker's actor and start another, unless it has failed too often."""
         worker = self._workers[index]
         worker.failure = why
-        self._kill(worker, Status.GONE)
-        if not worker.record.fail():
+        self._kill(worker, ActorStatus.GONE)
+        if not worker.record.record_failure():
             self._start(index)
 
-    def _kill(self, worker: Worker, status: Status) -> None:
+    def _kill(self, worker: RayWorker, status: ActorStatus) -> None:
         """Kill a worker's actor."""
         self._ray.kill(worker.actor)
         worker.stop(status)
 
-    def _send_next(self, worker: Worker) -> None:
+    def _send_next(self, worker: RayWorker) -> None:
         """Send a worker the next job that is still wanted, if it is free."""
         while worker.running is None and worker.waiting:
             job, model = worker.waiting.popleft()
@@ -369,16 +369,16 @@ class RaySession(Session):
                 continue  # called off while it waited
             worker.running = job
             job.start_time = self._clock()
-            loan = worker.places.lend() if worker.places else None
-            mark = worker.lineage.follow(job) if worker.lineage else (-1, -1)
-            head = HEAD.pack(job.draw, job.work, loan.place if loan else -1, *mark)
+            loan = worker.slots.lease() if worker.slots else None
+            mark = worker.history.begin_job(job) if worker.history else (-1, -1)
+            head = JOB_HEADER.pack(job.draw, job.work, loan.slot if loan else -1, *mark)
             if isinstance(model, np.ndarray):  # bytes: Ray sends them with the least ado
                 ref = worker.compute.remote(b"".join((head, model.data)))
             else:
                 ref = worker.compute.remote(head, model)
             self._follow(ref, self._has_ended, job, worker.actor, loan)
 
-    def _has_ended(self, job: Job, actor: Any, loan: Loan | None, future: Any) -> None:
+    def _has_ended(self, job: Job, actor: Any, loan: SlotLease | None, future: Any) -> None:
         """Take a job's result, or why there is none."""
         self._worked_at = time.monotonic()
         worker = self._workers[job.worker]
@@ -387,7 +387,7 @@ class RaySession(Session):
         error = future.exception()
         if error is None:
             worker.running = None
-            worker.record.took.append(self._clock() - job.start_time)
+            worker.record.durations.append(self._clock() - job.start_time)
             worker.record.failures = 0
             found = future.result()
             if found is None and loan is not None:
@@ -397,22 +397,22 @@ class RaySession(Session):
                 found = self._context.encoder.unpack(found[0], self._dim, self._dtype)
             elif isinstance(found, bytes):
                 found = np.frombuffer(found, self._dtype).reshape(-1, 1)
-            if isinstance(found, str) and worker.lineage:
-                worker.lineage.drop(job)
-            self._happened.append(arrival_of(job, found))
+            if isinstance(found, str) and worker.history:
+                worker.history.drop(job)
+            self._happened.append(make_arrival(job, found))
         elif isinstance(error, self._ray.exceptions.RayTaskError):
             worker.running = None
-            if worker.lineage:
-                worker.lineage.drop(job)
-            gone = worker.record.fail()
+            if worker.history:
+                worker.history.drop(job)
+            gone = worker.record.record_failure()
             why = describe_error(error)
-            self._happened.append(failed(job, why, gone=gone))
+            self._happened.append(failed_arrival(job, why, gone=gone))
             if gone:
-                self._happened += worker.abandoned(why)
-                self._kill(worker, Status.GONE)
+                self._happened += worker.abandon_jobs(why)
+                self._kill(worker, ActorStatus.GONE)
         else:
             why = describe_error(error)
-            self._happened += worker.abandoned(why)
+            self._happened += worker.abandon_jobs(why)
             self._restart(job.worker, why)
         self._send_next(worker)
 
@@ -420,27 +420,27 @@ class RaySession(Session):
         """Give up workers whose job, or start, is past its deadline."""
         self._while_awake.look()
         for index, worker in enumerate(self._workers):
-            job, limit = worker.running, worker.record.deadline
+            job, limit = worker.running, worker.record.timeout
             if job is not None and self._while_awake.after(job.start_time) > limit:
                 why = f"no answer within {limit:.3g} s"
-                self._happened += worker.abandoned(why)
+                self._happened += worker.abandon_jobs(why)
                 self._restart(index, why)
-            starting = worker.status == Status.STARTING
-            if starting and time.monotonic() - worker.begun_at > self._start_deadline:
+            starting = worker.status == ActorStatus.STARTING
+            if starting and time.monotonic() - worker.started_at > self._start_deadline:
                 late = f"not ready within {self._start_deadline:.3g} s"
                 self._restart(index, f"{late}; a longer start_deadline gives it more time")
 
     def _left(self, index: int) -> None:
         """Carry out `leave`."""
         worker = self._workers[index]
-        if worker.status in (Status.READY, Status.STARTING):
-            self._happened += worker.abandoned("the worker left")
-            self._kill(worker, Status.LEFT)
+        if worker.status in (ActorStatus.READY, ActorStatus.STARTING):
+            self._happened += worker.abandon_jobs("the worker left")
+            self._kill(worker, ActorStatus.LEFT)
             worker.left_at = time.monotonic()
 
     def _joins(self, index: int) -> None:
         """Carry out `join`."""
         worker = self._workers[index]
-        if worker.status in (Status.LEFT, Status.GONE):
+        if worker.status in (ActorStatus.LEFT, ActorStatus.GONE):
             worker.record.failures = 0
             self._start(index)

@@ -20,7 +20,7 @@ _MOST = 8  # places of one worker
 _CLOSE_ON_EXEC = 1  # as `os.memfd_create` does by default
 
 
-class Address(NamedTuple):
+class SlotFileAddress(NamedTuple):
     """Where another process finds the file, and how it tells that it is the right one."""
 
     machine: str
@@ -29,7 +29,7 @@ class Address(NamedTuple):
     inode: int
 
 
-class Places:
+class SharedSlots:
     """An open file of places, each an array of shape (dim, 1); closed with its last reference."""
 
     _file = -1
@@ -54,7 +54,7 @@ class Places:
             os.close(self._file)
 
 
-class OwnPlaces(Places):
+class SlotPool(SharedSlots):
     """The server's: as many places as are lent at once, but not more than `_MOST`.
 
     Raises
@@ -66,16 +66,16 @@ class OwnPlaces(Places):
     def __init__(self, dim: int, dtype: str):
         super().__init__(_nameless_file(), dim, dtype)
         path = f"/proc/{os.getpid()}/fd/{self._file}"
-        self.address = Address(_machine(), path, *_identity(path))
+        self.address = SlotFileAddress(_machine(), path, *_identity(path))
         self._free: list[int] = []
         self._n_places = 0
 
-    def lend(self) -> Loan | None:
+    def lease(self) -> SlotLease | None:
         """Return a place that nobody uses; None if the server holds too many."""
         if not self._free and not self._grows():
             return None
         place = self._free.pop()
-        return Loan(place, self[place], self._free)
+        return SlotLease(place, self[place], self._free)
 
     def _grows(self) -> bool:
         """Make another place, if there may be one."""
@@ -91,11 +91,11 @@ class OwnPlaces(Places):
         return True
 
 
-class Loan:
+class SlotLease:
     """A place, used until nothing refers to this and to arrays made from it."""
 
     def __init__(self, place: int, array: np.ndarray, free: list[int]):
-        self.place, self._array, self._free = place, array, free
+        self.slot, self._array, self._free = place, array, free
         # An array made by it refers to this object, as do all its views; those of `array` would
         # refer to the memory itself.
         self.__array_interface__ = array.__array_interface__
@@ -107,10 +107,10 @@ class Loan:
 
     def __del__(self) -> None:
         """Give the place back."""
-        self._free.append(self.place)
+        self._free.append(self.slot)
 
 
-def attach(address: Address | None, dim: int, dtype: str) -> Places | None:
+def attach(address: SlotFileAddress | None, dim: int, dtype: str) -> SharedSlots | None:
     """Return the places of an address; None if they are out of reach.
 
     They are where the server runs on another machine, or is hidden from this process.
@@ -121,7 +121,7 @@ def attach(address: Address | None, dim: int, dtype: str) -> Places | None:
         # Looked at before it is opened: elsewhere the path may be anything.
         if address != (_machine(), address.path, *_identity(address.path)):
             return None
-        return Places(os.open(address.path, os.O_RDWR | os.O_CLOEXEC), dim, dtype)
+        return SharedSlots(os.open(address.path, os.O_RDWR | os.O_CLOEXEC), dim, dtype)
     except OSError:
         return None
 

@@ -11,12 +11,12 @@ from typing import Any
 
 import numpy as np
 
-from asgrad.training.workers.base import Arrival, Job, Record, failed
-from asgrad.training.workers.encoder_state import Lineage
-from asgrad.training.workers.ray.shared_memory import OwnPlaces
+from asgrad.training.workers.base import Arrival, Job, WorkerHealth, failed_arrival
+from asgrad.training.workers.encoder_state import JobHistory
+from asgrad.training.workers.ray.shared_memory import SlotPool
 
 
-class Status(Enum):
+class ActorStatus(Enum):
     """How a worker stands."""
 
     STARTING = auto()
@@ -26,43 +26,43 @@ class Status(Enum):
 
 
 @dataclass
-class Worker:
+class RayWorker:
     """One worker: its actor, if it has one, and its jobs."""
 
     actor_class: Any
     """Ray's, with the options of this worker."""
     arguments: tuple[Any, ...]
     """Of its actors."""
-    record: Record
+    record: WorkerHealth
     actor: Any = None
     compute: Any = None
     pid: int = 0
-    status: Status = Status.STARTING
-    begun_at: float = math.inf
+    status: ActorStatus = ActorStatus.STARTING
+    started_at: float = math.inf
     """When the process of an actor that starts was seen to run."""
     left_at: float = -math.inf
-    asked_at: float = -math.inf
+    requested_at: float = -math.inf
     """When Ray was asked for its actor."""
-    places: OwnPlaces | None = None
+    slots: SlotPool | None = None
     running: Job | None = None
     waiting: deque[tuple[Job, Any]] = field(default_factory=deque)
     failure: str = ""
-    lineage: Lineage | None = None
+    history: JobHistory | None = None
     """Of what its actor's encoder remembers."""
     memory: np.ndarray | None = None
     """What that remembered when the actor was started; None for nothing."""
 
     def start(self) -> Any:
         """Start an actor; return the call that ends when its process runs."""
-        self.status, self.begun_at, self.asked_at = Status.STARTING, math.inf, time.monotonic()
+        self.status, self.started_at, self.requested_at = ActorStatus.STARTING, math.inf, time.monotonic()
         self.actor = self.actor_class.remote(*self.arguments)
         # Events of every call, for Ray's dashboard, would cost more than a small gradient.
         self.compute = self.actor.compute.options(enable_task_events=False)
-        return self.actor.begun.remote()
+        return self.actor.get_pid.remote()
 
     def is_starting(self, actor: Any) -> bool:
         """Say whether it waits for this actor to start, and for no later one."""
-        return actor is self.actor and self.status == Status.STARTING
+        return actor is self.actor and self.status == ActorStatus.STARTING
 
     def may_join(self, since: float, worked_at: float) -> bool:
         """Say whether it may still take jobs in a run in which somebody last worked at `worked_at`.
@@ -71,27 +71,27 @@ class Worker:
         asked for room for it, or somebody still worked. Nobody waits for room for ever: of two runs
         that share a cluster each may hold what the other waits for.
         """
-        if self.status == Status.STARTING:
-            return self.begun_at < math.inf or max(self.asked_at, worked_at) > since
-        return self.status == Status.LEFT and self.left_at > since
+        if self.status == ActorStatus.STARTING:
+            return self.started_at < math.inf or max(self.requested_at, worked_at) > since
+        return self.status == ActorStatus.LEFT and self.left_at > since
 
-    def remembered(self) -> Any:
+    def encoder_state(self) -> Any:
         """Return what its encoder remembered after the last job that the server took, or the call
         that ends with that, once the actor has ended its job; None if it has forgotten."""
-        if self.lineage is None or self.lineage.has_forgotten:
+        if self.history is None or self.history.was_reset:
             return None
-        if self.status == Status.READY:
-            return self.actor.remembered.remote(self.lineage.delivered).future()
-        return self.memory if self.status == Status.STARTING else None
+        if self.status == ActorStatus.READY:
+            return self.actor.encoder_state.remote(self.history.delivered).future()
+        return self.memory if self.status == ActorStatus.STARTING else None
 
-    def stop(self, status: Status) -> None:
+    def stop(self, status: ActorStatus) -> None:
         """Note that the actor is killed."""
-        self.status, self.pid, self.places = status, 0, None
+        self.status, self.pid, self.slots = status, 0, None
 
-    def abandoned(self, why: str) -> list[Arrival]:
+    def abandon_jobs(self, why: str) -> list[Arrival]:
         """Give all jobs up; return that they are lost."""
         jobs = [self.running] if self.running else []
         jobs += [job for job, _ in self.waiting]
         self.running = None
         self.waiting.clear()
-        return [failed(job, why, gone=True) for job in jobs]
+        return [failed_arrival(job, why, gone=True) for job in jobs]
