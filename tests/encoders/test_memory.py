@@ -10,7 +10,7 @@ import pytest
 
 import asgrad as ag
 from asgrad._utils.registry import catalogue
-from asgrad.engine.replay.buffers import bytes_of_blocks
+from asgrad.engine.replay.buffers import estimate_buffer_bytes
 from asgrad.engine.replay.plan import SEEN, plan_replay
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.trace import JobStatus
@@ -265,7 +265,7 @@ def test_what_is_remembered_is_counted():
     """A block of every worker and lane, beside the kernel's own space."""
     problem = ag.problems.Tridiagonal(1000, n_workers=7)
     sizes = [
-        bytes_of_blocks(problem, ag.recipes.Parts(encoder=encoder), 5, "float64", 4, 0)
+        estimate_buffer_bytes(problem, ag.recipes.Parts(encoder=encoder), 5, "float64", 4, 0)
         for encoder in (ag.encoders.TopK(feedback=True), ag.encoders.TopK())
     ]
     assert sizes[0] - sizes[1] == 8 * 7 * 1000 * 5

@@ -24,7 +24,7 @@ from asgrad import kernels
 from asgrad._utils.system import cpu_count
 from asgrad.cli import entry as process
 from asgrad.cli import main
-from asgrad.engine.replay.replay import checked_threads
+from asgrad.engine.replay.replay import resolve_threads
 from asgrad.kernels import cache as code_cache
 from asgrad.training.server.loop import ctrl_c_ends
 
@@ -229,7 +229,7 @@ def test_processors_are_those_that_the_process_may_use(monkeypatch):
     monkeypatch.setattr(os, "cpu_count", lambda: 64)
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: {1, 5, 60})
     monkeypatch.setattr(Path, "read_text", lambda *_: quota[0])
-    assert checked_threads("replay", None) == 3
+    assert resolve_threads("replay", None) == 3
     for quota[0], expected in (("200000 100000", 2), ("50000 100000", 1), ("900000 100000", 3)):
         assert cpu_count() == expected
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.engine.simulation.state_storage import Books
+from asgrad.engine.simulation.state_storage import StateStorage
 from asgrad.errors import AsgradError
 from asgrad.training import checkpoint
 from asgrad.training import event_log as journal
@@ -108,7 +108,7 @@ def test_another_decision_is_noticed():
 
         def repeats(events, said, method=method):
             opening = method.begin(N_WORKERS, 0)
-            books = Books(opening, N_WORKERS, record=False)
+            books = StateStorage(opening, N_WORKERS, record=False)
             return reapply_events(books, opening, [LogChunk.of(events, said)], decide=True)
 
         assert repeats(events.copy(), said.copy())

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from asgrad.engine.replay.replay import bound_to
+from asgrad.engine.replay.replay import make_run_constants
 from asgrad.errors import (
     AsgradError,
     check_flag,
@@ -218,7 +218,7 @@ def _counts(trace: Trace, problem: Problem, recipe: Parts, stepsize: float) -> n
         if not rows.enter_once:  # then all weigh as much
             return np.ones(trace.n_steps)
         return np.bincount(rows.first_step, rows.weight, trace.n_steps)
-    run = bound_to(problem, lambda: trace.summary.tau_c, trace.header.bound)
+    run = make_run_constants(problem, lambda: trace.summary.tau_c, trace.header.bound)
     numbers = rule.numbers(rule.parameters(run))
     delays, which = np.unique(rows.first_step - trace.jobs.read_step[rows.job], return_inverse=True)
     factors = np.array([type(rule).kernel(numbers, stepsize, int(delay)) for delay in delays])

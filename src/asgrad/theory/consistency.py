@@ -11,9 +11,9 @@ from asgrad._utils.registry import build, label
 from asgrad.encoders import Faults
 from asgrad.encoders.base import strays_of
 from asgrad.engine.replay import Result, replay
-from asgrad.engine.replay.buffers import is_followed
+from asgrad.engine.replay.buffers import has_virtual_iterate
 from asgrad.engine.replay.diagnostics import Views
-from asgrad.engine.replay.gossip_task import gossip_of
+from asgrad.engine.replay.gossip_task import get_gossip_method
 from asgrad.errors import AsgradError, DivergedError, check_type, check_positive
 from asgrad.gossip.base import network_of
 from asgrad.optimizers import SGD
@@ -206,7 +206,7 @@ def of_models(views: Views, trace: Trace) -> Consistency:
     of workers that were away.
     """
     parts = parts_of("consistency", trace.recipe, trace.header)
-    method = gossip_of(trace.header, parts)
+    method = get_gossip_method(trace.header, parts)
     if not np.isfinite(views.largest).all():
         raise DivergedError(_DIVERGED)
     longest, bound, mixes = float(views.direction.max(initial=0.0)), np.inf, np.inf
@@ -300,7 +300,7 @@ def of_views(result: Result, trace: Trace, problem: Problem) -> Consistency:
     if not np.isfinite(views.direction).all():
         raise DivergedError(_DIVERGED)
     longest, noise = (float(each.max(initial=0.0)) for each in (views.direction, views.noise))
-    follows = is_followed(parts)
+    follows = has_virtual_iterate(parts)
     if follows and parts.encoder is not None:  # of a step only the longest gradient is known
         longest *= max(1.0, float(np.bincount(rows.first_step, abs(rows.weight)).max(initial=0.0)))
     longest *= _swing(trace, parts)

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from asgrad.engine.replay.prepared import checked_dtype
+from asgrad.engine.replay.prepared import resolve_dtype
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.problems import Problem
 from asgrad.problems.base import WHOLE
@@ -28,7 +28,7 @@ class Gradients:
 
     def __init__(self, problem: Problem, seed: int = 0):
         self.problem = problem
-        self.dtype = np.dtype(checked_dtype(problem, None))
+        self.dtype = np.dtype(resolve_dtype(problem, None))
         self._packed = problem.packed(self.dtype)
         self._kernels = problem.kernels()
         self._key = stream_key(seed, Purpose.GRADIENT)

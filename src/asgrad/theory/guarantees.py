@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from asgrad.engine.replay.gossip_task import gossip_of
+from asgrad.engine.replay.gossip_task import get_gossip_method
 from asgrad.errors import AsgradError
 from asgrad.gossip import Choco
 from asgrad.problems import Problem
@@ -225,7 +225,7 @@ class Findings:
         assert visited.result.views is not None
         apart = of_models(visited.result.views, self.trace)
         # Where neighbours wait for who is away, the numbers are those of a run without outages.
-        if self.trace.absences.worker.size and gossip_of(self.trace.header, recipe).fault_tolerant:
+        if self.trace.absences.worker.size and get_gossip_method(self.trace.header, recipe).fault_tolerant:
             text = "theorems about it are of workers that are always there"
             self.left_out.append(f"{self.trace.header.recipe}: {text}")
         else:

@@ -10,7 +10,7 @@ import numpy as np
 
 from asgrad._utils.system import check_memory
 from asgrad.engine.replay import Result, replay
-from asgrad.engine.replay.replay import checked_start
+from asgrad.engine.replay.replay import resolve_x0
 from asgrad.engine.replay.result import Status
 from asgrad.errors import AsgradError
 from asgrad.problems import Problem
@@ -78,7 +78,7 @@ class Visited:
 
 def check_start(owner: str, trace: Trace, problem: Problem) -> None:
     """Refuse a run that began elsewhere than its problem does: another one would be measured."""
-    if trace.header.start and trace.header.start != hashed([checked_start(owner, problem, None)]):
+    if trace.header.start and trace.header.start != hashed([resolve_x0(owner, problem, None)]):
         raise AsgradError(
             f"{owner}: the problem must begin where the run did, got a run to which train was "
             "given another x0; build the problem with that x0."

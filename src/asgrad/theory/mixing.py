@@ -6,8 +6,8 @@ from typing import Any
 
 import numpy as np
 
-from asgrad.engine.replay.gossip_plan import matrices_of
-from asgrad.engine.replay.gossip_task import gossip_of
+from asgrad.engine.replay.gossip_plan import mixing_matrices
+from asgrad.engine.replay.gossip_task import get_gossip_method
 from asgrad.errors import AsgradError, check_type
 from asgrad.recipes import parts_of
 from asgrad.trace import Trace
@@ -59,8 +59,8 @@ def mixing_time(trace: Trace) -> float:
             "mixing_time: workers must tell one another whole models, for what codes leave out "
             f"comes later or never, got {trace.header.recipe}; simulate it without the encoder."
         )
-    pull = gossip_of(trace.header, parts).pull()
-    which, matrices = matrices_of(trace.mixings, n_steps, n_workers)
+    pull = get_gossip_method(trace.header, parts).pull()
+    which, matrices = mixing_matrices(trace.mixings, n_steps, n_workers)
     matrices = [_talking(matrix) for matrix in matrices]
     n_starts = 0
     if n_steps:

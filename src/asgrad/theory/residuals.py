@@ -9,7 +9,7 @@ import numpy as np
 from asgrad.encoders import Drops, Encoder
 from asgrad.encoders.base import strays_of
 from asgrad.encoders.chained import links_of
-from asgrad.engine.replay.buffers import is_followed
+from asgrad.engine.replay.buffers import has_virtual_iterate
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.recipes import Parts
 from asgrad.stepsizes import Constant
@@ -43,7 +43,7 @@ def kept_back(trace: Trace, dim: int, parts: Parts, seed: int) -> KeptBack:
     or where the server does not use all that it is sent alike.
     """
     rows, mixed = trace.contributions, trace.oldest + 1
-    if not (parts.is_direct or is_followed(parts)):
+    if not (parts.is_direct or has_virtual_iterate(parts)):
         return KeptBack(np.inf, "what a gradient brings depends on others", np.inf)
     later = parts.optimizer.reach - 1.0  # β/(1 − β), of the server's momentum
     if parts.encoder is None:

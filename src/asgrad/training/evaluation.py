@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from asgrad.engine.replay.batching import BLOW_UP
+from asgrad.engine.replay.batching import DIVERGENCE_FACTOR
 from asgrad.errors import AsgradError, ArgumentTypeError, as_number, short_repr
 from asgrad.problems.base import CompiledProblem, Problem
 from asgrad.problems.remote import Remote
@@ -131,7 +131,7 @@ class Evaluator:
         if self._problem.evaluates_gradient and len(self.history) > self._n_before:
             last = self.history[-1][3]  # a NaN too is a computed one
         is_finite = math.isfinite(self.history[-1][2]) and math.isfinite(last)
-        return not (is_finite and last <= BLOW_UP * max(1.0, first))
+        return not (is_finite and last <= DIVERGENCE_FACTOR * max(1.0, first))
 
     def reached(self, target: float | None) -> bool:
         """Say whether one of the last evaluations has seen ‖∇f‖ at or below `target`."""

@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from asgrad.engine.replay.precompile import compiled_beside
-from asgrad.engine.replay.replay import bound_to, rules_of
+from asgrad.engine.replay.precompile import compile_in_background
+from asgrad.engine.replay.replay import make_run_constants, make_kernel_parameters
 from asgrad.engine.simulation.simulate import simulate
 from asgrad.errors import AsgradError
 from asgrad.kernels.random import Purpose, stream_key
@@ -62,12 +62,12 @@ class TrainArguments(NamedTuple):
         """Return a server at x_0, and what its parts take from the run, unless settings say it."""
         problem, recipe, n = self.problem, self.recipe, self.problem.n_workers
         method: Any = recipe.method
-        with compiled_beside(problem) as is_beside:  # on a machine that has not trained before
+        with compile_in_background(problem) as is_beside:  # on a machine that has not trained before
             if is_beside:
                 compile_event_kernels()
-        bound = bound_to(problem, self._concurrency, settings)
+        bound = make_run_constants(problem, self._concurrency, settings)
         # Before the method begins: it may remember what it has played.
-        rules_of(recipe, bound, problem)
+        make_kernel_parameters(recipe, bound, problem)
         opening = opening_of(method, n, self.seed)
         numbers = ModelUpdater(
             problem, recipe, opening, self.start, self.stepsize, self.dtype, bound, self.key

@@ -11,10 +11,10 @@ import numpy as np
 
 from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad._utils.files import require_safetensors
-from asgrad.engine.replay.prepared import checked_dtype
-from asgrad.engine.replay.replay import checked_start
-from asgrad.engine.simulation.gossip_trace import mixings_of
-from asgrad.engine.simulation.header import header_of
+from asgrad.engine.replay.prepared import resolve_dtype
+from asgrad.engine.replay.replay import resolve_x0
+from asgrad.engine.simulation.gossip_trace import make_mixings
+from asgrad.engine.simulation.header import make_header
 from asgrad.engine.simulation.stall_detection import warn_of_empty_steps
 from asgrad.errors import (
     AsgradError,
@@ -228,10 +228,10 @@ def train(
     bounds = StopCriteria.checked(steps, jobs, until_time, target, evaluate_every, max_nonfinite)
     check_target(problem, target, evaluate_every)
     recipe.check_stepsize("train", check_positive("train", "stepsize", stepsize))
-    dtype = checked_dtype(problem, dtype)
+    dtype = resolve_dtype(problem, dtype)
     if recipe.encoder and recipe.encoder.is_own and recipe.encoder.sends_codes:
         check_pack_roundtrip(recipe.encoder, problem.dim, dtype)
-    start = checked_start("train", problem, x0)
+    start = resolve_x0("train", problem, x0)
     asked = TrainArguments(problem, recipe, workers, float(stepsize), start, dtype, bounds, seed)
     settings = asked.settings(saved=checkpoints is not None)
     began = "" if x0 is None else settings["x0"]
@@ -277,7 +277,7 @@ def train(
     def so_far(status: StopReason, end_time: float) -> TrainingResult:
         facts = {"bound": dict(bound), "start": began, **session.facts()}
         n_workers, times = server.n_workers, workers.times_label
-        header = header_of(said, times, n_workers, seed, end_time, status, **facts)
+        header = make_header(said, times, n_workers, seed, end_time, status, **facts)
         trace = Trace.of(_tables(server, decisions, n_workers), header, said)
         lost = earlier.facts.failures, earlier.facts.n_refused
         return earlier.training(trace, server.x, status, stepsize, evaluator, *lost)
@@ -291,7 +291,7 @@ def _tables(server: ParameterServer, decisions: Any, n_workers: int) -> Tables:
     if not isinstance(decisions, Gossip):
         return tables
     network = network_of(decisions, n_workers)
-    told = mixings_of(decisions, decisions.bound(network), network, tables.n_steps)
+    told = make_mixings(decisions, decisions.bound(network), network, tables.n_steps)
     return tables._replace(mixings=told)
 
 
@@ -398,7 +398,7 @@ class _Earlier(NamedTuple):
             If the problem is not the one with which the run began.
         """
         check_initial_evaluation(problem, dtype, x0, self.done)
-        evaluator = Evaluator(problem, dtype, self.done, tell, never=never, beside=beside)
+        evaluator = Evaluator(problem, dtype, self.done, tell, never=never, background=beside)
         evaluator.metrics = self.metrics
         if resume and not self.done:
             evaluator.submit(0, 0.0, Snapshot({"models": [x0.astype(dtype).reshape(-1, 1)]}, {}, []))

@@ -23,11 +23,11 @@ def test_another_process_compiles_the_numerics_of_a_linear_model(monkeypatch):
     monkeypatch.setattr(ahead.subprocess, "Popen", begin)
     monkeypatch.setattr(ahead, "cpu_count", lambda: 2)
     monkeypatch.setattr(ahead, "is_cached", lambda function: False)
-    with ahead.compiled_beside(problem) as is_beside:
+    with ahead.compile_in_background(problem) as is_beside:
         assert is_beside
     assert begun[0].args[0] == sys.executable
     assert is_cached(gradient)
     monkeypatch.setattr(ahead, "is_cached", is_cached)
-    with ahead.compiled_beside(problem) as is_beside:
+    with ahead.compile_in_background(problem) as is_beside:
         assert not is_beside
     assert len(begun) == 1

@@ -10,7 +10,7 @@ import pytest
 
 import asgrad as ag
 from asgrad.engine.replay import Interrupted
-from asgrad.engine.replay.buffers import bytes_of_blocks
+from asgrad.engine.replay.buffers import estimate_buffer_bytes
 from asgrad.engine.replay.plan import plan_replay
 from asgrad.engine.replay.replay import replayed_models
 from asgrad.errors import AsgradError, TraceError
@@ -156,7 +156,7 @@ def test_a_replay_that_memory_cannot_hold_is_refused_before_it_begins(method, mo
 def test_threads_hold_their_lanes_at_once(monkeypatch, refused):
     """One after the other they fit; side by side they do not."""
     trace, problem = trace_of(ag.methods.Pure()), PROBLEMS["softmax"]
-    one = bytes_of_blocks(problem, ag.recipes.Parts(), 5, "float64", 4, 0)
+    one = estimate_buffer_bytes(problem, ag.recipes.Parts(), 5, "float64", 4, 0)
     monkeypatch.setattr("asgrad._utils.system.available_memory", lambda: 1.7 * one)
     assert "9 lanes" in refused(lambda: ag.replay(trace, problem, STEPSIZES, threads=2))
     ag.replay(trace, problem, STEPSIZES[:5], threads=1)

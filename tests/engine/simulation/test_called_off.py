@@ -158,7 +158,7 @@ def ringmaster(max_delay):
 
 
 def gather(count, goes_on):
-    """So many gradients, or trials, make a step; then all begin anew, before only who `goes_on`."""
+    """So many gradients, or trials, make a step; then all begin anew, before only who `skips_offline`."""
 
     def decide(run, worker, read_step):
         run.gathered = (run.gathered + 1) % count

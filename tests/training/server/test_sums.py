@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.engine.replay.loop import refresh_after
+from asgrad.engine.replay.loop import table_refresh_period
 from asgrad.training.server.server import ParameterServer
 from asgrad.training.server.updates import ModelUpdater
 
@@ -134,7 +134,7 @@ def test_what_an_encoder_sees_between_them_does_not_part_a_sum():
 @pytest.mark.parametrize("method", ["ace", "ringleader"])
 def test_a_large_table_is_summed_up_afresh_at_the_same_steps_live_and_replayed(method):
     """Of 70 workers every 280 steps."""
-    assert [refresh_after(n) for n in (1, 64, 70, 1000)] == [256, 256, 280, 4000]
+    assert [table_refresh_period(n) for n in (1, 64, 70, 1000)] == [256, 256, 280, 4000]
     problem = ag.problems.Quadratic(np.linspace(0.1, 1, 7), n_workers=70, noise=0.5)
     workers = ag.Virtual(ag.times.Fixed([1.0] * 6 + [5.0] * 64))
     run = ag.train(problem, method, 0.05, workers=workers, evaluate_every=None, steps=330)

@@ -10,7 +10,7 @@ import pytest
 from scipy import sparse
 
 import asgrad as ag
-from asgrad.engine.replay.replay import rules_of
+from asgrad.engine.replay.replay import make_kernel_parameters
 from asgrad.memory.constants import GROUPS, OLDEST, PERIOD, SAMPLED
 from asgrad.trace import JobStatus
 from asgrad.training.shared_memory.buffers import STEP, make_thread_buffers, make_shared_buffers
@@ -26,7 +26,7 @@ def played(scheme: str, *, steps: int = 4000, dim: int = 300, n_threads: int = 4
     team, and its jobs."""
     problem, parts = Counting(dim, n_threads), ag.recipes.Parts()
     team = SharedMemoryPool(
-        problem, ag.SharedMemory(scheme=scheme), parts, rules_of(parts, {}, problem),
+        problem, ag.SharedMemory(scheme=scheme), parts, make_kernel_parameters(parts, {}, problem),
         np.zeros(dim), 1.0, 5, ThreadLimits(steps),
     )  # fmt: skip
     team.start()

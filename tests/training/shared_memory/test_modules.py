@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.engine.replay.replay import rules_of
+from asgrad.engine.replay.replay import make_kernel_parameters
 from asgrad.training.shared_memory.thread_pool import ThreadLimits, SharedMemoryPool
 
 torch = pytest.importorskip("torch")
@@ -91,7 +91,7 @@ def team_of(module: torch.nn.Module, scheme: str) -> SharedMemoryPool:
     problem = growing(module)
     parts, workers = ag.recipes.Parts(), ag.SharedMemory(scheme=scheme)
     team = SharedMemoryPool(
-        problem, workers, parts, rules_of(parts, {}, problem), problem.x0, 0.05, 0, ThreadLimits(99)
+        problem, workers, parts, make_kernel_parameters(parts, {}, problem), problem.x0, 0.05, 0, ThreadLimits(99)
     )
     Spy.seen.clear()
     team.start()

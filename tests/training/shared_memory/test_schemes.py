@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.engine.replay.replay import rules_of
+from asgrad.engine.replay.replay import make_kernel_parameters
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.trace import JobStatus
 from asgrad.trace.validation import check
@@ -229,7 +229,7 @@ def test_leashed_gives_every_vector_back():
     """When the threads have gone, only what is published is referred to, of 3 P + 1 vectors."""
     parts = ag.recipes.Parts()
     problem = Counting(2000)
-    rules = rules_of(parts, {}, problem)
+    rules = make_kernel_parameters(parts, {}, problem)
     team = SharedMemoryPool(problem, ag.SharedMemory(), parts, rules, np.zeros(2000), 1.0, 0, ThreadLimits(10_000))
     team.start()
     team.ended.wait(60)

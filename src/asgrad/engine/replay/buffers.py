@@ -10,7 +10,7 @@ import numpy as np
 from asgrad._utils.registry import label
 from asgrad.encoders.base import n_remembered, strays_of
 from asgrad.engine.replay.diagnostics import MODEL, N_MEASURED, NOISE
-from asgrad.engine.replay.fused_step import space_of_sums
+from asgrad.engine.replay.fused_step import allocate_sums
 from asgrad.kernels.simd import SIMD_WIDTH
 from asgrad.kernels.vectors import aligned_zeros
 from asgrad.optimizers.sgd import has_momentum
@@ -19,8 +19,8 @@ from asgrad.recipes import Parts
 from asgrad.stepsizes import Constant
 from asgrad.work.base import n_local_blocks
 
-FOLLOWED_TABLE = 2
-"""Where in `Blocks.followed` the table's sum stands, and behind it the entries."""
+VIRTUAL_TABLE = 2
+"""Where in `ReplayBuffers.followed` the table's sum stands, and behind it the entries."""
 _RUN = 512  # numbers in a run of the stepsizes
 _COLUMNS = 32  # models evaluated together
 _SNAPSHOT_BYTES = 1 << 26
@@ -30,7 +30,7 @@ _WITHOUT_LANES = (
 )
 
 
-class Blocks(NamedTuple):
+class ReplayBuffers(NamedTuple):
     """The numbers of a replay; most arrays end with the axis of the lanes."""
 
     gammas: np.ndarray
@@ -51,7 +51,7 @@ class Blocks(NamedTuple):
     """One job's gradient, (dim, n_lanes)."""
     direction: np.ndarray
     """d_s, (dim, n_lanes)."""
-    gathered: np.ndarray
+    version_sum: np.ndarray
     """Gradients of one model that are added up before their factor is applied, (dim, n_lanes); no
     row where each enters by itself."""
     table: np.ndarray
@@ -67,7 +67,7 @@ class Blocks(NamedTuple):
     """(n_blocks, dim, n_lanes)."""
     optimizer_memory: np.ndarray
     """(n_blocks, dim, n_lanes)."""
-    followed: np.ndarray
+    virtual: np.ndarray
     """Where views are measured against x̃_s, and that does not follow from the momentum: x̃_s,
     (1, dim, n_lanes). It moves by gradients as they were computed: where they are encoded the sum
     of the step's comes next, then that of a table of them and its entries, if there is one."""
@@ -75,7 +75,7 @@ class Blocks(NamedTuple):
     """What `replay` measures of views, squares as `Views` has them, float64 of shape
     (N_MEASURED, n_steps, n_lanes); no step where nobody asks."""
     distance_sums: np.ndarray
-    """Working space for them, see `space_of_sums`."""
+    """Working space for them, see `allocate_sums`."""
     table_weights: np.ndarray
     """float64 of shape (n_entries,)."""
     snapshots: np.ndarray
@@ -85,7 +85,7 @@ class Blocks(NamedTuple):
     encoder_scratch: np.ndarray
 
 
-def new_blocks(
+def allocate_buffers(
     problem: Problem,
     parts: Parts,
     stepsizes: np.ndarray,
@@ -95,7 +95,7 @@ def new_blocks(
     *,
     local: bool = False,
     n_measured: int = 0,
-) -> Blocks:
+) -> ReplayBuffers:
     """Allocate the numbers of some lanes; the models are left to be filled in.
 
     `local`: there are jobs of several gradients. `n_measured`: steps whose views are measured.
@@ -104,9 +104,9 @@ def new_blocks(
     n_floats, n_picks = problem.workspace(lanes)
     n_corrected, n_optimized = _remembered(problem, parts)
     n_encoded, n_local = n_remembered(parts.encoder), _n_local(parts, local)
-    sums, distances = space_of_sums(lanes), np.zeros((N_MEASURED, n_measured, lanes))
-    distances[: n_kinds_measured(parts)] = 0.0  # a new page that is read first is made twice
-    return Blocks(
+    sums, distances = allocate_sums(lanes), np.zeros((N_MEASURED, n_measured, lanes))
+    distances[: count_diagnostics(parts)] = 0.0  # a new page that is read first is made twice
+    return ReplayBuffers(
         gammas=stepsizes.astype(dtype),
         stepsizes=stepsizes.astype(dtype),
         runs=_repeated(stepsizes.astype(dtype)),
@@ -116,7 +116,7 @@ def new_blocks(
         models=aligned_zeros((n_slots, dim, lanes), dtype),
         gradient=aligned_zeros((dim, lanes), dtype),
         direction=aligned_zeros((dim, lanes), dtype),
-        gathered=np.zeros((dim if gathers(parts) else 0, lanes), dtype),
+        version_sum=np.zeros((dim if sums_by_version(parts) else 0, lanes), dtype),
         table=aligned_zeros((n_entries, dim, lanes), dtype),
         table_sum=aligned_zeros((dim if n_entries else 1, lanes), dtype),
         encoder_memory=aligned_zeros(
@@ -125,7 +125,7 @@ def new_blocks(
         local=aligned_zeros((n_local or 2, dim if n_local else 1, lanes), dtype),
         correction_memory=aligned_zeros((n_corrected, dim, lanes), dtype),
         optimizer_memory=aligned_zeros((n_optimized, dim, lanes), dtype),
-        followed=aligned_zeros((_n_followed(parts, n_entries) if n_measured else 0, dim, lanes), dtype),
+        virtual=aligned_zeros((_n_followed(parts, n_entries) if n_measured else 0, dim, lanes), dtype),
         distances=distances,
         distance_sums=sums,
         table_weights=np.zeros(n_entries),
@@ -136,7 +136,7 @@ def new_blocks(
     )
 
 
-def bytes_of_blocks(
+def estimate_buffer_bytes(
     problem: Problem,
     parts: Parts,
     n_lanes: int,
@@ -147,12 +147,12 @@ def bytes_of_blocks(
     local: bool = False,
     views: bool = False,
 ) -> int:
-    """Return how many bytes `new_blocks` takes, and evaluations beside it, nearly."""
+    """Return how many bytes `allocate_buffers` takes, and evaluations beside it, nearly."""
     n_blocks = n_slots + 2 + n_entries + (n_entries > 0)  # gradient, direction; the table's sum
-    n_blocks += sum(_remembered(problem, parts)) + gathers(parts)
+    n_blocks += sum(_remembered(problem, parts)) + sums_by_version(parts)
     n_blocks += _n_local(parts, local) + views * _n_followed(parts, n_entries)
     n_blocks += problem.n_workers * n_remembered(parts.encoder)
-    columns = columns_of(problem.dim, n_lanes)
+    columns = evaluation_batch_size(problem.dim, n_lanes)
     n_floats, n_picks = problem.workspace(columns)
     evaluated = 3 * problem.dim * columns  # the models that wait, a copy, and their gradients
     size = np.dtype(dtype).itemsize
@@ -160,7 +160,7 @@ def bytes_of_blocks(
     return size * (problem.dim * n_lanes * n_blocks + evaluated + n_floats) + 8 * n_integers
 
 
-def named_blocks(problem: Problem, parts: Parts, n_slots: int, n_entries: int) -> str:
+def describe_buffers(problem: Problem, parts: Parts, n_slots: int, n_entries: int) -> str:
     """Say what blocks there are; with what the optimizer remembers, if that is most of it."""
     named = f"{n_slots} models and {n_entries} table entries of dimension {problem.dim}"
     if parts.optimizer.n_blocks_of(problem.dim) <= n_slots + n_entries:
@@ -168,7 +168,7 @@ def named_blocks(problem: Problem, parts: Parts, n_slots: int, n_entries: int) -
     return f"{named}, and what {label(parts.optimizer)} remembers,"
 
 
-def gathers(parts: Parts) -> bool:
+def sums_by_version(parts: Parts) -> bool:
     """Say whether gradients of one model are added up before their factor is applied.
 
     So a live run need not keep each of them until the step that says their delay. With a stepsize
@@ -177,15 +177,15 @@ def gathers(parts: Parts) -> bool:
     return parts.correction is None and not isinstance(parts.stepsize, Constant)
 
 
-def is_followed(parts: Parts) -> bool:
+def has_virtual_iterate(parts: Parts) -> bool:
     """Say whether x̃ has to be followed beside x, and can be: gradients are encoded, or there is
     momentum; and what each brings in the end depends on no other."""
     return parts.correction is None and isfinite(parts.reach) and not parts.is_direct
 
 
-def n_kinds_measured(parts: Parts) -> int:
-    """Return how many of `Blocks.distances` may be more than 0; they stand first."""
-    return MODEL if not is_followed(parts) else N_MEASURED if strays_of(parts.encoder) else NOISE
+def count_diagnostics(parts: Parts) -> int:
+    """Return how many of `ReplayBuffers.distances` may be more than 0; they stand first."""
+    return MODEL if not has_virtual_iterate(parts) else N_MEASURED if strays_of(parts.encoder) else NOISE
 
 
 def _n_local(parts: Parts, several: bool) -> int:
@@ -195,11 +195,11 @@ def _n_local(parts: Parts, several: bool) -> int:
 
 def _n_followed(parts: Parts, n_entries: int) -> int:
     """Return how many blocks it takes to follow x̃."""
-    if not is_followed(parts):
+    if not has_virtual_iterate(parts):
         return 0
     if parts.encoder is None:
         return int(parts.schedule is not None or not has_momentum(parts.optimizer))
-    return FOLLOWED_TABLE + n_entries + (n_entries > 0)
+    return VIRTUAL_TABLE + n_entries + (n_entries > 0)
 
 
 def _remembered(problem: Problem, parts: Parts) -> tuple[int, int]:
@@ -209,7 +209,7 @@ def _remembered(problem: Problem, parts: Parts) -> tuple[int, int]:
     return corrected, parts.optimizer.n_blocks_of(problem.dim)
 
 
-def columns_of(dim: int, lanes: int) -> int:
+def evaluation_batch_size(dim: int, lanes: int) -> int:
     """Return how many models are evaluated together: some of every lane."""
     room = max(1, _SNAPSHOT_BYTES // (8 * dim * lanes))
     return lanes * min(max(1, _COLUMNS // lanes), room)
@@ -220,7 +220,7 @@ def _repeated(stepsizes: np.ndarray) -> np.ndarray:
     return np.tile(stepsizes, max(SIMD_WIDTH, _RUN // max(1, stepsizes.size)))
 
 
-def keep_lanes(blocks: Blocks, lanes: np.ndarray) -> Blocks:
+def keep_lanes(blocks: ReplayBuffers, lanes: np.ndarray) -> ReplayBuffers:
     """Return the blocks of the lanes that are marked; those that have diverged are left out."""
     n_lanes = int(lanes.sum())
     kept = {
@@ -229,6 +229,6 @@ def keep_lanes(blocks: Blocks, lanes: np.ndarray) -> Blocks:
         if name not in _WITHOUT_LANES
     }
     kept["runs"] = _repeated(kept["stepsizes"])
-    kept["distance_sums"] = space_of_sums(n_lanes)
+    kept["distance_sums"] = allocate_sums(n_lanes)
     kept["paces"] = np.ones(kept["distance_sums"].shape[1], blocks.paces.dtype)
     return blocks._replace(**kept)

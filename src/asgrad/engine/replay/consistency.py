@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from asgrad.encoders.base import strays_of
-from asgrad.engine.replay.buffers import FOLLOWED_TABLE, is_followed
-from asgrad.engine.replay.diagnostics import LARGEST, LENGTH, MEAN, MODEL, NOISE
-from asgrad.engine.replay.fused_step import BEHIND, DIRECTION, ONE, OTHER, pass_over
+from asgrad.engine.replay.buffers import VIRTUAL_TABLE, has_virtual_iterate
+from asgrad.engine.replay.diagnostics import LARGEST, NORM, MEAN, MODEL, NOISE
+from asgrad.engine.replay.fused_step import GAP, DIRECTION, ONE, OTHER, fused_pass
 from asgrad.engine.replay.plan import USED
 from asgrad.kernels import noinline, inlined, jitable
 from asgrad.kernels.simd import SIMD_WIDTH, maximum, load, plus_product, store
@@ -24,7 +24,7 @@ from asgrad.recipes import Parts
 _NO_NUMBERS = (0.0, 0.0, 0.0, False)
 
 
-class Measures(NamedTuple):
+class ViewKernels(NamedTuple):
     """The kernels that measure the views of a recipe; None where it needs none.
 
     Each takes (plan, rules, blocks, step, row, a block), the row −1 where the block is of none.
@@ -38,16 +38,16 @@ class Measures(NamedTuple):
     """Is shown the own model of a row's worker, where workers have such."""
 
 
-def measures_of(parts: Parts) -> Measures:
+def select_view_kernels(parts: Parts) -> ViewKernels:
     """Return what measures views in as few passes over the numbers as there can be."""
     own = _note_own_view if strays_of(parts.encoder) else None
-    if not is_followed(parts):
-        return Measures(_descend if parts.optimizer == SGD() else _look, None, own)
+    if not has_virtual_iterate(parts):
+        return ViewKernels(_descend if parts.optimizer == SGD() else _look, None, own)
     if parts.encoder is not None:
-        return Measures(_follow_gradients, _follow_gradient, own)
+        return ViewKernels(_follow_gradients, _follow_gradient, own)
     if has_momentum(parts.optimizer):
-        return Measures(_speed if parts.schedule is None else _speed_beside)
-    return Measures(_follow_direction)
+        return ViewKernels(_speed if parts.schedule is None else _speed_beside)
+    return ViewKernels(_follow_direction)
 
 
 @inlined
@@ -71,8 +71,8 @@ def _speed(plan, rules, blocks, step, row, d):
     _pass(plan, rules, blocks, step, 0.0, d, blocks.models[plan.slot[step + 1]], m, None)
     lag = _numbers(rules, 0.0, m)[1]
     for lane in range(d.shape[1]):
-        blocks.distance_sums[BEHIND, lane] *= (lag * blocks.stepsizes[lane]) ** 2
-    _note(blocks, BEHIND, MODEL, step)
+        blocks.distance_sums[GAP, lane] *= (lag * blocks.stepsizes[lane]) ** 2
+    _note(blocks, GAP, MODEL, step)
     return True
 
 
@@ -80,8 +80,8 @@ def _speed(plan, rules, blocks, step, row, d):
 def _speed_beside(plan, rules, blocks, step, row, d):
     """Take a step with momentum, and move x̃ beside the model."""
     m, x_new = blocks.optimizer_memory[0], blocks.models[plan.slot[step + 1]]
-    _pass(plan, rules, blocks, step, rules.reach, d, x_new, m, blocks.followed[0])
-    _note(blocks, BEHIND, MODEL, step)
+    _pass(plan, rules, blocks, step, rules.reach, d, x_new, m, blocks.virtual[0])
+    _note(blocks, GAP, MODEL, step)
     return True
 
 
@@ -101,7 +101,7 @@ def _follow_gradients(plan, rules, blocks, step, row, d):
     """
     if _is_alone(plan, rules, blocks, step):
         return False
-    computed = blocks.followed[1]
+    computed = blocks.virtual[1]
     for worker in range(blocks.encoder_memory.shape[0] if rules.local_drift != 0 else 0):
         _apart(blocks, computed, blocks.encoder_memory[worker, 0])
         _note(blocks, ONE, NOISE, step)
@@ -115,8 +115,8 @@ def _follow_gradients(plan, rules, blocks, step, row, d):
 @inlined
 def _note_own_view(plan, rules, blocks, step, row, view):
     """Note how far a worker's own model is from x̃, or where there is none from the model."""
-    is_kept = blocks.followed.shape[0] > 0
-    _apart(blocks, blocks.followed[0] if is_kept else blocks.models[plan.slot[step]], view)
+    is_kept = blocks.virtual.shape[0] > 0
+    _apart(blocks, blocks.virtual[0] if is_kept else blocks.models[plan.slot[step]], view)
     _note_view(plan, blocks, step, ONE, 1)
     return False
 
@@ -125,19 +125,19 @@ def _note_own_view(plan, rules, blocks, step, row, view):
 def _follow_gradient(plan, rules, blocks, step, row, g):
     """Move x̃ by a gradient as it was computed, or add that to what x̃ will move by; note how long
     the factor of the stepsize rule makes it."""
-    weight, entry, followed = plan.weight[row], plan.entry[row], blocks.followed
+    weight, entry, followed = plan.weight[row], plan.entry[row], blocks.virtual
     if _is_alone(plan, rules, blocks, step):
         _follow(plan, rules, blocks, step, weight * rules.reach, g)
         return False
-    sums, paces, has_factors = blocks.distance_sums, blocks.paces, blocks.gathered.shape[0] > 0
+    sums, paces, has_factors = blocks.distance_sums, blocks.paces, blocks.version_sum.shape[0] > 0
     if has_factors:  # else they are 1, and `scales` has the weight
         repeat(paces, blocks.scales)
     if entry >= 0:
-        add_scaled(followed[FOLLOWED_TABLE + 1 + entry], paces[: g.shape[1]], g)
-    _add(blocks, followed[FOLLOWED_TABLE if entry >= 0 else 1], weight, g)
+        add_scaled(followed[VIRTUAL_TABLE + 1 + entry], paces[: g.shape[1]], g)
+    _add(blocks, followed[VIRTUAL_TABLE if entry >= 0 else 1], weight, g)
     for lane in range(g.shape[1]):
         sums[DIRECTION, lane] *= np.float64(paces[lane]) * paces[lane]
-    _note(blocks, DIRECTION, LENGTH, step)
+    _note(blocks, DIRECTION, NORM, step)
     return False
 
 
@@ -147,20 +147,20 @@ def _is_alone(plan, rules, blocks, step):
     which its view is measured."""
     row = plan.first_row[step]
     is_only = plan.first_row[step + 1] - row == 1 and plan.computes[row] == USED
-    is_plain = blocks.gathered.shape[0] == 0 and blocks.table_weights.size == 0
+    is_plain = blocks.version_sum.shape[0] == 0 and blocks.table_weights.size == 0
     return is_only and is_plain and rules.local_drift == 0 and plan.weight[row] != 0
 
 
 @inlined
 def _follow(plan, rules, blocks, step, pace, d):
     """x̃ −= γ · pace · d, with the step's views and the model measured against it."""
-    _pass(plan, rules, blocks, step, pace, d, None, None, blocks.followed[0])
-    _note(blocks, BEHIND, MODEL, step)
+    _pass(plan, rules, blocks, step, pace, d, None, None, blocks.virtual[0])
+    _note(blocks, GAP, MODEL, step)
 
 
 @inlined
 def _pass(plan, rules, blocks, step, pace, d, x_new, m, followed):
-    """Measure the views of a step, two at a time; with the last `pass_over` does all the rest."""
+    """Measure the views of a step, two at a time; with the last `fused_pass` does all the rest."""
     x, view, end = blocks.models[plan.slot[step]], plan.first_view[step], plan.first_view[step + 1]
     if rules.local_drift != 0:  # those are measured as they are made
         view = end
@@ -171,16 +171,16 @@ def _pass(plan, rules, blocks, step, pace, d, x_new, m, followed):
     numbers, sums = _numbers(rules, pace, m), blocks.distance_sums
     if view + 1 < end:
         other = blocks.models[plan.slot[plan.viewed[view + 1]]]
-        pass_over(blocks.runs, numbers, x, d, x_new, one, other, m, followed, sums)
+        fused_pass(blocks.runs, numbers, x, d, x_new, one, other, m, followed, sums)
         _note_view(plan, blocks, step, OTHER, _count(plan, view + 1))
     else:
-        pass_over(blocks.runs, numbers, x, d, x_new, one, None, m, followed, sums)
+        fused_pass(blocks.runs, numbers, x, d, x_new, one, None, m, followed, sums)
     if view < end:
         _note_view(plan, blocks, step, ONE, _count(plan, view))
     # Of gradients that are added up before they move x̃, each has been noted.
-    is_sum = blocks.followed.shape[0] == FOLLOWED_TABLE and not _is_alone(plan, rules, blocks, step)
+    is_sum = blocks.virtual.shape[0] == VIRTUAL_TABLE and not _is_alone(plan, rules, blocks, step)
     if not is_sum:
-        _note(blocks, DIRECTION, LENGTH, step)
+        _note(blocks, DIRECTION, NORM, step)
 
 
 @inlined
@@ -202,7 +202,7 @@ def _look_at_two(plan, rules, blocks, step, view, m, followed):
 @noinline
 def _measure(blocks, numbers, x, one, other, m):
     """Leave in the sums how far two vectors are from x, or from the x̃ that `m` makes of it."""
-    pass_over(blocks.runs, numbers, x, None, None, one, other, m, None, blocks.distance_sums)
+    fused_pass(blocks.runs, numbers, x, None, None, one, other, m, None, blocks.distance_sums)
 
 
 @inlined
@@ -215,12 +215,12 @@ def _apart(blocks, x, y):
 def _add(blocks, total, weight, g):
     """total += weight · g times the paces of the lanes; ‖g‖² is left in the sums."""
     numbers = -np.float64(weight), 0.0, 0.0, False
-    pass_over(blocks.paces, numbers, g, g, None, None, None, None, total, blocks.distance_sums)
+    fused_pass(blocks.paces, numbers, g, g, None, None, None, None, total, blocks.distance_sums)
 
 
 @inlined
 def _numbers(rules, pace, m):
-    """Return those of `pass_over`. Of a gradient that came k steps ago the model lacks β^k/(1 − β),
+    """Return those of `fused_pass`. Of a gradient that came k steps ago the model lacks β^k/(1 − β),
     with Nesterov's momentum β times that."""
     if m is None:
         return np.float64(pace), 0.0, 0.0, False
@@ -263,9 +263,9 @@ def _note(blocks, which, what, step):
 
 
 @jitable
-def open_followed_entry(plan, blocks, row):
+def open_virtual_entry(plan, blocks, row):
     """Give an entry of x̃'s table its new weight in the sum, or empty it; before `_open_entry`."""
-    entry, table = plan.entry[row], blocks.followed[FOLLOWED_TABLE:]
+    entry, table = plan.entry[row], blocks.virtual[VIRTUAL_TABLE:]
     blocks.shares[0] = plan.keeps[row] * plan.weight[row] - blocks.table_weights[entry]
     add_scaled(table[0], blocks.shares[:1], table[1 + entry])
     if plan.keeps[row] == 0:
@@ -275,11 +275,11 @@ def open_followed_entry(plan, blocks, row):
 @inlined
 def _add_followed_table(rules, blocks, step):
     """Add the sum of x̃'s table to what it moves by."""
-    table, shares = blocks.followed[FOLLOWED_TABLE:], blocks.shares
+    table, shares = blocks.virtual[VIRTUAL_TABLE:], blocks.shares
     if step % rules.refresh == 0:
         set_zero(table[0])
         for entry in range(blocks.table_weights.size):
             shares[0] = blocks.table_weights[entry]
             add_scaled(table[0], shares[:1], table[1 + entry])
     shares[0] = 1.0
-    add_scaled(blocks.followed[1], shares[:1], table[0])
+    add_scaled(blocks.virtual[1], shares[:1], table[0])

@@ -10,7 +10,7 @@ from numba import types
 
 from asgrad.kernels import compiled
 
-LARGEST, MEAN, LENGTH, MODEL, NOISE, N_MEASURED = range(6)
+LARGEST, MEAN, NORM, MODEL, NOISE, N_MEASURED = range(6)
 """What the walk measures of a step, squares all: see `Views`, in this order."""
 
 Probe = Callable[[int, np.ndarray, np.ndarray, np.ndarray], None]
@@ -62,7 +62,7 @@ class Views:
     noise: np.ndarray
 
 
-def views_of(distances: np.ndarray, stepsizes: np.ndarray, n_measured: int) -> Views:
+def make_views(distances: np.ndarray, stepsizes: np.ndarray, n_measured: int) -> Views:
     """Return what was measured, from squares of shape (N_MEASURED, n_steps, n_lanes); all but the
     first `n_measured` are 0.
 

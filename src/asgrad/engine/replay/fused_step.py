@@ -14,12 +14,12 @@ from asgrad.kernels import noinline, inlined
 from asgrad.kernels.simd import SIMD_WIDTH, load, minus, multiply_add, zero_vector, store, times, to_float64
 from asgrad.optimizers.sgd import with_momentum
 
-ONE, OTHER, DIRECTION, BEHIND, N_SUMS = range(5)
+ONE, OTHER, DIRECTION, GAP, N_SUMS = range(5)
 """The squares that a pass adds up: ‖x̃ − view‖² of two views, ‖d‖², and ‖x̃ − x‖²."""
 _ROUNDS = 64  # so many periods stay in the fastest cache while it is gone through them in turns
 
 
-def space_of_sums(n_lanes: int) -> np.ndarray:
+def allocate_sums(n_lanes: int) -> np.ndarray:
     """Return the working space of a pass, float64 of shape (N_SUMS, period).
 
     After a period the same lanes stand at the same places of an eight again.
@@ -28,7 +28,7 @@ def space_of_sums(n_lanes: int) -> np.ndarray:
 
 
 @inlined
-def pass_over(stepsizes, numbers, x, d, x_new, one, other, m, followed, sums):
+def fused_pass(stepsizes, numbers, x, d, x_new, one, other, m, followed, sums):
     """Take a step, and leave the squares of every lane in sums[:, lane].
 
     `numbers` are pace, lag, β and whether the momentum is Nesterov's. `stepsizes` are those of the
@@ -38,7 +38,7 @@ def pass_over(stepsizes, numbers, x, d, x_new, one, other, m, followed, sums):
     x_new : gets x − γ d, with `m` the step of that momentum, to the bits of the optimizer's own.
     one, other : views.
     followed : x̃, which moves by − γ · pace · d. Without it x̃ is x, or with momentum
-        x − γ · lag · m: `BEHIND` is then ‖m‖².
+        x − γ · lag · m: `GAP` is then ‖m‖².
     """
     pace, lag, momentum, looks_ahead = numbers
     period, whole, begin = sums.shape[1], x.size - x.size % SIMD_WIDTH, 0
@@ -68,9 +68,9 @@ def pass_over(stepsizes, numbers, x, d, x_new, one, other, m, followed, sums):
         _fold(sums, ONE, one)
         _fold(sums, OTHER, other)
         _fold(sums, DIRECTION, d)
-        _fold(sums, BEHIND, followed)
+        _fold(sums, GAP, followed)
         if followed is None:
-            _fold(sums, BEHIND, m)
+            _fold(sums, GAP, m)
     elif x.shape[1] < period:
         _fold_lanes(sums, x.shape[1])
 

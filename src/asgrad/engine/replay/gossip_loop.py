@@ -15,9 +15,9 @@ import numpy as np
 from numba import typeof, types
 
 from asgrad.encoders.base import encoder_type
-from asgrad.engine.replay.diagnostics import LARGEST, LENGTH, MEAN
+from asgrad.engine.replay.diagnostics import LARGEST, NORM, MEAN
 from asgrad.engine.replay.gossip_plan import NodePlan
-from asgrad.engine.replay.loop import EVALUATION, PAUSE, STEP, TURNED, photographed
+from asgrad.engine.replay.loop import EVALUATION, PAUSE, STEP, ACTIVE_SIDE, take_snapshot
 from asgrad.gossip.base import rule_type
 from asgrad.kernels import (
     KernelPointer,
@@ -74,7 +74,7 @@ class NodeCalls(NamedTuple):
     encoder: Any
 
 
-class NodeBlocks(NamedTuple):
+class NodeBuffers(NamedTuple):
     """The numbers of some lanes; most arrays end with the axis of the lanes."""
 
     gammas: np.ndarray
@@ -83,7 +83,7 @@ class NodeBlocks(NamedTuple):
     """−γ of every lane in the step at hand."""
     weights: np.ndarray
     """The entries of the matrices."""
-    told: np.ndarray
+    messages: np.ndarray
     """(2, n_workers, n_told, dim, lanes): what nodes tell, and room for what they will."""
     own: np.ndarray
     """(n_workers, n_own, dim, lanes)."""
@@ -102,7 +102,7 @@ class NodeBlocks(NamedTuple):
     encoder_scratch: np.ndarray
 
 
-class Turn(NamedTuple):
+class NodeRound(NamedTuple):
     """One node's part of a round, or a meeting; all but the moment are integers."""
 
     node: int
@@ -121,7 +121,7 @@ class Turn(NamedTuple):
     """When the step is taken; in rounds nobody knows."""
 
 
-def walk_of_nodes(calls, data, key, plan, rules, blocks, cursor):
+def gossip_replay_loop(calls, data, key, plan, rules, blocks, cursor):
     """Go on until the snapshots are full, for cursor[PAUSE] steps, or to the end.
 
     x̄, the mean over the nodes, is what is evaluated.
@@ -133,10 +133,10 @@ def walk_of_nodes(calls, data, key, plan, rules, blocks, cursor):
         step = cursor[STEP]
         ends = step == n_steps or step >= pause_at
         due = cursor[EVALUATION] < n_evaluated and plan.evaluated[cursor[EVALUATION]] == step
-        models = blocks.own if rules.tells_changes else blocks.told[cursor[TURNED]]
+        models = blocks.own if rules.tells_changes else blocks.messages[cursor[ACTIVE_SIDE]]
         if ends or due or measures:
             _average(models, plan, step, blocks.models[0])
-        if not photographed(plan, blocks, cursor, blocks.models[0]) or ends:
+        if not take_snapshot(plan, blocks, cursor, blocks.models[0]) or ends:
             return
         if measures:
             _measure(blocks, models, plan, step)
@@ -213,7 +213,7 @@ def _listen(calls, key, plan, rules, blocks, told, mixed, place):
 @jitable
 def _pass_round(calls, data, key, plan, rules, blocks, cursor, step, turn):
     """Let every node compute, and mix what it has with what its neighbours have."""
-    told, mixed = blocks.told[cursor[TURNED]], blocks.told[1 - cursor[TURNED]]
+    told, mixed = blocks.messages[cursor[ACTIVE_SIDE]], blocks.messages[1 - cursor[ACTIVE_SIDE]]
     n_workers, draw, matrix = told.shape[0], step * rules.turns + turn, plan.matrix[step]
     if rules.tells_late:
         for node in range(n_workers):
@@ -230,42 +230,42 @@ def _pass_round(calls, data, key, plan, rules, blocks, cursor, step, turn):
         if not rules.tells_late:
             _take(calls, data, key, rules, blocks, step, told, node, draw)
         _listen(calls, key, plan, rules, blocks, told, mixed, (matrix, node, draw, turn))
-    cursor[TURNED] = 1 - cursor[TURNED]
+    cursor[ACTIVE_SIDE] = 1 - cursor[ACTIVE_SIDE]
 
 
 @jitable
 def _meet(calls, data, key, plan, rules, blocks, step):
     """Let a node compute, and meet another."""
     node = plan.matrix[step]
-    _take(calls, data, key, rules, blocks, step, blocks.told[0], node, plan.draw[step])
+    _take(calls, data, key, rules, blocks, step, blocks.messages[0], node, plan.draw[step])
     _agree(calls, rules, blocks, node, plan.other[step])
 
 
 @jitable
 def _agree(calls, rules, blocks, node, other):
     """Let a node and the one it meets take their mean; then it steps, and looks at its model."""
-    one, two, own = blocks.told[0, node], blocks.told[0, other], blocks.own[node]
+    one, two, own = blocks.messages[0, node], blocks.messages[0, other], blocks.own[node]
     if other != node:
         _take_mean(one, two)
     calls.rule(rules.numbers, 0, 1, blocks.down, one, one, own, blocks.gradient)
     copy_columns(own[0], 0, one[0])
 
 
-def compute_alone(calls, data, key, plan, rules, blocks, turn):
+def node_compute(calls, data, key, plan, rules, blocks, turn):
     """Do a node's part of a round up to where it needs its neighbours, in a thread of its own.
 
     The pieces are those of a replay, in their order for each node, hence the bits.
     """
-    told = blocks.told[turn.side]
+    told = blocks.messages[turn.side]
     _take(calls, data, key, rules, blocks, 0, told, turn.node, turn.draw)
     if rules.tells_late:
         _set_stepsizes(calls, rules, blocks, turn.step, turn.moment, turn.n_used)
         _prepare(calls, rules, blocks, told, turn.node, turn.number)
 
 
-def mix_alone(calls, data, key, plan, rules, blocks, turn):
+def node_mix(calls, data, key, plan, rules, blocks, turn):
     """Do the rest of it, once they have told what they have; or meet one of them."""
-    told, mixed = blocks.told[turn.side], blocks.told[1 - turn.side]
+    told, mixed = blocks.messages[turn.side], blocks.messages[1 - turn.side]
     _set_stepsizes(calls, rules, blocks, turn.step, turn.moment, turn.n_used)
     if turn.other >= 0:
         _agree(calls, rules, blocks, turn.node, turn.other)
@@ -406,7 +406,7 @@ def _average(told, plan, step, mean):
 @noinline
 def _note_length(blocks, step):
     """Note how long the longest gradient of a step is, squared."""
-    sums, longest = blocks.distance_sums, blocks.distances[LENGTH, step]
+    sums, longest = blocks.distance_sums, blocks.distances[NORM, step]
     squared_norms(blocks.gradient, sums)
     for lane in range(longest.size):
         longest[lane] = max(longest[lane], sums[lane])
@@ -432,36 +432,36 @@ def _kinds(dtype: str) -> NodeCalls:
     return NodeCalls(gradient_type(f), rule_type(f), SCHEDULE, encoder_type(f))
 
 
-def bound_calls(calls: NodeCalls, dtype: str) -> NodeCalls:
+def bind_node_calls(calls: NodeCalls, dtype: str) -> NodeCalls:
     """Return what the compiled walk calls."""
     kinds = zip(calls, _kinds(dtype), strict=True)
     return NodeCalls(*(KernelPointer(call, kind) if call else 0 for call, kind in kinds))
 
 
-def unbound_calls(calls: NodeCalls, dtype: str) -> NodeCalls:
+def check_node_calls(calls: NodeCalls, dtype: str) -> NodeCalls:
     """Return what plain Python calls; refuse what Numba would not compile there."""
     check_user_kernels(calls, _kinds(dtype))
     return calls
 
 
 @cache
-def compiled_walk_of_nodes(dtype: str) -> Callable[..., None]:
-    """Return `walk_of_nodes` compiled for floats of `dtype`, as its bare entry point."""
-    return _made(walk_of_nodes, dtype, types.int64[::1])
+def compile_gossip_loop(dtype: str) -> Callable[..., None]:
+    """Return `gossip_replay_loop` compiled for floats of `dtype`, as its bare entry point."""
+    return _made(gossip_replay_loop, dtype, types.int64[::1])
 
 
 @cache
-def compiled_alone(dtype: str) -> tuple[Callable[..., None], Callable[..., None]]:
-    """Return `compute_alone` and `mix_alone`, likewise."""
-    turn = typeof(Turn(0, 0, 0, 0, 0, 0, moment=0.0))
-    return _made(compute_alone, dtype, turn), _made(mix_alone, dtype, turn)
+def compile_node_phases(dtype: str) -> tuple[Callable[..., None], Callable[..., None]]:
+    """Return `node_compute` and `node_mix`, likewise."""
+    turn = typeof(NodeRound(0, 0, 0, 0, 0, 0, moment=0.0))
+    return _made(node_compute, dtype, turn), _made(node_mix, dtype, turn)
 
 
 def _made(function: Callable[..., None], dtype: str, last: Any) -> Callable[..., None]:
     """Return a loop or a part of it, whose last argument is of this type, as machine code."""
     i8, f8 = np.zeros(1, np.int64), np.zeros(1)
     one, two, three, four, five = (np.zeros((1,) * axes, dtype) for axes in range(1, 6))
-    blocks = NodeBlocks(
+    blocks = NodeBuffers(
         one, one, one, one, five, four, two, three, np.zeros((1, 1, 1)), f8, two, one, i8, i8
     )
     signature = types.void(

@@ -45,7 +45,7 @@ class NodePlan(NamedTuple):
     """int64: the first in which it had one again."""
 
 
-def plan_nodes(trace: Trace, method: Gossip, evaluated: np.ndarray) -> tuple[NodePlan, np.ndarray]:
+def plan_gossip(trace: Trace, method: Gossip, evaluated: np.ndarray) -> tuple[NodePlan, np.ndarray]:
     """Return the plan of a replay without a server, and the entries of its matrices, float64."""
     from scipy.sparse import eye_array
 
@@ -54,7 +54,7 @@ def plan_nodes(trace: Trace, method: Gossip, evaluated: np.ndarray) -> tuple[Nod
     nothing = np.zeros(0, np.int64)
     n_used = np.searchsorted(rows.first_step, np.arange(n_steps))
     absences = dict(zip(("absence", "left", "back"), _absences(trace, method), strict=True))
-    common = {"evaluated": evaluated, "moment": trace.step_times, "n_used": n_used, **absences}
+    common = {"evaluated": evaluated, "n_used": n_used, **absences}
     if method.in_pairs:
         if not np.array_equal(rows.first_step, np.arange(n_steps)):
             raise TraceError(f"replay: every step of {method.label} must be one gradient.")
@@ -65,15 +65,15 @@ def plan_nodes(trace: Trace, method: Gossip, evaluated: np.ndarray) -> tuple[Nod
         other[met] = np.where(mixings.worker == node[met], mixings.other, mixings.worker)
         plan = NodePlan(
             matrix=node, other=other, draw=jobs.draw[rows.job], first=nothing, column=nothing,
-            **common,
+            moment=trace.step_times, **common,
         )  # fmt: skip
         return plan, np.zeros(0)
-    which, matrices = matrices_of(trace.mixings, n_steps, n)
+    which, matrices = mixing_matrices(trace.mixings, n_steps, n)
     if not method.tells_late and (which < 0).any():  # the others need no matrix then
         which[which < 0] = len(matrices)
         matrices.append(eye_array(n, format="csr"))
-    first, column, weights = entries_of(matrices)
-    plan = NodePlan(matrix=which, other=nothing, draw=nothing, first=first, column=column, **common)
+    first, column, weights = concatenate_csr(matrices)
+    plan = NodePlan(matrix=which, other=nothing, draw=nothing, first=first, column=column, moment=trace.step_times, **common)
     return plan, weights
 
 
@@ -99,7 +99,7 @@ def _absences(trace: Trace, method: Gossip) -> tuple[np.ndarray, np.ndarray, np.
     return np.searchsorted(worker[order], np.arange(n + 1)), left[order], back[order]
 
 
-def entries_of(matrices: list[Any]) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+def concatenate_csr(matrices: list[Any]) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Return where the rows of sparse matrices begin, and their columns and weights, as in a plan.
 
     Columns rise in every row: it is the order in which models are added up.
@@ -113,7 +113,7 @@ def entries_of(matrices: list[Any]) -> tuple[np.ndarray, np.ndarray, np.ndarray]
     return np.concatenate(first), np.concatenate(column), np.concatenate(weight)
 
 
-def matrices_of(mixings: Mixings, n_steps: int, n: int) -> tuple[np.ndarray, list[Any]]:
+def mixing_matrices(mixings: Mixings, n_steps: int, n: int) -> tuple[np.ndarray, list[Any]]:
     """Return which matrix every step mixes with, and the matrices; equal ones only once."""
     from scipy.sparse import coo_array
 

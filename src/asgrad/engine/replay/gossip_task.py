@@ -10,22 +10,22 @@ import numpy as np
 
 from asgrad._utils.system import check_memory
 from asgrad.encoders.base import encode_nothing
-from asgrad.engine.replay.batching import REMEDY, Task
-from asgrad.engine.replay.buffers import columns_of
+from asgrad.engine.replay.batching import MEMORY_HINT, ReplayTask
+from asgrad.engine.replay.buffers import evaluation_batch_size
 from asgrad.engine.replay.diagnostics import N_MEASURED
 from asgrad.engine.replay.gossip_loop import (
-    NodeBlocks,
+    NodeBuffers,
     NodeCalls,
     NodeRules,
-    bound_calls,
-    compiled_alone,
-    compiled_walk_of_nodes,
-    compute_alone,
-    mix_alone,
-    unbound_calls,
-    walk_of_nodes,
+    bind_node_calls,
+    compile_node_phases,
+    compile_gossip_loop,
+    node_compute,
+    node_mix,
+    check_node_calls,
+    gossip_replay_loop,
 )
-from asgrad.engine.replay.gossip_plan import NodePlan, entries_of, plan_nodes
+from asgrad.engine.replay.gossip_plan import NodePlan, concatenate_csr, plan_gossip
 from asgrad.engine.replay.prepared import Prepared
 from asgrad.errors import TraceError
 from asgrad.gossip import Gossip
@@ -45,7 +45,7 @@ _WITHOUT_LANES = (
 
 
 @dataclass
-class NodeTask(Task):
+class NodeTask(ReplayTask):
     """What all blocks of lanes of a replay without a server share."""
 
     weights: np.ndarray = field(kw_only=True)
@@ -60,17 +60,17 @@ class NodeTask(Task):
         plan: Any = self.plan  # a `NodePlan`
         return int(plan.matrix.size)
 
-    def walk(self) -> tuple[Callable, Any]:
+    def get_loop(self) -> tuple[Callable, Any]:
         """Return the walk and what it calls."""
         if isinstance(self.problem, CompiledProblem):
-            return compiled_walk_of_nodes(self.dtype), self.calls()
-        return walk_of_nodes, self.calls()
+            return compile_gossip_loop(self.dtype), self.calls()
+        return gossip_replay_loop, self.calls()
 
-    def alone(self) -> tuple[Callable, Callable]:
+    def get_node_phases(self) -> tuple[Callable, Callable]:
         """Return the two halves of what a node does in a round, for a thread of its own."""
         if isinstance(self.problem, CompiledProblem):
-            return compiled_alone(self.dtype)
-        return compute_alone, mix_alone
+            return compile_node_phases(self.dtype)
+        return node_compute, node_mix
 
     def calls(self) -> NodeCalls:
         """Return the kernels that these call."""
@@ -81,19 +81,19 @@ class NodeTask(Task):
             type(schedule).kernel if schedule else None,
             type(encoder).kernel if encoder else encode_nothing,
         )
-        found = bound_calls if isinstance(self.problem, CompiledProblem) else unbound_calls
+        found = bind_node_calls if isinstance(self.problem, CompiledProblem) else check_node_calls
         return found(calls, self.dtype)
 
     def check_memory(self, n_lanes: int, at_once: int) -> None:
         """Refuse what memory cannot hold: working spaces of so many lanes each, and the result."""
-        working = bytes_of_nodes(self.problem, self.method, n_lanes, self.dtype)
+        working = estimate_node_bytes(self.problem, self.method, n_lanes, self.dtype)
         result = 2 * self.n_lanes * np.dtype(self.dtype).itemsize * self.problem.dim
         said = f"{self.n_lanes} lanes of {self.problem.n_workers} models"
         check_memory(
             "replay",
             f"{said} of dimension {self.problem.dim}",
             at_once * working + result,
-            REMEDY,
+            MEMORY_HINT,
         )
 
     def blocks(self, stepsizes: np.ndarray, nodes: Any = slice(None)) -> Any:
@@ -107,12 +107,12 @@ class NodeTask(Task):
         own = np.zeros((n, method.n_own, dim, lanes), self.dtype)
         told[0, nodes, 0] = self.x0[:, None]
         own[nodes, : method.n_own_models] = self.x0[:, None]
-        return NodeBlocks(
+        return NodeBuffers(
             gammas=gammas,
             stepsizes=gammas.copy(),
             down=-gammas,
             weights=self.weights.astype(self.dtype),
-            told=told,
+            messages=told,
             own=own,
             gradient=aligned_zeros((dim, lanes), self.dtype),
             models=np.zeros((1, dim, lanes), self.dtype),
@@ -140,27 +140,27 @@ class NodeTask(Task):
         return blocks._replace(distance_sums=new_norm_buffer(n_lanes), **kept)
 
 
-def bytes_of_nodes(problem: Problem, method: Gossip, n_lanes: int, dtype: str) -> int:
+def estimate_node_bytes(problem: Problem, method: Gossip, n_lanes: int, dtype: str) -> int:
     """Return how many bytes some lanes take, and evaluations beside them, nearly."""
     n_vectors = problem.n_workers * (2 * method.n_sent + method.n_own) + 2
-    evaluated = 3 * columns_of(problem.dim, n_lanes)
+    evaluated = 3 * evaluation_batch_size(problem.dim, n_lanes)
     return np.dtype(dtype).itemsize * problem.dim * (n_vectors * n_lanes + evaluated)
 
 
-def task_of_nodes(prepared: Prepared, parts: Parts, x0: np.ndarray) -> NodeTask:
+def make_gossip_task(prepared: Prepared, parts: Parts, x0: np.ndarray) -> NodeTask:
     """Return what every block of lanes needs of a run without a server."""
     trace = prepared.trace
-    method = gossip_of(trace.header, parts)
+    method = get_gossip_method(trace.header, parts)
     parts.check_method(method)
     method.check_encoder(parts.encoder, prepared.problem.dim)
-    plan, weights = plan_nodes(trace, method, prepared.plan.evaluated)
+    plan, weights = plan_gossip(trace, method, prepared.plan.evaluated)
     return _task_of(
         prepared.problem, parts, prepared.dtype, prepared.packed, x0, method, trace.header.bound,
         plan, weights,
     )  # fmt: skip
 
 
-def task_of_network(
+def make_training_task(
     problem: Problem, recipe: Recipe, dtype: str, x0: np.ndarray, network: Network,
     bound: Mapping[str, float],
 ) -> NodeTask:  # fmt: skip
@@ -171,7 +171,7 @@ def task_of_network(
     method = recipe.method
     assert isinstance(method, Gossip)
     method.check_encoder(recipe.encoder, problem.dim)
-    first, column, weights = entries_of_network(network)
+    first, column, weights = network_csr(network)
     nothing = np.zeros(0, np.int64)
     plan = NodePlan(
         *(nothing, nothing, nothing, nothing), first=first, column=column, moment=np.zeros(0),
@@ -181,11 +181,11 @@ def task_of_network(
     return _task_of(problem, recipe, dtype, packed, x0, method, bound, plan, weights)
 
 
-def entries_of_network(network: Network) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Return the entries of these two matrices, see `entries_of`."""
+def network_csr(network: Network) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """Return the entries of these two matrices, see `concatenate_csr`."""
     from scipy.sparse import eye_array
 
-    return entries_of([network.matrix, eye_array(network.n_nodes, format="csr")])
+    return concatenate_csr([network.matrix, eye_array(network.n_nodes, format="csr")])
 
 
 def _task_of(
@@ -211,7 +211,7 @@ def _task_of(
     return found
 
 
-def gossip_of(header: Header, parts: Parts) -> Gossip:
+def get_gossip_method(header: Header, parts: Parts) -> Gossip:
     """Return the method of a run without a server, for its rule.
 
     Raises

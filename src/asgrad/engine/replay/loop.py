@@ -15,9 +15,9 @@ from numba import types
 
 from asgrad.corrections.base import correction_type
 from asgrad.encoders.base import encode_job, encoder_type, stray
-from asgrad.engine.replay.buffers import FOLLOWED_TABLE, Blocks
-from asgrad.engine.replay.consistency import Measures, measures_of, open_followed_entry
-from asgrad.engine.replay.plan import USED, no_plan
+from asgrad.engine.replay.buffers import VIRTUAL_TABLE, ReplayBuffers
+from asgrad.engine.replay.consistency import ViewKernels, select_view_kernels, open_virtual_entry
+from asgrad.engine.replay.plan import USED, empty_plan
 from asgrad.kernels import (
     KernelPointer,
     KernelPointerType,
@@ -46,32 +46,32 @@ from asgrad.schedules.base import SCHEDULE
 from asgrad.stepsizes.base import FACTOR
 from asgrad.work.base import add_up_gradients
 
-STEP, EVALUATION, TAKEN, PAUSE, TURNED, N_CURSORS = range(6)
+STEP, EVALUATION, TAKEN, PAUSE, ACTIVE_SIDE, N_CURSORS = range(6)
 _REFRESH = 256  # steps; where there are many workers, so many a worker:
 _REFRESH_A_WORKER = 4
 _PIECE, _AHEAD = 64, 512  # numbers of an entry that are asked for at a time, and how far ahead
 
 
-class Calls(NamedTuple):
+class ReplayCalls(NamedTuple):
     """The kernels that the walk calls: functions, or the addresses of compiled ones.
 
-    None, or 0, for parts that a recipe has not: `Rules` says so, and nobody calls them.
+    None, or 0, for parts that a recipe has not: `KernelParameters` says so, and nobody calls them.
     """
 
     gradient: Any
-    """Of the problem, or `delivered`."""
+    """Of the problem, or `read_delivered_gradient`."""
     factor: Any
     encoder: Any
     correction: Any
     optimizer: Any
     schedule: Any
     measure: Any
-    """This and the next two are the `Measures` of views."""
+    """This and the next two are the `ViewKernels` of views."""
     follow: Any
     own: Any
 
 
-class Rules(NamedTuple):
+class KernelParameters(NamedTuple):
     """What the kernels of a run's parts read, float64."""
 
     stepsize: np.ndarray
@@ -104,7 +104,7 @@ class Rules(NamedTuple):
     """Which numbers decay, see `Optimizer.ranges_decayed`."""
 
 
-def refresh_after(n_workers: int) -> int:
+def table_refresh_period(n_workers: int) -> int:
     """Return after how many steps the table's sum is taken afresh.
 
     That reads an entry for every worker, so it is done the less often the more there are: it costs
@@ -116,7 +116,7 @@ def refresh_after(n_workers: int) -> int:
     return max(_REFRESH, _REFRESH_A_WORKER * n_workers)
 
 
-def walk(calls, data, key, plan, rules, blocks, cursor):
+def replay_loop(calls, data, key, plan, rules, blocks, cursor):
     """Go on until the snapshots are full, for cursor[PAUSE] steps, or to the end.
 
     x_{s+1} = optimizer(x_s, Σ over the rows of step s of weight · factor(τ) ·
@@ -130,7 +130,7 @@ def walk(calls, data, key, plan, rules, blocks, cursor):
         step = cursor[STEP]
         x = blocks.models[plan.slot[step]]
         # A full buffer ends the walk before the step: the next call finds the same model again.
-        if not photographed(plan, blocks, cursor, x) or step == n_steps or step >= pause_at:
+        if not take_snapshot(plan, blocks, cursor, x) or step == n_steps or step >= pause_at:
             return
 
         if rules.schedules:
@@ -139,8 +139,8 @@ def walk(calls, data, key, plan, rules, blocks, cursor):
         for row in range(plan.first_row[step], plan.first_row[step + 1]):
             held = plan.entry[row] >= 0
             begins, ends = held and _begins(plan, step, row), held and _ends(plan, step, row)
-            if begins and blocks.followed.shape[0] > FOLLOWED_TABLE:
-                open_followed_entry(plan, blocks, row)
+            if begins and blocks.virtual.shape[0] > VIRTUAL_TABLE:
+                open_virtual_entry(plan, blocks, row)
             if begins and not ends:
                 _open_entry(plan, blocks, row)
             # The first gradient of a step is computed where it will stand, which saves a copy.
@@ -217,7 +217,7 @@ def _decay(rules, blocks, d, x, x_new):
 
 
 @jitable
-def photographed(plan, blocks, cursor, x):
+def take_snapshot(plan, blocks, cursor, x):
     """Copy x_s to the snapshots if it is to be evaluated; say False if they have no room for it."""
     due, taken = cursor[EVALUATION], cursor[TAKEN]
     if due == plan.evaluated.size or plan.evaluated[due] != cursor[STEP]:
@@ -309,7 +309,7 @@ def _compute(calls, data, key, plan, rules, blocks, step, row, g):
     entry, worker = plan.entry[row], plan.worker[row]
     delay = step - plan.read_step[row]
     # What a table holds is weighted as often as a step uses it, all else only here, or in _gather.
-    weight = plan.weight[row] if entry < 0 and blocks.gathered.shape[0] == 0 else 1.0
+    weight = plan.weight[row] if entry < 0 and blocks.version_sum.shape[0] == 0 else 1.0
     # A rule may drop a gradient by the factor 0. A correction that remembers sees it all the same:
     # else what a lane remembers would depend on the lanes beside it. So does an encoder.
     counts = _set_scales(calls, rules, blocks, weight, delay)
@@ -325,7 +325,7 @@ def _compute(calls, data, key, plan, rules, blocks, step, row, g):
             rules.correction, g, x_read, x, delay, blocks.stepsizes, worker,
             blocks.correction_memory,
         )  # fmt: skip
-    return blocks.gathered.shape[0] == 0 or _gather(plan, blocks, step, row, g)
+    return blocks.version_sum.shape[0] == 0 or _gather(plan, blocks, step, row, g)
 
 
 @jitable
@@ -350,11 +350,11 @@ def _gather(plan, blocks, step, row, g):
     multiply(g, blocks.shares[:1])
     blocks.shares[0] = 1.0
     if begins and not ends:
-        copy_columns(blocks.gathered, 0, g)
+        copy_columns(blocks.version_sum, 0, g)
     elif not ends:
-        add_scaled(blocks.gathered, blocks.shares[:1], g)
+        add_scaled(blocks.version_sum, blocks.shares[:1], g)
     elif not begins:
-        add_scaled(g, blocks.shares[:1], blocks.gathered)
+        add_scaled(g, blocks.shares[:1], blocks.version_sum)
     return ends
 
 
@@ -392,7 +392,7 @@ def _deliver(calls, data, key, plan, rules, blocks, step, row, g):
         calls.gradient, data, view, worker, draw, plan.work[row], rules.work, key, g,
         (blocks.local, blocks.scratch, blocks.picks),
     )  # fmt: skip
-    if is_measured and blocks.followed.shape[0] >= FOLLOWED_TABLE:
+    if is_measured and blocks.virtual.shape[0] >= VIRTUAL_TABLE:
         calls.follow(plan, rules, blocks, step, row, g)
     if not rules.encodes:
         return
@@ -426,7 +426,7 @@ def _is_of_table(rules, blocks, step, empty):
 
 
 @inlined
-def delivered(values, indices, layout, x, worker, draw, key, out, scratch, picks):
+def read_delivered_gradient(values, indices, layout, x, worker, draw, key, out, scratch, picks):
     """A gradient that a worker has computed: number `draw` of those that stand in `values`.
 
     A negative number says that `out` is the gradient already.
@@ -439,66 +439,66 @@ def delivered(values, indices, layout, x, worker, draw, key, out, scratch, picks
         flat[i] = given[i]
 
 
-def calls_of(gradient: Any, parts: Parts, *, views: bool = False) -> Calls:
+def make_calls(gradient: Any, parts: Parts, *, views: bool = False) -> ReplayCalls:
     """Return what the walk calls, for plain Python."""
-    return Calls(
+    return ReplayCalls(
         gradient,
         type(parts.stepsize).kernel,
         type(parts.encoder).kernel if parts.encoder else None,
         type(parts.correction).kernel if parts.correction else None,
         type(parts.optimizer).kernel,
         type(parts.schedule).kernel if parts.schedule else None,
-        *(measures_of(parts) if views else Measures()),
+        *(select_view_kernels(parts) if views else ViewKernels()),
     )
 
 
-def bound(calls: Calls, dtype: str) -> Calls:
+def bind_calls(calls: ReplayCalls, dtype: str) -> ReplayCalls:
     """Return what the compiled walk calls, looked up once and not at every pause."""
     kinds = zip(calls, _kinds(dtype), strict=True)
-    return Calls(*(KernelPointer(call, kind) if call else 0 for call, kind in kinds))
+    return ReplayCalls(*(KernelPointer(call, kind) if call else 0 for call, kind in kinds))
 
 
-def unbound(calls: Calls, dtype: str) -> Calls:
+def make_python_calls(calls: ReplayCalls, dtype: str) -> ReplayCalls:
     """Return what plain Python calls; refuse what Numba would not compile there."""
     kinds = _kinds(dtype)
     check_user_kernels(calls, kinds)
-    measures = {name: getattr(calls, name) for name in Calls._fields[-len(Measures._fields) :]}
+    measures = {name: getattr(calls, name) for name in ReplayCalls._fields[-len(ViewKernels._fields) :]}
     return calls._replace(
         **{name: call and entry_point(call, kinds.measure) for name, call in measures.items()}
     )
 
 
 @cache
-def _kinds(dtype: str) -> Calls:
+def _kinds(dtype: str) -> ReplayCalls:
     """Return the signatures of what the walk calls."""
     f = numba.from_dtype(np.dtype(dtype))
     measure = types.boolean(*_references(dtype), types.int64, types.int64, types.Array(f, 2, "C"))
     parts = FACTOR, encoder_type(f), correction_type(f), optimizer_type(f), SCHEDULE
-    return Calls(gradient_type(f), *parts, measure, measure, measure)
+    return ReplayCalls(gradient_type(f), *parts, measure, measure, measure)
 
 
 def _references(dtype: str) -> tuple[StructRef, StructRef, StructRef]:
     """Return the types of plan, rules and blocks."""
     i8, f8 = np.zeros(1, np.int64), np.zeros(1)
     one, two, three, four = (np.zeros((1,) * axes, dtype) for axes in (1, 2, 3, 4))
-    blocks = Blocks(
+    blocks = ReplayBuffers(
         one, one, one, one, one, one, three, two, two, two, three, two, four, three, three, three,
         three, np.zeros((1, 1, 1)), np.zeros((1, 1)), f8, two, one, i8, i8,
     )  # fmt: skip
     pairs, numbers = np.zeros((1, 2), np.int64), (f8, f8, f8, f8, f8)
-    rules = Rules(*numbers, False, False, False, 0.0, False, 0, False, 0.0, 1.0, f8, 1, pairs)
-    return struct_ref_type(no_plan(i8)), struct_ref_type(rules), struct_ref_type(blocks)
+    rules = KernelParameters(*numbers, False, False, False, 0.0, False, 0, False, 0.0, 1.0, f8, 1, pairs)
+    return struct_ref_type(empty_plan(i8)), struct_ref_type(rules), struct_ref_type(blocks)
 
 
 @cache
-def compiled_walk(dtype: str) -> Callable[..., None]:
-    """Return `walk` compiled for floats of `dtype`, as its `entry_point`."""
+def compile_replay_loop(dtype: str) -> Callable[..., None]:
+    """Return `replay_loop` compiled for floats of `dtype`, as its `entry_point`."""
     data = Packed(np.zeros(1, dtype), np.zeros(1, np.int32), np.zeros(1, np.int64))
     signature = types.void(
-        StructRef(types.NamedTuple([KernelPointerType(kind) for kind in _kinds(dtype)], Calls)),
+        StructRef(types.NamedTuple([KernelPointerType(kind) for kind in _kinds(dtype)], ReplayCalls)),
         struct_ref_type(data),
         types.int64,
         *_references(dtype),
         types.int64[::1],
     )
-    return entry_point(compiled(signature)(walk))
+    return entry_point(compiled(signature)(replay_loop))

@@ -89,10 +89,10 @@ def _assign_slots(last_use, slot, chain):
     return n_slots
 
 
-def no_plan(evaluated: np.ndarray) -> Plan:
+def empty_plan(evaluated: np.ndarray) -> Plan:
     """Return a plan that says only what is to be evaluated."""
-    columns = dict.fromkeys(Plan._fields, _NOTHING) | {"weight": np.zeros(0), "moment": np.zeros(0)}
-    return Plan(**columns | {"evaluated": evaluated})
+    columns = dict.fromkeys(Plan._fields, _NOTHING)
+    return Plan(**columns)._replace(weight=np.zeros(0), moment=np.zeros(0), evaluated=evaluated)
 
 
 def plan_replay(

@@ -14,7 +14,7 @@ import numba
 import numpy as np
 
 from asgrad._utils.system import cpu_count
-from asgrad.engine.replay.loop import compiled_walk
+from asgrad.engine.replay.loop import compile_replay_loop
 from asgrad.engine.replay.replay import replay
 from asgrad.kernels import entry_point
 from asgrad.kernels.cache import is_cached
@@ -29,7 +29,7 @@ _PROBLEM = LeastSquares([[1.0]], [0.0], n_workers=1)
 
 
 @contextmanager
-def compiled_beside(problem: Problem) -> Iterator[bool]:
+def compile_in_background(problem: Problem) -> Iterator[bool]:
     """Have what replays of a linear model need compiled elsewhere, until the block is left.
 
     Yields whether that is so: not where it is there already, nor where there is one core.
@@ -63,7 +63,7 @@ def compile_linear(dtype: str) -> None:
     A third process compiles what the problem's kernels are while this one compiles their loop.
     """
     with suppress(OSError), _begun("kernels", dtype):
-        compiled_walk(dtype)
+        compile_replay_loop(dtype)
     none, one = np.zeros(1, np.int64), np.ones(1)
     jobs = Jobs(none.astype(np.int32), none, none, 0 * one, 0 * one, one, JobStatus.APPLIED * one)
     rows = Contributions(none, none.astype(np.int32) - 1, none, none + 1, one)

@@ -13,7 +13,7 @@ from asgrad.engine.replay.plan import (
     Plan,
     count_gradients,
     model_times,
-    no_plan,
+    empty_plan,
     plan_replay,
     with_views,
 )
@@ -100,10 +100,10 @@ def prepare(
             "ag.SharedMemory(scheme='leashed') or 'locked' for a run that can be replayed."
         )
     check(trace.tables, trace.n_workers, "replay: trace")  # or kernels may look where nothing is
-    kind = checked_dtype(problem, dtype)
+    kind = resolve_dtype(problem, dtype)
     steps = _evaluated_steps(trace.n_steps, evaluations if problem.is_evaluated else 0)
     if trace.header.own_models:  # what nodes do follows from their method, see `node_task.py`
-        plan, n_slots, n_entries = no_plan(steps), 0, 0
+        plan, n_slots, n_entries = empty_plan(steps), 0, 0
     else:
         plan, n_slots, n_entries = plan_replay(trace, steps)
     return Prepared(
@@ -119,7 +119,7 @@ def prepare(
     )
 
 
-def checked_dtype(problem: Problem, dtype: Any) -> str:
+def resolve_dtype(problem: Problem, dtype: Any) -> str:
     """Return the name of the dtype to compute in; by default the problem's own."""
     given = problem.dtype if dtype is None else dtype
     try:
@@ -134,7 +134,7 @@ def checked_dtype(problem: Problem, dtype: Any) -> str:
     return check_choice("dtype", name, ("float64", "float32"))
 
 
-def listed(values: Any) -> list[Any]:
+def as_list(values: Any) -> list[Any]:
     """Return one value, or several, as a list."""
     if isinstance(values, str) or safe_ndim(values) == 0:
         return [values]
@@ -149,7 +149,7 @@ def _evaluated_steps(n_steps: int, evaluations: int | Sequence[int]) -> np.ndarr
     if safe_ndim(evaluations) == 1 and not isinstance(evaluations, str):
         steps = [
             check_integer("replay", "an evaluated step", step, minimum=0, maximum=n_steps)
-            for step in listed(evaluations)
+            for step in as_list(evaluations)
         ]
         if sorted({0, *steps}) != steps:
             raise AsgradError(

@@ -13,12 +13,12 @@ from asgrad._utils.progress import Progress, progress_context
 from asgrad._utils.registry import label
 from asgrad._utils.system import cpu_count
 from asgrad.encoders.base import feedback_of, n_remembered, strays_of
-from asgrad.engine.replay.batching import Task, run_blocks
-from asgrad.engine.replay.buffers import n_kinds_measured
-from asgrad.engine.replay.diagnostics import Probe, views_of
-from asgrad.engine.replay.gossip_task import task_of_nodes
-from asgrad.engine.replay.loop import N_CURSORS, PAUSE, STEP, Rules, refresh_after
-from asgrad.engine.replay.prepared import Prepared, listed, prepare
+from asgrad.engine.replay.batching import ReplayTask, run_batches
+from asgrad.engine.replay.buffers import count_diagnostics
+from asgrad.engine.replay.diagnostics import Probe, make_views
+from asgrad.engine.replay.gossip_task import make_gossip_task
+from asgrad.engine.replay.loop import N_CURSORS, PAUSE, STEP, KernelParameters, table_refresh_period
+from asgrad.engine.replay.prepared import Prepared, as_list, prepare
 from asgrad.engine.replay.result import Result
 from asgrad.errors import (
     AsgradError,
@@ -147,14 +147,14 @@ def replay(
     )
     if recipe is not None and parts.work is not None:
         _check_work(trace, parts.work)
-    threads = checked_threads("replay", threads)
-    lanes = [check_positive("replay", "stepsize", s) for s in listed(stepsizes)]
+    threads = resolve_threads("replay", threads)
+    lanes = [check_positive("replay", "stepsize", s) for s in as_list(stepsizes)]
     parts.check_stepsize("replay", max(lanes, default=0.0))
 
     chosen: Any = trace.header.seed if seeds is None else seeds
     if not lanes or np.size(chosen) == 0:
         raise AsgradError("replay: give at least one stepsize and one seed.")
-    seed_list = [check_integer("replay", "seed", seed, minimum=0) for seed in listed(chosen)]
+    seed_list = [check_integer("replay", "seed", seed, minimum=0) for seed in as_list(chosen)]
 
     task = _task(prepared, parts, x0, bool(views))
     task.n_lanes = len(lanes) * len(seed_list)
@@ -174,7 +174,7 @@ def replay(
         task.check_memory(widest + problem.lanes_beside(widest), min(threads, len(blocks)))
     with progress_context("replay", "replaying", progress) as tell:
         task.progress = tell
-        done = run_blocks(task, blocks, threads)
+        done = run_batches(task, blocks, threads)
     metrics = np.concatenate([part.metrics for part in done], axis=2)
     distances = _side_by_side([part.distances for part in done])
     every = np.tile(lanes, len(seed_list))
@@ -190,7 +190,7 @@ def replay(
         accuracy=metrics[:, 2],
         test_loss=metrics[:, 3],
         models=np.concatenate([part.models for part in done], axis=1),
-        views=views_of(distances, every, n_kinds_measured(parts)) if views else None,
+        views=make_views(distances, every, count_diagnostics(parts)) if views else None,
     )
 
 
@@ -237,7 +237,7 @@ def replayed_models(
     task.check_memory(1, 1)
     blocks = task.blocks(np.array([stepsize]))
     key = stream_key(trace.header.seed, Purpose.GRADIENT)
-    go_on, calls = task.walk()
+    go_on, calls = task.get_loop()
     cursor = np.zeros(N_CURSORS, np.int64)
     for step in steps:
         cursor[PAUSE] = step - cursor[STEP]
@@ -246,22 +246,22 @@ def replayed_models(
         yield task.model(blocks, step)[:, 0]
 
 
-def _task(prepared: Prepared, parts: Parts, x0: np.ndarray | None, views: bool = False) -> Task:
+def _task(prepared: Prepared, parts: Parts, x0: np.ndarray | None, views: bool = False) -> ReplayTask:
     """Return what every block of lanes needs."""
     problem, trace = prepared.problem, prepared.trace
     if trace.header.own_models:
-        return task_of_nodes(prepared, parts, checked_start("replay", problem, x0))
-    run = bound_to(problem, lambda: trace.summary.tau_c, trace.header.bound)
+        return make_gossip_task(prepared, parts, resolve_x0("replay", problem, x0))
+    run = make_run_constants(problem, lambda: trace.summary.tau_c, trace.header.bound)
     again = not strays_of(parts.encoder)  # a worker's own model is not kept for later
     plan, n_slots, n_entries = prepared.planned(n_remembered(parts.encoder) > 0, views, again)
-    return Task(
+    return ReplayTask(
         problem=problem,
         plan=plan,
         n_slots=n_slots,
         n_entries=n_entries,
         dtype=prepared.dtype,
-        x0=checked_start("replay", problem, x0),
-        rules=rules_of(parts, run, problem),
+        x0=resolve_x0("replay", problem, x0),
+        rules=make_kernel_parameters(parts, run, problem),
         parts=parts,
         packed=prepared.packed,
     )
@@ -272,7 +272,7 @@ def _side_by_side(parts: list[np.ndarray]) -> np.ndarray:
     return np.concatenate(parts, axis=-1) if len(parts) > 1 else parts[0]
 
 
-def bound_to(
+def make_run_constants(
     problem: Problem, concurrency: Callable[[], int], known: Mapping[str, Any]
 ) -> RunConstants:
     """Return what parts may take from a run on this problem; L is computed only if it is asked for.
@@ -287,11 +287,11 @@ def bound_to(
     )
 
 
-def rules_of(parts: Parts, run: Mapping[str, float], problem: Problem) -> Rules:
+def make_kernel_parameters(parts: Parts, run: Mapping[str, float], problem: Problem) -> KernelParameters:
     """Return the parameters of the kernels."""
     nothing = np.zeros(1)
     encoder, correction, schedule = parts.encoder, parts.correction, parts.schedule
-    return Rules(
+    return KernelParameters(
         parts.stepsize.numbers(parts.stepsize.parameters(run)),
         encoder.numbers(encoder.parameters()) if encoder else nothing,
         correction.numbers(correction.parameters()) if correction else nothing,
@@ -307,19 +307,19 @@ def rules_of(parts: Parts, run: Mapping[str, float], problem: Problem) -> Rules:
         local_drift=strays_of(encoder),
         reach=parts.reach,
         work=rule_of(parts.work),
-        refresh=refresh_after(problem.n_workers),
+        refresh=table_refresh_period(problem.n_workers),
         decayed=parts.optimizer.ranges_decayed(problem.dim, problem.shapes),
     )
 
 
-def checked_threads(owner: str, threads: int | None) -> int:
+def resolve_threads(owner: str, threads: int | None) -> int:
     """Return the number of threads; by default one a processor."""
     if threads is None:
         return cpu_count()
     return check_integer(owner, "threads", threads, minimum=1)
 
 
-def checked_start(owner: str, problem: Problem, x0: np.ndarray | None) -> np.ndarray:
+def resolve_x0(owner: str, problem: Problem, x0: np.ndarray | None) -> np.ndarray:
     """Return x_0, checked; by default the problem's own."""
     if x0 is None:
         return checked_model(type(problem).__name__, problem.x0, problem.dim)

@@ -6,20 +6,20 @@ enters every step while the entry has a weight. Both are lists of slots, chained
 
 from __future__ import annotations
 
-from asgrad.engine.simulation.jobs import drop_job, free_slot, tell
-from asgrad.engine.simulation.state_arrays import Act
+from asgrad.engine.simulation.jobs import drop_job, free_slot, emit_action
+from asgrad.engine.simulation.state_arrays import ActionCode
 from asgrad.kernels import inlined
 from asgrad.trace.tables import JobStatus
 
 _USED = int(JobStatus.APPLIED)
 
-_ROW = int(Act.ROW)
-_SHOWN = int(Act.SHOWN)
-_STEP = int(Act.STEP)
-_FINISHED = int(Act.FINISHED)
-_APPLIED = int(Act.APPLIED)
-_HELD = int(Act.HELD)
-_CLEARED = int(Act.CLEARED)
+_ROW = int(ActionCode.ROW)
+_SHOWN = int(ActionCode.SHOWN)
+_STEP = int(ActionCode.STEP)
+_FINISHED = int(ActionCode.FINISHED)
+_APPLIED = int(ActionCode.APPLIED)
+_HELD = int(ActionCode.HELD)
+_CLEARED = int(ActionCode.CLEARED)
 
 
 @inlined
@@ -27,7 +27,7 @@ def apply_job(ledger, record, live, slot, weight):
     """Put an arrived job into the batch of the coming step."""
     counts, slots = ledger.counts, ledger.slots
     if live:
-        tell(ledger, _APPLIED, slot, -1, weight, 0)
+        emit_action(ledger, _APPLIED, slot, -1, weight, 0)
     elif not record:
         _start_count(slots, slot)
     slots[slot]["weight"] = weight
@@ -76,7 +76,7 @@ def hold_job(ledger, record, live, slot, entry):
     """Add an arrived job to an entry of the table."""
     slots, entries = ledger.slots, ledger.entries
     if live:
-        tell(ledger, _HELD, slot, entry, 0.0, entries[entry]["used"])
+        emit_action(ledger, _HELD, slot, entry, 0.0, entries[entry]["used"])
     elif not record:
         _start_count(slots, slot)
         last = entries[entry]["tail"] if entries[entry]["head"] >= 0 else slot
@@ -162,7 +162,7 @@ def clear_entry(ledger, record, live, entry):
     entries[entry]["head"] = -1
     entries[entry]["used"] = 0
     if live:
-        tell(ledger, _CLEARED, -1, entry, 0.0, 0)
+        emit_action(ledger, _CLEARED, -1, entry, 0.0, 0)
 
 
 @inlined
@@ -173,18 +173,18 @@ def take_step(ledger, record, live, now):
     if live:
         slot = counts[0]["batch_head"]
         while slot >= 0:
-            tell(ledger, _ROW, slot, -1, slots[slot]["weight"], 0)
+            emit_action(ledger, _ROW, slot, -1, slots[slot]["weight"], 0)
             slot = slots[slot]["link"]
         for entry in range(ledger.entries.size):
             if ledger.entries[entry]["touched"] != 0:
                 _tell_entry(ledger, entry)
-        tell(ledger, _STEP, -1, -1, 0.0, 0)
+        emit_action(ledger, _STEP, -1, -1, 0.0, 0)
     slot = counts[0]["batch_head"]
     while slot >= 0:
         following = slots[slot]["link"]
         _use_gradient(ledger, record, slot, -1, step, step + 1, slots[slot]["weight"])
         if live:
-            tell(ledger, _FINISHED, slot, -1, 0.0, _USED)
+            emit_action(ledger, _FINISHED, slot, -1, 0.0, _USED)
         free_slot(ledger, slot)
         counts[0]["kept"] -= 1
         slot = following
@@ -218,12 +218,12 @@ def _tell_entry(ledger, entry):
     while slot >= 0 and weight != 0:
         if _counts_since(ledger, entry, slot) == step:
             code = _ROW if slots[slot]["applied"] == 0 else _SHOWN
-            tell(ledger, code, slot, entry, weight, carried)
+            emit_action(ledger, code, slot, entry, weight, carried)
             starts = True
         slot = slots[slot]["link"]
     gone = weight == 0 or entries[entry]["head"] < 0
     if not starts and entries[entry]["shown"] != 0 and gone:
-        tell(ledger, _SHOWN, -1, entry, 0.0, 1)
+        emit_action(ledger, _SHOWN, -1, entry, 0.0, 1)
     entries[entry]["shown"] = 0.0 if gone else weight
 
 
@@ -236,6 +236,6 @@ def _finish_entry(ledger, entry):
         if slots[slot]["applied"] == 0 and _counts_since(ledger, entry, slot) == step:
             slots[slot]["applied"] = 1
             ledger.entries[entry]["used"] = 1
-            tell(ledger, _FINISHED, slot, entry, 0.0, _USED)
+            emit_action(ledger, _FINISHED, slot, entry, 0.0, _USED)
         slot = slots[slot]["link"]
     ledger.entries[entry]["touched"] = 0

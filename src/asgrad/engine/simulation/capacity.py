@@ -7,7 +7,7 @@ from asgrad.methods.decisions import STEP
 
 
 @inlined
-def lacks_room(ledger, record, live):
+def lacks_capacity(ledger, record, live):
     """Say whether the arrays are too small for the decisions in `out`."""
     counts, out = ledger.counts, ledger.out
     n_decisions = int(out[0, 0])
@@ -25,7 +25,7 @@ def lacks_room(ledger, record, live):
     counts[0]["needed_rows"] = (
         counts[0]["rows"] + (n_steps + 1) * (counts[0]["kept"] + 1) + n_decisions
     )
-    if live and n_acts_at_most(ledger, n_steps) > ledger.acts.size:
+    if live and max_actions(ledger, n_steps) > ledger.actions.size:
         return True
     return counts[0]["n_free"] < n_coming or (
         record
@@ -41,7 +41,7 @@ def lacks_room(ledger, record, live):
 
 
 @inlined
-def n_acts_at_most(ledger, n_steps):
+def max_actions(ledger, n_steps):
     """Return how many acts the decisions in `out` can lead to, with so many steps among them.
 
     A step tells of every kept job twice, of every entry once, and of itself. Besides, every job in

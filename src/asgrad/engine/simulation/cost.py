@@ -8,7 +8,7 @@ from typing import NamedTuple
 from asgrad._utils.system import available_memory, check_memory
 from asgrad.errors import AsgradError
 
-BYTES_A_WORKER = 700  # of a method with a table; of another one 430
+BYTES_PER_WORKER = 700  # of a method with a table; of another one 430
 _A_JOB, _A_ROW, _A_STEP = 61, 36, 8  # bytes: the job and its arrival, a contribution, a step
 _A_SORTED_ROW = 24  # bytes besides, where the contributions are sorted at the end
 _NO_LIMIT = 2**61  # a limit on a count that is not there is larger
@@ -19,7 +19,7 @@ _REMEDY = (
 )
 
 
-class Limits(NamedTuple):
+class RunLimits(NamedTuple):
     """Where a run ends: at the first that is reached."""
 
     steps: int
@@ -36,7 +36,7 @@ class Limits(NamedTuple):
         return min(max(shares), 1.0)
 
 
-class Point(NamedTuple):
+class ProgressPoint(NamedTuple):
     """How far a run has come."""
 
     arrived: int
@@ -61,8 +61,8 @@ class Cost(NamedTuple):
     seconds: float
 
 
-def expected(
-    first: Point, last: Point, limits: Limits, n_workers: int, record: bool, table: bool
+def extrapolate_cost(
+    first: ProgressPoint, last: ProgressPoint, limits: RunLimits, n_workers: int, record: bool, table: bool
 ) -> Cost:
     """Return what the run takes if it goes on as from `first` to `last`.
 
@@ -79,7 +79,7 @@ def expected(
         longer.append(min((limits.time - last.now) / (last.now - first.now), 1e200))
     left = max(min(longer), 0.0)
     jobs = last.ended + left * ended if ended else float(last.ended)
-    n_bytes = float(BYTES_A_WORKER * n_workers)
+    n_bytes = float(BYTES_PER_WORKER * n_workers)
     if record:
         kept = _A_ROW * last.rows + _A_STEP * last.steps
         if table:
@@ -88,7 +88,7 @@ def expected(
     return Cost(jobs, n_bytes, jobs * (last.seconds - first.seconds) / max(ended, 1))
 
 
-def check_cost(cost: Cost, last: Point) -> None:
+def check_cost(cost: Cost, last: ProgressPoint) -> None:
     """Refuse a run that memory cannot hold, or that takes long."""
     if math.isinf(cost.jobs):  # nothing is known
         return

@@ -15,23 +15,23 @@ import numpy as np
 from numba import typeof, types
 
 from asgrad.engine.simulation.aggregation import weigh_entry
-from asgrad.engine.simulation.capacity import lacks_room
+from asgrad.engine.simulation.capacity import lacks_capacity
 from asgrad.engine.simulation.event_queue import (
     ALARMS_LAST,
     CHANGES_LAST,
     TREE,
-    finish_place,
-    first_around,
-    first_worker,
+    finish_ordinal,
+    first_in_subtree,
+    first_leaf,
     is_large,
     prefetch_matches,
     reschedule,
 )
 from asgrad.engine.simulation.jobs import arrive_job, next_delivery, next_job, send_job
-from asgrad.engine.simulation.link_queue import give_up_turn
+from asgrad.engine.simulation.link_queue import dequeue_message
 from asgrad.engine.simulation.membership import join_worker, leave_worker
-from asgrad.engine.simulation.server_state import carry_out, wrong_decision
-from asgrad.engine.simulation.state_arrays import ledger_type
+from asgrad.engine.simulation.server_state import apply_decisions, find_invalid_decision
+from asgrad.engine.simulation.state_arrays import server_state_type
 from asgrad.kernels import KernelPointer, KernelPointerType, compiled, entry_point, inlined, is_compiled
 from asgrad.kernels.struct_ref import struct_ref_type
 from asgrad.kernels.timestamps import is_later, due_correction, rounding_error, from_ordinal
@@ -48,8 +48,8 @@ from asgrad.times.phases import slowness
 # so that the error does not grow with the number of jobs.
 NOW, DURATION, REMAINDER = range(3)
 # What a call of the loop ends with.
-GROW, PAUSE, STEPS, JOBS, TIME, STALLED, BAD_TIME, OVERFLOW, CHANGE, WRONG = range(10)
-GOES_ON = -1
+GROW, PAUSE, STEPS, JOBS, TIME, STALLED, BAD_TIME, OVERFLOW, CHANGE, INVALID = range(10)
+CONTINUE = -1
 _BUSY = -2
 UNLIMITED = 2**62
 # What waits to be done: nothing; what was decided; workers may have to start a job.
@@ -57,7 +57,7 @@ _NOTHING, _DECIDED, _STARTING = range(3)
 _INFINITE = np.inf
 
 
-class Lines(NamedTuple):
+class QueueLayout(NamedTuple):
     """Where in the tournament the events of each kind begin; from 0 on, the ends of computations.
 
     A kind that a run has not begins where the next one does.
@@ -72,7 +72,7 @@ class Lines(NamedTuple):
     alarms: int
 
     @classmethod
-    def of(cls, watch: Clock) -> Lines:
+    def of(cls, watch: Clock) -> QueueLayout:
         """Return the lines of a run."""
         n_workers = watch.scales.size
         turns = n_workers + watch.links.size
@@ -80,7 +80,7 @@ class Lines(NamedTuple):
         return cls(n_workers, turns, changes, changes + watch.changes.own.size)
 
 
-class Pace(NamedTuple):
+class TimingModel(NamedTuple):
     """What the workers' times are computed from, see `Clock`."""
 
     scales: np.ndarray
@@ -88,10 +88,10 @@ class Pace(NamedTuple):
     key: int
     slowing: Slowing
     changes: Changes
-    lines: Lines
+    lines: QueueLayout
 
 
-class Ends(NamedTuple):
+class LoopLimits(NamedTuple):
     """Where a call of the loop ends: after so many steps, arrivals, at a moment, or for a pause.
 
     That comes after so many events, since a run may have no arrivals for a long time.
@@ -127,10 +127,10 @@ def _take_event(ledger, tree, clock, record, lines, ends):
         counts[0]["max_flying"] = max(counts[0]["max_flying"], counts[0]["flying"])
         clock[NOW] = min(time, ends.time)
     counts[0]["happened"] += 1
-    line = first_worker(tree, clock[NOW])
+    line = first_leaf(tree, clock[NOW])
     worker = line
     if line < ledger.workers.size and ledger.links.size == 0:
-        finished = from_ordinal(finish_place(tree, line))
+        finished = from_ordinal(finish_ordinal(tree, line))
         clock[REMAINDER] = ledger.workers[line]["remainder"] + (finished - clock[NOW])
     else:
         clock[REMAINDER] = 0.0
@@ -142,7 +142,7 @@ def _take_event(ledger, tree, clock, record, lines, ends):
         reschedule(tree, counts[0]["started"], line, next_delivery(ledger, worker))
         counts[0]["started"] += 1
     counts[0]["pending"] = _DECIDED
-    return GOES_ON
+    return CONTINUE
 
 
 @inlined
@@ -155,7 +155,7 @@ def _take_other(ledger, tree, clock, record, lines, line):
         counts[0]["alarm"] = line - lines.alarms
         counts[0]["arriving"] = -1
         counts[0]["pending"] = _DECIDED
-        return GOES_ON
+        return CONTINUE
     if line >= lines.changes:
         counts[0]["worker"] = line - lines.changes
         return CHANGE
@@ -164,7 +164,7 @@ def _take_other(ledger, tree, clock, record, lines, line):
     counts[0]["pending"] = _STARTING
     if line >= lines.turns:
         counts[0]["turns"] = 1
-        return GOES_ON
+        return CONTINUE
     send_job(ledger, record, line, clock[NOW])
     # One that is on its way already keeps its place in line.
     if ledger.links[line]["head"] == ledger.links[line]["tail"]:
@@ -172,7 +172,7 @@ def _take_other(ledger, tree, clock, record, lines, line):
         counts[0]["started"] += 1
     ledger.starting[0] = line
     counts[0]["n_starting"] = 1
-    return GOES_ON
+    return CONTINUE
 
 
 @inlined
@@ -181,17 +181,17 @@ def _carry_out(ledger, tree, clock, record, lines):
     counts, out = ledger.counts, ledger.out
     if int(out[0, 0]) >= out.shape[0]:
         return OVERFLOW
-    wrong = wrong_decision(ledger)
+    wrong = find_invalid_decision(ledger)
     if wrong > 0:
         counts[0]["draw"] = wrong
-        return WRONG
-    if lacks_room(ledger, record, False):
+        return INVALID
+    if lacks_capacity(ledger, record, False):
         return GROW
-    carry_out(ledger, record, False, False, clock[NOW])
+    apply_decisions(ledger, record, False, False, clock[NOW])
     for i in range(counts[0]["n_alarmed"]):
         alarm = ledger.alarmed[i]
         reschedule(tree, ALARMS_LAST, lines.alarms + alarm, ledger.alarms[alarm])
-    return GOES_ON
+    return CONTINUE
 
 
 @inlined
@@ -199,7 +199,7 @@ def _begin(ledger, tree, clock, record, lines, worker):
     """Let a worker take its next job; return the job's slot, −1 for none, `_BUSY` if it has one."""
     if ledger.links.size > 0 and ledger.links[worker]["head"] < 0:
         line = lines.sending + worker
-        if from_ordinal(finish_place(tree, line)) < _INFINITE:  # what was on its way was called off
+        if from_ordinal(finish_ordinal(tree, line)) < _INFINITE:  # what was on its way was called off
             reschedule(tree, ledger.counts[0]["started"], line, _INFINITE)
     if ledger.workers[worker]["running"] >= 0:
         return _BUSY
@@ -241,7 +241,7 @@ def _prefetch_events(ledger, tree, scales, line):
     slot is asked for later, when its worker's record is there.
     """
     slots, workers, entries, links = ledger.slots, ledger.workers, ledger.entries, ledger.links
-    coming = first_around(tree, line, 64) % workers.size
+    coming = first_in_subtree(tree, line, 64) % workers.size
     prefetch(workers, coming)
     prefetch(scales, coming)
     prefetch_matches(tree, coming)
@@ -255,7 +255,7 @@ def _prefetch_events(ledger, tree, scales, line):
     if others >= 0:
         prefetch(entries, coming)
         prefetch(entries, others + coming)
-    sooner = first_around(tree, line, 8) % workers.size
+    sooner = first_in_subtree(tree, line, 8) % workers.size
     slot = workers[sooner]["running"]
     if links.size > 0:
         slot = max(0, slot if slot >= 0 else links[sooner]["head"])
@@ -267,8 +267,8 @@ def _prefetch_events(ledger, tree, scales, line):
             prefetch(slots, max(0, entries[others + sooner]["tail"]))
 
 
-_LEDGER, _TREE, _ENDS = ledger_type(), typeof(np.zeros(1, TREE)), typeof(Ends(1, 1, 1.0, 1))
-_CLOCK, _LINES = types.float64[::1], typeof(Lines(1, 1, 1, 1))
+_LEDGER, _TREE, _ENDS = server_state_type(), typeof(np.zeros(1, TREE)), typeof(LoopLimits(1, 1, 1.0, 1))
+_CLOCK, _LINES = types.float64[::1], typeof(QueueLayout(1, 1, 1, 1))
 _SLOWING, _CHANGES = struct_ref_type(NO_SLOWING), struct_ref_type(NO_CHANGES)
 
 
@@ -291,7 +291,7 @@ CHANGING = types.int64(_LEDGER, _TREE, _CHANGES, types.int64, _CLOCK, types.bool
 
 
 @compiled(CHANGING)
-def change(ledger, tree, changes, key, clock, record, lines):
+def change_membership(ledger, tree, changes, key, clock, record, lines):
     """Let the worker whose turn it is go, or come back, if there is room for what follows."""
     counts = ledger.counts
     worker, now = counts[0]["worker"], clock[NOW]
@@ -299,7 +299,7 @@ def change(ledger, tree, changes, key, clock, record, lines):
     if ledger.presence[worker]["away"] == 0:
         counts[0]["n_orphans"] = _n_jobs(ledger, worker)
     ledger.out[0, 0] = 0
-    full = lacks_room(ledger, record, False)
+    full = lacks_capacity(ledger, record, False)
     if full:
         return GROW
     counts[0]["n_orphans"] = 0
@@ -315,21 +315,21 @@ def change(ledger, tree, changes, key, clock, record, lines):
     counts[0]["pending"] = _STARTING
     if counts[0]["flying"] == 0 and counts[0]["n_away"] == 0 and ledger.alarms.size == 0:
         return STALLED
-    return GOES_ON
+    return CONTINUE
 
 
 TURNING = types.void(_LEDGER, _TREE, types.float64, _LINES)
 
 
 @compiled(TURNING)
-def take_turns(ledger, tree, now, lines):
+def serve_link(ledger, tree, now, lines):
     """Where the server's link is free let the next message go, and say when it is free again."""
     counts, slots, starting = ledger.counts, ledger.slots, ledger.starting
     links, server, transit = ledger.links, ledger.server, ledger.transit
     for way in range(server.size):
         slot = server[way]["head"]
         if slot >= 0 and not is_later(server[way]["free"], now):
-            give_up_turn(transit, server, slot)
+            dequeue_message(transit, server, slot)
             worker = slots[slot]["worker"]
             if way == DOWN:
                 transit[slot]["ready"] = received_at(links, server, worker, now)
@@ -342,15 +342,15 @@ def take_turns(ledger, tree, now, lines):
                     reschedule(tree, counts[0]["started"], lines.sending + worker, moment)
                     counts[0]["started"] += 1
         free = server[way]["free"] if server[way]["head"] >= 0 else _INFINITE
-        if from_ordinal(finish_place(tree, lines.turns + way)) != free:
+        if from_ordinal(finish_ordinal(tree, lines.turns + way)) != free:
             reschedule(tree, 0, lines.turns + way, free)  # of one moment it comes first
     counts[0]["turns"] = 0
 
 
-class Calls(NamedTuple):
+class EventCalls(NamedTuple):
     """The functions that the event loop calls, or the addresses of compiled ones.
 
-    Where all workers stay nobody calls `change`, and it is not compiled; nor is `take_turns` where
+    Where all workers stay nobody calls `change_membership`, and it is not compiled; nor is `serve_link` where
     the server's link is never busy.
     """
 
@@ -363,11 +363,11 @@ class Calls(NamedTuple):
 
 
 _SIGNATURE = types.int64(
-    types.NamedTuple([KernelPointerType(kind) for kind in (RULE, SECONDS, CHANGING, TURNING)], Calls),
+    types.NamedTuple([KernelPointerType(kind) for kind in (RULE, SECONDS, CHANGING, TURNING)], EventCalls),
     _LEDGER,
     _TREE,
     types.int64[::1],  # the method's state
-    struct_ref_type(Pace(np.zeros(1), 1.0, 1, NO_SLOWING, NO_CHANGES, Lines(1, 1, 1, 1))),
+    struct_ref_type(TimingModel(np.zeros(1), 1.0, 1, NO_SLOWING, NO_CHANGES, QueueLayout(1, 1, 1, 1))),
     _CLOCK,
     types.boolean,  # record
     _ENDS,
@@ -378,15 +378,15 @@ _SIGNATURE = types.int64(
 def run(calls, ledger, tree, state, pace, clock, record, ends):
     """Play events until a limit, a lack of room or a pause; everything is left ready to go on."""
     counts, slots, out = ledger.counts, ledger.slots, ledger.out
-    status = GOES_ON
-    while status == GOES_ON:
+    status = CONTINUE
+    while status == CONTINUE:
         if counts[0]["pending"] == _NOTHING:
             status = _take_event(ledger, tree, clock, record, pace.lines, ends)
             if status == CHANGE:
                 status = calls.change(
                     ledger, tree, pace.changes, pace.key, clock, record, pace.lines
                 )
-            if status != GOES_ON:
+            if status != CONTINUE:
                 break
             slot = counts[0]["arriving"]
             if counts[0]["pending"] == _DECIDED:
@@ -401,7 +401,7 @@ def run(calls, ledger, tree, state, pace, clock, record, ends):
                     calls.rule(state, -1 - counts[0]["alarm"], -1, counts[0]["steps"], out)
         if counts[0]["pending"] == _DECIDED:
             status = _carry_out(ledger, tree, clock, record, pace.lines)
-            if status != GOES_ON:
+            if status != CONTINUE:
                 break
         counts[0]["pending"] = _NOTHING
         if counts[0]["turns"] != 0:
@@ -423,14 +423,14 @@ def run(calls, ledger, tree, state, pace, clock, record, ends):
     return status
 
 
-class Loop(NamedTuple):
+class EventLoop(NamedTuple):
     """The event loop, and what it calls."""
 
     run: Callable[..., int]
-    calls: Calls
+    calls: EventCalls
 
     @classmethod
-    def of(cls, rule: Any, seconds: Any, lines: Lines) -> Loop:
+    def of(cls, rule: Any, seconds: Any, lines: QueueLayout) -> EventLoop:
         """Return the compiled loop, or its source as plain Python where a function is plain Python.
 
         The pieces that it calls are machine code there as well.
@@ -438,13 +438,13 @@ class Loop(NamedTuple):
         compiles = is_compiled(rule) and is_compiled(seconds)
         made: Callable[..., Any] = KernelPointer if compiles else entry_point
         own = (
-            made(change, CHANGING) if lines.changes < lines.alarms else 0,
-            made(take_turns, TURNING) if lines.turns < lines.changes else 0,
+            made(change_membership, CHANGING) if lines.changes < lines.alarms else 0,
+            made(serve_link, TURNING) if lines.turns < lines.changes else 0,
         )
         if compiles:
-            calls = Calls(KernelPointer(rule, RULE), KernelPointer(seconds, SECONDS), *own)
+            calls = EventCalls(KernelPointer(rule, RULE), KernelPointer(seconds, SECONDS), *own)
             return cls(entry_point(run, _SIGNATURE), calls)
-        return cls(_run_in_python(), Calls(rule, seconds, *own))
+        return cls(_run_in_python(), EventCalls(rule, seconds, *own))
 
     @property
     def is_compiled(self) -> bool:
@@ -468,7 +468,7 @@ def _run_in_python() -> Callable[..., int]:
 
 
 @compiled(types.void(_LEDGER, _TREE, _CHANGES, types.int64, _LINES))
-def schedule(ledger, tree, changes, key, lines):
+def schedule_initial_events(ledger, tree, changes, key, lines):
     """Enter the first alarms, and when each worker goes first, into the tournament."""
     for alarm in range(ledger.alarms.size):
         reschedule(tree, ALARMS_LAST, lines.alarms + alarm, ledger.alarms[alarm])

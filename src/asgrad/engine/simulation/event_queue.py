@@ -29,18 +29,18 @@ def new_tree(n_workers: int) -> np.ndarray:
 
 
 @inlined
-def finish_place(tree, worker):
+def finish_ordinal(tree, worker):
     """Return the place of the moment at which `worker` finishes."""
     return tree[tree.size // 2 + worker]["finish"]
 
 
 @inlined
-def first_worker(tree, moment):
+def first_leaf(tree, moment):
     """Return the worker whose job, of those that finish at `moment`, started first."""
     leaves = tree.size // 2
     worker = tree[1]["ticket"] & (leaves - 1)
     latest = to_ordinal(moment) + TIE_ULPS
-    if finish_place(tree, worker) > latest:
+    if finish_ordinal(tree, worker) > latest:
         # On its way up it met one that is near to both it and the first, which are not near.
         ticket = _LAST
         for node in range(leaves, tree.size):
@@ -86,7 +86,7 @@ def is_large(tree):
 
 
 @inlined
-def first_around(tree, line, n_parts):
+def first_in_subtree(tree, line, n_parts):
     """Return the line that comes first in that of so many equal parts of all where `line` is."""
     leaves = tree.size // 2
     return tree[(leaves + line) * n_parts // leaves]["ticket"] & (leaves - 1)

@@ -12,19 +12,19 @@ from collections.abc import Callable
 import numpy as np
 
 from asgrad._utils.system import check_memory
-from asgrad.engine.simulation.cost import Limits
+from asgrad.engine.simulation.cost import RunLimits
 from asgrad.engine.simulation.event_loop import UNLIMITED
-from asgrad.engine.simulation.gossip_loop import BAD, Meetings, Pace, meet, pass_rounds, playing
+from asgrad.engine.simulation.gossip_loop import BAD_DURATION, PairwiseState, GossipTiming, simulate_pairs, simulate_rounds, bind_loop
 from asgrad.engine.simulation.gossip_trace import (
-    Played,
-    absences_of,
-    pairs_played,
-    rounds_played,
-    step_times_of,
-    tables_of_nodes,
+    GossipRecord,
+    make_absences,
+    record_pairs,
+    record_rounds,
+    round_step_times,
+    make_gossip_tables,
     with_interrupted,
 )
-from asgrad.engine.simulation.header import header_of
+from asgrad.engine.simulation.header import make_header
 from asgrad.errors import AsgradError
 from asgrad.gossip import Gossip
 from asgrad.gossip.base import network_of
@@ -40,12 +40,12 @@ _AT_ONCE = 1 << 10  # jobs at first; each time twice as many
 _BYTES_A_JOB = 250  # with what is worked with
 
 
-def play_gossip(
+def simulate_gossip(
     recipe: Recipe,
     times: AnyTimes,
     n_workers: int,
     seed: int,
-    limits: Limits,
+    limits: RunLimits,
     tell: Callable[[float], None] | None = None,
     force: bool = False,
 ) -> Trace:
@@ -56,31 +56,31 @@ def play_gossip(
     network = network_of(method, n_workers)
     clock = times.sized(recipe.code_bytes).begin(n_workers, seed)  # a server's link is not used
     bound = method.bound(network)
-    pace = Pace.of(clock, network, method, method.turns(bound))
+    pace = GossipTiming.of(clock, network, method, method.turns(bound))
     run = _Pairs if method.in_pairs else _Rounds
     progress = _Progress(limits, tell, force)
     played = run(method, bound, network, pace, clock, times, seed, progress).play(limits)
     progress.end()
     latest = end = played.end_time
-    header = header_of(
+    header = make_header(
         recipe, times.label, n_workers, seed, end, played.stopped_by,
         bound=bound if method.own_models else {}, own_models=method.own_models,
         names=list(clock.names),
     )  # fmt: skip
-    if not pace.goes_on:  # what is under way at the end may be begun anew after a later outage
+    if not pace.skips_offline:  # what is under way at the end may be begun anew after a later outage
         latest = played.work.started.max(where=np.isfinite(played.work.started), initial=end)
     away = outages_until(clock.changes, clock.key, latest)
-    if away.size and not pace.goes_on:
+    if away.size and not pace.skips_offline:
         played = played._replace(work=with_interrupted(played.work, away))
-    absences = absences_of(away[:, away[1] <= end], end)
-    tables = tables_of_nodes(played, n_workers, method.turns(bound), absences)
+    absences = make_absences(away[:, away[1] <= end], end)
+    tables = make_gossip_tables(played, n_workers, method.turns(bound), absences)
     return Trace.of(tables, header, recipe)
 
 
 class _Progress:
     """How far a run has come: told to whom it concerns, and a guess of what it will take."""
 
-    def __init__(self, limits: Limits, tell: Callable[[float], None] | None, force: bool):
+    def __init__(self, limits: RunLimits, tell: Callable[[float], None] | None, force: bool):
         self._limits, self._tell, self._insist = limits, tell, force
         self._told = 0.0
 
@@ -121,7 +121,7 @@ class _Run:
         method: Gossip,
         bound: dict[str, float],
         network: Network,
-        pace: Pace,
+        pace: GossipTiming,
         clock: Clock,
         times: AnyTimes,
         seed: int,
@@ -132,11 +132,11 @@ class _Run:
 
     def refuse(self, count: int) -> None:
         """Raise if a loop met a job whose time is none."""
-        if count == BAD:
-            node, draw, took = self.pace.refused.tolist()
+        if count == BAD_DURATION:
+            node, draw, took = self.pace.invalid_job.tolist()
             raise refused_seconds(self.times, took, int(node), int(draw))
 
-    def check_pace(self, limits: Limits, seconds: float) -> None:
+    def check_pace(self, limits: RunLimits, seconds: float) -> None:
         """Refuse a run that only time can end, if many jobs have taken none."""
         if seconds == 0 and min(limits.steps, limits.jobs) >= UNLIMITED:
             raise AsgradError(
@@ -148,16 +148,16 @@ class _Run:
 class _Rounds(_Run):
     """Nodes that wait for their neighbours' messages."""
 
-    def play(self, limits: Limits) -> Played:
+    def play(self, limits: RunLimits) -> GossipRecord:
         """Play rounds until all that happens before the end is known."""
         n, turns = self.network.n_nodes, self.method.turns(self.bound)
-        loop = playing(pass_rounds, self.clock.seconds)
+        loop = bind_loop(simulate_rounds, self.clock.seconds)
         now = np.zeros(n)
         parts: list[np.ndarray] = []  # started, ended, done, and lost, of shape (…, n_rounds, n)
         n_rounds, size = 0, max(turns, min(_AT_ONCE // n, limits.steps * turns + 1))
         self.progress.expect(n * size)
         while True:
-            part = np.empty((4 if self.pace.goes_on else 3, size, n))
+            part = np.empty((4 if self.pace.skips_offline else 3, size, n))
             period = self.method.period(self.bound)
             late = self.method.tells_late
             count = loop(self.pace, n_rounds, period, late, now, *part[:3], part[-1])
@@ -172,12 +172,12 @@ class _Rounds(_Run):
             self.progress.note(n_rounds / turns, n * n_rounds, float(now.min()))
             parts, size = [known], n_rounds
 
-    def _end(self, known: np.ndarray, limits: Limits, horizon: float) -> tuple[float, str] | None:
+    def _end(self, known: np.ndarray, limits: RunLimits, horizon: float) -> tuple[float, str] | None:
         """Return when the run ends, and by which limit, if that is known by now.
 
         All that happens before the `horizon` is.
         """
-        step_times = step_times_of(known[2], self.method.turns(self.bound))
+        step_times = round_step_times(known[2], self.method.turns(self.bound))
         ends = [(limits.time, "time")]
         if limits.steps <= step_times.size:
             ends.append((step_times[limits.steps - 1] if limits.steps else 0.0, "steps"))
@@ -193,26 +193,26 @@ class _Rounds(_Run):
             raise endless(self.times, float(finite.max(initial=0.0)))
         return None
 
-    def _played(self, known: np.ndarray, limits: Limits, end: float, why: str) -> Played:
+    def _played(self, known: np.ndarray, limits: RunLimits, end: float, why: str) -> GossipRecord:
         """Return the run up to its end; several steps may fall on that moment."""
         turns = self.method.turns(self.bound)
         n_jobs = np.cumsum(np.isfinite(known[1]).sum(axis=1))[turns - 1 :: turns]
         n_steps = int(np.searchsorted(n_jobs, limits.jobs)) + (limits.jobs > 0)  # the last whole
-        step_times = step_times_of(known[2], turns)[: min(limits.steps, n_steps)]
+        step_times = round_step_times(known[2], turns)[: min(limits.steps, n_steps)]
         step_times = step_times[step_times <= latest_tied(np.array([end]))]
         known[2][np.isneginf(known[2])] = np.inf  # who had no part in a round could not go on
-        return rounds_played(self.method, self.bound, self.network, known, step_times, end, why)
+        return record_rounds(self.method, self.bound, self.network, known, step_times, end, why)
 
 
 class _Pairs(_Run):
     """Nodes that meet one neighbour when they are ready; every meeting is a step."""
 
-    def play(self, limits: Limits) -> Played:
+    def play(self, limits: RunLimits) -> GossipRecord:
         """Play meetings up to a limit."""
         n = self.network.n_nodes
         most = min(limits.steps, limits.jobs)
-        loop = playing(meet, self.clock.seconds)
-        meetings = Meetings.of(n, self.seed, self.clock.changes)
+        loop = bind_loop(simulate_pairs, self.clock.seconds)
+        meetings = PairwiseState.of(n, self.seed, self.clock.changes)
         whole: list[tuple[np.ndarray, ...]] = []
         left, size = most, _AT_ONCE
         while True:
@@ -235,4 +235,4 @@ class _Pairs(_Run):
         end = limits.time if why == "time" else float(columns[4].max(initial=0.0))
         away = outages_until(self.clock.changes, self.clock.key, end)
         under_way, never = (meetings.started, meetings.ended), np.full(n, np.inf)
-        return pairs_played(columns, under_way, end, why, absences_of(away, end), never)
+        return record_pairs(columns, under_way, end, why, make_absences(away, end), never)

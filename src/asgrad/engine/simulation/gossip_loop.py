@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numba import typeof, types
 
-from asgrad.engine.simulation.event_queue import TREE, first_worker, new_tree, reschedule
+from asgrad.engine.simulation.event_queue import TREE, first_leaf, new_tree, reschedule
 from asgrad.gossip import Gossip
 from asgrad.graphs import Network
 from asgrad.kernels import KernelPointer, KernelPointerType, compiled, entry_point, inlined, is_compiled, jitable
@@ -20,12 +20,12 @@ from asgrad.times.base import NO_CHANGES, NO_SLOWING, SECONDS, Changes, Slowing
 from asgrad.times.outages import next_change
 from asgrad.times.phases import slowness
 
-BAD = -1
-"""What a loop returns for a job whose time is none; `Pace.refused` says which."""
+BAD_DURATION = -1
+"""What a loop returns for a job whose time is none; `GossipTiming.refused` says which."""
 _TRIES = 1_000_000  # after so many outages on end a gradient is one that never ends
 
 
-class Outlook(NamedTuple):
+class NextOutages(NamedTuple):
     """The outage that each node is in, or will be in next."""
 
     changes: Changes
@@ -35,7 +35,7 @@ class Outlook(NamedTuple):
     """float64, likewise: when it is back."""
 
     @classmethod
-    def of(cls, changes: Changes, n_nodes: int) -> Outlook:
+    def of(cls, changes: Changes, n_nodes: int) -> NextOutages:
         """Return what is known before a run."""
         unknown = np.full(n_nodes, -np.inf if changes.own.size else np.inf)
         return cls(changes._replace(own=changes.own.copy()), unknown, unknown.copy())
@@ -49,7 +49,7 @@ def _look(outlook, key, node, now):
         outlook.back[node] = next_change(outlook.changes, key, node)
 
 
-class Pace(NamedTuple):
+class GossipTiming(NamedTuple):
     """Who talks to whom, and how long it takes."""
 
     scales: np.ndarray
@@ -62,23 +62,23 @@ class Pace(NamedTuple):
     """float64, likewise: for how long a message occupies each node's link."""
     first: np.ndarray
     """int64 of shape (n_nodes + 1,): the neighbours of i are neighbour[first[i] : first[i + 1]]."""
-    neighbour: np.ndarray
+    neighbor: np.ndarray
     """int64."""
     order: np.ndarray
     """int64: nodes in the order of a tree along which a mean is gathered and spread; empty where
     nodes talk to all their neighbours."""
     parent: np.ndarray
     """int64: in that tree."""
-    refused: np.ndarray
+    invalid_job: np.ndarray
     """float64: node, draw and seconds of a job whose time is none."""
-    outlook: Outlook
-    goes_on: bool
+    outages: NextOutages
+    skips_offline: bool
     """Whether rounds go on without a node that is away, or wait for it."""
     away: np.ndarray
     """int64 of shape (n_nodes,): 1 for those that rounds go on without."""
 
     @classmethod
-    def of(cls, clock: Clock, network: Network, method: Gossip, turns: int) -> Pace:
+    def of(cls, clock: Clock, network: Network, method: Gossip, turns: int) -> GossipTiming:
         """Return what a run needs of its worker times and its graph; a step is so many rounds."""
         size = clock.links["upload" if method.tells_changes else "download"]
         in_tree = not method.own_models
@@ -94,12 +94,12 @@ class Pace(NamedTuple):
             latency=np.ascontiguousarray(clock.links["latency"]),
             sending=method.n_sent * size,
             first=np.searchsorted(ends[:, 0], np.arange(network.n_nodes + 1)),
-            neighbour=np.ascontiguousarray(ends[:, 1]),
+            neighbor=np.ascontiguousarray(ends[:, 1]),
             order=network.tree.order if in_tree else nothing,
             parent=network.tree.parent if in_tree else nothing,
-            refused=np.zeros(3),
-            outlook=Outlook.of(clock.changes, network.n_nodes),
-            goes_on=goes_on and clock.changes.own.size > 0,
+            invalid_job=np.zeros(3),
+            outages=NextOutages.of(clock.changes, network.n_nodes),
+            skips_offline=goes_on and clock.changes.own.size > 0,
             away=np.zeros(network.n_nodes, np.int64),
         )
 
@@ -140,7 +140,7 @@ def _from_neighbours(pace, sent, ended, now):
             continue
         done = ended[node]
         for at in range(pace.first[node], pace.first[node + 1]):
-            other = pace.neighbour[at]
+            other = pace.neighbor[at]
             done = max(done, sent[other] + _on_the_way(pace, other, node))
         now[node] = done
 
@@ -158,12 +158,12 @@ def _compute(seconds, pace, node, draw, start, least):
         took = seconds(pace.scales, pace.shape, pace.key, node, draw, start)
         took *= slowness(pace.slowing, pace.key, node, draw, start)
         if not took >= 0:
-            pace.refused[0], pace.refused[1], pace.refused[2] = node, draw, took
+            pace.invalid_job[0], pace.invalid_job[1], pace.invalid_job[2] = node, draw, took
             return start, np.nan
-        _look(pace.outlook, pace.key, node, start)
-        if pace.goes_on or not pace.outlook.goes[node] < start + max(took, least):
+        _look(pace.outages, pace.key, node, start)
+        if pace.skips_offline or not pace.outages.goes[node] < start + max(took, least):
             return start, start + took
-        start = pace.outlook.back[node]
+        start = pace.outages.back[node]
     return np.inf, np.inf
 
 
@@ -196,27 +196,27 @@ def _begin_round(seconds, pace, draw, is_late, now, started, ended, sent, lost):
     for node in range(now.size):
         if pace.away[node] != 0:
             started[node] = ended[node] = lost[node] = np.inf
-            sent[node] = pace.outlook.goes[node]
+            sent[node] = pace.outages.goes[node]
             continue
         started[node], ended[node] = _compute(seconds, pace, node, draw, now[node], 0.0)
         if np.isnan(ended[node]):
-            return BAD
+            return BAD_DURATION
         sent[node] = ended[node] if is_late else started[node]
-        if not pace.goes_on:
+        if not pace.skips_offline:
             n_left += 1
             continue
         lost[node] = np.inf
-        if not (started[node] < np.inf and pace.outlook.goes[node] < ended[node]):
+        if not (started[node] < np.inf and pace.outages.goes[node] < ended[node]):
             n_left += 1
             continue
-        ended[node], lost[node] = np.inf, max(now[node], pace.outlook.goes[node])
+        ended[node], lost[node] = np.inf, max(now[node], pace.outages.goes[node])
         if is_late:
             sent[node] = lost[node]
-        pace.away[node], now[node] = 1, pace.outlook.back[node]
+        pace.away[node], now[node] = 1, pace.outages.back[node]
     return n_left
 
 
-def pass_rounds(
+def simulate_rounds(
     seconds, pace, round_before, period, is_late, now, started, ended, done, lost
 ):  # fmt: skip
     """Play rounds: every node computes, and in every period-th round talks to its neighbours.
@@ -231,13 +231,13 @@ def pass_rounds(
     n_left = 1
     while r < started.shape[0]:
         draw = round_before + r
-        if pace.goes_on:
+        if pace.skips_offline:
             _let_in(pace, now, n_left)
         n_left = _begin_round(
             seconds, pace, draw, is_late, now, started[r], ended[r], done[r], lost[r]
         )
-        if n_left == BAD:
-            return BAD
+        if n_left == BAD_DURATION:
+            return BAD_DURATION
         if n_left == 0:  # the round begins anew with whoever is back first
             tries += 1
             for node in range(now.size):
@@ -260,7 +260,7 @@ def pass_rounds(
     return started.shape[0]
 
 
-class Meetings(NamedTuple):
+class PairwiseState(NamedTuple):
     """What nodes that meet in pairs are at; the run owns it."""
 
     tree: np.ndarray
@@ -273,19 +273,19 @@ class Meetings(NamedTuple):
     """float64: since when."""
     ended: np.ndarray
     """float64: until when."""
-    chance: np.ndarray
+    stream: np.ndarray
     """int64: key and position of the stream that neighbours are drawn from; how many have begun."""
-    outlook: Outlook
+    outages: NextOutages
     """Of those that others would meet."""
 
     @classmethod
-    def of(cls, n_nodes: int, seed: int, changes: Changes) -> Meetings:
+    def of(cls, n_nodes: int, seed: int, changes: Changes) -> PairwiseState:
         """Return the state before anybody has begun."""
         nobody = np.zeros(n_nodes, np.int64)
         chance = np.array([stream_key(seed, Purpose.METHOD), 0, 0])
         return cls(
             new_tree(n_nodes), nobody, nobody - 1, np.zeros(n_nodes), np.zeros(n_nodes), chance,
-            Outlook.of(changes, n_nodes),
+            NextOutages.of(changes, n_nodes),
         )  # fmt: skip
 
 
@@ -293,11 +293,11 @@ class Meetings(NamedTuple):
 def _whom(meetings, key, node, now):
     """Return whom a node meets: nobody but itself if the other is away."""
     other = meetings.other[node]
-    _look(meetings.outlook, key, other, now)
-    return node if meetings.outlook.goes[other] < now else other
+    _look(meetings.outages, key, other, now)
+    return node if meetings.outages.goes[other] < now else other
 
 
-def meet(seconds, pace, meetings, until, node, other, started, ended, done):
+def simulate_pairs(seconds, pace, meetings, until, node, other, started, ended, done):
     """Play meetings, a step each, until there is no more room for them or one comes after `until`.
 
     At step s node[s] met other[s], with a gradient that it had computed from started[s] to
@@ -315,7 +315,7 @@ def meet(seconds, pace, meetings, until, node, other, started, ended, done):
             now = from_ordinal(meetings.tree[1]["finish"])
             if not (now <= until and now < np.inf):
                 return count
-            who = first_worker(meetings.tree, now)
+            who = first_leaf(meetings.tree, now)
             node[count], other[count] = who, _whom(meetings, pace.key, who, now)
             started[count], ended[count] = meetings.started[who], meetings.ended[who]
             done[count] = now
@@ -325,34 +325,34 @@ def meet(seconds, pace, meetings, until, node, other, started, ended, done):
         degree = pace.first[who + 1] - pace.first[who]
         met = who
         if degree > 0:
-            met = pace.neighbour[pace.first[who] + below(meetings.chance, degree)]
+            met = pace.neighbor[pace.first[who] + below(meetings.stream, degree)]
         way = _on_the_way(pace, who, met)
         began, stopped = _compute(seconds, pace, who, meetings.draw[who], now, way)
         if np.isnan(stopped):
-            return BAD
+            return BAD_DURATION
         meetings.other[who] = met
         meetings.started[who], meetings.ended[who] = began, stopped
         ready = max(stopped, began + way)
-        reschedule(meetings.tree, meetings.chance[2], who, ready)
-        meetings.chance[2] += 1
+        reschedule(meetings.tree, meetings.stream[2], who, ready)
+        meetings.stream[2] += 1
 
 
 _I, _F, _FF = types.int64[::1], types.float64[::1], types.float64[:, ::1]
 _I8, _F8 = np.zeros(1, np.int64), np.zeros(1)
-_OUTLOOK = Outlook(NO_CHANGES, _F8, _F8)
+_OUTLOOK = NextOutages(NO_CHANGES, _F8, _F8)
 _PACE = typeof(
-    Pace(_F8, 1.0, 1, NO_SLOWING, _F8, _F8, _I8, _I8, _I8, _I8, _F8, _OUTLOOK, False, _I8)
+    GossipTiming(_F8, 1.0, 1, NO_SLOWING, _F8, _F8, _I8, _I8, _I8, _I8, _F8, _OUTLOOK, False, _I8)
 )
-_MEETINGS = typeof(Meetings(np.zeros(1, TREE), _I8, _I8, _F8, _F8, _I8, _OUTLOOK))
+_MEETINGS = typeof(PairwiseState(np.zeros(1, TREE), _I8, _I8, _F8, _F8, _I8, _OUTLOOK))
 _SIGNATURES = {
-    pass_rounds: types.int64(
+    simulate_rounds: types.int64(
         KernelPointerType(SECONDS), _PACE, types.int64, types.int64, types.boolean, _F, _FF, _FF, _FF, _FF
     ),
-    meet: types.int64(KernelPointerType(SECONDS), _PACE, _MEETINGS, types.float64, _I, _I, _F, _F, _F),
+    simulate_pairs: types.int64(KernelPointerType(SECONDS), _PACE, _MEETINGS, types.float64, _I, _I, _F, _F, _F),
 }
 
 
-def playing(loop: Callable[..., int], seconds: Any) -> Callable[..., int]:
+def bind_loop(loop: Callable[..., int], seconds: Any) -> Callable[..., int]:
     """Return a loop that asks `seconds`: machine code, unless that is plain Python."""
     if not is_compiled(seconds):
         return lambda *rest: loop(seconds, *rest)

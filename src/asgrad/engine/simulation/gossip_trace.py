@@ -14,7 +14,7 @@ from asgrad.trace import JobStatus
 from asgrad.trace.tables import NEVER, Absences, Contributions, Jobs, Mixings, Tables
 
 
-class Work(NamedTuple):
+class GossipJobs(NamedTuple):
     """The jobs of a run that was played a little beyond its end."""
 
     worker: np.ndarray
@@ -30,19 +30,19 @@ class Work(NamedTuple):
     """When each was lost with its worker; infinity if it was not."""
 
 
-class Played(NamedTuple):
+class GossipRecord(NamedTuple):
     """What a run was."""
 
-    work: Work
+    work: GossipJobs
     step_times: np.ndarray
     """Of all steps up to the end."""
     end_time: float
     stopped_by: str
     mixings: Mixings
-    gone: Gone
+    gone: MissedSteps
 
 
-class Gone(NamedTuple):
+class MissedSteps(NamedTuple):
     """Workers that the others went on without, a row for each time."""
 
     worker: np.ndarray
@@ -55,7 +55,7 @@ class Gone(NamedTuple):
     """int64: the first in which it told nothing: it may have done so before it was lost."""
 
     @classmethod
-    def nobody(cls) -> Gone:
+    def nobody(cls) -> MissedSteps:
         """Return what it is where all have stayed."""
         return cls(*np.zeros((4, 0), np.int64))
 
@@ -65,13 +65,13 @@ class Gone(NamedTuple):
         return np.searchsorted(left, steps, "right") - np.searchsorted(returned, steps, "right")
 
 
-def absences_of(away: np.ndarray, end: float) -> Absences:
+def make_absences(away: np.ndarray, end: float) -> Absences:
     """Return the table of who was away, from what `outages_until` returns; a run ends at `end`."""
     worker, begin, back = away[:, np.argsort(away[1], kind="stable")]
     return Absences(worker.astype(np.int32), begin, np.where(back <= end, back, np.nan))
 
 
-def tables_of_nodes(played: Played, n_workers: int, turns: int, absences: Absences) -> Tables:
+def make_gossip_tables(played: GossipRecord, n_workers: int, turns: int, absences: Absences) -> Tables:
     """Return the tables of a run: what has begun by its end, and the steps it came to."""
     n_steps, end = played.step_times.size, played.end_time
     kept = np.flatnonzero(_has_begun(played.work, n_steps, end))
@@ -110,7 +110,7 @@ def tables_of_nodes(played: Played, n_workers: int, turns: int, absences: Absenc
     return Tables(jobs, contributions, played.step_times, absences, played.mixings)
 
 
-def _has_begun(work: Work, n_steps: int, end: float) -> np.ndarray:
+def _has_begun(work: GossipJobs, n_steps: int, end: float) -> np.ndarray:
     """Say of each job whether it had begun by the end; of those that begin with it one a worker."""
     begun = (work.step < n_steps) & np.isfinite(work.started) | (work.started < end)
     last = np.flatnonzero(~begun & (work.started <= latest_tied(np.array([end]))))
@@ -118,16 +118,16 @@ def _has_begun(work: Work, n_steps: int, end: float) -> np.ndarray:
     return begun
 
 
-def step_times_of(done: np.ndarray, turns: int) -> np.ndarray:
+def round_step_times(done: np.ndarray, turns: int) -> np.ndarray:
     """Return when the last node had come to the end of each step, from when each had of rounds."""
     last = done[turns - 1 :: turns]
     return np.maximum.accumulate(last.max(axis=1)) if last.size else np.zeros(0)
 
 
-def rounds_played(
+def record_rounds(
     method: Gossip, bound: Mapping[str, float], network: Network, known: np.ndarray,
     step_times: np.ndarray, end: float, why: str,
-) -> Played:  # fmt: skip
+) -> GossipRecord:  # fmt: skip
     """Return a run up to its end.
 
     `known`, of shape (3, n_rounds, n_workers), is when each worker began each round, had its
@@ -136,10 +136,10 @@ def rounds_played(
     """
     n, turns = network.n_nodes, method.turns(bound)
     rounds = np.repeat(np.arange(known.shape[1]), n)
-    lost, gone = np.full(known.shape[1:], np.inf), Gone.nobody()
+    lost, gone = np.full(known.shape[1:], np.inf), MissedSteps.nobody()
     if len(known) > 3:
         lost, gone = known[3], _gone(method, known[0], known[3], turns)
-    work = Work(
+    work = GossipJobs(
         worker=np.tile(np.arange(n), known.shape[1]),
         started=known[0].ravel(),
         ended=known[1].ravel(),
@@ -149,17 +149,17 @@ def rounds_played(
         step=rounds // turns + method.lag,
         lost=lost.ravel(),
     )
-    return Played(
+    return GossipRecord(
         work=work,
         step_times=np.minimum(step_times, end),
         end_time=end,
         stopped_by=why,
-        mixings=mixings_of(method, bound, network, step_times.size, gone),
+        mixings=make_mixings(method, bound, network, step_times.size, gone),
         gone=gone,
     )
 
 
-def _gone(method: Gossip, started: np.ndarray, lost: np.ndarray, turns: int) -> Gone:
+def _gone(method: Gossip, started: np.ndarray, lost: np.ndarray, turns: int) -> MissedSteps:
     """Return in which steps workers had no part, a step being so many rounds."""
     n_rounds, n = started.shape
     there = np.ones((n_rounds + 2, n), bool)  # before the run, and after it
@@ -170,10 +170,10 @@ def _gone(method: Gossip, started: np.ndarray, lost: np.ndarray, turns: int) -> 
     _, back = np.nonzero((~there[:-1] & (there[1:] | goes)).T)
     told = np.isfinite(lost[first, worker]) & (not method.tells_late)
     first //= turns
-    return Gone(worker, first, np.where(back < n_rounds, back // turns, NEVER), first + told)
+    return MissedSteps(worker, first, np.where(back < n_rounds, back // turns, NEVER), first + told)
 
 
-def with_interrupted(work: Work, away: np.ndarray) -> Work:
+def with_interrupted(work: GossipJobs, away: np.ndarray) -> GossipJobs:
     """Return the jobs of a run, and those that workers lost and then began anew.
 
     `away` is as `outages_until` returns it.
@@ -200,13 +200,13 @@ def with_interrupted(work: Work, away: np.ndarray) -> Work:
     return work._replace(**both)
 
 
-def mixings_of(
+def make_mixings(
     method: Gossip, bound: Mapping[str, float], network: Network, n_steps: int,
-    gone: Gone | None = None,
+    gone: MissedSteps | None = None,
 ) -> Mixings:  # fmt: skip
     """Return who mixed in which steps: all edges, in all steps or in every H-th, but for those of
     workers that were `gone`; what they had told in the step in which they went still counts."""
-    gone = gone or Gone.nobody()
+    gone = gone or MissedSteps.nobody()
     turns, period = method.turns(bound), method.period(bound)
     every = max(1, period // turns)
     edges, weights = network.edges, network.weights
@@ -240,10 +240,10 @@ def mixings_of(
     )
 
 
-def pairs_played(
+def record_pairs(
     columns: Sequence[np.ndarray], under_way: tuple[np.ndarray, np.ndarray], end: float, why: str,
     absences: Absences, lost: np.ndarray,
-) -> Played:  # fmt: skip
+) -> GossipRecord:  # fmt: skip
     """Return a run of meetings: a job for every step, and those that were `in_flight`.
 
     The columns are who met whom in each step, when its gradient was begun and there, and the moment
@@ -266,7 +266,7 @@ def pairs_played(
     met = node != other
     steps = np.flatnonzero(met)
     first, back = absences.steps(done)
-    work = Work(
+    work = GossipJobs(
         worker=worker,
         started=np.append(started, under_way[0]),
         ended=np.append(ended, under_way[1]),
@@ -276,7 +276,7 @@ def pairs_played(
         step=np.append(np.arange(n_steps), np.full(n, n_steps)),
         lost=np.append(np.full(n_steps, np.inf), lost),
     )
-    return Played(
+    return GossipRecord(
         work=work,
         step_times=done,
         end_time=end,
@@ -289,5 +289,5 @@ def pairs_played(
             weight=np.full(steps.size, 0.5),
             vectors=np.ones(steps.size, np.int32),
         ),
-        gone=Gone(absences.worker.astype(np.int64), first, back, first),
+        gone=MissedSteps(absences.worker.astype(np.int64), first, back, first),
     )

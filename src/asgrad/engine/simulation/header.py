@@ -9,7 +9,7 @@ from asgrad.recipes import Recipe
 from asgrad.trace import Header
 
 
-def header_of(
+def make_header(
     recipe: Recipe, times: str, n_workers: int, seed: int, end_time: float, why: str, **more: Any
 ) -> Header:
     """Return the header of a run that ended by the limit `why`; `more` are further fields."""

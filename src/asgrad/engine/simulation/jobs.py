@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from asgrad.engine.simulation.link_queue import give_up_turn, wait_for_turn
-from asgrad.engine.simulation.state_arrays import Act
+from asgrad.engine.simulation.link_queue import dequeue_message, enqueue_message
+from asgrad.engine.simulation.state_arrays import ActionCode
 from asgrad.kernels import noinline, inlined
 from asgrad.methods.ages import join_youngest
 from asgrad.times.links import DOWN, UP, cut_off, delivered_at, is_busy, received_at
@@ -20,20 +20,20 @@ _DROPPED = int(JobStatus.DROPPED)
 _CANCELLED = int(JobStatus.CANCELLED)
 _LOST = int(JobStatus.LOST)
 
-_ASSIGNED = int(Act.ASSIGNED)
-_CALLED_OFF = int(Act.CANCELLED)
-_FINISHED = int(Act.FINISHED)
+_ASSIGNED = int(ActionCode.ASSIGNED)
+_CALLED_OFF = int(ActionCode.CANCELLED)
+_FINISHED = int(ActionCode.FINISHED)
 
 
 @inlined
-def tell(ledger, code, slot, entry, weight, flag):
+def emit_action(ledger, code, slot, entry, weight, flag):
     """Tell the driver what to do; `lacks_room` has seen to it that there is room."""
     row = ledger.counts[0]["n_acts"]
-    ledger.acts[row]["code"] = code
-    ledger.acts[row]["slot"] = slot
-    ledger.acts[row]["entry"] = entry
-    ledger.acts[row]["weight"] = weight
-    ledger.acts[row]["flag"] = flag
+    ledger.actions[row]["code"] = code
+    ledger.actions[row]["slot"] = slot
+    ledger.actions[row]["entry"] = entry
+    ledger.actions[row]["weight"] = weight
+    ledger.actions[row]["flag"] = flag
     ledger.counts[0]["n_acts"] = row + 1
 
 
@@ -90,7 +90,7 @@ def add_job(ledger, record, live, worker, work, now):
         if ledger.presence[worker]["away"] == 0:
             ready = np.inf
             if is_busy(ledger.server, DOWN, now):
-                wait_for_turn(ledger.transit, ledger.server, DOWN, slot)
+                enqueue_message(ledger.transit, ledger.server, DOWN, slot)
                 counts[0]["turns"] = 1
             else:
                 ready = received_at(ledger.links, ledger.server, worker, now)
@@ -101,15 +101,15 @@ def add_job(ledger, record, live, worker, work, now):
     counts[0]["assigned"] = row + 1
     counts[0]["flying"] += 1
     if live:
-        ledger.acts[counts[0]["n_acts"]]["work"] = work
-        tell(ledger, _ASSIGNED, slot, worker, float(draw), row)
+        ledger.actions[counts[0]["n_acts"]]["work"] = work
+        emit_action(ledger, _ASSIGNED, slot, worker, float(draw), row)
 
 
 @inlined
-def give_up(ledger, record, live, slot, now, fate):
+def abandon_job(ledger, record, live, slot, now, fate):
     """End a job that has not arrived."""
     if ledger.links.size > 0:
-        give_up_turn(ledger.transit, ledger.server, slot)
+        dequeue_message(ledger.transit, ledger.server, slot)
     if record:
         row = ledger.slots[slot]["row"]
         ledger.jobs.arrival_time[row] = now
@@ -117,7 +117,7 @@ def give_up(ledger, record, live, slot, now, fate):
         if ledger.links.size > 0 and ledger.jobs.start_time[row] > now:
             ledger.jobs.start_time[row] = np.nan  # its model was still on the way
     if live:
-        tell(ledger, _FINISHED, slot, -1, 0.0, fate)
+        emit_action(ledger, _FINISHED, slot, -1, 0.0, fate)
     ledger.counts[0]["lost"] += fate == _LOST
     ledger.counts[0]["flying"] -= 1
     free_slot(ledger, slot)
@@ -129,7 +129,7 @@ def drop_job(ledger, record, live, slot):
     if record:
         ledger.jobs.fate[ledger.slots[slot]["row"]] = _DROPPED
     if live:
-        tell(ledger, _FINISHED, slot, -1, 0.0, _DROPPED)
+        emit_action(ledger, _FINISHED, slot, -1, 0.0, _DROPPED)
     ledger.counts[0]["dropped"] += 1
     free_slot(ledger, slot)
 
@@ -181,8 +181,8 @@ def cancel_jobs(ledger, record, live, worker, now):
     while slot >= 0:
         following = slots[slot]["link"]
         if live:
-            tell(ledger, _CALLED_OFF, slot, -1, 0.0, 0)
-        give_up(ledger, record, live, slot, now, _CANCELLED)
+            emit_action(ledger, _CALLED_OFF, slot, -1, 0.0, 0)
+        abandon_job(ledger, record, live, slot, now, _CANCELLED)
         counts[0]["cancelled"] += 1
         slot = following
     workers[worker]["head"] = -1
@@ -229,7 +229,7 @@ def send_job(ledger, record, worker, now):
         workers[worker]["busy"] += now - slots[slot]["start_time"]
     delivered = np.inf
     if is_busy(ledger.server, UP, now):
-        wait_for_turn(ledger.transit, ledger.server, UP, slot)
+        enqueue_message(ledger.transit, ledger.server, UP, slot)
         ledger.counts[0]["turns"] = 1
     else:
         delivered = delivered_at(links, ledger.server, worker, now)
@@ -276,7 +276,7 @@ def arrive_job(ledger, record, worker, now):
 
 
 @inlined
-def job_at(ledger, worker, row):
+def find_job(ledger, worker, row):
     """Return the slot of a worker's unfinished job by its row, −1 if there is none."""
     slot = ledger.workers[worker]["head"]
     while slot >= 0 and ledger.slots[slot]["row"] != row:

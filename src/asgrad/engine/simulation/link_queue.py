@@ -10,7 +10,7 @@ from asgrad.kernels import inlined
 
 # Inlined, though few runs come here: as calls they made those that call jobs off a third slower.
 @inlined
-def wait_for_turn(transit, server, way, slot):
+def enqueue_message(transit, server, way, slot):
     """Let the message of a job wait behind all others that go the same way."""
     last = server[way]["tail"]
     transit[slot]["way"] = way + 1
@@ -24,7 +24,7 @@ def wait_for_turn(transit, server, way, slot):
 
 
 @inlined
-def give_up_turn(transit, server, slot):
+def dequeue_message(transit, server, slot):
     """Take the message of a job out of the list in which it waits, if it does."""
     way = transit[slot]["way"] - 1
     if way < 0:

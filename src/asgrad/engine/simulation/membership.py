@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from asgrad.engine.simulation.jobs import add_job, gather_jobs, give_up, unlink_job
+from asgrad.engine.simulation.jobs import add_job, gather_jobs, abandon_job, unlink_job
 from asgrad.kernels import noinline, inlined
 from asgrad.methods.ages import join_youngest, leave, next_younger
 from asgrad.trace.tables import JobStatus
@@ -77,7 +77,7 @@ def _lose_to_heir(ledger, record, live, slot, worker, now):
     """
     counts, presence = ledger.counts, ledger.presence
     work = ledger.slots[slot]["work"]
-    give_up(ledger, record, live, slot, now, _LOST)
+    abandon_job(ledger, record, live, slot, now, _LOST)
     if ledger.ages.size > 0:
         leave(ledger.ages, worker)
     if presence[worker]["away"] == 0 or ledger.idle.size > 0:  # `assign` knows whose turn it is
@@ -115,7 +115,7 @@ def _replace_job(ledger, record, live, slot, worker, work, now):
 
 
 @inlined
-def note_leaving(ledger, record, worker, now):
+def mark_offline(ledger, record, worker, now):
     """Note that a worker takes no more jobs."""
     counts, presence = ledger.counts, ledger.presence
     if presence[worker]["away"] == 0:
@@ -139,7 +139,7 @@ def note_leaving(ledger, record, worker, now):
 def leave_worker(ledger, record, worker, now):
     """Let a simulated worker go; all that it has is lost, the oldest first."""
     slots, workers = ledger.slots, ledger.workers
-    note_leaving(ledger, record, worker, now)
+    mark_offline(ledger, record, worker, now)
     ledger.counts[0]["n_starting"] = 0
     gather_jobs(ledger, record, worker, now)
     slot = workers[worker]["head"]

@@ -49,7 +49,7 @@ def _will_do(code, number):
 
 
 @inlined
-def wrong_decision(ledger):
+def find_invalid_decision(ledger):
     """Return the place in `out` of a decision that cannot be carried out; 0 if there is none.
 
     A rule that is compiled is not looked after: it may name a worker, an entry or an alarm that is
@@ -74,11 +74,11 @@ def wrong_decision(ledger):
 
 
 @inlined
-def carry_out(ledger, record, live, deferred, now):
+def apply_decisions(ledger, record, live, deferred, now):
     """Carry out the decisions in `out`; `starting` then names who may have to start a job.
 
     They stand in the order of starting: the worker that arrived goes on with its queue at once,
-    before what is assigned now. `deferred`: what is assigned waits for `give_out_waiting`.
+    before what is assigned now. `deferred`: what is assigned waits for `dispatch_deferred`.
     """
     counts, workers, out, starting = ledger.counts, ledger.workers, ledger.out, ledger.starting
     slot = counts[0]["arriving"]
@@ -126,7 +126,7 @@ def carry_out(ledger, record, live, deferred, now):
 
 
 @inlined
-def give_out_waiting(ledger, record, live, now):
+def dispatch_deferred(ledger, record, live, now):
     """Assign, at the current model, the jobs that wait; in the order in which they were named."""
     ledger.counts[0]["n_starting"] = 0
     n_waiting = ledger.counts[0]["n_waiting"]

@@ -13,12 +13,12 @@ from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad._utils.progress import Progress, progress_context
 from asgrad._utils.system import check_memory
 from asgrad.engine.simulation import event_loop as events
-from asgrad.engine.simulation.cost import BYTES_A_WORKER, Cost, Limits, Point, check_cost, expected
+from asgrad.engine.simulation.cost import BYTES_PER_WORKER, Cost, RunLimits, ProgressPoint, check_cost, extrapolate_cost
 from asgrad.engine.simulation.event_queue import new_tree
-from asgrad.engine.simulation.gossip import play_gossip
-from asgrad.engine.simulation.header import header_of
-from asgrad.engine.simulation.stall_detection import Patience, warn_of_empty_steps
-from asgrad.engine.simulation.state_storage import RESERVED, Books, refused_decision
+from asgrad.engine.simulation.gossip import simulate_gossip
+from asgrad.engine.simulation.header import make_header
+from asgrad.engine.simulation.stall_detection import StallDetector, warn_of_empty_steps
+from asgrad.engine.simulation.state_storage import MAX_RESERVED_JOBS, StateStorage, describe_invalid_decision
 from asgrad.errors import (
     AsgradError,
     check_flag,
@@ -175,7 +175,7 @@ def expected_cost(
     points = run.begin()
     if len(points) == 2:
         return run.expected(*points)
-    return run.expected(Point(0, 0, 0, 0.0, 0, run.started), run.point())
+    return run.expected(ProgressPoint(0, 0, 0, 0.0, 0, run.started), run.point())
 
 
 class _Asked(NamedTuple):
@@ -184,14 +184,14 @@ class _Asked(NamedTuple):
     recipe: Recipe
     times: AnyTimes
     n_workers: int
-    limits: Limits
+    limits: RunLimits
 
     def run(self, seed: int, record: bool) -> _Run:
         """Return a run with a server that has not begun."""
         run = _Run(self.recipe, self.times, self.n_workers, seed, record, self.limits)
         most = min(self.limits.steps, self.limits.jobs)
         if record and most < events.UNLIMITED:
-            run.books.reserve(min(most, RESERVED))
+            run.books.reserve(min(most, MAX_RESERVED_JOBS))
         return run
 
     def play_gossip(
@@ -199,7 +199,7 @@ class _Asked(NamedTuple):
     ) -> Trace:
         """Return the trace of a run without a server."""
         recipe, times, n_workers, limits = self
-        return play_gossip(recipe, times, n_workers, seed, limits, tell, force)
+        return simulate_gossip(recipe, times, n_workers, seed, limits, tell, force)
 
     def cost_of_gossip(self, seed: int) -> Cost:
         """Return what a run without a server would take, guessed from its first jobs."""
@@ -209,8 +209,8 @@ class _Asked(NamedTuple):
         start = time.thread_time()
         found = few.play_gossip(seed).summary
         took, ended = time.thread_time() - start, found.n_computed
-        last = Point(ended, ended, found.n_steps, found.end_time, ended, took)
-        return expected(Point(0, 0, 0, 0.0, 0, 0.0), last, self.limits, self.n_workers, True, False)
+        last = ProgressPoint(ended, ended, found.n_steps, found.end_time, ended, took)
+        return extrapolate_cost(ProgressPoint(0, 0, 0, 0.0, 0, 0.0), last, self.limits, self.n_workers, True, False)
 
 
 def _asked(
@@ -226,14 +226,14 @@ def _asked(
     chosen = parse_recipe("simulate", recipe)
     pace = parse_times("simulate", times)
     n_workers = check_integer("simulate", "n_workers", n_workers, minimum=1)
-    check_memory("simulate", f"{n_workers} workers", BYTES_A_WORKER * n_workers)
+    check_memory("simulate", f"{n_workers} workers", BYTES_PER_WORKER * n_workers)
     if steps is None and jobs is None and until_time is None:
         raise AsgradError("simulate: give a limit: steps, jobs or until_time.")
     end = math.inf
     if until_time is not None:
         end = check_positive("simulate", "until_time", until_time, zero=True)
     check_flag("simulate", "record", record)
-    limits = Limits(_limit("steps", steps), _limit("jobs", jobs), end)
+    limits = RunLimits(_limit("steps", steps), _limit("jobs", jobs), end)
     return _Asked(chosen, pace, n_workers, limits)
 
 
@@ -247,12 +247,12 @@ class _Run:
         n_workers: int,
         seed: int,
         record: bool,
-        limits: Limits,
+        limits: RunLimits,
     ):
         self.recipe, self.method, self.times = recipe, recipe.method, times
         self.n_workers, self.seed, self.limits = n_workers, seed, limits
         self.opening = opening_of(self.method, n_workers, seed)
-        self.patience = Patience(
+        self.patience = StallDetector(
             "simulate",
             n_workers,
             self.opening.rule,
@@ -264,7 +264,7 @@ class _Run:
             recipe.encoder.among(n_workers)  # what does not fit is refused before it is simulated
         watch = times.sized(recipe.code_bytes).begin(n_workers, seed)
         self.names = list(watch.names)
-        self.books = Books(
+        self.books = StateStorage(
             self.opening,
             n_workers,
             record,
@@ -274,18 +274,18 @@ class _Run:
             server=watch.server,
             forgets=watch.changes.own.size > 0,
         )
-        self.books.ledger.counts["pending"] = 1
+        self.books.state.counts["pending"] = 1
         self.clock = np.zeros(3)
-        lines = events.Lines.of(watch)
-        self.pace = events.Pace(
+        lines = events.QueueLayout.of(watch)
+        self.pace = events.TimingModel(
             watch.scales, watch.shape, watch.key, watch.slowing, watch.changes, lines
         )
         self.tree = new_tree(lines.alarms + self.opening.alarms.size)
         if self.opening.alarms.size or watch.changes.own.size:  # else it need not be compiled
-            entry_point(events.schedule)(
-                self.books.ledger, self.tree, watch.changes, watch.key, lines
+            entry_point(events.schedule_initial_events)(
+                self.books.state, self.tree, watch.changes, watch.key, lines
             )
-        self.loop = events.Loop.of(self.opening.rule, watch.seconds, lines)
+        self.loop = events.EventLoop.of(self.opening.rule, watch.seconds, lines)
         self.stopped_by = ""
         self.started = 0.0
 
@@ -310,7 +310,7 @@ class _Run:
         if tell:
             tell(1.0 - told)
 
-    def begin(self) -> list[Point]:
+    def begin(self) -> list[ProgressPoint]:
         """Play the first jobs; return two points from which the cost is guessed, if it gets there.
 
         What a beginning costs once, and where no worker has delivered, is left out of the guess.
@@ -325,28 +325,28 @@ class _Run:
             points.append(self.point())
         return points
 
-    def point(self) -> Point:
+    def point(self) -> ProgressPoint:
         """Return how far the run has come."""
         count = self.books.count
         arrived, rows = count("arrived"), count("rows") + count("kept")
         ended = arrived + count("cancelled") + count("lost")
         now = float(self.clock[events.NOW])
-        return Point(arrived, ended, count("steps"), now, rows, time.thread_time())
+        return ProgressPoint(arrived, ended, count("steps"), now, rows, time.thread_time())
 
-    def expected(self, first: Point, last: Point) -> Cost:
+    def expected(self, first: ProgressPoint, last: ProgressPoint) -> Cost:
         """Return what the run takes if it goes on as from `first` to `last`; it may have ended."""
-        limits = Limits(0, 0, 0) if self.stopped_by else self.limits
+        limits = RunLimits(0, 0, 0) if self.stopped_by else self.limits
         table = self.opening.n_entries > 0
-        return expected(first, last, limits, self.n_workers, self.books.record, table)
+        return extrapolate_cost(first, last, limits, self.n_workers, self.books.record, table)
 
     def go_on(self, n_events: int) -> None:
         """Run the event loop for some events, or to a limit."""
-        ends = events.Ends(*self.limits, self.books.count("happened") + n_events)
+        ends = events.LoopLimits(*self.limits, self.books.count("happened") + n_events)
         status = events.GROW
         while status == events.GROW:
             status = self.loop.run(
                 self.loop.calls,
-                self.books.ledger,
+                self.books.state,
                 self.tree,
                 self.opening.state,
                 self.pace,
@@ -358,7 +358,7 @@ class _Run:
                 self.books.grow()
         if status == events.PAUSE:
             happened, steps, arrived = map(self.books.count, ("happened", "steps", "arrived"))
-            self.patience.look(happened, steps, arrived, float(self.clock[events.NOW]))
+            self.patience.check(happened, steps, arrived, float(self.clock[events.NOW]))
         else:
             self.refuse(status)
             names = {events.STEPS: "steps", events.JOBS: "jobs", events.TIME: "time"}
@@ -366,9 +366,9 @@ class _Run:
 
     def refuse(self, status: int) -> None:
         """Raise if the loop ended for a reason that is an error."""
-        count, out = self.books.count, self.books.ledger.out
+        count, out = self.books.count, self.books.state.out
         if status == events.STALLED:
-            if (self.books.ledger.workers["running"] >= 0).any():
+            if (self.books.state.workers["running"] >= 0).any():
                 raise endless(self.times, float(self.clock[events.NOW]))
             if count("n_away"):
                 raise AsgradError(
@@ -386,8 +386,8 @@ class _Run:
                 f"{type(self.method).__name__}: at most {out.shape[0] - 1} decisions fit one "
                 f"arrival, got {out[0, 0]:.0f}."
             )
-        if status == events.WRONG:
-            raise AsgradError(refused_decision(type(self.method).__name__, self.books.ledger))
+        if status == events.INVALID:
+            raise AsgradError(describe_invalid_decision(type(self.method).__name__, self.books.state))
         if status == events.BAD_TIME:
             seconds = float(self.clock[events.DURATION])
             raise refused_seconds(self.times, seconds, count("worker"), count("draw"))
@@ -395,7 +395,7 @@ class _Run:
     def trace(self) -> Trace:
         """Return what was recorded."""
         end_time, why = self.clock[events.NOW], self.stopped_by
-        header = header_of(
+        header = make_header(
             self.recipe, self.times.label, self.n_workers, self.seed, end_time, why,
             names=self.names,
         )  # fmt: skip
@@ -405,15 +405,15 @@ class _Run:
         """Return the running sums as a summary."""
         books = self.books
         books.close()
-        count, workers = books.count, books.ledger.workers
+        count, workers = books.count, books.state.workers
         n, n_steps, end = self.n_workers, count("steps"), float(self.clock[events.NOW])
         used = books.is_in_use()
-        waiting = books.ledger.slots[used]
+        waiting = books.state.slots[used]
         left = waiting["applied"] == 0
         waiting = waiting[left]
         works = ~np.isnan(waiting["start_time"]) & (waiting["arrived"] == 0)
         if books.has_links:
-            works &= np.isnan(books.ledger.transit["delivered"][used][left])
+            works &= np.isnan(books.state.transit["delivered"][used][left])
         running = waiting[works]
         # A slot of gradients that have arrived stands for several, see `gradients.hold_job`.
         has_arrived = waiting["arrived"] != 0

@@ -17,7 +17,7 @@ _EVENTS, _EVENTS_A_WORKER = 100_000, 1_000
 _GATHERED = 1_000_000
 
 
-class Patience:
+class StallDetector:
     """Refuses to go on with a run that does not come nearer to any of its limits.
 
     A run comes nearer to a limit on steps by a step, to one on jobs by an arrival, and to one in
@@ -46,7 +46,7 @@ class Patience:
         self.due = 0
         """After how many events one should look again; to look at each would take time."""
 
-    def look(self, n_events: int, steps: int, arrived: int, now: float) -> None:
+    def check(self, n_events: int, steps: int, arrived: int, now: float) -> None:
         """Note how far the run has come after so many events.
 
         Raises

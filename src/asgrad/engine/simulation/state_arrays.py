@@ -99,7 +99,7 @@ COUNTS = np.dtype(
 )
 
 
-class Act(IntEnum):
+class ActionCode(IntEnum):
     """What the driver of a live ledger has to do, in this order; an act's `code`."""
 
     ASSIGNED = 1
@@ -109,7 +109,7 @@ class Act(IntEnum):
     ROW = 3
     """The gradient of the job in `slot` enters the coming step, with `weight`. In a table its
     entry's gradients stay if `flag` is 1, and leave before it is added if not."""
-    SHOWN = 4
+    REWEIGHTED = 4
     """Likewise, of a gradient that its entry has already (slot −1: of all that it has)."""
     STEP = 5
     """Take the step of which the rows have been told."""
@@ -123,7 +123,7 @@ class Act(IntEnum):
     """`entry` is emptied."""
 
 
-ACTS = np.dtype(
+ACTIONS = np.dtype(
     [
         ("code", np.int64),
         ("slot", np.int64),
@@ -135,7 +135,7 @@ ACTS = np.dtype(
 )
 
 
-class Ledger(NamedTuple):
+class ServerState(NamedTuple):
     """The arrays of a ledger."""
 
     counts: np.ndarray
@@ -169,14 +169,14 @@ class Ledger(NamedTuple):
     """SERVER_LINK, one for each way."""
     transit: np.ndarray
     absences: np.ndarray
-    acts: np.ndarray
+    actions: np.ndarray
     jobs: Jobs
     rows: Contributions
     step_times: np.ndarray
     log: np.ndarray
 
 
-def larger(array: np.ndarray, size: int) -> np.ndarray:
+def ensure_capacity(array: np.ndarray, size: int) -> np.ndarray:
     """Return a copy with room for at least `size` elements, at least twice what it had."""
     if array.size >= size:
         return array
@@ -185,7 +185,7 @@ def larger(array: np.ndarray, size: int) -> np.ndarray:
     return grown
 
 
-def ledger_type() -> Any:
+def server_state_type() -> Any:
     """Return the type that compiled functions take a ledger as."""
     kinds: dict[str, Any] = {
         "counts": COUNTS,
@@ -212,4 +212,4 @@ def ledger_type() -> Any:
     }
     columns: dict[str, Any] = {name: np.zeros(1, kind) for name, kind in kinds.items()}
     columns |= {"jobs": empty_table(Jobs, 1), "rows": empty_table(Contributions, 1)}
-    return struct_ref_type(Ledger(out=np.zeros((1, 3)), acts=np.zeros(1, ACTS), **columns))
+    return struct_ref_type(ServerState(out=np.zeros((1, 3)), actions=np.zeros(1, ACTIONS), **columns))

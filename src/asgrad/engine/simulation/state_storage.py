@@ -7,12 +7,12 @@ import struct
 import numpy as np
 
 from asgrad._utils.system import check_memory
-from asgrad.engine.simulation.capacity import n_acts_at_most
+from asgrad.engine.simulation.capacity import max_actions
 from asgrad.engine.simulation.event_loop import close_entries
-from asgrad.engine.simulation.server_state import wrong_decision
+from asgrad.engine.simulation.server_state import find_invalid_decision
 from asgrad.engine.simulation.state_arrays import (
     ABSENCES,
-    ACTS,
+    ACTIONS,
     COUNTS,
     ENTRIES,
     LOG,
@@ -21,8 +21,8 @@ from asgrad.engine.simulation.state_arrays import (
     TRANSIT,
     WAITING,
     WORKERS,
-    Ledger,
-    larger,
+    ServerState,
+    ensure_capacity,
 )
 from asgrad.kernels import entry_point
 from asgrad.kernels.struct_ref import LayoutCache
@@ -46,12 +46,12 @@ from asgrad.times.base import LINK, NO_SERVER_LINK
 from asgrad.trace import Contributions, Jobs, JobStatus, Tables
 from asgrad.trace.tables import Absences, with_default_columns, empty_table
 
-RESERVED = 1 << 25  # the most jobs that memory is reserved for before they come up
+MAX_RESERVED_JOBS = 1 << 25  # the most jobs that memory is reserved for before they come up
 _PLACES = {name: place for place, name in enumerate(COUNTS.names or ())}
-_ACT = struct.Struct("".join(ACTS[name].char for name in ACTS.names or ()))
+_ACT = struct.Struct("".join(ACTIONS[name].char for name in ACTIONS.names or ()))
 
 
-class Books:
+class StateStorage:
     """The ledger of one run; its arrays are replaced as they grow.
 
     Parameters
@@ -116,7 +116,7 @@ class Books:
         out[1 : first.size + 1, 0] = ASSIGN
         out[1 : first.size + 1, 1] = first
         out[1 : first.size + 1, 2] = opening.work
-        self.ledger = Ledger(
+        self.state = ServerState(
             counts=counts,
             slots=np.empty(0, SLOTS),
             workers=workers,
@@ -138,7 +138,7 @@ class Books:
             server=NO_SERVER_LINK if server is None else server,
             transit=np.empty(0, TRANSIT),
             absences=np.empty(0, ABSENCES),
-            acts=np.empty(0, ACTS),
+            actions=np.empty(0, ACTIONS),
             jobs=empty_table(Jobs, 0),
             rows=empty_table(Contributions, 0),
             step_times=np.empty(0),
@@ -153,14 +153,14 @@ class Books:
         """Set one of them."""
         self._counts[_PLACES[name]] = value
 
-    def acts(self) -> list[tuple]:
-        """Return what the driver of a live ledger has to do after the last event, see `ACTS`."""
+    def actions(self) -> list[tuple]:
+        """Return what the driver of a live ledger has to do after the last event, see `ACTIONS`."""
         return list(_ACT.iter_unpack(self._acts[: self.count("n_acts") * _ACT.size]))
 
     def reserve(self, n_jobs: int) -> None:
         """Make room in the trace in advance; memory that is never written costs nothing."""
-        size = n_jobs + 2 * self.ledger.workers.size + 16
-        self.ledger = self.ledger._replace(
+        size = n_jobs + 2 * self.state.workers.size + 16
+        self.state = self.state._replace(
             jobs=self._jobs(size),
             rows=empty_table(Contributions, size),
             step_times=np.empty(size),
@@ -180,70 +180,70 @@ class Books:
 
     def grow(self) -> None:
         """Make room for the decisions that wait to be carried out."""
-        ledger = self.ledger
+        ledger = self.state
         decided = int(ledger.out[0, 0])
         coming = 1 + decided + sum(map(self.count, ("n_waiting", "owed", "n_orphans")))
         if self.count("n_free") < coming:
             self._add_slots(coming + 1024)
-        waiting = larger(ledger.waiting, coming)
-        self.ledger = self.ledger._replace(
+        waiting = ensure_capacity(ledger.waiting, coming)
+        self.state = self.state._replace(
             waiting=waiting,
-            starting=larger(ledger.starting, coming + 2 * ledger.out.shape[0] + 2),
+            starting=ensure_capacity(ledger.starting, coming + 2 * ledger.out.shape[0] + 2),
         )
         if self.record:
             self._grow_tables(coming)
 
-    def grow_acts(self) -> None:
+    def grow_actions(self) -> None:
         """Make room for what the driver of a live ledger is to do."""
-        steps = int((self.ledger.out[1 : int(self.ledger.out[0, 0]) + 1, 0] == STEP).sum())
-        needed = n_acts_at_most.py_func(self.ledger, steps)
-        self.ledger = self.ledger._replace(acts=larger(self.ledger.acts, int(needed)))
-        self._acts = self.ledger.acts.view(np.uint8).data
+        steps = int((self.state.out[1 : int(self.state.out[0, 0]) + 1, 0] == STEP).sum())
+        needed = max_actions.py_func(self.state, steps)
+        self.state = self.state._replace(actions=ensure_capacity(self.state.actions, int(needed)))
+        self._acts = self.state.actions.view(np.uint8).data
 
     def _add_slots(self, n: int) -> None:
         """Add free slots."""
-        old = self.ledger.slots.size
-        slots = larger(self.ledger.slots, old + n)
+        old = self.state.slots.size
+        slots = ensure_capacity(self.state.slots, old + n)
         links = slots["link"][old:]
         links[:-1] = np.arange(old + 1, slots.size)
         links[-1] = self.count("free")
-        self.ledger.counts["free"] = old
-        self.ledger.counts["n_free"] += links.size
-        self.ledger = self.ledger._replace(slots=slots)
+        self.state.counts["free"] = old
+        self.state.counts["n_free"] += links.size
+        self.state = self.state._replace(slots=slots)
         if self.has_links:
-            transit = larger(self.ledger.transit, slots.size)
-            self.ledger = self.ledger._replace(transit=transit)
+            transit = ensure_capacity(self.state.transit, slots.size)
+            self.state = self.state._replace(transit=transit)
 
     def _grow_tables(self, coming: int) -> None:
         """Make room in the tables of the trace."""
-        ledger = self.ledger
+        ledger = self.state
         n_jobs = self.count("assigned") + 2 * coming
         n_rows = max(self.count("needed_rows"), self.count("rows") + self.count("kept"))
-        if self.count("rows") > RESERVED and not self.force:
+        if self.count("rows") > MAX_RESERVED_JOBS and not self.force:
             check_memory("simulate", "a trace of as many jobs again", 105 * n_rows)
-        self.ledger = ledger._replace(
+        self.state = ledger._replace(
             jobs=Jobs._make(
-                larger(column, n_jobs) if wanted.size else column
+                ensure_capacity(column, n_jobs) if wanted.size else column
                 for column, wanted in zip(ledger.jobs, self._jobs(1), strict=True)
             ),
-            rows=Contributions(*(larger(column, n_rows) for column in ledger.rows)),
-            step_times=larger(ledger.step_times, self.count("steps") + coming),
-            log=larger(ledger.log, self.count("arrived") + 1),
-            absences=larger(ledger.absences, self.count("n_absences") + 1),
+            rows=Contributions(*(ensure_capacity(column, n_rows) for column in ledger.rows)),
+            step_times=ensure_capacity(ledger.step_times, self.count("steps") + coming),
+            log=ensure_capacity(ledger.log, self.count("arrived") + 1),
+            absences=ensure_capacity(ledger.absences, self.count("n_absences") + 1),
         )
 
     def close(self) -> None:
         """Write the rows of the gradients that are still held; the run is at its end."""
-        if self.ledger.entries.size:
-            self.ledger.out[0, 0] = 0
+        if self.state.entries.size:
+            self.state.out[0, 0] = 0
             if self.record:
                 self.grow()
-            entry_point(close_entries)(self.ledger, self.record)
+            entry_point(close_entries)(self.state, self.record)
 
     def tables(self) -> Tables:
         """Return what was recorded; an entry still in use counts to the last step."""
         self.close()
-        ledger = self.ledger
+        ledger = self.state
         n_jobs, n_rows = self.count("assigned"), self.count("rows")
         rows = Contributions(*(column[:n_rows] for column in ledger.rows))
         if ledger.entries.size:
@@ -262,13 +262,13 @@ class Books:
 
     def _absences(self) -> Absences:
         """Return when workers were away."""
-        rows = self.ledger.absences[: self.count("n_absences")]
+        rows = self.state.absences[: self.count("n_absences")]
         return Absences(rows["worker"].astype(np.int32), rows["begin"].copy(), rows["end"].copy())
 
     def is_in_use(self) -> np.ndarray:
         """Return for every slot whether it holds a job whose story is not over."""
-        used = np.ones(self.ledger.slots.size, bool)
-        links, free, slot = self.ledger.slots["link"].tolist(), [], self.count("free")
+        used = np.ones(self.state.slots.size, bool)
+        links, free, slot = self.state.slots["link"].tolist(), [], self.count("free")
         while slot >= 0:
             free.append(slot)
             slot = links[slot]
@@ -286,9 +286,9 @@ def _limits(n_workers: int, opening: MethodInit) -> np.ndarray:
     return limits
 
 
-def refused_decision(owner: str, ledger: Ledger) -> str:
+def describe_invalid_decision(owner: str, ledger: ServerState) -> str:
     """Return in words what is wrong with the decisions that stand in `out`."""
-    place, out = int(wrong_decision.py_func(ledger)), ledger.out
+    place, out = int(find_invalid_decision.py_func(ledger)), ledger.out
     if place > int(out[0, 0]):
         if ledger.counts["arriving"][0] < 0:
             return f"{owner}: when an alarm goes off there is no gradient to apply, hold or drop."

@@ -6,23 +6,24 @@ import dataclasses
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from importlib import import_module
 from typing import Any
 
 import numpy as np
 
-from asgrad._runs.selection import MEASURES, Measure
+from asgrad._runs.advice_result import AdviceResult
+from asgrad._runs.keys import BASELINE, paces
+from asgrad._runs.selection import MEASURES
 from asgrad._utils.progress import Progress, progress_context
-from asgrad.engine.replay.prepared import checked_dtype
-from asgrad.engine.replay.replay import checked_threads
+from asgrad.engine.replay.prepared import resolve_dtype
+from asgrad.engine.replay.replay import resolve_threads
 from asgrad.engine.simulation import simulate
 from asgrad.errors import AsgradError, as_number, check_integer, check_positive
-from asgrad.experiments.advice.candidates import BASELINE, candidates, decentralized_candidates, paces
+from asgrad.experiments.advice.candidates import candidates, decentralized_candidates
 from asgrad.experiments.advice.explanation import explain, explain_decentralized
 from asgrad.experiments.advice.prediction import StepComplexity, time_of_step
 from asgrad.experiments.advice.ranking import Choice
 from asgrad.experiments.advice.surrogate import DEFAULT_TARGET_RATIO, make_surrogate
-from asgrad.experiments.advice.tuning import Tuner, TunedRecipe, sort_by_time
+from asgrad.experiments.advice.tuning import TunedRecipe, Tuner, sort_by_time
 from asgrad.experiments.comparison.validation import initial_metrics
 from asgrad.gossip import ADPSGD
 from asgrad.problems import Problem
@@ -41,7 +42,7 @@ _NOISE_RATIO = 10.0  # where nothing is said of it
 
 
 @dataclass(frozen=True, eq=False, repr=False)
-class Advice:
+class Advice(AdviceResult):
     """What `advise` recommends; print it for a table.
 
     Attributes
@@ -68,29 +69,11 @@ class Advice:
         What the target is a value of: "gradient_norm", "loss".
     """
 
-    best: Choice
-    ranking: tuple[Choice, ...]
-    limit: float
-    gain: float
-    paces: np.ndarray
-    reasons: tuple[str, ...]
-    assumptions: tuple[str, ...]
-    target: float
-    measure: str
-
-    @property
-    def baseline(self) -> Choice:
-        """Plain synchronous SGD."""
-        return next(choice for choice in self.ranking if choice.recipe == BASELINE)
-
-    @property
-    def judged(self) -> Measure:
-        """The measure itself."""
-        return MEASURES[self.measure]
-
     def __str__(self) -> str:
         """The table that the command line shows."""
-        return str(import_module("asgrad.report").advice_text(self))
+        from asgrad import report
+
+        return report.advice_text(self)
 
     def __repr__(self) -> str:
         """What is recommended, in one line."""
@@ -102,7 +85,9 @@ class Advice:
 
     def _repr_html_(self) -> str:
         """The table, for notebooks."""
-        return str(import_module("asgrad.report").advice_html(self))
+        from asgrad import report
+
+        return report.advice_html(self)
 
 
 def advise(
@@ -177,7 +162,7 @@ def advise(
         check_integer("advise", "n_workers", n_workers, minimum=1)
     if until_time is not None:
         until_time = check_positive("advise", "until_time", until_time)
-    threads = checked_threads("advise", threads)
+    threads = resolve_threads("advise", threads)
     grid = None if stepsizes is None else np.ravel(stepsizes).tolist()
     if grid == []:
         raise AsgradError("advise: give at least one stepsize, or leave stepsizes out.")
@@ -187,7 +172,9 @@ def advise(
             raise AsgradError(
                 "advise: a target is one of a problem; give the problem too, or leave it out."
             )
-        problem, assumed = make_surrogate(_checked_workers(workers, n_workers), noise_ratio, same_data)
+        problem, assumed = make_surrogate(
+            _checked_workers(workers, n_workers), noise_ratio, same_data
+        )
         assumptions.append(assumed)
     elif noise_ratio != _NOISE_RATIO or same_data is not True:
         raise AsgradError(
@@ -254,7 +241,7 @@ def _speeds(times: AnyTimes, problem: Problem, nobody_waits: str) -> np.ndarray:
 
 def _sized(times: AnyTimes, problem: Problem, recipe: str) -> AnyTimes:
     """Return the times where messages have the bytes that they have with a problem and a recipe."""
-    itemsize = np.dtype(checked_dtype(problem, None)).itemsize
+    itemsize = np.dtype(resolve_dtype(problem, None)).itemsize
     return times.sized(parse_recipe("advise", recipe).code_bytes, problem.dim, itemsize)
 
 
@@ -362,5 +349,9 @@ def _data_differ(problem: Problem, target: float) -> bool:
         own = [problem.local_gradient(x0, worker) for worker in range(problem.n_workers)]
     except AsgradError:  # a problem of the user's that does not say
         return False
-    most = target if problem.measure == "gradient_norm" else DEFAULT_TARGET_RATIO * float(np.linalg.norm(whole))
+    most = (
+        target
+        if problem.measure == "gradient_norm"
+        else DEFAULT_TARGET_RATIO * float(np.linalg.norm(whole))
+    )
     return any(float(np.linalg.norm(each - whole)) > most for each in own)

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -17,23 +15,19 @@ import numpy as np
 from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad._runs.compare_folder import ComparisonWriter, open_comparison
 from asgrad._runs.compare_io import (
-    StoredTraces,
-    trace_digests,
     is_comparison,
+    load_comparison,
     metrics_table,
-    read_cells,
-    read_comparison_metadata,
-    read_results,
+    trace_digests,
     write_comparison,
 )
-from asgrad._runs.results import ComparisonResult, MethodSummary, Scenario, summarize_methods
-from asgrad._runs.selection import MEASURES, Measure, SelectionRule
+from asgrad._runs.keys import Key
+from asgrad._runs.results import ComparisonResult, summarize_methods
 from asgrad._runs.theory_inputs import TheoryInputs
 from asgrad._utils.progress import Progress, progress_context
-from asgrad.engine.replay import Result
-from asgrad.engine.replay.replay import checked_threads
-from asgrad.errors import AsgradError, check_flag, check_path, pluralize, unknown_name_error
-from asgrad.experiments.comparison.executor import Horizon, Key, ReplayPool
+from asgrad.engine.replay.replay import resolve_threads
+from asgrad.errors import AsgradError, check_flag, check_path, pluralize
+from asgrad.experiments.comparison.executor import ReplayPool
 from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.experiments.comparison.validation import make_plan, parse_methods
 from asgrad.problems import Problem
@@ -72,27 +66,6 @@ class Comparison(ComparisonResult):
         By panel, what theory must know of it: constants of the problem, paces of the workers.
     """
 
-    @property
-    def measures(self) -> list[Measure]:
-        """All numbers by which models are judged."""
-        return list(MEASURES.values())
-
-    @property
-    def lines(self) -> list[MethodSummary]:
-        """One line for every method, panel by panel, at its chosen stepsize, the best first."""
-        return [line for panel in self.panels for line in summarize_methods(panel, self.cells, self.rule)]
-
-    @property
-    def traced(self) -> list[Scenario]:
-        """The panels whose traces are there: the first, where others' workers meet other times."""
-        times = self.origin["identity"]["times"]
-        own = list(times)[:1] if isinstance(times, dict) else None
-        return [panel for panel in self.panels if own is None or panel.name in own]
-
-    def runs(self, panel: str, method: str) -> list[Result]:
-        """Return the results of a method on a panel, one a seed, each with all stepsizes."""
-        return [found for key, found in self.results.items() if key[:2] == (panel, method)]
-
     @classmethod
     def load(cls, path: str | Path, *, methods: Any = ()) -> Comparison:
         """Read a finished comparison.
@@ -110,31 +83,8 @@ class Comparison(ComparisonResult):
             If there is none at `path`, it is damaged, or has no such method.
         """
         check_path("Comparison", "path", path)
-        folder = Path(path).expanduser()
-        facts = read_comparison_metadata(folder)
-        if not is_comparison(folder):
-            raise AsgradError(f"no finished comparison of asgrad at {folder}.")
-        own = {recipe.label: recipe for recipe in parse_methods("Comparison", methods)}
-        try:
-            keys = [(method, seed) for method, seed in facts["traces"]]
-            for name in own.keys() - dict(keys).keys():
-                raise unknown_name_error(f"method of {folder}", name, dict(keys))
-            return cls(
-                panels=[Scenario(**_with_nan(panel)) for panel in facts["panels"]],
-                cells=read_cells(folder),
-                results=read_results(folder),
-                traces=StoredTraces(folder, keys, own),
-                rule=SelectionRule(**facts["rule"]),
-                horizon=Horizon(**facts["horizon"]),
-                notes=list(facts["notes"]),
-                origin={name: facts[name] for name in ("identity", "asked")},
-                complete=bool(facts["complete"]),
-                grounds={k: TheoryInputs.read(said) for k, said in facts.get("grounds", {}).items()},
-            )
-        except (KeyError, TypeError, ValueError) as error:
-            if isinstance(error, AsgradError):
-                raise
-            raise AsgradError(f"run {folder} is damaged: {error}.") from error
+        recipes = {recipe.label: recipe for recipe in parse_methods("Comparison", methods)}
+        return cls(**vars(load_comparison(Path(path).expanduser(), recipes)))
 
     def save(self, path: str | Path, *, overwrite: bool = False) -> Path:
         """Write results, metrics, traces, figures and a page as a folder; return its path.
@@ -153,7 +103,9 @@ class Comparison(ComparisonResult):
                 "another name."
             )
         path = write_comparison(self, target, None, self.draw)
-        _report().write_page_if_available(self, path)
+        from asgrad import report
+
+        report.write_page_if_available(self, path)
         return path
 
     def to_frame(self) -> Any:
@@ -173,15 +125,21 @@ class Comparison(ComparisonResult):
 
     def draw(self, folder: Path) -> None:
         """Write convergence.png, delays.png and gantt.png into `folder`, which is made."""
-        _report().write_figures(self, folder)
+        from asgrad import report
+
+        report.write_figures(self, folder)
 
     def plot(self) -> Any:
         """Return the curves by step and by time as a matplotlib figure."""
-        return _report().convergence(self)
+        from asgrad import report
+
+        return report.convergence(self)
 
     def __str__(self) -> str:
         """The table that the command line shows."""
-        return str(_report().table_text(self))
+        from asgrad import report
+
+        return report.table_text(self)
 
     def __repr__(self) -> str:
         """What it is, in one line."""
@@ -196,12 +154,9 @@ class Comparison(ComparisonResult):
 
     def _repr_html_(self) -> str:
         """The table, for notebooks."""
-        return str(_report().table_html(self))
+        from asgrad import report
 
-
-def _report() -> Any:
-    """Return the room that draws; it stands above this one, and is looked up when it is needed."""
-    return import_module("asgrad.report")
+        return report.table_html(self)
 
 
 @accepts_deprecated_keywords
@@ -319,7 +274,7 @@ def compare(
         check_flag("compare", name, flag)
     if resume and out is None:
         raise AsgradError("compare: resume needs out, the run that is to go on.")
-    threads = checked_threads("compare", threads)
+    threads = resolve_threads("compare", threads)
     if isinstance(out, ComparisonWriter) or out is None:
         opened: AbstractContextManager[ComparisonWriter | None] = nullcontext(out)
     else:
@@ -373,15 +328,20 @@ def compare(
             raise KeyboardInterrupt  # before any method was finished
         comparison = _concluded(question, work, origin, grounds)
         if run and comparison.complete:
-            draw = partial(_report().write_figures, comparison, drawn=drawn)
+            from asgrad import report
+
+            draw = partial(report.write_figures, comparison, drawn=drawn)
             path = run.finish(comparison, draw if run.writes_report else Path.mkdir)
             if run.writes_report:
-                _report().write_page_if_available(comparison, path)
+                report.write_page_if_available(comparison, path)
     return comparison
 
 
 def _compute(
-    question: ComparisonPlan, work: ReplayPool, grounds: Mapping[str, TheoryInputs], run: ComparisonWriter | None
+    question: ComparisonPlan,
+    work: ReplayPool,
+    grounds: Mapping[str, TheoryInputs],
+    run: ComparisonWriter | None,
 ) -> dict[str, bytes]:
     """Replay everything; return the figures that could be drawn while threads computed."""
     drawn: dict[str, bytes] = {}
@@ -389,7 +349,9 @@ def _compute(
     def draw() -> None:
         """Draw what traces alone show."""
         if run and run.writes_report:
-            drawn.update(_report().draw_traces(_of_first_panel(work.traces)))
+            from asgrad import report
+
+            drawn.update(report.draw_traces(_of_first_panel(work.traces)))
 
     with ThreadPoolExecutor(1) as beside:
         if run:  # which will ask for them
@@ -400,7 +362,10 @@ def _compute(
 
 
 def _concluded(
-    question: ComparisonPlan, work: ReplayPool, origin: dict[str, Any], grounds: Mapping[str, TheoryInputs]
+    question: ComparisonPlan,
+    work: ReplayPool,
+    origin: dict[str, Any],
+    grounds: Mapping[str, TheoryInputs],
 ) -> Comparison:
     """Return what the replays come to; traces of methods that were not finished are left out."""
     panels, cells = question.conclude(work)
@@ -423,10 +388,3 @@ def _of_first_panel(traces: Mapping[Key, Trace]) -> dict[tuple[str, int], Trace]
     """Return the first panel's traces by method and seed."""
     first = next(iter(traces)).panel
     return {(key.method, key.seed): trace for key, trace in traces.items() if key.panel == first}
-
-
-def _with_nan(panel: dict[str, Any]) -> dict[str, Any]:
-    """Return a panel's fields as they were: JSON has no NaN."""
-    start = {name: math.nan if v is None else v for name, v in panel["start"].items()}
-    smoothness = panel["smoothness"]
-    return {**panel, "start": start, "smoothness": math.nan if smoothness is None else smoothness}

@@ -12,25 +12,20 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._runs.keys import BASELINE, Horizon, Key, unite_stepsizes
 from asgrad._runs.results import Cell, Scenario, make_cells, select_stepsize
-from asgrad._runs.selection import SelectionRule, has_improved, has_changed, window_median
+from asgrad._runs.selection import SelectionRule, has_changed, has_improved, window_median
 from asgrad._runs.theory_inputs import LazyTheoryInputs
 from asgrad._utils.system import check_memory, format_bytes, thread_clock
 from asgrad.engine.replay import Result, replay
-from asgrad.engine.replay.buffers import bytes_of_blocks
-from asgrad.engine.replay.gossip_task import bytes_of_nodes
-from asgrad.engine.replay.prepared import checked_dtype
+from asgrad.engine.replay.buffers import estimate_buffer_bytes
+from asgrad.engine.replay.gossip_task import estimate_node_bytes
+from asgrad.engine.replay.prepared import resolve_dtype
 from asgrad.engine.simulation import simulate
 from asgrad.engine.simulation.simulate import expected_cost
 from asgrad.errors import AsgradError
-from asgrad.experiments.advice.candidates import BASELINE
-from asgrad.experiments.comparison.executor import Horizon, Key, ReplayPool
-from asgrad.experiments.comparison.initial_grid import (
-    BY_THEORY,
-    GRID_SIZE,
-    grid_around,
-    unite_stepsizes,
-)
+from asgrad.experiments.comparison.executor import ReplayPool
+from asgrad.experiments.comparison.initial_grid import BY_THEORY, GRID_SIZE, grid_around
 from asgrad.gossip import Gossip
 from asgrad.methods import Pure
 from asgrad.problems import Problem
@@ -154,14 +149,14 @@ class ComparisonPlan:
     def _replay_bytes(self, panel: str) -> int:
         """Return the most that a replay of a panel takes at all its stepsizes."""
         problem = self.problems[panel]
-        n_lanes, dtype = self.base(panel).size, checked_dtype(problem, None)
+        n_lanes, dtype = self.base(panel).size, resolve_dtype(problem, None)
 
         def taken(recipe: Recipe) -> int:
             """Return what a recipe takes."""
             method, n_workers = recipe.method, problem.n_workers
             if isinstance(method, Gossip):
-                return bytes_of_nodes(problem, method, n_lanes, dtype)
-            return bytes_of_blocks(
+                return estimate_node_bytes(problem, method, n_lanes, dtype)
+            return estimate_buffer_bytes(
                 problem, recipe, n_lanes, dtype, n_workers + 1,
                 method.begin(n_workers, self.seeds[0]).n_entries,
                 local=recipe.work is not None,
@@ -200,7 +195,7 @@ class ComparisonPlan:
     def _sized(self, panel: str, recipe: Recipe) -> AnyTimes:
         """Return a panel's worker times with the bytes of the messages that links carry."""
         problem = self.problems[panel]
-        itemsize = np.dtype(checked_dtype(problem, None)).itemsize
+        itemsize = np.dtype(resolve_dtype(problem, None)).itemsize
         fitted = recipe.fitted(problem.dim, problem.shapes, problem.n_workers)
         return self.times[panel].sized(fitted.code_bytes, problem.dim, itemsize)
 
@@ -325,7 +320,9 @@ class ComparisonPlan:
 
     def _end(self, results: list[Result], lane: int) -> float:
         """Return where a method ends at a stepsize, the median over the seeds."""
-        ends = [window_median(getattr(r, self.rule.measure), self.rule.window)[lane] for r in results]
+        ends = [
+            window_median(getattr(r, self.rule.measure), self.rule.window)[lane] for r in results
+        ]
         return float(np.median(ends))
 
     def _finished(self, panel: Scenario, work: ReplayPool) -> list[str]:
@@ -348,7 +345,9 @@ class ComparisonPlan:
             best = select_stepsize(results, traces, self.rule, [])
             if best is not None:
                 ends[label] = self._end(results, best)
-        ends = {k: v for k, v in ends.items() if has_improved(measure, panel.start[measure.name], v)}
+        ends = {
+            k: v for k, v in ends.items() if has_improved(measure, panel.start[measure.name], v)
+        }
         if not ends:
             return dataclasses.replace(panel, target_source="no method gains: there is no target")
         whose = BASELINE if BASELINE in ends else min(ends, key=lambda k: measure.sign * ends[k])
@@ -438,7 +437,7 @@ class ComparisonPlan:
         """Return how many bytes a gradient of a panel's problem takes, as a recipe encodes it."""
         problem = self.problems[panel]
         fitted = recipe.fitted(problem.dim, problem.shapes, problem.n_workers)
-        return fitted.code_bytes(problem.dim, np.dtype(checked_dtype(problem, None)).itemsize)
+        return fitted.code_bytes(problem.dim, np.dtype(resolve_dtype(problem, None)).itemsize)
 
 
 def _hours(seconds: float) -> str:

@@ -10,16 +10,27 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._runs.keys import Horizon
 from asgrad._runs.results import Scenario
 from asgrad._runs.selection import MEASURES, SelectionRule
 from asgrad._utils.registry import command_prefix
 from asgrad.engine.replay import replay
-from asgrad.engine.replay.precompile import compiled_beside
-from asgrad.engine.replay.replay import bound_to, rules_of
+from asgrad.engine.replay.precompile import compile_in_background
+from asgrad.engine.replay.replay import make_run_constants, make_kernel_parameters
 from asgrad.engine.simulation import simulate
-from asgrad.errors import AsgradError, ArgumentTypeError, as_number, check_integer, safe_ndim, short_repr
-from asgrad.experiments.comparison.executor import Horizon
-from asgrad.experiments.comparison.initial_grid import parse_grid, check_smoothness, noiseless_constants
+from asgrad.errors import (
+    ArgumentTypeError,
+    AsgradError,
+    as_number,
+    check_integer,
+    safe_ndim,
+    short_repr,
+)
+from asgrad.experiments.comparison.initial_grid import (
+    check_smoothness,
+    noiseless_constants,
+    parse_grid,
+)
 from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.methods import AnyMethod, Pure
 from asgrad.problems import Problem
@@ -72,8 +83,8 @@ def make_plan(
         if given is None and not are_measured:
             check_smoothness(each.smoothness)
         for recipe in recipes:  # a rule that needs an unknown L is refused before any work
-            rules_of(recipe, bound_to(each, lambda: 1, {}), each)
-    with compiled_beside(first) as is_beside:
+            make_kernel_parameters(recipe, make_run_constants(each, lambda: 1, {}), each)
+    with compile_in_background(first) as is_beside:
         for recipe in recipes if is_beside else ():
             with suppress(AsgradError):  # which is raised again where it is simulated in earnest
                 simulate(recipe, Fixed(), n_workers=first.n_workers, steps=1)
@@ -84,7 +95,9 @@ def make_plan(
         given=given,
         extra=extra,
         constants=measured
-        or {k: noiseless_constants(each.smoothness, each.n_workers) for k, each in problems.items()},
+        or {
+            k: noiseless_constants(each.smoothness, each.n_workers) for k, each in problems.items()
+        },
         are_measured=are_measured,
         most_wider=most_wider,
         seeds=seed_list,
@@ -172,7 +185,9 @@ def _checked_problems(problem: Any) -> dict[str, Problem]:
         raise AsgradError("compare: give at least one problem.")
     for name, each in problems.items():
         if not isinstance(name, str):
-            raise ArgumentTypeError(f"compare: problems are named by texts, got {short_repr(name)}.")
+            raise ArgumentTypeError(
+                f"compare: problems are named by texts, got {short_repr(name)}."
+            )
         _check_printable("problem", name)
         check_problem("compare", each)
         as_number(type(each).__name__, "smoothness", each.smoothness)
@@ -229,7 +244,11 @@ def _recipes(methods: Any, before: Sequence[str]) -> list[Recipe]:
         try:
             found.append(new.pop(label) if label in new else parse_recipe("compare", label))
         except AsgradError as error:
-            files = f", or name its file: {command_prefix()} ..." if "--with" in command_prefix() else "."
+            files = (
+                f", or name its file: {command_prefix()} ..."
+                if "--with" in command_prefix()
+                else "."
+            )
             raise AsgradError(
                 f"compare: the run that goes on has the method {label!r}, which is none of "
                 f"asgrad's; give it again among the methods{files}"

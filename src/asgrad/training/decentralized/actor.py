@@ -6,8 +6,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from asgrad.engine.replay.gossip_loop import Turn
-from asgrad.engine.replay.gossip_task import task_of_network
+from asgrad.engine.replay.gossip_loop import NodeRound
+from asgrad.engine.replay.gossip_task import make_training_task
 from asgrad.errors import describe_error
 from asgrad.graphs import Network
 from asgrad.problems import Problem
@@ -38,7 +38,7 @@ class NodeConfig(NamedTuple):
 
     def make_pool(self, kind: type[NodePool], problem: Problem, node: int) -> Any:
         """Return a team of which this node is here."""
-        task = task_of_network(problem, self.recipe, self.dtype, self.x0, self.network, self.bound)
+        task = make_training_task(problem, self.recipe, self.dtype, self.x0, self.network, self.bound)
         options = self.seed, self.workers, self.steps, self.jobs
         return kind(task, self.network, self.stepsize, *options, here=[node])
 
@@ -114,7 +114,7 @@ class _Apart(ThreadRounds):
             other.receive.options(enable_task_events=False) for other in neighbours.values()
         ]
         self.n_steps = step
-        self.blocks.told[0, node], self.blocks.own[node] = state[:n_told], state[n_told:]
+        self.blocks.messages[0, node], self.blocks.own[node] = state[:n_told], state[n_told:]
         self._resume([state if i == node else None for i in range(self.n_nodes)], np.empty(0, NODE_LOG_DTYPE))
         self.warm_up(node)
 
@@ -125,7 +125,7 @@ class _Apart(ThreadRounds):
 
     def receive(self, sender: int, side: int, told: np.ndarray | bytes) -> None:
         """Put what a neighbour has told where the node will look for it."""
-        halves = self.blocks.told[:, sender]
+        halves = self.blocks.messages[:, sender]
         if isinstance(told, bytes):
             encoder: Any = self.task.parts.encoder
             change = encoder.unpack(told, halves.shape[2], self.task.dtype)
@@ -169,7 +169,7 @@ class _Apart(ThreadRounds):
         if was_known and encoder is not None and encoder.sends_codes:
             _, space = self._workspaces[node]  # where mixing has left the change, as it is encoded
             return encoder.pack(space.gradient, space.encoder_scratch)
-        return self.blocks.told[side, node]
+        return self.blocks.messages[side, node]
 
     def _advance(self) -> None:
         """How far all have come is not known here."""
@@ -192,19 +192,19 @@ class PairsActor:
         self._team = self._asked.make_pool(ThreadPairs, problem, self._node)
         self._team.warm_up(self._node)
 
-    def compute(self, turn: Turn, x: np.ndarray) -> bool:
+    def compute(self, turn: NodeRound, x: np.ndarray) -> bool:
         """Compute a gradient at a model; say whether it is finite."""
         self._team.blocks.own[self._node, 0] = x
         self._draw = turn.draw
         return bool(self._team.gradient(turn))
 
     def average_with(
-        self, turn: Turn, x: np.ndarray, mine: np.ndarray, theirs: np.ndarray
+        self, turn: NodeRound, x: np.ndarray, mine: np.ndarray, theirs: np.ndarray
     ) -> tuple[np.ndarray, np.ndarray, bool]:
         """Meet a node, then step by the gradient at x; return both models, and that it is done."""
         if self._draw != turn.draw:  # whoever had it is dead
             self.compute(turn, x)
-        models = self._team.blocks.told[0, :, 0]
+        models = self._team.blocks.messages[0, :, 0]
         models[turn.other], models[self._node] = theirs, mine
         self._team.mix(turn)
         return models[self._node].copy(), models[turn.other].copy(), True

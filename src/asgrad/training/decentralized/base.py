@@ -11,10 +11,10 @@ from typing import Any
 
 import numpy as np
 
-from asgrad.engine.replay.gossip_loop import NodeBlocks, Turn
+from asgrad.engine.replay.gossip_loop import NodeBuffers, NodeRound
 from asgrad.engine.replay.gossip_plan import NodePlan
 from asgrad.engine.replay.gossip_task import NodeTask
-from asgrad.engine.simulation.gossip_trace import Played, tables_of_nodes
+from asgrad.engine.simulation.gossip_trace import GossipRecord, make_gossip_tables
 from asgrad.errors import describe_error
 from asgrad.graphs import Network
 from asgrad.kernels.random import Purpose, stream_key
@@ -88,10 +88,10 @@ class NodePool(ABC):
         self._log = NodeLog()
         self._closed, self._steps, self._jobs = False, steps, jobs
         self._seed = seed
-        self._compute, self._mix = task.alone()
+        self._compute, self._mix = task.get_node_phases()
         self._calls, self._key = task.calls(), stream_key(seed, Purpose.GRADIENT)
         self._local_nodes = range(self.n_nodes) if here is None else here
-        self.blocks: NodeBlocks = task.blocks(np.array([stepsize]), self._local_nodes)
+        self.blocks: NodeBuffers = task.blocks(np.array([stepsize]), self._local_nodes)
         """What the nodes tell, and what they keep to themselves."""
         self._workspaces = {node: self._space() for node in self._local_nodes}
         self._pauses = SleepSchedule(workers, self.n_nodes, seed)
@@ -110,7 +110,7 @@ class NodePool(ABC):
             for node in range(self.n_nodes)
         ]
 
-    def _space(self) -> tuple[NodePlan, NodeBlocks]:
+    def _space(self) -> tuple[NodePlan, NodeBuffers]:
         """Return plan and working space of one node; the models are all nodes'."""
         blocks, plan = self.blocks, self.task.plan
         scratch, picks = worker_buffers(self.task.problem, self.task.dtype)
@@ -124,7 +124,7 @@ class NodePool(ABC):
         """Compute a gradient, and mix very little, before the clock starts: kernels are compiled or
         loaded by it."""
         _, space = self._workspaces[node]
-        x = np.ascontiguousarray(self.blocks.told[0, node, 0])
+        x = np.ascontiguousarray(self.blocks.messages[0, node, 0])
         self.task.problem.kernels().gradient(
             *self.task.packed, x, node, 0, self._key, space.gradient, space.scratch, space.picks
         )
@@ -132,10 +132,10 @@ class NodePool(ABC):
         if isinstance(self.task.problem, CompiledProblem) or self.task.parts.encoder:
             return  # there is nothing left to compile; an encoder takes vectors of the model's size
         plan, number = self.task.plan, np.zeros((1, 1), self.task.dtype)
-        told, own = (np.zeros((*x.shape[:-2], 1, 1), x.dtype) for x in (space.told, space.own))
-        small: Any = space._replace(told=told, own=own, gradient=number)
+        told, own = (np.zeros((*x.shape[:-2], 1, 1), x.dtype) for x in (space.messages, space.own))
+        small: Any = space._replace(messages=told, own=own, gradient=number)
         met = node if self.method.in_pairs else -1
-        turn = Turn(node, 0, 0, 0, 0, 0, other=met, moment=0.0)
+        turn = NodeRound(node, 0, 0, 0, 0, 0, other=met, moment=0.0)
         self._mix(self._calls, self.task.packed, self._key, plan, self.rules, small, turn)
         if self.method.tells_late:
             self._calls.rule(
@@ -165,7 +165,7 @@ class NodePool(ABC):
         of one that was gone. Nobody changes it any more."""
 
     @abstractmethod
-    def _build_record(self, rows: np.ndarray, end: float, why: str) -> Played:
+    def _build_record(self, rows: np.ndarray, end: float, why: str) -> GossipRecord:
         """Return what the run was, from the rows of its log."""
 
     @abstractmethod
@@ -194,7 +194,7 @@ class NodePool(ABC):
         n_told = self.method.n_sent
         for node, found in enumerate(states):
             if found is not None:
-                self.blocks.told[0, node], self.blocks.own[node] = found[:n_told], found[n_told:]
+                self.blocks.messages[0, node], self.blocks.own[node] = found[:n_told], found[n_told:]
 
     def clock(self) -> float:
         """Return the seconds since the start, or those of the whole run once it is over."""
@@ -269,7 +269,7 @@ class NodePool(ABC):
     def tables(self, end: float, why: str) -> Tables:
         """Return the run's tables, once it is over."""
         played = self._build_record(valid_rows(self.logs), end, why)
-        return tables_of_nodes(played, self.n_nodes, self.rules.turns, self.absences)
+        return make_gossip_tables(played, self.n_nodes, self.rules.turns, self.absences)
 
     def poll(self) -> None:
         """Give up the nodes whose gradients take too long."""
@@ -279,7 +279,7 @@ class NodePool(ABC):
             if self._while_awake.after(self._busy_since[node]) > limit:
                 self._drop_node(node, f"no answer within {limit:.3g} s")
 
-    def compute(self, turn: Turn) -> tuple[float, float]:
+    def compute(self, turn: NodeRound) -> tuple[float, float]:
         """Compute a node's gradient, anew where that fails; return since when, and until when."""
         node, record = turn.node, self._records[turn.node]
         started = self.clock()
@@ -307,21 +307,21 @@ class NodePool(ABC):
         self._in_flight[1, node] = ended
         return started, ended
 
-    def gradient(self, turn: Turn) -> bool:
+    def gradient(self, turn: NodeRound) -> bool:
         """Compute a node's gradient once; say whether it is finite."""
         self._call(self._compute, turn)
         return is_finite(self._workspaces[turn.node][1].gradient)
 
-    def mix(self, turn: Turn) -> None:
+    def mix(self, turn: NodeRound) -> None:
         """Let a node mix what it has with what others have, and step."""
         self._call(self._mix, turn)
 
-    def _call(self, half: Callable[..., None], turn: Turn) -> None:
+    def _call(self, half: Callable[..., None], turn: NodeRound) -> None:
         """Compute one of the halves of a turn."""
         plan, blocks = self._workspaces[turn.node]
         half(self._calls, self.task.packed, self._key, plan, self.rules, blocks, turn)
 
-    def _log_job(self, turn: Turn, other: int, times: tuple[float, float], now: float) -> None:
+    def _log_job(self, turn: NodeRound, other: int, times: tuple[float, float], now: float) -> None:
         """Write down what a node has done, at the model of turn.step, and whom it met."""
         node, draw = turn.node, turn.draw
         self._log.add(node, other, draw, *times, now)

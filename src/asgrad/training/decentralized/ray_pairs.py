@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from asgrad.engine.replay.gossip_loop import Turn
+from asgrad.engine.replay.gossip_loop import NodeRound
 from asgrad.engine.replay.gossip_task import NodeTask
 from asgrad.errors import AsgradError, describe_error
 from asgrad.graphs import Network
@@ -69,7 +69,7 @@ class RayPairs(ThreadPairs):
         super().stop()
         self._crew.close()
 
-    def gradient(self, turn: Turn) -> bool:
+    def gradient(self, turn: NodeRound) -> bool:
         """See `Team`."""
         node = turn.node
         if self._dead[node]:
@@ -82,7 +82,7 @@ class RayPairs(ThreadPairs):
         found = self._crew.actors[node].compute.remote(turn, self._read_models[node])
         return bool(self._answer(node, found))
 
-    def mix(self, turn: Turn) -> None:
+    def mix(self, turn: NodeRound) -> None:
         """See `Team`. That they meet is written down, so that an heir must do it if need be."""
         node, other = turn.node, turn.other
         while self._torn == np.inf:
@@ -178,7 +178,7 @@ class RayPairs(ThreadPairs):
         first, end = self._known[0], time.monotonic() + self._patience
         for step, row in enumerate(rows, first):
             node, other, draw = (int(row[name]) for name in ("node", "other", "draw"))
-            turn = Turn(node, step, 0, draw, step, 0, other=other, moment=float(row["done"]))
+            turn = NodeRound(node, step, 0, draw, step, 0, other=other, moment=float(row["done"]))
             if step >= self._torn or time.monotonic() >= end:
                 return step - first
             try:

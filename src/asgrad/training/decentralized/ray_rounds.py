@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from asgrad.engine.replay.gossip_loop import Turn
+from asgrad.engine.replay.gossip_loop import NodeRound
 from asgrad.engine.replay.gossip_task import NodeTask
 from asgrad.errors import AsgradError, describe_error
 from asgrad.graphs import Network
@@ -94,7 +94,7 @@ class RayRounds(ThreadRounds):
         if report.generation != self._part:
             return
         for _, _, draw, started, ended, done in report.rows.tolist():
-            turn = Turn(node, draw // self._turns, 0, draw, 0, 0)
+            turn = NodeRound(node, draw // self._turns, 0, draw, 0, 0)
             self._log_job(turn, NO_PARTNER, (started, ended), done)
             self._records[node].durations.append(ended - started)
         self._reached[node], self._draws[node] = report.reached, report.draw

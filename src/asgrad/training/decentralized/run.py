@@ -7,8 +7,8 @@ from typing import Any
 import numpy as np
 
 from asgrad._utils.system import check_memory
-from asgrad.engine.replay.gossip_task import bytes_of_nodes, task_of_network
-from asgrad.engine.simulation.header import header_of
+from asgrad.engine.replay.gossip_task import estimate_node_bytes, make_training_task
+from asgrad.engine.simulation.header import make_header
 from asgrad.errors import AsgradError, ArgumentTypeError
 from asgrad.gossip import Gossip
 from asgrad.gossip.base import network_of
@@ -45,10 +45,10 @@ class NodeRun(Watched):
         _check(method, recipe, workers)
         dtype, network = start.dtype.name, network_of(method, problem.n_workers)
         what = f"{problem.n_workers} models of dimension {problem.dim}"
-        n_bytes = 2 * bytes_of_nodes(problem, method, 1, dtype)  # with what is kept of them
+        n_bytes = 2 * estimate_node_bytes(problem, method, 1, dtype)  # with what is kept of them
         check_memory("train", what, n_bytes, "take fewer workers")
         self.bound = method.bound(network)
-        task = task_of_network(problem, recipe, dtype, start, network, self.bound)
+        task = make_training_task(problem, recipe, dtype, start, network, self.bound)
         kind: Any = ThreadPairs if method.in_pairs else ThreadRounds
         if isinstance(workers, Ray):
             kind = RayPairs if method.in_pairs else RayRounds
@@ -67,7 +67,7 @@ class NodeRun(Watched):
 
     def trace(self, end_time: float, status: StopReason) -> Trace:
         """Return the trace of the run."""
-        header = header_of(
+        header = make_header(
             self._recipe, self._workers.times_label, self.team.n_nodes, self._seed, end_time,
             status, bound=dict(self.bound), own_models=True,
         )  # fmt: skip

@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from asgrad.engine.replay.gossip_loop import Turn
-from asgrad.engine.simulation.gossip_trace import Played, pairs_played
+from asgrad.engine.replay.gossip_loop import NodeRound
+from asgrad.engine.simulation.gossip_trace import GossipRecord, record_pairs
 from asgrad.kernels.random import Purpose, below, job_stream, stream_key
 from asgrad.training.decentralized.base import NodePool
 from asgrad.training.decentralized.log import LOST
@@ -47,7 +47,7 @@ class ThreadPairs(NodePool):
     def _work(self, node: int) -> None:
         """Compute, meet somebody, and so on."""
         while True:
-            turn = Turn(node, int(self._read[node]), 0, int(self._done[node]), 0, 0)
+            turn = NodeRound(node, int(self._read[node]), 0, int(self._done[node]), 0, 0)
             times = self.compute(turn)
             other = self._chosen(node, turn.draw)
             with ExitStack() as held:
@@ -91,13 +91,13 @@ class ThreadPairs(NodePool):
 
     def _states(self) -> list[np.ndarray | None]:
         """See `NodePool`."""
-        told, own = self.blocks.told[0], self.blocks.own
+        told, own = self.blocks.messages[0], self.blocks.own
         return [
             np.concatenate([told[i], own[i]]) if self.n_steps <= self._left_at[i] else None
             for i in range(self.n_nodes)
         ]
 
-    def _build_record(self, rows: np.ndarray, end: float, why: str) -> Played:
+    def _build_record(self, rows: np.ndarray, end: float, why: str) -> GossipRecord:
         """See `NodePool`."""
         met = rows["other"] != LOST
         steps = rows[met]
@@ -106,4 +106,4 @@ class ThreadPairs(NodePool):
         at_work = np.where(self._draws >= self._done, self._in_flight, np.inf)
         at_work[0, rows["node"][~met]] = rows["started"][~met]
         under_way = at_work[0], at_work[1]
-        return pairs_played(columns, under_way, end, why, self.absences, self._failed_at)
+        return record_pairs(columns, under_way, end, why, self.absences, self._failed_at)

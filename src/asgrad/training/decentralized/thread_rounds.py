@@ -8,9 +8,9 @@ from typing import Any
 
 import numpy as np
 
-from asgrad.engine.replay.gossip_loop import Turn
-from asgrad.engine.replay.gossip_task import entries_of_network
-from asgrad.engine.simulation.gossip_trace import Played, rounds_played, step_times_of
+from asgrad.engine.replay.gossip_loop import NodeRound
+from asgrad.engine.replay.gossip_task import network_csr
+from asgrad.engine.simulation.gossip_trace import GossipRecord, record_rounds, round_step_times
 from asgrad.graphs import Network
 from asgrad.training.decentralized.base import NodePool
 from asgrad.training.decentralized.log import NO_PARTNER, LOST, NODE_LOG_DTYPE
@@ -54,11 +54,11 @@ class ThreadRounds(NodePool):
             for number in range(self._turns):
                 n_used = max(0, step - self.method.lag) * n_each
                 draw = step * self._turns + number
-                side = self._pass(Turn(node, step, number, draw, n_used, side))
+                side = self._pass(NodeRound(node, step, number, draw, n_used, side))
             step += 1
         self._advance()
 
-    def _pass(self, turn: Turn) -> int:
+    def _pass(self, turn: NodeRound) -> int:
         """Pass a round; return which half holds what the node has now."""
         node, late = turn.node, self.method.tells_late
         mixes = (turn.draw + 1) % self._period == 0
@@ -108,7 +108,7 @@ class ThreadRounds(NodePool):
         stays = np.where(edges[:, 0] == node, there[edges[:, 1]], True)
         stays &= np.where(edges[:, 1] == node, there[edges[:, 0]], True)
         left = Network(self.n_nodes, edges[stays], self.network.weights[stays])
-        first, column, weights = entries_of_network(left)
+        first, column, weights = network_csr(left)
         plan, blocks = self._workspaces[node]
         blocks = blocks._replace(weights=weights.astype(self.task.dtype))
         self._workspaces[node] = plan._replace(first=first, column=column), blocks
@@ -126,7 +126,7 @@ class ThreadRounds(NodePool):
 
     def _copied(self, node: int, side: int) -> np.ndarray:
         """Return what a node tells, and what it keeps."""
-        return np.concatenate([self.blocks.told[side, node], self.blocks.own[node]])
+        return np.concatenate([self.blocks.messages[side, node], self.blocks.own[node]])
 
     def _advance(self) -> None:
         """Take down how far all nodes have come, and forget what they had before."""
@@ -147,7 +147,7 @@ class ThreadRounds(NodePool):
         """See `NodePool`."""
         return self._saved_states[self.n_steps]
 
-    def _build_record(self, rows: np.ndarray, end: float, why: str) -> Played:
+    def _build_record(self, rows: np.ndarray, end: float, why: str) -> GossipRecord:
         """See `NodePool`."""
         n_rounds = max(self._draws.max(), rows["draw"].max(initial=0)) + 1
         lost = rows[rows["other"] == LOST]
@@ -163,7 +163,7 @@ class ThreadRounds(NodePool):
         done = np.where(np.isinf(known[2]) & (self._failed_at < np.inf), 0.0, known[2])
         # A step is over once it is known whose it is.
         done[lost["draw"], lost["node"]] = lost["done"]
-        step_times = step_times_of(done, self._turns)[: self.n_steps]
-        return rounds_played(
+        step_times = round_step_times(done, self._turns)[: self.n_steps]
+        return record_rounds(
             self.method, self.task.bound, self.network, known, step_times, end, why
         )

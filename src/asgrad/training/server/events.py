@@ -14,12 +14,12 @@ from typing import Any, NamedTuple
 import numpy as np
 from numba import typeof, types
 
-from asgrad.engine.simulation.capacity import lacks_room
-from asgrad.engine.simulation.jobs import job_at, unlink_job
-from asgrad.engine.simulation.membership import join_worker, lose_job, note_leaving
-from asgrad.engine.simulation.server_state import carry_out, give_out_waiting, wrong_decision
-from asgrad.engine.simulation.state_arrays import ledger_type
-from asgrad.engine.simulation.state_storage import Books
+from asgrad.engine.simulation.capacity import lacks_capacity
+from asgrad.engine.simulation.jobs import find_job, unlink_job
+from asgrad.engine.simulation.membership import join_worker, lose_job, mark_offline
+from asgrad.engine.simulation.server_state import apply_decisions, dispatch_deferred, find_invalid_decision
+from asgrad.engine.simulation.state_arrays import server_state_type
+from asgrad.engine.simulation.state_storage import StateStorage
 from asgrad.kernels import (
     KernelPointer,
     KernelPointerType,
@@ -58,11 +58,11 @@ def _take(ledger, record, live, told):
     counts, slots, now = ledger.counts, ledger.slots, told.time
     counts[0]["n_acts"] = 0
     if told.kind == _BEGUN:
-        carry_out(ledger, record, live, False, now)
+        apply_decisions(ledger, record, live, False, now)
     elif told.kind == _RANG:
         ledger.alarms[told.worker] = np.inf
         counts[0]["arriving"] = -1
-        carry_out(ledger, record, live, False, now)
+        apply_decisions(ledger, record, live, False, now)
     elif told.kind in (_ARRIVED, _WITH_OTHERS):
         slot = counts[0]["arriving"]
         unlink_job(ledger, told.worker, slot)
@@ -73,15 +73,15 @@ def _take(ledger, record, live, told):
             ledger.log[counts[0]["arrived"]]["time"] = now
         counts[0]["flying"] -= 1
         counts[0]["arrived"] += 1
-        carry_out(ledger, record, live, told.kind == _WITH_OTHERS, now)
+        apply_decisions(ledger, record, live, told.kind == _WITH_OTHERS, now)
     elif told.kind == _ALL_TAKEN:
-        give_out_waiting(ledger, record, live, now)
+        dispatch_deferred(ledger, record, live, now)
     elif told.kind == _LOST:
         if record and told.start_time <= now:
             ledger.jobs.start_time[told.row] = told.start_time
-        lose_job(ledger, record, live, job_at(ledger, told.worker, told.row), now)
+        lose_job(ledger, record, live, find_job(ledger, told.worker, told.row), now)
     elif told.kind == _LEFT:
-        note_leaving(ledger, record, told.worker, now)
+        mark_offline(ledger, record, told.worker, now)
     elif told.kind == _JOINED:
         join_worker(ledger, record, live, told.worker, now)
     elif told.kind == _STARTED and record:
@@ -96,7 +96,7 @@ def _is_arrival(kind):
     return kind in (_ARRIVED, _WITH_OTHERS)
 
 
-_LEDGER = ledger_type()
+_LEDGER = server_state_type()
 _TOLD = typeof(EventRecord(0, 0, 0, 0.0, 0.0))
 _PAGE = struct_ref_type(LogPage(np.zeros(1, EVENT_DTYPE), np.zeros(1, DECISION_DTYPE), np.zeros(2, np.int64)))
 _TELL = types.int64(_LEDGER, _PAGE, _TOLD)
@@ -114,11 +114,11 @@ def _tell(ledger, page, told):
         return OVERFLOW
     asked = told.kind in (_ARRIVED, _WITH_OTHERS, _RANG)
     ledger.counts[0]["arriving"] = -1 if told.kind == _RANG else ledger.counts[0]["arriving"]
-    if asked and wrong_decision(ledger) > 0:
+    if asked and find_invalid_decision(ledger) > 0:
         return INVALID_DECISION
     if filled[0] + 1 > page.events.size or filled[1] + n_said > page.decisions.size:
         return LOG_FULL
-    if lacks_room(ledger, False, True):
+    if lacks_capacity(ledger, False, True):
         return STATE_FULL
     event = page.events[filled[0]]
     event["kind"] = told.kind
@@ -153,7 +153,7 @@ def _find(ledger, page, decide):
     if _is_arrival(kind) or kind == _LOST:
         slot = -1
         if 0 <= worker < ledger.workers.size:
-            slot = job_at(ledger, worker, event["row"])
+            slot = find_job(ledger, worker, event["row"])
         if slot < 0:
             return MISMATCH
         counts[0]["arriving"] = slot
@@ -184,7 +184,7 @@ def _repeat(ledger, page, decide, record, live):
         same = out[i + 1, 0] == said["code"] and out[i + 1, 1] == said["target"]
         if not (same and out[i + 1, 2] == said["weight"]):
             return MISMATCH
-    if lacks_room(ledger, record, live):
+    if lacks_capacity(ledger, record, live):
         return STATE_FULL
     told = EventRecord(
         int(event["kind"]), int(event["worker"]), event["row"], event["time"], event["start_time"]
@@ -241,7 +241,7 @@ def _retell_in_python() -> Callable[..., int]:
     return FunctionType(_retell.py_func.__code__, {**globals(), **names})
 
 
-def reapply_events(books: Books, opening: MethodInit, parts: Iterable[LogChunk], *, decide: bool) -> bool:
+def reapply_events(books: StateStorage, opening: MethodInit, parts: Iterable[LogChunk], *, decide: bool) -> bool:
     """Carry out in new books what a journal tells; say whether all of it could happen so.
 
     With `decide`, the method decides again, and must decide as it did; then the books are those of
@@ -256,27 +256,27 @@ def reapply_events(books: Books, opening: MethodInit, parts: Iterable[LogChunk],
         page = LogPage(*part.arrays(), np.zeros(2, np.int64))
         status = STATE_FULL
         while status == STATE_FULL:
-            status = loop(rule, books.ledger, opening.state, page, decide, books.record, decide)
+            status = loop(rule, books.state, opening.state, page, decide, books.record, decide)
             if status == STATE_FULL:
                 books.grow()
                 if decide:
-                    books.grow_acts()
+                    books.grow_actions()
         if status != DONE:
             return False
     return True
 
 
-def record_event(books: Books, journal: EventLog, told: EventRecord) -> int:
+def record_event(books: StateStorage, journal: EventLog, told: EventRecord) -> int:
     """Tell a live run's books and journal of an event; return DONE, OVERFLOW or WRONG."""
     status = STATE_FULL
     call = get_recorder()
     while status in (STATE_FULL, LOG_FULL):
-        status = call(books.laid_out(books.ledger), journal.page, told)
+        status = call(books.laid_out(books.state), journal.page, told)
         if status == STATE_FULL:
             books.grow()
-            books.grow_acts()
+            books.grow_actions()
         elif status == LOG_FULL:
-            journal.new_page(int(books.ledger.out[0, 0]))
+            journal.new_page(int(books.state.out[0, 0]))
     return status
 
 

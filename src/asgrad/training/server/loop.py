@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from asgrad._utils.system import on_ctrl_c
-from asgrad.engine.simulation.stall_detection import Patience
+from asgrad.engine.simulation.stall_detection import StallDetector
 from asgrad.errors import AsgradError
 from asgrad.kernels.timestamps import is_later
 from asgrad.training.checkpoint import CheckpointWriter
@@ -94,7 +94,7 @@ class Live:
             What a callback or the problem's method raised; the run can be resumed all the same.
         """
         self.session, self.evaluator, self.keeper = session, evaluator, keeper
-        self._patience = Patience(
+        self._patience = StallDetector(
             "train",
             self.server.n_workers,
             self.server.opening.rule,
@@ -224,7 +224,7 @@ class Live:
             self._status = ending or self._reached(now, idle) or self._deserted()
             if self._n_events > self._patience.due:
                 n_steps, n_arrived = self.server.n_steps, self.facts.n_arrived
-                self._patience.look(self._n_events, n_steps, n_arrived, now)
+                self._patience.check(self._n_events, n_steps, n_arrived, now)
         except BaseException as error:  # raised again where the run was started
             self._error, self._status = error, StopReason.INTERRUPTED
         if self._status is not None:

@@ -13,8 +13,8 @@ from typing import Any
 
 import numpy as np
 
-from asgrad.engine.simulation.state_arrays import Act
-from asgrad.engine.simulation.state_storage import RESERVED, Books, refused_decision
+from asgrad.engine.simulation.state_arrays import ActionCode
+from asgrad.engine.simulation.state_storage import MAX_RESERVED_JOBS, StateStorage, describe_invalid_decision
 from asgrad.errors import AsgradError
 from asgrad.kernels import entry_point, is_compiled, precompile
 from asgrad.kernels.timestamps import latest_tied
@@ -26,7 +26,7 @@ from asgrad.training.server.updates import ModelUpdater
 from asgrad.training.snapshot import Snapshot
 from asgrad.training.workers.base import Job
 
-_ASSIGNED, _CANCELLED, _ROW, _SHOWN, _STEP, _FINISHED, _APPLIED, _HELD, _CLEARED = map(int, Act)
+_ASSIGNED, _CANCELLED, _ROW, _SHOWN, _STEP, _FINISHED, _APPLIED, _HELD, _CLEARED = map(int, ActionCode)
 _FATES = {int(fate): fate for fate in JobStatus}
 
 
@@ -51,7 +51,7 @@ class ParameterServer:
     numbers : Arithmetic
         The model and its steps, at x_0.
     works : numpy.ndarray, optional
-        As `Books` takes it.
+        As `StateStorage` takes it.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class ParameterServer:
         self.sends = False
         """Whether gradients take time on their way, of which the workers tell."""
         self._works = works
-        self._books = Books(
+        self._books = StateStorage(
             opening, n_workers, record=False, works=works, any_worker=method.any_worker
         )
         self._jobs: dict[int, Job] = {}  # by slot: those in flight, and those that wait for a step
@@ -96,16 +96,16 @@ class ParameterServer:
     def waiting(self) -> list[int]:
         """Workers whose next job waits for `assign_waiting`."""
         n_waiting = self._books.count("n_waiting")
-        return self._books.ledger.waiting["worker"][:n_waiting].tolist() if n_waiting else []
+        return self._books.state.waiting["worker"][:n_waiting].tolist() if n_waiting else []
 
     @property
     def all_present(self) -> bool:
         """Whether every worker takes jobs."""
-        return not self._books.ledger.presence["away"].any()
+        return not self._books.state.presence["away"].any()
 
     def is_away(self, worker: int) -> bool:
         """Say whether a worker takes no jobs."""
-        return bool(self._books.ledger.presence["away"][worker])
+        return bool(self._books.state.presence["away"][worker])
 
     def start(self, now: float) -> ServerActions:
         """Assign the first jobs."""
@@ -131,7 +131,7 @@ class ParameterServer:
         if job.fresh:
             self._tell_of(EventKind.ENCODER_RESET, job.worker, job.row, now)
         job.delivered = True
-        ledger = self._books.ledger
+        ledger = self._books.state
         self._note_sending(job, now)
         out = ledger.out
         out[0, 0], out[0, 1], out[0, 2] = 0, now, now - job.start_time
@@ -144,17 +144,17 @@ class ParameterServer:
     @property
     def has_timers(self) -> bool:
         """Whether the method may set alarms."""
-        return bool(self._books.ledger.alarms.size)
+        return bool(self._books.state.alarms.size)
 
     @property
     def next_alarm(self) -> float:
         """When the first of the method's alarms is due; infinity where none is set."""
-        alarms = self._books.ledger.alarms
+        alarms = self._books.state.alarms
         return float(alarms.min()) if alarms.size else math.inf
 
     def fire_timer(self, now: float) -> ServerActions:
         """Put the first alarm that is due to the method and carry out what it says."""
-        ledger = self._books.ledger
+        ledger = self._books.state
         due = ledger.alarms <= latest_tied(ledger.alarms.min(keepdims=True))
         alarm = int(np.flatnonzero(due)[0])  # of one moment, the lowest number
         ledger.out[0] = 0, now, math.nan
@@ -222,14 +222,14 @@ class ParameterServer:
         gradients = dict(zip(state["gradient_rows"].tolist(), state["gradients"], strict=True))
         readers = {books.count("steps"): 1}
         for slot in np.flatnonzero(books.is_in_use()).tolist():
-            if books.ledger.slots["applied"][slot]:
+            if books.state.slots["applied"][slot]:
                 continue
-            found = books.ledger.slots[slot]
+            found = books.state.slots[slot]
             row, worker, read_step, draw, work = (
                 int(found[name]) for name in ("row", "worker", "read_step", "draw", "work")
             )
             job = Job(row, worker, read_step, draw, math.nan, slot=slot, work=work)
-            if books.ledger.slots["arrived"][slot]:
+            if books.state.slots["arrived"][slot]:
                 job.arrival_time, job.gradient = 0.0, gradients.pop(job.row, None)
                 if job.gradient is None and not self._numbers.sums:
                     raise other
@@ -242,7 +242,7 @@ class ParameterServer:
 
     def tables(self) -> Tables:
         """Return the trace's tables up to now; the run may go on."""
-        books = Books(
+        books = StateStorage(
             self.opening._replace(keeps_ages=False, keeps_absent=False),  # those of the run
             self.n_workers,
             record=True,
@@ -250,7 +250,7 @@ class ParameterServer:
             any_worker=self.method.any_worker,
             sends=self.sends,
         )
-        books.reserve(min(self._books.count("assigned"), RESERVED))
+        books.reserve(min(self._books.count("assigned"), MAX_RESERVED_JOBS))
         parts = self.event_log.chunks()
         reapply_events(books, self.opening, parts, decide=False)
         tables = books.tables()
@@ -268,7 +268,7 @@ class ParameterServer:
 
     def _tell_of(self, *told: Any) -> ServerActions:
         """Tell the books of an event on which the method does not decide."""
-        self._books.ledger.out[0, 0] = 0
+        self._books.state.out[0, 0] = 0
         return self._tell(*told)
 
     def _tell(
@@ -279,15 +279,15 @@ class ParameterServer:
         told = EventRecord(int(kind), worker, row, now, start_time)
         status = record_event(books, self.event_log, told)
         if status == INVALID_DECISION:
-            raise AsgradError(refused_decision(type(self.method).__name__, books.ledger))
+            raise AsgradError(describe_invalid_decision(type(self.method).__name__, books.state))
         if status == OVERFLOW:
-            out = books.ledger.out
+            out = books.state.out
             raise AsgradError(
                 f"{type(self.method).__name__}: at most {out.shape[0] - 1} decisions fit one "
                 f"arrival, got {out[0, 0]:.0f}."
             )
         orders, numbers = ServerActions(), self._numbers
-        for code, slot, entry, weight, flag, work in books.acts():
+        for code, slot, entry, weight, flag, work in books.actions():
             if code == _APPLIED:
                 numbers.apply(self._jobs[slot], weight)
             elif code == _ROW:

@@ -14,18 +14,18 @@ from typing import Any
 import numpy as np
 
 from asgrad._utils.system import check_memory
-from asgrad.engine.replay.buffers import bytes_of_blocks, gathers, named_blocks, new_blocks
+from asgrad.engine.replay.buffers import estimate_buffer_bytes, sums_by_version, describe_buffers, allocate_buffers
 from asgrad.engine.replay.loop import (
     N_CURSORS,
     PAUSE,
     STEP,
-    bound,
-    calls_of,
-    compiled_walk,
-    delivered,
+    bind_calls,
+    make_calls,
+    compile_replay_loop,
+    read_delivered_gradient,
 )
 from asgrad.engine.replay.plan import Plan
-from asgrad.engine.replay.replay import rules_of
+from asgrad.engine.replay.replay import make_kernel_parameters
 from asgrad.kernels.struct_ref import LayoutCache
 from asgrad.methods.base import MethodInit
 from asgrad.problems.base import Packed, Problem
@@ -88,26 +88,26 @@ class ModelUpdater:
         self.n_steps = 0
         # Both have done their work where a gradient comes from.
         encoder, parts = parts.encoder, replace(parts, encoder=None, work=None)
-        calls = calls_of(delivered, parts)
-        self._walk = compiled_walk(dtype)
-        self._rules = rules_of(parts, run, problem)
+        calls = make_calls(read_delivered_gradient, parts)
+        self._walk = compile_replay_loop(dtype)
+        self._rules = make_kernel_parameters(parts, run, problem)
         n_scratch = 0
         if encoder is not None and encoder.twice:  # it is called for directions, too
             calls = calls._replace(encoder=type(encoder).kernel)
             numbers = encoder.numbers(encoder.parameters())
             self._rules = self._rules._replace(encoder=numbers, twice=True)
             n_scratch = encoder.n_scratch(problem.dim)
-        self._calls, self._key = LayoutCache()(bound(calls, dtype)), key
+        self._calls, self._key = LayoutCache()(bind_calls(calls, dtype)), key
         self._laid_out = LayoutCache(), LayoutCache(), LayoutCache()
         n_slots, lane = opening.workers.size + 2, np.array([gamma])
         check_memory(
             "train",
-            named_blocks(problem, parts, n_slots, opening.n_entries),
-            bytes_of_blocks(problem, parts, 1, dtype, n_slots, opening.n_entries),
+            describe_buffers(problem, parts, n_slots, opening.n_entries),
+            estimate_buffer_bytes(problem, parts, 1, dtype, n_slots, opening.n_entries),
             "take fewer workers, or a recipe that remembers less",
         )
         # Twice as many: some may be held by a snapshot alone. What is never used takes no memory.
-        self._blocks = new_blocks(
+        self._blocks = allocate_buffers(
             problem, parts, lane, np.dtype(dtype), 2 * n_slots, opening.n_entries
         )._replace(encoder_scratch=np.zeros(n_scratch, np.int64))
         self._free = list(range(self._blocks.models.shape[0]))
@@ -123,7 +123,7 @@ class ModelUpdater:
         """Whether gradients that wait for a step are added up as they come: all of an entry, or,
         where their factor will depend on the delay, those of one model that come one after the
         other (`walk._gather`)."""
-        self._by_model = gathers(parts)
+        self._by_model = sums_by_version(parts)
         self._waiting: dict[int, list[_Sum]] = {}
         """By table entry; at −1 for the coming step alone."""
         self._only_read = self.sums and not self._by_model and opening.n_entries == 0

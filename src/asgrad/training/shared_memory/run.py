@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 
 from asgrad.encoders.base import strays_of
-from asgrad.engine.replay.replay import bound_to, rules_of
-from asgrad.engine.simulation.header import header_of
+from asgrad.engine.replay.replay import make_run_constants, make_kernel_parameters
+from asgrad.engine.simulation.header import make_header
 from asgrad.errors import AsgradError, mention
 from asgrad.kernels.atomics import check_system
 from asgrad.kernels.random import Purpose, stream_key
@@ -52,8 +52,8 @@ class SharedRun(Watched):
                 "thread alone, which may lead anywhere; give all the same: split='shared'.",
                 stacklevel=3,
             )
-        self.bound: RunConstants = bound_to(problem, lambda: problem.n_workers, {})
-        rules = rules_of(recipe, self.bound, problem)
+        self.bound: RunConstants = make_run_constants(problem, lambda: problem.n_workers, {})
+        rules = make_kernel_parameters(recipe, self.bound, problem)
         limits = ThreadLimits(bounds.steps, bounds.jobs, bounds.max_nonfinite)
         key = stream_key(seed, Purpose.GRADIENT)
         team = SharedMemoryPool(problem, workers, recipe, rules, start, stepsize, key, limits)
@@ -66,7 +66,7 @@ class SharedRun(Watched):
 
     def trace(self, end_time: float, status: StopReason) -> Trace:
         """Return the trace of the run. One thread alone reads what it has written."""
-        header = header_of(
+        header = make_header(
             self._recipe, self._workers.times_label, self.team.n_threads, self._seed, end_time,
             status, bound={**self.bound, **self.team.bound},
             replayable=self._workers.scheme.is_consistent or self.team.n_threads == 1,

@@ -15,7 +15,7 @@ import numpy as np
 
 from asgrad._utils.system import check_memory
 from asgrad.encoders.base import encode_nothing, encoder_type, n_remembered
-from asgrad.engine.replay.loop import Rules
+from asgrad.engine.replay.loop import KernelParameters
 from asgrad.errors import AsgradError, mention
 from asgrad.kernels import KernelPointer
 from asgrad.kernels.atomics import now
@@ -117,7 +117,7 @@ class SharedMemoryPool:
     """
 
     def __init__(
-        self, problem: Problem, workers: SharedMemory, parts: Parts, rules: Rules, x: np.ndarray,
+        self, problem: Problem, workers: SharedMemory, parts: Parts, rules: KernelParameters, x: np.ndarray,
         stepsize: float, key: int, limits: ThreadLimits,
     ):  # fmt: skip
         scheme, dtype, encoder = workers.scheme, x.dtype.name, parts.encoder

@@ -1,4 +1,4 @@
-"""Workers in virtual time: their gradients are computed, their times are reckoned."""
+"""The virtual-time worker backend: gradients are computed, but job durations are simulated."""
 
 from __future__ import annotations
 
@@ -7,21 +7,21 @@ from bisect import insort
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import Any, ClassVar, cast
 
 import numpy as np
 
 from asgrad.encoders.base import n_remembered
 from asgrad.engine.simulation.event_queue import (
     CHANGES_LAST,
-    finish_place,
-    first_worker,
+    finish_ordinal,
+    first_leaf,
     new_tree,
     reschedule,
 )
 from asgrad.errors import check_integer, describe_error
 from asgrad.kernels import precompile
-from asgrad.kernels.timestamps import is_later, due_correction, rounding_error, from_ordinal
+from asgrad.kernels.timestamps import due_correction, from_ordinal, is_later, rounding_error
 from asgrad.recipes import Parts
 from asgrad.times import AnyTimes, parse_times
 from asgrad.times.base import endless, refused_seconds, remind
@@ -38,38 +38,44 @@ from asgrad.training.workers.base import (
     RunContext,
     Session,
     Stopwatch,
+    TraceFields,
     Workers,
-    make_arrival,
     check_n_workers,
-    make_computation,
     failed_arrival,
+    make_arrival,
+    make_computation,
     warm_up,
 )
 
 
 @dataclass(frozen=True)
 class Virtual(Workers):
-    """Workers in virtual time: `train` decides, steps and records as ever, and waits for nobody.
+    """Train in virtual time, without waiting for workers.
 
-    Who computes what when is that of `simulate` with the same method, times, seed and limits: the
-    trace is the same bit for bit, and the model that of its replay. The gradients are computed one
-    after the other by the thread that called `train`, each when its job ends; those of jobs that
-    are called off are not. The run's clock is the virtual one: limits, evaluations and checkpoints
-    go by it, and there are no deadlines.
+    The schedule equals that of `simulate` with the same method, times, seed and limits. The trace
+    is identical bit for bit, and the final model equals that of its replay. The thread that called
+    `train` computes each gradient when its job ends, and skips canceled jobs. Limits, evaluations
+    and checkpoints follow the virtual clock, and jobs never time out.
 
-    For methods whose decisions depend on gradients, which `simulate` cannot play; for tests; and
-    for runs that are to be repeated exactly. For a grid of stepsizes `simulate` and `replay` are
-    much faster.
+    Use this backend for methods whose decisions depend on gradients (which `simulate` cannot run),
+    for tests, and for exactly reproducible runs. For a grid of stepsizes, `simulate` and `replay`
+    are much faster.
 
     Parameters
     ----------
     times : Times or str
-        How long jobs take, as in `simulate`.
+        Job durations, as in `simulate`.
     n_workers : int, optional
-        If given, must be the problem's.
+        Number of workers. If given, it must match the problem's.
     restarts : int >= 0
-        How often in a row a worker may fail, by a gradient that raises, before it gets no more
-        jobs.
+        Number of consecutive exceptions tolerated before a worker gets no more jobs. A job that
+        raises still takes its full duration.
+
+    Notes
+    -----
+    If a recipe needs the maximum concurrency τ_C, the run is first simulated to its limits; a
+    resumed run keeps that value. An evaluation sees all events with its timestamp. A resumed run
+    equals an uninterrupted one, except for the extra evaluation where it stopped.
     """
 
     times: AnyTimes
@@ -91,46 +97,51 @@ class Virtual(Workers):
         return self.times.label
 
     def clock(self, elapsed: float) -> Stopwatch:
-        """Return a clock that shows what the session sets it to."""
+        """Return a clock that starts at `elapsed` seconds and is advanced by the session."""
         return _VirtualClock(elapsed)
 
     def open(self, context: RunContext) -> Session:
-        """Begin at the run's start, or where a checkpoint has left off."""
+        """Return the session for `context`, restored from its checkpoint if there is one."""
         check_n_workers("Virtual", self.n_workers, context.problem.n_workers)
         return _VirtualSession(self, context)
 
 
 @dataclass(slots=True)
 class _PendingJob:
-    """A job that a worker has, and the model that it reads."""
+    """A job that is assigned to a worker, and the model that it reads."""
 
     job: Job
     x: np.ndarray
     ready: float
-    """When the model is there."""
+    """Time at which the worker has received the model."""
     delivered: float = math.nan
-    """When the gradient will have arrived, once it is sent."""
+    """Time at which the gradient reaches the server; NaN until it is sent."""
 
 
 class _VirtualClock(Stopwatch):
-    """Shows the moment to which a run in virtual time has come."""
+    """A clock that shows the current virtual time."""
 
     def __init__(self, elapsed: float):
         self.moment = elapsed
 
     def start(self) -> None:
-        """Do nothing: time passes when the session says so."""
+        """Do nothing, because only the session advances this clock."""
 
     def __call__(self) -> float:
-        """Return the moment."""
+        """Return the virtual time in seconds."""
         return self.moment
 
 
 class _VirtualSession(Session):
-    """The event loop of `simulate` (simulation/events.py), turned inside out.
+    """The event loop of `simulate`, with control inverted.
 
-    There the loop asks the method; here the run asks for the next arrival, and gives out jobs in
-    between. What decides about ties and rounding is the same code: moments.py, tournament.py.
+    In the simulator, the loop calls the method. Here the run requests one event at a time and
+    submits jobs in between; they start when the next event is requested. Both use
+    `kernels.timestamps` and `engine.simulation.event_queue`, so ties and rounding agree.
+
+    The event queue has one entry per event source, in this order: job completions (one per worker),
+    gradient deliveries (one per worker, with links), the two directions of the server's link (if
+    its bandwidth is limited), and outage transitions (one per worker, with outages).
     """
 
     def __init__(self, options: Virtual, context: RunContext):
@@ -138,11 +149,14 @@ class _VirtualSession(Session):
         self._context, self._options = context, options
         assert isinstance(context.clock, _VirtualClock)
         self._clock = context.clock
-        code, itemsize = Parts(encoder=context.encoder).code_bytes, np.dtype(context.dtype).itemsize
-        times = options.times.sized(code, context.problem.dim, itemsize)
-        self._pace = pace = times.begin(n, context.seed)
-        precompile(pace.seconds)
-        remind(pace, context.past)
+        payload_bytes, itemsize = (
+            Parts(encoder=context.encoder).code_bytes,
+            np.dtype(context.dtype).itemsize,
+        )
+        times = options.times.sized(payload_bytes, context.problem.dim, itemsize)
+        self._timing = timing = times.begin(n, context.seed)
+        precompile(timing.seconds)
+        remind(timing, context.past)
         warm_up(context)
         first = make_computation(context, 0)
         self._compute = [first, *(first.for_worker(worker) for worker in range(1, n))]
@@ -153,386 +167,396 @@ class _VirtualSession(Session):
         self._running: list[_PendingJob | None] = [None] * n
         self._queues: list[deque[_PendingJob]] = [deque() for _ in range(n)]
         self._sent: list[deque[_PendingJob]] = [deque() for _ in range(n)]
-        """What is on its way from each worker."""
-        self._turns: tuple[deque[_PendingJob], deque[_PendingJob]] = deque(), deque()
-        """Whose messages wait for the server's link, each way."""
-        self._away, self._forgot = [False] * n, [False] * n
+        """Each worker's gradients in transit."""
+        self._link_queues: tuple[deque[_PendingJob], deque[_PendingJob]] = deque(), deque()
+        """Messages waiting for the server's link, per direction."""
+        self._offline, self._was_reset = [False] * n, [False] * n
         self._to_start: list[int] = []
-        """Workers that may have to start a job, in the order of starting."""
-        self._last: list[int] = []
-        """Those after them that may be left without work."""
-        self._has_links, self._has_changes = pace.links.size > 0, pace.changes.own.size > 0
+        """Workers that may have to start a job, in start order."""
+        self._start_last: list[int] = []
+        """Workers that may be left without a job. They start after those in `_to_start`."""
+        self._has_links, self._has_outages = timing.links.size > 0, timing.changes.own.size > 0
         self.sends = self._has_links
-        self._has_turns = bool(pace.server["seconds"].any())
-        self._turns_line = n * (1 + self._has_links)
-        self._changes_line = self._turns_line + 2 * self._has_turns
-        self._tree = new_tree(self._changes_line + n * self._has_changes)
+        self._has_server_link = bool(timing.server["seconds"].any())
+        self._link_offset = n * (1 + self._has_links)
+        self._outage_offset = self._link_offset + 2 * self._has_server_link
+        self._tree = new_tree(self._outage_offset + n * self._has_outages)
         self._n_started = 0
-        # The event loop's clock: the moment of the last arrival, and what added to it gives the
-        # true sum of the times that led to that arrival; and the same of every running job's end.
-        self._moment, self._remainder = 0.0, 0.0
+        # `_now` is the time of the last arrival. Adding `_remainder` gives the exact sum of the
+        # durations that led to it. `_remainders` holds the same correction for each running job's
+        # end.
+        self._now, self._remainder = 0.0, 0.0
         self._remainders = [0.0] * n
         self._arrived = -1
-        """The worker of the last arrival, until it has been seen to."""
+        """The worker of the last arrival until its next job is started, otherwise −1."""
         self._queued: list[Job] = []
-        """What stood in its queue then."""
+        """The jobs in that worker's queue at the time of the arrival."""
         self._lost: deque[Job] = deque()
-        """What a worker had that has gone, until the run has heard of it."""
-        self._kept: dict[int, list[Any]] = {}
-        self._places: dict[int, int] = {}
-        """At which place the messages of jobs waited when the checkpoint was written."""
+        """Jobs of workers that went offline, not yet reported to the run."""
+        self._saved_jobs: dict[int, list[Any]] = {}
+        self._saved_positions: dict[int, int] = {}
+        """Position of each job's message in its link queue at the checkpoint, by job row."""
         if context.kept is not None:
-            self._go_on_from(context.kept)
-        elif self._has_changes:
+            self._restore(cast("dict[str, Any]", context.kept))
+        elif self._has_outages:
             for worker in range(n):
-                self._schedule_change(worker)
+                self._schedule_outage(worker)
 
     def submit(self, job: Job, x: np.ndarray) -> bool:
-        """Queue a job for its worker; False if the worker has failed too often."""
+        """Queue `job` at the model `x`. Return False if its worker has failed too often."""
         worker = job.worker
-        if job.row in self._kept:  # when the checkpoint was written
-            self._take_up(job, x, *self._kept.pop(job.row))
-            if job.start_time < math.inf:  # its time is known, but see `remind`
-                self._seconds(job)
+        if job.row in self._saved_jobs:  # in flight at the checkpoint
+            self._restore_job(job, x, *self._saved_jobs.pop(job.row))
+            # the duration is known, but a stateful time model must see the job
+            if job.start_time < math.inf:
+                self._job_duration(job)
             return True
         if self._n_failures[worker] > self._options.restarts:
             return False
-        self._notice_called_off(worker)
-        self._queues[worker].append(held := _PendingJob(job, x, self._moment))
+        self._drop_canceled(worker)
+        self._queues[worker].append(pending := _PendingJob(job, x, self._now))
         if self._has_links:
-            self._send(DOWN, held)
+            self._send(DOWN, pending)
         self._to_start.append(worker)
         return True
 
     def wait(self, until: float) -> Sequence[Arrival | Joined | Left]:
-        """Return what happens next, unless that is after `until`; then time passes to there.
+        """Return the next event, or advance the clock to `until` if none occurs by then.
 
-        Nothing, too, where an alarm of the method is due: it goes off when nothing else happens.
+        The result is also empty when a timer of the method is due. Timers fire after all other
+        events with the same timestamp.
         """
         if self._lost:
-            return (failed_arrival(self._lost.popleft(), "its worker is away"),)
+            return (failed_arrival(self._lost.popleft(), "its worker is offline"),)
         self._start_jobs()
         while True:
             time = from_ordinal(int(self._tree[1]["finish"]))
             first = min(time, self._context.next_alarm())
             if first == until == math.inf and any(self._running):
-                raise endless(self._options.times, self._moment)
+                raise endless(self._options.times, self._now)
             if first == math.inf or is_later(first, until):
                 if self._clock.moment < until < math.inf:
                     self._clock.moment = float(until)
                 return ()
-            if is_later(first, self._moment):
-                self._moment = min(first, self._context.until_time)
-            self._clock.moment = self._moment
-            if is_later(time, self._moment):  # an alarm's turn
+            if is_later(first, self._now):
+                self._now = min(first, self._context.until_time)
+            self._clock.moment = self._now
+            if is_later(time, self._now):  # a timer fires first
                 self._remainder = 0.0
                 return ()
-            happened = self._happened(int(first_worker(self._tree, self._moment)))
-            if happened is not None:
-                return (happened,)
+            event = self._process_event(int(first_leaf(self._tree, self._now)))
+            if event is not None:
+                return (event,)
 
-    def _happened(self, line: int) -> Arrival | Joined | Left | None:
-        """Return what happens on a line of the tournament; None if the run need not hear of it."""
+    def _process_event(self, entry: int) -> Arrival | Joined | Left | None:
+        """Process an entry of the event queue. Return the event to report to the run, if any."""
         n = len(self._running)
-        if not self._has_links and line < n:
-            finished = from_ordinal(finish_place(self._tree, line))
-            self._remainder = self._remainders[line] + (finished - self._moment)
-            done, self._running[line] = self._running[line], None
-            return self._arrive(line, done)
+        if not self._has_links and entry < n:
+            finished = from_ordinal(finish_ordinal(self._tree, entry))
+            self._remainder = self._remainders[entry] + (finished - self._now)
+            done, self._running[entry] = self._running[entry], None
+            return self._arrive(entry, done)
         self._remainder = 0.0
-        if line >= self._changes_line:
-            return self._change(line - self._changes_line)
-        if line >= self._turns_line:
-            self._start_idle(self._take_turns(), 0.0)
+        if entry >= self._outage_offset:
+            return self._toggle_offline(entry - self._outage_offset)
+        if entry >= self._link_offset:
+            self._start_idle(self._serve_link_queues(), 0.0)
             return None
-        if line >= n:
-            done = self._sent[line - n].popleft()
-            self._schedule_delivery(line - n)
-            return self._arrive(line - n, done)
-        done, self._running[line] = self._running[line], None
+        if entry >= n:
+            done = self._sent[entry - n].popleft()
+            self._schedule_delivery(entry - n)
+            return self._arrive(entry - n, done)
+        done, self._running[entry] = self._running[entry], None
         assert done is not None
-        # By rounding it may have begun later: at the moment that is now.
-        done.job.start_time = min(done.job.start_time, self._moment)
-        done.job.finish_time = self._moment
-        self._sent[line].append(done)
+        # Rounding can put the start after the current time.
+        done.job.start_time = min(done.job.start_time, self._now)
+        done.job.finish_time = self._now
+        self._sent[entry].append(done)
         self._send(UP, done)
-        if len(self._sent[line]) == 1:
-            self._schedule_delivery(line)
-        self._start_idle([line, *self._take_turns()], 0.0)
+        if len(self._sent[entry]) == 1:
+            self._schedule_delivery(entry)
+        self._start_idle([entry, *self._serve_link_queues()], 0.0)
         return None
 
-    def _send(self, way: int, held: _PendingJob) -> None:
-        """Send a model or a gradient, or let it wait for its turn on the server's link."""
-        if not self._turns[way] and not is_later(self._pace.server[way]["free"], self._moment):
-            self._pass_on(way, held)
+    def _send(self, direction: int, pending: _PendingJob) -> None:
+        """Send a model or gradient, or queue it if the server's link is busy."""
+        if not self._link_queues[direction] and not is_later(
+            self._timing.server[direction]["free"], self._now
+        ):
+            self._transmit(direction, pending)
             return
-        self._turns[way].append(held)
-        if way == DOWN:
-            held.ready = math.inf
+        self._link_queues[direction].append(pending)
+        if direction == DOWN:
+            pending.ready = math.inf
         else:
-            held.delivered = math.inf
+            pending.delivered = math.inf
 
-    def _pass_on(self, way: int, held: _PendingJob) -> None:
-        """Let a message go."""
-        links, server, worker = self._pace.links, self._pace.server, held.job.worker
-        if way == DOWN:
-            held.ready = received_at(links, server, worker, self._moment)
+    def _transmit(self, direction: int, pending: _PendingJob) -> None:
+        """Transmit a message and record when it arrives."""
+        links, server, worker = self._timing.links, self._timing.server, pending.job.worker
+        if direction == DOWN:
+            pending.ready = received_at(links, server, worker, self._now)
         else:
-            held.delivered = delivered_at(links, server, worker, self._moment)
+            pending.delivered = delivered_at(links, server, worker, self._now)
 
-    def _take_turns(self) -> list[int]:
-        """Let the next message go each way; return the worker that has a model on its way now."""
+    def _serve_link_queues(self) -> list[int]:
+        """Transmit the next queued message in each direction. Return the workers sent a model."""
         to_start = []
-        for way, waiting in enumerate(self._turns if self._has_turns else ()):
+        for direction, waiting in enumerate(self._link_queues if self._has_server_link else ()):
             while waiting and waiting[0].job.fate != JobStatus.IN_FLIGHT:
                 waiting.popleft()
-            if waiting and not is_later(self._pace.server[way]["free"], self._moment):
-                held = waiting.popleft()
-                self._pass_on(way, held)
-                worker = held.job.worker
-                if way == DOWN:
+            if waiting and not is_later(self._timing.server[direction]["free"], self._now):
+                pending = waiting.popleft()
+                self._transmit(direction, pending)
+                worker = pending.job.worker
+                if direction == DOWN:
                     to_start.append(worker)
-                elif self._sent[worker][0] is held:
+                elif self._sent[worker][0] is pending:
                     self._schedule_delivery(worker)
-            free = float(self._pace.server[way]["free"]) if waiting else math.inf
-            reschedule(self._tree, 0, self._turns_line + way, free)
+            free = float(self._timing.server[direction]["free"]) if waiting else math.inf
+            reschedule(self._tree, 0, self._link_offset + direction, free)
         return to_start
 
     def _arrive(self, worker: int, done: _PendingJob | None) -> Arrival:
-        """Return a gradient that arrives; its worker goes on afterwards."""
+        """Return the arrival of a job. Its worker continues at the next `_start_jobs`."""
         assert done is not None
         self._arrived = worker
-        self._queued = [held.job for held in self._queues[worker]]
-        return self._computed(done.job, done.x)
+        self._queued = [pending.job for pending in self._queues[worker]]
+        return self._compute_arrival(done.job, done.x)
 
-    def _change(self, worker: int) -> Joined | Left:
-        """Let a worker go, with all that it has, or come back."""
-        self._away[worker] = not self._away[worker]
-        self._schedule_change(worker)
-        if not self._away[worker]:
+    def _toggle_offline(self, worker: int) -> Joined | Left:
+        """Take a worker offline, losing all its jobs, or bring it back online."""
+        self._offline[worker] = not self._offline[worker]
+        self._schedule_outage(worker)
+        if not self._offline[worker]:
             return Joined(worker)
         running = self._running[worker]
-        had = [*self._sent[worker], *([running] if running else []), *self._queues[worker]]
-        self._lost.extend(held.job for held in had if held.job.fate == JobStatus.IN_FLIGHT)
+        assigned = [*self._sent[worker], *([running] if running else []), *self._queues[worker]]
+        self._lost.extend(
+            pending.job for pending in assigned if pending.job.fate == JobStatus.IN_FLIGHT
+        )
         self._compute[worker].encoder_state.blocks[:] = 0
-        self._forgot[worker] = True
+        self._was_reset[worker] = True
         self._running[worker] = None
         self._sent[worker].clear()
         self._queues[worker].clear()
-        for waiting in self._turns:
-            for held in [held for held in waiting if held.job.worker == worker]:
-                waiting.remove(held)
+        for waiting in self._link_queues:
+            for pending in [pending for pending in waiting if pending.job.worker == worker]:
+                waiting.remove(pending)
         self._free_links(worker)
-        self._last.append(worker)
+        self._start_last.append(worker)
         return Left(worker)
 
     def may_join(self) -> bool:
-        """Say whether a worker that is away comes back, or time passes all the same."""
-        if any(self._away) and self._context.until_time < math.inf:
+        """Return True if an offline worker will return, or the run can wait for its time limit."""
+        if any(self._offline) and self._context.until_time < math.inf:
             return True
-        ends = self._tree["finish"][self._tree.size // 2 + self._changes_line :]
+        ends = self._tree["finish"][self._tree.size // 2 + self._outage_offset :]
         return any(
-            away and from_ordinal(int(ends[worker])) < math.inf for worker, away in enumerate(self._away)
+            offline and from_ordinal(int(ends[worker])) < math.inf
+            for worker, offline in enumerate(self._offline)
         )
 
     def is_away(self, worker: int) -> bool:
-        """Say whether a worker is away."""
-        return self._away[worker]
+        """Return True if `worker` is offline."""
+        return self._offline[worker]
 
     def state(self) -> dict[str, Any]:
-        """Return what a session needs to go on: the clock, and how far each job has come."""
+        """Return the clock, the event queue and the progress of every job, for a checkpoint."""
         if not self._lost:
             self._start_jobs()
-        n, pace = len(self._running), self._pace
+        n, timing = len(self._running), self._timing
         jobs = [
             [
-                held.job.row,
-                held.ready,
-                *self._line(worker),
+                pending.job.row,
+                pending.ready,
+                *self._queue_entry(worker),
                 self._remainders[worker],
-                held.job.start_time,
+                pending.job.start_time,
             ]
-            for worker, held in enumerate(self._running)
-            if held
+            for worker, pending in enumerate(self._running)
+            if pending
         ]
         return {
-            "moment": self._moment,
+            "moment": self._now,
             "remainder": self._remainder,
             "n_started": self._n_started,
             "n_failures": list(self._n_failures),
             "running": jobs,
             "sent": [
-                [held.job.row, held.ready, held.job.start_time, held.job.finish_time,
-                 held.delivered]
-                for sent in self._sent for held in sent
+                [pending.job.row, pending.ready, pending.job.start_time, pending.job.finish_time,
+                 pending.delivered]
+                for sent in self._sent for pending in sent
             ],
-            "queued": [[held.job.row, held.ready] for queue in self._queues for held in queue],
+            "queued": [[pending.job.row, pending.ready] for queue in self._queues for pending in queue],
             "lost": [[job.row, job.start_time, job.finish_time] for job in self._lost],
             "to_start": list(self._to_start),
-            "last": list(self._last),
-            "away": list(self._away),
-            "forgot": list(self._forgot),
-            "lines": [self._line(line) for line in range(n, self._tree.size // 2)],
-            "links": [pace.links[name].tolist() for name in ("down_free", "up_free")],
-            "server": [pace.server[name].tolist() for name in ("free", "worker")],
-            "turns": [[held.job.row for held in waiting] for waiting in self._turns],
-            "changes": [pace.changes.own[name].tolist() for name in ("index", "until")],
+            "last": list(self._start_last),
+            "away": list(self._offline),
+            "forgot": list(self._was_reset),
+            "lines": [self._queue_entry(entry) for entry in range(n, self._tree.size // 2)],
+            "links": [timing.links[name].tolist() for name in ("down_free", "up_free")],
+            "server": [timing.server[name].tolist() for name in ("free", "worker")],
+            "turns": [[pending.job.row for pending in waiting] for waiting in self._link_queues],
+            "changes": [timing.changes.own[name].tolist() for name in ("index", "until")],
         }  # fmt: skip
 
     def memories(self) -> np.ndarray | None:
-        """Return what the encoders remember."""
+        """Return the encoder states of all workers."""
         if n_remembered(self._context.encoder) == 0:
             return None
         return np.array([compute.encoder_state.blocks for compute in self._compute])
 
-    def facts(self) -> dict[str, Any]:
-        """Return what the workers are called, as in a trace of `simulate`."""
-        return {"names": list(self._pace.names)}
+    def facts(self) -> TraceFields:
+        """Return the worker names, as in a trace of `simulate`."""
+        return {"names": list(self._timing.names)}
 
     def close(self) -> None:
-        """Start what was given out last: the trace says so."""
+        """Start the most recently assigned jobs, so that the trace has their start times."""
         self._start_jobs()
 
-    def _line(self, line: int) -> list[Any]:
-        """Return the time that stands on a line of the tournament, and its ticket."""
-        leaf = self._tree[self._tree.size // 2 + line]
+    def _queue_entry(self, entry: int) -> list[Any]:
+        """Return the time and the tie-breaking ticket of an event queue entry."""
+        leaf = self._tree[self._tree.size // 2 + entry]
         return [from_ordinal(int(leaf["finish"])), int(leaf["ticket"])]
 
-    def _go_on_from(self, state: dict[str, Any]) -> None:
-        """Take over what `state` returned; the jobs themselves are submitted again."""
-        self._moment, self._remainder = state["moment"], state["remainder"]
+    def _restore(self, state: dict[str, Any]) -> None:
+        """Restore the result of `state`. The run submits the jobs themselves again."""
+        self._now, self._remainder = state["moment"], state["remainder"]
         self._n_started = state["n_started"]
         self._n_failures = list(state["n_failures"])
-        self._away, self._last = list(state["away"]), list(state["last"])
+        self._offline, self._start_last = list(state["away"]), list(state["last"])
         self._to_start = list(state["to_start"])
-        self._forgot = list(state["forgot"])
+        self._was_reset = list(state["forgot"])
         leaves, n = self._tree.size // 2, len(self._running)
-        for line, (time, ticket) in enumerate(state["lines"], n):
-            reschedule(self._tree, ticket // leaves, line, time)
+        for entry, (time, ticket) in enumerate(state["lines"], n):
+            reschedule(self._tree, ticket // leaves, entry, time)
         for name, values in zip(("down_free", "up_free"), state["links"], strict=True):
-            self._pace.links[name] = values
+            self._timing.links[name] = values
         for name, values in zip(("free", "worker"), state["server"], strict=True):
-            self._pace.server[name] = values
-        self._places = {row: i for rows in state["turns"] for i, row in enumerate(rows)}
+            self._timing.server[name] = values
+        self._saved_positions = {row: i for rows in state["turns"] for i, row in enumerate(rows)}
         for name, values in zip(("index", "until"), state["changes"], strict=True):
-            self._pace.changes.own[name] = values
+            self._timing.changes.own[name] = values
         for kind in ("running", "sent", "queued", "lost"):
-            self._kept.update({row: [kind, *rest] for row, *rest in state[kind]})
+            self._saved_jobs.update({row: [kind, *rest] for row, *rest in state[kind]})
 
-    def _take_up(self, job: Job, x: np.ndarray, kind: str, *numbers: float) -> None:
-        """Take up a job as it was at a checkpoint, with the place that it had in line."""
+    def _restore_job(self, job: Job, x: np.ndarray, kind: str, *values: float) -> None:
+        """Restore a job from a checkpoint, including its position in the queues."""
         worker = job.worker
         if kind == "lost":
-            job.start_time, job.finish_time = numbers
+            job.start_time, job.finish_time = values
             self._lost.append(job)
             return
-        held = _PendingJob(job, x, numbers[0])
+        pending = _PendingJob(job, x, values[0])
         if kind == "queued":
-            self._queues[worker].append(held)
+            self._queues[worker].append(pending)
         elif kind == "sent":
-            job.start_time, job.finish_time, held.delivered = numbers[1:]
-            self._sent[worker].append(held)
+            job.start_time, job.finish_time, pending.delivered = values[1:]
+            self._sent[worker].append(pending)
         else:
-            _, end, ticket, self._remainders[worker], job.start_time = numbers
-            self._running[worker] = held
+            _, end, ticket, self._remainders[worker], job.start_time = values
+            self._running[worker] = pending
             reschedule(self._tree, int(ticket) // (self._tree.size // 2), worker, end)
-        if job.row in self._places:
-            waiting = self._turns[DOWN if kind == "queued" else UP]
-            insort(waiting, held, key=lambda other: self._places[other.job.row])
+        if job.row in self._saved_positions:
+            waiting = self._link_queues[DOWN if kind == "queued" else UP]
+            insort(waiting, pending, key=lambda other: self._saved_positions[other.job.row])
 
     def _start_jobs(self) -> None:
-        """Let workers that have nothing to do start their next jobs, at this moment.
+        """Start the next job of each idle worker at the current time.
 
-        Last come those that may be left without work, as after `carry_out` in the simulator.
+        Workers that may be left without a job come last, as in the simulator.
         """
-        if is_later(self._clock.moment, self._moment):  # an alarm went off since
-            self._moment = self._clock.moment
+        if is_later(self._clock.moment, self._now):  # a timer has fired since the last event
+            self._now = self._clock.moment
         for worker in range(len(self._running)):
-            self._notice_called_off(worker)
-        again = due_correction(self._moment, self._remainder)
-        to_start = [*self._to_start, *self._last]
-        # It goes on with its queue first, before jobs that are assigned now, unless all that stood
-        # there has been called off.
+            self._drop_canceled(worker)
+        correction = due_correction(self._now, self._remainder)
+        to_start = [*self._to_start, *self._start_last]
+        # The worker of the last arrival continues with its queue before newly assigned jobs start,
+        # unless all its queued jobs were canceled.
         if any(job.fate == JobStatus.IN_FLIGHT for job in self._queued):
             to_start.insert(0, self._arrived)
         if self._arrived >= 0:
             to_start.append(self._arrived)
-        self._to_start, self._last, self._arrived, self._queued = [], [], -1, []
-        self._start_idle([*to_start, *self._take_turns()], again)
+        self._to_start, self._start_last, self._arrived, self._queued = [], [], -1, []
+        self._start_idle([*to_start, *self._serve_link_queues()], correction)
 
-    def _notice_called_off(self, worker: int) -> None:
-        """Let a worker stop what was called off since, and free its links."""
+    def _drop_canceled(self, worker: int) -> None:
+        """Remove a worker's canceled jobs and free the links that they occupy."""
         running, queue, sent = self._running[worker], self._queues[worker], self._sent[worker]
-        stops = running is not None and running.job.fate != JobStatus.IN_FLIGHT
-        if stops:
+        is_canceled = running is not None and running.job.fate != JobStatus.IN_FLIGHT
+        if is_canceled:
             self._running[worker] = None
-            self._last.append(worker)
-        wanted = [held for held in queue if held.job.fate == JobStatus.IN_FLIGHT]
-        on_way = [held for held in sent if held.job.fate == JobStatus.IN_FLIGHT]
-        if stops or len(wanted) < len(queue) or len(on_way) < len(sent):
-            self._queues[worker], self._sent[worker] = deque(wanted), deque(on_way)
+            self._start_last.append(worker)
+        queued = [pending for pending in queue if pending.job.fate == JobStatus.IN_FLIGHT]
+        in_transit = [pending for pending in sent if pending.job.fate == JobStatus.IN_FLIGHT]
+        if is_canceled or len(queued) < len(queue) or len(in_transit) < len(sent):
+            self._queues[worker], self._sent[worker] = deque(queued), deque(in_transit)
             self._free_links(worker)
 
     def _free_links(self, worker: int) -> None:
-        """Free the links of a worker from what is not wanted any more."""
+        """Abort a worker's transfers for canceled or lost jobs."""
         if self._has_links:
-            cut_off(self._pace.links, self._pace.server, worker, self._moment)
+            cut_off(self._timing.links, self._timing.server, worker, self._now)
             if not self._sent[worker]:
                 reschedule(self._tree, self._n_started, len(self._running) + worker, math.inf)
 
-    def _start_idle(self, workers: Sequence[int], again: float) -> None:
-        """Let those of some workers that have nothing to do start their next jobs."""
+    def _start_idle(self, workers: Sequence[int], correction: float) -> None:
+        """Start the next job of each idle worker in `workers`."""
         for worker in workers:
             if self._running[worker] is None:
-                self._start_next(worker, again)
+                self._start_next(worker, correction)
 
-    def _start_next(self, worker: int, again: float) -> None:
-        """Start the next job of a worker, if there is one, once its model is there."""
+    def _start_next(self, worker: int, correction: float) -> None:
+        """Start a worker's next job, if any, adding the rounding `correction` to its duration."""
         queue = self._queues[worker]
         end = math.inf
-        if queue and queue[0].ready < math.inf:  # else nobody knows yet when that will be
-            self._running[worker] = held = queue.popleft()
-            held.job.start_time = now = max(self._moment, held.ready)
-            duration = self._seconds(held.job) + again
+        if queue and queue[0].ready < math.inf:  # infinite while the model waits for the link
+            self._running[worker] = pending = queue.popleft()
+            pending.job.start_time = now = max(self._now, pending.ready)
+            duration = self._job_duration(pending.job) + correction
             end = now + duration
             if end < math.inf:
-                self._remainders[worker] = self._remainder - again + rounding_error(now, duration)
+                self._remainders[worker] = (
+                    self._remainder - correction + rounding_error(now, duration)
+                )
         reschedule(self._tree, self._n_started, worker, end)
         self._n_started += 1
 
     def _schedule_delivery(self, worker: int) -> None:
-        """Enter when the next gradient on its way from a worker arrives."""
+        """Schedule the arrival of a worker's next gradient in transit."""
         sent = self._sent[worker]
-        moment = sent[0].delivered if sent else math.inf
-        reschedule(self._tree, self._n_started, len(self._running) + worker, moment)
+        time = sent[0].delivered if sent else math.inf
+        reschedule(self._tree, self._n_started, len(self._running) + worker, time)
         self._n_started += 1
 
-    def _schedule_change(self, worker: int) -> None:
-        """Enter when a worker goes, or comes back, next."""
-        moment = next_change(self._pace.changes, self._pace.key, worker)
-        reschedule(self._tree, CHANGES_LAST, self._changes_line + worker, moment)
+    def _schedule_outage(self, worker: int) -> None:
+        """Schedule the start or end of a worker's next outage."""
+        time = next_change(self._timing.changes, self._timing.key, worker)
+        reschedule(self._tree, CHANGES_LAST, self._outage_offset + worker, time)
 
-    def _seconds(self, job: Job) -> float:
-        """Return how long a job that starts now takes."""
-        pace = self._pace
-        taken = pace.seconds(
-            pace.scales, pace.shape, pace.key, job.worker, job.draw, job.start_time
+    def _job_duration(self, job: Job) -> float:
+        """Return the duration of a job in seconds, given its start time."""
+        timing = self._timing
+        seconds = timing.seconds(
+            timing.scales, timing.shape, timing.key, job.worker, job.draw, job.start_time
         )
-        taken *= slowness(pace.slowing, pace.key, job.worker, job.draw, job.start_time)
-        if not taken >= 0:
-            raise refused_seconds(self._options.times, taken, job.worker, job.draw)
-        return float(taken * job.work)
+        seconds *= slowness(timing.slowing, timing.key, job.worker, job.draw, job.start_time)
+        if not seconds >= 0:
+            raise refused_seconds(self._options.times, seconds, job.worker, job.draw)
+        return float(seconds * job.work)
 
-    def _computed(self, job: Job, x: np.ndarray) -> Arrival:
-        """Compute the gradient of a job that ends."""
+    def _compute_arrival(self, job: Job, x: np.ndarray) -> Arrival:
+        """Compute the gradient of a finishing job and return its arrival."""
         gradient = np.empty_like(x)
         try:
             finite = self._compute[job.worker](x, job.draw, gradient, job.work)
-        except Exception as error:  # whatever a user's problem raises is the job's failure
+        except Exception as error:  # an error in the user's problem fails only this job
             self._n_failures[job.worker] += 1
             gone = self._n_failures[job.worker] > self._options.restarts
             return failed_arrival(job, describe_error(error), gone=gone)
         self._n_failures[job.worker] = 0
         if finite:
-            job.fresh, self._forgot[job.worker] = self._forgot[job.worker], False
+            job.fresh, self._was_reset[job.worker] = self._was_reset[job.worker], False
         return make_arrival(job, gradient if finite else NOT_FINITE)
