@@ -40,11 +40,11 @@ _BEGAN, _APART = _LAST + 2, _LAST + 3
 
 @jitable
 def select_shard(cursor):
-    """Return whose rows a thread's job takes. Those of a group go round: at every draw each has
-    another's, so that all rows count alike, however fast who is, and no draw is taken twice."""
+    """Return the data shard of the thread's current job, which rotates every second draw."""
     if cursor[GROUP_SIZE] == 1:
         return cursor[WORKER]
-    return cursor[GROUP_START] + (cursor[WORKER] - cursor[GROUP_START] + cursor[DRAW]) % cursor[GROUP_SIZE]
+    rank = cursor[WORKER] - cursor[GROUP_START]
+    return cursor[GROUP_START] + (rank + cursor[DRAW] // 2) % cursor[GROUP_SIZE]
 
 
 @inlined

@@ -13,7 +13,7 @@ from asgrad.engine.simulation.header import make_header
 from asgrad.errors import AsgradError, mention
 from asgrad.kernels.atomics import check_system
 from asgrad.kernels.random import Purpose, stream_key
-from asgrad.memory import Scheme, SharedMemory
+from asgrad.memory import PASSM, Scheme, SharedMemory
 from asgrad.methods import Pure
 from asgrad.problems import Problem
 from asgrad.recipes import Recipe, RunConstants
@@ -46,7 +46,7 @@ class SharedRun(Watched):
         workers = replace(workers, threads=problem.n_workers)  # which refuses too many
         _check_recipe(recipe)
         _check_stepsize(recipe, workers.scheme)
-        if workers.scheme.needs_same_data and problem.is_split:
+        if (workers.scheme.needs_same_data or isinstance(workers.scheme, PASSM)) and problem.is_split:
             mention(
                 f"{workers.scheme.label}: each block of the model learns from the rows of one "
                 "thread alone, which may lead anywhere; give all the same: split='shared'.",

@@ -376,7 +376,7 @@ def _needed(
 ) -> tuple[int, int]:  # fmt: skip
     """Return which coordinates a gradient changes that is of the rows of `owner`."""
     some = mates[owner]
-    thread = some[(some.index(owner) - draw) % len(some)]
+    thread = some[(some.index(owner) - draw // 2) % len(some)]
     return blocks[thread] if loop.is_partial(settings, draw) else (0, dim)
 
 
