@@ -1,4 +1,4 @@
-"""How the documentation is built: `make docs`."""
+"""Sphinx configuration for `make docs`."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ myst_heading_anchors = 3
 autodoc_typehints = "none"
 autodoc_class_signature = "mixed"
 autodoc_member_order = "bysource"
-suppress_warnings = ["ref.python"]  # types are words: of two classes of a name either may be meant
+suppress_warnings = ["ref.python"]  # types in docstrings are prose, not cross-references
 napoleon_google_docstring = False
 napoleon_use_rtype = False
 napoleon_use_ivar = True
 
 
 def setup(app: Any) -> None:
-    """Have the pages that are made written before anything is read."""
-    made = Path(app.srcdir, "reference")
-    app.connect("builder-inited", lambda app: reference.write(made))
-    app.connect("builder-inited", lambda app: gallery.write(made / "gallery"))
+    """Generate the API reference and the gallery before Sphinx reads the sources."""
+    api = Path(app.srcdir, "api")
+    app.connect("builder-inited", lambda app: reference.write(api))
+    app.connect("builder-inited", lambda app: gallery.write(api / "gallery"))
     app.connect("autodoc-process-docstring", docstrings.process, priority=100)

@@ -1,4 +1,4 @@
-"""Write the pages of the reference: one for every method and every other named thing."""
+"""Generate the API reference, with one page per method and per other named component."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from docstrings import ARXIV
+
 import asgrad as ag
+from asgrad._compat.members import RENAMED
 from asgrad._utils.registry import catalogue
 from asgrad.memory import schemes
 from asgrad.recipes.parser import rooms
@@ -19,27 +22,28 @@ from asgrad.theorems.formulas import shown
 
 TITLES = {
     "methods": "Methods",
-    "gossip": "Methods without a server",
-    "recipes": "Recipes that have a name",
+    "gossip": "Decentralized methods",
+    "recipes": "Predefined recipes",
     "stepsizes": "Stepsize rules",
-    "schedules": "Schedules",
+    "schedules": "Learning-rate schedules",
     "work": "Local steps",
-    "encoders": "Encoders",
-    "corrections": "Corrections",
+    "encoders": "Encoders (compression and clipping)",
+    "corrections": "Staleness corrections",
     "optimizers": "Optimizers",
     "times": "Worker times",
     "graphs": "Graphs",
-    "schemes": "Ways to share a model in memory",
+    "schemes": "Shared-memory schemes",
 }
 _FUNCTIONS = (
     *("simulate", "replay", "train", "compare", "advise"),
-    *("report.write_page", "report.live_line", "training.tensorboard.logged"),
+    *("report.write_page", "report.summary_figure", "report.convergence"),
+    *("report.progress_callbacks", "training.tensorboard.tensorboard_callback"),
 )
 _CLASSES = (
     *("training.EarlyStop", "trace.Header", "trace.Jobs", "trace.JobStatus", "trace.Contributions"),
     *("trace.tables.Absences", "trace.Mixings"),
 )
-"""What else is told of, beside all classes that `asgrad` itself has."""
+"""Classes to document in addition to those that `asgrad` exports."""
 _BASES = {
     "gossip": "Gossip",
     "recipes": "Parts",
@@ -52,89 +56,102 @@ _BASES = {
     "times": "ScaledTimes",
     "graphs": "Network",
 }
-"""What the named things of a room have in common."""
-_TOLD_WHOLE = {
+"""The base class of each package's components."""
+_FULL_PACKAGES = {
     "problems": "Problems",
-    "problems.torch": "PyTorch modules as problems",
-    "problems.networks": "Networks that are ready to run",
+    "problems.torch": "PyTorch problems",
+    "problems.networks": "Built-in networks",
     "theory": "Theory",
-    "elastic": "Layers that come late",
+    "elastic": "Elastic scheduling",
 }
-"""Rooms of which all that they export stands on the first page."""
+"""Packages whose exports are all documented on the index page."""
 
 
-_SCENE = "linear", 4, 12.0
-"""Of the charts: worker times, workers, seconds."""
+_GANTT_SETUP = "linear", 4, 12.0
+"""Worker times, number of workers and duration in seconds of the example Gantt charts."""
 _EXAMPLES = {"local-sgd": "local-sgd:n=2,least=1", "mindflayer": "mindflayer:allotted=3"}
-"""Methods of which little is seen in that time without parameters."""
+"""Parameters for methods whose defaults show little in such a short run."""
 
 
 def write(folder: Path) -> None:
-    """Write all pages; one that would say what it says is left, so that it is not built again."""
+    """Write all pages to `folder`. Unchanged pages are not touched, so Sphinx skips them."""
     pages = {"index.md": _index()}
-    for room in (*rooms().values(), ag.times, ag.graphs, schemes):
-        name = room.__name__.rpartition(".")[2]
-        classes = catalogue(room)
+    for package in (*rooms().values(), ag.times, ag.graphs, schemes):
+        name = package.__name__.rpartition(".")[2]
+        classes = catalogue(package)
         if not classes:
             continue
-        pages[f"{name}/index.md"] = _room(name, classes)
-        pages |= {f"{name}/{known}.md": _page(room, known, cls) for known, cls in classes.items()}
-    for room in (ag.methods, ag.gossip):
-        name = room.__name__.rpartition(".")[2]
-        for known in catalogue(room):
-            pages[f"{name}/{known}.md"] += _drawn(known, folder / name)
+        pages[f"{name}/index.md"] = _package_page(name, classes)
+        pages |= {
+            f"{name}/{key}.md": _component_page(package, key, cls) for key, cls in classes.items()
+        }
+    for package in (ag.methods, ag.gossip):
+        name = package.__name__.rpartition(".")[2]
+        for key in catalogue(package):
+            pages[f"{name}/{key}.md"] += _draw_gantt(key, folder / name)
     for path, text in pages.items():
-        place = folder / path
-        place.parent.mkdir(parents=True, exist_ok=True)
-        if not place.exists() or place.read_text("utf-8") != text:
-            place.write_text(text, "utf-8")
+        file = folder / path
+        text = ARXIV.sub(r"[arXiv:\1](https://arxiv.org/abs/\1)", text)
+        file.parent.mkdir(parents=True, exist_ok=True)
+        if not file.exists() or file.read_text("utf-8") != text:
+            file.write_text(text, "utf-8")
 
 
 def _index() -> str:
-    """Return the page that leads to the others: functions, classes, and what goes by a name."""
+    """Return the index page: links to the components, then functions and classes."""
     named = "\n".join(f"{name}/index" for name in TITLES)
     functions = "\n".join(f".. autofunction:: asgrad.{name}" for name in _FUNCTIONS)
-    rooms_told = {"memory", "report", *_TOLD_WHOLE}
-    others = sorted(set(ag.__all__) - set(_FUNCTIONS) - set(TITLES) - rooms_told)
-    classes = "\n".join(_members(f"asgrad.{name}") for name in (*others, *_CLASSES))
-    whole = "".join(f"\n## {title}\n\n{_all_of(room)}" for room, title in _TOLD_WHOLE.items())
+    packages = {"memory", "report", *_FULL_PACKAGES}
+    others = sorted(set(ag.__all__) - set(_FUNCTIONS) - set(TITLES) - packages)
+    classes = "\n".join(_class_directive(f"asgrad.{name}") for name in (*others, *_CLASSES))
+    sections = "".join(
+        f"\n## {title}\n\n{_package_directives(package)}"
+        for package, title in _FULL_PACKAGES.items()
+    )
     return (
-        "# Reference\n\n```{toctree}\n:maxdepth: 1\n\n" + named + "\n```\n\n"
+        "# API reference\n\n```{toctree}\n:maxdepth: 1\n\n" + named + "\n```\n\n"
         "## Functions\n\n```{eval-rst}\n" + functions + "\n```\n\n"
-        "## Classes\n\n```{eval-rst}\n" + classes + "\n```\n" + whole
+        "## Classes\n\n```{eval-rst}\n" + classes + "\n```\n" + sections
     )
 
 
-def _all_of(room: str) -> str:
-    """Return the directives for all functions and classes of a room."""
-    exported = import_module(f"asgrad.{room}")
-    told = "\n".join(
-        f".. autofunction:: asgrad.{room}.{name}\n"
-        if inspect.isfunction(getattr(exported, name))
-        else _members(f"asgrad.{room}.{name}")
-        for name in exported.__all__
-        if getattr(exported, name) is not getattr(ag, name, None)  # that stands above
+def _package_directives(package: str) -> str:
+    """Return the autodoc directives for all exports of a package."""
+    module = import_module(f"asgrad.{package}")
+    directives = "\n".join(
+        f".. autofunction:: asgrad.{package}.{name}\n"
+        if inspect.isfunction(getattr(module, name))
+        else _class_directive(f"asgrad.{package}.{name}")
+        for name in module.__all__
+        # top-level names are documented above
+        if getattr(module, name) is not getattr(ag, name, None)
     )
-    return "```{eval-rst}\n" + told + "\n```\n"
+    return "```{eval-rst}\n" + directives + "\n```\n"
 
 
-def _members(name: str) -> str:
-    """Return the directive for a class with its public methods."""
-    return f".. autoclass:: {name}\n   :members:\n"
+def _class_directive(name: str) -> str:
+    """Return the autodoc directive for a class and its members, without deprecated ones."""
+    module, _, attribute = name.rpartition(".")
+    bases = getattr(getattr(import_module(module), attribute), "__mro__", ())
+    deprecated = ", ".join(old for base in bases for old in RENAMED.get(base.__name__, ()))
+    exclude = f"   :exclude-members: {deprecated}\n" if deprecated else ""
+    return f".. autoclass:: {name}\n   :members:\n{exclude}"
 
 
-def _room(name: str, classes: dict[str, type]) -> str:
-    """Return the page of a kind: what there is, in a sentence each."""
-    rows = [f"| [`{known}`]({known}.md) | {_sentence(cls)} |" for known, cls in classes.items()]
-    shared = _BASES.get(name)
-    told = f"\n```{{eval-rst}}\n{_members(f'asgrad.{name}.{shared}')}```" if shared else ""
+def _package_page(name: str, classes: dict[str, type]) -> str:
+    """Return a package's index page, with a summary line per component."""
+    rows = [f"| [`{key}`]({key}.md) | {_summary_line(cls)} |" for key, cls in classes.items()]
+    base = _BASES.get(name)
+    base_docs = (
+        f"\n```{{eval-rst}}\n{_class_directive(f'asgrad.{name}.{shared}')}```" if base else ""
+    )
     return "\n".join(
         [
             f"# {TITLES[name]}\n",
-            "| name | what it does |",
+            "| Name | Description |",
             "|---|---|",
             *rows,
-            told,
+            base_docs,
             "\n```{toctree}\n:hidden:\n",
             *classes,
             "```\n",
@@ -142,19 +159,19 @@ def _room(name: str, classes: dict[str, type]) -> str:
     )
 
 
-def _page(room: ModuleType, known: str, cls: type) -> str:
-    """Return the page of one: how it is written, its docstring, and what is proven of it."""
+def _component_page(package: ModuleType, key: str, cls: type) -> str:
+    """Return a component's page: its string form, its docstring and its theorems."""
     fields = [field.name for field in dataclasses.fields(cls)] if _has_fields(cls) else []
-    written = known + (":" + ",".join(f"{name}=…" for name in fields) if fields else "")
-    begins = [rooms()[kind] for kind in ("method", "gossip", "recipe")]
-    if room in rooms().values() and room not in begins:  # a part follows a method
-        written = f"+{written}"
+    spec = key + (":" + ",".join(f"{name}=…" for name in fields) if fields else "")
+    leading = [rooms()[kind] for kind in ("method", "gossip", "recipe")]
+    if package in rooms().values() and package not in leading:  # a part is appended to a method
+        spec = f"+{spec}"
     return (
-        f"# {known}\n\n"
-        f"On the command line, in recipes and configurations: `{written}`\n\n"
+        f"# {key}\n\n"
+        f"String form, for the command line, recipes and configuration files: `{spec}`\n\n"
         "```{eval-rst}\n"
-        f".. autoclass:: {room.__name__}.{cls.__name__}\n```\n"
-        + "".join(map(_proven, getattr(cls, "theorems", ())))
+        f".. autoclass:: {package.__name__}.{cls.__name__}\n```\n"
+        + "".join(map(_format_theorem, getattr(cls, "theorems", ())))
     )
 
 
@@ -162,36 +179,35 @@ def _has_fields(cls: Any) -> bool:
     return dataclasses.is_dataclass(cls)
 
 
-def _proven(theorem: Theorem) -> str:
-    """Return what a theorem says; docs/theory.md says what its signs mean."""
+def _format_theorem(theorem: Theorem) -> str:
+    """Return the statement of a theorem as Markdown."""
     order = ", up to constant factors" if theorem.up_to_constants else ""
-    lines = [f"\n**{theorem.source}**{order}, in the signs of [theory](../../theory.md):\n"]
-    for what, formulas in (
-        ("γ is the least of", theorem.stepsize.values()),
-        (f"{theorem.bounds}, averaged over the noise, is at most", theorem.rate.values()),
-        ("if", theorem.conditions),
-        ("and", ()),
+    lines = [f"\n**{theorem.source}**{order} ([notation](../../theory/guarantees.md)):\n"]
+    for label, formulas, separator in (
+        ("Stepsize: γ is the minimum of", theorem.stepsize.values(), ", "),
+        (f"Bound: in expectation, {theorem.bounds} is at most", theorem.rate.values(), " + "),
+        ("Conditions:", theorem.conditions, ", "),
     ):
-        texts = [f"`{shown(formula)}`" for formula in formulas]
-        texts += theorem.assumes if what == "and" else ()
-        if texts:
-            lines.append(f"- {what} {(' + ' if 'at most' in what else ', ').join(texts)}")
+        if formulas:
+            lines.append(f"- {label} " + separator.join(f"`{shown(f)}`" for f in formulas))
+    if theorem.assumes:
+        lines.append(f"- Assumptions: {', '.join(theorem.assumes)}")
     return "\n".join(lines) + "\n"
 
 
-def _drawn(known: str, folder: Path) -> str:
-    """Draw what a method has four workers do, and return what shows the picture."""
-    times, n_workers, until_time = _SCENE
-    recipe = _EXAMPLES.get(known, known)
+def _draw_gantt(name: str, folder: Path) -> str:
+    """Save a Gantt chart of a method with four workers, and return the Markdown that shows it."""
+    times, n_workers, until_time = _GANTT_SETUP
+    recipe = _EXAMPLES.get(name, name)
     trace = ag.simulate(recipe, times, n_workers=n_workers, until_time=until_time)
     folder.mkdir(parents=True, exist_ok=True)
-    gantt({recipe: trace}).savefig(folder / f"{known}.svg", metadata={"Date": None})
+    gantt({recipe: trace}).savefig(folder / f"{name}.svg", metadata={"Date": None})
     return (
-        f"\n![Who computes when, and which gradients are used]({known}.svg)\n\n"
-        f"*{n_workers} workers that take 1, 2, 3 and 4 seconds for a gradient.*\n"
+        f"\n![Gantt chart of {name}]({name}.svg)\n\n*{n_workers} workers that take 1, 2, 3 "
+        "and 4 seconds per gradient.*\n"
     )
 
 
-def _sentence(cls: type) -> str:
-    """Return the first sentence of a class's docstring, for a cell of a table."""
+def _summary_line(cls: type) -> str:
+    """Return the summary line of a class's docstring, escaped for a table cell."""
     return (inspect.getdoc(cls) or "").split("\n")[0].replace("|", "\\|")

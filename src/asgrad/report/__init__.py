@@ -1,4 +1,4 @@
-"""What people look at: tables, figures, pages, the line that follows a live run; runs nothing."""
+"""Tables, figures, HTML reports and progress output for finished and running experiments."""
 
 from asgrad._compat.names import deprecated_names
 from asgrad.report.advice import advice_html, advice_text, print_advice
@@ -6,6 +6,7 @@ from asgrad.report.figures import convergence, draw_traces, write_figures
 from asgrad.report.live import progress_callbacks
 from asgrad.report.page import write_page, write_page_if_available
 from asgrad.report.table import print_comparison, table_html, table_text
+from asgrad.report.time_to_target import summary_figure
 
 __all__ = [
     "advice_html",
@@ -15,6 +16,7 @@ __all__ = [
     "print_advice",
     "print_comparison",
     "progress_callbacks",
+    "summary_figure",
     "table_html",
     "table_text",
     "write_figures",

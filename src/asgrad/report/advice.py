@@ -1,20 +1,40 @@
-"""The table of an advice, for a terminal and for a notebook."""
+"""Text and HTML output of `asgrad.advise`."""
 
 from __future__ import annotations
 
 import math
 from html import escape
-from typing import Any
+from typing import TYPE_CHECKING
 
 from asgrad._utils.console import new_table, print_untruncated
-from asgrad.report.table import render_text, abbreviate, html_paragraphs, print_text, format_seconds, format_range
+from asgrad.report.table import (
+    abbreviate,
+    format_range,
+    format_seconds,
+    html_paragraphs,
+    print_text,
+    render_text,
+)
 
-_SHOWN = 10  # recipes, the fastest first
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from asgrad._runs.advice_result import AdviceResult
+
+_MAX_ROWS = 10
 _HEADER = ("method", "stepsize", "time", "range", "seeds", "theory", "idle", "wasted")
 
 
-def print_advice(console: Any, advice: Any) -> None:
-    """Print what is recommended, why, how all recipes did, and what that rests on."""
+def print_advice(console: Console, advice: AdviceResult) -> None:
+    """Print the recommendation, its reasons, the ranking of recipes and the assumptions.
+
+    Parameters
+    ----------
+    console : rich.console.Console
+        The console to print to.
+    advice : Advice
+        The result of `asgrad.advise`.
+    """
     from rich.text import Text
 
     print_text(console, _headline(advice), "bold")
@@ -30,13 +50,13 @@ def print_advice(console: Any, advice: Any) -> None:
         print_text(console, note, "dim")
 
 
-def advice_text(advice: Any) -> str:
-    """Return all of it as plain text."""
+def advice_text(advice: AdviceResult) -> str:
+    """Return the output of `print_advice` for `advice` as plain text."""
     return render_text(print_advice, advice)
 
 
-def advice_html(advice: Any) -> str:
-    """Return all of it as HTML, for notebooks."""
+def advice_html(advice: AdviceResult) -> str:
+    """Return the output of `print_advice` for `advice` as HTML, for notebooks."""
     head = "".join(f"<th>{escape(title)}</th>" for title in _HEADER)
     body = ""
     for row, is_best in _rows(advice):
@@ -47,25 +67,25 @@ def advice_html(advice: Any) -> str:
     return headline + html_paragraphs(advice.reasons) + table + html_paragraphs(_notes(advice))
 
 
-def _headline(advice: Any) -> str:
-    """Return what is recommended."""
+def _headline(advice: AdviceResult) -> str:
+    """Return the recommendation in one sentence."""
     best = advice.best
     return (
-        f"{best.recipe} with stepsize {best.stepsize:.3g}: {_goal(advice)} after about "
-        f"{format_seconds(best.time, ' s')}."
+        f"Recommended: {best.recipe} with stepsize {best.stepsize:.3g} reaches "
+        f"{_target_text(advice)} after about {format_seconds(best.time, ' s')}."
     )
 
 
-def _goal(advice: Any) -> str:
-    """Return the target as a text."""
+def _target_text(advice: AdviceResult) -> str:
+    """Return the target as an inequality."""
     return f"{advice.judged.symbol} ≤ {advice.target:.3g}"
 
 
-def _rows(advice: Any) -> list[tuple[list[str], bool]]:
-    """Return the rows of the fastest recipes, the best and the baseline among them."""
-    found = []
-    for place, choice in enumerate(advice.ranking):
-        if place >= _SHOWN and choice not in (advice.best, advice.baseline):
+def _rows(advice: AdviceResult) -> list[tuple[list[str], bool]]:
+    """Return (cells, is_best) for the fastest recipes, the recommended one and the baseline."""
+    rows = []
+    for rank, choice in enumerate(advice.ranking):
+        if rank >= _MAX_ROWS and choice not in (advice.best, advice.baseline):
             continue
         reached = math.isfinite(choice.time)
         row = [
@@ -78,30 +98,34 @@ def _rows(advice: Any) -> list[tuple[list[str], bool]]:
             f"{choice.idle:.0%}",
             f"{choice.wasted:.0%}",
         ]
-        found.append((row, choice == advice.best))
-    return found
+        rows.append((row, choice == advice.best))
+    return rows
 
 
-def _notes(advice: Any) -> list[str]:
-    """Return what the numbers mean and rest on."""
-    found = [*advice.assumptions]
+def _notes(advice: AdviceResult) -> list[str]:
+    """Return the assumptions and the legend of the table."""
+    notes = [*advice.assumptions]
     if math.isfinite(advice.limit):
-        found.append(
-            f"Limit: {format_seconds(advice.limit, ' s')} if no gradient were stale and nobody waited; "
-            f"{advice.best.recipe} takes {advice.best.time / advice.limit:.2g} times as long."
+        notes.append(
+            "Estimated time without staleness or waiting: "
+            f"{format_seconds(advice.limit, ' s')}; {advice.best.recipe} takes "
+            f"{advice.best.time / advice.limit:.2g} times as long."
         )
     if math.isfinite(advice.gain):
-        found.append(
-            "By theory, up to a constant factor, asynchrony is at most "
-            f"{advice.gain:.2g} times as fast as the best m-sync where all hold the same data."
+        notes.append(
+            "On IID data, theory limits the speed-up of asynchrony over the best m-sync to "
+            f"{advice.gain:.2g}×, up to a constant factor."
         )
-    found.append(
-        f"time: seconds of the workers to {_goal(advice)} at the best stepsize, median and range "
-        "over the seeds, — where it took longer than was tried; seeds: fewer for what was slow in "
-        "a first heat; theory: what theorems promise; idle: workers computing nothing; wasted: "
-        "gradients that no step uses."
+    notes.append(
+        "time, range: median and range over seeds of the simulated time to reach "
+        f"{_target_text(advice)} at the best stepsize (—: not within the time limit). seeds: lower "
+        "for recipes eliminated in the first tuning round. theory: time predicted by "
+        "convergence bounds. idle: fraction of worker time not spent computing. wasted: "
+        "fraction of gradients never applied."
     )
-    hidden = len(advice.ranking) - len(_rows(advice))
-    if hidden:
-        found.append(f"{hidden} slower recipes are not shown; in Python `ranking` has all.")
-    return found
+    n_hidden = len(advice.ranking) - len(_rows(advice))
+    if n_hidden:
+        notes.append(
+            f"Slower recipes not shown: {n_hidden}. In Python, `advice.ranking` lists all."
+        )
+    return notes

@@ -1,4 +1,4 @@
-"""The figures of a comparison."""
+"""Detailed figures of a comparison: convergence curves, delay distributions and Gantt charts."""
 
 from __future__ import annotations
 
@@ -7,19 +7,30 @@ import warnings
 from collections.abc import Callable, Iterable, Mapping
 from io import BytesIO
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from asgrad._runs.results import first_seeds
-from asgrad.errors import sanitize_name, warn_on_error
+from asgrad.errors import warn_on_error
+from asgrad.report.curves import common_curves, seed_band
+from asgrad.report.labels import axis_label, literal_text, method_name, scenario_title
+from asgrad.report.styles import line_styles
+from asgrad.report.time_to_target import summary_figure
 from asgrad.trace import JobStatus, Trace
+
+if TYPE_CHECKING:
+    from matplotlib.artist import Artist
+    from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
+    from matplotlib.patches import Patch
+
+    from asgrad._runs.results import ComparisonResult
 
 __all__ = [
     "STATUS_STYLES",
     "as_png",
     "axis_label",
-    "seed_band",
     "common_curves",
     "convergence",
     "draw_traces",
@@ -29,8 +40,7 @@ __all__ = [
     "write_figures",
 ]
 
-# Okabe and Ito's colours, told apart by most colour-blind readers.
-_COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
+# The color and legend label of each job status.
 STATUS_STYLES = {
     JobStatus.APPLIED: ("#0072B2", "applied"),
     JobStatus.DROPPED: ("#D55E00", "dropped"),
@@ -39,18 +49,28 @@ STATUS_STYLES = {
     JobStatus.LOST: ("#000000", "lost"),
 }
 _SENDING: dict[str, Any] = {"alpha": 0.45, "hatch": "////", "edgecolor": "white", "linewidth": 0.0}
-_AWAY: dict[str, Any] = {
+_OFFLINE: dict[str, Any] = {
     "facecolor": "none", "hatch": "xxxx", "edgecolor": "#999999", "linewidth": 0.0,
 }  # fmt: skip
 
 
-def write_figures(comparison: Any, folder: Path, drawn: Mapping[str, bytes] | None = None) -> None:
-    """Write convergence.png, delays.png and gantt.png of a `Comparison` into `folder`.
+def write_figures(
+    comparison: ComparisonResult, folder: Path, drawn: Mapping[str, bytes] | None = None
+) -> None:
+    """Write summary.png, convergence.png, delays.png and gantt.png for a comparison.
 
-    `drawn` is what `draw_traces` has returned, if it was called before.
+    Parameters
+    ----------
+    comparison : Comparison
+        The result of `asgrad.compare`.
+    folder : Path
+        The folder to create for the figures. It must not exist.
+    drawn : mapping of str to bytes, optional
+        The result of an earlier call to `draw_traces`, to avoid drawing those figures again.
     """
     folder.mkdir(parents=True)
     drawn = {
+        **as_png("summary", lambda: summary_figure(comparison)),
         **as_png("convergence", lambda: convergence(comparison)),
         **(draw_traces(comparison.traces) if drawn is None else drawn),
     }
@@ -59,7 +79,18 @@ def write_figures(comparison: Any, folder: Path, drawn: Mapping[str, bytes] | No
 
 
 def draw_traces(traces: Mapping[tuple[str, int], Trace]) -> dict[str, bytes]:
-    """Return what traces alone show, as PNG by name; of each method the first seed."""
+    """Draw the delay distribution and the Gantt chart of the first seed of each method.
+
+    Parameters
+    ----------
+    traces : mapping of (str, int) to Trace
+        Traces by method and seed.
+
+    Returns
+    -------
+    dict of str to bytes
+        PNG images with the keys "delays" and "gantt".
+    """
     first = {pair[0]: traces[pair] for pair in first_seeds(traces).items()}
     return {
         **as_png("delays", lambda: _plot_delays(first)),
@@ -67,75 +98,59 @@ def draw_traces(traces: Mapping[tuple[str, int], Trace]) -> dict[str, bytes]:
     }
 
 
-def as_png(name: str, draw: Callable[[], Any], dpi: int = 150) -> dict[str, bytes]:
-    """Return a figure's file by its name.
+def as_png(name: str, draw: Callable[[], Figure], dpi: int = 150) -> dict[str, bytes]:
+    """Render the figure that `draw` returns at `dpi` dots per inch, and return {name: PNG data}.
 
-    Where it cannot be drawn, for want of fonts say, there is none: the run is worth more.
+    If drawing fails, for example because no font is installed, warn and return an empty dict, so
+    that the run is still saved.
     """
     from matplotlib.backends.backend_agg import FigureCanvasAgg
 
     image = BytesIO()
-    with warn_on_error(f"the run has no figure {name}.png"):
+    with warn_on_error(f"could not draw {name}.png"):
         figure = draw()
-        with warnings.catch_warnings():  # a sign that the font lacks is drawn as a box
+        with warnings.catch_warnings():  # missing glyphs are drawn as boxes
             warnings.filterwarnings("ignore", "Glyph .* missing from font")
             figure.set_dpi(dpi)
-            FigureCanvasAgg(figure).print_png(image)  # `savefig` would draw all twice
+            FigureCanvasAgg(figure).print_png(image)  # `savefig` would draw everything twice
         return {name: image.getvalue()}
     return {}
 
 
-def _plain(text: str, most: int = 70) -> str:
-    """Return a text that matplotlib draws as it is: no formula, nor one that legends leave out.
+def convergence(comparison: ComparisonResult) -> Figure:
+    """Plot each method's metric by step and by time, with one row per scenario.
 
-    One that would leave no room for the axes is shortened.
-    """
-    text = sanitize_name(text, most)
-    return (" " if text.startswith("_") else "") + text.replace("$", r"\$")
-
-
-def line_styles(methods: list[str]) -> dict[str, dict[str, Any]]:
-    """Return a colour and a line style for every method; no two have both in common."""
-    styles = {}
-    for i, method in enumerate(methods):
-        turn, color = divmod(i, len(_COLORS))
-        # Solid, dashed, dotted; then dashes with ever more dots between them.
-        dash: Any = ("-", "--", ":")[turn] if turn < 3 else (0, (5, 1.5) + (1, 1.5) * (turn - 2))
-        styles[method] = {"color": _COLORS[color], "linestyle": dash}
-    return styles
-
-
-def convergence(comparison: Any) -> Any:
-    """Draw the measure by step and by time at the chosen stepsizes, a row a panel.
-
-    Lines are medians over the seeds, bands as `seed_band` says. Along the axis of the limit every
-    method goes from the start to the horizon. All panels have one scale, so that they compare.
-
+    Each method is shown at its tuned stepsize. Lines are medians over seeds, and bands show the
+    range (the interquartile range for ten or more seeds). On the axis that limits the run, all
+    curves span the full length. All scenarios use the same type of scale, logarithmic or linear.
     Parameters
     ----------
     comparison : Comparison
+        The result of `asgrad.compare`.
 
     Returns
     -------
     matplotlib.figure.Figure
+        Two axes per scenario: by step and by time.
     """
     from matplotlib.figure import Figure
 
-    panels, measure = comparison.panels, comparison.rule.judged
+    scenarios, measure = comparison.panels, comparison.rule.judged
     styles = line_styles(list(dict.fromkeys(cell.method for cell in comparison.cells)))
-    figure = Figure(figsize=(11, 0.4 + 4.4 * len(panels)), layout="constrained")
-    rows = figure.subplots(len(panels), 2, sharey="row", squeeze=False)
+    figure = Figure(figsize=(11, 0.4 + 4.4 * len(scenarios)), layout="constrained")
+    rows = figure.subplots(len(scenarios), 2, sharey="row", squeeze=False)
     heights = []
-    for panel, (by_step, by_time) in zip(panels, rows, strict=True):
+    for scenario, (by_step, by_time) in zip(scenarios, rows, strict=True):
         chosen = {
-            c.method: c.stepsize for c in comparison.cells if c.chosen and c.panel == panel.name
+            c.method: c.stepsize for c in comparison.cells if c.chosen and c.panel == scenario.name
         }
         for method, stepsize in chosen.items():
-            runs = comparison.runs(panel.name, method)
+            runs = comparison.runs(scenario.name, method)
             for axes, abscissa in ((by_step, "steps"), (by_time, "times")):
                 grid, curves = common_curves(runs, stepsize, measure.name, abscissa)
                 axes.plot(
-                    grid, np.median(curves, axis=0), label=_plain(method), linewidth=1.6,
+                    grid, np.median(curves, axis=0), label=literal_text(method_name(method)),
+                    linewidth=1.6,
                     **styles[method],
                 )  # fmt: skip
                 if len(runs) > 1:
@@ -144,26 +159,27 @@ def convergence(comparison: Any) -> Any:
                     axes.fill_between(grid, low, high, color=color, alpha=0.12, linewidth=0)
         if not chosen:
             for axes in (by_step, by_time):
-                said = {"ha": "center", "transform": axes.transAxes}
-                axes.text(0.5, 0.5, "Every method diverged at every stepsize.", **said)
-        for i, target in enumerate(panel.targets):
+                placement = {"ha": "center", "transform": axes.transAxes}
+                axes.text(0.5, 0.5, "Every method diverged at every stepsize.", **placement)
+        for i, target in enumerate(scenario.targets):
             by_time.axhline(target, color="#777777", linewidth=0.8)
             by_time.annotate(
-                "target" if len(panel.targets) == 1 else f"target {i + 1}", (1.01, target),
+                "target" if len(scenario.targets) == 1 else f"target {i + 1}", (1.01, target),
                 xycoords=("axes fraction", "data"), ha="left", va="center", fontsize=8,
                 color="#555555",
             )  # fmt: skip
-        # From the left, so that a long title goes on over the other axes.
-        by_step.set_title(f"{_plain(panel.title, 110)}\nby step", fontsize=10, loc="left")
+        # Left-aligned, so that a long title extends over the second plot.
+        title = literal_text(scenario_title(comparison, scenario), 115)
+        by_step.set_title(f"{title}\nby step", fontsize=10, loc="left")
         by_time.set_title("by time", fontsize=10, loc="left")
         by_step.set(xlabel="server step", ylabel=axis_label(measure))
-        by_step.set_xscale("symlog", linthresh=1.0)  # it begins at step 0
+        by_step.set_xscale("symlog", linthresh=1.0)  # includes step 0
         by_time.set(xlabel="time (s)")
         drawn = [np.ravel(line.get_ydata()) for line in by_time.lines]
-        heights.append(np.concatenate([*drawn, np.ravel(panel.start[measure.name])]))
-    # A loss may be negative, an accuracy is a share; within a decade logarithms have few ticks.
-    falls = any(each.max() > 10 * each.min() for each in heights)
-    is_log = measure.sign > 0 and falls and min(each.min() for each in heights) > 0
+        heights.append(np.concatenate([*drawn, np.ravel(scenario.start[measure.name])]))
+    # Use a linear scale for accuracies, for negative losses and for ranges within one decade.
+    spans_decade = any(values.max() > 10 * values.min() for values in heights)
+    is_log = measure.sign > 0 and spans_decade and min(values.min() for values in heights) > 0
     for axes in rows.flat:
         axes.set_xlim(left=0)
         axes.set_yscale("log" if is_log else "linear")
@@ -172,8 +188,8 @@ def convergence(comparison: Any) -> Any:
     return figure
 
 
-def legend_handles(figure: Any) -> dict[str, Any]:
-    """Return what stands in the legend of a figure, by its label."""
+def legend_handles(figure: Figure) -> dict[str, Artist]:
+    """Return the legend handles of all axes of a figure, by label."""
     return {
         label: handle
         for axes in figure.axes
@@ -181,64 +197,32 @@ def legend_handles(figure: Any) -> dict[str, Any]:
     }
 
 
-def _add_legend(figure: Any) -> None:
-    """Put the legend beside the axes, or under them where long names would leave no room."""
+def _add_legend(figure: Figure) -> None:
+    """Add the legend to the right of the axes, or below them if the labels are long."""
     handles = legend_handles(figure)
     longest = max(map(len, handles), default=0)
-    place: dict[str, Any] = {"loc": "outside right upper"}
+    placement: dict[str, Any] = {"loc": "outside right upper"}
     if longest > 30:
         width, height = figure.get_size_inches()
-        n_columns = max(1, int(14 * width / (longest + 6)))  # some 14 letters an inch
+        n_columns = max(1, int(14 * width / (longest + 6)))  # about 14 characters per inch
         figure.set_size_inches(width, height + 0.2 * math.ceil(len(handles) / n_columns))
-        place = {"loc": "outside lower left", "ncols": n_columns}
+        placement = {"loc": "outside lower left", "ncols": n_columns}
     if handles:
-        figure.legend(handles.values(), handles.keys(), fontsize=9, **place)
+        figure.legend(handles.values(), handles.keys(), fontsize=9, **placement)
 
 
-def axis_label(measure: Any) -> str:
-    """Return the label of the measure's axis."""
-    return "‖∇f(x)‖" if measure.name == "gradient_norm" else str(measure.words)
-
-
-def common_curves(
-    runs: list[Any], stepsize: float, measure: str, abscissa: str
-) -> tuple[np.ndarray, np.ndarray]:
-    """Return a grid along an axis and the seeds' curves on it, each holding its last value.
-
-    Where the seeds were looked at in common, that is the grid; else all places at which one was,
-    with straight lines between those of each seed.
-    """
-    grid = np.unique(np.concatenate([getattr(run, abscissa) for run in runs]))
-    curves = []
-    for run in runs:
-        lane = int(np.flatnonzero(np.isclose(run.stepsizes, stepsize, rtol=1e-12, atol=0))[0])
-        curves.append(np.interp(grid, getattr(run, abscissa), getattr(run, measure)[:, lane]))
-    return grid, np.array(curves)
-
-
-def seed_band(curves: np.ndarray) -> tuple[np.ndarray, np.ndarray, str]:
-    """Return how low and how high the seeds' curves go, and what that is, in words.
-
-    Of ten and more the middle half: the extremes of many say more of their number than of a method.
-    """
-    if len(curves) < 10:
-        return curves.min(axis=0), curves.max(axis=0), "go from the least to the most"
-    low, high = np.quantile(curves, (0.25, 0.75), axis=0)
-    return low, high, "hold the middle half"
-
-
-def _plot_delays(traces: Mapping[str, Trace]) -> Any:
-    """The share of applied gradients whose delay is at least τ."""
+def _plot_delays(traces: Mapping[str, Trace]) -> Figure:
+    """Plot the fraction of applied gradients whose delay is at least τ."""
     from matplotlib.figure import Figure
 
     styles = line_styles(list(traces))
     figure = Figure(figsize=(8.5, 4.4), layout="constrained")
     axes = figure.subplots()
-    curves = {method: _shares(trace.delays) for method, trace in traces.items()}
-    alike: dict[bytes, list[str]] = {}  # of equal curves only the last would be seen
+    curves = {method: _tail_fractions(trace.delays) for method, trace in traces.items()}
+    groups: dict[bytes, list[str]] = {}  # identical curves would hide each other
     for method, curve in curves.items():
-        alike.setdefault(curve.tobytes(), []).append(method)
-    for methods in alike.values():
+        groups.setdefault(curve.tobytes(), []).append(method)
+    for methods in groups.values():
         values, at_least = curves[methods[0]]
         if not values.size:
             continue
@@ -246,7 +230,7 @@ def _plot_delays(traces: Mapping[str, Trace]) -> Any:
             np.append(0, values),
             np.append(1.0, at_least),
             where="pre",
-            label=_plain(", ".join(methods)),
+            label=literal_text(", ".join(map(method_name, methods))),
             linewidth=1.6,
             marker="." if values.size == 1 else None,
             clip_on=values.size > 1,
@@ -254,10 +238,10 @@ def _plot_delays(traces: Mapping[str, Trace]) -> Any:
         )
     axes.set(
         xlabel="delay τ (server steps)",
-        ylabel="share of gradients with delay ≥ τ",
+        ylabel="fraction of gradients with delay ≥ τ",
         xscale="symlog",
         yscale="log",
-        title="delays of the applied gradients",
+        title="Delay (staleness) of applied gradients",
     )
     axes.set_xlim(left=0)
     axes.grid(alpha=0.25)
@@ -265,25 +249,26 @@ def _plot_delays(traces: Mapping[str, Trace]) -> Any:
     return figure
 
 
-def _shares(delays: np.ndarray) -> np.ndarray:
-    """Return every delay that comes up, and the share of those that are as long at least."""
+def _tail_fractions(delays: np.ndarray) -> np.ndarray:
+    """Return the distinct delays and the fraction of delays at least as large as each."""
     values, first = np.unique(np.sort(delays), return_index=True)
     return np.array([values, 1.0 - first / max(delays.size, 1)])
 
 
-def gantt(traces: Mapping[str, Trace]) -> Any:
-    """Draw who worked when, a panel a trace: every job of the first moments, coloured by its fate.
+def gantt(traces: Mapping[str, Trace]) -> Figure:
+    """Plot the first jobs of each trace as a Gantt chart, colored by job status.
 
-    Ticks on top are steps.
+    Ticks along the top mark server steps. At most 30 workers are shown.
 
     Parameters
     ----------
     traces : mapping of str to Trace
-        By what stands above each.
+        The traces, by recipe label or another title.
 
     Returns
     -------
     matplotlib.figure.Figure
+        One chart per trace.
     """
     from matplotlib.figure import Figure
 
@@ -300,8 +285,8 @@ def gantt(traces: Mapping[str, Trace]) -> Any:
         _draw_jobs(axes, trace, window)
         steps = trace.step_times[trace.step_times <= window]
         axes.plot(steps, np.full(steps.size, -0.9), "|", color="black", markersize=5)
-        few = " (first 30 workers)" if trace.n_workers > 30 else ""
-        axes.set_title(f"{_plain(method)}{few}", fontsize=9)
+        suffix = " (first 30 workers)" if trace.n_workers > 30 else ""
+        axes.set_title(literal_text(method_name(method)) + suffix, fontsize=9)
         axes.set(xlim=(0, window), ylim=(min(n_workers, 30) - 0.4, -1.4))
     for column in panels.T:
         for lowest in [axes for axes in column if axes.get_visible()][-1:]:
@@ -310,8 +295,9 @@ def gantt(traces: Mapping[str, Trace]) -> Any:
     for axes in panels[:, 0]:
         axes.set_ylabel("worker")
     names = next(iter(traces.values())).header.names[:30]
-    if names:  # all panels share an axis
-        panels[0, 0].set_yticks(range(len(names)), [_plain(name, 20) for name in names], fontsize=7)
+    if names:  # all charts share the y-axis
+        labels = [literal_text(name, 20) for name in names]
+        panels[0, 0].set_yticks(range(len(names)), labels, fontsize=7)
     else:
         panels[0, 0].yaxis.get_major_locator().set_params(integer=True)
     handles = _gantt_legend(traces.values())
@@ -319,59 +305,61 @@ def gantt(traces: Mapping[str, Trace]) -> Any:
     return figure
 
 
-def _draw_jobs(axes: Any, trace: Trace, window: float) -> None:
-    """Draw what every worker did: computing in full colour, then sending; and when it was away."""
+def _draw_jobs(axes: Axes, trace: Trace, window: float) -> None:
+    """Draw the computation, upload and offline periods that start in the first `window` seconds."""
     jobs, end_time = trace.jobs, trace.header.end_time
     end = np.where(np.isnan(jobs.arrival_time), end_time, jobs.arrival_time)
     computed = np.where(np.isnan(jobs.finish_time), end, jobs.finish_time)
     shown = ~np.isnan(jobs.start_time) & (jobs.start_time < window) & (jobs.worker < 30)
-    for fate, (color, _) in STATUS_STYLES.items():
-        rows = np.flatnonzero(shown & (jobs.fate == fate))
+    for status, (color, _) in STATUS_STYLES.items():
+        rows = np.flatnonzero(shown & (jobs.fate == status))
         workers, begin = jobs.worker[rows], jobs.start_time[rows]
         _draw_bars(axes, workers, begin, computed[rows], 0.8, color=color, edgecolor="white",
                    linewidth=0.5)  # fmt: skip
         rows = rows[end[rows] > computed[rows]]
         _draw_bars(axes, jobs.worker[rows], computed[rows], end[rows], 0.4, color=color, **_SENDING)
-    gone = trace.absences
-    rows = np.flatnonzero((gone.begin_time < window) & (gone.worker < 30))
-    back = np.where(np.isnan(gone.end_time), end_time, gone.end_time)[rows]
-    _draw_bars(axes, gone.worker[rows], gone.begin_time[rows], back, 0.8, **_AWAY)
+    absences = trace.absences
+    rows = np.flatnonzero((absences.begin_time < window) & (absences.worker < 30))
+    return_time = np.where(np.isnan(absences.end_time), end_time, absences.end_time)[rows]
+    _draw_bars(axes, absences.worker[rows], absences.begin_time[rows], return_time, 0.8, **_OFFLINE)
 
 
 def _draw_bars(
-    axes: Any, workers: np.ndarray, begin: np.ndarray, end: np.ndarray, height: float, **look: Any
+    axes: Axes, workers: np.ndarray, begin: np.ndarray, end: np.ndarray, height: float, **style: Any
 ) -> None:
-    """Draw a bar on each worker's line; as one thing, since matplotlib takes long for many."""
+    """Draw horizontal bars as one collection, which is much faster than separate patches."""
     from matplotlib.collections import PolyCollection
 
     if workers.size:
         low, high = workers - height / 2, workers + height / 2
         corners = np.array([[begin, low], [end, low], [end, high], [begin, high]])
-        bars = PolyCollection(list(corners.transpose(2, 0, 1)), **look)
+        bars = PolyCollection(list(corners.transpose(2, 0, 1)), **style)
         axes.add_collection(bars, autolim=False)
 
 
-def _gantt_legend(traces: Iterable[Trace]) -> list[Any]:
-    """Return what the colours stand for, of those that every figure has and those that come up."""
+def _gantt_legend(traces: Iterable[Trace]) -> list[Patch]:
+    """Return the legend entries. Lost, sending and offline are listed only if they occur."""
     from matplotlib.patches import Patch
 
     traces = list(traces)
-    fates: list[JobStatus] = [fate for fate in STATUS_STYLES if fate != JobStatus.LOST]
+    statuses: list[JobStatus] = [status for status in STATUS_STYLES if status != JobStatus.LOST]
     if any((trace.jobs.fate == JobStatus.LOST).any() for trace in traces):
-        fates.append(JobStatus.LOST)
-    handles = [Patch(color=STATUS_STYLES[fate][0], label=STATUS_STYLES[fate][1]) for fate in fates]
+        statuses.append(JobStatus.LOST)
+    handles = [
+        Patch(color=STATUS_STYLES[status][0], label=STATUS_STYLES[status][1]) for status in statuses
+    ]
     if any(not np.isnan(trace.jobs.finish_time).all() for trace in traces):
-        awaits = any(trace.mixings.worker.size for trace in traces)
-        label = "sending, or waiting for neighbours" if awaits else "sending"
+        is_decentralized = any(trace.mixings.worker.size for trace in traces)
+        label = "sending, or waiting for neighbors" if is_decentralized else "sending"
         handles.append(Patch(facecolor="#0072B2", label=label, **_SENDING))
     if any(trace.absences.worker.size for trace in traces):
-        handles.append(Patch(label="away", **_AWAY))
+        handles.append(Patch(label="offline", **_OFFLINE))
     return handles
 
 
 def _window(trace: Trace) -> float:
-    """Return a time in which the slowest worker ends about three jobs."""
+    """Return the time span to plot, in seconds: about three jobs of the slowest worker."""
     jobs = trace.jobs
-    took = jobs.arrival_time - jobs.start_time
-    longest = float(np.nanquantile(took, 0.99)) if np.isfinite(took).any() else 1.0
+    durations = jobs.arrival_time - jobs.start_time
+    longest = float(np.nanquantile(durations, 0.99)) if np.isfinite(durations).any() else 1.0
     return max(min(3.0 * longest, trace.header.end_time), 1e-9)

@@ -1,4 +1,4 @@
-"""A line on the terminal that follows a live run."""
+"""A progress line for training runs, in a terminal or notebook."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 from asgrad._utils.progress import notebook_text
 from asgrad.training.evaluation import OnEvaluation, chain_callbacks, format_evaluation
 
-_BETWEEN = 0.1  # seconds
+_REFRESH_INTERVAL = 0.1  # seconds
 
 
 @dataclass
 class _ProgressLine:
-    """What the line says; its methods are callbacks of a live run."""
+    """The state of the progress line. Its methods are callbacks for `train`."""
 
     title: str
     show: Callable[[str], None]
@@ -33,7 +33,7 @@ class _ProgressLine:
     values: str = ""
 
     def on_arrival(self, job: Any) -> None:
-        """Count a delay; how many steps a resumed run has taken shows with its first."""
+        """Record a job's delay. Jobs of a resumed run are skipped until its step count is known."""
         if job.read_step > self.n_steps:
             return
         self.delay = self.n_steps - job.read_step
@@ -41,7 +41,7 @@ class _ProgressLine:
         self.n_jobs += 1
 
     def on_step(self, step: int, now: float) -> None:
-        """Count a step."""
+        """Record a server step."""
         if self.first_step < 0:
             self.first_step, self.first_time = step, now
         self.n_steps = step + 1
@@ -56,22 +56,24 @@ class _ProgressLine:
         accuracy: float = math.nan,
         test_loss: float = math.nan,
     ) -> None:
-        """Remember the newest values."""
+        """Record the latest metrics."""
         self.n_steps = max(self.n_steps, step)
         self.values = format_evaluation(loss, norm, accuracy, test_loss)
         self._update(now)
 
     def _update(self, now: float) -> None:
-        """Show the line, unless that has just been done."""
-        if now - self.shown_at < _BETWEEN:
+        """Redraw the line, at most once per refresh interval."""
+        if now - self.shown_at < _REFRESH_INTERVAL:
             return
         self.shown_at = now
-        begun = self.first_step >= 0  # a resumed run is evaluated before its first step
-        speed = (self.n_steps - 1 - self.first_step) / max(now - self.first_time, 1e-9) * begun
-        form = ".0f" if speed >= 10 else ".2g"
+        has_started = self.first_step >= 0  # a resumed run is evaluated before its first step
+        speed = (
+            (self.n_steps - 1 - self.first_step) / max(now - self.first_time, 1e-9) * has_started
+        )
+        spec = ".0f" if speed >= 10 else ".2g"
         mean = self.total_delay / max(self.n_jobs, 1)
         self.show(
-            f"{self.title}: step {self.n_steps}, {speed:{form}} steps/s, delay {self.delay} "
+            f"{self.title}: step {self.n_steps}, {speed:{spec}} steps/s, delay {self.delay} "
             f"(average {mean:.1f}){self.values}"
         )
 
@@ -80,19 +82,29 @@ class _ProgressLine:
 def progress_callbacks(
     title: str, on_evaluation: OnEvaluation | None = None
 ) -> Iterator[dict[str, Callable]]:
-    """Give callbacks for `train` that show speed, delays and loss on the terminal or in a notebook.
+    """Yield callbacks for `train` that show speed, delays and loss in a terminal or notebook.
 
-    They call the `on_evaluation` that is given here, too.
+    Parameters
+    ----------
+    title : str
+        The text at the start of the progress line.
+    on_evaluation : callable, optional
+        An additional evaluation callback, as accepted by `train`.
+
+    Yields
+    ------
+    dict of str to callable
+        The keyword arguments `on_step`, `on_arrival` and `on_evaluation`.
     """
-    with _shown(title) as show:
+    with _status_display(title) as show:
         line = _ProgressLine(title, show)
-        look = chain_callbacks(line.on_evaluation, on_evaluation)
-        yield {"on_step": line.on_step, "on_arrival": line.on_arrival, "on_evaluation": look}
+        combined = chain_callbacks(line.on_evaluation, on_evaluation)
+        yield {"on_step": line.on_step, "on_arrival": line.on_arrival, "on_evaluation": combined}
 
 
 @contextmanager
-def _shown(title: str) -> Iterator[Callable[[str], None]]:
-    """Give what shows a text in the place of the one before."""
+def _status_display(title: str) -> Iterator[Callable[[str], None]]:
+    """Yield a function that replaces the displayed status text."""
     console = Console(stderr=True)
     if console.is_jupyter:
         with notebook_text() as show:

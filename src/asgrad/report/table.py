@@ -1,144 +1,178 @@
-"""The table of a comparison, for a terminal and for a notebook."""
+"""Result tables of a comparison, as text for terminals and as HTML for notebooks."""
 
 from __future__ import annotations
 
 import math
 import re
 from collections.abc import Callable, Iterable
+from functools import partial
 from html import escape
-from typing import Any
+from typing import TYPE_CHECKING, TypeVar
 
+from asgrad._runs.keys import BASELINE
 from asgrad._utils.console import new_table, print_untruncated
-from asgrad.experiments.advice.candidates import BASELINE
+from asgrad.report.labels import display_notes, scenario_title, target_text
 
-_LEAST_MISSED = (
-    "gradients", "τ_avg", "wasted", "τ_max", "test loss", "steps", "loss", "accuracy",
+if TYPE_CHECKING:
+    from rich.console import Console
+    from rich.table import Table
+
+    from asgrad._runs.results import ComparisonResult, MethodSummary, Scenario
+
+T = TypeVar("T")
+
+_HIDE_ORDER = (
+    "gradients", "avg delay", "wasted", "max delay", "test loss", "steps", "loss", "accuracy",
 )  # fmt: skip
-_NAME = 10  # letters of a method that a line has at least
+"""Columns to hide on a narrow terminal, least important first."""
+_MIN_NAME_WIDTH = 10
 _START = "(start)"
-_LIST = re.compile(r"((?:[\d.e+-]+/){6})(?:[\d.e+-]+/){8,}(?=[\d.e+-]+/[\d.e+-]+)")
-"""Numbers that stand in a recipe: the edges of a graph, for instance."""
+_LONG_LIST = re.compile(r"((?:[\d.e+-]+/){6})(?:[\d.e+-]+/){8,}(?=[\d.e+-]+/[\d.e+-]+)")
+"""A long list of numbers in a recipe, such as the edges of a graph."""
+_COLUMN_NOTE = (
+    "Delays are in server steps and include gradients still in flight at the end. Wasted jobs "
+    "were dropped or cancelled."
+)
 
 
-def print_comparison(console: Any, comparison: Any, *, verbose: bool = False) -> None:
-    """Print a table for every panel, best method first, and how its numbers came about.
+def print_comparison(
+    console: Console, comparison: ComparisonResult, *, verbose: bool = False
+) -> None:
+    """Print one table per scenario, best method first, followed by the fastest method.
 
     Parameters
     ----------
     console : rich.console.Console
-        A narrow one gets fewer columns.
+        The console to print to. Columns are hidden if it is too narrow.
     comparison : Comparison
+        The result of `asgrad.compare`.
+    verbose : bool
+        Also print the notes on the run length, stepsize grid, selection rule and targets.
     """
-    lines = comparison.lines
+    all_lines = comparison.lines
     hidden: list[str] = []
-    for panel in comparison.panels:
-        mine = [line for line in lines if line.panel == panel.name]
-        # What is measured decides the order and the choice: it is never left out.
-        kept = comparison.rule.judged.symbol
-        optional = [column for column in _LEAST_MISSED if column != kept]
-        rows = table_rows(comparison, panel, mine)
-        while _width(console, rows, hidden) > console.width and optional:
+    for scenario in comparison.panels:
+        lines = [line for line in all_lines if line.panel == scenario.name]
+        # The selection metric determines the row order, so it is never hidden.
+        metric = comparison.rule.judged.symbol
+        optional = [column for column in _HIDE_ORDER if column != metric]
+        rows = table_rows(comparison, scenario, lines)
+        while _table_width(console, rows, hidden) > console.width and optional:
             hidden.append(optional.pop(0))
-        # Names may go on in the next line, but not vanish: the sentences below say when.
-        names = [[row[0][:_NAME], *row[1:]] for row in rows]
-        others = [title for title in rows[0][1:] if title != kept and title not in hidden]
-        while _width(console, names, hidden) > console.width and others:
+        # Names may wrap but must stay visible. The remarks repeat the time to target.
+        wrapped = [[row[0][:_MIN_NAME_WIDTH], *row[1:]] for row in rows]
+        others = [title for title in rows[0][1:] if title != metric and title not in hidden]
+        while _table_width(console, wrapped, hidden) > console.width and others:
             hidden.append(others.pop())
-        table = _rich(rows, hidden)
-        if panel.name:
-            print_text(console, panel.title, "bold")
-        print_untruncated(table, console)
-        for note in table_remarks(comparison, panel, mine):
-            print_text(console, note)
-        if panel is not comparison.panels[-1]:
+        print_text(console, scenario_title(comparison, scenario), "bold")
+        print_untruncated(_rich_table(rows, hidden), console)
+        for remark in table_remarks(comparison, scenario, lines):
+            print_text(console, remark)
+        if scenario is not comparison.panels[-1]:
             console.print()
-    notes = [*comparison.notes, "τ counts gradients applied and those still in flight at the end."]
+    notes = [*display_notes(comparison), _COLUMN_NOTE] if verbose else []
     if hidden:
-        notes.append(f"Not shown in this width: {', '.join(dict.fromkeys(hidden))}.")
+        notes.append(f"Columns hidden at this width: {', '.join(dict.fromkeys(hidden))}.")
     for note in notes:
         print_text(console, note, "dim")
 
 
-def print_text(console: Any, text: str, style: str | None = None) -> None:
-    """Print a text as it is: names of methods and of files may look like markup."""
+def print_text(console: Console, text: str, style: str | None = None) -> None:
+    """Print a string literally, because method and file names may look like Rich markup."""
     console.print(abbreviate(text), style=style, highlight=False, markup=False, emoji=False)
 
 
 def abbreviate(text: str) -> str:
-    """Return a text whose long lists of numbers lack their middle."""
-    return _LIST.sub(r"\1…/", text)
+    """Replace the middle of long lists of numbers with an ellipsis."""
+    return _LONG_LIST.sub(r"\1…/", text)
 
 
-def table_text(comparison: Any) -> str:
-    """Return the tables as plain text."""
-    return render_text(print_comparison, comparison)
+def table_text(comparison: ComparisonResult, *, verbose: bool = False) -> str:
+    """Return the output of `print_comparison` as plain text.
+
+    Parameters
+    ----------
+    comparison : Comparison
+        The result of `asgrad.compare`.
+    verbose : bool
+        Include the notes on how the results were computed.
+    """
+    return render_text(partial(print_comparison, verbose=verbose), comparison)
 
 
-def render_text(show: Callable[[Any, Any], None], found: Any) -> str:
-    """Return what `show` prints of something on a wide console."""
+def render_text(printer: Callable[[Console, T], None], result: T) -> str:
+    """Return what `printer` prints for `result` on a console with 160 columns."""
     from io import StringIO
 
     from rich.console import Console
 
     text = StringIO()
-    show(Console(file=text, width=160), found)
+    printer(Console(file=text, width=160), result)
     return text.getvalue().rstrip()
 
 
-def table_html(comparison: Any) -> str:
-    """Return the tables as HTML, for notebooks."""
+def table_html(comparison: ComparisonResult) -> str:
+    """Return the tables and notes of `comparison` as HTML, for notebooks."""
     parts = []
-    for panel in comparison.panels:
-        mine = [line for line in comparison.lines if line.panel == panel.name]
-        header, *rows = table_rows(comparison, panel, mine)
-        caption = f"<caption>{escape(panel.name or panel.problem)}</caption>"
+    for scenario in comparison.panels:
+        lines = [line for line in comparison.lines if line.panel == scenario.name]
+        header, *rows = table_rows(comparison, scenario, lines)
+        caption = f"<caption>{escape(scenario_title(comparison, scenario))}</caption>"
         head = "".join(f"<th>{escape(cell)}</th>" for cell in header)
         body = "".join(
             f"<tr>{''.join(f'<td>{escape(cell)}</td>' for cell in row)}</tr>" for row in rows
         )
         parts.append(
             f"<table>{caption}<thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>"
-            + html_paragraphs(table_remarks(comparison, panel, mine))
+            + html_paragraphs(table_remarks(comparison, scenario, lines))
         )
-    return "".join(parts) + html_paragraphs(comparison.notes)
+    return "".join(parts) + notes_html(comparison)
+
+
+def notes_html(comparison: ComparisonResult) -> str:
+    """Return the notes on how a comparison was computed as a collapsible HTML element."""
+    notes = html_paragraphs([*display_notes(comparison), _COLUMN_NOTE])
+    return f"<details><summary>How these results were computed</summary>{notes}</details>"
 
 
 def html_paragraphs(texts: Iterable[str]) -> str:
-    """Return texts as HTML, as `print_text` has them."""
+    """Return strings as escaped HTML paragraphs, with long lists of numbers abbreviated."""
     return "".join(f"<p>{escape(abbreviate(text))}</p>" for text in texts)
 
 
-def _width(console: Any, rows: list[list[str]], hidden: list[str]) -> int:
-    """Return how wide a table is without some columns."""
+def _table_width(console: Console, rows: list[list[str]], hidden: list[str]) -> int:
+    """Return the width in characters of a table without the `hidden` columns."""
     from rich.measure import measure_renderables
 
     wide = console.options.update(width=1000)
-    return int(measure_renderables(console, wide, [_rich(rows, hidden)]).maximum)
+    return int(measure_renderables(console, wide, [_rich_table(rows, hidden)]).maximum)
 
 
-def _rich(rows: list[list[str]], hidden: list[str]) -> Any:
-    """Return a table without some columns."""
+def _rich_table(rows: list[list[str]], hidden: list[str]) -> Table:
+    """Return a Rich table without the `hidden` columns."""
     from rich.text import Text
 
-    shown = [i for i, title in enumerate(rows[0]) if title not in hidden]
-    table = new_table(*(rows[0][i] for i in shown))
+    visible = [i for i, title in enumerate(rows[0]) if title not in hidden]
+    table: Table = new_table(*(rows[0][i] for i in visible))
     for row in rows[1:]:
-        table.add_row(*(Text(row[i]) for i in shown), style="dim" if row[0] == _START else None)
+        table.add_row(*(Text(row[i]) for i in visible), style="dim" if row[0] == _START else None)
     return table
 
 
-def table_rows(comparison: Any, panel: Any, lines: list[Any]) -> list[list[str]]:
-    """Return the header and the rows of a panel's table; the start stands where it belongs."""
+def table_rows(
+    comparison: ComparisonResult, scenario: Scenario, lines: list[MethodSummary]
+) -> list[list[str]]:
+    """Return the header and rows of a scenario's table, with the initial model at its rank."""
     rule, measure = comparison.rule, comparison.rule.judged
-    unit = panel.smoothness if panel.in_units else 1.0
-    shown = [m for m in comparison.measures if not math.isnan(panel.start[m.name])]
-    header = ["method", "stepsize·L" if panel.in_units else "stepsize", "steps"]
-    header += [_reach(measure, target) for target in panel.targets]
-    header += [m.symbol for m in shown] + ["gradients", "wasted", "τ_avg", "τ_max"]
-    start = [_START, "", "0", *("" for _ in panel.targets)]
-    start += [m.text(panel.start[m.name]) for m in shown] + ["0", "", "", ""]
+    unit = scenario.smoothness if scenario.in_units else 1.0
+    metrics = [m for m in comparison.measures if not math.isnan(scenario.start[m.name])]
+    header = ["method", "stepsize·L" if scenario.in_units else "stepsize", "steps"]
+    header += [f"time to {target_text(measure, target)}" for target in scenario.targets]
+    header += [m.symbol for m in metrics] + ["gradients", "wasted", "avg delay", "max delay"]
+    start = [_START, "", "0", *("" for _ in scenario.targets)]
+    start += [m.text(scenario.start[m.name]) for m in metrics] + ["0", "", "", ""]
     names = [abbreviate(line.method) for line in lines]
-    if len({*names}) < len({line.method for line in lines}):  # graphs that begin and end alike
+    if len({*names}) < len({line.method for line in lines}):  # abbreviations would be ambiguous
         names = [line.method for line in lines]
     rows = []
     for name, line in zip(names, lines, strict=True):
@@ -148,83 +182,88 @@ def table_rows(comparison: Any, panel: Any, lines: list[Any]) -> list[list[str]]
                 name,
                 "diverged" if math.isnan(line.stepsize) else stepsize,
                 f"{line.n_steps:.0f}",
-                *(_spread(*times) for times in line.times_to_target),
-                *(m.text(getattr(line, m.name)) for m in shown),
+                *(_time_with_range(*times) for times in line.times_to_target),
+                *(m.text(getattr(line, m.name)) for m in metrics),
                 f"{line.n_computed:.0f}",
                 f"{line.wasted:.0%}",
                 f"{line.tau_avg:.1f}",
                 f"{line.tau_max:.0f}",
             ]
         )
-    worse = [
-        not measure.sign * getattr(line, measure.name) < measure.sign * panel.start[measure.name]
-        for line in lines
-    ]
-    # Sorted by time the rows need not be sorted by the measure: then the start stands last.
-    place = worse.index(True) if True in worse and not rule.by_time else len(rows)
-    return [header, *rows[:place], start, *rows[place:]]
+    initial = measure.sign * scenario.start[measure.name]
+    worse = [not measure.sign * getattr(line, measure.name) < initial for line in lines]
+    # Rows sorted by time need not be sorted by the metric, so the initial model goes last.
+    index = worse.index(True) if True in worse and not rule.by_time else len(rows)
+    return [header, *rows[:index], start, *rows[index:]]
 
 
-def table_remarks(comparison: Any, panel: Any, lines: list[Any]) -> list[str]:
-    """Return what a reader of a panel's table has to know: who is first, and what went wrong."""
-    found = []
-    if panel.targets:
-        reach = _reach(comparison.rule.judged, panel.targets[0]).removeprefix("time to ")
-        times = {line.method: line.times_to_target[0][0] for line in lines}
-        soonest = min(times.values(), default=math.inf)
-        if math.isfinite(soonest):
-            first = [method for method, time in times.items() if time == soonest]
-            said = f"First at {reach}: {', '.join(first)}, after {format_seconds(soonest, ' s')}"
-            base = times.get(BASELINE, math.nan)
-            if BASELINE not in first and not math.isnan(base):
-                late = f"after {format_seconds(base, ' s')}" if math.isfinite(base) else "never"
-                said += f"; {BASELINE} {late}"
-            found.append(f"{said}.")
+def table_remarks(
+    comparison: ComparisonResult, scenario: Scenario, lines: list[MethodSummary]
+) -> list[str]:
+    """Return the lines below a scenario's table: the fastest method, then any warnings."""
+    measure = comparison.rule.judged
+    remarks = []
+    if scenario.targets:
+        remarks.append(_fastest_remark(target_text(measure, scenario.targets[0]), lines))
     edges = {edge: [line.method for line in lines if line.edge == edge and line.helps]
              for edge in ("smallest", "largest")}  # fmt: skip
-    tried = [f"{edge} stepsize tried ({', '.join(m)})" for edge, m in edges.items() if m]
-    if tried:
-        found.append(f"* {'; '.join(tried)}: one beyond it may do better.")
-    settled = [line for line in lines if not math.isnan(line.stepsize)]
-    stuck = [line for line in settled if not line.helps and line.n_steps]
-    if stuck:
-        measure = comparison.rule.judged
-        ends = [measure.sign * getattr(line, measure.name) for line in stuck]
-        better = "hardly" if min(ends) < measure.sign * panel.start[measure.name] else "no"
-        found.append(
-            f"No stepsize helps: {', '.join(line.method for line in stuck)}; at best "
-            f"{measure.symbol} ends {better} better than it began."
-        )
-    idle = [line.method for line in settled if not line.n_steps]
+    at_edge = [f"the {edge} tried ({', '.join(m)})" for edge, m in edges.items() if m]
+    if at_edge:
+        remarks.append(f"* The best stepsize is {' or '.join(at_edge)}; try a wider grid.")
+    converged = [line for line in lines if not math.isnan(line.stepsize)]
+    stalled = [line for line in converged if not line.helps and line.n_steps]
+    if stalled:
+        best = min(measure.sign * getattr(line, measure.name) for line in stalled)
+        amount = "Almost no" if best < measure.sign * scenario.start[measure.name] else "No"
+        names = ", ".join(line.method for line in stalled)
+        remarks.append(f"{amount} improvement in {measure.words} at any stepsize: {names}.")
+    idle = [line.method for line in converged if not line.n_steps]
     if idle:
-        found.append(f"No step was taken within the horizon: {', '.join(idle)}.")
+        remarks.append(f"No step was taken before the run ended: {', '.join(idle)}.")
     diverged = [line.method for line in lines if math.isnan(line.stepsize)]
     if diverged:
-        found.append(f"Diverged at every stepsize: {', '.join(diverged)}.")
-    return found
+        remarks.append(f"Diverged at every stepsize: {', '.join(diverged)}.")
+    return remarks
 
 
-def _reach(measure: Any, target: float) -> str:
-    """Return the title of the column of a target."""
-    sign = "≥" if measure.sign < 0 else "≤"
-    text = f"{target:.3g}" if measure.name != "accuracy" else f"{target:.1%}"
-    return f"time to {measure.symbol}{sign}{text}"
+def _fastest_remark(target: str, lines: list[MethodSummary]) -> str:
+    """Return a sentence that compares the fastest method to the first target with the baseline."""
+    times = {line.method: line.times_to_target[0][0] for line in lines}
+    shortest = min(times.values(), default=math.inf)
+    if not math.isfinite(shortest):
+        return f"No method reached {target}."
+    fastest = [method for method, time in times.items() if time == shortest]
+    text = f"Fastest to {target}: {', '.join(fastest)} in {format_seconds(shortest, ' s')}"
+    if BASELINE in fastest or BASELINE not in times:
+        return f"{text}."
+    baseline = times[BASELINE]
+    if not math.isfinite(baseline):
+        return f"{text}; {BASELINE} did not reach it."
+    ratio = f", {format_speedup(baseline / shortest)} as long" if shortest else ""
+    return f"{text}; {BASELINE} needs {format_seconds(baseline, ' s')}{ratio}."
 
 
-def _spread(median: float, least: float, most: float) -> str:
-    """Return a time as text, with its range over the seeds; a dash for never."""
-    if median == least == most:
+def _time_with_range(median: float, low: float, high: float) -> str:
+    """Format a median time, followed by its range over seeds if the seeds differ."""
+    if median == low == high:
         return format_seconds(median, " s")
-    return f"{format_seconds(median, ' s')} ({format_range(least, most)})"
+    return f"{format_seconds(median, ' s')} ({format_range(low, high)})"
 
 
-def format_range(least: float, most: float) -> str:
-    """Return how long the seeds took, from the fastest to the slowest, which may never end."""
-    return f"{format_seconds(least)}–{format_seconds(most)}" if math.isfinite(most) else f"from {format_seconds(least)}"
+def format_range(low: float, high: float) -> str:
+    """Format a range of times in seconds; `high` is infinite if a seed missed the target."""
+    if math.isfinite(high):
+        return f"{format_seconds(low)}–{format_seconds(high)}"
+    return f"from {format_seconds(low)}"
 
 
 def format_seconds(value: float, unit: str = "") -> str:
-    """Return a time as text to three digits or whole seconds, a dash for never."""
+    """Format a time to three digits, or to whole seconds from 100 on; a dash if not finite."""
     if not math.isfinite(value):
         return "—"
     return f"{value:.0f}{unit}" if value >= 100 else f"{value:.3g}{unit}"
+
+
+def format_speedup(ratio: float) -> str:
+    """Format a ratio of times, with two decimals if one would round it to 1."""
+    return f"{ratio:.{2 if ratio < 1.1 else 1 if ratio < 10 else 0}f}×"

@@ -1,4 +1,4 @@
-"""The page of a run: one HTML file that holds all it needs, also the library that draws."""
+"""The HTML report: one self-contained file that includes the Plotly library."""
 
 from asgrad.report.page.document import write_page, write_page_if_available
 

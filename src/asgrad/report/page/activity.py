@@ -1,7 +1,7 @@
-"""What the workers of a trace did, in a size that does not grow with the run.
+"""Worker activity of a trace, summarized in a size that is independent of the run's length.
 
-Two levels of detail: for every worker the shares of short spans of the whole run, and single jobs
-in a few windows. A page zooms through both.
+There are two levels of detail: time fractions per worker and time bin for the whole run, and
+individual jobs within a few windows. The Gantt chart switches between them when zooming.
 """
 
 from __future__ import annotations
@@ -14,107 +14,112 @@ import numpy as np
 from asgrad.trace import JobStatus, Trace
 
 SENDING, OFFLINE = len(JobStatus), len(JobStatus) + 1
-"""What a worker may be at beside computing jobs of every fate, which are counted first."""
+"""Additional worker states, numbered after the values of `JobStatus`."""
 _N_STATES = len(JobStatus) + 2
-_MOST_WORKERS = 40  # rows that can still be told apart
-_CHUNK = 1 << 20  # jobs at once, so that memory does not grow with the run
+_MAX_WORKERS = 40  # more rows would not be sanitize_name
+_CHUNK = 1 << 20  # jobs processed at once, to bound memory use
 
 
 @dataclass(frozen=True, eq=False)
 class JobWindow:
-    """A part of the run of which every job of the workers shown is there.
+    """A time window with every job of the selected workers.
 
-    Columns of shape (n_jobs,) in the order of the starts; absences stand among the jobs.
+    The job arrays have shape (n_jobs,) and also contain the offline periods. Times are in seconds.
     """
 
     name: str
     begin: float
     end: float
     row: np.ndarray
-    """Which of the workers shown."""
+    """Index into the selected workers."""
     state: np.ndarray
-    """The job's fate, or `OFFLINE`."""
+    """The job's status, or `OFFLINE`."""
     start: np.ndarray
     finish: np.ndarray
-    """When the computation ended; `stop` if it was not sent."""
+    """End of the computation; equal to `stop` if there is no upload."""
     stop: np.ndarray
     delay: np.ndarray
-    """In steps; −1 where no step used the job."""
+    """Delay in steps; −1 if the job was not applied."""
     steps: np.ndarray
-    """Moments of the server's steps."""
+    """Timestamps of the server steps."""
 
 
 @dataclass(frozen=True, eq=False)
 class Activity:
-    """What the workers shown did; arrays have a row for each of them."""
+    """The activity of the selected workers. Arrays have one row per selected worker."""
 
     workers: list[str]
-    """What they are called."""
+    """Worker names."""
     n_workers: int
-    """Also those that are not shown."""
+    """Total number of workers, including those not selected."""
     end_time: float
     shares: np.ndarray
-    """float64 of shape (n_states, n_rows, n_bins): of every span the share spent at each."""
+    """Fraction of each time bin spent in each state; float64, shape (n_states, n_rows, n_bins)."""
     windows: list[JobWindow]
     n_jobs: np.ndarray
-    """Jobs begun."""
+    """Number of jobs started."""
     idle: np.ndarray
-    """Share of the run in which a worker computed nothing."""
+    """Fraction of the run that the worker did not spend computing."""
     mean_delay: np.ndarray
     longest_delay: np.ndarray
-    """Of the applied jobs, and of those in flight so far; NaN without one."""
+    """Maximum delay of applied and in-flight jobs; NaN if there are none."""
     is_decentralized: bool
-    """Whether workers wait for their neighbours, while they send or after it."""
+    """Whether sending time includes waiting for neighbors."""
 
 
 def select_workers(trace: Trace) -> np.ndarray:
-    """Return the workers that a page shows: all, or forty from the fastest to the slowest."""
-    if trace.n_workers <= _MOST_WORKERS:
+    """Return the workers to show: all, or 40 evenly spaced from the fastest to the slowest."""
+    if trace.n_workers <= _MAX_WORKERS:
         return np.arange(trace.n_workers)
-    took, counts = np.zeros(trace.n_workers), np.zeros(trace.n_workers)
+    total_seconds, counts = np.zeros(trace.n_workers), np.zeros(trace.n_workers)
     for rows in _chunks(trace.n_jobs):
         worker = trace.jobs.worker[rows]
-        seconds = _stops(trace, rows)[0] - trace.jobs.start_time[rows]
+        seconds = _end_times(trace, rows)[0] - trace.jobs.start_time[rows]
         ended = ~np.isnan(seconds) & ~np.isnan(trace.jobs.arrival_time[rows])
-        took += np.bincount(worker[ended], seconds[ended], trace.n_workers)
+        total_seconds += np.bincount(worker[ended], seconds[ended], trace.n_workers)
         counts += np.bincount(worker[ended], minlength=trace.n_workers)
-    mean = np.divide(took, counts, out=np.full(trace.n_workers, np.inf), where=counts > 0)
+    mean = np.divide(total_seconds, counts, out=np.full(trace.n_workers, np.inf), where=counts > 0)
     order = np.argsort(mean, kind="stable")
-    places = np.linspace(0, trace.n_workers - 1, _MOST_WORKERS).round().astype(np.int64)
-    return order[places]
+    ranks = np.linspace(0, trace.n_workers - 1, _MAX_WORKERS).round().astype(np.int64)
+    return order[ranks]
 
 
 def summarize_activity(trace: Trace, workers: np.ndarray, n_bins: int, n_jobs: int) -> Activity:
-    """Return what these workers did: shares of `n_bins` spans, and windows of `n_jobs` jobs."""
+    """Summarize the activity of `workers` in `n_bins` time bins and windows of `n_jobs` jobs."""
     end_time = trace.header.end_time or 1.0
-    place = np.full(trace.n_workers, -1, np.int64)
-    place[workers] = np.arange(workers.size)
-    seconds = _Spans(workers.size, n_bins, end_time)
-    begun = np.zeros(trace.n_workers, np.int64)
+    row_of_worker = np.full(trace.n_workers, -1, np.int64)
+    row_of_worker[workers] = np.arange(workers.size)
+    seconds = _TimeBins(workers.size, n_bins, end_time)
+    n_started = np.zeros(trace.n_workers, np.int64)
     for rows in _chunks(trace.n_jobs):
         start = trace.jobs.start_time[rows]
-        at = np.flatnonzero((place[trace.jobs.worker[rows]] >= 0) & ~np.isnan(start))
-        row, fate = place[trace.jobs.worker[rows][at]], trace.jobs.fate[rows][at]
-        finish, stop = (moments[at] for moments in _stops(trace, rows))
-        seconds.add(fate.astype(np.int64), row, start[at], finish)
+        selected = np.flatnonzero((row_of_worker[trace.jobs.worker[rows]] >= 0) & ~np.isnan(start))
+        row, status = (
+            row_of_worker[trace.jobs.worker[rows][selected]],
+            trace.jobs.fate[rows][selected],
+        )
+        finish, stop = (times[selected] for times in _end_times(trace, rows))
+        seconds.add(status.astype(np.int64), row, start[selected], finish)
         sent = np.flatnonzero(stop > finish)
         seconds.add(np.full(sent.size, SENDING), row[sent], finish[sent], stop[sent])
-        begun += np.bincount(trace.jobs.worker[rows][at], minlength=trace.n_workers)
-    gone = _absences(trace, place)
-    seconds.add(np.full(gone[0].size, OFFLINE), *gone)
+        n_started += np.bincount(trace.jobs.worker[rows][selected], minlength=trace.n_workers)
+    absences = _absences(trace, row_of_worker)
+    seconds.add(np.full(absences[0].size, OFFLINE), *absences)
     summary = trace.summary
     longest = np.full(trace.n_workers, -1, np.int64)
-    applied, flying = (trace.jobs.fate == fate for fate in (JobStatus.APPLIED, JobStatus.IN_FLIGHT))
+    applied, in_flight = (
+        trace.jobs.fate == status for status in (JobStatus.APPLIED, JobStatus.IN_FLIGHT)
+    )
     np.maximum.at(longest, trace.jobs.worker[applied], trace.delays)
-    ages = trace.n_steps - trace.jobs.read_step[flying]
-    np.maximum.at(longest, trace.jobs.worker[flying], ages)
+    ages = trace.n_steps - trace.jobs.read_step[in_flight]
+    np.maximum.at(longest, trace.jobs.worker[in_flight], ages)
     return Activity(
         workers=[trace.header.called(worker) for worker in workers.tolist()],
         n_workers=trace.n_workers,
         end_time=end_time,
         shares=seconds.shares(),
-        windows=_windows(trace, place, n_jobs),
-        n_jobs=begun[workers],
+        windows=_windows(trace, row_of_worker, n_jobs),
+        n_jobs=n_started[workers],
         idle=summary.idle_times[workers] / end_time,
         mean_delay=summary.worker_delays[workers],
         longest_delay=np.where(longest < 0, np.nan, longest)[workers],
@@ -122,8 +127,8 @@ def summarize_activity(trace: Trace, workers: np.ndarray, n_bins: int, n_jobs: i
     )
 
 
-class _Spans:
-    """Seconds by state, row and span of a run, added up from intervals."""
+class _TimeBins:
+    """An accumulator of seconds per state, worker row and time bin."""
 
     def __init__(self, n_rows: int, n_bins: int, end_time: float):
         self._shape = (_N_STATES, n_rows, n_bins)
@@ -132,18 +137,18 @@ class _Spans:
         self._open = np.zeros(self._partial.size, np.int64)
 
     def add(self, state: np.ndarray, row: np.ndarray, begin: np.ndarray, end: np.ndarray) -> None:
-        """Add intervals: a whole line from each begin on, less one from each end on."""
+        """Add intervals, each as a unit step up at `begin` and a unit step down at `end`."""
         _, n_rows, n_bins = self._shape
-        for moments, sign in ((begin, 1), (end, -1)):
-            moments = np.minimum(moments, self._end)
-            span = np.minimum((moments / self._width).astype(np.int64), n_bins - 1)
-            where = (state * n_rows + row) * n_bins + span
-            left = (span + 1) * self._width - moments
-            self._partial += sign * np.bincount(where, left, self._partial.size)
-            self._open += sign * np.bincount(where, minlength=self._partial.size)
+        for times, sign in ((begin, 1), (end, -1)):
+            times = np.minimum(times, self._end)
+            bins = np.minimum((times / self._width).astype(np.int64), n_bins - 1)
+            index = (state * n_rows + row) * n_bins + bins
+            remaining = (bins + 1) * self._width - times
+            self._partial += sign * np.bincount(index, remaining, self._partial.size)
+            self._open += sign * np.bincount(index, minlength=self._partial.size)
 
     def shares(self) -> np.ndarray:
-        """Return the share of every span."""
+        """Return the fraction of each bin that the intervals cover."""
         opened = self._open.reshape(self._shape)
         before = np.cumsum(opened, axis=2) - opened
         shares: np.ndarray = self._partial.reshape(self._shape) / self._width + before
@@ -151,65 +156,76 @@ class _Spans:
 
 
 def _chunks(size: int) -> Iterator[slice]:
-    """Yield the rows of a long table piece by piece."""
+    """Yield slices that split `size` table rows into chunks."""
     for first in range(0, size, _CHUNK):
         yield slice(first, min(first + _CHUNK, size))
 
 
-def _stops(trace: Trace, rows: slice | np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Return when the computation of some jobs ended, and their sending; the run's end if never."""
+def _end_times(trace: Trace, rows: slice | np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return the end times of computation and upload of some jobs; the run's end if unfinished."""
     arrival, finish = trace.jobs.arrival_time[rows], trace.jobs.finish_time[rows]
     stop = np.where(np.isnan(arrival), trace.header.end_time, arrival)
     return np.where(np.isnan(finish), stop, np.minimum(finish, stop)), stop
 
 
-def _absences(trace: Trace, place: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Return row, begin and end of the absences of the workers shown."""
-    gone = trace.absences
-    at = np.flatnonzero(place[gone.worker] >= 0)
-    back = np.where(np.isnan(gone.end_time), trace.header.end_time, gone.end_time)[at]
-    return place[gone.worker[at]], gone.begin_time[at], back
+def _absences(trace: Trace, row_of_worker: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """Return the row, start and end of each offline period of the selected workers."""
+    absences = trace.absences
+    selected = np.flatnonzero(row_of_worker[absences.worker] >= 0)
+    return_time = np.where(np.isnan(absences.end_time), trace.header.end_time, absences.end_time)[
+        selected
+    ]
+    return row_of_worker[absences.worker[selected]], absences.begin_time[selected], return_time
 
 
-def _windows(trace: Trace, place: np.ndarray, n_jobs: int) -> list[JobWindow]:
-    """Return the whole run, if it has few jobs; else its start, its longest delay and its end."""
+def _windows(trace: Trace, row_of_worker: np.ndarray, n_jobs: int) -> list[JobWindow]:
+    """Return one window for a short run; otherwise windows at its start, longest delay and end."""
     jobs, end = trace.jobs, trace.header.end_time or 1.0
-    shown = np.concatenate(
+    selected = np.concatenate(
         [
-            np.flatnonzero((place[jobs.worker[rows]] >= 0) & ~np.isnan(jobs.start_time[rows]))
+            np.flatnonzero(
+                (row_of_worker[jobs.worker[rows]] >= 0) & ~np.isnan(jobs.start_time[rows])
+            )
             + rows.start
             for rows in _chunks(trace.n_jobs)
         ]
         or [np.zeros(0, np.int64)]
     )
-    if shown.size <= 3 * n_jobs:
-        return [_window("the whole run", trace, place, shown, 0.0, end)]
-    starts = jobs.start_time[shown]
+    if selected.size <= 3 * n_jobs:
+        return [_window("whole run", trace, row_of_worker, selected, 0.0, end)]
+    starts = jobs.start_time[selected]
     first, last = np.partition(starts, (n_jobs, starts.size - n_jobs))[[n_jobs, -n_jobs]]
-    found = [("the first jobs", 0.0, float(first)), ("the last jobs", float(last), end)]
-    used = shown[jobs.fate[shown] == JobStatus.APPLIED]
+    spans = [("first jobs", 0.0, float(first)), ("last jobs", float(last), end)]
+    used = selected[jobs.fate[selected] == JobStatus.APPLIED]
     if used.size:
         delays = trace.first_steps[used] - jobs.read_step[used]
-        moment = jobs.arrival_time[used[np.argmax(delays)]]
-        rank = int((starts < moment).sum())
+        arrival = jobs.arrival_time[used[np.argmax(delays)]]
+        rank = int((starts < arrival).sum())
         low = min(max(rank - n_jobs // 2, 0), starts.size - n_jobs)
         around = np.partition(starts, (low, low + n_jobs - 1))[[low, low + n_jobs - 1]]
-        found.insert(1, ("the longest delay", float(around[0]), float(around[1])))
-    return [_window(name, trace, place, shown, begin, stop) for name, begin, stop in found]
+        spans.insert(1, ("longest delay", float(around[0]), float(around[1])))
+    return [
+        _window(name, trace, row_of_worker, selected, begin, stop) for name, begin, stop in spans
+    ]
 
 
 def _window(
-    name: str, trace: Trace, place: np.ndarray, shown: np.ndarray, begin: float, end: float
+    name: str,
+    trace: Trace,
+    row_of_worker: np.ndarray,
+    selected: np.ndarray,
+    begin: float,
+    end: float,
 ) -> JobWindow:
-    """Return what the workers shown did between two moments."""
-    starts = trace.jobs.start_time[shown]
-    rows = shown[starts <= end]
-    _, stop = _stops(trace, rows)
+    """Return the jobs and offline periods of the selected workers between `begin` and `end`."""
+    starts = trace.jobs.start_time[selected]
+    rows = selected[starts <= end]
+    _, stop = _end_times(trace, rows)
     rows = rows[stop > begin]
-    finish, stop = _stops(trace, rows)
-    away = _absences(trace, place)
-    met = (away[1] < end) & (away[2] > begin)
-    gone_row, gone_begin, gone_end = (column[met] for column in away)
+    finish, stop = _end_times(trace, rows)
+    absences = _absences(trace, row_of_worker)
+    overlaps = (absences[1] < end) & (absences[2] > begin)
+    offline_row, offline_begin, offline_end = (column[overlaps] for column in absences)
     first = trace.first_steps[rows]
     times = trace.step_times
     low, high = np.searchsorted(times, begin), np.searchsorted(times, end, side="right")
@@ -217,14 +233,14 @@ def _window(
         name=name,
         begin=begin,
         end=end,
-        row=np.append(place[trace.jobs.worker[rows]], gone_row),
-        state=np.append(trace.jobs.fate[rows], np.full(gone_row.size, OFFLINE)),
-        start=np.append(trace.jobs.start_time[rows], gone_begin),
-        finish=np.append(finish, gone_end),
-        stop=np.append(stop, gone_end),
+        row=np.append(row_of_worker[trace.jobs.worker[rows]], offline_row),
+        state=np.append(trace.jobs.fate[rows], np.full(offline_row.size, OFFLINE)),
+        start=np.append(trace.jobs.start_time[rows], offline_begin),
+        finish=np.append(finish, offline_end),
+        stop=np.append(stop, offline_end),
         delay=np.append(
             np.where(first < 0, -1, first - trace.jobs.read_step[rows]),
-            np.full(gone_row.size, -1),
+            np.full(offline_row.size, -1),
         ),
         steps=times[low:high],
     )

@@ -1,7 +1,8 @@
-"""What a section is made of, and how it is written as HTML.
+"""Building blocks of report sections and their HTML rendering.
 
-A chart has one view for every combination of its section's switches, and under it stands the same
-as a table: who cannot see the one reads the other. Figures are Plotly's, as plain dictionaries.
+A chart has one view per combination of its section's switches. For accessibility, each view has a
+table with the same data. Figures are Plotly dictionaries without text or grid colors, which the
+page's theme adds.
 """
 
 from __future__ import annotations
@@ -15,25 +16,26 @@ from typing import Any
 import numpy as np
 
 from asgrad.errors import sanitize_name
+from asgrad.report.labels import method_name
 
 SCALE = "scale"
-"""The name of a switch between a linear and a logarithmic axis; it makes no views of its own."""
-_LONG = 30  # signs of a cell that is words, and may be broken into lines
+"""Name of the switch between linear and logarithmic axes. It needs no separate views."""
+_PROSE_LENGTH = 30  # characters; longer cells are treated as prose and may wrap
 
 
 @dataclass(frozen=True)
 class Switch:
-    """A choice that a reader has in a section."""
+    """A control that selects between the views of a section's charts."""
 
     name: str
     words: str
     options: Mapping[str, str]
-    """What is shown of each value; the first is chosen."""
+    """The label of each value. The first is the default."""
 
 
 @dataclass(frozen=True)
 class HtmlTable:
-    """Rows of texts under a header; the first of a row names it."""
+    """A table of strings. The first cell of each row is its row header."""
 
     header: Sequence[str]
     rows: Sequence[Sequence[str]]
@@ -41,31 +43,31 @@ class HtmlTable:
 
 @dataclass(frozen=True)
 class ChartView:
-    """What a chart shows."""
+    """One state of a chart: a figure and its data table."""
 
     alt: str
-    """The picture in a sentence, for who does not see it."""
+    """Alternative text for screen readers."""
     figure: dict[str, Any]
-    """Plotly's `data` and `layout`; or `gantt`, of which gantt.js makes them."""
+    """Plotly's `data` and `layout`, or a `gantt` entry from which gantt.js builds them."""
     table: HtmlTable
 
 
 @dataclass(frozen=True)
 class Chart:
-    """A picture and its table."""
+    """A chart with one or more views."""
 
     title: str
     views: Mapping[str, ChartView]
-    """By the values of the section's switches, joined by a space; "" where there are none."""
+    """Views by the switch values, joined by spaces. The key is "" if there are no switches."""
     height: int = 380
-    """In pixels."""
+    """Height in pixels."""
     zooms: bool = False
-    """Whether there are buttons to zoom along the horizontal axis, for who has no mouse."""
+    """Whether the chart has zoom buttons for the x-axis, which work without a mouse."""
 
 
 @dataclass(frozen=True)
 class Section:
-    """A part of the page with a heading."""
+    """A section of the report."""
 
     title: str
     text: Sequence[str] = ()
@@ -73,13 +75,13 @@ class Section:
     switches: Sequence[Switch] = ()
     charts: Sequence[Chart] = ()
     legend: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
-    """Method → colour and dash; a reader can hide each."""
+    """The color and dash pattern of each method. Legend entries toggle their lines."""
     html: str = ""
-    """Written as it is, below the rest."""
+    """Raw HTML to append after the charts."""
 
     def render(self, name: str) -> str:
-        """Return the section as HTML; `name` is its anchor, and begins the names of its parts."""
-        text = "".join(f"<p>{escape(each)}</p>" for each in self.text)
+        """Return the section as HTML. `name` is its anchor and the prefix of its element IDs."""
+        text = "".join(f"<p>{escape(paragraph)}</p>" for paragraph in self.text)
         switches = "".join(_switch(switch, f"{name}-{switch.name}") for switch in self.switches)
         controls = f'<div class="controls">{switches}</div>' if switches else ""
         charts = "".join(_chart(chart, f"{name}-{i}") for i, chart in enumerate(self.charts))
@@ -90,7 +92,7 @@ class Section:
 
 
 def _switch(switch: Switch, name: str) -> str:
-    """Return a choice: buttons of which one is pressed, or a list where there are many."""
+    """Return a switch as radio buttons, or as a drop-down list if it has more than four options."""
     words, options = escape(switch.words), list(switch.options.items())
     if len(options) > 4:
         rows = "".join(f'<option value="{escape(v)}">{escape(t)}</option>' for v, t in options)
@@ -107,7 +109,7 @@ def _switch(switch: Switch, name: str) -> str:
 
 
 def _legend(legend: Mapping[str, Mapping[str, Any]]) -> str:
-    """Return a button for every method, with its line; pressed is shown."""
+    """Return a legend with one toggle button per method."""
     if len(legend) < 2:
         return ""
     buttons = "".join(
@@ -115,19 +117,19 @@ def _legend(legend: Mapping[str, Mapping[str, Any]]) -> str:
         f'<svg width="34" height="10" aria-hidden="true"><line x1="1" x2="33" y1="5" y2="5" '
         f'stroke="{_stroke(line["color"])}" stroke-width="2.5" '
         f'stroke-dasharray="{"" if line["dash"] == "solid" else line["dash"].replace("px", "")}"/>'
-        f"</svg>{escape(method)}</button>"
+        f"</svg>{escape(method_name(method))}</button>"
         for method, line in legend.items()
     )
     return f'<div class="legend" role="group" aria-label="methods shown">{buttons}</div>'
 
 
 def _stroke(color: str) -> str:
-    """Return a colour; black is that of the text, which is light on a dark page."""
+    """Return a CSS color. Black becomes the text color, which is light in the dark theme."""
     return "currentColor" if color == "#000000" else color
 
 
 def _chart(chart: Chart, name: str) -> str:
-    """Return a figure: its title, the place where it is drawn, and its tables."""
+    """Return a chart as HTML: its caption, its plot container and its data tables."""
     tables = "".join(
         f'<div data-view="{escape(key)}"{" hidden" if i else ""}>'
         f"{render_table(chart.title, view.table)}</div>"
@@ -138,14 +140,14 @@ def _chart(chart: Chart, name: str) -> str:
         f'<figure id="{name}"{" data-zooms" if chart.zooms else ""}>'
         f"<figcaption>{escape(chart.title)}</figcaption>"
         f'<div class="plot" role="img" aria-label="{escape(alt)}" style="height:{chart.height}px">'
-        f"</div><details><summary>The numbers as a table</summary>{tables}</details></figure>"
+        f"</div><details><summary>Data table</summary>{tables}</details></figure>"
     )
 
 
 def render_table(name: str, table: HtmlTable) -> str:
-    """Return a table whose columns and rows have headers; a wide one scrolls, also by keyboard."""
+    """Return a table as HTML with row and column headers. Wide tables scroll, also by keyboard."""
     kinds = [
-        ' class="words"' if i and any(len(row[i]) > _LONG for row in table.rows) else ""
+        ' class="words"' if i and any(len(row[i]) > _PROSE_LENGTH for row in table.rows) else ""
         for i in range(len(table.header))
     ]
     head = "".join(
@@ -165,24 +167,24 @@ def render_table(name: str, table: HtmlTable) -> str:
 
 
 def format_number(value: float, form: str = ".3g") -> str:
-    """Return a number as text, a dash for none."""
+    """Format a number; non-finite values become a dash."""
     return format(value, form) if math.isfinite(value) else "—"
 
 
 def round_values(values: np.ndarray) -> list[float | None]:
-    """Return numbers with five digits, as short as they can be; none for what is not finite."""
+    """Round values to five significant digits to shrink the JSON; non-finite ones become None."""
     return [
         None if text in ("nan", "inf", "-inf") else float(text)
         for text in map("{:.5g}".format, values.tolist())
     ]
 
 
-def plotly_label(text: str, most: int = 40) -> str:
-    """Return a text as Plotly draws it as it is, which reads some HTML; a long one is shortened."""
-    return escape(sanitize_name(text, most), quote=False)
+def plotly_label(text: str, max_length: int = 40) -> str:
+    """Shorten a label and escape it, because Plotly interprets some HTML."""
+    return escape(sanitize_name(text, max_length), quote=False)
 
 
 def band_color(color: str) -> str:
-    """Return a colour of six digits as one that lets most of what is behind it through."""
+    """Return a translucent version of a "#RRGGBB" color."""
     red, green, blue = (int(color[i : i + 2], 16) for i in (1, 3, 5))
     return f"rgba({red},{green},{blue},0.14)"

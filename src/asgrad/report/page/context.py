@@ -1,4 +1,4 @@
-"""What a page is about, in the form in which its sections take it."""
+"""The data that report sections read, extracted from a comparison, training run or trace."""
 
 from __future__ import annotations
 
@@ -9,88 +9,94 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._runs.results import Cell, first_seeds
+from asgrad._runs.results import Cell, ComparisonResult, first_seeds
 from asgrad._runs.selection import MEASURES, Measure
 from asgrad._runs.theory_inputs import TheoryInputs
 from asgrad._runs.train_run import StoredTraining
 from asgrad.engine.replay import Result, Status
 from asgrad.engine.replay.plan import count_gradients
 from asgrad.errors import AsgradError, pluralize
-from asgrad.experiments import Comparison
 from asgrad.recipes import parse_recipe
-from asgrad.report.figures import line_styles
-from asgrad.report.page.activity import Activity, summarize_activity, select_workers
+from asgrad.report.labels import scenario_title, with_settings
+from asgrad.report.page.activity import Activity, select_workers, summarize_activity
 from asgrad.report.page.paper import PaperResults
+from asgrad.report.styles import line_styles
 from asgrad.theorems import Delays
 from asgrad.theorems.formulas import AnyRun
 from asgrad.trace import Trace
 from asgrad.training import TrainingResult
 from asgrad.training.stopping import StopReason
 
-Run = Comparison | StoredTraining | TrainingResult | Trace
+Run = ComparisonResult | StoredTraining | TrainingResult | Trace
 
-_SPANS = 1 << 18  # over all methods and workers, whose shares are shown
-_JOBS = 9000  # in each window, over all methods
+_TOTAL_BINS = 1 << 18  # total time bins over all methods and selected workers
+_JOBS = 9000  # jobs per window, summed over all methods
 
 
 @dataclass(frozen=True)
 class ScenarioCurves:
-    """The runs of one or several methods on one problem."""
+    """The convergence curves of one or more methods in one scenario."""
 
     title: str
     runs: Mapping[str, list[Result]]
-    """By method, a seed each."""
+    """One result per seed, by method."""
     stepsizes: Mapping[str, float]
-    """The lane that is shown."""
+    """The stepsize to show, by method."""
     measure: Measure
-    """What is looked at first."""
+    """The default metric."""
     targets: list[float]
-    """Of that measure."""
+    """Target values of `measure`."""
     delays: Mapping[str, AnyRun]
-    """By method, what its theorem asks of a run: the longest delays of its seeds, or the trace of
-    one of them; empty where `grounds` are not known."""
+    """Each method's input to its theorem: the worst delays over the seeds, or the first seed's
+    trace. Empty for a comparison without theory inputs.
+    """
     grounds: TheoryInputs | None
-    """What theory must know; None where it does not stand in the run."""
+    """The theory inputs; None if the run did not store them."""
 
 
 @dataclass(frozen=True)
 class ReportContext:
-    """A run and what several sections need of it."""
+    """A run and the derived data that several sections share."""
 
-    run: Comparison | TrainingResult | Trace
+    run: ComparisonResult | TrainingResult | Trace
     title: str
     curves: list[ScenarioCurves]
     activities: dict[str, Activity]
-    """By method, of its first seed."""
+    """Worker activity of the first seed, by method."""
     styles: dict[str, dict[str, str]]
-    """Method → colour and dash, as the figures have them."""
+    """Plotly color and dash pattern by method, matching the PNG figures."""
     folder: Path | None
-    """Where the run stands, if it does."""
+    """The run's folder, if it is saved."""
     paper: PaperResults | None
-    """The experiment that the run is, if it is one."""
+    """The paper reproduction that the run belongs to, if any."""
     recipes: Mapping[str, Any]
-    """By method, what `parse_recipe` takes: a text, or where the trace knows it the recipe itself."""
+    """The recipe of each method: the object if the trace has it, otherwise its label."""
 
     @property
     def n_workers(self) -> int:
-        """How many workers there were, shown or not."""
+        """Total number of workers, including those not shown."""
         return next(iter(self.activities.values())).n_workers
 
     @property
     def worker_notes(self) -> list[str]:
-        """What is to be said where only the workers of the first of several problems are shown."""
-        if not isinstance(self.run, Comparison) or len(self.run.traced) == len(self.run.panels):
+        """A note if only the first scenario's worker times are shown; otherwise empty."""
+        if not isinstance(self.run, ComparisonResult) or len(self.run.traced) == len(
+            self.run.panels
+        ):
             return []
-        return [f"These are the workers of {self.run.panels[0].name}; others take other times."]
+        return [
+            f"Only the workers of {self.run.panels[0].name} are shown; the other scenarios have "
+            "different worker times."
+        ]
 
     @classmethod
     def of(cls, run: Run, folder: Path | None) -> ReportContext:
-        """Read all that is shown off a run; `folder` is where it stands, if it does."""
-        grounds: TheoryInputs | None = None
+        """Build the context of a run. `folder` is None if the run is not saved."""
+        inputs: TheoryInputs | None = None
         if isinstance(run, StoredTraining):
-            said = run.facts.get("grounds")
-            grounds = TheoryInputs.read(said) if said else None
-            folder, run = run.folder, _as_it_was(run)
+            stored = run.facts.get("grounds")
+            inputs = TheoryInputs.read(stored) if stored else None
+            folder, run = run.folder, _to_training_result(run)
         traces: Iterable[tuple[str, Trace]]
         if isinstance(run, Trace):
             methods = [run.header.recipe]
@@ -98,96 +104,97 @@ class ReportContext:
         elif isinstance(run, TrainingResult):
             methods = [run.trace.header.recipe]
             title = f"Training with {methods[0]}"
-            curves, traces = _curves_of_training(run, grounds), [(methods[0], run.trace)]
+            curves, traces = _training_curves(run, inputs), [(methods[0], run.trace)]
         else:
             methods = list(dict.fromkeys(cell.method for cell in run.cells))
             title = f"Comparison of {pluralize(len(methods), 'method')}"
             first = first_seeds(run.traces)
-            curves = _curves_of_comparison(run)
-            # One after the other: together they may not fit into memory.
+            curves = _comparison_curves(run)
+            # Load the traces one at a time, because together they may not fit into memory.
             traces = ((method, run.traces[method, first[method]]) for method in methods)
         recipes: dict[str, Any] = {}
-        activities = _activities(_noted(traces, recipes), len(methods))
-        styles = {name: _line(**style) for name, style in line_styles(methods).items()}
+        activities = _activities(_record_recipes(traces, recipes), len(methods))
+        styles = {name: _plotly_line(**style) for name, style in line_styles(methods).items()}
         paper = PaperResults.of(folder)
         title = paper.title if paper else title
         return cls(run, title, curves, activities, styles, folder, paper, recipes)
 
 
-def _noted(
+def _record_recipes(
     traces: Iterable[tuple[str, Trace]], recipes: dict[str, Any]
 ) -> Iterator[tuple[str, Trace]]:
-    """Go through traces, and note the recipe of each."""
+    """Yield the traces, and store the recipe of each in `recipes`."""
     for method, trace in traces:
         recipes[method] = method if trace.recipe is None else trace.recipe
         yield method, trace
 
 
-def _line(color: str, linestyle: Any) -> dict[str, str]:
-    """Return a line of the figures as Plotly takes it: dashes in pixels."""
+def _plotly_line(color: str, linestyle: Any) -> dict[str, str]:
+    """Convert a Matplotlib line style to a Plotly one, with dash lengths in pixels."""
     dashes = {"--": (3.7, 1.6), ":": (1, 1.65)}.get(linestyle, linestyle[-1])
     dash = "solid" if linestyle == "-" else ",".join(f"{2 * length:g}px" for length in dashes)
     return {"color": color, "dash": dash}
 
 
 def _activities(traces: Iterable[tuple[str, Trace]], n_traces: int) -> dict[str, Activity]:
-    """Return what the workers did by method; all methods show the same workers."""
-    found: dict[str, Activity] = {}
+    """Return the worker activity of each method, for the same selection of workers."""
+    activities: dict[str, Activity] = {}
     workers: np.ndarray | None = None
     for method, trace in traces:
         workers = select_workers(trace) if workers is None else workers
-        n_spans = int(_SPANS / max(workers.size, 1) / n_traces)
-        n_spans = min(max(1 << max(n_spans, 1).bit_length() - 1, 256), 8192)
-        found[method] = summarize_activity(trace, workers, n_spans, max(_JOBS // n_traces, 100))
-    return found
+        n_bins = int(_TOTAL_BINS / max(workers.size, 1) / n_traces)
+        n_bins = min(max(1 << max(n_bins, 1).bit_length() - 1, 256), 8192)
+        activities[method] = summarize_activity(trace, workers, n_bins, max(_JOBS // n_traces, 100))
+    return activities
 
 
-def _curves_of_comparison(run: Comparison) -> list[ScenarioCurves]:
-    """Return a panel each, with the methods that have a best stepsize."""
-    found = []
-    for panel in run.panels:
-        cells = [cell for cell in run.cells if cell.chosen and cell.panel == panel.name]
+def _comparison_curves(run: ComparisonResult) -> list[ScenarioCurves]:
+    """Return the curves of each scenario, without methods that diverged at every stepsize."""
+    curves = []
+    for scenario in run.panels:
+        cells = [cell for cell in run.cells if cell.chosen and cell.panel == scenario.name]
         chosen = {cell.method: cell.stepsize for cell in cells}
-        runs = {method: run.runs(panel.name, method) for method in chosen}
-        grounds = run.grounds.get(panel.name)
+        runs = {method: run.runs(scenario.name, method) for method in chosen}
+        inputs = run.grounds.get(scenario.name)
         delays: dict[str, AnyRun] = {}
-        if grounds:
-            delays |= _longest(cells, grounds.paces.size)
-            delays |= _asked_traces(run, delays) if panel in run.traced else {}
-        measure, targets = run.rule.judged, panel.targets
-        found.append(ScenarioCurves(panel.title, runs, chosen, measure, targets, delays, grounds))
-    return found
+        if inputs:
+            delays |= _worst_delays(cells, inputs.paces.size)
+            delays |= _required_traces(run, delays) if scenario in run.traced else {}
+        measure, targets = run.rule.judged, scenario.targets
+        title = scenario_title(run, scenario)
+        curves.append(ScenarioCurves(title, runs, chosen, measure, targets, delays, inputs))
+    return curves
 
 
-def _longest(cells: list[Cell], n_workers: int) -> dict[str, Delays]:
-    """Return, by method, the longest delays and the highest concurrency of its seeds."""
-    found: dict[str, Delays] = {}
+def _worst_delays(cells: list[Cell], n_workers: int) -> dict[str, Delays]:
+    """Return each method's maximum delay, concurrency and wasted fraction over the seeds."""
+    delays: dict[str, Delays] = {}
     for cell in cells:
-        before = found.get(cell.method, Delays(n_workers, 0, 0))
-        found[cell.method] = Delays(
+        previous = delays.get(cell.method, Delays(n_workers, 0, 0))
+        delays[cell.method] = Delays(
             n_workers,
-            max(before.tau_max, cell.tau_max),
-            max(before.tau_c, cell.tau_c),
-            wasted_share=max(before.wasted_share, cell.wasted),
+            max(previous.tau_max, cell.tau_max),
+            max(previous.tau_c, cell.tau_c),
+            wasted_share=max(previous.wasted_share, cell.wasted),
         )
-    return found
+    return delays
 
 
-def _asked_traces(run: Comparison, methods: Iterable[str]) -> dict[str, Trace]:
-    """Return the traces, of the first seed, of methods whose theorems ask for one."""
-    found = {}
+def _required_traces(run: ComparisonResult, methods: Iterable[str]) -> dict[str, Trace]:
+    """Return the first seed's trace for each of `methods` whose theorem needs a trace."""
+    traces = {}
     for method, seed in run.traces:
         try:
-            asks = parse_recipe("report", method).method.asks_for_trace
-        except AsgradError:  # only its user can make it
+            needs_trace = parse_recipe("report", method).method.asks_for_trace
+        except AsgradError:  # a user-defined method cannot be rebuilt from its label
             continue
-        if asks and method in methods and method not in found:
-            found[method] = run.traces[method, seed]
-    return found
+        if needs_trace and method in methods and method not in traces:
+            traces[method] = run.traces[method, seed]
+    return traces
 
 
-def _as_it_was(run: StoredTraining) -> TrainingResult:
-    """Return a training that was stored as it was when it ended."""
+def _to_training_result(run: StoredTraining) -> TrainingResult:
+    """Rebuild the `TrainingResult` of a saved training run."""
     metrics = run.metrics
     measured: Any = {name: metrics[name] for name in MEASURES}
     return TrainingResult(
@@ -202,8 +209,8 @@ def _as_it_was(run: StoredTraining) -> TrainingResult:
     )
 
 
-def _curves_of_training(run: TrainingResult, grounds: TheoryInputs | None) -> list[ScenarioCurves]:
-    """Return the evaluations of a training as those of a run with one lane."""
+def _training_curves(run: TrainingResult, inputs: TheoryInputs | None) -> list[ScenarioCurves]:
+    """Return the evaluations of a training run as curves with a single stepsize."""
     if not run.steps.size:
         return []
     result = Result(
@@ -219,6 +226,11 @@ def _curves_of_training(run: TrainingResult, grounds: TheoryInputs | None) -> li
     has_norm = not np.isnan(run.gradient_norm).all()
     measure = MEASURES["gradient_norm" if has_norm else "loss"]
     method = run.trace.header.recipe
-    title = str(run.settings["problem"].get("class", "The model"))  # unknown without checkpoints
-    asked = {method: run.trace}
-    return [ScenarioCurves(title, {method: [result]}, {method: run.stepsize}, measure, [], asked, grounds)]
+    problem = run.settings["problem"]  # empty without checkpoints
+    title = with_settings(str(problem.get("class", "Model")), problem)
+    traces = {method: run.trace}
+    return [
+        ScenarioCurves(
+            title, {method: [result]}, {method: run.stepsize}, measure, [], traces, inputs
+        )
+    ]

@@ -1,8 +1,8 @@
-"""The whole page: what is written, and where.
+"""Assemble and write the HTML report.
 
-The page holds all it needs, Plotly's library too; nothing is fetched, which its policy forbids a
-browser as well. Library and figures are deflated: they are two thirds smaller, and no text in them
-can be taken for HTML.
+The report embeds everything, including Plotly, and its Content Security Policy blocks network
+requests. The library and the figure data are compressed: this saves two thirds of their size and
+keeps their contents from being parsed as HTML.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from pathlib import Path
 from asgrad._runs.flower_folder import is_flower_run
 from asgrad._runs.load import load_traced_run
 from asgrad._utils.files import REPORT_FILE, write_error, write_text
-from asgrad.errors import AsgradError, ArgumentTypeError, check_path, short_repr, warn_on_error
+from asgrad.errors import ArgumentTypeError, AsgradError, check_path, short_repr, warn_on_error
 from asgrad.report.page.components import Section
-from asgrad.report.page.context import Run, ReportContext
+from asgrad.report.page.context import ReportContext, Run
 from asgrad.report.page.sections import SECTIONS
 from asgrad.report.page.sections.summary import summarize
 
 _MARK = '<meta name="generator" content="asgrad">'
-"""By which a page of ours is told from somebody else's file."""
+"""Marks a file as an asgrad report, which may be overwritten."""
 _POLICY = (
     "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; img-src data: blob:"
 )
@@ -34,95 +34,109 @@ _LICENSE = "Charts: plotly.js, © Plotly, Inc., MIT license."
 
 
 def write_page(run: Run | str | Path, path: str | Path | None = None) -> Path:
-    """Write a run as one HTML page that opens anywhere, without a network.
+    """Write a self-contained HTML report that works offline.
 
     Parameters
     ----------
-    run : Comparison, Training, Trace, or path
-        A path is the folder of a finished comparison or training, or of a trace.
+    run : Comparison, TrainingResult, Trace or path
+        A result, or the folder of a finished comparison, training run or trace.
     path : path, optional
-        Where the page goes; by default report.html in the run's folder. A page that is there is
-        replaced, any other file is left as it is.
+        The output file; by default report.html in the run's folder. An existing report is replaced,
+        but any other file is never overwritten.
 
     Returns
     -------
     Path
-        Where it stands.
+        The output file.
 
     Raises
     ------
     AsgradError
-        If Plotly is not installed, there is no such run, or the page cannot be written.
+        If Plotly is not installed, the run does not exist, or the file cannot be written.
     """
     if path is not None:
         check_path("report", "path", path)
     if find_spec("plotly") is None:
-        raise AsgradError("the report needs Plotly: pip install 'asgrad[report]'.")
+        raise AsgradError(
+            "report: Plotly is not installed; run pip install '.[report]' in a clone of asgrad."
+        )
     folder: Path | None = None
-    found: Run
+    result: Run
     if isinstance(run, str | Path):
         folder = Path(run).expanduser()
-        if folder.name in ("", ".."):  # it is called by its name
+        if folder.name in ("", ".."):  # the report needs the folder's name
             folder = folder.resolve()
-        found, target = load_traced_run(folder), folder / REPORT_FILE if path is None else Path(path)
+        result, target = (
+            load_traced_run(folder),
+            folder / REPORT_FILE if path is None else Path(path),
+        )
         if is_flower_run(folder) and path is None and target.is_file():
-            return target  # the run has written it, and knew more than its trace says
+            return target  # the Flower run wrote it from more data than its trace contains
     elif isinstance(run, Run):
         if path is None:
-            raise AsgradError("report: a run that is no folder needs path, the name of a file.")
-        found, target = run, Path(path)
+            raise AsgradError(
+                "report: path is required if run is not a folder; pass path='report.html'."
+            )
+        result, target = run, Path(path)
     else:
         raise ArgumentTypeError(f"report: run must be a run or its folder, got {short_repr(run)}.")
     target = target.expanduser()
-    _write(found, folder, target)
+    _write(result, folder, target)
     return target
 
 
 def write_page_if_available(run: Run, folder: Path) -> None:
-    """Put the page into the folder of a run that has just been written, if Plotly is installed.
+    """Write report.html into the folder of a saved run, if Plotly is installed.
 
-    The run is worth more than its page: whatever goes wrong is a warning.
+    Errors become warnings, so that a failed report does not fail the run.
+
+    Parameters
+    ----------
+    run : Comparison, TrainingResult or Trace
+        The result to report.
+    folder : Path
+        The folder in which the run is saved.
     """
     if find_spec("plotly") is None:
         return
-    with warn_on_error("the run is written, but not its page"):
+    with warn_on_error("the run was saved, but its report could not be written"):
         _write(run, folder, folder / REPORT_FILE)
 
 
 def _write(run: Run, folder: Path | None, target: Path) -> None:
-    """Write the page; somebody else's file is left as it is."""
+    """Write the report to `target`, unless another kind of file exists there."""
     try:
-        if target.is_symlink() or (target.exists() and not _is_ours(target)):
+        if target.is_symlink() or (target.exists() and not _is_report(target)):
             raise AsgradError(
-                f"{target} exists and is no report of asgrad; it is left as it is. Choose another "
-                "name with --out (path=...)."
+                f"report: {target} exists and is not an asgrad report, so it was not "
+                "overwritten. Choose another name with --out (path=...)."
             )
         text = render_page(ReportContext.of(run, folder))
-        # A path may hold what no Unicode text can.
+        # File paths in the text may contain surrogates, which UTF-8 cannot encode.
         write_text(target, text.encode("utf-8", "replace").decode())
     except OSError as error:
         raise write_error(f"report {target}", error) from error
 
 
-def _is_ours(path: Path) -> bool:
-    """Say whether a file is a page that asgrad wrote."""
+def _is_report(path: Path) -> bool:
+    """Return True if the file is a report written by asgrad."""
     if not path.is_file():
         return False
     with open(path, "rb") as file:
         return _MARK.encode() in file.read(1000)
 
 
-def render_page(subject: ReportContext) -> str:
-    """Return the page."""
-    made = [section for make in SECTIONS if (section := make(subject)) is not None]
-    sections = {f"s{i}": section for i, section in enumerate(made)}
+def render_page(context: ReportContext) -> str:
+    """Return the report as an HTML document."""
+    present = [section for make in SECTIONS if (section := make(context)) is not None]
+    sections = {f"s{i}": section for i, section in enumerate(present)}
     links = "".join(f'<a href="#{name}">{escape(s.title)}</a>' for name, s in sections.items())
-    # A browser would end a line within 1.2e-03.
-    said = "".join(f"<p>{escape(each)}</p>" for each in summarize(subject))
-    said = re.sub(r"(?<=\de)-(?=\d)", "-&NoBreak;", said)
+    # Prevent line breaks inside numbers such as 1.2e-03.
+    summary = "".join(f"<p>{escape(paragraph)}</p>" for paragraph in summarize(context))
+    summary = re.sub(r"(?<=\de)-(?=\d)", "-&NoBreak;", summary)
     body = "".join(section.render(name) for name, section in sections.items())
-    title = escape(subject.title)
-    place = str(subject.folder) if subject.folder else "made in Python"
+    title = escape(context.title)
+    location = str(context.folder) if context.folder else "created in Python"
     return f"""<!DOCTYPE html>
 <html lang="en">
 <head>
@@ -132,28 +146,28 @@ def render_page(subject: ReportContext) -> str:
 <meta name="viewport" content="width=device-width, initial-scale=1">
 <meta name="color-scheme" content="light dark">
 <title>{title}</title>
-<style>{_file("page.css")}</style>
+<style>{_read_asset("page.css")}</style>
 </head>
 <body>
-<header><div><h1>{title}</h1><p class="place">{escape(place)}</p></div>
+<header><div><h1>{title}</h1><p class="place">{escape(location)}</p></div>
 <button type="button" id="theme" hidden>Dark</button></header>
 <main>
-<div id="answer">{said}</div>
+<div id="answer">{summary}</div>
 <nav aria-label="sections">{links}</nav>
-<p id="trouble" role="status"><noscript>Charts need JavaScript; the tables do not.</noscript></p>
+<p id="error" role="status"><noscript>The charts require JavaScript.</noscript></p>
 {body}
 </main>
 <footer>{_LICENSE}</footer>
-<script type="text/plain" id="figures">{_packed(_figures(sections))}</script>
+<script type="text/plain" id="figures">{_compress(_figures(sections))}</script>
 <script type="text/plain" id="library">{_library()}</script>
-<script>{_file("gantt.js")}{_file("zoom.js")}{_file("page.js")}</script>
+<script>{"".join(map(_read_asset, ("gantt.js", "zoom.js", "page.js")))}</script>
 </body>
 </html>
 """
 
 
 def _figures(sections: dict[str, Section]) -> str:
-    """Return the figures of all charts by the names of their places, as JSON."""
+    """Return the figures of all charts as JSON, keyed by element ID."""
     figures = {
         f"{name}-{i}": {key: {"alt": view.alt, **view.figure} for key, view in chart.views.items()}
         for name, section in sections.items()
@@ -162,19 +176,19 @@ def _figures(sections: dict[str, Section]) -> str:
     return json.dumps(figures, separators=(",", ":"), allow_nan=False)
 
 
-def _packed(text: str) -> str:
-    """Return a text deflated, in letters; the quick way, since a run waits for its page."""
+def _compress(text: str) -> str:
+    """Compress and Base64-encode a string. The level is low because the run waits for its report."""
     return base64.b64encode(zlib.compress(text.encode(), 3)).decode()
 
 
 @lru_cache(maxsize=1)
 def _library() -> str:
-    """Return Plotly's library for browsers."""
+    """Return plotly.js, compressed."""
     from plotly.offline import get_plotlyjs
 
-    return _packed(get_plotlyjs())
+    return _compress(get_plotlyjs())
 
 
-def _file(name: str) -> str:
-    """Return the text of a file that stands beside this one."""
+def _read_asset(name: str) -> str:
+    """Return the contents of a script or style sheet in this package."""
     return (Path(__file__).parent / name).read_text(encoding="utf-8")

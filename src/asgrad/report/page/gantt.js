@@ -1,74 +1,74 @@
-// The Gantt chart at the level of detail that a span of time asks for.
+// Builds the Gantt chart at the level of detail that fits the visible time range.
 "use strict";
-const MOST_JOBS = 1200; // single bars at once
-const COLUMNS = 320; // of shares, over the width
+const MAX_JOBS = 1200; // individual bars drawn at once
+const COLUMNS = 320; // time bins across the chart
 
-function bytesOf(base64) {
-  const signs = atob(base64), bytes = new Uint8Array(signs.length);
-  for (let i = 0; i < signs.length; i++) bytes[i] = signs.charCodeAt(i);
+function decodeBase64(base64) {
+  const chars = atob(base64), bytes = new Uint8Array(chars.length);
+  for (let i = 0; i < chars.length; i++) bytes[i] = chars.charCodeAt(i);
   return bytes;
 }
 
-// Of the windows with single jobs the one that holds a span, and its jobs there; null if too many.
+// Returns the window that contains the time range and its jobs in that range, or null if there are too many.
 function jobsWithin(gantt, begin, end) {
   const slack = 1e-6 * (end - begin);
   for (const window of gantt.windows) {
     if (begin < window.begin - slack || end > window.end + slack) continue;
-    const [low, high] = [begin, end].map((moment) => (moment - window.begin) / window.unit);
+    const [low, high] = [begin, end].map((time) => (time - window.begin) / window.unit);
     const rows = [];
     window.start.forEach((start, i) => { if (start <= high && window.stop[i] >= low) rows.push(i); });
-    if (rows.length <= MOST_JOBS) return { window, rows };
+    if (rows.length <= MAX_JOBS) return { window, rows };
   }
   return null;
 }
 
 function singleJobs(gantt, { window, rows }, { ink, paper }) {
-  const moment = (ticks) => window.begin + ticks * window.unit;
-  const said = (seconds) => Number(seconds.toPrecision(5));
-  const bars = (look, mine, from, to, width) => ({
-    type: "bar", orientation: "h", name: look.name, width, legendgroup: look.name,
-    base: mine.map((i) => moment(from[i])),
-    x: mine.map((i) => (to[i] - from[i]) * window.unit),
-    y: mine.map((i) => window.row[i]),
-    hovertext: mine.map((i) => `worker ${gantt.workers[window.row[i]]}: ${look.name}<br>`
-      + `${said(moment(from[i]))} to ${said(moment(to[i]))} s`
+  const time = (ticks) => window.begin + ticks * window.unit;
+  const round = (seconds) => Number(seconds.toPrecision(5));
+  const bars = (style, indices, from, to, width) => ({
+    type: "bar", orientation: "h", name: style.name, width, legendgroup: style.name,
+    base: indices.map((i) => time(from[i])),
+    x: indices.map((i) => (to[i] - from[i]) * window.unit),
+    y: indices.map((i) => window.row[i]),
+    hovertext: indices.map((i) => `worker ${gantt.workers[window.row[i]]}: ${style.name}<br>`
+      + `${round(time(from[i]))} to ${round(time(to[i]))} s`
       + (window.delay[i] < 0 ? "" : `<br>delay ${window.delay[i]}`)),
     hoverinfo: "text",
-    marker: { color: look.color, pattern: { shape: look.pattern, fillmode: "overlay", fgcolor: "#ffffff", size: 6, solidity: 0.25 },
+    marker: { color: style.color, pattern: { shape: style.pattern, fillmode: "overlay", fgcolor: "#ffffff", size: 6, solidity: 0.25 },
               line: { color: paper, width: rows.length < 100 * gantt.workers.length ? 0.5 : 0 } },
   });
-  const found = [];
-  for (const look of gantt.states) {
-    if (look.name === "sending") {
+  const traces = [];
+  for (const style of gantt.states) {
+    if (style.name === "sending") {
       const sent = rows.filter((i) => window.stop[i] > window.finish[i]);
-      found.push(bars(look, sent, window.finish, window.stop, 0.4));
+      traces.push(bars(style, sent, window.finish, window.stop, 0.4));
     } else {
-      const mine = rows.filter((i) => window.state[i] === look.id);
-      found.push(bars(look, mine, window.start, window.finish, 0.8));
+      const indices = rows.filter((i) => window.state[i] === style.id);
+      traces.push(bars(style, indices, window.start, window.finish, 0.8));
     }
   }
-  found.push({
+  traces.push({
     type: "scatter", mode: "markers", name: "step", hoverinfo: "skip",
-    x: window.steps.map(moment), y: window.steps.map(() => -0.8),
+    x: window.steps.map(time), y: window.steps.map(() => -0.8),
     marker: { symbol: "line-ns", size: 7, line: { color: ink, width: 1 } },
   });
-  return found;
+  return traces;
 }
 
-// Areas as high as the shares of columns of spans, one on the other.
+// Returns stacked areas whose heights are the time fractions in each column.
 function shares(gantt, begin, end) {
   const width = gantt.end / gantt.bins;
   const first = Math.min(Math.max(Math.floor(begin / width), 0), gantt.bins - 1);
   const last = Math.min(Math.max(Math.ceil(end / width), first + 1), gantt.bins);
   const step = Math.ceil((last - first) / COLUMNS);
   const n_rows = gantt.workers.length;
-  const areas = gantt.states.map((look) => ({
-    type: "scatter", mode: "lines", line: { width: 0 }, fill: "toself", name: look.name, hoverinfo: "skip",
-    legendgroup: look.name, x: [], y: [], fillcolor: look.color,
-    fillpattern: { shape: look.pattern, fgcolor: "#ffffff", size: 6, solidity: 0.25, bgcolor: look.color },
+  const areas = gantt.states.map((style) => ({
+    type: "scatter", mode: "lines", line: { width: 0 }, fill: "toself", name: style.name, hoverinfo: "skip",
+    legendgroup: style.name, x: [], y: [], fillcolor: style.color,
+    fillpattern: { shape: style.pattern, fgcolor: "#ffffff", size: 6, solidity: 0.25, bgcolor: style.color },
   }));
   for (let row = 0; row < n_rows; row++) {
-    const open = gantt.states.map(() => null); // what is being drawn of each state
+    const open = gantt.states.map(() => null); // the unfinished rectangle of each state
     const close = (i) => {
       if (!open[i]) return;
       const { from, to, low, high } = open[i];
@@ -79,12 +79,12 @@ function shares(gantt, begin, end) {
     for (let bin = first; bin < last; bin += step) {
       const stop = Math.min(bin + step, last);
       let low = row + 0.4;
-      gantt.states.forEach((look, i) => {
+      gantt.states.forEach((style, i) => {
         const at = (i * n_rows + row) * gantt.bins;
         let sum = 0;
         for (let b = bin; b < stop; b++) sum += gantt.bytes[at + b];
         const share = sum / (255 * (stop - bin));
-        const sending = look.name === "sending"; // may go on beside the next job
+        const sending = style.name === "sending"; // may overlap the next job
         const bottom = sending ? row + 0.2 : low;
         const high = bottom - (sending ? 0.4 : 0.8) * share;
         if (!sending) low = high;
@@ -101,25 +101,25 @@ function shares(gantt, begin, end) {
   return { areas, span: step * width };
 }
 
-// Return Plotly's data and layout for a span of the run, and a word on what is shown.
-function ganttFigure(gantt, range, colours) {
+// Returns Plotly's data and layout for a time range, and a caption.
+function ganttFigure(gantt, range, colors) {
   const [begin, end] = range ?? [0, gantt.end];
-  gantt.bytes ??= bytesOf(gantt.shares);
-  const near = jobsWithin(gantt, begin, end);
-  const far = near ? null : shares(gantt, begin, end);
-  const every = Math.ceil(gantt.workers.length / 40);
+  gantt.bytes ??= decodeBase64(gantt.shares);
+  const detail = jobsWithin(gantt, begin, end);
+  const overview = detail ? null : shares(gantt, begin, end);
+  const stride = Math.ceil(gantt.workers.length / 40);
   return {
-    data: near ? singleJobs(gantt, near, colours) : far.areas,
-    note: near ? "Every bar is a job; ticks on top are steps."
-      : `Bars are shares of spans of ${Number(far.span.toPrecision(2))} s.`,
+    data: detail ? singleJobs(gantt, detail, colors) : overview.areas,
+    note: detail ? "Each bar is one job; ticks on top are server steps."
+      : `Bars show time fractions in bins of ${Number(overview.span.toPrecision(2))} s.`,
     layout: {
       barmode: "overlay", showlegend: true, hovermode: "closest",
       legend: { orientation: "h", y: 1, yanchor: "bottom", x: 0, itemclick: false, itemdoubleclick: false },
       xaxis: { title: { text: "time (s)" }, range: [begin, end] },
       yaxis: {
         title: { text: "worker", standoff: 10 }, range: [gantt.workers.length - 0.4, -1.1], fixedrange: true,
-        tickvals: gantt.workers.map((_, i) => i).filter((i) => i % every === 0),
-        ticktext: gantt.workers.filter((_, i) => i % every === 0),
+        tickvals: gantt.workers.map((_, i) => i).filter((i) => i % stride === 0),
+        ticktext: gantt.workers.filter((_, i) => i % stride === 0),
         showgrid: false, zeroline: false, automargin: true,
       },
     },

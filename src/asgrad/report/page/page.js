@@ -1,140 +1,140 @@
-// Draws the charts and follows the page's controls.
+// Draws the charts and handles the controls.
 const root = document.documentElement;
-const charts = new Map(); // figure → { views, key, range: what is zoomed to, whole: the axis }
+const charts = new Map(); // figure → { views, key, range: zoomed x-range, fullRange }
 
-async function unpacked(id) {
-  const stream = new Blob([bytesOf(document.getElementById(id).textContent)]).stream().pipeThrough(new DecompressionStream("deflate"));
+async function decompress(id) {
+  const stream = new Blob([decodeBase64(document.getElementById(id).textContent)]).stream().pipeThrough(new DecompressionStream("deflate"));
   return new Response(stream).text();
 }
 
-// What is black on a light page has the colour of the text, which is light on a dark one.
-function inked(trace, ink) {
+// Replaces black with the text color, which is light in the dark theme.
+function applyTextColor(trace, ink) {
   const black = (color) => (color === "#000000" ? ink : color);
   const faint = ink.replace("rgb(", "rgba(").replace(")", ",0.14)");
-  const found = { ...trace };
-  if (trace.line) found.line = { ...trace.line, color: black(trace.line.color) };
-  if (trace.type === "bar") found.marker = { ...trace.marker, color: black(trace.marker.color) };
-  if (trace.fillcolor) found.fillcolor = trace.fillcolor === "rgba(0,0,0,0.14)" ? faint : black(trace.fillcolor);
-  return found;
+  const themed = { ...trace };
+  if (trace.line) themed.line = { ...trace.line, color: black(trace.line.color) };
+  if (trace.type === "bar") themed.marker = { ...trace.marker, color: black(trace.marker.color) };
+  if (trace.fillcolor) themed.fillcolor = trace.fillcolor === "rgba(0,0,0,0.14)" ? faint : black(trace.fillcolor);
+  return themed;
 }
 
-// How far apart the names on a logarithmic axis are, so that none lies on another.
-function spaced(own, data, axis, size) {
-  if (own?.type !== "log" || own.dtick) return own;
-  const values = data.flatMap((each) => each[axis] ?? []).filter((value) => value > 0).map(Math.log10);
-  const [low, high] = own.range ?? [values.reduce((a, b) => Math.min(a, b), Infinity), values.reduce((a, b) => Math.max(a, b), -Infinity)];
+// Spaces the ticks of a logarithmic axis so that their labels do not overlap.
+function spaceLogTicks(original, data, axis, size) {
+  if (original?.type !== "log" || original.dtick) return original;
+  const values = data.flatMap((item) => item[axis] ?? []).filter((value) => value > 0).map(Math.log10);
+  const [low, high] = original.range ?? [values.reduce((a, b) => Math.min(a, b), Infinity), values.reduce((a, b) => Math.max(a, b), -Infinity)];
   const decade = size / Math.max(high - low, 0.1);
-  const title = { ...own.title, standoff: 12 }; // powers of ten are higher than other names
-  return { ...own, title, automargin: true, ...(decade < 110 ? { dtick: Math.ceil(40 / decade) } : decade < 500 && { dtick: "D2" }) };
+  const title = { ...original.title, standoff: 12 }; // labels with exponents are taller
+  return { ...original, title, automargin: true, ...(decade < 110 ? { dtick: Math.ceil(40 / decade) } : decade < 500 && { dtick: "D2" }) };
 }
 
-function chosen(section, scale) {
+function selectedOptions(section, scale) {
   const all = [...section.querySelectorAll("[data-switch]")];
-  return all.filter((each) => (each.dataset.switch === "scale") === scale && (each.type !== "radio" || each.checked))
-    .map((each) => each.value).join(" ");
+  return all.filter((item) => (item.dataset.switch === "scale") === scale && (item.type !== "radio" || item.checked))
+    .map((item) => item.value).join(" ");
 }
 
 async function draw(figure) {
   const chart = charts.get(figure);
-  if (!chart.isSeen) return; // it is drawn when it comes near
+  if (!chart.isShown) return; // charts are drawn when they approach the viewport
   const section = figure.closest("section"), plot = figure.querySelector(".plot");
-  const key = chosen(section, false), scale = chosen(section, true);
+  const key = selectedOptions(section, false), scale = selectedOptions(section, true);
   const view = chart.views[key];
   if (chart.key !== key) {
-    const end = view.gantt?.end; // one method's seconds are another's, but steps are no seconds
-    Object.assign(chart, { key, range: chart.range?.[1] <= end ? chart.range : null, whole: end ? [0, end] : null });
+    const end = view.gantt?.end; // keep the zoom between methods, but not between axes
+    Object.assign(chart, { key, range: chart.range?.[1] <= end ? chart.range : null, fullRange: end ? [0, end] : null });
     for (const table of figure.querySelectorAll("[data-view]")) table.hidden = table.dataset.view !== key;
     plot.setAttribute("aria-label", view.alt);
-    offerWindows(figure, view.gantt?.windows ?? []);
+    addWindowButtons(figure, view.gantt?.windows ?? []);
   }
   const { color: ink, backgroundColor: paper } = getComputedStyle(document.body), line = getComputedStyle(section).borderTopColor;
   const { data, layout, note } = view.gantt ? ganttFigure(view.gantt, chart.range, { ink, paper }) : view;
-  const hidden = new Set([...section.querySelectorAll('[aria-pressed="false"]')].map((each) => each.dataset.method));
+  const hidden = new Set([...section.querySelectorAll('[aria-pressed="false"]')].map((item) => item.dataset.method));
   const axis = { exponentformat: "power", gridcolor: line, linecolor: line, zerolinecolor: line };
-  const everySo = (own) => { // as many names as there is room for
-    const room = plot.clientWidth - (data.some((each) => each.type === "heatmap") ? 190 : 0);
-    const every = Math.ceil((28 * (own.tickvals?.length ?? 0)) / Math.max(room, 60));
-    return every > 1 ? { ...own, tickvals: own.tickvals.filter((_, i) => i % every === 0), ticktext: own.ticktext.filter((_, i) => i % every === 0) } : own;
+  const thinTicks = (original) => { // keep as many labels as fit
+    const width = plot.clientWidth - (data.some((item) => item.type === "heatmap") ? 190 : 0);
+    const stride = Math.ceil((28 * (original.tickvals?.length ?? 0)) / Math.max(width, 60));
+    return stride > 1 ? { ...original, tickvals: original.tickvals.filter((_, i) => i % stride === 0), ticktext: original.ticktext.filter((_, i) => i % stride === 0) } : original;
   };
-  // Beside names of methods an axis is shorter.
-  const names = data.filter((each) => each.orientation === "h").flatMap((each) => each.y);
-  const length = plot.clientWidth - names.reduce((most, name) => Math.max(most, 8 * `${name}`.length), 150);
-  const byHand = figure.hasAttribute("data-zooms") && !matchMedia("(pointer: coarse)").matches;
+  // Method names on the left shorten the x-axis.
+  const names = data.filter((item) => item.orientation === "h").flatMap((item) => item.y);
+  const length = plot.clientWidth - names.reduce((longest, name) => Math.max(longest, 8 * `${name}`.length), 150);
+  const canDrag = figure.hasAttribute("data-zooms") && !matchMedia("(pointer: coarse)").matches;
   if (note) figure.querySelector(".note").textContent = note;
-  await Plotly.react(plot, data.map((each) => ({ ...inked(each, ink), visible: !hidden.has(each.meta) })), {
+  await Plotly.react(plot, data.map((item) => ({ ...applyTextColor(item, ink), visible: !hidden.has(item.meta) })), {
     showlegend: false, paper_bgcolor: "rgba(0,0,0,0)", plot_bgcolor: "rgba(0,0,0,0)",
     font: { color: ink, family: "system-ui, sans-serif", size: 13 },
     hoverlabel: { namelength: -1, bgcolor: paper, font: { color: ink } },
-    margin: { l: 64, r: 14, t: 10, b: 50 }, dragmode: byHand ? "zoom" : false,
+    margin: { l: 64, r: 14, t: 10, b: 50 }, dragmode: canDrag ? "zoom" : false,
     ...layout,
-    xaxis: { ...axis, ...everySo(spaced(layout.xaxis, data, "x", length)), ...(chart.range && { range: [...chart.range] }) },
-    yaxis: { ...axis, ...spaced(layout.yaxis, data, "y", 1.6 * plot.clientHeight), fixedrange: true, ...(scale && { type: scale, dtick: null }) },
+    xaxis: { ...axis, ...thinTicks(spaceLogTicks(layout.xaxis, data, "x", length)), ...(chart.range && { range: [...chart.range] }) },
+    yaxis: { ...axis, ...spaceLogTicks(layout.yaxis, data, "y", 1.6 * plot.clientHeight), fixedrange: true, ...(scale && { type: scale, dtick: null }) },
   }, { displayModeBar: false, responsive: true, doubleClick: false, showTips: false });
-  chart.whole ??= [...plot.layout.xaxis.range];
+  chart.fullRange ??= [...plot.layout.xaxis.range];
 }
 
-function followControls() {
-  const drawn = (section) => [...section.querySelectorAll("figure")].forEach(draw);
+function bindControls() {
+  const redraw = (section) => [...section.querySelectorAll("figure")].forEach(draw);
   const theme = document.getElementById("theme"), dark = matchMedia("(prefers-color-scheme: dark)");
   const isDark = () => (root.dataset.theme ? root.dataset.theme === "dark" : dark.matches);
   const paint = () => {
-    theme.textContent = isDark() ? "Light colours" : "Dark colours";
-    drawn(document);
+    theme.textContent = isDark() ? "Light theme" : "Dark theme";
+    redraw(document);
   };
   theme.hidden = false;
-  theme.textContent = isDark() ? "Light colours" : "Dark colours";
+  theme.textContent = isDark() ? "Light theme" : "Dark theme";
   theme.addEventListener("click", () => {
     root.dataset.theme = isDark() ? "light" : "dark";
     paint();
   });
   dark.addEventListener("change", paint);
-  document.addEventListener("change", ({ target }) => target.dataset.switch && drawn(target.closest("section")));
+  document.addEventListener("change", ({ target }) => target.dataset.switch && redraw(target.closest("section")));
   for (const name of document.querySelectorAll("[data-method]")) {
     name.addEventListener("click", () => {
       name.setAttribute("aria-pressed", name.getAttribute("aria-pressed") === "false");
-      drawn(name.closest("section"));
+      redraw(name.closest("section"));
     });
   }
 }
 
 async function start() {
-  const [library, figures] = await Promise.all(["library", "figures"].map(unpacked));
+  const [library, figures] = await Promise.all(["library", "figures"].map(decompress));
   document.head.append(Object.assign(document.createElement("script"), { textContent: library }));
   for (const [id, views] of Object.entries(JSON.parse(figures))) {
     const figure = document.getElementById(id);
     charts.set(figure, { views });
     if (figure.hasAttribute("data-zooms")) addZoom(figure);
   }
-  followControls();
-  const watcher = new IntersectionObserver((seen) => {
-    for (const { target } of seen.filter((each) => each.isIntersecting)) {
-      watcher.unobserve(target);
-      see(target);
+  bindControls();
+  const observer = new IntersectionObserver((entries) => {
+    for (const { target } of entries.filter((item) => item.isIntersecting)) {
+      observer.unobserve(target);
+      show(target);
     }
   }, { rootMargin: "400px" });
-  for (const figure of charts.keys()) watcher.observe(figure);
-  followPrinter();
+  for (const figure of charts.keys()) observer.observe(figure);
+  bindPrinting();
 }
 
-// Paper is white: there all charts stand in light colours.
-function followPrinter() {
-  let own;
-  const drawAll = () => [...charts].forEach(([figure, { isSeen }]) => (isSeen ? draw(figure) : see(figure)));
+// Prints all charts in the light theme.
+function bindPrinting() {
+  let original;
+  const drawAll = () => [...charts].forEach(([figure, { isShown }]) => (isShown ? draw(figure) : show(figure)));
   addEventListener("beforeprint", () => {
-    own = root.dataset.theme;
+    original = root.dataset.theme;
     root.dataset.theme = "light";
     drawAll();
   });
   addEventListener("afterprint", () => {
-    if (own) root.dataset.theme = own;
+    if (original) root.dataset.theme = original;
     else delete root.dataset.theme;
     drawAll();
   });
 }
 
-async function see(figure) {
-  if (charts.get(figure).isSeen) return;
-  charts.get(figure).isSeen = true;
+async function show(figure) {
+  if (charts.get(figure).isShown) return;
+  charts.get(figure).isShown = true;
   await draw(figure);
   const plot = figure.querySelector(".plot");
   plot.on("plotly_relayout", (change) => {
@@ -145,6 +145,6 @@ async function see(figure) {
 }
 
 start().catch((error) => {
-  document.getElementById("trouble").textContent = `The charts could not be drawn (${error}). All numbers are in the tables.`;
+  document.getElementById("error").textContent = `The charts could not be drawn (${error}). All numbers are in the tables.`;
   throw error;
 });

@@ -1,4 +1,4 @@
-"""The experiment of a paper that a run may be: its verdicts, and the command that makes it."""
+"""The verdicts and settings of a paper reproduction, read for its report."""
 
 from __future__ import annotations
 
@@ -13,43 +13,45 @@ from asgrad.errors import AsgradError, describe_error
 
 @dataclass(frozen=True)
 class PaperResults:
-    """What `asgrad paper` wrote beside a comparison."""
+    """The files that `asgrad paper` saves in addition to a comparison."""
 
     title: str
     command: str
     settings: str
-    """The file as it stands."""
+    """Contents of the settings file."""
     verdicts: list[str]
-    """How many claims hold, where there are several; then a sentence a claim."""
+    """One sentence per claim, preceded by a count if there are several claims."""
 
     @classmethod
     def of(cls, folder: Path | None) -> PaperResults | None:
-        """Read them from a run's folder; None where there are none."""
+        """Read the results from a run's folder; return None if it is not a paper reproduction."""
         if folder is None or not (folder / VERDICTS).is_file():
             return None
         try:
             settings = (folder / SETTINGS).read_text(encoding="utf-8")
-            said = tomllib.loads(settings)
+            spec = tomllib.loads(settings)
             with open(folder / VERDICTS, encoding="utf-8", newline="") as file:
                 rows = list(table := csv.DictReader(file, strict=True))
             if table.fieldnames is None or any(None in row.values() for row in rows):
-                raise ValueError("a row is cut off")
+                raise ValueError("a row is truncated")
             return cls(
-                title=f"Experiment {said['experiment']} of {said['paper']}",
-                command=said["command"],
+                title=f"Experiment {spec['experiment']} of {spec['paper']}",
+                command=spec["command"],
                 settings=settings,
-                verdicts=_in_words(rows),
+                verdicts=_format_verdicts(rows),
             )
         except (OSError, ValueError, KeyError, csv.Error) as error:
             raise AsgradError(
-                f"run {folder} is damaged: {SETTINGS} or {VERDICTS}: {describe_error(error)}. The "
-                "command that made the run writes both anew, without computing it again."
+                f"run {folder} is damaged: {SETTINGS} or {VERDICTS}: {describe_error(error)}. "
+                "Repeat the command that created the run; it rewrites both files without "
+                "recomputing."
             ) from error
 
 
-def _in_words(rows: list[dict[str, str]]) -> list[str]:
-    """Return what became of the claims, first of all together."""
-    each = [f"{row['verdict'].capitalize()}: {row['claim']} ({row['measured']})." for row in rows]
-    held = sum(row["verdict"] == "holds" for row in rows)
-    together = f"Of {len(rows)} claims {held or 'none'} hold{'s' * (held < 2)}."
-    return [together, *each] if len(each) > 1 else each
+def _format_verdicts(rows: list[dict[str, str]]) -> list[str]:
+    """Return one sentence per claim, preceded by a count if there are several."""
+    claims = [f"{r['verdict'].capitalize()}: {r['claim']} ({r['measured']})." for r in rows]
+    # Runs saved by earlier releases use "holds".
+    n_reproduced = sum(row["verdict"] in ("holds", "reproduced") for row in rows)
+    count = f"Claims reproduced: {n_reproduced} of {len(rows)}."
+    return [count, *claims] if len(claims) > 1 else claims

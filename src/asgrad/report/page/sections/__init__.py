@@ -1,4 +1,8 @@
-"""The sections of a page, a file each; a new one is its file and an entry here."""
+"""The sections of the HTML report.
+
+A section is a function from a `ReportContext` to a `Section`. To add one, write its module and list
+the function in `SECTIONS`.
+"""
 
 from __future__ import annotations
 
@@ -29,4 +33,4 @@ SECTIONS: tuple[Callable[[ReportContext], Section | None], ...] = (
     by_worker,
     settings,
 )
-"""In the order in which they stand; one returns None where a run has nothing of its kind."""
+"""The sections in display order. A function returns None if it does not apply to the run."""

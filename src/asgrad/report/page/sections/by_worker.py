@@ -1,4 +1,4 @@
-"""Idle time and delays, worker by worker."""
+"""Report section with the idle time and delays of each worker."""
 
 from __future__ import annotations
 
@@ -7,73 +7,86 @@ from typing import Any
 
 import numpy as np
 
+from asgrad.report.labels import method_name
 from asgrad.report.page.activity import Activity
-from asgrad.report.page.components import Chart, Section, HtmlTable, ChartView, plotly_label, format_number, round_values
+from asgrad.report.page.components import (
+    Chart,
+    ChartView,
+    HtmlTable,
+    Section,
+    format_number,
+    plotly_label,
+    round_values,
+)
 from asgrad.report.page.context import ReportContext
 
 
-def by_worker(subject: ReportContext) -> Section:
-    """Return of every worker how long it computed nothing, and the delays of its gradients."""
-    idle = _view(subject, "idle share of the run", lambda activity: activity.idle, ".1%")
+def by_worker(context: ReportContext) -> Section:
+    """Return charts of each worker's idle time, mean delay and maximum delay."""
+    idle = _view(context, "idle fraction", lambda activity: activity.idle, ".1%")
     idle.figure["layout"]["yaxis"] |= {"tickformat": ".0%", "range": [0, 1.02]}
-    mean = _view(subject, "mean delay (steps)", lambda activity: activity.mean_delay, ".3g")
-    most = _view(subject, "longest delay (steps)", lambda activity: activity.longest_delay, ".0f")
-    charts = {"Idle time": idle, "Mean delay": mean, "Longest delay": most}
+    mean = _view(context, "mean delay (steps)", lambda activity: activity.mean_delay, ".3g")
+    maximum = _view(
+        context, "maximum delay (steps)", lambda activity: activity.longest_delay, ".0f"
+    )
+    charts = {"Idle time": idle, "Mean delay": mean, "Maximum delay": maximum}
     text = [
-        "Idle is a worker that computes nothing: it waits, sends, or is away. A delay counts the "
-        "server's steps between the model that a gradient was computed at and the step that used "
-        "it; for gradients still under way at the end, the steps until then.",
-        *subject.worker_notes,
+        "A worker is idle while it waits, sends or is offline. The delay (staleness) of a "
+        "gradient is the number of server steps between reading the model and applying the "
+        "gradient. Gradients still in flight at the end count with their delay so far.",
+        *context.worker_notes,
     ]
-    nothing = [title for title, view in charts.items() if _is_empty(view)]
-    if nothing:
-        text.append(f"{', '.join(nothing)}: 0 for every worker.")
+    empty = [title for title, view in charts.items() if _is_empty(view)]
+    if empty:
+        text.append(f"{', '.join(empty)}: 0 for every worker.")
     longest = max(map(len, idle.figure["layout"]["xaxis"]["ticktext"]))
-    shown = [
+    visible = [
         Chart(title, {"": view}, 310 + 7 * longest)
         for title, view in charts.items()
-        if title not in nothing
+        if title not in empty
     ]
-    return Section("Worker by worker", text, (), shown, subject.styles if shown else {})
+    return Section("Idle time and delays", text, (), visible, context.styles if visible else {})
 
 
 def _is_empty(view: ChartView) -> bool:
-    """Say whether all numbers are 0, of which bars and lines would show nothing."""
+    """Return True if all values are 0, so that the chart would be blank."""
     return all(number == 0 for line in view.figure["data"] for number in line["y"])
 
 
 def _view(
-    subject: ReportContext, words: str, values: Callable[[Activity], np.ndarray], form: str
+    context: ReportContext, label: str, values: Callable[[Activity], np.ndarray], form: str
 ) -> ChartView:
-    """Return a line for every method over the workers, or bars where there is one."""
-    found = {method: values(activity) for method, activity in subject.activities.items()}
-    workers = next(iter(subject.activities.values())).workers
+    """Return one line per method over the workers, or bars if there is only one method."""
+    series = {method: values(activity) for method, activity in context.activities.items()}
+    workers = next(iter(context.activities.values())).workers
     data: list[dict[str, Any]] = []
-    for method, numbers in found.items():
-        style = subject.styles[method]
-        look: dict[str, Any] = {"type": "bar", "marker": {"color": style["color"]}}
-        if len(found) > 1:
-            look = {"type": "scatter", "mode": "lines+markers", "line": {**style, "width": 2}}
-        places = list(range(len(workers)))
-        line = {"x": places, "y": round_values(numbers), "name": plotly_label(method), "meta": method}
-        data.append({**line, **look})
-    every = -(-len(workers) // 20)
-    names = [plotly_label(worker, 15) for worker in workers[::every]]
+    for method, numbers in series.items():
+        style = context.styles[method]
+        options: dict[str, Any] = {"type": "bar", "marker": {"color": style["color"]}}
+        if len(series) > 1:
+            options = {"type": "scatter", "mode": "lines+markers", "line": {**style, "width": 2}}
+        positions = list(range(len(workers)))
+        name = plotly_label(method_name(method))
+        line = {"x": positions, "y": round_values(numbers), "name": name, "meta": method}
+        data.append({**line, **options})
+    stride = -(-len(workers) // 20)
+    names = [plotly_label(worker, 15) for worker in workers[::stride]]
     layout = {
         "xaxis": {
             "title": {"text": "worker", "standoff": 10},
-            "tickvals": list(range(len(workers)))[::every],
+            "tickvals": list(range(len(workers)))[::stride],
             "ticktext": names,
             "automargin": True,
-            **({"tickangle": 90} if max(map(len, names)) > 5 else {}),  # all fit, upright
+            # rotate long names so they fit
+            **({"tickangle": 90} if max(map(len, names)) > 5 else {}),
         },
-        "yaxis": {"title": {"text": words}, "rangemode": "tozero"},
+        "yaxis": {"title": {"text": label}, "rangemode": "tozero"},
         "hovermode": "closest",
     }
     rows = [
-        [worker, *(format_number(float(numbers[i]), form) for numbers in found.values())]
+        [worker, *(format_number(float(numbers[i]), form) for numbers in series.values())]
         for i, worker in enumerate(workers)
     ]
-    kind = "Lines" if len(found) > 1 else "Bars"
-    alt = f"{kind} over {len(workers)} workers: {words}."
-    return ChartView(alt, {"data": data, "layout": layout}, HtmlTable(["worker", *found], rows))
+    kind = "Lines" if len(series) > 1 else "Bars"
+    alt = f"{kind} over {len(workers)} workers: {label}."
+    return ChartView(alt, {"data": data, "layout": layout}, HtmlTable(["worker", *series], rows))

@@ -1,4 +1,4 @@
-"""What theorems promise for every method, term by term, beside what it achieved."""
+"""Report section that compares each method's convergence bound with its measured result."""
 
 from __future__ import annotations
 
@@ -9,20 +9,20 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from asgrad._runs.folder import CONFIG, SETTINGS, quoted
+from asgrad._runs.results import ComparisonResult
 from asgrad._utils.registry import command_prefix
 from asgrad.engine.replay import Result, Status
 from asgrad.errors import AsgradError
-from asgrad.experiments import Comparison
 from asgrad.report.page.components import (
     Chart,
-    Section,
-    HtmlTable,
     ChartView,
-    plotly_label,
+    HtmlTable,
+    Section,
     format_number,
+    plotly_label,
     render_table,
 )
-from asgrad.report.page.context import ScenarioCurves, ReportContext
+from asgrad.report.page.context import ReportContext, ScenarioCurves
 from asgrad.theorems import Promise
 from asgrad.theory.certify import promised
 from asgrad.trace import Trace
@@ -36,149 +36,159 @@ _TERMS = {
     "graph": "#56B4E9",
 }
 _MEASURED = "measured"
-_MANY = 3  # problems, whose conditions would fill the page
+_COLLAPSE_FROM = 3  # scenarios from which the tables of conditions start collapsed
 
 
-class _Kept(NamedTuple):
-    """A promise, and what became of it."""
+class _MeasuredBound(NamedTuple):
+    """A convergence bound and the measured value of the quantity that it bounds."""
 
     rate: Promise
     measured: float
 
     @property
     def rank(self) -> tuple[bool, bool, bool, float, float]:
-        """By which the best promise is chosen; rates up to constants are for their own stepsize."""
-        own = self.rate.own_stepsize  # 0 where no stepsize is short enough
-        off = abs(math.log(self.rate.stepsize / own)) if own > 0 else math.inf
-        return (*self.rate.rank, off)
+        """Sort key, best first. Bounds up to constants prefer the theorem's own stepsize."""
+        prescribed = self.rate.own_stepsize  # 0 if no stepsize is small enough
+        distance = abs(math.log(self.rate.stepsize / prescribed)) if prescribed > 0 else math.inf
+        return (*self.rate.rank, distance)
 
 
-def guarantees(subject: ReportContext) -> Section | None:
-    """Return bars for the terms of every method's rate, and whether its conditions hold."""
-    if isinstance(subject.run, Trace) or not subject.curves:
+def guarantees(context: ReportContext) -> Section | None:
+    """Return bar charts of the terms of each method's bound, and tables of its conditions."""
+    if isinstance(context.run, Trace) or not context.curves:
         return None
-    title = "What theory promises"
-    charts, tables, everywhere, silent = [], [], list[_Kept](), dict[str, str]()
-    told = set[str]()
-    for curves in subject.curves:
-        found = _kept(subject, curves, silent)
-        if found:
-            height = 170 + sum(25 + 11 * len(kept.rate.terms) for kept in found.values())
-            charts.append(Chart(curves.title, {"": _view(curves, found)}, height))
-            tables.append(_conditions(curves, found))
-            everywhere += found.values()
-            told |= found.keys()
-    more = f"The theorems of AsGrad need gradients along the run: {certify_command(subject)}"
+    title = "Convergence guarantees"
+    charts, tables, all_bounds, missing = [], [], list[_MeasuredBound](), dict[str, str]()
+    covered = set[str]()
+    for curves in context.curves:
+        bounds = _best_bounds(context, curves, missing)
+        if bounds:
+            height = 170 + sum(25 + 11 * len(bound.rate.terms) for bound in bounds.values())
+            charts.append(Chart(curves.title, {"": _view(curves, bounds)}, height))
+            tables.append(_conditions(curves, bounds))
+            all_bounds += bounds.values()
+            covered |= bounds.keys()
+    hint = (
+        "The AsGrad theorems need the gradients along the run. To check them, use "
+        f"{certify_command(context)}"
+    )
     if not charts:
-        why = "; ".join(dict.fromkeys(silent.values())) or "every method diverged"
-        return Section(title, [f"Nothing was worked out here ({why}). {more}"])
+        reasons = "; ".join(dict.fromkeys(missing.values())) or "every method diverged"
+        return Section(title, [f"No bound was computed ({reasons}). {hint}"])
     text = [
-        "Theorems bound the mean of ‖∇f(x_t)‖² over the steps by a sum of terms; the longest bar "
-        "is what to work at. Measured is the same mean of this run; between evaluations ‖∇f‖ is "
-        "taken to change by equal factors. Bars are hatched where a condition fails, so that "
-        "nothing is promised.",
+        "Each theorem bounds the mean of ‖∇f(x_t)‖² over the steps by a sum of terms; the "
+        "longest bar is the dominant term. The measured bar is the same mean for this run, "
+        "interpolated geometrically between evaluations. Hatched bars mean that a condition "
+        "fails, so the bound does not apply.",
     ]
-    if isinstance(subject.run, Comparison):
+    if isinstance(context.run, ComparisonResult):
         text.append(
-            "Each method is shown at the stepsize, of those tried, for which theory promises most, "
-            "or at its best, which is often longer than theorems allow, where nothing is promised."
+            "Each method is shown at the tried stepsize with the best bound. If no bound "
+            "applies, it is shown at its tuned stepsize, which is often larger than the "
+            "theorems allow."
         )
-    if any(kept.rate.theorem.up_to_constants for kept in everywhere):
+    if any(bound.rate.theorem.up_to_constants for bound in all_bounds):
         text.append(
-            "A ~ marks rates that leave constant factors out, so that more may well be measured."
+            "~ marks bounds that omit constant factors, which the measured value can exceed."
         )
-    if silent:
-        names = (f"{each}{' on some problems' if each in told else ''}" for each in silent)
+    if missing:
+        names = (
+            f"{method}{' in some scenarios' if method in covered else ''}" for method in missing
+        )
         text.append(
-            f"No promise for {', '.join(names)}: no theorem is known, or it asks for more than "
-            "stands here."
+            f"No bound for {', '.join(names)}: no theorem is known, or it needs data that "
+            "this run did not store."
         )
-    is_open = " open" if len(tables) < _MANY else ""
-    summary = "<summary>Which theorem it is, and whether its conditions hold</summary>"
-    html = f"<details{is_open}>{summary}{''.join(tables)}</details>{_constants(subject)}"
-    return Section(title, [*text, more], (), charts, html=html)
+    is_open = " open" if len(tables) < _COLLAPSE_FROM else ""
+    summary = "<summary>Theorems and their conditions</summary>"
+    html = f"<details{is_open}>{summary}{''.join(tables)}</details>{_constants(context)}"
+    return Section(title, [*text, hint], (), charts, html=html)
 
 
-def _constants(subject: ReportContext) -> str:
-    """Return what theorems were told of each problem, and how it was got."""
-    tables, header = "", ["constant", "value", "standard error", "how it was got"]
-    for curves in subject.curves:
+def _constants(context: ReportContext) -> str:
+    """Return HTML tables of each problem's constants and how they were estimated."""
+    tables, header = "", ["constant", "value", "standard error", "source"]
+    for curves in context.curves:
         if curves.grounds is not None:
-            found = curves.grounds.difficulty.constants.rows()
-            rows = [[f"{symbol} ({name})", *said] for name, symbol, *said in found]
+            constants = curves.grounds.difficulty.constants.rows()
+            rows = [[f"{symbol} ({name})", *cells] for name, symbol, *cells in constants]
             table = render_table(f"Constants: {curves.title}", HtmlTable(header, rows))
             tables += f"<h3>{escape(curves.title)}</h3>{table}"
-    summary = "<summary>The constants of the problem, and how each was got</summary>"
+    summary = "<summary>Problem constants</summary>"
     return f"<details>{summary}{tables}</details>"
 
 
-def certify_command(subject: ReportContext) -> str:
-    """Return what computes the certificate of a run, with all theorems."""
-    folder = subject.folder
+def certify_command(context: ReportContext) -> str:
+    """Return the command or Python call that checks the run against all theorems."""
+    folder = context.folder
     if folder is None or not any((folder / name).is_file() for name in (CONFIG, SETTINGS)):
         return "ag.theory.certify(trace, problem, stepsize) in Python."
     return f"{command_prefix()} certify {quoted(folder)}"
 
 
-def _kept(subject: ReportContext, curves: ScenarioCurves, silent: dict[str, str]) -> dict[str, _Kept]:
-    """Return by method the best promise; note in `silent` why there is none."""
-    found = {}
+def _best_bounds(
+    context: ReportContext, curves: ScenarioCurves, missing: dict[str, str]
+) -> dict[str, _MeasuredBound]:
+    """Return the best bound of each method, and record in `missing` why a method has none."""
+    bounds = {}
     for method, runs in curves.runs.items():
         if curves.grounds is None or math.isnan(curves.grounds.difficulty.constants.smoothness):
-            silent[method] = "the problem's constants are not known, or would take long"
+            missing[method] = "the problem's constants are unknown or too expensive to estimate"
             continue
         n_steps = max(min(int(run.steps[-1]) for run in runs), 1)
-        known = curves.grounds.difficulty.constants, n_steps, curves.delays[method]
+        inputs = curves.grounds.difficulty.constants, n_steps, curves.delays[method]
         measured = np.mean([_mean_squares(run) for run in runs], axis=0)
         try:
             tried = [
-                _Kept(promised(subject.recipes[method], *known, stepsize)[0], float(mean))
+                _MeasuredBound(promised(context.recipes[method], *inputs, stepsize)[0], float(mean))
                 for stepsize, mean in zip(runs[0].stepsizes.tolist(), measured, strict=True)
                 if math.isfinite(mean)
             ]
             if not tried:
                 raise AsgradError("the run diverged.")
         except AsgradError as error:
-            silent[method] = str(error).rstrip(".")
+            missing[method] = str(error).rstrip(".")
             continue
-        best, chosen = min(tried, key=lambda kept: kept.rank), curves.stepsizes[method]
+        best, chosen = min(tried, key=lambda bound: bound.rank), curves.stepsizes[method]
         if not best.rate.holds:
-            best = min(tried, key=lambda kept: abs(kept.rate.stepsize - chosen))
-        found[method] = best
-    return found
+            best = min(tried, key=lambda bound: abs(bound.rate.stepsize - chosen))
+        bounds[method] = best
+    return bounds
 
 
 def _mean_squares(run: Result) -> np.ndarray:
-    """Return, for every stepsize, the mean of ‖∇f(x_t)‖² over the steps; NaN if it diverged.
+    """Return the mean of ‖∇f(x_t)‖² over the steps for each stepsize; NaN if it diverged.
 
-    Between evaluations each step has the same factor. By lines the start would count for more steps
-    than it lasted, and seem to break what theorems promise.
+    Values are interpolated geometrically between evaluations. Linear interpolation would overweight
+    the initial value and could appear to violate a valid bound.
     """
     with np.errstate(all="ignore"):
         squares = np.square(run.gradient_norm)
         first, last, count = squares[:-1], squares[1:], np.diff(run.steps)[:, None]
-        falls = -np.expm1(np.log(last / first) / count)  # one less the factor
-        same = np.isnan(falls) | (falls == 0)
-        sums = np.where(same, first * count, (first - last) / falls)
+        decay = -np.expm1(np.log(last / first) / count)  # 1 minus the ratio per step
+        is_constant = np.isnan(decay) | (decay == 0)
+        sums = np.where(is_constant, first * count, (first - last) / decay)
         means = sums.sum(axis=0) / run.steps[-1] if run.steps[-1] else squares[0]
     diverged = np.array([status == Status.DIVERGED for status in run.status])
     return np.where(diverged, np.nan, means)
 
 
-def _view(curves: ScenarioCurves, found: dict[str, _Kept]) -> ChartView:
-    """Return a group of bars for every method: its terms, and what was measured."""
+def _view(curves: ScenarioCurves, bounds: dict[str, _MeasuredBound]) -> ChartView:
+    """Return grouped bars for each method: the terms of its bound and the measured value."""
     labels = [
-        plotly_label(("~ " if kept.rate.theorem.up_to_constants else "") + method, 24)
-        for method, kept in found.items()
+        plotly_label(("~ " if bound.rate.theorem.up_to_constants else "") + method, 24)
+        for method, bound in bounds.items()
     ]
     terms = {
-        method: {term.name: term.value for term in kept.rate.terms}
-        for method, kept in found.items()
+        method: {term.name: term.value for term in bound.rate.terms}
+        for method, bound in bounds.items()
     }
-    names = [name for name in _TERMS if any(of.get(name, 0.0) > 0 for of in terms.values())]
-    shapes = ["" if kept.rate.holds else "/" for kept in found.values()]
-    bars = {name: [of.get(name, 0.0) for of in terms.values()] for name in names}
-    bars[_MEASURED] = [kept.measured for kept in found.values()]
+    names = [
+        name for name in _TERMS if any(by_name.get(name, 0.0) > 0 for by_name in terms.values())
+    ]
+    shapes = ["" if bound.rate.holds else "/" for bound in bounds.values()]
+    bars = {name: [by_name.get(name, 0.0) for by_name in terms.values()] for name in names}
+    bars[_MEASURED] = [bound.measured for bound in bounds.values()]
     data: list[dict[str, Any]] = [
         {
             "type": "bar",
@@ -199,16 +209,18 @@ def _view(curves: ScenarioCurves, found: dict[str, _Kept]) -> ChartView:
         }
         for name, values in bars.items()
     ]
-    known = [v for values in bars.values() for v in values if v > 0 and math.isfinite(v)] or [1.0]
-    # What is a thousand times less than all that decides would only make the rest small.
-    tops = [min(kept.measured, max(terms[method].values())) for method, kept in found.items()]
-    low = max(min(known), min(tops) / 1e3) or min(known)
+    positive = [v for values in bars.values() for v in values if v > 0 and math.isfinite(v)] or [
+        1.0
+    ]
+    # Cut off the axis three decades below the dominant terms, to keep those readable.
+    tops = [min(bound.measured, max(terms[method].values())) for method, bound in bounds.items()]
+    low = max(min(positive), min(tops) / 1e3) or min(positive)
     layout = {
         "barmode": "group",
         "xaxis": {
             "title": {"text": "mean of ‖∇f(x_t)‖²"},
             "type": "log",
-            "range": [math.log10(low) - 0.5, math.log10(max(known)) + 0.2],
+            "range": [math.log10(low) - 0.5, math.log10(max(positive)) + 0.2],
         },
         "yaxis": {"autorange": "reversed", "automargin": True, "showgrid": False},
         "showlegend": True,
@@ -218,29 +230,32 @@ def _view(curves: ScenarioCurves, found: dict[str, _Kept]) -> ChartView:
     rows = [
         [
             method,
-            format_number(kept.measured),
-            format_number(kept.rate.value),
-            *(format_number(terms[method][name]) if name in terms[method] else "" for name in names),
+            format_number(bound.measured),
+            format_number(bound.rate.value),
+            *(
+                format_number(terms[method][name]) if name in terms[method] else ""
+                for name in names
+            ),
         ]
-        for method, kept in found.items()
+        for method, bound in bounds.items()
     ]
-    header = ["mean of ‖∇f(x_t)‖²", "measured", "promised", *names]
-    alt = f"Bars for {len(found)} methods: the terms of what theorems promise. {curves.title}."
+    header = ["mean of ‖∇f(x_t)‖²", "measured", "bound", *names]
+    alt = f"Bar chart of the bound terms of {len(bounds)} methods. {curves.title}."
     return ChartView(alt, {"data": data, "layout": layout}, HtmlTable(header, rows))
 
 
-def _conditions(curves: ScenarioCurves, found: dict[str, _Kept]) -> str:
-    """Return which theorem speaks of which method, and what it asks of the run."""
+def _conditions(curves: ScenarioCurves, bounds: dict[str, _MeasuredBound]) -> str:
+    """Return an HTML table of each method's theorem and its conditions."""
     rows = []
-    for method, (rate, measured) in found.items():
+    for method, (rate, measured) in bounds.items():
         times = f"{rate.value / measured:.3g} times" if measured else "—"
         order = ", up to constants" if rate.theorem.up_to_constants else ""
-        said = times + order if rate.holds else "nothing is promised"
-        for i, each in enumerate(rate.conditions):
-            verdict = "holds" if each.holds else "FAILS"
-            here = f"{each.left:.3g} ≤ {each.right:.3g}"
-            about = ["", "", ""] if i else [said, f"{rate.stepsize:.3g}", rate.theorem.source]
-            rows.append([method, verdict, here, each.formula, *about])
-    header = ["method", "condition", "here", "asked", "promised / measured", "stepsize", "by"]
+        ratio = times + order if rate.holds else "no guarantee"
+        for i, condition in enumerate(rate.conditions):
+            verdict = "holds" if condition.holds else "FAILS"
+            values = f"{condition.left:.3g} ≤ {condition.right:.3g}"
+            details = ["", "", ""] if i else [ratio, f"{rate.stepsize:.3g}", rate.theorem.source]
+            rows.append([method, verdict, values, condition.formula, *details])
+    header = ["method", "status", "values", "condition", "bound / measured", "stepsize", "source"]
     table = render_table(f"Conditions: {curves.title}", HtmlTable(header, rows))
     return f"<h3>{escape(curves.title)}</h3>{table}"

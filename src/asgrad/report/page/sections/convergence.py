@@ -1,4 +1,4 @@
-"""How far every method gets: by time, by step, and by gradients computed."""
+"""Report section with convergence curves by time, step and gradient count."""
 
 from __future__ import annotations
 
@@ -13,84 +13,87 @@ from asgrad._runs.selection import MEASURES, Measure
 from asgrad._utils.registry import first_sentence
 from asgrad.errors import AsgradError
 from asgrad.recipes import parse_recipe
-from asgrad.report.figures import axis_label, seed_band, common_curves
+from asgrad.report.curves import common_curves, seed_band
+from asgrad.report.labels import axis_label, method_name
 from asgrad.report.page.components import (
     SCALE,
     Chart,
+    ChartView,
+    HtmlTable,
     Section,
     Switch,
-    HtmlTable,
-    ChartView,
     band_color,
-    plotly_label,
     format_number,
+    plotly_label,
     round_values,
 )
-from asgrad.report.page.context import ScenarioCurves, ReportContext
+from asgrad.report.page.context import ReportContext, ScenarioCurves
 
 _AXES = {"times": "time (s)", "steps": "server step", "gradients": "gradients computed"}
-_POINTS = 6000  # of all lines together, for each choice of axis and measure
-_MOMENTS = 8  # columns of the table
+_POINTS = 6000  # total over all lines, per combination of axis and metric
+_N_COLUMNS = 8  # columns of the data table
 
 
-def convergence(subject: ReportContext) -> Section | None:
-    """Return the curves, medians over the seeds in a band."""
-    panels = [curves for curves in subject.curves if curves.runs]
-    first = [curves.measure for curves in panels[:1]]
+def convergence(context: ReportContext) -> Section | None:
+    """Return the convergence charts: medians over seeds, with bands."""
+    scenarios = [curves for curves in context.curves if curves.runs]
+    first = [curves.measure for curves in scenarios[:1]]
     measures = [*first, *(m for m in MEASURES.values() if m not in first)]
-    measures = [m for m in measures if any(_is_known(curves, m) for curves in panels)]
-    if not measures:  # evaluations may come to none of them, as those of Flower's clients
+    measures = [m for m in measures if any(_has_metric(curves, m) for curves in scenarios)]
+    if not measures:  # evaluations by Flower clients may report none of the metrics
         return None
     switches = [
-        Switch("axis", "by", {"times": "time", "steps": "step", "gradients": "gradients"}),
-        Switch("measure", "measure", {m.name: m.symbol for m in measures}),
-        Switch(SCALE, "scale", {"": "as fits", "log": "log", "linear": "linear"}),
+        Switch("axis", "x-axis", {"times": "time", "steps": "step", "gradients": "gradients"}),
+        Switch("measure", "metric", {m.name: m.symbol for m in measures}),
+        Switch(SCALE, "scale", {"": "auto", "log": "log", "linear": "linear"}),
     ]
-    most = max(_POINTS // sum(len(curves.runs) for curves in panels), 20)
+    max_points = max(_POINTS // sum(len(curves.runs) for curves in scenarios), 20)
     charts = [
         Chart(
             curves.title,
             {
-                f"{axis} {measure.name}": _view(subject, curves, axis, measure, most)
+                f"{axis} {measure.name}": _view(context, curves, axis, measure, max_points)
                 for axis in _AXES
                 for measure in measures
             },
             zooms=True,
         )
-        for curves in panels
+        for curves in scenarios
     ]
-    n_seeds = max(len(runs) for curves in panels for runs in curves.runs.values())
+    n_seeds = max(len(runs) for curves in scenarios for runs in curves.runs.values())
     text = []
     if n_seeds > 1:
         spread = seed_band(np.zeros((n_seeds, 1)))[-1]
-        text.append(f"Lines are medians over {n_seeds} seeds, bands {spread}.")
-    if len(subject.styles) > 1:
-        text.append("Each method runs at its best stepsize. Press a name to hide its line.")
-    shown = {name: subject.styles[name] for curves in panels for name in curves.runs}
-    legend = {name: style for name, style in subject.styles.items() if name in shown}
+        text.append(f"Lines are medians over {n_seeds} seeds, and bands show the {spread}.")
+    if len(context.styles) > 1:
+        text.append("Each method runs at its tuned stepsize. Click a name to hide its line.")
+    shown = {name: context.styles[name] for curves in scenarios for name in curves.runs}
+    legend = {name: style for name, style in context.styles.items() if name in shown}
     if any(measure.name == "gradient_norm" for measure in measures):
-        text.append("‖∇f‖, the length of the gradient, is 0 where no small change lowers the loss.")
-    return Section("Convergence", text, switches, charts, legend, _explained(subject, list(shown)))
+        text.append("‖∇f‖ is the norm of the full gradient, which is 0 at a stationary point.")
+    return Section(
+        "Convergence", text, switches, charts, legend, _describe_methods(context, list(shown))
+    )
 
 
-def _explained(subject: ReportContext, methods: list[str]) -> str:
-    """Return what each method and its parts do, in their first sentences; open if they are few."""
-    said = []
+def _describe_methods(context: ReportContext, methods: list[str]) -> str:
+    """Return an HTML list that describes each method by the summary lines of its docstrings."""
+    items = []
     for method in methods:
-        with suppress(AsgradError):  # only its user can make it
-            recipe = parse_recipe("report", subject.recipes[method])
-            does = " ".join(first_sentence(type(thing)) for thing in recipe.things).strip()
-            if does:
-                said.append(f"<li><strong>{escape(method)}</strong> – {escape(does)}</li>")
-    if not said:
+        with suppress(AsgradError):  # a user-defined method cannot be rebuilt from its label
+            recipe = parse_recipe("report", context.recipes[method])
+            description = " ".join(first_sentence(type(part)) for part in recipe.things).strip()
+            if description:
+                items.append(f"<li><strong>{escape(method)}</strong> – {escape(description)}</li>")
+    if not items:
         return ""
-    is_open = " open" if len(said) <= 6 else ""
-    summary = "<summary>What each method does</summary>"
-    return f"<details{is_open}>{summary}<ul>{''.join(said)}</ul></details>"
+    is_open = " open" if len(items) <= 6 else ""
+    summary = "<summary>Method descriptions</summary>"
+    return f"<details{is_open}>{summary}<ul>{''.join(items)}</ul></details>"
 
 
-def _is_known(curves: ScenarioCurves, measure: Measure) -> bool:
-    """Say whether a measure is there."""
+def _has_metric(curves: ScenarioCurves, measure: Measure) -> bool:
+    """Return True if any run has a finite value of the metric."""
     return any(
         np.isfinite(getattr(run, measure.name)).any()
         for runs in curves.runs.values()
@@ -98,8 +101,10 @@ def _is_known(curves: ScenarioCurves, measure: Measure) -> bool:
     )
 
 
-def _view(subject: ReportContext, curves: ScenarioCurves, axis: str, measure: Measure, most: int) -> ChartView:
-    """Return the lines and bands of all methods along an axis, each of `most` points at most."""
+def _view(
+    context: ReportContext, curves: ScenarioCurves, axis: str, measure: Measure, max_points: int
+) -> ChartView:
+    """Return the lines and bands of all methods along an axis, thinned to `max_points` each."""
     lines: dict[str, tuple[np.ndarray, ...]] = {}
     data: list[dict[str, Any]] = []
     for method, runs in curves.runs.items():
@@ -107,18 +112,20 @@ def _view(subject: ReportContext, curves: ScenarioCurves, axis: str, measure: Me
         lines[method] = grid, np.median(seeds, axis=0), *seed_band(seeds)[:2]
         first = 1 if axis == "steps" else 0  # a logarithmic axis has no 0
         n_points = grid.size - first
-        kept = np.unique(np.linspace(0, n_points - 1, min(n_points, most)).round().astype(int))
-        drawn = [column[first + kept] for column in lines[method]]
-        data += _drawn(method, subject.styles[method], *drawn, banded=len(runs) > 1)
+        indices = np.unique(
+            np.linspace(0, n_points - 1, min(n_points, max_points)).round().astype(int)
+        )
+        drawn = [column[first + indices] for column in lines[method]]
+        data += _method_traces(method, context.styles[method], *drawn, banded=len(runs) > 1)
     layout = _layout(axis, measure, np.concatenate([median for _, median, _, _ in lines.values()]))
     if measure == curves.measure:
         layout["shapes"] = [_target(target, measure) for target in curves.targets]
     by = _AXES[axis].partition(" (")[0]
-    alt = f"Lines of {len(lines)} methods: {measure.words} by {by}. {curves.title}."
+    alt = f"Line chart of {len(lines)} methods: {measure.words} by {by}. {curves.title}."
     return ChartView(alt, {"data": data, "layout": layout}, _table(lines, _AXES[axis], measure))
 
 
-def _drawn(
+def _method_traces(
     method: str,
     style: dict[str, str],
     grid: np.ndarray,
@@ -128,7 +135,7 @@ def _drawn(
     *,
     banded: bool,
 ) -> list[dict[str, Any]]:
-    """Return a method's line, over its band if it has one."""
+    """Return the Plotly traces of a method: its band, if any, and its line."""
     band = {
         "x": round_values(np.append(grid, grid[::-1])),
         "y": round_values(np.append(low, high[::-1])),
@@ -142,7 +149,7 @@ def _drawn(
     line = {
         "x": round_values(grid),
         "y": round_values(median),
-        "name": plotly_label(method),
+        "name": plotly_label(method_name(method)),
         "line": {**style, "width": 2},
         "mode": "lines" if np.isfinite(median).sum() > 1 else "markers",
         "meta": method,
@@ -152,14 +159,14 @@ def _drawn(
 
 
 def _layout(axis: str, measure: Measure, drawn: np.ndarray) -> dict[str, Any]:
-    """Return the axes; what falls through more than a decade is shown by its logarithm."""
+    """Return the Plotly layout. Metrics that span more than a decade get a logarithmic axis."""
     known = drawn[np.isfinite(drawn)]
     decades = math.log10(known.max() / known.min()) if known.size and known.min() > 0 else 0.0
     layout: dict[str, Any] = {
         "xaxis": {
             "title": {"text": _AXES[axis]},
             "rangemode": "tozero",
-            "type": "log" if axis == "steps" else "linear",  # methods differ a lot in steps
+            "type": "log" if axis == "steps" else "linear",  # step counts differ widely
         },
         "yaxis": {
             "title": {"text": axis_label(measure)},
@@ -173,7 +180,7 @@ def _layout(axis: str, measure: Measure, drawn: np.ndarray) -> dict[str, Any]:
 
 
 def _target(target: float, measure: Measure) -> dict[str, Any]:
-    """Return the line of a target, named where it begins, on the side that curves come to last."""
+    """Return a target line, labeled at its left end on the side that the curves reach last."""
     side = "top" if measure.sign > 0 else "bottom"
     return {
         "type": "line", "xref": "paper", "x0": 0, "x1": 1, "y0": target, "y1": target,
@@ -183,18 +190,20 @@ def _target(target: float, measure: Measure) -> dict[str, Any]:
 
 
 def _table(lines: dict[str, tuple[np.ndarray, ...]], axis: str, measure: Measure) -> HtmlTable:
-    """Return the medians of all methods at a few places along an axis; a dash beyond its end."""
+    """Return each method's median at a few points of the axis; a dash after its run has ended."""
     end = max(float(grid[-1]) for grid, *_ in lines.values())
-    places = np.linspace(0, end, _MOMENTS + 1)
+    points = np.linspace(0, end, _N_COLUMNS + 1)
     if axis == _AXES["steps"]:
-        places = np.append(0, np.geomspace(1, max(end, 1), _MOMENTS))
+        points = np.append(0, np.geomspace(1, max(end, 1), _N_COLUMNS))
     if axis != _AXES["times"]:
-        places = np.unique(places.round())
+        points = np.unique(points.round())
     rows = []
     for method, (grid, median, _, _) in lines.items():
-        at = np.searchsorted(grid, places * (1 + 1e-12), side="right") - 1
-        at = np.maximum(at, 0)  # the clock of a live run goes before its first evaluation, of x_0
-        beyond = places > grid[-1] * (1 + 1e-12)
-        shown = np.where(beyond, np.nan, median[at])
-        rows.append([method, *(measure.text(float(value)) for value in shown)])
-    return HtmlTable([f"{measure.words} at {axis}", *(format_number(float(p), ".6g") for p in places)], rows)
+        indices = np.searchsorted(grid, points * (1 + 1e-12), side="right") - 1
+        indices = np.maximum(indices, 0)  # a training run evaluates x_0 slightly after time 0
+        beyond = points > grid[-1] * (1 + 1e-12)
+        values = np.where(beyond, np.nan, median[indices])
+        rows.append([method, *(measure.text(float(value)) for value in values)])
+    return HtmlTable(
+        [f"{measure.words} at {axis}", *(format_number(float(p), ".6g") for p in points)], rows
+    )

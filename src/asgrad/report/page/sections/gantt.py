@@ -1,4 +1,4 @@
-"""Who worked when, from the whole run down to single jobs; gantt.js draws what is zoomed to."""
+"""Report section with a zoomable Gantt chart, which gantt.js draws."""
 
 from __future__ import annotations
 
@@ -9,7 +9,15 @@ import numpy as np
 
 from asgrad.report.figures import STATUS_STYLES
 from asgrad.report.page.activity import OFFLINE, SENDING, Activity, JobWindow
-from asgrad.report.page.components import Chart, Section, Switch, HtmlTable, ChartView, plotly_label, format_number
+from asgrad.report.page.components import (
+    Chart,
+    ChartView,
+    HtmlTable,
+    Section,
+    Switch,
+    format_number,
+    plotly_label,
+)
 from asgrad.report.page.context import ReportContext
 from asgrad.trace import JobStatus
 
@@ -21,18 +29,19 @@ _PATTERNS = {
 }
 _STATES = {
     **{
-        int(fate): (words, color, _PATTERNS.get(fate, "")) for fate, (color, words) in STATUS_STYLES.items()
+        int(fate): (words, color, _PATTERNS.get(fate, ""))
+        for fate, (color, words) in STATUS_STYLES.items()
     },
     SENDING: ("sending", "#56B4E9", "/"),
-    OFFLINE: ("away", "#999999", "x"),
+    OFFLINE: ("offline", "#999999", "x"),
 }
-"""Words, colour and pattern: colour alone carries nothing."""
-_TICKS = 10**6  # in a window; times are whole numbers of them
+"""Label, color and pattern of each state. Patterns keep the chart readable without color."""
+_TICKS = 10**6  # per window; times are stored as integer ticks
 
 
-def gantt(subject: ReportContext) -> Section:
-    """Return the chart of one method at a time, and the shares of its workers' time as a table."""
-    activities = subject.activities
+def gantt(context: ReportContext) -> Section:
+    """Return the Gantt chart of one method at a time, with a table of time fractions per worker."""
+    activities = context.activities
     n_rows = next(iter(activities.values())).n_jobs.size
     views = {
         str(i): ChartView(
@@ -43,20 +52,22 @@ def gantt(subject: ReportContext) -> Section:
         for i, (method, activity) in enumerate(activities.items())
     }
     text = [
-        "Zoom in until single jobs show: by the wheel or two fingers, by dragging over a span, or "
-        "by the buttons. From afar a bar is as high as the share of the time that was spent so.",
-        *subject.worker_notes,
+        "Zoom in to see individual jobs: scroll, pinch, drag over a time range or use the "
+        "buttons. When zoomed out, the height of a bar is the fraction of time spent in that "
+        "state.",
+        *context.worker_notes,
     ]
     if any(len(activity.windows) > 1 for activity in activities.values()):
         text.append(
-            "Of a run as long as this, single jobs are kept at its start, around the longest delay "
-            "and at its end."
+            "For a run of this length, individual jobs are available only at the start, "
+            "around the longest delay and at the end."
         )
     if any(activity.is_decentralized for activity in activities.values()):
-        text.append("Where there is no server, sending includes waiting for neighbours.")
-    if subject.n_workers > n_rows:
+        text.append("In decentralized methods, sending includes waiting for neighbors.")
+    if context.n_workers > n_rows:
         text.append(
-            f"Shown are {n_rows} of {subject.n_workers} workers, from the fastest to the slowest."
+            f"The chart shows {n_rows} of {context.n_workers} workers, from the fastest to "
+            "the slowest."
         )
     switches = []
     if len(views) > 1:
@@ -64,35 +75,35 @@ def gantt(subject: ReportContext) -> Section:
     else:
         views = {"": views["0"]}
     chart = Chart("Workers over time", views, 150 + 22 * n_rows, zooms=True)
-    return Section("What the workers did", text, switches, [chart])
+    return Section("Worker activity", text, switches, [chart])
 
 
 def _figure(activity: Activity) -> dict[str, Any]:
-    """Return what gantt.js draws from: shares as bytes, windows as columns of whole numbers."""
+    """Return the data for gantt.js: time fractions as bytes, and windows as integer columns."""
     used = [state for state in _STATES if activity.shares[state].any()]
     shares = (activity.shares[used] * 255).round().astype(np.uint8)
     return {
         "end": activity.end_time,
         "workers": [plotly_label(worker, 20) for worker in activity.workers],
-        "states": [{"id": state, **_look(state)} for state in used],
+        "states": [{"id": state, **_state_style(state)} for state in used],
         "bins": shares.shape[2],
         "shares": base64.b64encode(shares.tobytes()).decode(),
         "windows": [_columns(window) for window in activity.windows],
     }
 
 
-def _look(state: int) -> dict[str, str]:
-    """Return how a state is drawn."""
-    words, color, pattern = _STATES[state]
-    return {"name": words, "color": color, "pattern": pattern}
+def _state_style(state: int) -> dict[str, str]:
+    """Return the name, color and pattern of a state."""
+    name, color, pattern = _STATES[state]
+    return {"name": name, "color": color, "pattern": pattern}
 
 
 def _columns(window: JobWindow) -> dict[str, Any]:
-    """Return a window's jobs; moments count from its begin, in millionths of it."""
+    """Return a window's jobs, with times in millionths of the window, counted from its start."""
     unit = max(window.end - window.begin, 1e-300) / _TICKS
 
-    def ticks(moments: np.ndarray) -> list[int]:
-        return [int(tick) for tick in ((moments - window.begin) / unit).round().tolist()]
+    def ticks(times: np.ndarray) -> list[int]:
+        return [int(tick) for tick in ((times - window.begin) / unit).round().tolist()]
 
     return {
         "name": window.name,
@@ -110,10 +121,10 @@ def _columns(window: JobWindow) -> dict[str, Any]:
 
 
 def _table(activity: Activity) -> HtmlTable:
-    """Return of every worker the jobs and the shares of its time."""
+    """Return a table of each worker's job count and time fractions."""
     shares = activity.shares.mean(axis=2)
     shown = [state for state in _STATES if shares[state].any()]
-    header = ["worker", "jobs begun", *(_STATES[state][0] for state in shown), "idle"]
+    header = ["worker", "jobs started", *(_STATES[state][0] for state in shown), "idle"]
     rows = [
         [
             worker,

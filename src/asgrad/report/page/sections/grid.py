@@ -1,4 +1,4 @@
-"""The tuning grid: what every method came to at every stepsize."""
+"""Report section with the result of each method at each stepsize."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._runs.results import Cell, Scenario
+from asgrad._runs.keys import unite_stepsizes
+from asgrad._runs.results import Cell, ComparisonResult, Scenario, scenario_label
 from asgrad._runs.selection import Measure
 from asgrad.engine.replay import Status
 from asgrad.errors import sanitize_name
-from asgrad.experiments import Comparison
-from asgrad.experiments.comparison.initial_grid import unite_stepsizes
-from asgrad.report.page.components import Chart, Section, HtmlTable, ChartView, plotly_label
+from asgrad.report.labels import scenario_title
+from asgrad.report.page.components import Chart, ChartView, HtmlTable, Section, plotly_label
 from asgrad.report.page.context import ReportContext
 
 _MARKS = {
@@ -21,61 +21,62 @@ _MARKS = {
     "chosen": ("star", "#ffffff", "#000000"),
     "diverged": ("x-thin", "#D55E00", "#D55E00"),
 }
-"""Symbol, fill and outline."""
-_MOST_DECADES = 7  # with a name each; beside four methods there is no room for more
+"""Symbol, fill color and outline color of each marker."""
+_MAX_DECADES = 7  # labeled on the color bar; more do not fit next to four methods
 
 
-def grid(subject: ReportContext) -> Section | None:
-    """Return a heat map for every panel: methods, stepsizes, and the measure they ended at."""
-    run = subject.run
-    if not isinstance(run, Comparison):
+def grid(context: ReportContext) -> Section | None:
+    """Return a heat map per scenario of the final metric by method and stepsize."""
+    run = context.run
+    if not isinstance(run, ComparisonResult):
         return None
     charts = []
-    for panel in run.panels:
-        cells = [cell for cell in run.cells if cell.panel == panel.name]
-        view, n_rows = _view(panel, cells, run.rule.judged)
-        charts.append(Chart(panel.title, {"": view}, 150 + 30 * max(n_rows, 4)))
+    for scenario in run.panels:
+        cells = [cell for cell in run.cells if cell.panel == scenario.name]
+        view, n_rows = _view(scenario, cells, run.rule.judged)
+        title = scenario_title(run, scenario)
+        charts.append(Chart(title, {"": view}, 150 + 30 * max(n_rows, 4)))
     text = [
-        f"The {run.rule.judged.words} at the end of the run, medians over the seeds. A star marks "
-        "the stepsize that was chosen, a cross one at which a seed diverged, a dash one that was "
-        "not tried."
+        f"Final {run.rule.judged.words} (median over seeds) at each stepsize (learning rate). "
+        "A star marks the chosen stepsize, a cross divergence of at least one seed, and a "
+        "dash a stepsize that was not tried."
     ]
-    return Section("Stepsizes tried", text, (), charts)
+    return Section("Stepsizes", text, (), charts)
 
 
-def _view(panel: Scenario, cells: list[Cell], measure: Measure) -> tuple[ChartView, int]:
-    """Return a panel's heat map, and how many methods it has."""
+def _view(scenario: Scenario, cells: list[Cell], measure: Measure) -> tuple[ChartView, int]:
+    """Return a scenario's heat map and its number of methods."""
     methods = list(dict.fromkeys(cell.method for cell in cells))
-    unit = panel.smoothness if panel.in_units else 1.0
-    words = "stepsize·L" if panel.in_units else "stepsize"
+    unit = scenario.smoothness if scenario.in_units else 1.0
+    label = "stepsize·L" if scenario.in_units else "stepsize"
     steps = unite_stepsizes([np.array([cell.stepsize for cell in cells])])
-    names = _told_apart(steps * unit)
+    names = _distinct_labels(steps * unit)
     shape = len(methods), len(names)
     values, marks = np.full(shape, np.nan), np.full(shape, "not tried", dtype=object)
-    found: dict[tuple[int, int], list[Cell]] = {}
+    groups: dict[tuple[int, int], list[Cell]] = {}
     for cell in cells:
-        place = methods.index(cell.method), int(np.argmin(np.abs(steps - cell.stepsize)))
-        found.setdefault(place, []).append(cell)
-    for place, seeds in found.items():
+        index = methods.index(cell.method), int(np.argmin(np.abs(steps - cell.stepsize)))
+        groups.setdefault(index, []).append(cell)
+    for index, seeds in groups.items():
         if any(cell.status == Status.DIVERGED for cell in seeds):
-            marks[place] = "diverged"
+            marks[index] = "diverged"
             continue
-        values[place] = np.median([getattr(cell, measure.name) for cell in seeds])
-        marks[place] = "chosen" if seeds[0].chosen else ""
+        values[index] = np.median([getattr(cell, measure.name) for cell in seeds])
+        marks[index] = "chosen" if seeds[0].chosen else ""
     rows = [
         [method, *(_text(measure, values[i, j], marks[i, j]) for j in range(shape[1]))]
         for i, method in enumerate(methods)
     ]
     alt = (
         f"Heat map of {len(methods)} methods and {len(names)} stepsizes: {measure.words}. "
-        f"{panel.name}"
+        f"{scenario_label(scenario.name)}"
     )
-    figure = {"data": _data(values, marks, measure), "layout": _layout(methods, names, words)}
-    return ChartView(alt, figure, HtmlTable([words, *names], rows)), len(methods)
+    figure = {"data": _data(values, marks, measure), "layout": _layout(methods, names, label)}
+    return ChartView(alt, figure, HtmlTable([label, *names], rows)), len(methods)
 
 
-def _told_apart(numbers: np.ndarray) -> list[str]:
-    """Return numbers as texts, with as many digits as tell them apart, but three at least."""
+def _distinct_labels(numbers: np.ndarray) -> list[str]:
+    """Format numbers with enough digits to distinguish them, and at least three."""
     for digits in range(3, 17):
         names = [f"{number:.{digits}g}" for number in numbers.tolist()]
         if len(set(names)) == len(names):
@@ -84,45 +85,45 @@ def _told_apart(numbers: np.ndarray) -> list[str]:
 
 
 def _text(measure: Measure, value: float, mark: str) -> str:
-    """Return a cell of the table."""
+    """Return the text of a table cell."""
     if mark in ("diverged", "not tried"):
         return mark
     return f"★ {measure.text(value)}" if mark else measure.text(value)
 
 
 def _data(values: np.ndarray, marks: np.ndarray, measure: Measure) -> list[dict[str, Any]]:
-    """Return the map and its marks; what spans decades is coloured by its logarithm."""
-    known = values[np.isfinite(values)]
-    decades = bool(known.size and known.min() > 0 and known.max() > 10 * known.min())
+    """Return the heat map and its markers. Colors are logarithmic if the values span a decade."""
+    finite = values[np.isfinite(values)]
+    decades = bool(finite.size and finite.min() > 0 and finite.max() > 10 * finite.min())
     with np.errstate(invalid="ignore"):
         shades = np.log10(values) if decades else values
     bar: dict[str, Any] = {"title": {"text": measure.symbol}, "thickness": 12, "outlinewidth": 0}
     if decades:
-        ends = math.floor(math.log10(known.min())), math.ceil(math.log10(known.max()))
+        ends = math.floor(math.log10(finite.min())), math.ceil(math.log10(finite.max()))
         n_decades = ends[1] - ends[0]
         digits = (1, 3) if n_decades <= 3 else (1,)
-        every = -(-n_decades // _MOST_DECADES)
-        ticks = [digit * 10.0**power for power in range(*ends, every) for digit in digits]
+        stride = -(-n_decades // _MAX_DECADES)
+        ticks = [digit * 10.0**power for power in range(*ends, stride) for digit in digits]
         bar |= {"tickvals": np.log10(ticks).tolist(), "ticktext": [f"{t:.3g}" for t in ticks]}
     elif measure.name == "accuracy":
         bar["tickformat"] = ".0%"
-    map_ = {
+    heatmap = {
         "type": "heatmap",
         "z": [[float(v) if np.isfinite(v) else None for v in row] for row in shades.tolist()],
         "text": [[measure.text(v) for v in row] for row in values.tolist()],
         "hovertemplate": "%{text}<extra></extra>",
         "hoverongaps": False,
         "colorscale": "Cividis",
-        "reversescale": measure.sign > 0,  # what is better is lighter
+        "reversescale": measure.sign > 0,  # lighter is better
         "xgap": 1,
         "ygap": 1,
         "colorbar": bar,
     }
-    found = [map_]
+    traces = [heatmap]
     for name, (symbol, fill, outline) in _MARKS.items():
         rows, columns = np.nonzero(marks == name)
         if rows.size:
-            found.append(
+            traces.append(
                 {
                     "type": "scatter",
                     "x": columns.tolist(),
@@ -139,21 +140,21 @@ def _data(values: np.ndarray, marks: np.ndarray, measure: Measure) -> list[dict[
                     "showlegend": True,
                 }
             )
-    return found
+    return traces
 
 
-def _in_two_lines(method: str) -> str:
-    """Return a recipe's name so that it leaves room for the map on a phone."""
+def _wrap_label(method: str) -> str:
+    """Break a long recipe label into two lines, to leave space for the heat map on a phone."""
     text = sanitize_name(method, 28)
     end = len(text) if len(text) <= 16 else 1 + max(text.rfind(sign, 9, 16) for sign in "+:,") or 14
     return "<br>".join(plotly_label(line) for line in (text[:end], text[end:]) if line)
 
 
-def _layout(methods: list[str], names: list[str], words: str) -> dict[str, Any]:
-    """Return the axes: places with names, so that names may be equal when they are shortened."""
+def _layout(methods: list[str], names: list[str], label: str) -> dict[str, Any]:
+    """Return the Plotly layout. The axes are numeric, because shortened labels may be equal."""
     return {
         "xaxis": {
-            "title": {"text": words, "standoff": 10},
+            "title": {"text": label, "standoff": 10},
             "tickvals": list(range(len(names))),
             "ticktext": names,
             "range": [-0.5, len(names) - 0.5],
@@ -163,7 +164,7 @@ def _layout(methods: list[str], names: list[str], words: str) -> dict[str, Any]:
         },
         "yaxis": {
             "tickvals": list(range(len(methods))),
-            "ticktext": [_in_two_lines(method) for method in methods],
+            "ticktext": [_wrap_label(method) for method in methods],
             "tickfont": {"size": 11},
             "range": [len(methods) - 0.5, -0.5],
             "showgrid": False,

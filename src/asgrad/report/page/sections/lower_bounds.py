@@ -1,4 +1,4 @@
-"""How far every method is from the least time that theory knows for any of them."""
+"""Report section that compares each method with the worst-case lower bound on time."""
 
 from __future__ import annotations
 
@@ -8,70 +8,89 @@ from typing import Any
 
 import numpy as np
 
-from asgrad.report.figures import common_curves
-from asgrad.report.page.components import Chart, Section, HtmlTable, ChartView, plotly_label, format_number, round_values
-from asgrad.report.page.context import ScenarioCurves, ReportContext
+from asgrad.report.curves import common_curves
+from asgrad.report.labels import method_name
+from asgrad.report.page.components import (
+    Chart,
+    ChartView,
+    HtmlTable,
+    Section,
+    format_number,
+    plotly_label,
+    round_values,
+)
+from asgrad.report.page.context import ReportContext, ScenarioCurves
 
-_POINTS = 200  # of a line
-_GOALS = 4  # columns of the table
-_STEP = 15  # points of the limit for each of them
+_POINTS = 200  # per line
+_N_COLUMNS = 4  # of the data table
+_STEP = 15  # points of the bound per column
+_BOUND_LABEL = "worst-case bound (without constants)"
 
 
-def lower_bound(subject: ReportContext) -> Section | None:
-    """Return when every method was at which gradient norm, and the limit beside it."""
+def lower_bound(context: ReportContext) -> Section | None:
+    """Return charts of the best gradient norm so far over time, together with the bound."""
     charts = [
         Chart(curves.title, {"": view})
-        for curves in subject.curves
-        if (view := _view(subject, curves)) is not None
+        for curves in context.curves
+        if (view := _view(context, curves)) is not None
     ]
     if not charts:
         return None
     text = [
-        "The dashed line estimates the least time in which these workers can bring ‖∇f‖ so far, up "
-        "to a constant factor: no gradient is stale, nobody waits for slower ones than pay, and as "
-        "many rounds are needed as synchronous SGD takes on this problem. A method that needs "
-        "fewer, as one may that steps more often, can be faster."
+        "The thick dashed line is a worst-case lower bound on the time that these workers "
+        "need to reach each gradient norm. It omits constant factors, so real runs can beat "
+        "it. It assumes no staleness, no waiting for workers that are too slow to help, and "
+        "as many rounds as synchronous SGD needs on this problem. A method that needs fewer "
+        "rounds, for example because it steps more often, can be faster."
     ]
-    return Section("The least possible time", text, (), charts, subject.styles)
+    return Section("Worst-case time bound", text, (), charts, context.styles)
 
 
-def _view(subject: ReportContext, curves: ScenarioCurves) -> ChartView | None:
-    """Return the lines of a problem; None where the bound needs what is not known."""
-    grounds = curves.grounds
-    if grounds is None:
+def _view(context: ReportContext, curves: ScenarioCurves) -> ChartView | None:
+    """Return the chart of one scenario, or None if the bound's inputs are unknown."""
+    inputs = curves.grounds
+    if inputs is None:
         return None
-    lines = {method: _descent(curves, method) for method in curves.runs}
+    lines = {method: _running_minimum(curves, method) for method in curves.runs}
     lines = {method: line for method, line in lines.items() if line[0].size > 1}
     start = max((float(norms[0]) for _, norms in lines.values()), default=0.0)
     end = min((float(norms[-1]) for _, norms in lines.values()), default=0.0)
     if not 0 < end < start:
         return None
-    goals = np.geomspace(start, end, _STEP * _GOALS + 1)
-    # Estimated for each of them alone: who gets farther was at the others before.
-    least = np.fmax.accumulate([grounds.lower_bound(n) for n in goals])
-    if not np.isfinite(least).any():
+    targets = np.geomspace(start, end, _STEP * _N_COLUMNS + 1)
+    # Each norm is estimated separately; reaching a lower norm cannot take less time.
+    bound = np.fmax.accumulate([inputs.lower_bound(n) for n in targets])
+    if not np.isfinite(bound).any():
         return None
     data = [
-        _line(_thinned(line), plotly_label(method), {**subject.styles[method], "width": 2}, method)
+        _line(
+            _thin(line),
+            plotly_label(method_name(method)),
+            {**context.styles[method], "width": 2},
+            method,
+        )
         for method, line in lines.items()
     ]
-    bounded = {"color": "#000000", "dash": "dash", "width": 2.5}
-    data.append(_line((least, goals), "limit, estimated", bounded))
+    bound_style = {"color": "#000000", "dash": "dash", "width": 2.5}
+    data.append(_line((bound, targets), _BOUND_LABEL, bound_style))
     layout = {
         "xaxis": {"title": {"text": "time (s)"}, "type": "log"},
-        "yaxis": {"title": {"text": "least ‖∇f(x)‖ so far"}, "type": "log"},
+        "yaxis": {"title": {"text": "‖∇f(x)‖, best so far"}, "type": "log"},
         "hovermode": "closest",
     }
-    alt = f"{len(lines)} methods and an estimated limit: gradient norm by time. {curves.title}."
+    alt = (
+        f"Gradient norm over time for {len(lines)} methods and the worst-case bound. "
+        f"{curves.title}."
+    )
     return ChartView(
         alt,
         {"data": data, "layout": layout},
-        _table(lines, goals[_STEP::_STEP], least[_STEP::_STEP]),
+        _table(lines, targets[_STEP::_STEP], bound[_STEP::_STEP]),
     )
 
 
-def _descent(curves: ScenarioCurves, method: str) -> tuple[np.ndarray, np.ndarray]:
-    """Return when the median over the seeds was lower than ever before, and how low."""
+def _running_minimum(curves: ScenarioCurves, method: str) -> tuple[np.ndarray, np.ndarray]:
+    """Return the times and values at which the median gradient norm reaches a new minimum."""
     runs, stepsize = curves.runs[method], curves.stepsizes[method]
     times, seeds = common_curves(runs, stepsize, "gradient_norm", "times")
     norms = np.minimum.accumulate(np.median(seeds, axis=0))
@@ -79,39 +98,43 @@ def _descent(curves: ScenarioCurves, method: str) -> tuple[np.ndarray, np.ndarra
     return times[lower], norms[lower]
 
 
-def _thinned(line: tuple[np.ndarray, np.ndarray]) -> tuple[np.ndarray, np.ndarray]:
-    """Return no more points of a line than are seen; a logarithmic axis has no time 0."""
-    kept = np.unique(np.linspace(1, line[0].size - 1, _POINTS).round().astype(int))
-    return line[0][kept], line[1][kept]
+def _thin(line: tuple[np.ndarray, np.ndarray]) -> tuple[np.ndarray, np.ndarray]:
+    """Thin a line to at most `_POINTS` points, without time 0, which a logarithmic axis lacks."""
+    indices = np.unique(np.linspace(1, line[0].size - 1, _POINTS).round().astype(int))
+    return line[0][indices], line[1][indices]
 
 
 def _line(
     line: tuple[np.ndarray, np.ndarray], name: str, style: Mapping[str, Any], method: str = ""
 ) -> dict[str, Any]:
-    """Return a line as Plotly takes it."""
+    """Return a line as a Plotly trace."""
     times, norms = line
-    seen = np.isfinite(times) & (times > 0)
+    visible = np.isfinite(times) & (times > 0)
     return {
         "type": "scatter",
-        "mode": "lines" if seen.sum() > 1 else "markers",
-        "x": round_values(times[seen]),
-        "y": round_values(norms[seen]),
+        "mode": "lines" if visible.sum() > 1 else "markers",
+        "x": round_values(times[visible]),
+        "y": round_values(norms[visible]),
         "name": name,
-        "line": {**style, "shape": "hv"},  # "so far" stays what it is until something is lower
+        "line": {**style, "shape": "hv"},  # the best value so far is a step function
         **({"meta": method} if method else {}),
     }
 
 
-def _table(lines: Mapping[str, Any], goals: np.ndarray, least: np.ndarray) -> HtmlTable:
-    """Return, for a few gradient norms, the bound and how many times as long each method took."""
-    rows = [["limit, estimated", *(f"{format_number(seconds)} s" for seconds in least)]]
+def _table(lines: Mapping[str, Any], targets: np.ndarray, bound: np.ndarray) -> HtmlTable:
+    """Return the bound for a few gradient norms, and each method's time and ratio to it."""
+    rows = [[_BOUND_LABEL, *(f"{format_number(seconds)} s" for seconds in bound)]]
     for method, (times, norms) in lines.items():
         row = [method]
-        for goal, seconds in zip(goals, least, strict=True):
-            there = np.flatnonzero(norms <= goal * (1 + 1e-9))
-            took = float(times[there[0]]) if there.size else math.inf
+        for target, seconds in zip(targets, bound, strict=True):
+            hits = np.flatnonzero(norms <= target * (1 + 1e-9))
+            time = float(times[hits[0]]) if hits.size else math.inf
             row.append(
-                f"{format_number(took)} s, {format_number(took / seconds)}×" if there.size and seconds else "—"
+                f"{format_number(time)} s, {format_number(time / seconds)}×"
+                if hits.size and seconds
+                else "—"
             )
         rows.append(row)
-    return HtmlTable(["time to ‖∇f(x)‖ ≤", *(format_number(float(goal)) for goal in goals)], rows)
+    return HtmlTable(
+        ["time to ‖∇f(x)‖ ≤", *(format_number(float(target)) for target in targets)], rows
+    )

@@ -1,4 +1,4 @@
-"""The figure of a paper's experiment, which may show more than the comparison that it rests on."""
+"""Report section with the figure of a paper reproduction, which may include additional runs."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from asgrad.report.page.components import Section
 from asgrad.report.page.context import ReportContext
 
 
-def paper_figure(subject: ReportContext) -> Section | None:
-    """Return the picture that the verdicts speak of; None of other runs, or where it is gone."""
-    path = subject.folder / PAPER_FIGURE if subject.paper and subject.folder else None
+def paper_figure(context: ReportContext) -> Section | None:
+    """Return the reproduction's figure, or None if the run has none."""
+    path = context.folder / PAPER_FIGURE if context.paper and context.folder else None
     if path is None or not path.is_file():
         return None
     image = b64encode(path.read_bytes()).decode()
     return Section(
-        "The experiment",
-        html=f'<img src="data:image/png;base64,{image}" alt="What the experiment measured; the '
-        'verdicts above say it in numbers">',
+        "Reproduced figure",
+        html=f'<img src="data:image/png;base64,{image}" alt="Results of the experiment; the '
+        'verdicts above give the numbers">',
     )

@@ -1,4 +1,4 @@
-"""What fixes the run, and the command that makes it again."""
+"""Report section with the run's configuration and the command that repeats it."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ import json
 from html import escape
 
 from asgrad._runs.folder import CONFIG, quoted
+from asgrad._runs.results import ComparisonResult
 from asgrad._utils.registry import command_prefix
 from asgrad.errors import AsgradError
-from asgrad.experiments import Comparison
 from asgrad.recipes.parser import parse_recipe
 from asgrad.report.page.components import Section
 from asgrad.report.page.context import ReportContext
@@ -18,39 +18,39 @@ from asgrad.trace import Trace
 from asgrad.training import TrainingResult
 
 
-def settings(subject: ReportContext) -> Section:
-    """Return command and configuration, to be copied."""
-    command = rerun_command(subject)
-    html = f"<h3>Configuration</h3><pre tabindex='0'>{escape(_settings(subject))}</pre>"
+def settings(context: ReportContext) -> Section:
+    """Return the command and the configuration as copyable text."""
+    command = rerun_command(context)
+    html = f"<h3>Configuration</h3><pre tabindex='0'>{escape(_settings(context))}</pre>"
     if command:
-        html = f"<h3>The run again</h3><pre tabindex='0'>{escape(command)}</pre>{html}"
-    text = [] if command else ["No command makes this run again: it is one of Python."]
+        html = f"<h3>Command to repeat this run</h3><pre tabindex='0'>{escape(command)}</pre>{html}"
+    text = [] if command else ["This run was created in Python, so no command repeats it."]
     return Section("Settings", text, html=html)
 
 
-def _settings(subject: ReportContext) -> str:
-    """Return what fixes the run, as text."""
-    run, folder = subject.run, subject.folder
-    if subject.paper:
-        return subject.paper.settings
+def _settings(context: ReportContext) -> str:
+    """Return the run's configuration as TOML or JSON."""
+    run, folder = context.run, context.folder
+    if context.paper:
+        return context.paper.settings
     if folder is not None and (folder / CONFIG).is_file():
         text = (folder / CONFIG).read_text(encoding="utf-8", errors="replace")
         return "\n".join(line for line in text.splitlines() if not line.startswith("# whole"))
     if isinstance(run, Trace):
         return json.dumps(dataclasses.asdict(run.header), indent=1, ensure_ascii=False)
-    said = run.origin if isinstance(run, Comparison) else run.settings
-    return json.dumps(said, indent=1, ensure_ascii=False, default=str)
+    config = run.origin if isinstance(run, ComparisonResult) else run.settings
+    return json.dumps(config, indent=1, ensure_ascii=False, default=str)
 
 
-def rerun_command(subject: ReportContext) -> str:
-    """Return the command that makes the run again; empty if there is none."""
-    run, folder = subject.run, subject.folder
-    if subject.paper:
-        return subject.paper.command
+def rerun_command(context: ReportContext) -> str:
+    """Return the command that repeats the run, or an empty string if there is none."""
+    run, folder = context.run, context.folder
+    if context.paper:
+        return context.paper.command
     if folder is not None and (folder / CONFIG).is_file():
-        verb = "train" if isinstance(run, TrainingResult) else "compare"
-        again = folder.with_name(f"{folder.name}-again")
-        return f"{command_prefix()} {verb} {quoted(folder / CONFIG)} --out {quoted(again)}"
+        subcommand = "train" if isinstance(run, TrainingResult) else "compare"
+        out = folder.with_name(f"{folder.name}-again")
+        return f"{command_prefix()} {subcommand} {quoted(folder / CONFIG)} --out {quoted(out)}"
     if not isinstance(run, Trace):
         return ""
     header = run.header
@@ -59,9 +59,9 @@ def rerun_command(subject: ReportContext) -> str:
         "time": f"--until-time {header.end_time!r}",
         "jobs": f"--jobs {run.summary.n_computed}",
     }
-    if header.stopped_by not in limits:  # by hand, say
+    if header.stopped_by not in limits:  # for example, interrupted
         return ""
-    try:  # a method of somebody's own, or real workers, are in no command
+    try:  # user-defined methods and real workers have no command-line form
         parse_recipe("report", header.recipe)
         parse_times("report", header.times)
     except AsgradError:

@@ -1,4 +1,4 @@
-"""The answer, in two sentences a problem, made from the numbers; also where it is a poor one."""
+"""The summary at the top of the report, generated from the results, including negative ones."""
 
 from __future__ import annotations
 
@@ -6,80 +6,80 @@ import math
 
 import numpy as np
 
-from asgrad._runs.results import MethodSummary, Scenario
+from asgrad._runs.keys import BASELINE
+from asgrad._runs.results import ComparisonResult, MethodSummary, Scenario, scenario_label
 from asgrad._runs.selection import MEASURES, has_improved
-from asgrad.experiments import Comparison
-from asgrad.experiments.advice.candidates import BASELINE
+from asgrad.report.labels import capitalize, method_name, target_text
 from asgrad.report.page.context import ReportContext
-from asgrad.report.table import format_seconds
+from asgrad.report.table import format_seconds, format_speedup
 from asgrad.trace import Trace
 from asgrad.training import TrainingResult
 
-_ENDINGS = {
-    "steps": "took all its steps",
-    "jobs": "took all its jobs",
-    "time": "ran for its time",
+_STOP_REASONS = {
+    "steps": "reached its step limit",
+    "jobs": "reached its job limit",
+    "time": "reached its time limit",
     "target": "reached its target",
-    "callback": "was ended by a callback",
+    "callback": "was stopped by a callback",
     "interrupted": "was interrupted",
     "diverged": "diverged",
-    "too few workers": "lost its workers",
+    "too few workers": "stopped with too few workers",
 }
 
 
-def summarize(subject: ReportContext) -> list[str]:
-    """Return a paragraph for every problem, or one on the training or the trace.
+def summarize(context: ReportContext) -> list[str]:
+    """Return the summary paragraphs: one per scenario, training run or trace.
 
-    Of an experiment of a paper it is the verdicts, where there are any.
+    For a paper reproduction, they are its verdicts, if it has any.
     """
-    run = subject.run
-    if isinstance(run, Comparison):
-        verdicts = subject.paper.verdicts if subject.paper else []
-        return list(verdicts) or [summarize_scenario(run, panel) for panel in run.panels]
+    run = context.run
+    if isinstance(run, ComparisonResult):
+        verdicts = context.paper.verdicts if context.paper else []
+        return list(verdicts) or [summarize_scenario(run, scenario) for scenario in run.panels]
     return [summarize_training(run) if isinstance(run, TrainingResult) else summarize_trace(run)]
 
 
-def summarize_scenario(run: Comparison, panel: Scenario) -> str:
-    """Say who is first on a problem, by how much, and how soon, beside tuned synchronous SGD."""
-    lines = [line for line in run.lines if line.panel == panel.name]
-    where = f"{panel.name[0].upper()}{panel.name[1:]}: " if panel.name else ""
-    nothing = "nothing" if where else "Nothing"
-    settled = [line for line in lines if not math.isnan(line.stepsize)]
+def summarize_scenario(run: ComparisonResult, scenario: Scenario) -> str:
+    """Return a scenario's fastest method and best final value, compared with synchronous SGD."""
+    prefix = f"{capitalize(scenario_label(scenario.name))}: " if scenario.name else ""
+    lines = [line for line in run.lines if line.panel == scenario.name]
+    converged = [line for line in lines if not math.isnan(line.stepsize)]
     measure = run.rule.judged
-    if not settled:
-        return f"{where}{nothing} came of it: every method diverged at every stepsize."
-    first = settled[0]
-    if not any(line.helps for line in settled):
-        start, end = panel.start[measure.name], _end(run, first)
+    if not converged:
+        return f"{prefix}Every method diverged at every stepsize."
+    best = converged[0]
+    name, end = method_name(best.method), _final_value(run, best)
+    if not any(line.helps for line in converged):
+        start = scenario.start[measure.name]
         clearly = "clearly " if measure.sign * end < measure.sign * start else ""
         return (
-            f"{where}{nothing} helped: no method ends {clearly}better than it began. The best, "
-            f"{first.method}, went from {measure.symbol} {measure.text(start)} to "
-            f"{measure.text(end)}."
+            f"{prefix}No method {clearly}improved on the initial model. The best, {name}, went "
+            f"from {measure.symbol} {measure.text(start)} to {measure.text(end)}."
         )
-    is_first = "is first by time, and ends at" if run.rule.by_time else "is first, with"
-    is_first = is_first if len(lines) > 1 else "ends at"
-    said = f"{where}{first.method} {is_first} {measure.symbol} {measure.text(_end(run, first))}"
-    base = next((line for line in settled if line.method == BASELINE), None)
-    other = base if base is not None and base is not first else None
-    if other is None and len(settled) > 1:
-        other = settled[1]
-    name = "tuned synchronous SGD" if other is base else other.method if other else ""
+    is_ranked = len(lines) > 1 and not run.rule.by_time
+    text = f"{name} ends at {'the best ' * is_ranked}{measure.words}"
+    text += f"{',' * is_ranked} {measure.text(end)}"
+    baseline = next((line for line in converged if line.method == BASELINE), None)
+    other = baseline if baseline is not None and baseline is not best else None
+    if other is None and len(converged) > 1:
+        other = converged[1]
     if other is not None:
-        said += f"; {name} ends at {measure.text(_end(run, other))}{_times(run, first, other)}"
-    if base is None:
-        there = any(line.method == BASELINE for line in lines)
-        said += f"; synchronous SGD {'diverged' if there else 'was not compared'}"
-    return f"{said}.{_soonest(run, panel, settled, base)}"
+        name = "tuned synchronous SGD" if other is baseline else method_name(other.method)
+        text += f"; {name} ends at {measure.text(_final_value(run, other))}"
+        text += _ratio_clause(run, best, other)
+    if baseline is None:
+        was_compared = any(line.method == BASELINE for line in lines)
+        text += f"; synchronous SGD {'diverged' if was_compared else 'was not compared'}"
+    return f"{prefix}{_fastest_sentence(run, scenario, converged, baseline)}{text}."
 
 
-def _end(run: Comparison, line: MethodSummary) -> float:
-    """Return where a method ends."""
+def _final_value(run: ComparisonResult, line: MethodSummary) -> float:
+    """Return a method's final value of the selection metric."""
     return float(getattr(line, run.rule.measure))
 
 
-def _times(run: Comparison, first: MethodSummary, other: MethodSummary) -> str:
-    """Say how many times higher the other ends, and whether the seeds agree on the order."""
+def _ratio_clause(run: ComparisonResult, first: MethodSummary, other: MethodSummary) -> str:
+    """Return a clause with the ratio of two final values and whether their seed ranges overlap."""
     measure = run.rule.judged
     ours, theirs = (
         [
@@ -89,76 +89,83 @@ def _times(run: Comparison, first: MethodSummary, other: MethodSummary) -> str:
         ]
         for line in (first, other)
     )
-    low, high = _end(run, first), _end(run, other)
+    low, high = _final_value(run, first), _final_value(run, other)
     if low == high:
-        return ", as well"
+        return " as well"
     factor = f", {high / low:.3g} times as high" if measure.name == "gradient_norm" and low else ""
-    # Who is first by time may well end higher, with all seeds.
+    # The fastest method may end at a higher value with every seed, so test both directions.
     if len(ours) > 1 and max(ours) >= min(theirs) and max(theirs) >= min(ours):
-        return f"{factor}, which is within the spread of the seeds"
+        return f"{factor}, which is within the range over seeds"
     return factor
 
 
-def _soonest(run: Comparison, panel: Scenario, lines: list[MethodSummary], base: MethodSummary | None) -> str:
-    """Say who is at the first target first, and when synchronous SGD is."""
-    reached = [line for line in lines if line.times_to_target]
-    times = {line.method: line.times_to_target[0][0] for line in reached}
-    soonest = min(times.values(), default=math.inf)
-    if not math.isfinite(soonest):
+def _fastest_sentence(
+    run: ComparisonResult,
+    scenario: Scenario,
+    lines: list[MethodSummary],
+    baseline: MethodSummary | None,
+) -> str:
+    """Return a sentence on the fastest method to the first target; empty if none reaches it."""
+    times = {line.method: line.times_to_target[0][0] for line in lines if line.times_to_target}
+    shortest = min(times.values(), default=math.inf)
+    if not math.isfinite(shortest):
         return ""
-    measure, target = run.rule.judged, panel.targets[0]
-    sign = "≥" if measure.sign < 0 else "≤"
-    names = " and ".join(method for method, time in times.items() if time == soonest)
-    goal = f"{measure.symbol} {sign} {measure.text(target)}"
-    said = f" Soonest at {goal}: {names}, after " if len(lines) > 1 else f" It is at {goal} after "
-    said += format_seconds(soonest, " s")
-    if base is None or base.method in names.split(" and "):
-        return f"{said}."
-    late = times[base.method]
-    if not math.isfinite(late):
-        return f"{said}; synchronous SGD never gets there."
-    factor = f", {late / soonest:.2g} times as long" if soonest else ""
-    return f"{said}; synchronous SGD needs {format_seconds(late, ' s')}{factor}."
+    fastest = [method for method, time in times.items() if time == shortest]
+    text = (
+        f"{' and '.join(map(method_name, fastest))} {'reach' if len(fastest) > 1 else 'reaches'} "
+        f"{target_text(run.rule.judged, scenario.targets[0])}{' first,' * (len(lines) > 1)} "
+        f"in {format_seconds(shortest, ' s')}"
+    )
+    if baseline is None or baseline.method in fastest:
+        return f"{text}. "
+    time = times[baseline.method]
+    if not math.isfinite(time):
+        return f"{text}; synchronous SGD does not reach it. "
+    ratio = f", {format_speedup(time / shortest)} as long" if shortest else ""
+    return f"{text}; synchronous SGD needs {format_seconds(time, ' s')}{ratio}. "
 
 
 def summarize_training(run: TrainingResult) -> str:
-    """Say how a training ended, and what became of its model."""
+    """Return why a training run stopped and how its metrics changed."""
     trace, status = run.trace, str(run.status)
-    how = _ENDINGS.get(status, f"ended: {status}")
-    said = f"The training {how}: {_count(trace.n_steps, 'step')} in {trace.header.end_time:.3g} s."
-    known = [m for m in MEASURES.values() if _is_known(getattr(run, m.name))]
-    if not known:
-        return f"{said} Nothing was evaluated."
-    ends = {m.name: [float(getattr(run, m.name)[i]) for i in (0, -1)] for m in known}
+    reason = _STOP_REASONS.get(status, f"stopped: {status}")
+    text = (
+        f"Training {reason} after {_count(trace.n_steps, 'step')} in {trace.header.end_time:.3g} s."
+    )
+    evaluated = [m for m in MEASURES.values() if _was_evaluated(getattr(run, m.name))]
+    if not evaluated:
+        return f"{text} The model was not evaluated."
+    ends = {m.name: [float(getattr(run, m.name)[i]) for i in (0, -1)] for m in evaluated}
     changes = [
         f"{measure.symbol} {measure.text(ends[measure.name][0])} → "
         f"{measure.text(ends[measure.name][1])}"
-        for measure in sorted(known, key=lambda measure: measure.name != "loss")
+        for measure in sorted(evaluated, key=lambda measure: measure.name != "loss")
     ]
-    verdict = "It did not help, the loss did not fall"
+    verdict = "The loss did not decrease"
     if "loss" in ends and ends["loss"][1] < ends["loss"][0]:
-        fell = has_improved(MEASURES["loss"], *ends["loss"])
-        verdict = "The loss fell" if fell else "It hardly helped, the loss fell by less than 1%"
-    return f"{said} {verdict}: {', '.join(changes)}."
+        improved = has_improved(MEASURES["loss"], *ends["loss"])
+        verdict = "The loss decreased" if improved else "The loss decreased by less than 1%"
+    return f"{text} {verdict}: {', '.join(changes)}."
 
 
-def _is_known(values: np.ndarray) -> bool:
-    """Say whether a measure was evaluated at the start and at the end."""
+def _was_evaluated(values: np.ndarray) -> bool:
+    """Return True if a metric is finite at the first and the last evaluation."""
     return bool(values.size and np.isfinite(values[[0, -1]]).all())
 
 
 def summarize_trace(trace: Trace) -> str:
-    """Say how fast the server stepped, and what became of the workers' time."""
-    found = trace.summary
-    idle = found.idle_times.sum() / max(found.end_time * trace.n_workers, 1e-300)
-    workers, steps = _count(trace.n_workers, "worker"), _count(found.n_steps, "step")
+    """Return the step count, delays, idle time and wasted jobs of a trace."""
+    summary = trace.summary
+    idle = summary.idle_times.sum() / max(summary.end_time * trace.n_workers, 1e-300)
+    workers, steps = _count(trace.n_workers, "worker"), _count(summary.n_steps, "step")
     return (
-        f"{workers} took {steps} in {found.end_time:.6g} s; the average delay is "
-        f"{found.tau_avg:.3g} steps, the largest {found.tau_max}. Workers computed nothing in "
-        f"{idle:.0%} of their time, and {found.wasted_share:.0%} of the finished jobs were wasted."
+        f"{workers} took {steps} in {summary.end_time:.6g} s. The mean delay is "
+        f"{summary.tau_avg:.3g} steps and the maximum is {summary.tau_max}. Workers were idle "
+        f"{idle:.0%} of the time, and {summary.wasted_share:.0%} of the finished jobs were "
+        "wasted."
     )
 
 
-def _count(number: int, what: str) -> str:
-    """Return a number of things."""
-    return f"{number:,} {what}{'s' * (number != 1)}"
+def _count(number: int, noun: str) -> str:
+    """Return a count with thousands separators and its noun, such as "1,000 steps"."""
+    return f"{number:,} {noun}{'s' * (number != 1)}"
