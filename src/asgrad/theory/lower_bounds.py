@@ -23,7 +23,7 @@ from asgrad.errors import (
 )
 from asgrad.methods import Sync
 from asgrad.theorems import Constants, Symbols, Term
-from asgrad.theorems.formulas import short_repr as written
+from asgrad.theorems.formulas import shown as written
 from asgrad.theorems.formulas import value_of
 from asgrad.trace import JobStatus
 
