@@ -334,7 +334,10 @@ def test_without_a_name_a_fresh_one_is_found(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / DEFAULT_FOLDER).mkdir(parents=True)
     with open_comparison(None) as second, open_comparison(None) as third:
-        assert [run.target for run in (second, third)] == [Path(f"{DEFAULT_FOLDER}-2"), Path(f"{DEFAULT_FOLDER}-3")]
+        assert [run.target for run in (second, third)] == [
+            Path(f"{DEFAULT_FOLDER}-2"),
+            Path(f"{DEFAULT_FOLDER}-3"),
+        ]
     assert [p.name for p in (tmp_path / "runs").iterdir()] == ["compare"]
 
 

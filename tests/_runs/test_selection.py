@@ -90,8 +90,12 @@ def test_gaining_is_more_than_noise():
 
 def test_rules_are_checked_and_said(refused):
     """A misspelt measure names the closest; the sentence says window, seeds and direction."""
-    assert "Did you mean 'gradient_norm'" in refused(lambda: SelectionRule.of("gradient-norm", 0.2, "loss"))
-    assert "window must lie in (0, 1], got 2" in refused(lambda: SelectionRule.of("loss", 2.0, "loss"))
+    assert "Did you mean 'gradient_norm'" in refused(
+        lambda: SelectionRule.of("gradient-norm", 0.2, "loss")
+    )
+    assert "window must lie in (0, 1], got 2" in refused(
+        lambda: SelectionRule.of("loss", 2.0, "loss")
+    )
     assert SelectionRule.of(None, 0.2, "loss").measure == "loss"
     by_time = SelectionRule.of("time_to_target", 0.2, "gradient_norm")
     assert (by_time.by_time, by_time.measure) == (True, "gradient_norm")

@@ -67,14 +67,16 @@ def test_rounds_are_those_of_gradient_descent():
 def test_what_is_not_known_or_takes_long_is_left_out(monkeypatch, tmp_path):
     """A problem of one's own; a large one. What is written reads back."""
     problem = ag.problems.Tridiagonal(5, n_workers=2)
-    known = TheoryInputs(ProblemDifficulty.of(problem, 3), np.array([1.0, np.inf]), np.array([np.inf, 7.0]))
+    known = TheoryInputs(
+        ProblemDifficulty.of(problem, 3), np.array([1.0, np.inf]), np.array([np.inf, 7.0])
+    )
     monkeypatch.setattr(grounds, "_PATIENCE", 0.0)
     unknown = TheoryInputs(ProblemDifficulty.of(problem, 3), np.ones(2), np.full(2, np.inf))
     assert np.isnan(unknown.difficulty.constants.smoothness)
     assert not unknown.difficulty.norms.size
     for each in (known, unknown):
         write_metadata(tmp_path, each.to_dict())
-        again = TheoryInputs.read(read_json(tmp_path / "run.json"))
+        again = TheoryInputs.from_dict(read_json(tmp_path / "run.json"))
         np.testing.assert_array_equal(again.difficulty.norms, each.difficulty.norms)
         assert repr(again.difficulty.constants) == repr(each.difficulty.constants)
         np.testing.assert_array_equal(again.paces, each.paces)

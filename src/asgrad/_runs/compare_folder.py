@@ -16,38 +16,38 @@ from pathlib import Path
 from typing import Any
 
 from asgrad._runs.compare_io import (
-    KIND,
     COMPARISON,
+    KIND,
     SCHEMA_VERSION,
-    is_unfinished_comparison,
     is_comparison,
+    is_unfinished_comparison,
     read_comparison_metadata,
     read_results,
-    write_piece,
     write_comparison,
+    write_piece,
 )
 from asgrad._runs.folder import (
     CONFIG,
     METADATA,
     PIECES,
-    lock_folder,
     check_config,
     check_name,
-    remove_unfinished,
+    final_path,
+    lock_folder,
     quoted,
     reject_symlinks,
-    final_path,
+    remove_unfinished,
     unfinished_path,
     write_config,
     write_metadata,
 )
+from asgrad._runs.keys import Key
 from asgrad._runs.results import ComparisonResult
 from asgrad._runs.train_folder import is_unfinished_training
-from asgrad._utils.files import write_error, check_target, numbered_names
+from asgrad._utils.files import check_target, numbered_names, write_error
 from asgrad._utils.registry import command_prefix
 from asgrad.engine.replay import Result
 from asgrad.errors import AsgradError
-from asgrad.experiments.comparison.executor import Key
 from asgrad.problems.fingerprint import difference
 
 DEFAULT_FOLDER = "runs/compare"
@@ -144,7 +144,9 @@ class ComparisonWriter:
     def finish(self, comparison: ComparisonResult, draw: Callable[[Path], None]) -> Path:
         """Write the whole run in the place where it belongs; return that."""
         try:
-            self.target = write_comparison(comparison, self.target, self.config, draw, elsewhere=True)
+            self.target = write_comparison(
+                comparison, self.target, self.config, draw, elsewhere=True
+            )
         except AsgradError as error:
             raise AsgradError(f"{error} {self.resume_hint}") from error
         remove_unfinished(self.working, self.target, _PARTS)
@@ -197,13 +199,17 @@ def open_comparison(
         raise write_error(str(working), error) from error
     with lock_folder(working):
         by_command = config is not None
-        run = ComparisonWriter(target, working, resume, config, by_command=by_command, replaces=overwrite)
+        run = ComparisonWriter(
+            target, working, resume, config, by_command=by_command, replaces=overwrite
+        )
         run.stood = resume and is_unfinished_comparison(working)
         try:
             if path is not None:  # again: another process may have ended it meanwhile
                 _check_place(target, working, overwrite, resume)
             if resume:
-                run.facts = read_comparison_metadata(working if is_unfinished_comparison(working) else target)
+                run.facts = read_comparison_metadata(
+                    working if is_unfinished_comparison(working) else target
+                )
                 run.replaces = bool(run.facts.get("replaces"))
                 # What an overwriting comparison was to replace is none of its own.
                 if not run.replaces:
@@ -239,7 +245,9 @@ def _remove_unused(working: Path, made: list[Path]) -> None:
 def _check_place(target: Path, working: Path, overwrite: bool, resume: bool) -> None:
     """Refuse a place that holds what must not be lost, or holds nothing to go on from."""
     check_name(target)
-    check_target(target, COMPARISON, overwrite=True)  # what is there is refused below, in more words
+    check_target(
+        target, COMPARISON, overwrite=True
+    )  # what is there is refused below, in more words
     reject_symlinks(_PARTS, working)
     if is_unfinished_training(working):
         raise AsgradError(f"{working} is of a training that was not finished; choose another name.")
@@ -300,7 +308,10 @@ def stored_config(path: str | Path) -> Path:
     """
     target = final_path(Path(path))
     beside = unfinished_path(target)
-    for folder, stands in ((beside, is_unfinished_comparison(beside)), (target, is_comparison(target))):
+    for folder, stands in (
+        (beside, is_unfinished_comparison(beside)),
+        (target, is_comparison(target)),
+    ):
         if stands:
             read_comparison_metadata(folder)  # of another version, say
             if not (folder / CONFIG).is_file():

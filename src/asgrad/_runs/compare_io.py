@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 import re
 import warnings
 from collections.abc import Callable, Iterator, Mapping
@@ -22,12 +23,13 @@ from asgrad._runs.folder import (
     write_config,
     write_metadata,
 )
-from asgrad._runs.results import Cell, ComparisonResult
-from asgrad._runs.selection import MEASURES
+from asgrad._runs.keys import Horizon, Key, join_lanes, take_lanes
+from asgrad._runs.results import Cell, ComparisonResult, Scenario
+from asgrad._runs.selection import MEASURES, SelectionRule
+from asgrad._runs.theory_inputs import TheoryInputs
 from asgrad._utils.files import FolderKind, new_folder, read_json, write_table
 from asgrad.engine.replay import Result, Status
-from asgrad.errors import AsgradError, describe_read_failure, describe_error
-from asgrad.experiments.comparison.executor import Key, join_lanes, take_lanes
+from asgrad.errors import AsgradError, describe_error, describe_read_failure, unknown_name_error
 from asgrad.problems.fingerprint import hashed
 from asgrad.recipes import Recipe
 from asgrad.trace import Trace
@@ -43,7 +45,9 @@ def is_comparison(folder: Path) -> bool:
     return (folder / METADATA).is_file() and (folder / _RESULTS).is_file()
 
 
-COMPARISON = FolderKind("comparison", is_comparison, (CONFIG, _RESULTS, METRICS, METADATA, _TRACES, _FIGURES))
+COMPARISON = FolderKind(
+    "comparison", is_comparison, (CONFIG, _RESULTS, METRICS, METADATA, _TRACES, _FIGURES)
+)
 
 
 def is_unfinished_comparison(folder: Path) -> bool:
@@ -168,6 +172,53 @@ def _read_facts(path: Path) -> dict[str, Any]:
         if not isinstance(facts, dict) or facts.get("schema_version") not in (1, 2):
             raise
     return facts
+
+
+def load_comparison(folder: Path, recipes: Mapping[str, Recipe] | None = None) -> ComparisonResult:
+    """Load a finished comparison.
+
+    Parameters
+    ----------
+    folder : Path
+        The run folder.
+    recipes : mapping of str to Recipe, optional
+        User-defined recipes by label, to attach to their traces. Files store only the labels.
+
+    Raises
+    ------
+    AsgradError
+        If there is no finished comparison, it is damaged, or it lacks one of `recipes`.
+    """
+    metadata, recipes = read_comparison_metadata(folder), recipes or {}
+    if not is_comparison(folder):
+        raise AsgradError(f"no finished comparison found at {folder}.")
+    try:
+        keys = [(method, seed) for method, seed in metadata["traces"]]
+        for name in recipes.keys() - dict(keys).keys():
+            raise unknown_name_error(f"method of {folder}", name, dict(keys))
+        return ComparisonResult(
+            panels=[_parse_scenario(panel) for panel in metadata["panels"]],
+            cells=read_cells(folder),
+            results=read_results(folder),
+            traces=StoredTraces(folder, keys, recipes),
+            rule=SelectionRule(**metadata["rule"]),
+            horizon=Horizon(**metadata["horizon"]),
+            notes=list(metadata["notes"]),
+            origin={name: metadata[name] for name in ("identity", "asked")},
+            complete=bool(metadata["complete"]),
+            grounds={k: TheoryInputs.from_dict(v) for k, v in metadata.get("grounds", {}).items()},
+        )
+    except (KeyError, TypeError, ValueError) as error:
+        if isinstance(error, AsgradError):
+            raise
+        raise AsgradError(f"run {folder} is damaged: {error}.") from error
+
+
+def _parse_scenario(stored: dict[str, Any]) -> Scenario:
+    """Build a scenario from its JSON fields, in which NaN is stored as null."""
+    start = {name: math.nan if v is None else v for name, v in stored["start"].items()}
+    smoothness = math.nan if stored["smoothness"] is None else stored["smoothness"]
+    return Scenario(**{**stored, "start": start, "smoothness": smoothness})
 
 
 def read_cells(folder: Path) -> list[Cell]:

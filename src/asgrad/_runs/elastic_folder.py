@@ -12,7 +12,7 @@ import numpy as np
 from asgrad._runs.config import ProblemConfig
 from asgrad._runs.folder import CONFIG, METADATA, METRICS, write_config, write_metadata
 from asgrad._runs.train_folder import read_metadata
-from asgrad._utils.files import FolderKind, new_folder, read_table, write_with_fallback, write_table
+from asgrad._utils.files import FolderKind, new_folder, read_table, write_table, write_with_fallback
 from asgrad.elastic import ElasticResult
 from asgrad.elastic.rules import rule_of
 from asgrad.errors import AsgradError
@@ -96,7 +96,9 @@ def load_elastic_runs(folder: Path) -> StoredElasticRuns:
     tables = {file: read_table(folder / file) for file in _TABLES}
     for file, table in tables.items():
         if _checksum(table, _TABLES[file]) != facts.get("tables", {}).get(file):
-            raise AsgradError(f"run {folder} is damaged: {file} and {METADATA} are of different runs.")
+            raise AsgradError(
+                f"run {folder} is damaged: {file} and {METADATA} are of different runs."
+            )
     runs, n_runs = [], len(facts["runs"])
     for i, told in enumerate(facts["runs"]):
         found: dict[str, Any] = {key: np.nan if it is None else it for key, it in told.items()}

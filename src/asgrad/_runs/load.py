@@ -35,7 +35,9 @@ def load_traced_run(folder: Path) -> Comparison | StoredTraining | Trace:
     if not is_comparison(folder):
         reject_unfinished_comparison(folder)
         reject_unfinished_training(folder)
-        inside = [p.name for p in folder.glob("*") if is_comparison(p) or is_training(p) or is_trace(p)]
+        inside = [
+            p.name for p in folder.glob("*") if is_comparison(p) or is_training(p) or is_trace(p)
+        ]
         if inside:
             raise AsgradError(
                 f"{folder} is no run, but holds {len(inside)}: name one, such as "

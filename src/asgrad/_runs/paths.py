@@ -7,7 +7,6 @@ import json
 import os
 import re
 from collections.abc import Collection
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -42,7 +41,11 @@ def resolve_path(config: Path, key: str, said: Any) -> Any:
     if path.is_absolute() or os.path.exists(found):
         return found
     if path.suffix or len(path.parts) > 1 or os.path.exists(path):
-        rule = f"paths in {config} are relative to its folder" if said.isprintable() else BACKSLASH_HINT
+        rule = (
+            f"paths in {config} are relative to its folder"
+            if said.isprintable()
+            else BACKSLASH_HINT
+        )
         raise AsgradError(f"{key}: no file {short_repr(found)}; {rule}.")
     return said  # a misspelt name
 
@@ -56,15 +59,16 @@ def resolve_times(said: Any, folder: Path) -> Any:
 
 def _whole_part(said: str, folder: Path) -> str:
     """Return worker times, or a condition, with a path that is found from anywhere."""
-    room = import_module("asgrad.times")
+    from asgrad import times
+
     name = said.partition(":")[0].strip()
-    if name not in catalogue(room):
-        measured = said.strip() and room.measured_at(folder / os.path.expanduser(said.strip()))
+    if name not in catalogue(times):
+        measured = said.strip() and times.measured_at(folder / os.path.expanduser(said.strip()))
         said, name = (measured.label, measured.name) if measured else (said, "")
     parameter = _READ.get(name)
     if parameter is None:
         return said
-    part = build("worker times", room, said.strip())
+    part = build("worker times", times, said.strip())
     found = os.path.abspath(folder / os.path.expanduser(str(getattr(part, parameter))))
     if not os.path.exists(found):
         return said  # it is refused where it is read

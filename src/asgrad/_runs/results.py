@@ -10,7 +10,15 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from asgrad._runs.selection import MEASURES, SelectionRule, best_index, has_improved, window_median
+from asgrad._runs.keys import Horizon, Key
+from asgrad._runs.selection import (
+    MEASURES,
+    Measure,
+    SelectionRule,
+    best_index,
+    has_improved,
+    window_median,
+)
 from asgrad.engine.replay import Status
 from asgrad.engine.replay.plan import model_times
 from asgrad.errors import AsgradError, sanitize_name
@@ -19,8 +27,15 @@ from asgrad.recipes import parse_recipe
 if TYPE_CHECKING:
     from asgrad._runs.theory_inputs import TheoryInputs
     from asgrad.engine.replay import Result
-    from asgrad.experiments.comparison.executor import Horizon, Key
     from asgrad.trace import Trace
+
+
+_LABELS = {"equal data": "IID data", "different data": "non-IID data"}
+
+
+def scenario_label(name: str) -> str:
+    """Return the display name of a scenario. Stored names are fixed, because resuming uses them."""
+    return _LABELS.get(name, name)
 
 
 @dataclass(frozen=True)
@@ -44,9 +59,14 @@ class Scenario:
     """How the targets were got."""
 
     @property
+    def label(self) -> str:
+        """The name to display."""
+        return scenario_label(self.name)
+
+    @property
     def title(self) -> str:
-        """What stands above its table and figures."""
-        return sanitize_name(f"{self.name}: {self.problem}" if self.name else self.problem, 200)
+        """The heading of the scenario's table and figures."""
+        return sanitize_name(f"{self.label}: {self.problem}" if self.name else self.problem, 200)
 
 
 @dataclass(frozen=True)
@@ -117,6 +137,44 @@ class ComparisonResult:
     complete: bool
     grounds: Mapping[str, TheoryInputs]
 
+    @property
+    def measures(self) -> list[Measure]:
+        """All metrics that are recorded at each evaluation."""
+        return list(MEASURES.values())
+
+    @property
+    def lines(self) -> list[MethodSummary]:
+        """One summary per scenario and method at its best stepsize, best first in each scenario."""
+        return [
+            line
+            for panel in self.panels
+            for line in summarize_methods(panel, self.cells, self.rule)
+        ]
+
+    @property
+    def traced(self) -> list[Scenario]:
+        """The scenarios that `traces` applies to: all, or the first if their worker times differ."""
+        times = self.origin["identity"]["times"]
+        names = list(times)[:1] if isinstance(times, dict) else None
+        return [panel for panel in self.panels if names is None or panel.name in names]
+
+    def runs(self, panel: str, method: str) -> list[Result]:
+        """Return the results of one method in one scenario.
+
+        Parameters
+        ----------
+        panel : str
+            Name of the scenario; empty if the comparison has a single problem.
+        method : str
+            Label of the recipe.
+
+        Returns
+        -------
+        list of Result
+            One per seed, each with all stepsizes.
+        """
+        return [result for key, result in self.results.items() if key[:2] == (panel, method)]
+
 
 def select_stepsize(
     results: Sequence[Result],
@@ -130,7 +188,9 @@ def select_stepsize(
     """
     diverged = np.array([[s == Status.DIVERGED for s in result.status] for result in results])
     sign = rule.judged.sign
-    scores = [np.array([sign * window_median(getattr(r, rule.measure), rule.window) for r in results])]
+    scores = [
+        np.array([sign * window_median(getattr(r, rule.measure), rule.window) for r in results])
+    ]
     if rule.by_time and targets:
         reach = [
             [_time_to(rule, r, trace, lane, targets[0]) for lane in range(r.stepsizes.size)]
@@ -141,7 +201,13 @@ def select_stepsize(
 
 
 def make_cells(
-    panel: Scenario, method: str, seed: int, result: Result, trace: Trace, best: int | None, rule: SelectionRule
+    panel: Scenario,
+    method: str,
+    seed: int,
+    result: Result,
+    trace: Trace,
+    best: int | None,
+    rule: SelectionRule,
 ) -> list[Cell]:
     """Return the cells of one method and seed."""
     summary = trace.summary
@@ -182,7 +248,9 @@ def first_seeds(pairs: Iterable[tuple[str, int]]) -> dict[str, int]:
     return found
 
 
-def summarize_methods(panel: Scenario, cells: Sequence[Cell], rule: SelectionRule) -> list[MethodSummary]:
+def summarize_methods(
+    panel: Scenario, cells: Sequence[Cell], rule: SelectionRule
+) -> list[MethodSummary]:
     """Return a panel's lines, the best first; where every stepsize diverged, last."""
     mine = [cell for cell in cells if cell.panel == panel.name]
     names = dict.fromkeys(cell.method for cell in mine)

@@ -10,11 +10,10 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._runs.keys import BASELINE, Key, paces
 from asgrad.engine.replay import replay
 from asgrad.engine.simulation import simulate
 from asgrad.errors import AsgradError
-from asgrad.experiments.advice.candidates import BASELINE, paces
-from asgrad.experiments.comparison.executor import Key
 from asgrad.problems import Problem
 from asgrad.problems.base import CompiledProblem
 from asgrad.theorems import Constants, Source
@@ -164,7 +163,7 @@ class TheoryInputs:
         }
 
     @classmethod
-    def read(cls, said: dict[str, Any]) -> TheoryInputs:
+    def from_dict(cls, said: dict[str, Any]) -> TheoryInputs:
         """Return what `to_dict` made, from a file that has null for NaN and infinity."""
         numbers: dict[str, Any] = {k: _number(v) for k, v in said["constants"].items()}
         sources = {

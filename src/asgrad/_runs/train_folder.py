@@ -22,26 +22,26 @@ from asgrad._runs.folder import (
     METADATA,
     METRICS,
     PIECES,
-    lock_folder,
     check_config,
     check_name,
+    final_path,
+    lock_folder,
     quoted,
     reject_symlinks,
-    final_path,
     unfinished_path,
     write_config,
 )
 from asgrad._utils.files import (
     FolderKind,
-    write_error,
     check_target,
     copy_folder,
     lock_until_exit,
-    require_safetensors,
     read_json,
+    require_safetensors,
+    write_error,
 )
 from asgrad._utils.registry import command_prefix
-from asgrad.errors import AsgradError, AsgradWarning, describe_read_failure, describe_error
+from asgrad.errors import AsgradError, AsgradWarning, describe_error, describe_read_failure
 from asgrad.training.checkpoint import list_checkpoints
 from asgrad.training.evaluation import OnEvaluation, chain_callbacks
 

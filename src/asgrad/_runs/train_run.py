@@ -14,10 +14,10 @@ import numpy as np
 from asgrad._runs.config import KEYWORDS, TrainConfig
 from asgrad._runs.folder import (
     METRICS,
-    lock_folder,
     check_config,
-    remove_unfinished,
+    lock_folder,
     quoted,
+    remove_unfinished,
     unfinished_path,
     write_config,
     write_metadata,
@@ -30,11 +30,11 @@ from asgrad._runs.train_folder import (
     MODEL,
     TRACE,
     TRAINING,
-    is_training,
     folder_guard,
+    is_training,
+    open_training,
     read_metadata,
     reject_unfinished_training,
-    open_training,
 )
 from asgrad._utils.files import (
     FALLBACK_FOLDER,
@@ -42,9 +42,9 @@ from asgrad._utils.files import (
     new_folder,
     read_arrays,
     read_table,
-    write_with_fallback,
     write_arrays,
     write_table,
+    write_with_fallback,
 )
 from asgrad._utils.registry import command_prefix
 from asgrad.engine.replay.replay import replayed_models

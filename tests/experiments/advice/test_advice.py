@@ -9,9 +9,10 @@ import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad._runs.keys import BASELINE, paces
 from asgrad.experiments.advice import tuning as race
 from asgrad.experiments.advice.advice import _end_of, _leaves
-from asgrad.experiments.advice.candidates import BASELINE, candidates, decentralized_candidates, paces
+from asgrad.experiments.advice.candidates import candidates, decentralized_candidates
 from asgrad.experiments.advice.prediction import StepComplexity, time_of_step
 from asgrad.experiments.advice.ranking import Choice
 from asgrad.recipes import parse_recipe
@@ -78,7 +79,11 @@ def test_without_a_server_it_says_whether_one_would_be_faster(bandwidth, said):
 
 def test_candidates_on_a_graph():
     """R = ⌈½ ln 16/√(1 − λ)⌉ = 8 on a ring with ½–¼–¼, λ = ½ + ½ cos(π/8); half, and twice."""
-    rounds = [text.partition("rounds=")[2] for text in decentralized_candidates("ring", 16) if "detag" in text]
+    rounds = [
+        text.partition("rounds=")[2]
+        for text in decentralized_candidates("ring", 16)
+        if "detag" in text
+    ]
     assert rounds == ["1", "4", "8", "16"]
     assert decentralized_candidates("ring", 1) == ["d-psgd"]
 
@@ -141,7 +146,9 @@ def test_demand_follows_from_two_batches():
     assert StepComplexity.of(7, 7, 1) == StepComplexity(1, 6)
 
 
-@pytest.mark.parametrize(("demand", "steps"), [(StepComplexity(1, 4000), 1000), (StepComplexity(50, 0), 50)])
+@pytest.mark.parametrize(
+    ("demand", "steps"), [(StepComplexity(1, 4000), 1000), (StepComplexity(50, 0), 50)]
+)
 def test_predicted_time_is_that_of_the_descent_lemma(demand, steps):
     """A + B/b steps where noise decides, or where there is none; here b = 4, 3 s a step."""
     trace = ag.simulate("sync", "fixed:scale=1/1/1/3", n_workers=4, steps=5)

@@ -6,8 +6,9 @@ import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad._runs.keys import Horizon, Key
 from asgrad.engine.replay import prepare, prepared
-from asgrad.experiments.comparison.executor import Horizon, Key, ReplayPool
+from asgrad.experiments.comparison.executor import ReplayPool
 
 
 @pytest.mark.parametrize("threads", [1, 2, 4])

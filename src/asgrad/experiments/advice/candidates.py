@@ -5,15 +5,10 @@ from __future__ import annotations
 import math
 from typing import Any
 
-import numpy as np
-
-from asgrad.engine.simulation import simulate
+from asgrad._runs.keys import BASELINE
 from asgrad.gossip import ADPSGD, D2, DPSGD, DSGT, DeFacto, DeTAG
 from asgrad.graphs import Network
-from asgrad.times import AnyTimes
-from asgrad.trace import JobStatus
 
-BASELINE = "sync"  # which every asynchronous method has to beat
 _WITHOUT_PARAMETERS = ("pure", "shuffled", "ringleader", "ace", "malenia")
 _SHARES = {
     "m-sync:m": (0.1, 0.25, 0.5, 0.75, 0.9),
@@ -26,8 +21,6 @@ _SHARES = {
 _IDENTICAL = {"m-sync:m": lambda value, n: value == n, "pure:wait": lambda value, n: value == 1,
               "shuffled:wait": lambda value, n: value == 1}  # fmt: skip
 """When a method with a parameter is another that is there already."""
-_ANSWERS = 50  # of a worker, on average, from which its pace is taken
-_MORE = (1, 10, 100)  # times as many, while somebody has not answered
 
 
 def candidates(n_workers: int) -> list[str]:
@@ -59,22 +52,3 @@ def decentralized_candidates(graph: Any, n_workers: int) -> list[str]:
         ADPSGD(graph),
     ]
     return [method.label for method in found]
-
-
-def paces(times: AnyTimes, n_workers: int, method: str = "pure") -> np.ndarray:
-    """Return how many seconds every worker takes for a gradient, all in all, float64.
-
-    What it meets beside the gradient's own time counts as well: links, outages, slow phases. One
-    that never answers has infinity. `method` is one with which nobody waits.
-    """
-    for often in _MORE:
-        jobs = often * _ANSWERS * n_workers
-        trace = simulate(method, times, n_workers=n_workers, jobs=jobs)
-        arrived = np.isin(trace.jobs.fate, (JobStatus.APPLIED, JobStatus.DROPPED))
-        counts = np.bincount(trace.jobs.worker[arrived], minlength=n_workers)
-        if counts.all():
-            break
-    last = np.zeros(n_workers)
-    np.maximum.at(last, trace.jobs.worker[arrived], trace.jobs.arrival_time[arrived])
-    with np.errstate(divide="ignore", invalid="ignore"):
-        return np.where(counts > 0, last / counts, np.inf)

@@ -7,39 +7,24 @@ from dataclasses import dataclass, fields
 
 import numpy as np
 
+from asgrad._runs.advice_result import RankedRecipe, TimeToTarget
 from asgrad.experiments.advice.prediction import StepComplexity
-from asgrad.experiments.advice.tuning import TimeToTarget, TunedRecipe
+from asgrad.experiments.advice.tuning import TunedRecipe
 from asgrad.times import AnyTimes
 from asgrad.trace import Trace
 
 
 @dataclass(frozen=True)
-class Choice(TimeToTarget):
-    """One recipe on these workers: when it arrives, and what else is to be said.
-
-    Attributes
-    ----------
-    predicted : float
-        Seconds in which a theorem promises the target; NaN where none does, infinity where its
-        method waits for ever, for a worker that is gone.
-    idle : float
-        The share of the workers' time in which they compute nothing.
-    wasted : float
-        The share of the gradients that no step uses.
-    least_heard, heard : int, float
-        The worker whose gradients weigh least in the steps, and how much, as a share of an equal
-        weight: 1 where all count alike.
-    """
-
-    predicted: float
-    idle: float
-    wasted: float
-    least_heard: int
-    heard: float
+class Choice(RankedRecipe):
+    """One row of `Advice.ranking`; `RankedRecipe` documents the fields."""
 
     @classmethod
     def of(
-        cls, standing: TunedRecipe, demand: StepComplexity | None, differ: bool, times: AnyTimes | None
+        cls,
+        standing: TunedRecipe,
+        demand: StepComplexity | None,
+        differ: bool,
+        times: AnyTimes | None,
     ) -> Choice:
         """Return what a race and theory say of a recipe; `differ`: whether the data do.
 

@@ -9,8 +9,9 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
+from asgrad._runs.advice_result import TimeToTarget
+from asgrad._runs.keys import BASELINE
 from asgrad.errors import AsgradError
-from asgrad.experiments.advice.candidates import BASELINE
 from asgrad.experiments.comparison.comparison import Comparison, compare
 from asgrad.experiments.comparison.initial_grid import POWERS
 from asgrad.problems import Problem
@@ -39,32 +40,6 @@ _TELLING = 1.0  # processor seconds of a heat from which the time of longer ones
 
 class _NotReachedError(AsgradError):
     """Nobody is at the target."""
-
-
-@dataclass(frozen=True)
-class TimeToTarget:
-    """When a recipe reaches the target at its best stepsize.
-
-    Attributes
-    ----------
-    recipe : str
-        As `simulate`, `compare` and `train` take it, with its parameters.
-    stepsize : float
-        The one that reached the target first; NaN where none did.
-    time : float
-        Seconds to the target, the median over the seeds; infinity if that is longer than was tried.
-    least, most : float
-        Its range over the seeds.
-    n_seeds : int
-        How often it ran: less, if it was slow in the first heat.
-    """
-
-    recipe: str
-    stepsize: float
-    time: float
-    least: float
-    most: float
-    n_seeds: int
 
 
 @dataclass(frozen=True)

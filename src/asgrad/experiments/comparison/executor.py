@@ -5,84 +5,18 @@ from __future__ import annotations
 import dataclasses
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
 
 import numpy as np
 
+from asgrad._runs.keys import STEPSIZE_RTOL, Horizon, Key, join_lanes, take_lanes
 from asgrad._runs.selection import MEASURES
 from asgrad.engine.replay import Interrupted, Prepared, Result, prepare, replay
-from asgrad.engine.replay.plan import model_times
-from asgrad.errors import AsgradError, check_integer, check_positive
-from asgrad.kernels.timestamps import latest_tied
 from asgrad.problems import Problem
 from asgrad.recipes import Recipe
 from asgrad.trace import Trace
-
-_SAME = 1e-12  # stepsizes nearer than this, relatively, are one: L may differ in its last bit
-
-
-class Key(NamedTuple):
-    """What a `Result` belongs to; its lanes are stepsizes."""
-
-    panel: str
-    method: str
-    seed: int
-
-
-@dataclass(frozen=True)
-class Horizon:
-    """How far every run goes, and at which moments it is looked at."""
-
-    steps: int | None
-    until_time: float | None
-    evaluations: int
-
-    def moments(self, trace: Trace) -> tuple[np.ndarray, np.ndarray]:
-        """Return the steps whose models are looked at, and when.
-
-        With a limit in time the moments are evenly spread in time and common to all methods and
-        seeds: at each stands the model that is there then, so that one which takes few steps
-        holds its model. With a limit in steps they are evenly spread in steps.
-        """
-        if self.until_time is None:
-            count = min(self.evaluations, trace.n_steps)
-            steps = np.linspace(0, trace.n_steps, count + 1).round().astype(np.int64)
-            return steps, model_times(trace, steps)
-        times = np.linspace(0.0, self.until_time, self.evaluations + 1)
-        # What differs from a moment by rounding only counts as there, as in the event loop.
-        steps = np.searchsorted(trace.step_times, latest_tied(times), side="right")
-        steps[0] = 0
-        return steps, times
-
-    def checked(self) -> Horizon:
-        """Return the same in plain numbers, refusing what is none."""
-        steps, time = self.steps, self.until_time
-        if steps is None and time is None:
-            raise AsgradError("compare: give a limit: until_time, for equal time, or steps.")
-        return Horizon(
-            None if steps is None else check_integer("compare", "steps", steps, minimum=0),
-            None if time is None else check_positive("compare", "until_time", time, zero=True),
-            check_integer("compare", "evaluations", self.evaluations, minimum=1),
-        )
-
-    @property
-    def most_moments(self) -> int:
-        """At how many moments a run is looked at, at most."""
-        if self.until_time is None and self.steps is not None:
-            return min(self.evaluations, self.steps) + 1
-        return self.evaluations + 1
-
-    @property
-    def words(self) -> str:
-        """The horizon in words."""
-        if self.until_time is None:
-            return f"{self.steps} steps, looked at {min(self.evaluations, self.steps or 1)} times"
-        every = self.until_time / self.evaluations
-        limit = "" if self.steps is None else f" or {self.steps} steps"
-        return f"{self.until_time:g} s{limit}, looked at every {every:.3g} s"
 
 
 @dataclass
@@ -230,7 +164,7 @@ class ReplayPool:
             missing = stepsizes
             if key in self.known:
                 old = self.known[key].stepsizes
-                near = np.abs(old[:, None] - stepsizes) <= _SAME * stepsizes
+                near = np.abs(old[:, None] - stepsizes) <= STEPSIZE_RTOL * stepsizes
                 is_known = near.any(axis=0)
                 if is_known.any():
                     lanes = take_lanes(self.known[key], near.argmax(axis=0)[is_known])
@@ -299,33 +233,3 @@ class ReplayPool:
             self._left = max(self._left - load, 0.0)
             self._told += share
         self.progress(share)
-
-
-def take_lanes(result: Result, lanes: np.ndarray) -> Result:
-    """Return some lanes of a result."""
-    return dataclasses.replace(
-        result,
-        stepsizes=result.stepsizes[lanes],
-        seeds=result.seeds[lanes],
-        status=[result.status[i] for i in np.arange(result.stepsizes.size)[lanes]],
-        models=result.models[:, lanes],
-        **{name: getattr(result, name)[:, lanes] for name in MEASURES},
-    )
-
-
-def join_lanes(parts: Sequence[Result]) -> Result:
-    """Put the lanes of several results on one trace side by side, stepsizes rising."""
-    # Models are not stored: where one part has none, the whole has none.
-    n_rows = min(len(part.models) for part in parts)
-    metrics: Any = {
-        name: np.concatenate([getattr(p, name) for p in parts], axis=1) for name in MEASURES
-    }
-    joined = dataclasses.replace(
-        parts[0],
-        stepsizes=np.concatenate([part.stepsizes for part in parts]),
-        seeds=np.concatenate([part.seeds for part in parts]),
-        status=[status for part in parts for status in part.status],
-        models=np.concatenate([part.models[:n_rows] for part in parts], axis=1),
-        **metrics,
-    )
-    return take_lanes(joined, np.argsort(joined.stepsizes, kind="stable"))

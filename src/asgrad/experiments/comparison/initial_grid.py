@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
-from asgrad.errors import AsgradError, ArgumentTypeError, check_positive, safe_ndim, short_repr
+from asgrad._runs.keys import unite_stepsizes
+from asgrad.errors import ArgumentTypeError, AsgradError, check_positive, safe_ndim, short_repr
 from asgrad.stepsizes.base import usable_smoothness
 from asgrad.theorems import Constants
 
@@ -72,20 +73,6 @@ def parse_grid(
     if given is not None:
         return unite_stepsizes([given, extra]), extra[:0], False
     return None, extra, by_theory
-
-
-def unite_stepsizes(grids: Iterable[np.ndarray]) -> np.ndarray:
-    """Return all stepsizes, rising; of those that differ in their last bits that of the first grid.
-
-    L may differ in its last bit on another machine; what is stored keeps its stepsize.
-    """
-    parts = list(grids)
-    every = np.concatenate(parts)
-    rank = np.repeat(np.arange(len(parts)), [part.size for part in parts])
-    order = np.argsort(every, kind="stable")
-    group = np.cumsum(np.append(0, np.diff(every[order]) > 1e-12 * every[order][1:]))
-    order = order[np.lexsort((rank[order], group))]  # within a group the first grid's
-    return every[order][np.unique(group, return_index=True)[1]]
 
 
 def _checked_grid(stepsizes: Sequence[float]) -> np.ndarray:
