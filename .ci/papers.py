@@ -1,8 +1,8 @@
-"""Copy verdicts and figures of reproduced papers into the docs: python .ci/papers.py RUN...
+"""Copy the results of paper reproductions into the docs: python .ci/papers.py RUN...
 
-RUN is a folder that `asgrad paper` wrote. In docs/papers/ its verdicts take the place of the table
-after the line `<!-- verdicts: NAME -->`, if there is one, its summary.csv likewise after
-`<!-- summary: NAME -->`, and its figure that of NAME.png.
+RUN is a folder written by `asgrad paper`. In docs/papers/, its verdicts replace the tables after
+the line `<!-- verdicts: NAME -->`, its summary.csv replaces the table after
+`<!-- summary: NAME -->`, and its figure replaces NAME.png if a page shows that file.
 """
 
 import csv
@@ -12,45 +12,52 @@ import sys
 import tomllib
 from pathlib import Path
 
+from asgrad.papers.tables import make_tables
+
 DOCS = Path(__file__).parents[1] / "docs" / "papers"
 
 
-def table(run: Path) -> str:
-    """Return a run's verdicts as a table."""
-    lines = ["| the paper | here | measured |", "|---|---|---|"]
-    with open(run / "verdicts.csv", encoding="utf-8") as file:
-        lines += [
-            f"| {row['claim']} | **{row['verdict']}** | {row['measured']} |"
-            for row in csv.DictReader(file)
-        ]
-    return "\n".join(lines) + "\n"
+def read_rows(path: Path) -> list[list[str]]:
+    """Return the rows of a CSV file, including the header."""
+    with open(path, encoding="utf-8", newline="") as file:
+        return list(csv.reader(file))
 
 
-def _three_digits(number: str) -> str:
-    """Return a number rounded; a thousand has no exponent."""
+def format_table(header: list[str], *rows: list[str]) -> str:
+    """Return a Markdown table."""
+    return "".join(f"|{'|'.join(row)}|\n" for row in (header, ["---"] * len(header), *rows))
+
+
+def format_verdicts(run: Path) -> str:
+    """Return the verdict tables of a run."""
+    tables = make_tables(read_rows(run / "measurements.csv")[1:])
+    return "\n".join(format_table(*table) for table in tables)
+
+
+def format_number(number: str) -> str:
+    """Return a number with three significant digits, and no exponent for thousands."""
     return format(float(f"{float(number):.3g}"), "g")
 
 
-def summary(run: Path) -> str:
-    """Return a run's summary as a table: words in the first column, then numbers."""
-    with open(run / "summary.csv", encoding="utf-8") as file:
-        names, *rows = csv.reader(file)
-    cells = [[f"`{row[0]}`", *(_three_digits(number) for number in row[1:])] for row in rows]
-    return "".join(f"| {' | '.join(row)} |\n" for row in (names, ["---"] * len(names), *cells))
+def format_summary(run: Path) -> str:
+    """Return the summary table of a run, which has a recipe column followed by numbers."""
+    header, *rows = read_rows(run / "summary.csv")
+    return format_table(header, *([f"`{row[0]}`", *map(format_number, row[1:])] for row in rows))
 
 
-def renewed(text: str, name: str, made: str, what: str = "verdicts") -> str:
-    """Return a page with a run's table as it is now."""
-    mark = f"<!-- {what}: {name} -->\n"
-    return re.sub(rf"{re.escape(mark)}(\|.*\n)*", lambda _: mark + made, text)
+def replace_tables(page: str, kind: str, name: str, tables: str) -> str:
+    """Return `page` with the tables after the marker `<!-- kind: name -->` replaced."""
+    marker = f"<!-- {kind}: {name} -->\n"
+    return re.sub(rf"{re.escape(marker)}(\n?\|.*\n)*", lambda _: marker + tables, page)
 
 
 if __name__ == "__main__":
     for run in map(Path, sys.argv[1:]):
         name = tomllib.loads((run / "settings.toml").read_text("utf-8"))["experiment"]
-        shutil.copyfile(run / "figures" / "paper.png", DOCS / f"{name}.png")
-        for page in DOCS.glob("*.md"):
-            text = page.read_text("utf-8")
+        for path in DOCS.glob("*.md"):
+            page = path.read_text("utf-8")
+            if f"({name}.png)" in page:
+                shutil.copyfile(run / "figures" / "paper.png", DOCS / f"{name}.png")
             if (run / "summary.csv").exists():
-                text = renewed(text, name, summary(run), "summary")
-            page.write_text(renewed(text, name, table(run)), "utf-8")
+                page = replace_tables(page, "summary", name, format_summary(run))
+            path.write_text(replace_tables(page, "verdicts", name, format_verdicts(run)), "utf-8")

@@ -1,4 +1,4 @@
-"""Every experiment in virtual time, small; one of them written down, interrupted, gone on with."""
+"""Small versions of all virtual-time experiments, their output files, and resuming."""
 
 from __future__ import annotations
 
@@ -14,13 +14,14 @@ from asgrad import papers
 from asgrad._runs import compare_folder as run
 from asgrad._utils.registry import catalogue
 from asgrad.experiments.comparison import executor as work
-from asgrad.papers.experiment import Compared
+from asgrad.papers.experiment import ComparisonExperiment
 
 SMALL = {
     "asgrad": papers.AsgradFigure(steps=20, evaluations=10),
     "asgrad-code": papers.AsgradCode(steps=60, evaluations=10, seeds=3),
     "asgrad-notebook": papers.AsgradNotebook(steps=20, evaluations=10),
     "asgrad-rates": papers.AsgradRates(steps=128, seeds=1),
+    "asgrad-small-stepsizes": papers.AsgradSmallStepsizes(steps=20, evaluations=10),
     "asgrad-synthetic": papers.AsgradSynthetic(steps=20, evaluations=5, spreads=(1.0,), rows=10),
     "asgrad-waiting": papers.AsgradWaiting(steps=20, evaluations=10),
     "detag": papers.DetagFigure(until_time=40.0, seeds=1),
@@ -37,70 +38,77 @@ SMALL = {
 
 
 COMPARED = [
-    pytest.param(name, marks=[pytest.mark.soak] * (name == "detag-cnn"))  # long, and as `detag`
+    pytest.param(name, marks=[pytest.mark.soak] * (name == "detag-cnn"))  # slow; like `detag`
     for name, kind in catalogue(papers).items()
-    if issubclass(kind, Compared)
+    if issubclass(kind, ComparisonExperiment)
 ]
 
 
 @pytest.mark.parametrize("name", COMPARED)
-def test_every_experiment_runs_and_is_judged(name):
-    """By the same code as the whole ones."""
+def test_experiment_produces_verdicts(name):
     experiment = SMALL[name]
     question = experiment.question(experiment.stand_in)
-    found = ag.compare(**question)
-    concluded = experiment.conclude(found, question)
-    assert concluded.verdicts
-    assert concluded.draw is None or concluded.draw().axes
-    for verdict in concluded.verdicts:
-        assert verdict.outcome
+    comparison = ag.compare(**question)
+    conclusion = experiment.conclude(comparison, question)
+    assert conclusion.verdicts
+    assert conclusion.draw is None or conclusion.draw().axes
+    for verdict in conclusion.verdicts:
+        assert verdict.measurements
         assert "nan" not in verdict.measured
 
 
-def test_an_experiment_that_broke_off_goes_on_and_is_judged_again_for_nothing(
-    tmp_path, monkeypatch
-):
-    """Of twelve replays five are kept when the disk is full: seven are left, and then none."""
-    kept, replayed, write, replay = [], [], run.write_piece, work.replay
+def test_resume_computes_only_missing_replays(tmp_path, monkeypatch):
+    """The disk fills up after five of twelve replays."""
+    saved, replayed, write, replay = [], [], run.write_piece, work.replay
 
     def full(path, key, result):
-        if len(kept) == 5:
+        if len(saved) == 5:
             raise OSError(errno.ENOSPC, "No space left on device")
-        kept.append(key)
+        saved.append(key)
         write(path, key, result)
 
-    def counted(*given, **said):
-        replayed.append(given)
-        return replay(*given, **said)
+    def counted(*args, **options):
+        replayed.append(args)
+        return replay(*args, **options)
 
-    said = {"out": tmp_path / "run", "threads": 1}
+    options = {"out": tmp_path / "run", "threads": 1}
     monkeypatch.setattr(run, "write_piece", full)
     with pytest.raises(ag.AsgradError, match="No space left"):
-        papers.reproduce(SMALL["asgrad"], **said)
+        papers.reproduce(SMALL["asgrad"], **options)
     monkeypatch.setattr(run, "write_piece", write)
     monkeypatch.setattr(work, "replay", counted)
-    first = papers.reproduce("asgrad:steps=20,evaluations=10", **said)
+    first = papers.reproduce("asgrad:steps=20,evaluations=10", **options)
     assert len(replayed) == 7
-    again = papers.reproduce("asgrad:steps=20,evaluations=10", **said)
+    again = papers.reproduce("asgrad:steps=20,evaluations=10", **options)
     assert len(replayed) == 7
     assert again.verdicts == first.verdicts
     with open(first.folder / "verdicts.csv", encoding="utf-8") as file:
         assert [row["verdict"] for row in csv.DictReader(file)] == [
-            verdict.outcome for verdict in first.verdicts
+            verdict.status for verdict in first.verdicts
         ]
+    with open(first.folder / "measurements.csv", encoding="utf-8") as file:
+        rows = [row for row in csv.DictReader(file) if row["paper"] == "≈ 10"]
+    assert [row["case"] for row in rows] == ["fixed", "poisson", "normal", "uniform"]
+    assert all(float(row["ours"]) > 0 for row in rows)
     settings = tomllib.loads((first.folder / "settings.toml").read_text("utf-8"))
     assert settings["steps"] == 20
     assert settings["data"] == "breast-cancer"
     page = (first.folder / "report.html").read_text("utf-8")
-    assert f"{first.verdicts[0].outcome.capitalize()}: {first.verdicts[0].claim}" in page
+    assert f"{first.verdicts[0].status.capitalize()}: {first.verdicts[0].claim}" in page
     assert settings["command"] in page
     assert first.notes
     assert b64encode(first.figure.read_bytes()).decode() in page
 
 
-def test_what_is_of_other_settings_or_makes_its_own_data_is_refused(tmp_path, refused):
-    """Each in one line."""
+def test_invalid_name_or_data_is_rejected(tmp_path, refused):
     text = refused(lambda: papers.reproduce("mishchenko", data="w7a.svm", out=tmp_path / "run"))
-    assert text == "mishchenko: this experiment makes its own data; leave data out."
+    assert text == (
+        "mishchenko: this experiment makes its own data, got data='w7a.svm'; omit --data."
+    )
     assert "asgrad-code" in refused(lambda: papers.reproduce("asgrad-coda"))
     assert "no file" in refused(lambda: papers.reproduce("asgrad", data="nowhere/w7a.svm"))
+
+
+def test_default_grid_is_from_notebook():
+    assert papers.AsgradFigure().stepsizes == tuple(0.5**k for k in range(1, 11))
+    assert max(papers.AsgradSmallStepsizes().stepsizes) == 0.005

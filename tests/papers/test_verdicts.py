@@ -1,4 +1,4 @@
-"""What verdicts are computed from, on curves that can be judged by hand."""
+"""Verdicts and their metrics, on curves that can be checked by hand."""
 
 from __future__ import annotations
 
@@ -10,14 +10,21 @@ import pytest
 
 from asgrad._runs.selection import SelectionRule
 from asgrad.engine.replay import Status
+from asgrad.papers.asgrad import AsgradFigure
 from asgrad.papers.detag import DetagSlack
-from asgrad.papers.koloskova import KoloskovaMinibatch, KoloskovaSlowWorker, _is_slowed, _settled
-from asgrad.papers.metrics import best_score, judge_ends_lower, mean_square, final_value
-from asgrad.papers.verdict import Verdict
+from asgrad.papers.koloskova import (
+    KoloskovaMinibatch,
+    KoloskovaSlowWorker,
+    _is_slowed,
+    _settling_point,
+)
+from asgrad.papers.metrics import best_score, final_value, judge_ends_lower, mean_square
+from asgrad.papers.tables import make_tables, measurement_rows
+from asgrad.papers.verdict import Verdict, make_measurements, make_verdict
 
 
-def run(norms: list[list[float]], seconds: float = 1.0, diverged: tuple[int, ...] = ()):
-    """A run with one list of gradient norms a stepsize, looked at after every step."""
+def make_run(norms: list[list[float]], seconds: float = 1.0, diverged: tuple[int, ...] = ()):
+    """Return a fake replay with one list of gradient norms per stepsize, one norm per step."""
     lanes = np.array(norms).T
     steps = np.arange(len(lanes))
     return SimpleNamespace(
@@ -28,8 +35,8 @@ def run(norms: list[list[float]], seconds: float = 1.0, diverged: tuple[int, ...
     )
 
 
-def found(**runs: SimpleNamespace) -> SimpleNamespace:
-    """What a comparison of these methods would be, as far as verdicts look at it."""
+def make_comparison(**runs: SimpleNamespace) -> SimpleNamespace:
+    """Return a fake comparison of the given methods."""
     return SimpleNamespace(
         runs=lambda panel, method: [run for name, run in runs.items() if name == method],
         panels=[SimpleNamespace(name="")],
@@ -38,7 +45,7 @@ def found(**runs: SimpleNamespace) -> SimpleNamespace:
 
 
 @pytest.mark.parametrize(
-    ("by_step", "by_time", "said"),
+    ("by_step", "by_time", "expected"),
     [
         (True, True, "holds"),
         (True, False, "holds by step but not by time"),
@@ -48,68 +55,75 @@ def found(**runs: SimpleNamespace) -> SimpleNamespace:
         (None, False, "does not hold"),
     ],
 )
-def test_an_outcome_follows_from_both_axes(by_step, by_time, said):
-    """One that is not asked about says nothing."""
-    assert Verdict("", "", "", by_step, by_time).outcome == said
+def test_outcome_combines_both_axes(by_step, by_time, expected):
+    assert Verdict("", "", "", by_step, by_time).outcome == expected
 
 
-def test_the_last_fifth_decides_at_the_best_stepsize():
-    """Steps 9 and 10 of 10. Of the stepsizes the second is best, the third diverged."""
+def test_final_value_uses_last_fifth_at_best_stepsize():
+    """The last fifth is steps 9 and 10. The second stepsize is best; the third diverged."""
     falling = [10.0 - step for step in range(11)]
-    measured = found(pure=run([[4.0] * 11, falling, [0.1] * 11], diverged=(2,)))
+    measured = make_comparison(pure=make_run([[4.0] * 11, falling, [0.1] * 11], diverged=(2,)))
     assert final_value(measured, "", "pure", "steps") == pytest.approx(0.5)
-    assert final_value(measured, "", "pure", "steps", share=0.5) == pytest.approx(4.0)  # falling: 5
-    assert best_score([run([[1.0, 1.0]], diverged=(0,))], mean_square) == math.inf
+    assert final_value(measured, "", "pure", "steps", fraction=0.5) == pytest.approx(
+        4.0
+    )  # falling: 5
+    assert best_score([make_run([[1.0, 1.0]], diverged=(0,))], mean_square) == math.inf
 
 
-def test_one_unlucky_seed_decides_nothing():
-    """Medians over three seeds are 2 and 1.5; their means, 2 and 4, would choose the other."""
-    seeds = [run([[2.0] * 11, [end] * 11]) for end in (1.0, 1.5, 9.5)]
-    measured = found()
+def test_final_value_is_median_over_seeds():
+    """The medians are 2 and 1.5; the means, 2 and 4, would select the other stepsize."""
+    seeds = [make_run([[2.0] * 11, [end] * 11]) for end in (1.0, 1.5, 9.5)]
+    measured = make_comparison()
     measured.runs = lambda panel, method: seeds if method == "pure" else []
     assert final_value(measured, "", "pure", "times") == 1.5
 
 
-def test_a_slow_method_may_lead_by_step_and_lag_by_time():
-    """Both take ten steps; when the quick one ends, after 10 s, the slow one has taken one."""
-    quick = run([[1.0] * 11])
-    slow = run([[10.0, 2.0, 1.0, 0.5, 0.4, 0.3, 0.2, 0.1, 0.1, 0.1, 0.1]], seconds=10.0)
-    verdict = judge_ends_lower(found(quick=quick, slow=slow), "slow leads", "quick", "slow", 1.25)
+def test_slow_method_leads_by_step_but_not_by_time():
+    """When the fast method ends after 10 s, the slow one has taken one step."""
+    quick = make_run([[1.0] * 11])
+    slow = make_run([[10.0, 2.0, 1.0, 0.5, 0.4, 0.3, 0.2, 0.1, 0.1, 0.1, 0.1]], seconds=10.0)
+    verdict = judge_ends_lower(
+        make_comparison(quick=quick, slow=slow), "slow leads", "quick", "slow", 1.25
+    )
     assert verdict.outcome == "holds by step but not by time"
-    assert verdict.measured == "by step 10; by time 0.5"
+    assert verdict.measured == "quick / slow, by step: 10; quick / slow, by time: 0.5"
     by_time = judge_ends_lower(
-        found(quick=quick, slow=slow), "now", "quick", "slow", 1.25, axes=["times"]
+        make_comparison(quick=quick, slow=slow), "now", "quick", "slow", 1.25, axes=["times"]
     )
     assert by_time.outcome == "does not hold"
-    bounded = judge_ends_lower(found(quick=quick, slow=slow), "a little", "quick", "slow", 1.25, 5.0)
-    assert bounded.outcome == "does not hold"  # ten times is too much
+    bounded = judge_ends_lower(
+        make_comparison(quick=quick, slow=slow), "a little", "quick", "slow", 1.25, 5.0
+    )
+    assert bounded.outcome == "does not hold"  # the ratio of 10 is out of range
 
 
-def test_where_nobody_gets_anywhere_nothing_can_be_judged():
-    """Neither is a hundredth below its start in the end."""
-    still = found(high=run([[1.0] * 4]), low=run([[1.0, 1.0, 1.0, 0.995]]))
+def test_no_progress_is_inconclusive():
+    """Neither method ends 1% below its initial value."""
+    still = make_comparison(high=make_run([[1.0] * 4]), low=make_run([[1.0, 1.0, 1.0, 0.995]]))
     assert judge_ends_lower(still, "low leads", "high", "low", 1.25).outcome == "cannot be judged"
 
 
 @pytest.mark.parametrize(
-    ("waited", "went", "said", "enough"),
+    ("sync_time", "async_time", "expected", "enough"),
     [
         (20.0, 10.0, "2", True),
         (10.0, 20.0, "0.5", False),
-        (math.inf, 10.0, "over 3", True),
-        (math.inf, 30.0, "over 1", True),
-        (10.0, math.inf, "under 0.333", False),
-        (29.0, math.inf, "under 0.967", None),
-        (math.inf, math.inf, "(neither arrives in 30 s)", None),
+        (math.inf, 10.0, "> 3", True),
+        (math.inf, 30.0, "> 1", True),
+        (10.0, math.inf, "< 0.333", False),
+        (29.0, math.inf, "< 0.967", None),
+        (math.inf, math.inf, "n/a", None),
     ],
 )
-def test_who_did_not_arrive_would_have_needed_longer_than_the_run(waited, went, said, enough):
-    """A run of 30 s says no more of it."""
-    assert KoloskovaMinibatch(until_time=30.0)._faster(waited, went) == (said, enough)
+def test_missed_target_bounds_speedup(sync_time, async_time, expected, enough):
+    assert KoloskovaMinibatch(until_time=30.0)._estimate_speedup(sync_time, async_time) == (
+        expected,
+        enough,
+    )
 
 
 @pytest.mark.parametrize(
-    ("numbers", "end", "slowed"),
+    ("values", "end", "slowed"),
     [
         ([10.0, 99.0, 20.0], 50.0, True),
         ([10.0, 12.0], 50.0, False),
@@ -119,35 +133,92 @@ def test_who_did_not_arrive_would_have_needed_longer_than_the_run(waited, went, 
         ([10.0], 50.0, None),
     ],
 )
-def test_what_is_slowed_takes_clearly_longer_in_the_last_case_than_in_the_first(
-    numbers, end, slowed
-):
-    assert _is_slowed(numbers, end) is slowed
+def test_is_slowed_compares_last_with_first(values, end, slowed):
+    assert _is_slowed(values, end) is slowed
 
 
-def test_shorter_runs_are_said_to_be():
+def test_shorter_describes_reduced_length():
     assert KoloskovaMinibatch().shorter == ""
-    assert KoloskovaMinibatch(until_time=30.0).shorter == "30 seconds, not 400"
+    assert KoloskovaMinibatch(until_time=30.0).shorter == "30 seconds instead of 400"
 
 
-def test_a_run_has_settled_once_it_never_rises_again():
-    """Goal 1: the first stays from step 4 on, the second never, the third always did."""
+def test_settling_point():
+    """Target 1: the first lane settles at step 4, the second never, the third at once."""
     norms = [[3, 2, 0.5, 2, 0.5, 0.4], [3, 0.5, 0.5, 0.5, 0.5, 2], [1.0] * 6]
-    assert _settled(run(norms, 10.0), axis="times", goal=1.0).tolist() == [40, math.inf, 0]
+    assert _settling_point(make_run(norms, 10.0), axis="times", goal=1.0).tolist() == [
+        40,
+        math.inf,
+        0,
+    ]
 
 
-def test_the_mean_that_theorems_bound_leaves_the_last_model_out():
-    """x_0, x_1 of two steps: (4 + 1)/2."""
-    assert mean_square(run([[2.0, 1.0, 7.0]])).tolist() == [2.5]
-    assert mean_square(run([[2.0, 1.0, 7.0]]), steps=1).tolist() == [4.0]
+def test_mean_square_excludes_last_model():
+    """Two steps use x_0 and x_1: (4 + 1)/2."""
+    assert mean_square(make_run([[2.0, 1.0, 7.0]])).tolist() == [2.5]
+    assert mean_square(make_run([[2.0, 1.0, 7.0]]), steps=1).tolist() == [4.0]
 
 
-def test_of_two_that_diverged_nothing_can_be_judged():
-    both = found(high=run([[1.0, 9.0]], diverged=(0,)), low=run([[1.0, 9.0]], diverged=(0,)))
+def test_two_diverged_methods_are_inconclusive():
+    both = make_comparison(
+        high=make_run([[1.0, 9.0]], diverged=(0,)), low=make_run([[1.0, 9.0]], diverged=(0,))
+    )
     assert judge_ends_lower(both, "low leads", "high", "low", 1.25).outcome == "cannot be judged"
 
 
-def test_cases_stand_in_the_order_in_which_they_are_judged():
-    """The last is compared with the first, in whatever order they were asked for."""
+def test_scenarios_are_sorted():
     assert KoloskovaSlowWorker(slower=(100, 10, 30)).slower == (10, 30, 100)
     assert DetagSlack(slacks=(0.1, 1.0, 0.5)).slacks == (1.0, 0.5, 0.1)
+
+
+@pytest.mark.parametrize(
+    ("by_step", "by_time", "partial", "expected"),
+    [
+        (True, None, True, "reproduced"),
+        (True, False, False, "partly reproduced"),
+        (False, False, True, "partly reproduced"),
+        (False, None, False, "not reproduced in our setting"),
+        (None, None, False, "inconclusive"),
+    ],
+)
+def test_status(by_step, by_time, partial, expected):
+    assert Verdict("", "", "", by_step, by_time, partial=partial).status == expected
+
+
+def judge_asgrad(pure, random, shuffled, dim=300):
+    """Return the statuses of AsGrad's claims for methods that stall at the given norms."""
+    levels = {"pure": pure, "random": random, "shuffled": shuffled}
+    runs = {name: make_run([[1.0] + [level] * 10]) for name, level in levels.items()}
+    question = {"problem": SimpleNamespace(dim=dim)}
+    conclusion = AsgradFigure().conclude(make_comparison(**runs), question)
+    return [verdict.status for verdict in conclusion.verdicts]
+
+
+@pytest.mark.parametrize(
+    ("factor", "expected"),
+    [(10, "reproduced"), (5, "partly reproduced"), (1, "not reproduced in our setting")],
+)
+def test_tenfold_claim(factor, expected):
+    assert judge_asgrad(0.1, 0.01, 0.01 / factor) == ["reproduced", "reproduced", expected]
+
+
+def test_stall_level_is_lower_on_phishing():
+    assert judge_asgrad(0.01, 1e-3, 1e-4, dim=68)[0] == "reproduced"
+    assert judge_asgrad(0.01, 1e-3, 1e-4, dim=300)[0] == "not reproduced in our setting"
+
+
+def test_tables_have_one_value_per_cell():
+    ratios = make_measurements("ratio", {"a": 5.0, "b": 4.321}, "≈ 10")
+    norms = make_measurements("norm", {"a": 1234.5678, "b": math.inf})
+    verdicts = [
+        make_verdict("lower", ratios + norms, "", False, partial=True),
+        make_verdict("steady", make_measurements("std", 0.5), "", True),
+    ]
+    header = ["Claim", "Verdict", "Quantity", "Paper"]
+    assert make_tables(measurement_rows(verdicts)) == [
+        [
+            [*header, "Ours: a", "Ours: b"],
+            ["lower", "partly reproduced", "ratio", "≈ 10", "5", "4.32"],
+            ["", "", "norm", "—", "1235", "∞"],
+        ],
+        [[*header, "Ours"], ["steady", "reproduced", "std", "—", "0.5"]],
+    ]

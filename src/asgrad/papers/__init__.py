@@ -1,6 +1,12 @@
-"""Figures and claims of papers, run as their algorithms say, and judged by what comes out."""
+"""Reproductions of experiments from papers, with a verdict on each claim."""
 
-from asgrad.papers.asgrad import AsgradFigure, AsgradNotebook, AsgradSynthetic, AsgradWaiting
+from asgrad.papers.asgrad import (
+    AsgradFigure,
+    AsgradNotebook,
+    AsgradSmallStepsizes,
+    AsgradSynthetic,
+    AsgradWaiting,
+)
 from asgrad.papers.asgrad_code import AsgradCode
 from asgrad.papers.asgrad_rates import AsgradRates
 from asgrad.papers.detag import DetagCNN, DetagFigure, DetagSlack
@@ -11,13 +17,14 @@ from asgrad.papers.leashed import LeashedThreads
 from asgrad.papers.mishchenko import MishchenkoLeastSquares
 from asgrad.papers.mixml import MixML
 from asgrad.papers.reproduce import Reproduction, reproduce
-from asgrad.papers.verdict import Verdict
+from asgrad.papers.verdict import Measurement, Verdict
 
 __all__ = [
     "AsgradCode",
     "AsgradFigure",
     "AsgradNotebook",
     "AsgradRates",
+    "AsgradSmallStepsizes",
     "AsgradSynthetic",
     "AsgradWaiting",
     "DetagCNN",
@@ -29,6 +36,7 @@ __all__ = [
     "KoloskovaOddData",
     "KoloskovaSlowWorker",
     "LeashedThreads",
+    "Measurement",
     "MishchenkoLeastSquares",
     "MixML",
     "Reproduction",

@@ -1,4 +1,4 @@
-"""AsGrad (Islamov, Safaryan, Alistarh; arXiv 2310.20452): its experiments."""
+"""Experiments of AsGrad (Islamov, Safaryan and Alistarh, arXiv 2310.20452)."""
 
 from __future__ import annotations
 
@@ -7,70 +7,93 @@ from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from asgrad.experiments import Comparison
-from asgrad.papers.experiment import Compared, Conclusion
-from asgrad.papers.metrics import CLEARLY, each, ends_lower, moved, reached
-from asgrad.papers.verdict import Verdict
+from asgrad.papers.experiment import ComparisonExperiment, Conclusion
+from asgrad.papers.metrics import MIN_FACTOR, final_value, judge_ends_lower, made_progress
+from asgrad.papers.verdict import Verdict, make_measurements, make_verdict
 from asgrad.problems import Logistic, synthetic
 
 PAPER = "AsGrad, arXiv 2310.20452"
-LAWS = {name: f"{name}:linear" for name in ("fixed", "poisson", "normal", "uniform")}
-"""How long jobs take: s_i = 1, ..., n."""
-_HALF_DECADE = math.sqrt(10)
+WORKER_TIMES = {name: f"{name}:linear" for name in ("fixed", "poisson", "normal", "uniform")}
+"""Worker time distributions of the paper, with scales s_i = 1, ..., n."""
+NOTEBOOK_GRID = tuple(2.0**-k for k in range(1, 11))
+"""Stepsizes of the authors' notebook."""
+SYNTHETIC_GRID = (0.005, 0.004, 0.003, 0.002, 0.001, 0.0005, 0.0001)
+"""Stepsizes that the paper lists for its synthetic data."""
+_PHISHING_DIM = 68
 
 
-def logistic(data: Any, **others: Any) -> Logistic:
-    """Return the paper's problem: ten workers, contiguous shards of one size, λ Σ x²/(1 + x²)."""
-    return Logistic(
-        data, n_workers=10, split="contiguous", equal=True, regularizer="nonconvex", regularization=0.1,
-        **others,
-    )  # fmt: skip
-
-
-def _stalls(found: Comparison, claim: str) -> Verdict:
-    """Judge whether pure assignment stops falling at a gradient norm of the order of 10⁻¹."""
-    ends, falls = {}, {}
-    for panel in found.panels:
-        ends[panel.name] = reached(found, panel.name, "pure", "steps")
-        falls[panel.name] = (
-            reached(found, panel.name, "pure", "steps", share=0.8) / ends[panel.name]
-        )
-    return Verdict(
-        claim,
-        f"‖∇f‖ ends at {each(ends)}; times lower than a fifth of the steps before: {each(falls)}",
-        "medians over a fifth of the steps at the best stepsize: the nearest power of ten is 10⁻¹, "
-        f"and the last is less than {CLEARLY:g} times lower than the one before, everywhere",
-        by_step=all(round(math.log10(end)) == -1 for end in ends.values())
-        and all(fall < CLEARLY for fall in falls.values())
-        if moved(found, ["pure"])
-        else None,
-    )
-
-
-def _order(found: Comparison) -> list[Verdict]:
-    """Judge the order of the three ways to assign jobs."""
-    return [
-        ends_lower(found, "random assignment ends lower than pure", "pure", "random", CLEARLY),
-        ends_lower(
-            found, "shuffled assignment ends about ten times lower than random", "random",
-            "shuffled", 10 / _HALF_DECADE, 10 * _HALF_DECADE,
-        ),
-    ]  # fmt: skip
-
-
-@dataclass(frozen=True)
-class AsgradFigure(Compared):
-    """Pure, random and shuffled assignment under four laws of worker times, full local gradients.
+def logistic(data: Any, **options: Any) -> Logistic:
+    """Return the paper's problem: logistic regression with the regularizer 0.1 Σ x²/(1 + x²).
 
     Parameters
     ----------
-    steps, evaluations : int
+    data : str or Dataset
+        The data, split into ten contiguous shards of equal size.
+    **options
+        Additional arguments of `Logistic`.
+    """
+    return Logistic(
+        data,
+        n_workers=10,
+        split="contiguous",
+        equal=True,
+        regularizer="nonconvex",
+        regularization=0.1,
+        **options,
+    )
+
+
+def _judge_stall(comparison: Comparison, dim: int) -> Verdict:
+    """Check that pure assignment stalls at the order of magnitude that the paper shows.
+
+    That is 10⁻¹ on w7a and 10⁻² on phishing, which is recognized by its number of features.
+    """
+    exponent, level = (-2, "10⁻²") if dim == _PHISHING_DIM else (-1, "10⁻¹")
+    norms, decreases = {}, {}
+    for panel in comparison.panels:
+        norms[panel.name] = final_value(comparison, panel.name, "pure", "steps")
+        earlier = final_value(comparison, panel.name, "pure", "steps", fraction=0.8)
+        decreases[panel.name] = earlier / norms[panel.name]
+    holds = None
+    if made_progress(comparison, ["pure"]):
+        holds = all(abs(math.log10(norm) - exponent) <= 0.5 for norm in norms.values())
+        holds = holds and all(decrease < MIN_FACTOR for decrease in decreases.values())
+    return make_verdict(
+        "pure assignment stalls",
+        make_measurements("final ‖∇f‖", norms, f"order {level}")
+        + make_measurements("previous / last fifth", decreases, "≈ 1"),
+        f"in every scenario, the nearest power of ten is {level} and ‖∇f‖ decreases by a factor "
+        f"below {MIN_FACTOR:g} (medians over the last two fifths of the run, best stepsize)",
+        by_step=holds,
+    )
+
+
+def _judge_random(comparison: Comparison) -> Verdict:
+    """Check that random assignment ends lower than pure assignment."""
+    return judge_ends_lower(
+        comparison, "random ends lower than pure", "pure", "random", MIN_FACTOR, paper="> 1"
+    )
+
+
+@dataclass(frozen=True)
+class AsgradFigure(ComparisonExperiment):
+    """AsGrad's Figure 1: pure, random and shuffled assignment with four worker time models.
+
+    Gradients are full local gradients.
+
+    Parameters
+    ----------
+    steps : int
+        Number of server steps.
+    evaluations : int
+        Number of evaluations per run.
     stepsizes : tuple of float
-        The paper's grid.
+        Stepsize grid; by default that of the authors' notebook, 2^−1, ..., 2^−10.
     """
 
     steps: int = 5000
     evaluations: int = 500
-    stepsizes: tuple[float, ...] = (0.005, 0.004, 0.003, 0.002, 0.001, 0.0005, 0.0001)
+    stepsizes: tuple[float, ...] = NOTEBOOK_GRID
 
     name: ClassVar[str] = "asgrad"
     reference: ClassVar[str] = PAPER
@@ -81,7 +104,7 @@ class AsgradFigure(Compared):
         """Return the arguments of `ag.compare`."""
         return {
             "problem": logistic(data, x0="ones"),
-            "times": LAWS,
+            "times": WORKER_TIMES,
             "methods": self.methods,
             "stepsizes": self.stepsizes,
             "seeds": 1,
@@ -90,46 +113,89 @@ class AsgradFigure(Compared):
         }
 
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
-        """Judge where the methods end, and in which order."""
-        return Conclusion([_stalls(found, "pure assignment stalls near 10⁻¹"), *_order(found)])
+        """Check where pure assignment stalls and how much lower the other methods end."""
+        tenfold = judge_ends_lower(
+            found,
+            "shuffled ends about ten times lower than random",
+            "random",
+            "shuffled",
+            10 / MIN_FACTOR,
+            10 * MIN_FACTOR,
+            paper="≈ 10",
+        )
+        stall = _judge_stall(found, question["problem"].dim)
+        return Conclusion([stall, _judge_random(found), tenfold])
+
+
+@dataclass(frozen=True)
+class AsgradSmallStepsizes(AsgradFigure):
+    """Figure 1 with the grid of the paper's synthetic data, which is too small for w7a.
+
+    Parameters
+    ----------
+    steps : int
+        Number of server steps.
+    evaluations : int
+        Number of evaluations per run.
+    stepsizes : tuple of float
+        Stepsize grid; by default 0.0001 to 0.005.
+    """
+
+    stepsizes: tuple[float, ...] = SYNTHETIC_GRID
+
+    name: ClassVar[str] = "asgrad-small-stepsizes"
+    note: ClassVar[str] = (
+        "the default stepsizes of this variant are from the paper's synthetic setup; on w7a no "
+        "method converges with them in 5000 steps, so use `asgrad paper asgrad` to check the paper"
+    )
 
 
 @dataclass(frozen=True)
 class AsgradNotebook(AsgradFigure):
-    """The figure of `asgrad` with the longer steps of the authors' notebook: runs arrive.
+    """Figure 1 plus shuffled assignment with one fixed permutation.
 
     Parameters
     ----------
-    steps, evaluations : int
+    steps : int
+        Number of server steps.
+    evaluations : int
+        Number of evaluations per run.
     stepsizes : tuple of float
-        The grid of the authors' notebook, 2^−1, ..., 2^−10.
+        Stepsize grid; by default that of the authors' notebook, 2^−1, ..., 2^−10.
     """
-
-    stepsizes: tuple[float, ...] = tuple(2.0**-k for k in range(1, 11))
 
     name: ClassVar[str] = "asgrad-notebook"
     methods: ClassVar[list[str]] = [*AsgradFigure.methods, "shuffled:once=true"]
 
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
-        """Judge also whether one permutation for ever does as well as new ones."""
-        once = ends_lower(
-            found, "one permutation for ever does no worse than new ones", "shuffled",
-            "shuffled:once=true", 1 / CLEARLY,
-        )  # fmt: skip
+        """Check the claims of Figure 1, and that shuffling once is as good as reshuffling."""
+        once = judge_ends_lower(
+            found,
+            "shuffling once is no worse than reshuffling",
+            "shuffled",
+            "shuffled:once=true",
+            1 / MIN_FACTOR,
+        )
         return Conclusion([*super().conclude(found, question).verdicts, once])
 
 
 @dataclass(frozen=True)
-class AsgradSynthetic(Compared):
-    """Syn(α, β): data that differ ever more between workers; full gradients, and tenths of them.
+class AsgradSynthetic(ComparisonExperiment):
+    """AsGrad's synthetic data Syn(α, β) with growing heterogeneity, full and stochastic gradients.
+
+    Figures 2 and 3 of the paper use fixed, Poisson and normal worker times. This experiment runs
+    the normal ones.
 
     Parameters
     ----------
-    steps, evaluations : int
+    steps : int
+        Number of server steps.
+    evaluations : int
+        Number of evaluations per run.
     spreads : tuple of float
-        α = β.
+        Values of α = β.
     rows : int
-        m, of each worker; a batch is a tenth.
+        Number of samples m per worker. Stochastic gradients use a batch size of m/10.
     """
 
     steps: int = 50_000
@@ -144,31 +210,37 @@ class AsgradSynthetic(Compared):
         """Return the arguments of `ag.compare`."""
         problems = {}
         for spread in self.spreads:
-            made = synthetic(spread, spread, n_rows=self.rows)
-            for words, batch in (("full", None), ("m/10", max(1, self.rows // 10))):
-                problems[f"{spread:g}, {words}"] = logistic(made, batch=batch, x0="normal")
+            dataset = synthetic(spread, spread, n_rows=self.rows)
+            for label, batch in (("full", None), ("m/10", max(1, self.rows // 10))):
+                problems[f"{spread:g}, {label}"] = logistic(dataset, batch=batch, x0="normal")
         return {
             "problem": problems,
-            "times": LAWS["normal"],
+            "times": WORKER_TIMES["normal"],
             "methods": AsgradFigure.methods,
-            "stepsizes": AsgradFigure().stepsizes,
+            "stepsizes": SYNTHETIC_GRID,
             "seeds": 1,
             "steps": self.steps,
             "evaluations": self.evaluations,
         }
 
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
-        """Judge the order of the methods."""
-        return Conclusion(_order(found))
+        """Check the order of the methods. The paper's factor of ten is for Figure 1 only."""
+        shuffled = judge_ends_lower(
+            found, "shuffled ends lower than random", "random", "shuffled", MIN_FACTOR, paper="> 1"
+        )
+        return Conclusion([_judge_random(found), shuffled])
 
 
 @dataclass(frozen=True)
-class AsgradWaiting(Compared):
-    """Waiting for b arrivals before a step: b = 1, 2, 5, 10.
+class AsgradWaiting(ComparisonExperiment):
+    """Pure and random assignment that wait for b = 1, 2, 5 or 10 gradients per step.
 
     Parameters
     ----------
-    steps, evaluations : int
+    steps : int
+        Number of server steps.
+    evaluations : int
+        Number of evaluations per run.
     """
 
     steps: int = 5000
@@ -182,22 +254,25 @@ class AsgradWaiting(Compared):
         """Return the arguments of `ag.compare`."""
         return {
             "problem": logistic(data, x0="ones"),
-            "times": LAWS["normal"],
+            "times": WORKER_TIMES["normal"],
             "methods": ["random:wait=1|2|5|10", "pure:wait=1|2|5|10"],
-            "stepsizes": AsgradNotebook().stepsizes,
+            "stepsizes": NOTEBOOK_GRID,
             "seeds": 1,
             "steps": self.steps,
             "evaluations": self.evaluations,
         }
 
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
-        """Judge whether more arrivals a step lead lower."""
+        """Check that waiting for ten gradients lowers the final gradient norm."""
         return Conclusion(
             [
-                ends_lower(
-                    found, f"waiting for ten arrivals leads {method} assignment lower", method,
-                    f"{method}:wait=10", CLEARLY,
+                judge_ends_lower(
+                    found,
+                    f"waiting improves {method} assignment",
+                    method,
+                    f"{method}:wait=10",
+                    MIN_FACTOR,
                 )
                 for method in ("random", "pure")
             ]
-        )  # fmt: skip
+        )

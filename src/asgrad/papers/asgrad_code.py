@@ -1,4 +1,4 @@
-"""What AsGrad's published code computes, beside what the paper's algorithms do."""
+"""Comparison of the AsGrad authors' published scheduling loop with the paper's algorithms."""
 
 from __future__ import annotations
 
@@ -8,28 +8,30 @@ from typing import Any, ClassVar
 import numpy as np
 
 from asgrad.engine.replay import Result, replay
-from asgrad.errors import pluralize
 from asgrad.experiments import Comparison
-from asgrad.papers.asgrad import PAPER, AsgradNotebook, logistic
-from asgrad.papers.experiment import Compared, Conclusion
+from asgrad.papers.asgrad import NOTEBOOK_GRID, PAPER, logistic
+from asgrad.papers.experiment import ComparisonExperiment, Conclusion
 from asgrad.papers.figure import Curve
-from asgrad.papers.metrics import CLEARLY, each, last_fifth, reached
+from asgrad.papers.metrics import MIN_FACTOR, final_value, tail_median
 from asgrad.papers.published import published
-from asgrad.papers.verdict import Verdict
+from asgrad.papers.verdict import Verdict, make_measurements, make_verdict
 
 _PANEL = "fixed"
 _TIMES = np.arange(1.0, 11.0)
 
 
 @dataclass(frozen=True)
-class AsgradCode(Compared):
-    """The rule in the authors' published code against the paper's own random and shuffled ones.
+class AsgradCode(ComparisonExperiment):
+    """The scheduling loop of AsGrad's published code versus the paper's algorithms.
 
     Parameters
     ----------
-    steps, evaluations : int
+    steps : int
+        Number of server steps.
+    evaluations : int
+        Number of evaluations per run.
     seeds : int
-        Of the published rule.
+        Number of seeds with which the published loop is run until it stops.
     """
 
     steps: int = 5000
@@ -39,6 +41,7 @@ class AsgradCode(Compared):
     name: ClassVar[str] = "asgrad-code"
     reference: ClassVar[str] = PAPER
     data: ClassVar[str] = "w7a"
+    note: ClassVar[str] = "the published loop is our reimplementation, asgrad.papers.published"
 
     def question(self, data: str) -> dict[str, Any]:
         """Return the arguments of `ag.compare`."""
@@ -46,64 +49,57 @@ class AsgradCode(Compared):
             "problem": {_PANEL: logistic(data, x0="ones")},
             "times": "linear",
             "methods": ["random", "shuffled"],
-            "stepsizes": AsgradNotebook().stepsizes,
+            "stepsizes": NOTEBOOK_GRID,
             "seeds": 1,
             "steps": self.steps,
             "evaluations": self.evaluations,
         }
 
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
-        """Judge whether the published rule comes to an end, and where it would lead if it did."""
+        """Check whether the published loop finishes, and how it converges if queued jobs start."""
         verdicts, curves = [], {}
         for method in question["methods"]:
-            lasted = [
-                published(method, _TIMES, self.steps, seed, queues_move=False).n_steps
-                for seed in range(self.seeds)
-            ]
-            verdicts.append(
-                Verdict(
-                    f"the published code plays {method} assignment to the end",
-                    _stood(lasted, self.steps),
-                    f"it takes {self.steps} steps with every seed",
-                    by_step=min(lasted) == self.steps,
-                )
+            result = self._replay_published(method, question)
+            final_norms = tail_median(result)
+            lane = int(np.nanargmin(final_norms))
+            by_code, by_paper = (
+                float(final_norms[lane]),
+                final_value(found, _PANEL, method, "steps"),
             )
-            theirs = self._replayed(method, question)
-            ends = {
-                "the paper's rule": reached(found, _PANEL, method, "steps"),
-                "the published one": float(np.nanmin(last_fifth(theirs))),
-            }
-            ours, other = ends.values()
-            verdicts.append(
-                Verdict(
-                    f"{method} assignment ends as low on the data of the worker that has just "
-                    "finished (and queues that move)",
-                    f"‖∇f‖ ends at: {each(ends)}",
-                    f"within a factor of {CLEARLY:g}, medians over the last fifth of the steps at "
-                    "the best stepsizes",
-                    by_step=1 / CLEARLY <= other / ours <= CLEARLY,
-                )
+            same_norm = make_verdict(
+                f"with working queues, the {method} loop matches the algorithm",
+                make_measurements("final ‖∇f‖, algorithm", by_paper)
+                + make_measurements("final ‖∇f‖, loop", by_code),
+                f"the final values are within a factor of {MIN_FACTOR:g} (medians over the last "
+                "fifth of the steps, at the best stepsizes)",
+                by_step=1 / MIN_FACTOR <= by_code / by_paper <= MIN_FACTOR,
             )
-            lane = int(np.nanargmin(last_fifth(theirs)))
-            norms = theirs.gradient_norm[:, lane]
-            curves[f"{method}, published"] = Curve((theirs.steps, norms), (theirs.times, norms))
+            verdicts += [self._judge_completion(method), same_norm]
+            norms = result.gradient_norm[:, lane]
+            curves[f"{method}, published"] = Curve((result.steps, norms), (result.times, norms))
         return Conclusion(verdicts, {_PANEL: curves})
 
-    def _replayed(self, method: str, question: dict[str, Any]) -> Result:
-        """Return the run by the published rule, but that queues move."""
-        played = published(method, _TIMES, self.steps, 0, queues_move=True)
+    def _judge_completion(self, method: str) -> Verdict:
+        """Check that the published loop takes all steps before every worker is idle."""
+        lengths = [
+            published(method, _TIMES, self.steps, seed, queues_move=False).n_steps
+            for seed in range(self.seeds)
+        ]
+        spread = {"min": min(lengths), "median": float(np.median(lengths)), "max": max(lengths)}
+        return make_verdict(
+            f"the published {method} loop runs to completion",
+            make_measurements("steps", spread),
+            f"it takes {self.steps} steps with every seed",
+            by_step=min(lengths) == self.steps,
+        )
+
+    def _replay_published(self, method: str, question: dict[str, Any]) -> Result:
+        """Return a replay of the published loop, modified so that queued jobs start."""
+        trace = published(method, _TIMES, self.steps, 0, queues_move=True)
         return replay(
-            played, question["problem"][_PANEL], question["stepsizes"], recipe="constant",
+            trace,
+            question["problem"][_PANEL],
+            question["stepsizes"],
+            recipe="constant",
             evaluations=self.evaluations,
-        )  # fmt: skip
-
-
-def _stood(lasted: list[int], steps: int) -> str:
-    """Return how far runs of so many steps came, a run a seed, until nobody had anything to do."""
-    seeds = pluralize(len(lasted), "seed")
-    if min(lasted) == steps:
-        return f"somebody works to the end, T = {steps} ({seeds})"
-    return (
-        f"all workers stand still after {np.median(lasted):g} steps ({min(lasted)} to "
-        f"{max(lasted)}, {seeds})"
-    )
+        )

@@ -1,4 +1,4 @@
-"""Lu, De Sa (arXiv 2006.08085): gossip on sorted data, and on graphs that mix ever more slowly."""
+"""DeTAG experiments of Lu and De Sa (arXiv 2006.08085): non-IID data and slowly mixing graphs."""
 
 from __future__ import annotations
 
@@ -8,87 +8,110 @@ from typing import Any, ClassVar
 
 import numpy as np
 
+from asgrad._runs.keys import Key
 from asgrad.experiments import Comparison
-from asgrad.experiments.comparison.executor import Key
 from asgrad.gossip import Gossip
-from asgrad.papers.experiment import Compared, Conclusion
-from asgrad.papers.metrics import AXES, CLEARLY, are_known, each, gain, moved
-from asgrad.papers.verdict import Verdict
+from asgrad.papers.experiment import ComparisonExperiment, Conclusion
+from asgrad.papers.metrics import AXES, MIN_FACTOR, all_defined, final_ratio, made_progress
+from asgrad.papers.verdict import Verdict, make_measurements, make_verdict
 from asgrad.problems import Problem, Softmax, load
 from asgrad.recipes import parse_recipe
 from asgrad.report.figures import common_curves
 
 PAPER = "arXiv 2006.08085"
 LINKS = "fixed+links:latency=0.05,bandwidth=2e4,server_bandwidth=2e4"
-"""A gradient takes 1 s, and a model of the digits 0.3 s on a link; a server's carries one at a
-time."""
-_RIVALS = ("d-psgd", "dsgt", "d2")
-_ALL = (*_RIVALS, "detag")
-_OF_NETWORKS = {"stepsizes": [0.1, 0.2, 0.4, 0.8], "evaluations": 50}
-"""No theory says where to look for stepsizes, and to evaluate a network takes long."""
+"""Worker times: 1 s per gradient and 0.3 s to send a digits model. The server's link sends one
+model at a time.
+"""
+_BASELINES = ("d-psgd", "dsgt", "d2")
+_GOSSIP_METHODS = (*_BASELINES, "detag")
+_NETWORK_OPTIONS = {"stepsizes": [0.1, 0.2, 0.4, 0.8], "evaluations": 50}
+"""Fixed grid and fewer evaluations for networks: theory gives no stepsize; evaluation is slow."""
 
 
-def by_round(found: Comparison, places: Callable[[Key], Sequence[tuple[str, str]]]) -> Comparison:
-    """Return a comparison whose steps are rounds, a gradient of each worker, whoever steps when.
+def by_round(
+    comparison: Comparison, get_targets: Callable[[Key], Sequence[tuple[str, str]]]
+) -> Comparison:
+    """Return a comparison whose steps are rounds, that is, one gradient per worker.
 
-    `places` says on which panels a method is shown, and by what name. Of several with one name it
-    is the one that ends best.
+    Parameters
+    ----------
+    comparison : Comparison
+        The finished comparison.
+    get_targets : callable
+        Maps a result key to the (scenario, label) pairs under which that result is shown. If
+        several methods map to the same pair, the one with the lowest final value is kept.
     """
-    ends = {(line.panel, line.method): getattr(line, found.rule.measure) for line in found.lines}
+    final_values = {
+        (line.panel, line.method): getattr(line, comparison.rule.measure)
+        for line in comparison.lines
+    }
     chosen: dict[tuple[str, str], tuple[str, str]] = {}
-    for key in found.results:
-        for place in places(key):
-            before = chosen.setdefault(place, key[:2])
-            if not ends[before] <= ends[key[:2]]:  # NaN where it diverged
-                chosen[place] = key[:2]
+    for key in comparison.results:
+        for target in get_targets(key):
+            previous = chosen.setdefault(target, key[:2])
+            if not final_values[previous] <= final_values[key[:2]]:  # NaN if it diverged
+                chosen[target] = key[:2]
     results, cells = {}, []
-    for (panel, method), whose in chosen.items():
-        for key, result in found.results.items():
-            if key[:2] == whose:
-                n_rounds = int(found.traces[key[1:]].header.bound.get("rounds", 1))
+    for (panel, method), source in chosen.items():
+        for key, result in comparison.results.items():
+            if key[:2] == source:
+                n_rounds = int(comparison.traces[key[1:]].header.bound.get("rounds", 1))
                 results[Key(panel, method, key.seed)] = replace(
                     result, steps=n_rounds * result.steps
                 )
-        mine = [cell for cell in found.cells if (cell.panel, cell.method) == whose]
-        cells += [replace(cell, panel=panel, method=method) for cell in mine]
-    known = {panel.name: panel for panel in found.panels}
+        source_cells = [cell for cell in comparison.cells if (cell.panel, cell.method) == source]
+        cells += [replace(cell, panel=panel, method=method) for cell in source_cells]
+    known = {panel.name: panel for panel in comparison.panels}
     names = dict.fromkeys(panel for panel, _ in chosen)
-    panels = [replace(known.get(name, found.panels[0]), name=name) for name in names]
-    return replace(found, panels=panels, cells=cells, results=results)
+    panels = [replace(known.get(name, comparison.panels[0]), name=name) for name in names]
+    return replace(comparison, panels=panels, cells=cells, results=results)
 
 
-def _judged(
-    found: Comparison, claim: str, rule: str, measure: Callable[[str], dict[str, float]],
-    holds: Callable[[list[float]], bool | None], axes: Sequence[str] = tuple(AXES),
-) -> Verdict:  # fmt: skip
-    """Judge by numbers that are measured along both axes, or one."""
-    numbers = {axis: measure(axis) for axis in axes}
-    known = {axis: list(of.values()) for axis, of in numbers.items() if are_known(of.values())}
-    said = {axis: holds(of) for axis, of in known.items()}
-    if not moved(found, _ALL):
-        said = {}
-    words = {"steps": "by round", "times": "by time"}
-    return Verdict(
+def _judge(
+    comparison: Comparison,
+    claim: str,
+    quantity: str,
+    rule: str,
+    measure: Callable[[str], dict[str, float]],
+    holds: Callable[[list[float]], bool | None],
+    axes: Sequence[str] = tuple(AXES),
+    *,
+    paper: str = "",
+) -> Verdict:
+    """Apply the criterion `holds` to the loss ratios that `measure` returns for each axis."""
+    labels = {"steps": "by round", "times": "by time"}
+    conclusive = made_progress(comparison, _GOSSIP_METHODS)
+    results, measurements = {}, []
+    for axis in axes:
+        ratios = measure(axis)
+        reported = paper if axis == axes[0] else ""
+        measurements += make_measurements(f"{quantity}, {labels[axis]}", ratios, reported)
+        if conclusive and all_defined(ratios.values()):
+            results[axis] = holds(list(ratios.values()))
+    return make_verdict(
         claim,
-        "; ".join(f"{words[axis]} {each(of)}" for axis, of in numbers.items()),
-        f"loss over loss, medians over the last fifth before the first of the two ends, at the "
-        f"best stepsizes: {rule}",
-        said.get("steps"),
-        said.get("times"),
+        measurements,
+        f"{rule} (median losses over the last fifth of the common range, at the best stepsizes)",
+        results.get("steps"),
+        results.get("times"),
     )
 
 
 @dataclass(frozen=True)
-class DetagFigure(Compared):
-    """Digits sorted by label, but for a share of them: gossip on a ring of eight, and a server.
+class DetagFigure(ComparisonExperiment):
+    """Gossip methods and a server on a ring of 8 workers, from label-sorted to shuffled data.
+
+    The problem is softmax regression on the digits dataset.
 
     Parameters
     ----------
     until_time : float
-        Seconds; a gradient takes one.
+        Run length in virtual seconds. A gradient takes one second.
     seeds : int
+        Number of seeds.
     batch : int
-        Rows of a gradient.
+        Batch size.
     """
 
     until_time: float = 1000.0
@@ -98,83 +121,113 @@ class DetagFigure(Compared):
     name: ClassVar[str] = "detag"
     reference: ClassVar[str] = PAPER
     shares: ClassVar[dict[str, float]] = {
-        "sorted": 0.0, "25 % shuffled": 0.25, "50 %": 0.5, "100 %": 1.0
-    }  # fmt: skip
+        "sorted": 0.0,
+        "25 % shuffled": 0.25,
+        "50 %": 0.5,
+        "100 %": 1.0,
+    }
 
     def question(self, data: str) -> dict[str, Any]:
         """Return the arguments of `ag.compare`."""
         return {
-            "problem": {name: self._problem(share, data) for name, share in self.shares.items()},
+            "problem": {
+                name: self._make_problem(share, data) for name, share in self.shares.items()
+            },
             "times": LINKS,
             "methods": [
-                "sync", "d-psgd:weights=half", "dsgt:weights=half", "d2",
+                "sync",
+                "d-psgd:weights=half",
+                "dsgt:weights=half",
+                "d2",
                 "detag:weights=half,rounds=1|3",
             ],
             "seeds": self.seeds,
             "until_time": self.until_time,
             "evaluations": 200,
-            "best": "loss",
-        }  # fmt: skip
+            "metric": "loss",
+        }
 
-    def _problem(self, share: float, data: str) -> Problem:
-        """Return softmax regression on the digits, a share of them shuffled."""
-        owners = sorted_but_for(share, load("digits").targets, 8)
-        return Softmax("digits", n_workers=8, split=owners, batch=self.batch)
+    def _make_problem(self, share: float, data: str) -> Problem:
+        """Return softmax regression on digits, with a fraction `share` of shuffled samples."""
+        split = partly_sorted_split(share, load("digits").targets, 8)
+        return Softmax("digits", n_workers=8, split=split, batch=self.batch)
 
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
-        """Judge who suffers from sorted data."""
-        shown = by_round(found, lambda key: [(key.panel, _short(key.method))])
-        first, *_, last = self.shares
+        """Check how label-sorted data affects each method."""
+        rounds = by_round(found, lambda key: [(key.panel, _strip_parameters(key.method))])
+        non_iid, *_, iid = self.shares
 
-        def over(panel: str, lows: Sequence[str], high: str) -> Callable[[str], dict[str, float]]:
-            return lambda axis: {low: gain(shown, panel, high, low, axis) for low in lows}
+        def dpsgd_ratios(panel: str) -> Callable[[str], dict[str, float]]:
+            return lambda axis: {
+                low: final_ratio(rounds, panel, "d-psgd", low, axis) for low in _GOSSIP_METHODS[1:]
+            }
 
-        return Conclusion(
-            [
-                _judged(
-                    shown, "on shuffled data all do equally well",
-                    f"d-psgd over the others at least {1 / CLEARLY:g} and at most {CLEARLY:g}",
-                    over(last, _ALL[1:], "d-psgd"),
-                    lambda of: min(of) >= 1 / CLEARLY and max(of) <= CLEARLY,
-                ),
-                _judged(
-                    shown, "on sorted data D-PSGD falls behind",
-                    f"d-psgd over each of the others at least {CLEARLY:g}",
-                    over(first, _ALL[1:], "d-psgd"), lambda of: min(of) >= CLEARLY,
-                ),
-                _judged(
-                    shown, "on sorted data DeTAG is the fastest",
-                    f"each of the others over detag at least {CLEARLY:g}",
-                    lambda axis: {
-                        high: gain(shown, first, high, "detag", axis) for high in _RIVALS
-                    },
-                    lambda of: min(of) >= CLEARLY,
-                ),
-                _steadier(shown, first),
-                _judged(
-                    shown, "gossip does better than a server whose link is slow",
-                    f"sync over detag at least {CLEARLY:g} everywhere",
-                    lambda axis: {
-                        panel: gain(shown, panel, "sync", "detag", axis) for panel in self.shares
-                    },
-                    lambda of: min(of) >= CLEARLY, ["times"],
-                ),
-            ],
-            by_round=shown,
-        )  # fmt: skip
+        def detag_ratios(axis: str) -> dict[str, float]:
+            return {high: final_ratio(rounds, non_iid, high, "detag", axis) for high in _BASELINES}
+
+        def server_ratios(axis: str) -> dict[str, float]:
+            return {
+                panel: final_ratio(rounds, panel, "sync", "detag", axis) for panel in self.shares
+            }
+
+        def all_large(ratios: list[float]) -> bool:
+            return min(ratios) >= MIN_FACTOR
+
+        large = f"every ratio is at least {MIN_FACTOR:g}"
+        verdicts = [
+            _judge(
+                rounds,
+                "on shuffled data, all methods are equal",
+                "d-psgd / method",
+                f"every ratio is between {1 / MIN_FACTOR:g} and {MIN_FACTOR:g}",
+                dpsgd_ratios(iid),
+                lambda ratios: min(ratios) >= 1 / MIN_FACTOR and max(ratios) <= MIN_FACTOR,
+                paper="≈ 1",
+            ),
+            _judge(
+                rounds,
+                "on sorted data, D-PSGD falls behind",
+                "d-psgd / method",
+                large,
+                dpsgd_ratios(non_iid),
+                all_large,
+                paper="> 1",
+            ),
+            _judge(
+                rounds,
+                "on sorted data, DeTAG is fastest",
+                "method / detag",
+                large,
+                detag_ratios,
+                all_large,
+                paper="> 1",
+            ),
+            _judge_steadiness(rounds, non_iid),
+            _judge(
+                rounds,
+                "DeTAG beats a server with a slow link",
+                "sync / detag",
+                large,
+                server_ratios,
+                all_large,
+                ["times"],
+            ),
+        ]
+        return Conclusion(verdicts, by_round=rounds)
 
 
 @dataclass(frozen=True)
 class DetagCNN(DetagFigure):
-    """The same with a small network, or LeNet on CIFAR-10.
+    """The `detag` experiment with a small CNN on digits, or with LeNet on CIFAR-10.
 
     Parameters
     ----------
     until_time : float
-        Seconds; a gradient takes one.
+        Run length in virtual seconds. A gradient takes one second.
     seeds : int
+        Number of seeds.
     batch : int
-        Rows of a gradient.
+        Batch size.
     """
 
     until_time: float = 250.0
@@ -185,78 +238,95 @@ class DetagCNN(DetagFigure):
     stand_in: ClassVar[str] = "digits"
 
     def question(self, data: str) -> dict[str, Any]:
-        """Return the arguments of `ag.compare`; links carry the larger models as fast."""
+        """Return the arguments of `ag.compare`, with more bandwidth for the larger models."""
         links = LINKS.replace("2e4", "1e5" if data == self.stand_in else "1e6")
-        return {**super().question(data), "times": links, **_OF_NETWORKS}
+        return {**super().question(data), "times": links, **_NETWORK_OPTIONS}
 
-    def _problem(self, share: float, data: str) -> Problem:
-        """Return a network on the digits, or on the files of CIFAR-10 in a folder."""
-        owners = sorted_but_for(share, self.networks.training_labels(data), 8)
+    def _make_problem(self, share: float, data: str) -> Problem:
+        """Return a CNN on digits, or LeNet if `data` is the folder of the CIFAR-10 files."""
+        split = partly_sorted_split(share, self.networks.training_labels(data), 8)
         if data == self.stand_in:
-            return _network(self.networks, "digits_cnn", 8, split=owners, batch=self.batch)
-        return _network(self.networks, "cifar10_lenet", data, 8, split=owners, batch=self.batch)
+            return _make_network(self.networks, "digits_cnn", 8, split=split, batch=self.batch)
+        return _make_network(self.networks, "cifar10_lenet", data, 8, split=split, batch=self.batch)
 
 
-def _network(networks: Any, name: str, *data: Any, **options: Any) -> Problem:
-    """Return one of the networks that are ready to run, on a GPU where one is."""
+def _make_network(networks: Any, name: str, *data: Any, **options: Any) -> Problem:
+    """Return a built-in network problem; CIFAR-10 networks use a GPU if one is available."""
     has_gpu = networks.torch.cuda.is_available()
     device = "cuda" if has_gpu and name != "digits_cnn" else "cpu"
     return getattr(networks, name)(*data, device=device, **options)
 
 
-def sorted_but_for(share: float, labels: np.ndarray, n_workers: int) -> np.ndarray:
-    """Return the owner of every row: the first of them are dealt in turn, the others by label."""
+def partly_sorted_split(share: float, labels: np.ndarray, n_workers: int) -> np.ndarray:
+    """Return the worker index of each sample for a partly label-sorted split.
+
+    Parameters
+    ----------
+    share : float
+        Fraction of the samples, taken from the start, that is assigned round-robin. The rest is
+        sorted by label and split evenly.
+    labels : numpy.ndarray, shape (n_samples,)
+        Class labels.
+    n_workers : int
+        Number of workers.
+    """
     n_rows = labels.size
     n_mixed = round(share * n_rows)
-    owner = np.arange(n_rows) % n_workers
+    workers = np.arange(n_rows) % n_workers
     rest = n_mixed + np.argsort(labels[n_mixed:], kind="stable")
-    owner[rest] = np.arange(rest.size) * n_workers // max(rest.size, 1)
-    return owner
+    workers[rest] = np.arange(rest.size) * n_workers // max(rest.size, 1)
+    return workers
 
 
-def _short(method: str) -> str:
+def _strip_parameters(method: str) -> str:
     """Return a method's name without its parameters."""
     return method.partition(":")[0]
 
 
-def _steadier(found: Comparison, panel: str) -> Verdict:
-    """Judge whether the loss of DSGT jumps less than that of D²."""
-    jumps = {}
-    stepsizes = {line.method: line.stepsize for line in found.lines if line.panel == panel}
+def _judge_steadiness(comparison: Comparison, panel: str) -> Verdict:
+    """Check that the loss of DSGT fluctuates less than that of D²."""
+    fluctuations = {}
+    stepsizes = {line.method: line.stepsize for line in comparison.lines if line.panel == panel}
     for method in ("d2", "dsgt"):
-        if np.isnan(stepsizes[method]):  # it diverged at all of them
-            jumps[method] = np.inf
+        if np.isnan(stepsizes[method]):  # diverged at every stepsize
+            fluctuations[method] = np.inf
             continue
-        runs = found.runs(panel, method)
+        runs = comparison.runs(panel, method)
         _, losses = common_curves(runs, stepsizes[method], "loss", "steps")
         late = np.log(losses[:, losses.shape[1] // 2 :])
         changes = np.diff(late, axis=1)
-        jumps[method] = float(np.std(changes)) if changes.size else 0.0
-    is_known = moved(found, _ALL) and max(jumps.values()) > 0 and min(jumps.values()) < np.inf
-    return Verdict(
+        fluctuations[method] = float(np.std(changes)) if changes.size else 0.0
+    conclusive = (
+        made_progress(comparison, _GOSSIP_METHODS)
+        and max(fluctuations.values()) > 0
+        and min(fluctuations.values()) < np.inf
+    )
+    return make_verdict(
         "DSGT is steadier than D²",
-        f"changes of ln loss from one look to the next: {each(jumps)}",
-        f"standard deviation over the second half of the run on sorted data, at the best "
-        f"stepsizes: that of d2 at least {CLEARLY:g} times that of dsgt",
-        by_step=jumps["d2"] >= CLEARLY * jumps["dsgt"] if is_known else None,
+        make_measurements("std of Δ ln loss", fluctuations),
+        f"the value for d2 is at least {MIN_FACTOR:g} times that for dsgt (changes between "
+        "evaluations in the second half of the run, on sorted data, at the best stepsizes)",
+        by_step=fluctuations["d2"] >= MIN_FACTOR * fluctuations["dsgt"] if conclusive else None,
     )
 
 
 @dataclass(frozen=True)
-class DetagSlack(Compared):
-    """A ring of sixteen that mixes ever more slowly, κ W + (1 − κ) I; data sorted by label.
+class DetagSlack(ComparisonExperiment):
+    """Gossip methods on a ring of 16 workers with slower and slower mixing, κ W + (1 − κ) I.
 
-    Softmax regression on the digits, or ResNet-20 on CIFAR-10.
+    The problem is softmax regression on digits, or ResNet-20 on CIFAR-10, with data sorted by
+    label.
 
     Parameters
     ----------
     until_time : float
-        Seconds; a gradient takes one.
+        Run length in virtual seconds. A gradient takes one second.
     seeds : int
+        Number of seeds.
     batch : int
-        Rows of a gradient.
+        Batch size.
     slacks : tuple of float
-        κ.
+        Values of κ.
     """
 
     until_time: float = 3000.0
@@ -270,7 +340,7 @@ class DetagSlack(Compared):
     stand_in: ClassVar[str] = "digits"
 
     def __post_init__(self) -> None:
-        """Order the slacks from the largest, since the last is compared with the first."""
+        """Sort κ in descending order, because the verdicts compare the last with the first."""
         super().__post_init__()
         object.__setattr__(self, "slacks", tuple(sorted(set(self.slacks), reverse=True)))
 
@@ -279,51 +349,62 @@ class DetagSlack(Compared):
         slacks = "|".join(f"{slack:g}" for slack in self.slacks)
         options: dict[str, Any] = {"split": "label", "batch": self.batch}
         if data == self.stand_in:
-            asked: dict[str, Any] = {"problem": Softmax(data, n_workers=16, **options)}
+            overrides: dict[str, Any] = {"problem": Softmax(data, n_workers=16, **options)}
         else:
-            problem = _network(self.networks, "cifar10_resnet20", data, 16, **options)
-            asked = {"problem": problem, **_OF_NETWORKS, "times": LINKS.replace("2e4", "4e6")}
+            problem = _make_network(self.networks, "cifar10_resnet20", data, 16, **options)
+            overrides = {
+                "problem": problem,
+                **_NETWORK_OPTIONS,
+                "times": LINKS.replace("2e4", "4e6"),
+            }
         return {
             "times": LINKS,
             "methods": [
-                "sync", f"d-psgd:weights=half,slack={slacks}", f"dsgt:weights=half,slack={slacks}",
-                f"d2:slack={slacks}", f"detag:weights=half,slack={slacks},rounds=1|4|16",
+                "sync",
+                f"d-psgd:weights=half,slack={slacks}",
+                f"dsgt:weights=half,slack={slacks}",
+                f"d2:slack={slacks}",
+                f"detag:weights=half,slack={slacks},rounds=1|4|16",
             ],
             "seeds": self.seeds,
             "until_time": self.until_time,
             "evaluations": 200,
-            "best": "loss",
-            **asked,
-        }  # fmt: skip
+            "metric": "loss",
+            **overrides,
+        }
 
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
-        """Judge whether DeTAG's lead grows as models mix more slowly."""
+        """Check whether DeTAG's lead grows as mixing gets slower."""
         panels = {slack: f"κ = {slack:g}" for slack in self.slacks}
 
-        def places(key: Key) -> list[tuple[str, str]]:
+        def get_targets(key: Key) -> list[tuple[str, str]]:
             method = parse_recipe("detag", key.method).method
-            mine = (
-                [method.slack] if isinstance(method, Gossip) else self.slacks
-            )  # a server has none
-            return [(panels[slack], method.name) for slack in mine]
+            # A server has no κ, so it appears in every scenario.
+            slacks = [method.slack] if isinstance(method, Gossip) else self.slacks
+            return [(panels[slack], method.name) for slack in slacks]
 
-        shown = by_round(found, places)
+        rounds = by_round(found, get_targets)
 
-        def leads(rival: str) -> Callable[[str], dict[str, float]]:
+        def leads(baseline: str) -> Callable[[str], dict[str, float]]:
             return lambda axis: {
-                f"{panel}:": gain(shown, panel, rival, "detag", axis) for panel in panels.values()
+                panel: final_ratio(rounds, panel, baseline, "detag", axis)
+                for panel in panels.values()
             }
 
-        return Conclusion(
-            [
-                _judged(
-                    shown, f"the sparser the graph, the larger DeTAG's lead over {rival}",
-                    f"{rival} over detag, with the least κ at least {CLEARLY:g} times what it is "
-                    "with the largest, and above 1",
-                    leads(rival),
-                    lambda of: of[-1] >= max(1.0, CLEARLY * of[0]) if len(of) > 1 else None,
-                )
-                for rival in _RIVALS
-            ],
-            by_round=shown,
-        )  # fmt: skip
+        def grows(ratios: list[float]) -> bool | None:
+            return ratios[-1] >= max(1.0, MIN_FACTOR * ratios[0]) if len(ratios) > 1 else None
+
+        verdicts = [
+            _judge(
+                rounds,
+                f"DeTAG's lead over {baseline} grows as κ falls",
+                f"{baseline} / detag",
+                f"the ratio at the smallest κ is at least 1, and at least {MIN_FACTOR:g} times the "
+                "ratio at the largest κ",
+                leads(baseline),
+                grows,
+                paper="grows",
+            )
+            for baseline in _BASELINES
+        ]
+        return Conclusion(verdicts, by_round=rounds)

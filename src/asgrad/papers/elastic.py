@@ -132,8 +132,8 @@ class ElasticCNN(ThreadExperiment):
         return make_verdict(
             'error feedback "may not necessarily help"',
             measurements,
-            f"for some fraction, the ratio is at most {MIN_FACTOR:g} for every thread count (medians "
-            "over the seeds at the best stepsizes; n/a marks an unstable stepsize)",
+            f"for some fraction, the ratio is at most {MIN_FACTOR:g} for every thread count "
+            "(medians over the seeds at the best stepsize; n/a marks an unstable stepsize)",
             by_step=True if True in no_gain else None if None in no_gain else False,
         )
 
@@ -244,9 +244,13 @@ class ElasticCNN(ThreadExperiment):
         return min(sorted(worse), key=lambda stepsize: worse[stepsize])
 
     def _at_best(
-        self, runs: ThreadRuns, measure: Callable[[RunMetrics], float], threads: int, recipe: str,
+        self,
+        runs: ThreadRuns,
+        measure: Callable[[RunMetrics], float],
+        threads: int,
+        recipe: str,
         over: Callable[[list[float]], Any] = np.median,
-    ) -> float:  # fmt: skip
+    ) -> float:
         """Return `measure` at the best stepsize, reduced over the seeds with `over`."""
         best = self._best_stepsize(runs, threads, recipe)
         filters = {"threads": threads, "recipe": recipe, "stepsize": best}

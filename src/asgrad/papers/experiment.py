@@ -1,4 +1,4 @@
-"""What an experiment of a paper is: what it compares, and what follows from the outcome."""
+"""Base classes of paper experiments."""
 
 from __future__ import annotations
 
@@ -13,76 +13,93 @@ from asgrad.papers.figure import Curve
 from asgrad.papers.verdict import Verdict
 
 _LENGTHS = {"steps": "steps", "until_time": "seconds", "seconds": "seconds"}
-"""The settings that say how long runs are, and what they count."""
+"""Settings that determine the length of a run, with their units."""
 
 
 @dataclass(frozen=True)
 class Conclusion:
-    """What follows from a comparison."""
+    """Verdicts of an experiment, and the inputs of its figure."""
 
     verdicts: list[Verdict]
     curves: dict[str, dict[str, Curve]] = field(default_factory=dict)
-    """What the figure shows beside the comparison's own, by panel and name."""
+    """Additional curves to plot, by scenario and label."""
     by_round: Comparison | None = None
-    """What the figure shows in place of the comparison, where steps are rounds of gossip."""
+    """Comparison to plot instead of the original one, with gossip rounds as steps."""
     draw: Callable[[], Any] | None = None
-    """What draws the figure, where it is none of curves by step and by time."""
+    """Function that returns a custom figure instead of the curves by step and by time."""
 
 
 @dataclass(frozen=True)
 class Experiment:
-    """A figure or a claim of a paper. The fields of a concrete one are its settings."""
+    """Base class of paper experiments. The dataclass fields of a subclass are its settings.
+
+    Attributes
+    ----------
+    name : str
+        Name of the experiment in `asgrad paper` and `reproduce`.
+    reference : str
+        The paper.
+    """
 
     name: ClassVar[str] = ""
     reference: ClassVar[str] = ""
     data: ClassVar[str] = ""
-    """The data set that the paper uses, where the user may name its file; empty: it needs none."""
+    """Dataset of the paper, which the user may supply; empty if the experiment takes no data."""
     stand_in: ClassVar[str] = "breast-cancer"
-    """The bundled data that are used when none is named."""
+    """Bundled dataset that is used when the user supplies none."""
+    note: ClassVar[str] = ""
+    """Caveat that is printed with the verdicts."""
 
     def __post_init__(self) -> None:
-        """Refuse settings that are no numbers above 0; one number may stand for a list of one."""
-        owner = type(self).__name__
-        for each in fields(self):
-            kind, said = str(each.type), getattr(self, each.name)
-            several = said if isinstance(said, list | tuple) else (said,)
-            if not several:
-                raise AsgradError(f"{owner}: {each.name} must hold a number, got none.")
+        """Check that all settings are positive, and wrap single values of tuple settings."""
+        caller = type(self).__name__
+        for setting in fields(self):
+            kind, value = str(setting.type), getattr(self, setting.name)
+            values = value if isinstance(value, list | tuple) else (value,)
+            if not values:
+                raise AsgradError(
+                    f"{caller}: {setting.name} must contain at least one number, got an empty "
+                    "sequence."
+                )
             if "int" in kind:
-                several = [check_integer(owner, each.name, one, minimum=1) for one in several]
+                values = [check_integer(caller, setting.name, item, minimum=1) for item in values]
             else:
-                several = [check_positive(owner, each.name, one) for one in several]
+                values = [check_positive(caller, setting.name, item) for item in values]
             if kind.startswith("tuple"):
-                object.__setattr__(self, each.name, tuple(several))
+                object.__setattr__(self, setting.name, tuple(values))
 
     @property
     def networks(self) -> Any:
-        """The module of the networks that are ready to run, which alone needs PyTorch."""
+        """The `asgrad.problems.networks` module, imported on demand because it requires PyTorch."""
         try:
             from asgrad.problems import networks
         except ImportError as error:
-            raise AsgradError(f"{self.name} needs PyTorch: pip install 'asgrad[torch]'.") from error
+            raise AsgradError(
+                f"{self.name} requires PyTorch; run pip install '.[torch]' in a clone of asgrad."
+            ) from error
         return networks
 
     @property
     def shorter(self) -> str:
-        """What is less than it would be if nothing were said, in words; empty if nothing is."""
-        wholes = {each.name: each.default for each in fields(self) if each.name in _LENGTHS}
+        """Description of the run lengths that are below their defaults; empty if none is."""
+        defaults = {
+            setting.name: setting.default for setting in fields(self) if setting.name in _LENGTHS
+        }
         return " and ".join(
-            f"{getattr(self, name):g} {_LENGTHS[name]}, not {whole:g}"
-            for name, whole in wholes.items()
-            if getattr(self, name) < whole
+            f"{getattr(self, name):g} {_LENGTHS[name]} instead of {default:g}"
+            for name, default in defaults.items()
+            if getattr(self, name) < default
         )
 
 
 @dataclass(frozen=True)
-class Compared(Experiment, ABC):
-    """One `ag.compare` in virtual time: the paper's algorithms are recipes, its settings panels."""
+class ComparisonExperiment(Experiment, ABC):
+    """Experiment that consists of one `ag.compare` call in virtual time."""
 
     @abstractmethod
     def question(self, data: str) -> dict[str, Any]:
-        """Return the arguments of `ag.compare`; `data` is a name or the path of a file."""
+        """Return the keyword arguments of `ag.compare` for `data`, a dataset name or path."""
 
     @abstractmethod
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
-        """Judge the paper's claims by what was found."""
+        """Return the verdicts for `found`, the result of `ag.compare(**question)`."""

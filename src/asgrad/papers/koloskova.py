@@ -1,4 +1,4 @@
-"""Koloskova, Stich, Jaggi (arXiv 2206.08307): what a slow worker costs, and whom one waits for."""
+"""Experiments on the theorems of Koloskova, Stich and Jaggi (arXiv 2206.08307)."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ import numpy as np
 from asgrad.engine.replay import Result
 from asgrad.engine.simulation import simulate
 from asgrad.experiments import Comparison
-from asgrad.papers.experiment import Compared, Conclusion
-from asgrad.papers.metrics import CLEARLY, best, each, mean_square
-from asgrad.papers.verdict import Verdict
+from asgrad.papers.experiment import ComparisonExperiment, Conclusion
+from asgrad.papers.metrics import MIN_FACTOR, best_score, mean_square
+from asgrad.papers.verdict import Verdict, make_measurements, make_verdict
 from asgrad.problems import LeastSquares, Logistic, Quadratic
 from asgrad.times import Fixed
 
@@ -22,16 +22,19 @@ PAPER = "arXiv 2206.08307"
 
 
 @dataclass(frozen=True)
-class KoloskovaSlowWorker(Compared):
-    """One worker is 10 to 1000 times slower: constant and delay-adaptive stepsizes.
+class KoloskovaSlowWorker(ComparisonExperiment):
+    """Constant versus delay-adaptive stepsizes with one worker that is 10 to 1000 times slower.
 
     Parameters
     ----------
-    steps, evaluations : int
+    steps : int
+        Number of server steps.
+    evaluations : int
+        Number of evaluations per run.
     slower : tuple of int
-        How many times slower than the other nine the tenth worker is.
+        Slowdown factors of the tenth worker relative to the other nine.
     goal : float
-        Of the gradient norm, in units of the start's.
+        Target gradient norm, relative to the initial one.
     """
 
     steps: int = 40_000
@@ -43,7 +46,7 @@ class KoloskovaSlowWorker(Compared):
     reference: ClassVar[str] = PAPER
 
     def __post_init__(self) -> None:
-        """Order the slow workers from the fastest, since the last is compared with the first."""
+        """Sort the slowdown factors, because the verdicts compare the last with the first."""
         super().__post_init__()
         object.__setattr__(self, "slower", tuple(sorted(set(self.slower))))
 
@@ -58,94 +61,102 @@ class KoloskovaSlowWorker(Compared):
             "seeds": 1,
             "steps": self.steps,
             "evaluations": self.evaluations,
-            "best": "time_to_target",  # for the figure: there a slow worker's gradients show
+            # with this metric, the figure shows the straggler's gradients
+            "metric": "time_to_target",
             "target": self.goal * float(np.linalg.norm(problem.full_gradient(problem.x0))),
         }
 
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
-        """Judge which stepsize is slowed down by the slow worker, in two measures."""
+        """Check which stepsize rule the straggler slows down."""
         constant, adaptive = question["methods"]
         return Conclusion(
             [
-                self._slowed(found, constant, "a constant stepsize is slowed down by τ_max", True),
-                self._slowed(found, adaptive, "the delay-adaptive stepsize is not", False),
-                _averaged(found, constant),
+                self._judge_slowdown(found, constant, "τ_max slows down a constant stepsize", True),
+                self._judge_slowdown(
+                    found, adaptive, "τ_max does not slow down the delay-adaptive stepsize", False
+                ),
+                _judge_average(found, constant),
             ]
         )
 
-    def _slowed(self, found: Comparison, method: str, claim: str, slowed: bool) -> Verdict:
-        """Judge whether a method needs longer, the slower the slow worker is."""
-        (goal,) = found.panels[0].targets
-        needed = {
-            axis: {
-                panel.name: best(
-                    found.runs(panel.name, method), partial(_settled, axis=axis, goal=goal)
-                )
-                for panel in found.panels
+    def _judge_slowdown(
+        self, comparison: Comparison, method: str, claim: str, expected: bool
+    ) -> Verdict:
+        """Check whether a slower straggler delays the target; `expected` is the claimed answer."""
+        (goal,) = comparison.panels[0].targets
+        measurements, holds = [], []
+        for axis, unit in (("steps", "steps"), ("times", "seconds")):
+            score = partial(_settling_point, axis=axis, goal=goal)
+            needed = {
+                panel.name: best_score(comparison.runs(panel.name, method), score)
+                for panel in comparison.panels
             }
-            for axis in ("steps", "times")
-        }
-        ends = {
-            axis: min(getattr(run, axis)[-1] for run in found.runs(found.panels[-1].name, method))
-            for axis in needed
-        }
-        slower = [_is_slowed(list(of.values()), ends[axis]) for axis, of in needed.items()]
-        return Verdict(
+            end = min(
+                getattr(run, axis)[-1]
+                for run in comparison.runs(comparison.panels[-1].name, method)
+            )
+            slowed = _is_slowed(list(needed.values()), end)
+            holds.append(None if slowed is None else slowed == expected)
+            paper = "grows" if expected else "constant"
+            measurements += make_measurements(f"{unit} to target", needed, paper)
+        return make_verdict(
             claim,
-            f"steps needed: {each(needed['steps'])}; seconds: {each(needed['times'])}",
-            f"until ‖∇f‖ stays below {self.goal:g} of the start's, at the best stepsize: with the "
-            f"slowest worker at {'least' if slowed else 'most'} {CLEARLY:g} times as long as with "
-            "the first",
-            *(None if each is None else each == slowed for each in slower),
+            measurements,
+            f"until ‖∇f‖ stays below {self.goal:g} times its initial value, the largest slowdown "
+            f"takes at {'least' if expected else 'most'} {MIN_FACTOR:g} times as long as the "
+            "smallest (at the best stepsizes)",
+            *holds,
         )
 
 
-def _averaged(found: Comparison, method: str) -> Verdict:
-    """Judge a constant stepsize by what theorems bound: the mean of ‖∇f(x_t)‖² along the run."""
+def _judge_average(comparison: Comparison, method: str) -> Verdict:
+    """Check whether the mean of ‖∇f(x_t)‖², which the theorems bound, grows with the slowdown."""
     means = {
-        panel.name: best(found.runs(panel.name, method), mean_square) for panel in found.panels
+        panel.name: best_score(comparison.runs(panel.name, method), mean_square)
+        for panel in comparison.panels
     }
-    return Verdict(
-        "with a constant stepsize the mean of ‖∇f(x_t)‖² over the run grows with τ_max",
-        f"mean of ‖∇f(x_t)‖²: {each(means)}",
-        f"at the best stepsize at least {CLEARLY:g} times higher with the slowest worker than with "
-        "the first",
+    return make_verdict(
+        "with a constant stepsize, the mean error grows like its bound",
+        make_measurements("mean ‖∇f‖²", means, "bound grows"),
+        f"the mean is at least {MIN_FACTOR:g} times higher with the largest slowdown than with the "
+        "smallest (at the best stepsizes)",
         by_step=_is_slowed(list(means.values()), inf),
     )
 
 
-def _is_slowed(numbers: list[float], end: float) -> bool | None:
-    """Say whether the last of some numbers is clearly larger than the first; None: not known.
+def _is_slowed(values: list[float], end: float) -> bool | None:
+    """Return whether the last value is clearly larger than the first, or None if unknown.
 
-    One that is infinite is above `end`, where its run ended.
+    An infinite value means that the target was not reached before `end`, the end of the run.
     """
-    first, last = numbers[0], numbers[-1]
-    if len(numbers) < 2 or not 0 < first < inf:
+    first, last = values[0], values[-1]
+    if len(values) < 2 or not 0 < first < inf:
         return None
-    if min(last, end) >= CLEARLY * first:
+    if min(last, end) >= MIN_FACTOR * first:
         return True
     return False if last < inf else None
 
 
-def _settled(run: Result, *, axis: str, goal: float) -> np.ndarray:
-    """Return, for every stepsize, from where on ‖∇f‖ stays at or below a goal; infinity: never."""
+def _settling_point(run: Result, *, axis: str, goal: float) -> np.ndarray:
+    """Return, per stepsize, the step or time from which ‖∇f‖ stays at most `goal`, or infinity."""
     above = ~(run.gradient_norm <= goal)
-    last = len(above) - np.argmax(above[::-1], axis=0)  # the evaluation after the last one above
-    places = np.append(getattr(run, axis).astype(float), np.inf)
-    return np.where(above.any(axis=0), places[last], 0.0)
+    last = len(above) - np.argmax(above[::-1], axis=0)  # first evaluation after the last one above
+    grid = np.append(getattr(run, axis).astype(float), np.inf)
+    return np.where(above.any(axis=0), grid[last], 0.0)
 
 
 @dataclass(frozen=True)
-class KoloskovaMinibatch(Compared):
-    """Asynchronous against minibatch SGD at equal time, over a grid of worker times.
+class KoloskovaMinibatch(ComparisonExperiment):
+    """Time to target of asynchronous versus minibatch SGD, for five worker time models.
 
     Parameters
     ----------
     until_time : float
-        Seconds; a job takes one, or more.
+        Run length in virtual seconds. The fastest workers take about one second per job.
     seeds : int
+        Number of seeds.
     batch : int
-        Rows of a gradient.
+        Batch size.
     """
 
     until_time: float = 400.0
@@ -173,67 +184,66 @@ class KoloskovaMinibatch(Compared):
             "seeds": self.seeds,
             "until_time": self.until_time,
             "evaluations": 400,
-            "best": "time_to_target",
+            "metric": "time_to_target",
         }
 
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
-        """Judge whether asynchronous SGD reaches the target no later than minibatch SGD does."""
+        """Check that asynchronous SGD reaches the target no later than minibatch SGD."""
         times = {
             (line.panel, line.method): line.times_to_target[0][0] if line.times_to_target else inf
             for line in found.lines
         }
-        waits, goes = question["methods"]
-        said, fast = {}, list[bool | None]()
+        sync, pure = question["methods"]
+        speedups, holds = {}, list[bool | None]()
         for panel in found.panels:
-            said[panel.name], is_fast = self._faster(
-                times.get((panel.name, waits), inf), times.get((panel.name, goes), inf)
+            speedups[panel.name], is_enough = self._estimate_speedup(
+                times.get((panel.name, sync), inf), times.get((panel.name, pure), inf)
             )
-            fast.append(is_fast)
-        return Conclusion(
-            [
-                Verdict(
-                    "asynchronous SGD is never slower than minibatch SGD, whatever the workers",
-                    "times faster to the target: "
-                    + ", ".join(f"{name} {text}" for name, text in said.items()),
-                    "time to 1.25 times the gradient norm that tuned minibatch SGD reaches, both "
-                    f"at their best stepsizes: at least {1 / CLEARLY:g} times as fast everywhere",
-                    by_time=False if False in fast else None if None in fast else True,
-                )
-            ]
+            holds.append(is_enough)
+        verdict = make_verdict(
+            "asynchronous SGD is never slower than minibatch SGD",
+            make_measurements("speedup", speedups, "≥ 1"),
+            f"the speedup is at least {1 / MIN_FACTOR:g} in every scenario (time to 1.25 times the "
+            "gradient norm that tuned minibatch SGD reaches, at the best stepsizes)",
+            by_time=False if False in holds else None if None in holds else True,
         )
+        return Conclusion([verdict])
 
-    def _faster(self, waited: float, went: float) -> tuple[str, bool | None]:
-        """Return how many times faster asynchronous SGD was, and whether that is enough, if known.
+    def _estimate_speedup(self, sync_time: float, async_time: float) -> tuple[str, bool | None]:
+        """Return the formatted speedup and whether it supports the claim (None if unknown).
 
-        Who did not arrive would have needed longer than the run.
+        An infinite time means that the target was not reached, which gives only a bound.
         """
-        if isinf(waited) and isinf(went):
-            return f"(neither arrives in {self.until_time:g} s)", None
-        ratio = min(waited, self.until_time) / min(went, self.until_time)
-        enough = ratio >= 1 / CLEARLY
-        if isinf(waited):
-            return f"over {ratio:.3g}", enough or None
-        if isinf(went):
-            return f"under {ratio:.3g}", None if enough else False
+        if isinf(sync_time) and isinf(async_time):
+            return "n/a", None
+        ratio = min(sync_time, self.until_time) / min(async_time, self.until_time)
+        enough = ratio >= 1 / MIN_FACTOR
+        if isinf(sync_time):
+            return f"> {ratio:.3g}", enough or None
+        if isinf(async_time):
+            return f"< {ratio:.3g}", None if enough else False
         return f"{ratio:.3g}", enough
 
 
 @dataclass(frozen=True)
-class KoloskovaOddData(Compared):
-    """Different data, one worker's far from all others': does it matter whether that one is slow?
+class KoloskovaOddData(ComparisonExperiment):
+    """Non-IID data with one outlier worker that is either fast or slow.
 
-    f_i(x) = ‖x − c_i‖²/2, c_i = 0 but for one worker. Jobs are assigned to workers drawn uniformly.
+    The objectives are f_i(x) = ‖x − c_i‖²/2, with c_i = 0 for all workers but the outlier. Jobs are
+    assigned uniformly at random.
 
     Parameters
     ----------
     steps : int
+        Number of server steps.
     early : int
-        After how many steps it is judged as well.
+        Shorter horizon at which the claim is also checked.
     seeds : int
+        Number of seeds.
     slower : tuple of float
-        How many times slower one of the workers is.
+        Slowdown factors of the slow worker.
     jobs : int
-        How many are under way.
+        Number of jobs in flight.
     """
 
     steps: int = 10_000
@@ -247,14 +257,18 @@ class KoloskovaOddData(Compared):
 
     def question(self, data: str) -> dict[str, Any]:
         """Return the arguments of `ag.compare`."""
-        where = {
-            f"{place}, {slower:g}×": (odd, slower)
+        scenarios = {
+            f"{speed}, {slower:g}×": (outlier, slower)
             for slower in self.slower
-            for place, odd in (("fast", 0), ("slow", 9))
+            for speed, outlier in (("fast", 0), ("slow", 9))
         }
         return {
-            "problem": {name: _one_odd(odd) for name, (odd, _) in where.items()},
-            "times": {name: Fixed((1.0,) * 9 + (slower,)) for name, (_, slower) in where.items()},
+            "problem": {
+                name: _make_outlier_problem(outlier) for name, (outlier, _) in scenarios.items()
+            },
+            "times": {
+                name: Fixed((1.0,) * 9 + (slower,)) for name, (_, slower) in scenarios.items()
+            },
             "methods": [f"random:concurrency={self.jobs}"],
             "stepsizes": [2.0 ** (-k / 2) for k in range(24)],
             "seeds": self.seeds,
@@ -263,43 +277,47 @@ class KoloskovaOddData(Compared):
         }
 
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
-        """Judge whether the error is higher where the odd data lie with the slow worker."""
-        delays = {name: self._delay(question, name) for name in question["times"]}
-        looks = sorted({min(self.early, self.steps), self.steps})
-        return Conclusion([self._judged(found, steps, delays) for steps in looks])
+        """Check whether the error is higher when the outlier is the slow worker."""
+        delays = {name: self._outlier_delay(question, name) for name in question["times"]}
+        horizons = sorted({min(self.early, self.steps), self.steps})
+        return Conclusion([self._judge_horizon(found, steps, delays) for steps in horizons])
 
-    def _judged(self, found: Comparison, steps: int, delays: dict[str, float]) -> Verdict:
-        """Judge by what the theorem bounds: the mean of ‖∇f(x_t)‖² over the first steps."""
-        (method,) = {key.method for key in found.results}
+    def _judge_horizon(
+        self, comparison: Comparison, steps: int, delays: dict[str, float]
+    ) -> Verdict:
+        """Check the claim on the mean of ‖∇f(x_t)‖² over the first `steps` steps."""
+        (method,) = {key.method for key in comparison.results}
         errors = {
-            panel.name: best(found.runs(panel.name, method), partial(mean_square, steps=steps))
-            for panel in found.panels
+            panel.name: best_score(
+                comparison.runs(panel.name, method), partial(mean_square, steps=steps)
+            )
+            for panel in comparison.panels
         }
         pairs = [(errors[f"slow, {s:g}×"], errors[f"fast, {s:g}×"]) for s in self.slower]
-        return Verdict(
-            f"over T = {steps} steps the error grows with the delays of the worker whose data are "
-            "odd (mean_i ζ_i² τ^i_avg)",
-            f"mean of ‖∇f(x_t)‖²: {each(errors)}; τ_avg of the odd worker: {each(delays)}",
-            f"at the best stepsize at least {CLEARLY:g} times higher where the odd data are with "
-            "the slow worker, everywhere",
+        return make_verdict(
+            f"over {steps} steps, the error grows with the outlier's delay",
+            make_measurements("mean ‖∇f‖²", errors, "bound grows")
+            + make_measurements("outlier's mean delay", delays),
+            f"for every slowdown, the mean is at least {MIN_FACTOR:g} times higher when the "
+            "outlier is the slow worker (at the best stepsizes)",
             by_step=None
             if any(isnan(delay) for delay in delays.values())
-            else all(slow >= CLEARLY * fast for slow, fast in pairs),
+            else all(slow >= MIN_FACTOR * fast for slow, fast in pairs),
         )
 
-    def _delay(self, question: dict[str, Any], panel: str) -> float:
-        """Return the mean delay of the gradients of the worker with the odd data."""
+    def _outlier_delay(self, question: dict[str, Any], panel: str) -> float:
+        """Return the mean delay of the outlier's gradients."""
         (method,) = question["methods"]
         trace = simulate(method, question["times"][panel], n_workers=10, steps=self.steps)
-        odd = 9 if panel.startswith("slow") else 0
-        mine = trace.jobs.worker[trace.first_steps >= 0] == odd
-        return float(trace.delays[mine].mean()) if mine.any() else nan
+        outlier = 9 if panel.startswith("slow") else 0
+        from_outlier = trace.jobs.worker[trace.first_steps >= 0] == outlier
+        return float(trace.delays[from_outlier].mean()) if from_outlier.any() else nan
 
 
-def _one_odd(odd: int) -> LeastSquares:
-    """Return f_i(x) = ‖x − c_i‖²/2 in R⁴, c_i = 0 but for one worker of ten, 10 away."""
+def _make_outlier_problem(outlier: int) -> LeastSquares:
+    """Return f_i(x) = ‖x − c_i‖²/2 in R⁴ for ten workers; c_i = 0 except ‖c_outlier‖ = 10."""
     centers = np.zeros((10, 4))
-    centers[odd] = 5.0
-    # f_i is a mean over four rows of (a·x − y)²/2, which a = 2 e_k makes the sum.
+    centers[outlier] = 5.0
+    # f_i is the mean of (a·x − y)²/2 over four samples; a = 2 e_k turns the mean into a sum.
     rows = np.tile(2.0 * np.eye(4), (10, 1))
     return LeastSquares(rows, 2 * centers.ravel(), n_workers=10, split="contiguous", x0="ones")

@@ -1,4 +1,4 @@
-"""Bäckström, Papatriantafilou, Tsigas (IPDPS 2021): Leashed-SGD, Hogwild! and locks on threads."""
+"""Thread benchmark for Leashed-SGD (Bäckström, Walulya, Papatriantafilou, Tsigas; IPDPS 2021)."""
 
 from __future__ import annotations
 
@@ -11,32 +11,43 @@ import numpy as np
 
 from asgrad._utils.system import cpu_count
 from asgrad.errors import AsgradError
-from asgrad.papers.metrics import CLEARLY, each
+from asgrad.papers.metrics import MIN_FACTOR
 from asgrad.papers.thread_benchmarks import (
-    Case,
-    Run,
-    Runs,
-    Timed,
+    RunMetrics,
+    ThreadCase,
+    ThreadExperiment,
+    ThreadRuns,
     by_threads,
-    in_decades,
     run_case,
+    set_log_scale,
     speed,
 )
-from asgrad.papers.verdict import Verdict
+from asgrad.papers.verdict import Verdict, make_measurements, make_verdict
 from asgrad.problems import Perceptron, load
 from asgrad.report.figures import line_styles
 
 _SCHEMES = (
-    "hogwild", "locked", "leashed", "leashed:max_retries=1", "leashed:max_retries=0",
-)  # fmt: skip
-_FREE = 0.8  # of the processors, below which others have the rest: then nothing can be judged
-_START, _GOAL = math.log(10), 0.2  # the loss of who knows nothing, and one that all reach
+    "hogwild",
+    "locked",
+    "leashed",
+    "leashed:max_retries=1",
+    "leashed:max_retries=0",
+)
+_MIN_CPU_SHARE = 0.8  # below this, other processes compete for the CPU and timings are inconclusive
+_INITIAL_LOSS = math.log(10)  # uniform prediction over ten classes
+_TARGET_LOSS = 0.2  # reached by every scheme
 
 
 def mnist_like(n_threads: int) -> Perceptron:
-    """Return the paper's network, of 134 794 parameters, on digits enlarged to MNIST's 28 × 28.
+    """Return the authors' perceptron (134,794 parameters) on digits upscaled to MNIST's 28 × 28.
 
-    Each of the 8 × 8 pixels becomes 3 × 3, in a frame of two; a gradient is over 16 rows.
+    Each of the 8 × 8 pixels becomes a 3 × 3 block, with two pixels of padding. The batch size is
+    16.
+
+    Parameters
+    ----------
+    n_threads : int
+        Number of workers, all of which share the data.
     """
     digits = load("digits")
     images = digits.features.toarray().reshape(-1, 8, 8).repeat(3, axis=1).repeat(3, axis=2)
@@ -47,18 +58,21 @@ def mnist_like(n_threads: int) -> Perceptron:
 
 
 @dataclass(frozen=True)
-class LeashedThreads(Timed):
-    """Real threads that share a network: throughput, loss by time, retries, delays, by threads.
+class LeashedThreads(ThreadExperiment):
+    """Throughput, delays and loss of Leashed-SGD, Hogwild! and locking on real threads.
 
     Parameters
     ----------
     seconds : float
-        How long a run computes; the clock stands while its model is looked at.
+        Training time per run, excluding evaluation.
     threads : tuple of int
+        Thread counts.
     seeds : int
+        Number of seeds.
     stepsize : float
+        Stepsize of all runs.
     looks : int
-        How often the loss is evaluated.
+        Number of loss evaluations per run.
     """
 
     seconds: float = 1.0
@@ -69,102 +83,119 @@ class LeashedThreads(Timed):
 
     name: ClassVar[str] = "leashed"
     reference: ClassVar[str] = "Leashed-SGD, IPDPS 2021"
+    note: ClassVar[str] = (
+        "the paper was not read; the claims are ours, and the drop rate of 20% was measured with "
+        "the authors' code"
+    )
 
-    def cases(self, found: Runs) -> Iterator[Case]:
-        """Yield every scheme in turn, and all of them again: who else computes disturbs all."""
+    def cases(self, found: ThreadRuns) -> Iterator[ThreadCase]:
+        """Yield the configurations, interleaved so that background load affects all schemes."""
         for seed in range(self.seeds):
             for threads in self.threads:
                 for scheme in _SCHEMES:
-                    yield Case(threads, scheme, "pure", self.stepsize, seed)
+                    yield ThreadCase(threads, scheme, "pure", self.stepsize, seed)
 
     @property
     def n_cases(self) -> int:
-        """How many runs there are."""
+        """Number of runs."""
         return self.seeds * len(self.threads) * len(_SCHEMES)
 
-    def measure(self, case: Case, data: str) -> Iterator[dict[str, Any]]:
-        """Run for a while, look at the loss, go on."""
+    def measure(self, case: ThreadCase, data: str) -> Iterator[dict[str, Any]]:
+        """Run `case` in `looks` segments and yield the statistics and the loss after each."""
         problem = mnist_like(case.threads)
-        held = problem.packed(np.dtype(problem.dtype))  # once for all looks
-        x, passed, n_steps = problem.x0, 0.0, 0
-        for look in range(self.looks):
-            run, told = run_case(
-                problem, case, until_time=self.seconds / self.looks, x0=x,
-                seed=case.seed * self.looks + look,
-            )  # fmt: skip
-            x, passed, n_steps = run.model, passed + told["time"], n_steps + told["steps"]
-            yield {**told, "at": passed, "loss": problem.loss(x)}
-        del held
+        # keeps the packed data cached across segments
+        packed = problem.packed(np.dtype(problem.dtype))
+        x, elapsed, n_steps = problem.x0, 0.0, 0
+        for segment in range(self.looks):
+            run, stats = run_case(
+                problem,
+                case,
+                until_time=self.seconds / self.looks,
+                x0=x,
+                seed=case.seed * self.looks + segment,
+            )
+            x, elapsed, n_steps = run.model, elapsed + stats["time"], n_steps + stats["steps"]
+            yield {**stats, "at": elapsed, "loss": problem.loss(x)}
+        del packed
         if n_steps == 0:
             raise AsgradError(
-                f"leashed: {case.threads} threads ({case.scheme}) took no step in {self.seconds:g} "
-                "s; give them more, as in leashed:seconds=1."
+                f"leashed: {case.threads} threads ({case.scheme}) took no step in "
+                f"{self.seconds:g} s; increase the run time, for example with "
+                "leashed:seconds=1."
             )
 
-    def judge(self, found: Runs) -> list[Verdict]:
-        """Judge throughput, drops, and who learns faster; nothing, where others compute beside."""
+    def judge(self, found: ThreadRuns) -> list[Verdict]:
+        """Check throughput, drop rate and time to target; inconclusive if the CPU was shared."""
         speeds = {name: self._by_threads(found, name, speed) for name in _SCHEMES}
         few, more = self.threads[0], self.threads[min(1, len(self.threads) - 1)]
-        had = found.median(_processors, threads=more)
-        is_free = had >= _FREE * min(more, cpu_count())
-        gains = {name: speeds[name][more] / speeds[name][few] for name in ("hogwild", "leashed")}
-        near = {n: speeds["hogwild"][n] / speeds["leashed"][n] for n in self.threads}
-        slower = {n: speeds["leashed"][n] / speeds["locked"][n] for n in self.threads}
-        drops = self._by_threads(found, "leashed:max_retries=0", _dropped)
-        soon = {name: self._by_threads(found, name, _until_goal) for name in _SCHEMES[:3]}
-        sooner = {
-            n: min(soon["hogwild"][n], soon["locked"][n]) / soon["leashed"][n] for n in self.threads
+        n_used = found.median(_mean_processors, threads=more)
+        is_idle = n_used >= _MIN_CPU_SHARE * min(more, cpu_count())
+        speedups = {name: speeds[name][more] / speeds[name][few] for name in ("hogwild", "leashed")}
+        read_cost = {n: speeds["hogwild"][n] / speeds["leashed"][n] for n in self.threads}
+        lock_cost = {n: speeds["leashed"][n] / speeds["locked"][n] for n in self.threads}
+        drops = self._by_threads(found, "leashed:max_retries=0", _drop_rate)
+        times = {name: self._by_threads(found, name, _time_to_target) for name in _SCHEMES[:3]}
+        leads = {
+            n: min(times["hogwild"][n], times["locked"][n]) / times["leashed"][n]
+            for n in self.threads
         }
         return [
-            Verdict(
-                f"without locks {more} threads take clearly more steps a second than {few}",
-                f"times as many: {each(gains)}; {more} threads had {had:.2f} of "
-                f"{cpu_count()} processors",
-                f"{CLEARLY:g} times as many",
-                by_time=min(gains.values()) >= CLEARLY if is_free and few < more else None,
+            make_verdict(
+                f"without locks, {more} threads are faster than {few}",
+                make_measurements("speedup, hogwild", speedups["hogwild"])
+                + make_measurements("speedup, leashed", speedups["leashed"])
+                + make_measurements(f"processors used, of {cpu_count()}", n_used),
+                f"the throughput is at least {MIN_FACTOR:g} times as high",
+                by_time=min(speedups.values()) >= MIN_FACTOR if is_idle and few < more else None,
             ),
-            Verdict(
-                "consistent reads cost little: Leashed takes nearly as many steps as Hogwild!",
-                f"Hogwild!'s steps a second over Leashed's: {by_threads(near)}",
-                f"at most 1.1 with {more} threads",
-                by_time=near[more] <= 1.1 if is_free else None,
+            make_verdict(
+                "consistent reads cost little",
+                make_measurements("throughput, hogwild / leashed", by_threads(read_cost)),
+                f"the ratio is at most 1.1 with {more} threads",
+                by_time=read_cost[more] <= 1.1 if is_idle else None,
             ),
-            Verdict(
-                "locks cost throughput",
-                f"Leashed's steps a second over those under a lock: {by_threads(slower)}",
-                f"at least {CLEARLY:g} with some number of threads",
-                by_time=max(slower.values()) >= CLEARLY if is_free else None,
+            make_verdict(
+                "locks reduce throughput",
+                make_measurements("throughput, leashed / locked", by_threads(lock_cost)),
+                f"the ratio is at least {MIN_FACTOR:g} for some thread count",
+                by_time=max(lock_cost.values()) >= MIN_FACTOR if is_idle else None,
             ),
-            Verdict(
-                "where a gradient has one attempt, a fifth or more are dropped",
-                f"share dropped: {by_threads(drops)}",
-                "a fifth with some number of threads",
-                by_time=max(drops.values()) >= 0.2 if is_free else None,
+            make_verdict(
+                "without retries, at least 20% are dropped, as with the authors' code",
+                make_measurements("fraction dropped", by_threads(drops)),
+                "the fraction of dropped gradients is at least 0.2 for some thread count",
+                by_time=max(drops.values()) >= 0.2 if is_idle else None,
             ),
-            Verdict(
-                "Leashed learns at least as fast as Hogwild! and as threads with locks",
-                f"seconds until the loss is {_GOAL:g}, the faster of those two over Leashed: "
-                f"{by_threads(sooner)}",
-                f"at least {1 / CLEARLY:g} with every number of threads",
-                by_time=min(sooner.values()) >= 1 / CLEARLY
-                if is_free and not np.isnan(list(sooner.values())).any()
+            make_verdict(
+                "Leashed-SGD converges at least as fast",
+                make_measurements(
+                    f"time to loss {_TARGET_LOSS:g}, best other / leashed", by_threads(leads)
+                ),
+                f"the ratio is at least {1 / MIN_FACTOR:g} for every thread count, against the "
+                "faster of hogwild and locked",
+                by_time=min(leads.values()) >= 1 / MIN_FACTOR
+                if is_idle and not np.isnan(list(leads.values())).any()
                 else None,
             ),
         ]
 
-    def draw(self, found: Runs) -> Any:
-        """Return what changes with the number of threads, and the loss by time."""
+    def draw(self, found: ThreadRuns) -> Any:
+        """Return a figure of throughput, delay and retries by thread count, and of loss by time."""
         from matplotlib.figure import Figure
 
         figure = Figure(figsize=(9.5, 6.0), layout="constrained")
         panels = figure.subplots(2, 3)
         styles = line_styles(list(_SCHEMES))
-        measures = {"steps a second": speed, "mean delay": _delay, "failures a gradient": _failed}
-        for axes, (words, measure) in zip(panels[0], measures.items(), strict=True):
+        measures = {
+            "steps per second": speed,
+            "mean delay": _mean_delay,
+            "retries per gradient": _retry_rate,
+        }
+        for axes, (label, measure) in zip(panels[0], measures.items(), strict=True):
             for scheme in _SCHEMES:
-                numbers = self._by_threads(found, scheme, measure).values()
-                axes.plot(self.threads, numbers, marker=".", **styles[scheme])
-            axes.set(xlabel="threads", ylabel=words, xscale="log", ylim=(0, None))
+                values = self._by_threads(found, scheme, measure).values()
+                axes.plot(self.threads, values, marker=".", **styles[scheme])
+            axes.set(xlabel="threads", ylabel=label, xscale="log", ylim=(0, None))
             axes.set_xticks(self.threads, self.threads)
             axes.minorticks_off()
         for axes, threads in zip(panels[1], self.threads[-3:], strict=False):
@@ -173,7 +204,7 @@ class LeashedThreads(Timed):
                 curve = np.median([[run["at"], run["loss"]] for run in runs], axis=0)
                 axes.plot(*curve, label=scheme, **styles[scheme])
             axes.set(xlabel=f"time (s), {threads} threads", ylabel="loss")
-            in_decades(axes, "y")
+            set_log_scale(axes, "y")
         for axes in panels.flat:
             axes.grid(alpha=0.25)
         lines = panels[1, 0].get_legend_handles_labels()
@@ -181,37 +212,37 @@ class LeashedThreads(Timed):
         return figure
 
     def _by_threads(
-        self, found: Runs, scheme: str, measure: Callable[[Run], float]
+        self, runs: ThreadRuns, scheme: str, measure: Callable[[RunMetrics], float]
     ) -> dict[int, float]:
         """Return the median over the seeds for each number of threads."""
-        return {n: found.median(measure, threads=n, scheme=scheme) for n in self.threads}
+        return {n: runs.median(measure, threads=n, scheme=scheme) for n in self.threads}
 
 
-def _processors(run: Run) -> float:
-    """Return how many processors the threads had."""
+def _mean_processors(run: RunMetrics) -> float:
+    """Return the mean number of processors that the threads used."""
     return float(np.average(run["processors"], weights=run["time"]))
 
 
-def _delay(run: Run) -> float:
-    """Return the mean delay of the gradients that were used."""
+def _mean_delay(run: RunMetrics) -> float:
+    """Return the mean delay of the applied gradients."""
     return float(np.average(run["delay"], weights=run["steps"]))
 
 
-def _failed(run: Run) -> float:
-    """Return how often a gradient came too late to be published, on average."""
+def _retry_rate(run: RunMetrics) -> float:
+    """Return the mean number of failed compare-and-swap attempts per gradient."""
     return float(run["retries"].sum() / run["gradients"].sum())
 
 
-def _dropped(run: Run) -> float:
-    """Return the share of the gradients that was dropped."""
+def _drop_rate(run: RunMetrics) -> float:
+    """Return the fraction of gradients that were dropped."""
     return float(run["dropped"].sum() / run["gradients"].sum())
 
 
-def _until_goal(run: Run) -> float:
-    """Return the seconds until the loss is at the goal, on straight lines of its logarithm."""
-    low = int(np.argmax(run["loss"] <= _GOAL))
-    if not run["loss"][low] <= _GOAL:
+def _time_to_target(run: RunMetrics) -> float:
+    """Return the seconds until the target loss, interpolated linearly in the log of the loss."""
+    index = int(np.argmax(run["loss"] <= _TARGET_LOSS))
+    if not run["loss"][index] <= _TARGET_LOSS:
         return math.inf
-    at, loss = (np.concatenate([[first], run[n]]) for n, first in (("at", 0.0), ("loss", _START)))
-    share = np.log(loss[low] / _GOAL) / np.log(loss[low] / loss[low + 1])
-    return float(at[low] + share * (at[low + 1] - at[low]))
+    times, loss = np.append(0.0, run["at"]), np.append(_INITIAL_LOSS, run["loss"])
+    fraction = np.log(loss[index] / _TARGET_LOSS) / np.log(loss[index] / loss[index + 1])
+    return float(times[index] + fraction * (times[index + 1] - times[index]))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any
 
@@ -184,8 +184,9 @@ def judge_ends_lower(
     return make_verdict(
         claim,
         measurements,
-        f"the ratio of the final {comparison.rule.judged.symbol} is at least {min_ratio:.3g}{upper} in "
-        "every scenario (medians over the last fifth of the common range, at the best stepsizes)",
+        f"the ratio of the final {comparison.rule.judged.symbol} is at least "
+        f"{min_ratio:.3g}{upper} in every scenario (medians over the last fifth of the common "
+        "range, at the best stepsizes)",
         holds.get("steps"),
         holds.get("times"),
         partial=is_partial,

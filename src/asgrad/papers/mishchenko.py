@@ -1,32 +1,39 @@
-"""Mishchenko, Bach, Even, Woodworth (arXiv 2206.07638): least squares on 40 workers."""
+"""Least squares experiment of Mishchenko, Bach, Even and Woodworth (arXiv 2206.07638)."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, ClassVar
 
 import numpy as np
 
 from asgrad.experiments import Comparison
-from asgrad.papers.experiment import Compared, Conclusion
-from asgrad.papers.metrics import CLEARLY, ends_lower
+from asgrad.papers.experiment import ComparisonExperiment, Conclusion
+from asgrad.papers.metrics import MIN_FACTOR, judge_ends_lower
 from asgrad.problems import LeastSquares
 from asgrad.times import Exponential, Fixed
 
 
 @dataclass(frozen=True)
-class MishchenkoLeastSquares(Compared):
-    """Least squares on 40 workers: minibatch SGD, a constant and a delay-adaptive stepsize.
+class MishchenkoLeastSquares(ComparisonExperiment):
+    """Minibatch versus asynchronous SGD with constant and delay-adaptive stepsizes, 40 workers.
 
-    Data, batch and number of gradients are those of the authors' notebook, which ran on real
-    processes; here the times of jobs are exponential, or one worker is 100 times slower.
+    The data, batch size and number of gradients follow the authors' notebook, which uses real
+    processes. Here job times are exponential, or one worker is 100 times slower.
 
     Parameters
     ----------
     until_time : float
-        Seconds; the mean of a job is one.
+        Run length in virtual seconds. A job takes one second on average.
     seeds : int
-    rows, dim, batch, n_workers : int
+        Number of seeds.
+    rows, dim : int
+        Numbers of samples and features.
+    batch : int
+        Batch size.
+    n_workers : int
+        Number of workers.
     """
 
     until_time: float = 800.0
@@ -55,21 +62,21 @@ class MishchenkoLeastSquares(Compared):
             "seeds": self.seeds,
             "until_time": self.until_time,
             "evaluations": 200,
-            "best": "loss",
+            "metric": "loss",
         }
 
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
-        """Judge who is lower at equal time."""
-        constant, adaptive = question["methods"][1:]
-        claims = {
-            "asynchronous SGD beats minibatch SGD": ("sync", constant, CLEARLY),
-            "a delay-adaptive stepsize does no worse than a constant one": (
-                constant, adaptive, 1 / CLEARLY,
-            ),
-            "a delay-adaptive stepsize does better than a constant one": (
-                constant, adaptive, CLEARLY,
-            ),
-        }  # fmt: skip
+        """Compare the losses at equal time."""
+        sync, constant, adaptive = question["methods"]
+        judge = partial(judge_ends_lower, found, axes=["times"])
         return Conclusion(
-            [ends_lower(found, claim, *said, axes=["times"]) for claim, said in claims.items()]
+            [
+                judge(
+                    "asynchronous SGD beats minibatch SGD", sync, constant, MIN_FACTOR, paper="> 1"
+                ),
+                judge(
+                    "the delay-adaptive stepsize is no worse", constant, adaptive, 1 / MIN_FACTOR
+                ),
+                judge("the delay-adaptive stepsize is better", constant, adaptive, MIN_FACTOR),
+            ]
         )

@@ -1,4 +1,4 @@
-"""Lu, Nash, De Sa (arXiv 2005.06706): what a way to communicate costs is its mixing time."""
+"""Mixing time experiment for MixML (Lu, Nash and De Sa, arXiv 2005.06706)."""
 
 from __future__ import annotations
 
@@ -9,24 +9,27 @@ import numpy as np
 
 from asgrad.experiments import Comparison
 from asgrad.papers.detag import LINKS
-from asgrad.papers.experiment import Compared, Conclusion
-from asgrad.papers.metrics import AXES, CLEARLY, each, moved, reached
-from asgrad.papers.verdict import Verdict
+from asgrad.papers.experiment import ComparisonExperiment, Conclusion
+from asgrad.papers.metrics import AXES, MIN_FACTOR, final_value, made_progress
+from asgrad.papers.verdict import Verdict, make_measurements, make_verdict
 from asgrad.problems import Softmax
 from asgrad.theory import consistency, mixing_time
 
-_AGREES = 0.9  # rank correlation
+_MIN_CORRELATION = 0.9  # smallest rank correlation that counts as agreement
 
 
 @dataclass(frozen=True)
-class MixML(Compared):
-    """Sixteen workers that mix their models in nine ways, in 1 to 300 rounds; digits by label.
+class MixML(ComparisonExperiment):
+    """Convergence versus mixing time for nine communication patterns on 16 workers.
 
     Parameters
     ----------
-    steps, seeds : int
+    steps : int
+        Number of rounds.
+    seeds : int
+        Number of seeds.
     batch : int
-        Rows of a gradient.
+        Batch size.
     """
 
     steps: int = 2000
@@ -35,6 +38,10 @@ class MixML(Compared):
 
     name: ClassVar[str] = "mixml"
     reference: ClassVar[str] = "arXiv 2005.06706"
+    note: ClassVar[str] = (
+        "only the abstract of the paper was read; the claims, the setup and the bound "
+        "2 M t_mix are ours"
+    )
 
     def question(self, data: str) -> dict[str, Any]:
         """Return the arguments of `ag.compare`."""
@@ -52,64 +59,66 @@ class MixML(Compared):
             "seeds": self.seeds,
             "steps": self.steps,
             "evaluations": 200,
-            "best": "loss",
+            "metric": "loss",
         }  # fmt: skip
 
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
-        """Judge whether t_mix says how fast each is, and how far their models are apart."""
-        mixes = {
+        """Check whether t_mix predicts the final loss and bounds the distance between models."""
+        mixing_times = {
             method: mixing_time(trace) for (method, seed), trace in found.traces.items() if not seed
         }
         return Conclusion(
-            [_ordered(found, panel.name, mixes) for panel in found.panels]
-            + [_alike(found, mixes), _apart(found, question["problem"])],
+            [_judge_order(found, panel.name, mixing_times) for panel in found.panels]
+            + [_judge_similar(found, mixing_times), _judge_distance(found, question["problem"])],
             by_round=found,
         )
 
 
-def _ordered(found: Comparison, panel: str, mixes: dict[str, float]) -> Verdict:
-    """Judge whether who mixes more slowly ends higher."""
-    agree = {}
-    for axis in AXES:
-        ends = [reached(found, panel, method, axis) for method in mixes]
-        ranks = np.argsort(np.argsort([list(mixes.values()), ends]))
-        agree[axis] = float(np.corrcoef(ranks).min())  # the others are 1, of each with itself
-    holds = {axis: r >= _AGREES for axis, r in agree.items()} if moved(found, [*mixes]) else {}
-    return Verdict(
-        f"on {panel} data, the longer t_mix, the slower",
-        f"rank correlation by round {agree['steps']:.2f}; by time {agree['times']:.2f}",
-        f"of t_mix and the loss over the last fifth, at the best stepsizes: at least {_AGREES:g}",
-        holds.get("steps"),
-        holds.get("times"),
+def _judge_order(comparison: Comparison, panel: str, mixing_times: dict[str, float]) -> Verdict:
+    """Check that the final loss increases with the mixing time."""
+    correlations, measurements = {}, []
+    for axis, label in (("steps", "by round"), ("times", "by time")):
+        losses = [final_value(comparison, panel, method, axis) for method in mixing_times]
+        ranks = np.argsort(np.argsort([list(mixing_times.values()), losses]))
+        correlations[axis] = float(np.corrcoef(ranks).min())  # the diagonal entries are 1
+        measurements += make_measurements(f"rank correlation, {label}", f"{correlations[axis]:.2f}")
+    conclusive = made_progress(comparison, [*mixing_times])
+    return make_verdict(
+        f"on {panel} data, loss increases with t_mix",
+        measurements,
+        f"the rank correlation of t_mix and the final loss is at least {_MIN_CORRELATION:g} "
+        "(medians over the last fifth, at the best stepsizes)",
+        *(correlations[axis] >= _MIN_CORRELATION if conclusive else None for axis in AXES),
     )
 
 
-def _alike(found: Comparison, mixes: dict[str, float]) -> Verdict:
-    """Judge whether ways that mix about equally fast end about equally low."""
-    middle = {method: t for method, t in mixes.items() if 16 <= t <= 24}
-    ends = {method: reached(found, "sorted", method, "steps") for method in middle}
-    numbers = {
-        f"{method.replace(',', ' ')} (t_mix {t:g}):": ends[method] for method, t in middle.items()
-    }
-    is_known = len(middle) > 1 and moved(found, [*mixes])
-    return Verdict(
-        "ways to communicate with about the same t_mix are about as fast",
-        f"loss on sorted data: {each(numbers)}",
-        f"the highest at most {CLEARLY:g} times the lowest, t_mix from 16 to 24",
-        by_step=max(ends.values()) <= CLEARLY * min(ends.values()) if is_known else None,
+def _judge_similar(comparison: Comparison, mixing_times: dict[str, float]) -> Verdict:
+    """Check that patterns with similar mixing times reach similar losses."""
+    similar = [method for method, t_mix in mixing_times.items() if 16 <= t_mix <= 24]
+    losses = {method: final_value(comparison, "sorted", method, "steps") for method in similar}
+    measurements = []
+    for method, loss in losses.items():
+        measurements += make_measurements(f"loss, {method} (t_mix {mixing_times[method]:g})", loss)
+    conclusive = len(similar) > 1 and made_progress(comparison, [*mixing_times])
+    return make_verdict(
+        "similar t_mix gives similar loss",
+        measurements,
+        f"for t_mix from 16 to 24, the losses on sorted data are within a factor of {MIN_FACTOR:g}",
+        by_step=max(losses.values()) <= MIN_FACTOR * min(losses.values()) if conclusive else None,
     )
 
 
-def _apart(found: Comparison, problems: dict[str, Softmax]) -> Verdict:
-    """Judge the bound on how far models are apart, at the chosen stepsizes."""
-    shares = {}
-    for line in found.lines:
+def _judge_distance(comparison: Comparison, problems: dict[str, Softmax]) -> Verdict:
+    """Check the bound on the distance between the models and their mean."""
+    ratios = []
+    for line in comparison.lines:
         if line.panel == "sorted" and not np.isnan(line.stepsize):
-            run = consistency(found.traces[line.method, 0], problems["sorted"], line.stepsize)
-            shares[f"{line.method.replace(',', ' ')}:"] = run.typical / run.mixed
-    return Verdict(
-        "models are at most 2 M t_mix stepsizes from their mean, M the longest gradient",
-        f"as a share of that: {each(shares)}",
-        "root mean square over workers and steps, on sorted data at the best stepsizes: at most 1",
-        by_step=max(shares.values()) <= 1 if shares else None,
+            run = consistency(comparison.traces[line.method, 0], problems["sorted"], line.stepsize)
+            ratios.append(run.typical / run.mixed)
+    return make_verdict(
+        "models stay within 2γ M t_mix of their mean",
+        make_measurements("largest distance / bound", max(ratios, default=np.nan)),
+        "the root mean square distance over workers and steps is at most the bound, where M is the "
+        "largest gradient norm (sorted data, at the best stepsizes γ)",
+        by_step=max(ratios) <= 1 if ratios else None,
     )

@@ -1,11 +1,10 @@
-"""The rule that AsGrad's published code follows, which is not the paper's: a reference loop.
+"""Reimplementation of the scheduling loop in the AsGrad authors' published code.
 
-In its random and shuffled assignment
+For random and shuffled assignment, that code differs from the paper's algorithms in three ways:
 
-- the gradient of a new job is taken on the data of the worker that has just finished, not on those
-  of the worker that the job is given to;
-- a job that waits in a queue is never begun, nor is any that comes after it to the same worker;
-- of every job but the first ones the delay is recorded as one too large, which is left out here.
+- A new job uses the data of the worker that just finished, not of the worker it is assigned to.
+- A job that waits in a queue never starts, nor does any later job of the same worker.
+- The recorded delay is one too large for all but the initial jobs. This is not reproduced here.
 """
 
 from __future__ import annotations
@@ -22,24 +21,30 @@ __all__ = ["published"]
 def published(
     assignment: str, times: np.ndarray, n_steps: int, seed: int, *, queues_move: bool
 ) -> Trace:
-    """Play the published rule; the run ends early where no worker is at work any more.
-
-    The trace's workers are those whose data are used.
+    """Simulate the scheduling loop of the AsGrad authors' published code.
 
     Parameters
     ----------
-    assignment : "random" or "shuffled"
+    assignment : {"random", "shuffled"}
+        How the next worker is chosen.
     times : numpy.ndarray, shape (n_workers,)
-        Seconds of every job of each worker.
+        Duration of each worker's jobs, in seconds.
     n_steps : int
+        Maximum number of steps. The run ends earlier if all workers are idle.
     seed : int
+        Seed of the assignment.
     queues_move : bool
-        Begin what waits in a queue, which the published code does not: else there is no run to
-        compare. The gradients stay those of the wrong data.
+        If True, start queued jobs, unlike the published code, so that the run is long enough to
+        compare. Gradients still use the data of the worker that just finished.
+
+    Returns
+    -------
+    Trace
+        The run. The worker of a job is the one whose data the gradient uses.
     """
     rng = np.random.default_rng(seed)
     n_workers = times.size
-    queues = [[(worker, 0)] for worker in range(n_workers)]  # whose data, x_read
+    queues = [[(worker, 0)] for worker in range(n_workers)]  # (data shard, read step)
     ends = times.astype(float)
     order = rng.permutation(n_workers)
     rows = []
@@ -57,28 +62,28 @@ def published(
             ends[chosen] = now + times[chosen]
         if (step + 1) % n_workers == 0:
             order = rng.permutation(n_workers)
-    return _trace(rows, n_workers, seed)
+    return _make_trace(rows, n_workers, seed)
 
 
-def _trace(rows: list[tuple[int, int, float]], n_workers: int, seed: int) -> Trace:
-    """Return steps, each with one gradient, as a trace that can be replayed."""
+def _make_trace(rows: list[tuple[int, int, float]], n_workers: int, seed: int) -> Trace:
+    """Return a replayable trace with one gradient per step from (shard, read step, time) rows."""
     data, read_step, times = (np.array(column) for column in zip(*rows, strict=True))
-    count = np.arange(times.size)
+    indices = np.arange(times.size)
     jobs = Jobs(
         worker=data.astype(np.int32),
         read_step=read_step.astype(np.int64),
-        draw=count,
+        draw=indices,
         assign_time=np.append(0.0, times)[read_step],
         start_time=np.append(0.0, times)[read_step],
         arrival_time=times,
         fate=np.full(times.size, JobStatus.APPLIED, np.int8),
     )
-    used = Contributions(
-        job=count,
+    contributions = Contributions(
+        job=indices,
         entry=np.full(times.size, -1, np.int32),
-        first_step=count,
-        end_step=count + 1,
+        first_step=indices,
+        end_step=indices + 1,
         weight=np.ones(times.size),
     )
     header = Header("published", "fixed", n_workers, seed, float(times[-1]), "steps")
-    return Trace(jobs, used, times, header)
+    return Trace(jobs, contributions, times, header)

@@ -168,9 +168,13 @@ def problems_of(folder: Path, panels: Sequence[str], data: str | None = None) ->
 
 
 def _reproduce_on_threads(
-    experiment: ThreadExperiment, data: str | None, folder: Path, notes: tuple[str, ...], overwrite: bool,
+    experiment: ThreadExperiment,
+    data: str | None,
+    folder: Path,
+    notes: tuple[str, ...],
+    overwrite: bool,
     progress: Progress,
-) -> Reproduction:  # fmt: skip
+) -> Reproduction:
     """Run or resume an experiment on real threads, and save its verdicts."""
     settings = _format_settings(experiment, data)
     with progress_context("reproduce", "measuring", progress) as advance:
@@ -192,9 +196,12 @@ def _reproduce_on_threads(
 
 
 def _write_outputs(
-    folder: Path, figure: Callable[[], Any], settings: str, verdicts: list[Verdict],
+    folder: Path,
+    figure: Callable[[], Any],
+    settings: str,
+    verdicts: list[Verdict],
     summary: Sequence[dict[str, Any]] = (),
-) -> None:  # fmt: skip
+) -> None:
     """Write the figure, settings, verdicts, measurements and optional summary table."""
     try:
         path = folder / PAPER_FIGURE

@@ -14,7 +14,7 @@ import numpy as np
 from asgrad._runs.compare_io import is_comparison
 from asgrad._runs.folder import SETTINGS, lock_folder
 from asgrad._utils.files import flush, read_table, write_table, write_text
-from asgrad.errors import AsgradError, counted
+from asgrad.errors import AsgradError, pluralize
 from asgrad.memory import SharedMemory
 from asgrad.papers.experiment import Experiment
 from asgrad.papers.verdict import Verdict
@@ -148,7 +148,7 @@ def speed(run: RunMetrics) -> float:
 
 def by_threads(values: dict[int, float]) -> dict[str, float]:
     """Return `values` with labels such as "2 threads" as keys."""
-    return {counted(n, "thread"): value for n, value in values.items()}
+    return {pluralize(n, "thread"): value for n, value in values.items()}
 
 
 def measure_all(

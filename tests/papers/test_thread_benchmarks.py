@@ -1,4 +1,4 @@
-"""Experiments on real threads: small ones, broken off and gone on with, and judged by hand."""
+"""Experiments on real threads: small runs, resuming, and verdicts on synthetic measurements."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from asgrad import papers, problems
 from asgrad._utils.registry import catalogue
 from asgrad.papers import elastic, leashed
 from asgrad.papers.leashed import mnist_like
-from asgrad.papers.thread_benchmarks import Runs, Timed
+from asgrad.papers.thread_benchmarks import ThreadExperiment, ThreadRuns
 from asgrad.problems import Perceptron, load
 
 SMALL = {
@@ -25,92 +25,85 @@ SMALL = {
     "leashed": papers.LeashedThreads(seconds=0.02, threads=(1, 2), seeds=1, looks=2),
 }
 N_CASES = {"elastic-cnn": 2 * 3 * 2, "leashed": 2 * 5}
-WHERE = {"elastic-cnn": elastic, "leashed": leashed}
+MODULES = {"elastic-cnn": elastic, "leashed": leashed}
 
 
 @pytest.fixture(autouse=True)
-def steps_are_counted(monkeypatch):
-    """Have runs of some time take four steps instead: a busy machine might take none in it."""
+def use_step_limit(monkeypatch):
+    """Replace timed runs with four steps, because a busy machine may take none in time."""
     run = leashed.run_case
 
-    def counted(problem, case, until_time, **said):
-        return run(problem, case, steps=4, **said)
+    def counted(problem, case, until_time, **options):
+        return run(problem, case, steps=4, **options)
 
     monkeypatch.setattr(leashed, "run_case", counted)
 
 
-def test_all_are_here():
-    """Whoever adds one finds this table."""
-    timed = [name for name, kind in catalogue(papers).items() if issubclass(kind, Timed)]
+def test_all_thread_experiments_are_covered():
+    timed = [name for name, kind in catalogue(papers).items() if issubclass(kind, ThreadExperiment)]
     assert timed == list(SMALL)
 
 
-def test_runs_too_short_for_a_step_are_refused(monkeypatch, tmp_path, refused):
-    """Nothing could be divided by their speed."""
-    still = SimpleNamespace(model=None), {"time": 0.01, "steps": 0}
-    monkeypatch.setattr(leashed, "run_case", lambda problem, case, **said: still)
+def test_run_without_steps_is_rejected(monkeypatch, tmp_path, refused):
+    no_steps = SimpleNamespace(model=None), {"time": 0.01, "steps": 0}
+    monkeypatch.setattr(leashed, "run_case", lambda problem, case, **options: no_steps)
     monkeypatch.setattr(Perceptron, "loss", lambda *_: 0.0)
     text = refused(lambda: papers.reproduce(SMALL["leashed"], out=tmp_path / "run"))
-    assert text.startswith("leashed: 1 threads (hogwild) took no step in 0.02 s; give them more")
+    assert text.startswith("leashed: 1 threads (hogwild) took no step in 0.02 s; increase the")
     assert not (tmp_path / "run").exists()
 
 
-def test_without_torch_a_network_is_refused_in_one_line(monkeypatch, tmp_path, refused):
-    """The line says what to install."""
+def test_missing_torch_gives_install_hint(monkeypatch, tmp_path, refused):
     monkeypatch.delattr(problems, "networks", raising=False)
     monkeypatch.setitem(sys.modules, "asgrad.problems.networks", None)
     text = refused(lambda: papers.reproduce(SMALL["elastic-cnn"], out=tmp_path / "run"))
-    assert text == "elastic-cnn needs PyTorch: pip install 'asgrad[torch]'."
+    assert text == "elastic-cnn requires PyTorch; run pip install '.[torch]' in a clone of asgrad."
 
 
 @pytest.mark.parametrize("name", SMALL)
-def test_one_that_is_interrupted_goes_on_and_is_judged_again_for_nothing(
-    name, tmp_path, monkeypatch
-):
-    """After three runs somebody presses Ctrl-C: the others are made, none of them twice."""
-    made, whole = [], WHERE[name].run_case
+def test_resume_repeats_no_run(name, tmp_path, monkeypatch):
+    """Ctrl-C arrives after three runs."""
+    executed, run_case = [], MODULES[name].run_case
 
-    def counted(problem, case, **said):
-        if len(set(made)) == 3 and case not in made and not goes_on:
+    def counted(problem, case, **options):
+        if len(set(executed)) == 3 and case not in executed and not resumed:
             raise KeyboardInterrupt
-        made.append(case)
-        return whole(problem, case, **said)
+        executed.append(case)
+        return run_case(problem, case, **options)
 
-    monkeypatch.setattr(WHERE[name], "run_case", counted)
-    goes_on, shares = False, []
+    monkeypatch.setattr(MODULES[name], "run_case", counted)
+    resumed, shares = False, []
     first = papers.reproduce(SMALL[name], out=tmp_path / "run")
     assert not first.found.complete
     assert not first.verdicts
-    goes_on = True
+    resumed = True
     second = papers.reproduce(SMALL[name], out=tmp_path / "run", progress=shares.append)
     assert second.found.complete
     assert sum(shares) == pytest.approx(1)
-    assert len(set(made)) == N_CASES[name]
-    assert len(made) == N_CASES[name] * (2 if name == "leashed" else 1)  # it looks twice
+    assert len(set(executed)) == N_CASES[name]
+    assert len(executed) == N_CASES[name] * (2 if name == "leashed" else 1)  # two segments per run
     again = papers.reproduce(SMALL[name], out=tmp_path / "run")
-    assert len(set(made)) == N_CASES[name]
+    assert len(set(executed)) == N_CASES[name]
     assert again.verdicts == second.verdicts
     with open(second.folder / "verdicts.csv", encoding="utf-8") as file:
         assert len(list(csv.DictReader(file))) == len(second.verdicts) > 0
     assert second.figure.is_file()
 
 
-def test_what_stands_there_is_not_mixed_with_other_settings(tmp_path, refused):
-    """Nor is what is no experiment of this kind written over."""
+def test_folder_with_other_contents_is_rejected(tmp_path, refused):
     small = papers.LeashedThreads(seconds=0.01, threads=(1,), seeds=1, looks=1)
     other = papers.LeashedThreads(seconds=0.02, threads=(1,), seeds=1, looks=1)
     papers.reproduce(small, out=tmp_path / "run")
     text = refused(lambda: papers.reproduce(other, out=tmp_path / "run"))
-    assert "runs with other settings" in text
+    assert "runs with different settings" in text
     assert papers.reproduce(other, out=tmp_path / "run", overwrite=True).found.complete
     (tmp_path / "mine").mkdir()
     (tmp_path / "mine" / "letter.txt").write_text("Dear")
     text = refused(lambda: papers.reproduce(small, out=tmp_path / "mine", overwrite=True))
-    assert "holds something else" in text
+    assert "not from this experiment" in text
 
 
-def test_other_images_may_be_named(tmp_path, refused):
-    """Those of CIFAR-10, of which B is measured too; where there are none, nothing is left."""
+def test_elastic_cnn_accepts_cifar10_files(tmp_path, refused):
     small = papers.ElasticCNN(steps=1, threads=1, shares=0.001, stepsizes=0.01, seeds=1)
     text = refused(lambda: papers.reproduce(small, data="nowhere", out=tmp_path / "run"))
     assert text.startswith("CIFAR-10: data must be a folder, got nowhere")
@@ -127,26 +120,24 @@ def test_other_images_may_be_named(tmp_path, refused):
         == "recipe,threads,stepsize,accuracy,loss,B,steps a second,least loss,largest loss"
     )
     assert [row.count(",1,0.01,") for row in summary[1:]] == [1, 1, 1]
-    assert done.verdicts[0].claim.startswith("where 0.1% of")
+    assert done.verdicts[1].claim.startswith("top 0.1% with")
     assert done.figure.is_file()
 
 
-def test_runs_that_diverge_are_drawn_all_the_same(tmp_path):
-    """And help nobody."""
-    wild = papers.ElasticCNN(steps=40, threads=1, shares=0.5, stepsizes=1e9, seeds=1)
-    done = papers.reproduce(wild, out=tmp_path / "run")
+def test_diverged_runs_still_produce_figure(tmp_path):
+    diverging = papers.ElasticCNN(steps=40, threads=1, shares=0.5, stepsizes=1e9, seeds=1)
+    done = papers.reproduce(diverging, out=tmp_path / "run")
     assert done.figure.is_file()
     assert {verdict.outcome for verdict in done.verdicts} <= {"does not hold", "cannot be judged"}
 
 
-def test_settings_are_checked(refused):
-    """One number may stand for a list of one."""
+def test_settings_are_validated(refused):
     assert papers.ElasticCNN(threads=4, shares=0.5).threads == (4,)
     assert papers.KoloskovaSlowWorker(slower=5).slower == (5,)
     wrong = {
         "ElasticCNN: shares must": lambda: papers.ElasticCNN(shares=(0.5, 2.0)),
         "ElasticCNN: threads must be an integer >= 1, got 0.": lambda: papers.ElasticCNN(threads=0),
-        "LeashedThreads: threads must hold": lambda: papers.LeashedThreads(threads=()),
+        "LeashedThreads: threads must contain": lambda: papers.LeashedThreads(threads=()),
         "LeashedThreads: looks must be an integer >= 1": lambda: papers.LeashedThreads(looks=0),
         "LeashedThreads: seconds must": lambda: papers.LeashedThreads(seconds=math.nan),
         "KoloskovaSlowWorker: slower must": lambda: papers.KoloskovaSlowWorker(slower=(0, 5)),
@@ -156,18 +147,21 @@ def test_settings_are_checked(refused):
         assert refused(make).startswith(text)
 
 
-def test_the_network_is_that_of_the_paper():
+def test_perceptron_size():
     """784 inputs, three layers of 128 units, 10 classes."""
     problem = mnist_like(2)
     assert problem.dim == 785 * 128 + 2 * 129 * 128 + 129 * 10 == 134_794
     pixels = load("digits").features.sum()
-    assert problem.features.sum() == pytest.approx(9 * pixels)  # 3 × 3 for each
+    assert problem.features.sum() == pytest.approx(9 * pixels)  # 3 × 3 per pixel
 
 
-def of_two_threads(processors: float) -> Runs:
-    """Runs on one and two threads: with two Hogwild! takes 1.8 times as many steps, Leashed 1.6;
-    a tenth of the gradients is dropped; the loss is e⁻¹ after 1 s, e⁻³ after 2."""
-    runs = Runs(complete=True)
+def make_runs(processors: float) -> ThreadRuns:
+    """Return synthetic runs on one and two threads.
+
+    Two threads are 1.8 times faster with Hogwild! and 1.6 times otherwise. Without retries, 10%
+    of the gradients are dropped. The loss is e⁻¹ after 1 s and e⁻³ after 2 s.
+    """
+    runs = ThreadRuns(complete=True)
     for threads in (1, 2):
         for case in papers.LeashedThreads(threads=(threads,), seeds=1).cases(runs):
             gain = 1 if threads == 1 else 1.8 if case.scheme == "hogwild" else 1.6
@@ -181,48 +175,75 @@ def of_two_threads(processors: float) -> Runs:
     return runs
 
 
-def test_throughput_is_judged_where_the_processors_were_free(monkeypatch):
-    """1.8/1.6 = 1.125 is more than 1.1; with half a processor each nothing can be said."""
+def test_throughput_verdicts_need_idle_processors(monkeypatch):
+    """1.8/1.6 = 1.125 exceeds 1.1. With half a processor per thread, all are inconclusive."""
     monkeypatch.setattr(leashed, "cpu_count", lambda: 2)
     experiment = papers.LeashedThreads(threads=(1, 2), seeds=1)
-    outcomes = [verdict.outcome for verdict in experiment.judge(of_two_threads(1.9))]
+    outcomes = [verdict.outcome for verdict in experiment.judge(make_runs(1.9))]
     assert outcomes == ["holds", "does not hold", "does not hold", "does not hold", "holds"]
-    verdicts = experiment.judge(of_two_threads(1.0))
+    verdicts = experiment.judge(make_runs(1.0))
     assert {verdict.outcome for verdict in verdicts} == {"cannot be judged"}
-    assert "hogwild 1.8, leashed 1.6; 2 threads had 1.00 of 2 processors" in verdicts[0].measured
+    assert [item.ours for item in verdicts[0].measurements] == ["1.8", "1.6", "1"]
 
 
-def test_the_time_to_a_loss_lies_on_a_straight_line_of_its_logarithm():
-    """From e⁻¹ at 1 s to e⁻³ at 2 s: log 0.2 = −1.609 is met at 1.305 s."""
+def test_time_to_target_interpolates_log_loss():
+    """From e⁻¹ at 1 s to e⁻³ at 2 s, ln 0.2 = −1.609 is reached at 1.305 s."""
     run = {"at": np.array([1.0, 2.0]), "loss": np.exp([-1.0, -3.0])}
-    assert leashed._until_goal(run) == pytest.approx(1 + (-math.log(0.2) - 1) / 2)
-    assert leashed._until_goal({**run, "loss": np.array([1.0, np.nan])}) == math.inf
+    assert leashed._time_to_target(run) == pytest.approx(1 + (-math.log(0.2) - 1) / 2)
+    assert leashed._time_to_target({**run, "loss": np.array([1.0, np.nan])}) == math.inf
 
 
-def test_the_best_stepsize_lies_between_two_that_are_worse():
-    """Of two seeds the worse run decides: 0.4 is the best with one, and diverges with the other.
-    A stepsize that is worse with the first seed has no second run. The search goes from the middle,
-    and on two threads from there; what the best comes to is said of other runs."""
+def test_stepsize_search_uses_worse_seed():
+    """0.4 is best with one seed and diverges with the other.
+
+    A stepsize that loses with the first seed gets no second run. The search on two threads starts
+    at the best stepsize for one. Results come from separate seeds.
+    """
     experiment = papers.ElasticCNN(threads=(1, 2), stepsizes=(0.8, 0.05, 0.1, 0.2, 0.4), seeds=3)
     ends = {0.05: (3.0, 3.0), 0.1: (2.0, 2.9), 0.2: (3.0, 2.0), 0.4: (0.1, math.nan)}
-    found, made = Runs(), []
-    for case in itertools.takewhile(lambda case: case.recipe == "pure", experiment.cases(found)):
+    runs, executed = ThreadRuns(), []
+    for case in itertools.takewhile(lambda case: case.recipe == "pure", experiment.cases(runs)):
         losses = ends[case.stepsize] if case.seed < 2 else {2: 5.0, 3: 4.0, 4: 4.5}
-        found.measured[case] = {"loss": np.array([losses[case.seed]])}
-        made.append((case.threads, case.stepsize, case.seed))
+        runs.measured[case] = {"loss": np.array([losses[case.seed]])}
+        executed.append((case.threads, case.stepsize, case.seed))
     best = [(0.1, seed) for seed in (2, 3, 4)]
-    first, second = ([of[1:] for of in made if of[0] == threads] for threads in (1, 2))
+    first, second = ([item[1:] for item in executed if item[0] == threads] for threads in (1, 2))
     twice = [(step, seed) for step in (0.2, 0.1, 0.4) for seed in (0, 1)]
     assert first == [*twice, (0.05, 0), *best]
     assert second == [(0.1, 0), (0.1, 1), (0.05, 0), (0.2, 0), *best]
-    assert experiment._at_best(found, elastic._loss, 1, "pure") == 4.5
+    assert experiment._at_best(runs, elastic._loss, 1, "pure") == 4.5
 
 
 @pytest.mark.parametrize(("loss", "outcome"), [(2.3, "cannot be judged"), (0.5, "holds")])
-def test_equal_losses_say_something_only_where_something_was_learnt(loss, outcome):
-    """Who gives each of ten classes a tenth has the loss ln 10 = 2.303."""
+def test_equal_losses_count_only_after_learning(loss, outcome):
+    """A uniform prediction over ten classes has the loss ln 10 = 2.303."""
     experiment = papers.ElasticCNN(threads=(1,), shares=(0.5,), stepsizes=(0.1,), seeds=1)
-    found = Runs(complete=True)
-    for case in experiment.cases(found):
-        found.measured[case] = {n: np.array([loss]) for n in ("loss", "accuracy", "B")}
-    assert {verdict.outcome for verdict in experiment.judge(found)} == {outcome}
+    runs = ThreadRuns(complete=True)
+    for case in experiment.cases(runs):
+        runs.measured[case] = {n: np.array([loss]) for n in ("loss", "accuracy", "B")}
+    assert {verdict.outcome for verdict in experiment.judge(runs)} == {outcome}
+
+
+def judge_feedback(losses):
+    """Return the error feedback verdict for final losses by (recipe, seed); the default is 0.1."""
+    experiment = papers.ElasticCNN(threads=(1,), shares=(0.05, 0.5), stepsizes=(0.1,), seeds=2)
+    runs = ThreadRuns(complete=True)
+    for case in experiment.cases(runs):
+        loss = losses.get((case.recipe, case.seed), 0.1)
+        runs.measured[case] = {name: np.array([loss]) for name in ("loss", "accuracy", "B")}
+    return experiment.judge(runs)[0]
+
+
+def test_one_setting_without_gain_confirms_feedback_claim():
+    losses = {("pure+top-k:share=0.05", seed): 1.0 for seed in (2, 3)}
+    verdict = judge_feedback(losses)
+    assert [item.ours for item in verdict.measurements] == ["10", "1"]
+    assert verdict.status == "reproduced"
+    losses |= {("pure+top-k:share=0.5", seed): 0.2 for seed in (2, 3)}
+    assert judge_feedback(losses).status == "not reproduced in our setting"
+
+
+def test_unstable_stepsize_gives_no_ratio():
+    """One final seed learns; the other stays at ln 10."""
+    verdict = judge_feedback({("pure+top-k:share=0.05", 3): 2.3})
+    assert [item.ours for item in verdict.measurements] == ["n/a", "1"]
