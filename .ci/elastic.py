@@ -13,7 +13,7 @@ HEAD = "| system | | B measured | bound | | ratio | t_mix | 2 M t_mix | loss | u
 
 def row(one: SystemResult) -> str:
     """Return a line of the table."""
-    b = one.found
+    b = one.consistency
     bounded = b.bound < math.inf
     cells = [
         f"`{one.name}`",

@@ -19,13 +19,13 @@ def test_no_system_is_less_consistent_than_its_bound():
     assert [one.name for one in found] == list(SYSTEMS)
     assert sum(parts) == pytest.approx(1)
     for one in found:
-        assert not one.found.ratio > 1 + 1e-9, (one.name, str(one.found))
+        assert not one.consistency.ratio > 1 + 1e-9, (one.name, str(one.consistency))
         assert one.speed > 0 or one.name.partition(":")[0] in ("norm-bounded", "variance-bounded")
         assert one.loss < np.log(10)  # of the model at the start
-    unbounded = {one.name for one in found if one.found.bound == np.inf}
+    unbounded = {one.name for one in found if one.consistency.bound == np.inf}
     lost = {"pure+drops:share=0.1", "pure+top-k:share=0.1"}
     assert unbounded == {*lost, "hogwild"}
-    faults = {one.name: one.found.n_missed for one in found}
+    faults = {one.name: one.consistency.n_missed for one in found}
     assert faults["sync"] == 0
     assert faults["sync+faults:n=2"] == faults["sync+faults:n=2,substitute=true"] == 600
 
@@ -35,7 +35,7 @@ def test_a_system_that_diverges_costs_no_other():
     names = ["sync", "variance-bounded", "pure+clip:threshold=1e-9"]
     found = list(systems(problem, 1e5, names, steps=500))
     assert [one.loss < np.inf for one in found] == [False, False, True]
-    assert found[0].found.formula == "the run diverged"
+    assert found[0].consistency.formula == "the run diverged"
 
 
 @pytest.mark.parametrize("name", ["pure+top-k:k=9", "lap:groups=3", "pure+adan", "norm-bounded:2"])

@@ -65,17 +65,17 @@ class ComparisonWriter:
     resume: bool
     config: dict[str, Any] | None
     """What config.toml says; in Python only if the command line has begun the comparison."""
-    known: dict[Key, Result] = field(default_factory=dict)
+    cached: dict[Key, Result] = field(default_factory=dict)
     """What stands there already."""
     finished: dict[Key, Result] = field(default_factory=dict)
     """Of that, what the comparison held when it last ended."""
-    facts: dict[str, Any] = field(default_factory=dict)
+    metadata: dict[str, Any] = field(default_factory=dict)
     """What was asked before."""
-    by_command: bool = False
+    from_cli: bool = False
     """Whether the command line computes it, not Python."""
     replaces: bool = False
     """Whether what stands at the target is another comparison, which this one overwrites."""
-    stood: bool = False
+    was_unfinished: bool = False
     """Whether it goes on from a folder that was unfinished before, which stays in any case."""
     writes_report: bool = True
     """Whether `compare` writes figures and page; an experiment of a paper has its own."""
@@ -97,8 +97,8 @@ class ComparisonWriter:
             methods makes other decisions now.
         """
         if self.resume:
-            _check_identity(self.target, self.facts["identity"], identity)
-            for name, before in self.facts.get("played", {}).items():
+            _check_identity(self.target, self.metadata["identity"], identity)
+            for name, before in self.metadata.get("played", {}).items():
                 if played.get(name, before) != before:
                     raise AsgradError(
                         f"compare: {self.target} cannot go on: {name} makes other decisions than "
@@ -132,7 +132,7 @@ class ComparisonWriter:
         except OSError as error:
             raise write_error(str(self.working), error) from error
 
-    def keep(self, key: Key, result: Result) -> None:
+    def save_piece(self, key: Key, result: Result) -> None:
         """Write what was computed, at once."""
         folder = self.working / PIECES
         path = next(p for i in self._pieces if not (p := folder / f"{i:05}.parquet").exists())
@@ -155,11 +155,11 @@ class ComparisonWriter:
     @property
     def resume_hint(self) -> str:
         """How an interrupted comparison goes on, in words."""
-        if not (self.stood or any((self.working / PIECES).glob("*.parquet"))):
+        if not (self.was_unfinished or any((self.working / PIECES).glob("*.parquet"))):
             return "Nothing was computed yet."
         if not self.writes_report:
             return "What was computed is kept; the same command goes on."
-        if not self.by_command:
+        if not self.from_cli:
             return (
                 f"What was computed is kept; go on with resume=True and out={str(self.target)!r}."
             )
@@ -198,27 +198,27 @@ def open_comparison(
     except OSError as error:
         raise write_error(str(working), error) from error
     with lock_folder(working):
-        by_command = config is not None
+        from_cli = config is not None
         run = ComparisonWriter(
-            target, working, resume, config, by_command=by_command, replaces=overwrite
+            target, working, resume, config, from_cli=from_cli, replaces=overwrite
         )
-        run.stood = resume and is_unfinished_comparison(working)
+        run.was_unfinished = resume and is_unfinished_comparison(working)
         try:
             if path is not None:  # again: another process may have ended it meanwhile
                 _check_place(target, working, overwrite, resume)
             if resume:
-                run.facts = read_comparison_metadata(
+                run.metadata = read_comparison_metadata(
                     working if is_unfinished_comparison(working) else target
                 )
-                run.replaces = bool(run.facts.get("replaces"))
+                run.replaces = bool(run.metadata.get("replaces"))
                 # What an overwriting comparison was to replace is none of its own.
                 if not run.replaces:
                     run.finished = read_results(target, skip_damaged=True)
-                run.known = read_results(working, run.finished, skip_damaged=True)
+                run.cached = read_results(working, run.finished, skip_damaged=True)
                 run.config = config or _config_of(working, target)
             yield run
         finally:
-            if not run.stood and not any((working / PIECES).glob("*.parquet")):
+            if not run.was_unfinished and not any((working / PIECES).glob("*.parquet")):
                 _remove_unused(working, made)
 
 

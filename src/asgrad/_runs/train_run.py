@@ -102,7 +102,7 @@ class StoredTraining:
     trace: Trace
     model: np.ndarray
     stepsize: float
-    facts: dict[str, Any]
+    metadata: dict[str, Any]
     metrics: dict[str, np.ndarray]
 
     def __repr__(self) -> str:
@@ -146,15 +146,15 @@ class StoredTraining:
             If the problem is another one, or a bit differs.
         """
         known = fingerprint(problem)
-        if text := difference(self.facts["problem"], known):
+        if text := difference(self.metadata["problem"], known):
             raise AsgradError(
                 f"verify: {self.folder} is of a run with {text}; it is verified with its own "
                 "problem only."
             )
-        for name, found in self.facts["written"].items():
+        for name, found in self.metadata["written"].items():
             if _file_digest(self.folder / name) != found:
                 raise AsgradError(f"verify: {self.folder / name} is not what the run wrote.")
-        noted = [(self.trace.n_steps, digest(self.model)), *self.facts["digests"].items()]
+        noted = [(self.trace.n_steps, digest(self.model)), *self.metadata["digests"].items()]
         for path in list_checkpoints(self.folder / CHECKPOINTS):
             state, head = load_checkpoint(path)
             noted.append((head["step"], digest(state["models"][-1])))

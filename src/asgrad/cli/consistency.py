@@ -57,7 +57,7 @@ def _print(found: list[Any]) -> None:
         "updates/s",
     )  # fmt: skip
     for one in found:
-        b = one.found
+        b = one.consistency
         table.add_row(
             one.name,
             f"{b.measured:.3g}",
@@ -71,10 +71,10 @@ def _print(found: list[Any]) -> None:
         )
     print_untruncated(table)
     for one in found:
-        if one.found.bound == math.inf:
-            print(f"{one.name}: nothing bounds B, {one.found.formula}.")
-        if one.n_unheard:
+        if one.consistency.bound == math.inf:
+            print(f"{one.name}: nothing bounds B, {one.consistency.formula}.")
+        if one.n_unused:
             print(
-                f"{one.name}: {pluralize(one.n_unheard, 'worker')} had no part in any step; if "
+                f"{one.name}: {pluralize(one.n_unused, 'worker')} had no part in any step; if "
                 "they have rows of their own, those were not seen. Take more --steps."
             )

@@ -75,7 +75,7 @@ def recorded(
         stored = StoredTraining.load(path)
         problem = stored.config.model_copy(update={**options, **norms}).build_problem()
         if options and not is_what_if:
-            check_moved(command, path, stored.facts["problem"], problem)
+            check_moved(command, path, stored.metadata["problem"], problem)
         print_notes(problem)
         return Recorded(stored.trace, problem, stored.stepsize, requested_dtype(stored.config))
     if not is_trace(path):

@@ -48,10 +48,10 @@ def print_training(title: str, run: Any) -> None:
     """Print how a stored training ended."""
     names = "gradient_norm", "loss", "accuracy", "test_loss"
     norm, loss, accuracy, test_loss = (run.metrics[name] for name in names)
-    print(f"{title}: stopped by {run.facts['status']}")
+    print(f"{title}: stopped by {run.metadata['status']}")
     print_summary(run.trace)
-    if run.facts["n_refused"]:
-        print(f"refused {run.facts['n_refused']} gradients that held NaN or infinity")
+    if run.metadata["n_refused"]:
+        print(f"refused {run.metadata['n_refused']} gradients that held NaN or infinity")
     if loss.size == 0:
         print("nothing was evaluated")
         return

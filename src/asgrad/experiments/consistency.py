@@ -72,13 +72,13 @@ class SystemResult(NamedTuple):
     """What a system came to."""
 
     name: str
-    found: Consistency
+    consistency: Consistency
     """Infinite where the run diverged, and so is the loss."""
     loss: float
     """f of the last model."""
     speed: float
     """Updates of the model a second; NaN where the run was in virtual time."""
-    n_unheard: int = 0
+    n_unused: int = 0
     """Workers of which no gradient was used: a short run may be over before their turn comes."""
 
 

@@ -21,19 +21,24 @@ from asgrad._runs.compare_io import (
     trace_digests,
     write_comparison,
 )
-from asgrad._runs.keys import Key
 from asgrad._runs.results import ComparisonResult, summarize_methods
-from asgrad._runs.theory_inputs import TheoryInputs
+from asgrad._runs.theory_inputs import LazyTheoryInputs, TheoryInputs
 from asgrad._utils.progress import Progress, progress_context
 from asgrad.engine.replay.replay import resolve_threads
 from asgrad.errors import AsgradError, check_flag, check_path, pluralize
-from asgrad.experiments.comparison.executor import ReplayPool
+from asgrad.experiments.comparison.cost import check_cost
+from asgrad.experiments.comparison.executor import (
+    ReplayPool,
+    first_scenario_traces,
+    simulate_traces,
+)
 from asgrad.experiments.comparison.plan import ComparisonPlan
+from asgrad.experiments.comparison.summary import summarize
+from asgrad.experiments.comparison.tuning import tune_stepsizes
 from asgrad.experiments.comparison.validation import make_plan, parse_methods
 from asgrad.problems import Problem
 from asgrad.recipes import AnyRecipe
 from asgrad.times import AnyTimes
-from asgrad.trace import Trace
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -280,111 +285,93 @@ def compare(
     else:
         check_path("compare", "out", out)
         opened = open_comparison(Path(out).expanduser(), overwrite=overwrite, resume=resume)
-    with opened as run, bar as tell:
-        if evaluations is None and run:  # one that goes on is looked at as it was
-            evaluations = run.facts.get("identity", {}).get("evaluations")
-        question = make_plan(
+    with opened as writer, bar as report_progress:
+        stored = writer.metadata if writer else {}
+        if evaluations is None:  # a resumed comparison keeps its number of evaluations
+            evaluations = stored.get("identity", {}).get("evaluations")
+
+        # Validate and plan.
+        plan = make_plan(
             problem,
             times,
             methods,
             grid=(stepsizes, extra_stepsizes, max_grid_extensions),
             seeds=seeds,
             horizon=(steps, until_time, evaluations),
-            best=metric,
+            metric=metric,
             window=window,
             target=target,
-            before=run.facts.get("asked") if run else None,
+            stored=stored.get("asked", {}),
         )
-        if not force and not (run and run.resume):  # what stands there already costs nothing
-            question.check_cost(threads)
-        traces = question.simulate(force)
-        question = question.with_theory(traces)
-        origin = {"identity": question.identity(), "asked": question.asked()}
-        if run:
-            run.begin(
-                **origin,
-                played=trace_digests(_of_first_panel(traces)),
-                said={
-                    "widen": max_grid_extensions,
-                    "best": metric,
-                    "window": question.rule.window,
-                    "target": None if target is None else np.ravel(target).tolist(),
-                },
-            )
-        work = ReplayPool(
-            question.problems,
-            {recipe.label: recipe for recipe in question.recipes},
+        if not force and not (writer and writer.resume):  # saved results cost nothing
+            check_cost(plan, threads)
+
+        # Simulate. The traces give the delays on which the default grids depend.
+        traces = simulate_traces(plan, force)
+        plan = plan.with_theory_stepsizes(traces)
+        origin = {"identity": plan.identity(), "asked": plan.requested()}
+        if writer:
+            options = {
+                "widen": max_grid_extensions,
+                "best": metric,
+                "window": plan.rule.window,
+                "target": None if target is None else np.ravel(target).tolist(),
+            }
+            digests = trace_digests(first_scenario_traces(traces))
+            writer.begin(origin["identity"], origin["asked"], digests, options)
+
+        # Replay and tune.
+        pool = ReplayPool(
+            plan.problems,
+            {recipe.label: recipe for recipe in plan.recipes},
             traces,
-            question.horizon,
+            plan.horizon,
             threads,
-            known=run.known if run else {},
-            keep=run.keep if run else None,
-            progress=tell,
+            cached=writer.cached if writer else {},
+            on_result=writer.save_piece if writer else None,
+            progress=report_progress,
             force=force,
         )
-        grounds = question.grounds(traces)
-        drawn = _compute(question, work, grounds, run)
-        if not work.results:
-            raise KeyboardInterrupt  # before any method was finished
-        comparison = _concluded(question, work, origin, grounds)
-        if run and comparison.complete:
-            from asgrad import report
+        theory_inputs = LazyTheoryInputs(plan.scenario_inputs(), traces)
+        figures = _tune_and_draw(plan, pool, theory_inputs, writer)
+        if not pool.results:
+            raise KeyboardInterrupt  # no method had finished
 
-            draw = partial(report.write_figures, comparison, drawn=drawn)
-            path = run.finish(comparison, draw if run.writes_report else Path.mkdir)
-            if run.writes_report:
-                report.write_page_if_available(comparison, path)
+        # Summarize, store and report.
+        comparison = Comparison(**vars(summarize(plan, pool, origin, theory_inputs)))
+        if writer and comparison.complete:
+            _store(comparison, writer, figures)
     return comparison
 
 
-def _compute(
-    question: ComparisonPlan,
-    work: ReplayPool,
-    grounds: Mapping[str, TheoryInputs],
-    run: ComparisonWriter | None,
+def _tune_and_draw(
+    plan: ComparisonPlan,
+    pool: ReplayPool,
+    theory_inputs: Mapping[str, TheoryInputs],
+    writer: ComparisonWriter | None,
 ) -> dict[str, bytes]:
-    """Replay everything; return the figures that could be drawn while threads computed."""
-    drawn: dict[str, bytes] = {}
+    """Run the stepsize search, and meanwhile draw and return the figures that need only traces."""
+    figures: dict[str, bytes] = {}
 
     def draw() -> None:
-        """Draw what traces alone show."""
-        if run and run.writes_report:
+        if writer and writer.writes_report:
             from asgrad import report
 
-            drawn.update(report.draw_traces(_of_first_panel(work.traces)))
+            figures.update(report.draw_traces(first_scenario_traces(pool.traces)))
 
-    with ThreadPoolExecutor(1) as beside:
-        if run:  # which will ask for them
-            beside.submit(lambda: list(grounds.values()))
-        grids = question.first_grids(run.finished if run else {})
-        work.run(grids, lambda pair: question.widen(work, pair), draw)
-    return drawn
-
-
-def _concluded(
-    question: ComparisonPlan,
-    work: ReplayPool,
-    origin: dict[str, Any],
-    grounds: Mapping[str, TheoryInputs],
-) -> Comparison:
-    """Return what the replays come to; traces of methods that were not finished are left out."""
-    panels, cells = question.conclude(work)
-    kept = {key[1:] for key in work.results}
-    return Comparison(
-        panels=panels,
-        cells=cells,
-        results=question.in_order(work.results),
-        traces={k: trace for k, trace in _of_first_panel(work.traces).items() if k in kept},
-        rule=question.rule,
-        horizon=question.horizon,
-        notes=question.notes(panels, work.traces),
-        origin=origin,
-        complete=work.complete,
-        grounds=grounds,
-    )
+    with ThreadPoolExecutor(1) as background:
+        if writer:  # saving needs them, so compute them concurrently
+            background.submit(lambda: list(theory_inputs.values()))
+        tune_stepsizes(plan, pool, writer.finished if writer else {}, draw)
+    return figures
 
 
-def _of_first_panel(traces: Mapping[Key, Trace]) -> dict[tuple[str, int], Trace]:
-    """Return the first panel's traces by method and seed."""
-    first = next(iter(traces)).panel
-    return {(key.method, key.seed): trace for key, trace in traces.items() if key.panel == first}
+def _store(comparison: Comparison, writer: ComparisonWriter, figures: dict[str, bytes]) -> None:
+    """Write the final folder, with figures and report unless the caller writes its own."""
+    from asgrad import report
+
+    if writer.writes_report:
+        path = writer.finish(comparison, partial(report.write_figures, comparison, drawn=figures))
+        report.write_page_if_available(comparison, path)
+    else:
+        writer.finish(comparison, Path.mkdir)

@@ -94,7 +94,7 @@ class ReportContext:
         """Build the context of a run. `folder` is None if the run is not saved."""
         inputs: TheoryInputs | None = None
         if isinstance(run, StoredTraining):
-            stored = run.facts.get("grounds")
+            stored = run.metadata.get("grounds")
             inputs = TheoryInputs.read(stored) if stored else None
             folder, run = run.folder, _to_training_result(run)
         traces: Iterable[tuple[str, Trace]]
@@ -200,12 +200,12 @@ def _to_training_result(run: StoredTraining) -> TrainingResult:
     return TrainingResult(
         trace=run.trace,
         model=run.model,
-        status=StopReason(run.facts["status"]),
+        status=StopReason(run.metadata["status"]),
         stepsize=run.stepsize,
         steps=metrics["step"].astype(np.int64),
         times=metrics["time"],
         **measured,
-        settings={"problem": run.facts["problem"]},
+        settings={"problem": run.metadata["problem"]},
     )
 
 
