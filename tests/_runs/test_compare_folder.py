@@ -25,7 +25,6 @@ from asgrad._runs.train_folder import (
 )
 from asgrad.errors import AsgradWarning
 from asgrad.experiments.comparison import executor as work_module
-from asgrad.experiments.comparison import plan as question_module
 
 TIMES = ag.times.Linear()
 ASKED = {"stepsizes": [0.1, 0.2], "seeds": 2, "until_time": 30, "evaluations": 5, "threads": 1}
@@ -260,14 +259,14 @@ def test_an_interrupted_overwriting_goes_on_without_what_it_replaces(tmp_path, m
     """Another problem's numbers stand at the name; none of them comes into the new comparison."""
     path, other = tmp_path / "run", problem(noise=0.5)
     compare(path, ["sync", "pure"])
-    real = run_module.ComparisonWriter.keep
+    real = run_module.ComparisonWriter.save_piece
 
     def die(self, key, result):
         real(self, key, result)
         raise SystemExit("killed")
 
     with monkeypatch.context() as patch:
-        patch.setattr(run_module.ComparisonWriter, "keep", die)
+        patch.setattr(run_module.ComparisonWriter, "save_piece", die)
         with pytest.raises(SystemExit):
             compare(path, ["sync", "pure"], problem=other, overwrite=True)
     found = compare(path, [], problem=other, resume=True)
@@ -425,7 +424,7 @@ def test_a_comparison_that_dies_at_any_rename_goes_on_or_begins_anew(tmp_path, m
 
 def cut_off(path: Path, monkeypatch, count: int, methods: list, **said) -> None:
     """Begin a comparison that dies after some of its replays."""
-    real = run_module.ComparisonWriter.keep
+    real = run_module.ComparisonWriter.save_piece
 
     def die(self, key, result):
         real(self, key, result)
@@ -433,7 +432,7 @@ def cut_off(path: Path, monkeypatch, count: int, methods: list, **said) -> None:
             raise SystemExit("killed")
 
     with monkeypatch.context() as patch:
-        patch.setattr(run_module.ComparisonWriter, "keep", die)
+        patch.setattr(run_module.ComparisonWriter, "save_piece", die)
         with pytest.raises(SystemExit):
             compare(path, methods, **said)
 
@@ -613,7 +612,7 @@ def test_a_configuration_that_was_cut_or_changed_is_noticed(by_command, refused)
 
 def test_what_goes_on_is_not_refused_for_its_size(by_command, monkeypatch):
     """By the command line, which opens the folder itself: most of it stands there already."""
-    monkeypatch.setattr(question_module.ComparisonPlan, "check_cost", lambda *_: 1 / 0)
+    monkeypatch.setattr("asgrad.experiments.comparison.comparison.check_cost", lambda *_: 1 / 0)
     with open_comparison(by_command, config={"methods": []}, resume=True) as folder:
         found = ag.compare(problem(), TIMES, ["pure"], out=folder, **{**ASKED, "stepsizes": [0.1]})
     assert {cell.method for cell in found.cells} == {"sync", "pure"}

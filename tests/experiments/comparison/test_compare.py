@@ -12,6 +12,7 @@ import pandas as pd
 import pytest
 
 import asgrad as ag
+from asgrad._runs.keys import Horizon, Key
 from asgrad._runs.toml import to_toml
 from asgrad._utils import system as machine
 from asgrad.experiments.comparison import executor as work_module
@@ -671,7 +672,7 @@ def test_numbers_of_other_kinds_can_be_stored(problem, tmp_path):
         steps=np.int64(5), until_time=np.float32(9), window=np.float32(0.5), target=np.float32(0.5),
         evaluations=np.int64(2), out=tmp_path / "run",
     )  # fmt: skip
-    assert ag.Comparison.load(tmp_path / "run").horizon == work_module.Horizon(5, 9.0, 2)
+    assert ag.Comparison.load(tmp_path / "run").horizon == Horizon(5, 9.0, 2)
 
 
 def test_ctrl_c_as_a_grid_is_about_to_grow_keeps_what_all_seeds_have(problem, monkeypatch):
@@ -682,7 +683,7 @@ def test_ctrl_c_as_a_grid_is_about_to_grow_keeps_what_all_seeds_have(problem, mo
 
     def pieces(self, pair, stepsizes):
         if 0.02 in stepsizes:
-            self.known[work_module.Key("", "sync", 0)] = known
+            self.cached[Key("", "sync", 0)] = known
             yield from real(self, pair, stepsizes[:1])
             raise KeyboardInterrupt
         yield from real(self, pair, stepsizes)
@@ -703,7 +704,7 @@ def test_ctrl_c_before_a_problem_has_any_method_leaves_it_out(problem, monkeypat
     def pieces(self, pair, stepsizes):
         if pair[0] == "second":
             raise KeyboardInterrupt
-        self.known.update(before.results)
+        self.cached.update(before.results)
         return real(self, pair, stepsizes)
 
     monkeypatch.setattr(work_module.ReplayPool, "_pieces", pieces)

@@ -25,10 +25,14 @@ def test_a_trace_is_planned_once_for_all_parts_of_a_grid(threads, monkeypatch):
     }
     horizon, wider = Horizon(20, None, 4), [np.array([0.4, 0.5])]
     work = ReplayPool(
-        {"": problem}, {"pure": ag.stepsizes.Constant()}, traces, horizon, threads, known={}
+        {"": problem}, {"pure": ag.stepsizes.Constant()}, traces, horizon, threads, cached={}
     )
     grid = np.array([0.05, 0.1, 0.2, 0.3])
-    work.run({("", "pure"): grid}, lambda pair: wider.pop() if wider else np.zeros(0))
+    with work.running():
+        assert work.submit(("", "pure"), grid)
+        for pair in work.completed():
+            if wider:
+                work.submit(pair, wider.pop())
     assert len(planned) == 4
     assert not work._shared
     for key, result in work.results.items():

@@ -5,18 +5,49 @@ from __future__ import annotations
 import dataclasses
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
+from contextlib import contextmanager
 from dataclasses import dataclass, field
+from itertools import product
 
 import numpy as np
 
 from asgrad._runs.keys import STEPSIZE_RTOL, Horizon, Key, join_lanes, take_lanes
 from asgrad._runs.selection import MEASURES
 from asgrad.engine.replay import Interrupted, Prepared, Result, prepare, replay
+from asgrad.engine.simulation import simulate
+from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.problems import Problem
 from asgrad.recipes import Recipe
 from asgrad.trace import Trace
+
+
+def simulate_traces(plan: ComparisonPlan, force: bool) -> dict[Key, Trace]:
+    """Simulate every method and seed of `plan`; scenarios with the same worker times share traces.
+
+    `force` skips the simulator's cost check.
+    """
+    traces = {}
+    for panels in plan.trace_groups():
+        for recipe, seed in product(plan.recipes, plan.seeds):
+            trace = simulate(
+                recipe,
+                plan.sized_times(panels[0], recipe),
+                n_workers=plan.n_workers,
+                steps=plan.horizon.steps,
+                until_time=plan.horizon.until_time,
+                seed=seed,
+                force=force,
+            )
+            traces.update({Key(panel, recipe.label, seed): trace for panel in panels})
+    return traces
+
+
+def first_scenario_traces(traces: Mapping[Key, Trace]) -> dict[tuple[str, int], Trace]:
+    """Return those of `traces` that belong to the first scenario, by method and seed."""
+    first = next(iter(traces)).panel
+    return {(key.method, key.seed): trace for key, trace in traces.items() if key.panel == first}
 
 
 @dataclass
@@ -48,9 +79,9 @@ class ReplayPool:
     traces : mapping
         By panel, method and seed; panels may share them.
     horizon : Horizon
-    known : dict
+    cached : dict
         Lanes that need no computing.
-    keep : callable, optional
+    on_result : callable, optional
         Called with key and result as soon as a replay ends.
     progress : callable, optional
         Called with the share of the work done since the last call; they sum to 1.
@@ -63,89 +94,86 @@ class ReplayPool:
     traces: Mapping[Key, Trace]
     horizon: Horizon
     threads: int
-    known: dict[Key, Result]
-    keep: Callable[[Key, Result], None] | None = None
+    cached: dict[Key, Result]
+    on_result: Callable[[Key, Result], None] | None = None
     progress: Callable[[float], None] | None = None
     force: bool = False
     results: dict[Key, Result] = field(default_factory=dict)
     """What is computed, or was known and asked for; lanes rise."""
     complete: bool = True
+    _executor: ThreadPoolExecutor = field(init=False, repr=False)
+    _pending: dict[Future[Result], Key] = field(default_factory=dict)
+    _n_open: dict[tuple[str, str], int] = field(default_factory=dict)
+    _has_full_grid: set[tuple[str, str]] = field(default_factory=set)
     _shared: dict[Key, _Shared] = field(default_factory=dict)
     _stop: threading.Event = field(default_factory=threading.Event)
     _lock: threading.Lock = field(default_factory=threading.Lock)
     _left: float = 0.0
     _told: float = 0.0
 
-    def run(
-        self,
-        grids: Mapping[tuple[str, str], np.ndarray],
-        widen: Callable[[tuple[str, str]], np.ndarray],
-        meanwhile: Callable[[], None] | None = None,
-    ) -> None:
-        """Replay every method of every panel at its stepsizes; Ctrl-C keeps what is finished.
-
-        `grids` are the stepsizes by panel and method; once all seeds of such a pair are there,
-        `widen` says at which further stepsizes it is to be tried. `meanwhile` is called once, while
-        threads compute.
-        """
-        open_pairs: dict[tuple[str, str], int] = {}
-        whole: set[tuple[str, str]] = set()  # those whose first grid is done
-        waiting: dict[Future, Key] = {}
-        with ThreadPoolExecutor(self.threads) as pool:
-
-            def ask(pair: tuple[str, str], stepsizes: np.ndarray) -> None:
-                """Submit a pair's stepsizes; widen at once what needs no computing."""
-                while stepsizes.size:
-                    pieces = list(self._pieces(pair, stepsizes))
-                    open_pairs[pair] = len(pieces)
-                    self._left += sum(self._load(key, part) for key, part in pieces)
-                    for key, count in Counter(key for key, _ in pieces).items():
-                        self._shared[key] = _Shared(count)
-                    for key, part in pieces:
-                        waiting[pool.submit(self._replay, key, part)] = key
-                    if pieces:
-                        return
-                    whole.add(pair)
-                    stepsizes = widen(pair)
-
-            def take(future: Future) -> tuple[str, str]:
-                """Keep what a replay has ended with; return whose it was."""
-                key = waiting.pop(future)
-                self._take(key, future.result())
-                pair = key.panel, key.method
-                open_pairs[pair] -= 1
-                if open_pairs[pair] == 0:
-                    whole.add(pair)
-                return pair
-
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Run the threads. Ctrl-C in the block keeps the finished results and is not raised."""
+        with ThreadPoolExecutor(self.threads) as self._executor:
             try:
-                for pair, grid in grids.items():
-                    ask(pair, grid)
-                if meanwhile:
-                    meanwhile()
-                while waiting:
-                    for future in wait(waiting, return_when=FIRST_COMPLETED).done:
-                        pair = take(future)
-                        if open_pairs[pair] == 0:
-                            ask(pair, widen(pair))
+                yield
             except KeyboardInterrupt:
                 self.complete = False
                 self._stop.set()
-                for future in [future for future in waiting if future.done()]:
-                    if future.exception() is None:  # ended, and not looked at yet
-                        take(future)
-                for pair in grids:  # also of one that was just to be widened
-                    self._keep_common(pair, pair in whole)
+                for future in [future for future in self._pending if future.done()]:
+                    if future.exception() is None:  # finished, but not collected yet
+                        self._collect(future)
+                for pair in {key[:2] for key in self.traces}:
+                    self._keep_common(pair)
             finally:
                 self._stop.set()
-                for future in waiting:
+                for future in self._pending:
                     future.cancel()
 
-    def _keep_common(self, pair: tuple[str, str], any_lane: bool) -> None:
+    def submit(self, pair: tuple[str, str], stepsizes: np.ndarray) -> bool:
+        """Queue the replays of a (scenario, method) `pair` at `stepsizes`, for all seeds.
+
+        Returns False if all were cached; the results are then available at once.
+        """
+        pieces = list(self._pieces(pair, stepsizes))
+        self._n_open[pair] = len(pieces)
+        self._left += sum(self._load(key, part) for key, part in pieces)
+        for key, count in Counter(key for key, _ in pieces).items():
+            self._shared[key] = _Shared(count)
+        for key, part in pieces:
+            self._pending[self._executor.submit(self._replay, key, part)] = key
+        if not pieces:
+            self._has_full_grid.add(pair)
+        return bool(pieces)
+
+    def completed(self) -> Iterator[tuple[str, str]]:
+        """Yield each (scenario, method) pair when its replays end; it may be submitted again."""
+        while self._pending:
+            for future in wait(self._pending, return_when=FIRST_COMPLETED).done:
+                pair = self._collect(future)
+                if self._n_open[pair] == 0:
+                    yield pair
+
+    def runs(self, panel: str, method: str) -> tuple[list[Result], list[Trace]]:
+        """Return the results and traces of `method` in the scenario `panel`, one per seed."""
+        keys = self._keys((panel, method))
+        return [self.results[key] for key in keys], [self.traces[key] for key in keys]
+
+    def _collect(self, future: Future[Result]) -> tuple[str, str]:
+        """Record a finished replay and return its (scenario, method) pair."""
+        key = self._pending.pop(future)
+        self._take(key, future.result())
+        pair = key.panel, key.method
+        self._n_open[pair] -= 1
+        if self._n_open[pair] == 0:
+            self._has_full_grid.add(pair)
+        return pair
+
+    def _keep_common(self, pair: tuple[str, str]) -> None:
         """Keep of an interrupted pair the stepsizes that all seeds have, or nothing."""
         keys = self._keys(pair)
         mine = [self.results.pop(key, None) for key in keys]
-        if not any_lane:  # nothing can be chosen among a part of the grid
+        if pair not in self._has_full_grid:  # a partial initial grid would bias the selection
             return
         found = [result for result in mine if result is not None]
         common = set.intersection(*(set(result.stepsizes.tolist()) for result in found))
@@ -162,12 +190,12 @@ class ReplayPool:
         """Yield what has to be computed; what is known is taken at once."""
         for key in self._keys(pair):
             missing = stepsizes
-            if key in self.known:
-                old = self.known[key].stepsizes
+            if key in self.cached:
+                old = self.cached[key].stepsizes
                 near = np.abs(old[:, None] - stepsizes) <= STEPSIZE_RTOL * stepsizes
                 is_known = near.any(axis=0)
                 if is_known.any():
-                    lanes = take_lanes(self.known[key], near.argmax(axis=0)[is_known])
+                    lanes = take_lanes(self.cached[key], near.argmax(axis=0)[is_known])
                     # As it is now, for all seeds alike.
                     self._add(key, dataclasses.replace(lanes, stepsizes=stepsizes[is_known]))
                 missing = stepsizes[~is_known]
@@ -208,8 +236,8 @@ class ReplayPool:
         self._shared[key].n_left -= 1
         if self._shared[key].n_left == 0:
             del self._shared[key]
-        if self.keep:
-            self.keep(key, result)
+        if self.on_result:
+            self.on_result(key, result)
         self._add(key, result)
 
     def _add(self, key: Key, result: Result) -> None:

@@ -16,7 +16,7 @@ from asgrad._runs.selection import MEASURES, SelectionRule
 from asgrad._utils.registry import command_prefix
 from asgrad.engine.replay import replay
 from asgrad.engine.replay.precompile import compile_in_background
-from asgrad.engine.replay.replay import make_run_constants, make_kernel_parameters
+from asgrad.engine.replay.replay import make_kernel_parameters, make_run_constants
 from asgrad.engine.simulation import simulate
 from asgrad.errors import (
     ArgumentTypeError,
@@ -53,31 +53,29 @@ def make_plan(
     grid: tuple[Any, Any, int | None],
     seeds: Any,
     horizon: tuple[Any, Any, Any],
-    best: str | None,
+    metric: str | None,
     window: float,
     target: Any,
-    before: dict[str, Any] | None,
+    stored: Mapping[str, Any],
 ) -> ComparisonPlan:
     """Check what `compare` was asked; add what was asked `before` by the run that goes on.
 
     `grid` are its stepsizes, extra_stepsizes and widen.
     """
     stepsizes, extra_stepsizes, max_grid_extensions = grid
-    before = before or {}
     if isinstance(times, Mapping) and not isinstance(problem, Mapping):
         problem = dict.fromkeys(times, problem)
     problems = _checked_problems(problem)
     times = _checked_times(times, problems)
     limits = _checked_horizon(*horizon, problems, times)
-    recipes = _recipes(methods, before.get("methods", []))
-    seed_list = list(dict.fromkeys([*before.get("seeds", []), *_checked_seeds(seeds)]))
-    given, extra, are_measured = parse_grid(stepsizes, extra_stepsizes, before)
-    most_wider = check_integer(
-        "compare", "max_grid_extensions", (0 if given is not None else _WIDEN) if max_grid_extensions is None else max_grid_extensions,
-        minimum=0,
-    )  # fmt: skip
+    recipes = _recipes(methods, stored.get("methods", []))
+    seed_list = list(dict.fromkeys([*stored.get("seeds", []), *_checked_seeds(seeds)]))
+    given, extra, are_measured = parse_grid(stepsizes, extra_stepsizes, stored)
+    if max_grid_extensions is None:
+        max_grid_extensions = 0 if given is not None else _WIDEN
+    most_wider = check_integer("compare", "max_grid_extensions", max_grid_extensions, minimum=0)
     first = next(iter(problems.values()))
-    rule = SelectionRule.of(best, window, first.measure)
+    rule = SelectionRule.of(metric, window, first.measure)
     measured = _constants(problems) if are_measured else {}
     for each in problems.values():
         if given is None and not are_measured:
@@ -92,14 +90,14 @@ def make_plan(
         problems=problems,
         times=times,
         recipes=recipes,
-        given=given,
-        extra=extra,
+        user_grid=given,
+        extra_stepsizes=extra,
         constants=measured
         or {
             k: noiseless_constants(each.smoothness, each.n_workers) for k, each in problems.items()
         },
-        are_measured=are_measured,
-        most_wider=most_wider,
+        all_constants=are_measured,
+        max_extensions=most_wider,
         seeds=seed_list,
         horizon=limits,
         rule=rule,

@@ -1,0 +1,121 @@
+"""Estimating the time and memory of a comparison before it starts."""
+
+from __future__ import annotations
+
+import math
+
+from asgrad._utils.system import check_memory, thread_clock
+from asgrad.engine.replay import replay
+from asgrad.engine.replay.buffers import estimate_buffer_bytes
+from asgrad.engine.replay.gossip_task import estimate_node_bytes
+from asgrad.engine.replay.prepared import resolve_dtype
+from asgrad.engine.simulation import simulate
+from asgrad.engine.simulation.simulate import expected_cost
+from asgrad.errors import AsgradError
+from asgrad.experiments.comparison.plan import ComparisonPlan
+from asgrad.gossip import Gossip
+from asgrad.methods import Pure
+from asgrad.recipes import Recipe
+from asgrad.times import Fixed
+
+_MAX_SECONDS = 7200.0  # longer comparisons need force=True
+_MEASURABLE = 0.02  # seconds above which the fixed overhead of a replay is negligible
+_TRIALS = ((1, 3), (4, 1), (32, 1), (256, 1), (2048, 1))
+"""Steps and repetitions of each timing trial. The first is repeated because it may compile."""
+_ROW_BYTES = 300  # per evaluation, in a result and in the table written to metrics.parquet
+_TABLE_HINT = "use fewer evaluations, methods, seeds or stepsizes, or pass force=True (--force)"
+_COST_HINT = "use fewer methods, seeds or stepsizes, lower the limit, or pass force=True (--force)"
+
+
+def check_cost(plan: ComparisonPlan, threads: int) -> None:
+    """Raise if the comparison would exceed the available memory or take more than two hours.
+
+    The number of jobs is extrapolated from the start of each simulation, and the time per job from
+    a few replayed gradients.
+
+    Parameters
+    ----------
+    plan : ComparisonPlan
+        The comparison to check.
+    threads : int
+        Number of replays that run concurrently.
+    """
+    first = next(iter(plan.problems.values()))
+    n_seeds, n_lanes = len(plan.seeds), max(plan.initial_grid(name).size for name in plan.problems)
+    n_rows = n_seeds * n_lanes * len(plan.recipes) * len(plan.problems)
+    n_rows *= plan.horizon.most_moments
+    check_memory("compare", f"{n_rows:.2g} evaluations", n_rows * _ROW_BYTES, _TABLE_HINT)
+    n_bytes = float(threads * max(_replay_bytes(plan, name) for name in plan.problems))
+    all_jobs = gradients = seconds = 0.0
+    for panels in plan.trace_groups():
+        costs = [
+            expected_cost(
+                recipe,
+                plan.sized_times(panels[0], recipe),
+                n_workers=first.n_workers,
+                steps=plan.horizon.steps,
+                until_time=plan.horizon.until_time,
+                seed=plan.seeds[0],
+            )
+            for recipe in plan.recipes
+        ]
+        jobs = n_seeds * sum(cost.jobs for cost in costs)
+        if math.isinf(jobs):  # a method makes no progress toward the limit: no estimate
+            return
+        all_jobs += jobs
+        # An upper bound: some gradients of dropped and canceled jobs are never computed.
+        gradients += jobs * n_lanes * len(panels)
+        seconds += n_seeds * sum(cost.seconds for cost in costs)
+        seconds += sum(_job_seconds(plan, name) * jobs for name in panels) / threads
+        n_bytes += n_seeds * sum(cost.n_bytes for cost in costs)
+    estimate = f"about {all_jobs:.2g} jobs, {gradients:.2g} gradients, {_format_duration(seconds)}"
+    check_memory("compare", estimate, n_bytes, _COST_HINT)
+    if not seconds <= _MAX_SECONDS:
+        raise AsgradError(
+            f"compare: this would take {estimate} and {n_bytes / 1e9:.2g} GB of memory "
+            f"(estimated from a short trial); {_COST_HINT}."
+        )
+
+
+def _replay_bytes(plan: ComparisonPlan, panel: str) -> int:
+    """Return the peak memory of one replay of a scenario at all its stepsizes."""
+    problem = plan.problems[panel]
+    n_lanes, dtype = plan.initial_grid(panel).size, resolve_dtype(problem, None)
+
+    def recipe_bytes(recipe: Recipe) -> int:
+        """Return the memory that a replay of one recipe needs."""
+        method, n_workers = recipe.method, problem.n_workers
+        if isinstance(method, Gossip):
+            return estimate_node_bytes(problem, method, n_lanes, dtype)
+        return estimate_buffer_bytes(
+            problem, recipe, n_lanes, dtype, n_workers + 1,
+            method.begin(n_workers, plan.seeds[0]).n_entries,
+            local=recipe.work is not None,
+        )  # fmt: skip
+
+    return max(map(recipe_bytes, plan.recipes))
+
+
+def _job_seconds(plan: ComparisonPlan, panel: str) -> float:
+    """Measure the seconds that one job's gradients take at all stepsizes of a scenario.
+
+    A user-defined gradient may be slow, so the measurement starts with a single step.
+    """
+    problem = plan.problems[panel]
+    for steps, repeats in _TRIALS:
+        trace = simulate(Pure(), Fixed(), n_workers=problem.n_workers, steps=steps)
+        fastest = math.inf
+        for _ in range(repeats):
+            start = thread_clock()
+            replay(trace, problem, plan.initial_grid(panel), evaluations=0, threads=1)
+            fastest = min(fastest, thread_clock() - start)
+        if fastest > _MEASURABLE:
+            break
+    return fastest / steps
+
+
+def _format_duration(seconds: float) -> str:
+    """Format a duration in seconds, minutes or hours."""
+    if seconds < 120:
+        return f"{seconds:.2g} seconds"
+    return f"{seconds / 60:.2g} minutes" if seconds < 7200 else f"{seconds / 3600:.2g} hours"

@@ -1,0 +1,187 @@
+"""Turning the replays of a comparison into its result: targets, grid cells and notes."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from asgrad._runs.keys import BASELINE, Key
+from asgrad._runs.results import ComparisonResult, Scenario, make_cells
+from asgrad._runs.selection import has_improved
+from asgrad._runs.theory_inputs import TheoryInputs
+from asgrad._utils.system import format_bytes
+from asgrad.engine.replay.prepared import resolve_dtype
+from asgrad.experiments.comparison.executor import ReplayPool, first_scenario_traces
+from asgrad.experiments.comparison.initial_grid import GRID_SIZE
+from asgrad.experiments.comparison.plan import ComparisonPlan
+from asgrad.experiments.comparison.tuning import best_result
+from asgrad.gossip import Gossip
+from asgrad.recipes import Recipe
+from asgrad.trace import Trace
+
+
+def summarize(
+    plan: ComparisonPlan,
+    pool: ReplayPool,
+    origin: dict[str, Any],
+    theory_inputs: Mapping[str, TheoryInputs],
+) -> ComparisonResult:
+    """Select targets and stepsizes, and assemble the result.
+
+    Methods that an interruption left unfinished are omitted, as are scenarios without any method.
+
+    Parameters
+    ----------
+    plan : ComparisonPlan
+        The comparison.
+    pool : ReplayPool
+        Holds the traces and the finished replays.
+    origin : dict
+        The settings that identify the comparison on resuming.
+    theory_inputs : mapping of str to TheoryInputs
+        By scenario.
+    """
+    panels, cells, results = [], [], {}
+    for panel in plan.panels:
+        methods = [
+            recipe.label
+            for recipe in plan.recipes
+            if all(Key(panel.name, recipe.label, seed) in pool.results for seed in plan.seeds)
+        ]
+        if not methods:
+            continue
+        if not panel.targets:
+            panel = _with_default_target(plan, pool, panel, methods)
+        panels.append(panel)
+        for method in methods:
+            best, _ = best_result(plan, pool, panel, method)
+            for seed in plan.seeds:
+                key = Key(panel.name, method, seed)
+                results[key] = result = pool.results[key]
+                cells += make_cells(panel, method, seed, result, pool.traces[key], best, plan.rule)
+    finished = {key[1:] for key in results}
+    return ComparisonResult(
+        panels=panels,
+        cells=cells,
+        results=results,
+        traces={
+            k: trace for k, trace in first_scenario_traces(pool.traces).items() if k in finished
+        },
+        rule=plan.rule,
+        horizon=plan.horizon,
+        notes=_notes(plan, panels, pool.traces),
+        origin=origin,
+        complete=pool.complete,
+        grounds=theory_inputs,
+    )
+
+
+def _with_default_target(
+    plan: ComparisonPlan, pool: ReplayPool, panel: Scenario, methods: Sequence[str]
+) -> Scenario:
+    """Set a target near the final value of tuned `sync`, or else of the best method."""
+    measure = plan.rule.judged
+    start = panel.start[measure.name]
+    finals = {method: best_result(plan, pool, panel, method)[1] for method in methods}
+    finals = {k: value for k, value in finals.items() if has_improved(measure, start, value)}
+    if not finals:
+        return dataclasses.replace(panel, target_source="none, because no method improved")
+    reference = (
+        BASELINE if BASELINE in finals else min(finals, key=lambda k: measure.sign * finals[k])
+    )
+    return dataclasses.replace(
+        panel,
+        targets=[plan.rule.target(start, finals[reference])],
+        target_source=f"near the final value of tuned {reference}",
+    )
+
+
+def _notes(
+    plan: ComparisonPlan, panels: Sequence[Scenario], traces: Mapping[Key, Trace]
+) -> list[str]:
+    """Return sentences that explain how the results were obtained."""
+    notes = [
+        f"Horizon: {plan.horizon.words}.",
+        plan.rule.sentence(len(plan.seeds)),
+        _grid_note(plan),
+    ]
+    for panel in panels:
+        name = f" ({panel.label})" if len(panels) > 1 else ""
+        if not math.isnan(panel.smoothness):
+            notes.append(f"L = {panel.smoothness:.4g}{name}: {panel.smoothness_source}.")
+        if plan.all_constants:
+            values = [
+                (r.label, plan.theory_stepsizes.get((panel.name, r.label))) for r in plan.recipes
+            ]
+            none = "none (grid centered on 1/L)"
+            listed = "; ".join(f"{k} {f'{s:.4g}' if s else none}" for k, s in values)
+            notes.append(f"Theoretical stepsizes{name}: {listed}.")
+        notes.append(f"Target{name}: {panel.target_source}.")
+    defaults = [
+        f"{r.label} {text}" for r in plan.recipes if (text := r.method.defaults(plan.n_workers))
+    ]
+    if defaults:
+        notes.append(f"Default parameters: {'; '.join(defaults)}.")
+    for route, describe in (("between workers", _peer_traffic), ("to the server", _server_traffic)):
+        traffic = [(panel.label, describe(plan, panel.name, traces)) for panel in panels]
+        differs = len({text for _, text in traffic}) > 1
+        for label, text in traffic:
+            if text:
+                name = f" ({label})" if differs else ""
+                notes.append(f"Sent {route}{name}, mean over seeds: {text}.")
+    return list(dict.fromkeys(notes))
+
+
+def _grid_note(plan: ComparisonPlan) -> str:
+    """Describe the stepsize grid in one sentence."""
+    if plan.user_grid is not None:
+        grid = ", ".join(f"{s:.4g}" for s in plan.user_grid)
+    else:
+        inputs = "all constants" if plan.all_constants else "L and the delays"
+        center = f"the theoretical stepsize for {inputs}" if plan.theory_stepsizes else "1/L"
+        grid = f"{GRID_SIZE} stepsizes 4^k/L around {center}"
+        grid += "".join(f", {stepsize:.4g}" for stepsize in plan.extra_stepsizes)
+        if plan.max_extensions:
+            grid += ", then half and twice the best"
+    if plan.max_extensions:
+        grid += f"; extended by up to {plan.max_extensions} stepsizes if the best is at an edge"
+    return f"Grid: {grid}."
+
+
+def _peer_traffic(plan: ComparisonPlan, panel: str, traces: Mapping[Key, Trace]) -> str:
+    """Describe the encoded bytes that decentralized methods sent between workers."""
+    parts = {}
+    for recipe in plan.recipes:
+        counts = [traces[Key(panel, recipe.label, seed)].n_sent for seed in plan.seeds]
+        if any(counts):
+            # With a common model, workers exchange sums of payloads, which are dense.
+            has_local_models = isinstance(recipe.method, Gossip) and recipe.method.own_models
+            vector = _vector_bytes(
+                plan, panel, recipe if has_local_models else Recipe(recipe.method)
+            )
+            parts[recipe.label] = format_bytes(vector * float(np.mean(counts)))
+    return "; ".join(f"{label} {size}" for label, size in parts.items())
+
+
+def _server_traffic(plan: ComparisonPlan, panel: str, traces: Mapping[Key, Trace]) -> str:
+    """Describe the bytes sent to the server; empty unless some recipe has an encoder."""
+    server_recipes = [recipe for recipe in plan.recipes if not isinstance(recipe.method, Gossip)]
+    parts = []
+    for recipe in server_recipes if any(recipe.encoder for recipe in server_recipes) else ():
+        runs = [traces[Key(panel, recipe.label, seed)] for seed in plan.seeds]
+        count = float(np.mean([run.summary.n_computed for run in runs]))
+        vector = _vector_bytes(plan, panel, recipe)
+        sizes = f"{format_bytes(vector)} per job, {format_bytes(vector * count)} in total"
+        parts.append(f"{recipe.label} {sizes}")
+    return "; ".join(parts)
+
+
+def _vector_bytes(plan: ComparisonPlan, panel: str, recipe: Recipe) -> float:
+    """Return the size in bytes of one gradient of a scenario, as encoded by `recipe`."""
+    problem = plan.problems[panel]
+    fitted = recipe.fitted(problem.dim, problem.shapes, problem.n_workers)
+    return fitted.code_bytes(problem.dim, np.dtype(resolve_dtype(problem, None)).itemsize)
