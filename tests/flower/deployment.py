@@ -1,4 +1,4 @@
-"""Flower's own deployment on this machine: a SuperLink and SuperNodes, which listen on loopback."""
+"""A real Flower deployment on loopback: one SuperLink and its SuperNodes."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from pathlib import Path
 
 import asgrad
 
-__all__ = ["Deployment", "app_of_document"]
+__all__ = ["Deployment", "extract_app"]
 
 _BLOCK = re.compile(r"^```(?:py|toml)\n# (\S+)\n(.*?)^```", re.DOTALL | re.MULTILINE)
 
 
-def app_of_document(document: Path, folder: Path) -> Path:
-    """Write the files that a document shows: blocks that begin with a file's name."""
+def extract_app(document: Path, folder: Path) -> Path:
+    """Write the code blocks of a document that start with a file name to `folder`."""
     folder.mkdir()
     for name, text in _BLOCK.findall(document.read_text("utf-8")):
         with open(folder / name, "a", encoding="utf-8") as file:
@@ -30,14 +30,14 @@ def app_of_document(document: Path, folder: Path) -> Path:
 
 
 class Deployment:
-    """A SuperLink, and SuperNodes that are started one by one; all end with it.
+    """A SuperLink and the SuperNodes added to it. All are killed on exit.
 
     Parameters
     ----------
     folder : Path
-        Where Flower keeps what it does, and the logs are.
+        Folder for Flower's state and the logs.
     simulated : bool
-        Whether nodes are Flower's simulation, and none need be started.
+        Whether to use Flower's simulation instead of SuperNodes.
     """
 
     def __init__(self, folder: Path, simulated: bool = False):
@@ -82,7 +82,7 @@ class Deployment:
         raise TimeoutError(self.log("superlink"))
 
     def __exit__(self, *error: object) -> None:
-        """End all processes, and what they have started."""
+        """Kill all processes and their children."""
         for name in list(self._processes):
             self.kill(name)
 
@@ -95,37 +95,41 @@ class Deployment:
         )  # fmt: skip
 
     def kill(self, name: str) -> None:
-        """End a process at once, with all that it has started."""
+        """Kill a process and its children."""
         process = self._processes.pop(name)
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         process.wait()
 
     def kill_server_app(self) -> None:
-        """End the process of the run that goes on, which the SuperLink has started."""
+        """Kill the ServerApp process that the SuperLink started."""
         for entry in Path("/proc").glob("[0-9]*/cmdline"):
             with suppress(OSError):
-                words = entry.read_bytes().decode("utf-8", "replace")
-                if "flwr-serverapp" in words and f"127.0.0.1:{self.port}" in words:
+                command = entry.read_bytes().decode("utf-8", "replace")
+                if "flwr-serverapp" in command and f"127.0.0.1:{self.port}" in command:
                     os.kill(int(entry.parent.name), signal.SIGKILL)
 
-    def flwr(self, *words: str, seconds: float = 60) -> str:
-        """Call Flower's command line; return what it says."""
-        done = subprocess.run(
-            ["flwr", *words], env=self._environment, capture_output=True, text=True, timeout=seconds
+    def flwr(self, *arguments: str, seconds: float = 60) -> str:
+        """Run the Flower CLI and return its output."""
+        process = subprocess.run(
+            ["flwr", *arguments],
+            env=self._environment,
+            capture_output=True,
+            text=True,
+            timeout=seconds,
         )
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout
+        assert process.returncode == 0, process.stdout + process.stderr
+        return process.stdout
 
     def run(self, app: Path, **config: object) -> str:
         """Start a run; return its id."""
-        said = " ".join(f"{name}={json.dumps(value)}" for name, value in config.items())
+        run_config = " ".join(f"{name}={json.dumps(value)}" for name, value in config.items())
         nodes = ["--federation-config", "num-supernodes=3"] if self._simulated else []
-        printed = self.flwr("run", str(app), "--run-config", said, "--format", "json", *nodes)
+        printed = self.flwr("run", str(app), "--run-config", run_config, "--format", "json", *nodes)
         return str(json.loads(printed)["run-id"])
 
     def log(self, name: str) -> str:
-        """What a process has said."""
+        """Return the output of a process."""
         return (self.folder / f"{name}.log").read_text("utf-8", "replace")
 
     def _start(self, name: str, *command: str) -> None:
@@ -136,7 +140,7 @@ class Deployment:
 
 
 def _free_port() -> int:
-    """A port that nobody listens on."""
+    """Return an unused port."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         return int(probe.getsockname()[1])

@@ -1,7 +1,7 @@
-"""A stand-in for Flower's grid and its nodes, of threads: real messages, no network.
+"""A thread-based fake of Flower's grid and nodes, with real messages and no network.
 
-As strict as the real one: a reply is given out once, a message to a node that is gone brings error
-5, one whose time is over error 3, and a pull blocks while a reply that it has found is incomplete.
+It is as strict as the real grid. A reply is returned only once. A message to an offline node gives
+error 5, and an expired one gives error 3. A pull blocks while a reply is incomplete.
 """
 
 from __future__ import annotations
@@ -18,47 +18,47 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, MetricRec
 from flwr.serverapp import Grid
 from flwr.supercore.task_identity import TaskIdentity
 
-__all__ = ["FakeGrid", "Node", "a_reply", "record_of"]
+__all__ = ["FakeGrid", "Node", "make_reply", "make_record"]
 
 App = Callable[[Message], RecordDict]
 
 
-def record_of(**arrays: Any) -> ArrayRecord:
-    """Arrays as Flower's apps have them."""
+def make_record(**arrays: Any) -> ArrayRecord:
+    """Return the arrays as an ArrayRecord."""
     return ArrayRecord({name: Array(np.asarray(array)) for name, array in arrays.items()})
 
 
-def a_reply(arrays: ArrayRecord, **metrics: Any) -> RecordDict:
-    """What a ClientApp returns from its training."""
+def make_reply(arrays: ArrayRecord, **metrics: Any) -> RecordDict:
+    """Return the content of a training reply."""
     return RecordDict({"arrays": arrays, "metrics": MetricRecord(metrics)})
 
 
 class Node:
-    """A node: an app, and a thread that gives it one message after the other."""
+    """A thread that passes messages to an app in order."""
 
     def __init__(self, grid: FakeGrid, app: App, partition: int | None):
         self.app, self.partition, self.inbox = app, partition, queue.SimpleQueue[Any]()
-        self.there, self.seen = True, list[Message]()
-        self.says = MetricRecord()
-        """In its answer to a query, beside its partition."""
+        self.online, self.seen = True, list[Message]()
+        self.query_metrics = MetricRecord()
+        """Metrics included in replies to queries."""
         self._grid = grid
         threading.Thread(target=self._work, daemon=True).start()
 
     def _work(self) -> None:
-        while (message := self.inbox.get()) is not None and self.there:
+        while (message := self.inbox.get()) is not None and self.online:
             self.seen.append(message)
             try:
                 if message.metadata.message_type == "query":
                     if self.partition is None:
                         raise ValueError("No `query` function registered")
-                    said = ConfigRecord({"partition-id": self.partition})
-                    records = RecordDict({"config": said, "metrics": self.says})
+                    config = ConfigRecord({"partition-id": self.partition})
+                    records = RecordDict({"config": config, "metrics": self.query_metrics})
                     reply = Message(records, reply_to=message)
                 else:
                     reply = Message(self.app(message), reply_to=message)
             except Exception as error:
                 reply = Message(Error(2, f"Traceback\n{error}"), reply_to=message)
-            if self.there:
+            if self.online:
                 self._grid.replies[message.metadata.message_id] = reply
 
 
@@ -71,11 +71,11 @@ class FakeGrid(Grid):
         self.sent: dict[str, Message] = {}
         self.replies: dict[str, Message] = {}
         self.blocked = threading.Event()
-        """While it is cleared, a pull that has found a reply of `blocking` does not come back."""
+        """While cleared, a pull that finds a reply from the node `blocking` blocks."""
         self.blocked.set()
         self.blocking: int | None = None
         self.broken: BaseException | None = None
-        """What every call raises."""
+        """If set, every call raises this."""
         self._next_id = 2**63 + 5  # ids are unsigned, and large
         self._lock = threading.Lock()
 
@@ -86,13 +86,13 @@ class FakeGrid(Grid):
         return self._next_id
 
     def kill(self, node: int) -> None:
-        """End a node without a word."""
-        self.nodes[node].there = False
+        """Stop a node without notice."""
+        self.nodes[node].online = False
 
     def get_node_ids(self) -> Iterable[int]:
-        """The nodes that are there."""
+        """Return the IDs of the online nodes."""
         self._check()
-        return [name for name, node in self.nodes.items() if node.there]
+        return [name for name, node in self.nodes.items() if node.online]
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
         """Hand messages to their nodes."""
@@ -106,9 +106,9 @@ class FakeGrid(Grid):
         return ids
 
     def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
-        """Give out the replies that are there, each once."""
+        """Return the available replies, each only once."""
         self._check()
-        found = []
+        replies = []
         with self._lock:
             for name in message_ids:
                 sent = self.sent.get(name)
@@ -116,20 +116,20 @@ class FakeGrid(Grid):
                 if sent is None:
                     continue
                 if reply is None:
-                    if not self.nodes[sent.metadata.dst_node_id].there:
+                    if not self.nodes[sent.metadata.dst_node_id].online:
                         reply = Message(Error(5, "Node Unavailable"), reply_to=sent)
                     elif self.is_late(sent):
                         reply = Message(Error(3, "Message Unavailable"), reply_to=sent)
                     else:
                         continue
                 del self.sent[name]
-                found.append(reply)
-        if any(reply.metadata.src_node_id == self.blocking for reply in found):
+                replies.append(reply)
+        if any(reply.metadata.src_node_id == self.blocking for reply in replies):
             self.blocked.wait()
-        return found
+        return replies
 
     def is_late(self, message: Message) -> bool:
-        """Whether a message's time is over."""
+        """Return True if a message has expired."""
         return time.time() - message.metadata.created_at > message.metadata.ttl
 
     def _check(self) -> None:

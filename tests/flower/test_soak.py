@@ -1,4 +1,4 @@
-"""SuperNodes and the ServerApp are killed and started anew, and every count is checked."""
+"""Job accounting while SuperNodes and the ServerApp are killed and restarted."""
 
 from __future__ import annotations
 
@@ -41,9 +41,9 @@ def main(grid, context):
         resume=config["resume"], on_open=account.on_open, on_arrival=account.on_arrival,
     )
     account.check(result.run, resumed=config["resume"])
-    said = {row: dict(metrics) for row, metrics in result.train_metrics_clientapp.items()}
-    with open(config["folder"] + "/said.json", "w") as file:
-        json.dump(said, file)
+    metrics_by_row = {row: dict(metrics) for row, metrics in result.train_metrics_clientapp.items()}
+    with open(config["folder"] + "/metrics.json", "w") as file:
+        json.dump(metrics_by_row, file)
 """
 CLIENT = """
 import random, time
@@ -54,17 +54,17 @@ app = ClientApp()
 
 @app.query()
 def query(message, context):
-    said = ConfigRecord({"partition-id": context.node_config["partition-id"]})
-    return Message(RecordDict({"config": said}), reply_to=message)
+    config = ConfigRecord({"partition-id": context.node_config["partition-id"]})
+    return Message(RecordDict({"config": config}), reply_to=message)
 
 @app.train()
 def train(message, context):
-    place, config = context.node_config["partition-id"], message.content["config"]
+    partition, config = context.node_config["partition-id"], message.content["config"]
     w, token = message.content["arrays"]["w"].numpy(), random.getrandbits(50)
-    time.sleep(random.uniform(0, 2 + place))
-    with open(f"{config['folder']}/done-{place}.txt", "a") as file:
+    time.sleep(random.uniform(0, 2 + partition))
+    with open(f"{config['folder']}/done-{partition}.txt", "a") as file:
         file.write(f"{token} {config['server-round']}\\n")
-    moved = ArrayRecord({"w": Array(w + 0.1 * (place + 1 - w))})
+    moved = ArrayRecord({"w": Array(w + 0.1 * (partition + 1 - w))})
     metrics = MetricRecord({"num-examples": 1, "token": token})
     return Message(RecordDict({"arrays": moved, "metrics": metrics}), reply_to=message)
 """
@@ -72,7 +72,7 @@ PROJECT = """
 [project]
 name = "soak"
 version = "1.0.0"
-description = "What is killed and started anew"
+description = "Fault injection test"
 license = "Apache-2.0"
 [tool.flwr.app]
 publisher = "tests"
@@ -89,8 +89,7 @@ SECONDS = 240.0
 
 
 @pytest.mark.soak
-def test_every_job_is_counted_whoever_is_killed(tmp_path):
-    """What the trace says of each job is what its client wrote down when it was done."""
+def test_trace_matches_client_logs_despite_kills(tmp_path):
     app, run, rng = tmp_path / "app", tmp_path / "run", random.Random(5)
     app.mkdir()
     for name, text in {
@@ -103,7 +102,7 @@ def test_every_job_is_counted_whoever_is_killed(tmp_path):
         for node in range(3):
             deployment.add_node(f"node{node}", node, 3)
 
-        def torment(times: int) -> None:
+        def restart_nodes(times: int) -> None:
             for _ in range(times):
                 time.sleep(rng.uniform(5, 20))
                 node = rng.randrange(3)
@@ -111,26 +110,26 @@ def test_every_job_is_counted_whoever_is_killed(tmp_path):
                 time.sleep(rng.uniform(0, 5))
                 deployment.add_node(f"node{node}", node, 3)
                 killed[node] += 1
-                time.sleep(20)  # it takes its place
+                time.sleep(20)  # time to reclaim its slot
 
         deployment.run(app, **config, resume=False)
         time.sleep(30)
-        torment(2)
+        restart_nodes(2)
         deployment.kill_server_app()
         deployment.run(app, **config, resume=True)
         time.sleep(30)
-        torment(2)
+        restart_nodes(2)
         end = time.monotonic() + 2 * SECONDS
-        while not (run / "said.json").exists():
+        while not (run / "metrics.json").exists():
             assert time.monotonic() < end, deployment.log("superlink")
             time.sleep(1)
     check(run, killed)
 
 
 def check(run: Path, killed: Counter[int]) -> None:
-    """Compare the trace with what clients wrote down, and its replay with the last model."""
-    trace, said = ag.Trace.load(run / "trace"), json.loads((run / "said.json").read_text())
-    jobs, tokens = trace.jobs, {int(row): metrics["token"] for row, metrics in said.items()}
+    """Compare the trace with the client logs, and its replay with the final model."""
+    trace, reported = ag.Trace.load(run / "trace"), json.loads((run / "metrics.json").read_text())
+    jobs, tokens = trace.jobs, {int(row): metrics["token"] for row, metrics in reported.items()}
     assert len(set(tokens.values())) == len(tokens)  # no reply enters twice
     done = {}
     for worker in range(3):
@@ -148,8 +147,8 @@ def check(run: Path, killed: Counter[int]) -> None:
         assert sorted(draws) == list(range(draws.size))
     lost = Counter(jobs.worker[jobs.fate == JobStatus.LOST].tolist())
     assert all(lost[worker] <= killed[worker] for worker in range(3))
-    places = Counter(worker for worker, _, _ in trace.header.nodes)
-    assert places == {worker: 2 + killed[worker] for worker in range(3)}  # 2 ServerApps
-    again = ag.replay(trace, ag.problems.Remote.of_run(run), 0.5)
+    assignments = Counter(worker for worker, _, _ in trace.header.nodes)
+    assert assignments == {worker: 2 + killed[worker] for worker in range(3)}  # 2 ServerApps
+    replayed = ag.replay(trace, ag.problems.Remote.of_run(run), 0.5)
     last = ag.files.read_arrays(run / "arrays.safetensors")["w"]
-    assert np.array_equal(again.models[:, 0], last.reshape(-1))
+    assert np.array_equal(replayed.models[:, 0], last.reshape(-1))

@@ -1,4 +1,4 @@
-"""Clients evaluate a model, each on data of its own."""
+"""Federated evaluation: clients evaluate a model on their local data."""
 
 from __future__ import annotations
 
@@ -17,79 +17,96 @@ from asgrad.flower.replies import read_failure
 from asgrad.flower.session import LOG
 from asgrad.flower.transport import GridTransport
 
-_PAUSE = 1.0  # seconds between two looks for replies
-_LOOK = 30.0  # seconds after which a grid that does not say who is there is gone
+_POLL_INTERVAL = 1.0  # seconds between polls for replies
+_GRID_TIMEOUT = 30.0  # seconds to wait for the grid to list its nodes
 
 
 class ClientEvaluation:
-    """Has all nodes that are there evaluate a model, whatever else they are at.
+    """Evaluates a model on all online nodes, including those that are training.
 
     Parameters
     ----------
     grid : flwr.serverapp.Grid
+        The grid that connects to the nodes.
     config : mapping
-        Sent with the model; "server-round" is added, its step.
-    keys : Keys
+        Sent with the model. The model's step is added as "server-round".
+    keys : RecordKeys
+        Names of the records in messages.
     wait_timeout : float > 0
-        Seconds after which no reply is waited for any more.
+        Seconds to wait for replies.
     """
 
     def __init__(self, grid: Any, config: Mapping[str, Any], keys: RecordKeys, wait_timeout: float):
         check_config("evaluate_config", config)
-        self._grid, self._config, self._keys, self._patience = grid, config, keys, wait_timeout
+        self._grid, self._config, self._keys, self._wait_timeout = grid, config, keys, wait_timeout
 
     def __call__(self, step: int, arrays: Any) -> dict[str, Any] | None:
-        """Return the clients' metrics, weighed by their examples; None if nobody says any."""
-        found = []
-        for reply in self._replies(step, arrays):
+        """Return the example-weighted mean metrics of `arrays` at `step`, or None if none."""
+        results = []
+        for reply in self._collect_replies(step, arrays):
             if failure := read_failure(reply):
-                LOG.warning("step %d is not evaluated by a client: %s", step, failure.why)
+                LOG.warning("a client failed to evaluate step %d: %s", step, failure.why)
                 continue
             try:
                 metrics, n_examples = read_metrics(reply, self._keys)
             except Exception as error:  # a client may send anything
-                LOG.warning("step %d is not evaluated by a client: %s", step, describe_error(error))
+                LOG.warning("a client failed to evaluate step %d: %s", step, describe_error(error))
                 continue
             metrics.pop(self._keys.weighted_by or "", None)
-            found.append((metrics, n_examples))
-        return average(found) or None
+            results.append((metrics, n_examples))
+        return average(results) or None
 
-    def _replies(self, step: int, arrays: Any) -> list[Any]:
-        """Return what has come until all have answered, or there is no more patience."""
-        heard: queue.SimpleQueue[Any] = queue.SimpleQueue()
-        # With threads of its own: the last model is evaluated when the run's workers are closed.
-        mail = GridTransport(self._grid, lambda: _PAUSE, heard.put, lambda: heard.put(None))
+    def _collect_replies(self, step: int, arrays: Any) -> list[Any]:
+        """Send the model to all nodes and return the replies that arrive in time."""
+        inbox: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        # Use a separate transport, because the final model is evaluated after the session closes.
+        transport = GridTransport(
+            self._grid, lambda: _POLL_INTERVAL, inbox.put, lambda: inbox.put(None)
+        )
         replies: list[Any] = []
-        n_asked, end = -1, time.monotonic() + _LOOK
+        n_sent, end = -1, time.monotonic() + _GRID_TIMEOUT
         try:
-            while len(replies) != n_asked and time.monotonic() < end and not mail.failure:
+            while len(replies) != n_sent and time.monotonic() < end and not transport.failure:
                 with suppress(queue.Empty):
-                    item = heard.get(timeout=_PAUSE)
+                    item = inbox.get(timeout=_POLL_INTERVAL)
                     if item is None:  # Flower has stopped the run
                         break
                     if not isinstance(item, dict):
                         replies.append(item)
-                    elif n_asked < 0:
-                        n_asked, end = len(item), time.monotonic() + self._patience
+                    elif n_sent < 0:
+                        n_sent, end = len(item), time.monotonic() + self._wait_timeout
                         for node in item:
-                            mail.send(partial(self._written, node, step, arrays), heard.put)
+                            transport.send(
+                                partial(self._make_request, node, step, arrays), inbox.put
+                            )
         finally:
-            mail.close()
-        if len(replies) != n_asked:
-            LOG.warning("step %d: %d of %d clients answer", step, len(replies), max(n_asked, 0))
+            transport.close()
+        if len(replies) != n_sent:
+            LOG.warning(
+                "step %d: only %d of %d clients returned an evaluation",
+                step,
+                len(replies),
+                max(n_sent, 0),
+            )
         return replies
 
-    def _written(self, node: int, step: int, arrays: Any) -> Any:
-        """Return the message to a node."""
-        return make_message("evaluate", node, step, arrays, self._config, self._keys, self._patience)
+    def _make_request(self, node: int, step: int, arrays: Any) -> Any:
+        """Return the evaluation message for a node."""
+        return make_message(
+            "evaluate", node, step, arrays, self._config, self._keys, self._wait_timeout
+        )
 
 
-def average(found: Sequence[tuple[Mapping[str, Any], float]]) -> dict[str, Any]:
-    """Return the means of metrics, numbers or lists of them, each over the clients that have it."""
+def average(results: Sequence[tuple[Mapping[str, Any], float]]) -> dict[str, Any]:
+    """Return the weighted mean of each metric in `results`, pairs of metrics and weight.
+
+    A metric is a number or a list, and is averaged over the clients that report it. It is omitted
+    if its shape differs between clients.
+    """
     means = {}
-    for name in dict.fromkeys(name for metrics, _ in found for name in metrics):
-        own = [(metrics[name], weight) for metrics, weight in found if name in metrics]
-        values, weights = zip(*own, strict=True)
+    for name in dict.fromkeys(name for metrics, _ in results for name in metrics):
+        reported = [(metrics[name], weight) for metrics, weight in results if name in metrics]
+        values, weights = zip(*reported, strict=True)
         if len({np.shape(value) for value in values}) == 1:
             means[name] = np.average(values, axis=0, weights=weights).tolist()
     return means

@@ -1,4 +1,4 @@
-"""What stands in the messages to and from nodes."""
+"""Building and parsing the messages exchanged with Flower nodes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.lib import format as npy
 
-from asgrad.errors import AsgradError, ArgumentTypeError, short_repr
+from asgrad.errors import ArgumentTypeError, AsgradError, short_repr
 from asgrad.problems.remote import Remote
 
 _PARTITION, _SECONDS = "partition-id", "train-time"
@@ -20,7 +20,7 @@ _PARTITION, _SECONDS = "partition-id", "train-time"
 
 @dataclass(frozen=True)
 class RecordKeys:
-    """By which names records and numbers stand in messages, as in Flower's own strategies."""
+    """Names of the weight metric and the records in messages, as in Flower's strategies."""
 
     weighted_by: str | None
     arrays: str
@@ -28,7 +28,7 @@ class RecordKeys:
 
 
 class ClientResult(NamedTuple):
-    """What a client returned."""
+    """The model, example count and metrics that a client returned."""
 
     arrays: dict[str, np.ndarray]
     n_examples: float
@@ -36,31 +36,36 @@ class ClientResult(NamedTuple):
 
 
 class MessageCodec:
-    """Writes and reads the messages of one run.
+    """Builds and parses the messages of one run.
 
     Parameters
     ----------
     problem : Remote
+        Converts between flat models and named arrays.
     config : mapping
-        Of every job; "server-round" is added, the step whose model the job reads.
-    keys : Keys
+        Sent with every job. The step of the job's model is added as "server-round".
+    keys : RecordKeys
+        Names of the records in messages.
     """
 
     def __init__(self, problem: Remote, config: Mapping[str, Any], keys: RecordKeys):
         self._problem, self._config, self.keys = problem, config, keys
         check_config("train_config", config)
         self._latest: tuple[int, Any] = (-1, None)
-        """The newest model that was written, and its step."""
+        """Step and ArrayRecord of the most recently serialized model."""
 
     def query(self, node: int, ttl: float) -> Any:
-        """Return the message that asks a node whether it is there, and which partition it has."""
+        """Return the query that asks `node` for its partition, valid for `ttl` seconds."""
         from flwr.app import ConfigRecord, Message, RecordDict
 
         content = RecordDict({self.keys.config: ConfigRecord({**self._config})})
         return Message(content, node, "query", ttl=ttl)
 
     def job(self, node: int | None, step: int, x: np.ndarray, ttl: float) -> Any:
-        """Return the message with x_step, of shape (dim, 1), that has a node train."""
+        """Return the training message for `node`, valid for `ttl` seconds.
+
+        `x` is the model at `step`, of shape (dim, 1).
+        """
         from flwr.app import ArrayRecord
 
         if self._latest[0] != step:
@@ -70,23 +75,24 @@ class MessageCodec:
         return make_message("train", node, step, self._latest[1], self._config, self.keys, ttl)
 
     def n_examples(self, reply: Any) -> float:
-        """Return how many examples a client says that it has; NaN if it does not."""
-        with suppress(AsgradError, ValueError):  # an error, or nothing of the kind
+        """Return the number of examples reported in `reply`, or NaN if there is none."""
+        with suppress(AsgradError, ValueError):  # an error reply, or no such metric
             return read_metrics(reply, self.keys)[1]
         return math.nan
 
     def read(self, reply: Any) -> ClientResult:
-        """Return what stands in a reply to a job.
+        """Return the contents of `reply`, a reply to a training message.
 
         Raises
         ------
         AsgradError
-            If that is no model of this run.
+            If the reply lacks a single ArrayRecord or a valid example count.
         """
         records = list(reply.content.array_records.values())
         if len(records) != 1:
             raise AsgradError(
-                f"a reply to a job must hold one ArrayRecord, its model, got {len(records)}."
+                "a training reply must contain exactly one ArrayRecord (the model), got "
+                f"{len(records)}."
             )
         arrays = {name: _to_numpy(array) for name, array in records[0].items()}
         metrics, n_examples = read_metrics(reply, self.keys)
@@ -94,81 +100,101 @@ class MessageCodec:
 
 
 def check_config(name: str, config: Mapping[str, Any]) -> None:
-    """Refuse what no message can hold, before any is sent."""
+    """Raise an error if `config`, the option called `name`, cannot be sent in a message."""
     from flwr.app import ConfigRecord
 
     try:
         ConfigRecord({**config})
     except (TypeError, ValueError) as error:
         raise ArgumentTypeError(
-            f"SuperNodes: {name} must hold numbers, texts, bytes, or lists of them, by name, got "
-            f"{short_repr(config)}."
+            f"SuperNodes: {name} must map names to numbers, strings, bytes or lists of these, "
+            f"got {short_repr(config)}."
         ) from error
 
 
 def make_message(
-    kind: str, node: int | None, step: int, arrays: Any, config: Mapping[str, Any], keys: RecordKeys,
+    kind: str, node: int | None, step: int, arrays: Any, config: Mapping[str, Any],
+    keys: RecordKeys,
     ttl: float,
 ) -> Any:  # fmt: skip
-    """Return the message that has a node do something with a model, an ArrayRecord."""
+    """Return a message that sends a model to a node.
+
+    Parameters
+    ----------
+    kind : {"train", "evaluate"}
+        Message type.
+    node : int or None
+        ID of the destination node.
+    step : int
+        Step of the model, sent as "server-round".
+    arrays : ArrayRecord
+        The model.
+    config : mapping
+        Configuration for the client.
+    keys : RecordKeys
+        Names of the records.
+    ttl : float
+        Seconds until the message expires.
+    """
     from flwr.app import ConfigRecord, Message, RecordDict
 
-    told = ConfigRecord({**config, "server-round": step})
-    content = RecordDict({keys.arrays: arrays, keys.config: told})
+    config_record = ConfigRecord({**config, "server-round": step})
+    content = RecordDict({keys.arrays: arrays, keys.config: config_record})
     return Message(content, node, kind, ttl=ttl, group_id=str(step))
 
 
 def read_metrics(reply: Any, keys: RecordKeys) -> tuple[dict[str, Any], float]:
-    """Return the metrics of a reply, and how many examples they are of.
+    """Return the metrics of `reply` and its weight, the metric named by `keys.weighted_by`.
 
     Raises
     ------
     AsgradError
-        If they do not say so.
+        If that metric is missing or is not a positive number.
     """
     records = reply.content.metric_records.values()
-    metrics = {name: said for record in records for name, said in record.items()}
+    metrics = {name: value for record in records for name, value in record.items()}
     n_examples = metrics.get(keys.weighted_by, np.nan) if keys.weighted_by else 1.0
-    if not (isinstance(n_examples, int | float) and 0 < n_examples < np.inf):  # or a list
+    if not (isinstance(n_examples, int | float) and 0 < n_examples < np.inf):  # it may be a list
         raise AsgradError(
-            f"the metrics of a reply must say {keys.weighted_by!r}, a number > 0, by which models "
-            f"are weighed, got {metrics}; or weigh all alike: weighted_by_key=None."
+            f"the metrics of a reply must include the weight {keys.weighted_by!r}, a number > "
+            f"0, got {metrics}. To weight all clients equally, pass weighted_by_key=None."
         )
     return metrics, float(n_examples)
 
 
 def to_flower_array(array: np.ndarray) -> Any:
-    """Return an array as Flower's apps take it: a .npy file, made with a single copy."""
+    """Return `array` as a Flower Array (.npy bytes), copying the data only once."""
     from flwr.app import Array
 
     if not array.flags.c_contiguous:
         return Array(array)
-    data = b"".join((_head_of(array.dtype, array.shape), array.reshape(-1).view(np.uint8).data))
+    data = b"".join((_npy_header(array.dtype, array.shape), array.reshape(-1).view(np.uint8).data))
     return Array(str(array.dtype), array.shape, "numpy.ndarray", data)
 
 
 def _to_numpy(array: Any) -> np.ndarray:
-    """Return an array of Flower's, without a copy where it is such a file as it says.
+    """Return a Flower Array as a NumPy array, without a copy if its header is as expected.
 
-    Its head is compared, not read: in some versions of Python threads that parse at once may fail.
+    The header is compared instead of parsed, because concurrent parsing can fail in some Python
+    versions.
     """
-    with suppress(TypeError, ValueError):  # no type of NumPy's, or not of numbers
+    with suppress(TypeError, ValueError):  # not a numeric NumPy dtype
         dtype, shape = np.dtype(array.dtype), tuple(array.shape)
-        if array.data.startswith(head := _head_of(dtype, shape)):
-            return np.frombuffer(array.data, dtype, offset=len(head)).reshape(shape)
-    found: np.ndarray = array.numpy()
-    return found
+        if array.data.startswith(header := _npy_header(dtype, shape)):
+            return np.frombuffer(array.data, dtype, offset=len(header)).reshape(shape)
+    parsed: np.ndarray = array.numpy()
+    return parsed
 
 
-def _head_of(dtype: np.dtype, shape: tuple[int, ...]) -> bytes:
-    """Return what a .npy file begins with, whose numbers stand row by row."""
-    head, said = BytesIO(), {"descr": npy.dtype_to_descr(dtype), "fortran_order": False}
-    npy.write_array_header_1_0(head, said | {"shape": shape})
-    return head.getvalue()
+def _npy_header(dtype: np.dtype, shape: tuple[int, ...]) -> bytes:
+    """Return the .npy header of a C-contiguous array."""
+    header, fields = BytesIO(), {"descr": npy.dtype_to_descr(dtype), "fortran_order": False}
+    npy.write_array_header_1_0(header, fields | {"shape": shape})
+    return header.getvalue()
 
 
 def read_partition(reply: Any) -> int | None:
-    """Return the partition that a client names in its answer to a query, if it does."""
+    """Return the partition ID in `reply`, a reply to a query, or None."""
     if not reply.has_content():
         return None
     content = reply.content
@@ -179,7 +205,7 @@ def read_partition(reply: Any) -> int | None:
 
 
 def read_train_time(reply: Any) -> float | None:
-    """Return for how long a client says that it has trained, if it does."""
+    """Return the training time in seconds reported in `reply`, or None."""
     records = reply.content.metric_records.values() if reply.has_content() else ()
     for record in records:
         seconds = record.get(_SECONDS)

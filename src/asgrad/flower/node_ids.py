@@ -1,4 +1,4 @@
-"""Which node is which worker: nodes come, go and get new ids; workers stay."""
+"""Mapping of Flower nodes, whose IDs change on restart, to a fixed set of worker slots."""
 
 from __future__ import annotations
 
@@ -7,80 +7,86 @@ from functools import partial
 
 
 class NodeSlots:
-    """The seats of a run, each taken by a node or free.
+    """The worker slots of a run. Each is free or held by one node.
 
     Parameters
     ----------
-    n_seats : int
+    n_slots : int
+        Number of slots.
     """
 
-    def __init__(self, n_seats: int):
-        self.nodes: list[int | None] = [None] * n_seats
+    def __init__(self, n_slots: int):
+        self.nodes: list[int | None] = [None] * n_slots
         self.previous: dict[int, int] = {}
-        """Who had which seat before the run was taken up again."""
-        self._there: set[int] = set()
+        """The node that held each slot before the run was resumed."""
+        self._online: set[int] = set()
         self._silent: set[int] = set()
-        """Those that have missed a heartbeat."""
+        """Nodes that have missed a heartbeat."""
         self._waiting: dict[int, int | None] = {}
-        """Nodes without a seat, with the partition that each has, if it has said so."""
+        """Nodes without a slot, mapped to their partition if they reported one."""
 
-    def update(self, there: Collection[int], silent: Collection[int] = ()) -> list[int]:
-        """Take the ids of all nodes that are there, and of the silent ones; return the new ones."""
-        new = sorted(set(there) - self._there)
-        self._there, self._silent = set(there), set(silent)
-        self._waiting = {node: own for node, own in self._waiting.items() if node in self._there}
+    def update(self, online: Collection[int], silent: Collection[int] = ()) -> list[int]:
+        """Set the IDs of the `online` nodes and the `silent` ones among them; return new IDs."""
+        new = sorted(set(online) - self._online)
+        self._online, self._silent = set(online), set(silent)
+        self._waiting = {
+            node: partition for node, partition in self._waiting.items() if node in self._online
+        }
         return new
 
     def forget(self, node: int | None) -> None:
-        """Note that a node has gone: if it is there again it is a new one."""
+        """Mark `node` as offline, so that it counts as new if it reappears."""
         if node is not None:
-            self._there.discard(node)
+            self._online.discard(node)
             self._waiting.pop(node, None)
 
     def is_online(self, node: int) -> bool:
-        """Say whether a node was there when it was last looked."""
-        return node in self._there
+        """Return True if `node` was online at the last update."""
+        return node in self._online
 
     def request(self, node: int, partition: int | None) -> None:
-        """Note that a node wants a seat, that of its partition if it has said which."""
+        """Register `node` as waiting for a slot: that of its `partition`, or any if None."""
         self._waiting[node] = partition
 
     @property
     def n_waiting(self) -> int:
-        """How many nodes have no seat."""
+        """Number of nodes that are waiting for a slot."""
         return len(self._waiting)
 
     def assign(self, newcomer: int | None = None) -> list[tuple[int, int | None]]:
-        """Give free seats to nodes that wait; return which seats were taken, and from whom.
+        """Assign free slots to waiting nodes. Return pairs of slot and previous holder.
 
-        A seat is free too if its node has gone without a word, or is silent: if that comes back,
-        it waits. A node that has named its partition takes no other seat, unless there is none of
-        that number. A newcomer takes it even from another: that is most likely the same node before
-        it was started anew.
+        A slot also counts as free if its node has disappeared or missed a heartbeat; if that node
+        returns, it waits. A node that reported its partition takes only the slot with that index,
+        if one exists. The node `newcomer` takes that slot even if it is held, because the holder is
+        most likely the same node before a restart.
         """
-        found = []
+        assigned = []
         for node, partition in list(self._waiting.items()):
             if node in self._silent:
                 continue
-            seats, is_anew = range(len(self.nodes)), False
-            if partition in seats:
+            slots, may_evict = range(len(self.nodes)), False
+            if partition in slots:
                 assert partition is not None
-                seats, is_anew = range(partition, partition + 1), node == newcomer
-            heard = self._there - self._silent
-            free = [seat for seat in seats if is_anew or self.nodes[seat] not in heard]
+                slots, may_evict = range(partition, partition + 1), node == newcomer
+            responsive = self._online - self._silent
+            free = [slot for slot in slots if may_evict or self.nodes[slot] not in responsive]
             if free:
-                seat = min(free, key=partial(self._rank, node))
+                slot = min(free, key=partial(self._rank, node))
                 del self._waiting[node]
-                before = self.nodes[seat]
-                if before in self._there:
-                    assert before is not None
-                    self._waiting[before] = partition
-                found.append((seat, before))
-                self.nodes[seat] = node
-        return found
+                holder = self.nodes[slot]
+                if holder in self._online:
+                    assert holder is not None
+                    self._waiting[holder] = partition
+                assigned.append((slot, holder))
+                self.nodes[slot] = node
+        return assigned
 
-    def _rank(self, node: int, seat: int) -> tuple[bool, bool, bool]:
-        """Say how unfit a free seat is: a silent node has it; it was not this one's, but that of
-        another which is there."""
-        had = self.previous.get(seat)
-        return self.nodes[seat] in self._there, had != node, had in self._there
+    def _rank(self, node: int, slot: int) -> tuple[bool, bool, bool]:
+        """Return the sort key of a free slot for `node`; lower is better.
+
+        Prefer slots not held by a silent node, then the node's slot from before the resume, then
+        slots whose earlier holder is offline.
+        """
+        previous = self.previous.get(slot)
+        return self.nodes[slot] in self._online, previous != node, previous in self._online

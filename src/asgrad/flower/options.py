@@ -1,4 +1,4 @@
-"""Workers that are nodes of a Flower federation, each with data of its own."""
+"""Options of the Flower worker backend."""
 
 from __future__ import annotations
 
@@ -6,66 +6,82 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from asgrad._compat.members import has_deprecated_members
 from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad._utils.registry import label
 from asgrad.encoders.base import n_remembered, strays_of
-from asgrad.errors import AsgradError, ArgumentTypeError, check_flag, check_integer, check_positive, short_repr
+from asgrad.errors import (
+    ArgumentTypeError,
+    AsgradError,
+    check_flag,
+    check_integer,
+    check_positive,
+    short_repr,
+)
 from asgrad.flower.evaluation import ClientEvaluation
-from asgrad.flower.messages import RecordKeys, MessageCodec
+from asgrad.flower.messages import MessageCodec, RecordKeys
 from asgrad.flower.replies import ReplyReader, make_encode_fn
 from asgrad.flower.session import FlowerSession
 from asgrad.problems.deltas import DeltaWriter
 from asgrad.problems.remote import Remote
-from asgrad.training.workers.base import FailurePolicy, WorkerHealth, RunContext, Workers
+from asgrad.training.workers.base import FailurePolicy, RunContext, WorkerHealth, Workers
 
 
 @has_deprecated_members
 @accepts_deprecated_keywords
 @dataclass(frozen=True)
 class SuperNodes(Workers):
-    """Workers that are nodes of a Flower federation; `ag.Flower` is the short way to them.
+    """Use the nodes of a Flower federation as workers. Most users should call `ag.Flower` instead.
 
-    A job is a message with the model's arrays and a configuration; the node's ClientApp trains on
-    them and returns its own. What is delivered is x_read − x_returned, weighed by the node's
-    examples over the mean of all that have delivered. The problem is an `ag.problems.Remote`.
+    A job is a message with the model's arrays and a configuration. The node's ClientApp trains and
+    returns new arrays. The server receives x_read − x_returned, weighted by the node's example
+    count divided by the mean count of all nodes that have replied. The problem must be an
+    `ag.problems.Remote`.
 
-    A node is a worker as long as it is there; one that comes takes a free worker's place, that of
-    its partition if its ClientApp answers queries with a "partition-id". A job begins when Flower
-    has its message, or as many seconds before its end as the client says among its metrics, as
-    "train-time". What is called off is computed to its end, and thrown away.
+    A node acts as a worker while it is online. A new node takes a free worker slot, or the slot of
+    its partition if its ClientApp answers queries with a "partition-id". A node finishes canceled
+    jobs, and their results are discarded.
 
     Parameters
     ----------
     grid : flwr.serverapp.Grid
-        What a ServerApp's main is given.
+        The grid passed to the ServerApp's main function.
     n_workers : int, optional
-        If given, must be the problem's.
+        Number of workers. If given, it must match the problem's.
     jobs_per_node : int >= 1
-        So many workers are one node, which has their jobs one after the other: while it is at one
-        the next is on its way already, at the price of delay.
+        Number of workers per node. The node runs their jobs in sequence, so the next job is already
+        in transit while it trains. This increases staleness.
     asks_partition : bool
-        Whether each node is asked for its partition before it gets jobs. A ClientApp that knows no
-        queries logs an error then; with False it is spared that, and a round trip at the start.
+        Whether to query each node for its partition before it gets jobs. False saves a round trip
+        at the start, and the error that a ClientApp without a query handler logs.
     train_config : mapping
-        Sent with every job, with "server-round", the step whose model it reads.
-    weighted_by_key : str, optional
-        The metric that says how many examples a client has; None weighs all alike.
+        Sent with every job. The step of the job's model is added as "server-round".
+    weighted_by_key : str or None
+        Name of the metric with a client's example count. None weights all clients equally.
     arrayrecord_key, configrecord_key : str
-        As in Flower's strategies.
+        Names of the model and configuration records, as in Flower's strategies.
     deltas : path, optional
-        Where what is delivered is kept, so that the run can be replayed; by default nowhere.
+        Folder in which to store the client updates for replay. By default they are not stored.
     most_bytes : float > 0
-        Of that; once there would be more, nothing is kept.
+        Size limit of the stored updates. If it would be exceeded, none are kept.
     timeout_factor, min_timeout, first_deadline
-        As for `Threads`; a job's message is valid for so long.
+        As in `Threads`. A job's message expires after the timeout.
     restarts : int >= 0
-        How often in a row a node may fail before it gets no more jobs, until it is started anew.
+        Number of consecutive failures tolerated before a node gets no more jobs until it restarts.
     wait_timeout : float > 0
-        Seconds to wait for nodes at the start; those that come later join then. A run in which
-        nobody works any more waits as long for one.
+        Seconds to wait for nodes at the start; later ones join during the run. A stalled run waits
+        equally long for a node.
+
+    Notes
+    -----
+    If a client reports the metric "train-time", its job starts that many seconds before it
+    finishes. Otherwise the job starts when the SuperLink has the complete message or when the node
+    finishes its previous job, whichever is later.
+
+    Grid failures shorter than 3 seconds are retried without losing jobs. A node that dies while
+    sending does not block the others.
     """
 
     grid: Any = None
@@ -98,30 +114,32 @@ class SuperNodes(Workers):
 
     @property
     def times_label(self) -> str:
-        """What the trace says of how long jobs took."""
+        """Label of the worker times in the trace header."""
         return "measured:flower"
 
     @property
     def _keys(self) -> RecordKeys:
-        """By which names things stand in messages."""
+        """The names of the records in messages."""
         return RecordKeys(self.weighted_by_key, self.arrayrecord_key, self.configrecord_key)
 
     def evaluation(self, config: Mapping[str, Any]) -> ClientEvaluation:
-        """Return what has the nodes evaluate a model."""
+        """Return a callable that evaluates a model on the nodes, sending `config` with it."""
         return ClientEvaluation(self.grid, config, self._keys, self.first_deadline)
 
     def open(self, context: RunContext) -> FlowerSession:
-        """Wait for the nodes."""
+        """Wait for the nodes and return the session of the run described by `context`."""
         problem, limits = context.problem, FailurePolicy.of(self)
+        state = cast("Mapping[str, Any]", context.kept or {})
         if not hasattr(self.grid, "push_messages"):
             raise ArgumentTypeError(
-                "SuperNodes: grid must be the Grid that a ServerApp's main is given, got "
-                f"{short_repr(self.grid)}."
+                "SuperNodes: grid must be the Grid passed to the ServerApp's main function, "
+                f"got {short_repr(self.grid)}."
             )
         if not isinstance(problem, Remote):
             raise ArgumentTypeError(
-                "SuperNodes: the nodes have the data, the problem is only what a model is made of: "
-                f"ag.problems.Remote(arrays, n_workers=10), got {short_repr(problem)}."
+                "SuperNodes: problem must be an ag.problems.Remote, because the nodes hold "
+                f"the data, got {short_repr(problem)}. Use ag.problems.Remote(arrays, "
+                "n_workers=10)."
             )
         limits.check_workers(problem.n_workers)
         if problem.n_workers % self.jobs_per_node:
@@ -132,25 +150,32 @@ class SuperNodes(Workers):
         encoder = context.encoder
         if context.work or n_remembered(encoder) or strays_of(encoder):
             raise AsgradError(
-                "SuperNodes: what a worker does and remembers is its ClientApp's business; leave "
-                f"{label(context.work or encoder)} out of the recipe."
+                "SuperNodes: local steps and stateful encoders must be implemented in the "
+                f"ClientApp. Remove {label(context.work or encoder)} from the recipe."
             )
-        for name in ("jobs_per_node", "weighted_by_key"):  # which say what f is
-            now = getattr(self, name)
-            if (then := (context.kept or {}).get(name, now)) != now:
+        for name in ("jobs_per_node", "weighted_by_key"):  # these define the objective
+            current = getattr(self, name)
+            if (saved := state.get(name, current)) != current:
                 raise AsgradError(
-                    f"SuperNodes: a resumed run must have the same {name}, {then!r}, got {now!r}."
+                    f"SuperNodes: a resumed run must have the same {name}, {saved!r},
+                    got {current!r}."
                 )
-        letters = MessageCodec(problem, self.train_config, self._keys)
-        n_examples = list((context.kept or {}).get("n_examples", [math.nan] * problem.n_workers))
-        deliveries = ReplyReader(
-            problem, letters, context.clock, make_encode_fn(context), n_examples, self._writer(context)
+        codec = MessageCodec(problem, self.train_config, self._keys)
+        n_examples = list(state.get("n_examples", [math.nan] * problem.n_workers))
+        reader = ReplyReader(
+            problem,
+            codec,
+            context.clock,
+            make_encode_fn(context),
+            n_examples,
+            self._writer(context),
         )
-        if "statistics" in (context.kept or {}):
-            deliveries.restore(context.kept["statistics"])
+        if "statistics" in state:
+            reader.restore(state["statistics"])
         session = FlowerSession(
-            self.grid, context, letters, deliveries,
-            [WorkerHealth(limits) for _ in range(problem.n_workers)], self.jobs_per_node, self.wait_timeout,
+            self.grid, context, codec, reader,
+            [WorkerHealth(limits) for _ in range(problem.n_workers)], self.jobs_per_node,
+            self.wait_timeout,
             self.asks_partition,
         )  # fmt: skip
         try:
@@ -161,7 +186,7 @@ class SuperNodes(Workers):
         return session
 
     def _writer(self, context: RunContext) -> DeltaWriter | None:
-        """Return what keeps what is delivered; nothing where a part of it is missing already."""
+        """Return the writer of client updates, or None if disabled or earlier ones are missing."""
         if self.deltas is None or (context.resumed and not (context.kept or {}).get("deltas")):
             return None
         return DeltaWriter(Path(self.deltas), self.most_bytes, context.resumed)

@@ -1,4 +1,4 @@
-"""What replies bring: read, weighed and kept, in the thread that has received them."""
+"""Parsing, weighting and storing client replies, in the thread that received them."""
 
 from __future__ import annotations
 
@@ -19,198 +19,216 @@ from asgrad.problems.remote import Remote
 from asgrad.training.workers.base import NOT_FINITE, Job, RunContext, Stopwatch
 
 CLIENT_APP_ERROR = 2
-"""Flower's error code of a ClientApp that raised."""
+"""Flower's error code for an exception in the ClientApp."""
 
 Encode = Callable[[np.ndarray, Job], np.ndarray]
-"""Returns a delta, of shape (dim, 1), as its job's worker would have encoded it."""
+"""Encodes a delta of shape (dim, 1) as the job's worker would have."""
 
 
 class ClientUpdate(NamedTuple):
-    """What a job has brought."""
+    """The result of a successful job."""
 
     delta: np.ndarray
-    """x_read − x_returned, weighed, float of shape (dim, 1)."""
+    """Weighted x_read − x_returned, a float array of shape (dim, 1)."""
     metrics: dict[str, Any]
 
 
 class ReplyFailure(NamedTuple):
-    """Why a message has brought nothing."""
+    """The reason why a message produced no result."""
 
     why: str
     code: int = 0
-    """Flower's, if it is its error."""
+    """Flower's error code, or 0 if the error is not from Flower."""
 
 
 class ReplyReader:
-    """Reads the replies to jobs; for a large model that is work.
+    """Converts replies to client updates. This is expensive for large models.
 
     Parameters
     ----------
     problem : Remote
-    letters : Letters
+        Converts between flat models and named arrays.
+    codec : MessageCodec
+        Parses the replies.
     clock : Stopwatch
-        The run's.
-    encode : callable, optional
-        As `make_encode_fn` returns it.
+        The clock of the run.
+    encode : callable or None
+        The result of `make_encode_fn`.
     n_examples : list of float
-        Of each worker, as its last reply said; NaN before.
-    deltas : DeltaWriter, optional
+        Each worker's most recently reported example count, or NaN if unknown.
+    deltas : DeltaWriter or None
+        Stores the updates for replay.
     """
 
     def __init__(
         self,
         problem: Remote,
-        letters: MessageCodec,
+        codec: MessageCodec,
         clock: Stopwatch,
         encode: Encode | None,
         n_examples: list[float],
         deltas: DeltaWriter | None,
     ):
         self.n_examples, self.deltas = n_examples, deltas
-        self._problem, self._letters, self._clock = problem, letters, clock
+        self._problem, self._codec, self._clock = problem, codec, clock
         self._encode = encode
-        self._n_mixed, self._mixing = 0, threading.Lock()
+        self._n_mixed, self._mix_lock = 0, threading.Lock()
         self._nodes: dict[int | None, _NodeTiming] = {}
 
     @property
     def has_all_deltas(self) -> bool:
-        """Whether all that was delivered is kept."""
+        """True if every update so far has been stored."""
         return self.deltas is not None and self.deltas.is_whole
 
     def record_query(self, node: int | None, sent: float, reply: Any) -> None:
-        """Learn from a reply to a greeting how a node's clock goes, and what else it says."""
+        """Record a node's clock offset and example count from its reply to a query.
+
+        `sent` is the `time.time` at which the query was sent.
+        """
         self._node(node).reply_age(sent, reply.metadata.created_at, time.time())
-        self._node(node).n_examples = self._letters.n_examples(reply)
+        self._node(node).n_examples = self._codec.n_examples(reply)
 
     def bind_worker(self, worker: int, node: int | None) -> None:
-        """Take a node for a worker, with the examples of which it has spoken, if it has."""
+        """Use the example count of `node` for `worker`, if the node has reported one."""
         if (n_examples := self._node(node).n_examples) > 0:
             self.n_examples[worker] = n_examples
 
     def record_times(self, job: Job, node: int | None, reply: Any) -> None:
-        """Note when a node has begun and ended a job, as far as its reply shows it.
+        """Set the start and finish times of `job` from the `reply` of `node`.
 
-        Until now the job's start is the moment when its message was sent.
+        On entry, `job.start_time` is the time at which the message was sent.
         """
         failure = read_failure(reply)
         if failure and failure.code != CLIENT_APP_ERROR:
-            return  # nothing was done, or nobody knows when
-        now, moment = self._clock(), time.time()
-        sent = moment - (now - job.start_time)
-        since = self._node(node).reply_age(sent, reply.metadata.created_at, moment)
-        finish_time = max(now - since, job.start_time)
-        job.start_time = self._node(node).estimate_start(job.start_time, finish_time, read_train_time(reply))
+            return  # the job did not run, or its timing is unknown
+        now, wall_time = self._clock(), time.time()
+        sent = wall_time - (now - job.start_time)
+        age = self._node(node).reply_age(sent, reply.metadata.created_at, wall_time)
+        finish_time = max(now - age, job.start_time)
+        job.start_time = self._node(node).estimate_start(
+            job.start_time, finish_time, read_train_time(reply)
+        )
         job.finish_time = finish_time
 
     def read(self, job: Job, x: np.ndarray, reply: Any) -> ClientUpdate | ReplyFailure:
-        """Read what a node returned for a job that had read `x`."""
+        """Return the update in `reply` for a `job` that read the model `x`, or the failure."""
         if failure := read_failure(reply):
             return failure
         try:
-            arrays, n_examples, metrics = self._letters.read(reply)
+            arrays, n_examples, metrics = self._codec.read(reply)
             with np.errstate(all="ignore"):
                 delta = self._problem.moved(x[:, 0], arrays).reshape(-1, 1)
         except Exception as error:  # a client may send anything
-            why = str(error) if isinstance(error, AsgradError) else describe_error(error)
-            return ReplyFailure(why.rstrip("."))
-        if not np.isfinite(delta).all():  # before its examples change what others weigh
+            reason = str(error) if isinstance(error, AsgradError) else describe_error(error)
+            return ReplyFailure(reason.rstrip("."))
+        if not np.isfinite(delta).all():  # reject it before its example count affects other weights
             return ReplyFailure(NOT_FINITE)
         with np.errstate(all="ignore"):
             if (weight := self._weight(job.worker, n_examples)) != 1.0:
                 delta *= delta.dtype.type(weight)
         if weight > 1 and not np.isfinite(delta).all():
             return ReplyFailure(NOT_FINITE)
-        found = self._encode(delta, job) if self._encode else delta
-        if self._encode and not np.isfinite(found).all():
+        encoded = self._encode(delta, job) if self._encode else delta
+        if self._encode and not np.isfinite(encoded).all():
             return ReplyFailure(NOT_FINITE)
         if self.deltas:
             self.deltas.keep(job.worker, job.draw, x, delta)
-        with self._mixing:  # the mean of all so far, then of about the last round
+        with self._mix_lock:  # a running mean at first, then an average over about one round
             self._n_mixed += 1
             share = max(1 / self._n_mixed, min(1.0, weight / len(self.n_examples)))
             self._problem.mix(arrays, share)
-        return ClientUpdate(found, metrics)
+        return ClientUpdate(encoded, metrics)
 
     def statistics(self) -> dict[str, Any]:
-        """Return what was mixed beside the model, as JSON can hold it."""
+        """Return the averaged statistics (such as BatchNorm's) in JSON-serializable form."""
         beside = self._problem.beside.items()
         mixed = {name: array.tolist() for name, array in beside if array.dtype.kind == "f"}
         return {"n_mixed": self._n_mixed, "arrays": mixed}
 
     def restore(self, statistics: dict[str, Any]) -> None:
-        """Go on from what `statistics` returned."""
+        """Restore the state that the `statistics` method returned."""
         self._n_mixed, beside = statistics["n_mixed"], self._problem.beside
         mixed = statistics["arrays"].items()
-        self._problem.beside = beside | {n: np.array(kept, beside[n].dtype) for n, kept in mixed}
+        self._problem.beside = beside | {
+            n: np.array(values, beside[n].dtype) for n, values in mixed
+        }
 
     def _weight(self, worker: int, n_examples: float) -> float:
-        """Return a worker's examples over the mean of all that have delivered."""
+        """Record a worker's example count and return its ratio to the mean of all known counts."""
         self.n_examples[worker] = n_examples
         known = [n for n in self.n_examples if n > 0]
         return n_examples * len(known) / sum(known)
 
     def _node(self, node: int | None) -> _NodeTiming:
-        """Return what is known of a node's clock and work."""
+        """Return the timing record of a node, creating it if needed."""
         return self._nodes.setdefault(node, _NodeTiming())
 
 
 def make_encode_fn(context: RunContext) -> Encode | None:
-    """Return what is done here in the place of workers that know of no encoder, if there is one."""
+    """Return a function that applies the encoder of `context` on the server, or None.
+
+    Flower clients know nothing about encoders, so the server encodes on their behalf.
+    """
     encoder, dim = context.encoder, context.problem.dim
     if encoder is None:
         return None
-    kernel, numbers = type(encoder).kernel, encoder.numbers(encoder.parameters())
-    KernelPointer(kernel, encoder_type(from_dtype(np.dtype(context.dtype))))  # compiled before the run
-    nothing = np.zeros((0, dim, 1), context.dtype)
+    kernel, parameters = type(encoder).kernel, encoder.numbers(encoder.parameters())
+    KernelPointer(
+        kernel, encoder_type(from_dtype(np.dtype(context.dtype)))
+    )  # compiled before the run
+    no_state = np.zeros((0, dim, 1), context.dtype)
 
     def encode(delta: np.ndarray, job: Job) -> np.ndarray:
         encoded, scratch = delta.copy(), np.zeros(encoder.n_scratch(dim), np.int64)
-        encode_job(kernel, numbers, 0, encoded, job.worker, job.draw, context.key, nothing, scratch)
+        encode_job(
+            kernel, parameters, 0, encoded, job.worker, job.draw, context.key, no_state, scratch
+        )
         return encoded
 
     return encode
 
 
 class _NodeTiming:
-    """What a node's replies show of its clock, and of when it was at work.
+    """Estimates a node's clock offset and job start times from its replies.
 
-    A reply was written after its message was sent, and before it arrived. Clocks are taken to agree
-    as long as that holds.
+    A reply is created after its message was sent and before the reply arrives. The clocks are
+    assumed to agree unless that order is violated.
     """
 
     def __init__(self) -> None:
-        self._least, self._most = -np.inf, np.inf
-        """Of the seconds by which its clock is ahead of the server's."""
-        self._ended = -np.inf
-        """When it had ended its last job, on the run's clock."""
+        self._min_offset, self._max_offset = -np.inf, np.inf
+        """Bounds on the seconds by which the node's clock is ahead of the server's."""
+        self._last_finish = -np.inf
+        """Time at which the node finished its last job, on the run's clock."""
         self.n_examples = np.nan
 
     def reply_age(self, sent: float, written: float, arrived: float) -> float:
-        """Return for how many seconds a reply had been there; `written` is by the node's clock."""
-        self._least = max(self._least, written - arrived)
-        self._most = min(self._most, written - sent)
-        ahead = min(max(0.0, self._least), self._most)
-        return float(min(max(arrived - (written - ahead), 0.0), arrived - sent))
+        """Return a reply's age on arrival in seconds. Only `written` is on the node's clock."""
+        self._min_offset = max(self._min_offset, written - arrived)
+        self._max_offset = min(self._max_offset, written - sent)
+        offset = min(max(0.0, self._min_offset), self._max_offset)
+        return float(min(max(arrived - (written - offset), 0.0), arrived - sent))
 
     def estimate_start(self, sent: float, ended: float, seconds: float | None) -> float:
-        """Return when it had begun a job: not before the message was sent, nor during another.
+        """Return the estimated start time of a job that was `sent` and `ended` at these times.
 
-        That is the moment itself, unless the client says for how many seconds it has trained.
+        A job cannot start before it was sent or while the node runs another. The earliest possible
+        time is used unless the client reported its training time in `seconds`.
         """
-        before, self._ended = self._ended, max(self._ended, ended)
+        before, self._last_finish = self._last_finish, max(self._last_finish, ended)
         earliest = max(sent, before) if before <= ended else sent  # replies may overtake others
         return earliest if seconds is None else max(earliest, ended - seconds)
 
 
 def read_failure(reply: Any) -> ReplyFailure | None:
-    """Return why a reply brings nothing, if so: a text of the mail's, or Flower's error.
+    """Return the failure in `reply` (a Flower error or a transport error string), or None.
 
-    Of a traceback the last line says most.
+    Only the last line of a traceback is kept, because it is the most informative.
     """
     if isinstance(reply, str):
         return ReplyFailure(reply)
     if not reply.has_error():
         return None
     lines = str(reply.error.reason or "").strip().splitlines()
-    why = lines[-1].strip().rstrip(".") if lines else "no reason is given"
-    return ReplyFailure(f"error {reply.error.code}: {why}", reply.error.code)
+    reason = lines[-1].strip().rstrip(".") if lines else "no reason given"
+    return ReplyFailure(f"error {reply.error.code}: {reason}", reply.error.code)

@@ -1,4 +1,4 @@
-"""What a run on a federation came to, and what it leaves in its folder."""
+"""The result of a Flower run and the files in its run folder."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from asgrad._utils.files import write_arrays
-from asgrad.errors import AsgradError, ArgumentTypeError, describe_error, short_repr
+from asgrad.errors import ArgumentTypeError, AsgradError, describe_error, short_repr
 from asgrad.flower.messages import to_flower_array
 from asgrad.flower.session import LOG
 from asgrad.problems.remote import LAST, Remote, is_negative_variance
@@ -22,9 +22,9 @@ from asgrad.training import TrainingResult
 from asgrad.training.workers.base import Job, Session
 
 Evaluate = Callable[[int, Any], Any]
-"""Takes a step and its model, an ArrayRecord; returns metrics or None."""
+"""Takes a step and the model as an ArrayRecord. Returns metrics or None."""
 _TRACE = "trace"
-_ENDS = {
+_METRIC_SUFFIXES = {
     "loss": ("loss",),
     "accuracy": ("accuracy", "acc"),
     "test_loss": ("test_loss", "test-loss"),
@@ -34,20 +34,20 @@ _TRAINED, _ON_CLIENTS, _ON_SERVER = "clients", "evaluations-of-clients", "evalua
 
 @dataclass(frozen=True, eq=False)
 class FlowerRun:
-    """What a run on a federation came to; the first four as in the result of Flower's strategies.
+    """The result of `Flower.start`. The first four attributes match Flower's strategy results.
 
     Attributes
     ----------
     arrays : ArrayRecord
-        The last model.
+        The final model.
     train_metrics_clientapp : dict of int to MetricRecord
-        What clients said of their training, by job: the row in `run.trace.jobs`.
+        Training metrics reported by clients, keyed by the job's row in `run.trace.jobs`.
     evaluate_metrics_clientapp : dict of int to MetricRecord
-        What clients said on average, by step, if they were asked to evaluate.
+        Weighted mean of the clients' evaluation metrics by step, if client evaluation is enabled.
     evaluate_metrics_serverapp : dict of int to MetricRecord
-        What `evaluate_fn` said, by step.
-    run : Training
-        Trace, model, evaluations and failures.
+        Results of `evaluate_fn` by step.
+    run : TrainingResult
+        The trace, model, evaluations and failures.
     """
 
     arrays: Any
@@ -57,19 +57,19 @@ class FlowerRun:
     run: TrainingResult
 
     def __repr__(self) -> str:
-        """What it is, in one line."""
+        """Return a one-line summary."""
         return f"<FlowerRun: {self.run!r}>"
 
 
 class MetricsLog:
-    """Metrics by row or step, each on disk as soon as it is noted: nobody can ask for it again.
+    """Metrics by job row or step. Each is written immediately, because it cannot be recomputed.
 
     Parameters
     ----------
-    path : Path, optional
-        A line for each; where two have the same number the later one counts.
+    path : Path or None
+        JSON Lines file. If two lines have the same index, the later one is used.
     resume : bool
-        What stands there is kept.
+        Whether to load an existing file instead of deleting it.
     """
 
     def __init__(self, path: Path | None, resume: bool):
@@ -77,141 +77,148 @@ class MetricsLog:
         self._path = path
         if path and resume and path.exists():
             for line in path.read_text("utf-8").splitlines():
-                with suppress(ValueError):  # the last one, cut off with its process
+                with suppress(ValueError):  # a line truncated by a crash
                     number, metrics = json.loads(line)
                     self.records[number] = metrics
         elif path:
             path.unlink(missing_ok=True)
 
-    def append(self, number: int, metrics: Mapping[str, Any]) -> None:
-        """Keep what was said of a job or a step."""
-        self.records[number] = dict(metrics)
+    def append(self, index: int, metrics: Mapping[str, Any]) -> None:
+        """Record the `metrics` of the job or step `index`."""
+        self.records[index] = dict(metrics)
         if self._path:
-            with _told(), self._path.open("a", encoding="utf-8") as file:
-                # A line break comes first, so that one which was cut off spoils no other.
-                file.write(f"\n{json.dumps([number, self.records[number]])}")
+            with _log_write_errors(), self._path.open("a", encoding="utf-8") as file:
+                # Write the newline first, so that a truncated line does not corrupt the next one.
+                file.write(f"\n{json.dumps([index, self.records[index]])}")
 
 
 class FlowerRecorder:
-    """Notes what is said in a run, beside what `train` keeps, and writes the rest in the end.
+    """Records the metrics of a Flower run, and writes the remaining files when it ends.
 
     Parameters
     ----------
-    folder : Path, optional
+    folder : Path or None
+        The run folder. With None, nothing is written.
     resume : bool
-        The run that stands there goes on.
+        Whether the run in that folder is resumed.
     """
 
     def __init__(self, folder: Path | None, resume: bool):
         self._folder, self._resume = folder, resume
-        self._notes = {name: MetricsLog(None, resume) for name in (_TRAINED, _ON_CLIENTS, _ON_SERVER)}
+        self._logs = {
+            name: MetricsLog(None, resume) for name in (_TRAINED, _ON_CLIENTS, _ON_SERVER)
+        }
         self._session: Any = None
 
     @property
     def has_started(self) -> bool:
-        """Whether nodes are there, so that the run can begin."""
+        """True once nodes have connected and the session is open."""
         return self._session is not None
 
     def evaluation(
         self, on_server: Evaluate | None, on_clients: Evaluate | None
     ) -> Callable[[int, dict[str, np.ndarray]], dict[str, float]] | None:
-        """Return a function of Flower's apps as a `Remote` takes it; note all its metrics.
+        """Return an evaluation function for `Remote` that also records all metrics.
 
-        Clients are not asked about the model at the start, as by Flower's strategies.
+        It calls `on_server` and `on_clients`, and is None if both are None. As in Flower's
+        strategies, clients do not evaluate the initial model.
         """
         if on_server is None and on_clients is None:
             return None
 
         def evaluate(step: int, arrays: dict[str, np.ndarray]) -> dict[str, float]:
-            model, measures = _record_of(arrays), dict[str, float]()
-            for name, ask in ((_ON_SERVER, on_server), (_ON_CLIENTS, on_clients)):
-                if ask is None or (name == _ON_CLIENTS and step <= 0):
+            model, measures = _to_array_record(arrays), dict[str, float]()
+            for name, function in ((_ON_SERVER, on_server), (_ON_CLIENTS, on_clients)):
+                if function is None or (name == _ON_CLIENTS and step <= 0):
                     continue
-                if (found := ask(step, model)) is not None:
-                    record = _metrics_of(found)
-                    self._notes[name].append(step, record)
+                if (result := function(step, model)) is not None:
+                    record = _to_metric_record(result)
+                    self._logs[name].append(step, record)
                     LOG.info("step %d: %s", step, dict(record))
-                    measures = _measures_in(record) | measures
+                    measures = _extract_standard_metrics(record) | measures
             return measures
 
         return evaluate
 
     def on_open(self, problem: Remote, session: Session) -> None:
-        """Take the run's session, which hears what clients say; write down how the run begins."""
-        self._session, place = session, self._folder
-        if place:
+        """Keep `session` for its client metrics, and write the initial model of `problem`."""
+        self._session, folder = session, self._folder
+        if folder:
             session.rescue = partial(self._write, problem)
             if not self._resume:
-                problem.write_start(place)
-        for name in self._notes:
-            self._notes[name] = MetricsLog(place and place / f"{name}.jsonl", self._resume)
+                problem.write_start(folder)
+        for name in self._logs:
+            self._logs[name] = MetricsLog(folder and folder / f"{name}.jsonl", self._resume)
 
     def on_arrival(self, job: Job) -> None:
-        """Note what a client has said of a job."""
-        self._notes[_TRAINED].append(job.row, self._session.metrics.pop(job.row))
+        """Record the training metrics of `job`."""
+        self._logs[_TRAINED].append(job.row, self._session.metrics.pop(job.row))
 
     def _write(self, problem: Remote, run: TrainingResult) -> None:
-        """Write trace, last model and page, if there is a folder."""
+        """Write the trace, final model and report, if there is a run folder."""
         if self._folder:
-            with _told():
+            with _log_write_errors():
                 run.trace.save(self._folder / _TRACE)
                 write_arrays(self._folder / LAST, problem.arrays(run.model))
                 write_page_if_available(run, self._folder)
 
     def result(self, problem: Remote, run: TrainingResult) -> FlowerRun:
-        """Return what the run came to, and write it."""
+        """Write the outputs of `run` on `problem` and return its result."""
         arrays = problem.arrays(run.model)
         for name in [name for name in arrays if is_negative_variance(name, arrays[name])][:1]:
             LOG.warning(
-                "%s fell below 0: until all clients have said how many examples they have, a round "
-                "is no mean; take more rounds, or let them say so when they are greeted", name,
+                "%s became negative, because a round is not an exact average until all "
+"clients have reported their example counts. Run more rounds, or report the "
+"counts in the query reply.", name,
             )  # fmt: skip
         self._write(problem, run)
-        # What a process had done after its last checkpoint did not happen: others have the numbers.
+        # Ignore metrics logged after the checkpoint that was resumed: those jobs were rolled back.
         arrived = np.flatnonzero(run.trace.jobs.delivered)
         return FlowerRun(
-            _record_of(arrays),
-            _records(self._notes[_TRAINED], arrived),
-            _records(self._notes[_ON_CLIENTS], run.steps),
-            _records(self._notes[_ON_SERVER], run.steps),
+            _to_array_record(arrays),
+            _select_records(self._logs[_TRAINED], arrived),
+            _select_records(self._logs[_ON_CLIENTS], run.steps),
+            _select_records(self._logs[_ON_SERVER], run.steps),
             run,
         )
 
 
-def _metrics_of(found: Any) -> Any:
-    """Return what `evaluate_fn` has found as Flower has it."""
+def _to_metric_record(result: Any) -> Any:
+    """Convert the result of `evaluate_fn` to a MetricRecord."""
     from flwr.app import MetricRecord
 
     try:
-        return MetricRecord({**found})
+        return MetricRecord({**result})
     except (TypeError, ValueError) as error:
         raise ArgumentTypeError(
             "Flower: evaluate_fn must return None or a MetricRecord, for instance "
-            f"MetricRecord({{'loss': 0.5}}), got {short_repr(found)}."
+            f"MetricRecord({{'loss': 0.5}}), got {short_repr(result)}."
         ) from error
 
 
-def _records(notes: MetricsLog, numbers: np.ndarray) -> dict[int, Any]:
-    """Return what was said of these jobs or steps, as Flower has it."""
+def _select_records(log: MetricsLog, indices: np.ndarray) -> dict[int, Any]:
+    """Return the logged metrics of the given jobs or steps as MetricRecords."""
     from flwr.app import MetricRecord
 
-    return {n: MetricRecord(notes.records[n]) for n in numbers.tolist() if n in notes.records}
+    return {n: MetricRecord(log.records[n]) for n in indices.tolist() if n in log.records}
 
 
-def _measures_in(record: Any) -> dict[str, float]:
-    """Return loss, accuracy and test loss, which may have longer names; a list is none."""
-    measures, numbers = {}, [name for name in record if not isinstance(record[name], list)]
-    for measure, ends in _ENDS.items():
-        names = [name for name in numbers if name.endswith(ends)]
-        if names:  # a test loss is the loss only where there is no other
-            name = min(names, key=lambda name: (name.endswith(_ENDS["test_loss"]), len(name)))
+def _extract_standard_metrics(record: Any) -> dict[str, float]:
+    """Return the loss, accuracy and test loss among the scalar metrics, matched by suffix."""
+    measures, scalars = {}, [name for name in record if not isinstance(record[name], list)]
+    for measure, suffixes in _METRIC_SUFFIXES.items():
+        names = [name for name in scalars if name.endswith(suffixes)]
+        if names:  # use a test loss as the loss only if there is no other
+            name = min(
+                names, key=lambda name: (name.endswith(_METRIC_SUFFIXES["test_loss"]), len(name))
+            )
             measures[measure] = float(record[name])
     return measures
 
 
 @contextmanager
-def _told() -> Iterator[None]:
-    """Go on where something cannot be written, and say so: the run itself is returned."""
+def _log_write_errors() -> Iterator[None]:
+    """Log write errors instead of raising them, so that the result is still returned."""
     try:
         yield
     except (OSError, AsgradError) as error:
@@ -219,7 +226,7 @@ def _told() -> Iterator[None]:
 
 
 def to_numpy_arrays(record: Any) -> dict[str, np.ndarray]:
-    """Return the arrays of a model that Flower's apps hold."""
+    """Return the contents of `record`, an ArrayRecord, as NumPy arrays by name."""
     try:
         return {name: array.numpy() for name, array in record.items()}
     except (AttributeError, TypeError) as error:
@@ -229,8 +236,8 @@ def to_numpy_arrays(record: Any) -> dict[str, np.ndarray]:
         ) from error
 
 
-def _record_of(arrays: dict[str, np.ndarray]) -> Any:
-    """Return a model as Flower's apps take it."""
+def _to_array_record(arrays: dict[str, np.ndarray]) -> Any:
+    """Return named NumPy arrays as an ArrayRecord."""
     from flwr.app import ArrayRecord
 
     return ArrayRecord({name: to_flower_array(array) for name, array in arrays.items()})

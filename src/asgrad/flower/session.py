@@ -1,4 +1,4 @@
-"""The nodes of one live run, as its server deals with them."""
+"""The server side of a training run on Flower nodes."""
 
 from __future__ import annotations
 
@@ -11,70 +11,74 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
 from asgrad.errors import AsgradError, mention
 from asgrad.flower.messages import MessageCodec, read_partition
 from asgrad.flower.node_ids import NodeSlots
-from asgrad.flower.replies import CLIENT_APP_ERROR, ReplyReader, ReplyFailure, read_failure
+from asgrad.flower.replies import CLIENT_APP_ERROR, ReplyFailure, ReplyReader, read_failure
 from asgrad.flower.transport import GridTransport
 from asgrad.trace import JobStatus
 from asgrad.training.workers.base import (
-    POLL_INTERVAL,
     NOT_FINITE,
+    POLL_INTERVAL,
     Arrival,
     Job,
     Joined,
     Left,
-    WorkerHealth,
     RunContext,
     Session,
+    TraceFields,
+    WorkerHealth,
     failed_arrival,
     run_pending_calls,
 )
 
 LOG = logging.getLogger("flwr")
-"""Flower's own, which `flwr log` shows."""
-_MIN_POLL_INTERVAL, _MOST_PAUSE = 0.1, 2.0  # seconds between two looks for replies
+"""Flower's logger, whose output `flwr log` shows."""
+_MIN_POLL_INTERVAL, _MAX_POLL_INTERVAL = 0.1, 2.0  # seconds between polls for replies
 _GRACE = 30.0
-"""Seconds past its deadline after which a job is given up though Flower says nothing."""
-_GONE = 5
-_LATE = (3, 4, _GONE)
-"""Flower's error codes: there is no node; no reply within the message's time."""
+"""Seconds past its timeout after which a job is abandoned even if Flower reports nothing."""
+_NODE_UNAVAILABLE = 5
+_NO_REPLY = (3, 4, _NODE_UNAVAILABLE)
+"""Flower's error codes for an expired message, an expired reply and an unavailable node."""
 
 
 @dataclass
 class _NodeWorker:
-    """What the server knows of one worker."""
+    """The server's record of one worker."""
 
     record: WorkerHealth
     running: Job | None = None
     requested_at: float = math.nan
-    """When it was given the job that runs, on the run's clock."""
+    """Time at which the running job was dispatched, on the run's clock."""
     expires_at: float = math.inf
-    """When that is given up, if nothing is heard of it."""
+    """Time at which the running job is abandoned if there is no reply."""
     waiting: deque[tuple[Job, np.ndarray]] = field(default_factory=deque)
 
 
 class FlowerSession(Session):
-    """The nodes of one run.
+    """The Flower nodes of one run.
 
-    What the threads of the mail hear waits in a queue of things to do, which `wait` empties: all
-    that changes is changed by the thread that runs `train`.
+    Grid calls can take minutes, so only the transport's threads make them. Those threads queue
+    calls, which `wait` executes in the thread that runs `train`. Only that thread changes the state
+    of the session.
 
     Parameters
     ----------
     grid : flwr.serverapp.Grid
+        The grid that connects to the nodes.
     context : RunContext
-    letters : Letters
-    deliveries : Deliveries
-    records : list of Record
-        One a worker.
-    jobs_per_node : int
-        So many workers are one node.
-    wait_timeout, asks_partition
+        Settings and callbacks of the run.
+    codec : MessageCodec
+        Builds the messages.
+    reader : ReplyReader
+        Converts replies to updates.
+    records : list of WorkerHealth
+        One per worker.
+    jobs_per_node, wait_timeout, asks_partition
         As in `SuperNodes`.
     """
 
@@ -84,299 +88,317 @@ class FlowerSession(Session):
         self,
         grid: Any,
         context: RunContext,
-        letters: MessageCodec,
-        deliveries: ReplyReader,
+        codec: MessageCodec,
+        reader: ReplyReader,
         records: list[WorkerHealth],
         jobs_per_node: int,
         wait_timeout: float,
         asks_partition: bool,
     ):
-        self._asks = asks_partition
-        self._clock, self._letters, self._deliveries = context.clock, letters, deliveries
-        self._per_node, self._patience = jobs_per_node, wait_timeout
+        self._asks_partition = asks_partition
+        self._clock, self._codec, self._reader = context.clock, codec, reader
+        self._per_node, self._wait_timeout = jobs_per_node, wait_timeout
         self._workers = [_NodeWorker(record) for record in records]
-        self._seats = NodeSlots(len(records) // jobs_per_node)
-        self._nodes: list[list[Any]] = list((context.kept or {}).get("nodes", []))
-        """Which node took which worker's place when."""
-        self._seats.previous = {index // jobs_per_node: int(node) for index, node, _ in self._nodes}
+        self._slots = NodeSlots(len(records) // jobs_per_node)
+        state = cast("Mapping[str, Any]", context.kept or {})
+        self._nodes: list[list[Any]] = list(state.get("nodes", []))
+        """One [worker, node ID, time] entry for each assignment of a node to a worker."""
+        self._slots.previous = {index // jobs_per_node: int(node) for index, node, _ in self._nodes}
         self.metrics: dict[int, dict[str, Any]] = {}
-        """What clients said of their jobs, by the job's row in the trace."""
-        self._to_do: queue.SimpleQueue[tuple[Callable, tuple]] = queue.SimpleQueue()
-        self._happened: list[Arrival | Joined | Left] = []
-        self._refusal = ""
-        """Why a node that answered is of no use."""
-        self._worked_at = time.monotonic()
-        """When somebody last delivered something, or was there to do so."""
+        """Training metrics reported by clients, keyed by the job's row in the trace."""
+        self._calls: queue.SimpleQueue[tuple[Callable, tuple]] = queue.SimpleQueue()
+        self._events: list[Arrival | Joined | Left] = []
+        self._query_error = ""
+        """The most recent error in a reply to a query."""
+        self._last_activity = time.monotonic()
+        """Time at which a node last delivered an update or was last known to be available."""
         self._has_delivered = context.resumed
-        self._given_up: set[int] = set()
-        """Seats whose nodes have failed too often."""
-        self._mail = GridTransport(grid, self._pause, partial(self._later, self._hear), context.interrupt)
+        self._failed_slots: set[int] = set()
+        """Slots whose nodes have failed too often."""
+        self._transport = GridTransport(
+            grid, self._poll_interval, partial(self._post, self._on_node_list), context.interrupt
+        )
 
-    def wait_for_nodes(self, began: float) -> None:
-        """Wait for nodes on all seats, or as long as there is patience, until the clock starts."""
-        end, n_before = time.monotonic() + self._patience, len(self._nodes)
-        while None in self._seats.nodes and (left := end - time.monotonic()) > 0:
-            run_pending_calls(self._to_do, min(left, POLL_INTERVAL))
+    def wait_for_nodes(self, start_time: float) -> None:
+        """Wait until all slots are filled or `wait_timeout` expires.
+
+        Nodes that connect in this time are recorded as joining at `start_time`.
+        """
+        end, n_before = time.monotonic() + self._wait_timeout, len(self._nodes)
+        while None in self._slots.nodes and (left := end - time.monotonic()) > 0:
+            run_pending_calls(self._calls, min(left, POLL_INTERVAL))
             self._check_grid()
-        self._happened.clear()  # who is there is so from the start
-        for place in self._nodes[n_before:]:
-            place[2] = began
-        self._worked_at = time.monotonic()
-        n_seats = len(self._seats.nodes)
-        n_there = n_seats - self._seats.nodes.count(None)
-        if n_there == 0:
-            why = self._refusal or "start SuperNodes, or give more patience"
-            raise AsgradError(f"Flower: no node answered within {self._patience:g} s: {why}.")
-        if n_there < n_seats:
-            text = (
-                f"Flower: {n_there} of {n_seats} nodes answered within {self._patience:g} s; the "
-                "run begins with them, others may join."
+        self._events.clear()  # joining before the start is not an event
+        for entry in self._nodes[n_before:]:
+            entry[2] = start_time
+        self._last_activity = time.monotonic()
+        n_slots = len(self._slots.nodes)
+        n_online = n_slots - self._slots.nodes.count(None)
+        if n_online == 0:
+            reason = self._query_error or "start the SuperNodes or increase wait_timeout"
+            raise AsgradError(
+                f"Flower: no node answered within {self._wait_timeout:g} s: {reason}."
             )
-            if self._seats.n_waiting:
+        if n_online < n_slots:
+            text = (
+                f"Flower: {n_online} of {n_slots} nodes answered within {self._wait_timeout:g} s. "
+                "Starting with these; others may join later."
+            )
+            if self._slots.n_waiting:
                 text += (
-                    f" {self._seats.n_waiting} more have partitions that are taken: give each node "
-                    "a partition-id of its own, from 0 on."
+                    f" {self._slots.n_waiting} more reported a partition that is already in "
+                    "use. Give each node a unique partition-id, starting at 0."
                 )
             mention(text, stacklevel=2)
 
     def submit(self, job: Job, x: np.ndarray) -> bool:
-        """Queue a job for its worker; False if no node has its place."""
+        """Queue `job` at the model `x`. Return False if its worker has no node."""
         if job.work > 1:
             raise AsgradError(
-                "Flower: the method says of how many gradients a job is made, which is for the "
-                "ClientApp to say; choose another method."
+                "Flower: the ClientApp must control the number of local steps, but the "
+                f"method requests {job.work} per job. Choose another method."
             )
-        if self._node_of(job.worker) is None:
+        if self._get_node(job.worker) is None:
             return False
         self._workers[job.worker].waiting.append((job, x))
         self._send_next(job.worker)
         return True
 
     def wait(self, until: float) -> Sequence[Arrival | Joined | Left]:
-        """Return all that has happened, in its order; wait for it as told.
+        """Return all pending events in order, waiting no later than `until`.
 
         Raises
         ------
         AsgradError
-            If the grid is gone.
+            If the grid is unreachable.
         """
-        if not self._happened:
-            run_pending_calls(self._to_do, min(max(until - self._clock(), 0.0), POLL_INTERVAL))
+        if not self._events:
+            run_pending_calls(self._calls, min(max(until - self._clock(), 0.0), POLL_INTERVAL))
         self._check_grid()
         for index, worker in enumerate(self._workers):
             job = worker.running
             if job and self._clock() > worker.expires_at:
                 if job.fate == JobStatus.IN_FLIGHT:
-                    self._fail(index, job, "nothing was heard of it")
+                    self._fail(index, job, "no response from Flower")
                 else:
-                    self._is_over(job)
-        happened, self._happened = self._happened, []
-        return happened
+                    self._finish_canceled(job)
+        events, self._events = self._events, []
+        return events
 
     def may_join(self) -> bool:
-        """Say whether it is still waited for a node.
+        """Return True if it is still worth waiting for a node.
 
-        Not where every node has failed, and none has ever delivered: others have the same app.
+        It is not if all nodes failed before any update arrived, because a new node would run the
+        same app.
         """
-        if not self._has_delivered and len(self._given_up) == len(self._seats.nodes):
+        if not self._has_delivered and len(self._failed_slots) == len(self._slots.nodes):
             return False
-        return time.monotonic() - self._worked_at < self._patience
+        return time.monotonic() - self._last_activity < self._wait_timeout
 
     def is_away(self, worker: int) -> bool:
-        """Say whether no node has a worker's place."""
-        return self._node_of(worker) is None
+        """Return True if `worker` has no node."""
+        return self._get_node(worker) is None
 
     def state(self) -> dict[str, Any]:
-        """Return which nodes there were, and how many examples each worker has."""
-        if self._deliveries.deltas:
-            self._deliveries.deltas.cut()
+        """Return the node assignments, example counts and statistics for a checkpoint.
+
+        This also flushes the stored updates, so that the checkpoint never refers to missing ones.
+        """
+        if self._reader.deltas:
+            self._reader.deltas.cut()
         return {
             "nodes": list(self._nodes),
-            "n_examples": list(self._deliveries.n_examples),
-            "statistics": self._deliveries.statistics(),
-            "deltas": self._deliveries.has_all_deltas,
+            "n_examples": list(self._reader.n_examples),
+            "statistics": self._reader.statistics(),
+            "deltas": self._reader.has_all_deltas,
             "jobs_per_node": self._per_node,
-            "weighted_by_key": self._letters.keys.weighted_by,
+            "weighted_by_key": self._codec.keys.weighted_by,
         }
 
-    def facts(self) -> dict[str, Any]:
-        """Return what the trace's header says of these workers."""
-        kept = "stored" if self._deliveries.has_all_deltas else "not kept"
-        return {"quantity": "delta", "gradients": kept, "nodes": self._nodes}
+    def facts(self) -> TraceFields:
+        """Return the trace header fields of a Flower run."""
+        gradients = "stored" if self._reader.has_all_deltas else "not kept"
+        return {"quantity": "delta", "gradients": gradients, "nodes": self._nodes}
 
     def close(self) -> None:
-        """Send and take no more; what is under way at a node goes on there."""
-        self._mail.close()
-        if self._deliveries.deltas:
-            self._deliveries.deltas.close()
-        self._to_do = queue.SimpleQueue()  # it may hold models
+        """Stop sending and receiving. Jobs that nodes have started continue there."""
+        self._transport.close()
+        if self._reader.deltas:
+            self._reader.deltas.close()
+        self._calls = queue.SimpleQueue()  # it may hold models
 
-    def _later(self, act: Callable, *arguments: Any) -> None:
-        """Have something done by the run's thread."""
-        self._to_do.put((act, arguments))
+    def _post(self, function: Callable, *arguments: Any) -> None:
+        """Queue a call for the thread that runs `train`."""
+        self._calls.put((function, arguments))
 
     def _check_grid(self) -> None:
-        """Raise if the grid is gone."""
-        if self._mail.failure:
-            raise AsgradError(f"Flower: the grid is gone: {self._mail.failure}.")
+        """Raise an error if the grid is unreachable."""
+        if self._transport.failure:
+            raise AsgradError(f"Flower: the grid is unreachable: {self._transport.failure}.")
 
-    def _pause(self) -> float:
-        """Return the seconds between two looks for replies: a tenth of what a job takes."""
-        took = [seconds for worker in self._workers for seconds in worker.record.durations.copy()]
-        tenth = statistics.median(took) / 10 if took else 0.0
-        return min(max(tenth, _MIN_POLL_INTERVAL), _MOST_PAUSE)
+    def _poll_interval(self) -> float:
+        """Return the seconds between polls for replies: a tenth of the median job duration."""
+        durations = [
+            seconds for worker in self._workers for seconds in worker.record.durations.copy()
+        ]
+        tenth = statistics.median(durations) / 10 if durations else 0.0
+        return min(max(tenth, _MIN_POLL_INTERVAL), _MAX_POLL_INTERVAL)
 
-    # Nodes come and go.
+    # Node membership
 
-    def _hear(self, there: Mapping[int, bool]) -> None:
-        """Greet nodes that are new, and let those go that are not there any more."""
-        for node in self._seats.update(there, [node for node in there if there[node]]):
-            if self._asks:
-                hello = partial(self._letters.query, node, self._patience)
-                self._mail.send(hello, partial(self._later, self._greeted, node, time.time()))
+    def _on_node_list(self, listed: Mapping[int, bool]) -> None:
+        """Query new nodes and free the slots of nodes that are no longer listed."""
+        for node in self._slots.update(listed, [node for node in listed if listed[node]]):
+            if self._asks_partition:
+                query = partial(self._codec.query, node, self._wait_timeout)
+                self._transport.send(
+                    query, partial(self._post, self._on_query_reply, node, time.time())
+                )
             else:
-                self._seats.request(node, None)
-        for seat, held in enumerate(self._seats.nodes):
-            if held is not None and not self._seats.is_online(held):
-                self._vacate(seat, "its node has gone")
-        self._fill_seats()
+                self._slots.request(node, None)
+        for slot, holder in enumerate(self._slots.nodes):
+            if holder is not None and not self._slots.is_online(holder):
+                self._vacate(slot, "its node disconnected")
+        self._fill_slots()
 
-    def _greeted(self, node: int, sent: float, reply: Any) -> None:
-        """Let a node that has answered take a free place.
+    def _on_query_reply(self, node: int, sent: float, reply: Any) -> None:
+        """Let a node that replied to the query take a free slot.
 
-        One whose ClientApp knows no queries has answered as well, with Flower's error.
+        An error from a ClientApp without a query handler also counts as a reply.
         """
         failure = read_failure(reply)
         if failure and failure.code != CLIENT_APP_ERROR:
-            if failure.code not in _LATE:  # it may still be installing what the app needs
-                self._refusal = f"node {node}: {failure.why}"
-            if failure.code in (0, *_LATE):
-                self._seats.forget(node)  # greeted anew when it is next seen
+            if failure.code not in _NO_REPLY:  # a late node may still be installing dependencies
+                self._query_error = f"node {node}: {failure.why}"
+            if failure.code in (0, *_NO_REPLY):
+                self._slots.forget(node)  # query it again at the next poll
             return
-        self._deliveries.record_query(node, sent, reply)
-        self._seats.request(node, read_partition(reply))
-        self._fill_seats(node)
+        self._reader.record_query(node, sent, reply)
+        self._slots.request(node, read_partition(reply))
+        self._fill_slots(node)
 
-    def _fill_seats(self, newcomer: int | None = None) -> None:
-        """Give free places to nodes that wait for one."""
-        for seat, before in self._seats.assign(newcomer):
+    def _fill_slots(self, newcomer: int | None = None) -> None:
+        """Assign free slots to waiting nodes."""
+        for slot, before in self._slots.assign(newcomer):
             if before is not None:
-                self._lose(seat, "another node has its place")
-            self._given_up.discard(seat)
-            for index in self._workers_of(seat):
+                self._abandon_jobs(slot, "another node took its slot")
+            self._failed_slots.discard(slot)
+            for index in self._slot_workers(slot):
                 self._workers[index].record.failures = 0
-                node = str(self._seats.nodes[seat])
+                node = str(self._slots.nodes[slot])
                 LOG.info("worker %d is node %s", index, node)
-                self._deliveries.bind_worker(index, self._seats.nodes[seat])
+                self._reader.bind_worker(index, self._slots.nodes[slot])
                 self._nodes.append([index, node, self._clock()])
-                self._happened.append(Joined(index))
+                self._events.append(Joined(index))
 
-    def _vacate(self, seat: int, why: str, forget: bool = True) -> None:
-        """Let a node go, with all that it has; with `forget` it is greeted if it comes again."""
-        self._worked_at = time.monotonic()
-        self._lose(seat, why)
+    def _vacate(self, slot: int, reason: str, forget: bool = True) -> None:
+        """Free a slot and abandon its jobs. With `forget`, its node is queried if it reappears."""
+        self._last_activity = time.monotonic()
+        self._abandon_jobs(slot, reason)
         if forget:
-            self._seats.forget(self._seats.nodes[seat])
-        self._seats.nodes[seat] = None
-        self._fill_seats()
+            self._slots.forget(self._slots.nodes[slot])
+        self._slots.nodes[slot] = None
+        self._fill_slots()
 
-    def _lose(self, seat: int, why: str) -> None:
-        """Give up all jobs of a node that is gone."""
-        for index in self._workers_of(seat):
-            LOG.warning("worker %d is gone: %s", index, why)
+    def _abandon_jobs(self, slot: int, reason: str) -> None:
+        """Report all jobs of a slot as lost."""
+        for index in self._slot_workers(slot):
+            LOG.warning("worker %d is offline: %s", index, reason)
             worker = self._workers[index]
             jobs = [worker.running] if worker.running else []
             jobs += [job for job, _ in worker.waiting]
             worker.running = None
             worker.waiting.clear()
-            self._happened += [failed_arrival(job, why, gone=True) for job in jobs] or [Left(index)]
+            self._events += [failed_arrival(job, reason, gone=True) for job in jobs] or [
+                Left(index)
+            ]
 
-    def _workers_of(self, seat: int) -> range:
-        """Return the workers that the node of a seat is."""
-        return range(seat * self._per_node, (seat + 1) * self._per_node)
+    def _slot_workers(self, slot: int) -> range:
+        """Return the indices of the workers that share a slot."""
+        return range(slot * self._per_node, (slot + 1) * self._per_node)
 
-    def _node_of(self, worker: int) -> int | None:
-        """Return the node that a worker is."""
-        return self._seats.nodes[worker // self._per_node]
+    def _get_node(self, worker: int) -> int | None:
+        """Return the ID of a worker's node, or None."""
+        return self._slots.nodes[worker // self._per_node]
 
-    # Jobs are sent, and end.
+    # Job dispatch and completion
 
     def _send_next(self, index: int) -> None:
-        """Send a worker the next job that is wanted, unless it is at one.
+        """Send the next job that has not been canceled, if the worker is idle.
 
-        A node goes on to the end with one that was called off. Others would line up behind that,
-        each called off before its turn, and a node that was slow once would never catch up.
+        A node always finishes a canceled job. Jobs sent in the meantime would queue behind it and
+        be canceled before their turn, so a node that was slow once would never catch up.
         """
-        worker, node = self._workers[index], self._node_of(index)
+        worker, node = self._workers[index], self._get_node(index)
         while worker.waiting and worker.waiting[0][0].fate != JobStatus.IN_FLIGHT:
             worker.waiting.popleft()
         while worker.waiting and worker.running is None:
             job, x = worker.waiting.popleft()
             if job.fate == JobStatus.IN_FLIGHT:
-                limit = worker.record.timeout
+                timeout = worker.record.timeout
                 worker.running, worker.requested_at = job, self._clock()
-                worker.expires_at = worker.requested_at + limit + _GRACE
-                self._mail.send(
-                    partial(self._written, job, node, x, limit),
-                    partial(self._read, job, node, x),
-                    partial(self._sent, job),
+                worker.expires_at = worker.requested_at + timeout + _GRACE
+                self._transport.send(
+                    partial(self._make_request, job, node, x, timeout),
+                    partial(self._on_reply, job, node, x),
+                    partial(self._on_sent, job),
                 )
 
-    def _written(self, job: Job, node: int | None, x: np.ndarray, limit: float) -> Any:
-        """Return the message of a job; None if it was called off. Done in the thread that sends."""
+    def _make_request(self, job: Job, node: int | None, x: np.ndarray, timeout: float) -> Any:
+        """Return a job's message, or None if it was canceled. Runs in the sending thread."""
         if job.fate != JobStatus.IN_FLIGHT:
-            self._later(self._is_over, job)
+            self._post(self._finish_canceled, job)
             return None
-        return self._letters.job(node, job.read_step, x, limit)
+        return self._codec.job(node, job.read_step, x, timeout)
 
-    def _sent(self, job: Job) -> None:
-        """Note that a node may begin a job."""
+    def _on_sent(self, job: Job) -> None:
+        """Record the earliest time at which the node can start the job."""
         job.start_time = self._clock()
 
-    def _read(self, job: Job, node: int | None, x: np.ndarray, reply: Any) -> None:
-        """Read a reply to a job, in the thread that has received it, unless it was called off."""
-        self._deliveries.record_times(job, node, reply)
+    def _on_reply(self, job: Job, node: int | None, x: np.ndarray, reply: Any) -> None:
+        """Parse a reply unless its job was canceled. Runs in the receiving thread."""
+        self._reader.record_times(job, node, reply)
         if job.fate == JobStatus.IN_FLIGHT:
-            self._later(self._ended, job, node, self._deliveries.read(job, x, reply))
+            self._post(self._on_result, job, node, self._reader.read(job, x, reply))
         else:
-            self._later(self._is_over, job)
+            self._post(self._finish_canceled, job)
 
-    def _is_over(self, job: Job) -> None:
-        """Go on after a job that was called off."""
+    def _finish_canceled(self, job: Job) -> None:
+        """Release the worker of a canceled job and send its next job."""
         if self._workers[job.worker].running is job:
             self._workers[job.worker].running = None
             self._send_next(job.worker)
 
-    def _ended(self, job: Job, node: int | None, found: Any) -> None:
-        """Take what a job has brought, or why it has brought nothing."""
+    def _on_result(self, job: Job, node: int | None, result: Any) -> None:
+        """Process the update or the failure of a job."""
         worker = self._workers[job.worker]
         if worker.running is not job:
-            return  # given up, or of a node that has gone
-        if isinstance(found, ReplyFailure):
-            if found.code == _GONE and self._node_of(job.worker) == node:
-                self._vacate(job.worker // self._per_node, "its node has gone")
+            return  # abandoned, or its node has disconnected
+        if isinstance(result, ReplyFailure):
+            if result.code == _NODE_UNAVAILABLE and self._get_node(job.worker) == node:
+                self._vacate(job.worker // self._per_node, "its node disconnected")
             else:
-                why = "no reply in time" if found.code in _LATE else found.why
-                self._fail(job.worker, job, why)
+                reason = "no reply in time" if result.code in _NO_REPLY else result.why
+                self._fail(job.worker, job, reason)
             return
-        self._worked_at, self._has_delivered = time.monotonic(), True
+        self._last_activity, self._has_delivered = time.monotonic(), True
         worker.record.durations.append(self._clock() - worker.requested_at)
         worker.record.failures = 0
         worker.running = None
-        self.metrics[job.row] = found.metrics
-        self._happened.append(Arrival(job, found.delta))
+        self.metrics[job.row] = result.metrics
+        self._events.append(Arrival(job, result.delta))
         self._send_next(job.worker)
 
-    def _fail(self, index: int, job: Job, why: str) -> None:
-        """Give up a worker's job; after too many in a row its node gets no more."""
+    def _fail(self, index: int, job: Job, reason: str) -> None:
+        """Report a job as lost, and remove its node after too many consecutive failures."""
         worker = self._workers[index]
         worker.running = None
         gone = worker.record.record_failure()
-        lost = failed_arrival(job, why, gone)
-        LOG.warning("lost: %s", lost.failure)
-        self._happened.append(lost._replace(refused=why == NOT_FINITE))
+        lost = failed_arrival(job, reason, gone)
+        LOG.warning("job lost: %s", lost.failure)
+        self._events.append(lost._replace(refused=reason == NOT_FINITE))
         if gone:
-            self._given_up.add(index // self._per_node)
-            self._vacate(index // self._per_node, why, forget=False)
+            self._failed_slots.add(index // self._per_node)
+            self._vacate(index // self._per_node, reason, forget=False)
         else:
             self._send_next(index)

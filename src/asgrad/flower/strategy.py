@@ -1,4 +1,4 @@
-"""A recipe inside a ServerApp's main, where FedAvg would stand."""
+"""`Flower`, the asynchronous replacement for FedAvg in a ServerApp."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad._utils.files import write_error
 from asgrad._utils.system import on_ctrl_c
 from asgrad.errors import (
-    AsgradError,
     ArgumentTypeError,
+    AsgradError,
     check_callable,
     check_choice,
     check_integer,
@@ -27,7 +27,7 @@ from asgrad.errors import (
     check_positive,
 )
 from asgrad.flower.options import SuperNodes
-from asgrad.flower.results import FlowerRun, FlowerRecorder, to_numpy_arrays
+from asgrad.flower.results import FlowerRecorder, FlowerRun, to_numpy_arrays
 from asgrad.flower.session import LOG
 from asgrad.methods import Sync
 from asgrad.problems.remote import DELTAS, Remote, read_start
@@ -36,50 +36,59 @@ from asgrad.trace import JobStatus
 from asgrad.training import Checkpoints, TrainingResult, train
 from asgrad.training.stopping import StopReason
 
-_OWN = {"problem", "recipe", "stepsize", "workers", "x0", "checkpoints"}
-"""Of what `train` takes, what is said in another way here."""
+_RESERVED = {"problem", "recipe", "stepsize", "workers", "x0", "checkpoints"}
+"""Parameters of `train` that `Flower.start` sets itself."""
 _STATISTICS = ("running_mean", "running_var", "moving_mean", "moving_variance")
-_ANY_NUMBER = 2**62
-"""Of NaN: a client that returns nothing else gets no more jobs, and the others go on."""
-_OPTIONS = {one.name for one in fields(SuperNodes)} - {
+_UNLIMITED = 2**62
+"""Default `max_nonfinite`. A client that keeps returning NaN is dropped, and the run continues."""
+_OPTIONS = {option.name for option in fields(SuperNodes)} - {
     "grid",
     "n_workers",
     "train_config",
     "deltas",
 }
 
-_NO_NODE = "no node is there for it; start more of them, or take a smaller n_workers"
+_NO_NODE = "it has no node; start more nodes or reduce n_workers"
 _TOO_SLOW = (
-    "Flower: the run was over before its first step, and before worker {} had delivered anything; "
-    "num_rounds counts the jobs of all, of which fast nodes do most: give steps, or more time."
+    "Flower: the run ended before its first step because worker {} had not replied yet. "
+    "num_rounds counts the jobs of all nodes, and fast nodes do most of them. Set steps or "
+    "allow more time."
 )
 
 
 @accepts_deprecated_keywords
 class Flower:
-    """A recipe that trains on a Flower federation, without rounds: nobody waits for the slowest.
+    """A strategy that trains on a Flower federation without waiting for the slowest client.
 
-    To be started in a ServerApp's main, in the place of FedAvg, over the ClientApp as it is. A job
-    is a client's local training from the model x_read that it was sent; what it delivers is
-    x_read − x_returned, which takes the place of a gradient. So with γ = 1 the server moves by what
-    a client has moved; n clients move it n times as far as their average, unless the method takes
-    their mean.
+    Use it instead of FedAvg in a ServerApp's main function, with an unchanged ClientApp. A job is
+    one client's local training from the model x_read that it was sent. The server treats x_read −
+    x_returned as a gradient. With γ = 1, each update therefore moves the model as far as the client
+    moved it, and n clients move it n times as far as their average unless the method averages them.
 
-    It pays where clients are of unequal speed and train for longer than a message takes on its way.
+    This helps when clients differ in speed and local training takes longer than a message round
+    trip.
 
     Parameters
     ----------
-    recipe : Recipe, method, tuple of them and parts, or str
-        As `ag.train` takes it. What happens at the worker is the ClientApp's business: recipes with
-        local steps of their own, or encoders that remember, are refused; others encode here.
+    recipe : Recipe, method, tuple of a method and parts, or str
+        As in `ag.train`. The ClientApp controls local training, so local steps and stateful
+        encoders are rejected. Stateless encoders run on the server.
     n_workers : int >= 1
-        How many nodes take part, times `jobs_per_node`.
+        Number of nodes multiplied by `jobs_per_node`.
     stepsize : float > 0
-        γ; for `fedasync` the weight α of a model that arrives.
-    nodes
-        Further options of `asgrad.training.workers.SuperNodes`, such as weighted_by_key="num-examples",
-        jobs_per_node=1 or timeout_factor=50. Where models are mixed, as in `fedasync`, all weigh alike
-        unless told otherwise.
+        The server stepsize γ. For `fedasync`, the mixing weight α of an arriving model.
+    **nodes
+        Further options of `asgrad.flower.options.SuperNodes`, such as
+        weighted_by_key="num-examples", jobs_per_node=1 or timeout_factor=50. Methods that mix
+        models, such as `fedasync`, weight all clients equally by default.
+
+    Notes
+    -----
+    BatchNorm statistics are averaged over about the last round of replies, and a replay uses their
+    final values. For float16 arrays, x_read is the rounded array that was sent.
+
+    Each stored update includes the CRC-32 of the model that it was computed from. A replay
+    therefore either reproduces the run exactly or fails at the first update that does not match.
 
     Examples
     --------
@@ -122,203 +131,217 @@ class Flower:
         resume: bool = False,
         **options: Any,
     ) -> FlowerRun:
-        """Train until the first limit that is reached; return when the run has ended.
+        """Train until the first limit is reached.
 
         Parameters
         ----------
         grid : flwr.serverapp.Grid
+            The grid passed to the ServerApp's main function.
         initial_arrays : ArrayRecord
+            The initial model.
         num_rounds : int >= 1, optional
-            Stop after as many jobs as so many rounds of all workers have.
+            Stop after num_rounds · n_workers jobs.
         until_time : float > 0, optional
-            Seconds after which to stop.
+            Stop after this many seconds.
         train_config : ConfigRecord or mapping, optional
-            Sent with every job; "server-round" is added, the step whose model the job reads.
+            Sent with every job. The step of the job's model is added as "server-round".
         evaluate_config : ConfigRecord or mapping, optional
-            Sent with a model that clients are to evaluate; {} if there is nothing to say. By
-            default they are not asked: a client evaluates between two jobs, which takes its time.
+            Enables evaluation on the clients and is sent with the model; it may be {}. Off by
+            default, because clients evaluate between jobs, which delays training.
         evaluate_fn : callable, optional
-            evaluate_fn(step, arrays) → MetricRecord or None, as for Flower's strategies; called
-            beside the training, by default every 10 seconds if there is a new model, or every 300
-            if clients are asked too. Its metrics whose names end in "loss" and "accuracy" or "acc"
-            are the run's, or else the clients'.
+            evaluate_fn(step, arrays) returns a MetricRecord or None, as in Flower's strategies. It
+            runs concurrently with training if the model has changed: by default every 10 seconds,
+            or every 300 if clients also evaluate. Metrics whose names end in "loss", "accuracy" or
+            "acc" become the run's metrics, and take precedence over those of the clients.
         folder : path, optional
-            Where the run is written: checkpoints, trace, what clients delivered, the last model
-            and a page. By default nowhere.
+            Folder for the checkpoints, trace, client updates, final model and report. They are also
+            written if the run fails, unless the process is killed. By default nothing is saved.
         resume : bool
-            Go on with the run that stands there, from its model: of `initial_arrays` only names and
-            shapes count.
-        options
-            Further options of `ag.train`: steps, jobs, evaluate_every, seed, on_step, on_arrival,
-            on_evaluation, ...
+            Resume the run in `folder`. Only the names and shapes of `initial_arrays` are then used.
+        **options
+            Further options of `ag.train`, such as steps, jobs, evaluate_every, seed, on_step,
+            on_arrival and on_evaluation.
 
         Returns
         -------
         FlowerRun
-            After `flwr stop`, what was done until then.
+            The result. After `flwr stop`, it covers the run up to that point.
 
         Raises
         ------
         AsgradError
-            If an argument is refused, no node comes, none delivers anything, or the grid is gone.
+            If an argument is invalid, no node connects, no update arrives, or the grid is
+            unreachable.
         """
         if find_spec("flwr") is None:
             raise AsgradError(
-                "training on a federation needs Flower: pip install 'asgrad[flower]'."
+                "Flower: the flwr package is required. Run pip install '.[flower]' in a "
+                "clone of asgrad."
             )
-        known = inspect.signature(train).parameters.keys() - _OWN
+        known = inspect.signature(train).parameters.keys() - _RESERVED
         if "timeout" in options:
             raise AsgradError(
-                "Flower: start takes no timeout, since no round waits; a job is given up by "
-                "ag.Flower(..., first_deadline=seconds, min_timeout=seconds, timeout_factor=factor)."
+                "Flower: start takes no timeout, because there are no rounds to wait for. "
+                "Set job timeouts with ag.Flower(..., first_deadline=seconds, "
+                "min_timeout=seconds, timeout_factor=factor)."
             )
         for name in options:
             check_choice("option of Flower.start", name, sorted(known))
         _check_evaluation(evaluate_fn)
         if num_rounds is not None and "jobs" in options:
-            raise AsgradError("Flower: give num_rounds or jobs, not both.")
+            raise AsgradError("Flower: pass either num_rounds or jobs, not both.")
         if num_rounds is not None:
             rounds = check_integer("Flower", "num_rounds", num_rounds, minimum=1)
             options["jobs"] = rounds * self.n_workers
         options.setdefault("evaluate_every", 10.0 if evaluate_config is None else 300.0)
-        options.setdefault("max_nonfinite", _ANY_NUMBER)
+        options.setdefault("max_nonfinite", _UNLIMITED)
         if folder is not None:
             check_path("Flower", "folder", folder)
-        place = None if folder is None else Path(folder).expanduser()
-        if resume and place:
-            arrays, beside = _gone_on_with(initial_arrays, place)
+        path = None if folder is None else Path(folder).expanduser()
+        if resume and path:
+            arrays, beside = _resumed_state(initial_arrays, path)
         else:
-            arrays, beside = _begun_with(initial_arrays, self.recipe, self.stepsize)
-        if place:
-            try:  # before anybody waits for nodes
-                place.mkdir(parents=True, exist_ok=True)
+            arrays, beside = _initial_state(initial_arrays, self.recipe, self.stepsize)
+        if path:
+            try:  # fail before waiting for nodes
+                path.mkdir(parents=True, exist_ok=True)
             except OSError as error:
-                raise write_error(f"run {place}", error) from error
-        recorder = FlowerRecorder(place, resume)
+                raise write_error(f"run {path}", error) from error
+        recorder = FlowerRecorder(path, resume)
         nodes = replace(
             self._nodes,
             grid=grid,
             train_config=train_config or {},
-            deltas=place and place / DELTAS,
+            deltas=path and path / DELTAS,
         )
         on_clients = None if evaluate_config is None else nodes.evaluation(evaluate_config)
         evaluate = recorder.evaluation(evaluate_fn, on_clients)
         problem = Remote(arrays, self.n_workers, evaluate, beside=beside)
-        on_open = _then(partial(recorder.on_open, problem), "on_open", options)
-        on_arrival = _then(recorder.on_arrival, "on_arrival", options)
-        with _stopped_once(recorder):
+        on_open = _chain_callback(partial(recorder.on_open, problem), "on_open", options)
+        on_arrival = _chain_callback(recorder.on_arrival, "on_arrival", options)
+        with _ignore_repeated_sigint(recorder):
             run = train(
                 problem,
                 self.recipe,
                 self.stepsize,
                 workers=nodes,
                 until_time=until_time,
-                checkpoints=Checkpoints(place / "checkpoints") if place else None,
+                checkpoints=Checkpoints(path / "checkpoints") if path else None,
                 resume=resume,
                 on_open=on_open,
                 on_arrival=on_arrival,
                 **options,
             )
-            _check_done(run)
+            _check_progress(run)
             return recorder.result(problem, run)
 
 
 def _check_evaluation(evaluate: Any) -> None:
-    """Refuse what cannot be called with a step and arrays, before nodes are awaited."""
+    """Check the signature of `evaluate_fn` before waiting for nodes."""
     check_callable("Flower", "evaluate_fn", evaluate)
     try:
         signature = inspect.signature(evaluate)
-    except (TypeError, ValueError):  # there is none, or it is written in another language
+    except (TypeError, ValueError):  # None, or a callable implemented in C
         return
     try:
         signature.bind(0, None)
     except TypeError:
         raise ArgumentTypeError(
-            f"Flower: evaluate_fn is called as evaluate_fn(step, arrays), got one of {signature}."
+            "Flower: evaluate_fn must be callable as evaluate_fn(step, arrays), got the "
+            f"signature {signature}."
         ) from None
 
 
-def _begun_with(
+def _initial_state(
     initial_arrays: Any, recipe: Recipe, stepsize: float
 ) -> tuple[dict[str, np.ndarray], list[str]]:
-    """Return the arrays of the start, and those which steps would harm.
+    """Return the initial arrays and the names of those to exclude from optimizer steps.
 
-    Running statistics bear only means of models: changes from several clients add up, and variances
-    fall below 0. Counters and indices do not bear what is meant for weights.
+    Running statistics are safe only if the method averages whole models. Otherwise the changes from
+    several clients add up, and variances can become negative. Counters and indices must not be
+    encoded or decayed like weights.
     """
     arrays = to_numpy_arrays(initial_arrays)
     is_harmless = recipe.encoder is None and recipe.optimizer.weight_decay == 0
     averages = recipe.largest_stepsize < np.inf or (recipe.method == Sync() and stepsize <= 1)
     mixes = averages and recipe.is_direct
-    whole = [name for name in arrays if not is_harmless and arrays[name].dtype.kind in "iub"]
+    integers = [name for name in arrays if not is_harmless and arrays[name].dtype.kind in "iub"]
     running = [name for name in arrays if not mixes and name.endswith(_STATISTICS)]
-    if len({*whole, *running}) == len(arrays):
+    if len({*integers, *running}) == len(arrays):
         return arrays, []
-    if whole:
+    if integers:
         LOG.warning(
-            "%s, like all arrays of whole numbers, stays as it is: %s would take it for weights",
-            whole[0], recipe.label,
+            "%s and all other integer arrays keep their initial values, because %s would "
+"treat them as weights",
+            integers[0], recipe.label,
         )  # fmt: skip
-    return arrays, whole + running
+    return arrays, integers + running
 
 
-def _gone_on_with(initial_arrays: Any, folder: Path) -> tuple[dict[str, np.ndarray], list[str]]:
-    """Return the same of the run in a folder; refuse arrays of another model."""
+def _resumed_state(initial_arrays: Any, folder: Path) -> tuple[dict[str, np.ndarray], list[str]]:
+    """Return the result of `_initial_state` saved in `folder`, checking that the shapes match."""
     arrays, beside = read_start(folder)
     given = arrays if initial_arrays is None else to_numpy_arrays(initial_arrays)
     for name in sorted(arrays.keys() | given.keys()):
-        then, now = (each[name].shape if name in each else "none" for each in (arrays, given))
-        if then != now:
+        saved, current = (
+            model[name].shape if name in model else "none" for model in (arrays, given)
+        )
+        if saved != current:
             raise AsgradError(
-                f"Flower: a resumed run must have the same model, of whose {name!r} the shape is "
-                f"{then}, got {now}; for another model choose another folder."
+                f"Flower: a resumed run must have the same model, but {name!r} was saved with "
+                f"shape {saved}, got {current}. Use a new folder for a different model."
             )
     return arrays, beside
 
 
-def _then(own: Callable[[Any], None], name: str, options: dict[str, Any]) -> Callable[[Any], None]:
-    """Return a callback that does what is ours, and then what the user's of that name does."""
-    other = options.pop(name, None)
-    check_callable("Flower", name, other)
+def _chain_callback(
+    first: Callable[[Any], None], name: str, options: dict[str, Any]
+) -> Callable[[Any], None]:
+    """Return a callback that calls `first` and then the user's callback, popped from `options`."""
+    second = options.pop(name, None)
+    check_callable("Flower", name, second)
 
-    def call(told: Any) -> None:
-        own(told)
-        if other:
-            other(told)
+    def call(argument: Any) -> None:
+        first(argument)
+        if second:
+            second(argument)
 
     return call
 
 
-def _stopped_once(recorder: FlowerRecorder) -> AbstractContextManager[None]:
-    """Let a run that is stopped come to its end, however often Flower says that it is.
+def _ignore_repeated_sigint(recorder: FlowerRecorder) -> AbstractContextManager[None]:
+    """Ignore repeated SIGINTs once the run has started, so that it can shut down cleanly.
 
-    The first SIGINT ends the run (`ctrl_c_ends`); Flower's own handler would end the process.
+    Flower signals a stop several times. The first SIGINT ends the run, and Flower's own handler
+    would then exit the process.
     """
 
-    def again(before: Any, frame: Any) -> None:
-        if not recorder.has_started and callable(before):
-            before(signal.SIGINT, frame)
+    def handle(previous: Any, frame: Any) -> None:
+        if not recorder.has_started and callable(previous):
+            previous(signal.SIGINT, frame)
 
-    return on_ctrl_c(again)
+    return on_ctrl_c(handle)
 
 
-def _check_done(run: TrainingResult) -> None:
-    """Refuse to return a run in which nothing was done, and say why."""
-    jobs, why = run.trace.jobs, run.failures[0] if run.failures else ""
-    heard = np.unique(jobs.worker[jobs.delivered & (jobs.fate != JobStatus.LOST)])
-    silent = np.setdiff1d(np.arange(run.trace.n_workers), heard)
-    # Some methods wait for all, and have the others go on meanwhile.
-    in_vain = silent.size and jobs.delivered.sum() >= run.trace.n_workers
-    in_vain = in_vain and run.status in (StopReason.JOBS, StopReason.TIME)
-    if run.trace.n_steps == 0 and (run.status == StopReason.TOO_FEW_WORKERS or in_vain):
-        if heard.size == 0:
-            raise AsgradError(f"Flower: no node delivers anything: {why or 'all nodes have gone'}.")
-        came = {place[0] for place in run.trace.header.nodes}
-        who = ", ".join(map(str, silent))
-        if in_vain and not why and came.issuperset(silent.tolist()):
-            raise AsgradError(_TOO_SLOW.format(who))
+def _check_progress(run: TrainingResult) -> None:
+    """Raise an error that explains why, if the run ended without taking a step."""
+    jobs, reason = run.trace.jobs, run.failures[0] if run.failures else ""
+    replied = np.unique(jobs.worker[jobs.delivered & (jobs.fate != JobStatus.LOST)])
+    silent = np.setdiff1d(np.arange(run.trace.n_workers), replied)
+    # Some methods wait for every worker while the others keep computing.
+    is_stalled = silent.size and jobs.delivered.sum() >= run.trace.n_workers
+    is_stalled = is_stalled and run.status in (StopReason.JOBS, StopReason.TIME)
+    if run.trace.n_steps == 0 and (run.status == StopReason.TOO_FEW_WORKERS or is_stalled):
+        if replied.size == 0:
+            raise AsgradError(
+                f"Flower: no node returned an update: {reason or 'all nodes disconnected'}."
+            )
+        connected = {entry[0] for entry in run.trace.header.nodes}
+        names = ", ".join(map(str, silent))
+        if is_stalled and not reason and connected.issuperset(silent.tolist()):
+            raise AsgradError(_TOO_SLOW.format(names))
         raise AsgradError(
-            "Flower: no step was taken, since the method waits for worker "
-            f"{who}: {why or _NO_NODE}."
+            f"Flower: no step was taken, because the method waits for worker {names}: "
+            f"{reason or _NO_NODE}."
         )
     LOG.info("%r", run)

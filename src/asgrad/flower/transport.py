@@ -1,8 +1,8 @@
-"""Messages to nodes and their replies, for whom nobody has to wait.
+"""Non-blocking sending and receiving over a Flower grid.
 
-Flower's grid answers when it can: a push takes as long as the model does on its way, a pull waits
-for every part of what it has found, minutes if a node has died while it was sending. So threads of
-their own do both, which end with the process, and need not come back.
+Grid calls block. A push lasts as long as the model transfer. A pull waits for every part of a
+reply, which takes minutes if a node dies while sending. Both therefore run in daemon threads that
+are never required to return.
 """
 
 from __future__ import annotations
@@ -16,182 +16,204 @@ from typing import Any
 
 from asgrad.errors import describe_error
 
-_STALL_SECONDS = 1.0  # seconds after which another thread calls beside one that has not come back
-_MOST_AT_ONCE = 8  # pushes, and sweeps for replies
-_CALLS = 32  # about, in which all replies are asked for
+_STALL_SECONDS = 1.0  # after this long, a blocked call no longer holds up the next one
+_MAX_THREADS = 8  # applies to pushes and to sweeps for replies separately
+_PULLS_PER_SWEEP = 32  # approximate number of pull calls per sweep
 _NODE_POLL_INTERVAL = 2.0  # seconds
-_MOST_FAILURES = 5  # calls that fail one after the other, before the grid is given up,
-_LEAST_OUTAGE = 3.0  # and seconds for which they do; a message is tried as long
-_AGAIN = 0.2  # seconds between two tries
+_MAX_FAILURES = 5  # consecutive failed calls before the grid counts as unreachable
+_MIN_OUTAGE = 3.0  # seconds that those failures must span; also a push's retry period
+_RETRY_INTERVAL = 0.2  # seconds
 _UNAUTHORIZED = 401
 
 ReplyCallback = Callable[[Any], None]
-"""Called with a reply, or with a text that says why there will be none."""
+"""Called with a reply, or with a string that explains why there will be none."""
 
 
 class GridTransport:
-    """The server's end of a grid.
+    """Sends messages and polls for replies and nodes in background threads.
 
     Parameters
     ----------
     grid : flwr.serverapp.Grid
-    pause : callable
-        Returns the seconds between two looks for replies.
-    hear : callable
-        Called every two seconds with the nodes that Flower lists, by id: whether each has missed a
-        heartbeat.
-    stop : callable
-        Called when Flower says that the run was stopped.
+        The grid that connects to the nodes.
+    poll_interval : callable
+        Returns the seconds between polls for replies.
+    on_nodes : callable
+        Called every two seconds with a mapping from each listed node's ID to whether it has missed
+        a heartbeat.
+    on_stop : callable
+        Called when Flower reports that the run was stopped.
     """
 
     def __init__(
         self,
         grid: Any,
-        pause: Callable[[], float],
-        hear: Callable[[Mapping[int, bool]], None],
-        stop: Callable[[], None],
+        poll_interval: Callable[[], float],
+        on_nodes: Callable[[Mapping[int, bool]], None],
+        on_stop: Callable[[], None],
     ):
-        self._grid, self._pause, self._hear, self._stop = grid, pause, hear, stop
+        self._grid, self._poll_interval, self._on_nodes, self._on_stop = (
+            grid,
+            poll_interval,
+            on_nodes,
+            on_stop,
+        )
         self.failure = ""
-        """Why the grid is of no use any more."""
+        """The error that made the grid unreachable, or an empty string."""
         self._n_failures, self._failed_at = 0, 0.0
         self._outbox: queue.SimpleQueue[tuple[Callable, ReplyCallback, Callable] | None]
         self._outbox = queue.SimpleQueue()
-        self._open: dict[str, ReplyCallback] = {}
-        self._changing = threading.Lock()
+        self._pending: dict[str, ReplyCallback] = {}
+        self._lock = threading.Lock()
         self._closed = threading.Event()
-        for work in (self._push, self._pull, self._look):
-            _started("asgrad-mail", work)
+        for loop in (self._push_loop, self._pull_loop, self._node_loop):
+            _start_thread("asgrad-transport", loop)
 
     def send(
-        self, write: Callable[[], Any], take: ReplyCallback, sent: Callable[[], None] = lambda: None
+        self,
+        build: Callable[[], Any],
+        on_reply: ReplyCallback,
+        on_sent: Callable[[], None] = lambda: None,
     ) -> None:
-        """Send the message that `write` returns, and call `sent` once Flower has all of it; `take`
-        gets the reply. All three are called in other threads."""
-        self._outbox.put((write, take, sent))
+        """Send the message that `build` returns, unless it returns None.
+
+        `on_sent` is called once Flower has the complete message, and `on_reply` receives the reply.
+        All three run in background threads.
+        """
+        self._outbox.put((build, on_reply, on_sent))
 
     def close(self) -> None:
-        """Send and look no more."""
+        """Stop sending and polling."""
         self._closed.set()
         self._outbox.put(None)
 
-    def _ask(self, call: Callable[..., Any], *arguments: Any) -> list[Any] | None:
-        """Return what a call of the grid gives, as a list; None if it fails."""
+    def _call_grid(self, call: Callable[..., Any], *arguments: Any) -> list[Any] | None:
+        """Call a grid method and return its result as a list, or None if it fails."""
         try:
-            found = list(call(*arguments))
-        except BaseException as error:  # Flower's own are no Exceptions
+            result = list(call(*arguments))
+        except BaseException as error:  # some Flower errors do not derive from Exception
             status = getattr(getattr(error, "response", None), "status_code", None)
             if type(error).__name__ == "RunNotRunningException" or status == _UNAUTHORIZED:
-                self._stop()
+                self._on_stop()
             else:
                 self._n_failures += 1
                 if self._n_failures == 1:
                     self._failed_at = time.monotonic()
-                is_long = time.monotonic() - self._failed_at >= _LEAST_OUTAGE
-                if self._n_failures >= _MOST_FAILURES and is_long:
+                is_long = time.monotonic() - self._failed_at >= _MIN_OUTAGE
+                if self._n_failures >= _MAX_FAILURES and is_long:
                     self.failure = describe_error(error)
             return None
         self._n_failures = 0
-        return found
+        return result
 
-    def _push(self) -> None:
-        """Have one message after the other sent; one that hangs is left behind."""
+    def _push_loop(self) -> None:
+        """Send queued messages in order, moving on if a push blocks."""
         pushes: list[threading.Thread] = []
         while (item := self._outbox.get()) is not None:
-            while len(pushes := [push for push in pushes if push.is_alive()]) == _MOST_AT_ONCE:
-                if self._closed.wait(_AGAIN):
+            while len(pushes := [push for push in pushes if push.is_alive()]) == _MAX_THREADS:
+                if self._closed.wait(_RETRY_INTERVAL):
                     return
             if self._closed.is_set():
                 return
-            write, *told = item
-            message = write()
-            if message is None:  # nobody wants it any more
+            build, *callbacks = item
+            message = build()
+            if message is None:  # the job was canceled
                 continue
-            pushes.append(_started("asgrad-push", self._hand_over, message, *told))
+            pushes.append(_start_thread("asgrad-push", self._push_message, message, *callbacks))
             pushes[-1].join(_STALL_SECONDS)
 
-    def _hand_over(self, message: Any, take: ReplyCallback, sent: Callable[[], None]) -> None:
-        """Give Flower a message."""
-        end = time.monotonic() + _LEAST_OUTAGE
-        while (ids := self._ask(self._grid.push_messages, [message])) is None:
-            if time.monotonic() > end or self._closed.wait(_AGAIN):
+    def _push_message(
+        self, message: Any, on_reply: ReplyCallback, on_sent: Callable[[], None]
+    ) -> None:
+        """Push one message, retrying during a short outage."""
+        end = time.monotonic() + _MIN_OUTAGE
+        while (ids := self._call_grid(self._grid.push_messages, [message])) is None:
+            if time.monotonic() > end or self._closed.wait(_RETRY_INTERVAL):
                 break
         if ids and ids[0]:
-            sent()
-            with self._changing:
-                self._open[str(ids[0])] = take
+            on_sent()
+            with self._lock:
+                self._pending[str(ids[0])] = on_reply
         else:
-            take("the grid did not take the message: its node is gone, or it is too large")
+            on_reply(
+                "the grid rejected the message: its node is offline or the message is too large"
+            )
 
-    def _pull(self) -> None:
-        """Have looked for replies now and then, whatever has become of the looks before."""
+    def _pull_loop(self) -> None:
+        """Start a sweep for replies periodically, even if earlier sweeps are blocked."""
         sweeps: list[threading.Thread] = []
-        began = 0.0
-        while not self._closed.wait(self._pause()):
-            is_busy = sweeps and sweeps[-1].is_alive() and time.monotonic() - began < _STALL_SECONDS
+        started_at = 0.0
+        while not self._closed.wait(self._poll_interval()):
+            is_busy = (
+                sweeps and sweeps[-1].is_alive() and time.monotonic() - started_at < _STALL_SECONDS
+            )
             sweeps = [sweep for sweep in sweeps if sweep.is_alive()]
-            if is_busy or len(sweeps) == _MOST_AT_ONCE:
+            if is_busy or len(sweeps) == _MAX_THREADS:
                 continue
-            began = time.monotonic()
-            sweeps.append(_started("asgrad-pull", self._sweep))
+            started_at = time.monotonic()
+            sweeps.append(_start_thread("asgrad-pull", self._sweep))
 
     def _sweep(self) -> None:
-        """Ask for all replies, in several calls: one that hangs holds up no others than its own.
+        """Pull all pending replies in several calls, so that a blocked call delays only its own.
 
-        Nobody asks for a reply that somebody else is asking for: once Flower has given it out it
-        says that there is none.
+        A reply is never requested by two calls at once, because Flower returns it only once and
+        reports it as missing afterwards.
         """
-        ids = list(self._open)
-        size = 1 + len(ids) // _CALLS
+        ids = list(self._pending)
+        size = 1 + len(ids) // _PULLS_PER_SWEEP
         for first in range(0, len(ids), size):
             if self._closed.is_set():
                 return
             names = ids[first : first + size]
-            with self._changing:
-                asked = {name: self._open.pop(name) for name in names if name in self._open}
-            replies = self._ask(self._grid.pull_messages, list(asked)) if asked else None
+            with self._lock:
+                claimed = {name: self._pending.pop(name) for name in names if name in self._pending}
+            replies = self._call_grid(self._grid.pull_messages, list(claimed)) if claimed else None
             for reply in replies or ():
-                if take := asked.pop(reply.metadata.reply_to_message_id, None):
-                    take(reply)
-            with self._changing:
-                self._open |= asked
+                if on_reply := claimed.pop(reply.metadata.reply_to_message_id, None):
+                    on_reply(reply)
+            with self._lock:
+                self._pending |= claimed
 
-    def _look(self) -> None:
-        """Tell which nodes are there."""
+    def _node_loop(self) -> None:
+        """Report the list of nodes periodically."""
         heartbeats = Heartbeats()
         while not self._closed.is_set():
-            asked = time.monotonic()
-            nodes = self._ask(self._grid.get_nodes)
+            requested_at = time.monotonic()
+            nodes = self._call_grid(self._grid.get_nodes)
             if nodes is not None:
-                self._hear(heartbeats.missed(nodes, asked, time.monotonic()))
+                self._on_nodes(heartbeats.missed(nodes, requested_at, time.monotonic()))
             self._closed.wait(_NODE_POLL_INTERVAL)
 
 
-def _started(name: str, work: Callable[..., None], *arguments: Any) -> threading.Thread:
-    """Return a thread that is at work, and for which the process does not wait."""
-    thread = threading.Thread(target=work, args=arguments, daemon=True, name=name)
+def _start_thread(name: str, target: Callable[..., None], *arguments: Any) -> threading.Thread:
+    """Start and return a daemon thread."""
+    thread = threading.Thread(target=target, args=arguments, daemon=True, name=name)
     thread.start()
     return thread
 
 
 class Heartbeats:
-    """Which nodes have missed one: most likely gone, though Flower lists them for two intervals.
+    """Detects nodes that missed a heartbeat.
 
-    Flower says until when it will. That moment moves with every heartbeat, and whether it has moved
-    can be seen without knowing how Flower's clock goes.
+    Such a node is probably offline, but Flower lists it for two intervals. Every heartbeat advances
+    the node's `online_until`, and a change in that value can be detected without knowing Flower's
+    clock.
     """
 
     def __init__(self) -> None:
         self._last: dict[int, tuple[float, float]] = {}
 
     def missed(self, nodes: Sequence[Any], asked: float, answered: float) -> dict[int, bool]:
-        """Return whether each node has, by id, from what Flower answered between two moments."""
+        """Return a mapping from node ID to whether the node has missed a heartbeat.
+
+        `nodes` is Flower's node list, requested at the time `asked` and received at `answered`.
+        """
         last = {}
         for node in nodes:
             until, seen = self._last.get(node.node_id, (math.nan, answered))
             last[node.node_id] = node.online_until, seen if node.online_until == until else answered
         self._last = last
-        # A grid that knows of no heartbeats says 0.
+        # A grid without heartbeats reports an interval of 0.
         return {
             node.node_id: 0 < node.heartbeat_interval < asked - last[node.node_id][1]
             for node in nodes

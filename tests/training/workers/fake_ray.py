@@ -1,4 +1,4 @@
-"""A stand-in for Ray, of threads: as much of it as asgrad uses, as strict as the real one."""
+"""A thread-based fake of the parts of Ray that asgrad uses, as strict as the real one."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ import numpy as np
 
 
 class Death(BaseException):
-    """Raised inside an actor, it ends the actor as SIGKILL would."""
+    """Raised inside an actor to kill it, as SIGKILL would."""
 
 
 class RayTaskError(Exception):
-    """What a task raised."""
+    """Wraps an exception raised by a task."""
 
     def __init__(self, cause: BaseException):
         super().__init__(f"a long traceback\n{cause}")
@@ -30,42 +30,42 @@ class RayActorError(Exception):
 
 
 class Ref:
-    """An object, or one that is to come."""
+    """An object reference, possibly still pending."""
 
     def __init__(self) -> None:
         self.content: Future = Future()
         self.computes = False
 
     def future(self) -> Future:
-        """The content as a future; every call gives another, as in Ray."""
+        """Return a new future for the value on each call, as Ray does."""
         outer: Future = Future()
 
-        def hand_on(inner: Future) -> None:
+        def forward(inner: Future) -> None:
             if inner.exception():
                 outer.set_exception(inner.exception())
             else:
                 outer.set_result(inner.result())
 
-        self.content.add_done_callback(hand_on)
+        self.content.add_done_callback(forward)
         return outer
 
     def parts(self, n: int) -> list[Ref]:
-        """The contents of a tuple, one by one."""
-        found = [Ref() for _ in range(n)]
+        """Return one reference per element of a tuple result."""
+        refs = [Ref() for _ in range(n)]
 
-        def hand_on(inner: Future) -> None:
-            for i, ref in enumerate(found):
+        def forward(inner: Future) -> None:
+            for i, ref in enumerate(refs):
                 if inner.exception():
                     ref.content.set_exception(inner.exception())
                 else:
                     ref.content.set_result(stored(inner.result()[i]))
 
-        self.content.add_done_callback(hand_on)
-        return found
+        self.content.add_done_callback(forward)
+        return refs
 
 
 def stored(value: Any) -> Any:
-    """A value as the object store gives it back: a copy, arrays read-only."""
+    """Return a copy, as the object store does. Arrays become read-only."""
     if isinstance(value, np.ndarray):
         value = value.copy()
         value.flags.writeable = False
@@ -74,7 +74,7 @@ def stored(value: Any) -> Any:
 
 
 class Handle:
-    """An actor: a thread that takes calls one by one."""
+    """An actor: a thread that executes calls in order."""
 
     def __init__(self, fake: FakeRay, cls: type, arguments: tuple):
         self._fake, self._cls, self._arguments = fake, cls, arguments
@@ -95,7 +95,7 @@ class Handle:
         return method()
 
     def __deepcopy__(self, memo: dict) -> Handle:
-        return self  # who is given it can call the actor
+        return self  # handles can be passed to other actors
 
     def _call(self, name: str, arguments: tuple) -> Ref:
         ref = Ref()
@@ -110,7 +110,7 @@ class Handle:
         return ref
 
     def _work(self) -> None:
-        while not self._fake.takes_room(self):
+        while not self._fake.admit(self):
             time.sleep(0.005)
             if self.dead:
                 return
@@ -128,7 +128,7 @@ class Handle:
                 self.end(ref, None, RayTaskError(error))
 
     def end(self, ref: Ref, value: Any, error: Exception | None = None) -> None:
-        """End a call, unless the actor has died."""
+        """Complete a call, unless the actor has died."""
         with self.lock:
             if ref not in self.open:
                 return
@@ -139,7 +139,7 @@ class Handle:
             ref.content.set_result(value)
 
     def die(self) -> None:
-        """End the actor; its calls fail."""
+        """Kill the actor and fail its pending calls."""
         self.dead = True
         self.calls.put(None)
         for ref in list(self.open):
@@ -147,7 +147,7 @@ class Handle:
 
 
 class FakeRay(SimpleNamespace):
-    """The module."""
+    """Replaces the `ray` module. `capacity` limits the number of running actors."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -158,58 +158,51 @@ class FakeRay(SimpleNamespace):
         )
         self.actors: list[Handle] = []
         self.n_puts = 0
-        self.room = 10**9
+        self.capacity = 10**9
         self._running = False
         self._started: list[Handle] = []
         self._lock = threading.Lock()
 
     def init(self, **options: Any) -> None:
-        """Start."""
         self._running = True
 
     def shutdown(self) -> None:
-        """Stop."""
         self._running = False
 
     def is_initialized(self) -> bool:
-        """Whether it runs."""
         return self._running
 
-    def takes_room(self, actor: Handle) -> bool:
-        """Whether an actor may start: as many run as there is room for."""
+    def admit(self, actor: Handle) -> bool:
+        """Admit an actor if there is capacity for it."""
         with self._lock:
             running = [other for other in self._started if not other.dead]
-            if len(running) >= self.room:
+            if len(running) >= self.capacity:
                 return False
             self._started.append(actor)
             return True
 
     def cluster_resources(self) -> dict[str, float]:
-        """What there is."""
-        return {"CPU": float(self.room)}
+        return {"CPU": float(self.capacity)}
 
     def put(self, value: Any) -> Ref:
-        """Store a value."""
         self.n_puts += 1
         ref = Ref()
         ref.content.set_result(stored(value))
         return ref
 
     def resolved(self, arguments: tuple) -> list[Any]:
-        """Arguments with references replaced by what they stand for."""
+        """Return the arguments with references replaced by their values."""
         return [a.content.result() if isinstance(a, Ref) else stored(a) for a in arguments]
 
     def remote(self, cls: type) -> Any:
-        """An actor class."""
 
         def make(*arguments: Any) -> Handle:
             self.actors.append(Handle(self, cls, arguments))
             return self.actors[-1]
 
-        made = SimpleNamespace(remote=make)
-        made.options = lambda **options: made
-        return made
+        actor_class = SimpleNamespace(remote=make)
+        actor_class.options = lambda **options: actor_class
+        return actor_class
 
     def kill(self, actor: Handle) -> None:
-        """Kill an actor."""
         actor.die()

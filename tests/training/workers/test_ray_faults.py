@@ -1,4 +1,4 @@
-"""Faults that are real: processes and nodes of a Ray cluster are killed while it trains."""
+"""Fault injection on a real Ray cluster: processes and nodes are killed during training."""
 
 from __future__ import annotations
 
@@ -24,19 +24,19 @@ pytestmark = pytest.mark.xdist_group("Ray")
 
 @pytest.fixture
 def cluster():
-    """A cluster of three nodes on this machine: the head without room for workers, two with."""
+    """A local cluster: a head node without CPUs and two worker nodes."""
     import ray
     from ray.cluster_utils import Cluster
 
-    sooner = {"health_check_initial_delay_ms": 1000, "health_check_period_ms": 1000}
-    head = {"num_cpus": 0, "_system_config": sooner}  # a node is seen to be dead after 5 periods
+    fast_checks = {"health_check_initial_delay_ms": 1000, "health_check_period_ms": 1000}
+    head = {"num_cpus": 0, "_system_config": fast_checks}  # a node counts as dead after 5 periods
     with local_only(ray):  # stays active, because tests add nodes
-        made = Cluster(initialize_head=True, head_node_args=head)
-        made.nodes = [made.add_node(num_cpus=2), made.add_node(num_cpus=2)]
-        ray.init(address=made.address, log_to_driver=False, logging_level="critical")
-        yield made
+        instance = Cluster(initialize_head=True, head_node_args=head)
+        instance.nodes = [instance.add_node(num_cpus=2), instance.add_node(num_cpus=2)]
+        ray.init(address=instance.address, log_to_driver=False, logging_level="critical")
+        yield instance
         ray.shutdown()
-        made.shutdown()
+        instance.shutdown()
 
 
 def small() -> ag.Problem:
@@ -45,12 +45,12 @@ def small() -> ag.Problem:
 
 
 def large() -> ag.Problem:
-    """Gradients of 160 kB, which workers write where the server reads them."""
+    """Gradients of 160 kB, which are returned through shared memory."""
     return ag.problems.Tridiagonal(20_000, n_workers=4, noise=0.1)
 
 
 def is_alive(pid: int) -> bool:
-    """Say whether a process exists and is no zombie."""
+    """Return True if a process exists and is not a zombie."""
     try:
         with open(f"/proc/{pid}/stat") as file:
             return file.read().rsplit(")", 1)[1].split()[0] != "Z"
@@ -59,7 +59,7 @@ def is_alive(pid: int) -> bool:
 
 
 class Killer:
-    """Kills, from the run's own callback, at given moments; remembers what it killed."""
+    """A step callback that kills processes and nodes on a schedule and records them."""
 
     def __init__(self, cluster, plan: list[tuple[float, str]]):
         self.cluster, self.plan = cluster, plan
@@ -68,33 +68,31 @@ class Killer:
         self.steps: list[int] = []
         self.n_lost: list[int] = []
         self.last = 0.0
-        self.comers: list[threading.Timer] = []
+        self.timers: list[threading.Timer] = []
         self.back: set[int] = set()
 
     def on_open(self, session) -> None:
-        """Keep the session; the callback of `train`."""
         self.session = session
         self.account.on_open(session)
 
     def add_node(self) -> None:
-        """Another node joins."""
         self.cluster.nodes.append(self.cluster.add_node(num_cpus=2, wait=False))
 
     def on_arrival(self, job) -> None:
-        """End the run once nothing is left to kill and all workers are back.
+        """Stop the run once the plan is complete and all workers are back.
 
-        By then the processes of the last killed node are gone. How long that takes depends on when
-        Ray sees that a node is dead, and on the machine's load.
+        By then the processes of the last killed node have exited. How long that takes depends on
+        Ray's health checks and on the load.
         """
         self.account.on_arrival(job)
         if not self.plan and job.assign_time > self.last + 6.0:
             self.back.add(job.worker)
         if len(self.back) == 4:
-            self.back.clear()  # a second signal would break it off
+            self.back.clear()  # a second signal would abort the run
             signal.raise_signal(signal.SIGINT)
 
     def __call__(self, step: int, now: float) -> None:
-        if step % 200 == 0 and self.steps:  # again and again after each
+        if step % 200 == 0 and self.steps:  # check repeatedly after each fault
             self.n_lost.append(self.account.check_now())
         if not self.plan or now < self.plan[0][0]:
             return
@@ -102,7 +100,7 @@ class Killer:
         _, what = self.plan.pop(0)
         if what == "process":
             alive = [pid for pid in self.session.pids if pid and is_alive(pid)]
-            if not alive:  # all are being started anew
+            if not alive:  # all are restarting
                 self.plan.insert(0, (now + 0.5, what))
                 return
             pid = random.choice(alive)
@@ -114,18 +112,18 @@ class Killer:
             assert is_alive(raylet)
             self.cluster.remove_node(node, allow_graceful=False)
             self.killed.append(raylet)
-            # Ray starts nodes from the main thread only; there the run waits.
-            post = self.session._to_do.put
-            self.comers.append(threading.Timer(0.5, post, [(self.add_node, ())]))
-            self.comers[-1].start()
+            # Ray starts nodes only from the main thread, where the run is waiting.
+            post = self.session._calls.put
+            self.timers.append(threading.Timer(0.5, post, [(self.add_node, ())]))
+            self.timers[-1].start()
         self.steps.append(step)
         self.last = now
 
 
 def check(run: ag.TrainingResult, killer: Killer, problem: ag.Problem) -> None:
-    """The faults landed; every job has one fate; the bits come back."""
-    for comer in killer.comers:
-        comer.join()
+    """Check that the faults occurred, each job has one status, and the replay is exact."""
+    for timer in killer.timers:
+        timer.join()
     for pid in killer.killed:
         assert not is_alive(pid)
     killer.account.check(run)
@@ -138,55 +136,53 @@ def check(run: ag.TrainingResult, killer: Killer, problem: ag.Problem) -> None:
     keys = set(zip(jobs.worker.tolist(), jobs.draw.tolist(), strict=True))
     assert len(keys) == run.trace.n_jobs
     assert run.trace.n_steps > max(killer.steps)
-    again = ag.replay(run.trace, problem, 0.05, evaluations=1)
-    np.testing.assert_array_equal(again.models[:, 0], run.model)
+    replayed = ag.replay(run.trace, problem, 0.05, evaluations=1)
+    np.testing.assert_array_equal(replayed.models[:, 0], run.model)
 
 
 def descendants(pid: int) -> set[int]:
-    """A process's children and theirs."""
+    """Return a process ID and those of its descendants."""
     parents = {}
     for entry in os.listdir("/proc"):
         if entry.isdecimal():
             with suppress(OSError), open(f"/proc/{entry}/stat") as file:
                 parents[int(entry)] = int(file.read().rsplit(")", 1)[1].split()[1])
-    found = {pid}
-    while more := {child for child, parent in parents.items() if parent in found} - found:
-        found |= more
-    return found
+    pids = {pid}
+    while more := {child for child, parent in parents.items() if parent in pids} - pids:
+        pids |= more
+    return pids
 
 
 def listening(pids: set[int]) -> list[str]:
-    """The addresses on which processes listen, in hexadecimal digits."""
+    """Return the addresses on which the processes listen, in hexadecimal."""
     sockets = set()
     for pid in pids:
         with suppress(OSError):
             for entry in os.scandir(f"/proc/{pid}/fd"):
                 with suppress(OSError):
                     sockets.add(os.readlink(entry.path))
-    found = []
+    addresses = []
     for table in ("tcp", "tcp6"):
         with open(f"/proc/net/{table}") as file:
             rows = [line.split() for line in file.readlines()[1:]]
-        found += [row[1].partition(":")[0] for row in rows
+        addresses += [row[1].partition(":")[0] for row in rows
                   if row[3] == "0A" and f"socket:[{row[9]}]" in sockets]  # fmt: skip
-    return found
+    return addresses
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="read from /proc")
-def test_a_ray_of_ones_own_listens_on_loopback_only():
-    """Whoever can reach a Ray can run code in it."""
-    found = []
+def test_local_ray_listens_on_loopback_only():
+    addresses = []
     ag.train(
         small(), ag.methods.Pure(), 0.05, workers=ag.Ray(wait_timeout=600.0), steps=1,
-        on_step=lambda step, now: found.append(listening(descendants(os.getpid()))),
+        on_step=lambda step, now: addresses.append(listening(descendants(os.getpid()))),
     )  # fmt: skip
     loopback = {"0100007F", "0000000000000000FFFF00000100007F", "00000000000000000000000001000000"}
-    assert len(found[-1]) >= 5  # of the head, the node, and four workers
-    assert set(found[-1]) <= loopback
+    assert len(addresses[-1]) >= 5  # the head, the node and four workers
+    assert set(addresses[-1]) <= loopback
 
 
-def test_a_killed_process_and_a_killed_node(cluster):
-    """A worker is killed, then a node with its workers; a new node takes their place."""
+def test_killed_process_and_node_are_replaced(cluster):
     killer = Killer(cluster, [(1.0, "process"), (4.0, "node")])
     run = ag.train(
         small(), "pure", 0.05, workers=ag.Ray(restarts=20, wait_timeout=600.0), until_time=120.0,
@@ -209,8 +205,7 @@ def test_a_killed_process_and_a_killed_node(cluster):
     ],
     ids=lambda method: method.label,
 )
-def test_many_faults_at_random_moments(method, cluster):
-    """Processes and nodes die and come; the run goes on, once Ray has seen that nodes are dead."""
+def test_run_survives_random_faults(method, cluster):
     random.seed(method.label)
     plan = []
     now = 1.0
@@ -229,11 +224,8 @@ def test_many_faults_at_random_moments(method, cluster):
 
 
 @pytest.mark.soak
-def test_a_machine_is_lost_with_models_on_it(cluster):
-    """Of workers that meet in pairs: what they had done is kept, though nobody had looked.
-
-    There is room for heirs on the other machine.
-    """
+def test_pairwise_run_keeps_progress_after_machine_loss(cluster):
+    """No evaluation saved the models. The other node has capacity for replacements."""
     raylet = cluster.nodes[-1].all_processes["raylet"][0].process.pid
 
     def kill(step, now):
@@ -246,6 +238,6 @@ def test_a_machine_is_lost_with_models_on_it(cluster):
     )  # fmt: skip
     assert run.status == StopReason.TOO_FEW_WORKERS
     assert run.failures[-1].startswith("Ray: models are lost, and known up to step ")
-    assert run.trace.n_steps >= 190  # of the last steps some may not have been taken
+    assert run.trace.n_steps >= 190  # the last few steps may be incomplete
     again = ag.replay(run.trace, large(), 0.05, evaluations=1)
     np.testing.assert_array_equal(again.models[:, 0], run.model)

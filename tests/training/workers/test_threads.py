@@ -1,4 +1,4 @@
-"""Workers that are threads: what may come between one and the next thing that they do."""
+"""Race conditions and shutdown of the thread backend."""
 
 from __future__ import annotations
 
@@ -15,22 +15,29 @@ import pytest
 import asgrad as ag
 from asgrad.trace import JobStatus
 from asgrad.training.workers import threads as workers
-from asgrad.training.workers.base import TimeoutClock, Job, FailurePolicy, WorkerHealth, RunContext, Stopwatch
+from asgrad.training.workers.base import (
+    FailurePolicy,
+    Job,
+    RunContext,
+    Stopwatch,
+    TimeoutClock,
+    WorkerHealth,
+)
 
 
-class Waits(ag.Problem):
-    """A gradient of draw 1 waits for an event."""
+class BlockingProblem(ag.Problem):
+    """The gradient of draw 1 blocks until an event is set."""
 
     n_workers, dim = 1, 2
 
     def __init__(self):
-        self.go_on, self.began = threading.Event(), threading.Event()
+        self.release, self.began = threading.Event(), threading.Event()
 
     def gradient(self, x, worker, draw=0, rng=None):
         """x."""
         if draw == 1:
             self.began.set()
-            self.go_on.wait(20.0)
+            self.release.wait(20.0)
         return x
 
     def loss(self, x):
@@ -43,9 +50,9 @@ class Waits(ag.Problem):
 
 
 @pytest.fixture
-def session_of_one():
-    """A session of one thread that is busy with a late job, the job, and what was delivered."""
-    problem, delivered = Waits(), []
+def blocked_session():
+    """A session whose only thread is stuck in a job, with its problem, job and deliveries."""
+    problem, delivered = BlockingProblem(), []
     session = ag.Threads(min_timeout=0.01, timeout_factor=1e-9).open(
         RunContext(problem, 7, "float64", 0, Stopwatch(0.0), delivered.extend, threading.Event())
     )
@@ -54,21 +61,20 @@ def session_of_one():
     session.submit(late, np.ones((2, 1)))
     assert problem.began.wait(20.0)
     yield session, problem, late, delivered
-    problem.go_on.set()
+    problem.release.set()
     session.close()
 
 
-def until(happened):
-    """Wait for it."""
+def wait_until(condition):
     end = time.monotonic() + 20.0
-    while not happened() and time.monotonic() < end:
+    while not condition() and time.monotonic() < end:
         time.sleep(0.01)
-    assert happened()
+    assert condition()
 
 
-def test_a_job_given_while_a_late_thread_is_replaced_is_done(session_of_one, monkeypatch):
-    """It comes from another thread between the moving of the inbox and the change of worker."""
-    session, problem, late, delivered = session_of_one
+def test_job_submitted_during_replacement_runs(blocked_session, monkeypatch):
+    """It is submitted after the inbox is moved and before the worker is swapped."""
+    session, problem, late, delivered = blocked_session
     job = Job(1, 0, 0, 2, 0.0)
     original = type(session._workers[0]).replace_if_running
     giving = threading.Thread(target=session.submit, args=(job, np.ones((2, 1))))
@@ -79,76 +85,70 @@ def test_a_job_given_while_a_late_thread_is_replaced_is_done(session_of_one, mon
         time.sleep(0.2)
         return fresh
 
-    monkeypatch.setattr(type(session._workers[0]), "replaced", slowly)
+    monkeypatch.setattr(type(session._workers[0]), "replace_if_running", slowly)
     time.sleep(0.02)
     old = session._workers[0].thread
     assert [arrival.job for arrival in session.wait(0.0)] == [late]
     giving.join()
-    until(lambda: [arrival.job for arrival in delivered] == [job])
-    problem.go_on.set()
+    wait_until(lambda: [arrival.job for arrival in delivered] == [job])
+    problem.release.set()
     old.join(20.0)
     assert not old.is_alive()
     assert [arrival.job for arrival in delivered] == [job]
 
 
-def test_a_thread_that_ends_its_late_job_in_time_is_not_replaced(session_of_one, monkeypatch):
-    """It has begun the next job, which must not be left behind with it."""
-    session, problem, late, delivered = session_of_one
+def test_thread_finishing_just_in_time_is_not_replaced(blocked_session, monkeypatch):
+    session, problem, late, delivered = blocked_session
     job, worker = Job(1, 0, 0, 2, 0.0), session._workers[0]
     original = type(worker).replace_if_running
 
     def after_its_end(worker, which):
-        problem.go_on.set()
-        until(lambda: [arrival.job for arrival in delivered] == [late])
+        problem.release.set()
+        wait_until(lambda: [arrival.job for arrival in delivered] == [late])
         return original(worker, which)
 
-    monkeypatch.setattr(type(worker), "replaced", after_its_end)
+    monkeypatch.setattr(type(worker), "replace_if_running", after_its_end)
     time.sleep(0.02)
     assert session.wait(0.0) == []
     assert session._workers[0] is worker
     session.submit(job, np.ones((2, 1)))
-    until(lambda: [arrival.job for arrival in delivered] == [late, job])
+    wait_until(lambda: [arrival.job for arrival in delivered] == [late, job])
 
 
-def test_nobody_is_late_while_the_process_is_stopped():
-    """As by Ctrl-Z: what is under way then has its whole deadline before it once more."""
-    moments = iter((1.0, 1.0, 1.5, 1.5, 3602.0, 3602.0, 3602.5, 3602.5))
-    awake, found = TimeoutClock(lambda: next(moments)), []
+def test_timeout_restarts_after_process_suspension():
+    times = iter((1.0, 1.0, 1.5, 1.5, 3602.0, 3602.0, 3602.5, 3602.5))
+    clock, elapsed = TimeoutClock(lambda: next(times)), []
     for _ in range(4):
-        awake.look()
-        found.append(awake.after(0.5))
-    assert found == [0.5, 1.0, 0.0, 0.5]
+        clock.look()
+        elapsed.append(clock.after(0.5))
+    assert elapsed == [0.5, 1.0, 0.0, 0.5]
 
 
-def test_two_who_find_a_thread_late_replace_it_once(session_of_one):
-    """The run's thread, and one that deals with several events, may look at the same time."""
-    session, _, late, _ = session_of_one
+def test_timed_out_thread_is_replaced_once(blocked_session):
+    session, _, late, _ = blocked_session
     worker = session._workers[0]
     fresh = worker.replace_if_running(late)
     assert worker.replace_if_running(late) is None
     fresh.stop()
 
 
-def test_who_leaves_something_behind_calls_the_runs_thread():
-    """After its turn a worker computes; all others may wait for what still stands in the queue."""
-    problem, wanted, seen = Waits(), threading.Event(), []
+def test_worker_wakes_main_thread_for_pending_events():
+    problem, wanted, seen = BlockingProblem(), threading.Event(), []
     problem.gradient = lambda x, *job: seen.append(wanted.is_set()) or x
     context = RunContext(
         problem, 7, "float64", 0, Stopwatch(0.0), lambda events: not events, wanted
     )
     session = ag.Threads().open(context)
     session.submit(Job(0, 0, 0, 1, 0.0), np.ones((2, 1)))
-    until(lambda: len(seen) == 2)
+    wait_until(lambda: len(seen) == 2)
     session.close()
-    assert seen == [False, True]  # the first is computed while the session is opened
+    assert seen == [False, True]  # the first gradient is the warm-up
 
 
 @pytest.mark.parametrize("place", [ag.Threads(), ag.Virtual("fixed")], ids=["threads", "virtual"])
-def test_a_gradient_that_would_end_its_thread_is_the_jobs_failure(place):
-    """What is no Exception ends a thread without a word, and its worker would be waited for; in
-    virtual time it would end the whole run."""
-    problem = Waits()
-    problem.go_on.set()
+def test_system_exit_fails_only_the_job(place):
+    problem = BlockingProblem()
+    problem.release.set()
     gradient = problem.gradient
 
     def leaves(x, worker, draw=0, rng=None):
@@ -162,8 +162,7 @@ def test_a_gradient_that_would_end_its_thread_is_the_jobs_failure(place):
     assert run.trace.jobs.fate[3] == JobStatus.LOST
 
 
-def test_a_worker_that_cannot_begin_is_said_before_the_run(monkeypatch):
-    """Nobody would ever find it late; the threads that have begun are stopped."""
+def test_worker_setup_error_stops_started_threads(monkeypatch):
     computation_of = workers.make_computation
 
     def scarce(context, worker):
@@ -176,22 +175,25 @@ def test_a_worker_that_cannot_begin_is_said_before_the_run(monkeypatch):
     before = set(threading.enumerate())
     with pytest.raises(MemoryError, match="no more"):
         ag.train(problem, "pure", 0.1, steps=5)
-    until(lambda: not set(threading.enumerate()) - before)
+    wait_until(lambda: not set(threading.enumerate()) - before)
 
 
-def test_last_jobs_are_waited_for_as_long_as_they_may_take(monkeypatch):
-    """Twice the longest of their run, and at least 30 s."""
+def test_exit_timeout_is_twice_the_longest_job(monkeypatch):
+    """With a minimum of 30 s."""
     waited = []
 
-    class Leaving:
+    class FakeThread:
         def join(self, timeout):
             waited.append(timeout)
 
     monkeypatch.setattr(workers, "_EXITING", WeakKeyDictionary())
-    slow, fast = WorkerHealth(FailurePolicy.of(ag.Threads())), WorkerHealth(FailurePolicy.of(ag.Threads()))
+    slow, fast = (
+        WorkerHealth(FailurePolicy.of(ag.Threads())),
+        WorkerHealth(FailurePolicy.of(ag.Threads())),
+    )
     slow.durations.extend([200.0, 500.0])
     fast.durations.append(0.1)
-    threads = Leaving(), Leaving()
+    threads = FakeThread(), FakeThread()
     workers.join_at_exit(threads[:1], [fast, slow])
     workers.join_at_exit(threads[1:], [fast])
     workers._wait_for_last_jobs()
@@ -224,26 +226,25 @@ ag.train(Slow(), {method!r}, 0.1, steps=2, evaluate_every=None)
 
 
 @pytest.mark.parametrize("method", ["pure", "ad-psgd"])
-def test_a_process_ends_after_the_jobs_that_are_under_way(method):
-    """Torch aborts a process that ends while another thread is on its way back to Python."""
-    done = subprocess.run(
+def test_process_exit_waits_for_running_jobs(method):
+    """Torch aborts if the process exits while another thread is returning to Python."""
+    process = subprocess.run(
         [sys.executable, "-c", LATE.format(method=method)], capture_output=True, timeout=100
     )
-    said = done.stdout.split()
-    assert done.returncode == 0, done.stderr
-    assert said.count(b"begun") == said.count(b"ended") > 1
+    words = process.stdout.split()
+    assert process.returncode == 0, process.stderr
+    assert words.count(b"begun") == words.count(b"ended") > 1
 
 
 @pytest.mark.parametrize(
     "options", [{"sleep": ag.times.Fixed(scale=(0.0, 1e308))}, {"slowdown": [1.0, 1e308]}]
 )
-def test_a_thread_sleeps_no_longer_than_a_system_can_wait(options):
-    """Centuries are enough."""
+def test_sleep_is_capped_at_system_limit(options):
     pause = workers.SleepSchedule(ag.Threads(**options), 2, seed=0).after(1, 0, 0.0, 1.0)
     assert 1e8 < pause <= threading.TIMEOUT_MAX
 
 
-def test_slowdowns_may_be_a_series_with_any_index():
+def test_slowdown_accepts_pandas_series():
     slowdown = pd.Series([1.0, 2.0], index=[7, 3])
     problem = ag.problems.Tridiagonal(3, n_workers=2)
     run = ag.train(problem, "pure", 0.1, workers=ag.Threads(slowdown=slowdown), steps=3)

@@ -1,4 +1,4 @@
-"""PyTorch modules on actors of Ray: each has its own rows, and draws what a replay draws."""
+"""PyTorch modules on Ray actors."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from asgrad.problems.torch import TorchProblem  # noqa: E402
 pytestmark = pytest.mark.xdist_group("Ray")
 
 
-def test_a_run_with_dropout_and_data_sets_of_unequal_size_replays(monkeypatch):
-    """Bit for bit; what is sent to the workers together is the data once."""
+def test_dropout_and_unequal_shards_replay_exactly(monkeypatch):
+    """Each worker receives only its own shard."""
     rows = torch.randn(5000, 20, generator=torch.Generator().manual_seed(0))
     data = [
         torch.utils.data.TensorDataset(part, (part[:, 0] > 0).long())
@@ -32,13 +32,13 @@ def test_a_run_with_dropout_and_data_sets_of_unequal_size_replays(monkeypatch):
     problem = TorchProblem(module, nn.functional.cross_entropy, data, batch=16)
     sizes, part_of = [], TorchProblem.part_of
 
-    def noted(self, worker):
+    def recording_part_of(self, worker):
         part = part_of(self, worker)
         sizes.append(part._training.source.n_rows)
         return part
 
-    monkeypatch.setattr(TorchProblem, "part_of", noted)
-    workers = ag.Ray(wait_timeout=600.0)  # on a busy machine PyTorch is loaded late
+    monkeypatch.setattr(TorchProblem, "part_of", recording_part_of)
+    workers = ag.Ray(wait_timeout=600.0)  # importing torch is slow on a busy machine
     run = ag.train(problem, "pure+private-momentum:0.5", 0.05, workers=workers, steps=60)
     assert not run.failures
     assert sizes == [500, 4500]
@@ -46,8 +46,8 @@ def test_a_run_with_dropout_and_data_sets_of_unequal_size_replays(monkeypatch):
 
 
 @pytest.mark.soak
-def test_actors_open_their_own_data_and_send_codes_that_may_be_lost(tmp_path):
-    """Each leaves its process's number where it opens its data set."""
+def test_actors_open_their_own_datasets(tmp_path):
+    """Each factory call records its process ID. Payloads are compressed and may be dropped."""
 
     def opened(worker):
         (tmp_path / f"{worker}.{os.getpid()}").touch()

@@ -1,4 +1,4 @@
-"""Workers in virtual time: `train` over them is `simulate`, then `replay`, bit for bit."""
+"""Training in virtual time equals `simulate` followed by `replay`, bit for bit."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ METHODS = [cls() for cls in catalogue(ag.methods).values()] + [
     ag.methods.Rennala(batch=5, stop_stale=True),
 ]
 TIMES = [
-    ag.times.Fixed(scale=[0.1, 0.2, 0.3, 0.7]),  # sums that tie but for rounding: 0.1 + 0.2 > 0.3
+    ag.times.Fixed(scale=[0.1, 0.2, 0.3, 0.7]),  # ties up to rounding: 0.1 + 0.2 > 0.3
     ag.times.Fixed(scale=[0.3, 0.3, 0.3, 0.1]),
     ag.times.Normal(),
     ag.times.Exponential(),
-    ag.times.Poisson(scale=0.7),  # whole seconds, often 0
+    ag.times.Poisson(scale=0.7),  # integer seconds, often 0
     ag.times.Stragglers(),
 ]
 N = 4
@@ -45,7 +45,7 @@ def quadratic() -> ag.Problem:
 
 
 def check(method, times, *, seed=3, **limits):
-    """Run it in virtual time; it is what simulate and replay say. Return the run."""
+    """Train in virtual time, compare with `simulate` and `replay`, and return the run."""
     run = ag.train(
         quadratic(), method, 0.05, workers=ag.Virtual(times), seed=seed, evaluate_every=None,
         **limits,
@@ -60,8 +60,8 @@ def check(method, times, *, seed=3, **limits):
 
 @pytest.mark.parametrize("times", TIMES, ids=lambda times: times.label)
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method.label)
-def test_a_run_is_what_simulate_and_replay_say(method, times):
-    """Ended by each kind of limit, also where it is met in the middle of a tie, or at once."""
+def test_run_matches_simulate_and_replay(method, times):
+    """For each kind of limit, including one reached within a tie or immediately."""
     assert check(method, times, steps=30).status == StopReason.STEPS
     assert check(method, times, jobs=45, seed=4).status == StopReason.JOBS
     assert check(method, times, until_time=4.2).status == StopReason.TIME  # 6 · 0.7
@@ -71,40 +71,39 @@ def test_a_run_is_what_simulate_and_replay_say(method, times):
 
 @pytest.mark.parametrize("links", ["", "+links:latency=0.2"])
 @pytest.mark.parametrize("cap", [1, 2, 3])
-def test_workers_that_come_and_go_take_turns_alike(cap, links):
-    """Also where nobody is there, and jobs are owed."""
+def test_outages_with_limited_concurrency_match(cap, links):
+    """Includes periods with no worker online, during which jobs are deferred."""
     times = f"exponential:scale=1+outages:uptime=3,downtime=3{links}"
     assert check(f"buffered:size=2,concurrency={cap}", times, steps=60).trace.summary.n_lost > 10
 
 
-def test_steps_without_any_gradient_are_warned_of_alike():
-    """Jobs of 1 s are given up after 0.5."""
-    with pytest.warns(AsgradWarning, match="no gradient arrived in 3 steps") as said:
+def test_empty_steps_warn_as_in_simulate():
+    """Jobs take 1 s and are abandoned after 0.5 s."""
+    with pytest.warns(AsgradWarning, match="no gradient arrived in 3 steps") as warnings:
         check("mindflayer:allotted=0.5", "fixed", steps=3)
-    assert len(said) == 2
+    assert len(warnings) == 2
 
 
-def test_a_norm_that_overflows_from_the_start_is_divergence_alike():
-    """Every number of the gradient is finite."""
+def test_initial_norm_overflow_is_divergence():
+    """Every entry of the gradient is finite."""
     problem = ag.problems.Tridiagonal(4, n_workers=2, x0=np.full(4, 1e200))
     run = ag.train(problem, "pure", 0.1, workers=ag.Virtual("fixed"), steps=5)
     assert [run.status] == ag.replay(run.trace, problem, 0.1).status == ["diverged"]
 
 
-def test_what_rounding_takes_is_put_back_alike():
-    """It counts after some thousands of jobs, and then decides ties."""
+def test_rounding_correction_matches_simulate():
+    """It decides ties after a few thousand jobs."""
     check(ag.methods.Pure(), TIMES[0], jobs=6000)
 
 
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method.label)
-def test_a_worker_that_needs_no_time_is_played_alike(method):
-    """Nobody else gets a turn if it is given job after job."""
+def test_zero_duration_worker_matches_simulate(method):
     check(method, ag.times.Fixed(scale=[0.3, 0.0, 0.3, 0.1]), jobs=45)
 
 
 @compiled(RULE)
 def _restart_once(state, worker, read_step, step, out):
-    """Pure, which restarts worker 1 at its first step."""
+    """Asynchronous SGD that restarts worker 1 at the first step."""
     decisions.apply(out, 1.0)
     decisions.take_step(out)
     if step == 0:
@@ -113,16 +112,16 @@ def _restart_once(state, worker, read_step, step, out):
 
 
 @compiled(RULE)
-def _name_another(state, worker, read_step, step, out):
-    """Pure, whose jobs go to the next worker; but none comes after one of worker state[0]."""
+def _assign_next(state, worker, read_step, step, out):
+    """Asynchronous SGD that assigns state[1] workers ahead, except after worker state[0]."""
     decisions.apply(out, 1.0)
     decisions.take_step(out)
     if worker != state[0]:
         decisions.assign(out, (worker + state[1]) % N)
 
 
-class InTurns(CompiledMethod):
-    """A rule for whose jobs all take turns."""
+class TakesTurns(CompiledMethod):
+    """A method whose jobs go to the worker that has been idle longest."""
 
     name = "in-turns"
 
@@ -134,39 +133,38 @@ class InTurns(CompiledMethod):
 
 
 @pytest.mark.parametrize("times", ["linear", "linear+links:latency=0.7"])
-def test_who_is_at_work_does_not_line_up(times):
-    """Nor one whose gradient is on its way: no job ever waits for another."""
-    jobs = check(InTurns(_name_another, range(N), (-1, 1)), times, until_time=12.0).trace.jobs
+def test_busy_worker_gets_no_second_job(times):
+    """A worker whose gradient is in transit also counts as busy."""
+    jobs = check(TakesTurns(_assign_next, range(N), (-1, 1)), times, until_time=12.0).trace.jobs
     for worker in range(N):
         own = jobs.worker == worker
         assert (jobs.assign_time[own][1:] >= jobs.arrival_time[own][:-1]).all()
 
 
-def test_a_job_that_is_owed_stays_so_when_a_run_goes_on(tmp_path):
-    """There are five jobs for four workers, and worker 0 lines up no more."""
+def test_deferred_job_survives_resume(tmp_path):
+    """Five jobs for four workers."""
     pytest.importorskip("safetensors")
-    method = InTurns(_name_another, [*range(N), 0], (0, 0))
-    whole = check(method, "linear", steps=9)
-    kept = {"workers": ag.Virtual("linear"), "checkpoints": ag.Checkpoints(tmp_path), "seed": 3}
-    ag.train(quadratic(), method, 0.05, steps=4, **kept)
-    rest = ag.train(quadratic(), method, 0.05, steps=9, resume=True, **kept)
-    assert rest.trace.equals(whole.trace)
+    method = TakesTurns(_assign_next, [*range(N), 0], (0, 0))
+    reference = check(method, "linear", steps=9)
+    saving = {"workers": ag.Virtual("linear"), "checkpoints": ag.Checkpoints(tmp_path), "seed": 3}
+    ag.train(quadratic(), method, 0.05, steps=4, **saving)
+    rest = ag.train(quadratic(), method, 0.05, steps=9, resume=True, **saving)
+    assert rest.trace.equals(reference.trace)
 
 
-def test_who_is_restarted_and_has_to_wait_for_its_turn_finishes_nothing():
-    """At 1 the jobs of 1 and 0 go to 2 and 3, which have waited longer; so nothing ends at 1.5. At
-    10 it is their turn again."""
+def test_restarted_worker_waits_for_its_turn():
+    """At t = 1, the jobs go to workers 2 and 3, so nothing finishes at t = 1.5."""
     trace = check(
-        InTurns(_restart_once, [0, 1]), ag.times.Fixed([1.0, 1.5, 9.0, 9.0]), steps=5
+        TakesTurns(_restart_once, [0, 1]), ag.times.Fixed([1.0, 1.5, 9.0, 9.0]), steps=5
     ).trace
     assert trace.step_times.tolist() == [1, 10, 10, 11, 11.5]
     assert trace.jobs.worker.tolist() == [0, 1, 2, 3, 1, 0, 2, 3]
 
 
-class Whim(ag.Method):
-    """Decides by chance, within the rules: queues, cancelled jobs, a table, several steps."""
+class RandomDecisions(ag.Method):
+    """Makes random valid decisions: queued and canceled jobs, a table, several steps."""
 
-    name = "whim"
+    name = "method"
 
     def __init__(self, share_cancelled, share_assigned):
         self.share_cancelled, self.share_assigned = share_cancelled, share_assigned
@@ -209,61 +207,60 @@ class Whim(ag.Method):
     st.sampled_from([0.1, 0.3]),
     st.lists(st.sampled_from([0.1, 0.2, 0.3, 0.6, 1.0]), min_size=N, max_size=N),
 )
-def test_methods_of_ones_own_are_played_alike(seed, share_cancelled, share_assigned, scale):
-    """Whatever they decide, where many arrivals tie."""
-    whim = Whim(share_cancelled, share_assigned)
-    check(whim, ag.times.Fixed(scale=scale), jobs=60, seed=seed)
+def test_random_method_matches_simulate_with_ties(seed, share_cancelled, share_assigned, scale):
+    method = RandomDecisions(share_cancelled, share_assigned)
+    check(method, ag.times.Fixed(scale=scale), jobs=60, seed=seed)
 
 
-class Late(ag.Times):
-    """A time of one's own, which depends on the start."""
+class StartDependentTimes(ag.Times):
+    """Durations that depend on the start time."""
 
     def seconds(self, worker, draw, start):
         return 0.1 * (worker + 1) + 0.05 * start
 
 
-class Wrong(ag.Times):
-    """The second job of worker 1 takes no time that could be."""
+class NanTimes(ag.Times):
+    """The second job of worker 1 has a NaN duration."""
 
     def seconds(self, worker, draw, start):
         return np.nan if (worker, draw) == (1, 1) else 1.0
 
 
-class Still(ag.Times):
-    """Nothing takes time."""
+class ZeroTimes(ag.Times):
+    """All durations are zero."""
 
     def seconds(self, worker, draw, start):
         return 0.0
 
 
-def test_times_of_ones_own():
-    check(ag.methods.Pure(), Late(), steps=50)
+def test_user_defined_times():
+    check(ag.methods.Pure(), StartDependentTimes(), steps=50)
 
 
-def test_times_that_are_none_are_refused_as_in_simulate(refused):
-    """In the same words."""
+def test_invalid_duration_error_matches_simulate(refused):
     options = {"steps": 50}
-    workers = ag.Virtual(Wrong())
+    workers = ag.Virtual(NanTimes())
     text = refused(
         lambda: ag.train(quadratic(), ag.methods.Pure(), 0.1, workers=workers, **options)
     )
-    assert text == refused(lambda: ag.simulate(ag.methods.Pure(), Wrong(), n_workers=N, **options))
+    assert text == refused(
+        lambda: ag.simulate(ag.methods.Pure(), NanTimes(), n_workers=N, **options)
+    )
     assert "got nan for worker 1. It was asked for draw 1." in text
 
 
-def test_a_run_whose_time_stands_still_is_refused(refused, monkeypatch):
-    """Unless a limit ends it."""
+def test_stalled_clock_is_rejected_without_other_limit(refused, monkeypatch):
     monkeypatch.setattr("asgrad.engine.simulation.stall_detection._EVENTS", 50)
-    workers, method = ag.Virtual(Still()), ag.methods.Pure()
+    workers, method = ag.Virtual(ZeroTimes()), ag.methods.Pure()
     assert "train: time stands still at 0 s: the last 40" in refused(
         lambda: ag.train(quadratic(), method, 0.1, workers=workers, until_time=1.0)
     )
-    check(method, Still(), steps=5000)
-    check(method, Still(), jobs=5000)
+    check(method, ZeroTimes(), steps=5000)
+    check(method, ZeroTimes(), jobs=5000)
 
 
-class Tired(ag.Times):
-    """Each job takes longer than the last one of its worker, which it has to remember."""
+class StatefulTimes(ag.Times):
+    """Each job takes 10% longer than the previous job of its worker."""
 
     def __init__(self):
         self.last = {}
@@ -273,16 +270,15 @@ class Tired(ag.Times):
         return self.last[worker, draw]
 
 
-def test_times_that_remember_go_on_as_if_they_had_not_been_cut_off(tmp_path):
-    """Those of a new process have to be asked again for the jobs of the old one."""
+def test_stateful_times_are_restored_on_resume(tmp_path):
     pytest.importorskip("safetensors")
-    whole = check(ag.methods.Pure(), Tired(), jobs=40)
+    reference = check(ag.methods.Pure(), StatefulTimes(), jobs=40)
     for jobs in (9, 40):
         run = ag.train(
-            quadratic(), "pure", 0.05, workers=ag.Virtual(Tired()), seed=3, jobs=jobs,
+            quadratic(), "pure", 0.05, workers=ag.Virtual(StatefulTimes()), seed=3, jobs=jobs,
             checkpoints=ag.Checkpoints(tmp_path / "run"), resume=jobs == 40,
         )  # fmt: skip
-    assert run.trace.equals(whole.trace)
+    assert run.trace.equals(reference.trace)
 
 
 @pytest.mark.parametrize("times", TIMES[::2], ids=lambda times: times.label)
@@ -292,14 +288,14 @@ def test_times_that_remember_go_on_as_if_they_had_not_been_cut_off(tmp_path):
         ag.methods.Shuffled(),  # queues
         ag.methods.Ringmaster(max_delay=2, stop_stale=True),  # cancels
         ag.methods.Ringleader(),  # a table
-        Whim(0.1, 0.3),
+        RandomDecisions(0.1, 0.3),
     ],
     ids=lambda method: method.label,
 )
-def test_a_run_that_was_cut_off_goes_on_as_if_it_had_not_been(method, times, tmp_path):
-    """Wherever it was: by its limit, by a callback that raises, or between two checkpoints."""
+def test_resume_matches_uninterrupted_run(method, times, tmp_path):
+    """After a limit, after a callback error, and from intermediate checkpoints."""
     pytest.importorskip("safetensors")
-    whole = check(method, times, jobs=40)
+    reference = check(method, times, jobs=40)
 
     def train(folder, **options):
         return ag.train(
@@ -309,9 +305,9 @@ def test_a_run_that_was_cut_off_goes_on_as_if_it_had_not_been(method, times, tmp
 
     def resumed(folder):
         run = train(folder, jobs=40, resume=True)
-        assert run.trace.header == whole.trace.header
-        assert run.trace.equals(whole.trace)
-        np.testing.assert_array_equal(run.model, whole.model)
+        assert run.trace.header == reference.trace.header
+        assert run.trace.equals(reference.trace)
+        np.testing.assert_array_equal(run.model, reference.model)
 
     for jobs in (0, 7, 20):
         short = train(f"limit-{jobs}", jobs=jobs)
@@ -329,14 +325,14 @@ def test_a_run_that_was_cut_off_goes_on_as_if_it_had_not_been(method, times, tmp
     with pytest.raises(RuntimeError, match="no more"):
         train("raised", jobs=40, on_arrival=broken)
     resumed("raised")
-    for path in list_checkpoints(tmp_path / "raised")[1:-1:8]:  # as many as there was time for
+    for path in list_checkpoints(tmp_path / "raised")[1:-1:8]:  # those that were written in time
         for name in (path.name, "journal"):
             shutil.copytree(path.parent / name, tmp_path / f"alone-{path.name}" / name)
         resumed(f"alone-{path.name}")
 
 
-class Three(ag.Method):
-    """One worker has three jobs at a time; what it loses anybody may do."""
+class ThreeJobs(ag.Method):
+    """Keeps three jobs on one worker. Lost jobs may go to any worker."""
 
     any_worker = True
 
@@ -358,36 +354,34 @@ class Three(ag.Method):
         "fixed+links:server_bandwidth=1,size=0,upload=3+away:workers=0,begins=3.5,ends=99",
     ],
 )
-def test_a_run_that_is_stopped_at_any_event_goes_on_as_if_it_had_not_been(
-    times, tmp_path, monkeypatch
-):
-    """Also where a worker has gone, and not all that it had is known to be lost."""
+def test_resume_at_any_event_matches_uninterrupted_run(times, tmp_path, monkeypatch):
+    """Includes stops after a worker left and before all its jobs are reported lost."""
     pytest.importorskip("safetensors")
-    heard, stop_at, handle = 0, 0, Live.handle
+    n_events, stop_at, handle = 0, 0, Live.handle
 
-    def counted(live, event):
-        nonlocal heard
-        heard += 1
-        live.interrupted |= heard == stop_at
-        return handle(live, event)
+    def counted(loop, event):
+        nonlocal n_events
+        n_events += 1
+        loop.interrupted |= n_events == stop_at
+        return handle(loop, event)
 
     monkeypatch.setattr(Live, "handle", counted)
     options = {"workers": ag.Virtual(times), "evaluate_every": None}
-    whole = ag.train(quadratic(), Three(), 0.05, until_time=14.0, **options)
-    assert (whole.trace.jobs.fate == ag.trace.JobStatus.LOST).sum() == 3
-    assert whole.trace.n_steps > 2
-    for stop_at in range(1, heard + 1):
+    reference = ag.train(quadratic(), ThreeJobs(), 0.05, until_time=14.0, **options)
+    assert (reference.trace.jobs.fate == ag.trace.JobStatus.LOST).sum() == 3
+    assert reference.trace.n_steps > 2
+    for stop_at in range(1, n_events + 1):
         options["checkpoints"] = ag.Checkpoints(tmp_path / str(stop_at), steps=1)
-        heard = 0
-        ag.train(quadratic(), Three(), 0.05, until_time=13.0, **options)
-        heard = -1000
-        again = ag.train(quadratic(), Three(), 0.05, until_time=14.0, resume=True, **options)
-        assert again.trace.equals(whole.trace)
-        np.testing.assert_array_equal(again.model, whole.model)
+        n_events = 0
+        ag.train(quadratic(), ThreeJobs(), 0.05, until_time=13.0, **options)
+        n_events = -1000
+        again = ag.train(quadratic(), ThreeJobs(), 0.05, until_time=14.0, resume=True, **options)
+        assert again.trace.equals(reference.trace)
+        np.testing.assert_array_equal(again.model, reference.model)
 
 
-def test_evaluations_go_by_virtual_time():
-    """After all that happens at their moment; where nothing has changed there is none."""
+def test_evaluations_follow_virtual_time():
+    """An evaluation follows all events at its time, and is skipped if nothing changed."""
     problem = ag.problems.Quadratic(np.ones(2), n_workers=2)
     options = {"workers": ag.Virtual(ag.times.Fixed(scale=1.0)), "until_time": 6.0}
     run = ag.train(problem, ag.methods.Pure(), 0.1, evaluate_every=1.5, **options)
@@ -399,8 +393,7 @@ def test_evaluations_go_by_virtual_time():
     assert run.steps.tolist() == [0, 2, 4, 6, 8, 10, 12]
 
 
-def test_a_target_ends_a_run_at_the_same_step_every_time():
-    """Evaluations take no time: none comes late."""
+def test_target_stops_at_the_same_step():
     options = {"target": 0.2, "evaluate_every": 0.5, "seed": 1}
     runs = [
         ag.train(quadratic(), "sync", 0.2, workers=ag.Virtual("exponential"), **options)
@@ -409,23 +402,23 @@ def test_a_target_ends_a_run_at_the_same_step_every_time():
     assert {run.status for run in runs} == {StopReason.TARGET}
     assert runs[0].trace.equals(runs[1].trace)
     np.testing.assert_array_equal(runs[0].times, runs[1].times)
-    # The end is the moment of the evaluation that saw it; no other before did.
+    # The run ends at the first evaluation that reaches the target.
     assert runs[0].trace.header.end_time == runs[0].times[-1]
     assert (runs[0].gradient_norm[:-1] > 0.2).all()
 
 
-def test_what_an_evaluation_raises_ends_the_run():
+def test_evaluation_error_ends_run():
     def broken(step, now, loss, norm):
         if step > 3:
-            raise RuntimeError("no room for the log")
+            raise RuntimeError("log is full")
 
-    with pytest.raises(RuntimeError, match="no room for the log"):
+    with pytest.raises(RuntimeError, match="log is full"):
         ag.train(
             quadratic(), "pure", 0.1, workers=ag.Virtual("linear"), steps=50, on_evaluation=broken
         )
 
 
-def test_ctrl_c_ends_a_run_in_order():
+def test_ctrl_c_stops_run_cleanly():
     def stop(step, now):
         if step == 10:
             signal.raise_signal(signal.SIGINT)
@@ -435,8 +428,7 @@ def test_ctrl_c_ends_a_run_in_order():
     assert run.trace.n_steps == 11
 
 
-def test_gradients_of_jobs_that_are_called_off_are_not_computed():
-    """Nor of those that the run does not wait for: what a run takes is its arrivals' gradients."""
+def test_canceled_jobs_are_not_computed():
     computed = []
 
     class Counting(ag.Problem):
@@ -463,42 +455,40 @@ def test_gradients_of_jobs_that_are_called_off_are_not_computed():
 
 
 @pytest.mark.parametrize("limit", [{"steps": 5}, {"steps": 11}, {"until_time": 3.1}])
-def test_the_evaluation_at_a_runs_end_moves_none_of_those_after_it(limit, tmp_path):
-    """The next is due before another step is taken."""
+def test_final_evaluation_does_not_shift_schedule_on_resume(limit, tmp_path):
     pytest.importorskip("safetensors")
-    problem, kept = ag.problems.Tridiagonal(4, n_workers=3), ag.Checkpoints(tmp_path)
+    problem, saving = ag.problems.Tridiagonal(4, n_workers=3), ag.Checkpoints(tmp_path)
     options = {"workers": ag.Virtual("linear"), "evaluate_every": 3.3}
-    whole = ag.train(problem, "pure", 0.1, steps=40, **options)
-    short = ag.train(problem, "pure", 0.1, checkpoints=kept, **limit, **options)
-    rest = ag.train(problem, "pure", 0.1, steps=40, checkpoints=kept, resume=True, **options)
-    assert rest.steps.tolist() == sorted({*whole.steps, short.trace.n_steps})
+    reference = ag.train(problem, "pure", 0.1, steps=40, **options)
+    short = ag.train(problem, "pure", 0.1, checkpoints=saving, **limit, **options)
+    rest = ag.train(problem, "pure", 0.1, steps=40, checkpoints=saving, resume=True, **options)
+    assert rest.steps.tolist() == sorted({*reference.steps, short.trace.n_steps})
 
 
-def test_a_checkpoint_is_resumed_with_the_same_times_only(tmp_path, refused):
-    """Neither with others nor on real workers, and the other way round."""
+def test_resume_requires_same_times(tmp_path, refused):
     pytest.importorskip("safetensors")
 
     def train(folder, workers, **options):
-        kept = ag.Checkpoints(tmp_path / folder)
-        return ag.train(quadratic(), "pure", 0.1, workers=workers, checkpoints=kept, **options)
+        saving = ag.Checkpoints(tmp_path / folder)
+        return ag.train(quadratic(), "pure", 0.1, workers=workers, checkpoints=saving, **options)
 
     virtual = ag.Virtual("linear")
     train("virtual", virtual, steps=5)
     train("threads", ag.Threads(), steps=5)
-    for workers, said in ((ag.Threads(), "measured"), (ag.Virtual("sqrt"), "sqrt")):
+    for workers, label in ((ag.Threads(), "measured"), (ag.Virtual("sqrt"), "sqrt")):
         text = refused(lambda w=workers: train("virtual", w, steps=9, resume=True))
-        assert f"times = linear, this one has {said}" in text
+        assert f"times = linear, this one has {label}" in text
     text = refused(lambda: train("threads", virtual, steps=9, resume=True))
     assert "times = measured, this one has linear" in text
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "expected"),
     [
         ({"times": 3.0}, "Virtual: times must be a Times, for instance"),
         ({"times": "liner"}, "Did you mean 'linear'"),
         ({"times": "linear", "n_workers": 2.5}, "Virtual: n_workers must be an integer"),
     ],
 )
-def test_bad_options_are_refused(options, said, refused):
-    assert said in refused(lambda: ag.Virtual(**options))
+def test_invalid_options_are_rejected(options, expected, refused):
+    assert expected in refused(lambda: ag.Virtual(**options))

@@ -1,4 +1,4 @@
-"""What all workers of `train` do: in virtual time, threads, on Ray and on a stand-in for Ray."""
+"""Behavior shared by all worker backends: virtual time, threads, fake Ray and real Ray."""
 
 from __future__ import annotations
 
@@ -48,12 +48,12 @@ METHODS = [
 ]
 
 
-PATIENCE = 600.0  # seconds: on a machine that has much to do processes start late
+WAIT_TIMEOUT = 600.0  # seconds; processes start slowly on a busy machine
 
 
 @pytest.fixture(scope="module")
 def real_ray():
-    """A Ray of this machine that all tests share."""
+    """A local Ray instance shared by the tests of this module."""
     if importlib.util.find_spec("ray") is None:
         pytest.skip("Ray is not installed")
     import ray
@@ -61,7 +61,7 @@ def real_ray():
     with local_only(ray):
         ray.init(
             address="local",
-            num_cpus=6,  # for two runs at once
+            num_cpus=6,  # enough for two concurrent runs
             include_dashboard=False,
             log_to_driver=False,
             logging_level="error",
@@ -72,33 +72,33 @@ def real_ray():
     ray.shutdown()
 
 
-def workers_on(on, request):
-    """A class of workers."""
+def get_backend(on, request):
+    """Return the constructor of the named backend."""
     if on == "threads":
         return ag.Threads
     if on == "virtual":
         return partial(ag.Virtual, ag.times.Exponential(0.01))
     if on == "ray":
         request.getfixturevalue("real_ray")
-        return partial(ag.Ray, wait_timeout=PATIENCE)
+        return partial(ag.Ray, wait_timeout=WAIT_TIMEOUT)
     request.getfixturevalue("fake")
     return ag.Ray
 
 
 @pytest.fixture(params=["virtual", *REAL])
 def kind(request):
-    """Each class of workers."""
-    return workers_on(request.param, request)
+    """Each backend."""
+    return get_backend(request.param, request)
 
 
 @pytest.fixture(params=REAL)
 def real(request):
-    """Each class of those whose jobs take the time that they take."""
-    return workers_on(request.param, request)
+    """Each backend that runs in wall-clock time."""
+    return get_backend(request.param, request)
 
 
 class Faulty(ag.Problem):
-    """f = ‖x‖²/2; what goes wrong is said by (worker, draw)."""
+    """f = ‖x‖²/2, with faults injected by (worker, draw)."""
 
     n_workers, dim = 3, 4
 
@@ -107,7 +107,6 @@ class Faulty(ag.Problem):
         self.parent = os.getpid()
 
     def gradient(self, x, worker, draw=0, rng=None):
-        """x plus noise, unless a fault is due."""
         fault = self.faults.get((worker, draw)) or self.always.get(worker)
         if draw == 0:
             fault = None  # workers may compute draw 0 to warm up
@@ -137,20 +136,20 @@ class Faulty(ag.Problem):
         return x
 
 
-def until(happened):
-    """What ends a run, by Ctrl-C, when a job of a kind arrives, however long that takes."""
+def interrupt_when(condition):
+    """Return an arrival callback that sends Ctrl-C when a job satisfies `condition`."""
     ended = []
 
-    def look(job):
-        if not ended and happened(job):  # a second signal would break it off
+    def callback(job):
+        if not ended and condition(job):  # a second signal would abort the run
             ended.append(job)
             signal.raise_signal(signal.SIGINT)
 
-    return look
+    return callback
 
 
 def train(problem, method, workers, on_arrival=None, on_open=None, **options):
-    """A run from ones, and the check of its books and bits."""
+    """Train from a vector of ones, then check the job accounting and the exact replay."""
     start = np.ones(problem.dim)
     account = Account(problem.n_workers, on_arrival)
 
@@ -178,18 +177,17 @@ def train(problem, method, workers, on_arrival=None, on_open=None, **options):
         assert (jobs.assign_time[own] <= start_times).all()
         assert (start_times <= ends).all()
         assert (start_times[1:] >= ends[:-1] - 0.05).all()
-    with tempfile.TemporaryDirectory() as folder:  # reading checks that the tables fit together
+    with tempfile.TemporaryDirectory() as folder:  # loading validates the tables
         assert ag.Trace.load(run.trace.save(f"{folder}/trace")).equals(run.trace)
     healthy = Faulty(dim=problem.dim)
-    again = ag.replay(run.trace, healthy, 0.1, x0=start, evaluations=1)
-    np.testing.assert_array_equal(again.models[:, 0], run.model)
+    replayed = ag.replay(run.trace, healthy, 0.1, x0=start, evaluations=1)
+    np.testing.assert_array_equal(replayed.models[:, 0], run.model)
     return run, counts
 
 
 @pytest.mark.on_ray
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method.label)
-def test_a_run_replays_bit_for_bit(method, kind):
-    """Whatever the method; its books balance."""
+def test_run_replays_exactly(method, kind):
     run, counts = train(Faulty(), method, kind(), steps=40, seed=3)
     assert run.status == StopReason.STEPS
     assert counts[JobStatus.LOST] == 0
@@ -197,7 +195,7 @@ def test_a_run_replays_bit_for_bit(method, kind):
 
 
 FEEDBACK = "top-k:k=1,feedback=true"
-REMEMBERING = [
+STATEFUL_RECIPES = [
     f"pure+{FEEDBACK}",
     f"random+{FEEDBACK}",
     f"ringmaster:max_delay=1,stop_stale=true+{FEEDBACK}",
@@ -207,10 +205,10 @@ REMEMBERING = [
 ]
 
 
-@pytest.mark.parametrize("recipe", REMEMBERING)
-def test_what_workers_remember_and_local_steps_replay_bit_for_bit(recipe, kind):
-    """Gradients that fail, or are refused, move nothing; nobody has forgotten."""
-    # So many since a method may call jobs off before they fail.
+@pytest.mark.parametrize("recipe", STATEFUL_RECIPES)
+def test_stateful_encoders_and_local_steps_replay_exactly(recipe, kind):
+    """Failed and rejected gradients leave the encoder state unchanged."""
+    # Several faults, because a method may cancel a job before it fails.
     refused = {(worker, draw): "nan" for worker in range(3) for draw in (3, 7, 11)}
     run, counts = train(Faulty({**refused, (0, 4): "raise"}), recipe, kind(), steps=60, seed=3)
     assert run.status == StopReason.STEPS
@@ -219,7 +217,7 @@ def test_what_workers_remember_and_local_steps_replay_bit_for_bit(recipe, kind):
 
 
 class DiesOnce(Faulty):
-    """Worker 1 dies in the first job from its third on that is not called off before."""
+    """Worker 1 dies in the first job with draw >= 3 that it starts."""
 
     def __init__(self):
         super().__init__()
@@ -236,55 +234,61 @@ class DiesOnce(Faulty):
         return super().gradient(x, worker, draw, rng)
 
 
-@pytest.mark.parametrize("recipe", REMEMBERING[:3])
-def test_an_actor_that_dies_has_forgotten(recipe, fake):
-    """The first of its jobs that arrives afterwards is fresh, and the replay begins anew there."""
+@pytest.mark.parametrize("recipe", STATEFUL_RECIPES[:3])
+def test_dead_actor_resets_encoder_state(recipe, fake):
+    """Its next accepted job is marked as fresh."""
     problem = DiesOnce()
     run, _ = train(
         problem, recipe, ag.Ray(), until_time=60.0, seed=3,
-        on_arrival=until(lambda job: job.worker == 1 and job.draw > (problem.died or [99])[0] + 1),
+        on_arrival=interrupt_when(
+            lambda job: job.worker == 1 and job.draw > (problem.died or [99])[0] + 1
+        ),
     )  # fmt: skip
     assert run.status == StopReason.INTERRUPTED
     jobs = run.trace.jobs
-    came = (jobs.worker == 1) & np.isin(jobs.fate, (JobStatus.APPLIED, JobStatus.DROPPED))
-    later = np.flatnonzero(came & (jobs.draw > problem.died[0]))
+    delivered = (jobs.worker == 1) & np.isin(jobs.fate, (JobStatus.APPLIED, JobStatus.DROPPED))
+    later = np.flatnonzero(delivered & (jobs.draw > problem.died[0]))
     assert np.flatnonzero(jobs.fresh).tolist() == later[:1].tolist()
 
 
-def test_a_thread_that_is_given_up_has_forgotten():
-    """Likewise, after its deadline."""
+def test_abandoned_thread_resets_encoder_state():
     run, counts = train(
-        Faulty({(2, 8): "hang"}), REMEMBERING[0], ag.Threads(timeout_factor=1.0, min_timeout=1.0),
-        until_time=60.0, on_arrival=until(lambda job: (job.worker, job.draw) == (2, 10)),
+        Faulty({(2, 8): "hang"}), STATEFUL_RECIPES[0], ag.Threads(timeout_factor=1.0, min_timeout=1.0),
+        until_time=60.0, on_arrival=interrupt_when(lambda job: (job.worker, job.draw) == (2, 10)),
     )  # fmt: skip
     assert counts[JobStatus.LOST] == 1
     assert run.trace.jobs.worker[run.trace.jobs.fresh == 1].tolist() == [2]
 
 
-@pytest.mark.parametrize("recipe", REMEMBERING[:4])
-def test_after_a_resume_workers_remember(recipe, real, tmp_path):
-    """Also from a checkpoint of the midst of a run, when they were at later jobs already."""
-    kept = ag.Checkpoints(tmp_path / "kept", steps=5)
+@pytest.mark.parametrize("recipe", STATEFUL_RECIPES[:4])
+def test_resume_restores_encoder_state(recipe, real, tmp_path):
+    """Also from a mid-run checkpoint, when workers had started later jobs."""
+    checkpoints = ag.Checkpoints(tmp_path / "kept", steps=5)
     for steps in (30, 60):
-        run, _ = train(Faulty(), recipe, real(), steps=steps, checkpoints=kept, resume=steps > 30)
+        run, _ = train(
+            Faulty(), recipe, real(), steps=steps, checkpoints=checkpoints, resume=steps > 30
+        )
         assert not run.trace.jobs.fresh.any()
         shutil.rmtree(list_checkpoints(tmp_path / "kept")[-1])
 
 
-def test_actors_that_do_not_say_what_they_remember_have_forgotten(fake, tmp_path, monkeypatch):
-    """Of each the first job that arrives after a resume is fresh.
-
-    Bit for bit the replay, which forgets just there, says the same of what they did.
-    """
-    monkeypatch.setattr("asgrad.training.workers.ray.worker.RayWorker.encoder_state", lambda worker: None)
-    kept = ag.Checkpoints(tmp_path / "kept")
-    before, _ = train(Faulty(), REMEMBERING[0], ag.Ray(), steps=30, checkpoints=kept)
+def test_missing_encoder_state_resets_on_resume(fake, tmp_path, monkeypatch):
+    """The first job of each worker after the resume is marked as fresh."""
+    monkeypatch.setattr(
+        "asgrad.training.workers.ray.worker.RayWorker.encoder_state", lambda worker: None
+    )
+    checkpoints = ag.Checkpoints(tmp_path / "kept")
+    before, _ = train(Faulty(), STATEFUL_RECIPES[0], ag.Ray(), steps=30, checkpoints=checkpoints)
     assert not before.trace.jobs.fresh.any()
-    run, _ = train(Faulty(), REMEMBERING[0], ag.Ray(), steps=90, checkpoints=kept, resume=True)
+    run, _ = train(
+        Faulty(), STATEFUL_RECIPES[0], ag.Ray(), steps=90, checkpoints=checkpoints, resume=True
+    )
     jobs = run.trace.jobs
-    came = (jobs.fate == JobStatus.APPLIED) & (jobs.arrival_time > before.trace.header.end_time)
-    assert came.sum() == 60
-    first = [np.flatnonzero(came & (jobs.worker == worker))[:1] for worker in range(3)]
+    delivered = (jobs.fate == JobStatus.APPLIED) & (
+        jobs.arrival_time > before.trace.header.end_time
+    )
+    assert delivered.sum() == 60
+    first = [np.flatnonzero(delivered & (jobs.worker == worker))[:1] for worker in range(3)]
     assert np.flatnonzero(jobs.fresh).tolist() == sorted(np.concatenate(first).tolist())
 
 
@@ -299,8 +303,7 @@ def test_actors_that_do_not_say_what_they_remember_have_forgotten(fake, tmp_path
     ],
     ids=str,
 )
-def test_only_codes_travel(encoder, dtype, n_bytes, fake, monkeypatch):
-    """Of K numbers index and value, or a few bits each; bits come back as they were."""
+def test_only_compressed_payloads_are_sent(encoder, dtype, n_bytes, fake, monkeypatch):
     lengths, taken = [], type(encoder).unpack
     monkeypatch.setattr(
         type(encoder), "unpack",
@@ -311,19 +314,19 @@ def test_only_codes_travel(encoder, dtype, n_bytes, fake, monkeypatch):
     run = ag.train(problem, recipe, 0.1, workers=ag.Ray(), steps=20, dtype=dtype)
     assert len(lengths) >= 20
     assert set(lengths) == {n_bytes}
-    again = ag.replay(run.trace, Faulty(dim=60_000), 0.1, dtype=dtype, evaluations=0)
-    np.testing.assert_array_equal(again.models[:, 0], run.model)
+    replayed = ag.replay(run.trace, Faulty(dim=60_000), 0.1, dtype=dtype, evaluations=0)
+    np.testing.assert_array_equal(replayed.models[:, 0], run.model)
 
 
-class Elsewhere(shared_memory.SlotPool):
-    """Memory that no actor reaches, as if all were on other machines."""
+class UnreachablePool(shared_memory.SlotPool):
+    """A slot pool that appears to be on another machine."""
 
     def __init__(self, dim, dtype):
         super().__init__(dim, dtype)
         self.address = self.address._replace(machine="another")
 
 
-LARGE = [*METHODS, ag.methods.Rennala(batch=90)]  # the last holds more than there are places
+LARGE = [*METHODS, ag.methods.Rennala(batch=90)]  # the last exceeds the slot limit
 CASES = [("fake", method, reached) for method in LARGE for reached in (True, False)] + [
     ("real_ray", ag.methods.Shuffled(wait=2), True),
     pytest.param("real_ray", ag.methods.Ringleader(), False, marks=pytest.mark.soak),
@@ -332,59 +335,56 @@ CASES = [("fake", method, reached) for method in LARGE for reached in (True, Fal
 
 @pytest.mark.skipif(sys.platform != "linux", reason="memory is shared on Linux only")
 @pytest.mark.parametrize(("ray_in_use", "method", "reached"), CASES)
-def test_large_gradients_stay_as_long_as_they_are_read(ray_in_use, method, reached, request):
-    """Those written in place and those that come through the object store, whatever holds them."""
+def test_large_gradients_stay_valid_while_in_use(ray_in_use, method, reached, request):
+    """Covers both shared memory and the object store."""
     request.getfixturevalue(ray_in_use)
     if not reached:
         request.getfixturevalue("monkeypatch").setattr(
-            asgrad.training.workers.ray.session, "OwnPlaces", Elsewhere
+            asgrad.training.workers.ray.session, "SlotPool", UnreachablePool
         )
     opened, seen = [], set()
 
-    def look(job):
+    def callback(job):
         seen.update(worker.slots is not None for worker in opened[0]._workers)
 
     problem = Faulty({(1, 3): "nan", (2, 4): "raise", (0, 4): "die"}, dim=15_000)
-    steps = 5 if method.label == "rennala:batch=90" else 40  # more gradients than there are places
+    steps = 5 if method.label == "rennala:batch=90" else 40  # more gradients than slots
     run, counts = train(
         problem,
         method,
-        ag.Ray(wait_timeout=PATIENCE),
+        ag.Ray(wait_timeout=WAIT_TIMEOUT),
         steps=steps,
         seed=3,
         on_open=opened.append,
-        on_arrival=look,
+        on_arrival=callback,
     )
     assert run.status == StopReason.STEPS
     assert reached in seen
-    assert not (seen - {reached, False})  # False as well while an actor is started anew
+    assert not (seen - {reached, False})  # also False during a restart
     assert counts[JobStatus.LOST] >= 1
 
 
 @pytest.mark.parametrize("dtype", ["float64", "float32"])
-def test_compiled_problems_give_the_same_bits(kind, dtype):
-    """Kernels in workers, encoders too, on arrays as they are handed over, and in replay."""
+def test_compiled_problem_replays_exactly(kind, dtype):
     problem = ag.problems.Softmax(
         "digits", n_workers=3, split="label", batch=16, regularization=0.01
     )
     recipe = "pure+clip:0.2+delay-compensation:0.5,decay=0.9"
     run = ag.train(problem, recipe, 0.1, workers=kind(), steps=30, dtype=dtype)
-    again = ag.replay(run.trace, problem, 0.1, dtype=dtype, evaluations=1)
-    np.testing.assert_array_equal(again.models[:, 0], run.model)
+    replayed = ag.replay(run.trace, problem, 0.1, dtype=dtype, evaluations=1)
+    np.testing.assert_array_equal(replayed.models[:, 0], run.model)
     rest = "delay-compensation:0.5,decay=0.9"
     unclipped = ag.replay(run.trace, problem, 0.1, dtype=dtype, evaluations=1, recipe=rest)
     assert (unclipped.models[:, 0] != run.model).any()
 
 
-def test_large_models_give_the_same_bits(kind):
-    """Models that do not travel with the call."""
+def test_large_model_replays_exactly(kind):
     run, counts = train(Faulty(dim=150_000), ag.methods.Pure(), kind(), steps=30)
     assert run.status == StopReason.STEPS
     assert counts[JobStatus.APPLIED] == 30
 
 
-def test_what_a_worker_raises_loses_its_job_and_the_run_goes_on(kind):
-    """The worker gets another job; NaN is refused likewise. Every step waits for all workers."""
+def test_worker_error_loses_only_its_job(kind):
     faults = {(1, 3): "raise", (1, 5): "raise", (0, 7): "nan"}
     run, _ = train(Faulty(faults), ag.methods.Sync(), kind(), steps=20)
     assert run.status == StopReason.STEPS
@@ -398,19 +398,17 @@ def test_what_a_worker_raises_loses_its_job_and_the_run_goes_on(kind):
     assert (jobs.worker == 1).sum() > 8
 
 
-class Stumbling(Faulty):
-    """The first gradient of every worker raises, and each third one after it."""
+class IntermittentlyFaulty(Faulty):
+    """Every third gradient raises, starting with the first."""
 
     def gradient(self, x, worker, draw=0, rng=None):
-        """As of any other."""
         if draw % 3 == 0:
             raise OSError("image file is truncated")
         return super().gradient(x, worker, draw, rng)
 
 
-def test_a_worker_that_fails_now_and_then_stays(kind):
-    """However long the run: a few rows that nobody can read are no reason to go on without it."""
-    run, counts = train(Stumbling(), ag.methods.Sync(), kind(restarts=1), steps=10)
+def test_intermittent_failures_keep_worker(kind):
+    run, counts = train(IntermittentlyFaulty(), ag.methods.Sync(), kind(restarts=1), steps=10)
     assert run.status == StopReason.STEPS
     assert counts[JobStatus.LOST] >= 3 * 5
 
@@ -419,20 +417,17 @@ class Broken(Faulty):
     """Every gradient raises."""
 
     def gradient(self, x, worker, draw=0, rng=None):
-        """Nothing."""
         raise RuntimeError("no such column")
 
 
-def test_a_gradient_that_always_raises_ends_the_run_before_it_begins(kind):
-    """As the gradient's own error, or in one line where it comes from another process."""
+def test_persistent_error_fails_before_start(kind):
     with pytest.raises((RuntimeError, ag.AsgradError), match="no such column") as caught:
         train(Broken(), ag.methods.Pure(), kind(restarts=0), steps=5)
     if isinstance(kind(), ag.Ray):
         assert str(caught.value) == "Ray: no worker could start: RuntimeError: no such column"
 
 
-def test_a_worker_that_dies_is_started_anew(real):
-    """Killed by the system in the middle of a job."""
+def test_dead_worker_is_restarted(real):
     if real is ag.Threads:
         pytest.skip("a thread cannot be killed")
     problem = Faulty({(1, 3): "die", (2, 4): "die"})
@@ -443,7 +438,7 @@ def test_a_worker_that_dies_is_started_anew(real):
         return min(arrived) == 12
 
     run, _ = train(
-        problem, ag.methods.Pure(), real(), until_time=60.0, on_arrival=until(all_are_back)
+        problem, ag.methods.Pure(), real(), until_time=60.0, on_arrival=interrupt_when(all_are_back)
     )
     jobs = run.trace.jobs
     lost = jobs.fate == JobStatus.LOST
@@ -458,8 +453,7 @@ def test_a_worker_that_dies_is_started_anew(real):
     [ag.methods.Random(), ag.methods.Shuffled(), ag.methods.Minibatch()],
     ids=lambda method: method.label,
 )
-def test_jobs_of_a_worker_that_is_gone_go_to_others(method, kind):
-    """Where the method gives jobs to any worker; as many stay under way as before."""
+def test_jobs_of_offline_worker_are_reassigned(method, kind):
     problem = Faulty(always={2: "raise"})
     run, counts = train(problem, method, kind(restarts=1), steps=60)
     assert run.status == StopReason.STEPS
@@ -468,8 +462,7 @@ def test_jobs_of_a_worker_that_is_gone_go_to_others(method, kind):
     assert counts[JobStatus.IN_FLIGHT] <= concurrency
 
 
-def test_a_worker_that_fails_too_often_leaves(kind):
-    """The others go on; a method that needs it ends with a clear status."""
+def test_worker_is_dropped_after_repeated_failures(kind):
     problem = Faulty(always={2: "raise"})
     run, counts = train(problem, ag.methods.Pure(), kind(restarts=2), steps=40)
     assert run.status == StopReason.STEPS
@@ -478,26 +471,22 @@ def test_a_worker_that_fails_too_often_leaves(kind):
     assert stuck.status == StopReason.TOO_FEW_WORKERS
 
 
-def test_a_worker_that_hangs_is_replaced(real):
-    """Past its deadline its job is lost, and it comes back."""
+def test_hung_worker_is_replaced(real):
     problem = Faulty({(0, 8): "hang"})
     run, _ = train(problem, ag.methods.Sync(), real(timeout_factor=20.0, min_timeout=1.5), steps=20)
-    assert (
-        run.status == StopReason.STEPS
-    )  # of all workers; on a busy machine others may be late, too
+    assert run.status == StopReason.STEPS
+    # On a busy machine, other jobs may also time out.
     assert any(text.startswith("worker 0, draw 8: no answer within") for text in run.failures)
 
 
-def test_a_thread_that_hangs_is_never_forgiven():
-    """Each that is left behind holds memory, however many jobs go well in between."""
+def test_hung_threads_count_permanently():
     problem, limits = Faulty({(0, 1): "hang", (0, 4): "hang"}), {"first_deadline": 1.0}
     run, _ = train(problem, ag.methods.Sync(), ag.Threads(restarts=1, **limits), steps=20)
     assert run.status == StopReason.TOO_FEW_WORKERS
     assert run.trace.n_steps == 3
 
 
-def test_a_worker_that_hangs_in_one_of_its_first_jobs_is_replaced(real):
-    """There is no median yet to measure it by."""
+def test_first_deadline_applies_to_early_jobs(real):
     run, _ = train(Faulty({(2, 1): "hang"}), ag.methods.Sync(), real(first_deadline=1.5), steps=20)
     assert run.status == StopReason.STEPS
     assert "worker 2, draw 1: no answer within 1.5 s" in run.failures
@@ -511,20 +500,18 @@ def test_a_worker_that_hangs_in_one_of_its_first_jobs_is_replaced(real):
     ],
     ids=lambda method: method.label,
 )
-def test_a_worker_that_hangs_in_a_job_that_was_called_off_is_replaced(method, real):
-    """The jobs that wait behind it are done."""
+def test_worker_hung_in_canceled_job_is_replaced(method, real):
     run, _ = train(
         Faulty({(1, 40): "hang long"}), method,
-        real(min_timeout=0.5, timeout_factor=2.0, restarts=20),  # a busy machine is late at times
-        until_time=100.0, on_arrival=until(lambda job: job.worker == 1 and job.draw > 40),
+        real(min_timeout=0.5, timeout_factor=2.0, restarts=20),  # tolerate a busy machine
+        until_time=100.0, on_arrival=interrupt_when(lambda job: job.worker == 1 and job.draw > 40),
     )  # fmt: skip
     jobs = run.trace.jobs
     assert jobs.fate[(jobs.worker == 1) & (jobs.draw == 40)] == JobStatus.CANCELLED
     assert run.status == StopReason.INTERRUPTED
 
 
-def test_too_many_bad_gradients_end_the_run_as_diverged(kind):
-    """Refused, counted, and the model stays finite."""
+def test_too_many_nonfinite_gradients_mean_divergence(kind):
     problem = Faulty(always=dict.fromkeys(range(3), "nan"))
     run, _ = train(problem, ag.methods.Pure(), kind(), steps=1000, max_nonfinite=5)
     assert run.status == StopReason.DIVERGED
@@ -532,8 +519,7 @@ def test_too_many_bad_gradients_end_the_run_as_diverged(kind):
     assert np.isfinite(run.model).all()
 
 
-def test_slow_workers_take_longer(real):
-    """By the factor that is asked for."""
+def test_slowdown_lengthens_jobs(real):
     run, _ = train(Faulty(), ag.methods.Pure(), real(slowdown=[1.0, 1.0, 20.0]), steps=400)
     took = run.trace.jobs.arrival_time - run.trace.jobs.start_time
     done = run.trace.jobs.fate == JobStatus.APPLIED
@@ -543,34 +529,33 @@ def test_slow_workers_take_longer(real):
     assert np.median(took[slow]) > 4 * np.median(took[fast])
 
 
-def test_a_worker_may_sleep_longer_than_a_system_can_wait(real):
-    """Its job is still under way when the run ends."""
+def test_huge_slowdown_does_not_overflow(real):
     run, _ = train(Faulty(), "pure", real(slowdown=[1, 1, 1e308]), until_time=0.5)
     assert run.failures == []
     assert 2 not in run.trace.jobs.worker[run.trace.jobs.fate == JobStatus.APPLIED]
 
 
-def test_a_cut_off_run_is_resumed(kind, tmp_path):
-    """Jobs that were under way are given out again, none is applied twice."""
+def test_interrupted_run_resumes(kind, tmp_path):
     pytest.importorskip("safetensors")
-    kept = ag.Checkpoints(tmp_path, steps=5)
-    train(Faulty(), ag.methods.Shuffled(), kind(), steps=20, checkpoints=kept)
-    run, _ = train(Faulty(), ag.methods.Shuffled(), kind(), steps=45, checkpoints=kept, resume=True)
+    checkpoints = ag.Checkpoints(tmp_path, steps=5)
+    train(Faulty(), ag.methods.Shuffled(), kind(), steps=20, checkpoints=checkpoints)
+    run, _ = train(
+        Faulty(), ag.methods.Shuffled(), kind(), steps=45, checkpoints=checkpoints, resume=True
+    )
     assert run.trace.n_steps == 45
 
 
-def test_workers_are_used_again_while_a_job_of_the_run_before_still_runs(real):
-    again = real()
-    run, _ = train(Faulty({(1, 1): 2.0}), ag.methods.Pure(), again, steps=20)
+def test_backend_is_reusable_while_old_job_runs(real):
+    workers = real()
+    run, _ = train(Faulty({(1, 1): 2.0}), ag.methods.Pure(), workers, steps=20)
     assert run.status == StopReason.STEPS
     late = (run.trace.jobs.worker == 1) & (run.trace.jobs.draw == 1)
     assert run.trace.jobs.fate[late] == JobStatus.IN_FLIGHT
-    run, _ = train(Faulty(dim=7), ag.methods.Sync(), again, steps=20)
+    run, _ = train(Faulty(dim=7), ag.methods.Sync(), workers, steps=20)
     assert run.status == StopReason.STEPS
 
 
-def test_one_object_serves_two_runs_at_once(kind):
-    """Each has its own session; on_open shows it before the first job is given out."""
+def test_backend_serves_concurrent_runs(kind):
     workers, sessions, met = kind(), [], threading.Barrier(2, timeout=60.0)
 
     def opened(session):
@@ -592,8 +577,7 @@ def test_one_object_serves_two_runs_at_once(kind):
         workers.restarts = 5
 
 
-def test_what_on_open_raises_ends_the_run_before_it_begins(kind):
-    """Its workers are stopped."""
+def test_on_open_error_ends_run_before_start(kind):
 
     def broken(session):
         raise RuntimeError("no such pid")
@@ -606,9 +590,8 @@ def test_what_on_open_raises_ends_the_run_before_it_begins(kind):
     assert not arrived
 
 
-def test_what_is_refused(kind):
-    """In one clear line, before any work."""
-    with pytest.raises(ag.AsgradError, match="the problem has 3 workers, n_workers is 4"):
+def test_invalid_common_options_are_rejected(kind):
+    with pytest.raises(ag.AsgradError, match="n_workers must match the problem's 3 workers, got 4"):
         ag.train(Faulty(), ag.methods.Pure(), 0.1, steps=5, workers=kind(n_workers=4))
     with pytest.raises(ag.AsgradError, match="n_workers must be an integer >= 1"):
         kind(n_workers=0)
@@ -616,7 +599,7 @@ def test_what_is_refused(kind):
         kind(restarts=-1)
 
 
-def test_what_is_refused_of_workers_that_take_time(real):
+def test_invalid_timing_options_are_rejected(real):
     method = ag.methods.Pure()
     with pytest.raises(ag.AsgradError, match="one number for each of the 3"):
         ag.train(Faulty(), method, 0.1, steps=5, workers=real(slowdown=[1.0]))
@@ -629,22 +612,19 @@ def test_what_is_refused_of_workers_that_take_time(real):
 
 @pytest.fixture
 def fake(monkeypatch):
-    """The stand-in for Ray."""
     module = FakeRay()
     monkeypatch.setitem(sys.modules, "ray", module)
     return module
 
 
-def test_a_model_version_is_stored_once_and_only_if_large(fake):
-    """Sync gives three workers the same model: one put a step; a small model travels along."""
+def test_only_large_models_are_stored_once_per_step(fake):
     train(Faulty(), ag.methods.Sync(), ag.Ray(), steps=10)
     assert fake.n_puts == 1  # the problem
     train(Faulty(dim=150_000), ag.methods.Sync(), ag.Ray(), steps=10)
     assert fake.n_puts == 2 + 11
 
 
-def test_the_last_of_several_runs_stops_the_ray_that_the_first_has_started(fake):
-    """Not the first to end."""
+def test_last_run_stops_shared_ray(fake):
     opened, ended = threading.Event(), threading.Event()
 
     def first():
@@ -670,47 +650,43 @@ def test_the_last_of_several_runs_stops_the_ray_that_the_first_has_started(fake)
     assert not fake.is_initialized()
 
 
-def test_a_cluster_without_room_is_said(fake):
-    """With what was asked for and what there is."""
-    fake.room = 0
-    said = r"no worker was ready within 0\.05 s: each asks for .* or give more patience"
-    with pytest.raises(ag.AsgradError, match=said):
+def test_no_capacity_error_lists_resources(fake):
+    fake.capacity = 0
+    expected = r"no worker was ready within 0\.05 s: each requests .* or increase wait_timeout"
+    with pytest.raises(ag.AsgradError, match=expected):
         train(Faulty(), ag.methods.Pure(), ag.Ray(wait_timeout=0.05), steps=10)
-    assert not fake.is_initialized()  # what was started is stopped
+    assert not fake.is_initialized()  # the local instance is stopped
 
 
-def test_a_cluster_with_room_for_some_is_said(fake):
-    """The data of the others would not be heard, without a word."""
-    fake.room = 2
+def test_partial_capacity_warns(fake):
+    fake.capacity = 2
     with pytest.warns(ag.errors.AsgradWarning, match=r"[12] of 3 workers were ready .* others"):
         train(Faulty(), ag.methods.Pure(), ag.Ray(wait_timeout=0.5), steps=10)
 
 
 class HangsAtStart(Faulty):
-    """Worker 1 hangs in the gradient with which it starts, so many times."""
+    """Worker 1 hangs in its warm-up gradient, `n_hangs` times."""
 
-    n_hangs, go_on = 0, threading.Event()
+    n_hangs, release = 0, threading.Event()
 
     def gradient(self, x, worker, draw=0, rng=None):
-        """As ever from then on."""
         if worker == 1 and draw == 0 and HangsAtStart.n_hangs > 0:
             HangsAtStart.n_hangs -= 1
-            HangsAtStart.go_on.wait(20.0)
+            HangsAtStart.release.wait(20.0)
         return super().gradient(x, worker, draw, rng)
 
 
 @pytest.fixture
 def hanging(fake):
-    """It, and the fake Ray; in the end those that hang are let go."""
-    HangsAtStart.go_on.clear()
+    """The fake Ray. Releases hung actors after the test."""
+    HangsAtStart.release.clear()
     yield fake
     HangsAtStart.n_hangs = 0
-    HangsAtStart.go_on.set()
+    HangsAtStart.release.set()
 
 
 @pytest.mark.parametrize("wait_timeout", [20.0, 0.5])
-def test_an_actor_that_hangs_while_it_starts_is_replaced(wait_timeout, hanging):
-    """Before the run begins, and while all wait for it."""
+def test_actor_hung_at_start_is_replaced(wait_timeout, hanging):
     HangsAtStart.n_hangs = 2
     workers = ag.Ray(wait_timeout=wait_timeout, start_deadline=1.0)
     run, _ = train(HangsAtStart(), ag.methods.Sync(), workers, steps=20, until_time=60.0)
@@ -718,8 +694,7 @@ def test_an_actor_that_hangs_while_it_starts_is_replaced(wait_timeout, hanging):
     assert len(hanging.actors) == 3 + 2
 
 
-def test_an_actor_that_always_hangs_while_it_starts_is_given_up(hanging):
-    """A method that needs its worker ends; where all do, it is said."""
+def test_actor_always_hung_at_start_is_dropped(hanging):
     HangsAtStart.n_hangs = 10**9
     options = {"start_deadline": 0.5, "restarts": 1}
     workers = ag.Ray(wait_timeout=0.3, **options)
@@ -733,9 +708,8 @@ def test_an_actor_that_always_hangs_while_it_starts_is_given_up(hanging):
         ag.train(one, ag.methods.Pure(), 0.1, workers=ag.Ray(wait_timeout=20.0, **options), steps=5)
 
 
-def test_actors_that_take_long_for_their_first_gradient_are_waited_for(fake, monkeypatch):
-    """Past all patience, if nobody else is there: data may take minutes to load."""
-    warned, said = threading.Event(), []
+def test_slow_first_gradient_extends_wait(fake, monkeypatch):
+    warned, expected = threading.Event(), []
 
     class Loads(Faulty):
         def gradient(self, x, worker, draw=0, rng=None):
@@ -745,32 +719,34 @@ def test_actors_that_take_long_for_their_first_gradient_are_waited_for(fake, mon
     monkeypatch.setattr(
         asgrad.training.workers.ray.session,
         "mention",
-        lambda text: (said.append(text), warned.set()),
+        lambda text: (expected.append(text), warned.set()),
     )
     run = ag.train(Loads(), ag.methods.Pure(), 0.1, workers=ag.Ray(wait_timeout=0.5), steps=5)
     assert run.status == StopReason.STEPS
-    assert "no worker is ready after 0.5 s, but some have started, and" in said[0]
+    assert "no worker is ready after 0.5 s, but some are still loading data" in expected[0]
 
 
-def test_a_deadline_of_starting_does_not_count_while_there_is_no_room(fake):
-    """An actor that Ray has not placed yet may wait for hours."""
-    fake.room = 2
+def test_start_deadline_excludes_wait_for_capacity(fake):
+    fake.capacity = 2
     workers = ag.Ray(wait_timeout=0.5, start_deadline=1.0, restarts=0)
 
     def comes_at_last(job):
-        if job.arrival_time > 1.6:  # a look every half second
-            fake.room = 3
+        if job.arrival_time > 1.6:  # timeouts are checked every 0.5 s
+            fake.capacity = 3
         return job.worker == 2
 
     run, _ = train(
-        Faulty(), ag.methods.Pure(), workers, until_time=60.0, on_arrival=until(comes_at_last)
+        Faulty(),
+        ag.methods.Pure(),
+        workers,
+        until_time=60.0,
+        on_arrival=interrupt_when(comes_at_last),
     )
     assert run.status == StopReason.INTERRUPTED
     assert len(fake.actors) == 3
 
 
-def test_the_actor_of_a_worker_that_is_gone_for_good_is_killed(fake):
-    """Its CPU, or GPU, is free for others while the run goes on."""
+def test_actor_of_dropped_worker_is_killed(fake):
     running = []
     run, _ = train(
         Faulty(always={1: "raise"}), ag.methods.Pure(), ag.Ray(restarts=1), steps=60,
@@ -782,20 +758,20 @@ def test_the_actor_of_a_worker_that_is_gone_for_good_is_killed(fake):
 
 
 @pytest.mark.parametrize("method", [ag.methods.Pure(), ag.methods.Random(), ag.methods.Sync()])
-def test_workers_that_come_late_join(method, fake):
-    """The run begins with those that are there, and gives the others work when they come.
+def test_late_workers_join(method, fake):
+    fake.capacity, delivered = 2, set()
 
-    It ends by Ctrl-C once all have delivered, however long that takes.
-    """
-    fake.room, came = 2, set()
-
-    def all_came(job):
-        fake.room = 3
-        came.add(job.worker)
-        return came == {0, 1, 2}
+    def all_delivered(job):
+        fake.capacity = 3
+        delivered.add(job.worker)
+        return delivered == {0, 1, 2}
 
     run, counts = train(
-        Faulty(), method, ag.Ray(wait_timeout=1.0), until_time=60.0, on_arrival=until(all_came)
+        Faulty(),
+        method,
+        ag.Ray(wait_timeout=1.0),
+        until_time=60.0,
+        on_arrival=interrupt_when(all_delivered),
     )
     assert run.status == StopReason.INTERRUPTED
     jobs = run.trace.jobs
@@ -806,8 +782,7 @@ def test_workers_that_come_late_join(method, fake):
     assert counts[JobStatus.LOST] >= 1
 
 
-def test_a_run_in_which_all_wait_for_one_that_left_waits_too(fake):
-    """For so long as `wait_timeout` says; then there are too few workers."""
+def test_stalled_run_waits_for_departed_worker(fake):
     sessions, timers = [], []
 
     def leave(step, now):
@@ -830,35 +805,33 @@ def test_a_run_in_which_all_wait_for_one_that_left_waits_too(fake):
     assert 10 < run.trace.n_steps < 30
 
 
-def test_a_run_does_not_wait_for_room_for_ever(fake):
-    """Sync has all three workers wait for one; another run may have its room, and wait for ours."""
-    fake.room = 2
+def test_wait_for_capacity_is_bounded(fake):
+    fake.capacity = 2
     run, _ = train(Faulty(), ag.methods.Sync(), ag.Ray(wait_timeout=0.5), steps=20)
     assert run.status == StopReason.TOO_FEW_WORKERS
 
 
-def test_versions_that_nobody_reads_are_freed(fake):
-    """No more of them are alive at a time than jobs, and the newest."""
-    alive, most = weakref.WeakSet(), []
+def test_unused_model_versions_are_freed(fake):
+    alive, n_alive = weakref.WeakSet(), []
     put = fake.put
 
-    def remembered(value):
+    def tracking_put(value):
         ref = put(value)
         if isinstance(value, np.ndarray):
             alive.add(ref)
         return ref
 
-    fake.put = remembered
+    fake.put = tracking_put
     train(
         Faulty(dim=150_000), ag.methods.Pure(), ag.Ray(), steps=40,
-        on_step=lambda step, now: most.append(len(alive)),
+        on_step=lambda step, now: n_alive.append(len(alive)),
     )  # fmt: skip
     assert fake.n_puts > 20
-    assert max(most) <= 3 + 2
+    assert max(n_alive) <= 3 + 2
 
 
 class Ordered(Faulty):
-    """Jobs of draw 1 end in the order of `turns`, each some time after the one before."""
+    """The jobs of draw 1 finish one at a time, in the order of `turns`."""
 
     def __init__(self, turns):
         super().__init__()
@@ -877,15 +850,14 @@ class Ordered(Faulty):
         return x
 
 
-def test_all_that_is_ready_is_taken_at_once_in_order_of_arrival(fake):
-    """Not in the order of the workers, nor of the calls."""
+def test_pending_results_keep_arrival_order(fake):
     problem, clock, ended = Ordered([2, 0, 1]), Stopwatch(0.0), threading.Event()
     session = ag.Ray().open(RunContext(problem, 1, "float64", 0, clock, lambda events: None, ended))
     try:
         jobs = [Job(row, row, 0, 1, 0.0) for row in range(3)]
         for job in jobs:
             assert session.submit(job, np.ones((4, 1)))
-        while session._to_do.qsize() < len(jobs):
+        while session._calls.qsize() < len(jobs):
             time.sleep(0.01)
         arrivals = session.wait(0.0)
         assert [arrival.job.worker for arrival in arrivals] == [2, 0, 1]
@@ -894,7 +866,6 @@ def test_all_that_is_ready_is_taken_at_once_in_order_of_arrival(fake):
 
 
 def test_workers_leave_and_join(fake):
-    """The job of one that leaves is lost; it is given another when it joins."""
     sessions, joined_at = [], []
 
     def change(step, now):
@@ -907,34 +878,40 @@ def test_workers_leave_and_join(fake):
     run, counts = train(
         Faulty(), ag.methods.Pure(), ag.Ray(), until_time=60.0, on_open=sessions.append,
         on_step=change,
-        on_arrival=until(lambda job: job.worker == 1 and job.start_time > (joined_at or [60.0])[0]),
+        on_arrival=interrupt_when(
+            lambda job: job.worker == 1 and job.start_time > (joined_at or [60.0])[0]
+        ),
     )  # fmt: skip
     assert counts[JobStatus.LOST] == 1
     jobs, times = run.trace.jobs, run.trace.step_times
     own = jobs.assign_time[jobs.worker == 1]
-    # What had arrived before it left is taken first: at most a job of each worker.
+    # Earlier arrivals, at most one per worker, are processed before it leaves.
     assert not ((own > times[24]) & (own < times[60])).any()
     assert (own > times[60]).any()
-    with pytest.raises(ag.AsgradError, match="no run is under way"):
+    with pytest.raises(ag.AsgradError, match="require a run in progress"):
         sessions[0].leave(1)
 
 
 @pytest.mark.parametrize("dtype", ["float64", "float32"])
-def test_large_gradients_that_wait_are_in_the_checkpoint(dtype, fake, tmp_path):
-    """A run that ends in the middle of a batch goes on, in place as before."""
+def test_checkpoint_includes_pending_large_gradients(dtype, fake, tmp_path):
     pytest.importorskip("safetensors")
-    kept = ag.Checkpoints(tmp_path / "kept")
-    options = {"x0": np.ones(30_001), "dtype": dtype, "workers": ag.Ray(), "checkpoints": kept}
+    checkpoints = ag.Checkpoints(tmp_path / "kept")
+    options = {
+        "x0": np.ones(30_001),
+        "dtype": dtype,
+        "workers": ag.Ray(),
+        "checkpoints": checkpoints,
+    }
     problem, method = Faulty(dim=30_001), ag.methods.Rennala(batch=5)
     ag.train(problem, method, 0.1, jobs=33, **options)
     run = ag.train(problem, method, 0.1, steps=12, resume=True, **options)
     assert run.trace.n_steps == 12
-    again = ag.replay(run.trace, problem, 0.1, x0=np.ones(30_001), evaluations=1, dtype=dtype)
-    np.testing.assert_array_equal(again.models[:, 0], run.model)
+    replayed = ag.replay(run.trace, problem, 0.1, x0=np.ones(30_001), evaluations=1, dtype=dtype)
+    np.testing.assert_array_equal(replayed.models[:, 0], run.model)
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "expected"),
     [
         ({"cpus": [1.0, 2.0]}, "cpus must hold one value for each of the 3 workers, got 2"),
         ({"gpus": -1}, "gpus must be finite and >= 0"),
@@ -946,15 +923,13 @@ def test_large_gradients_that_wait_are_in_the_checkpoint(dtype, fake, tmp_path):
         ({"wait_timeout": 0}, "wait_timeout must be finite and > 0"),
     ],
 )
-def test_what_ray_is_not_asked_for(options, said, fake):
-    """Each wrong option is named with its rule."""
-    with pytest.raises(ag.AsgradError, match=said):
+def test_invalid_ray_options_are_rejected(options, expected, fake):
+    with pytest.raises(ag.AsgradError, match=expected):
         ag.train(Faulty(), ag.methods.Pure(), 0.1, steps=5, workers=ag.Ray(**options))
 
 
-def test_an_address_where_nobody_listens_is_refused_at_once(fake):
-    """Ray itself is not asked."""
-    with socket.socket() as taken:  # bound, but it does not listen
+def test_unreachable_address_fails_before_ray_init(fake):
+    with socket.socket() as taken:  # bound but not listening
         taken.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         with pytest.raises(ag.AsgradError, match=f"no cluster at {address}: .*ray start --head"):
@@ -962,11 +937,10 @@ def test_an_address_where_nobody_listens_is_refused_at_once(fake):
     assert not fake.is_initialized()
 
 
-def test_a_cluster_that_lets_nobody_in_is_said(fake, monkeypatch, refused):
-    """Whatever Ray raises; a token may be what is missing."""
+def test_authentication_error_mentions_token(fake, monkeypatch, refused):
 
     class AuthenticationError(Exception):
-        """Of Ray's own kind."""
+        """Mimics Ray's own exception type."""
 
     def init(**options):
         raise AuthenticationError("no token found.\nRead the documentation.")
@@ -975,13 +949,12 @@ def test_a_cluster_that_lets_nobody_in_is_said(fake, monkeypatch, refused):
     workers = ag.Ray(address="auto")
     text = refused(lambda: ag.train(Faulty(), ag.methods.Pure(), 0.1, workers=workers, steps=5))
     assert (
-        "Ray: no cluster at auto: AuthenticationError: no token found. Give the HOST:PORT" in text
+        "Ray: no cluster at auto: AuthenticationError: no token found. Pass the HOST:PORT" in text
     )
     assert "RAY_AUTH_MODE=token" in text
 
 
-def test_a_ray_that_does_not_start_is_said(fake, monkeypatch, refused):
-    """In one line, as on a machine that is too busy for it."""
+def test_startup_error_is_one_line(fake, monkeypatch, refused):
 
     def init(**options):
         raise Exception("The current node timed out during startup.\nSome of the raylet failed.")
@@ -991,8 +964,7 @@ def test_a_ray_that_does_not_start_is_said(fake, monkeypatch, refused):
     assert "could not start a local instance: Exception: The current node timed out" in text
 
 
-def test_a_problem_that_cannot_be_sent_is_refused(fake, monkeypatch):
-    """Ray's own error is a page long; what is to be mended is named."""
+def test_unpicklable_problem_error_names_attribute(fake, monkeypatch):
     stored = fake.put
 
     def put(value):
@@ -1004,34 +976,34 @@ def test_a_problem_that_cannot_be_sent_is_refused(fake, monkeypatch):
     monkeypatch.setattr(fake, "put", put)
     problem = Faulty()
     problem.rows = SimpleNamespace(names=["a"], _file=SimpleNamespace(lock=threading.Lock()))
-    said = r"cannot be sent .*: TypeError: cannot pickle .* object, in its rows\.file\.lock\. Make"
-    with pytest.raises(ag.AsgradError, match=said):
+    expected = (
+        r"cannot be sent .*: TypeError: cannot pickle .*, in attribute rows\.file\.lock\. Make"
+    )
+    with pytest.raises(ag.AsgradError, match=expected):
         train(problem, ag.methods.Pure(), ag.Ray(), steps=5)
     assert not fake.is_initialized()
 
 
-def test_actors_ask_for_what_their_workers_need(fake, monkeypatch):
-    """One set of options a worker; Ray itself repeats nothing."""
-    asked = []
+def test_actor_options_match_settings(fake, monkeypatch):
+    requested = []
     remote = fake.remote
 
     def recording(cls):
-        made = remote(cls)
-        made.options = lambda **options: asked.append(options) or made
-        return made
+        actor_class = remote(cls)
+        actor_class.options = lambda **options: requested.append(options) or actor_class
+        return actor_class
 
     monkeypatch.setattr(fake, "remote", recording, raising=False)
     workers = ag.Ray(cpus=2, gpus=[1, 0.5, 0], resources={"a100": 1}, strategy="SPREAD")
     train(Faulty(), ag.methods.Pure(), workers, steps=5)
-    assert [options["num_gpus"] for options in asked] == [1, 0.5, 0]
-    assert all(options["num_cpus"] == 2 for options in asked)
-    assert all(options["resources"] == {"a100": 1} for options in asked)
-    assert all(options["scheduling_strategy"] == "SPREAD" for options in asked)
-    assert all(options["max_restarts"] == options["max_task_retries"] == 0 for options in asked)
+    assert [options["num_gpus"] for options in requested] == [1, 0.5, 0]
+    assert all(options["num_cpus"] == 2 for options in requested)
+    assert all(options["resources"] == {"a100": 1} for options in requested)
+    assert all(options["scheduling_strategy"] == "SPREAD" for options in requested)
+    assert all(options["max_restarts"] == options["max_task_retries"] == 0 for options in requested)
 
 
-def test_without_ray_it_is_said_how_to_get_it(monkeypatch):
-    """In one line."""
+def test_missing_ray_error_gives_install_command(monkeypatch):
     monkeypatch.setitem(sys.modules, "ray", None)
-    with pytest.raises(ag.AsgradError, match=r"pip install 'asgrad\[ray\]'"):
+    with pytest.raises(ag.AsgradError, match=r"pip install '\.\[ray\]'"):
         ag.train(Faulty(), ag.methods.Pure(), 0.1, steps=5, workers=ag.Ray())

@@ -1,4 +1,11 @@
-"""What a live run asks of its workers, whatever they are, and what each of them computes."""
+"""Interface between `train` and its worker backends, and the computation of a single job.
+
+A backend (`Workers`) holds frozen options. Its `open` method starts the workers of one run and
+returns a `Session`, which holds all mutable state. A session reports events in one of two ways: it
+returns them from `wait`, or it passes them to `RunContext.deliver` from any thread. Worker threads
+deliver their own gradients, so no thread has to be woken for an update. Ray results are collected
+by the thread that called `train`.
+"""
 
 from __future__ import annotations
 
@@ -9,15 +16,16 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from copy import copy
 from dataclasses import dataclass, field, fields
-from typing import Any, ClassVar, NamedTuple
+from typing import TYPE_CHECKING, ClassVar, NamedTuple, TypedDict
 
 import numpy as np
 from numba import from_dtype
+from numpy.typing import ArrayLike
 
 from asgrad.encoders import Encoder
 from asgrad.encoders.base import (
@@ -29,8 +37,8 @@ from asgrad.encoders.base import (
     strays_of,
 )
 from asgrad.errors import (
-    AsgradError,
     ArgumentTypeError,
+    AsgradError,
     as_number,
     check_integer,
     check_positive,
@@ -41,24 +49,31 @@ from asgrad.kernels import KernelPointer
 from asgrad.kernels.vectors import is_finite
 from asgrad.problems.base import Problem
 from asgrad.trace import JobStatus, Tables
-from asgrad.training.workers.encoder_state import JobHistory, RollbackMark, EncoderState
+from asgrad.training.workers.encoder_state import EncoderState, JobHistory, RollbackMark
 from asgrad.work import Work
 from asgrad.work.base import add_up_gradients, n_local_blocks, rule_of
 
-NOT_FINITE = "the gradient, or its code, holds NaN or infinity"
+if TYPE_CHECKING:
+    from asgrad.training.train import TrainingResult
+
+NOT_FINITE = "the gradient or its encoding contains NaN or infinity"
 POLL_INTERVAL = 0.5
-"""Seconds after which `Session.wait` returns in any case, so that deadlines are looked at."""
+"""Maximum seconds that `Session.wait` blocks, so that timeouts are checked regularly."""
 MAX_WAIT = 1e9
-"""Seconds that anything waits or sleeps at most; systems refuse to wait for centuries."""
-_HELD_UP = 5.0  # seconds without a look after which the process must have been stopped
-_REMEMBERED = 31  # job times that a worker's median is taken over
-_FEWEST = 5  # jobs before a worker's median counts
-_TRIED = 4  # draws, of which one has to work before a run begins
+"""Upper limit in seconds on any wait or sleep. Operating systems reject waits of centuries."""
+_SUSPEND_SECONDS = 5.0  # a longer gap between checks means the process was suspended
+_MEDIAN_WINDOW = 31  # recent job durations in a worker's median
+_MIN_JOBS = 5  # jobs required before the median is used
+_N_TRIAL_DRAWS = 4  # draws tried before a run starts; one must succeed
 
 
 @dataclass(slots=True, eq=False)
 class Job:
-    """A job of a live run whose story is not over."""
+    """A job of a training run whose outcome is not final yet.
+
+    The fields without a description match the columns of `Trace.jobs`, and `row` is the job's index
+    there.
+    """
 
     row: int
     worker: int
@@ -67,188 +82,206 @@ class Job:
     assign_time: float
     start_time: float = math.nan
     finish_time: float = math.nan
-    """When its gradient was sent, where that takes time of its own."""
+    """Time at which the gradient was sent, if sending takes time."""
     arrival_time: float = math.nan
     fate: JobStatus = JobStatus.IN_FLIGHT
     gradient: np.ndarray | None = None
-    """Between its arrival and the first step that uses it."""
+    """The gradient, from its arrival until the first step that uses it."""
     slot: int = -1
-    """Of the server's ledger."""
+    """Index of the job's slot in the server state."""
     work: int = 1
-    """How many gradients it is made of."""
+    """Number of gradients that the job computes."""
     fresh: bool = False
-    """Its worker had forgotten, before it, what its encoder remembered."""
+    """True if the worker's encoder state was reset before this job."""
     delivered: bool = False
-    """The server has taken its gradient."""
+    """True once the server has accepted the gradient."""
 
 
 class Arrival(NamedTuple):
-    """What became of a job: its gradient, or why there is none."""
+    """The outcome of a job: its gradient, or the reason for its failure."""
 
     job: Job
     gradient: np.ndarray | None
-    """float of shape (dim, 1)."""
+    """Float array of shape (dim, 1), or None if the job failed."""
     failure: str = ""
     refused: bool = False
-    """The gradient held NaN or infinity; that is no failure of the worker."""
+    """True if the gradient contained NaN or infinity. This is not a worker failure."""
     gone: bool = False
-    """The worker takes no more jobs, unless it joins again."""
+    """True if the worker accepts no more jobs until it rejoins."""
 
 
-def make_arrival(job: Job, found: np.ndarray | str) -> Arrival:
-    """Return the arrival of a gradient, or of the reason why a worker refuses it."""
-    if isinstance(found, str):
-        return failed_arrival(job, found)._replace(refused=True)
-    return Arrival(job, found)
+def make_arrival(job: Job, result: np.ndarray | str) -> Arrival:
+    """Return the arrival for `result`: a gradient, or the reason why it was rejected."""
+    if isinstance(result, str):
+        return failed_arrival(job, result)._replace(refused=True)
+    return Arrival(job, result)
 
 
-def failed_arrival(job: Job, why: str, gone: bool = False) -> Arrival:
-    """Return the arrival of a job that brought no gradient."""
-    return Arrival(job, None, format_failure(job.worker, job.draw, why), gone=gone)
+def failed_arrival(job: Job, reason: str, gone: bool = False) -> Arrival:
+    """Return the arrival of a job that failed for `reason`; `gone` marks its worker as offline."""
+    return Arrival(job, None, format_failure(job.worker, job.draw, reason), gone=gone)
 
 
-def format_failure(worker: int, draw: int, why: str) -> str:
-    """Return what is said of a gradient that failed."""
-    return f"worker {worker}, draw {draw}: {why}"
+def format_failure(worker: int, draw: int, reason: str) -> str:
+    """Return the failure message for a worker's draw."""
+    return f"worker {worker}, draw {draw}: {reason}"
 
 
 class Joined(NamedTuple):
-    """A worker that was gone takes jobs again."""
+    """Event: an offline worker accepts jobs again."""
 
     worker: int
 
 
 class Left(NamedTuple):
-    """A worker takes no more jobs, until it joins again; of those that it has, the run hears."""
+    """Event: a worker goes offline. The session reports its lost jobs separately."""
 
     worker: int
 
 
 class Stopwatch:
-    """Seconds since a run began, without those between a checkpoint and its resumption."""
+    """Wall-clock time of a run, excluding the time between a checkpoint and resuming from it.
+
+    Parameters
+    ----------
+    elapsed : float
+        Seconds that the run had already taken.
+    """
 
     def __init__(self, elapsed: float):
         self._elapsed = elapsed
         self.start()
 
     def start(self) -> None:
-        """Begin here."""
-        self._began = time.perf_counter() - self._elapsed
+        """Restart the clock at its initial `elapsed` value."""
+        self._origin = time.perf_counter() - self._elapsed
 
     def __call__(self) -> float:
-        """Return the seconds."""
-        return time.perf_counter() - self._began
+        """Return the elapsed seconds."""
+        return time.perf_counter() - self._origin
 
 
 @dataclass(frozen=True)
 class RunContext:
-    """What a live run gives its workers."""
+    """The settings and callbacks that a training run passes to its workers."""
 
     problem: Problem
     key: int
-    """Of the stream from which rows and noise follow."""
+    """Key of the random stream that determines minibatches and noise."""
     dtype: str
     seed: int
     clock: Stopwatch
-    """The run's."""
+    """The clock of the run."""
     deliver: Callable[[Sequence[Arrival | Joined | Left]], bool]
-    """Tell the run what happened, from any thread, which may deal with what others told as well:
-    it may submit jobs before it returns. True: something waits, call it again when there is
-    nothing else to do; nothing need be told then."""
+    """Report events to the run, from any thread.
+
+    The call may also process events from other threads, and may submit jobs before it returns. It
+    returns True if events are still pending; call it again when idle, even with no events.
+    """
     wanted: threading.Event
-    """Set when the thread that called `train` has to do something: the run has ended, or something
-    waits with which nobody else deals."""
+    """Set to wake the thread that called `train`, because the run has ended or because no other
+    thread will process the pending events.
+    """
     until_time: float = math.inf
-    """When the run ends, if nothing else ends it before."""
+    """Time limit of the run in seconds."""
     interrupt: Callable[[], None] = lambda: None
-    """End the run soon, as Ctrl-C does; from any thread."""
+    """Ask the run to stop, as Ctrl-C does. Thread-safe."""
     next_alarm: Callable[[], float] = lambda: math.inf
-    """When the first of the method's alarms is due."""
-    kept: Any = None
-    """What a session of the same workers returned as its `state` before a checkpoint."""
+    """Return the time at which the method's next timer fires."""
+    kept: Mapping[str, object] | None = None
+    """The value of `Session.state` in the checkpoint that is being resumed."""
     encoder: Encoder | None = None
-    """What every worker does to its gradients before it delivers them; fitted to the problem."""
+    """The encoder that workers apply to their gradients, already fitted to the problem."""
     work: Work | None = None
-    """How one gradient of a job leads to the next."""
+    """The local update rule for jobs that compute several gradients."""
     resumed: bool = False
-    """The run goes on from a checkpoint."""
+    """True if the run resumes from a checkpoint."""
     past: Callable[[], Tables] | None = None
-    """Returns what has happened before that; None: nothing."""
+    """Return the trace tables up to that checkpoint. None for a new run."""
     memories: np.ndarray | None = None
-    """What a session returned as its `memories` before that."""
+    """The value of `Session.memories` in that checkpoint."""
     is_saved: bool = False
-    """Checkpoints are written."""
+    """True if the run writes checkpoints."""
     stepsize: float = 0.0
-    """γ, for workers that go on by themselves."""
+    """The stepsize γ, for workers that also update a local model."""
 
 
 class Workers(ABC):
-    """Who computes in a live run: options, and nothing that changes.
+    """Base class of worker backends. An instance holds only immutable options.
 
-    All state of a run is in the session that `open` returns, so that one object serves many runs,
-    also at once.
+    All state of a run lives in the session that `open` returns, so one instance can serve many
+    runs, even concurrently.
     """
 
     is_virtual: ClassVar[bool] = False
-    """Whether the run's clock shows what the session says, and nothing is done beside the run."""
+    """True if the session drives the run's clock and nothing runs in the background."""
 
     @property
     def times_label(self) -> str:
-        """What the trace says of how long jobs took."""
+        """Label of the worker times in the trace header."""
         return f"measured:{type(self).__name__.lower()}"
 
     def clock(self, elapsed: float) -> Stopwatch:
-        """Return the clock of a run, of which so many seconds were before."""
+        """Return the clock for a run that has already taken `elapsed` seconds."""
         return Stopwatch(elapsed)
 
     @abstractmethod
     def open(self, context: RunContext) -> Session:
-        """Start the workers of a run."""
+        """Start the workers of the run described by `context` and return their session."""
+
+
+class TraceFields(TypedDict, total=False):
+    """The fields of the trace header that a session can supply."""
+
+    names: list[str]
+    quantity: str
+    gradients: str
+    nodes: list[list[int | str | float]]
 
 
 class Session(ABC):
-    """The workers of one run. Only the run itself submits, waits and closes."""
+    """The workers of one run. Only the run itself calls `submit`, `wait` and `close`."""
 
     sends: bool = False
-    """Whether gradients take time of their own on their way: each job then says when it was sent.
-    """
+    """True if sending a gradient takes time. Each job then records its `finish_time`."""
 
-    rescue: Callable[[Any], None] | None = None
-    """If somebody sets it, called with the `Training` so far before `train` raises what has ended
-    the run."""
+    rescue: Callable[[TrainingResult], None] | None = None
+    """Optional callback that receives the partial result before `train` raises an error."""
 
     @abstractmethod
     def submit(self, job: Job, x: np.ndarray) -> bool:
-        """Queue a job at model `x`, of shape (dim, 1); False if its worker is gone."""
+        """Queue `job` at the model `x` of shape (dim, 1). Return False if its worker is offline."""
 
     @abstractmethod
     def wait(self, until: float) -> Sequence[Arrival | Joined | Left]:
-        """Return what has happened and was not delivered, in its order; wait for it if need be.
+        """Block until there are events that were not passed to `deliver`; return them in order.
 
-        It may return nothing once the run's clock shows `until`, the run ends, or half a second
-        has passed: then the run looks whether something else is due.
+        The result may be empty once the run's clock reaches `until`, the run ends, or
+        `POLL_INTERVAL` has passed. The run then checks whether anything else is due.
         """
 
     def may_join(self) -> bool:
-        """Say whether a worker that is gone may still join."""
+        """Return True if an offline worker may still join."""
         return False
 
     def is_away(self, worker: int) -> bool:
-        """Say whether a worker is away when a run goes on from a checkpoint."""
+        """Return True if `worker` is offline when the run resumes from a checkpoint."""
         return False
 
-    def state(self) -> Any:
-        """Return what a session that goes on from here is to know, as JSON can hold it."""
+    def state(self) -> Mapping[str, object] | None:
+        """Return the JSON-serializable state that a resumed session needs."""
         return None
 
-    def memories(self) -> Any:
-        """Return what encoders remember, for a checkpoint, in arrays that nobody changes, or what
-        `np.array` makes one of; of shape (n_workers, n_blocks, dim, 1). NaN of a worker: one that
-        goes on from there begins anew. None: all do, or nothing is remembered."""
+    def memories(self) -> ArrayLike | None:
+        """Return the encoder states for a checkpoint, of shape (n_workers, n_blocks, dim, 1).
+
+        The values must not change afterwards. A worker whose entries are NaN resumes with a reset
+        encoder. None means that all workers do, or that the encoder is stateless.
+        """
         return None
 
-    def facts(self) -> dict[str, Any]:
-        """Return, once it is closed, what the trace's header says of these workers, by field."""
+    def facts(self) -> TraceFields:
+        """Return this session's fields of the trace header. Called after `close`."""
         return {}
 
     @abstractmethod
@@ -258,9 +291,12 @@ class Session(ABC):
 
 @dataclass(frozen=True)
 class FailurePolicy:
-    """How many workers there are to be, when one has failed, and how often it may."""
+    """Validated options on worker count, job timeouts and restarts.
 
-    owner: str
+    `caller` is the backend's name in error messages. See `Threads` for the other fields.
+    """
+
+    caller: str
     n_workers: int | None
     timeout_factor: float
     min_timeout: float
@@ -268,123 +304,147 @@ class FailurePolicy:
     restarts: int
 
     @classmethod
-    def of(cls, options: Any) -> FailurePolicy:
-        """Return those that the options of workers name, checked."""
-        names = [each.name for each in fields(cls)[1:]]
+    def of(cls, options: Workers) -> FailurePolicy:
+        """Return the policy given by the attributes of the backend `options`."""
+        names = [option.name for option in fields(cls)[1:]]
         return cls(type(options).__name__, *(getattr(options, name) for name in names))
 
     def __post_init__(self) -> None:
         if self.n_workers is not None:
-            check_integer(self.owner, "n_workers", self.n_workers, minimum=1)
+            check_integer(self.caller, "n_workers", self.n_workers, minimum=1)
         for name in ("timeout_factor", "min_timeout", "first_deadline"):
-            check_positive(self.owner, name, getattr(self, name))
-        check_integer(self.owner, "restarts", self.restarts, minimum=0)
+            check_positive(self.caller, name, getattr(self, name))
+        check_integer(self.caller, "restarts", self.restarts, minimum=0)
 
-    def check_workers(self, there: int) -> None:
-        """Refuse a problem with another number of workers."""
-        check_n_workers(self.owner, self.n_workers, there)
+    def check_workers(self, actual: int) -> None:
+        """Raise an error if the problem's number of workers, `actual`, is not `n_workers`."""
+        check_n_workers(self.caller, self.n_workers, actual)
 
 
 @dataclass
 class WorkerHealth:
-    """How a worker has done."""
+    """The recent job durations and the failure count of one worker."""
 
     limits: FailurePolicy
-    durations: deque[float] = field(default_factory=lambda: deque(maxlen=_REMEMBERED))
+    durations: deque[float] = field(default_factory=lambda: deque(maxlen=_MEDIAN_WINDOW))
     failures: int = 0
-    """In a row, but for what has no server, where all of them count."""
+    """Number of consecutive failures. Decentralized training counts all failures."""
     n_abandoned: int = 0
-    """Threads that hang; each holds memory, so that one is never forgiven."""
+    """Number of hung threads. Each one holds memory, so it counts as a failure permanently."""
 
     @property
     def timeout(self) -> float:
-        """The seconds after which a job of this worker is given up."""
-        if len(self.durations) < _FEWEST:
+        """Seconds after which a job of this worker is abandoned."""
+        if len(self.durations) < _MIN_JOBS:
             return self.limits.first_deadline
         return max(
             self.limits.min_timeout, self.limits.timeout_factor * statistics.median(self.durations)
         )
 
     def record_failure(self) -> bool:
-        """Count a failure; say whether the worker has had its last chance."""
+        """Count a failure. Return True if the worker has used up its restarts."""
         self.failures += 1
         return self.failures > self.limits.restarts
 
 
-_HELD: deque[list[float]] = deque(maxlen=1000)
-"""From when to when workers were last held up, by the system's monotonic clock."""
+_PAUSES: deque[list[float]] = deque(maxlen=1000)
+"""Start and end of recent periods in which workers were paused, in `time.monotonic` seconds."""
 
 
 @contextmanager
-def suspend_timeouts(workers_wait: AbstractContextManager[Any] | None) -> Iterator[None]:
-    """Enter what has workers wait, if anything does; their deadlines stand still meanwhile."""
-    with ExitStack() as held:
-        if workers_wait is not None:
-            held.enter_context(workers_wait)
+def suspend_timeouts(pause: AbstractContextManager[object] | None) -> Iterator[None]:
+    """Enter `pause`, a context that blocks workers, and exclude its duration from job timeouts."""
+    with ExitStack() as stack:
+        if pause is not None:
+            stack.enter_context(pause)
             span = [time.monotonic(), math.inf]
-            _HELD.append(span)
-            held.callback(lambda: span.__setitem__(1, time.monotonic()))
+            _PAUSES.append(span)
+            stack.callback(lambda: span.__setitem__(1, time.monotonic()))
         yield
 
 
 class TimeoutClock:
-    """How long jobs have been under way while this process was awake.
+    """Measures job durations for timeouts, excluding time in which the process was suspended.
 
-    One that is stopped, by Ctrl-Z or along with its machine, does not hear of what has ended
-    meanwhile, or stops it too: nobody is late for that. Nor for having waited, see `suspend_timeouts`.
+    A process suspended by Ctrl-Z or system sleep cannot receive results, and its workers may be
+    suspended too. That time does not count against a job, and neither does time spent in
+    `suspend_timeouts`.
+
+    Parameters
+    ----------
+    clock : callable
+        Returns the run's time in seconds.
     """
 
     def __init__(self, clock: Callable[[], float]):
-        self._clock, self._looked, self._since = clock, math.inf, -math.inf
+        self._clock, self._last_check, self._resumed_at = clock, math.inf, -math.inf
 
     def look(self) -> None:
-        """Notice whether it was stopped; to be called again within `POLL_INTERVAL` seconds or so."""
+        """Detect whether the process was suspended. Call this about every `POLL_INTERVAL`."""
         now = self._clock()
-        if now - self._looked > _HELD_UP:
-            self._since = now
-        self._looked = now
+        if now - self._last_check > _SUSPEND_SECONDS:
+            self._resumed_at = now
+        self._last_check = now
 
     def after(self, started: float) -> float:
-        """Return the seconds since a job was started, or since the process woke up."""
-        passed, now = self._clock() - max(started, self._since), time.monotonic()
-        spans = (min(end, now) - max(begin, now - passed) for begin, end in _HELD.copy())
+        """Return the seconds since `started` or the last suspension, whichever is later."""
+        passed, now = self._clock() - max(started, self._resumed_at), time.monotonic()
+        spans = (min(end, now) - max(begin, now - passed) for begin, end in _PAUSES.copy())
         return passed - sum(span for span in spans if span > 0)
 
 
 def check_n_workers(
-    owner: str, n_workers: int | None, there: int, name: str = "n_workers"
+    caller: str, n_workers: int | None, actual: int, name: str = "n_workers"
 ) -> None:
-    """Refuse a problem with another number of workers than was asked for, if it was."""
-    if n_workers not in (None, there):
+    """Raise an error if `n_workers`, the option called `name`, is set and differs from `actual`."""
+    if n_workers not in (None, actual):
         raise AsgradError(
-            f"{owner}: the problem has {there} workers, {name} is {n_workers}; give the problem "
-            f"that many, or leave {name} out."
+            f"{caller}: {name} must match the problem's {actual} workers, got {n_workers}. Omit "
+            f"{name} or change the problem."
         )
 
 
-def check_slowdown(owner: str, slowdown: Sequence[float] | None, n_workers: int) -> list[float]:
-    """Return each worker's factor; by default 1."""
+def check_slowdown(caller: str, slowdown: Sequence[float] | None, n_workers: int) -> list[float]:
+    """Return the validated slowdown factor of each of `n_workers` workers (default 1)."""
     if slowdown is None:
         return [1.0] * n_workers
     if safe_ndim(slowdown) != 1:
         raise ArgumentTypeError(
-            f"{owner}: slowdown must hold one number for each worker, for instance [1, 1, 5], got "
+            f"{caller}: slowdown must hold one number for each worker, for instance [1, 1, 5], got "
             f"{short_repr(slowdown)}."
         )
-    factors = [as_number(owner, "a slowdown", factor) for factor in slowdown]
+    factors = [as_number(caller, "a slowdown", factor) for factor in slowdown]
     for factor in factors:
         if not 1 <= factor < math.inf:
-            raise AsgradError(f"{owner}: a slowdown must be >= 1 and finite, got {factor:g}.")
+            raise AsgradError(f"{caller}: a slowdown must be >= 1 and finite, got {factor:g}.")
     if len(factors) != n_workers:
         raise AsgradError(
-            f"{owner}: slowdown must hold one number for each of the {n_workers} workers, got "
+            f"{caller}: slowdown must hold one number for each of the {n_workers} workers, got "
             f"{len(factors)}."
         )
     return factors
 
 
 class Computation:
-    """What one worker computes: what a job delivers, encoded; with data and working space."""
+    """The data, scratch buffers and encoder state with which one worker computes its jobs.
+
+    Parameters
+    ----------
+    problem : Problem
+        The problem whose gradients are computed.
+    dtype : str
+        Floating-point type of models and gradients.
+    key : int
+        Key of the random stream that determines minibatches and noise.
+    worker : int
+        Index of the worker.
+    encoder : Encoder or None
+        Applied to the result of each job.
+    work : Work, optional
+        Local update rule for jobs that compute several gradients.
+    stepsize : float
+        The stepsize γ, for encoders with local drift.
+    """
 
     def __init__(
         self,
@@ -402,34 +462,39 @@ class Computation:
         self._buffers = worker_buffers(problem, dtype)
         self._encoder = encoder
         self._encode = type(encoder).kernel if encoder else None
-        if self._encode is not None:  # one that cannot be compiled is refused before the run
+        if self._encode is not None:  # report compilation errors before the run starts
             KernelPointer(self._encode, encoder_type(from_dtype(np.dtype(dtype))))
         self._parameters = encoder.numbers(encoder.parameters()) if encoder else None
         self._feedback = feedback_of(encoder)
         self._scratch = np.zeros(encoder.n_scratch(problem.dim) if encoder else 0, np.int64)
         self.encoder_state = EncoderState(n_remembered(encoder), problem.dim, dtype)
-        """What the encoder remembers."""
+        """The encoder's state for this worker."""
         self._rule = rule_of(work)
-        self._strays, self._stepsizes = strays_of(encoder), np.array([stepsize], dtype)
-        n_local = n_local_blocks(work, self._strays > 0)
+        self._drift, self._stepsizes = strays_of(encoder), np.array([stepsize], dtype)
+        n_local = n_local_blocks(work, self._drift > 0)
         self._local = np.empty((n_local or 2, problem.dim if n_local else 0, 1), dtype)
 
     def __call__(
-        self, x: np.ndarray, draw: int, out: np.ndarray, work: int = 1, mark: RollbackMark | None = None
+        self,
+        x: np.ndarray,
+        draw: int,
+        out: np.ndarray,
+        work: int = 1,
+        mark: RollbackMark | None = None,
     ) -> bool:
-        """Write what a job at `x` delivers into `out`, both of shape (dim, 1); False if it is not
-        finite.
+        """Compute job `draw` at `x` into `out`, both of shape (dim, 1). Return True if finite.
 
-        What is not is never encoded: an encoder may hide what is wrong with it. Nor is a code
-        delivered that overflowed, as that of numbers near the largest there are may. With a `mark`
-        what the encoder remembers is first brought to where that says, and may be brought back.
+        The job consists of `work` gradients. A non-finite gradient is never encoded, because
+        encoding could hide the problem. An encoding that overflows, as it can for values near the
+        largest float, also counts as non-finite. With a `mark`, the encoder state is first rolled
+        back to it, and this job can be undone later.
         """
         if mark is not None:
             self.encoder_state.roll_back(mark)
         if work > 1 and self._local.shape[1] == 0:
             self._local = np.empty((2, *x.shape), self._dtype)
-        if self._strays:
-            stray(self._local[0], x, self._stepsizes, self._strays, self.encoder_state.blocks[0])
+        if self._drift:
+            stray(self._local[0], x, self._stepsizes, self._drift, self.encoder_state.blocks[0])
             x = self._local[0]
         add_up_gradients(
             self._gradient, self._packed, x, self._worker, draw, work, self._rule,
@@ -445,17 +510,17 @@ class Computation:
                 self.encoder_state.blocks, self._scratch,
             )  # fmt: skip
             finite = bool(is_finite(out))
-            if before is not None and not finite:  # else whoever gave the mark goes back to it
+            if before is not None and not finite:  # with a mark, the caller rolls back
                 self.encoder_state.blocks[:] = before
         return finite
 
     def pack_payload(self, gradient: np.ndarray) -> bytes:
-        """Return the code of what was computed last."""
+        """Return the compressed payload of `gradient`, which must be the most recent result."""
         assert self._encoder is not None
         return self._encoder.pack(gradient, self._scratch)
 
     def for_worker(self, worker: int) -> Computation:
-        """Return that of a worker which never computes at the same time: they share their space."""
+        """Return a computation for `worker` that shares these buffers; never run both at once."""
         other = copy(self)
         other._worker = worker
         n_blocks, dim, _ = self.encoder_state.blocks.shape
@@ -464,7 +529,7 @@ class Computation:
 
 
 def make_computation(context: RunContext, worker: int) -> Computation:
-    """Return what a worker of a run computes."""
+    """Return the computation of `worker` in the run described by `context`."""
     return Computation(
         context.problem, context.dtype, context.key, worker, context.encoder, context.work,
         context.stepsize,
@@ -472,37 +537,39 @@ def make_computation(context: RunContext, worker: int) -> Computation:
 
 
 def has_lost_encoder_state(context: RunContext, worker: int) -> bool:
-    """Say whether a worker has forgotten what it did before a run was taken up again."""
+    """Return True if the run is resumed and the checkpoint lacks the worker's encoder state."""
     if not context.resumed:
         return False
     return context.memories is None or bool(np.isnan(context.memories[worker]).any())
 
 
 def make_job_history(context: RunContext, fresh: bool) -> JobHistory | None:
-    """Return the lineage of a worker that begins; None where nothing is remembered."""
+    """Return a new job history, or None for a stateless encoder. See `JobHistory` for `fresh`."""
     if n_remembered(context.encoder) == 0:
         return None
     return JobHistory(fresh)
 
 
 def warm_up(context: RunContext) -> None:
-    """Compute one gradient before the clock starts: kernels are compiled or loaded by it."""
+    """Compute one gradient before the clock starts, so that kernels are compiled or loaded."""
     x, out = (np.zeros((context.problem.dim, 1), context.dtype) for _ in range(2))
     x[:, 0] = context.problem.x0
     n = context.problem.n_workers
     try_first_draws(lambda draw: make_computation(context, draw % n)(x, draw, out))
 
 
-def try_first_draws(compute: Callable[[int], Any]) -> None:
-    """Compute draw 0, or the next that can be: what fails on some rows only costs their jobs.
+def try_first_draws(compute: Callable[[int], object]) -> None:
+    """Call `compute` with draws 0, 1, ... until one succeeds.
+
+    A few bad samples should fail only their own jobs, not the start of the run.
 
     Raises
     ------
     AsgradError
-        That of draw 0, if all that are tried fail.
+        The error of draw 0, if all `_N_TRIAL_DRAWS` draws fail.
     """
     errors = []
-    for draw in range(_TRIED):
+    for draw in range(_N_TRIAL_DRAWS):
         try:
             compute(draw)
             return
@@ -511,25 +578,25 @@ def try_first_draws(compute: Callable[[int], Any]) -> None:
     raise errors[0]
 
 
-def run_in_temporary_thread(act: Callable[[], None]) -> None:
-    """Do something in a thread that ends with it, and takes along what a problem keeps for each.
+def run_in_temporary_thread(function: Callable[[], None]) -> None:
+    """Call `function` in a short-lived thread, so that the problem's thread-local data is freed.
 
-    That of a network is a copy of all that is trained.
+    For a neural network, that data is a copy of all trainable parameters.
     """
     with ThreadPoolExecutor(1) as thread:
-        thread.submit(act).result()
+        thread.submit(function).result()
 
 
-def run_pending_calls(to_do: queue.SimpleQueue[tuple[Callable, tuple]], seconds: float) -> None:
-    """Do what other threads want done by this one; wait for the first so long."""
+def run_pending_calls(calls: queue.SimpleQueue[tuple[Callable, tuple]], seconds: float) -> None:
+    """Run all calls that other threads have queued, waiting up to `seconds` for the first."""
     with suppress(queue.Empty):
-        act, arguments = to_do.get(timeout=seconds)
+        function, arguments = calls.get(timeout=seconds)
         while True:
-            act(*arguments)
-            act, arguments = to_do.get_nowait()
+            function(*arguments)
+            function, arguments = calls.get_nowait()
 
 
 def worker_buffers(problem: Problem, dtype: str) -> tuple[np.ndarray, np.ndarray]:
-    """Return the working space of one worker: floats, and the identity that kernels pick from."""
+    """Return one worker's scratch buffers: floats, and the index array that kernels sample from."""
     n_floats, n_picks = problem.workspace(1)
     return np.empty(n_floats, dtype), np.arange(n_picks)

@@ -1,8 +1,9 @@
-"""What a worker's encoder remembers, in a live run: it moves with what was delivered alone.
+"""Encoder state of a worker, with rollback for canceled jobs.
 
-A worker may be at its next job before the server has dealt with the last, and learns only then that
-the last was called off. So it keeps what it remembered before each job whose fate is not known yet,
-and whoever gives it jobs says with each of them which earlier ones still count.
+The state must advance only with jobs that the server accepts. A worker may start its next job
+before the server has processed the previous one, and learn only later that it was canceled. The
+worker therefore saves its state before every job whose outcome is unknown, and each new job carries
+a mark that identifies the earlier jobs that still count.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from asgrad.trace import JobStatus
 
 
 class TrackedJob(Protocol):
-    """What is looked at, and noted, in a job."""
+    """The fields of a job that `JobHistory` reads or writes."""
 
     draw: int
     fate: JobStatus
@@ -26,37 +27,37 @@ class TrackedJob(Protocol):
 
 
 class RollbackMark(NamedTuple):
-    """Which jobs stand before one, by their draws, −1 for none."""
+    """The jobs that precede a job, identified by their draws (−1 for none)."""
 
     delivered: int
-    """The last that the server is known to have taken: nothing up to it need be undone."""
+    """The last job that the server is known to have accepted. No rollback goes past it."""
     after: int
-    """The last that counts: those between were called off."""
+    """The last job that still counts. Later jobs were canceled."""
 
 
 class JobHistory:
-    """The jobs of one worker that its memory has seen, as far as it may have to be undone.
+    """The jobs of one worker whose effect on its encoder state may have to be undone.
 
     Parameters
     ----------
     fresh : bool
-        The worker has forgotten what it remembered: it was started anew in the middle of a run.
+        True if the worker was restarted during the run and lost its encoder state.
     """
 
     def __init__(self, fresh: bool):
         self._fresh, self._delivered = fresh, -1
         self._jobs: deque[TrackedJob] = deque()
-        self._changing = threading.Lock()
+        self._lock = threading.Lock()
 
     def begin_job(self, job: TrackedJob) -> RollbackMark:
-        """Let a job start; say what stands before it, and note in it if that is forgotten."""
-        with self._changing:
+        """Register a starting job, set its `fresh` flag and return its rollback mark."""
+        with self._lock:
             while self._jobs and self._jobs[0].delivered:
                 self._delivered = self._jobs.popleft().draw
-            # Whatever was called off, all that its worker had not delivered was.
-            for place, earlier in enumerate(self._jobs):
+            # A cancellation applies to all undelivered jobs of the worker.
+            for index, earlier in enumerate(self._jobs):
                 if earlier.fate == JobStatus.CANCELLED:
-                    self._jobs = deque(list(self._jobs)[:place])
+                    self._jobs = deque(list(self._jobs)[:index])
                     break
             after = self._jobs[-1].draw if self._jobs else self._delivered
             job.fresh = self._fresh and after < 0
@@ -65,47 +66,56 @@ class JobHistory:
 
     @property
     def delivered(self) -> int:
-        """The last job, by its draw, that the server has taken; −1 for none since it began anew."""
-        with self._changing:
+        """Draw of the last job that the server accepted, or −1 if none since the worker started."""
+        with self._lock:
             return max((job.draw for job in self._jobs if job.delivered), default=self._delivered)
 
     @property
     def was_reset(self) -> bool:
-        """Whether the next job that the server takes is the first since the worker began anew."""
+        """True if the worker was restarted and the server has accepted none of its jobs since."""
         return self._fresh and self.delivered < 0
 
     def drop(self, job: TrackedJob) -> None:
-        """Forget a job that has failed: it has moved nothing."""
-        with self._changing:
+        """Remove a failed job, which left the encoder state unchanged."""
+        with self._lock:
             self._jobs.remove(job)
 
 
 class EncoderState:
-    """The blocks that one worker remembers, and those before jobs that may have to be undone.
+    """One worker's encoder state, with the copies needed to undo pending jobs.
 
-    With `keep` before every job no block changes that anybody else has been given.
+    If `save_before` is called before every job, arrays that were handed out are never modified.
+
+    Parameters
+    ----------
+    n_blocks : int
+        Number of state vectors.
+    dim : int
+        Length of each vector.
+    dtype : str
+        Floating-point type.
     """
 
     def __init__(self, n_blocks: int, dim: int, dtype: str):
         self.blocks = np.zeros((n_blocks, dim, 1), dtype)
-        self._before: deque[tuple[int, np.ndarray]] = deque()
-        self._changing = threading.Lock()
+        self._saved: deque[tuple[int, np.ndarray]] = deque()
+        self._lock = threading.Lock()
 
     def roll_back(self, mark: RollbackMark) -> None:
-        """Undo what came after the last job that counts."""
-        with self._changing:
-            while self._before and self._before[-1][0] > mark.after:
-                self.blocks = self._before.pop()[1]
-            while self._before and self._before[0][0] <= mark.delivered:
-                self._before.popleft()
+        """Undo all jobs after `mark.after`, and free the copies that are no longer needed."""
+        with self._lock:
+            while self._saved and self._saved[-1][0] > mark.after:
+                self.blocks = self._saved.pop()[1]
+            while self._saved and self._saved[0][0] <= mark.delivered:
+                self._saved.popleft()
 
     def save_before(self, draw: int) -> None:
-        """Keep what is remembered before a job."""
-        with self._changing:
-            self._before.append((draw, self.blocks))
+        """Save the current state before the job `draw` modifies it."""
+        with self._lock:
+            self._saved.append((draw, self.blocks))
             self.blocks = self.blocks.copy()
 
     def after(self, draw: int) -> np.ndarray:
-        """Return what was remembered after a job, and before the next."""
-        with self._changing:
-            return next((blocks for later, blocks in self._before if later > draw), self.blocks)
+        """Return the state after the job `draw` and before the next job."""
+        with self._lock:
+            return next((blocks for later, blocks in self._saved if later > draw), self.blocks)

@@ -1,4 +1,4 @@
-"""Workers as threads of one process: the kernels, and torch, release the GIL."""
+"""The thread worker backend. Threads run in parallel because kernels and torch release the GIL."""
 
 from __future__ import annotations
 
@@ -11,14 +11,13 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
 
 import numpy as np
 
 from asgrad._compat.members import has_deprecated_members
 from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad.encoders.base import n_remembered
-from asgrad.errors import ArgumentTypeError, check_type, check_positive, describe_error
+from asgrad.errors import ArgumentTypeError, check_positive, check_type, describe_error
 from asgrad.kernels import precompile
 from asgrad.problems.base import Packed
 from asgrad.times import AnyTimes, Conditions, parse_times
@@ -26,78 +25,79 @@ from asgrad.times.base import remind
 from asgrad.trace import JobStatus, Tables
 from asgrad.training.workers.base import (
     MAX_WAIT,
-    POLL_INTERVAL,
     NOT_FINITE,
+    POLL_INTERVAL,
     Arrival,
-    TimeoutClock,
     Computation,
+    FailurePolicy,
     Job,
     Joined,
-    FailurePolicy,
-    WorkerHealth,
     RunContext,
     Session,
+    TimeoutClock,
+    TraceFields,
+    WorkerHealth,
     Workers,
-    make_arrival,
-    has_lost_encoder_state,
     check_slowdown,
-    make_computation,
     failed_arrival,
-    run_in_temporary_thread,
+    has_lost_encoder_state,
+    make_arrival,
+    make_computation,
     make_job_history,
+    run_in_temporary_thread,
     warm_up,
 )
 
-_FAREWELL = 30.0  # seconds
+_MIN_EXIT_TIMEOUT = 30.0  # seconds
 _EXITING: weakref.WeakKeyDictionary[threading.Thread, float] = weakref.WeakKeyDictionary()
-"""Threads at their last job, and the seconds that a process which ends waits for each."""
+"""Threads that may still be running a job, and the seconds to wait for each at exit."""
 
 
 def join_at_exit(threads: Iterable[threading.Thread], records: Iterable[WorkerHealth]) -> None:
-    """Let threads go that may be at their last job; the process waits for them before it ends.
+    """Make the process wait at exit for `threads`, which may still be running their last job.
 
-    One that came back to Python from torch while that shuts down would abort the process.
-    A last job may take twice as long as the longest in the records of the run.
+    A thread that returns from torch while the interpreter shuts down would abort the process. The
+    wait is limited to twice the longest job in `records`, but is at least 30 seconds.
     """
-    took = [seconds for record in records for seconds in list(record.durations)]
-    _EXITING.update(dict.fromkeys(threads, max([_FAREWELL, *(2 * seconds for seconds in took)])))
+    timeouts = [2 * seconds for record in records for seconds in list(record.durations)]
+    _EXITING.update(dict.fromkeys(threads, max([_MIN_EXIT_TIMEOUT, *timeouts])))
 
 
 @atexit.register
 def _wait_for_last_jobs() -> None:
-    """Wait for them, but not for ever."""
-    began = time.monotonic()
+    """Join the registered threads, each with its timeout."""
+    start = time.monotonic()
     with suppress(KeyboardInterrupt):
         for thread, wait_timeout in list(_EXITING.items()):
-            thread.join(timeout=max(0.0, began + wait_timeout - time.monotonic()))
+            thread.join(timeout=max(0.0, start + wait_timeout - time.monotonic()))
 
 
 @has_deprecated_members
 @accepts_deprecated_keywords
 @dataclass(frozen=True)
 class Threads(Workers):
-    """Workers that are threads of this process.
+    """Run each worker as a thread of this process.
 
     Parameters
     ----------
     n_workers : int, optional
-        If given, must be the problem's.
+        Number of workers. If given, it must match the problem's.
     slowdown : sequence of float >= 1, optional
-        Each worker's factor: after a gradient it sleeps until the job has taken that many times as
-        long. Stages unequal machines; jobs of less than a millisecond get slower than asked for, by
-        what the system takes to wake a thread.
+        One factor per worker, to emulate stragglers. After computing a gradient, the worker sleeps
+        until the job has taken that many times as long. Jobs shorter than a millisecond slow down
+        by more, because waking a thread takes time.
     sleep : Times or str, optional
-        Seconds that a worker sleeps in every job, on top of computing.
+        Seconds that a worker sleeps in every job, in addition to computing.
     timeout_factor : float > 0
-        A job that takes longer than this many times its worker's median is given up and its thread
-        left behind. It counts from the sixth job on.
+        A job that takes longer than this multiple of its worker's median duration is abandoned,
+        together with its thread. This applies from the worker's sixth job.
     min_timeout : float > 0
-        Seconds below which no job is given up.
+        Lower limit on that timeout, in seconds.
     first_deadline : float > 0
-        Seconds after which one of a worker's first five jobs is given up.
+        Timeout in seconds for each of a worker's first five jobs.
     restarts : int >= 0
-        How often in a row a worker may fail before it gets no more jobs. A job that hangs counts to
-        the end: its thread stays.
+        Number of consecutive failures tolerated before a worker gets no more jobs. A timeout counts
+        for the rest of the run, because the hung thread remains.
     """
 
     n_workers: int | None = None
@@ -115,31 +115,43 @@ class Threads(Workers):
             check_type("Threads", "sleep", self.sleep, AnyTimes, "ag.times.Exponential(0.1)")
             if isinstance(self.sleep, Conditions):
                 raise ArgumentTypeError(
-                    "Threads: sleep must be worker times without conditions, which are for virtual "
-                    f"time, got {self.sleep.label}."
+                    "Threads: sleep must be a plain worker time model, got "
+                    f"{self.sleep.label}. Remove the conditions, or use ag.Virtual."
                 )
         FailurePolicy.of(self)
 
     def open(self, context: RunContext) -> Session:
-        """Start the threads, after one gradient has compiled or loaded the kernels."""
+        """Compile or load the kernels, then start the threads of the run described by `context`."""
         n, limits = context.problem.n_workers, FailurePolicy.of(self)
         limits.check_workers(n)
         pauses = SleepSchedule(self, n, context.seed, context.past)
-        data = context.problem.packed(np.dtype(context.dtype))  # one copy for all, to the end
+        data = context.problem.packed(np.dtype(context.dtype))  # one copy, shared until close
         run_in_temporary_thread(partial(warm_up, context))
         session = _ThreadSession(context, data, pauses.names)
         try:
             for i in range(n):
-                anew = has_lost_encoder_state(context, i)
-                session.add(_ThreadWorker(context, pauses, i, WorkerHealth(limits), anew))
-        except BaseException:  # no memory, or no more threads
+                is_reset = has_lost_encoder_state(context, i)
+                session.add(_ThreadWorker(context, pauses, i, WorkerHealth(limits), is_reset))
+        except BaseException:  # out of memory or threads
             session.close()
             raise
         return session
 
 
 class SleepSchedule:
-    """How long the threads of a run sleep beside computing."""
+    """The time that each worker thread sleeps after computing a job.
+
+    Parameters
+    ----------
+    workers : Threads
+        Provides the `slowdown` and `sleep` options.
+    n_workers : int
+        Number of workers.
+    seed : int
+        Seed of the sleep times.
+    past : callable, optional
+        Returns the trace tables of a resumed run, to restore stateful time models.
+    """
 
     def __init__(
         self,
@@ -155,32 +167,32 @@ class SleepSchedule:
         self.names = list(self._sleep.names) if self._sleep else []
         precompile(self._sleep and self._sleep.seconds)
 
-    def after(self, worker: int, draw: int, start: float, took: float) -> float:
-        """Return the seconds that a worker sleeps after a job that took so long."""
-        pause, sleep = (self._slowdown[worker] - 1.0) * took, self._sleep
+    def after(self, worker: int, draw: int, start: float, duration: float) -> float:
+        """Return the seconds to sleep after a job that began at `start` and took `duration`."""
+        pause, sleep = (self._slowdown[worker] - 1.0) * duration, self._sleep
         if sleep is None:
             return min(pause, MAX_WAIT)
-        asleep = sleep.seconds(sleep.scales, sleep.shape, sleep.key, worker, draw, start)
-        what = f"the time of worker {worker} for draw {draw}"
-        return min(pause + check_positive("Threads", what, asleep, zero=True), MAX_WAIT)
+        extra = sleep.seconds(sleep.scales, sleep.shape, sleep.key, worker, draw, start)
+        name = f"the time of worker {worker} for draw {draw}"
+        return min(pause + check_positive("Threads", name, extra, zero=True), MAX_WAIT)
 
 
 class _ThreadSession(Session):
-    """The threads of one run."""
+    """The worker threads of one run."""
 
     def __init__(self, context: RunContext, data: Packed | None, names: list[str]):
         self._context, self._data, self._names = context, data, names
         self._workers: list[_ThreadWorker] = []
-        self._while_awake = TimeoutClock(context.clock)
-        self._swapping = threading.Lock()
+        self._timeout_clock = TimeoutClock(context.clock)
+        self._swap_lock = threading.Lock()
 
     def add(self, worker: _ThreadWorker) -> None:
-        """Take on a worker, before the run begins."""
+        """Add a worker before the run starts."""
         self._workers.append(worker)
 
     def submit(self, job: Job, x: np.ndarray) -> bool:
-        """Queue a job for its worker; False if the worker takes no more."""
-        with self._swapping:
+        """Queue `job` at the model `x`. Return False if its worker accepts no more jobs."""
+        with self._swap_lock:
             worker = self._workers[job.worker]
             if worker.gone:
                 return False
@@ -188,39 +200,43 @@ class _ThreadSession(Session):
             return True
 
     def wait(self, until: float) -> Sequence[Arrival | Joined]:
-        """Wait until the run wants its thread, or as told; return the jobs past their deadline.
+        """Wait until the run wakes this thread or `until` is reached; return timed-out jobs.
 
-        All else the workers deliver themselves: a thread less to wake for every gradient.
+        Workers deliver all other events themselves, which saves one thread wake-up per gradient.
         """
         now = self._context.clock
         self._context.wanted.wait(min(max(until - now(), 0.0), POLL_INTERVAL))
-        self._while_awake.look()
-        late: list[Arrival] = []
+        self._timeout_clock.look()
+        timed_out: list[Arrival] = []
         for index, worker in enumerate(self._workers):
-            job, limit = worker.running, worker.record.timeout
+            job, timeout = worker.running, worker.record.timeout
             if job is None:
                 continue
-            if self._while_awake.after(job.start_time) > limit:
-                with self._swapping:  # no job may be put into the inbox that is given up
-                    fresh = worker.replace_if_running(job)
-                    if fresh is None:
+            if self._timeout_clock.after(job.start_time) > timeout:
+                with self._swap_lock:  # no job may be put in the abandoned inbox
+                    replacement = worker.replace_if_running(job)
+                    if replacement is None:
                         continue
-                    self._workers[index] = fresh
-                late.append(failed_arrival(job, f"no answer within {limit:.3g} s", gone=fresh.record_failure()))
-        return late
+                    self._workers[index] = replacement
+                timed_out.append(
+                    failed_arrival(
+                        job, f"no answer within {timeout:.3g} s", gone=replacement.record_failure()
+                    )
+                )
+        return timed_out
 
     def memories(self) -> list[np.ndarray] | None:
-        """Return what the encoders remembered after the last job of each that the server took."""
+        """Return each worker's encoder state after its last accepted job."""
         if n_remembered(self._context.encoder) == 0:
             return None
         return [worker.encoder_state() for worker in self._workers]
 
-    def facts(self) -> dict[str, Any]:
-        """Return what the workers are called where they sleep by a table of times."""
+    def facts(self) -> TraceFields:
+        """Return the worker names, which are set if `sleep` is a table of times."""
         return {"names": self._names}
 
     def close(self) -> None:
-        """Tell the workers to stop after the job they are at; do not wait for one that hangs."""
+        """Stop the workers after their current job, without waiting for hung ones."""
         for worker in self._workers:
             worker.stop()
         for worker in self._workers:
@@ -231,7 +247,7 @@ class _ThreadSession(Session):
 
 
 class _ThreadWorker:
-    """One worker: a thread, its inbox, and how it has done."""
+    """One worker's thread, job queue and health record."""
 
     def __init__(
         self,
@@ -248,62 +264,63 @@ class _ThreadWorker:
         self.record = record
         self.gone = False
         self._stopped = False
-        self._ending = threading.Lock()
-        self._awake = threading.Event()
-        # Made here, where an error is raised; held by the thread alone, and no longer than it runs.
+        self._finish_lock = threading.Lock()
+        self._wake = threading.Event()
+        # Create this here so that errors reach the caller. Only the thread keeps a reference, so it
+        # is freed when the thread exits.
         compute = make_computation(context, index)
         self.memory = compute.encoder_state
         if context.memories is not None and not fresh:
             self.memory.blocks[:] = context.memories[index]
         self.thread = threading.Thread(
-            target=self._work, args=(compute,), daemon=True, name=f"asgrad-{index}"
+            target=self._run, args=(compute,), daemon=True, name=f"asgrad-{index}"
         )
         self.thread.start()
 
     def encoder_state(self) -> np.ndarray:
-        """Return what the encoder remembered after the last job that the server took; NaN if there
-        is none since the worker began anew."""
+        """Return the encoder state after the last accepted job, or NaN if the state was reset."""
         assert self.history is not None
         if self.history.was_reset:
             return np.full_like(self.memory.blocks, np.nan)
         return self.memory.after(self.history.delivered)
 
     def put(self, job: Job, x: np.ndarray) -> None:
-        """Queue a job; one that was called off is slept through no further."""
+        """Queue a job, and wake the thread if it is sleeping in a canceled one."""
         self.inbox.put((job, x))
         running = self.running
         if running is not None and running.fate != JobStatus.IN_FLIGHT:
-            self._awake.set()
+            self._wake.set()
 
     def stop(self) -> None:
-        """Take no further job."""
+        """Make the thread exit after its current job."""
         self._stopped = True
-        self._awake.set()
+        self._wake.set()
         self.inbox.put(None)
 
     def record_failure(self) -> bool:
-        """Count a failure; say whether the worker takes no more jobs."""
+        """Count a failure. Return True if the worker accepts no more jobs."""
         self.gone = self.record.record_failure()
         return self.gone
 
     def replace_if_running(self, late: Job) -> _ThreadWorker | None:
-        """Return a fresh worker with the jobs that wait; this thread is left to itself.
+        """Abandon this thread and return a new worker that takes over the queued jobs.
 
-        None if it has just ended its late job: it may be at the next one.
+        Return None if the job `late` has just finished, because the thread may have started the
+        next one.
         """
-        with self._ending:
-            if self.running is not late:  # or another thread has found it late, too
+        with self._finish_lock:
+            if self.running is not late:  # finished, or another thread replaced this worker
                 return None
             self.running, self._stopped = None, True
-        self._awake.set()
+        self._wake.set()
         self.record.n_abandoned += 1
-        fresh = _ThreadWorker(*self._settings, fresh=True)
+        replacement = _ThreadWorker(*self._settings, fresh=True)
         while not self.inbox.empty():
-            fresh.inbox.put(self.inbox.get())
-        return fresh
+            replacement.inbox.put(self.inbox.get())
+        return replacement
 
-    def _work(self, compute: Computation) -> None:
-        """Compute one job after the other."""
+    def _run(self, compute: Computation) -> None:
+        """Compute queued jobs until the worker is stopped."""
         context, pauses, index, record = self._settings
         shape, dtype = (context.problem.dim, 1), np.dtype(context.dtype)
         now = context.clock
@@ -311,11 +328,11 @@ class _ThreadWorker:
             item = self.inbox.get()
             if item is None or self._stopped:
                 return
-            if context.deliver(()):  # who has dealt with it has had a turn
-                context.wanted.set()  # nobody else may be left to deal with what waits
+            if context.deliver(()):  # take one turn at processing pending events
+                context.wanted.set()  # no other thread may be free to process the rest
             job, x = item
             if job.fate != JobStatus.IN_FLIGHT:
-                continue  # called off while it waited
+                continue  # canceled while queued
             job.start_time = now()
             self.running = job
             failure, finite, mark = "", False, None
@@ -327,11 +344,11 @@ class _ThreadWorker:
                 pause = pauses.after(index, job.draw, job.start_time, now() - job.start_time)
                 if pause > 0:
                     self._sleep(job, now() + pause)
-            except BaseException as error:  # whatever a user's problem raises, sys.exit() as well
+            except BaseException as error:  # user code may raise anything, even SystemExit
                 failure, finite = describe_error(error), False
             if job.fate == JobStatus.IN_FLIGHT:
                 record.durations.append(now() - job.start_time)
-            with self._ending:
+            with self._finish_lock:
                 self.running = None
                 if self._stopped:
                     return
@@ -344,15 +361,15 @@ class _ThreadWorker:
                 assert gradient is not None
                 record.failures = record.n_abandoned
                 arrival = make_arrival(job, gradient if finite else NOT_FINITE)
-            something_waits = context.deliver([arrival])
-            gradient = None  # neither is to be held while the next one is computed
+            has_pending = context.deliver([arrival])
+            gradient = None  # release both before computing the next gradient
             del arrival
-            while something_waits and self.inbox.empty():
-                something_waits = context.deliver(())
+            while has_pending and self.inbox.empty():
+                has_pending = context.deliver(())
 
     def _sleep(self, job: Job, end: float) -> None:
-        """Sleep until `end` on the run's clock, as long as the job is wanted."""
+        """Sleep until `end` on the run's clock, or until the job is canceled."""
         now = self._settings[0].clock
         while job.fate == JobStatus.IN_FLIGHT and not self._stopped and (left := end - now()) > 0:
-            self._awake.wait(left)
-            self._awake.clear()
+            self._wake.wait(left)
+            self._wake.clear()

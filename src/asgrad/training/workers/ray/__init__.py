@@ -1,4 +1,4 @@
-"""Workers on a Ray cluster; ray itself is imported when they are opened."""
+"""The Ray worker backend. Ray itself is imported only when a run starts."""
 
 from asgrad.training.workers.ray.options import Ray
 

@@ -1,4 +1,4 @@
-"""A worker in a process of its own, as a session of Ray starts it; it talks in bytes and arrays."""
+"""The Ray actor that computes a worker's jobs. It communicates only in bytes and arrays."""
 
 from __future__ import annotations
 
@@ -18,12 +18,24 @@ from asgrad.training.workers.ray.shared_memory import SlotFileAddress, attach
 from asgrad.work import Work
 
 JOB_HEADER = struct.Struct("<qqqqq")
-"""Of a job: its draw, its gradients, the place of what it delivers or −1, and its `RollbackMark`."""
-MAX_INLINE_BYTES = 100_000  # bytes; smaller arrays are not worth an object, or a place in shared memory
+"""Draw, number of gradients, shared-memory slot (−1 for none) and the job's `RollbackMark`."""
+MAX_INLINE_BYTES = 100_000  # smaller arrays do not justify the object store or shared memory
 
 
 class WorkerActor:
-    """One worker, in a process of its own."""
+    """One worker, running in its own process.
+
+    Parameters
+    ----------
+    key, dtype, encoder, work, stepsize
+        As in `Computation`.
+    index : int
+        Index of the worker.
+    slowdown : float
+        Factor by which sleeping lengthens each job.
+    inline : int
+        Size in bytes up to which a gradient is returned as bytes instead of an array.
+    """
 
     def __init__(
         self,
@@ -41,81 +53,95 @@ class WorkerActor:
         self._index, self._slowdown, self._inline = index, slowdown, inline
 
     def get_pid(self) -> int:
-        """Return the process. From here on, what takes long is the problem's doing."""
+        """Return the process ID. Any startup time after this call is due to the problem."""
         return os.getpid()
 
     @cached_property
     def _gradient(self) -> np.ndarray:
-        """One for all jobs: what a call returns is copied before the next one begins."""
+        """Output buffer shared by all jobs. Ray copies each result before the next call starts."""
         return np.empty(self._shape, self._dtype)
 
-    def ready(self, problem: Problem, places: SlotFileAddress | None, memory: np.ndarray | None) -> bool:
-        """Take the problem and compute one gradient, so that kernels are compiled or loaded.
+    def ready(
+        self, problem: Problem, address: SlotFileAddress | None, memory: np.ndarray | None
+    ) -> bool:
+        """Load `problem` and compute one gradient, so that kernels are compiled or loaded.
 
-        `memory` is what the encoder remembers from before. Returns whether gradients can be written
-        into the server's memory.
+        `memory` is the encoder state to restore, if any. Return True if the server's shared memory
+        at `address` is accessible.
         """
-        _keep_freed_memory()
+        _retain_freed_memory()
         self._compute = Computation(
             problem, self._dtype.name, self._key, self._index, self._encoder, self._work,
             self._stepsize,
         )  # fmt: skip
-        self._places = attach(places, problem.dim, self._dtype.name)
+        self._slots = attach(address, problem.dim, self._dtype.name)
         self._shape = (problem.dim, 1)
         self._x = np.empty(self._shape, self._dtype)
         self._x_bytes = self._x.data.cast("B")
         x = np.array(problem.x0, self._dtype)
-        slowdown, self._slowdown = self._slowdown, 1.0  # there is nobody yet to be slower than
+        slowdown, self._slowdown = self._slowdown, 1.0  # do not slow down the warm-up
         n = 2 if self._work else 1
-        try_first_draws(lambda draw: self.compute(JOB_HEADER.pack(draw, n, -1, -1, -1), x.reshape(-1, 1)))
+        try_first_draws(
+            lambda draw: self.compute(JOB_HEADER.pack(draw, n, -1, -1, -1), x.reshape(-1, 1))
+        )
         self._slowdown = slowdown
         self._compute.encoder_state.roll_back(RollbackMark(-1, -1))
         if memory is not None:
             self._compute.encoder_state.blocks[:] = memory
-        if self._places:
-            del self._gradient  # hardly needed any more
-        return self._places is not None
+        if self._slots:
+            del self._gradient  # rarely needed with shared memory
+        return self._slots is not None
 
     def encoder_state(self, draw: int) -> np.ndarray:
-        """Return what the encoder remembered after this draw."""
+        """Return the encoder state after the job `draw`."""
         return self._compute.encoder_state.after(draw)
 
     def compute(
         self, job: bytes, x: np.ndarray | None = None
     ) -> np.ndarray | bytes | tuple[bytes] | str | None:
-        """Return what a job delivers, of shape (dim, 1), or why it is refused.
+        """Compute one job.
 
-        `job` holds its head, then its model unless that comes from the object store. None says that
-        the gradient lies in the place that the head names; a tuple holds a code.
+        Parameters
+        ----------
+        job : bytes
+            A `JOB_HEADER`, followed by the model unless `x` is given.
+        x : ndarray of shape (dim, 1), optional
+            The model, if it comes from the object store.
+
+        Returns
+        -------
+        ndarray of shape (dim, 1), bytes, tuple, str or None
+            The gradient as an array or as raw bytes, a tuple with its compressed payload, the
+            reason why it was rejected, or None if it was written to the shared-memory slot.
         """
-        began = time.perf_counter()
-        draw, work, place, *mark = JOB_HEADER.unpack_from(job)
-        gradient = self._places[place] if self._places and place >= 0 else self._gradient
+        start = time.perf_counter()
+        draw, work, slot, *mark = JOB_HEADER.unpack_from(job)
+        gradient = self._slots[slot] if self._slots and slot >= 0 else self._gradient
         if x is None:
             self._x_bytes[:] = memoryview(job)[JOB_HEADER.size :]
             x = self._x
         else:
-            x = _unlocked(x)
+            x = _as_writable(x)
         finite = self._compute(x, draw, gradient, work, RollbackMark(*mark))
         if self._slowdown > 1:
-            took = time.perf_counter() - began
-            time.sleep(min((self._slowdown - 1) * took, MAX_WAIT))
+            duration = time.perf_counter() - start
+            time.sleep(min((self._slowdown - 1) * duration, MAX_WAIT))
         if not finite:
             return NOT_FINITE
-        if place >= 0:
+        if slot >= 0:
             return None
         if self._encoder is not None and self._encoder.sends_codes:
             return (self._compute.pack_payload(gradient),)
         return gradient.tobytes() if gradient.nbytes <= self._inline else gradient
 
 
-def _keep_freed_memory() -> None:
-    """Tell the allocator that what is freed will be needed again at once, by the next job.
+def _retain_freed_memory() -> None:
+    """Make glibc's allocator retain freed memory, which the next job needs again.
 
-    Otherwise each message of some 100 kB is given back to the system, page by page, and asked for
-    anew. Only where the C library is glibc.
+    Otherwise every message of a few hundred kB is returned to the system page by page and then
+    requested again. This does nothing with other C libraries.
     """
-    m_trim_threshold, m_mmap_threshold = -1, -3  # as malloc.h has them
+    m_trim_threshold, m_mmap_threshold = -1, -3  # from malloc.h
     try:
         mallopt = ctypes.CDLL(None).mallopt
     except (AttributeError, OSError, TypeError):
@@ -124,8 +150,8 @@ def _keep_freed_memory() -> None:
     mallopt(m_mmap_threshold, 1 << 25)
 
 
-class _Memory:
-    """Memory by its address, as `np.asarray` takes it."""
+class _WritableView:
+    """Exposes an array's memory to `np.asarray` as writable, and keeps the array alive."""
 
     def __init__(self, owner: np.ndarray):
         self.owner = owner
@@ -135,9 +161,10 @@ class _Memory:
         }
 
 
-def _unlocked(x: np.ndarray) -> np.ndarray:
-    """Return `x` as kernels accept it: what Ray gives is read-only. Nothing is written to it.
+def _as_writable(x: np.ndarray) -> np.ndarray:
+    """Return a writable view of `x`, because kernels do not accept Ray's read-only arrays.
 
-    A copy of a large model at every job would cost as much as a small gradient does.
+    Nothing writes to the view. Copying a large model for every job would cost as much as a cheap
+    gradient.
     """
-    return x if x.flags.writeable else np.asarray(_Memory(x))
+    return x if x.flags.writeable else np.asarray(_WritableView(x))

@@ -1,4 +1,4 @@
-"""How the server comes to a Ray: one that runs, or one of its own."""
+"""Connecting to a Ray cluster, or starting a local Ray instance."""
 
 from __future__ import annotations
 
@@ -12,110 +12,122 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from asgrad._utils.system import processors
-from asgrad.errors import AsgradError, in_one_line
+from asgrad._utils.system import cpu_count
+from asgrad.errors import AsgradError, describe_error
 from asgrad.training.workers.ray.actor import MAX_INLINE_BYTES
 
-_INLINE_HERE = 1_000_000  # as INLINE, in a Ray that is started for this run
-_KNOCK = 5.0  # seconds to wait for a cluster's address to answer
+_LOCAL_INLINE_BYTES = 1_000_000  # replaces MAX_INLINE_BYTES in a local instance
+_CONNECT_TIMEOUT = 5.0  # seconds
 _CLUSTER_VARIABLE = "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"  # ENABLE_RAY_CLUSTER in child processes
 _QUIET = {"log_to_driver": False, "logging_level": "error"}
-# A process has one Ray at most. Runs at the same time share it, and the last to end stops it, if it
-# was started, or connected, for the first.
-_changing = threading.Lock()
-_sharing: list[Connection] = []
+# A process can have only one Ray connection. Concurrent runs share it. If asgrad opened it, the
+# last run to finish closes it.
+_lock = threading.Lock()
+_users: list[Connection] = []
 
 
 class Connection(NamedTuple):
-    """A Ray that is connected."""
+    """An open connection to Ray."""
 
     ray: Any
-    """The module."""
+    """The `ray` module."""
     inline: int
-    """Bytes; a smaller array travels with a call, a larger one through the object store."""
+    """Size in bytes up to which an array is sent with a call instead of via the object store."""
 
     def close(self) -> None:
-        """Stop it, unless it was there before, or is used by another run."""
-        with _changing:
-            if self in _sharing:
-                _sharing.remove(self)
-                if not _sharing:
+        """Shut Ray down, unless the user initialized it or another run still uses it."""
+        with _lock:
+            if self in _users:
+                _users.remove(self)
+                if not _users:
                     self.ray.shutdown()
 
 
 def import_ray() -> Any:
-    """Return the module ray."""
+    """Import and return the `ray` module."""
     try:
         import ray
     except ImportError as error:
-        raise AsgradError("workers on Ray need Ray: pip install 'asgrad[ray]'.") from error
+        raise AsgradError(
+            "Ray workers require the ray package. Run pip install '.[ray]' in a clone of asgrad."
+        ) from error
     return ray
 
 
 def connect(ray: Any, address: str | None, n_cpus: float) -> Connection:
-    """Connect to the cluster at `address`, or start a Ray here, unless one is connected already."""
-    with _changing:
-        if _sharing:
-            _sharing.append(_sharing[0])
+    """Return a connection to Ray, reusing an existing one if possible.
+
+    Parameters
+    ----------
+    ray : module
+        The `ray` module.
+    address : str or None
+        Address of a running cluster, or None to start a local instance.
+    n_cpus : float
+        CPUs that the actors request in total. A local instance offers at least this many.
+    """
+    with _lock:
+        if _users:
+            _users.append(_users[0])
         elif ray.is_initialized():
             return Connection(ray, MAX_INLINE_BYTES)
         elif address is not None:
-            _join(ray, address)
-            _sharing.append(Connection(ray, MAX_INLINE_BYTES))
+            _connect_to_cluster(ray, address)
+            _users.append(Connection(ray, MAX_INLINE_BYTES))
         else:
-            _start(ray, max(processors(), math.ceil(n_cpus)))  # there may be more than cores
-            _sharing.append(Connection(ray, _INLINE_HERE))
-        return _sharing[-1]
+            _start_local(ray, max(cpu_count(), math.ceil(n_cpus)))  # may exceed the core count
+            _users.append(Connection(ray, _LOCAL_INLINE_BYTES))
+        return _users[-1]
 
 
 @contextmanager
-def _sigterm_kept() -> Iterator[None]:
-    """Leave SIGTERM to who has it: Ray would have it end the process at once."""
+def _preserve_sigterm() -> Iterator[None]:
+    """Restore the SIGTERM handler afterwards. Ray installs one that exits immediately."""
     before = signal.getsignal(signal.SIGTERM)
     yield
     if callable(before) and threading.current_thread() is threading.main_thread():
         signal.signal(signal.SIGTERM, before)
 
 
-@_sigterm_kept()
-def _join(ray: Any, address: str) -> None:
-    """Connect to a cluster that runs."""
-    _knock(address)
+@_preserve_sigterm()
+def _connect_to_cluster(ray: Any, address: str) -> None:
+    """Connect to a running cluster."""
+    _check_reachable(address)
     try:
         ray.init(address=address, **_QUIET)
-    except Exception as error:  # some are of Ray's own kinds
-        reason = in_one_line(error).rstrip(".")
+    except Exception as error:  # Ray raises its own exception types
+        reason = describe_error(error).rstrip(".")
         raise AsgradError(
-            f"Ray: no cluster at {address}: {reason}. Give the HOST:PORT of one that ray start "
-            "--head has started, or leave the address out. If it asks for a token, set "
-            "RAY_AUTH_MODE=token here too; the token is the one in ~/.ray/auth_token."
+            f"Ray: no cluster at {address}: {reason}. Pass the HOST:PORT of a cluster started "
+            "with ray start --head, or omit the address. If it requires a token, set "
+            "RAY_AUTH_MODE=token and put the token in ~/.ray/auth_token."
         ) from error
 
 
-@_sigterm_kept()
-def _start(ray: Any, room: int) -> None:
-    """Start a Ray with room for so many CPUs."""
+@_preserve_sigterm()
+def _start_local(ray: Any, n_cpus: int) -> None:
+    """Start a local Ray instance with `n_cpus` CPUs."""
     os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
-    if not os.access(os.path.expanduser("~"), os.W_OK):  # where Ray would keep its token
+    if not os.access(os.path.expanduser("~"), os.W_OK):  # Ray stores its token there
         os.environ.setdefault("RAY_AUTH_TOKEN", secrets.token_hex(32))
-    limits = {
-        "max_direct_call_object_size": _INLINE_HERE,
-        "task_rpc_inlined_bytes_limit": 100 * _INLINE_HERE,
-        "free_objects_batch_size": 1,  # at once: fresh memory costs more than a copy
-        "event_stats": False,  # of every small message, for Ray's own developers
+    system_config = {
+        "max_direct_call_object_size": _LOCAL_INLINE_BYTES,
+        "task_rpc_inlined_bytes_limit": 100 * _LOCAL_INLINE_BYTES,
+        "free_objects_batch_size": 1,  # free at once: fresh memory costs more than a copy
+        "event_stats": False,  # per-message statistics, meant for Ray's developers
     }
     with local_only(ray):
         try:
             ray.init(
                 address="local",  # never an existing cluster on this machine
-                num_cpus=room,
+                num_cpus=n_cpus,
                 include_dashboard=False,
-                _system_config=limits,
+                _system_config=system_config,
                 **_QUIET,
             )
         except Exception as error:  # Ray also raises plain Exception
             raise AsgradError(
-                f"Ray: could not start a local instance: {in_one_line(error).rstrip('.')}. Try "
+                f"Ray: could not start a local instance: {describe_error(error).rstrip('.')}. Try "
                 "again if the machine is busy, or use ag.Threads."
             ) from error
 
@@ -161,15 +173,15 @@ def local_only(ray: Any) -> Iterator[None]:
             os.environ[_CLUSTER_VARIABLE] = previous
 
 
-def _knock(address: str) -> None:
-    """Refuse an address where nobody listens; Ray itself would try for more than a minute."""
+def _check_reachable(address: str) -> None:
+    """Raise an error if nothing listens at `address`. Ray would retry for over a minute."""
     host, colon, port = address.removeprefix("ray://").rpartition(":")
     if not (colon and port.isdecimal()):
-        return  # "auto" and the like
+        return  # for example "auto"
     try:
-        socket.create_connection((host.strip("[]"), int(port)), timeout=_KNOCK).close()
+        socket.create_connection((host.strip("[]"), int(port)), timeout=_CONNECT_TIMEOUT).close()
     except (OSError, OverflowError, ValueError) as error:
         raise AsgradError(
-            f"Ray: no cluster at {address}: {error}. Start one there with ray start --head, or "
-            "leave the address out."
+            f"Ray: no cluster at {address}: {error}. Start one with ray start --head, or omit "
+            "the address."
         ) from error

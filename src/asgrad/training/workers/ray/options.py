@@ -1,4 +1,4 @@
-"""Workers that are actors of a Ray cluster, or of a Ray that is started on this machine."""
+"""Options of the Ray worker backend."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from typing import Any
 
 from asgrad._compat.members import has_deprecated_members
 from asgrad._compat.parameters import accepts_deprecated_keywords
-from asgrad.errors import AsgradError, ArgumentTypeError, check_choice, check_positive, short_repr
+from asgrad.errors import ArgumentTypeError, AsgradError, check_choice, check_positive, short_repr
 from asgrad.problems.base import CompiledProblem
 from asgrad.recipes.validation import check_pack_roundtrip
 from asgrad.training.workers.base import (
     FailurePolicy,
-    WorkerHealth,
     RunContext,
+    WorkerHealth,
     Workers,
     check_slowdown,
     warm_up,
@@ -27,47 +27,52 @@ from asgrad.training.workers.ray.session import RaySession
 @accepts_deprecated_keywords
 @dataclass(frozen=True)
 class Ray(Workers):
-    """Workers that are actors of Ray, one call in flight each.
+    """Run each worker as a Ray actor, with one call in flight per actor.
 
-    Arrivals are taken in the order in which they reach the server; where several wait for it, the
-    jobs that they lead to all read the model after the last of them. A model version above 100 kB
-    (1 MB in a Ray that is started here) is put into Ray's object store once, for all jobs that read
-    it, and freed with the last of them; a smaller one travels with the call. A worker on this
-    machine writes gradients above 100 kB where the server reads them. A job lasts from the call to
-    its result's arrival.
+    Results are processed in the order in which they reach the server. If several are waiting, all
+    jobs assigned in response read the model after the last of them. A job's duration runs from the
+    call to the arrival of its result. A canceled job is skipped if it has not been sent yet;
+    otherwise the actor finishes it and the result is discarded.
 
-    A job that is called off before it is sent is not computed; one that an actor is at is, to its
-    end, and what comes of it is thrown away.
-
-    An actor that dies is started anew, up to `restarts` times in a row; until it is there, and
-    while the cluster has no room for it, its worker is away. Nodes may come and go during a run.
+    An actor that dies is restarted, up to `restarts` times in a row. Its worker is offline during
+    the restart and while the cluster has no capacity for it. Nodes may join and leave during a run.
 
     Parameters
     ----------
     n_workers : int, optional
-        If given, must be the problem's.
+        Number of workers. If given, it must match the problem's.
     address : str, optional
-        Of a running cluster, "auto" for the one of this machine; by default, unless Ray is
-        connected already, a Ray of its own is started here and stopped in the end.
-    cpus, gpus : float >= 0 or a sequence of them, one a worker
-        What each actor asks for.
-    resources : mapping, or a sequence of them, one a worker, optional
-        Custom resources, by which Ray chooses the node, for instance {"a100": 1}.
-    strategy : "DEFAULT" or "SPREAD"
+        Address of a running cluster, or "auto" for the one on this machine. By default, asgrad
+        starts a local instance and stops it after the run. An existing connection is always reused.
+    cpus, gpus : float >= 0, or a sequence with one value per worker
+        CPUs and GPUs that each actor requests.
+    resources : mapping, or a sequence with one mapping per worker, optional
+        Custom resources that Ray uses to choose a node, for example {"a100": 1}.
+    strategy : {"DEFAULT", "SPREAD"}
         Ray's scheduling strategy.
     slowdown : sequence of float >= 1, optional
-        Each worker's factor, to stage unequal machines.
+        Factor by which each worker is slowed down, to emulate stragglers.
     timeout_factor, min_timeout, first_deadline, restarts
-        As for `Threads`; a worker that hangs is killed and started anew.
-    start_deadline : float > 0
-        Seconds that an actor may take from the start of its process to the end of its first
-        gradient, data and compilation included; past them it is killed and started anew. While the
-        cluster has no room for it, it waits as long as others work.
+        As in `Threads`. An actor that times out is killed and restarted.
     wait_timeout : float > 0
-        Seconds to wait for workers at the start; those that come later join then. If none is ready
-        by then, those whose process runs are waited for as `start_deadline` says. A run in which
-        nobody works any more waits as long for one that has left, or for room for one.
-        Without a server: how long the driver may compute again what a lost machine had.
+        Seconds to wait for workers at the start; later ones join during the run. If none is ready
+        by then, actors whose process is running get until `start_deadline`. A stalled run waits
+        equally long for a worker that left, or for cluster capacity. In decentralized training,
+        this also limits the time that the driver spends recomputing the models of a lost machine.
+    start_deadline : float > 0
+        Seconds that an actor may take from process start to the end of its first gradient,
+        including data loading and compilation. After that it is killed and restarted. Waiting for
+        cluster capacity does not count, and continues as long as other workers make progress.
+
+    Notes
+    -----
+    A model above 100 kB (1 MB in a local instance) is put in the object store once per version and
+    freed with the last job that reads it. Smaller models are sent with the call. A worker on the
+    server's machine returns gradients above 100 kB through shared memory, which holds at most eight
+    per worker; further ones use the object store. Workers inherit `torch.set_default_dtype`.
+
+    Ray's compiled graphs are not used. Waiting on them polls, which was slower than ordinary calls
+    at 5 ms per gradient.
     """
 
     n_workers: int | None = None
@@ -91,18 +96,18 @@ class Ray(Workers):
         check_choice("strategy", self.strategy, ("DEFAULT", "SPREAD"))
 
     def open(self, context: RunContext) -> RaySession:
-        """Start the actors and wait until they are ready."""
+        """Start the actors of the run described by `context` and wait until they are ready."""
         n, limits = context.problem.n_workers, FailurePolicy.of(self)
         limits.check_workers(n)
         slowdown = check_slowdown("Ray", self.slowdown, n)
         options = [self.actor_options(worker, n) for worker in range(n)]
         ray = import_ray()
         if isinstance(context.problem, CompiledProblem):
-            warm_up(context)  # what is compiled here the workers of this machine need only load
+            warm_up(context)  # workers on this machine then load the cached kernels
         encoder, dim = context.encoder, context.problem.dim
-        if encoder and encoder.sends_codes:  # what reads them is compiled before the clock starts
+        if encoder and encoder.sends_codes:  # compile the decoder before the clock starts
             check_pack_roundtrip(encoder, dim, context.dtype)
-        connection = connect(ray, self.address, sum(each["num_cpus"] for each in options))
+        connection = connect(ray, self.address, sum(requested["num_cpus"] for requested in options))
         session = RaySession(connection, context, self.wait_timeout, self.start_deadline)
         try:
             session.start(options, slowdown, [WorkerHealth(limits) for _ in range(n)])
@@ -112,19 +117,19 @@ class Ray(Workers):
         return session
 
     def actor_options(self, worker: int, n: int) -> dict[str, Any]:
-        """Return Ray's options of a worker's actors; Ray itself is to repeat nothing."""
+        """Return the Ray actor options for `worker` out of `n`, with Ray's own retries disabled."""
         return {
-            "num_cpus": _of(self.cpus, "cpus", worker, n),
-            "num_gpus": _of(self.gpus, "gpus", worker, n),
-            "resources": _of(self.resources or {}, "resources", worker, n),
+            "num_cpus": _worker_value(self.cpus, "cpus", worker, n),
+            "num_gpus": _worker_value(self.gpus, "gpus", worker, n),
+            "resources": _worker_value(self.resources or {}, "resources", worker, n),
             "scheduling_strategy": self.strategy,
             "max_restarts": 0,
             "max_task_retries": 0,
         }
 
 
-def _of(value: Any, name: str, worker: int, n: int) -> Any:
-    """Return a worker's own value."""
+def _worker_value(value: Any, name: str, worker: int, n: int) -> Any:
+    """Return the validated value of the option `name` for one worker."""
     if isinstance(value, Sequence) and not isinstance(value, str):
         if len(value) != n:
             raise AsgradError(

@@ -1,9 +1,9 @@
-"""Gradients that a worker process of this machine writes and the server reads in place.
+"""Zero-copy transfer of gradients from a local worker process to the server.
 
-A file that lies in memory only and has no name (Linux's memfd) holds places of one size. The server
-lends a place with a job; the worker writes the job's gradient there. A place is free again when
-nothing in the server refers to its array any more; where the server holds many, further gradients
-come another way. The memory is given back when the worker ends.
+An anonymous in-memory file (Linux memfd) holds slots of equal size. The server leases a slot with
+each job, and the worker writes the gradient into it. A slot becomes free when the server no longer
+references its array. If all slots are in use, gradients take the normal route through Ray. The
+memory is released when the worker exits.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from typing import NamedTuple
 
 import numpy as np
 
-_MOST = 8  # places of one worker
-_CLOSE_ON_EXEC = 1  # as `os.memfd_create` does by default
+_MAX_SLOTS = 8  # per worker
+_CLOSE_ON_EXEC = 1  # the default of `os.memfd_create`
 
 
 class SlotFileAddress(NamedTuple):
-    """Where another process finds the file, and how it tells that it is the right one."""
+    """The path at which another process can open the slot file, and values to verify it."""
 
     machine: str
     path: str
@@ -30,7 +30,17 @@ class SlotFileAddress(NamedTuple):
 
 
 class SharedSlots:
-    """An open file of places, each an array of shape (dim, 1); closed with its last reference."""
+    """An open file of slots, each an array of shape (dim, 1). Closed when garbage collected.
+
+    Parameters
+    ----------
+    file : int
+        File descriptor. This object takes ownership of it.
+    dim : int
+        Number of values per slot.
+    dtype : str
+        Floating-point type.
+    """
 
     _file = -1
 
@@ -41,96 +51,114 @@ class SharedSlots:
         self._stride = -(-self._n_bytes // page) * page
         self._arrays: dict[int, np.ndarray] = {}
 
-    def __getitem__(self, place: int) -> np.ndarray:
-        """Return a place's array."""
-        if place not in self._arrays:
-            memory = mmap.mmap(self._file, self._n_bytes, offset=place * self._stride)
-            self._arrays[place] = np.frombuffer(memory, self._dtype).reshape(-1, 1)
-        return self._arrays[place]
+    def __getitem__(self, slot: int) -> np.ndarray:
+        """Return the array of a slot."""
+        if slot not in self._arrays:
+            memory = mmap.mmap(self._file, self._n_bytes, offset=slot * self._stride)
+            self._arrays[slot] = np.frombuffer(memory, self._dtype).reshape(-1, 1)
+        return self._arrays[slot]
 
     def __del__(self) -> None:
-        """Close the file; arrays that are in use keep its memory."""
+        """Close the file. Arrays that are still in use keep their memory."""
         if self._file >= 0:
             os.close(self._file)
 
 
 class SlotPool(SharedSlots):
-    """The server's: as many places as are lent at once, but not more than `_MOST`.
+    """The server's slots. The pool grows on demand, up to `_MAX_SLOTS`.
+
+    Parameters
+    ----------
+    dim : int
+        Number of values per slot.
+    dtype : str
+        Floating-point type.
 
     Raises
     ------
     OSError
-        Where the system has no such files, or allows no more.
+        If the system does not support memfd files or cannot open another one.
     """
 
     def __init__(self, dim: int, dtype: str):
-        super().__init__(_nameless_file(), dim, dtype)
+        super().__init__(_create_memfd(), dim, dtype)
         path = f"/proc/{os.getpid()}/fd/{self._file}"
-        self.address = SlotFileAddress(_machine(), path, *_identity(path))
+        self.address = SlotFileAddress(_boot_id(), path, *_file_id(path))
         self._free: list[int] = []
-        self._n_places = 0
+        self._n_slots = 0
 
     def lease(self) -> SlotLease | None:
-        """Return a place that nobody uses; None if the server holds too many."""
-        if not self._free and not self._grows():
+        """Lease a free slot, or return None if none is available."""
+        if not self._free and not self._add_slot():
             return None
-        place = self._free.pop()
-        return SlotLease(place, self[place], self._free)
+        slot = self._free.pop()
+        return SlotLease(slot, self[slot], self._free)
 
-    def _grows(self) -> bool:
-        """Make another place, if there may be one."""
-        if self._n_places == _MOST:
+    def _add_slot(self) -> bool:
+        """Add a slot. Return False if the limit is reached or the system rejects it."""
+        if self._n_slots == _MAX_SLOTS:
             return False
         try:
-            os.truncate(self._file, (self._n_places + 1) * self._stride)
-            self[self._n_places]
-        except OSError:  # each place takes a file descriptor too
+            os.truncate(self._file, (self._n_slots + 1) * self._stride)
+            self[self._n_slots]
+        except OSError:  # each mapping also needs a file descriptor
             return False
-        self._free.append(self._n_places)
-        self._n_places += 1
+        self._free.append(self._n_slots)
+        self._n_slots += 1
         return True
 
 
 class SlotLease:
-    """A place, used until nothing refers to this and to arrays made from it."""
+    """A slot that stays in use while this object or any array made from it is referenced.
 
-    def __init__(self, place: int, array: np.ndarray, free: list[int]):
-        self.slot, self._array, self._free = place, array, free
-        # An array made by it refers to this object, as do all its views; those of `array` would
-        # refer to the memory itself.
+    Parameters
+    ----------
+    slot : int
+        Index of the slot.
+    array : ndarray of shape (dim, 1)
+        The slot's memory.
+    free : list of int
+        The pool's free list, to which the slot returns.
+    """
+
+    def __init__(self, slot: int, array: np.ndarray, free: list[int]):
+        self.slot, self._array, self._free = slot, array, free
+        # Arrays created through this interface, and their views, keep the lease alive. Views of
+        # `array` would reference only the underlying memory.
         self.__array_interface__ = array.__array_interface__
 
     @property
     def array(self) -> np.ndarray:
-        """float of shape (dim, 1)."""
+        """The slot as a float array of shape (dim, 1)."""
         return np.asarray(self)
 
     def __del__(self) -> None:
-        """Give the place back."""
+        """Return the slot to the pool."""
         self._free.append(self.slot)
 
 
 def attach(address: SlotFileAddress | None, dim: int, dtype: str) -> SharedSlots | None:
-    """Return the places of an address; None if they are out of reach.
+    """Open the slots at `address`, each with `dim` values of `dtype`.
 
-    They are where the server runs on another machine, or is hidden from this process.
+    Return None if the server runs on another machine or is not visible to this process.
     """
     if address is None:
         return None
     try:
-        # Looked at before it is opened: elsewhere the path may be anything.
-        if address != (_machine(), address.path, *_identity(address.path)):
+        # Verify before opening: on another machine the path could be any file.
+        if address != (_boot_id(), address.path, *_file_id(address.path)):
             return None
         return SharedSlots(os.open(address.path, os.O_RDWR | os.O_CLOEXEC), dim, dtype)
     except OSError:
         return None
 
 
-def _nameless_file() -> int:
-    """Return a new file that lies in memory only."""
+def _create_memfd() -> int:
+    """Create an anonymous in-memory file and return its descriptor."""
     if hasattr(os, "memfd_create"):
         return os.memfd_create("asgrad")
-    # Conda's Python is built for systems without it, and mostly runs on others.
+    # Conda's Python is built for systems without memfd_create, but usually runs on ones that have
+    # it.
     create = getattr(ctypes.CDLL(None, use_errno=True), "memfd_create", None)
     if create is None:
         raise OSError("this system has no memfd_create.")
@@ -140,12 +168,12 @@ def _nameless_file() -> int:
     return file
 
 
-def _machine() -> str:
-    """Return what tells a running machine from all others."""
+def _boot_id() -> str:
+    """Return an ID that is unique to this machine and boot."""
     return Path("/proc/sys/kernel/random/boot_id").read_text()
 
 
-def _identity(path: str) -> tuple[int, int]:
+def _file_id(path: str) -> tuple[int, int]:
     """Return a file's device and inode."""
     stat = os.stat(path)
     return stat.st_dev, stat.st_ino

@@ -1,4 +1,4 @@
-"""What the server knows of one worker that is an actor."""
+"""The server's record of one Ray worker."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from asgrad.training.workers.ray.shared_memory import SlotPool
 
 
 class ActorStatus(Enum):
-    """How a worker stands."""
+    """Lifecycle state of a worker's actor. LEFT is voluntary; GONE follows a failure."""
 
     STARTING = auto()
     READY = auto()
@@ -27,57 +27,64 @@ class ActorStatus(Enum):
 
 @dataclass
 class RayWorker:
-    """One worker: its actor, if it has one, and its jobs."""
+    """One worker's current actor and its jobs."""
 
     actor_class: Any
-    """Ray's, with the options of this worker."""
+    """The Ray actor class, with this worker's options applied."""
     arguments: tuple[Any, ...]
-    """Of its actors."""
+    """Constructor arguments of `WorkerActor`."""
     record: WorkerHealth
     actor: Any = None
     compute: Any = None
     pid: int = 0
     status: ActorStatus = ActorStatus.STARTING
     started_at: float = math.inf
-    """When the process of an actor that starts was seen to run."""
+    """Time at which the process of the starting actor first responded."""
     left_at: float = -math.inf
     requested_at: float = -math.inf
-    """When Ray was asked for its actor."""
+    """Time at which the actor was requested from Ray."""
     slots: SlotPool | None = None
     running: Job | None = None
     waiting: deque[tuple[Job, Any]] = field(default_factory=deque)
     failure: str = ""
     history: JobHistory | None = None
-    """Of what its actor's encoder remembers."""
+    """Job history for rolling back the actor's encoder state."""
     memory: np.ndarray | None = None
-    """What that remembered when the actor was started; None for nothing."""
+    """Initial encoder state of the actor, or None for a stateless encoder."""
 
     def start(self) -> Any:
-        """Start an actor; return the call that ends when its process runs."""
-        self.status, self.started_at, self.requested_at = ActorStatus.STARTING, math.inf, time.monotonic()
+        """Start an actor. Return a reference that completes once its process is running."""
+        self.status, self.started_at, self.requested_at = (
+            ActorStatus.STARTING,
+            math.inf,
+            time.monotonic(),
+        )
         self.actor = self.actor_class.remote(*self.arguments)
-        # Events of every call, for Ray's dashboard, would cost more than a small gradient.
+        # Task events for Ray's dashboard would cost more than a cheap gradient.
         self.compute = self.actor.compute.options(enable_task_events=False)
         return self.actor.get_pid.remote()
 
     def is_starting(self, actor: Any) -> bool:
-        """Say whether it waits for this actor to start, and for no later one."""
+        """Return True if `actor` is this worker's current actor and is still starting."""
         return actor is self.actor and self.status == ActorStatus.STARTING
 
     def may_join(self, since: float, worked_at: float) -> bool:
-        """Say whether it may still take jobs in a run in which somebody last worked at `worked_at`.
+        """Return True if it is still worth waiting for this worker.
 
-        It may while its process starts; and if, after the moment `since`, it has left, or Ray was
-        asked for room for it, or somebody still worked. Nobody waits for room for ever: of two runs
-        that share a cluster each may hold what the other waits for.
+        That holds while its process starts up. It also holds if one of these happened after the
+        time `since`: the worker left, its actor was requested, or any worker finished a job (at
+        `worked_at`). The wait for capacity is bounded because two runs on one cluster may each hold
+        the resources that the other needs.
         """
         if self.status == ActorStatus.STARTING:
             return self.started_at < math.inf or max(self.requested_at, worked_at) > since
         return self.status == ActorStatus.LEFT and self.left_at > since
 
     def encoder_state(self) -> Any:
-        """Return what its encoder remembered after the last job that the server took, or the call
-        that ends with that, once the actor has ended its job; None if it has forgotten."""
+        """Return the encoder state after the last accepted job, or None if it was lost.
+
+        For a running actor, the result is a future that completes after its current job.
+        """
         if self.history is None or self.history.was_reset:
             return None
         if self.status == ActorStatus.READY:
@@ -85,13 +92,13 @@ class RayWorker:
         return self.memory if self.status == ActorStatus.STARTING else None
 
     def stop(self, status: ActorStatus) -> None:
-        """Note that the actor is killed."""
+        """Record that the actor was killed, and set `status`."""
         self.status, self.pid, self.slots = status, 0, None
 
-    def abandon_jobs(self, why: str) -> list[Arrival]:
-        """Give all jobs up; return that they are lost."""
+    def abandon_jobs(self, reason: str) -> list[Arrival]:
+        """Clear the running and queued jobs, and return them as failed for `reason`."""
         jobs = [self.running] if self.running else []
         jobs += [job for job, _ in self.waiting]
         self.running = None
         self.waiting.clear()
-        return [failed_arrival(job, why, gone=True) for job in jobs]
+        return [failed_arrival(job, reason, gone=True) for job in jobs]

@@ -1,4 +1,4 @@
-"""Nodes that are actors: on a stand-in for Ray, and on Ray itself."""
+"""Decentralized training on fake and real Ray actors."""
 
 from __future__ import annotations
 
@@ -32,114 +32,106 @@ NOISY = ag.problems.Quadratic(np.linspace(0.2, 1.0, 6), n_workers=N, heterogenei
 
 @pytest.fixture
 def fake(monkeypatch):
-    """The stand-in for Ray."""
     module = FakeRay()
     monkeypatch.setitem(sys.modules, "ray", module)
     return module
 
 
-def replays(run: ag.TrainingResult, problem: ag.Problem) -> None:
-    """Check that the trace is sound, and gives back the model."""
+def assert_replays(run: ag.TrainingResult, problem: ag.Problem) -> None:
+    """Check that the trace is valid and that its replay reproduces the model."""
     check(run.trace.tables, run.trace.n_workers, "test")
     assert_array_equal(ag.replay(run.trace, problem, GAMMA).models[:, 0], run.model)
 
 
 @pytest.mark.parametrize("text", ["d-psgd", "dsgt:path", "d2", "detag", "local-gossip:every=3"])
-def test_actors_compute_what_threads_do(text, fake):
-    """Bit for bit."""
-    came = []
-    options = {"workers": ag.Ray(slowdown=[1, 1, 1, 2]), "on_arrival": came.append}
+def test_actors_match_threads(text, fake):
+    arrivals = []
+    options = {"workers": ag.Ray(slowdown=[1, 1, 1, 2]), "on_arrival": arrivals.append}
     run = ag.train(NOISY, text, GAMMA, steps=40, **options)
     assert (run.status, run.trace.n_steps) == ("steps", 40)
-    replays(run, NOISY)
+    assert_replays(run, NOISY)
     assert_array_equal(ag.train(NOISY, text, GAMMA, steps=40).model, run.model)
-    assert len(came) == run.trace.n_jobs
+    assert len(arrivals) == run.trace.n_jobs
     assert not fake.is_initialized()
 
 
 @pytest.mark.parametrize("encoder", ["top-k:k=2", "quantize:bits=3", "natural", "clip"])
-def test_actors_send_codes(encoder, fake, monkeypatch):
-    """Of how models change, as long as declared, once each neighbour of the ring has heard x_0."""
-    heard = []
+def test_actors_send_compressed_payloads(encoder, fake, monkeypatch):
+    """After x_0, each neighbor receives payloads of the declared size."""
+    received = []
 
-    class Hears(RoundsActor):
-        """Notes down what it is told."""
+    class RecordingActor(RoundsActor):
+        def receive(self, part, sender, side, message):
+            received.append(message)
+            super().receive(part, sender, side, message)
 
-        def receive(self, part, sender, side, told):
-            """See above."""
-            heard.append(told)
-            super().receive(part, sender, side, told)
-
-    monkeypatch.setattr("asgrad.training.decentralized.ray_rounds.RoundsActor", Hears)
+    monkeypatch.setattr("asgrad.training.decentralized.ray_rounds.RoundsActor", RecordingActor)
     recipe = f"choco:share=0.2+{encoder}"
     run = ag.train(NOISY, recipe, GAMMA, workers=ag.Ray(), steps=30)
-    replays(run, NOISY)
+    assert_replays(run, NOISY)
     assert_array_equal(ag.train(NOISY, recipe, GAMMA, steps=30).model, run.model)
-    codes = [told for told in heard if isinstance(told, bytes)]
+    codes = [message for message in received if isinstance(message, bytes)]
     if encoder == "clip":
         assert not codes
     else:
-        assert len(heard) - len(codes) == 2 * N
+        assert len(received) - len(codes) == 2 * N
         assert {len(code) for code in codes} == {parse_recipe("", recipe).encoder.n_bytes(6, 8)}
 
 
 def _allocated() -> int:
-    """Return how many bytes this process has written to, pages of files left out."""
+    """Return the resident anonymous memory of this process in bytes."""
     return 1024 * int(re.search(r"RssAnon:\s+(\d+) kB", STATUS.read_text())[1])
 
 
-@pytest.mark.skipif(not STATUS.exists(), reason="it is Linux that says how much memory is in use")
-def test_an_actor_has_room_for_itself_and_its_neighbours():
-    """200 models of 0.8 MB; a node of D-PSGD has two of its own, and copies of them.
-
-    The least of three, since what else goes on in the process takes memory as well.
-    """
+@pytest.mark.skipif(not STATUS.exists(), reason="memory use is read from /proc")
+def test_actor_memory_is_independent_of_network_size():
+    """Uses the minimum of three measurements, because other code also allocates."""
     problem = ag.problems.Tridiagonal(100_000, n_workers=200)
     recipe = parse_recipe("test", "d-psgd")
     network = ag.graphs.Network.of("ring", 200)
-    asked = NodeConfig(recipe, network, "float64", problem.x0, {}, 0.1, 0, ag.Threads(), 1.0, np.inf)
-    nodes, taken = [], []
+    config = NodeConfig(
+        recipe, network, "float64", problem.x0, {}, 0.1, 0, ag.Threads(), 1.0, np.inf
+    )
+    nodes, growth = [], []
     for number in range(4):
         before = _allocated()
-        nodes.append(RoundsActor(number, asked))
+        nodes.append(RoundsActor(number, config))
         nodes[-1].prepare(problem, 0, {}, 0, problem.x0[None, :, None])
-        taken.append(_allocated() - before)
-    assert min(taken[1:]) < 10 * problem.x0.nbytes  # the first compiles
+        growth.append(_allocated() - before)
+    assert min(growth[1:]) < 10 * problem.x0.nbytes  # the first compiles
 
 
-def test_an_actor_that_dies_has_an_heir(fake):
-    """All go on from where the run was last looked at, and come to the same."""
+def test_dead_actor_is_replaced(fake):
+    """All nodes restart from the last evaluation and reach the same model."""
     seen = []
 
-    def look(step, *_):
+    def callback(step, *_):
         seen.append(step)
         if len(seen) in (3, 6):
             fake.actors[6 - len(seen)].die()
 
-    options = {"workers": ag.Ray(), "evaluate_every": 0.05, "on_evaluation": look}
+    options = {"workers": ag.Ray(), "evaluate_every": 0.05, "on_evaluation": callback}
     run = ag.train(NOISY, "dsgt", GAMMA, steps=1500, **options)
     assert (run.status, run.trace.n_steps, len(run.failures)) == ("steps", 1500, 2)
     assert len(fake.actors) == N + 2
     assert (np.diff(run.steps) > 0).all()
     assert_array_equal(ag.train(NOISY, "dsgt", GAMMA, steps=1500).model, run.model)
-    replays(run, NOISY)
+    assert_replays(run, NOISY)
 
 
-def test_an_actor_that_is_frozen_is_given_up_at_its_deadline(fake, monkeypatch):
-    """It cannot say so itself; a first job might take an hour."""
+def test_frozen_actor_times_out(fake, monkeypatch):
     thawed, first = threading.Event(), []
 
-    class Freezes(RoundsActor):
-        """The first that has come so far answers no more."""
+    class FreezingActor(RoundsActor):
+        """The first actor to pass step 10 stops responding."""
 
         def report(self, n_steps):
-            """See above."""
             if n_steps > 10 and not first:
                 first.append(self)
                 thawed.wait(60)
             return super().report(n_steps)
 
-    monkeypatch.setattr("asgrad.training.decentralized.ray_rounds.RoundsActor", Freezes)
+    monkeypatch.setattr("asgrad.training.decentralized.ray_rounds.RoundsActor", FreezingActor)
     monkeypatch.setattr("asgrad.training.decentralized.ray_rounds._GRACE", 0.0)
     workers, began = ag.Ray(min_timeout=1.0), time.monotonic()
     try:
@@ -149,30 +141,29 @@ def test_an_actor_that_is_frozen_is_given_up_at_its_deadline(fake, monkeypatch):
     assert time.monotonic() - began < 50
     assert run.status == "steps"
     assert "no answer within 1 s" in run.failures[0]
-    replays(run, NOISY)
+    assert_replays(run, NOISY)
 
 
-def test_codes_of_messages_that_are_lost_travel_too(fake):
+def test_dropped_payloads_match_threads(fake):
     recipe = "choco:share=0.2+top-k:k=2+drops:0.3"
     run = ag.train(NOISY, recipe, GAMMA, workers=ag.Ray(), steps=30)
     assert_array_equal(ag.train(NOISY, recipe, GAMMA, steps=30).model, run.model)
 
 
-def test_actors_that_die_again_and_again_end_the_run(fake):
-    """After `restarts` of one; what was looked at last is there."""
+def test_repeated_actor_deaths_end_run(fake):
 
-    def look(step, *_):
+    def callback(step, *_):
         for actor in fake.actors[-N:]:
             actor.die()
 
-    options = {"workers": ag.Ray(restarts=1), "evaluate_every": 0.02, "on_evaluation": look}
+    options = {"workers": ag.Ray(restarts=1), "evaluate_every": 0.02, "on_evaluation": callback}
     run = ag.train(NOISY, "d-psgd", GAMMA, until_time=30.0, **options)
     assert run.status == "too few workers"
-    replays(run, NOISY)
+    assert_replays(run, NOISY)
 
 
-class Breaks(ag.Problem):
-    """f_i(x) = ‖x − i‖²/2; worker 1 never comes beyond its seventh gradient."""
+class FailingProblem(ag.Problem):
+    """f_i(x) = ‖x − i‖²/2. Worker 1 can be made to fail from draw 7 on."""
 
     n_workers, dim, what = N, 3, None
 
@@ -192,20 +183,18 @@ class Breaks(ag.Problem):
 
 
 @pytest.mark.parametrize(("what", "status"), [("raises", "too few workers"), ("nan", "diverged")])
-def test_a_gradient_that_fails_ends_the_run(what, status, fake):
-    """After it was tried again; the others cannot know."""
-    problem = Breaks()
+def test_failing_gradient_ends_run(what, status, fake):
+    problem = FailingProblem()
     problem.what = what
     run = ag.train(problem, "d-psgd", GAMMA, workers=ag.Ray(), steps=50)
     assert run.status == status
-    assert all(why.startswith("worker 1, draw 7: ") for why in run.failures)
+    assert all(failure.startswith("worker 1, draw 7: ") for failure in run.failures)
     assert run.trace.n_steps <= 7
-    replays(run, Breaks())
+    assert_replays(run, FailingProblem())
 
 
 @pytest.mark.parametrize("text", ["dsgt", "ad-psgd"])
-def test_a_run_in_parts(text, fake, tmp_path):
-    """On threads first, then on actors: their settings are the same, and so are rounds."""
+def test_resume_from_threads_on_actors(text, fake, tmp_path):
     pytest.importorskip("safetensors")
     for steps, workers in ((30, ag.Threads()), (60, ag.Ray()), (90, ag.Ray())):
         run = ag.train(
@@ -215,52 +204,50 @@ def test_a_run_in_parts(text, fake, tmp_path):
     assert run.trace.n_steps == 90
     if text == "dsgt":
         assert_array_equal(ag.train(NOISY, text, GAMMA, steps=90).model, run.model)
-    replays(run, NOISY)
+    assert_replays(run, NOISY)
 
 
-def test_pairs_of_actors_that_die_have_heirs(fake):
-    """Who take up what was under way; nobody else goes back, and no step is told twice."""
-    told = []
+def test_pairwise_actors_are_replaced(fake):
+    """The other nodes do not roll back, and no step is reported twice."""
+    steps = []
 
-    def look(step, now):
-        told.append(step)
+    def callback(step, now):
+        steps.append(step)
         if step in (20, 40, 60):
             fake.actors[step // 20].die()
 
     run = ag.train(
         NOISY, "ad-psgd", GAMMA, workers=ag.Ray(), until_time=60.0, evaluate_every=0.01,
-        on_step=look, on_evaluation=lambda *_: len(fake.actors) >= N + 3,
+        on_step=callback, on_evaluation=lambda *_: len(fake.actors) >= N + 3,
     )  # fmt: skip
     assert (run.status, len(run.failures), run.trace.summary.n_lost) == ("callback", 3, 0)
-    assert told == list(range(run.trace.n_steps))
-    replays(run, NOISY)
+    assert steps == list(range(run.trace.n_steps))
+    assert_replays(run, NOISY)
 
 
-class DiesAsItMeets(PairsActor):
-    """An actor whose process ends in the midst of a meeting, once, or always from a step on."""
+class DiesWhileAveraging(PairsActor):
+    """An actor that dies during pairwise averaging, once or always from step 50 on."""
 
     always = False
-    deaths = iter([True])  # two that meet at once may not both die of one
+    deaths = iter([True])  # shared, so that only one of two concurrent actors dies
 
     def average_with(self, turn, *models):
-        """See above."""
-        if turn.step >= 50 and (self.always or next(DiesAsItMeets.deaths, False)):
+        if turn.step >= 50 and (self.always or next(DiesWhileAveraging.deaths, False)):
             raise Death
         return super().average_with(turn, *models)
 
 
 @pytest.mark.parametrize(("always", "wait_timeout"), [(False, 60.0), (True, 60.0), (True, 1e-9)])
-def test_an_actor_that_dies_as_it_meets(always, wait_timeout, fake, monkeypatch, tmp_path):
-    """Its heir computes its gradient again, and meets; if none can, the run ends with the steps
-    before, as far as there is patience to take them again, and goes on from there."""
+def test_actor_dies_while_averaging(always, wait_timeout, fake, monkeypatch, tmp_path):
+    """The replacement repeats the job. If it also dies, the run ends and can be resumed."""
     pytest.importorskip("safetensors")
-    monkeypatch.setattr(DiesAsItMeets, "always", always)
-    monkeypatch.setattr(DiesAsItMeets, "deaths", iter([True]))
-    monkeypatch.setattr("asgrad.training.decentralized.ray_pairs.PairsActor", DiesAsItMeets)
+    monkeypatch.setattr(DiesWhileAveraging, "always", always)
+    monkeypatch.setattr(DiesWhileAveraging, "deaths", iter([True]))
+    monkeypatch.setattr("asgrad.training.decentralized.ray_pairs.PairsActor", DiesWhileAveraging)
     options = {"steps": 200, "checkpoints": ag.Checkpoints(tmp_path)}
     workers = ag.Ray(restarts=1, wait_timeout=wait_timeout)
     run = ag.train(NOISY, "ad-psgd", GAMMA, workers=workers, **options)
-    replays(run, NOISY)
+    assert_replays(run, NOISY)
     if not always:
         assert (run.status, run.trace.n_steps, len(run.failures)) == ("steps", 200, 1)
         return
@@ -270,36 +257,31 @@ def test_an_actor_that_dies_as_it_meets(always, wait_timeout, fake, monkeypatch,
     assert run.failures[-1].startswith("Ray: models are lost, and known up to step ")
     run = ag.train(NOISY, "ad-psgd", GAMMA, workers=ag.Threads(), resume=True, **options)
     assert (run.status, run.trace.n_steps) == ("steps", 200)
-    replays(run, NOISY)
+    assert_replays(run, NOISY)
 
 
-def test_an_heir_that_cannot_start(fake, monkeypatch):
-    """Is asked for once: others may wait for both that were to meet."""
+def test_failed_replacement_is_requested_once(fake, monkeypatch):
 
-    class HasNoHeir(DiesAsItMeets):
-        """Whose problem cannot be loaded again."""
-
+    class FailsToRestart(DiesWhileAveraging):
         def prepare(self, problem):
-            """See above."""
             if len(fake.actors) > N:
                 raise OSError("no such file")
             super().prepare(problem)
 
-    monkeypatch.setattr(DiesAsItMeets, "deaths", iter([True]))
-    monkeypatch.setattr("asgrad.training.decentralized.ray_pairs.PairsActor", HasNoHeir)
+    monkeypatch.setattr(DiesWhileAveraging, "deaths", iter([True]))
+    monkeypatch.setattr("asgrad.training.decentralized.ray_pairs.PairsActor", FailsToRestart)
     run = ag.train(NOISY, "ad-psgd", GAMMA, workers=ag.Ray(), steps=500)
     assert (run.status, len(fake.actors)) == ("too few workers", N + 1)
     assert "could not start: OSError: no such file" in run.failures[1]
     assert run.trace.n_steps >= 50
-    replays(run, NOISY)
+    assert_replays(run, NOISY)
 
 
-def test_pairs_of_actors_go_on_without_one(fake):
-    """Whose gradient fails whoever computes it; its last model still counts where it had a part."""
+def test_pairwise_run_continues_without_failed_worker(fake):
     tries, gone = [], threading.Event()
 
-    class Waits(Breaks):
-        """The others have many steps left when worker 1 is given up."""
+    class BlockingProblem(FailingProblem):
+        """Holds the other workers back until worker 1 is dropped."""
 
         what = "raises"
 
@@ -313,28 +295,28 @@ def test_pairs_of_actors_go_on_without_one(fake):
                 gone.wait(60)
             return super().gradient(x, worker, draw, rng)
 
-    run = ag.train(Waits(), "ad-psgd:complete", GAMMA, workers=ag.Ray(), steps=500)
+    run = ag.train(BlockingProblem(), "ad-psgd:complete", GAMMA, workers=ag.Ray(), steps=500)
     assert (run.status, run.trace.n_steps, len(run.failures)) == ("steps", 500, 4)
-    assert all(why == "worker 1, draw 7: ZeroDivisionError: a mistake" for why in run.failures)
+    assert all(
+        failure == "worker 1, draw 7: ZeroDivisionError: a mistake" for failure in run.failures
+    )
     assert run.trace.absences.worker.tolist() == [1]
-    replays(run, Breaks())
+    assert_replays(run, FailingProblem())
 
 
-def test_a_process_that_is_killed(tmp_path, monkeypatch):
-    """On Ray itself: in rounds its neighbours wait for the heir, in pairs they go on."""
+def test_killed_process_is_replaced_on_real_ray(tmp_path, monkeypatch):
+    """In rounds, neighbors wait for the replacement. In pairs, they continue."""
     if find_spec("ray") is None:
         pytest.skip("Ray is not installed")
     import ray
 
     ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
 
-    class Three(Breaks):
-        """Fewer processes."""
-
+    class Three(FailingProblem):
         n_workers = 3
 
     class Dies(Three):
-        """Worker 2 dies, once; its heir leaves a sign when it has gone on."""
+        """Worker 2 dies once. Its replacement creates a marker file."""
 
         def __init__(self, sign):
             self.sign = sign
@@ -345,10 +327,10 @@ def test_a_process_that_is_killed(tmp_path, monkeypatch):
                 self.sign.mkdir()
                 os.kill(os.getpid(), 9)
             if (worker, draw) == (2, 6):
-                (self.sign / "heir").touch()
+                (self.sign / "replaced").touch()
             return super().gradient(x, worker, draw, rng)
 
-    connection = connect(ray, None, 3)  # for both
+    connection = connect(ray, None, 3)  # shared by both runs
     try:
         options = {"workers": ag.Ray(wait_timeout=600.0), "steps": 50}
         rounds = ag.train(Dies(tmp_path / "rounds"), "d-psgd", GAMMA, **options)
@@ -358,7 +340,7 @@ def test_a_process_that_is_killed(tmp_path, monkeypatch):
             "until_time": 300.0,
             "evaluate_every": 0.1,
         }
-        options["on_evaluation"] = lambda *_: (sign / "heir").exists()
+        options["replaced"] = lambda *_: (sign / "heir").exists()
         pairs = ag.train(Dies(sign), "ad-psgd", GAMMA, **options)
     finally:
         connection.close()
@@ -366,4 +348,4 @@ def test_a_process_that_is_killed(tmp_path, monkeypatch):
     assert_array_equal(ag.train(Three(), "d-psgd", GAMMA, steps=50).model, rounds.model)
     assert (pairs.status, len(pairs.failures)) == ("callback", 1)
     for run in (rounds, pairs):
-        replays(run, Three())
+        assert_replays(run, Three())
