@@ -1,10 +1,9 @@
-"""Asynchronous SGD a second time: a plain event loop that carries real models along.
+"""An independent reference implementation of asynchronous SGD, for checking traces and replays.
 
-Written from the rules of the methods alone and sharing no code with the library, it is what traces
-and replays are compared with. It is slow and plain on purpose: gradients are NumPy arrays taken at
-the moment of assignment, and a step is a weighted sum of them.
+It is written from the rules of the methods and shares no code with the library. It is deliberately
+simple: gradients are NumPy arrays computed at assignment, and a step is their weighted sum.
 
-Random choices are not made here. A method that draws its workers reads them from a tape.
+It makes no random choices. A method that draws workers reads them from a given list, the tape.
 """
 
 from __future__ import annotations
@@ -46,30 +45,32 @@ class Worker:
 
 
 class Run:
-    """A server with its workers, from x_0 until a number of steps.
+    """A server and its workers, run from x_0 for a number of steps.
 
     Parameters
     ----------
     method : object
-        `start(run)` hands out the first jobs; `arrive(run, job)` is the server's decision.
+        `start(run)` assigns the first jobs; `arrive(run, job)` is the server's decision.
     n_workers : int
+        Number of workers.
     duration : callable
-        duration(worker, draw) in seconds; infinity if the job never ends. Times that are fractions
-        stay exact: then it is known which moments are one.
+        duration(worker, draw) in seconds; infinity if the job never ends. Fractions stay exact,
+        which makes ties exact.
     gradient : callable
         gradient(x, worker, draw) of shape (dim,).
     x0 : numpy.ndarray
         float64 of shape (dim,).
     stepsize : float
+        The stepsize γ.
     momentum : float
         β of heavy ball: m = β m + d, x = x − stepsize · m.
     rule : callable, optional
-        rule(stepsize, delay): the stepsize for a gradient of that delay.
+        rule(stepsize, delay) returns the stepsize for a gradient with that delay.
     correct : callable, optional
-        correct(g, x_read, x_now): what a gradient is made to at the step that first uses it.
+        correct(g, x_read, x_now) returns the corrected gradient at its first use.
     optimizer : callable, optional
-        optimizer(x, d, stepsize, delay): the next model, in place of heavy ball; `delay` is the
-        largest of those first used.
+        optimizer(x, d, stepsize, delay) returns the next model and replaces heavy ball. `delay` is
+        the largest among the newly used gradients.
     """
 
     def __init__(
@@ -96,7 +97,7 @@ class Run:
         self.rule = rule
         self.correct = correct
         self.optimizer = optimizer
-        self.now = 0  # exact, and stays so with durations that are
+        self.now = 0  # an int, so that exact durations stay exact
         self.models = [np.array(x0, float)]
         self.velocity = np.zeros_like(self.models[0])
         self.jobs: list[Job] = []
@@ -116,7 +117,7 @@ class Run:
         return len(self.models) - 1
 
     def play(self, n_steps: float, until: float = math.inf) -> Run:
-        """Run until `n_steps` steps are taken, or through moment `until`; return self."""
+        """Run for `n_steps` steps or through time `until`; return self."""
         self.method.start(self)
         while self.k < n_steps and self._events[0][0] <= until:
             time, _, job = heapq.heappop(self._events)
@@ -143,7 +144,7 @@ class Run:
         self._start_next(own)
 
     def cancel(self, job: Job) -> None:
-        """Call a job off; its worker is then free."""
+        """Cancel a job and free its worker."""
         own = self._workers[job.worker]
         job.fate, job.arrival_time = CANCELLED, self.now
         self._in_flight.remove(job)
@@ -205,7 +206,7 @@ class Run:
         self._start_next(own)
 
     def _note_concurrency(self) -> None:
-        """Remember how many jobs are in flight when all of a moment's events are over."""
+        """Record the number of jobs in flight after all events of a timestamp."""
         self.max_concurrency = max(self.max_concurrency, len(self._in_flight))
 
 
@@ -275,7 +276,7 @@ class Minibatch(Taped):
     """`batch` workers of the tape at x_q; step with the mean when all of them are in."""
 
     def __init__(self, tape: Iterable[int], batch: int) -> None:
-        """Nothing beside the batch is ever in flight."""
+        """Only the batch is ever in flight."""
         super().__init__(tape, concurrency=batch, wait=batch)
 
 
@@ -310,7 +311,7 @@ class MSync:
 
 
 class Buffered:
-    """Gather `size` arrivals, step with their mean; whoever delivers goes on at once."""
+    """Gather `size` arrivals and step with their mean; each worker continues at once."""
 
     def __init__(self, size: int) -> None:
         """Hold nothing yet."""
@@ -331,7 +332,7 @@ class Buffered:
 
 
 class Rennala:
-    """Gather `batch` gradients at x_k, all computing there over and over; step with the mean."""
+    """Gather `batch` gradients computed at x_k and step with their mean."""
 
     def __init__(self, batch: int, stop_stale: bool = False) -> None:
         """Hold nothing yet."""
@@ -344,7 +345,7 @@ class Rennala:
         start_all(run)
 
     def arrive(self, run: Run, job: Job) -> None:
-        """Drop what was read elsewhere, hold the rest; the worker is asked again at once."""
+        """Drop stale gradients, hold the others, and reassign the worker."""
         if job.read_step != run.k:
             job.fate = DROPPED
         else:
@@ -375,7 +376,7 @@ class Malenia:
         start_all(run)
 
     def arrive(self, run: Run, job: Job) -> None:
-        """Drop what was read elsewhere, hold the rest by worker; the worker is asked again."""
+        """Drop stale gradients, hold the others per worker, and reassign the worker."""
         n = run.n_workers
         if job.read_step != run.k:
             job.fate = DROPPED
@@ -448,7 +449,7 @@ class Ringleader:
         run.assign(job.worker)
 
     def _serve(self, run: Run, worker: int) -> None:
-        """Step with the mean over workers of each worker's mean; after n steps turn the tables."""
+        """Step with the mean of the per-worker means; after n steps, swap the tables."""
         n = run.n_workers
         run.step((job, 1.0 / (n * len(entry))) for entry in self.table for job in entry)
         self.served.add(worker)
@@ -458,9 +459,9 @@ class Ringleader:
 
 
 class ACE:
-    """Step with the table of every worker's latest gradient, once all have answered.
+    """Step with the table of every worker's latest gradient, once all have delivered.
 
-    Without waiting a worker not yet heard counts as 0.
+    Without waiting, a worker that has not delivered yet counts as 0.
     """
 
     def __init__(self, wait: bool = True) -> None:
@@ -473,7 +474,7 @@ class ACE:
         start_all(run)
 
     def arrive(self, run: Run, job: Job) -> None:
-        """Replace the worker's entry, step, ask it again."""
+        """Replace the worker's entry, step, and reassign the worker."""
         old = self.latest.get(job.worker)
         if old is not None and old.fate == IN_FLIGHT:
             old.fate = DROPPED

@@ -1,8 +1,8 @@
-"""Traces and replays agree with the plain event loop of `reference`, method by method.
+"""Compare traces and replays with the independent event loop in `reference`, for every method.
 
-The library first decides who computes what (`simulate`) and computes later (`replay`); the
-reference carries its models along. It takes from the library's trace only how long each job took
-and whom a random method drew; that the draws follow their rule is checked here as well.
+The library schedules first (`simulate`) and computes later (`replay`); the reference does both at
+once. It takes only the job durations and the randomly drawn workers from the library's trace. The
+distribution of those draws is tested here too.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ FATES = {
 
 
 class Row(NamedTuple):
-    """A method of the library, and how to make the reference's from a tape and n."""
+    """A library method and a factory for its reference version, given the drawn workers and n."""
 
     method: Any
     twin: Callable[[list[int], int], Any]
@@ -183,10 +183,10 @@ def trace_of(row: str, kind: str, n: int = N, steps: int = STEPS) -> Trace:
 
 @functools.cache
 def durations(row: str, kind: str, n: int) -> Callable[[int, int], float]:
-    """Return how long every job takes.
+    """Return the duration of each job as a function of worker and draw.
 
-    Fixed times follow from their rule. Random ones are read off a trace that is longer than the one
-    to be compared, so that jobs in flight at its end have a duration as well.
+    Fixed times are computed. Random times are read from a longer trace, so that jobs still in
+    flight at the end of the compared run have a duration too.
     """
     if kind == "linear":
         return lambda worker, draw: worker + 1.0
@@ -200,7 +200,7 @@ def durations(row: str, kind: str, n: int) -> Callable[[int, int], float]:
     return lambda worker, draw: table.get((worker, draw), math.inf)
 
 
-def play(
+def run_reference(
     row: str,
     kind: str,
     problem: problems.Problem | None = None,
@@ -231,13 +231,13 @@ def play(
 @functools.cache
 def events_of(row: str, kind: str, n: int = N) -> reference.Run:
     """Return the reference's run without gradients."""
-    return play(row, kind, n=n)
+    return run_reference(row, kind, n=n)
 
 
 def assert_lanes_agree(
     result: Result, problem: problems.Problem, runs: list[reference.Run], rtol: float = 1e-10
 ) -> None:
-    """Compare all that a replay reports, one lane a run, with the runs of the reference."""
+    """Compare each lane of a replay with one reference run."""
     assert result.models.shape == (problem.dim, len(runs))
     assert_array_equal(result.steps, np.arange(STEPS + 1))
     for lane, run in enumerate(runs):
@@ -250,7 +250,7 @@ def assert_lanes_agree(
         assert_allclose(result.loss[:, lane], losses, rtol=rtol, atol=rtol)
         shares = [problem.accuracy(x) for x in models]
         assert_allclose(result.accuracy[:, lane], shares, rtol=rtol)
-        assert np.linalg.norm(models[-1] - models[0]) > 1e-3  # the run went somewhere
+        assert np.linalg.norm(models[-1] - models[0]) > 1e-3  # the model moved
 
 
 def job_rows(trace: Trace) -> list[tuple[int, int, int, str]]:
@@ -274,16 +274,16 @@ def expanded(trace: Trace) -> list[dict[tuple[int, int], float]]:
 
 
 def assert_traces_agree(trace: Trace, run: reference.Run, exact: bool) -> None:
-    """Compare the jobs, the steps and what each job gave to each step."""
+    """Compare the jobs, the step times and the contributions."""
     assert job_rows(trace) == [(j.worker, j.draw, j.read_step, j.fate) for j in run.jobs]
     rtol = 0.0 if exact else 1e-12
     for name in ("assign_time", "start_time", "arrival_time"):
-        moments = [float(getattr(job, name)) for job in run.jobs]
-        assert_allclose(getattr(trace.jobs, name), moments, rtol=rtol)
-    assert_allclose(trace.step_times, [float(moment) for moment in run.step_times], rtol=rtol)
-    for mine, theirs in zip(expanded(trace), run.directions, strict=True):
-        assert set(mine) == set(theirs)
-        assert_allclose([mine[key] for key in theirs], list(theirs.values()), rtol=1e-14)
+        timestamps = [float(getattr(job, name)) for job in run.jobs]
+        assert_allclose(getattr(trace.jobs, name), timestamps, rtol=rtol)
+    assert_allclose(trace.step_times, [float(timestamp) for timestamp in run.step_times], rtol=rtol)
+    for actual, expected in zip(expanded(trace), run.directions, strict=True):
+        assert set(actual) == set(expected)
+        assert_allclose([actual[key] for key in expected], list(expected.values()), rtol=1e-14)
     delays = [job.delay for job in run.jobs if job.fate == reference.APPLIED]
     assert_array_equal(trace.delays, delays)
     assert trace.summary.tau_c == run.max_concurrency
@@ -291,18 +291,14 @@ def assert_traces_agree(trace: Trace, run: reference.Run, exact: bool) -> None:
 
 @pytest.mark.parametrize("kind", TIMES)
 @pytest.mark.parametrize("row", ROWS)
-def test_jobs_and_steps_are_those_of_the_reference(row: str, kind: str) -> None:
-    """Who computes at which model, when, to what end, and with which weight in which step."""
+def test_trace_matches_reference(row: str, kind: str) -> None:
     exact = kind in ("linear", "fixed", "poisson")  # whole seconds
     assert_traces_agree(trace_of(row, kind), events_of(row, kind), exact)
 
 
 @pytest.mark.parametrize("n", [1, 2, 13])
 @pytest.mark.parametrize("row", ANY_N)
-def test_jobs_and_steps_are_those_of_the_reference_for_few_and_many_workers(
-    row: str, n: int
-) -> None:
-    """The number of workers changes nothing in the rules."""
+def test_trace_matches_reference_for_any_worker_count(row: str, n: int) -> None:
     assert_traces_agree(trace_of(row, "normal", n), events_of(row, "normal", n), exact=False)
 
 
@@ -313,15 +309,17 @@ UNITS = {
     "milliseconds": Fraction(1, 1000),
     "some other": Fraction(6577, 46189),
 }
-PACES = [Fraction(3, 2), Fraction(1), Fraction(4, 3), Fraction(1, 2), Fraction(1)]
+DURATIONS = [Fraction(3, 2), Fraction(1), Fraction(4, 3), Fraction(1, 2), Fraction(1)]
 
 
-def exact_events(row: str, paces: list[Fraction], tape: list[int], **limits: Any) -> reference.Run:
+def exact_events(
+    row: str, seconds: list[Fraction], tape: list[int], **limits: Any
+) -> reference.Run:
     """Return the reference's run with exact times and no gradients."""
     run = reference.Run(
-        ROWS[row].twin(tape, len(paces)),
-        n_workers=len(paces),
-        duration=lambda worker, draw: paces[worker],
+        ROWS[row].twin(tape, len(seconds)),
+        n_workers=len(seconds),
+        duration=lambda worker, draw: seconds[worker],
         gradient=lambda x, worker, draw: np.zeros(1),
         x0=np.zeros(1),
     )
@@ -335,12 +333,12 @@ SOME_UNITS = ["seconds", "tenths", "some other"]
     "unit", [unit if unit in SOME_UNITS else pytest.param(unit, marks=SOAK) for unit in UNITS]
 )
 @pytest.mark.parametrize("row", ROWS)
-def test_ties_are_those_of_exact_times_in_any_unit(row: str, unit: str) -> None:
-    """Workers whose sums often meet, though in floating point they often do not."""
-    paces = [pace * UNITS[unit] for pace in PACES]
-    given = times.Fixed([float(pace) for pace in paces])
+def test_ties_match_exact_arithmetic_in_any_unit(row: str, unit: str) -> None:
+    """Sums of job times that are equal in exact arithmetic often differ in floating point."""
+    seconds = [duration * UNITS[unit] for duration in DURATIONS]
+    given = times.Fixed([float(duration) for duration in seconds])
     trace = simulate(ROWS[row].method, given, n_workers=N, steps=150, seed=SEED)
-    run = exact_events(row, paces, trace.jobs.worker.tolist(), n_steps=150)
+    run = exact_events(row, seconds, trace.jobs.worker.tolist(), n_steps=150)
     assert row != "pure" or len(set(run.arrival_times)) < len(run.arrival_times) / 2
     assert_traces_agree(trace, run, exact=False)
     assert_array_equal(count_gradients(trace, np.arange(151)), [0, *run.delivered])
@@ -348,14 +346,14 @@ def test_ties_are_those_of_exact_times_in_any_unit(row: str, unit: str) -> None:
 
 @pytest.mark.parametrize("seed", [5, 13, *(pytest.param(seed, marks=SOAK) for seed in (22, 37))])
 @pytest.mark.parametrize("row", ROWS)
-def test_gradients_are_counted_in_the_order_of_arrival_within_a_moment(row: str, seed: int) -> None:
-    """All arrive at tenths; what is held at the end came after the last step at the same moment."""
+def test_simultaneous_gradients_count_in_arrival_order(row: str, seed: int) -> None:
+    """Gradients held at the end arrived after the last step, at the same timestamp."""
     drawn = np.random.default_rng(seed).choice([1, 1, 2, 4], N)
-    paces = [Fraction(int(tenths), 20) for tenths in drawn]
-    given = times.Fixed([float(pace) for pace in paces])
+    seconds = [Fraction(int(tenths), 20) for tenths in drawn]
+    given = times.Fixed([float(duration) for duration in seconds])
     for jobs in range(30, 42):
         trace = simulate(ROWS[row].method, given, n_workers=N, jobs=jobs, seed=seed)
-        run = exact_events(row, paces, trace.jobs.worker.tolist(), n_steps=trace.n_steps)
+        run = exact_events(row, seconds, trace.jobs.worker.tolist(), n_steps=trace.n_steps)
         steps = np.arange(trace.n_steps + 1)
         assert_array_equal(count_gradients(trace, steps), [0, *run.delivered])
 
@@ -363,97 +361,94 @@ def test_gradients_are_counted_in_the_order_of_arrival_within_a_moment(row: str,
 @pytest.mark.parametrize(
     ("wait", "counts"),
     [
-        # 0.1: workers 0 and 1, each a step. 0.2 and 0.3, which is no float64 sum of tenths: again.
+        # Both workers arrive at 0.1, 0.2 and 0.3 (inexact in float64); each arrival is a step.
         (1, [0, 1, 2, 3, 4, 5]),
         # Every second arrival is a step; the fifth is held.
         (2, [0, 2, 4]),
     ],
 )
-def test_two_equal_workers_of_a_tenth_are_counted_one_by_one(wait: int, counts: list[int]) -> None:
+def test_tied_arrivals_are_counted_individually(wait: int, counts: list[int]) -> None:
     trace = simulate(methods.Pure(wait=wait), times.Fixed(0.1), n_workers=2, jobs=5)
-    moments = trace.jobs.arrival_time[~np.isnan(trace.jobs.arrival_time)]
-    assert_array_equal(moments, np.array([0.1, 0.1, 0.1 + 0.1, 0.1 + 0.1, moments[-1]]))
+    timestamps = trace.jobs.arrival_time[~np.isnan(trace.jobs.arrival_time)]
+    assert_array_equal(timestamps, np.array([0.1, 0.1, 0.1 + 0.1, 0.1 + 0.1, timestamps[-1]]))
     assert_array_equal(count_gradients(trace, np.arange(len(counts))), counts)
 
 
 @pytest.mark.parametrize("unit", UNITS)
-def test_a_limit_in_time_is_that_of_exact_times_in_any_unit(unit: str) -> None:
-    """Whatever happens at the limit happens, and the run ends there."""
-    paces = [pace * UNITS[unit] for pace in PACES]
-    given = times.Fixed([float(pace) for pace in paces])
+def test_time_limit_matches_exact_arithmetic(unit: str) -> None:
+    """Events at exactly the limit are included."""
+    seconds = [duration * UNITS[unit] for duration in DURATIONS]
+    given = times.Fixed([float(duration) for duration in seconds])
     for sixths in range(3, 60):
         end = Fraction(sixths, 6) * UNITS[unit]
         trace = simulate(methods.Pure(), given, n_workers=N, until_time=float(end))
-        run = exact_events("pure", paces, [], n_steps=math.inf, until=end)
+        run = exact_events("pure", seconds, [], n_steps=math.inf, until=end)
         assert job_rows(trace) == [(j.worker, j.draw, j.read_step, j.fate) for j in run.jobs]
         assert trace.header.end_time == float(end)
         assert (trace.step_times <= trace.header.end_time).all()
 
 
-def test_ties_stay_ties_in_a_long_run() -> None:
-    """Rounding does not pile up: after 30 000 jobs of a tenth and of three tenths they still meet.
+def test_ties_survive_long_runs() -> None:
+    """Rounding errors do not accumulate over 30,000 jobs of 0.1 s and 10,000 of 0.3 s.
 
-    Arrivals at 3k tenths: worker 1's job started before worker 0's third one, so it comes first.
+    At each multiple of 0.3 s, worker 1 arrives first, because its job started earlier.
     """
     given = times.Fixed([0.1, 0.3])
     trace = simulate(methods.Pure(), given, n_workers=2, until_time=3000.0)
     order = trace.jobs.worker[trace.contributions.job]
     assert_array_equal(order, np.tile([0, 0, 1, 0], 10_000))
-    moments = np.repeat(np.arange(10_000), 4) * 3 + np.tile([1, 2, 3, 3], 10_000)
-    assert_allclose(trace.step_times, moments / 10, rtol=1e-13)
+    timestamps = np.repeat(np.arange(10_000), 4) * 3 + np.tile([1, 2, 3, 3], 10_000)
+    assert_allclose(trace.step_times, timestamps / 10, rtol=1e-13)
     assert trace.jobs.worker.size == 40_002
 
 
 @pytest.mark.parametrize("problem", ["logistic", "quadratic"])
 @pytest.mark.parametrize("kind", ["linear", "normal"])
 @pytest.mark.parametrize("row", ROWS)
-def test_models_and_metrics_after_every_step_are_those_of_the_reference(
-    row: str, kind: str, problem: str
-) -> None:
+def test_models_and_metrics_match_reference(row: str, kind: str, problem: str) -> None:
     """Two stepsizes at once, every model evaluated."""
     target, trace = problem_named(problem), trace_of(row, kind)
     result = replay(trace, target, STEPSIZES, evaluations=STEPS)
-    runs = [play(row, kind, target, stepsize=stepsize) for stepsize in STEPSIZES]
+    runs = [run_reference(row, kind, target, stepsize=stepsize) for stepsize in STEPSIZES]
     assert_allclose(result.times, [0.0, *runs[0].step_times], rtol=1e-12)
     assert_array_equal(result.gradients, [0, *runs[0].delivered])
     assert_lanes_agree(result, target, runs)
 
 
 @pytest.mark.parametrize("row", ["pure, wait 3", "random", "ringleader", "ace"])
-def test_a_problem_written_in_python_is_replayed_as_in_the_reference(row: str) -> None:
-    """Nothing of the library takes part in these gradients."""
+def test_python_problem_matches_reference(row: str) -> None:
+    """These gradients use no library code."""
     problem = problem_named("own")
     result = replay(trace_of(row, "normal"), problem, STEPSIZES, evaluations=STEPS)
-    runs = [play(row, "normal", problem, stepsize=stepsize) for stepsize in STEPSIZES]
+    runs = [run_reference(row, "normal", problem, stepsize=stepsize) for stepsize in STEPSIZES]
     assert_lanes_agree(result, problem, runs)
 
 
 @pytest.mark.parametrize("row", ["pure", "shuffled, wait 3", "rennala 4", "ringleader"])
-def test_every_pair_of_a_seed_and_a_stepsize_is_a_lane_of_its_own(row: str) -> None:
-    """Seeds change the sampled rows, not the trace; they are outermost."""
+def test_each_seed_and_stepsize_pair_is_a_lane(row: str) -> None:
+    """Seeds change the sampling but not the trace, and lanes are ordered by seed."""
     problem, seeds = problem_named("logistic"), [11, SEED]
     result = replay(trace_of(row, "normal"), problem, STEPSIZES, seeds=seeds, evaluations=STEPS)
     pairs = [(seed, stepsize) for seed in seeds for stepsize in STEPSIZES]
     assert_array_equal(result.seeds, [seed for seed, _ in pairs])
     assert_array_equal(result.stepsizes, [stepsize for _, stepsize in pairs])
-    runs = [play(row, "normal", problem, seed=seed, stepsize=size) for seed, size in pairs]
+    runs = [run_reference(row, "normal", problem, seed=seed, stepsize=size) for seed, size in pairs]
     assert_lanes_agree(result, problem, runs)
 
 
 @pytest.mark.parametrize("problem", ["logistic", "quadratic"])
 @pytest.mark.parametrize("row", ["pure", "random, wait 2", "rennala 4, stop", "ringleader", "ace"])
-def test_single_precision_follows_the_reference_loosely(row: str, problem: str) -> None:
-    """Rounding to 24 bits at every step and no more."""
+def test_float32_approximates_reference(row: str, problem: str) -> None:
     target = problem_named(problem)
     result = replay(trace_of(row, "normal"), target, STEPSIZES, evaluations=STEPS, dtype="float32")
     assert result.models.dtype == np.float32
-    runs = [play(row, "normal", target, stepsize=stepsize) for stepsize in STEPSIZES]
+    runs = [run_reference(row, "normal", target, stepsize=stepsize) for stepsize in STEPSIZES]
     assert_lanes_agree(result, target, runs, rtol=2e-4)
 
 
 @pytest.mark.parametrize("problem", ["logistic", "quadratic"])
 @pytest.mark.parametrize("row", ["pure", "shuffled, wait 3", "rennala 4", "ringleader", "ace"])
-def test_heavy_ball_is_that_of_the_reference(row: str, problem: str) -> None:
+def test_heavy_ball_matches_reference(row: str, problem: str) -> None:
     """m = 0.9 m + d; x = x − γ m."""
     target, sizes = problem_named(problem), [0.004, 0.03]
     result = replay(
@@ -463,14 +458,14 @@ def test_heavy_ball_is_that_of_the_reference(row: str, problem: str) -> None:
         recipe=optimizers.HeavyBall(0.9),
         evaluations=STEPS,
     )
-    runs = [play(row, "normal", target, stepsize=size, momentum=0.9) for size in sizes]
+    runs = [run_reference(row, "normal", target, stepsize=size, momentum=0.9) for size in sizes]
     assert_lanes_agree(result, target, runs)
 
 
 def assert_rule_agrees(
     row: str, method_stepsize: Any, rule: Callable[[float, int], float], momentum: float = 0.0
 ) -> None:
-    """Compare a replay under a delay-adaptive stepsize with the reference, and see it matter."""
+    """Compare a delay-adaptive replay with the reference, and check that the rule has an effect."""
     problem, trace = problem_named("quadratic"), trace_of(row, "normal")
     result = replay(
         trace,
@@ -480,9 +475,9 @@ def assert_rule_agrees(
         evaluations=STEPS,
     )
     options = {"momentum": momentum, "rule": rule}
-    runs = [play(row, "normal", problem, stepsize=size, **options) for size in STEPSIZES]
+    runs = [run_reference(row, "normal", problem, stepsize=size, **options) for size in STEPSIZES]
     assert_lanes_agree(result, problem, runs)
-    plain = play(row, "normal", problem, stepsize=STEPSIZES[1], momentum=momentum)
+    plain = run_reference(row, "normal", problem, stepsize=STEPSIZES[1], momentum=momentum)
     assert np.linalg.norm(plain.models[-1] - runs[1].models[-1]) > 1e-3
 
 
@@ -491,8 +486,8 @@ DELAYED = ["pure", "random, wait 2", "random", "shuffled", "ringmaster 100"]
 
 @pytest.mark.parametrize("stale", ["shrink", "drop"])
 @pytest.mark.parametrize("row", DELAYED)
-def test_koloskova_stepsizes_are_those_of_the_reference(row: str, stale: str) -> None:
-    """Both ends of the interval, for a threshold that many delays pass."""
+def test_koloskova_matches_reference(row: str, stale: str) -> None:
+    """Both variants, with a threshold that many delays exceed."""
     given = {"concurrency": 1, "smoothness": 1.5}
     assert_rule_agrees(
         row, stepsizes.Koloskova(stale=stale, **given), reference.koloskova(stale, **given)
@@ -500,7 +495,7 @@ def test_koloskova_stepsizes_are_those_of_the_reference(row: str, stale: str) ->
 
 
 @pytest.mark.parametrize("stale", ["shrink", "drop"])
-def test_koloskova_takes_concurrency_and_smoothness_from_the_run_by_default(stale: str) -> None:
+def test_koloskova_defaults_to_run_constants(stale: str) -> None:
     """τ_C of the trace and L of the problem, the largest eigenvalue."""
     rule = reference.koloskova(stale, events_of("random", "normal").max_concurrency, smoothness=1.0)
     assert_rule_agrees("random", stepsizes.Koloskova(stale=stale), rule)
@@ -510,8 +505,8 @@ def test_koloskova_takes_concurrency_and_smoothness_from_the_run_by_default(stal
     "setting", ["practical", "convex", "nonconvex", "heterogeneous", "strongly-convex"]
 )
 @pytest.mark.parametrize("row", DELAYED)
-def test_mishchenko_stepsizes_are_those_of_the_reference(row: str, setting: str) -> None:
-    """Each form of the stepsize; the terms of the minimum that know no delay belong to γ."""
+def test_mishchenko_matches_reference(row: str, setting: str) -> None:
+    """The delay-independent terms of the minimum are part of γ."""
     given: dict[str, float] = {}
     if setting != "practical":
         given["smoothness"] = 1.5
@@ -524,8 +519,7 @@ def test_mishchenko_stepsizes_are_those_of_the_reference(row: str, setting: str)
     )
 
 
-def test_a_delay_adaptive_stepsize_scales_what_enters_the_momentum() -> None:
-    """d is the weighted sum after scaling."""
+def test_delay_factor_applies_before_momentum() -> None:
     rule = reference.koloskova("drop", 1, 1.0)
     method_stepsize = stepsizes.Koloskova(stale="drop", concurrency=1, smoothness=1.0)
     assert_rule_agrees("pure", method_stepsize, rule, momentum=0.5)
@@ -547,7 +541,7 @@ RULES = {
 
 @pytest.mark.parametrize("name", RULES)
 @pytest.mark.parametrize("row", ["pure", "random, wait 2", "ringmaster 100"])
-def test_stepsizes_of_the_delay_alone_are_those_of_the_reference(row: str, name: str) -> None:
+def test_delay_only_rules_match_reference(row: str, name: str) -> None:
     """exp(−β τ) with β = (2/τ_θ) ln(1 + τ_θ/2) is (1 + τ_θ/2)^(−2τ/τ_θ), τ_θ = n + 1."""
     assert_rule_agrees(row, *RULES[name])
 
@@ -560,14 +554,14 @@ def assert_parts_agree(
     parts: Any,
     dtype: str = "float64",
 ) -> list[reference.Run]:
-    """Compare a replay with a correction or an optimizer with the reference, and see it matter."""
+    """Compare a replay with the reference, and check that the parts have an effect."""
     target, trace = problem_named(problem), trace_of(row, "normal")
     recipe = parts if isinstance(parts, tuple) else (parts,)
     result = replay(trace, target, sizes, evaluations=STEPS, dtype=dtype, recipe=recipe)
-    runs = [play(row, "normal", target, stepsize=size, **twin()) for size in sizes]
-    # In single precision small roots make much of what rounding leaves.
+    runs = [run_reference(row, "normal", target, stepsize=size, **twin()) for size in sizes]
+    # In float32, dividing by small square roots amplifies rounding errors.
     assert_lanes_agree(result, target, runs, rtol=1e-10 if dtype == "float64" else 1e-2)
-    plain = play(row, "normal", target, stepsize=sizes[-1])
+    plain = run_reference(row, "normal", target, stepsize=sizes[-1])
     assert np.linalg.norm(plain.models[-1] - runs[-1].models[-1]) > 1e-5
     return runs
 
@@ -578,7 +572,7 @@ STALE = ["pure", "pure, wait 3", "random", "ringmaster 100", "ringleader", "ace"
 @pytest.mark.parametrize("dtype", ["float64", "float32"])
 @pytest.mark.parametrize("given", [(0.5,), (0.5, 0.9), (0.3, 0.0)])
 @pytest.mark.parametrize("row", STALE)
-def test_delay_compensation_is_that_of_the_reference(
+def test_delay_compensation_matches_reference(
     row: str, given: tuple[float, ...], dtype: str
 ) -> None:
     """Fixed and adaptive; the mean square sees every gradient once, in the order of the steps."""
@@ -593,7 +587,7 @@ def test_delay_compensation_is_that_of_the_reference(
         )
 
 
-def test_compensation_that_remembers_sees_what_a_rule_drops() -> None:
+def test_adaptive_compensation_sees_dropped_gradients() -> None:
     """A factor of 0 keeps a gradient out of the model, not out of the mean square."""
     assert_parts_agree(
         "pure",
@@ -611,7 +605,7 @@ def test_compensation_that_remembers_sees_what_a_rule_drops() -> None:
 
 
 @pytest.mark.parametrize("name", ["constant", "root", "hinge"])
-def test_mixing_is_fedasync(name: str) -> None:
+def test_mixing_matches_fedasync(name: str) -> None:
     """x ← (1 − α s(τ)) x + α s(τ) (x_read − η g), job by job along the trace."""
     problem, trace = problem_named("quadratic"), trace_of("random", "normal")
     rule, twin = {**RULES, "constant": (stepsizes.Constant(), lambda size, delay: size)}[name]
@@ -655,24 +649,24 @@ OPTIMIZERS = {
 @pytest.mark.parametrize("dtype", ["float64", "float32"])
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.parametrize("row", ["pure", "pure, wait 3", "rennala 4", "ringleader", "ace"])
-def test_optimizers_are_those_of_the_reference(row: str, name: str, dtype: str) -> None:
+def test_optimizers_match_reference(row: str, name: str, dtype: str) -> None:
     """Two stepsizes at once."""
     optimizer, twin, sizes = OPTIMIZERS[name]
     for problem in ("quadratic", "logistic"):
         assert_parts_agree(row, problem, sizes, lambda: {"optimizer": twin()}, optimizer, dtype)
 
 
-def test_fadas_shortens_the_steps_of_large_delays() -> None:
-    """In a step of three gradients by the largest of their delays."""
+def test_fadas_shortens_steps_with_large_delays() -> None:
+    """A step of three gradients uses their largest delay."""
     optimizer, twin, _ = OPTIMIZERS["fadas"]
     made: list[reference.AMSGrad] = []
 
-    def remembered() -> dict[str, Any]:
+    def make_and_record() -> dict[str, Any]:
         made.append(twin())
         return {"optimizer": made[-1]}
 
     sizes = [0.1, 0.6]
-    assert_parts_agree("pure, wait 3", "quadratic", sizes, remembered, optimizer)
+    assert_parts_agree("pure, wait 3", "quadratic", sizes, make_and_record, optimizer)
     assert made[0].n_shortened == 0
     assert 0 < made[1].n_shortened < STEPS
 
@@ -689,7 +683,7 @@ def groups(workers: list[int], size: int) -> list[tuple[int, ...]]:
 
 
 def assert_equally_frequent(outcomes: list[Any], n_outcomes: int) -> None:
-    """Refuse counts that a uniform draw would give less than once in ten thousand seeds."""
+    """Assert that a chi-squared test does not reject uniformity at p = 1e-4."""
     counts = [outcomes.count(outcome) for outcome in set(outcomes)]
     assert len(counts) == n_outcomes
     assert chisquare(counts).pvalue > 1e-4
@@ -697,10 +691,7 @@ def assert_equally_frequent(outcomes: list[Any], n_outcomes: int) -> None:
 
 @pytest.mark.parametrize("wait", [1, 2])
 @pytest.mark.parametrize("concurrency", [None, 3, 5])
-def test_random_draws_every_worker_equally_often_whoever_was_drawn_before(
-    wait: int, concurrency: int | None
-) -> None:
-    """Uniform over all workers, busy or not, and independent."""
+def test_random_draws_are_uniform_and_independent(wait: int, concurrency: int | None) -> None:
     method = methods.Random(wait=wait, concurrency=concurrency)
     workers = assigned(method, 3, 6000 // wait)
     if concurrency is None:
@@ -711,8 +702,7 @@ def test_random_draws_every_worker_equally_often_whoever_was_drawn_before(
     assert_equally_frequent(groups(workers[1:], 2), 9)
 
 
-def test_random_draws_the_jobs_at_the_start_when_their_number_is_given() -> None:
-    """Over many seeds the first draws are uniform and independent as well."""
+def test_random_initial_draws_are_uniform() -> None:
     method = methods.Random(concurrency=2)
     starts = [
         tuple(
@@ -734,10 +724,8 @@ def test_random_draws_the_jobs_at_the_start_when_their_number_is_given() -> None
         (methods.Reshuffling(), 0),
     ],
 )
-def test_shuffled_assigns_every_worker_once_between_two_reshuffles(
-    method: Any, n_first: int
-) -> None:
-    """Permutations, each as frequent as any other; those who start at x_0 by rule come before."""
+def test_shuffled_draws_uniform_permutations(method: Any, n_first: int) -> None:
+    """The initial jobs at x_0 precede the first permutation."""
     workers = assigned(method, 3, 3000)
     assert workers[:n_first] == [0, 1, 2][:n_first]
     permutations = groups(workers[n_first:], 3)
@@ -755,15 +743,14 @@ def test_shuffled_assigns_every_worker_once_between_two_reshuffles(
         (methods.Reshuffling(once=True), 0),
     ],
 )
-def test_shuffling_once_keeps_one_permutation_for_ever(method: Any, n_first: int) -> None:
-    """The permutation is not the order of the workers, which a missing shuffle would give."""
+def test_shuffle_once_repeats_one_permutation(method: Any, n_first: int) -> None:
+    """The permutation differs from the identity, which a missing shuffle would give."""
     permutations = groups(assigned(method, 6, 100)[n_first:], 6)
     assert len(set(permutations)) == 1
     assert sorted(permutations[0]) == list(range(6)) != list(permutations[0])
 
 
-def test_minibatch_draws_distinct_workers_and_every_set_equally_often() -> None:
-    """Without replacement: the ordered pairs of two out of four workers are equally frequent."""
+def test_minibatch_samples_uniformly_without_replacement() -> None:
     batches = groups(assigned(methods.Minibatch(2), 4, 3000), 2)
     assert all(first != second for first, second in batches)
     assert_equally_frequent(batches, 12)

@@ -36,7 +36,7 @@ def trace_of(method, steps: int = 120) -> ag.Trace:
 @pytest.mark.parametrize("dtype", ["float64", "float32"])
 @pytest.mark.parametrize("method", [ag.methods.Random(), ag.methods.Ringleader()])
 @pytest.mark.parametrize("name", PROBLEMS)
-def test_bits_of_a_lane_depend_on_no_other_lane_and_no_thread(name, method, dtype):
+def test_lanes_are_bitwise_independent(name, method, dtype):
     """Nine lanes on two threads, on one, and each alone: equal bits, models and metrics."""
     trace, problem = trace_of(method), PROBLEMS[name]
     options = {"evaluations": 7, "dtype": dtype}
@@ -55,20 +55,19 @@ def test_bits_of_a_lane_depend_on_no_other_lane_and_no_thread(name, method, dtyp
     [ag.methods.Pure(), ag.methods.Rennala(batch=3), ag.methods.Ringleader(), ag.methods.Sync()],
     ids=lambda method: method.label,
 )
-def test_models_on_the_way_are_those_of_shorter_runs(method):
-    """One walk with pauses gives the bits of a replay of each beginning."""
+def test_intermediate_models_match_shorter_runs(method):
     trace = trace_of((method, ag.stepsizes.Mishchenko(), ag.optimizers.HeavyBall(0.5)))
     problem, steps = PROBLEMS["softmax"], [0, 1, 17, 40, 120]
     models = replayed_models(trace, problem, 0.2, steps, dtype="float32")
     for step, model in zip(steps, models, strict=True):
-        # A rule may read the largest delays of the whole run; Mishchenko's does not.
+        # A rule may depend on the largest delay of the whole run; Mishchenko's does not.
         alone = ag.replay(trace.until(step), problem, 0.2, dtype="float32")
         np.testing.assert_array_equal(model, alone.models[:, 0])
         assert model.dtype == np.float32
 
 
-def test_more_lanes_than_a_block_holds_and_several_seeds():
-    """Lanes are all pairs of seed and stepsize, seeds outermost, and each equals its own run."""
+def test_many_lanes_and_seeds():
+    """Lanes are ordered by seed, and each equals its own replay."""
     trace, problem = trace_of(ag.methods.Pure()), PROBLEMS["quadratic"]
     stepsizes = np.linspace(0.01, 0.2, 40)
     result = ag.replay(trace, problem, stepsizes, seeds=[3, 8], evaluations=2)
@@ -79,8 +78,8 @@ def test_more_lanes_than_a_block_holds_and_several_seeds():
     assert (result.models[:, 33] != alone.models[:, 0]).any()
 
 
-def test_a_diverging_lane_is_stopped_and_the_others_go_on():
-    """Stepsizes far above 2/L blow up at different times; the rest keep their bits."""
+def test_diverged_lane_stops_and_others_continue():
+    """Stepsizes far above 2/L diverge at different steps; the other lanes are unchanged."""
     trace, problem = trace_of(ag.methods.Sync(), 400), PROBLEMS["tridiagonal"]
     result = ag.replay(trace, problem, [0.5, 1000.0, 0.25, 5.0, 1e6], evaluations=400)
     assert result.status == ["finished", "diverged", "finished", "diverged", "diverged"]
@@ -93,14 +92,13 @@ def test_a_diverging_lane_is_stopped_and_the_others_go_on():
         assert (norms[: last + 1] <= 1e8 * max(1.0, norms[0])).all()
     firsts = [np.argmax(np.isnan(result.gradient_norm[:, lane])) for lane in (4, 1, 3)]
     assert firsts == sorted(set(firsts))
-    for lane, first in zip((4, 1, 3), firsts, strict=True):  # the model that showed it
+    for lane, first in zip((4, 1, 3), firsts, strict=True):  # the model at detection
         until = trace.until(int(result.steps[first]))
         model = ag.replay(until, problem, result.stepsizes[lane], evaluations=0).models[:, 0]
         np.testing.assert_array_equal(result.models[:, lane], model)
 
 
 def test_all_lanes_may_diverge():
-    """The result is still whole."""
     trace, problem = trace_of(ag.methods.Sync(), 100), PROBLEMS["tridiagonal"]
     result = ag.replay(trace, problem, [1e3, 1e5], evaluations=10)
     assert result.status == ["diverged", "diverged"]
@@ -109,14 +107,14 @@ def test_all_lanes_may_diverge():
 
 
 @pytest.mark.parametrize("method", [ag.methods.Pure(), ag.methods.Sync(), ag.methods.ACE()])
-def test_memory_stays_under_the_stated_formula(method):
-    """(V + E + 4 + M) · dim · lanes floats + 200 · dim a thread, and a little."""
+def test_memory_stays_within_documented_bound(method):
+    """(V + E + 4 + M) · dim · lanes floats, 200 · dim per thread, and 1 MB of slack."""
     problem = ag.problems.Tridiagonal(20_000, n_workers=10, noise=0.01)
     trace = ag.simulate(method, ag.times.Linear(), n_workers=10, steps=60)
     _, n_versions, n_entries = plan_replay(trace, np.array([0, 60]))
     assert n_versions <= 11
     lanes = 8
-    ag.replay(trace, problem, np.full(lanes, 0.1), evaluations=3, threads=1)  # compiled by now
+    ag.replay(trace, problem, np.full(lanes, 0.1), evaluations=3, threads=1)  # warm-up
     tracemalloc.start()
     ag.replay(trace, problem, np.full(lanes, 0.1), evaluations=3, threads=1)
     peak = tracemalloc.get_traced_memory()[1]
@@ -127,34 +125,33 @@ def test_memory_stays_under_the_stated_formula(method):
 
 
 @pytest.mark.parametrize("method", ["pure", "ace"])
-def test_a_replay_that_memory_cannot_hold_is_refused_before_it_begins(method, monkeypatch, refused):
-    """What it is guessed to take is what was measured, by an eighth; insisting computes it."""
+def test_oversized_replay_is_rejected(method, monkeypatch, refused):
+    """The estimate is within 12.5% of the measured peak, and force=True overrides it."""
     problem = ag.problems.Tridiagonal(20_000, n_workers=10, noise=0.01)
     trace = ag.simulate(method, ag.times.Linear(), n_workers=10, steps=60)
     options = {"recipe": "heavy-ball", "evaluations": 14, "threads": 1}
 
-    def play(**more: bool) -> ag.Result:
+    def run(**more: bool) -> ag.Result:
         return ag.replay(trace, problem, np.full(8, 0.1), **options, **more)
 
-    play()  # compiled by now
+    run()  # warm-up
     tracemalloc.start()
-    play()
+    run()
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     monkeypatch.setattr("asgrad._utils.system.available_memory", lambda: 1.125 * peak)
-    play()
+    run()
     monkeypatch.setattr("asgrad._utils.system.available_memory", lambda: 0.875 * peak)
     with monkeypatch.context() as patch:
-        patch.setattr(type(problem), "kernels", None)  # whoever begins asks for them
-        text = refused(play)
+        patch.setattr(type(problem), "kernels", None)  # fails if the replay starts
+        text = refused(run)
     assert text.startswith("replay: 8 lanes with 10 models and ")
     assert "of dimension 20000 would take" in text
-    assert text.endswith("--insist.")
-    assert play(force=True).status == ["finished"] * 8
+    assert text.endswith("(--force).")
+    assert run(force=True).status == ["finished"] * 8
 
 
-def test_threads_hold_their_lanes_at_once(monkeypatch, refused):
-    """One after the other they fit; side by side they do not."""
+def test_memory_check_counts_concurrent_batches(monkeypatch, refused):
     trace, problem = trace_of(ag.methods.Pure()), PROBLEMS["softmax"]
     one = estimate_buffer_bytes(problem, ag.recipes.Parts(), 5, "float64", 4, 0)
     monkeypatch.setattr("asgrad._utils.system.available_memory", lambda: 1.7 * one)
@@ -162,18 +159,18 @@ def test_threads_hold_their_lanes_at_once(monkeypatch, refused):
     ag.replay(trace, problem, STEPSIZES[:5], threads=1)
 
 
-def test_a_live_run_that_memory_cannot_hold_is_refused(monkeypatch, refused):
-    """A model for every worker and two to spare, and two table entries each."""
+def test_oversized_training_run_is_rejected(monkeypatch, refused):
+    """One model per worker plus two, and two table entries per worker."""
     monkeypatch.setattr("asgrad._utils.system.available_memory", lambda: 1e6)
     problem = ag.problems.Tridiagonal(20_000, n_workers=10)
     text = refused(lambda: ag.train(problem, "ringleader", 0.1, steps=1))
     assert text.startswith("train: 12 models and 20 table entries of dimension 20000 would take")
     text = refused(lambda: ag.train(problem, "pure+s-ggt:window=9999", 0.1, steps=1))
-    assert "and what s-ggt:window=9999 remembers, would take" in text
+    assert "and the state of s-ggt:window=9999, would take" in text
 
 
-def test_evaluations_are_spread_evenly_and_at_both_ends():
-    """At most one a step; x_0 came to be at 0 s, x_s with step s − 1."""
+def test_evaluations_are_evenly_spaced():
+    """At most one per step; x_0 has time 0, and x_s the time of step s − 1."""
     trace, problem = trace_of(ag.methods.Pure(), 10), PROBLEMS["quadratic"]
     assert ag.replay(trace, problem, 0.1, evaluations=5).steps.tolist() == [0, 2, 4, 6, 8, 10]
     every = ag.replay(trace, problem, 0.1, evaluations=1000)
@@ -182,8 +179,8 @@ def test_evaluations_are_spread_evenly_and_at_both_ends():
 
 
 @pytest.mark.parametrize("name", PROBLEMS)
-def test_without_evaluations_the_models_are_the_same(name):
-    """Nothing is recorded on the way; a lane has diverged if its last model is not finite."""
+def test_no_evaluations_gives_same_models(name):
+    """A lane then counts as diverged if its final model is not finite."""
     trace, problem = trace_of(ag.methods.Pure(), 400), PROBLEMS[name]
     result = ag.replay(trace, problem, [0.1, 0.2, 1e12], evaluations=0, threads=2)
     plain = ag.replay(trace, problem, [0.1, 0.2], evaluations=1)
@@ -200,23 +197,21 @@ def test_without_evaluations_the_models_are_the_same(name):
     np.testing.assert_array_equal(unmoved.models[:, 0], problem.x0)
 
 
-def test_a_problem_says_in_which_dtype_it_is_computed():
-    """Unless a run says otherwise."""
+def test_dtype_defaults_to_problem_dtype():
     trace = trace_of(ag.methods.Pure(), 5)
     quadratic = ag.problems.Tridiagonal(5, n_workers=4)
     assert ag.replay(trace, quadratic, 0.1).models.dtype == np.float64
     quadratic.dtype = np.float32
     assert ag.replay(trace, quadratic, 0.1).models.dtype == np.float32
-    for said in ("float64", "f8", np.float64, np.dtype("f8"), float):
-        assert ag.replay(trace, quadratic, 0.1, dtype=said).models.dtype == np.float64
+    for dtype in ("float64", "f8", np.float64, np.dtype("f8"), float):
+        assert ag.replay(trace, quadratic, 0.1, dtype=dtype).models.dtype == np.float64
     assert ag.train(quadratic, ag.methods.Pure(), 0.1, steps=3).model.dtype == np.float32
     quadratic.dtype = "double-double"
     with pytest.raises(AsgradError, match="unknown dtype 'double-double'"):
         ag.replay(trace, quadratic, 0.1)
 
 
-def test_a_trace_without_steps_is_evaluated_at_its_start():
-    """Nothing happened: the model is x_0."""
+def test_empty_trace_evaluates_x0():
     trace, problem = trace_of(ag.methods.Pure(), 0), PROBLEMS["quadratic"]
     x0 = np.arange(7.0)
     result = ag.replay(trace, problem, [0.1, 0.2], x0=x0)
@@ -224,15 +219,14 @@ def test_a_trace_without_steps_is_evaluated_at_its_start():
     np.testing.assert_array_equal(result.models, np.column_stack([x0, x0]))
 
 
-def test_progress_adds_up_to_one_and_stop_is_answered():
-    """Shares sum to 1, also if lanes diverge; once stop is set, it raises."""
+def test_progress_sums_to_one_and_stop_interrupts():
     trace, problem = trace_of(ag.methods.Pure()), PROBLEMS["quadratic"]
-    told: list[float] = []
-    ag.replay(trace, problem, [0.1, 0.2, 0.3], progress=told.append)
-    assert sum(told) == pytest.approx(1.0)
-    told.clear()
-    ag.replay(trace, problem, [0.1, 1e9, 1e7], progress=told.append, threads=1)
-    assert sum(told) == pytest.approx(1.0)
+    fractions: list[float] = []
+    ag.replay(trace, problem, [0.1, 0.2, 0.3], progress=fractions.append)
+    assert sum(fractions) == pytest.approx(1.0)
+    fractions.clear()
+    ag.replay(trace, problem, [0.1, 1e9, 1e7], progress=fractions.append, threads=1)
+    assert sum(fractions) == pytest.approx(1.0)
     stop = threading.Event()
     stop.set()
     with pytest.raises(Interrupted):
@@ -240,7 +234,7 @@ def test_progress_adds_up_to_one_and_stop_is_answered():
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "message"),
     [
         ({"stepsizes": []}, "at least one stepsize"),
         ({"stepsizes": [0.1, 0.0]}, "stepsize must be finite and > 0"),
@@ -258,21 +252,19 @@ def test_progress_adds_up_to_one_and_stop_is_answered():
         ({"prepared": 100}, "prepared must be a Prepared"),
     ],
 )
-def test_bad_arguments_are_one_clear_line(options, said):
-    """Each wrong argument is named with its rule."""
+def test_invalid_arguments_are_rejected(options, message):
     options = {"stepsizes": 0.1, **options}
-    with pytest.raises(AsgradError, match=said):
+    with pytest.raises(AsgradError, match=message):
         ag.replay(trace_of(ag.methods.Pure(), 5), PROBLEMS["quadratic"], **options)
 
 
-def test_trace_and_problem_must_agree_on_the_workers():
-    """The message names both numbers."""
-    with pytest.raises(TraceError, match="4 workers and the problem 3"):
+def test_worker_count_mismatch_is_rejected():
+    with pytest.raises(TraceError, match="same number of workers, got 4 and 3"):
         ag.replay(trace_of(ag.methods.Pure(), 5), ag.problems.Tridiagonal(5, n_workers=3), 0.1)
 
 
-class Odd(ag.Method):
-    """Holds, re-weighs, clears, applies, takes no, one or two steps an arrival."""
+class RandomDecisions(ag.Method):
+    """Randomly holds, reweights, clears and applies, and takes up to two steps per arrival."""
 
     def n_entries(self, n_workers):
         """Three entries."""
@@ -284,7 +276,7 @@ class Odd(ag.Method):
             server.assign(worker)
 
     def arrive(self, server, worker, read_step):
-        """A random mixture of what a server may do."""
+        """Make random decisions."""
         choice = server.rng.integers(6)
         entry = int(server.rng.integers(3))
         if choice == 0:
@@ -306,10 +298,10 @@ class Odd(ag.Method):
         server.assign(worker)
 
 
-def check_odd_run(seed: int) -> None:
+def check_random_run(seed: int) -> None:
     """Compare replay with d_s = Σ weight · g, read straight off the contributions table."""
     problem = ag.problems.Quadratic(np.linspace(0.1, 1.0, 5), n_workers=4, heterogeneity=1.0)
-    trace = ag.simulate(Odd(), ag.times.Normal(), n_workers=4, steps=60, seed=seed)
+    trace = ag.simulate(RandomDecisions(), ag.times.Normal(), n_workers=4, steps=60, seed=seed)
     x = [problem.x0]
     rows = list(zip(*(column.tolist() for column in trace.contributions), strict=True))
     for step in range(trace.n_steps):
@@ -324,20 +316,17 @@ def check_odd_run(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_direction_is_the_weighted_sum_of_its_live_contributions(seed):
-    """It holds for a method that uses its table in the oddest ways."""
-    check_odd_run(seed)
+def test_direction_is_weighted_sum_of_contributions(seed):
+    check_random_run(seed)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", range(1000, 3000))
-def test_odd_methods_for_long(seed):
-    """The same for two thousand more runs."""
-    check_odd_run(seed)
+def test_direction_is_weighted_sum_soak(seed):
+    check_random_run(seed)
 
 
-def test_progress_is_a_function_or_a_bar(refused):
-    """True shows nothing where nobody watches; the shares that a function is told sum to one."""
+def test_progress_accepts_callable_or_bool(refused):
     problem = ag.problems.Tridiagonal(4, n_workers=2)
     trace = ag.simulate("pure", "fixed", n_workers=2, steps=20)
     shares = []
@@ -350,8 +339,8 @@ def test_progress_is_a_function_or_a_bar(refused):
     assert text == "replay: progress must be a function, got 'bar'."
 
 
-def by_hand(**changed) -> ag.Trace:
-    """Two workers that take a step each, as somebody writes it: x_2 = x_0 − γ g_0 − γ g_1."""
+def manual_trace(**changed) -> ag.Trace:
+    """Return a manually built trace of two steps: x_2 = x_0 − γ g_0 − γ g_1."""
     jobs = {
         "worker": [0, 1], "read_step": [0, 0], "draw": [0, 0], "assign_time": [0, 0],
         "start_time": [0, 0], "arrival_time": [1, 2], "fate": [1, 1],
@@ -359,27 +348,27 @@ def by_hand(**changed) -> ag.Trace:
     rows = {"job": [0, 1], "entry": [-1, -1], "first_step": [0, 1], "end_step": [1, 2]}
     header = ag.trace.Header("pure", "fixed:1/2", 2, seed=0, end_time=2.0, stopped_by="steps")
     tables = ag.trace.Tables(
-        ag.trace.Jobs(**{name: changed.get(name, said) for name, said in jobs.items()}),
+        ag.trace.Jobs(**{name: changed.get(name, values) for name, values in jobs.items()}),
         ag.trace.Contributions(
-            **{name: changed.get(name, said) for name, said in rows.items()}, weight=[1, 1]
+            **{name: changed.get(name, values) for name, values in rows.items()}, weight=[1, 1]
         ),
         step_times=[1, 2],
     )
     return ag.Trace.of(tables, header)
 
 
-def test_a_trace_by_hand_is_replayed_whatever_its_columns_are_made_of():
+def test_manual_trace_accepts_lists_and_arrays():
     problem = ag.problems.Quadratic([1.0, 0.5], n_workers=2, heterogeneity=1.0)
-    wanted = problem.x0 - 0.1 * sum(problem.local_gradient(problem.x0, i) for i in range(2))
+    expected = problem.x0 - 0.1 * sum(problem.local_gradient(problem.x0, i) for i in range(2))
     for convert in (list, np.array):
-        trace = by_hand(worker=convert([0, 1]), first_step=convert([0, 1]))
+        trace = manual_trace(worker=convert([0, 1]), first_step=convert([0, 1]))
         assert trace.summary.tau_avg == 0.5
-        found = ag.replay(trace, problem, 0.1, evaluations=1)
-        np.testing.assert_allclose(found.models[:, 0], wanted, rtol=1e-14)
+        result = ag.replay(trace, problem, 0.1, evaluations=1)
+        np.testing.assert_allclose(result.models[:, 0], expected, rtol=1e-14)
 
 
 @pytest.mark.parametrize(
-    ("values", "said"),
+    ("values", "message"),
     [
         ([0, 0.5], "worker must be whole numbers of int32, got 0.5 in row 1"),
         ([0, 2**32], "worker must be whole numbers of int32, got 4294967296 in row 1"),
@@ -387,13 +376,12 @@ def test_a_trace_by_hand_is_replayed_whatever_its_columns_are_made_of():
         (["a", "b"], "worker must be numbers"),
     ],
 )
-def test_a_number_that_would_be_cut_is_refused(refused, values, said):
-    """Not taken for another worker."""
-    assert said in refused(lambda: by_hand(worker=values), TraceError)
+def test_lossy_column_cast_is_rejected(refused, values, message):
+    assert message in refused(lambda: manual_trace(worker=values), TraceError)
 
 
 @pytest.mark.parametrize(
-    ("column", "values", "said"),
+    ("column", "values", "message"),
     [
         ("worker", [0, 2], "worker must lie in [0, n_workers); row 1"),
         ("read_step", [0, -1], "read_step must lie in [0, n_steps]; row 1"),
@@ -403,8 +391,8 @@ def test_a_number_that_would_be_cut_is_refused(refused, values, said):
         ("first_step", [1, 0], "first_step < end_step"),
     ],
 )
-def test_a_trace_by_hand_that_cannot_be_is_refused(refused, column, values, said):
-    """Else compiled code would read what is no model."""
+def test_inconsistent_trace_is_rejected(refused, column, values, message):
+    """Compiled code would otherwise read out of bounds."""
     problem = ag.problems.Quadratic([1.0, 0.5], n_workers=2)
-    trace = by_hand(**{column: values})
-    assert said in refused(lambda: ag.replay(trace, problem, 0.1), TraceError)
+    trace = manual_trace(**{column: values})
+    assert message in refused(lambda: ag.replay(trace, problem, 0.1), TraceError)

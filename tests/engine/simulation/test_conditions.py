@@ -1,4 +1,4 @@
-"""Links, outages, phases and mixtures: whole traces by hand, and what every condition keeps."""
+"""Links, outages, phases and mixtures: manually derived traces and invariants."""
 
 from __future__ import annotations
 
@@ -53,11 +53,11 @@ def assert_rows(trace: Trace, expected: list[tuple]) -> None:
     """Compare the jobs, NaN with NaN."""
     check(trace.tables, trace.n_workers, "trace")
     assert len(trace.jobs.worker) == len(expected)
-    for found, wanted in zip(rows(trace), expected, strict=True):
-        assert_array_equal(found, wanted)
+    for actual_row, expected_row in zip(rows(trace), expected, strict=True):
+        assert_array_equal(actual_row, expected_row)
 
 
-def test_latency_on_both_ways():
+def test_latency_applies_in_both_directions():
     """1 and 2 s a gradient, 1 s each way: worker 0 needs 1 + 1 + 1 s a job, worker 1 1 + 2 + 1."""
     trace = simulate("pure", (Linear(), Links(latency=1.0)), n_workers=2, steps=3)
     assert_rows(
@@ -67,7 +67,7 @@ def test_latency_on_both_ways():
             (1, 0, 0, 1, 3, 4, APPLIED),
             (0, 1, 3, 4, 5, 6, APPLIED),
             (1, 2, 4, 5, NONE, NONE, IN_FLIGHT),
-            (0, 3, 6, NONE, NONE, NONE, IN_FLIGHT),  # its model is still on the way
+            (0, 3, 6, NONE, NONE, NONE, IN_FLIGHT),  # its model is still in transit
         ],
     )
     assert_allclose(trace.summary.idle_times, [6 - 2, 6 - 3])
@@ -95,7 +95,7 @@ def test_sending_overlaps_the_next_job():
     )
 
 
-def test_the_servers_link_carries_one_message_at_a_time():
+def test_server_link_carries_one_message_at_a_time():
     """Three workers of 1 s, messages of 1 s on the server's link alone: models at 1, 2, 3.
 
     Computed at 2, 3, 4; worker 0 sends 2 to 3, worker 1 3 to 4, worker 2 4 to 5.
@@ -120,7 +120,7 @@ class TwoAndOne(ag.Method):
 
 
 @pytest.mark.parametrize("shared", [math.inf, 1e15])
-def test_what_waits_for_its_own_link_holds_up_nobody_else(shared):
+def test_slow_worker_link_does_not_block_others(shared):
     """Worker 0 is 3 s from its models and 4 s from the server, worker 1 at no distance.
 
     Worker 0 has its models at 3 and 6, and computes for 1 s; its second gradient is ready at 7, and
@@ -132,10 +132,10 @@ def test_what_waits_for_its_own_link_holds_up_nobody_else(shared):
     assert_allclose(trace.jobs.arrival_time, [8, 12, 7.5], atol=1e-12)
 
 
-def test_a_job_that_is_called_off_frees_its_link():
-    """m-Sync takes the first of two; worker 1's gradient, on its way since 3, is called off at 4.
+def test_cancelled_job_frees_its_link():
+    """m-Sync takes the first of two; worker 1's gradient, in transit since 3, is cancelled at 4.
 
-    Its link would have been busy to 6; the next gradient, computed 4 to 7, is sent at once.
+    Its link would have been busy until 6; the next gradient, computed from 4 to 7, is sent at once.
     """
     links = Links(bandwidth=1.0, size=0.0, upload=3.0)
     trace = simulate("m-sync:m=1", (Fixed((1.0, 3.0)), links), n_workers=2, steps=2)
@@ -152,8 +152,8 @@ def test_a_job_that_is_called_off_frees_its_link():
     )
 
 
-class Relieved(ag.Method):
-    """Worker 0 has four jobs; at the first arrival worker 1 is asked, and 0 begins anew."""
+class RestartsFirstWorker(ag.Method):
+    """Worker 0 has four jobs; the first arrival assigns worker 1 and restarts worker 0."""
 
     def start(self, server):
         for _ in range(4):
@@ -167,18 +167,18 @@ class Relieved(ag.Method):
             server.restart(0)
 
 
-def test_who_delivers_has_no_precedence_for_a_queue_that_was_called_off():
+def test_cancelled_queue_loses_start_priority():
     """1.5 s each way: the first gradient is there at 4, when its worker is at its third.
 
     Both new jobs arrive at 8, and that of worker 1 was assigned first.
     """
-    trace = simulate(Relieved(), (Fixed(), Links(latency=1.5)), n_workers=2, steps=3)
+    trace = simulate(RestartsFirstWorker(), (Fixed(), Links(latency=1.5)), n_workers=2, steps=3)
     assert trace.jobs.fate.tolist() == [APPLIED, *[CANCELLED] * 3, APPLIED, APPLIED]
     assert trace.step_times.tolist() == [4, 8, 8]
     assert trace.jobs.worker[trace.contributions.job].tolist() == [0, 1, 0]
 
 
-def test_gradients_that_are_called_off_give_up_their_turn():
+def test_cancelled_gradients_leave_the_link_queue():
     """m-Sync takes the first of three; each gradient takes 2 s on the server's link.
 
     All are computed at 1; worker 0's travels to 3, and the others have not begun by then. So the
@@ -202,11 +202,11 @@ def test_gradients_that_are_called_off_give_up_their_turn():
     )
 
 
-def test_models_that_are_not_wanted_any_more_are_broken_off():
-    """The same where models take 2 s on the server's link, and gradients none.
+def test_cancelled_model_transfers_are_aborted():
+    """As above, but models take 2 s on the server's link and gradients take no time.
 
-    Worker 0 has its model at 2 and answers at 3. Worker 1's is half there, worker 2's still waits:
-    neither is sent on, and the new ones are there at 5, 7 and 9. Again worker 0 is first, at 6.
+    Worker 0 has its model at 2 and answers at 3. Worker 1's model is half sent and worker 2's is
+    queued. Both are aborted, and the new ones arrive at 5, 7 and 9. Worker 0 answers at 6.
     """
     links = Links(server_bandwidth=1.0, size=2.0, upload=0.0)
     trace = simulate("m-sync:m=1", (Fixed(), links), n_workers=3, steps=2)
@@ -226,10 +226,11 @@ def test_models_that_are_not_wanted_any_more_are_broken_off():
     )
 
 
-def test_who_goes_gives_up_its_turn():
-    """Models take 2 s on the server's link. Worker 0 goes at 1, in the middle of its model.
+def test_offline_worker_frees_the_server_link():
+    """Models take 2 s on the server's link, and worker 0 fails at 1, during its transfer.
 
-    So worker 1 has its own from 1 to 3 and answers at 4; worker 0, back at 2, waits for 3 to 5.
+    Worker 1's model is sent from 1 to 3 and it answers at 4. Worker 0 rejoins at 2, and its model
+    is sent from 3 to 5.
     """
     links = Links(server_bandwidth=1.0, size=2.0, upload=0.0)
     trace = simulate("pure", (Fixed(), links, ScheduledOutages(0, 1.0, 2.0)), n_workers=2, jobs=2)
@@ -245,8 +246,8 @@ def test_who_goes_gives_up_its_turn():
     )
 
 
-def test_a_worker_that_is_away_has_a_job_when_it_is_back():
-    """Pure: nobody else may take the job over."""
+def test_rejoining_worker_gets_its_owed_job():
+    """With Pure, no other worker may replace the job."""
     times = (Linear(), ScheduledOutages((0,), (2.5,), (4.0,)))
     trace = simulate("pure", times, n_workers=2, until_time=5.0)
     assert_rows(
@@ -266,11 +267,11 @@ def test_a_worker_that_is_away_has_a_job_when_it_is_back():
     assert trace.summary.n_lost == 1
 
 
-def test_ringmaster_stops_what_is_stale_and_nobody_who_came_back():
-    """R = 3; worker 1 takes 2.5 s and is away from 0.5 to 4, when x_4 has just been made.
+def test_ringmaster_keeps_job_of_rejoined_worker():
+    """R = 3; worker 1 takes 2.5 s and is offline from 0.5 to 4, when x_4 is created.
 
-    Nothing is given to it meanwhile. Its new job reads x_4, so that it may go on to 6.5 s, when
-    the model is x_6; worker 0 takes a step every second.
+    Its new job reads x_4, so it may run until 6.5 s, when the model is x_6. Worker 0 causes a step
+    every second.
     """
     times = (Fixed((1.0, 2.5)), ScheduledOutages(1, 0.5, 4.0))
     trace = simulate("ringmaster:max_delay=3,stop_stale=true", times, n_workers=2, steps=7)
@@ -290,7 +291,7 @@ def test_ringmaster_stops_what_is_stale_and_nobody_who_came_back():
     )
 
 
-def test_mindflayer_gives_all_its_time_to_who_came_back():
+def test_mindflayer_resets_time_budget_on_rejoin():
     """A worker of 1.5 s has 2 s; the job begun at 1.5, after an outage, is in time at 3."""
     times = (Fixed(1.5), ScheduledOutages(0, 1.0, 1.5))
     trace = simulate("mindflayer:allotted=2", times, n_workers=1, steps=1)
@@ -304,10 +305,10 @@ def test_mindflayer_gives_all_its_time_to_who_came_back():
     )
 
 
-def test_a_job_that_is_lost_goes_to_another_worker():
-    """Shuffled once, concurrency 1: jobs go 0, 1, 0, 1 … if that is the permutation drawn.
+def test_lost_job_moves_to_another_worker():
+    """Shuffled once with concurrency 1 alternates between the two workers.
 
-    Worker 1 is away for good from 0.5 on: what it is given is lost at once, and its heir is 0.
+    Worker 1 is permanently offline from 0.5, so its jobs are lost at once and replaced by worker 0.
     """
     times = (Fixed(), ScheduledOutages(1, 0.5))
     method = ag.methods.Shuffled(concurrency=1, once=True)
@@ -318,13 +319,13 @@ def test_a_job_that_is_lost_goes_to_another_worker():
     assert lost.any()
     assert (workers[lost] == 1).all()
     assert_array_equal(np.flatnonzero(lost) + 1, np.flatnonzero(np.append(False, lost[:-1])))
-    assert (workers[np.flatnonzero(lost) + 1] == 0).all()  # the heir's job follows
+    assert (workers[np.flatnonzero(lost) + 1] == 0).all()  # the replacement follows
     assert np.isnan(trace.absences.end_time).all()
 
 
 @pytest.mark.parametrize("method", ["m-sync:m=1", "random"])
-def test_a_job_in_the_place_of_a_lost_one_has_as_many_gradients_as_its_worker_takes(method):
-    """Also one that was assigned while its worker was away, and one that another takes over."""
+def test_replacement_job_has_its_workers_size(method):
+    """This includes jobs assigned during an outage and jobs moved to another worker."""
     times = (Fixed(), ScheduledOutages(1, 0.5, 3.5))
     trace = simulate(f"{method}+local-steps:n=2/3/4", times, n_workers=3, until_time=20.0)
     jobs = trace.jobs
@@ -334,7 +335,7 @@ def test_a_job_in_the_place_of_a_lost_one_has_as_many_gradients_as_its_worker_ta
 
 
 class WithoutOne(ag.Method):
-    """Both workers begin; at the first arrival worker 1 is called off for good."""
+    """Both workers start; the first arrival cancels worker 1 permanently."""
 
     def start(self, server):
         for worker in range(2):
@@ -347,16 +348,19 @@ class WithoutOne(ag.Method):
         server.assign(0)
 
 
-def test_a_worker_that_was_called_off_while_it_was_away_has_no_job_when_it_is_back():
-    """It lost one at 0.5; another was owed to it until worker 0 arrived at 1."""
+def test_cancel_clears_the_owed_job():
+    """Worker 1 loses a job at 0.5 and is owed another until worker 0 arrives at 1."""
     times = (Fixed((1.0, 9.0)), ScheduledOutages(1, 0.5, 1.5))
     trace = simulate(WithoutOne(), times, n_workers=2, steps=3)
     assert trace.jobs.worker.tolist() == [0, 1, 0, 0, 0]
 
 
-def test_who_has_waited_longest_takes_over_where_workers_take_turns():
-    """Two jobs of 1 s; 2 and 3 wait. 0 goes at 0.5: 2 takes over. 3 goes at 0.75, so that 1 follows
-    itself at 1. 0 is back at 1.25, and follows 2 at 1.5; 3 is back at 1.75, behind 2."""
+def test_longest_idle_worker_takes_over():
+    """Two jobs of 1 s, with workers 2 and 3 idle.
+
+    Worker 0 fails at 0.5 and 2 takes over. Worker 3 fails at 0.75, so 1 is reassigned at 1. Worker
+    0 rejoins at 1.25 and follows 2 at 1.5; worker 3 rejoins at 1.75 and queues behind 2.
+    """
     times = (Fixed(), ScheduledOutages((0, 3), (0.5, 0.75), (1.25, 1.75)))
     jobs = simulate("buffered:size=2,concurrency=2", times, n_workers=4, until_time=2.5).jobs
     assert jobs.worker.tolist() == [0, 1, 2, 1, 0, 2, 3]
@@ -366,8 +370,8 @@ def test_who_has_waited_longest_takes_over_where_workers_take_turns():
 
 @pytest.mark.parametrize("links", ["", "+links:latency=0.2"])
 @pytest.mark.parametrize("cap", [1, 3, 5])
-def test_as_many_jobs_are_in_flight_as_the_cap_and_those_who_are_there_allow(cap, links):
-    """One a worker at most, and none of a worker that is away."""
+def test_concurrency_is_min_of_cap_and_online_workers(cap, links):
+    """Each online worker has at most one job, and offline workers have none."""
     times = f"exponential:scale=1+outages:uptime=3,downtime=3{links}"
     trace = simulate(f"buffered:size=2,concurrency={cap}", times, n_workers=6, until_time=200)
     jobs, (who, begin, end) = trace.jobs, trace.absences
@@ -377,8 +381,7 @@ def test_as_many_jobs_are_in_flight_as_the_cap_and_those_who_are_there_allow(cap
         assert len(set(busy) - away) == busy.size == min(cap, 6 - len(away))
 
 
-def test_who_is_late_by_nothing_is_in_time():
-    """A gradient that arrives at the moment at which its worker goes has arrived."""
+def test_arrival_precedes_simultaneous_outage():
     trace = simulate("pure", (Fixed(), ScheduledOutages(0, 2.0, 3.0)), n_workers=1, until_time=4.0)
     assert trace.jobs.arrival_time[:2].tolist() == [1, 2]
     assert trace.jobs.fate[:3].tolist() == [APPLIED, APPLIED, LOST]
@@ -389,23 +392,24 @@ def test_mean_times_to_failure_and_repair():
     """Over 4000 outages: the mean times are those given, within four standard errors."""
     times = (Fixed(0.5), Outages(uptime=5.0, downtime=2.0))
     trace = simulate("pure", times, n_workers=20, until_time=1400.0)
-    gone = trace.absences
-    ended = ~np.isnan(gone.end_time)
-    away = (gone.end_time - gone.begin_time)[ended]
+    absences = trace.absences
+    ended = ~np.isnan(absences.end_time)
+    away = (absences.end_time - absences.begin_time)[ended]
     assert away.size > 3500
     assert abs(away.mean() - 2.0) < 4 * 2.0 / math.sqrt(away.size)
-    there = np.concatenate(
+    uptimes = np.concatenate(
         [
-            gone.begin_time[gone.worker == w] - np.append(0, gone.end_time[gone.worker == w][:-1])
+            absences.begin_time[absences.worker == w]
+            - np.append(0, absences.end_time[absences.worker == w][:-1])
             for w in range(20)
         ]
     )
-    assert abs(there.mean() - 5.0) < 4 * 5.0 / math.sqrt(there.size)
+    assert abs(uptimes.mean() - 5.0) < 4 * 5.0 / math.sqrt(uptimes.size)
     lost = trace.jobs.fate == LOST
-    assert np.isin(trace.jobs.arrival_time[lost], gone.begin_time).all()
+    assert np.isin(trace.jobs.arrival_time[lost], absences.begin_time).all()
 
 
-def test_a_mixture_and_phases_lengthen_jobs():
+def test_mixture_and_phases_lengthen_jobs():
     """q = 0.25 of the jobs take 4 s; half of the time every job takes three times as long."""
     trace = simulate("pure", (Fixed(), Mixture(0.25, 4.0)), n_workers=4, jobs=8000)
     took = np.diff(np.append(0, trace.jobs.arrival_time[trace.jobs.worker == 0]))
@@ -424,8 +428,7 @@ def test_a_mixture_and_phases_lengthen_jobs():
     assert (first == 1.0).all()  # all begin fast
 
 
-def test_nothing_lost_and_no_links_is_as_without():
-    """Conditions that do nothing leave the trace as it is, but for the label."""
+def test_neutral_conditions_leave_trace_unchanged():
     plain = simulate("ringmaster:max_delay=3", Linear(), n_workers=4, steps=50)
     nothing = (Linear(), Links(), ScheduledOutages(0, 1e9), Mixture(0.0), Phases(factor=1.0))
     other = simulate("ringmaster:max_delay=3", nothing, n_workers=4, steps=50)
@@ -451,9 +454,8 @@ CONDITIONS = [
 
 @pytest.mark.parametrize("times", CONDITIONS)
 @pytest.mark.parametrize("method", METHODS)
-def test_virtual_workers_meet_the_same_conditions(method, times):
-    """`train` on virtual workers is `simulate` and `replay` to the bit; the summary without a
-    record is that of the trace."""
+def test_virtual_training_matches_simulation(method, times):
+    """Traces and models are bitwise equal, and the summary does not depend on `record`."""
     problem = ag.problems.Tridiagonal(6, n_workers=5, noise=0.01)
     trace = simulate(method, times, n_workers=5, until_time=25.0, seed=1)
     check(trace.tables, 5, "trace")
@@ -461,12 +463,12 @@ def test_virtual_workers_meet_the_same_conditions(method, times):
         problem, method, 0.01, workers=ag.Virtual(times), until_time=25.0, seed=1,
         evaluate_every=3.0,
     )  # fmt: skip
-    for mine, theirs in zip(
+    for actual, reference in zip(
         (*trace.jobs, *trace.contributions, trace.step_times, *trace.absences),
         (*run.trace.jobs, *run.trace.contributions, run.trace.step_times, *run.trace.absences),
         strict=True,
     ):
-        assert_array_equal(mine, theirs)
+        assert_array_equal(actual, reference)
     again = ag.replay(trace, problem, 0.01, evaluations=1)
     assert_array_equal(again.models[:, 0], run.model)
     short = simulate(method, times, n_workers=5, until_time=25.0, seed=1, record=False)
@@ -477,23 +479,25 @@ def test_virtual_workers_meet_the_same_conditions(method, times):
 
 
 @pytest.mark.parametrize("times", CONDITIONS[2:])
-def test_a_run_under_conditions_goes_on_from_a_checkpoint(tmp_path, times):
-    """Clock, links, absences and what is on its way come back: the trace is that of one run."""
+def test_resume_under_conditions_matches_uninterrupted_run(tmp_path, times):
+    """A checkpoint restores the clock, links, outages and messages in transit."""
     problem = ag.problems.Tridiagonal(6, n_workers=5, noise=0.01)
     workers = ag.Virtual(times)
     for method in ("shuffled:wait=2", "ringmaster:max_delay=3,stop_stale=true"):
         folder = tmp_path / method.partition(":")[0]
-        kept = ag.Checkpoints(folder, steps=1)
-        options = {"workers": workers, "seed": 2, "checkpoints": kept}
+        checkpoints = ag.Checkpoints(folder, steps=1)
+        options = {"workers": workers, "seed": 2, "checkpoints": checkpoints}
         ag.train(problem, method, 0.01, until_time=9.0, **options)
         run = ag.train(problem, method, 0.01, until_time=20.0, resume=True, **options)
         whole = simulate(method, times, n_workers=5, until_time=20.0, seed=2)
         assert_array_equal(run.trace.step_times, whole.step_times)
-        for name, mine, theirs in zip(whole.jobs._fields, run.trace.jobs, whole.jobs, strict=True):
-            assert_array_equal(mine, theirs, name)
+        for name, actual, reference in zip(
+            whole.jobs._fields, run.trace.jobs, whole.jobs, strict=True
+        ):
+            assert_array_equal(actual, reference, name)
 
 
-def test_a_trace_keeps_its_absences(tmp_path):
+def test_absences_survive_save_and_load(tmp_path):
     trace = simulate("random", "exponential+outages:uptime=5", n_workers=3, until_time=50.0)
     assert trace.absences.worker.size
     loaded = Trace.load(trace.save(tmp_path / "trace"))
@@ -501,8 +505,8 @@ def test_a_trace_keeps_its_absences(tmp_path):
     assert not loaded.equals(simulate("random", "exponential", n_workers=3, until_time=50.0))
 
 
-def test_traces_are_equal_however_the_times_were_said():
-    """`simulate` is told how many bytes a model has, and a live run knows it: 4 numbers of 8."""
+def test_trace_equality_ignores_times_label():
+    """`simulate` needs the model size; training derives it from 4 float64 values."""
     links = "linear+links:bandwidth=64"
     trace = simulate("pure", f"{links},size=32", n_workers=2, until_time=9.0)
     problem = ag.problems.Tridiagonal(4, n_workers=2)
@@ -511,17 +515,17 @@ def test_traces_are_equal_however_the_times_were_said():
     assert run.trace.equals(trace)
 
 
-def test_an_availability_trace(tmp_path):
+def test_availability_file_matches_scheduled_outages(tmp_path):
     path = tmp_path / "away.csv"
     path.write_text("worker,begin,end\n1,2.5,4\n0,1,\n")
     from_file = simulate("pure", (Fixed(), Availability(str(path))), n_workers=2, until_time=6.0)
-    said = (Fixed(), ScheduledOutages((1, 0), (2.5, 1.0), (4.0, math.inf)))
-    listed = simulate("pure", said, n_workers=2, until_time=6.0)
-    for mine, theirs in zip(from_file.jobs, listed.jobs, strict=True):
-        assert_array_equal(mine, theirs)
+    times = (Fixed(), ScheduledOutages((1, 0), (2.5, 1.0), (4.0, math.inf)))
+    listed = simulate("pure", times, n_workers=2, until_time=6.0)
+    for actual, reference in zip(from_file.jobs, listed.jobs, strict=True):
+        assert_array_equal(actual, reference)
 
 
-def test_texts_and_objects_are_the_same():
+def test_times_strings_match_objects():
     made = parse_times("x", (Linear("sqrt"), Links(latency=0.5), Outages(uptime=7.0)))
     assert made == parse_times("x", made.label)
     assert made.label == "linear:scale=sqrt+links:latency=0.5+outages:uptime=7.0"
@@ -531,7 +535,7 @@ def test_texts_and_objects_are_the_same():
 
 
 @pytest.mark.parametrize(
-    ("said", "error"),
+    ("spec", "error"),
     [
         ("outages", r"is a condition; it follows worker times, as in linear\+outages"),
         ("linear+", "joins two parts; one is missing"),
@@ -552,28 +556,28 @@ def test_texts_and_objects_are_the_same():
         ("linear+availability:path=none.csv", "none.csv cannot be read"),
     ],
 )
-def test_wrong_conditions_are_named(said, error):
+def test_invalid_conditions_are_rejected(spec, error):
     with pytest.raises(AsgradError, match=error):
-        simulate("pure", said, n_workers=2, steps=3)
+        simulate("pure", spec, n_workers=2, steps=3)
 
 
-def test_workers_that_are_all_gone_are_named():
-    with pytest.raises(AsgradError, match="all were away for good after 1 s"):
+def test_all_workers_offline_is_an_error():
+    with pytest.raises(AsgradError, match="all were permanently offline after 1 s"):
         simulate("pure", (Linear(), ScheduledOutages((0, 1), (0.5, 1.0))), n_workers=2, steps=30)
 
 
-def test_time_passes_though_a_method_waits_for_who_is_gone():
-    """Worker 1 delivers at 1 s and 2 s, then goes; worker 0 once more; `sync` waits for both."""
-    said = "fixed+away:workers=1,begins=2"
-    problem, workers = ag.problems.Tridiagonal(3, n_workers=2), ag.Virtual(said)
-    played = simulate("sync", said, n_workers=2, until_time=20)
+def test_time_limit_is_reached_while_waiting_for_offline_worker():
+    """Worker 1 delivers at 1 s and 2 s and then fails, so `sync` waits for it forever."""
+    spec = "fixed+away:workers=1,begins=2"
+    problem, workers = ag.problems.Tridiagonal(3, n_workers=2), ag.Virtual(spec)
+    simulated = simulate("sync", spec, n_workers=2, until_time=20)
     live = ag.train(problem, "sync", 0.1, workers=workers, until_time=20).trace
-    assert played.step_times.tolist() == [1, 2]
-    for trace in played, live:
+    assert simulated.step_times.tolist() == [1, 2]
+    for trace in simulated, live:
         assert (trace.header.stopped_by, trace.header.end_time) == ("time", 20)
-    assert_array_equal(rows(live), rows(played))
+    assert_array_equal(rows(live), rows(simulated))
 
 
-def test_a_label_calls_workers_that_are_away_by_whole_numbers():
+def test_outage_label_has_integer_workers():
     away = ag.times.ScheduledOutages((0, 3), (10, 20), (30, 40))
     assert away.label == "away:workers=0/3,begins=10.0/20.0,ends=30.0/40.0"

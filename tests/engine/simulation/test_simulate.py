@@ -1,4 +1,4 @@
-"""simulate: limits, refusals, and that the compiled and the plain Python loop are one."""
+"""simulate: limits, errors, cost estimates, and equality of the compiled and Python loops."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 import asgrad as ag
 from asgrad._utils.registry import catalogue
 from asgrad.engine.simulation import cost
-from asgrad.engine.simulation.simulate import _asked, expected_cost
+from asgrad.engine.simulation.simulate import _check_settings, expected_cost
 from asgrad.times import Clock
 
 METHODS = [cls() for cls in catalogue(ag.methods).values()] + [
@@ -44,39 +44,37 @@ class InPython(ag.times.AnyTimes):
 
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method.label)
 @pytest.mark.parametrize("times", [ag.times.Linear(), ag.times.Poisson()], ids=lambda t: t.label)
-def test_compiled_and_python_loop_write_equal_traces(method, times):
-    """The event loop's source, compiled and as plain Python, gives the same bits."""
+def test_compiled_and_python_loops_match(method, times):
     options = {"n_workers": 5, "steps": 40, "seed": 3}
     compiled = ag.simulate(method, times, **options)
     assert compiled.equals(ag.simulate(method, InPython(times), **options))
 
 
-def test_limits_stop_at_the_first_that_is_reached():
+def test_run_stops_at_first_limit():
     """Two workers of 1 and 2 seconds: arrivals at 1, 2, 2, 3, 4, 4, ..."""
     times = ag.times.Linear()
     by_time = ag.simulate(ag.methods.Pure(), times, n_workers=2, until_time=3.5)
     assert by_time.step_times.tolist() == [1, 2, 2, 3]
     assert (by_time.header.stopped_by, by_time.header.end_time) == ("time", 3.5)
-    at_the_moment = ag.simulate(ag.methods.Pure(), times, n_workers=2, until_time=4)
-    assert at_the_moment.step_times.tolist() == [1, 2, 2, 3, 4, 4]
+    at_limit = ag.simulate(ag.methods.Pure(), times, n_workers=2, until_time=4)
+    assert at_limit.step_times.tolist() == [1, 2, 2, 3, 4, 4]
     by_jobs = ag.simulate(ag.methods.Sync(), times, n_workers=2, jobs=3)
     assert (by_jobs.n_steps, by_jobs.header.stopped_by, by_jobs.header.end_time) == (1, "jobs", 3)
     both = ag.simulate(ag.methods.Pure(), times, n_workers=2, steps=2, until_time=100)
     assert (both.n_steps, both.header.stopped_by) == (2, "steps")
 
 
-def test_a_long_run_grows_its_tables_without_a_seam(monkeypatch):
-    """Growing from nothing and pausing often changes no bit of the trace."""
+def test_growing_and_pausing_leave_trace_unchanged(monkeypatch):
     module = sys.modules["asgrad.engine.simulation.simulate"]
     whole = ag.simulate(ag.methods.Ringleader(), ag.times.Normal(), n_workers=7, steps=3000)
-    monkeypatch.setattr(module, "RESERVED", 1)
-    monkeypatch.setattr(module, "_EVENTS_A_CALL", 17)
+    monkeypatch.setattr(module, "MAX_RESERVED_JOBS", 1)
+    monkeypatch.setattr(module, "_EVENTS_PER_CALL", 17)
     monkeypatch.setattr(module, "_PILOT", 5)
     pieces = ag.simulate(ag.methods.Ringleader(), ag.times.Normal(), n_workers=7, steps=3000)
     assert whole.equals(pieces)
 
 
-class Forgetful(ag.Method):
+class NeverReassigns(ag.Method):
     """Assigns nothing after the start."""
 
     def start(self, server):
@@ -90,16 +88,16 @@ class Forgetful(ag.Method):
         server.take_step()
 
 
-class Undecided(Forgetful):
-    """Says nothing of the gradient."""
+class NoVerdict(NeverReassigns):
+    """Neither applies, holds nor drops the gradient."""
 
     def arrive(self, server, worker, read_step):
         """Only a job."""
         server.assign(worker)
 
 
-class Greedy(Forgetful):
-    """Assigns to a worker that is not there."""
+class AssignsMissingWorker(NeverReassigns):
+    """Assigns a job to a nonexistent worker."""
 
     def arrive(self, server, worker, read_step):
         """Worker n does not exist."""
@@ -107,17 +105,17 @@ class Greedy(Forgetful):
         server.assign(server.n_workers)
 
 
-class Endless(Forgetful):
+class DropsAll(NeverReassigns):
     """Drops everything for ever."""
 
     def arrive(self, server, worker, read_step):
-        """Again."""
+        """Drop the gradient and reassign the worker."""
         server.drop()
         server.assign(worker)
 
 
-class Wordy(Forgetful):
-    """Says more than fits."""
+class TooManyDecisions(NeverReassigns):
+    """Makes more decisions than fit in one arrival."""
 
     def arrive(self, server, worker, read_step):
         """A thousand steps at once."""
@@ -126,7 +124,7 @@ class Wordy(Forgetful):
             server.take_step()
 
 
-class Holder(Forgetful):
+class HoldsWithoutTable(NeverReassigns):
     """Holds a gradient without a table."""
 
     def arrive(self, server, worker, read_step):
@@ -135,32 +133,31 @@ class Holder(Forgetful):
 
 
 @pytest.mark.parametrize(
-    ("method", "times", "said"),
+    ("method", "times", "message"),
     [
-        (Forgetful(), ag.times.Linear(), "Forgetful: every worker is idle after 3 steps"),
-        (Undecided(), ag.times.Linear(), "exactly one of server.apply, server.hold"),
-        (Greedy(), ag.times.Linear(), "worker must be an integer <= 2, got 3"),
-        (Endless(), ag.times.Fixed(0.0), "time stands still at 0 s"),
-        (Wordy(), ag.times.Linear(), "decisions fit one arrival"),
-        (Holder(), ag.times.Linear(), r"let n_entries\(\) return > 0"),
+        (NeverReassigns(), ag.times.Linear(), "Forgetful: every worker is idle after 3 steps"),
+        (NoVerdict(), ag.times.Linear(), "exactly one of server.apply, server.hold"),
+        (AssignsMissingWorker(), ag.times.Linear(), "worker must be an integer <= 2, got 3"),
+        (DropsAll(), ag.times.Fixed(0.0), "time does not advance at 0 s"),
+        (TooManyDecisions(), ag.times.Linear(), "decisions are allowed per arrival"),
+        (HoldsWithoutTable(), ag.times.Linear(), r"let n_entries\(\) return > 0"),
     ],
 )
-def test_a_method_that_goes_wrong_is_named(method, times, said):
-    """One line that says what the method did and what to do."""
-    with pytest.raises(ag.AsgradError, match=said) as caught:
+def test_faulty_method_is_reported(method, times, message):
+    with pytest.raises(ag.AsgradError, match=message) as caught:
         ag.simulate(method, times, n_workers=3, steps=100)
     assert "\n" not in str(caught.value)
 
 
-def test_time_that_never_passes_does_not_reach_a_limit_in_time():
-    """Steps at 0 s for ever, and only a limit in time: refused. An idle end is no end either."""
-    with pytest.raises(ag.AsgradError, match="time stands still"):
+def test_unreachable_time_limit_is_an_error():
+    """Either time does not advance, or every worker is idle."""
+    with pytest.raises(ag.AsgradError, match="time does not advance"):
         ag.simulate(ag.methods.Pure(), ag.times.Fixed(0.0), n_workers=2, until_time=1)
     with pytest.raises(ag.AsgradError, match="every worker is idle"):
-        ag.simulate(Forgetful(), ag.times.Linear(), n_workers=3, until_time=100)
+        ag.simulate(NeverReassigns(), ag.times.Linear(), n_workers=3, until_time=100)
 
 
-class Reweighing(Forgetful):
+class Reweighing(NeverReassigns):
     """Holds three thousand gradients, then changes their weight twelve times at one arrival."""
 
     def n_entries(self, n_workers):
@@ -183,18 +180,18 @@ class Reweighing(Forgetful):
         server.assign(worker)
 
 
-def test_many_steps_with_a_large_table_at_one_arrival_have_room():
-    """Twelve rows for each of 3000 gradients come up at once."""
+def test_tables_grow_for_many_steps_per_arrival():
+    """One arrival adds twelve rows for each of 3000 gradients."""
     trace = ag.simulate(Reweighing(), ag.times.Linear(), n_workers=10, jobs=3005)
     assert trace.contributions.job.size == 12 * 3000
     assert trace.n_steps == 12
 
 
-def test_jobs_start_in_the_order_of_their_assignment_after_a_cancel():
+def test_assignment_order_holds_after_cancel():
     """cancel(1), cancel(2), then assign 0, 2, 1: at the next tie they arrive in that order."""
 
-    class Shuffle(Forgetful):
-        """At its first arrival calls off the others and assigns in another order."""
+    class Shuffle(NeverReassigns):
+        """On the first arrival, cancels the other workers and assigns in a different order."""
 
         def arrive(self, server, worker, read_step):
             """Record who arrives."""
@@ -212,8 +209,7 @@ def test_jobs_start_in_the_order_of_their_assignment_after_a_cancel():
     assert order == [0, 0, 2, 1]
 
 
-def test_zero_times_are_fine_while_steps_are_taken():
-    """All jobs take no time: every step happens at 0."""
+def test_zero_job_times_work_with_step_limit():
     trace = ag.simulate(ag.methods.Pure(), ag.times.Fixed(0.0), n_workers=3, steps=500)
     assert trace.n_steps == 500
     np.testing.assert_array_equal(trace.step_times, 0.0)
@@ -223,25 +219,25 @@ def test_zero_times_are_fine_while_steps_are_taken():
 @given(
     offsets=st.lists(st.sampled_from([0, 300, 512, 513, 800, 1024, 1025]), min_size=2, max_size=9)
 )
-@example(offsets=[800, 512, 0])  # 0 and 1 are one moment, and 1 and 2, but not 0 and 2
+@example(offsets=[800, 512, 0])  # 0 ties with 1 and 1 with 2, but 0 does not tie with 2
 @example(offsets=[1024, 0, 800, 512])
-def test_moments_are_one_if_they_are_near_the_first_of_them(offsets):
-    """Within 512 neighbouring numbers of the first; the order there is that of the starts."""
+def test_ties_are_relative_to_earliest_time(offsets):
+    """Times within 512 ulps of the earliest are tied and ordered by start."""
     scale = (np.ones(1).view(np.int64) + np.array(offsets)).view(np.float64)
     n, left = scale.size, list(range(scale.size))
-    order, moments = [], []
+    order, timestamps = [], []
     while left:
         first = min(offsets[worker] for worker in left)
         group = [worker for worker in left if offsets[worker] <= first + 512]
         order += group
-        moments += [scale[offsets.index(first)]] * len(group)
+        timestamps += [scale[offsets.index(first)]] * len(group)
         left = [worker for worker in left if worker not in group]
     trace = ag.simulate(ag.methods.Pure(), ag.times.Fixed(scale), n_workers=n, jobs=n)
     assert trace.jobs.worker[trace.contributions.job].tolist() == order
-    np.testing.assert_array_equal(trace.step_times, moments)
+    np.testing.assert_array_equal(trace.step_times, timestamps)
 
 
-def test_many_workers_with_equal_times_take_turns():
+def test_many_tied_workers_arrive_in_order():
     # All n jobs of a round arrive at one moment and are taken in the order of their starts; from
     # the second round on, n - 1 steps lie between a job's assignment and its arrival.
     n = 40_001
@@ -254,12 +250,12 @@ def test_many_workers_with_equal_times_take_turns():
     np.testing.assert_array_equal(trace.delays, np.minimum(k[: 3 * n], n - 1))
 
 
-def test_a_run_that_is_too_large_is_refused_before_it_is_played(refused, monkeypatch):
-    """What it takes is said; insisting plays it. The limit in time is a million times too late."""
+def test_oversized_run_is_rejected(refused, monkeypatch):
+    """The error states the estimate, and force=True overrides it."""
     text = refused(lambda: ag.simulate("pure", "fixed", n_workers=10, until_time=1e15))
     assert text.startswith("simulate: about 1e+16 jobs in about ")
     assert "of memory" in text
-    assert "--insist" in text
+    assert "--force" in text
     long = refused(lambda: ag.simulate("pure", "fixed", n_workers=10, steps=10**15, record=False))
     assert "the run would take about 1e+15 jobs in about" in long
     monkeypatch.setattr(cost, "available_memory", lambda: 1e6)
@@ -273,14 +269,14 @@ def test_a_run_that_is_too_large_is_refused_before_it_is_played(refused, monkeyp
 
 
 @pytest.mark.parametrize("method", ["rennala:batch=100000", "mindflayer:trials=100000"])
-def test_a_run_whose_first_step_takes_long_is_refused_once_it_is_taken(refused, method):
-    """Nothing is known of how far it has to go before."""
+def test_cost_is_checked_after_slow_first_step(refused, method):
+    """No estimate exists before the first step."""
     text = refused(lambda: ag.simulate(method, "linear", n_workers=4, steps=10**9))
     assert text.startswith("simulate: about 1")
     assert "e+14 jobs in about " in text
 
 
-def test_a_run_whose_first_step_alone_takes_long_is_played():
+def test_slow_first_step_does_not_inflate_estimate():
     """Ace waits 549 990 s for worker 1; every arrival after that is a step."""
     times = ag.times.Fixed((1.0, 549_990.0))
     trace = ag.simulate("ace", times, n_workers=2, steps=600_000)
@@ -296,14 +292,14 @@ def test_a_run_whose_first_step_alone_takes_long_is_played():
         ({"jobs": 2**60, "until_time": 1e300}, "1.2e+18"),
     ],
 )
-def test_a_limit_that_is_never_reached_is_no_missing_one(refused, limit, jobs):
-    """However far away it is: ten workers of a second do ten jobs a second."""
+def test_huge_limit_is_not_treated_as_missing(refused, limit, jobs):
+    """Ten workers of one second each complete ten jobs per second."""
     text = refused(lambda: ag.simulate("pure", "fixed", n_workers=10, **limit))
     assert text.startswith(f"simulate: about {jobs}")
     assert "of memory" in text
 
 
-def test_workers_that_memory_cannot_hold_are_refused(refused):
+def test_too_many_workers_are_rejected(refused):
     text = refused(lambda: ag.simulate("pure", "fixed", n_workers=10**12, steps=1))
     assert text.startswith("simulate: 1000000000000 workers would take 700 TB of memory")
 
@@ -319,41 +315,41 @@ def test_workers_that_memory_cannot_hold_are_refused(refused):
         ("pure", {"steps": 100}, 100),
     ],
 )
-def test_the_cost_of_a_run_is_guessed_from_its_beginning(method, limits, jobs):
+def test_expected_cost(method, limits, jobs):
     """Ten equal workers of one second: ten jobs a second, and a step for one job or for ten."""
-    guess = expected_cost(method, "fixed", n_workers=10, **limits)
-    assert guess.jobs == pytest.approx(jobs, rel=1e-3)
+    estimate = expected_cost(method, "fixed", n_workers=10, **limits)
+    assert estimate.jobs == pytest.approx(jobs, rel=1e-3)
     rows = {"sync": 105 - 8 + 0.8, "ringleader": None}.get(method, 105)
     if rows:
-        assert guess.n_bytes == pytest.approx(7000 + rows * jobs, rel=1e-3)
-    assert 0 < guess.seconds < 1e-4 * jobs
+        assert estimate.n_bytes == pytest.approx(7000 + rows * jobs, rel=1e-3)
+    assert 0 < estimate.seconds < 1e-4 * jobs
     plain = expected_cost(method, "fixed", n_workers=10, record=False, **limits)
     assert plain.n_bytes == 7000
 
 
 @pytest.mark.parametrize("method", ["pure", "ringleader", "ace"])
 @pytest.mark.parametrize("n_workers", [10, 300])
-def test_the_memory_that_is_guessed_is_about_what_a_trace_takes(method, n_workers):
-    """45 bytes a job, 16 its arrival, 8 a step, 36 a row; to sort a table's rows 24 a row.
+def test_memory_estimate_matches_trace_size(method, n_workers):
+    """45 bytes per job, 16 per arrival, 8 per step, 36 per row, and 24 per row for sorting.
 
-    With 300 workers the slowest have not been heard when the guess is made: it knows of few rows.
+    With 300 workers, the slowest have not delivered when the estimate is made, so it sees few rows.
     """
     jobs = 150_000
     trace = ag.simulate(method, "exponential", n_workers=n_workers, jobs=jobs)
     row = 36 + (0 if method == "pure" else 24)
     takes = 700 * n_workers + 61 * jobs + row * trace.contributions.job.size + 8 * trace.n_steps
-    guess = expected_cost(method, "exponential", n_workers=n_workers, jobs=jobs)
-    assert guess.n_bytes == pytest.approx(takes, rel=0.02 if n_workers == 10 else 0.4)
+    estimate = expected_cost(method, "exponential", n_workers=n_workers, jobs=jobs)
+    assert estimate.n_bytes == pytest.approx(takes, rel=0.02 if n_workers == 10 else 0.4)
 
 
 @pytest.mark.parametrize("method", ["ringleader", "ace"])
-def test_rows_are_sorted_without_a_second_table(method):
-    """Beside what is reserved: an order of 8 bytes a row, and one column of 8 at a time."""
-    asked = _asked(method, "linear", 10, None, 100_000, None, True)
-    run = asked.run(0, True)
-    run.play(None, True)
-    run.books.close()
-    n_rows = run.books.count("rows")
+def test_rows_are_sorted_in_place(method):
+    """Sorting needs an index of 8 bytes per row and one 8-byte column at a time."""
+    arguments = _check_settings(method, "linear", 10, None, 100_000, None, True)
+    run = arguments.run(0, True)
+    run.run_to_limit(None, True)
+    run.storage.close()
+    n_rows = run.storage.count("rows")
     tracemalloc.start()
     trace = run.trace()
     _, peak = tracemalloc.get_traced_memory()
@@ -362,21 +358,19 @@ def test_rows_are_sorted_without_a_second_table(method):
     assert peak < 25 * n_rows
 
 
-def test_progress_is_told_in_shares_that_make_a_whole(monkeypatch):
-    """Whichever limit ends the run."""
+def test_progress_sums_to_one(monkeypatch):
     module = sys.modules["asgrad.engine.simulation.simulate"]
-    monkeypatch.setattr(module, "_EVENTS_A_CALL", 100)
+    monkeypatch.setattr(module, "_EVENTS_PER_CALL", 100)
     monkeypatch.setattr(module, "_PILOT", 100)
     for limits in ({"steps": 1000}, {"until_time": 100.0}, {"jobs": 1000, "until_time": 1e9}):
-        told: list[float] = []
-        ag.simulate("pure", "fixed", n_workers=10, progress=told.append, **limits)
-        assert len(told) >= 9
-        assert min(told) >= 0
-        assert sum(told) == pytest.approx(1.0)
+        fractions: list[float] = []
+        ag.simulate("pure", "fixed", n_workers=10, progress=fractions.append, **limits)
+        assert len(fractions) >= 9
+        assert min(fractions) >= 0
+        assert sum(fractions) == pytest.approx(1.0)
 
 
-def test_a_long_run_answers_ctrl_c(monkeypatch):
-    """Between two calls of the loop, each some tenths of a second."""
+def test_ctrl_c_interrupts_long_run(monkeypatch):
     module = sys.modules["asgrad.engine.simulation.simulate"]
     monkeypatch.setattr(module, "_PILOT", 100)
     calls: list[float] = []
@@ -392,22 +386,21 @@ def test_a_long_run_answers_ctrl_c(monkeypatch):
 
 @pytest.mark.parametrize("name", ["record", "force"])
 @pytest.mark.parametrize("value", [None, 1, "no"])
-def test_a_flag_is_true_or_false(refused, name, value):
+def test_flags_must_be_bool(refused, name, value):
     text = refused(lambda: ag.simulate("pure", "fixed", n_workers=2, steps=3, **{name: value}))
     assert text.startswith(f"simulate: {name} must be true or false, got ")
 
 
-def test_a_limit_is_needed():
-    """Without one the run would never end."""
-    with pytest.raises(ag.AsgradError, match="give a limit"):
+def test_limit_is_required():
+    with pytest.raises(ag.AsgradError, match="a limit is required"):
         ag.simulate(ag.methods.Pure(), ag.times.Fixed(), n_workers=2)
 
 
-def test_a_job_that_takes_no_time_ends_no_sooner_than_it_began(tmp_path):
-    """Its model may be there an ulp after the moment at which all of that moment is dealt with."""
+def test_zero_time_job_never_ends_before_start(tmp_path):
+    """Its model may arrive one ulp after the timestamp at which tied events are processed."""
     links = ag.times.Links(latency=[0.1, 0.7, 0.1, 0.0], bandwidth=100.0, size=20.0)
-    paces = ag.times.Conditions(ag.times.Fixed([0.3, 0.1, 0.0, 0.1]), (links,))
-    trace = ag.simulate(ag.methods.Pure(), paces, n_workers=4, jobs=60)
+    conditions = ag.times.Conditions(ag.times.Fixed([0.3, 0.1, 0.0, 0.1]), (links,))
+    trace = ag.simulate(ag.methods.Pure(), conditions, n_workers=4, jobs=60)
     jobs = trace.jobs
     sent = ~np.isnan(jobs.finish_time)
     assert (jobs.start_time <= jobs.finish_time)[sent].all()
@@ -415,13 +408,15 @@ def test_a_job_that_takes_no_time_ends_no_sooner_than_it_began(tmp_path):
     own = sent & (jobs.worker == 2)
     assert np.diff(jobs.start_time[own]) == pytest.approx(0.6)
     problem = ag.problems.Quadratic(np.ones(2), n_workers=4)
-    run = ag.train(problem, "pure", 0.1, workers=ag.Virtual(paces), jobs=60, evaluate_every=None)
+    run = ag.train(
+        problem, "pure", 0.1, workers=ag.Virtual(conditions), jobs=60, evaluate_every=None
+    )
     assert run.trace.equals(trace)
     assert ag.Trace.load(trace.save(tmp_path / "trace")).equals(trace)
 
 
-class Fickle(ag.Method):
-    """Holds, weighs and clears by chance, in entries that workers share."""
+class RandomTable(ag.Method):
+    """Randomly holds, reweights and clears entries that workers share."""
 
     name = "fickle"
 
@@ -434,7 +429,7 @@ class Fickle(ag.Method):
 
     def arrive(self, server, worker, read_step):
         rng = server.rng
-        entry, other = (int(each) for each in rng.integers(3, size=2))
+        entry, other = (int(index) for index in rng.integers(3, size=2))
         server.apply() if rng.random() < 0.2 else server.hold(entry if worker else 0)
         if rng.random() < 0.3:
             server.weigh(other, float(rng.choice([0.0, 0.5, 1.0])))
@@ -446,11 +441,11 @@ class Fickle(ag.Method):
 
 
 @pytest.mark.parametrize("n_workers", [1, 3])
-def test_gradients_of_a_table_are_counted_without_a_record_as_with_one(n_workers):
-    """Then those of one worker that lie in an entry one after the other share a slot."""
+def test_table_summary_is_independent_of_record(n_workers):
+    """Without a trace, consecutive gradients of one worker in an entry share a slot."""
     for seed in range(60):
         run = {"n_workers": n_workers, "jobs": 5 + seed, "seed": seed}
-        long = ag.simulate(Fickle(), "exponential", **run).summary
-        short = ag.simulate(Fickle(), "exponential", **run, record=False)
+        long = ag.simulate(RandomTable(), "exponential", **run).summary
+        short = ag.simulate(RandomTable(), "exponential", **run, record=False)
         for name in long.__dataclass_fields__:
             np.testing.assert_allclose(getattr(short, name), getattr(long, name), err_msg=name)

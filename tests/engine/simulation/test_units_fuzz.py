@@ -1,7 +1,7 @@
-"""The same workers on another clock: who computes what does not depend on the unit of time.
+"""Schedules do not depend on the unit of time.
 
-Compared with the event loop of `reference` on exact fractions, for times and limits that floating
-point holds badly.
+The library is compared with `reference` running on exact fractions, using times and limits that
+floating point cannot represent.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ FATES = {
 }
 
 
-def drawn_method(r: random.Random, n: int) -> tuple[methods.Method, Callable[[list[int]], object]]:
-    """A method for n workers, and its twin, given whom it drew."""
+def random_method(r: random.Random, n: int) -> tuple[methods.Method, Callable[[list[int]], object]]:
+    """Return a random method and a factory for its reference version, given the drawn workers."""
     k, m = r.randint(1, n), r.randint(1, 2 * n)
     return r.choice(
         [
@@ -51,8 +51,8 @@ def drawn_method(r: random.Random, n: int) -> tuple[methods.Method, Callable[[li
     )
 
 
-def drawn_paces(r: random.Random, n: int) -> list[Fraction]:
-    """How long every worker takes for a job, exactly: equal, few, many, zero or far apart."""
+def random_durations(r: random.Random, n: int) -> list[Fraction]:
+    """Return exact job durations per worker: equal, few distinct, many, zero or far apart."""
     parts = r.choice([1, 2, 3, 7, 10, 12, 60, 1000])
     few = [Fraction(r.randint(1, 9), parts) for _ in range(3)]
     return r.choice(
@@ -66,12 +66,12 @@ def drawn_paces(r: random.Random, n: int) -> list[Fraction]:
     )
 
 
-def exactly_played(method: object, paces: list[Fraction], jobs: int) -> reference.Run:
-    """The reference's run until so many arrivals."""
+def run_exact(method: object, durations: list[Fraction], jobs: int) -> reference.Run:
+    """Return the reference run after `jobs` arrivals."""
     run = reference.Run(
         method,
-        n_workers=len(paces),
-        duration=lambda worker, draw: paces[worker],
+        n_workers=len(durations),
+        duration=lambda worker, draw: durations[worker],
         gradient=lambda x, worker, draw: np.zeros(1),
         x0=np.zeros(1),
     )
@@ -85,59 +85,62 @@ def exactly_played(method: object, paces: list[Fraction], jobs: int) -> referenc
 
 
 def n_arrived(trace: Trace) -> int:
-    """How many jobs arrived."""
+    """Return the number of jobs that arrived."""
     ended = ~np.isnan(trace.jobs.arrival_time) & (trace.jobs.fate != JobStatus.CANCELLED)
     return int(ended.sum())
 
 
 def check_run(seed: int) -> None:
-    """Draw a method, workers and a unit; compare, then scale, then end at an arrival."""
+    """Compare a random run with the reference, then with scaled times and with a time limit."""
     r = random.Random(seed)
     n, jobs = r.choice([1, 2, 3, 5, 8, 17]), r.choice([20, 100, 400])
-    method, twin = drawn_method(r, n)
+    method, make_reference = random_method(r, n)
     power = Fraction(10) ** r.randint(-99, 99)
     unit = r.choice([Fraction(1), Fraction(1, 3), Fraction(6577, 46189), power])
-    paces = [pace * unit for pace in drawn_paces(r, n)]
-    scale = np.array(list(map(float, paces)))
+    durations = [duration * unit for duration in random_durations(r, n)]
+    scale = np.array(list(map(float, durations)))
 
-    def play(scale: np.ndarray, **limit) -> Trace:
+    def run_library(scale: np.ndarray, **limit) -> Trace:
         return simulate(method, times.Fixed(scale), n_workers=n, seed=seed, **limit)
 
-    trace = play(scale, jobs=jobs)
-    run = exactly_played(twin(play(scale, jobs=jobs + 3 * n).jobs.worker.tolist()), paces, jobs)
-    mine = trace.jobs
+    trace = run_library(scale, jobs=jobs)
+    run = run_exact(
+        make_reference(run_library(scale, jobs=jobs + 3 * n).jobs.worker.tolist()), durations, jobs
+    )
+    actual = trace.jobs
     rows = [(job.worker, job.draw, job.read_step, FATES[job.fate]) for job in run.jobs]
-    assert list(zip(mine.worker, mine.draw, mine.read_step, mine.fate, strict=True)) == rows
-    moments = [float(job.arrival_time) for job in run.jobs]
-    np.testing.assert_allclose(mine.arrival_time, moments, rtol=2.0**-43)
+    assert list(zip(actual.worker, actual.draw, actual.read_step, actual.fate, strict=True)) == rows
+    timestamps = [float(job.arrival_time) for job in run.jobs]
+    np.testing.assert_allclose(actual.arrival_time, timestamps, rtol=2.0**-43)
     counted = count_gradients(trace, np.arange(trace.n_steps + 1))
     np.testing.assert_array_equal(counted, [0, *run.delivered])
 
     factor = 2.0 ** r.randint(-200, 200)  # exact: the bits are those of the scaled times
-    scaled = play(scale * factor, jobs=jobs).jobs
-    np.testing.assert_array_equal(scaled.arrival_time, mine.arrival_time * factor)
+    scaled = run_library(scale * factor, jobs=jobs).jobs
+    np.testing.assert_array_equal(scaled.arrival_time, actual.arrival_time * factor)
     for factor in (1000.0, 0.1, 1 / 3, math.pi):
-        other = play(scale * factor, jobs=jobs).jobs
+        other = run_library(scale * factor, jobs=jobs).jobs
         for name in ("worker", "draw", "read_step", "fate"):
-            np.testing.assert_array_equal(getattr(other, name), getattr(mine, name))
+            np.testing.assert_array_equal(getattr(other, name), getattr(actual, name))
 
     end = r.choice(run.arrival_times[: jobs // 2])
-    if all(paces) and end < run.arrival_times[-1]:  # else more arrive at that moment than are known
-        stopped = play(scale, until_time=float(end))
-        assert n_arrived(stopped) == sum(moment <= end for moment in run.arrival_times)
+    # otherwise ties at `end` may be missing from `run`
+    if all(durations) and end < run.arrival_times[-1]:
+        stopped = run_library(scale, until_time=float(end))
+        assert n_arrived(stopped) == sum(timestamp <= end for timestamp in run.arrival_times)
         assert stopped.header.end_time == float(end)
-        earlier = play(scale, until_time=float(end) * (1 - 1e-11))
-        assert n_arrived(earlier) == sum(moment < end for moment in run.arrival_times)
+        earlier = run_library(scale, until_time=float(end) * (1 - 1e-11))
+        assert n_arrived(earlier) == sum(timestamp < end for timestamp in run.arrival_times)
 
 
 @pytest.mark.parametrize("first", range(0, 80, 20))
-def test_ties_and_limits_are_those_of_exact_times(first):
+def test_ties_and_limits_match_exact_arithmetic(first):
     for seed in range(first, first + 20):
         check_run(seed)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("first", range(1000, 11_000, 500))
-def test_ties_and_limits_for_long(first):
+def test_ties_and_limits_soak(first):
     for seed in range(first, first + 500):
         check_run(seed)

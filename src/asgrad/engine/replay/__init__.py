@@ -1,4 +1,16 @@
-"""What a trace says to compute, and computing it."""
+"""Replay: compute the models and metrics of a trace.
+
+A lane is one pair of a seed and a stepsize. Lanes are the last axis of most arrays and are computed
+together. The modules, in reading order:
+
+- `replay`, `result`: the public function and its result.
+- `prepared`, `plan`: validate a trace and turn it into a plan of gradients and steps.
+- `batching`, `buffers`: run batches of lanes on threads; allocate their arrays.
+- `loop`: the compiled loop over steps, which training runs use too.
+- `diagnostics`, `consistency`, `fused_step`: measure the distance of views from the model.
+- `gossip_plan`, `gossip_task`, `gossip_loop`: the counterparts for decentralized methods.
+- `precompile`: compile the kernels in the background on first use.
+"""
 
 from asgrad.engine.replay.batching import Interrupted
 from asgrad.engine.replay.prepared import Prepared, prepare

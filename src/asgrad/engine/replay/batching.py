@@ -1,4 +1,4 @@
-"""The lanes of a replay: what they share, and how a block of them goes through a run."""
+"""Run the lanes of a replay in batches, evaluate their models and detect divergence."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ import numpy as np
 from asgrad._utils.system import check_memory
 from asgrad.engine.replay.buffers import (
     ReplayBuffers,
+    allocate_buffers,
+    describe_buffers,
     estimate_buffer_bytes,
     evaluation_batch_size,
     keep_lanes,
-    describe_buffers,
-    allocate_buffers,
 )
 from asgrad.engine.replay.diagnostics import N_MEASURED, Probe
 from asgrad.engine.replay.loop import (
@@ -27,11 +27,11 @@ from asgrad.engine.replay.loop import (
     PAUSE,
     STEP,
     TAKEN,
-    ReplayCalls,
     KernelParameters,
+    ReplayCalls,
     bind_calls,
-    make_calls,
     compile_replay_loop,
+    make_calls,
     make_python_calls,
     replay_loop,
 )
@@ -43,21 +43,21 @@ from asgrad.problems.base import CompiledProblem, Packed, Problem
 from asgrad.recipes import Parts
 
 MEMORY_HINT = (
-    "replay fewer stepsizes or seeds at once, on fewer threads or in float32, or insist: "
-    "force=True, on the command line --insist"
+    "replay fewer stepsizes or seeds at once, use fewer threads or float32, or pass "
+    "force=True (--force)"
 )
 DIVERGENCE_FACTOR = 1e8
-_SHORT = 0.05  # seconds that a request to stop may well go unheard
-_MOST_STEPS = 1 << 20  # at a time
+_POLL_SECONDS = 0.05  # target seconds between checks for a stop request
+_MAX_STEPS = 1 << 20  # per call of the loop
 
 
 class Interrupted(Exception):
-    """A replay was told to stop before its end."""
+    """Raised when a replay is stopped through its `stop` event."""
 
 
 @dataclass
 class ReplayTask:
-    """What all blocks of lanes of a replay share."""
+    """The inputs that all batches of lanes in a replay share."""
 
     problem: Problem
     plan: Plan
@@ -77,58 +77,62 @@ class ReplayTask:
 
     @property
     def local(self) -> bool:
-        """Whether there are jobs of several gradients."""
+        """Whether any job consists of several gradients."""
         return bool((self.plan.work > 1).any())
 
     @property
     def n_steps(self) -> int:
-        """How many steps there are."""
+        """Number of steps."""
         return self.plan.first_row.size - 1
 
     @property
     def n_measured(self) -> int:
-        """How many steps' views are measured."""
+        """Number of steps whose views are measured."""
         return self.n_steps if self.views else 0
 
-    def call_probe(self, first: int, lanes: np.ndarray, good: np.ndarray, seen: list[np.ndarray]) -> None:
-        """Let the probe see evaluations, from number `first` on, in the lanes that are `good`."""
+    def call_probe(
+        self, first: int, lanes: np.ndarray, good: np.ndarray, arrays: list[np.ndarray]
+    ) -> None:
+        """Call the probe for the evaluations from index `first` on, in the `good` lanes."""
         assert self.probe is not None
-        for step, kept, *blocks in zip(self.plan.evaluated[first:], good, *seen, strict=False):
-            if kept.any():
+        for step, mask, *columns in zip(self.plan.evaluated[first:], good, *arrays, strict=False):
+            if mask.any():
                 with self.probe_lock:
-                    self.probe(int(step), lanes[kept], *(block[:, kept] for block in blocks))
+                    self.probe(int(step), lanes[mask], *(column[:, mask] for column in columns))
 
     def report_progress(self, lanes: float) -> None:
-        """Report progress, in lanes."""
+        """Report that work equivalent to `lanes` complete lanes has been done."""
         if self.progress and lanes > 0:
             self.progress(lanes / self.n_lanes)
 
     def get_loop(self) -> tuple[Callable, ReplayCalls]:
-        """Return the walk and what it calls."""
+        """Return the replay loop and the kernels that it calls."""
         calls = make_calls(self.problem.kernels().gradient, self.parts, views=self.views)
         if isinstance(self.problem, CompiledProblem):
             return compile_replay_loop(self.dtype), bind_calls(calls, self.dtype)
         return replay_loop, make_python_calls(calls, self.dtype)
 
     def check_memory(self, n_lanes: int, at_once: int) -> None:
-        """Refuse what memory cannot hold: working spaces of so many lanes each, and the result."""
+        """Raise AsgradError if `at_once` batches of `n_lanes` and the result exceed the memory."""
         working = estimate_buffer_bytes(
             self.problem, self.parts, n_lanes, self.dtype, self.n_slots, self.n_entries,
             local=self.local, views=self.views,
         )  # fmt: skip
-        models = 2 * np.dtype(self.dtype).itemsize * self.problem.dim  # joined in the end
+        # doubled by the final concatenation
+        models = 2 * np.dtype(self.dtype).itemsize * self.problem.dim
         result = self.n_lanes * (models + 2 * 4 * 8 * self.plan.evaluated.size)
-        result += 2 * 8 * N_MEASURED * self.n_lanes * self.n_measured  # and made into the result
-        named = describe_buffers(self.problem, self.parts, self.n_slots, self.n_entries)
+        # and their copy in the result
+        result += 2 * 8 * N_MEASURED * self.n_lanes * self.n_measured
+        description = describe_buffers(self.problem, self.parts, self.n_slots, self.n_entries)
         check_memory(
             "replay",
-            f"{self.n_lanes} lanes with {named}",
+            f"{self.n_lanes} lanes with {description}",
             at_once * working + result,
             MEMORY_HINT,
         )
 
     def blocks(self, stepsizes: np.ndarray) -> ReplayBuffers:
-        """Return the working space of some lanes, at x_0."""
+        """Return the buffers of one lane per stepsize, initialized to x_0."""
         blocks = allocate_buffers(
             self.problem, self.parts, stepsizes, self.dtype, self.n_slots, self.n_entries,
             local=self.local, n_measured=self.n_measured,
@@ -138,45 +142,47 @@ class ReplayTask:
         return blocks
 
     def model(self, blocks: ReplayBuffers, step: int) -> np.ndarray:
-        """Return x_step, (dim, n_lanes), where the walk has come to it."""
+        """Return x_step, of shape (dim, n_lanes); the loop must be paused at `step`."""
         model: np.ndarray = blocks.models[self.plan.slot[step]]
         return model
 
     def keep_lanes(self, blocks: ReplayBuffers, lanes: np.ndarray) -> ReplayBuffers:
-        """Return the blocks of the lanes that are marked."""
+        """Return the buffers restricted to the lanes in the boolean mask `lanes`."""
         return keep_lanes(blocks, lanes)
 
 
 class LaneResults(NamedTuple):
-    """What some lanes came to."""
+    """The results of one batch of lanes."""
 
     metrics: np.ndarray
     """float64 of shape (n_evaluations, 4, n_lanes)."""
     models: np.ndarray
-    """The last ones, (dim, n_lanes)."""
+    """Final models, of shape (dim, n_lanes)."""
     status: list[Status]
     distances: np.ndarray
-    """As in `ReplayBuffers`; NaN where a lane had diverged."""
+    """As in `ReplayBuffers`; NaN after a lane has diverged."""
 
 
-def run_batches(task: ReplayTask, blocks: list[tuple[int, int, np.ndarray]], threads: int) -> list[LaneResults]:
-    """Run all blocks of lanes, on several threads where there are several."""
-    if threads == 1 or len(blocks) == 1:
-        return [_run_block(task, *block) for block in blocks]
+def run_batches(
+    task: ReplayTask, batches: list[tuple[int, int, np.ndarray]], threads: int
+) -> list[LaneResults]:
+    """Run the batches, each given as (seed, first lane, stepsizes), on up to `threads` threads."""
+    if threads == 1 or len(batches) == 1:
+        return [_run_batch(task, *batch) for batch in batches]
     with ThreadPoolExecutor(threads) as pool:
-        futures = [pool.submit(_run_block, task, *block) for block in blocks]
+        futures = [pool.submit(_run_batch, task, *batch) for batch in batches]
         try:
             return [future.result() for future in futures]
-        except BaseException:  # Ctrl-C as well: the others are told to stop
+        except BaseException:  # including Ctrl-C: stop the other threads
             task.stop.set()
             raise
 
 
-def _run_block(task: ReplayTask, seed: int, first: int, stepsizes: np.ndarray) -> LaneResults:
-    """Run some lanes, of which `first` is the number of the first among all."""
-    lanes, n_evaluations = _Lanes(task, first, stepsizes), task.plan.evaluated.size
+def _run_batch(task: ReplayTask, seed: int, first: int, stepsizes: np.ndarray) -> LaneResults:
+    """Run one batch of lanes; `first` is the index of its first lane in the result."""
+    lanes, n_evaluations = _LaneBatch(task, first, stepsizes), task.plan.evaluated.size
     key = stream_key(seed, Purpose.GRADIENT)
-    go_on, calls = task.get_loop()
+    loop, calls = task.get_loop()
     cursor = np.zeros(N_CURSORS, np.int64)
     cursor[PAUSE] = 64
     unevaluated = task.n_steps if n_evaluations == 0 else 0
@@ -185,9 +191,11 @@ def _run_block(task: ReplayTask, seed: int, first: int, stepsizes: np.ndarray) -
             if task.stop.is_set():
                 raise Interrupted
             start, before = time.perf_counter(), cursor[STEP]
-            go_on(calls, task.packed, key, task.plan, task.rules, lanes.blocks, cursor)
-            if time.perf_counter() - start < _SHORT:  # coming back costs some 50 µs
-                cursor[PAUSE] = min(2 * cursor[PAUSE], _MOST_STEPS)
+            loop(calls, task.packed, key, task.plan, task.rules, lanes.blocks, cursor)
+            if (
+                time.perf_counter() - start < _POLL_SECONDS
+            ):  # each return to Python costs about 50 µs
+                cursor[PAUSE] = min(2 * cursor[PAUSE], _MAX_STEPS)
             if n_evaluations == 0:
                 task.report_progress((cursor[STEP] - before) * stepsizes.size / task.n_steps)
             elif cursor[EVALUATION] == n_evaluations or _is_full(lanes.blocks, cursor):
@@ -196,69 +204,71 @@ def _run_block(task: ReplayTask, seed: int, first: int, stepsizes: np.ndarray) -
     return lanes.done(int(cursor[STEP]))
 
 
-class _Lanes:
-    """A block of lanes under way: those that go on, and what is known of all."""
+class _LaneBatch:
+    """A running batch: the buffers of its active lanes and the results of all its lanes."""
 
     def __init__(self, task: ReplayTask, first: int, stepsizes: np.ndarray):
         self._task, self._first, self._n_lanes = task, first, stepsizes.size
-        # The last lane once or several times more, if so many are computed faster; `done` cuts off.
+        # Repeat the last lane if a wider batch is faster. `done` removes the padding.
         padded = np.pad(stepsizes, (0, task.problem.lanes_beside(stepsizes.size)), "edge")
         self.blocks = _with_snapshots(task, task.blocks(padded), stepsizes.size)
         self.alive = np.arange(padded.size)
-        """Those that have not diverged, and stand in the blocks."""
+        """Indices of the lanes that have not diverged, which are those in the buffers."""
         self.evaluated = 0
-        """How many models have been."""
+        """Number of evaluations so far."""
         self._kernel = task.problem.kernels().evaluation
         self._metrics = np.full((task.plan.evaluated.size, 4, padded.size), np.nan)
         self._models = np.empty((task.problem.dim, padded.size), task.dtype)
         self._limits = np.full(padded.size, np.inf)
-        self._distances: np.ndarray | None = None  # until a lane has diverged
+        self._distances: np.ndarray | None = None  # allocated when a lane diverges
 
     def evaluate(self, step: int, taken: int) -> None:
-        """Evaluate the `taken` columns that wait, the walk being at `step`; end what diverged."""
+        """Evaluate the first `taken` snapshot columns at `step`, and remove diverged lanes."""
         task, alive, begin = self._task, self.alive, self.evaluated
-        n_own = int(np.searchsorted(alive, self._n_lanes))
-        values, *seen = _evaluate(task, self._kernel, self.blocks, taken, n_own)
-        judged = _judged(task.problem, values)
+        n_requested = int(np.searchsorted(alive, self._n_lanes))
+        values, *arrays = _evaluate(task, self._kernel, self.blocks, taken, n_requested)
+        metric = _divergence_metric(task.problem, values)
         if begin == 0:
-            self._limits[alive] = DIVERGENCE_FACTOR * np.maximum(1.0, judged[0])
-        # A lane has diverged from its first bad evaluation on.
-        good = np.isfinite(values[:, 0]) & np.isfinite(judged) & (judged <= self._limits[alive])
+            self._limits[alive] = DIVERGENCE_FACTOR * np.maximum(1.0, metric[0])
+        # A lane counts as diverged from its first bad evaluation on.
+        good = np.isfinite(values[:, 0]) & np.isfinite(metric) & (metric <= self._limits[alive])
         good = np.logical_and.accumulate(good, axis=0)
         self.evaluated += len(values)
         self._metrics[begin : self.evaluated, :, alive] = np.where(good[:, None], values, np.nan)
         self._models[:, alive] = task.model(self.blocks, step)
-        # How many models are evaluated at once depends on the lanes; where one ends may not.
-        ended = np.flatnonzero(~good[-1, :n_own])
+        # Keep the first bad model, so that the result does not depend on the evaluation batch size.
+        ended = np.flatnonzero(~good[-1, :n_requested])
         first_bad = good[:, ended].sum(axis=0)
-        self._models[:, alive[ended]] = seen[0][first_bad, :, ended].T
+        self._models[:, alive[ended]] = arrays[0][first_bad, :, ended].T
         if task.probe:
-            task.call_probe(begin, self._first + alive[:n_own], good[:, :n_own], seen)
-        del seen  # before the blocks are made anew
+            task.call_probe(begin, self._first + alive[:n_requested], good[:, :n_requested], arrays)
+        del arrays  # free memory before the buffers are reallocated
         task.report_progress(len(values) * self._n_lanes / task.plan.evaluated.size)
         if not good[-1].all():
-            distances = self._measured(step)
+            distances = self._update_distances(step)
             for lane, end in zip(alive[ended], task.plan.evaluated[begin + first_bad], strict=True):
                 distances[:, end:, lane] = np.nan
-            self.alive, kept = alive[good[-1]], task.keep_lanes(self.blocks, good[-1])
-            self.blocks = _with_snapshots(task, kept, n_own - ended.size)
+            self.alive, remaining = alive[good[-1]], task.keep_lanes(self.blocks, good[-1])
+            self.blocks = _with_snapshots(task, remaining, n_requested - ended.size)
 
     def done(self, step: int) -> LaneResults:
-        """Return what the lanes that were asked for came to, the walk having ended at `step`."""
+        """Return the results without the padding lanes, after the loop has ended at `step`."""
         task, n_lanes, alive = self._task, self._n_lanes, self.alive
         n_evaluations, models = task.plan.evaluated.size, self._models
-        distances = self.blocks.distances if self._distances is None else self._measured(step)
+        distances = (
+            self.blocks.distances if self._distances is None else self._update_distances(step)
+        )
         if n_evaluations == 0:
             models[:] = task.model(self.blocks, task.n_steps)
             alive = alive[np.isfinite(models).all(axis=0)]
-        else:  # some are left where all lanes have diverged
+        else:  # evaluations remain if all lanes have diverged
             task.report_progress((n_evaluations - self.evaluated) * n_lanes / n_evaluations)
         status = [Status.FINISHED if lane in alive else Status.DIVERGED for lane in range(n_lanes)]
-        own = np.s_[..., :n_lanes]
-        return LaneResults(self._metrics[own], models[own], status, distances[own])
+        unpadded = np.s_[..., :n_lanes]
+        return LaneResults(self._metrics[unpadded], models[unpadded], status, distances[unpadded])
 
-    def _measured(self, step: int) -> np.ndarray:
-        """Return what is measured of all lanes, of those that are alive up to `step`; else NaN."""
+    def _update_distances(self, step: int) -> np.ndarray:
+        """Return the distances of all lanes, updating those of the active lanes up to `step`."""
         measured = self.blocks.distances
         if self._distances is None:
             self._distances = np.full((*measured.shape[:2], self._limits.size), np.nan)
@@ -266,45 +276,49 @@ class _Lanes:
         return self._distances
 
 
-def _judged(problem: Problem, values: np.ndarray) -> np.ndarray:
-    """Return what divergence is judged by: ‖∇f‖, or |f| where it is not computed."""
-    judged: np.ndarray = np.sqrt(values[:, 1]) if problem.evaluates_gradient else abs(values[:, 0])
-    return judged
+def _divergence_metric(problem: Problem, values: np.ndarray) -> np.ndarray:
+    """Return the metric that detects divergence: ‖∇f‖, or |f| if ∇f is not evaluated."""
+    metric: np.ndarray = np.sqrt(values[:, 1]) if problem.evaluates_gradient else abs(values[:, 0])
+    return metric
 
 
-def _with_snapshots(task: ReplayTask, blocks: ReplayBuffers, n_own: int) -> ReplayBuffers:
-    """Return the blocks with room for as many models of `n_own` lanes as are evaluated together."""
-    problem, n_lanes, n_own = task.problem, blocks.stepsizes.size, max(1, n_own)
-    n_columns = evaluation_batch_size(problem.dim, n_own)
+def _with_snapshots(task: ReplayTask, blocks: ReplayBuffers, n_requested: int) -> ReplayBuffers:
+    """Return the buffers with snapshot and scratch space for one evaluation batch."""
+    problem, n_lanes, n_requested = task.problem, blocks.stepsizes.size, max(1, n_requested)
+    n_columns = evaluation_batch_size(problem.dim, n_requested)
     n_floats, n_picks = problem.workspace(max(n_lanes, n_columns + problem.lanes_beside(n_columns)))
-    snapshots = aligned_zeros((problem.dim, n_columns // n_own * n_lanes), task.dtype)
+    snapshots = aligned_zeros((problem.dim, n_columns // n_requested * n_lanes), task.dtype)
     return blocks._replace(
         snapshots=snapshots, scratch=aligned_zeros(n_floats, task.dtype), picks=np.arange(n_picks)
     )
 
 
 def _is_full(blocks: ReplayBuffers, cursor: np.ndarray) -> bool:
-    """Say whether no further snapshot fits."""
+    """Return True if the snapshot buffer cannot hold another model."""
     return bool(cursor[TAKEN] + blocks.stepsizes.size > blocks.snapshots.shape[1])
 
 
 def _evaluate(
-    task: ReplayTask, evaluate: Callable, blocks: ReplayBuffers, taken: int, n_own: int
+    task: ReplayTask, evaluate: Callable, blocks: ReplayBuffers, taken: int, n_requested: int
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Return the metrics of the models that wait; of the first `n_own` lanes also these, and ∇f.
+    """Evaluate the snapshots; return their metrics, models and full gradients.
 
-    Evaluations come first. The other lanes are as the last of these, and are not evaluated.
+    The first axis of each result is the evaluation. Models and gradients cover the first
+    `n_requested` lanes. The padding lanes are not evaluated and copy the metrics of the last of
+    these.
     """
     dim, n_lanes = task.problem.dim, blocks.stepsizes.size
-    own = blocks.snapshots[:, :taken].reshape(dim, -1, n_lanes)[..., :n_own].reshape(dim, -1)
-    n_columns = own.shape[1]
+    requested = (
+        blocks.snapshots[:, :taken].reshape(dim, -1, n_lanes)[..., :n_requested].reshape(dim, -1)
+    )
+    n_columns = requested.shape[1]
     shape = dim, n_columns + task.problem.lanes_beside(n_columns)
     x, gradients = aligned_zeros(shape, task.dtype), aligned_zeros(shape, task.dtype)
-    x[:, :n_columns], gradients[:] = own, np.nan
+    x[:, :n_columns], gradients[:] = requested, np.nan
     metrics = np.full((4, shape[1]), np.nan)
     evaluate(*task.packed, x, metrics, gradients, blocks.scratch, blocks.picks)
-    values, models, slopes = (
-        found[:, :n_columns].reshape(len(found), -1, n_own).swapaxes(0, 1)
-        for found in (metrics, x, gradients)
+    values, models, full_gradients = (
+        array[:, :n_columns].reshape(len(array), -1, n_requested).swapaxes(0, 1)
+        for array in (metrics, x, gradients)
     )
-    return values[..., np.minimum(np.arange(n_lanes), n_own - 1)], models, slopes
+    return values[..., np.minimum(np.arange(n_lanes), n_requested - 1)], models, full_gradients

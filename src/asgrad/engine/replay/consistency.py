@@ -1,6 +1,7 @@
-"""What the walk calls to measure how far the models at which workers computed are from x or x̃.
+"""Kernels that measure the distance of the workers' views from x or the virtual iterate x̃.
 
-These are kernels of their own, chosen by the recipe: a replay that measures nothing compiles none.
+A view is the model at which a worker computed. The kernels are selected per recipe and passed to
+the replay loop, so a replay that does not measure views compiles none of them.
 """
 
 from __future__ import annotations
@@ -11,235 +12,256 @@ import numpy as np
 
 from asgrad.encoders.base import strays_of
 from asgrad.engine.replay.buffers import VIRTUAL_TABLE, has_virtual_iterate
-from asgrad.engine.replay.diagnostics import LARGEST, NORM, MEAN, MODEL, NOISE
-from asgrad.engine.replay.fused_step import GAP, DIRECTION, ONE, OTHER, fused_pass
+from asgrad.engine.replay.diagnostics import LARGEST, MEAN, MODEL, NOISE, NORM
+from asgrad.engine.replay.fused_step import DIRECTION, GAP, ONE, OTHER, fused_pass
 from asgrad.engine.replay.plan import USED
-from asgrad.kernels import noinline, inlined, jitable
-from asgrad.kernels.simd import SIMD_WIDTH, maximum, load, plus_product, store
+from asgrad.kernels import inlined, jitable, noinline
+from asgrad.kernels.simd import SIMD_WIDTH, load, maximum, plus_product, store
 from asgrad.kernels.vectors import add_scaled, repeat, set_zero
 from asgrad.optimizers import SGD
 from asgrad.optimizers.sgd import has_momentum
 from asgrad.recipes import Parts
 
-_NO_NUMBERS = (0.0, 0.0, 0.0, False)
+_NO_SCALARS = (0.0, 0.0, 0.0, False)
 
 
 class ViewKernels(NamedTuple):
-    """The kernels that measure the views of a recipe; None where it needs none.
+    """The kernels that measure views for one recipe; None if a kernel is not needed.
 
-    Each takes (plan, rules, blocks, step, row, a block), the row −1 where the block is of none.
+    Each takes (plan, rules, buffers, step, row, vector), with row −1 for a step's direction.
     """
 
     step: Any = None
-    """Is shown the direction, before the step; says whether it has taken that on the way."""
+    """Called with the direction before a step; returns True if it also took the step."""
     follow: Any = None
-    """Is shown a row's gradient, before that is encoded."""
+    """Called with a row's gradient before it is encoded."""
     own: Any = None
-    """Is shown the own model of a row's worker, where workers have such."""
+    """Called with the local model of a row's worker, if workers have local models."""
 
 
 def select_view_kernels(parts: Parts) -> ViewKernels:
-    """Return what measures views in as few passes over the numbers as there can be."""
-    own = _note_own_view if strays_of(parts.encoder) else None
+    """Return the kernels that measure views with the fewest passes over memory."""
+    local = _record_local_view if strays_of(parts.encoder) else None
     if not has_virtual_iterate(parts):
-        return ViewKernels(_descend if parts.optimizer == SGD() else _look, None, own)
+        return ViewKernels(_sgd_step if parts.optimizer == SGD() else _measure_only, None, local)
     if parts.encoder is not None:
-        return ViewKernels(_follow_gradients, _follow_gradient, own)
+        return ViewKernels(_follow_gradients, _follow_gradient, local)
     if has_momentum(parts.optimizer):
-        return ViewKernels(_speed if parts.schedule is None else _speed_beside)
+        return ViewKernels(_momentum_step if parts.schedule is None else _scheduled_momentum_step)
     return ViewKernels(_follow_direction)
 
 
 @inlined
-def _look(plan, rules, blocks, step, row, d):
-    """Measure views against the model, and leave the step to the optimizer."""
-    _pass(plan, rules, blocks, step, 0.0, d, None, None, None)
+def _measure_only(plan, rules, buffers, step, row, d):
+    """Measure views against the model; the optimizer takes the step."""
+    _measure_step(plan, rules, buffers, step, 0.0, d, None, None, None)
     return False
 
 
 @inlined
-def _descend(plan, rules, blocks, step, row, d):
-    """Take a plain step, and measure views against the model."""
-    _pass(plan, rules, blocks, step, 0.0, d, blocks.models[plan.slot[step + 1]], None, None)
+def _sgd_step(plan, rules, buffers, step, row, d):
+    """Take a plain SGD step and measure views against the model."""
+    _measure_step(
+        plan, rules, buffers, step, 0.0, d, buffers.models[plan.slot[step + 1]], None, None
+    )
     return True
 
 
 @inlined
-def _speed(plan, rules, blocks, step, row, d):
-    """Take a step with momentum, from which x̃ follows as long as the stepsize is the same."""
-    m = blocks.optimizer_memory[0]
-    _pass(plan, rules, blocks, step, 0.0, d, blocks.models[plan.slot[step + 1]], m, None)
-    lag = _numbers(rules, 0.0, m)[1]
+def _momentum_step(plan, rules, buffers, step, row, d):
+    """Take a momentum step and measure views; with a constant stepsize, x̃ follows from m."""
+    m = buffers.optimizer_memory[0]
+    _measure_step(plan, rules, buffers, step, 0.0, d, buffers.models[plan.slot[step + 1]], m, None)
+    lag = _make_scalars(rules, 0.0, m)[1]
     for lane in range(d.shape[1]):
-        blocks.distance_sums[GAP, lane] *= (lag * blocks.stepsizes[lane]) ** 2
-    _note(blocks, GAP, MODEL, step)
+        buffers.distance_sums[GAP, lane] *= (lag * buffers.stepsizes[lane]) ** 2
+    _record_max(buffers, GAP, MODEL, step)
     return True
 
 
 @inlined
-def _speed_beside(plan, rules, blocks, step, row, d):
-    """Take a step with momentum, and move x̃ beside the model."""
-    m, x_new = blocks.optimizer_memory[0], blocks.models[plan.slot[step + 1]]
-    _pass(plan, rules, blocks, step, rules.reach, d, x_new, m, blocks.virtual[0])
-    _note(blocks, GAP, MODEL, step)
+def _scheduled_momentum_step(plan, rules, buffers, step, row, d):
+    """Take a momentum step, measure views and update the stored x̃."""
+    m, x_new = buffers.optimizer_memory[0], buffers.models[plan.slot[step + 1]]
+    _measure_step(plan, rules, buffers, step, rules.reach, d, x_new, m, buffers.virtual[0])
+    _record_max(buffers, GAP, MODEL, step)
     return True
 
 
 @inlined
-def _follow_direction(plan, rules, blocks, step, row, d):
-    """Move x̃ by all that a direction brings in the end, and leave the step to the optimizer."""
-    _follow(plan, rules, blocks, step, rules.reach, d)
+def _follow_direction(plan, rules, buffers, step, row, d):
+    """Move x̃ by the direction's total eventual effect; the optimizer takes the step."""
+    _move_virtual(plan, rules, buffers, step, rules.reach, d)
     return False
 
 
 @inlined
-def _follow_gradients(plan, rules, blocks, step, row, d):
-    """Move x̃ by the step's gradients as they were computed, unless it has moved at once.
+def _follow_gradients(plan, rules, buffers, step, row, d):
+    """Move x̃ by the step's unencoded gradients, unless `_follow_gradient` already has.
 
-    Workers with models of their own remember their last gradients: it is noted how far those are
-    from the step's.
+    If workers have local models, also record the distance of each worker's last gradient from the
+    step's gradient.
     """
-    if _is_alone(plan, rules, blocks, step):
+    if _is_single_gradient(plan, rules, buffers, step):
         return False
-    computed = blocks.virtual[1]
-    for worker in range(blocks.encoder_memory.shape[0] if rules.local_drift != 0 else 0):
-        _apart(blocks, computed, blocks.encoder_memory[worker, 0])
-        _note(blocks, ONE, NOISE, step)
-    if blocks.table_weights.size > 0:
-        _add_followed_table(rules, blocks, step)
-    _follow(plan, rules, blocks, step, rules.reach, computed)
+    computed = buffers.virtual[1]
+    for worker in range(buffers.encoder_memory.shape[0] if rules.local_drift != 0 else 0):
+        _squared_distance(buffers, computed, buffers.encoder_memory[worker, 0])
+        _record_max(buffers, ONE, NOISE, step)
+    if buffers.table_weights.size > 0:
+        _add_virtual_table(rules, buffers, step)
+    _move_virtual(plan, rules, buffers, step, rules.reach, computed)
     set_zero(computed)
     return False
 
 
 @inlined
-def _note_own_view(plan, rules, blocks, step, row, view):
-    """Note how far a worker's own model is from x̃, or where there is none from the model."""
-    is_kept = blocks.virtual.shape[0] > 0
-    _apart(blocks, blocks.virtual[0] if is_kept else blocks.models[plan.slot[step]], view)
-    _note_view(plan, blocks, step, ONE, 1)
+def _record_local_view(plan, rules, buffers, step, row, view):
+    """Record the distance of a worker's local model from x̃, or from x if x̃ is not stored."""
+    is_stored = buffers.virtual.shape[0] > 0
+    _squared_distance(
+        buffers, buffers.virtual[0] if is_stored else buffers.models[plan.slot[step]], view
+    )
+    _record_view(plan, buffers, step, ONE, 1)
     return False
 
 
 @inlined
-def _follow_gradient(plan, rules, blocks, step, row, g):
-    """Move x̃ by a gradient as it was computed, or add that to what x̃ will move by; note how long
-    the factor of the stepsize rule makes it."""
-    weight, entry, followed = plan.weight[row], plan.entry[row], blocks.virtual
-    if _is_alone(plan, rules, blocks, step):
-        _follow(plan, rules, blocks, step, weight * rules.reach, g)
+def _follow_gradient(plan, rules, buffers, step, row, g):
+    """Move x̃ by an unencoded gradient, or add the gradient to the step's sum.
+
+    Also records the gradient's norm, scaled by the factor of the stepsize rule.
+    """
+    weight, entry, virtual = plan.weight[row], plan.entry[row], buffers.virtual
+    if _is_single_gradient(plan, rules, buffers, step):
+        _move_virtual(plan, rules, buffers, step, weight * rules.reach, g)
         return False
-    sums, paces, has_factors = blocks.distance_sums, blocks.paces, blocks.version_sum.shape[0] > 0
-    if has_factors:  # else they are 1, and `scales` has the weight
-        repeat(paces, blocks.scales)
+    sums, factors, has_factors = (
+        buffers.distance_sums,
+        buffers.tiled_factors,
+        buffers.version_sum.shape[0] > 0,
+    )
+    if has_factors:  # otherwise the factors are 1 and `scales` holds the weight
+        repeat(factors, buffers.scales)
     if entry >= 0:
-        add_scaled(followed[VIRTUAL_TABLE + 1 + entry], paces[: g.shape[1]], g)
-    _add(blocks, followed[VIRTUAL_TABLE if entry >= 0 else 1], weight, g)
+        add_scaled(virtual[VIRTUAL_TABLE + 1 + entry], factors[: g.shape[1]], g)
+    _add(buffers, virtual[VIRTUAL_TABLE if entry >= 0 else 1], weight, g)
     for lane in range(g.shape[1]):
-        sums[DIRECTION, lane] *= np.float64(paces[lane]) * paces[lane]
-    _note(blocks, DIRECTION, NORM, step)
+        sums[DIRECTION, lane] *= np.float64(factors[lane]) * factors[lane]
+    _record_max(buffers, DIRECTION, NORM, step)
     return False
 
 
 @inlined
-def _is_alone(plan, rules, blocks, step):
-    """Say whether x̃ moves by a step's only gradient as soon as that is computed, in the pass in
-    which its view is measured."""
+def _is_single_gradient(plan, rules, buffers, step):
+    """Return True if a step has a single gradient that can move x̃ as soon as it is computed.
+
+    The update then shares one pass with the measurement of its view.
+    """
     row = plan.first_row[step]
     is_only = plan.first_row[step + 1] - row == 1 and plan.computes[row] == USED
-    is_plain = blocks.version_sum.shape[0] == 0 and blocks.table_weights.size == 0
+    is_plain = buffers.version_sum.shape[0] == 0 and buffers.table_weights.size == 0
     return is_only and is_plain and rules.local_drift == 0 and plan.weight[row] != 0
 
 
 @inlined
-def _follow(plan, rules, blocks, step, pace, d):
-    """x̃ −= γ · pace · d, with the step's views and the model measured against it."""
-    _pass(plan, rules, blocks, step, pace, d, None, None, blocks.virtual[0])
-    _note(blocks, GAP, MODEL, step)
+def _move_virtual(plan, rules, buffers, step, scale, d):
+    """Update x̃ −= γ · scale · d, and measure the step's views and the model against x̃."""
+    _measure_step(plan, rules, buffers, step, scale, d, None, None, buffers.virtual[0])
+    _record_max(buffers, GAP, MODEL, step)
 
 
 @inlined
-def _pass(plan, rules, blocks, step, pace, d, x_new, m, followed):
-    """Measure the views of a step, two at a time; with the last `fused_pass` does all the rest."""
-    x, view, end = blocks.models[plan.slot[step]], plan.first_view[step], plan.first_view[step + 1]
-    if rules.local_drift != 0:  # those are measured as they are made
+def _measure_step(plan, rules, buffers, step, scale, d, x_new, m, virtual):
+    """Measure a step's views two at a time; the last pass also performs the updates."""
+    x, view, end = buffers.models[plan.slot[step]], plan.first_view[step], plan.first_view[step + 1]
+    if rules.local_drift != 0:  # local models are measured when they are computed
         view = end
     while end - view > 2:
-        _look_at_two(plan, rules, blocks, step, view, m, followed)
+        _measure_pair(plan, rules, buffers, step, view, m, virtual)
         view += 2
-    one = blocks.models[plan.slot[plan.viewed[view]]] if view < end else x
-    numbers, sums = _numbers(rules, pace, m), blocks.distance_sums
+    one = buffers.models[plan.slot[plan.viewed[view]]] if view < end else x
+    scalars, sums = _make_scalars(rules, scale, m), buffers.distance_sums
     if view + 1 < end:
-        other = blocks.models[plan.slot[plan.viewed[view + 1]]]
-        fused_pass(blocks.runs, numbers, x, d, x_new, one, other, m, followed, sums)
-        _note_view(plan, blocks, step, OTHER, _count(plan, view + 1))
+        other = buffers.models[plan.slot[plan.viewed[view + 1]]]
+        fused_pass(buffers.tiled_stepsizes, scalars, x, d, x_new, one, other, m, virtual, sums)
+        _record_view(plan, buffers, step, OTHER, _count(plan, view + 1))
     else:
-        fused_pass(blocks.runs, numbers, x, d, x_new, one, None, m, followed, sums)
+        fused_pass(buffers.tiled_stepsizes, scalars, x, d, x_new, one, None, m, virtual, sums)
     if view < end:
-        _note_view(plan, blocks, step, ONE, _count(plan, view))
-    # Of gradients that are added up before they move x̃, each has been noted.
-    is_sum = blocks.virtual.shape[0] == VIRTUAL_TABLE and not _is_alone(plan, rules, blocks, step)
-    if not is_sum:
-        _note(blocks, DIRECTION, NORM, step)
-
-
-@inlined
-def _look_at_two(plan, rules, blocks, step, view, m, followed):
-    """Measure two views, and change nothing."""
-    x = blocks.models[plan.slot[step]]
-    one, other = (
-        blocks.models[plan.slot[plan.viewed[view]]],
-        blocks.models[plan.slot[plan.viewed[view + 1]]],
+        _record_view(plan, buffers, step, ONE, _count(plan, view))
+    # The norms of gradients that are summed before moving x̃ were recorded individually.
+    is_sum = buffers.virtual.shape[0] == VIRTUAL_TABLE and not _is_single_gradient(
+        plan, rules, buffers, step
     )
-    if followed is None:
-        _measure(blocks, _numbers(rules, 0.0, m), x, one, other, m)
+    if not is_sum:
+        _record_max(buffers, DIRECTION, NORM, step)
+
+
+@inlined
+def _measure_pair(plan, rules, buffers, step, view, m, virtual):
+    """Measure two views without updating anything."""
+    x = buffers.models[plan.slot[step]]
+    one, other = (
+        buffers.models[plan.slot[plan.viewed[view]]],
+        buffers.models[plan.slot[plan.viewed[view + 1]]],
+    )
+    if virtual is None:
+        _measure(buffers, _make_scalars(rules, 0.0, m), x, one, other, m)
     else:
-        _measure(blocks, _NO_NUMBERS, followed, one, other, None)
-    _note_view(plan, blocks, step, ONE, _count(plan, view))
-    _note_view(plan, blocks, step, OTHER, _count(plan, view + 1))
+        _measure(buffers, _NO_SCALARS, virtual, one, other, None)
+    _record_view(plan, buffers, step, ONE, _count(plan, view))
+    _record_view(plan, buffers, step, OTHER, _count(plan, view + 1))
 
 
 @noinline
-def _measure(blocks, numbers, x, one, other, m):
-    """Leave in the sums how far two vectors are from x, or from the x̃ that `m` makes of it."""
-    fused_pass(blocks.runs, numbers, x, None, None, one, other, m, None, blocks.distance_sums)
+def _measure(buffers, scalars, x, one, other, m):
+    """Write the squared distances of two vectors from x (with `m`, from x̃) to the sums."""
+    fused_pass(
+        buffers.tiled_stepsizes, scalars, x, None, None, one, other, m, None, buffers.distance_sums
+    )
 
 
 @inlined
-def _apart(blocks, x, y):
-    """Leave ‖x − y‖² in the sums, as `ONE`."""
-    _measure(blocks, _NO_NUMBERS, x, y, None, None)
+def _squared_distance(buffers, x, y):
+    """Write ‖x − y‖² to row `ONE` of the sums."""
+    _measure(buffers, _NO_SCALARS, x, y, None, None)
 
 
 @noinline
-def _add(blocks, total, weight, g):
-    """total += weight · g times the paces of the lanes; ‖g‖² is left in the sums."""
-    numbers = -np.float64(weight), 0.0, 0.0, False
-    fused_pass(blocks.paces, numbers, g, g, None, None, None, None, total, blocks.distance_sums)
+def _add(buffers, total, weight, g):
+    """Add weight · factor · g to `total`, per lane, and write ‖g‖² to the sums."""
+    scalars = -np.float64(weight), 0.0, 0.0, False
+    fused_pass(
+        buffers.tiled_factors, scalars, g, g, None, None, None, None, total, buffers.distance_sums
+    )
 
 
 @inlined
-def _numbers(rules, pace, m):
-    """Return those of `fused_pass`. Of a gradient that came k steps ago the model lacks β^k/(1 − β),
-    with Nesterov's momentum β times that."""
+def _make_scalars(rules, scale, m):
+    """Return the scalar arguments of `fused_pass`.
+
+    With momentum β, the model still lacks β^k/(1 − β) of a gradient that arrived k steps ago. With
+    Nesterov momentum it lacks β times that.
+    """
     if m is None:
-        return np.float64(pace), 0.0, 0.0, False
-    momentum, looks_ahead = rules.optimizer[0], rules.optimizer[1] != 0
-    lag = momentum * rules.reach * (momentum if looks_ahead else 1.0)
-    return np.float64(pace), lag, momentum, looks_ahead
+        return np.float64(scale), 0.0, 0.0, False
+    momentum, nesterov = rules.optimizer[0], rules.optimizer[1] != 0
+    lag = momentum * rules.reach * (momentum if nesterov else 1.0)
+    return np.float64(scale), lag, momentum, nesterov
 
 
 @inlined
 def _count(plan, view):
-    """Return how many gradients were taken at a view."""
+    """Return the number of gradients computed at a view."""
     return plan.n_viewed[view + 1] - plan.n_viewed[view]
 
 
 @inlined
-def _note_view(plan, blocks, step, which, count):
-    """Note a sum as the square of how far so many of a step's views are."""
+def _record_view(plan, buffers, step, which, count):
+    """Record row `which` of the sums as the squared distance of `count` of a step's views."""
     total = plan.n_viewed[plan.first_view[step + 1]] - plan.n_viewed[plan.first_view[step]]
-    sums, means = blocks.distance_sums[which], blocks.distances[MEAN, step]
+    sums, means = buffers.distance_sums[which], buffers.distances[MEAN, step]
     share, lane = 1.0 if count == total else count / total, 0
     while lane + SIMD_WIDTH <= means.size:
         store(means, lane, plus_product(load(means, lane), share, load(sums, lane)))
@@ -247,39 +269,39 @@ def _note_view(plan, blocks, step, which, count):
     while lane < means.size:
         means[lane] += share * sums[lane]
         lane += 1
-    _note(blocks, which, LARGEST, step)
+    _record_max(buffers, which, LARGEST, step)
 
 
 @inlined
-def _note(blocks, which, what, step):
-    """Keep a sum as what is measured of a step, lane by lane, unless that is more already."""
-    sums, found, lane = blocks.distance_sums[which], blocks.distances[what, step], 0
-    while lane + SIMD_WIDTH <= found.size:
-        store(found, lane, maximum(load(found, lane), load(sums, lane)))
+def _record_max(buffers, which, kind, step):
+    """Update diagnostic `kind` of a step to its maximum with row `which` of the sums, per lane."""
+    sums, maxima, lane = buffers.distance_sums[which], buffers.distances[kind, step], 0
+    while lane + SIMD_WIDTH <= maxima.size:
+        store(maxima, lane, maximum(load(maxima, lane), load(sums, lane)))
         lane += SIMD_WIDTH
-    while lane < found.size:
-        found[lane] = max(found[lane], sums[lane])
+    while lane < maxima.size:
+        maxima[lane] = max(maxima[lane], sums[lane])
         lane += 1
 
 
 @jitable
-def open_virtual_entry(plan, blocks, row):
-    """Give an entry of x̃'s table its new weight in the sum, or empty it; before `_open_entry`."""
-    entry, table = plan.entry[row], blocks.virtual[VIRTUAL_TABLE:]
-    blocks.shares[0] = plan.keeps[row] * plan.weight[row] - blocks.table_weights[entry]
-    add_scaled(table[0], blocks.shares[:1], table[1 + entry])
+def open_virtual_entry(plan, buffers, row):
+    """Reweight or empty an entry of x̃'s table; must be called before `_open_entry`."""
+    entry, table = plan.entry[row], buffers.virtual[VIRTUAL_TABLE:]
+    buffers.shares[0] = plan.keeps[row] * plan.weight[row] - buffers.table_weights[entry]
+    add_scaled(table[0], buffers.shares[:1], table[1 + entry])
     if plan.keeps[row] == 0:
         set_zero(table[1 + entry])
 
 
 @inlined
-def _add_followed_table(rules, blocks, step):
-    """Add the sum of x̃'s table to what it moves by."""
-    table, shares = blocks.virtual[VIRTUAL_TABLE:], blocks.shares
+def _add_virtual_table(rules, buffers, step):
+    """Add the weighted sum of x̃'s table to the vector by which x̃ moves."""
+    table, shares = buffers.virtual[VIRTUAL_TABLE:], buffers.shares
     if step % rules.refresh == 0:
         set_zero(table[0])
-        for entry in range(blocks.table_weights.size):
-            shares[0] = blocks.table_weights[entry]
+        for entry in range(buffers.table_weights.size):
+            shares[0] = buffers.table_weights[entry]
             add_scaled(table[0], shares[:1], table[1 + entry])
     shares[0] = 1.0
-    add_scaled(blocks.virtual[1], shares[:1], table[0])
+    add_scaled(buffers.virtual[1], shares[:1], table[0])

@@ -1,4 +1,4 @@
-"""What a replay can tell of a run beside its metrics, for theory: without a second walk."""
+"""Diagnostics that a replay records for theory checks: view distances and probes."""
 
 from __future__ import annotations
 
@@ -11,48 +11,49 @@ from numba import types
 from asgrad.kernels import compiled
 
 LARGEST, MEAN, NORM, MODEL, NOISE, N_MEASURED = range(6)
-"""What the walk measures of a step, squares all: see `Views`, in this order."""
+"""Rows of the squared quantities that the loop measures, in the order of the fields of `Views`."""
 
 Probe = Callable[[int, np.ndarray, np.ndarray, np.ndarray], None]
-"""probe(step, lanes, models, gradients) is shown every model that is evaluated.
+"""Callback probe(step, lanes, models, gradients), called for every evaluation.
 
-`lanes`, int64, says which lanes of the result have not diverged by then; `models` and `gradients`,
-of shape (dim, len(lanes)), hold their x_step and ∇f(x_step), NaN where the problem does not
-evaluate ∇f. Both are the probe's own. Of each lane the steps come in order; lanes may be computed
-on several threads, but one call follows the other.
+`lanes` (int64) lists the lanes of the result that have not diverged. `models` and `gradients`, of
+shape (dim, len(lanes)), hold x_step and ∇f(x_step); the latter is NaN if the problem does not
+evaluate ∇f. Both are copies that the probe may keep. The steps of each lane arrive in order. Calls
+may come from several threads but never overlap.
 """
 
 
 @dataclass(frozen=True, eq=False)
 class Views:
-    """How far workers' views were from the model: ‖x_s − view‖/γ, of the gradients that step s is
-    the first to use, or the last, where a table has them for several. The view is the model that a
-    job read.
+    """Distances ‖x_s − view‖/γ between the model and the workers' views, per step and lane.
 
-    The elastic consistency constant B bounds it (arXiv 2001.05918, Definition 1). Steps that a lane
-    did not come to are NaN; a step that uses no new gradient has 0.
+    A view is the model that a job read. Step s measures the gradients that it uses for the first
+    time and, with a gradient table, those that it uses for the last time. The elastic consistency
+    constant B bounds these distances (arXiv 2001.05918, Definition 1). Steps after a lane has
+    diverged are NaN, and a step without a new gradient is 0.
 
-    Where gradients are encoded, or have momentum, and nothing else is done to them, x̃_s takes the
-    place of x_s: it begins with x_0, and moves by the gradients as they were computed.
+    If the recipe only encodes gradients or adds momentum, the virtual iterate x̃_s replaces x_s. It
+    starts at x_0 and moves by the gradients as they were computed.
 
-    Where every worker has a model of its own, its view is that, and x_s the mean of all: this is
-    how far they are from agreement. `direction` is then the longest gradient of the step, and what
-    stands below it 0.
+    For decentralized methods, a worker's view is its own model and x_s is the mean of all models,
+    so the distances measure consensus. `direction` is then the largest gradient norm of the step,
+    and `model` and `noise` are 0.
 
-    The lanes beside it change what is measured of a lane by rounding, and nothing else of it.
+    The other lanes of a replay affect a lane's values only through rounding.
 
     Attributes
     ----------
     largest, root_mean_square : numpy.ndarray
-        float64 of shape (n_steps, n_lanes).
+        Maximum and root mean square over a step's views, float64 of shape (n_steps, n_lanes). The
+        other attributes have the same shape.
     direction : numpy.ndarray
-        ‖d_s‖, likewise: a plain step is x_{s+1} = x_s − γ d_s, so that a view which lags by τ steps
-        is at most τ times the longest away. Where gradients are encoded, the longest of the step.
+        ‖d_s‖. A plain step is x_{s+1} = x_s − γ d_s, so the distance of a view that is τ steps old
+        is at most τ times the largest norm. With an encoder, the step's largest gradient norm.
     model : numpy.ndarray
-        ‖x_s − x̃_s‖/γ; 0 where x̃ is x.
+        ‖x_s − x̃_s‖/γ; 0 if x̃ equals x.
     noise : numpy.ndarray
-        Where workers have models of their own (`Encoder.strays`), how far the last gradient of any
-        was from d_s; else 0.
+        If workers have local models (`Encoder.local_drift`), the largest distance between a
+        worker's last gradient and d_s; otherwise 0.
     """
 
     largest: np.ndarray
@@ -63,23 +64,22 @@ class Views:
 
 
 def make_views(distances: np.ndarray, stepsizes: np.ndarray, n_measured: int) -> Views:
-    """Return what was measured, from squares of shape (N_MEASURED, n_steps, n_lanes); all but the
-    first `n_measured` are 0.
+    """Return the `Views` for squared distances of shape (N_MEASURED, n_steps, n_lanes).
 
-    In their place: new memory costs more than the numbers that are written there, and what nobody
-    looks at costs nothing.
+    Only the first `n_measured` rows can be nonzero. They are converted in place, because allocating
+    memory costs more than the arithmetic; the other rows are never touched.
     """
     distances = np.ascontiguousarray(distances)
-    units = np.tile(1.0 / stepsizes, 64)  # a run that is long enough for LLVM's vectors
-    for which, found in enumerate(distances[:n_measured]):
-        _take_roots(found.ravel(), units if which in (LARGEST, MEAN, MODEL) else np.ones(64))
+    units = np.tile(1.0 / stepsizes, 64)  # long enough for LLVM to vectorize
+    for which, squares in enumerate(distances[:n_measured]):
+        _take_roots(squares.ravel(), units if which in (LARGEST, MEAN, MODEL) else np.ones(64))
     return Views(*distances)
 
 
 @compiled(types.void(types.float64[::1], types.float64[::1]))
 def _take_roots(squares, units):
-    """Squares to their roots, times the units, which are gone through over and over."""
+    """Replace `squares` in place by their square roots times `units`, which repeats cyclically."""
     for first in range(0, squares.size, units.size):
-        run = squares[first : first + units.size]
-        for i in range(run.size):
-            run[i] = np.sqrt(run[i]) * units[i]
+        chunk = squares[first : first + units.size]
+        for i in range(chunk.size):
+            chunk[i] = np.sqrt(chunk[i]) * units[i]

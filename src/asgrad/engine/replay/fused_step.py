@@ -1,7 +1,7 @@
-"""One pass over the numbers of a step that takes it, and measures whatever is asked on the way.
+"""A single pass over memory that takes a step and measures view distances.
 
-Beside a small gradient it is reading a vector that costs, not what is done with its numbers. So all
-stand in one loop, of which what is None is left out when it is compiled.
+When gradients are cheap, the cost is dominated by reading vectors rather than by arithmetic. All
+operations therefore share one loop, and those whose argument is None are removed at compile time.
 """
 
 from __future__ import annotations
@@ -10,106 +10,121 @@ import math
 
 import numpy as np
 
-from asgrad.kernels import noinline, inlined
-from asgrad.kernels.simd import SIMD_WIDTH, load, minus, multiply_add, zero_vector, store, times, to_float64
+from asgrad.kernels import inlined, noinline
+from asgrad.kernels.simd import (
+    SIMD_WIDTH,
+    load,
+    minus,
+    multiply_add,
+    store,
+    times,
+    to_float64,
+    zero_vector,
+)
 from asgrad.optimizers.sgd import with_momentum
 
 ONE, OTHER, DIRECTION, GAP, N_SUMS = range(5)
-"""The squares that a pass adds up: ‖x̃ − view‖² of two views, ‖d‖², and ‖x̃ − x‖²."""
-_ROUNDS = 64  # so many periods stay in the fastest cache while it is gone through them in turns
+"""Rows of the sums of a pass: ‖x̃ − view‖² for two views, ‖d‖² and ‖x̃ − x‖²."""
+_CHUNK_PERIODS = 64  # periods per chunk; a chunk stays in the L1 cache across its strided passes
 
 
 def allocate_sums(n_lanes: int) -> np.ndarray:
-    """Return the working space of a pass, float64 of shape (N_SUMS, period).
+    """Return the scratch buffer of a pass, float64 of shape (N_SUMS, period).
 
-    After a period the same lanes stand at the same places of an eight again.
+    After one period, each lane is at the same position of a SIMD vector again.
     """
     return np.zeros((N_SUMS, math.lcm(max(1, n_lanes), SIMD_WIDTH)))
 
 
 @inlined
-def fused_pass(stepsizes, numbers, x, d, x_new, one, other, m, followed, sums):
-    """Take a step, and leave the squares of every lane in sums[:, lane].
+def fused_pass(stepsizes, scalars, x, d, x_new, one, other, m, virtual, sums):
+    """Take a step and write the squared norms of each lane to sums[:, lane].
 
-    `numbers` are pace, lag, β and whether the momentum is Nesterov's. `stepsizes` are those of the
-    lanes, over and over. Each of these may be None:
+    `scalars` is (scale, lag, β, nesterov), and `stepsizes` are the tiled stepsizes of the lanes.
+    Each of the following may be None:
 
-    d : the direction; without it views are measured, and nothing else is done.
-    x_new : gets x − γ d, with `m` the step of that momentum, to the bits of the optimizer's own.
-    one, other : views.
-    followed : x̃, which moves by − γ · pace · d. Without it x̃ is x, or with momentum
-        x − γ · lag · m: `GAP` is then ‖m‖².
+    - d: the direction. Without it, the pass only measures views.
+    - x_new: receives x − γ d, or the momentum step if `m` is given, bitwise equal to the
+      optimizer's.
+    - one, other: the views to measure.
+    - m: the momentum buffer.
+    - virtual: x̃, which moves by −γ · scale · d. Without it, x̃ is x or, with momentum, x − γ · lag
+      · m, and row `GAP` holds ‖m‖².
     """
-    pace, lag, momentum, looks_ahead = numbers
-    period, whole, begin = sums.shape[1], x.size - x.size % SIMD_WIDTH, 0
-    while begin == 0 or begin < whole:
-        end, place = min(begin + _ROUNDS * period, whole), 0
-        while place < period:
-            zeros, at, stepsize = zero_vector(sums), begin + place, load(stepsizes, place)
-            found = _loaded(sums, place, zeros) if begin else (zeros, zeros, zeros, zeros)
-            # A loop for either kind of momentum: with a choice within it sums leave the registers.
-            while m is not None and at < end and looks_ahead:
-                given = stepsize, pace, lag, momentum, True
-                found = _visit(at, found, given, x, d, x_new, one, other, m, followed)
+    scale, lag, momentum, nesterov = scalars
+    period, vector_end, begin = sums.shape[1], x.size - x.size % SIMD_WIDTH, 0
+    while begin == 0 or begin < vector_end:
+        end, offset = min(begin + _CHUNK_PERIODS * period, vector_end), 0
+        while offset < period:
+            zeros, at, stepsize = zero_vector(sums), begin + offset, load(stepsizes, offset)
+            totals = _load_sums(sums, offset, zeros) if begin else (zeros, zeros, zeros, zeros)
+            # One loop per kind of momentum: a branch inside would spill the sums from registers.
+            while m is not None and at < end and nesterov:
+                arguments = stepsize, scale, lag, momentum, True
+                totals = _visit(at, totals, arguments, x, d, x_new, one, other, m, virtual)
                 at += period
             while at < end:
-                given = stepsize, pace, lag, momentum, False
-                found = _visit(at, found, given, x, d, x_new, one, other, m, followed)
+                arguments = stepsize, scale, lag, momentum, False
+                totals = _visit(at, totals, arguments, x, d, x_new, one, other, m, virtual)
                 at += period
-            _store(sums, place, found)
-            place += SIMD_WIDTH
-        begin += _ROUNDS * period
-    place = 0 if period == SIMD_WIDTH else whole % period
-    for at in range(whole, x.size):
-        rest, last = _loaded(sums, place, 0.0), (load(stepsizes, place, 0.0), *numbers)
-        _store(sums, place, _visit(at, rest, last, x, d, x_new, one, other, m, followed))
-        place += 1
+            _store_sums(sums, offset, totals)
+            offset += SIMD_WIDTH
+        begin += _CHUNK_PERIODS * period
+    offset = 0 if period == SIMD_WIDTH else vector_end % period
+    for at in range(vector_end, x.size):
+        rest, last = _load_sums(sums, offset, 0.0), (load(stepsizes, offset, 0.0), *scalars)
+        _store_sums(sums, offset, _visit(at, rest, last, x, d, x_new, one, other, m, virtual))
+        offset += 1
     if x.shape[1] == 1:
         _fold(sums, ONE, one)
         _fold(sums, OTHER, other)
         _fold(sums, DIRECTION, d)
-        _fold(sums, GAP, followed)
-        if followed is None:
+        _fold(sums, GAP, virtual)
+        if virtual is None:
             _fold(sums, GAP, m)
     elif x.shape[1] < period:
         _fold_lanes(sums, x.shape[1])
 
 
 @inlined
-def _visit(at, sums, numbers, x, d, x_new, one, other, m, followed):
-    """Do that for the eight numbers from `at` on, or for one, as `sums` are.
+def _visit(at, sums, scalars, x, d, x_new, one, other, m, virtual):
+    """Process the elements from `at` on: one SIMD vector or one scalar, matching `sums`.
 
-    There are registers for little more: with a sum in memory the pass takes twice as long.
+    This uses nearly all registers; with one sum spilled to memory, the pass takes twice as long.
     """
-    of_one, of_other, length, behind = sums
-    stepsize, pace, lag, momentum, looks_ahead = numbers
-    # All is read before anything is written: the new model may take a view's place.
-    here = slope = old = load(x, at, length)
-    path = to_float64(here)
+    sum_one, sum_other, norm, gap = sums
+    stepsize, scale, lag, momentum, nesterov = scalars
+    # Read everything before writing, because the new model may reuse the slot of a view.
+    current = direction = old = load(x, at, norm)
+    reference = to_float64(current)
     if d is not None:
-        slope = load(d, at, length)
-        length = _plus_square(length, to_float64(slope))
+        direction = load(d, at, norm)
+        norm = _plus_square(norm, to_float64(direction))
     if m is not None:
-        old = load(m, at, length)
-    if followed is not None:
-        path = to_float64(load(followed, at, length))
-        behind = _plus_square(behind, minus(path, to_float64(here)))
+        old = load(m, at, norm)
+    if virtual is not None:
+        reference = to_float64(load(virtual, at, norm))
+        gap = _plus_square(gap, minus(reference, to_float64(current)))
     elif m is not None:
-        path = multiply_add(times(to_float64(stepsize), -lag), to_float64(old), path)
-        behind = _plus_square(behind, to_float64(old))
+        reference = multiply_add(times(to_float64(stepsize), -lag), to_float64(old), reference)
+        gap = _plus_square(gap, to_float64(old))
     if one is not None:
-        of_one = _plus_square(of_one, minus(path, to_float64(load(one, at, length))))
+        sum_one = _plus_square(sum_one, minus(reference, to_float64(load(one, at, norm))))
     if other is not None:
-        of_other = _plus_square(of_other, minus(path, to_float64(load(other, at, length))))
-    if followed is not None:
-        store(followed, at, multiply_add(times(to_float64(stepsize), -pace), to_float64(slope), path))
+        sum_other = _plus_square(sum_other, minus(reference, to_float64(load(other, at, norm))))
+    if virtual is not None:
+        store(
+            virtual,
+            at,
+            multiply_add(times(to_float64(stepsize), -scale), to_float64(direction), reference),
+        )
     if x_new is not None:
-        new = minus(here, times(stepsize, slope))
+        new = minus(current, times(stepsize, direction))
         if m is not None:
-            remembered, new = with_momentum(momentum, looks_ahead, here, stepsize, slope, old)
-            store(m, at, remembered)
+            velocity, new = with_momentum(momentum, nesterov, current, stepsize, direction, old)
+            store(m, at, velocity)
         store(x_new, at, new)
-    return of_one, of_other, length, behind
+    return sum_one, sum_other, norm, gap
 
 
 @inlined
@@ -119,26 +134,26 @@ def _plus_square(total, number):
 
 
 @inlined
-def _loaded(sums, place, like):
-    """Return the sums that stand at a place of the period: eight of each, or one."""
+def _load_sums(sums, offset, like):
+    """Return the four sums at an offset of the period, as vectors or scalars to match `like`."""
     period = sums.shape[1]
     return (
-        load(sums, place, like), load(sums, period + place, like),
-        load(sums, 2 * period + place, like), load(sums, 3 * period + place, like),
+        load(sums, offset, like), load(sums, period + offset, like),
+        load(sums, 2 * period + offset, like), load(sums, 3 * period + offset, like),
     )  # fmt: skip
 
 
 @inlined
-def _store(sums, place, found):
-    """Put them back."""
+def _store_sums(sums, offset, totals):
+    """Store the four sums at an offset of the period."""
     for which in range(N_SUMS):
-        store(sums, which * sums.shape[1] + place, found[which])
+        store(sums, which * sums.shape[1] + offset, totals[which])
 
 
 @inlined
-def _fold(sums, which, of):
-    """Add up the eight sums of an only lane, in the first place; unless they are `of` None."""
-    if of is not None:
+def _fold(sums, which, operand):
+    """Reduce a single lane's partial sums into the first column, unless `operand` is None."""
+    if operand is not None:
         total = load(sums, which * SIMD_WIDTH, 0.0)
         for at in range(1, SIMD_WIDTH):
             total += load(sums, which * SIMD_WIDTH + at, 0.0)
@@ -147,7 +162,7 @@ def _fold(sums, which, of):
 
 @noinline
 def _fold_lanes(sums, n_lanes):
-    """Do that for several lanes."""
+    """Reduce the partial sums of several lanes into the first `n_lanes` columns."""
     for which in range(N_SUMS):
         for at in range(sums.shape[1] - 1, n_lanes - 1, -1):
             sums[which, at - n_lanes] += sums[which, at]

@@ -1,4 +1,4 @@
-"""What a trace without a server says to compute: who mixes with whom in which step."""
+"""The replay plan of a decentralized trace: the mixing matrix or node pair of each step."""
 
 from __future__ import annotations
 
@@ -13,96 +13,108 @@ from asgrad.trace import JobStatus, Mixings, Trace
 from asgrad.trace.tables import NEVER
 
 _ROUNDING = 1e-9
-"""By how much weights may miss what they should sum up to."""
+"""Tolerance for the row sums of a mixing matrix."""
 
 
 class NodePlan(NamedTuple):
-    """Who mixes with whom in which step, and what is to be evaluated."""
+    """The communication of each step of a decentralized run, and the steps to evaluate."""
 
     evaluated: np.ndarray
-    """int64: the steps whose models are evaluated, rising."""
+    """int64: the steps whose models are evaluated, ascending."""
     matrix: np.ndarray
-    """int64 of shape (n_steps,): which matrix step s mixes with, −1 for none; in a run of pairs,
-    the worker whose step it is."""
+    """int64 of shape (n_steps,): index of the step's mixing matrix, or −1 for none. For pairwise
+    methods, the worker that takes the step.
+    """
     other: np.ndarray
-    """int64 of shape (n_steps,): whom that worker met; empty where there are rounds."""
+    """int64 of shape (n_steps,): that worker's partner; empty for round-based methods."""
     draw: np.ndarray
-    """int64, likewise: its how-many-th gradient."""
+    """int64, like `other`: index of that worker's gradient."""
     first: np.ndarray
-    """int64: the entries of row i of matrix m begin at first[m (n_workers + 1) + i]."""
+    """int64: CSR row pointers; row i of matrix m starts at first[m (n_workers + 1) + i]."""
     column: np.ndarray
-    """int64: rising in every row, the diagonal among them."""
+    """int64: CSR column indices, ascending within each row and including the diagonal."""
     moment: np.ndarray
-    """float64 of shape (n_steps,): when step s is taken."""
+    """float64 of shape (n_steps,): the time of each step."""
     n_used: np.ndarray
-    """int64 of shape (n_steps,): how many gradients the steps before s have used."""
+    """int64 of shape (n_steps,): number of gradients used before each step."""
     absence: np.ndarray
-    """int64 of shape (n_workers + 1,): the absences of worker i begin at absence[i].
-    Empty where all workers are always there."""
+    """int64 of shape (n_workers + 1,): the absences of worker i start at index absence[i]. Empty if
+    no worker is ever offline.
+    """
     left: np.ndarray
-    """int64: the first step in which a worker had no part, rising for each."""
+    """int64: the first step missed in each absence, ascending per worker."""
     back: np.ndarray
-    """int64: the first in which it had one again."""
+    """int64: the first step after each absence."""
 
 
 def plan_gossip(trace: Trace, method: Gossip, evaluated: np.ndarray) -> tuple[NodePlan, np.ndarray]:
-    """Return the plan of a replay without a server, and the entries of its matrices, float64."""
+    """Return the plan of a decentralized replay and the float64 values of its matrices."""
     from scipy.sparse import eye_array
 
     n_steps, n = trace.n_steps, trace.n_workers
     rows, jobs = trace.contributions, trace.jobs
-    nothing = np.zeros(0, np.int64)
+    empty = np.zeros(0, np.int64)
     n_used = np.searchsorted(rows.first_step, np.arange(n_steps))
     absences = dict(zip(("absence", "left", "back"), _absences(trace, method), strict=True))
     common = {"evaluated": evaluated, "n_used": n_used, **absences}
     if method.in_pairs:
         if not np.array_equal(rows.first_step, np.arange(n_steps)):
-            raise TraceError(f"replay: every step of {method.label} must be one gradient.")
+            raise TraceError(f"replay: every step of {method.label} must use exactly one gradient.")
         node = jobs.worker[rows.job].astype(np.int64)
-        other = node.copy()  # where it met nobody
+        other = node.copy()  # a node without a partner is paired with itself
         mixings = trace.mixings
         met = mixings.first_step
         other[met] = np.where(mixings.worker == node[met], mixings.other, mixings.worker)
         plan = NodePlan(
-            matrix=node, other=other, draw=jobs.draw[rows.job], first=nothing, column=nothing,
+            matrix=node, other=other, draw=jobs.draw[rows.job], first=empty, column=empty,
             moment=trace.step_times, **common,
         )  # fmt: skip
         return plan, np.zeros(0)
-    which, matrices = mixing_matrices(trace.mixings, n_steps, n)
-    if not method.tells_late and (which < 0).any():  # the others need no matrix then
-        which[which < 0] = len(matrices)
+    matrix_index, matrices = mixing_matrices(trace.mixings, n_steps, n)
+    if (
+        not method.tells_late and (matrix_index < 0).any()
+    ):  # methods that send late skip mixing instead
+        matrix_index[matrix_index < 0] = len(matrices)
         matrices.append(eye_array(n, format="csr"))
     first, column, weights = concatenate_csr(matrices)
-    plan = NodePlan(matrix=which, other=nothing, draw=nothing, first=first, column=column, moment=trace.step_times, **common)
+    plan = NodePlan(
+        matrix=matrix_index,
+        other=empty,
+        draw=empty,
+        first=first,
+        column=column,
+        moment=trace.step_times,
+        **common,
+    )
     return plan, weights
 
 
 def _absences(trace: Trace, method: Gossip) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Return when the others went on without a worker, in the columns of a plan."""
-    jobs, gone, n = trace.jobs, trace.absences, trace.n_workers
-    if gone.worker.size == 0:
-        nothing = np.zeros(0, np.int64)
-        return nothing, nothing, nothing
+    """Return the plan's `absence`, `left` and `back` columns: the steps that workers missed."""
+    jobs, absences, n = trace.jobs, trace.absences, trace.n_workers
+    if absences.worker.size == 0:
+        empty = np.zeros(0, np.int64)
+        return empty, empty, empty
     if method.in_pairs:
-        worker = gone.worker
-        left, back = gone.steps(trace.step_times)
-    else:  # the steps for which it has no gradient, between those for which it has
-        kept = jobs.fate != JobStatus.LOST
-        everybody, step = np.arange(n), jobs.draw[kept] // method.turns(trace.header.bound)
-        who = np.concatenate([everybody, jobs.worker[kept], everybody])
+        worker = absences.worker
+        left, back = absences.steps(trace.step_times)
+    else:  # a worker missed the steps for which it has no gradient
+        not_lost = jobs.fate != JobStatus.LOST
+        workers, step = np.arange(n), jobs.draw[not_lost] // method.turns(trace.header.bound)
+        node = np.concatenate([workers, jobs.worker[not_lost], workers])
         step = np.concatenate([np.full(n, -1), step, np.full(n, NEVER)])
-        order = np.lexsort((step, who))
-        who, step = who[order], step[order]
-        last = np.flatnonzero((who[1:] == who[:-1]) & (step[1:] > step[:-1] + 1))
-        worker, left, back = who[last], step[last] + 1, step[last + 1]
+        order = np.lexsort((step, node))
+        node, step = node[order], step[order]
+        last = np.flatnonzero((node[1:] == node[:-1]) & (step[1:] > step[:-1] + 1))
+        worker, left, back = node[last], step[last] + 1, step[last + 1]
     order = np.lexsort((back, left, worker))
     return np.searchsorted(worker[order], np.arange(n + 1)), left[order], back[order]
 
 
 def concatenate_csr(matrices: list[Any]) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Return where the rows of sparse matrices begin, and their columns and weights, as in a plan.
+    """Return the concatenated row pointers, column indices and values of CSR matrices.
 
-    Columns rise in every row: it is the order in which models are added up.
+    Columns are sorted within each row, which fixes the order in which models are summed.
     """
     first, column, weight = [np.zeros(0, np.int64)], [np.zeros(0, np.int64)], [np.zeros(0)]
     for matrix in matrices:
@@ -114,30 +126,30 @@ def concatenate_csr(matrices: list[Any]) -> tuple[np.ndarray, np.ndarray, np.nda
 
 
 def mixing_matrices(mixings: Mixings, n_steps: int, n: int) -> tuple[np.ndarray, list[Any]]:
-    """Return which matrix every step mixes with, and the matrices; equal ones only once."""
+    """Return the index of each step's mixing matrix (−1 for none) and the distinct matrices."""
     from scipy.sparse import coo_array
 
     from asgrad.graphs import Network
 
     if n == 1:
         return np.zeros(n_steps, np.int64), [coo_array(np.ones((1, 1))).tocsr()]
-    which = np.full(n_steps, -1, np.int64)
-    known: dict[bytes, int] = {}
+    matrix_index = np.full(n_steps, -1, np.int64)
+    index_by_key: dict[bytes, int] = {}
     matrices: list[Any] = []
     starts = np.flatnonzero(np.diff(mixings.first_step, prepend=-1))
     for first, end in pairwise([*starts, mixings.first_step.size]):
         edges = np.stack([mixings.worker[first:end], mixings.other[first:end]], axis=1)
-        said = edges.tobytes() + mixings.weight[first:end].tobytes()
-        if said not in known:
-            known[said] = len(matrices)
+        key = edges.tobytes() + mixings.weight[first:end].tobytes()
+        if key not in index_by_key:
+            index_by_key[key] = len(matrices)
             weights = mixings.weight[first:end]
             matrix = Network(n, edges.astype(np.int64), weights).matrix
             sums = matrix.sum(axis=1)
             if not sums.max() <= 1.0 + _ROUNDING:
                 raise TraceError(
-                    f"replay: mixings: what a worker mixes must weigh 1, got {sums.max():.3g} for "
-                    f"worker {sums.argmax()} in step {mixings.first_step[first]}."
+                    f"replay: mixings: a worker's weights must sum to 1, got {sums.max():.3g} "
+                    f"for worker {sums.argmax()} in step {mixings.first_step[first]}."
                 )
             matrices.append(matrix)
-        which[mixings.first_step[first] : mixings.end_step[first]] = known[said]
-    return which, matrices
+        matrix_index[mixings.first_step[first] : mixings.end_step[first]] = index_by_key[key]
+    return matrix_index, matrices

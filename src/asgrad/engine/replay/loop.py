@@ -1,6 +1,11 @@
-"""The walk along a trace that does its numerical work, compiled, many lanes at a time.
+"""The compiled replay loop, which computes the steps of a plan for many lanes at once.
 
-The same source runs as plain Python when the problem is a plain Python class.
+Training runs the same loop on a plan that grows with the run, so both produce the same bits. The
+source runs as plain Python if the problem is written in plain Python. There is no fast-math and
+every sum has a fixed order, so a lane's result does not depend on the other lanes.
+
+The schedule and weight decay wrap the other kernels: the schedule sets γ_s before a step, and
+weight decay changes the direction or the model before the optimizer sees it.
 """
 
 from __future__ import annotations
@@ -16,17 +21,17 @@ from numba import types
 from asgrad.corrections.base import correction_type
 from asgrad.encoders.base import encode_job, encoder_type, stray
 from asgrad.engine.replay.buffers import VIRTUAL_TABLE, ReplayBuffers
-from asgrad.engine.replay.consistency import ViewKernels, select_view_kernels, open_virtual_entry
+from asgrad.engine.replay.consistency import ViewKernels, open_virtual_entry, select_view_kernels
 from asgrad.engine.replay.plan import USED, empty_plan
 from asgrad.kernels import (
     KernelPointer,
     KernelPointerType,
-    noinline,
     check_user_kernels,
     compiled,
     entry_point,
     inlined,
     jitable,
+    noinline,
 )
 from asgrad.kernels.simd import SIMD_WIDTH
 from asgrad.kernels.struct_ref import StructRef, struct_ref_type
@@ -46,33 +51,34 @@ from asgrad.schedules.base import SCHEDULE
 from asgrad.stepsizes.base import FACTOR
 from asgrad.work.base import add_up_gradients
 
+# Elements of `cursor`: the current step, the next evaluation, the filled snapshot columns, the
+# steps until the next pause, and the current half of a gossip method's message buffer.
 STEP, EVALUATION, TAKEN, PAUSE, ACTIVE_SIDE, N_CURSORS = range(6)
-_REFRESH = 256  # steps; where there are many workers, so many a worker:
-_REFRESH_A_WORKER = 4
-_PIECE, _AHEAD = 64, 512  # numbers of an entry that are asked for at a time, and how far ahead
+_MIN_REFRESH, _REFRESH_PER_WORKER = 256, 4  # steps; see `table_refresh_period`
+_CHUNK, _PREFETCH_DISTANCE = 64, 512  # elements of a table entry
 
 
 class ReplayCalls(NamedTuple):
-    """The kernels that the walk calls: functions, or the addresses of compiled ones.
+    """The kernels that the loop calls: functions, or pointers to their compiled versions.
 
-    None, or 0, for parts that a recipe has not: `KernelParameters` says so, and nobody calls them.
+    A part that the recipe lacks is None or 0, and the flags in `KernelParameters` skip it.
     """
 
     gradient: Any
-    """Of the problem, or `read_delivered_gradient`."""
+    """The problem's gradient kernel, or `read_delivered_gradient`."""
     factor: Any
     encoder: Any
     correction: Any
     optimizer: Any
     schedule: Any
     measure: Any
-    """This and the next two are the `ViewKernels` of views."""
+    """This field and the next two are the `ViewKernels`."""
     follow: Any
     own: Any
 
 
 class KernelParameters(NamedTuple):
-    """What the kernels of a run's parts read, float64."""
+    """The float64 parameter arrays of a recipe's kernels, and the loop's options."""
 
     stepsize: np.ndarray
     encoder: np.ndarray
@@ -80,151 +86,161 @@ class KernelParameters(NamedTuple):
     optimizer: np.ndarray
     schedule: np.ndarray
     encodes: bool
-    """Whether there is an encoder: calling one that does nothing takes as long as a small step."""
+    """Whether there is an encoder; calling a no-op encoder would cost as much as a small step."""
     corrects: bool
     schedules: bool
-    """Whether the stepsize changes from step to step."""
+    """Whether there is a stepsize schedule."""
     weight_decay: float
-    """λ of the optimizer."""
+    """The optimizer's weight decay λ."""
     decoupled: bool
-    """Whether the model shrinks by it, instead of the direction growing."""
+    """Whether weight decay shrinks the model instead of being added to the direction."""
     feedback: int
-    """Of the encoder, as `feedback_of` says."""
+    """The encoder's error feedback mode."""
     twice: bool
-    """Whether directions are encoded, too."""
+    """Whether the server also encodes the direction."""
     local_drift: float
-    """How far workers go on by themselves, see `Encoder.strays`."""
+    """Scale of the workers' local updates; see `Encoder.local_drift`."""
     reach: float
-    """How far gradients move the model in the end, see `Parts.reach`."""
+    """Total eventual effect of a gradient on the model; see `Parts.reach`."""
     work: np.ndarray
-    """How a job goes from one gradient to the next, see `work.base.rule_of`."""
+    """Parameters of the local steps within a job; see `asgrad.work.base`."""
     refresh: int
-    """After so many steps the table is summed up afresh."""
+    """Number of steps after which the table's sum is recomputed."""
     decayed: np.ndarray
-    """Which numbers decay, see `Optimizer.ranges_decayed`."""
+    """Index ranges of the parameters that decay; see `Optimizer.ranges_decayed`."""
 
 
 def table_refresh_period(n_workers: int) -> int:
-    """Return after how many steps the table's sum is taken afresh.
+    """Return the number of steps between recomputations of the gradient table's sum.
 
-    That reads an entry for every worker, so it is done the less often the more there are: it costs
-    a quarter of an entry a step. A step rounds the sum once or twice for an entry that it changes,
-    so that in between the sum strays by at most 8 n u M where a step changes one of n > 64 entries,
-    u the unit roundoff and M the largest that the sum and its terms were: what adding up n entries
-    may come to itself, n u M, times a constant.
+    A recomputation reads one entry per worker, so the period grows with their number and the
+    amortized cost is a quarter of an entry per step. A step rounds the sum once or twice per
+    changed entry. If each step changes one of n > 64 entries, the sum therefore drifts by at most 8
+    n u M, where u is the unit roundoff and M bounds the sum and its terms. This is a constant times
+    the error bound n u M of summing n entries directly.
     """
-    return max(_REFRESH, _REFRESH_A_WORKER * n_workers)
+    return max(_MIN_REFRESH, _REFRESH_PER_WORKER * n_workers)
 
 
-def replay_loop(calls, data, key, plan, rules, blocks, cursor):
-    """Go on until the snapshots are full, for cursor[PAUSE] steps, or to the end.
+def replay_loop(calls, data, key, plan, rules, buffers, cursor):
+    """Advance by cursor[PAUSE] steps, or until the snapshot buffer is full or the plan ends.
 
-    x_{s+1} = optimizer(x_s, Σ over the rows of step s of weight · factor(τ) ·
-    correction(encoder(g))), plus the table's weighted sum. A gradient is computed when a step first
-    uses it: gradients that no step uses cost nothing, and none has to be kept until its step. Only
-    an encoder that remembers has to see them too.
+    x_{s+1} = optimizer(x_s, d_s), where d_s is the sum of weight · factor(τ) ·
+    correction(encoder(g)) over the rows of step s, plus the table's weighted sum. A gradient is
+    computed when a step first uses it, so none has to be stored. Unused gradients are computed only
+    for an encoder with state.
     """
     n_steps = plan.first_row.size - 1
     pause_at = cursor[STEP] + cursor[PAUSE]
     while True:
         step = cursor[STEP]
-        x = blocks.models[plan.slot[step]]
-        # A full buffer ends the walk before the step: the next call finds the same model again.
-        if not take_snapshot(plan, blocks, cursor, x) or step == n_steps or step >= pause_at:
+        x = buffers.models[plan.slot[step]]
+        # A full snapshot buffer returns before the step, so the next call sees the same model.
+        if not take_snapshot(plan, buffers, cursor, x) or step == n_steps or step >= pause_at:
             return
 
         if rules.schedules:
-            _set_stepsizes(calls, plan, rules, blocks, step)
+            _set_stepsizes(calls, plan, rules, buffers, step)
         empty, largest_delay = True, 0
         for row in range(plan.first_row[step], plan.first_row[step + 1]):
             held = plan.entry[row] >= 0
             begins, ends = held and _begins(plan, step, row), held and _ends(plan, step, row)
-            if begins and blocks.virtual.shape[0] > VIRTUAL_TABLE:
-                open_virtual_entry(plan, blocks, row)
+            if begins and buffers.virtual.shape[0] > VIRTUAL_TABLE:
+                open_virtual_entry(plan, buffers, row)
             if begins and not ends:
-                _open_entry(plan, blocks, row)
-            # The first gradient of a step is computed where it will stand, which saves a copy.
-            g = blocks.direction if empty and not held else blocks.gradient
+                _open_entry(plan, buffers, row)
+            # Compute a step's first gradient directly in `direction`, which saves a copy.
+            g = buffers.direction if empty and not held else buffers.gradient
             if plan.computes[row] == USED:
                 largest_delay = max(largest_delay, step - plan.read_step[row])
             computed = False
             if plan.computes[row] != 0:
-                computed = _compute(calls, data, key, plan, rules, blocks, step, row, g)
+                computed = _compute(calls, data, key, plan, rules, buffers, step, row, g)
             if begins and ends:
-                _change_entry(plan, blocks, row, computed)
+                _change_entry(plan, buffers, row, computed)
             elif computed and held:
-                add_scaled(blocks.table[plan.entry[row]], blocks.scales, g)
+                add_scaled(buffers.table[plan.entry[row]], buffers.scales, g)
             elif computed and empty:
-                multiply(g, blocks.scales)
+                multiply(g, buffers.scales)
                 empty = False
             elif computed:
-                add_scaled(blocks.direction, blocks.scales, g)
+                add_scaled(buffers.direction, buffers.scales, g)
             if ends and not begins:
-                _add_share(blocks, plan.entry[row], blocks.table_weights[plan.entry[row]])
-        d = blocks.table_sum if _is_of_table(rules, blocks, step, empty) else blocks.direction
+                _add_share(buffers, plan.entry[row], buffers.table_weights[plan.entry[row]])
+        d = buffers.table_sum if _add_table(rules, buffers, step, empty) else buffers.direction
         if rules.twice:
-            copy_columns(blocks.gradient, 0, d)  # the direction may not be written to
-            d, nothing = blocks.gradient, blocks.models[:0]
-            calls.encoder(rules.encoder, d, -1, step, key, nothing, blocks.encoder_scratch)
-        x_next = blocks.models[plan.slot[step + 1]]
-        if blocks.distances.shape[1] == 0 or not calls.measure(plan, rules, blocks, step, -1, d):
-            _step(calls, rules, blocks, step, largest_delay, d, x, x_next)
+            copy_columns(
+                buffers.gradient, 0, d
+            )  # `d` may be the table's sum, which must not change
+            d, no_state = buffers.gradient, buffers.models[:0]
+            calls.encoder(rules.encoder, d, -1, step, key, no_state, buffers.encoder_scratch)
+        x_next = buffers.models[plan.slot[step + 1]]
+        if buffers.distances.shape[1] == 0 or not calls.measure(plan, rules, buffers, step, -1, d):
+            _step(calls, rules, buffers, step, largest_delay, d, x, x_next)
         cursor[STEP] = step + 1
 
 
 @jitable
-def _step(calls, rules, blocks, step, largest_delay, d, x, x_next):
-    """Have the optimizer take a step."""
+def _step(calls, rules, buffers, step, largest_delay, d, x, x_next):
+    """Apply weight decay and take an optimizer step."""
     if rules.weight_decay > 0:
-        _decay(rules, blocks, d, x, x_next)
-        d, x = d if rules.decoupled else blocks.gradient, x_next
+        _decay(rules, buffers, d, x, x_next)
+        d, x = d if rules.decoupled else buffers.gradient, x_next
     calls.optimizer(
-        rules.optimizer, blocks.runs, step, largest_delay, d, blocks.optimizer_memory, x, x_next
+        rules.optimizer,
+        buffers.tiled_stepsizes,
+        step,
+        largest_delay,
+        d,
+        buffers.optimizer_memory,
+        x,
+        x_next,
     )
 
 
 @jitable
-def _set_stepsizes(calls, plan, rules, blocks, step):
-    """Bring the stepsizes to those of a step, γ_s = γ · factor(s).
+def _set_stepsizes(calls, plan, rules, buffers, step):
+    """Set the scheduled stepsizes γ_s = γ · factor(s).
 
-    In double precision until they are stored, as elsewhere: to NumPy a plain float has the
-    precision of what it meets, so that plain Python would round otherwise than compiled code.
+    The factor is cast to float64 explicitly. NumPy gives a Python float the precision of the other
+    operand, so the Python loop would otherwise round differently from the compiled one.
     """
     factor = np.float64(calls.schedule(rules.schedule, step, plan.moment[step], plan.n_used[step]))
-    for lane in range(blocks.gammas.size):
-        blocks.stepsizes[lane] = factor * blocks.gammas[lane]
-    repeat(blocks.runs, blocks.stepsizes)
+    for lane in range(buffers.gammas.size):
+        buffers.stepsizes[lane] = factor * buffers.gammas[lane]
+    repeat(buffers.tiled_stepsizes, buffers.stepsizes)
 
 
 @jitable
-def _decay(rules, blocks, d, x, x_new):
-    """Write x into `x_new`, from where it is moved, shrunk by 1 − γ λ; or d + λ x into `gradient`.
+def _decay(rules, buffers, d, x, x_new):
+    """Copy x to `x_new` and apply weight decay, without modifying `d`.
 
-    The direction itself may not be written to.
+    Decoupled decay multiplies `x_new` by 1 − γ λ. Otherwise d + λ x is written to the gradient
+    buffer.
     """
     copy_columns(x_new, 0, x)
     if rules.decoupled:
-        for lane in range(blocks.scales.size):
-            blocks.scales[lane] = 1.0 - np.float64(blocks.stepsizes[lane]) * rules.weight_decay
+        for lane in range(buffers.scales.size):
+            buffers.scales[lane] = 1.0 - np.float64(buffers.stepsizes[lane]) * rules.weight_decay
         for begin, end in rules.decayed:
-            multiply(x_new[begin:end], blocks.scales)
+            multiply(x_new[begin:end], buffers.scales)
         return
-    if not rules.twice:  # else it stands there already
-        copy_columns(blocks.gradient, 0, d)
-    blocks.shares[0] = rules.weight_decay
+    if not rules.twice:  # otherwise the buffer already holds d
+        copy_columns(buffers.gradient, 0, d)
+    buffers.shares[0] = rules.weight_decay
     for begin, end in rules.decayed:
-        add_scaled(blocks.gradient[begin:end], blocks.shares[:1], x[begin:end])
+        add_scaled(buffers.gradient[begin:end], buffers.shares[:1], x[begin:end])
 
 
 @jitable
-def take_snapshot(plan, blocks, cursor, x):
-    """Copy x_s to the snapshots if it is to be evaluated; say False if they have no room for it."""
+def take_snapshot(plan, buffers, cursor, x):
+    """Copy x_s to the snapshot buffer if it is due for evaluation; return False if that is full."""
     due, taken = cursor[EVALUATION], cursor[TAKEN]
     if due == plan.evaluated.size or plan.evaluated[due] != cursor[STEP]:
         return True
-    if taken + x.shape[1] > blocks.snapshots.shape[1]:
+    if taken + x.shape[1] > buffers.snapshots.shape[1]:
         return False
-    copy_columns(blocks.snapshots, taken, x)
+    copy_columns(buffers.snapshots, taken, x)
     cursor[TAKEN] += x.shape[1]
     cursor[EVALUATION] += 1
     return True
@@ -232,142 +248,144 @@ def take_snapshot(plan, blocks, cursor, x):
 
 @jitable
 def _begins(plan, step, row):
-    """Say whether a row is the first of its entry in the step; those of an entry stand together."""
+    """Return True if a row is its entry's first in the step; an entry's rows are contiguous."""
     return row == plan.first_row[step] or plan.entry[row - 1] != plan.entry[row]
 
 
 @jitable
 def _ends(plan, step, row):
-    """Say whether a row is the last of its entry in the step."""
+    """Return True if a row is its entry's last in the step."""
     return row + 1 == plan.first_row[step + 1] or plan.entry[row + 1] != plan.entry[row]
 
 
 @jitable
-def _open_entry(plan, blocks, row):
-    """Take an entry's old share out of the table's sum, and empty it unless it is added to.
+def _open_entry(plan, buffers, row):
+    """Subtract an entry's old term from the table's sum, and empty the entry unless it is kept.
 
-    `_add_share` puts the new one in once the step's gradients are there. So a step costs what it
-    changes, not what the table holds.
+    `_add_share` adds the new term after the step's gradients are computed. The cost of a step is
+    therefore proportional to the entries it changes, not to the size of the table.
     """
     entry = plan.entry[row]
-    _add_share(blocks, entry, -blocks.table_weights[entry])
-    blocks.table_weights[entry] = plan.weight[row]
+    _add_share(buffers, entry, -buffers.table_weights[entry])
+    buffers.table_weights[entry] = plan.weight[row]
     if plan.keeps[row] == 0:
-        set_zero(blocks.table[entry])
+        set_zero(buffers.table[entry])
 
 
 @jitable
-def _add_share(blocks, entry, weight):
+def _add_share(buffers, entry, weight):
     """Add weight · entry to the table's sum."""
-    blocks.shares[0] = weight
-    add_scaled(blocks.table_sum, blocks.shares[:1], blocks.table[entry])
+    buffers.shares[0] = weight
+    add_scaled(buffers.table_sum, buffers.shares[:1], buffers.table[entry])
 
 
 @jitable
-def _change_entry(plan, blocks, row, computed):
-    """Do what `_open_entry`, a gradient if one was `computed`, and `_add_share` do, in one pass.
+def _change_entry(plan, buffers, row, computed):
+    """Fuse `_open_entry`, adding the gradient (if `computed`) and `_add_share` into one pass.
 
-    For the only row of its entry in a step. With the same bits (but for the sign of a zero that is
-    held), since a live run has one sum where a replay has several rows.
+    Used if an entry has a single row in the step. The result is bitwise equal to the separate
+    calls, except for the sign of a stored zero. This matters because training has one summed row
+    where a replay has several.
     """
-    entry, shares = plan.entry[row], blocks.shares
-    shares[0], shares[1] = blocks.table_weights[entry], plan.weight[row]
+    entry, shares = plan.entry[row], buffers.shares
+    shares[0], shares[1] = buffers.table_weights[entry], plan.weight[row]
     shares[2] = plan.keeps[row]
-    blocks.table_weights[entry] = plan.weight[row]
+    buffers.table_weights[entry] = plan.weight[row]
     if computed:
-        multiply(blocks.gradient, blocks.scales)
+        multiply(buffers.gradient, buffers.scales)
     else:
-        set_zero(blocks.gradient)
-    _exchange(blocks.table[entry], blocks.table_sum, blocks.gradient, shares)
+        set_zero(buffers.gradient)
+    _exchange(buffers.table[entry], buffers.table_sum, buffers.gradient, shares)
 
 
 @noinline
 def _exchange(entry, table_sum, gradient, shares):
-    """Change an entry, and its share in the table's sum.
+    """Update a table entry and its term in the table's sum.
 
-    Loops over numbers are compiled also where the rest of the walk is plain Python. Of a large
-    table the entry is in no cache: asked for ahead, it takes a fifth less.
+    This is compiled even if the loop runs as plain Python. An entry of a large table is not in the
+    cache, and prefetching it saves a fifth of the time.
     """
     size = gradient.size
     held, total, g = flattened(entry), flattened(table_sum), flattened(gradient)
     before, after, keeps = shares[0], shares[1], shares[2]
-    for first in range(0, size, _PIECE):
-        for i in range(first, first + _PIECE, SIMD_WIDTH):
-            prefetch(held, i + _AHEAD)
-        for i in range(first, min(first + _PIECE, size)):
+    for first in range(0, size, _CHUNK):
+        for i in range(first, first + _CHUNK, SIMD_WIDTH):
+            prefetch(held, i + _PREFETCH_DISTANCE)
+        for i in range(first, min(first + _CHUNK, size)):
             new = keeps * held[i] + g[i]
             total[i] = (total[i] - before * held[i]) + after * new
             held[i] = new
 
 
 @jitable
-def _compute(calls, data, key, plan, rules, blocks, step, row, g):
-    """Compute a row's gradient into `g`, and into `scales` what it is to be multiplied by.
+def _compute(calls, data, key, plan, rules, buffers, step, row, g):
+    """Compute a row's gradient into `g` and its multiplier into `scales`.
 
-    Returns whether there is any: else no lane needs it, or no step, and an encoder only saw it.
+    Returns False if there is nothing to add yet: no lane needs the gradient, it is computed only
+    for the encoder's state, or it joined an incomplete sum.
     """
     entry, worker = plan.entry[row], plan.worker[row]
     delay = step - plan.read_step[row]
-    # What a table holds is weighted as often as a step uses it, all else only here, or in _gather.
-    weight = plan.weight[row] if entry < 0 and blocks.version_sum.shape[0] == 0 else 1.0
-    # A rule may drop a gradient by the factor 0. A correction that remembers sees it all the same:
-    # else what a lane remembers would depend on the lanes beside it. So does an encoder.
-    counts = _set_scales(calls, rules, blocks, weight, delay)
-    needed = (counts or blocks.correction_memory.shape[0] > 0) and plan.computes[row] == USED
-    if needed or blocks.encoder_memory.shape[0] > 0:
-        _deliver(calls, data, key, plan, rules, blocks, step, row, g)
+    # A held gradient is weighted in every step that uses it; others only here or in `_gather`.
+    weight = plan.weight[row] if entry < 0 and buffers.version_sum.shape[0] == 0 else 1.0
+    # A stepsize rule may drop a gradient with the factor 0. A correction or encoder with state must
+    # still see it, or one lane's state would depend on the other lanes.
+    is_nonzero = _set_scales(calls, rules, buffers, weight, delay)
+    needed = (is_nonzero or buffers.correction_memory.shape[0] > 0) and plan.computes[row] == USED
+    if needed or buffers.encoder_memory.shape[0] > 0:
+        _deliver(calls, data, key, plan, rules, buffers, step, row, g)
     if not needed:
         return False
     if rules.corrects:
-        x_read = blocks.models[plan.slot[plan.read_step[row]]]
-        x = blocks.models[plan.slot[step]]
+        x_read = buffers.models[plan.slot[plan.read_step[row]]]
+        x = buffers.models[plan.slot[step]]
         calls.correction(
-            rules.correction, g, x_read, x, delay, blocks.stepsizes, worker,
-            blocks.correction_memory,
+            rules.correction, g, x_read, x, delay, buffers.stepsizes, worker,
+            buffers.correction_memory,
         )  # fmt: skip
-    return blocks.version_sum.shape[0] == 0 or _gather(plan, blocks, step, row, g)
+    return buffers.version_sum.shape[0] == 0 or _gather(plan, buffers, step, row, g)
 
 
 @jitable
-def _set_scales(calls, rules, blocks, weight, delay):
-    """Write weight · factor(τ) of every lane into `scales`; say whether any is not 0."""
-    counts = False
-    for lane in range(blocks.scales.size):
-        blocks.scales[lane] = weight * calls.factor(rules.stepsize, blocks.stepsizes[lane], delay)
-        counts = counts or blocks.scales[lane] != 0
-    return counts
+def _set_scales(calls, rules, buffers, weight, delay):
+    """Write weight · factor(τ) of each lane to `scales`; return True if any is nonzero."""
+    is_nonzero = False
+    for lane in range(buffers.scales.size):
+        buffers.scales[lane] = weight * calls.factor(rules.stepsize, buffers.stepsizes[lane], delay)
+        is_nonzero = is_nonzero or buffers.scales[lane] != 0
+    return is_nonzero
 
 
 @jitable
-def _gather(plan, blocks, step, row, g):
-    """Add a row's gradient to those of the same model beside which it stands in its entry.
+def _gather(plan, buffers, step, row, g):
+    """Add a row's gradient to the adjacent ones with the same entry and model version.
 
-    Returns whether it is the last of them: then their sum is in `g`, and their factor, which they
-    have in common, is to be applied to it. A live run adds them up likewise, as they come.
+    Returns True for the last of them. `g` then holds their sum, to which the caller applies their
+    common factor. Training sums them in the same order, as they arrive.
     """
     begins, ends = not _is_joined(plan, step, row, -1), not _is_joined(plan, step, row, 1)
-    blocks.shares[0] = plan.weight[row] if plan.entry[row] < 0 else 1.0
-    multiply(g, blocks.shares[:1])
-    blocks.shares[0] = 1.0
+    buffers.shares[0] = plan.weight[row] if plan.entry[row] < 0 else 1.0
+    multiply(g, buffers.shares[:1])
+    buffers.shares[0] = 1.0
     if begins and not ends:
-        copy_columns(blocks.version_sum, 0, g)
+        copy_columns(buffers.version_sum, 0, g)
     elif not ends:
-        add_scaled(blocks.version_sum, blocks.shares[:1], g)
+        add_scaled(buffers.version_sum, buffers.shares[:1], g)
     elif not begins:
-        add_scaled(g, blocks.shares[:1], blocks.version_sum)
+        add_scaled(g, buffers.shares[:1], buffers.version_sum)
     return ends
 
 
 @jitable
-def _is_joined(plan, step, row, way):
-    """Say whether the next gradient that a step uses, before or behind, is added up with a row's.
+def _is_joined(plan, step, row, side):
+    """Return True if a row is summed with the previous (`side` −1) or next (+1) used gradient.
 
-    `way` is −1 or 1. What is no gradient of the step's may stand between them.
+    Rows that are not gradients used by the step are skipped.
     """
-    other = row + way
+    other = row + side
     first, end = plan.first_row[step], plan.first_row[step + 1]
     while first <= other < end and plan.computes[other] != USED:
-        other += way
+        other += side
     if not first <= other < end:
         return False
     same_entry = plan.entry[other] == plan.entry[row]
@@ -375,72 +393,73 @@ def _is_joined(plan, step, row, way):
 
 
 @jitable
-def _deliver(calls, data, key, plan, rules, blocks, step, row, g):
-    """Write into `g` what the worker of a row delivered."""
+def _deliver(calls, data, key, plan, rules, buffers, step, row, g):
+    """Compute into `g` the encoded gradient that a row's worker delivered."""
     worker, draw = plan.worker[row], plan.draw[row]
-    view = blocks.models[plan.slot[plan.read_step[row]]]
-    is_measured = blocks.distances.shape[1] > 0 and plan.computes[row] == USED
-    if plan.fresh[row] != 0 and blocks.encoder_memory.shape[0] > 0:
-        set_zero(blocks.encoder_memory[worker])
+    view = buffers.models[plan.slot[plan.read_step[row]]]
+    is_measured = buffers.distances.shape[1] > 0 and plan.computes[row] == USED
+    if plan.fresh[row] != 0 and buffers.encoder_memory.shape[0] > 0:
+        set_zero(buffers.encoder_memory[worker])
     if rules.local_drift != 0:
-        last = blocks.encoder_memory[worker, 0]
-        stray(blocks.local[0], view, blocks.stepsizes, rules.local_drift, last)
-        view = blocks.local[0]
+        last = buffers.encoder_memory[worker, 0]
+        stray(buffers.local[0], view, buffers.stepsizes, rules.local_drift, last)
+        view = buffers.local[0]
         if is_measured:
-            calls.own(plan, rules, blocks, step, row, view)
+            calls.own(plan, rules, buffers, step, row, view)
     add_up_gradients(
         calls.gradient, data, view, worker, draw, plan.work[row], rules.work, key, g,
-        (blocks.local, blocks.scratch, blocks.picks),
+        (buffers.local, buffers.scratch, buffers.picks),
     )  # fmt: skip
-    if is_measured and blocks.virtual.shape[0] >= VIRTUAL_TABLE:
-        calls.follow(plan, rules, blocks, step, row, g)
+    if is_measured and buffers.virtual.shape[0] >= VIRTUAL_TABLE:
+        calls.follow(plan, rules, buffers, step, row, g)
     if not rules.encodes:
         return
-    # Where nothing is remembered, any memory without blocks will do.
-    remembers = blocks.encoder_memory.shape[0] > 0
-    memory = blocks.encoder_memory[worker] if remembers else blocks.models[:0]
+    # A stateless encoder accepts any array with zero blocks.
+    has_state = buffers.encoder_memory.shape[0] > 0
+    memory = buffers.encoder_memory[worker] if has_state else buffers.models[:0]
     encode_job(
         calls.encoder, rules.encoder, rules.feedback, g, worker, draw, key, memory,
-        blocks.encoder_scratch,
+        buffers.encoder_scratch,
     )  # fmt: skip
 
 
 @jitable
-def _is_of_table(rules, blocks, step, empty):
-    """Add Σ weight · entry, which the table's sum is up to rounding, to the direction.
+def _add_table(rules, buffers, step, empty):
+    """Add the table's sum, Σ weight · entry, to the direction.
 
-    Returns whether the direction is `empty`, so that the table's sum may stand for it as it is.
+    Returns True if the direction is `empty` and there is a table. Nothing is added in that case,
+    and the caller uses the table's sum as the direction.
     """
-    if blocks.table_weights.size == 0:
+    if buffers.table_weights.size == 0:
         if empty:
-            set_zero(blocks.direction)
+            set_zero(buffers.direction)
         return False
-    if step % rules.refresh == 0:  # afresh now and then, so that rounding does not pile up
-        set_zero(blocks.table_sum)
-        for entry in range(blocks.table_weights.size):
-            _add_share(blocks, entry, blocks.table_weights[entry])
+    if step % rules.refresh == 0:  # recompute periodically to bound the rounding error
+        set_zero(buffers.table_sum)
+        for entry in range(buffers.table_weights.size):
+            _add_share(buffers, entry, buffers.table_weights[entry])
     if not empty:
-        blocks.shares[0] = 1.0
-        add_scaled(blocks.direction, blocks.shares[:1], blocks.table_sum)
+        buffers.shares[0] = 1.0
+        add_scaled(buffers.direction, buffers.shares[:1], buffers.table_sum)
     return empty
 
 
 @inlined
 def read_delivered_gradient(values, indices, layout, x, worker, draw, key, out, scratch, picks):
-    """A gradient that a worker has computed: number `draw` of those that stand in `values`.
+    """Gradient kernel for training: copy gradient number `draw` from `values` to `out`.
 
-    A negative number says that `out` is the gradient already.
+    A negative `draw` means that `out` already holds the gradient.
     """
     if draw < 0:
         return
     flat = flattened(out)
-    given = values[draw * out.size :]
+    source = values[draw * out.size :]
     for i in range(flat.size):
-        flat[i] = given[i]
+        flat[i] = source[i]
 
 
 def make_calls(gradient: Any, parts: Parts, *, views: bool = False) -> ReplayCalls:
-    """Return what the walk calls, for plain Python."""
+    """Return the kernels of a recipe, with `gradient` as the gradient kernel."""
     return ReplayCalls(
         gradient,
         type(parts.stepsize).kernel,
@@ -453,24 +472,26 @@ def make_calls(gradient: Any, parts: Parts, *, views: bool = False) -> ReplayCal
 
 
 def bind_calls(calls: ReplayCalls, dtype: str) -> ReplayCalls:
-    """Return what the compiled walk calls, looked up once and not at every pause."""
-    kinds = zip(calls, _kinds(dtype), strict=True)
-    return ReplayCalls(*(KernelPointer(call, kind) if call else 0 for call, kind in kinds))
+    """Return the kernels as function pointers, so that they are not looked up after every pause."""
+    signatures = zip(calls, _signatures(dtype), strict=True)
+    return ReplayCalls(*(KernelPointer(call, kind) if call else 0 for call, kind in signatures))
 
 
 def make_python_calls(calls: ReplayCalls, dtype: str) -> ReplayCalls:
-    """Return what plain Python calls; refuse what Numba would not compile there."""
-    kinds = _kinds(dtype)
-    check_user_kernels(calls, kinds)
-    measures = {name: getattr(calls, name) for name in ReplayCalls._fields[-len(ViewKernels._fields) :]}
+    """Return the kernels for the Python loop, after checking that user-defined ones compile."""
+    signatures = _signatures(dtype)
+    check_user_kernels(calls, signatures)
+    measures = {
+        name: getattr(calls, name) for name in ReplayCalls._fields[-len(ViewKernels._fields) :]
+    }
     return calls._replace(
-        **{name: call and entry_point(call, kinds.measure) for name, call in measures.items()}
+        **{name: call and entry_point(call, signatures.measure) for name, call in measures.items()}
     )
 
 
 @cache
-def _kinds(dtype: str) -> ReplayCalls:
-    """Return the signatures of what the walk calls."""
+def _signatures(dtype: str) -> ReplayCalls:
+    """Return the signatures of the kernels that the loop calls."""
     f = numba.from_dtype(np.dtype(dtype))
     measure = types.boolean(*_references(dtype), types.int64, types.int64, types.Array(f, 2, "C"))
     parts = FACTOR, encoder_type(f), correction_type(f), optimizer_type(f), SCHEDULE
@@ -478,24 +499,28 @@ def _kinds(dtype: str) -> ReplayCalls:
 
 
 def _references(dtype: str) -> tuple[StructRef, StructRef, StructRef]:
-    """Return the types of plan, rules and blocks."""
+    """Return the Numba types of the plan, the kernel parameters and the buffers."""
     i8, f8 = np.zeros(1, np.int64), np.zeros(1)
     one, two, three, four = (np.zeros((1,) * axes, dtype) for axes in (1, 2, 3, 4))
-    blocks = ReplayBuffers(
+    buffers = ReplayBuffers(
         one, one, one, one, one, one, three, two, two, two, three, two, four, three, three, three,
         three, np.zeros((1, 1, 1)), np.zeros((1, 1)), f8, two, one, i8, i8,
     )  # fmt: skip
     pairs, numbers = np.zeros((1, 2), np.int64), (f8, f8, f8, f8, f8)
-    rules = KernelParameters(*numbers, False, False, False, 0.0, False, 0, False, 0.0, 1.0, f8, 1, pairs)
-    return struct_ref_type(empty_plan(i8)), struct_ref_type(rules), struct_ref_type(blocks)
+    rules = KernelParameters(
+        *numbers, False, False, False, 0.0, False, 0, False, 0.0, 1.0, f8, 1, pairs
+    )
+    return struct_ref_type(empty_plan(i8)), struct_ref_type(rules), struct_ref_type(buffers)
 
 
 @cache
 def compile_replay_loop(dtype: str) -> Callable[..., None]:
-    """Return `replay_loop` compiled for floats of `dtype`, as its `entry_point`."""
+    """Return the entry point of `replay_loop`, compiled for `dtype`."""
     data = Packed(np.zeros(1, dtype), np.zeros(1, np.int32), np.zeros(1, np.int64))
     signature = types.void(
-        StructRef(types.NamedTuple([KernelPointerType(kind) for kind in _kinds(dtype)], ReplayCalls)),
+        StructRef(
+            types.NamedTuple([KernelPointerType(kind) for kind in _signatures(dtype)], ReplayCalls)
+        ),
         struct_ref_type(data),
         types.int64,
         *_references(dtype),

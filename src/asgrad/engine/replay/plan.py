@@ -1,4 +1,4 @@
-"""What a replay does, worked out from the trace alone before any gradient is computed."""
+"""The replay plan: the order of gradients and steps, derived from the trace alone."""
 
 from __future__ import annotations
 
@@ -13,66 +13,69 @@ from asgrad.trace import JobStatus, Trace
 
 USED, SEEN = 1, 2
 _STEP_BITS = 32
-_NOTHING = np.zeros(0, np.int64)
+_EMPTY = np.zeros(0, np.int64)
 
 
 class Plan(NamedTuple):
-    """The rows of the trace in the order of their work, and where each model version is kept.
+    """The contributions of a trace in execution order, and the slot of each model version.
 
-    Row columns have one element a contribution; a row without a job says that a table entry leaves.
+    The fields from `entry` to `fresh` have one element per row. A row without a job removes a table
+    entry from the sum.
     """
 
     first_row: np.ndarray
     """int64 of shape (n_steps + 1,): step s uses rows first_row[s] <= row < first_row[s + 1]."""
     entry: np.ndarray
-    """int64: table entry, −1 for a single step."""
+    """int64: the table entry, or −1 for a gradient that enters a single step."""
     weight: np.ndarray
-    """float64."""
+    """float64: the gradient's weight in the direction."""
     computes: np.ndarray
-    """int64: 0 if the entry has the job's gradient already, USED if it is computed here, SEEN if it
-    is only for what its worker's encoder remembers: it was delivered, and no step uses it."""
+    """int64: 0 if the entry already contains the gradient; USED if it is computed here; SEEN if no
+    step uses it and it is computed only to update the state of its worker's encoder.
+    """
     keeps: np.ndarray
-    """int64: 1 if the entry's gradients stay when this row's are added, 0 if they leave."""
+    """int64: 1 if the entry keeps its earlier gradients when this row is added, 0 if not."""
     worker: np.ndarray
-    """int64."""
+    """int64: the job's worker."""
     read_step: np.ndarray
-    """int64."""
+    """int64: the model version that the job read."""
     draw: np.ndarray
-    """int64."""
+    """int64: index of the job's first gradient among those of its worker."""
     work: np.ndarray
-    """int64: of how many gradients the job is made."""
+    """int64: number of gradients in the job."""
     fresh: np.ndarray
-    """int64: 1 if its worker had forgotten, before it, what its encoder remembered."""
+    """int64: 1 if the worker's encoder state was reset before the job."""
     slot: np.ndarray
     """int64 of shape (n_steps + 1,): the slot that holds x_s while a job may still read it."""
     evaluated: np.ndarray
-    """int64: the steps whose models are evaluated, rising."""
+    """int64: the steps whose models are evaluated, ascending."""
     moment: np.ndarray
-    """float64 of shape (n_steps,): when step s is taken."""
+    """float64 of shape (n_steps,): the time of each step."""
     n_used: np.ndarray
-    """int64 of shape (n_steps,): how many gradients the steps before s have used."""
-    first_view: np.ndarray = _NOTHING
-    """int64 of shape (n_steps + 1,), where views are measured: like `first_row`, of the models at
-    which the gradients of a step were taken, each of which stands once."""
-    viewed: np.ndarray = _NOTHING
-    """int64: the step of each of these models."""
-    n_viewed: np.ndarray = _NOTHING
-    """int64, with one more: how many gradients were taken at those that stand before it."""
+    """int64 of shape (n_steps,): number of gradients used before each step."""
+    first_view: np.ndarray = _EMPTY
+    """int64 of shape (n_steps + 1,), if views are measured: offsets into `viewed` of the distinct
+    model versions that each step's gradients read.
+    """
+    viewed: np.ndarray = _EMPTY
+    """int64: the step index of each of these model versions."""
+    n_viewed: np.ndarray = _EMPTY
+    """int64, one longer than `viewed`: cumulative count of the gradients computed at them."""
 
 
 @compiled(types.int64(types.int64[::1], types.int64[::1], types.int64[::1]))
 def _assign_slots(last_use, slot, chain):
-    """Give x_s the slot of a version that no later step uses, else a new one; return their number.
+    """Assign each x_s a slot, reusing those of expired versions; return the number of slots.
 
-    `chain` is working space of the same length as `last_use`, filled with −1: lists of the versions
-    by last use.
+    `chain` is a scratch buffer three times as long as `last_use` and filled with −1. It holds
+    linked lists of the versions by last use, and the free slots.
     """
     n = last_use.size
     heads, following = chain[:n], chain[n : 2 * n]
     free = chain[2 * n :]
     n_free, n_slots = 0, 0
     for s in range(n):
-        if s > 0:  # versions last used by step s − 1 give up their slots before x_s is stored
+        if s > 0:  # free the versions last used by step s − 1 before storing x_s
             version = heads[s - 1]
             while version >= 0:
                 free[n_free] = slot[version]
@@ -90,17 +93,18 @@ def _assign_slots(last_use, slot, chain):
 
 
 def empty_plan(evaluated: np.ndarray) -> Plan:
-    """Return a plan that says only what is to be evaluated."""
-    columns = dict.fromkeys(Plan._fields, _NOTHING)
+    """Return a plan that contains only the steps to evaluate."""
+    columns = dict.fromkeys(Plan._fields, _EMPTY)
     return Plan(**columns)._replace(weight=np.zeros(0), moment=np.zeros(0), evaluated=evaluated)
 
 
 def plan_replay(
     trace: Trace, evaluated: np.ndarray, *, remembers: bool = False
 ) -> tuple[Plan, int, int]:
-    """Return the plan of a replay, the number of model versions it keeps, and of table entries.
+    """Return the plan of a replay, its number of model slots and its number of table entries.
 
-    With `remembers` there are also rows of what was delivered and no step uses.
+    If `remembers` is True (the encoder has state), the plan also has rows for gradients that were
+    delivered but never used.
     """
     rows, jobs, n_steps = trace.contributions, trace.jobs, trace.n_steps
     computes = rows.first_step == trace.first_steps[rows.job]
@@ -126,7 +130,7 @@ def plan_replay(
     first = columns.pop("first")
 
     used = columns["computes"] != 0
-    slot, n_slots = _slots(n_steps, first[used], columns["read_step"][used])
+    slot, n_slots = _allocate_slots(n_steps, first[used], columns["read_step"][used])
     first_row = np.searchsorted(first, np.arange(n_steps + 1))
     gradients = np.append(0, np.cumsum(np.where(columns["computes"] == USED, columns["work"], 0)))
     plan = Plan(
@@ -140,31 +144,31 @@ def plan_replay(
     return plan, n_slots, n_entries
 
 
-def _slots(n_steps: int, step: np.ndarray, read: np.ndarray) -> tuple[np.ndarray, int]:
-    """Return where each version is kept and in how many places, if steps need those `read`."""
+def _allocate_slots(n_steps: int, step: np.ndarray, read: np.ndarray) -> tuple[np.ndarray, int]:
+    """Return each version's slot and the number of slots, if step[i] needs version read[i]."""
     last_use, slot = np.arange(n_steps + 1), np.empty(n_steps + 1, np.int64)
     np.maximum.at(last_use, read, step)
     return slot, int(_assign_slots(last_use, slot, np.full(3 * (n_steps + 1), -1)))
 
 
-def with_views(plan: Plan, n_slots: int, trace: Trace, again: bool) -> tuple[Plan, int]:
-    """Return a plan that says which views each step measures, and how many versions it keeps.
+def with_views(plan: Plan, n_slots: int, trace: Trace, last_use: bool) -> tuple[Plan, int]:
+    """Return the plan extended with the views that each step measures, and its number of slots.
 
-    They are those of the gradients that it is the first to use; with `again` also the last, where
-    a table has kept them: by then the model has gone on.
+    A step measures the gradients that it uses for the first time. With `last_use`, it also measures
+    the held gradients that it uses for the last time, when the model has moved further.
     """
     n_steps, used = trace.n_steps, plan.computes == USED
     first = np.repeat(np.arange(n_steps), np.diff(plan.first_row))
     step, read = first[used], plan.read_step[used]
-    if again:
+    if last_use:
         old, seen = trace.last_steps > trace.first_steps, plan.computes == SEEN
         step = np.append(step, trace.last_steps[old])
         read = np.append(read, trace.jobs.read_step[old])
-        slot, n_slots = _slots(
+        slot, n_slots = _allocate_slots(
             n_steps, np.append(step, first[seen]), np.append(read, plan.read_step[seen])
         )
         plan = plan._replace(slot=slot)
-    pairs = np.sort(step << _STEP_BITS | read, kind="stable")  # which is fast on what is in order
+    pairs = np.sort(step << _STEP_BITS | read, kind="stable")  # fast on nearly sorted input
     begins = np.flatnonzero(np.diff(pairs, prepend=-1, append=-1))
     pairs = pairs[begins[:-1]]
     first_view = np.append(0, np.cumsum(np.bincount(pairs >> _STEP_BITS, minlength=n_steps)))
@@ -175,48 +179,51 @@ def with_views(plan: Plan, n_slots: int, trace: Trace, again: bool) -> tuple[Pla
 def _with_table(
     columns: dict[str, np.ndarray], end: np.ndarray, n_steps: int
 ) -> dict[str, np.ndarray]:
-    """Sort rows by step and entry, mark where an entry starts anew, add rows where one leaves."""
+    """Sort rows by step and entry, mark where an entry restarts, and add rows where one expires."""
     order = np.lexsort((columns["first"], columns["entry"]))
     columns = {name: column[order] for name, column in columns.items()}
     entry, first = columns["entry"], columns["first"]
-    # The latest end so far within each entry; the offset separates entries.
+    # Running maximum of the end step within each entry; the offset separates the entries.
     offset = (entry + 1) * (n_steps + 1)
     until = np.maximum.accumulate(end[order] + offset) - offset
     same_entry = np.append(entry[1:] == entry[:-1], False)
     following = np.append(first[1:], 0)
 
-    leaves = (entry >= 0) & (until < n_steps) & ~(same_entry & (following <= until))
+    expires = (entry >= 0) & (until < n_steps) & ~(same_entry & (following <= until))
     starts = np.append(True, (entry[1:] != entry[:-1]) | (first[1:] != first[:-1]))
     group = np.cumsum(starts) - 1
     before = np.append(-1, np.where(same_entry[:-1], until[:-1], -1))
     carried = np.bincount(group, weights=columns["computes"] == 0) > 0
     columns["keeps"] = ((before > first)[starts] | carried)[group].astype(np.int64)
 
-    gone = {name: np.zeros(int(leaves.sum()), column.dtype) for name, column in columns.items()}
-    gone["first"], gone["entry"] = until[leaves], entry[leaves]
-    gone["keeps"][:] = 1  # a weight of 0 may be followed by another: only a new start empties
-    columns = {name: np.append(column, gone[name]) for name, column in columns.items()}
+    removals = {
+        name: np.zeros(int(expires.sum()), column.dtype) for name, column in columns.items()
+    }
+    removals["first"], removals["entry"] = until[expires], entry[expires]
+    removals["keeps"][:] = 1  # a zero weight may change again; only a restart empties the entry
+    columns = {name: np.append(column, removals[name]) for name, column in columns.items()}
     order = np.lexsort((columns["entry"], columns["first"]))
     return {name: column[order] for name, column in columns.items()}
 
 
 def _with_unused(columns: dict[str, np.ndarray], trace: Trace) -> dict[str, np.ndarray]:
-    """Add rows of what was delivered and no step uses, each at its place among its worker's.
+    """Insert rows for delivered but unused gradients, in each worker's order of delivery.
 
-    A worker delivers its jobs in the order of their draws. A row stands at the step that came next
-    when its job arrived, or later, if earlier draws do; in the step before the worker's next row
-    that enters it once, else after all those and before what enters a table. What a thread that
-    shares the model has dropped, after it had tried in vain, has left nothing behind.
+    A worker delivers its jobs in the order of their draws. An inserted row belongs to the first
+    step after its arrival, or to a later step if an earlier draw does. Within the step, it precedes
+    the worker's next single-step row; if there is none, it follows all single-step rows and
+    precedes the table rows. A gradient that a shared-memory thread dropped after failed retries
+    never affected the encoder state and gets no row.
     """
     jobs, n_steps, n_rows = trace.jobs, trace.n_steps, columns["first"].size
-    came = np.isin(jobs.fate, (JobStatus.DROPPED, JobStatus.IN_FLIGHT)) & ~np.isnan(
+    arrived = np.isin(jobs.fate, (JobStatus.DROPPED, JobStatus.IN_FLIGHT)) & ~np.isnan(
         jobs.arrival_time
     )
-    came &= ~((jobs.fate == JobStatus.DROPPED) & (jobs.retries > 0))
-    unused = np.flatnonzero(came)
-    coming = np.searchsorted(trace.step_times, jobs.arrival_time[unused], side="left")
+    arrived &= ~((jobs.fate == JobStatus.DROPPED) & (jobs.retries > 0))
+    unused = np.flatnonzero(arrived)
+    next_step = np.searchsorted(trace.step_times, jobs.arrival_time[unused], side="left")
     extra = {name: np.zeros(unused.size, column.dtype) for name, column in columns.items()}
-    extra["first"][:] = np.maximum(coming, jobs.read_step[unused])
+    extra["first"][:] = np.maximum(next_step, jobs.read_step[unused])
     extra["entry"][:] = -1
     extra["computes"][:] = SEEN
     for name in ("worker", "read_step", "draw", "work", "fresh"):
@@ -227,20 +234,20 @@ def _with_unused(columns: dict[str, np.ndarray], trace: Trace) -> dict[str, np.n
     seen = seen[np.lexsort((columns["draw"][seen], columns["worker"][seen]))]
     worker, step = columns["worker"][seen], columns["first"][seen]
     added, held = seen >= n_rows, columns["entry"][seen] >= 0
-    # What comes after a row of a table, which stands behind all others, goes into the next step.
+    # Table rows come last in a step, so a row that follows one moves to the next step.
     offset = worker * (n_steps + 2)
     step[added] = (np.maximum.accumulate(step + held + offset) - offset)[added]
     columns["first"][seen[added]] = step[added]
 
-    # Backwards: the row before which each stands, which is its worker's next in the same step.
+    # Going backward, find the row that each inserted row precedes: its worker's next in the step.
     before = np.append(np.arange(n_rows), np.full(unused.size, n_rows))
-    place = n_rows
+    position = n_rows
     for i in np.flatnonzero(added)[::-1].tolist():
         follows = i + 1 < seen.size and worker[i + 1] == worker[i] and step[i + 1] == step[i]
-        place = int(before[seen[i + 1]]) if follows and not held[i + 1] else n_rows
-        before[seen[i]] = place
-    own = np.arange(before.size) < n_rows
-    keys = (columns["draw"], own, before, columns["entry"] >= 0, columns["first"])
+        position = int(before[seen[i + 1]]) if follows and not held[i + 1] else n_rows
+        before[seen[i]] = position
+    is_original = np.arange(before.size) < n_rows
+    keys = (columns["draw"], is_original, before, columns["entry"] >= 0, columns["first"])
     order = np.lexsort(keys)
     order = order[columns["first"][order] < n_steps]
     columns = {name: column[order] for name, column in columns.items()}
@@ -249,44 +256,44 @@ def _with_unused(columns: dict[str, np.ndarray], trace: Trace) -> dict[str, np.n
 
 
 def _check_order(columns: dict[str, np.ndarray]) -> None:
-    """Refuse what would have a worker's encoder see its gradients in another order than it did."""
+    """Raise TraceError unless each worker's gradients are used in their order of delivery."""
     seen = columns["computes"] != 0
     order = np.argsort(columns["worker"][seen], kind="stable")
     worker, draw = columns["worker"][seen][order], columns["draw"][seen][order]
     bad = np.flatnonzero((worker[1:] == worker[:-1]) & (draw[1:] < draw[:-1]))
     if bad.size:
         raise TraceError(
-            "replay: a recipe whose encoder remembers needs each worker's gradients to enter steps "
-            f"in the order in which it delivered them, but of worker {worker[bad[0]]} draw "
-            f"{draw[bad[0]]} does before draw {draw[bad[0] + 1]}; leave out what the encoder "
-            "remembers (feedback), or take another method."
+            "replay: an encoder with state requires each worker's gradients to enter steps "
+            f"in the order in which they were delivered, but for worker {worker[bad[0]]}, "
+            f"draw {draw[bad[0]]} precedes draw {draw[bad[0] + 1]}; use a stateless encoder "
+            "(no feedback) or another method."
         )
 
 
 def count_gradients(trace: Trace, steps: np.ndarray) -> np.ndarray:
-    """Return how many gradients had arrived when each of these models came to be.
+    """Return the number of gradients that had arrived when each model x_s in `steps` was created.
 
-    Counted by order of arrival: a step in the middle of a moment leaves out what comes after it. A
-    job counts as often as it has gradients.
+    Gradients are counted in order of arrival, so a step excludes simultaneous arrivals that were
+    processed after it. A job counts once per gradient.
     """
     jobs, rows = trace.jobs, trace.contributions
-    came = np.flatnonzero(jobs.delivered)
-    # What waits for a step that was not taken came after all steps; not so what a table holds.
-    last = (jobs.fate[came] == JobStatus.IN_FLIGHT) & bool((rows.entry < 0).all())
-    order = came[np.lexsort((jobs.start_time[came], last, jobs.arrival_time[came]))]
-    place = np.zeros(trace.n_jobs, np.int64)
-    place[order] = np.arange(1, order.size + 1)
-    # Jobs may start at one moment in another order than that of their assignment, if some waited in
-    # a queue. But gradients that are applied enter the next step, so their rows tell the order.
+    arrived = np.flatnonzero(jobs.delivered)
+    # A gradient still in the batch at the end arrived after all steps; a held one may not have.
+    last = (jobs.fate[arrived] == JobStatus.IN_FLIGHT) & bool((rows.entry < 0).all())
+    order = arrived[np.lexsort((jobs.start_time[arrived], last, jobs.arrival_time[arrived]))]
+    rank = np.zeros(trace.n_jobs, np.int64)
+    rank[order] = np.arange(1, order.size + 1)
+    # Simultaneous jobs may start out of assignment order if some were queued. Applied gradients
+    # enter the next step, so their contribution rows give the true order.
     applied = rows.job[rows.entry < 0]
-    place[applied] = np.sort(place[applied])
-    # Before a step come all the gradients in it, and whatever arrived at an earlier moment.
+    rank[applied] = np.sort(rank[applied])
+    # A step follows all of its own gradients and all arrivals at earlier times.
     counts = np.searchsorted(jobs.arrival_time[order], trace.step_times, side="left")
-    np.maximum.at(counts, rows.first_step, place[rows.job])
+    np.maximum.at(counts, rows.first_step, rank[rows.job])
     gradients = np.append(0, np.cumsum(jobs.work[order], dtype=np.int64))
     return gradients[np.append(0, np.maximum.accumulate(counts))[steps]]
 
 
 def model_times(trace: Trace, steps: np.ndarray) -> np.ndarray:
-    """Return the moment at which each x_s came to be: 0 for x_0, else the time of step s − 1."""
+    """Return the creation time of each x_s in `steps`: 0 for x_0, else the time of step s − 1."""
     return np.append(0.0, trace.step_times)[steps]

@@ -1,6 +1,7 @@
-"""The first run on a machine: other processes compile the numerics while this one simulates.
+"""Compile the replay kernels in background processes during the first run on a machine.
 
-Numba compiles one function after the other, and the simulator takes nearly as long as the numerics.
+Numba compiles one function at a time, and compiling the simulator takes nearly as long as compiling
+the replay, so the two are overlapped.
 """
 
 from __future__ import annotations
@@ -30,43 +31,44 @@ _PROBLEM = LeastSquares([[1.0]], [0.0], n_workers=1)
 
 @contextmanager
 def compile_in_background(problem: Problem) -> Iterator[bool]:
-    """Have what replays of a linear model need compiled elsewhere, until the block is left.
+    """Compile the replay kernels of a linear model in a subprocess, and wait for it on exit.
 
-    Yields whether that is so: not where it is there already, nor where there is one core.
+    Yields True if the subprocess was started. It is not started for other problems, if the kernels
+    are already cached, or on a single core.
     """
     if problem.kernels().gradient is not gradient or is_cached(gradient) or cpu_count() == 1:
         yield False
         return
     try:
-        process = _begun("linear", problem.dtype)
-    except OSError:  # what it would have compiled is compiled here
+        process = _spawn("linear", problem.dtype)
+    except OSError:  # the kernels are then compiled in this process
         yield False
         return
     with process:
         yield True
 
 
-def _begun(what: str, dtype: str) -> subprocess.Popen:
-    """Begin a process that calls one of the functions below."""
-    # It neither looks for garbage nor clears up in the end: somebody waits for it.
+def _spawn(target: str, dtype: str) -> subprocess.Popen:
+    """Start a subprocess that calls `compile_<target>(dtype)`."""
+    # Garbage collection and interpreter cleanup are skipped, because the parent is waiting.
     task = (
-        f"import gc, os; gc.disable(); from {__name__} import compile_{what}; "
-        f"compile_{what}({dtype!r}); os._exit(0)"
+        f"import gc, os; gc.disable(); from {__name__} import compile_{target}; "
+        f"compile_{target}({dtype!r}); os._exit(0)"
     )
-    command, nothing = [sys.executable, "-c", task], subprocess.DEVNULL
-    return subprocess.Popen(command, stdin=nothing, stdout=nothing, stderr=nothing)
+    command, devnull = [sys.executable, "-c", task], subprocess.DEVNULL
+    return subprocess.Popen(command, stdin=devnull, stdout=devnull, stderr=devnull)
 
 
 def compile_linear(dtype: str) -> None:
-    """Replay and sum up one step of one worker, whose trace is written here by hand.
+    """Compile the replay and the trace summary by running them on a one-step trace.
 
-    A third process compiles what the problem's kernels are while this one compiles their loop.
+    A third process compiles the problem's kernels while this one compiles the loop.
     """
-    with suppress(OSError), _begun("kernels", dtype):
+    with suppress(OSError), _spawn("kernels", dtype):
         compile_replay_loop(dtype)
-    none, one = np.zeros(1, np.int64), np.ones(1)
-    jobs = Jobs(none.astype(np.int32), none, none, 0 * one, 0 * one, one, JobStatus.APPLIED * one)
-    rows = Contributions(none, none.astype(np.int32) - 1, none, none + 1, one)
+    zero, one = np.zeros(1, np.int64), np.ones(1)
+    jobs = Jobs(zero.astype(np.int32), zero, zero, 0 * one, 0 * one, one, JobStatus.APPLIED * one)
+    rows = Contributions(zero, zero.astype(np.int32) - 1, zero, zero + 1, one)
     header = Header("pure", "fixed", n_workers=1, seed=0, end_time=1.0, stopped_by="steps")
     trace = Trace(jobs._replace(fate=jobs.fate.astype(np.int8)), rows, one, header)
     replay(trace, _PROBLEM, 1.0, dtype=dtype)
@@ -74,7 +76,7 @@ def compile_linear(dtype: str) -> None:
 
 
 def compile_kernels(dtype: str) -> None:
-    """Have gradients compiled, and evaluate one model."""
+    """Compile the gradient and evaluation kernels of linear models."""
     entry_point(gradient, gradient_type(numba.from_dtype(np.dtype(dtype))))
     x, buffers = np.zeros((1, 1), dtype), _PROBLEM.buffers(1, dtype)
     evaluate(*_PROBLEM.pack(dtype), x, np.zeros((4, 1)), np.zeros_like(x), *buffers)

@@ -1,4 +1,4 @@
-"""What all replays of one trace on one problem have in common, made once."""
+"""Validation and planning that all replays of one trace on one problem share."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ import numpy as np
 from asgrad.engine.replay.plan import (
     Plan,
     count_gradients,
-    model_times,
     empty_plan,
+    model_times,
     plan_replay,
     with_views,
 )
@@ -33,20 +33,24 @@ from asgrad.trace.validation import check
 
 @dataclass(frozen=True, eq=False)
 class Prepared:
-    """A trace and a problem, made ready for replays of it on several threads, as they were then.
+    """A trace and a snapshot of a problem's data, prepared for repeated or concurrent replays.
 
     Attributes
     ----------
     trace : Trace
+        The validated trace.
     problem : Problem
+        The problem.
     dtype : str
+        "float64" or "float32".
     plan : Plan
+        The plan for a stateless encoder, without view measurements.
     n_slots, n_entries : int
-        Model versions that are kept, and entries of the table.
+        Number of stored model versions and of gradient table entries.
     packed : Packed
-        The problem's data.
+        The problem's data at the time of preparation.
     times, gradients : numpy.ndarray
-        Of the evaluated models, of shape (n_evaluations,), as in `Result`.
+        Of shape (n_evaluations,), as in `Result`.
     """
 
     trace: Trace
@@ -61,22 +65,22 @@ class Prepared:
 
     @cached_property
     def _plans(self) -> dict[tuple[bool, bool, bool], tuple[Plan, int, int]]:
-        """What `planned` has made."""
+        """Cache of the results of `planned`."""
         return {(False, False, False): (self.plan, self.n_slots, self.n_entries)}
 
-    def planned(self, remembers: bool, views: bool, again: bool) -> tuple[Plan, int, int]:
-        """Return plan, versions and entries, made when they are first asked for.
+    def planned(self, remembers: bool, views: bool, last_use: bool) -> tuple[Plan, int, int]:
+        """Return a cached variant of the plan, with its numbers of slots and table entries.
 
-        `remembers` says that an encoder does, `views` that workers' views are measured; `again`,
-        once more when a table's gradients are used for the last time.
+        `remembers` is True if the encoder has state, and `views` if views are measured. `last_use`
+        also measures held gradients in the last step that uses them.
         """
-        wanted = remembers, views, views and again and self.n_entries > 0
-        if wanted not in self._plans and views:
+        key = remembers, views, views and last_use and self.n_entries > 0
+        if key not in self._plans and views:
             plan, n_slots, n_entries = self.planned(remembers, False, False)
-            self._plans[wanted] = *with_views(plan, n_slots, self.trace, wanted[2]), n_entries
-        elif wanted not in self._plans:
-            self._plans[wanted] = plan_replay(self.trace, self.plan.evaluated, remembers=remembers)
-        return self._plans[wanted]
+            self._plans[key] = *with_views(plan, n_slots, self.trace, key[2]), n_entries
+        elif key not in self._plans:
+            self._plans[key] = plan_replay(self.trace, self.plan.evaluated, remembers=remembers)
+        return self._plans[key]
 
 
 def prepare(
@@ -85,66 +89,83 @@ def prepare(
     evaluations: int | Sequence[int] = 100,
     dtype: str | None = None,
 ) -> Prepared:
-    """Plan the replays of a trace on a problem, with arguments as of `replay`."""
+    """Validate a trace and plan its replays on a problem.
+
+    Parameters
+    ----------
+    trace : Trace
+        The run to replay.
+    problem : Problem
+        The problem, with the same number of workers as the trace.
+    evaluations : int or sequence of int, default 100
+        The number of evaluations or the steps to evaluate, as in `replay`.
+    dtype : {"float64", "float32"}, optional
+        Defaults to the problem's dtype.
+
+    Returns
+    -------
+    Prepared
+        The value for the `prepared` argument of `replay`.
+    """
     check_type("replay", "trace", trace, Trace, "ag.Trace.load(path)")
     check_problem("replay", problem)
     if not trace.n_workers == problem.n_workers:
         raise TraceError(
-            f"replay: the trace has {trace.n_workers} workers and the problem "
-            f"{problem.n_workers}; they must agree."
+            "replay: the trace and the problem must have the same number of workers, got "
+            f"{trace.n_workers} and {problem.n_workers}."
         )
     if not trace.header.replayable:
         raise TraceError(
-            f"replay: threads of this run read what was no model of any step "
-            f"({trace.header.times}), so that no replay gives it back; train with "
-            "ag.SharedMemory(scheme='leashed') or 'locked' for a run that can be replayed."
+            "replay: this run cannot be replayed, because its threads read partially updated "
+            f"models ({trace.header.times}); train with ag.SharedMemory(scheme='leashed') or "
+            "'locked' instead."
         )
-    check(trace.tables, trace.n_workers, "replay: trace")  # or kernels may look where nothing is
-    kind = resolve_dtype(problem, dtype)
+    check(trace.tables, trace.n_workers, "replay: trace")  # kernels do not check array bounds
+    dtype_name = resolve_dtype(problem, dtype)
     steps = _evaluated_steps(trace.n_steps, evaluations if problem.is_evaluated else 0)
-    if trace.header.own_models:  # what nodes do follows from their method, see `node_task.py`
+    if trace.header.own_models:  # decentralized plans depend on the method; see `gossip_task`
         plan, n_slots, n_entries = empty_plan(steps), 0, 0
     else:
         plan, n_slots, n_entries = plan_replay(trace, steps)
     return Prepared(
         trace=trace,
         problem=problem,
-        dtype=kind,
+        dtype=dtype_name,
         plan=plan,
         n_slots=n_slots,
         n_entries=n_entries,
-        packed=problem.packed(np.dtype(kind)),
+        packed=problem.packed(np.dtype(dtype_name)),
         times=model_times(trace, steps),
         gradients=count_gradients(trace, steps),
     )
 
 
 def resolve_dtype(problem: Problem, dtype: Any) -> str:
-    """Return the name of the dtype to compute in; by default the problem's own."""
-    given = problem.dtype if dtype is None else dtype
+    """Return the validated name of the compute dtype, which defaults to the problem's."""
+    requested = problem.dtype if dtype is None else dtype
     try:
-        name = np.dtype(given).name
-    except (TypeError, ValueError):  # torch's types are none of NumPy's
-        name = str(given).removeprefix("torch.")
+        name = np.dtype(requested).name
+    except (TypeError, ValueError):  # NumPy does not recognize torch dtypes
+        name = str(requested).removeprefix("torch.")
     if name in ("float16", "bfloat16"):
         raise AsgradError(
-            f"dtype must be float32 or float64, in which models are kept, got {name}; a "
-            "TorchProblem computes in bfloat16 with autocast='bfloat16'."
+            f"dtype must be float32 or float64, got {name}; to compute in bfloat16, use a "
+            "TorchProblem with autocast='bfloat16'."
         )
     return check_choice("dtype", name, ("float64", "float32"))
 
 
 def as_list(values: Any) -> list[Any]:
-    """Return one value, or several, as a list."""
+    """Return a scalar or a sequence as a list."""
     if isinstance(values, str) or safe_ndim(values) == 0:
         return [values]
     return list(values.tolist() if isinstance(values, np.ndarray) else values)
 
 
 def _evaluated_steps(n_steps: int, evaluations: int | Sequence[int]) -> np.ndarray:
-    """Return the steps whose models are evaluated, int64, rising.
+    """Return the steps whose models are evaluated, as an ascending int64 array.
 
-    For a number above 0 these are 0, n_steps and evenly spread steps between.
+    A positive count selects step 0, the last step and evenly spaced steps between them.
     """
     if safe_ndim(evaluations) == 1 and not isinstance(evaluations, str):
         steps = [
@@ -153,7 +174,8 @@ def _evaluated_steps(n_steps: int, evaluations: int | Sequence[int]) -> np.ndarr
         ]
         if sorted({0, *steps}) != steps:
             raise AsgradError(
-                f"replay: the steps to evaluate must begin with 0 and rise, got {short_repr(steps)}."
+                "replay: the steps to evaluate must start with 0 and increase, got "
+                f"{short_repr(steps)}."
             )
         return np.array(steps, np.int64)
     count = check_integer("replay", "evaluations", evaluations, minimum=0)

@@ -1,4 +1,4 @@
-"""replay: walk a trace and do its numerical work, for many stepsizes and seeds at once."""
+"""Compute the models and metrics of a trace for many stepsizes and seeds at once."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ from asgrad.errors import (
     check_callable,
     check_flag,
     check_integer,
-    check_type,
     check_positive,
+    check_type,
 )
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.problems.base import Problem
@@ -35,8 +35,8 @@ from asgrad.recipes import Part, Parts, RunConstants, parts_of
 from asgrad.trace import Trace
 from asgrad.work.base import Work, rule_of
 
-_LANES_A_BLOCK = 32
-_LARGE = 1 << 16  # numbers of a model, of which the versions in several lanes fit no cache
+_MAX_BATCH_LANES = 32
+_LARGE_DIM = 1 << 16  # from this dimension on, the versions of several lanes exceed the caches
 
 
 @accepts_deprecated_keywords
@@ -58,73 +58,78 @@ def replay(
     prepared: Prepared | None = None,
     force: bool = False,
 ) -> Result:
-    """Compute the run that `trace` describes, on `problem`, for every stepsize and seed.
+    """Compute the run that `trace` describes on `problem`, for every stepsize and seed.
 
-    x_{s+1} = x_s − γ d_s, d_s = Σ weight · factor(τ, γ) · correction(encoder(g)), g the gradient of
-    a job at x_{read_step}. Only gradients that enter a step are computed, and those that an
-    encoder which remembers has seen beside them.
-    A lane's bits do not depend on what other lanes stand beside it, nor on the number of threads;
-    lanes of a PyTorch module agree to rounding.
+    The update is x_{s+1} = x_s − γ d_s with d_s = Σ weight · factor(τ, γ) · correction(encoder(g)),
+    where g is a job's gradient at the model that it read and τ is its delay. Gradients that no step
+    uses are computed only if the encoder has state.
 
-    Memory: (V + E + 4 + M + B n) · dim · lanes floats, V the most model versions that later steps
-    still read, E the entries of the method's table, M the blocks that correction and optimizer
-    remember, B those that an encoder remembers of each of n workers; a block more where the
-    stepsize depends on the delay; plus about 200 · dim floats a thread for evaluation, and the
-    problem's data.
+    Each pair of a seed and a stepsize is a lane. A lane's result is bitwise independent of the
+    other lanes and of the number of threads, except for PyTorch modules, where it agrees up to
+    rounding.
 
     Parameters
     ----------
     trace : Trace
+        The run to replay, from `simulate` or `train`.
     problem : Problem
-        Its n_workers must be the trace's.
-    stepsizes : float or sequence of float, > 0
-        γ, a lane each.
+        The problem, with the same number of workers as the trace.
+    stepsizes : float or sequence of float
+        Stepsizes (learning rates) γ > 0.
     seeds : int or sequence of int, optional
-        Fix the sampled rows and the noise; a number means that seed. By default the trace's.
-        Several seeds on one trace are independent runs only where the trace does not depend on its
-        seed.
+        One or more seeds for sampling and noise. Defaults to the trace's seed. All seeds share the
+        trace, so they are independent runs only if the trace does not depend on its seed.
     recipe : Recipe, part, tuple of parts or str, optional
-        What happens to stepsizes, gradients and directions: objects, or a text as on the command
-        line, "koloskova:stale=drop+heavy-ball"; the method is left out, or is the trace's. By
-        default the trace's own recipe; what is given replaces all of it. What a part takes from the
-        run (τ_C, n, L) is what a live run has bound in its trace, else that of trace and problem.
+        The stepsize rule, encoder, correction, optimizer and other parts, as objects or as a string
+        such as "koloskova:stale=drop+heavy-ball". It replaces the trace's whole recipe, which is
+        the default. The method must be omitted or match the trace. Run constants (τ_C, n, L) come
+        from the header of a training run, or else from the trace and the problem.
     x0 : numpy.ndarray, optional
-        float of shape (dim,); by default the problem's.
-    evaluations : int >= 0, or sequence of int
-        How many times the run is evaluated after x_0, at even distances of steps and at the end;
-        the number of steps or more evaluates every model. 0: never, not even x_0. A sequence names
-        the steps whose models x_s are evaluated: 0 first, by which a blow-up is judged, then
-        rising.
-    dtype : "float64" or "float32", optional
-        By default the problem's own: float64, and for a PyTorch module that of its parameters.
-    threads : int >= 1, optional
-        By default one a processor that this process may use.
-    views : bool
-        Also measure how far the models that workers read were from those that their gradients were
-        applied to: `Result.views`.
+        Initial model, of shape (dim,). Defaults to the problem's.
+    evaluations : int or sequence of int, default 100
+        Number of evaluations after x_0, evenly spaced over the steps and including the last. A
+        count of at least n_steps evaluates every model, and 0 evaluates none, not even x_0. A
+        sequence lists the steps to evaluate in ascending order. It must start with 0, the baseline
+        for detecting divergence.
+    dtype : {"float64", "float32"}, optional
+        Defaults to the problem's dtype: float64, or that of a PyTorch module's parameters.
+    threads : int, optional
+        Number of threads, >= 1. Defaults to the number of CPUs available to this process.
+    views : bool, default False
+        Also measure the distance between the models that workers read and the models to which their
+        gradients were applied; see `Result.views`.
     probe : callable, optional
-        probe(step, lanes, models, gradients) is called at every evaluation with the models of those
-        `lanes` that have not diverged, and ∇f there, each of shape (dim, len(lanes)).
+        Called as probe(step, lanes, models, gradients) at every evaluation. `lanes` lists the lanes
+        that have not diverged; their models and ∇f have shape (dim, len(lanes)).
     progress : callable or bool, optional
-        Called with the share of the work done since the last call, from any thread; they sum to 1.
-        True shows a bar, on a terminal or in a notebook.
+        Called from any thread with the fraction of the work completed since the previous call; the
+        fractions sum to 1. True shows a progress bar in a terminal or notebook.
     stop : threading.Event, optional
-        Once set, the replay raises `Interrupted` at the next evaluation.
+        Once it is set, the replay raises `Interrupted`, at the latest at the next evaluation.
     prepared : Prepared, optional
-        From `numerics.prepare(trace, problem, evaluations, dtype)`, for many replays of one trace
-        on one problem; evaluations and dtype are what it was made with.
-    force : bool
-        Compute also what takes more memory than there is; otherwise such a replay is refused.
+        The result of `asgrad.engine.replay.prepare`, to share planning among replays of one trace
+        on one problem. It overrides `evaluations` and `dtype`.
+    force : bool, default False
+        Run even if the estimated memory exceeds the available memory.
 
     Returns
     -------
     Result
+        The metrics, final model and status of every lane.
 
     Raises
     ------
     AsgradError
-        If an argument is out of range, the trace does not fit the problem, or the replay is too
+        If an argument is out of range, the trace does not match the problem, or the replay is too
         large.
+
+    Notes
+    -----
+    A replay stores (V + E + 4 + M + B n) · dim · lanes floats. V is the largest number of model
+    versions that later steps still read, E the number of gradient table entries, M the number of
+    model-sized state blocks of the correction and the optimizer, and B that of the encoder on each
+    of the n workers. A delay-dependent stepsize adds one block, and jobs of several gradients add
+    two. Evaluation takes about 200 · dim floats per thread, in addition to the problem's data.
 
     Examples
     --------
@@ -139,9 +144,14 @@ def replay(
         check_flag("replay", name, flag)
     if prepared is None:
         prepared = prepare(trace, problem, evaluations, dtype)
-    check_type("replay", "prepared", prepared, Prepared, "numerics.prepare(trace, problem)")
+    check_type(
+        "replay", "prepared", prepared, Prepared, "asgrad.engine.replay.prepare(trace, problem)"
+    )
     if not (prepared.trace is trace and prepared.problem is problem):
-        raise AsgradError("replay: what is prepared must be of this very trace and problem.")
+        raise AsgradError(
+            "replay: prepared was built for another trace or problem; call prepare with the same "
+            "two objects."
+        )
     parts = parts_of("replay", trace.recipe if recipe is None else recipe, trace.header).fitted(
         problem.dim, problem.shapes, problem.n_workers
     )
@@ -151,37 +161,39 @@ def replay(
     lanes = [check_positive("replay", "stepsize", s) for s in as_list(stepsizes)]
     parts.check_stepsize("replay", max(lanes, default=0.0))
 
-    chosen: Any = trace.header.seed if seeds is None else seeds
-    if not lanes or np.size(chosen) == 0:
-        raise AsgradError("replay: give at least one stepsize and one seed.")
-    seed_list = [check_integer("replay", "seed", seed, minimum=0) for seed in as_list(chosen)]
+    requested_seeds: Any = trace.header.seed if seeds is None else seeds
+    if not lanes or np.size(requested_seeds) == 0:
+        raise AsgradError("replay: at least one stepsize and one seed are required.")
+    seed_list = [
+        check_integer("replay", "seed", seed, minimum=0) for seed in as_list(requested_seeds)
+    ]
 
-    task = _task(prepared, parts, x0, bool(views))
+    task = _make_task(prepared, parts, x0, bool(views))
     task.n_lanes = len(lanes) * len(seed_list)
     check_callable("replay", "probe", probe)
     task.views, task.probe = views, probe
     if stop is not None:
         check_type("replay", "stop", stop, threading.Event, "threading.Event()")
         task.stop = stop
-    share = _lanes_a_block(problem, task.n_lanes, threads)
-    blocks = [
-        (seed, n * len(lanes) + i, np.array(lanes[i : i + share]))
+    batch_size = _lanes_per_batch(problem, task.n_lanes, threads)
+    batches = [
+        (seed, n * len(lanes) + i, np.array(lanes[i : i + batch_size]))
         for n, seed in enumerate(seed_list)
-        for i in range(0, len(lanes), share)
+        for i in range(0, len(lanes), batch_size)
     ]
     if not force:
-        widest = max(part.size for *_, part in blocks)
-        task.check_memory(widest + problem.lanes_beside(widest), min(threads, len(blocks)))
-    with progress_context("replay", "replaying", progress) as tell:
-        task.progress = tell
-        done = run_batches(task, blocks, threads)
-    metrics = np.concatenate([part.metrics for part in done], axis=2)
-    distances = _side_by_side([part.distances for part in done])
-    every = np.tile(lanes, len(seed_list))
+        widest = max(part.size for *_, part in batches)
+        task.check_memory(widest + problem.lanes_beside(widest), min(threads, len(batches)))
+    with progress_context("replay", "replaying", progress) as callback:
+        task.progress = callback
+        results = run_batches(task, batches, threads)
+    metrics = np.concatenate([part.metrics for part in results], axis=2)
+    distances = _concatenate_lanes([part.distances for part in results])
+    lane_stepsizes = np.tile(lanes, len(seed_list))
     return Result(
-        stepsizes=every,
+        stepsizes=lane_stepsizes,
         seeds=np.repeat(np.array(seed_list, np.int64), len(lanes)),
-        status=[status for part in done for status in part.status],
+        status=[status for part in results for status in part.status],
         steps=prepared.plan.evaluated,
         times=prepared.times,
         gradients=prepared.gradients,
@@ -189,32 +201,35 @@ def replay(
         gradient_norm=np.sqrt(metrics[:, 1]),
         accuracy=metrics[:, 2],
         test_loss=metrics[:, 3],
-        models=np.concatenate([part.models for part in done], axis=1),
-        views=make_views(distances, every, count_diagnostics(parts)) if views else None,
+        models=np.concatenate([part.models for part in results], axis=1),
+        views=make_views(distances, lane_stepsizes, count_diagnostics(parts)) if views else None,
     )
 
 
-def _lanes_a_block(problem: Problem, n_lanes: int, threads: int) -> int:
-    """Return how many lanes are computed together."""
-    if problem.dim >= _LARGE and not problem.gains_by_lanes:
+def _lanes_per_batch(problem: Problem, n_lanes: int, threads: int) -> int:
+    """Return the number of lanes that are computed together."""
+    if problem.dim >= _LARGE_DIM and not problem.gains_by_lanes:
         return 1
-    return min(_LANES_A_BLOCK, -(-n_lanes // (threads if problem.gains_by_threads else 1)))
+    return min(_MAX_BATCH_LANES, -(-n_lanes // (threads if problem.gains_by_threads else 1)))
 
 
 def _check_work(trace: Trace, work: Work) -> None:
-    """Refuse jobs of other sizes than those of the trace, which had taken other times."""
+    """Raise AsgradError if the recipe's job sizes differ from the trace's, whose times they set."""
     try:
-        own = parts_of("replay", trace.recipe, trace.header).work
+        trace_work = parts_of("replay", trace.recipe, trace.header).work
     except AsgradError:
-        return  # it has parts that only its user knows
+        return  # the trace's recipe has user-defined parts
     n = trace.n_workers
-    asked, usual = work.gradients(n), own.gradients(n) if own else np.ones(n, np.int16)
-    if (asked == usual).all() or (trace.jobs.work != usual[trace.jobs.worker]).any():
-        return  # a method that says itself how large jobs are leaves only η to the recipe
-    said = usual.tolist() if np.ptp(usual) else usual[:1].tolist()
+    requested, recorded = (
+        work.gradients(n),
+        trace_work.gradients(n) if trace_work else np.ones(n, np.int16),
+    )
+    if (requested == recorded).all() or (trace.jobs.work != recorded[trace.jobs.worker]).any():
+        return  # the sizes match, or the method sets them and the recipe contributes only η
+    sizes = recorded.tolist() if np.ptp(recorded) else recorded[:1].tolist()
     raise AsgradError(
-        f"replay: +{label(work)} must have n={'/'.join(map(str, said))}, as many "
-        "gradients as the trace's jobs are made of; simulate a run with other jobs anew."
+        f"replay: +{label(work)} must have n={'/'.join(map(str, sizes))}, the number of "
+        "gradients per job in the trace; simulate a new trace to change the job size."
     )
 
 
@@ -226,34 +241,36 @@ def replayed_models(
     *,
     dtype: str | None = None,
 ) -> Iterator[np.ndarray]:
-    """Yield x_s, of shape (dim,), for each of some rising steps, as `replay` computes it.
+    """Yield x_s, of shape (dim,), for each of the ascending `steps`, as `replay` computes it.
 
-    Nothing is evaluated. An array is valid until the next one is asked for.
+    Nothing is evaluated. Each array is valid only until the next one is requested.
     """
     parts = parts_of("replay", trace.recipe, trace.header).fitted(
         problem.dim, problem.shapes, problem.n_workers
     )
-    task = _task(prepare(trace, problem, 0, dtype), parts, None)
+    task = _make_task(prepare(trace, problem, 0, dtype), parts, None)
     task.check_memory(1, 1)
     blocks = task.blocks(np.array([stepsize]))
     key = stream_key(trace.header.seed, Purpose.GRADIENT)
-    go_on, calls = task.get_loop()
+    loop, calls = task.get_loop()
     cursor = np.zeros(N_CURSORS, np.int64)
     for step in steps:
         cursor[PAUSE] = step - cursor[STEP]
         with np.errstate(all="ignore"):
-            go_on(calls, task.packed, key, task.plan, task.rules, blocks, cursor)
+            loop(calls, task.packed, key, task.plan, task.rules, blocks, cursor)
         yield task.model(blocks, step)[:, 0]
 
 
-def _task(prepared: Prepared, parts: Parts, x0: np.ndarray | None, views: bool = False) -> ReplayTask:
-    """Return what every block of lanes needs."""
+def _make_task(
+    prepared: Prepared, parts: Parts, x0: np.ndarray | None, views: bool = False
+) -> ReplayTask:
+    """Return the task that all batches of lanes share."""
     problem, trace = prepared.problem, prepared.trace
     if trace.header.own_models:
         return make_gossip_task(prepared, parts, resolve_x0("replay", problem, x0))
     run = make_run_constants(problem, lambda: trace.summary.tau_c, trace.header.bound)
-    again = not strays_of(parts.encoder)  # a worker's own model is not kept for later
-    plan, n_slots, n_entries = prepared.planned(n_remembered(parts.encoder) > 0, views, again)
+    last_use = not strays_of(parts.encoder)  # local models are not stored for later steps
+    plan, n_slots, n_entries = prepared.planned(n_remembered(parts.encoder) > 0, views, last_use)
     return ReplayTask(
         problem=problem,
         plan=plan,
@@ -267,17 +284,17 @@ def _task(prepared: Prepared, parts: Parts, x0: np.ndarray | None, views: bool =
     )
 
 
-def _side_by_side(parts: list[np.ndarray]) -> np.ndarray:
-    """Return arrays as one, joined along the last axis; one alone as it is."""
+def _concatenate_lanes(parts: list[np.ndarray]) -> np.ndarray:
+    """Concatenate arrays along the last axis, without copying a single array."""
     return np.concatenate(parts, axis=-1) if len(parts) > 1 else parts[0]
 
 
 def make_run_constants(
     problem: Problem, concurrency: Callable[[], int], known: Mapping[str, Any]
 ) -> RunConstants:
-    """Return what parts may take from a run on this problem; L is computed only if it is asked for.
+    """Return the run constants (τ_C, n, L) for a problem; each is computed only on demand.
 
-    `known` has what the run has bound before, among whatever else.
+    Values in `known` take precedence, and its other keys are ignored.
     """
     return RunConstants(
         known,
@@ -287,16 +304,18 @@ def make_run_constants(
     )
 
 
-def make_kernel_parameters(parts: Parts, run: Mapping[str, float], problem: Problem) -> KernelParameters:
-    """Return the parameters of the kernels."""
-    nothing = np.zeros(1)
+def make_kernel_parameters(
+    parts: Parts, run: Mapping[str, float], problem: Problem
+) -> KernelParameters:
+    """Return the kernel parameters of a recipe, given the run constants `run`."""
+    unused = np.zeros(1)
     encoder, correction, schedule = parts.encoder, parts.correction, parts.schedule
     return KernelParameters(
         parts.stepsize.numbers(parts.stepsize.parameters(run)),
-        encoder.numbers(encoder.parameters()) if encoder else nothing,
-        correction.numbers(correction.parameters()) if correction else nothing,
+        encoder.numbers(encoder.parameters()) if encoder else unused,
+        correction.numbers(correction.parameters()) if correction else unused,
         parts.optimizer.numbers(parts.optimizer.parameters()),
-        schedule.numbers(schedule.parameters()) if schedule else nothing,
+        schedule.numbers(schedule.parameters()) if schedule else unused,
         encodes=parts.encoder is not None,
         corrects=parts.correction is not None,
         schedules=schedule is not None,
@@ -312,15 +331,15 @@ def make_kernel_parameters(parts: Parts, run: Mapping[str, float], problem: Prob
     )
 
 
-def resolve_threads(owner: str, threads: int | None) -> int:
-    """Return the number of threads; by default one a processor."""
+def resolve_threads(caller: str, threads: int | None) -> int:
+    """Return the validated number of threads, which defaults to the number of CPUs."""
     if threads is None:
         return cpu_count()
-    return check_integer(owner, "threads", threads, minimum=1)
+    return check_integer(caller, "threads", threads, minimum=1)
 
 
-def resolve_x0(owner: str, problem: Problem, x0: np.ndarray | None) -> np.ndarray:
-    """Return x_0, checked; by default the problem's own."""
+def resolve_x0(caller: str, problem: Problem, x0: np.ndarray | None) -> np.ndarray:
+    """Return the validated initial model, which defaults to the problem's."""
     if x0 is None:
         return checked_model(type(problem).__name__, problem.x0, problem.dim)
-    return checked_model(owner, x0, problem.dim)
+    return checked_model(caller, x0, problem.dim)

@@ -1,4 +1,4 @@
-"""What a replay comes to."""
+"""The result of a replay."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from asgrad.errors import pluralize
 
 
 class Status(StrEnum):
-    """How a lane ended."""
+    """Final status of a lane."""
 
     FINISHED = "finished"
     DIVERGED = "diverged"
@@ -20,35 +20,37 @@ class Status(StrEnum):
 
 @dataclass(frozen=True, eq=False)
 class Result:
-    """A replayed run, lane by lane; lanes are all pairs of a seed and a stepsize, seeds outermost.
+    """The metrics and final models of a replay.
+
+    There is one lane per pair of a seed and a stepsize, ordered by seed and then by stepsize.
 
     Attributes
     ----------
     stepsizes, seeds : numpy.ndarray
-        float64 and int64 of shape (n_lanes,).
+        Stepsize (float64) and seed (int64) of each lane, of shape (n_lanes,).
     status : list of Status
-        "finished", or "diverged": at an evaluation a number was infinite or NaN, or ‖∇f‖ above
-        1e8 · max(1, ‖∇f(x_0)‖); the lane was stopped and its metrics from there on are NaN. Where
-        the problem does not evaluate ∇f, by |f| likewise; without evaluations, if the last model
-        holds an infinite number or NaN.
+        "finished" or "diverged" for each lane. A lane diverges when an evaluation is not finite or
+        ‖∇f‖ exceeds 1e8 · max(1, ‖∇f(x_0)‖). It is then stopped, and its metrics are NaN from that
+        evaluation on. If the problem does not evaluate ∇f, |f| is used instead. Without
+        evaluations, a lane has diverged if its final model is not finite.
     steps : numpy.ndarray
-        int64 of shape (n_evaluations,): the evaluated models x_s.
+        int64 of shape (n_evaluations,): the step index s of each evaluated model x_s.
     times : numpy.ndarray
-        float64 of shape (n_evaluations,): when each came to be, in seconds.
+        float64 of shape (n_evaluations,): the time at which each model was created, in seconds.
     gradients : numpy.ndarray
-        int64 of shape (n_evaluations,): gradients that workers had delivered by then.
+        int64 of shape (n_evaluations,): the number of gradients delivered by that time.
     loss, gradient_norm, accuracy : numpy.ndarray
-        float64 of shape (n_evaluations, n_lanes): f, ‖∇f‖ (NaN where the problem does not evaluate
-        ∇f), and the share of correct predictions on the training data, or on the problem's test
-        rows (NaN where there are no labels).
+        float64 of shape (n_evaluations, n_lanes): f, ‖∇f‖ (NaN if the problem does not evaluate ∇f)
+        and the fraction of correct predictions. Accuracy uses the test set if the problem has one
+        and the training data otherwise; it is NaN without labels.
     test_loss : numpy.ndarray
-        float64 of shape (n_evaluations, n_lanes): the loss on the problem's test rows, without a
-        regulariser; NaN where it has none.
+        float64 of shape (n_evaluations, n_lanes): the loss on the test set, without regularization;
+        NaN if there is no test set.
     models : numpy.ndarray
-        float of shape (dim, n_lanes): the last models; for a diverged lane the first evaluated one
-        that showed it.
-    views : Views, optional
-        How far workers' views were from the model, if that was asked for.
+        Final models, of shape (dim, n_lanes). For a diverged lane, the model at which divergence
+        was detected.
+    views : Views or None
+        Distances between the workers' views and the model, if requested with `views=True`.
     """
 
     stepsizes: np.ndarray
@@ -65,7 +67,7 @@ class Result:
     views: Views | None = None
 
     def __repr__(self) -> str:
-        """What it is, in one line."""
+        """Return a one-line summary."""
         n_diverged = sum(status == Status.DIVERGED for status in self.status)
         return (
             f"<Result of {pluralize(self.stepsizes.size, 'lane')}, {n_diverged} diverged: dim "

@@ -1,4 +1,17 @@
-"""Who computes what when, in virtual time; no gradient."""
+"""Discrete-event simulation of asynchronous methods in virtual time, without gradients.
+
+The modules, in reading order:
+
+- `simulate`: the public functions and the Python driver of the event loop.
+- `event_loop`, `event_queue`: the compiled loop and its priority queue.
+- `state_arrays`, `state_storage`, `capacity`: layout, allocation and size checks of the server
+  state.
+- `server_state`: applies a method's decisions, using `jobs` (job lifecycle), `aggregation` (batch
+  and gradient table), `membership` (offline workers) and `link_queue` (the server's link).
+- `cost`, `stall_detection`: reject runs that are too large or would never end.
+- `gossip`, `gossip_loop`, `gossip_trace`: driver, loops and trace tables of decentralized methods.
+- `header`: the trace header.
+"""
 
 from asgrad.engine.simulation.cost import Cost
 from asgrad.engine.simulation.simulate import expected_cost, simulate

@@ -1,12 +1,13 @@
-"""What becomes of gradients that have arrived: the batch, the table, the steps. Compiled.
+"""Compiled aggregation of arrived gradients: the batch, the gradient table and server steps.
 
-A gradient waits in the batch, for the coming step alone, or in an entry of the table, from which it
-enters every step while the entry has a weight. Both are lists of slots, chained by `link`.
+An applied gradient waits in the batch and enters only the next step. A held gradient is stored in a
+table entry and enters every step while that entry has a nonzero weight. The batch and the entries
+are linked lists of slots, chained by `link`.
 """
 
 from __future__ import annotations
 
-from asgrad.engine.simulation.jobs import drop_job, free_slot, emit_action
+from asgrad.engine.simulation.jobs import drop_job, emit_action, free_slot
 from asgrad.engine.simulation.state_arrays import ActionCode
 from asgrad.kernels import inlined
 from asgrad.trace.tables import JobStatus
@@ -14,7 +15,7 @@ from asgrad.trace.tables import JobStatus
 _USED = int(JobStatus.APPLIED)
 
 _ROW = int(ActionCode.ROW)
-_SHOWN = int(ActionCode.SHOWN)
+_REWEIGHTED = int(ActionCode.REWEIGHTED)
 _STEP = int(ActionCode.STEP)
 _FINISHED = int(ActionCode.FINISHED)
 _APPLIED = int(ActionCode.APPLIED)
@@ -23,11 +24,11 @@ _CLEARED = int(ActionCode.CLEARED)
 
 
 @inlined
-def apply_job(ledger, record, live, slot, weight):
-    """Put an arrived job into the batch of the coming step."""
-    counts, slots = ledger.counts, ledger.slots
-    if live:
-        emit_action(ledger, _APPLIED, slot, -1, weight, 0)
+def apply_job(state, record, training, slot, weight):
+    """Append an arrived job to the batch of the next step."""
+    counts, slots = state.counts, state.slots
+    if training:
+        emit_action(state, _APPLIED, slot, -1, weight, 0)
     elif not record:
         _start_count(slots, slot)
     slots[slot]["weight"] = weight
@@ -37,28 +38,28 @@ def apply_job(ledger, record, live, slot, weight):
     else:
         slots[counts[0]["batch_tail"]]["link"] = slot
     counts[0]["batch_tail"] = slot
-    counts[0]["kept"] += 1
+    counts[0]["stored"] += 1
 
 
 @inlined
 def _start_count(slots, slot):
-    """Let a slot stand for one gradient, the first of those that `_join_last` counts there."""
+    """Initialize the counters with which `_join_last` merges several gradients into one slot."""
     slots[slot]["row"] = 1
     slots[slot]["draw"] = slots[slot]["read_step"]
 
 
 @inlined
-def _join_last(ledger, slot, entry):
-    """Count a held gradient in the slot of its entry's last one, if that is of the same worker.
+def _join_last(state, slot, entry):
+    """Merge a held gradient into the last slot of its entry, which belongs to the same worker.
 
-    Without a record nobody asks for single gradients, and with many workers those of an entry lie
-    far apart in memory. The slot's `row` says for how many gradients it stands that no step has
-    used, `draw` is the sum of the steps that they have read, and `read_step` the first of these.
+    Without a trace, individual gradients are not needed, and merging avoids cache misses when there
+    are many workers. In a merged slot, `row` counts the gradients that no step has used yet, `draw`
+    is the sum of their read steps, and `read_step` is the smallest read step.
     """
-    slots, entries, step = ledger.slots, ledger.entries, ledger.counts[0]["steps"]
+    slots, entries, step = state.slots, state.entries, state.counts[0]["steps"]
     last, weight = entries[entry]["tail"], entries[entry]["weight"]
-    if weight != 0 and _counts_since(ledger, entry, last) < step:
-        _use_gradient(ledger, False, last, entry, _counts_since(ledger, entry, last), step, weight)
+    if weight != 0 and _weighted_since(state, entry, last) < step:
+        _use_gradient(state, False, last, entry, _weighted_since(state, entry, last), step, weight)
     if slots[last]["applied"] != 0:
         slots[last]["applied"] = 0
         slots[last]["row"] = 0
@@ -68,39 +69,39 @@ def _join_last(ledger, slot, entry):
     slots[last]["draw"] += slots[slot]["read_step"]
     slots[last]["read_step"] = min(slots[last]["read_step"], slots[slot]["read_step"])
     slots[last]["since"] = step
-    free_slot(ledger, slot)
+    free_slot(state, slot)
 
 
 @inlined
-def hold_job(ledger, record, live, slot, entry):
-    """Add an arrived job to an entry of the table."""
-    slots, entries = ledger.slots, ledger.entries
-    if live:
-        emit_action(ledger, _HELD, slot, entry, 0.0, entries[entry]["used"])
+def hold_job(state, record, training, slot, entry):
+    """Append an arrived job to a table entry."""
+    slots, entries = state.slots, state.entries
+    if training:
+        emit_action(state, _HELD, slot, entry, 0.0, entries[entry]["used"])
     elif not record:
         _start_count(slots, slot)
         last = entries[entry]["tail"] if entries[entry]["head"] >= 0 else slot
         if last != slot and slots[last]["worker"] == slots[slot]["worker"]:
-            _join_last(ledger, slot, entry)
+            _join_last(state, slot, entry)
             return
     slots[slot]["link"] = -1
-    slots[slot]["since"] = ledger.counts[0]["steps"]
+    slots[slot]["since"] = state.counts[0]["steps"]
     if entries[entry]["head"] < 0:
         entries[entry]["head"] = slot
     else:
         slots[entries[entry]["tail"]]["link"] = slot
     entries[entry]["tail"] = slot
     entries[entry]["touched"] = 1
-    ledger.counts[0]["kept"] += 1
+    state.counts[0]["stored"] += 1
 
 
 @inlined
-def _use_gradient(ledger, record, slot, entry, first_step, end_step, weight):
-    """Note that a job's gradient entered steps first_step <= s < end_step with this weight."""
-    counts, slots, workers, rows = ledger.counts, ledger.slots, ledger.workers, ledger.rows
+def _use_gradient(state, record, slot, entry, first_step, end_step, weight):
+    """Record that a job's gradient entered steps first_step <= s < end_step with `weight`."""
+    counts, slots, workers, rows = state.counts, state.slots, state.workers, state.rows
     if slots[slot]["applied"] == 0:
         slots[slot]["applied"] = 1
-        if not record:  # in a trace the contributions say which jobs were applied
+        if not record:  # a trace derives these sums from its contributions
             worker, n_gradients = slots[slot]["worker"], slots[slot]["row"]
             workers[worker]["applied"] += n_gradients
             workers[worker]["delay"] += n_gradients * first_step - slots[slot]["draw"]
@@ -117,95 +118,96 @@ def _use_gradient(ledger, record, slot, entry, first_step, end_step, weight):
 
 
 @inlined
-def _counts_since(ledger, entry, slot):
-    """Return from which step on a held gradient counts with its entry's present weight."""
-    return max(ledger.slots[slot]["since"], ledger.entries[entry]["since"])
+def _weighted_since(state, entry, slot):
+    """Return the first step in which a held gradient has its entry's current weight."""
+    return max(state.slots[slot]["since"], state.entries[entry]["since"])
 
 
 @inlined
-def weigh_entry(ledger, record, live, entry, weight):
-    """Change the weight of an entry from the coming step on; rows with the old one are closed.
+def weigh_entry(state, record, training, entry, weight):
+    """Set an entry's weight from the next step on, and close the contributions with the old one.
 
-    With many workers the gradients of an entry lie far apart in memory, so they are looked at only
-    where it matters: for the rows of a trace, and when what they were used for comes to its end.
+    With many workers, the gradients of an entry are scattered in memory. They are therefore visited
+    only when a trace is recorded or the weight becomes zero.
     """
-    entries, step = ledger.entries, ledger.counts[0]["steps"]
+    entries, step = state.entries, state.counts[0]["steps"]
     old = entries[entry]["weight"]
     slot = entries[entry]["head"]
     while slot >= 0 and old != 0 and (record or weight == 0):
-        since = _counts_since(ledger, entry, slot)
+        since = _weighted_since(state, entry, slot)
         if since < step:
-            _use_gradient(ledger, record, slot, entry, since, step, old)
-        slot = ledger.slots[slot]["link"]
-    if old == 0 or record or live:
+            _use_gradient(state, record, slot, entry, since, step, old)
+        slot = state.slots[slot]["link"]
+    if old == 0 or record or training:
         entries[entry]["since"] = step
     entries[entry]["weight"] = weight
     entries[entry]["touched"] = 1
 
 
 @inlined
-def clear_entry(ledger, record, live, entry):
-    """Empty an entry; a job that never entered a step is dropped."""
-    slots, entries = ledger.slots, ledger.entries
-    weigh_entry(ledger, record, live, entry, 0.0)
+def clear_entry(state, record, training, entry):
+    """Empty a table entry, dropping the jobs that never entered a step."""
+    slots, entries = state.slots, state.entries
+    weigh_entry(state, record, training, entry, 0.0)
     slot = entries[entry]["head"]
     while slot >= 0:
-        following = slots[slot]["link"]
+        next_slot = slots[slot]["link"]
         if slots[slot]["applied"] == 0:
-            if not (record or live):
-                ledger.counts[0]["dropped"] += slots[slot]["row"] - 1
-            drop_job(ledger, record, live, slot)
+            if not (record or training):
+                state.counts[0]["dropped"] += slots[slot]["row"] - 1
+            drop_job(state, record, training, slot)
         else:
-            free_slot(ledger, slot)
-        ledger.counts[0]["kept"] -= 1
-        slot = following
+            free_slot(state, slot)
+        state.counts[0]["stored"] -= 1
+        slot = next_slot
     entries[entry]["head"] = -1
     entries[entry]["used"] = 0
-    if live:
-        emit_action(ledger, _CLEARED, -1, entry, 0.0, 0)
+    if training:
+        emit_action(state, _CLEARED, -1, entry, 0.0, 0)
 
 
 @inlined
-def take_step(ledger, record, live, now):
-    """Take a step: the jobs of the batch are applied and the batch is emptied."""
-    counts, slots = ledger.counts, ledger.slots
+def take_step(state, record, training, now):
+    """Take a server step: mark the jobs of the batch as applied and empty the batch."""
+    counts, slots = state.counts, state.slots
     step = counts[0]["steps"]
-    if live:
+    if training:
         slot = counts[0]["batch_head"]
         while slot >= 0:
-            emit_action(ledger, _ROW, slot, -1, slots[slot]["weight"], 0)
+            emit_action(state, _ROW, slot, -1, slots[slot]["weight"], 0)
             slot = slots[slot]["link"]
-        for entry in range(ledger.entries.size):
-            if ledger.entries[entry]["touched"] != 0:
-                _tell_entry(ledger, entry)
-        emit_action(ledger, _STEP, -1, -1, 0.0, 0)
+        for entry in range(state.entries.size):
+            if state.entries[entry]["touched"] != 0:
+                _emit_entry(state, entry)
+        emit_action(state, _STEP, -1, -1, 0.0, 0)
     slot = counts[0]["batch_head"]
     while slot >= 0:
-        following = slots[slot]["link"]
-        _use_gradient(ledger, record, slot, -1, step, step + 1, slots[slot]["weight"])
-        if live:
-            emit_action(ledger, _FINISHED, slot, -1, 0.0, _USED)
-        free_slot(ledger, slot)
-        counts[0]["kept"] -= 1
-        slot = following
+        next_slot = slots[slot]["link"]
+        _use_gradient(state, record, slot, -1, step, step + 1, slots[slot]["weight"])
+        if training:
+            emit_action(state, _FINISHED, slot, -1, 0.0, _USED)
+        free_slot(state, slot)
+        counts[0]["stored"] -= 1
+        slot = next_slot
     counts[0]["batch_head"] = -1
-    if live:
-        for entry in range(ledger.entries.size):
-            if ledger.entries[entry]["touched"] != 0:
-                _finish_entry(ledger, entry)
+    if training:
+        for entry in range(state.entries.size):
+            if state.entries[entry]["touched"] != 0:
+                _finish_entry(state, entry)
     if record:
-        ledger.step_times[step] = now
+        state.step_times[step] = now
     counts[0]["steps"] = step + 1
 
 
 @inlined
-def _tell_entry(ledger, entry):
-    """Tell what a table entry that has changed brings into the coming step.
+def _emit_entry(state, entry):
+    """Emit the actions that bring a modified table entry into the next step.
 
-    A gradient that starts to count is told; if it counted before, with another weight, its entry
-    has it already. Where none starts, an entry that has lost its weight, or its gradients, leaves.
+    A gradient used for the first time yields ROW. One whose weight changed yields REWEIGHTED, since
+    the entry's sum already contains it. An entry that lost its weight or its gradients is removed
+    by a REWEIGHTED action with weight 0.
     """
-    entries, slots, step = ledger.entries, ledger.slots, ledger.counts[0]["steps"]
+    entries, slots, step = state.entries, state.slots, state.counts[0]["steps"]
     weight = entries[entry]["weight"]
     carried = 0
     slot = entries[entry]["head"]
@@ -216,26 +218,26 @@ def _tell_entry(ledger, entry):
     starts = False
     slot = entries[entry]["head"]
     while slot >= 0 and weight != 0:
-        if _counts_since(ledger, entry, slot) == step:
-            code = _ROW if slots[slot]["applied"] == 0 else _SHOWN
-            emit_action(ledger, code, slot, entry, weight, carried)
+        if _weighted_since(state, entry, slot) == step:
+            code = _ROW if slots[slot]["applied"] == 0 else _REWEIGHTED
+            emit_action(state, code, slot, entry, weight, carried)
             starts = True
         slot = slots[slot]["link"]
-    gone = weight == 0 or entries[entry]["head"] < 0
-    if not starts and entries[entry]["shown"] != 0 and gone:
-        emit_action(ledger, _SHOWN, -1, entry, 0.0, 1)
-    entries[entry]["shown"] = 0.0 if gone else weight
+    removed = weight == 0 or entries[entry]["head"] < 0
+    if not starts and entries[entry]["last_weight"] != 0 and removed:
+        emit_action(state, _REWEIGHTED, -1, entry, 0.0, 1)
+    entries[entry]["last_weight"] = 0.0 if removed else weight
 
 
 @inlined
-def _finish_entry(ledger, entry):
-    """Note, after a step, which of an entry's gradients it has used for the first time."""
-    slots, step = ledger.slots, ledger.counts[0]["steps"]
-    slot = ledger.entries[entry]["head"]
-    while slot >= 0 and ledger.entries[entry]["weight"] != 0:
-        if slots[slot]["applied"] == 0 and _counts_since(ledger, entry, slot) == step:
+def _finish_entry(state, entry):
+    """Mark the gradients of an entry that the current step used for the first time as applied."""
+    slots, step = state.slots, state.counts[0]["steps"]
+    slot = state.entries[entry]["head"]
+    while slot >= 0 and state.entries[entry]["weight"] != 0:
+        if slots[slot]["applied"] == 0 and _weighted_since(state, entry, slot) == step:
             slots[slot]["applied"] = 1
-            ledger.entries[entry]["used"] = 1
-            emit_action(ledger, _FINISHED, slot, entry, 0.0, _USED)
+            state.entries[entry]["used"] = 1
+            emit_action(state, _FINISHED, slot, entry, 0.0, _USED)
         slot = slots[slot]["link"]
-    ledger.entries[entry]["touched"] = 0
+    state.entries[entry]["touched"] = 0

@@ -1,4 +1,10 @@
-"""What a simulation would take, guessed from its beginning."""
+"""Estimate the time and memory of a simulation from its first jobs.
+
+A recorded job takes 45 bytes, its arrival 16 (freed at the end), a contribution 36 and a step 8.
+Methods with a gradient table write contributions out of order, and sorting them takes another 24
+bytes each. A table that fills slowly writes its contributions late, so the estimate for such a run
+can be a third too low.
+"""
 
 from __future__ import annotations
 
@@ -8,26 +14,26 @@ from typing import NamedTuple
 from asgrad._utils.system import available_memory, check_memory
 from asgrad.errors import AsgradError
 
-BYTES_PER_WORKER = 700  # of a method with a table; of another one 430
-_A_JOB, _A_ROW, _A_STEP = 61, 36, 8  # bytes: the job and its arrival, a contribution, a step
-_A_SORTED_ROW = 24  # bytes besides, where the contributions are sorted at the end
-_NO_LIMIT = 2**61  # a limit on a count that is not there is larger
-_LONG = 600.0  # seconds that are asked about first
-_REMEDY = (
-    "lower steps, jobs or until_time, keep the summary alone (record=False), or insist: "
-    "force=True, on the command line --insist"
+BYTES_PER_WORKER = 700  # for a method with a gradient table; 430 otherwise
+_JOB_BYTES, _ROW_BYTES, _STEP_BYTES = 61, 36, 8  # job with arrival, contribution, step
+_SORT_BYTES = 24  # extra, if contributions are sorted at the end
+_NO_LIMIT = 2**61  # counts at or above this value mean no limit
+_MAX_SECONDS = 600.0  # longer runs require force=True
+_HINT = (
+    "reduce steps, jobs or until_time, keep only the summary (record=False), or pass "
+    "force=True (--force)"
 )
 
 
 class RunLimits(NamedTuple):
-    """Where a run ends: at the first that is reached."""
+    """Limits on steps, arrivals and simulated seconds. A run ends at the first one it reaches."""
 
     steps: int
     jobs: int
     time: float
 
     def share(self, steps: float, arrived: int, now: float) -> float:
-        """Return how much is done of a run that has come so far."""
+        """Return the completed fraction of a run, given its steps, arrivals and current time."""
         shares = (
             steps / self.steps if self.steps else 1.0,
             arrived / self.jobs if self.jobs else 1.0,
@@ -37,69 +43,78 @@ class RunLimits(NamedTuple):
 
 
 class ProgressPoint(NamedTuple):
-    """How far a run has come."""
+    """The counters of a simulation at one point of the run."""
 
     arrived: int
     ended: int
-    """Jobs that arrived, were called off or lost."""
+    """Number of jobs that arrived, were cancelled or were lost."""
     steps: int
     now: float
     rows: int
-    """Of the contributions, and of gradients that are held: theirs are written later."""
+    """Number of contributions, plus held gradients whose contributions are not written yet."""
     seconds: float
-    """Of a processor, since some moment: while others have it nothing goes on, however long."""
+    """CPU time of the simulating thread, which unlike wall-clock time ignores other processes."""
 
 
 class Cost(NamedTuple):
-    """What a simulation would take: an estimate."""
+    """Estimated cost of a simulation."""
 
     jobs: float
-    """Those that end, by an arrival or without; infinity where the beginning comes no nearer to a
-    limit."""
+    """Number of jobs that arrive, are cancelled or are lost; infinity if the first jobs made no
+    progress toward a limit.
+    """
     n_bytes: float
-    """Of memory."""
+    """Memory, in bytes."""
     seconds: float
+    """CPU time, in seconds."""
 
 
 def extrapolate_cost(
-    first: ProgressPoint, last: ProgressPoint, limits: RunLimits, n_workers: int, record: bool, table: bool
+    first: ProgressPoint,
+    last: ProgressPoint,
+    limits: RunLimits,
+    n_workers: int,
+    record: bool,
+    table: bool,
 ) -> Cost:
-    """Return what the run takes if it goes on as from `first` to `last`.
+    """Return the cost of a run that continues at its rate between `first` and `last`.
 
-    `table` says whether the server keeps a table of gradients. It may take long to fill, and then
-    there is at least a row for most jobs.
+    `table` is True if the method has a gradient table. The table may fill slowly, so at least one
+    contribution per arrival is assumed.
     """
     arrived, ended = last.arrived - first.arrived, last.ended - first.ended
-    longer = [math.inf]  # how many times as long as between the points it goes on
+    multiples = [math.inf]  # remaining length per limit, in multiples of the measured interval
     if limits.jobs < _NO_LIMIT and arrived > 0:
-        longer.append((limits.jobs - last.arrived) / arrived)
+        multiples.append((limits.jobs - last.arrived) / arrived)
     if limits.steps < _NO_LIMIT and last.steps > first.steps:
-        longer.append((limits.steps - last.steps) / (last.steps - first.steps))
+        multiples.append((limits.steps - last.steps) / (last.steps - first.steps))
     if math.isfinite(limits.time) and last.now > first.now:
-        longer.append(min((limits.time - last.now) / (last.now - first.now), 1e200))
-    left = max(min(longer), 0.0)
-    jobs = last.ended + left * ended if ended else float(last.ended)
+        multiples.append(min((limits.time - last.now) / (last.now - first.now), 1e200))
+    remaining = max(min(multiples), 0.0)
+    jobs = last.ended + remaining * ended if ended else float(last.ended)
     n_bytes = float(BYTES_PER_WORKER * n_workers)
     if record:
-        kept = _A_ROW * last.rows + _A_STEP * last.steps
+        table_bytes = _ROW_BYTES * last.rows + _STEP_BYTES * last.steps
         if table:
-            kept = (_A_ROW + _A_SORTED_ROW) * max(last.rows, last.arrived) + _A_STEP * last.steps
-        n_bytes += jobs * (_A_JOB + kept / max(last.ended, 1))
+            table_bytes = (_ROW_BYTES + _SORT_BYTES) * max(
+                last.rows, last.arrived
+            ) + _STEP_BYTES * last.steps
+        n_bytes += jobs * (_JOB_BYTES + table_bytes / max(last.ended, 1))
     return Cost(jobs, n_bytes, jobs * (last.seconds - first.seconds) / max(ended, 1))
 
 
 def check_cost(cost: Cost, last: ProgressPoint) -> None:
-    """Refuse a run that memory cannot hold, or that takes long."""
-    if math.isinf(cost.jobs):  # nothing is known
+    """Raise AsgradError if a run would exceed the available memory or take over ten minutes."""
+    if math.isinf(cost.jobs):  # no estimate yet
         return
-    took = cost.seconds
-    time = f"{took:.0f} seconds" if took < 60 else f"{took / 60:.3g} minutes"
-    if took > 7200:
-        time = f"{took / 3600:.3g} hours"
-    run = f"about {cost.jobs:.2g} jobs in about {time} (guessed from the first {last.ended})"
-    check_memory("simulate", run, cost.n_bytes, _REMEDY)
-    if not took <= _LONG:
+    seconds = cost.seconds
+    time = f"{seconds:.0f} seconds" if seconds < 60 else f"{seconds / 60:.3g} minutes"
+    if seconds > 7200:
+        time = f"{seconds / 3600:.3g} hours"
+    run = f"about {cost.jobs:.2g} jobs in about {time} (estimated from the first {last.ended})"
+    check_memory("simulate", run, cost.n_bytes, _HINT)
+    if not seconds <= _MAX_SECONDS:
         raise AsgradError(
             f"simulate: the run would take {run} and {cost.n_bytes / 1e9:.2g} GB of the "
-            f"{available_memory() / 1e9:.2g} GB of memory that are available; {_REMEDY}."
+            f"{available_memory() / 1e9:.2g} GB of available memory; {_HINT}."
         )

@@ -1,7 +1,14 @@
-"""The event loop of the simulator: virtual time, compiled, no gradient.
+"""The compiled event loop of the simulator.
 
-The loop's source is also run as plain Python when a method or the worker times are plain Python
-classes: one loop, two speeds.
+Each iteration of `run` takes the next event, calls the method's rule, applies its decisions and
+starts the jobs of idle workers. Rules are passed as function pointers with one signature, so the
+loop is compiled once for all methods. If the method or the worker times are written in plain
+Python, the same source runs as Python and calls compiled helpers.
+
+Simultaneous events are ordered as follows: turns on the server's link, jobs, membership changes,
+alarms. Arrivals are ordered by the start of their jobs or, over links, by the time they were sent.
+Concurrency is counted after all events of a timestamp. A job that never ends is scheduled at
+infinity, and stays in flight until it is cancelled or its worker goes offline.
 """
 
 from __future__ import annotations
@@ -32,9 +39,16 @@ from asgrad.engine.simulation.link_queue import dequeue_message
 from asgrad.engine.simulation.membership import join_worker, leave_worker
 from asgrad.engine.simulation.server_state import apply_decisions, find_invalid_decision
 from asgrad.engine.simulation.state_arrays import server_state_type
-from asgrad.kernels import KernelPointer, KernelPointerType, compiled, entry_point, inlined, is_compiled
+from asgrad.kernels import (
+    KernelPointer,
+    KernelPointerType,
+    compiled,
+    entry_point,
+    inlined,
+    is_compiled,
+)
 from asgrad.kernels.struct_ref import struct_ref_type
-from asgrad.kernels.timestamps import is_later, due_correction, rounding_error, from_ordinal
+from asgrad.kernels.timestamps import due_correction, from_ordinal, is_later, rounding_error
 from asgrad.kernels.vectors import prefetch
 from asgrad.methods.base import RULE
 from asgrad.times.base import NO_CHANGES, NO_SLOWING, SECONDS, Changes, Clock, Slowing
@@ -42,46 +56,47 @@ from asgrad.times.links import DOWN, delivered_at, received_at
 from asgrad.times.outages import next_change
 from asgrad.times.phases import slowness
 
-# The clock: the present moment; the last job's time; the remainder, which added to the moment gives
-# the true sum of all the times that led to the arrival that is dealt with. An arrival is its job's
-# start plus its time, rounded, to the bit; but what rounding takes is added again once it counts,
-# so that the error does not grow with the number of jobs.
+# Elements of `clock`: the current time, the duration of an invalid job, and the rounding error of
+# the current time. An arrival time is the job's start plus its duration, rounded. The accumulated
+# rounding error is added back once it reaches 2⁻⁴⁶ of the time, so it does not grow with the number
+# of jobs.
 NOW, DURATION, REMAINDER = range(3)
-# What a call of the loop ends with.
+# Status codes returned by the loop.
 GROW, PAUSE, STEPS, JOBS, TIME, STALLED, BAD_TIME, OVERFLOW, CHANGE, INVALID = range(10)
 CONTINUE = -1
 _BUSY = -2
 UNLIMITED = 2**62
-# What waits to be done: nothing; what was decided; workers may have to start a job.
+# Values of counts["pending"]: nothing to do, decisions to apply, or jobs to start.
 _NOTHING, _DECIDED, _STARTING = range(3)
 _INFINITE = np.inf
 
 
 class QueueLayout(NamedTuple):
-    """Where in the tournament the events of each kind begin; from 0 on, the ends of computations.
+    """Index of the first leaf of each event kind in the event queue.
 
-    A kind that a run has not begins where the next one does.
+    The first n_workers leaves hold the ends of computations. A kind that the run does not use has
+    an empty range.
     """
 
     sending: int
-    """Gradients arrive that were on their way, one line a worker."""
+    """Arrivals of gradients in transit, one leaf per worker."""
     turns: int
-    """The server's link is free for who waits, one line each way."""
+    """Times at which the server's link becomes free, one leaf per direction."""
     changes: int
-    """Workers go, or come back, one line a worker."""
+    """Workers going offline or rejoining, one leaf per worker."""
     alarms: int
 
     @classmethod
-    def of(cls, watch: Clock) -> QueueLayout:
-        """Return the lines of a run."""
-        n_workers = watch.scales.size
-        turns = n_workers + watch.links.size
-        changes = turns + (2 if watch.server["seconds"].any() else 0)
-        return cls(n_workers, turns, changes, changes + watch.changes.own.size)
+    def of(cls, clock: Clock) -> QueueLayout:
+        """Return the layout for a run with the given worker times."""
+        n_workers = clock.scales.size
+        turns = n_workers + clock.links.size
+        changes = turns + (2 if clock.server["seconds"].any() else 0)
+        return cls(n_workers, turns, changes, changes + clock.changes.own.size)
 
 
 class TimingModel(NamedTuple):
-    """What the workers' times are computed from, see `Clock`."""
+    """The fields of `Clock` from which the loop computes job durations, and the queue layout."""
 
     scales: np.ndarray
     shape: float
@@ -92,9 +107,9 @@ class TimingModel(NamedTuple):
 
 
 class LoopLimits(NamedTuple):
-    """Where a call of the loop ends: after so many steps, arrivals, at a moment, or for a pause.
+    """Limits on steps, arrivals, time and events for one call of the loop.
 
-    That comes after so many events, since a run may have no arrivals for a long time.
+    `pause` counts all events, because a run may have no arrivals for a long time.
     """
 
     steps: int
@@ -104,53 +119,54 @@ class LoopLimits(NamedTuple):
 
 
 @inlined
-def _take_event(ledger, tree, clock, record, lines, ends):
-    """Take what comes next, at its moment, as far as no one has to be asked; or end the call.
+def _take_event(state, tree, clock, record, lines, ends):
+    """Advance the clock to the next event and process it, up to the call of the method's rule.
 
-    `counts` then says what waits to be done, in `pending`, and which job arrived, in `arriving`.
+    Returns CONTINUE or another status code. `counts["pending"]` then holds the remaining work, and
+    `counts["arriving"]` the slot of the job that arrived.
     """
-    counts = ledger.counts
+    counts = state.counts
     if counts[0]["steps"] >= ends.steps:
         return STEPS
     if counts[0]["arrived"] >= ends.jobs:
         return JOBS
-    if counts[0]["happened"] >= ends.pause:
+    if counts[0]["events"] >= ends.pause:
         return PAUSE
     time = from_ordinal(tree[1]["finish"])
     waits = counts[0]["flying"] > 0 or counts[0]["n_away"] > 0
     if time == _INFINITE and (not waits or ends.time == _INFINITE):
-        return STALLED  # else time passes while the server waits for what never comes
+        return STALLED  # with a time limit, the clock advances to it instead
     if is_later(time, ends.time):
         clock[NOW] = ends.time
         return TIME
     if is_later(time, clock[NOW]):
         counts[0]["max_flying"] = max(counts[0]["max_flying"], counts[0]["flying"])
         clock[NOW] = min(time, ends.time)
-    counts[0]["happened"] += 1
+    counts[0]["events"] += 1
     line = first_leaf(tree, clock[NOW])
     worker = line
-    if line < ledger.workers.size and ledger.links.size == 0:
+    if line < state.workers.size and state.links.size == 0:
         finished = from_ordinal(finish_ordinal(tree, line))
-        clock[REMAINDER] = ledger.workers[line]["remainder"] + (finished - clock[NOW])
+        clock[REMAINDER] = state.workers[line]["remainder"] + (finished - clock[NOW])
     else:
         clock[REMAINDER] = 0.0
         if line < lines.sending or line >= lines.turns:
-            return _take_other(ledger, tree, clock, record, lines, line)
+            return _take_other(state, tree, clock, record, lines, line)
         worker -= lines.sending
-    arrive_job(ledger, record, worker, clock[NOW])
-    if ledger.links.size > 0:
-        reschedule(tree, counts[0]["started"], line, next_delivery(ledger, worker))
+    arrive_job(state, record, worker, clock[NOW])
+    if state.links.size > 0:
+        reschedule(tree, counts[0]["started"], line, next_delivery(state, worker))
         counts[0]["started"] += 1
     counts[0]["pending"] = _DECIDED
     return CONTINUE
 
 
 @inlined
-def _take_other(ledger, tree, clock, record, lines, line):
-    """Take an event that is no arrival, as only runs with links, outages or alarms have."""
-    counts = ledger.counts
+def _take_other(state, tree, clock, record, lines, line):
+    """Process an event other than an arrival; these occur only with links, outages or alarms."""
+    counts = state.counts
     if line >= lines.alarms:
-        ledger.alarms[line - lines.alarms] = _INFINITE
+        state.alarms[line - lines.alarms] = _INFINITE
         reschedule(tree, ALARMS_LAST, line, _INFINITE)
         counts[0]["alarm"] = line - lines.alarms
         counts[0]["arriving"] = -1
@@ -165,51 +181,51 @@ def _take_other(ledger, tree, clock, record, lines, line):
     if line >= lines.turns:
         counts[0]["turns"] = 1
         return CONTINUE
-    send_job(ledger, record, line, clock[NOW])
-    # One that is on its way already keeps its place in line.
-    if ledger.links[line]["head"] == ledger.links[line]["tail"]:
-        reschedule(tree, counts[0]["started"], lines.sending + line, next_delivery(ledger, line))
+    send_job(state, record, line, clock[NOW])
+    # An earlier gradient that is still in transit keeps its position in the queue.
+    if state.links[line]["head"] == state.links[line]["tail"]:
+        reschedule(tree, counts[0]["started"], lines.sending + line, next_delivery(state, line))
         counts[0]["started"] += 1
-    ledger.starting[0] = line
+    state.starting[0] = line
     counts[0]["n_starting"] = 1
     return CONTINUE
 
 
 @inlined
-def _carry_out(ledger, tree, clock, record, lines):
-    """Carry out what was decided, if there is room for it."""
-    counts, out = ledger.counts, ledger.out
+def _apply_pending(state, tree, clock, record, lines):
+    """Validate and apply the decisions in `out`; return CONTINUE or the reason for stopping."""
+    counts, out = state.counts, state.out
     if int(out[0, 0]) >= out.shape[0]:
         return OVERFLOW
-    wrong = find_invalid_decision(ledger)
-    if wrong > 0:
-        counts[0]["draw"] = wrong
+    invalid = find_invalid_decision(state)
+    if invalid > 0:
+        counts[0]["draw"] = invalid
         return INVALID
-    if lacks_capacity(ledger, record, False):
+    if lacks_capacity(state, record, False):
         return GROW
-    apply_decisions(ledger, record, False, False, clock[NOW])
+    apply_decisions(state, record, False, False, clock[NOW])
     for i in range(counts[0]["n_alarmed"]):
-        alarm = ledger.alarmed[i]
-        reschedule(tree, ALARMS_LAST, lines.alarms + alarm, ledger.alarms[alarm])
+        alarm = state.alarmed[i]
+        reschedule(tree, ALARMS_LAST, lines.alarms + alarm, state.alarms[alarm])
     return CONTINUE
 
 
 @inlined
-def _begin(ledger, tree, clock, record, lines, worker):
-    """Let a worker take its next job; return the job's slot, −1 for none, `_BUSY` if it has one."""
-    if ledger.links.size > 0 and ledger.links[worker]["head"] < 0:
+def _start_job(state, tree, clock, record, lines, worker):
+    """Start a worker's next job; return its slot, −1 if there is none, or `_BUSY`."""
+    if state.links.size > 0 and state.links[worker]["head"] < 0:
         line = lines.sending + worker
-        if from_ordinal(finish_ordinal(tree, line)) < _INFINITE:  # what was on its way was called off
-            reschedule(tree, ledger.counts[0]["started"], line, _INFINITE)
-    if ledger.workers[worker]["running"] >= 0:
+        if from_ordinal(finish_ordinal(tree, line)) < _INFINITE:  # the job in transit was cancelled
+            reschedule(tree, state.counts[0]["started"], line, _INFINITE)
+    if state.workers[worker]["running"] >= 0:
         return _BUSY
-    return next_job(ledger, record, worker, clock[NOW])
+    return next_job(state, record, worker, clock[NOW])
 
 
 @inlined
-def _schedule(ledger, tree, scales, clock, worker, slot, duration):
-    """Say when a worker will have finished the job that it has begun, if any; False: it is bad."""
-    counts, slots, workers = ledger.counts, ledger.slots, ledger.workers
+def _schedule_finish(state, tree, scales, clock, worker, slot, duration):
+    """Schedule the end of a worker's new job, if any; return False for an invalid duration."""
+    counts, slots, workers = state.counts, state.slots, state.workers
     finish = _INFINITE
     if slot >= 0:
         if not duration >= 0:
@@ -218,39 +234,39 @@ def _schedule(ledger, tree, scales, clock, worker, slot, duration):
             clock[DURATION] = duration
             return False
         now, remainder = slots[slot]["start_time"], clock[REMAINDER]
-        again = due_correction(now, remainder)
-        duration += again
+        correction = due_correction(now, remainder)
+        duration += correction
         finish = now + duration
-        if finish < _INFINITE:  # a job that never ends leaves no remainder
-            workers[worker]["remainder"] = remainder - again + rounding_error(now, duration)
+        if finish < _INFINITE:  # a job that never ends has no rounding error
+            workers[worker]["remainder"] = remainder - correction + rounding_error(now, duration)
     reschedule(tree, counts[0]["started"], worker, finish)
     counts[0]["started"] += 1
     if is_large(tree):
-        # Over links a worker begins a job when its last has arrived, and is idle when that is sent.
-        has_sent = ledger.links.size > 0 and slot >= 0
-        _prefetch_events(ledger, tree, scales, worker + has_sent * workers.size)
+        # With links, a worker starts a job after an arrival and becomes idle after sending.
+        has_sent = state.links.size > 0 and slot >= 0
+        _prefetch_events(state, tree, scales, worker + has_sent * workers.size)
     return True
 
 
 @inlined
-def _prefetch_events(ledger, tree, scales, line):
-    """Prefetch what coming events will touch, after one of `line`.
+def _prefetch_events(state, tree, scales, line):
+    """Prefetch the memory that upcoming events will access, after an event at leaf `line`.
 
-    With many workers an event misses the cache a dozen times. The first among a 64th of the lines
-    is some 64 events away; it can have changed only in the part of the tree around `line`. A job's
-    slot is asked for later, when its worker's record is there.
+    With many workers, an event causes about a dozen cache misses. The earliest of 1/64 of the
+    leaves is about 64 events away, and it can have changed only in the subtree that contains
+    `line`. Job slots are prefetched later, when the worker's record is in the cache.
     """
-    slots, workers, entries, links = ledger.slots, ledger.workers, ledger.entries, ledger.links
+    slots, workers, entries, links = state.slots, state.workers, state.entries, state.links
     coming = first_in_subtree(tree, line, 64) % workers.size
     prefetch(workers, coming)
     prefetch(scales, coming)
     prefetch_matches(tree, coming)
     if links.size > 0:
         prefetch(links, coming)
-        prefetch(links, coming + 1)  # a record may lie in two lines
-        prefetch(ledger.presence, coming)
+        prefetch(links, coming + 1)  # a record may span two cache lines
+        prefetch(state.presence, coming)
         prefetch_matches(tree, workers.size + coming)
-    # Where a table has an entry a worker, or two, the first and the last of them begin here.
+    # A table has one or two entries per worker; this is the offset of the last n_workers.
     others = entries.size - workers.size
     if others >= 0:
         prefetch(entries, coming)
@@ -259,7 +275,7 @@ def _prefetch_events(ledger, tree, scales, line):
     slot = workers[sooner]["running"]
     if links.size > 0:
         slot = max(0, slot if slot >= 0 else links[sooner]["head"])
-        prefetch(ledger.transit, slot)
+        prefetch(state.transit, slot)
     if slot >= 0:
         prefetch(slots, slot)
         if others >= 0:
@@ -267,107 +283,115 @@ def _prefetch_events(ledger, tree, scales, line):
             prefetch(slots, max(0, entries[others + sooner]["tail"]))
 
 
-_LEDGER, _TREE, _ENDS = server_state_type(), typeof(np.zeros(1, TREE)), typeof(LoopLimits(1, 1, 1.0, 1))
+_STATE, _TREE, _ENDS = (
+    server_state_type(),
+    typeof(np.zeros(1, TREE)),
+    typeof(LoopLimits(1, 1, 1.0, 1)),
+)
 _CLOCK, _LINES = types.float64[::1], typeof(QueueLayout(1, 1, 1, 1))
 _SLOWING, _CHANGES = struct_ref_type(NO_SLOWING), struct_ref_type(NO_CHANGES)
 
 
 @inlined
-def _n_jobs(ledger, worker):
-    """Count the unfinished jobs of a worker."""
-    n_jobs = 1 if ledger.workers[worker]["running"] >= 0 else 0
-    slot = ledger.workers[worker]["head"]
+def _count_jobs(state, worker):
+    """Return the number of unfinished jobs of a worker."""
+    n_jobs = 1 if state.workers[worker]["running"] >= 0 else 0
+    slot = state.workers[worker]["head"]
     while slot >= 0:
         n_jobs += 1
-        slot = ledger.slots[slot]["link"]
-    slot = ledger.links[worker]["head"] if ledger.links.size > 0 else -1
+        slot = state.slots[slot]["link"]
+    slot = state.links[worker]["head"] if state.links.size > 0 else -1
     while slot >= 0:
         n_jobs += 1
-        slot = ledger.slots[slot]["link"]
+        slot = state.slots[slot]["link"]
     return n_jobs
 
 
-CHANGING = types.int64(_LEDGER, _TREE, _CHANGES, types.int64, _CLOCK, types.boolean, _LINES)
+CHANGING = types.int64(_STATE, _TREE, _CHANGES, types.int64, _CLOCK, types.boolean, _LINES)
 
 
 @compiled(CHANGING)
-def change_membership(ledger, tree, changes, key, clock, record, lines):
-    """Let the worker whose turn it is go, or come back, if there is room for what follows."""
-    counts = ledger.counts
+def change_membership(state, tree, changes, key, clock, record, lines):
+    """Take worker `counts["worker"]` offline or bring it back; return a status code."""
+    counts = state.counts
     worker, now = counts[0]["worker"], clock[NOW]
     counts[0]["n_orphans"] = 0
-    if ledger.presence[worker]["away"] == 0:
-        counts[0]["n_orphans"] = _n_jobs(ledger, worker)
-    ledger.out[0, 0] = 0
-    full = lacks_capacity(ledger, record, False)
+    if state.presence[worker]["away"] == 0:
+        counts[0]["n_orphans"] = _count_jobs(state, worker)
+    state.out[0, 0] = 0
+    full = lacks_capacity(state, record, False)
     if full:
         return GROW
     counts[0]["n_orphans"] = 0
     counts[0]["n_alarmed"] = 0
     counts[0]["arriving"] = -1
-    if ledger.presence[worker]["away"] == 0:
-        leave_worker(ledger, record, worker, now)
-        ledger.starting[counts[0]["n_starting"]] = worker  # so that it is seen to be idle
+    if state.presence[worker]["away"] == 0:
+        leave_worker(state, record, worker, now)
+        state.starting[counts[0]["n_starting"]] = worker  # clears its leaf in the queue
         counts[0]["n_starting"] += 1
     else:
-        join_worker(ledger, record, False, worker, now)
+        join_worker(state, record, False, worker, now)
     reschedule(tree, CHANGES_LAST, lines.changes + worker, next_change(changes, key, worker))
     counts[0]["pending"] = _STARTING
-    if counts[0]["flying"] == 0 and counts[0]["n_away"] == 0 and ledger.alarms.size == 0:
+    if counts[0]["flying"] == 0 and counts[0]["n_away"] == 0 and state.alarms.size == 0:
         return STALLED
     return CONTINUE
 
 
-TURNING = types.void(_LEDGER, _TREE, types.float64, _LINES)
+TURNING = types.void(_STATE, _TREE, types.float64, _LINES)
 
 
 @compiled(TURNING)
-def serve_link(ledger, tree, now, lines):
-    """Where the server's link is free let the next message go, and say when it is free again."""
-    counts, slots, starting = ledger.counts, ledger.slots, ledger.starting
-    links, server, transit = ledger.links, ledger.server, ledger.transit
-    for way in range(server.size):
-        slot = server[way]["head"]
-        if slot >= 0 and not is_later(server[way]["free"], now):
+def serve_link(state, tree, now, lines):
+    """Send the next message in each free direction of the server's link, and reschedule it."""
+    counts, slots, starting = state.counts, state.slots, state.starting
+    links, server, transit = state.links, state.server, state.transit
+    for direction in range(server.size):
+        slot = server[direction]["head"]
+        if slot >= 0 and not is_later(server[direction]["free"], now):
             dequeue_message(transit, server, slot)
             worker = slots[slot]["worker"]
-            if way == DOWN:
+            if direction == DOWN:
                 transit[slot]["ready"] = received_at(links, server, worker, now)
                 starting[counts[0]["n_starting"]] = worker
                 counts[0]["n_starting"] += 1
             else:
                 transit[slot]["delivered"] = delivered_at(links, server, worker, now)
                 if links[worker]["head"] == slot:
-                    moment = transit[slot]["delivered"]
-                    reschedule(tree, counts[0]["started"], lines.sending + worker, moment)
+                    timestamp = transit[slot]["delivered"]
+                    reschedule(tree, counts[0]["started"], lines.sending + worker, timestamp)
                     counts[0]["started"] += 1
-        free = server[way]["free"] if server[way]["head"] >= 0 else _INFINITE
-        if from_ordinal(finish_ordinal(tree, lines.turns + way)) != free:
-            reschedule(tree, 0, lines.turns + way, free)  # of one moment it comes first
+        free = server[direction]["free"] if server[direction]["head"] >= 0 else _INFINITE
+        if from_ordinal(finish_ordinal(tree, lines.turns + direction)) != free:
+            reschedule(tree, 0, lines.turns + direction, free)  # ticket 0 wins all ties
     counts[0]["turns"] = 0
 
 
 class EventCalls(NamedTuple):
-    """The functions that the event loop calls, or the addresses of compiled ones.
+    """The functions that the event loop calls, or pointers to their compiled versions.
 
-    Where all workers stay nobody calls `change_membership`, and it is not compiled; nor is `serve_link` where
-    the server's link is never busy.
+    `change` is compiled only for runs with outages, and `serve_link` only if the server's link has
+    a finite bandwidth.
     """
 
     rule: Any
-    """Of the method."""
+    """The method's decision rule."""
     seconds: Any
-    """Of the worker times."""
+    """The kernel of the worker times."""
     change: Any
-    take_turns: Any
+    serve_link: Any
 
 
 _SIGNATURE = types.int64(
-    types.NamedTuple([KernelPointerType(kind) for kind in (RULE, SECONDS, CHANGING, TURNING)], EventCalls),
-    _LEDGER,
+    types.NamedTuple(
+        [KernelPointerType(kind) for kind in (RULE, SECONDS, CHANGING, TURNING)], EventCalls
+    ),
+    _STATE,
     _TREE,
     types.int64[::1],  # the method's state
-    struct_ref_type(TimingModel(np.zeros(1), 1.0, 1, NO_SLOWING, NO_CHANGES, QueueLayout(1, 1, 1, 1))),
+    struct_ref_type(
+        TimingModel(np.zeros(1), 1.0, 1, NO_SLOWING, NO_CHANGES, QueueLayout(1, 1, 1, 1))
+    ),
     _CLOCK,
     types.boolean,  # record
     _ENDS,
@@ -375,16 +399,19 @@ _SIGNATURE = types.int64(
 
 
 @compiled(_SIGNATURE)
-def run(calls, ledger, tree, state, pace, clock, record, ends):
-    """Play events until a limit, a lack of room or a pause; everything is left ready to go on."""
-    counts, slots, out = ledger.counts, ledger.slots, ledger.out
+def run(calls, state, tree, method_state, timing, clock, record, ends):
+    """Process events until a limit, a pause, an error or a full array; return the status code.
+
+    After PAUSE or GROW, calling the function again continues the run.
+    """
+    counts, slots, out = state.counts, state.slots, state.out
     status = CONTINUE
     while status == CONTINUE:
         if counts[0]["pending"] == _NOTHING:
-            status = _take_event(ledger, tree, clock, record, pace.lines, ends)
+            status = _take_event(state, tree, clock, record, timing.lines, ends)
             if status == CHANGE:
                 status = calls.change(
-                    ledger, tree, pace.changes, pace.key, clock, record, pace.lines
+                    state, tree, timing.changes, timing.key, clock, record, timing.lines
                 )
             if status != CONTINUE:
                 break
@@ -395,90 +422,97 @@ def run(calls, ledger, tree, state, pace, clock, record, ends):
                 if slot >= 0:
                     out[0, 2] = clock[NOW] - slots[slot]["start_time"]
                     worker, read_step = slots[slot]["worker"], slots[slot]["read_step"]
-                    calls.rule(state, worker, read_step, counts[0]["steps"], out)
+                    calls.rule(method_state, worker, read_step, counts[0]["steps"], out)
                 else:
                     out[0, 2] = np.nan
-                    calls.rule(state, -1 - counts[0]["alarm"], -1, counts[0]["steps"], out)
+                    calls.rule(method_state, -1 - counts[0]["alarm"], -1, counts[0]["steps"], out)
         if counts[0]["pending"] == _DECIDED:
-            status = _carry_out(ledger, tree, clock, record, pace.lines)
+            status = _apply_pending(state, tree, clock, record, timing.lines)
             if status != CONTINUE:
                 break
         counts[0]["pending"] = _NOTHING
         if counts[0]["turns"] != 0:
-            calls.take_turns(ledger, tree, clock[NOW], pace.lines)
+            calls.serve_link(state, tree, clock[NOW], timing.lines)
         for i in range(counts[0]["n_starting"]):
-            worker = ledger.starting[i]
-            slot = _begin(ledger, tree, clock, record, pace.lines, worker)
+            worker = state.starting[i]
+            slot = _start_job(state, tree, clock, record, timing.lines, worker)
             if slot == _BUSY:
                 continue
             duration = 0.0
             if slot >= 0:
                 draw, start = slots[slot]["draw"], slots[slot]["start_time"]
-                duration = calls.seconds(pace.scales, pace.shape, pace.key, worker, draw, start)
-                duration *= slowness(pace.slowing, pace.key, worker, draw, start)
+                duration = calls.seconds(
+                    timing.scales, timing.shape, timing.key, worker, draw, start
+                )
+                duration *= slowness(timing.slowing, timing.key, worker, draw, start)
                 duration *= slots[slot]["work"]
-            if not _schedule(ledger, tree, pace.scales, clock, worker, slot, duration):
+            if not _schedule_finish(state, tree, timing.scales, clock, worker, slot, duration):
                 return BAD_TIME
     counts[0]["max_flying"] = max(counts[0]["max_flying"], counts[0]["flying"])
     return status
 
 
 class EventLoop(NamedTuple):
-    """The event loop, and what it calls."""
+    """The event loop together with the functions that it calls."""
 
     run: Callable[..., int]
     calls: EventCalls
 
     @classmethod
     def of(cls, rule: Any, seconds: Any, lines: QueueLayout) -> EventLoop:
-        """Return the compiled loop, or its source as plain Python where a function is plain Python.
+        """Return the compiled loop, or its Python version if `rule` or `seconds` is plain Python.
 
-        The pieces that it calls are machine code there as well.
+        The helpers of the Python version are still compiled.
         """
         compiles = is_compiled(rule) and is_compiled(seconds)
-        made: Callable[..., Any] = KernelPointer if compiles else entry_point
-        own = (
-            made(change_membership, CHANGING) if lines.changes < lines.alarms else 0,
-            made(serve_link, TURNING) if lines.turns < lines.changes else 0,
+        bind: Callable[..., Any] = KernelPointer if compiles else entry_point
+        optional = (
+            bind(change_membership, CHANGING) if lines.changes < lines.alarms else 0,
+            bind(serve_link, TURNING) if lines.turns < lines.changes else 0,
         )
         if compiles:
-            calls = EventCalls(KernelPointer(rule, RULE), KernelPointer(seconds, SECONDS), *own)
+            calls = EventCalls(
+                KernelPointer(rule, RULE), KernelPointer(seconds, SECONDS), *optional
+            )
             return cls(entry_point(run, _SIGNATURE), calls)
-        return cls(_run_in_python(), EventCalls(rule, seconds, *own))
+        return cls(_run_in_python(), EventCalls(rule, seconds, *optional))
 
     @property
     def is_compiled(self) -> bool:
-        """Whether it is machine code."""
+        """Whether the loop is compiled."""
         return isinstance(self.calls.rule, KernelPointer)
 
 
 @cache
 def _run_in_python() -> Callable[..., int]:
-    """Return the source of `run` as plain Python, over compiled pieces."""
+    """Return `run` as a Python function that calls compiled helpers."""
     i8, f8, flag = types.int64, types.float64, types.boolean
-    pieces = {
-        _take_event: i8(_LEDGER, _TREE, _CLOCK, flag, _LINES, _ENDS),
-        _carry_out: i8(_LEDGER, _TREE, _CLOCK, flag, _LINES),
-        _begin: i8(_LEDGER, _TREE, _CLOCK, flag, _LINES, i8),
-        _schedule: flag(_LEDGER, _TREE, f8[::1], _CLOCK, i8, i8, f8),
+    signatures = {
+        _take_event: i8(_STATE, _TREE, _CLOCK, flag, _LINES, _ENDS),
+        _apply_pending: i8(_STATE, _TREE, _CLOCK, flag, _LINES),
+        _start_job: i8(_STATE, _TREE, _CLOCK, flag, _LINES, i8),
+        _schedule_finish: flag(_STATE, _TREE, f8[::1], _CLOCK, i8, i8, f8),
         slowness: f8(_SLOWING, i8, i8, i8, f8),
     }
-    names = {piece.py_func.__name__: entry_point(piece, kind) for piece, kind in pieces.items()}
+    names = {
+        helper.py_func.__name__: entry_point(helper, signature)
+        for helper, signature in signatures.items()
+    }
     return FunctionType(run.py_func.__code__, {**globals(), **names})
 
 
-@compiled(types.void(_LEDGER, _TREE, _CHANGES, types.int64, _LINES))
-def schedule_initial_events(ledger, tree, changes, key, lines):
-    """Enter the first alarms, and when each worker goes first, into the tournament."""
-    for alarm in range(ledger.alarms.size):
-        reschedule(tree, ALARMS_LAST, lines.alarms + alarm, ledger.alarms[alarm])
+@compiled(types.void(_STATE, _TREE, _CHANGES, types.int64, _LINES))
+def schedule_initial_events(state, tree, changes, key, lines):
+    """Insert the initial alarms and each worker's first outage into the event queue."""
+    for alarm in range(state.alarms.size):
+        reschedule(tree, ALARMS_LAST, lines.alarms + alarm, state.alarms[alarm])
     for worker in range(changes.own.size):
-        moment = next_change(changes, key, worker)
-        reschedule(tree, CHANGES_LAST, lines.changes + worker, moment)
+        timestamp = next_change(changes, key, worker)
+        reschedule(tree, CHANGES_LAST, lines.changes + worker, timestamp)
 
 
-@compiled(types.void(_LEDGER, types.boolean))
-def close_entries(ledger, record):
-    """At the end of a run, note the steps that the gradients still held have entered."""
-    for entry in range(ledger.entries.size):
-        weigh_entry(ledger, record, False, entry, 0.0)
+@compiled(types.void(_STATE, types.boolean))
+def close_entries(state, record):
+    """Record the contributions of the gradients that are still held at the end of a run."""
+    for entry in range(state.entries.size):
+        weigh_entry(state, record, False, entry, 0.0)

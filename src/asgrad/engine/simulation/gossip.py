@@ -1,8 +1,8 @@
-"""Runs without a server in virtual time, and what becomes of them: a trace like any other.
+"""Simulation of decentralized (gossip) methods.
 
-The mean of the models moves by the workers' gradients, and by nothing else, since gossip keeps
-means. So jobs, contributions and steps say of it what they say of a server's model; the mixings say
-what is different.
+Gossip preserves the mean of the models, so the mean changes only through the workers' gradients.
+The jobs, contributions and steps of the trace describe this mean just as they describe a server's
+model. The mixings table records the communication.
 """
 
 from __future__ import annotations
@@ -14,14 +14,21 @@ import numpy as np
 from asgrad._utils.system import check_memory
 from asgrad.engine.simulation.cost import RunLimits
 from asgrad.engine.simulation.event_loop import UNLIMITED
-from asgrad.engine.simulation.gossip_loop import BAD_DURATION, PairwiseState, GossipTiming, simulate_pairs, simulate_rounds, bind_loop
+from asgrad.engine.simulation.gossip_loop import (
+    BAD_DURATION,
+    GossipTiming,
+    PairwiseState,
+    bind_loop,
+    simulate_pairs,
+    simulate_rounds,
+)
 from asgrad.engine.simulation.gossip_trace import (
     GossipRecord,
     make_absences,
+    make_gossip_tables,
     record_pairs,
     record_rounds,
     round_step_times,
-    make_gossip_tables,
     with_interrupted,
 )
 from asgrad.engine.simulation.header import make_header
@@ -36,8 +43,8 @@ from asgrad.times.base import endless, refused_seconds
 from asgrad.times.outages import outages_until
 from asgrad.trace import Trace
 
-_AT_ONCE = 1 << 10  # jobs at first; each time twice as many
-_BYTES_A_JOB = 250  # with what is worked with
+_FIRST_CHUNK = 1 << 10  # jobs in the first chunk; each further chunk doubles in size
+_BYTES_PER_JOB = 250  # including temporary arrays
 
 
 def simulate_gossip(
@@ -46,193 +53,202 @@ def simulate_gossip(
     n_workers: int,
     seed: int,
     limits: RunLimits,
-    tell: Callable[[float], None] | None = None,
+    callback: Callable[[float], None] | None = None,
     force: bool = False,
 ) -> Trace:
-    """Return the trace of a method without a server, as `simulate` says."""
+    """Return the trace of a decentralized method. See `simulate` for the parameters."""
     method = recipe.method
     assert isinstance(method, Gossip)
     method.check_encoder(recipe.encoder if method.own_models else None)
     network = network_of(method, n_workers)
-    clock = times.sized(recipe.code_bytes).begin(n_workers, seed)  # a server's link is not used
+    clock = times.sized(recipe.code_bytes).begin(n_workers, seed)  # the server's link is ignored
     bound = method.bound(network)
-    pace = GossipTiming.of(clock, network, method, method.turns(bound))
-    run = _Pairs if method.in_pairs else _Rounds
-    progress = _Progress(limits, tell, force)
-    played = run(method, bound, network, pace, clock, times, seed, progress).play(limits)
+    timing = GossipTiming.of(clock, network, method, method.turns(bound))
+    simulator = _PairSimulation if method.in_pairs else _RoundSimulation
+    progress = _GossipProgress(limits, callback, force)
+    result = simulator(method, bound, network, timing, clock, times, seed, progress).run(limits)
     progress.end()
-    latest = end = played.end_time
+    latest = end = result.end_time
     header = make_header(
-        recipe, times.label, n_workers, seed, end, played.stopped_by,
+        recipe, times.label, n_workers, seed, end, result.stopped_by,
         bound=bound if method.own_models else {}, own_models=method.own_models,
         names=list(clock.names),
     )  # fmt: skip
-    if not pace.skips_offline:  # what is under way at the end may be begun anew after a later outage
-        latest = played.work.started.max(where=np.isfinite(played.work.started), initial=end)
-    away = outages_until(clock.changes, clock.key, latest)
-    if away.size and not pace.skips_offline:
-        played = played._replace(work=with_interrupted(played.work, away))
-    absences = make_absences(away[:, away[1] <= end], end)
-    tables = make_gossip_tables(played, n_workers, method.turns(bound), absences)
+    if not timing.skips_offline:  # a job in flight at the end may restart after a later outage
+        latest = result.work.started.max(where=np.isfinite(result.work.started), initial=end)
+    outages = outages_until(clock.changes, clock.key, latest)
+    if outages.size and not timing.skips_offline:
+        result = result._replace(work=with_interrupted(result.work, outages))
+    absences = make_absences(outages[:, outages[1] <= end], end)
+    tables = make_gossip_tables(result, n_workers, method.turns(bound), absences)
     return Trace.of(tables, header, recipe)
 
 
-class _Progress:
-    """How far a run has come: told to whom it concerns, and a guess of what it will take."""
+class _GossipProgress:
+    """Reports the progress of a run and checks its projected memory."""
 
-    def __init__(self, limits: RunLimits, tell: Callable[[float], None] | None, force: bool):
-        self._limits, self._tell, self._insist = limits, tell, force
-        self._told = 0.0
+    def __init__(self, limits: RunLimits, callback: Callable[[float], None] | None, force: bool):
+        self._limits, self._callback, self._force = limits, callback, force
+        self._reported = 0.0
 
-    def note(self, n_steps: float, n_jobs: int, now: float) -> None:
-        """Take down how far a run is; refuse one that memory will not hold."""
+    def update(self, n_steps: float, n_jobs: int, now: float) -> None:
+        """Report progress, and raise AsgradError if the projected run exceeds the memory."""
         share = self._limits.share(n_steps, n_jobs, now)
         if share > 0:
             self.expect(n_jobs / share)
         self._reach(share)
 
     def expect(self, n_jobs: float) -> None:
-        """Refuse so many jobs if memory will not hold them."""
-        if not self._insist:
+        """Raise AsgradError if `n_jobs` jobs exceed the available memory, unless forced."""
+        if not self._force:
             check_memory(
                 "simulate",
                 f"about {n_jobs:.2g} jobs",
-                _BYTES_A_JOB * n_jobs,
-                "lower steps, jobs or until_time, or insist: force=True, on the command line "
-                "--insist",
+                _BYTES_PER_JOB * n_jobs,
+                "reduce steps, jobs or until_time, or pass force=True (--force)",
             )
 
     def end(self) -> None:
-        """Take down that a run is over."""
+        """Report that the run is complete."""
         self._reach(1.0)
 
     def _reach(self, share: float) -> None:
-        """Tell by how much more of the run is done."""
-        if self._tell and share > self._told:
-            self._tell(share - self._told)
-        self._told = max(share, self._told)
+        """Pass the increase in the completed fraction to the callback."""
+        if self._callback and share > self._reported:
+            self._callback(share - self._reported)
+        self._reported = max(share, self._reported)
 
 
-class _Run:
-    """What both kinds of runs have."""
+class _GossipSimulation:
+    """Base class of the round-based and the pairwise simulation."""
 
     def __init__(
         self,
         method: Gossip,
         bound: dict[str, float],
         network: Network,
-        pace: GossipTiming,
+        timing: GossipTiming,
         clock: Clock,
         times: AnyTimes,
         seed: int,
-        progress: _Progress,
+        progress: _GossipProgress,
     ):
-        self.method, self.bound, self.network, self.pace = method, bound, network, pace
+        self.method, self.bound, self.network, self.timing = method, bound, network, timing
         self.clock, self.times, self.seed, self.progress = clock, times, seed, progress
 
-    def refuse(self, count: int) -> None:
-        """Raise if a loop met a job whose time is none."""
+    def check_status(self, count: int) -> None:
+        """Raise AsgradError if a loop returned BAD_DURATION."""
         if count == BAD_DURATION:
-            node, draw, took = self.pace.invalid_job.tolist()
-            raise refused_seconds(self.times, took, int(node), int(draw))
+            node, draw, seconds = self.timing.invalid_job.tolist()
+            raise refused_seconds(self.times, seconds, int(node), int(draw))
 
-    def check_pace(self, limits: RunLimits, seconds: float) -> None:
-        """Refuse a run that only time can end, if many jobs have taken none."""
+    def check_time_advances(self, limits: RunLimits, seconds: float) -> None:
+        """Raise AsgradError if the run has only a time limit and its jobs take no time."""
         if seconds == 0 and min(limits.steps, limits.jobs) >= UNLIMITED:
             raise AsgradError(
-                f"{type(self.times).__name__}: jobs must take time where until_time alone ends the "
-                "run, got 0 s for all; set steps."
+                f"{type(self.times).__name__}: job times must be > 0 when until_time is the "
+                "only limit, got 0 s for all jobs; set steps."
             )
 
 
-class _Rounds(_Run):
-    """Nodes that wait for their neighbours' messages."""
+class _RoundSimulation(_GossipSimulation):
+    """Simulation in rounds, in which each node waits for its neighbors' messages."""
 
-    def play(self, limits: RunLimits) -> GossipRecord:
-        """Play rounds until all that happens before the end is known."""
+    def run(self, limits: RunLimits) -> GossipRecord:
+        """Simulate rounds until all events before the end of the run are known."""
         n, turns = self.network.n_nodes, self.method.turns(self.bound)
         loop = bind_loop(simulate_rounds, self.clock.seconds)
         now = np.zeros(n)
-        parts: list[np.ndarray] = []  # started, ended, done, and lost, of shape (…, n_rounds, n)
-        n_rounds, size = 0, max(turns, min(_AT_ONCE // n, limits.steps * turns + 1))
+        parts: list[np.ndarray] = []  # started, ended, done, lost; each (n_rounds, n)
+        n_rounds, size = 0, max(turns, min(_FIRST_CHUNK // n, limits.steps * turns + 1))
         self.progress.expect(n * size)
         while True:
-            part = np.empty((4 if self.pace.skips_offline else 3, size, n))
+            part = np.empty((4 if self.timing.skips_offline else 3, size, n))
             period = self.method.period(self.bound)
             late = self.method.tells_late
-            count = loop(self.pace, n_rounds, period, late, now, *part[:3], part[-1])
-            self.refuse(count)
+            count = loop(self.timing, n_rounds, period, late, now, *part[:3], part[-1])
+            self.check_status(count)
             parts.append(part)
             n_rounds += size
-            known = np.concatenate(parts, axis=1)
-            found = self._end(known, limits, float(now.min()))
-            if found:
-                return self._played(known, limits, *found)
-            self.check_pace(limits, float(now.max()))
-            self.progress.note(n_rounds / turns, n * n_rounds, float(now.min()))
-            parts, size = [known], n_rounds
+            round_times = np.concatenate(parts, axis=1)
+            stop = self._find_end(round_times, limits, float(now.min()))
+            if stop:
+                return self._truncate(round_times, limits, *stop)
+            self.check_time_advances(limits, float(now.max()))
+            self.progress.update(n_rounds / turns, n * n_rounds, float(now.min()))
+            parts, size = [round_times], n_rounds
 
-    def _end(self, known: np.ndarray, limits: RunLimits, horizon: float) -> tuple[float, str] | None:
-        """Return when the run ends, and by which limit, if that is known by now.
+    def _find_end(
+        self, round_times: np.ndarray, limits: RunLimits, horizon: float
+    ) -> tuple[float, str] | None:
+        """Return the end time and the limit that is reached, or None if they are not known yet.
 
-        All that happens before the `horizon` is.
+        All events before `horizon` are known.
         """
-        step_times = round_step_times(known[2], self.method.turns(self.bound))
+        step_times = round_step_times(round_times[2], self.method.turns(self.bound))
         ends = [(limits.time, "time")]
         if limits.steps <= step_times.size:
             ends.append((step_times[limits.steps - 1] if limits.steps else 0.0, "steps"))
-        if limits.jobs <= known[2].size:
-            arrivals = np.where(np.isfinite(known[1]), known[2], np.inf).ravel()
+        if limits.jobs <= round_times[2].size:
+            arrivals = np.where(np.isfinite(round_times[1]), round_times[2], np.inf).ravel()
             arrivals.partition(max(limits.jobs - 1, 0))
             ends.append((arrivals[limits.jobs - 1] if limits.jobs else 0.0, "jobs"))
-        end, why = min(ends, key=lambda found: found[0])
-        if end < np.inf and (horizon > end or (why != "time" and horizon >= end)):
-            return float(end), why
+        end, stopped_by = min(ends, key=lambda candidate: candidate[0])
+        if end < np.inf and (horizon > end or (stopped_by != "time" and horizon >= end)):
+            return float(end), stopped_by
         if np.isinf(end) and np.isinf(horizon):
-            finite = known[1][np.isfinite(known[1])]
+            finite = round_times[1][np.isfinite(round_times[1])]
             raise endless(self.times, float(finite.max(initial=0.0)))
         return None
 
-    def _played(self, known: np.ndarray, limits: RunLimits, end: float, why: str) -> GossipRecord:
-        """Return the run up to its end; several steps may fall on that moment."""
+    def _truncate(
+        self, round_times: np.ndarray, limits: RunLimits, end: float, stopped_by: str
+    ) -> GossipRecord:
+        """Return the run truncated at `end`, at which several steps may occur."""
         turns = self.method.turns(self.bound)
-        n_jobs = np.cumsum(np.isfinite(known[1]).sum(axis=1))[turns - 1 :: turns]
-        n_steps = int(np.searchsorted(n_jobs, limits.jobs)) + (limits.jobs > 0)  # the last whole
-        step_times = round_step_times(known[2], turns)[: min(limits.steps, n_steps)]
+        n_jobs = np.cumsum(np.isfinite(round_times[1]).sum(axis=1))[turns - 1 :: turns]
+        n_steps = int(np.searchsorted(n_jobs, limits.jobs)) + (limits.jobs > 0)  # whole steps
+        step_times = round_step_times(round_times[2], turns)[: min(limits.steps, n_steps)]
         step_times = step_times[step_times <= latest_tied(np.array([end]))]
-        known[2][np.isneginf(known[2])] = np.inf  # who had no part in a round could not go on
-        return record_rounds(self.method, self.bound, self.network, known, step_times, end, why)
+        round_times[2][np.isneginf(round_times[2])] = (
+            np.inf
+        )  # a node that missed a round never completed it
+        return record_rounds(
+            self.method, self.bound, self.network, round_times, step_times, end, stopped_by
+        )
 
 
-class _Pairs(_Run):
-    """Nodes that meet one neighbour when they are ready; every meeting is a step."""
+class _PairSimulation(_GossipSimulation):
+    """Simulation of pairwise averaging, in which every exchange between two nodes is a step."""
 
-    def play(self, limits: RunLimits) -> GossipRecord:
-        """Play meetings up to a limit."""
+    def run(self, limits: RunLimits) -> GossipRecord:
+        """Simulate exchanges until a limit is reached."""
         n = self.network.n_nodes
-        most = min(limits.steps, limits.jobs)
+        max_steps = min(limits.steps, limits.jobs)
         loop = bind_loop(simulate_pairs, self.clock.seconds)
-        meetings = PairwiseState.of(n, self.seed, self.clock.changes)
-        whole: list[tuple[np.ndarray, ...]] = []
-        left, size = most, _AT_ONCE
+        pairs = PairwiseState.of(n, self.seed, self.clock.changes)
+        chunks: list[tuple[np.ndarray, ...]] = []
+        remaining, size = max_steps, _FIRST_CHUNK
         while True:
-            size = min(size, left)
+            size = min(size, remaining)
             part = (*np.zeros((2, size), np.int64), *np.zeros((3, size)))
-            until = float(latest_tied(np.array([limits.time]))[0]) if limits.time < np.inf else np.inf
-            count = loop(self.pace, meetings, until, *part)
-            self.refuse(count)
-            whole.append(tuple(column[:count] for column in part))
-            left -= count
-            if count < size or left == 0:
+            until = (
+                float(latest_tied(np.array([limits.time]))[0]) if limits.time < np.inf else np.inf
+            )
+            count = loop(self.timing, pairs, until, *part)
+            self.check_status(count)
+            chunks.append(tuple(column[:count] for column in part))
+            remaining -= count
+            if count < size or remaining == 0:
                 break
-            self.check_pace(limits, float(part[4][-1]))
-            self.progress.note(most - left, most - left, float(part[4][-1]))
+            self.check_time_advances(limits, float(part[4][-1]))
+            self.progress.update(max_steps - remaining, max_steps - remaining, float(part[4][-1]))
             size *= 2
-        columns = [np.concatenate(column) for column in zip(*whole, strict=True)]
-        why = "time" if left else "steps" if limits.steps <= limits.jobs else "jobs"
-        if why == "time" and limits.time == np.inf:
+        columns = [np.concatenate(column) for column in zip(*chunks, strict=True)]
+        stopped_by = "time" if remaining else "steps" if limits.steps <= limits.jobs else "jobs"
+        if stopped_by == "time" and limits.time == np.inf:
             raise endless(self.times, float(columns[4].max(initial=0.0)))
-        end = limits.time if why == "time" else float(columns[4].max(initial=0.0))
-        away = outages_until(self.clock.changes, self.clock.key, end)
-        under_way, never = (meetings.started, meetings.ended), np.full(n, np.inf)
-        return record_pairs(columns, under_way, end, why, make_absences(away, end), never)
+        end = limits.time if stopped_by == "time" else float(columns[4].max(initial=0.0))
+        outages = outages_until(self.clock.changes, self.clock.key, end)
+        in_flight, never = (pairs.started, pairs.ended), np.full(n, np.inf)
+        return record_pairs(columns, in_flight, end, stopped_by, make_absences(outages, end), never)

@@ -1,4 +1,4 @@
-"""What a run without a server was, in the columns of a trace; in virtual time or in a real one."""
+"""Trace tables of decentralized runs, both simulated and real."""
 
 from __future__ import annotations
 
@@ -15,27 +15,27 @@ from asgrad.trace.tables import NEVER, Absences, Contributions, Jobs, Mixings, T
 
 
 class GossipJobs(NamedTuple):
-    """The jobs of a run that was played a little beyond its end."""
+    """The jobs of a decentralized run, possibly including some after its end."""
 
     worker: np.ndarray
     started: np.ndarray
     ended: np.ndarray
     done: np.ndarray
-    """When each worker could go on; infinity, or after the end, if it could not before."""
+    """Time at which the worker could continue; infinity or past the end if it never could."""
     draw: np.ndarray
     read_step: np.ndarray
     step: np.ndarray
-    """Which step uses each, if there is one."""
+    """The step that uses the job, if the run reaches that step."""
     lost: np.ndarray
-    """When each was lost with its worker; infinity if it was not."""
+    """Time at which the job was lost with its worker; infinity if it was not."""
 
 
 class GossipRecord(NamedTuple):
-    """What a run was."""
+    """The record of a decentralized run, from which its trace is built."""
 
     work: GossipJobs
     step_times: np.ndarray
-    """Of all steps up to the end."""
+    """Times of all steps up to the end of the run."""
     end_time: float
     stopped_by: str
     mixings: Mixings
@@ -43,55 +43,57 @@ class GossipRecord(NamedTuple):
 
 
 class MissedSteps(NamedTuple):
-    """Workers that the others went on without, a row for each time."""
+    """Ranges of steps that were taken without a worker, one row per outage."""
 
     worker: np.ndarray
-    """int64."""
+    """int64: index of the worker."""
     first: np.ndarray
-    """int64: the first step in which it had no part."""
+    """int64: the first step that the worker missed."""
     back: np.ndarray
-    """int64: the first in which it had one again."""
+    """int64: the first step in which it participated again."""
     silent: np.ndarray
-    """int64: the first in which it told nothing: it may have done so before it was lost."""
+    """int64: the first step without its message, which it may have sent before failing."""
 
     @classmethod
-    def nobody(cls) -> MissedSteps:
-        """Return what it is where all have stayed."""
+    def empty(cls) -> MissedSteps:
+        """Return the empty table."""
         return cls(*np.zeros((4, 0), np.int64))
 
-    def n_gone(self, steps: np.ndarray) -> np.ndarray:
-        """Return how many workers had no part in each of some steps."""
+    def count_missing(self, steps: np.ndarray) -> np.ndarray:
+        """Return the number of workers that missed each of `steps`."""
         left, returned = np.sort(self.first), np.sort(self.back)
         return np.searchsorted(left, steps, "right") - np.searchsorted(returned, steps, "right")
 
 
-def make_absences(away: np.ndarray, end: float) -> Absences:
-    """Return the table of who was away, from what `outages_until` returns; a run ends at `end`."""
-    worker, begin, back = away[:, np.argsort(away[1], kind="stable")]
+def make_absences(outages: np.ndarray, end: float) -> Absences:
+    """Return the absences table for the result of `outages_until` and a run that ends at `end`."""
+    worker, begin, back = outages[:, np.argsort(outages[1], kind="stable")]
     return Absences(worker.astype(np.int32), begin, np.where(back <= end, back, np.nan))
 
 
-def make_gossip_tables(played: GossipRecord, n_workers: int, turns: int, absences: Absences) -> Tables:
-    """Return the tables of a run: what has begun by its end, and the steps it came to."""
-    n_steps, end = played.step_times.size, played.end_time
-    kept = np.flatnonzero(_has_begun(played.work, n_steps, end))
-    kept = kept[np.argsort(played.work.started[kept], kind="stable")]
-    columns = (column[kept] for column in played.work)
-    worker, started, ended, done, draw, read_step, step, gone = columns
-    lost = gone <= end
-    used = (step < n_steps) & np.isinf(gone)
+def make_gossip_tables(
+    record: GossipRecord, n_workers: int, turns: int, absences: Absences
+) -> Tables:
+    """Return the trace tables of the completed steps and the jobs that started before the end."""
+    n_steps, end = record.step_times.size, record.end_time
+    begun = np.flatnonzero(_has_begun(record.work, n_steps, end))
+    begun = begun[np.argsort(record.work.started[begun], kind="stable")]
+    columns = (column[begun] for column in record.work)
+    worker, started, ended, done, draw, read_step, step, lost_at = columns
+    lost = lost_at <= end
+    used = (step < n_steps) & np.isinf(lost_at)
     has_ended = used | (ended <= end)
     is_done = used | (done <= end)
-    ended = np.minimum(ended, done)  # of two at one moment the first says when that is
-    waited = has_ended & (done > ended)  # for messages, or for a neighbour to send one
+    ended = np.minimum(ended, done)  # for simultaneous events, use the earlier timestamp
+    waited = has_ended & (done > ended)  # for messages from neighbors
     ended = np.where(has_ended, ended, np.nan)
     jobs = Jobs(
         worker=worker.astype(np.int32),
-        read_step=np.minimum(read_step, n_steps),  # some are ahead of the slowest
+        read_step=np.minimum(read_step, n_steps),  # fast nodes can be ahead of the last step
         draw=draw,
         assign_time=started,
         start_time=started,
-        arrival_time=np.where(lost, gone, np.where(is_done, done, np.nan)),
+        arrival_time=np.where(lost, lost_at, np.where(is_done, done, np.nan)),
         fate=np.select(
             [used, lost], [JobStatus.APPLIED, JobStatus.LOST], JobStatus.IN_FLIGHT
         ).astype(np.int8),
@@ -105,13 +107,13 @@ def make_gossip_tables(played: GossipRecord, n_workers: int, turns: int, absence
         entry=np.full(rows.size, -1, np.int32),
         first_step=step[rows],
         end_step=step[rows] + 1,
-        weight=1.0 / ((n_workers - played.gone.n_gone(step[rows])) * turns),
+        weight=1.0 / ((n_workers - record.gone.count_missing(step[rows])) * turns),
     )
-    return Tables(jobs, contributions, played.step_times, absences, played.mixings)
+    return Tables(jobs, contributions, record.step_times, absences, record.mixings)
 
 
 def _has_begun(work: GossipJobs, n_steps: int, end: float) -> np.ndarray:
-    """Say of each job whether it had begun by the end; of those that begin with it one a worker."""
+    """Return a mask of the jobs that started by `end`, with at most one per worker at `end`."""
     begun = (work.step < n_steps) & np.isfinite(work.started) | (work.started < end)
     last = np.flatnonzero(~begun & (work.started <= latest_tied(np.array([end]))))
     begun[last[np.unique(work.worker[last], return_index=True)[1]]] = True
@@ -119,31 +121,34 @@ def _has_begun(work: GossipJobs, n_steps: int, end: float) -> np.ndarray:
 
 
 def round_step_times(done: np.ndarray, turns: int) -> np.ndarray:
-    """Return when the last node had come to the end of each step, from when each had of rounds."""
+    """Return the time at which the last node completed each step, given each round's times."""
     last = done[turns - 1 :: turns]
     return np.maximum.accumulate(last.max(axis=1)) if last.size else np.zeros(0)
 
 
 def record_rounds(
-    method: Gossip, bound: Mapping[str, float], network: Network, known: np.ndarray,
-    step_times: np.ndarray, end: float, why: str,
+    method: Gossip, bound: Mapping[str, float], network: Network, round_times: np.ndarray,
+    step_times: np.ndarray, end: float, stopped_by: str,
 ) -> GossipRecord:  # fmt: skip
-    """Return a run up to its end.
+    """Return the record of a round-based run that ends at `end`.
 
-    `known`, of shape (3, n_rounds, n_workers), is when each worker began each round, had its
-    gradient, and could go on; infinity where it did not. Where workers may be gone, there is a
-    fourth: when each was lost in a round. One that has no part in a round has not begun it.
+    `round_times`, of shape (3, n_rounds, n_workers), holds the times at which each worker started a
+    round, had its gradient, and could continue, or infinity if it did not. If workers can fail, a
+    fourth array holds the failure times. A worker that misses a round never starts it.
     """
     n, turns = network.n_nodes, method.turns(bound)
-    rounds = np.repeat(np.arange(known.shape[1]), n)
-    lost, gone = np.full(known.shape[1:], np.inf), MissedSteps.nobody()
-    if len(known) > 3:
-        lost, gone = known[3], _gone(method, known[0], known[3], turns)
+    rounds = np.repeat(np.arange(round_times.shape[1]), n)
+    lost, gone = np.full(round_times.shape[1:], np.inf), MissedSteps.empty()
+    if len(round_times) > 3:
+        lost, gone = (
+            round_times[3],
+            _find_missed_steps(method, round_times[0], round_times[3], turns),
+        )
     work = GossipJobs(
-        worker=np.tile(np.arange(n), known.shape[1]),
-        started=known[0].ravel(),
-        ended=known[1].ravel(),
-        done=known[2].ravel(),
+        worker=np.tile(np.arange(n), round_times.shape[1]),
+        started=round_times[0].ravel(),
+        ended=round_times[1].ravel(),
+        done=round_times[2].ravel(),
         draw=rounds,
         read_step=rounds // turns,
         step=rounds // turns + method.lag,
@@ -153,123 +158,137 @@ def record_rounds(
         work=work,
         step_times=np.minimum(step_times, end),
         end_time=end,
-        stopped_by=why,
+        stopped_by=stopped_by,
         mixings=make_mixings(method, bound, network, step_times.size, gone),
         gone=gone,
     )
 
 
-def _gone(method: Gossip, started: np.ndarray, lost: np.ndarray, turns: int) -> MissedSteps:
-    """Return in which steps workers had no part, a step being so many rounds."""
+def _find_missed_steps(
+    method: Gossip, started: np.ndarray, lost: np.ndarray, turns: int
+) -> MissedSteps:
+    """Return the steps that workers missed, with `turns` rounds per step."""
     n_rounds, n = started.shape
-    there = np.ones((n_rounds + 2, n), bool)  # before the run, and after it
-    there[1:-1] = np.isfinite(started) & np.isinf(lost)
-    goes = np.zeros((n_rounds + 1, n), bool)  # maybe again, before it had a part in any step
-    goes[:-1] = np.isfinite(lost)
-    worker, first = np.nonzero((~there[1:] & (there[:-1] | goes)).T)
-    _, back = np.nonzero((~there[:-1] & (there[1:] | goes)).T)
-    told = np.isfinite(lost[first, worker]) & (not method.tells_late)
+    online = np.ones((n_rounds + 2, n), bool)  # padded before and after the run
+    online[1:-1] = np.isfinite(started) & np.isinf(lost)
+    fails = np.zeros((n_rounds + 1, n), bool)  # it may fail again before its next step
+    fails[:-1] = np.isfinite(lost)
+    worker, first = np.nonzero((~online[1:] & (online[:-1] | fails)).T)
+    _, back = np.nonzero((~online[:-1] & (online[1:] | fails)).T)
+    has_sent = np.isfinite(lost[first, worker]) & (not method.tells_late)
     first //= turns
-    return MissedSteps(worker, first, np.where(back < n_rounds, back // turns, NEVER), first + told)
+    return MissedSteps(
+        worker, first, np.where(back < n_rounds, back // turns, NEVER), first + has_sent
+    )
 
 
-def with_interrupted(work: GossipJobs, away: np.ndarray) -> GossipJobs:
-    """Return the jobs of a run, and those that workers lost and then began anew.
+def with_interrupted(work: GossipJobs, outages: np.ndarray) -> GossipJobs:
+    """Return `work` plus the jobs that an outage interrupted and that were restarted.
 
-    `away` is as `outages_until` returns it.
+    `outages` is the result of `outages_until`.
     """
     order = np.lexsort((work.started, work.worker))
     first = np.searchsorted(work.worker[order], np.arange(int(work.worker.max()) + 2))
     rows, since, until = [], [], []
     before = (-1, 0.0)
-    for who, begin, back in away.T.tolist():
-        mine = order[first[int(who)] : first[int(who) + 1]]
-        place = int(np.searchsorted(work.started[mine], back))
-        free = before[1] if before[0] == who else 0.0
-        if place:
-            free = max(free, work.done[mine[place - 1]])
-        if place < mine.size and free < begin:
-            rows.append(mine[place])
+    for worker, begin, back in outages.T.tolist():
+        worker_jobs = order[first[int(worker)] : first[int(worker) + 1]]
+        index = int(np.searchsorted(work.started[worker_jobs], back))
+        free = before[1] if before[0] == worker else 0.0
+        if index:
+            free = max(free, work.done[worker_jobs[index - 1]])
+        if index < worker_jobs.size and free < begin:
+            rows.append(worker_jobs[index])
             since.append(free)
             until.append(begin)
-        before = (who, back)
-    again = {name: getattr(work, name)[rows] for name in ("worker", "draw", "read_step", "step")}
+        before = (worker, back)
+    interrupted = {
+        name: getattr(work, name)[rows] for name in ("worker", "draw", "read_step", "step")
+    }
     never = np.full(len(rows), np.inf)
-    again |= {"started": np.array(since), "ended": never, "done": never, "lost": np.array(until)}
-    both = {name: np.append(getattr(work, name), column) for name, column in again.items()}
+    interrupted |= {
+        "started": np.array(since),
+        "ended": never,
+        "done": never,
+        "lost": np.array(until),
+    }
+    both = {name: np.append(getattr(work, name), column) for name, column in interrupted.items()}
     return work._replace(**both)
 
 
 def make_mixings(
     method: Gossip, bound: Mapping[str, float], network: Network, n_steps: int,
-    gone: MissedSteps | None = None,
+    missed: MissedSteps | None = None,
 ) -> Mixings:  # fmt: skip
-    """Return who mixed in which steps: all edges, in all steps or in every H-th, but for those of
-    workers that were `gone`; what they had told in the step in which they went still counts."""
-    gone = gone or MissedSteps.nobody()
+    """Return the mixings table: all edges, in every step or in every H-th step.
+
+    Edges of the workers in `missed` are omitted, except in a step for which the worker sent its
+    message before failing.
+    """
+    missed = missed or MissedSteps.empty()
     turns, period = method.turns(bound), method.period(bound)
     every = max(1, period // turns)
     edges, weights = network.edges, network.weights
-    if not method.own_models:  # gradients are gathered along the tree, and spread
+    if not method.own_models:  # gradients are reduced and broadcast along the tree
         tree = network.tree
         edges = np.stack([tree.parent[tree.order[1:]], tree.order[1:]], axis=1)
         weights = np.zeros(len(edges))
     if every == 1:
-        changes = np.unique(np.concatenate([[0], gone.silent, gone.back]))
+        changes = np.unique(np.concatenate([[0], missed.silent, missed.back]))
         first = changes[changes < n_steps]
         end = np.append(first[1:], n_steps)[: first.size]
     else:
         first = np.arange(every - 1, n_steps, every)
         end = first + 1
     changed = np.zeros((first.size + 1, network.n_nodes), np.int32)
-    for steps, sign in ((gone.silent, 1), (gone.back, -1)):
-        np.add.at(changed, (np.searchsorted(first, steps), gone.worker), sign)
-    away = np.cumsum(changed, axis=0)[:-1]
-    there = (away[:, edges[:, 0]] == 0) & (away[:, edges[:, 1]] == 0)
+    for steps, sign in ((missed.silent, 1), (missed.back, -1)):
+        np.add.at(changed, (np.searchsorted(first, steps), missed.worker), sign)
+    offline = np.cumsum(changed, axis=0)[:-1]
+    online = (offline[:, edges[:, 0]] == 0) & (offline[:, edges[:, 1]] == 0)
 
-    def told(column: Any, kind: str) -> np.ndarray:
-        return np.broadcast_to(column, there.shape)[there].astype(kind)
+    def expand(column: Any, dtype: str) -> np.ndarray:
+        return np.broadcast_to(column, online.shape)[online].astype(dtype)
 
     return Mixings(
-        worker=told(edges[:, 0], "int32"),
-        other=told(edges[:, 1], "int32"),
-        first_step=told(first[:, None], "int64"),
-        end_step=told(end[:, None], "int64"),
-        weight=told(weights, "float64"),
-        vectors=told(method.n_sent * max(1, turns // period), "int32"),
+        worker=expand(edges[:, 0], "int32"),
+        other=expand(edges[:, 1], "int32"),
+        first_step=expand(first[:, None], "int64"),
+        end_step=expand(end[:, None], "int64"),
+        weight=expand(weights, "float64"),
+        vectors=expand(method.n_sent * max(1, turns // period), "int32"),
     )
 
 
 def record_pairs(
-    columns: Sequence[np.ndarray], under_way: tuple[np.ndarray, np.ndarray], end: float, why: str,
-    absences: Absences, lost: np.ndarray,
+    columns: Sequence[np.ndarray], in_flight: tuple[np.ndarray, np.ndarray], end: float,
+    stopped_by: str, absences: Absences, lost: np.ndarray,
 ) -> GossipRecord:  # fmt: skip
-    """Return a run of meetings: a job for every step, and those that were `in_flight`.
+    """Return the record of a pairwise run: one job per step, plus the jobs `in_flight`.
 
-    The columns are who met whom in each step, when its gradient was begun and there, and the moment
-    of the meeting; under way is what each worker had begun, and when it is to end; `lost` is
-    when each lost that, or infinity.
+    `columns` holds, per step, the node, its partner, the start and end of its gradient, and the
+    time of the exchange. `in_flight` holds the start and end of each worker's last job, and `lost`
+    the time at which that job was lost, or infinity.
     """
     node, other, started, ended, done = columns
-    n, n_steps = under_way[0].size, node.size
+    n, n_steps = in_flight[0].size, node.size
     done = np.minimum(np.maximum.accumulate(done), end)
-    started, ended = np.minimum(started, done), np.minimum(ended, done)  # one moment, but rounded
+    started, ended = np.minimum(started, done), np.minimum(ended, done)  # undo rounding in ties
     worker = np.append(node, np.arange(n))
-    # A node's jobs follow one another: each begins with the step that used the last.
+    # A node's jobs are sequential: each reads the model of the step that used the previous one.
     order = np.argsort(worker, kind="stable")
     same = np.diff(worker[order], prepend=-1) == 0
     read_step = np.zeros(worker.size, np.int64)
     read_step[order[same]] = order[np.flatnonzero(same) - 1] + 1
-    place = np.arange(order.size) - np.maximum.accumulate(np.where(same, 0, np.arange(order.size)))
+    rank = np.arange(order.size) - np.maximum.accumulate(np.where(same, 0, np.arange(order.size)))
     draw = np.empty(worker.size, np.int64)
-    draw[order] = place
-    met = node != other
-    steps = np.flatnonzero(met)
+    draw[order] = rank
+    has_partner = node != other
+    steps = np.flatnonzero(has_partner)
     first, back = absences.steps(done)
     work = GossipJobs(
         worker=worker,
-        started=np.append(started, under_way[0]),
-        ended=np.append(ended, under_way[1]),
+        started=np.append(started, in_flight[0]),
+        ended=np.append(ended, in_flight[1]),
         done=np.append(done, np.full(n, np.inf)),
         draw=draw,
         read_step=read_step,
@@ -280,10 +299,10 @@ def record_pairs(
         work=work,
         step_times=done,
         end_time=end,
-        stopped_by=why,
+        stopped_by=stopped_by,
         mixings=Mixings(
-            worker=node[met].astype(np.int32),
-            other=other[met].astype(np.int32),
+            worker=node[has_partner].astype(np.int32),
+            other=other[has_partner].astype(np.int32),
             first_step=steps,
             end_step=steps + 1,
             weight=np.full(steps.size, 0.5),

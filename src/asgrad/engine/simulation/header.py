@@ -1,4 +1,4 @@
-"""What a trace says of the run that it is of, in virtual time or in a real one."""
+"""Construction of the trace header for simulations and training runs."""
 
 from __future__ import annotations
 
@@ -10,23 +10,29 @@ from asgrad.trace import Header
 
 
 def make_header(
-    recipe: Recipe, times: str, n_workers: int, seed: int, end_time: float, why: str, **more: Any
+    recipe: Recipe,
+    times: str,
+    n_workers: int,
+    seed: int,
+    end_time: float,
+    stopped_by: str,
+    **fields: Any,
 ) -> Header:
-    """Return the header of a run that ended by the limit `why`; `more` are further fields."""
+    """Return the header of a run that the limit `stopped_by` ended; `fields` are passed on."""
     return Header(
         method=recipe.method.label,
         times=times,
         n_workers=n_workers,
         seed=int(seed),
         end_time=float(end_time),
-        stopped_by=str(why),
+        stopped_by=str(stopped_by),
         versions={name: _version(name) for name in ("asgrad", "numba", "numpy")},
         recipe=recipe.label,
-        **more,
+        **fields,
     )
 
 
-@cache  # a look-up reads files, for a millisecond
+@cache  # a lookup reads files and takes about a millisecond
 def _version(package: str) -> str:
     """Return the version of an installed package."""
     from importlib.metadata import version

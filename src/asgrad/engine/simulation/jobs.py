@@ -1,7 +1,8 @@
-"""A job's way: assigned, queued, begun, sent, arrived, or given up. Compiled.
+"""The compiled job lifecycle: assign, queue, start, send, arrive, cancel and drop.
 
-A job lives in a slot from its assignment until its fate is settled; then the slot is used again.
-`link` chains slots into lists: a worker's queue, what is on its way from it, the free slots.
+A job occupies a slot from its assignment until its status is final; the slot is then reused. `link`
+chains slots into lists: a worker's queue, its gradients in transit, and the free slots. The model
+is sent when a job is assigned, and the gradient as soon as it is computed.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import numpy as np
 
 from asgrad.engine.simulation.link_queue import dequeue_message, enqueue_message
 from asgrad.engine.simulation.state_arrays import ActionCode
-from asgrad.kernels import noinline, inlined
+from asgrad.kernels import inlined, noinline
 from asgrad.methods.ages import join_youngest
 from asgrad.times.links import DOWN, UP, cut_off, delivered_at, is_busy, received_at
 from asgrad.trace.tables import JobStatus
@@ -21,41 +22,41 @@ _CANCELLED = int(JobStatus.CANCELLED)
 _LOST = int(JobStatus.LOST)
 
 _ASSIGNED = int(ActionCode.ASSIGNED)
-_CALLED_OFF = int(ActionCode.CANCELLED)
+_CANCEL_ACTION = int(ActionCode.CANCELLED)
 _FINISHED = int(ActionCode.FINISHED)
 
 
 @inlined
-def emit_action(ledger, code, slot, entry, weight, flag):
-    """Tell the driver what to do; `lacks_room` has seen to it that there is room."""
-    row = ledger.counts[0]["n_acts"]
-    ledger.actions[row]["code"] = code
-    ledger.actions[row]["slot"] = slot
-    ledger.actions[row]["entry"] = entry
-    ledger.actions[row]["weight"] = weight
-    ledger.actions[row]["flag"] = flag
-    ledger.counts[0]["n_acts"] = row + 1
+def emit_action(state, code, slot, entry, weight, flag):
+    """Append an action for the training server; `lacks_capacity` has ensured that it fits."""
+    row = state.counts[0]["n_acts"]
+    state.actions[row]["code"] = code
+    state.actions[row]["slot"] = slot
+    state.actions[row]["entry"] = entry
+    state.actions[row]["weight"] = weight
+    state.actions[row]["flag"] = flag
+    state.counts[0]["n_acts"] = row + 1
 
 
 @inlined
-def free_slot(ledger, slot):
-    """Give back the slot of a job whose fate is settled."""
-    ledger.slots[slot]["link"] = ledger.counts[0]["free"]
-    ledger.counts[0]["free"] = slot
-    ledger.counts[0]["n_free"] += 1
+def free_slot(state, slot):
+    """Return the slot of a finished job to the free list."""
+    state.slots[slot]["link"] = state.counts[0]["free"]
+    state.counts[0]["free"] = slot
+    state.counts[0]["n_free"] += 1
 
 
 @inlined
-def add_job(ledger, record, live, worker, work, now):
-    """Append a job at the current model to a worker's queue; work 0 is what it is by default."""
-    counts, slots, workers, jobs = ledger.counts, ledger.slots, ledger.workers, ledger.jobs
+def add_job(state, record, training, worker, work, now):
+    """Append a job at the current model to a worker's queue; work=0 selects the default size."""
+    counts, slots, workers, jobs = state.counts, state.slots, state.workers, state.jobs
     slot = counts[0]["free"]
     counts[0]["free"] = slots[slot]["link"]
     counts[0]["n_free"] -= 1
     row = counts[0]["assigned"]
     draw = workers[worker]["draws"]
     if work == 0:
-        work = ledger.works[worker] if ledger.works.size > 0 else 1
+        work = state.works[worker] if state.works.size > 0 else 1
     slots[slot]["worker"] = worker
     slots[slot]["work"] = work
     slots[slot]["row"] = row
@@ -84,63 +85,63 @@ def add_job(ledger, record, live, worker, work, now):
     else:
         slots[workers[worker]["tail"]]["link"] = slot
     workers[worker]["tail"] = slot
-    if ledger.links.size > 0:
-        ledger.transit[slot]["delivered"] = np.nan
-        ledger.transit[slot]["way"] = 0
-        if ledger.presence[worker]["away"] == 0:
+    if state.links.size > 0:
+        state.transit[slot]["delivered"] = np.nan
+        state.transit[slot]["way"] = 0
+        if state.presence[worker]["away"] == 0:
             ready = np.inf
-            if is_busy(ledger.server, DOWN, now):
-                enqueue_message(ledger.transit, ledger.server, DOWN, slot)
+            if is_busy(state.server, DOWN, now):
+                enqueue_message(state.transit, state.server, DOWN, slot)
                 counts[0]["turns"] = 1
             else:
-                ready = received_at(ledger.links, ledger.server, worker, now)
-            ledger.transit[slot]["ready"] = ready
-    if ledger.ages.size > 0:
-        join_youngest(ledger.ages, worker, counts[0]["steps"], now)
+                ready = received_at(state.links, state.server, worker, now)
+            state.transit[slot]["ready"] = ready
+    if state.ages.size > 0:
+        join_youngest(state.ages, worker, counts[0]["steps"], now)
     workers[worker]["draws"] = draw + work
     counts[0]["assigned"] = row + 1
     counts[0]["flying"] += 1
-    if live:
-        ledger.actions[counts[0]["n_acts"]]["work"] = work
-        emit_action(ledger, _ASSIGNED, slot, worker, float(draw), row)
+    if training:
+        state.actions[counts[0]["n_acts"]]["work"] = work
+        emit_action(state, _ASSIGNED, slot, worker, float(draw), row)
 
 
 @inlined
-def abandon_job(ledger, record, live, slot, now, fate):
-    """End a job that has not arrived."""
-    if ledger.links.size > 0:
-        dequeue_message(ledger.transit, ledger.server, slot)
+def abandon_job(state, record, training, slot, now, fate):
+    """End a job that has not arrived, with the status `fate` (cancelled or lost)."""
+    if state.links.size > 0:
+        dequeue_message(state.transit, state.server, slot)
     if record:
-        row = ledger.slots[slot]["row"]
-        ledger.jobs.arrival_time[row] = now
-        ledger.jobs.fate[row] = fate
-        if ledger.links.size > 0 and ledger.jobs.start_time[row] > now:
-            ledger.jobs.start_time[row] = np.nan  # its model was still on the way
-    if live:
-        emit_action(ledger, _FINISHED, slot, -1, 0.0, fate)
-    ledger.counts[0]["lost"] += fate == _LOST
-    ledger.counts[0]["flying"] -= 1
-    free_slot(ledger, slot)
+        row = state.slots[slot]["row"]
+        state.jobs.arrival_time[row] = now
+        state.jobs.fate[row] = fate
+        if state.links.size > 0 and state.jobs.start_time[row] > now:
+            state.jobs.start_time[row] = np.nan  # its model was still in transit
+    if training:
+        emit_action(state, _FINISHED, slot, -1, 0.0, fate)
+    state.counts[0]["lost"] += fate == _LOST
+    state.counts[0]["flying"] -= 1
+    free_slot(state, slot)
 
 
 @inlined
-def drop_job(ledger, record, live, slot):
-    """Throw an arrived job away."""
+def drop_job(state, record, training, slot):
+    """Discard the gradient of an arrived job."""
     if record:
-        ledger.jobs.fate[ledger.slots[slot]["row"]] = _DROPPED
-    if live:
-        emit_action(ledger, _FINISHED, slot, -1, 0.0, _DROPPED)
-    ledger.counts[0]["dropped"] += 1
-    free_slot(ledger, slot)
+        state.jobs.fate[state.slots[slot]["row"]] = _DROPPED
+    if training:
+        emit_action(state, _FINISHED, slot, -1, 0.0, _DROPPED)
+    state.counts[0]["dropped"] += 1
+    free_slot(state, slot)
 
 
 @inlined
-def gather_jobs(ledger, record, worker, now):
-    """Put the running job of a worker, and the gradients on their way from it, into its queue.
+def gather_jobs(state, record, worker, now):
+    """Move a worker's running job and its gradients in transit back into its queue.
 
-    They are to be given up there: the worker stops, and its links are free.
+    The worker stops and its links become free. The caller then abandons the queued jobs.
     """
-    slots, workers, links = ledger.slots, ledger.workers, ledger.links
+    slots, workers, links = state.slots, state.workers, state.links
     slot = workers[worker]["running"]
     if slot >= 0:
         if not record:
@@ -153,87 +154,87 @@ def gather_jobs(ledger, record, worker, now):
             slots[links[worker]["tail"]]["link"] = workers[worker]["head"]
             workers[worker]["head"] = links[worker]["head"]
             links[worker]["head"] = -1
-        cut_off(links, ledger.server, worker, now)
-        if max(ledger.server[DOWN]["head"], ledger.server[UP]["head"]) >= 0:
-            ledger.counts[0]["turns"] = 1
+        cut_off(links, state.server, worker, now)
+        if max(state.server[DOWN]["head"], state.server[UP]["head"]) >= 0:
+            state.counts[0]["turns"] = 1
 
 
 @inlined
-def _strike_out(ledger, worker):
-    """Take a worker off the list of those that may start: what was assigned now is called off."""
-    kept = 0
-    for i in range(ledger.counts[0]["n_starting"]):
-        ledger.starting[kept] = ledger.starting[i]
-        kept += ledger.starting[i] != worker
-    ledger.counts[0]["n_starting"] = kept
+def _remove_from_starting(state, worker):
+    """Remove a worker from `starting`, because its newly assigned jobs are cancelled."""
+    n_remaining = 0
+    for i in range(state.counts[0]["n_starting"]):
+        state.starting[n_remaining] = state.starting[i]
+        n_remaining += state.starting[i] != worker
+    state.counts[0]["n_starting"] = n_remaining
 
 
 @noinline
-def cancel_jobs(ledger, record, live, worker, now):
-    """Call off the running job of a worker, those in its queue, and what waits or is owed to it."""
-    counts, slots, workers = ledger.counts, ledger.slots, ledger.workers
-    # Where gradients take time on their way, who has delivered one may be at its next job already.
-    may_start = workers[worker]["running"] < 0 or ledger.links.size > 0
-    if may_start and workers[worker]["head"] >= 0 and not live:
-        _strike_out(ledger, worker)
-    gather_jobs(ledger, record, worker, now)
+def cancel_jobs(state, record, training, worker, now):
+    """Cancel all jobs of a worker: running, queued, in transit, deferred and owed."""
+    counts, slots, workers = state.counts, state.slots, state.workers
+    # With links, the worker that just delivered may already be running its next job.
+    may_start = workers[worker]["running"] < 0 or state.links.size > 0
+    if may_start and workers[worker]["head"] >= 0 and not training:
+        _remove_from_starting(state, worker)
+    gather_jobs(state, record, worker, now)
     slot = workers[worker]["head"]
     while slot >= 0:
-        following = slots[slot]["link"]
-        if live:
-            emit_action(ledger, _CALLED_OFF, slot, -1, 0.0, 0)
-        abandon_job(ledger, record, live, slot, now, _CANCELLED)
+        next_slot = slots[slot]["link"]
+        if training:
+            emit_action(state, _CANCEL_ACTION, slot, -1, 0.0, 0)
+        abandon_job(state, record, training, slot, now, _CANCELLED)
         counts[0]["cancelled"] += 1
-        slot = following
+        slot = next_slot
     workers[worker]["head"] = -1
-    ledger.presence[worker]["owed"] = 0
-    kept = 0
+    state.presence[worker]["owed"] = 0
+    n_remaining = 0
     for i in range(counts[0]["n_waiting"]):
-        ledger.waiting[kept]["worker"] = ledger.waiting[i]["worker"]
-        ledger.waiting[kept]["work"] = ledger.waiting[i]["work"]
-        kept += ledger.waiting[i]["worker"] != worker
-    counts[0]["n_waiting"] = kept
+        state.waiting[n_remaining]["worker"] = state.waiting[i]["worker"]
+        state.waiting[n_remaining]["work"] = state.waiting[i]["work"]
+        n_remaining += state.waiting[i]["worker"] != worker
+    counts[0]["n_waiting"] = n_remaining
 
 
 @inlined
-def next_job(ledger, record, worker, now):
-    """Take the next job of an idle worker off its queue; return its slot, −1 for none."""
-    slots, workers = ledger.slots, ledger.workers
+def next_job(state, record, worker, now):
+    """Start the next queued job of an idle worker; return its slot, or −1 if there is none."""
+    slots, workers = state.slots, state.workers
     slot = workers[worker]["head"]
-    if slot >= 0 and ledger.links.size > 0 and ledger.transit[slot]["ready"] == np.inf:
-        return -1  # nobody knows yet when its model will be there
+    if slot >= 0 and state.links.size > 0 and state.transit[slot]["ready"] == np.inf:
+        return -1  # its model is still queued for the server's link
     if slot >= 0:
         workers[worker]["head"] = slots[slot]["link"]
         workers[worker]["running"] = slot
-        if ledger.links.size > 0:  # once its model is there
-            now = max(now, ledger.transit[slot]["ready"])
+        if state.links.size > 0:  # the job starts when its model arrives
+            now = max(now, state.transit[slot]["ready"])
         slots[slot]["start_time"] = now
         if record:
-            ledger.jobs.start_time[slots[slot]["row"]] = now
+            state.jobs.start_time[slots[slot]["row"]] = now
     return slot
 
 
 @inlined
-def send_job(ledger, record, worker, now):
-    """Send the gradient of the job that `worker` has computed; return the job's slot."""
-    slots, workers, links = ledger.slots, ledger.workers, ledger.links
+def send_job(state, record, worker, now):
+    """Send the gradient that `worker` has computed; return the job's slot."""
+    slots, workers, links = state.slots, state.workers, state.links
     slot = workers[worker]["running"]
     workers[worker]["running"] = -1
-    if slots[slot]["start_time"] > now:  # by rounding: it began at the moment that is now
+    if slots[slot]["start_time"] > now:  # a rounding error between simultaneous events
         slots[slot]["start_time"] = now
         if record:
-            ledger.jobs.start_time[slots[slot]["row"]] = now
+            state.jobs.start_time[slots[slot]["row"]] = now
     if record:
-        ledger.jobs.finish_time[slots[slot]["row"]] = now
+        state.jobs.finish_time[slots[slot]["row"]] = now
     else:
         workers[worker]["busy"] += now - slots[slot]["start_time"]
     delivered = np.inf
-    if is_busy(ledger.server, UP, now):
-        enqueue_message(ledger.transit, ledger.server, UP, slot)
-        ledger.counts[0]["turns"] = 1
+    if is_busy(state.server, UP, now):
+        enqueue_message(state.transit, state.server, UP, slot)
+        state.counts[0]["turns"] = 1
     else:
-        delivered = delivered_at(links, ledger.server, worker, now)
-    ledger.transit[slot]["delivered"] = delivered
+        delivered = delivered_at(links, state.server, worker, now)
+    state.transit[slot]["delivered"] = delivered
     slots[slot]["link"] = -1
     if links[worker]["head"] < 0:
         links[worker]["head"] = slot
@@ -244,19 +245,19 @@ def send_job(ledger, record, worker, now):
 
 
 @inlined
-def next_delivery(ledger, worker):
-    """Return when the next gradient that is on its way from `worker` arrives; infinity for none."""
-    slot = ledger.links[worker]["head"]
-    return ledger.transit[slot]["delivered"] if slot >= 0 else np.inf
+def next_delivery(state, worker):
+    """Return the arrival time of a worker's next gradient in transit, or infinity."""
+    slot = state.links[worker]["head"]
+    return state.transit[slot]["delivered"] if slot >= 0 else np.inf
 
 
 @inlined
-def arrive_job(ledger, record, worker, now):
-    """Take the finished job of `worker` off it, or off its link; return the job's slot."""
-    counts, slots, workers, log = ledger.counts, ledger.slots, ledger.workers, ledger.log
-    if ledger.links.size > 0:
-        slot = ledger.links[worker]["head"]
-        ledger.links[worker]["head"] = slots[slot]["link"]
+def arrive_job(state, record, worker, now):
+    """Record the arrival of a worker's gradient at the server; return the job's slot."""
+    counts, slots, workers, log = state.counts, state.slots, state.workers, state.log
+    if state.links.size > 0:
+        slot = state.links[worker]["head"]
+        state.links[worker]["head"] = slots[slot]["link"]
     else:
         slot = workers[worker]["running"]
         workers[worker]["running"] = -1
@@ -266,9 +267,9 @@ def arrive_job(ledger, record, worker, now):
     if record:
         log[counts[0]["arrived"]]["row"] = slots[slot]["row"]
         log[counts[0]["arrived"]]["time"] = now
-        if ledger.jobs.fresh.size > 0:
-            ledger.jobs.fresh[slots[slot]["row"]] = ledger.presence[worker]["forgot"]
-            ledger.presence[worker]["forgot"] = 0
+        if state.jobs.fresh.size > 0:
+            state.jobs.fresh[slots[slot]["row"]] = state.presence[worker]["encoder_reset"]
+            state.presence[worker]["encoder_reset"] = 0
     counts[0]["flying"] -= 1
     counts[0]["arrived"] += 1
     counts[0]["arriving"] = slot
@@ -276,21 +277,21 @@ def arrive_job(ledger, record, worker, now):
 
 
 @inlined
-def find_job(ledger, worker, row):
-    """Return the slot of a worker's unfinished job by its row, −1 if there is none."""
-    slot = ledger.workers[worker]["head"]
-    while slot >= 0 and ledger.slots[slot]["row"] != row:
-        slot = ledger.slots[slot]["link"]
+def find_job(state, worker, row):
+    """Return the slot of a worker's queued job with the given trace row, or −1."""
+    slot = state.workers[worker]["head"]
+    while slot >= 0 and state.slots[slot]["row"] != row:
+        slot = state.slots[slot]["link"]
     return slot
 
 
 @inlined
-def unlink_job(ledger, worker, slot):
-    """Take a job off its worker's queue, wherever it stands there."""
-    slots, workers = ledger.slots, ledger.workers
-    before, following = -1, workers[worker]["head"]
-    while following != slot:
-        before, following = following, slots[following]["link"]
+def unlink_job(state, worker, slot):
+    """Remove a job from any position in its worker's queue."""
+    slots, workers = state.slots, state.workers
+    before, next_slot = -1, workers[worker]["head"]
+    while next_slot != slot:
+        before, next_slot = next_slot, slots[next_slot]["link"]
     if before < 0:
         workers[worker]["head"] = slots[slot]["link"]
     else:

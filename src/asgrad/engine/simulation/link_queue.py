@@ -1,6 +1,7 @@
-"""Turns on the server's link: one message at a time each way, the first first. Compiled.
+"""Compiled FIFO queues for the server's link, which carries one message per direction.
 
-When a message will go is not known before: those in front of it may be of jobs that are called off.
+The send time of a queued message is not known in advance, because the jobs of the messages ahead of
+it may be cancelled.
 """
 
 from __future__ import annotations
@@ -8,34 +9,34 @@ from __future__ import annotations
 from asgrad.kernels import inlined
 
 
-# Inlined, though few runs come here: as calls they made those that call jobs off a third slower.
+# Few runs need these functions, but as real calls they slowed runs that cancel jobs by a third.
 @inlined
-def enqueue_message(transit, server, way, slot):
-    """Let the message of a job wait behind all others that go the same way."""
-    last = server[way]["tail"]
-    transit[slot]["way"] = way + 1
+def enqueue_message(transit, server, direction, slot):
+    """Append a job's message to the queue of one direction."""
+    last = server[direction]["tail"]
+    transit[slot]["way"] = direction + 1
     transit[slot]["before"] = last
     transit[slot]["after"] = -1
     if last < 0:
-        server[way]["head"] = slot
+        server[direction]["head"] = slot
     else:
         transit[last]["after"] = slot
-    server[way]["tail"] = slot
+    server[direction]["tail"] = slot
 
 
 @inlined
 def dequeue_message(transit, server, slot):
-    """Take the message of a job out of the list in which it waits, if it does."""
-    way = transit[slot]["way"] - 1
-    if way < 0:
+    """Remove a job's message from its queue, if it is queued."""
+    direction = transit[slot]["way"] - 1
+    if direction < 0:
         return
     before, after = transit[slot]["before"], transit[slot]["after"]
     if before < 0:
-        server[way]["head"] = after
+        server[direction]["head"] = after
     else:
         transit[before]["after"] = after
     if after < 0:
-        server[way]["tail"] = before
+        server[direction]["tail"] = before
     else:
         transit[after]["before"] = before
     transit[slot]["way"] = 0

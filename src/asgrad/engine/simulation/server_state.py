@@ -1,12 +1,12 @@
-"""The ledger: what a server's decisions do to jobs, queues, batch and table. Compiled.
+"""Compiled validation of a method's decisions and their application to the server state.
 
-The simulator and the server of a live run both keep it, so a decision means the same to both.
-With `record`, what happens to a job is also written to the tables of a trace; with `live`, whoever
-drives the ledger is told what he has to do (`Act`).
+The simulator and the training server share this code, so a decision has the same effect in both.
+Most functions that update the state take two flags:
 
-Its parts: `jobs.py` is a job's way to its arrival, `turns.py` what waits for the server's link,
-`gradients.py` what comes after; `presence.py` says who is given jobs, `room.py` whether there is
-room for them.
+- `record`: also write the tables of a trace.
+- `training`: emit the actions (`ActionCode`) that the training server must perform.
+
+Adding a decision takes one edit here and one in `asgrad.methods.decisions`.
 """
 
 from __future__ import annotations
@@ -37,52 +37,52 @@ from asgrad.methods.decisions import (
     WEIGH,
 )
 
-_LAST_VERDICT = max(APPLY, HOLD, DROP)  # whose codes come before all others
+_LAST_VERDICT = max(APPLY, HOLD, DROP)  # these three have the smallest codes
 
 
 @inlined
-def _will_do(code, number):
-    """Say whether a decision can have this number: as its work, its seconds, or its weight."""
+def _is_valid_number(code, number):
+    """Return True if `number` is valid as the decision's job size, delay in seconds or weight."""
     if code in (ASSIGN, RESTART):
         return 0 <= number <= MOST_WORK and number == int(number)
     return number >= 0 if code == ALARM else abs(number) < math.inf
 
 
 @inlined
-def find_invalid_decision(ledger):
-    """Return the place in `out` of a decision that cannot be carried out; 0 if there is none.
+def find_invalid_decision(state):
+    """Return the row of the first invalid decision in `out`, or 0 if all are valid.
 
-    A rule that is compiled is not looked after: it may name a worker, an entry or an alarm that is
-    not there, or a number that will not do, or say not one thing of the gradient that arrived, or
-    one where none did.
+    A user-defined compiled rule may name a nonexistent worker, entry or alarm, or pass an invalid
+    number. It must also apply, hold or drop an arrived gradient exactly once, and never on an
+    alarm; otherwise the result is the row after the last decision.
     """
-    if ledger.counts[0]["trusted"] != 0:
+    if state.counts[0]["trusted"] != 0:
         return 0
-    out, limits = ledger.out, ledger.limits
+    out, limits = state.out, state.limits
     n_decisions = int(out[0, 0])
     n_verdicts = 0
     for i in range(1, n_decisions + 1):
         code, target = int(out[i, 0]), int(out[i, 1])
         if code < 0 or code >= limits.size or target < 0 or target >= limits[code]:
             return i
-        if not _will_do(code, out[i, 2]):
+        if not _is_valid_number(code, out[i, 2]):
             return i
         n_verdicts += code <= _LAST_VERDICT
-    if n_verdicts != (1 if ledger.counts[0]["arriving"] >= 0 else 0):
+    if n_verdicts != (1 if state.counts[0]["arriving"] >= 0 else 0):
         return n_decisions + 1
     return 0
 
 
 @inlined
-def apply_decisions(ledger, record, live, deferred, now):
-    """Carry out the decisions in `out`; `starting` then names who may have to start a job.
+def apply_decisions(state, record, training, deferred, now):
+    """Apply the decisions in `out`, and list in `starting` the workers that may start a job.
 
-    They stand in the order of starting: the worker that arrived goes on with its queue at once,
-    before what is assigned now. `deferred`: what is assigned waits for `dispatch_deferred`.
+    `starting` is ordered: the worker that just delivered continues with its queue before newly
+    assigned jobs start. If `deferred`, assignments wait for `dispatch_deferred`.
     """
-    counts, workers, out, starting = ledger.counts, ledger.workers, ledger.out, ledger.starting
+    counts, workers, out, starting = state.counts, state.workers, state.out, state.starting
     slot = counts[0]["arriving"]
-    arrived = ledger.slots[slot]["worker"] if slot >= 0 else -1
+    arrived = state.slots[slot]["worker"] if slot >= 0 else -1
     counts[0]["n_starting"] = 0
     counts[0]["n_alarmed"] = 0
     n_cancels = 0
@@ -93,30 +93,30 @@ def apply_decisions(ledger, record, live, deferred, now):
         code = int(out[i, 0])
         target = int(out[i, 1])
         if code == APPLY:
-            apply_job(ledger, record, live, slot, out[i, 2])
+            apply_job(state, record, training, slot, out[i, 2])
         elif code == STEP:
-            take_step(ledger, record, live, now)
+            take_step(state, record, training, now)
         elif code == DROP:
-            drop_job(ledger, record, live, slot)
+            drop_job(state, record, training, slot)
         elif code in (CANCEL, RESTART):
-            cancel_jobs(ledger, record, live, target, now)
-            n_cancels += code == CANCEL or ledger.idle.size > 0
+            cancel_jobs(state, record, training, target, now)
+            n_cancels += code == CANCEL or state.idle.size > 0
         elif code == HOLD:
-            hold_job(ledger, record, live, slot, target)
+            hold_job(state, record, training, slot, target)
         elif code == WEIGH:
-            weigh_entry(ledger, record, live, target, out[i, 2])
+            weigh_entry(state, record, training, target, out[i, 2])
         elif code == CLEAR:
-            clear_entry(ledger, record, live, target)
+            clear_entry(state, record, training, target)
         elif code == ALARM:
-            ledger.alarms[target] = now + out[i, 2]
-            ledger.alarmed[counts[0]["n_alarmed"]] = target
+            state.alarms[target] = now + out[i, 2]
+            state.alarmed[counts[0]["n_alarmed"]] = target
             counts[0]["n_alarmed"] += 1
-        if code in (ASSIGN, RESTART):  # once here: it is inlined, and compiled, at every place
-            assign(ledger, record, live, deferred, target, int(out[i, 2]), now)
-    # Last those that may be left without work: where workers take turns, by a restart as well.
+        if code in (ASSIGN, RESTART):  # a single call site, because `assign` is inlined
+            assign(state, record, training, deferred, target, int(out[i, 2]), now)
+    # Workers that may be left idle come last. If workers take turns, a restart can cause this too.
     n_starting = counts[0]["n_starting"]
     for i in range(1, int(out[0, 0]) + 1 if n_cancels > 0 else 1):
-        if int(out[i, 0]) == CANCEL or (int(out[i, 0]) == RESTART and ledger.idle.size > 0):
+        if int(out[i, 0]) == CANCEL or (int(out[i, 0]) == RESTART and state.idle.size > 0):
             starting[n_starting] = int(out[i, 1])
             n_starting += 1
     if arrived >= 0:
@@ -126,11 +126,11 @@ def apply_decisions(ledger, record, live, deferred, now):
 
 
 @inlined
-def dispatch_deferred(ledger, record, live, now):
-    """Assign, at the current model, the jobs that wait; in the order in which they were named."""
-    ledger.counts[0]["n_starting"] = 0
-    n_waiting = ledger.counts[0]["n_waiting"]
-    ledger.counts[0]["n_waiting"] = 0
+def dispatch_deferred(state, record, training, now):
+    """Assign the deferred jobs at the current model, in the order in which they were decided."""
+    state.counts[0]["n_starting"] = 0
+    n_waiting = state.counts[0]["n_waiting"]
+    state.counts[0]["n_waiting"] = 0
     for i in range(n_waiting):
-        waiting = ledger.waiting[i]
-        assign(ledger, record, live, False, waiting["worker"], waiting["work"], now)
+        waiting = state.waiting[i]
+        assign(state, record, training, False, waiting["worker"], waiting["work"], now)

@@ -1,4 +1,4 @@
-"""simulate: play a method in virtual time and record who computed what at which model."""
+"""Simulate a method in virtual time and record which worker computed at which model."""
 
 from __future__ import annotations
 
@@ -13,12 +13,23 @@ from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad._utils.progress import Progress, progress_context
 from asgrad._utils.system import check_memory
 from asgrad.engine.simulation import event_loop as events
-from asgrad.engine.simulation.cost import BYTES_PER_WORKER, Cost, RunLimits, ProgressPoint, check_cost, extrapolate_cost
+from asgrad.engine.simulation.cost import (
+    BYTES_PER_WORKER,
+    Cost,
+    ProgressPoint,
+    RunLimits,
+    check_cost,
+    extrapolate_cost,
+)
 from asgrad.engine.simulation.event_queue import new_tree
 from asgrad.engine.simulation.gossip import simulate_gossip
 from asgrad.engine.simulation.header import make_header
 from asgrad.engine.simulation.stall_detection import StallDetector, warn_of_empty_steps
-from asgrad.engine.simulation.state_storage import MAX_RESERVED_JOBS, StateStorage, describe_invalid_decision
+from asgrad.engine.simulation.state_storage import (
+    MAX_RESERVED_JOBS,
+    StateStorage,
+    describe_invalid_decision,
+)
 from asgrad.errors import (
     AsgradError,
     check_flag,
@@ -33,9 +44,9 @@ from asgrad.times import AnyTimes, parse_times
 from asgrad.times.base import endless, refused_seconds
 from asgrad.trace import Summary, Trace
 
-_EVENTS_A_CALL = 500_000  # some tenths of a second, so that Ctrl-C is answered
-_PILOT = 50_000  # events from which the cost of a run is guessed
-_SLOWER = 25  # how many times fewer events where the loop runs as plain Python
+_EVENTS_PER_CALL = 500_000  # a few tenths of a second, so that Ctrl-C is handled promptly
+_PILOT = 50_000  # events from which the cost of a run is estimated
+_PYTHON_SLOWDOWN = 25  # divides both counts if the loop runs as plain Python
 
 
 @overload
@@ -84,50 +95,52 @@ def simulate(
     progress: Progress = None,
     force: bool = False,
 ) -> Trace | Summary:
-    """Play a recipe's method on workers that take `times`, in virtual time, without gradients.
+    """Simulate a method in virtual time, without computing gradients.
 
-    The run ends with the arrival that reaches the first limit; at least one must be given. A method
-    that takes several steps at one arrival may so pass `steps`.
+    At least one limit is required, and the run ends with the arrival that reaches the first one. A
+    method that takes several steps per arrival can therefore exceed `steps`.
 
-    Arrivals at one moment are taken in the order in which their jobs started, over links in that in
-    which they were sent; the worker that arrived goes on with its queue first, then the jobs that
-    are assigned start, in the order of assignment. Without a server (`ag.gossip`) there is no
-    queue: a worker goes on when its neighbours let it.
+    Simultaneous arrivals are processed in the order in which their jobs started or, over links, in
+    which they were sent. The worker that just delivered continues with its queue first; newly
+    assigned jobs then start in the order of assignment. Decentralized methods (`ag.gossip`) have no
+    queues: a worker continues as soon as it has its neighbors' messages.
 
     Parameters
     ----------
-    recipe : Recipe, method, tuple of them and parts, or str
-        Its parts are for the replay: the trace says which they are.
-    times : Times, tuple of them and conditions, or str
-        Both are objects, or texts as on the command line: "ringmaster:max_delay=8+koloskova",
+    recipe : Recipe, method, tuple or str
+        The method and optional parts, as objects or as a command-line string such as
+        "ringmaster:max_delay=8+koloskova". The parts are stored in the trace for `replay`.
+    times : Times, tuple or str
+        The worker time model and optional conditions, as objects or as a string such as
         "normal:scale=sqrt+outages:uptime=100".
-    n_workers : int >= 1
-    steps : int >= 0, optional
-        Stop after this many server steps.
-    jobs : int >= 0, optional
-        Stop after this many arrivals.
-    until_time : float >= 0, optional
-        Stop at this moment, in seconds; what happens at the moment itself still happens.
-    seed : int >= 0
-        Fixes the worker times and the method's random choices.
-    record : bool
-        False: keep no trace, return its `Summary` alone; memory then does not grow with the run.
+    n_workers : int
+        Number of workers, >= 1.
+    steps : int, optional
+        Stop after this many server steps, >= 0.
+    jobs : int, optional
+        Stop after this many arrivals, >= 0.
+    until_time : float, optional
+        Stop at this simulated time, in seconds, >= 0. Events at exactly this time are included.
+    seed : int, default 0
+        Seed of the worker times and of the method's random choices, >= 0.
+    record : bool, default True
+        If False, return only the `Summary`. Memory use then does not grow with the run.
     progress : callable or bool, optional
-        Called with the share of the run that was played since the last call; True shows a bar, on a
-        terminal or in a notebook.
-    force : bool
-        Play a run that seems to need more memory than there is, or more than ten minutes. Both are
-        guessed from its first jobs, and otherwise such a run is refused.
+        Called with the fraction of the run completed since the previous call. True shows a progress
+        bar in a terminal or notebook.
+    force : bool, default False
+        Run even if the estimate from the first jobs exceeds the available memory or ten minutes.
 
     Returns
     -------
     Trace or Summary
+        The trace, or its summary if `record` is False.
 
     Raises
     ------
     AsgradError
-        If no limit is given, a parameter does not fit the workers, a job's time is negative or NaN,
-        the run would never end, or it is too large.
+        If no limit is given, a parameter does not match the number of workers, a job's duration is
+        negative or NaN, the run would never end, or it is too large.
 
     Examples
     --------
@@ -136,15 +149,15 @@ def simulate(
     >>> trace.delays.tolist()
     [0, 1, 2, 3, 3, 3, 3, 3]
     """
-    asked = _asked(recipe, times, n_workers, steps, jobs, until_time, record)
+    settings = _check_settings(recipe, times, n_workers, steps, jobs, until_time, record)
     check_flag("simulate", "force", force)
-    with progress_context("simulate", "simulating", progress) as tell:
-        if isinstance(asked.recipe.method, Gossip):
-            trace = asked.play_gossip(seed, tell, force)
+    with progress_context("simulate", "simulating", progress) as callback:
+        if isinstance(settings.recipe.method, Gossip):
+            trace = settings.run_gossip(seed, callback, force)
             return trace if record else trace.summary
-        run = asked.run(seed, record)
-        run.play(tell, force)
-    warn_of_empty_steps(run.method, run.books.count("steps"), run.books.count("arrived"))
+        run = settings.run(seed, record)
+        run.run_to_limit(callback, force)
+    warn_of_empty_steps(run.method, run.storage.count("steps"), run.storage.count("arrived"))
     return run.trace() if record else run.summary()
 
 
@@ -159,61 +172,81 @@ def expected_cost(
     seed: int = 0,
     record: bool = True,
 ) -> Cost:
-    """Return what `simulate` with these arguments would take, guessed from its first jobs.
+    """Estimate the jobs, memory and time that `simulate` would need with these arguments.
 
-    It plays some ten thousand jobs, which takes some hundredths of a second.
+    The estimate is extrapolated from the first few tens of thousands of jobs, which take a few
+    hundredths of a second. It can be wrong if the method or the worker times change speed later.
+
+    Parameters
+    ----------
+    recipe : Recipe, method, tuple or str
+        The method and optional parts, as in `simulate`.
+    times : Times, tuple or str
+        The worker time model and optional conditions, as in `simulate`.
+    n_workers : int
+        Number of workers, >= 1.
+    steps, jobs : int, optional
+        Limits on server steps and on arrivals.
+    until_time : float, optional
+        Limit on simulated time, in seconds. At least one of the three limits is required.
+    seed : int, default 0
+        Seed of the worker times and of the method's random choices.
+    record : bool, default True
+        Whether the run would record a trace.
 
     Returns
     -------
     Cost
-        jobs, n_bytes and seconds. Of a method or worker times whose pace changes it can be wrong.
+        The estimated `jobs`, `n_bytes` and `seconds`.
     """
-    asked = _asked(recipe, times, n_workers, steps, jobs, until_time, record)
-    if isinstance(asked.recipe.method, Gossip):
-        return asked.cost_of_gossip(seed)
-    run = asked.run(seed, record)
+    settings = _check_settings(recipe, times, n_workers, steps, jobs, until_time, record)
+    if isinstance(settings.recipe.method, Gossip):
+        return settings.estimate_gossip_cost(seed)
+    run = settings.run(seed, record)
     points = run.begin()
     if len(points) == 2:
-        return run.expected(*points)
-    return run.expected(ProgressPoint(0, 0, 0, 0.0, 0, run.started), run.point())
+        return run.estimate_cost(*points)
+    return run.estimate_cost(ProgressPoint(0, 0, 0, 0.0, 0, run.started), run.point())
 
 
-class _Asked(NamedTuple):
-    """What a run is asked to be, checked."""
+class _SimulationSettings(NamedTuple):
+    """The validated arguments of a simulation."""
 
     recipe: Recipe
     times: AnyTimes
     n_workers: int
     limits: RunLimits
 
-    def run(self, seed: int, record: bool) -> _Run:
-        """Return a run with a server that has not begun."""
-        run = _Run(self.recipe, self.times, self.n_workers, seed, record, self.limits)
-        most = min(self.limits.steps, self.limits.jobs)
-        if record and most < events.UNLIMITED:
-            run.books.reserve(min(most, MAX_RESERVED_JOBS))
+    def run(self, seed: int, record: bool) -> _Simulation:
+        """Return a server-based simulation that has not started yet."""
+        run = _Simulation(self.recipe, self.times, self.n_workers, seed, record, self.limits)
+        n_jobs = min(self.limits.steps, self.limits.jobs)
+        if record and n_jobs < events.UNLIMITED:
+            run.storage.reserve(min(n_jobs, MAX_RESERVED_JOBS))
         return run
 
-    def play_gossip(
-        self, seed: int, tell: Callable[[float], None] | None = None, force: bool = False
+    def run_gossip(
+        self, seed: int, callback: Callable[[float], None] | None = None, force: bool = False
     ) -> Trace:
-        """Return the trace of a run without a server."""
+        """Return the trace of a decentralized method."""
         recipe, times, n_workers, limits = self
-        return simulate_gossip(recipe, times, n_workers, seed, limits, tell, force)
+        return simulate_gossip(recipe, times, n_workers, seed, limits, callback, force)
 
-    def cost_of_gossip(self, seed: int) -> Cost:
-        """Return what a run without a server would take, guessed from its first jobs."""
+    def estimate_gossip_cost(self, seed: int) -> Cost:
+        """Return the cost of a decentralized simulation, estimated from its first jobs."""
         n_jobs = min(self.limits.jobs, 20 * self.n_workers)
-        few = self._replace(limits=self.limits._replace(jobs=n_jobs))
-        few.play_gossip(seed)  # which may compile
+        pilot = self._replace(limits=self.limits._replace(jobs=n_jobs))
+        pilot.run_gossip(seed)  # warm-up, to exclude compilation
         start = time.thread_time()
-        found = few.play_gossip(seed).summary
-        took, ended = time.thread_time() - start, found.n_computed
-        last = ProgressPoint(ended, ended, found.n_steps, found.end_time, ended, took)
-        return extrapolate_cost(ProgressPoint(0, 0, 0, 0.0, 0, 0.0), last, self.limits, self.n_workers, True, False)
+        summary = pilot.run_gossip(seed).summary
+        seconds, ended = time.thread_time() - start, summary.n_computed
+        last = ProgressPoint(ended, ended, summary.n_steps, summary.end_time, ended, seconds)
+        return extrapolate_cost(
+            ProgressPoint(0, 0, 0, 0.0, 0, 0.0), last, self.limits, self.n_workers, True, False
+        )
 
 
-def _asked(
+def _check_settings(
     recipe: AnyRecipe,
     times: AnyTimes | str,
     n_workers: int,
@@ -221,24 +254,24 @@ def _asked(
     jobs: int | None,
     until_time: float | None,
     record: bool,
-) -> _Asked:
-    """Check what a run is asked to be."""
-    chosen = parse_recipe("simulate", recipe)
-    pace = parse_times("simulate", times)
+) -> _SimulationSettings:
+    """Validate the arguments of `simulate`."""
+    parsed = parse_recipe("simulate", recipe)
+    time_model = parse_times("simulate", times)
     n_workers = check_integer("simulate", "n_workers", n_workers, minimum=1)
     check_memory("simulate", f"{n_workers} workers", BYTES_PER_WORKER * n_workers)
     if steps is None and jobs is None and until_time is None:
-        raise AsgradError("simulate: give a limit: steps, jobs or until_time.")
+        raise AsgradError("simulate: a limit is required; set steps, jobs or until_time.")
     end = math.inf
     if until_time is not None:
         end = check_positive("simulate", "until_time", until_time, zero=True)
     check_flag("simulate", "record", record)
-    limits = RunLimits(_limit("steps", steps), _limit("jobs", jobs), end)
-    return _Asked(chosen, pace, n_workers, limits)
+    limits = RunLimits(_check_limit("steps", steps), _check_limit("jobs", jobs), end)
+    return _SimulationSettings(parsed, time_model, n_workers, limits)
 
 
-class _Run:
-    """One simulated run."""
+class _Simulation:
+    """The driver of one server-based simulation."""
 
     def __init__(
         self,
@@ -251,171 +284,178 @@ class _Run:
     ):
         self.recipe, self.method, self.times = recipe, recipe.method, times
         self.n_workers, self.seed, self.limits = n_workers, seed, limits
-        self.opening = opening_of(self.method, n_workers, seed)
-        self.patience = StallDetector(
+        self.init = opening_of(self.method, n_workers, seed)
+        self.stall_detector = StallDetector(
             "simulate",
             n_workers,
-            self.opening.rule,
+            self.init.rule,
             steps=limits.steps < events.UNLIMITED,
             jobs=limits.jobs < events.UNLIMITED,
             time=limits.time < math.inf,
         )
         if recipe.encoder:
-            recipe.encoder.among(n_workers)  # what does not fit is refused before it is simulated
-        watch = times.sized(recipe.code_bytes).begin(n_workers, seed)
-        self.names = list(watch.names)
-        self.books = StateStorage(
-            self.opening,
+            recipe.encoder.among(n_workers)  # validates the encoder before simulating
+        clock = times.sized(recipe.code_bytes).begin(n_workers, seed)
+        self.names = list(clock.names)
+        self.storage = StateStorage(
+            self.init,
             n_workers,
             record,
             works=recipe.work.gradients(n_workers) if recipe.work else None,
             any_worker=self.method.any_worker,
-            links=watch.links,
-            server=watch.server,
-            forgets=watch.changes.own.size > 0,
+            links=clock.links,
+            server=clock.server,
+            forgets=clock.changes.own.size > 0,
         )
-        self.books.state.counts["pending"] = 1
+        self.storage.state.counts["pending"] = 1
         self.clock = np.zeros(3)
-        lines = events.QueueLayout.of(watch)
-        self.pace = events.TimingModel(
-            watch.scales, watch.shape, watch.key, watch.slowing, watch.changes, lines
+        lines = events.QueueLayout.of(clock)
+        self.timing = events.TimingModel(
+            clock.scales, clock.shape, clock.key, clock.slowing, clock.changes, lines
         )
-        self.tree = new_tree(lines.alarms + self.opening.alarms.size)
-        if self.opening.alarms.size or watch.changes.own.size:  # else it need not be compiled
+        self.tree = new_tree(lines.alarms + self.init.alarms.size)
+        if self.init.alarms.size or clock.changes.own.size:  # avoids compiling it otherwise
             entry_point(events.schedule_initial_events)(
-                self.books.state, self.tree, watch.changes, watch.key, lines
+                self.storage.state, self.tree, clock.changes, clock.key, lines
             )
-        self.loop = events.EventLoop.of(self.opening.rule, watch.seconds, lines)
+        self.loop = events.EventLoop.of(self.init.rule, clock.seconds, lines)
         self.stopped_by = ""
         self.started = 0.0
 
-    def play(self, tell: Callable[[float], None] | None, force: bool) -> None:
-        """Run the event loop to a limit; `stopped_by` then says which one it was."""
+    def run_to_limit(self, callback: Callable[[float], None] | None, force: bool) -> None:
+        """Run the event loop until a limit is reached, and store its name in `stopped_by`."""
         points = self.begin()
-        self.books.force = force
-        is_guessed, told = force, 0.0
+        self.storage.force = force
+        is_estimated, reported = force, 0.0
         while not self.stopped_by:
             point = self.point()
-            if not is_guessed and point.ended > points[0].ended:
-                cost = self.expected(points[0], point)
+            if not is_estimated and point.ended > points[0].ended:
+                cost = self.estimate_cost(points[0], point)
                 check_cost(cost, point)
-                is_guessed = math.isfinite(cost.jobs)
-            if tell:
-                share = max(self.limits.share(point.steps, point.arrived, point.now), told)
-                tell(share - told)
-                told = share
-            self.go_on(_EVENTS_A_CALL // (1 if self.loop.is_compiled else _SLOWER))
-            if not is_guessed and points[0].steps == 0 < self.books.count("steps"):
-                points = [self.point()]  # nothing was known; the first may have taken longest
-        if tell:
-            tell(1.0 - told)
+                is_estimated = math.isfinite(cost.jobs)
+            if callback:
+                share = max(self.limits.share(point.steps, point.arrived, point.now), reported)
+                callback(share - reported)
+                reported = share
+            self.advance(_EVENTS_PER_CALL // (1 if self.loop.is_compiled else _PYTHON_SLOWDOWN))
+            if not is_estimated and points[0].steps == 0 < self.storage.count("steps"):
+                points = [self.point()]  # the first step may be atypically slow; start over
+        if callback:
+            callback(1.0 - reported)
 
     def begin(self) -> list[ProgressPoint]:
-        """Play the first jobs; return two points from which the cost is guessed, if it gets there.
+        """Simulate the first jobs; return two points for the cost estimate, or fewer if it ends.
 
-        What a beginning costs once, and where no worker has delivered, is left out of the guess.
+        The interval between the points excludes startup costs and the time before the first
+        arrivals.
         """
         self.started = time.thread_time()
-        half = max(_PILOT // (1 if self.loop.is_compiled else _SLOWER), 2 * self.n_workers) // 2 + 1
+        half = (
+            max(_PILOT // (1 if self.loop.is_compiled else _PYTHON_SLOWDOWN), 2 * self.n_workers)
+            // 2
+            + 1
+        )
         points = []
         for _ in range(2):
-            self.go_on(half)
+            self.advance(half)
             if self.stopped_by:
                 break
             points.append(self.point())
         return points
 
     def point(self) -> ProgressPoint:
-        """Return how far the run has come."""
-        count = self.books.count
-        arrived, rows = count("arrived"), count("rows") + count("kept")
+        """Return the current counters of the run."""
+        count = self.storage.count
+        arrived, rows = count("arrived"), count("rows") + count("stored")
         ended = arrived + count("cancelled") + count("lost")
         now = float(self.clock[events.NOW])
         return ProgressPoint(arrived, ended, count("steps"), now, rows, time.thread_time())
 
-    def expected(self, first: ProgressPoint, last: ProgressPoint) -> Cost:
-        """Return what the run takes if it goes on as from `first` to `last`; it may have ended."""
+    def estimate_cost(self, first: ProgressPoint, last: ProgressPoint) -> Cost:
+        """Return the cost extrapolated from two points, or the actual cost of a finished run."""
         limits = RunLimits(0, 0, 0) if self.stopped_by else self.limits
-        table = self.opening.n_entries > 0
-        return extrapolate_cost(first, last, limits, self.n_workers, self.books.record, table)
+        table = self.init.n_entries > 0
+        return extrapolate_cost(first, last, limits, self.n_workers, self.storage.record, table)
 
-    def go_on(self, n_events: int) -> None:
-        """Run the event loop for some events, or to a limit."""
-        ends = events.LoopLimits(*self.limits, self.books.count("happened") + n_events)
+    def advance(self, n_events: int) -> None:
+        """Run the event loop for `n_events` events or until a limit, growing arrays as needed."""
+        ends = events.LoopLimits(*self.limits, self.storage.count("events") + n_events)
         status = events.GROW
         while status == events.GROW:
             status = self.loop.run(
                 self.loop.calls,
-                self.books.state,
+                self.storage.state,
                 self.tree,
-                self.opening.state,
-                self.pace,
+                self.init.state,
+                self.timing,
                 self.clock,
-                self.books.record,
+                self.storage.record,
                 ends,
             )
             if status == events.GROW:
-                self.books.grow()
+                self.storage.grow()
         if status == events.PAUSE:
-            happened, steps, arrived = map(self.books.count, ("happened", "steps", "arrived"))
-            self.patience.check(happened, steps, arrived, float(self.clock[events.NOW]))
+            happened, steps, arrived = map(self.storage.count, ("events", "steps", "arrived"))
+            self.stall_detector.check(happened, steps, arrived, float(self.clock[events.NOW]))
         else:
-            self.refuse(status)
+            self.raise_on_error(status)
             names = {events.STEPS: "steps", events.JOBS: "jobs", events.TIME: "time"}
             self.stopped_by = names[status]
 
-    def refuse(self, status: int) -> None:
-        """Raise if the loop ended for a reason that is an error."""
-        count, out = self.books.count, self.books.state.out
+    def raise_on_error(self, status: int) -> None:
+        """Raise AsgradError if the status code of the loop is an error."""
+        count, out = self.storage.count, self.storage.state.out
         if status == events.STALLED:
-            if (self.books.state.workers["running"] >= 0).any():
+            if (self.storage.state.workers["running"] >= 0).any():
                 raise endless(self.times, float(self.clock[events.NOW]))
             if count("n_away"):
                 raise AsgradError(
-                    f"{self.times.label}: at least one worker that has a job must stay or come "
-                    f"back, but all were away for good after {self.clock[events.NOW]:g} s; set a "
-                    "limit before that."
+                    f"{self.times.label}: at least one worker with a job must stay online or "
+                    "rejoin, but all were permanently offline after "
+                    f"{self.clock[events.NOW]:g} s; set an earlier limit."
                 )
             raise AsgradError(
                 f"{type(self.method).__name__}: every worker is idle after {count('steps')} "
-                "steps and none was assigned a job; a method must assign a job before the last "
-                "one in flight is used up."
+                "steps; a method must assign a new job no later than when the last job in "
+                "flight arrives."
             )
         if status == events.OVERFLOW:
             raise AsgradError(
-                f"{type(self.method).__name__}: at most {out.shape[0] - 1} decisions fit one "
-                f"arrival, got {out[0, 0]:.0f}."
+                f"{type(self.method).__name__}: at most {out.shape[0] - 1} decisions are "
+                f"allowed per arrival, got {out[0, 0]:.0f}."
             )
         if status == events.INVALID:
-            raise AsgradError(describe_invalid_decision(type(self.method).__name__, self.books.state))
+            raise AsgradError(
+                describe_invalid_decision(type(self.method).__name__, self.storage.state)
+            )
         if status == events.BAD_TIME:
             seconds = float(self.clock[events.DURATION])
             raise refused_seconds(self.times, seconds, count("worker"), count("draw"))
 
     def trace(self) -> Trace:
-        """Return what was recorded."""
-        end_time, why = self.clock[events.NOW], self.stopped_by
+        """Return the recorded trace."""
+        end_time, stopped_by = self.clock[events.NOW], self.stopped_by
         header = make_header(
-            self.recipe, self.times.label, self.n_workers, self.seed, end_time, why,
+            self.recipe, self.times.label, self.n_workers, self.seed, end_time, stopped_by,
             names=self.names,
         )  # fmt: skip
-        return Trace.of(self.books.tables(), header, self.recipe)
+        return Trace.of(self.storage.tables(), header, self.recipe)
 
     def summary(self) -> Summary:
-        """Return the running sums as a summary."""
-        books = self.books
-        books.close()
-        count, workers = books.count, books.state.workers
+        """Return the summary computed from the running sums, for a run without a trace."""
+        storage = self.storage
+        storage.close()
+        count, workers = storage.count, storage.state.workers
         n, n_steps, end = self.n_workers, count("steps"), float(self.clock[events.NOW])
-        used = books.is_in_use()
-        waiting = books.state.slots[used]
-        left = waiting["applied"] == 0
-        waiting = waiting[left]
-        works = ~np.isnan(waiting["start_time"]) & (waiting["arrived"] == 0)
-        if books.has_links:
-            works &= np.isnan(books.state.transit["delivered"][used][left])
-        running = waiting[works]
-        # A slot of gradients that have arrived stands for several, see `gradients.hold_job`.
+        used = storage.is_in_use()
+        waiting = storage.state.slots[used]
+        unapplied = waiting["applied"] == 0
+        waiting = waiting[unapplied]
+        is_running = ~np.isnan(waiting["start_time"]) & (waiting["arrived"] == 0)
+        if storage.has_links:
+            is_running &= np.isnan(storage.state.transit["delivered"][used][unapplied])
+        running = waiting[is_running]
+        # A slot of arrived gradients may hold several of them; see `aggregation._join_last`.
         has_arrived = waiting["arrived"] != 0
         n_jobs = np.where(has_arrived, waiting["row"], 1)
         ages = n_jobs * n_steps - np.where(has_arrived, waiting["draw"], waiting["read_step"])
@@ -448,6 +488,6 @@ class _Run:
         )
 
 
-def _limit(name: str, value: int | None) -> int:
-    """Return a limit on a count; none means as good as none."""
+def _check_limit(name: str, value: int | None) -> int:
+    """Return a validated limit on a count, or UNLIMITED for None."""
     return events.UNLIMITED if value is None else check_integer("simulate", name, value, minimum=0)

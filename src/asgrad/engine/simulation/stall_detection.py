@@ -1,4 +1,4 @@
-"""When a run is given up that comes no nearer to its end."""
+"""Detection of runs that make no progress toward any of their limits."""
 
 from __future__ import annotations
 
@@ -7,85 +7,88 @@ from typing import Any
 from asgrad.errors import AsgradError, mention
 from asgrad.kernels import is_compiled
 
-# Whether a run will ever get there cannot be told: a method may be waiting for something rare. So
-# it is given a while. Of a hundred thousand jobs that alarms or outages cut off, one may arrive,
-# and one worker may be a thousand times slower than all the others, for whom a step waits. Compiled
-# methods may gather a million gradients for a step, which takes them a second; plain Python that
-# takes none has more likely forgotten to. Who has to wait for more gives a limit in time: where
-# time passes, that is always reached.
-_EVENTS, _EVENTS_A_WORKER = 100_000, 1_000
-_GATHERED = 1_000_000
+# A method may be waiting for a rare event, so a run gets a generous budget of events without
+# progress. The budget allows for one arrival among 100,000 jobs that alarms or outages interrupt,
+# and for a step that waits for a worker 1,000 times slower than the others. A compiled method may
+# collect a million gradients per step, which takes about a second; a Python method that takes no
+# step for so long more likely has a bug. Runs that need more can set a time limit, which is always
+# reached as long as time advances.
+_MAX_EVENTS, _EVENTS_PER_WORKER = 100_000, 1_000
+_MAX_EVENTS_COMPILED = 1_000_000
 
 
 class StallDetector:
-    """Refuses to go on with a run that does not come nearer to any of its limits.
+    """Raises an error when a run stops making progress toward all of its limits.
 
-    A run comes nearer to a limit on steps by a step, to one on jobs by an arrival, and to one in
-    time when time passes. All that happens is an event: an arrival, an alarm, a worker that goes
-    or comes back.
+    Progress is a step for a limit on steps, an arrival for a limit on jobs, and advancing time for
+    a time limit. Events are arrivals, alarms, and workers going offline or rejoining.
 
     Parameters
     ----------
-    owner : str
-        Who speaks in the error.
+    caller : str
+        Name of the calling function, for error messages.
     n_workers : int
+        Number of workers; the budget of events grows with it.
     rule : callable
-        The method's.
+        The method's decision rule; a compiled rule gets a larger budget.
     steps, jobs, time : bool
-        Which limits the run has.
+        Whether the run has each of these limits.
     """
 
     def __init__(
-        self, owner: str, n_workers: int, rule: Any, *, steps: bool, jobs: bool, time: bool
+        self, caller: str, n_workers: int, rule: Any, *, steps: bool, jobs: bool, time: bool
     ):
-        self._owner, self._limited = owner, (steps, jobs, time)
+        self._caller, self._limited = caller, (steps, jobs, time)
         gathers = is_compiled(rule) and not (jobs or time)
-        self._most = (_GATHERED if gathers else _EVENTS) + _EVENTS_A_WORKER * n_workers
+        self._budget = (
+            _MAX_EVENTS_COMPILED if gathers else _MAX_EVENTS
+        ) + _EVENTS_PER_WORKER * n_workers
         self._reached = 0, 0, 0.0
         self._since = 0
         self.due = 0
-        """After how many events one should look again; to look at each would take time."""
+        """Event count at which `check` should be called next; checking every event would be slow.
+        """
 
     def check(self, n_events: int, steps: int, arrived: int, now: float) -> None:
-        """Note how far the run has come after so many events.
+        """Record the steps, arrivals and time reached after `n_events` events.
 
         Raises
         ------
         AsgradError
-            If that is no nearer to a limit than it was very many events ago.
+            If the run has used up its budget of events without progress.
         """
-        self.due = n_events + self._most // 64
+        self.due = n_events + self._budget // 64
         reached = steps, arrived, now
         pairs = zip(self._limited, reached, self._reached, strict=True)
         if any(limited and new != old for limited, new, old in pairs):
             self._reached, self._since = reached, n_events
-        elif n_events - self._since > self._most:
-            self._refuse(n_events - self._since, arrived, now)
+        elif n_events - self._since > self._budget:
+            self._raise_stalled(n_events - self._since, arrived, now)
 
-    def _refuse(self, n_events: int, arrived: int, now: float) -> None:
-        """Say that the run would never end, and what would end it."""
+    def _raise_stalled(self, n_events: int, arrived: int, now: float) -> None:
+        """Raise the error that explains the stall and its fix."""
         if now == self._reached[2]:
-            remedy = "worker times above 0, or a limit on jobs"
+            hint = "use worker times > 0, or set a limit on jobs"
             if arrived == self._reached[1]:
-                remedy = "alarms times above 0"
+                hint = "use alarm delays > 0"
             raise AsgradError(
-                f"{self._owner}: time stands still at {now:g} s: the last {n_events} events took 0 "
-                f"seconds; give {remedy}."
+                f"{self._caller}: time does not advance at {now:g} s: the last {n_events} "
+                f"events took 0 seconds; {hint}."
             )
         steps, jobs, _ = self._limited
         lacking = ["no step was taken"] * steps + ["no gradient arrived"] * jobs
         raise AsgradError(
-            f"{self._owner}: the run does not come nearer to its end: {' and '.join(lacking)} from "
-            f"{self._reached[2]:g} to {now:g} s, in {n_events} events (arrivals, alarms, workers "
-            "that go or come back); see what the method waits for, or give until_time as well."
+            f"{self._caller}: the run makes no progress: {' and '.join(lacking)} from "
+            f"{self._reached[2]:g} to {now:g} s, in {n_events} events (arrivals, alarms and "
+            "outages); check what the method is waiting for, or also set until_time."
         )
 
 
 def warn_of_empty_steps(method: Any, n_steps: int, n_arrived: int) -> None:
-    """Warn of a run that has come to its end by alarms alone; a single empty step is bad luck."""
+    """Warn if a run took several steps on alarms alone; a single empty step can be chance."""
     if n_steps > 1 and n_arrived == 0:
         mention(
-            f"{method.label}: no gradient arrived in {n_steps} steps, so that nothing was "
-            "learnt; allow a job more time than the fastest worker takes.",
+            f"{method.label}: no gradient arrived in {n_steps} steps, so the model was not "
+            "trained; allow each job more time than the fastest worker needs.",
             stacklevel=3,
         )

@@ -1,4 +1,4 @@
-"""The arrays that a ledger is kept in: what stands in each, and the named tuple of all."""
+"""Memory layout of the server state: record dtypes, action codes and the tuple of arrays."""
 
 from __future__ import annotations
 
@@ -18,56 +18,57 @@ SLOTS = np.dtype(
         ("work", np.int16),
         ("arrived", np.int8),
         ("applied", np.int8),
-        ("row", np.int64),  # of the trace's jobs
+        ("row", np.int64),  # row in the trace's jobs table
         ("read_step", np.int64),
         ("draw", np.int64),
         ("start_time", np.float64),
-        ("link", np.int64),  # next slot of the list that the job is in; -1 at its end
-        ("since", np.int64),  # held job: since how many steps
-        ("weight", np.float64),  # job in the batch: its weight
+        ("link", np.int64),  # next slot in the job's list; -1 at the end
+        ("since", np.int64),  # held job: the step from which it is held
+        ("weight", np.float64),  # weight of a job in the batch
     ]
 )
 WORKERS = np.dtype(
     [
-        ("running", np.int64),  # slot of the job in work, -1 for none
+        ("running", np.int64),  # slot of the running job, -1 for none
         ("head", np.int64),  # first and last slot of the queue, -1 for none
         ("tail", np.int64),
         ("draws", np.int64),  # gradients assigned so far
-        # Running sums over the worker's jobs, for a summary where no trace is recorded.
+        # Running sums over the worker's jobs, for the summary of a run without a trace.
         ("applied", np.int64),
         ("delay", np.int64),
         ("busy", np.float64),
-        ("remainder", np.float64),  # what rounding took from the moment at which it finishes
+        ("remainder", np.float64),  # rounding error of its finish time
     ]
 )
-# Jobs whose assignment waits until all that has arrived is dealt with.
+# Jobs whose assignment is deferred until all pending arrivals are processed.
 WAITING = np.dtype([("worker", np.int64), ("work", np.int64)])
-# Who can be given jobs, in a run in which workers come and go: whether one is away; the work of the
-# job that is owed to it; the row of its absence; whether its encoder has forgotten since.
-PRESENCE = np.dtype([(name, np.int64) for name in ("away", "owed", "row", "forgot")])
-# When workers were away; the row of one that is, is not ended yet.
+# Per worker: whether it is offline, the size of the job owed to it, the row of its absence, and
+# whether its encoder state was reset.
+PRESENCE = np.dtype([(name, np.int64) for name in ("away", "owed", "row", "encoder_reset")])
+# Offline intervals of workers; `end` is NaN while the worker is offline.
 ABSENCES = np.dtype([("worker", np.int64), ("begin", np.float64), ("end", np.float64)])
-# Of a job by its slot, where messages take time: when its model is there, and its gradient is; NaN
-# until it is sent, infinity while it waits for its turn on the server's link. Then `way` is 1 for a
-# model and 2 for a gradient, else 0, and the two others say who waits before and after it.
+# Per slot, if messages take time: when the model reaches the worker (`ready`) and the gradient
+# reaches the server (`delivered`). A time is NaN before sending and infinity while the message is
+# queued for the server's link. `way` is 1 for a queued model, 2 for a queued gradient and 0
+# otherwise; `before` and `after` link the queue.
 TRANSIT = np.dtype(
     [("ready", np.float64), ("delivered", np.float64)]
     + [(name, np.int64) for name in ("way", "before", "after")]
 )
-# When each job arrived, in the order of arrival; entered into the trace's jobs at the end, because
-# a million workers' jobs lie far apart in memory.
+# Arrival times in order of arrival. They are copied to the jobs table at the end, because with a
+# million workers its rows are scattered in memory.
 LOG = np.dtype([("row", np.int64), ("time", np.float64)])
-# The server's table of held gradients: lists of slots, and the weight of each. In a live run also
-# whether it was changed since the last step, the weight with which it entered that, and whether
-# any step has used what it holds.
+# The server's gradient table: a list of slots and a weight per entry. Training also tracks whether
+# the entry changed since the last step (`touched`), its weight in that step (`last_weight`), and
+# whether any step has used its contents (`used`).
 ENTRIES = np.dtype(
     [
         ("head", np.int64),
         ("tail", np.int64),
         ("weight", np.float64),
-        ("since", np.int64),  # from which step on it has this weight
+        ("since", np.int64),  # first step with this weight
         ("touched", np.int64),
-        ("shown", np.float64),
+        ("last_weight", np.float64),
         ("used", np.int64),
     ]
 )
@@ -77,50 +78,51 @@ COUNTS = np.dtype(
         for name in (
             *("steps", "assigned", "arrived", "rows", "flying", "started", "dropped", "cancelled"),
             "lost",
-            *("pending", "arriving"),  # decisions wait to be carried out; whose, -1 at the start
+            *("pending", "arriving"),  # remaining work; slot of the arrived job, or -1
             *("free", "n_free"),  # list of free slots
-            *("batch_head", "batch_tail"),  # jobs applied to the coming step
-            "kept",  # jobs in the batch and in entries
+            *("batch_head", "batch_tail"),  # jobs applied to the next step
+            "stored",  # jobs in the batch and in entries
             *("max_flying", "max_delay"),
-            *("worker", "draw"),  # of a job whose time is bad
-            "happened",  # events so far: arrivals, and whatever else the tournament has
-            "needed_rows",  # how many contributions there must be room for
-            *("n_starting", "n_waiting", "n_acts", "n_absences", "n_alarmed"),  # in these arrays
-            "owed",  # jobs that could not be given out again to anyone
-            "any_worker",  # whether a job whose worker is gone may be given to any other
+            *("worker", "draw"),  # identify a job with an invalid duration
+            "events",  # events of all kinds processed so far
+            "needed_rows",  # required capacity of the contributions table
+            *("n_starting", "n_waiting", "n_acts", "n_absences", "n_alarmed"),  # lengths
+            "owed",  # lost jobs that no worker could take over yet
+            "any_worker",  # whether any worker may replace an offline worker's job
             "n_away",
-            "heir",  # whose turn it is to take over a job of a worker that is gone
-            "n_orphans",  # jobs in the hands of a worker that is about to go
-            "alarm",  # that has gone off
-            "turns",  # whether somebody else may go, or wait, on the server's link
-            "trusted",  # whether what the rule decides need not be looked at
+            "next_replacement",  # round-robin position for replacing lost jobs
+            "n_orphans",  # unfinished jobs of the worker that is going offline
+            "alarm",  # index of the alarm that fired
+            "turns",  # whether the queues of the server's link need serving
+            "trusted",  # whether the rule is built in, so that validation is skipped
         )
     ]
 )
 
 
 class ActionCode(IntEnum):
-    """What the driver of a live ledger has to do, in this order; an act's `code`."""
+    """Actions that the training server performs, in the order in which they are emitted."""
 
     ASSIGNED = 1
-    """Give the job in `slot` to worker `entry`: it is row `flag` of the trace, draw `weight`."""
+    """Dispatch the job in `slot` to worker `entry`; `flag` is its trace row, `weight` its draw."""
     CANCELLED = 2
-    """Call off the job in `slot`."""
+    """Cancel the job in `slot`."""
     ROW = 3
-    """The gradient of the job in `slot` enters the coming step, with `weight`. In a table its
-    entry's gradients stay if `flag` is 1, and leave before it is added if not."""
+    """Add the gradient in `slot` to the next step with `weight`. For a table entry, `flag` is 1 to
+    keep the entry's earlier gradients and 0 to clear them first.
+    """
     REWEIGHTED = 4
-    """Likewise, of a gradient that its entry has already (slot −1: of all that it has)."""
+    """Like ROW, for a gradient that its entry already contains (slot −1: the whole entry)."""
     STEP = 5
-    """Take the step of which the rows have been told."""
+    """Take the step whose rows were emitted before."""
     FINISHED = 6
-    """The fate of the job in `slot` is settled: it is `flag`."""
+    """The job in `slot` has the final status `flag`."""
     APPLIED = 7
-    """The arrived gradient of the job in `slot` waits for the coming step, with `weight`."""
+    """The arrived gradient in `slot` joins the batch of the next step with `weight`."""
     HELD = 8
-    """It is added to `entry`; `flag` is 1 if a step has used others that the entry holds."""
+    """The arrived gradient in `slot` joins `entry`; `flag` is 1 if a step has used that entry."""
     CLEARED = 9
-    """`entry` is emptied."""
+    """Empty the table entry `entry`."""
 
 
 ACTIONS = np.dtype(
@@ -130,43 +132,43 @@ ACTIONS = np.dtype(
         ("entry", np.int64),
         ("weight", np.float64),
         ("flag", np.int64),
-        ("work", np.int64),  # of a job that is given out
+        ("work", np.int64),  # number of gradients in a dispatched job
     ]
 )
 
 
 class ServerState(NamedTuple):
-    """The arrays of a ledger."""
+    """The arrays of the server state; the record dtypes are defined above."""
 
     counts: np.ndarray
-    """COUNTS, one element."""
+    """One record of dtype COUNTS."""
     slots: np.ndarray
     workers: np.ndarray
     entries: np.ndarray
     presence: np.ndarray
     limits: np.ndarray
-    """int64, by the code of a decision: below which number what it names lies."""
+    """int64, indexed by decision code: exclusive upper bound on the decision's target."""
     out: np.ndarray
-    """float64 of shape (n, 3): the decisions that are to be carried out."""
+    """float64 of shape (n, 3): the decisions to apply."""
     starting: np.ndarray
-    """int64: workers that may have to start a job, in the order of starting."""
+    """int64: workers that may have to start a job, in starting order."""
     waiting: np.ndarray
     works: np.ndarray
-    """int16, how many gradients a job of each worker is made of unless it is said; empty: one."""
+    """int16: default number of gradients per job for each worker; empty means one."""
     alarms: np.ndarray
-    """float64: when each of the method's alarms is due; infinity: it is not set."""
+    """float64: the time at which each of the method's alarms fires; infinity if it is not set."""
     alarmed: np.ndarray
-    """int64: the alarms that the decisions have set or taken back."""
+    """int64: the alarms that the last decisions set or cleared."""
     ages: np.ndarray
-    """int64, the part of the method's state that is kept for it (`methods.ages`); empty: none."""
+    """int64: view of the job ages in the method's state (`methods.ages`); empty if unused."""
     absent: np.ndarray
-    """int64, likewise: who is away."""
+    """int64: view of the offline flags in the method's state; empty if unused."""
     idle: np.ndarray
-    """int64, likewise: who waits for a job, the longest first; empty: nobody takes turns."""
+    """int64: list of idle workers, longest idle first; empty unless workers take turns."""
     links: np.ndarray
-    """LINK, one a worker; empty where messages take no time, as for a live ledger."""
+    """One LINK record per worker; empty in training and if messages take no time."""
     server: np.ndarray
-    """SERVER_LINK, one for each way."""
+    """One SERVER_LINK record per direction."""
     transit: np.ndarray
     absences: np.ndarray
     actions: np.ndarray
@@ -177,7 +179,7 @@ class ServerState(NamedTuple):
 
 
 def ensure_capacity(array: np.ndarray, size: int) -> np.ndarray:
-    """Return a copy with room for at least `size` elements, at least twice what it had."""
+    """Return `array` if it has `size` elements, or else a copy that is at least twice as large."""
     if array.size >= size:
         return array
     grown = aligned_zeros(max(size, 2 * array.size, 1024), array.dtype)
@@ -186,8 +188,8 @@ def ensure_capacity(array: np.ndarray, size: int) -> np.ndarray:
 
 
 def server_state_type() -> Any:
-    """Return the type that compiled functions take a ledger as."""
-    kinds: dict[str, Any] = {
+    """Return the Numba type with which compiled functions receive a `ServerState`."""
+    dtypes: dict[str, Any] = {
         "counts": COUNTS,
         "slots": SLOTS,
         "workers": WORKERS,
@@ -206,10 +208,10 @@ def server_state_type() -> Any:
         "server": SERVER_LINK,
         "transit": TRANSIT,
         "absences": ABSENCES,
-        # TEMP
+        "actions": ACTIONS,
         "step_times": np.float64,
         "log": LOG,
     }
-    columns: dict[str, Any] = {name: np.zeros(1, kind) for name, kind in kinds.items()}
+    columns: dict[str, Any] = {name: np.zeros(1, dtype) for name, dtype in dtypes.items()}
     columns |= {"jobs": empty_table(Jobs, 1), "rows": empty_table(Contributions, 1)}
-    return struct_ref_type(ServerState(out=np.zeros((1, 3)), actions=np.zeros(1, ACTIONS), **columns))
+    return struct_ref_type(ServerState(out=np.zeros((1, 3)), **columns))

@@ -1,4 +1,4 @@
-"""Compiled rules of one's own that say what cannot be: refused in one line, no memory touched."""
+"""Invalid user-defined compiled rules raise a one-line error before any memory is accessed."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from asgrad.methods.decisions import apply, assign, drop, hold, set_alarm, take_
 
 @compiled(RULE)
 def rule(state, worker, read_step, step, out):
-    """Do what is wrong in the way that state[0] says."""
+    """Make the invalid decision that state[0] selects."""
     kind = state[0]
     if kind == 0:
         hold(out, 0)
@@ -55,30 +55,30 @@ class Wrong(CompiledMethod):
 
 
 @pytest.mark.parametrize(
-    ("kind", "said"),
+    ("kind", "spec"),
     [
-        (0, "Wrong: an entry must be one that its opening has, which has none, got 0."),
+        (0, "Wrong: an entry must be declared in MethodInit, which declares none, got 0."),
         (1, r"Wrong: a worker must be in \[0, 1\], got 2."),
-        (2, "Wrong: of a gradient that arrives exactly one of apply, hold and drop is said."),
-        (3, "Wrong: an alarm must be one that its opening has, which has none, got 0."),
-        (4, "Wrong: of a gradient that arrives exactly one of apply, hold and drop is said."),
-        (5, "Wrong: when an alarm goes off there is no gradient to apply, hold or drop."),
+        (2, "Wrong: exactly one of apply, hold and drop must be called for each arrival."),
+        (3, "Wrong: an alarm must be declared in MethodInit, which declares none, got 0."),
+        (4, "Wrong: exactly one of apply, hold and drop must be called for each arrival."),
+        (5, "Wrong: an alarm has no gradient, so apply, hold and drop must not be called."),
         (6, "Wrong: a weight must be finite, got nan."),
         ((7, 65537), r"Wrong: a job's work must be an integer in \[0, 32767\], got 65537."),
         ((7, -1), r"Wrong: a job's work must be an integer in \[0, 32767\], got -1."),
         (8, "Wrong: an alarm's seconds must be >= 0, got -5."),
     ],
 )
-def test_a_compiled_rule_that_says_what_cannot_be_is_refused(kind, said):
-    with pytest.raises(AsgradError, match=said):
+def test_invalid_decision_is_rejected(kind, spec):
+    with pytest.raises(AsgradError, match=spec):
         ag.simulate(Wrong(kind), "linear", n_workers=2, steps=5)
     problem = ag.problems.Tridiagonal(4, n_workers=2)
-    with pytest.raises(AsgradError, match=said):
+    with pytest.raises(AsgradError, match=spec):
         ag.train(problem, Wrong(kind), 0.1, workers=ag.Virtual("linear"), steps=5)
 
 
 class Ticking(ag.Method):
-    """Gives work only when its alarm goes off; between two nobody has any."""
+    """Assigns jobs only on alarms, so all workers are idle in between."""
 
     name = "ticking"
 
@@ -98,7 +98,7 @@ class Ticking(ag.Method):
         server.set_alarm(0, 3.0)
 
 
-def test_all_may_be_idle_until_an_alarm():
+def test_workers_may_idle_until_an_alarm():
     """Alarms at 2, 5, 8; workers of 1 and 2 s: steps at 3, 4, 6, 7, live as in simulation."""
     trace = ag.simulate(Ticking(), "linear", n_workers=2, until_time=7.5)
     assert trace.step_times.tolist() == [3, 4, 6, 7]
@@ -108,22 +108,22 @@ def test_all_may_be_idle_until_an_alarm():
 
 
 class Opened(CompiledMethod):
-    """Begins with an opening in which something is as it is said."""
+    """Returns a MethodInit with the given fields replaced."""
 
     name = "opened"
 
-    def __init__(self, **said):
-        self.said = said
+    def __init__(self, **spec):
+        self.spec = spec
 
     def begin(self, n_workers, seed):
-        if "opening" in self.said:
-            return self.said["opening"]
-        opening = MethodInit(np.array([5]), np.arange(n_workers), rule, 0)
-        return opening._replace(**self.said)
+        if "opening" in self.spec:
+            return self.spec["opening"]
+        init = MethodInit(np.array([5]), np.arange(n_workers), rule, 0)
+        return init._replace(**self.spec)
 
 
 @pytest.mark.parametrize(
-    ("said", "wanted"),
+    ("spec", "message"),
     [
         ({"opening": None}, "begin() must return an Opening, got None."),
         ({"rule": None}, "the opening's rule must be a function, got None."),
@@ -137,21 +137,20 @@ class Opened(CompiledMethod):
         ({"alarms": [np.nan]}, "the opening's alarms must be >= 0, got nan."),
     ],
 )
-def test_an_opening_that_is_none_is_refused(refused, said, wanted):
+def test_invalid_method_init_is_rejected(refused, spec, message):
     problem = ag.problems.Tridiagonal(4, n_workers=2)
     for run in (
-        lambda: ag.simulate(Opened(**said), "linear", n_workers=2, steps=5),
-        lambda: ag.train(problem, Opened(**said), 0.1, workers=ag.Virtual("linear"), steps=5),
+        lambda: ag.simulate(Opened(**spec), "linear", n_workers=2, steps=5),
+        lambda: ag.train(problem, Opened(**spec), 0.1, workers=ag.Virtual("linear"), steps=5),
     ):
-        assert refused(run) == f"Opened: {wanted}"
+        assert refused(run) == f"Opened: {message}"
 
 
-def test_an_opening_of_lists_is_one():
-    """As of arrays; the alarm is never due."""
-    found = ag.simulate(
+def test_method_init_accepts_lists():
+    trace = ag.simulate(
         Opened(state=[5], workers=[0, 1], alarms=[np.inf]), "linear", n_workers=2, jobs=4
     )
-    assert found.summary.n_computed == 4
+    assert trace.summary.n_computed == 4
 
 
 @compiled(RULE)
@@ -160,10 +159,10 @@ def allocating(state, worker, read_step, step, out):
     apply(out, np.ones(1)[0])
 
 
-def test_a_rule_that_cannot_be_compiled_is_refused_alike_everywhere(refused, monkeypatch):
-    """By `train` as by `simulate`, in one line."""
-    opening = MethodInit(np.zeros(1, np.int64), np.arange(2), allocating, 0)
-    monkeypatch.setattr(Wrong, "begin", lambda *_: opening)
+def test_uncompilable_rule_is_rejected(refused, monkeypatch):
+    """`train` and `simulate` raise the same error."""
+    init = MethodInit(np.zeros(1, np.int64), np.arange(2), allocating, 0)
+    monkeypatch.setattr(Wrong, "begin", lambda *_: init)
     problem = ag.problems.Tridiagonal(3, n_workers=2)
     text = refused(lambda: ag.train(problem, Wrong(0), 0.1, steps=1))
     assert text.startswith("allocating: a kernel must take 5 arguments, without self, be wh")

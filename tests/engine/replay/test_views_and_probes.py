@@ -1,4 +1,4 @@
-"""What a replay measures on the way, against models that are computed one by one."""
+"""View measurements and probes of a replay."""
 
 from __future__ import annotations
 
@@ -21,20 +21,19 @@ def trace_of(recipe, steps: int = 60) -> ag.Trace:
     "recipe",
     [
         *("pure", "buffered:size=3", "ringleader", "rennala:batch=3"),
-        "ringleader+private-momentum+delay-compensation",  # remembers, and has no x̃
+        "ringleader+private-momentum+delay-compensation",  # an encoder with state, and no x̃
     ],
 )
-def test_views_are_as_far_as_the_models_that_jobs_read(recipe):
-    """‖x_s − x_read‖/γ from all models of the run, for the gradients that step s is the first or
-    the last to use."""
+def test_views_match_model_distances(recipe):
+    """‖x_s − x_read‖/γ for the gradients that step s uses for the first or last time."""
     trace, stepsize = trace_of(recipe), 0.3
     models = [x.copy() for x in replayed_models(trace, PROBLEM, stepsize, range(trace.n_steps + 1))]
     views = ag.replay(trace, PROBLEM, [0.1, stepsize], evaluations=0, views=True).views
     for step in range(trace.n_steps):
         read = trace.jobs.read_step[(trace.first_steps == step) | (trace.last_steps == step)]
-        apart = [np.linalg.norm(models[step] - models[r]) / stepsize for r in read]
-        np.testing.assert_allclose(views.largest[step, 1], max(apart), rtol=1e-12, atol=1e-14)
-        mean = np.sqrt(np.mean(np.square(apart)))
+        distances = [np.linalg.norm(models[step] - models[r]) / stepsize for r in read]
+        np.testing.assert_allclose(views.largest[step, 1], max(distances), rtol=1e-12, atol=1e-14)
+        mean = np.sqrt(np.mean(np.square(distances)))
         np.testing.assert_allclose(views.root_mean_square[step, 1], mean, rtol=1e-12, atol=1e-14)
         length = np.linalg.norm(models[step + 1] - models[step]) / stepsize
         np.testing.assert_allclose(views.direction[step, 1], length, rtol=1e-11)
@@ -43,7 +42,7 @@ def test_views_are_as_far_as_the_models_that_jobs_read(recipe):
 
 
 class Halved(ag.optimizers.Optimizer):
-    """A user's own, of which asgrad knows only how far it goes: x − γ d/2."""
+    """A user-defined optimizer, x − γ d/2, that declares its reach."""
 
     reach = 0.5
 
@@ -66,34 +65,34 @@ class Halved(ag.optimizers.Optimizer):
         "sync+faults:n=1,substitute=true",
     ],
 )
-def test_any_number_of_lanes_is_measured_as_one_is_and_goes_to_the_same_bits(recipe, dtype):
-    """Of models shorter than an eight, with a rest, and longer than is gone through at once."""
+def test_views_are_lane_independent_and_keep_models_unchanged(recipe, dtype):
+    """Dimensions below the SIMD width, with a remainder, and above one chunk."""
     trace = trace_of(recipe, 20)
     for dim, n_lanes in ((3, 2), (7, 3), (1031, 8), (530, 12)):
         problem = ag.problems.Quadratic(np.linspace(0.1, 1.0, dim), n_workers=4, noise=0.1)
         stepsizes, options = np.geomspace(0.01, 0.1, n_lanes), {"dtype": dtype, "threads": 1}
         together = ag.replay(trace, problem, stepsizes, views=True, **options)
-        unseen = ag.replay(trace, problem, stepsizes, **options)
-        assert np.array_equal(together.models, unseen.models)
+        unmeasured = ag.replay(trace, problem, stepsizes, **options)
+        assert np.array_equal(together.models, unmeasured.models)
         for lane in (0, n_lanes - 1):
             alone = ag.replay(trace, problem, stepsizes[lane], views=True, **options)
-            for name, found in vars(together.views).items():
+            for name, actual in vars(together.views).items():
                 expected = getattr(alone.views, name)[:, 0]
-                np.testing.assert_allclose(found[:, lane], expected, rtol=1e-12, err_msg=name)
+                np.testing.assert_allclose(actual[:, lane], expected, rtol=1e-12, err_msg=name)
 
 
-def test_the_path_is_followed_beside_an_optimizer_of_ones_own():
-    """Half a step of γ is a step of γ/2, and x̃ the model itself."""
+def test_virtual_iterate_with_user_optimizer():
+    """Half a step of γ equals a step of γ/2, so x̃ equals the model."""
     trace = trace_of("buffered:size=3")
-    own = ag.replay(trace, PROBLEM, 0.2, recipe=Halved(), views=True).views
+    custom = ag.replay(trace, PROBLEM, 0.2, recipe=Halved(), views=True).views
     plain = ag.replay(trace, PROBLEM, 0.1, views=True).views
-    np.testing.assert_allclose(2 * own.largest, plain.largest, rtol=1e-12, atol=1e-13)
-    np.testing.assert_allclose(own.direction, plain.direction, rtol=1e-12)
-    assert own.model.max() < 1e-13 < own.largest.max()
+    np.testing.assert_allclose(2 * custom.largest, plain.largest, rtol=1e-12, atol=1e-13)
+    np.testing.assert_allclose(custom.direction, plain.direction, rtol=1e-12)
+    assert custom.model.max() < 1e-13 < custom.largest.max()
 
 
-def test_views_of_many_lanes_are_those_of_each_alone_and_end_where_it_diverges():
-    """In float32 too, whose squares are added up in float64; 40 lanes make two blocks."""
+def test_views_end_where_a_lane_diverges():
+    """Squares of float32 values are summed in float64; 40 lanes form two batches."""
     trace, stepsizes = trace_of("pure"), np.append(np.geomspace(0.01, 0.5, 39), 90.0)
     together = ag.replay(trace, PROBLEM, stepsizes, views=True, dtype="float32")
     for lane in (0, 7, 38):
@@ -103,22 +102,22 @@ def test_views_of_many_lanes_are_those_of_each_alone_and_end_where_it_diverges()
         )
     assert together.status[-1] == "diverged"
     alone = ag.replay(trace, PROBLEM, 90.0, views=True, dtype="float32")
-    ends = [np.argmax(np.isnan(each.views.largest[:, -1])) for each in (together, alone)]
+    ends = [np.argmax(np.isnan(run.views.largest[:, -1])) for run in (together, alone)]
     assert 0 < ends[0] == ends[1]
     assert np.isfinite(together.views.largest[:, :-1]).all()
     assert ag.replay(trace, PROBLEM, 0.1).views is None
 
 
-def test_a_probe_sees_every_evaluated_model_and_its_gradient():
-    """In the order of steps within a lane, without those that have diverged."""
+def test_probe_receives_every_evaluation():
+    """Steps arrive in order per lane, and diverged lanes are omitted."""
     trace, stepsizes = trace_of("random"), [0.1, 90.0, 0.2]
     seen: dict[int, list[int]] = {0: [], 1: [], 2: []}
 
     def probe(step, lanes, models, gradients):
         for column, lane in enumerate(lanes):
             seen[int(lane)].append(step)
-            wanted = PROBLEM.full_gradient(models[:, column])
-            np.testing.assert_allclose(gradients[:, column], wanted, rtol=1e-12, atol=1e-13)
+            full_gradient = PROBLEM.full_gradient(models[:, column])
+            np.testing.assert_allclose(gradients[:, column], full_gradient, rtol=1e-12, atol=1e-13)
             if step == trace.n_steps:
                 last[int(lane)] = models[:, column].copy()
 
@@ -132,8 +131,8 @@ def test_a_probe_sees_every_evaluated_model_and_its_gradient():
         np.testing.assert_array_equal(last[lane], result.models[:, lane])
 
 
-def test_lanes_that_are_only_computed_beside_others_are_not_seen():
-    """Of seven stepsizes of a linear model, which are computed as eight."""
+def test_padding_lanes_are_hidden():
+    """Seven stepsizes of a linear model are padded to eight."""
     problem = ag.problems.Logistic("breast-cancer", n_workers=2)
     assert problem.lanes_beside(7) == 1
     trace = ag.simulate("pure", "linear", n_workers=2, steps=4)
@@ -150,8 +149,8 @@ def test_lanes_that_are_only_computed_beside_others_are_not_seen():
     np.testing.assert_array_equal(result.models[:, 6], alone.models[:, 0])
 
 
-def test_lanes_that_are_only_computed_beside_others_are_not_evaluated(monkeypatch):
-    """Five stepsizes are computed as eight. Their 12 · 5 models are twice 30, filled up to 32."""
+def test_padding_lanes_are_not_evaluated(monkeypatch):
+    """Five lanes are padded to eight; their 12 · 5 models form two batches of 30, padded to 32."""
     problem, widths = ag.problems.Logistic("breast-cancer", n_workers=2), []
     kernels = problem.kernels()
 
@@ -165,7 +164,7 @@ def test_lanes_that_are_only_computed_beside_others_are_not_evaluated(monkeypatc
     assert widths == [32, 32]
 
 
-def test_a_probe_is_a_function(refused):
+def test_probe_must_be_callable(refused):
     trace = trace_of("pure", 3)
     assert "replay: probe must be a function, got 3" in refused(
         lambda: ag.replay(trace, PROBLEM, 0.1, probe=3)
@@ -173,9 +172,7 @@ def test_a_probe_is_a_function(refused):
 
 
 @pytest.mark.parametrize("kind", ["quadratic", "sparse"])
-def test_lanes_of_a_large_model_that_share_nothing_go_one_by_one_to_the_same_bits(
-    kind, monkeypatch
-):
+def test_large_models_replay_lane_by_lane(kind, monkeypatch):
     if kind == "quadratic":
         problem = ag.problems.Tridiagonal(1 << 16, n_workers=2, noise=0.1)
     else:

@@ -1,7 +1,7 @@
-"""Jobs that are called off, on links and among outages, against a second event loop.
+"""Compare cancellation under links and outages with an independent event loop.
 
-It shares no code with the library and keeps no plans: after every event it works out anew, from all
-that was decided so far, when each message travels and each job is computed.
+That loop shares no code with the library. After every event it recomputes the times of all messages
+and jobs from the decisions so far.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ INF = math.inf
 
 @dataclass
 class Job:
-    """A job, and until when anything is done for it: to its arrival, or its being called off."""
+    """A job; `end` is the time of its arrival, cancellation or loss."""
 
     worker: int
     read_step: int
@@ -35,22 +35,22 @@ class Job:
 
 @dataclass
 class Workers:
-    """What workers meet; messages take no time unless it is said."""
+    """Worker times, links and outages; by default, messages take no time."""
 
     seconds: list[float]
     latency: float = 0.0
     own: tuple[list[float], list[float]] = ([], [])
     """Seconds that a model, and a gradient, takes on each worker's link."""
     shared: tuple[float, float] = (0.0, 0.0)
-    """The same on the server's."""
+    """The same for the server's link."""
     changes: list[tuple[float, int, bool]] = field(default_factory=list)
-    """When who goes (True), or comes back."""
+    """(time, worker, True if it goes offline or False if it rejoins)."""
 
 
 def travel(messages, own, shared, latency):
-    """Return when each message arrives, of (sent, worker, end of its job) in the order of sending.
+    """Return the arrival times of messages, given as (send time, worker, job end) in send order.
 
-    Nothing of a message is sent after its job's end.
+    A transfer stops when its job ends.
     """
     free, own_free, arrivals = 0.0, dict.fromkeys(range(len(own)), 0.0), []
     for sent, worker, end in messages:
@@ -65,7 +65,7 @@ def travel(messages, own, shared, latency):
 
 
 class Loop:
-    """A run; `decide(loop, worker, read_step)` is asked at arrivals, at alarms with step −1."""
+    """A run that calls `decide(loop, worker, read_step)` on arrivals, and with −1 on alarms."""
 
     def __init__(self, workers, decide, allotted=INF):
         """Every worker has a job at x_0, and an alarm after each assignment."""
@@ -77,7 +77,7 @@ class Loop:
             self.assign(worker)
 
     def assign(self, worker):
-        """Give a job; one that is given to nobody is lost at once."""
+        """Assign a job; it is lost at once if the worker is offline."""
         job = Job(worker, len(self.step_times), self.now)
         self.jobs.append(job)
         self.due[worker] = self.now + self.allotted
@@ -85,7 +85,7 @@ class Loop:
             job.end, job.fate, self.owed[worker] = self.now, JobStatus.LOST, True
 
     def stop(self, worker, fate=JobStatus.CANCELLED):
-        """End all that a worker has; say whether it had anything."""
+        """End all jobs of a worker; return True if it had any."""
         had = [job for job in self.jobs if job.worker == worker and job.end == INF]
         for job in had:
             job.end, job.fate = self.now, fate
@@ -98,7 +98,7 @@ class Loop:
             self.assign(worker)
 
     def plan(self):
-        """Work out all that is to come, if nothing more is decided."""
+        """Compute all future event times, assuming no further decisions."""
         workers, jobs = self.workers, self.jobs
         ends = [INF if job.fate == JobStatus.APPLIED else job.end for job in jobs]
         sent = [(job.assigned, job.worker, end) for job, end in zip(jobs, ends, strict=True)]
@@ -120,7 +120,7 @@ class Loop:
             jobs[i].arrival = arrival
 
     def play(self, until):
-        """Let everything happen up to a moment."""
+        """Run until the given time."""
         changes = sorted(self.workers.changes)
         while True:
             self.plan()
@@ -157,22 +157,24 @@ def ringmaster(max_delay):
     return decide
 
 
-def gather(count, goes_on):
-    """So many gradients, or trials, make a step; then all begin anew, before only who `skips_offline`."""
+def gather(count, restarts):
+    """Step after `count` gradients or trials and restart all workers; `restarts` restarts early
+    ones.
+    """
 
     def decide(run, worker, read_step):
         run.gathered = (run.gathered + 1) % count
         if run.gathered == 0:
             run.step_times.append(run.now)
             run.restart(*range(run.n))
-        elif goes_on:
+        elif restarts:
             run.restart(worker)
 
     return decide
 
 
-def drawn(rng):
-    """Return workers by chance, and the same as worker times."""
+def random_setting(rng):
+    """Return a random setting, both for the reference loop and as library worker times."""
     n = int(rng.integers(1, 6))
     seconds = rng.uniform(0.3, 5, n).tolist()
     size, upload = rng.uniform(0, 10, 2) * (rng.random(2) < 0.8)
@@ -197,10 +199,9 @@ def drawn(rng):
 
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("method", ["ringmaster", "m-sync", "rennala", "mindflayer"])
-def test_a_second_loop_says_the_same(method, seed):
-    """Who computes, sends and delivers what when, and what is called off or lost."""
+def test_cancellation_matches_reference_loop(method, seed):
     rng = np.random.default_rng([seed, len(method)])
-    workers, times = drawn(rng)
+    workers, times = random_setting(rng)
     n, count, allotted = len(workers.seconds), int(rng.integers(1, 7)), float(rng.uniform(0.5, 8))
     m = min(count, n)
     text, decide, limit = {
@@ -215,18 +216,18 @@ def test_a_second_loop_says_the_same(method, seed):
     assert_allclose(trace.step_times, expected.step_times, rtol=1e-9)
     jobs = trace.jobs
     fates = np.where(np.isin(jobs.fate, (JobStatus.CANCELLED, JobStatus.LOST)), jobs.fate, 0)
-    found = [jobs.worker, jobs.read_step, fates, jobs.assign_time, jobs.start_time]
-    wanted = [
+    actual = [jobs.worker, jobs.read_step, fates, jobs.assign_time, jobs.start_time]
+    expected_rows = [
         (
             job.worker,
             job.read_step,
             job.fate if job.fate in (JobStatus.CANCELLED, JobStatus.LOST) else 0,
             *(
-                moment if moment <= min(job.end, until) else math.nan
-                for moment in (job.assigned, job.start, job.finish, job.end)
+                timestamp if timestamp <= min(job.end, until) else math.nan
+                for timestamp in (job.assigned, job.start, job.finish, job.end)
             ),
         )
         for job in expected.jobs
     ]
-    found += [jobs.finish_time, jobs.arrival_time]
-    assert_allclose(np.transpose(found), wanted, rtol=1e-9, atol=1e-9)
+    actual += [jobs.finish_time, jobs.arrival_time]
+    assert_allclose(np.transpose(actual), expected_rows, rtol=1e-9, atol=1e-9)

@@ -1,8 +1,8 @@
-"""All parts of a recipe at once, along a trace with delays, links and outages, in plain NumPy.
+"""Compare recipes that combine all kinds of parts with a plain NumPy implementation.
 
-The tests beside this one have each part alone. Here what one leaves is what the next is given:
-local steps, then error feedback at the worker, then the correction and the factor by the delay at
-the first step that uses a gradient, then the table's weights, then the optimizer.
+The traces have delays, links and outages. The parts apply in this order: local steps, error
+feedback at the worker, the correction and the delay factor at a gradient's first use, the table
+weights, and the optimizer.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ SLOPES = np.linspace(0.1, 1.0, DIM)
 CENTRES = np.random.default_rng(1).normal(size=(N, DIM))
 
 
-class Own(ag.Problem):
-    """f_i(x) = ½ Σ a_k (x_k − c_ik)², with noise that follows from worker and draw."""
+class NoisyQuadratic(ag.Problem):
+    """f_i(x) = ½ Σ a_k (x_k − c_ik)², with deterministic noise per worker and draw."""
 
     n_workers, dim, smoothness = N, DIM, 1.0
 
@@ -34,39 +34,39 @@ class Own(ag.Problem):
         return float((SLOPES * (x - CENTRES) ** 2).sum() / (2 * N))
 
 
-class Twin(NamedTuple):
-    """What the parts of a recipe do."""
+class ReferenceParts(NamedTuple):
+    """Reference implementations of a recipe's parts."""
 
     eta: float = 0.0
-    """Of local steps."""
+    """Local stepsize."""
     k: int = DIM
-    """Of TopK with error feedback."""
+    """Coordinates kept by TopK with error feedback."""
     factor: Callable[[int], float] = lambda delay: 1.0
     correct: Callable[..., np.ndarray] = lambda g, x_read, x_now: g
     optimizer: Callable[..., np.ndarray] = lambda x, d, gamma, delay: x - gamma * d
 
 
-def walked(trace: ag.Trace, problem: Own, twin: Twin) -> np.ndarray:
+def final_model(trace: ag.Trace, problem: NoisyQuadratic, twin: ReferenceParts) -> np.ndarray:
     """Return the last model."""
     jobs, rows = trace.jobs, trace.contributions
-    errors, codes, entered = np.zeros((N, DIM)), {}, {}
-    came = [
+    errors, encoded, entered = np.zeros((N, DIM)), {}, {}
+    arrivals = [
         np.flatnonzero(jobs.delivered & (jobs.worker == worker)).tolist() for worker in range(N)
     ]
     models = [problem.x0]
 
     def delivered(wanted: int) -> np.ndarray:
-        """The code of a job's gradients; all that came before it of its worker is encoded first."""
+        """Return a job's encoded gradient, after encoding its worker's earlier jobs."""
         worker = jobs.worker[wanted]
-        while wanted not in codes:
-            job = came[worker].pop(0)
+        while wanted not in encoded:
+            job = arrivals[worker].pop(0)
             a, y = errors[worker] * (not jobs.fresh[job]), models[jobs.read_step[job]]
             for draw in range(jobs.draw[job], jobs.draw[job] + jobs.work[job]):
                 g = problem.gradient(y, worker, draw)
                 a, y = a + g, y - twin.eta * g
-            codes[job] = np.where(np.argsort(np.argsort(-abs(a))) < twin.k, a, 0)
-            errors[worker] = a - codes[job]
-        return codes[wanted]
+            encoded[job] = np.where(np.argsort(np.argsort(-abs(a))) < twin.k, a, 0)
+            errors[worker] = a - encoded[job]
+        return encoded[wanted]
 
     for step in range(trace.n_steps):
         now, oldest, direction = models[-1], 0, np.zeros(DIM)
@@ -81,16 +81,16 @@ def walked(trace: ag.Trace, problem: Own, twin: Twin) -> np.ndarray:
     return models[-1]
 
 
-COMPOSED: dict[str, Callable[[], Twin]] = {
+COMPOSED: dict[str, Callable[[], ReferenceParts]] = {
     "local-steps:n=3/1/2/4,stepsize=0.1+top-k:k=2,feedback=true"
     "+delay-compensation:strength=0.3,decay=0.8+polynomial+amsgrad:decay=0.9,max_delay=1": lambda: (
-        Twin(
+        ReferenceParts(
             0.1, 2, lambda delay: (1 + delay) ** -0.5, reference.Compensation(0.3, 0.8),
             reference.AMSGrad(0.9, 0.9, 1e-8, threshold=1),
         )
     ),
     "local-steps:n=2,stepsize=0.2+top-k:k=1,feedback=true+mixing:0.2+hinge:2,max_delay=1+nesterov:0.5":
-    lambda: Twin(
+    lambda: ReferenceParts(
         0.2, 1, lambda delay: 1 / (2 * max(0, delay - 1) + 1),
         lambda g, x_read, x_now: 0.2 * g + x_now - x_read, reference.Nesterov(0.5),
     ),
@@ -105,10 +105,9 @@ TIMES = "exponential:scale=1+links:latency=0.1,bandwidth=90,size=48+outages:upti
 
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("parts", COMPOSED)
-def test_parts_together_do_what_each_of_them_says(parts: str, method: str) -> None:
-    """Whatever a method gathers, drops, holds in a table or calls off."""
-    problem = Own()
+def test_composed_parts_match_numpy(parts: str, method: str) -> None:
+    problem = NoisyQuadratic()
     trace = ag.simulate(f"{method}+{parts}", TIMES, n_workers=N, steps=30, seed=3)
     assert trace.summary.n_lost
-    found = ag.replay(trace, problem, GAMMA, evaluations=0).models[:, 0]
-    assert_allclose(found, walked(trace, problem, COMPOSED[parts]()), rtol=1e-10, atol=1e-12)
+    actual = ag.replay(trace, problem, GAMMA, evaluations=0).models[:, 0]
+    assert_allclose(actual, final_model(trace, problem, COMPOSED[parts]()), rtol=1e-10, atol=1e-12)

@@ -1,16 +1,16 @@
-"""Whole traces of small runs, worked out by hand from the rules of the methods.
+"""Complete traces of small runs, derived manually from the rules of the methods.
 
-Three workers take the fixed times named in each test, in seconds. Beside every job stands what
-becomes of it: "t=8 step 6" says that it arrives at second 8 and that step 6 uses it. Read down a
-test's comment for the events in order: the time, the worker that arrives, and the server's answer.
-"w1→j4" says that worker 1 gets job 4, at the model that is current then.
+Three workers take the fixed times named in each test, in seconds. Each test's comment lists the
+events in order: the time, the worker that arrives, and the server's response. "t=8 ... step 6"
+means that the job arrives at second 8 and step 6 uses it. "w1→j4" means that worker 1 is assigned
+job 4 at the current model.
 
-The common rules: a worker does its jobs one after the other in the order of assignment; what
-arrives at one moment is taken in the order in which the jobs started, and the next job in the queue
-of the worker that delivered starts before those that the server assigns in answer.
+A worker runs its jobs in the order of assignment. Simultaneous arrivals are processed in the order
+in which the jobs started. The next queued job of the worker that delivered starts before newly
+assigned jobs.
 
-Where a method draws its workers, the draws are read off the library's trace and only checked
-against the method's rule; all else is worked out from them.
+For methods that draw workers at random, the draws are read from the library's trace and checked
+against the method's rule; everything else is derived from them.
 """
 
 from __future__ import annotations
@@ -68,8 +68,8 @@ def assert_table(name: str, table, rows: Sequence[tuple], kind: type) -> None:
             assert_array_equal(actual, np.array(expected, actual.dtype), err_msg=column)
 
 
-class Dealt(methods.Method):
-    """One step an arrival; the next job goes to the next worker of a fixed list, busy or not."""
+class FixedOrder(methods.Method):
+    """One step per arrival; the next job goes to the next worker of a fixed list, busy or not."""
 
     def __init__(self, workers: Sequence[int]) -> None:
         """Keep the list."""
@@ -81,7 +81,7 @@ class Dealt(methods.Method):
             server.assign(worker)
 
     def arrive(self, server: methods.Server, worker: int, read_step: int) -> None:
-        """Step, and assign what the list says."""
+        """Step, and assign the next worker of the list."""
         server.apply(1.0)
         server.take_step()
         server.assign(self.workers[server.step - 1])
@@ -161,7 +161,7 @@ def test_pure_with_waiting():
     assert_trace(run(methods.Pure(wait=2), (2, 3, 7)), jobs, used, step_times)
 
 
-def test_a_gradient_kept_for_a_step_that_never_comes_is_in_flight():
+def test_unapplied_arrival_stays_in_flight():
     """Pure with waiting 2 as above, ended by its third arrival."""
     jobs = [
         (0, 0, 0, 0, 0, 2, A),  # j0: step 0
@@ -174,7 +174,7 @@ def test_a_gradient_kept_for_a_step_that_never_comes_is_in_flight():
     assert_trace(trace, jobs, single_steps([[0, 1]]), [3])
 
 
-def test_jobs_assigned_in_one_answer_start_in_the_order_of_assignment():
+def test_new_jobs_start_in_assignment_order():
     """Pure with waiting 2 on two workers of equal speed: ties all along; times 2, 2."""
     # Both workers begin at 0, worker 0 first. t=2: j0, then j1, step 0; the answer is w0→j2, then
     # w1→j3, and both begin at 2, j2 first. So it goes on: worker 0 is always the first to arrive.
@@ -221,11 +221,11 @@ def test_queues_of_assigned_jobs():
     ]
     used = single_steps([[0], [1], [2], [5], [6], [3], [7], [8], [9], [10]])
     step_times = [2, 3, 7, 9, 11, 14, 14, 16, 18, 19]
-    trace = run(Dealt([2, 2, 0, 0, 1, 0, 0, 1, 1, 1]), (2, 3, 7))
+    trace = run(FixedOrder([2, 2, 0, 0, 1, 0, 0, 1, 1, 1]), (2, 3, 7))
     assert_trace(trace, jobs, used, step_times)
 
 
-def test_a_queued_job_starts_before_those_assigned_at_the_same_moment():
+def test_queued_job_starts_before_new_jobs():
     """Ties between a job from a queue and a job newly assigned; times 2, 2, 5; five steps."""
     # t=2 w0 j0 step 0, w1→j3 waits for j1, which is due now but comes second
     #     w1 j1 step 1, begins j3; then w0→j4 begins
@@ -242,7 +242,7 @@ def test_a_queued_job_starts_before_those_assigned_at_the_same_moment():
         (2, 4, 2, 4, NAN, NAN, F),  # j6: never began
         (0, 5, 2, 5, 5, NAN, F),  # j7: due at 7
     ]
-    trace = run(Dealt([1, 0, 2, 2, 0]), (2, 2, 5), steps=5)
+    trace = run(FixedOrder([1, 0, 2, 2, 0]), (2, 2, 5), steps=5)
     assert_trace(trace, jobs, single_steps([[0], [1], [3], [4], [2]]), [2, 2, 4, 4, 5])
 
 
@@ -471,7 +471,7 @@ def test_sync():
 def test_m_sync():
     """Every step waits for the first two of three and cancels the third; times 2, 3, 7."""
     # All begin at 3c, at x_c. Worker 0 arrives 2 seconds later; worker 1, 3 seconds later, makes
-    # step c, and worker 2 is called off after 3 of its 7 seconds.
+    # step c, and worker 2 is cancelled after 3 of its 7 seconds.
     jobs = []
     for c in range(STEPS):
         jobs += [
@@ -485,7 +485,7 @@ def test_m_sync():
     assert_trace(run(methods.MSync(2), (2, 3, 7)), jobs, used, step_times)
 
 
-def test_m_sync_cancels_a_worker_that_would_finish_at_the_same_moment():
+def test_m_sync_cancels_tied_worker():
     """Workers 0 and 2 need the same time and only one of them is wanted; times 3, 2, 3."""
     # All begin at 3c, at x_c, worker 0 before worker 2. Worker 1 arrives 2 seconds later. After 3
     # seconds both others are done; worker 0 began first and makes step c, which cancels worker 2.
@@ -536,8 +536,8 @@ def test_ringmaster():
     assert_trace(run(methods.Ringmaster(max_delay=2), (2, 3, 7)), jobs, used, step_times)
 
 
-def test_ringmaster_that_stops_stale_jobs():
-    """As Ringmaster, but a running job is called off when its delay reaches 2; times 2, 3, 7."""
+def test_ringmaster_stop_stale():
+    """As Ringmaster, but a running job is cancelled when its delay reaches 2; times 2, 3, 7."""
     # t=2  w0 j0  step 0, w0→j3
     # t=3  w1 j1  step 1, w1→j4; j2 (read x_0, now x_2) is cancelled, w2→j5
     # t=4  w0 j3  step 2, w0→j6
@@ -577,7 +577,7 @@ def test_ringmaster_that_stops_stale_jobs():
 
 
 def test_buffered():
-    """Two arrivals make a step, and whoever delivered goes on at once; times 2, 3, 7."""
+    """Two arrivals make a step, and each worker continues at once; times 2, 3, 7."""
     # t=2  w0 j0 kept, w0→j3 at x_0              t=7  w2 j2 (x_0) step 2, w2→j8 at x_3
     # t=3  w1 j1 step 0, w1→j4 at x_1            t=8  w0 j7 (x_2) kept, w0→j9 at x_3
     # t=4  w0 j3 (x_0) kept, w0→j5 at x_1        t=9  w1 j6 (x_2) step 3, w1→j10 at x_4
@@ -671,8 +671,8 @@ def test_rennala():
     assert_trace(run(methods.Rennala(batch=2), (2, 3, 7)), jobs, used, step_times)
 
 
-def test_rennala_that_stops_stale_jobs():
-    """Four gradients at x_k make step k and call the rest off; times 2, 4, 7."""
+def test_rennala_stop_stale():
+    """Four gradients at x_k make step k, which cancels the other jobs; times 2, 4, 7."""
     # A step stops every worker, so that each step is the first one over again, 6 seconds later.
     # Let a = 6c be the number of the first job at x_c. Counted from second 6c, where all begin:
     # t=2 w0 j(a) kept, w0→j(a + 3)
@@ -699,7 +699,7 @@ def test_rennala_that_stops_stale_jobs():
 
 
 def test_malenia():
-    """Means of workers at one model, dropping what read an older one; times 1, 2, 5, S = n = 3."""
+    """Averages per-worker means and drops stale gradients; times 1, 2, 5, S = n = 3."""
     # A step is due once all B_i >= 1 and 1/B_0 + 1/B_1 + 1/B_2 < n²/S = 3.
     # t=1  w0 j0 B0=1, w0→j3                    t=6  w1 j7 (began at 4) read x_0: dropped, w1→j11
     # t=2  w1 j1 (began at 0) B1=1, w1→j4            w0 j10 (began at 5) B0=1, w0→j12
@@ -742,13 +742,13 @@ def test_malenia():
     assert_trace(run(methods.Malenia(), (1, 2, 5), steps=2), jobs, used, [5, 10])
 
 
-def test_malenia_that_stops_stale_jobs():
-    """As above until step 0; then all begin anew."""
-    # t=5  w2 j2 step 0, j8 and j7 are called off, w0→j9, w1→j10, w2→j11
+def test_malenia_stop_stale():
+    """As above until step 0; then all workers restart."""
+    # t=5  w2 j2 step 0, j8 and j7 are cancelled, w0→j9, w1→j10, w2→j11
     # t=6  w0 j9 B0=1, w0→j12                   t=9  w1 j13 (began at 7) B1=2, w1→j16
     # t=7  w1 j10 (began at 5) B1=1, w1→j13          w0 j15 (began at 8) B0=4, w0→j17
     #      w0 j12 (began at 6) B0=2, w0→j14     t=10 w2 j11 B2=1, 1/4 + 1/2 + 1 < 3: step 1, j17
-    # t=8  w0 j14 B0=3, w0→j15                       and j16 are called off, w0→j18, w1→j19, w2→j20
+    # t=8  w0 j14 B0=3, w0→j15                       and j16 are cancelled, w0→j18, w1→j19, w2→j20
     jobs = [
         (0, 0, 0, 0, 0, 1, A),  # j0: step 0
         (1, 0, 0, 0, 0, 2, A),  # j1: step 0
@@ -784,7 +784,7 @@ def test_malenia_that_stops_stale_jobs():
     assert_trace(trace, jobs, used, [5, 10])
 
 
-def test_malenia_wants_more_than_one_gradient_of_each():
+def test_malenia_threshold_is_strict():
     """Equal workers, S = n = 3: after one each the sum of the 1/B_i is 3, not below it."""
     # t=1  w0 j0, w1 j1, w2 j2: B = 1, 1, 1; w0→j3, w1→j4, w2→j5
     # t=2  w0 j3 B0=2, 1/2 + 1 + 1 < 3: step 0, w0→j6, and the run is over
@@ -909,7 +909,7 @@ def test_ringleader():
     assert_trace(run(methods.Ringleader(), (2, 5, 6)), jobs, used, step_times)
 
 
-def test_ringleader_that_ends_within_a_round():
+def test_ringleader_ends_mid_round():
     """As above until second 9: a gradient in the spare half has entered no step."""
     jobs = [
         (0, 0, 0, 0, 0, 2, A),  # j0
