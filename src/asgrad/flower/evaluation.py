@@ -45,7 +45,7 @@ class ClientEvaluation:
         results = []
         for reply in self._collect_replies(step, arrays):
             if failure := read_failure(reply):
-                LOG.warning("a client failed to evaluate step %d: %s", step, failure.why)
+                LOG.warning("a client failed to evaluate step %d: %s", step, failure.reason)
                 continue
             try:
                 metrics, n_examples = read_metrics(reply, self._keys)

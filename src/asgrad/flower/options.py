@@ -157,8 +157,8 @@ class SuperNodes(Workers):
             current = getattr(self, name)
             if (saved := state.get(name, current)) != current:
                 raise AsgradError(
-                    f"SuperNodes: a resumed run must have the same {name}, {saved!r},
-                    got {current!r}."
+                    f"SuperNodes: a resumed run must have the same {name}, {saved!r}, "
+                    f"got {current!r}."
                 )
         codec = MessageCodec(problem, self.train_config, self._keys)
         n_examples = list(state.get("n_examples", [math.nan] * problem.n_workers))

@@ -36,7 +36,7 @@ class ClientUpdate(NamedTuple):
 class ReplyFailure(NamedTuple):
     """The reason why a message produced no result."""
 
-    why: str
+    reason: str
     code: int = 0
     """Flower's error code, or 0 if the error is not from Flower."""
 

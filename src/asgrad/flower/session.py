@@ -269,7 +269,7 @@ class FlowerSession(Session):
         failure = read_failure(reply)
         if failure and failure.code != CLIENT_APP_ERROR:
             if failure.code not in _NO_REPLY:  # a late node may still be installing dependencies
-                self._query_error = f"node {node}: {failure.why}"
+                self._query_error = f"node {node}: {failure.reason}"
             if failure.code in (0, *_NO_REPLY):
                 self._slots.forget(node)  # query it again at the next poll
             return
@@ -378,7 +378,7 @@ class FlowerSession(Session):
             if result.code == _NODE_UNAVAILABLE and self._get_node(job.worker) == node:
                 self._vacate(job.worker // self._per_node, "its node disconnected")
             else:
-                reason = "no reply in time" if result.code in _NO_REPLY else result.why
+                reason = "no reply in time" if result.code in _NO_REPLY else result.reason
                 self._fail(job.worker, job, reason)
             return
         self._last_activity, self._has_delivered = time.monotonic(), True

@@ -388,8 +388,9 @@ class _VirtualSession(Session):
                  pending.delivered]
                 for sent in self._sent for pending in sent
             ],
-            "queued": [[pending.job.row,
-            pending.ready] for queue in self._queues for pending in queue],
+            "queued": [
+                [pending.job.row, pending.ready] for queue in self._queues for pending in queue
+            ],
             "lost": [[job.row, job.start_time, job.finish_time] for job in self._lost],
             "to_start": list(self._to_start),
             "last": list(self._start_last),

@@ -153,11 +153,11 @@ def _retain_freed_memory() -> None:
 class _WritableView:
     """Exposes an array's memory to `np.asarray` as writable, and keeps the array alive."""
 
-    def __init__(self, owner: np.ndarray):
-        self.owner = owner
+    def __init__(self, base: np.ndarray):
+        self.base = base
         self.__array_interface__ = {
-            **owner.__array_interface__,
-            "data": (owner.ctypes.data, False),
+            **base.__array_interface__,
+            "data": (base.ctypes.data, False),
         }
 
 
