@@ -16,12 +16,13 @@ import numpy as np
 
 from asgrad._runs.folder import (
     CONFIG,
+    MANIFEST,
     METADATA,
     METRICS,
     PIECES,
+    RunFolder,
+    RunKind,
     quoted,
-    write_config,
-    write_metadata,
 )
 from asgrad._runs.keys import Horizon, Key, join_lanes, take_lanes
 from asgrad._runs.results import Cell, ComparisonResult, Scenario
@@ -41,12 +42,12 @@ KIND = "asgrad comparison"
 
 
 def is_comparison(folder: Path) -> bool:
-    """Say whether a folder holds a finished comparison."""
-    return (folder / METADATA).is_file() and (folder / _RESULTS).is_file()
+    """Return True if `folder` holds a finished comparison, even if damaged."""
+    return RunKind.COMPARISON.is_at(folder)
 
 
 COMPARISON = FolderKind(
-    "comparison", is_comparison, (CONFIG, _RESULTS, METRICS, METADATA, _TRACES, _FIGURES)
+    "comparison", is_comparison, (MANIFEST, CONFIG, _RESULTS, METRICS, METADATA, _TRACES, _FIGURES)
 )
 
 
@@ -69,8 +70,6 @@ def write_comparison(
     beside `path` where something else stands there.
     """
     with new_folder(path, COMPARISON, overwrite=True, elsewhere=elsewhere) as folder:
-        if config:
-            write_config(folder.folder, config)
         cells = {f.name: [getattr(c, f.name) for c in comparison.cells] for f in fields(Cell)}
         write_table(folder / _RESULTS, cells)
         write_table(folder / METRICS, metrics_table(comparison))
@@ -89,7 +88,7 @@ def write_comparison(
             "played": trace_digests(comparison.traces),
             "grounds": {panel: each.to_dict() for panel, each in comparison.grounds.items()},
         }
-        write_metadata(folder.folder, {**about, **comparison.origin})
+        RunFolder.create(folder.folder, RunKind.COMPARISON, config, about | comparison.origin)
     return folder.path
 
 
@@ -147,7 +146,7 @@ def read_comparison_metadata(path: str | Path) -> dict[str, Any]:
         If there is no run at `path`, or it is damaged.
     """
     folder = Path(path)
-    if not (folder / METADATA).is_file() and not is_unfinished_comparison(folder):
+    if not is_comparison(folder) and not is_unfinished_comparison(folder):
         raise AsgradError(f"no run of asgrad at {folder}.")
     try:
         facts = _read_facts(folder / METADATA)

@@ -10,7 +10,14 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from asgrad._runs.config import ProblemConfig
-from asgrad._runs.folder import CONFIG, METADATA, METRICS, write_config, write_metadata
+from asgrad._runs.folder import (
+    CONFIG,
+    MANIFEST,
+    METADATA,
+    METRICS,
+    RunFolder,
+    RunKind,
+)
 from asgrad._runs.train_folder import read_metadata
 from asgrad._utils.files import FolderKind, new_folder, read_table, write_table, write_with_fallback
 from asgrad.elastic import ElasticResult
@@ -39,11 +46,11 @@ class StoredElasticRuns(NamedTuple):
 
 
 def is_elastic_run(folder: Path) -> bool:
-    """Say whether a folder holds runs in rounds, be they damaged."""
-    return (folder / _ROUNDS).is_file() and (folder / CONFIG).is_file()
+    """Return True if `folder` holds elastic scheduling runs, even if damaged."""
+    return RunKind.ELASTIC.is_at(folder)
 
 
-ELASTIC_RUN = FolderKind("run in rounds", is_elastic_run, (CONFIG, METADATA, *_TABLES))
+ELASTIC_RUN = FolderKind("run in rounds", is_elastic_run, (MANIFEST, CONFIG, METADATA, *_TABLES))
 
 
 def reject_elastic_run(folder: Path) -> None:
@@ -65,7 +72,6 @@ def save_elastic_runs(
 
     def written(place: Path) -> Path:
         with new_folder(place, ELASTIC_RUN, overwrite=overwrite, elsewhere=True) as folder:
-            write_config(folder.folder, config.model_dump())
             sums = {}
             for file, names in _TABLES.items():
                 columns = {name: np.ravel([getattr(run, name) for run in runs]) for name in names}
@@ -76,9 +82,8 @@ def save_elastic_runs(
                 {"rule": run.rule.label} | {name: getattr(run, name) for name in _NUMBERS}
                 for run in runs
             ]
-            write_metadata(
-                folder.folder, {"problem": fingerprint(problem), "runs": told, "tables": sums}
-            )
+            metadata = {"problem": fingerprint(problem), "runs": told, "tables": sums}
+            RunFolder.create(folder.folder, RunKind.ELASTIC, config.model_dump(), metadata)
         return folder.path
 
     return write_with_fallback(written, path, ELASTIC_RUN.what)

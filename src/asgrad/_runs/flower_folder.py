@@ -6,11 +6,12 @@ from pathlib import Path
 
 import numpy as np
 
+from asgrad._runs.folder import RunKind
 from asgrad._runs.train_folder import CHECKPOINTS, TRACE
 from asgrad._utils.files import read_arrays
 from asgrad.engine.replay import replay
 from asgrad.errors import AsgradError, mention
-from asgrad.problems.remote import LAST, START, Remote
+from asgrad.problems.remote import LAST, Remote
 from asgrad.trace import Trace
 from asgrad.trace.parquet import is_trace
 from asgrad.training.checkpoint import digest, list_checkpoints, load_checkpoint, load_metadata
@@ -21,8 +22,8 @@ _WAY_ON = (
 
 
 def is_flower_run(folder: Path) -> bool:
-    """Say whether `ag.Flower` has begun a run in a folder."""
-    return (folder / START).is_file()
+    """Return True if `folder` holds a started `ag.Flower` run, even if damaged."""
+    return RunKind.FLOWER.is_at(folder)
 
 
 def load_flower_trace(folder: Path) -> Trace:

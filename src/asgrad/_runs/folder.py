@@ -1,4 +1,4 @@
-"""What the folders of comparisons and of trainings have in common, while they grow and after."""
+"""`RunFolder`, its manifest, and the file operations that all kinds of run folder share."""
 
 from __future__ import annotations
 
@@ -9,12 +9,15 @@ import shutil
 import zlib
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
+from enum import StrEnum
 from pathlib import Path
 from typing import Any
 
+from asgrad._compat.run_folders import detect_kind
 from asgrad._runs.config import WITH
 from asgrad._runs.toml import to_toml
-from asgrad._utils.files import locked, move_user_files, write_json, write_text
+from asgrad._utils.files import locked, move_user_files, read_json, write_json, write_text
 from asgrad._utils.registry import plugin_files
 from asgrad.errors import AsgradError, warn_on_error
 
@@ -24,6 +27,91 @@ SETTINGS, VERDICTS, PAPER_FIGURE = "settings.toml", "verdicts.csv", "figures/pap
 PIECES = "pieces"
 """Of a comparison: by it alone the unfinished folder of one is told from a training's."""
 _UNFINISHED, _WHOLE = "-unfinished", "# whole: CRC-32 "
+MANIFEST, FORMAT_VERSION = "asgrad-manifest.json", 1
+
+
+class RunKind(StrEnum):
+    """The kinds of run folder, as named in the manifest."""
+
+    COMPARISON = "comparison"
+    TRAINING = "training"
+    FLOWER = "flower"
+    ELASTIC = "elastic"
+
+    def is_at(self, path: Path) -> bool:
+        """Return True if `path` holds a run of this kind, even a damaged one."""
+        folder = RunFolder.open(path)
+        return folder is not None and folder.kind is self
+
+
+@dataclass(frozen=True)
+class RunFolder:
+    """A folder that holds a saved run.
+
+    Attributes
+    ----------
+    path : Path
+        The folder.
+    kind : RunKind
+        The kind of run.
+    format_version : int
+        Version of the folder's layout; 0 if it has no readable manifest.
+    """
+
+    path: Path
+    kind: RunKind
+    format_version: int = FORMAT_VERSION
+
+    @classmethod
+    def create(
+        cls,
+        path: Path,
+        kind: RunKind,
+        config: dict[str, Any] | None = None,
+        metadata: dict[str, Any] | None = None,
+    ) -> RunFolder:
+        """Write the manifest and the common files of a run.
+
+        Parameters
+        ----------
+        path : Path
+            An existing folder.
+        kind : RunKind
+            The kind of run.
+        config, metadata : dict, optional
+            Contents of config.toml and run.json.
+        """
+        if config:
+            write_config(path, config)
+        if metadata:
+            write_metadata(path, metadata)
+        write_json(path / MANIFEST, {"kind": kind.value, "format_version": FORMAT_VERSION})
+        return cls(path, kind)
+
+    @classmethod
+    def open(cls, path: Path) -> RunFolder | None:
+        """Identify the run in `path` without changing any file; return None if there is none.
+
+        If the manifest is missing or damaged, the kind is detected from the other files.
+
+        Raises
+        ------
+        AsgradError
+            If the manifest was written by a newer release.
+        """
+        try:
+            manifest = read_json(path / MANIFEST)
+            kind, version = manifest["kind"], int(manifest["format_version"])
+        except (OSError, ValueError, KeyError, TypeError, RecursionError):
+            kind, version = detect_kind(path), 0
+        if kind is None:
+            return None
+        if version > FORMAT_VERSION or kind not in list(RunKind):
+            raise AsgradError(
+                f"{path} was written by a newer release of asgrad (kind {kind!r}, format version "
+                f"{version}; this release reads up to version {FORMAT_VERSION}); upgrade asgrad."
+            )
+        return cls(path, RunKind(kind), version)
 
 
 def unfinished_path(path: str | Path) -> Path:

@@ -1,46 +1,65 @@
-"""Whatever stands in a folder that asgrad wrote."""
+"""Loading a run folder of any kind."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 
 from asgrad._runs.compare_folder import reject_unfinished_comparison
-from asgrad._runs.compare_io import is_comparison
-from asgrad._runs.elastic_folder import reject_elastic_run
-from asgrad._runs.flower_folder import is_flower_run, load_flower_trace
-from asgrad._runs.train_folder import TRACE, is_training, reject_unfinished_training
+from asgrad._runs.compare_io import load_comparison
+from asgrad._runs.elastic_folder import StoredElasticRuns, load_elastic_runs, reject_elastic_run
+from asgrad._runs.flower_folder import load_flower_trace
+from asgrad._runs.folder import MANIFEST, RunFolder, RunKind
+from asgrad._runs.results import ComparisonResult
+from asgrad._runs.train_folder import TRACE, reject_unfinished_training
 from asgrad._runs.train_run import StoredTraining
 from asgrad.errors import AsgradError
-from asgrad.experiments.comparison.comparison import Comparison
 from asgrad.trace import Trace
 from asgrad.trace.parquet import is_trace
 
+TracedRun = ComparisonResult | StoredTraining | Trace
 
-def load_traced_run(folder: Path) -> Comparison | StoredTraining | Trace:
-    """Read a finished comparison or training, or a trace.
+_LOADERS: dict[RunKind, Callable[[Path], TracedRun | StoredElasticRuns]] = {
+    RunKind.COMPARISON: load_comparison,
+    RunKind.TRAINING: StoredTraining.load,
+    RunKind.FLOWER: load_flower_trace,
+    RunKind.ELASTIC: load_elastic_runs,
+}
+
+
+def load_run(folder: Path) -> TracedRun | StoredElasticRuns:
+    """Load the finished run or the trace in `folder`, without changing any file.
+
+    Returns
+    -------
+    ComparisonResult, StoredTraining, StoredElasticRuns or Trace
+        A Flower run is returned as its trace.
 
     Raises
     ------
     AsgradError
-        If there is none, it was not finished, or it is damaged.
+        If there is no run, or it is unfinished, damaged or from a newer release.
     """
+    if run := RunFolder.open(folder):
+        return _LOADERS[run.kind](folder)
+    for path in (folder, folder / TRACE):
+        if is_trace(path):
+            return Trace.load(path)
+    reject_unfinished_comparison(folder)
+    reject_unfinished_training(folder)
+    inside = [
+        p for p in folder.glob("*") if (p / MANIFEST).is_file() or RunFolder.open(p) or is_trace(p)
+    ]
+    if inside:
+        raise AsgradError(
+            f"{folder} is not a run, but contains {len(inside)}; choose one, such as {min(inside)}."
+        )
+    return load_comparison(folder)  # raises the error for a missing or damaged run
+
+
+def load_traced_run(folder: Path) -> TracedRun:
+    """Load `folder` like `load_run`, but reject elastic scheduling runs, which have no trace."""
     reject_elastic_run(folder)
-    if is_training(folder):
-        return StoredTraining.load(folder)
-    if is_flower_run(folder):
-        return load_flower_trace(folder)
-    for place in (folder, folder / TRACE):
-        if is_trace(place):
-            return Trace.load(place)
-    if not is_comparison(folder):
-        reject_unfinished_comparison(folder)
-        reject_unfinished_training(folder)
-        inside = [
-            p.name for p in folder.glob("*") if is_comparison(p) or is_training(p) or is_trace(p)
-        ]
-        if inside:
-            raise AsgradError(
-                f"{folder} is no run, but holds {len(inside)}: name one, such as "
-                f"{folder / min(inside)}."
-            )
-    return Comparison.load(folder)
+    run = load_run(folder)
+    assert not isinstance(run, StoredElasticRuns)
+    return run

@@ -7,7 +7,6 @@ runs/NAME-unfinished/  config.toml  checkpoints/  tensorboard/   (until the run 
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
 import warnings
@@ -19,9 +18,11 @@ from typing import Any
 from asgrad._runs.config import TrainConfig
 from asgrad._runs.folder import (
     CONFIG,
+    MANIFEST,
     METADATA,
     METRICS,
     PIECES,
+    RunKind,
     check_config,
     check_name,
     final_path,
@@ -50,20 +51,14 @@ KIND = "asgrad training"
 
 
 def is_training(folder: Path) -> bool:
-    """Say whether a folder holds a live run, be it damaged."""
-    try:
-        facts = json.loads((folder / METADATA).read_bytes())
-    except (OSError, ValueError, RecursionError):
-        facts = None
-    if isinstance(facts, dict) and facts.get("kind") == KIND:
-        return True
-    return (folder / MODEL).is_file() and (folder / TRACE).is_dir()  # one file must not hide it
+    """Return True if `folder` holds a finished training run, even if damaged."""
+    return RunKind.TRAINING.is_at(folder)
 
 
 TRAINING = FolderKind(
     "training run",
     is_training,
-    (CONFIG, METADATA, MODEL, LOGS, TRACE, METRICS, CHECKPOINTS),
+    (MANIFEST, CONFIG, METADATA, MODEL, LOGS, TRACE, METRICS, CHECKPOINTS),
 )
 
 

@@ -14,13 +14,13 @@ import numpy as np
 from asgrad._runs.config import KEYWORDS, TrainConfig
 from asgrad._runs.folder import (
     METRICS,
+    RunFolder,
+    RunKind,
     check_config,
     lock_folder,
     quoted,
     remove_unfinished,
     unfinished_path,
-    write_config,
-    write_metadata,
 )
 from asgrad._runs.theory_inputs import ProblemDifficulty, TheoryInputs
 from asgrad._runs.train_folder import (
@@ -355,7 +355,6 @@ def _written(
 ) -> Path:
     """Write a finished run to `path`, or beside it; return where it is."""
     with new_folder(path, TRAINING, overwrite=True, elsewhere=True) as folder:
-        write_config(folder.folder, {**config.model_dump(), "stepsize": training.stepsize})
         training.trace.save(folder / TRACE)
         write_table(
             folder / METRICS,
@@ -384,5 +383,6 @@ def _written(
             "written": {name: _file_digest(folder / name) for name in _WRITTEN},
             "grounds": grounds,
         }
-        write_metadata(folder.folder, facts)
+        settings = {**config.model_dump(), "stepsize": training.stepsize}
+        RunFolder.create(folder.folder, RunKind.TRAINING, settings, facts)
     return folder.path

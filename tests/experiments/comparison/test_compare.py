@@ -12,6 +12,7 @@ import pandas as pd
 import pytest
 
 import asgrad as ag
+from asgrad._runs.folder import MANIFEST
 from asgrad._runs.keys import Horizon, Key
 from asgrad._runs.toml import to_toml
 from asgrad._utils import system as machine
@@ -233,7 +234,10 @@ def test_damaged_run_is_refused(found, tmp_path):
     with pytest.raises(ag.AsgradError, match="is damaged"):
         ag.Comparison.load(folder)
     (folder / "results.parquet").unlink()
-    with pytest.raises(ag.AsgradError, match="no finished comparison of asgrad"):
+    with pytest.raises(ag.AsgradError, match="is damaged: the file is missing"):
+        ag.Comparison.load(folder)
+    (folder / MANIFEST).unlink()
+    with pytest.raises(ag.AsgradError, match="no finished comparison found"):
         ag.Comparison.load(folder)
     (folder / "run.json").unlink()
     with pytest.raises(ag.AsgradError, match="no run of asgrad"):

@@ -1,0 +1,111 @@
+"""Run manifests, and loading each kind of run folder with and without one."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+import asgrad as ag
+from asgrad._runs.config import ProblemConfig, TrainConfig
+from asgrad._runs.elastic_folder import StoredElasticRuns, save_elastic_runs
+from asgrad._runs.folder import MANIFEST, RunFolder, RunKind
+from asgrad._runs.load import load_run, load_traced_run
+from asgrad._runs.results import ComparisonResult, scenario_label
+from asgrad._runs.train_folder import check_training
+from asgrad._runs.train_run import StoredTraining, run_training, save_training
+from asgrad._utils.files import write_json
+
+pytest.importorskip("safetensors")
+
+TYPES = {
+    "comparison": ComparisonResult,
+    "training": StoredTraining,
+    "elastic": StoredElasticRuns,
+    "flower": ag.Trace,
+}
+SMALL = {"problem": "tridiagonal", "dim": 4, "workers": 2}
+
+
+def compare(out: Path, **options) -> ag.Comparison:
+    problems = {"equal data": ag.problems.Tridiagonal(4, n_workers=2)}
+    return ag.compare(
+        problems, "linear", "sync", stepsizes=[0.1], seeds=1, steps=5, out=out, **options
+    )
+
+
+@pytest.fixture(scope="module")
+def originals(tmp_path_factory) -> Path:
+    """One folder of each kind; the Flower run has only the files that loading reads."""
+    root = tmp_path_factory.mktemp("runs")
+    compare(root / "comparison")
+    config = TrainConfig.read(None, {**SMALL, "steps": 5, "out": str(root / "training")})
+    problem = config.build_problem()
+    save_training(run_training(config, problem), config)
+    run = ag.elastic.schedule(problem, 0.1, "variance-bounded", steps=5)
+    save_elastic_runs(root / "elastic", [run], ProblemConfig.read(None, SMALL), problem, False)
+    ag.simulate("pure", "linear", n_workers=2, steps=5).save(root / "flower" / "trace")
+    (root / "flower" / "start.safetensors").touch()
+    RunFolder.create(root / "flower", RunKind.FLOWER)
+    return root
+
+
+@pytest.fixture
+def runs(originals, tmp_path) -> Path:
+    return Path(shutil.copytree(originals, tmp_path / "runs"))
+
+
+def snapshot(folder: Path) -> dict[Path, int]:
+    return {path: path.stat().st_mtime_ns for path in (folder, *folder.rglob("*"))}
+
+
+@pytest.mark.parametrize("kind", TYPES)
+def test_manifest_names_kind_and_version(runs, kind):
+    manifest = json.loads((runs / kind / "asgrad-manifest.json").read_text())
+    assert (manifest["kind"], manifest["format_version"]) == (kind, 1)
+    assert RunFolder.open(runs / kind) == RunFolder(runs / kind, RunKind(kind), 1)
+    assert isinstance(load_run(runs / kind), TYPES[kind])
+
+
+@pytest.mark.parametrize("kind", TYPES)
+@pytest.mark.parametrize("content", [None, "", "[]", '{"kind": "other", "format_version": 9}'])
+def test_missing_or_damaged_manifest_loads_without_writing(runs, kind, content):
+    path = runs / kind / MANIFEST
+    path.unlink() if content is None else path.write_text(content)
+    before = snapshot(runs)
+    assert RunFolder.open(runs / kind) == RunFolder(runs / kind, RunKind(kind), 0)
+    assert isinstance(load_run(runs / kind), TYPES[kind])
+    assert snapshot(runs) == before
+
+
+@pytest.mark.parametrize(("kind", "version"), [("comparison", 2), ("sweep", 1)])
+def test_newer_manifest_is_rejected_and_never_overwritten(runs, refused, kind, version):
+    folder = runs / "comparison"
+    write_json(folder / MANIFEST, {"kind": kind, "format_version": version})
+    before = snapshot(folder)
+    for call in (
+        lambda: load_run(folder),
+        lambda: ag.Comparison.load(folder),
+        lambda: compare(folder, resume=True),
+        lambda: compare(folder, overwrite=True),
+        lambda: check_training(folder),
+    ):
+        assert "was written by a newer release of asgrad" in refused(call)
+    assert snapshot(folder) == before
+    assert "contains 4; choose one" in refused(lambda: load_run(runs))
+
+
+def test_resuming_adds_a_manifest_and_keeps_the_stored_scenario_name(runs):
+    folder = runs / "comparison"
+    (folder / MANIFEST).unlink()
+    for _ in range(2):  # the second time, the manifest is replaced
+        (scenario,) = compare(folder, resume=True).panels
+        assert [path.name for path in folder.glob("asgrad-manifest*")] == [MANIFEST]
+    assert (scenario.name, scenario.label) == ("equal data", "IID data")
+    assert scenario_label("different data") == "non-IID data"
+
+
+def test_elastic_run_has_no_trace(runs, refused):
+    assert "have no trace" in refused(lambda: load_traced_run(runs / "elastic"))
