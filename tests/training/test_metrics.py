@@ -82,7 +82,7 @@ def test_truths_and_nothing_are_numbers_too():
 
 def test_a_checkpoint_has_no_evaluation_that_is_still_being_measured():
     """A run that goes on from it would never have its metrics."""
-    evaluator = Evaluator(PROBLEM, "float64", [], lambda: {"n": len(saved())}, beside=False)
+    evaluator = Evaluator(PROBLEM, "float64", [], lambda: {"n": len(saved())}, background=False)
 
     def saved():
         return evaluator.checkpoint_state()["evaluations"]

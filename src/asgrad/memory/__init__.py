@@ -1,4 +1,4 @@
-"""One model in memory, many threads: Hogwild!, Leashed-SGD and their kin."""
+"""Shared-memory SGD schemes such as Hogwild! and Leashed-SGD, and their worker options."""
 
 from asgrad._compat.names import deprecated_names
 from asgrad.memory.options import SharedMemory

@@ -1,4 +1,4 @@
-"""What a user says of threads that share one model."""
+"""Options for training on threads that share one model."""
 
 from __future__ import annotations
 
@@ -12,36 +12,42 @@ from asgrad.errors import check_flag, check_integer, check_type
 from asgrad.memory import schemes
 from asgrad.memory.schemes import Leashed, Scheme
 
-_MOST_THREADS = 1024
+_MAX_THREADS = 1024
 
 
 @has_deprecated_members
 @accepts_deprecated_keywords
 @dataclass(frozen=True)
 class SharedMemory:
-    """Threads that share one model in memory: there is no server, each goes on with itself.
+    """Threads that update one shared model directly, without a parameter server.
 
-    The method is `pure`. Gradients, reads and writes are compiled and need no lock of Python's; a
-    problem in plain Python or PyTorch computes its gradients there, and shares the model all the
-    same. Only the time at which threads come to read and write decides what a run turns into.
+    Only the method `pure` is supported: each thread starts its next gradient as soon as it has
+    applied the previous one. Gradients, reads and writes are compiled and run without the GIL. A
+    Python or PyTorch problem computes its gradients in Python and still shares the model. For a
+    given seed, the result depends only on the timing of the reads and writes.
+
+    A gradient that Leashed-SGD drops does not change the encoder's state. A gradient that misses
+    the last step of a run is recomputed on resume. A PyTorch module is copied for every gradient if
+    it keeps views of its parameters, writes to them in every call, or is on a GPU.
 
     Parameters
     ----------
     threads : int in [1, 1024], optional
-        P. By default, and at most, the problem's n_workers, which it must be: thread i computes
-        gradients of f_i. More than there are processors take turns, and come back with long delays.
-    scheme : Scheme or str
-        How they read and write: `Leashed()`, "leashed:max_retries=0", "locked", "assm", "atomic",
-        "hogwild", "downpour", "passm", "lap", "lpp", "fsgdla".
-    measure_every : int >= 1
-        Of so many jobs of a thread, in the mean, one has its view measured: ‖x_now − view‖/γ when
-        its gradient is used, of which the constant B of elastic consistency is a bound. Of dense
-        gradients that are written in place so has every job that is later than all its thread's
-        before. The length of every gradient is measured, for M.
-    balanced : bool
-        Every thread does as many of the run's `steps` or `jobs`, and waits at the end for the
-        others. With `reshuffle`, and as many batches as there are, that is an epoch: otherwise a
-        faster thread takes rows twice, and a slower one leaves some out.
+        Number of threads P. Must equal `problem.n_workers`, the default, because thread i computes
+        gradients of f_i. With more threads than cores, preemption causes long delays.
+    scheme : Scheme or str, default Leashed()
+        Protocol for reading and writing the model: "leashed", "locked", "assm", "atomic",
+        "hogwild", "downpour", "passm", "lap", "lpp" or "fsgdla", optionally with options, as in
+        "leashed:max_retries=0".
+    measure_every : int >= 1, default 32
+        Measure ‖x_now − view‖/γ, the quantity bounded by the elastic consistency constant B, once
+        every `measure_every` jobs of a thread on average. For dense in-place updates it is also
+        measured whenever a thread's delay reaches a new maximum. The norm of every gradient is
+        recorded, for the bound M.
+    balanced : bool, default False
+        Give every thread an equal share of the run's `steps` or `jobs`; fast threads wait at the
+        end. With `reshuffle` and one step per batch, this gives exactly one epoch. Otherwise fast
+        threads repeat samples and slow threads skip some.
     """
 
     threads: int | None = None
@@ -50,16 +56,16 @@ class SharedMemory:
     balanced: bool = False
 
     def __post_init__(self) -> None:
-        owner = type(self).__name__
+        caller = type(self).__name__
         if self.threads is not None:
-            check_integer(owner, "threads", self.threads, minimum=1, maximum=_MOST_THREADS)
-        check_integer(owner, "measure_every", self.measure_every, minimum=1)
-        check_flag(owner, "balanced", self.balanced)
+            check_integer(caller, "threads", self.threads, minimum=1, maximum=_MAX_THREADS)
+        check_integer(caller, "measure_every", self.measure_every, minimum=1)
+        check_flag(caller, "balanced", self.balanced)
         if isinstance(self.scheme, str):
             object.__setattr__(self, "scheme", build("scheme", schemes, self.scheme))
-        check_type(owner, "scheme", self.scheme, Scheme, "ag.memory.Leashed()")
+        check_type(caller, "scheme", self.scheme, Scheme, "ag.memory.Leashed()")
 
     @property
     def times_label(self) -> str:
-        """What a trace says of the times in it."""
+        """Label of the worker times in the trace header."""
         return f"measured:{self.scheme.label}"

@@ -1,4 +1,4 @@
-"""How threads read and write the one model, a class each."""
+"""Shared-memory schemes: the protocols by which threads read and update the model."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ from asgrad._utils.registry import label
 from asgrad.encoders.base import Shapes
 from asgrad.errors import AsgradError, check_flag, check_integer
 from asgrad.memory.constants import (
-    ATOMIC,
-    BLOCKS,
     ALTERNATING,
+    ATOMIC,
+    BLOCKING,
+    BLOCKS,
     DOWNPOUR,
     GROUPS,
     HALF_LOCKED,
@@ -26,14 +27,13 @@ from asgrad.memory.constants import (
     LOCAL_FROM,
     LOCKED,
     MAX_RETRIES,
-    VECTORS_PER_THREAD,
     NEVER,
     OLDEST,
     OWN_BLOCK,
     PARTIAL_FROM,
     PERIOD,
     SAMPLED,
-    BLOCKING,
+    VECTORS_PER_THREAD,
 )
 
 __all__ = [
@@ -50,104 +50,128 @@ __all__ = [
     "Scheme",
 ]
 
-_MOST_MODELS = 2**20  # times the dimension it is still an int64
+_MAX_INTERVAL = 2**20  # its product with the dimension must fit in an int64
 
 
 class Scheme(ABC):
-    """How threads that share memory read the model, and write to it."""
+    """Base class of the protocols by which threads read and update a shared model."""
 
     name: ClassVar[str] = ""
     reference: ClassVar[str] = ""
     kind: ClassVar[int]
-    """By which the loop of the threads knows it."""
+    """Code of the update protocol in the compiled thread loop."""
     is_consistent: ClassVar[bool] = False
-    """Whether a thread only ever reads a model that a step has left, so that a trace gives back the
-    run."""
+    """Whether every read returns a complete model version, which makes the run replayable."""
 
     takes_sparse: ClassVar[bool] = True
-    """Whether a sparse gradient costs what it touches."""
+    """Whether the cost of a sparse update is proportional to its number of nonzeros."""
     knows_delays: ClassVar[bool] = True
-    """Whether a thread that writes a gradient knows how late that is."""
+    """Whether a thread knows the delay of a gradient when it applies it."""
     lag: ClassVar[str] = "τ_max + P − 1"
-    """Of how many steps views are from the model at most."""
+    """Formula for the maximum number of steps by which a view differs from the model."""
 
     @property
     def why_unbounded(self) -> str:
-        """Why delays do not bound how far views are from the model, "" where they do."""
+        """Reason why delays do not bound the view-to-model distance, or "" if they do."""
         return ""
 
     @property
     def why_feedback_fails(self) -> str:
-        """Why what an encoder keeps back may never come, "" where it does."""
-        by_turns = self.settings().get(BLOCKS) == ALTERNATING
-        return "what was kept back may be thrown away with other blocks" if by_turns else ""
+        """Reason why error feedback may never apply its residual, or "" if it always does."""
+        alternates = self.settings().get(BLOCKS) == ALTERNATING
+        return (
+            "the residual may be discarded along with other threads' blocks" if alternates else ""
+        )
 
     def lags(
         self, step: np.ndarray, read_step: np.ndarray, worker: np.ndarray, n_threads: int
     ) -> np.ndarray:
-        """Return of how many steps the view of each gradient may be from the model, by the steps
-        that it made and had read: others may be in the midst of writes that they began before."""
+        """Return, per gradient, a bound on the number of steps by which its view differs from the
+        model.
+
+        The bound includes writes that other threads had started but not finished at the read.
+
+        Parameters
+        ----------
+        step, read_step, worker : numpy.ndarray of int, shape (n_gradients,)
+            The step that applied each gradient, the step that it read, and its thread.
+        n_threads : int
+            Number of threads P.
+        """
         return step - read_step + n_threads - 1
 
     @property
     def n_copies(self) -> int:
-        """Return how many copies of the model are averaged."""
+        """Number of model copies that are averaged."""
         return self.settings().get(GROUPS, 1)
 
     @property
     def takes_all(self) -> bool:
-        """Whether the model has all of each gradient, not only a block of it."""
+        """Whether every gradient is applied in full, not restricted to a block."""
         return BLOCKS not in self.settings()
 
     @property
     def needs_same_data(self) -> bool:
-        """Whether coordinates only ever see the data of one thread."""
+        """Whether each coordinate is updated from the data of a single thread only."""
         return self.settings().get(BLOCKS) == OWN_BLOCK
 
     @property
     def label(self) -> str:
-        """The scheme as the command line takes it."""
+        """The scheme in command-line syntax."""
         return label(self)
 
     def n_places(self, n_threads: int) -> int:
-        """Return how many vectors of the model's size there are, whoever uses them."""
+        """Return the number of model-sized slots to allocate for `n_threads` threads."""
         return 1 + n_threads
 
     def places(self, worker: int, n_threads: int) -> tuple[int, int]:
-        """Return where the model of a thread stands, and where it puts what it reads."""
+        """Return the slot that thread `worker` of `n_threads` updates and the slot of its view."""
         return 0, 1 + worker
 
     def mates(self, worker: int, n_threads: int) -> range:
-        """Return the threads that have their rows in common with one."""
+        """Return the threads that share their data shards with thread `worker` of `n_threads`."""
         return range(worker, worker + 1)
 
     def block(self, worker: int, dim: int, n_threads: int, shapes: Shapes = ()) -> tuple[int, int]:
-        """Return which coordinates a thread owns, the first and the one after the last: ⌊d/P⌋, and
-        the rest for the last thread."""
+        """Return the coordinate range [start, end) owned by a thread.
+
+        Each block has ⌊d/P⌋ coordinates, and the last thread also gets the remainder.
+
+        Parameters
+        ----------
+        worker : int
+            Index of the thread.
+        dim : int
+            Model dimension d.
+        n_threads : int
+            Number of threads P.
+        shapes : tuple of tuple of int
+            Shapes of the model's tensors. Only schemes with groups use them.
+        """
         size = dim // n_threads
         if size == 0 and BLOCKS in self.settings():
             raise AsgradError(
-                f"{type(self).__name__}: each of the {n_threads} threads needs a coordinate of its "
-                f"own, the model has {dim}; give the problem fewer workers."
+                f"{type(self).__name__}: the model needs at least one coordinate per thread, "
+                f"got dimension {dim} for {n_threads} threads. Use fewer workers."
             )
         return worker * size, dim if worker == n_threads - 1 else (worker + 1) * size
 
     def settings(self) -> dict[int, int]:
-        """Return what the loop of the threads reads of the scheme."""
+        """Return the scheme's entries of the settings array, keyed by `memory.constants` index."""
         return {KIND: self.kind}
 
 
 @dataclass(frozen=True)
 class Hogwild(Scheme):
-    """Hogwild!: all read and write as they like; a write may undo part of another.
+    """Hogwild!: lock-free reads and writes, in which one update may overwrite part of another.
 
-    x_j ← x_j − γ g_j, coordinate by coordinate. For sparse gradients, which seldom meet. A run
-    cannot be replayed.
+    The update is x_j ← x_j − γ g_j, coordinate by coordinate. It is intended for sparse gradients,
+    which rarely collide. Runs with several threads cannot be replayed.
 
     References
     ----------
-    Niu, Recht, Ré, Wright, arXiv 1106.5730. Deviations: a thread copies the model before it
-    computes, and one gradient has as many rows as the problem's batch.
+    Niu, Recht, Ré, Wright, arXiv 1106.5730. Deviations: a thread copies the model before computing
+    a dense gradient, and a gradient uses the problem's batch size.
     """
 
     name: ClassVar[str] = "hogwild"
@@ -156,17 +180,17 @@ class Hogwild(Scheme):
 
     @property
     def why_unbounded(self) -> str:
-        """Return what a thread does that is held up between its read and its write."""
+        """Reason for unbounded views: a thread can be preempted between its read and its write."""
         return "a write may undo any number of others"
 
 
 @dataclass(frozen=True)
 class Atomic(Scheme):
-    """Hogwild! with atomic additions: reads are torn, but nothing that is written is lost.
+    """Hogwild! with atomic additions: reads may be inconsistent, but no update is lost.
 
     References
     ----------
-    Niu, Recht, Ré, Wright, arXiv 1106.5730, Algorithm 1. Deviations: as of `Hogwild`.
+    Niu, Recht, Ré, Wright, arXiv 1106.5730, Algorithm 1. Deviations: as for `Hogwild`.
     """
 
     name: ClassVar[str] = "atomic"
@@ -176,11 +200,11 @@ class Atomic(Scheme):
 
 @dataclass(frozen=True)
 class ASSM(Scheme):
-    """ASSM: one thread writes at a time, under a lock; reads are free, and may be torn.
+    """ASSM: writes take a lock, while reads are lock-free and may be inconsistent.
 
     References
     ----------
-    Kungurtsev, Egan, Chatterjee, Alistarh, arXiv 1905.11845. Deviations: momentum is a choice.
+    Kungurtsev, Egan, Chatterjee, Alistarh, arXiv 1905.11845. Deviations: momentum is optional.
     """
 
     name: ClassVar[str] = "assm"
@@ -190,13 +214,13 @@ class ASSM(Scheme):
 
 @dataclass(frozen=True)
 class Locked(Scheme):
-    """Lock-based asynchronous SGD: a lock around the copy and around the update.
+    """Lock-based asynchronous SGD: one lock protects both reading and updating the model.
 
     Reads are consistent, and a run replays bit for bit.
 
     References
     ----------
-    As Bäckström, Papatriantafilou, Tsigas, IPDPS 2021, compare with. Deviations: none.
+    The baseline of Bäckström, Walulya, Papatriantafilou, Tsigas, IPDPS 2021. Deviations: none.
     """
 
     name: ClassVar[str] = "locked"
@@ -207,21 +231,21 @@ class Locked(Scheme):
 
 @dataclass(frozen=True)
 class Leashed(Scheme):
-    """Leashed-SGD: a step is a new vector, published by compare-and-swap if no other came first.
+    """Leashed-SGD: each step writes a new model vector and publishes it by compare-and-swap.
 
-    A thread computes at the published vector itself, without a copy, copies the latest, applies its
-    gradient and swaps; if that fails it tries again with the same gradient, at most T_p times, and
-    then drops it. Reads are consistent, no thread waits for another, and a run replays bit for bit.
-    At most 3 P vectors are in use for P threads.
+    A thread computes its gradient directly at the published vector. It then applies the gradient to
+    a copy of the latest model and tries to publish the copy. If another thread published first, it
+    retries with the same gradient up to T_p times and then drops it. Reads are consistent, no
+    thread blocks another, and a run replays bit for bit. P threads use at most 3P vectors.
 
     Parameters
     ----------
-    max_retries : int >= 0 or inf
-        T_p, failures that a gradient survives: 0 is one attempt.
+    max_retries : int >= 0 or inf, default inf
+        Persistence bound T_p: the number of retries after a failed swap. 0 allows one attempt.
 
     References
     ----------
-    Bäckström, Papatriantafilou, Tsigas, IPDPS 2021. Deviations: none.
+    Bäckström, Walulya, Papatriantafilou, Tsigas, IPDPS 2021. Deviations: none.
     """
 
     max_retries: float = math.inf
@@ -237,40 +261,42 @@ class Leashed(Scheme):
             check_integer("Leashed", "max_retries", self.max_retries, minimum=0, maximum=NEVER - 1)
 
     def n_places(self, n_threads: int) -> int:
-        """Return 3 a thread, and one for whoever looks at the model beside them."""
+        """Return three slots per thread, plus one for the supervisor to read the model."""
         return 3 * n_threads + 1
 
     def places(self, worker: int, n_threads: int) -> tuple[int, int]:
-        """Return 0 twice: a thread reads what is published."""
+        """Return (0, 0): threads start from the published slot and own no fixed slots."""
         return 0, 0
 
     def settings(self) -> dict[int, int]:
-        """Return the kind, and T_p."""
+        """Return the protocol code and the retry limit T_p."""
         retries = NEVER if self.max_retries == math.inf else int(self.max_retries)
         return {KIND: self.kind, MAX_RETRIES: retries}
 
 
 @dataclass(frozen=True)
 class Downpour(Scheme):
-    """Downpour SGD: each thread has a copy of the model, and now and then brings what it has done.
+    """Downpour SGD: each thread updates a local model copy and merges it periodically.
 
-    Thread i makes steps x_i ← x_i − P γ g. Once it has written K numbers for each coordinate it
-    exchanges, under a lock: x ← x + (x_i − r_i)/P, x_i ← x, r_i ← x. So each gradient moves the
-    model by γ g, as with other schemes, and meanwhile a thread goes as far as all P may have gone
-    together. For sparse gradients and large models: threads that write to one vector wait for each
-    other's cache lines. Not for stepsizes of which one thread could not bear P times as much. A run
-    of several threads cannot be replayed.
+    Thread i takes steps x_i ← x_i − P γ g. After writing K values per coordinate, it performs an
+    exchange under a lock: x ← x + (x_i − r_i)/P, x_i ← x, r_i ← x. Each gradient therefore moves
+    the shared model by γ g, as in the other schemes, while a local copy moves as far as all P
+    threads would together.
+
+    Use it for sparse gradients and large models, where threads that write to one vector contend for
+    cache lines. Sequential SGD must be stable at stepsize P γ. Runs with several threads cannot be
+    replayed.
 
     Parameters
     ----------
-    every : int >= 1
-        K: after so many gradients, of sparse ones after as many as touch so many models.
+    every : int >= 1, default 4
+        Exchange interval K: K dense gradients, or sparse gradients with K·d nonzeros in total.
 
     References
     ----------
-    Dean et al.: Large Scale Distributed Deep Networks, 2012. Deviations: threads and a shared
-    vector are its replicas and their server, which has γ in place of AdaGrad; it pushes and fetches
-    at once; P γ stands in a replica for γ, with which many of them overshoot together.
+    Dean et al.: Large Scale Distributed Deep Networks, 2012. Deviations: the replicas are threads,
+    and the server is a shared vector with stepsize γ instead of AdaGrad. Push and fetch happen
+    together. Replicas use P γ, because with γ many replicas overshoot together.
     """
 
     every: int = 4
@@ -282,49 +308,53 @@ class Downpour(Scheme):
     lag: ClassVar[str] = "τ + (P − 2) i"
 
     def __post_init__(self) -> None:
-        check_integer("Downpour", "every", self.every, minimum=1, maximum=_MOST_MODELS)
+        check_integer("Downpour", "every", self.every, minimum=1, maximum=_MAX_INTERVAL)
 
     def lags(
         self, step: np.ndarray, read_step: np.ndarray, worker: np.ndarray, n_threads: int
     ) -> np.ndarray:
-        """Return τ + (P − 2) i, i of the steps that were brought with this one and before it."""
+        """Return τ + (P − 2) i, where i counts the earlier steps merged in the same exchange."""
         order = np.argsort(step)
-        begins = np.diff(read_step[order], prepend=-1) != 0
-        begins |= np.diff(worker[order], prepend=-1) != 0  # at first all have read the same
-        at = np.arange(step.size)
+        starts_exchange = np.diff(read_step[order], prepend=-1) != 0
+        starts_exchange |= (
+            np.diff(worker[order], prepend=-1) != 0
+        )  # initially all threads read step 0
+        index = np.arange(step.size)
         ahead = np.empty(step.size, np.int64)
-        ahead[order] = at - np.maximum.accumulate(np.where(begins, at, 0))
+        ahead[order] = index - np.maximum.accumulate(np.where(starts_exchange, index, 0))
         return step - read_step + (n_threads - 2) * ahead
 
     def n_places(self, n_threads: int) -> int:
-        """Return how many there are with the model itself."""
+        """Return three slots per thread, plus one for the shared model."""
         return 1 + VECTORS_PER_THREAD * n_threads
 
     def places(self, worker: int, n_threads: int) -> tuple[int, int]:
-        """Return the thread's copy twice: it reads what it changes."""
+        """Return the slot of the local copy twice: a thread reads the copy that it updates."""
         return 1 + worker, 1 + worker
 
     def settings(self) -> dict[int, int]:
-        """Return the kind, and K."""
+        """Return the protocol code and the exchange interval K."""
         return {KIND: self.kind, PERIOD: self.every}
 
 
 @dataclass(frozen=True)
 class PASSM(Scheme):
-    """PASSM: each thread reads everything and writes only its own block, so that no two ever meet.
+    """PASSM: each thread reads the full model and writes only its own block, so writes never
+    collide.
 
-    Blocks are of ⌊d/P⌋ coordinates, the last thread has the rest. Coordinates of a block only ever
-    see the data of their thread: give all the same (split="shared").
+    Each block has ⌊d/P⌋ coordinates, and the last thread also gets the remainder. A block is
+    trained on its own thread's data (with `alternate`, mostly on it), so all threads need the same
+    data: use `split="shared"`.
 
     Parameters
     ----------
-    alternate : bool
-        PASSM+: every other gradient of a thread is written whole, by atomic additions.
+    alternate : bool, default False
+        Use PASSM+, which applies every second gradient of a thread in full, with atomic additions.
 
     References
     ----------
-    Kungurtsev, Egan, Chatterjee, Alistarh, arXiv 1905.11845. Deviations: only of a PyTorch module
-    does a partial gradient take less time; of other problems the whole is computed.
+    Kungurtsev, Egan, Chatterjee, Alistarh, arXiv 1905.11845. Deviations: a partial gradient is
+    cheaper only for PyTorch modules; other problems compute the full gradient.
     """
 
     alternate: bool = False
@@ -336,7 +366,7 @@ class PASSM(Scheme):
         check_flag("PASSM", "alternate", self.alternate)
 
     def settings(self) -> dict[int, int]:
-        """Return how threads write, and which blocks."""
+        """Return the protocol code and the block mode."""
         if self.alternate:
             return {KIND: ATOMIC, BLOCKS: ALTERNATING}
         return {KIND: HOGWILD, BLOCKS: OWN_BLOCK}
@@ -344,40 +374,44 @@ class PASSM(Scheme):
 
 @dataclass(frozen=True)
 class LAP(Scheme):
-    """LAP-SGD: groups of lock-free threads, each on its own copy, averaged while they go on.
+    """LAP-SGD: groups of lock-free threads update separate model copies, averaged without blocking.
 
-    Once a group has made K steps since the last time: s_i = copy of x_i, a = mean of the s_i,
-    x_i ← x_i + a − s_i, by atomic additions, so that no step that is made meanwhile is lost. The
-    model of the run is the mean of the copies. A thread's delay counts the steps of its group; the
-    trace numbers all. The threads of a group have their rows in common: draw k of its i-th thread
-    is of the rows of its (i + k)-th, round and round. So each reads all their streams, where
-    data are such.
+    After a group has taken K steps since the last averaging, the copies are updated with atomic
+    additions: s_i = snapshot of x_i, a = mean of the s_i, x_i ← x_i + a − s_i. No concurrent step
+    is lost. The run's model is the mean of the copies. A thread's delay counts only its group's
+    steps, whereas the trace numbers the steps of all groups.
+
+    The m threads of a group share their data: draw k of thread i uses the shard of thread (i +
+    ⌊k/2⌋) mod m. With streaming data, every thread therefore reads all streams of its group.
 
     Parameters
     ----------
-    groups : int >= 1
-        N, at most as many as threads, who are shared out evenly.
-    every : int >= 1
-        K, the steps of a group after which copies are averaged.
-    local_from : int >= 0
-        Before this step of the run K is 1 ("post-local").
-    partial : bool
-        LPP-SGD: every other gradient of a thread changes only its own block, one of as many as its
-        group has threads: whole tensors, where the model has so many.
-    partial_from : int >= 0
-        From which of its gradients on.
-    sampled : int >= 0
-        How many groups are averaged, drawn anew each time; 0: all. One alone would change nothing.
-    blocking : bool
-        Whether no thread begins a gradient while copies are averaged.
-    oldest : bool
-        K counts from the lowest count that any group had at the last average, as in the authors'
-        code, not from the group's own: one that is K steps ahead then averages after every step.
+    groups : int >= 1, default 2
+        Number of groups N, at most the number of threads. Threads are divided evenly.
+    every : int >= 1, default 16
+        Averaging interval K, in steps of one group.
+    local_from : int >= 0, default 0
+        Use K = 1 before this step of the run (post-local SGD).
+    partial : bool, default False
+        Use LPP-SGD: every second gradient of a thread updates only the thread's block, one of m per
+        group. Blocks consist of entire tensors if the model has at least m of them. A group's data
+        then have weight (m + 1)/2m, so use groups of equal size with non-IID data.
+    partial_from : int >= 0, default 0
+        Index of a thread's first gradient that may be partial.
+    sampled : int >= 0, default 0
+        Number of groups drawn at random for each averaging: at least 2, or 0 for all.
+    blocking : bool, default False
+        Whether threads wait for a running averaging before they start a gradient.
+    oldest : bool, default False
+        Count K from the lowest step count of any group at the last averaging, as the authors' code
+        does, instead of the group's own. A group that is K steps ahead then averages after every
+        step.
 
     References
     ----------
     Chatterjee, Kungurtsev, Alistarh: Scaling the Wild, 2022. Deviations: the thread whose step
-    makes it due averages all copies; `oldest` is off by default; partial gradients as of `PASSM`.
+    triggers the averaging performs it for all copies; `oldest` is off by default; partial gradients
+    are computed as in `PASSM`.
     """
 
     groups: int = 2
@@ -393,56 +427,55 @@ class LAP(Scheme):
     reference: ClassVar[str] = "LAP-SGD, 2022"
 
     def __post_init__(self) -> None:
-        owner = type(self).__name__
-        for name, least in (("groups", 1), ("every", 1), ("local_from", 0), ("partial_from", 0)):
-            check_integer(owner, name, getattr(self, name), minimum=least)
-        check_integer(owner, "sampled", self.sampled, minimum=0, maximum=self.groups)
+        caller = type(self).__name__
+        for name, minimum in (("groups", 1), ("every", 1), ("local_from", 0), ("partial_from", 0)):
+            check_integer(caller, name, getattr(self, name), minimum=minimum)
+        check_integer(caller, "sampled", self.sampled, minimum=0, maximum=self.groups)
         if self.sampled == 1 < self.groups:
             raise AsgradError(
-                f"{owner}: sampled must be at least 2, or 0 for all groups, got 1; one copy is its "
-                "own average."
+                f"{caller}: sampled must be at least 2, or 0 for all groups, got 1. Averaging "
+                "a single copy has no effect."
             )
-        check_flag(owner, "partial", self.partial)
-        check_flag(owner, "blocking", self.blocking)
-        check_flag(owner, "oldest", self.oldest)
+        check_flag(caller, "partial", self.partial)
+        check_flag(caller, "blocking", self.blocking)
+        check_flag(caller, "oldest", self.oldest)
 
     @property
     def why_unbounded(self) -> str:
-        """Return what averages of samples do."""
+        """Reason for unbounded views if only a sample of the groups is averaged, otherwise ""."""
         if self.sampled in (0, self.groups):
             return ""
-        return "what a group did may long be left out of averages"
+        return "a group's updates may be left out of the averages for arbitrarily long"
 
     def n_places(self, n_threads: int) -> int:
-        """Return how many copies there are of groups, threads and averages."""
+        """Return the number of slots for the group copies, the views and the averaging."""
         if n_threads < self.groups:
             raise AsgradError(
                 f"{type(self).__name__}: each of the {self.groups} groups needs a thread, got "
-                f"{n_threads}; give the problem more workers, or ask for fewer groups."
+                f"{n_threads} threads. Use more workers or fewer groups."
             )
         return 2 * self.groups + n_threads + 1
 
     def places(self, worker: int, n_threads: int) -> tuple[int, int]:
-        """Return the place of the group's copy, and the thread's own behind those."""
+        """Return the slot of the group's model copy and the slot of the thread's view."""
         return worker * self.groups // n_threads, self.groups + worker
 
     def mates(self, worker: int, n_threads: int) -> range:
-        """Return the threads of its group."""
+        """Return the threads in the same group as `worker`."""
         group = self.places(worker, n_threads)[0]
-        return range(*(-(-each * n_threads // self.groups) for each in (group, group + 1)))
+        return range(*(-(-index * n_threads // self.groups) for index in (group, group + 1)))
 
     def block(self, worker: int, dim: int, n_threads: int, shapes: Shapes = ()) -> tuple[int, int]:
-        """Return the block of a thread among those of its group; of whole tensors, where there are
-        enough of them."""
+        """Return a thread's block within its group, aligned to tensors if there are enough."""
         mates = self.mates(worker, n_threads)
-        sizes, place = [size for size in map(math.prod, shapes) if size], mates.index(worker)
+        sizes, rank = [size for size in map(math.prod, shapes) if size], mates.index(worker)
         if len(sizes) < len(mates):
-            return super().block(place, dim, len(mates))
-        edges = _between_tensors(sizes, len(mates))
-        return edges[place], edges[place + 1]
+            return super().block(rank, dim, len(mates))
+        edges = _block_boundaries(sizes, len(mates))
+        return edges[rank], edges[rank + 1]
 
     def settings(self) -> dict[int, int]:
-        """Return all of them."""
+        """Return the protocol code and the group options."""
         blocks = {BLOCKS: ALTERNATING, PARTIAL_FROM: self.partial_from} if self.partial else {}
         return {
             KIND: ATOMIC,
@@ -456,27 +489,27 @@ class LAP(Scheme):
         }
 
 
-def _between_tensors(sizes: list[int], n_blocks: int) -> list[int]:
-    """Return where blocks of about equal size begin, and the last ends; each has a tensor."""
+def _block_boundaries(sizes: list[int], n_blocks: int) -> list[int]:
+    """Return the boundaries of `n_blocks` blocks of similar size, each of one or more tensors."""
     edges, chosen = np.cumsum([0, *sizes]), [0]
     for block in range(1, n_blocks):
         nearest = int(np.abs(edges - edges[-1] * block / n_blocks).argmin())
         chosen.append(min(max(nearest, chosen[-1] + 1), len(sizes) - (n_blocks - block)))
-    return [int(edges[at]) for at in (*chosen, -1)]
+    return [int(edges[index]) for index in (*chosen, -1)]
 
 
 @dataclass(frozen=True)
 class LPP(LAP):
-    """LPP-SGD: LAP-SGD in which every other gradient of a thread is of its own block only.
+    """LPP-SGD: LAP-SGD in which every second gradient of a thread updates only its own block.
 
     Parameters
     ----------
     groups, every, local_from, partial, partial_from, sampled, blocking, oldest
-        As of `LAP`.
+        See `LAP`. `partial` defaults to True.
 
     References
     ----------
-    Chatterjee, Kungurtsev, Alistarh: Scaling the Wild, 2022. Deviations: those of `LAP`.
+    Chatterjee, Kungurtsev, Alistarh: Scaling the Wild, 2022. Deviations: as for `LAP`.
     """
 
     partial: bool = True
@@ -487,20 +520,21 @@ class LPP(LAP):
 
 @dataclass(frozen=True)
 class FSGDLA(LAP):
-    """FSGDLA: clients of lock-free threads each, partial gradients, copies averaged by samples.
+    """FSGDLA: federated clients that run lock-free threads, with partial gradients and client
+    sampling.
 
-    It is `LAP` with partial gradients, whose switches make its ablations: one thread a client is
-    non-blocking local SGD.
+    This is `LAP` with `partial=True`, and its options give the ablations. For example, one thread
+    per client is non-blocking local SGD.
 
     Parameters
     ----------
     groups, every, local_from, partial, partial_from, sampled, blocking, oldest
-        As of `LAP`; the groups are the clients.
+        See `LAP`. Each group is one client.
 
     References
     ----------
-    Federated SGD with Local Asynchrony, ICDCS 2024, of which only the abstract was at hand.
-    Deviations: unknown, and those of `LAP`.
+    Federated SGD with Local Asynchrony, ICDCS 2024; only the abstract was available. Deviations:
+    those of `LAP`, and possibly others.
     """
 
     partial: bool = True

@@ -1,4 +1,4 @@
-"""A method over real workers, recorded as a trace."""
+"""Training on real or virtual workers, with evaluation, checkpoints and a recorded trace."""
 
 from asgrad._compat.names import deprecated_names
 from asgrad.training.checkpoint import Checkpoints, CheckpointWarning

@@ -1,7 +1,11 @@
-"""Checkpoints of a live run: all that it needs to go on, written beside it.
+"""Writing and loading the checkpoints of a training run.
 
-FOLDER/step-000000001234/  state.safetensors  checkpoint.json
-FOLDER/journal/            what happened, in segments; a checkpoint names those that led to it
+    FOLDER/step-000000001234/  state.safetensors (arrays), checkpoint.json (metadata)
+    FOLDER/journal/            segments of the event log, shared between checkpoints
+
+A checkpoint lists the log segments that it needs, with their checksums. On resume, the method is
+run again on the logged events, without any arithmetic, and must reproduce its decisions. Methods
+therefore need no serialization code.
 """
 
 from __future__ import annotations
@@ -23,16 +27,16 @@ import numpy as np
 
 from asgrad._utils.files import (
     FolderKind,
-    write_error,
     checksum,
     locked,
-    require_safetensors,
     new_folder,
     read_arrays,
-    remove_stale_temporaries,
     recover_replacements,
+    remove_stale_temporaries,
+    require_safetensors,
     uninterrupted,
     write_arrays,
+    write_error,
     write_text,
 )
 from asgrad.errors import (
@@ -45,36 +49,40 @@ from asgrad.errors import (
 )
 from asgrad.problems.fingerprint import difference
 from asgrad.training.evaluation import evaluations_to_arrays
-from asgrad.training.event_log import EVENT_DTYPE, DECISION_DTYPE, EventLog, LogChunk
+from asgrad.training.event_log import DECISION_DTYPE, EVENT_DTYPE, EventLog, LogChunk
 from asgrad.training.snapshot import Snapshot
 
-_STATE, _FACTS, _PREFIX = "state.safetensors", "checkpoint.json", "step-"
+_STATE, _METADATA, _PREFIX = "state.safetensors", "checkpoint.json", "step-"
 _KIND, _VERSION = "asgrad checkpoint", 6
-_JOURNAL = "journal"
-_MIN_SEGMENT_EVENTS = 1 << 14  # events; a last segment with fewer is written anew, with what follows it
+_LOG_FOLDER = "journal"
+_MIN_SEGMENT_EVENTS = 1 << 14  # a shorter last segment is rewritten together with the new events
 
 
-_CHECKPOINT = FolderKind("checkpoint", lambda path: path.name.startswith(_PREFIX), (_STATE, _FACTS))
+_CHECKPOINT = FolderKind(
+    "checkpoint", lambda path: path.name.startswith(_PREFIX), (_STATE, _METADATA)
+)
 
 
 class CheckpointWarning(AsgradWarning):
-    """A checkpoint could not be written, or is damaged."""
+    """Warning that a checkpoint could not be written or is damaged."""
 
 
 @dataclass(frozen=True)
 class Checkpoints:
-    """Where and how often a live run is saved, so that it can be resumed.
+    """Location and frequency of the checkpoints from which a training run can be resumed.
+
+    The initial and the final state are always saved.
 
     Parameters
     ----------
-    folder : path
-    seconds : float > 0
-        Save after so many seconds,
+    folder : str or Path
+        Directory for the checkpoints.
+    seconds : float > 0, default 10.0
+        Wall-clock seconds between checkpoints.
     steps : int >= 1, optional
-        or after so many server steps, whichever comes first. The start and the end are always
-        saved.
-    keep : int >= 1
-        How many of the newest stay.
+        Also save after this many steps, if that comes first.
+    keep : int >= 1, default 2
+        Number of most recent checkpoints to keep.
     """
 
     folder: str | Path
@@ -92,12 +100,14 @@ class Checkpoints:
 
     @property
     def begun(self) -> bool:
-        """Whether a run is kept there; with resume=checkpoints.begun a script goes on with its own.
+        """Whether the folder contains a checkpoint.
+
+        Pass `resume=checkpoints.begun` to write a script that starts a run or resumes it.
 
         Raises
         ------
         AsgradError
-            If a run writes there.
+            If another run is writing to the folder.
         """
         if not Path(self.folder).exists():
             return False
@@ -106,132 +116,140 @@ class Checkpoints:
 
     @property
     def model(self) -> np.ndarray:
-        """The newest model that is kept there, of shape (dim,): another run may begin there.
+        """The model in the newest readable checkpoint, of shape (dim,), for use as `x0` of a new
+        run.
 
         Raises
         ------
         AsgradError
-            If there is none, or a run writes there.
+            If there is no readable checkpoint, or another run is writing to the folder.
         """
         if self.begun:
             for path in reversed(list_checkpoints(self.folder)):
-                with suppress(AsgradError):  # a damaged one
+                with suppress(AsgradError):  # skip damaged checkpoints
                     return load_checkpoint(path)[0]["models"][-1].reshape(-1)
-        raise AsgradError(f"Checkpoints: no model can be read in {self.folder}.")
+        raise AsgradError(f"Checkpoints: no readable checkpoint in {self.folder}.")
 
 
-class _OtherVersion(AsgradError):
-    """A checkpoint is whole, but not for this asgrad."""
+class _CheckpointVersionError(AsgradError):
+    """An intact checkpoint has a format version that this release cannot read."""
 
 
 class _SegmentStore:
-    """The journal on disk: files that are written once, one after the other.
+    """The event log on disk, stored as consecutive write-once segment files.
 
     Parameters
     ----------
     folder : Path
-        Of the checkpoints.
+        The checkpoint folder.
     known : list of list
-        Of every segment that stands there its name, events, decisions on them, and checksum.
+        Name, number of events, number of decisions and checksum of each existing segment.
     """
 
     def __init__(self, folder: Path, known: list[list[Any]]):
-        self._folder, self.known = folder / _JOURNAL, known
+        self._folder, self.known = folder / _LOG_FOLDER, known
 
-    def write(self, parts: Sequence[LogChunk]) -> list[list[Any]]:
-        """Write what is new in a journal; return all its segments."""
+    def write(self, chunks: Sequence[LogChunk]) -> list[list[Any]]:
+        """Write the events that are not yet on disk, and return all segments."""
         try:
-            return self._written(parts)
+            return self._write_new(chunks)
         except OSError as error:
             raise write_error(str(self._folder), error) from error
 
-    def _written(self, parts: Sequence[LogChunk]) -> list[list[Any]]:
-        """Write what is new."""
+    def _write_new(self, chunks: Sequence[LogChunk]) -> list[list[Any]]:
+        """Implement `write`, leaving OSError to the caller."""
         self._folder.mkdir(parents=True, exist_ok=True)
-        there = {path.name for path in self._folder.iterdir()}
-        if not all(segment[0] in there for segment in self.known):
-            self.known = []  # somebody has removed some: all is written anew
-        n_events = sum(part.n_events for part in parts)
+        existing = {path.name for path in self._folder.iterdir()}
+        if not all(segment[0] in existing for segment in self.known):
+            self.known = []  # a segment was deleted externally: rewrite the entire log
+        n_events = sum(chunk.n_events for chunk in chunks)
         first = sum(segment[1] for segment in self.known)
         if first == n_events:
             return list(self.known)
-        kept = list(self.known)
-        if kept and kept[-1][1] < _MIN_SEGMENT_EVENTS:
-            kept.pop()
-        skipped = [sum(segment[i] for segment in kept) for i in (1, 2)]
+        retained = list(self.known)
+        if retained and retained[-1][1] < _MIN_SEGMENT_EVENTS:
+            retained.pop()
+        skipped = [sum(segment[i] for segment in retained) for i in (1, 2)]
         name = f"{skipped[0]:012d}-{n_events:012d}.safetensors"
-        columns = [_rest(parts, i, skipped[i]) for i in (0, 1)]
+        columns = [_concatenate_tail(chunks, i, skipped[i]) for i in (0, 1)]
         temporary = self._folder / f"{name}.writing"
         arrays = dict(zip(("events", "said"), (c.view(np.uint8) for c in columns), strict=True))
         try:
             checksum = write_arrays(temporary, arrays)
             temporary.replace(self._folder / name)
-        finally:  # else every attempt on a full disk would take what has become free there
+        finally:  # on a full disk, leftovers of failed attempts would use up any freed space
             temporary.unlink(missing_ok=True)
-        self.known = [*kept, [name, columns[0].size, columns[1].size, checksum]]
+        self.known = [*retained, [name, columns[0].size, columns[1].size, checksum]]
         return list(self.known)
 
     def prune(self, wanted: set[str]) -> None:
-        """Remove segments that no checkpoint names."""
+        """Delete the segments whose names are not in `wanted`."""
         for path in self._folder.iterdir():
             if path.name not in wanted:
                 path.unlink(missing_ok=True)
 
 
-def _rest(parts: Sequence[LogChunk], column: int, skipped: int) -> np.ndarray:
-    """Return the events (0) or what was said on them (1) of all parts, without the first."""
-    found = []
-    for part in parts:
-        size = part.n_decisions if column else part.n_events
+def _concatenate_tail(chunks: Sequence[LogChunk], column: int, skipped: int) -> np.ndarray:
+    """Concatenate the events (column 0) or decisions (column 1), omitting the first `skipped`."""
+    arrays = []
+    for chunk in chunks:
+        size = chunk.n_decisions if column else chunk.n_events
         if skipped < size:
-            found.append(part.arrays()[column][skipped:])
+            arrays.append(chunk.arrays()[column][skipped:])
         skipped = max(skipped - size, 0)
-    return np.concatenate(found) if found else np.zeros(0, (EVENT_DTYPE, DECISION_DTYPE)[column])
+    return np.concatenate(arrays) if arrays else np.zeros(0, (EVENT_DTYPE, DECISION_DTYPE)[column])
 
 
 def _read_segments(folder: Path, segments: list[list[Any]], events: np.dtype) -> list[LogChunk]:
-    """Return the journal of a checkpoint, which holds such events."""
-    read = (read_arrays(folder / _JOURNAL / name, found) for name, _, _, found in segments)
+    """Read and verify a checkpoint's log segments, whose records have dtype `events`."""
+    loaded = (
+        read_arrays(folder / _LOG_FOLDER / name, expected) for name, _, _, expected in segments
+    )
     return EventLog().spill_excess(
-        LogChunk.of(one["events"].view(events), one["said"].view(DECISION_DTYPE)) for one in read
+        LogChunk.of(arrays["events"].view(events), arrays["said"].view(DECISION_DTYPE))
+        for arrays in loaded
     )
 
 
 @contextmanager
 def lock_folder(folder: str | Path) -> Iterator[None]:
-    """Lock a folder of checkpoints; refuse one to which another run writes.
+    """Lock a checkpoint folder for the duration of the context.
 
     Raises
     ------
     AsgradError
+        If another run holds the lock.
     """
-    with locked(Path(folder) / _JOURNAL, wait=False) as held:
+    with locked(Path(folder) / _LOG_FOLDER, wait=False) as held:
         if held is False:
             raise AsgradError(
-                f"train: another run writes to {folder}; wait until it ends, or take another."
+                f"train: another run is writing to {folder}. Wait for it to finish or choose "
+                "another folder."
             )
         yield
 
 
 class CheckpointWriter:
-    """Writes checkpoints in a thread of its own; one that fails is reported, and the run goes on.
+    """Background thread that writes checkpoints. A failed write is reported but does not stop the
+    run.
 
     Parameters
     ----------
     rule : Checkpoints
+        Location and frequency of the checkpoints.
     settings : dict
-        What a resumed run must agree with.
+        Settings that a resumed run must match.
     step : int
-        Where the run begins.
+        Step at which the run starts or resumes.
     digests : dict of str to str
-        Of the models at the checkpoints before, by step; those to come are added.
+        Model digests of earlier checkpoints, by step. New digests are added in place.
     segments : list of list
-        Of the journal, as the checkpoint names them from which the run goes on.
+        Log segments of the checkpoint from which the run resumes.
 
     Raises
     ------
     AsgradError
-        If another run writes there.
+        If another run is writing to the folder.
     """
 
     def __init__(
@@ -243,81 +261,83 @@ class CheckpointWriter:
         segments: list[list[Any]],
     ):
         require_safetensors()
-        self._rule, self._settings = rule, settings
+        self._options, self._settings = rule, settings
         self.folder = Path(rule.folder)
         self._step, self._time, self._digests = step, time.monotonic(), digests
         self._segments = _SegmentStore(self.folder, segments)
         self._waiting: queue.Queue[Any] = queue.Queue()
         self.failures: list[str] = []
-        self._alone = ExitStack()
-        self._take_folder()
+        self._folder_lock = ExitStack()
+        self._lock_folder()
         remove_stale_temporaries(self.folder)
         self._thread = threading.Thread(target=self._work, daemon=True, name="asgrad-checkpoints")
         self._thread.start()
 
-    def _take_folder(self) -> None:
-        """Lock the folder for this run: of two, each would remove what the other needs."""
-        journal = self.folder / _JOURNAL
-        with suppress(OSError):  # then nothing can be written, of which `save` warns
-            journal.mkdir(parents=True, exist_ok=True)
-        self._alone.enter_context(lock_folder(self.folder))
+    def _lock_folder(self) -> None:
+        """Lock the folder, because two runs would delete each other's log segments."""
+        event_log = self.folder / _LOG_FOLDER
+        with suppress(OSError):  # `save` will warn that the folder is not writable
+            event_log.mkdir(parents=True, exist_ok=True)
+        self._folder_lock.enter_context(lock_folder(self.folder))
 
     def release(self) -> None:
-        """Let others write to the folder."""
-        self._alone.close()
+        """Unlock the folder."""
+        self._folder_lock.close()
 
     def due(self, step: int) -> bool:
-        """Say whether it is time for another, and the one before is written."""
-        late = time.monotonic() - self._time >= self._rule.seconds
-        far = self._rule.steps is not None and step - self._step >= self._rule.steps
-        return (late or far) and self._waiting.unfinished_tasks == 0
+        """Return True if a checkpoint is due at `step` and the previous one has been written."""
+        time_is_up = time.monotonic() - self._time >= self._options.seconds
+        steps_are_up = self._options.steps is not None and step - self._step >= self._options.steps
+        return (time_is_up or steps_are_up) and self._waiting.unfinished_tasks == 0
 
     def save(
         self,
         step: int,
         state: Snapshot,
-        journal: Sequence[LogChunk],
+        event_log: Sequence[LogChunk],
         facts: dict[str, Any],
     ) -> None:
-        """Have a checkpoint written; `facts` is what JSON can hold, and the evaluations."""
+        """Queue a checkpoint. `facts` holds JSON-serializable values, the evaluations and the
+        metrics.
+        """
         self._step, self._time = step, time.monotonic()
-        self._waiting.put((step, state, journal, facts))
+        self._waiting.put((step, state, event_log, facts))
 
     def close(self) -> None:
-        """Wait until all is written."""
+        """Wait for the queued checkpoints, then unlock the folder."""
         with uninterrupted():
             self._waiting.put(None)
             self._thread.join()
         self.release()
 
     def _work(self) -> None:
-        """Write one after the other."""
+        """Write queued checkpoints until `close` is called."""
         is_warned = False
         while (item := self._waiting.get()) is not None:
             try:
                 self._write(*item)
                 is_warned = False
-            except Exception as error:  # whatever it is, the run goes on
+            except Exception as error:  # no write error may stop the run
                 self.failures.append(f"checkpoint at step {item[0]}: {error}")
-                text = f"{self.failures[-1]} The run goes on, and tries again."
-                if not is_warned:  # once until one succeeds
+                text = f"{self.failures[-1]} Training continues, and saving will be retried."
+                if not is_warned:  # warn once per series of failures
                     mention(text, CheckpointWarning)
                 is_warned = True
             finally:
                 self._waiting.task_done()
 
     def _write(
-        self, step: int, state: Snapshot, journal: Sequence[LogChunk], facts: dict[str, Any]
+        self, step: int, state: Snapshot, event_log: Sequence[LogChunk], facts: dict[str, Any]
     ) -> None:
         """Write a checkpoint and remove the oldest."""
-        arrays = state.arrays()  # first of all: the run has to spare what is not copied yet
+        arrays = state.arrays()  # copy first, so that the run can release the buffers
         arrays |= evaluations_to_arrays(facts.pop("evaluations"), facts.pop("metrics", {}))
-        segments = self._segments.write(journal)
+        segments = self._segments.write(event_log)
         self._digests[str(step)] = digest(arrays["models"][-1])
         with new_folder(
             self.folder / f"{_PREFIX}{step:012d}", _CHECKPOINT, overwrite=True
         ) as folder:
-            head = {
+            metadata = {
                 "kind": _KIND,
                 "version": _VERSION,
                 "step": step,
@@ -326,25 +346,27 @@ class CheckpointWriter:
                 "settings": self._settings,
                 "facts": {**facts, "digests": self._digests},
             }
-            head["head_checksum"] = checksum(head)
-            write_text(folder / _FACTS, json.dumps(head))  # with line breaks: twice as slow
-        there = list_checkpoints(self.folder)
-        for old in there[: -self._rule.keep]:
+            metadata["head_checksum"] = checksum(metadata)
+            write_text(
+                folder / _METADATA, json.dumps(metadata)
+            )  # indenting would take twice as long
+        existing = list_checkpoints(self.folder)
+        for old in existing[: -self._options.keep]:
             shutil.rmtree(old, ignore_errors=True)
         wanted = {name for name, *_ in segments}
-        for path in there[-self._rule.keep :]:
-            with suppress(AsgradError):  # damaged: what it names is of no use
+        for path in existing[-self._options.keep :]:
+            with suppress(AsgradError):  # a damaged checkpoint needs no segments
                 wanted |= {name for name, *_ in load_metadata(path)["journal"]}
         self._segments.prune(wanted)
 
 
 def digest(model: np.ndarray) -> str:
-    """Return what tells a model's bits from all others: their SHA-256, in hexadecimal digits."""
+    """Return the SHA-256 digest of the model's bytes, in hexadecimal."""
     return hashlib.sha256(np.ascontiguousarray(model).data).hexdigest()
 
 
 def list_checkpoints(folder: str | Path) -> list[Path]:
-    """Return the checkpoints in a folder, the oldest first."""
+    """Return the checkpoint directories in `folder`, oldest first."""
     recover_replacements(Path(folder), _CHECKPOINT)
     return sorted(Path(folder).glob(f"{_PREFIX}*"))
 
@@ -352,81 +374,95 @@ def list_checkpoints(folder: str | Path) -> list[Path]:
 def load_newest(
     folder: str | Path, settings: dict[str, Any] | None = None, events: np.dtype = EVENT_DTYPE
 ) -> tuple[dict[str, np.ndarray], list[LogChunk], dict[str, Any]]:
-    """Return state, journal (of such events) and head of the newest checkpoint that is whole.
+    """Load the newest intact checkpoint. Damaged ones are renamed, with a warning.
 
-    Those that are damaged are warned of and renamed.
+    Parameters
+    ----------
+    folder : str or Path
+        The checkpoint folder.
+    settings : dict, optional
+        Settings that the checkpoint must match.
+    events : numpy.dtype
+        Record type of the event log.
+
+    Returns
+    -------
+    tuple
+        The state arrays, the chunks of the event log and the metadata.
 
     Raises
     ------
     AsgradError
-        If there is none, or it is one of a run with other settings.
+        If there is no intact checkpoint, or its settings differ.
     """
-    found = list_checkpoints(folder)
-    if not found:
+    paths = list_checkpoints(folder)
+    if not paths:
         raise AsgradError(
-            f"there is no checkpoint in {folder}, nothing to resume; to begin a run there, or go "
-            "on with it, say resume=checkpoints.begun."
+            f"no checkpoint in {folder} to resume from. Pass resume=checkpoints.begun to "
+            "start a new run when the folder is empty."
         )
-    for path in reversed(found):
+    for path in reversed(paths):
         try:
-            state, head = load_checkpoint(path)
-            fits = settings is None or not _difference(head["settings"], settings)
-            parts = _read_segments(Path(folder), head["journal"], events) if fits else []
-        except _OtherVersion:
+            state, metadata = load_checkpoint(path)
+            matches = settings is None or not _describe_difference(metadata["settings"], settings)
+            chunks = _read_segments(Path(folder), metadata["journal"], events) if matches else []
+        except _CheckpointVersionError:
             raise
         except AsgradError as error:
             if isinstance(error.__cause__, MemoryError | PermissionError):
-                raise  # it may be whole
-            message = f"{error} It is set aside and the one before is tried."
+                raise  # the checkpoint itself may be intact
+            message = f"{error} Setting it aside and trying the previous checkpoint."
             warnings.warn(message, CheckpointWarning, stacklevel=2)
             with suppress(OSError):
                 path.rename(path.with_name(f"damaged-{path.name}"))
             continue
         if settings is not None:
-            _check_same(path, head["settings"], settings)
-        return state, parts, head
+            _check_settings(path, metadata["settings"], settings)
+        return state, chunks, metadata
     raise AsgradError(f"every checkpoint in {folder} is damaged; the run cannot be resumed.")
 
 
-def _difference(then: dict[str, Any], now: dict[str, Any]) -> str:
-    """Return in what the settings of two runs differ, their problems first; "" if in nothing."""
-    problems = then["problem"], now["problem"]
-    return difference(*problems) or difference({**then, "problem": 0}, {**now, "problem": 0})
+def _describe_difference(saved: dict[str, Any], current: dict[str, Any]) -> str:
+    """Describe the first difference between two runs' settings, or return "" if they match."""
+    problems = saved["problem"], current["problem"]
+    return difference(*problems) or difference({**saved, "problem": 0}, {**current, "problem": 0})
 
 
-def _check_same(path: Path, then: dict[str, Any], now: dict[str, Any]) -> None:
-    """Refuse a checkpoint of a run with other settings, or of another problem."""
-    if text := _difference(then, now):
-        seeded = "" if " = " in text else ", so seed what it begins with"
+def _check_settings(path: Path, saved: dict[str, Any], current: dict[str, Any]) -> None:
+    """Raise if the checkpoint was written with other settings or another problem."""
+    if text := _describe_difference(saved, current):
+        hint = "" if " = " in text else " (seed its initialization)"
         raise AsgradError(
-            f"{path} is of a run with {text}; a resumed run must have the same{seeded}. A new run "
-            "may begin where that one is, with x0=checkpoints.model."
+            f"{path} was written by a run with {text}; a resumed run must have the "
+            f"same{hint}. To start a new run from its model, pass x0=checkpoints.model."
         )
 
 
 def load_checkpoint(path: Path) -> tuple[dict[str, np.ndarray], dict[str, Any]]:
-    """Return the state in a checkpoint and its head.
+    """Return the state arrays and the metadata of the checkpoint at `path`.
 
     Raises
     ------
     AsgradError
-        If it is damaged or of another version.
+        If the checkpoint is damaged or has another format version.
     """
-    head = load_metadata(path)
-    return read_arrays(path / _STATE, head["state_checksum"]), head
+    metadata = load_metadata(path)
+    return read_arrays(path / _STATE, metadata["state_checksum"]), metadata
 
 
 def load_metadata(path: Path) -> dict[str, Any]:
-    """Return the head of a checkpoint, likewise."""
+    """Return the verified metadata of the checkpoint at `path`; raise like `load_checkpoint`."""
     try:
-        head: Any = json.loads((path / _FACTS).read_text(encoding="utf-8"))
-        if not isinstance(head, dict) or head.pop("head_checksum", None) != checksum(head):
-            raise ValueError(f"{_FACTS} is not what was written")
+        metadata: Any = json.loads((path / _METADATA).read_text(encoding="utf-8"))
+        if not isinstance(metadata, dict) or metadata.pop("head_checksum", None) != checksum(
+            metadata
+        ):
+            raise ValueError(f"{_METADATA} does not match its checksum")
     except (OSError, ValueError, RecursionError) as error:
         raise AsgradError(f"checkpoint {path} is damaged: {error}.") from error
-    if head.get("kind") != _KIND or head.get("version") != _VERSION:
-        raise _OtherVersion(
-            f"{path} is of {head.get('kind')} version {head.get('version')}, this asgrad reads "
-            f"{_KIND} version {_VERSION}; go on with the one that wrote it."
+    if metadata.get("kind") != _KIND or metadata.get("version") != _VERSION:
+        raise _CheckpointVersionError(
+            f"{path} has format {metadata.get('kind')} version {metadata.get('version')}, but this "
+            f"release reads {_KIND} version {_VERSION}. Resume with the release that wrote it."
         )
-    return head  # type: ignore[no-any-return]
+    return metadata  # type: ignore[no-any-return]

@@ -1,4 +1,4 @@
-"""Ending a run that makes no progress any more."""
+"""Early stopping when a metric no longer improves."""
 
 from __future__ import annotations
 
@@ -13,32 +13,32 @@ _MEASURES = {"loss": 1, "gradient_norm": 1, "test_loss": 1, "accuracy": -1}
 
 
 class EarlyStop:
-    """An `on_evaluation` for `train` that ends a run once a measure has not improved for a while.
+    """An `on_evaluation` callback for `train` that stops the run when a metric stops improving.
 
-    In a process that goes on with a run it knows the evaluations from there on.
+    Its state is not checkpointed: after a resume in a new process it sees only later evaluations.
 
     Parameters
     ----------
-    measure : "test_loss", "loss", "gradient_norm", "accuracy" or callable
-        measure(model) → a number of your own, the lower the better.
-    patience : int >= 1
-        After so many evaluations in a row without a better one the run ends.
-    least : float >= 0
-        By how much a value must be better to count.
+    measure : {"test_loss", "loss", "gradient_norm", "accuracy"} or callable, default "test_loss"
+        Metric to monitor. A callable takes the model and returns a number, where lower is better.
+    patience : int >= 1, default 5
+        Number of consecutive evaluations without improvement after which the run stops.
+    least : float >= 0, default 0.0
+        A change must exceed this value to count as an improvement.
 
     Attributes
     ----------
-    model : numpy.ndarray, optional
-        The best model so far, of shape (dim,).
+    model : numpy.ndarray of shape (dim,) or None
+        Best model so far.
     step : int
-        Its step; −1 before there is one.
+        Step of the best model, or −1 before the first evaluation.
     best : float
-        Its measure.
+        Metric value of the best model.
 
     Raises
     ------
     AsgradError
-        In the run, which ends, if there is no such measure in it.
+        During the run, if the run does not compute the metric.
 
     Examples
     --------
@@ -62,14 +62,18 @@ class EarlyStop:
             measure if callable(measure) else check_choice("measure", measure, _MEASURES)
         )
         self._patience = check_integer("EarlyStop", "patience", patience, minimum=1)
-        self._least = check_positive("EarlyStop", "least", least, zero=True)
+        self._min_delta = check_positive("EarlyStop", "least", least, zero=True)
         self.model: np.ndarray | None = None
         self.step, self.best, self._n_worse = -1, math.nan, 0
 
     def __repr__(self) -> str:
-        """What it was asked for, and the best so far."""
-        said = f"EarlyStop({self._measure!r}, patience={self._patience}, least={self._least:g})"
-        return said if self.model is None else f"<{said}: {self.best:.5g} at step {self.step}>"
+        """Show the options and the best value so far."""
+        options = (
+            f"EarlyStop({self._measure!r}, patience={self._patience}, least={self._min_delta:g})"
+        )
+        return (
+            options if self.model is None else f"<{options}: {self.best:.5g} at step {self.step}>"
+        )
 
     def __call__(
         self,
@@ -81,27 +85,29 @@ class EarlyStop:
         test_loss: float,
         model: np.ndarray,
     ) -> bool:
-        """Look at an evaluation; return whether the run is to end."""
-        known = {
+        """Record an evaluation, passed as `train` describes, and return True if the run should
+        stop.
+        """
+        metrics = {
             "loss": loss,
             "gradient_norm": gradient_norm,
             "test_loss": test_loss,
             "accuracy": accuracy,
         }
         if isinstance(self._measure, str):
-            found, sign = known[self._measure], _MEASURES[self._measure]
+            value, sign = metrics[self._measure], _MEASURES[self._measure]
         else:
-            found, sign = float(self._measure(model)), 1
-        if step == 0:  # another run
+            value, sign = float(self._measure(model)), 1
+        if step == 0:  # a new run starts
             self.model, self._n_worse = None, 0
-        if self.model is None and math.isnan(found):
+        if self.model is None and math.isnan(value):
             raise AsgradError(
-                f"EarlyStop: {self._measure} must be measured in the run, got nan at its first "
-                "evaluation; take another measure, or give the problem what it needs: test rows "
-                "for test_loss, gradient_norm=True for the norm."
+                f"EarlyStop: {self._measure} must be measured in the run, got nan at the "
+                "first evaluation. Choose another measure, or give the problem test data "
+                "(for test_loss) or gradient_norm=True (for gradient_norm)."
             )
-        if self.model is None or sign * (self.best - found) > self._least:
-            self.model, self.step, self.best, self._n_worse = model, step, found, 0
+        if self.model is None or sign * (self.best - value) > self._min_delta:
+            self.model, self.step, self.best, self._n_worse = model, step, value, 0
         else:  # NaN is never better
             self._n_worse += 1
         return self._n_worse >= self._patience

@@ -1,4 +1,4 @@
-"""Evaluations of a live run, beside it: a thread of their own does them."""
+"""Model evaluation during training, and the `on_evaluation` callback protocol."""
 
 from __future__ import annotations
 
@@ -14,168 +14,179 @@ from typing import Any
 import numpy as np
 
 from asgrad.engine.replay.batching import DIVERGENCE_FACTOR
-from asgrad.errors import AsgradError, ArgumentTypeError, as_number, short_repr
+from asgrad.errors import ArgumentTypeError, AsgradError, as_number, short_repr
 from asgrad.problems.base import CompiledProblem, Problem
 from asgrad.problems.remote import Remote
 from asgrad.training.snapshot import Snapshot
 from asgrad.training.workers.base import suspend_timeouts, worker_buffers
 
-_REST = 3.0  # times as long as an evaluation took: workers compute on the same processors
+_PAUSE_FACTOR = (
+    3.0  # pause for this multiple of an evaluation's duration, to leave the cores to workers
+)
 
 Evaluation = tuple[int, float, float, float, float, float]
-"""Step, time, f, ‖∇f‖, accuracy, loss on test rows."""
+"""Step, time, loss f, gradient norm ‖∇f‖, accuracy and test loss."""
 
 OnEvaluation = Callable[..., Any]
-"""Called with what it has parameters for, see `adapt_callback`. True ends the run; numbers by name are
-kept, see `extract_metrics`."""
+"""Callback that receives the arguments it names (see `adapt_callback`).
+
+It may return True to stop the run, or a dict of metrics to record (see `extract_metrics`).
+"""
 
 Metrics = dict[str, dict[int, float]]
-"""What a user has measured: by name, and by the number of the evaluation."""
+"""User-defined metrics, keyed by name and then by the index of the evaluation."""
 _STOP, _METRIC = "stop", "metric."
 
 
 class Evaluator:
-    """Evaluates models one after the other, and says what they show.
+    """Evaluates model snapshots in order and keeps the history of the results.
 
     Parameters
     ----------
     problem : Problem
+        The objective.
     dtype : str
-    done : list of Evaluation
-        Of the part of the run before a checkpoint.
-    tell : callable, optional
-        Called as `adapt_callback` says.
-    never : bool
-        Whether nothing is evaluated, whoever asks.
-    beside : bool
-        Whether a thread of its own evaluates, beside the run; otherwise whoever asks waits.
+        Floating-point type of the model.
+    history : list of Evaluation
+        Evaluations restored from a checkpoint. New ones are appended in place.
+    callback : callable, optional
+        Called after each evaluation, as `adapt_callback` describes.
+    disabled : bool, default False
+        Ignore all evaluation requests.
+    background : bool, default True
+        Evaluate in a separate thread. Otherwise `submit` blocks until the evaluation is done.
     """
 
     def __init__(
         self,
         problem: Problem,
         dtype: str,
-        done: list[Evaluation],
-        tell: OnEvaluation | None,
-        never: bool = False,
+        history: list[Evaluation],
+        callback: OnEvaluation | None,
+        disabled: bool = False,
         background: bool = True,
     ):
-        self.history, self._n_before = done, len(done)
+        self.history, self._n_restored = history, len(history)
         self.metrics: Metrics = {}
-        self._n_told = len(done)
-        """Of so many evaluations `tell` has come back."""
-        self.background, self._asked, self._rests_until = background, False, -math.inf
+        self._n_completed = len(history)
+        """Number of evaluations for which the callback has returned."""
+        self.background, self._pending, self._paused_until = background, False, -math.inf
         self.stopped = False
-        """Whether `tell` has asked for the run to end."""
+        """Whether the callback has requested a stop."""
         self.error: BaseException | None = None
-        """What ended the thread: raised by the problem or by `tell`."""
-        self._problem, self._tell = problem, adapt_callback(tell)
-        self._compute = None if never else _evaluation(problem, dtype)
+        """Exception from the problem or the callback that ended the evaluation thread."""
+        self._problem, self._callback = problem, adapt_callback(callback)
+        self._compute = None if disabled else _make_evaluate(problem, dtype)
         if self._compute and isinstance(problem, CompiledProblem):
-            # Before the clock starts: it may take seconds.
+            # Compile before the run's clock starts, because it can take seconds.
             self._compute(np.zeros((problem.dim, 1), dtype), 0)
-        self._wanted: queue.SimpleQueue[tuple[int, float, Snapshot] | None] = queue.SimpleQueue()
+        self._requests: queue.SimpleQueue[tuple[int, float, Snapshot] | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._work, daemon=True, name="asgrad-evaluation")
         self._thread.start()
 
     def submit(self, step: int, now: float, model: Snapshot) -> None:
-        """Have x_step evaluated."""
+        """Request an evaluation of the snapshot `model`, taken at `step` and time `now`."""
         if self._compute is None:
             model.released = True
         elif not self.background:
             self._evaluate(step, now, model)
         else:
-            self._asked = True
-            self._wanted.put((step, now, model))
+            self._pending = True
+            self._requests.put((step, now, model))
 
     @property
     def busy(self) -> bool:
-        """Whether another evaluation is to wait: they take a quarter of the time at most."""
-        return self._asked or time.monotonic() < self._rests_until
+        """Whether the next evaluation must wait, which limits them to a quarter of the time."""
+        return self._pending or time.monotonic() < self._paused_until
 
     def close(self) -> None:
-        """Wait for what was asked, and let go of the problem's data."""
-        self._wanted.put(None)
+        """Wait for pending evaluations, then release the problem's data."""
+        self._requests.put(None)
         self._thread.join()
         self._compute = None
 
     def columns(self) -> dict[str, np.ndarray]:
-        """Return all evaluations, an array each of steps, times and values."""
+        """Return the history as one array per field, keyed by the names in `TrainingResult`."""
         names = ("steps", "times", "loss", "gradient_norm", "accuracy", "test_loss")
         table = np.array(self.history, np.float64).reshape(-1, len(names))
         columns = {name: column.copy() for name, column in zip(names, table.T, strict=True)}
         return columns | {"steps": columns["steps"].astype(np.int64)}
 
     def metric_columns(self) -> dict[str, np.ndarray]:
-        """Return what a user has measured, by name, of all evaluations; NaN where nothing was."""
+        """Return one array per user-defined metric, with NaN where it was not reported."""
         return metrics_to_columns(self.metrics, len(self.history))
 
     def checkpoint_state(self) -> dict[str, Any]:
-        """Return what a checkpoint keeps, while evaluations go on."""
-        done = self.history[: self._n_told]
-        metrics = {name: found.copy() for name, found in self.metrics.copy().items()}
-        return {"evaluations": done, "metrics": metrics}
+        """Return copies of the completed evaluations and metrics; safe during an evaluation."""
+        completed = self.history[: self._n_completed]
+        metrics = {name: values.copy() for name, values in self.metrics.copy().items()}
+        return {"evaluations": completed, "metrics": metrics}
 
     def has_diverged(self) -> bool:
-        """Say whether an evaluation has seen the run diverge, by the rule of `replay`."""
+        """Return True if the latest evaluation meets the divergence criterion of `replay`."""
         if not self.history:
             return False
-        begun: Evaluation | None = self.history[0]
-        if isinstance(self._problem, Remote):  # whose user may measure no loss, or not every time
+        initial: Evaluation | None = self.history[0]
+        # the user may report the loss only sometimes, or never
+        if isinstance(self._problem, Remote):
             if math.isnan(self.history[-1][2]) and not self._problem.said_nan:
                 return False
-            begun = next((one for one in self.history if not math.isnan(one[2])), None)
-        if begun is None:
+            initial = next(
+                (evaluation for evaluation in self.history if not math.isnan(evaluation[2])), None
+            )
+        if initial is None:
             return False
-        first, last = _size(begun), _size(self.history[-1])
-        if self._problem.evaluates_gradient and len(self.history) > self._n_before:
-            last = self.history[-1][3]  # a NaN too is a computed one
+        first, last = _magnitude(initial), _magnitude(self.history[-1])
+        if self._problem.evaluates_gradient and len(self.history) > self._n_restored:
+            last = self.history[-1][3]  # the norm was computed, so NaN means divergence
         is_finite = math.isfinite(self.history[-1][2]) and math.isfinite(last)
         return not (is_finite and last <= DIVERGENCE_FACTOR * max(1.0, first))
 
     def reached(self, target: float | None) -> bool:
-        """Say whether one of the last evaluations has seen ‖∇f‖ at or below `target`."""
-        return target is not None and any(done[3] <= target for done in self.history[-3:])
+        """Return True if ‖∇f‖ <= `target` in one of the last three evaluations."""
+        return target is not None and any(
+            evaluation[3] <= target for evaluation in self.history[-3:]
+        )
 
     def _work(self) -> None:
-        """Evaluate until told to stop."""
+        """Process evaluation requests until `close` is called."""
         try:
-            while (item := self._wanted.get()) is not None:
+            while (item := self._requests.get()) is not None:
                 began = time.monotonic()
                 self._evaluate(*item)
                 ended = time.monotonic()
-                self._rests_until = ended + _REST * (ended - began)
-                self._asked = False
-        except BaseException as error:  # raised again where the run was started
+                self._paused_until = ended + _PAUSE_FACTOR * (ended - began)
+                self._pending = False
+        except BaseException as error:  # re-raised in the thread that called `train`
             self.error = error
 
     def _evaluate(self, step: int, now: float, model: Snapshot) -> None:
-        """Evaluate x_step, unless that was done last."""
+        """Evaluate x_step, unless the previous evaluation was of the same step."""
         assert self._compute is not None
         x = model.arrays()["models"][0]
         if not self.history or self.history[-1][0] != step:
             loss, norm, accuracy, test_loss = self._compute(x, step)
             self.history.append((step, now, loss, norm, accuracy, test_loss))
             try:
-                self._tell_of(x[:, 0])
+                self._run_callback(x[:, 0])
             finally:
-                self._n_told = len(self.history)
+                self._n_completed = len(self.history)
 
-    def _tell_of(self, x: np.ndarray) -> None:
-        """Tell of the last evaluation, and take what is said to it."""
-        if self._tell is None:
+    def _run_callback(self, x: np.ndarray) -> None:
+        """Pass the latest evaluation to the callback and record its return value."""
+        if self._callback is None:
             return
         with suspend_timeouts(self._problem.undisturbed()):
-            said = self._tell(*self.history[-1], x)
-        for name, number in extract_metrics(said).items():
+            returned = self._callback(*self.history[-1], x)
+        for name, number in extract_metrics(returned).items():
             self.metrics.setdefault(name, {})[len(self.history) - 1] = number
-        if isinstance(said, Mapping):
-            said = _number(_STOP, said.get(_STOP)) > 0
-        self.stopped = self.stopped or _is_true(said)
+        if isinstance(returned, Mapping):
+            returned = _to_float(_STOP, returned.get(_STOP)) > 0
+        self.stopped = self.stopped or _is_true(returned)
 
 
-def _number(name: str, value: Any) -> float:
-    """Return a number, a truth, or an array of one, as a float; None is NaN."""
+def _to_float(name: str, value: Any) -> float:
+    """Convert a number, bool or one-element array to float, and None to NaN."""
     with suppress(AttributeError, ValueError, RuntimeError):
         value = value.item()
     if value is None or isinstance(value, bool):
@@ -183,184 +194,203 @@ def _number(name: str, value: Any) -> float:
     return as_number("train", f"the {name} that on_evaluation returns", value)
 
 
-def extract_metrics(said: Any) -> dict[str, float]:
-    """Return the numbers by name that a callback returned, if it did; "stop" is none of them.
+def extract_metrics(returned: Any) -> dict[str, float]:
+    """Return the metrics in a callback's return value: all dict entries except "stop".
 
     Raises
     ------
     KindError
-        If they are something else.
+        If a key is not a string or a value is not a number.
     """
-    found = {}
-    for name, value in said.items() if isinstance(said, Mapping) else ():
+    metrics = {}
+    for name, value in returned.items() if isinstance(returned, Mapping) else ():
         if not isinstance(name, str):
             raise ArgumentTypeError(
-                f"train: what on_evaluation returns must be named by texts, got {short_repr(name)}."
+                "train: metric names returned by on_evaluation must be strings, got "
+                f"{short_repr(name)}."
             )
         if name != _STOP:
-            found[name] = _number(name, value)
-    return found
+            metrics[name] = _to_float(name, value)
+    return metrics
 
 
 def metrics_to_columns(metrics: Metrics, n_evaluations: int) -> dict[str, np.ndarray]:
-    """Return each metric as an array over so many evaluations."""
+    """Return each metric as an array of length `n_evaluations`, with NaN for missing values."""
     return {
-        name: np.array([found.get(i, math.nan) for i in range(n_evaluations)])
-        for name, found in metrics.items()
+        name: np.array([values.get(i, math.nan) for i in range(n_evaluations)])
+        for name, values in metrics.items()
     }
 
 
 def evaluations_to_arrays(evaluations: list[Evaluation], metrics: Metrics) -> dict[str, np.ndarray]:
-    """Return what `Evaluator.checkpoint_state` does as arrays: there may be as many as a run has seconds."""
-    own = metrics_to_columns(metrics, len(evaluations))
+    """Convert evaluations and metrics to checkpoint arrays; a long run has too many for JSON."""
+    columns = metrics_to_columns(metrics, len(evaluations))
     table = np.array(evaluations, np.float64).reshape(-1, 6)
-    return {"evaluations": table} | {_METRIC + name: column for name, column in own.items()}
+    return {"evaluations": table} | {_METRIC + name: column for name, column in columns.items()}
 
 
 def pop_evaluations(arrays: dict[str, np.ndarray]) -> tuple[list[Evaluation], Metrics]:
-    """Return what `evaluations_to_arrays` was given, and remove it from the arrays."""
-    done = [(int(step), *numbers) for step, *numbers in arrays.pop("evaluations").tolist()]
+    """Remove the entries written by `evaluations_to_arrays`, and return evaluations and metrics."""
+    history = [(int(step), *numbers) for step, *numbers in arrays.pop("evaluations").tolist()]
     names = [name for name in arrays if name.startswith(_METRIC)]
-    own = {name.removeprefix(_METRIC): dict(enumerate(arrays.pop(name).tolist())) for name in names}
-    return done, own
+    metrics = {
+        name.removeprefix(_METRIC): dict(enumerate(arrays.pop(name).tolist())) for name in names
+    }
+    return history, metrics
 
 
-def _is_true(said: Any) -> bool:
-    """Say whether a callback returned True, or what NumPy and PyTorch make of a comparison."""
-    kind = str(getattr(said, "dtype", type(said).__name__))
-    return kind.rpartition(".")[2] == "bool" and np.ndim(said) == 0 and bool(said)
+def _is_true(value: Any) -> bool:
+    """Return True if the value is a true Python, NumPy or PyTorch boolean scalar."""
+    kind = str(getattr(value, "dtype", type(value).__name__))
+    return kind.rpartition(".")[2] == "bool" and np.ndim(value) == 0 and bool(value)
 
 
 _NAMES = ("step", "time", "loss", "gradient_norm", "accuracy", "test_loss", "model")
-_IN_ORDER = 4
+_N_POSITIONAL = 4
 
 
 def format_evaluation(loss: float, norm: float, accuracy: float, test_loss: float) -> str:
-    """Return what an evaluation measured, as it stands behind other words in a line."""
-    said = "" if math.isnan(norm) else f", ‖∇f‖ {norm:.2e}"
-    said += f", loss {loss:.4g}"
-    said += "" if math.isnan(test_loss) else f", test loss {test_loss:.4g}"
-    return said + ("" if math.isnan(accuracy) else f", accuracy {accuracy:.1%}")
+    """Format the available metrics as a suffix of a status line, starting with a comma."""
+    text = "" if math.isnan(norm) else f", ‖∇f‖ {norm:.2e}"
+    text += f", loss {loss:.4g}"
+    text += "" if math.isnan(test_loss) else f", test loss {test_loss:.4g}"
+    return text + ("" if math.isnan(accuracy) else f", accuracy {accuracy:.1%}")
 
 
-def adapt_callback(tell: OnEvaluation | None) -> OnEvaluation | None:
-    """Return a callback that takes a whole `Evaluation` and the model, and gives on what is taken.
+def adapt_callback(callback: OnEvaluation | None) -> OnEvaluation | None:
+    """Wrap a user callback so that it accepts a full `Evaluation` followed by the model.
 
-    Where the parameters of `tell` have names from `_NAMES`, it is given those, the model of shape
-    (dim,). Where the first have others, it is given step, time, f and ‖∇f‖ in this order, and by
-    name what comes after them. It returns what `tell` does.
+    If the callback's parameters are named as in `_NAMES`, they are passed by keyword, and the model
+    has shape (dim,). Otherwise step, time, loss and gradient norm are passed by position, and the
+    remaining ones by keyword. The wrapper returns the callback's return value.
 
     Raises
     ------
     KindError
-        If `tell` takes neither.
+        If the callback's signature fits neither convention.
     """
-    if tell is None:
+    if callback is None:
         return None
     try:
-        signature = inspect.signature(tell)
-    except (TypeError, ValueError):  # written in another language
-        return lambda *found: tell(*found[:_IN_ORDER])
+        signature = inspect.signature(callback)
+    except (TypeError, ValueError):  # a built-in or extension function without a signature
+        return lambda *values: callback(*values[:_N_POSITIONAL])
     parameters = signature.parameters.values()
-    takes_any = any(one.kind is one.VAR_KEYWORD for one in parameters)
+    takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)
     by_name = all(
-        one.kind is one.VAR_KEYWORD
+        parameter.kind is parameter.VAR_KEYWORD
         or (
-            one.kind in (one.POSITIONAL_OR_KEYWORD, one.KEYWORD_ONLY)
-            and (one.name in _NAMES or one.default is not one.empty)
+            parameter.kind in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY)
+            and (parameter.name in _NAMES or parameter.default is not parameter.empty)
         )
-        for one in parameters
+        for parameter in parameters
     )
-    n_first = 0 if by_name else _IN_ORDER
+    n_positional = 0 if by_name else _N_POSITIONAL
     wanted = [
-        name for name in _NAMES[n_first:] if name in signature.parameters or (by_name and takes_any)
+        name
+        for name in _NAMES[n_positional:]
+        if name in signature.parameters or (by_name and takes_any)
     ]
     try:
-        signature.bind(*_NAMES[:n_first], **dict.fromkeys(wanted))
+        signature.bind(*_NAMES[:n_positional], **dict.fromkeys(wanted))
     except TypeError:
         raise ArgumentTypeError(
-            f"train: on_evaluation must take some of {', '.join(_NAMES)}, by these names, got "
+            f"train: the parameters of on_evaluation must be among {', '.join(_NAMES)}, got "
             f"{signature}."
         ) from None
 
-    def tell_all(*found: Any) -> Any:
-        named = dict(zip(_NAMES, found, strict=True))
-        return tell(*found[:n_first], **{name: named[name] for name in wanted})
+    def adapted(*values: Any) -> Any:
+        named = dict(zip(_NAMES, values, strict=True))
+        return callback(*values[:n_positional], **{name: named[name] for name in wanted})
 
-    return tell_all
+    return adapted
 
 
 def chain_callbacks(
-    note: Callable[..., None],
-    tell: OnEvaluation | None,
-    hear: Callable[[int, Any], None] = lambda step, said: None,
+    observer: Callable[..., None],
+    callback: OnEvaluation | None,
+    on_return: Callable[[int, Any], None] = lambda step, returned: None,
 ) -> OnEvaluation:
-    """Return a callback that gives `note` an `Evaluation`, and `tell` that and the model.
+    """Combine an observer with a user's `on_evaluation` callback.
 
-    It returns what `tell` does, which is called as `adapt_callback` says; `hear` is told of that.
+    Parameters
+    ----------
+    observer : callable
+        Called first, with the six fields of an `Evaluation`.
+    callback : callable, optional
+        Called next, as `adapt_callback` describes.
+    on_return : callable, optional
+        Called last, with the step and the return value of `callback`.
+
+    Returns
+    -------
+    callable
+        An `on_evaluation` callback that returns the return value of `callback`.
     """
-    tell_all = adapt_callback(tell)
+    adapted = adapt_callback(callback)
 
-    def both(
+    def chained(
         step: int, now: float, loss: float, norm: float, accuracy: float = math.nan,
         test_loss: float = math.nan, model: Any = None,
     ) -> Any:  # fmt: skip
-        found = step, now, loss, norm, accuracy, test_loss
-        note(*found)
-        said = tell_all(*found, model) if tell_all else None
-        hear(step, said)
-        return said
+        values = step, now, loss, norm, accuracy, test_loss
+        observer(*values)
+        returned = adapted(*values, model) if adapted else None
+        on_return(step, returned)
+        return returned
 
-    return both
+    return chained
 
 
-def _size(evaluation: Evaluation) -> float:
-    """Return ‖∇f‖, or |f| where it was not computed: a NaN beside a finite f."""
+def _magnitude(evaluation: Evaluation) -> float:
+    """Return ‖∇f‖, or |f| if the norm was not computed (it is NaN while f is finite)."""
     _, _, loss, norm, _, _ = evaluation
     return abs(loss) if math.isnan(norm) and math.isfinite(loss) else norm
 
 
 def check_target(problem: Problem, target: float | None, evaluate_every: float | None) -> None:
-    """Refuse a bound on ‖∇f‖ that no evaluation would ever see."""
+    """Raise if the run has a `target` for ‖∇f‖ but would never evaluate ‖∇f‖."""
     if target is None:
         return
     if evaluate_every is None:
         raise AsgradError(
-            f"train: a target is seen by evaluations, got target {target:g} and evaluate_every "
-            "None; give the seconds between them."
+            f"train: a target requires evaluations, got target={target:g} and "
+            "evaluate_every=None. Set evaluate_every to a number of seconds."
         )
     if not problem.evaluates_gradient:
         raise AsgradError(
-            f"train: target is a bound on ‖∇f‖, which evaluations of {type(problem).__name__} "
-            f"leave out, got {target:g}; build the problem with gradient_norm=True (in CONFIG.toml "
-            "gradient_norm = true), or leave the target out."
+            f"train: target is a bound on ‖∇f‖, which this {type(problem).__name__} does not "
+            f"evaluate, got {target:g}. Build the problem with gradient_norm=True "
+            "(gradient_norm = true in CONFIG.toml), or remove target."
         )
 
 
-def check_initial_evaluation(problem: Problem, dtype: str, x0: np.ndarray, done: list[Evaluation]) -> None:
-    """Refuse to go on with a problem whose f or ‖∇f‖ at x_0 is not what `done` begins with."""
-    if not done or done[0][0] != 0 or isinstance(problem, Remote):
-        return  # what users measure of a remote model need not be the same twice
-    now = _evaluation(problem, dtype)(x0.astype(dtype).reshape(-1, 1), 0)[:2]
-    then = done[0][2:4]
-    if math.isnan(now[1]):  # without ‖∇f‖, here or then
-        then = (then[0], math.nan)
-    elif math.isnan(then[1]):
-        now = (now[0], math.nan)
-    tolerance = 1e-6 if dtype == "float64" else 1e-3  # other processors add in another order
-    if not np.allclose(now, then, rtol=tolerance, atol=tolerance, equal_nan=True):
+def check_initial_evaluation(
+    problem: Problem, dtype: str, x0: np.ndarray, history: list[Evaluation]
+) -> None:
+    """Raise if f or ‖∇f‖ at x_0 differs from the first evaluation of the run being resumed."""
+    if not history or history[0][0] != 0 or isinstance(problem, Remote):
+        return  # user-reported metrics of a remote model need not be reproducible
+    current = _make_evaluate(problem, dtype)(x0.astype(dtype).reshape(-1, 1), 0)[:2]
+    saved = history[0][2:4]
+    if math.isnan(current[1]):  # compare ‖∇f‖ only if both runs computed it
+        saved = (saved[0], math.nan)
+    elif math.isnan(saved[1]):
+        current = (current[0], math.nan)
+    tolerance = 1e-6 if dtype == "float64" else 1e-3  # summation order varies by processor
+    if not np.allclose(current, saved, rtol=tolerance, atol=tolerance, equal_nan=True):
         raise AsgradError(
-            f"train: the run that is to go on began with f = {then[0]:.6g} and ‖∇f‖ = {then[1]:.6g}"
-            f", this problem has {now[0]:.6g} and {now[1]:.6g} there; a resumed run must have the "
-            "same data, and the same start."
+            f"train: the checkpointed run started with f = {saved[0]:.6g} and ‖∇f‖ = "
+            f"{saved[1]:.6g}, but this problem gives {current[0]:.6g} and {current[1]:.6g}. "
+            "A resumed run must have the same data and the same x0."
         )
 
 
-def _evaluation(
+def _make_evaluate(
     problem: Problem, dtype: str
 ) -> Callable[[np.ndarray, int], tuple[float, float, float, float]]:
-    """Return what gives f, ‖∇f‖, accuracy and test loss at x_step, of shape (dim, 1)."""
-    if isinstance(problem, Remote):  # a function of the user's may want to know the step
+    """Return a function mapping (x of shape (dim, 1), step) to f, ‖∇f‖, accuracy and test loss."""
+    if isinstance(problem, Remote):  # the user's evaluation function may need the step
         return problem.measured
     kernel, packed = problem.kernels().evaluation, problem.packed(np.dtype(dtype))
     scratch, picks = worker_buffers(problem, dtype)

@@ -1,7 +1,8 @@
-"""The journal of a live run: what its server was told, and what its method decided on it.
+"""The event log of a training run: the server's events and the method's decisions on them.
 
-Both fix the run but for its numbers. From the journal the trace is written in the end, and a server
-is brought back to where a checkpoint was taken; nothing else is kept of what is past.
+The log is the only history that a run keeps, and it determines everything except the model's
+values. It is used to build the trace at the end and to restore the server from a checkpoint. An
+event takes 33 bytes and a decision 13. Older chunks are moved to a temporary file.
 """
 
 from __future__ import annotations
@@ -19,27 +20,27 @@ import numpy as np
 
 
 class EventKind(IntEnum):
-    """What a server can be told."""
+    """Kinds of event that the server receives. The values are stored in checkpoints."""
 
     RUN_STARTED = 0
-    """The first jobs are assigned."""
+    """The initial jobs are assigned."""
     ARRIVED = 1
     ARRIVED_IN_BATCH = 2
-    """The jobs that are assigned now wait for ALL_TAKEN."""
+    """One of several simultaneous arrivals; new assignments are deferred until BATCH_ENDED."""
     BATCH_ENDED = 3
     LOST = 4
-    """A job's worker failed."""
+    """A job was lost because its worker failed."""
     LEFT = 5
-    """A worker takes no more jobs, until it has JOINED."""
+    """A worker accepts no jobs until it has JOINED again."""
     JOINED = 6
     STARTED = 7
-    """When a job that was called off had begun, which is heard of later."""
+    """The start time of a cancelled job, which is reported after the cancellation."""
     TIMER_FIRED = 8
-    """An alarm of the method went off; its number stands in the worker's place."""
+    """A timer of the method fired. The `worker` field holds the timer's index."""
     SENT = 9
-    """When a job's gradient was sent, which stands in the place of its start."""
+    """The time at which a gradient was sent, stored in the `start_time` field."""
     ENCODER_RESET = 10
-    """Before the job that arrives next, its worker had forgotten what its encoder remembered."""
+    """The worker of the next arrival had lost its encoder state before that job."""
 
 
 EVENT_DTYPE = np.dtype(
@@ -53,29 +54,29 @@ EVENT_DTYPE = np.dtype(
     ]
 )
 DECISION_DTYPE = np.dtype([("code", np.int8), ("target", np.int32), ("weight", np.float64)])
-_CHUNK = 1 << 16  # events
-_IN_MEMORY = 4  # chunks; older ones lie in temporary files
+_CHUNK = 1 << 16  # events per chunk
+_IN_MEMORY = 4  # chunks kept in memory; older ones move to a temporary file
 
 
 class LogPage(NamedTuple):
-    """Where events are written, one chunk."""
+    """Preallocated buffers for the chunk that is currently being written."""
 
     events: np.ndarray
     decisions: np.ndarray
     filled: np.ndarray
-    """int64: how many of either are filled."""
+    """int64 of shape (2,): the numbers of events and decisions written so far."""
 
 
 class _Spool:
-    """A temporary file of filled pages, one after the other; it vanishes with the process."""
+    """An append-only temporary file of full chunks, deleted when the process exits."""
 
     def __init__(self) -> None:
         self._file: BinaryIO = tempfile.TemporaryFile()  # noqa: SIM115
-        self._lock = threading.Lock()  # a checkpoint may be written beside the run
+        self._lock = threading.Lock()  # the checkpoint thread reads while the run appends
         weakref.finalize(self, self._file.close)
 
     def append(self, arrays: Sequence[np.ndarray]) -> int:
-        """Write arrays; return where they begin."""
+        """Append the arrays and return their byte offset in the file."""
         with self._lock:
             begin = self._file.seek(0, os.SEEK_END)
             for array in arrays:
@@ -84,7 +85,7 @@ class _Spool:
         return begin
 
     def read(self, begin: int, size: int) -> np.ndarray:
-        """Return so many bytes, uint8."""
+        """Return `size` bytes from offset `begin` as a uint8 array."""
         with self._lock:
             self._file.seek(begin)
             return np.frombuffer(bytearray(self._file.read(size)), np.uint8)
@@ -92,7 +93,7 @@ class _Spool:
 
 @dataclass(frozen=True)
 class LogChunk:
-    """A part of a journal, which is written to no more; in memory, or in a file."""
+    """An immutable section of the event log, held in memory or in a temporary file."""
 
     n_events: int
     n_decisions: int
@@ -100,17 +101,17 @@ class LogChunk:
     decisions: np.ndarray | None = None
     spool: _Spool | None = None
     begin: int = 0
-    """Where it stands in the file."""
+    """Byte offset of the chunk in the temporary file."""
     kind: np.dtype = EVENT_DTYPE
-    """Of the events there."""
+    """Record type of the events in the temporary file."""
 
     @classmethod
-    def of(cls, events: np.ndarray, said: np.ndarray) -> LogChunk:
-        """Return a part in memory."""
-        return cls(events.size, said.size, events, said)
+    def of(cls, events: np.ndarray, decisions: np.ndarray) -> LogChunk:
+        """Return an in-memory chunk of the given events and decisions."""
+        return cls(events.size, decisions.size, events, decisions)
 
     def arrays(self) -> tuple[np.ndarray, np.ndarray]:
-        """Return the events, EVENTS, and what was said on them, SAID."""
+        """Return the events and the decisions as structured arrays."""
         if self.spool is not None:
             edge = self.n_events * self.kind.itemsize
             content = self.spool.read(self.begin, edge + self.n_decisions * DECISION_DTYPE.itemsize)
@@ -121,55 +122,62 @@ class LogChunk:
 
 
 class EventLog:
-    """The journal of a run that is under way: filled parts, and a page."""
+    """The event log of a running server: completed chunks plus the page being written."""
 
     def __init__(self) -> None:
-        self._parts: list[LogChunk] = []
+        self._chunks: list[LogChunk] = []
         self._spool: _Spool | None = None
-        self.page = LogPage(np.empty(0, EVENT_DTYPE), np.empty(0, DECISION_DTYPE), np.zeros(2, np.int64))
+        self.page = LogPage(
+            np.empty(0, EVENT_DTYPE), np.empty(0, DECISION_DTYPE), np.zeros(2, np.int64)
+        )
 
     @property
     def n_events(self) -> int:
-        """How many events there are."""
-        return sum(part.n_events for part in self._parts) + int(self.page.filled[0])
+        """Number of logged events."""
+        return sum(chunk.n_events for chunk in self._chunks) + int(self.page.filled[0])
 
     def chunks(self) -> list[LogChunk]:
-        """Return all that was written; what is written later changes none of it."""
-        n_events, n_said = self.page.filled.tolist()
-        return [*self._parts, LogChunk.of(self.page.events[:n_events], self.page.decisions[:n_said])]
+        """Return the log so far. Later writes do not change the returned chunks."""
+        n_events, n_decisions = self.page.filled.tolist()
+        return [
+            *self._chunks,
+            LogChunk.of(self.page.events[:n_events], self.page.decisions[:n_decisions]),
+        ]
 
-    def read(self, parts: list[LogChunk]) -> None:
-        """Begin with what another journal held."""
-        self._parts = parts
+    def read(self, chunks: list[LogChunk]) -> None:
+        """Start the log with chunks loaded from a checkpoint."""
+        self._chunks = chunks
 
-    def new_page(self, n_said: int) -> None:
-        """Turn to a new page, with room for so many decisions on one event."""
+    def new_page(self, n_decisions: int) -> None:
+        """Start a new page that can hold at least `n_decisions` decisions."""
         if self.page.filled[0]:
-            self._parts = self.chunks()
-        size = max(4 * _CHUNK, n_said)
-        self.page = LogPage(np.empty(_CHUNK, EVENT_DTYPE), np.empty(size, DECISION_DTYPE), np.zeros(2, np.int64))
-        for place in range(len(self._parts) - _IN_MEMORY):
-            if self._parts[place].spool is None:
-                self._parts[place] = self._spilled(self._parts[place])
+            self._chunks = self.chunks()
+        size = max(4 * _CHUNK, n_decisions)
+        self.page = LogPage(
+            np.empty(_CHUNK, EVENT_DTYPE), np.empty(size, DECISION_DTYPE), np.zeros(2, np.int64)
+        )
+        for index in range(len(self._chunks) - _IN_MEMORY):
+            if self._chunks[index].spool is None:
+                self._chunks[index] = self._spill(self._chunks[index])
 
-    def spill_excess(self, parts: Iterable[LogChunk]) -> list[LogChunk]:
-        """Return parts that are read one after the other; but for the first, in a file.
+    def spill_excess(self, chunks: Iterable[LogChunk]) -> list[LogChunk]:
+        """Collect chunks as they are loaded, moving those beyond the memory limit to a file.
 
-        Before a run goes on: it would wait for all of them to be written.
+        Doing this before a resume keeps the running server from waiting for the writes.
         """
-        found, room = [], _IN_MEMORY * _CHUNK
-        for part in parts:
-            room -= part.n_events
-            found.append(part if room >= 0 else self._spilled(part))
-        return found
+        collected, capacity = [], _IN_MEMORY * _CHUNK
+        for chunk in chunks:
+            capacity -= chunk.n_events
+            collected.append(chunk if capacity >= 0 else self._spill(chunk))
+        return collected
 
-    def _spilled(self, part: LogChunk) -> LogChunk:
-        """Return a part that lies in the journal's temporary file, of which there is one."""
+    def _spill(self, chunk: LogChunk) -> LogChunk:
+        """Move a chunk to the log's temporary file and return the file-backed chunk."""
         try:
             self._spool = self._spool or _Spool()
-            begin = self._spool.append(arrays := part.arrays())
-        except OSError:  # a full disk: memory may yet do
-            return part
+            begin = self._spool.append(arrays := chunk.arrays())
+        except OSError:  # the disk is full: keep the chunk in memory
+            return chunk
         return LogChunk(
-            part.n_events, part.n_decisions, spool=self._spool, begin=begin, kind=arrays[0].dtype
+            chunk.n_events, chunk.n_decisions, spool=self._spool, begin=begin, kind=arrays[0].dtype
         )

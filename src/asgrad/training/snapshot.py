@@ -1,4 +1,7 @@
-"""The numbers of a live run at one moment, copied beside the run."""
+"""Copy-on-write snapshots of a run's arrays, for checkpoints and evaluations.
+
+A background thread copies the arrays, so taking a snapshot barely pauses the run.
+"""
 
 from __future__ import annotations
 
@@ -6,42 +9,44 @@ import threading
 
 import numpy as np
 
-_PIECE = 1 << 17  # numbers; a step waits for the copy of one such piece at most
+_PIECE = 1 << 17  # values per chunk; a step waits for at most one chunk being copied
 
 
 class Snapshot:
-    """Numbers at one moment; another thread copies them while the run goes on.
+    """The arrays of a run at one point in time, which another thread copies while the run
+    continues.
 
     Parameters
     ----------
-    kept : dict of str to numpy.ndarray, or to a list of them
-        What nobody changes until `ended`; a list stands for the array of its members.
+    frozen : dict of str to numpy.ndarray or list of numpy.ndarray
+        Arrays that stay unchanged until the snapshot is `released`. A list is stacked.
     changing : dict of str to numpy.ndarray
-        What steps change in place. It is copied in pieces by whoever comes first: the other thread,
-        or a step that is about to change a piece, and `save`s it before.
+        Arrays that steps modify in place. Each chunk is copied by the background thread or, if that
+        comes first, by a step that calls `save` before modifying it.
     steps : list of int
-        Of the model versions among what is kept.
+        Steps of the model versions in `frozen`.
     """
 
     def __init__(
         self,
-        kept: dict[str, np.ndarray | list[np.ndarray]],
+        frozen: dict[str, np.ndarray | list[np.ndarray]],
         changing: dict[str, np.ndarray],
         steps: list[int],
     ):
-        self.frozen, self.steps = kept, steps
+        self.frozen, self.steps = frozen, steps
         self.released = False
-        """Whether nothing of the run is read any more."""
-        self._changing = {name: _Changing(array) for name, array in changing.items()}
+        """Whether the snapshot has finished reading the run's arrays."""
+        self._changing = {name: _CopyOnWrite(array) for name, array in changing.items()}
 
     def save(self, name: str, begin: int = 0, end: int | None = None) -> None:
-        """Copy numbers begin <= i < end, by default all, that a step is about to change, if they
-        are wanted."""
+        """Copy the range [begin, end) of array `name`, by default all of it, before a step modifies
+        it.
+        """
         if name in self._changing:
             self._changing[name].save(begin, end)
 
     def arrays(self) -> dict[str, np.ndarray]:
-        """Return copies of all, by name; to be called once."""
+        """Return copies of all arrays by name, and release the snapshot. Call it only once."""
         try:
             copies = {name: np.array(array) for name, array in self.frozen.items()}
             return copies | {name: array.copied() for name, array in self._changing.items()}
@@ -49,28 +54,28 @@ class Snapshot:
             self.released = True
 
 
-class _Changing:
-    """An array that steps change in place, and its copy, as far as there is one."""
+class _CopyOnWrite:
+    """An array that steps modify in place, and its partially completed copy."""
 
     def __init__(self, array: np.ndarray):
-        self._numbers, self._copy = array.reshape(-1), np.empty_like(array)
-        n_pieces = -(-array.size // _PIECE)
-        # A lock for each: with one for all the other thread would take it again and again.
-        self._locks = [threading.Lock() for _ in range(n_pieces)]
-        self._is_saved = [False] * n_pieces
+        self._values, self._copy = array.reshape(-1), np.empty_like(array)
+        n_chunks = -(-array.size // _PIECE)
+        # One lock per chunk: the copying thread would keep re-acquiring a single lock.
+        self._locks = [threading.Lock() for _ in range(n_chunks)]
+        self._is_saved = [False] * n_chunks
 
     def save(self, begin: int, end: int | None) -> None:
-        """Copy the pieces in which these numbers lie, unless that is done."""
-        end = self._numbers.size if end is None else end
+        """Copy the chunks that overlap [begin, end) and have not been copied yet."""
+        end = self._values.size if end is None else end
         copy = self._copy.reshape(-1)
-        for piece in range(begin // _PIECE, -(-end // _PIECE)):
-            with self._locks[piece]:
-                if not self._is_saved[piece]:
-                    place = slice(piece * _PIECE, (piece + 1) * _PIECE)
-                    copy[place] = self._numbers[place]
-                    self._is_saved[piece] = True
+        for chunk in range(begin // _PIECE, -(-end // _PIECE)):
+            with self._locks[chunk]:
+                if not self._is_saved[chunk]:
+                    span = slice(chunk * _PIECE, (chunk + 1) * _PIECE)
+                    copy[span] = self._values[span]
+                    self._is_saved[chunk] = True
 
     def copied(self) -> np.ndarray:
-        """Return the array as it was."""
+        """Return the array as it was when the snapshot was taken."""
         self.save(0, None)
         return self._copy

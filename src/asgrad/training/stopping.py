@@ -1,4 +1,4 @@
-"""When a live run ends, and why."""
+"""Stop criteria of a training run, and the reasons for stopping."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from asgrad.errors import AsgradError, check_integer, check_positive
 
 
 class StopReason(StrEnum):
-    """Why a live run ended."""
+    """The reason why a training run stopped."""
 
     STEPS = "steps"
     JOBS = "jobs"
@@ -26,7 +26,7 @@ class StopReason(StrEnum):
 
 @dataclass(frozen=True)
 class StopCriteria:
-    """When a run ends, and how often it is evaluated."""
+    """The limits of a run and its evaluation interval. Limits that are not set are infinite."""
 
     steps: float
     jobs: float
@@ -37,9 +37,9 @@ class StopCriteria:
 
     @property
     def limits(self) -> dict[str, Any]:
-        """What ends a run whatever its numbers are, as `simulate` takes it."""
-        said = {"steps": self.steps, "jobs": self.jobs, "until_time": self.until_time}
-        return {name: limit for name, limit in said.items() if limit < math.inf}
+        """The finite limits on steps, jobs and time, as keyword arguments for `simulate`."""
+        limits = {"steps": self.steps, "jobs": self.jobs, "until_time": self.until_time}
+        return {name: limit for name, limit in limits.items() if limit < math.inf}
 
     @classmethod
     def checked(
@@ -51,9 +51,11 @@ class StopCriteria:
         evaluate_every: float | None,
         max_nonfinite: int,
     ) -> StopCriteria:
-        """Return the bounds that `train` is given; refuse what is none, and a run without end."""
+        """Validate the options of `train` with these names, and require at least one limit."""
         if steps is None and jobs is None and until_time is None and target is None:
-            raise AsgradError("train: give a limit: steps, jobs, until_time or target.")
+            raise AsgradError(
+                "train: give a limit: at least one of steps, jobs, until_time or target."
+            )
         positive = partial(check_positive, "train")
         count = partial(check_integer, "train", minimum=0)
         return cls(

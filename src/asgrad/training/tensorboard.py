@@ -1,4 +1,4 @@
-"""TensorBoard logs of a live run, where tensorboard is installed."""
+"""TensorBoard logging for training runs."""
 
 from __future__ import annotations
 
@@ -23,68 +23,81 @@ __all__ = ["tensorboard_callback"]
 def tensorboard_callback(
     folder: str | Path, on_evaluation: OnEvaluation | None = None
 ) -> Iterator[OnEvaluation | None]:
-    """Give an `on_evaluation` for `train` that logs to a folder and calls the one given here.
+    """Yield an `on_evaluation` callback for `train` that writes TensorBoard logs.
 
-    Logged at every evaluation: loss, gradient norm, accuracy and test loss, what there is of them,
-    steps a second since the one before, and the numbers that the one given here returns by name.
-    Without tensorboard it is that itself.
+    Each evaluation logs the loss, gradient norm, accuracy and test loss where available, the steps
+    per second since the previous evaluation, and any metrics that `on_evaluation` returns.
+
+    Parameters
+    ----------
+    folder : str or Path
+        Directory for the event file.
+    on_evaluation : callable, optional
+        Another callback, called after logging. If tensorboard is not installed, it is yielded
+        unchanged.
 
     Raises
     ------
     AsgradError
-        If there is a file where the folder is to be.
+        If `folder` is an existing file.
     """
     if Path(folder).exists() and not Path(folder).is_dir():
-        raise AsgradError(f"logged: {folder} is a file; give the name of a folder.")
+        raise AsgradError(
+            f"tensorboard_callback: folder must be a directory, got the file {folder}."
+        )
     if find_spec("tensorboard") is None:
         yield on_evaluation
         return
-    file, before = _File(Path(folder)), [0, 0.0]
+    file, previous = _EventFile(Path(folder)), [0, 0.0]
 
     def log(
         step: int, now: float, loss: float, norm: float, accuracy: float, test_loss: float
     ) -> None:
-        numbers = {"loss": loss}
-        more = {"gradient norm": norm, "accuracy": accuracy, "test loss": test_loss}
-        numbers.update((name, number) for name, number in more.items() if not math.isnan(number))
-        if now > before[1]:
-            numbers["steps a second"] = (step - before[0]) / (now - before[1])
-        before[:] = step, now
-        file.write(step, numbers)
+        scalars = {"loss": loss}
+        optional = {"gradient norm": norm, "accuracy": accuracy, "test loss": test_loss}
+        scalars.update(
+            (name, number) for name, number in optional.items() if not math.isnan(number)
+        )
+        if now > previous[1]:
+            scalars["steps a second"] = (step - previous[0]) / (now - previous[1])
+        previous[:] = step, now
+        file.write(step, scalars)
 
-    def log_own(step: int, said: Any) -> None:
-        if numbers := extract_metrics(said):
-            file.write(step, numbers)
+    def log_metrics(step: int, returned: Any) -> None:
+        if scalars := extract_metrics(returned):
+            file.write(step, scalars)
 
-    yield chain_callbacks(log, on_evaluation, log_own)
+    yield chain_callbacks(log, on_evaluation, log_metrics)
 
 
-class _File:
-    """A file of events. If it cannot be written, that is said once and costs the logs only.
+class _EventFile:
+    """A TensorBoard event file. A write error causes one warning and disables further logging.
 
-    TensorBoard's own writer has a thread, in which errors are printed with their traceback.
+    TensorBoard's own writer is not used because its thread prints errors with a traceback.
     """
 
     def __init__(self, folder: Path):
         name = f"events.out.tfevents.{time.time():.6f}.{socket.gethostname()}.{os.getpid()}"
         self._path = folder / name
-        self._fails = False
-        with suppress(Exception):  # the first event says what is wrong
-            _parts()  # now: it takes long, and the run's clock stands still
+        self._disabled = False
+        with suppress(Exception):  # an import error is reported at the first event
+            _import_tensorboard()  # the import is slow, so do it before the run's clock starts
 
     def write(self, step: int, numbers: dict[str, float]) -> None:
-        """Add numbers by name."""
-        if self._fails:
+        """Log the scalars for `step`."""
+        if self._disabled:
             return
         try:
             self._append(step, numbers)
-        except Exception as error:  # of TensorBoard, of what it imports, of the disk
-            self._fails = True
-            mention(f"logs for TensorBoard are given up, the run goes on: {describe_error(error)}.")
+        except Exception as error:  # from TensorBoard, its dependencies or the disk
+            self._disabled = True
+            mention(
+                f"TensorBoard logging is disabled and training continues: {describe_error(error)}."
+            )
 
     def _append(self, step: int, numbers: dict[str, float]) -> None:
-        """Add an event to the file; folder and file are made where they are not there."""
-        Event, Summary, RecordWriter = _parts()
+        """Append an event, creating the folder and the file if necessary."""
+        Event, Summary, RecordWriter = _import_tensorboard()
         values = [Summary.Value(tag=name, simple_value=n) for name, n in numbers.items()]
         event = Event(wall_time=time.time(), step=step, summary=Summary(value=values))
         self._path.parent.mkdir(parents=True, exist_ok=True)
@@ -96,8 +109,8 @@ class _File:
             writer.write(event.SerializeToString())
 
 
-def _parts() -> tuple[Any, Any, Any]:
-    """Return what an event is made of, and what writes it."""
+def _import_tensorboard() -> tuple[Any, Any, Any]:
+    """Import and return TensorBoard's Event, Summary and RecordWriter classes."""
     from tensorboard.compat.proto.event_pb2 import Event
     from tensorboard.compat.proto.summary_pb2 import Summary
     from tensorboard.summary.writer.record_writer import RecordWriter

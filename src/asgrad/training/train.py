@@ -398,7 +398,7 @@ class _Earlier(NamedTuple):
             If the problem is not the one with which the run began.
         """
         check_initial_evaluation(problem, dtype, x0, self.done)
-        evaluator = Evaluator(problem, dtype, self.done, tell, never=never, background=beside)
+        evaluator = Evaluator(problem, dtype, self.done, tell, disabled=never, background=beside)
         evaluator.metrics = self.metrics
         if resume and not self.done:
             evaluator.submit(0, 0.0, Snapshot({"models": [x0.astype(dtype).reshape(-1, 1)]}, {}, []))

@@ -1,4 +1,4 @@
-"""Workers without a server: each has a model of its own, and tells its neighbours."""
+"""Decentralized training: each worker keeps a local model and exchanges it with its neighbors."""
 
 from asgrad.training.decentralized.base import NodePool
 from asgrad.training.decentralized.ray_pairs import RayPairs

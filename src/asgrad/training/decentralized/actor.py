@@ -1,4 +1,4 @@
-"""A node in a process of its own, as Ray runs it; it tells its neighbours itself."""
+"""Ray actors that each run one node of a decentralized method."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from asgrad.training.workers.ray.connection import import_ray
 
 
 class NodeConfig(NamedTuple):
-    """What all nodes are to do."""
+    """The configuration sent to every node's actor."""
 
     recipe: Recipe
     network: Network
@@ -37,174 +37,190 @@ class NodeConfig(NamedTuple):
     jobs: float
 
     def make_pool(self, kind: type[NodePool], problem: Problem, node: int) -> Any:
-        """Return a team of which this node is here."""
-        task = make_training_task(problem, self.recipe, self.dtype, self.x0, self.network, self.bound)
+        """Return a pool of class `kind` in which only `node` is local to this process."""
+        task = make_training_task(
+            problem, self.recipe, self.dtype, self.x0, self.network, self.bound
+        )
         options = self.seed, self.workers, self.steps, self.jobs
         return kind(task, self.network, self.stepsize, *options, here=[node])
 
 
 class NodeReport(NamedTuple):
-    """What a node has done since it was asked last."""
+    """A node's progress since its previous report."""
 
     generation: int
-    """Which part of the run it is at: all begin a new one when one of them was lost."""
+    """Generation of the run. All nodes start a new one after an actor is lost."""
     rows: np.ndarray
     reached: int
-    """The last step of which it has the model."""
+    """The last step for which the node has a model."""
     draw: int
     in_flight: np.ndarray
-    """Since when, and until when, it has computed the gradient of that draw."""
+    """Start and end time of the gradient computation for `draw`."""
     failures: list[str]
     refused: bool
     too_few_workers: bool
     error: str
-    """What went wrong beside gradients, in words."""
+    """Description of any error other than a failed gradient, or ""."""
 
 
 class RoundsActor:
-    """One node of a graph. Its rounds go on in a thread, while it listens to others."""
+    """Actor for one node of a round-based method. A thread runs rounds while calls deliver
+    messages.
+    """
 
-    def __init__(self, node: int, asked: NodeConfig):
-        self._node, self._asked, self._part = node, asked, -1
-        self._team: _Apart | None = None
+    def __init__(self, node: int, config: NodeConfig):
+        self._node, self._config, self._generation = node, config, -1
+        self._pool: _RemoteNodeRounds | None = None
 
     def prepare(
-        self, problem: Problem, part: int, neighbours: dict[int, Any], step: int, state: np.ndarray
+        self,
+        problem: Problem,
+        generation: int,
+        neighbors: dict[int, Any],
+        step: int,
+        state: np.ndarray,
     ) -> None:
-        """Be ready to go on from a step, with what the node had there; forget what came after."""
-        if self._team is not None:
-            self._team.stop()
-        team = self._asked.make_pool(_Apart, problem, self._node)
-        team.attach(self._node, part, neighbours, step, state)
-        self._team, self._part = team, part
+        """Prepare to continue from the node's `state` at `step`, discarding any later progress."""
+        if self._pool is not None:
+            self._pool.stop()
+        pool = self._config.make_pool(_RemoteNodeRounds, problem, self._node)
+        pool.attach(self._node, generation, neighbors, step, state)
+        self._pool, self._generation = pool, generation
 
     def start_rounds(self, seconds: float) -> None:
-        """Begin, so many seconds after the run did."""
-        assert self._team is not None
-        self._team.start_rounds(seconds)
+        """Start the rounds, with the run's clock at `seconds`."""
+        assert self._pool is not None
+        self._pool.start_rounds(seconds)
 
-    def receive(self, part: int, sender: int, side: int, told: np.ndarray | bytes) -> None:
-        """Listen to a neighbour, unless it speaks of what does not count any more."""
-        if part == self._part and self._team is not None:
-            self._team.receive(sender, side, told)
+    def receive(self, generation: int, sender: int, side: int, message: np.ndarray | bytes) -> None:
+        """Accept a neighbor's message, unless it belongs to an earlier generation."""
+        if generation == self._generation and self._pool is not None:
+            self._pool.receive(sender, side, message)
 
     def report(self, step: int) -> NodeReport:
-        """Say what was done; all nodes have come to this step."""
-        assert self._team is not None
-        return self._team.report(step)
+        """Return the progress since the last report. All nodes are known to have reached `step`."""
+        assert self._pool is not None
+        return self._pool.report(step)
 
     def state(self, step: int) -> np.ndarray:
-        """Return what the node told and kept at a step to which all have come."""
-        assert self._team is not None
-        return self._team.kept(step)
+        """Return the node's shared and private vectors at a step that all nodes have reached."""
+        assert self._pool is not None
+        return self._pool.kept(step)
 
 
-class _Apart(ThreadRounds):
-    """The rounds of one node; its neighbours' halves of `blocks.told` are filled as they speak."""
+class _RemoteNodeRounds(ThreadRounds):
+    """The rounds of a single node, whose neighbors' message buffers are filled by remote calls."""
 
     def attach(
-        self, node: int, part: int, neighbours: dict[int, Any], step: int, state: np.ndarray
+        self, node: int, generation: int, neighbors: dict[int, Any], step: int, state: np.ndarray
     ) -> None:
-        """Take a node's place, at a step."""
-        n_told = self.method.n_sent
-        self._node, self._part, self._is_known = node, part, False
-        self._actors = neighbours  # in older Rays a method holds its actor weakly
-        # Events of every call, for Ray's dashboard, would cost more than a small model.
-        self._hearers = [
-            other.receive.options(enable_task_events=False) for other in neighbours.values()
+        """Take the role of `node`, starting from its `state` at `step`."""
+        n_sent = self.method.n_sent
+        self._node, self._generation, self._has_sent = node, generation, False
+        # in older Ray versions a method holds only a weak reference to its actor
+        self._actors = neighbors
+        # Per-call task events for Ray's dashboard would cost more than sending a small model.
+        self._receivers = [
+            other.receive.options(enable_task_events=False) for other in neighbors.values()
         ]
         self.n_steps = step
-        self.blocks.messages[0, node], self.blocks.own[node] = state[:n_told], state[n_told:]
-        self._resume([state if i == node else None for i in range(self.n_nodes)], np.empty(0, NODE_LOG_DTYPE))
+        self.blocks.messages[0, node], self.blocks.own[node] = state[:n_sent], state[n_sent:]
+        self._resume(
+            [state if i == node else None for i in range(self.n_nodes)], np.empty(0, NODE_LOG_DTYPE)
+        )
         self.warm_up(node)
 
     def start_rounds(self, seconds: float) -> None:
-        """Begin."""
+        """Start the node's thread, with the run's clock at `seconds`."""
         self._stopwatch = Stopwatch(seconds)
         self._threads[self._node].start()
 
-    def receive(self, sender: int, side: int, told: np.ndarray | bytes) -> None:
-        """Put what a neighbour has told where the node will look for it."""
-        halves = self.blocks.messages[:, sender]
-        if isinstance(told, bytes):
+    def receive(self, sender: int, side: int, message: np.ndarray | bytes) -> None:
+        """Store a neighbor's message in its buffer and notify the node."""
+        buffers = self.blocks.messages[:, sender]
+        if isinstance(message, bytes):
             encoder: Any = self.task.parts.encoder
-            change = encoder.unpack(told, halves.shape[2], self.task.dtype)
-            halves[side, 0] = halves[1 - side, 0] + change
+            change = encoder.unpack(message, buffers.shape[2], self.task.dtype)
+            buffers[side, 0] = buffers[1 - side, 0] + change
         else:
-            halves[side] = told
+            buffers[side] = message
         self._inboxes[self._node][sender].put(MESSAGE_READY)
 
     def kept(self, step: int) -> np.ndarray:
-        """Return what it had at a step."""
+        """Return the node's saved state at `step`."""
         with self.lock:
-            found = self._saved_states[step][self._node]
-        assert found is not None
-        return found
+            state = self._saved_states[step][self._node]
+        assert state is not None
+        return state
 
     def report(self, step: int) -> NodeReport:
-        """See `RoundsActor`."""
+        """Return the progress since the last report, and discard states older than `step`."""
         self.poll()
         with self.lock:
-            for old in [each for each in self._saved_states if each < step]:
+            for old in [saved for saved in self._saved_states if saved < step]:
                 del self._saved_states[old]
             node, failures = self._node, self.failures
             self.failures = []
             return NodeReport(
-                self._part, self._log.take(), int(self._reached[node]), int(self._draws[node]),
-                self._in_flight[:, node].copy(), failures, self.n_refused > 0, self.too_few_workers,
+                self._generation, self._log.take(), int(self._reached[node]),
+                int(self._draws[node]), self._in_flight[:, node].copy(), failures,
+                self.n_refused > 0, self.too_few_workers,
                 describe_error(self.error) if self.error else "",
             )  # fmt: skip
 
     def _send(self, node: int, side: int) -> None:
-        """Tell the neighbours, wherever they are."""
-        told: Any = self._said(node, side)
-        if (len(told) if isinstance(told, bytes) else told.nbytes) > MAX_INLINE_BYTES:  # once for all
-            told = import_ray().put(told)
-        for hear in self._hearers:
-            hear.remote(self._part, node, side, told)
+        """Send the node's message to the actors of its neighbors."""
+        message: Any = self._make_message(node, side)
+        # store once for all neighbors
+        if (len(message) if isinstance(message, bytes) else message.nbytes) > MAX_INLINE_BYTES:
+            message = import_ray().put(message)
+        for receive in self._receivers:
+            receive.remote(self._generation, node, side, message)
 
-    def _said(self, node: int, side: int) -> np.ndarray | bytes:
-        """Return what a node tells; once its neighbours know that, the code of what has changed."""
-        encoder, was_known, self._is_known = self.task.parts.encoder, self._is_known, True
+    def _make_message(self, node: int, side: int) -> np.ndarray | bytes:
+        """Return the full message the first time, then its compressed change if possible."""
+        encoder, was_known, self._has_sent = self.task.parts.encoder, self._has_sent, True
         if was_known and encoder is not None and encoder.sends_codes:
-            _, space = self._workspaces[node]  # where mixing has left the change, as it is encoded
+            _, space = self._workspaces[node]  # mixing left the encoded change in these buffers
             return encoder.pack(space.gradient, space.encoder_scratch)
         return self.blocks.messages[side, node]
 
     def _advance(self) -> None:
-        """How far all have come is not known here."""
+        """Do nothing: only the driver knows the progress of all nodes."""
 
     def _can_drop(self, node: int) -> bool:
-        """Nor would its neighbours know that it is gone."""
+        """Return False: remote neighbors cannot be told that the node has failed."""
         return False
 
 
 class PairsActor:
-    """One node that meets others. It keeps nothing that its heir could not make anew."""
+    """Actor for one node of a pairwise method. It holds no state that a replacement cannot
+    recompute.
+    """
 
-    def __init__(self, node: int, asked: NodeConfig):
-        self._node, self._asked = node, asked
+    def __init__(self, node: int, config: NodeConfig):
+        self._node, self._config = node, config
         self._draw = -1
-        """Which gradient it has."""
+        """The draw whose gradient is in the buffer."""
 
     def prepare(self, problem: Problem) -> None:
-        """Be ready for what follows."""
-        self._team = self._asked.make_pool(ThreadPairs, problem, self._node)
-        self._team.warm_up(self._node)
+        """Allocate the buffers and compile the kernels."""
+        self._pool = self._config.make_pool(ThreadPairs, problem, self._node)
+        self._pool.warm_up(self._node)
 
     def compute(self, turn: NodeRound, x: np.ndarray) -> bool:
-        """Compute a gradient at a model; say whether it is finite."""
-        self._team.blocks.own[self._node, 0] = x
+        """Compute a gradient at `x` and return True if it is finite."""
+        self._pool.blocks.own[self._node, 0] = x
         self._draw = turn.draw
-        return bool(self._team.gradient(turn))
+        return bool(self._pool.gradient(turn))
 
     def average_with(
         self, turn: NodeRound, x: np.ndarray, mine: np.ndarray, theirs: np.ndarray
     ) -> tuple[np.ndarray, np.ndarray, bool]:
-        """Meet a node, then step by the gradient at x; return both models, and that it is done."""
-        if self._draw != turn.draw:  # whoever had it is dead
+        """Average with a node and apply the gradient at `x`. Return both new models and True."""
+        if self._draw != turn.draw:  # the actor that computed this gradient died
             self.compute(turn, x)
-        models = self._team.blocks.messages[0, :, 0]
+        models = self._pool.blocks.messages[0, :, 0]
         models[turn.other], models[self._node] = theirs, mine
-        self._team.mix(turn)
+        self._pool.mix(turn)
         return models[self._node].copy(), models[turn.other].copy(), True

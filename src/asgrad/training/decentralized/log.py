@@ -1,4 +1,4 @@
-"""What nodes have done, in the order in which they told it: of that a trace is made."""
+"""The job log of a decentralized run, from which its trace is built."""
 
 from __future__ import annotations
 
@@ -14,15 +14,19 @@ NODE_LOG_DTYPE = np.dtype(
         ("done", np.float64),
     ]
 )
-"""A node's round, or a meeting: since when it computed, until when, and when it could go on."""
+"""One round or pairwise averaging of a node: gradient start and end, and the completion time."""
 NO_PARTNER, LOST, ROLLBACK = -1, -2, -3
-"""In place of whom it met: nobody, since there are rounds; the node was lost, at `done`; all nodes
-have begun anew with this draw, and what stands above of it and later ones does not count."""
+"""Special values of the `other` field.
+
+NO_PARTNER marks a job of a round-based method. LOST means that the node failed at time `done`.
+ROLLBACK means that all nodes restarted from `draw`, which invalidates earlier rows with that draw
+or a later one.
+"""
 _CHUNK = 1 << 14
 
 
 class NodeLog:
-    """Rows of `NODE_LOG_DTYPE`; who writes sees to it that nobody else does."""
+    """An append-only log of `NODE_LOG_DTYPE` rows. Callers must synchronize access."""
 
     def __init__(self, parts: list[np.ndarray] | None = None):
         self._parts = list(parts or [])
@@ -30,19 +34,19 @@ class NodeLog:
         self.size = sum(part.size for part in self._parts)
 
     def add(self, *row: float) -> None:
-        """Write a row."""
+        """Append a row."""
         self._rows.append(row)
         self.size += 1
         if len(self._rows) == _CHUNK:
             self.parts()
 
     def take(self) -> np.ndarray:
-        """Return all rows, and begin anew."""
+        """Return all rows and clear the log."""
         parts, self._parts = self.parts(), []
         return np.concatenate([np.empty(0, NODE_LOG_DTYPE), *parts])
 
     def parts(self) -> list[np.ndarray]:
-        """Return all rows, in arrays to which nothing is written any more."""
+        """Return all rows as a list of arrays that later appends do not change."""
         if self._rows:
             self._parts.append(np.array(self._rows, NODE_LOG_DTYPE))
             self._rows = []
@@ -50,10 +54,10 @@ class NodeLog:
 
 
 def valid_rows(parts: list[np.ndarray]) -> np.ndarray:
-    """Return the rows that count."""
+    """Return the rows that no rollback has invalidated."""
     rows = np.concatenate([np.empty(0, NODE_LOG_DTYPE), *parts])
-    counts = np.ones(rows.size, bool)
-    for place in np.flatnonzero(rows["other"] == ROLLBACK):
-        counts[:place] &= rows["draw"][:place] < rows["draw"][place]
-        counts[place] = False
-    return rows[counts]
+    valid = np.ones(rows.size, bool)
+    for index in np.flatnonzero(rows["other"] == ROLLBACK):
+        valid[:index] &= rows["draw"][:index] < rows["draw"][index]
+        valid[index] = False
+    return rows[valid]

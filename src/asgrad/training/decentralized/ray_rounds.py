@@ -1,4 +1,4 @@
-"""Nodes that are actors of Ray: they talk to one another, and the driver looks at them."""
+"""Round-based gossip on Ray: actors exchange messages directly, and the driver monitors them."""
 
 from __future__ import annotations
 
@@ -12,86 +12,85 @@ from asgrad.engine.replay.gossip_loop import NodeRound
 from asgrad.engine.replay.gossip_task import NodeTask
 from asgrad.errors import AsgradError, describe_error
 from asgrad.graphs import Network
-from asgrad.training.decentralized.actor import RoundsActor, NodeReport
+from asgrad.training.decentralized.actor import NodeReport, RoundsActor
 from asgrad.training.decentralized.actor_pool import NodeActors
 from asgrad.training.decentralized.log import NO_PARTNER, ROLLBACK, valid_rows
 from asgrad.training.decentralized.thread_rounds import ThreadRounds
 from asgrad.training.workers import Ray
 
-_ANSWER = 0.02  # seconds that a look waits for reports
-_GRACE = 2.0  # seconds by which a node that can speak says first that it is late
-_LAST_WORDS = 10.0  # seconds within which a node must say what it has
+_REPORT_TIMEOUT = 0.02  # seconds that `poll` waits for reports
+_GRACE = 2.0  # extra seconds, so that a responsive actor reports its own timeout first
+_FETCH_TIMEOUT = 10.0  # seconds within which a node must return its state
 
 
 class RayRounds(ThreadRounds):
-    """What the driver knows of a run whose nodes are elsewhere.
+    """The driver's view of a round-based run whose nodes are Ray actors.
 
-    It asks them now and then how far they are, and at evaluations and checkpoints for all that they
-    have at the last step to which all have come. When an actor dies another takes its place, and
-    all go on from what was asked for last. Everything here is done by the thread that watches.
+    The driver polls the nodes' progress. For evaluations and checkpoints it fetches their state at
+    the last step that all have reached. When an actor dies, it is replaced and all nodes roll back
+    to the last fetched state. All methods run in the supervisor's thread.
     """
 
     def __init__(
         self, task: NodeTask, network: Network, stepsize: float, seed: int, workers: Ray,
         steps: float, jobs: float,
     ):  # fmt: skip
-        self._crew = NodeActors(RoundsActor, task, network, workers, stepsize, seed, steps, jobs)
-        super().__init__(task, network, stepsize, seed, self._crew.threads, steps, jobs)
+        self._actors = NodeActors(RoundsActor, task, network, workers, stepsize, seed, steps, jobs)
+        super().__init__(task, network, stepsize, seed, self._actors.threads, steps, jobs)
         self._reports: list[Any] = []
-        """What each was asked for and has not answered yet, and since when."""
-        self._asked_at = np.zeros(self.n_nodes)
-        self._part = 0
-        """All begin a new one when an actor was lost."""
+        """Each node's pending report request, or None."""
+        self._requested_at = np.zeros(self.n_nodes)
+        self._generation = 0
+        """Incremented at every rollback, so that older messages are ignored."""
 
     def _resume(self, states: list[np.ndarray | None], rows: np.ndarray) -> None:
-        """See `Team`."""
         super()._resume(states, rows)
-        self._known = self.n_steps, states
+        self._fetched = self.n_steps, states
 
     def start(self) -> None:
-        """Start the actors, and let them begin once all are ready."""
-        self._crew.start()
+        """Start the actors, and start the rounds once all are ready."""
+        self._actors.start()
         dead = self._prepare()
         self._stopwatch.start()
         if dead:
-            self._lost(dead)
+            self._roll_back(dead)
         else:
-            self._go()
+            self._start_all()
 
     def stop(self) -> None:
-        """End the run here, and the actors."""
+        """End the run, fetch the final state and kill the actors."""
         self._close()
         self._fetch()
-        self._crew.kill_all()
-        self._crew.close()
+        self._actors.kill_all()
+        self._actors.close()
 
     def poll(self) -> None:
-        """Hear how far the nodes are; they find out themselves who hangs, unless it is frozen."""
-        if self._closed or not self._crew.actors:
+        """Collect progress reports. Nodes detect their own timeouts unless they are frozen."""
+        if self._closed or not self._actors.actors:
             return
         self._while_awake.look()
-        for node, actor in enumerate(self._crew.actors):
+        for node, actor in enumerate(self._actors.actors):
             if self._reports[node] is None:
                 self._reports[node] = actor.report.remote(self.n_steps).future()
-                self._asked_at[node] = self.clock()
-        wait(self._reports, timeout=_ANSWER)
+                self._requested_at[node] = self.clock()
+        wait(self._reports, timeout=_REPORT_TIMEOUT)
         for node, future in enumerate(self._reports):
             if future.done():
                 self._reports[node] = None
                 if future.exception():
-                    self._lost({node: future.exception()})
+                    self._roll_back({node: future.exception()})
                     return
-                self._read(node, future.result())
+                self._merge_report(node, future.result())
                 continue
-            limit = self._records[node].timeout  # of a gradient that lets nobody speak
-            if self._while_awake.after(self._asked_at[node]) > limit + _GRACE:
-                self._lost({node: TimeoutError(f"no answer within {limit:.3g} s")})
+            limit = self._records[node].timeout  # a gradient may block the entire actor
+            if self._while_awake.after(self._requested_at[node]) > limit + _GRACE:
+                self._roll_back({node: TimeoutError(f"no answer within {limit:.3g} s")})
                 return
         self._advance()
 
-    def _read(self, node: int, report: NodeReport) -> None:
-        """Take down what a node has done."""
-        if report.generation != self._part:
+    def _merge_report(self, node: int, report: NodeReport) -> None:
+        """Merge a node's report into the driver's log and counters."""
+        if report.generation != self._generation:
             return
         for _, _, draw, started, ended, done in report.rows.tolist():
             turn = NodeRound(node, draw // self._turns, 0, draw, 0, 0)
@@ -108,46 +107,46 @@ class RayRounds(ThreadRounds):
             self._close()
 
     def _prepare(self) -> dict[int, Any]:
-        """Have all nodes ready to go on from what is known; return whose actors are dead."""
-        step, states = self._known
-        self._part += 1
+        """Reset all actors to the last fetched state, and return the errors of dead ones."""
+        step, states = self._fetched
+        self._generation += 1
         self._reports = [None] * self.n_nodes
-        actors, problems = self._crew.actors, self._crew.problems
+        actors, problems = self._actors.actors, self._actors.problems
         calls = []
         for node, actor in enumerate(actors):
             others = {other: actors[other] for other in self._inboxes[node]}
-            arguments = problems[node], self._part, others, step, states[node]
+            arguments = problems[node], self._generation, others, step, states[node]
             calls.append(actor.prepare.remote(*arguments).future())
-        return self._crew.await_ready(calls)
+        return self._actors.await_ready(calls)
 
-    def _go(self) -> None:
-        """Let all nodes begin."""
-        for actor in self._crew.actors:
+    def _start_all(self) -> None:
+        """Start the rounds on all actors."""
+        for actor in self._actors.actors:
             actor.start_rounds.remote(self.clock())
 
     def _fetch(self) -> None:
-        """Ask the nodes for all that they have at the last step to which all have come."""
-        if self._known[0] == self.n_steps or not self._crew.actors:
+        """Fetch every node's state at the last step that all nodes have reached."""
+        if self._fetched[0] == self.n_steps or not self._actors.actors:
             return
-        calls = [actor.state.remote(self.n_steps).future() for actor in self._crew.actors]
-        wait(calls, timeout=_LAST_WORDS)
+        calls = [actor.state.remote(self.n_steps).future() for actor in self._actors.actors]
+        wait(calls, timeout=_FETCH_TIMEOUT)
         lost = {
             node: call.exception() if call.done() else TimeoutError("no answer")
             for node, call in enumerate(calls)
             if not call.done() or call.exception()
         }
         if lost:
-            self._lost(lost)
+            self._roll_back(lost)
         else:
-            self._known = self.n_steps, [np.asarray(call.result()) for call in calls]
+            self._fetched = self.n_steps, [np.asarray(call.result()) for call in calls]
 
-    def _lost(self, dead: dict[int, Any]) -> None:
-        """Go back to what is known of all nodes, and on from there with new actors for the dead.
+    def _roll_back(self, dead: dict[int, Any]) -> None:
+        """Roll back to the last fetched state, replace the dead actors and restart the rounds.
 
-        If the run is over, or one has died too often, only the first.
+        If the run has ended or a node has failed too often, only roll back.
         """
         self.too_few_workers |= self._closed
-        self.n_steps = self._known[0]
+        self.n_steps = self._fetched[0]
         self._reached[:] = self.n_steps
         self._log.add(-1, ROLLBACK, self.n_steps * self._turns, 0.0, 0.0, 0.0)
         self.n_arrived = valid_rows(self._log.parts()).size
@@ -160,17 +159,17 @@ class RayRounds(ThreadRounds):
                     self.too_few_workers = True
                     self._close()
                 else:
-                    self._crew.replace(node)
+                    self._actors.replace(node)
             if self._closed:
                 return
             dead = self._prepare()
-        self._go()
+        self._start_all()
 
     def _freeze(self) -> AbstractContextManager[Any]:
-        """See `Team`."""
+        """Fetch the nodes' state and return the pool's lock."""
         self._fetch()
         return self.lock
 
     def _states(self) -> list[np.ndarray | None]:
-        """See `Team`."""
-        return self._known[1]
+        """Return the states that were fetched last."""
+        return self._fetched[1]

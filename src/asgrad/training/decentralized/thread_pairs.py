@@ -1,4 +1,4 @@
-"""Nodes that meet in pairs: whoever is ready takes a mean with a neighbour, and nobody waits."""
+"""Pairwise gossip (AD-PSGD) on threads: each gradient is followed by one random averaging."""
 
 from __future__ import annotations
 
@@ -16,81 +16,79 @@ from asgrad.training.decentralized.log import LOST
 
 
 class ThreadPairs(NodePool):
-    """A lock for each node's model. Whoever meets takes both, that of the smaller number first, so
-    that no two meetings wait for one another in a circle; a gradient is computed without any.
+    """Pairwise gossip with one lock per node's model. Gradients are computed without locks.
 
-    Every meeting is a step, numbered while both are held: of two with a node in common the first
-    has the smaller number, and the others may as well have happened one after the other.
+    An averaging takes both locks in index order, which prevents deadlock. Each averaging is one
+    step and is numbered while both locks are held. Averagings that share a node are therefore
+    numbered in execution order, and all others commute.
     """
 
-    def __init__(self, *given: Any, **options: Any):
-        super().__init__(*given, **options)
-        self._last = min(self._steps, self._jobs)
+    def __init__(self, *args: Any, **options: Any):
+        super().__init__(*args, **options)
+        self._step_limit = min(self._steps, self._jobs)
         self._locks = [threading.RLock() for _ in range(self.n_nodes)]
-        self._choices = stream_key(self._seed, Purpose.METHOD)
+        self._partner_key = stream_key(self._seed, Purpose.METHOD)
         ends = np.concatenate([self.network.edges, self.network.edges[:, ::-1]])
-        self._neighbours = [np.sort(ends[ends[:, 0] == i, 1]) for i in range(self.n_nodes)]
+        self._neighbors = [np.sort(ends[ends[:, 0] == i, 1]) for i in range(self.n_nodes)]
         self._done, self._read = np.zeros((2, self.n_nodes), np.int64)
-        """How many gradients each has computed, and which x_s its model has been in since."""
+        """Each node's number of completed gradients, and the step at which it read its model."""
         self._left_at = np.full(self.n_nodes, np.inf)
-        """The last x_s that a lost one has a part in."""
-        self._chosen(0, 0)  # which compiles, or loads, what chooses, before the clock starts
+        """For a failed node, the last step whose mean model includes it."""
+        self._choose_partner(0, 0)  # compile or load the sampling kernels before the clock starts
 
     def _resume(self, states: list[np.ndarray | None], rows: np.ndarray) -> None:
-        """See `NodePool`."""
-        met = rows["other"] != LOST
-        self._left_at[rows["node"][~met]] = np.cumsum(met)[~met]
-        node = rows["node"][met]
+        is_step = rows["other"] != LOST
+        self._left_at[rows["node"][~is_step]] = np.cumsum(is_step)[~is_step]
+        node = rows["node"][is_step]
         self._done = np.bincount(node, minlength=self.n_nodes)
         self._read[node] = np.arange(1, node.size + 1)
 
     def _work(self, node: int) -> None:
-        """Compute, meet somebody, and so on."""
+        """Alternate between computing a gradient and averaging with a neighbor."""
         while True:
             turn = NodeRound(node, int(self._read[node]), 0, int(self._done[node]), 0, 0)
             times = self.compute(turn)
-            other = self._chosen(node, turn.draw)
+            other = self._choose_partner(node, turn.draw)
             with ExitStack() as held:
-                for each in sorted({node, other}):
-                    held.enter_context(self._locks[each])
+                for index in sorted({node, other}):
+                    held.enter_context(self._locks[index])
                 with self.lock:
                     self._raise_if_stopped(node)
-                    if self._failed_at[other] < np.inf:  # since it was chosen
+                    if self._failed_at[other] < np.inf:  # it failed after being chosen
                         other = node
                     step, now = self.n_steps, self.clock()
                     self._log_job(turn, other, times, now)
                     self._done[node] += 1
                     self._read[node] = self.n_steps = step + 1
                     self._run_callback(self.on_step, step, now)
-                    if self.n_steps >= self._last:
+                    if self.n_steps >= self._step_limit:
                         self._close()
                 self.mix(turn._replace(step=step, n_used=step, other=other, moment=now))
 
-    def _chosen(self, node: int, draw: int) -> int:
-        """Return whom a node meets: each of its neighbours alike, itself if there is none."""
-        others = self._neighbours[node]
+    def _choose_partner(self, node: int, draw: int) -> int:
+        """Return a uniformly random live neighbor, or the node itself if there is none."""
+        others = self._neighbors[node]
         others = others[np.isinf(self._failed_at[others])]
         if others.size == 0:
             return node
-        chance = np.array([job_stream(self._choices, node, draw), 0])
-        return int(others[below(chance, others.size)])
+        stream = np.array([job_stream(self._partner_key, node, draw), 0])
+        return int(others[below(stream, others.size)])
 
     def _leave(self, node: int) -> None:
-        """See `NodePool`; nobody waits for it, and `_chosen` leaves it out."""
+        """Record the step of the failure. No notification is needed, since no node waits for it."""
         self._left_at[node] = self.n_steps
 
     def _wake(self) -> None:
-        """Nobody waits."""
+        """Do nothing: nodes never wait for each other's messages."""
 
     def _freeze(self) -> AbstractContextManager[Any]:
-        """See `NodePool`."""
+        """Take the locks of all nodes and of the pool."""
         held = ExitStack()
         for lock in (*self._locks, self.lock):
             held.enter_context(lock)
         return held
 
     def _states(self) -> list[np.ndarray | None]:
-        """See `NodePool`."""
         told, own = self.blocks.messages[0], self.blocks.own
         return [
             np.concatenate([told[i], own[i]]) if self.n_steps <= self._left_at[i] else None
@@ -98,12 +96,11 @@ class ThreadPairs(NodePool):
         ]
 
     def _build_record(self, rows: np.ndarray, end: float, why: str) -> GossipRecord:
-        """See `NodePool`."""
-        met = rows["other"] != LOST
-        steps = rows[met]
+        is_step = rows["other"] != LOST
+        steps = rows[is_step]
         columns = [steps[name].astype(np.int64) for name in ("node", "other")]
         columns += [steps[name] for name in ("started", "ended", "done")]
-        at_work = np.where(self._draws >= self._done, self._in_flight, np.inf)
-        at_work[0, rows["node"][~met]] = rows["started"][~met]
-        under_way = at_work[0], at_work[1]
-        return record_pairs(columns, under_way, end, why, self.absences, self._failed_at)
+        active = np.where(self._draws >= self._done, self._in_flight, np.inf)
+        active[0, rows["node"][~is_step]] = rows["started"][~is_step]
+        in_flight = active[0], active[1]
+        return record_pairs(columns, in_flight, end, why, self.absences, self._failed_at)

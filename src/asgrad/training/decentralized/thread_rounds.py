@@ -1,4 +1,4 @@
-"""Nodes that go by rounds: each waits for its neighbours' messages, and for nobody else."""
+"""Round-based gossip on threads: each node waits only for its neighbors' messages."""
 
 from __future__ import annotations
 
@@ -13,53 +13,57 @@ from asgrad.engine.replay.gossip_task import network_csr
 from asgrad.engine.simulation.gossip_trace import GossipRecord, record_rounds, round_step_times
 from asgrad.graphs import Network
 from asgrad.training.decentralized.base import NodePool
-from asgrad.training.decentralized.log import NO_PARTNER, LOST, NODE_LOG_DTYPE
+from asgrad.training.decentralized.log import LOST, NO_PARTNER, NODE_LOG_DTYPE
 
-MESSAGE_READY, _GONE, _OVER = range(3)  # what lies in a letter box
+MESSAGE_READY, _NODE_FAILED, _RUN_ENDED = range(3)  # notifications in a queue
 
 
 class ThreadRounds(NodePool):
-    """A letter box for each direction of every edge: in it lies that something was told.
+    """Round-based gossip with one notification queue per directed edge.
 
-    What was told stands in the sender's half of `blocks.told`. It writes to that half again in the
-    round after the next, and by then it has heard that its neighbours have read it: they have told
-    it something since. So two halves suffice, and no node ever waits for one that is no neighbour.
+    Messages are double-buffered in the sender's part of `blocks`. A sender reuses a buffer two
+    rounds later. By then it has received newer messages from all neighbors, which proves that they
+    have read the buffer. Two buffers therefore suffice, and no global barrier is needed.
 
-    Some nodes are ahead of others. What each had at the beginning of a step is kept until all have
-    come to it: x̄ is the mean there, and a run can end, or be saved, at any moment.
+    Nodes can be at different steps. Each node's state at the start of a step is saved until all
+    nodes reach that step, so the run can be evaluated, checkpointed or stopped at any time.
+
+    A failed node's notification follows its last message in each queue. Its neighbors therefore
+    know from which round they take over its weight, and the trace has the same matrices.
     """
 
-    def __init__(self, *given: Any, **options: Any):
-        super().__init__(*given, **options)
+    def __init__(self, *args: Any, **options: Any):
+        super().__init__(*args, **options)
         n, self._turns, self._period = self.n_nodes, self.rules.turns, self.rules.period
-        self._last = min(self._steps, self._jobs / (n * self._turns))
-        """How many steps there are room for; of the last a part may be."""
+        self._step_limit = min(self._steps, self._jobs / (n * self._turns))
+        """Maximum number of steps; fractional if the job limit ends within a step."""
         self._inboxes: list[dict[int, SimpleQueue[int]]] = [{} for _ in range(n)]
         for one, other in self.network.edges.tolist():
             self._inboxes[one][other], self._inboxes[other][one] = SimpleQueue(), SimpleQueue()
-        states = [self._copied(node, 0) if node in self._local_nodes else None for node in range(n)]
+        states = [
+            self._copy_state(node, 0) if node in self._local_nodes else None for node in range(n)
+        ]
         self._resume(states, np.empty(0, NODE_LOG_DTYPE))
 
     def _resume(self, states: list[np.ndarray | None], rows: np.ndarray) -> None:
-        """See `NodePool`."""
         self._reached = np.full(self.n_nodes, self.n_steps)
         self._saved_states = {self.n_steps: states}
         for node in np.flatnonzero(self._failed_at < np.inf).tolist():
             self._leave(node)
 
     def _work(self, node: int) -> None:
-        """Pass one round after the other."""
-        step, side, n_each = self.n_steps, 0, self.n_nodes * self._turns
-        while step + 1 <= self._last:
+        """Run a node's rounds until the step limit."""
+        step, side, gradients_per_step = self.n_steps, 0, self.n_nodes * self._turns
+        while step + 1 <= self._step_limit:
             for number in range(self._turns):
-                n_used = max(0, step - self.method.lag) * n_each
+                n_used = max(0, step - self.method.lag) * gradients_per_step
                 draw = step * self._turns + number
-                side = self._pass(NodeRound(node, step, number, draw, n_used, side))
+                side = self._run_round(NodeRound(node, step, number, draw, n_used, side))
             step += 1
         self._advance()
 
-    def _pass(self, turn: NodeRound) -> int:
-        """Pass a round; return which half holds what the node has now."""
+    def _run_round(self, turn: NodeRound) -> int:
+        """Run one round and return the index of the buffer that holds the node's new message."""
         node, late = turn.node, self.method.tells_late
         mixes = (turn.draw + 1) % self._period == 0
         if not late:
@@ -69,11 +73,11 @@ class ThreadRounds(NodePool):
         if late and mixes:
             self._send(node, side)
         if mixes or not late:
-            self._hear(node)
+            self._await_messages(node)
             self.mix(turn._replace(matrix=0 if mixes else 1))
             side = 1 - side
         ends = turn.number + 1 == self._turns
-        state = self._copied(node, side) if ends else None
+        state = self._copy_state(node, side) if ends else None
         with self.lock:
             self._raise_if_stopped(node)
             self._log_job(turn, NO_PARTNER, times, self.clock())
@@ -84,86 +88,81 @@ class ThreadRounds(NodePool):
         return side
 
     def _send(self, node: int, side: int) -> None:
-        """Tell the neighbours what a node has; it lies in that half."""
-        self._put(node, MESSAGE_READY)
+        """Notify the neighbors that the node's message is ready in buffer `side`."""
+        self._notify(node, MESSAGE_READY)
 
-    def _put(self, node: int, what: int) -> None:
-        """Put something into the neighbours' boxes."""
+    def _notify(self, node: int, notification: int) -> None:
+        """Put a notification into the queue of every neighbor."""
         for other in list(self._inboxes[node]):
-            self._inboxes[other][node].put(what)
+            self._inboxes[other][node].put(notification)
 
-    def _hear(self, node: int) -> None:
-        """Wait until all neighbours have told what they have, but for those that are gone."""
-        for other, box in list(self._inboxes[node].items()):
-            found = box.get()
+    def _await_messages(self, node: int) -> None:
+        """Wait for a message from every live neighbor."""
+        for other, inbox in list(self._inboxes[node].items()):
+            notification = inbox.get()
             self._raise_if_stopped(node)
-            if found == _GONE:
-                self._forget(node, other)
+            if notification == _NODE_FAILED:
+                self._remove_neighbor(node, other)
 
-    def _forget(self, node: int, other: int) -> None:
-        """Keep for oneself the weight that a neighbour had."""
+    def _remove_neighbor(self, node: int, other: int) -> None:
+        """Remove a failed neighbor, and add its mixing weight to the node's own."""
         del self._inboxes[node][other]
-        edges, there = self.network.edges, np.zeros(self.n_nodes, bool)
-        there[list(self._inboxes[node])] = True
-        stays = np.where(edges[:, 0] == node, there[edges[:, 1]], True)
-        stays &= np.where(edges[:, 1] == node, there[edges[:, 0]], True)
-        left = Network(self.n_nodes, edges[stays], self.network.weights[stays])
-        first, column, weights = network_csr(left)
+        edges, is_neighbor = self.network.edges, np.zeros(self.n_nodes, bool)
+        is_neighbor[list(self._inboxes[node])] = True
+        stays = np.where(edges[:, 0] == node, is_neighbor[edges[:, 1]], True)
+        stays &= np.where(edges[:, 1] == node, is_neighbor[edges[:, 0]], True)
+        remaining = Network(self.n_nodes, edges[stays], self.network.weights[stays])
+        first, column, weights = network_csr(remaining)
         plan, blocks = self._workspaces[node]
         blocks = blocks._replace(weights=weights.astype(self.task.dtype))
         self._workspaces[node] = plan._replace(first=first, column=column), blocks
 
     def _leave(self, node: int) -> None:
-        """See `NodePool`."""
-        self._put(node, _GONE)
+        self._notify(node, _NODE_FAILED)
         self._advance()
 
     def _wake(self) -> None:
-        """See `NodePool`."""
         for boxes in self._inboxes:
             for box in list(boxes.values()):
-                box.put(_OVER)
+                box.put(_RUN_ENDED)
 
-    def _copied(self, node: int, side: int) -> np.ndarray:
-        """Return what a node tells, and what it keeps."""
+    def _copy_state(self, node: int, side: int) -> np.ndarray:
+        """Return a copy of a node's message and private state."""
         return np.concatenate([self.blocks.messages[side, node], self.blocks.own[node]])
 
     def _advance(self) -> None:
-        """Take down how far all nodes have come, and forget what they had before."""
+        """Advance `n_steps` to the step that all live nodes have reached; drop older states."""
         with self.lock:
-            there = np.isinf(self._failed_at)
-            while not self._closed and (self._reached[there] > self.n_steps).all():
+            alive = np.isinf(self._failed_at)
+            while not self._closed and (self._reached[alive] > self.n_steps).all():
                 self._saved_states.pop(self.n_steps, None)
                 self.n_steps += 1
                 self._run_callback(self.on_step, self.n_steps - 1, self.clock())
-            if self.n_steps + 1 > self._last:
+            if self.n_steps + 1 > self._step_limit:
                 self._close()
 
     def _freeze(self) -> AbstractContextManager[Any]:
-        """See `NodePool`."""
         return self.lock
 
     def _states(self) -> list[np.ndarray | None]:
-        """See `NodePool`."""
         return self._saved_states[self.n_steps]
 
     def _build_record(self, rows: np.ndarray, end: float, why: str) -> GossipRecord:
-        """See `NodePool`."""
         n_rounds = max(self._draws.max(), rows["draw"].max(initial=0)) + 1
         lost = rows[rows["other"] == LOST]
-        known = np.full((4 if lost.size else 3, n_rounds, self.n_nodes), np.inf)
+        times = np.full((4 if lost.size else 3, n_rounds, self.n_nodes), np.inf)
         if lost.size:
-            known[0, lost["draw"], lost["node"]] = lost["started"]
-            known[3, lost["draw"], lost["node"]] = lost["done"]
+            times[0, lost["draw"], lost["node"]] = lost["started"]
+            times[3, lost["draw"], lost["node"]] = lost["done"]
         rows = rows[rows["other"] == NO_PARTNER]
-        known[:3, rows["draw"], rows["node"]] = rows["started"], rows["ended"], rows["done"]
+        times[:3, rows["draw"], rows["node"]] = rows["started"], rows["ended"], rows["done"]
         for node, draw in enumerate(self._draws.tolist()):
-            if np.isinf(known[0, draw, node]):
-                known[:2, draw, node] = self._in_flight[:, node]
-        done = np.where(np.isinf(known[2]) & (self._failed_at < np.inf), 0.0, known[2])
-        # A step is over once it is known whose it is.
+            if np.isinf(times[0, draw, node]):
+                times[:2, draw, node] = self._in_flight[:, node]
+        done = np.where(np.isinf(times[2]) & (self._failed_at < np.inf), 0.0, times[2])
+        # A step with a failed node ends only once the failure is known.
         done[lost["draw"], lost["node"]] = lost["done"]
         step_times = round_step_times(done, self._turns)[: self.n_steps]
         return record_rounds(
-            self.method, self.task.bound, self.network, known, step_times, end, why
+            self.method, self.task.bound, self.network, times, step_times, end, why
         )

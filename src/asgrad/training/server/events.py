@@ -1,7 +1,7 @@
-"""What the events of a live run mean to its ledger: told as they happen, and once more later.
+"""Apply training events to the server state and append them to the event log.
 
-Telling writes an event into the journal and carries it out. Retelling carries out what stands
-there, to write the trace, or to bring a server back to where a checkpoint was taken.
+`record_event` logs and applies an event as it happens. `reapply_events` applies a stored log,
+either to build the trace or to restore a server from a checkpoint.
 """
 
 from __future__ import annotations
@@ -17,7 +17,11 @@ from numba import typeof, types
 from asgrad.engine.simulation.capacity import lacks_capacity
 from asgrad.engine.simulation.jobs import find_job, unlink_job
 from asgrad.engine.simulation.membership import join_worker, lose_job, mark_offline
-from asgrad.engine.simulation.server_state import apply_decisions, dispatch_deferred, find_invalid_decision
+from asgrad.engine.simulation.server_state import (
+    apply_decisions,
+    dispatch_deferred,
+    find_invalid_decision,
+)
 from asgrad.engine.simulation.state_arrays import server_state_type
 from asgrad.engine.simulation.state_storage import StateStorage
 from asgrad.kernels import (
@@ -31,19 +35,26 @@ from asgrad.kernels import (
 )
 from asgrad.kernels.struct_ref import struct_ref_type
 from asgrad.methods.base import RULE, MethodInit
-from asgrad.training.event_log import EVENT_DTYPE, DECISION_DTYPE, EventKind, EventLog, LogPage, LogChunk
+from asgrad.training.event_log import (
+    DECISION_DTYPE,
+    EVENT_DTYPE,
+    EventKind,
+    EventLog,
+    LogChunk,
+    LogPage,
+)
 
 (
-    _BEGUN, _ARRIVED, _WITH_OTHERS, _ALL_TAKEN, _LOST, _LEFT, _JOINED, _STARTED, _RANG, _SENT,
-    _FORGOT,
+    _RUN_STARTED, _ARRIVED, _ARRIVED_IN_BATCH, _BATCH_ENDED, _LOST, _LEFT, _JOINED, _STARTED,
+    _TIMER_FIRED, _SENT, _ENCODER_RESET,
 ) = map(int, EventKind)  # fmt: skip
-# How a call ends.
+# Return codes of the kernels.
 DONE, STATE_FULL, LOG_FULL, OVERFLOW, MISMATCH, INVALID_DECISION = range(6)
-_ASK = -1
+_NEEDS_DECISION = -1
 
 
 class EventRecord(NamedTuple):
-    """One event."""
+    """One event, as passed to the compiled kernels."""
 
     kind: int
     worker: int
@@ -53,240 +64,249 @@ class EventRecord(NamedTuple):
 
 
 @inlined
-def _take(ledger, record, live, told):
-    """Do in the ledger what an event says; the decisions on an arrival stand in its `out`."""
-    counts, slots, now = ledger.counts, ledger.slots, told.time
+def _apply_event(server_state, record, live, entry):
+    """Apply an event to the server state. The method's decisions are in the state's `out`."""
+    counts, slots, now = server_state.counts, server_state.slots, entry.time
     counts[0]["n_acts"] = 0
-    if told.kind == _BEGUN:
-        apply_decisions(ledger, record, live, False, now)
-    elif told.kind == _RANG:
-        ledger.alarms[told.worker] = np.inf
+    if entry.kind == _RUN_STARTED:
+        apply_decisions(server_state, record, live, False, now)
+    elif entry.kind == _TIMER_FIRED:
+        server_state.alarms[entry.worker] = np.inf
         counts[0]["arriving"] = -1
-        apply_decisions(ledger, record, live, False, now)
-    elif told.kind in (_ARRIVED, _WITH_OTHERS):
+        apply_decisions(server_state, record, live, False, now)
+    elif entry.kind in (_ARRIVED, _ARRIVED_IN_BATCH):
         slot = counts[0]["arriving"]
-        unlink_job(ledger, told.worker, slot)
+        unlink_job(server_state, entry.worker, slot)
         slots[slot]["arrived"] = 1
         if record:
-            ledger.jobs.start_time[told.row] = told.start_time
-            ledger.log[counts[0]["arrived"]]["row"] = told.row
-            ledger.log[counts[0]["arrived"]]["time"] = now
+            server_state.jobs.start_time[entry.row] = entry.start_time
+            server_state.log[counts[0]["arrived"]]["row"] = entry.row
+            server_state.log[counts[0]["arrived"]]["time"] = now
         counts[0]["flying"] -= 1
         counts[0]["arrived"] += 1
-        apply_decisions(ledger, record, live, told.kind == _WITH_OTHERS, now)
-    elif told.kind == _ALL_TAKEN:
-        dispatch_deferred(ledger, record, live, now)
-    elif told.kind == _LOST:
-        if record and told.start_time <= now:
-            ledger.jobs.start_time[told.row] = told.start_time
-        lose_job(ledger, record, live, find_job(ledger, told.worker, told.row), now)
-    elif told.kind == _LEFT:
-        mark_offline(ledger, record, told.worker, now)
-    elif told.kind == _JOINED:
-        join_worker(ledger, record, live, told.worker, now)
-    elif told.kind == _STARTED and record:
-        ledger.jobs.start_time[told.row] = told.start_time
-    elif told.kind == _SENT and record and ledger.jobs.finish_time.size > 0:
-        ledger.jobs.finish_time[told.row] = told.start_time
+        apply_decisions(server_state, record, live, entry.kind == _ARRIVED_IN_BATCH, now)
+    elif entry.kind == _BATCH_ENDED:
+        dispatch_deferred(server_state, record, live, now)
+    elif entry.kind == _LOST:
+        if record and entry.start_time <= now:
+            server_state.jobs.start_time[entry.row] = entry.start_time
+        lose_job(server_state, record, live, find_job(server_state, entry.worker, entry.row), now)
+    elif entry.kind == _LEFT:
+        mark_offline(server_state, record, entry.worker, now)
+    elif entry.kind == _JOINED:
+        join_worker(server_state, record, live, entry.worker, now)
+    elif entry.kind == _STARTED and record:
+        server_state.jobs.start_time[entry.row] = entry.start_time
+    elif entry.kind == _SENT and record and server_state.jobs.finish_time.size > 0:
+        server_state.jobs.finish_time[entry.row] = entry.start_time
 
 
 @inlined
 def _is_arrival(kind):
-    """Say whether an event is the arrival of a gradient."""
-    return kind in (_ARRIVED, _WITH_OTHERS)
+    """Return True if `kind` is the arrival of a gradient."""
+    return kind in (_ARRIVED, _ARRIVED_IN_BATCH)
 
 
-_LEDGER = server_state_type()
-_TOLD = typeof(EventRecord(0, 0, 0, 0.0, 0.0))
-_PAGE = struct_ref_type(LogPage(np.zeros(1, EVENT_DTYPE), np.zeros(1, DECISION_DTYPE), np.zeros(2, np.int64)))
-_TELL = types.int64(_LEDGER, _PAGE, _TOLD)
+_STATE = server_state_type()
+_RECORD = typeof(EventRecord(0, 0, 0, 0.0, 0.0))
+_PAGE = struct_ref_type(
+    LogPage(np.zeros(1, EVENT_DTYPE), np.zeros(1, DECISION_DTYPE), np.zeros(2, np.int64))
+)
+_LOG_SIGNATURE = types.int64(_STATE, _PAGE, _RECORD)
 
 
-@compiled(_TELL)
-def _tell(ledger, page, told):
-    """Write an event and what was decided on it into the journal, and carry it out; or say why not.
+@compiled(_LOG_SIGNATURE)
+def _log_and_apply(server_state, page, entry):
+    """Log an event with its decisions and apply it. Return DONE or an error code.
 
-    Nothing is done where there is no room.
+    On an error, such as a full buffer, the event is neither logged nor applied.
     """
-    out, filled = ledger.out, page.filled
-    n_said = int(out[0, 0])
-    if n_said >= out.shape[0]:
+    out, filled = server_state.out, page.filled
+    n_decisions = int(out[0, 0])
+    if n_decisions >= out.shape[0]:
         return OVERFLOW
-    asked = told.kind in (_ARRIVED, _WITH_OTHERS, _RANG)
-    ledger.counts[0]["arriving"] = -1 if told.kind == _RANG else ledger.counts[0]["arriving"]
-    if asked and find_invalid_decision(ledger) > 0:
+    has_decisions = entry.kind in (_ARRIVED, _ARRIVED_IN_BATCH, _TIMER_FIRED)
+    server_state.counts[0]["arriving"] = (
+        -1 if entry.kind == _TIMER_FIRED else server_state.counts[0]["arriving"]
+    )
+    if has_decisions and find_invalid_decision(server_state) > 0:
         return INVALID_DECISION
-    if filled[0] + 1 > page.events.size or filled[1] + n_said > page.decisions.size:
+    if filled[0] + 1 > page.events.size or filled[1] + n_decisions > page.decisions.size:
         return LOG_FULL
-    if lacks_capacity(ledger, False, True):
+    if lacks_capacity(server_state, False, True):
         return STATE_FULL
     event = page.events[filled[0]]
-    event["kind"] = told.kind
-    event["worker"] = told.worker
-    event["row"] = told.row
-    event["time"] = told.time
-    event["start_time"] = told.start_time
-    event["n_said"] = n_said
-    for i in range(n_said):
-        said = page.decisions[filled[1] + i]
-        said["code"] = int(out[i + 1, 0])
-        said["target"] = int(out[i + 1, 1])
-        said["weight"] = out[i + 1, 2]
+    event["kind"] = entry.kind
+    event["worker"] = entry.worker
+    event["row"] = entry.row
+    event["time"] = entry.time
+    event["start_time"] = entry.start_time
+    event["n_said"] = n_decisions
+    for i in range(n_decisions):
+        decision = page.decisions[filled[1] + i]
+        decision["code"] = int(out[i + 1, 0])
+        decision["target"] = int(out[i + 1, 1])
+        decision["weight"] = out[i + 1, 2]
     filled[0] += 1
-    filled[1] += n_said
-    _take(ledger, False, True, told)
+    filled[1] += n_decisions
+    _apply_event(server_state, False, True, entry)
     return DONE
 
 
 @inlined
-def _find(ledger, page, decide):
-    """Find the job of the next event; return whether its method is to be asked, or what is wrong.
+def _locate_job(server_state, page, decide):
+    """Locate the job of the next event. Return _NEEDS_DECISION, DONE or MISMATCH.
 
-    `filled` counts the events, and what was said on them, that are done.
+    `page.filled` counts the events and decisions that have been applied so far.
     """
     event = page.events[page.filled[0]]
-    counts = ledger.counts
+    counts = server_state.counts
     counts[0]["pending"] = 1
     kind, worker = int(event["kind"]), int(event["worker"])
-    if kind != _BEGUN:
-        ledger.out[0, 0] = 0
+    if kind != _RUN_STARTED:
+        server_state.out[0, 0] = 0
     if _is_arrival(kind) or kind == _LOST:
         slot = -1
-        if 0 <= worker < ledger.workers.size:
-            slot = find_job(ledger, worker, event["row"])
+        if 0 <= worker < server_state.workers.size:
+            slot = find_job(server_state, worker, event["row"])
         if slot < 0:
             return MISMATCH
         counts[0]["arriving"] = slot
         if _is_arrival(kind) and decide:
-            return _ASK
-    most = ledger.alarms.size if kind == _RANG else ledger.workers.size
-    if kind < 0 or kind > _FORGOT or not 0 <= worker < most:
+            return _NEEDS_DECISION
+    limit = server_state.alarms.size if kind == _TIMER_FIRED else server_state.workers.size
+    if kind < 0 or kind > _ENCODER_RESET or not 0 <= worker < limit:
         return MISMATCH
-    return _ASK if kind == _RANG and decide else DONE
+    return _NEEDS_DECISION if kind == _TIMER_FIRED and decide else DONE
 
 
 @inlined
-def _repeat(ledger, page, decide, record, live):
-    """Carry out the next event; what was decided on it now must be what was said then."""
-    out, filled = ledger.out, page.filled
+def _reapply_event(server_state, page, decide, record, live):
+    """Apply the next logged event, checking that the method's decisions match the logged ones."""
+    out, filled = server_state.out, page.filled
     event = page.events[filled[0]]
-    n_said = int(event["n_said"])
-    if not decide and (_is_arrival(event["kind"]) or event["kind"] == _RANG):
-        out[0, 0] = n_said
-    if n_said != int(out[0, 0]) or n_said >= out.shape[0]:
+    n_decisions = int(event["n_said"])
+    if not decide and (_is_arrival(event["kind"]) or event["kind"] == _TIMER_FIRED):
+        out[0, 0] = n_decisions
+    if n_decisions != int(out[0, 0]) or n_decisions >= out.shape[0]:
         return MISMATCH
-    for i in range(n_said):
-        said = page.decisions[filled[1] + i]
+    for i in range(n_decisions):
+        decision = page.decisions[filled[1] + i]
         if not decide:
-            out[i + 1, 0] = said["code"]
-            out[i + 1, 1] = said["target"]
-            out[i + 1, 2] = said["weight"]
-        same = out[i + 1, 0] == said["code"] and out[i + 1, 1] == said["target"]
-        if not (same and out[i + 1, 2] == said["weight"]):
+            out[i + 1, 0] = decision["code"]
+            out[i + 1, 1] = decision["target"]
+            out[i + 1, 2] = decision["weight"]
+        same = out[i + 1, 0] == decision["code"] and out[i + 1, 1] == decision["target"]
+        if not (same and out[i + 1, 2] == decision["weight"]):
             return MISMATCH
-    if lacks_capacity(ledger, record, live):
+    if lacks_capacity(server_state, record, live):
         return STATE_FULL
-    told = EventRecord(
+    entry = EventRecord(
         int(event["kind"]), int(event["worker"]), event["row"], event["time"], event["start_time"]
     )
-    _take(ledger, record, live, told)
-    ledger.counts[0]["pending"] = 0
+    _apply_event(server_state, record, live, entry)
+    server_state.counts[0]["pending"] = 0
     filled[0] += 1
-    filled[1] += n_said
+    filled[1] += n_decisions
     return DONE
 
 
-_RETELL = types.int64(
+_REAPPLY_SIGNATURE = types.int64(
     KernelPointerType(RULE),
-    _LEDGER,
+    _STATE,
     types.int64[::1],  # the method's state
     _PAGE,
     *(types.boolean,) * 3,
 )
 
 
-@compiled(_RETELL)
-def _retell(rule, ledger, state, page, decide, record, live):
-    """Carry the events of a page out once more; with `decide`, the method is asked again."""
-    counts, slots, filled = ledger.counts, ledger.slots, page.filled
+@compiled(_REAPPLY_SIGNATURE)
+def _reapply_page(rule, server_state, state, page, decide, record, live):
+    """Apply the events of one page. With `decide`, call the method again for each decision."""
+    counts, slots, filled = server_state.counts, server_state.slots, page.filled
     while filled[0] < page.events.size:
         if counts[0]["pending"] == 0:
-            found = _find(ledger, page, decide)
-            if found == _ASK:
+            outcome = _locate_job(server_state, page, decide)
+            if outcome == _NEEDS_DECISION:
                 event = page.events[filled[0]]
-                ledger.out[0, 1] = event["time"]
-                ledger.out[0, 2] = event["time"] - event["start_time"]
+                server_state.out[0, 1] = event["time"]
+                server_state.out[0, 2] = event["time"] - event["start_time"]
                 worker, read_step = -1 - int(event["worker"]), -1
-                if event["kind"] != _RANG:
+                if event["kind"] != _TIMER_FIRED:
                     slot = counts[0]["arriving"]
                     worker, read_step = int(slots[slot]["worker"]), slots[slot]["read_step"]
-                rule(state, worker, read_step, counts[0]["steps"], ledger.out)
-            elif found != DONE:
-                return found
-        status = _repeat(ledger, page, decide, record, live)
+                rule(state, worker, read_step, counts[0]["steps"], server_state.out)
+            elif outcome != DONE:
+                return outcome
+        status = _reapply_event(server_state, page, decide, record, live)
         if status != DONE:
             return status
     return DONE
 
 
 @cache
-def _retell_in_python() -> Callable[..., int]:
-    """Return `_retell` as plain Python, for a method that is a plain Python class."""
+def _reapply_page_in_python() -> Callable[..., int]:
+    """Return `_reapply_page` as a Python function, for methods that are not compiled."""
     flag = types.boolean
     pieces = {
-        _find: types.int64(_LEDGER, _PAGE, flag),
-        _repeat: types.int64(_LEDGER, _PAGE, flag, flag, flag),
+        _locate_job: types.int64(_STATE, _PAGE, flag),
+        _reapply_event: types.int64(_STATE, _PAGE, flag, flag, flag),
     }
     names = {piece.py_func.__name__: entry_point(piece, kind) for piece, kind in pieces.items()}
-    return FunctionType(_retell.py_func.__code__, {**globals(), **names})
+    return FunctionType(_reapply_page.py_func.__code__, {**globals(), **names})
 
 
-def reapply_events(books: StateStorage, opening: MethodInit, parts: Iterable[LogChunk], *, decide: bool) -> bool:
-    """Carry out in new books what a journal tells; say whether all of it could happen so.
+def reapply_events(
+    storage: StateStorage, method_init: MethodInit, chunks: Iterable[LogChunk], *, decide: bool
+) -> bool:
+    """Apply a stored event log to a fresh server state. Return False if the log is inconsistent.
 
-    With `decide`, the method decides again, and must decide as it did; then the books are those of
-    a live run. Without, the books record the trace.
+    With `decide=True` the method decides again and must reproduce the logged decisions, which
+    restores the state of a running server. With `decide=False` the logged decisions are used, and
+    the state records the trace.
     """
-    rule: Any = opening.rule
+    rule: Any = method_init.rule
     if decide and not is_compiled(rule):
-        loop = _retell_in_python()
+        loop = _reapply_page_in_python()
     else:
-        loop, rule = entry_point(_retell), KernelPointer(rule, RULE) if decide else 0
-    for part in parts:
-        page = LogPage(*part.arrays(), np.zeros(2, np.int64))
+        loop, rule = entry_point(_reapply_page), KernelPointer(rule, RULE) if decide else 0
+    for chunk in chunks:
+        page = LogPage(*chunk.arrays(), np.zeros(2, np.int64))
         status = STATE_FULL
         while status == STATE_FULL:
-            status = loop(rule, books.state, opening.state, page, decide, books.record, decide)
+            status = loop(
+                rule, storage.state, method_init.state, page, decide, storage.record, decide
+            )
             if status == STATE_FULL:
-                books.grow()
+                storage.grow()
                 if decide:
-                    books.grow_actions()
+                    storage.grow_actions()
         if status != DONE:
             return False
     return True
 
 
-def record_event(books: StateStorage, journal: EventLog, told: EventRecord) -> int:
-    """Tell a live run's books and journal of an event; return DONE, OVERFLOW or WRONG."""
+def record_event(storage: StateStorage, event_log: EventLog, entry: EventRecord) -> int:
+    """Log and apply an event, growing buffers as needed. Return DONE or an error code."""
     status = STATE_FULL
     call = get_recorder()
     while status in (STATE_FULL, LOG_FULL):
-        status = call(books.laid_out(books.state), journal.page, told)
+        status = call(storage.laid_out(storage.state), event_log.page, entry)
         if status == STATE_FULL:
-            books.grow()
-            books.grow_actions()
+            storage.grow()
+            storage.grow_actions()
         elif status == LOG_FULL:
-            journal.new_page(int(books.state.out[0, 0]))
+            event_log.new_page(int(storage.state.out[0, 0]))
     return status
 
 
 @cache
 def get_recorder() -> Callable[..., int]:
-    """Return the entry point of `_run_callback`, compiled or loaded when it is first asked for."""
-    return entry_point(_tell)
+    """Return the compiled entry point of `_log_and_apply`, compiling or loading it on first use."""
+    return entry_point(_log_and_apply)
 
 
 def compile_event_kernels() -> None:
-    """Have what a live run needs of this compiled now, or loaded."""
+    """Compile or load the kernels of this module ahead of a run."""
     get_recorder()
-    precompile(_retell)
+    precompile(_reapply_page)

@@ -1,6 +1,7 @@
-"""The numbers of a live run: the model's versions, and the steps from one to the next.
+"""Model versions and update steps of the parameter server.
 
-A step is the walk of `replay`, compiled once for both, over a plan that grows with the run.
+A step runs the compiled loop of `replay` on a plan that grows during the run. Training and replay
+therefore agree bit for bit by construction.
 """
 
 from __future__ import annotations
@@ -14,14 +15,19 @@ from typing import Any
 import numpy as np
 
 from asgrad._utils.system import check_memory
-from asgrad.engine.replay.buffers import estimate_buffer_bytes, sums_by_version, describe_buffers, allocate_buffers
+from asgrad.engine.replay.buffers import (
+    allocate_buffers,
+    describe_buffers,
+    estimate_buffer_bytes,
+    sums_by_version,
+)
 from asgrad.engine.replay.loop import (
     N_CURSORS,
     PAUSE,
     STEP,
     bind_calls,
-    make_calls,
     compile_replay_loop,
+    make_calls,
     read_delivered_gradient,
 )
 from asgrad.engine.replay.plan import Plan
@@ -34,51 +40,54 @@ from asgrad.training.snapshot import Snapshot
 from asgrad.training.workers.base import Job
 
 ARITHMETIC_VERSION = 4
-"""Raised whenever the same trace and problem give other bits than before, from whatever change."""
+"""Increment this whenever a change makes the same trace and problem give different bits."""
 _MEMORY = ("table", "table_sum", "table_weights", "correction_memory", "optimizer_memory")
-"""What steps change in place: of the table the entries that they name, of all else everything."""
+"""Buffers that steps modify in place: single entries of the table, and all of the others."""
 _BY_STEP = ("first_row", "slot", "n_used", "moment")
 _STEPS_AHEAD = 1 << 16
-_FEW = 1 << 13  # numbers, to copy which takes less time than to lay out other blocks
+_COPY_THRESHOLD = 1 << 13  # below this many values, copying is faster than rebinding the buffers
 _NO_INDICES = np.zeros(1, np.int32)
 _NO_LAYOUT = np.zeros(1, np.int64)
 
 
 @dataclass
-class _Sum:
-    """Gradients that have been added up, since their factor will be the same."""
+class _GradientSum:
+    """A running sum of gradients that will share one stepsize factor."""
 
     numbers: np.ndarray
-    """float of shape (dim, 1)."""
+    """The sum, of shape (dim, 1)."""
     read_step: int
-    """The oldest model at which one of them was taken."""
+    """The oldest model version at which one of the gradients was computed."""
 
 
 class ModelUpdater:
-    """Model versions, kept as long as a job may read them, and the arithmetic of the steps.
+    """Computes the server's steps and keeps each model version for as long as a job may read it.
 
     Parameters
     ----------
     problem : Problem
+        The objective.
     parts : Parts
-        Of the recipe.
-    opening : Opening
-        Of the method: how many workers begin, and how large its table is.
-    x0 : numpy.ndarray, shape (dim,)
+        The recipe's stepsize rule, optimizer, correction and other parts.
+    method_init : MethodInit
+        Gives the number of initial jobs and the size of the method's gradient table.
+    x0 : numpy.ndarray of shape (dim,)
+        Initial model.
     gamma : float
-        The stepsize γ.
+        Stepsize γ.
     dtype : str
+        Floating-point type of the model.
     run : mapping
-        What the parts may take from the run.
+        Run constants that the parts may use, such as the concurrency.
     key : int
-        Of the stream from which chance follows where directions are encoded.
+        Key of the random stream used to encode the update direction.
     """
 
     def __init__(
         self,
         problem: Problem,
         parts: Parts,
-        opening: MethodInit,
+        method_init: MethodInit,
         x0: np.ndarray,
         gamma: float,
         dtype: str,
@@ -86,47 +95,49 @@ class ModelUpdater:
         key: int = 0,
     ):
         self.n_steps = 0
-        # Both have done their work where a gradient comes from.
+        # The workers have already applied the encoder and the local steps.
         encoder, parts = parts.encoder, replace(parts, encoder=None, work=None)
         calls = make_calls(read_delivered_gradient, parts)
-        self._walk = compile_replay_loop(dtype)
+        self._replay_loop = compile_replay_loop(dtype)
         self._rules = make_kernel_parameters(parts, run, problem)
         n_scratch = 0
-        if encoder is not None and encoder.twice:  # it is called for directions, too
+        if encoder is not None and encoder.twice:  # the server also encodes the update direction
             calls = calls._replace(encoder=type(encoder).kernel)
             numbers = encoder.numbers(encoder.parameters())
             self._rules = self._rules._replace(encoder=numbers, twice=True)
             n_scratch = encoder.n_scratch(problem.dim)
         self._calls, self._key = LayoutCache()(bind_calls(calls, dtype)), key
         self._laid_out = LayoutCache(), LayoutCache(), LayoutCache()
-        n_slots, lane = opening.workers.size + 2, np.array([gamma])
+        n_slots, lane = method_init.workers.size + 2, np.array([gamma])
         check_memory(
             "train",
-            describe_buffers(problem, parts, n_slots, opening.n_entries),
-            estimate_buffer_bytes(problem, parts, 1, dtype, n_slots, opening.n_entries),
-            "take fewer workers, or a recipe that remembers less",
+            describe_buffers(problem, parts, n_slots, method_init.n_entries),
+            estimate_buffer_bytes(problem, parts, 1, dtype, n_slots, method_init.n_entries),
+            "use fewer workers or a recipe with less state",
         )
-        # Twice as many: some may be held by a snapshot alone. What is never used takes no memory.
+        # Double the slots, because snapshots also hold versions. Untouched pages cost no memory.
         self._blocks = allocate_buffers(
-            problem, parts, lane, np.dtype(dtype), 2 * n_slots, opening.n_entries
+            problem, parts, lane, np.dtype(dtype), 2 * n_slots, method_init.n_entries
         )._replace(encoder_scratch=np.zeros(n_scratch, np.int64))
         self._free = list(range(self._blocks.models.shape[0]))
         self._readers = {0: 1}
         self._snapshots: list[Snapshot] = []
-        """Those that another thread is still copying; they hold the versions in them."""
+        """Snapshots that another thread is still copying. They hold their model versions."""
         self._plan = _empty_plan(1024, 64)
         self._n_rows = 0
         self._gradients: list[np.ndarray] = []
         self._n_used = 0
-        """How many gradients steps have used, the coming one included."""
+        """Number of gradients used so far, including those of the next step."""
         self.sums = parts.correction is None
-        """Whether gradients that wait for a step are added up as they come: all of an entry, or,
-        where their factor will depend on the delay, those of one model that come one after the
-        other (`walk._gather`)."""
+        """Whether gradients that wait for a step are summed on arrival.
+
+        There is one sum per table entry. If the stepsize depends on the delay, there is one per
+        sequence of consecutive gradients from the same model version, as in the replay loop.
+        """
         self._by_model = sums_by_version(parts)
-        self._waiting: dict[int, list[_Sum]] = {}
-        """By table entry; at −1 for the coming step alone."""
-        self._only_read = self.sums and not self._by_model and opening.n_entries == 0
+        self._waiting: dict[int, list[_GradientSum]] = {}
+        """Pending sums by table entry. Key −1 holds those used only by the next step."""
+        self._only_read = self.sums and not self._by_model and method_init.n_entries == 0
         self._cursor = np.zeros(N_CURSORS, np.int64)
         self._cursor[PAUSE] = 1
         self._no_values = np.zeros(0, dtype)
@@ -135,16 +146,16 @@ class ModelUpdater:
         self._blocks.models[slot, :, 0] = x0
 
     def model(self, step: int) -> np.ndarray:
-        """Return x_step, of shape (dim, 1); a view that stays valid while the step is held."""
+        """Return a view of x_step, of shape (dim, 1), valid while the version is held."""
         block: np.ndarray = self._blocks.models[self._plan.slot[step]]
         return block
 
     def hold(self, step: int) -> None:
-        """Keep x_step for one more reader. The newest version is kept without readers too."""
+        """Add a reader of x_step. The newest version is kept even without readers."""
         self._readers[step] += 1
 
     def release(self, step: int) -> None:
-        """Note that one reader less needs x_step."""
+        """Remove a reader of x_step, and free the version if that was the last one."""
         self._readers[step] -= 1
         if self._readers[step] == 0:
             del self._readers[step]
@@ -159,9 +170,9 @@ class ModelUpdater:
         read_step: int = 0,
         gradient: np.ndarray | None = None,
     ) -> None:
-        """Write a row of the coming step, as `Plan` describes it.
+        """Append a row to the plan of the next step; see `Plan` for the fields.
 
-        `gradient`, of shape (dim, 1), is None where its entry has it already.
+        `gradient` has shape (dim, 1), or is None if the table entry already contains it.
         """
         row = self._n_rows
         if row >= self._plan.entry.size:
@@ -176,45 +187,45 @@ class ModelUpdater:
         self._n_rows = row + 1
 
     def apply(self, job: Job, weight: float) -> None:
-        """Add a gradient, with its weight, to those that wait for the coming step."""
+        """Add a job's weighted gradient to the sum for the next step."""
         if self.sums:
             self._add(-1, job, weight)
 
     def keep(self, job: Job, entry: int, used: bool) -> None:
-        """Add a gradient to those that wait in a table entry for the first step that uses it.
+        """Add a job's gradient to the pending sum of a table entry.
 
-        Where a step has `used` others of the entry, and factors are all 1, each is kept by itself:
-        it is added to their sum then, one after the other, as in a replay.
+        If a step has already `used` the entry and all stepsize factors are 1, the gradient stays
+        separate. It is added to the entry later, in the same order as in a replay.
         """
         if self.sums and (self._by_model or not used):
             self._add(entry, job, 1.0)
 
     def clear(self, entry: int) -> None:
-        """Forget the gradients that wait in a table entry."""
+        """Discard the pending gradients of a table entry."""
         self._waiting.pop(entry, None)
 
     def use(self, job: Job, entry: int, weight: float, keeps: int) -> None:
-        """Write the row of a gradient that enters the coming step for the first time.
+        """Append the row of a gradient that the next step uses for the first time.
 
-        The first of those that were added up stands for all.
+        For summed gradients, the first job adds the rows of the entire sum.
         """
         self._n_used += job.work
         if job.gradient is not None:
             self.add_row(entry, weight, keeps, job.worker, job.read_step, job.gradient)
             return
-        weight = 1.0 if entry < 0 else weight  # a single gradient has its weight already
+        weight = 1.0 if entry < 0 else weight  # the weight was applied when it was summed
         for total in self._waiting.pop(entry, []):
             self.add_row(entry, weight, keeps, job.worker, total.read_step, total.numbers)
 
     def _add(self, entry: int, job: Job, weight: float) -> None:
-        """Add a gradient to a sum, in the order and with the rounding of a replay."""
+        """Add a gradient to a pending sum, with the same order and rounding as a replay."""
         assert job.gradient is not None
         g, sums = job.gradient, self._waiting.setdefault(entry, [])
         job.gradient = None
         if weight != 1.0:
             g = g * g.dtype.type(weight)
         if not sums or (self._by_model and sums[-1].read_step != job.read_step):
-            sums.append(_Sum(g, job.read_step))
+            sums.append(_GradientSum(g, job.read_step))
             return
         total = sums[-1]
         if not total.numbers.flags.writeable:
@@ -223,63 +234,63 @@ class ModelUpdater:
         total.read_step = min(total.read_step, job.read_step)
 
     def step(self, now: float = 0.0) -> None:
-        """Take the step whose rows have been written, at the moment `now`."""
+        """Take the step described by the appended rows, at time `now`."""
         if self._snapshots:
-            self._spare_snapshots()
+            self._protect_snapshots()
         step = self.n_steps
         if step + 2 > self._plan.slot.size:
             self._resize(step + 2 + min(step, _STEPS_AHEAD), self._plan.entry.size)
         if not self._free:
             self._grow_models()
-        # Last readers may leave with this step: their slots are free only after it.
+        # The old version may lose its last reader in this step, but is freed only afterwards.
         self._plan.slot[step + 1] = self._free.pop()
         self._plan.moment[step] = now
         self._plan.n_used[step + 1] = self._n_used
-        self._walk_one_step()
+        self._compute_step()
         self.n_steps = step + 1
         self._readers[step + 1] = 1
         self.release(step)
 
     def snapshot(self, gradients: list[np.ndarray]) -> Snapshot:
-        """Return all that `restore` needs, and `gradients` that wait, for another thread."""
+        """Return a snapshot of everything `restore` needs, including the pending `gradients`."""
         sums = [(entry, total) for entry, totals in self._waiting.items() for total in totals]
         waiting = [total.numbers for _, total in sums]
         for array in (*waiting, *gradients):
-            array.flags.writeable = False  # it is copied before anything is added to it
-        none = np.zeros((0, *self._blocks.gradient.shape), self._blocks.gradient.dtype)
+            array.flags.writeable = False  # copy on write
+        empty = np.zeros((0, *self._blocks.gradient.shape), self._blocks.gradient.dtype)
         changing = {name: getattr(self._blocks, name) for name in _MEMORY}
         held_by_snapshots = Counter(step for other in self._snapshots for step in other.steps)
         steps = sorted(s for s, n in self._readers.items() if n > held_by_snapshots[s])
-        kept = {
-            "gradients": gradients or none,
+        frozen = {
+            "gradients": gradients or empty,
             "sum_entries": np.array([entry for entry, _ in sums], np.int64),
             "sum_steps": np.array([total.read_step for _, total in sums], np.int64),
-            "sums": waiting or none,
+            "sums": waiting or empty,
             "model_steps": np.array(steps, np.int64),
             "n_used": np.array([self._n_used], np.int64),
         }
-        return self._snapshot_of(steps, kept, changing)
+        return self._make_snapshot(steps, frozen, changing)
 
     def snapshot_of_model(self) -> Snapshot:
-        """Return the newest model, likewise: the only one of `models`."""
-        return self._snapshot_of([self.n_steps], {}, {})
+        """Return a snapshot whose `models` entry holds only the current model."""
+        return self._make_snapshot([self.n_steps], {}, {})
 
-    def _snapshot_of(
+    def _make_snapshot(
         self,
         steps: list[int],
-        kept: dict[str, np.ndarray | list[np.ndarray]],
+        frozen: dict[str, np.ndarray | list[np.ndarray]],
         changing: dict[str, np.ndarray],
     ) -> Snapshot:
-        """Return a snapshot that holds these versions until it has ended."""
+        """Return a snapshot that holds the given model versions until it is released."""
         for step in steps:
             self.hold(step)
         models = [self.model(step) for step in steps]
-        self._snapshots.append(Snapshot({**kept, "models": models}, changing, steps))
+        self._snapshots.append(Snapshot({**frozen, "models": models}, changing, steps))
         return self._snapshots[-1]
 
-    def _spare_snapshots(self) -> None:
-        """Let go of what has been copied; have copied before what the coming step changes."""
-        for snapshot in [each for each in self._snapshots if each.released]:
+    def _protect_snapshots(self) -> None:
+        """Drop finished snapshots, and let the others copy what the next step will modify."""
+        for snapshot in [candidate for candidate in self._snapshots if candidate.released]:
             self._snapshots.remove(snapshot)
             for step in snapshot.steps:
                 self.release(step)
@@ -291,19 +302,21 @@ class ModelUpdater:
                 snapshot.save(name)
 
     def restore(self, arrays: dict[str, np.ndarray], n_steps: int, readers: dict[int, int]) -> None:
-        """Read the numbers as they were after `n_steps`.
+        """Restore the model versions and optimizer state after `n_steps` steps.
 
         Parameters
         ----------
-        arrays : dict
+        arrays : dict of str to numpy.ndarray
+            The arrays of a snapshot.
         n_steps : int
+            Number of steps taken before the snapshot.
         readers : dict of int to int
-            How many readers each version has that is kept; the newest has one more.
+            Number of readers of each stored version, plus one for the newest.
 
         Raises
         ------
         ValueError
-            If other versions are stored than have readers.
+            If the stored versions are not exactly those with readers.
         """
         steps = arrays["model_steps"].tolist()
         if steps != sorted(readers):
@@ -323,48 +336,54 @@ class ModelUpdater:
         columns = (arrays["sum_entries"].tolist(), arrays["sum_steps"].tolist(), arrays["sums"])
         self._waiting = {}
         for entry, read_step, total in zip(*columns, strict=True):
-            self._waiting.setdefault(entry, []).append(_Sum(total.copy(), read_step))
+            self._waiting.setdefault(entry, []).append(_GradientSum(total.copy(), read_step))
         for name in _MEMORY:
             block = getattr(self._blocks, name)
-            if block.size:  # what a run remembers nothing in, its checkpoint need not name
+            if block.size:  # a checkpoint may omit buffers that the recipe does not use
                 block[:] = arrays[name]
 
-    def _walk_one_step(self) -> None:
-        """Let the walk compute the next version."""
+    def _compute_step(self) -> None:
+        """Compute the next model version with the replay loop."""
         plan, values, (as_plan, as_rules, as_blocks) = self._plan, self._no_values, self._laid_out
         step, gradients = self.n_steps, self._gradients
         blocks: Any = as_blocks(self._blocks)
         plan.first_row[step], plan.first_row[step + 1] = 0, self._n_rows
         if len(gradients) != 1:
             values = np.concatenate(gradients).reshape(-1) if gradients else values
-        elif gradients[0].size > _FEW and plan.entry[0] < 0 and self._may_stand(gradients[0]):
+        elif (
+            gradients[0].size > _COPY_THRESHOLD
+            and plan.entry[0] < 0
+            and self._can_skip_copy(gradients[0])
+        ):
             blocks, plan.draw[0] = self._blocks._replace(direction=gradients[0]), -1
         else:
-            values = gradients[0].ravel()  # it is only read
+            values = gradients[0].ravel()  # read only, so no copy is needed
         data, rules = Packed(values, _NO_INDICES, _NO_LAYOUT), as_rules(self._rules)
         self._cursor[STEP] = step
-        self._walk(self._calls, data, self._key, as_plan(plan), rules, blocks, self._cursor)
+        self._replay_loop(self._calls, data, self._key, as_plan(plan), rules, blocks, self._cursor)
         self._n_rows = 0
         self._gradients = []
 
-    def _may_stand(self, gradient: np.ndarray) -> bool:
-        """Say whether a gradient may stand as the direction itself, without a copy.
+    def _can_skip_copy(self, gradient: np.ndarray) -> bool:
+        """Return True if the gradient can serve as the direction buffer without a copy.
 
-        One that is read-only (Ray's object store) may if nothing will be written to it.
+        A read-only gradient (from Ray's object store) can only if the step does not write to it.
         """
         return gradient.flags.writeable or (self._only_read and self._plan.weight[0] == 1.0)
 
     def _resize(self, n_steps: int, n_rows: int) -> None:
-        """Make room in the plan. Of the past only the steps that are held come along: memory that
-        nobody writes to costs nothing, so that a run needs none for its length."""
+        """Grow the plan, copying only the per-step entries of versions that are still held.
+
+        Untouched pages cost no memory, so memory use does not grow with the length of the run.
+        """
         grown, held = _empty_plan(n_steps, n_rows), list(self._readers)
         for name, old, new in zip(Plan._fields, self._plan, grown, strict=True):
-            kept = held if name in _BY_STEP else slice(old.size)
-            new[kept] = old[kept]
+            copied = held if name in _BY_STEP else slice(old.size)
+            new[copied] = old[copied]
         self._plan = grown
 
     def _grow_models(self) -> None:
-        """Make room for more model versions; views that workers hold stay valid."""
+        """Double the number of model slots. Views held by workers stay valid."""
         old = self._blocks.models
         grown = np.empty((2 * old.shape[0], *old.shape[1:]), old.dtype)
         grown[: old.shape[0]] = old
@@ -373,10 +392,10 @@ class ModelUpdater:
 
 
 def _empty_plan(n_steps: int, n_rows: int) -> Plan:
-    """Return an empty plan with room for so many steps, and rows within one step."""
+    """Return an empty plan with capacity for `n_steps` steps and `n_rows` rows per step."""
     row: dict[str, np.ndarray] = {name: np.zeros(n_rows, np.int64) for name in Plan._fields}
     row["weight"] = np.zeros(n_rows)
-    for name in _BY_STEP:  # from the system itself: np.zeros may write to all of it
+    for name in _BY_STEP:  # use mmap, because np.zeros may touch every page
         pages = mmap.mmap(-1, 8 * n_steps)
         row[name] = np.frombuffer(pages, np.float64 if name == "moment" else np.int64)
     row["evaluated"] = np.zeros(0, np.int64)

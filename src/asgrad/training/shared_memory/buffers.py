@@ -1,4 +1,4 @@
-"""The arrays that the threads of a run share, and those that each has for itself."""
+"""Shared and thread-local buffers of shared-memory training."""
 
 from __future__ import annotations
 
@@ -13,10 +13,12 @@ from asgrad.memory.constants import GROUPS, N_SETTINGS, NEVER
 from asgrad.problems.base import N_TOLD
 
 LINE = 16
-"""Numbers between two cells that different threads write: two cache lines, which come together."""
+"""Spacing, in int64 values, of cells that different threads write: two cache lines, fetched as a
+pair.
+"""
 _ALIGNED = 64  # bytes
 LOG_ROWS = 1 << 14
-"""Jobs after which a thread hands in its log."""
+"""Capacity of a thread's log buffer, in jobs."""
 JOB_DTYPE = np.dtype(
     [
         ("read_step", np.int64),
@@ -28,172 +30,184 @@ JOB_DTYPE = np.dtype(
         ("length", np.float64),
     ]
 )
-"""A row of a log: the step that the job read, and the one that it made, or what became of it; how
-often it tried in vain; the clock's nanoseconds at its end; ‖x_now − view‖² where that was measured,
-else NaN; ‖g‖²."""
-_MEASURED_FROM = 5  # of these columns
+"""One row of a thread's job log.
 
-# cells: counters, and what is published, each on lines of its own
+`step` is the step that applied the gradient, or a negative status. `retries` counts failed swaps,
+and `end` is the end time in nanoseconds. `view` is ‖x_now − view‖², or NaN if it was not measured,
+and `length` is ‖g‖².
+"""
+_MEASURED_FROM = 5  # index of the first float field
+
+# Indices into `cells`: counters and the published model, each on its own cache lines.
 STEP, STOP, ARRIVED, NONFINITE_JOBS, PUBLISHED, AVERAGING, RESERVED_STEPS, LOCK, N_CELLS = (
     i * LINE for i in range(9)
 )
 SLOT_BITS = 16
-"""Of what stands in PUBLISHED those that say the place; 47 are left for the step."""
-# In the cell STOP: why threads begin no other job.
+"""Low bits of the PUBLISHED cell that hold the slot, which leaves 47 for the step."""
+# Values of the STOP cell: the reason why threads start no further job.
 FINISHED, PAUSED = 1, 2
-# cursor: who a thread is, where its job stands, and the block of coordinates that it owns
+# Indices into `cursor`: the thread, the progress of its job and its block of coordinates.
 WORKER, DRAW, LOGGED, VIEW_SLOT, READ_STEP, WRITTEN, MEASURED, BLOCK_START, BLOCK_END = range(9)
 MODEL_SLOT, GROUP_READ_STEP = 9, 10
-DRAW_LIMIT, MAX_DELAY = 11, 12  # the draw before which it waits for the others; its longest delay so far
-# and of a thread with a copy of its own, see `downpour`: steps that it may still make, and has made
-# since it read the model; numbers that it has written since; up to where its log knows its steps,
-# and where the job stands whose view it has noted
+DRAW_LIMIT, MAX_DELAY = 11, 12  # for `balanced`; the thread's longest delay so far
+# Downpour only: reserved steps left; steps and values written since the last exchange; log rows
+# that have step numbers; the row whose view is being measured.
 STEPS_LEFT, LOCAL_STEPS, WRITTEN_SINCE_EXCHANGE, NUMBERED_ROWS, MEASURED_ROW = range(13, 18)
-# the threads with which it shares its rows: the first, and how many, see `groups.owner_of`
+# The threads that share their data shards; see `groups.select_shard`.
 GROUP_START, GROUP_SIZE, N_CURSORS = range(18, 21)
 NOTHING_READ = -1
-# In a log, in the place of the step that a gradient made, where it made none.
+# Values of the log's `step` field for gradients that were not applied.
 DROPPED, NONFINITE, IN_FLIGHT = -1, -2, -3
 
 
-_NOTHING = np.zeros(1)
+_NO_PARAMETERS = np.zeros(1)
 
 
 class SharedBuffers(NamedTuple):
-    """What all threads read and write."""
+    """The buffers that all threads read and write."""
 
     models: np.ndarray
-    """float of shape (n_places, dim and a little more, 1): each vector begins with a cache line, as
-    PyTorch's own tensors do, whose bits may depend on that. Leashed-SGD publishes one after the
-    other; else the model stands in the first place, and behind it what each thread has read."""
+    """Model slots, float of shape (n_slots, padded dim, 1).
+
+    Each slot starts on a cache line, like a PyTorch tensor, because results can depend on
+    alignment. Leashed-SGD publishes slots in turn. The other schemes keep the model in slot 0,
+    followed by the threads' views.
+    """
     dim: int
     residuals: np.ndarray
-    """float of shape (n_threads, dim, 1), by which x̃ is followed, see `auxiliary`; without an
-    encoder of no thread."""
+    """Encoder residuals for `virtual_iterate`, float of shape (n_threads or 0, dim, 1)."""
     references: np.ndarray
-    """int64 of shape (n_places · LINE,): how many hold each place; it is free at 0."""
+    """Reference count of each slot, int64 of shape (n_slots · LINE,). A slot is free at 0."""
     cells: np.ndarray
-    """int64."""
+    """Global counters, flags and the lock, as int64."""
     counts: np.ndarray
-    """int64 of shape (n_groups · LINE,): how many steps each group has made, and behind it at how
-    many its copy was last averaged."""
+    """Each group's step count, now and at its last averaging; int64 of shape (n_groups · LINE,)."""
     settings: np.ndarray
-    """int64; nobody changes them."""
+    """Read-only int64 options, indexed by `memory.constants`."""
     stepsize: np.ndarray
-    """float of shape (1,): γ."""
+    """Stepsize γ, float of shape (1,)."""
     rule: np.ndarray
-    """float64: what the stepsize rule reads."""
+    """Parameters of the stepsize rule, as float64."""
     encoder: np.ndarray
-    """float64: what the encoder reads."""
+    """Parameters of the encoder, as float64."""
     reach: float
-    """See `Encoder.reach`."""
+    """Factor by which the encoder scales a gradient's total effect on the model."""
 
 
 class ThreadBuffers(NamedTuple):
-    """What one thread has for itself."""
+    """The buffers that belong to one thread."""
 
     gradient: np.ndarray
-    """float of shape (dim, 1)."""
+    """The current gradient, float of shape (dim, 1)."""
     scale: np.ndarray
-    """float of shape (1,): the factor of the stepsize rule."""
+    """The stepsize rule's factor for the current gradient, float of shape (1,)."""
     scratch: np.ndarray
     picks: np.ndarray
     cursor: np.ndarray
-    """int64."""
+    """The thread's int64 counters, indexed by the constants of this module."""
     touched: np.ndarray
-    """int64: where a sparse gradient stands, see `problems.base.sparse_type`."""
+    """Positions of a sparse gradient's nonzeros, as int64; see `problems.base.sparse_type`."""
     memory: np.ndarray
-    """What the encoder remembers, float of shape (n_blocks, dim, 1)."""
+    """Encoder state, float of shape (n_blocks, dim, 1)."""
     previous_memory: np.ndarray
-    """What it did before the job: a gradient may be dropped in the end, or come too late."""
+    """Encoder state before the job, restored if the gradient is dropped or arrives too late."""
     encoder_scratch: np.ndarray
     computed: np.ndarray
-    """The gradient before it was encoded, float of shape (dim, 1); without an encoder `gradient`
-    itself."""
+    """The gradient before encoding, of shape (dim, 1). Without an encoder it aliases `gradient`."""
     residuals: np.ndarray
-    """Its part of `SharedBuffers.residuals`; of a thread with a copy of its own, until it brings it."""
+    """The thread's part of the shared residuals. Downpour uses a copy, published at each exchange.
+    """
     log: np.ndarray
-    """int64 of shape (LOG_ROWS, 7), a row a job: the numbers of `JOB_DTYPE`."""
+    """The job log as int64 of shape (LOG_ROWS, 7); see `JOB_DTYPE`."""
     distances: np.ndarray
-    """float64 of shape (LOG_ROWS, 2): the last two of them."""
+    """A float64 view of the log's last two columns."""
     sums: np.ndarray
-    """Working space for them."""
+    """Scratch buffer for sums of squares."""
 
 
 def make_shared_buffers(
-    n_places: int,
+    n_slots: int,
     x: np.ndarray,
     settings: dict[int, int],
     stepsize: float,
-    rule: np.ndarray = _NOTHING,
-    encoder: np.ndarray = _NOTHING,
+    rule: np.ndarray = _NO_PARAMETERS,
+    encoder: np.ndarray = _NO_PARAMETERS,
     n_encoding: int = 0,
     reach: float = 1.0,
 ) -> SharedBuffers:
-    """Return what the threads of a run share, with the model `x`, of shape (dim,), in the first
-    place, published. `n_encoding` threads have an encoder."""
-    models = aligned_zeros((n_places, x.size + -x.size % (_ALIGNED // x.itemsize), 1), x.dtype)
-    kept_back = np.zeros((n_encoding, x.size, 1), x.dtype)
-    references = aligned_zeros(n_places * LINE, np.int64)
+    """Allocate the shared buffers, with the model `x` of shape (dim,) published in slot 0.
+
+    `n_encoding` is the number of threads that need a residual. See `SharedBuffers` for the rest.
+    """
+    models = aligned_zeros((n_slots, x.size + -x.size % (_ALIGNED // x.itemsize), 1), x.dtype)
+    residuals = np.zeros((n_encoding, x.size, 1), x.dtype)
+    references = aligned_zeros(n_slots * LINE, np.int64)
     references[0] = 1
     cells = aligned_zeros(N_CELLS + MUTEX_WORDS, np.int64)
-    chosen = np.zeros(N_SETTINGS, np.int64)
-    chosen[GROUPS] = 1
-    for which, value in settings.items():
-        chosen[which] = value
-    models[: chosen[GROUPS], : x.size, 0] = x
-    counts = aligned_zeros(int(chosen[GROUPS]) * LINE, np.int64)
+    options = np.zeros(N_SETTINGS, np.int64)
+    options[GROUPS] = 1
+    for index, value in settings.items():
+        options[index] = value
+    models[: options[GROUPS], : x.size, 0] = x
+    counts = aligned_zeros(int(options[GROUPS]) * LINE, np.int64)
     gamma = np.array([stepsize], x.dtype)
     return SharedBuffers(
-        models, x.size, kept_back, references, cells, counts, chosen, gamma, rule, encoder, reach
+        models, x.size, residuals, references, cells, counts, options, gamma, rule, encoder, reach
     )
 
 
 def make_thread_buffers(
     worker: int,
-    places: tuple[int, int],
+    slots: tuple[int, int],
     block: tuple[int, int],
     dim: int,
     dtype: Any,
     buffers: tuple[Any, Any],
     encoder: Encoder | None = None,
-    kept_back: np.ndarray | None = None,
+    residuals: np.ndarray | None = None,
 ) -> ThreadBuffers:
-    """Return what a thread has for itself.
+    """Allocate the buffers of thread `worker`.
 
-    `places` are those of the model that it changes and of its copies of that; it owns the
-    coordinates of `block`, from the first to before the last.
+    `slots` gives the slot that the thread updates and the slot of its view. `block` is the
+    coordinate range [start, end) that it owns, and `buffers` are the problem's scratch buffers.
     """
-    cursor, touched = _apart(N_CURSORS, np.int64), _apart(N_TOLD + buffers[1].size, np.int64)
+    cursor, touched = (
+        _padded_zeros(N_CURSORS, np.int64),
+        _padded_zeros(N_TOLD + buffers[1].size, np.int64),
+    )
     picks = touched[N_TOLD : N_TOLD + buffers[1].size]
     picks[:] = buffers[1]
-    cursor[WORKER], cursor[MODEL_SLOT], cursor[VIEW_SLOT] = worker, *places
+    cursor[WORKER], cursor[MODEL_SLOT], cursor[VIEW_SLOT] = worker, *slots
     cursor[BLOCK_START], cursor[BLOCK_END] = block
     cursor[GROUP_START], cursor[GROUP_SIZE] = worker, 1
     cursor[DRAW_LIMIT] = NEVER
-    cursor[WRITTEN] = NEVER  # so that the first job's view is measured
-    cursor[READ_STEP], cursor[WRITTEN_SINCE_EXCHANGE], cursor[MEASURED_ROW] = NOTHING_READ, NEVER, -1
+    cursor[WRITTEN] = NEVER  # always measure the first job's view
+    cursor[READ_STEP], cursor[WRITTEN_SINCE_EXCHANGE], cursor[MEASURED_ROW] = (
+        NOTHING_READ,
+        NEVER,
+        -1,
+    )
     log = np.empty(LOG_ROWS, JOB_DTYPE)
     log["worker"] = worker
     gradient = np.zeros((dim, 1), dtype)
     return ThreadBuffers(
         gradient=gradient,
-        scale=_apart(1, dtype),
+        scale=_padded_zeros(1, dtype),
         scratch=buffers[0],
         picks=picks,
         cursor=cursor,
         touched=touched,
         memory=np.zeros((n_remembered(encoder), dim, 1), dtype),
-        before=np.zeros((n_remembered(encoder), dim, 1), dtype),
+        previous_memory=np.zeros((n_remembered(encoder), dim, 1), dtype),
         encoder_scratch=np.zeros(encoder.n_scratch(dim) if encoder else 0, np.int64),
         computed=np.zeros_like(gradient) if encoder else gradient,
-        kept_back=np.zeros((dim if encoder else 0, 1), dtype) if kept_back is None else kept_back,
+        residuals=np.zeros((dim if encoder else 0, 1), dtype) if residuals is None else residuals,
         log=log.view(np.int64).reshape(LOG_ROWS, -1),
         distances=log.view(np.float64).reshape(LOG_ROWS, -1)[:, _MEASURED_FROM:],
         sums=new_norm_buffer(1),
     )
 
 
-def _apart(size: int, dtype: Any) -> np.ndarray:
-    """Return zeros on lines of their own: what one thread writes may not slow another down."""
+def _padded_zeros(size: int, dtype: Any) -> np.ndarray:
+    """Return zeros on separate cache lines, to avoid false sharing between threads."""
     return aligned_zeros(-(-size // LINE) * LINE, dtype)

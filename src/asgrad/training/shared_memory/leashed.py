@@ -1,38 +1,45 @@
-"""Leashed-SGD's published vectors: who holds one, which is free, and how the next takes its place.
+"""Lock-free publication and reference counting of model versions for Leashed-SGD.
 
-Models stand in places that are used again. What is published is one number, the step and the place
-in one, so that a compare-and-swap fails if anything was published since, be it in the same place
-(the ABA problem). A place is free when nobody refers to it: neither a thread, nor that number. A
-thread holds at most three: the model that it read, the one that it writes, and the latest one.
+Models live in reusable slots. The published word packs the step and the slot into one integer, so a
+compare-and-swap fails after any newer publication, even one in the same slot (the ABA problem). A
+slot is free when no thread holds it and it is not published. A thread holds at most three slots:
+its view, the model that it is writing, and the latest model.
 """
 
 from __future__ import annotations
 
 from asgrad.kernels import inlined
-from asgrad.kernels.atomics import add_atomic, load_atomic, compare_and_swap
-from asgrad.training.shared_memory.buffers import LINE, SLOT_BITS, PUBLISHED
+from asgrad.kernels.atomics import add_atomic, compare_and_swap, load_atomic
+from asgrad.training.shared_memory.buffers import LINE, PUBLISHED, SLOT_BITS
 
-__all__ = ["acquire_latest", "release_slot", "unpack_slot", "publish", "unpack_step", "acquire_free_slot"]
+__all__ = [
+    "acquire_latest",
+    "release_slot",
+    "unpack_slot",
+    "publish",
+    "unpack_step",
+    "acquire_free_slot",
+]
 
 
 @inlined
 def unpack_slot(word):
-    """Return the place of a published model."""
+    """Return the slot encoded in a published word."""
     return word & ((1 << SLOT_BITS) - 1)
 
 
 @inlined
 def unpack_step(word):
-    """Return the step of a published model."""
+    """Return the step encoded in a published word."""
     return word >> SLOT_BITS
 
 
 @inlined
 def acquire_latest(shared):
-    """Refer to the model that is published now, and return what says so.
+    """Take a reference to the published model and return its word.
 
-    Between the look and the reference the place may have been given up, and filled anew by somebody
-    else: only what is still published then is held.
+    The slot may be freed and reused between reading the word and taking the reference, so the word
+    is checked again afterwards.
     """
     while True:
         word = load_atomic(shared.cells, PUBLISHED)
@@ -43,29 +50,29 @@ def acquire_latest(shared):
 
 
 @inlined
-def release_slot(shared, place):
-    """Refer to a place no longer."""
-    add_atomic(shared.references, place * LINE, -1)
+def release_slot(shared, slot):
+    """Release a reference to a slot."""
+    add_atomic(shared.references, slot * LINE, -1)
 
 
 @inlined
 def acquire_free_slot(shared):
-    """Return a place to which nobody referred, and refer to it."""
+    """Take a reference to a free slot and return its index."""
     while True:
-        for place in range(shared.models.shape[0]):
-            at = place * LINE
-            free = load_atomic(shared.references, at) == 0
-            if free and compare_and_swap(shared.references, at, 0, 1):
-                return place
+        for slot in range(shared.models.shape[0]):
+            index = slot * LINE
+            free = load_atomic(shared.references, index) == 0
+            if free and compare_and_swap(shared.references, index, 0, 1):
+                return slot
 
 
 @inlined
-def publish(shared, word, place):
-    """Put the model in `place` where `word` stands, if nothing was published since.
+def publish(shared, word, slot):
+    """Publish the model in `slot` if `word` is still the published word. Return True on success.
 
-    The reference of who wrote it is then that of being published, which the old one loses.
+    The writer's reference becomes the publication's, and the old model loses that reference.
     """
-    new = ((unpack_step(word) + 1) << SLOT_BITS) | place
+    new = ((unpack_step(word) + 1) << SLOT_BITS) | slot
     if not compare_and_swap(shared.cells, PUBLISHED, word, new):
         return False
     release_slot(shared, unpack_slot(word))

@@ -1,6 +1,8 @@
-"""What every thread does over and over: read the model, compute a gradient, write.
+"""The thread loop for dense gradients: read the model, compute a gradient, apply it.
 
-The schemes differ in how they read and write, and in nothing else.
+The schemes are branches in the read and the write. The same source runs compiled, without the GIL,
+or as Python around a Python gradient. Updates round exactly like a server step, so schemes with
+consistent reads replay bit for bit.
 """
 
 from __future__ import annotations
@@ -14,27 +16,40 @@ import numpy as np
 from numba import types
 
 from asgrad.encoders.base import encode_job, encoder_type
-from asgrad.kernels import KernelPointer, KernelPointerType, noinline, compiled, entry_point, inlined, jitable
+from asgrad.kernels import (
+    KernelPointer,
+    KernelPointerType,
+    compiled,
+    entry_point,
+    inlined,
+    jitable,
+    noinline,
+)
 from asgrad.kernels.atomics import (
     add_atomic,
+    compare_and_swap,
     load_atomic,
     lock,
     make_mutex,
     nanoseconds,
-    compare_and_swap,
     store_atomic,
     unlock,
 )
 from asgrad.kernels.random import mix
 from asgrad.kernels.struct_ref import struct_ref_type
-from asgrad.kernels.vectors import copy_columns, flattened, is_finite, flat_squared_norm, squared_distances
+from asgrad.kernels.vectors import (
+    copy_columns,
+    flat_squared_norm,
+    flattened,
+    is_finite,
+    squared_distances,
+)
 from asgrad.memory.constants import (
+    ALTERNATING,
     ATOMIC,
     BLOCKS,
-    ALTERNATING,
     DOWNPOUR,
     ENCODES,
-    MEASURE_EVERY,
     FEEDBACK,
     GROUPS,
     HALF_LOCKED,
@@ -44,6 +59,7 @@ from asgrad.memory.constants import (
     LOCKED,
     MAX_NONFINITE,
     MAX_RETRIES,
+    MEASURE_EVERY,
     NEVER,
     OWN_BLOCK,
     PARTIAL_FROM,
@@ -53,62 +69,74 @@ from asgrad.problems.base import Packed, gradient_type
 from asgrad.stepsizes.base import FACTOR
 from asgrad.training.shared_memory.buffers import (
     ARRIVED,
-    DRAW,
-    DROPPED,
     BLOCK_END,
     BLOCK_START,
-    MODEL_SLOT,
-    IN_FLIGHT,
+    DRAW,
     DRAW_LIMIT,
+    DROPPED,
+    FINISHED,
+    IN_FLIGHT,
     LOCK,
     LOGGED,
     MAX_DELAY,
     MEASURED,
-    FINISHED,
-    PAUSED,
-    VIEW_SLOT,
-    READ_STEP,
+    MODEL_SLOT,
     NONFINITE,
     NONFINITE_JOBS,
-    WRITTEN_SINCE_EXCHANGE,
+    PAUSED,
+    READ_STEP,
     STEP,
     STOP,
+    VIEW_SLOT,
     WORKER,
     WRITTEN,
-    make_thread_buffers,
+    WRITTEN_SINCE_EXCHANGE,
     make_shared_buffers,
+    make_thread_buffers,
 )
-from asgrad.training.shared_memory.downpour import exchange, make_step, record_view, release_after_nonfinite, prepare_job
+from asgrad.training.shared_memory.downpour import (
+    exchange,
+    make_step,
+    prepare_job,
+    record_view,
+    release_after_nonfinite,
+)
 from asgrad.training.shared_memory.groups import (
     average_if_due,
-    count_step,
     begin_group_job,
+    count_step,
     select_shard,
     set_mean,
 )
 from asgrad.training.shared_memory.leashed import (
+    acquire_free_slot,
     acquire_latest,
+    publish,
     release_slot,
     unpack_slot,
-    publish,
     unpack_step,
-    acquire_free_slot,
 )
-from asgrad.training.shared_memory.virtual_iterate import accumulate_residual, squared_distance_to_virtual
+from asgrad.training.shared_memory.virtual_iterate import (
+    accumulate_residual,
+    squared_distance_to_virtual,
+)
 
 
 @noinline
-def _descend_anew(x, g, stepsize, scale, x_new):
-    """x_new = x − γ (factor · g), with the bits of a server's step."""
-    stepsize, scale = stepsize[0], scale[0]  # x_new might be where they stand, for LLVM
+def _descend_into(x, g, stepsize, scale, x_new):
+    """Compute x_new = x − γ (factor · g), rounded exactly like a server step."""
+    stepsize, scale = stepsize[0], scale[0]  # hoisted: LLVM must assume that x_new aliases them
     for i in range(x.size):
         x_new[i] = x[i] - stepsize * (scale * g[i])
 
 
 @noinline
 def _descend(x, g, stepsize, scale):
-    """x −= γ (factor · g), with the same bits. As x_new = x it would take twice as long: LLVM finds
-    that two arrays overlap, and takes one number at a time."""
+    """Compute x −= γ (factor · g) in place, with the same rounding.
+
+    Calling `_descend_into` with x_new = x would take twice as long, because LLVM does not vectorize
+    overlapping arrays.
+    """
     stepsize, scale = stepsize[0], scale[0]
     for i in range(x.size):
         x[i] -= stepsize * (scale * g[i])
@@ -116,68 +144,70 @@ def _descend(x, g, stepsize, scale):
 
 @noinline
 def _descend_atomic(x, g, stepsize, scale):
-    """x −= γ (factor · g), each coordinate in one piece."""
+    """Compute x −= γ (factor · g) with one atomic addition per coordinate."""
     for i in range(x.size):
         add_atomic(x, i, -(stepsize[0] * (scale[0] * g[i])))
 
 
 @inlined
 def begin_job(shared, own):
-    """Say whether there is another job: not if the run has ended or pauses, the log is full, or
-    the thread has done its share.
+    """Return True if the thread may start a job, and decide whether to measure its view.
 
-    A job's view is measured when the thread has written enough numbers since the last time: half
-    to one and a half times as many as was asked for, or it might keep step with averages.
+    It may not if the run has ended or is paused, its log is full, or it has done its share. The
+    interval between measurements varies randomly from 0.5 to 1.5 times the requested one, so that
+    it does not synchronize with averaging.
     """
     cursor = own.cursor
-    goes_on = cursor[LOGGED] < own.log.shape[0] and load_atomic(shared.cells, STOP) == 0
-    goes_on &= cursor[DRAW] < cursor[DRAW_LIMIT]
+    continues = cursor[LOGGED] < own.log.shape[0] and load_atomic(shared.cells, STOP) == 0
+    continues &= cursor[DRAW] < cursor[DRAW_LIMIT]
     if shared.settings[KIND] == DOWNPOUR:
-        goes_on = prepare_job(shared, own, goes_on)
-    if not goes_on:
+        continues = prepare_job(shared, own, continues)
+    if not continues:
         return False
     cursor[MEASURED] = cursor[WRITTEN] >= shared.settings[MEASURE_EVERY]
     if cursor[MEASURED]:
         half = shared.settings[MEASURE_EVERY] // shared.dim // 2
-        chance = np.int64(mix(cursor[WORKER], cursor[DRAW]) >> np.uint64(1))
-        cursor[WRITTEN] = shared.dim * (chance % (2 * half + 1) - half)
+        random = np.int64(mix(cursor[WORKER], cursor[DRAW]) >> np.uint64(1))
+        cursor[WRITTEN] = shared.dim * (random % (2 * half + 1) - half)
     return True
 
 
 @inlined
 def is_usable(g, sums):
-    """Say whether all numbers of a gradient are finite; its squared length is left in sums[0].
+    """Return True if the gradient is finite, and store its squared norm in sums[0].
 
-    Of every gradient, for M: a single long one may be all that moves the model.
+    The norm of every gradient is needed for the bound M: one large gradient can dominate a run.
     """
     flat_squared_norm(g, sums)
     if sums[0] < np.inf:
         return True
-    found = 0
-    for i in range(g.size):  # their squares may be too large, and not they
-        found |= g[i] - g[i] != 0
-    return found == 0
+    nonfinite = 0
+    for i in range(g.size):  # the squares may overflow although the values are finite
+        nonfinite |= g[i] - g[i] != 0
+    return nonfinite == 0
 
 
 @inlined
 def measure_view(shared, own, x):
-    """Note how far `x`, which is about to be changed, or its x̃, is from what the thread has read.
+    """Log the squared distance from the thread's view to `x`, or to the virtual iterate x̃.
 
-    Before its step is counted: whatever others have written by then, they have counted before.
+    Call this before the step is counted. Every write that it sees has then been counted earlier.
     """
     if own.cursor[MEASURED]:
-        found = own.distances[own.cursor[LOGGED]]
+        distances = own.distances[own.cursor[LOGGED]]
         if shared.settings[KIND] == DOWNPOUR:
             record_view(shared, own, x)
         elif shared.settings[ENCODES] != 0 or shared.settings[GROUPS] > 1:
-            found[0] = squared_distance_to_virtual(shared, x, shared.models[own.cursor[VIEW_SLOT]][: shared.dim])
+            distances[0] = squared_distance_to_virtual(
+                shared, x, shared.models[own.cursor[VIEW_SLOT]][: shared.dim]
+            )
         else:
             squared_distances(x, shared.models[own.cursor[VIEW_SLOT]][: shared.dim], own.sums)
-            found[0] = own.sums[0]
+            distances[0] = own.sums[0]
 
 
 def _begin(shared, own):
-    """Read the model, as the scheme has it, if there is another job."""
+    """Read the model according to the scheme. Return False if there is no further job."""
     cursor, kind = own.cursor, shared.settings[KIND]
     if not begin_job(shared, own):
         return False
@@ -193,7 +223,9 @@ def _begin(shared, own):
     if shared.settings[GROUPS] > 1:
         begin_group_job(shared, cursor)
     copy_columns(
-        shared.models[cursor[VIEW_SLOT]][: shared.dim], 0, shared.models[cursor[MODEL_SLOT]][: shared.dim]
+        shared.models[cursor[VIEW_SLOT]][: shared.dim],
+        0,
+        shared.models[cursor[MODEL_SLOT]][: shared.dim],
     )
     if kind == LOCKED:
         unlock(shared.cells, LOCK)
@@ -202,7 +234,7 @@ def _begin(shared, own):
 
 @inlined
 def _may_step(shared, step):
-    """Say whether the run has such a step; the last one ends it."""
+    """Return True if `step` is within the step limit, and end the run at the last one."""
     if step + 1 >= shared.settings[STEPS]:
         store_atomic(shared.cells, STOP, FINISHED)
     return step < shared.settings[STEPS]
@@ -210,7 +242,7 @@ def _may_step(shared, step):
 
 @inlined
 def _may_arrive(shared):
-    """Say whether the run takes another job; the last one, where there is a limit, ends it."""
+    """Count an arrival and return True if it is within the job limit. The last one ends the run."""
     limit = shared.settings[JOBS]
     if limit == NEVER:
         return True
@@ -222,7 +254,7 @@ def _may_arrive(shared):
 
 @inlined
 def claim_step(factor, shared, own):
-    """Return the step that a thread makes by changing its model, and set its factor."""
+    """Claim the next step number, set the stepsize factor, and return the step or IN_FLIGHT."""
     if shared.settings[KIND] == DOWNPOUR:
         return make_step(shared, own)
     step = add_atomic(shared.cells, STEP, 1)
@@ -237,14 +269,16 @@ def claim_step(factor, shared, own):
 
 @jitable
 def is_partial(settings, draw):
-    """Say whether a gradient changes only the block of its thread."""
-    by_turns = settings[BLOCKS] == ALTERNATING and draw % 2 == 1 and draw >= settings[PARTIAL_FROM]
-    return settings[BLOCKS] == OWN_BLOCK or by_turns
+    """Return True if the gradient of `draw` updates only its thread's block."""
+    is_block_turn = (
+        settings[BLOCKS] == ALTERNATING and draw % 2 == 1 and draw >= settings[PARTIAL_FROM]
+    )
+    return settings[BLOCKS] == OWN_BLOCK or is_block_turn
 
 
 @inlined
 def write_range(shared, own):
-    """Return which coordinates the job's gradient changes: from the first to before the last."""
+    """Return the coordinate range [start, end) that the current gradient updates."""
     if is_partial(shared.settings, own.cursor[DRAW]):
         return own.cursor[BLOCK_START], own.cursor[BLOCK_END]
     return 0, own.gradient.size
@@ -252,23 +286,24 @@ def write_range(shared, own):
 
 @inlined
 def _write_in_place(factor, shared, own):
-    """Change the one model, under a lock or without; return the step that this was."""
+    """Update the model in place, under the lock if the scheme has one, and return the step."""
     kind, x = shared.settings[KIND], shared.models[own.cursor[MODEL_SLOT]][: shared.dim]
     locked = kind in (LOCKED, HALF_LOCKED)
     if locked:
         lock(shared.cells, LOCK)
     delay = load_atomic(shared.cells, STEP) - own.cursor[READ_STEP]
-    if kind != DOWNPOUR and delay > own.cursor[MAX_DELAY]:  # few, and the farthest views among them
+    # rare, and includes the largest view distances
+    if kind != DOWNPOUR and delay > own.cursor[MAX_DELAY]:
         own.cursor[MAX_DELAY], own.cursor[MEASURED] = delay, 1
     measure_view(shared, own, x)
     step = claim_step(factor, shared, own)
     if step >= 0:
         first, end = write_range(shared, own)
-        some, g = flattened(x)[first:end], flattened(own.gradient)[first:end]
+        target, g = flattened(x)[first:end], flattened(own.gradient)[first:end]
         if kind == ATOMIC:
-            _descend_atomic(some, g, shared.stepsize, own.scale)
+            _descend_atomic(target, g, shared.stepsize, own.scale)
         else:
-            _descend(some, g, shared.stepsize, own.scale)
+            _descend(target, g, shared.stepsize, own.scale)
         if shared.settings[ENCODES] != 0:
             accumulate_residual(shared, own, first, end)
     if locked:
@@ -277,12 +312,12 @@ def _write_in_place(factor, shared, own):
 
 
 @inlined
-def _write_anew(factor, shared, own, row):
-    """Publish a changed copy of the latest model, unless others are faster too often.
+def _write_and_publish(factor, shared, own, row):
+    """Publish an updated copy of the latest model, or drop the gradient after too many retries.
 
-    The delay is that against the model which is replaced, so its factor may change with each try.
+    The delay is measured against the replaced model, so the factor is recomputed for each attempt.
     """
-    place, step = acquire_free_slot(shared), DROPPED
+    slot, step = acquire_free_slot(shared), DROPPED
     g = flattened(own.gradient)
     while step == DROPPED and row[2] <= shared.settings[MAX_RETRIES]:
         word = acquire_latest(shared)
@@ -292,9 +327,9 @@ def _write_anew(factor, shared, own, row):
         else:
             delay = unpack_step(word) - own.cursor[READ_STEP]
             own.scale[0] = factor(shared.rule, shared.stepsize[0], delay)
-            x, x_new = flattened(latest), flattened(shared.models[place][: shared.dim])
-            _descend_anew(x, g, shared.stepsize, own.scale, x_new)
-            if publish(shared, word, place):
+            x, x_new = flattened(latest), flattened(shared.models[slot][: shared.dim])
+            _descend_into(x, g, shared.stepsize, own.scale, x_new)
+            if publish(shared, word, slot):
                 step = unpack_step(word)
                 measure_view(shared, own, latest)
                 if shared.settings[ENCODES] != 0:
@@ -303,17 +338,19 @@ def _write_anew(factor, shared, own, row):
                 row[2] += 1
         release_slot(shared, unpack_slot(word))
     if step < 0:
-        release_slot(shared, place)
+        release_slot(shared, slot)
     return step
 
 
 @inlined
 def record_arrival(shared, own, is_finite):
-    """Begin the job's row in the log, after `is_usable`; say whether its gradient may be used."""
+    """Start the job's log row and return True if its gradient may be applied. Call after
+    `is_usable`.
+    """
     row = own.log[own.cursor[LOGGED]]
     own.distances[own.cursor[LOGGED], 0] = np.nan
     own.distances[own.cursor[LOGGED], 1] = own.sums[0]
-    # Steps are counted on beyond the limit, by those who come too late for it.
+    # Threads that miss the last step still increment the counter past the limit.
     row[0] = min(own.cursor[READ_STEP], shared.settings[STEPS])
     row[1], row[2] = IN_FLIGHT, 0
     if not _may_arrive(shared):
@@ -328,11 +365,12 @@ def record_arrival(shared, own, is_finite):
 
 
 @inlined
-def end_job(own, n_written, looks):
-    """End the row, and go on to the next job. If the thread does not look at the clock it writes
-    the time down that it saw last."""
+def end_job(own, n_written, reads_clock):
+    """Finish the job's log row and advance the cursor. Reuse the previous time unless
+    `reads_clock`.
+    """
     cursor = own.cursor
-    own.log[cursor[LOGGED], 3] = nanoseconds() if looks else own.log[cursor[LOGGED] - 1, 3]
+    own.log[cursor[LOGGED], 3] = nanoseconds() if reads_clock else own.log[cursor[LOGGED] - 1, 3]
     cursor[LOGGED] += 1
     cursor[DRAW] += 1
     cursor[WRITTEN] += n_written
@@ -341,18 +379,18 @@ def end_job(own, n_written, looks):
 
 @inlined
 def _copy(x, out):
-    """out = x, for blocks of one shape."""
+    """Copy `x` into `out`, which has the same shape."""
     flat, target = flattened(x), flattened(out)
     for i in range(target.size):
         target[i] = flat[i]
 
 
 def _finish(encode, factor, key, shared, own):
-    """Use the gradient, as the scheme has it, and write down what became of the job.
+    """Encode and apply the gradient according to the scheme, and log the job's outcome.
 
-    It is encoded first, and once, however often it has to try; if it is dropped in the end, or too
-    late for the last step, the encoder remembers what it did before. What is too late is in flight,
-    and computed again if the run goes on.
+    The gradient is encoded once, however many attempts follow. If it is dropped or misses the last
+    step, the encoder state is rolled back. A job that misses the last step stays in flight and is
+    recomputed on resume.
     """
     cursor, settings = own.cursor, shared.settings
     may_step = is_usable(flattened(own.gradient), own.sums)
@@ -368,7 +406,7 @@ def _finish(encode, factor, key, shared, own):
         may_step = is_finite(own.gradient)
     if record_arrival(shared, own, may_step):
         if is_leashed:
-            row[1] = _write_anew(factor, shared, own, row)
+            row[1] = _write_and_publish(factor, shared, own, row)
         else:
             row[1] = _write_in_place(factor, shared, own)
             if settings[GROUPS] > 1 and row[1] >= 0:
@@ -381,7 +419,7 @@ def _finish(encode, factor, key, shared, own):
 
 
 def run_jobs(begin, finish, gradient, encode, factor, data, key, shared, own):
-    """Do job after job until the run has ended or the log is full; compiled, or as plain Python."""
+    """Run jobs until the run stops or the log is full. Works both compiled and as Python."""
     cursor = own.cursor
     while begin(shared, own):
         x = shared.models[cursor[VIEW_SLOT]][: shared.dim]
@@ -392,9 +430,8 @@ def run_jobs(begin, finish, gradient, encode, factor, data, key, shared, own):
         finish(encode, factor, key, shared, own)
 
 
-def _look(shared, x):
-    """Copy the model as it is now to `x`, as consistent as the scheme lets a thread see it; return
-    its step."""
+def _read_model(shared, x):
+    """Copy the current model into `x`, as consistently as the scheme allows; return its step."""
     kind, cells = shared.settings[KIND], shared.cells
     if kind == LEASHED:
         word = acquire_latest(shared)
@@ -414,19 +451,19 @@ def _look(shared, x):
 
 @compiled(types.void(types.int64[::1]))
 def prepare(cells):
-    """Make the lock, before any thread starts."""
+    """Initialize the lock, before any thread starts."""
     make_mutex(cells, LOCK)
 
 
 @compiled(types.boolean(types.int64[::1]))
 def pause(cells):
-    """Have threads begin no other job, unless the run is over; say whether it is not."""
+    """Ask the threads to start no further job. Return False if the run has already ended."""
     return compare_and_swap(cells, STOP, 0, PAUSED)
 
 
 @cache
 def numba_types(dtype: str) -> tuple[Any, Any, Any]:
-    """Return the types of the problem's data, of what is shared, and of what is a thread's own."""
+    """Return the Numba types of the problem data, the shared buffers and the thread buffers."""
     one = np.zeros(1, dtype)
     data = Packed(one, np.zeros(1, np.int32), np.zeros(1, np.int64))
     shared = make_shared_buffers(1, one, {}, 1.0)
@@ -435,8 +472,8 @@ def numba_types(dtype: str) -> tuple[Any, Any, Any]:
 
 
 @cache
-def _pieces(dtype: str) -> tuple[tuple[Any, Any], tuple[Any, Any]]:
-    """Return what begins a job and what finishes it, each with its signature."""
+def _compile_job_kernels(dtype: str) -> tuple[tuple[Any, Any], tuple[Any, Any]]:
+    """Return the compiled `_begin` and `_finish`, each with its signature."""
     _, shared, own = numba_types(dtype)
     begin = types.boolean(shared, own)
     encode = KernelPointerType(encoder_type(numba.from_dtype(np.dtype(dtype))))
@@ -446,9 +483,9 @@ def _pieces(dtype: str) -> tuple[tuple[Any, Any], tuple[Any, Any]]:
 
 @cache
 def compiled_loop(dtype: str) -> Callable[..., None]:
-    """Return `run_jobs` for a compiled gradient, which is its first argument."""
+    """Return `run_jobs` for a compiled gradient, which becomes its first argument."""
     data, shared, own = numba_types(dtype)
-    pieces = _pieces(dtype)
+    pieces = _compile_job_kernels(dtype)
     f = numba.from_dtype(np.dtype(dtype))
     called = [*(kind for _, kind in pieces), gradient_type(f), encoder_type(f), FACTOR]
     calls = [KernelPointerType(kind) for kind in called]
@@ -461,13 +498,15 @@ def compiled_loop(dtype: str) -> Callable[..., None]:
 
 @cache
 def plain_loop(dtype: str) -> Callable[..., None]:
-    """Return `run_jobs` for a gradient in plain Python, which is its first argument."""
-    return partial(run_jobs, *(entry_point(function, kind) for function, kind in _pieces(dtype)))
+    """Return `run_jobs` for a Python gradient, which becomes its first argument."""
+    return partial(
+        run_jobs, *(entry_point(function, kind) for function, kind in _compile_job_kernels(dtype))
+    )
 
 
 @cache
 def get_exchange(dtype: str) -> Callable[..., None]:
-    """Return the entry point of what brings the steps of a thread with a copy of its own."""
+    """Return the compiled entry point of Downpour's `exchange`."""
     _, shared, own = numba_types(dtype)
     signature = types.void(shared, own)
     return entry_point(compiled(signature)(exchange.py_func), signature)
@@ -475,7 +514,7 @@ def get_exchange(dtype: str) -> Callable[..., None]:
 
 @cache
 def get_model_reader(dtype: str) -> Callable[..., int]:
-    """Return the entry point of what copies the model: (shared, x) → its step."""
+    """Return the compiled function (shared, x) → step that copies the current model into x."""
     block = types.Array(numba.from_dtype(np.dtype(dtype)), 2, "C")
     signature = types.int64(numba_types(dtype)[1], block)
-    return entry_point(compiled(signature)(_look), signature)
+    return entry_point(compiled(signature)(_read_model), signature)

@@ -1,6 +1,7 @@
-"""The loop of a thread whose gradients are sparse: it reads and writes only what they touch.
+"""The thread loop for sparse gradients, which reads and writes only the nonzero coordinates.
 
-As Hogwild! was meant: nothing is copied. A job costs what its rows hold, whatever the model's size.
+As in the original Hogwild!, the model is not copied. A job's cost depends on the number of nonzeros
+in its samples, not on the model size.
 """
 
 from __future__ import annotations
@@ -21,35 +22,36 @@ from asgrad.problems.base import N_TOLD, sparse_type
 from asgrad.stepsizes.base import FACTOR
 from asgrad.training.shared_memory.buffers import (
     DRAW,
-    MODEL_SLOT,
+    GROUP_SIZE,
     LOCK,
     LOGGED,
     MEASURED,
-    GROUP_SIZE,
-    VIEW_SLOT,
+    MODEL_SLOT,
     READ_STEP,
     STEP,
+    VIEW_SLOT,
 )
 from asgrad.training.shared_memory.groups import average_if_due, begin_group_job, select_shard
 from asgrad.training.shared_memory.loop import (
-    record_arrival,
     begin_job,
     claim_step,
     end_job,
     is_usable,
-    numba_types,
     measure_view,
+    numba_types,
+    record_arrival,
     write_range,
 )
 
-_LOOKS_EVERY = 8
-"""Jobs after which a thread looks at the clock, which takes a twentieth of the time of one."""
+_CLOCK_INTERVAL = 8
+"""Jobs between clock reads. One read takes about a twentieth of the time of a job."""
 
 
 @inlined
 def _descend(x, columns, n_outputs, g, shared, own):
-    """x −= γ (factor · g) where g stands and the scheme writes, as a server's step has it."""
-    stepsize, scale = shared.stepsize[0], own.scale[0]  # x might be where they stand, for LLVM
+    """Compute x −= γ (factor · g) on the nonzeros in the write range, rounded as on a server."""
+    # hoisted: LLVM must assume that x aliases them
+    stepsize, scale = shared.stepsize[0], own.scale[0]
     is_atomic, (first, end) = shared.settings[KIND] == ATOMIC, write_range(shared, own)
     if n_outputs == 1 and end - first == x.size and not is_atomic:
         for i in range(columns.size):
@@ -57,17 +59,17 @@ def _descend(x, columns, n_outputs, g, shared, own):
         return
     for i in range(columns.size):
         for k in range(n_outputs):
-            at, change = columns[i] * n_outputs + k, scale * g[i * n_outputs + k]
-            if at < first or at >= end:
+            index, change = columns[i] * n_outputs + k, scale * g[i * n_outputs + k]
+            if index < first or index >= end:
                 continue
             if is_atomic:
-                add_atomic(x, at, -(stepsize * change))
+                add_atomic(x, index, -(stepsize * change))
             else:
-                x[at] -= stepsize * change
+                x[index] -= stepsize * change
 
 
-def _take_part(gradient, encode, factor, data, key, shared, own):
-    """Do job after job until the run has ended or the log is full; nothing is encoded."""
+def _run_jobs(gradient, encode, factor, data, key, shared, own):
+    """Run jobs until the run stops or the log is full. Encoders are not supported."""
     cursor, cells, kind = own.cursor, shared.cells, shared.settings[KIND]
     model, touched = shared.models[cursor[MODEL_SLOT]][: shared.dim], own.touched
     x, g = flattened(model), flattened(own.gradient)
@@ -79,7 +81,7 @@ def _take_part(gradient, encode, factor, data, key, shared, own):
         if shared.settings[GROUPS] > 1:
             begin_group_job(shared, cursor)
         if cursor[GROUP_SIZE] > 1:
-            touched[:N_TOLD] = 0  # what the kernel remembers is of another's rows
+            touched[:N_TOLD] = 0  # the kernel's cached sample indices may be of another shard
         if cursor[MEASURED] and cursor[VIEW_SLOT] != cursor[MODEL_SLOT]:
             copy_columns(shared.models[cursor[VIEW_SLOT]][: shared.dim], 0, model)
         gradient(
@@ -88,8 +90,8 @@ def _take_part(gradient, encode, factor, data, key, shared, own):
         )  # fmt: skip
         if kind == LOCKED:
             unlock(cells, LOCK)
-        n_numbers = touched[1] * touched[2]
-        if record_arrival(shared, own, is_usable(g[:n_numbers], own.sums)):
+        n_values = touched[1] * touched[2]
+        if record_arrival(shared, own, is_usable(g[:n_values], own.sums)):
             if kind in (LOCKED, HALF_LOCKED):
                 lock(cells, LOCK)
             measure_view(shared, own, model)
@@ -103,14 +105,14 @@ def _take_part(gradient, encode, factor, data, key, shared, own):
             if shared.settings[GROUPS] > 1 and step >= 0:
                 average_if_due(shared, own, step, key)
             own.log[cursor[LOGGED], 1] = step
-        end_job(own, n_numbers, cursor[LOGGED] % _LOOKS_EVERY == 0)
+        end_job(own, n_values, cursor[LOGGED] % _CLOCK_INTERVAL == 0)
 
 
 @cache
 def compiled_loop(dtype: str) -> Callable[..., None]:
-    """Return the loop, whose first argument is the kernel of the sparse gradient."""
+    """Return the compiled loop, whose first argument is the sparse gradient kernel."""
     data, shared, own = numba_types(dtype)
     f = numba.from_dtype(np.dtype(dtype))
     calls = (KernelPointerType(kind) for kind in (sparse_type(f), encoder_type(f), FACTOR))
     signature = types.void(*calls, data, types.int64, shared, own)
-    return entry_point(compiled(signature)(_take_part), signature)
+    return entry_point(compiled(signature)(_run_jobs), signature)

@@ -1,4 +1,9 @@
-"""The threads of one run, and the model that they share."""
+"""The thread pool of a shared-memory run.
+
+Each thread writes its own job log. The logs yield the trace at the end, serve as the event log of
+checkpoints, and restore all counters on resume. For a checkpoint, the threads pause between two
+jobs while the arrays are copied.
+"""
 
 from __future__ import annotations
 
@@ -23,12 +28,12 @@ from asgrad.kernels.vectors import squared_norm
 from asgrad.memory.constants import (
     DOWNPOUR,
     ENCODES,
-    MEASURE_EVERY,
     FEEDBACK,
     GROUPS,
     JOBS,
     KIND,
     MAX_NONFINITE,
+    MEASURE_EVERY,
     NEVER,
     STEPS,
 )
@@ -38,87 +43,91 @@ from asgrad.recipes import Parts
 from asgrad.stepsizes.base import FACTOR
 from asgrad.trace.tables import Tables
 from asgrad.training.shared_memory import loop
-from asgrad.training.shared_memory import sparse_loop as touching
+from asgrad.training.shared_memory import sparse_loop
 from asgrad.training.shared_memory.buffers import (
     ARRIVED,
     DRAW,
+    DRAW_LIMIT,
+    FINISHED,
+    GROUP_SIZE,
+    GROUP_START,
     IN_FLIGHT,
     JOB_DTYPE,
-    DRAW_LIMIT,
     LINE,
+    LOCAL_STEPS,
     LOG_ROWS,
     LOGGED,
-    LOCAL_STEPS,
-    GROUP_START,
-    GROUP_SIZE,
-    FINISHED,
-    SLOT_BITS,
-    RESERVED_STEPS,
-    PUBLISHED,
     NONFINITE,
     NONFINITE_JOBS,
+    NUMBERED_ROWS,
+    PUBLISHED,
+    RESERVED_STEPS,
+    SLOT_BITS,
     STEP,
     STOP,
-    NUMBERED_ROWS,
     WORKER,
     ThreadBuffers,
-    make_thread_buffers,
     make_shared_buffers,
+    make_thread_buffers,
 )
 from asgrad.training.shared_memory.groups import max_averaging_gap
-from asgrad.training.shared_memory.to_trace import split_by_thread, logs_to_tables
+from asgrad.training.shared_memory.to_trace import logs_to_tables, split_by_thread
 from asgrad.training.workers.base import worker_buffers
 
-_PATIENCE = 1e-3  # seconds
-_HANG_WARNING_SECONDS = 60.0  # seconds, after which it is said that a gradient may hang
+_POLL_SECONDS = 1e-3
+_HANG_WARNING_SECONDS = 60.0  # wait before warning that a gradient may be hanging
 _END = JOB_DTYPE.names.index("end")  # type: ignore[union-attr]
 
 
 class ThreadLimits(NamedTuple):
-    """When threads stop by themselves."""
+    """Limits that the threads enforce themselves."""
 
     steps: float = math.inf
     jobs: float = math.inf
     refused: int = 0
-    """How many gradients may hold NaN or infinity."""
+    """Number of gradients with NaN or infinity that is tolerated."""
 
     def settings(self) -> dict[int, int]:
-        """Return what the loop of the threads reads."""
+        """Return the limits as entries of the settings array."""
         steps, jobs = (int(min(limit, NEVER)) for limit in (self.steps, self.jobs))
         return {STEPS: steps, JOBS: jobs, MAX_NONFINITE: self.refused}
 
     def share(self, n_threads: int) -> int:
-        """Return how many jobs each of so many threads does if all do as many."""
+        """Return the number of jobs per thread in a balanced run."""
         if min(self.steps, self.jobs) == math.inf:
             raise AsgradError(
-                "SharedMemory: evenly shares out steps or jobs, got a run without such a limit; "
-                "give one, or leave evenly out."
+                "SharedMemory: balanced=True requires a limit on steps or jobs, got neither. "
+                "Set one, or use balanced=False."
             )
         return -(-int(min(self.steps, self.jobs, NEVER)) // n_threads)
 
 
 class SharedMemoryPool:
-    """Threads that share a model, for one run.
+    """Threads that share one model, for a single run.
 
     Parameters
     ----------
     problem : Problem
+        The objective, with one worker per thread.
     workers : SharedMemory
+        The scheme and its options.
     parts : Parts
-        Stepsize rule and encoder; what else a recipe may have is not looked at.
+        The recipe's parts. Only the stepsize rule and the encoder are used.
     rules : Rules
-        What their kernels read.
-    x : numpy.ndarray
-        Where the run starts, of shape (dim,) and the dtype in which it computes.
+        Parameters of their kernels.
+    x : numpy.ndarray of shape (dim,)
+        Initial model, in the dtype of the run.
     stepsize : float
+        Stepsize γ.
     key : int
-        Of the stream from which rows and noise follow.
-    limits : Limits
+        Key of the random stream for samples and noise.
+    limits : ThreadLimits
+        Limits at which the threads stop.
     """
 
     def __init__(
-        self, problem: Problem, workers: SharedMemory, parts: Parts, rules: KernelParameters, x: np.ndarray,
-        stepsize: float, key: int, limits: ThreadLimits,
+        self, problem: Problem, workers: SharedMemory, parts: Parts, rules: KernelParameters,
+        x: np.ndarray, stepsize: float, key: int, limits: ThreadLimits,
     ):  # fmt: skip
         scheme, dtype, encoder = workers.scheme, x.dtype.name, parts.encoder
         self.n_threads = n_threads = problem.n_workers
@@ -129,37 +138,41 @@ class SharedMemoryPool:
             ENCODES: int(rules.encodes),
             FEEDBACK: rules.feedback,
         }
-        numbers, n_places = (rules.stepsize, rules.encoder), scheme.n_places(n_threads)
+        parameters, n_slots = (rules.stepsize, rules.encoder), scheme.n_places(n_threads)
         has_copies = settings[KIND] == DOWNPOUR
-        # Of its own each thread has a gradient; with an encoder that as it was computed, what it
-        # has kept back, what the encoder remembers, and what it did before.
+        # Each thread has a gradient. An encoder adds the unencoded gradient, the residual, the
+        # encoder state and its backup.
         n_own = 1 + (2 + has_copies + 2 * n_remembered(encoder) if encoder else 0)
-        n_vectors = n_places + n_threads * n_own
-        spaces = 8 * n_threads * (encoder.n_scratch(problem.dim) if encoder else 0)
-        what = f"{n_vectors} vectors of dimension {problem.dim}"
-        check_memory("SharedMemory", what, n_vectors * x.nbytes + spaces, "take fewer workers")
-        pace = n_threads if has_copies else 1  # of a copy; γP g, not γ (P g)
+        n_vectors = n_slots + n_threads * n_own
+        scratch_bytes = 8 * n_threads * (encoder.n_scratch(problem.dim) if encoder else 0)
+        description = f"{n_vectors} vectors of dimension {problem.dim}"
+        check_memory(
+            "SharedMemory", description, n_vectors * x.nbytes + scratch_bytes, "use fewer workers"
+        )
+        speedup = n_threads if has_copies else 1  # a local copy steps by (γP) g, not γ (P g)
         encoding = (n_threads, encoder.reach) if encoder else (0, 1.0)
-        self.shared = make_shared_buffers(n_places, x, settings, pace * stepsize, *numbers, *encoding)
+        self.shared = make_shared_buffers(
+            n_slots, x, settings, speedup * stepsize, *parameters, *encoding
+        )
         blocks = [scheme.block(i, problem.dim, n_threads, problem.shapes) for i in range(n_threads)]
-        mates = [scheme.mates(i, n_threads) for i in range(n_threads)]
-        needed = partial(_needed, self.shared.settings, blocks, mates, problem.dim)
-        problem = problem.for_threads(  # an encoder sees all of a gradient
+        groups = [scheme.mates(i, n_threads) for i in range(n_threads)]
+        needed = partial(_updated_range, self.shared.settings, blocks, groups, problem.dim)
+        problem = problem.for_threads(  # an encoder needs the full gradient
             list(self.shared.models[:, : problem.dim, 0]),
             None if scheme.takes_all or encoder else needed,
         )
         self.error: BaseException | None = None
-        """What a gradient has raised."""
+        """Exception raised by a gradient."""
         self.ended = threading.Event()
-        """Set once a thread has found that the run is over."""
-        self._is_broken_off = False
+        """Set once a thread has seen that the run is over."""
+        self._aborted = False
         self._dim, self._dtype, self._stepsize = problem.dim, dtype, stepsize
         self._size = math.sqrt(squared_norm(x))
         self._data, self._key = problem.packed(x.dtype), key
-        self._work = _loop_of(problem, scheme.takes_sparse and encoder is None, parts, dtype)
-        self._look = loop.get_model_reader(dtype)
+        self._work = _make_loop(problem, scheme.takes_sparse and encoder is None, parts, dtype)
+        self._read_model = loop.get_model_reader(dtype)
         loop.prepare(self.shared.cells)
-        self._own = [
+        self._buffers = [
             make_thread_buffers(
                 i, scheme.places(i, n_threads), blocks[i],
                 problem.dim, dtype, worker_buffers(problem, dtype), encoder,
@@ -168,196 +181,203 @@ class SharedMemoryPool:
             for i in range(n_threads)
         ]  # fmt: skip
         self._share = limits.share(n_threads) if workers.balanced else NEVER
-        for own, some in zip(self._own, mates, strict=True):
-            own.cursor[[DRAW_LIMIT, GROUP_START, GROUP_SIZE]] = self._share, some.start, len(some)
+        for own, group in zip(self._buffers, groups, strict=True):
+            own.cursor[[DRAW_LIMIT, GROUP_START, GROUP_SIZE]] = self._share, group.start, len(group)
         self.logs: list[np.ndarray] = []
-        """What was handed in, in this order, each by one thread: arrays of `JOB_DTYPE`."""
-        self._zero, self._before = now(), 0.0  # the clock begins anew with the threads
-        self._together = threading.Barrier(n_threads + 1)  # whoever looks on is one of them
+        """Flushed job logs in order of arrival. Each is a `JOB_DTYPE` array from one thread."""
+        self._origin_ns, self._start_seconds = now(), 0.0  # reset when the threads start
+        self._barrier = threading.Barrier(n_threads + 1)  # the extra party is the supervisor
         self._threads = [
             threading.Thread(target=self._run, args=(own,), daemon=True, name="asgrad-memory")
-            for own in self._own
+            for own in self._buffers
         ]
 
     def restore(self, state: dict[str, np.ndarray], logs: list[np.ndarray], seconds: float) -> None:
-        """Take the place of a team whose `state` and logs were taken after so many seconds.
+        """Restore the pool from the `state` and `logs` of a checkpoint taken at time `seconds`.
 
-        Threads may be mixed in a log, but what stands in one stays before all of the next.
+        A log may mix threads, but each thread's jobs must be in order across the logs.
         """
         shared, log = self.shared, np.concatenate([np.empty(0, JOB_DTYPE), *logs])
-        self.logs = [one for mixed in logs for one in split_by_thread(mixed)]
+        self.logs = [thread_log for mixed in logs for thread_log in split_by_thread(mixed)]
         shared.models[: len(state["models"]), : self._dim] = state["models"]
-        for own, kept in zip(self._own, state.get("kept_back", ()), strict=False):
-            own.residuals[:] = shared.residuals[own.cursor[WORKER]] = kept
+        for own, residual in zip(self._buffers, state.get("kept_back", ()), strict=False):
+            own.residuals[:] = shared.residuals[own.cursor[WORKER]] = residual
         shared.counts[:] = state["counts"]
         steps, arrived = log["step"], log["step"] != IN_FLIGHT
         shared.cells[STEP], shared.cells[ARRIVED] = (steps >= 0).sum(), arrived.sum()
         shared.cells[RESERVED_STEPS] = shared.cells[STEP]
-        shared.cells[PUBLISHED] = shared.cells[STEP] << SLOT_BITS  # in the first place
-        # There may be more already than the run is now to have.
+        shared.cells[PUBLISHED] = shared.cells[STEP] << SLOT_BITS  # in slot 0
+        # The checkpoint may already be past the new step limit.
         shared.settings[STEPS] = max(shared.settings[STEPS], shared.cells[STEP])
         shared.cells[NONFINITE_JOBS] = (steps == NONFINITE).sum()
         draws = np.bincount(log["worker"][arrived], minlength=self.n_threads)
-        for own, memory, draw in zip(self._own, state["memories"], draws, strict=True):
+        for own, memory, draw in zip(self._buffers, state["memories"], draws, strict=True):
             own.memory[:], own.cursor[DRAW] = memory, draw
-        self._before = seconds
+        self._start_seconds = seconds
 
     def start(self) -> None:
-        """Let the threads begin, and the clock: to compile was no time of the run."""
+        """Start the threads and the clock, which excludes compilation time."""
         try:
             for thread in self._threads:
                 thread.start()
-        except BaseException:  # there may be no more threads
-            self._together.abort()
+        except BaseException:  # for example, the system's thread limit was reached
+            self._barrier.abort()
             raise
-        self._zero = now() - int(1e9 * self._before)
-        self._meet()
+        self._origin_ns = now() - int(1e9 * self._start_seconds)
+        self._await_barrier()
 
     def pause(self) -> bool:
-        """Have every thread finish its job and wait, so that nothing is half written, whatever the
-        scheme; unless the run is over. Say whether they do: then `unpause` must follow."""
-        with _aloud():
+        """Make every thread finish its job and wait, so that no update is half written.
+
+        Return False if the run has ended. Otherwise `unpause` must follow.
+        """
+        with _warn_if_slow():
             try:
-                return bool(loop.pause(self.shared.cells)) and self._meet()
+                return bool(loop.pause(self.shared.cells)) and self._await_barrier()
             except KeyboardInterrupt:
-                self._is_broken_off = True
+                self._aborted = True
                 raise
 
     def unpause(self) -> None:
-        """Let them begin the next job."""
+        """Let the threads start their next jobs after `pause`."""
         self.shared.cells[STOP] = 0
-        self._meet()
+        self._await_barrier()
 
     def stop(self) -> None:
-        """Have every thread finish the job that it is at, and wait for them."""
+        """Let every thread finish its current job, and join the threads."""
         self.shared.cells[STOP] = FINISHED
-        if self._is_broken_off:  # nobody waits a second time for what may hang
+        if self._aborted:  # do not wait again for a gradient that may be hanging
             raise KeyboardInterrupt
-        with _aloud():
+        with _warn_if_slow():
             for thread in self._threads:
                 if thread.ident is not None:
                     thread.join()
 
-    def _meet(self) -> bool:
-        """Wait for all threads; say whether they came. Where one has ended the run is over."""
+    def _await_barrier(self) -> bool:
+        """Wait at the barrier. Return False if a thread has exited, which means the run is over."""
         try:
-            self._together.wait()
+            self._barrier.wait()
         except threading.BrokenBarrierError:
             return False
         return True
 
     def clock(self) -> float:
-        """Return the seconds of the run, once it has started."""
-        return (now() - self._zero) / 1e9
+        """Return the elapsed seconds of a run that has started."""
+        return (now() - self._origin_ns) / 1e9
 
     def state(self) -> dict[str, Any]:
-        """Return copies of what `restore` needs beside the logs, while no thread works."""
+        """Return copies of the arrays that `restore` needs besides the logs, while paused."""
         n_groups = int(self.shared.settings[GROUPS])
         copies = self.shared.models[:n_groups, : self._dim]
         return {
             "models": copies.copy() if n_groups > 1 else self.look()[1][None],
             "kept_back": self.shared.residuals.copy(),
             "counts": self.shared.counts.copy(),
-            "memories": np.stack([own.memory for own in self._own]),
+            "memories": np.stack([own.memory for own in self._buffers]),
         }
 
     def look(self) -> tuple[int, np.ndarray]:
-        """Return the step and a copy of the model, of shape (dim, 1), as they are now."""
+        """Return the current step and a copy of the model, of shape (dim, 1)."""
         x = np.empty((self._dim, 1), self._dtype)
-        return self._look(self.shared, x), x
+        return self._read_model(self.shared, x), x
 
     @property
     def n_steps(self) -> int:
-        """How many steps were made, or begun."""
+        """Number of steps taken or in progress."""
         counted, published = self.shared.cells[[STEP, PUBLISHED]].tolist()
         return min(max(counted, published >> SLOT_BITS), int(self.shared.settings[STEPS]))
 
     @property
     def n_arrived(self) -> int:
-        """How many jobs have arrived, where that is limited."""
+        """Number of arrived jobs. Threads count them only if the run has a job limit."""
         return int(self.shared.cells[ARRIVED])
 
     @property
     def n_logged(self) -> int:
-        """How many jobs stand in the logs, but for the last few of every thread."""
+        """Number of jobs in the flushed logs."""
         return sum(log.size for log in self.logs)
 
     @property
     def n_refused(self) -> int:
-        """How many gradients held NaN or infinity."""
+        """Number of gradients that contained NaN or infinity."""
         return int(self.shared.cells[NONFINITE_JOBS])
 
     @property
     def bound(self) -> dict[str, float]:
-        """What a trace needs to say of the run beside its tables, for its bounds: how many steps
-        averages were apart, and by how many stepsizes a step may be rounded, nearly."""
-        counts, found = self.shared.counts, dict[str, float]()
+        """Constants for the trace header that the consistency bounds need.
+
+        "apart" is the largest gap between averagings, in steps. "rounding" approximates the
+        rounding error of one step, in units of the stepsize.
+        """
+        counts, constants = self.shared.counts, dict[str, float]()
         if counts.size > LINE:
-            found["apart"] = max_averaging_gap(counts, self.n_steps)
-        if self._dtype == "float32":  # in double precision it comes to nothing
+            constants["apart"] = max_averaging_gap(counts, self.n_steps)
+        if self._dtype == "float32":  # negligible in float64
             size = max(self._size, math.sqrt(squared_norm(self.look()[1])))
             if np.isfinite(size):
-                found["rounding"] = float(np.finfo(self._dtype).eps) * size / self._stepsize
-        return found
+                constants["rounding"] = float(np.finfo(self._dtype).eps) * size / self._stepsize
+        return constants
 
     def tables(self) -> Tables:
-        """Return the run's tables, once it has ended."""
+        """Return the trace tables of a run that has ended."""
         return logs_to_tables(self.logs, self._stepsize)
 
     def _run(self, own: ThreadBuffers) -> None:
-        """Be one of the threads: work until the run ends, and wait wherever it pauses."""
+        """Run one thread until the run ends, waiting at the barrier during pauses."""
         try:
-            # All at once: else the first may have done a short run before others are there.
-            while self._meet():
-                self._take_part(own)
-                if self.shared.cells[STOP] == FINISHED or not self._meet():
+            # Start together, or the first thread could finish a short run alone.
+            while self._await_barrier():
+                self._run_jobs(own)
+                if self.shared.cells[STOP] == FINISHED or not self._await_barrier():
                     return
-        except BaseException as error:  # raised again where the run was started
+        except BaseException as error:  # re-raised in the thread that called `train`
             self.error = self.error or error
             self.shared.cells[STOP] = FINISHED
         finally:
-            self._together.abort()
+            self._barrier.abort()
             self.ended.set()
 
-    def _take_part(self, own: ThreadBuffers) -> None:
-        """Work until the run ends or pauses; hand in each log that is full."""
+    def _run_jobs(self, own: ThreadBuffers) -> None:
+        """Run jobs until the run ends or pauses, flushing the log whenever it is full."""
         n_jobs = LOG_ROWS
-        while n_jobs == LOG_ROWS or self._is_needed(own):
+        while n_jobs == LOG_ROWS or self._await_more_work(own):
             try:
                 with np.errstate(all="ignore"):
                     self._work(self._data, self._key, self.shared, own)
-            finally:  # also what was done before a gradient has raised something
+            finally:  # keep the jobs that finished before a gradient raised
                 if own.cursor[LOCAL_STEPS]:
                     loop.get_exchange(self._dtype)(self.shared, own)
                 n_jobs = int(own.cursor[LOGGED])
                 log = own.log[:n_jobs].copy()
-                log[:, _END] -= self._zero
+                log[:, _END] -= self._origin_ns
                 if n_jobs:
                     self.logs.append(log.view(JOB_DTYPE)[:, 0])
                 own.cursor[LOGGED] = own.cursor[NUMBERED_ROWS] = 0
 
-    def _is_needed(self, own: ThreadBuffers) -> bool:
-        """Wait while others are at their share, or at the last steps; say whether some are left:
-        given back, or not made by jobs that were dropped."""
+    def _await_more_work(self, own: ThreadBuffers) -> bool:
+        """Wait while other threads finish their shares or their reserved steps.
+
+        Return True if steps remain because reservations were released or gradients were dropped.
+        """
         cells, steps = self.shared.cells, self.shared.settings[STEPS]
         while cells[STOP] == 0 and own.cursor[DRAW] >= own.cursor[DRAW_LIMIT]:
-            if all(other.cursor[DRAW] >= self._share for other in self._own):
+            if all(other.cursor[DRAW] >= self._share for other in self._buffers):
                 own.cursor[DRAW_LIMIT] = NEVER
             else:
-                self.ended.wait(_PATIENCE)
+                self.ended.wait(_POLL_SECONDS)
         while cells[STOP] == 0 and cells[RESERVED_STEPS] >= steps:
-            time.sleep(_PATIENCE)
+            time.sleep(_POLL_SECONDS)
         return bool(cells[STOP] == 0)
 
 
 @contextmanager
-def _aloud() -> Iterator[None]:
-    """Wait for threads, and say so if that takes long."""
+def _warn_if_slow() -> Iterator[None]:
+    """Warn if the enclosed wait for the threads takes too long."""
 
     def warn() -> None:
         text = (
-            f"SharedMemory: all wait for a gradient that has taken {_HANG_WARNING_SECONDS:g} s more. If it hangs, "
-            "Ctrl-C, twice, breaks the run off; its last checkpoint is kept."
+            f"SharedMemory: still waiting for a gradient after {_HANG_WARNING_SECONDS:g} s. "
+            "If it hangs, press Ctrl-C twice to abort; the last checkpoint is kept."
         )
         mention(text)
 
@@ -370,24 +390,31 @@ def _aloud() -> Iterator[None]:
         timer.cancel()
 
 
-def _needed(
-    settings: np.ndarray, blocks: list[tuple[int, int]], mates: list[range], dim: int, owner: int,
+def _updated_range(
+    settings: np.ndarray, blocks: list[tuple[int, int]], groups: list[range], dim: int, shard: int,
     draw: int,
 ) -> tuple[int, int]:  # fmt: skip
-    """Return which coordinates a gradient changes that is of the rows of `owner`."""
-    some = mates[owner]
-    thread = some[(some.index(owner) - draw // 2) % len(some)]
+    """Return the coordinate range that the gradient of `shard` and `draw` updates."""
+    group = groups[shard]
+    thread = group[(group.index(shard) - draw // 2) % len(group)]
     return blocks[thread] if loop.is_partial(settings, draw) else (0, dim)
 
 
-def _loop_of(problem: Problem, takes_sparse: bool, parts: Parts, dtype: str) -> Callable[..., None]:
-    """Return what a thread does over and over, with the kernels that it calls."""
+def _make_loop(
+    problem: Problem, takes_sparse: bool, parts: Parts, dtype: str
+) -> Callable[..., None]:
+    """Return the thread loop for this problem, bound to its kernels."""
     kernels, f = problem.kernels(), numba.from_dtype(np.dtype(dtype))
     encode = type(parts.encoder).kernel if parts.encoder else encode_nothing
-    others = KernelPointer(encode, encoder_type(f)), KernelPointer(type(parts.stepsize).kernel, FACTOR)
+    others = (
+        KernelPointer(encode, encoder_type(f)),
+        KernelPointer(type(parts.stepsize).kernel, FACTOR),
+    )
     if not isinstance(problem, CompiledProblem):
         return partial(loop.plain_loop(dtype), kernels.gradient, *others)
     if kernels.sparse is not None and takes_sparse:
         gradient = KernelPointer(kernels.sparse, sparse_type(f))
-        return partial(touching.compiled_loop(dtype), gradient, *others)
-    return partial(loop.compiled_loop(dtype), KernelPointer(kernels.gradient, gradient_type(f)), *others)
+        return partial(sparse_loop.compiled_loop(dtype), gradient, *others)
+    return partial(
+        loop.compiled_loop(dtype), KernelPointer(kernels.gradient, gradient_type(f)), *others
+    )

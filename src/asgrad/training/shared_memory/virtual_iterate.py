@@ -1,8 +1,8 @@
-"""x̃, the path that plain steps would take, as threads follow it; views are measured against it.
+"""The virtual iterate x̃, the path of uncompressed SGD against which views are measured.
 
-Nobody writes x̃ down: next to a model, what steps add to it would be rounded away. Each thread adds
-up what its encoder has kept back of its gradients, k_i = Σ factor · (reach · g − code), so that
-x̃ = x − γ Σ_i k_i. Where copies are averaged, it is the mean of theirs.
+x̃ is not stored, because small updates to a model-sized value would be lost to rounding. Instead
+each thread accumulates its encoder's residual k_i = Σ factor · (reach · g − encoded g), so that x̃
+= x − γ Σ_i k_i. With several groups, x̃ is the mean over their copies.
 """
 
 from __future__ import annotations
@@ -16,23 +16,23 @@ from asgrad.memory.constants import GROUPS
 
 @noinline
 def accumulate_residual(shared, own, first, end):
-    """Note what a step has not had of the thread's gradient, in the coordinates that it wrote."""
-    kept = flattened(own.residuals)[first:end]
-    computed, code = flattened(own.computed)[first:end], flattened(own.gradient)[first:end]
-    factor, reach = own.scale[0], kept.dtype.type(shared.reach)
-    for i in range(kept.size):
-        kept[i] += factor * (reach * computed[i] - code[i])
+    """Add the part of the gradient that the encoder withheld to the residual, on [first, end)."""
+    residual = flattened(own.residuals)[first:end]
+    computed, encoded = flattened(own.computed)[first:end], flattened(own.gradient)[first:end]
+    factor, reach = own.scale[0], residual.dtype.type(shared.reach)
+    for i in range(residual.size):
+        residual[i] += factor * (reach * computed[i] - encoded[i])
 
 
 @noinline
 def squared_distance_to_virtual(shared, x, view):
-    """Return ‖x̃ − view‖², as far as others have written; `x` is the model, or one of its copies."""
-    n_groups, stepsize, found = shared.settings[GROUPS], np.float64(shared.stepsize[0]), 0.0
+    """Return ‖x̃ − view‖², given the writes so far. `x` is the model or one group's copy."""
+    n_groups, stepsize, total = shared.settings[GROUPS], np.float64(shared.stepsize[0]), 0.0
     for i in range(view.shape[0]):
-        apart = np.float64(x[i, 0]) - view[i, 0] if n_groups == 1 else 0.0
+        difference = np.float64(x[i, 0]) - view[i, 0] if n_groups == 1 else 0.0
         for group in range(n_groups if n_groups > 1 else 0):
-            apart += np.float64(shared.models[group, i, 0]) - view[i, 0]
+            difference += np.float64(shared.models[group, i, 0]) - view[i, 0]
         for worker in range(shared.residuals.shape[0]):
-            apart -= stepsize * shared.residuals[worker, i, 0]
-        found += apart * apart
-    return found / n_groups**2
+            difference -= stepsize * shared.residuals[worker, i, 0]
+        total += difference * difference
+    return total / n_groups**2
