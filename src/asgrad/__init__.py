@@ -1,7 +1,8 @@
-"""asgrad plans, runs and replays stochastic gradient descent on workers of unequal speed.
+"""Simulate, run and replay stochastic gradient descent on workers of different speeds.
 
-simulate plays a method in virtual time and records a trace; replay walks a trace and does its
-numerical work for many stepsizes at once; compare tunes and compares methods.
+`simulate` runs a method in virtual time and records a trace. `replay` computes the updates of a
+trace for many stepsizes at once. `train` runs a method on real workers. `compare` tunes and
+compares methods.
 
 >>> import asgrad as ag
 >>> trace = ag.simulate(ag.methods.Pure(), ag.times.Linear(), n_workers=10, steps=100)
@@ -14,7 +15,7 @@ from __future__ import annotations
 from asgrad._compat import modules as _moved
 from asgrad._utils.lazy import lazy_exports
 
-TYPE_CHECKING = False  # typing itself takes longer to import than all of this
+TYPE_CHECKING = False  # importing typing would take longer than importing asgrad
 if TYPE_CHECKING:
     from typing import Any
 
@@ -50,7 +51,7 @@ if TYPE_CHECKING:
     from asgrad.training import Checkpoints, TrainingResult, train
     from asgrad.training.workers import Ray, Threads, Virtual
 
-# Imported on first use, so that `import asgrad` and `asgrad --help` answer at once.
+# Imported on first use, which keeps `import asgrad` and `asgrad --help` fast.
 _MODULES = {
     "Advice": "asgrad.experiments",
     "AsgradError": "asgrad.errors",

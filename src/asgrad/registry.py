@@ -1,5 +1,5 @@
 """Lookup of methods and other components by name."""
 
-from asgrad._utils.registry import catalogue
+from asgrad._utils.catalog import catalogue
 
 __all__ = ["catalogue"]

@@ -1,4 +1,4 @@
-"""Tables on terminals of any width."""
+"""Tests of terminal tables."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from asgrad._utils.console import print_untruncated
 
 
 @pytest.mark.parametrize("width", [1, 30, 200])
-def test_numbers_are_whole_and_names_too(width):
-    """In 30 columns names are folded after 12 letters."""
+def test_numbers_and_names_are_never_truncated(width):
+    """Narrow terminals fold names after 12 characters."""
     name, text = "pure+" + "abcdefg" * 3, StringIO()
     numbers = ["2.58e-05", "16 s (9–1234)", "0.000123"]
     table = Table("[b]method", box=None, pad_edge=False)

@@ -1,4 +1,4 @@
-"""Folders and files that are written: nothing half-written or mixed, nothing of others lost."""
+"""Tests of atomic, concurrent writing of files and folders."""
 
 from __future__ import annotations
 
@@ -10,7 +10,14 @@ import sys
 import pytest
 
 from asgrad._utils import files
-from asgrad._utils.files import FolderKind, check_target, reserve_free_name, new_folder, recover_replacements, write_text
+from asgrad._utils.files import (
+    FolderKind,
+    check_target,
+    new_folder,
+    recover_replacements,
+    reserve_free_name,
+    write_text,
+)
 from asgrad.errors import AsgradError
 
 fcntl = pytest.importorskip("fcntl")
@@ -19,24 +26,24 @@ BOX = FolderKind("box", lambda folder: (folder / "box").is_file(), ("box",))
 
 
 def write(path, text, **options):
-    """Write a box; return where it stands."""
+    """Write a test folder and return its final path."""
     with new_folder(path, BOX, **options) as new:
         write_text(new / "box", text)
     return new.path
 
 
 def content(folder):
-    """What is in a box."""
+    """Return the text stored in a test folder."""
     return (folder / "box").read_text()
 
 
 def names(folder):
-    """All names in a folder."""
+    """Return the sorted entries of a folder."""
     return sorted(os.listdir(folder))
 
 
-def test_of_two_that_write_one_name_neither_mixes_nor_loses(tmp_path):
-    """The first to end gets the name, the others say where they are."""
+def test_concurrent_writers_get_distinct_names(tmp_path):
+    """The first to finish gets the requested name."""
     a = tmp_path / "a"
     with new_folder(a, BOX) as one, new_folder(a, BOX) as other, new_folder(a, BOX) as third:
         for text, new in (("one", one), ("other", other), ("third", third)):
@@ -46,8 +53,7 @@ def test_of_two_that_write_one_name_neither_mixes_nor_loses(tmp_path):
     assert names(tmp_path) == ["a", "a-2", "a-3"]
 
 
-def test_what_is_overwritten_is_what_was_there(tmp_path):
-    """Not what another process has written since."""
+def test_overwrite_spares_folder_written_meanwhile(tmp_path):
     write(tmp_path / "a", "old")
     with new_folder(tmp_path / "a", BOX, overwrite=True) as new:
         write_text(new / "box", "slow")
@@ -57,35 +63,33 @@ def test_what_is_overwritten_is_what_was_there(tmp_path):
     assert names(tmp_path) == ["a", "a-2"]
 
 
-def test_all_of_a_folder_is_on_the_disk_before_it_takes_its_name(tmp_path, monkeypatch):
-    """Also of folders in it, and each file once: a disk takes milliseconds for one."""
-    flushed, sync, put = [], os.fsync, files._put
+def test_folder_is_flushed_once_before_rename(tmp_path, monkeypatch):
+    flushed, sync, put = [], os.fsync, files._move_into_place
 
-    def placed(temporary, *others):
-        there = [temporary, *temporary.rglob("*")]
-        assert sorted(flushed) == sorted(os.stat(path).st_ino for path in there)
+    def checked_move(temporary, *others):
+        paths = [temporary, *temporary.rglob("*")]
+        assert sorted(flushed) == sorted(os.stat(path).st_ino for path in paths)
         return put(temporary, *others)
 
-    def watched(handle):
+    def recording_fsync(handle):
         flushed.append(os.fstat(handle).st_ino)
         sync(handle)
 
-    monkeypatch.setattr(os, "fsync", watched)
+    monkeypatch.setattr(os, "fsync", recording_fsync)
     with new_folder(tmp_path / "a", BOX) as outer:
         write_text(outer / "box", "outer")
         (outer / "more").mkdir()
         write(outer / "more" / "b", "inner")
         assert not flushed
-        monkeypatch.setattr(files, "_put", placed)
+        monkeypatch.setattr(files, "_move_into_place", checked_move)
     assert content(tmp_path / "a" / "more" / "b") == "inner"
 
 
-def test_what_is_finished_is_not_overwritten_unasked(tmp_path, refused):
-    """The refusal names the remedy, before any work is done."""
+def test_existing_folder_requires_overwrite(tmp_path, refused):
     assert check_target(tmp_path / "a", BOX) == tmp_path / "a"
     write(tmp_path / "a", "old")
     text = refused(lambda: check_target(tmp_path / "a", BOX))
-    assert "a holds a box already; choose another name, remove it" in text
+    assert "a already holds a box; choose another name, remove it" in text
     assert "--overwrite" in text
     refused(lambda: write(tmp_path / "a", "new"))
     assert content(tmp_path / "a") == "old"
@@ -94,8 +98,7 @@ def test_what_is_finished_is_not_overwritten_unasked(tmp_path, refused):
 
 
 @pytest.mark.parametrize("kind", ["file", "folder", "link", "box"])
-def test_work_that_is_done_finds_another_name(tmp_path, kind):
-    """Where something stands that may not be replaced."""
+def test_elsewhere_picks_numbered_name(tmp_path, kind):
     target = tmp_path / "a"
     {
         "file": lambda: target.write_text("mine"),
@@ -108,11 +111,10 @@ def test_work_that_is_done_finds_another_name(tmp_path, kind):
     assert names(tmp_path) == ["a", "a-2"]
 
 
-def test_what_the_dead_left_goes_and_what_the_living_write_stays(tmp_path):
-    """A process that is killed gives its lock back."""
+def test_only_temporaries_of_dead_processes_are_removed(tmp_path):
     script = (
-        "import os, sys; from asgrad._utils.files import Kind, new_folder\n"
-        "with new_folder(sys.argv[1], Kind('box', bool, ())) as new:\n"
+        "import os, sys; from asgrad._utils.files import FolderKind, new_folder\n"
+        "with new_folder(sys.argv[1], FolderKind('box', bool, ())) as new:\n"
         "    print(new.folder.name, flush=True); sys.stdin.readline()\n"
     )
     process = subprocess.Popen(
@@ -128,24 +130,22 @@ def test_what_the_dead_left_goes_and_what_the_living_write_stays(tmp_path):
     assert names(tmp_path) == ["a"]
 
 
-def test_a_name_that_is_free_stays_free_for_one(tmp_path, monkeypatch):
-    """Until something is written there, or its process ends, which leaves no folder."""
-    monkeypatch.setattr(files.atexit, "register", lambda *of: ends.append(of))
-    ends = []
-    found = [reserve_free_name(tmp_path / "runs" / "a") for _ in range(3)]
-    assert [path.name for path in found] == ["a", "a-2", "a-3"]
+def test_reserved_names_are_unique_and_removed_at_exit(tmp_path, monkeypatch):
+    monkeypatch.setattr(files.atexit, "register", lambda *of: exit_handlers.append(of))
+    exit_handlers = []
+    reserved = [reserve_free_name(tmp_path / "runs" / "a") for _ in range(3)]
+    assert [path.name for path in reserved] == ["a", "a-2", "a-3"]
     (tmp_path / "runs" / "a-4").write_text("mine")
     (tmp_path / "runs" / "a-5").symlink_to(tmp_path)
     assert reserve_free_name(tmp_path / "runs" / "a").name == "a-6"
-    assert write(found[1], "new") == found[1]
-    for act, *arguments in ends:
-        act(*arguments)
+    assert write(reserved[1], "new") == reserved[1]
+    for handler, *arguments in exit_handlers:
+        handler(*arguments)
     assert names(tmp_path / "runs") == ["a-2", "a-4", "a-5"]
-    assert content(found[1]) == "new"
+    assert content(reserved[1]) == "new"
 
 
-def test_a_name_that_another_process_keeps_is_not_free(tmp_path):
-    """One that a dead one had kept is."""
+def test_name_locked_by_another_process_is_skipped(tmp_path):
     (tmp_path / "a").mkdir()
     handle = os.open(tmp_path / "a", os.O_RDONLY)
     fcntl.flock(handle, fcntl.LOCK_EX)
@@ -155,21 +155,19 @@ def test_a_name_that_another_process_keeps_is_not_free(tmp_path):
 
 
 @pytest.mark.parametrize("path", ["file/a", "n" * 400])
-def test_a_name_that_cannot_be_had_is_refused(tmp_path, refused, path):
+def test_unwritable_path_is_rejected(tmp_path, refused, path):
     (tmp_path / "file").write_text("mine")
     assert "cannot write" in refused(lambda: reserve_free_name(tmp_path / path))
     assert "cannot write" in refused(lambda: check_target(tmp_path / path, BOX))
 
 
-def test_a_name_that_has_room_but_not_for_temporary_ones_is_refused_at_once(tmp_path, refused):
-    """Not after the work."""
+def test_name_too_long_for_temporary_is_rejected_early(tmp_path, refused):
     longest = "n" * os.pathconf(tmp_path, "PC_NAME_MAX")
     assert "name too long" in refused(lambda: check_target(tmp_path / longest, BOX))
     assert write(tmp_path / longest[:-20], "new") == tmp_path / longest[:-20]
 
 
-def test_links_do_not_lead_out_of_a_folder(tmp_path):
-    """Whoever prepared it: what they point to is not written, moved or removed."""
+def test_symlinks_are_not_followed(tmp_path):
     outside, inside = tmp_path / "outside", tmp_path / "inside"
     write(outside, "mine")
     inside.mkdir()
@@ -191,8 +189,8 @@ def test_links_do_not_lead_out_of_a_folder(tmp_path):
     assert (outside / "box").stat().st_nlink == 1
 
 
-def test_a_replacement_that_was_cut_off_is_undone(tmp_path):
-    """Killed between the two renames."""
+def test_interrupted_replacement_is_rolled_back(tmp_path):
+    """The process was killed between the two renames."""
     write(tmp_path / "a", "whole")
     (tmp_path / "a").rename(tmp_path / ".a.01234567.old")
     recover_replacements(tmp_path, BOX)
@@ -200,8 +198,8 @@ def test_a_replacement_that_was_cut_off_is_undone(tmp_path):
     assert content(tmp_path / "a") == "whole"
 
 
-def test_folders_can_be_written_where_there_are_no_locks(tmp_path, monkeypatch):
-    """Network file systems; what others left stays then, for they may live."""
+def test_writing_works_without_locks(tmp_path, monkeypatch):
+    """As on network file systems. Temporaries stay, since their writers may be alive."""
 
     def no_locks(handle, how):
         raise OSError(95, "Operation not supported")
@@ -214,7 +212,7 @@ def test_folders_can_be_written_where_there_are_no_locks(tmp_path, monkeypatch):
     assert ".a.01234567.writing" in names(tmp_path)
 
 
-def test_errors_of_who_fills_a_folder_leave_nothing(tmp_path):
+def test_error_while_writing_leaves_nothing(tmp_path):
     full = pytest.raises(AsgradError, match=r"cannot write box .*a: No space left")
     with full, new_folder(tmp_path / "a", BOX):
         raise OSError(28, "No space left on device")
@@ -223,8 +221,7 @@ def test_errors_of_who_fills_a_folder_leave_nothing(tmp_path):
     assert names(tmp_path) == []
 
 
-def test_a_file_that_nobody_has_named_is_not_named_to_anybody(tmp_path, monkeypatch, refused):
-    """Where a folder is closed, that is what is said."""
+def test_write_error_names_folder_not_temporary(tmp_path, monkeypatch, refused):
 
     def closed(suffix="", **options):
         raise OSError(errno.EROFS, "Read-only file system", f"tmp123{suffix}")
@@ -235,8 +232,7 @@ def test_a_file_that_nobody_has_named_is_not_named_to_anybody(tmp_path, monkeypa
     assert text == f"cannot write box a: Read-only file system: {tmp_path}."
 
 
-def test_a_missing_file_is_called_so(tmp_path, refused):
-    """Not damaged, which would be another remedy."""
+def test_missing_file_is_reported_as_missing(tmp_path, refused):
     path = tmp_path / "model"
     for read in (files.read_arrays, files.read_table):
         assert refused(lambda read=read: read(path)) == f"{path} is missing."

@@ -1,9 +1,10 @@
-"""From texts to objects and back."""
+"""Tests of spec strings, labels and plugin files."""
 
 from __future__ import annotations
 
 import sys
 from fractions import Fraction
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -12,7 +13,7 @@ import asgrad as ag
 from asgrad import gossip, optimizers, times, work
 from asgrad._runs.config import CompareConfig, TrainConfig
 from asgrad._runs.folder import write_config
-from asgrad._utils import registry
+from asgrad._utils import catalog, plugins, registry
 from asgrad._utils.registry import build, label, load_plugin
 from asgrad.errors import AsgradError, AsgradWarning
 from asgrad.optimizers import HeavyBall
@@ -26,8 +27,7 @@ from asgrad.work import LocalSteps
     ["runs/profile", "a,b=c:d", "poisson:x", "run=5", "5", "true", "1/2", 'a "q" b', "it's", " x",
      '"x"', "a\\b", "fixed", "new\nline", "-1", 'a"b,c"d', "run=x,y", "größe", "~/x", '"', ","],
 )  # fmt: skip
-def test_any_path_survives_its_label(path):
-    """Commas and quotes too; and names of classes, or numbers, are paths where a text is wanted."""
+def test_path_round_trips_through_label(path):
     assert build("worker times", times, label(FromRun(path))) == FromRun(path)
 
 
@@ -42,43 +42,39 @@ def test_any_path_survives_its_label(path):
         ('from-run:"a', '"a'),
     ],
 )
-def test_paths_as_a_person_writes_them(text, path):
-    """Without quotes wherever nothing else could be meant."""
+def test_unambiguous_paths_need_no_quotes(text, path):
     assert build("worker times", times, text) == FromRun(path)
 
 
-def test_what_comes_first_may_have_parameters():
-    """As a graph has."""
-    said = build("method", gossip, "d-psgd:torus:rows=2,weights=half")
-    assert said == gossip.DPSGD("torus:rows=2", weights="half")
+def test_first_value_may_be_nested_spec():
+    message = build("method", gossip, "d-psgd:torus:rows=2,weights=half")
+    assert message == gossip.DPSGD("torus:rows=2", weights="half")
 
 
-def test_a_path_with_commas_needs_quotes(refused):
+def test_path_with_commas_needs_quotes(refused):
     assert "write parameters as name=value, got 'b'" in refused(
         lambda: build("worker times", times, "from-run:a,b"), AsgradError
     )
     text = refused(lambda: build("worker times", times, "fixed:scale=1,2"))
-    assert text.endswith("got '2'. A list is joined by /, as in 1/2/5.")
+    assert text.endswith("got '2'. Separate list items with /, as in 1/2/5.")
 
 
 @pytest.mark.parametrize("n", [(3,), (3, 1), (1, 2, 3), 7])
-def test_counts_a_worker_survive_their_label(n):
-    """They stay integers, and a list of one is no number."""
+def test_per_worker_counts_round_trip_through_label(n):
     part = LocalSteps(n, 0.5)
     assert build("work", work, label(part)) == part
     scale = Fixed(scale=n)
     assert build("worker times", times, label(scale)) == scale
 
 
-def test_a_label_says_numbers_of_every_make_exactly():
-    """float32's 0.3 is another number than 0.3: a run that is read again must have the same."""
+def test_label_keeps_exact_value_of_any_number_type():
+    """The float32 nearest to 0.3 differs from the float64 0.3."""
     part = HeavyBall(np.float32(0.3))
     assert build("optimizer", optimizers, label(part)).momentum == np.float64(np.float32(0.3))
     assert label(HeavyBall(Fraction(1, 2))) == "heavy-ball:momentum=0.5"
 
 
-def test_a_method_may_be_called_by_a_number():
-    """Its label is a text all the same."""
+def test_numeric_method_name_gives_string_label():
 
     class Third(ag.Method):
         name = 3
@@ -94,8 +90,7 @@ def test_a_method_may_be_called_by_a_number():
     assert ag.simulate(Third(), "linear", n_workers=1, steps=2).header.recipe == "3"
 
 
-def test_integers_that_no_float_holds_are_infinite():
-    """As such floats are: what computes with them cannot fail on the way."""
+def test_huge_integers_parse_as_infinity():
     endless = "9" * 400
     assert (
         build("worker times", times, f"links:server_bandwidth={endless}").sized(
@@ -107,14 +102,15 @@ def test_integers_that_no_float_holds_are_infinite():
     assert ag.simulate("pure", away, n_workers=2, steps=3).n_steps == 3
 
 
-def test_a_list_that_is_none_is_a_text(refused):
-    for said in ("3//", "/3", "3/4/"):
-        text = refused(lambda s=said: build("work", work, f"local-steps:n={s}"), AsgradError)
-        assert f"n must be an integer, or one a worker, got {said!r}" in text
+def test_malformed_list_is_rejected(refused):
+    for value in ("3//", "/3", "3/4/"):
+        text = refused(lambda s=value: build("work", work, f"local-steps:n={s}"), AsgradError)
+        assert "n must be an integer" in text
+        assert f"got {value!r}" in text
     assert "got []." in refused(lambda: LocalSteps([]))
 
 
-MINE = """
+PLUGIN_SOURCE = """
 from __future__ import annotations
 from dataclasses import dataclass, field
 import asgrad as ag
@@ -174,20 +170,27 @@ class Tea(ag.Times):
 
 
 @pytest.fixture
-def mine(tmp_path, monkeypatch):
-    """What a file of a user defines, which imports another one, is taken in."""
-    for name, empty in (("_OWN", {}), ("_TAKEN", {}), ("_LACKING", [])):
-        monkeypatch.setattr(registry, name, empty)
+def no_plugins(monkeypatch):
+    """Start without plugins, and forget those that the test loads."""
+    monkeypatch.setattr(plugins, "_LOADED", {})
+    monkeypatch.setattr(plugins, "_MISSING", [])
     monkeypatch.setattr(sys, "path", [*sys.path])
-    (tmp_path / "mine.py").write_text(MINE)
+    with patch.dict(catalog.PLUGIN_CLASSES, clear=True):
+        yield
+
+
+@pytest.fixture
+def plugin(tmp_path, monkeypatch, no_plugins):
+    """Load a plugin file that imports a sibling module."""
+    (tmp_path / "mine.py").write_text(PLUGIN_SOURCE)
     (tmp_path / "beside_mine.py").write_text("HALF = 0.5")
     load_plugin(tmp_path / "mine.py")
     yield
     del sys.modules["beside_mine"]
 
 
-@pytest.mark.usefixtures("mine")
-def test_what_a_users_file_defines_is_called_by_name():
+@pytest.mark.usefixtures("plugin")
+def test_plugin_classes_are_available_by_name():
     trace = ag.simulate("gather:size=2+Halved", "tea+outages:uptime=1e9", n_workers=4, steps=4)
     assert trace.step_times.tolist() == [2.0, 2.0, 4.0, 4.0]
     assert trace.header.recipe == "gather:size=2+Halved"
@@ -197,85 +200,84 @@ def test_what_a_users_file_defines_is_called_by_name():
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
-        ("x = 1", "holds no method, part, worker times or problem"),
+        ("x = 1", "defines no method, recipe part, worker time model or problem"),
         ("x = 1\n1 / 0", "mine.py, line 2 cannot be run: ZeroDivisionError"),
-        ("import asgrad\nclass Pure(asgrad.methods.Pure): ...", "'pure' is the name of another"),
+        (
+            "import asgrad\nclass Pure(asgrad.methods.Pure): ...",
+            "the name 'pure' is already in use",
+        ),
         ("import sys\nsys.exit()", "mine.py, line 2 cannot be run: SystemExit"),
         (
             "import asgrad\nclass A(asgrad.methods.Pure): name = 'a:b'",
-            "in a recipe, got 'a:b'; choose another.",
+            "which are recipe syntax, got 'a:b'.",
         ),
-        (b"x\0=\0001\0", "mine.py is not in UTF-8; save it so in your editor."),
+        (b"x\0=\0001\0", "mine.py is not encoded in UTF-8; save it as UTF-8."),
         (None, "cannot be read: No such file"),
     ],
 )
-def test_a_users_file_that_adds_nothing_is_refused(text, said, tmp_path, monkeypatch, refused):
-    monkeypatch.setattr(registry, "_OWN", {})
-    monkeypatch.setattr(sys, "path", [*sys.path])
+@pytest.mark.usefixtures("no_plugins")
+def test_invalid_plugin_file_is_rejected(text, message, tmp_path, refused):
     if text is not None:
         (tmp_path / "mine.py").write_bytes(text if isinstance(text, bytes) else text.encode())
-    assert said in refused(lambda: load_plugin(tmp_path / "mine.py"))
+    assert message in refused(lambda: load_plugin(tmp_path / "mine.py"))
 
 
-@pytest.mark.usefixtures("mine")
-def test_a_plain_class_takes_no_parameters_by_name(refused):
+@pytest.mark.usefixtures("plugin")
+def test_non_dataclass_rejects_parameters(refused):
     text = refused(lambda: ag.simulate("pure", "tea:3", n_workers=2, steps=1))
     assert "tea takes no parameters; make the class a dataclass" in text
 
 
-@pytest.mark.usefixtures("mine")
-def test_a_run_names_the_file_that_it_was_made_with_and_runs_it_only_when_told(
-    tmp_path, monkeypatch, refused
-):
+@pytest.mark.usefixtures("plugin")
+def test_stored_run_names_its_plugin_without_loading_it(tmp_path, monkeypatch, refused):
     file = tmp_path / "mine.py"
     write_config(tmp_path, {"method": "gather+Halved"})
     config = TrainConfig.read(tmp_path / "config.toml", {})
     assert registry.command_prefix() == f"asgrad --with {file}"
 
-    monkeypatch.setattr(registry, "_OWN", {})  # another process
-    monkeypatch.setattr(registry, "_TAKEN", {})
+    catalog.PLUGIN_CLASSES.clear()  # as in a new process
+    monkeypatch.setattr(plugins, "_LOADED", {})
     assert TrainConfig.read(tmp_path / "config.toml", {}) == config
     for ask in (
         lambda: parse_recipe("train", "gather"),
         lambda: parse_recipe("train", "pure+Halved"),
     ):
         assert refused(ask).endswith(
-            " The run was made with a file of yours; for names that it holds: asgrad --with "
-            f"{file} ..."
+            f" The run used a plugin file; to load its names, run asgrad --with {file} ..."
         )
-    registry.check_plugin_files({"/home/somebody/mine.py": ""})  # elsewhere it may lie anywhere
+    registry.check_plugin_files({"/home/somebody/mine.py": ""})  # a path from another machine
     assert registry.command_prefix() == "asgrad --with mine.py"
-    file.write_text(f"{MINE}\n")
+    file.write_text(f"{PLUGIN_SOURCE}\n")
     load_plugin(file)
-    with pytest.warns(AsgradWarning, match=r"mine\.py is not what it was when the run was made"):
+    with pytest.warns(AsgradWarning, match=r"mine\.py has changed since the run"):
         TrainConfig.read(tmp_path / "config.toml", {})
     (tmp_path / "config.toml").write_text('with = "mine.py"')
     text = refused(lambda: TrainConfig.read(tmp_path / "config.toml", {}))
     assert "named on the command line only, since they are run" in text
 
 
-@pytest.mark.usefixtures("mine")
+@pytest.mark.usefixtures("plugin")
 @pytest.mark.parametrize(
-    ("said", "rule"),
+    ("message", "rule"),
     [
         ("gather:size=x", "method 'gather:size=x': size must be an integer, got 'x'."),
         ("gather:size=2.5", "method 'gather:size=2.5': size must be an integer, got 2.5."),
         ("gather:size=-1", "method 'gather:size=-1': ValueError: too few"),
     ],
 )
-def test_what_a_users_class_is_given_is_refused_in_a_line(said, rule, refused):
-    assert refused(lambda: parse_recipe("train", said)) == rule
+def test_invalid_plugin_argument_is_rejected(message, rule, refused):
+    assert refused(lambda: parse_recipe("train", message)) == rule
 
 
-@pytest.mark.usefixtures("mine")
-def test_defaults_of_a_users_class_are_its_own_business():
+@pytest.mark.usefixtures("plugin")
+def test_plugin_defaults_are_not_type_checked():
     assert parse_recipe("train", "late").method.scale is None
 
 
-@pytest.mark.usefixtures("mine")
-def test_two_files_of_one_name_are_told_apart(tmp_path, recwarn):
+@pytest.mark.usefixtures("plugin")
+def test_plugins_with_same_file_name_are_distinct(tmp_path, recwarn):
     (tmp_path / "other").mkdir()
     file = tmp_path / "other" / "mine.py"
     file.write_text("import asgrad\nclass Another(asgrad.methods.Pure):\n    name = 'another'")
@@ -285,16 +287,16 @@ def test_two_files_of_one_name_are_told_apart(tmp_path, recwarn):
     assert registry.command_prefix() == f"asgrad --with {tmp_path / 'mine.py'} --with {file}"
 
 
-@pytest.mark.usefixtures("mine")
-def test_a_problem_of_a_users_own_stands_in_a_configuration(refused):
-    """It is one problem, whatever the splits; the field n_workers is the key `workers`."""
+@pytest.mark.usefixtures("plugin")
+def test_plugin_problem_works_in_config(refused):
+    """The key `workers` sets the field n_workers."""
     found = CompareConfig.read(None, {"problem": "Bowl:depth=2", "workers": 7}).build_problems()
     assert (found.n_workers, found.depth) == (7, 2)
     assert CompareConfig.read(None, {"problem": "Bowl:n_workers=3"}).build_problems().n_workers == 3
-    for said, rule in [
+    for message, rule in [
         ({"problem": "Bowl", "batch": 3}, "batch: does not apply to problem 'Bowl', got 3"),
         ({"problem": "Bowl:depth=x"}, "depth must be a number, got 'x'"),
         ({"problem": "Bow"}, "unknown problem 'Bow'. Did you mean 'Bowl'?"),
     ]:
-        text = refused(lambda said=said: TrainConfig.read(None, said).build_problem())
+        text = refused(lambda message=message: TrainConfig.read(None, message).build_problem())
         assert rule in text

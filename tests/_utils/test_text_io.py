@@ -1,4 +1,4 @@
-"""Tables as people, spreadsheets and Windows save them."""
+"""Tests of reading CSV files in various encodings and number formats."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ EUROPEAN = "worker;seconds\n1;1,5\n1;0,25\n2;1250,5\n"
 
 @pytest.fixture
 def read(tmp_path):
-    """A function that writes a text to a file and returns the times that are read from it."""
+    """A function that writes a CSV file and returns the times parsed from it."""
 
     def read(text: str | bytes, **columns: str) -> list[list[float]]:
         path = tmp_path / "t.csv"
@@ -46,51 +46,51 @@ def read(tmp_path):
         "worker;seconds;note\n1;1,5;für\n1;0,25;\n2;1250,5;\n".encode("cp1252"),
     ],
 )
-def test_a_table_is_the_same_however_it_was_saved(read, text):
+def test_csv_dialects_parse_identically(read, text):
     assert read(text) == [[1.5, 0.25], [1250.5]]
 
 
-def test_workers_that_became_decimals_stand_in_the_order_of_numbers(read):
+def test_decimal_worker_ids_sort_numerically(read):
     text = "worker,seconds\n" + "".join(f"{worker}.0,{worker}\n" for worker in range(12))
     assert read(text) == [[worker] for worker in range(12)]
 
 
-def test_a_column_by_its_own_name_comes_before_one_in_another_letter_case(read):
+def test_exact_column_name_takes_precedence(read):
     assert read("worker,Seconds,seconds\n0,1,2\n") == [[2.0]]
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("worker,seconds\n1,1,5\n", "line 2: there must be 2 columns, got 3; a decimal comma"),
         ("worker,seconds,\n1,1,5\n", "line 2: there must be 2 columns, got 3; a decimal comma"),
         ('"worker","seconds"\n"1",0,1.5\n', "line 2: there must be 2 columns, got 3"),
-        ("worker;seconds\n1;3\n1;1,250\n", "line 3: '1,250' may be 1250 or 1,2500; write which."),
-        ("worker;seconds\n1;1.250\n", "line 2: '1.250' may be 1250 or 1.2500; write which."),
-        ("worker;seconds\n1;1,5\n1;1.250\n", "line 3: decimals must be written in one way, got"),
+        ("worker;seconds\n1;3\n1;1,250\n", "line 3: '1,250' is ambiguous; write 1250 or 1,2500."),
+        ("worker;seconds\n1;1.250\n", "line 2: '1.250' is ambiguous; write 1250 or 1.2500."),
+        ("worker;seconds\n1;1,5\n1;1.250\n", "line 3: all numbers must use the same decimal mark"),
         ("worker;seconds\n1;1,5\n1;n.a.\n", "line 3: seconds must be a number >= 0, got 'n.a.'"),
-        ("worker,seconds,seconds\n1,1,2\n", "column 'seconds' is there 2 times"),
+        ("worker,seconds,seconds\n1,1,2\n", "column 'seconds' appears 2 times"),
         ('worker,seconds,note\n1,1,"big\n2,2,x\n', "line 3: unexpected end of data"),
     ],
 )
-def test_what_may_mean_two_things_is_refused_with_its_line(read, refused, text, said):
-    assert said in refused(lambda: read(text))
+def test_ambiguous_csv_is_rejected_with_line_number(read, refused, text, message):
+    assert message in refused(lambda: read(text))
 
 
-def test_absences_are_of_the_workers_that_a_table_of_times_names(tmp_path, refused):
-    """Where there is no such table, they are counted from 0."""
-    times, away = tmp_path / "times.csv", tmp_path / "away.csv"
-    away.write_text("worker;begin;end\n1;1,5;3\n")
+def test_availability_uses_worker_names_of_time_table(tmp_path, refused):
+    """Without a table, workers are numbered from 0."""
+    times, availability = tmp_path / "times.csv", tmp_path / "away.csv"
+    availability.write_text("worker;begin;end\n1;1,5;3\n")
 
-    def who(times) -> list[int]:
-        said = f"{times}+availability:path={away}"
-        return ag.simulate("pure", said, n_workers=2, until_time=9).absences.worker.tolist()
+    def offline_workers(times) -> list[int]:
+        spec = f"{times}+availability:path={availability}"
+        return ag.simulate("pure", spec, n_workers=2, until_time=9).absences.worker.tolist()
 
     times.write_text("worker,seconds\n1,1\n2,1\n")
-    assert (who(times), who("fixed")) == ([0], [1])
+    assert (offline_workers(times), offline_workers("fixed")) == ([0], [1])
     times.write_text("worker,seconds\nb,1\na,1\n")
     assert "line 2: worker must be one of the table of times, ('a', 'b')" in refused(
-        lambda: who(times)
+        lambda: offline_workers(times)
     )
-    away.write_text("worker,begin,end\nb,1,\n")
-    assert who(times) == [1]
+    availability.write_text("worker,begin,end\nb,1,\n")
+    assert offline_workers(times) == [1]

@@ -1,4 +1,4 @@
-"""Machine code that is kept is used while every source that it was made of is as it was."""
+"""Tests of the invalidation of cached machine code."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def line(n):
     return factors.SLOPE * twice(n) + OFFSET
 """
 _FACTORS = """
-from asgrad.kernels import inlined, piece
+from asgrad.kernels import inlined, jitable
 from deeper import one
 
 SLOPE, OFFSET = 3, 0
@@ -34,9 +34,9 @@ def twice(n):
     return n + n + one(0) - 1
 """
 _DEEPER = """
-from asgrad.kernels import piece
+from asgrad.kernels import jitable
 
-@piece
+@jitable
 def one(n):
     return n + 1
 """
@@ -44,8 +44,8 @@ def one(n):
 
 @pytest.fixture
 def line(tmp_path, monkeypatch):
-    """Write sources and import the kernel; return its value, and how much code was loaded."""
-    monkeypatch.setattr(code_cache.numba.config, "CACHE_DIR", str(tmp_path / "kept"))
+    """A function that writes and imports a kernel, and returns its value and cache hits."""
+    monkeypatch.setattr(code_cache.numba.config, "CACHE_DIR", str(tmp_path / "cache"))
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
     (tmp_path / "lines.py").write_text(_KERNEL)
@@ -56,8 +56,8 @@ def line(tmp_path, monkeypatch):
         for name in ("lines", "factors", "deeper"):
             sys.modules.pop(name, None)
         importlib.invalidate_caches()
-        made = importlib.import_module("lines").line
-        return made(5), sum(made._maker._cache_hits.values())
+        kernel = importlib.import_module("lines").line
+        return kernel(5), sum(kernel._dispatcher._cache_hits.values())
 
     yield line
     for name in ("lines", "factors", "deeper"):
@@ -74,7 +74,7 @@ def line(tmp_path, monkeypatch):
     ],
     ids=["a function", "a number", "a number by its module", "what a function calls"],
 )
-def test_what_another_file_gives_to_a_kernel_counts(changed, value, line):
+def test_change_in_dependency_invalidates_cache(changed, value, line):
     assert line() == (30, 0)
     assert line() == (30, 1)
     assert line(**changed) == (value, 0)
@@ -82,15 +82,15 @@ def test_what_another_file_gives_to_a_kernel_counts(changed, value, line):
     assert line() == (30, 0)
 
 
-def test_what_a_kernel_does_not_use_does_not_count(line):
+def test_unrelated_change_keeps_cache(line):
     line()
     others = _FACTORS + "\nUNUSED = 1\n\n@inlined\ndef thrice(n):\n    return 3 * n\n"
     assert line(factors=others) == (30, 1)
 
 
-def test_code_of_older_sources_does_not_count_as_kept(line):
+def test_stale_code_does_not_count_as_cached(line):
     line()
-    assert is_cached(sys.modules["lines"].line._maker)
+    assert is_cached(sys.modules["lines"].line._dispatcher)
     line(factors=_FACTORS.replace("n + n", "n * 2"))
     sys.modules["factors"].OFFSET = 1
     sys.modules["lines"].OFFSET = 1
@@ -98,8 +98,8 @@ def test_code_of_older_sources_does_not_count_as_kept(line):
     assert not fresh.has_any()
 
 
-def test_code_of_what_returns_nothing_serves_calls_from_python_too(tmp_path, monkeypatch):
-    """A kernel declares that; of a call from Python only the arguments are known."""
+def test_void_function_has_one_cache_entry(tmp_path, monkeypatch):
+    """A kernel declares its return type, whereas a Python call gives only argument types."""
     monkeypatch.setattr(code_cache.numba.config, "CACHE_DIR", str(tmp_path))
     function = inlined(_nothing)
     declared = types.void(types.int64)
@@ -108,9 +108,10 @@ def test_code_of_what_returns_nothing_serves_calls_from_python_too(tmp_path, mon
     assert loaded.signature == declared
 
 
-@pytest.mark.skipif(bool(code_cache.numba.config.BOUNDSCHECK), reason="all looks at every index")
-def test_code_that_looks_at_every_index_stands_beside_that_which_does_not(line, monkeypatch):
-    """Both are found again, whichever was made last."""
+@pytest.mark.skipif(
+    bool(code_cache.numba.config.BOUNDSCHECK), reason="bounds checking is already on"
+)
+def test_bounds_checked_code_is_cached_separately(line, monkeypatch):
     assert line() == (30, 0)
     monkeypatch.setattr(code_cache.numba.config, "BOUNDSCHECK", 1)
     assert line() == (30, 0)
@@ -123,8 +124,8 @@ def _nothing(n):
     """Return nothing."""
 
 
-def test_code_of_the_sources_before_is_not_taken_for_that_of_a_new_index(line, monkeypatch):
-    """As a process finds it while another is writing, or after that was killed."""
+def test_stale_code_under_new_index_is_ignored(line, monkeypatch):
+    """This occurs while another process is writing, or after it was killed."""
     assert line() == (30, 0)
     changed = _FACTORS.replace("3, 0", "4, 0")
     with monkeypatch.context() as patch:
@@ -138,13 +139,13 @@ _TWINS = """
 from typing import NamedTuple
 import numpy as np
 from numba import types
-from asgrad.kernels import called, compiled, entry_point
-from asgrad.kernels.struct_ref import reference_to
+from asgrad.kernels import noinline, compiled, entry_point
+from asgrad.kernels.struct_ref import struct_ref_type
 
 class Box(NamedTuple):
     numbers: np.ndarray
 
-@called
+@noinline
 def _count_up(box):
     for i in range(box.numbers.size):
         box.numbers[i] = i + 1
@@ -153,19 +154,18 @@ def _fill(box):
     _count_up(box)
 
 def filled(dtype):
-    room = np.zeros(4, dtype)
-    signature = types.void(reference_to(Box(room)))
-    entry_point(compiled(signature)(_fill), signature)(Box(room[:2]))
-    return room.tolist()
+    values = np.zeros(4, dtype)
+    signature = types.void(struct_ref_type(Box(values)))
+    entry_point(compiled(signature)(_fill), signature)(Box(values[:2]))
+    return values.tolist()
 """
 
 
-def test_helpers_that_two_processes_have_made_are_not_taken_for_each_other(tmp_path, monkeypatch):
-    """Each process would give its helper the same number, and single precision would then be
-    written as double: beyond the end of the array."""
-    monkeypatch.setenv("NUMBA_CACHE_DIR", str(tmp_path / "kept"))
+def test_helpers_from_different_processes_do_not_collide(tmp_path, monkeypatch):
+    """With equal symbol names, float64 code would write past the end of the float32 array."""
+    monkeypatch.setenv("NUMBA_CACHE_DIR", str(tmp_path / "cache"))
     (tmp_path / "twins.py").write_text(_TWINS)
     for dtypes in (["float64"], ["float32"], ["float64", "float32"]):
         code = f"import twins; print([twins.filled(dtype) for dtype in {dtypes}])"
-        said = subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, text=True)
-        assert said.strip() == str([[1.0, 2.0, 0.0, 0.0]] * len(dtypes))
+        output = subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, text=True)
+        assert output.strip() == str([[1.0, 2.0, 0.0, 0.0]] * len(dtypes))

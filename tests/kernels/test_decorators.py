@@ -1,4 +1,4 @@
-"""The small kernels that others are made of, against plain arithmetic."""
+"""Tests of the compilation decorators and the shared vector kernels."""
 
 from __future__ import annotations
 
@@ -15,7 +15,14 @@ from numba.core import event
 from numba.core.errors import TypingError
 
 from asgrad.errors import AsgradError
-from asgrad.kernels import KernelPointer, KernelPointerType, compiled, inlined, is_compiled, precompile
+from asgrad.kernels import (
+    KernelPointer,
+    KernelPointerType,
+    compiled,
+    inlined,
+    is_compiled,
+    precompile,
+)
 from asgrad.kernels.vectors import (
     add_scaled,
     copy_columns,
@@ -23,16 +30,16 @@ from asgrad.kernels.vectors import (
     flattened,
     is_finite,
     multiply,
+    new_norm_buffer,
     prefetch,
     prefetch_once,
     repeat,
-    new_norm_buffer,
-    squared_norms,
     squared_distances,
+    squared_norms,
 )
 
 
-def test_exp_is_right_to_its_promised_accuracy():
+def test_exp_meets_documented_accuracy():
     rng = np.random.default_rng(1)
     points = [0.0, -1e-300, -1e-17, -1e-8, -np.log(2.0) / 2, -np.log(2.0), -707.99, -708.0]
     points += list(-rng.exponential(3.0, 300)) + list(-rng.uniform(0.0, 708.0, 300))
@@ -44,7 +51,7 @@ def test_exp_is_right_to_its_promised_accuracy():
             assert error < Decimal("4e-16"), x
 
 
-def test_exp_at_the_ends():
+def test_exp_edge_cases():
     assert exp_nonpositive(0.0) == 1.0
     assert exp_nonpositive(-0.0) == 1.0
     smallest = exp_nonpositive(-708.0)
@@ -56,40 +63,40 @@ def test_exp_at_the_ends():
 
 @pytest.mark.parametrize("dtype", [np.float64, np.float32])
 @pytest.mark.parametrize("n_lanes", [1, 2, 5])
-def test_add_scaled_is_the_plain_update(dtype, n_lanes):
+def test_add_scaled_matches_numpy(dtype, n_lanes):
     rng = np.random.default_rng(n_lanes)
     out, v = (rng.normal(size=(37, n_lanes)).astype(dtype) for _ in range(2))
     scale = rng.normal(size=n_lanes).astype(dtype)
-    wanted = out + scale * v
-    kept = v.copy()
+    expected = out + scale * v
+    original = v.copy()
     add_scaled(out, scale, v)
-    np.testing.assert_array_equal(out, wanted, strict=True)
-    np.testing.assert_array_equal(v, kept)
+    np.testing.assert_array_equal(out, expected, strict=True)
+    np.testing.assert_array_equal(v, original)
 
 
 @pytest.mark.parametrize("dtype", [np.float64, np.float32])
 @pytest.mark.parametrize("scale", [[1.0], [0.3], [1.0, 1.0], [0.3, 0.3], [0.3, 1.0, -2.0]])
-def test_multiply_is_the_plain_product(dtype, scale):
+def test_multiply_matches_numpy(dtype, scale):
     out = np.random.default_rng(1).normal(size=(37, len(scale))).astype(dtype)
     factors = np.array(scale, dtype)
-    wanted = out * factors
+    expected = out * factors
     multiply(out, factors)
-    np.testing.assert_array_equal(out, wanted, strict=True)
+    np.testing.assert_array_equal(out, expected, strict=True)
 
 
 @pytest.mark.parametrize("dtype", [np.float64, np.float32])
 @pytest.mark.parametrize("n_lanes", [1, 2, 3, 8, 10, 32])
-def test_squares_are_those_of_each_lane(dtype, n_lanes):
-    """Of lengths with and without a rest; what the working space held before does not count."""
+def test_squared_norms_match_fsum_per_lane(dtype, n_lanes):
+    """Sizes with and without a SIMD remainder, starting from a dirty buffer."""
     sums = new_norm_buffer(n_lanes)
     for dim in (1, 7, 8, 15, 16, 41, 200):
         x, y = (np.random.default_rng(dim + k).normal(size=(dim, n_lanes)) for k in range(2))
         x, y = x.astype(dtype), y.astype(dtype)
-        for found, what in ((squared_norms, (x,)), (squared_distances, (x, y))):
+        for function, operands in ((squared_norms, (x,)), (squared_distances, (x, y))):
             sums[:] = np.nan
-            found(*what, sums)
-            apart = x.astype(float) - (y.astype(float) if len(what) > 1 else 0)
-            expected = [math.fsum(column**2) for column in apart.T]
+            function(*operands, sums)
+            difference = x.astype(float) - (y.astype(float) if len(operands) > 1 else 0)
+            expected = [math.fsum(column**2) for column in difference.T]
             np.testing.assert_allclose(sums[:n_lanes], expected, rtol=1e-14)
     run = np.arange(20.0, dtype=dtype)
     squared_norms(run, sums := new_norm_buffer(1))
@@ -97,13 +104,13 @@ def test_squares_are_those_of_each_lane(dtype, n_lanes):
 
 
 @pytest.mark.parametrize("size", [3, 6, 21, 48])
-def test_a_few_numbers_are_repeated_up_to_the_end_and_not_beyond(size):
+def test_repeat_stays_within_output(size):
     out = np.zeros(size + 1)
     repeat(out[:size], np.array([1.0, 2.0, 3.0]))
     assert out.tolist() == [1.0, 2.0, 3.0] * (size // 3) + [0.0]
 
 
-def test_copy_columns_writes_its_columns_and_no_other():
+def test_copy_columns_leaves_other_columns():
     x = np.arange(6.0).reshape(3, 2)
     out = np.full((3, 5), -1.0)
     copy_columns(out, 2, x)
@@ -112,18 +119,18 @@ def test_copy_columns_writes_its_columns_and_no_other():
 
 
 @pytest.mark.parametrize("dtype", ["float64", "float32"])
-def test_numbers_are_finite_unless_one_is_nan_or_infinite(dtype):
+def test_is_finite_detects_nan_and_infinity(dtype):
     values = np.full((9, 1), np.finfo(dtype).max, dtype)  # their sum overflows
     values[4] = np.finfo(dtype).smallest_subnormal
     assert is_finite(values)
-    for ill in (np.nan, np.inf, -np.inf):
+    for nonfinite in (np.nan, np.inf, -np.inf):
         for i in range(values.size):
-            holed = values.copy()
-            holed[i] = ill
-            assert not is_finite(holed)
+            changed = values.copy()
+            changed[i] = nonfinite
+            assert not is_finite(changed)
 
 
-def test_prefetch_touches_nothing_inside_or_outside_of_an_array():
+def test_prefetch_has_no_effect_at_any_index():
     @compiled(types.void(types.float64[::1], types.int64))
     def ask(array, index):
         prefetch(array, index)
@@ -142,13 +149,12 @@ def test_prefetch_touches_nothing_inside_or_outside_of_an_array():
 
 
 @pytest.fixture
-def anew(monkeypatch) -> None:
-    """Nothing is loaded that an earlier run of the tests has kept."""
+def no_cache(monkeypatch) -> None:
+    """Disable the disk cache, so that every kernel is compiled."""
     monkeypatch.setattr("asgrad.kernels.decorators.enable_cache", lambda dispatcher: None)
 
 
-def test_flattened_is_a_view_without_a_call(anew):
-    """Also of a part; an array with gaps has none."""
+def test_flattened_is_view_without_runtime_call(no_cache):
 
     @compiled(types.void(types.float64[:, :, ::1]))
     def number(array):
@@ -160,19 +166,20 @@ def test_flattened_is_a_view_without_a_call(anew):
     number(array)
     np.testing.assert_array_equal(array[1].ravel(), np.arange(8.0))
     assert not array[[0, 2]].any()
-    (made,) = number.overloads.values()
-    assert "nocopy_reshape" not in made.library.get_llvm_str()  # a quarter of a walk's time
+    (result,) = number.overloads.values()
+    # it took a quarter of the replay time
+    assert "nocopy_reshape" not in result.library.get_llvm_str()
 
     @compiled(types.void(types.float64[:, :]))
-    def refused(array):
+    def strided(array):
         flattened(array)
 
-    with pytest.raises(AsgradError) as found:
-        precompile(refused)
-    assert "without gaps" in str(found.value.__cause__)
+    with pytest.raises(AsgradError) as raised:
+        precompile(strided)
+    assert "C-contiguous" in str(raised.value.__cause__)
 
 
-def test_one_compiled_caller_takes_any_bound_function():
+def test_kernel_accepts_any_kernel_pointer():
     signature = types.float64(types.float64)
     applied = types.float64(KernelPointerType(signature), types.float64)
 
@@ -192,7 +199,7 @@ def test_one_compiled_caller_takes_any_bound_function():
     assert [call(function, 2.0) for function in functions] == [18.0, 50.0]
 
 
-def test_only_what_was_compiled_counts_as_compiled():
+def test_is_compiled():
     @compiled(types.int64(types.int64))
     def double(n):
         return 2 * n
@@ -206,8 +213,8 @@ def test_only_what_was_compiled_counts_as_compiled():
 _OF_INTEGERS = types.int64(types.int64)
 
 
-def test_a_kernel_is_compiled_when_it_is_first_needed_and_for_its_types_alone(anew):
-    """By a call from Python, in another kernel, or as an argument of one."""
+def test_kernel_compiles_lazily_for_its_signatures_only(no_cache):
+    """First use is a call from Python, a call from a kernel, or being passed to a kernel."""
 
     @compiled(_OF_INTEGERS)
     def double(n):
@@ -231,31 +238,31 @@ def test_a_kernel_is_compiled_when_it_is_first_needed_and_for_its_types_alone(an
         apply(lambda n: n, 7)
     assert [len(kernel.overloads) for kernel in kernels] == [0, 0, 0, 1]
     assert apply(sextuple, 7) == 42
-    assert double(np.int32(21)) == 42  # as it ever was: what fits is converted
+    assert double(np.int32(21)) == 42  # compatible types are converted
     with pytest.raises(TypeError, match="No matching definition"):
         double(np.zeros(1))
     assert [list(kernel.overloads) for kernel in kernels[:3]] == [[(types.int64,)]] * 3
 
 
-def test_threads_that_need_a_kernel_at_once_compile_it_once(anew):
+def test_concurrent_first_calls_compile_once(no_cache):
     @compiled([types.int64(types.int64), types.float64(types.float64)])
     def double(n):
         return 2 * n
 
     start = Barrier(4)
 
-    def ask(n):
+    def call(n):
         start.wait()
         return double(n)
 
     with event.install_recorder("numba:compile") as recorder, ThreadPoolExecutor(4) as pool:
-        found = list(pool.map(ask, (21, 10.5, 21, 10.5)))
-    assert found == [42, 21.0, 42, 21.0]
-    assert [type(n) for n in found] == [int, float] * 2
-    assert sum(told.is_end for _, told in recorder.buffer) == 2
+        results = list(pool.map(call, (21, 10.5, 21, 10.5)))
+    assert results == [42, 21.0, 42, 21.0]
+    assert [type(n) for n in results] == [int, float] * 2
+    assert sum(record.is_end for _, record in recorder.buffer) == 2
 
 
-def test_what_cannot_be_compiled_says_so_when_it_is_made_ready():
+def test_precompile_raises_compile_errors():
     @compiled(_OF_INTEGERS)
     def wrong(n):
         return n.nothing
@@ -285,7 +292,7 @@ def test_kernels_and_helpers_can_be_pickled(function, expected):
     assert pickle.loads(pickle.dumps(function))(7) == expected
 
 
-def test_a_helper_is_compiled_once_for_all_constants_and_keeps_to_its_types(anew):
+def test_helper_is_specialized_on_types_not_constants(no_cache):
     @inlined
     def add(n, flag, more=1):
         return n + 10 if flag else n + more
@@ -296,6 +303,6 @@ def test_a_helper_is_compiled_once_for_all_constants_and_keeps_to_its_types(anew
 
     with event.install_recorder("numba:compile") as recorder:
         assert total(5, 0.5) == 15 + 7 + 4 + 10.5 + 15
-    compilations = [told.data["args"] for _, told in recorder.buffer if told.is_end]
+    compilations = [record.data["args"] for _, record in recorder.buffer if record.is_end]
     assert len(compilations) - 1 == 2 + 1, compilations
     assert add(5, False) == 6  # from Python as well

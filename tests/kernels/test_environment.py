@@ -1,4 +1,4 @@
-"""Where asgrad is started: folders it may not write to, odd streams, few processors, signals."""
+"""Tests in unusual environments: read-only folders, closed streams, CPU limits and signals."""
 
 from __future__ import annotations
 
@@ -33,13 +33,15 @@ FOLDER = Path(kernels.__file__).parents[1]
 
 @pytest.fixture
 def closed(monkeypatch, tmp_path):
-    """Numba's own places cannot be written to; temporary files may lie in the folder returned."""
-    own = [FOLDER, tmp_path / "home"]
+    """Make Numba's cache locations unwritable, and return the temporary directory."""
+    unwritable = [FOLDER, tmp_path / "home"]
     writable = code_cache._is_writable
 
     def is_writable(folders):
         folders = list(folders)
-        return not any(f.is_relative_to(o) for f in folders for o in own) and writable(folders)
+        return not any(f.is_relative_to(o) for f in folders for o in unwritable) and writable(
+            folders
+        )
 
     monkeypatch.setattr(code_cache, "_is_writable", is_writable)
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
@@ -50,18 +52,18 @@ def closed(monkeypatch, tmp_path):
     return tmp_path
 
 
-def test_a_closed_installation_gets_a_private_cache(closed):
+def test_read_only_install_gets_private_cache(closed):
     code_cache.ensure_cache_folder()
     folder = Path(os.environ["NUMBA_CACHE_DIR"])
     assert folder == closed / f"asgrad-numba-{os.getuid()}"
     assert folder.stat().st_mode & 0o777 == 0o700
-    code_cache.ensure_cache_folder()  # as the next process will
+    code_cache.ensure_cache_folder()  # as in the next process
     assert os.environ["NUMBA_CACHE_DIR"] == str(folder)
 
 
 @pytest.mark.parametrize("prepared", ["link", "open", "file", "somebody else's"])
-def test_a_cache_that_somebody_else_may_have_prepared_is_left_alone(prepared, closed, monkeypatch):
-    """What is loaded from it would be run."""
+def test_untrusted_cache_folder_is_not_used(prepared, closed, monkeypatch):
+    """Cached code is executed, so others must not be able to write it."""
     folder = closed / f"asgrad-numba-{os.getuid()}"
     if prepared == "link":
         (closed / "elsewhere").mkdir(mode=0o700)
@@ -73,24 +75,24 @@ def test_a_cache_that_somebody_else_may_have_prepared_is_left_alone(prepared, cl
     if prepared == "open":
         folder.chmod(0o770)
     if prepared == "somebody else's":
-        mine = os.getuid()
-        folder.rename(closed / f"asgrad-numba-{mine + 1}")
-        monkeypatch.setattr(os, "getuid", lambda: mine + 1)
+        uid = os.getuid()
+        folder.rename(closed / f"asgrad-numba-{uid + 1}")
+        monkeypatch.setattr(os, "getuid", lambda: uid + 1)
     code_cache.ensure_cache_folder()
     assert os.environ["NUMBA_CACHE_DIR"] == "/proc/nothing"
 
 
-def test_a_writable_place_of_numba_is_used_as_it_is(closed, monkeypatch):
-    kept = closed / "kept"
-    monkeypatch.setenv("NUMBA_CACHE_DIR", str(kept))
+def test_writable_standard_cache_folder_is_used(closed, monkeypatch):
+    folder = closed / "cache"
+    monkeypatch.setenv("NUMBA_CACHE_DIR", str(folder))
     code_cache.ensure_cache_folder()
-    assert os.environ["NUMBA_CACHE_DIR"] == str(kept)
+    assert os.environ["NUMBA_CACHE_DIR"] == str(folder)
     monkeypatch.delenv("NUMBA_CACHE_DIR")
     monkeypatch.setenv("XDG_CACHE_HOME", str(closed / "users"))
     code_cache.ensure_cache_folder()
     assert "NUMBA_CACHE_DIR" not in os.environ
     monkeypatch.undo()
-    assert code_cache._is_writable([FOLDER / "__pycache__"])  # as where these tests run
+    assert code_cache._is_writable([FOLDER / "__pycache__"])  # true in the test environment
 
 
 _DOUBLE = """
@@ -103,8 +105,7 @@ def double(n):
 """
 
 
-def test_what_is_wrong_with_a_cache_costs_time_and_nothing_else(tmp_path, monkeypatch):
-    """Kernels run without any folder, and with damaged files, which make way for whole ones."""
+def test_missing_or_damaged_cache_only_causes_recompilation(tmp_path, monkeypatch):
     source = tmp_path / "double.py"
     source.write_text(_DOUBLE)
 
@@ -112,9 +113,9 @@ def test_what_is_wrong_with_a_cache_costs_time_and_nothing_else(tmp_path, monkey
         names: dict[str, Any] = {"__name__": "double", "__file__": str(source)}
         exec(compile(_DOUBLE, source, "exec"), names)
         assert names["double"](21) == 42
-        return sum(names["double"]._maker._cache_hits.values())
+        return sum(names["double"]._dispatcher._cache_hits.values())
 
-    monkeypatch.setattr(code_cache.numba.config, "CACHE_DIR", str(tmp_path / "kept"))
+    monkeypatch.setattr(code_cache.numba.config, "CACHE_DIR", str(tmp_path / "cache"))
     with monkeypatch.context() as patch:
         patch.setattr(FunctionCache._impl_class, "_locator_classes", [])
         assert hits() == 0
@@ -122,7 +123,7 @@ def test_what_is_wrong_with_a_cache_costs_time_and_nothing_else(tmp_path, monkey
     assert hits() == 0
     assert hits() == 1
     for ending in ("*.nbi", "*.nbc"):
-        (path,) = (tmp_path / "kept").rglob(ending)
+        (path,) = (tmp_path / "cache").rglob(ending)
         path.write_bytes(path.read_bytes()[:20])
         assert hits() == 0
         assert hits() == 1
@@ -130,7 +131,7 @@ def test_what_is_wrong_with_a_cache_costs_time_and_nothing_else(tmp_path, monkey
     def full(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    shutil.rmtree(tmp_path / "kept")
+    shutil.rmtree(tmp_path / "cache")
     with monkeypatch.context() as patch:
         patch.setattr(IndexDataCacheFile, "_save_data", full)
         assert hits() == 0
@@ -144,10 +145,10 @@ _BOTH = _DOUBLE.replace(
 
 @pytest.fixture
 def doubled(tmp_path, monkeypatch):
-    """A function that compiles `double` for integers and floats, or loads it, with a cache."""
+    """A function that compiles or loads `double` for integers and floats."""
     source = tmp_path / "double.py"
     source.write_text(_BOTH)
-    monkeypatch.setattr(code_cache.numba.config, "CACHE_DIR", str(tmp_path / "kept"))
+    monkeypatch.setattr(code_cache.numba.config, "CACHE_DIR", str(tmp_path / "cache"))
 
     def doubled() -> Any:
         names: dict[str, Any] = {"__name__": "double", "__file__": str(source)}
@@ -158,34 +159,34 @@ def doubled(tmp_path, monkeypatch):
     return doubled
 
 
-def test_code_for_other_types_than_the_index_says_is_made_again(doubled, tmp_path):
-    """What two processes could leave that wrote at once: one file under both entries."""
-    assert not doubled()._maker._cache_hits
-    one, other = sorted((tmp_path / "kept").rglob("*.nbc"))
+def test_cache_entry_with_wrong_signature_is_recompiled(doubled, tmp_path):
+    """Concurrent writers can leave the same file under two index entries."""
+    assert not doubled()._dispatcher._cache_hits
+    one, other = sorted((tmp_path / "cache").rglob("*.nbc"))
     shutil.copy(one, other)
-    found = [doubled() for _ in range(3)]
-    for double in found:
+    loaded = [doubled() for _ in range(3)]
+    for double in loaded:
         assert [type(double(n)) for n in (21, 1.5)] == [int, float]
-    assert sum(found[-1]._maker._cache_hits.values()) == 2  # it heals
+    assert sum(loaded[-1]._dispatcher._cache_hits.values()) == 2  # the cache is repaired
 
 
-def test_who_compiles_at_once_writes_one_after_the_other(doubled, monkeypatch):
-    """The second comes when the first knows its file's name; both find their own code."""
+def test_concurrent_cache_writers_are_serialized(doubled, monkeypatch):
+    """The second writer starts after the first has chosen its file name."""
     double = doubled()
-    double._maker._cache.flush()
+    double._dispatcher._cache.flush()
     caches = [code_cache.CodeCache(double.py_func) for _ in range(2)]
-    came = threading.Event()
+    finished = threading.Event()
     save = IndexDataCacheFile._save_index
 
     def save_late(file, entries):
         if file is caches[0]._cache_file:
             other.start()
-            came.wait(0.2)  # it does not come: that is what the lock is for
+            finished.wait(0.2)  # times out, because the lock blocks the second writer
         save(file, entries)
 
     def write_other():
         caches[1].save_overload(second.signature, second)
-        came.set()
+        finished.set()
 
     first, second = double.overloads.values()
     other = threading.Thread(target=write_other)
@@ -193,11 +194,10 @@ def test_who_compiles_at_once_writes_one_after_the_other(doubled, monkeypatch):
         patch.setattr(IndexDataCacheFile, "_save_index", save_late)
         caches[0].save_overload(first.signature, first)
         other.join()
-    assert sum(doubled()._maker._cache_hits.values()) == 2
+    assert sum(doubled()._dispatcher._cache_hits.values()) == 2
 
 
-def test_nothing_is_compiled_that_a_run_does_not_need():
-    """Importing compiles nothing; a simulation its loop, its method's rule and its times."""
+def test_only_needed_kernels_are_compiled():
     script = """
     import asgrad as ag
     ag.compare, ag.train, ag.problems, ag.encoders
@@ -212,19 +212,21 @@ def test_nothing_is_compiled_that_a_run_does_not_need():
     """
     code = "\n".join(line[4:] for line in script.splitlines())
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert done.stdout.splitlines() == [
-        "",
-        "asgrad.methods.pure._rule asgrad.engine.simulation.event_loop.run asgrad.times.random._poisson",
+    at_import, after_run = done.stdout.splitlines()
+    assert at_import == ""
+    assert [name.rpartition(".")[0] for name in after_run.split()] == [
+        "asgrad.engine.simulation.event_loop",
+        "asgrad.methods.pure",
+        "asgrad.times.random",
     ]
 
 
-def test_without_compilation_asgrad_refuses_in_one_line(monkeypatch, refused):
+def test_disabled_jit_is_rejected(monkeypatch, refused):
     monkeypatch.setattr(code_cache.numba.config, "DISABLE_JIT", 1)
-    assert "NUMBA_DISABLE_JIT: must be 0 or unset" in refused(kernels._check_compiler)
+    assert "NUMBA_DISABLE_JIT: must be 0 or unset" in refused(kernels.decorators._check_jit_enabled)
 
 
-def test_processors_are_those_that_the_process_may_use(monkeypatch):
-    """Of the machine's 64, three by affinity, or as many as the container's quota pays for."""
+def test_cpu_count_respects_affinity_and_quota(monkeypatch):
     quota = ["max 100000"]
     monkeypatch.setattr(os, "cpu_count", lambda: 64)
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: {1, 5, 60})
@@ -243,8 +245,8 @@ def run_here(monkeypatch, *arguments: str) -> int:
 
 
 @pytest.mark.parametrize("encoding", ["cp1252", "ascii", "utf-8"])
-def test_every_encoding_can_be_written(encoding, monkeypatch):
-    """Signs that it lacks are replaced one for one, so that columns stay below each other."""
+def test_output_works_in_any_encoding(encoding, monkeypatch):
+    """Unsupported characters are replaced one for one, which keeps columns aligned."""
     raw = io.BytesIO()
     monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(raw, encoding))
     monkeypatch.setattr(sys, "stderr", io.TextIOWrapper(io.BytesIO(), encoding))
@@ -256,8 +258,7 @@ def test_every_encoding_can_be_written(encoding, monkeypatch):
         assert raw.getvalue() == b"|Df| t_max y>0 ? ?\n"
 
 
-def test_a_warning_is_one_line(monkeypatch, capsys):
-    """Without the place in the code; as an error, where warnings are errors, one line as well."""
+def test_warning_is_printed_as_one_line(monkeypatch, capsys):
     from asgrad.cli import app
 
     def warn() -> int:
@@ -274,8 +275,8 @@ def test_a_warning_is_one_line(monkeypatch, capsys):
         assert capsys.readouterr().err == "asgrad: this is odd\n"
 
 
-def test_an_interrupt_that_is_lost_is_heard_later(monkeypatch, capsys):
-    """Python cannot raise it out of a function that compiled code has called."""
+def test_swallowed_interrupt_is_raised_later(monkeypatch, capsys):
+    """Python cannot propagate KeyboardInterrupt out of a callback from compiled code."""
     from asgrad.cli import app
 
     class Lost:
@@ -298,15 +299,15 @@ def test_an_interrupt_that_is_lost_is_heard_later(monkeypatch, capsys):
 
 
 def _run(script: str, **options) -> subprocess.CompletedProcess:
-    """Run a shell script in which $ASGRAD is the command line."""
+    """Run a shell script in which $ASGRAD is the asgrad command."""
     environment = {**os.environ, "ASGRAD": f"{sys.executable} -m asgrad"}
     return subprocess.run(
         ["bash", "-c", script], capture_output=True, text=True, env=environment, **options
     )
 
 
-def test_streams_may_be_closed_or_full(tmp_path):
-    """Nothing is said of a reader that has left; a full disk is one line."""
+def test_closed_or_full_streams_are_handled(tmp_path):
+    """A broken pipe is silent, and a full disk gives a one-line error."""
     script = """
     $ASGRAD --help | true; echo "left ${PIPESTATUS[0]}" >&2
     $ASGRAD --version <&- >&-; echo "closed $?" >&2
@@ -324,8 +325,7 @@ def test_streams_may_be_closed_or_full(tmp_path):
     ]
 
 
-def test_files_of_the_current_folder_are_no_modules(tmp_path):
-    """Also where it is started as python -m asgrad; every --help does without numba."""
+def test_working_directory_does_not_shadow_modules(tmp_path):
     for name in ("random", "csv", "email", "numpy", "typer", "trace"):
         (tmp_path / f"{name}.py").write_text("raise RuntimeError('not ours')\n")
     done = _run("$ASGRAD methods | tail -1; $ASGRAD show nowhere; echo $?", cwd=tmp_path)
@@ -333,8 +333,7 @@ def test_files_of_the_current_folder_are_no_modules(tmp_path):
     assert done.stderr == "asgrad: no run of asgrad at nowhere.\n"
 
 
-def test_ctrl_c_is_one_line_at_any_moment_of_the_start(tmp_path):
-    """While the command line is imported, and while the kernels are."""
+def test_ctrl_c_during_startup_prints_one_line(tmp_path):
     script = """
     import sys, signal, threading, time
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -348,20 +347,20 @@ def test_ctrl_c_is_one_line_at_any_moment_of_the_start(tmp_path):
     main()
     """
     (tmp_path / "start.py").write_text("\n".join(line[4:] for line in script.splitlines()))
-    moments = ["asgrad.cli.entry", "typer", "numba", "asgrad.engine.simulation.event_loop"]
-    found = {}
-    for moment in moments:
+    modules = ["asgrad.cli.entry", "typer", "numba", "asgrad.engine.simulation.event_loop"]
+    results = {}
+    for module in modules:
         done = subprocess.run(
-            [sys.executable, "start.py", moment, "simulate", "pure"],
+            [sys.executable, "start.py", module, "simulate", "pure"],
             cwd=tmp_path, capture_output=True, text=True,
         )  # fmt: skip
-        found[moment] = done.returncode, done.stdout, done.stderr
+        results[module] = done.returncode, done.stdout, done.stderr
     expected = 130, "", "asgrad: interrupted.\n"
-    assert found == dict.fromkeys(moments, expected), json.dumps(found, indent=1)
+    assert results == dict.fromkeys(modules, expected), json.dumps(results, indent=1)
 
 
-def test_a_run_leaves_ctrl_c_ignored_where_it_was():
-    """A shell script that starts it in the background means its own Ctrl-C not to reach it."""
+def test_ignored_sigint_stays_ignored():
+    """Shell scripts start background jobs with SIGINT ignored."""
     run = SimpleNamespace(interrupted=False)
     before = signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:

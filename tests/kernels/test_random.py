@@ -1,4 +1,4 @@
-"""The random streams, against SplitMix64 in plain Python integers and against their laws."""
+"""Tests of the random streams against plain-Python SplitMix64 and their distributions."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ KEYS = [0, 1, -1, 1234567, 2**63 - 1, -(2**63), -8234567890123456789]
 
 
 def splitmix(key: int, index: int) -> int:
-    """Number `index` of SplitMix64 started at `key`, in plain integers."""
+    """Return output `index` of SplitMix64 seeded with `key`."""
     z = (key + (index + 1) * 0x9E3779B97F4A7C15) % WORD
     z = (z ^ (z >> 30)) * 0xBF58476D1CE4E5B9 % WORD
     z = (z ^ (z >> 27)) * 0x94D049BB133111EB % WORD
@@ -35,11 +35,11 @@ def splitmix(key: int, index: int) -> int:
 
 
 def unit(key: int, index: int) -> float:
-    """The middle of the cell of width 2^-52 that the number's top 52 bits name."""
+    """Return the midpoint of the interval of width 2^-52 that the top 52 bits select."""
     return ((splitmix(key, index) >> 12) + 0.5) / 2.0**52
 
 
-def test_mix_gives_the_published_numbers_of_splitmix64():
+def test_mix_matches_published_splitmix64_values():
     published = [
         6457827717110365317,
         3203168211198807973,
@@ -57,23 +57,23 @@ def test_mix_is_splitmix64_for_any_key(key):
 
 
 @pytest.mark.parametrize("key", KEYS)
-def test_uniform_is_the_middle_of_its_cell(key):
+def test_uniform_matches_reference(key):
     for index in range(50):
         assert uniform(key, index) == unit(key, index)
 
 
-def test_uniform_is_uniform_and_never_an_end():
+def test_uniform_distribution_excludes_endpoints():
     draws = np.array([uniform(99, i) for i in range(20_000)])
     assert draws.min() > 0.0
     assert draws.max() < 1.0
     assert stats.kstest(draws, "uniform").pvalue > 1e-3
-    # Neighbours, in the stream and in the keys, have nothing to do with each other.
-    beside = np.array([uniform(100, i) for i in range(20_000)])
-    for other in (beside, np.roll(draws, 1)):
+    # Adjacent positions and adjacent keys are uncorrelated.
+    next_stream = np.array([uniform(100, i) for i in range(20_000)])
+    for other in (next_stream, np.roll(draws, 1)):
         assert abs(np.corrcoef(draws, other)[0, 1]) < 4 / math.sqrt(draws.size)
 
 
-def test_normal_is_box_and_muller():
+def test_normal_matches_box_muller():
     for key, index in itertools.product(KEYS, range(20)):
         u, v = unit(key, 2 * index), unit(key, 2 * index + 1)
         wanted = math.sqrt(-2 * math.log(u)) * math.cos(2 * math.pi * v)
@@ -81,35 +81,35 @@ def test_normal_is_box_and_muller():
 
 
 def normals(key: int, count: int, first: int = 0) -> np.ndarray:
-    """So many standard normal numbers of a stream."""
+    """Return `count` standard normal values of a stream."""
     out = np.full(-(-count // N_TOGETHER) * N_TOGETHER, np.nan, np.float32)
     set_normals(key, first, count, out)
     return out[:count].astype(np.float64)
 
 
 @pytest.mark.parametrize("key", KEYS)
-def test_normals_are_box_and_muller(key):
-    half, found = N_TOGETHER // 2, normals(key, 10 * N_TOGETHER)
-    for i in range(0, found.size // 2, 3):
+def test_set_normals_matches_box_muller(key):
+    half, values = N_TOGETHER // 2, normals(key, 10 * N_TOGETHER)
+    for i in range(0, values.size // 2, 3):
         block, pair = divmod(i, half)
         bits = splitmix(key, i)
         u = float((np.float32((bits >> 32) % 2**31) + np.float32(0.5)) * np.float32(2.0**-31))
         radius = math.sqrt(-2.0 * math.log(u)) * (-1.0 if bits >> 63 else 1.0)
         low = bits % 2**32
         angle = math.pi * (low - 2**32 * (low >> 31)) / 2.0**32
-        wanted = [radius * math.cos(angle), radius * math.sin(angle)]
-        pairs = [found[block * N_TOGETHER + pair], found[block * N_TOGETHER + half + pair]]
-        assert pairs == pytest.approx(wanted, rel=2e-6, abs=1e-6)
+        expected = [radius * math.cos(angle), radius * math.sin(angle)]
+        pairs = [values[block * N_TOGETHER + pair], values[block * N_TOGETHER + half + pair]]
+        assert pairs == pytest.approx(expected, rel=2e-6, abs=1e-6)
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 31, 33, 63, 64, 65, 300])
-def test_a_normal_number_does_not_depend_on_how_many_are_made(count):
+def test_normals_do_not_depend_on_count(count):
     for first in (0, N_TOGETHER, 5 * N_TOGETHER):
         wanted = normals(5, 1000)[first : first + count]
         np.testing.assert_array_equal(normals(5, count, first), wanted)
 
 
-def test_normals_are_normal():
+def test_normals_distribution():
     draws = normals(stream_key(7, Purpose.GRADIENT), 100_000)
     assert stats.kstest(draws, "norm").pvalue > 1e-3
     for bound in (2.0, 3.0, 4.0):
@@ -117,28 +117,28 @@ def test_normals_are_normal():
         assert abs((np.abs(draws) > bound).sum() - expected) < 4 * math.sqrt(expected)
 
 
-def test_normals_are_independent_of_each_other():
-    # Whatever numbers are made from one hash, at whatever distance, must not be related: neither
-    # the numbers nor their squares, nor their signs.
+def test_normals_are_uncorrelated():
+    # Values from the same or adjacent hashes must be uncorrelated, as must their squares and
+    # magnitudes.
     n = 20_000
     draws = normals(stream_key(8, Purpose.GRADIENT), n)
     first, second = (
         draws[: n // N_TOGETHER * N_TOGETHER].reshape(-1, 2, N_TOGETHER // 2).swapaxes(0, 1)
     )
-    first, second = first.ravel(), second.ravel()  # number i of either is made from hash i
+    first, second = first.ravel(), second.ravel()  # element i of both comes from hash i
     for other in (second, np.roll(first, 1), np.roll(second, 1)):
         for a, b in ((first, other), (first**2, other**2), (abs(first), other), (first, other**2)):
             assert abs(np.corrcoef(a, b)[0, 1]) < 4 / math.sqrt(first.size)
 
 
-def test_the_first_normals_of_many_streams_are_normal():
+def test_first_normals_across_streams_are_normal():
     draws = np.array([normals(key, 3) for key in range(5_000)])
     for column in draws.T:
         assert stats.kstest(column, "norm").pvalue > 1e-3
 
 
 @pytest.mark.parametrize("n", [1, 2, 6, 7, 64, 3 * 2**30, 2**32 - 1])
-def test_below_is_the_remainder_after_rejection(n):
+def test_below_matches_rejection_sampling(n):
     state = np.array([-42, 0], np.int64)
     position = 0
     for _ in range(300):
@@ -157,7 +157,7 @@ def test_below_is_uniform(n):
     assert stats.chisquare(counts).pvalue > 1e-3
 
 
-def test_every_order_is_equally_likely():
+def test_shuffle_is_uniform():
     state = np.array([17, 0], np.int64)
     counts = dict.fromkeys(itertools.permutations(range(4)), 0)
     for _ in range(24 * 200):
@@ -168,7 +168,7 @@ def test_every_order_is_equally_likely():
 
 
 @pytest.mark.parametrize("count", [0, 1, 2, 3])
-def test_a_part_of_a_shuffle_is_a_draw_without_replacement(count):
+def test_partial_shuffle_samples_without_replacement(count):
     state = np.array([18, 0], np.int64)
     counts = dict.fromkeys(itertools.permutations(range(5), count), 0)
     for _ in range(len(counts) * 200):
@@ -180,7 +180,7 @@ def test_a_part_of_a_shuffle_is_a_draw_without_replacement(count):
         assert stats.chisquare(list(counts.values())).pvalue > 1e-3
 
 
-def test_a_shuffle_of_one_item_or_none_leaves_it():
+def test_shuffle_of_zero_or_one_items():
     state = np.array([18, 0], np.int64)
     for size in (0, 1):
         items = np.arange(size)
@@ -188,7 +188,7 @@ def test_a_shuffle_of_one_item_or_none_leaves_it():
         assert items.tolist() == list(range(size))
 
 
-def test_a_key_belongs_to_one_seed_and_one_purpose():
+def test_keys_are_unique_per_seed_and_purpose():
     keys = {stream_key(seed, purpose) for seed in range(200) for purpose in Purpose}
     assert len(keys) == 200 * len(Purpose)
     assert all(-(2**63) <= key < 2**63 for key in keys)
@@ -196,7 +196,7 @@ def test_a_key_belongs_to_one_seed_and_one_purpose():
     assert stream_key(2**62, Purpose.TIMES) != stream_key(2**62 - 1, Purpose.TIMES)
 
 
-def test_a_seed_must_be_a_whole_number(refused):
+def test_seed_must_be_nonnegative_integer(refused):
     assert "must be an integer >= 0, got -1." in refused(lambda: stream_key(-1, Purpose.DATA))
     text = refused(lambda: stream_key(1.5, Purpose.DATA), ArgumentTypeError)
     assert "must be an integer, got 1.5." in text

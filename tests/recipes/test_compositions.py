@@ -1,4 +1,4 @@
-"""Recipes put together by chance: any method, parts of every kind, any workers, any limits."""
+"""Property-based tests of random combinations of methods, parts, worker times and limits."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ FIELD = {
     "int | None": st.none() | st.integers(1, 2 * N),
     "bool": st.booleans(),
 }
-"""What a parameter of a method may be, by its type; others stay what they are by default."""
+"""Strategies for method parameters by annotation; other parameters keep their defaults."""
 SECONDS = st.sampled_from([0.1, 0.2, 0.3, 0.7, 1.0])
 DISTRIBUTIONS = [ag.times.Fixed, ag.times.Poisson, ag.times.Normal, ag.times.Exponential]
 CONDITIONS = [
@@ -40,13 +40,13 @@ CONDITIONS = [
     [ag.times.Phases(3.0, 1.0, 0.5)],
     [ag.times.Mixture(0.3, 2.0)],
 ]
-"""What workers meet; times take one of each row at most."""
+"""Groups of worker conditions; a case uses at most one from each group."""
 
 
-class Wilful(ag.Method):
-    """Says itself of how many gradients a job is made; drops, holds, calls off, steps by chance."""
+class Erratic(ag.Method):
+    """A method that drops, holds, cancels, steps and sizes its jobs at random."""
 
-    name = "wilful"
+    name = "erratic"
 
     def n_entries(self, n_workers):
         return 2
@@ -90,7 +90,7 @@ class Wilful(ag.Method):
 
 
 class Case(NamedTuple):
-    """A recipe, its workers, and when it ends."""
+    """A recipe with its worker times and limits."""
 
     recipe: ag.Recipe
     times: ag.times.AnyTimes
@@ -98,29 +98,29 @@ class Case(NamedTuple):
     seed: int
     dtype: str
 
-    def play(self) -> ag.Trace:
-        """Simulate it."""
+    def simulate(self) -> ag.Trace:
+        """Simulate the case."""
         options = {"n_workers": N, "seed": self.seed, **self.limits}
         return ag.simulate(self.recipe, self.times, **options)
 
     def train(self, **options: Any) -> Any:
-        """Run it in virtual time."""
+        """Train the case in virtual time."""
         options = {**self.limits, "seed": self.seed, "dtype": self.dtype, **options}
         return ag.train(
-            a_problem(), self.recipe, 0.05, workers=ag.Virtual(self.times), evaluate_every=None,
+            make_problem(), self.recipe, 0.05, workers=ag.Virtual(self.times), evaluate_every=None,
             **options,
         )  # fmt: skip
 
 
-def a_problem() -> ag.Problem:
-    """A noisy quadratic whose workers differ."""
+def make_problem() -> ag.Problem:
+    """Return a noisy quadratic with heterogeneous workers."""
     return ag.problems.Quadratic(
         np.linspace(0.1, 1.0, 6), n_workers=N, heterogeneity=1.0, noise=0.1
     )
 
 
-def method_of(kind: type, values: dict[str, Any]) -> ag.methods.AnyMethod:
-    """Make a method for N workers; no case where its parameters contradict each other."""
+def make_method(kind: type, values: dict[str, Any]) -> ag.methods.AnyMethod:
+    """Build a method for N workers, rejecting the example if its parameters conflict."""
     try:
         method = kind(**values)
         method.begin(N, 0)
@@ -133,39 +133,39 @@ def method_of(kind: type, values: dict[str, Any]) -> ag.methods.AnyMethod:
 
 @st.composite
 def cases(draw: st.DrawFn) -> Case:
-    """Draw one."""
-    kind = draw(st.sampled_from([*catalogue(methods).values(), Wilful]))
+    """Draw a random case."""
+    kind = draw(st.sampled_from([*catalogue(methods).values(), Erratic]))
     fields = dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else ()
     values = {f.name: draw(FIELD[str(f.type)]) for f in fields if str(f.type) in FIELD}
-    things: list[Any] = [method_of(kind, values)]
-    for words, room in rooms().items():
-        if words not in ("method", "gossip", "recipe") and draw(st.booleans()):
-            name = draw(st.sampled_from([*catalogue(room)]))
-            things.append(spelt(name, draw(st.sampled_from(ROWS[name].settings))))
+    components: list[Any] = [make_method(kind, values)]
+    for title, package in rooms().items():
+        if title not in ("method", "gossip", "recipe") and draw(st.booleans()):
+            name = draw(st.sampled_from([*catalogue(package)]))
+            components.append(spelt(name, draw(st.sampled_from(ROWS[name].settings))))
     try:
-        recipe = parse_recipe("test", tuple(things))
-    except ag.AsgradError as error:  # not all parts go with one another, nor with all methods
-        if not any(why in str(error) for why in ("must not have", "does not go with")):
+        recipe = parse_recipe("test", tuple(components))
+    except ag.AsgradError as error:  # some parts are incompatible with each other or the method
+        if not any(phrase in str(error) for phrase in ("must not have", "cannot be combined with")):
             raise
         reject()
     scale = draw(st.lists(SECONDS, min_size=N, max_size=N))
-    paces = draw(st.sampled_from(DISTRIBUTIONS))(scale)
-    met = [draw(st.sampled_from(row)) for row in CONDITIONS if draw(st.integers(0, 3)) == 0]
-    paces = ag.times.Conditions(paces, tuple(met)) if met else paces
+    times = draw(st.sampled_from(DISTRIBUTIONS))(scale)
+    conditions = [draw(st.sampled_from(row)) for row in CONDITIONS if draw(st.integers(0, 3)) == 0]
+    times = ag.times.Conditions(times, tuple(conditions)) if conditions else times
     limits = {"jobs": draw(st.integers(0, 60))}
     if draw(st.booleans()):
         limits["steps"] = draw(st.integers(0, 40))
     if draw(st.booleans()):
         limits["until_time"] = draw(st.sampled_from([0.05, 0.6, 2.1, 4.2]))
     return Case(
-        recipe, paces, limits, draw(st.integers(0, 2**40)),
+        recipe, times, limits, draw(st.integers(0, 2**40)),
         draw(st.sampled_from(["float64", "float32"])),
     )  # fmt: skip
 
 
 def check_trace(case: Case, folder: Path) -> None:
-    """Its tables agree with each other, with its summary, its limits, its file and its label."""
-    recipe, trace = case.recipe, case.play()
+    """Check a trace against its summary, limits, saved form and label."""
+    recipe, trace = case.recipe, case.simulate()
     jobs = trace.jobs
     consistency.check(trace.tables, N, "trace")
     assert (trace.delays >= 0).all()
@@ -173,15 +173,15 @@ def check_trace(case: Case, folder: Path) -> None:
     assert len(set(zip(jobs.worker.tolist(), jobs.draw.tolist(), strict=True))) == trace.n_jobs
     assert not np.isnan(jobs.arrival_time[ended]).any()
 
-    # Jobs in flight, counted after all that happens at one moment.
-    moments = np.unique(np.append(jobs.assign_time, jobs.arrival_time))
-    moments = moments[np.isfinite(moments) & (moments <= trace.header.end_time)]
-    begun = np.searchsorted(np.sort(jobs.assign_time), moments, side="right")
-    over = np.searchsorted(np.sort(jobs.arrival_time), moments, side="right")
+    # Jobs in flight, counted after all events with the same timestamp.
+    timestamps = np.unique(np.append(jobs.assign_time, jobs.arrival_time))
+    timestamps = timestamps[np.isfinite(timestamps) & (timestamps <= trace.header.end_time)]
+    begun = np.searchsorted(np.sort(jobs.assign_time), timestamps, side="right")
+    over = np.searchsorted(np.sort(jobs.arrival_time), timestamps, side="right")
     assert trace.summary.tau_c == (begun - over).max(initial=0)
 
-    given_up = np.isin(jobs.fate, (JobStatus.CANCELLED, JobStatus.LOST))
-    limits, arrived = case.limits, ~np.isnan(jobs.arrival_time) & ~given_up
+    abandoned = np.isin(jobs.fate, (JobStatus.CANCELLED, JobStatus.LOST))
+    limits, arrived = case.limits, ~np.isnan(jobs.arrival_time) & ~abandoned
     assert trace.n_steps <= limits.get("steps", np.inf)
     assert arrived.sum() <= limits["jobs"]
     assert trace.header.end_time <= limits.get("until_time", np.inf)
@@ -189,38 +189,38 @@ def check_trace(case: Case, folder: Path) -> None:
     stopped = trace.header.stopped_by
     assert stopped == "time" or reached[stopped] == limits[stopped]
 
-    # One that is lost is made up for by as many gradients, whoever computes them.
+    # A lost job is replaced by one of the same size, possibly on another worker.
     says_work = recipe.method.begin(N, 0).says_work
     if recipe.work is not None and not says_work and not (jobs.fate == JobStatus.LOST).any():
         assert_array_equal(jobs.work, recipe.work.gradients(N)[jobs.worker])
     assert ag.Trace.load(trace.save(folder / "trace")).equals(trace)
-    if not isinstance(recipe.method, Wilful):  # a text does not say what that is
+    if not isinstance(recipe.method, Erratic):  # its name is not in the catalog
         assert parse_recipe("test", trace.header.recipe) == recipe
 
 
-def check_live(case: Case, folder: Path) -> None:
-    """In virtual time it is what simulate and replay say, also if it was cut off on the way."""
-    if isinstance(case.recipe.method, Wilful):
-        # It uses a worker's gradients in any order: what its encoder remembers is not replayed.
+def check_training(case: Case, folder: Path) -> None:
+    """Check that training in virtual time, also when resumed, equals simulate and replay."""
+    if isinstance(case.recipe.method, Erratic):
+        # It reorders a worker's gradients, which cannot be replayed with a stateful encoder.
         assume(n_remembered(case.recipe.encoder) == 0)
-    run, trace = case.train(), case.play()
+    run, trace = case.train(), case.simulate()
     assert run.trace.equals(trace)
     options = {"evaluations": 0, "dtype": case.dtype, "recipe": case.recipe}
-    again = ag.replay(run.trace, a_problem(), 0.05, **options)
+    again = ag.replay(run.trace, make_problem(), 0.05, **options)
     assert_array_equal(again.models[:, 0], run.model)
-    again = ag.replay(trace, a_problem(), 0.05, **options)
+    again = ag.replay(trace, make_problem(), 0.05, **options)
     assert_array_equal(again.models[:, 0], run.model)
-    kept = ag.Checkpoints(folder / "kept")
-    case.train(jobs=case.limits["jobs"] // 3, checkpoints=kept)
-    resumed = case.train(checkpoints=kept, resume=True)
-    # It keeps the τ_C with which it began, and a longer run may have another from the start.
+    checkpoints = ag.Checkpoints(folder / "kept")
+    case.train(jobs=case.limits["jobs"] // 3, checkpoints=checkpoints)
+    resumed = case.train(checkpoints=checkpoints, resume=True)
+    # A resumed run keeps its τ_C, which may differ from that of the longer run.
     assume(resumed.trace.header.bound == run.trace.header.bound)
     assert resumed.trace.equals(run.trace)
     assert_array_equal(resumed.model, run.model)
 
 
-def in_a_folder(check: Any, case: Case) -> None:
-    """Check a case in a folder of its own, since Hypothesis makes none; none that never ends."""
+def check_in_temp_folder(check: Any, case: Case) -> None:
+    """Run a check in a fresh folder, rejecting examples that make no progress."""
     folder = Path(tempfile.mkdtemp())
     try:
         check(case, folder)
@@ -234,26 +234,26 @@ def in_a_folder(check: Any, case: Case) -> None:
 
 @settings(max_examples=150, deadline=None, derandomize=True)
 @given(cases())
-def test_a_trace_of_any_recipe_agrees_with_itself(case):
-    in_a_folder(check_trace, case)
+def test_trace_is_consistent_for_any_recipe(case):
+    check_in_temp_folder(check_trace, case)
 
 
 @settings(max_examples=60, deadline=None, derandomize=True)
 @given(cases())
-def test_a_run_of_any_recipe_in_virtual_time_is_what_simulate_and_replay_say(case):
+def test_virtual_training_matches_replay_for_any_recipe(case):
     pytest.importorskip("safetensors")
-    in_a_folder(check_live, case)
+    check_in_temp_folder(check_training, case)
 
 
 @pytest.mark.soak
 @settings(max_examples=5000, deadline=None)
 @given(cases())
-def test_traces_of_any_recipe_for_long(case):
-    in_a_folder(check_trace, case)
+def test_trace_consistency_soak(case):
+    check_in_temp_folder(check_trace, case)
 
 
 @pytest.mark.soak
 @settings(max_examples=2000, deadline=None)
 @given(cases())
-def test_runs_of_any_recipe_for_long(case):
-    in_a_folder(check_live, case)
+def test_virtual_training_soak(case):
+    check_in_temp_folder(check_training, case)

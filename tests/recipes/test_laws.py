@@ -1,6 +1,6 @@
-"""The laws that every part and every named recipe obeys; the table is tests/parts.py.
+"""Properties of every part and predefined recipe, driven by the table in tests/parts.py.
 
-Methods have a table of their own, tests/methods/test_laws.py.
+Methods have their own table in tests/methods/test_laws.py.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from asgrad._utils.registry import catalogue
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.recipes import parts_of
 from asgrad.recipes.base import PART_KINDS
-from asgrad.recipes.parser import parse_recipe, rooms, kinds_by_name
+from asgrad.recipes.parser import kinds_by_name, parse_recipe, rooms
 from parts import GAMMA, NAMED, PARTS, RECIPES, ROWS, SEED, N
 
 METHODS = [
@@ -29,50 +29,48 @@ METHODS = [
     "ringleader",  # has a table
 ]
 TIES = ag.times.Fixed(scale=[0.1, 0.2, 0.3, 0.7])
-WHOLE = [*(f"pure+{text}" for text in PARTS), *RECIPES]
+FULL_RECIPES = [*(f"pure+{text}" for text in PARTS), *RECIPES]
 every_part = pytest.mark.parametrize("text", PARTS)
-every_whole = pytest.mark.parametrize("text", WHOLE)
+every_recipe = pytest.mark.parametrize("text", FULL_RECIPES)
 
 
-def a_problem(n_workers: int = N) -> ag.Problem:
-    """A noisy quadratic whose workers differ."""
+def make_problem(n_workers: int = N) -> ag.Problem:
+    """Return a noisy quadratic with heterogeneous workers."""
     return ag.problems.Quadratic(
         np.linspace(0.1, 1.0, 6), n_workers=n_workers, heterogeneity=1.0, noise=0.3
     )
 
 
-def live(text: str, times: ag.times.AnyTimes, **options):
-    """A run in virtual time."""
+def train_virtual(text: str, times: ag.times.AnyTimes, **options):
+    """Train in virtual time."""
     options = {"seed": SEED, "evaluate_every": None, **options}
-    return ag.train(a_problem(), text, GAMMA, workers=ag.Virtual(times), **options)
+    return ag.train(make_problem(), text, GAMMA, workers=ag.Virtual(times), **options)
 
 
-def test_the_table_has_every_part_and_every_named_recipe():
-    """What has no row would escape the laws."""
-    for words, room in rooms().items():
-        if words in ("method", "gossip"):
+def test_table_covers_every_part_and_named_recipe():
+    for title, package in rooms().items():
+        if title in ("method", "gossip"):
             continue
-        table, what = (NAMED, "NAMED") if room is recipes else (ROWS, "ROWS")
-        missing = sorted(set(catalogue(room)) - set(table))
+        table, table_name = (NAMED, "NAMED") if package is recipes else (ROWS, "ROWS")
+        missing = sorted(set(catalogue(package)) - set(table))
         assert not missing, (
-            f"no row for {missing}: in tests/parts.py add to {what} one for each, which says with "
-            "which settings it goes through the laws, and "
-            + ("which recipe, written out, each of them is." if room is recipes else
-               "what it does without a delay, in plain NumPy.")
+            f"no row for {missing}: add one to {table_name} in tests/parts.py with the settings to "
+            "test and "
+            + ("the equivalent explicit recipes." if package is recipes else
+               "a NumPy implementation for the case without delay.")
         )  # fmt: skip
-    gone = sorted({*ROWS, *NAMED} - set(kinds_by_name()))
-    assert not gone, f"rows for what there is no more: {gone}"
+    obsolete = sorted({*ROWS, *NAMED} - set(kinds_by_name()))
+    assert not obsolete, f"rows for names that do not exist: {obsolete}"
 
 
-@every_whole
-def test_equal_seeds_give_equal_traces_and_models(text):
-    """Made anew each time; another seed gives other ones."""
+@every_recipe
+def test_runs_are_determined_by_seed(text):
 
-    def played(seed):
+    def run(seed):
         trace = ag.simulate(text, "exponential", n_workers=N, steps=40, seed=seed)
-        return trace, ag.replay(trace, a_problem(), GAMMA)
+        return trace, ag.replay(trace, make_problem(), GAMMA)
 
-    (one, first), (two, second), (other, third) = (played(seed) for seed in (5, 5, 6))
+    (one, first), (two, second), (other, third) = (run(seed) for seed in (5, 5, 6))
     assert one.equals(two)
     assert not one.equals(other)
     for name in ("models", "loss", "gradient_norm"):
@@ -82,17 +80,16 @@ def test_equal_seeds_give_equal_traces_and_models(text):
 
 @pytest.mark.parametrize("method", ["pure", "ringleader"])
 @every_part
-def test_a_lane_depends_neither_on_its_neighbours_nor_on_threads(text, method):
-    """Three stepsizes and two seeds at once, and each alone."""
+def test_lane_is_independent_of_other_lanes_and_threads(text, method):
     trace = ag.simulate(f"{method}+{text}", "exponential", n_workers=N, steps=40, seed=SEED)
     largest = parts_of("test", text, trace.header).largest_stepsize
     gammas, seeds, options = [0.02, min(5.0, largest), 0.3], [5, 6], {"evaluations": 8}
     one, two = (
-        ag.replay(trace, a_problem(), gammas, seeds=seeds, threads=threads, **options)
+        ag.replay(trace, make_problem(), gammas, seeds=seeds, threads=threads, **options)
         for threads in (1, 2)
     )
     for lane, (seed, gamma) in enumerate(itertools.product(seeds, gammas)):
-        alone = ag.replay(trace, a_problem(), gamma, seeds=seed, **options)
+        alone = ag.replay(trace, make_problem(), gamma, seeds=seed, **options)
         for result in (one, two):
             assert result.status[lane] == alone.status[0]
             assert_array_equal(result.loss[:, lane], alone.loss[:, 0])
@@ -102,11 +99,10 @@ def test_a_lane_depends_neither_on_its_neighbours_nor_on_threads(text, method):
 @pytest.mark.parametrize("batch", [1, 3])
 @pytest.mark.parametrize(
     ("name", "setting"),
-    [(name, said) for name, row in ROWS.items() for said in row.settings if "/" not in said],
+    [(name, text) for name, row in ROWS.items() for text in row.settings if "/" not in text],
 )
-def test_one_worker_without_delay_is_a_sequential_loop(name, setting, batch):
-    """In plain NumPy, its gradients one after the other, `batch` of them a step."""
-    row, problem, steps = ROWS[name], a_problem(1), 30
+def test_single_worker_matches_sequential_numpy_loop(name, setting, batch):
+    row, problem, steps = ROWS[name], make_problem(1), 30
     recipe = parse_recipe("test", f"buffered:{batch}+{name}:{setting}")
     part = next(p for k in PART_KINDS if (p := getattr(recipe, k)) and p.name == name)
     delivered, moved = row.delivers(part), row.moves(part)
@@ -128,14 +124,12 @@ def test_one_worker_without_delay_is_a_sequential_loop(name, setting, batch):
 
 @pytest.mark.parametrize("method", METHODS)
 @every_part
-def test_in_virtual_time_a_part_is_what_simulate_and_replay_say(text, method):
-    """Bit for bit, under a method of each kind; the live run's header says what it has bound."""
+def test_virtual_training_matches_replay_for_each_part(text, method):
     check_virtual(f"{method}+{text}", TIES)
 
 
 @pytest.mark.parametrize("text", RECIPES)
-def test_in_virtual_time_a_named_recipe_is_what_simulate_and_replay_say(text):
-    """Bit for bit."""
+def test_virtual_training_matches_replay_for_named_recipes(text):
     check_virtual(text, TIES)
     check_virtual(text, ag.times.Exponential())
 
@@ -152,32 +146,29 @@ COMBINED = [
 
 @pytest.mark.parametrize("parts", COMBINED)
 @pytest.mark.parametrize("method", catalogue(methods))
-def test_in_virtual_time_every_method_is_what_simulate_and_replay_say(method, parts):
-    """With parts of all kinds at once."""
+def test_virtual_training_matches_replay_for_combined_parts(method, parts):
     check_virtual(f"{method}+{parts}", TIES)
     check_virtual(f"{method}+{parts}", ag.times.Exponential(), dtype="float32")
 
 
 def check_virtual(text: str, times: ag.times.AnyTimes, dtype: str = "float64") -> None:
-    """Compare a live run in virtual time with `simulate` and `replay`."""
-    run = live(text, times, jobs=60, dtype=dtype)
+    """Check that training in virtual time equals `simulate` and `replay` bit for bit."""
+    run = train_virtual(text, times, jobs=60, dtype=dtype)
     trace = ag.simulate(text, times, n_workers=N, seed=SEED, jobs=60)
     assert run.trace.equals(trace)
-    again = ag.replay(trace, a_problem(), GAMMA, evaluations=0, dtype=dtype)
+    again = ag.replay(trace, make_problem(), GAMMA, evaluations=0, dtype=dtype)
     assert_array_equal(again.models[:, 0], run.model)
-    same = ag.replay(run.trace, a_problem(), GAMMA, evaluations=0, dtype=dtype)
+    same = ag.replay(run.trace, make_problem(), GAMMA, evaluations=0, dtype=dtype)
     assert_array_equal(same.models[:, 0], run.model)
 
 
 @pytest.mark.parametrize(("text", "written_out"), RECIPES.items())
-def test_a_named_recipe_is_the_parts_that_it_stands_for(text, written_out):
-    """The same objects, hence the same run."""
+def test_named_recipe_equals_explicit_parts(text, written_out):
     assert parse_recipe("test", text) == parse_recipe("test", written_out)
 
 
 @pytest.mark.parametrize("text", [*(f"pure+{text}" for text in PARTS), *RECIPES])
-def test_a_label_reads_back_as_its_recipe(text):
-    """Also from the header of a trace; the label is then its own."""
+def test_label_parses_back_to_recipe(text):
     recipe = parse_recipe("test", text)
     assert parse_recipe("test", recipe.label) == recipe
     assert parse_recipe("test", recipe.label).label == recipe.label
@@ -187,8 +178,8 @@ def test_a_label_reads_back_as_its_recipe(text):
 
 FIELDS = [
     (cls, field)
-    for room in rooms().values()
-    for cls in catalogue(room).values()
+    for package in rooms().values()
+    for cls in catalogue(package).values()
     for field in dataclasses.fields(cls)
 ]
 
@@ -196,26 +187,26 @@ FIELDS = [
 @pytest.mark.parametrize(
     ("cls", "field"), FIELDS, ids=[f"{cls.__name__}-{field.name}" for cls, field in FIELDS]
 )
-def test_a_parameter_that_cannot_be_is_refused(cls, field, refused):
-    """In one line that names it, or the choices there are; in a text as in Python."""
+def test_invalid_parameter_is_rejected(cls, field, refused):
+    """Constructors and recipe strings give the same message."""
     is_text = field.type == "str"
     for value in ("pork", *([] if is_text else (float("nan"), -7)), [], object()):
         text = refused(lambda v=value: cls(**{field.name: v}))
         assert f": {field.name} must " in text or "Valid: " in text, text
         if isinstance(value, float | int | str):
             begin = "" if issubclass(cls, recipes.Named | methods.AnyMethod) else "pure+"
-            said = f"{begin}{cls.name}:{field.name}={value}"
-            assert refused(lambda s=said: parse_recipe("test", s)).endswith(text)
+            spec = f"{begin}{cls.name}:{field.name}={value}"
+            assert refused(lambda s=spec: parse_recipe("test", s)).endswith(text)
 
 
-@every_whole
-def test_a_resumed_run_equals_one_that_was_not_cut_off(text, tmp_path):
-    """Cut off in the middle of a batch, too; what parts remember is in the checkpoint."""
+@every_recipe
+def test_resume_matches_uninterrupted_run(text, tmp_path):
+    """The interruption may fall within a batch, and parts may have state."""
     pytest.importorskip("safetensors")
-    whole = live(text, TIES, jobs=45)
-    kept = ag.Checkpoints(tmp_path / "kept")
-    live(text, TIES, jobs=17, checkpoints=kept)
-    run = live(text, TIES, jobs=45, checkpoints=kept, resume=True)
-    assert run.trace.equals(whole.trace)
-    assert run.trace.header == whole.trace.header
-    assert_array_equal(run.model, whole.model)
+    uninterrupted = train_virtual(text, TIES, jobs=45)
+    checkpoints = ag.Checkpoints(tmp_path / "kept")
+    train_virtual(text, TIES, jobs=17, checkpoints=checkpoints)
+    run = train_virtual(text, TIES, jobs=45, checkpoints=checkpoints, resume=True)
+    assert run.trace.equals(uninterrupted.trace)
+    assert run.trace.header == uninterrupted.trace.header
+    assert_array_equal(run.model, uninterrupted.model)

@@ -1,4 +1,4 @@
-"""The papers' algorithms that have a name of their own, against the papers' own formulas."""
+"""Tests of the predefined recipes against the update rules of their papers."""
 
 from __future__ import annotations
 
@@ -15,35 +15,32 @@ from asgrad.recipes.parser import parse_recipe
 N, STEPS, SEED = 4, 60, 5
 
 
-def a_problem() -> ag.Problem:
-    """A noisy quadratic."""
+def make_problem() -> ag.Problem:
+    """Return a noisy quadratic."""
     return ag.problems.Quadratic(np.linspace(0.1, 1.0, 6), n_workers=N, noise=0.3)
 
 
 def gradients(problem: ag.Problem, trace: ag.Trace, models: list[np.ndarray], step: int) -> list:
-    """For a step the delay of every job in it, the model that it read, and what it delivers.
-
-    That is the sum of its gradients, each at where the local step before has led.
-    """
+    """Return (delay, model read, sum of local gradients) for each job that a step uses."""
     rows, jobs = trace.contributions, trace.jobs
     work = parse_recipe("test", trace.header.recipe).work
     eta = work.local_stepsize if work else np.nan
-    key, found = stream_key(SEED, Purpose.GRADIENT), []
+    key, jobs_used = stream_key(SEED, Purpose.GRADIENT), []
     for job in rows.job[rows.first_step == step].tolist():
         read = models[jobs.read_step[job]]
         y, total = read, np.zeros_like(read)
         for q in range(int(jobs.work[job])):
             g = problem.gradient(y, int(jobs.worker[job]), int(jobs.draw[job]) + q, key=key)
             y, total = y - eta * g, total + g
-        found.append((step - int(jobs.read_step[job]), read, total))
-    return found
+        jobs_used.append((step - int(jobs.read_step[job]), read, total))
+    return jobs_used
 
 
 def fedasync(alpha, eta, s):
     """x ← (1 − α s(τ)) x + α s(τ) (x_read − η g)."""
 
-    def step(x, found, memory):
-        ((delay, read, g),) = found
+    def step(x, jobs, memory):
+        ((delay, read, g),) = jobs
         share = alpha * s(delay)
         assert 0 <= share <= 1
         return (1 - share) * x + share * (read - eta * g)
@@ -54,11 +51,11 @@ def fedasync(alpha, eta, s):
 def fedbuff(gamma, power):
     """x ← x − γ times the mean of (1 + τ)^−p g."""
 
-    def step(x, found, memory):
-        weights = [(1 + delay) ** -power for delay, _, _ in found]
+    def step(x, jobs, memory):
+        weights = [(1 + delay) ** -power for delay, _, _ in jobs]
         assert max(weights) <= 1
         return x - gamma * np.mean(
-            [w * g for w, (_, _, g) in zip(weights, found, strict=True)], axis=0
+            [w * g for w, (_, _, g) in zip(weights, jobs, strict=True)], axis=0
         )
 
     return step
@@ -67,14 +64,14 @@ def fedbuff(gamma, power):
 def fadas(gamma, threshold):
     """AMSGrad with β = 0.9, 0.999, ε = 1e-8, and min(γ, 1/τ_max) above the threshold."""
 
-    def step(x, found, memory):
-        d = np.mean([g for _, _, g in found], axis=0)
+    def step(x, jobs, memory):
+        d = np.mean([g for _, _, g in jobs], axis=0)
         m, v, top = memory.setdefault("m", [np.zeros_like(x) for _ in range(3)])
         m[:] = 0.9 * m + 0.1 * d
         v[:] = 0.999 * v + 0.001 * d * d
         top[:] = np.maximum(top, v)
-        late = max(delay for delay, _, _ in found)
-        size = min(gamma, 1 / late) if late > threshold else gamma
+        max_delay = max(delay for delay, _, _ in jobs)
+        size = min(gamma, 1 / max_delay) if max_delay > threshold else gamma
         return x - size * m / (np.sqrt(top) + 1e-8)
 
     return step
@@ -83,8 +80,8 @@ def fadas(gamma, threshold):
 def dc_asgd(gamma, strength, decay):
     """g + λ g² (x − x_read), λ fixed or λ_0/√(mean square + 1e-7)."""
 
-    def step(x, found, memory):
-        ((_, read, g),) = found
+    def step(x, jobs, memory):
+        ((_, read, g),) = jobs
         rate = strength
         if decay is not None:
             memory["square"] = decay * memory.get("square", 0.0) + (1 - decay) * g * g
@@ -118,9 +115,8 @@ CASES = {
 
 
 @pytest.mark.parametrize("text", CASES)
-def test_a_named_recipe_is_the_papers_rule(text):
-    """Step by step along the trace, to 1e-10; and a live run of it replays bit for bit."""
-    problem, (gamma, rule) = a_problem(), CASES[text]
+def test_named_recipe_matches_paper_update(text):
+    problem, (gamma, rule) = make_problem(), CASES[text]
     trace = ag.simulate(text, "normal", n_workers=N, steps=STEPS, seed=SEED)
     models, memory = [problem.x0], {}
     for step in range(STEPS):
@@ -134,7 +130,7 @@ def test_a_named_recipe_is_the_papers_rule(text):
 
 
 class Bowl(ag.Problem):
-    """f = x²/2, from 8."""
+    """f = x²/2, starting at x = 8."""
 
     n_workers, dim = 2, 1
     x0 = np.array([8.0])
@@ -149,18 +145,20 @@ class Bowl(ag.Problem):
         return x
 
 
-def test_fedbuff_with_local_steps_is_worked_by_hand():
-    """K = 2, weights 1/(1 + τ), γ = η = ½; worker 0 takes two local steps of a second each, worker
-    1 one of three seconds. At x worker 0 delivers x + x/2, worker 1 x.
+def test_fedbuff_matches_hand_computed_run():
+    """K = 2, weights 1/(1 + τ), γ = η = ½.
 
-    t=2  w0 j0 kept, w0→j2 at x_0
+    Worker 0 takes two local steps of 1 s each and delivers x + x/2. Worker 1 takes one step of 3 s
+    and
+    delivers x.
+
+    t=2  w0 j0 buffered, w0→j2 at x_0
     t=3  w1 j1 step 0: x_1 = 8 − ½ (12 + 8)/2 = 3, w1→j3 at x_1
-    t=4  w0 j2 (x_0) kept, w0→j4 at x_1
-    t=6  w1 j3 (began at 3) step 1: j2 is one step late, x_2 = 3 − ½ (12/2 + 3)/2 = ¾, w1→j5 at x_2
-         w0 j4 (began at 4, x_1) at the same moment: K is met already, kept for the next step; w0→j6
-         at x_2
-    t=8  w0 j6 (x_2) step 2: j4 is one step late, though two arrivals came between: x_3 =
-         ¾ − ½ (4.5/2 + 1.125)/2 = −3/32
+    t=4  w0 j2 (x_0) buffered, w0→j4 at x_1
+    t=6  w1 j3 (started at 3) step 1: j2 has delay 1, x_2 = 3 − ½ (12/2 + 3)/2 = ¾, w1→j5 at x_2
+         w0 j4 (started at 4, x_1) is buffered for the next step, w0→j6 at x_2
+    t=8  w0 j6 (x_2) step 2: j4 has delay 1, since delays count steps and not arrivals,
+         x_3 = ¾ − ½ (4.5/2 + 1.125)/2 = −3/32
     """
     recipe = "fedbuff:size=2,power=1,local_steps=2/1,local_stepsize=0.5"
     trace = ag.simulate(recipe, ag.times.Fixed([1.0, 3.0]), n_workers=2, steps=3)
@@ -182,39 +180,36 @@ def test_fedbuff_with_local_steps_is_worked_by_hand():
     assert run.model.tolist() == [-0.09375]
 
 
-def test_a_buffered_step_goes_down_and_the_staler_the_less():
-    """−γ times the mean of weighted gradients at the models they read, of exactly K; no weight is
-    above 1 or grows with the delay, however many steps lie between, and ties fill no buffer over.
-    """
+def test_fedbuff_downweights_stale_gradients():
+    """Each step uses exactly K gradients, even with tied arrivals, and no weight exceeds 1."""
     times = ag.times.Fixed([1.0, 1.0, 1.0, 7.0])
     trace = ag.simulate("fedbuff:size=2,power=0.5", times, n_workers=N, steps=STEPS, seed=SEED)
     assert len(np.unique(trace.jobs.arrival_time)) < trace.n_jobs / 2
     assert (np.bincount(trace.contributions.first_step) == 2).all()
     assert trace.delays.max() >= 9  # the slow worker's
-    problem, models = a_problem(), [a_problem().x0]
+    problem, models = make_problem(), [make_problem().x0]
     for step in range(STEPS):
-        found = gradients(problem, trace, models, step)
-        weights = {delay: (1 + delay) ** -0.5 for delay, _, _ in found}
+        jobs = gradients(problem, trace, models, step)
+        weights = {delay: (1 + delay) ** -0.5 for delay, _, _ in jobs}
         by_delay = [weights[delay] for delay in sorted(weights)]
         assert max(by_delay) <= 1
         assert by_delay == sorted(by_delay, reverse=True)
-        total = sum(weights[delay] * g for delay, _, g in found)
+        total = sum(weights[delay] * g for delay, _, g in jobs)
         models.append(models[-1] - 0.2 * total / 2)
     result = ag.replay(trace, problem, 0.2)
     np.testing.assert_allclose(result.models[:, 0], models[-1], rtol=1e-10, atol=1e-12)
 
 
-def test_they_are_contended():
-    """By name, as methods are."""
-    found = ag.compare(a_problem(), "linear", ["pure", "fedbuff:size=2|3", "dc-asgd"], steps=20,
+def test_compare_accepts_named_recipes():
+    comparison = ag.compare(make_problem(), "linear", ["pure", "fedbuff:size=2|3", "dc-asgd"], steps=20,
                        seeds=1)  # fmt: skip
-    assert {cell.method for cell in found.cells} == {
+    assert {cell.method for cell in comparison.cells} == {
         "pure", "fedbuff:size=2", "fedbuff:size=3", "dc-asgd",
     }  # fmt: skip
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("fedasync:rule=cubic", "cubic"),
         ("fedasync:local_stepsize=0", "FedAsync: local_stepsize must be"),
@@ -223,50 +218,48 @@ def test_they_are_contended():
         ("dc-asgd:decay=1", "decay must lie in [0, 1)"),
     ],
 )
-def test_what_cannot_be_is_refused(refused, text, said):
-    assert said in refused(lambda: parse_recipe("test", text))
+def test_invalid_parameter_is_rejected(refused, text, message):
+    assert message in refused(lambda: parse_recipe("test", text))
 
 
-def test_the_weight_of_fedasync_is_at_most_one(refused):
-    """α beyond 1 would give the server's own model a weight below 0."""
+def test_fedasync_weight_is_at_most_one(refused):
+    """α > 1 would give the server's model a negative weight."""
     problem = ag.problems.Tridiagonal(8, n_workers=3)  # L = 4: the usual grid ends at 1
     trace = ag.simulate("fedasync", "linear", n_workers=3, steps=5)
-    said = "the stepsize must be at most 1 with +mixing"
-    assert said in refused(lambda: ag.replay(trace, problem, [0.5, 1.5]))
-    assert said in refused(lambda: ag.train(problem, "fedasync", 3.0, steps=5))
-    flat = ag.problems.Quadratic([0.02, 0.01], n_workers=3)  # there it would begin at 1.6
+    message = "the stepsize must be at most 1 with +mixing"
+    assert message in refused(lambda: ag.replay(trace, problem, [0.5, 1.5]))
+    assert message in refused(lambda: ag.train(problem, "fedasync", 3.0, steps=5))
+    flat = ag.problems.Quadratic([0.02, 0.01], n_workers=3)  # its default grid would start at 1.6
     for case in (problem, flat):
-        found = ag.compare(case, "linear", ["fedasync", "sync"], until_time=50, seeds=1)
-        tried = {cell.method: cell.stepsize for cell in found.cells}
-        assert 0 < max(c.stepsize for c in found.cells if c.method == "fedasync") <= 1, tried
+        comparison = ag.compare(case, "linear", ["fedasync", "sync"], until_time=50, seeds=1)
+        tried = {cell.method: cell.stepsize for cell in comparison.cells}
+        assert 0 < max(c.stepsize for c in comparison.cells if c.method == "fedasync") <= 1, tried
 
 
-def test_parameters_that_would_mean_nothing_are_refused(refused):
+def test_ineffective_parameters_are_rejected(refused):
     assert "rule='hinge'" in refused(lambda: parse_recipe("test", "fedasync:max_delay=3"))
     assert "given once" in refused(lambda: parse_recipe("test", "pure:wait=5,wait=6"))
 
 
-def test_a_name_goes_with_a_part_that_it_stands_for():
-    """Without its mixing FedAsync is another recipe, whose label reads back as such."""
+def test_label_drops_name_when_part_is_removed():
     recipe = dataclasses.replace(ag.recipes.FedAsync().recipe, correction=None)
     assert recipe.label == "pure+polynomial"
     assert parse_recipe("test", recipe.label) == recipe
 
 
-def test_what_is_mixed_in_is_the_workers_own_model():
-    """Both parts have an η."""
+def test_mismatched_local_stepsizes_warn():
 
     def simulated(recipe):
         return ag.simulate(recipe, "fixed", n_workers=1, steps=1)
 
     with pytest.warns(
-        ag.errors.AsgradWarning, match="of fedasync must be that of .local-steps, 0.1"
+        ag.errors.AsgradWarning, match="of fedasync should equal that of .local-steps, 0.1"
     ):
         simulated("fedasync+local-steps:n=3,stepsize=0.1")
-    with pytest.warns(ag.errors.AsgradWarning, match="local_stepsize of mixing must be"):
+    with pytest.warns(ag.errors.AsgradWarning, match="local_stepsize of mixing should equal"):
         simulated("pure+mixing+local-steps")
-    with warnings.catch_warnings(record=True) as said:
+    with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         simulated("fedasync:local_stepsize=0.1+local-steps:n=3,stepsize=0.1")
         simulated("fedasync+local-steps:n=1")
-    assert not said
+    assert not caught

@@ -1,4 +1,4 @@
-"""Schedules and weight decay against PyTorch's own, and by every clock."""
+"""Tests of stepsize schedules and weight decay, mostly against PyTorch."""
 
 from __future__ import annotations
 
@@ -26,23 +26,23 @@ class Slope(ag.Problem):
         return np.ones(1)
 
 
-def stepsizes_of(text: str, times: str = "fixed", steps: int = 40) -> np.ndarray:
-    """γ_s of a recipe with one worker, read off the models."""
+def effective_stepsizes(text: str, times: str = "fixed", steps: int = 40) -> np.ndarray:
+    """Return the stepsizes γ_s of a recipe with one worker, inferred from its models."""
     trace = ag.simulate(text, times, n_workers=1, steps=steps)
     models = [x[0] for x in replayed_models(trace, Slope(), GAMMA, range(steps + 1))]
     return -np.diff(models)
 
 
-def pytorchs(make, steps: int = 40) -> np.ndarray:
-    """What a scheduler of PyTorch says, step by step."""
+def pytorch_stepsizes(make, steps: int = 40) -> np.ndarray:
+    """Return the learning rate of a PyTorch scheduler at each step."""
     torch = pytest.importorskip("torch")
     optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)], lr=GAMMA)
-    scheduler, found = make(torch.optim.lr_scheduler, optimizer), []
+    scheduler, rates = make(torch.optim.lr_scheduler, optimizer), []
     for _ in range(steps):
-        found.append(scheduler.get_last_lr()[0])
+        rates.append(scheduler.get_last_lr()[0])
         optimizer.step()
         scheduler.step()
-    return np.array(found)
+    return np.array(rates)
 
 
 @pytest.mark.parametrize(
@@ -60,27 +60,26 @@ def pytorchs(make, steps: int = 40) -> np.ndarray:
         ),
     ],
 )
-def test_stepsizes_are_those_of_pytorchs_schedulers(text, make):
-    """To rounding, step by step."""
-    np.testing.assert_allclose(stepsizes_of(f"pure+{text}"), pytorchs(make), atol=1e-9)
+def test_schedules_match_pytorch(text, make):
+    np.testing.assert_allclose(
+        effective_stepsizes(f"pure+{text}"), pytorch_stepsizes(make), atol=1e-9
+    )
 
 
-def test_schedules_go_by_the_run_s_clock_or_by_gradients():
-    """Half as fast a worker gets as far in the same time; two gradients a step are two of them."""
+def test_schedule_by_seconds_or_gradients():
     text = "linear-decay:length=20,least=0.5,by="
-    by_steps = stepsizes_of(f"pure+{text}steps")
-    by_time = stepsizes_of(f"pure+{text}seconds", "fixed:scale=2")
-    moments = 2.0 * np.arange(1, 41)
-    expected = GAMMA * (1 - 0.5 * np.minimum(moments / 20, 1))
+    by_steps = effective_stepsizes(f"pure+{text}steps")
+    by_time = effective_stepsizes(f"pure+{text}seconds", "fixed:scale=2")
+    step_times = 2.0 * np.arange(1, 41)
+    expected = GAMMA * (1 - 0.5 * np.minimum(step_times / 20, 1))
     np.testing.assert_allclose(by_time, expected, rtol=1e-9)
-    by_gradients = stepsizes_of(f"buffered:2+{text}gradients")
+    by_gradients = effective_stepsizes(f"buffered:2+{text}gradients")
     np.testing.assert_allclose(by_gradients[:20], by_steps[:40:2], rtol=1e-9)
 
 
 @pytest.mark.parametrize("by", ["steps", "seconds", "gradients"])
 @pytest.mark.parametrize("method", ["pure", "rennala:batch=3", "ringleader", "buffered:2"])
-def test_a_live_run_with_a_schedule_replays(method, by, tmp_path):
-    """On threads, and cut off in virtual time; bit for bit, whatever the schedule goes by."""
+def test_training_with_schedule_replays_and_resumes(method, by, tmp_path):
     pytest.importorskip("safetensors")
     problem = ag.problems.Quadratic(np.linspace(0.1, 1, 6), n_workers=3, noise=0.3)
     length = 0.01 if by == "seconds" else 30
@@ -88,11 +87,11 @@ def test_a_live_run_with_a_schedule_replays(method, by, tmp_path):
     run = ag.train(problem, text, 0.1, steps=40)
     np.testing.assert_array_equal(ag.replay(run.trace, problem, 0.1).models[:, 0], run.model)
     options = {"workers": ag.Virtual("exponential:scale=0.001")}
-    whole = ag.train(problem, text, 0.1, steps=40, **options)
+    uninterrupted = ag.train(problem, text, 0.1, steps=40, **options)
     options["checkpoints"] = ag.Checkpoints(tmp_path)
     ag.train(problem, text, 0.1, steps=17, **options)
-    more = ag.train(problem, text, 0.1, steps=40, resume=True, **options)
-    np.testing.assert_array_equal(more.model, whole.model)
+    resumed = ag.train(problem, text, 0.1, steps=40, resume=True, **options)
+    np.testing.assert_array_equal(resumed.model, uninterrupted.model)
 
 
 @pytest.mark.parametrize(
@@ -114,8 +113,7 @@ def test_a_live_run_with_a_schedule_replays(method, by, tmp_path):
         ),
     ],
 )
-def test_weight_decay_is_that_of_pytorchs_optimizers(text, make):
-    """One worker, the gradients of a quadratic, 30 steps."""
+def test_weight_decay_matches_pytorch(text, make):
     torch = pytest.importorskip("torch")
     problem = ag.problems.Quadratic(np.linspace(0.1, 1, 6), n_workers=1, x0=np.ones(6))
     x = torch.ones(6, dtype=torch.float64, requires_grad=True)
@@ -124,17 +122,15 @@ def test_weight_decay_is_that_of_pytorchs_optimizers(text, make):
         x.grad = torch.tensor(problem.full_gradient(x.detach().numpy()))
         optimizer.step()
     trace = ag.simulate(f"pure+{text}", "fixed", n_workers=1, steps=30)
-    found = ag.replay(trace, problem, 0.1).models[:, 0]
-    np.testing.assert_allclose(found, x.detach().numpy(), rtol=1e-6)
+    model = ag.replay(trace, problem, 0.1).models[:, 0]
+    np.testing.assert_allclose(model, x.detach().numpy(), rtol=1e-6)
 
 
-def test_a_length_of_next_to_nothing_is_over_at_once():
-    """However many of them a step is."""
-    assert stepsizes_of("pure+step-decay:length=1e-320,factor=0.5")[1:].max() < 1e-11
+def test_tiny_schedule_length_decays_immediately():
+    assert effective_stepsizes("pure+step-decay:length=1e-320,factor=0.5")[1:].max() < 1e-11
 
 
-def test_what_makes_no_schedule_is_refused(refused):
-    """The warm-up must end before the end, and be a number."""
+def test_invalid_schedule_is_rejected(refused):
     assert "got None" in refused(lambda: ag.schedules.Cosine(warm_up=None))
     assert "must be less than length, 10, got 20" in refused(lambda: ag.schedules.Cosine(10, 0, 20))
     text = refused(

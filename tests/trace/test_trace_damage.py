@@ -1,4 +1,4 @@
-"""Every kind of damage to a trace on disk is refused in one line."""
+"""Tests that damaged trace files are rejected with a one-line error."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def folder(trace: Trace, tmp_path: Path) -> Path:
 
 @pytest.fixture
 def damaged(refused: Callable, folder: Path) -> Callable[[], str]:
-    """A function that loads the damaged trace and returns its refusal without the path."""
+    """A function that loads the damaged trace and returns the error without the path."""
 
     def damaged() -> str:
         text = refused(lambda: Trace.load(folder), TraceError)
@@ -53,27 +53,27 @@ def rewrite(file: Path, change: Callable[[pa.Table], pa.Table]) -> None:
 
 
 def first_job(trace: Trace, fate: JobStatus) -> int:
-    """The row of the first job of a fate."""
+    """Return the row of the first job with a given status."""
     return int(np.flatnonzero(trace.jobs.fate == fate)[0])
 
 
-def test_a_missing_folder_is_refused(refused, tmp_path):
+def test_missing_folder(refused, tmp_path):
     text = refused(lambda: Trace.load(tmp_path / "nowhere"), TraceError)
     assert text == f"no trace at {tmp_path / 'nowhere'}."
 
 
-def test_a_plain_file_is_no_trace(refused, tmp_path):
+def test_file_instead_of_folder(refused, tmp_path):
     file = tmp_path / "trace.parquet"
     file.write_text("hello")
     assert "not a trace" in refused(lambda: Trace.load(file), TraceError)
 
 
-def test_another_folder_is_no_trace(refused, tmp_path):
+def test_unrelated_folder(refused, tmp_path):
     assert "not a trace" in refused(lambda: Trace.load(tmp_path), TraceError)
 
 
 @pytest.mark.parametrize("name", TABLE_FILES)
-def test_a_missing_table_is_named_as_missing(damaged, folder, name):
+def test_missing_table(damaged, folder, name):
     (folder / f"{name}.parquet").unlink()
     text = damaged()
     assert f"{name}.parquet" in text
@@ -82,7 +82,7 @@ def test_a_missing_table_is_named_as_missing(damaged, folder, name):
 
 @pytest.mark.parametrize("name", TABLE_FILES)
 @pytest.mark.parametrize("keep", [0.0, 0.1, 0.5, 0.9, 0.999])
-def test_a_truncated_table_is_refused(damaged, folder, name, keep):
+def test_truncated_table(damaged, folder, name, keep):
     file = folder / f"{name}.parquet"
     content = file.read_bytes()
     file.write_bytes(content[: int(keep * len(content))])
@@ -90,23 +90,23 @@ def test_a_truncated_table_is_refused(damaged, folder, name, keep):
 
 
 @pytest.mark.parametrize("content", [b"", b"PAR1", b"PAR1" * 10, b"hello", bytes(1000)])
-def test_a_table_of_garbage_is_refused(damaged, folder, content):
+def test_garbage_table(damaged, folder, content):
     (folder / "jobs.parquet").write_bytes(content)
     assert "jobs.parquet" in damaged()
 
 
-def test_a_folder_in_place_of_a_table_is_refused(damaged, folder):
+def test_folder_instead_of_table(damaged, folder):
     (folder / "jobs.parquet").unlink()
     (folder / "jobs.parquet").mkdir()
     assert "jobs.parquet" in damaged()
 
 
-def test_a_table_under_another_tables_name_is_refused(damaged, folder):
+def test_table_under_wrong_name(damaged, folder):
     shutil.copy(folder / "jobs.parquet", folder / "steps.parquet")
     assert "steps.parquet" in damaged()
 
 
-def test_a_column_name_that_is_no_text_is_refused(damaged, folder):
+def test_undecodable_column_name(damaged, folder):
     file = folder / "jobs.parquet"
     file.write_bytes(file.read_bytes().replace(b"draw", b"\xffraw"))
     assert "jobs.parquet" in damaged()
@@ -133,23 +133,23 @@ def test_a_column_name_that_is_no_text_is_refused(damaged, folder):
     ],
     ids=lambda content: repr(content[:16]),
 )
-def test_a_header_of_garbage_is_refused(damaged, folder, content):
+def test_garbage_header(damaged, folder, content):
     (folder / "header.json").write_bytes(content)
     assert "header.json" in damaged()
 
 
 @pytest.mark.parametrize("depth", [10**5, 10**6])
-def test_a_header_that_is_nested_too_deeply_is_refused(damaged, folder, depth):
+def test_deeply_nested_header(damaged, folder, depth):
     content = (folder / "header.json").read_text()
     deep = '"versions": ' + '{"a": ' * depth + "1" + "}" * depth
     (folder / "header.json").write_text(content.rstrip().rstrip("}") + ", " + deep + "}")
     assert damaged() == "trace  is damaged: header.json is nested too deeply."
 
 
-@pytest.mark.parametrize("said", [[1, 2], 3, None, "schema_version", True])
-def test_a_header_that_is_no_table_is_named_as_such(damaged, folder, said):
-    (folder / "header.json").write_text(json.dumps(said))
-    assert damaged() == f"trace  is damaged: header.json must hold a table, {{...}}, got {said!r}."
+@pytest.mark.parametrize("value", [[1, 2], 3, None, "schema_version", True])
+def test_header_that_is_not_an_object(damaged, folder, value):
+    (folder / "header.json").write_text(json.dumps(value))
+    assert damaged() == f"trace  is damaged: header.json must contain a JSON object, got {value!r}."
 
 
 @pytest.mark.parametrize(
@@ -157,48 +157,46 @@ def test_a_header_that_is_no_table_is_named_as_such(damaged, folder, said):
     [{"y" * 10**6: 1}, {"schema_version": "z" * 10**6}, {"schema_version": [1] * 10**5}],
     ids=["name", "version", "list"],
 )
-def test_a_refusal_stays_short_whatever_the_header_holds(damaged, folder, change):
+def test_error_is_short_for_huge_header_values(damaged, folder, change):
     edit_header(folder, **change)
     assert len(damaged()) < 200
 
 
 @pytest.mark.parametrize("n_workers", [10**12, 2**62])
-def test_more_workers_than_memory_has_room_for_are_refused(damaged, folder, n_workers):
-    """A summary has numbers for each of them."""
+def test_worker_count_beyond_memory(damaged, folder, n_workers):
     edit_header(folder, n_workers=n_workers)
     assert f"{n_workers} workers would take" in damaged()
 
 
 @pytest.mark.parametrize("change", [{"seed": 1}, {"method": "pure"}, {"end_time": 29.5}])
-def test_a_header_that_was_changed_is_refused(damaged, folder, change):
-    """Each value could be; only the checksum tells that it was not."""
+def test_edited_header_fails_checksum(damaged, folder, change):
     file = folder / "header.json"
     file.write_text(json.dumps(json.loads(file.read_text()) | change))
-    assert damaged() == "trace  is damaged: header.json: it is not what was written."
+    assert damaged() == "trace  is damaged: header.json: checksum mismatch."
 
 
-def test_one_flipped_bit_in_a_header_is_refused_or_changes_nothing(folder, trace):
-    """All of them: only a sign between the entries may become another such sign."""
+def test_header_bit_flip_is_detected_or_harmless(folder, trace):
+    """Only a change from one whitespace character to another goes undetected."""
     file = folder / "header.json"
-    whole = file.read_bytes()
-    for place in range(8 * len(whole)):
-        content = bytearray(whole)
-        content[place // 8] ^= 1 << place % 8
+    original = file.read_bytes()
+    for bit in range(8 * len(original)):
+        content = bytearray(original)
+        content[bit // 8] ^= 1 << bit % 8
         file.write_bytes(content)
         try:
             assert Trace.load(folder).equals(trace)
         except TraceError:
             continue
-        assert whole[place // 8] in b" \n"
+        assert original[bit // 8] in b" \n"
 
 
-def test_a_header_without_a_checksum_is_read(folder, trace):
-    """As they were written before there was one."""
+def test_header_without_checksum_loads(folder, trace):
+    """Early versions wrote no checksum."""
     edit_header(folder)
     assert Trace.load(folder).equals(trace)
 
 
-def test_a_header_without_versions_is_read(folder):
+def test_header_without_versions_loads(folder):
     header = bare_header(folder)
     del header["versions"]
     (folder / "header.json").write_text(json.dumps(header))
@@ -206,24 +204,24 @@ def test_a_header_without_versions_is_read(folder):
 
 
 @pytest.mark.parametrize("name", TABLE_FILES)
-def test_one_flipped_bit_in_a_table_is_refused_or_changes_nothing(refused, folder, trace, name):
-    """Whatever is read is under a checksum; a bit of the file's own notes may be flipped unseen."""
+def test_table_bit_flip_is_detected_or_harmless(refused, folder, trace, name):
+    """All data pages have checksums; unused Parquet metadata does not."""
     file = folder / f"{name}.parquet"
-    whole = file.read_bytes()
-    refusals = []
-    for bit in range(3, 8 * len(whole), 59):
-        data = bytearray(whole)
+    original = file.read_bytes()
+    errors = []
+    for bit in range(3, 8 * len(original), 59):
+        data = bytearray(original)
         data[bit // 8] ^= 1 << bit % 8
         file.write_bytes(data)
         try:
             assert Trace.load(folder).equals(trace)
         except TraceError as error:
-            refusals.append(str(error))
-    assert not any("\n" in text for text in refusals)
-    assert len(refusals) > len(whole) / 59
+            errors.append(str(error))
+    assert not any("\n" in text for text in errors)
+    assert len(errors) > len(original) / 59
 
 
-def test_a_truncated_header_is_refused(damaged, folder):
+def test_truncated_header(damaged, folder):
     content = (folder / "header.json").read_bytes()
     for size in range(0, len(content), 7):
         (folder / "header.json").write_bytes(content[:size])
@@ -231,26 +229,26 @@ def test_a_truncated_header_is_refused(damaged, folder):
 
 
 @pytest.mark.parametrize("version", [0, 2, 99, "1", None, -1, 1.0, True])
-def test_another_schema_version_is_refused(damaged, folder, version):
+def test_unsupported_schema_version(damaged, folder, version):
     edit_header(folder, schema_version=version)
     assert "schema version" in damaged()
 
 
 def edit_header(folder: Path, **changes: object) -> None:
-    """Change entries of the header, as if it had been written so: without a checksum."""
+    """Change header entries and remove the checksum."""
     file = folder / "header.json"
     file.write_text(json.dumps(bare_header(folder) | changes))
 
 
 def bare_header(folder: Path) -> dict[str, object]:
-    """What a header holds, without its checksum: what traces had before there was one."""
+    """Return the header without its checksum."""
     header = json.loads((folder / "header.json").read_text())
     del header["checksum"]
     return header
 
 
 @pytest.mark.parametrize("name", ["method", "times", "n_workers", "seed", "end_time", "stopped_by"])
-def test_a_header_without_an_entry_is_refused(damaged, folder, name):
+def test_missing_header_entry(damaged, folder, name):
     file = folder / "header.json"
     header = bare_header(folder)
     del header[name]
@@ -290,22 +288,20 @@ def test_a_header_without_an_entry_is_refused(damaged, folder, name):
     ],
     ids=lambda part: repr(part)[:12],
 )
-def test_a_header_with_an_entry_that_cannot_be_is_refused(damaged, folder, name, value):
+def test_invalid_header_entry(damaged, folder, name, value):
     edit_header(folder, **{name: value})
     assert name in damaged()
 
 
-def test_a_field_that_is_not_known_is_passed_over_if_its_writer_says_so(damaged, folder, trace):
-    """A reader refuses only what it cannot understand."""
+def test_unknown_field_is_ignored_only_if_in_may_skip(damaged, folder, trace):
     edit_header(folder, surprise=1, other={}, may_skip=["versions", "surprise", "absent"])
-    assert "has an entry 'other' that this asgrad does not know" in damaged()
+    assert "has an unknown entry 'other'" in damaged()
     file = folder / "header.json"
     file.write_text(file.read_text().replace('"absent"', '"other"'))
     assert Trace.load(folder).equals(trace)
 
 
-def test_a_header_from_before_there_were_recipes_is_read(folder, trace):
-    """Then the recipe is the method alone, and nothing is bound."""
+def test_header_without_recipe_loads(folder, trace):
     header = bare_header(folder)
     for name in ("recipe", "bound", "may_skip"):
         del header[name]
@@ -316,7 +312,7 @@ def test_a_header_from_before_there_were_recipes_is_read(folder, trace):
     assert loaded.header.bound == {}
 
 
-def test_fewer_workers_than_the_jobs_name_are_refused(damaged, folder):
+def test_worker_index_beyond_n_workers(damaged, folder):
     edit_header(folder, n_workers=3)
     assert "worker must lie in" in damaged()
 
@@ -337,12 +333,12 @@ def test_fewer_workers_than_the_jobs_name_are_refused(damaged, folder):
         ("contributions", lambda table: table.drop_columns(["entry"])),
     ],
 )
-def test_wrong_columns_are_refused(damaged, folder, name, change):
+def test_wrong_columns(damaged, folder, name, change):
     rewrite(folder / f"{name}.parquet", change)
     assert f"{name}.parquet" in damaged()
 
 
-def test_many_columns_with_long_names_are_refused_in_a_short_line(damaged, folder):
+def test_error_is_short_for_many_long_column_names(damaged, folder):
     columns = {f"{number:09000d}": [1.0] for number in range(100)}
     pq.write_table(pa.table(columns), folder / "steps.parquet")
     assert len(damaged()) < 200
@@ -362,10 +358,10 @@ def test_many_columns_with_long_names_are_refused_in_a_short_line(damaged, folde
         ("steps", "time", pa.float32()),
     ],
 )
-def test_a_wrong_type_is_refused(damaged, folder, name, column, kind):
+def test_wrong_column_type(damaged, folder, name, column, kind):
     def change(table: pa.Table) -> pa.Table:
-        place = table.column_names.index(column)
-        return table.set_column(place, column, table[column].cast(kind))
+        index = table.column_names.index(column)
+        return table.set_column(index, column, table[column].cast(kind))
 
     rewrite(folder / f"{name}.parquet", change)
     text = damaged()
@@ -374,7 +370,7 @@ def test_a_wrong_type_is_refused(damaged, folder, name, column, kind):
 
 
 @pytest.mark.parametrize("name", TABLE_FILES)
-def test_empty_cells_are_refused(damaged, folder, name):
+def test_empty_cells(damaged, folder, name):
     def change(table: pa.Table) -> pa.Table:
         column = table.column_names[-1]
         cells = [None, *table[column].to_pylist()[1:]]
@@ -424,13 +420,13 @@ def set_cell(folder: Path, name: str, column: str, row: int, value: object) -> N
         ("steps", "time", 20, 0.5, ["steps", "time", "row 20"]),
     ],
 )
-def test_a_value_out_of_range_is_refused(damaged, folder, name, column, row, value, words):
+def test_value_out_of_range(damaged, folder, name, column, row, value, words):
     set_cell(folder, name, column, row, value)
     text = damaged()
     assert all(word in text for word in words), text
 
 
-def test_contributions_out_of_order_are_refused(damaged, folder):
+def test_unsorted_contributions(damaged, folder):
     rewrite(
         folder / "contributions.parquet",
         lambda table: pa.concat_tables([table.slice(1), table.slice(0, 1)]),
@@ -438,8 +434,8 @@ def test_contributions_out_of_order_are_refused(damaged, folder):
     assert "sorted" in damaged()
 
 
-def test_a_job_used_before_the_model_it_read_is_refused(damaged, folder, trace):
-    # The job of the fifth row reads the model after the last step, which it entered before.
+def test_job_used_before_its_read_step(damaged, folder, trace):
+    # Make the job of the fifth contribution read the final model.
     job = int(trace.contributions.job[4])
     set_cell(folder, "jobs", "read_step", job, 30)
     assert "read" in damaged()
@@ -448,14 +444,14 @@ def test_a_job_used_before_the_model_it_read_is_refused(damaged, folder, trace):
 @pytest.mark.parametrize(
     "fate", [JobStatus.DROPPED, JobStatus.IN_FLIGHT, JobStatus.CANCELLED, JobStatus.LOST]
 )
-def test_a_used_job_of_another_fate_is_refused(damaged, folder, trace, fate):
+def test_contributing_job_that_is_not_applied(damaged, folder, trace, fate):
     row = first_job(trace, JobStatus.APPLIED)
     set_cell(folder, "jobs", "fate", row, fate)
     assert f"row {row}" in damaged()
 
 
 @pytest.mark.parametrize("fate", [JobStatus.DROPPED, JobStatus.IN_FLIGHT])
-def test_an_applied_job_that_no_step_used_is_refused(damaged, folder, trace, fate):
+def test_applied_job_without_contribution(damaged, folder, trace, fate):
     row = first_job(trace, fate)
     set_cell(folder, "jobs", "fate", row, JobStatus.APPLIED)
     text = damaged()
@@ -465,29 +461,29 @@ def test_an_applied_job_that_no_step_used_is_refused(damaged, folder, trace, fat
 
 @pytest.mark.parametrize("fate", [JobStatus.APPLIED, JobStatus.DROPPED])
 @pytest.mark.parametrize("column", ["arrival_time", "start_time"])
-def test_a_job_that_arrived_without_a_time_is_refused(damaged, folder, trace, fate, column):
+def test_arrived_job_without_times(damaged, folder, trace, fate, column):
     set_cell(folder, "jobs", column, first_job(trace, fate), NAN)
     assert "jobs" in damaged()
 
 
-def test_a_job_that_arrives_before_it_starts_is_refused(damaged, folder, trace):
+def test_arrival_before_start(damaged, folder, trace):
     set_cell(folder, "jobs", "arrival_time", first_job(trace, JobStatus.DROPPED), -1.0)
     assert "jobs" in damaged()
 
 
 @pytest.mark.parametrize("name", TABLE_FILES)
-def test_a_table_without_rows_does_not_fit_the_others(damaged, folder, name):
+def test_empty_table(damaged, folder, name):
     rewrite(folder / f"{name}.parquet", lambda table: table.slice(0, 0))
     assert name in damaged()
 
 
-def test_a_table_of_another_run_does_not_fit(damaged, folder, tmp_path):
+def test_table_from_another_run(damaged, folder, tmp_path):
     short = simulate(Ringmaster(max_delay=2), Linear(), n_workers=4, steps=7)
     shutil.copy(short.save(tmp_path / "short") / "steps.parquet", folder / "steps.parquet")
     assert "steps" in damaged()
 
 
-def test_loading_changes_nothing(folder, trace):
+def test_loading_does_not_modify_files(folder, trace):
     before = {name: (folder / name).read_bytes() for name in os.listdir(folder)}
     assert Trace.load(folder).equals(trace)
     assert {name: (folder / name).read_bytes() for name in os.listdir(folder)} == before
@@ -504,8 +500,8 @@ TABLES = {
 
 
 @pytest.mark.parametrize("name", TABLES)
-def test_a_table_that_no_server_could_keep_is_refused(refused, tmp_path, name):
-    """What holding, weighing and clearing entries cannot give would replay wrongly."""
+def test_impossible_gradient_table_history(refused, tmp_path, name):
+    """A history that holding, weighting and clearing cannot produce would replay incorrectly."""
     from asgrad.trace import Contributions, Header, Jobs
 
     rows = TABLES[name]
@@ -523,9 +519,8 @@ def test_a_table_that_no_server_could_keep_is_refused(refused, tmp_path, name):
     assert "contributions" in refused(lambda: Trace.load(tmp_path / "trace"), TraceError)
 
 
-def test_a_folder_of_traces_names_one(tmp_path, refused):
-    """As of a comparison, which holds one a method and seed."""
+def test_folder_of_traces_suggests_one(tmp_path, refused):
     for name in ("pure", "sync"):
         simulate(name, "fixed", n_workers=2, steps=3).save(tmp_path / "traces" / name)
     text = refused(lambda: Trace.load(tmp_path))
-    assert text.endswith(f"it holds 2, name one, such as {tmp_path / 'traces' / 'pure'}.")
+    assert text.endswith(f"it contains 2, so choose one, such as {tmp_path / 'traces' / 'pure'}.")

@@ -1,4 +1,4 @@
-"""A trace on disk: what is written comes back, and a save is whole or not at all."""
+"""Tests of saving and loading traces."""
 
 from __future__ import annotations
 
@@ -43,24 +43,24 @@ every_trace = pytest.mark.parametrize("make", TRACES.values(), ids=TRACES)
 
 
 @every_trace
-def test_what_is_saved_is_loaded(tmp_path, make):
+def test_save_and_load_round_trip(tmp_path, make):
     trace = make()
     assert trace.save(tmp_path / "trace") == tmp_path / "trace"
     loaded = Trace.load(tmp_path / "trace")
-    for mine, theirs in zip(
+    for actual, expected in zip(
         (*loaded.jobs, *loaded.contributions, loaded.step_times),
         (*trace.jobs, *trace.contributions, trace.step_times),
         strict=True,
     ):
-        np.testing.assert_array_equal(mine, theirs, strict=True)
-        assert mine.tobytes() == theirs.tobytes()
+        np.testing.assert_array_equal(actual, expected, strict=True)
+        assert actual.tobytes() == expected.tobytes()
     assert loaded.header == trace.header
     assert loaded.equals(trace)
     assert trace.equals(loaded)
 
 
 @every_trace
-def test_a_folder_holds_its_tables_and_a_header_and_nothing_else(tmp_path, make):
+def test_folder_contains_only_tables_and_header(tmp_path, make):
     path = make().save(str(tmp_path / "trace"))
     assert isinstance(path, Path)
     assert set(os.listdir(path)) == FILES
@@ -89,7 +89,7 @@ def test_pandas_reads_the_tables(tmp_path, make):
             np.testing.assert_array_equal(frame[column].to_numpy(), wanted, strict=True)
 
 
-def test_the_columns_have_the_documented_types(tmp_path):
+def test_columns_have_documented_dtypes(tmp_path):
     frame = pd.read_parquet(ringmaster().save(tmp_path / "trace") / "jobs.parquet")
     assert dict(frame.dtypes.astype(str)) == {
         "worker": "int32",
@@ -102,7 +102,7 @@ def test_the_columns_have_the_documented_types(tmp_path):
     }
 
 
-def test_a_trace_made_by_hand_round_trips(tmp_path):
+def test_manually_built_trace_round_trips(tmp_path):
     jobs = Jobs(
         worker=np.array([0, 1, 0], np.int32),
         read_step=np.array([0, 0, 1]),
@@ -120,7 +120,7 @@ def test_a_trace_made_by_hand_round_trips(tmp_path):
     assert Trace.load(trace.save(tmp_path / "mine")).equals(trace)
 
 
-def test_traces_that_differ_in_anything_are_not_equal():
+def test_equals_detects_any_difference():
     trace = ringmaster()
     assert trace.equals(ringmaster())
     assert not trace.equals(ringmaster(steps=29))
@@ -130,27 +130,27 @@ def test_traces_that_differ_in_anything_are_not_equal():
             changed = column.copy()
             changed[0] = 1 if np.isnan(changed[0]) else changed[0] + 1
             other = columns._replace(**{name: changed})
-            assert not trace.equals(Trace(**(vars_of(trace) | {table: other})))
+            assert not trace.equals(Trace(**(trace_fields(trace) | {table: other})))
     times = trace.step_times.copy()
     times[-1] = np.nextafter(times[-1], np.inf)
-    assert not trace.equals(Trace(**(vars_of(trace) | {"step_times": times})))
+    assert not trace.equals(Trace(**(trace_fields(trace) | {"step_times": times})))
 
 
-def vars_of(trace: Trace) -> dict:
-    """The parts that a trace is made of."""
+def trace_fields(trace: Trace) -> dict:
+    """Return a trace's constructor arguments."""
     return {
         name: getattr(trace, name) for name in ("jobs", "contributions", "step_times", "header")
     }
 
 
 @pytest.mark.parametrize("name", ["a b", "seed=3", "50%", "what?", "größe", "x.parquet", ".hidden"])
-def test_any_name_will_do(tmp_path, name):
+def test_unusual_folder_names(tmp_path, name):
     trace = ringmaster()
     path = trace.save(tmp_path / name / "trace=1")
     assert Trace.load(path).equals(trace)
 
 
-def test_a_tilde_is_the_home_folder(tmp_path, monkeypatch):
+def test_tilde_expands_to_home(tmp_path, monkeypatch):
     (tmp_path / "home").mkdir()
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     monkeypatch.chdir(tmp_path)
@@ -158,22 +158,22 @@ def test_a_tilde_is_the_home_folder(tmp_path, monkeypatch):
     assert trace.save("~/runs/a=1") == tmp_path / "home" / "runs" / "a=1"
     assert Trace.load(Path("~/runs/a=1")).equals(trace)
     assert os.listdir(tmp_path) == ["home"]
-    trace.save(tmp_path / "~")  # nowhere but at the beginning
+    trace.save(tmp_path / "~")  # only a leading tilde is expanded
     assert Trace.load(tmp_path / "~").equals(trace)
 
 
 @pytest.mark.parametrize("path", ["n" * 400, "a\0b", "~nobody-of-this-name/trace", "", "\ud800"])
-def test_a_path_that_cannot_be_is_no_trace(refused, path):
+def test_load_rejects_invalid_path(refused, path):
     assert "trace" in refused(lambda: Trace.load(path), TraceError)
 
 
-def test_missing_folders_are_made(tmp_path):
+def test_parent_folders_are_created(tmp_path):
     trace = ringmaster()
     trace.save(tmp_path / "runs" / "today" / "trace")
     assert Trace.load(tmp_path / "runs" / "today" / "trace").equals(trace)
 
 
-def test_a_relative_path_is_relative(tmp_path, monkeypatch):
+def test_relative_path(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     trace = ringmaster()
     trace.save("trace")
@@ -181,7 +181,7 @@ def test_a_relative_path_is_relative(tmp_path, monkeypatch):
     assert os.listdir() == ["trace"]
 
 
-def test_saving_over_a_trace_replaces_it(tmp_path):
+def test_overwrite_keeps_user_files(tmp_path):
     old, new = ringmaster(), simulate(Pure(), Linear(), n_workers=2, steps=3)
     path = old.save(tmp_path / "trace")
     (path / "note.txt").write_text("somebody's own")
@@ -192,7 +192,7 @@ def test_saving_over_a_trace_replaces_it(tmp_path):
     assert os.listdir(tmp_path) == ["trace"]
 
 
-def test_saving_over_a_damaged_trace_replaces_it(tmp_path):
+def test_overwrite_damaged_trace(tmp_path):
     trace = ringmaster()
     path = trace.save(tmp_path / "trace")
     (path / "jobs.parquet").write_bytes(b"")
@@ -200,14 +200,14 @@ def test_saving_over_a_damaged_trace_replaces_it(tmp_path):
     assert Trace.load(path).equals(trace)
 
 
-def test_a_trace_survives_being_saved_over_itself(tmp_path):
+def test_overwrite_with_loaded_trace(tmp_path):
     path = ringmaster().save(tmp_path / "trace")
     loaded = Trace.load(path)
     loaded.save(path)
     assert Trace.load(path).equals(loaded)
 
 
-def test_a_folder_that_is_no_trace_is_left_untouched(refused, tmp_path):
+def test_unrelated_folder_is_not_overwritten(refused, tmp_path):
     folder = tmp_path / "thesis"
     folder.mkdir()
     (folder / "chapter.txt").write_text("years of work")
@@ -218,7 +218,7 @@ def test_a_folder_that_is_no_trace_is_left_untouched(refused, tmp_path):
     assert os.listdir(tmp_path) == ["thesis"]
 
 
-def test_an_empty_folder_is_taken(tmp_path):
+def test_empty_folder_is_used(tmp_path):
     folder = tmp_path / "empty"
     folder.mkdir()
     trace = ringmaster()
@@ -227,7 +227,7 @@ def test_an_empty_folder_is_taken(tmp_path):
     assert os.listdir(tmp_path) == ["empty"]
 
 
-def test_a_plain_file_is_left_untouched(refused, tmp_path):
+def test_file_is_not_overwritten(refused, tmp_path):
     file = tmp_path / "notes"
     file.write_text("mine")
     assert str(file) in refused(lambda: ringmaster().save(file), TraceError)
@@ -235,7 +235,7 @@ def test_a_plain_file_is_left_untouched(refused, tmp_path):
     assert os.listdir(tmp_path) == ["notes"]
 
 
-def test_what_is_behind_a_link_is_left_untouched(refused, tmp_path):
+def test_symlink_target_is_not_overwritten(refused, tmp_path):
     folder = tmp_path / "thesis"
     folder.mkdir()
     (folder / "chapter.txt").write_text("years of work")
@@ -248,7 +248,7 @@ def test_what_is_behind_a_link_is_left_untouched(refused, tmp_path):
 @pytest.mark.parametrize(
     "below", ["file/trace", "file/deep/er/trace", "n" * 400, "a\0b"], ids=lambda name: name[:12]
 )
-def test_an_unwritable_target_is_refused(refused, tmp_path, below):
+def test_unwritable_target_is_rejected(refused, tmp_path, below):
     (tmp_path / "file").write_text("mine")
     refused(lambda: ringmaster().save(str(tmp_path / below)), TraceError)
     assert os.listdir(tmp_path) == ["file"]
@@ -256,7 +256,7 @@ def test_an_unwritable_target_is_refused(refused, tmp_path, below):
 
 
 @pytest.mark.parametrize("path", ["", ".", ".."])
-def test_a_path_without_a_name_is_refused(refused, tmp_path, monkeypatch, path):
+def test_path_without_name_is_rejected(refused, tmp_path, monkeypatch, path):
     home = tmp_path / "home"
     home.mkdir()
     monkeypatch.chdir(home)
@@ -265,7 +265,7 @@ def test_a_path_without_a_name_is_refused(refused, tmp_path, monkeypatch, path):
     assert os.listdir(tmp_path) == ["home"]
 
 
-def test_a_full_disk_leaves_nothing_half_written(refused, tmp_path, monkeypatch):
+def test_full_disk_keeps_previous_trace(refused, tmp_path, monkeypatch):
     def full(descriptor: int) -> None:
         raise OSError(28, "No space left on device")
 
@@ -278,7 +278,7 @@ def test_a_full_disk_leaves_nothing_half_written(refused, tmp_path, monkeypatch)
     assert Trace.load(path).equals(old)
 
 
-def test_what_an_interrupted_save_left_behind_is_no_hindrance(tmp_path):
+def test_stale_temporary_is_removed(tmp_path):
     trace = ringmaster()
     left = trace.save(tmp_path / "other")
     left.rename(tmp_path / ".trace.0123abcd.writing")
@@ -288,7 +288,7 @@ def test_what_an_interrupted_save_left_behind_is_no_hindrance(tmp_path):
     assert os.listdir(tmp_path) == ["trace"]
 
 
-def test_a_column_that_a_trace_may_lack_is_written_where_it_says_something(tmp_path):
+def test_optional_column_is_written_only_if_not_default(tmp_path):
     plain = simulate(Pure(), Linear(), n_workers=2, steps=4)
     path = plain.save(tmp_path / "plain")
     assert "work" not in pd.read_parquet(path / "jobs.parquet").columns
@@ -300,8 +300,8 @@ def test_a_column_that_a_trace_may_lack_is_written_where_it_says_something(tmp_p
     assert Trace.load(path).equals(local)
 
 
-def test_a_job_of_several_gradients_takes_so_much_longer_and_has_so_many_draws():
-    """Worker 0 needs 1 s a gradient, worker 1 2 s: with 3 and 2 of them 3 s and 4 s a job."""
+def test_multi_gradient_job_scales_time_and_draws():
+    """At 1 s and 2 s per gradient, jobs of 3 and 2 gradients take 3 s and 4 s."""
     trace = simulate("pure+local-steps:n=3/2", Linear(), n_workers=2, until_time=8.0)
     jobs = trace.jobs
     assert jobs.arrival_time[jobs.worker == 0].tolist()[:2] == [3.0, 6.0]
@@ -310,14 +310,13 @@ def test_a_job_of_several_gradients_takes_so_much_longer_and_has_so_many_draws()
     assert jobs.draw[jobs.worker == 1].tolist() == [0, 2, 4]
 
 
-def test_a_trace_that_took_long_is_saved_where_there_is_room(tmp_path, monkeypatch):
-    """A file is where its folder should be."""
+def test_elsewhere_falls_back_to_temp_directory(tmp_path, monkeypatch):
     (tmp_path / "file").touch()
     monkeypatch.setattr(files, "gettempdir", lambda: str(tmp_path))
     trace = ringmaster()
     with pytest.raises(TraceError):
         trace.save(tmp_path / "file" / "name")
-    with pytest.warns(AsgradWarning, match="The trace is in .*; move it to where there is room"):
+    with pytest.warns(AsgradWarning, match="The trace was saved to .* instead; move it"):
         path = trace.save(tmp_path / "file" / "name", elsewhere=True)
     assert path == tmp_path / "asgrad-saved" / "name"
     assert Trace.load(path).equals(trace)

@@ -1,4 +1,4 @@
-"""Whatever happens to its bytes, a trace loads as a valid one or is refused in one line."""
+"""Fuzz test: a corrupted trace either loads as a valid one or gives a one-line error."""
 
 from __future__ import annotations
 
@@ -19,26 +19,26 @@ FILES = ("header.json", "jobs.parquet", "contributions.parquet", "steps.parquet"
 
 
 def damage(content: bytes, rng: np.random.Generator) -> bytes:
-    """Cut, flip a bit, overwrite some bytes, put some in, or take some out."""
+    """Truncate, flip a bit, or overwrite, insert or delete a few bytes."""
     data = bytearray(content)
-    place = int(rng.integers(len(data)))
+    position = int(rng.integers(len(data)))
     kind = rng.integers(5)
     if kind == 0:
-        return bytes(data[:place])
+        return bytes(data[:position])
     if kind == 1:
-        data[place] ^= 1 << int(rng.integers(8))
+        data[position] ^= 1 << int(rng.integers(8))
     elif kind == 2:
         for spot in rng.integers(len(data), size=3):
             data[spot] = int(rng.integers(256))
     elif kind == 3:
-        data[place:place] = rng.bytes(int(rng.integers(1, 6)))
+        data[position:position] = rng.bytes(int(rng.integers(1, 6)))
     else:
-        del data[place : place + int(rng.integers(1, 6))]
+        del data[position : position + int(rng.integers(1, 6))]
     return bytes(data)
 
 
 def assert_valid(trace: Trace) -> None:
-    """What every reader of a trace relies on."""
+    """Assert the invariants that readers of a trace rely on."""
     jobs, rows, header = trace.jobs, trace.contributions, trace.header
     n_steps = trace.step_times.size
     assert header.n_workers >= 1
@@ -72,20 +72,20 @@ TRACES = {
 
 @pytest.mark.parametrize("file", FILES)
 @pytest.mark.parametrize("make", TRACES.values(), ids=TRACES)
-def test_changed_bytes_are_harmless_or_refused(tmp_path: Path, make, file: str):
-    whole = make().save(tmp_path / "whole")
-    content = (whole / file).read_bytes()
+def test_corruption_is_detected_or_harmless(tmp_path: Path, make, file: str):
+    original = make().save(tmp_path / "whole")
+    content = (original / file).read_bytes()
     rng = np.random.default_rng([FILES.index(file), len(content)])
-    refusals, header = [], Trace.load(whole).header
-    shutil.copytree(whole, tmp_path / "changed")
+    errors, header = [], Trace.load(original).header
+    shutil.copytree(original, tmp_path / "changed")
     for _ in range(N_CHANGES):
         (tmp_path / "changed" / file).write_bytes(damage(content, rng))
         try:
             loaded = Trace.load(tmp_path / "changed")
         except TraceError as error:
-            refusals.append(str(error))
+            errors.append(str(error))
         else:
             assert_valid(loaded)
             assert loaded.header == header
-    assert not any("\n" in text for text in refusals)
-    assert len(refusals) > N_CHANGES / 4  # the changes are felt
+    assert not any("\n" in text for text in errors)
+    assert len(errors) > N_CHANGES / 4  # the corruption has an effect

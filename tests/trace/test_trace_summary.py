@@ -1,4 +1,4 @@
-"""The numbers read off a trace, against a trace worked out by hand and against plain NumPy."""
+"""Tests of trace summaries against a hand-computed trace and a NumPy implementation."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_sizes_and_delays(trace):
     assert trace.delays.tolist() == [0, 1, 0]
 
 
-def test_the_summary(trace):
+def test_summary_matches_hand_computed_values(trace):
     summary = trace.summary
     assert (summary.n_steps, summary.n_jobs, summary.end_time) == (3, 8, 8.0)
     assert summary.n_applied == 3
@@ -75,8 +75,8 @@ def test_the_summary(trace):
     np.testing.assert_allclose(summary.idle_times, [0.0, 3.0, 0.0])
 
 
-def test_what_happens_at_one_moment_counts_as_one(trace):
-    # At 4 job 3 arrives and job 5 is assigned: never four in flight, although rows alone might say.
+def test_simultaneous_events_count_together(trace):
+    # Job 3 arrives at 4, when job 5 is assigned. Assigning job 5 earlier makes them overlap.
     times = trace.jobs.assign_time.copy()
     times[5] = 3.5
     earlier = Trace(
@@ -85,7 +85,7 @@ def test_what_happens_at_one_moment_counts_as_one(trace):
     assert earlier.summary.tau_c == 4
 
 
-def test_a_worker_without_a_judged_job_has_no_delay(trace):
+def test_worker_without_counted_jobs_has_nan_delay(trace):
     fate = trace.jobs.fate.copy()
     fate[2] = JobStatus.CANCELLED
     other = Trace(
@@ -95,7 +95,7 @@ def test_a_worker_without_a_judged_job_has_no_delay(trace):
     assert other.summary.tau_max == 1
 
 
-def test_a_trace_without_steps_has_a_summary():
+def test_summary_of_trace_without_steps():
     jobs = Jobs(
         *(np.zeros(2, kind) for kind in (np.int32, np.int64, np.int64, float, float)),
         np.full(2, NAN),
@@ -108,11 +108,11 @@ def test_a_trace_without_steps_has_a_summary():
     assert summary.work_shares.tolist() == [0.0, 0.0]
 
 
-def twin(trace: Trace) -> dict[str, object]:
-    """The numbers that are read off job by job, in plain NumPy."""
+def numpy_summary(trace: Trace) -> dict[str, object]:
+    """Compute the summary with plain NumPy."""
     jobs, n = trace.jobs, trace.n_workers
     applied, waiting = jobs.fate == JobStatus.APPLIED, jobs.fate == JobStatus.IN_FLIGHT
-    given_up = np.isin(jobs.fate, (JobStatus.CANCELLED, JobStatus.LOST))
+    abandoned = np.isin(jobs.fate, (JobStatus.CANCELLED, JobStatus.LOST))
     counted = applied | waiting
     terms = (np.where(applied, trace.first_steps, trace.n_steps) - jobs.read_step)[counted]
     counts = np.bincount(jobs.worker[counted], minlength=n)
@@ -120,16 +120,16 @@ def twin(trace: Trace) -> dict[str, object]:
     started = ~np.isnan(jobs.start_time)
     times = np.where(np.isnan(jobs.arrival_time), trace.header.end_time, jobs.arrival_time)
     times = (times - jobs.start_time)[started]
-    # Of all that is assigned by the end of some moment, what has arrived by then.
-    moments = np.unique(jobs.assign_time)
+    # Jobs assigned minus jobs arrived, at each assignment time.
+    timestamps = np.unique(jobs.assign_time)
     arrived = np.sort(jobs.arrival_time[~np.isnan(jobs.arrival_time)])
-    in_flight = np.searchsorted(np.sort(jobs.assign_time), moments, side="right")
-    in_flight = in_flight - np.searchsorted(arrived, moments, side="right")
+    in_flight = np.searchsorted(np.sort(jobs.assign_time), timestamps, side="right")
+    in_flight = in_flight - np.searchsorted(arrived, timestamps, side="right")
     fates = [int((jobs.fate == fate).sum()) for fate in JobStatus]
     names = ("n_in_flight", "n_applied", "n_dropped", "n_cancelled", "n_lost")
     return {
         **dict(zip(names, fates, strict=True)),
-        "n_computed": int((~np.isnan(jobs.arrival_time) & ~given_up).sum()),
+        "n_computed": int((~np.isnan(jobs.arrival_time) & ~abandoned).sum()),
         "tau_max": int(terms.max(initial=0)),
         "tau_avg": float(terms.sum() / max(trace.n_jobs, 1)),
         "tau_c": int(in_flight.max(initial=0)),
@@ -140,13 +140,13 @@ def twin(trace: Trace) -> dict[str, object]:
     }
 
 
-def assert_as_twin(trace: Trace) -> None:
-    """The summary has the numbers of the twin, bit for bit."""
+def assert_matches_numpy(trace: Trace) -> None:
+    """Assert that the summary equals the NumPy implementation bit for bit."""
     summary = summarize(trace.tables, trace.first_steps, trace.n_workers, trace.header.end_time)
-    for name, wanted in twin(trace).items():
-        found = getattr(summary, name)
-        assert type(found) is type(wanted), name
-        np.testing.assert_array_equal(found, wanted, err_msg=name)
+    for name, expected in numpy_summary(trace).items():
+        actual = getattr(summary, name)
+        assert type(actual) is type(expected), name
+        np.testing.assert_array_equal(actual, expected, err_msg=name)
 
 
 METHODS = {
@@ -165,15 +165,15 @@ METHODS = {
 
 @pytest.mark.parametrize("n_workers", [3, 7])
 @pytest.mark.parametrize("method", METHODS)
-def test_the_summary_of_a_method_is_that_of_plain_numpy(method, n_workers):
+def test_summary_matches_numpy_for_methods(method, n_workers):
     for limits in ({"steps": 300}, {"until_time": 7.3}, {"steps": 0}):
-        assert_as_twin(simulate(method, METHODS[method], n_workers=n_workers, **limits))
+        assert_matches_numpy(simulate(method, METHODS[method], n_workers=n_workers, **limits))
 
 
 @given(seed=st.integers(0, 2**32), n_jobs=st.integers(0, 60), n_moments=st.integers(1, 40))
 @settings(max_examples=150, deadline=None)
-def test_the_summary_of_any_trace_is_that_of_plain_numpy(seed, n_jobs, n_moments):
-    """Every fate, jobs given up in a queue, many at one moment, rows in and out of time's order."""
+def test_summary_matches_numpy_for_random_traces(seed, n_jobs, n_moments):
+    """Covers every status, jobs abandoned in a queue, ties and unsorted rows."""
     rng = np.random.default_rng(seed)
     n_steps, n_workers = int(rng.integers(1, 9)), int(rng.integers(1, 5))
     moments = np.sort(rng.exponential(size=n_moments))
@@ -199,21 +199,19 @@ def test_the_summary_of_any_trace_is_that_of_plain_numpy(seed, n_jobs, n_moments
     single = np.full(used.size, -1, np.int32)
     rows = Contributions(used, single, first, first + 1, np.ones(used.size))
     header = Header("any", "any", n_workers, 0, float(moments[-1]) + 1, "time")
-    assert_as_twin(Trace(jobs, rows, np.sort(rng.choice(moments, n_steps)), header))
+    assert_matches_numpy(Trace(jobs, rows, np.sort(rng.choice(moments, n_steps)), header))
 
 
-def test_columns_of_other_types_and_that_cannot_be_written_are_read(trace):
+def test_read_only_and_noncontiguous_columns(trace):
     jobs = Jobs(*(np.repeat(column, 2)[::2] for column in trace.jobs))  # not contiguous
     jobs = jobs._replace(worker=jobs.worker.astype(np.int64), fate=jobs.fate.astype(np.int64))
     for column in jobs:
         column.flags.writeable = False
-    assert_as_twin(Trace(jobs, trace.contributions, trace.step_times, trace.header))
+    assert_matches_numpy(Trace(jobs, trace.contributions, trace.step_times, trace.header))
 
 
 @pytest.mark.parametrize(("column", "value"), [("worker", 3), ("worker", -1), ("fate", 5)])
-def test_a_trace_by_hand_with_a_worker_or_fate_that_is_none_is_refused(
-    refused, trace, column, value
-):
+def test_invalid_worker_or_status_is_rejected(refused, trace, column, value):
     changed = getattr(trace.jobs, column).copy()
     changed[4] = value
     jobs = trace.jobs._replace(**{column: changed})

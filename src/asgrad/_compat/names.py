@@ -22,6 +22,16 @@ _SCHEMES = {
 RENAMED: dict[str, dict[str, str]] = {
     "asgrad": {"Training": "TrainingResult"},
     "asgrad.elastic": {"Schedule": "ElasticResult"},
+    "asgrad.errors": {"KindError": "ArgumentTypeError"},
+    "asgrad.kernels": {
+        "Bound": "KernelPointer",
+        "BoundType": "KernelPointerType",
+        "called": "noinline",
+        "check_own": "check_user_kernels",
+        "is_ours": "is_builtin",
+        "make_ready": "precompile",
+        "piece": "jitable",
+    },
     "asgrad.memory": _SCHEMES,
     "asgrad.memory.schemes": _SCHEMES,
     "asgrad.methods": {"Opening": "MethodInit"},

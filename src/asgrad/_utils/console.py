@@ -1,23 +1,27 @@
-"""Tables on a terminal: however narrow it is, no number is cut."""
+"""Terminal tables that never truncate a number, however narrow the terminal is."""
 
 from __future__ import annotations
 
 import sys
-from typing import Any
+from typing import TYPE_CHECKING
 
-_WORD = 12  # letters of a name that stand in a line at least
-_GAP = 2  # between columns
+if TYPE_CHECKING:
+    from rich.console import Console
+    from rich.table import Table
+
+_MIN_TEXT_WIDTH = 12  # minimum width of a text column, in characters
+_GAP = 2  # spaces between columns
 
 
-def make_console(wide: int = 160) -> Any:
-    """Return a console of rich, `wide` where nobody watches."""
+def make_console(wide: int = 160) -> Console:
+    """Return a rich console, `wide` columns wide if stdout is not a terminal."""
     from rich.console import Console
 
     return Console() if sys.stdout.isatty() else Console(width=wide)
 
 
-def new_table(*titles: str, n_words: int = 1) -> Any:
-    """Return an empty table for `print_untruncated`: some columns of words, then those of numbers."""
+def new_table(*titles: str, n_words: int = 1) -> Table:
+    """Return an empty table whose first `n_words` columns hold text and the others numbers."""
     from rich.table import Table
 
     table = Table(box=None, header_style="bold", pad_edge=False)
@@ -26,25 +30,26 @@ def new_table(*titles: str, n_words: int = 1) -> Any:
     return table
 
 
-def print_untruncated(table: Any, console: Any = None, *, wide: int = 160) -> None:
-    """Print a table of rich without a box, `wide` where nobody watches.
+def print_untruncated(table: Table, console: Console | None = None, *, wide: int = 160) -> None:
+    """Print a borderless rich table, `wide` columns wide if stdout is not a terminal.
 
-    Numbers stand in columns on the right: of 2.58e-05 the first half would be another one. What
-    stands on the left is folded. A line that is still too long goes on in the terminal's next.
+    Right-aligned columns hold numbers and are never cut, because half of 2.58e-05 reads as a
+    different
+    number. Left-aligned columns are folded. The terminal wraps any line that is still too long.
     """
     from rich.cells import cell_len
 
     console = make_console(wide) if console is None else console
-    least = _GAP * (len(table.columns) - 1)
+    min_width = _GAP * (len(table.columns) - 1)
     for column in table.columns:
         longest = max(cell_len(str(cell)) for cell in (column.header, *column.cells))
         if column.justify == "right":
             column.no_wrap = True
-            least += longest
+            min_width += longest
         else:
             column.overflow = "fold"
-            least += min(longest, _WORD)
+            min_width += min(longest, _MIN_TEXT_WIDTH)
     width = console.width
-    console.width = max(width, least)
+    console.width = max(width, min_width)
     console.print(table, highlight=False, markup=False, emoji=False)
     console.width = width

@@ -1,4 +1,9 @@
-"""Writing files so that nothing half-written is ever left looking whole."""
+"""Atomic, crash-safe writing of files and folders, and reading with checksums.
+
+A file or folder is written under a hidden temporary name, flushed to disk and then renamed, so a
+partial write never appears under the final name. Folder locks (flock) coordinate concurrent
+processes and reveal which temporaries belong to dead ones.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +29,14 @@ from typing import Any
 import numpy as np
 
 from asgrad._utils.system import on_ctrl_c
-from asgrad.errors import AsgradError, check_flag, describe_read_failure, describe_error, mention, short_repr
+from asgrad.errors import (
+    AsgradError,
+    check_flag,
+    describe_error,
+    describe_read_failure,
+    mention,
+    short_repr,
+)
 
 try:
     import fcntl
@@ -33,71 +45,75 @@ except ImportError:  # not on Windows
 
 
 REPORT_FILE = "report.html"
-"""In any folder of ours the page that shows what stands there; it goes when that is replaced."""
+"""The HTML report of an output folder. It is deleted when the folder is replaced."""
 _WRITING, _OLD, _RANDOM = ".writing", ".old", "[0-9a-f]" * 8
 FALLBACK_FOLDER = "asgrad-saved"
-_AT_ONCE = 16  # files that are flushed
+_FLUSH_THREADS = 16  # files flushed concurrently
 
 
 @dataclass(frozen=True)
 class FolderKind:
-    """A kind of folder that asgrad writes."""
+    """A type of output folder, such as a trace or a run."""
 
     what: str
-    """Its name in error messages: "trace", "run"."""
+    """The name used in error messages: "trace", "run"."""
     may_replace: Callable[[Path], bool]
-    """Says of an existing folder whether it is such a one and may be replaced."""
+    """Returns True if an existing folder is of this type and may be replaced."""
     parts: Collection[str]
-    """What is asgrad's in it; what somebody else has put there stays when it is replaced."""
+    """Names of the entries that asgrad writes. All other entries survive a replacement."""
 
 
 @dataclass
 class NewFolder:
-    """A folder that is being filled: `new / NAME` is a path in it."""
+    """A folder that is being written; ``new / name`` is a path inside it."""
 
     folder: Path
-    """Where it is filled, under a temporary name of its own."""
+    """The temporary location."""
     path: Path
-    """Where it is to stand; in the end, where it stands."""
+    """The requested destination, and after the rename the actual one."""
 
     def __truediv__(self, name: str) -> Path:
-        """Return the path of a part of it."""
+        """Return the path of an entry in the temporary folder."""
         return self.folder / name
 
 
 def check_target(path: str | Path, kind: FolderKind, *, overwrite: bool = False) -> Path:
-    """Return `path` if a folder can be written there.
+    """Return `path` if a folder of this kind can be written there.
 
-    What is not ours is left as it is, and so is what is, unless it is to be overwritten. A
-    replacement that was cut off is brought to its end, or undone.
+    An interrupted replacement of `path` is first completed or rolled back.
 
     Raises
     ------
     AsgradError
+        If the location is not writable, holds something else, or holds such a folder and
+        `overwrite`
+        is False.
     """
     target = Path(path)
-    what = kind.what
-    check_flag(what, "overwrite", overwrite)
+    noun = kind.what
+    check_flag(noun, "overwrite", overwrite)
     if target.name in ("", ".", "..") or "\0" in str(path):
-        raise AsgradError(f"cannot write a {what} to {str(path)!r}: give the name of a folder.")
+        raise AsgradError(
+            f"cannot write a {noun} to {str(path)!r}: the path must end in a folder name."
+        )
     if re.search(r"[\x00-\x1f\x7f-\x9f]", target.name):
         raise AsgradError(
-            f"cannot write a {what} to {short_repr(str(path))}: a name must have no line breaks "
-            "or other control signs; choose another."
+            f"cannot write a {noun} to {short_repr(str(path))}: the name must not contain "
+            "line breaks or other control characters."
         )
     try:
         with locked(target.parent):
-            _settle(target, kind)
+            _recover_replacement(target, kind)
         empty = target.is_dir() and not any(target.iterdir())
         if target.is_symlink() or (target.exists() and not empty and not kind.may_replace(target)):
             raise AsgradError(
-                f"{target} exists and is no {what} of asgrad; it is left as it is. Choose another "
-                "name."
+                f"{target} exists and is not an asgrad {noun}, so it was left unchanged. "
+                "Choose another name."
             )
         if target.exists() and not empty and not overwrite:
             raise AsgradError(
-                f"{target} holds a {what} already; choose another name, remove it, or say that it "
-                "may go: --overwrite, in Python overwrite=True."
+                f"{target} already holds a {noun}; choose another name, remove it, or pass "
+                "--overwrite (overwrite=True in Python)."
             )
         nearest = next(folder for folder in target.absolute().parents if folder.exists())
         with TemporaryFile(dir=nearest, suffix=_WRITING) as probe:
@@ -106,26 +122,26 @@ def check_target(path: str | Path, kind: FolderKind, *, overwrite: bool = False)
         probe_folder.mkdir()
         probe_folder.rmdir()
     except OSError as error:
-        raise write_error(f"{what} {target}", error) from error
+        raise write_error(f"{noun} {target}", error) from error
     return target
 
 
 def reserve_free_name(path: str | Path) -> Path:
-    """Return `path`, or with -2, -3, ... the first name that is free, kept free for this process.
+    """Reserve and return the first unused name among `path`, `path`-2, `path`-3, ...
 
-    It is an empty folder until something is written there, or the process ends.
+    The reservation is an empty, locked folder. It is removed at exit if nothing was written to it.
     """
     for candidate in numbered_names(path):
         try:
-            if _is_reserved(candidate):
+            if _try_reserve(candidate):
                 return candidate
         except OSError as error:
             raise write_error(str(candidate), error) from error
-    raise AssertionError("names do not end")
+    raise AssertionError("numbered_names is infinite")
 
 
-def _is_reserved(folder: Path) -> bool:
-    """Make an empty folder, or take one that nobody has taken; say whether that is done."""
+def _try_reserve(folder: Path) -> bool:
+    """Create or adopt an empty folder and lock it; return True on success."""
     is_new = not os.path.lexists(folder)
     if is_new:
         with suppress(FileExistsError):
@@ -140,14 +156,14 @@ def _is_reserved(folder: Path) -> bool:
 
 
 def lock_until_exit(folder: Path, is_new: bool) -> bool:
-    """Hold a folder's lock as long as this process lives, however that ends; say whether it does.
+    """Lock a folder until this process ends, and return True on success.
 
-    One that was made just now is taken to be held where there are no locks.
+    On file systems without locks, a folder that was just created (`is_new`) counts as locked.
     """
     handle = os.open(folder, os.O_RDONLY)
     held = _lock(handle, wait=False)
     if held or (held is None and is_new):
-        _mine.add(_identity_of(os.fstat(handle)))
+        _locked_here.add(_stat_identity(os.fstat(handle)))
         return True
     os.close(handle)
     return False
@@ -157,17 +173,27 @@ def lock_until_exit(folder: Path, is_new: bool) -> bool:
 def new_folder(
     path: str | Path, kind: FolderKind, *, overwrite: bool = False, elsewhere: bool = False
 ) -> Iterator[NewFolder]:
-    """Give a temporary folder to fill; at the end it takes the place of `path`, or vanishes.
+    """Yield a temporary folder that is renamed to `path` on success and deleted on error.
 
-    With `overwrite` it replaces what is there now. If another process writes there while it is
-    filled, it takes a free name beside it, NAME-2: `path` of what is given here says which. With
-    `elsewhere` it does so too where `check_target` would refuse `path`: what has been computed
-    since that was asked is not to be lost.
+    If another process writes to `path` in the meantime, the folder gets a numbered name such as
+    NAME-2. The `path` attribute of the yielded object holds the final location.
+
+    Parameters
+    ----------
+    path : path
+        The destination.
+    kind : FolderKind
+        The type of folder.
+    overwrite : bool
+        Replace the folder that is at `path` when this function is called.
+    elsewhere : bool
+        Also use a numbered name if `check_target` rejects `path`, so that finished work is not
+        lost.
 
     Raises
     ------
     AsgradError
-        If it cannot be written, for instance on a full disk.
+        If the folder cannot be written, for instance on a full disk.
     """
     try:
         target = check_target(path, kind, overwrite=overwrite)
@@ -181,16 +207,16 @@ def new_folder(
         with uninterrupted(), ExitStack() as stack:
             target.parent.mkdir(parents=True, exist_ok=True)
             remove_stale_temporaries(target.parent, target.name)
-            with locked(target.parent):  # nobody takes it for one that was left
+            with locked(target.parent):  # so that no process mistakes it for a stale one
                 new.folder.mkdir()
-                stack.enter_context(_filled(new.folder))
+                stack.enter_context(_locked_for_writing(new.folder))
             yield new
             _flush_all(new.folder)
             with locked(target.parent):
-                new.path = _put(new.folder, target, kind, old)
+                new.path = _move_into_place(new.folder, target, kind, old)
             flush(target.parent)
         if new.path != Path(path):
-            text = f"{path} has been taken in the meantime; the {kind.what} is in {new.path}."
+            text = f"{path} is no longer available; the {kind.what} was saved to {new.path}."
             mention(text, stacklevel=3)
     except OSError as error:
         raise write_error(f"{kind.what} {target}", error) from error
@@ -198,64 +224,71 @@ def new_folder(
         shutil.rmtree(new.folder, ignore_errors=True)
 
 
-def write_with_fallback(write: Callable[[Path], Path], path: Path, what: str) -> Path:
-    """Have something written that took long to compute; return where it is.
+def write_with_fallback(write: Callable[[Path], Path], path: Path, noun: str) -> Path:
+    """Call ``write(path)`` to save an expensive result, and return its location.
 
-    Where that cannot be at `path`, on a full disk for instance, it is saved among the temporary
-    files of the system, in a folder `FALLBACK_FOLDER`.
+    If that fails, for instance on a full disk, the result is saved under `FALLBACK_FOLDER` in the
+    system's temporary directory, with a warning. `noun` names the result in that warning.
     """
     try:
         return write(path)
     except AsgradError as error:
-        found = write(Path(gettempdir(), FALLBACK_FOLDER, path.name))
-        mention(f"{error} The {what} is in {found}; move it to where there is room.", stacklevel=3)
-        return found
+        fallback = write(Path(gettempdir(), FALLBACK_FOLDER, path.name))
+        mention(
+            f"{error} The {noun} was saved to {fallback} instead; move it to a permanent location.",
+            stacklevel=3,
+        )
+        return fallback
 
 
-def _put(temporary: Path, target: Path, kind: FolderKind, old: tuple[int, int] | None) -> Path:
-    """Rename a folder that is whole; return its name. Only the folder `old` makes way for it."""
+def _move_into_place(
+    temporary: Path, target: Path, kind: FolderKind, old: tuple[int, int] | None
+) -> Path:
+    """Rename a complete folder and return its path. Only the folder with identity `old` is
+    replaced.
+    """
     try:
         if old is not None and _identity(target) == old:
-            os.rename(target, _beside(target, _OLD))
+            os.rename(target, _hidden_sibling(target, _OLD))
         for candidate in numbered_names(target):
             try:
-                os.rename(temporary, candidate)  # an empty folder gives way, nothing else does
+                os.rename(temporary, candidate)  # replaces an empty folder, but nothing else
             except OSError as error:
                 if error.errno not in (errno.ENOTEMPTY, errno.EEXIST, errno.ENOTDIR):
                     raise
             else:
                 return candidate
     finally:
-        with suppress(OSError):  # what is left is dealt with when this folder is written again
-            _settle(target, kind)
-    raise AssertionError("names do not end")
+        with suppress(OSError):  # leftovers are cleaned up by the next write to this path
+            _recover_replacement(target, kind)
+    raise AssertionError("numbered_names is infinite")
 
 
 def remove_stale_temporaries(folder: Path, name: str | None = None) -> None:
-    """Remove from `folder` what processes that are dead left when they wrote `name`, or anything.
+    """Remove the temporaries for `name` (default: any name) that dead processes left in `folder`.
 
-    Where there are no locks nobody knows who is dead, and it stays.
+    Nothing is removed on file systems without locks, because the writer may still be alive.
     """
     pattern = "*" if name is None else glob.escape(name)
-    for left in folder.glob(f".{pattern}.{_RANDOM}{_WRITING}"):
-        if left.is_symlink() or _identity(left) in _mine:
+    for temporary in folder.glob(f".{pattern}.{_RANDOM}{_WRITING}"):
+        if temporary.is_symlink() or _identity(temporary) in _locked_here:
             continue
-        with suppress(OSError), locked(folder), locked(left, wait=False) as held:
+        with suppress(OSError), locked(folder), locked(temporary, wait=False) as held:
             if held:
-                shutil.rmtree(left, ignore_errors=True)
+                shutil.rmtree(temporary, ignore_errors=True)
 
 
 def recover_replacements(folder: Path, kind: FolderKind) -> None:
-    """End all replacements in a folder that were cut off, as far as it can be written."""
-    olds = [path for path in folder.glob(f".*.{_RANDOM}{_OLD}") if not path.is_symlink()]
-    if olds:
+    """Complete or roll back all interrupted replacements in `folder`, if it is writable."""
+    backups = [path for path in folder.glob(f".*.{_RANDOM}{_OLD}") if not path.is_symlink()]
+    if backups:
         with suppress(OSError), locked(folder):
-            for name in {path.name[1 : -len(".12345678" + _OLD)] for path in olds}:
-                _settle(folder / name, kind)
+            for name in {path.name[1 : -len(".12345678" + _OLD)] for path in backups}:
+                _recover_replacement(folder / name, kind)
 
 
 def move_user_files(source: Path, target: Path, parts: Collection[str]) -> None:
-    """Move what somebody else has put into `source` to `target`, under a free name."""
+    """Move the entries of `source` that are not in `parts` to `target`, renaming on conflict."""
     for path in sorted(source.iterdir()):
         if path.name in parts or (path.name.startswith(".") and path.suffix == _WRITING):
             continue
@@ -266,135 +299,136 @@ def move_user_files(source: Path, target: Path, parts: Collection[str]) -> None:
 
 
 def copy_folder(source: Path, target: Path) -> None:
-    """Copy a folder whose files are never changed in place: as links, where that can be done.
+    """Copy a folder whose files are never modified in place, using hard links where possible.
 
-    Symbolic links are copied as such.
+    Symbolic links are copied, not followed.
     """
-    shutil.copytree(source, target, copy_function=_linked, symlinks=True)
+    shutil.copytree(source, target, copy_function=_link_or_copy, symlinks=True)
 
 
-def _linked(source: str, target: str) -> None:
-    """Give a file a second name, or copy it."""
+def _link_or_copy(source: str, target: str) -> None:
+    """Hard-link a file, or copy it if that fails."""
     try:
         os.link(source, target, follow_symlinks=False)
     except (OSError, NotImplementedError):
         shutil.copy2(source, target)
 
 
-def write_error(what: str, error: OSError) -> AsgradError:
-    """Return the error that says what could not be written, why, and at which file."""
+def write_error(subject: str, error: OSError) -> AsgradError:
+    """Return the error for a failed write of `subject`, with the reason and the affected path."""
     path = error.filename
-    if path and str(path).endswith(_WRITING):  # a name that nobody has given
+    if path and str(path).endswith(_WRITING):  # a temporary name would mean nothing to the user
         path = Path(path).absolute().parent
     where = f": {path}" if path else ""
-    return AsgradError(f"cannot write {what}: {error.strerror or error}{where}.")
+    return AsgradError(f"cannot write {subject}: {error.strerror or error}{where}.")
 
 
 @contextmanager
 def locked(folder: Path, *, wait: bool = True) -> Iterator[bool | None]:
-    """Hold a folder's lock; it goes with the process, also when that is killed.
+    """Hold an exclusive lock on a folder. The lock is released even if the process is killed.
 
-    Yields whether it is held: False if another has it, None where there are no such locks.
+    Yields True if the lock is held, False if another process has it, and None if locks are
+    unavailable.
     """
     try:
         handle = os.open(folder, os.O_RDONLY)
-    except OSError:  # not there, or not to be read
+    except OSError:  # missing or unreadable
         yield None
         return
     try:
-        yield _identity_of(os.fstat(handle)) in _mine or _lock(handle, wait)
+        yield _stat_identity(os.fstat(handle)) in _locked_here or _lock(handle, wait)
     finally:
         os.close(handle)
 
 
-_mine: set[tuple[int, int]] = set()
-"""Folders that this process holds for itself; what it writes into them needs no lock."""
+_locked_here: set[tuple[int, int]] = set()
+"""Identities of the folders that this process has locked; writing in them needs no new lock."""
 
 
 @contextmanager
-def _filled(folder: Path) -> Iterator[None]:
-    """Hold a temporary folder as long as it is filled."""
+def _locked_for_writing(folder: Path) -> Iterator[None]:
+    """Lock a temporary folder while it is being written."""
     with locked(folder):
         identity = _identity(folder)
         assert identity is not None
-        _mine.add(identity)
+        _locked_here.add(identity)
         try:
             yield
         finally:
-            _mine.discard(identity)
+            _locked_here.discard(identity)
 
 
 def _lock(handle: int, wait: bool) -> bool | None:
-    """Take the lock of an open folder, as `locked` does."""
+    """Lock an open folder; the result has the same meaning as in `locked`."""
     if fcntl is None:
         return None
     try:
         fcntl.flock(handle, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
     except BlockingIOError:
         return False
-    except OSError:  # a file system without them
+    except OSError:  # the file system does not support locks
         return None
     return True
 
 
 def _temporary(target: Path) -> Path:
-    """Return a name under which nobody else writes."""
-    return _beside(target, _WRITING)
+    """Return a unique temporary name for `target`."""
+    return _hidden_sibling(target, _WRITING)
 
 
-def _beside(target: Path, suffix: str) -> Path:
-    """Return a hidden name beside `target` that nobody has."""
+def _hidden_sibling(target: Path, suffix: str) -> Path:
+    """Return a hidden, random name in the same folder as `target`."""
     return target.with_name(f".{target.name}.{secrets.token_hex(4)}{suffix}")
 
 
 def numbered_names(path: str | Path) -> Iterator[Path]:
-    """Yield a name and its successors, with -2, -3, ..."""
+    """Yield `path`, `path`-2, `path`-3, ..."""
     yield (target := Path(path))
     for number in itertools.count(2):
         yield target.with_name(f"{target.name}-{number}")
 
 
 def _identity(path: Path) -> tuple[int, int] | None:
-    """Return what tells a folder from another one of its name; None if there is none."""
+    """Return the device and inode of a path, or None if it does not exist."""
     try:
-        return _identity_of(os.lstat(path))
+        return _stat_identity(os.lstat(path))
     except OSError:
         return None
 
 
-def _identity_of(stat: os.stat_result) -> tuple[int, int]:
+def _stat_identity(stat: os.stat_result) -> tuple[int, int]:
     """Return a file's device and inode."""
     return stat.st_dev, stat.st_ino
 
 
 def _remove_empty(folder: Path) -> None:
-    """Remove a folder if nothing is in it."""
+    """Remove a folder if it is empty."""
     with suppress(OSError):
         folder.rmdir()
 
 
-def _settle(target: Path, kind: FolderKind) -> None:
-    """End replacements: an old folder comes back, or gives what is not ours to the new one."""
-    for aside in target.parent.glob(f".{glob.escape(target.name)}.{_RANDOM}{_OLD}"):
-        if aside.is_symlink() or not aside.is_dir():
+def _recover_replacement(target: Path, kind: FolderKind) -> None:
+    """Finish replacing `target`: restore its backup, or move user files out of it and delete it."""
+    for backup in target.parent.glob(f".{glob.escape(target.name)}.{_RANDOM}{_OLD}"):
+        if backup.is_symlink() or not backup.is_dir():
             continue
         if target.exists():
-            move_user_files(aside, target, {*kind.parts, REPORT_FILE})
-            shutil.rmtree(aside)
+            move_user_files(backup, target, {*kind.parts, REPORT_FILE})
+            shutil.rmtree(backup)
         else:
-            os.replace(aside, target)
+            os.replace(backup, target)
 
 
 def uninterrupted() -> AbstractContextManager[None]:
-    """Have nothing come of Ctrl-C: what is being written is worth more than the second it takes."""
+    """Ignore Ctrl-C inside the block, so that a short write of valuable results completes."""
     return on_ctrl_c(lambda *_: None)
 
 
 def write_text(path: Path, text: str) -> None:
-    """Write a text file and flush it to the disk; one that is there stays until it is whole."""
+    """Write a text file atomically and flush it to disk."""
     temporary = _temporary(path)
     try:
-        with open(temporary, "x", encoding="utf-8") as file:  # never through a link
+        with open(temporary, "x", encoding="utf-8") as file:  # "x" never follows a symbolic link
             file.write(text)
         flush(temporary)
         os.replace(temporary, path)
@@ -402,30 +436,30 @@ def write_text(path: Path, text: str) -> None:
         temporary.unlink(missing_ok=True)
 
 
-def write_json(path: Path, facts: dict[str, Any]) -> None:
-    """Write facts as a JSON file with a checksum of theirs, as `write_text` does."""
-    write_text(path, json.dumps({**facts, "checksum": checksum(facts)}, indent=1))
+def write_json(path: Path, data: dict[str, Any]) -> None:
+    """Write a dictionary and its checksum atomically as JSON."""
+    write_text(path, json.dumps({**data, "checksum": checksum(data)}, indent=1))
 
 
 def read_json(path: Path, *, bare: bool = False) -> Any:
-    """Read what `write_json` wrote; with `bare` also what has no checksum, as files had before.
+    """Read a file written by `write_json`. With `bare`, also accept files without a checksum.
 
     Raises
     ------
     OSError, ValueError, RecursionError
-        If it cannot be read, is no JSON, or is not what was written.
+        If the file is unreadable, is not valid JSON, or fails its checksum.
     """
-    facts = json.loads(path.read_bytes())
-    if bare and not (isinstance(facts, dict) and "checksum" in facts):
-        return facts
-    if not isinstance(facts, dict) or facts.pop("checksum", None) != checksum(facts):
-        raise ValueError("it is not what was written")
-    return facts
+    data = json.loads(path.read_bytes())
+    if bare and not (isinstance(data, dict) and "checksum" in data):
+        return data
+    if not isinstance(data, dict) or data.pop("checksum", None) != checksum(data):
+        raise ValueError("checksum mismatch")
+    return data
 
 
-def checksum(facts: dict[str, Any]) -> int:
-    """Return the CRC-32 of what JSON holds."""
-    return zlib.crc32(json.dumps(facts, sort_keys=True).encode())
+def checksum(data: dict[str, Any]) -> int:
+    """Return the CRC-32 of a dictionary's JSON form with sorted keys."""
+    return zlib.crc32(json.dumps(data, sort_keys=True).encode())
 
 
 def write_arrays(path: Path, arrays: dict[str, np.ndarray]) -> int:
@@ -437,72 +471,75 @@ def write_arrays(path: Path, arrays: dict[str, np.ndarray]) -> int:
         save_file({name: np.asarray(array, order="C") for name, array in arrays.items()}, path)
     except OSError:
         raise
-    except Exception as error:  # safetensors raises its own kinds
+    except Exception as error:  # safetensors has its own exception types
         raise AsgradError(f"cannot write {path}: {describe_error(error)}.") from error
     flush(path)
-    return _checksum(path)
+    return _file_checksum(path)
 
 
 def read_arrays(path: Path, checksum: int | None = None) -> dict[str, np.ndarray]:
-    """Read a safetensors file.
+    """Read a safetensors file, and verify its CRC-32 if `checksum` is given.
 
     Raises
     ------
     AsgradError
-        If it is damaged, or its checksum is another one.
+        If the file is missing or damaged.
     """
     require_safetensors()
     from safetensors.numpy import load_file
 
     try:
-        if checksum is not None and _checksum(path) != checksum:
-            raise AsgradError(f"{path} is damaged: its checksum is not the one written down.")
+        if checksum is not None and _file_checksum(path) != checksum:
+            raise AsgradError(f"{path} is damaged: checksum mismatch.")
         arrays: dict[str, np.ndarray] = load_file(path)
     except AsgradError:
         raise
-    except Exception as error:  # safetensors raises its own kinds
-        raise _unreadable(path, error) from error
+    except Exception as error:  # safetensors has its own exception types
+        raise _read_error(path, error) from error
     return arrays
 
 
-def _unreadable(path: Path, error: Exception) -> AsgradError:
-    """Say why a file cannot be read."""
+def _read_error(path: Path, error: Exception) -> AsgradError:
+    """Return the error for a file that could not be read."""
     if isinstance(error, FileNotFoundError):
         return AsgradError(f"{path} is missing.")
     return AsgradError(f"{path} {describe_read_failure(error)}: {describe_error(error)}")
 
 
 def require_safetensors() -> None:
-    """Refuse what needs safetensors where it is not installed."""
+    """Raise if safetensors is not installed."""
     if find_spec("safetensors") is None:
-        raise AsgradError("models are stored as safetensors: pip install 'asgrad[train]'.")
+        raise AsgradError(
+            "saving and loading models requires safetensors: pip install '.[train]' in a clone "
+            "of asgrad."
+        )
 
 
-def _checksum(path: Path) -> int:
+def _file_checksum(path: Path) -> int:
     """Return the CRC-32 of a file."""
     value = 0
     with open(path, "rb") as file:
-        while piece := file.read(1 << 22):
-            value = zlib.crc32(piece, value)
+        while chunk := file.read(1 << 22):
+            value = zlib.crc32(chunk, value)
     return value
 
 
 def flush(path: Path) -> None:
-    """Flush a file, or the names in a folder, to the disk.
+    """Flush a file or a folder's entries to disk.
 
-    What stands in a folder that `new_folder` is filling is flushed at that one's end.
+    Paths inside a folder that `new_folder` is writing are skipped; they are all flushed at its end.
     """
     if not _is_in_new(path):
         _flush(path)
 
 
 def _is_in_new(path: Path) -> bool:
-    """Say whether a path lies in a folder that `new_folder` is filling."""
+    """Return True if `path` is inside a folder that `new_folder` is writing."""
     return any(folder.match(f".*.{_RANDOM}{_WRITING}") for folder in path.parents)
 
 
 def _flush(path: Path) -> None:
-    """Flush a file, or the names in a folder, to the disk."""
+    """Call fsync on a file or folder."""
     handle = os.open(path, os.O_RDONLY)
     try:
         os.fsync(handle)
@@ -511,14 +548,14 @@ def _flush(path: Path) -> None:
 
 
 def _flush_all(folder: Path) -> None:
-    """Flush a folder that has been filled and all that is in it, unless another is around it.
+    """Flush a finished folder and its contents, unless an enclosing `new_folder` will do so.
 
-    Many at once, since a disk takes about as long for one: milliseconds.
+    Files are flushed concurrently, because many take about as long as one (milliseconds).
     """
     if _is_in_new(folder):
         return
     paths = [path for path in folder.rglob("*") if not path.is_symlink()]
-    with ThreadPoolExecutor(_AT_ONCE) as pool:
+    with ThreadPoolExecutor(_FLUSH_THREADS) as pool:
         list(pool.map(_flush, [*paths, folder]))
 
 
@@ -537,11 +574,11 @@ def read_table(path: Path) -> dict[str, np.ndarray]:
         table = pq.read_table(path, page_checksum_verification=True)
         return {name: table[name].to_numpy() for name in table.column_names}
     except (OSError, ValueError, pa.ArrowException) as error:
-        raise _unreadable(path, error) from error
+        raise _read_error(path, error) from error
 
 
 def write_table(path: Path, columns: dict[str, Any]) -> None:
-    """Write columns as a Parquet file with checksums. What must not be lost needs a `flush`."""
+    """Write columns as a Parquet file with checksums. Call `flush` if it must survive a crash."""
     import pyarrow as pa
     import pyarrow.parquet as pq
 

@@ -1,4 +1,4 @@
-"""How far work is: a bar where somebody watches, a line now and then elsewhere."""
+"""Progress reporting: a bar on terminals, and periodic lines in notebooks and log files."""
 
 from __future__ import annotations
 
@@ -12,30 +12,31 @@ from typing import Any
 from asgrad.errors import check_callable
 
 Progress = Callable[[float], None] | bool | None
-"""Called with the share of the work done since the last call; True: a bar where somebody watches.
-"""
+"""A callback that receives the fraction of work done since its last call, or True for a bar."""
 
-_FIRST, _RAREST = 10.0, 600.0  # seconds until the first line, and between later ones at most
-_BLINK = 0.5  # the same in a notebook, where a text takes the place of the one before
+# Seconds until the first line, and the longest interval between lines.
+_FIRST_DELAY, _MAX_INTERVAL = 10.0, 600.0
+_NOTEBOOK_INTERVAL = 0.5  # seconds between updates in a notebook
 
 
 def progress_context(
-    owner: str, what: str, said: Any
+    caller: str, title: str, progress: Any
 ) -> AbstractContextManager[Callable[[float], None] | None]:
-    """Give whom to tell how far work is, of what somebody has `said` as a `Progress`; or None."""
-    if said is True:
-        return progress_bar(what)
-    if said is not False:
-        check_callable(owner, "progress", said)
-    return nullcontext(said or None)
+    """Return a context manager that yields the callback for a `progress` argument, or None."""
+    if progress is True:
+        return progress_bar(title)
+    if progress is not False:
+        check_callable(caller, "progress", progress)
+    return nullcontext(progress or None)
 
 
 @contextmanager
-def progress_bar(what: str) -> Iterator[Callable[[float], None]]:
-    """Show on stderr how far work is, moved by shares of it.
+def progress_bar(title: str) -> Iterator[Callable[[float], None]]:
+    """Yield a callback that advances a progress display on stderr by a fraction of the work.
 
-    On a terminal it is a bar, in a notebook a line that changes; where the output is a file, a line
-    after ten seconds, and then each time that as long has passed again.
+    A terminal shows a bar, and a notebook one updating line. Redirected output gets a line after
+    ten
+    seconds, and another each time the elapsed time doubles, at least every ten minutes.
     """
     from rich.console import Console
     from rich.progress import Progress
@@ -43,22 +44,22 @@ def progress_bar(what: str) -> Iterator[Callable[[float], None]]:
     console = Console(stderr=True)
     if console.is_jupyter:
         with notebook_text() as show:
-            yield _Lines(what, show, _BLINK, _BLINK)
+            yield _LineReporter(title, show, _NOTEBOOK_INTERVAL, _NOTEBOOK_INTERVAL)
         return
     if not console.is_terminal:
-        say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
-        yield _Lines(what, say, _FIRST, _RAREST)
+        write = partial(console.print, highlight=False, markup=False, soft_wrap=True)
+        yield _LineReporter(title, write, _FIRST_DELAY, _MAX_INTERVAL)
         return
     with Progress(console=console, transient=True) as bar:
-        task = bar.add_task(what, total=1.0)
-        yield lambda share: bar.advance(task, share)
+        task = bar.add_task(title, total=1.0)
+        yield lambda fraction: bar.advance(task, fraction)
 
 
 @contextmanager
 def notebook_text() -> Iterator[Callable[[str], None]]:
-    """Give what shows a text below a notebook's cell, in the place of the one before.
+    """Yield a function that shows text below a notebook cell, replacing the previous text.
 
-    The bars of rich need ipywidgets there, and without them show nothing but a warning.
+    Rich's bars need ipywidgets in a notebook and show only a warning without it.
     """
     from IPython.display import display
 
@@ -73,21 +74,23 @@ def notebook_text() -> Iterator[Callable[[str], None]]:
         show("")
 
 
-class _Lines:
-    """Says how far work is, ever more rarely; several threads may call it."""
+class _LineReporter:
+    """A thread-safe progress callback that writes lines at growing intervals."""
 
-    def __init__(self, what: str, say: Callable[[str], None], first: float, rarest: float):
-        self._what, self._say, self._rarest = what, say, rarest
-        self._began, self._due = time.monotonic(), first
+    def __init__(
+        self, title: str, write: Callable[[str], None], first_delay: float, max_interval: float
+    ):
+        self._title, self._write, self._max_interval = title, write, max_interval
+        self._start, self._due = time.monotonic(), first_delay
         self._done = 0.0
         self._lock = Lock()
 
-    def __call__(self, share: float) -> None:
-        """Note a share of the work."""
+    def __call__(self, fraction: float) -> None:
+        """Add a fraction of the work, and write a line if one is due."""
         with self._lock:
-            self._done += share
-            took = time.monotonic() - self._began
-            if took < self._due:
+            self._done += fraction
+            elapsed = time.monotonic() - self._start
+            if elapsed < self._due:
                 return
-            self._due = took + min(took, self._rarest)
-            self._say(f"{self._what}: {self._done:.0%} after {took:.0f} s")
+            self._due = elapsed + min(elapsed, self._max_interval)
+            self._write(f"{self._title}: {self._done:.0%} after {elapsed:.0f} s")

@@ -1,4 +1,4 @@
-"""What the machine offers to this process: processors, memory, time, and Ctrl-C."""
+"""Operating system resources: CPU count, memory, per-thread timing and Ctrl-C handling."""
 
 from __future__ import annotations
 
@@ -16,87 +16,92 @@ from asgrad.errors import AsgradError
 
 
 def cpu_count() -> int:
-    """Return how many processors this process may use, which may be fewer than the machine has."""
+    """Return the number of CPUs available to this process, by affinity and cgroup v2 quota.
+
+    ``joblib.cpu_count`` is not used: it rounds a fractional quota up, and is slow to import.
+    """
     try:
         count = len(os.sched_getaffinity(0))
-    except AttributeError:  # not on every system
+    except AttributeError:  # not available on every platform
         count = os.cpu_count() or 1
     try:
         quota, period = Path("/sys/fs/cgroup/cpu.max").read_text("ascii").split()
         count = min(count, max(1, round(int(quota) / int(period))))
-    except (OSError, ValueError):  # no container, or "max", which is no limit
+    except (OSError, ValueError):  # no cgroup, or "max" (no limit)
         pass
     return count
 
 
 @contextmanager
-def on_ctrl_c(react: Callable[[Any, Any], None]) -> Iterator[None]:
-    """Have Ctrl-C call `react(before, frame)` within, `before` who would have heard it.
+def on_ctrl_c(handler: Callable[[Any, Any], None]) -> Iterator[None]:
+    """Call ``handler(previous_handler, frame)`` on Ctrl-C inside the block.
 
-    Only the main thread can ask for that; and where it is ignored, as after nohup, it stays so.
+    This has no effect outside the main thread, or if SIGINT is ignored, as in a background job.
     """
-    before = signal.getsignal(signal.SIGINT)
-    if before is signal.SIG_IGN or threading.current_thread() is not threading.main_thread():
+    previous = signal.getsignal(signal.SIGINT)
+    if previous is signal.SIG_IGN or threading.current_thread() is not threading.main_thread():
         yield
         return
-    signal.signal(signal.SIGINT, lambda _, frame: react(before, frame))
+    signal.signal(signal.SIGINT, lambda _, frame: handler(previous, frame))
     try:
         yield
     finally:
-        signal.signal(signal.SIGINT, before)
+        signal.signal(signal.SIGINT, previous)
 
 
 def thread_clock() -> float:
-    """Return seconds, of which differences say how long this thread took for something.
+    """Return a clock in seconds for timing the current thread; only differences are meaningful.
 
-    What it computed counts, and what it waited for, such as an answer from elsewhere, but not the
-    time in which others had its processor. Where the system does not tell these apart, as only
-    Linux does, waiting is left out as well.
+    The clock counts computation and blocking, such as waiting for I/O, but not time spent waiting
+    for
+    a CPU. Only Linux reports the latter; on other systems the clock counts CPU time only.
     """
-    queued = _queued()
+    queued = _run_queue_seconds()
     return time.thread_time() if queued is None else time.perf_counter() - queued
 
 
-def _queued() -> float | None:
-    """Return the seconds that this thread could have computed, and had no processor."""
+def _run_queue_seconds() -> float | None:
+    """Return the seconds that this thread has waited for a CPU, or None if unknown."""
     try:
         computed, queued, _ = Path("/proc/thread-self/schedstat").read_text("ascii").split()
     except (OSError, ValueError):
         return None
-    return 1e-9 * int(queued) if int(computed) else None  # zeros where nobody counts
+    # all zeros if scheduler statistics are off
+    return 1e-9 * int(queued) if int(computed) else None
 
 
-def check_memory(owner: str, what: str, n_bytes: float, remedy: str = "") -> None:
-    """Raise if `n_bytes` are more than there are; `what` is a plural, the subject of "would take".
+def check_memory(caller: str, subject: str, n_bytes: float, hint: str = "") -> None:
+    """Raise if `n_bytes` exceeds the available memory.
 
-    Called before the memory is taken: a system that gives out more than it has kills the process
-    later, without a word.
+    Call this before allocating: a system that overcommits memory kills the process later without a
+    message. `subject` is the subject of "would take" in the message, and `hint` suggests a fix.
     """
     free = available_memory()
     if not n_bytes <= free:
         raise AsgradError(
-            f"{owner}: {what} would take {format_bytes(n_bytes)} of memory, {format_bytes(free)} are "
-            f"available{'; ' + remedy if remedy else ''}."
+            f"{caller}: {subject} would take {format_bytes(n_bytes)} of memory, "
+            f"{format_bytes(free)} are available{'; ' + hint if hint else ''}."
         )
 
 
 def available_memory() -> float:
-    """Return how many bytes could be taken now, as far as can be known; infinity where not."""
-    known = [math.inf]
+    """Return an estimate of the available memory in bytes, or infinity if it is unknown."""
+    limits = [math.inf]
     with suppress(OSError, ValueError, AttributeError):  # not on Windows
-        known.append(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
+        limits.append(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
     with suppress(OSError, ValueError, StopIteration):
         lines = Path("/proc/meminfo").read_text(encoding="ascii").splitlines()
-        said = next(line for line in lines if line.startswith("MemAvailable:"))
-        known.append(1024 * int(said.split()[1]))
-    for limit in ("memory.max", "memory/memory.limit_in_bytes"):  # of a container
-        with suppress(OSError, ValueError):  # "max": none
-            known.append(int((Path("/sys/fs/cgroup") / limit).read_text(encoding="ascii")))
-    return min(number for number in known if number > 0)
+        entry = next(line for line in lines if line.startswith("MemAvailable:"))
+        limits.append(1024 * int(entry.split()[1]))
+    # container limits, cgroup v2 and v1
+    for limit in ("memory.max", "memory/memory.limit_in_bytes"):
+        with suppress(OSError, ValueError):  # "max" means no limit
+            limits.append(int((Path("/sys/fs/cgroup") / limit).read_text(encoding="ascii")))
+    return min(number for number in limits if number > 0)
 
 
 def format_bytes(n_bytes: float) -> str:
-    """Return a number of bytes in the unit that suits it."""
+    """Format a number of bytes with a decimal unit, e.g. "8.5 GB"."""
     unit = 0
     while n_bytes >= 999.5 and unit < 6:
         n_bytes, unit = n_bytes / 1000, unit + 1

@@ -1,33 +1,37 @@
 """Numba compilation and the compiled primitives that the rest of asgrad builds on."""
 
+from asgrad._compat.names import deprecated_names
 from asgrad.kernels.compiler import is_builtin
 from asgrad.kernels.decorators import (
-    KernelPointer,
-    KernelPointerType,
     HasKernel,
     Kernel,
-    noinline,
+    KernelPointer,
+    KernelPointerType,
     check_user_kernels,
     compiled,
     entry_point,
     inlined,
     is_compiled,
-    precompile,
     jitable,
+    noinline,
+    precompile,
 )
 
 __all__ = [
-    "KernelPointer",
-    "KernelPointerType",
     "HasKernel",
     "Kernel",
-    "noinline",
+    "KernelPointer",
+    "KernelPointerType",
     "check_user_kernels",
     "compiled",
     "entry_point",
     "inlined",
-    "is_compiled",
     "is_builtin",
-    "precompile",
+    "is_compiled",
     "jitable",
+    "noinline",
+    "precompile",
 ]
+
+
+__getattr__ = deprecated_names(__name__)

@@ -1,7 +1,7 @@
-"""What threads that share memory need of the machine: atomic numbers, a lock, a clock.
+"""Atomic operations, mutexes and a monotonic clock for compiled shared-memory code.
 
-For compiled code. LLVM makes the atomic instructions; lock and clock are the C library's. Index
-counts numbers of an array of one axis.
+The atomics are LLVM instructions; the mutex and the clock come from the C library. All functions
+address memory as an index into a one-dimensional array.
 """
 
 from __future__ import annotations
@@ -17,46 +17,47 @@ from numba.extending import intrinsic
 from asgrad.errors import AsgradError
 
 MUTEX_WORDS = 16
-"""How many int64 a mutex takes, with room to spare on every system."""
+"""Number of int64 words reserved for a pthread mutex; more than any system needs."""
 _CLOCK = getattr(time, "CLOCK_MONOTONIC", None)
 _ORDER = "seq_cst"
 
 
 def check_system() -> None:
-    """Refuse a system whose C library has neither the lock nor the clock."""
+    """Raise on systems without POSIX mutexes and a monotonic clock."""
     if _CLOCK is None:
         raise AsgradError(
-            "SharedMemory: needs a POSIX system (Linux, macOS) for its locks; take ag.Threads()."
+            "SharedMemory: requires a POSIX system (Linux or macOS) for its locks; use "
+            "ag.Threads() instead."
         )
 
 
 def now() -> int:
-    """Return what `nanoseconds` does, in Python."""
+    """Return the clock of `nanoseconds`, for Python callers."""
     return time.clock_gettime_ns(time.CLOCK_MONOTONIC)
 
 
-def _place(context, builder, array, args):
-    """Return the address of array[index], the first two arguments."""
+def _item_pointer(context, builder, array, args):
+    """Return the address of array[index], given as the first two of `args`."""
     view = context.make_array(array)(context, builder, args[0])
     return cgutils.get_item_pointer(context, builder, array, view, args[1:2])
 
 
 @intrinsic
 def load_atomic(typing, array, index):
-    """Return array[index], an int64, as it is now."""
+    """Atomically read the int64 array[index]."""
 
     def emit(context, builder, signature, args):
-        return builder.load_atomic(_place(context, builder, array, args), _ORDER, 8)
+        return builder.load_atomic(_item_pointer(context, builder, array, args), _ORDER, 8)
 
     return array.dtype(array, types.int64), emit
 
 
 @intrinsic
 def store_atomic(typing, array, index, value):
-    """array[index] = value, an int64, for all threads at once."""
+    """Atomically set the int64 array[index] to `value`."""
 
     def emit(context, builder, signature, args):
-        builder.store_atomic(args[2], _place(context, builder, array, args), _ORDER, 8)
+        builder.store_atomic(args[2], _item_pointer(context, builder, array, args), _ORDER, 8)
         return context.get_dummy_value()
 
     return types.none(array, types.int64, array.dtype), emit
@@ -64,43 +65,43 @@ def store_atomic(typing, array, index, value):
 
 @intrinsic
 def add_atomic(typing, array, index, value):
-    """array[index] += value in one piece, whoever else adds; return what was there before.
+    """Atomically add `value` to array[index] and return the previous value.
 
-    Floats may be added in any order of the threads, with no other effect on each other.
+    Integer additions are sequentially consistent. Float additions use relaxed memory ordering.
     """
 
     def emit(context, builder, signature, args):
-        place = _place(context, builder, array, args)
+        pointer = _item_pointer(context, builder, array, args)
         is_float = isinstance(array.dtype, types.Float)
         kind, order = ("fadd", "monotonic") if is_float else ("add", _ORDER)
-        return builder.atomic_rmw(kind, place, args[2], order)
+        return builder.atomic_rmw(kind, pointer, args[2], order)
 
     return array.dtype(array, types.int64, array.dtype), emit
 
 
 @intrinsic
 def compare_and_swap(typing, array, index, old, new):
-    """Compare and swap: array[index] = new if it is `old`, both int64; say whether it was."""
+    """Atomically set the int64 array[index] to `new` if it equals `old`; return True if it did."""
 
     def emit(context, builder, signature, args):
-        place = _place(context, builder, array, args)
-        found = builder.cmpxchg(place, args[2], args[3], _ORDER, _ORDER)
-        return builder.extract_value(found, 1)
+        pointer = _item_pointer(context, builder, array, args)
+        result = builder.cmpxchg(pointer, args[2], args[3], _ORDER, _ORDER)
+        return builder.extract_value(result, 1)
 
     return types.boolean(array, types.int64, array.dtype, array.dtype), emit
 
 
-def _of_mutex(name: str, docstring: str) -> Any:
-    """Return what calls a function of the C library with the mutex that begins at array[index]."""
+def _mutex_intrinsic(name: str, docstring: str) -> Any:
+    """Return an intrinsic that calls the C function `name` on the mutex stored at array[index]."""
 
     def function(typing, array, index):
         def emit(context, builder, signature, args):
-            mutex = builder.bitcast(_place(context, builder, array, args), cgutils.voidptr_t)
-            initialises = name.endswith("init")
-            kinds = [cgutils.voidptr_t] * (1 + initialises)
+            mutex = builder.bitcast(_item_pointer(context, builder, array, args), cgutils.voidptr_t)
+            is_init = name.endswith("init")
+            kinds = [cgutils.voidptr_t] * (1 + is_init)
             kind = ir.FunctionType(cgutils.int32_t, kinds)
-            called = cgutils.get_or_insert_function(builder.module, kind, name)
-            builder.call(called, [mutex, ir.Constant(cgutils.voidptr_t, None)][: len(kinds)])
+            callee = cgutils.get_or_insert_function(builder.module, kind, name)
+            builder.call(callee, [mutex, ir.Constant(cgutils.voidptr_t, None)][: len(kinds)])
             return context.get_dummy_value()
 
         return types.none(array, types.int64), emit
@@ -109,23 +110,25 @@ def _of_mutex(name: str, docstring: str) -> Any:
     return intrinsic(function)
 
 
-make_mutex = _of_mutex("pthread_mutex_init", "Make a mutex of array[index] and what follows.")
-lock = _of_mutex("pthread_mutex_lock", "Wait until nobody else holds the mutex, and hold it.")
-unlock = _of_mutex("pthread_mutex_unlock", "Let others hold the mutex.")
+make_mutex = _mutex_intrinsic("pthread_mutex_init", "Initialize a mutex at array[index].")
+lock = _mutex_intrinsic(
+    "pthread_mutex_lock", "Acquire the mutex at array[index], blocking if needed."
+)
+unlock = _mutex_intrinsic("pthread_mutex_unlock", "Release the mutex at array[index].")
 
 
 @intrinsic
 def nanoseconds(typing):
-    """Return the system's monotonic clock, int64."""
+    """Return the system's monotonic clock in nanoseconds, as int64."""
 
     def emit(context, builder, signature, args):
-        number, which = ir.IntType(64), cgutils.int32_t
-        moment = cgutils.alloca_once(builder, ir.ArrayType(number, 2))
-        kind = ir.FunctionType(which, [which, cgutils.voidptr_t])
-        called = cgutils.get_or_insert_function(builder.module, kind, "clock_gettime")
-        builder.call(called, [which(_CLOCK), builder.bitcast(moment, cgutils.voidptr_t)])
-        seconds, rest = (cgutils.gep_inbounds(builder, moment, 0, i) for i in (0, 1))
-        whole = builder.mul(builder.load(seconds), number(1_000_000_000))
-        return builder.add(whole, builder.load(rest))
+        int64, int32 = ir.IntType(64), cgutils.int32_t
+        timespec = cgutils.alloca_once(builder, ir.ArrayType(int64, 2))
+        kind = ir.FunctionType(int32, [int32, cgutils.voidptr_t])
+        callee = cgutils.get_or_insert_function(builder.module, kind, "clock_gettime")
+        builder.call(callee, [int32(_CLOCK), builder.bitcast(timespec, cgutils.voidptr_t)])
+        seconds, rest = (cgutils.gep_inbounds(builder, timespec, 0, i) for i in (0, 1))
+        scaled = builder.mul(builder.load(seconds), int64(1_000_000_000))
+        return builder.add(scaled, builder.load(rest))
 
     return types.int64(), emit

@@ -1,7 +1,8 @@
-"""Machine code on disk: where it may lie, and whether it is still that of the sources.
+"""On-disk cache of compiled kernels: its location and its invalidation.
 
-Numba keeps what it has compiled beside a function's file, or where the environment says, and loads
-it while that file is as it was. But a kernel is compiled from functions of many files.
+Numba invalidates cached code only when the function's own file changes, but a kernel inlines
+functions and constants from many files. Here a cache entry is valid only while all of them are
+unchanged. An entry that cannot be read or written is compiled again.
 """
 
 from __future__ import annotations
@@ -27,123 +28,127 @@ from numba.core.sigutils import normalize_signature
 from asgrad._utils.files import locked
 
 
-class _Files(IndexDataCacheFile):  # type: ignore[misc]
-    """Index and machine code, which says itself of which sources it is.
+class _StampedCacheFile(IndexDataCacheFile):  # type: ignore[misc]
+    """Cache files in which the machine code carries the stamp of its sources.
 
-    Numba writes the index first. Until the code follows, or for ever if the process is killed, the
-    file that it names is that of the sources before.
+    Numba writes the index before the code. In between, or permanently if the process is killed, the
+    new
+    index points to code compiled from the previous sources.
     """
 
     def save(self, key: Any, data: Any) -> None:
-        """Keep code."""
+        """Save machine code together with the source stamp."""
         super().save(key, (self._source_stamp, data))
 
     def load(self, key: Any) -> Any:
-        """Return code, None if there is none of these sources."""
-        found = super().load(key)
-        return found[1] if found and found[0] == self._source_stamp else None
+        """Return cached machine code, or None if it was not compiled from the current sources."""
+        entry = super().load(key)
+        return entry[1] if entry and entry[0] == self._source_stamp else None
 
 
 class CodeCache(FunctionCache):  # type: ignore[misc]
-    """Numba's cache on disk, but what it cannot read or write costs time and nothing else.
+    """Numba's disk cache, made safe against damaged files, concurrent writers and stale callees.
 
-    Numba reads the index, gives the machine code the next free name, and writes both, as if nobody
-    else did: of two processes that compile one function for different types at once, one may find
-    the other's code under its own entry, ever after. So one writes after the other; and where there
-    are no locks, code for other types is none.
+    Numba updates its index without locking. If two processes compile one function for different
+    types
+    at once, an entry can permanently point to the other's code. Writers therefore take a lock, and
+    for
+    file systems without locks, loading rejects code whose signature does not match.
 
-    It also looks at the function's own file alone to see whether the code is still that of the
-    source. Here whatever the function calls counts too, wherever that stands.
+    The source stamp covers everything that the function calls, in any file.
     """
 
     def _stamp(self) -> None:
-        """Let the index be that of the sources as they are; late, for what is called may follow."""
+        """Compute the source stamp on first use; callees may not exist yet at decoration time."""
         if not self._is_stamped:
-            own = self._impl.locator.get_source_stamp()
-            stamp = own, fingerprint(self._py_func)
-            self._cache_file = _Files(self.cache_path, self._impl.filename_base, stamp)
+            file_stamp = self._impl.locator.get_source_stamp()
+            stamp = file_stamp, fingerprint(self._py_func)
+            self._cache_file = _StampedCacheFile(self.cache_path, self._impl.filename_base, stamp)
             self._is_stamped = True
 
     _is_stamped = False
 
     def has_any(self) -> bool:
-        """Say whether there is machine code of the function as it is, for whatever types."""
+        """Return True if code for the current sources is cached, for any signature."""
         self._stamp()
         return bool(self._cache_file._load_index())
 
     def _index_key(self, signature: Any, codegen: Any) -> Any:
-        """Let a function that returns nothing have one code, whether or not that is declared, and
-        code that looks at every index stand beside that which does not."""
+        """Return the cache key of a signature.
+
+        A void function has one key whether or not its return type is declared. Bounds-checked code,
+        which
+        helps users to debug kernels, is cached separately.
+        """
         arguments, returned = normalize_signature(signature)
         key = arguments if returned in (None, types.none) else signature
-        found = super()._index_key(key, codegen)
-        return (
-            (*found, "bounds") if numba.config.BOUNDSCHECK else found
-        )  # to find a user's mistakes
+        index_key = super()._index_key(key, codegen)
+        return (*index_key, "bounds") if numba.config.BOUNDSCHECK else index_key
 
     def load_overload(self, signature: Any, context: Any) -> Any:
-        """Return what is kept; None if it is damaged, or may not be read."""
+        """Return the cached compile result, or None if it is missing, damaged or unreadable."""
         try:
             self._stamp()
-            found = super().load_overload(signature, context)
-            wanted = normalize_signature(signature)[0]
-            if found is not None and tuple(found.signature.args) != tuple(wanted):
+            result = super().load_overload(signature, context)
+            expected = normalize_signature(signature)[0]
+            if result is not None and tuple(result.signature.args) != tuple(expected):
                 self.flush()
                 return None
         except Exception:  # a damaged file may raise anything
             return None
-        return found
+        return result
 
-    def save_overload(self, signature: Any, made: Any) -> None:
-        """Keep what was made; what is damaged makes way, and on a full disk nothing is kept."""
+    def save_overload(self, signature: Any, result: Any) -> None:
+        """Save a compile result, replacing a damaged index. Write errors are ignored."""
         self._stamp()
         with locked(Path(self.cache_path)):
             try:
-                super().save_overload(signature, made)
+                super().save_overload(signature, result)
             except Exception:
                 with suppress(Exception):
                     self.flush()
-                    super().save_overload(signature, made)
+                    super().save_overload(signature, result)
 
 
 def enable_cache(dispatcher: Any) -> None:
-    """Have what Numba compiles for a function kept on disk, if it can be."""
-    with suppress(RuntimeError):  # there is no folder that a cache could be in
+    """Attach the disk cache to a Numba dispatcher, if a cache folder is available."""
+    with suppress(RuntimeError):  # no writable cache folder
         dispatcher._cache = CodeCache(dispatcher.py_func)
 
 
 def is_cached(function: Any) -> bool:
-    """Say whether machine code of a function, as its sources are now, is kept on disk."""
-    with suppress(Exception):  # nothing can be kept, or what is there is damaged
+    """Return True if the disk cache holds code for the current sources of `function`."""
+    with suppress(Exception):  # caching is off, or the index is damaged
         return bool(function._cache.has_any())
     return False
 
 
 def fingerprint(function: Callable) -> str:
-    """Return a digest of all that a function is compiled from: itself and whatever it calls.
+    """Return a digest of a function's bytecode and of everything that it calls, recursively.
 
-    Numbers of a module are compiled in too. What is handed over as an argument is not.
+    Global constants are included, because Numba compiles them in. Functions passed as arguments are
+    not.
     """
-    digest = sha256(_compiler())
-    waiting, seen = [function], {function}
-    while waiting:
-        caller = waiting.pop()
-        for code in _codes(caller.__code__):
+    digest = sha256(_compiler_sources())
+    pending, seen = [function], {function}
+    while pending:
+        caller = pending.pop()
+        for code in _code_objects(caller.__code__):
             constants = [value for value in code.co_consts if not isinstance(value, CodeType)]
             digest.update(code.co_code + repr(constants).encode())
-        for name, value in _named(caller):
-            callee = _source(value)
+        for name, value in _referenced_values(caller):
+            callee = _python_function(value)
             if callee is None:
-                digest.update(f"{name}={_shown(value)}".encode())
+                digest.update(f"{name}={_describe_constant(value)}".encode())
             elif callee not in seen:
                 seen.add(callee)
-                waiting.append(callee)
+                pending.append(callee)
     return digest.hexdigest()
 
 
 @cache
-def _compiler() -> bytes:
-    """Return how functions are compiled, which shows in the machine code as well."""
+def _compiler_sources() -> bytes:
+    """Return the source of the modules that affect how every kernel is compiled."""
     here, names = (
         Path(__file__).parent,
         ("compiler.py", "decorators.py", "struct_ref.py", "vectors.py"),
@@ -151,68 +156,71 @@ def _compiler() -> bytes:
     return b"".join((here / name).read_bytes() for name in names)
 
 
-def _codes(code: CodeType) -> Iterator[CodeType]:
-    """Yield the code of a function and of those that stand in it."""
+def _code_objects(code: CodeType) -> Iterator[CodeType]:
+    """Yield a code object and those of all nested functions."""
     yield code
     for value in code.co_consts:
         if isinstance(value, CodeType):
-            yield from _codes(value)
+            yield from _code_objects(value)
 
 
-def _named(function: Callable) -> Iterator[tuple[str, Any]]:
-    """Yield what the names in a function stand for, where that is not its own affair."""
-    names = sorted({name for code in _codes(function.__code__) for name in code.co_names})
-    known = {**function.__globals__, **inspect.getclosurevars(function).nonlocals}
+def _referenced_values(function: Callable) -> Iterator[tuple[str, Any]]:
+    """Yield the name and value of each global, closure variable and module attribute used."""
+    names = sorted({name for code in _code_objects(function.__code__) for name in code.co_names})
+    namespace = {**function.__globals__, **inspect.getclosurevars(function).nonlocals}
     for name in [*names, *function.__code__.co_freevars]:
-        if name in known:
-            value = known[name]
+        if name in namespace:
+            value = namespace[name]
             yield name, value
             if inspect.ismodule(value):
-                yield from ((each, getattr(value, each)) for each in names if hasattr(value, each))
+                yield from ((attr, getattr(value, attr)) for attr in names if hasattr(value, attr))
 
 
-def _source(value: Any) -> Callable | None:
-    """Return the Python function behind what compiled code may call; None for anything else."""
-    for name in ("py_func", "_defn"):  # of what is compiled; of what writes LLVM's code
+def _python_function(value: Any) -> Callable | None:
+    """Return the Python function behind a callee; None for constants and library functions."""
+    for name in ("py_func", "_defn"):  # of a dispatcher, and of an intrinsic
         value = getattr(value, name, value)
     if not inspect.isfunction(value) or value.__module__.partition(".")[0] in ("numba", "numpy"):
         return None
     return value
 
 
-def _shown(value: Any) -> str:
-    """Return a number, text, or several of them as text; of other things what tells them apart."""
+def _describe_constant(value: Any) -> str:
+    """Return a string that identifies a constant by its value, or else its fields or type."""
     if isinstance(value, np.ndarray):
         return f"{value.dtype}{value.shape}{sha256(value.tobytes()).hexdigest()}"
     if isinstance(value, tuple):
-        return repr([_shown(each) for each in value])
+        return repr([_describe_constant(item) for item in value])
     if isinstance(value, (int, float, complex, str, np.generic)):
         return repr(value)
     return str(getattr(value, "_fields", getattr(value, "__qualname__", type(value))))
 
 
 def ensure_cache_folder() -> None:
-    """See to it that Numba can keep machine code somewhere, though all its own places be closed.
+    """Set NUMBA_CACHE_DIR to a private temporary folder if no standard location is writable.
 
-    Those are NUMBA_CACHE_DIR, __pycache__ beside each source, and the user's cache folder.
+    The standard locations are NUMBA_CACHE_DIR, __pycache__ next to each source file, and the user's
+    cache folder.
     """
-    said = os.environ.get("NUMBA_CACHE_DIR")
-    if said and _is_writable([Path(said)]):
+    configured = os.environ.get("NUMBA_CACHE_DIR")
+    if configured and _is_writable([Path(configured)]):
         return
     sources = {path.parent for path in Path(__file__).parents[1].rglob("*.py")}
     if _is_writable(folder / "__pycache__" for folder in sources):
         return
-    users = Path(os.environ.get("XDG_CACHE_HOME", os.path.expanduser("~/.cache")), "numba")
-    if users.is_absolute() and _is_writable([users]):  # "~" stays where nobody knows the home
+    user_cache = Path(os.environ.get("XDG_CACHE_HOME", os.path.expanduser("~/.cache")), "numba")
+    if user_cache.is_absolute() and _is_writable(
+        [user_cache]
+    ):  # "~" is left as is if HOME is unknown
         return
-    mine = _private_folder()
-    if mine is not None:
-        os.environ["NUMBA_CACHE_DIR"] = str(mine)  # for processes that are started here, too
+    private = _private_folder()
+    if private is not None:
+        os.environ["NUMBA_CACHE_DIR"] = str(private)  # inherited by child processes
         numba.config.reload_config()
 
 
 def _is_writable(folders: Iterable[Path]) -> bool:
-    """Say whether a file can be put into each of these folders, which are made where they lack."""
+    """Return True if all folders are writable, creating any that are missing."""
     try:
         for folder in folders:
             folder.mkdir(parents=True, exist_ok=True)
@@ -223,16 +231,19 @@ def _is_writable(folders: Iterable[Path]) -> bool:
 
 
 def _private_folder() -> Path | None:
-    """Return a folder for temporary files that only this user can write to, if there is one.
+    """Return a temporary folder that only this user can write to, or None.
 
-    Its name can be guessed, and whoever writes into a cache has his code run: one that is a link,
-    somebody else's, or open to others is left alone.
+    The name is predictable and cached code is executed, so a folder that is a symbolic link,
+    belongs to
+    another user or is accessible to others is not used.
     """
     try:
         folder = Path(tempfile.gettempdir(), f"asgrad-numba-{os.getuid()}")
         folder.mkdir(mode=0o700, exist_ok=True)
-        found = folder.lstat()
-    except (OSError, AttributeError):  # nothing can be written; no user ids on Windows
+        status = folder.lstat()
+    except (OSError, AttributeError):  # not writable, or no user IDs (Windows)
         return None
-    closed = stat.S_ISDIR(found.st_mode) and stat.S_IMODE(found.st_mode) & 0o077 == 0
-    return folder if closed and found.st_uid == os.getuid() and _is_writable([folder]) else None
+    is_private = stat.S_ISDIR(status.st_mode) and stat.S_IMODE(status.st_mode) & 0o077 == 0
+    return (
+        folder if is_private and status.st_uid == os.getuid() and _is_writable([folder]) else None
+    )

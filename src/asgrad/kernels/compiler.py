@@ -1,6 +1,9 @@
-"""Numba's compiler, without what the kernels of this house do not need of it.
+"""A customized Numba compiler pipeline for asgrad's kernels.
 
-A third of the time in which all is compiled that a first comparison calls.
+One override prevents wrong machine code (unique symbol names), and one speeds up array indexing
+(unsigned indices). The others only shorten compilation: memoized operator typing, cheap hashing of
+compiler flags, deferred optimization of helpers, and paused garbage collection. Together they save
+a third of the compile time of a first comparison.
 """
 
 from __future__ import annotations
@@ -20,44 +23,45 @@ from numba.core.compiler_machinery import FunctionPass, register_pass
 from numba.core.typed_passes import NoPythonSupportedFeatureValidation
 
 
-def is_builtin(thing: Any) -> bool:
-    """Say whether a class or function is asgrad's, not a user's."""
-    return str(thing.__module__).partition(".")[0] == "asgrad"
+def is_builtin(definition: Any) -> bool:
+    """Return True if a class or function is defined in asgrad rather than by a user."""
+    return str(definition.__module__).partition(".")[0] == "asgrad"
 
 
 @contextmanager
 def gc_paused() -> Iterator[None]:
-    """Have Python look for no garbage: the compiler makes much that is none."""
-    was_on = gc.isenabled()
+    """Pause garbage collection, which would repeatedly scan the compiler's many live objects."""
+    was_enabled = gc.isenabled()
     gc.disable()
     try:
         yield
     finally:
-        if was_on:
+        if was_enabled:
             gc.enable()
 
 
 @contextmanager
-def _operators_remembered() -> Iterator[None]:
-    """Have Numba work out once what an operator makes of some types, for a kernel and its helpers.
+def _memoized_operator_typing() -> Iterator[None]:
+    """Cache Numba's type inference of operators while a kernel and its helpers are compiled.
 
-    It would try all its templates for every x[i] and a + b, several times each. Nobody else
-    compiles meanwhile: Numba's lock is held.
+    Otherwise Numba tries all templates several times for every x[i] and a + b. The temporary patch
+    is
+    safe because Numba's global compiler lock is held.
     """
-    if "get_call_type" in vars(types.Function):  # of the kernel that calls this helper
+    if "get_call_type" in vars(types.Function):  # already patched for the calling kernel
         yield
         return
-    work_out, known = types.Function.get_call_type, {}
+    infer, results = types.Function.get_call_type, {}
 
-    def remembered(function: Any, context: Any, args: Any, named: Any) -> Any:
-        if named or not isinstance(function.typing_key, BuiltinFunctionType):
-            return work_out(function, context, args, named)
+    def memoized(function: Any, context: Any, args: Any, kwargs: Any) -> Any:
+        if kwargs or not isinstance(function.typing_key, BuiltinFunctionType):
+            return infer(function, context, args, kwargs)
         key = function, context, *args
-        if key not in known:
-            known[key] = work_out(function, context, args, named)
-        return known[key]
+        if key not in results:
+            results[key] = infer(function, context, args, kwargs)
+        return results[key]
 
-    types.Function.get_call_type = remembered
+    types.Function.get_call_type = memoized
     try:
         yield
     finally:
@@ -65,9 +69,11 @@ def _operators_remembered() -> Iterator[None]:
 
 
 class _Flags(Flags):  # type: ignore[misc]
-    """Numba's options of a compilation, which it looks up by their values a hundred thousand times.
+    """Numba's compiler flags with a constant hash.
 
-    Its own hash reads every option, and comes to the same for all.
+    Numba hashes the flags about 100,000 times. Its own hash reads every option, yet gives the same
+    value
+    for all instances.
     """
 
     __slots__ = ()
@@ -82,11 +88,14 @@ class _Flags(Flags):  # type: ignore[misc]
 
 @register_pass(mutates_CFG=False, analysis_only=False)
 class _UnsignedIndices(FunctionPass):  # type: ignore[misc]
-    """In our own kernels an index that is computed is never negative: none counts from the end.
+    """Compiler pass that treats computed array indices in built-in kernels as unsigned.
 
-    Numba would ask each for its sign, which makes every access wait three cycles longer, and keeps
-    LLVM from vectorising many a loop. Slices, and constants as in x[i, -1], mean what they always
-    do. With NUMBA_BOUNDSCHECK=1 a negative index is an IndexError.
+    Numba's check for negative indices adds three cycles to every access and prevents LLVM from
+    vectorizing many loops. Built-in kernels must therefore never use a computed negative index.
+    Slices
+    and constants, as in x[i, -1], keep their meaning, and user-defined kernels are not affected.
+    With
+    NUMBA_BOUNDSCHECK=1 (``make test-bounds``) a negative computed index raises IndexError.
     """
 
     _name = "asgrad_unsigned_indices"
@@ -95,7 +104,7 @@ class _UnsignedIndices(FunctionPass):  # type: ignore[misc]
         FunctionPass.__init__(self)
 
     def run_pass(self, state: Any) -> bool:
-        """Change the types of the accesses to arrays."""
+        """Change the index types of all array reads and writes."""
         if not is_builtin(state.func_id.func):
             return False
         for node, call in list(state.calltypes.items()):
@@ -103,24 +112,25 @@ class _UnsignedIndices(FunctionPass):  # type: ignore[misc]
             if is_access and isinstance(call.args[0], types.Array):
                 array, index, *value = call.args
                 index = _unsigned(index, state.typemap[node.index.name])
-                del state.calltypes[node]  # nothing there may be overwritten
+                del state.calltypes[node]  # this mapping forbids overwriting a key
                 state.calltypes[node] = call.replace(args=(array, index, *value))
         return True
 
 
-def _unsigned(index: Any, written: Any) -> Any:
-    """Return the type of an index, or of a tuple of them, whose integers have no sign.
+def _unsigned(index: Any, inferred: Any) -> Any:
+    """Return an index type, or tuple of them, with integers made unsigned.
 
-    The type as it is `written` knows which are constants.
+    `inferred` is the type from type inference, which identifies negative constants; those stay
+    signed.
     """
     if isinstance(index, types.BaseTuple):
-        return types.Tuple([_unsigned(*pair) for pair in zip(index, written, strict=True)])
-    is_from_end = isinstance(written, types.IntegerLiteral) and written.literal_value < 0
+        return types.Tuple([_unsigned(*pair) for pair in zip(index, inferred, strict=True)])
+    is_from_end = isinstance(inferred, types.IntegerLiteral) and inferred.literal_value < 0
     return types.uintp if isinstance(index, types.Integer) and not is_from_end else index
 
 
 class KernelCompiler(Compiler):  # type: ignore[misc]
-    """Compile a kernel, which Python or other kernels call."""
+    """Compiler for kernels that are called from Python or from other kernels."""
 
     def __init__(
         self, typing: Any, target: Any, library: Any, args: Any, result: Any, flags: Any, names: Any
@@ -128,73 +138,75 @@ class KernelCompiler(Compiler):  # type: ignore[misc]
         super().__init__(typing, target, library, args, result, _Flags(flags), names)
 
     def define_pipelines(self) -> list[Any]:
-        """Return Numba's passes, and ours."""
+        """Return Numba's pipeline with the unsigned-index pass added."""
         (passes,) = super().define_pipelines()
         passes.add_pass_after(_UnsignedIndices, NoPythonSupportedFeatureValidation)
         passes.finalize()
         return [passes]
 
     def compile_extra(self, function: Callable) -> Any:
-        """Return what has become of a function."""
-        with gc_paused(), _operators_remembered():
+        """Compile a function and return Numba's compile result."""
+        with gc_paused(), _memoized_operator_typing():
             return super().compile_extra(function)
 
     def _compile_bytecode(self) -> Any:
-        """Give the machine code a name that no other process gives.
+        """Give the machine code a symbol name that is unique across processes.
 
-        Numba counts from 1 in each. Of two helpers of one name in code that is loaded from disk,
-        the first would stand for both, whatever types and constants they were made for.
+        Numba numbers functions from 1 in each process. If cached code from two processes contained
+        helpers
+        with the same name, the first would be linked for both, even if their types or constants
+        differ.
         """
         self.state.func_id.unique_id = secrets.randbits(63)
         return super()._compile_bytecode()
 
 
 class HelperCompiler(KernelCompiler):
-    """Compile a helper, whose code kernels take in before it is the machine's."""
+    """Compiler for helpers, which are linked into kernels before machine code is generated."""
 
     def compile_extra(self, function: Callable) -> Any:
-        """Return what has become of a function."""
-        self.state.library = _Library(self.state.targetctx.codegen(), function.__qualname__)
-        self.state.library.is_called = not self.state.flags.forceinline
+        """Compile a helper to LLVM IR and return Numba's compile result."""
+        self.state.library = _HelperLibrary(self.state.targetctx.codegen(), function.__qualname__)
+        self.state.library.is_noinline = not self.state.flags.forceinline
         return super().compile_extra(function)
 
 
-class _Library(JITCodeLibrary):  # type: ignore[misc]
-    """The code of a helper, which is optimised with the kernels that it is linked into."""
+class _HelperLibrary(JITCodeLibrary):  # type: ignore[misc]
+    """The LLVM code of a helper. It is optimized only as part of the kernels that link it."""
 
-    is_called = False
-    """Whether it stays a function there."""
+    is_noinline = False
+    """Whether the helper remains a separate function in those kernels."""
 
     def add_ir_module(self, module: Any) -> None:
-        """Take in what the helper has become."""
-        if self.is_called:
+        """Add the helper's IR, marked noinline if requested."""
+        if self.is_noinline:
             for function in module.functions:
                 if function.blocks:
                     function.attributes.add("noinline")
         super().add_ir_module(module)
 
     def _optimize_final_module(self) -> None:
-        """Leave it as it is: at every depth of calls it would be optimised once more."""
+        """Skip optimization, which would be repeated at every level of nested calls."""
 
     def _finalize_final_module(self) -> None:
-        """Have nothing done to it; it may be linked into others."""
+        """Mark the library as ready for linking without generating machine code."""
         self._finalize_dynamic_globals()
         self._finalized = True
 
     def get_pointer_to_function(self, name: str) -> int:
-        """Return none."""
+        """Return a null pointer, since the helper has no machine code of its own."""
         self._ensure_finalized()
         return 0
 
     @property
     def codegen(self) -> Any:
-        """Who would be told where Python's objects are that the machine code needs."""
-        return _Nobody
+        """A stub for the code generator, with which Numba would register the environment."""
+        return _NullCodegen
 
 
-class _Nobody:
-    """Takes what there is no use for."""
+class _NullCodegen:
+    """A code generator that ignores environments."""
 
     @staticmethod
     def set_env(name: str, environment: Any) -> None:
-        """Forget where Python's objects are."""
+        """Do nothing."""

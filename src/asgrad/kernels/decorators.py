@@ -1,9 +1,12 @@
-"""Compilation, in one place: how asgrad turns a plain function into machine code.
+"""Decorators that compile Python functions to machine code with Numba.
 
-Every kernel is compiled for one explicit signature, when it is first needed, and cached on disk.
-Kernels that another takes as an argument (a method's rule, a problem's gradient, ...) are passed as
-first-class functions: that one then compiles once for all of them. No fast-math anywhere, so a
-kernel gives the same bits wherever it is called from, however many lanes stand beside each other.
+A kernel is compiled for explicit signatures, or loaded from the disk cache, on first use and from
+any thread; importing a module compiles nothing. Kernels that serve as arguments, such as a method's
+rule or a problem's gradient, are passed as function pointers, so the calling kernel is compiled
+only once for all of them.
+
+Fast-math is never enabled. A kernel therefore gives bit-identical results regardless of its caller
+and of the number of lanes (models that are updated side by side).
 """
 
 from __future__ import annotations
@@ -29,154 +32,178 @@ from numba.extending import (
     unbox,
 )
 
-from asgrad.errors import AsgradError, ArgumentTypeError, check_parameters, safe_ndim, short_repr
-from asgrad.kernels.cache import ensure_cache_folder, enable_cache
-from asgrad.kernels.compiler import HelperCompiler, KernelCompiler, is_builtin, gc_paused
+from asgrad.errors import ArgumentTypeError, AsgradError, check_parameters, safe_ndim, short_repr
+from asgrad.kernels.cache import enable_cache, ensure_cache_folder
+from asgrad.kernels.compiler import HelperCompiler, KernelCompiler, gc_paused, is_builtin
 
-# Without Numba's reference counting (_nrt): a kernel borrows its arrays and allocates none. The
-# counting is atomic, and cost the event loop four fifths of its time.
+# Reference counting (_nrt) is off, so a kernel borrows its arrays and cannot allocate. The counts
+# are atomic, and updating them took four fifths of the event loop's time.
 _OPTIONS = {"nopython": True, "nogil": True, "error_model": "numpy", "_nrt": False}
 
 
 def _options(function: Callable) -> dict[str, Any]:
-    """Return how a function is compiled. Ours are handed on as `KernelPointer` alone, and do without the
-    wrapper that Numba's own first-class functions need."""
+    """Return the Numba options for a function.
+
+    Built-in kernels are passed only as `KernelPointer`, so they skip the C wrapper that Numba's own
+    first-class functions need.
+    """
     return {**_OPTIONS, "no_cfunc_wrapper": is_builtin(function)}
 
 
 def compiled(signature: Any) -> Callable[[Callable], Kernel]:
-    """Make a kernel of a function, for `signature` (or a list of them), without the GIL.
+    """Return a decorator that compiles a function on first use.
 
-    The function may not allocate: what it needs is passed in.
+    The kernel runs without the GIL and must not allocate arrays; pass in any buffers that it needs.
+
+    Parameters
+    ----------
+    signature : numba signature or list of them
+        The argument and return types, e.g. ``numba.types.float64(numba.types.int64)``.
+
+    Returns
+    -------
+    callable
+        A decorator that returns a `Kernel`.
     """
     signatures = signature if isinstance(signature, list) else [signature]
     return lambda function: Kernel(function, tuple(signatures))
 
 
 class Kernel(CPUDispatcher):  # type: ignore[misc]
-    """A function that is compiled for its signatures, or loaded, once it is first needed.
+    """A function that is compiled for fixed signatures, or loaded from the cache, on first use.
 
-    A run needs few of the kernels that stand in the modules which it imports. To Numba this is a
-    function whose compilation is over; it asks here before it looks for machine code.
+    A run needs only a few of the kernels that it imports. Numba sees a dispatcher with compilation
+    disabled, and the overridden methods compile it just before Numba looks for machine code.
     """
 
     def __init__(self, function: Callable, signatures: tuple[Any, ...]):
         super().__init__(function, targetoptions=_options(function))
         self._can_compile = False
         self._signatures = signatures
-        self._maker = CPUDispatcher(
+        self._dispatcher = CPUDispatcher(
             function, targetoptions=self.targetoptions, pipeline_class=KernelCompiler
         )
-        enable_cache(self._maker)
+        enable_cache(self._dispatcher)
 
     def make(self) -> None:
-        """Compile it, or load it, unless that has been done; from any thread."""
+        """Compile or load all signatures that are not ready yet. Thread-safe."""
         if len(self.overloads) == len(self._signatures):
             return
-        with global_compiler_lock, gc_paused():  # another thread may be at it
+        with global_compiler_lock, gc_paused():  # another thread may be compiling it
             for signature in self._signatures[len(self.overloads) :]:
-                self._maker.compile(signature)
-                self.add_overload(next(reversed(self._maker.overloads.values())))
+                self._dispatcher.compile(signature)
+                self.add_overload(next(reversed(self._dispatcher.overloads.values())))
 
     def _search_new_conversions(self, *args: Any, **kws: Any) -> bool:
-        """Say whether the arguments of a call fit, when none that is known does."""
+        """Compile when a call from Python matches no signature; return True to retry the call."""
         self.make()
-        found: bool = super()._search_new_conversions(*args, **kws)
-        return found
+        retry: bool = super()._search_new_conversions(*args, **kws)
+        return retry
 
     def get_call_template(self, args: Any, kws: Any) -> Any:
-        """Return what a call in compiled code comes to."""
+        """Compile, and return the typing template for a call from compiled code."""
         self.make()
         return super().get_call_template(args, kws)
 
     def get_compile_result(self, sig: Any) -> Any:
-        """Return the machine code for one of the signatures."""
+        """Compile, and return the compile result for one signature."""
         self.make()
         return super().get_compile_result(sig)
 
     def _reduce_states(self) -> dict[str, Any]:
-        """Return what another process needs, for pickling."""
+        """Return the state for pickling."""
         return {"function": self.py_func, "signatures": self._signatures}
 
     @classmethod
     def _rebuild(cls, function: Callable, signatures: tuple[Any, ...]) -> Kernel:
-        """Return the same in another process."""
+        """Recreate the kernel when unpickling."""
         return cls(function, signatures)
 
 
-def _check_compiler() -> None:
-    """Refuse to run where compilation is off: kernels are handed around as machine code."""
+def _check_jit_enabled() -> None:
+    """Raise if Numba's JIT is disabled, since kernels are passed as function pointers."""
     if numba.config.DISABLE_JIT:
         raise AsgradError(
-            "NUMBA_DISABLE_JIT: must be 0 or unset, since asgrad hands its kernels around as "
-            f"machine code, got {numba.config.DISABLE_JIT}."
+            "NUMBA_DISABLE_JIT: must be 0 or unset because asgrad requires compiled kernels, "
+            f"got {numba.config.DISABLE_JIT}."
         )
 
 
-_check_compiler()
+_check_jit_enabled()
 ensure_cache_folder()
 
 
-def _why(said: str, file: str) -> str:
-    """Return what Numba has against a function, in a line, and where in its file."""
-    lines = [line.strip(" -:.") for line in said.splitlines()]
-    why = next((line for line in lines if line and not line.startswith("Failed in")), "")
-    if "NRT required" in said:  # its runtime, by which arrays are allocated
-        why = "a new array is made; write loops over numbers"
-    elif why.startswith("Only accept returning of array"):  # as older Numbas say it
-        why = "it must return nothing, but change its arrays"
-    elif returned := re.match(r"No conversion from .* to (\w+) for '\$", why):
-        wanted = "nothing, but change its arrays" if returned[1] == "none" else "a number"
-        why = f"it must return {wanted}"
-    places = re.findall(rf" at {re.escape(file)} \((\d+)\)", said)
-    if not places:
-        return why
-    return f"in line {places[-1]}, {linecache.getline(file, int(places[-1])).strip()}: {why}"
+def _summarize_numba_error(message: str, file: str) -> str:
+    """Summarize a Numba error message in one line, with the offending line of `file` if known."""
+    lines = [line.strip(" -:.") for line in message.splitlines()]
+    reason = next((line for line in lines if line and not line.startswith("Failed in")), "")
+    if "NRT required" in message:  # NRT is Numba's runtime, which allocates arrays
+        reason = "this allocates an array; use explicit loops instead"
+    elif reason.startswith("Only accept returning of array"):  # wording of older Numba versions
+        reason = "it must modify its arrays in place and return nothing"
+    elif returned := re.match(r"No conversion from .* to (\w+) for '\$", reason):
+        is_void = returned[1] == "none"
+        reason = "it must " + (
+            "modify its arrays in place and return nothing" if is_void else "return a number"
+        )
+    line_numbers = re.findall(rf" at {re.escape(file)} \((\d+)\)", message)
+    if not line_numbers:
+        return reason
+    number = int(line_numbers[-1])
+    return f"in line {number}, {linecache.getline(file, number).strip()}: {reason}"
 
 
-def _refused(function: Any, signature: Any, error: Exception) -> AsgradError:
-    """Return the error for a function, mostly a user's, that Numba does not compile."""
+def _compile_error(function: Any, signature: Any, error: Exception) -> AsgradError:
+    """Return the error for a kernel, usually user-defined, that Numba cannot compile."""
     return AsgradError(
-        f"{function.py_func.__qualname__}: a kernel must take {len(signature.args)} arguments, "
-        "without self, be what Numba can compile, and allocate nothing: "
-        f"{_why(str(error), function.py_func.__code__.co_filename)}."
+        f"{function.py_func.__qualname__}: a kernel must take {len(signature.args)} arguments "
+        "(no self), compile with Numba and not allocate arrays: "
+        f"{_summarize_numba_error(str(error), function.py_func.__code__.co_filename)}."
     )
 
 
 class KernelPointer(int):
-    """The address of a compiled function, for a parameter of `KernelPointerType`; it keeps it alive."""
+    """The address of a compiled function, for a parameter of type `KernelPointerType`.
+
+    The object keeps the function alive.
+    """
 
     def __new__(cls, function: Any, signature: Any) -> KernelPointer:
-        """Compile `function` for `signature`, unless that has been done.
+        """Compile `function` for `signature` if necessary, and take its address.
 
         Raises
         ------
         AsgradError
-            If it cannot be compiled: it may be a user's.
+            If the function, which may be user-defined, cannot be compiled.
         """
         try:
             result = function.get_compile_result(signature)
         except (NumbaError, TypeError, AttributeError) as error:
-            raise _refused(function, signature, error) from error
+            raise _compile_error(function, signature, error) from error
         name = result.fndesc.llvm_func_name
-        bound = super().__new__(cls, result.library.get_pointer_to_function(name))
-        bound.function = function
-        return bound
+        pointer = super().__new__(cls, result.library.get_pointer_to_function(name))
+        pointer.function = function
+        return pointer
 
     function: Any
 
 
-def check_user_kernels(calls: Iterable[Any], kinds: Iterable[Any]) -> None:
-    """Refuse what a user has written and Numba does not compile, where plain Python calls it."""
-    for call, kind in zip(calls, kinds, strict=True):
-        if isinstance(call, CPUDispatcher) and not is_builtin(call):
-            KernelPointer(call, kind)
+def check_user_kernels(kernels: Iterable[Any], signatures: Iterable[Any]) -> None:
+    """Compile the user-defined ones among `kernels`, each for its entry in `signatures`.
+
+    This gives a one-line error up front for kernels that would otherwise be first called from
+    Python.
+    """
+    for kernel, signature in zip(kernels, signatures, strict=True):
+        if isinstance(kernel, CPUDispatcher) and not is_builtin(kernel):
+            KernelPointer(kernel, signature)
 
 
 class KernelPointerType(types.FunctionType):  # type: ignore[misc]
-    """The type of a parameter that takes a `KernelPointer`, a first-class function in compiled code.
+    """Numba type of a parameter that takes a `KernelPointer`, callable in compiled code.
 
-    For Numba's own such type every call looks the address up in Python, which takes 6 to 30 µs.
+    With Numba's own function type, every call looks up the address in Python, which takes 6 to 30
+    µs.
     """
 
 
@@ -184,36 +211,48 @@ register_model(KernelPointerType)(FunctionModel)
 
 
 @unbox(KernelPointerType)
-def _address(kind, number, c):
-    """Read the address, which is called without the wrapper that calls from C would need."""
+def _unbox_pointer(kind, number, c):
+    """Unbox a function pointer, which is called directly rather than through a C wrapper."""
     function = cgutils.create_struct_proxy(kind)(c.context, c.builder)
     function.jit_addr = c.pyapi.long_as_voidptr(number)
     return NativeValue(function._getvalue())
 
 
 def inlined(function: Callable) -> HelperKernel:
-    """Compile a helper that only other kernels call; LLVM inlines it there, whatever its size.
+    """Compile a helper function that is always inlined into the kernels that call it.
 
-    A call would pass every array as seven numbers, which cost the event loop a fifth of its time.
+    A real call passes each array as seven values, which took a fifth of the event loop's time.
+
+    Parameters
+    ----------
+    function : callable
+        A function that Numba can compile and that does not allocate arrays.
+
+    Returns
+    -------
+    HelperKernel
+        The helper, compiled for the argument types of each call. Python can call it too.
     """
     return HelperKernel(function, always_inlined=True)
 
 
 def noinline(function: Callable) -> HelperKernel:
-    """Compile a helper that only other kernels call; it stays a function there.
+    """Compile a helper function that is never inlined into the kernels that call it.
 
-    For loops over many numbers, beside which a call costs nothing: inlined at every place, as LLVM
-    would have it, they took a third of the time in which a walk is compiled.
+    Use this for long loops, where the call overhead is negligible. Inlining them at every call site
+    took
+    a third of the replay loop's compile time.
     """
     return HelperKernel(function, always_inlined=False)
 
 
 class HelperKernel(CPUDispatcher):  # type: ignore[misc]
-    """A helper, compiled for whatever types it is called with; once for Python, once for kernels.
+    """A helper function, compiled on demand for the argument types of each call.
 
-    For kernels it is made without what only Python needs, which took most of the time, and for an
-    argument's type alone, where Numba would make it anew for every constant. It is not kept: the
-    machine code of the kernel is.
+    Python and kernels call separate versions. The version for kernels omits the Python wrappers,
+    which
+    take most of the compile time, and is specialized on types only, not on constant values. It is
+    cached as part of the calling kernel rather than by itself.
     """
 
     def __init__(self, function: Callable, always_inlined: bool):
@@ -225,16 +264,16 @@ class HelperKernel(CPUDispatcher):  # type: ignore[misc]
         self._bare = CPUDispatcher(function, targetoptions=bare, pipeline_class=HelperCompiler)
 
     def get_call_template(self, args: Any, kws: Any) -> Any:
-        """Return what a call in compiled code comes to."""
+        """Return the typing template for a call from compiled code, ignoring literal values."""
         _, args = self._compiler.fold_argument_types(args, kws)
         return self._bare.get_call_template([types.unliteral(kind) for kind in args], {})
 
     def get_overload(self, sig: Any) -> Any:
-        """Return what such a call calls."""
+        """Return the implementation that compiled code calls."""
         return self._bare.get_overload(sig)
 
     def _reduce_states(self) -> dict[str, Any]:
-        """Return what another process needs, for pickling."""
+        """Return the state for pickling."""
         return {
             "function": self.py_func,
             "always_inlined": self._bare.targetoptions["forceinline"],
@@ -242,98 +281,110 @@ class HelperKernel(CPUDispatcher):  # type: ignore[misc]
 
     @classmethod
     def _rebuild(cls, function: Callable, always_inlined: bool) -> HelperKernel:
-        """Return the same in another process."""
+        """Recreate the helper when unpickling."""
         return cls(function, always_inlined)
 
 
 def entry_point(function: Any, signature: Any = None) -> Callable[..., Any]:
-    """Return a compiled function's bare entry point for a signature, by default a kernel's first.
+    """Return the raw entry point of a compiled function for `signature` (default: its first).
 
-    Without Numba's dispatch by type, which takes some 10 µs for a named tuple of arrays, a call
-    takes 1 µs; its arguments must be of the very types that stand in the signature.
+    Skipping Numba's type dispatch cuts a call with a named tuple of arrays from about 10 µs to 1
+    µs.
+    The arguments must have exactly the types of the signature.
     """
     signature = signature or function._signatures[0]
-    if not is_compiled(function):  # a helper that is inlined elsewhere
+    if not is_compiled(function):  # a helper, which is compiled on demand
         function.compile(signature)
     entry: Callable[..., Any] = function.get_compile_result(signature).entry_point
     return entry
 
 
 def jitable(function: Callable) -> Any:
-    """Let compiled code inline `function`, as `inlined` does, but leave it plain Python elsewhere.
+    """Make `function` inlinable in compiled code, while Python callers get the plain function.
 
-    For the pieces of a kernel whose source also runs as plain Python: they may call what is passed
-    to them, which need not be compiled then. Numba's own `register_jitable` would compile a piece
-    anew for each kind of function that calls it.
+    This is for parts of a kernel that also runs as plain Python, where they may be passed callbacks
+    that
+    are not compiled. Numba's `register_jitable` would compile it again for each kind of caller.
     """
-    made: Any = inlined(function)
-    function.compiled = made  # type: ignore[attr-defined]  # Numba holds it weakly
-    infer_global(function, types.Dispatcher(made))
+    helper: Any = inlined(function)
+    function.compiled = helper  # type: ignore[attr-defined]  # Numba's reference is weak
+    infer_global(function, types.Dispatcher(helper))
     return function
 
 
 def is_compiled(function: Any) -> bool:
-    """Say whether `function` is a kernel, or what Numba has compiled for explicit types."""
+    """Return True if `function` is a `Kernel` or a Numba function with a compiled signature."""
     return isinstance(function, Kernel) or bool(getattr(function, "signatures", ()))
 
 
 def precompile(*functions: Any) -> None:
-    """Have kernels compiled now, before a clock is looked at, and errors in them raised as such."""
+    """Compile kernels now, so that compilation is not timed and errors become AsgradError."""
     for function in functions:
         if isinstance(function, Kernel):
             try:
                 function.make()
             except NumbaError as error:
-                raise _refused(function, function._signatures[0], error) from error
+                raise _compile_error(function, function._signatures[0], error) from error
 
 
 class HasKernel:
-    """What a kernel belongs to, such as a part of a recipe; a subclass gives it as `kernel`.
+    """Base class of objects with a compiled `kernel`, such as the parts of a recipe.
 
-    One that is a plain function is made to be compiled when it is first called.
+    If a subclass defines `kernel` as a plain function, it is compiled on first use.
     """
 
     kernel: ClassVar[Callable]
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
-        found = vars(cls).get("kernel")
-        function = getattr(found, "__func__", found)  # of a static method
+        attribute = vars(cls).get("kernel")
+        function = getattr(attribute, "__func__", attribute)  # unwrap a staticmethod
         if inspect.isfunction(function):
             cls.kernel = inlined(function)
 
     @property
     def is_own(self) -> bool:
-        """Whether a user has written it."""
+        """Whether the class is user-defined rather than built in."""
         return not is_builtin(type(self))
 
     def check_kernel(self) -> None:
-        """Refuse what a user has written without a kernel, or with methods that take less."""
+        """Raise if a user-defined class has no kernel, or an override has wrong parameters."""
         if not self.is_own:
             return
-        owner = type(self).__name__
-        base = next(each for each in type(self).__mro__ if HasKernel in each.__bases__)
+        caller = type(self).__name__
+        base = next(cls for cls in type(self).__mro__ if HasKernel in cls.__bases__)
         if not callable(getattr(self, "kernel", None)):
             package = base.__module__.split(".")[1]
             raise AsgradError(
-                f"{owner}: kernel must be a function, got none; help(ag.{package}.{base.__name__}) "
-                "says what it is given."
+                f"{caller}: kernel must be a function, got none; see "
+                f"help(ag.{package}.{base.__name__}) for its arguments."
             )
         for name, function in vars(base).items():
             is_method = inspect.isfunction(function) and not name.startswith("_")
             if is_method and getattr(type(self), name) is not function:
-                _, *given = inspect.signature(function).parameters
-                check_parameters(owner, name, getattr(self, name), *given)
+                _, *expected = inspect.signature(function).parameters
+                check_parameters(caller, name, getattr(self, name), *expected)
 
     def numbers(self, found: Any) -> np.ndarray:
-        """Return what the kernel reads, as it reads it; `found` is what `parameters` returned."""
+        """Convert the result of ``parameters()`` to the array that the kernel receives.
+
+        Parameters
+        ----------
+        found : array_like
+            The one-dimensional result of ``parameters()``.
+
+        Returns
+        -------
+        numpy.ndarray
+            Contiguous float64. An empty input gives a single zero.
+        """
         try:
             numbers = np.ascontiguousarray(found, np.float64)
         except (TypeError, ValueError):
             numbers = None
         if numbers is None or safe_ndim(found) != 1:
             raise ArgumentTypeError(
-                f"{type(self).__name__}: parameters() must return a row of numbers, "
+                f"{type(self).__name__}: parameters() must return a 1-D sequence of numbers, "
                 f"got {short_repr(found)}."
             )
-        return numbers if numbers.size else np.zeros(1)  # a kernel may need none
+        return numbers if numbers.size else np.zeros(1)  # a kernel may have no parameters

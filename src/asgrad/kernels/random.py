@@ -1,9 +1,9 @@
-"""Independent random streams: (seed, purpose, worker, draw) alone fixes every number.
+"""Counter-based random streams, fully determined by (seed, purpose, worker, draw).
 
-A stream is a 64-bit key; number `index` of the stream is a hash of key and index, so any number can
-be had without the ones before it. That is what lets a job's rows and noise be the same in every
-run, and lets a worker be added without disturbing another. The hash is SplitMix64 (Steele,
-Lea, Flood: Fast splittable pseudorandom number generators, OOPSLA 2014).
+A stream is identified by a 64-bit key. Its value at `index` is a hash of key and index, so values
+can be computed in any order and no generator state is shared. A job's minibatch and noise are thus
+the same in every run, and adding a worker does not affect the others. The hash is SplitMix64
+(Steele, Lea, Flood: Fast splittable pseudorandom number generators, OOPSLA 2014).
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ __all__ = [
 ]
 
 N_TOGETHER = 64
-"""How many normal numbers are made together: some vectors of them."""
+"""Block size of `set_normals`, a multiple of the SIMD width."""
 
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 
 
 class Purpose(IntEnum):
-    """What a stream is for; streams of different purposes are independent."""
+    """The use of a random stream. Streams with different purposes are independent."""
 
     TIMES = 1
     METHOD = 2
@@ -52,26 +52,39 @@ class Purpose(IntEnum):
 
 
 def stream_key(seed: int, purpose: Purpose) -> int:
-    """Return the 64-bit key of the stream for `purpose` under `seed`, as a signed integer."""
+    """Return the key of the stream for a seed and a purpose.
+
+    Parameters
+    ----------
+    seed : int >= 0
+        The seed of the run.
+    purpose : Purpose
+        The use of the stream.
+
+    Returns
+    -------
+    int
+        A signed 64-bit key.
+    """
     seed = check_integer("run", "seed", seed, minimum=0)
     words = np.random.SeedSequence(seed, spawn_key=(int(purpose),)).generate_state(1, np.uint64)
     return int(words.view(np.int64)[0])
 
 
 def generator(stream: int) -> np.random.Generator:
-    """Return a generator of NumPy's that follows from a stream's key alone."""
-    return np.random.default_rng(stream & (2**63 - 1))  # which takes no negative seed
+    """Return a NumPy generator seeded with the stream key `stream` (an int)."""
+    return np.random.default_rng(stream & (2**63 - 1))  # seeds must be non-negative
 
 
 @inlined
 def mix(key, index):
-    """Return number `index` of stream `key`: 64 hashed bits, as uint64."""
+    """Return the 64 random bits (uint64) at position `index` of the stream `key` (both int64)."""
     return _scramble(np.uint64(key) + np.uint64(index + 1) * _GOLDEN)
 
 
 @inlined
 def _scramble(z):
-    """Return SplitMix64's hash of a state; states stand _GOLDEN apart."""
+    """Return the SplitMix64 hash of a state; consecutive states differ by _GOLDEN."""
     z = (z ^ (z >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     z = (z ^ (z >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
     return z ^ (z >> np.uint64(31))
@@ -79,33 +92,54 @@ def _scramble(z):
 
 @inlined
 def uniform(key, index):
-    """Return number `index` of stream `key` as a float64, uniform on the open interval (0, 1)."""
+    """Return the value at position `index` of the stream `key` as a uniform float64 in (0, 1)."""
     return (np.float64(np.int64(mix(key, index) >> np.uint64(12))) + 0.5) * 2.220446049250313e-16
 
 
 @inlined
 def normal(key, index):
-    """Return a standard normal number from numbers 2 index and 2 index + 1 of the stream."""
+    """Return a standard normal from positions 2 `index` and 2 `index` + 1 of stream `key`."""
     radius = math.sqrt(-2.0 * math.log(uniform(key, 2 * index)))
     return radius * math.cos(2.0 * math.pi * uniform(key, 2 * index + 1))
 
 
 @inlined
 def job_stream(key, worker, draw):
-    """Return the stream of one job: what it samples follows from (key, worker, draw) alone."""
+    """Return the key of the stream from which a job samples its minibatch and noise.
+
+    Parameters
+    ----------
+    key : int64
+        The key of the run's gradient stream.
+    worker : int
+        Index of the worker.
+    draw : int
+        Index of the gradient among those of this worker.
+    """
     return np.int64(mix(np.int64(mix(key, worker)), draw))
 
 
 @inlined
 def encoder_stream(key, worker, draw):
-    """Return the stream of what an encoder does to a job's gradient; its rows are of another."""
-    return job_stream(np.int64(mix(key, -2)), worker, draw)  # no worker has that number
+    """Return the key of a job's encoder stream, which is independent of its `job_stream`.
+
+    The parameters are those of `job_stream`.
+    """
+    return job_stream(np.int64(mix(key, -2)), worker, draw)  # -2 is never a worker index
 
 
 @inlined
 def below(state, n):
-    """Return a uniform integer in [0, n); state[0] is the stream's key, state[1] its position."""
-    # Rejection keeps it exact: the top 2**32 mod n values of 32 bits are thrown away.
+    """Return a uniform random integer in [0, n).
+
+    Parameters
+    ----------
+    state : numpy.ndarray
+        int64: the stream's key, then its position, which this function advances.
+    n : int
+        The exclusive upper bound, from 1 to 2^32.
+    """
+    # Rejecting the top 2**32 mod n of the 32-bit values makes the result exactly uniform.
     limit = (np.int64(1) << np.int64(32)) // n * n
     while True:
         bits = np.int64(mix(state[0], state[1]) >> np.uint64(32))
@@ -116,7 +150,17 @@ def below(state, n):
 
 @compiled(types.void(types.int64[::1], types.int64[::1], types.int64))
 def shuffle(state, items, count):
-    """Shuffle so that items[:count] is a uniform draw without replacement, in order, in place."""
+    """Shuffle in place so that items[:count] is a uniform ordered sample without replacement.
+
+    Parameters
+    ----------
+    state : numpy.ndarray
+        int64: the stream's key and position, as in `below`.
+    items : numpy.ndarray
+        int64 of shape (n,).
+    count : int
+        Number of leading positions to sample; n gives a full shuffle.
+    """
     for i in range(min(count, items.size - 1)):
         j = i + below(state, items.size - i)
         items[i], items[j] = items[j], items[i]
@@ -124,9 +168,9 @@ def shuffle(state, items, count):
 
 @inlined
 def _radius(u):
-    """sqrt(−2 ln u) for 2^-32 <= u <= 1 to within 1e-6 of itself."""
-    # Exponent and mantissa split so that the mantissa lies in [√½, √2). Numba widens sums and
-    # shifts of 32-bit integers; rounded back at once, they stay as narrow as the rest.
+    """Return sqrt(−2 ln u) for 2^-32 <= u <= 1, with a relative error below 1e-6."""
+    # Split u into an exponent and a mantissa in [√½, √2). Numba widens 32-bit sums and shifts to 64
+    # bits; casting back immediately keeps the whole computation in 32 bits.
     bits = np.float32(u).view(np.int32)
     k = np.int32(np.int32(bits - np.int32(0x3F3504F3)) >> np.int32(23))
     m = np.int32(bits - (k << np.int32(23))).view(np.float32)
@@ -139,7 +183,7 @@ def _radius(u):
 
 @inlined
 def _sin_cos(angle):
-    """sin and cos of an angle in [−π/2, π/2] to within 1.1e-6."""
+    """Return the sine and cosine of an angle in [−π/2, π/2], with an error below 1.1e-6."""
     q = angle * angle
     s = np.float32(-1.8488140e-4) * q + np.float32(8.3118998e-3)
     s = s * q - np.float32(1.6665554e-1)
@@ -153,13 +197,27 @@ def _sin_cos(angle):
 
 @inlined
 def set_normals(key, first, count, out):
-    """out[:count] = standard normal numbers `first` and on of stream `key`, in float32.
+    """Fill out[:count] with standard normal values from a stream.
 
-    `first` is a multiple of N_TOGETHER, and `out` holds `count` rounded up to a multiple of it.
-    Box and Muller's pairs, numbers i and i + 32 of every 64: of the 64 bits of a hash 31 make the
-    radius, so that no number is larger than 6.7, one its sign, and 32 an angle in [−π/2, π/2].
-    In single precision and by minimax polynomials, in forms that LLVM can vectorise: a normal
-    number that is wrong by its rounding is noise all the same.
+    Parameters
+    ----------
+    key : int64
+        The stream's key.
+    first : int
+        Position of the first value; a multiple of `N_TOGETHER`.
+    count : int
+        Number of values.
+    out : numpy.ndarray
+        float32, with at least `count` elements rounded up to a multiple of `N_TOGETHER`.
+
+    Notes
+    -----
+    Elements i and i + 32 of each block of 64 are a Box-Muller pair from one 64-bit hash: 31 bits
+    give
+    the radius, so no value exceeds 6.7, one bit its sign, and 32 bits an angle in [−π/2, π/2]. The
+    functions are single-precision minimax polynomials that LLVM can vectorize; their rounding error
+    is
+    irrelevant for noise.
     """
     half = N_TOGETHER // 2
     state = np.uint64(key) + np.uint64(first // 2) * _GOLDEN
@@ -169,7 +227,7 @@ def set_normals(key, first, count, out):
             z = _scramble(state)
             out[i] = np.int32(z).view(np.float32)
             out[i + half] = np.int32(z >> np.uint64(32)).view(np.float32)
-    # A loop of its own: numbers read right after they were stored cost half as much again.
+    # A separate loop, because reading values right after storing them was 50% slower.
     for start in range(0, count, N_TOGETHER):
         for i in range(start, start + half):
             angle = np.float32(out[i]).view(np.int32)

@@ -1,4 +1,4 @@
-"""Which of many numbers are the largest in size."""
+"""Selection of the k values of largest magnitude, for top-k compression."""
 
 from __future__ import annotations
 
@@ -7,22 +7,25 @@ import numpy as np
 from asgrad.kernels.decorators import noinline
 
 N_BINS = (1 << 11) + 1
-"""The last is for numbers that are in none."""
+"""Size of the histogram. The last bin counts values outside the current range."""
 MAGNITUDE_MASK = 2**63 - 1
-"""All bits of a float64 but its sign: as an integer never negative, and rising with it to NaN."""
+"""Clears the sign bit of a float64. The result, as an integer, is ordered by magnitude, NaN last.
+"""
 
 
 @noinline
 def threshold(bits, count, k, bins):
-    """Return (t, m): the k largest of `count` >= k are those above t, and m of those that are t.
+    """Return (t, m): the k largest magnitudes are all those above t, plus m of those equal to t.
 
-    `bits` are those of float64 numbers. By the bin that the k-th largest falls into, of some 2^11
-    from the least to the largest; then by finer ones within that bin. `bins` has N_BINS.
+    `bits` is an int64 view of `count` >= k float64 values, and `bins` a scratch buffer of size
+    N_BINS.
+    The search builds a histogram of about 2^11 bins, then refines the bin with the k-th largest
+    value.
     """
-    low, high, left = np.int64(MAGNITUDE_MASK), np.int64(0), k
+    low, high, remaining = np.int64(MAGNITUDE_MASK), np.int64(0), k
     for i in range(count):
-        size = bits[i] & MAGNITUDE_MASK
-        low, high = min(low, size), max(high, size)
+        magnitude = bits[i] & MAGNITUDE_MASK
+        low, high = min(low, magnitude), max(high, magnitude)
     while True:
         shift = 0
         while (high - low) >> shift >= N_BINS - 1:
@@ -31,15 +34,16 @@ def threshold(bits, count, k, bins):
         for i in range(b + 2):
             bins[i] = 0
         for i in range(count):
-            size = bits[i] & MAGNITUDE_MASK
-            bins[(size - low) >> shift if low <= size <= high else b + 1] += 1
-        while bins[b] < left:
-            left -= bins[b]
+            magnitude = bits[i] & MAGNITUDE_MASK
+            bins[(magnitude - low) >> shift if low <= magnitude <= high else b + 1] += 1
+        while bins[b] < remaining:
+            remaining -= bins[b]
             b -= 1
         low += b << shift
-        if bins[b] == left:
+        if bins[b] == remaining:
             return low - 1, 0
         if shift == 0:
-            return low, left
-        if high - low >> shift > 0:  # else the bin ends beyond all numbers, and may beyond int64
+            return low, remaining
+        # otherwise the bin ends above all values, and may overflow int64
+        if high - low >> shift > 0:
             high = low + (1 << shift) - 1

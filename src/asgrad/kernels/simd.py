@@ -1,10 +1,10 @@
-"""Eight numbers at once, in compiled code, for sums that stay in registers along a run of numbers.
+"""SIMD vectors of eight floats for compiled code, which keep running sums in registers.
 
-LLVM makes such instructions of a loop over lanes by itself, but at every entry of a row it asks
-again whether arrays overlap, and puts the sums back to memory. The bits are those of the plain
-loop: each lane has its own sum, in the same order.
+LLVM can vectorize a loop over lanes by itself, but then repeats its aliasing checks and writes the
+sums back to memory for every element of a row. Results here are bit-identical to the plain loop,
+because each lane has its own sum, accumulated in the same order.
 
-Whatever takes eights takes single numbers too, so that a loop can be written once for both.
+The arithmetic functions also accept scalars, so one loop body serves both cases.
 """
 
 from __future__ import annotations
@@ -18,51 +18,48 @@ from numba.extending import intrinsic, models, register_model
 SIMD_WIDTH = 8
 
 
-class _Eight(types.Type):  # type: ignore[misc]
-    """Eight floats of one type."""
+class _SimdVector(types.Type):  # type: ignore[misc]
+    """Numba type of a SIMD vector of eight floats."""
 
     def __init__(self, dtype):
         self.dtype = dtype
-        super().__init__(name=f"Eight({dtype})")
+        super().__init__(name=f"SimdVector({dtype})")
 
 
-@register_model(_Eight)
-class _Model(models.PrimitiveModel):  # type: ignore[misc]
-    """A vector of LLVM's."""
+@register_model(_SimdVector)
+class _SimdVectorModel(models.PrimitiveModel):  # type: ignore[misc]
+    """Represents the type as an LLVM vector."""
 
     def __init__(self, manager, kind):
-        one = manager.lookup(kind.dtype).get_value_type()
-        super().__init__(manager, kind, ir.VectorType(one, SIMD_WIDTH))
+        element = manager.lookup(kind.dtype).get_value_type()
+        super().__init__(manager, kind, ir.VectorType(element, SIMD_WIDTH))
 
 
-def _place(context, builder, signature, args, like):
-    """Return where numbers of a flat array begin, as of type `like`, and how they are aligned."""
-    kind, at = signature.args[0], args[1]
+def _element_pointer(context, builder, signature, args, like):
+    """Return a pointer of type `like` to array[index], and its alignment in bytes."""
+    kind, index = signature.args[0], args[1]
     begin = context.make_array(kind)(context, builder, args[0]).data
-    place = builder.bitcast(builder.gep(begin, [at]), like.as_pointer())
-    return place, kind.dtype.bitwidth // 8
+    pointer = builder.bitcast(builder.gep(begin, [index]), like.as_pointer())
+    return pointer, kind.dtype.bitwidth // 8
 
 
-def _everywhere(builder, number, like):
-    """Return a number eight times where `like` is eight; else as it is."""
+def _broadcast(builder, number, like):
+    """Broadcast a scalar to the vector type `like`; a value of that type is returned unchanged."""
     if number.type == like:
         return number
-    free, place = ir.Constant(like, ir.Undefined), ir.IntType(32)
-    first = builder.insert_element(free, number, place(0))
-    zeros = ir.Constant(ir.VectorType(place, SIMD_WIDTH), [0] * SIMD_WIDTH)
-    return builder.shuffle_vector(first, free, zeros)
+    undefined, int32 = ir.Constant(like, ir.Undefined), ir.IntType(32)
+    first = builder.insert_element(undefined, number, int32(0))
+    zeros = ir.Constant(ir.VectorType(int32, SIMD_WIDTH), [0] * SIMD_WIDTH)
+    return builder.shuffle_vector(first, undefined, zeros)
 
 
 def _elementwise(operation: Callable, *args: types.Type) -> tuple[types.Type, Callable]:
-    """Return the type of `operation` of eights or of numbers, and what emits it.
-
-    Numbers among eights stand for eight of them.
-    """
-    kind = next((one for one in args if isinstance(one, _Eight)), args[0])
+    """Return the signature and code generator of an elementwise operation, broadcasting scalars."""
+    kind = next((arg for arg in args if isinstance(arg, _SimdVector)), args[0])
 
     def emit(context, builder, signature, values):
         like = context.get_value_type(kind)
-        return operation(builder, *(_everywhere(builder, one, like) for one in values))
+        return operation(builder, *(_broadcast(builder, arg, like) for arg in values))
 
     return kind(*args), emit
 
@@ -101,16 +98,16 @@ def select_greater(typing, one, other, then, otherwise):
 
 
 @intrinsic
-def plus_product(typing, sums, factor, eight):
-    """Return sums + factor · eight, rounded twice, as of a plain loop."""
+def plus_product(typing, sums, factor, vector):
+    """Return sums + factor · vector with two roundings, as in a plain loop."""
     return _elementwise(
-        lambda builder, a, b, c: builder.fadd(a, builder.fmul(b, c)), sums, factor, eight
+        lambda builder, a, b, c: builder.fadd(a, builder.fmul(b, c)), sums, factor, vector
     )
 
 
 @intrinsic
 def multiply_add(typing, a, b, c):
-    """Return a · b + c, rounded once: to the same bits on every processor."""
+    """Return the fused a · b + c, which is rounded once and identical on every processor."""
 
     def operation(builder, *numbers):
         kind = numbers[0].type
@@ -123,7 +120,7 @@ def multiply_add(typing, a, b, c):
 
 @intrinsic
 def maximum(typing, one, other):
-    """Return `other` where it is the larger one, else `one`: as Python's max does."""
+    """Return `other` where it is greater than `one`, else `one`, like Python's max."""
     return _elementwise(
         lambda builder, a, b: builder.select(builder.fcmp_ordered(">", b, a), b, a), one, other
     )
@@ -131,7 +128,7 @@ def maximum(typing, one, other):
 
 @intrinsic
 def count_at_least(typing, count, one, other):
-    """Return `count`, and one more where one >= other."""
+    """Return count + 1 where one >= other, else `count`."""
 
     def operation(builder, count, one, other):
         reached = builder.uitofp(builder.fcmp_ordered(">=", one, other), count.type)
@@ -141,94 +138,94 @@ def count_at_least(typing, count, one, other):
 
 
 @intrinsic
-def keep_last(typing, eight, count):
-    """Return an eight whose last `count` numbers are kept; the others are 0."""
+def keep_last(typing, vector, count):
+    """Return `vector` with all but its last `count` elements set to zero."""
 
     def emit(context, builder, signature, args):
         kind = ir.VectorType(ir.IntType(64), SIMD_WIDTH)
         left = ir.Constant(kind, list(range(SIMD_WIDTH, 0, -1)))
-        kept = builder.icmp_signed("<=", left, _everywhere(builder, args[1], kind))
-        return builder.select(kept, args[0], ir.Constant(args[0].type, [0.0] * SIMD_WIDTH))
+        mask = builder.icmp_signed("<=", left, _broadcast(builder, args[1], kind))
+        return builder.select(mask, args[0], ir.Constant(args[0].type, [0.0] * SIMD_WIDTH))
 
-    return eight(eight, types.int64), emit
+    return vector(vector, types.int64), emit
 
 
 @intrinsic
 def power_of_two(typing, shifted):
-    """Return 2^k of the whole number k = shifted − 1.5 · 2^52, with −1022 <= k <= 1023."""
+    """Return 2^k for the integer k = shifted − 1.5 · 2^52, with −1022 <= k <= 1023."""
 
     def operation(builder, shifted):
         number = ir.IntType(64)
-        is_one = shifted.type == ir.DoubleType()
-        kind = number if is_one else ir.VectorType(number, SIMD_WIDTH)
-        bias, place = (ir.Constant(kind, n if is_one else [n] * SIMD_WIDTH) for n in (1023, 52))
+        is_scalar = shifted.type == ir.DoubleType()
+        kind = number if is_scalar else ir.VectorType(number, SIMD_WIDTH)
+        bias, shift = (ir.Constant(kind, n if is_scalar else [n] * SIMD_WIDTH) for n in (1023, 52))
         exponent = builder.add(builder.bitcast(shifted, kind), bias)
-        return builder.bitcast(builder.shl(exponent, place), shifted.type)
+        return builder.bitcast(builder.shl(exponent, shift), shifted.type)
 
     return _elementwise(operation, shifted)
 
 
 @intrinsic
-def to_float64(typing, eight):
-    """Return the same as float64."""
-    kind = _Eight(types.float64) if isinstance(eight, _Eight) else types.float64
+def to_float64(typing, value):
+    """Convert a vector or scalar to float64."""
+    kind = _SimdVector(types.float64) if isinstance(value, _SimdVector) else types.float64
 
     def emit(context, builder, signature, args):
         wide = context.get_value_type(kind)
         return args[0] if args[0].type == wide else builder.fpext(args[0], wide)
 
-    return kind(eight), emit
+    return kind(value), emit
 
 
 @intrinsic
-def round_like(typing, eight, like):
-    """Return float64 numbers in the precision of `like`, which are as many."""
+def round_like(typing, value, like):
+    """Round a float64 vector or scalar to the precision of `like`, which has the same width."""
 
     def emit(context, builder, signature, args):
         return args[0] if args[0].type == args[1].type else builder.fptrunc(args[0], args[1].type)
 
-    return like(eight, like), emit
+    return like(value, like), emit
 
 
 @intrinsic
 def zero_vector(typing, array):
-    """Return eight zeros, of the type of an array."""
+    """Return a vector of zeros with the dtype of `array`."""
 
     def emit(context, builder, signature, args):
         return ir.Constant(context.get_value_type(signature.return_type), [0.0] * SIMD_WIDTH)
 
-    return _Eight(array.dtype)(array), emit
+    return _SimdVector(array.dtype)(array), emit
 
 
 @intrinsic
 def load(typing, array, index, like=None):
-    """Return array[index], ..., array[index + 7]; the first, if `like` is a number.
+    """Return the vector array[index : index + 8], or array[index] if `like` is a scalar.
 
-    Of an array without gaps, as if it were flat; 0 <= index is not checked.
+    The array must be contiguous and is indexed as if flat. Bounds are not checked.
     """
-    is_one = like is not None and not isinstance(like, _Eight)
-    kind = array.dtype if is_one else _Eight(array.dtype)
+    is_scalar = like is not None and not isinstance(like, _SimdVector)
+    kind = array.dtype if is_scalar else _SimdVector(array.dtype)
 
     def emit(context, builder, signature, args):
         like = context.get_value_type(kind)
-        place, alignment = _place(context, builder, signature, args, like)
-        found = builder.load(place)
-        found.align = alignment
-        return found
+        pointer, alignment = _element_pointer(context, builder, signature, args, like)
+        value = builder.load(pointer)
+        value.align = alignment
+        return value
 
     return kind(array, types.int64, like or types.Omitted(None)), emit
 
 
 @intrinsic
-def store(typing, array, index, eight):
-    """Write eight numbers to array[index], ..., array[index + 7], or one to the first; rounded."""
-    kind = _Eight(array.dtype) if isinstance(eight, _Eight) else array.dtype
+def store(typing, array, index, value):
+    """Write a vector or scalar at the flat position `index`, rounded to the array's dtype."""
+    kind = _SimdVector(array.dtype) if isinstance(value, _SimdVector) else array.dtype
 
     def emit(context, builder, signature, args):
         like = context.get_value_type(kind)
-        found = args[2] if args[2].type == like else builder.fptrunc(args[2], like)
-        place, alignment = _place(context, builder, signature, args, like)
-        builder.store(found, place).align = alignment
+        converted = args[2] if args[2].type == like else builder.fptrunc(args[2], like)
+        pointer, alignment = _element_pointer(context, builder, signature, args, like)
+        builder.store(converted, pointer).align = alignment
         return context.get_dummy_value()
 
-    return types.none(array, types.int64, eight), emit
+    return types.none(array, types.int64, value), emit

@@ -1,8 +1,8 @@
-"""Named tuples that compiled code hands on by their address.
+"""Passing named tuples to compiled code by reference.
 
-Numba passes a tuple number by number, seven or more for each array: a ledger is 260 arguments, to
-every helper. To write all these down, and to optimise them away again, is much of what compiling
-takes; and where a call remains it takes longer than what is called.
+Numba passes a tuple field by field, with seven or more values per array, so the server state would
+add 260 arguments to every helper. Emitting them and optimizing them away takes much of the compile
+time, and a call that is not inlined would cost more than its body.
 """
 
 from __future__ import annotations
@@ -23,36 +23,36 @@ from numba.extending import (
 
 
 class StructRef(types.Type):  # type: ignore[misc]
-    """The type of a parameter that takes a named tuple of type `whole`, and reads fields by name.
+    """Numba type of a parameter that takes a named tuple by reference; fields are read by name.
 
-    Python calls such a kernel by its `entry_point`. A field that is a named tuple with arrays is a
-    reference in turn.
+    Python must call such a kernel through `entry_point`. A field that is itself a named tuple with
+    arrays is also a reference.
     """
 
-    def __init__(self, whole: Any):
-        self.whole = whole
-        super().__init__(name=f"&{whole}")
+    def __init__(self, tuple_type: Any):
+        self.tuple_type = tuple_type
+        super().__init__(name=f"&{tuple_type}")
 
     @property
     def key(self) -> Any:
-        """What tells it from other types."""
-        return self.whole
+        """The value that identifies this type in comparisons."""
+        return self.tuple_type
 
     @property
     def mangling_args(self) -> tuple[str, tuple]:
-        """What stands for it in the names of functions, which our compiler tells apart anyway."""
-        return self.whole.instance_class.__name__, ()
+        """A short form for symbol names; `KernelCompiler` already makes those unique."""
+        return self.tuple_type.instance_class.__name__, ()
 
     def field(self, name: str) -> Any:
         """Return the type of a field."""
-        kind = self.whole[self.whole.fields.index(name)]
+        kind = self.tuple_type[self.tuple_type.fields.index(name)]
         is_tuple = isinstance(kind, types.BaseNamedTuple)
-        has_arrays = is_tuple and any(isinstance(each, types.Array) for each in kind)
+        has_arrays = is_tuple and any(isinstance(member, types.Array) for member in kind)
         return StructRef(kind) if has_arrays else kind
 
 
 def struct_ref_type(example: tuple) -> StructRef:
-    """Return the type of a parameter that takes named tuples like this one."""
+    """Return the reference type for named tuples with the same field types as `example`."""
     return StructRef(typeof(example))
 
 
@@ -60,98 +60,107 @@ register_model(StructRef)(models.OpaqueModel)
 
 
 @infer_getattr
-class _Fields(AttributeTemplate):  # type: ignore[misc]
-    """Tells Numba which fields there are."""
+class _FieldTyping(AttributeTemplate):  # type: ignore[misc]
+    """Type inference for the fields of a `StructRef`."""
 
     key = StructRef
 
     def generic_resolve(self, kind: StructRef, name: str) -> Any:
-        """Return the type of a field; None if there is no such."""
-        return kind.field(name) if name in kind.whole.fields else None
+        """Return the type of a field, or None if it does not exist."""
+        return kind.field(name) if name in kind.tuple_type.fields else None
 
 
 class LayoutCache:
-    """Stands for a tuple that is given to kernels again and again, and is laid out once.
+    """Caches the native layout of a tuple that is passed to kernels repeatedly.
 
-    That takes a microsecond for every ten arrays, and several times as long after a gradient has
-    had the caches.
+    Building the layout takes a microsecond per ten arrays, and several times longer after a
+    gradient
+    computation has evicted the CPU caches.
     """
 
     def __init__(self) -> None:
         self._pair: list[Any] = [None, None]
 
-    def __call__(self, whole: tuple) -> list[Any]:
-        """Return what a kernel takes in the place of a tuple: it, and room for its layout."""
-        if self._pair[0] is not whole:
-            self._pair = [whole, None]
+    def __call__(self, fields: tuple) -> list[Any]:
+        """Return the kernel argument for a tuple: a list of the tuple and a slot for its layout."""
+        if self._pair[0] is not fields:
+            self._pair = [fields, None]
         return self._pair
 
 
 @unbox(StructRef)
-def _address(kind, given, c):
-    """Lay a tuple out in a bytes object, which lasts as long as the call, or the `LayoutCache`.
+def _unbox_struct(kind, argument, c):
+    """Unbox a tuple into a bytes object that lives as long as the call or the `LayoutCache`.
 
-    Not on the stack: LLVM is told that fields never change, so it must not see them being written.
+    The stack cannot be used: LLVM is told that the fields are invariant, so it must not see the
+    writes.
     """
     builder, api, first, second = c.builder, c.pyapi, cgutils.intp_t(0), cgutils.intp_t(1)
-    is_pair = builder.icmp_unsigned("==", api.get_type(given), api.get_c_object("PyList_Type"))
-    whole = cgutils.alloca_once_value(builder, given)
-    kept = cgutils.alloca_once_value(builder, api.borrow_none())
+    is_pair = builder.icmp_unsigned("==", api.get_type(argument), api.get_c_object("PyList_Type"))
+    source = cgutils.alloca_once_value(builder, argument)
+    layout = cgutils.alloca_once_value(builder, api.borrow_none())
     with builder.if_then(is_pair):
-        builder.store(api.list_getitem(given, first), whole)
-        builder.store(api.list_getitem(given, second), kept)
-    is_new = builder.icmp_unsigned("==", builder.load(kept), api.borrow_none())
+        builder.store(api.list_getitem(argument, first), source)
+        builder.store(api.list_getitem(argument, second), layout)
+    is_new = builder.icmp_unsigned("==", builder.load(layout), api.borrow_none())
     with builder.if_else(is_new) as (then, otherwise):
         with then:
-            made = _laid_out(kind, builder.load(whole), c)
-            builder.store(made, kept)
-            with builder.if_then(builder.and_(is_pair, cgutils.is_not_null(builder, made))):
-                api.incref(made)
-                api.list_setitem(given, second, made)
+            created = _build_layout(kind, builder.load(source), c)
+            builder.store(created, layout)
+            with builder.if_then(builder.and_(is_pair, cgutils.is_not_null(builder, created))):
+                api.incref(created)
+                api.list_setitem(argument, second, created)
         with otherwise:
-            api.incref(builder.load(kept))
-    found, address = builder.load(kept), cgutils.alloca_once(builder, cgutils.voidptr_t)
-    failed = cgutils.is_null(builder, found)
+            api.incref(builder.load(layout))
+    buffer, address = builder.load(layout), cgutils.alloca_once(builder, cgutils.voidptr_t)
+    failed = cgutils.is_null(builder, buffer)
     with builder.if_then(builder.not_(failed)):
-        builder.store(api.bytes_as_string(found), address)
-    return NativeValue(builder.load(address), failed, cleanup=lambda: api.decref(found))
+        builder.store(api.bytes_as_string(buffer), address)
+    return NativeValue(builder.load(address), failed, cleanup=lambda: api.decref(buffer))
 
 
-def _laid_out(kind, given, c):
-    """Return a new bytes object with the fields of a tuple; NULL if it is of another type."""
-    whole, made = c.unbox(kind.whole, given), cgutils.alloca_once(c.builder, c.pyapi.pyobj)
-    place = c.builder.bitcast(cgutils.alloca_once_value(c.builder, whole.value), cgutils.voidptr_t)
-    size = cgutils.intp_t(c.context.get_abi_sizeof(whole.value.type))
-    with c.builder.if_then(c.builder.not_(whole.is_error)):
-        c.builder.store(c.pyapi.bytes_from_string_and_size(place, size), made)
-    return c.builder.load(made)
+def _build_layout(kind, argument, c):
+    """Return a new bytes object with the tuple's fields, or NULL if its type is wrong."""
+    unboxed, result = (
+        c.unbox(kind.tuple_type, argument),
+        cgutils.alloca_once(c.builder, c.pyapi.pyobj),
+    )
+    pointer = c.builder.bitcast(
+        cgutils.alloca_once_value(c.builder, unboxed.value), cgutils.voidptr_t
+    )
+    size = cgutils.intp_t(c.context.get_abi_sizeof(unboxed.value.type))
+    with c.builder.if_then(c.builder.not_(unboxed.is_error)):
+        c.builder.store(c.pyapi.bytes_from_string_and_size(pointer, size), result)
+    return c.builder.load(result)
 
 
 @lower_getattr_generic(StructRef)
-def _read(context, builder, kind, address, name):
+def _read_field(context, builder, kind, address, name):
     """Read a field."""
-    number, field = kind.whole.fields.index(name), kind.field(name)
-    layout = context.get_value_type(kind.whole)
-    place = cgutils.gep_inbounds(builder, builder.bitcast(address, layout.as_pointer()), 0, number)
+    index, field = kind.tuple_type.fields.index(name), kind.field(name)
+    layout = context.get_value_type(kind.tuple_type)
+    pointer = cgutils.gep_inbounds(builder, builder.bitcast(address, layout.as_pointer()), 0, index)
     if isinstance(field, StructRef):
-        return builder.bitcast(place, cgutils.voidptr_t)
+        return builder.bitcast(pointer, cgutils.voidptr_t)
     if isinstance(field, types.Array) and field.layout == "C":
-        return _array_at(context, builder, field, place)
-    return _constant_at(builder, place)
+        return _load_array(context, builder, field, pointer)
+    return _load_invariant(builder, pointer)
 
 
-def _constant_at(builder, place, *path):
-    """Read what no write to an array can change: it need not be read again after one."""
-    found = builder.load(cgutils.gep_inbounds(builder, place, 0, *path) if path else place)
-    found.set_metadata("invariant.load", builder.module.add_metadata([]))
-    return found
+def _load_invariant(builder, pointer, *path):
+    """Emit an invariant load, which LLVM need not repeat after writes to arrays."""
+    value = builder.load(cgutils.gep_inbounds(builder, pointer, 0, *path) if path else pointer)
+    value.set_metadata("invariant.load", builder.module.add_metadata([]))
+    return value
 
 
-def _array_at(context, builder, kind, place):
-    """Read where a C array begins, and its shape; all else of it follows from these."""
+def _load_array(context, builder, kind, pointer):
+    """Load a C-contiguous array from its data pointer and shape; the other fields are derived."""
     model = context.data_model_manager[kind]
-    at = model.get_field_position
-    shape = [_constant_at(builder, place, at("shape"), axis) for axis in range(kind.ndim)]
+    position = model.get_field_position
+    shape = [
+        _load_invariant(builder, pointer, position("shape"), axis) for axis in range(kind.ndim)
+    ]
     itemsize = cgutils.intp_t(context.get_abi_sizeof(context.get_data_type(kind.dtype)))
     strides, size = [itemsize], shape[-1]
     for length in reversed(shape[:-1]):
@@ -160,11 +169,11 @@ def _array_at(context, builder, kind, place):
     parts = {
         "nitems": size,
         "itemsize": itemsize,
-        "data": _constant_at(builder, place, at("data")),
+        "data": _load_invariant(builder, pointer, position("data")),
         "shape": cgutils.pack_array(builder, shape),
         "strides": cgutils.pack_array(builder, strides),
     }
     array = model.get_value_type()(None)
     for name, part in parts.items():
-        array = builder.insert_value(array, part, at(name))
+        array = builder.insert_value(array, part, position(name))
     return array

@@ -1,4 +1,9 @@
-"""When moments are one: comparing times, and adding them up without letting rounding grow."""
+"""Comparison of timestamps with a tolerance for ties, and compensated summation of durations.
+
+The rounding error of each start + duration is accumulated per worker and added back once it reaches
+2^-46 of the time. Sums that are mathematically equal therefore stay tied in runs of any length and
+in any unit of time. Whole seconds up to 2^43 are exact.
+"""
 
 from __future__ import annotations
 
@@ -6,46 +11,48 @@ import numpy as np
 
 from asgrad.kernels.decorators import inlined
 
-# Moments at most this far apart are one; counted in steps between neighbouring numbers, of which
-# 2^52 make a moment twice as late. Sums of the same times in another order, or in other units, come
-# out less than half as far apart (`due_correction`); random times hardly ever come as near.
+# Timestamps at most this many ULPs (steps between adjacent float64 values) apart are tied, which is
+# 2^-44 to 2^-43 of the time. Summing the same durations in another order or unit differs by less
+# than half of this (see `due_correction`), and random times are almost never this close.
 TIE_ULPS = 512
-_KEPT = 2.0**-46  # the share of a moment that its remainder may be: at most 128 such steps
+_MAX_RELATIVE_ERROR = (
+    2.0**-46
+)  # largest uncorrected error relative to the timestamp: at most 128 ULPs
 
 
 @inlined
 def to_ordinal(time):
-    """Return the place of `time` >= 0 among all float64 numbers, an int64, in the same order."""
+    """Return the rank of `time` >= 0 among all float64 values, as an int64."""
     return np.float64(time).view(np.int64)
 
 
 @inlined
-def from_ordinal(place):
-    """Return the float64 number at a place."""
-    return np.int64(place).view(np.float64)
+def from_ordinal(ordinal):
+    """Return the float64 with the given rank; the inverse of `to_ordinal`."""
+    return np.int64(ordinal).view(np.float64)
 
 
 @inlined
-def is_later(time, moment):
-    """Say whether `time` comes after `moment`, by more than what rounding can do."""
-    return to_ordinal(time) > to_ordinal(moment) + TIE_ULPS
+def is_later(time, reference):
+    """Return True if `time` is later than `reference` by more than the tie tolerance."""
+    return to_ordinal(time) > to_ordinal(reference) + TIE_ULPS
 
 
 def latest_tied(times: np.ndarray) -> np.ndarray:
-    """Return for each time >= 0 the latest number that is not later, in the sense of `is_later`."""
-    places: np.ndarray = np.ascontiguousarray(times, np.float64).view(np.int64) + TIE_ULPS
-    return places.view(np.float64)
+    """Return, for each time >= 0, the largest float64 that is still tied with it."""
+    ordinals: np.ndarray = np.ascontiguousarray(times, np.float64).view(np.int64) + TIE_ULPS
+    return ordinals.view(np.float64)
 
 
 @inlined
-def due_correction(moment, remainder):
-    """Return what of a remainder counts by now, and is to be added to the times that follow."""
-    return remainder if abs(remainder) > _KEPT * moment else 0.0
+def due_correction(timestamp, remainder):
+    """Return the accumulated rounding error if it is large enough to add back, else 0."""
+    return remainder if abs(remainder) > _MAX_RELATIVE_ERROR * timestamp else 0.0
 
 
 @inlined
-def rounding_error(moment, duration):
-    """Return what rounding takes from moment + duration, exactly (Knuth's sum without error)."""
-    total = moment + duration
-    added = total - moment
-    return (moment - (total - added)) + (duration - added)
+def rounding_error(timestamp, duration):
+    """Return the exact rounding error of timestamp + duration (Knuth's two-sum)."""
+    total = timestamp + duration
+    added = total - timestamp
+    return (timestamp - (total - added)) + (duration - added)

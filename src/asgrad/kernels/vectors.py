@@ -1,4 +1,7 @@
-"""Loops over vectors and lanes that many kernels share, and what LLVM offers beyond Numba."""
+"""Vector operations and LLVM intrinsics shared by many kernels.
+
+Most arrays have shape (dim, lanes), where each lane is one of several models updated side by side.
+"""
 
 from __future__ import annotations
 
@@ -14,27 +17,28 @@ from numba.core import cgutils
 from numba.core.errors import TypingError
 from numba.extending import intrinsic, overload
 
-from asgrad.kernels.decorators import noinline, compiled, inlined
+from asgrad.kernels.decorators import compiled, inlined, noinline
 from asgrad.kernels.simd import (
     SIMD_WIDTH,
-    maximum,
     load,
+    maximum,
     minus,
     multiply_add,
-    zero_vector,
     plus,
     plus_product,
     power_of_two,
     store,
     times,
     to_float64,
+    zero_vector,
 )
 
 
 def aligned_zeros(shape: int | tuple[int, ...], dtype: Any) -> np.ndarray:
-    """Return zeros that begin with a cache line; like np.zeros, they take memory once written to.
+    """Return a zero array aligned to a cache line. Like np.zeros, it uses memory only once written.
 
-    What fills a line, such as a job's slot or a worker's record, would cost two misses astride two.
+    An unaligned 64-byte record, such as a job slot, would straddle two lines and cost two cache
+    misses.
     """
     line, size = 64, math.prod(np.atleast_1d(shape).tolist()) * np.dtype(dtype).itemsize
     raw = np.zeros(size + line, np.uint8)
@@ -43,41 +47,43 @@ def aligned_zeros(shape: int | tuple[int, ...], dtype: Any) -> np.ndarray:
 
 
 def squared_norm(x: np.ndarray) -> float:
-    """Return ‖x‖², added up in float64; infinity where that overflows.
+    """Return ‖x‖², accumulated in float64; infinity on overflow.
 
-    Not by BLAS, whose threads would then spin for a tenth of a second on the workers' processors.
+    BLAS is avoided because its threads spin for 0.1 s after a call, which cost two workers on two
+    cores
+    a quarter of their speed.
     """
     with np.errstate(over="ignore"):
         return float(np.einsum("i,i", x.ravel(), x.ravel(), dtype=np.float64))
 
 
 def prefetch(array: np.ndarray, index: int) -> None:
-    """Ask for the cache line where array[index] begins, without waiting; nothing in plain Python.
+    """Prefetch the cache line of array[index]. Does nothing in plain Python.
 
-    `index` must be >= 0 and may lie outside of the array.
+    `index` must be >= 0 and may be out of bounds.
     """
 
 
 def prefetch_once(array: np.ndarray, begin: int, end: int) -> None:
-    """Ask likewise for array[begin:end], with end > begin, which is then read once.
+    """Prefetch array[begin:end], with end > begin, for a single read.
 
-    Its lines do not drive others out of the larger caches.
+    The prefetch is non-temporal, so it does not evict other data from the larger caches.
     """
 
 
 def _line_prefetch(locality: int) -> Callable:
-    """Return LLVM's prefetch of array[index], for reading; locality 3: into all caches, 0: once."""
+    """Return a prefetch intrinsic; `locality` is 3 for all caches and 0 for non-temporal."""
 
     @intrinsic
     def prefetch_line(typing, array, index):
         def emit(context, builder, signature, args):
             view = context.make_array(array)(context, builder, args[0])
-            place = cgutils.get_item_pointer(context, builder, array, view, args[1:])
+            address = cgutils.get_item_pointer(context, builder, array, view, args[1:])
             pointer, number = cgutils.voidptr_t, cgutils.int32_t
             kind = ir.FunctionType(ir.VoidType(), [pointer, number, number, number])
             function = builder.module.declare_intrinsic("llvm.prefetch", [pointer], kind)
             read, data = number(0), number(1)
-            where = builder.bitcast(place, pointer)
+            where = builder.bitcast(address, pointer)
             builder.call(function, [where, read, number(locality), data])
             return context.get_dummy_value()
 
@@ -86,31 +92,31 @@ def _line_prefetch(locality: int) -> Callable:
     return prefetch_line
 
 
-_ask_for_line, _ask_for_line_once = _line_prefetch(3), _line_prefetch(0)
+_prefetch_line, _prefetch_line_once = _line_prefetch(3), _line_prefetch(0)
 
 
 @overload(prefetch)
 def _prefetch(array, index):
-    """Give compiled code the instruction."""
-    return lambda array, index: _ask_for_line(array, index)
+    """Implement `prefetch` for compiled code."""
+    return lambda array, index: _prefetch_line(array, index)
 
 
 @overload(prefetch_once)
 def _prefetch_once(array, begin, end):
-    """Give compiled code the instructions, one a line."""
+    """Implement `prefetch_once` for compiled code, with one instruction per cache line."""
     line = 64 // np.dtype(array.dtype.name).itemsize
 
-    def ask(array, begin, end):
+    def prefetch_range(array, begin, end):
         for i in range(begin, end, line):
-            _ask_for_line_once(array, i)
-        _ask_for_line_once(array, end - 1)
+            _prefetch_line_once(array, i)
+        _prefetch_line_once(array, end - 1)
 
-    return ask
+    return prefetch_range
 
 
 @intrinsic
 def first_marked(typing, marks):
-    """Return which of eight bytes, of an int64 that is not 0, is the first in memory to be 1."""
+    """Return the position in memory of the first nonzero byte of the nonzero int64 `marks`."""
 
     def emit(context, builder, signature, args):
         count = builder.cttz if sys.byteorder == "little" else builder.ctlz
@@ -121,33 +127,34 @@ def first_marked(typing, marks):
 
 @intrinsic
 def flattened(typing, array):
-    """Return a view of a C array as one run of numbers; for kernels, which count no references.
+    """Return a 1-D view of a C-contiguous array, in kernels without reference counting.
 
-    `reshape` calls a function that asks whether it can be done, which takes as long as 30 numbers.
+    `reshape` calls a runtime check that takes as long as processing 30 elements.
     """
     if array.layout != "C":
-        raise TypingError(f"flattened takes arrays without gaps, got {array}")
-    run = array.copy(ndim=1)
+        raise TypingError(f"flattened requires a C-contiguous array, got {array}")
+    flat_type = array.copy(ndim=1)
 
     def emit(context, builder, signature, args):
         view = context.make_array(array)(context, builder, args[0])
-        found = context.make_array(run)(context, builder)
+        flat = context.make_array(flat_type)(context, builder)
         context.populate_array(
-            found, data=view.data, shape=[view.nitems], strides=[view.itemsize],
+            flat, data=view.data, shape=[view.nitems], strides=[view.itemsize],
             itemsize=view.itemsize, meminfo=view.meminfo, parent=view.parent,
         )  # fmt: skip
-        return found._getvalue()
+        return flat._getvalue()
 
-    return run(array), emit
+    return flat_type(array), emit
 
 
 @inlined
 def exp_nonpositive(x):
-    """Return exp(x) for x <= 0 to within 4e-16 relative, in a form that LLVM can vectorise.
+    """Return exp(x) for a scalar or SIMD vector x <= 0, with a relative error below 4e-16.
 
-    Of a number, or of eight. Cody-Waite reduction to |r| <= ln(2)/2 and the Taylor polynomial of
-    degree 12; the power of two is built in the exponent bits. Below -708 the result is exp(-708)
-    (about 3e-308), NaN stays NaN.
+    Uses Cody-Waite reduction to |r| <= ln(2)/2 and the Taylor polynomial of degree 12, and builds
+    the
+    power of two in the exponent bits, so LLVM can vectorize it. Below -708 the result is exp(-708),
+    about 3e-308. NaN stays NaN.
     """
     x = maximum(to_float64(x), -708.0)
     # 1.5 * 2**52: rounds to an integer
@@ -171,7 +178,7 @@ def exp_nonpositive(x):
 
 @inlined
 def _is_uniform(scale):
-    """Say whether all lanes have the same scale."""
+    """Return True if all lanes have the same scale."""
     same = True
     for lane in range(1, scale.size):
         same = same and scale[lane] == scale[0]
@@ -181,7 +188,7 @@ def _is_uniform(scale):
 @noinline
 def add_scaled(out, scale, v):
     """out[:, lane] += scale[lane] * v[:, lane], in place."""
-    if _is_uniform(scale):  # one contiguous run, which LLVM vectorises
+    if _is_uniform(scale):  # one contiguous loop, which LLVM vectorizes
         flat_out, flat_v = flattened(out), flattened(v)
         for i in range(flat_v.size):
             flat_out[i] += scale[0] * flat_v[i]
@@ -213,12 +220,12 @@ def set_zero(out):
 
 
 @noinline
-def repeat(out, few):
-    """Fill `out`, which is no shorter, with the same few numbers over and over."""
-    for i in range(few.size):
-        out[i] = few[i]
-    done = few.size
-    while done < out.size:  # twice as many each time, in one run
+def repeat(out, pattern):
+    """Fill `out` with repetitions of `pattern`, which must not be longer than `out`."""
+    for i in range(pattern.size):
+        out[i] = pattern[i]
+    done = pattern.size
+    while done < out.size:  # double the filled prefix with one contiguous copy
         rest = out[done : 2 * done]
         for i in range(rest.size):
             rest[i] = out[i]
@@ -226,45 +233,45 @@ def repeat(out, few):
 
 
 def new_norm_buffer(n_lanes: int) -> np.ndarray:
-    """Return the working space of `squared_norms`: so many sums, none of which waits for another."""
+    """Return the `sums` buffer for `squared_norms`, which holds independent partial sums."""
     return np.zeros(SIMD_WIDTH if n_lanes in (1, 2, 4, SIMD_WIDTH) else 2 * SIMD_WIDTH * n_lanes)
 
 
 @noinline
 def squared_distances(x, y, sums):
-    """sums[lane] = ‖x − y‖² of every lane, in float64 whatever the blocks are."""
+    """Set sums[lane] = ‖x − y‖² for every lane, accumulating in float64 for any input dtype."""
     _add_squares(flattened(x), flattened(y), x.size // x.shape[0], sums)
 
 
 @noinline
 def squared_norms(x, sums):
-    """sums[lane] = ‖x‖² of every lane, likewise."""
+    """Set sums[lane] = ‖x‖² for every lane, accumulating in float64 for any input dtype."""
     _add_squares(flattened(x), None, x.size // x.shape[0], sums)
 
 
 @inlined
 def flat_squared_norm(flat, sums):
-    """sums[0] = ‖x‖² of a flat array, without a call: for a few dozen numbers."""
+    """Set sums[0] = ‖x‖² for a 1-D array. Inlined, for arrays of a few dozen elements."""
     _add_squares(flat, None, 1, sums)
 
 
 @inlined
 def _plus_square(sums, x, y, index):
-    """Return sums + (x[index] − y[index])², of flat arrays; where `y` is None, sums + x[index]².
+    """Return sums + (x[index] − y[index])² for 1-D arrays, or sums + x[index]² if `y` is None.
 
-    Of eight neighbours, or one number, as `sums` are float64; whatever the arrays are.
+    `sums` is a float64 scalar or SIMD vector, and determines how many elements are processed.
     """
-    apart = to_float64(load(x, index, sums))
+    difference = to_float64(load(x, index, sums))
     if y is not None:
-        apart = minus(apart, to_float64(load(y, index, sums)))
-    return plus_product(sums, apart, apart)
+        difference = minus(difference, to_float64(load(y, index, sums)))
+    return plus_product(sums, difference, difference)
 
 
 @inlined
 def _add_squares(x, y, n_lanes, sums):
-    """Add up squares apart, by their place modulo the size of `sums`, then those of each lane."""
+    """Accumulate squares in partial sums by index modulo ``sums.size``, then reduce per lane."""
     size, n_sums, done = x.size, sums.size, 0
-    if n_sums == SIMD_WIDTH:  # they stay in registers
+    if n_sums == SIMD_WIDTH:  # the partial sums fit in registers
         one = two = zero_vector(sums)
         while done + 2 * SIMD_WIDTH <= size:
             one = _plus_square(one, x, y, done)
@@ -285,7 +292,7 @@ def _add_squares(x, y, n_lanes, sums):
 
 @inlined
 def _add_rest(x, y, done, n_lanes, sums):
-    """Add the squares from `done` on, fewer than there are sums, and then up those of each lane."""
+    """Add the remaining squares from index `done` on, then reduce the partial sums per lane."""
     for i in range(x.size - done):
         sums[i] = _plus_square(sums[i], x, y, done + i)
     for lane in range(n_lanes):
@@ -298,8 +305,8 @@ def _add_rest(x, y, done, n_lanes, sums):
 
 @inlined
 def copy_columns(out, first, x):
-    """Copy `x` into the columns of `out` from `first` on."""
-    if x.shape[1] == out.shape[1]:  # one contiguous run, several numbers at a time
+    """Copy `x` into the columns of `out` that start at column `first`."""
+    if x.shape[1] == out.shape[1]:  # one contiguous, vectorized copy
         flat, target = flattened(x), flattened(out)
         for i in range(flat.size):
             target[i] = flat[i]
@@ -311,9 +318,9 @@ def copy_columns(out, first, x):
 
 @compiled([types.boolean(types.Array(kind, 2, "C")) for kind in (types.float64, types.float32)])
 def is_finite(values):
-    """Say whether no number is NaN or infinite; float of shape (dim, lanes)."""
+    """Return True if a float array of shape (dim, lanes) contains no NaN or infinity."""
     flat = flattened(values)
-    found = 0
+    nonfinite = 0
     for i in range(flat.size):
-        found |= flat[i] - flat[i] != 0
-    return found == 0
+        nonfinite |= flat[i] - flat[i] != 0
+    return nonfinite == 0

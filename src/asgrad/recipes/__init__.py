@@ -1,4 +1,4 @@
-"""A paper's algorithm as one thing: a method, a stepsize rule, and what happens to gradients."""
+"""Recipes: a method combined with a stepsize rule, gradient transforms and a server optimizer."""
 
 from asgrad._compat.names import deprecated_names
 from asgrad.recipes.base import AnyRecipe, Named, Part, Parts, Recipe, is_part

@@ -1,4 +1,9 @@
-"""A recipe: a method, and what else makes it a paper's algorithm, as one object."""
+"""The `Recipe` class, which combines a method with its parts in one frozen object.
+
+Part names are unique across all kinds, so the parts of METHOD+PART+… may come in any order. A
+recipe's label lists them in a fixed order and omits defaults. It identifies the recipe in results
+and parses back to an equal recipe.
+"""
 
 from __future__ import annotations
 
@@ -7,12 +12,12 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, NamedTuple, Self
 
-from asgrad._utils.registry import label
+from asgrad._utils.specs import label
 from asgrad.corrections import Correction
 from asgrad.encoders import Encoder
 from asgrad.encoders.base import Shapes
 from asgrad.encoders.chained import links_of
-from asgrad.errors import AsgradError, check_type, check_positive
+from asgrad.errors import AsgradError, check_positive, check_type
 from asgrad.kernels import HasKernel
 from asgrad.methods import AnyMethod
 from asgrad.optimizers import SGD, Optimizer
@@ -26,11 +31,11 @@ Part = Stepsize | Schedule | Work | Encoder | Correction | Optimizer
 
 
 class PartKind(NamedTuple):
-    """A kind of part; the package that its base is from exports the classes."""
+    """A kind of recipe part: its name in messages, its base class, and an example for errors."""
 
-    words: str
+    title: str
     base: type
-    remedy: str
+    example: str
 
 
 PART_KINDS = {
@@ -41,28 +46,28 @@ PART_KINDS = {
     "correction": PartKind("correction", Correction, "ag.corrections.DelayCompensation(0.04)"),
     "optimizer": PartKind("optimizer", Optimizer, "ag.optimizers.HeavyBall(0.9)"),
 }
-"""By the field of `Parts` that holds one, in the order in which a label has them."""
-_MAY_LACK = ("schedule", "work", "encoder", "correction")
+"""The kinds of parts by field of `Parts`, in the order used in labels."""
+_OPTIONAL_PARTS = ("schedule", "work", "encoder", "correction")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Parts:
-    """What a recipe says beside its method: all that a replay needs of it.
+    """The components of a recipe other than its method. A replay needs only these.
 
     Parameters
     ----------
     stepsize : Stepsize
-        How the stepsize depends on the delay; by default not at all.
+        Scales the stepsize by a gradient's delay. Default: constant.
     schedule : Schedule, optional
-        How it changes in the course of the run; by default not at all.
+        Changes the stepsize over the course of the run.
     work : Work, optional
-        Of how many gradients a job is made, and how one leads to the next; by default of one.
+        The number of gradients per job and the local steps between them. Default: one gradient.
     encoder : Encoder, optional
-        What happens to each gradient at its worker; by default nothing.
+        Transforms each gradient on the worker, e.g. by compression or clipping.
     correction : Correction, optional
-        What happens to it at the server, when a step uses it; by default nothing.
+        Transforms each gradient on the server, when a step first uses it.
     optimizer : Optimizer
-        What the server does with a direction; by default SGD.
+        The server's update rule. Default: SGD.
     """
 
     stepsize: Stepsize = field(default_factory=Constant)
@@ -75,22 +80,33 @@ class Parts:
     def __post_init__(self) -> None:
         for name, kind in PART_KINDS.items():
             part = getattr(self, name)
-            if part is not None or name not in _MAY_LACK:
-                check_type(type(self).__name__, name, part, kind.base, kind.remedy)
+            if part is not None or name not in _OPTIONAL_PARTS:
+                check_type(type(self).__name__, name, part, kind.base, kind.example)
             if isinstance(part, HasKernel):
                 part.check_kernel()
         if self.schedule is not None and self.encoder is not None and self.encoder.local_drift:
             raise AsgradError(
-                f"{type(self).__name__}: +{label(self.schedule)} does not go with "
-                f"+{label(self.encoder)}: workers that go on by themselves do not know how far the "
-                "run is; leave one of them out."
+                f"{type(self).__name__}: +{label(self.schedule)} cannot be combined with "
+                f"+{label(self.encoder)}, because workers that update a local model do not "
+                "know the run's progress; remove one of them."
             )
 
     def fitted(self, dim: int, shapes: Shapes, n_workers: int) -> Self:
-        """Return the same for models of `dim` numbers, in tensors of these shapes, if it has any,
-        and so many workers.
+        """Return these parts specialized to a model size and a number of workers.
 
-        What does not fit is refused, and a part whose kernel goes beyond its arrays.
+        Parameters
+        ----------
+        dim : int
+            Number of model parameters.
+        shapes : tuple of tuple of int
+            Shapes of the model's tensors; empty for a flat model.
+        n_workers : int
+            Number of workers.
+
+        Raises
+        ------
+        AsgradError
+            If a part does not fit the model, or a user-defined kernel fails validation.
         """
         others = (self.stepsize, self.schedule, self.correction, self.optimizer)
         for part in (*others, *links_of(self.encoder)):
@@ -102,17 +118,17 @@ class Parts:
 
     @property
     def attributes(self) -> dict[str, str]:
-        """What parts of one's own are set to, where no label says it; as a fingerprint has it."""
+        """Fingerprints of the attributes of user-defined parts that the label does not record."""
         parts = (getattr(self, kind) for kind in PART_KINDS if kind != "encoder")
         return attributes_of([*parts, *links_of(self.encoder)])
 
     @property
     def largest_stepsize(self) -> float:
-        """The largest γ that has a meaning, such as 1 for the weight of a mean."""
+        """The largest valid stepsize γ, e.g. 1 if γ is a mixing weight; otherwise infinity."""
         return self.correction.largest_stepsize if self.correction else math.inf
 
     def check_stepsize(self, owner: str, stepsize: float) -> None:
-        """Refuse a stepsize that has no meaning with these parts."""
+        """Raise if `stepsize` exceeds `largest_stepsize`; `owner` names the caller in the error."""
         if stepsize > self.largest_stepsize:
             assert self.correction is not None
             raise AsgradError(
@@ -121,54 +137,60 @@ class Parts:
             )
 
     def check_method(self, method: AnyMethod) -> None:
-        """Refuse parts that do not go with a method."""
-        plain = Parts()
+        """Raise if `method` does not support one of these parts."""
+        defaults = Parts()
         for kind in PART_KINDS:
             part = getattr(self, kind)
-            why = part and (method.refuses.get(kind) or method.refuses.get(part.name))
-            if why and part != getattr(plain, kind):
+            reason = part and (method.refuses.get(kind) or method.refuses.get(part.name))
+            if reason and part != getattr(defaults, kind):
                 raise AsgradError(
-                    f"{type(method).__name__}: a recipe must not have +{label(part)}, since {why}."
+                    f"{type(method).__name__}: a recipe must not have +{label(part)}, since "
+                    f"{reason}."
                 )
 
     def code_bytes(self, dim: int, itemsize: int) -> float:
-        """Return how many bytes a gradient of so many numbers takes on its way."""
+        """Return the bytes sent for one gradient of `dim` values of `itemsize` bytes each."""
         if self.encoder is None:
             return dim * itemsize
-        owner = type(links_of(self.encoder)[0]).__name__
-        found = self.encoder.n_bytes(dim, itemsize)
-        return check_positive(owner, "what n_bytes() returns", found, zero=True)
+        caller = type(links_of(self.encoder)[0]).__name__
+        n_bytes = self.encoder.n_bytes(dim, itemsize)
+        return check_positive(caller, "the result of n_bytes()", n_bytes, zero=True)
 
     @property
     def reach(self) -> float:
-        """How far a gradient g has moved the model in the end, as a multiple of γ g: 1 but for
-        momentum, NaN where that depends on more than g."""
+        """The total displacement of the model by one gradient g, as a multiple of γ g.
+
+        It is 1 without momentum, and NaN if the displacement depends on more than g.
+        """
         return self.optimizer.reach * (self.encoder.reach if self.encoder else 1.0)
 
     @property
     def is_direct(self) -> bool:
-        """Whether a gradient moves the model at once, as it is: not encoded, without momentum."""
+        """Whether gradients are applied unchanged and at once: no encoder and no momentum."""
         return self.encoder is None and self.reach == 1.0
 
     def beside(self, other: Parts) -> list[Part]:
-        """Return the parts that are not those of `other`, in their order."""
-        mine = {name: getattr(self, name) for name in PART_KINDS}
-        return [part for name, part in mine.items() if part != getattr(other, name) and part]
+        """Return the parts that differ from those of `other`, in label order."""
+        parts = {name: getattr(self, name) for name in PART_KINDS}
+        return [part for name, part in parts.items() if part != getattr(other, name) and part]
 
 
 @dataclass(frozen=True)
 class Recipe(Parts):
-    """A paper's algorithm as one thing: a method and its parts.
+    """A complete training algorithm: a method and its parts.
 
-    It is what `simulate`, `replay`, `train` and `compare` take; a bare method is the recipe of that
-    method. As a text: METHOD:parameters+PART:parameters+…, the parts in any order.
+    `simulate`, `replay`, `train` and `compare` accept a recipe, a bare method, or a string of the
+    form
+    METHOD:parameters+PART:parameters+… with the parts in any order.
 
     Parameters
     ----------
-    method : method
-        An object such as `ag.methods.Pure()`, or one of your own.
+    method : Method
+        A built-in method such as `ag.methods.Pure()`, or a user-defined one.
     stepsize, schedule, work, encoder, correction, optimizer
         See `Parts`.
+    named : Named, optional
+        The predefined recipe that this one was built from. It affects only the label.
 
     Examples
     --------
@@ -179,7 +201,7 @@ class Recipe(Parts):
 
     method: AnyMethod
     named: Named | None = field(default=None, kw_only=True, compare=False, repr=False)
-    """Whose recipe this is, if it has a name of its own."""
+    """The predefined recipe that this one was built from, if any."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -188,23 +210,28 @@ class Recipe(Parts):
 
     @property
     def things(self) -> list[AnyMethod | Named | Part]:
-        """The method, or whose recipe this is, and the parts beside it, without any default."""
-        own = self.named.recipe if self.named else None
-        if own is None or any(getattr(self, n) is None and getattr(own, n) for n in _MAY_LACK):
+        """The objects in the label: the method or predefined recipe, then non-default parts."""
+        preset = self.named.recipe if self.named else None
+        if preset is None or any(
+            getattr(self, n) is None and getattr(preset, n) for n in _OPTIONAL_PARTS
+        ):
             return [self.method, *self.beside(Parts())]
         assert self.named is not None
-        return [self.named, *self.beside(own)]
+        return [self.named, *self.beside(preset)]
 
     @property
     def label(self) -> str:
-        """The recipe as a text, its identity in results: the parts in a fixed order, no default."""
+        """The canonical string form, which identifies the recipe in results."""
         return "+".join(map(label, self.things))
 
 
 class Named(ABC):
-    """A recipe with a name of its own, which may stand in a method's place.
+    """Base class of predefined recipes, which can be used wherever a method is expected.
 
-    A subclass is a frozen dataclass of its parameters and gives `build`.
+    A subclass is a frozen dataclass whose fields are its parameters. It sets `name` and `reference`
+    and
+    implements `build`. To add one to asgrad, export it from this package and add a row to
+    tests/parts.py.
     """
 
     name: ClassVar[str] = ""
@@ -212,32 +239,34 @@ class Named(ABC):
 
     @abstractmethod
     def build(self) -> Recipe:
-        """Return the method and the parts that the name stands for."""
+        """Return the recipe that this name stands for."""
 
     @property
     def recipe(self) -> Recipe:
-        """The recipe, which keeps the name."""
+        """The result of `build`, labeled with this name."""
         return replace(self.build(), named=self)
 
 
 AnyRecipe = Recipe | Named | AnyMethod | str | tuple[Any, ...]
-"""What stands for a recipe: also a text, or a tuple of a method and parts."""
+"""Any accepted form of a recipe, including a string or a tuple of a method and parts."""
 
 
-def as_recipe(thing: Any) -> Recipe | None:
-    """Return the recipe that an object is the beginning of; None for a part."""
-    if isinstance(thing, Named):
-        return thing.recipe
-    if isinstance(thing, AnyMethod):
-        return Recipe(thing)
-    return thing if isinstance(thing, Recipe) else None
+def as_recipe(component: Any) -> Recipe | None:
+    """Return a method, predefined recipe or recipe as a `Recipe`, and anything else as None."""
+    if isinstance(component, Named):
+        return component.recipe
+    if isinstance(component, AnyMethod):
+        return Recipe(component)
+    return component if isinstance(component, Recipe) else None
 
 
-def part_field(thing: Any) -> str | None:
-    """Return the field of `Parts` that an object belongs to; None for what is no part."""
-    return next((name for name, kind in PART_KINDS.items() if isinstance(thing, kind.base)), None)
+def part_field(component: Any) -> str | None:
+    """Return the name of the `Parts` field that can hold `component`, or None."""
+    return next(
+        (name for name, kind in PART_KINDS.items() if isinstance(component, kind.base)), None
+    )
 
 
 def is_part(thing: Any) -> bool:
-    """Say whether an object is a part."""
+    """Return True if the object `thing` is a recipe part, such as an encoder or optimizer."""
     return part_field(thing) is not None

@@ -12,18 +12,18 @@ from asgrad.recipes.base import Named, Recipe
 
 @dataclass(frozen=True)
 class DCASGD(Named):
-    """DC-ASGD: pure assignment, and g + λ g⊙g⊙(x_now − x_read) in the gradient's place.
+    """DC-ASGD: asynchronous SGD with each gradient replaced by g + λ g⊙g⊙(x_now − x_read).
 
     Parameters
     ----------
     strength : float > 0
-        λ, or λ_0 where it adapts.
+        The compensation coefficient λ, or λ_0 in the adaptive variant.
     decay : float in [0, 1), optional
-        Of the running mean of g², by whose root λ_0 is divided; None: λ is fixed.
+        Decay of the running mean of g². If given, λ is λ_0 divided by the square root of that mean.
 
     References
     ----------
-    Zheng et al., arXiv 1609.08326. Deviations: those of `ag.corrections.DelayCompensation`.
+    Zheng et al., arXiv 1609.08326. For deviations, see `ag.corrections.DelayCompensation`.
     """
 
     strength: float = 0.04
@@ -33,8 +33,8 @@ class DCASGD(Named):
     reference: ClassVar[str] = "DC-ASGD, arXiv 1609.08326"
 
     def __post_init__(self) -> None:
-        self.build()  # the part checks what it is given
+        self.build()  # validates the parameters
 
     def build(self) -> Recipe:
-        """Return the method and its correction."""
+        """Return pure asynchronous SGD with delay compensation."""
         return Recipe(Pure(), correction=DelayCompensation(self.strength, self.decay))

@@ -1,4 +1,4 @@
-"""Recipes of federated learning: FedAsync, FedBuff, FADAS, each with local steps or without."""
+"""Predefined recipes for asynchronous federated learning: FedAsync, FedBuff and FADAS."""
 
 from __future__ import annotations
 
@@ -18,24 +18,24 @@ from asgrad.work.local_steps import checked_steps
 
 @dataclass(frozen=True)
 class FedAsync(Named):
-    """FedAsync: the server mixes each model that arrives into its own, the less the staler it is.
+    """FedAsync: the server averages in each arriving model, with less weight for stale ones.
 
-    x_{t+1} = (1 − α_τ) x_t + α_τ y_Q, y_0 = x_{t−τ}, y_{q+1} = y_q − η g(y_q). α_τ = α s(τ), where
-    α is the stepsize: give it in (0, 1]. s(τ) = (τ + 1)^−a, or the hinge 1 for τ <= b, else
-    1/(a (τ − b) + 1).
+    x_{t+1} = (1 − α_τ) x_t + α_τ y_Q, where y_0 = x_{t−τ} and y_{q+1} = y_q − η g(y_q). The mixing
+    weight is α_τ = α s(τ), where α in (0, 1] is the run's stepsize. The polynomial rule is
+    s(τ) = (τ + 1)^−a. The hinge rule is s(τ) = 1 for τ <= b, else 1/(a (τ − b) + 1).
 
     Parameters
     ----------
     local_stepsize : float > 0
-        η.
+        The workers' stepsize η.
     rule : "polynomial" or "hinge"
-        s.
-    slope : float > 0
-        a; by default 1/2 for the polynomial and 10 for the hinge.
-    max_delay : int >= 0
-        b of the hinge, by default 4.
-    local_steps : int >= 1, or one a worker
-        Q.
+        The staleness function s.
+    slope : float > 0, optional
+        The parameter a of s. Default: 1/2 for the polynomial rule, 10 for the hinge rule.
+    max_delay : int >= 0, optional
+        The threshold b of the hinge rule. Default: 4.
+    local_steps : int >= 1, or sequence with one per worker
+        The number Q of local steps per job.
 
     References
     ----------
@@ -58,49 +58,52 @@ class FedAsync(Named):
             check_integer("FedAsync", "max_delay", self.max_delay, minimum=0)
             if self.rule != "hinge":
                 raise AsgradError(
-                    "FedAsync: max_delay must go with rule='hinge', got it with the polynomial, "
-                    "which has none."
+                    "FedAsync: max_delay requires rule='hinge', got rule='polynomial'."
                 )
         if self.slope is not None:
             check_positive("FedAsync", "slope", self.slope)
-        _work("FedAsync", self.local_steps, self.local_stepsize)
+        _make_local_steps("FedAsync", self.local_steps, self.local_stepsize)
 
     def build(self) -> Recipe:
-        """Return pure assignment, the mixing, and the rule."""
+        """Return pure asynchronous SGD with model mixing and the staleness rule."""
         if self.rule == "hinge":
-            most = 4 if self.max_delay is None else self.max_delay
-            rule: Stepsize = Hinge(10.0 if self.slope is None else self.slope, most)
+            threshold = 4 if self.max_delay is None else self.max_delay
+            rule: Stepsize = Hinge(10.0 if self.slope is None else self.slope, threshold)
         else:
             rule = Polynomial(0.5 if self.slope is None else self.slope)
-        work = _work("FedAsync", self.local_steps, self.local_stepsize)
+        work = _make_local_steps("FedAsync", self.local_steps, self.local_stepsize)
         mixing = Mixing(self.local_stepsize)
         return Recipe(Pure(), stepsize=rule, work=work, correction=mixing)
 
 
 @dataclass(frozen=True)
 class FedBuff(Named):
-    """FedBuff: a step with the mean of K arrivals, each weighed by (1 + τ)^−p; nobody waits.
+    """FedBuff: each step averages K buffered updates weighted by (1 + τ)^−p; workers never wait.
 
-    x_{k+1} = x_k − (γ/K) Σ (1 + τ_j)^−p Δ_j, Δ_j = (y_0 − y_Q)/η the sum of a job's gradients,
-    y_0 = x_{k−τ_j}, y_{q+1} = y_q − η g(y_q). No weight exceeds 1. τ counts steps, not arrivals.
+    x_{k+1} = x_k − (γ/K) Σ (1 + τ_j)^−p Δ_j. Here Δ_j = (y_0 − y_Q)/η is the sum of a job's
+    gradients,
+    with y_0 = x_{k−τ_j} and y_{q+1} = y_q − η g(y_q). No weight exceeds 1. The delay τ counts
+    server
+    steps, not arrivals.
 
     Parameters
     ----------
     size : int >= 1
-        K.
+        The buffer size K.
     power : float >= 0
-        p; 0 weighs all alike.
-    local_steps : int >= 1, or one a worker
-        Q.
+        The staleness exponent p; 0 gives equal weights.
+    local_steps : int >= 1, or sequence with one per worker
+        The number Q of local steps per job.
     local_stepsize : float >= 0
-        η; it is of no account where Q = 1.
+        The workers' stepsize η; it has no effect if Q = 1.
     concurrency : int >= 1, optional
-        The most jobs in flight, by default one a worker.
+        The maximum number of jobs in flight. Default: one per worker.
 
     References
     ----------
-    Nguyen et al., arXiv 2106.06639. Deviations: those of `ag.methods.Buffered`; γ multiplies the
-    sums of gradients, where the paper's server stepsize multiplies y_0 − y_Q: γ = η η_server.
+    Nguyen et al., arXiv 2106.06639. Deviations: see `ag.methods.Buffered`. Also, γ multiplies sums
+    of
+    gradients, whereas the paper's server stepsize multiplies y_0 − y_Q, so γ = η η_server.
     """
 
     size: int = 10
@@ -113,38 +116,39 @@ class FedBuff(Named):
     reference: ClassVar[str] = "FedBuff, arXiv 2106.06639"
 
     def __post_init__(self) -> None:
-        self.build()  # the parts check what they are given
+        self.build()  # validates the parameters
 
     def build(self) -> Recipe:
-        """Return the buffer, the weights and the local steps."""
-        work = _work("FedBuff", self.local_steps, self.local_stepsize)
+        """Return the buffered method with polynomial staleness weights and local steps."""
+        work = _make_local_steps("FedBuff", self.local_steps, self.local_stepsize)
         buffered = Buffered(self.size, self.concurrency)
         return Recipe(buffered, stepsize=Polynomial(self.power), work=work)
 
 
 @dataclass(frozen=True)
 class FADAS(Named):
-    """FADAS: FedBuff into AMSGrad at the server, with a shorter step where a delay is large.
+    """FADAS: buffered updates with AMSGrad on the server and a smaller step after long delays.
 
-    The step takes min(γ, 1/τ) for the largest delay τ among its gradients once that exceeds τ_c.
+    If the largest delay τ among a step's gradients exceeds τ_c, the step uses min(γ, 1/τ).
 
     Parameters
     ----------
     size : int >= 1
-        K, the arrivals of a step.
+        The buffer size K, the number of updates per step.
     max_delay : int >= 0
-        τ_c.
-    local_steps : int >= 1, or one a worker
-        Q.
+        The delay threshold τ_c.
+    local_steps : int >= 1, or sequence with one per worker
+        The number Q of local steps per job.
     local_stepsize : float >= 0
-        η; it is of no account where Q = 1.
+        The workers' stepsize η; it has no effect if Q = 1.
     concurrency : int >= 1, optional
-        The most jobs in flight, by default one a worker.
+        The maximum number of jobs in flight. Default: one per worker.
 
     References
     ----------
-    Wang et al., arXiv 2407.18365. Deviations: see `ag.optimizers.AMSGrad`; the optimizer is given
-    sums of gradients, where the paper's is given y_Q − y_0, which is −η times as much.
+    Wang et al., arXiv 2407.18365. Deviations: see `ag.optimizers.AMSGrad`. Also, the optimizer
+    receives
+    sums of gradients, whereas the paper's receives y_Q − y_0, which is −η times that sum.
     """
 
     size: int = 10
@@ -160,14 +164,14 @@ class FADAS(Named):
         self.build()
 
     def build(self) -> Recipe:
-        """Return the buffer, the local steps and the optimizer."""
-        work = _work("FADAS", self.local_steps, self.local_stepsize)
+        """Return the buffered method with local steps and AMSGrad."""
+        work = _make_local_steps("FADAS", self.local_steps, self.local_stepsize)
         optimizer = AMSGrad(max_delay=self.max_delay)
         return Recipe(Buffered(self.size, self.concurrency), work=work, optimizer=optimizer)
 
 
-def _work(owner: str, local_steps: Any, local_stepsize: float) -> LocalSteps | None:
-    """Return the local steps, checked; None where a job is one gradient."""
-    n = checked_steps(owner, "local_steps", local_steps)
-    check_positive(owner, "local_stepsize", local_stepsize, zero=True)
+def _make_local_steps(caller: str, local_steps: Any, local_stepsize: float) -> LocalSteps | None:
+    """Validate and return the local steps, or None if each job is a single gradient."""
+    n = checked_steps(caller, "local_steps", local_steps)
+    check_positive(caller, "local_stepsize", local_stepsize, zero=True)
     return None if n == 1 else LocalSteps(n, local_stepsize)

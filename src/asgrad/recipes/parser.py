@@ -1,7 +1,7 @@
-"""Recipes as people write them: METHOD:parameters+PART:parameters+…, or the objects themselves.
+"""Parser for recipe strings of the form METHOD:parameters+PART:parameters+….
 
-A part is known by its name, so that parts stand in any order. `1|2|5` in a parameter's place is a
-list: the text then stands for a recipe each.
+Parts are identified by name and may come in any order. A parameter value such as `1|2|5` lists
+alternatives, and the string then expands to one recipe for each.
 """
 
 from __future__ import annotations
@@ -10,263 +10,305 @@ import difflib
 import itertools
 from collections.abc import Iterable
 from dataclasses import replace
-from importlib import import_module
 from types import ModuleType
 from typing import Any
 
-from asgrad._utils.registry import build, catalogue, split, add_plugin_hint
+from asgrad import times
+from asgrad._utils.catalog import catalogue, exporting_package
+from asgrad._utils.plugins import add_plugin_hint
+from asgrad._utils.registry import build
+from asgrad._utils.specs import split
 from asgrad.corrections import Mixing
 from asgrad.encoders import Encoder
 from asgrad.encoders.chained import together
-from asgrad.errors import AsgradError, ArgumentTypeError, UnknownNameError, mention, short_repr
+from asgrad.errors import ArgumentTypeError, AsgradError, UnknownNameError, mention, short_repr
 from asgrad.gossip import Gossip
 from asgrad.methods import AnyMethod
 from asgrad.recipes.base import PART_KINDS, Named, Parts, Recipe, as_recipe, part_field
 from asgrad.times.conditions import Condition
 from asgrad.trace import Header
 
-__all__ = ["GRAMMAR", "parse_recipe", "parts_of", "recipes_of", "rooms", "kinds_by_name"]
+__all__ = ["GRAMMAR", "kinds_by_name", "parse_recipe", "parts_of", "recipes_of", "rooms"]
 
-GRAMMAR = "METHOD:name=value,…+PART:name=value,…, in which value|value stands for a recipe each"
-"""In one line, for people."""
-_PLUS = r"\+(?![\d.])"  # no name begins with a digit: a number may be written 1e+3
-_ELSEWHERE = {
+GRAMMAR = "METHOD:name=value,…+PART:name=value,…, where value|value expands to one recipe per value"
+"""A one-line summary of the syntax, for help texts."""
+_PLUS = r"\+(?![\d.])"  # not the + in a number such as 1e+3; no name starts with a digit
+_SYNONYMS = {
     "adamw": "adam:decoupled=true",
     "momentum": "heavy-ball",
     "weight-decay": "sgd:weight_decay=0.0001",
 }
-"""What people call parts whose names are far from that."""
-_REMEDY = "a text such as 'pure+koloskova', or an object such as ag.methods.Pure()"
+"""Suggestions for common names of parts that asgrad spells differently."""
+_EXPECTED = "a string such as 'pure+koloskova' or an object such as ag.methods.Pure()"
 
 
 def recipes_of(owner: str, said: Any) -> list[Recipe]:
-    """Return the recipes that one argument stands for: several, if it is a text with a list.
-
-    Raises
-    ------
-    AsgradError
-        If a name or a parameter is unknown, a value is refused, or it is no recipe.
-    """
-    if not isinstance(said, str):
-        return [_whole(owner, said, _things(owner, said))]
-    return [_whole(owner, text, _things(owner, text)) for text in _spelt_out(said)]
-
-
-def parse_recipe(owner: str, said: Any) -> Recipe:
-    """Return the recipe that an argument is: a text, a method, a recipe, or a tuple of its parts.
-
-    Raises
-    ------
-    AsgradError
-        As `recipes_of`, and if it stands for several.
-    """
-    found = recipes_of(owner, said)
-    if len(found) > 1:
-        raise _of_several(owner, said, len(found))
-    return found[0]
-
-
-def _of_several(owner: str, said: Any, count: int) -> AsgradError:
-    """Return the error for a text that stands for several recipes where one is wanted."""
-    return AsgradError(
-        f"{owner}: {short_repr(said)} stands for {count} recipes; give one of them, or join a list of "
-        "numbers by /, as in 1/2/5."
-    )
-
-
-def parts_of(owner: str, said: Any, header: Header) -> Parts:
-    """Return the parts with which a trace is replayed.
+    """Parse a recipe specification that may contain alternatives such as ``wait=1|2``.
 
     Parameters
     ----------
     owner : str
-    said : recipe or parts, as objects or as a text, optional
-        By default the recipe of the trace. A method is left out, or is the trace's.
-    header : Header
-        Of the trace.
+        The name of the calling function, for error messages.
+    said : str, method, recipe, or tuple of a method and parts
+        The specification.
+
+    Returns
+    -------
+    list of Recipe
+        One recipe for each combination of alternatives.
 
     Raises
     ------
     AsgradError
-        If it is none, or the recipe of another method.
+        If a name or parameter is unknown, a value is invalid, or there is no method.
+    """
+    if not isinstance(said, str):
+        return [_assemble_recipe(owner, said, _parse_components(owner, said))]
+    return [
+        _assemble_recipe(owner, text, _parse_components(owner, text))
+        for text in _expand_alternatives(said)
+    ]
+
+
+def parse_recipe(owner: str, said: Any) -> Recipe:
+    """Parse the specification of a single recipe.
+
+    Parameters
+    ----------
+    owner : str
+        The name of the calling function, for error messages.
+    said : str, method, recipe, or tuple of a method and parts
+        The specification, e.g. "pure+clip:0.5".
+
+    Returns
+    -------
+    Recipe
+
+    Raises
+    ------
+    AsgradError
+        If the specification is invalid or expands to several recipes.
+    """
+    expanded = recipes_of(owner, said)
+    if len(expanded) > 1:
+        raise _several_recipes_error(owner, said, len(expanded))
+    return expanded[0]
+
+
+def _several_recipes_error(caller: str, spec: Any, count: int) -> AsgradError:
+    """Return the error for a string that expands to several recipes where one is expected."""
+    return AsgradError(
+        f"{caller}: {short_repr(spec)} expands to {count} recipes; pass only one, or separate "
+        "per-worker values with /, as in 1/2/5."
+    )
+
+
+def parts_of(owner: str, said: Any, header: Header) -> Parts:
+    """Return the parts with which to replay a trace.
+
+    Parameters
+    ----------
+    owner : str
+        The name of the calling function, for error messages.
+    said : str, recipe, part, tuple of parts, or None
+        The specification; None selects the trace's recipe. A method, if given, must be the trace's.
+    header : Header
+        The header of the trace.
+
+    Returns
+    -------
+    Parts
+
+    Raises
+    ------
+    AsgradError
+        If the specification is invalid or has a different method.
     """
     if isinstance(said, Parts) and not isinstance(said, Recipe):
         return said
     text = header.recipe if said is None else said
     if isinstance(text, str):
-        # The trace's method is not made anew: it may be one that only its user knows.
+        # The trace's method is not instantiated, since it may be user-defined and unavailable.
         rest = text.removeprefix(header.method)
         if rest != text and rest[:1] in ("", "+"):
             if not rest:
                 return Parts()
             text = rest[1:]
-        if (count := len(_spelt_out(text))) > 1:
-            raise _of_several(owner, said, count)
+        if (count := len(_expand_alternatives(text))) > 1:
+            raise _several_recipes_error(owner, said, count)
     try:
-        found = _assembled(owner, text, _things(owner, text, begins=False))
+        parts = _assemble(owner, text, _parse_components(owner, text, begins=False))
     except AsgradError as error:
         if said is not None:
             raise
-        # Nobody has misspelt it: a run had this name.
-        why = str(error).partition(" Valid:")[0].partition(" Did you mean")[0]
-        if " --with " not in why:
-            why += (
-                " Give parts of your own as recipe=..., to replay or to ag.Trace.load, as "
-                "methods=... to ag.Comparison.load, to a command by asgrad --with FILE.py ..."
+        # The name comes from a stored run, so spelling suggestions would mislead.
+        reason = str(error).partition(" Valid:")[0].partition(" Did you mean")[0]
+        if " --with " not in reason:
+            reason += (
+                " Pass user-defined parts as recipe=... to replay or ag.Trace.load, as "
+                "methods=... to ag.Comparison.load, or on the command line with asgrad "
+                "--with FILE.py ..."
             )
         raise AsgradError(
-            f"{owner}: the trace is of the recipe {short_repr(header.recipe)}: {why}"
+            f"{owner}: the trace was recorded with recipe {short_repr(header.recipe)}: {reason}"
         ) from error
-    if isinstance(found, Recipe) and found.method.label != header.method:
+    if isinstance(parts, Recipe) and parts.method.label != header.method:
         raise AsgradError(
-            f"{owner}: the trace is of the method {header.method!r}, the recipe of "
-            f"{found.method.label!r}; leave the method out to replay the trace with other parts."
+            f"{owner}: the trace was recorded with method {header.method!r}, but the recipe "
+            f"has {parts.method.label!r}; omit the method to replay the trace with other "
+            "parts."
         )
-    return found
+    return parts
 
 
 def kinds_by_name() -> dict[str, str]:
-    """Return every name that a recipe may be written with, and of which kind it is."""
-    found: dict[str, str] = {}
-    for words, room in rooms().items():
-        found.update(dict.fromkeys(catalogue(room), words))
-    return found
+    """Return the kind ("method", "encoder", ...) of every name that a recipe may contain."""
+    kinds: dict[str, str] = {}
+    for kind, package in rooms().items():
+        kinds.update(dict.fromkeys(catalogue(package), kind))
+    return kinds
 
 
 def rooms() -> dict[str, ModuleType]:
-    """Return where names are looked up, by what they name; first what a recipe begins with."""
+    """Return the package that exports each kind of recipe component, methods first."""
     bases: dict[str, type] = {"method": AnyMethod, "gossip": Gossip, "recipe": Named}
-    bases |= {kind.words: kind.base for kind in PART_KINDS.values()}
-    return {
-        words: import_module(base.__module__.rpartition(".")[0]) for words, base in bases.items()
-    }
+    bases |= {kind.title: kind.base for kind in PART_KINDS.values()}
+    return {title: exporting_package(base) for title, base in bases.items()}
 
 
-def _things(owner: str, said: Any, *, begins: bool = True) -> list[Any]:
-    """Return the objects that an argument consists of; with `begins` the first is a method."""
-    if isinstance(said, str):
-        pieces = [piece.strip() for piece in split(said, _PLUS)]
-        if begins and not said.strip():
+def _parse_components(caller: str, spec: Any, *, begins: bool = True) -> list[Any]:
+    """Return the objects in a specification. If `begins`, the first is expected to be a method."""
+    if isinstance(spec, str):
+        segments = [segment.strip() for segment in split(spec, _PLUS)]
+        if begins and not spec.strip():
             raise AsgradError(
-                f"{owner}: a recipe must begin with a method, such as 'pure', got {short_repr(said)}."
+                f"{caller}: a recipe must begin with a method, such as 'pure', "
+                f"got {short_repr(spec)}."
             )
-        if not all(pieces):
+        if not all(segments):
             raise AsgradError(
-                f"{owner}: recipe {short_repr(said)}: a '+' joins two parts; one is missing."
+                f"{caller}: recipe {short_repr(spec)}: '+' needs a name on both sides."
             )
-        return [_built(piece, begins and place == 0) for place, piece in enumerate(pieces)]
-    if isinstance(said, tuple):
         return [
-            thing
-            for place, each in enumerate(said)
-            for thing in _things(owner, each, begins=begins and place == 0)
+            _build_component(segment, begins and index == 0)
+            for index, segment in enumerate(segments)
         ]
-    return [said]
+    if isinstance(spec, tuple):
+        return [
+            component
+            for index, item in enumerate(spec)
+            for component in _parse_components(caller, item, begins=begins and index == 0)
+        ]
+    return [spec]
 
 
-def _built(text: str, is_method: bool) -> Any:
-    """Make the method or part that a piece of a recipe describes; `is_method`: it is to be one."""
+def _build_component(text: str, is_method: bool) -> Any:
+    """Build the method or part of one segment; `is_method` only affects the error message."""
     name = text.partition(":")[0].strip()
     known = kinds_by_name()
     if name not in known:
         heads = ("method", "gossip", "recipe")
         valid: dict[str, list[str]] = {}
-        for each, words in known.items():
-            if (words in heads) == is_method:
-                valid.setdefault(words, []).append(each)
+        for candidate, title in known.items():
+            if (title in heads) == is_method:
+                valid.setdefault(title, []).append(candidate)
         near = difflib.get_close_matches(name[:100].lower(), known, n=1, cutoff=0.5)
-        meant = _ELSEWHERE.get(name.lower().replace("_", "-"), near[0] if near else "")
+        suggestion = _SYNONYMS.get(name.lower().replace("_", "-"), near[0] if near else "")
         hint = ""
-        if meant:
-            words = known[meant.partition(":")[0]]
-            kind = "" if is_method and words == "method" else f" ({words})"
-            hint = f" Did you mean {meant!r}{kind}?"
-        if issubclass(catalogue(import_module("asgrad.times")).get(name, object), Condition):
-            hint = f" It is said of worker times, as in 'linear+{name}'."
+        if suggestion:
+            title = known[suggestion.partition(":")[0]]
+            kind = "" if is_method and title == "method" else f" ({title})"
+            hint = f" Did you mean {suggestion!r}{kind}?"
+        if issubclass(catalogue(times).get(name, object), Condition):
+            hint = f" It modifies worker times, as in 'linear+{name}'."
         if len(several := name.replace(",", " ").split()) > 1 and several[0] in known:
-            hint = f" A text is one recipe; where several may stand, give a list: {several[:2]}."
-        listed = "; ".join(f"{words} {', '.join(sorted(names))}" for words, names in valid.items())
+            hint = f" A string is one recipe; pass several as a list: {several[:2]}."
+        listed = "; ".join(f"{title} {', '.join(sorted(names))}" for title, names in valid.items())
         what = "method" if is_method else "part"
         text = f"unknown {what} {short_repr(name)}.{hint} Valid: {listed}."
         raise add_plugin_hint(UnknownNameError(text))
     return build(known[name], rooms()[known[name]], text)
 
 
-def _assembled(owner: str, said: Any, things: Iterable[Any]) -> Parts:
-    """Return the recipe that objects make, or the parts where there is no method."""
+def _assemble(caller: str, spec: Any, components: Iterable[Any]) -> Parts:
+    """Combine components into a `Recipe`, or into `Parts` if there is no method."""
     head: Recipe | None = None
     parts: dict[str, Any] = {}
-    for place, thing in enumerate(things):
-        if (begun := as_recipe(thing)) is not None:
-            if place:
+    for index, component in enumerate(components):
+        if (recipe := as_recipe(component)) is not None:
+            if index:
                 raise AsgradError(
-                    f"{owner}: recipe {short_repr(said)}: {_name(thing)!r} is a method, not a part; a "
-                    "recipe has one method, with which it begins."
+                    f"{caller}: recipe {short_repr(spec)}: {_component_name(component)!r} is a "
+                    "method, not a part; a recipe has exactly one method, which comes first."
                 )
-            head = begun
+            head = recipe
             continue
-        name = part_field(thing)
+        name = part_field(component)
         if name is None:
-            raise ArgumentTypeError(f"{owner}: a recipe is {_REMEDY}, got {short_repr(thing)}.")
-        before = parts.get(name)
-        both = together(before, thing) if isinstance(before, Encoder) else None
-        if name in parts and both is None:
-            raise AsgradError(
-                f"{owner}: recipe {short_repr(said)}: {_name(parts[name])!r} and {_name(thing)!r} are "
-                f"of one kind; a recipe has one {PART_KINDS[name].words}."
+            raise ArgumentTypeError(
+                f"{caller}: a recipe must be {_EXPECTED}, got {short_repr(component)}."
             )
-        parts[name] = both or thing
-    found = Parts(**parts) if head is None else replace(head, **parts)
-    _warn_of_mixing(owner, found)
-    return found
+        previous = parts.get(name)
+        chained = together(previous, component) if isinstance(previous, Encoder) else None
+        if name in parts and chained is None:
+            raise AsgradError(
+                f"{caller}: recipe {short_repr(spec)}: {_component_name(parts[name])!r} and "
+                f"{_component_name(component)!r} are of the same kind; a recipe can have only one "
+                f"{PART_KINDS[name].title}."
+            )
+        parts[name] = chained or component
+    result = Parts(**parts) if head is None else replace(head, **parts)
+    _warn_of_mixing(caller, result)
+    return result
 
 
-def _warn_of_mixing(owner: str, parts: Parts) -> None:
-    """Speak up where what is mixed in is not the model that a worker has come to."""
+def _warn_of_mixing(caller: str, parts: Parts) -> None:
+    """Warn if mixing and local steps use different stepsizes, so the wrong model is averaged in."""
     work = parts.work
     if not (isinstance(parts.correction, Mixing) and work):
         return
     mixed, is_one_gradient = parts.correction.local_stepsize, getattr(work, "n", 0) == 1
     if work.local_stepsize not in (0, mixed) and (work.adam or not is_one_gradient):
-        name = _name(getattr(parts, "named", None) or parts.correction)
+        name = _component_name(getattr(parts, "named", None) or parts.correction)
         mention(
-            f"{owner}: local_stepsize of {name} must be that of +{_name(work)}, "
-            f"{work.local_stepsize:g}, for the worker's own model to be mixed in, got {mixed:g}."
+            f"{caller}: local_stepsize of {name} should equal that of +{_component_name(work)}, "
+            f"{work.local_stepsize:g}, so that the worker's local model is averaged in, got "
+            f"{mixed:g}."
         )
 
 
-def _whole(owner: str, said: Any, things: list[Any]) -> Recipe:
-    """Return the recipe that objects make, which begins with a method."""
-    found = _assembled(owner, said, things)
-    if isinstance(found, Recipe):
-        return found
-    if not things:
-        raise ArgumentTypeError(f"{owner}: a recipe is {_REMEDY}, got {short_repr(said)}.")
-    first = _name(things[0])
+def _assemble_recipe(caller: str, spec: Any, components: list[Any]) -> Recipe:
+    """Combine components into a `Recipe`, raising if there is no method."""
+    result = _assemble(caller, spec, components)
+    if isinstance(result, Recipe):
+        return result
+    if not components:
+        raise ArgumentTypeError(f"{caller}: a recipe must be {_EXPECTED}, got {short_repr(spec)}.")
+    first = _component_name(components[0])
     raise AsgradError(
-        f"{owner}: recipe {short_repr(said)}: {first!r} is no method; a recipe begins with one, as in "
-        f"pure+{first}."
+        f"{caller}: recipe {short_repr(spec)}: {first!r} is not a method; a recipe starts with "
+        f"a method, as in pure+{first}."
     )
 
 
-def _name(thing: Any) -> str:
-    """Return the name of a method or part, as it is written."""
-    return getattr(thing, "name", "") or type(thing).__name__
+def _component_name(component: Any) -> str:
+    """Return the name of a method or part as written in a recipe string."""
+    return getattr(component, "name", "") or type(component).__name__
 
 
-def _spelt_out(text: str) -> list[str]:
-    """Return the texts that one with lists stands for; the last list runs fastest."""
+def _expand_alternatives(text: str) -> list[str]:
+    """Expand the alternatives (a|b) in a recipe string; the last parameter varies fastest."""
     slots: list[list[str]] = []
-    for piece in split(text, _PLUS):
-        name, colon, said = piece.partition(":")
+    for segment in split(text, _PLUS):
+        name, colon, arguments = segment.partition(":")
         slots.append([f"+{name}{colon}" if slots else f"{name}{colon}"])
-        for place, parameter in enumerate(split(said, ",") if said else []):
+        for index, parameter in enumerate(split(arguments, ",") if arguments else []):
             key, equals, value = parameter.partition("=")
             if not equals or parameter.lstrip().startswith('"'):
                 key, equals, value = "", "", parameter
             values = split(value, r"\|")
-            if len(values) > 1 and not all(each.strip() for each in values):
-                raise AsgradError(f"recipe {short_repr(text)}: a '|' joins two values; one is missing.")
-            comma = "," if place else ""
-            slots.append([f"{comma}{key}{equals}{each}" for each in values])
+            if len(values) > 1 and not all(option.strip() for option in values):
+                raise AsgradError(f"recipe {short_repr(text)}: '|' needs a value on both sides.")
+            comma = "," if index else ""
+            slots.append([f"{comma}{key}{equals}{option}" for option in values])
     return ["".join(chosen) for chosen in itertools.product(*slots)]

@@ -1,4 +1,4 @@
-"""What the parts of a recipe take from a run: τ_C, n, L."""
+"""Constants of a run that recipe parts may depend on: τ_C, n and L."""
 
 from __future__ import annotations
 
@@ -9,17 +9,22 @@ from asgrad.errors import AsgradError
 
 
 class RunConstants(dict[str, float]):
-    """Numbers of a run by name, each found out when a part first asks for it, and then kept.
+    """A dictionary of run constants, each computed on first access and then cached.
 
-    What a live run has bound stands in its trace: a replay that begins with that cannot differ from
-    the run, whatever the run turned into later.
+    A training run stores the constants that it used in its trace header. A replay starts from
+    those, so
+    it matches the run even if, for example, the concurrency changed later.
 
     Parameters
     ----------
     known : mapping
-        What is bound already, among whatever else.
-    concurrency, n_workers, smoothness : callable
-        Find out τ_C, n and L; L may take long.
+        Constants that are already known. Other keys are ignored.
+    concurrency : callable
+        Returns the maximum concurrency τ_C.
+    n_workers : callable
+        Returns the number of workers n.
+    smoothness : callable
+        Returns the smoothness constant L, which may be expensive to compute.
     """
 
     def __init__(
@@ -30,18 +35,19 @@ class RunConstants(dict[str, float]):
         n_workers: Callable[[], float],
         smoothness: Callable[[], float],
     ):
-        self._find = {
+        self._getters = {
             "concurrency": concurrency,
             "n_workers": n_workers,
             "smoothness": smoothness,
         }
-        super().__init__({name: known[name] for name in self._find if name in known})
+        super().__init__({name: known[name] for name in self._getters if name in known})
 
     def __missing__(self, name: str) -> float:
-        """Find a number out, and bind it."""
-        if name not in self._find:
+        """Compute and cache a constant."""
+        if name not in self._getters:
             raise AsgradError(
-                f"parameters: of a run a part may take {', '.join(self._find)}, got {name!r}."
+                f"parameters: the available run constants are {', '.join(self._getters)}, got "
+                f"{name!r}."
             )
-        self[name] = number = float(self._find[name]())
+        self[name] = number = float(self._getters[name]())
         return number

@@ -1,5 +1,8 @@
-"""Parts that a user writes, tried before a run: compiled code does not look whether an index is in
-its array, and what it finds beyond belongs to something else."""
+"""Validation of user-defined kernels before a run.
+
+Compiled code does not check array bounds, so a wrong index silently corrupts other data. Each
+user-defined kernel is therefore first run as plain Python on a small model.
+"""
 
 from __future__ import annotations
 
@@ -14,31 +17,32 @@ from asgrad.corrections import Correction
 from asgrad.encoders import Encoder
 from asgrad.encoders.base import Shapes, encoder_type
 from asgrad.errors import (
-    AsgradError,
     ArgumentTypeError,
+    AsgradError,
     check_flag,
     check_integer,
     describe_error,
     describe_error_line,
+    pluralize,
     short_repr,
 )
 from asgrad.gossip import Gossip
-from asgrad.kernels import KernelPointer, HasKernel, is_builtin
+from asgrad.kernels import HasKernel, KernelPointer, is_builtin
 from asgrad.optimizers import Optimizer
 from asgrad.optimizers.base import check_weight_decay
 from asgrad.schedules import Schedule
 from asgrad.stepsizes import Stepsize
 
-_MOST = 256  # numbers of a model on which a kernel is tried as it is: a millisecond of Python
-_CUT = 2  # of each axis of the tensors of a larger one
-_MORE = 8  # blocks that a part may have forgotten
-_PLENTY = 1000  # numbers, likewise
-_UNWRITTEN = 1.2345e67  # what no kernel would write
-_RUN = 64  # stepsizes of one lane that an optimizer is given at least
+_MAX_DIM = 256  # larger models are shrunk, to keep the check at about a millisecond
+_SHRUNK_AXIS = 2  # length of each tensor axis in a shrunk model
+_EXTRA_BLOCKS = 8  # extra memory blocks tried when diagnosing an IndexError
+_EXTRA_ELEMENTS = 1000  # extra parameters and scratch elements tried likewise
+_UNWRITTEN = 1.2345e67  # sentinel that no kernel would write
+_MIN_STEPSIZES = 64  # minimum length of the stepsize array that an optimizer receives
 
 
 class ModelLayout(NamedTuple):
-    """What parts are told of a model, and how many workers there are."""
+    """The model size, tensor shapes and number of workers that parts are fitted to."""
 
     dim: int
     shapes: Shapes
@@ -46,90 +50,91 @@ class ModelLayout(NamedTuple):
 
     @property
     def small(self) -> ModelLayout:
-        """The same, if it is small, else one with as many tensors of as many axes."""
-        if self.dim <= _MOST:
+        """This layout if it is small, else a shrunk one with the same tensor count and ranks."""
+        if self.dim <= _MAX_DIM:
             return self
-        shapes = tuple(tuple(min(size, _CUT) for size in shape) for shape in self.shapes)
-        return ModelLayout(sum(map(math.prod, shapes)) or _MOST, shapes, self.n_workers)
+        shapes = tuple(tuple(min(size, _SHRUNK_AXIS) for size in shape) for shape in self.shapes)
+        return ModelLayout(sum(map(math.prod, shapes)) or _MAX_DIM, shapes, self.n_workers)
 
 
-class _Room(NamedTuple):
-    """What a part says that its kernel may use."""
+class _KernelBuffers(NamedTuple):
+    """The parameters and buffer sizes that a part declares for its kernel."""
 
     numbers: np.ndarray
     n_blocks: int
     n_scratch: int
     length: int
-    """Of a block."""
+    """The length of one memory block."""
 
 
 def check_user_part(part: HasKernel, model: ModelLayout) -> None:
-    """Refuse a user's part whose kernel goes beyond the memory and parameters that it asks for, or
-    does not keep to what it is given: see `_misdeed`.
+    """Raise if a user-defined part's kernel indexes out of bounds or breaks its contract.
 
-    It is called as plain Python, as in the first steps of a run. What goes wrong only later, or
-    only with a large model, is not found.
+    The kernel runs as plain Python for the first steps of a run (see `_contract_violation`). Errors
+    that
+    occur only later, or only with a large model, are not detected.
     """
     if not part.is_own:
         return
     _check_flags(part)
-    small, part_of_run = model.small, _fitted(part, model)
+    small, fitted = model.small, _fit_part(part, model)
     try:
-        room = _room_of(part_of_run, model)
+        buffers = _declared_buffers(fitted, model)
     except Exception:
-        if isinstance(part, Stepsize):  # what it takes from the run is made up here
+        if isinstance(part, Stepsize):  # it may reject the placeholder run constants used here
             return
         raise
     if small == model:
-        part = part_of_run
+        part = fitted
     else:
         try:
-            part = _fitted(part, small)
-            room = _room_of(part, small)._replace(n_scratch=room.n_scratch)
-        except Exception:  # it is for no model but its own
+            part = _fit_part(part, small)
+            buffers = _declared_buffers(part, small)._replace(n_scratch=buffers.n_scratch)
+        except Exception:  # the part supports only the real model
             return
-    error = _beyond(part, room, small)
+    error = _find_index_error(part, buffers, small)
     if error is None:
-        if said := _misdeed(part, room, small):
-            raise AsgradError(f"{type(part).__name__}: its kernel must {said}.")
+        if violation := _contract_violation(part, buffers, small):
+            raise AsgradError(f"{type(part).__name__}: its kernel must {violation}.")
         return
-    plenty = room._replace(
-        numbers=np.pad(room.numbers, (0, _PLENTY)),
-        n_blocks=room.n_blocks + _MORE,
-        n_scratch=room.n_scratch + _PLENTY,
+    enlarged = buffers._replace(
+        numbers=np.pad(buffers.numbers, (0, _EXTRA_ELEMENTS)),
+        n_blocks=buffers.n_blocks + _EXTRA_BLOCKS,
+        n_scratch=buffers.n_scratch + _EXTRA_ELEMENTS,
     )
     if small != model and (
-        _beyond(part, room._replace(length=model.dim), small) is None
-        or _beyond(part, plenty, small) is not None
+        _find_index_error(part, buffers._replace(length=model.dim), small) is None
+        or _find_index_error(part, enlarged, small) is not None
     ):
-        return  # with a model as large as its own it may be right
+        return  # the index may be valid for the real model
     raise AsgradError(
-        f"{type(part).__name__}: its kernel must stay within its arrays, but {describe_error_line(error)}: "
-        f"{error}; {_remedy(part, room, plenty, small)}."
+        f"{type(part).__name__}: its kernel must stay within its arrays, but "
+        f"{describe_error_line(error)}: {error}; {_suggest_fix(part, buffers, enlarged, small)}."
     )
 
 
 def check_gossip_rule(method: Gossip, numbers: np.ndarray, n_turns: int) -> None:
-    """Refuse a user's rule of gossip that goes beyond its arrays, likewise."""
+    """Raise if a user-defined gossip rule indexes out of bounds when run as plain Python."""
     function = getattr(method.rule, "py_func", method.rule)
     if is_builtin(function):
         return
-    told, mixed = np.ones((2, method.n_sent, _RUN, 1))
-    own, g = np.ones((method.n_own, _RUN, 1)), np.ones((_RUN, 1))
+    sent, mixed = np.ones((2, method.n_sent, _MIN_STEPSIZES, 1))
+    local, g = np.ones((method.n_own, _MIN_STEPSIZES, 1)), np.ones((_MIN_STEPSIZES, 1))
     try:
         with np.errstate(all="ignore"):
-            function(numbers, 0, n_turns, np.full(1, -0.1), told, mixed, own, g)
+            function(numbers, 0, n_turns, np.full(1, -0.1), sent, mixed, local, g)
     except IndexError as error:
         raise AsgradError(
-            f"{type(method).__name__}: its rule must stay within its arrays, but {describe_error_line(error)}: "
-            f"{error}; n_told and n_own say how many vectors there are, parameters() which numbers."
+            f"{type(method).__name__}: its rule must stay within its arrays, but "
+            f"{describe_error_line(error)}: {error}; n_sent and n_own set the number of "
+            "vectors, and parameters() the parameters."
         ) from None
-    except Exception:  # whatever it is, the compiler says so
+    except Exception:  # other errors are reported by the compiler
         return
 
 
 def _check_flags(part: HasKernel) -> None:
-    """Refuse attributes of another kind than those of the base class."""
+    """Raise if a part overrides a base class attribute with a value of the wrong type."""
     if isinstance(part, Encoder):
         for name in ("feedback", "twice", "sends_codes"):
             check_flag(type(part).__name__, name, getattr(part, name))
@@ -137,105 +142,114 @@ def _check_flags(part: HasKernel) -> None:
         check_weight_decay(part)
 
 
-def _fitted(part: Any, model: ModelLayout) -> Any:
-    """Return the part of a run with such a model."""
+def _fit_part(part: Any, model: ModelLayout) -> Any:
+    """Return the part as a run with this model would use it."""
     if isinstance(part, Encoder):
         return part.fitted(model.dim, model.shapes).among(model.n_workers)
     return part
 
 
-def _room_of(part: Any, model: ModelLayout) -> _Room:
-    """Return what a part asks for."""
+def _declared_buffers(part: Any, model: ModelLayout) -> _KernelBuffers:
+    """Return the parameters and buffer sizes that a part declares."""
     n_blocks = n_scratch = 0
-    of_run: tuple[Any, ...] = ()
+    run_constants: tuple[Any, ...] = ()
     match part:
         case Stepsize():
             n = float(model.n_workers)
-            of_run = ({"concurrency": n, "n_workers": n, "smoothness": 1.0},)
+            run_constants = ({"concurrency": n, "n_workers": n, "smoothness": 1.0},)
         case Encoder():
             n_blocks, n_scratch = part.n_blocks(), part.n_scratch(model.dim)
         case Correction():
             n_blocks = part.n_blocks(model.n_workers)
         case Optimizer():
             n_blocks = part.n_blocks_of(model.dim)
-    owner = type(part).__name__
-    return _Room(
-        part.numbers(part.parameters(*of_run)),
-        check_integer(owner, "what n_blocks() returns", n_blocks, minimum=0),
-        check_integer(owner, "what n_scratch() returns", n_scratch, minimum=0),
+    caller = type(part).__name__
+    return _KernelBuffers(
+        part.numbers(part.parameters(*run_constants)),
+        check_integer(caller, "the result of n_blocks()", n_blocks, minimum=0),
+        check_integer(caller, "the result of n_scratch()", n_scratch, minimum=0),
         model.dim,
     )
 
 
-def _beyond(part: Any, room: _Room, model: ModelLayout) -> IndexError | None:
-    """Return the error of an index that is in none of the arrays, if the kernel has one."""
+def _find_index_error(part: Any, buffers: _KernelBuffers, model: ModelLayout) -> IndexError | None:
+    """Run a kernel as plain Python for two steps, and return its IndexError, if any."""
     kernel = type(part).kernel
     function, last = getattr(kernel, "py_func", kernel), np.int64(model.n_workers - 1)
-    if is_builtin(function):  # inherited; its helpers would have to be compiled for Python
+    if is_builtin(function):  # an inherited built-in kernel, whose helpers would need compiling
         return None
     try:
-        spaces = np.zeros((room.n_blocks, room.length, 1)), np.zeros(room.n_scratch, np.int64)
+        arrays = (
+            np.zeros((buffers.n_blocks, buffers.length, 1)),
+            np.zeros(buffers.n_scratch, np.int64),
+        )
         with np.errstate(all="ignore"):
             for step, worker in enumerate((last * 0, last)):
-                # NumPy's integers may be divided by 0, as compiled ones are.
+                # NumPy integers allow division by zero, as compiled code does.
                 job = worker, np.int64(step), min(np.int64(step), last)
-                function(room.numbers, *_arguments(part, model.dim, job, spaces))
+                function(buffers.numbers, *_kernel_arguments(part, model.dim, job, arrays))
     except IndexError as error:
         return error
-    except Exception:  # whatever it is, the compiler or the run says so
+    except Exception:  # other errors are reported by the compiler or the run
         return None
     return None
 
 
-def _misdeed(part: Any, room: _Room, model: ModelLayout) -> str:
-    """Return what a kernel must do and does not, empty where nothing is found.
+def _contract_violation(part: Any, buffers: _KernelBuffers, model: ModelLayout) -> str:
+    """Return the requirement that a kernel violates, or an empty string.
 
-    It is asked at first, and twice later on, the last time with x_new = x if it is an optimizer's,
-    as in a run.
+    The kernel is called for step 0, then twice for step 1 to check that it is deterministic. In the
+    last
+    call, an optimizer's x_new is the same array as x, as in a run.
     """
     kernel, last = type(part).kernel, np.int64(model.n_workers - 1)
     function = getattr(kernel, "py_func", kernel)
     if is_builtin(function):
         return ""
-    found = []
-    for step, again in ((0, False), (1, False), (1, True)):
-        memory = np.zeros((room.n_blocks, room.length, 1))
+    results = []
+    for step, in_place in ((0, False), (1, False), (1, True)):
+        memory = np.zeros((buffers.n_blocks, buffers.length, 1))
         job = last, np.int64(step), min(np.int64(step), last)
-        given = list(_arguments(part, model.dim, job, (memory, np.zeros(room.n_scratch, np.int64))))
-        read, place = {}, 0
+        arguments = list(
+            _kernel_arguments(part, model.dim, job, (memory, np.zeros(buffers.n_scratch, np.int64)))
+        )
+        read_only, output_index = {}, 0
         if isinstance(part, Correction):
-            read = {"x_read": given[1], "x_now": given[2]}
+            read_only = {"x_read": arguments[1], "x_now": arguments[2]}
         elif isinstance(part, Optimizer):
-            read, place = {"direction": given[3], "x": given[5].copy() if again else given[5]}, 6
-            given[6] = given[5] if again else np.full_like(given[5], _UNWRITTEN)
-        before = {name: block.copy() for name, block in read.items()}
+            read_only, output_index = (
+                {"direction": arguments[3], "x": arguments[5].copy() if in_place else arguments[5]},
+                6,
+            )
+            arguments[6] = arguments[5] if in_place else np.full_like(arguments[5], _UNWRITTEN)
+        before = {name: block.copy() for name, block in read_only.items()}
         try:
             with np.errstate(all="ignore"):
-                answer = function(room.numbers, *given)
-            answer = given[place] if answer is None else answer
-            is_finite = np.isfinite(answer).any()
-        except Exception:  # whatever it is, the compiler or the run says so
+                output = function(buffers.numbers, *arguments)
+            output = arguments[output_index] if output is None else output
+            is_finite = np.isfinite(output).any()
+        except Exception:  # other errors are reported by the compiler or the run
             return ""
-        for name, block in read.items():
+        for name, block in read_only.items():
             if not np.array_equal(block, before[name]):
-                return f"only read {name}, but changes it"
-        if np.any(answer == _UNWRITTEN):
-            return "write all of x_new"
+                return f"not modify {name}"
+        if np.any(output == _UNWRITTEN):
+            return "write every element of x_new"
         if not is_finite:
-            return "answer with finite numbers, also where step and delay are 0, as at first"
-        found.append((np.array(answer), memory))
-    if all(map(partial(np.array_equal, equal_nan=True), *found[1:])):
+            return "produce finite values, including when step and delay are 0"
+        results.append((np.array(output), memory))
+    if all(map(partial(np.array_equal, equal_nan=True), *results[1:])):
         return ""
     if isinstance(part, Optimizer):
-        return "read what it needs of x before it writes x_new, which may be the same array"
-    return "answer the same when asked again; draw random numbers from asgrad.kernels.random"
+        return "read x before writing x_new, since they may be the same array"
+    return "be deterministic; draw random numbers from asgrad.streams"
 
 
-def _arguments(part: Any, dim: int, job: tuple[Any, ...], spaces: tuple[Any, ...]) -> tuple:
-    """Return what a kernel is called with after its parameters, for one lane."""
-    (worker, step, delay), (memory, scratch) = job, spaces
+def _kernel_arguments(part: Any, dim: int, job: tuple[Any, ...], arrays: tuple[Any, ...]) -> tuple:
+    """Return a kernel's arguments after `parameters`, for a single lane."""
+    (worker, step, delay), (memory, scratch) = job, arrays
     g, x, other = (np.linspace(-1.0, end, dim).reshape(-1, 1) for end in (1.0, 1.0, 2.0))
-    stepsizes = np.full(_RUN, 0.1)
+    stepsizes = np.full(_MIN_STEPSIZES, 0.1)
     match part:
         case Stepsize():
             return stepsizes[0], delay
@@ -249,39 +263,43 @@ def _arguments(part: Any, dim: int, job: tuple[Any, ...], spaces: tuple[Any, ...
             return stepsizes, step, delay, g, memory, x, other
 
 
-def _remedy(part: HasKernel, room: _Room, plenty: _Room, model: ModelLayout) -> str:
-    """Return what would help."""
-    for n_blocks in range(room.n_blocks + 1, plenty.n_blocks + 1):
-        if _beyond(part, room._replace(n_blocks=n_blocks), model) is None:
-            return f"let n_blocks() return {n_blocks}"
-    if _beyond(part, room._replace(numbers=plenty.numbers), model) is None:
-        return f"let parameters() return more than {room.numbers.size} numbers"
-    if _beyond(part, room._replace(n_scratch=plenty.n_scratch), model) is None:
-        return f"let n_scratch() return more than {room.n_scratch}"
-    return "compiled, it would read or change what is not its own"
+def _suggest_fix(
+    part: HasKernel, buffers: _KernelBuffers, enlarged: _KernelBuffers, model: ModelLayout
+) -> str:
+    """Return the fix for an IndexError, found by enlarging one buffer at a time."""
+    for n_blocks in range(buffers.n_blocks + 1, enlarged.n_blocks + 1):
+        if _find_index_error(part, buffers._replace(n_blocks=n_blocks), model) is None:
+            return f"make n_blocks() return {n_blocks}"
+    if _find_index_error(part, buffers._replace(numbers=enlarged.numbers), model) is None:
+        return f"make parameters() return more than {pluralize(buffers.numbers.size, 'value')}"
+    if _find_index_error(part, buffers._replace(n_scratch=enlarged.n_scratch), model) is None:
+        return f"make n_scratch() return more than {buffers.n_scratch}"
+    return "compiled code would access unrelated memory"
 
 
 def check_pack_roundtrip(encoder: Encoder, dim: int, dtype: str) -> None:
-    """Refuse an encoder whose `unpack` does not undo `pack`; what both need is compiled by it."""
-    owner, kernel = type(encoder).__name__, type(encoder).kernel
-    KernelPointer(kernel, encoder_type(from_dtype(np.dtype(dtype))))  # or it is refused
+    """Raise unless an encoder's `unpack` exactly inverts `pack`; this also compiles both."""
+    caller, kernel = type(encoder).__name__, type(encoder).kernel
+    # raises if it does not compile
+    KernelPointer(kernel, encoder_type(from_dtype(np.dtype(dtype))))
     g = np.sin(np.arange(1, dim + 1)).astype(dtype).reshape(-1, 1)
     memory = np.zeros((encoder.n_blocks(), dim, 1), dtype)
     scratch = np.zeros(encoder.n_scratch(dim), np.int64)
     kernel(encoder.numbers(encoder.parameters()), g, 0, 0, 1, memory, scratch)
     try:
-        found = encoder.unpack(encoder.pack(g.copy(), scratch), dim, dtype)
+        decoded = encoder.unpack(encoder.pack(g.copy(), scratch), dim, dtype)
     except Exception as error:
-        raise AsgradError(f"{owner}: pack or unpack failed: {describe_error(error)}") from error
-    wanted = f"{owner}: unpack(pack(g, scratch), {dim}, {dtype!r}) must be g, "
-    if not isinstance(found, np.ndarray):
-        raise ArgumentTypeError(f"{wanted}an array, got {short_repr(found)}.")
-    if (found.shape, found.dtype) != (g.shape, g.dtype):
+        raise AsgradError(f"{caller}: pack or unpack failed: {describe_error(error)}") from error
+    prefix = f"{caller}: unpack(pack(g, scratch), {dim}, {dtype!r}) must be g, "
+    if not isinstance(decoded, np.ndarray):
+        raise ArgumentTypeError(f"{prefix}an array, got {short_repr(decoded)}.")
+    if (decoded.shape, decoded.dtype) != (g.shape, g.dtype):
         raise AsgradError(
-            f"{wanted}{g.dtype} of shape {g.shape}, got {found.dtype} of shape {found.shape}."
+            f"{prefix}{g.dtype} of shape {g.shape}, got {decoded.dtype} of shape {decoded.shape}."
         )
-    if not np.array_equal(found, g, equal_nan=True):
-        at = int(np.argmax(found != g))
+    if not np.array_equal(decoded, g, equal_nan=True):
+        index = int(np.argmax(decoded != g))
         raise AsgradError(
-            f"{wanted}bit for bit, got {found[at, 0]!s} for {g[at, 0]!s}, number {at}."
+            f"{prefix}bit for bit, got {decoded[index, 0]!s} instead of {g[index, 0]!s} "
+            f"at index {index}."
         )

@@ -1,4 +1,4 @@
-"""The trace of a run: its tables, Parquet in and out, and what can be read off it."""
+"""Traces, the records of a run's schedule: their tables, summary statistics and Parquet files."""
 
 from asgrad._compat.names import deprecated_names
 from asgrad.trace.header import Header

@@ -1,11 +1,10 @@
-"""What a trace says of its run.
+"""The metadata of a trace.
 
-A reader refuses only what it cannot understand. On disk a header is a table of its fields:
+The header is stored as a JSON object. Fields can be added without a new schema version:
 
-- a field that is not there has its default, where one is stated here;
-- one that a reader does not know is refused, since it may change what the tables mean, unless its
-  writer has named it in the list `may_skip`: whoever adds a field without which a replay gives the
-  same numbers puts it there. So neither asks for a new version number.
+- A missing field takes its default, if it has one.
+- An unknown field is rejected, since it may change the meaning of the tables, unless the writer
+  lists it in `may_skip`. A new field that does not affect a replay's results belongs in that list.
 """
 
 from __future__ import annotations
@@ -15,52 +14,57 @@ from dataclasses import dataclass, field, fields
 from asgrad.errors import sanitize_name
 
 SCHEMA_VERSION = 1
-_SKIPPED = {"may_skip": True}
+_SKIPPABLE = {"may_skip": True}
 
 
 @dataclass(frozen=True)
 class Header:
-    """What a trace says of its run.
+    """The metadata of a trace.
 
     Attributes
     ----------
     method, times : str
-        The method and the worker times, as the command line takes them.
+        The method and the worker time model, in command-line syntax.
     n_workers : int
+        Number of workers.
     seed : int
-        Fixes the method's choices, the times, and, on replay, the sampled rows and the noise.
+        Seeds the method, the worker times and, in a replay, the minibatches and the noise.
     end_time : float
-        When the run ended, in seconds.
+        The time at which the run ended, in seconds.
     stopped_by : str
-        "steps", "jobs" or "time": the limit that ended the run.
+        The limit that ended the run: "steps", "jobs" or "time".
     versions : dict
-        Versions of asgrad, NumPy and Numba that made the trace.
+        The versions of asgrad, NumPy and Numba that produced the trace.
     schema_version : int
+        The version of the file format.
     recipe : str
-        The method with its parts, with which a replay is made unless told otherwise; by default the
-        method alone.
+        The label of the recipe that a replay uses by default. Default: the method alone.
     bound : dict of str to float
-        What the parts took from a live run (concurrency, n_workers, smoothness), by name: there a
-        replay reads it. Of threads on copies that are averaged also `apart`: the most steps from
-        the beginning of one average to the end of the next. Empty where nothing was computed yet,
-        as in a simulation: a replay then takes it from trace and problem.
+        The run constants (concurrency, n_workers, smoothness) that the parts of a training run
+        used; a
+        replay reuses them. Shared-memory schemes that average model copies add `apart`, the largest
+        number of steps from the start of one averaging to the end of the next. Empty for a
+        simulation,
+        in which case a replay derives the constants from the trace and the problem.
     own_models : bool
-        Whether every worker has a model of its own, in place of a server's: who mixes with whom
-        stands in the mixings, and x_s is the mean over the workers.
+        Whether each worker has a local model instead of a server's. The mixings table then records
+        which workers average, and x_s is the mean of the local models.
     replayable : bool
-        Whether every gradient was taken at a model that a step had left. False where threads read
-        what others were writing: then nobody can tell from a trace what they read.
+        Whether every gradient was computed at a complete model version. False if threads could read
+        the model while it was being written, because the trace cannot tell what they read.
     quantity : "gradient" or "delta"
-        What a job delivered: a sum of gradients, or how far its worker went from the model it read.
+        The result of a job: a sum of gradients, or the change in the worker's model.
     gradients : "recomputed", "stored" or "not kept"
-        Where a replay of this very run has them from: its problem; what was kept beside the trace;
-        nowhere, and then the trace serves other problems, and as measured times.
+        The source of the gradients for an exact replay: the problem, files next to the trace, or
+        none.
+        In the last case the trace can still be replayed on other problems or used as measured
+        times.
     nodes : list of (worker, node, seconds)
-        Which machine took which worker's place when, where they have names.
+        For named machines, the worker slot that each one took and when.
     names : list of str
-        What the workers are called in the table of their times; empty where they are numbers.
+        The workers' names from a table of worker times; empty if workers are only numbered.
     start : str
-        The SHA-256 of the x0 that `train` was given; empty where the run began at its problem's.
+        The SHA-256 of the x0 passed to `train`; empty if the problem's x0 was used.
     """
 
     method: str
@@ -69,26 +73,26 @@ class Header:
     seed: int
     end_time: float
     stopped_by: str
-    versions: dict[str, str] = field(default_factory=dict, metadata=_SKIPPED)
+    versions: dict[str, str] = field(default_factory=dict, metadata=_SKIPPABLE)
     schema_version: int = SCHEMA_VERSION
     recipe: str = ""
     bound: dict[str, float] = field(default_factory=dict)
     replayable: bool = True
     own_models: bool = False
-    quantity: str = field(default="gradient", metadata=_SKIPPED)
-    gradients: str = field(default="recomputed", metadata=_SKIPPED)
-    nodes: list[list] = field(default_factory=list, metadata=_SKIPPED)
-    names: list[str] = field(default_factory=list, metadata=_SKIPPED)
-    start: str = field(default="", compare=False, metadata=_SKIPPED)
+    quantity: str = field(default="gradient", metadata=_SKIPPABLE)
+    gradients: str = field(default="recomputed", metadata=_SKIPPABLE)
+    nodes: list[list] = field(default_factory=list, metadata=_SKIPPABLE)
+    names: list[str] = field(default_factory=list, metadata=_SKIPPABLE)
+    start: str = field(default="", compare=False, metadata=_SKIPPABLE)
 
     def __post_init__(self) -> None:
         if not self.recipe:
             object.__setattr__(self, "recipe", self.method)
 
     def called(self, worker: int) -> str:
-        """Return a worker's name as part of a line, or its number where it has none."""
+        """Return the printable name of the worker with index `worker`, or else that index."""
         return sanitize_name(self.names[worker], 40) if self.names else str(worker)
 
 
 MAY_SKIP = [each.name for each in fields(Header) if each.metadata.get("may_skip")]
-"""The fields that a reader which does not know them may pass over."""
+"""The fields that older readers may ignore."""

@@ -1,4 +1,4 @@
-"""What can be read off a trace in a few numbers."""
+"""Summary statistics of a trace: job counts, delays, concurrency and idle time."""
 
 from __future__ import annotations
 
@@ -14,32 +14,37 @@ from asgrad.trace.tables import COLUMNS, Jobs, JobStatus, Tables, stored_columns
 
 @dataclass(frozen=True, repr=False)
 class Summary:
-    """The numbers of a run; `simulate(..., record=False)` gives them without a trace.
+    """Summary statistics of a run. `simulate(..., record=False)` returns only these.
 
     Attributes
     ----------
     n_steps, n_jobs : int
-        Server steps taken; jobs assigned.
+        Number of server steps and of assigned jobs.
     n_applied, n_dropped, n_cancelled, n_lost, n_in_flight : int
-        Jobs by fate.
+        Number of jobs with each `JobStatus`.
     n_computed : int
-        Jobs that workers delivered: applied, dropped, or held when the run ended.
+        Number of delivered jobs: applied, dropped, or still buffered when the run ended.
     end_time : float
-        Seconds.
-    tau_max, tau_avg : int, float
-        Maximum and sum of the delays of the applied jobs and the ages T − r of those in flight at
-        the end, the sum divided by the number of all assigned jobs (AsGrad, Definitions 2 and 3).
+        The time at which the run ended, in seconds.
+    tau_max : int
+        The maximum delay. A job in flight at the end counts with its age T − r, where T is the
+        number
+        of steps and r the model version that it read.
+    tau_avg : float
+        The sum of those delays divided by the number of assigned jobs (AsGrad, Definitions 2 and
+        3).
     tau_c : int
-        The maximal concurrency: jobs assigned and not yet arrived, after all that happens at one
-        moment has happened. (AsGrad counts after every step; the two differ only where jobs take no
-        time.)
+        The maximum concurrency: jobs assigned but not yet arrived, counted after all events with
+        the
+        same timestamp. AsGrad counts after every step, which differs only for jobs of zero
+        duration.
     worker_delays : numpy.ndarray
-        float64 of shape (n_workers,): mean of the same terms over each worker's
-        own jobs; NaN for one without.
+        float64 of shape (n_workers,): each worker's mean delay, or NaN if it has no applied job and
+        none in flight.
     work_shares : numpy.ndarray
-        float64 of shape (n_workers,): each worker's share of the applied jobs.
+        float64 of shape (n_workers,): each worker's fraction of the applied jobs.
     idle_times : numpy.ndarray
-        float64 of shape (n_workers,): seconds in which each worker computed nothing.
+        float64 of shape (n_workers,): each worker's idle time in seconds.
     """
 
     n_steps: int
@@ -59,61 +64,70 @@ class Summary:
     idle_times: np.ndarray
 
     def __repr__(self) -> str:
-        """The numbers of the whole run; not those of each worker."""
-        said = ", ".join(
+        """Show the scalar statistics, without the per-worker arrays."""
+        scalars = ", ".join(
             f"{field.name}={value}"
             for field in fields(self)
             if not isinstance(value := getattr(self, field.name), np.ndarray)
         )
-        return f"Summary({said})"
+        return f"Summary({scalars})"
 
     @property
     def wasted_share(self) -> float:
-        """The share of the jobs with a verdict that were dropped, cancelled or lost."""
+        """The fraction of jobs, excluding those in flight, that were dropped, cancelled or lost."""
         wasted = self.n_dropped + self.n_cancelled + self.n_lost
-        judged = self.n_applied + wasted
-        return wasted / judged if judged else 0.0
+        finished = self.n_applied + wasted
+        return wasted / finished if finished else 0.0
 
 
 def summarize(tables: Tables, first_steps: np.ndarray, n_workers: int, end_time: float) -> Summary:
-    """Read the summary off the tables of a trace.
+    """Compute the summary of a trace, using 12 bytes per job and without sorting its columns.
 
-    `first_steps` holds for every job the first step that used it, −1 where none did.
+    Parameters
+    ----------
+    tables : Tables
+        The tables of the trace.
+    first_steps : numpy.ndarray
+        int64 of shape (n_jobs,): the first step that used each job, or −1.
+    n_workers : int
+        Number of workers.
+    end_time : float
+        The time at which the run ended, in seconds.
 
     Raises
     ------
     TraceError
-        If a job's worker or fate is none that there is.
+        If a job has an invalid worker or status.
     """
-    kinds = COLUMNS["jobs"]
+    dtypes = COLUMNS["jobs"]
     jobs = Jobs(
-        *(np.require(getattr(tables.jobs, name), kinds[name], ("C", "W")) for name in kinds)
+        *(np.require(getattr(tables.jobs, name), dtypes[name], ("C", "W")) for name in dtypes)
     )
     n, end = n_workers, float(end_time)
     delays, busy = np.zeros(n), np.zeros(n)
     terms, applied = np.zeros(n, np.int64), np.zeros(n, np.int64)
-    fates, totals = np.zeros(len(JobStatus), np.int64), np.zeros(3, np.int64)
-    sums = delays, terms, applied, busy, fates, totals
+    status_counts, totals = np.zeros(len(JobStatus), np.int64), np.zeros(3, np.int64)
+    sums = delays, terms, applied, busy, status_counts, totals
     stop_time = jobs.arrival_time
     if "finish_time" in stored_columns(tables.jobs):
         finish_time = tables.jobs.finish_time
         stop_time = np.where(np.isnan(finish_time), stop_time, finish_time)
     columns = jobs.worker, jobs.read_step, jobs.start_time, jobs.arrival_time, stop_time, jobs.fate
-    bad = _add_up(columns, first_steps, tables.n_steps, end, sums)
+    bad = _accumulate(columns, first_steps, tables.n_steps, end, sums)
     if bad >= 0:
         raise TraceError(
-            f"trace: jobs: worker must lie in [0, n_workers) and fate be a known one; row {bad} "
-            "breaks this."
+            "trace: jobs: worker must lie in [0, n_workers) and fate must be a valid status; "
+            f"violated in row {bad}."
         )
     n_computed, longest, sum_of_delays = totals.tolist()
     return Summary(
         n_steps=tables.n_steps,
         n_jobs=tables.n_jobs,
-        n_applied=int(fates[JobStatus.APPLIED]),
-        n_dropped=int(fates[JobStatus.DROPPED]),
-        n_cancelled=int(fates[JobStatus.CANCELLED]),
-        n_lost=int(fates[JobStatus.LOST]),
-        n_in_flight=int(fates[JobStatus.IN_FLIGHT]),
+        n_applied=int(status_counts[JobStatus.APPLIED]),
+        n_dropped=int(status_counts[JobStatus.DROPPED]),
+        n_cancelled=int(status_counts[JobStatus.CANCELLED]),
+        n_lost=int(status_counts[JobStatus.LOST]),
+        n_in_flight=int(status_counts[JobStatus.IN_FLIGHT]),
         n_computed=n_computed,
         end_time=end_time,
         tau_max=longest,
@@ -136,69 +150,70 @@ _CANCELLED, _LOST = int(JobStatus.CANCELLED), int(JobStatus.LOST)
         types.float64, types.Tuple([_F, _I, _I, _F, _I, _I]),
     )
 )  # fmt: skip
-def _add_up(jobs, first_step, n_steps, end, sums):
-    """Add the jobs up, into sums by worker, by fate, and over all; return −1, or a bad row.
+def _accumulate(jobs, first_step, n_steps, end, sums):
+    """Accumulate sums per worker, per status and overall; return the first invalid row, or −1.
 
-    The last of these are the gradients delivered, the longest delay or age, and their sum.
+    The overall totals are the number of delivered jobs, the maximum delay and the sum of delays.
     """
     worker, read_step, start_time, arrival_time, stop_time, fate = jobs
-    delays, terms, applied, busy, fates, totals = sums
+    delays, terms, applied, busy, status_counts, totals = sums
     for job in range(worker.size):
-        who, what = worker[job], fate[job]
-        if not (0 <= who < delays.size and 0 <= what < fates.size):
+        index, status = worker[job], fate[job]
+        if not (0 <= index < delays.size and 0 <= status < status_counts.size):
             return job
-        fates[what] += 1
+        status_counts[status] += 1
         arrived = not np.isnan(arrival_time[job])
-        if arrived and what != _CANCELLED and what != _LOST:
+        if arrived and status != _CANCELLED and status != _LOST:
             totals[0] += 1
         if not np.isnan(start_time[job]):
             stopped = not np.isnan(stop_time[job])
-            busy[who] += max(0.0, (stop_time[job] if stopped else end) - start_time[job])
-        if what in (_APPLIED, _IN_FLIGHT):
-            age = (first_step[job] if what == _APPLIED else n_steps) - read_step[job]
-            delays[who] += age
-            terms[who] += 1
-            applied[who] += what == _APPLIED
+            busy[index] += max(0.0, (stop_time[job] if stopped else end) - start_time[job])
+        if status in (_APPLIED, _IN_FLIGHT):
+            age = (first_step[job] if status == _APPLIED else n_steps) - read_step[job]
+            delays[index] += age
+            terms[index] += 1
+            applied[index] += status == _APPLIED
             totals[1] = max(totals[1], age)
             totals[2] += age
     return -1
 
 
 def _max_concurrency(assign_time: np.ndarray, arrival_time: np.ndarray) -> int:
-    """Return the largest number in flight after all the events of any one moment."""
-    if (assign_time[1:] < assign_time[:-1]).any():  # rows by hand, in another order
+    """Return the maximum number of jobs in flight, counting simultaneous events together."""
+    if (assign_time[1:] < assign_time[:-1]).any():  # a manually built trace may be unsorted
         assign_time = np.sort(assign_time)
-    return int(_most_in_flight(assign_time, arrival_time, np.zeros(assign_time.size + 1, np.int32)))
+    return int(_peak_in_flight(assign_time, arrival_time, np.zeros(assign_time.size + 1, np.int32)))
 
 
 @compiled(types.int64(_F, _F, types.int32[::1]))
-def _most_in_flight(assign_time, arrival_time, gone):
-    """Return the largest number in flight; assign_time does not fall, `gone` is zeros of size + 1.
+def _peak_in_flight(assign_time, arrival_time, n_arrived):
+    """Return the maximum concurrency for sorted `assign_time`; `n_arrived` is n_jobs + 1 zeros.
 
-    Arrivals are counted where they fall among the assignments, so that none of them is sorted. That
-    is not far behind a job's own row: as many rows as others are assigned while it is in flight.
+    Each arrival is located among the assignments by an exponential search from the job's own row,
+    which
+    avoids sorting the arrivals. The distance is the number of jobs assigned while it was in flight.
     """
     n = assign_time.size
     for job in range(n):
-        moment = arrival_time[job]
-        if np.isnan(moment):
+        arrival = arrival_time[job]
+        if np.isnan(arrival):
             continue
         low, high, stride = 0, job, 1
-        while high < n and assign_time[high] < moment:
+        while high < n and assign_time[high] < arrival:
             low = high + 1
             high += stride
             stride *= 2
         high = min(high, n)
-        while low < high:  # the first row that is assigned at `moment` or later
+        while low < high:  # find the first row assigned at or after the arrival
             middle = (low + high) // 2
-            if assign_time[middle] < moment:
+            if assign_time[middle] < arrival:
                 low = middle + 1
             else:
                 high = middle
-        gone[low] += 1
-    most, left = 0, 0
+        n_arrived[low] += 1
+    peak, finished = 0, 0
     for job in range(n):
-        left += gone[job]
+        finished += n_arrived[job]
         if job + 1 == n or assign_time[job + 1] > assign_time[job]:
-            most = max(most, job + 1 - left)
-    return most
+            peak = max(peak, job + 1 - finished)
+    return peak

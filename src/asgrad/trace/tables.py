@@ -1,4 +1,4 @@
-"""The tables of a trace: columns, types, meanings."""
+"""The tables of a trace, with the type and meaning of every column."""
 
 from __future__ import annotations
 
@@ -11,156 +11,169 @@ from asgrad.errors import TraceError, short_repr
 
 
 class JobStatus(IntEnum):
-    """What became of a job."""
+    """The outcome of a job, stored in the `fate` column. Every job has exactly one."""
 
     IN_FLIGHT = 0
-    """The run ended first: it was queued, being computed, or arrived and held for a later step."""
+    """Still queued, running, or buffered for a later step when the run ended."""
     APPLIED = 1
-    """Its gradient entered at least one step."""
+    """Its gradient was used in at least one step."""
     DROPPED = 2
-    """It arrived and was thrown away."""
+    """Its gradient arrived and was discarded."""
     CANCELLED = 3
-    """The server called it off before it was finished."""
+    """The server cancelled it before it finished."""
     LOST = 4
-    """Its worker died."""
+    """Its worker failed."""
 
 
-_NONE = {kind: np.empty(0, kind) for kind in ("int8", "int32", "int64", "float64")}
-"""What stands for a column that says of every row what it says by default."""
+_EMPTY = {kind: np.empty(0, kind) for kind in ("int8", "int32", "int64", "float64")}
+"""Empty arrays that stand for a column in which every row has the default value."""
 
 
 class Jobs(NamedTuple):
-    """One row a job, in the order in which the jobs were assigned."""
+    """The jobs table: one row per job, in order of assignment."""
 
     worker: np.ndarray
-    """int32: who computes."""
+    """int32: the index of the worker."""
     read_step: np.ndarray
-    """int64: the gradient is taken at x_{read_step}, the model when the job was assigned."""
+    """int64: the model version at assignment; the gradient is computed at x_{read_step}."""
     draw: np.ndarray
-    """int64: this worker's how-many-th gradient, from 0, is the job's first; fixes the sampled rows
-    and the noise."""
+    """int64: the index, from 0, of the job's first gradient among all gradients of its worker. It
+    determines the minibatch and the noise.
+    """
     assign_time: np.ndarray
-    """float64, seconds."""
+    """float64: when the job was assigned, in seconds."""
     start_time: np.ndarray
-    """float64, seconds; NaN if the job never left its worker's queue."""
+    """float64: when the job started, in seconds; NaN if it never left its worker's queue."""
     arrival_time: np.ndarray
-    """float64, seconds; for a cancelled or lost job the moment when the server gave it up; NaN for
-    a job that had not arrived when the run ended."""
+    """float64: when the result arrived, or the job was cancelled or lost, in seconds; NaN if none
+    of these happened before the run ended.
+    """
     fate: np.ndarray
-    """int8, see `JobStatus`."""
-    work: np.ndarray = _NONE["int32"]
-    """int32: how many gradients the job is made of, by default 1; it has so many draws."""
-    fresh: np.ndarray = _NONE["int8"]
-    """int8: 1 if its worker had forgotten, before it, what its encoder remembered, as one that was
-    started anew has; by default 0."""
-    finish_time: np.ndarray = _NONE["float64"]
-    """float64, seconds: when the computation ended and the gradient was sent; by default NaN, where
-    sending takes no time."""
-    retries: np.ndarray = _NONE["int32"]
-    """int32: how often its gradient was to enter the model in vain, since others came first; by
-    default 0."""
-    view_distance: np.ndarray = _NONE["float64"]
-    """float64: ‖x_now − view‖/γ when its gradient entered the model, view what the worker had read,
-    where that was measured; by default NaN."""
-    gradient_length: np.ndarray = _NONE["float64"]
-    """float64: ‖g‖ of its gradient, where threads that share the model have used it; else NaN."""
+    """int8: the job's `JobStatus`."""
+    work: np.ndarray = _EMPTY["int32"]
+    """int32: the number of gradients in the job, each of which uses one draw. Default: 1."""
+    fresh: np.ndarray = _EMPTY["int8"]
+    """int8: 1 if the worker's encoder state was reset before this job, as after a restart. Default:
+    0.
+    """
+    finish_time: np.ndarray = _EMPTY["float64"]
+    """float64: when the computation ended and the transfer began, in seconds. Default: NaN, for
+    transfers that take no time.
+    """
+    retries: np.ndarray = _EMPTY["int32"]
+    """int32: the number of failed attempts to apply the gradient because another thread updated the
+    model first. Default: 0.
+    """
+    view_distance: np.ndarray = _EMPTY["float64"]
+    """float64: ‖x_now − view‖/γ when the gradient was applied, where view is the model that the
+    worker read. Default: NaN, for not measured.
+    """
+    gradient_length: np.ndarray = _EMPTY["float64"]
+    """float64: the gradient norm ‖g‖ for applied jobs of shared-memory runs, else NaN."""
 
     @property
     def delivered(self) -> np.ndarray:
-        """Which came to the server, bool, whatever it did with them, or had not done by the end."""
-        given_up = np.isin(self.fate, (JobStatus.CANCELLED, JobStatus.LOST))
-        return ~np.isnan(self.arrival_time) & ~given_up
+        """bool of shape (n_jobs,): whether each job's result reached the server, used or not."""
+        abandoned = np.isin(self.fate, (JobStatus.CANCELLED, JobStatus.LOST))
+        return ~np.isnan(self.arrival_time) & ~abandoned
 
 
 class Contributions(NamedTuple):
-    """One row for each span of steps in which a job's gradient enters with one weight.
+    """The contributions table: one row per span of steps that use a gradient with one weight.
 
-    Rows are sorted by first_step, then by entry; rows of one step and entry stand in the order of
-    arrival.
+    Rows are sorted by first_step, then by entry, then by arrival.
     """
 
     job: np.ndarray
-    """int64: row of the jobs table."""
+    """int64: the row in the jobs table."""
     entry: np.ndarray
-    """int32: the entry of the server's table that held the gradient; −1 for a single step."""
+    """int32: the entry of the server's gradient table that held the gradient, or −1 if it was
+    applied directly in one step.
+    """
     first_step: np.ndarray
-    """int64: the gradient enters the directions of steps first_step <= s < end_step."""
+    """int64: the gradient is used in the steps s with first_step <= s < end_step."""
     end_step: np.ndarray
-    """int64."""
+    """int64: the exclusive end of the span."""
     weight: np.ndarray
-    """float64."""
+    """float64: the weight of the gradient in the direction of each of these steps."""
 
     @property
     def enter_once(self) -> bool:
-        """Whether each gradient enters one step, and no other."""
+        """Whether no gradient is used in more than one step."""
         once = (self.end_step == self.first_step + 1).all()
         return bool(once) and int(np.bincount(self.job, minlength=1).max()) <= 1
 
 
 NEVER = int(np.iinfo(np.int64).max)
-"""In place of a step that never comes."""
+"""Sentinel for a step that never occurs."""
 
 
 class Absences(NamedTuple):
-    """One row for each time that a worker was away, in the order of its going. A trace may lack it.
+    """The optional absences table: one row per period in which a worker was offline.
 
-    The jobs that a worker had when it went are lost.
+    Rows are sorted by begin_time. A worker loses its jobs when it goes offline.
     """
 
-    worker: np.ndarray = _NONE["int32"]
-    """int32."""
-    begin_time: np.ndarray = _NONE["float64"]
-    """float64, seconds."""
-    end_time: np.ndarray = _NONE["float64"]
-    """float64, seconds; NaN if it had not come back when the run ended."""
+    worker: np.ndarray = _EMPTY["int32"]
+    """int32: the index of the worker."""
+    begin_time: np.ndarray = _EMPTY["float64"]
+    """float64: when the worker went offline, in seconds."""
+    end_time: np.ndarray = _EMPTY["float64"]
+    """float64: when it returned, in seconds; NaN if it was still offline when the run ended."""
 
     def steps(self, step_times: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """Return, of each, the first step after the worker had gone, and after it was back."""
+        """Return the first step after the beginning, and after the end, of each absence.
+
+        `step_times` holds the time of every step in seconds. An absence without an end gives
+        `NEVER`.
+        """
         back = np.searchsorted(step_times, self.end_time)
         back = np.where(np.isnan(self.end_time), NEVER, back)
         return np.searchsorted(step_times, self.begin_time, "right"), back
 
 
 class Mixings(NamedTuple):
-    """One row for each span of steps in which two workers without a server tell each other the same
-    number of vectors, and mix what they have. Sorted by first_step. A trace may lack it.
+    """The optional mixings table of decentralized runs, sorted by first_step.
 
-    Worker i's new model is Σ_j W_ij x_j before its gradient enters; W_ii is what the rows leave of
-    1. Where they go by rounds, one that has no gradient in a step has gone, and keeps its model.
+    Each row is a span of steps in which two workers exchange a fixed number of vectors and average
+    them. Before its gradient is applied, worker i's model becomes Σ_j W_ij x_j, where W_ii is 1
+    minus
+    its other weights. In methods with synchronous rounds, a worker without a gradient in a step is
+    offline and keeps its model.
     """
 
-    worker: np.ndarray = _NONE["int32"]
-    """int32: i."""
-    other: np.ndarray = _NONE["int32"]
-    """int32: j."""
-    first_step: np.ndarray = _NONE["int64"]
-    """int64: they mix in steps first_step <= s < end_step."""
-    end_step: np.ndarray = _NONE["int64"]
-    """int64."""
-    weight: np.ndarray = _NONE["float64"]
-    """float64: W_ij = W_ji; 0 where they only pass on gradients."""
-    vectors: np.ndarray = _NONE["int32"]
-    """int32: how many vectors of a model's size each of the two sends the other in such a step."""
+    worker: np.ndarray = _EMPTY["int32"]
+    """int32: worker i."""
+    other: np.ndarray = _EMPTY["int32"]
+    """int32: worker j."""
+    first_step: np.ndarray = _EMPTY["int64"]
+    """int64: the workers mix in the steps s with first_step <= s < end_step."""
+    end_step: np.ndarray = _EMPTY["int64"]
+    """int64: the exclusive end of the span."""
+    weight: np.ndarray = _EMPTY["float64"]
+    """float64: W_ij = W_ji; 0 if the workers only relay gradients."""
+    vectors: np.ndarray = _EMPTY["int32"]
+    """int32: the number of model-sized vectors that each worker sends to the other per step."""
 
 
 class Tables(NamedTuple):
-    """All of a trace but its header."""
+    """All tables of a trace, without the header."""
 
     jobs: Jobs
     contributions: Contributions
     step_times: np.ndarray
-    """float64 of shape (n_steps,), seconds."""
+    """float64 of shape (n_steps,): the time of each step, in seconds."""
     absences: Absences = Absences()
     mixings: Mixings = Mixings()
 
     @property
     def n_jobs(self) -> int:
-        """How many jobs were assigned."""
+        """The number of assigned jobs."""
         return int(self.jobs.worker.size)
 
     @property
     def n_steps(self) -> int:
-        """How many steps the server took."""
+        """The number of server steps."""
         return int(self.step_times.size)
 
 
@@ -192,9 +205,9 @@ COLUMNS: dict[str, dict[str, str]] = {
         "vectors": "int32",
     },
 }
-"""NumPy types of the columns that every trace has, table by table."""
+"""The NumPy dtypes of the required columns, by table."""
 OPTIONAL_TABLES = ("absences", "mixings")
-"""The tables that a trace may lack: they then have no row."""
+"""Tables that may be absent, which is equivalent to being empty."""
 OPTIONAL_COLUMNS: dict[str, dict[str, tuple[str, float]]] = {
     "jobs": {
         "work": ("int32", 1),
@@ -205,7 +218,7 @@ OPTIONAL_COLUMNS: dict[str, dict[str, tuple[str, float]]] = {
         "gradient_length": ("float64", np.nan),
     },
 }
-"""Types and defaults of the columns that a trace may lack: all its rows then have the default."""
+"""The dtype and default value of each column that may be absent, by table."""
 
 Table = TypeVar("Table", Jobs, Contributions)
 AnyTable = TypeVar("AnyTable", Jobs, Contributions, Absences, Mixings)
@@ -213,51 +226,56 @@ _NAMES = {Jobs: "jobs", Contributions: "contributions"}
 
 
 def empty_table(kind: type[Table], size: int) -> Table:
-    """Return a table with uninitialised columns of `size` rows, without the optional ones."""
+    """Return a table of `size` uninitialized rows, without the optional columns."""
     return kind(*(np.empty(size, dtype) for dtype in COLUMNS[_NAMES[kind]].values()))
 
 
 def cast_columns(name: str, table: AnyTable) -> AnyTable:
-    """Return a table with columns of their types, which who writes it by hand may not know.
+    """Return the table called `name` with each column cast to its documented dtype.
 
     Raises
     ------
     TraceError
-        If an integer is none, or too large.
+        If a column is not numeric, or a value does not fit its integer type.
     """
-    kinds = COLUMNS[name] | {key: kind for key, (kind, _) in OPTIONAL_COLUMNS.get(name, {}).items()}
+    dtypes = COLUMNS[name] | {
+        key: dtype for key, (dtype, _) in OPTIONAL_COLUMNS.get(name, {}).items()
+    }
     return table._replace(
-        **{key: _typed(f"{name}: {key}", getattr(table, key), kind) for key, kind in kinds.items()}
+        **{
+            key: _cast_column(f"{name}: {key}", getattr(table, key), dtype)
+            for key, dtype in dtypes.items()
+        }
     )
 
 
-def _typed(what: str, given: Any, kind: str) -> np.ndarray:
-    """Return a column as numbers of a kind; refuse one that does not hold them."""
-    column = np.asarray(given)
+def _cast_column(name: str, values: Any, dtype: str) -> np.ndarray:
+    """Cast a column to `dtype`, raising if that would change an integer column's values."""
+    column = np.asarray(values)
     try:
-        with np.errstate(invalid="ignore"):  # NaN is no integer
-            found = column.astype(kind, copy=False)
+        with np.errstate(invalid="ignore"):  # casting NaN to an integer is detected below
+            cast = column.astype(dtype, copy=False)
     except (TypeError, ValueError) as error:
-        raise TraceError(f"{what} must be numbers, got {short_repr(given)}.") from error
-    if found is not column and kind.startswith("int") and (bad := found != column).any():
+        raise TraceError(f"{name} must be numbers, got {short_repr(values)}.") from error
+    if cast is not column and dtype.startswith("int") and (bad := cast != column).any():
         row = int(np.argmax(bad))
-        raise TraceError(f"{what} must be whole numbers of {kind}, got {column[row]} in row {row}.")
-    return found
+        raise TraceError(f"{name} must be {dtype} integers, got {column[row]} in row {row}.")
+    return cast
 
 
 def with_default_columns(jobs: Jobs) -> Jobs:
-    """Return the jobs with all columns; a default takes no memory, and cannot be written to."""
+    """Return `jobs` with missing optional columns filled by read-only broadcast defaults."""
     n_jobs = jobs.worker.size
-    lacking = {
-        name: np.broadcast_to(np.array(default, kind), n_jobs)
-        for name, (kind, default) in OPTIONAL_COLUMNS["jobs"].items()
+    missing = {
+        name: np.broadcast_to(np.array(default, dtype), n_jobs)
+        for name, (dtype, default) in OPTIONAL_COLUMNS["jobs"].items()
         if getattr(jobs, name).size != n_jobs
     }
-    return jobs._replace(**lacking)
+    return jobs._replace(**missing)
 
 
 def stored_columns(jobs: Jobs) -> dict[str, np.ndarray]:
-    """Return the columns by name, without those that say of every row what they say by default."""
+    """Return the columns by name, omitting optional ones that hold only their default."""
     optional = OPTIONAL_COLUMNS["jobs"]
     return {
         name: column
@@ -266,11 +284,13 @@ def stored_columns(jobs: Jobs) -> dict[str, np.ndarray]:
     }
 
 
-def _is_default(column: np.ndarray, kind: str, default: float) -> bool:
-    """Say whether all rows of a column have its default."""
-    wanted = np.array(default, kind)
+def _is_default(column: np.ndarray, dtype: str, default: float) -> bool:
+    """Return True if every value in `column` equals `default`."""
+    expected = np.array(default, dtype)
     if column.strides == (0,):
         column = column[:1]
     return bool(
-        np.array_equal(column, np.broadcast_to(wanted, column.shape), equal_nan=kind == "float64")
+        np.array_equal(
+            column, np.broadcast_to(expected, column.shape), equal_nan=dtype == "float64"
+        )
     )

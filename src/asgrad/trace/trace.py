@@ -1,4 +1,4 @@
-"""The trace of a run: who computed what at which model, and which server step used it."""
+"""The `Trace` class: the record of a run's jobs and of the server steps that used them."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from asgrad.trace.tables import (
     JobStatus,
     Mixings,
     Tables,
-    with_default_columns,
     cast_columns,
+    with_default_columns,
 )
 
 _NO_ABSENCES, _NO_MIXINGS = Absences(), Mixings()
@@ -29,10 +29,11 @@ _NO_ABSENCES, _NO_MIXINGS = Absences(), Mixings()
 
 @dataclass(frozen=True, eq=False)
 class Trace:
-    """A run without its numbers: its jobs, what they contributed, its steps.
+    """The schedule of a run: its jobs, their contributions and its steps, without any gradients.
 
-    The direction of step s is d_s = Σ weight · g_job over the contributions that are live at s. The
-    delay of a job is its first_step minus its read_step.
+    The direction of step s is d_s = Σ weight · g_job over the contributions whose span includes s.
+    The
+    delay (staleness) of a job is its first_step minus its read_step.
 
     Attributes
     ----------
@@ -41,14 +42,15 @@ class Trace:
     contributions : Contributions
         Columns of shape (n_contributions,).
     step_times : numpy.ndarray
-        float64 of shape (n_steps,): the moment of every step, in seconds.
+        float64 of shape (n_steps,): the time of each step, in seconds.
     header : Header
+        The run's metadata.
     absences : Absences
-        When workers were away; columns of shape (n_absences,).
+        The periods in which workers were offline; columns of shape (n_absences,).
     mixings : Mixings
-        Which workers mixed their models, where there was no server; columns of shape (n_mixings,).
+        The model averaging of a decentralized run; columns of shape (n_mixings,).
     recipe : Recipe, optional
-        What `header.recipe` is the text of, parts of your own with it. No file keeps it.
+        The object that `header.recipe` describes, including user-defined parts. It is not saved.
     """
 
     jobs: Jobs
@@ -61,7 +63,17 @@ class Trace:
 
     @classmethod
     def of(cls, tables: Tables, header: Header, recipe: Any = None) -> Trace:
-        """Return the trace of these tables; what had not begun by the end has no start."""
+        """Build a trace from its tables. Start times after the end of the run become NaN.
+
+        Parameters
+        ----------
+        tables : Tables
+            The tables.
+        header : Header
+            The run's metadata.
+        recipe : Recipe, optional
+            The run's recipe.
+        """
         jobs, contributions, step_times, absences, mixings = tables
         late = np.asarray(jobs.start_time) > header.end_time
         if late.any():
@@ -69,18 +81,18 @@ class Trace:
         return cls(jobs, contributions, step_times, header, absences, mixings, recipe)
 
     def __post_init__(self) -> None:
-        """Bring all columns to their types."""
+        """Cast all columns to their documented dtypes."""
         for name in ("contributions", "absences", "mixings"):
             object.__setattr__(self, name, cast_columns(name, getattr(self, name)))
         object.__setattr__(self, "jobs", with_default_columns(cast_columns("jobs", self.jobs)))
         object.__setattr__(self, "step_times", np.asarray(self.step_times, np.float64))
 
     def __getstate__(self) -> dict[str, Any]:
-        """Return what goes to another process, as to a file: a recipe may be of local classes."""
+        """Return the state for pickling, without the recipe, whose classes may be local."""
         return {**vars(self), "recipe": None}
 
     def __repr__(self) -> str:
-        """What it is, in one line."""
+        """Return a one-line description."""
         header = self.header
         return (
             f"<Trace of {header.recipe}, times {header.times:.60}: "
@@ -95,39 +107,40 @@ class Trace:
 
     @property
     def n_steps(self) -> int:
-        """How many steps the server took."""
+        """The number of server steps."""
         return int(self.step_times.size)
 
     @property
     def n_jobs(self) -> int:
-        """How many jobs were assigned."""
+        """The number of assigned jobs."""
         return int(self.jobs.worker.size)
 
     @property
     def n_gradients(self) -> int:
-        """How many gradients came to the server; a job may be made of several."""
+        """The number of gradients delivered to the server; a job may contain several."""
         return int(self.jobs.work[self.jobs.delivered].sum(dtype=np.int64))
 
     @property
     def n_workers(self) -> int:
-        """How many workers there were."""
+        """The number of workers."""
         return self.header.n_workers
 
     @property
     def n_sent(self) -> int:
-        """How many vectors workers without a server sent one another.
+        """The number of vectors that the workers of a decentralized run sent to each other.
 
-        Each has a model's size, or that of its code where they have models of their own, and the
-        recipe an encoder.
+        Each has the size of the model, or of its compressed form if the workers have local models
+        and the
+        recipe has an encoder.
         """
         rows = self.mixings
         return int(2 * ((rows.end_step - rows.first_step) * rows.vectors).sum())
 
     @cached_property
     def first_steps(self) -> np.ndarray:
-        """int64 of shape (n_jobs,): the first step that used each job; −1 where none did."""
+        """int64 of shape (n_jobs,): the first step that used each job, or −1 if none did."""
         first = np.full(self.n_jobs, -1, np.int64)
-        # Rows are sorted by first_step: written backwards, the earliest row of a job stays.
+        # Rows are sorted by first_step, so writing in reverse leaves each job's earliest row.
         first[self.contributions.job[::-1]] = self.contributions.first_step[::-1]
         return first
 
@@ -139,8 +152,10 @@ class Trace:
 
     @cached_property
     def last_steps(self) -> np.ndarray:
-        """int64 of shape (n_jobs,): the last step that used each job; −1 where none did. A table
-        may have a gradient for many."""
+        """int64 of shape (n_jobs,): the last step that used each job, or −1 if none did.
+
+        It differs from `first_steps` for methods that reuse gradients from a table.
+        """
         last = np.full(self.n_jobs, -1, np.int64)
         rows = self.contributions
         np.maximum.at(last, rows.job, np.minimum(rows.end_step, self.n_steps) - 1)
@@ -148,98 +163,120 @@ class Trace:
 
     @property
     def oldest(self) -> int:
-        """How many steps the model had taken at most since a gradient was read that it used: the
-        longest delay, and more where a table has gradients for several steps."""
+        """The maximum staleness, in steps, of any gradient at any step that used it.
+
+        This equals the maximum delay unless the method reuses gradients from a table.
+        """
         used = self.jobs.fate == JobStatus.APPLIED
         return int((self.last_steps[used] - self.jobs.read_step[used]).max(initial=0))
 
     @cached_property
     def summary(self) -> Summary:
-        """Delays, concurrency, shares of work and idle time, in numbers."""
+        """Summary statistics: delays, concurrency, each worker's share of jobs, and idle time."""
         return summarize(self.tables, self.first_steps, self.n_workers, self.header.end_time)
 
     def until(self, step: int) -> Trace:
-        """Return the trace of the run up to x_step: what later steps used is in flight.
+        """Return the trace truncated at model x_step. Jobs that later steps used are in flight.
+
+        Parameters
+        ----------
+        step : int
+            The number of steps to keep, from 0 to `n_steps`.
 
         Raises
         ------
         TraceError
-            If the run has no such step.
+            If `step` is out of range.
         """
         if not 0 <= step <= self.n_steps:
-            raise TraceError(f"the trace ends at step {self.n_steps}, it has no step {step}.")
+            raise TraceError(f"until: step must lie in [0, {self.n_steps}], got {step}.")
         end = float(self.step_times[step - 1]) if step else 0.0
         rows = Contributions(*(c[self.contributions.first_step < step] for c in self.contributions))
-        jobs, is_there = self._jobs_until(step, end, rows)
-        place = np.cumsum(is_there) - 1
-        rows = rows._replace(job=place[rows.job], end_step=np.minimum(rows.end_step, step))
-        gone = Absences(*(column[self.absences.begin_time <= end] for column in self.absences))
-        gone = gone._replace(end_time=np.where(gone.end_time <= end, gone.end_time, np.nan))
+        jobs, assigned = self._jobs_until(step, end, rows)
+        new_index = np.cumsum(assigned) - 1
+        rows = rows._replace(job=new_index[rows.job], end_step=np.minimum(rows.end_step, step))
+        absences = Absences(*(column[self.absences.begin_time <= end] for column in self.absences))
+        absences = absences._replace(
+            end_time=np.where(absences.end_time <= end, absences.end_time, np.nan)
+        )
         header = replace(self.header, end_time=end, stopped_by="steps")
-        tables = Tables(jobs, rows, self.step_times[:step].copy(), gone, self._mixings_until(step))
+        tables = Tables(
+            jobs, rows, self.step_times[:step].copy(), absences, self._mixings_until(step)
+        )
         return Trace.of(tables, header, self.recipe)
 
     def _jobs_until(self, step: int, end: float, rows: Contributions) -> tuple[Jobs, np.ndarray]:
-        """Return what had become of the jobs by x_step, at `end`, and which had been assigned.
+        """Return the jobs as of x_step at time `end`, and the mask of those assigned by then.
 
-        Of what came at that very moment, what later steps used came after x_step, unless it stood
-        in a table.
+        A result that arrives exactly at `end` and is used by a later step counts as arriving after
+        x_step,
+        unless it is held in the server's gradient table.
         """
         jobs, used = self.jobs, np.zeros(self.n_jobs, bool)
         used[rows.job] = True
-        ahead = self.header.own_models  # of the slowest, which x_step waits for
-        is_there = used | (jobs.assign_time <= end) & (ahead | (jobs.read_step <= step))
-        single = np.zeros(self.n_jobs, bool)
-        single[self.contributions.job[self.contributions.entry < 0]] = True
-        came = used | (jobs.arrival_time < end) | (jobs.arrival_time == end) & (ahead | ~single)
-        settled = used | came & (jobs.fate != JobStatus.APPLIED)
+        # workers may be ahead of x_step, which waits for the slowest
+        ahead = self.header.own_models
+        assigned = used | (jobs.assign_time <= end) & (ahead | (jobs.read_step <= step))
+        direct = np.zeros(self.n_jobs, bool)
+        direct[self.contributions.job[self.contributions.entry < 0]] = True
+        arrived = used | (jobs.arrival_time < end) | (jobs.arrival_time == end) & (ahead | ~direct)
+        settled = used | arrived & (jobs.fate != JobStatus.APPLIED)
         jobs = jobs._replace(
             read_step=np.minimum(jobs.read_step, step),
-            arrival_time=np.where(came, jobs.arrival_time, np.nan),
+            arrival_time=np.where(arrived, jobs.arrival_time, np.nan),
             fate=np.where(settled, jobs.fate, np.int8(JobStatus.IN_FLIGHT)),
-            fresh=np.where(came, jobs.fresh, np.int8(0)),
+            fresh=np.where(arrived, jobs.fresh, np.int8(0)),
             finish_time=np.where(jobs.finish_time <= end, jobs.finish_time, np.nan),
             view_distance=np.where(used, jobs.view_distance, np.nan),
             gradient_length=np.where(used, jobs.gradient_length, np.nan),
         )
-        return Jobs(*(column[is_there] for column in jobs)), is_there
+        return Jobs(*(column[assigned] for column in jobs)), assigned
 
     def _mixings_until(self, step: int) -> Mixings:
-        """Return the mixings of the steps before one."""
-        kept = self.mixings.first_step < step
-        rows = Mixings(*(column[kept] for column in self.mixings))
+        """Return the mixings of the steps before `step`."""
+        earlier = self.mixings.first_step < step
+        rows = Mixings(*(column[earlier] for column in self.mixings))
         return rows._replace(end_step=np.minimum(rows.end_step, step))
 
     def equals(self, other: Trace) -> bool:
-        """Say whether two traces have the same tables, bit for bit, and the same header.
+        """Return True if the trace `other` has bit-identical tables and the same header.
 
-        The texts of the worker times may differ: the same times can be said in many ways, such as
-        with the bytes of a model, which `simulate` is told and `train` knows; what they came to
-        stands in the tables. A simulation has bound nothing, which is no difference either.
+        `header.times` is ignored, because the same times have several spellings (`simulate` is
+        given the
+        model size, whereas `train` infers it) and their effect is in the tables. `header.bound` is
+        ignored
+        if either is empty, as it is for a simulation.
         """
-        mine, theirs = (
+        columns, other_columns = (
             (*run.jobs, *run.contributions, run.step_times, *run.absences, *run.mixings)
             for run in (self, other)
         )
-        passed: dict[str, Any] = {"times": ""}
+        ignored: dict[str, Any] = {"times": ""}
         if not (self.header.bound and other.header.bound):
-            passed["bound"] = {}
-        return replace(self.header, **passed) == replace(other.header, **passed) and all(
+            ignored["bound"] = {}
+        return replace(self.header, **ignored) == replace(other.header, **ignored) and all(
             a.dtype == b.dtype and np.array_equal(a, b, equal_nan=a.dtype.kind == "f")
-            for a, b in zip(mine, theirs, strict=True)
+            for a, b in zip(columns, other_columns, strict=True)
         )
 
     def save(self, path: str | Path, *, overwrite: bool = True, elsewhere: bool = False) -> Path:
-        """Write the trace as a folder of Parquet files; return where it stands.
+        """Write the trace as a folder of Parquet files.
 
         Parameters
         ----------
         path : path
+            The destination folder.
         overwrite : bool
-            Replace a trace that is there; otherwise it is refused.
+            Replace an existing trace. If False, an existing trace is an error.
         elsewhere : bool
-            Where something else has come to stand there, take a free name beside it; where it
-            cannot be written, save it among the temporary files of the system.
+            If `path` is taken, use a numbered name next to it. If it is not writable, use the
+            system's
+            temporary directory.
+
+        Returns
+        -------
+        pathlib.Path
+            The folder that was written.
 
         Raises
         ------
@@ -252,18 +289,24 @@ class Trace:
 
     @classmethod
     def load(cls, path: str | Path, *, recipe: Any = None) -> Trace:
-        """Read a trace.
+        """Read a trace that was written by `save`.
 
         Parameters
         ----------
         path : path
+            The trace's folder.
         recipe : recipe, optional
-            That of the run, where it has a method or parts of your own: a file knows their names.
+            The run's recipe. Needed for user-defined methods or parts, since only their names are
+            saved.
+
+        Returns
+        -------
+        Trace
 
         Raises
         ------
         TraceError
-            If there is none, or it is damaged, foreign or of another version.
+            If the trace is missing or damaged, or has an unsupported format.
         """
         tables, header = parquet.read(path)
         return cls.of(tables, header, recipe)

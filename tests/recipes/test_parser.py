@@ -1,4 +1,4 @@
-"""Recipes as texts: what they stand for, that a label says all of it, and what is refused."""
+"""Tests of parsing recipe strings, labels and parse errors."""
 
 from __future__ import annotations
 
@@ -66,8 +66,8 @@ RECIPES = st.builds(
 
 @settings(max_examples=150, deadline=None, derandomize=True)
 @given(recipe=RECIPES, order=st.permutations(list(PART_KINDS)))
-def test_a_label_is_the_text_of_its_recipe(recipe: Recipe, order: list[str]):
-    """Numbers such as 1e+300 included; parts may stand in any order."""
+def test_label_round_trips(recipe: Recipe, order: list[str]):
+    """Includes numbers such as 1e+300, and parts in any order."""
     assert parse_recipe("test", recipe.label) == recipe
     assert parse_recipe("test", recipe.label).label == recipe.label
     parts = [part for kind in order if (part := getattr(recipe, kind)) is not None]
@@ -79,7 +79,7 @@ def test_a_label_is_the_text_of_its_recipe(recipe: Recipe, order: list[str]):
 
 @dataclass(frozen=True)
 class Spoken(ag.Method):
-    """A method with a text for a parameter."""
+    """A method with string parameters."""
 
     text: str = ""
     other: str | None = None
@@ -95,19 +95,19 @@ class Spoken(ag.Method):
 
 @pytest.fixture
 def offered(monkeypatch):
-    """A function that puts a class into a room, as an export does."""
+    """A function that temporarily exports a class from a package."""
 
-    def offer(room, cls):
-        monkeypatch.setattr(room, cls.__name__, cls, raising=False)
-        monkeypatch.setattr(room, "__all__", [*room.__all__, cls.__name__])
+    def offer(package, cls):
+        monkeypatch.setattr(package, cls.__name__, cls, raising=False)
+        monkeypatch.setattr(package, "__all__", [*package.__all__, cls.__name__])
 
     return offer
 
 
 @settings(max_examples=300, deadline=None, derandomize=True)
 @given(text=st.text(), other=st.one_of(st.none(), st.text(alphabet='+|,="\\: a1e')))
-def test_any_text_survives_its_label_whatever_signs_it_has(text: str, other: str | None):
-    """Those with which a recipe is written, too."""
+def test_string_parameters_round_trip(text: str, other: str | None):
+    """Includes the characters of the recipe syntax."""
     recipe = Recipe(Spoken(text, other), stepsize=stepsizes.Koloskova("drop"))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(methods, "Spoken", Spoken, raising=False)
@@ -129,11 +129,11 @@ def test_any_text_survives_its_label_whatever_signs_it_has(text: str, other: str
                                                     optimizer=optimizers.HeavyBall(0.5))),
     ],
 )  # fmt: skip
-def test_texts_as_a_person_writes_them(text, recipe):
+def test_informal_spellings_parse(text, recipe):
     assert parse_recipe("test", text) == recipe
 
 
-def test_a_label_has_its_parts_in_a_fixed_order_and_no_default():
+def test_label_orders_parts_and_omits_defaults():
     recipe = parse_recipe("test", "pure:wait=1+heavy-ball:momentum=0.9+sgd"[:-4])
     assert recipe.label == "pure+heavy-ball"
     assert parse_recipe("test", "pure+clip+heavy-ball+mishchenko").label == (
@@ -141,45 +141,44 @@ def test_a_label_has_its_parts_in_a_fixed_order_and_no_default():
     )
 
 
-def test_a_list_stands_for_a_recipe_each():
-    """Several lists for all combinations, the last running fastest; of any kind of value."""
-    found = [recipe.label for recipe in recipes_of("test", "shuffled:wait=1|2|5")]
-    assert found == ["shuffled", "shuffled:wait=2", "shuffled:wait=5"]
+def test_alternatives_expand_to_all_combinations():
+    expanded = [recipe.label for recipe in recipes_of("test", "shuffled:wait=1|2|5")]
+    assert expanded == ["shuffled", "shuffled:wait=2", "shuffled:wait=5"]
     text = "ringmaster:2|3,stop_stale=true|false+mishchenko:convex|practical,smoothness=1e+2|3"
-    found = recipes_of("test", text)
-    wanted = [
+    expanded = recipes_of("test", text)
+    expected = [
         Recipe(methods.Ringmaster(r, stop), stepsize=stepsizes.Mishchenko(setting, smoothness))
         for r in (2, 3)
         for stop in (True, False)
         for setting in ("convex", "practical")
         for smoothness in (100.0, 3)
     ]
-    assert found == wanted
+    assert expanded == expected
 
 
-def test_a_list_is_for_where_several_recipes_are_taken(refused):
+def test_alternatives_are_accepted_only_by_compare(refused):
     problem = ag.problems.Tridiagonal(4, n_workers=2)
-    found = ag.compare(problem, "linear", ["pure:wait=1|2", "sync"], steps=9, seeds=1,
+    comparison = ag.compare(problem, "linear", ["pure:wait=1|2", "sync"], steps=9, seeds=1,
                        stepsizes=[0.1])  # fmt: skip
-    assert {cell.method for cell in found.cells} == {"pure", "pure:wait=2", "sync"}
-    one = (
-        "'pure:wait=1|2' stands for 2 recipes; give one of them, or join a list of numbers by /, "
-        "as in 1/2/5."
+    assert {cell.method for cell in comparison.cells} == {"pure", "pure:wait=2", "sync"}
+    message = (
+        "'pure:wait=1|2' expands to 2 recipes; pass only one, or separate per-worker values "
+        "with /, as in 1/2/5."
     )
     trace = ag.simulate("pure", "linear", n_workers=2, steps=3)
-    for owner, call in {
+    for caller, call in {
         "simulate": lambda: ag.simulate("pure:wait=1|2", "linear", n_workers=2, steps=3),
         "train": lambda: ag.train(problem, "pure:wait=1|2", 0.1, steps=3),
         "replay": lambda: ag.replay(trace, problem, 0.1, recipe="pure:wait=1|2"),
     }.items():
-        assert refused(call) == f"{owner}: {one}"
+        assert refused(call) == f"{caller}: {message}"
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("pur", "unknown method 'pur'. Did you mean 'pure'? Valid: method ace, "),
-        ("sync, pure", "where several may stand, give a list: ['sync', 'pure']. Valid: "),
+        ("sync, pure", "pass several as a list: ['sync', 'pure']. Valid: "),
         ("kolskova", "unknown method 'kolskova'. Did you mean 'koloskova' (stepsize rule)?"),
         ("pure+kolskova", "unknown part 'kolskova'. Did you mean 'koloskova' (stepsize rule)? "
                           "Valid: stepsize rule constant, fleet, hinge, "),
@@ -189,39 +188,39 @@ def test_a_list_is_for_where_several_recipes_are_taken(refused):
         ("pure+AdamW", "Did you mean 'adam:decoupled=true' (optimizer)?"),
         ("pure+weight_decay:1e-4", "Did you mean 'sgd:weight_decay=0.0001' (optimizer)?"),
         ("pure+rennla", "unknown part 'rennla'. Did you mean 'rennala' (method)?"),
-        ("koloskova", "'koloskova' is no method; a recipe begins with one, as in pure+koloskova."),
-        ("koloskova+pure", "'pure' is a method, not a part; a recipe has one method, with"),
+        ("koloskova", "'koloskova' is not a method; a recipe starts with a method, as in pure+"),
+        ("koloskova+pure", "'pure' is a method, not a part; a recipe has exactly one method"),
         ("pure+sync", "'sync' is a method, not a part"),
-        ("pure+koloskova+clip+mishchenko", "'koloskova' and 'mishchenko' are of one kind; a recipe "
-                                           "has one stepsize rule."),
-        ("pure+clip+clip", "'clip' and 'clip' are of one kind; a recipe has one encoder."),
-        ("pure+", "a '+' joins two parts; one is missing."),
-        ("pure++clip", "a '+' joins two parts; one is missing."),
+        ("pure+koloskova+clip+mishchenko", "'koloskova' and 'mishchenko' are of the same kind; a "
+                                           "recipe can have only one stepsize rule."),
+        ("pure+clip+clip", "are of the same kind; a recipe can have only one encoder."),
+        ("pure+", "'+' needs a name on both sides."),
+        ("pure++clip", "'+' needs a name on both sides."),
         ("", "a recipe must begin with a method, such as 'pure', got ''."),
-        ("pure:wait=1|", "a '|' joins two values; one is missing."),
+        ("pure:wait=1|", "'|' needs a value on both sides."),
         ("pure|sync", "unknown method 'pure|sync'"),
         ("pure+koloskova:stal=drop", "unknown parameter of koloskova 'stal'. Did you mean 'stale'"),
         ("pure+koloskova:stale=dro", "Did you mean 'drop'?"),
         ("pure+clip:threshold=-1", "Clip: threshold must be finite and > 0, got -1."),
         ("local-sgd+accumulation:n=2", "LocalSGD: a recipe must not have +accumulation:n=2"),
-        (("pure", 3), "test: a recipe is a text such as 'pure+koloskova', or an object such as"),
-        (None, "test: a recipe is a text such as"),
-        (methods.Pure, "test: a recipe is a text such as"),
+        (("pure", 3), "test: a recipe must be a string such as 'pure+koloskova' or an object"),
+        (None, "test: a recipe must be a string such as"),
+        (methods.Pure, "test: a recipe must be a string such as"),
     ],
 )  # fmt: skip
-def test_what_is_no_recipe_is_refused_in_one_line(text, said, refused):
-    assert said in refused(lambda: parse_recipe("test", text))
+def test_invalid_recipe_is_rejected(text, message, refused):
+    assert message in refused(lambda: parse_recipe("test", text))
 
 
 @pytest.mark.parametrize("part", ["Accumulation", "LocalSteps"])
-def test_a_list_of_the_wrong_length_is_said_to_be_that_part_s(part, refused):
+def test_wrong_list_length_names_the_part(part, refused):
     recipe = Recipe(methods.Pure(), work=getattr(work, part)((1, 2)))
     assert refused(lambda: ag.simulate(recipe, "linear", n_workers=3, steps=1)) == (
         f"{part}: n must hold one number for each of the 3 workers, got 2."
     )
 
 
-def test_what_is_no_part_is_refused_by_the_recipe_itself(refused):
+def test_recipe_rejects_wrong_types(refused):
     assert refused(lambda: Recipe(methods.Pure(), stepsize=0.1)) == (
         "Recipe: stepsize must be a Stepsize, for instance ag.stepsizes.Mishchenko(), got 0.1."
     )
@@ -230,12 +229,11 @@ def test_what_is_no_part_is_refused_by_the_recipe_itself(refused):
     )
 
 
-def test_every_name_is_of_one_kind():
-    """A part is known by its name alone."""
-    rooms = (
+def test_names_are_unique_across_kinds():
+    packages = (
         methods, gossip, recipes, stepsizes, schedules, work, encoders, corrections, optimizers,
     )  # fmt: skip
-    names = [name for room in rooms for name in catalogue(room)]
+    names = [name for package in packages for name in catalogue(package)]
     assert sorted(names) == sorted(kinds_by_name())
 
 
@@ -262,8 +260,8 @@ class Gentle(recipes.Named):
         )
 
 
-def test_a_recipe_with_a_name_stands_in_a_methods_place(offered):
-    """It keeps its name; parts that are said take the place of its own."""
+def test_named_recipe_replaces_method(offered):
+    """It keeps its name, and explicit parts override its own."""
     offered(recipes, Gentle)
     plain = parse_recipe("test", "gentle")
     assert plain == Gentle().build() == parse_recipe("test", Gentle())
@@ -274,24 +272,24 @@ def test_a_recipe_with_a_name_stands_in_a_methods_place(offered):
     )
     assert changed.label == "gentle:threshold=2+constant+heavy-ball"
     assert parse_recipe("test", changed.label) == changed
-    assert [each.label for each in recipes_of("test", "gentle:1|2")] == [
+    assert [recipe.label for recipe in recipes_of("test", "gentle:1|2")] == [
         "gentle:threshold=1", "gentle:threshold=2",
     ]  # fmt: skip
     trace = ag.simulate("gentle", "linear", n_workers=3, steps=20)
     assert (trace.header.method, trace.header.recipe) == ("pure:wait=2", "gentle")
     problem = ag.problems.Tridiagonal(4, n_workers=3)
-    own, same = (
-        ag.replay(trace, problem, 0.3, recipe=said)
-        for said in (None, "koloskova:drop,concurrency=1+clip:0.5")
+    default, same = (
+        ag.replay(trace, problem, 0.3, recipe=spec)
+        for spec in (None, "koloskova:drop,concurrency=1+clip:0.5")
     )
-    np.testing.assert_array_equal(own.models, same.models)
+    np.testing.assert_array_equal(default.models, same.models)
 
 
 HEADER = Header("pure:wait=2", "linear", 3, 0, 1.0, "steps", recipe="pure:wait=2+clip")
 
 
 @pytest.mark.parametrize(
-    ("said", "parts"),
+    ("spec", "parts"),
     [
         (None, recipes.Parts(encoder=encoders.Clip())),
         ("pure:wait=2", recipes.Parts()),
@@ -306,52 +304,51 @@ HEADER = Header("pure:wait=2", "linear", 3, 0, 1.0, "steps", recipe="pure:wait=2
          recipes.Parts(encoder=encoders.Clip(3.0))),
     ],
 )  # fmt: skip
-def test_a_replay_takes_the_traces_parts_or_others(said, parts):
-    """The method is left out, or is the trace's."""
-    found = parts_of("replay", said, HEADER)
-    assert {kind: getattr(found, kind) for kind in PART_KINDS} == {
+def test_replay_uses_trace_parts_or_given_ones(spec, parts):
+    parsed = parts_of("replay", spec, HEADER)
+    assert {kind: getattr(parsed, kind) for kind in PART_KINDS} == {
         kind: getattr(parts, kind) for kind in PART_KINDS
     }
 
 
-def test_a_replay_refuses_the_recipe_of_another_method(refused):
-    wanted = "replay: the trace is of the method 'pure:wait=2', the recipe of 'sync'; leave the"
-    for said in ("sync+clip", methods.Sync(), Recipe(methods.Sync()), ("sync", "clip")):
-        assert wanted in refused(lambda said=said: parts_of("replay", said, HEADER))
+def test_replay_rejects_other_method(refused):
+    expected = "replay: the trace was recorded with method 'pure:wait=2', but the recipe has 'sync'"
+    for spec in ("sync+clip", methods.Sync(), Recipe(methods.Sync()), ("sync", "clip")):
+        assert expected in refused(lambda spec=spec: parts_of("replay", spec, HEADER))
 
 
-def test_a_replay_refuses_jobs_of_other_sizes_than_its_trace_has(refused):
-    """Nothing but the trace says how many gradients a job is made of: n would be passed over."""
+def test_replay_rejects_other_job_sizes(refused):
+    """The trace fixes the job sizes, so a different n would be silently ignored."""
     problem = ag.problems.Tridiagonal(4, n_workers=3)
 
-    def played(recipe, said):
+    def replay(recipe, spec):
         trace = ag.simulate(recipe, "linear", n_workers=3, steps=6)
-        return ag.replay(trace, problem, 0.1, recipe=said, evaluations=1)
+        return ag.replay(trace, problem, 0.1, recipe=spec, evaluations=1)
 
-    assert refused(lambda: played("pure", "accumulation:n=3")) == (
+    assert refused(lambda: replay("pure", "accumulation:n=3")) == (
         "replay: +accumulation:n=3 must have n=1, as many gradients as the trace's jobs are made "
         "of; simulate a run with other jobs anew."
     )
-    text = refused(lambda: played("pure+local-steps:n=1/2/3", "local-steps:n=2"))
+    text = refused(lambda: replay("pure+local-steps:n=1/2/3", "local-steps:n=2"))
     assert "must have n=1/2/3, as many" in text
-    played("pure+accumulation:n=2", "local-steps:n=2,stepsize=0.2")
-    played("local-sgd:n=7", "local-steps:stepsize=0.2")  # the method says n
+    replay("pure+accumulation:n=2", "local-steps:n=2,stepsize=0.2")
+    replay("local-sgd:n=7", "local-steps:stepsize=0.2")  # the method sets n
 
 
-def test_a_misspelt_part_of_a_replay_is_looked_for_among_parts(refused):
-    for said in ("heavy-bal", "pure:2+heavy-bal", ("clip", "heavy-bal")):
-        text = refused(lambda said=said: parts_of("replay", said, HEADER))
+def test_misspelled_replay_part_is_reported_as_part(refused):
+    for spec in ("heavy-bal", "pure:2+heavy-bal", ("clip", "heavy-bal")):
+        text = refused(lambda spec=spec: parts_of("replay", spec, HEADER))
         assert text.startswith("unknown part 'heavy-bal'. Did you mean 'heavy-ball' (optimizer)?")
 
 
-def test_a_method_of_a_users_own_need_not_be_made_anew(refused):
-    """Its trace is replayed by the parts; parts of a user's own have to be given."""
+def test_replay_does_not_instantiate_user_method(refused):
+    """User-defined parts, unlike the method, must be passed again."""
     header = dataclasses.replace(HEADER, method="mine:a+b", recipe="mine:a+b+clip:2")
     assert parts_of("replay", None, header) == recipes.Parts(encoder=encoders.Clip(2))
     assert parts_of("replay", "mine:a+b+clip:3", header).encoder == encoders.Clip(3)
     header = dataclasses.replace(header, recipe="mine:a+b+shrink:2")
     assert refused(lambda: parts_of("replay", None, header)).startswith(
-        "replay: the trace is of the recipe 'mine:a+b+shrink:2': unknown part 'shrink'. "
+        "replay: the trace was recorded with recipe 'mine:a+b+shrink:2': unknown part 'shrink'. "
     )
     header = dataclasses.replace(header, method='a|b"c', recipe='a|b"c+clip:2')
     assert parts_of("replay", None, header) == recipes.Parts(encoder=encoders.Clip(2))
@@ -368,10 +365,10 @@ def test_a_method_of_a_users_own_need_not_be_made_anew(refused):
         ('"a,b', ['"a', "b"]),
     ],
 )
-def test_separators_within_quotes_do_not_separate(text, pieces):
+def test_split_ignores_separators_in_quotes(text, pieces):
     assert split(text, ",") == pieces
 
 
-def test_a_condition_in_a_recipe_is_sent_to_the_times(refused):
+def test_condition_in_recipe_points_to_times(refused):
     text = refused(lambda: ag.simulate("pure+outages", "linear", n_workers=2, steps=3))
-    assert "It is said of worker times, as in 'linear+outages'." in text
+    assert "It modifies worker times, as in 'linear+outages'." in text

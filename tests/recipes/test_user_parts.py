@@ -1,4 +1,4 @@
-"""Parts that a user writes: a kernel as a plain function, and the numbers that it reads."""
+"""Tests of user-defined recipe parts and their validation."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import pytest
 import asgrad as ag
 
 RETURNS = "return 0.5 * g: " if numba.version_info.short > (0, 61) else ""
-"""Older Numbas do not say in which line."""
+"""Older Numba versions do not report the line."""
 
 
 class Halved(ag.encoders.Encoder):
@@ -32,7 +32,7 @@ class Halved(ag.encoders.Encoder):
 
 
 class Shifted(ag.corrections.Correction):
-    """g ← g + x_now − x_read; written as a method is, which it is not."""
+    """g ← g + x_now − x_read. The kernel omits @staticmethod on purpose."""
 
     def parameters(self) -> Any:
         return np.ones(1, np.float32)
@@ -55,7 +55,7 @@ class Squared(ag.stepsizes.Stepsize):
 
 
 class Signs(ag.optimizers.Optimizer):
-    """x − γ (sign d + m), m the sum of all signs before."""
+    """x − γ (sign d + m), where m is the sum of all previous signs."""
 
     def parameters(self) -> Any:
         return [0]
@@ -75,17 +75,14 @@ PARTS = (Halved(), Shifted(), Squared(), Signs())
 
 
 @cache
-def a_problem(dim: int = 3) -> ag.Problem:
+def make_problem(dim: int = 3) -> ag.Problem:
     """f = Σ ‖x‖²/2 on three workers, without noise."""
     return ag.problems.Quadratic(np.ones(dim), n_workers=3)
 
 
-def test_they_do_what_they_say(tmp_path, refused):
-    """Step by step along the trace; live, under threads and in virtual time, likewise.
-
-    A trace knows them, until it is written: who reads it says them again.
-    """
-    problem, gamma = a_problem(), 0.05
+def test_user_parts_match_numpy_and_replay(tmp_path, refused):
+    """A loaded trace needs the parts to be passed again."""
+    problem, gamma = make_problem(), 0.05
     run = ag.train(problem, ("pure", *PARTS), gamma, workers=ag.Virtual("linear"), steps=30)
     jobs, rows = run.trace.jobs, run.trace.contributions
     x, memory = [problem.x0], 0.0
@@ -95,63 +92,61 @@ def test_they_do_what_they_say(tmp_path, refused):
         memory = memory + np.sign(g / (1 + step - jobs.read_step[job]) ** 2)
         x.append(x[-1] - gamma * memory)
     np.testing.assert_allclose(run.model, x[-1], rtol=1e-12)
-    live = ag.train(problem, ("pure", *PARTS), gamma, steps=30)
-    for each in (run, live):
-        path = each.trace.save(tmp_path / "trace")
+    threaded = ag.train(problem, ("pure", *PARTS), gamma, steps=30)
+    for result in (run, threaded):
+        path = result.trace.save(tmp_path / "trace")
         read = ag.Trace.load(path, recipe=("pure", *PARTS))
-        for trace in (each.trace, each.trace.until(30), read):
+        for trace in (result.trace, result.trace.until(30), read):
             again = ag.replay(trace, problem, gamma)
-            np.testing.assert_array_equal(again.models[:, 0], each.model)
-        said = refused(lambda path=path: ag.replay(ag.Trace.load(path), problem, gamma))
-        assert "as recipe=..., to replay or to ag.Trace.load" in said
+            np.testing.assert_array_equal(again.models[:, 0], result.model)
+        message = refused(lambda path=path: ag.replay(ag.Trace.load(path), problem, gamma))
+        assert "as recipe=... to replay or ag.Trace.load" in message
 
 
-def test_a_stored_comparison_is_told_of_them(tmp_path, refused):
-    """Then its traces know them again, and can be certified."""
-    mine, problem = ("pure", Halved()), a_problem()
-    run = ag.compare(problem, "linear", [mine], stepsizes=[0.1], seeds=1, steps=3)
+def test_loaded_comparison_accepts_user_parts(tmp_path, refused):
+    recipe, problem = ("pure", Halved()), make_problem()
+    run = ag.compare(problem, "linear", [recipe], stepsizes=[0.1], seeds=1, steps=3)
     path = run.save(tmp_path / "run")
-    for found in (run, ag.Comparison.load(path, methods=[mine])):
-        (trace,) = found.traces.values()
+    for comparison in (run, ag.Comparison.load(path, methods=[recipe])):
+        (trace,) = comparison.traces.values()
         assert ag.theory.certify(trace, problem, 0.1).n_steps == 3
     (trace,) = ag.Comparison.load(path).traces.values()
     assert "methods=... to ag.Comparison.load" in refused(
         lambda: ag.theory.certify(trace, problem, 0.1)
     )
-    said = refused(lambda: ag.Comparison.load(path, methods=["sync"]))
-    assert f"unknown method of {path} 'sync'. Valid: pure+Halved." in said
+    message = refused(lambda: ag.Comparison.load(path, methods=["sync"]))
+    assert f"unknown method of {path} 'sync'. Valid: pure+Halved." in message
 
 
 class Empty(ag.corrections.Correction):
-    """Without a kernel."""
+    """A part without a kernel."""
 
     def parameters(self) -> Any:
         return [1.0]
 
 
-@pytest.mark.parametrize("found", [None, 1.0, "1", [[1.0]], ["a"], object()])
-def test_numbers_that_are_none_are_refused(found, refused, monkeypatch):
-    """By `replay` and by `train`."""
-    problem, trace = a_problem(), ag.simulate("pure", "linear", n_workers=3, steps=3)
+@pytest.mark.parametrize("value", [None, 1.0, "1", [[1.0]], ["a"], object()])
+def test_invalid_parameters_result_is_rejected(value, refused, monkeypatch):
+    problem, trace = make_problem(), ag.simulate("pure", "linear", n_workers=3, steps=3)
     for part in PARTS:
-        monkeypatch.setattr(type(part), "parameters", lambda *_: found)
+        monkeypatch.setattr(type(part), "parameters", lambda *_: value)
         name = type(part).__name__
         for call in (
             lambda part=part: ag.replay(trace, problem, 0.1, recipe=part),
             lambda part=part: ag.train(problem, ("pure", part), 0.1, steps=3),
         ):
-            assert f"{name}: parameters() must return a row of numbers, got" in refused(call)
+            assert f"{name}: parameters() must return a 1-D sequence of numbers" in refused(call)
 
 
-def test_a_part_without_a_kernel_is_refused(refused):
+def test_part_without_kernel_is_rejected(refused):
     text = refused(lambda: ag.Recipe(ag.methods.Pure(), correction=Empty()))
     assert text == (
-        "Empty: kernel must be a function, got none; help(ag.corrections.Correction) says what "
-        "it is given."
+        "Empty: kernel must be a function, got none; see help(ag.corrections.Correction) for "
+        "its arguments."
     )
 
 
-def test_the_help_of_a_base_class_says_what_a_kernel_is_given():
+def test_base_class_documents_kernel_signature():
     parts = {type(part).__base__: type(part) for part in PARTS}
     for base, part in {**parts, ag.schedules.Schedule: ag.schedules.Cosine}.items():
         given = ", ".join(inspect.signature(part.kernel.py_func).parameters)
@@ -159,46 +154,45 @@ def test_the_help_of_a_base_class_says_what_a_kernel_is_given():
 
 
 def two_arguments(parameters, g):
-    """Take less than there is."""
+    """Take too few arguments."""
 
 
 def allocating(parameters, g, worker, draw, key, memory, scratch):
-    """Make an array."""
+    """Allocate an array."""
     g[:] = np.zeros(g.shape)
 
 
 def unknown(parameters, g, worker, draw, key, memory, scratch):
-    """Ask for what arrays do not have."""
+    """Call a method that arrays do not have."""
     g.sign()
 
 
 def returning(parameters, g, worker, draw, key, memory, scratch):
-    """Return what is to stand in g."""
+    """Return the result instead of writing it to g."""
     return 0.5 * g
 
 
 @pytest.mark.parametrize(
-    ("kernel", "said"),
+    ("kernel", "message"),
     [
         (two_arguments, "function takes 2 arguments"),
         (allocating, "built-in function zeros"),
         (unknown, "Unknown attribute 'sign'"),
-        (returning, f"{RETURNS}it must return nothing, but change its arrays."),
+        (returning, f"{RETURNS}it must modify its arrays in place and return nothing."),
     ],
 )
-def test_a_kernel_that_cannot_be_compiled_is_refused(kernel, said, refused):
-    """Before a run begins."""
+def test_uncompilable_kernel_is_rejected(kernel, message, refused):
     part = type("Own", (ag.encoders.Encoder,), {"parameters": lambda _: [1.0], "kernel": kernel})()
     trace = ag.simulate("pure", "linear", n_workers=3, steps=3)
     for call in (
-        lambda: ag.replay(trace, a_problem(), 0.1, recipe=part),
-        lambda: ag.train(a_problem(), ("pure", part), 0.1, steps=3),
+        lambda: ag.replay(trace, make_problem(), 0.1, recipe=part),
+        lambda: ag.train(make_problem(), ("pure", part), 0.1, steps=3),
     ):
         text = refused(call)
         assert text.startswith(
-            f"{kernel.__name__}: a kernel must take 7 arguments, without self, be what Numba"
+            f"{kernel.__name__}: a kernel must take 7 arguments (no self), compile with Numba"
         )
-        assert said in text
+        assert message in text
 
 
 def momentum(parameters, g, worker, draw, key, memory, scratch):
@@ -210,58 +204,60 @@ def momentum(parameters, g, worker, draw, key, memory, scratch):
 
 
 def fourth(parameters, g, worker, draw, key, memory, scratch):
-    """Read the fourth of the parameters."""
+    """Read the fourth parameter."""
     g[0, 0] = parameters[3]
 
 
 def counting(parameters, g, worker, draw, key, memory, scratch):
-    """Need an integer."""
+    """Use one scratch element."""
     scratch[0] += 1
 
 
 def of_workers(parameters, g, x_read, x_now, delay, stepsizes, worker, memory):
-    """Remember a block of every worker."""
+    """Use one memory block per worker."""
     memory[worker, 0, 0] = g[0, 0]
 
 
 def two_moments(parameters, stepsizes, step, delay, direction, memory, x, x_new):
-    """Remember two blocks, the second from the second step on."""
+    """Use a second memory block from the second step on."""
     memory[min(step, 1), 0, 0] = direction[0, 0]
 
 
 def of_delays(parameters, stepsize, delay):
-    """Look a factor up."""
+    """Index the parameters by delay."""
     return parameters[delay]
 
 
 def of_steps(parameters, step, seconds, gradients):
-    """Look a factor up."""
+    """Index the parameters by step."""
     return parameters[step]
 
 
-FORGETFUL = [
-    (ag.encoders.Encoder, momentum, {}, "let n_blocks() return 1."),
-    (ag.encoders.Encoder, fourth, {}, "let parameters() return more than 1 numbers."),
-    (ag.encoders.Encoder, counting, {}, "let n_scratch() return more than 0."),
-    (ag.corrections.Correction, of_workers, {"n_blocks": lambda *_: 1}, "let n_blocks() return 3."),
-    (ag.optimizers.Optimizer, two_moments, {"n_blocks": lambda _: 1}, "let n_blocks() return 2."),
-    (ag.stepsizes.Stepsize, of_delays, {}, "let parameters() return more than 1 numbers."),
-    (ag.schedules.Schedule, of_steps, {}, "let parameters() return more than 1 numbers."),
+UNDERSIZED = [
+    (ag.encoders.Encoder, momentum, {}, "make n_blocks() return 1."),
+    (ag.encoders.Encoder, fourth, {}, "make parameters() return more than 1 value."),
+    (ag.encoders.Encoder, counting, {}, "make n_scratch() return more than 0."),
+    (
+        ag.corrections.Correction,
+        of_workers,
+        {"n_blocks": lambda *_: 1},
+        "make n_blocks() return 3.",
+    ),
+    (ag.optimizers.Optimizer, two_moments, {"n_blocks": lambda _: 1}, "make n_blocks() return 2."),
+    (ag.stepsizes.Stepsize, of_delays, {}, "make parameters() return more than 1 value."),
+    (ag.schedules.Schedule, of_steps, {}, "make parameters() return more than 1 value."),
 ]
 
 
-def own(base: type, kernel: Any, **more: Any) -> Any:
-    """Return a part of one parameter."""
+def user_part(base: type, kernel: Any, **more: Any) -> Any:
+    """Return a user-defined part with one parameter."""
     return type("Own", (base,), {"parameters": lambda *_: [1.0], "kernel": kernel, **more})()
 
 
 @pytest.mark.parametrize("dim", [3, 300])
-@pytest.mark.parametrize(("base", "kernel", "more", "remedy"), FORGETFUL)
-def test_a_kernel_that_uses_more_than_its_part_asks_for_is_refused(
-    base, kernel, more, remedy, dim, refused
-):
-    """Compiled, it would read and write what belongs to something else."""
-    part, problem = own(base, kernel, **more), a_problem(dim)
+@pytest.mark.parametrize(("base", "kernel", "more", "hint"), UNDERSIZED)
+def test_undeclared_buffer_use_is_rejected(base, kernel, more, hint, dim, refused):
+    part, problem = user_part(base, kernel, **more), make_problem(dim)
     trace = ag.simulate("pure", "linear", n_workers=3, steps=3)
     for call in (
         lambda: ag.replay(trace, problem, 0.1, recipe=part),
@@ -270,72 +266,68 @@ def test_a_kernel_that_uses_more_than_its_part_asks_for_is_refused(
         text = refused(call)
         assert text.startswith("Own: its kernel must stay within its arrays, but in line ")
         assert "is out of bounds" in text
-        assert text.endswith(remedy)
+        assert text.endswith(hint)
 
 
 def in_place(parameters, stepsizes, step, delay, direction, memory, x, x_new):
-    """Move x itself."""
+    """Modify x, which is read-only."""
     x[0, 0] -= stepsizes[0] * direction[0, 0]
 
 
 def in_part(parameters, stepsizes, step, delay, direction, memory, x, x_new):
-    """Move one number."""
+    """Write only one element of x_new."""
     x_new[0, 0] = x[0, 0] - stepsizes[0] * direction[0, 0]
 
 
 def too_late(parameters, stepsizes, step, delay, direction, memory, x, x_new):
-    """Remember how far x has moved, when it may have been overwritten."""
+    """Read x after writing x_new, which may be the same array."""
     for i in range(x.shape[0]):
         x_new[i, 0] = x[i, 0] - stepsizes[0] * direction[i, 0]
         memory[0, i, 0] = x_new[i, 0] - x[i, 0]
 
 
 def halfway(parameters, g, x_read, x_now, delay, stepsizes, worker, memory):
-    """Move the server's model."""
+    """Modify the server's model."""
     x_now[0, 0] = 0.5 * (x_now[0, 0] + x_read[0, 0] + 1.0)
 
 
 def by_delay(parameters, stepsize, delay):
-    """A gradient may have none."""
+    """Divide by a delay that may be 0."""
     return 1 / delay
 
 
 def by_step(parameters, stepsizes, step, delay, direction, memory, x, x_new):
-    """Adam's correction, for those who count from 1."""
+    """Apply Adam's bias correction as if steps were counted from 1."""
     for i in range(x.shape[0]):
         x_new[i, 0] = x[i, 0] - stepsizes[0] * direction[i, 0] / (1 - 0.9**step)
 
 
-def by_chance(parameters, g, worker, draw, key, memory, scratch):
-    """Draw from a generator that knows neither job nor seed."""
+def nondeterministic(parameters, g, worker, draw, key, memory, scratch):
+    """Draw from the global generator, which ignores job and seed."""
     g[0, 0] *= np.random.random()  # noqa: NPY002
 
 
 @pytest.mark.parametrize(
-    ("base", "kernel", "more", "said"),
+    ("base", "kernel", "more", "message"),
     [
-        (ag.optimizers.Optimizer, in_place, {}, "only read x, but changes it."),
-        (ag.optimizers.Optimizer, in_part, {}, "write all of x_new."),
+        (ag.optimizers.Optimizer, in_place, {}, "not modify x."),
+        (ag.optimizers.Optimizer, in_part, {}, "write every element of x_new."),
         (ag.optimizers.Optimizer, too_late, {"n_blocks": lambda _: 1}, "may be the same array."),
-        (ag.corrections.Correction, halfway, {}, "only read x_now, but changes it."),
-        (ag.encoders.Encoder, by_chance, {}, "draw random numbers from asgrad.kernels.random."),
-        (ag.stepsizes.Stepsize, by_delay, {}, "also where step and delay are 0, as at first."),
-        (ag.optimizers.Optimizer, by_step, {}, "also where step and delay are 0, as at first."),
+        (ag.corrections.Correction, halfway, {}, "not modify x_now."),
+        (ag.encoders.Encoder, nondeterministic, {}, "draw random numbers from asgrad.streams."),
+        (ag.stepsizes.Stepsize, by_delay, {}, "including when step and delay are 0."),
+        (ag.optimizers.Optimizer, by_step, {}, "including when step and delay are 0."),
     ],
 )
-def test_a_kernel_that_does_not_keep_to_what_it_is_given_is_refused(
-    base, kernel, more, said, refused
-):
-    """Compiled, it computed something else, and said nothing."""
+def test_kernel_contract_violation_is_rejected(base, kernel, more, message, refused):
     trace = ag.simulate("pure", "linear", n_workers=3, steps=3)
-    part = own(base, kernel, **more)
-    text = refused(lambda: ag.replay(trace, a_problem(3), 0.1, recipe=part))
+    part = user_part(base, kernel, **more)
+    text = refused(lambda: ag.replay(trace, make_problem(3), 0.1, recipe=part))
     assert text.startswith("Own: its kernel must ")
-    assert text.endswith(said)
+    assert text.endswith(message)
 
 
-def test_a_rule_of_gossip_that_forgets_its_vectors_is_refused(refused):
-    """Compiled, it ended the process."""
+def test_gossip_rule_with_undeclared_vectors_is_rejected(refused):
 
     class Own(ag.gossip.Gossip):
         @staticmethod
@@ -344,28 +336,27 @@ def test_a_rule_of_gossip_that_forgets_its_vectors_is_refused(refused):
 
     trace = ag.simulate(Own(), "linear", n_workers=3, steps=3)
     for call in (
-        lambda: ag.replay(trace, a_problem(), 0.1),
-        lambda: ag.train(a_problem(), Own(), 0.1, steps=3),
+        lambda: ag.replay(trace, make_problem(), 0.1),
+        lambda: ag.train(make_problem(), Own(), 0.1, steps=3),
     ):
         text = refused(call)
         assert text.startswith("Own: its rule must stay within its arrays, but in line ")
-        assert "n_own say how many vectors there are" in text
+        assert "n_own set the number of vectors" in text
 
 
-def test_a_new_array_in_a_kernel_is_named_with_its_line(refused):
-    """Numba says so in thirty lines, of which the first speaks of literal arguments."""
+def test_allocation_error_names_source_line(refused):
 
     def signs(parameters, g, worker, draw, key, memory, scratch):
         g[:] = np.sign(g)
 
-    part = own(ag.encoders.Encoder, signs)
-    text = refused(lambda: ag.train(a_problem(), ("pure", part), 0.1, steps=3))
-    assert "g[:] = np.sign(g): a new array is made; write loops over numbers." in text
+    part = user_part(ag.encoders.Encoder, signs)
+    text = refused(lambda: ag.train(make_problem(), ("pure", part), 0.1, steps=3))
+    assert "g[:] = np.sign(g): this allocates an array; use explicit loops instead." in text
 
 
 @pytest.mark.parametrize("text", ["pure", "choco"])
-def test_the_same_is_said_where_the_problem_is_plain_python(text, refused):
-    """Which calls kernels one by one."""
+def test_allocation_error_with_python_problem(text, refused):
+    """The replay loop then calls kernels from Python."""
 
     class Plain(ag.Problem):
         n_workers, dim = 3, 2
@@ -383,40 +374,39 @@ def test_the_same_is_said_where_the_problem_is_plain_python(text, refused):
         g[:] = np.sign(g)
 
     trace = ag.simulate(text, "fixed", n_workers=3, steps=3)
-    part = own(ag.encoders.Encoder, signs)
-    said = refused(lambda: ag.replay(trace, Plain(), 0.1, evaluations=0, recipe=part))
-    assert "a new array is made" in said
+    part = user_part(ag.encoders.Encoder, signs)
+    message = refused(lambda: ag.replay(trace, Plain(), 0.1, evaluations=0, recipe=part))
+    assert "this allocates an array" in message
 
 
-def test_what_a_run_does_not_have_is_named(refused):
-    """With what it has."""
-    part = own(ag.stepsizes.Stepsize, lambda parameters, stepsize, delay: 1.0)
+def test_unknown_run_constant_is_rejected(refused):
+    part = user_part(ag.stepsizes.Stepsize, lambda parameters, stepsize, delay: 1.0)
     type(part).parameters = lambda self, run: [run["tau_max"]]
     trace = ag.simulate("pure", "linear", n_workers=3, steps=3)
-    text = refused(lambda: ag.replay(trace, a_problem(), 0.1, recipe=part))
-    assert "may take concurrency, n_workers, smoothness, got 'tau_max'" in text
+    text = refused(lambda: ag.replay(trace, make_problem(), 0.1, recipe=part))
+    assert "run constants are concurrency, n_workers, smoothness, got 'tau_max'" in text
 
 
-def test_an_index_beyond_the_model_is_refused(refused):
+def test_index_beyond_model_is_rejected(refused):
     def next_one(parameters, g, worker, draw, key, memory, scratch):
         for i in range(g.shape[0]):
             g[i, 0] += g[i + 1, 0]
 
-    part = own(ag.encoders.Encoder, next_one)
+    part = user_part(ag.encoders.Encoder, next_one)
     assert "g[i, 0] += g[i + 1, 0]: index 3 is out of bounds" in refused(
-        lambda: ag.train(a_problem(), ("pure", part), 0.1, steps=3)
+        lambda: ag.train(make_problem(), ("pure", part), 0.1, steps=3)
     )
 
 
 class Layered(ag.encoders.Encoder):
-    """The last number of every tensor becomes 0; where they end it knows once it is fitted."""
+    """Zeroes the last element of every tensor, using the offsets from `fitted`."""
 
     ends = ()
 
     def fitted(self, dim: int, shapes: Any = ()) -> Any:
-        made = Layered()
-        made.ends = np.cumsum([np.prod(shape) for shape in shapes])
-        return made
+        encoder = Layered()
+        encoder.ends = np.cumsum([np.prod(shape) for shape in shapes])
+        return encoder
 
     def parameters(self) -> Any:
         return self.ends
@@ -429,7 +419,7 @@ class Layered(ag.encoders.Encoder):
 
 @dataclass(frozen=True)
 class Sized(Halved):
-    """It notes how large the model is."""
+    """Stores the model size when it is fitted."""
 
     size: int = 0
 
@@ -438,54 +428,59 @@ class Sized(Halved):
 
 
 @pytest.mark.parametrize("workers", [ag.Threads(), ag.SharedMemory()])
-def test_a_trace_names_a_part_as_it_was_before_it_was_fitted(workers):
-    """Else a file of the run names what nobody has said, and may not be read again."""
-    run = ag.train(a_problem(), ("pure", Sized()), 0.1, workers=workers, steps=3)
+def test_trace_records_unfitted_label(workers):
+    """The fitted label might not parse when the run is loaded."""
+    run = ag.train(make_problem(), ("pure", Sized()), 0.1, workers=workers, steps=3)
     assert run.trace.header.recipe == "pure+Sized"
 
 
-def far_on(parameters, g, worker, draw, key, memory, scratch):
-    """Use what only a large model has: of its numbers, its memory and its working space."""
+def large_indices(parameters, g, worker, draw, key, memory, scratch):
+    """Use indices of g, memory and scratch that only a large model has."""
     scratch[900] = 1
     memory.reshape(memory.size)[900] = 1.0
     g[900, 0] = 0.0
 
 
-def test_kernels_that_need_a_large_model_or_its_tensors_are_not_refused():
-    room = {"n_blocks": lambda _: 1, "n_scratch": lambda _, dim: dim}
-    for part in (Layered(), own(ag.encoders.Encoder, far_on, **room)):
+def test_kernels_that_need_the_real_model_are_accepted():
+    sizes = {"n_blocks": lambda _: 1, "n_scratch": lambda _, dim: dim}
+    for part in (Layered(), user_part(ag.encoders.Encoder, large_indices, **sizes)):
         recipe = ag.Recipe(ag.methods.Pure(), encoder=part)
         recipe.fitted(1000, ((30, 30), (100,)), 4)
 
 
 @pytest.mark.parametrize(
-    ("more", "said"),
+    ("more", "message"),
     [
-        ({"n_blocks": lambda _: -1}, "what n_blocks() returns must be an integer >= 0, got -1."),
+        ({"n_blocks": lambda _: -1}, "the result of n_blocks() must be an integer >= 0, got -1."),
         ({"n_blocks": 1}, "n_blocks must be a method, n_blocks(self), got 1."),
-        ({"n_scratch": lambda *_: "s"}, "what n_scratch() returns must be an integer, got 's'."),
+        ({"n_scratch": lambda *_: "s"}, "the result of n_scratch() must be an integer, got 's'."),
         ({"n_scratch": lambda _: 1}, "n_scratch must take the parameters (dim), got ()."),
         ({"feedback": "yes"}, "feedback must be true or false, got 'yes'."),
     ],
 )
-def test_what_a_part_says_of_itself_is_checked(more, said, refused):
-    part = lambda: own(ag.encoders.Encoder, two_arguments, **more)  # noqa: E731
-    assert refused(lambda: ag.train(a_problem(), ("pure", part()), 0.1, steps=3)) == f"Own: {said}"
+def test_invalid_part_attributes_are_rejected(more, message, refused):
+    part = lambda: user_part(ag.encoders.Encoder, two_arguments, **more)  # noqa: E731
+    assert (
+        refused(lambda: ag.train(make_problem(), ("pure", part()), 0.1, steps=3))
+        == f"Own: {message}"
+    )
 
 
 @pytest.mark.parametrize(
-    ("found", "said"), [(-5, "finite and >= 0, got -5."), ("x", "a number, got 'x'.")]
+    ("n_bytes", "message"), [(-5, "finite and >= 0, got -5."), ("x", "a number, got 'x'.")]
 )
-def test_the_bytes_of_a_code_are_checked(found, said, refused):
-    """The links that go by them are not to blame."""
-    part = own(ag.encoders.Encoder, two_arguments, n_bytes=lambda *_: found)
+def test_invalid_n_bytes_is_rejected(n_bytes, message, refused):
+    """The error names the encoder, not the links that use its size."""
+    part = user_part(ag.encoders.Encoder, two_arguments, n_bytes=lambda *_: n_bytes)
     times = "fixed+links:latency=0.1,bandwidth=100"
-    text = refused(lambda: ag.compare(a_problem(), times, [("pure", part)], until_time=9, seeds=1))
-    assert text == f"Own: what n_bytes() returns must be {said}"
+    text = refused(
+        lambda: ag.compare(make_problem(), times, [("pure", part)], until_time=9, seeds=1)
+    )
+    assert text == f"Own: the result of n_bytes() must be {message}"
 
 
 class Zipped(Halved):
-    """Its code is as long as it happens to be."""
+    """An encoder with a variable-length payload."""
 
     sends_codes = True
 
@@ -496,22 +491,22 @@ class Zipped(Halved):
         return np.frombuffer(zlib.decompress(code), dtype).reshape(dim, 1)
 
 
-def test_codes_that_are_not_undone_are_refused(refused):
-    """On threads too, where nobody needs them: elsewhere the run would have other bits."""
-    problem = a_problem()
+def test_unpack_must_invert_pack(refused):
+    """Also checked on threads, which send no payloads, so that all backends agree."""
+    problem = make_problem()
     assert ag.train(problem, ("pure", Zipped()), 0.1, steps=3).trace.n_steps == 3
-    undone = Zipped.unpack
-    for unpack, said in (
+    correct_unpack = Zipped.unpack
+    for unpack, message in (
         (
-            lambda *given: undone(*given)[:2],
+            lambda *given: correct_unpack(*given)[:2],
             "of shape (3, 1), got float64 of shape (2, 1).",
         ),
-        (lambda *given: undone(*given).astype("f4"), "got float32 of shape (3, 1)."),
-        (lambda *given: 3 * undone(*given), "must be g, bit for bit, got "),
+        (lambda *given: correct_unpack(*given).astype("f4"), "got float32 of shape (3, 1)."),
+        (lambda *given: 3 * correct_unpack(*given), "must be g, bit for bit, got "),
         (lambda *given: None, "must be g, an array, got None."),
         (lambda *given: {}[0], "pack or unpack failed: KeyError: 0"),
     ):
         part = type("Own", (Zipped,), {"unpack": unpack})()
         text = refused(lambda part=part: ag.train(problem, ("pure", part), 0.1, steps=3))
         assert text.startswith("Own: ")
-        assert said in text
+        assert message in text

@@ -1,0 +1,54 @@
+"""The catalog of classes that can be selected by name, both built-in and user-defined."""
+
+from __future__ import annotations
+
+import dataclasses
+import sys
+from collections.abc import Iterator
+from types import ModuleType
+
+from asgrad._utils.specs import field_default, format_value
+
+PLUGIN_CLASSES: dict[str, dict[str, type]] = {}
+"""The classes loaded from plugin files, by the package of their base class and by name."""
+
+
+def catalogue(room: ModuleType) -> dict[str, type]:
+    """Return the classes of a package that can be selected by name.
+
+    Parameters
+    ----------
+    room : module
+        A package of asgrad, such as `asgrad.methods`.
+
+    Returns
+    -------
+    dict of str to type
+        The package's exported classes and those loaded with ``asgrad --with``, sorted by name.
+    """
+    exported = (getattr(room, name) for name in room.__all__)
+    named = {spec_name(cls): cls for cls in exported if isinstance(cls, type) and spec_name(cls)}
+    return dict(sorted({**named, **PLUGIN_CLASSES.get(room.__name__, {})}.items()))
+
+
+def exporting_package(base: type) -> ModuleType:
+    """Return the package that defines a base class and exports its built-in subclasses."""
+    return sys.modules[base.__module__.rpartition(".")[0]]
+
+
+def spec_name(cls: type) -> str:
+    """Return the name of a class in spec strings; it is empty for abstract classes."""
+    return getattr(cls, "name", "")
+
+
+def describe_classes(package: ModuleType) -> Iterator[tuple[str, str, str, str]]:
+    """Yield the name, default parameters, summary and reference of each class in the catalog."""
+    for name, cls in catalogue(package).items():
+        fields = dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ()
+        defaults = (f"{field.name}={format_value(field_default(field))}" for field in fields)
+        yield name, ", ".join(defaults), first_sentence(cls), getattr(cls, "reference", "")
+
+
+def first_sentence(cls: type) -> str:
+    """Return the summary line of a class's docstring."""
+    return (cls.__doc__ or "").strip().partition("\n")[0]

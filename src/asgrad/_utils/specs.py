@@ -1,0 +1,93 @@
+"""Syntax of spec strings such as "ringmaster:max_delay=8": splitting, values and labels."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import math
+import re
+from contextlib import suppress
+from numbers import Integral, Real
+from typing import Any
+
+_QUOTED = r'"(?:[^"\\]|\\.)*"'
+
+
+def split(text: str, separator: str) -> list[str]:
+    """Split `text` at the regular expression `separator`, except inside double quotes."""
+    segments, start = [], 0
+    for match in re.finditer(f"{_QUOTED}|(?P<separator>{separator})", text):
+        if match["separator"] is not None:
+            segments.append(text[start : match.start()])
+            start = match.end()
+    return [*segments, text[start:]]
+
+
+def label(component: object) -> str:
+    """Return the spec string of an object: its name and its non-default parameters."""
+    # The name is read from the instance, since __init__ may set it.
+    name = str(getattr(component, "name", "") or type(component).__name__)
+    fields = dataclasses.fields(component) if dataclasses.is_dataclass(component) else ()
+    parameters = [
+        f"{field.name}={format_value(value)}"
+        for field in fields
+        if field.name != "name"
+        and (value := getattr(component, field.name)) != field_default(field)
+    ]
+    return f"{name}:{','.join(parameters)}" if parameters else name
+
+
+def field_default(field: dataclasses.Field) -> Any:
+    """Return the default of a dataclass field."""
+    factory = field.default_factory
+    return field.default if factory is dataclasses.MISSING else factory()
+
+
+def format_value(value: object) -> str:
+    """Format a parameter value so that `parse_value` reads it back."""
+    if isinstance(value, bool):
+        return str(value).lower()
+    if isinstance(value, tuple):
+        return "/".join(repr(number) for number in value) + "/" * (len(value) == 1)
+    if isinstance(value, str):
+        is_plain = re.fullmatch(r"[\w./~@%:=-]+", value)  # excludes "+", which joins recipe parts
+        return value if is_plain else json.dumps(value, ensure_ascii=False)
+    if isinstance(value, Real) and not isinstance(value, Integral):
+        return str(float(value))  # the exact value, also of a float32
+    return label(value) if dataclasses.is_dataclass(value) else str(value)
+
+
+def unquote(text: str) -> str:
+    """Decode `text` if it is a JSON string in double quotes, else return it unchanged."""
+    with suppress(ValueError):
+        if text.startswith('"'):
+            return str(json.loads(text))
+    return text
+
+
+def parse_value(text: str) -> bool | int | float | tuple[float, ...] | str:
+    """Parse a parameter value: true, false, a number, numbers joined by /, or else a string.
+
+    A list with a single number ends with a slash.
+    """
+    if text.startswith('"'):
+        return unquote(text)
+    if text.lower() in ("true", "false"):
+        return text.lower() == "true"
+    with suppress(ValueError):
+        return _parse_number(text)
+    items = text.split("/")
+    if len(items) > 1:
+        items = items[:1] if items[1:] == [""] else items
+        with suppress(ValueError):
+            return tuple(_parse_number(item) for item in items)
+    return text
+
+
+def _parse_number(text: str) -> int | float:
+    """Parse a number. Integers stay integers, unless they overflow a float and become infinite."""
+    number = float(text)
+    if math.isfinite(number):
+        with suppress(ValueError):
+            return int(text)
+    return number
