@@ -297,7 +297,7 @@ def test_ctrl_c_takes_no_lock_that_the_run_may_hold():
             signal.raise_signal(signal.SIGINT)
 
 
-class Queued(live.Live):
+class Queued(live.ServerRuntime):
     """A run of three workers: whenever something is dealt with, something new is brought."""
 
     def __init__(self, brought, n_workers=3):
@@ -333,20 +333,20 @@ def test_what_was_left_during_a_long_step_is_worked_off():
 
 def test_a_run_of_no_steps_takes_none(monkeypatch):
     """Though a worker may bring a gradient before anybody looks at the limits."""
-    handle, brought = live.Live.handle, threading.Event()
+    handle, brought = live.ServerRuntime.handle, threading.Event()
 
     def late(run, events):
         assert brought.wait(20.0)
         return handle(run, events)
 
-    def deliver(run, events, deliver=live.Live.deliver):
+    def deliver(run, events, deliver=live.ServerRuntime.deliver):
         found = deliver(run, events)
         if events:
             brought.set()
         return found
 
-    monkeypatch.setattr(live.Live, "handle", late)
-    monkeypatch.setattr(live.Live, "deliver", deliver)
+    monkeypatch.setattr(live.ServerRuntime, "handle", late)
+    monkeypatch.setattr(live.ServerRuntime, "deliver", deliver)
     problem = ag.problems.Tridiagonal(4, n_workers=1)
     assert ag.train(problem, "pure", 0.1, steps=0).trace.n_steps == 0
 
@@ -354,7 +354,7 @@ def test_a_run_of_no_steps_takes_none(monkeypatch):
 def test_no_thread_overtakes_others(monkeypatch):
     """All that have asked while one was dealt with come before its next job."""
     asked, taken, all_asked = [], [], threading.Event()
-    deliver = live.Live.deliver
+    deliver = live.ServerRuntime.deliver
 
     def noted(run, events):
         asked.extend(event.job.worker for event in events)
@@ -367,7 +367,7 @@ def test_no_thread_overtakes_others(monkeypatch):
         if len(taken) == 1:
             assert all_asked.wait(60.0)
 
-    monkeypatch.setattr(live.Live, "deliver", noted)
+    monkeypatch.setattr(live.ServerRuntime, "deliver", noted)
     problem = ag.problems.Quadratic(np.ones(2), n_workers=8)
     ag.train(problem, ag.methods.Pure(), 0.1, steps=40, on_arrival=on_arrival)
     second = [*taken, taken[0]].index(taken[0], 1)

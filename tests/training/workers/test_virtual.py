@@ -18,7 +18,7 @@ from asgrad.methods import decisions
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit
 from asgrad.training import StopReason
 from asgrad.training.checkpoint import list_checkpoints
-from asgrad.training.server.loop import Live
+from asgrad.training.server.loop import ServerRuntime
 
 METHODS = [cls() for cls in catalogue(ag.methods).values()] + [
     ag.methods.Pure(wait=2),
@@ -357,7 +357,7 @@ class ThreeJobs(ag.Method):
 def test_resume_at_any_event_matches_uninterrupted_run(times, tmp_path, monkeypatch):
     """Includes stops after a worker left and before all its jobs are reported lost."""
     pytest.importorskip("safetensors")
-    n_events, stop_at, handle = 0, 0, Live.handle
+    n_events, stop_at, handle = 0, 0, ServerRuntime.handle
 
     def counted(loop, event):
         nonlocal n_events
@@ -365,7 +365,7 @@ def test_resume_at_any_event_matches_uninterrupted_run(times, tmp_path, monkeypa
         loop.interrupted |= n_events == stop_at
         return handle(loop, event)
 
-    monkeypatch.setattr(Live, "handle", counted)
+    monkeypatch.setattr(ServerRuntime, "handle", counted)
     options = {"workers": ag.Virtual(times), "evaluate_every": None}
     reference = ag.train(quadratic(), ThreeJobs(), 0.05, until_time=14.0, **options)
     assert (reference.trace.jobs.fate == ag.trace.JobStatus.LOST).sum() == 3

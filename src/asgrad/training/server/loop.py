@@ -1,365 +1,339 @@
-"""The loop of a live run, between its workers and its server."""
+"""The parameter-server runtime: the event loop between the workers and the server."""
 
 from __future__ import annotations
 
 import math
-import signal
 import threading
 from collections import deque
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
-from dataclasses import dataclass
-from typing import Any, Protocol
+from collections.abc import Sequence
+from typing import cast
 
-from asgrad._utils.system import on_ctrl_c
-from asgrad.engine.simulation.stall_detection import StallDetector
-from asgrad.errors import AsgradError
+import numpy as np
+
+from asgrad.engine.simulation.gossip_trace import make_mixings
+from asgrad.engine.simulation.header import make_header
+from asgrad.engine.simulation.stall_detection import StallDetector, warn_of_empty_steps
+from asgrad.errors import AsgradError, warn_on_error
+from asgrad.gossip import Gossip
+from asgrad.gossip.base import network_of
 from asgrad.kernels.timestamps import is_later
-from asgrad.training.checkpoint import CheckpointWriter
-from asgrad.training.evaluation import Evaluator
-from asgrad.training.server.server import ServerActions, ParameterServer
-from asgrad.training.stopping import StopCriteria, StopReason
-from asgrad.training.workers.base import Arrival, Job, Joined, Left, Session, Stopwatch
+from asgrad.trace import Trace
+from asgrad.training.event_log import EVENT_DTYPE
+from asgrad.training.resume import SavedRun
+from asgrad.training.runtime import MakeResult, RuntimeState
+from asgrad.training.server.build import build_server
+from asgrad.training.server.server import ServerActions
+from asgrad.training.settings import TrainArguments
+from asgrad.training.snapshot import Snapshot
+from asgrad.training.stopping import StopReason
+from asgrad.training.supervisor import Supervisor
+from asgrad.training.workers.base import Arrival, Joined, Left, RunContext, Workers
 
-_SHOWN = 100  # failures that are kept in words
-_PATIENCE = 10.0  # seconds
-_PUNCTUAL = 0.005  # seconds; an alarm may be set while this thread waits
-Event = Arrival | Joined | Left
-
-
-@dataclass
-class Facts:
-    """What a run has seen beside its server; written into checkpoints as JSON."""
-
-    elapsed: float
-    n_arrived: int
-    n_refused: int
-    failures: list[str]
-    due: float = math.nan
-    """When the next evaluation is due; NaN before the first."""
-    evaluated: int = -1
-    """The step whose model was evaluated last because that was due, not because a run ended."""
-    workers: Any = None
-    """What the session of the workers wants to know when the run goes on."""
+_MAX_FAILURES = 100  # failure messages to keep
+_LOCK_TIMEOUT = 10.0  # seconds
+_TIMER_POLL = 0.005  # seconds; another thread may set a timer while this one waits
+WorkerEvent = Arrival | Joined | Left
 
 
-class Live:
-    """A live run. Whatever happens is dealt with in one order, that in which it was brought.
+class ServerRuntime:
+    """The `Runtime` of methods with a parameter server. It processes events in delivery order.
 
-    Who brings it puts it into a queue, and deals with what stands there unless another thread does.
-    So nobody waits for a lock, where who asks first need not be the first to get it; and few
-    threads need be woken.
-
-    Parameters
-    ----------
-    server : Server
-        New, or as a checkpoint has it.
-    bounds : Bounds
-    facts : Facts
-        What was before.
-    clock : Stopwatch
+    A thread appends its events to a queue, and processes the queue unless another thread already
+    does. No thread blocks on the lock, which would not preserve the order, and few need waking.
     """
 
-    def __init__(self, server: ParameterServer, bounds: StopCriteria, facts: Facts, clock: Stopwatch):
-        self.server, self.bounds = server, bounds
-        self.facts, self.clock = facts, clock
-        self.on_step: Callable[[int, float], None] | None = None
-        self.on_arrival: Callable[[Job], None] | None = None
-        self.wanted = threading.Event()
-        """Wakes the thread that plays."""
-        self.interrupted = False
+    event_dtype = EVENT_DTYPE
+
+    def __init__(self, arguments: TrainArguments):
+        self.arguments, self._workers = arguments, cast(Workers, arguments.workers)
+        self._on_step, self._on_arrival = arguments.on_step, arguments.on_arrival
+        self.bound: dict[str, float] = {}
+        self.status: StopReason | None = None
+        self.end_time: float | None = None
+        self.error: BaseException | None = None
+        self.interrupted, self.is_consistent = False, True
+        self._wake = threading.Event()
         self._lock = threading.Lock()
-        self._queue: deque[Sequence[Event] | None] = deque()
-        self._turn = max(2, server.n_workers)
-        """After so many batches a thread goes back to its own work. At least two: who deals with no
-        more than it brings never comes to an end of what others left."""
-        self._status: StopReason | None = None
-        self._error: BaseException | None = None
-        self.is_whole = True
-        """Whether the server is in the midst of nothing."""
-        self._n_events = 0
+        self._queue: deque[Sequence[WorkerEvent] | None] = deque()
+        # Batches that a thread processes before it returns to its own work. With only one, it
+        # would never catch up on batches that others have left.
+        self._max_batches = max(2, arguments.problem.n_workers)
+        self._n_events, self._has_backlog = 0, False
 
-    def interrupt(self) -> None:
-        """End soon, as after Ctrl-C."""
-        self.interrupted = True
+    @property
+    def n_steps(self) -> int:
+        """Number of steps taken."""
+        return self.server.updater.n_steps
 
-    def play(self, session: Session, evaluator: Evaluator, keeper: CheckpointWriter | None) -> StopReason:
-        """Run from the first jobs, or those that were under way at the checkpoint, to the end.
+    def restore(self, saved: SavedRun) -> None:
+        """Build the server, and restore it if there is a checkpoint."""
+        self.server, self.bound = build_server(self.arguments, saved.settings)
+        self.arguments = self.arguments._replace(x0=np.empty(0))  # free x_0 for the long run
+        if saved.arrays:
+            self.server.restore(saved.event_log, saved.arrays)
+        self._saved, progress = saved, saved.progress
+        self.n_arrived, self.n_refused = progress.n_arrived, progress.n_refused
+        self.failures, self.clock = progress.failures, self._workers.clock(progress.elapsed)
 
-        `session` was opened with this run's `deliver`.
+    def open(self, supervisor: Supervisor) -> None:
+        """Attach the supervisor, open the workers' session and call `on_open`."""
+        arguments, server, saved = self.arguments, self.server, self._saved
+        self._supervisor, criteria = supervisor, arguments.criteria
+        self._stalls = StallDetector(
+            "train", server.n_workers, server.opening.rule,
+            steps=criteria.steps < math.inf or criteria.target is not None,
+            jobs=criteria.jobs < math.inf, time=criteria.until_time < math.inf,
+        )  # fmt: skip
+        context = RunContext(
+            arguments.problem, arguments.key, arguments.dtype, arguments.seed, self.clock,
+            self.deliver, self._wake, until_time=criteria.until_time,
+            encoder=arguments.recipe.encoder, work=arguments.recipe.work,
+            next_alarm=lambda: server.next_alarm, resumed=bool(saved.arrays),
+            past=server.tables if saved.arrays else None, kept=saved.progress.workers,
+            memories=saved.arrays.get("memories"), is_saved=arguments.has_checkpoints,
+            stepsize=arguments.stepsize, interrupt=lambda: setattr(self, "interrupted", True),
+        )  # fmt: skip
+        self.session = self._workers.open(context)
+        try:
+            if arguments.on_open:
+                arguments.on_open(self.session)
+        except BaseException:
+            self.session.close()
+            raise
+        server.sends = self.session.sends
 
-        Raises
-        ------
-        BaseException
-            What a callback or the problem's method raised; the run can be resumed all the same.
-        """
-        self.session, self.evaluator, self.keeper = session, evaluator, keeper
-        self._patience = StallDetector(
-            "train",
-            self.server.n_workers,
-            self.server.opening.rule,
-            steps=self.bounds.steps < math.inf or self.bounds.target is not None,
-            jobs=self.bounds.jobs < math.inf,
-            time=self.bounds.until_time < math.inf,
-        )
+    def start(self) -> None:
+        """Dispatch the initial jobs, or those that were in flight at the checkpoint."""
+        server, supervisor = self.server, self._supervisor
         self.clock.start()
         with self._lock:
             now = self.clock()
-            if math.isnan(self.facts.due):
-                self._evaluate(now)
+            if math.isnan(supervisor.evaluation_due):
+                supervisor.evaluate(now)
+            latest = now + supervisor.criteria.evaluate_every
+            supervisor.evaluation_due = min(supervisor.evaluation_due, latest)
+            if server.has_begun:
+                self.status = supervisor.stop_reason(now)
+                # Virtual jobs must stay in flight even if the run is already over.
+                if self.status is None or self._workers.is_virtual:
+                    self._dispatch(ServerActions(assigned=server.unfinished()), now)
+                if self.status is not None:  # resumed past its limits
+                    self._wake.set()
+                    return
+                for worker in range(server.n_workers):
+                    if server.is_away(worker) and not self.session.is_away(worker):
+                        self._dispatch(server.join(worker, now), now)
+                self._dispatch(server.assign_waiting(now), now)
             else:
-                self.facts.due = min(self.facts.due, now + self.bounds.evaluate_every)
-            if self.server.has_begun:
-                self._status = self._reached(now)
-                if self._status is None or not self.evaluator.background:
-                    # In virtual time what is under way stays so, though the run may be over.
-                    self._give_out(ServerActions(assigned=self.server.unfinished()), now)
-                if self._status is not None:  # resumed past its limits
-                    self.wanted.set()
-                    return self._status
-                for worker in range(self.server.n_workers):
-                    if self.server.is_away(worker) and not session.is_away(worker):
-                        self._give_out(self.server.join(worker, now), now)
-                self._give_out(self.server.assign_waiting(now), now)
-            else:
-                self._give_out(self.server.start(0.0), now)
-            self._save(now)
-            self._status = self._reached(now)  # before a worker brings anything: steps may be 0
-        more = self.handle(None)
-        while self._status is None:
-            happened = session.wait(0.0 if more else self._next_due())
-            self.wanted.clear()  # before the status is looked at, which is set before this
-            more = self.handle(happened)
-        if self._error is not None:
-            raise self._error
-        return self._status
+                self._dispatch(server.start(0.0), now)
+            supervisor.save(now)
+            self.status = supervisor.stop_reason(now)  # before any arrival: steps may be 0
+        self._has_backlog = self.handle(None)
 
-    def _next_due(self) -> float:
-        """Return the next moment at which something is to be done though nothing happens."""
-        due = self.facts.due
-        if self.evaluator.background and (self._is_evaluated or self.evaluator.busy):
-            due = self.clock() + self.bounds.evaluate_every
-        elif self._is_evaluated:
-            due = math.inf
-        if self.server.has_timers and self.evaluator.background:  # virtual workers know of alarms
-            due = min(due, max(self.server.next_alarm, self.clock()), self.clock() + _PUNCTUAL)
-        return min(due, self.bounds.until_time)
+    def advance(self) -> None:
+        """Wait for events or for the next deadline, and process what has happened."""
+        events = self.session.wait(0.0 if self._has_backlog else self._next_deadline())
+        self._wake.clear()  # before `status` is read, which is set before `_wake`
+        self._has_backlog = self.handle(events)
 
-    @property
-    def _is_evaluated(self) -> bool:
-        """Whether the model is still the one that was evaluated last."""
-        return self.server.n_steps == self.facts.evaluated
+    def pause(self, now: float) -> float:
+        """Return `now`: the caller holds the event lock, so the state cannot change."""
+        return now
 
-    def _evaluate(self, now: float) -> None:
-        """Have the model evaluated, unless it is still the same."""
-        if not self._is_evaluated:
-            self.evaluator.submit(self.server.n_steps, now, self.server.snapshot_of_model())
-            self.facts.evaluated = self.server.n_steps
-        self.facts.due = now + self.bounds.evaluate_every
+    def unpause(self) -> None:
+        """Do nothing, like `pause`."""
 
-    def deliver(self, events: Sequence[Event]) -> bool:
-        """Bring what happened, from any thread, or nothing; deal with what waits, for a while.
+    def stop(self) -> None:
+        """Close the session and take the event lock permanently.
 
-        Returns whether something still waits that nobody deals with: whoever has nothing better to
-        do is to call it again.
+        After an abort, another thread may still be processing an event. If it hangs, the state is
+        not saved.
+        """
+        self.end_time = self.clock()
+        try:
+            self.session.close()
+        finally:
+            self.is_consistent = self._lock.acquire(timeout=_LOCK_TIMEOUT) and self.is_consistent
+
+    def snapshot_model(self) -> Snapshot:
+        """Return a snapshot of the current model."""
+        return self.server.snapshot_of_model()
+
+    def checkpoint_state(self) -> RuntimeState:
+        """Return the server's arrays and event log, and the state of the workers."""
+        workers, snapshot = self.session.state(), self.server.snapshot()
+        if (memories := self.session.memories()) is not None:
+            snapshot.frozen["memories"] = memories
+        return snapshot, self.server.event_log.chunks(), workers
+
+    def result(self, status: StopReason) -> tuple[Trace, np.ndarray]:
+        """Return the trace and the final model, and warn if no gradient ever arrived."""
+        warn_of_empty_steps(self.server.method, self.n_steps, self.n_arrived)
+        return self._make_trace(status), self.server.x
+
+    def rescue(self, make_result: MakeResult) -> None:
+        """Pass the partial result to a session that stores results itself, as Flower's does."""
+        if self.session.rescue and self.is_consistent:
+            status = StopReason.INTERRUPTED
+            with warn_on_error("train: the partial result could not be written"):
+                self.session.rescue(make_result(self._make_trace(status), self.server.x, status))
+
+    def close(self) -> None:
+        """Drop the session and the supervisor, which both refer back to this runtime."""
+        vars(self).pop("session", None)
+        vars(self).pop("_supervisor", None)
+
+    def deliver(self, events: Sequence[WorkerEvent]) -> bool:
+        """Queue events from any thread, and process a limited number of queued batches.
+
+        Return True if batches remain that no thread is processing. An idle caller should then call
+        again, with no events.
         """
         if events:
             self._queue.append(events)
-        # Looked at again after the lock is given back: who brought something while it was held has
-        # gone on.
-        for _ in range(self._turn):
+        # Check the queue again after each release: threads that found the lock held have moved on.
+        for _ in range(self._max_batches):
             if not (self._queue and self._lock.acquire(blocking=False)):
                 return False
             try:
                 if self._queue:
-                    self._deal_with(self._queue.popleft())
+                    self._process(self._queue.popleft())
             finally:
                 self._lock.release()
         return bool(self._queue)
 
-    def handle(self, events: Sequence[Event] | None) -> bool:
-        """Deal with what happened, and with what is due; return as `deliver` does.
+    def handle(self, events: Sequence[WorkerEvent] | None) -> bool:
+        """Like `deliver`, but run due tasks even without events.
 
-        Where nothing happened the present moment is over; None says that nobody has looked yet.
+        An empty batch means that no further event has the current timestamp. None means that the
+        session has not been polled yet.
         """
         self._queue.append(events)
         return self.deliver(())
 
-    def _deal_with(self, events: Sequence[Event] | None) -> None:
-        """Deal with what happened, in order, and with what is due."""
-        if self._status is not None:
+    def _process(self, events: Sequence[WorkerEvent] | None) -> None:
+        """Process one batch in order, then run due tasks and check the stop criteria."""
+        if self.status is not None:
             return
         try:
+            server, supervisor = self.server, self._supervisor
             now = self.clock()
-            waiting, idle = deque(events or ()), events is not None and not events
-            several = len(waiting) > 1
-            if self.facts.due < now and self._is_evaluated:
-                self.facts.due = now  # a new model is looked at once this moment has passed
-            ending = None  # looked at once: an evaluation beside the run may change its mind
-            while waiting and not (several and (ending := self._reached(now))):
-                event = waiting.popleft()
+            pending, idle = deque(events or ()), events is not None and not events
+            several = len(pending) > 1
+            if supervisor.evaluation_due < now and server.n_steps == supervisor.evaluated_step:
+                supervisor.evaluation_due = now  # evaluate a new model after this timestamp
+            reason = None  # keep the first: a background evaluation may change the answer
+            while pending and not (several and (reason := supervisor.stop_reason(now))):
+                event = pending.popleft()
                 self._n_events += 1
                 if isinstance(event, Joined):
-                    self._give_out(self.server.join(event.worker, now), now)
+                    self._dispatch(server.join(event.worker, now), now)
                 elif isinstance(event, Left):
-                    self.server.leave(event.worker, now)
+                    server.leave(event.worker, now)
                 else:
-                    self._take(event, now, more=several)
+                    self._process_arrival(event, now, more=several)
                 if several:
-                    now = math.nextafter(now, math.inf)  # the trace says who came first
-                if several and not waiting:  # what has come in the meantime
-                    waiting += self.session.wait(0.0)
+                    now = math.nextafter(now, math.inf)  # preserve the order in the trace
+                if several and not pending:  # include events that arrived in the meantime
+                    pending += self.session.wait(0.0)
                     now = self.clock()
-            if self.server.waiting:
-                self._give_out(self.server.assign_waiting(now), now)
-            if self.server.has_timers and self._rings(now, idle):
-                self._ring(now)
-                idle = False  # the moment is not over
-            if _has_passed(self.facts.due, now, idle) and not self.evaluator.busy:
-                self._evaluate(now)
-            if self.keeper and self.keeper.due(self.server.n_steps):
-                self._save(now)
-            if self.evaluator.error is not None:
-                raise self.evaluator.error
-            self._status = ending or self._reached(now, idle) or self._deserted()
-            if self._n_events > self._patience.due:
-                n_steps, n_arrived = self.server.n_steps, self.facts.n_arrived
-                self._patience.check(self._n_events, n_steps, n_arrived, now)
-        except BaseException as error:  # raised again where the run was started
-            self._error, self._status = error, StopReason.INTERRUPTED
-        if self._status is not None:
-            self.wanted.set()
+            if server.waiting:
+                self._dispatch(server.assign_waiting(now), now)
+            if server.has_timers and self._is_timer_due(now, idle):
+                self._n_events += 1
+                self.is_consistent = False
+                actions = server.fire_timer(now)
+                self.is_consistent = True
+                self._report_and_dispatch(actions, now)
+                idle = False  # more may happen at this timestamp
+            supervisor.run_due_tasks(now, idle)
+            if supervisor.evaluator.error is not None:
+                raise supervisor.evaluator.error
+            self.status = reason or supervisor.stop_reason(now, idle) or self._check_workers()
+            if self._n_events > self._stalls.due:
+                self._stalls.check(self._n_events, server.n_steps, self.n_arrived, now)
+        except BaseException as error:  # re-raised by the supervisor
+            self.error, self.status = error, StopReason.INTERRUPTED
+        if self.status is not None:
+            self._wake.set()
 
-    def end(self, now: float) -> None:
-        """Evaluate and save the last model; nothing is dealt with any more.
-
-        If `play` was broken off, another thread may still be in the middle of something. It is
-        waited for; if it hangs, what it does is not saved.
-        """
-        self.is_whole = self._lock.acquire(timeout=_PATIENCE) and self.is_whole
-        try:
-            self.evaluator.submit(self.server.n_steps, now, self.server.snapshot_of_model())
-        finally:  # in virtual time what an evaluation raises comes up here
-            self.evaluator.close()
-            if self.keeper:
-                if self.is_whole:
-                    self._save(now)
-                self.keeper.close()
-                self.facts.failures += self.keeper.failures
-            # It knows this run in turn: all models would stay until somebody looks for circles.
-            vars(self).pop("session", None)
-
-    def _reached(self, now: float, idle: bool = False) -> StopReason | None:
-        """Return the first limit that is reached, if any."""
-        server, facts, bounds = self.server, self.facts, self.bounds
-        if server.n_steps >= bounds.steps:
-            return StopReason.STEPS
-        if facts.n_arrived >= bounds.jobs:
-            return StopReason.JOBS
-        if facts.n_refused > bounds.max_nonfinite or self.evaluator.has_diverged():
-            return StopReason.DIVERGED
-        if self.evaluator.reached(bounds.target):
-            return StopReason.TARGET
-        if self.evaluator.stopped:
-            return StopReason.CALLBACK
-        if self.interrupted:
-            return StopReason.INTERRUPTED
-        return StopReason.TIME if _has_passed(bounds.until_time, now, idle) else None
-
-    def _deserted(self) -> StopReason | None:
-        """Say whether nobody works any more, once all events are dealt with."""
-        waits = self.server.next_alarm < math.inf
-        if waits or self.server.n_in_flight > 0 or self.session.may_join():
-            return None
-        if self.server.all_present:
-            raise AsgradError(
-                f"{self.server.method.label}: every worker is idle after {self.server.n_steps} "
-                "steps and none was assigned a job; a method must assign a job before the last "
-                "one in flight is used up."
-            )
-        return StopReason.TOO_FEW_WORKERS
-
-    def _take(self, arrival: Arrival, now: float, more: bool) -> None:
-        """Deal with what came of one job; `more`: of one of several."""
+    def _process_arrival(self, arrival: Arrival, now: float, more: bool) -> None:
+        """Process a job's gradient or failure. `more` marks one of several in a batch."""
         job, failure = arrival.job, arrival.failure
         if arrival.gone:
             self.server.leave(job.worker, now)
         if not self.server.expects(job):
-            return  # cancelled or given up in the meantime
-        self.facts.n_refused += arrival.refused
+            return  # cancelled or abandoned in the meantime
+        self.n_refused += arrival.refused
         if failure:
-            if len(self.facts.failures) < _SHOWN:
-                self.facts.failures.append(failure)
-            self._give_out(self.server.lose(job, now), now)
+            if len(self.failures) < _MAX_FAILURES:
+                self.failures.append(failure)
+            self._dispatch(self.server.lose(job, now), now)
             return
-        self.facts.n_arrived += 1
-        self.is_whole = False  # if the method raises, the server is not to be saved
-        orders = self.server.arrive(job, arrival.gradient, now, more=more)
-        self.is_whole = True
-        if self.on_arrival:
-            self.on_arrival(job)
-        self._carry_out(orders, now)
+        self.n_arrived += 1
+        self.is_consistent = False  # if the method raises, the server must not be saved
+        actions = self.server.arrive(job, arrival.gradient, now, more=more)
+        self.is_consistent = True
+        if self._on_arrival:
+            self._on_arrival(job)
+        self._report_and_dispatch(actions, now)
 
-    def _rings(self, now: float, idle: bool) -> bool:
-        """Say whether an alarm goes off: after all else that happens at its moment."""
+    def _report_and_dispatch(self, actions: ServerActions, now: float) -> None:
+        """Call `on_step` for each step taken, then dispatch the new jobs."""
+        if self._on_step:
+            for step in range(self.server.n_steps - actions.n_steps, self.server.n_steps):
+                self._on_step(step, now)
+        self._dispatch(actions, now)
+
+    def _dispatch(self, actions: ServerActions, now: float) -> None:
+        """Submit new jobs to the workers. A job for a failed worker is lost immediately."""
+        pending = list(actions.assigned)
+        while pending:
+            job = pending.pop(0)
+            if not self.session.submit(job, self.server.model(job.read_step)):
+                self.server.leave(job.worker, now)
+                pending += self.server.lose(job, now).assigned
+
+    def _is_timer_due(self, now: float, idle: bool) -> bool:
+        """Return True if a timer is due. It fires after all other events with its timestamp."""
         due = self.server.next_alarm
         return bool(not is_later(due, now) if idle else is_later(now, due))
 
-    def _ring(self, now: float) -> None:
-        """Let the method's alarm go off that is due."""
-        self._n_events += 1
-        self.is_whole = False
-        orders = self.server.fire_timer(now)
-        self.is_whole = True
-        self._carry_out(orders, now)
+    def _next_deadline(self) -> float:
+        """Return the next time at which something is due even if no event arrives."""
+        supervisor, is_virtual = self._supervisor, self._workers.is_virtual
+        due, is_evaluated = supervisor.evaluation_due, self.n_steps == supervisor.evaluated_step
+        if not is_virtual and (is_evaluated or supervisor.evaluator.busy):
+            due = self.clock() + supervisor.criteria.evaluate_every
+        elif is_evaluated:
+            due = math.inf
+        if self.server.has_timers and not is_virtual:  # virtual workers track the timers themselves
+            due = min(due, max(self.server.next_alarm, self.clock()), self.clock() + _TIMER_POLL)
+        return min(due, supervisor.criteria.until_time)
 
-    def _carry_out(self, orders: ServerActions, now: float) -> None:
-        """Tell of the steps that were taken, and hand out the new jobs."""
-        if self.on_step:
-            for step in range(self.server.n_steps - orders.n_steps, self.server.n_steps):
-                self.on_step(step, now)
-        self._give_out(orders, now)
+    def _check_workers(self) -> StopReason | None:
+        """Return TOO_FEW_WORKERS if no further event can occur; raise if the method caused that."""
+        server = self.server
+        if server.next_alarm < math.inf or server.n_in_flight > 0 or self.session.may_join():
+            return None
+        if server.all_present:
+            raise AsgradError(
+                f"{server.method.label}: every worker is idle after {server.n_steps} steps and "
+                "none was assigned a job. A method must assign a new job no later than the arrival "
+                "of the last one in flight."
+            )
+        return StopReason.TOO_FEW_WORKERS
 
-    def _give_out(self, orders: ServerActions, now: float) -> None:
-        """Hand new jobs to the workers; one for a worker that is gone is lost at once."""
-        waiting = list(orders.assigned)
-        while waiting:
-            job = waiting.pop(0)
-            if not self.session.submit(job, self.server.model(job.read_step)):
-                self.server.leave(job.worker, now)
-                waiting += self.server.lose(job, now).assigned
-
-    def _save(self, now: float) -> None:
-        """Have a checkpoint written."""
-        if self.keeper:
-            self.facts.elapsed, self.facts.workers = now, self.session.state()
-            facts: dict[str, Any] = {**vars(self.facts), **self.evaluator.checkpoint_state()}
-            facts["failures"] = list(self.facts.failures)
-            state, memories = self.server.snapshot(), self.session.memories()
-            if memories is not None:
-                state.frozen["memories"] = memories
-            self.keeper.save(self.server.n_steps, state, self.server.event_log.chunks(), facts)
-
-
-def _has_passed(moment: float, now: float, idle: bool) -> bool:
-    """Say whether a moment is over, with all that happens at it: in virtual time that may be much.
-
-    At the moment itself it is once nothing has happened (`idle`).
-    """
-    return now > moment or (idle and now == moment)
-
-
-class Interruptible(Protocol):
-    """A run that ends soon after `interrupted` is set."""
-
-    interrupted: bool
-
-
-def ctrl_c_ends(run: Interruptible) -> AbstractContextManager[None]:
-    """Let Ctrl-C end a run in order, not in the middle of a step; a second one breaks it off."""
-
-    def end(before: Any, frame: Any) -> None:
-        run.interrupted = True  # no more: an Event's lock might be held by the thread it stops
-        signal.signal(signal.SIGINT, before)
-
-    return on_ctrl_c(end)
+    def _make_trace(self, status: StopReason) -> Trace:
+        """Return the trace, including the messages of a gossip method that runs on a server."""
+        arguments, n_workers, tables = self.arguments, self.server.n_workers, self.server.tables()
+        if isinstance(method := arguments.recipe.method, Gossip):
+            network = network_of(method, n_workers)
+            mixings = make_mixings(method, method.bound(network), network, tables.n_steps)
+            tables = tables._replace(mixings=mixings)
+        facts = {"bound": dict(self.bound), "start": arguments.x0_hash, **self.session.facts()}
+        header = make_header(
+            arguments.requested_recipe, self._workers.times_label, n_workers, arguments.seed,
+            self.end_time or 0.0, status, **facts,
+        )  # fmt: skip
+        return Trace.of(tables, header, arguments.requested_recipe)
