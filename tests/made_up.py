@@ -1,4 +1,4 @@
-"""Results that were never computed, for what tells of them."""
+"""Synthetic comparison results for testing tables and reports."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ NAN, NEVER = math.nan, math.inf
 
 
 def line(method: str, **changes) -> MethodSummary:
-    """A line with plain numbers."""
+    """Return a method summary with simple values."""
     values = {
         "panel": "", "method": method, "stepsize": 0.5, "edge": "", "helps": True, "n_steps": 10.0,
         "times_to_target": [(123.4, 123.4, 123.4)], "gradient_norm": 0.25, "loss": 1.5,
@@ -23,7 +23,7 @@ def line(method: str, **changes) -> MethodSummary:
 
 
 def panel(**changes) -> Scenario:
-    """A panel with L = 4."""
+    """Return a scenario with L = 4."""
     values = {
         "name": "", "problem": "toy", "smoothness": 4.0, "smoothness_source": "made up",
         "in_units": True, "targets": [0.3], "target_source": "as given",
@@ -33,7 +33,7 @@ def panel(**changes) -> Scenario:
 
 
 def comparison(lines, best="gradient_norm", **changes) -> SimpleNamespace:
-    """What the table reads of a comparison."""
+    """Return a stub with the members of a comparison that the table reads."""
     return SimpleNamespace(
         panels=[panel(**changes)],
         lines=lines,

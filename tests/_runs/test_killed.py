@@ -1,5 +1,4 @@
-"""Runs that are killed at random moments and go on: `train` is verified bit for bit, and what
-`compare` found in the end is what it finds undisturbed."""
+"""Tests that runs killed at random times resume to the same result."""
 
 from __future__ import annotations
 
@@ -36,7 +35,7 @@ out = "{out}"
 
 
 def kill_after(arguments: Sequence[str], seconds: float) -> bool:
-    """Start a process and kill it; say whether it was still running."""
+    """Start a process and kill it after `seconds`; return True if it was still running."""
     process = subprocess.Popen([*RUN, *arguments], stdout=subprocess.PIPE, stderr=subprocess.PIPE)
     try:
         process.wait(seconds)
@@ -48,7 +47,7 @@ def kill_after(arguments: Sequence[str], seconds: float) -> bool:
 
 
 def check_run(folder: Path, steps: int) -> None:
-    """The run is whole: its books balance and the bits of its models come back."""
+    """Check that every job is accounted for and that the replay reproduces the models."""
     stored = StoredTraining.load(folder)
     assert stored.verify(stored.config.build_problem())[-1] == steps
     trace = stored.trace
@@ -61,26 +60,26 @@ def check_run(folder: Path, steps: int) -> None:
 
 
 def survive(
-    folder: Path, method: str, steps: int, moments: Sequence[float], on: str = "threads"
+    folder: Path, method: str, steps: int, delays: Sequence[float], on: str = "threads"
 ) -> int:
-    """Train with a kill at each of the moments, in seconds after a start; return the kills."""
+    """Train, killing the process after each of the given delays; return the number of kills."""
     folder.mkdir()
     config, run = folder / "config.toml", folder / "run"
     config.write_text(CONFIG.format(method=method, steps=steps, out=run, on=on))
     kills = 0
-    for moment in moments:
-        if not kill_after(how_to_go_on(run, config), moment):
+    for delay in delays:
+        if not kill_after(start_or_resume(run, config), delay):
             break
         kills += 1
     if not run.exists():
-        last = subprocess.run([*RUN, *how_to_go_on(run, config)], capture_output=True, text=True)
+        last = subprocess.run([*RUN, *start_or_resume(run, config)], capture_output=True, text=True)
         assert last.returncode == 0, last.stderr
     check_run(run, steps)
     return kills
 
 
-def how_to_go_on(run: Path, config: Path) -> list[str]:
-    """Return what a user says: a run has begun once its settings are written."""
+def start_or_resume(run: Path, config: Path) -> list[str]:
+    """Return the arguments to start the run, or to resume it once its settings exist."""
     begun = run.exists() or (run.with_name("run-unfinished") / "config.toml").exists()
     return ["--resume", str(run)] if begun else [str(config)]
 
@@ -96,20 +95,19 @@ out = "{out}"
 
 
 @pytest.mark.parametrize("text", [CONFIG, SHARED], ids=["server", "memory"])
-def test_a_killed_run_goes_on(text, tmp_path, refused):
-    """From the newest checkpoint, with a server and without."""
+def test_killed_training_resumes_from_newest_checkpoint(text, tmp_path, refused):
     config, run = tmp_path / "config.toml", tmp_path / "run"
     config.write_text(
         text.format(method="ringmaster:max_delay=2", steps=10**7, out=run, on="threads")
     )
     process = subprocess.Popen([*RUN, str(config)])
-    kept = tmp_path / "run-unfinished" / "checkpoints"
+    checkpoints = tmp_path / "run-unfinished" / "checkpoints"
     limit = time.monotonic() + 60
-    while len(list(kept.glob("step-*"))) < 2 and time.monotonic() < limit:
+    while len(list(checkpoints.glob("step-*"))) < 2 and time.monotonic() < limit:
         time.sleep(0.005)
     process.kill()
     assert process.wait() == -signal.SIGKILL
-    newest = max(int(path.name.removeprefix("step-")) for path in kept.glob("step-*"))
+    newest = max(int(path.name.removeprefix("step-")) for path in checkpoints.glob("step-*"))
     assert newest > 0
     assert "--resume" in refused(lambda: check_training(run))
     longer = resume_training(run, {"steps": newest + 500})
@@ -120,8 +118,7 @@ def test_a_killed_run_goes_on(text, tmp_path, refused):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("method", ["pure", "ringleader", "rennala:batch=4", "shuffled:wait=2"])
-def test_many_kills_at_random_moments(method, tmp_path):
-    """At each of them the run survives; most kills land while it trains."""
+def test_training_survives_random_kills(method, tmp_path):
     random.seed(method)
     kills = sum(
         survive(tmp_path / f"{i}", method, 40_000, [random.uniform(0.3, 4.0) for _ in range(6)])
@@ -131,26 +128,25 @@ def test_many_kills_at_random_moments(method, tmp_path):
 
 
 @pytest.mark.soak
-def test_many_kills_of_a_server_on_ray(tmp_path):
-    """Its actors die with it."""
+def test_training_on_ray_survives_random_kills(tmp_path):
     pytest.importorskip("ray")
     random.seed(1)
-    moments = [random.uniform(8.0, 14.0) for _ in range(4)]
-    assert survive(tmp_path / "run", "pure", 12_000, moments, on="ray") >= 2
+    delays = [random.uniform(8.0, 14.0) for _ in range(4)]
+    assert survive(tmp_path / "run", "pure", 12_000, delays, on="ray") >= 2
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", range(3))
-def test_many_ends_of_a_comparison_at_random_moments(seed, tmp_path):
-    """By Ctrl-C, kill -9 and the like; then methods and seeds are added, and it dies again."""
+def test_comparison_survives_random_signals(seed, tmp_path):
+    """Methods and seeds are added halfway."""
     rng = random.Random(seed)
-    settings = ["--until-time", "150", "--batch", "16", "--widen", "2"]
+    settings = ["--until-time", "150", "--batch", "16", "--max-grid-extensions", "2"]
     one_go = [*settings, "--methods", "sync pure ringmaster", "--seeds", "3"]
     whole, run = tmp_path / "whole", tmp_path / "run"
     subprocess.run([*COMPARE, *one_go, "--out", whole], check=True, capture_output=True)
 
-    def end_it_until_done(first: Sequence[str], again: Sequence[str]) -> int:
-        """Start, and go on, under signals that come sooner or later; return how many came."""
+    def interrupt_until_done(first: Sequence[str], again: Sequence[str]) -> int:
+        """Run and resume under random signals until done; return the number of interruptions."""
         arguments, n_ends = first, 0
         while True:
             process = subprocess.Popen([*COMPARE, *arguments], stderr=subprocess.PIPE, text=True,
@@ -170,16 +166,16 @@ def test_many_ends_of_a_comparison_at_random_moments(seed, tmp_path):
             arguments = again if begun else first
 
     few = [*settings, "--methods", "pure", "--seeds", "2", "--out", run]
-    n_ends = end_it_until_done(few, ["--resume", run])
+    n_ends = interrupt_until_done(few, ["--resume", run])
     more = ["--resume", run, "--methods", "ringmaster sync", "--seeds", "3"]
-    n_ends += end_it_until_done(more, more)
+    n_ends += interrupt_until_done(more, more)
     assert n_ends >= 3
     order = ["panel", "method", "seed", "stepsize", "evaluation"]
-    found, expected = (
+    actual, expected = (
         pd.read_parquet(folder / "metrics.parquet").sort_values(order, ignore_index=True)
         for folder in (run, whole)
     )
-    pd.testing.assert_frame_equal(found, expected, check_exact=True)
-    found, expected = (ag.Comparison.load(folder) for folder in (run, whole))
-    assert {repr(line) for line in found.lines} == {repr(line) for line in expected.lines}
+    pd.testing.assert_frame_equal(actual, expected, check_exact=True)
+    actual, expected = (ag.Comparison.load(folder) for folder in (run, whole))
+    assert {repr(line) for line in actual.lines} == {repr(line) for line in expected.lines}
     assert sorted(path.name for path in tmp_path.iterdir()) == ["run", "whole"]

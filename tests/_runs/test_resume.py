@@ -1,4 +1,4 @@
-"""Resuming a run on disk."""
+"""Tests of saving, verifying and resuming training runs."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ from asgrad.training.checkpoint import list_checkpoints, load_checkpoint
 pytest.importorskip("safetensors")
 
 
-def test_a_run_whose_checkpoints_are_all_damaged_is_never_begun_anew(tmp_path):
-    """The first attempt sets them aside; the second must not take the run for a new one."""
+def test_run_with_only_damaged_checkpoints_is_not_restarted(tmp_path):
+    """The first attempt renames them; the second must not treat the run as new."""
     out = tmp_path / "run"
     config = TrainConfig.read(None, {"workers": 2, "steps": 20, "out": str(out)})
     problem = config.build_problem()
-    run_training(config, problem)  # it is cut off before it is saved
-    kept = tmp_path / "run-unfinished" / "checkpoints"
-    damaged = sorted(kept.glob("step-*"))
+    run_training(config, problem)  # never saved
+    checkpoints = tmp_path / "run-unfinished" / "checkpoints"
+    damaged = sorted(checkpoints.glob("step-*"))
     assert damaged
     for path in damaged:
         (path / "state.safetensors").write_bytes(b"")
@@ -45,16 +45,16 @@ def test_a_run_whose_checkpoints_are_all_damaged_is_never_begun_anew(tmp_path):
         run_training(resume_training(out, {}), problem, resume=True)
     with pytest.raises(ag.AsgradError, match="all its checkpoints are damaged"):
         resume_training(out, {})
-    assert len(list(kept.glob("damaged-*"))) == len(damaged)
+    assert len(list(checkpoints.glob("damaged-*"))) == len(damaged)
 
 
 @pytest.mark.usefixtures("all_checkpoints")
 @pytest.mark.parametrize("method", ["pure", "ringleader", "rennala:batch=3"])
-def test_the_models_of_all_checkpoints_are_verified(method, tmp_path):
-    """Also of those that newer ones have replaced, and of the part before a resumption."""
-    said = {"method": method, "workers": 3, "steps": 8, "checkpoint_steps": 2,
+def test_verify_covers_all_checkpoints(method, tmp_path):
+    """Including deleted ones and those from before a resume."""
+    settings = {"method": method, "workers": 3, "steps": 8, "checkpoint_steps": 2,
             "checkpoint_seconds": 1e9, "out": str(tmp_path / "run")}  # fmt: skip
-    config = TrainConfig.read(None, said)
+    config = TrainConfig.read(None, settings)
     problem = config.build_problem()
     save_training(run_training(config, problem), config)
     assert StoredTraining.load(tmp_path / "run").verify(problem) == [0, 2, 4, 6, 8]
@@ -62,13 +62,12 @@ def test_the_models_of_all_checkpoints_are_verified(method, tmp_path):
     save_training(run_training(longer, problem, resume=True), longer)
     stored = StoredTraining.load(tmp_path / "run")
     assert stored.verify(problem) == [0, 2, 4, 6, 8, 10, 12]
-    other = TrainConfig.read(None, {**said, "batch": 7}).build_problem()
-    with pytest.raises(ag.AsgradError, match="of a run with batch = 32, this one has 7; it"):
+    other = TrainConfig.read(None, {**settings, "batch": 7}).build_problem()
+    with pytest.raises(ag.AsgradError, match="was run with batch = 32, this one has 7; verify"):
         stored.verify(other)
 
 
-def test_what_no_replay_proves_is_verified_too(tmp_path):
-    """The trace's header, the evaluations, and the models of checkpoints that are gone."""
+def test_verify_checks_file_and_checkpoint_digests(tmp_path):
     config = TrainConfig.read(None, {"workers": 2, "steps": 20, "out": str(tmp_path / "run")})
     problem = config.build_problem()
     save_training(run_training(config, problem), config)
@@ -81,28 +80,27 @@ def test_what_no_replay_proves_is_verified_too(tmp_path):
         (header, (tmp_path / "other.json").read_bytes()),
         (run / "metrics.parquet", (run / "metrics.parquet").read_bytes().replace(b"loss", b"lost")),
     ):
-        whole = file.read_bytes()
-        assert whole != changed
+        original = file.read_bytes()
+        assert original != changed
         file.write_bytes(changed)
-        with pytest.raises(ag.AsgradError, match=f"{file.name} is not what the run wrote"):
+        with pytest.raises(ag.AsgradError, match=f"{file.name} was modified after the run"):
             StoredTraining.load(run).verify(problem)
-        file.write_bytes(whole)
-    facts = read_metadata(run)
-    facts["digests"]["0"] = facts["digests"]["20"]
-    write_metadata(run, facts)
+        file.write_bytes(original)
+    metadata = read_metadata(run)
+    metadata["digests"]["0"] = metadata["digests"]["20"]
+    write_metadata(run, metadata)
     with pytest.raises(ag.AsgradError, match="the model at step 0 differs"):
         StoredTraining.load(run).verify(problem)
 
 
-def test_gradients_with_chance_of_their_own_are_named_where_a_replay_differs(tmp_path):
-    """Else the newcomer who wrote them looks for another processor."""
+def test_verify_points_to_unseeded_gradients(tmp_path):
 
-    class Astray(ag.Problem):
+    class Unseeded(ag.Problem):
         n_workers, dim, smoothness = 2, 3, 1.0
-        chance = np.random.default_rng(0)
+        generator = np.random.default_rng(0)
 
         def gradient(self, x, worker, draw=0, rng=None):
-            return x + self.chance.normal(size=3)
+            return x + self.generator.normal(size=3)
 
         def loss(self, x):
             return float(x @ x) / 2
@@ -111,14 +109,13 @@ def test_gradients_with_chance_of_their_own_are_named_where_a_replay_differs(tmp
             return x
 
     config = TrainConfig.read(None, {"workers": 2, "steps": 20, "out": str(tmp_path / "run")})
-    save_training(run_training(config, Astray()), config)
+    save_training(run_training(config, Unseeded()), config)
     with pytest.raises(ag.AsgradError, match="draw random numbers from rng"):
-        StoredTraining.load(tmp_path / "run").verify(Astray())
+        StoredTraining.load(tmp_path / "run").verify(Unseeded())
 
 
 @pytest.mark.parametrize("which", [0, 1])
-def test_what_every_kept_checkpoint_holds_is_verified(which, tmp_path, monkeypatch):
-    """A bit that differs in the older one, or in the newest, is found."""
+def test_verify_detects_altered_checkpoint(which, tmp_path, monkeypatch):
     config = TrainConfig.read(None, {"workers": 2, "steps": 20, "out": str(tmp_path / "run")})
     problem = config.build_problem()
     save_training(run_training(config, problem), config)
@@ -137,23 +134,23 @@ def test_what_every_kept_checkpoint_holds_is_verified(which, tmp_path, monkeypat
         stored.verify(problem)
 
 
-def small(tmp_path, **said):
-    """A run's configuration and problem."""
+def small(tmp_path, **settings):
+    """Return the configuration and problem of a small run."""
     config = TrainConfig.read(
-        None, {"workers": 2, "steps": 20, "out": str(tmp_path / "run"), **said}
+        None, {"workers": 2, "steps": 20, "out": str(tmp_path / "run"), **settings}
     )
     return config, config.build_problem()
 
 
-def test_a_run_is_not_replaced_by_another_one(tmp_path):
+def test_existing_run_is_not_replaced(tmp_path):
     config, problem = small(tmp_path)
     check_training(config.out)
     save_training(run_training(config, problem), config)
-    with pytest.raises(ag.AsgradError, match="holds a run already: go on with --resume"):
+    with pytest.raises(ag.AsgradError, match="already holds a run: continue it with --resume"):
         check_training(config.out)
 
 
-def test_new_limits_take_the_place_of_the_old(tmp_path):
+def test_new_limits_replace_stored_limits(tmp_path):
     config, problem = small(tmp_path)
     done = run_training(config, problem)
     save_training(done, config)
@@ -166,20 +163,20 @@ def test_new_limits_take_the_place_of_the_old(tmp_path):
     save_training(run, longer)
     same = resume_training(config.out, {})
     assert same == longer
-    again = run_training(same, problem, resume=True)  # its limit is passed already
+    again = run_training(same, problem, resume=True)  # already past its limit
     assert again.trace.n_steps == run.trace.n_steps
     np.testing.assert_array_equal(again.model, run.model)
 
 
-def test_a_run_without_checkpoints_is_not_begun_anew(tmp_path):
+def test_run_without_checkpoints_cannot_resume(tmp_path):
     config, problem = small(tmp_path)
     save_training(run_training(config, problem), config)
     shutil.rmtree(tmp_path / "run" / "checkpoints")
-    with pytest.raises(ag.AsgradError, match="holds no checkpoint to go on from"):
+    with pytest.raises(ag.AsgradError, match="has no checkpoint to resume from"):
         resume_training(config.out, {})
 
 
-def test_a_continuation_that_is_refused_leaves_nothing(tmp_path):
+def test_rejected_resume_leaves_no_folder(tmp_path):
     config, problem = small(tmp_path)
     save_training(run_training(config, problem), config)
     other = config.model_copy(update={"seed": 5, "steps": 40})
@@ -190,29 +187,29 @@ def test_a_continuation_that_is_refused_leaves_nothing(tmp_path):
     assert run_training(longer, problem, resume=True).trace.n_steps == 40
 
 
-def test_a_run_that_another_process_has_ended_meanwhile_is_not_replaced(tmp_path):
-    """Both had asked whether the name is free; the second waits for its data, say."""
+def test_run_finished_concurrently_is_not_replaced(tmp_path):
+    """Both processes checked the name before either started."""
     config, problem = small(tmp_path)
     check_training(config.out)
     save_training(run_training(config, problem), config)
     before = StoredTraining.load(config.out).trace
-    with pytest.raises(ag.AsgradError, match="holds a run already"):
+    with pytest.raises(ag.AsgradError, match="already holds a run"):
         run_training(config, problem)
     assert [path.name for path in tmp_path.iterdir()] == ["run"]
     assert StoredTraining.load(config.out).trace.equals(before)
 
 
-def test_two_processes_do_not_train_in_one_folder(tmp_path):
+def test_concurrent_training_in_same_folder_is_rejected(tmp_path):
     fcntl = pytest.importorskip("fcntl")
     config, problem = small(tmp_path)
     run = run_training(config, problem)
-    beside = tmp_path / "run-unfinished"
-    handle = os.open(beside, os.O_RDONLY)  # locks of one process exclude each other too
+    working = tmp_path / "run-unfinished"
+    handle = os.open(working, os.O_RDONLY)  # flock also excludes other handles of this process
     fcntl.flock(handle, fcntl.LOCK_EX)
-    before = sorted(beside.rglob("*"))
-    with pytest.raises(ag.AsgradError, match="another process works in"):
+    before = sorted(working.rglob("*"))
+    with pytest.raises(ag.AsgradError, match="another process is using"):
         run_training(resume_training(config.out, {}), problem, resume=True)
-    assert sorted(beside.rglob("*")) == before
+    assert sorted(working.rglob("*")) == before
     os.close(handle)
     save_training(run, config)
 
@@ -222,8 +219,8 @@ def test_two_processes_do_not_train_in_one_folder(tmp_path):
     [(folder, "write_text"), (os, "replace"), (shutil, "copytree"), (training, "train")],
     ids=lambda moment: moment[1],
 )
-def test_a_continuation_that_is_killed_at_once_goes_on(moment, tmp_path, monkeypatch):
-    """While the finished run is copied, or just after it."""
+def test_resume_killed_at_startup_can_resume_again(moment, tmp_path, monkeypatch):
+    """It is killed while the finished run is copied, or just after."""
     config, problem = small(tmp_path)
     save_training(run_training(config, problem), config)
     longer = resume_training(config.out, {"steps": 40})
@@ -239,21 +236,21 @@ def test_a_continuation_that_is_killed_at_once_goes_on(moment, tmp_path, monkeyp
     again = resume_training(config.out, {"steps": 40})
     run = run_training(again, problem, resume=True)
     assert run.trace.n_steps == 40
-    assert run.steps[0] == 0  # it went on, and kept what was evaluated
+    assert run.steps[0] == 0  # earlier evaluations were kept
     assert run.stepsize == again.stepsize
     save_training(run, again)
     assert len(StoredTraining.load(tmp_path / "run").verify(problem)) >= 3
 
 
-def go_on(out, steps, problem):
-    """Prolong a run."""
+def resume_to(out, steps, problem):
+    """Resume a run up to `steps` and return it, loaded."""
     longer = resume_training(out, {"steps": steps})
     save_training(run_training(longer, problem, resume=True), longer)
     return StoredTraining.load(out)
 
 
-def test_what_somebody_else_put_into_a_run_stays(tmp_path):
-    """Notes, figures, a link, in the finished folder and in the unfinished one; both of two."""
+def test_user_files_survive_resume(tmp_path):
+    """Files in both the final and the working folder, including ones with the same name."""
     config, problem = small(tmp_path)
     save_training(run_training(config, problem), config)
     run = tmp_path / "run"
@@ -273,17 +270,16 @@ def test_what_somebody_else_put_into_a_run_stays(tmp_path):
     assert os.readlink(run / "link") == "nowhere"
     assert os.readlink(run / "link-kept") == "elsewhere"
     assert (run / "pipe").is_fifo()
-    assert go_on(config.out, 60, problem).trace.n_steps == 60
+    assert resume_to(config.out, 60, problem).trace.n_steps == 60
     assert (run / "notes.txt").read_text() == "mine"
     assert [path.name for path in tmp_path.iterdir()] == ["run"]
 
 
-def test_notes_survive_whenever_the_end_of_a_run_is_cut_off(tmp_path, monkeypatch):
-    """A process that is killed at any of the renames; the next one ends what it began."""
+def test_user_files_survive_kill_at_any_rename(tmp_path, monkeypatch):
     problem = small(tmp_path)[1]
 
     class Killed(BaseException):
-        """As good as SIGKILL: nothing catches it, and nothing after it is written."""
+        """Simulates SIGKILL: nothing catches it, and nothing is written afterward."""
 
     def is_alive(count=0):
         moments.extend([None] * count)
@@ -316,9 +312,9 @@ def test_notes_survive_whenever_the_end_of_a_run_is_cut_off(tmp_path, monkeypatc
                 n_kills += 1
             else:
                 break
-        assert go_on(config.out, 60, problem).trace.n_steps == 60
-        kept = sorted(path.name for path in Path(config.out).glob("notes*"))
-        assert kept == ["notes.txt"]
+        assert resume_to(config.out, 60, problem).trace.n_steps == 60
+        checkpoints = sorted(path.name for path in Path(config.out).glob("notes*"))
+        assert checkpoints == ["notes.txt"]
         assert (Path(config.out) / "notes.txt").read_text() == "mine"
     assert n_kills >= 5
     assert sorted(path.name for path in tmp_path.iterdir()) == [
@@ -326,8 +322,8 @@ def test_notes_survive_whenever_the_end_of_a_run_is_cut_off(tmp_path, monkeypatc
     ]
 
 
-def test_remains_of_an_unfinished_folder_do_not_take_a_finished_runs_place(tmp_path):
-    """Killed while it was cleared away: the finished run goes on, not a new one."""
+def test_leftover_working_folder_does_not_hide_finished_run(tmp_path):
+    """A kill during cleanup leaves part of the working folder."""
     config, problem = small(tmp_path)
     save_training(run_training(config, problem), config)
     for name in ("config.toml", "other.txt"):
@@ -337,16 +333,15 @@ def test_remains_of_an_unfinished_folder_do_not_take_a_finished_runs_place(tmp_p
         else:
             (tmp_path / "run-unfinished" / name).write_text("mine")
         before = StoredTraining.load(tmp_path / "run").trace.n_steps
-        after = go_on(config.out, before + 20, problem)
+        after = resume_to(config.out, before + 20, problem)
         assert after.trace.n_steps == before + 20
         assert after.verify(problem)[0] == 0
     assert (tmp_path / "run" / "other.txt").read_text() == "mine"
 
 
-def test_a_configuration_that_cannot_be_written_leaves_the_old_one(tmp_path, monkeypatch):
-    """A full disk must not cost a run its settings."""
+def test_failed_config_write_keeps_old_config(tmp_path, monkeypatch):
     config, problem = small(tmp_path)
-    run_training(config, problem)  # it is cut off before it is saved
+    run_training(config, problem)  # never saved
     written = (tmp_path / "run-unfinished" / "config.toml").read_text()
     again = resume_training(config.out, {"steps": 40})
 
@@ -358,11 +353,11 @@ def test_a_configuration_that_cannot_be_written_leaves_the_old_one(tmp_path, mon
         with pytest.raises(ag.AsgradError, match=r"cannot write .*No space left"):
             run_training(again, problem, resume=True)
     assert (tmp_path / "run-unfinished" / "config.toml").read_text() == written
-    assert go_on(config.out, 40, problem).trace.n_steps == 40
+    assert resume_to(config.out, 40, problem).trace.n_steps == 40
 
 
-def test_a_refused_run_takes_nothing_of_its_neighbours_along(tmp_path, monkeypatch, refused):
-    """Both were the first in a folder that was not there."""
+def test_rejected_run_keeps_sibling_folders(tmp_path, monkeypatch, refused):
+    """Both runs are in a parent folder that did not exist before."""
     config, problem = small(tmp_path)
     config = config.model_copy(update={"out": str(tmp_path / "runs" / "a")})
     neighbour = tmp_path / "runs" / "b-unfinished"
@@ -378,8 +373,7 @@ def test_a_refused_run_takes_nothing_of_its_neighbours_along(tmp_path, monkeypat
         assert list(tmp_path.rglob("*")) == ([tmp_path / "runs", neighbour] if neighbours else [])
 
 
-def test_names_and_links_that_could_not_be_written_are_refused_at_once(tmp_path, refused):
-    """Not after the training."""
+def test_invalid_names_and_symlinks_are_rejected_before_training(tmp_path, refused):
     config, problem = small(tmp_path)
     save_training(run_training(config, problem), config)
     (tmp_path / "alias").symlink_to("run")
@@ -387,16 +381,16 @@ def test_names_and_links_that_could_not_be_written_are_refused_at_once(tmp_path,
     assert "names that end in" in refused(lambda: check_training(tmp_path / "a-unfinished"))
 
 
-def test_data_that_have_moved_are_named(tmp_path, refused):
-    """Where they are now; the limits stay, and other data are refused."""
+def test_resume_with_moved_data(tmp_path, refused):
+    """The limits are kept, and different data are rejected."""
     rows = np.random.default_rng(0).normal(size=(60, 3))
     for name, shift in (("old", 0.0), ("other", 1.0)):
         lines = (f"{1 - 2 * (row.sum() > shift)} 1:{row[0]} 2:{row[1]} 3:{row[2]}" for row in rows)
         (tmp_path / f"{name}.svm").write_text("\n".join(lines))
     config, _ = small(tmp_path)
-    said = config.model_dump(exclude={"dim", "noise", "alpha", "device", "evaluation_rows",
+    settings = config.model_dump(exclude={"dim", "noise", "alpha", "device", "evaluation_rows",
                                       "evaluation_batch"})  # fmt: skip
-    config = TrainConfig.read(None, {**said, "data": str(tmp_path / "old.svm"), "batch": 8})
+    config = TrainConfig.read(None, {**settings, "data": str(tmp_path / "old.svm"), "batch": 8})
     save_training(run_training(config, config.build_problem()), config)
     (tmp_path / "old.svm").rename(tmp_path / "new.svm")
     assert "no file" in refused(resume_training(config.out, {}).build_problem)
@@ -409,10 +403,9 @@ def test_data_that_have_moved_are_named(tmp_path, refused):
     assert "is of a run with other" in text
 
 
-def test_an_unfinished_run_is_named_with_the_way_on(tmp_path, refused):
-    """Whichever of its two names is given."""
+def test_unfinished_run_error_has_resume_command(tmp_path, refused):
     config, problem = small(tmp_path)
-    run_training(config, problem)  # it is cut off before it is saved
+    run_training(config, problem)  # never saved
     run, folder = tmp_path / "run", tmp_path / "run-unfinished"
     for path in (run, folder):
         assert f"asgrad train --resume {run}." in refused(lambda p=path: StoredTraining.load(p))
@@ -421,8 +414,8 @@ def test_an_unfinished_run_is_named_with_the_way_on(tmp_path, refused):
     assert "it has no config.toml" in refused(lambda: resume_training(run, {}))
 
 
-def test_a_run_writes_down_the_stepsize_that_followed_from_its_data(tmp_path):
-    """So that going on with other data is refused for the data, not for the stepsize."""
+def test_default_stepsize_is_stored(tmp_path):
+    """Resuming with other data is then rejected for the data, not for the stepsize."""
     config, problem = small(tmp_path)
     assert config.stepsize is None
     run_training(config, problem)
@@ -431,7 +424,7 @@ def test_a_run_writes_down_the_stepsize_that_followed_from_its_data(tmp_path):
 
 @pytest.fixture(scope="module")
 def finished(tmp_path_factory):
-    """A finished run, to be copied, and its problem."""
+    """A finished run for tests to copy, and its problem."""
     folder = tmp_path_factory.mktemp("finished")
     config, problem = small(folder)
     save_training(run_training(config, problem), config)
@@ -439,49 +432,47 @@ def finished(tmp_path_factory):
 
 
 def flips(file, n_bits):
-    """Flip one bit of a file after the other, spread over it; each is turned back."""
-    whole = file.read_bytes()
+    """Yield once per flipped bit, spread over the file; restore the file afterward."""
+    original = file.read_bytes()
     for number in range(n_bits):
-        place = (number * 7919) % (8 * len(whole))
-        content = bytearray(whole)
+        place = (number * 7919) % (8 * len(original))
+        content = bytearray(original)
         content[place // 8] ^= 1 << place % 8
         file.write_bytes(content)
         yield
-    file.write_bytes(whole)
+    file.write_bytes(original)
 
 
-def test_a_bit_of_run_json_hides_no_run(finished, tmp_path, refused):
-    """It is refused in one line that names the way on; the run goes on from its checkpoints."""
+def test_damaged_metadata_leaves_run_resumable(finished, tmp_path, refused):
     source, problem = finished
     run = Path(shutil.copytree(source, tmp_path / "run"))
     for _ in flips(run / "run.json", 150):
         text = refused(lambda: StoredTraining.load(run))
         assert "is damaged: run.json" in text
         assert text.endswith(f"asgrad train --resume {run}.")
-    (run / "run.json").unlink()  # as where not all was copied
+    (run / "run.json").unlink()  # as after an incomplete copy
     assert refused(lambda: StoredTraining.load(run)).endswith(f"asgrad train --resume {run}.")
     (run / "run.json").write_bytes(b"\xff" * 99)
-    assert go_on(run, 40, problem).trace.n_steps == 40
+    assert resume_to(run, 40, problem).trace.n_steps == 40
 
 
-def test_a_configuration_that_was_cut_or_changed_is_noticed(finished, tmp_path, refused):
-    """At every line's end too; a part of it would be another run, without a word."""
+def test_truncated_or_edited_config_is_detected(finished, tmp_path, refused):
+    """A truncated file would otherwise silently describe another run."""
     run = Path(shutil.copytree(finished[0], tmp_path / "run"))
-    whole = (run / "config.toml").read_bytes()
-    lines = whole.splitlines(keepends=True)
+    original = (run / "config.toml").read_bytes()
+    lines = original.splitlines(keepends=True)
     parts = [b"".join(lines[:count]) for count in range(len(lines))]
-    for part in [*parts, whole[:-3], whole.replace(b"batch = 32", b"batch = 0")]:
+    for part in [*parts, original[:-3], original.replace(b"batch = 32", b"batch = 0")]:
         (run / "config.toml").write_bytes(part)
         for read in (StoredTraining.load, lambda path: resume_training(path, {})):
-            said = refused(lambda read=read: read(run))
-            assert "config.toml is not what was written" in said
-            assert f"checkpoints=ag.Checkpoints('{run}/checkpoints'), resume=True)" in said
-    (run / "config.toml").write_bytes(whole)
+            message = refused(lambda read=read: read(run))
+            assert "config.toml was truncated or edited" in message
+            assert f"checkpoints=ag.Checkpoints('{run}/checkpoints'), resume=True)" in message
+    (run / "config.toml").write_bytes(original)
     assert TrainConfig.read(run / "config.toml", {}) == StoredTraining.load(run).config
 
 
-def test_what_came_to_stand_there_meanwhile_stays_and_the_run_beside_it(tmp_path):
-    """Somebody's folder took the name while the run went on."""
+def test_name_taken_during_training_saves_under_another(tmp_path):
     config, problem = small(tmp_path)
     done = run_training(config, problem)
     (tmp_path / "run").mkdir()
@@ -495,8 +486,7 @@ def test_what_came_to_stand_there_meanwhile_stays_and_the_run_beside_it(tmp_path
 
 @pytest.mark.parametrize("name", ["", "checkpoints", "tensorboard", "config.toml"])
 @pytest.mark.parametrize("of", ["run", "run-unfinished"])
-def test_links_out_of_a_run_are_refused(of, name, finished, tmp_path, refused):
-    """What they point to is neither moved nor removed nor written."""
+def test_symlinks_out_of_run_are_rejected(of, name, finished, tmp_path, refused):
     source, problem = finished
     run, outside = tmp_path / "run", tmp_path / "outside"
     shutil.copytree(source, run)
@@ -513,40 +503,39 @@ def test_links_out_of_a_run_are_refused(of, name, finished, tmp_path, refused):
         config = TrainConfig.read(source / "config.toml", {"out": str(run), "steps": 40})
         run_training(config, problem, resume=True)
 
-    assert "is a link" in refused(longer)
+    assert "is a symbolic link" in refused(longer)
     assert sorted((path, path.lstat().st_mtime_ns) for path in outside.rglob("*")) == before
 
 
-def test_a_folder_that_is_removed_under_a_run_is_made_again(tmp_path, monkeypatch):
-    """With a warning at once; the run can be resumed, and its result is whole."""
+def test_deleted_working_folder_is_recreated(tmp_path, monkeypatch):
     config, problem = small(tmp_path, steps=10**6, checkpoint_steps=5, evaluate_every=0.001)
-    beside, held = tmp_path / "run-unfinished", []
+    working, held = tmp_path / "run-unfinished", []
 
     def remove(step, now):
         if step == 20:
-            shutil.rmtree(beside, ignore_errors=True)
-        if step <= 20 or held or not (beside / "config.toml").exists():
+            shutil.rmtree(working, ignore_errors=True)
+        if step <= 20 or held or not (working / "config.toml").exists():
             return
         if files.fcntl is None:
             held.append(False)
             return
         monkeypatch.setattr(files, "_mine", set())  # as another process sees it
-        with files.locked(beside, wait=False) as is_held:
+        with files.locked(working, wait=False) as is_held:
             held.append(is_held)
         monkeypatch.undo()
 
     with pytest.warns(AsgradWarning) as caught:
         done = run_training(config, problem, on_step=remove, on_evaluation=lambda **_: bool(held))
-    said = [str(warning.message) for warning in caught]
-    assert any("was removed while the run goes on; it is made again" in text for text in said)
+    messages = [str(warning.message) for warning in caught]
+    assert any("was deleted during the run and has been recreated" in text for text in messages)
     assert resume_training(config.out, {}).steps == 10**6
-    assert held == [False]  # nobody else could train in it
+    assert held == [False]  # the new folder is locked
     save_training(done, config)
     assert StoredTraining.load(config.out).verify(problem)[-1] == done.trace.n_steps
 
 
-def test_a_result_that_cannot_be_written_is_saved_elsewhere(tmp_path, monkeypatch):
-    """The disk is full at its end; the run stays resumable where it was."""
+def test_full_disk_saves_to_fallback_folder(tmp_path, monkeypatch):
+    """The working folder stays resumable."""
     config, problem = small(tmp_path / "full")
     done = run_training(config, problem)
     monkeypatch.setattr(files, "gettempdir", lambda: str(tmp_path / "room"))
@@ -565,11 +554,11 @@ def test_a_result_that_cannot_be_written_is_saved_elsewhere(tmp_path, monkeypatc
     assert len(StoredTraining.load(path).verify(problem)) >= 2
     assert [p.name for p in (tmp_path / "full").iterdir()] == ["run-unfinished"]
     monkeypatch.setattr(training, "write_table", written)
-    assert go_on(config.out, 40, problem).trace.n_steps == 40
+    assert resume_to(config.out, 40, problem).trace.n_steps == 40
 
 
 class FailingDisk:
-    """Calls of the system that fail from the k-th on, below one folder."""
+    """Makes system calls below one folder fail, from the k-th call on."""
 
     CALLS = ("open", "mkdir", "fsync", "rename", "replace", "link", "unlink", "rmdir")
 
@@ -579,7 +568,7 @@ class FailingDisk:
             monkeypatch.setattr(os, name, self.failing(getattr(os, name)))
 
     def failing(self, real):
-        """A call that may fail."""
+        """Wrap a system call so that it may fail."""
 
         def call(target, *arguments, **options):
             path = os.readlink(f"/proc/self/fd/{target}") if isinstance(target, int) else target
@@ -593,8 +582,8 @@ class FailingDisk:
 
 
 @pytest.mark.parametrize("number", [28, 30], ids=["full", "read-only"])
-def test_a_disk_that_fails_at_any_moment_costs_no_result(number, tmp_path, monkeypatch):
-    """From the k-th call on: the run is refused before any work, or saved with a word."""
+def test_disk_failure_at_any_call_loses_no_result(number, tmp_path, monkeypatch):
+    """The run is either rejected before training, or saved, with a warning if elsewhere."""
     monkeypatch.setattr(files, "gettempdir", lambda: str(tmp_path / "room"))
     monkeypatch.setattr(tensorboard, "find_spec", lambda name: None)
     ends = []
@@ -602,7 +591,7 @@ def test_a_disk_that_fails_at_any_moment_costs_no_result(number, tmp_path, monke
         disk = tmp_path / f"disk{first}"
         config, problem = small(disk, steps=5)
         done, path = None, None
-        with monkeypatch.context() as patch, warnings.catch_warnings(record=True) as said:
+        with monkeypatch.context() as patch, warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
             FailingDisk(patch, disk, number, first)
             with suppress(ag.AsgradError):
@@ -613,16 +602,15 @@ def test_a_disk_that_fails_at_any_moment_costs_no_result(number, tmp_path, monke
             ends.append("refused")
             continue
         ends.append("there" if disk in path.parents else "elsewhere")
-        assert said or ends[-1] == "there"
+        assert caught or ends[-1] == "there"
         assert StoredTraining.load(path).verify(problem)[-1] == 5
-        if ends[-1] == "there" and not said:  # it came to its end before that moment
+        if ends[-1] == "there" and not caught:  # it finished before the failure
             break
     assert set(ends) == {"refused", "elsewhere", "there"}
-    assert ends.index("elsewhere") == ends.count("refused")  # nothing is refused after its work
+    assert ends.index("elsewhere") == ends.count("refused")  # no run is rejected after training
 
 
-def test_a_folder_that_cannot_be_cleared_away_costs_no_result(tmp_path, monkeypatch):
-    """The run is written by then."""
+def test_failed_cleanup_only_warns(tmp_path, monkeypatch):
 
     def fail(*arguments):
         raise OSError(28, "No space left on device")
@@ -630,13 +618,13 @@ def test_a_folder_that_cannot_be_cleared_away_costs_no_result(tmp_path, monkeypa
     config, problem = small(tmp_path, steps=5)
     done = run_training(config, problem)
     monkeypatch.setattr("asgrad._runs.folder.move_user_files", fail)
-    with pytest.warns(UserWarning, match="could not be cleared away"):
+    with pytest.warns(UserWarning, match="could not be removed"):
         path = save_training(done, config)
     assert StoredTraining.load(path).verify(problem)[-1] == 5
 
 
 class Scaled(ag.encoders.Encoder):
-    """c g; no dataclass, so that its label is the same for every c."""
+    """Scales the gradient. It is not a dataclass, so its label omits the factor."""
 
     def __init__(self, factor):
         self._factor = factor
@@ -650,27 +638,30 @@ class Scaled(ag.encoders.Encoder):
                 g[i, lane] *= parameters[0]
 
 
-def test_a_part_of_ones_own_must_be_set_as_it_was(tmp_path, refused):
-    problem, kept = ag.problems.Tridiagonal(4, n_workers=2), ag.Checkpoints(tmp_path / "kept")
+def test_resume_checks_attributes_of_user_defined_part(tmp_path, refused):
+    problem, checkpoints = (
+        ag.problems.Tridiagonal(4, n_workers=2),
+        ag.Checkpoints(tmp_path / "kept"),
+    )
 
     def train(factor, resume):
         recipe = "pure", Scaled(factor)
-        return ag.train(problem, recipe, 0.1, steps=5, checkpoints=kept, resume=resume)
+        return ag.train(problem, recipe, 0.1, steps=5, checkpoints=checkpoints, resume=resume)
 
     def compare(factor, resume):
-        said = {"steps": 5, "seeds": 1, "stepsizes": [0.1], "out": tmp_path / "compared"}
-        return ag.compare(problem, "linear", [("pure", Scaled(factor))], resume=resume, **said)
+        settings = {"steps": 5, "seeds": 1, "stepsizes": [0.1], "out": tmp_path / "compared"}
+        return ag.compare(problem, "linear", [("pure", Scaled(factor))], resume=resume, **settings)
 
     for run in (train, compare):
         run(1.0, False)
-        said = refused(lambda run=run: run(3.0, True))
-        assert "Scaled._factor" in said
-        assert "= 1.0, this one has 3.0" in said
+        message = refused(lambda run=run: run(3.0, True))
+        assert "Scaled._factor" in message
+        assert "= 1.0, this one has 3.0" in message
         run(1.0, True)
 
 
 class Paced(ag.times.Times):
-    """Every worker takes so long, twice that after a while; it counts how often it is asked."""
+    """Fixed times that double after a while, with a call counter."""
 
     def __init__(self, paces, after):
         self.paces, self._after, self.n_asked = paces, after, 0
@@ -681,16 +672,21 @@ class Paced(ag.times.Times):
 
 
 @pytest.mark.parametrize("other", [Paced([1, 3], 9), Paced([1, 2], 50)])
-def test_worker_times_of_ones_own_must_be_set_as_they_were(tmp_path, refused, other):
-    problem, kept = ag.problems.Tridiagonal(4, n_workers=2), ag.Checkpoints(tmp_path / "kept")
+def test_resume_checks_attributes_of_user_defined_times(tmp_path, refused, other):
+    problem, checkpoints = (
+        ag.problems.Tridiagonal(4, n_workers=2),
+        ag.Checkpoints(tmp_path / "kept"),
+    )
 
     def train(times, resume):
         workers = ag.Virtual(ag.times.Conditions(times, (ag.times.Outages(100),)))
-        ag.train(problem, "pure", 0.1, workers=workers, steps=5, checkpoints=kept, resume=resume)
+        ag.train(
+            problem, "pure", 0.1, workers=workers, steps=5, checkpoints=checkpoints, resume=resume
+        )
 
     def compare(times, resume):
-        said = {"steps": 5, "seeds": 1, "stepsizes": [0.1], "out": tmp_path / "compared"}
-        ag.compare(problem, times, ["pure"], resume=resume, **said)
+        settings = {"steps": 5, "seeds": 1, "stepsizes": [0.1], "out": tmp_path / "compared"}
+        ag.compare(problem, times, ["pure"], resume=resume, **settings)
 
     for run in (train, compare):
         times = Paced([1, 2], 9)

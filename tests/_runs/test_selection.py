@@ -1,4 +1,4 @@
-"""The rule by which a stepsize is chosen, and the targets that follow from it."""
+"""Tests of stepsize selection and default targets."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ LOSS = SelectionRule.of("loss", 0.2, "gradient_norm")
 ACCURACY = SelectionRule.of("accuracy", 0.2, "loss")
 
 
-def test_best_is_the_least_median_among_stepsizes_that_no_seed_diverged_at():
-    """By hand: medians 3, 1, 0.5, but one seed diverged at the third stepsize."""
+def test_best_index_skips_diverged_stepsizes():
+    """The medians are 3, 1 and 0.5, but one seed diverged at the third stepsize."""
     norms = np.array([[3.0, 9.0, 0.5], [3.0, 1.0, np.nan], [3.0, 1.0, 0.5]])
     diverged = np.isnan(norms)
     assert best_index(diverged, norms) == 1
     assert best_index(diverged[:, 2:], norms[:, 2:]) is None
 
 
-def test_a_second_score_decides_where_the_first_ties():
-    """Times 5, 5 and never: the norms choose among the first two, and never is no tie with them."""
+def test_second_score_breaks_ties():
+    """The times are 5, 5 and infinity, so the norms decide between the first two."""
     times = np.array([[5.0, 5.0, np.inf]])
     norms = np.array([[0.3, 0.2, 0.1]])
     none = np.zeros((1, 3), bool)
@@ -33,7 +33,7 @@ def test_a_second_score_decides_where_the_first_ties():
     assert best_index(none, never, never) == 0
 
 
-def test_an_oscillating_run_is_judged_by_its_window():
+def test_window_median_smooths_oscillation():
     """The last of ten evaluations is low by chance; the median of the last four is not."""
     values = np.array([9.0, 5, 5, 5, 5, 5, 4, 8, 4, 8, 0.1])[:, None]
     assert window_median(values, 0.4)[0] == np.median([8, 4, 8, 0.1])
@@ -46,27 +46,28 @@ def test_an_oscillating_run_is_judged_by_its_window():
     ("rule", "start", "reached", "target"),
     [
         (NORM, 1.0, 0.1, 0.125),  # 1.25 times
-        (NORM, 1.0, 0.9, math.sqrt(0.9)),  # 1.125 would be met by the start
-        (NORM, 2.0, 1e-12, 2e-6),  # rounding is no goal
+        (NORM, 1.0, 0.9, math.sqrt(0.9)),  # 1.125 would already be met at the start
+        (NORM, 2.0, 1e-12, 2e-6),  # floor at 10⁻⁶ of the start
         (LOSS, 2.0, 1.0, 1.1),  # nine tenths of the way
         (LOSS, -1.0, -3.0, -2.8),
         (ACCURACY, 0.1, 0.9, 0.82),
     ],
 )
-def test_own_target_lies_between_the_start_and_what_is_reached(rule, start, reached, target):
+def test_default_target_lies_between_start_and_final_value(rule, start, reached, target):
     assert rule.target(start, reached) == pytest.approx(target, rel=1e-12)
     assert math.isnan(rule.target(start, start))
     assert math.isnan(rule.target(reached, start))
 
 
-def test_targets_that_the_start_meets_are_refused(refused):
-    """For norms and losses those not below it, for accuracies those not above it."""
+def test_targets_met_at_start_are_rejected(refused):
     assert NORM.checked_targets([0.1, 0.4], 0.5) == [0.4, 0.1]
     assert ACCURACY.checked_targets([0.9, 0.5], 0.1) == [0.5, 0.9]
     assert LOSS.checked_targets(-3.0, -1.0) == [-3.0]
     text = refused(lambda: NORM.checked_targets([0.1, 0.5], 0.5))
-    assert "target must be below the gradient norm of the start, 0.5, got 0.5" in text
-    assert "must be above the accuracy" in refused(lambda: ACCURACY.checked_targets(0.1, 0.1))
+    assert "target must be below the initial gradient norm, 0.5, got 0.5" in text
+    assert "must be above the initial accuracy" in refused(
+        lambda: ACCURACY.checked_targets(0.1, 0.1)
+    )
     assert "finite and > 0" in refused(lambda: NORM.checked_targets(-1.0, 0.5))
     assert "must be a number" in refused(lambda: LOSS.checked_targets("low", 0.5))
 
@@ -78,8 +79,7 @@ def test_first_evaluation_that_meets_a_target():
     assert ACCURACY.first(np.array([0.1, 0.5, 0.7]), 0.5) == 1
 
 
-def test_gaining_is_more_than_noise():
-    """A hundredth of the start at least, in the direction of the measure."""
+def test_improvement_must_exceed_one_percent():
     assert has_improved(MEASURES["gradient_norm"], 1.0, 0.98)
     assert not has_improved(MEASURES["gradient_norm"], 1.0, 0.995)
     assert has_improved(MEASURES["loss"], -1.0, -1.5)
@@ -88,8 +88,7 @@ def test_gaining_is_more_than_noise():
     assert not has_improved(MEASURES["loss"], 1.0, math.nan)
 
 
-def test_rules_are_checked_and_said(refused):
-    """A misspelt measure names the closest; the sentence says window, seeds and direction."""
+def test_rule_validation_and_description(refused):
     assert "Did you mean 'gradient_norm'" in refused(
         lambda: SelectionRule.of("gradient-norm", 0.2, "loss")
     )
@@ -99,6 +98,7 @@ def test_rules_are_checked_and_said(refused):
     assert SelectionRule.of(None, 0.2, "loss").measure == "loss"
     by_time = SelectionRule.of("time_to_target", 0.2, "gradient_norm")
     assert (by_time.by_time, by_time.measure) == (True, "gradient_norm")
-    assert "highest median over 3 seeds of the accuracy" in ACCURACY.sentence(3)
-    assert "the last 20% of the run" in NORM.sentence(1)
+    assert "highest accuracy" in ACCURACY.sentence(3)
+    assert "median over 3 seeds" in ACCURACY.sentence(3)
+    assert "the last 20% of evaluations" in NORM.sentence(1)
     assert "time to the first target" in by_time.sentence(3)

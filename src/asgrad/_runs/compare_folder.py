@@ -1,7 +1,11 @@
-"""A comparison on disk; what is computed is never computed again, whatever ends the process.
+"""Creating, resuming and finalizing the folder of a comparison.
 
-runs/NAME/             config.toml  results.parquet  metrics.parquet  run.json  traces/  figures/
-runs/NAME-unfinished/  config.toml  run.json  pieces/    (until the comparison ends)
+Each replay is saved as soon as it ends, so no result is recomputed however the process stops::
+
+    runs/NAME-unfinished/  config.toml  run.json  pieces/    (while the comparison runs)
+    runs/NAME/             config.toml  run.json  results.parquet  metrics.parquet  traces/ ...
+
+Files that the user puts into the unfinished folder are moved to the final one.
 """
 
 from __future__ import annotations
@@ -51,120 +55,138 @@ from asgrad.errors import AsgradError
 from asgrad.problems.fingerprint import difference
 
 DEFAULT_FOLDER = "runs/compare"
-"""Where a comparison goes that is given no folder: there, or under this name and a number."""
-_PARTS = (CONFIG, METADATA, PIECES)
-"""What is asgrad's in the folder of a comparison that has not ended."""
+"""The folder used when none is given; a number is appended if it exists."""
+_OWNED_FILES = (CONFIG, METADATA, PIECES)
+"""The files that asgrad owns in the folder of an unfinished comparison."""
 
 
 @dataclass
 class ComparisonWriter:
-    """Where a comparison goes while it is computed, and in the end."""
+    """Writer of a comparison: saves each replay in `working`, then the final run in `target`."""
 
     target: Path
     working: Path
     resume: bool
     config: dict[str, Any] | None
-    """What config.toml says; in Python only if the command line has begun the comparison."""
+    """Contents of config.toml; None unless the comparison was started from the command line."""
     cached: dict[Key, Result] = field(default_factory=dict)
-    """What stands there already."""
+    """All results that are already on disk."""
     finished: dict[Key, Result] = field(default_factory=dict)
-    """Of that, what the comparison held when it last ended."""
+    """The subset of `cached` that the comparison held when it last finished."""
     metadata: dict[str, Any] = field(default_factory=dict)
-    """What was asked before."""
+    """Contents of run.json of the run being resumed."""
     from_cli: bool = False
-    """Whether the command line computes it, not Python."""
+    """True if called from the command line, which changes the resume hint."""
     replaces: bool = False
-    """Whether what stands at the target is another comparison, which this one overwrites."""
+    """True if this comparison overwrites another one at `target`."""
     was_unfinished: bool = False
-    """Whether it goes on from a folder that was unfinished before, which stays in any case."""
+    """True if an unfinished folder is being resumed; it is then kept even if it has no results."""
     writes_report: bool = True
-    """Whether `compare` writes figures and page; an experiment of a paper has its own."""
-    _pieces: Iterator[int] = field(default_factory=count)
+    """Whether `compare` writes figures and the report. Paper reproductions write their own."""
+    _piece_numbers: Iterator[int] = field(default_factory=count)
 
     def begin(
         self,
         identity: dict[str, Any],
-        asked: dict[str, Any],
-        played: dict[str, str],
-        said: dict[str, Any],
+        requested: dict[str, Any],
+        digests: dict[str, str],
+        options: dict[str, Any],
     ) -> None:
-        """Note what is to be computed; refuse to go on with anything else.
+        """Record the comparison's settings in the working folder.
+
+        Parameters
+        ----------
+        identity : dict
+            Settings that must not change on resuming: problems, worker times and limits.
+        requested : dict
+            Settings that may be extended on resuming: methods, stepsizes and seeds.
+        digests : dict of str to str
+            Hash of each trace, from `trace_digests`.
+        options : dict
+            Further values for config.toml, by stored key.
 
         Raises
         ------
         AsgradError
-            If what is resumed is of another problem, other times or another limit, or one of its
-            methods makes other decisions now.
+            If a resumed run has a different `identity`, or one of its methods produces a different
+            trace.
         """
         if self.resume:
             _check_identity(self.target, self.metadata["identity"], identity)
             for name, before in self.metadata.get("played", {}).items():
-                if played.get(name, before) != before:
+                if digests.get(name, before) != before:
                     raise AsgradError(
-                        f"compare: {self.target} cannot go on: {name} makes other decisions than "
-                        "it did there; what was computed is not its own. Give it another name."
+                        f"compare: cannot resume {self.target}: {name} produces a different "
+                        "trace than in the stored run; choose another output folder."
                     )
-        facts = {
+        metadata = {
             "kind": KIND,
             "schema_version": SCHEMA_VERSION,
             "complete": False,
             "replaces": self.replaces,
             "identity": identity,
-            "asked": asked,
-            "played": played,
+            "asked": requested,
+            "played": digests,
         }
-        if self.config:  # with what the run that goes on had before
-            seeds, count = asked["seeds"], len(asked["seeds"])
+        if self.config:  # includes the methods, stepsizes and seeds of a resumed run
+            seeds, count = requested["seeds"], len(requested["seeds"])
             self.config.update(
-                methods=asked["methods"],
-                stepsizes=asked["stepsizes"],
-                extra_stepsizes=asked["extra"] or None,
+                methods=requested["methods"],
+                stepsizes=requested["stepsizes"],
+                extra_stepsizes=requested["extra"] or None,
                 seeds=count if seeds == list(range(count)) else seeds,
-                **said,
+                **options,
             )
         try:
-            if not self.resume:  # of what is overwritten; not before the question is accepted
+            # delete overwritten results only after the arguments were validated
+            if not self.resume:
                 shutil.rmtree(self.working / PIECES, ignore_errors=True)
             (self.working / PIECES).mkdir(exist_ok=True)
             if self.config:
                 write_config(self.working, self.config)
-            write_metadata(self.working, facts)
+            write_metadata(self.working, metadata)
         except OSError as error:
             raise write_error(str(self.working), error) from error
 
     def save_piece(self, key: Key, result: Result) -> None:
-        """Write what was computed, at once."""
+        """Save the `result` of one replay under its `key`."""
         folder = self.working / PIECES
-        path = next(p for i in self._pieces if not (p := folder / f"{i:05}.parquet").exists())
+        path = next(
+            p for i in self._piece_numbers if not (p := folder / f"{i:05}.parquet").exists()
+        )
         try:
             write_piece(path, key, result)
         except OSError as error:
             raise AsgradError(f"{write_error(str(path), error)} {self.resume_hint}") from error
 
     def finish(self, comparison: ComparisonResult, draw: Callable[[Path], None]) -> Path:
-        """Write the whole run in the place where it belongs; return that."""
+        """Write the finished `comparison` to the target folder and return its path.
+
+        `draw` receives the path of the figures folder and must create it.
+        """
         try:
             self.target = write_comparison(
                 comparison, self.target, self.config, draw, elsewhere=True
             )
         except AsgradError as error:
             raise AsgradError(f"{error} {self.resume_hint}") from error
-        remove_unfinished(self.working, self.target, _PARTS)
+        remove_unfinished(self.working, self.target, _OWNED_FILES)
         return self.target
 
     @property
     def resume_hint(self) -> str:
-        """How an interrupted comparison goes on, in words."""
+        """A sentence that tells the user how to resume after an interruption."""
         if not (self.was_unfinished or any((self.working / PIECES).glob("*.parquet"))):
-            return "Nothing was computed yet."
+            return "No results were computed yet."
         if not self.writes_report:
-            return "What was computed is kept; the same command goes on."
+            return "Completed results are saved; run the same command to resume."
         if not self.from_cli:
             return (
-                f"What was computed is kept; go on with resume=True and out={str(self.target)!r}."
+                "Completed results are saved; resume with resume=True and "
+                f"out={str(self.target)!r}."
             )
-        again = f"{command_prefix()} compare --resume {quoted(self.target)}"
-        return f"What was computed is kept; go on with: {again}"
+        command = f"{command_prefix()} compare --resume {quoted(self.target)}"
+        return f"Completed results are saved; resume with: {command}"
 
 
 @contextmanager
@@ -175,24 +197,36 @@ def open_comparison(
     overwrite: bool = False,
     resume: bool = False,
 ) -> Iterator[ComparisonWriter]:
-    """Give the folder of a comparison that begins or goes on; one that begins vanishes again if
-    nothing is computed.
+    """Lock the folder of a new or resumed comparison and yield its writer.
+
+    A new folder is removed on exit if no result was computed.
+
+    Parameters
+    ----------
+    path : str, Path or None
+        The final folder; None picks a free name based on `DEFAULT_FOLDER`.
+    config : dict, optional
+        Command-line settings to store as config.toml.
+    overwrite : bool
+        Replace an existing comparison.
+    resume : bool
+        Continue an existing comparison, finished or not.
 
     Raises
     ------
     AsgradError
-        If a run of that name is there and is neither to be overwritten nor to go on, another
-        process works at it, or nothing can be written there.
+        If a run exists at `path` and neither flag is set, another process uses the folder, or it is
+        not writable.
     """
     if resume and overwrite:
-        raise AsgradError("compare: a run goes on or is overwritten, not both; leave one out.")
-    made = [p for p in Path(DEFAULT_FOLDER if path is None else path).parents if not p.exists()]
-    target = _fresh() if path is None else Path(path)
+        raise AsgradError("compare: resume and overwrite cannot both be set; remove one of them.")
+    created = [p for p in Path(DEFAULT_FOLDER if path is None else path).parents if not p.exists()]
+    target = _reserve_default_name() if path is None else Path(path)
     if resume:
-        target = final_path(target)  # its unfinished folder may be named as well
+        target = final_path(target)  # `path` may name the unfinished folder
     working = unfinished_path(target)
     if path is not None:
-        _check_place(target, working, overwrite, resume)
+        _check_folders(target, working, overwrite, resume)
     try:
         working.mkdir(parents=True, exist_ok=True)
     except OSError as error:
@@ -204,67 +238,66 @@ def open_comparison(
         )
         run.was_unfinished = resume and is_unfinished_comparison(working)
         try:
-            if path is not None:  # again: another process may have ended it meanwhile
-                _check_place(target, working, overwrite, resume)
+            if path is not None:  # check again under the lock: another process may have finished
+                _check_folders(target, working, overwrite, resume)
             if resume:
                 run.metadata = read_comparison_metadata(
                     working if is_unfinished_comparison(working) else target
                 )
                 run.replaces = bool(run.metadata.get("replaces"))
-                # What an overwriting comparison was to replace is none of its own.
+                # Do not reuse the results of a comparison that this one is overwriting.
                 if not run.replaces:
                     run.finished = read_results(target, skip_damaged=True)
                 run.cached = read_results(working, run.finished, skip_damaged=True)
-                run.config = config or _config_of(working, target)
+                run.config = config or _read_first_config(working, target)
             yield run
         finally:
             if not run.was_unfinished and not any((working / PIECES).glob("*.parquet")):
-                _remove_unused(working, made)
+                _remove_unused(working, created)
 
 
-def _config_of(*folders: Path) -> dict[str, Any] | None:
-    """Return the settings in the first of some folders that has them; None if none has."""
+def _read_first_config(*folders: Path) -> dict[str, Any] | None:
+    """Return the settings from the first folder with a valid config.toml, or None."""
     for folder in folders:
-        with suppress(AsgradError):  # not there, or damaged
+        with suppress(AsgradError):  # missing or damaged
             return tomllib.loads(check_config(folder, "compare").read_text(encoding="utf-8"))
     return None
 
 
-def _remove_unused(working: Path, made: list[Path]) -> None:
-    """Remove the folder of a comparison of which nothing was computed, and those made for it."""
+def _remove_unused(working: Path, created: list[Path]) -> None:
+    """Remove a working folder that holds no results, and the parents created for it."""
     if working.is_symlink() or is_unfinished_training(working):
-        return  # none of ours
+        return  # not created by this comparison
     shutil.rmtree(working / PIECES, ignore_errors=True)
-    with suppress(OSError):  # something else is in it
+    with suppress(OSError):  # the folder contains other files
         for path in (working / CONFIG, working / METADATA, *working.glob(".*.writing")):
             path.unlink(missing_ok=True)
-        for folder in (working, *made):
+        for folder in (working, *created):
             folder.rmdir()
 
 
-def _check_place(target: Path, working: Path, overwrite: bool, resume: bool) -> None:
-    """Refuse a place that holds what must not be lost, or holds nothing to go on from."""
+def _check_folders(target: Path, working: Path, overwrite: bool, resume: bool) -> None:
+    """Raise if writing to `target` would destroy data, or if there is nothing to resume."""
     check_name(target)
-    check_target(
-        target, COMPARISON, overwrite=True
-    )  # what is there is refused below, in more words
-    reject_symlinks(_PARTS, working)
+    check_target(target, COMPARISON, overwrite=True)  # an existing run gets a clearer error below
+    reject_symlinks(_OWNED_FILES, working)
     if is_unfinished_training(working):
-        raise AsgradError(f"{working} is of a training that was not finished; choose another name.")
-    begun = is_unfinished_comparison(working)
+        raise AsgradError(f"{working} holds an unfinished training run; choose another name.")
+    is_unfinished = is_unfinished_comparison(working)
     if resume:
-        if not begun and not is_comparison(target):
-            raise AsgradError(f"no comparison of asgrad at {target}; nothing to resume.")
-    elif not overwrite and (begun or is_comparison(target)):
-        what = "a comparison that was not finished" if begun else "a finished comparison"
+        if not is_unfinished and not is_comparison(target):
+            raise AsgradError(f"no comparison found at {target}; nothing to resume.")
+    elif not overwrite and (is_unfinished or is_comparison(target)):
+        description = "an unfinished comparison" if is_unfinished else "a finished comparison"
         raise AsgradError(
-            f"{target} holds {what}: add to it with --resume {quoted(target)} (resume=True), "
-            "replace it with --overwrite (overwrite=True), or choose another name."
+            f"{target} holds {description}: continue it with --resume {quoted(target)} "
+            "(resume=True), replace it with --overwrite (overwrite=True), or choose another "
+            "name."
         )
 
 
-def _fresh() -> Path:
-    """Return a name at which nothing stands, and reserve it for this process."""
+def _reserve_default_name() -> Path:
+    """Return an unused default name, reserved by creating its unfinished folder."""
     for path in numbered_names(DEFAULT_FOLDER):
         working = unfinished_path(path)
         if path.exists() or working.exists():
@@ -272,7 +305,7 @@ def _fresh() -> Path:
         try:
             working.parent.mkdir(parents=True, exist_ok=True)
             working.mkdir()
-        except FileExistsError:  # another process was quicker
+        except FileExistsError:  # another process took the name
             continue
         except OSError as error:
             raise write_error(str(working), error) from error
@@ -280,57 +313,61 @@ def _fresh() -> Path:
     raise AssertionError("unreachable")
 
 
-def _check_identity(target: Path, before: dict[str, Any], now: dict[str, Any]) -> None:
-    """Refuse to mix runs of different problems, times or limits."""
-    found = ""
-    for name in dict.fromkeys([*before["problems"], *now["problems"]]):
-        old, new = before["problems"].get(name), now["problems"].get(name)
+def _check_identity(target: Path, stored: dict[str, Any], current: dict[str, Any]) -> None:
+    """Raise if the stored run has different problems, worker times or limits."""
+    mismatch = ""
+    for name in dict.fromkeys([*stored["problems"], *current["problems"]]):
+        old, new = stored["problems"].get(name), current["problems"].get(name)
         if old is None or new is None:
-            found = found or f"other problems than {', '.join(now['problems'])}"
+            mismatch = mismatch or f"problems other than {', '.join(current['problems'])}"
         else:
-            found = found or difference(old, new)
-    rest = [{k: str(v) for k, v in said.items() if k != "problems"} for said in (before, now)]
-    found = found or difference(*rest)
-    if found:
+            mismatch = mismatch or difference(old, new)
+    rest = [
+        {k: str(v) for k, v in identity.items() if k != "problems"}
+        for identity in (stored, current)
+    ]
+    mismatch = mismatch or difference(*rest)
+    if mismatch:
         raise AsgradError(
-            f"compare: {target} cannot go on: what stands there is of a run with {found}; what was "
-            "computed would not compare. Choose another name for this one: --out NAME (out=...)."
+            f"compare: cannot resume {target}: it was run with {mismatch}, so the results would "
+            "not be comparable. Choose another folder with --out NAME (out=...)."
         )
 
 
 def stored_config(path: str | Path) -> Path:
-    """Return the config.toml of a comparison, finished or not.
+    """Return the path of config.toml of the finished or unfinished comparison at `path`.
 
     Raises
     ------
     AsgradError
-        If there is none.
+        If there is no comparison, or its config.toml is missing or damaged.
     """
     target = final_path(Path(path))
-    beside = unfinished_path(target)
-    for folder, stands in (
-        (beside, is_unfinished_comparison(beside)),
+    working = unfinished_path(target)
+    for folder, exists in (
+        (working, is_unfinished_comparison(working)),
         (target, is_comparison(target)),
     ):
-        if stands:
-            read_comparison_metadata(folder)  # of another version, say
+        if exists:
+            # raises if it is damaged or has another format version
+            read_comparison_metadata(folder)
             if not (folder / CONFIG).is_file():
                 raise AsgradError(
-                    f"the comparison at {path} has no {CONFIG}: it is one of Python, and goes on "
-                    f"there, with resume=True and out={str(path)!r}."
+                    f"the comparison at {path} has no {CONFIG} because it was started from "
+                    f"Python; resume it there with resume=True and out={str(path)!r}."
                 )
             return check_config(folder, "compare")
-    raise AsgradError(f"no comparison of asgrad at {path}; nothing to resume.")
+    raise AsgradError(f"no comparison found at {path}; nothing to resume.")
 
 
 def reject_unfinished_comparison(path: Path) -> None:
-    """Raise if `path` is the name or the folder of a comparison that was not finished."""
+    """Raise with a resume hint if `path` names an unfinished comparison or its working folder."""
     target = final_path(path)
     folder = unfinished_path(target)
     if not is_unfinished_comparison(folder):
         return
     n_pieces = len(list((folder / PIECES).glob("*.parquet")))
     raise AsgradError(
-        f"{target} was not finished, {n_pieces} of its replays are kept; go on with it: "
+        f"{target} is unfinished, with {n_pieces} replays saved; resume it with: "
         f"{command_prefix()} compare --resume {quoted(target)}."
     )

@@ -1,4 +1,4 @@
-"""What stands in the folder of a comparison, written and read: results, curves, traces, facts."""
+"""Reading and writing the files of a comparison: results, metrics, traces and metadata."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ COMPARISON = FolderKind(
 
 
 def is_unfinished_comparison(folder: Path) -> bool:
-    """Say whether a folder holds an unfinished comparison, be it damaged."""
+    """Return True if `folder` holds an unfinished comparison, even a damaged one."""
     return (folder / METADATA).is_file() or any((folder / PIECES).glob("*.parquet"))
 
 
@@ -64,10 +64,20 @@ def write_comparison(
     *,
     elsewhere: bool = False,
 ) -> Path:
-    """Write the run to a temporary name, then rename it; a run of that name is replaced.
+    """Write a comparison atomically, replacing an existing one, and return its folder.
 
-    `draw` puts the figures into a folder that it makes. With `elsewhere` the run takes a free name
-    beside `path` where something else stands there.
+    Parameters
+    ----------
+    comparison : ComparisonResult
+        The results to write.
+    path : str or Path
+        The run folder.
+    config : dict or None
+        Settings to store as config.toml.
+    draw : callable
+        Receives the path of the figures folder, creates it and writes the figures.
+    elsewhere : bool
+        If `path` holds something else, use a free name next to it instead of raising.
     """
     with new_folder(path, COMPARISON, overwrite=True, elsewhere=elsewhere) as folder:
         cells = {f.name: [getattr(c, f.name) for c in comparison.cells] for f in fields(Cell)}
@@ -76,7 +86,7 @@ def write_comparison(
         for (method, seed), trace in comparison.traces.items():
             trace.save(folder / _TRACES / trace_name(method, seed))
         draw(folder / _FIGURES)
-        about = {
+        metadata = {
             "kind": KIND,
             "schema_version": SCHEMA_VERSION,
             "complete": comparison.complete,
@@ -86,35 +96,35 @@ def write_comparison(
             "panels": [asdict(panel) for panel in comparison.panels],
             "traces": [[method, seed] for method, seed in comparison.traces],
             "played": trace_digests(comparison.traces),
-            "grounds": {panel: each.to_dict() for panel, each in comparison.grounds.items()},
+            "grounds": {panel: inputs.to_dict() for panel, inputs in comparison.grounds.items()},
         }
-        RunFolder.create(folder.folder, RunKind.COMPARISON, config, about | comparison.origin)
+        RunFolder.create(folder.folder, RunKind.COMPARISON, config, metadata | comparison.origin)
     return folder.path
 
 
 def write_piece(path: Path, key: Key, result: Result) -> None:
-    """Write one replay of a comparison that has not ended; nothing half-written has its name.
+    """Atomically write the `result` of one replay, identified by `key`, to `path`.
 
-    Nobody waits for the disk: what it has not taken when the power fails is computed again.
+    The file is not flushed to disk: a piece lost in a power failure is recomputed.
     """
     temporary = path.with_suffix(".writing")
-    write_table(temporary, _rows(key, result))
+    write_table(temporary, _to_columns(key, result))
     temporary.rename(path)
 
 
 def metrics_table(comparison: ComparisonResult) -> dict[str, np.ndarray]:
-    """Return the metrics of every lane at every evaluation, the chosen ones marked."""
+    """Return the columns of metrics.parquet: one row per lane and evaluation of `comparison`."""
     chosen = {(c.panel, c.method): c.stepsize for c in comparison.cells if c.chosen}
     parts = []
     for key, result in comparison.results.items():
-        rows = _rows(key, result)
+        rows = _to_columns(key, result)
         rows["chosen"] = rows["stepsize"] == chosen.get((key.panel, key.method))
         parts.append(rows)
     return {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
 
 
 def trace_digests(traces: Mapping[tuple[str, int], Trace]) -> dict[str, str]:
-    """Return what tells every method's decisions, and their moments, from all others."""
+    """Return a hash of the jobs, contributions and step times of each of `traces`."""
     return {
         f"{method} (seed {seed})": hashed(
             [*stored_columns(trace.jobs).values(), *trace.contributions, trace.step_times]
@@ -124,53 +134,61 @@ def trace_digests(traces: Mapping[tuple[str, int], Trace]) -> dict[str, str]:
 
 
 def slug(label: str) -> str:
-    """Return a label as a file name; different labels get different ones."""
+    """Convert `label` to a safe file name, adding a hash where needed to keep names distinct."""
     cleaned = re.sub(r"[^\w.+=-]+", "_", label)[:80]
-    cleaned = cleaned.encode()[:200].decode(errors="ignore")  # systems hold 255 bytes, not signs
-    if cleaned == label and label == label.lower():  # some file systems know no upper case
+    cleaned = cleaned.encode()[:200].decode(errors="ignore")  # file names are limited to 255 bytes
+    if cleaned == label and label == label.lower():  # some file systems ignore case
         return cleaned
     return f"{cleaned}-{hashlib.sha256(label.encode()).hexdigest()[:8]}"
 
 
 def trace_name(method: str, seed: int) -> str:
-    """Return the folder of a trace."""
+    """Return the folder name of the trace of `method` and `seed`."""
     return f"{slug(method)}-seed{seed}"
 
 
 def read_comparison_metadata(path: str | Path) -> dict[str, Any]:
-    """Read what a finished or unfinished comparison says of itself.
+    """Read run.json of the finished or unfinished comparison at `path`.
 
     Raises
     ------
     AsgradError
-        If there is no run at `path`, or it is damaged.
+        If there is no comparison, it is damaged, or its schema version is not supported.
     """
     folder = Path(path)
     if not is_comparison(folder) and not is_unfinished_comparison(folder):
-        raise AsgradError(f"no run of asgrad at {folder}.")
+        raise AsgradError(f"no asgrad run found at {folder}.")
     try:
-        facts = _read_facts(folder / METADATA)
+        metadata = _read_run_json(folder / METADATA)
     except (OSError, ValueError, RecursionError) as error:
-        text = f"run {folder} {describe_read_failure(error)}: {METADATA}: {describe_error(error)}."
+        message = (
+            f"run {folder} {describe_read_failure(error)}: {METADATA}: {describe_error(error)}."
+        )
         if (folder / CONFIG).is_file():
-            text += f" It is made again by: asgrad compare {quoted(folder / CONFIG)} --out NAME."
-        raise AsgradError(text) from error
-    if facts.get("kind") != KIND:
-        raise AsgradError(f"no comparison of asgrad at {folder}.")
-    if facts.get("schema_version") != SCHEMA_VERSION:
-        raise AsgradError(f"run {folder} was written by another version of asgrad.")
-    return facts
+            message += (
+                f" To recompute it, run: asgrad compare {quoted(folder / CONFIG)} --out NAME."
+            )
+        raise AsgradError(message) from error
+    if metadata.get("kind") != KIND:
+        raise AsgradError(f"no comparison found at {folder}.")
+    if metadata.get("schema_version") != SCHEMA_VERSION:
+        raise AsgradError(
+            f"run {folder} was written by another version of asgrad (schema version "
+            f"{metadata.get('schema_version')}, expected {SCHEMA_VERSION}); open it with that "
+            "version."
+        )
+    return metadata
 
 
-def _read_facts(path: Path) -> dict[str, Any]:
-    """Read run.json; the first versions wrote it without a checksum."""
+def _read_run_json(path: Path) -> dict[str, Any]:
+    """Read run.json; schema versions 1 and 2 have no checksum."""
     try:
-        facts: dict[str, Any] = read_json(path)
+        metadata: dict[str, Any] = read_json(path)
     except ValueError:
-        facts = read_json(path, bare=True)
-        if not isinstance(facts, dict) or facts.get("schema_version") not in (1, 2):
+        metadata = read_json(path, bare=True)
+        if not isinstance(metadata, dict) or metadata.get("schema_version") not in (1, 2):
             raise
-    return facts
+    return metadata
 
 
 def load_comparison(folder: Path, recipes: Mapping[str, Recipe] | None = None) -> ComparisonResult:
@@ -221,7 +239,7 @@ def _parse_scenario(stored: dict[str, Any]) -> Scenario:
 
 
 def read_cells(folder: Path) -> list[Cell]:
-    """Read results.parquet of a finished comparison."""
+    """Read results.parquet of the finished comparison in `folder`."""
     import pyarrow as pa
     import pyarrow.parquet as pq
 
@@ -229,77 +247,90 @@ def read_cells(folder: Path) -> list[Cell]:
         rows = pq.read_table(folder / _RESULTS, page_checksum_verification=True).to_pylist()
         return [Cell(**row) for row in rows]
     except (OSError, ValueError, TypeError, pa.ArrowException) as error:
-        raise _damaged(folder, error) from error
+        raise _damaged_error(folder, error) from error
 
 
 def read_results(
-    folder: Path, before: Mapping[Key, Result] | None = None, *, skip_damaged: bool = False
+    folder: Path, known: Mapping[Key, Result] | None = None, *, skip_damaged: bool = False
 ) -> dict[Key, Result]:
-    """Read all that was computed, from metrics.parquet and pieces, and add it to what was known
-    before; models are not stored.
+    """Read all saved replays from metrics.parquet and pieces/. Their `models` are empty.
 
-    What is damaged is refused, or left out with a warning.
+    Parameters
+    ----------
+    folder : Path
+        The folder of a finished or unfinished comparison.
+    known : mapping, optional
+        Results to merge with; they take precedence for equal stepsizes.
+    skip_damaged : bool
+        Skip a damaged file with a warning instead of raising.
     """
     import pyarrow as pa
     import pyarrow.parquet as pq
 
-    found = dict(before or {})
+    results = dict(known or {})
     for path in [folder / METRICS, *sorted((folder / PIECES).glob("*.parquet"))]:
         if not path.is_file() and not (path.name == METRICS and is_comparison(folder)):
             continue
         try:
             table = pq.read_table(path, page_checksum_verification=True)
             rows = {name: table[name].to_numpy() for name in table.column_names}
-            for key, result in _results(rows):
-                if key in found:
-                    lanes = ~np.isin(result.stepsizes, found[key].stepsizes)
-                    result = join_lanes([found[key], take_lanes(result, lanes)])
-                found[key] = result
+            for key, result in _from_columns(rows):
+                if key in results:
+                    lanes = ~np.isin(result.stepsizes, results[key].stepsizes)
+                    result = join_lanes([results[key], take_lanes(result, lanes)])
+                results[key] = result
         except (OSError, ValueError, KeyError, TypeError, pa.ArrowException) as error:
             if not skip_damaged:
-                raise _damaged(path, error) from error
-            warnings.warn(f"{path} is damaged; its part is computed again.", stacklevel=2)
-    return found
+                raise _damaged_error(path, error) from error
+            warnings.warn(f"{path} is damaged; its results will be recomputed.", stacklevel=2)
+    return results
 
 
-def _damaged(path: Path, error: Exception) -> AsgradError:
-    """Return the error for a run that cannot be read."""
-    said = str(error).splitlines() or [type(error).__name__]
-    if isinstance(error, FileNotFoundError):  # of which Arrow says no more than the name
-        said = ["the file is missing"]
-    return AsgradError(f"run {path} {describe_read_failure(error)}: {said[0].rstrip('.')}.")
+def _damaged_error(path: Path, error: Exception) -> AsgradError:
+    """Return the error for an unreadable table."""
+    lines = str(error).splitlines() or [type(error).__name__]
+    if isinstance(error, FileNotFoundError):  # Arrow's message is only the file name
+        lines = ["the file is missing"]
+    return AsgradError(f"run {path} {describe_read_failure(error)}: {lines[0].rstrip('.')}.")
 
 
 class StoredTraces(Mapping[tuple[str, int], Trace]):
-    """The traces of a stored comparison by method and seed, read when they are asked for.
+    """The traces of a saved comparison by (method, seed), loaded on access.
 
-    `recipes` are those that their users know, by method.
+    Parameters
+    ----------
+    folder : Path
+        The run folder.
+    keys : list of (str, int)
+        The method and seed of every saved trace.
+    recipes : mapping of str to Recipe
+        User-defined recipes by label, to attach to their traces.
     """
 
     def __init__(self, folder: Path, keys: list[tuple[str, int]], recipes: Mapping[str, Recipe]):
         self._folder, self._keys, self._recipes = folder / _TRACES, keys, recipes
 
     def __repr__(self) -> str:
-        """Which there are, without reading them."""
+        """List the keys without loading any trace."""
         return f"<traces in {self._folder}: {self._keys}>"
 
     def __getitem__(self, key: tuple[str, int]) -> Trace:
-        """Read one trace."""
+        """Load one trace."""
         if key not in self._keys:
             raise KeyError(key)
         return Trace.load(self._folder / trace_name(*key), recipe=self._recipes.get(key[0]))
 
     def __iter__(self) -> Iterator[tuple[str, int]]:
-        """Go through methods and seeds."""
+        """Iterate over (method, seed) pairs."""
         return iter(self._keys)
 
     def __len__(self) -> int:
-        """Return how many there are."""
+        """Return the number of traces."""
         return len(self._keys)
 
 
-def _rows(key: Key, result: Result) -> dict[str, Any]:
-    """Return a result as long columns, one row a lane and evaluation, lane by lane."""
+def _to_columns(key: Key, result: Result) -> dict[str, Any]:
+    """Convert a result to long-format columns: one row per lane and evaluation, grouped by lane."""
     n_evaluations, n_lanes = result.loss.shape
     size = n_evaluations * n_lanes
     return {
@@ -316,17 +347,17 @@ def _rows(key: Key, result: Result) -> dict[str, Any]:
     }
 
 
-def _results(rows: dict[str, np.ndarray]) -> Iterator[tuple[Key, Result]]:
-    """Yield what `_rows` made, key by key."""
+def _from_columns(rows: dict[str, np.ndarray]) -> Iterator[tuple[Key, Result]]:
+    """Yield the keys and results stored in columns made by `_to_columns`."""
     codes = [np.unique(rows[name], return_inverse=True)[1] for name in ("panel", "method", "seed")]
     new_key = np.any([code[1:] != code[:-1] for code in codes], axis=0)
     edges = [0, *(np.flatnonzero(new_key) + 1).tolist(), rows["seed"].size]
     for first, end in pairwise(edges):
-        mine = {name: column[first:end] for name, column in rows.items()}
-        n_evaluations = int(mine["evaluation"].max()) + 1
-        lane = {name: column.reshape(-1, n_evaluations) for name, column in mine.items()}
+        columns = {name: column[first:end] for name, column in rows.items()}
+        n_evaluations = int(columns["evaluation"].max()) + 1
+        lane = {name: column.reshape(-1, n_evaluations) for name, column in columns.items()}
         n_lanes = len(lane["loss"])
-        key = Key(str(mine["panel"][0]), str(mine["method"][0]), int(mine["seed"][0]))
+        key = Key(str(columns["panel"][0]), str(columns["method"][0]), int(columns["seed"][0]))
         metrics: Any = {name: np.ascontiguousarray(lane[name].T) for name in MEASURES}
         yield (
             key,

@@ -1,4 +1,4 @@
-"""The folder of runs in rounds whose layers came late: one problem, a run for each rule."""
+"""The folder written by `asgrad elastic`: one problem, with one run per scheduling rule."""
 
 from __future__ import annotations
 
@@ -32,17 +32,17 @@ _TABLES = {
     METRICS: ("steps", "times", "loss", "accuracy", "gradient_norm"),
     "models.parquet": ("model",),
 }
-"""The arrays of all runs, one after the other."""
-_NUMBERS = ("behind", "gradient", "deviation", "rounding", "is_linear", "stepsize", "momentum")
+"""The columns of each table. The arrays of all runs are flattened and concatenated."""
+_SCALARS = ("behind", "gradient", "deviation", "rounding", "is_linear", "stepsize", "momentum")
 
 
 class StoredElasticRuns(NamedTuple):
-    """What `asgrad schedule` has written."""
+    """The contents of a folder written by `asgrad elastic`."""
 
     runs: list[ElasticResult]
     config: ProblemConfig
     problem: dict[str, str]
-    """Its fingerprint."""
+    """Fingerprint of the problem."""
 
 
 def is_elastic_run(folder: Path) -> bool:
@@ -50,14 +50,17 @@ def is_elastic_run(folder: Path) -> bool:
     return RunKind.ELASTIC.is_at(folder)
 
 
-ELASTIC_RUN = FolderKind("run in rounds", is_elastic_run, (MANIFEST, CONFIG, METADATA, *_TABLES))
+ELASTIC_RUN = FolderKind(
+    "elastic scheduling run", is_elastic_run, (MANIFEST, CONFIG, METADATA, *_TABLES)
+)
 
 
 def reject_elastic_run(folder: Path) -> None:
-    """Refuse them where a trace is needed."""
+    """Raise if `folder` holds elastic scheduling runs, for commands that need a trace."""
     if is_elastic_run(folder):
         raise AsgradError(
-            f"{folder} holds runs in rounds, which have no trace; show and certify read them."
+            f"{folder} holds elastic scheduling runs, which have no trace; use asgrad show or "
+            "asgrad certify."
         )
 
 
@@ -68,52 +71,68 @@ def save_elastic_runs(
     problem: Problem,
     overwrite: bool,
 ) -> Path:
-    """Write runs of as many steps on one problem; return where they are."""
+    """Write elastic scheduling runs to a folder and return its path.
 
-    def written(place: Path) -> Path:
-        with new_folder(place, ELASTIC_RUN, overwrite=overwrite, elsewhere=True) as folder:
-            sums = {}
+    Parameters
+    ----------
+    path : Path
+        The run folder. If it cannot be written, a temporary folder is used, with a warning.
+    runs : sequence of ElasticResult
+        One run per rule, all with the same number of steps.
+    config : ProblemConfig
+        Settings of the problem.
+    problem : Problem
+        The problem, for its fingerprint.
+    overwrite : bool
+        Replace an existing folder of elastic scheduling runs.
+    """
+
+    def write(target: Path) -> Path:
+        with new_folder(target, ELASTIC_RUN, overwrite=overwrite, elsewhere=True) as folder:
+            checksums = {}
             for file, names in _TABLES.items():
                 columns = {name: np.ravel([getattr(run, name) for run in runs]) for name in names}
                 rules = np.repeat([run.rule.label for run in runs], getattr(runs[0], names[0]).size)
                 write_table(folder / file, {"rule": rules, **columns})
-                sums[file] = _checksum(columns, names)
-            told = [
-                {"rule": run.rule.label} | {name: getattr(run, name) for name in _NUMBERS}
+                checksums[file] = _checksum(columns, names)
+            scalars = [
+                {"rule": run.rule.label} | {name: getattr(run, name) for name in _SCALARS}
                 for run in runs
             ]
-            metadata = {"problem": fingerprint(problem), "runs": told, "tables": sums}
+            metadata = {"problem": fingerprint(problem), "runs": scalars, "tables": checksums}
             RunFolder.create(folder.folder, RunKind.ELASTIC, config.model_dump(), metadata)
         return folder.path
 
-    return write_with_fallback(written, path, ELASTIC_RUN.what)
+    return write_with_fallback(write, path, ELASTIC_RUN.what)
 
 
 def load_elastic_runs(folder: Path) -> StoredElasticRuns:
-    """Read them.
+    """Load the elastic scheduling runs in `folder`.
 
     Raises
     ------
     AsgradError
-        If they are damaged.
+        If a file is damaged, or the files belong to different runs.
     """
-    facts, config = read_metadata(folder), ProblemConfig.read(folder / CONFIG, {})
+    metadata, config = read_metadata(folder), ProblemConfig.read(folder / CONFIG, {})
     tables = {file: read_table(folder / file) for file in _TABLES}
     for file, table in tables.items():
-        if _checksum(table, _TABLES[file]) != facts.get("tables", {}).get(file):
+        if _checksum(table, _TABLES[file]) != metadata.get("tables", {}).get(file):
             raise AsgradError(
-                f"run {folder} is damaged: {file} and {METADATA} are of different runs."
+                f"run {folder} is damaged: {file} and {METADATA} belong to different runs."
             )
-    runs, n_runs = [], len(facts["runs"])
-    for i, told in enumerate(facts["runs"]):
-        found: dict[str, Any] = {key: np.nan if it is None else it for key, it in told.items()}
+    runs, n_runs = [], len(metadata["runs"])
+    for i, scalars in enumerate(metadata["runs"]):
+        fields: dict[str, Any] = {
+            key: np.nan if value is None else value for key, value in scalars.items()
+        }
         for file, names in _TABLES.items():
-            found |= {name: tables[file][name].reshape(n_runs, -1)[i] for name in names}
-        found |= {name: found[name].reshape(found["steps"][-1], -1) for name in _TABLES[_ROUNDS]}
-        runs.append(ElasticResult(**found | {"rule": rule_of(str(folder), told["rule"])}))
-    return StoredElasticRuns(runs, config, facts["problem"])
+            fields |= {name: tables[file][name].reshape(n_runs, -1)[i] for name in names}
+        fields |= {name: fields[name].reshape(fields["steps"][-1], -1) for name in _TABLES[_ROUNDS]}
+        runs.append(ElasticResult(**fields | {"rule": rule_of(str(folder), scalars["rule"])}))
+    return StoredElasticRuns(runs, config, metadata["problem"])
 
 
 def _checksum(table: dict[str, np.ndarray], names: Sequence[str]) -> int:
-    """Return the CRC-32 of some columns of numbers, as far as they are there."""
+    """Return the CRC-32 of the named numeric columns, skipping missing ones."""
     return zlib.crc32(b"".join(table[name].tobytes() for name in names if name in table))

@@ -1,4 +1,4 @@
-"""The folder that a run on a federation leaves, as the commands read it."""
+"""Loading and verifying the folder of an `ag.Flower` run."""
 
 from __future__ import annotations
 
@@ -16,8 +16,9 @@ from asgrad.trace import Trace
 from asgrad.trace.parquet import is_trace
 from asgrad.training.checkpoint import digest, list_checkpoints, load_checkpoint, load_metadata
 
-_WAY_ON = (
-    "start(..., resume=True) goes on with it once a node is there, with steps=0 only to write it"
+_RESUME_HINT = (
+    "resume it with start(..., resume=True) once a node is connected; steps=0 only writes "
+    "the results"
 )
 
 
@@ -27,44 +28,55 @@ def is_flower_run(folder: Path) -> bool:
 
 
 def load_flower_trace(folder: Path) -> Trace:
-    """Read the trace; warn if the run has gone on since, and was killed.
+    """Load the trace of the Flower run in `folder`; warn if a checkpoint is newer than the trace.
+
+    That happens when a resumed run was killed before it could write its trace.
 
     Raises
     ------
     AsgradError
-        If there is none.
+        If the run has not written a trace.
     """
     if not is_trace(folder / TRACE):
-        raise AsgradError(f"{folder} holds a run of ag.Flower that was not finished; {_WAY_ON}.")
+        raise AsgradError(f"{folder} holds an unfinished ag.Flower run; {_RESUME_HINT}.")
     trace = Trace.load(folder / TRACE)
     for newest in list_checkpoints(folder / CHECKPOINTS)[-1:]:
         if (step := load_metadata(newest)["step"]) > trace.n_steps:
-            mention(f"{folder} has gone on to step {step} since this was written; {_WAY_ON}.")
+            mention(
+                f"{folder} has a checkpoint at step {step}, later than its trace; {_RESUME_HINT}."
+            )
     return trace
 
 
 def verify_flower_run(folder: Path) -> int:
-    """Compute the run anew from what clients delivered; return the step whose bits were compared.
+    """Replay the Flower run in `folder` from the stored client updates, and check it bit for bit.
+
+    Returns
+    -------
+    int
+        The step whose model was compared, which is the last one.
 
     Raises
     ------
     AsgradError
-        If that was not kept, or a bit differs.
+        If the updates or the final checkpoint were not saved, or the models differ.
     """
     trace = load_flower_trace(folder)
     if trace.n_steps == 0:
-        raise AsgradError(f"verify: {folder} must have taken a step, it took none.")
-    kept = (load_checkpoint(path) for path in list_checkpoints(folder / CHECKPOINTS))
-    last = next((found for found in kept if found[1]["step"] == trace.n_steps), None)
+        raise AsgradError(f"verify: {folder} has no steps to verify.")
+    checkpoints = (load_checkpoint(path) for path in list_checkpoints(folder / CHECKPOINTS))
+    last = next(
+        (checkpoint for checkpoint in checkpoints if checkpoint[1]["step"] == trace.n_steps), None
+    )
     if last is None:
         raise AsgradError(f"verify: {folder} has no checkpoint of step {trace.n_steps} to compare.")
     state, settings = last[0], last[1]["settings"]
     problem = Remote.of_run(folder)
-    again = replay(trace, problem, settings["stepsize"], dtype=settings["dtype"], evaluations=0)
-    if digest(again.models[:, 0]) != digest(state["models"][-1]):
+    replayed = replay(trace, problem, settings["stepsize"], dtype=settings["dtype"], evaluations=0)
+    if digest(replayed.models[:, 0]) != digest(state["models"][-1]):
         raise AsgradError(f"verify: the model at step {trace.n_steps} differs from the replay.")
-    written = read_arrays(folder / LAST)
-    for name, array in problem.arrays(again.models[:, 0]).items():
-        if not np.array_equal(array, written.get(name, np.nan), equal_nan=True):
-            raise AsgradError(f"verify: {name!r} in {folder / LAST} is not what the run came to.")
+    saved = read_arrays(folder / LAST)
+    for name, array in problem.arrays(replayed.models[:, 0]).items():
+        if not np.array_equal(array, saved.get(name, np.nan), equal_nan=True):
+            raise AsgradError(f"verify: {name!r} in {folder / LAST} differs from the replay.")
     return trace.n_steps

@@ -23,10 +23,11 @@ from asgrad.errors import AsgradError, warn_on_error
 
 CONFIG, METADATA, METRICS = "config.toml", "run.json", "metrics.parquet"
 SETTINGS, VERDICTS, PAPER_FIGURE = "settings.toml", "verdicts.csv", "figures/paper.png"
-"""Beside a comparison that is the experiment of a paper."""
+"""Extra files in the folder of a paper reproduction."""
 PIECES = "pieces"
-"""Of a comparison: by it alone the unfinished folder of one is told from a training's."""
-_UNFINISHED, _WHOLE = "-unfinished", "# whole: CRC-32 "
+"""Subfolder of saved replays. Only its presence tells an unfinished comparison from a training run.
+"""
+_UNFINISHED, _CHECKSUM_PREFIX = "-unfinished", "# whole: CRC-32 "
 MANIFEST, FORMAT_VERSION = "asgrad-manifest.json", 1
 
 
@@ -115,51 +116,54 @@ class RunFolder:
 
 
 def unfinished_path(path: str | Path) -> Path:
-    """Return the folder in which the run that is to become `path` lives until it ends."""
+    """Return NAME-unfinished, the working folder of the run whose final folder is `path`."""
     target = Path(path)
-    if not target.name:  # the folder in which one stands, or the root
+    if not target.name:  # the current directory or the root
         target = target.absolute()
     return target.parent / f"{target.name}{_UNFINISHED}"
 
 
 def final_path(path: Path) -> Path:
-    """Return the name of the run of which `path` is the name or the unfinished folder."""
+    """Return the final folder of a run, given that folder or its working folder as `path`."""
     return path.parent / path.name.removesuffix(_UNFINISHED)
 
 
 def quoted(path: str | Path) -> str:
-    """Return a path as a shell takes it."""
+    """Return `path` quoted for a shell."""
     return shlex.quote(str(path))
 
 
 def reject_symlinks(parts: Collection[str], *folders: Path) -> None:
-    """Refuse what would be written, moved or removed outside of a run's folder, through a link."""
+    """Raise if one of `folders`, or an entry of it named in `parts`, is a symbolic link.
+
+    Following a link would write, move or delete files outside the run folder.
+    """
     for folder in folders:
         for path in (folder, *(folder / name for name in parts)):
             if path.is_symlink():
                 raise AsgradError(
-                    f"{path} is a link; what asgrad moves and removes must not lie elsewhere. Put "
-                    "in its place what it points to, or choose another name."
+                    f"{path} is a symbolic link, and asgrad does not modify files outside a "
+                    "run folder. Replace the link with its target, or choose another name."
                 )
 
 
 def check_name(target: Path) -> None:
-    """Refuse for a run a name that is kept for one that has not ended."""
+    """Raise if the name of `target` has the suffix reserved for working folders."""
     if target.name.endswith(_UNFINISHED):
         raise AsgradError(
-            f"{target}: names that end in {_UNFINISHED} are for runs that have not ended; choose "
-            "another name with --out, or go on with one by its own name: --resume "
+            f"{target}: names that end in {_UNFINISHED} are reserved for unfinished runs; "
+            "choose another name with --out, or resume the run with --resume "
             f"{quoted(final_path(target))}."
         )
 
 
-def write_metadata(folder: Path, facts: dict[str, Any]) -> None:
-    """Write run.json, with a checksum; a number that is not finite becomes null."""
-    write_json(folder / METADATA, _without_nan(facts))
+def write_metadata(folder: Path, metadata: dict[str, Any]) -> None:
+    """Write `metadata` to run.json in `folder`, with a checksum. Non-finite numbers become null."""
+    write_json(folder / METADATA, _without_nan(metadata))
 
 
 def _without_nan(value: Any) -> Any:
-    """Return what JSON can hold."""
+    """Recursively replace NaN and infinity, which JSON cannot represent, with None."""
     if isinstance(value, dict):
         return {name: _without_nan(inner) for name, inner in value.items()}
     if isinstance(value, list):
@@ -168,59 +172,72 @@ def _without_nan(value: Any) -> Any:
 
 
 def write_config(folder: Path, config: dict[str, Any]) -> None:
-    """Write the configuration, and with which files of the user's it is to be read.
+    """Write `config` and the list of loaded plugin files to config.toml in `folder`.
 
-    Its last line tells one that is whole from one that was cut.
+    The last line is a checksum that detects truncated or edited files.
     """
     text = to_toml({**config, WITH: {**config.get(WITH, {}), **plugin_files()} or None})
-    write_text(folder / CONFIG, f"{text}{_WHOLE}{zlib.crc32(text.encode()):08x}\n")
+    write_text(folder / CONFIG, f"{text}{_CHECKSUM_PREFIX}{zlib.crc32(text.encode()):08x}\n")
 
 
 def check_config(folder: Path, command: str) -> Path:
-    """Return the path of a run's configuration if it is as it was written; `command` wrote it."""
+    """Verify the checksum of config.toml in `folder` and return its path.
+
+    `command` is "train" or "compare", and is used in the error's hint.
+    """
     path = folder / CONFIG
-    kept = {
+    arguments = {
         "train": f"checkpoints=ag.Checkpoints({str(folder / 'checkpoints')!r})",
         "compare": f"out={str(final_path(folder))!r}",
     }
-    way = f"It goes on without from Python: ag.{command}(..., {kept[command]}, resume=True)."
+    hint = f"Resume it from Python: ag.{command}(..., {arguments[command]}, resume=True)."
     if not path.is_file():
-        raise AsgradError(f"run {folder} is damaged: it has no {CONFIG}. {way}")
-    content = path.read_bytes().replace(b"\r\n", b"\n")  # as Git and Windows save texts
-    text, mark, found = content.rpartition(_WHOLE.encode())
-    if not mark or found.strip() != f"{zlib.crc32(text):08x}".encode():
+        raise AsgradError(f"run {folder} is damaged: it has no {CONFIG}. {hint}")
+    content = path.read_bytes().replace(b"\r\n", b"\n")  # Git and Windows editors may write CRLF
+    text, mark, checksum = content.rpartition(_CHECKSUM_PREFIX.encode())
+    if not mark or checksum.strip() != f"{zlib.crc32(text):08x}".encode():
         raise AsgradError(
-            f"run {folder} is damaged: {CONFIG} is not what was written: it was cut or changed. "
-            f"{way} With other settings {command} anew: asgrad {command} {quoted(path)} --out NAME."
+            f"run {folder} is damaged: {CONFIG} was truncated or edited. {hint} To start a new "
+            f"run with the edited settings: asgrad {command} {quoted(path)} --out NAME."
         )
     return path
 
 
 @contextmanager
 def lock_folder(folder: Path) -> Iterator[None]:
-    """Refuse a folder that another process works in, on systems that have such locks."""
+    """Lock `folder`, or raise if another process holds it. Does nothing without file locks."""
     with locked(folder, wait=False) as held:
         if held is False:
             raise AsgradError(
-                f"another process works in {folder}; wait until it ends, or choose another name "
-                "with --out."
+                f"another process is using {folder}; wait until it ends, or choose another "
+                "name with --out."
             )
         yield
 
 
 def remove_unfinished(folder: Path, target: Path, parts: Collection[str]) -> None:
-    """Remove the unfinished folder of a run that is written; what others put there goes to it.
+    """Remove the working folder of a saved run, moving the user's files to the final folder.
 
-    Where that fails the run is there all the same, and a warning says so.
+    A failure only warns, because the run is already saved.
+
+    Parameters
+    ----------
+    folder : Path
+        The working folder.
+    target : Path
+        The final folder.
+    parts : collection of str
+        The entries that belong to asgrad; all others are moved.
     """
     if not folder.exists():
         return
     with warn_on_error(
-        f"{target} is written, but {folder} could not be cleared away (take out of it what is "
-        "yours, and remove it)"
+        f"{target} was saved, but {folder} could not be removed (move your files out of it, "
+        "then delete it)"
     ):
         move_user_files(folder, target, parts)
-        gone = folder.with_name(f".{folder.name}.old")  # at once, or it would look like a run
-        shutil.rmtree(gone, ignore_errors=True)
-        os.replace(folder, gone)
-        shutil.rmtree(gone, ignore_errors=True)
+        # Rename first: a partly deleted folder would look like an unfinished run.
+        trash = folder.with_name(f".{folder.name}.old")
+        shutil.rmtree(trash, ignore_errors=True)
+        os.replace(folder, trash)
+        shutil.rmtree(trash, ignore_errors=True)

@@ -1,4 +1,4 @@
-"""The outcome of every method, stepsize and seed of a comparison, and what it comes to."""
+"""Result records of a comparison: per scenario, per grid cell and per method."""
 
 from __future__ import annotations
 
@@ -40,23 +40,26 @@ def scenario_label(name: str) -> str:
 
 @dataclass(frozen=True)
 class Scenario:
-    """One of the problems on which the methods are compared."""
+    """One problem, with its worker times, on which the methods are compared.
+
+    Stored files and record fields call a scenario a `panel`.
+    """
 
     name: str
     problem: str
-    """The problem in a few words."""
+    """A short description of the problem."""
     smoothness: float
-    """L; NaN where it is not known."""
+    """The smoothness constant L; NaN if unknown."""
     smoothness_source: str
-    """How L was got."""
+    """How L was obtained."""
     in_units: bool
-    """Whether stepsizes are shown in units of 1/L: not those that the user gave."""
+    """Whether stepsizes are displayed in units of 1/L; False if the user gave the grid."""
     start: dict[str, float]
-    """The value of every measure at the start."""
+    """The value of each metric at the initial model."""
     targets: list[float]
-    """The easiest first."""
+    """Target values of the selection metric, easiest first."""
     target_source: str
-    """How the targets were got."""
+    """How the targets were chosen."""
 
     @property
     def label(self) -> str:
@@ -71,10 +74,10 @@ class Scenario:
 
 @dataclass(frozen=True)
 class Cell:
-    """One method, stepsize and seed on one panel's problem.
+    """The result of one method, stepsize and seed in one scenario: a row of results.parquet.
 
-    Gradient norm, losses and accuracy are medians over the last window of evaluations; times are in
-    seconds. A time to target of infinity says that it was not reached.
+    Gradient norm, losses and accuracy are medians over the final window of evaluations. Times are
+    in seconds; a time to target is infinite if the target was not reached.
     """
 
     panel: str
@@ -99,32 +102,35 @@ class Cell:
 
 @dataclass(frozen=True)
 class MethodSummary:
-    """A method at its chosen stepsize: medians over the seeds. NaN stepsize: every one diverged."""
+    """The result of a method at its best stepsize, as medians over seeds.
+
+    `stepsize` is NaN if every stepsize diverged.
+    """
 
     panel: str
     method: str
     stepsize: float
     edge: str
-    """"smallest" or "largest" if the chosen stepsize is that of its grid, else empty."""
+    """Whether the best stepsize is the "smallest" or "largest" of the grid; empty otherwise."""
     helps: bool
-    """Whether the method ends better than it began."""
+    """Whether the method improved on the initial model."""
     n_steps: float
     times_to_target: list[tuple[float, float, float]]
-    """For every target the median over the seeds, the least and the most."""
+    """For each target, the median, minimum and maximum time over seeds, in seconds."""
     gradient_norm: float
     loss: float
     test_loss: float
     accuracy: float
     n_computed: float
     wasted: float
-    """Share of the judged jobs that were dropped or cancelled."""
+    """Fraction of decided jobs that were dropped or canceled."""
     tau_avg: float
     tau_max: float
 
 
 @dataclass(frozen=True, eq=False)
 class ComparisonResult:
-    """What a comparison came to: all that is kept of it. `Comparison` says what it is."""
+    """The data of a comparison. The subclass `asgrad.Comparison` documents the fields."""
 
     panels: list[Scenario]
     cells: list[Cell]
@@ -153,7 +159,7 @@ class ComparisonResult:
 
     @property
     def traced(self) -> list[Scenario]:
-        """The scenarios that `traces` applies to: all, or the first if their worker times differ."""
+        """The scenarios that `traces` applies to: all, or the first if worker times differ."""
         times = self.origin["identity"]["times"]
         names = list(times)[:1] if isinstance(times, dict) else None
         return [panel for panel in self.panels if names is None or panel.name in names]
@@ -182,9 +188,16 @@ def select_stepsize(
     rule: SelectionRule,
     targets: Sequence[float],
 ) -> int | None:
-    """Return which of a method's stepsizes is best by the rule; None if every one diverged.
+    """Return the index of a method's best stepsize, or None if all diverged.
 
-    `results` and `traces` have one element a seed; targets matter where time decides.
+    Parameters
+    ----------
+    results, traces : sequence
+        The method's results and traces, one per seed.
+    rule : SelectionRule
+        The selection criterion.
+    targets : sequence of float
+        Target values; the first is used if `rule` selects by time to target.
     """
     diverged = np.array([[s == Status.DIVERGED for s in result.status] for result in results])
     sign = rule.judged.sign
@@ -209,7 +222,23 @@ def make_cells(
     best: int | None,
     rule: SelectionRule,
 ) -> list[Cell]:
-    """Return the cells of one method and seed."""
+    """Return one cell per stepsize for one method and seed.
+
+    Parameters
+    ----------
+    panel : Scenario
+        The scenario, with its targets.
+    method : str
+        Label of the recipe.
+    seed : int
+        Seed of the run.
+    result, trace : Result, Trace
+        The replay of all stepsizes, and its trace.
+    best : int or None
+        Index of the selected stepsize.
+    rule : SelectionRule
+        Gives the metric and the window.
+    """
     summary = trace.summary
     last = {name: window_median(getattr(result, name), rule.window) for name in MEASURES}
     return [
@@ -235,26 +264,31 @@ def make_cells(
 
 
 def _time_to(rule: SelectionRule, result: Result, trace: Trace, lane: int, target: float) -> float:
-    """Return when the first evaluated model that meets the target came to be, else infinity."""
+    """Return the step time of the first evaluated model that meets the target, or infinity."""
     hit = rule.first(getattr(result, rule.measure)[:, lane], target)
     return math.inf if hit is None else float(model_times(trace, result.steps[hit : hit + 1])[0])
 
 
 def first_seeds(pairs: Iterable[tuple[str, int]]) -> dict[str, int]:
-    """Return the first seed of every method, of pairs of both."""
-    found: dict[str, int] = {}
+    """Return the first seed of each method among (method, seed) `pairs`."""
+    seeds: dict[str, int] = {}
     for method, seed in pairs:
-        found.setdefault(method, seed)
-    return found
+        seeds.setdefault(method, seed)
+    return seeds
 
 
 def summarize_methods(
     panel: Scenario, cells: Sequence[Cell], rule: SelectionRule
 ) -> list[MethodSummary]:
-    """Return a panel's lines, the best first; where every stepsize diverged, last."""
-    mine = [cell for cell in cells if cell.panel == panel.name]
-    names = dict.fromkeys(cell.method for cell in mine)
-    lines = [_line(panel, [c for c in mine if c.method == name], rule) for name in names]
+    """Summarize the `cells` of scenario `panel` per method, best first by `rule`.
+
+    Methods that diverged at every stepsize come last.
+    """
+    selected = [cell for cell in cells if cell.panel == panel.name]
+    names = dict.fromkeys(cell.method for cell in selected)
+    lines = [
+        _summarize_method(panel, [c for c in selected if c.method == name], rule) for name in names
+    ]
     sign = rule.judged.sign
 
     def rank(line: MethodSummary) -> tuple[float, float]:
@@ -265,8 +299,8 @@ def summarize_methods(
     return sorted(lines, key=rank)
 
 
-def _line(panel: Scenario, cells: Sequence[Cell], rule: SelectionRule) -> MethodSummary:
-    """Return the line of one method from its cells."""
+def _summarize_method(panel: Scenario, cells: Sequence[Cell], rule: SelectionRule) -> MethodSummary:
+    """Summarize the cells of one method."""
     grid = sorted({cell.stepsize for cell in cells})
     chosen = [cell for cell in cells if cell.chosen]
     shown = chosen or cells[:1]
@@ -276,7 +310,7 @@ def _line(panel: Scenario, cells: Sequence[Cell], rule: SelectionRule) -> Method
 
     stepsize = chosen[0].stepsize if chosen else math.nan
     ends = {} if len(grid) == 1 else {grid[0]: "smallest", grid[-1]: "largest"}
-    with suppress(AsgradError):  # of one's own its name says nothing
+    with suppress(AsgradError):  # the label of a user-defined recipe cannot be parsed
         ends.pop(parse_recipe("compare", cells[0].method).largest_stepsize, None)
     measures = {name: median(name) if chosen else math.nan for name in MEASURES}
     times = np.array([cell.times_to_target for cell in shown]).reshape(len(shown), -1)

@@ -1,4 +1,4 @@
-"""Which stepsize is a method's best: the measures, the last window, the targets, the rule."""
+"""Metrics, default targets and the rule that selects each method's best stepsize."""
 
 from __future__ import annotations
 
@@ -10,28 +10,30 @@ import numpy as np
 
 from asgrad.errors import AsgradError, as_number, check_choice, check_positive, safe_ndim
 
-_TIME = "time_to_target"
-_NEAR = 1.25  # times the norm that is reached at the end, where noise decides
-_LEAST = 1e-6  # times the norm of the start: what is lower is rounding, and no goal
-_SHARE = 0.9  # of the way down (or up) from the start to what is reached
-_HELP = 0.01  # of the start's value: what moves less may as well be noise
+_TIME_TO_TARGET = "time_to_target"
+_NORM_MARGIN = 1.25  # default target over the final gradient norm, which is dominated by noise
+_NORM_FLOOR = (
+    1e-6  # lowest default target over the initial gradient norm; below it rounding dominates
+)
+_PROGRESS_FRACTION = 0.9  # other metrics: fraction of the way from the initial to the final value
+_MIN_CHANGE = 0.01  # relative changes below this may be noise
 
 
 @dataclass(frozen=True)
 class Measure:
-    """A number by which models are judged."""
+    """A metric by which models are evaluated, with its display name, symbol and format."""
 
     name: str
-    """Of the field in `Result` and of the column in results.parquet."""
+    """Name of the `Result` field and of the column in results.parquet."""
     words: str
     symbol: str
     form: str
-    """How it is written."""
+    """Format specification for values."""
     sign: float = 1.0
-    """−1 where higher is better."""
+    """1 if lower is better, −1 if higher is better."""
 
     def text(self, value: float) -> str:
-        """Return a value as a text, a dash for NaN."""
+        """Format `value`; NaN becomes a dash."""
         return "—" if math.isnan(value) else format(value, self.form)
 
 
@@ -48,17 +50,17 @@ MEASURES = {
 
 @dataclass(frozen=True)
 class SelectionRule:
-    """What "best" means in a comparison.
+    """The criterion by which a comparison selects stepsizes.
 
     Parameters
     ----------
     best : str
-        A measure, or "time_to_target".
+        The name of a metric, or "time_to_target".
     measure : str
-        The measure itself; of a time to target, the one that is to reach it.
+        The metric itself; for "time_to_target", the metric that the target refers to.
     window : float, 0 < window <= 1
-        The last share of the run over whose evaluations a median is taken: a method that
-        oscillates is not judged by one instant.
+        Final fraction of the evaluations whose median scores a run, so that an oscillating method
+        is not judged by a single evaluation.
     """
 
     best: str
@@ -67,91 +69,97 @@ class SelectionRule:
 
     @classmethod
     def of(cls, best: str | None, window: float, natural: str) -> SelectionRule:
-        """Make the rule from what was asked; `natural` is the problem's own measure."""
+        """Validate the arguments of `compare` and build the rule.
+
+        Parameters
+        ----------
+        best : str or None
+            The `metric` argument; None selects `natural`.
+        window : float
+            The `window` argument.
+        natural : str
+            The problem's default metric.
+        """
         check_choice("measure of a problem", natural, MEASURES)
-        best = natural if best is None else check_choice("best", best, [*MEASURES, _TIME])
+        best = (
+            natural if best is None else check_choice("metric", best, [*MEASURES, _TIME_TO_TARGET])
+        )
         window = check_positive("compare", "window", window)
         if not window <= 1:
             raise AsgradError(f"compare: window must lie in (0, 1], got {window:g}.")
-        return cls(best, natural if best == _TIME else best, window)
+        return cls(best, natural if best == _TIME_TO_TARGET else best, window)
 
     @property
     def judged(self) -> Measure:
-        """The measure itself."""
+        """The metric named by `measure`."""
         return MEASURES[self.measure]
 
     @property
     def by_time(self) -> bool:
-        """Whether the time to the first target decides."""
-        return self.best == _TIME
+        """Whether stepsizes are selected by the time to the first target."""
+        return self.best == _TIME_TO_TARGET
 
     def sentence(self, n_seeds: int) -> str:
-        """Return the rule in words."""
+        """Describe the rule in one sentence, for a comparison with `n_seeds` seeds."""
         measure = self.judged
-        least = "highest" if measure.sign < 0 else "lowest"
-        over = f"median over {n_seeds} seeds" if n_seeds > 1 else "value"
-        last = f"the median over the last {self.window:.0%} of the run's evaluations"
+        lowest = "highest" if measure.sign < 0 else "lowest"
+        seeds = f", median over {n_seeds} seeds" if n_seeds > 1 else ""
+        score = f"{lowest} {measure.words} (median of the last {self.window:.0%} of evaluations)"
         if self.by_time:
-            what = (
-                f"smallest {over} of the time to the first target; where it is never reached, or "
-                f"equally soon, with the {least} {measure.words}, {last}"
-            )
-        else:
-            what = f"{least} {over} of the {measure.words}, {last}"
+            score = f"shortest time to the first target, then the {score}"
         return (
-            f"Stepsizes: for each method the one with the {what}; among those at which no seed "
-            "diverged."
+            f"Stepsizes: each method uses the one with the {score}{seeds}, excluding those at "
+            "which any seed diverged."
         )
 
     def target(self, start: float, reached: float) -> float:
-        """Return a target between where a run starts and what is reached; NaN if nothing is.
+        """Return a default target between the metric's `start` and final value `reached`.
 
-        For a gradient norm 1.25 times what is reached, or a millionth of the start's if that is
-        more, unless it is nearer to the start (in logarithms); for other measures nine tenths of
-        the way.
+        For the gradient norm it is 1.25 × `reached`, at least 10⁻⁶ × `start`, and at most their
+        geometric mean. For other metrics it is 90% of the way from `start` to `reached`. It is NaN
+        if there was no improvement.
         """
         sign = self.judged.sign
         if not sign * reached < sign * start:
             return math.nan
         if self.measure == "gradient_norm":
-            goal = max(_NEAR * reached, _LEAST * start)
-            return min(goal, math.sqrt(start * max(reached, _LEAST * start)))
-        return start + _SHARE * (reached - start)
+            goal = max(_NORM_MARGIN * reached, _NORM_FLOOR * start)
+            return min(goal, math.sqrt(start * max(reached, _NORM_FLOOR * start)))
+        return start + _PROGRESS_FRACTION * (reached - start)
 
     def checked_targets(self, targets: Any, start: float) -> list[float]:
-        """Return the targets that were asked for, the easiest first; one that is met is refused."""
+        """Validate `targets` and sort them easiest first; reject any that `start` already meets."""
         measure = self.judged
-        found = []
+        values = []
         for target in [targets] if safe_ndim(targets) == 0 else targets:
             if measure.name == "loss":  # it may well be negative
-                found.append(as_number("compare", "target", target))
+                values.append(as_number("compare", "target", target))
             else:
-                found.append(check_positive("compare", "target", target))
-        for target in found:
+                values.append(check_positive("compare", "target", target))
+        for target in values:
             if not measure.sign * target < measure.sign * start:
                 raise AsgradError(
                     f"compare: target must be {'above' if measure.sign < 0 else 'below'} the "
-                    f"{measure.words} of the start, {start:.6g}, got {target:g}: it would be "
-                    "reached at 0 s."
+                    f"initial {measure.words}, {start:.6g}, got {target:g}."
                 )
-        return sorted(set(found), key=lambda target: -measure.sign * target)
+        return sorted(set(values), key=lambda target: -measure.sign * target)
 
     def first(self, values: np.ndarray, target: float) -> int | None:
-        """Return the first evaluation, of shape (n_evaluations,), that meets a target."""
+        """Return the index of the first of `values` that meets `target`, or None."""
         sign = self.judged.sign
         hits = np.flatnonzero(sign * values <= sign * target)
         return int(hits[0]) if hits.size else None
 
 
 def window_median(values: np.ndarray, window: float) -> np.ndarray:
-    """Return the median over the last window of evaluations.
+    """Return the median over the final window of evaluations.
 
     Parameters
     ----------
     values : numpy.ndarray, shape (n_evaluations, n_lanes)
-        The first row is the start, which belongs to no window but one of a single row.
+        The first row is the initial model, which is excluded unless it is the only row.
     window : float
-        Share of the evaluations after the start; at least one is taken.
+        Fraction of the remaining rows to use; at least one row is used.
 
     Returns
     -------
@@ -162,14 +170,15 @@ def window_median(values: np.ndarray, window: float) -> np.ndarray:
 
 
 def best_index(diverged: np.ndarray, *scores: np.ndarray) -> int | None:
-    """Return the index of the best stepsize; None if a seed diverged at each of them.
+    """Return the index of the best stepsize, or None if some seed diverged at every stepsize.
 
     Parameters
     ----------
     diverged : numpy.ndarray of bool, shape (n_seeds, n_stepsizes)
-    scores : numpy.ndarray, shape (n_seeds, n_stepsizes)
-        Lower is better; the medians over the seeds decide, those of the first array before those of
-        the next, and then the smaller stepsize.
+        Which runs diverged.
+    *scores : numpy.ndarray, shape (n_seeds, n_stepsizes)
+        Lower is better; medians over seeds are compared. Later arrays break ties, then the smaller
+        stepsize wins.
     """
     eligible = np.flatnonzero(~diverged.any(axis=0))
     if not eligible.size:
@@ -179,10 +188,10 @@ def best_index(diverged: np.ndarray, *scores: np.ndarray) -> int | None:
 
 
 def has_changed(start: float, value: float) -> bool:
-    """Say whether a method ends elsewhere than it began, by more than a hundredth of the start."""
-    return bool(abs(start - value) > _HELP * abs(start))
+    """Return True if `value` differs from `start` by more than 1%."""
+    return bool(abs(start - value) > _MIN_CHANGE * abs(start))
 
 
 def has_improved(measure: Measure, start: float, value: float) -> bool:
-    """Say whether a method ends better than it began, by more than a hundredth of the start."""
+    """Return True if `value` is better than `start` in `measure` by more than 1%."""
     return has_changed(start, value) and measure.sign * (start - value) > 0

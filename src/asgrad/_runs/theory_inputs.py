@@ -1,4 +1,4 @@
-"""What theory must know of a run: the problem's constants, and how fast its workers are."""
+"""Problem constants and worker speeds that a report needs for bounds and certificates."""
 
 from __future__ import annotations
 
@@ -23,23 +23,24 @@ from asgrad.theory.gradients import Gradients
 from asgrad.times import AnyTimes
 from asgrad.trace import Trace
 
-_PATIENCE = 3.0  # seconds for the constants, and for the rounds: one waits for the end of a run
-_EVALUATIONS = 400  # of f and ∇f that the constants take, mostly less; f* takes most
-_CALLS, _CALL_SECONDS = 35, 1e-5  # for every worker, however small the data
-_GRID = 2.0 ** np.arange(-4, 4)  # over L
-_LOOKS = 40
+_TIME_BUDGET = 3.0  # seconds allowed for the estimates, which delay the end of a run
+_EVALUATIONS = 400  # rough upper bound on evaluations of f and ∇f for the constants, mostly for f*
+_CALLS, _CALL_SECONDS = 35, 1e-5  # fixed overhead per worker, independent of the data size
+_GRID = 2.0 ** np.arange(-4, 4)  # in units of 1/L
+_CURVE_POINTS = 40
 
 
 @dataclass(frozen=True, eq=False)
 class ProblemDifficulty:
-    """What a problem asks for, whoever computes.
+    """Properties of a problem that do not depend on worker speeds.
 
     Attributes
     ----------
     constants : Constants
-        Unknown where they would take long.
-    rounds, norms : numpy.ndarray
-        After how many steps tuned synchronous SGD was at which ‖∇f‖, float64: rising, falling.
+        Estimated constants; unknown if estimating them would take too long.
+    rounds, norms : numpy.ndarray, float64
+        Convergence of tuned synchronous SGD: it reaches the gradient norm `norms[i]` (decreasing)
+        after `rounds[i]` steps (increasing).
     """
 
     constants: Constants
@@ -48,90 +49,110 @@ class ProblemDifficulty:
 
     @classmethod
     def of(cls, problem: Problem, n_rounds: int) -> ProblemDifficulty:
-        """Measure them if that takes a few seconds at most.
+        """Measure the difficulty of `problem` if that takes at most a few seconds.
 
-        It does for linear models and quadratics, whose L is known, unless they are large; how long
-        it takes follows from one gradient. `n_rounds` are tried, or as many as there is time for.
+        This covers compiled problems with known L, such as linear models and quadratics, unless
+        they are large. The cost is extrapolated from one gradient. Synchronous SGD runs for
+        `n_rounds` steps, or as many as fit in the time budget.
         """
         unknown = cls(Constants(), np.zeros(0), np.zeros(0))
         if not (isinstance(problem, CompiledProblem) and np.isfinite(problem.smoothness)):
             return unknown
         gradients, x0 = Gradients(problem), np.asarray(problem.x0)[:, None]
-        evaluation = _seconds(lambda: gradients.full(x0))
+        evaluation = _cpu_seconds(lambda: gradients.full(x0))
         calls = problem.n_workers * _CALLS * _CALL_SECONDS
-        if _EVALUATIONS * evaluation + calls > _PATIENCE:
+        if _EVALUATIONS * evaluation + calls > _TIME_BUDGET:
             return unknown
         lanes = np.repeat(x0, _GRID.size, axis=1)
-        step = problem.n_workers * _seconds(lambda: gradients.sampled(lanes, 0, 0))
-        left = 0.25 * _PATIENCE - _LOOKS * _seconds(lambda: gradients.full(lanes))
+        step = problem.n_workers * _cpu_seconds(lambda: gradients.sampled(lanes, 0, 0))
+        left = 0.25 * _TIME_BUDGET - _CURVE_POINTS * _cpu_seconds(lambda: gradients.full(lanes))
         affordable = 2 ** int(math.log2(max(left / max(step, 1e-9), 1.0)))
         try:
-            return cls(estimate_constants(problem), *_descent(problem, min(n_rounds, affordable)))
-        except AsgradError:  # f cannot be evaluated where it starts
+            return cls(
+                estimate_constants(problem), *_sync_convergence(problem, min(n_rounds, affordable))
+            )
+        except AsgradError:  # f cannot be evaluated at the initial model
             return unknown
 
     def lower_bound(
         self, speeds: np.ndarray, norm: float, leaves: np.ndarray | float = math.inf
     ) -> float:
-        """Return the least seconds in which theory lets workers reach a ‖∇f‖; NaN if not known.
+        """Return a worst-case lower bound, without constant factors, on the time to a gradient
+        norm.
 
-        The lower bound of `ag.theory.time_lower_bound` is about the hardest f with these constants. Here
-        L F0/ε, its number of rounds, is such that synchronous SGD takes as many as it did. `speeds`
-        are seconds a gradient of every worker, `leaves` when each goes for good: from then on the
-        others do what is left, at the rate that is theirs.
+        `ag.theory.time_lower_bound` holds for the hardest f with the given constants, so real runs
+        can be faster. Its round count L F0/ε is calibrated here so that synchronous SGD needs as
+        many steps as were measured.
+
+        Parameters
+        ----------
+        speeds : numpy.ndarray, shape (n_workers,)
+            Seconds per gradient of each worker.
+        norm : float
+            The target gradient norm.
+        leaves : numpy.ndarray or float
+            Time at which each worker leaves permanently. The others then do the remaining work.
+
+        Returns
+        -------
+        float
+            Seconds; NaN if synchronous SGD did not reach `norm`.
         """
-        there = np.flatnonzero(self.norms <= norm)
-        if not there.size:
+        reached = np.flatnonzero(self.norms <= norm)
+        if not reached.size:
             return math.nan
-        rounds = self.rounds[there[0]]
+        rounds = self.rounds[reached[0]]
         noise = self.constants.variance / (speeds.size * norm**2)
         gap = max(float(rounds), 1.0) / (1.0 + noise) * norm**2
         scaled = self.constants.replace(smoothness=1.0, f_start=gap, f_star=0.0)
-        same = not self.constants.heterogeneity > 0
+        is_iid = not self.constants.heterogeneity > 0
         leaves = np.broadcast_to(leaves, speeds.shape)
-        now, left = 0.0, 1.0  # seconds, and the share that is not done
+        now, remaining = 0.0, 1.0  # elapsed seconds and fraction of the work left
         for end in np.unique(leaves):
-            whole = float(time_lower_bound(speeds[leaves >= end], scaled, norm**2, same_data=same))
-            if now + left * whole <= end:
-                return now + left * whole
-            now, left = float(end), left - (end - now) / whole
+            total = float(
+                time_lower_bound(speeds[leaves >= end], scaled, norm**2, same_data=is_iid)
+            )
+            if now + remaining * total <= end:
+                return now + remaining * total
+            now, remaining = float(end), remaining - (end - now) / total
         return math.inf
 
 
-def _seconds(call: Callable[[], Any]) -> float:
-    """Return how long a call takes on a processor of its own, whoever else computes now."""
-    took = []
+def _cpu_seconds(call: Callable[[], Any]) -> float:
+    """Return the CPU time of a call in this thread, which other load does not affect."""
+    durations = []
     for _ in range(2):  # the first may compile
         start = time.thread_time()
         call()
-        took.append(time.thread_time() - start)
-    return min(took)
+        durations.append(time.thread_time() - start)
+    return min(durations)
 
 
-def _descent(problem: Problem, n_rounds: int) -> tuple[np.ndarray, np.ndarray]:
-    """Return after how many steps of synchronous SGD ‖∇f‖ is lower than ever, and how low.
+def _sync_convergence(problem: Problem, n_rounds: int) -> tuple[np.ndarray, np.ndarray]:
+    """Return the steps at which synchronous SGD reaches a new lowest ‖∇f‖, and those norms.
 
-    At whichever stepsize gets there first.
+    Each norm is the minimum over a grid of stepsizes.
     """
     trace = simulate(BASELINE, "fixed", n_workers=problem.n_workers, steps=max(n_rounds, 1))
-    steps = np.unique(np.geomspace(1, trace.n_steps, _LOOKS).round().astype(int))
-    found = replay(trace, problem, _GRID / problem.smoothness, evaluations=[0, *steps.tolist()])
-    norms = np.fmin.accumulate(np.nan_to_num(found.gradient_norm, nan=np.inf).min(axis=1))
+    steps = np.unique(np.geomspace(1, trace.n_steps, _CURVE_POINTS).round().astype(int))
+    result = replay(trace, problem, _GRID / problem.smoothness, evaluations=[0, *steps.tolist()])
+    norms = np.fmin.accumulate(np.nan_to_num(result.gradient_norm, nan=np.inf).min(axis=1))
     lower = np.append(True, np.diff(norms) < 0)
-    return found.steps[lower].astype(np.float64), norms[lower]
+    return result.steps[lower].astype(np.float64), norms[lower]
 
 
 @dataclass(frozen=True, eq=False)
 class TheoryInputs:
-    """On what theory's words about some runs rest.
+    """The inputs of the theoretical bounds for one scenario or training run.
 
     Attributes
     ----------
-    demands : Demands
-    paces : numpy.ndarray
-        Seconds that each worker takes for a gradient, float64; infinity for one that never answers.
-    leaves : numpy.ndarray
-        When each goes for good, float64, seconds; infinity for one that stays.
+    difficulty : ProblemDifficulty
+        Constants and convergence of the problem.
+    paces : numpy.ndarray, float64 of shape (n_workers,)
+        Seconds per gradient; infinity for a worker that delivers none.
+    leaves : numpy.ndarray, float64 of shape (n_workers,)
+        Time in seconds at which each worker leaves permanently; infinity if it stays.
     """
 
     difficulty: ProblemDifficulty
@@ -140,18 +161,21 @@ class TheoryInputs:
 
     @classmethod
     def of(cls, demands: ProblemDifficulty, paces: np.ndarray, trace: Trace) -> TheoryInputs:
-        """Return them with workers as far as a run saw them: who is away at its end has gone."""
+        """Combine `difficulty` and `paces` with the departures in `trace`.
+
+        A worker that is offline at the end of the trace counts as having left permanently.
+        """
         leaves = np.full(trace.n_workers, np.inf)
         worker, begin, back = trace.absences
         leaves[worker[np.isnan(back)]] = begin[np.isnan(back)]
         return cls(demands, paces, leaves)
 
     def lower_bound(self, norm: float) -> float:
-        """Return the least seconds in which theory lets these workers reach a ‖∇f‖."""
+        """Return the worst-case lower bound, without constants, on the seconds to reach `norm`."""
         return self.difficulty.lower_bound(self.paces, norm, self.leaves)
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the same as plain numbers, lists and texts."""
+        """Return a JSON-compatible dictionary."""
         constants = self.difficulty.constants
         return {
             "constants": {name: float(getattr(constants, name)) for name in SYMBOLS},
@@ -163,66 +187,68 @@ class TheoryInputs:
         }
 
     @classmethod
-    def from_dict(cls, said: dict[str, Any]) -> TheoryInputs:
-        """Return what `to_dict` made, from a file that has null for NaN and infinity."""
-        numbers: dict[str, Any] = {k: _number(v) for k, v in said["constants"].items()}
+    def from_dict(cls, stored: dict[str, Any]) -> TheoryInputs:
+        """Rebuild the inputs from `stored`: `to_dict`'s output, with null for non-finite values."""
+        numbers: dict[str, Any] = {k: _nan_if_null(v) for k, v in stored["constants"].items()}
         sources = {
-            name: Source(**{**source, "error": _number(source["error"])})
-            for name, source in said["sources"].items()
+            name: Source(**{**source, "error": _nan_if_null(source["error"])})
+            for name, source in stored["sources"].items()
         }
         constants = Constants(**numbers, sources=sources)
-        demands = ProblemDifficulty(constants, np.array(said["rounds"]), np.array(said["norms"]))
-        paces = _seconds_of(said["paces"])
-        leaves = _seconds_of(said.get("leaves", [None] * paces.size))  # older ones lack them
+        demands = ProblemDifficulty(
+            constants, np.array(stored["rounds"]), np.array(stored["norms"])
+        )
+        paces = _inf_if_null(stored["paces"])
+        leaves = _inf_if_null(stored.get("leaves", [None] * paces.size))  # absent in older runs
         return cls(demands, paces, leaves)
 
 
-def _number(said: float | None) -> float:
-    """Return a number that was written; NaN for none."""
-    return math.nan if said is None else said
+def _nan_if_null(value: float | None) -> float:
+    """Return a stored number, with NaN for null."""
+    return math.nan if value is None else value
 
 
-def _seconds_of(said: list[float | None]) -> np.ndarray:
-    """Return seconds that were written; infinity for none."""
-    return np.array([math.inf if each is None else each for each in said])
+def _inf_if_null(values: list[float | None]) -> np.ndarray:
+    """Return stored durations, with infinity for null."""
+    return np.array([math.inf if value is None else value for value in values])
 
 
 class LazyTheoryInputs(Mapping[str, TheoryInputs]):
-    """The grounds of a comparison's panels, found out when they are asked for.
+    """The `TheoryInputs` of each scenario of a comparison, computed on first access.
 
     Parameters
     ----------
     panels : mapping
-        By name, the problem and its worker times.
-    traces : mapping
-        By panel, method and seed.
+        The problem and worker times of each scenario, by name.
+    traces : mapping of Key to Trace
+        The traces of the comparison.
     """
 
     def __init__(self, panels: Mapping[str, tuple[Problem, AnyTimes]], traces: Mapping[Key, Trace]):
         self._panels, self._traces = panels, traces
-        self._demands: dict[int, ProblemDifficulty] = {}  # panels may share their problem
-        self._known: dict[str, TheoryInputs] = {}
+        self._difficulties: dict[int, ProblemDifficulty] = {}  # scenarios may share a problem
+        self._cache: dict[str, TheoryInputs] = {}
 
     def __getitem__(self, panel: str) -> TheoryInputs:
-        """Return those of one panel."""
-        if panel not in self._known:
+        """Return the inputs of one scenario."""
+        if panel not in self._cache:
             problem, times = self._panels[panel]
-            if id(problem) not in self._demands:
+            if id(problem) not in self._difficulties:
                 n_gradients = max(trace.n_gradients for trace in self._traces.values())
                 n_rounds = math.ceil(n_gradients / problem.n_workers)
-                self._demands[id(problem)] = ProblemDifficulty.of(problem, n_rounds)
+                self._difficulties[id(problem)] = ProblemDifficulty.of(problem, n_rounds)
             speeds = paces(times, problem.n_workers)
             longest = max(
                 (trace for key, trace in self._traces.items() if key.panel == panel),
                 key=lambda trace: trace.header.end_time,
             )
-            self._known[panel] = TheoryInputs.of(self._demands[id(problem)], speeds, longest)
-        return self._known[panel]
+            self._cache[panel] = TheoryInputs.of(self._difficulties[id(problem)], speeds, longest)
+        return self._cache[panel]
 
     def __iter__(self) -> Iterator[str]:
-        """Go through the panels' names."""
+        """Iterate over scenario names."""
         return iter(self._panels)
 
     def __len__(self) -> int:
-        """Return how many there are."""
+        """Return the number of scenarios."""
         return len(self._panels)

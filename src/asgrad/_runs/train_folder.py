@@ -1,8 +1,9 @@
-"""Where a live run stands on disk, finished or not; nothing of it is lost, whatever ends it.
+"""Creating and resuming the folder of a training run, without data loss on any interruption.
 
-runs/NAME/             config.toml  trace/  metrics.parquet  model.safetensors  run.json
-                       checkpoints/  tensorboard/
-runs/NAME-unfinished/  config.toml  checkpoints/  tensorboard/   (until the run ends)
+::
+
+    runs/NAME-unfinished/  config.toml  checkpoints/  tensorboard/   (while the run lasts)
+    runs/NAME/             the same, and run.json  trace/  metrics.parquet  model.safetensors
 """
 
 from __future__ import annotations
@@ -63,115 +64,124 @@ TRAINING = FolderKind(
 
 
 def reject_unfinished_training(path: Path) -> None:
-    """Raise if `path` is the name or the folder of a run that was not finished."""
+    """Raise with a resume hint if `path` names an unfinished training run or its working folder."""
     run = final_path(path)
     if is_unfinished_training(unfinished_path(run)):
         raise AsgradError(
-            f"{run} was not finished; go on with it: {command_prefix()} train --resume {quoted(run)}."
+            f"{run} is unfinished; resume it with: {command_prefix()} train --resume {quoted(run)}."
         )
 
 
 def is_unfinished_training(folder: Path) -> bool:
-    """Say whether a folder holds an unfinished training."""
+    """Return True if `folder` is the working folder of an unfinished training run."""
     if os.path.lexists(folder / PIECES):
         return False
     return (folder / CONFIG).is_file() or (folder / CHECKPOINTS).is_dir()
 
 
-def _refuse_comparison(folder: Path) -> None:
-    """Refuse to train in the folder of a comparison."""
+def _reject_comparison(folder: Path) -> None:
+    """Raise if `folder` is the working folder of a comparison."""
     if os.path.lexists(folder / PIECES):
         raise AsgradError(
-            f"{folder} is of a comparison that was not finished; choose another name with --out."
+            f"{folder} holds an unfinished comparison; choose another name with --out."
         )
 
 
 def read_metadata(folder: Path) -> dict[str, Any]:
-    """Read run.json.
+    """Read run.json in `folder`.
 
     Raises
     ------
     AsgradError
-        If it is damaged.
+        If the file is missing or damaged.
     """
     try:
         return read_json(folder / METADATA)
     except (OSError, ValueError, RecursionError) as error:
-        way = ""
+        hint = ""
         if list_checkpoints(folder / CHECKPOINTS):
-            way = f" Its checkpoints are there: {command_prefix()} train --resume {quoted(folder)}."
-        text = f"run {folder} {describe_read_failure(error)}: {METADATA}: {describe_error(error)}.{way}"
-        raise AsgradError(text) from error
+            hint = (
+                f" Resume from its checkpoints with: {command_prefix()} train --resume "
+                f"{quoted(folder)}."
+            )
+        cause = f"{describe_read_failure(error)}: {METADATA}: {describe_error(error)}"
+        raise AsgradError(f"run {folder} {cause}.{hint}") from error
 
 
 def check_training(path: str | Path) -> None:
-    """Refuse, before any work is done, a run that could not be written in the end.
+    """Check, before training starts, that a new run can be saved at `path`.
 
     Raises
     ------
     AsgradError
-        Also if there is another run of that name, finished or not: it may have cost days.
+        If the folder is not writable or holds another run, finished or not. A run is never
+        overwritten, because it may have taken days.
     """
     require_safetensors()
     target, folder = check_target(path, TRAINING, overwrite=True), unfinished_path(path)
     check_name(target)
-    _refuse_comparison(folder)
+    _reject_comparison(folder)
     if list_checkpoints(folder / CHECKPOINTS):
         raise AsgradError(
-            f"{folder} holds a run that was not finished: go on with --resume {quoted(path)}, "
+            f"{folder} holds an unfinished run: continue it with --resume {quoted(path)}, "
             "remove it, or choose another name with --out."
         )
     if is_training(target):
         raise AsgradError(
-            f"{target} holds a run already: go on with --resume {quoted(path)}, remove it, or "
-            "choose another name with --out."
+            f"{target} already holds a run: continue it with --resume {quoted(path)}, remove "
+            "it, or choose another name with --out."
         )
 
 
 def resume_training(path: str | Path, options: dict[str, Any]) -> TrainConfig:
-    """Return the configuration of the run at `path`, ready to go on.
+    """Return the configuration with which to resume a training run.
 
-    `options` are new limits, which take the place of all that the run had, and where files are now.
+    Parameters
+    ----------
+    path : str or Path
+        The final or the working folder of the run.
+    options : dict
+        New locations of moved files, and new limits. Any new limit replaces all stored limits.
 
     Raises
     ------
     AsgradError
-        If there is no such run, or nothing from which it can go on.
+        If there is no run, or it has no usable checkpoint.
     """
-    target = final_path(Path(path))  # its unfinished folder may be named as well
+    target = final_path(Path(path))  # `path` may name the unfinished folder
     folder = unfinished_path(target)
-    kept = folder / CHECKPOINTS
+    checkpoints = folder / CHECKPOINTS
     if not is_unfinished_training(folder) and not is_training(target):
         reject_unfinished_training(target)
-        raise AsgradError(f"no training run of asgrad at {target}; nothing to resume.")
-    _refuse_comparison(folder)
+        raise AsgradError(f"no training run found at {target}; nothing to resume.")
+    _reject_comparison(folder)
     check_target(target, TRAINING, overwrite=True)
-    damaged = any(kept.glob("damaged-*"))
-    if is_training(target) and not list_checkpoints(kept) and not damaged:
+    damaged = any(checkpoints.glob("damaged-*"))
+    if is_training(target) and not list_checkpoints(checkpoints) and not damaged:
         if not list_checkpoints(target / CHECKPOINTS):
-            raise AsgradError(f"{target} holds no checkpoint to go on from; it stays as it is.")
+            raise AsgradError(f"{target} has no checkpoint to resume from; it was left unchanged.")
         folder = target
-    if damaged and not list_checkpoints(kept):
+    if damaged and not list_checkpoints(checkpoints):
         raise AsgradError(
-            f"{target} cannot be resumed: all its checkpoints are damaged; they stand in {kept}. "
-            f"Remove {folder} to train anew."
+            f"{target} cannot be resumed: all its checkpoints are damaged (see {checkpoints}). "
+            f"Remove {folder} to train from scratch."
         )
-    ends = "steps", "until_time", "target"
-    if options.keys() & set(ends):  # at what has ended it before it would end at once
-        options = {**dict.fromkeys(ends), **options}
+    limits = "steps", "until_time", "target"
+    if options.keys() & set(limits):  # the old limit would stop the run again at once
+        options = {**dict.fromkeys(limits), **options}
     return TrainConfig.read(check_config(folder, "train"), {**options, "out": str(target)})
 
 
 @contextmanager
 def open_training(config: TrainConfig, resume: bool) -> Iterator[Path]:
-    """Give the folder of a run that begins or goes on; it vanishes if the run is refused.
+    """Lock and yield the working folder of the run `config`; remove it if the run is rejected.
 
-    A finished run that goes on stays as it is: its continuation begins with a copy.
+    With `resume`, a finished run stays untouched, and training continues from a copy of it.
     """
     folder = unfinished_path(config.out)
     reject_symlinks(TRAINING.parts, folder, Path(config.out))
     is_new = not is_unfinished_training(folder)
-    made = [path for path in (folder, *folder.parents) if not path.exists()]
+    created = [path for path in (folder, *folder.parents) if not path.exists()]
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
@@ -180,7 +190,7 @@ def open_training(config: TrainConfig, resume: bool) -> Iterator[Path]:
     with lock_folder(folder):
         try:
             try:
-                if not resume:  # again: another process may have ended one of that name
+                if not resume:  # check again under the lock: another process may have finished
                     check_training(config.out)
                 write_config(folder, config.model_dump())
                 if resume:
@@ -192,11 +202,11 @@ def open_training(config: TrainConfig, resume: bool) -> Iterator[Path]:
         except AsgradError:
             if is_new and list_checkpoints(folder / CHECKPOINTS) == before:
                 for name in (CHECKPOINTS, LOGS):
-                    for path in (folder / name, _being_copied(folder, name)):
+                    for path in (folder / name, _copy_path(folder, name)):
                         shutil.rmtree(path, ignore_errors=True)
-                with suppress(OSError):  # somebody else has put something there
+                with suppress(OSError):  # the folder contains other files
                     (folder / CONFIG).unlink(missing_ok=True)
-                    for path in made:
+                    for path in created:
                         path.rmdir()
             raise
 
@@ -207,39 +217,52 @@ def folder_guard(
     on_evaluation: OnEvaluation | None,
     on_step: Callable[[int, float], None] | None,
 ) -> OnEvaluation:
-    """Return an `on_evaluation` that sees to it that the run's folder stays one to go on from.
+    """Return an evaluation callback that recreates the working folder if it was deleted.
 
-    If somebody removes it under the run, it is made again: checkpoints alone would not do.
-    `on_step` is told of the last step before each evaluation.
+    Checkpoints recreate only their own subfolder, but resuming also needs config.toml.
+
+    Parameters
+    ----------
+    folder : Path
+        The working folder.
+    config : TrainConfig
+        The settings to write again.
+    on_evaluation : callable or None
+        The user's callback, called afterward.
+    on_step : callable or None
+        Called before each evaluation with the last step and the current time.
     """
 
-    def look(step: int, now: float, *_: float) -> None:
+    def guard(step: int, now: float, *_: float) -> None:
         if not (folder / CONFIG).exists():
-            text = f"{folder} was removed while the run goes on; it is made again."
-            with suppress(OSError, AsgradWarning):  # the next checkpoint warns if it cannot be
+            message = f"{folder} was deleted during the run and has been recreated."
+            with suppress(OSError, AsgradWarning):  # on failure, the next checkpoint warns
                 folder.mkdir(parents=True, exist_ok=True)
-                lock_until_exit(folder, is_new=True)  # the lock went with the old one
+                lock_until_exit(folder, is_new=True)  # the old lock was lost with the folder
                 write_config(folder, config.model_dump())
-                warnings.warn(text, AsgradWarning, stacklevel=1)
+                warnings.warn(message, AsgradWarning, stacklevel=1)
         if on_step and step > 0:
             on_step(step - 1, now)
 
-    return chain_callbacks(look, on_evaluation)
+    return chain_callbacks(guard, on_evaluation)
 
 
 def _copy_finished(target: Path, folder: Path) -> None:
-    """Begin the continuation of a finished run, unless it has begun; the checkpoints come last."""
+    """Copy a finished run's logs and checkpoints to the working folder, unless it has checkpoints.
+
+    Checkpoints are copied last, so their presence means that the copy is complete.
+    """
     if list_checkpoints(folder / CHECKPOINTS):
         return
     for name in (LOGS, CHECKPOINTS):
         if (target / name).is_dir():
-            copy = _being_copied(folder, name)
-            for left in (copy, folder / name):
-                shutil.rmtree(left, ignore_errors=True)
+            copy = _copy_path(folder, name)
+            for stale in (copy, folder / name):
+                shutil.rmtree(stale, ignore_errors=True)
             copy_folder(target / name, copy)
             os.replace(copy, folder / name)
 
 
-def _being_copied(folder: Path, name: str) -> Path:
-    """Return where a folder in `folder` stands while it is copied."""
+def _copy_path(folder: Path, name: str) -> Path:
+    """Return the temporary path of a subfolder while it is being copied."""
     return folder / f".{name}.writing"

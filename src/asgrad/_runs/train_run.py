@@ -1,4 +1,4 @@
-"""A live run that is stored, and the proof that its trace gives back its model."""
+"""Running, saving, loading and verifying a training run defined by a `TrainConfig`."""
 
 from __future__ import annotations
 
@@ -65,36 +65,43 @@ from asgrad.training.tensorboard import tensorboard_callback
 from asgrad.training.workers import Ray, Threads, Virtual
 from asgrad.training.workers.base import Job, Workers
 
-_OF_RAY = ("address", "cpus", "gpus", "resources", "strategy", "patience", "start_deadline")
-_OF_REAL = ("slowdown", "deadline", "least_deadline", "first_deadline")
-_KNOWN_ON = {
-    **dict.fromkeys(_OF_REAL, ("threads", "ray")),
-    **dict.fromkeys(_OF_RAY, ("ray",)),
+_RAY_KEYS = ("address", "cpus", "gpus", "resources", "strategy", "patience", "start_deadline")
+_REAL_WORKER_KEYS = ("slowdown", "deadline", "least_deadline", "first_deadline")
+_SUPPORTED_ON = {
+    **dict.fromkeys(_REAL_WORKER_KEYS, ("threads", "ray")),
+    **dict.fromkeys(_RAY_KEYS, ("ray",)),
     **dict.fromkeys(("scheme", "measure_every", "evenly"), ("memory",)),
     "restarts": ("threads", "ray", "virtual"),
     "sleep": ("threads",),
     "times": ("virtual",),
 }
-"""Of the keys that not all workers know, which do."""
-_WRITTEN = (f"{TRACE}/header.json", METRICS)  # which no replay proves
+"""For each backend-specific configuration key, the values of `on` that support it."""
+_HASHED_FILES = (
+    f"{TRACE}/header.json",
+    METRICS,
+)  # verified by hash, since a replay cannot check them
 
 
 @dataclass(frozen=True, eq=False)
 class StoredTraining:
-    """A live run, read from its folder.
+    """A training run loaded from its folder.
 
     Attributes
     ----------
     folder : Path
+        The run folder.
     config : TrainConfig
+        The settings of the run.
     trace : Trace
-    model : numpy.ndarray
-        float of shape (dim,).
+        The recorded trace.
+    model : numpy.ndarray, float of shape (dim,)
+        The final model.
     stepsize : float
-    facts : dict
-        What run.json holds: status, stepsize, failures, n_refused, ...
+        The stepsize that was used.
+    metadata : dict
+        Contents of run.json: status, stepsize, failures, n_refused and more.
     metrics : dict of str to numpy.ndarray
-        The evaluations: step, time, loss, gradient_norm, accuracy, test_loss.
+        The evaluations: step, time, loss, gradient_norm, accuracy and test_loss.
     """
 
     folder: Path
@@ -106,22 +113,22 @@ class StoredTraining:
     metrics: dict[str, np.ndarray]
 
     def __repr__(self) -> str:
-        """What it is, in one line."""
+        """Return a one-line summary."""
         return f"<StoredTraining in {self.folder}: stepsize {self.stepsize:g}; {self.trace!r}>"
 
     @classmethod
     def load(cls, path: str | Path) -> StoredTraining:
-        """Read a run.
+        """Load the training run in the folder `path`.
 
         Raises
         ------
         AsgradError
-            If there is none at `path`, it was not finished, or it is damaged.
+            If there is no run, or it is unfinished or damaged.
         """
         folder = Path(path)
         if not is_training(folder):
             reject_unfinished_training(folder)
-            raise AsgradError(f"no training run of asgrad at {folder}.")
+            raise AsgradError(f"no training run found at {folder}.")
         facts = read_metadata(folder)
         model = read_arrays(folder / MODEL).get("model")
         if model is None or model.ndim != 1:
@@ -132,53 +139,52 @@ class StoredTraining:
         return cls(folder, config, trace, model, facts["stepsize"], facts, metrics)
 
     def verify(self, problem: Problem) -> list[int]:
-        """Recompute the run from its trace and compare the bits of its models.
+        """Replay the trace on `problem` and check that it reproduces the saved models bit for bit.
 
         Returns
         -------
         list of int
-            The steps whose models were compared: those of all checkpoints, also of those that newer
-            ones have replaced, and the last.
+            The steps that were compared: the last step and every checkpoint, including deleted
+            ones.
 
         Raises
         ------
         AsgradError
-            If the problem is another one, or a bit differs.
+            If `problem` is not the run's problem, a file was modified, or a model differs.
         """
-        known = fingerprint(problem)
-        if text := difference(self.metadata["problem"], known):
+        current = fingerprint(problem)
+        if mismatch := difference(self.metadata["problem"], current):
             raise AsgradError(
-                f"verify: {self.folder} is of a run with {text}; it is verified with its own "
-                "problem only."
+                f"verify: {self.folder} was run with {mismatch}; verify it with the same problem."
             )
-        for name, found in self.metadata["written"].items():
-            if _file_digest(self.folder / name) != found:
-                raise AsgradError(f"verify: {self.folder / name} is not what the run wrote.")
-        noted = [(self.trace.n_steps, digest(self.model)), *self.metadata["digests"].items()]
+        for name, expected in self.metadata["written"].items():
+            if _file_digest(self.folder / name) != expected:
+                raise AsgradError(f"verify: {self.folder / name} was modified after the run.")
+        recorded = [(self.trace.n_steps, digest(self.model)), *self.metadata["digests"].items()]
         for path in list_checkpoints(self.folder / CHECKPOINTS):
             state, head = load_checkpoint(path)
-            noted.append((head["step"], digest(state["models"][-1])))
-            noted += head["facts"]["digests"].items()
-        of_step: dict[int, set[str]] = {}
-        for step, found in noted:
-            of_step.setdefault(int(step), set()).add(found)
-        steps = sorted(of_step)
+            recorded.append((head["step"], digest(state["models"][-1])))
+            recorded += head["facts"]["digests"].items()
+        by_step: dict[int, set[str]] = {}
+        for step, expected in recorded:
+            by_step.setdefault(int(step), set()).add(expected)
+        steps = sorted(by_step)
         dtype = requested_dtype(self.config)
-        again = replayed_models(self.trace, problem, self.stepsize, steps, dtype=dtype)
-        for step, model in zip(steps, again, strict=True):
-            if {digest(model)} != of_step[step]:
-                why = "was the run made on another processor, or with other data or versions?"
-                if type(problem).parts is Problem.parts and "gradients" not in known:
-                    why = "its gradients change when asked for again: draw random numbers from rng."
+        replayed = replayed_models(self.trace, problem, self.stepsize, steps, dtype=dtype)
+        for step, model in zip(steps, replayed, strict=True):
+            if {digest(model)} != by_step[step]:
+                hint = "was the run made on another processor, or with other data or versions?"
+                if type(problem).parts is Problem.parts and "gradients" not in current:
+                    hint = "its gradients are not reproducible: draw random numbers from rng."
                 raise AsgradError(
-                    f"verify: the model at step {step} differs from the replay, the first of the "
-                    f"{len(steps)} compared; {why}"
+                    f"verify: the model at step {step} differs from the replay (first "
+                    f"mismatch among {len(steps)} models); {hint}"
                 )
         return steps
 
 
-def _digests(checkpoints: Path) -> dict[str, str]:
-    """Return the digests of the models of all checkpoints, as the newest whole one has them."""
+def _checkpoint_digests(checkpoints: Path) -> dict[str, str]:
+    """Return the model digests of all checkpoints, as recorded in the newest readable one."""
     for path in reversed(list_checkpoints(checkpoints)):
         with suppress(AsgradError):
             return load_metadata(path)["facts"]["digests"]
@@ -186,12 +192,12 @@ def _digests(checkpoints: Path) -> dict[str, str]:
 
 
 def _file_digest(path: Path) -> str:
-    """Return the SHA-256 of a file, "" if there is none."""
+    """Return the SHA-256 of a file, or "" if it does not exist."""
     return hashlib.sha256(path.read_bytes()).hexdigest() if path.is_file() else ""
 
 
 def requested_dtype(config: TrainConfig) -> str | None:
-    """Return the dtype that is asked for; None: the problem's own."""
+    """Return the dtype that `config` requests, or None for the problem's default."""
     return None if config.dtype == "auto" else config.dtype
 
 
@@ -204,21 +210,39 @@ def run_training(
     on_arrival: Callable[[Job], None] | None = None,
     on_evaluation: OnEvaluation | None = None,
 ) -> TrainingResult:
-    """Run what the configuration says, with checkpoints in its unfinished folder."""
+    """Train as configured, writing checkpoints and logs to the run's working folder.
+
+    Parameters
+    ----------
+    config : TrainConfig
+        The settings. The stepsize defaults to 1/(4L).
+    problem : Problem
+        The problem to train on.
+    resume : bool
+        Continue from the newest checkpoint, if there is one.
+    on_step, on_arrival, on_evaluation : callable, optional
+        Callbacks as in `train`. With shared memory, `on_step` is called only before evaluations,
+        and `on_arrival` never.
+
+    Returns
+    -------
+    TrainingResult
+        Pass it to `save_training` to finalize the folder.
+    """
     stepsize = config.stepsize
     if stepsize is None:
         stepsize = 0.25 / usable_smoothness("train", problem.smoothness, "--stepsize")
     config = config.model_copy(update={"stepsize": stepsize})
     workers = make_workers(config)
-    has_server = not isinstance(workers, SharedMemory)  # which calls at every step
+    has_server = not isinstance(workers, SharedMemory)  # only a server calls back at every step
     callbacks: Any = {"on_step": on_step, "on_arrival": on_arrival} if has_server else {}
-    looked_at = None if has_server else on_step
+    on_evaluated_step = None if has_server else on_step
     with (
-        _way_on(config),
+        _resume_hint_on_error(config),
         open_training(config, resume) as folder,
         tensorboard_callback(
-            folder / LOGS, folder_guard(folder, config, on_evaluation, looked_at)
-        ) as tell,
+            folder / LOGS, folder_guard(folder, config, on_evaluation, on_evaluated_step)
+        ) as callback,
     ):
         checkpoints = Checkpoints(
             folder / CHECKPOINTS, seconds=config.checkpoint_seconds, steps=config.checkpoint_steps
@@ -235,7 +259,7 @@ def run_training(
             dtype=requested_dtype(config),
             evaluate_every=config.evaluate_every or None,
             max_nonfinite=config.max_refused,
-            on_evaluation=tell,
+            on_evaluation=callback,
             checkpoints=checkpoints,
             resume=resume and bool(list_checkpoints(checkpoints.folder)),
             **callbacks,
@@ -243,41 +267,48 @@ def run_training(
 
 
 @contextmanager
-def _way_on(config: TrainConfig) -> Iterator[None]:
-    """Let what breaks off a run that is kept say with which command it goes on."""
+def _resume_hint_on_error(config: TrainConfig) -> Iterator[None]:
+    """Add the resume command to an error or interrupt raised during a checkpointed run."""
     try:
         yield
     except (AsgradError, KeyboardInterrupt) as error:
-        if hasattr(error, "__notes__"):  # by `train`, if it had begun
-            again = f"{command_prefix()} train --resume {quoted(config.out)}"
-            error.args = (f"{error} What was done is kept; go on with: {again}".lstrip(),)
+        if hasattr(error, "__notes__"):  # `train` adds a note once the run has started
+            command = f"{command_prefix()} train --resume {quoted(config.out)}"
+            error.args = (f"{error} Progress is saved; resume with: {command}".lstrip(),)
         raise
 
 
 def profile(
     config: TrainConfig, problem: Problem, seconds: float, **callbacks: Any
 ) -> TrainingResult:
-    """Run the workers that the configuration asks for, only to see how long they take.
+    """Run the configured workers to measure their job times.
+
+    Parameters
+    ----------
+    config : TrainConfig
+        The settings; `on` must be "threads" or "ray".
+    problem : Problem
+        The problem whose gradients are timed.
+    seconds : float
+        Duration of the measurement.
+    **callbacks
+        Passed to `train`.
 
     Raises
     ------
     AsgradError
-        If one delivers nothing, or their times are known without measuring.
+        If the backend cannot be profiled, or a worker delivers no gradient.
     """
     if config.on in ("virtual", "memory"):
-        why = "whose times are given" if config.on == "virtual" else "who write to the model"
-        raise AsgradError(
-            f"profile: it measures workers on threads or ray, got on = {config.on!r}, {why}; leave "
-            "it out."
-        )
+        raise AsgradError(f"profile: on must be 'threads' or 'ray', got {config.on!r}.")
     recipe = parse_recipe("profile", config.method)
-    # A method that says itself how large jobs are has them as large as they may be.
-    asked = recipe.method
-    method = LocalSGD(asked.n, least=asked.n) if isinstance(asked, LocalSGD) else Pure()
+    # A method that chooses its job sizes is profiled with the largest size.
+    requested = recipe.method
+    method = LocalSGD(requested.n, least=requested.n) if isinstance(requested, LocalSGD) else Pure()
     run = train(
         problem,
-        Recipe(method, work=recipe.work, encoder=recipe.encoder),  # all that workers have to do
-        1e-9,  # the model hardly moves
+        Recipe(method, work=recipe.work, encoder=recipe.encoder),  # the parts that workers compute
+        1e-9,  # keeps the model almost constant
         workers=make_workers(config),
         until_time=seconds,
         dtype=requested_dtype(config),
@@ -285,24 +316,26 @@ def profile(
         evaluate_every=None,
         **callbacks,
     )
-    silent = [worker for worker, took in enumerate(measured_times(run.trace)) if took.size == 0]
+    silent = [
+        worker for worker, durations in enumerate(measured_times(run.trace)) if durations.size == 0
+    ]
     if silent:
-        why = run.failures[0] if run.failures else "it needs more time: --seconds"
+        reason = run.failures[0] if run.failures else "allow more time with --seconds"
         raise AsgradError(
             f"profile: worker {silent[0]} delivered nothing in {run.trace.header.end_time:.3g} s: "
-            f"{why}."
+            f"{reason}."
         )
     return run
 
 
 def make_workers(config: TrainConfig) -> Workers | SharedMemory:
-    """Return the workers that the configuration asks for."""
-    for key, on in _KNOWN_ON.items():
-        said = getattr(config, key)
-        if config.on not in on and said != TrainConfig.model_fields[key].default:
+    """Build the worker backend for `config`; reject options that belong to another backend."""
+    for key, on in _SUPPORTED_ON.items():
+        value = getattr(config, key)
+        if config.on not in on and value != TrainConfig.model_fields[key].default:
             raise AsgradError(
-                f"{key}: is for workers on {' or '.join(on)} only, got {said!r}; leave it out, or "
-                f"choose those: --on {on[0]}."
+                f"{KEYWORDS.get(key, key)}: applies only to workers on {' or '.join(on)}, got "
+                f"{value!r}; remove it, or use --on {on[0]}."
             )
     if config.on == "memory":
         scheme = config.scheme or "leashed"
@@ -311,9 +344,11 @@ def make_workers(config: TrainConfig) -> Workers | SharedMemory:
         )
     if config.on == "virtual":
         return Virtual(parse_times("train", config.times or "linear"), restarts=config.restarts)
-    shared = {KEYWORDS.get(key, key): getattr(config, key) for key in (*_OF_REAL, "restarts")}
+    shared = {
+        KEYWORDS.get(key, key): getattr(config, key) for key in (*_REAL_WORKER_KEYS, "restarts")
+    }
     if config.on == "ray":
-        return Ray(**{KEYWORDS.get(key, key): getattr(config, key) for key in _OF_RAY}, **shared)
+        return Ray(**{KEYWORDS.get(key, key): getattr(config, key) for key in _RAY_KEYS}, **shared)
     sleep = parse_times("sleep", config.sleep) if config.sleep else None
     return Threads(sleep=sleep, **shared)
 
@@ -321,39 +356,54 @@ def make_workers(config: TrainConfig) -> Workers | SharedMemory:
 def save_training(
     training: TrainingResult, config: TrainConfig, problem: Problem | None = None
 ) -> Path:
-    """Write the finished run; it takes the place of its unfinished folder. Return where it is.
+    """Save a finished run, remove its working folder and return the final folder.
 
-    Where it cannot be written, on a full disk for instance, it is saved among the temporary files
-    of the system, and its unfinished folder stays. With the `problem` it also says what theory must
-    know of it.
+    If the folder cannot be written, for example on a full disk, the run is saved in the system's
+    temporary directory and the working folder is kept.
+
+    Parameters
+    ----------
+    training : TrainingResult
+        The result of `run_training`.
+    config : TrainConfig
+        The settings; `out` is the final folder.
+    problem : Problem, optional
+        If given, the inputs of the report's theory sections are computed and saved too.
 
     Raises
     ------
     AsgradError
-        If neither can be written.
+        If neither location is writable.
     """
-    beside = unfinished_path(config.out)
-    grounds = None
+    working = unfinished_path(config.out)
+    theory_inputs = None
     if problem is not None:
-        speeds = [took.mean() if took.size else np.inf for took in measured_times(training.trace)]
+        speeds = [
+            durations.mean() if durations.size else np.inf
+            for durations in measured_times(training.trace)
+        ]
         n_rounds = -(-training.trace.n_gradients // problem.n_workers)
         demands = ProblemDifficulty.of(problem, n_rounds)
-        grounds = TheoryInputs.of(demands, np.array(speeds), training.trace).to_dict()
-    with lock_folder(beside):
+        theory_inputs = TheoryInputs.of(demands, np.array(speeds), training.trace).to_dict()
+    with lock_folder(working):
         path = write_with_fallback(
-            lambda place: _written(training, config, place, beside, grounds),
+            lambda target: _write_run(training, config, target, working, theory_inputs),
             Path(config.out),
             "run",
         )
         if path.parent.name != FALLBACK_FOLDER:
-            remove_unfinished(beside, path, TRAINING.parts)
+            remove_unfinished(working, path, TRAINING.parts)
     return path
 
 
-def _written(
-    training: TrainingResult, config: TrainConfig, path: Path, beside: Path, grounds: dict | None
+def _write_run(
+    training: TrainingResult,
+    config: TrainConfig,
+    path: Path,
+    working: Path,
+    theory_inputs: dict | None,
 ) -> Path:
-    """Write a finished run to `path`, or beside it; return where it is."""
+    """Write a finished run to `path`, or to a free name if that is taken; return the folder."""
     with new_folder(path, TRAINING, overwrite=True, elsewhere=True) as folder:
         training.trace.save(folder / TRACE)
         write_table(
@@ -370,8 +420,8 @@ def _written(
         )
         write_arrays(folder / MODEL, {"model": training.model})
         for name in (CHECKPOINTS, LOGS):
-            if (beside / name).is_dir():
-                copy_folder(beside / name, folder / name)
+            if (working / name).is_dir():
+                copy_folder(working / name, folder / name)
         facts = {
             "kind": KIND,
             "status": str(training.status),
@@ -379,9 +429,9 @@ def _written(
             "failures": training.failures,
             "n_refused": training.n_refused,
             "problem": training.settings["problem"],
-            "digests": _digests(beside / CHECKPOINTS),
-            "written": {name: _file_digest(folder / name) for name in _WRITTEN},
-            "grounds": grounds,
+            "digests": _checkpoint_digests(working / CHECKPOINTS),
+            "written": {name: _file_digest(folder / name) for name in _HASHED_FILES},
+            "grounds": theory_inputs,
         }
         settings = {**config.model_dump(), "stepsize": training.stepsize}
         RunFolder.create(folder.folder, RunKind.TRAINING, settings, facts)

@@ -1,4 +1,4 @@
-"""Comparisons of many methods, advice on one, and runs of these and of `train` on disk."""
+"""Tuned comparisons of methods (`compare`) and method recommendations (`advise`)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from asgrad.experiments.advice.advice import Advice, advise
     from asgrad.experiments.comparison.comparison import Comparison, compare
 
-# Imported on first use: the command line needs the configurations alone to know its options.
+# Imported lazily: the command line needs only the configurations to build its options.
 _MODULES = {
     "Advice": "asgrad.experiments.advice.advice",
     "CompareConfig": "asgrad._runs.config",

@@ -1,4 +1,4 @@
-"""Systems side by side at one problem: how consistent they are, how fast, and how far they come."""
+"""Measuring the elastic consistency, speed and final loss of several training systems."""
 
 from __future__ import annotations
 
@@ -27,59 +27,60 @@ from asgrad.training import train
 from asgrad.training.stopping import StopReason
 from asgrad.training.workers import Threads
 
-_Live = tuple[Threads | memory.SharedMemory, Recipe]
+_Setup = tuple[Threads | memory.SharedMemory, Recipe]
 
 SYSTEMS = {
-    "sync": "all wait for all",
-    "sync+faults:n=2": "two workers a step crash, or are late: their gradients enter the next",
-    "sync+faults:n=2,substitute=true": "meanwhile each takes its own in place of theirs",
-    "sync+drops:share=0.1,feedback=true": "a tenth of the messages is dropped, and sent again",
-    "pure": "asynchronous: nobody waits",
-    "ringmaster:max_delay=8": "gradients that are too old are thrown away",
-    "pure+drops:share=0.1,feedback=true": "a tenth of the messages is late",
-    "pure+drops:share=0.1": "it is lost",
-    "pure+top-k:share=0.1,feedback=true": "a tenth of the coordinates is sent, the rest later",
-    "pure+top-k:share=0.1": "the rest never",
-    "pure+rand-k:share=0.1,feedback=true": "a tenth that chance chooses",
-    "pure+sign:feedback=true": "signs, and one length",
-    "pure+quantize:bits=6,feedback=true": "six bits a number, to the nearest level",
-    "pure+qsgd:feedback=true": "a few levels, at random",
-    "pure+natural:feedback=true": "powers of two, at random",
-    "pure+power-sgd:feedback=true,reuse=false": "a column and a row of each matrix",
-    "pure+private-momentum:0.5": "every worker has a momentum of its own",
-    "pure+heavy-ball:0.5": "the server has one",
-    "locked": "threads share the model, under a lock",
-    "leashed": "they publish whole models",
-    "assm": "they read while one writes",
-    "atomic": "all write, by atomic additions",
-    "passm": "each writes its own block",
-    "passm:alternate=true": "PASSM+: by turns all, and its own block",
-    "hogwild": "a write may undo another",
-    "downpour": "each changes a copy of its own, and now and then brings what it has done",
-    "lap": "groups of threads on copies, which are averaged while they go on",
-    "lpp": "the same, and every other gradient changes only the thread's block",
-    "fsgdla:blocking=true": "the same, but nobody begins a gradient while copies are averaged",
-    "norm-bounded:beta=0.5": "rounds in which layers come late",
-    "norm-bounded:beta=0": "nobody waits for a layer, with ten steps under way at most",
-    "variance-bounded": "each takes its own gradient in place of a late layer's",
+    "sync": "synchronous SGD",
+    "sync+faults:n=2": "two workers per step fail; their gradients enter the next step",
+    "sync+faults:n=2,substitute=true": "workers substitute their own gradient for missing ones",
+    "sync+drops:share=0.1,feedback=true": "10% of messages are dropped and resent",
+    "pure": "asynchronous SGD",
+    "ringmaster:max_delay=8": "stale gradients are discarded",
+    "pure+drops:share=0.1,feedback=true": "10% of messages are delayed",
+    "pure+drops:share=0.1": "10% of messages are lost",
+    "pure+top-k:share=0.1,feedback=true": "the largest 10% of coordinates, with error feedback",
+    "pure+top-k:share=0.1": "the largest 10% of coordinates, without error feedback",
+    "pure+rand-k:share=0.1,feedback=true": "a random 10% of coordinates",
+    "pure+sign:feedback=true": "signs and one scale",
+    "pure+quantize:bits=6,feedback=true": "6-bit quantization to the nearest level",
+    "pure+qsgd:feedback=true": "stochastic quantization to a few levels",
+    "pure+natural:feedback=true": "stochastic rounding to powers of two",
+    "pure+power-sgd:feedback=true,reuse=false": "rank-1 approximation of each matrix",
+    "pure+private-momentum:0.5": "momentum on each worker",
+    "pure+heavy-ball:0.5": "momentum on the server",
+    "locked": "shared memory with a lock",
+    "leashed": "threads publish complete models",
+    "assm": "locked writes, unlocked reads",
+    "atomic": "concurrent atomic additions",
+    "passm": "each thread writes its own block",
+    "passm:alternate=true": "PASSM+: alternates full and block updates",
+    "hogwild": "unsynchronized writes, which may overwrite each other",
+    "downpour": "threads update local copies and push their changes periodically",
+    "lap": "thread groups train copies that are averaged concurrently",
+    "lpp": "like lap, but every second update changes only the thread's block",
+    "fsgdla:blocking=true": "like lap, but no gradient starts during averaging",
+    "norm-bounded:beta=0.5": "elastic scheduling: layers may arrive late",
+    "norm-bounded:beta=0": "no waiting for layers, with at most ten steps in flight",
+    "variance-bounded": "workers substitute their own gradient for a late layer's",
 }
-"""What each of the systems is that are measured unless others are named."""
-_OF_SEVERAL = {one for one in SYSTEMS if one.startswith(("sync+faults", "lap", "lpp", "fsgdla"))}
-"""Those that one worker alone cannot be."""
+"""The systems measured by default, with a description of each."""
+_MULTI_WORKER = {one for one in SYSTEMS if one.startswith(("sync+faults", "lap", "lpp", "fsgdla"))}
+"""The default systems that need more than one worker."""
 
 
 class SystemResult(NamedTuple):
-    """What a system came to."""
+    """The measurements of one system."""
 
     name: str
     consistency: Consistency
-    """Infinite where the run diverged, and so is the loss."""
+    """The elastic consistency constant B and its bound; infinite, like the loss, after divergence.
+    """
     loss: float
-    """f of the last model."""
+    """Loss of the final model."""
     speed: float
-    """Updates of the model a second; NaN where the run was in virtual time."""
+    """Model updates per second; NaN for a run in virtual time."""
     n_unused: int = 0
-    """Workers of which no gradient was used: a short run may be over before their turn comes."""
+    """Number of workers that contributed no gradient, as can happen in a short run."""
 
 
 def systems(
@@ -91,109 +92,117 @@ def systems(
     seed: int = 0,
     progress: Callable[[float], None] | None = None,
 ) -> Iterator[SystemResult]:
-    """Train by one system after the other, on the threads of this machine, and measure B of each.
+    """Train with each system in turn on local threads, and measure its elastic consistency B.
 
-    All are tried for a step before the first takes its time.
+    Every system is first run for one step, so that invalid ones are rejected before any long run.
 
     Parameters
     ----------
     problem : Problem
+        The problem to train on.
     stepsize : float > 0
-        γ of all.
+        The stepsize γ, the same for all systems.
     names : iterable of str, optional
-        Recipes, such as "pure+top-k:share=0.1", schemes by which threads share the model, such as
-        "leashed" or "atomic+clip", or rules for layers that come late, such as "variance-bounded".
-        By default those in `SYSTEMS` that so many workers can be.
+        Recipes ("pure+top-k:share=0.1"), shared-memory schemes ("leashed", "atomic+clip") or
+        elastic scheduling rules ("variance-bounded"). By default, all of `SYSTEMS` that support the
+        problem's number of workers.
     steps : int >= 1
-        Updates of the model.
+        Model updates per system.
     seed : int >= 0
+        Seed of every run.
     progress : callable, optional
-        Called with the share of the work done since the last call.
+        Called with the fraction of the work done since the last call.
+
+    Returns
+    -------
+    iterator of SystemResult
+        Each system is trained when its result is requested.
 
     Raises
     ------
     AsgradError
-        If an argument is refused.
+        If an argument is invalid.
 
     Examples
     --------
     >>> import asgrad as ag
     >>> from asgrad.experiments.consistency import systems
     >>> problem = ag.problems.Tridiagonal(8, n_workers=2, noise=0.01)
-    >>> found = list(systems(problem, 0.1, ["sync", "sync+faults", "leashed"], steps=50))
-    >>> found[0].found.measured, round(found[1].found.ratio, 3)
+    >>> results = list(systems(problem, 0.1, ["sync", "sync+faults", "leashed"], steps=50))
+    >>> results[0].consistency.measured, round(results[1].consistency.ratio, 3)
     (0.0, 1.0)
     """
     check_problem("systems", problem)
     check_positive("systems", "stepsize", stepsize)
     check_integer("systems", "steps", steps, minimum=1)
     if names is None:
-        names = [one for one in SYSTEMS if problem.n_workers > 1 or one not in _OF_SEVERAL]
-    asked = [(name, _asked(name)) for name in names]
-    if not asked:
-        raise AsgradError("systems: name at least one, such as 'sync'.")
-    for name, how in asked:
+        names = [name for name in SYSTEMS if problem.n_workers > 1 or name not in _MULTI_WORKER]
+    setups = [(name, _parse_system(name)) for name in names]
+    if not setups:
+        raise AsgradError("systems: names must contain at least one system, such as 'sync'.")
+    for name, setup in setups:
         with suppress(DivergedError):
-            _trained(problem, stepsize, name, how, 1, seed)
+            _train_system(problem, stepsize, name, setup, 1, seed)
 
-    def measured() -> Iterator[SystemResult]:
-        for name, how in asked:
-            yield _measured(problem, stepsize, name, how, steps, seed)
+    def measure_all() -> Iterator[SystemResult]:
+        for name, setup in setups:
+            yield _measure(problem, stepsize, name, setup, steps, seed)
             if progress:
-                progress(1 / len(asked))
+                progress(1 / len(setups))
 
-    return measured()
+    return measure_all()
 
 
-def _asked(name: str) -> _Live | None:
-    """Return on what a system runs, and its recipe; None of one whose layers come late."""
+def _parse_system(name: str) -> _Setup | None:
+    """Return the workers and recipe of a system, or None for an elastic scheduling rule."""
     head, plus, parts = name.partition("+")
-    called, late = head.partition(":")[0], catalogue(rules)
-    if called in late:
+    base_name, elastic_rules = head.partition(":")[0], catalogue(rules)
+    if base_name in elastic_rules:
         return None
     schemes = {k: c for k, c in catalogue(memory).items() if issubclass(c, memory.Scheme)}
-    if called in schemes:
+    if base_name in schemes:
         scheme = build("scheme", memory, head)
         shared = memory.SharedMemory(scheme=scheme, measure_every=1)
         return shared, parse_recipe("systems", f"pure{plus}{parts}")
     kinds = kinds_by_name()
-    if called not in kinds:
-        begun = [word for word, kind in kinds.items() if kind in ("method", "gossip", "recipe")]
-        raise unknown_name_error("system", called, [*begun, *schemes, *late])
+    if base_name not in kinds:
+        methods = [word for word, kind in kinds.items() if kind in ("method", "gossip", "recipe")]
+        raise unknown_name_error("system", base_name, [*methods, *schemes, *elastic_rules])
     return Threads(), parse_recipe("systems", name)
 
 
-def _measured(
-    problem: Problem, stepsize: float, name: str, how: _Live | None, steps: int, seed: int
+def _measure(
+    problem: Problem, stepsize: float, name: str, setup: _Setup | None, steps: int, seed: int
 ) -> SystemResult:
-    """Train by one system, and say what it came to."""
+    """Measure one system; a diverged run gives infinite values."""
     try:
-        return _trained(problem, stepsize, name, how, steps, seed)
+        return _train_system(problem, stepsize, name, setup, steps, seed)
     except DivergedError:
-        nothing = Consistency(np.inf, np.inf, np.nan, np.inf, np.inf, "the run diverged")
-        return SystemResult(name, nothing, np.inf, np.nan)
+        diverged = Consistency(np.inf, np.inf, np.nan, np.inf, np.inf, "the run diverged")
+        return SystemResult(name, diverged, np.inf, np.nan)
 
 
-def _trained(
-    problem: Problem, stepsize: float, name: str, how: _Live | None, steps: int, seed: int
+def _train_system(
+    problem: Problem, stepsize: float, name: str, setup: _Setup | None, steps: int, seed: int
 ) -> SystemResult:
-    """Train by one system, which is not to diverge."""
-    if how is None:
-        layers = elastic.Layers(exchange=4.0)  # longer than the passes, so that some are late
+    """Train and measure one system; raise `DivergedError` if it diverges."""
+    if setup is None:
+        # slower than the passes, so that some layers are late
+        layers = elastic.Layers(exchange=4.0)
         rounds = elastic.schedule(
             problem, stepsize, name, layers=layers, steps=steps, seed=seed, evaluations=1
         )
         return SystemResult(name, rounds.consistency, problem.loss(rounds.model), np.nan)
-    workers, recipe = how
+    workers, recipe = setup
     try:
         run = train(
             problem, recipe, stepsize, workers=workers, steps=steps, seed=seed, evaluate_every=None
         )
         if run.status == StopReason.INTERRUPTED:
             raise KeyboardInterrupt
-        found = consistency(run.trace, problem, stepsize)
+        measured = consistency(run.trace, problem, stepsize)
     except AsgradError as error:
         raise type(error)(f"{name}: {error}") from error
     speed = run.trace.n_steps / max(float(run.trace.step_times[-1]), 1e-300)
-    n_unheard = int((run.trace.summary.work_shares == 0).sum())
-    return SystemResult(name, found, problem.loss(run.model), speed, n_unheard)
+    n_unused = int((run.trace.summary.work_shares == 0).sum())
+    return SystemResult(name, measured, problem.loss(run.model), speed, n_unused)

@@ -1,4 +1,4 @@
-"""The replays of a comparison: what their parts share."""
+"""Tests of the prepared replays that the pieces of a comparison share."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from asgrad.experiments.comparison.executor import ReplayPool
 
 
 @pytest.mark.parametrize("threads", [1, 2, 4])
-def test_a_trace_is_planned_once_for_all_parts_of_a_grid(threads, monkeypatch):
-    """Two traces, some parts each; once more where the grid is widened; none is kept at the end."""
+def test_trace_is_planned_once_per_submission(threads, monkeypatch):
+    """Two traces, each submitted twice."""
     planned, plan = [], prepared.plan_replay
     monkeypatch.setattr(
         prepared, "plan_replay", lambda *given: planned.append(given[0]) or plan(*given)
@@ -23,27 +23,27 @@ def test_a_trace_is_planned_once_for_all_parts_of_a_grid(threads, monkeypatch):
         Key("", "pure", seed): ag.simulate("pure", "linear", n_workers=2, steps=20)
         for seed in (0, 1)
     }
-    horizon, wider = Horizon(20, None, 4), [np.array([0.4, 0.5])]
-    work = ReplayPool(
+    horizon, extensions = Horizon(20, None, 4), [np.array([0.4, 0.5])]
+    pool = ReplayPool(
         {"": problem}, {"pure": ag.stepsizes.Constant()}, traces, horizon, threads, cached={}
     )
     grid = np.array([0.05, 0.1, 0.2, 0.3])
-    with work.running():
-        assert work.submit(("", "pure"), grid)
-        for pair in work.completed():
-            if wider:
-                work.submit(pair, wider.pop())
+    with pool.running():
+        assert pool.submit(("", "pure"), grid)
+        for pair in pool.completed():
+            if extensions:
+                pool.submit(pair, extensions.pop())
     assert len(planned) == 4
-    assert not work._shared
-    for key, result in work.results.items():
+    assert not pool._shared
+    for key, result in pool.results.items():
         alone = ag.replay(traces[key], problem, [*grid, 0.4, 0.5], seeds=key.seed, evaluations=4)
         np.testing.assert_array_equal(result.models, alone.models)
         np.testing.assert_array_equal(result.times, alone.times)
         np.testing.assert_array_equal(result.gradients, alone.gradients)
 
 
-def test_what_is_prepared_for_another_trace_is_refused(refused):
-    """Also a trace that is equal: nobody compares them."""
+def test_prepared_replay_of_another_trace_is_rejected(refused):
+    """Traces are compared by identity, so an equal one is rejected too."""
     problem = ag.problems.Tridiagonal(4, n_workers=2)
     traces = [ag.simulate("pure", "linear", n_workers=2, steps=5) for _ in range(2)]
     ready = prepare(traces[0], problem, evaluations=[0, 2, 5], dtype="float32")

@@ -1,4 +1,4 @@
-"""advise: which method suits given workers, with its parameters, its stepsize, and why."""
+"""`advise`: recommend a method, its parameters and its stepsize for given workers."""
 
 from __future__ import annotations
 
@@ -33,50 +33,50 @@ from asgrad.stepsizes.base import usable_smoothness
 from asgrad.times import AnyTimes, known_workers, parse_times
 from asgrad.times.outages import outages_until
 
-_FIRST_JOBS = 10  # a worker, on average, in the first runs
-_SINGLE = "minibatch:batch=1"  # single gradients, each at the model that the last one led to
-_LONGER = 2.0  # times as many of them as the fastest method took
-_SOME_ROUNDS = 10
-_FEWEST = 20.0  # steps that are tried at first
-_NOISE_RATIO = 10.0  # where nothing is said of it
+_FIRST_JOBS = 10  # average jobs per worker in the first tuning round
+_SEQUENTIAL = "minibatch:batch=1"  # sequential SGD with one gradient per step
+_STEP_MARGIN = 2.0  # sequential SGD may use this many times the gradients of the fastest method
+_IDLE_ROUNDS = 10
+_MIN_STEPS = 20.0  # smallest number of steps to try
+_NOISE_RATIO = 10.0  # default σ²/ε
 
 
 @dataclass(frozen=True, eq=False, repr=False)
 class Advice(AdviceResult):
-    """What `advise` recommends; print it for a table.
+    """The recommendation of `advise`. Print it for a table.
 
     Attributes
     ----------
     best : Choice
-        What is recommended: the fastest, or plain `sync` where that is as good.
+        The recommended recipe: the fastest, or `sync` if that is within the margin.
     ranking : tuple of Choice
-        All that was tried, the fastest first.
+        All recipes that were tried, fastest first.
     limit : float
-        The least seconds to expect of any method: as if no gradient were stale, and nobody waited,
-        or what the fastest took, if that is less. NaN where fresh gradients took too long to tell.
+        Estimated seconds to the target without staleness or idle time, capped at the fastest
+        measured time. NaN if the delay-free reference runs took too long.
     gain : float
-        How many times faster than the best `m-sync` asynchrony can be, at most, by theory, where
-        workers hold the same data; NaN likewise, and without a server.
-    paces : numpy.ndarray
-        Seconds a gradient of each worker, all in all, until the fastest method is there.
+        Theoretical maximum speed-up of asynchrony over the best `m-sync` on IID data. NaN if the
+        reference runs took too long, and for decentralized methods.
+    paces : numpy.ndarray, shape (n_workers,)
+        Each worker's effective seconds per gradient, until the fastest method reaches the target.
     reasons : tuple of str
-        Why, in sentences.
+        Sentences that explain the recommendation.
     assumptions : tuple of str
-        What it rests on, in sentences.
+        Sentences that state what was assumed or skipped.
     target : float
-        What was to be reached.
+        The target value.
     measure : str
-        What the target is a value of: "gradient_norm", "loss".
+        The metric of the target: "gradient_norm" or "loss".
     """
 
     def __str__(self) -> str:
-        """The table that the command line shows."""
+        """Return the table, as printed by the command line."""
         from asgrad import report
 
         return report.advice_text(self)
 
     def __repr__(self) -> str:
-        """What is recommended, in one line."""
+        """Return the recommendation in one line."""
         best = self.best
         return (
             f"<Advice: {best.recipe}, stepsize {best.stepsize:.3g}, about {best.time:.3g} s to "
@@ -84,7 +84,7 @@ class Advice(AdviceResult):
         )
 
     def _repr_html_(self) -> str:
-        """The table, for notebooks."""
+        """Return the table as HTML, for notebooks."""
         from asgrad import report
 
         return report.advice_html(self)
@@ -105,40 +105,42 @@ def advise(
     threads: int | None = None,
     progress: Progress = None,
 ) -> Advice:
-    """Say which method reaches a target soonest on these workers, and whether it is worth it.
+    """Recommend the method that reaches a target soonest on the given workers.
 
-    Every method that may suit them is simulated and replayed at many stepsizes, the fastest once
-    more with other seeds. Where synchronous SGD is as fast, it is recommended.
+    Every candidate is simulated and replayed at many stepsizes, and the fastest are rerun with more
+    seeds. Synchronous SGD is recommended if it is about as fast as the best.
 
     Parameters
     ----------
     times : worker times, str or path
-        As `simulate` takes them, with conditions; or the folder of a recorded run, or a table.
+        A worker time model as for `simulate`, the folder of a recorded run, or a table of times.
     problem : Problem, optional
-        By default a quadratic with condition number 100 stands in, as noisy as `noise_ratio` says.
+        By default, a quadratic with condition number 100 and noise set by `noise_ratio`.
     target : float, optional
-        Of the problem's own measure: ‖∇f‖, or the loss of a network. By default a tenth of the
-        start's ‖∇f‖.
+        Target value of the problem's default metric: ‖∇f‖, or the loss for a neural network. By
+        default, a tenth of the initial ‖∇f‖.
     n_workers : int >= 1, optional
-        By default the problem's, or those that the times are of.
+        Number of workers; by default taken from `problem` or `times`.
     noise_ratio : float >= 0
-        σ²/ε where there is no problem: how many gradients a step must average so that their noise
-        is as small as the target, ε = target².
+        σ²/ε with ε = target², used only without a `problem`. It is the number of gradients that a
+        step must average to bring the noise down to the target.
     same_data : bool
-        Whether all workers hold the same data, where there is no problem.
+        True for IID data and False for non-IID data; used only without a `problem`.
     graph : str, Graph, networkx.Graph or matrix, optional
-        Who talks to whom, where there is no server: "ring". What is recommended then needs none,
-        and the reasons say whether a server would be faster, and how far theory's bound is.
+        A communication graph such as "ring". If given, a decentralized method is recommended, and
+        the reasons compare it with a parameter server and with the theoretical lower bound.
     margin : float >= 0
-        `sync` is recommended if it takes no longer than the fastest by this share; without a graph.
+        Recommend `sync` if it is at most this fraction slower than the fastest method. Ignored with
+        a `graph`.
     until_time : float > 0, optional
-        The time that the workers have, in seconds; by default as many as half a minute
-        of computing comes to.
+        Limit in seconds of virtual time. By default, runs are as long as about half a minute of
+        computation allows.
     stepsizes : sequence of float, optional
-        As `compare` takes them; needed where L of the problem is not known.
+        The stepsize grid; required if the problem's smoothness L is unknown.
     threads : int >= 1, optional
+        Number of concurrent replays; by default one per core.
     progress : callable or bool, optional
-        As `compare` takes it.
+        As in `compare`.
 
     Returns
     -------
@@ -147,7 +149,8 @@ def advise(
     Raises
     ------
     AsgradError
-        If an argument is refused, or nobody reaches the target; it says what can be reached.
+        If an argument is invalid or no method reaches the target. The message gives the best value
+        that was reached.
 
     Examples
     --------
@@ -165,62 +168,67 @@ def advise(
     threads = resolve_threads("advise", threads)
     grid = None if stepsizes is None else np.ravel(stepsizes).tolist()
     if grid == []:
-        raise AsgradError("advise: give at least one stepsize, or leave stepsizes out.")
+        raise AsgradError("advise: stepsizes must contain at least one stepsize, or be omitted.")
     assumptions = []
     if problem is None:
         if target is not None:
             raise AsgradError(
-                "advise: a target is one of a problem; give the problem too, or leave it out."
+                "advise: target requires a problem; pass problem too, or remove target."
             )
-        problem, assumed = make_surrogate(
+        problem, assumption = make_surrogate(
             _checked_workers(workers, n_workers), noise_ratio, same_data
         )
-        assumptions.append(assumed)
+        assumptions.append(assumption)
     elif noise_ratio != _NOISE_RATIO or same_data is not True:
         raise AsgradError(
-            "advise: noise_ratio and same_data (--noise-ratio, --different-data) say what is "
-            "assumed where there is no problem; leave them out, or the problem."
+            "advise: noise_ratio and same_data (--noise-ratio, --different-data) apply only "
+            "without a problem; remove them or the problem."
         )
-    _check(problem, n_workers, grid)
+    _check_problem(problem, n_workers, grid)
     target = _checked_target(problem, target)
     n_workers = problem.n_workers
     recipes = candidates(n_workers) if graph is None else decentralized_candidates(graph, n_workers)
     speeds = _speeds(workers, problem, "pure" if graph is None else ADPSGD(graph).label)
     horizon = _FIRST_JOBS * n_workers / float(np.sum(1.0 / speeds))
-    with progress_context("advise", "advising", progress) as tell:
-        race = Tuner(problem, target, grid, until_time, threads, tell)
-        standings = race.run(workers, recipes, horizon)
-        taken = standings[0].time
-        leaves = _leaves(workers, problem, taken)
-        overall = speeds * np.maximum(taken / leaves, 1.0)
-        demand, standings = _demand(race, standings, overall, workers)
-    if demand is None:
-        race.budget.cuts.append("limit and theory are missing: fresh gradients took too long")
-    if race.budget.cuts:
-        assumptions.append(
-            f"To answer in half a minute: {'; '.join(race.budget.cuts)}. "
-            "With --until-time (until_time) runs go on."
+    with progress_context("advise", "advising", progress) as report_progress:
+        tuner = Tuner(problem, target, grid, until_time, threads, report_progress)
+        tuned = tuner.run(workers, recipes, horizon)
+        best_time = tuned[0].time
+        leaves = _departure_times(workers, problem, best_time)
+        effective_speeds = speeds * np.maximum(best_time / leaves, 1.0)
+        complexity, tuned = _measure_complexity(tuner, tuned, effective_speeds, workers)
+    if complexity is None:
+        tuner.budget.shortcuts.append(
+            "the limit and the theoretical times were skipped because the delay-free runs took "
+            "too long"
         )
-    differ = _data_differ(problem, target)
+    if tuner.budget.shortcuts:
+        assumptions.append(
+            f"To finish in about half a minute, {'; '.join(tuner.budget.shortcuts)}. Set "
+            "--until-time (until_time) for longer runs."
+        )
+    non_iid = _is_non_iid(problem, target)
     ranking = tuple(
-        Choice.of(each, demand, differ, _if_any_goes(workers, problem, each.recipe))
-        for each in standings
+        Choice.of(entry, complexity, non_iid, _times_with_outages(workers, problem, entry.recipe))
+        for entry in tuned
     )
     base = next(choice for choice in ranking if choice.recipe == BASELINE)
     if graph is None:
         best = base if base.time <= (1 + margin) * ranking[0].time else ranking[0]
-        called = standings[0].trace.header.called
-        reasons = explain(best, ranking, speeds, leaves, margin, differ, called)
+        worker_name = tuned[0].trace.header.called
+        reasons = explain(best, ranking, speeds, leaves, margin, non_iid, worker_name)
     else:
         best = next(choice for choice in ranking if choice is not base)
-        trace = next(each.trace for each in standings if each.recipe == best.recipe)
-        reasons = explain_decentralized(best, base, trace, demand, differ)
+        trace = next(entry.trace for entry in tuned if entry.recipe == best.recipe)
+        reasons = explain_decentralized(best, base, trace, complexity, non_iid)
     return Advice(
         best=best,
         ranking=ranking,
-        limit=min(demand.least_time(speeds, leaves), ranking[0].time) if demand else math.nan,
-        gain=demand.gain(overall) if demand and graph is None else math.nan,
-        paces=overall,
+        limit=min(complexity.ideal_time(speeds, leaves), ranking[0].time)
+        if complexity
+        else math.nan,
+        gain=complexity.gain(effective_speeds) if complexity and graph is None else math.nan,
+        paces=effective_speeds,
         reasons=reasons,
         assumptions=tuple(assumptions),
         target=target,
@@ -228,130 +236,134 @@ def advise(
     )
 
 
-def _speeds(times: AnyTimes, problem: Problem, nobody_waits: str) -> np.ndarray:
-    """Return the seconds a gradient of every worker, by a method; refuse one that never answers."""
-    speeds = paces(_sized(times, problem, nobody_waits), problem.n_workers, nobody_waits)
+def _speeds(times: AnyTimes, problem: Problem, method: str) -> np.ndarray:
+    """Return each worker's seconds per gradient under `method`; reject one that delivers none."""
+    speeds = paces(_sized(times, problem, method), problem.n_workers, method)
     if np.isinf(speeds).any():
         raise AsgradError(
-            f"advise: every worker must answer now and then, worker {int(np.argmax(speeds))} "
-            "hardly or never does; leave it out."
+            "advise: every worker must deliver gradients, but worker "
+            f"{int(np.argmax(speeds))} rarely or never does; remove it."
         )
     return speeds
 
 
 def _sized(times: AnyTimes, problem: Problem, recipe: str) -> AnyTimes:
-    """Return the times where messages have the bytes that they have with a problem and a recipe."""
+    """Return the worker times with the message sizes of this problem and recipe."""
     itemsize = np.dtype(resolve_dtype(problem, None)).itemsize
     return times.sized(parse_recipe("advise", recipe).code_bytes, problem.dim, itemsize)
 
 
-def _if_any_goes(times: AnyTimes, problem: Problem, recipe: str) -> AnyTimes | None:
-    """Return the times as they are with a recipe, None if all workers stay."""
+def _times_with_outages(times: AnyTimes, problem: Problem, recipe: str) -> AnyTimes | None:
+    """Return the worker times for a recipe, or None if no worker ever goes offline."""
     sized = _sized(times, problem, recipe)
     return sized if sized.begin(problem.n_workers, 0).changes.own.size else None
 
 
-def _leaves(times: AnyTimes, problem: Problem, end: float) -> np.ndarray:
-    """Return when each worker goes for good; infinity if it has not by `end`."""
+def _departure_times(times: AnyTimes, problem: Problem, end: float) -> np.ndarray:
+    """Return the time at which each worker leaves permanently; infinity if not before `end`."""
     clock = _sized(times, problem, BASELINE).begin(problem.n_workers, 0)
-    found = np.full(problem.n_workers, np.inf)
-    who, begin, back = outages_until(clock.changes, clock.key, end)
-    found[who[np.isinf(back)].astype(np.int64)] = begin[np.isinf(back)]
-    return found
+    leaves = np.full(problem.n_workers, np.inf)
+    worker, begin, back = outages_until(clock.changes, clock.key, end)
+    leaves[worker[np.isinf(back)].astype(np.int64)] = begin[np.isinf(back)]
+    return leaves
 
 
-def _end_of(step: float, times: AnyTimes, problem: Problem) -> float:
-    """Return when synchronous SGD has taken so many steps; infinity if it never has."""
+def _baseline_time(step: float, times: AnyTimes, problem: Problem) -> float:
+    """Return the time at which synchronous SGD completes `step` steps; infinity if never."""
     if math.isinf(step):
         return math.inf
     sized = _sized(times, problem, BASELINE)
     return time_of_step(BASELINE, sized, problem.n_workers, round(step))
 
 
-def _demand(
-    race: Tuner, standings: list[TunedRecipe], speeds: np.ndarray, times: AnyTimes
+def _measure_complexity(
+    tuner: Tuner, tuned: list[TunedRecipe], speeds: np.ndarray, times: AnyTimes
 ) -> tuple[StepComplexity | None, list[TunedRecipe]]:
-    """Measure how many rounds and gradients the target asks for; None where that takes too long.
+    """Measure the problem's step complexity; return it, or None if too slow, and the ranking.
 
-    From the steps of single gradients, one after the other, and of synchronous SGD. These do not
-    depend on the workers' times, so that they also say when a baseline gets there that was too slow
-    for the race.
+    It follows from the step counts of sequential and of synchronous SGD. These do not depend on
+    worker times, so they also give the time of a baseline that was too slow for the tuning rounds.
     """
-    delivered = max(standings[0].time * float(np.sum(1.0 / speeds)), _FEWEST)
-    single = race.steps(_SINGLE, delivered, _LONGER * delivered)
+    delivered = max(tuned[0].time * float(np.sum(1.0 / speeds)), _MIN_STEPS)
+    single = tuner.steps_to_target(_SEQUENTIAL, delivered, _STEP_MARGIN * delivered)
     if math.isinf(single.time):
-        return None, standings
-    n_steps = _LONGER * single.time
-    batched = race.steps(BASELINE, max(n_steps / speeds.size, _FEWEST), n_steps)
+        return None, tuned
+    n_steps = _STEP_MARGIN * single.time
+    batched = tuner.steps_to_target(BASELINE, max(n_steps / speeds.size, _MIN_STEPS), n_steps)
     if math.isinf(batched.time):
-        return None, standings
-    base = next(each for each in standings if each.recipe == BASELINE)
+        return None, tuned
+    base = next(entry for entry in tuned if entry.recipe == BASELINE)
     if math.isinf(base.time):
-        late = race.steps_of_late(batched)
+        late = tuner.refine_steps(batched)
         steps = late.time, late.least, late.most
-        median, least, most = (_end_of(count, times, race.problem) for count in steps)
+        median, least, most = (_baseline_time(count, times, tuner.problem) for count in steps)
         trace = base.trace
-        if trace.n_steps < _SOME_ROUNDS and math.isfinite(median):  # too few to say who is idle
-            sized, n = _sized(times, race.problem, BASELINE), speeds.size
+        # too few rounds to measure idle time
+        if trace.n_steps < _IDLE_ROUNDS and math.isfinite(median):
+            sized, n = _sized(times, tuner.problem, BASELINE), speeds.size
             trace = simulate(
-                BASELINE, sized, n_workers=n, steps=min(_SOME_ROUNDS, round(late.time))
+                BASELINE, sized, n_workers=n, steps=min(_IDLE_ROUNDS, round(late.time))
             )
         late = dataclasses.replace(late, time=median, least=least, most=most, trace=trace)
-        standings = sort_by_time([late if each is base else each for each in standings])
-    return StepComplexity.of(single.time, batched.time, speeds.size), standings
+        tuned = sort_by_time([late if entry is base else entry for entry in tuned])
+    return StepComplexity.of(single.time, batched.time, speeds.size), tuned
 
 
-def _checked_workers(times: AnyTimes, said: int | None) -> int:
-    """Return the number of workers."""
-    count = known_workers(times) if said is None else said
+def _checked_workers(times: AnyTimes, requested: int | None) -> int:
+    """Return the requested number of workers, or else the number that `times` implies."""
+    count = known_workers(times) if requested is None else requested
     if count is None:
-        raise AsgradError("advise: say how many workers there are: n_workers=10.")
+        raise AsgradError(
+            "advise: the number of workers is unknown; pass it, for example n_workers=10."
+        )
     return count
 
 
-def _check(problem: Any, n_workers: int | None, stepsizes: Any) -> None:
-    """Refuse a problem that is none, is one of other workers, or gives no grid of stepsizes."""
+def _check_problem(problem: Any, n_workers: int | None, stepsizes: Any) -> None:
+    """Check the problem's type and worker count, and that a stepsize grid is available."""
     check_problem("advise", problem)
     if n_workers not in (None, problem.n_workers):
         raise AsgradError(
-            f"advise: n_workers must be the problem's, {problem.n_workers}, got {n_workers}."
+            f"advise: n_workers must match the problem's {problem.n_workers}, got {n_workers}."
         )
     if stepsizes is None:
-        remedy = "stepsizes=[...], on the command line --stepsizes 0.01,0.1"
-        usable_smoothness("advise", problem.smoothness, remedy)
+        hint = "stepsizes=[...] (--stepsizes 0.01,0.1)"
+        usable_smoothness("advise", problem.smoothness, hint)
 
 
 def _checked_target(problem: Problem, target: float | None) -> float:
-    """Return the target; refuse one that is met already, or that f never meets."""
+    """Return the validated or default target; reject one that is already met or unreachable."""
     measure = MEASURES[problem.measure]
     start = initial_metrics(problem)[measure.name]
     if target is None:
         if measure.name != "gradient_norm":
-            raise AsgradError(f"advise: say which {measure.words} is wanted: target=..., --target.")
+            raise AsgradError(
+                f"advise: a target {measure.words} is required; pass target (--target)."
+            )
         if start == 0:
-            raise AsgradError("advise: ∇f is 0 where the problem starts; give it another x0.")
+            raise AsgradError("advise: ∇f is 0 at the initial model; choose another x0.")
         return DEFAULT_TARGET_RATIO * start
     check = check_positive if measure.name == "gradient_norm" else as_number  # a loss may be < 0
     target = check("advise", "target", target)
     if not target < start:
         raise AsgradError(
-            f"advise: target must be below the {measure.words} of the start, {start:.4g}, got "
-            f"{target:.4g}: it is met already, without any worker."
+            f"advise: target must be below the initial {measure.words}, {start:.4g}, got "
+            f"{target:.4g}."
         )
     return target
 
 
-def _data_differ(problem: Problem, target: float) -> bool:
-    """Say whether a worker's own gradient is off by more than the target, where runs start."""
+def _is_non_iid(problem: Problem, target: float) -> bool:
+    """Return True if some local gradient at x0 differs from ∇f by more than the target."""
     x0 = np.asarray(problem.x0, np.float64)
     try:
-        whole = problem.full_gradient(x0)
-        own = [problem.local_gradient(x0, worker) for worker in range(problem.n_workers)]
-    except AsgradError:  # a problem of the user's that does not say
+        full = problem.full_gradient(x0)
+        local = [problem.local_gradient(x0, worker) for worker in range(problem.n_workers)]
+    except AsgradError:  # a user-defined problem without local gradients
         return False
-    most = (
+    tolerance = (
         target
         if problem.measure == "gradient_norm"
-        else DEFAULT_TARGET_RATIO * float(np.linalg.norm(whole))
+        else DEFAULT_TARGET_RATIO * float(np.linalg.norm(full))
     )
-    return any(float(np.linalg.norm(each - whole)) > most for each in own)
+    return any(float(np.linalg.norm(gradient - full)) > tolerance for gradient in local)

@@ -1,4 +1,4 @@
-"""Which recipes are worth a try on some workers, and how fast these are."""
+"""The candidate recipes that `advise` compares."""
 
 from __future__ import annotations
 
@@ -10,45 +10,46 @@ from asgrad.gossip import ADPSGD, D2, DPSGD, DSGT, DeFacto, DeTAG
 from asgrad.graphs import Network
 
 _WITHOUT_PARAMETERS = ("pure", "shuffled", "ringleader", "ace", "malenia")
-_SHARES = {
+_PARAMETER_FRACTIONS = {
     "m-sync:m": (0.1, 0.25, 0.5, 0.75, 0.9),
     "ringmaster:max_delay": (0.1, 0.25, 0.5, 1.0, 2.0),
     "rennala:batch": (0.1, 0.25, 0.5, 1.0, 2.0),
     "pure:wait": (0.1, 0.25, 0.5),
     "shuffled:wait": (0.25, 0.5),
 }
-"""Parameters that are tried, in shares of the number of workers."""
+"""The parameter values to try, as fractions of the number of workers."""
 _IDENTICAL = {"m-sync:m": lambda value, n: value == n, "pure:wait": lambda value, n: value == 1,
               "shuffled:wait": lambda value, n: value == 1}  # fmt: skip
-"""When a method with a parameter is another that is there already."""
+"""Conditions under which a parameter value duplicates another candidate."""
 
 
 def candidates(n_workers: int) -> list[str]:
-    """Return the recipes that advice chooses among, the synchronous baseline first."""
-    if n_workers == 1:  # there every method is plain SGD
+    """Return the candidate recipes for `n_workers` workers, with the synchronous baseline first."""
+    if n_workers == 1:  # every method reduces to plain SGD
         return [BASELINE]
-    found = [BASELINE, *_WITHOUT_PARAMETERS]
-    for text, shares in _SHARES.items():
-        values = dict.fromkeys(math.ceil(share * n_workers) for share in shares)
-        same = _IDENTICAL.get(text, lambda value, n: False)
-        found += [f"{text}={value}" for value in values if not same(value, n_workers)]
-    return found
+    recipes = [BASELINE, *_WITHOUT_PARAMETERS]
+    for prefix, fractions in _PARAMETER_FRACTIONS.items():
+        values = dict.fromkeys(math.ceil(fraction * n_workers) for fraction in fractions)
+        is_duplicate = _IDENTICAL.get(prefix, lambda value, n: False)
+        recipes += [f"{prefix}={value}" for value in values if not is_duplicate(value, n_workers)]
+    return recipes
 
 
 def decentralized_candidates(graph: Any, n_workers: int) -> list[str]:
-    """Return the recipes without a server that advice chooses among, on a graph.
+    """Return the decentralized candidates for `n_workers` workers on `graph`.
 
-    DeTAG has the R of its paper, half and twice as many rounds, and a single one. All weigh their
-    neighbours so that no eigenvalue of W is negative: few rounds would drive models apart else.
+    DeTAG is tried with 1, R/2, R and 2R gossip rounds, where R is the paper's value. Mixing weights
+    are chosen so that W has no negative eigenvalue; otherwise a few gossip rounds could drive the
+    models apart.
     """
     network = Network.of(graph, n_workers, weights="half")
-    if n_workers == 1:  # as above
+    if n_workers == 1:  # every method reduces to plain SGD
         return [DPSGD(graph).label]
     rounds = dict.fromkeys((1, math.ceil(network.rounds / 2), network.rounds, 2 * network.rounds))
-    found = [
+    methods = [
         *(kind(graph, weights="half") for kind in (DPSGD, DSGT, D2)),
-        *(DeTAG(graph, weights="half", rounds=each) for each in rounds),
+        *(DeTAG(graph, weights="half", rounds=count) for count in rounds),
         DeFacto(graph),
         ADPSGD(graph),
     ]
-    return [method.label for method in found]
+    return [method.label for method in methods]

@@ -1,4 +1,4 @@
-"""What the command line and a TOML file may say when advice is asked."""
+"""The configuration of `asgrad advise`."""
 
 from __future__ import annotations
 
@@ -11,62 +11,59 @@ from asgrad._runs.config import ProblemConfig
 
 
 class AdviseConfig(ProblemConfig):
-    """Workers, and maybe a problem, for which advice is asked."""
+    """Settings of `asgrad advise`; every field is an option and a key of CONFIG.toml."""
 
     times: str = Field(
         "linear",
-        description="worker times, for instance normal:scale=sqrt+outages:uptime=100, or the "
-        "folder of a recorded run, or a table",
+        description="worker time model, such as normal:scale=sqrt+outages:uptime=100, the "
+        "folder of a recorded run, or a table of times",
     )
     target: float | None = Field(
         None,
         gt=0,
-        description="the gradient norm to reach, or loss of a network; by default a "
-        "tenth of the start's gradient norm",
+        description="target gradient norm, or target loss for a neural network; by default a "
+        "tenth of the initial gradient norm",
     )
     noise_ratio: float = Field(
         10.0,
         ge=0,
-        description="σ²/ε, how noisy gradients are where no problem is given, ε = target²",
+        description="gradient noise as σ²/ε with ε = target², used when no problem is given",
     )
-    different_data: bool = Field(
-        False, description="workers hold different data, where no problem is given"
-    )
+    different_data: bool = Field(False, description="assume non-IID data when no problem is given")
     graph: str | None = Field(
         None,
-        description="who talks to whom where there is no server, for instance ring; advice is then "
-        "about methods that need none",
+        description="communication graph, such as ring; recommends a decentralized method",
     )
     margin: float = Field(
         0.1,
         ge=0,
-        description="sync is recommended where it takes longer by no more than this share",
+        description="recommend sync if it is at most this fraction slower than the fastest method",
     )
     until_time: float | None = Field(
         None,
         gt=0,
-        description="seconds that the workers have; by default as many as half a minute "
-        "of computing comes to",
+        description="time limit in simulated seconds; by default as long as half a minute of "
+        "computation allows",
     )
     stepsizes: list[float] | None = Field(
-        None, description="what is tried; by default 2^k/L, k = -5..2"
+        None, description="stepsize (learning rate) grid; by default 2^k/L for k = -5..2"
     )
 
     @classmethod
     def _taken(cls, values: dict[str, Any], folder: Path) -> dict[str, Any]:
-        """Take of a comparison's or a training's file the problem and the worker times.
+        """Keep only the problem and worker times from the file of a comparison or training run.
 
-        Its stepsizes, targets and limits are those of another question. Where a training was on
-        real workers, the times are those that it measured.
+        Its stepsizes, targets and limits do not apply here. A training run on real workers provides
+        its measured times.
         """
         from asgrad._runs.train_folder import is_training
         from asgrad.times import FromRun
 
         if not values.keys() & {"method", "methods"}:
             return values
-        found = {k: v for k, v in values.items() if k in {*ProblemConfig.model_fields, "times"}}
+        selected = {k: v for k, v in values.items() if k in {*ProblemConfig.model_fields, "times"}}
         if is_training(folder):
-            found.setdefault("times", FromRun(str(folder.absolute())).label)
-        elif values.get("sleep"):  # all that is known before it has run
-            found.setdefault("times", values["sleep"])
-        return found
+            selected.setdefault("times", FromRun(str(folder.absolute())).label)
+        elif values.get("sleep"):  # the only timing information before the run
+            selected.setdefault("times", values["sleep"])
+        return selected

@@ -1,4 +1,4 @@
-"""Why a method is recommended: plain sentences with the numbers."""
+"""The sentences that explain a recommendation."""
 
 from __future__ import annotations
 
@@ -14,120 +14,150 @@ from asgrad.gossip.base import Gossip, network_of
 from asgrad.recipes import parse_recipe
 from asgrad.trace import Trace
 
-_EQUAL = 1.2  # times the fastest worker: who is no slower is as fast
-_ALIKE = 0.8  # of an equal share of the steps
+_SIMILAR_RATIO = 1.2  # times within this ratio are reported as about equal
+_BALANCED_WEIGHT = 0.8  # workers count as equally weighted above this fraction of an equal share
 
 
 def explain(
     best: Choice, ranking: Sequence[Choice], speeds: np.ndarray, leaves: np.ndarray,
-    margin: float, differ: bool, called: Callable[[int], str],
+    margin: float, non_iid: bool, worker_name: Callable[[int], str],
 ) -> tuple[str, ...]:  # fmt: skip
-    """Return why `best` is recommended.
+    """Return sentences that explain why `best` is recommended.
 
-    `speeds` are seconds a gradient of every worker while it is there, `leaves` when it goes for
-    good, or infinity; `differ` says whether their data do, `called` what a worker is called.
+    Parameters
+    ----------
+    best : Choice
+        The recommended recipe.
+    ranking : sequence of Choice
+        All recipes, fastest first.
+    speeds : numpy.ndarray, shape (n_workers,)
+        Seconds per gradient while a worker is online.
+    leaves : numpy.ndarray, shape (n_workers,)
+        Time at which each worker leaves permanently; infinity if it stays.
+    margin : float
+        The fraction by which `sync` may be slower and still be recommended.
+    non_iid : bool
+        Whether the workers' data differ.
+    worker_name : callable
+        Maps a worker's index to its display name.
     """
     base = next(choice for choice in ranking if choice.recipe == BASELINE)
-    found = [_against_the_baseline(best, ranking, base, margin)]
+    reasons = [_compare_with_baseline(best, ranking, base, margin)]
     if speeds.size > 1:
-        found.append(_about_the_workers(best, base, speeds, called))
+        reasons.append(_describe_speeds(best, base, speeds, worker_name))
     if np.isfinite(leaves).any():
-        found.append(_about_the_gone(leaves, called))
-    if differ:
-        found.append(_about_the_data(best, called))
-    return tuple(found)
+        reasons.append(_describe_departures(leaves, worker_name))
+    if non_iid:
+        reasons.append(_describe_weights(best, worker_name))
+    return tuple(reasons)
 
 
 def explain_decentralized(
-    best: Choice, base: Choice, trace: Trace, demand: StepComplexity | None, differ: bool
+    best: Choice, base: Choice, trace: Trace, complexity: StepComplexity | None, non_iid: bool
 ) -> tuple[str, ...]:
-    """Return what is to be said of `best`, which needs no server; `trace` is one of its runs."""
+    """Return sentences that explain the recommendation of a decentralized method.
+
+    Parameters
+    ----------
+    best, base : Choice
+        The recommended recipe, and synchronous SGD with a server.
+    trace : Trace
+        One run of `best`.
+    complexity : StepComplexity or None
+        The measured step complexity, for the lower bound.
+    non_iid : bool
+        Whether the workers' data differ.
+    """
     ratio = base.time / best.time
-    server = f"A server would take {_seconds(base.time)} with synchronous SGD"
+    server = f"Synchronous SGD with a parameter server would take {_format_seconds(base.time)}"
     if math.isinf(ratio):
-        found = ["A server would take far longer with synchronous SGD."]
-    elif 1 / _EQUAL < ratio < _EQUAL:
-        found = [f"{server}, about as long."]
+        reasons = ["Synchronous SGD with a parameter server would take far longer."]
+    elif 1 / _SIMILAR_RATIO < ratio < _SIMILAR_RATIO:
+        reasons = [f"{server}, about as long."]
     elif ratio > 1:
-        found = [f"{server}, {ratio:.1f} times as long."]
+        reasons = [f"{server}, {ratio:.1f} times as long."]
     else:
-        found = [f"{server}, and be {1 / ratio:.1f} times as fast."]
+        reasons = [f"{server}, {1 / ratio:.1f} times as fast."]
     method = parse_recipe("advise", best.recipe).method
     assert isinstance(method, Gossip)
-    if demand is not None:
+    if complexity is not None:
         n_workers, summary = trace.n_workers, trace.summary
         rounds = best.time * summary.n_applied / (n_workers * summary.end_time)
         diameter = network_of(method, n_workers).diameter
-        found.append(
-            f"{best.recipe} takes about {rounds:.0f} rounds, with a gradient of each worker. The "
-            f"lower bound on this graph, of diameter {diameter}, is of the order of "
-            f"{demand.least_rounds(diameter, n_workers):.0f}, for the hardest f."
+        reasons.append(
+            f"{best.recipe} takes about {rounds:.0f} rounds of one gradient per worker. The "
+            f"worst-case lower bound for this graph (diameter {diameter}) is about "
+            f"{complexity.rounds_lower_bound(diameter, n_workers):.0f} rounds, "
+            "without constant factors."
         )
-    if differ:
-        found.append(
-            f"The workers' data differ, for which {best.recipe} does not correct: enough for this "
-            "target, maybe not for a lower."
+    if non_iid:
+        reasons.append(
+            f"The data are non-IID, and {best.recipe} does not correct for that. It reaches "
+            "this target, but may miss a lower one."
             if method.strays_by_steps
-            else f"The workers' data differ, and {best.recipe} corrects for that."
+            else f"The data are non-IID, and {best.recipe} corrects for that."
         )
-    return tuple(found)
+    return tuple(reasons)
 
 
-def _against_the_baseline(
+def _compare_with_baseline(
     best: Choice, ranking: Sequence[Choice], base: Choice, margin: float
 ) -> str:
-    """Compare what is recommended with synchronous SGD, or that with the fastest."""
+    """Compare the time of synchronous SGD with that of the fastest method."""
     if len(ranking) == 1:
         return "With one worker every method is plain SGD."
     if best is not base:
         if math.isinf(base.time):
-            return f"{best.recipe} takes {_seconds(best.time)}, synchronous SGD far longer."
+            time = _format_seconds(best.time)
+            return f"{best.recipe} takes {time}; synchronous SGD takes far longer."
         return (
-            f"{best.recipe} takes {_seconds(best.time)}, synchronous SGD {_seconds(base.time)}: "
-            f"{base.time / best.time:.1f} times as long."
+            f"{best.recipe} takes {_format_seconds(best.time)}; synchronous SGD takes "
+            f"{_format_seconds(base.time)}, {base.time / best.time:.1f} times as long."
         )
     first = ranking[0]
     if first is base:
-        return f"Nothing is faster than plain synchronous SGD, which takes {_seconds(base.time)}."
+        return f"Synchronous SGD is the fastest method and takes {_format_seconds(base.time)}."
     return (
-        f"Plain synchronous SGD takes {_seconds(base.time)}, the fastest, {first.recipe}, "
-        f"{_seconds(first.time)}: less than {margin:.0%} apart, which is not worth asynchrony."
+        f"Synchronous SGD takes {_format_seconds(base.time)}, and the fastest method, "
+        f"{first.recipe}, takes {_format_seconds(first.time)}. A difference below {margin:.0%} "
+        "does not justify asynchrony."
     )
 
 
-def _about_the_workers(
-    best: Choice, base: Choice, speeds: np.ndarray, called: Callable[[int], str]
+def _describe_speeds(
+    best: Choice, base: Choice, speeds: np.ndarray, worker_name: Callable[[int], str]
 ) -> str:
-    """Say how unequal the workers are, and what waiting for them costs."""
+    """Describe the spread of worker speeds and the resulting idle time."""
     slow, fast = int(np.argmax(speeds)), int(np.argmin(speeds))
-    idle = f"with synchronous SGD workers stand idle {base.idle:.0%} of their time"
-    if speeds[slow] < _EQUAL * speeds[fast]:
-        return f"All workers are about as fast on average; {idle}."
-    also = "" if best is base else f", with {best.recipe} {best.idle:.0%}"
+    idle = f"workers are idle {base.idle:.0%} of the time with synchronous SGD"
+    if speeds[slow] < _SIMILAR_RATIO * speeds[fast]:
+        return f"All workers are about equally fast on average; {idle}."
+    also = "" if best is base else f" and {best.idle:.0%} with {best.recipe}"
     return (
-        f"Worker {called(slow)} takes {speeds[slow] / speeds[fast]:.3g} times as long as worker "
-        f"{called(fast)}; {idle}{also}."
+        f"Worker {worker_name(slow)} takes {speeds[slow] / speeds[fast]:.3g} times as long as "
+        f"worker {worker_name(fast)}; {idle}{also}."
     )
 
 
-def _about_the_gone(leaves: np.ndarray, called: Callable[[int], str]) -> str:
-    """Say who goes for good while the target is on its way."""
+def _describe_departures(leaves: np.ndarray, worker_name: Callable[[int], str]) -> str:
+    """Describe the workers that leave permanently before the target is reached."""
     first, others = int(np.argmin(leaves)), int(np.isfinite(leaves).sum()) - 1
-    more = f", and so {'do' if others > 1 else 'does'} {others} more later" if others else ""
-    return f"Worker {called(first)} goes for good after {_seconds(float(leaves[first]))}{more}."
+    more = f", followed by {others} more" if others else ""
+    time = _format_seconds(float(leaves[first]))
+    return f"Worker {worker_name(first)} leaves permanently after {time}{more}."
 
 
-def _about_the_data(best: Choice, called: Callable[[int], str]) -> str:
-    """Say whether all data count alike with what is recommended."""
-    if best.heard > _ALIKE:
-        return f"The workers' data differ, and with {best.recipe} they all count alike."
+def _describe_weights(best: Choice, worker_name: Callable[[int], str]) -> str:
+    """Describe whether the recommended recipe weights all workers' data equally."""
+    if best.heard > _BALANCED_WEIGHT:
+        return f"The data are non-IID, and {best.recipe} weights all workers about equally."
     return (
-        f"The workers' data differ, and with {best.recipe} those of worker "
-        f"{called(best.least_heard)} count {best.heard:.0%} of an equal share: enough for this "
-        "target, maybe not for a lower."
+        f"The data are non-IID, and {best.recipe} gives worker {worker_name(best.least_heard)} "
+        f"only {best.heard:.0%} of an equal weight. It reaches this target, but may miss a "
+        "lower one."
     )
 
 
-def _seconds(value: float) -> str:
-    """Return a time in words."""
+def _format_seconds(value: float) -> str:
+    """Format a duration in seconds."""
     return f"{value:.3g} s" if value < 1000 else f"{value:.0f} s"

@@ -1,9 +1,9 @@
-"""What theory says of these workers once its two constants are measured on the problem.
+"""Theoretical time predictions, calibrated by two constants measured on the problem.
 
-Without delays, K = A + B/b steps of b gradients reach a target: A rounds that nothing saves, and
-B gradients that average the noise away. Both follow from how many steps two batches take. Put into
-the papers' formulas they say in seconds of this problem what constants such as σ², the largest
-anywhere, say for the worst one.
+Without delays, SGD with batches of b gradients reaches a target in K = A + B/b steps. A is the
+number of steps that no batch size can save, and B the number of gradients needed to average out the
+noise. Both follow from the step counts at two batch sizes. Used in the papers' formulas in place of
+worst-case constants such as σ², they give times for this particular problem.
 """
 
 from __future__ import annotations
@@ -22,20 +22,20 @@ from asgrad.theory import asynchrony_gain
 from asgrad.times import AnyTimes
 from asgrad.trace import Trace
 
-_MOST_STEPS = 1e15
-_MOST_JOBS = 100_000  # of a simulation
+_MAX_STEPS = 1e15
+_MAX_JOBS = 100_000  # per simulation
 
 
 @dataclass(frozen=True)
 class StepComplexity:
-    """What a target asks for.
+    """The constants A and B of the step count K = A + B/b needed to reach a target.
 
     Attributes
     ----------
     rounds : float
-        A, steps that are needed however many gradients each of them averages.
+        A, the steps needed at any batch size.
     gradients : float
-        B, gradients that are needed beside them, however they are shared out.
+        B, the additional gradients needed, however they are batched.
     """
 
     rounds: float
@@ -43,89 +43,102 @@ class StepComplexity:
 
     @classmethod
     def of(cls, n_single: float, n_batched: float, batch: int) -> StepComplexity:
-        """Return A and B from the steps that single gradients take, and batches of some size."""
+        """Solve for A and B from K = `n_single` at b = 1 and K = `n_batched` at b = `batch`."""
         if batch == 1:
             return cls(1.0, max(n_single - 1.0, 0.0))
         gradients = (n_single - n_batched) * batch / (batch - 1)
         gradients = min(max(gradients, 0.0), n_single - 1.0)
         return cls(n_single - gradients, gradients)
 
-    def least_time(self, speeds: np.ndarray, leaves: np.ndarray | float = math.inf) -> float:
-        """Return the least seconds to expect: if no gradient were stale, and nobody waited.
+    def ideal_time(self, speeds: np.ndarray, leaves: np.ndarray | float = math.inf) -> float:
+        """Return the seconds to the target if no gradient were stale and no worker idle.
 
-        The workers have to deliver A + B gradients, and the fastest A of them one after the other.
-        `speeds` are seconds a gradient of every worker, `leaves` when each goes for good.
+        The workers must deliver A + B gradients in total, and the fastest worker needs A of them in
+        sequence. `speeds` holds each worker's seconds per gradient, and `leaves` the time at which
+        it leaves permanently.
         """
         leaves = np.broadcast_to(leaves, speeds.shape)
         order = np.argsort(leaves)
-        # When k have gone: what these have delivered, and how fast the others are.
-        given = np.cumsum(leaves[order] / speeds[order])[:-1]
+        # After k departures: the gradients of the departed, and the total rate of the others.
+        by_departed = np.cumsum(leaves[order] / speeds[order])[:-1]
         rates = np.cumsum(1.0 / speeds[order][::-1])[::-1]
-        delivered = (self.rounds + self.gradients - np.append(0.0, given)) / rates
-        return max(self.rounds * float(speeds.min()), float(delivered.max()))
+        finish_times = (self.rounds + self.gradients - np.append(0.0, by_departed)) / rates
+        return max(self.rounds * float(speeds.min()), float(finish_times.max()))
 
-    def least_rounds(self, diameter: int, n_workers: int) -> float:
-        """Return the rounds that workers without a server need on the hardest f, up to a factor.
+    def rounds_lower_bound(self, diameter: int, n_workers: int) -> float:
+        """Return A·D + B/n, the worst-case rounds of decentralized methods up to a constant factor.
 
-        A D + B/n: Lu and De Sa's L F0 D/ε² + L F0 σ²/(n ε⁴), `ag.theory.least_rounds`, with A and B
-        as they were measured.
+        This is Lu and De Sa's L F0 D/ε² + L F0 σ²/(n ε⁴) (`ag.theory.rounds_lower_bound`) with the
+        measured A and B, D = `diameter` and n = `n_workers`.
         """
         return self.rounds * diameter + self.gradients / n_workers
 
     def gain(self, speeds: np.ndarray) -> float:
-        """Return how many times faster than `m-sync` asynchrony can be on equal data, by theory."""
+        """Return the theoretical maximum speed-up of asynchrony over `m-sync` on IID data.
+
+        `speeds` holds each worker's seconds per gradient. The batch size in the formula is S = B/A.
+        """
         return asynchrony_gain(speeds, max(1, math.ceil(self.gradients / self.rounds)))
 
     def predicted_time(
-        self, recipe: str, trace: Trace, differ: bool, times: AnyTimes | None = None
+        self, recipe: str, trace: Trace, non_iid: bool, times: AnyTimes | None = None
     ) -> float:
-        """Return the seconds in which a theorem promises the target; NaN where none does.
+        """Return the seconds within which a theorem guarantees the target; NaN if none applies.
 
-        At the stepsize that the theorem asks for, with the delays of `trace`, and at its pace; with
-        `times`, where workers may go for good, when these have taken the steps: a method that waits
-        for everybody may never do so. `differ` says whether the workers' data do. Without delays
-        this is A + B/b steps.
+        The theorem uses its own prescribed stepsize. Without delays it gives A + B/b steps.
+
+        Parameters
+        ----------
+        recipe : str
+            The recipe whose theorems are used.
+        trace : Trace
+            A run of the recipe, which gives the delays and the seconds per step.
+        non_iid : bool
+            Whether the workers' data differ.
+        times : AnyTimes, optional
+            Worker times in which workers may leave. If given, steps are converted to seconds by
+            simulation, which gives infinity for a method that would wait forever.
         """
-        # ε = L = 1: the descent lemma asks for 2 F0 steps, and for 8 F0 σ²/b where noise decides.
+        # With ε = L = 1, the descent lemma needs 2 F0 steps, or 8 F0 σ²/b if noise dominates.
         constants = Constants(
             smoothness=1.0,
             variance=0.25 * self.gradients / self.rounds,
-            heterogeneity=float(differ),
+            heterogeneity=float(non_iid),
             f_start=0.5 * self.rounds,
             f_star=0.0,
         )
         method: Any = parse_recipe("advise", recipe).method
 
-        def promises(log_steps: float) -> bool:
+        def is_guaranteed(log_steps: float) -> bool:
             try:
                 rates = method.rates(constants, round(math.exp(log_steps)), trace)
-            except AsgradError:  # no theorem, or none that does without other constants
+            except AsgradError:  # no theorem, or all need further constants
                 return False
             return any(
                 rate.holds and not rate.theorem.up_to_constants and float(rate) <= 1.0
                 for rate in rates
             )
 
-        least, most = 0.0, math.log(_MOST_STEPS)
-        if not (trace.n_steps and promises(most)):
+        low, high = 0.0, math.log(_MAX_STEPS)
+        if not (trace.n_steps and is_guaranteed(high)):
             return math.nan
-        while most - least > 1e-2:
-            middle = 0.5 * (least + most)
-            least, most = (least, middle) if promises(middle) else (middle, most)
+        while high - low > 1e-2:
+            middle = 0.5 * (low + high)
+            low, high = (low, middle) if is_guaranteed(middle) else (middle, high)
         if times is not None:
-            return time_of_step(recipe, times, trace.n_workers, round(math.exp(most)))
-        return math.exp(most) * trace.summary.end_time / trace.n_steps
+            return time_of_step(recipe, times, trace.n_workers, round(math.exp(high)))
+        return math.exp(high) * trace.summary.end_time / trace.n_steps
 
 
 def time_of_step(recipe: str, times: AnyTimes, n_workers: int, n_steps: int) -> float:
-    """Return when a method has taken so many steps; infinity if it never has.
+    """Return the time at which `recipe` completes `n_steps` steps; infinity if it never does.
 
-    What comes after very many jobs is taken to go on at their pace, unless the last half of the
-    time has passed without a step.
+    The run is simulated with `times` on `n_workers` workers. Beyond 100,000 jobs the time is
+    extrapolated, unless the second half of the simulated time had no step.
     """
     try:
-        trace = simulate(recipe, times, n_workers=n_workers, steps=n_steps, jobs=_MOST_JOBS)
-    except AsgradError:  # it waits for a worker that is gone
+        trace = simulate(recipe, times, n_workers=n_workers, steps=n_steps, jobs=_MAX_JOBS)
+    except AsgradError:  # the method waits for a worker that has left
         return math.inf
     if trace.n_steps >= n_steps:
         return trace.header.end_time

@@ -1,4 +1,4 @@
-"""All recipes of a race in the order in which they reach the target, with what theory says."""
+"""The rows of the ranking of `advise`: tuned recipes with predictions and worker statistics."""
 
 from __future__ import annotations
 
@@ -21,40 +21,49 @@ class Choice(RankedRecipe):
     @classmethod
     def of(
         cls,
-        standing: TunedRecipe,
-        demand: StepComplexity | None,
-        differ: bool,
+        tuned: TunedRecipe,
+        complexity: StepComplexity | None,
+        non_iid: bool,
         times: AnyTimes | None,
     ) -> Choice:
-        """Return what a race and theory say of a recipe; `differ`: whether the data do.
+        """Build the row of a tuned recipe.
 
-        `times` are those of the workers if any of them goes.
+        Parameters
+        ----------
+        tuned : TunedRecipe
+            The recipe's time to target and one of its traces.
+        complexity : StepComplexity or None
+            The measured step complexity; None skips the prediction.
+        non_iid : bool
+            Whether the workers' data differ.
+        times : AnyTimes or None
+            The worker times if any worker goes offline, else None.
         """
-        trace = standing.trace
+        trace = tuned.trace
         rows = trace.contributions
-        entered = rows.weight * (rows.end_step - rows.first_step)
-        weights = np.bincount(trace.jobs.worker[rows.job], entered, trace.n_workers)
+        total_weight = rows.weight * (rows.end_step - rows.first_step)
+        weights = np.bincount(trace.jobs.worker[rows.job], total_weight, trace.n_workers)
         least = int(np.argmin(weights))
         predicted = math.nan
-        if demand:
-            predicted = demand.predicted_time(standing.recipe, trace, differ, times)
+        if complexity:
+            predicted = complexity.predicted_time(tuned.recipe, trace, non_iid, times)
         return cls(
-            **{each.name: getattr(standing, each.name) for each in fields(TimeToTarget)},
+            **{field.name: getattr(tuned, field.name) for field in fields(TimeToTarget)},
             predicted=predicted,
-            idle=_idle_share(trace),
+            idle=_idle_fraction(trace),
             wasted=trace.summary.wasted_share,
             least_heard=least,
             heard=float(weights[least] / max(weights.mean(), 1e-300)),
         )
 
 
-def _idle_share(trace: Trace) -> float:
-    """Return the share of the workers' time, up to the last step, in which they compute nothing.
+def _idle_fraction(trace: Trace) -> float:
+    """Return the fraction of worker time spent idle, up to the last step.
 
-    A round that has only begun has had no idle time yet: it would say too little of a short run.
+    An incomplete final round has had no idle time yet, and would bias a short run downward.
     """
     end = trace.step_times[-1] if trace.n_steps else trace.header.end_time
     jobs = trace.jobs
     stop = np.fmin(np.fmin(jobs.finish_time, jobs.arrival_time), end)
     busy = float(np.nansum(np.maximum(stop - jobs.start_time, 0.0)))
-    return max(1.0 - busy / max(end * trace.n_workers, 1e-300), 0.0)  # rounding says -0%
+    return max(1.0 - busy / max(end * trace.n_workers, 1e-300), 0.0)  # rounding could give -0%

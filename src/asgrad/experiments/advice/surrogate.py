@@ -1,4 +1,4 @@
-"""The problem that stands in for an unknown one, as noisy as is said."""
+"""The surrogate quadratic that `advise` uses when no problem is given."""
 
 from __future__ import annotations
 
@@ -10,14 +10,28 @@ from asgrad.errors import check_flag
 from asgrad.experiments.comparison.validation import initial_metrics
 from asgrad.problems import Problem, Quadratic
 
-DEFAULT_TARGET_RATIO = 0.1  # of the start's gradient norm: the target where none is given
+DEFAULT_TARGET_RATIO = 0.1  # default target as a fraction of the initial gradient norm
 _SPECTRUM = np.geomspace(0.01, 1.0, 30)
 
 
 def make_surrogate(n_workers: int, noise_ratio: float, same_data: bool) -> tuple[Problem, str]:
-    """Return a quadratic, and what is assumed with it, in a sentence.
+    """Build the surrogate problem.
 
-    Its noise is such that σ²/ε = `noise_ratio` at the target that is a tenth of the start's ‖∇f‖.
+    Parameters
+    ----------
+    n_workers : int
+        Number of workers.
+    noise_ratio : float
+        σ²/ε at the default target, a tenth of the initial ‖∇f‖.
+    same_data : bool
+        True for IID data, False for non-IID data.
+
+    Returns
+    -------
+    problem : Problem
+        A quadratic with condition number 100.
+    assumption : str
+        A sentence that describes it.
     """
     check_flag("advise", "same_data", same_data)
     start = initial_metrics(Quadratic(_SPECTRUM, n_workers=n_workers))["gradient_norm"]
@@ -29,12 +43,13 @@ def make_surrogate(n_workers: int, noise_ratio: float, same_data: bool) -> tuple
         heterogeneity=0.0 if same_data or n_workers == 1 else start / root,
     )
     data = (
-        "all workers hold the same data"
+        "IID data"
         if same_data
-        else "workers hold different data, their gradients as far apart as the start's is long"
+        else "non-IID data, with local gradients that differ by the initial gradient norm"
     )
     condition = _SPECTRUM[-1] / _SPECTRUM[0]
     return problem, (
-        f"Assumed, since no problem was given: {data}; σ²/ε = {noise_ratio:g}; a quadratic with "
-        f"condition number {condition:.0f}, from ‖∇f‖ to a tenth of it."
+        "No problem was given, so this assumes a quadratic with condition number "
+        f"{condition:.0f}; {data}; σ²/ε = {noise_ratio:g}; and a target of a tenth of the "
+        "initial ‖∇f‖."
     )

@@ -1,4 +1,9 @@
-"""Which recipe reaches a target first: heats, the later ones among the fastest of the earlier."""
+"""Finding the recipe that reaches a target first, within a CPU budget.
+
+A first round runs all candidates with a coarse grid and few seeds. A final round reruns the fastest
+with a fine grid and more seeds. The winner is then tried between grid points, and so is `sync` if
+it is at most twice as slow. `horizon` is always a run length in virtual seconds.
+"""
 
 from __future__ import annotations
 
@@ -18,107 +23,114 @@ from asgrad.problems import Problem
 from asgrad.times import AnyTimes, Fixed
 from asgrad.trace import Trace
 
-_LOOKS = 50  # evaluations of a run
+_EVALUATIONS = 50  # per run
 _FIRST_SEEDS, _FINAL_SEEDS = range(3), range(3, 18)
-_COARSE = 2.0 ** np.array(POWERS)  # over L
+_COARSE = 2.0 ** np.array(POWERS)  # in units of 1/L
 _FINE = 2.0 ** np.arange(-5, 3, 0.5)
-_BETWEEN = 2.0 ** (np.arange(-3, 4) / 8)  # times the best of a fine grid: up to its neighbours
-_BESIDE = 2.0  # times as long and as short as the best of the first heat: what finalists try
-_WIDEN = 6  # octaves
-_GROWTH = 4.0  # of the horizon, while nobody is at the target
-_EARLY = 0.15  # of the horizon: who is there sooner is seen too coarsely
-_NEAR = 2.0  # times the fastest: who is no slower runs again
-_FEWEST_FINALISTS, _MOST_FINALISTS = 5, 8  # few, if one seems to be far ahead: it may be luck
-_PLAIN = "pure"  # runs again beside the baseline: a few seeds must not rule out what is simplest
-_FINAL_LENGTH = 2.5  # times what the fastest took
-_ROOM = 1.6  # times what the fastest takes, at least
-_BUDGET = 40.0  # processor seconds of all heats: half a minute on two cores
-_ASIDE = 8.0  # of them, for what theory needs to know
-_OF_A_HEAT = 0.5  # of what is left of the others, while nobody is at the target
-_TELLING = 1.0  # processor seconds of a heat from which the time of longer ones can be told
+_BETWEEN = 2.0 ** (np.arange(-3, 4) / 8)  # factors that reach the neighbors on the fine grid
+_FINAL_RANGE = 2.0  # finalists try stepsizes within this factor of the first round's best
+_EXTENSION_OCTAVES = 6  # how far a grid may be extended
+_GROWTH = 4.0  # factor by which the horizon grows while no recipe reaches the target
+_EARLY = 0.15  # a time below this fraction of the horizon is resolved too coarsely
+_NEAR = 2.0  # recipes within this factor of the fastest are finalists
+_MIN_FINALISTS, _MAX_FINALISTS = 5, 8  # a minimum, since a large lead may be luck
+_PLAIN = "pure"  # always a finalist, like the baseline: a few seeds must not rule out the simplest
+_FINAL_LENGTH = 2.5  # horizon of the final round over the fastest time
+_HEADROOM = 1.6  # minimum horizon over the fastest time
+_BUDGET = 40.0  # CPU seconds in total: about half a minute on two cores
+_RESERVE = 8.0  # CPU seconds reserved for measuring the step complexity
+_ROUND_FRACTION = 0.5  # fraction of the remaining budget that one longer round may use
+_MEASURABLE = 1.0  # CPU seconds above which a round's cost can be extrapolated
 
 
 class _NotReachedError(AsgradError):
-    """Nobody is at the target."""
+    """No recipe reached the target."""
 
 
 @dataclass(frozen=True)
 class TunedRecipe(TimeToTarget):
-    """An arrival, and the trace of one of its runs."""
+    """A recipe's time to target, with the trace of one of its runs."""
 
     trace: Trace
 
 
-def sort_by_time(standings: Sequence[TunedRecipe]) -> list[TunedRecipe]:
-    """Return standings by time, but none before the first, which ran with the most seeds."""
-    return sorted(standings, key=lambda each: max(each.time, standings[0].time))
+def sort_by_time(entries: Sequence[TunedRecipe]) -> list[TunedRecipe]:
+    """Sort `entries` by time, keeping the first in front because it ran with the most seeds."""
+    return sorted(entries, key=lambda entry: max(entry.time, entries[0].time))
 
 
 @dataclass(frozen=True)
 class TuningRound:
-    """How recipes did that ran for equally long."""
+    """The results of recipes that ran with the same horizon."""
 
-    standings: list[TunedRecipe]
-    """The fastest first."""
+    entries: list[TunedRecipe]
+    """Fastest first."""
     horizon: float
     run_seconds: float
-    """Processor seconds that one recipe took with one seed."""
+    """CPU seconds per recipe and seed."""
 
     @property
-    def soonest(self) -> float:
-        """When the fastest was at the target."""
-        return self.standings[0].time
+    def best_time(self) -> float:
+        """The time to target of the fastest recipe."""
+        return self.entries[0].time
 
 
 @dataclass
 class CpuBudget:
-    """How long a race may compute, and what was left out for that."""
+    """The CPU time available for tuning, and the shortcuts taken to stay within it."""
 
     seconds: float
-    """Of processors."""
-    cuts: list[str] = field(default_factory=list)
-    """In words, what was left out."""
-    _began: float = field(default_factory=time.process_time)
+    """Total CPU seconds."""
+    shortcuts: list[str] = field(default_factory=list)
+    """A description of each shortcut, for the user."""
+    _start: float = field(default_factory=time.process_time)
 
     @property
     def left(self) -> float:
-        """Processor seconds that are left, negative if more were taken."""
-        return self.seconds - (time.process_time() - self._began)
+        """Remaining CPU seconds; negative if the budget is exceeded."""
+        return self.seconds - (time.process_time() - self._start)
 
     @property
-    def of_heats(self) -> float:
-        """How many of them heats may still take."""
-        return self.left - _ASIDE
+    def left_for_rounds(self) -> float:
+        """Remaining CPU seconds for tuning rounds, excluding the reserve."""
+        return self.left - _RESERVE
 
     def begin(self) -> None:
-        """Count from now."""
-        self._began = time.process_time()
+        """Restart the clock."""
+        self._start = time.process_time()
 
 
 @dataclass(frozen=True)
 class Tuner:
-    """Runs recipes on a problem until the first of them are at the target."""
+    """Runs recipes on a problem, for increasing horizons, until the fastest reach the target."""
 
     problem: Problem
     target: float
     stepsizes: Sequence[float] | None
-    """By default a grid over 1/L."""
+    """The user's grid; None for a default grid in units of 1/L."""
     until_time: float | None
-    """How far runs go at most; by default as long as the computing can be waited for."""
+    """Maximum horizon; None to let the CPU budget decide."""
     threads: int | None
-    tell: Callable[[float], None] | None
+    progress: Callable[[float], None] | None
     budget: CpuBudget = field(default_factory=lambda: CpuBudget(_BUDGET))
 
     def run(self, times: AnyTimes, recipes: Sequence[str], horizon: float) -> list[TunedRecipe]:
-        """Return how all did, the fastest first; those came first who ran again with more seeds.
+        """Tune all recipes and return them fastest first, led by the winner of the final round.
 
-        The baseline is among them, also where it is none of the recipes: then it runs beside them,
-        and does not decide how far they go.
+        Parameters
+        ----------
+        times : AnyTimes
+            Worker time model.
+        recipes : sequence of str
+            The candidates. If the baseline is not among them, it is run separately and added to the
+            result, without affecting the horizon.
+        horizon : float
+            Length of the first runs.
 
         Raises
         ------
         AsgradError
-            If nobody reaches the target.
+            If no recipe reaches the target.
         """
         self._prepare(times, recipes, 0.1 * horizon)
         try:
@@ -126,70 +138,74 @@ class Tuner:
         except _NotReachedError:
             if self.until_time is None or self.stepsizes:
                 raise
-            # The time may be enough for a stepsize between those of the coarse grid.
+            # A stepsize between those of the coarse grid may still reach the target in time.
             first = self._until_reached(times, recipes, self.until_time, _FIRST_SEEDS, _FINE)
-        while 0 < first.soonest < _EARLY * first.horizon and len(recipes) > 1:
-            horizon = _FINAL_LENGTH * first.soonest
+        while 0 < first.best_time < _EARLY * first.horizon and len(recipes) > 1:
+            horizon = _FINAL_LENGTH * first.best_time
             first = self._until_reached(times, recipes, horizon, _FIRST_SEEDS, _COARSE)
-        near = _NEAR * first.soonest + first.horizon / _LOOKS
-        n_near = sum(each.time <= near for each in first.standings)
-        count = min(max(n_near, _FEWEST_FINALISTS), _MOST_FINALISTS)
-        finalists = [each.recipe for each in first.standings[:count]]
-        simple = [each for each in (BASELINE, _PLAIN) if each in recipes]
-        finalists += [each for each in simple if each not in finalists]
-        longest = _FINAL_LENGTH * first.soonest
-        near_best = self._beside(
-            [each.stepsize for each in first.standings if each.recipe in finalists]
+        near = _NEAR * first.best_time + first.horizon / _EVALUATIONS
+        n_near = sum(entry.time <= near for entry in first.entries)
+        count = min(max(n_near, _MIN_FINALISTS), _MAX_FINALISTS)
+        finalists = [entry.recipe for entry in first.entries[:count]]
+        simple = [entry for entry in (BASELINE, _PLAIN) if entry in recipes]
+        finalists += [entry for entry in simple if entry not in finalists]
+        longest = _FINAL_LENGTH * first.best_time
+        near_best = self._grid_around(
+            [entry.stepsize for entry in first.entries if entry.recipe in finalists]
         )
-        a_seed = first.run_seconds * len(finalists) * longest / first.horizon
-        affordable = int(self.budget.of_heats / max(a_seed, 1e-9))
+        seed_cost = first.run_seconds * len(finalists) * longest / first.horizon
+        affordable = int(self.budget.left_for_rounds / max(seed_cost, 1e-9))
         seeds = _FINAL_SEEDS[: max(len(_FIRST_SEEDS), affordable)]
         if len(seeds) < len(_FINAL_SEEDS):
-            self.budget.cuts.append(f"the fastest ran with {len(seeds)} seeds instead of 15")
+            self.budget.shortcuts.append(
+                f"the fastest methods ran with {len(seeds)} seeds instead of 15"
+            )
         try:
             last = self._until_reached(times, finalists, longest, seeds, near_best)
         except _NotReachedError:
-            self.budget.cuts.append(
-                f"nobody got there within {longest:.3g} s when the fastest ran again with other "
-                "seeds, so that noise decides whether this target is reached"
+            self.budget.shortcuts.append(
+                "the first round's results are shown, because no method reached the target "
+                f"within {longest:.3g} s with other seeds, so reaching it depends on the noise"
             )
-            standings = first.standings
+            entries = first.entries
         else:
-            slower = [each for each in first.standings if each.recipe not in finalists]
-            standings = sort_by_time([*last.standings, *slower])
+            slower = [entry for entry in first.entries if entry.recipe not in finalists]
+            entries = sort_by_time([*last.entries, *slower])
             if BASELINE in recipes:
-                return self._sharper(times, standings, last, seeds)
+                return self._refine(times, entries, last, seeds)
         if BASELINE in recipes:
-            return standings
+            return entries
         if self.until_time is not None:
             longest = min(longest, self.until_time)
-        (base,) = self._standings(self._compare(times, [BASELINE], longest, seeds, _FINE, 0.05))
-        if base.time < standings[0].time:
-            return [base, *standings]
-        return sort_by_time([*standings, base])
+        (base,) = self._rank(self._compare(times, [BASELINE], longest, seeds, _FINE, 0.05))
+        if base.time < entries[0].time:
+            return [base, *entries]
+        return sort_by_time([*entries, base])
 
-    def _sharper(
-        self, times: AnyTimes, standings: list[TunedRecipe], last: TuningRound, seeds: Sequence[int]
+    def _refine(
+        self, times: AnyTimes, entries: list[TunedRecipe], last: TuningRound, seeds: Sequence[int]
     ) -> list[TunedRecipe]:
-        """Return standings whose first tried stepsizes between those of the grid.
+        """Retune the winner, and the baseline if it is close, between the grid's stepsizes.
 
-        So does a baseline that is near. With little noise a run is the faster the longer its steps,
-        until it diverges: half an octave may be all by which somebody is ahead of it.
+        With little noise, a run gets faster with larger stepsizes until it diverges, so half an
+        octave of grid resolution can account for a method's entire lead.
         """
         if self.stepsizes:
-            return standings
-        near, sharp = _NEAR * standings[0].time, list[TunedRecipe]()
-        for each in standings:
-            if each is standings[0] or (each.recipe == BASELINE and each.time <= near):
-                grid = each.stepsize * self.problem.smoothness * _BETWEEN
-                again = self._compare(times, [each.recipe], last.horizon, seeds, grid, 0.02)
-                sharp.append(min(each, *self._standings(again), key=lambda one: one.time))
-        sharp.sort(key=lambda one: one.time)
-        tried = {each.recipe for each in sharp}
-        return sort_by_time([*sharp, *(each for each in standings if each.recipe not in tried)])
+            return entries
+        near, refined = _NEAR * entries[0].time, list[TunedRecipe]()
+        for entry in entries:
+            if entry is entries[0] or (entry.recipe == BASELINE and entry.time <= near):
+                grid = entry.stepsize * self.problem.smoothness * _BETWEEN
+                rerun = self._compare(times, [entry.recipe], last.horizon, seeds, grid, 0.02)
+                refined.append(min(entry, *self._rank(rerun), key=lambda item: item.time))
+        refined.sort(key=lambda item: item.time)
+        tried = {entry.recipe for entry in refined}
+        return sort_by_time([*refined, *(entry for entry in entries if entry.recipe not in tried)])
 
     def _prepare(self, times: AnyTimes, recipes: Sequence[str], horizon: float) -> None:
-        """Have all compiled that a heat needs, which would else seem to take long, and begin."""
+        """Compile everything with a short run, then start the budget so that it excludes
+        compilation.
+        """
         compare(
             self.problem,
             times,
@@ -203,38 +219,39 @@ class Tuner:
         )
         self.budget.begin()
 
-    def steps(self, recipe: str, likely: float, most: float) -> TunedRecipe:
-        """Return how many steps a recipe without delays takes: its time where each takes a second.
+    def steps_to_target(self, recipe: str, likely: float, most: float) -> TunedRecipe:
+        """Tune a delay-free `recipe` at one second per step, so that its time is its step count.
 
-        At first as many as are `likely` are tried, then more, up to `most`.
+        Runs start with `likely` steps and are lengthened up to `most`.
         """
         while True:
-            found = self._compare(Fixed(), [recipe], likely, _FINAL_SEEDS[:3], _FINE, 0.05)
-            standing = self._standings(found)[0]
-            if math.isfinite(standing.time) or likely >= most or self.budget.left < -_ASIDE:
-                return standing
+            comparison = self._compare(Fixed(), [recipe], likely, _FINAL_SEEDS[:3], _FINE, 0.05)
+            tuned = self._rank(comparison)[0]
+            if math.isfinite(tuned.time) or likely >= most or self.budget.left < -_RESERVE:
+                return tuned
             likely = min(likely * _GROWTH, most)
 
-    def steps_of_late(self, found: TunedRecipe) -> TunedRecipe:
-        """Return the steps of a recipe that was too slow for the last heat, with that one's seeds.
+    def refine_steps(self, estimate: TunedRecipe) -> TunedRecipe:
+        """Rerun `estimate`, a step count from a few seeds, with the seeds of the final round.
 
-        What `steps` found with few stays where there is no time, or noise keeps others away.
+        This is for a recipe that was too slow for that round. The estimate is kept if the budget is
+        exhausted or the rerun misses the target.
         """
         if self.budget.left < 0:
-            return found
-        grid, most = self._beside([found.stepsize]), _FINAL_LENGTH * found.time
-        again = self._compare(Fixed(), [found.recipe], most, _FINAL_SEEDS, grid, 0.05)
-        standing = self._standings(again)[0]
-        return standing if math.isfinite(standing.time) else found
+            return estimate
+        grid, most = self._grid_around([estimate.stepsize]), _FINAL_LENGTH * estimate.time
+        rerun = self._compare(Fixed(), [estimate.recipe], most, _FINAL_SEEDS, grid, 0.05)
+        tuned = self._rank(rerun)[0]
+        return tuned if math.isfinite(tuned.time) else estimate
 
-    def _beside(self, stepsizes: Sequence[float]) -> np.ndarray:
-        """Return a fine grid, over L, around the best stepsizes of the first heat."""
-        found = np.array([each for each in stepsizes if math.isfinite(each)])
-        if not found.size or self.stepsizes:
+    def _grid_around(self, stepsizes: Sequence[float]) -> np.ndarray:
+        """Return a fine grid, in units of 1/L, around the best stepsizes of the first round."""
+        finite = np.array([stepsize for stepsize in stepsizes if math.isfinite(stepsize)])
+        if not finite.size or self.stepsizes:
             return _FINE
-        places = 2 * np.log2(found * self.problem.smoothness)
-        beside = 2 * math.log2(_BESIDE)
-        first, last = round(places.min() - beside), round(places.max() + beside)
+        indices = 2 * np.log2(finite * self.problem.smoothness)
+        margin = 2 * math.log2(_FINAL_RANGE)
+        first, last = round(indices.min() - margin), round(indices.max() + margin)
         return 2.0 ** (0.5 * np.arange(first, last + 1))
 
     def _until_reached(
@@ -245,61 +262,60 @@ class Tuner:
         seeds: Sequence[int],
         grid: np.ndarray,
     ) -> TuningRound:
-        """Run recipes, for longer and longer, until one is at the target.
+        """Run the recipes with increasing horizons until one reaches the target.
 
-        It is to be there well before the end, so that those who are little slower are seen as well.
-        Without a limit in time only as many go on, the nearest, as the budget allows; a heat that
-        would take too long even so is given up before it begins.
+        It must do so well before the end, so that slightly slower recipes are measured too. Without
+        a time limit, only as many recipes as the budget allows continue, those closest to the
+        target. A round that would exceed the budget even then is not started.
         """
-        share, before, gone = 0.2, (0.0, math.nan), list[TunedRecipe]()
+        fraction, before, dropped = 0.2, (0.0, math.nan), list[TunedRecipe]()
         while True:
             if self.until_time is not None:
                 horizon = min(horizon, self.until_time)
             left = self.budget.left
-            found = self._compare(times, recipes, horizon, seeds, grid, share)
-            standings = self._standings(found)
-            took, soonest = left - self.budget.left, standings[0].time
-            now = horizon, self._nearest(found)[1]
-            growth, count = _GROWTH if math.isinf(soonest) else _ROOM, len(recipes)
+            comparison = self._compare(times, recipes, horizon, seeds, grid, fraction)
+            entries = self._rank(comparison)
+            cost, best_time = left - self.budget.left, entries[0].time
+            now = horizon, self._nearest(comparison)[1]
+            growth, count = _GROWTH if math.isinf(best_time) else _HEADROOM, len(recipes)
             if self.until_time is not None:
-                last = horizon == self.until_time
-            elif took > _TELLING:
-                count = self._affordable(count, took, growth)
-                least = took * self._least_horizon(before, now) / horizon
-                least *= min(1.0, _FEWEST_FINALISTS / len(recipes))
-                last = count == 0 or least > self.budget.of_heats
+                is_last = horizon == self.until_time
+            elif cost > _MEASURABLE:
+                count = self._affordable(count, cost, growth)
+                min_cost = cost * self._min_horizon(before, now) / horizon
+                min_cost *= min(1.0, _MIN_FINALISTS / len(recipes))
+                is_last = count == 0 or min_cost > self.budget.left_for_rounds
             else:
-                last = False
-            if soonest <= horizon / (1.0 if last else _ROOM):
-                a_run = took / (len(recipes) * len(seeds))
-                return TuningRound(sort_by_time([*standings, *gone]), horizon, a_run)
-            if last:
-                raise self._not_reached(found, horizon)
+                is_last = False
+            if best_time <= horizon / (1.0 if is_last else _HEADROOM):
+                run_cost = cost / (len(recipes) * len(seeds))
+                return TuningRound(sort_by_time([*entries, *dropped]), horizon, run_cost)
+            if is_last:
+                raise self._not_reached(comparison, horizon)
             if count < len(recipes):
-                self.budget.cuts.append(
-                    f"{len(recipes) - count} methods far from the target were given up after "
-                    f"{horizon:.3g} s of the workers"
+                self.budget.shortcuts.append(
+                    f"{len(recipes) - count} methods far from the target were dropped after "
+                    f"{horizon:.3g} simulated seconds"
                 )
-                gone += standings[count:]
-                recipes = [each.recipe for each in standings[:count]]
+                dropped += entries[count:]
+                recipes = [entry.recipe for entry in entries[:count]]
             horizon *= growth
-            share, before = 0.5 * share, now
+            fraction, before = 0.5 * fraction, now
 
-    def _affordable(self, n_recipes: int, took: float, growth: float) -> int:
-        """Return how many recipes can run for longer by a factor; 0 if those are too few."""
-        allowed = _OF_A_HEAT * self.budget.of_heats
-        count = min(n_recipes, int(n_recipes * allowed / (growth * took)))
-        return count if count >= min(n_recipes, _FEWEST_FINALISTS) else 0
+    def _affordable(self, n_recipes: int, cost: float, growth: float) -> int:
+        """Return how many recipes can run `growth` times longer; 0 if too few for a round."""
+        allowed = _ROUND_FRACTION * self.budget.left_for_rounds
+        count = min(n_recipes, int(n_recipes * allowed / (growth * cost)))
+        return count if count >= min(n_recipes, _MIN_FINALISTS) else 0
 
-    def _least_horizon(self, before: tuple[float, float], now: tuple[float, float]) -> float:
-        """Return how long runs must be at least, from how far those of two lengths came.
+    def _min_horizon(self, before: tuple[float, float], now: tuple[float, float]) -> float:
+        """Extrapolate a lower bound on the required horizon from two (horizon, best value) pairs.
 
-        The logarithm of what is reached falls ever more slowly: at first by what is learnt fast,
-        then by what is learnt slowly, and in the end noise keeps it up. So it falls no faster than
-        between the two.
+        The logarithm of the metric falls ever more slowly: fast directions converge first, then
+        slow ones, and finally noise dominates. So it falls no faster than between the two points.
         """
         (first, high), (horizon, low) = before, now
-        if not 0 < self.target < low < high:  # it is there, or nothing is known
+        if not 0 < self.target < low < high:  # target reached, or no usable slope
             return horizon
         return horizon + (horizon - first) * math.log(low / self.target) / math.log(high / low)
 
@@ -310,57 +326,61 @@ class Tuner:
         horizon: float,
         seeds: Sequence[int],
         grid: np.ndarray,
-        share: float,
+        fraction: float,
     ) -> Comparison:
-        """Compare recipes by their time to the target; report a share of all the work.
+        """Compare recipes by time to target; this counts as `fraction` of the total progress.
 
-        `grid` is over L, and for problems whose stepsizes are not given.
+        `grid` is in units of 1/L, and is ignored if the user gave stepsizes.
         """
-        tell, given = self.tell, self.stepsizes
-        found = compare(
+        progress, given = self.progress, self.stepsizes
+        comparison = compare(
             self.problem,
             times,
             list(recipes),
             stepsizes=given or (grid / self.problem.smoothness).tolist(),
-            max_grid_extensions=0 if given else round(_WIDEN / math.log2(grid[1] / grid[0])),
+            max_grid_extensions=0
+            if given
+            else round(_EXTENSION_OCTAVES / math.log2(grid[1] / grid[0])),
             seeds=seeds,
             until_time=horizon,
             metric="time_to_target",
             target=self.target,
-            evaluations=_LOOKS,
+            evaluations=_EVALUATIONS,
             threads=self.threads,
-            progress=None if tell is None else lambda done: tell(share * done),
+            progress=None if progress is None else lambda done: progress(fraction * done),
         )
-        if not found.complete:
+        if not comparison.complete:
             raise KeyboardInterrupt
-        return found
+        return comparison
 
-    def _standings(self, found: Comparison) -> list[TunedRecipe]:
-        """Return what a comparison came to, the fastest first."""
-        seeds = {cell.seed for cell in found.cells}
+    def _rank(self, comparison: Comparison) -> list[TunedRecipe]:
+        """Return the tuned recipes of a comparison, fastest first."""
+        seeds = {cell.seed for cell in comparison.cells}
         return [
             TunedRecipe(
                 line.method,
                 line.stepsize,
                 *line.times_to_target[0],
                 n_seeds=len(seeds),
-                trace=found.traces[line.method, min(seeds)],
+                trace=comparison.traces[line.method, min(seeds)],
             )
-            for line in found.lines
+            for line in comparison.lines
         ]
 
-    def _nearest(self, found: Comparison) -> tuple[str, float]:
-        """Return which recipe came nearest to the target, and how near."""
-        ends = {line.method: float(getattr(line, found.rule.measure)) for line in found.lines}
-        return min(ends.items(), key=lambda end: math.inf if math.isnan(end[1]) else end[1])
+    def _nearest(self, comparison: Comparison) -> tuple[str, float]:
+        """Return the recipe that ended closest to the target, and its final value."""
+        finals = {
+            line.method: float(getattr(line, comparison.rule.measure)) for line in comparison.lines
+        }
+        return min(finals.items(), key=lambda item: math.inf if math.isnan(item[1]) else item[1])
 
-    def _not_reached(self, found: Comparison, horizon: float) -> AsgradError:
-        """Say what can be reached instead."""
-        measure = found.rule.judged
-        nearest, value = self._nearest(found)
+    def _not_reached(self, comparison: Comparison, horizon: float) -> AsgradError:
+        """Return the error for a missed target, with the best value that was reached."""
+        measure = comparison.rule.judged
+        nearest, value = self._nearest(comparison)
         return _NotReachedError(
-            f"advise: no method and stepsize reaches {measure.symbol} ≤ {self.target:.4g} within "
-            f"{horizon:.4g} s of these workers; the nearest, {nearest}, gets to "
-            f"{measure.text(value)}. Ask for no more than that, take larger batches, or "
-            "give the workers more time: until_time=..., --until-time."
+            f"advise: no method and stepsize reaches {measure.symbol} ≤ {self.target:.4g} "
+            f"within {horizon:.4g} simulated seconds; the closest, {nearest}, reaches "
+            f"{measure.text(value)}. Raise the target, use larger batches, or allow more time "
+            "with until_time (--until-time)."
         )

@@ -1,4 +1,8 @@
-"""compare: many methods on one problem or several, each with its best stepsize."""
+"""`compare` and its result, `Comparison`.
+
+The stages are: validate and plan (`validation`, `plan`, `cost`), simulate and replay (`executor`,
+driven by `tuning`), summarize (`summary`), then store and report.
+"""
 
 from __future__ import annotations
 
@@ -43,68 +47,85 @@ from asgrad.times import AnyTimes
 
 @dataclass(frozen=True, eq=False, repr=False)
 class Comparison(ComparisonResult):
-    """What `compare` found.
+    """The result of `compare`. Print it for a table.
 
     Attributes
     ----------
-    panels : list of Panel
-        The problems, one for every name that was given; a single problem's name is empty.
+    panels : list of Scenario
+        The scenarios, one per named problem. The name is empty for a single problem.
     cells : list of Cell
-        One for every panel, method, stepsize and seed: the whole grid.
+        The full grid: one cell per scenario, method, stepsize and seed.
     results : dict
-        By (panel, method, seed), the `Result` with a lane for every stepsize. Its `steps` are those
-        whose models stood at the common moments `times`. In a comparison that was loaded its
-        `models` are empty.
+        By (scenario, method, seed), a `Result` with one lane per stepsize. Its `steps` are the
+        latest steps at the evaluation `times`. Its `models` are empty after loading from disk.
     traces : mapping
-        By (method, seed); where panels have worker times of their own, those of the first.
-    rule : Rule
-        How stepsizes were chosen.
+        By (method, seed). If scenarios have different worker times, those of the first scenario.
+    rule : SelectionRule
+        How the best stepsizes were selected.
     horizon : Horizon
-        How far the runs went, and when they were looked at.
+        The run length and the number of evaluations.
     notes : list of str
-        How the numbers came about, in sentences.
+        Sentences that explain how the results were obtained.
     origin : dict
-        What was asked and of which problem, by which a stored comparison can go on.
+        The settings and problem fingerprints needed to resume the comparison.
     complete : bool
-        False if the comparison was interrupted; methods that were not finished are left out.
-    grounds : mapping
-        By panel, what theory must know of it: constants of the problem, paces of the workers.
+        False if the comparison was interrupted; unfinished methods are omitted.
+    grounds : mapping of str to TheoryInputs
+        By scenario, the problem constants and worker speeds used for theoretical bounds.
     """
 
     @classmethod
     def load(cls, path: str | Path, *, methods: Any = ()) -> Comparison:
-        """Read a finished comparison.
+        """Load a finished comparison.
 
         Parameters
         ----------
         path : str or path
+            The run folder.
         methods : sequence, optional
-            As `compare` takes them, those that are your own or have parts of your own: no file has
-            more than their names.
+            User-defined methods, or recipes with user-defined parts, as passed to `compare`. The
+            files store only their labels.
+
+        Returns
+        -------
+        Comparison
 
         Raises
         ------
         AsgradError
-            If there is none at `path`, it is damaged, or has no such method.
+            If there is no finished comparison at `path`, it is damaged, or it lacks one of
+            `methods`.
         """
         check_path("Comparison", "path", path)
         recipes = {recipe.label: recipe for recipe in parse_methods("Comparison", methods)}
         return cls(**vars(load_comparison(Path(path).expanduser(), recipes)))
 
     def save(self, path: str | Path, *, overwrite: bool = False) -> Path:
-        """Write results, metrics, traces, figures and a page as a folder; return its path.
+        """Save the results, metrics, traces, figures and HTML report to a folder.
+
+        Parameters
+        ----------
+        path : str or path
+            The run folder.
+        overwrite : bool
+            Replace a comparison that is already there.
+
+        Returns
+        -------
+        Path
+            The folder that was written.
 
         Raises
         ------
         AsgradError
-            If there is a run already, unless it is to be overwritten, or it cannot be written.
+            If the folder is taken or cannot be written.
         """
         check_path("Comparison", "path", path)
         check_flag("Comparison", "overwrite", overwrite)
         target = Path(path).expanduser()
         if is_comparison(target) and not overwrite:
             raise AsgradError(
-                f"{target} holds a finished comparison; replace it with overwrite=True, or choose "
+                f"{target} already holds a comparison; replace it with overwrite=True, or choose "
                 "another name."
             )
         path = write_comparison(self, target, None, self.draw)
@@ -114,8 +135,10 @@ class Comparison(ComparisonResult):
         return path
 
     def to_frame(self) -> Any:
-        """Return the metrics as a pandas frame, tidy: a row a panel, method, stepsize, seed and
-        evaluation, the chosen stepsizes marked.
+        """Return the metrics as a pandas DataFrame in long format.
+
+        There is one row per scenario, method, stepsize, seed and evaluation. The column `chosen`
+        marks each method's best stepsize.
 
         Raises
         ------
@@ -125,40 +148,40 @@ class Comparison(ComparisonResult):
         try:
             import pandas as pd
         except ImportError as error:
-            raise AsgradError("to_frame needs pandas: pip install pandas.") from error
+            raise AsgradError("Comparison.to_frame requires pandas: pip install pandas.") from error
         return pd.DataFrame(metrics_table(self))
 
     def draw(self, folder: Path) -> None:
-        """Write convergence.png, delays.png and gantt.png into `folder`, which is made."""
+        """Create `folder` and write the comparison's figures into it as PNG files."""
         from asgrad import report
 
         report.write_figures(self, folder)
 
     def plot(self) -> Any:
-        """Return the curves by step and by time as a matplotlib figure."""
+        """Return the convergence curves as a Matplotlib figure."""
         from asgrad import report
 
         return report.convergence(self)
 
     def __str__(self) -> str:
-        """The table that the command line shows."""
+        """Return the results table, as printed by the command line."""
         from asgrad import report
 
         return report.table_text(self)
 
     def __repr__(self) -> str:
-        """What it is, in one line."""
+        """Return a one-line summary."""
         methods = pluralize(len({cell.method for cell in self.cells}), "method")
         seeds = pluralize(len({cell.seed for cell in self.cells}), "seed")
         best = "; ".join(
-            f"{panel.name + ': ' if panel.name else ''}best {lines[0].method}"
+            f"{panel.label + ': ' if panel.name else ''}best {lines[0].method}"
             for panel in self.panels
             if (lines := summarize_methods(panel, self.cells, self.rule))
         )
         return f"<Comparison of {methods} over {seeds}; {best}; print it>"
 
     def _repr_html_(self) -> str:
-        """The table, for notebooks."""
+        """Return the results table as HTML, for notebooks."""
         from asgrad import report
 
         return report.table_html(self)
@@ -187,98 +210,101 @@ def compare(
     progress: Progress = None,
     force: bool = False,
 ) -> Comparison:
-    """Run every method with every stepsize and seed; choose each method's best stepsize.
+    """Compare methods in simulated time, each at its best stepsize.
 
-    A trace is simulated once per method and seed and serves all stepsizes and problems. To compare
-    at equal time, give `until_time`; to compare at equal steps, `steps`. Methods are looked at at
-    common moments; one that takes few steps holds its model.
+    Every method is run with every stepsize and seed. One trace is simulated per method and seed,
+    and reused for all stepsizes and problems. Pass `until_time` to compare at equal wall-clock
+    time, or `steps` to compare at equal step counts. With `until_time`, all methods are evaluated
+    at the same times, each on its latest model.
 
-    The best stepsize is the one with the lowest median over the seeds of the median over the last
-    window of evaluations, among those at which no seed diverged.
+    A run is scored by the median of its final window of evaluations. The best stepsize has the best
+    median score over seeds, among stepsizes at which no seed diverged.
 
     Parameters
     ----------
-    problem : Problem, or mapping of names to problems
-        Several problems, with the same number of workers, are compared side by side.
-    times : Times or str, or mapping of names to them
-        Several are compared side by side, as problems are; of both there must be as many.
+    problem : Problem, or mapping of str to Problem
+        A mapping gives one scenario per name. All problems need the same number of workers.
+    times : Times or str, or mapping of str to them
+        Worker time model. A mapping gives one scenario per name; if `problem` is a mapping too, the
+        names must match.
     methods : sequence
-        Recipes: methods, tuples of a method and parts, `Recipe`s, or texts such as "pure",
-        "ringmaster:max_delay=8", "pure+koloskova+clip:0.5"; "shuffled:wait=1|2|5" stands for three.
+        Recipes: methods, tuples of a method and parts, `Recipe` objects, or strings such as "pure",
+        "ringmaster:max_delay=8" or "pure+koloskova+clip:0.5". "shuffled:wait=1|2|5" expands to
+        three recipes.
     stepsizes : sequence of float or "theory", optional
-        The grid; by default eight 4^k / L around the stepsize that a method's theorem asks for by L
-        and the delays on these workers, or around 1/L where there is no theorem, or no server; then
-        half and twice the best of them.
-        With "theory" all constants of the problem have a say, and are measured where they are not
-        known, L too.
+        The stepsize (learning rate) grid. The default is eight values 4^k/L around the stepsize
+        that the method's theorem prescribes for L and the simulated delays, followed by half and
+        twice the best. Decentralized methods and methods without a theorem are centered on 1/L.
+        With "theory", the center uses all constants of the problem; unknown ones, including L, are
+        estimated.
     extra_stepsizes : sequence of float, optional
-        Tried beside the grid, as are those that are given to a run on the default grid that goes
-        on.
+        Added to the grid. When a run on the default grid is resumed, `stepsizes` are added in the
+        same way.
     max_grid_extensions : int >= 0, optional
-        By how many stepsizes the grid of a method may grow on either side while its best lies at
-        the edge (downwards only where it ends better than it began); by default 6 for the default
-        grid, and not at all for stepsizes that are given. With 0 nothing is tried but the grid.
+        How many stepsizes may be added on each side of a method's grid while the best is at that
+        edge. The grid is not extended downward if its smallest stepsize barely changes the metric.
+        The default is 6 for the default grid and 0 for explicit `stepsizes`. With 0, only the
+        initial grid is tried.
     seeds : int or sequence of int
-        How many seeds (0, 1, ...), or which. A seed fixes worker times, choices, rows and noise.
+        The number of seeds (0, 1, ...), or the seeds themselves. A seed fixes worker times, the
+        method's random choices, batches and noise.
     steps : int, optional
-        Server steps.
+        Limit in server steps.
     until_time : float, optional
-        Seconds of virtual time.
+        Limit in seconds of virtual time.
     metric : str, optional
-        What the stepsize is chosen by: "gradient_norm", "loss", "test_loss", "accuracy", or
-        "time_to_target"; by default the problem's own measure, which is the loss for networks and
-        else the gradient norm.
+        What selects the stepsize: "gradient_norm", "loss", "test_loss", "accuracy" or
+        "time_to_target". The default is the loss for neural networks, else the gradient norm.
     window : float, 0 < window <= 1
-        The last share of the evaluations whose median judges a run.
+        Final fraction of the evaluations whose median scores a run.
     target : float or sequence of float, optional
-        Of the measure that is chosen by. By default what tuned "sync" reaches, or the best method
-        where "sync" is not compared or does not gain: 1.25 times its gradient norm; for other
-        measures nine tenths of the way from the start.
+        Values of the metric for which the time to target is reported. The default is based on the
+        final value of tuned "sync", or of the best method if "sync" is absent or does not improve:
+        1.25 times that value for the gradient norm, and 90% of the way from the initial value for
+        other metrics.
     evaluations : int >= 1, optional
-        At even distances of the limit. By default 60; of a PyTorch module as many as take no longer
-        than a run's gradients, 20 to 60.
+        Number of evenly spaced evaluations per run. The default is 60. For a PyTorch module it is
+        20 to 60: as many as cost no more than the run's gradients.
     out : path, optional
-        Write the run to this folder, piece by piece while it is computed; its run.json says what
-        was compared and how.
+        Folder to save the run in. Each replay is saved as soon as it ends.
     overwrite : bool
-        Replace a comparison that stands in `out`.
+        Replace a comparison that is already in `out`.
     resume : bool
-        Go on with the comparison in `out`, interrupted or finished: what stands there is not
-        computed again, and its methods, seeds and stepsizes are added to those given here.
+        Continue the interrupted or finished comparison in `out`. Saved results are reused, and its
+        methods, seeds and stepsizes are merged with those given here. User-defined methods must be
+        passed again, so the command line cannot resume those defined in Python.
     threads : int >= 1, optional
-        By default one a core.
+        Number of concurrent replays; by default one per core.
     progress : callable or bool, optional
-        Called with the share of the work done since the last call; True shows a bar, on a terminal
-        or in a notebook.
+        Called with the fraction of the work done since the last call. True shows a progress bar in
+        a terminal or notebook.
     force : bool
-        Compute also what seems to need more memory than there is, or more than two hours; both are
-        guessed from the beginning, and otherwise such a comparison is refused.
+        Run even if a short trial predicts more than two hours, or more memory than is available.
 
     Returns
     -------
     Comparison
-        After Ctrl-C, with the methods that were finished and complete=False.
+        After Ctrl-C, it has only the finished methods and `complete` is False.
 
     Raises
     ------
     AsgradError
-        If an argument is refused.
+        If an argument is invalid.
     KeyboardInterrupt
-        If Ctrl-C came before any method was finished.
+        If interrupted before any method finished.
 
     Examples
     --------
     >>> import asgrad as ag
     >>> problem = ag.problems.Tridiagonal(8, n_workers=3)
-    >>> found = ag.compare(problem, ag.times.Linear(), ["sync", "pure"], until_time=60, seeds=1)
-    >>> found
+    >>> ag.compare(problem, ag.times.Linear(), ["sync", "pure"], until_time=60, seeds=1)
     <Comparison of 2 methods over 1 seed; best pure; print it>
     """
     bar = progress_context("compare", "comparing", progress)
     for name, flag in {"overwrite": overwrite, "resume": resume, "force": force}.items():
         check_flag("compare", name, flag)
     if resume and out is None:
-        raise AsgradError("compare: resume needs out, the run that is to go on.")
+        raise AsgradError("compare: resume=True requires out, the folder of the run to resume.")
     threads = resolve_threads("compare", threads)
     if isinstance(out, ComparisonWriter) or out is None:
         opened: AbstractContextManager[ComparisonWriter | None] = nullcontext(out)

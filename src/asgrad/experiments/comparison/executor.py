@@ -1,4 +1,4 @@
-"""The replays of a comparison: spread over threads, widened at the edges, each kept as it ends."""
+"""Simulating the traces of a comparison, and replaying them on a thread pool."""
 
 from __future__ import annotations
 
@@ -51,15 +51,15 @@ def first_scenario_traces(traces: Mapping[Key, Trace]) -> dict[tuple[str, int], 
 
 
 @dataclass
-class _Shared:
-    """What the parts of one replay share: made by the first of them, forgotten after the last."""
+class _SharedReplay:
+    """The prepared replay that all pieces of one trace share; freed after the last piece."""
 
     n_left: int
     prepared: Prepared | None = None
     lock: threading.Lock = field(default_factory=threading.Lock)
 
     def get(self, make: Callable[[], Prepared]) -> Prepared:
-        """Return it, made if it is not there; who comes meanwhile waits."""
+        """Return the prepared replay. The first caller builds it while the others wait."""
         with self.lock:
             if self.prepared is None:
                 self.prepared = make()
@@ -68,25 +68,30 @@ class _Shared:
 
 @dataclass
 class ReplayPool:
-    """The replays of all recipes on all panels.
+    """A thread pool that replays recipes in scenarios at the stepsizes it is given.
+
+    A *piece* is the replay of one trace at a subset of the stepsizes.
 
     Parameters
     ----------
-    problems : mapping
-        By panel.
-    recipes : mapping
+    problems : mapping of str to Problem
+        By scenario.
+    recipes : mapping of str to Recipe
         By label.
-    traces : mapping
-        By panel, method and seed; panels may share them.
+    traces : mapping of Key to Trace
+        Scenarios may share traces.
     horizon : Horizon
-    cached : dict
-        Lanes that need no computing.
+        When models are evaluated.
+    threads : int
+        Number of threads.
+    cached : dict of Key to Result
+        Saved results, which are not recomputed.
     on_result : callable, optional
-        Called with key and result as soon as a replay ends.
+        Called with the key and result of each piece as soon as it ends.
     progress : callable, optional
-        Called with the share of the work done since the last call; they sum to 1.
+        Called with the fraction of the work done since the last call; the fractions sum to 1.
     force : bool
-        Whether replays that take more memory than there is are computed too.
+        Skip the memory check of each replay.
     """
 
     problems: Mapping[str, Problem]
@@ -99,17 +104,17 @@ class ReplayPool:
     progress: Callable[[float], None] | None = None
     force: bool = False
     results: dict[Key, Result] = field(default_factory=dict)
-    """What is computed, or was known and asked for; lanes rise."""
+    """The computed or cached results of all submitted stepsizes, in increasing order."""
     complete: bool = True
     _executor: ThreadPoolExecutor = field(init=False, repr=False)
     _pending: dict[Future[Result], Key] = field(default_factory=dict)
     _n_open: dict[tuple[str, str], int] = field(default_factory=dict)
     _has_full_grid: set[tuple[str, str]] = field(default_factory=set)
-    _shared: dict[Key, _Shared] = field(default_factory=dict)
+    _shared: dict[Key, _SharedReplay] = field(default_factory=dict)
     _stop: threading.Event = field(default_factory=threading.Event)
     _lock: threading.Lock = field(default_factory=threading.Lock)
-    _left: float = 0.0
-    _told: float = 0.0
+    _remaining_cost: float = 0.0
+    _reported: float = 0.0
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -137,9 +142,9 @@ class ReplayPool:
         """
         pieces = list(self._pieces(pair, stepsizes))
         self._n_open[pair] = len(pieces)
-        self._left += sum(self._load(key, part) for key, part in pieces)
+        self._remaining_cost += sum(self._cost(key, part) for key, part in pieces)
         for key, count in Counter(key for key, _ in pieces).items():
-            self._shared[key] = _Shared(count)
+            self._shared[key] = _SharedReplay(count)
         for key, part in pieces:
             self._pending[self._executor.submit(self._replay, key, part)] = key
         if not pieces:
@@ -162,7 +167,7 @@ class ReplayPool:
     def _collect(self, future: Future[Result]) -> tuple[str, str]:
         """Record a finished replay and return its (scenario, method) pair."""
         key = self._pending.pop(future)
-        self._take(key, future.result())
+        self._store(key, future.result())
         pair = key.panel, key.method
         self._n_open[pair] -= 1
         if self._n_open[pair] == 0:
@@ -170,36 +175,36 @@ class ReplayPool:
         return pair
 
     def _keep_common(self, pair: tuple[str, str]) -> None:
-        """Keep of an interrupted pair the stepsizes that all seeds have, or nothing."""
+        """After an interrupt, keep only the stepsizes of a pair that all seeds have finished."""
         keys = self._keys(pair)
-        mine = [self.results.pop(key, None) for key in keys]
+        popped = [self.results.pop(key, None) for key in keys]
         if pair not in self._has_full_grid:  # a partial initial grid would bias the selection
             return
-        found = [result for result in mine if result is not None]
-        common = set.intersection(*(set(result.stepsizes.tolist()) for result in found))
-        for key, result in zip(keys, found, strict=True):
+        results = [result for result in popped if result is not None]
+        common = set.intersection(*(set(result.stepsizes.tolist()) for result in results))
+        for key, result in zip(keys, results, strict=True):
             self.results[key] = take_lanes(result, np.isin(result.stepsizes, sorted(common)))
 
     def _keys(self, pair: tuple[str, str]) -> list[Key]:
-        """Return the keys of a panel and method, one a seed."""
+        """Return the keys of a (scenario, method) pair, one per seed."""
         return [key for key in self.traces if key[:2] == pair]
 
     def _pieces(
         self, pair: tuple[str, str], stepsizes: np.ndarray
     ) -> Iterable[tuple[Key, np.ndarray]]:
-        """Yield what has to be computed; what is known is taken at once."""
+        """Yield the pieces that must be computed; move cached stepsizes to `results` directly."""
         for key in self._keys(pair):
             missing = stepsizes
             if key in self.cached:
                 old = self.cached[key].stepsizes
                 near = np.abs(old[:, None] - stepsizes) <= STEPSIZE_RTOL * stepsizes
-                is_known = near.any(axis=0)
-                if is_known.any():
-                    lanes = take_lanes(self.cached[key], near.argmax(axis=0)[is_known])
-                    # As it is now, for all seeds alike.
-                    self._add(key, dataclasses.replace(lanes, stepsizes=stepsizes[is_known]))
-                missing = stepsizes[~is_known]
-            # Enough parts to keep all threads busy to the end, but none that saves no time.
+                is_cached = near.any(axis=0)
+                if is_cached.any():
+                    lanes = take_lanes(self.cached[key], near.argmax(axis=0)[is_cached])
+                    # Use the requested stepsizes, so that all seeds have identical values.
+                    self._add(key, dataclasses.replace(lanes, stepsizes=stepsizes[is_cached]))
+                missing = stepsizes[~is_cached]
+            # Split enough to keep all threads busy, but not below the problem's lane batch.
             wanted = -(-4 * self.threads // len(self.traces))
             useful = -(-missing.size // self.problems[key.panel].lanes_at_once)
             for part in np.array_split(missing, max(1, min(wanted, useful))):
@@ -207,13 +212,13 @@ class ReplayPool:
                     yield key, part
 
     def _replay(self, key: Key, stepsizes: np.ndarray) -> Result:
-        """Replay one trace for some stepsizes, looked at as the horizon says."""
+        """Replay one trace at some stepsizes, with evaluations as `horizon` specifies."""
         if self._stop.is_set():
             raise Interrupted
         trace = self.traces[key]
         steps, times = self.horizon.moments(trace)
         evaluated, inverse = np.unique(steps, return_inverse=True)
-        load = self._load(key, stepsizes)
+        load = self._cost(key, stepsizes)
         problem = self.problems[key.panel]
         prepared = self._shared[key].get(lambda: prepare(trace, problem, evaluated.tolist()))
         result = replay(
@@ -224,15 +229,15 @@ class ReplayPool:
             recipe=self.recipes[key.method],
             prepared=prepared,
             threads=1,
-            progress=lambda share: self._tell(share * load),
+            progress=lambda fraction: self._report_progress(fraction * load),
             stop=self._stop,
             force=self.force,
         )
-        held = {name: getattr(result, name)[inverse] for name in ("gradients", *MEASURES)}
-        return dataclasses.replace(result, steps=steps, times=times, **held)
+        repeated = {name: getattr(result, name)[inverse] for name in ("gradients", *MEASURES)}
+        return dataclasses.replace(result, steps=steps, times=times, **repeated)
 
-    def _take(self, key: Key, result: Result) -> None:
-        """Keep a finished replay."""
+    def _store(self, key: Key, result: Result) -> None:
+        """Save a finished piece and add it to `results`."""
         self._shared[key].n_left -= 1
         if self._shared[key].n_left == 0:
             del self._shared[key]
@@ -241,23 +246,23 @@ class ReplayPool:
         self._add(key, result)
 
     def _add(self, key: Key, result: Result) -> None:
-        """Put lanes beside those that are there."""
-        mine = [self.results[key], result] if key in self.results else [result]
-        self.results[key] = join_lanes(mine)
+        """Merge new lanes into `results`."""
+        parts = [self.results[key], result] if key in self.results else [result]
+        self.results[key] = join_lanes(parts)
 
-    def _load(self, key: Key, stepsizes: np.ndarray) -> float:
-        """Return how much work a replay is, in gradients; an evaluation is some 20."""
+    def _cost(self, key: Key, stepsizes: np.ndarray) -> float:
+        """Estimate the cost of a piece in gradients; an evaluation counts as 20."""
         trace = self.traces[key]
         return float(
             stepsizes.size * (trace.contributions.job.size + 20 * self.horizon.evaluations)
         )
 
-    def _tell(self, load: float) -> None:
-        """Report progress; what is left may still grow, so that a share is one of what is left."""
+    def _report_progress(self, load: float) -> None:
+        """Report progress as a fraction of the remaining work, which may still grow."""
         if not self.progress:
             return
         with self._lock:
-            share = (1.0 - self._told) * min(1.0, load / max(self._left, load))
-            self._left = max(self._left - load, 0.0)
-            self._told += share
-        self.progress(share)
+            fraction = (1.0 - self._reported) * min(1.0, load / max(self._remaining_cost, load))
+            self._remaining_cost = max(self._remaining_cost - load, 0.0)
+            self._reported += fraction
+        self.progress(fraction)

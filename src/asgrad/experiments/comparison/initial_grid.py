@@ -1,4 +1,4 @@
-"""The stepsizes that a comparison begins with: given, or over 1/L around those of theory."""
+"""The initial stepsize grid of a comparison: user-defined, or centered on a theoretical value."""
 
 from __future__ import annotations
 
@@ -13,76 +13,91 @@ from asgrad.errors import ArgumentTypeError, AsgradError, check_positive, safe_n
 from asgrad.stepsizes.base import usable_smoothness
 from asgrad.theorems import Constants
 
-POWERS = range(-5, 3)  # of two, over L: what is tried where nothing is known of the delays
-GRID_SIZE = 8  # stepsizes of a comparison's first grid
+POWERS = range(-5, 3)  # exponents k of the grid 2^k/L, used when the delays are unknown
+GRID_SIZE = 8  # stepsizes in the default initial grid
 BY_THEORY = "theory"
 
 
 def check_smoothness(smoothness: float) -> None:
-    """Refuse a problem of which no grid can be said.
-
-    Raises
-    ------
-    AsgradError
-        If L is not known.
-    """
-    remedy = "the stepsizes, on the command line as in --stepsizes 0.01,0.1"
+    """Raise unless `smoothness`, the problem's L, can define a default grid."""
+    hint = "the stepsizes, for example --stepsizes 0.01,0.1"
     if math.isnan(smoothness):
-        remedy += '; stepsizes="theory", --stepsizes theory, estimates it from local_gradient'
-    usable_smoothness("compare", smoothness, remedy)
+        hint += '; stepsizes="theory" (--stepsizes theory) estimates L from local_gradient'
+    usable_smoothness("compare", smoothness, hint)
 
 
 def grid_around(stepsize: float, smoothness: float) -> np.ndarray:
-    """Return powers of four over L, with the one that is nearest to a stepsize in the middle.
+    """Return `GRID_SIZE` values 4^k/L centered on `stepsize`, where L is `smoothness`.
 
-    Theorems are careful: half of the best stepsizes are 2 to 70 times as long as theirs. So the
-    grid reaches far, and of the two in its middle the shorter is the nearest. The powers are the
-    same for all methods, whose results can so stand side by side.
+    Theorems are conservative: half of the best stepsizes are 2 to 70 times the theoretical one. So
+    the grid is wide, and the lower of its two middle values is the one nearest to `stepsize`. All
+    methods use the same powers, so their results line up.
     """
     first = round(math.log(stepsize * smoothness, 4)) - (GRID_SIZE - 1) // 2
     return 4.0 ** (first + np.arange(GRID_SIZE)) / smoothness
 
 
 def noiseless_constants(smoothness: float, n_workers: int) -> Constants:
-    """Return constants of which L alone limits a stepsize, and with it the delays."""
+    """Return constants with L = `smoothness`, and no noise or heterogeneity on `n_workers`.
+
+    With these, only L and the delays limit a theorem's stepsize.
+    """
     none = np.zeros(n_workers)
     return Constants(smoothness, 0.0, 0.0, 0.0, 1.0, 0.0, variances=none, heterogeneities=none)
 
 
 def parse_grid(
-    stepsizes: Any, extra_stepsizes: Any, before: Mapping[str, Any]
+    stepsizes: Any, extra_stepsizes: Any, stored: Mapping[str, Any]
 ) -> tuple[np.ndarray | None, np.ndarray, bool]:
-    """Return the stepsizes that were given, or None; those beside a grid over 1/L; and whether all
-    constants are to say where that begins."""
-    extra = np.array(before.get("extra", []))
+    """Validate the grid arguments of `compare` and merge them with those of a resumed run.
+
+    Parameters
+    ----------
+    stepsizes, extra_stepsizes
+        As passed to `compare`.
+    stored : mapping
+        The requested settings of the run being resumed; empty for a new run.
+
+    Returns
+    -------
+    user_grid : numpy.ndarray or None
+        The explicit grid; None for a default grid.
+    extra : numpy.ndarray
+        Stepsizes to add to a default grid.
+    by_theory : bool
+        Whether the default grid is centered using all constants of the problem.
+    """
+    extra = np.array(stored.get("extra", []))
     if extra_stepsizes is not None:
         extra = unite_stepsizes([extra, _checked_grid(extra_stepsizes)])
-    known = before.get("stepsizes")
+    stored_grid = stored.get("stepsizes")
     by_theory = isinstance(stepsizes, str) and stepsizes == BY_THEORY
-    if by_theory and before and known != BY_THEORY:
+    if by_theory and stored and stored_grid != BY_THEORY:
         raise AsgradError(
-            "compare: a comparison that goes on keeps its grid; give stepsizes as numbers, or "
-            f"begin another one with {BY_THEORY!r}."
+            "compare: a resumed comparison keeps its grid; pass stepsizes as numbers, or "
+            f"start a new comparison with {BY_THEORY!r}."
         )
-    given = None if stepsizes is None or by_theory else _checked_grid(stepsizes)
-    if before and (known is None or known == BY_THEORY):
-        extra = extra if given is None else unite_stepsizes([extra, given])
-        return None, extra, known == BY_THEORY
-    if before:
-        given = unite_stepsizes([np.array(known), *([] if given is None else [given])])
-    if given is not None:
-        return unite_stepsizes([given, extra]), extra[:0], False
+    user_grid = None if stepsizes is None or by_theory else _checked_grid(stepsizes)
+    if stored and (stored_grid is None or stored_grid == BY_THEORY):
+        extra = extra if user_grid is None else unite_stepsizes([extra, user_grid])
+        return None, extra, stored_grid == BY_THEORY
+    if stored:
+        user_grid = unite_stepsizes(
+            [np.array(stored_grid), *([] if user_grid is None else [user_grid])]
+        )
+    if user_grid is not None:
+        return unite_stepsizes([user_grid, extra]), extra[:0], False
     return None, extra, by_theory
 
 
 def _checked_grid(stepsizes: Sequence[float]) -> np.ndarray:
-    """Return the stepsizes, checked and rising."""
+    """Validate stepsizes and sort them in increasing order."""
     if isinstance(stepsizes, str) or safe_ndim(stepsizes) != 1:
         raise ArgumentTypeError(
-            "compare: stepsizes must be a list of numbers, on the command line numbers joined by "
-            f"commas, or {BY_THEORY!r}, got {short_repr(stepsizes)}."
+            "compare: stepsizes must be a list of numbers (comma-separated on the command "
+            f"line) or {BY_THEORY!r}, got {short_repr(stepsizes)}."
         )
     grid = [check_positive("compare", "stepsize", s) for s in stepsizes]
     if not grid:
-        raise AsgradError("compare: give at least one stepsize.")
+        raise AsgradError("compare: stepsizes must contain at least one stepsize.")
     return unite_stepsizes([np.array(grid)])

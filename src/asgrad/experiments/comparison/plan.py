@@ -1,4 +1,4 @@
-"""A comparison's question: its traces, its grids, and what its replays come to."""
+"""`ComparisonPlan`: the validated settings of a comparison."""
 
 from __future__ import annotations
 
@@ -30,28 +30,28 @@ from asgrad.trace import Trace
 
 @dataclass(frozen=True)
 class ComparisonPlan:
-    """Everything that a comparison was asked, checked."""
+    """The validated settings of a comparison. Mappings are keyed by scenario name."""
 
     problems: dict[str, Problem]
     times: dict[str, AnyTimes]
-    """By panel; those that have the same share their traces."""
+    """Scenarios with the same worker times share their traces."""
     recipes: list[Recipe]
     user_grid: np.ndarray | None
-    """The stepsizes that the user gave; None: a grid over 1/L."""
+    """The explicit stepsize grid; None for a default grid."""
     extra_stepsizes: np.ndarray
-    """What was added to a grid over 1/L."""
+    """Stepsizes added to a default grid."""
     constants: dict[str, Constants]
-    """By panel, of what theory's stepsizes are to follow, around which each method's grid lies."""
+    """The constants from which theoretical stepsizes are computed."""
     all_constants: bool
-    """Whether these are all constants; else they are L alone, which costs nothing."""
+    """True if all constants were estimated; otherwise only L is used, which costs nothing."""
     max_extensions: int
     seeds: list[int]
     horizon: Horizon
     rule: SelectionRule
     panels: list[Scenario]
-    """With the targets that were asked for."""
+    """The scenarios, with only the targets that the user gave."""
     theory_stepsizes: Mapping[tuple[str, str], float] = field(default_factory=dict)
-    """By panel and method, theory's stepsize, once traces say what the delays are."""
+    """The theoretical stepsize by (scenario, method), set once the traces give the delays."""
 
     @property
     def n_workers(self) -> int:
@@ -59,12 +59,12 @@ class ComparisonPlan:
         return next(iter(self.problems.values())).n_workers
 
     def identity(self) -> dict[str, Any]:
-        """Return what must not change when a comparison goes on."""
-        times = {panel: each.label for panel, each in self.times.items()}
-        are_own = len({self._times_labels(panel) for panel in times}) > 1
+        """Return the settings that must not change when the comparison is resumed."""
+        times = {panel: item.label for panel, item in self.times.items()}
+        times_differ = len({self._times_labels(panel) for panel in times}) > 1
         return {
-            "problems": {name: fingerprint(each) for name, each in self.problems.items()},
-            "times": times if are_own else next(iter(times.values())),
+            "problems": {name: fingerprint(item) for name, item in self.problems.items()},
+            "times": times if times_differ else next(iter(times.values())),
             **dataclasses.asdict(self.horizon),
             **{
                 f"{name} in {recipe.label}": text
@@ -73,13 +73,13 @@ class ComparisonPlan:
             },
             **{
                 f"{name} in {panel}" if len(times) > 1 else name: text
-                for panel, each in self.times.items()
-                for name, text in attributes_of(each.things, remember=True).items()
+                for panel, item in self.times.items()
+                for name, text in attributes_of(item.things, remember=True).items()
             },
         }
 
     def requested(self) -> dict[str, Any]:
-        """Return what may be added to when a comparison goes on."""
+        """Return the settings that may be extended when the comparison is resumed."""
         grid = BY_THEORY if self.all_constants else None
         return {
             "methods": [recipe.label for recipe in self.recipes],
@@ -89,18 +89,18 @@ class ComparisonPlan:
         }
 
     def trace_groups(self) -> list[list[str]]:
-        """Return the panels, side by side those whose workers meet the same."""
-        found: dict[tuple[int, tuple[str, ...]], list[str]] = {}
+        """Group the scenarios that can share traces."""
+        groups: dict[tuple[int, tuple[str, ...]], list[str]] = {}
         for panel, times in self.times.items():
-            found.setdefault((id(times), self._times_labels(panel)), []).append(panel)
-        return list(found.values())
+            groups.setdefault((id(times), self._times_labels(panel)), []).append(panel)
+        return list(groups.values())
 
     def _times_labels(self, panel: str) -> tuple[str, ...]:
-        """Return, by recipe, what the workers of a panel meet; larger models take links longer."""
+        """Return the label of a scenario's worker times per recipe; it depends on message sizes."""
         return tuple(self.sized_times(panel, recipe).label for recipe in self.recipes)
 
     def sized_times(self, panel: str, recipe: Recipe) -> AnyTimes:
-        """Return a panel's worker times with the bytes of the messages that links carry."""
+        """Return the worker times of scenario `panel` with the message sizes of `recipe` set."""
         problem = self.problems[panel]
         itemsize = np.dtype(resolve_dtype(problem, None)).itemsize
         fitted = recipe.fitted(problem.dim, problem.shapes, problem.n_workers)
@@ -115,23 +115,26 @@ class ComparisonPlan:
         }
 
     def with_theory_stepsizes(self, traces: Mapping[Key, Trace]) -> ComparisonPlan:
-        """Return the question with theory's stepsizes, unless a grid is given."""
-        found = {}
+        """Return a copy with `theory_stepsizes` computed from `traces`, unless the grid is
+        explicit.
+        """
+        stepsizes = {}
         for panel, constants in self.constants.items() if self.user_grid is None else ():
             for recipe in self.recipes:
                 if isinstance(recipe.method, Gossip) and not self.all_constants:
-                    continue  # on slow graphs the best is thousands of times as long as it allows
-                with suppress(AsgradError):  # no theorem speaks of it
+                    # on slowly mixing graphs, the best stepsize is thousands of times larger
+                    continue
+                with suppress(AsgradError):  # no theorem applies
                     trace = traces[Key(panel, recipe.label, self.seeds[0])]
                     stepsize = asked_stepsize(trace, constants, self.problems[panel].dim)
                     if 0 < stepsize < math.inf:
-                        found[panel, recipe.label] = stepsize
-        return dataclasses.replace(self, theory_stepsizes=found)
+                        stepsizes[panel, recipe.label] = stepsize
+        return dataclasses.replace(self, theory_stepsizes=stepsizes)
 
     def initial_grid(self, panel: str, recipe: Recipe | None = None) -> np.ndarray:
-        """Return the grid with which a recipe begins on a panel; without one, around 1/L.
+        """Return the initial grid of `recipe` in scenario `panel`; without a recipe, around 1/L.
 
-        None is longer than the longest that means anything to the recipe, unless it was given.
+        A default grid is capped at the recipe's largest meaningful stepsize.
         """
         if self.user_grid is not None:
             return self.user_grid

@@ -1,4 +1,4 @@
-"""What `compare` is asked, checked: it becomes a `ComparisonPlan`."""
+"""Validating the arguments of `compare` and building a `ComparisonPlan` from them."""
 
 from __future__ import annotations
 
@@ -40,9 +40,9 @@ from asgrad.theorems import Constants
 from asgrad.theory import estimate_constants
 from asgrad.times import AnyTimes, Fixed, parse_times
 
-_WIDEN = 6  # stepsizes on either side of it
+_DEFAULT_EXTENSIONS = 6  # default for max_grid_extensions with a default grid
 
-_FEWEST_LOOKS, _MOST_LOOKS = 20, 60
+_MIN_EVALUATIONS, _MAX_EVALUATIONS = 20, 60
 
 
 def make_plan(
@@ -58,9 +58,18 @@ def make_plan(
     target: Any,
     stored: Mapping[str, Any],
 ) -> ComparisonPlan:
-    """Check what `compare` was asked; add what was asked `before` by the run that goes on.
+    """Validate the arguments of `compare` and return its plan.
 
-    `grid` are its stepsizes, extra_stepsizes and widen.
+    Parameters
+    ----------
+    problem, times, methods, seeds, metric, window, target
+        As passed to `compare`.
+    grid : tuple
+        Its `stepsizes`, `extra_stepsizes` and `max_grid_extensions`.
+    horizon : tuple
+        Its `steps`, `until_time` and `evaluations`.
+    stored : mapping
+        The methods, seeds and stepsizes of the run being resumed, which are merged in.
     """
     stepsizes, extra_stepsizes, max_grid_extensions = grid
     if isinstance(times, Mapping) and not isinstance(problem, Mapping):
@@ -68,56 +77,56 @@ def make_plan(
     problems = _checked_problems(problem)
     times = _checked_times(times, problems)
     limits = _checked_horizon(*horizon, problems, times)
-    recipes = _recipes(methods, stored.get("methods", []))
+    recipes = _merge_recipes(methods, stored.get("methods", []))
     seed_list = list(dict.fromkeys([*stored.get("seeds", []), *_checked_seeds(seeds)]))
-    given, extra, are_measured = parse_grid(stepsizes, extra_stepsizes, stored)
+    user_grid, extra, all_constants = parse_grid(stepsizes, extra_stepsizes, stored)
     if max_grid_extensions is None:
-        max_grid_extensions = 0 if given is not None else _WIDEN
-    most_wider = check_integer("compare", "max_grid_extensions", max_grid_extensions, minimum=0)
+        max_grid_extensions = 0 if user_grid is not None else _DEFAULT_EXTENSIONS
+    max_extensions = check_integer("compare", "max_grid_extensions", max_grid_extensions, minimum=0)
     first = next(iter(problems.values()))
     rule = SelectionRule.of(metric, window, first.measure)
-    measured = _constants(problems) if are_measured else {}
-    for each in problems.values():
-        if given is None and not are_measured:
-            check_smoothness(each.smoothness)
-        for recipe in recipes:  # a rule that needs an unknown L is refused before any work
-            make_kernel_parameters(recipe, make_run_constants(each, lambda: 1, {}), each)
-    with compile_in_background(first) as is_beside:
-        for recipe in recipes if is_beside else ():
-            with suppress(AsgradError):  # which is raised again where it is simulated in earnest
+    measured = _estimate_all(problems) if all_constants else {}
+    for item in problems.values():
+        if user_grid is None and not all_constants:
+            check_smoothness(item.smoothness)
+        for recipe in recipes:  # reject a stepsize rule that needs an unknown L before any work
+            make_kernel_parameters(recipe, make_run_constants(item, lambda: 1, {}), item)
+    with compile_in_background(first) as is_compiling:
+        for recipe in recipes if is_compiling else ():
+            with suppress(AsgradError):  # raised again by the real simulation
                 simulate(recipe, Fixed(), n_workers=first.n_workers, steps=1)
     return ComparisonPlan(
         problems=problems,
         times=times,
         recipes=recipes,
-        user_grid=given,
+        user_grid=user_grid,
         extra_stepsizes=extra,
         constants=measured
         or {
-            k: noiseless_constants(each.smoothness, each.n_workers) for k, each in problems.items()
+            k: noiseless_constants(item.smoothness, item.n_workers) for k, item in problems.items()
         },
-        all_constants=are_measured,
-        max_extensions=most_wider,
+        all_constants=all_constants,
+        max_extensions=max_extensions,
         seeds=seed_list,
         horizon=limits,
         rule=rule,
         panels=[
-            _panel(name, each, rule, target, given is None, measured.get(name))
-            for name, each in problems.items()
+            _make_scenario(name, item, rule, target, user_grid is None, measured.get(name))
+            for name, item in problems.items()
         ],
     )
 
 
-def _constants(problems: Mapping[str, Problem]) -> dict[str, Constants]:
-    """Return the constants of every panel's problem; panels may share it."""
-    found = {
-        id(each): estimate_constants(each)
-        for each in {id(p): p for p in problems.values()}.values()
+def _estimate_all(problems: Mapping[str, Problem]) -> dict[str, Constants]:
+    """Estimate the constants of each scenario, once per distinct problem."""
+    by_id = {
+        id(problem): estimate_constants(problem)
+        for problem in {id(p): p for p in problems.values()}.values()
     }
-    return {name: found[id(each)] for name, each in problems.items()}
+    return {name: by_id[id(problem)] for name, problem in problems.items()}
 
 
-def _panel(
+def _make_scenario(
     name: str,
     problem: Problem,
     rule: SelectionRule,
@@ -125,14 +134,15 @@ def _panel(
     in_units: bool,
     constants: Constants | None,
 ) -> Scenario:
-    """Return a panel: the problem at its start, and the targets that were asked for."""
+    """Build a scenario from the problem's initial metrics and the requested targets."""
     start = initial_metrics(problem)
     if math.isnan(start[rule.measure]):
-        why = f"its {rule.judged.words} is not defined."
+        reason = f"its {rule.judged.words} is not defined."
         if rule.measure == "gradient_norm" and not problem.evaluates_gradient:
-            why = "its evaluations leave it out; build it with gradient_norm=True."
+            reason = "its evaluations omit the gradient norm; build it with gradient_norm=True."
         raise AsgradError(
-            f"compare: best must be a measure that the problem has, got {short_repr(rule.best)}: {why}"
+            "compare: metric must be one that the problem evaluates, got "
+            f"{short_repr(rule.best)}: {reason}"
         )
     return Scenario(
         name=name,
@@ -149,7 +159,7 @@ def _panel(
 
 
 def initial_metrics(problem: Problem) -> dict[str, float]:
-    """Return every measure of the problem where runs start."""
+    """Return the value of every metric at the initial model of `problem`."""
     trace = simulate(Pure(), Fixed(), n_workers=problem.n_workers, steps=1)
     first = replay(trace, problem, 1.0, evaluations=[0])
     return {measure: float(getattr(first, measure)[0, 0]) for measure in MEASURES}
@@ -158,9 +168,11 @@ def initial_metrics(problem: Problem) -> dict[str, float]:
 def _checked_horizon(
     steps: Any, until_time: Any, evaluations: Any, problems: Mapping[str, Problem], times: Any
 ) -> Horizon:
-    """Return how far runs go and how often they are looked at; unless that is said, not so often
-    that it takes longer than the gradients of a run in which nobody waits."""
-    horizon = Horizon(steps, until_time, _MOST_LOOKS if evaluations is None else evaluations)
+    """Validate the limits and choose the default number of evaluations.
+
+    By default, evaluations cost no more than the gradients of a run without idle workers.
+    """
+    horizon = Horizon(steps, until_time, _MAX_EVALUATIONS if evaluations is None else evaluations)
     horizon = horizon.checked()
     for panel, problem in problems.items():
         if evaluations is None and problem.evaluation_cost > 0:
@@ -169,114 +181,114 @@ def _checked_horizon(
             )
             enough = math.ceil(horizon.evaluations * problem.evaluation_cost)
             limits: Any = {"steps": horizon.steps, "until_time": horizon.until_time, "jobs": enough}
-            with suppress(AsgradError):  # the runs themselves say better what is wrong
+            with suppress(AsgradError):  # the real simulation gives a better error
                 n_used = simulate(Pure(), sized, n_workers=problem.n_workers, **limits).n_steps
-                paid_for = max(int(n_used / problem.evaluation_cost), _FEWEST_LOOKS)
-                horizon = replace(horizon, evaluations=min(horizon.evaluations, paid_for))
+                affordable = max(int(n_used / problem.evaluation_cost), _MIN_EVALUATIONS)
+                horizon = replace(horizon, evaluations=min(horizon.evaluations, affordable))
     return horizon
 
 
 def _checked_problems(problem: Any) -> dict[str, Problem]:
-    """Return the problems by name; a single one has none."""
+    """Return the validated problems by name; a single problem has the empty name."""
     problems = dict(problem) if isinstance(problem, Mapping) else {"": problem}
     if not problems:
-        raise AsgradError("compare: give at least one problem.")
-    for name, each in problems.items():
+        raise AsgradError("compare: problem must contain at least one problem.")
+    for name, item in problems.items():
         if not isinstance(name, str):
             raise ArgumentTypeError(
-                f"compare: problems are named by texts, got {short_repr(name)}."
+                f"compare: problem names must be strings, got {short_repr(name)}."
             )
         _check_printable("problem", name)
-        check_problem("compare", each)
-        as_number(type(each).__name__, "smoothness", each.smoothness)
-    sizes = {each.n_workers for each in problems.values()}
-    measures = {each.measure for each in problems.values()}
+        check_problem("compare", item)
+        as_number(type(item).__name__, "smoothness", item.smoothness)
+    sizes = {item.n_workers for item in problems.values()}
+    measures = {item.measure for item in problems.values()}
     if len(sizes) > 1 or len(measures) > 1:
         raise AsgradError(
-            "compare: problems that stand side by side must have the same number of workers and "
-            f"one natural measure, got {sorted(sizes)} and {sorted(measures)}."
+            "compare: all problems must have the same number of workers and the same default "
+            f"metric, got {sorted(sizes)} and {sorted(measures)}."
         )
     return problems
 
 
 def _checked_times(times: Any, problems: Mapping[str, Problem]) -> dict[str, AnyTimes]:
-    """Return the worker times by panel: those that were given for it, or the same for all."""
+    """Return the parsed worker times of each scenario."""
     if not isinstance(times, Mapping):
         return dict.fromkeys(problems, parse_times("compare", times))
     if times.keys() != problems.keys():
         raise AsgradError(
-            "compare: worker times by panel must have the names of the problems, "
-            f"{', '.join(problems)}; got {', '.join(map(str, times))}."
+            "compare: the keys of times must match the problem names "
+            f"({', '.join(problems)}), got {', '.join(map(str, times))}."
         )
     return {panel: parse_times("compare", times[panel]) for panel in problems}
 
 
-def parse_methods(owner: str, methods: Any) -> list[Recipe]:
-    """Return the recipes that an argument is: one, or a list of them."""
-    one = isinstance(methods, str | AnyMethod | Parts | Named) or (
-        isinstance(methods, tuple) and any(is_part(each) for each in methods)
+def parse_methods(caller: str, methods: Any) -> list[Recipe]:
+    """Parse `methods`, one recipe or a list of them, into a list; errors name `caller`."""
+    is_single = isinstance(methods, str | AnyMethod | Parts | Named) or (
+        isinstance(methods, tuple) and any(is_part(item) for item in methods)
     )
     try:
-        several = [methods] if one else list(methods)
+        specs = [methods] if is_single else list(methods)
     except TypeError:
         raise ArgumentTypeError(
-            f"{owner}: methods must be a list of methods, got {short_repr(methods)}."
+            f"{caller}: methods must be a list of methods, got {short_repr(methods)}."
         ) from None
-    return [recipe for said in several for recipe in recipes_of(owner, said)]
+    return [recipe for spec in specs for recipe in recipes_of(caller, spec)]
 
 
-def _recipes(methods: Any, before: Sequence[str]) -> list[Recipe]:
-    """Return the recipes, those of the run that goes on first."""
-    asked = parse_methods("compare", methods)
-    new = {recipe.label: recipe for recipe in asked}
-    if len(new) < len(asked):
-        labels = [recipe.label for recipe in asked]
-        twice = next(label for label in labels if labels.count(label) > 1)
+def _merge_recipes(methods: Any, stored: Sequence[str]) -> list[Recipe]:
+    """Return the recipes to compare, with those of a resumed run first."""
+    requested = parse_methods("compare", methods)
+    new = {recipe.label: recipe for recipe in requested}
+    if len(new) < len(requested):
+        labels = [recipe.label for recipe in requested]
+        duplicate = next(label for label in labels if labels.count(label) > 1)
         raise AsgradError(
-            f"compare: method {twice!r} is given twice, if need be with parameters that are so by "
-            "default; give each once. One of your own with parameters must be a dataclass, or have "
-            "a name for each."
+            f"compare: method {duplicate!r} is given twice (possibly with default parameters "
+            "spelled out); list it once. A user-defined method with parameters must be a "
+            "dataclass, or have a distinct name per instance."
         )
-    found = []
-    for label in before:
+    recipes = []
+    for label in stored:
         try:
-            found.append(new.pop(label) if label in new else parse_recipe("compare", label))
+            recipes.append(new.pop(label) if label in new else parse_recipe("compare", label))
         except AsgradError as error:
-            files = (
-                f", or name its file: {command_prefix()} ..."
+            hint = (
+                f", or load its file: {command_prefix()} ..."
                 if "--with" in command_prefix()
                 else "."
             )
             raise AsgradError(
-                f"compare: the run that goes on has the method {label!r}, which is none of "
-                f"asgrad's; give it again among the methods{files}"
+                f"compare: the resumed run has the method {label!r}, which is not built in; "
+                f"pass it again in methods{hint}"
             ) from error
-    found += new.values()
-    for recipe in found:
+    recipes += new.values()
+    for recipe in recipes:
         _check_printable("method", recipe.label)
-    if not found:
-        raise AsgradError("compare: give at least one method.")
-    return found
+    if not recipes:
+        raise AsgradError("compare: methods must contain at least one method.")
+    return recipes
 
 
 def _check_printable(what: str, name: str) -> None:
-    """Refuse a name that would break tables and files."""
+    """Reject a name that would break tables and file names."""
     if not name.isprintable():
         raise AsgradError(
-            f"compare: a {what}'s name must be in one line and of signs that can be printed, got "
+            f"compare: a {what}'s name must be a single line of printable characters, got "
             f"{short_repr(name)}."
         )
 
 
 def _checked_seeds(seeds: int | Sequence[int]) -> list[int]:
-    """Return the seeds as a list, checked."""
+    """Validate `seeds`, a count or a list, and return the list of seeds."""
     if not isinstance(seeds, str) and safe_ndim(seeds) == 1:
-        found = [
+        values = [
             check_integer("compare", "seed", seed, minimum=0) for seed in np.asarray(seeds).tolist()
         ]
-        if not found or len(set(found)) < len(found):
+        if not values or len(set(values)) < len(values):
             raise AsgradError(
-                f"compare: give at least one seed, each only once, got {short_repr(found)}."
+                f"compare: seeds must be non-empty and distinct, got {short_repr(values)}."
             )
-        return found
+        return values
     return list(range(check_integer("compare", "seeds", seeds, minimum=1, maximum=10**6)))
