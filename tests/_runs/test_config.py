@@ -1,4 +1,4 @@
-"""Problems from a configuration: neural networks, what they refuse, and that torch is optional."""
+"""Tests of configurations: problems, validation, file paths and standard key names."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from asgrad._runs.config import CompareConfig, ProblemConfig, TrainConfig
 from asgrad._runs.toml import to_toml
 from asgrad._runs.train_run import (
     StoredTraining,
+    make_workers,
     profile,
     run_training,
     save_training,
-    make_workers,
 )
-from asgrad.experiments.comparison import plan as question
+from asgrad.experiments.comparison import plan
 from asgrad.recipes.parser import parse_recipe
 
 _NO_TORCH = """
@@ -36,17 +36,18 @@ sys.meta_path.insert(0, NoTorch())
 
 
 def without_torch(code: str) -> subprocess.CompletedProcess:
-    """Run some Python where torch cannot be imported."""
+    """Run Python code in a process that cannot import torch."""
     command = [sys.executable, "-c", _NO_TORCH + code]
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
-def test_without_torch_a_network_is_refused_in_one_line():
-    """The line says what to install; problems that do without torch are built as ever."""
+def test_network_without_torch_is_one_line_error():
     arguments = ["asgrad", "train", "--problem", "mlp", "--stepsize", "0.1"]
     run = without_torch(f"sys.argv = {arguments}\nfrom asgrad.cli import main\nmain()")
     assert run.returncode == 2
-    assert run.stderr == "asgrad: problem 'mlp' needs PyTorch: pip install 'asgrad[torch]'.\n"
+    assert run.stderr == (
+        "asgrad: problem 'mlp' needs PyTorch: pip install '.[torch]' in a clone of asgrad.\n"
+    )
     run = without_torch(
         "from asgrad._runs.config import ProblemConfig\n"
         "print(ProblemConfig(workers=3).build_problem().n_workers)"
@@ -55,7 +56,7 @@ def test_without_torch_a_network_is_refused_in_one_line():
 
 
 @pytest.mark.parametrize(
-    ("said", "text"),
+    ("values", "text"),
     [
         ({"problem": "mlp", "strength": 0.5}, "strength: does not apply to problem 'mlp', got 0.5"),
         ({"problem": "cnn", "regularizer": "nonconvex"}, "regularizer: does not apply"),
@@ -69,18 +70,16 @@ def test_without_torch_a_network_is_refused_in_one_line():
         ({"problem": "resnet"}, "Did you mean 'resnet20'?"),
     ],
 )
-def test_options_that_do_not_fit_a_network_are_refused(refused, said, text):
-    """One clear line each, before torch is imported."""
-    assert text in refused(lambda: ProblemConfig.read(None, said).build_problem())
+def test_inapplicable_network_options_are_rejected(refused, values, text):
+    assert text in refused(lambda: ProblemConfig.read(None, values).build_problem())
 
 
-def test_a_configuration_builds_the_networks(tmp_path, refused):
-    """Workers, split and batch arrive; 0 rows means all; `data` is CIFAR-10's folder."""
+def test_networks_are_built(tmp_path, refused):
     pytest.importorskip("torch")
     from asgrad.problems import networks
 
-    said = {"problem": "mlp", "workers": 3, "batch": 8, "split": "dirichlet", "alpha": 2.0}
-    built = ProblemConfig.read(None, said).build_problem()
+    values = {"problem": "mlp", "workers": 3, "batch": 8, "split": "dirichlet", "alpha": 2.0}
+    built = ProblemConfig.read(None, values).build_problem()
     own = networks.digits_mlp(3, batch=8, split="dirichlet", alpha=2.0)
     for problem in (built, own):
         assert problem.label == "MLP with 2410 parameters, 3 workers"
@@ -90,22 +89,22 @@ def test_a_configuration_builds_the_networks(tmp_path, refused):
     assert built.label == "CNN with 6090 parameters, 2 workers"
     assert built.batch == 0
 
-    said = {"problem": "cnn", "workers": 3, "test": 0.25, "equal": True}
-    built = ProblemConfig.read(None, said).build_problem()
+    values = {"problem": "cnn", "workers": 3, "test": 0.25, "equal": True}
+    built = ProblemConfig.read(None, values).build_problem()
     assert built.notes == (
         "449 of 1797 rows, drawn at random, are for testing",
         "1 of 1348 rows are left out, for equal shards of 449 rows",
     )
-    said = {"problem": "mlp", "workers": 2, "evaluation_rows": 0, "evaluation_batch": 7}
-    built = ProblemConfig.read(None, said).build_problem()
+    values = {"problem": "mlp", "workers": 2, "evaluation_rows": 0, "evaluation_batch": 7}
+    built = ProblemConfig.read(None, values).build_problem()
     assert sum(len(rows) for rows in built._training.evaluated) == 1437
     assert built._evaluation.piece == 7
     assert not built.evaluates_gradient
-    for wanted in ({"gradient_norm": True}, {"target": 0.1}):  # a target is one on ‖∇f‖
+    for wanted in ({"gradient_norm": True}, {"target": 0.1}):  # a target is a gradient norm
         config = TrainConfig.read(None, {"problem": "mlp", "workers": 2, **wanted})
         assert config.build_problem().evaluates_gradient
-    said = {"problem": "mlp", "split": "shared", "best": "gradient_norm"}
-    assert CompareConfig.read(None, said).build_problems().evaluates_gradient
+    values = {"problem": "mlp", "split": "shared", "best": "gradient_norm"}
+    assert CompareConfig.read(None, values).build_problems().evaluates_gradient
 
     resnet = {"problem": "resnet20", "workers": 2, "batch": 0}
     assert "folder, got digits; give cifar-10" in refused(
@@ -120,15 +119,15 @@ def test_a_configuration_builds_the_networks(tmp_path, refused):
     assert built.label == "LeNet with 62006 parameters, 2 workers"
 
 
-def test_a_stored_run_of_a_network_is_verified_bit_for_bit(tmp_path):
-    """config.toml names every field, those that do not apply too, and builds the same problem."""
+def test_stored_network_run_is_verified(tmp_path):
+    """config.toml has every field, including inapplicable ones, and builds the same problem."""
     pytest.importorskip("torch")
-    said = {"problem": "mlp", "workers": 2, "steps": 30, "stepsize": 0.2}
+    values = {"problem": "mlp", "workers": 2, "steps": 30, "stepsize": 0.2}
     for name, options, dtype in (
         ("own", {}, "float32"),
         ("double", {"dtype": "float64", "evaluate_every": 0.0}, "float64"),
     ):
-        config = TrainConfig.read(None, {**said, **options, "out": str(tmp_path / name)})
+        config = TrainConfig.read(None, {**values, **options, "out": str(tmp_path / name)})
         run = run_training(config, config.build_problem())
         save_training(run, config)
         stored = StoredTraining.load(tmp_path / name)
@@ -137,22 +136,22 @@ def test_a_stored_run_of_a_network_is_verified_bit_for_bit(tmp_path):
         assert stored.verify(stored.config.build_problem()) == [0, 30]
 
 
-def test_a_network_needs_a_stepsize(refused, monkeypatch):
-    """Its smoothness is not known: the default grid, and rules that use L, are refused at once."""
+def test_network_needs_stepsize(refused, monkeypatch):
+    """Its smoothness constant is unknown."""
     pytest.importorskip("torch")
     config = TrainConfig.read(None, {"problem": "mlp", "workers": 2})
     problem = config.build_problem()
     assert "give --stepsize" in refused(lambda: run_training(config, problem))
-    monkeypatch.setattr(question, "simulate", None)  # is not called
+    monkeypatch.setattr(plan, "simulate", None)  # must not be called
     times, methods = ag.times.Linear(), ["sync", "pure+koloskova"]
     assert "give the stepsizes" in refused(lambda: ag.compare(problem, times, methods, steps=9))
     text = refused(lambda: ag.compare(problem, times, methods, steps=9, stepsizes=[0.1]))
     assert "koloskova:smoothness=10" in text
 
 
-@pytest.mark.parametrize(("size", "said"), [(0.0, "it is 0"), (1e-157, "it is 1.25e-315")])
-def test_a_smoothness_of_which_no_stepsize_follows_is_named(refused, tmp_path, size, said):
-    """Features of nothing, or of next to nothing: 1/L would be infinite."""
+@pytest.mark.parametrize(("size", "expected"), [(0.0, "it is 0"), (1e-157, "it is 1.25e-315")])
+def test_zero_smoothness_is_reported(refused, tmp_path, size, expected):
+    """With zero or tiny features, 1/L would be infinite."""
     path = tmp_path / "flat.svm"
     path.write_text(f"1 1:{size}\n-1 2:{size}\n1 1:{size}\n-1 2:{size}\n")
     options = {"data": str(path), "workers": 2, "split": "shared", "batch": 0}
@@ -164,13 +163,13 @@ def test_a_smoothness_of_which_no_stepsize_follows_is_named(refused, tmp_path, s
         lambda: ag.compare(problem, "linear", ["pure"], steps=9),
         lambda: ag.compare(problem, "linear", ["pure+koloskova"], steps=9, stepsizes=[0.1]),
     ):
-        assert f"smoothness constant gives no stepsize, {said}" in refused(call)
+        assert f"smoothness constant gives no stepsize, {expected}" in refused(call)
 
 
 @pytest.mark.parametrize(
-    ("line", "said"),
+    ("line", "expected"),
     [
-        ("batch = true", "batch: must be a valid integer, got True. It means: rows of"),
+        ("batch = true", "batch: must be a valid integer, got True. Help: samples per"),
         ("workers = '4'", "workers: must be a valid integer, got '4'"),
         ("stepsize = '0.1'", "stepsize: must be a valid number, got '0.1'"),
         ("slowdown = [1, 'a']", "slowdown: must be a valid number, got 'a'"),
@@ -179,15 +178,14 @@ def test_a_smoothness_of_which_no_stepsize_follows_is_named(refused, tmp_path, s
         ("methods = ['pure']", "Did you mean 'method'"),
     ],
 )
-def test_a_value_of_another_kind_is_refused(line, said, tmp_path, refused):
-    """Nothing is guessed from a text or a truth value."""
+def test_wrong_type_is_rejected(line, expected, tmp_path, refused):
     path = tmp_path / "config.toml"
     path.write_text(line)
-    assert said in refused(lambda: TrainConfig.read(path, {}))
+    assert expected in refused(lambda: TrainConfig.read(path, {}))
 
 
 @pytest.mark.parametrize(
-    "said",
+    "values",
     [
         {"gpus": 1.0},
         {"cpus": [1.0, 2.0]},
@@ -201,16 +199,15 @@ def test_a_value_of_another_kind_is_refused(line, said, tmp_path, refused):
         {"on": "virtual", "sleep": "poisson"},
     ],
 )
-def test_what_only_other_workers_know_is_refused(said, refused):
-    config = TrainConfig.read(None, {"workers": 2, **said})
-    key = list(said)[-1]
+def test_options_of_other_backends_are_rejected(values, refused):
+    config = TrainConfig.read(None, {"workers": 2, **values})
+    key = list(values)[-1]
     known = {"times": "virtual", "sleep": "threads", "slowdown": "threads or ray"}.get(key, "ray")
     text = refused(lambda: make_workers(config))
     assert text.startswith(f"{key}: is for workers on {known} only, got ")
 
 
-def test_workers_in_virtual_time_have_times_and_an_end(refused):
-    """Linear times by default, and the end of a comparison."""
+def test_virtual_workers_have_default_times_and_limit(refused):
     config = TrainConfig.read(None, {"on": "virtual"})
     assert (config.times, config.until_time) == ("linear", 600.0)
     assert make_workers(config) == ag.Virtual(ag.times.Linear())
@@ -221,18 +218,17 @@ def test_workers_in_virtual_time_have_times_and_an_end(refused):
     assert text.startswith("profile: it measures workers on threads or ray, got on = 'virtual'")
 
 
-def test_a_file_says_all_that_workers_take(tmp_path, refused):
-    """Also what is no number; and what it writes down is read again."""
+def test_worker_settings_round_trip(tmp_path, refused):
     path = tmp_path / "config.toml"
     path.write_text(
         "on = 'ray'\nworkers = 2\ncpus = [1, 0.5]\ngpus = 0.5\nstrategy = 'SPREAD'\n"
         "resources = [{a100 = 1}, {}]\npatience = 5\nfirst_deadline = 60\nrestarts = 1\n"
     )
     config = TrainConfig.read(path, {})
-    found = make_workers(config)
+    result = make_workers(config)
     wanted = ag.Ray(cpus=[1.0, 0.5], gpus=0.5, strategy="SPREAD", resources=[{"a100": 1.0}, {}],
                     wait_timeout=5.0, first_deadline=60.0, restarts=1)  # fmt: skip
-    assert found == wanted
+    assert result == wanted
     path.write_text(to_toml(config.model_dump()))
     assert TrainConfig.read(path, {}) == config
     threads = make_workers(TrainConfig.read(None, {"sleep": "exponential:scale=0.1"}))
@@ -245,20 +241,18 @@ def test_a_file_says_all_that_workers_take(tmp_path, refused):
     )
 
 
-def test_a_device_is_for_networks(refused):
-    """As what networks do not have is for the others."""
+def test_device_is_only_for_networks(refused):
     for problem in ("auto", "tridiagonal"):
-        said = {"problem": problem, "device": "cpu"}
-        text = refused(lambda said=said: ProblemConfig.read(None, said))
-        assert text == f"device: does not apply to problem {problem!r}, got 'cpu'; leave it out."
+        values = {"problem": problem, "device": "cpu"}
+        text = refused(lambda values=values: ProblemConfig.read(None, values))
+        assert text == f"device: does not apply to problem {problem!r}, got 'cpu'; remove it."
     pytest.importorskip("torch")
     config = ProblemConfig.read(None, {"problem": "mlp", "device": "nowhere"})
     assert "cannot be brought to device 'nowhere'" in refused(config.build_problem)
 
 
 @pytest.mark.parametrize("kind", [CompareConfig, TrainConfig])
-def test_a_limit_that_is_said_takes_the_place_of_a_files(kind, tmp_path):
-    """A run writes down the time that it had by default, which nobody has asked for."""
+def test_limit_option_replaces_limits_of_file(kind, tmp_path):
     path = tmp_path / "a.toml"
     path.write_text("until_time = 600.0\nworkers = 3\n")
     ended = kind.read(path, {"steps": 20})
@@ -268,7 +262,7 @@ def test_a_limit_that_is_said_takes_the_place_of_a_files(kind, tmp_path):
     assert (both.steps, both.until_time) == (20, 5.0)
 
 
-def test_a_target_may_never_be_reached_and_leaves_a_files_limits(tmp_path):
+def test_target_option_keeps_limits_of_file(tmp_path):
     path = tmp_path / "a.toml"
     path.write_text("steps = 200\n")
     aimed = TrainConfig.read(path, {"target": 1e-9})
@@ -278,8 +272,7 @@ def test_a_target_may_never_be_reached_and_leaves_a_files_limits(tmp_path):
     assert (ended.steps, ended.until_time, ended.target) == (20, None, 0.5)
 
 
-def test_the_problem_alone_is_read_from_any_file(tmp_path, refused):
-    """A comparison's or a training's; a key of neither is refused."""
+def test_problem_is_read_from_any_config(tmp_path, refused):
     path = tmp_path / "config.toml"
     path.write_text("method = 'sync'\nbatch = 7\nsteps = 3\n")
     assert ProblemConfig.read(path, {}).batch == 7
@@ -288,12 +281,12 @@ def test_the_problem_alone_is_read_from_any_file(tmp_path, refused):
     path.write_text("methd = 'sync'\n")
     assert "Did you mean 'method" in refused(lambda: ProblemConfig.read(path, {}))
     path.write_text("batch = 8\nmethods = ['sync']\n")
-    said = refused(lambda: TrainConfig.read(path, {}))
-    assert "which only asgrad compare takes: 'methods'. Did you mean 'method'?" in said
+    values = refused(lambda: TrainConfig.read(path, {}))
+    assert "which only asgrad compare accepts: 'methods'. Did you mean 'method'?" in values
 
 
 @pytest.mark.parametrize(
-    ("said", "text"),
+    ("values", "text"),
     [
         ({"problem": "tridiagonal", "split": "label"}, "split: does not apply to problem 'tridiag"),
         (
@@ -307,26 +300,26 @@ def test_the_problem_alone_is_read_from_any_file(tmp_path, refused):
         ({"problem": "tridiagonal", "test": 0.2}, "test: does not apply to problem"),
         ({"problem": "softmax", "dim": 1000}, "dim: does not apply to problem 'softmax', got 1000"),
         ({"noise": 0.01}, "noise: does not apply to problem 'auto', got 0.01"),
-        ({"alpha": 0.5}, "alpha: does not apply to split 'label', got 0.5; leave it out"),
+        ({"alpha": 0.5}, "alpha: does not apply to split 'label', got 0.5; remove it"),
         ({"split": "shared", "alpha": 0.5}, "alpha: does not apply to split 'shared', got 0.5"),
         ({"split": "shared", "equal": True}, "equal: does not apply to split 'shared', got True"),
         ({"split": "dirichlet", "equal": True}, "equal: does not apply to split 'dirichlet'"),
     ],
 )
-def test_what_does_not_apply_is_refused_if_it_was_said_at_all(said, text, tmp_path, refused):
-    """A file may repeat a default, as that of a run does; not another value."""
-    assert text in refused(lambda: ProblemConfig.read(None, said))
+def test_inapplicable_keys_are_rejected(values, text, tmp_path, refused):
+    """A file may repeat a default value, as a run's config.toml does."""
+    assert text in refused(lambda: ProblemConfig.read(None, values))
     path = tmp_path / "config.toml"
-    path.write_text(to_toml(said))
+    path.write_text(to_toml(values))
     key = text.partition(":")[0]
-    if said[key] == ProblemConfig.model_fields[key].default:
+    if values[key] == ProblemConfig.model_fields[key].default:
         ProblemConfig.read(path, {})
     else:
         assert text in refused(lambda: ProblemConfig.read(path, {}))
 
 
 @pytest.mark.parametrize("problem", ["auto", "least-squares", "tridiagonal", "mlp"])
-def test_a_file_that_holds_every_key_is_read_again(problem, tmp_path):
+def test_complete_file_round_trips(problem, tmp_path):
     config = ProblemConfig.read(None, {"problem": problem})
     path = tmp_path / "config.toml"
     path.write_text(to_toml(config.model_dump()))
@@ -336,21 +329,20 @@ def test_a_file_that_holds_every_key_is_read_again(problem, tmp_path):
     )
 
 
-def test_several_splits_share_what_applies_to_one(refused):
-    """alpha is the Dirichlet split's, equal shards are those of the others."""
-    said = {"split": ["shared", "dirichlet", "label"], "alpha": 2.0, "equal": True, "workers": 4}
-    built = CompareConfig.read(None, said).build_problems()
+def test_split_options_apply_to_matching_splits(refused):
+    values = {"split": ["shared", "dirichlet", "label"], "alpha": 2.0, "equal": True, "workers": 4}
+    built = CompareConfig.read(None, values).build_problems()
     sizes = [problem.shards.sizes.tolist() for problem in built.values()]
     assert sizes[0] == [1797]
     assert len(set(sizes[1])) > 1
     assert sizes[2] == [449] * 4
     assert CompareConfig.read(None, {"problem": "tridiagonal"}).build_problems().name
     text = refused(lambda: CompareConfig.read(None, {"alpha": 2.0}))
-    assert text == "alpha: does not apply to split 'label and shared', got 2.0; leave it out."
+    assert text == "alpha: does not apply to split 'label and shared', got 2.0; remove it."
 
 
 @pytest.mark.parametrize(
-    ("targets", "said"),
+    ("targets", "expected"),
     [
         ("1 2 1 2", "logistic: the targets of small are of two classes, 1 and 2"),
         ("1 -1 1 -1", "logistic: the targets of small are of two classes, -1 and 1"),
@@ -359,19 +351,18 @@ def test_several_splits_share_what_applies_to_one(refused):
         ("1 2 3 4", "least-squares: the targets of small are 4 different integers in 4 rows, too"),
     ],
 )
-def test_auto_says_what_it_chose_and_why(targets, said, tmp_path):
+def test_auto_explains_its_choice(targets, expected, tmp_path):
     path = tmp_path / "small.svm"
     path.write_text("".join(f"{y} 1:{i}\n" for i, y in enumerate(targets.split())))
     options = {"data": str(path), "workers": 2, "split": "contiguous", "batch": 0}
     built = ProblemConfig.read(None, options).build_problem()
-    assert built.name == said.partition(":")[0]
-    assert built.notes[0].startswith(f"the problem is {said}")
+    assert built.name == expected.partition(":")[0]
+    assert built.notes[0].startswith(f"the problem is {expected}")
     named = ProblemConfig.read(None, {**options, "problem": built.name}).build_problem()
     assert named.notes == built.notes[1:]
 
 
-def test_the_start_and_the_test_rows_come_from_the_configuration(tmp_path):
-    """By name, or as files beside the configuration."""
+def test_x0_and_test_set(tmp_path):
     folder = tmp_path / "there"
     folder.mkdir()
     (folder / "a.svm").write_text("1 1:2\n-1 2:3\n1 2:1\n-1 1:1\n")
@@ -396,41 +387,38 @@ def test_the_start_and_the_test_rows_come_from_the_configuration(tmp_path):
             exclude={"dim", "noise", "alpha", "device", "evaluation_rows", "evaluation_batch"}
         ),
     )
-    assert again == config  # its paths are whole
+    assert again == config  # its paths are absolute
     quadratic = ProblemConfig.read(None, {"problem": "tridiagonal", "x0": "zeros", "dim": 5})
     assert quadratic.build_problem().x0.tolist() == [0.0] * 5
 
 
-def test_a_network_starts_where_the_configuration_says():
+def test_network_x0():
     pytest.importorskip("torch")
     built = ProblemConfig.read(None, {"problem": "mlp", "workers": 2, "x0": "zeros"})
     assert not built.build_problem().x0.any()
 
 
-def test_edges_in_a_file_are_relative_to_its_folder(tmp_path, monkeypatch):
-    """Whatever recipe they stand in; pairs are left alone."""
+def test_edge_file_is_relative_to_config(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "there").mkdir()
     (tmp_path / "there" / "ring of 3.txt").write_text("0 1\n1 2\n2 0\n")
     named = 'd-psgd:graph=edges:\\"ring of 3.txt\\"+warm-up'
-    said = f'methods = ["{named}", "dsgt:graph=edges:0/1/1/2", "pure"]'
-    (tmp_path / "there" / "config.toml").write_text(said)
-    found, pairs, pure = CompareConfig.read(Path("there/config.toml"), {}).methods
+    values = f'methods = ["{named}", "dsgt:graph=edges:0/1/1/2", "pure"]'
+    (tmp_path / "there" / "config.toml").write_text(values)
+    result, pairs, pure = CompareConfig.read(Path("there/config.toml"), {}).methods
     assert (pairs, pure) == ("dsgt:graph=edges:0/1/1/2", "pure")
-    graph = str(parse_recipe("test", found).method.graph)
+    graph = str(parse_recipe("test", result).method.graph)
     assert str(tmp_path / "there" / "ring of 3.txt") in graph
 
 
-def test_edges_of_an_option_are_found_from_elsewhere(tmp_path, monkeypatch):
-    """So that a run can be resumed from any folder."""
+def test_edge_file_option_becomes_absolute(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "graph.txt").write_text("0 1\n1 2\n")
-    found = TrainConfig.read(None, {"method": "d-psgd:edges:graph.txt", "workers": 3}).method
-    assert str(tmp_path / "graph.txt") in found
+    result = TrainConfig.read(None, {"method": "d-psgd:edges:graph.txt", "workers": 3}).method
+    assert str(tmp_path / "graph.txt") in result
 
 
-def test_paths_in_a_file_are_relative_to_its_folder(tmp_path, monkeypatch, refused):
-    """Not to where one stands; at home they may begin with ~."""
+def test_paths_are_relative_to_config(tmp_path, monkeypatch, refused):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     for name in ("there", "home"):
@@ -440,23 +428,25 @@ def test_paths_in_a_file_are_relative_to_its_folder(tmp_path, monkeypatch, refus
     (tmp_path / "home" / "mine.svm").write_text("1 1:2\n-1 1:3\n")
     path = tmp_path / "there" / "config.toml"
 
-    def read(name, **said):
+    def read(name, **values):
         path.write_text(f"data = '{name}'")
-        return ProblemConfig.read(path.relative_to(tmp_path), said).data
+        return ProblemConfig.read(path.relative_to(tmp_path), values).data
 
     assert read("its") == str(tmp_path / "there" / "its")
     assert read("../here.svm") == str(tmp_path / "here.svm")
     assert read("~/mine.svm") == str(tmp_path / "home" / "mine.svm")
-    assert read("digts") == "digts"  # a misspelt name, for which there is a hint
-    assert read(tmp_path / "gone.svm") == str(tmp_path / "gone.svm")  # may be said to have moved
+    assert read("digts") == "digts"  # a misspelled name gets a hint later
+    # --data may give its new location
+    assert read(tmp_path / "gone.svm") == str(tmp_path / "gone.svm")
     text = refused(lambda: read("here.svm"))  # a long path is shortened
     assert text.startswith(f"data: no file '{str(tmp_path)[:20]}")
     assert text.endswith("; paths in there/config.toml are relative to its folder.")
-    assert read("here.svm", data="here.svm") == str(tmp_path / "here.svm")  # an option's are not
+    # options are relative to the cwd
+    assert read("here.svm", data="here.svm") == str(tmp_path / "here.svm")
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "expected"),
     [
         (b"\xef\xbb\xbfbatch = 7\n", None),
         (b"batch = 7\r\n", None),
@@ -473,19 +463,18 @@ def test_paths_in_a_file_are_relative_to_its_folder(tmp_path, monkeypatch, refus
         ("data = “digits”".encode(), "(at line 1, column 8). It says 'data = “digits”': texts"),
     ],
 )
-def test_odd_files_are_read_or_refused_in_one_short_line(text, said, tmp_path, refused):
+def test_unusual_files_load_or_fail_briefly(text, expected, tmp_path, refused):
     path = tmp_path / "config.toml"
     path.write_bytes(text)
-    if said is None:
+    if expected is None:
         assert ProblemConfig.read(path, {}).batch == 7
         return
     line = refused(lambda: ProblemConfig.read(path, {}).build_problem())
-    assert said in line
+    assert expected in line
     assert len(line) < 1000
 
 
-def test_data_are_found_from_anywhere(tmp_path, monkeypatch):
-    """A file's path is made whole; a name of bundled data stays, whatever lies about."""
+def test_data_path_becomes_absolute(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "small.svm").write_text("1 1:2\n-1 1:3\n")
     (tmp_path / "digits").mkdir()
@@ -494,8 +483,7 @@ def test_data_are_found_from_anywhere(tmp_path, monkeypatch):
     assert ProblemConfig.read(None, {"data": "nowhere.svm"}).data == "nowhere.svm"
 
 
-def test_measured_times_are_found_from_the_configs_folder_and_from_anywhere(tmp_path, monkeypatch):
-    """Relative to the config where it names them, else to where one stands; kept whole."""
+def test_times_paths_become_absolute(tmp_path, monkeypatch):
     folder = tmp_path / "a folder, with: signs"
     folder.mkdir()
     (folder / "away.csv").write_text("worker,begin,end\n0,1,9\n")
@@ -504,8 +492,8 @@ def test_measured_times_are_found_from_the_configs_folder_and_from_anywhere(tmp_
     config = CompareConfig.read(folder / "config.toml", {})
     assert config.until_time == 60 * 2.0
     monkeypatch.chdir(folder)
-    said = CompareConfig.read(None, {"times": "from-table:times.csv", "workers": 2})
-    assert said.times == config.times
+    values = CompareConfig.read(None, {"times": "from-table:times.csv", "workers": 2})
+    assert values.times == config.times
     by_path = {"times": "times.csv+availability:path=away.csv", "workers": 2}
     absent = CompareConfig.read(None, by_path)
     asleep = TrainConfig.read(None, {"sleep": "times.csv"})
@@ -514,39 +502,67 @@ def test_measured_times_are_found_from_the_configs_folder_and_from_anywhere(tmp_
     trace = ag.simulate("pure", config.times, n_workers=2, steps=4)
     assert trace.step_times.tolist() == [1.0, 2.0, 2.0, 3.0]
     trace = ag.simulate("pure", absent.times, n_workers=2, steps=4)
-    assert trace.step_times.tolist() == [1.0, 2.0, 4.0, 6.0]  # worker 0 is away from 1 to 9
+    assert trace.step_times.tolist() == [1.0, 2.0, 4.0, 6.0]  # worker 0 is offline from 1 to 9
 
 
-def test_there_are_as_many_workers_as_times_are_known_of():
-    """Unless another number is asked for, which is refused where they are read."""
+def test_worker_count_defaults_to_times():
     for kind, more in ((CompareConfig, {}), (TrainConfig, {"on": "virtual"})):
-        said = {"times": "fixed:1/2/5+links:latency=1", **more}
-        assert kind.read(None, said).workers == 3
-        assert kind.read(None, {**said, "workers": 4}).workers == 4
+        values = {"times": "fixed:1/2/5+links:latency=1", **more}
+        assert kind.read(None, values).workers == 3
+        assert kind.read(None, {**values, "workers": 4}).workers == 4
         assert kind.read(None, {**more, "times": "linear"}).workers == 10
 
 
 @pytest.mark.parametrize("text", ["🙂", "é", "a\x7fb", '"\\\n\t'])
-def test_every_text_comes_back_from_a_configuration(text):
-    """A file may be named so."""
-    said = {"data": text, "with": {text: text}}
-    assert tomllib.loads(to_toml(said)) == said
+def test_strings_round_trip(text):
+    values = {"data": text, "with": {text: text}}
+    assert tomllib.loads(to_toml(values)) == values
 
 
-def test_what_is_no_text_in_unicode_is_refused_in_a_line(refused):
-    """The name of a file may be any bytes; in a configuration it would be another, or damage."""
+def test_invalid_unicode_is_rejected(refused):
+    """A file name may be any bytes, but TOML cannot store those."""
     assert "no text in Unicode" in refused(lambda: to_toml({"data": "\udcff.svm"}))
 
 
-def test_a_problem_that_is_not_split_is_read_from_the_file_of_a_comparison(tmp_path):
-    """It names two splits, which have no say."""
+def test_splits_are_ignored_without_dataset(tmp_path):
     config = CompareConfig.read(None, {"problem": "tridiagonal", "dim": 4})
     (tmp_path / "config.toml").write_text(to_toml(config.model_dump()))
     read = ProblemConfig.read(tmp_path / "config.toml", {})
     assert (read.problem, read.dim) == ("tridiagonal", 4)
 
 
-def test_jobs_of_local_sgd_are_profiled_at_their_full_size():
-    """Of a slow worker too: what a job costs beside its gradients is shared out among them."""
+def test_local_sgd_is_profiled_with_full_jobs():
+    """The overhead of a job is divided among its gradients, also on a slow worker."""
     config = TrainConfig(method="local-sgd:n=7+local-steps", problem="tridiagonal", workers=2)
     assert set(profile(config, config.build_problem(), 0.3).trace.jobs.work) == {7}
+
+
+def test_standard_names_are_accepted_as_keys(tmp_path):
+    path = tmp_path / "config.toml"
+    path.write_text("batch_size = 8\nregularization = 0.5\nlr = 0.1\nsplit = 'iid'\n")
+    stored = {"batch": 8, "strength": 0.5, "split": "shuffled"}
+    assert TrainConfig.read(path, {}) == TrainConfig.read(None, {**stored, "stepsize": 0.1})
+    assert CompareConfig.read(path, {}) == CompareConfig.read(None, {**stored, "stepsizes": [0.1]})
+    assert ProblemConfig.read(path, {"batch": 4}).batch == 4
+    path.write_text("metric = 'loss'\nmax_grid_extensions = 1\nsplit = ['iid', 'label']\n")
+    config = CompareConfig.read(path, {})
+    assert (config.best, config.widen, config.split) == ("loss", 1, ["shuffled", "label"])
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("batch_size = -1", "^batch_size: must be"),
+        ("batch = -1", "^batch: must be"),
+        ("lr = -1.0", "^lr: must be"),
+        ("batch = 1\nbatch_size = 2", "batch_size and batch are the same setting"),
+        ("metric = 'loss'", "only asgrad compare accepts: 'metric'"),
+        ("regularisation = 1", "Did you mean 'regularization'"),
+        ("momentum = 0.9", "momentum is a command-line option only; in a file, add it to"),
+    ],
+)
+def test_errors_name_keys_as_written(text, expected, tmp_path):
+    path = tmp_path / "config.toml"
+    path.write_text(text)
+    with pytest.raises(ag.AsgradError, match=expected):
+        TrainConfig.read(path, {})

@@ -1,8 +1,8 @@
-"""The command line; `app.py` lists its commands."""
+"""The `asgrad` command-line interface. `app.py` lists the commands."""
 
 try:
     from asgrad.cli.entry import main
-except KeyboardInterrupt:  # Ctrl-C while modules are imported
+except KeyboardInterrupt:  # Ctrl-C during imports
     import sys
 
     sys.stderr.write("asgrad: interrupted.\n")

@@ -1,44 +1,55 @@
-"""asgrad advise."""
+"""The `asgrad advise` command."""
 
 from __future__ import annotations
 
-from typing import Any
+import shlex
+from typing import TYPE_CHECKING, Any
 
 from asgrad._runs.config import ProblemConfig
 from asgrad._utils.console import make_console
-from asgrad._utils.progress import progress_bar
-from asgrad.cli.options import Config, with_options
-from asgrad.cli.output import label, print_notes
+from asgrad._utils.registry import command_prefix
+from asgrad.cli.options import ConfigArgument, get_flag, with_options
+from asgrad.cli.output import describe_problem
+from asgrad.cli.reporter import Reporter
 from asgrad.errors import pluralize
 from asgrad.experiments.advice.config import AdviseConfig
 
+if TYPE_CHECKING:
+    from asgrad.experiments import Advice
+
+_TIME_MARGIN = 2.0  # the suggested run may take this many times the estimated time to target
+_EVALUATIONS = 50  # of the suggested run
+
 
 @with_options(AdviseConfig)
-def advise(options: dict[str, Any], config: Config = None) -> None:
-    """Say which method suits your workers, with its parameters and stepsize, and why.
+def advise(reporter: Reporter, options: dict[str, Any], config: ConfigArgument = None) -> None:
+    """Recommend a method and stepsize for your workers.
 
-    Any option of the problem but --workers asks about that problem; without one a quadratic stands
-    in, and what is assumed is printed. CONFIG may also be the folder of a run, whose problem and
-    workers are then taken, or that of a profile.
+    Simulates the candidate methods on the given worker times, explains which one reaches the
+    target first, and ends with the `asgrad train` command that runs it.
+
+    Without problem options, a synthetic quadratic is used and the assumptions are printed. CONFIG
+    can also be the folder of a run or of a profile, whose workers (and problem) are then used.
     """
+    from asgrad import experiments
     from asgrad._runs.folder import CONFIG
-    from asgrad.experiments import advise as ask
     from asgrad.report import print_advice
     from asgrad.times import FromRun
 
     if config is not None and config.is_dir():
         folder, config = config, config / CONFIG
-        if not config.exists():  # a trace, such as `asgrad profile` writes
+        if not config.exists():  # a bare trace, as written by `asgrad profile`
             options, config = {"times": FromRun(str(folder)).label, **options}, None
     settings = AdviseConfig.read(config, options)
     problem = None
     if settings.model_fields_set & ProblemConfig.model_fields.keys() - {"workers"}:
         problem = settings.build_problem()
-        print_notes(problem)
-        print(label(problem))
+        reporter.notes(problem)
+        print(describe_problem(problem))
+        reporter.settings(settings)
     print(f"times {settings.times}, {pluralize(settings.workers, 'worker')}")
-    with progress_bar("advising") as tell:
-        found = ask(
+    with reporter.progress("advising") as advance:
+        advice = experiments.advise(
             settings.times,
             problem,
             settings.target,
@@ -49,6 +60,49 @@ def advise(options: dict[str, Any], config: Config = None) -> None:
             margin=settings.margin,
             until_time=settings.until_time,
             stepsizes=settings.stepsizes,
-            progress=tell,
+            progress=advance,
         )
-    print_advice(make_console(), found)
+    print_advice(make_console(), advice)
+    command = _make_train_command(settings, advice, has_problem=problem is not None)
+    ranking = [
+        {"method": choice.recipe, "stepsize": choice.stepsize, "time_to_target": choice.time}
+        for choice in (advice.best, *advice.ranking)
+    ]
+    reporter.record(
+        **ranking[0],
+        metric=advice.measure,
+        target=advice.target,
+        ranking=ranking[1:],
+        reasons=advice.reasons,
+        assumptions=advice.assumptions,
+        train_command=command,
+    )
+    print()
+    if problem is None:
+        reporter.hint("The next command uses the digits dataset; add --data and --lr for your own.")
+    reporter.hint("Train on simulated workers (for real ones, remove --on and --times):")
+    print(command)
+
+
+def _make_train_command(settings: AdviseConfig, advice: Advice, *, has_problem: bool) -> str:
+    """Return the shell command that trains the recommended method on the same worker times."""
+    words = ["train", "--method", advice.best.recipe]
+    if has_problem:
+        words += ["--lr", f"{advice.best.stepsize:.6g}"]
+        for name, field in ProblemConfig.model_fields.items():
+            value = getattr(settings, name)
+            if name != "workers" and value != field.default:
+                words += [get_flag(name)] if value is True else [get_flag(name), str(value)]
+        if advice.measure == "gradient_norm":  # the only metric that can stop a training run
+            words += ["--target", f"{advice.target:.3g}"]
+    else:  # the stepsize tuned on the synthetic quadratic does not carry over to another problem
+        words += ["--split", "label" if settings.different_data else "shared"]
+    seconds = _TIME_MARGIN * advice.best.time
+    words += ["--workers", str(settings.workers), "--on", "virtual", "--times", settings.times]
+    words += ["--until-time", _round(seconds), "--evaluate-every", _round(seconds / _EVALUATIONS)]
+    return f"{command_prefix()} {shlex.join(words)}"
+
+
+def _round(value: float) -> str:
+    """Return a number with two significant digits, e.g. "1200" rather than "1.2e+03"."""
+    return f"{float(f'{value:.2g}'):g}"

@@ -1,7 +1,8 @@
-"""The commands put together, and usage errors in one line."""
+"""The list of commands, the global options, and one-line usage errors."""
 
 from __future__ import annotations
 
+import os
 import re
 import sys
 from inspect import cleandoc, signature
@@ -11,108 +12,129 @@ from typing import Annotated, Any, get_args
 import typer
 from typer.models import ArgumentInfo
 
+from asgrad._compat.cli import add_hidden_names
 from asgrad.cli.advise import advise
 from asgrad.cli.certify import certify
+from asgrad.cli.command import Command, get_typed_flags
 from asgrad.cli.compare import compare
 from asgrad.cli.consistency import consistency
+from asgrad.cli.elastic import elastic
 from asgrad.cli.methods import methods
+from asgrad.cli.options import PANELS
 from asgrad.cli.paper import paper
 from asgrad.cli.profile import profile
 from asgrad.cli.replay import replay
 from asgrad.cli.report import report
-from asgrad.cli.schedule import schedule
+from asgrad.cli.reporter import with_reporter
 from asgrad.cli.show import show
 from asgrad.cli.simulate import simulate
 from asgrad.cli.train import train
 from asgrad.cli.verify import verify
 from asgrad.errors import AsgradError, short_repr
 
-# Newer releases of typer carry their own copy of click: this is the usage error of either.
+_COMMANDS: dict[str, list[Any]] = {
+    "Choose a method": [compare, advise, simulate, methods],
+    "Train": [train, profile, elastic],
+    "Inspect a run": [show, report, replay, verify],
+    "Theory and papers": [certify, consistency, paper],
+}
+
+# Newer Typer releases bundle their own copy of Click. This is the UsageError of the one in use.
 _UsageError: Any = typer.BadParameter.__bases__[0]
 
 app = typer.Typer(
-    help="Plan, run and replay stochastic gradient descent on workers of unequal speed.",
-    add_completion=False,
+    help="Simulate, run and replay asynchronous SGD on workers that differ in speed.\n\n"
+    "Start with `asgrad compare`. `asgrad COMMAND --help` lists a command's options.",
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
 
 
 def run() -> int:
-    """Run the command that the process was started with; return its exit code.
+    """Run the command in `sys.argv` and return its exit code.
 
-    Errors pass through, but for those of usage; so does Ctrl-C, of which typer would say nothing.
+    Usage errors are raised as `AsgradError`. Other exceptions propagate, including
+    KeyboardInterrupt, which Typer's own main loop would swallow.
     """
-    command = commands()
+    group = build_commands()
+    if os.environ.get("_ASGRAD_COMPLETE"):  # set by the shell to request completions
+        group.main(args=[], prog_name="asgrad")
     try:
-        with command.make_context("asgrad", sys.argv[1:]) as context:
-            command.invoke(context)
-    except typer.Exit as end:
-        return int(end.exit_code)
+        with group.make_context("asgrad", sys.argv[1:]) as context:
+            group.invoke(context)
+    except typer.Exit as early_exit:
+        return int(early_exit.exit_code)
     except _UsageError as error:
-        raise AsgradError(_in_words(error)) from error
+        raise AsgradError(_describe_usage_error(error)) from error
     return 0
 
 
-def commands() -> Any:
-    """Return the commands, with what arguments mean, which typer 0.20 forgets with click 8.5."""
+def build_commands() -> Any:
+    """Return the Click group of all commands, with options sorted by panel and hidden aliases."""
     group: Any = typer.main.get_command(app)
-    for function in _COMMANDS:
-        said = {
+    for function in (function for functions in _COMMANDS.values() for function in functions):
+        # With Click 8.5, Typer 0.20 loses the help of positional arguments.
+        argument_help = {
             name: info.help
             for name, parameter in signature(function, eval_str=True).parameters.items()
             for info in get_args(parameter.annotation)
             if isinstance(info, ArgumentInfo)
         }
-        for parameter in group.commands[function.__name__].params:
-            parameter.help = parameter.help or said.get(parameter.name)
+        parameters = group.commands[function.__name__].params
+        for parameter in parameters:
+            parameter.help = parameter.help or argument_help.get(parameter.name)
+        parameters.sort(key=lambda parameter: [None, *PANELS].index(parameter.rich_help_panel))
+    add_hidden_names(group)
     return group
 
 
-def _in_words(error: Any) -> str:
-    """Return a usage error as one line: what, the rule, and the value."""
-    values = getattr(error.__cause__, "errors", None)  # of pydantic, which newer typer asks
+def _describe_usage_error(error: Any) -> str:
+    """Return a Click usage error as one line with the option, the rule and the value."""
+    get_pydantic_errors = getattr(error.__cause__, "errors", None)  # newer Typer uses pydantic
     parameter = getattr(error, "param", None)
     text = " ".join(error.format_message().split())
-    text = re.sub(r"( Did you mean [^?]*\?)\1", r"\1", text)  # typer and click both ask it
+    text = re.sub(r"( Did you mean [^?]*\?)\1", r"\1", text)  # Typer and Click both add the hint
     if parameter is None:
         if "option" in text and "--with" in text:
-            return "--with stands before the command: asgrad --with FILE.py compare ..."
+            return "--with must come before the command: asgrad --with FILE.py compare ..."
         if "unexpected extra argument" in text:
-            return f"{text}; what has spaces in it stands in quotes."
+            return f"{text}; put values that contain spaces in quotes."
         return text
-    if values is not None:
-        first = values()[0]
+    if get_pydantic_errors is not None:
+        first = get_pydantic_errors()[0]
         rule = first["msg"].partition(",")[0].replace("Input should", "must")
         value = short_repr(first["input"])
     else:
-        value, _, kind = error.message.rstrip(".").removeprefix("Path ").partition(" is not ")
-        rule = f"must be {kind.replace('float', 'number')}"
-        if not kind:
-            return f"{text} It means: {parameter.help}" if parameter.help else text
-    return f"{parameter.opts[0]} {rule}, got {value}. It means: {parameter.help}"
+        value, _, expected = error.message.rstrip(".").removeprefix("Path ").partition(" is not ")
+        rule = f"must be {expected.replace('float', 'number')}"
+        if not expected:
+            return f"{text} Help: {parameter.help}" if parameter.help else text
+    typed_flags = get_typed_flags(error.ctx) if error.ctx else {}
+    flag = typed_flags.get(parameter.name, parameter.opts[0])
+    return f"{flag} {rule}, got {value}. Help: {parameter.help}"
 
 
 @app.callback(invoke_without_command=True)
-def start(
+def handle_global_options(
     context: typer.Context,
-    version: Annotated[bool, typer.Option("--version", help="Show the version.")] = False,
-    own: Annotated[
+    version: Annotated[bool, typer.Option("--version", help="Show the version and exit.")] = False,
+    plugins: Annotated[
         list[Path] | None,
         typer.Option(
             "--with",
-            help="A Python file of yours, whose methods, parts, worker times and problems may then "
-            "be named.",
+            metavar="FILE.py",
+            help="Load your own methods, recipe parts, worker times or problems from a Python "
+            "file, so that options can name them. Can be repeated.",
         ),
     ] = None,
 ) -> None:
-    """Show the version, or the help where no command is given."""
+    """Print the version, load plugin files, and print the help if no command is given."""
     if version:
         from asgrad import __version__
 
         print(f"asgrad {__version__}")
         raise typer.Exit
-    for path in own or []:
+    for path in plugins or []:
         from asgrad._utils.registry import load_plugin
 
         load_plugin(path)
@@ -120,23 +142,14 @@ def start(
         print(context.get_help())
 
 
-_COMMANDS = (
-    compare,
-    advise,
-    simulate,
-    train,
-    schedule,
-    profile,
-    replay,
-    verify,
-    certify,
-    consistency,
-    show,
-    report,
-    paper,
-    methods,
-)
-for command in _COMMANDS:
-    # Without the line ends of the source, so that paragraphs fit any terminal.
-    paragraphs = cleandoc(command.__doc__ or "").split("\n\n")
-    app.command(help="\n\n".join(" ".join(each.split()) for each in paragraphs))(command)
+def _register_commands() -> None:
+    """Add every command to the app, with its docstring as help."""
+    for panel, functions in _COMMANDS.items():
+        for function in functions:
+            # Remove the source's line breaks so that paragraphs wrap to the terminal's width.
+            paragraphs = cleandoc(function.__doc__ or "").split("\n\n")
+            text = "\n\n".join(" ".join(paragraph.split()) for paragraph in paragraphs)
+            app.command(cls=Command, help=text, rich_help_panel=panel)(with_reporter(function))
+
+
+_register_commands()

@@ -1,170 +1,351 @@
-"""The certificates of a comparison: what was promised to every method at its best stepsize."""
+"""Output of `asgrad certify` for single runs, comparisons and elastic runs."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from asgrad._runs.config import CompareConfig
 from asgrad._utils.console import new_table, print_untruncated
-from asgrad._utils.progress import progress_bar
-from asgrad.cli.load_run import check_moved
-from asgrad.cli.output import label, print_notes
+from asgrad.cli.applicability import Applicability, assess_bounds
+from asgrad.cli.load_run import Recording, check_same_problem
+from asgrad.cli.output import describe_problem
+from asgrad.cli.reporter import Reporter
 from asgrad.errors import AsgradError, unknown_name_error
+
+if TYPE_CHECKING:
+    from asgrad.elastic import ElasticResult
+    from asgrad.problems import Problem
+    from asgrad.theorems import Constants, Promise
+    from asgrad.theory import Certificate
+    from asgrad.trace import Trace
+
+
+@dataclass(frozen=True)
+class CertifyOptions:
+    """The options of `asgrad certify` that apply to every kind of run.
+
+    Attributes
+    ----------
+    method : str, optional
+        The method or elastic rule to show in detail.
+    stepsize : float, optional
+        Stepsize to use instead of the run's.
+    constants : dict of str to float
+        Problem constants that replace the estimated ones.
+    quick : bool
+        Whether to skip the theorems that need gradients along the trajectory.
+    """
+
+    method: str | None
+    stepsize: float | None
+    constants: dict[str, float]
+    quick: bool
+
+    def get_constants(self, problem: Problem) -> Constants:
+        """Return the estimated constants of a problem, overridden by the given ones."""
+        from asgrad.theory import estimate_constants
+
+        others = {name: value for name, value in self.constants.items() if name != "f_star"}
+        return estimate_constants(problem, f_star=self.constants.get("f_star")).replace(**others)
+
+
+@dataclass
+class _ScenarioCertificates:
+    """The certificates of one scenario by method, and the reasons why some methods have none."""
+
+    title: str
+    certified: dict[str, tuple[Certificate, Applicability]] = field(default_factory=dict)
+    skipped: list[str] = field(default_factory=list)
+
+
+def certify_run(reporter: Reporter, run: Recording, options: CertifyOptions) -> None:
+    """Print the summary line and the certificate of a training run or a trace."""
+    from asgrad.theory.certify import asked_stepsize
+    from asgrad.theory.consistency import NotPlainError, consistency
+
+    trace, problem = run.trace, run.problem
+    if (
+        run.stepsize
+        and not trace.header.replayable
+        and options.stepsize not in (None, run.stepsize)
+    ):
+        raise AsgradError(
+            f"certify: --stepsize must be the run's stepsize, {run.stepsize:g}, because this run "
+            f"cannot be replayed, got {options.stepsize:g}; remove it."
+        )
+    constants = options.get_constants(problem)
+    stepsize = options.stepsize or run.stepsize or asked_stepsize(trace, constants, problem.dim)
+    try:
+        certificate, applicability = _certify(trace, problem, stepsize, constants, options.quick)
+    except NotPlainError as error:
+        summary = f"No theorem applies: {str(error).removeprefix('certify: ')}"
+        details = str(consistency(trace, problem, stepsize))
+        results = []
+    else:
+        summary, details = str(applicability), str(certificate)
+        results = [_to_json(trace.header.recipe, applicability, certificate)]
+    reporter.record(summary=summary, results=results)
+    print(summary)
+    reporter.notes(problem)
+    print(f"{trace.header.recipe}, {trace.n_steps} steps; {describe_problem(problem)}")
+    reporter.settings(run.config)
+    print(constants, details, sep="\n")
 
 
 def certify_comparison(
-    run: Path,
-    options: dict[str, Any],
-    method: str | None,
-    stepsize: float | None,
-    judge_of: Callable[[Any], Callable[..., Any]],
+    reporter: Reporter, run: Path, files: dict[str, Any], options: CertifyOptions
 ) -> None:
-    """Print a line for every method and problem, or all that is to be said of one method.
+    """Print one row per method and scenario of a comparison, or one method in detail.
 
-    `options` says where files of the problems are, if they have moved; `judge_of` returns for a
-    problem what makes the certificate of a trace and a stepsize.
+    `files` holds the new locations of data files that have moved.
     """
     from asgrad._runs.results import first_seeds
     from asgrad.experiments import Comparison
     from asgrad.theory.consistency import NotPlainError, consistency
 
-    found = Comparison.load(run)
-    first = first_seeds(found.traces)
-    if method is not None and method not in first:
-        raise unknown_name_error(f"method of {run}", method, first)
-    lines = [line for line in found.lines if method in (None, line.method)]
-    problems = _problems(run, options, [panel.name for panel in found.panels])
-    if options:
-        for name, then in found.origin["identity"]["problems"].items():
-            check_moved("certify", run, then, problems[name])
-    n_made = 0
-    for panel in found.traced:
-        judge = judge_of(problems[panel.name])
-        rows, silent = [], []
-        with progress_bar("certifying") as tell:
-            mine = [line for line in lines if line.panel == panel.name]
-            for line in mine:
+    comparison = Comparison.load(run)
+    first_seed = first_seeds(comparison.traces)
+    if options.method is not None and options.method not in first_seed:
+        raise unknown_name_error(f"method of {run}", options.method, first_seed)
+    lines = [line for line in comparison.lines if options.method in (None, line.method)]
+    config, problems = _load_problems(run, files, [panel.name for panel in comparison.panels])
+    if files:
+        for name, fingerprint in comparison.origin["identity"]["problems"].items():
+            check_same_problem("certify", run, fingerprint, problems[name])
+    scenarios = []
+    for panel in comparison.traced:
+        problem, scenario = problems[panel.name], _ScenarioCertificates(panel.title)
+        constants = options.get_constants(problem)
+        scenario_lines = [line for line in lines if line.panel == panel.name]
+        with reporter.progress("certifying") as advance:
+            for line in scenario_lines:
+                stepsize = options.stepsize or line.stepsize
                 try:
-                    used = stepsize or line.stepsize
-                    if math.isnan(used):
+                    if math.isnan(stepsize):
                         raise AsgradError("it diverged at every stepsize.")
-                    trace = found.traces[line.method, first[line.method]]
-                    rows.append((line.method, judge(trace, stepsize=used)))
-                except AsgradError as error:  # the others have their certificates all the same
-                    silent.append(f"no certificate of {line.method}: {error}")
+                    trace = comparison.traces[line.method, first_seed[line.method]]
+                    scenario.certified[line.method] = _certify(
+                        trace, problem, stepsize, constants, options.quick
+                    )
+                except AsgradError as error:  # continue with the other methods
+                    scenario.skipped.append(f"no certificate for {line.method}: {error}")
                     if isinstance(error, NotPlainError):
-                        with suppress(AsgradError):  # at a stepsize that is given it may diverge
-                            silent.append(f"  {consistency(trace, problems[panel.name], used)}")
-                tell(1 / len(mine))
-        n_made += len(rows)
-        print(panel.title)
-        if rows and method is None:
-            _print_table(rows)
-        elif rows:
-            print(*(f"{made.constants}\n{made}" for _, made in rows), sep="\n")
-        print(*silent, sep="\n", end="\n" * (1 + bool(silent)))
-    if not n_made:
-        raise AsgradError(f"certify: of {run} there is no certificate, for the reasons above.")
-    if len(found.traced) < len(found.panels):
-        print("Where problems have worker times of their own, traces of the first are kept.")
-    if method is None:
-        print(
-            "Methods stand at their best stepsizes, with their first seed; ~: up to constant "
-            "factors.\nAll terms and conditions of one: --method NAME"
+                        with suppress(AsgradError):  # it may diverge at a given --stepsize
+                            scenario.skipped.append(f"  {consistency(trace, problem, stepsize)}")
+                advance(1 / len(scenario_lines))
+        scenarios.append(scenario)
+    if not any(scenario.certified for scenario in scenarios):
+        reasons = [reason for scenario in scenarios for reason in scenario.skipped]
+        print(*reasons, sep="\n")
+        raise AsgradError(f"certify: no method of {run} can be certified; {''.join(reasons[:1])}")
+    results = [
+        {"scenario": scenario.title, **_to_json(method, applicability, certificate)}
+        for scenario in scenarios
+        for method, (certificate, applicability) in scenario.certified.items()
+    ]
+    assessed = [(name, pair[1]) for s in scenarios for name, pair in s.certified.items()]
+    summary = _summarize(assessed)
+    reporter.record(summary=summary, results=results)
+    print(summary)
+    reporter.notes(*problems.values())
+    if config is not None:
+        reporter.settings(config)
+    for scenario in scenarios:
+        _print_scenario(scenario, in_detail=options.method is not None)
+    if len(comparison.traced) < len(comparison.panels):
+        print("The scenarios have different worker times; only the first one's traces are stored.")
+    if options.method is None:
+        reporter.hint(
+            "Each row uses the method's first seed and, unless --stepsize is given, its best "
+            "stepsize. ~: up to constant factors.\nFor all terms and conditions, add --method NAME."
         )
 
 
-def _problems(run: Path, options: dict[str, Any], panels: list[str]) -> dict[str, Any]:
-    """Return the problems of a comparison by panel, as what stands beside it has them."""
-    from asgrad._runs.config import CompareConfig
-    from asgrad._runs.folder import CONFIG, SETTINGS, check_config
-    from asgrad.papers.reproduce import problems_of
-
-    if (run / SETTINGS).is_file():
-        return problems_of(run, panels, options.get("data"))
-    if not (run / CONFIG).is_file():
-        raise AsgradError(
-            f"certify: {run} was not made by asgrad compare, and names no problem; in Python it is "
-            "ag.theory.certify(comparison.traces[method, seed], problem, stepsize)."
-        )
-    config = CompareConfig.read(check_config(run, "compare"), {**options, "gradient_norm": True})
-    built = config.build_problems()
-    problems = built if isinstance(built, dict) else {"": built}
-    print_notes(*problems.values())
-    return problems
-
-
-def _print_table(rows: list[tuple[str, Any]]) -> None:
-    """Print the best promise of every certificate beside what was measured."""
-    table = new_table("method", "stepsize", "mean ‖∇f‖²", "promised", "theorem's stepsize")
-    table.add_column("what fails, or the theorem")
-    for method, made in rows:
-        numbers = [f"{made.stepsize:.3g}", f"{made.measured:.3g}"]
-        if not made.rates:
-            table.add_row(method, *numbers, "—", "—", "no theorem speaks of this run")
-            continue
-        best = made.rates[0]
-        order = "~ " if best.theorem.up_to_constants else ""
-        promise = f"{order}{best.value:.3g}" if best.holds else "—"
-        failing = (each for each in best.conditions if not each.holds)
-        why = "; ".join(f"{each.formula} ({each.left:.3g})" for each in failing)
-        own = f"{best.own_stepsize:.3g}"
-        table.add_row(method, *numbers, promise, own, why or best.theorem.source)
-    print_untruncated(table)
-
-
-def certify_schedules(
-    run: Path, moved: dict[str, Any], rule: str | None, stepsize: float | None, known: Callable
+def certify_elastic_runs(
+    reporter: Reporter, run: Path, files: dict[str, Any], options: CertifyOptions
 ) -> None:
-    """Print B, and what it promises, of runs in rounds: all, or that of one rule.
+    """Print the consistency constant and convergence bound of each rule of an elastic run.
 
-    `known` returns the constants of a problem; `moved` says where files are now.
+    `files` holds the new locations of data files that have moved.
     """
     from asgrad._runs.elastic_folder import load_elastic_runs
     from asgrad.elastic.rules import rule_of
 
     stored = load_elastic_runs(run)
-    runs = [each for each in stored.runs if rule is None or each.rule == rule_of("certify", rule)]
-    if not runs:
-        rules = ", ".join(each.rule.label for each in stored.runs)
-        raise AsgradError(f"certify: --method must be a rule of {run}, one of {rules}, got {rule}.")
-    if stepsize not in (None, runs[0].stepsize):
+    rule = None if options.method is None else rule_of("certify", options.method)
+    results = [result for result in stored.runs if rule is None or result.rule == rule]
+    if not results:
+        rules = ", ".join(result.rule.label for result in stored.runs)
         raise AsgradError(
-            f"certify: --stepsize must be the run's own, {runs[0].stepsize:g}, on which it depends "
-            f"which layers came late, got {stepsize:g}; leave it out."
+            f"certify: --method must be a rule of {run}, one of {rules}, got {options.method}."
         )
-    problem = stored.config.model_copy(update=moved).build_problem()
-    check_moved("certify", run, stored.problem, problem)
-    print_notes(problem)
+    stepsize = results[0].stepsize
+    if options.stepsize not in (None, stepsize):
+        raise AsgradError(
+            f"certify: --stepsize must be the run's stepsize, {stepsize:g}, because it determined "
+            f"which layers were late, got {options.stepsize:g}; remove it."
+        )
+    problem = stored.config.model_copy(update=files).build_problem()
+    check_same_problem("certify", run, stored.problem, problem)
     try:
-        constants = known(problem)
-    except AsgradError:  # B needs none
-        print(*(f"{each.rule.label}: {each.consistency}" for each in runs), sep="\n")
+        constants = options.get_constants(problem)
+    except AsgradError:  # B can be shown without the constants
+        print(*(f"{result.rule.label}: {result.consistency}" for result in results), sep="\n")
         raise
-    print(f"{label(problem)}, {runs[0].steps[-1]} steps, stepsize {runs[0].stepsize:g}")
+    assessed = [(r.rule.label, _assess_elastic_run(r, problem, constants)) for r in results]
+    summary = _summarize(assessed)
+    reporter.record(summary=summary, results=[_to_json(*pair) for pair in assessed])
+    print(summary)
+    reporter.notes(problem)
+    print(f"{describe_problem(problem)}, {results[0].steps[-1]} steps, stepsize {stepsize:g}")
+    reporter.settings(stored.config)
     print(constants)
-    for each in runs:
-        print(f"\n{each.rule.label}\n{promised(each, problem, constants)}")
+    for result in results:
+        print(f"\n{result.rule.label}\n{describe_elastic_bound(result, problem, constants)}")
 
 
-def promised(run: Any, problem: Any, constants: Any = None) -> str:
-    """Return what a run in rounds has achieved, its B, and what that promises."""
-    squares, n_steps = run.gradient_norm[:-1] ** 2, run.steps[-1]
-    mean = float(squares @ (run.steps[1:] - run.steps[:-1]) / n_steps)  # each until the next
-    achieved = f"= {mean:.4g} over {squares.size} of {n_steps} steps"
-    if squares.size == 1 < n_steps:
-        achieved = "is not known: processes are not evaluated while they train"
+def describe_elastic_bound(
+    run: ElasticResult, problem: Problem, constants: Constants | None = None
+) -> str:
+    """Return the mean squared gradient norm, consistency constant and bound of an elastic run."""
+    squared_norms, n_steps = run.gradient_norm[:-1] ** 2, run.steps[-1]
+    # Each evaluation is weighted by the number of steps until the next one.
+    mean = float(squared_norms @ (run.steps[1:] - run.steps[:-1]) / n_steps)
+    measured = f"= {mean:.4g} over {squared_norms.size} of {n_steps} steps"
+    if squared_norms.size == 1 < n_steps:
+        measured = "is unknown: runs with --real are not evaluated during training"
     elif math.isnan(mean):
-        achieved = (
-            "is not known: ∇f was not evaluated, as that of a network is with --gradient-norm"
-        )
+        measured = "is unknown: neural networks evaluate it only with --gradient-norm"
     try:
-        promise = run.promise(problem, constants)
-        says = "promised" if promise.holds else "no promise, since a condition fails:"
-        says += f" {promise}"
+        bound = run.promise(problem, constants)
+        text = f"bound: {bound}" if bound.holds else f"no guarantee, a condition fails: {bound}"
     except AsgradError as error:
-        says = f"says nothing here: {error}"
-    return f"mean ‖∇f(x_t)‖² {achieved}\n{run.consistency}\n{says}"
+        text = f"not applicable: {error}"
+    return f"mean ‖∇f(x_t)‖² {measured}\n{run.consistency}\n{text}"
+
+
+def _certify(
+    trace: Trace, problem: Problem, stepsize: float, constants: Constants, quick: bool
+) -> tuple[Certificate, Applicability]:
+    """Return the certificate of a trace and which of its theorems apply."""
+    from asgrad.theory import certify
+
+    def get_bounds(other: float) -> Sequence[Promise]:
+        # Only the conditions are needed, so measure as little as possible.
+        return certify(
+            trace, problem, other, constants=constants, along=not quick, evaluations=1, n_periods=1
+        ).rates
+
+    certificate = certify(trace, problem, stepsize, constants=constants, along=not quick)
+    return certificate, assess_bounds(certificate.rates, stepsize, get_bounds)
+
+
+def _assess_elastic_run(
+    run: ElasticResult, problem: Problem, constants: Constants
+) -> Applicability:
+    """Return whether the convergence theorem applies to an elastic run."""
+
+    def get_bounds(stepsize: float) -> Sequence[Promise]:
+        with suppress(AsgradError):
+            return [replace(run, stepsize=stepsize).promise(problem, constants)]
+        return []
+
+    return assess_bounds(get_bounds(run.stepsize), run.stepsize, get_bounds)
+
+
+def _summarize(assessed: list[tuple[str, Applicability]]) -> str:
+    """Return the summary line of several runs, given as (method, applicability) pairs."""
+    if len(assessed) == 1:
+        return str(assessed[0][1])
+    covered = [(method, result) for method, result in assessed if result.theorems]
+    if covered:
+        methods = ", ".join(dict.fromkeys(method for method, _ in covered))
+        sources = "; ".join(dict.fromkeys(s for _, result in covered for s in result.theorems))
+        return f"Theorems apply to {len(covered)} of {len(assessed)} runs ({methods}): {sources}."
+    method, nearest = max(assessed, key=lambda pair: pair[1].largest_stepsize or 0.0)
+    opening = f"No theorem applies to any of the {len(assessed)} runs"
+    if nearest.largest_stepsize is None:
+        return f"{opening}, and no smaller stepsize was found at which one would."
+    return (
+        f"{opening}; the largest stepsize at which one would is {nearest.largest_stepsize:g} "
+        f"(for {method}, {nearest.nearest_theorem})."
+    )
+
+
+def _to_json(
+    method: str, applicability: Applicability, certificate: Certificate | None = None
+) -> dict[str, object]:
+    """Return the JSON entry of one certified run."""
+    entry: dict[str, object] = {"method": method, **applicability._asdict()}
+    if certificate is not None:
+        entry["mean_squared_gradient_norm"] = certificate.measured
+        entry["bounds"] = [
+            {
+                "theorem": bound.theorem.source,
+                "bounded_quantity": bound.theorem.bounds,
+                "value": bound.value,
+                "conditions_hold": bound.holds,
+                "up_to_constants": bound.theorem.up_to_constants,
+            }
+            for bound in certificate.rates
+        ]
+    return entry
+
+
+def _load_problems(
+    run: Path, files: dict[str, Any], scenarios: list[str]
+) -> tuple[CompareConfig | None, dict[str, Problem]]:
+    """Return a comparison's configuration (None for a paper) and its problems by scenario."""
+    from asgrad._runs.folder import CONFIG, SETTINGS, check_config
+    from asgrad.papers.reproduce import problems_of
+
+    if (run / SETTINGS).is_file():
+        return None, problems_of(run, scenarios, files.get("data"))
+    if not (run / CONFIG).is_file():
+        raise AsgradError(
+            f"certify: {run} was not written by asgrad compare and does not store its problem; in "
+            "Python, call ag.theory.certify(comparison.traces[method, seed], problem, stepsize)."
+        )
+    config = CompareConfig.read(check_config(run, "compare"), {**files, "gradient_norm": True})
+    built = config.build_problems()
+    return config, built if isinstance(built, dict) else {"": built}
+
+
+def _print_scenario(scenario: _ScenarioCertificates, *, in_detail: bool) -> None:
+    """Print the certificates of one scenario, in full or as a table of the best bounds."""
+    print(f"\n{scenario.title}")
+    if in_detail:
+        for certificate, _ in scenario.certified.values():
+            print(certificate.constants, certificate, sep="\n")
+    elif scenario.certified:
+        table = new_table(
+            "method", "stepsize", "mean ‖∇f‖²", "bound", "theorem's stepsize", "would apply at"
+        )
+        table.add_column("theorem, or failed conditions")
+        for method, (certificate, applicability) in scenario.certified.items():
+            table.add_row(method, *_format_row(certificate, applicability))
+        print_untruncated(table)
+    for reason in scenario.skipped:
+        print(reason)
+
+
+def _format_row(certificate: Certificate, applicability: Applicability) -> list[str]:
+    """Return the table cells that compare a measurement with its best bound."""
+    measured = [f"{certificate.stepsize:.3g}", f"{certificate.measured:.3g}"]
+    if not certificate.rates:
+        return [*measured, "—", "—", "—", "no theorem covers this run"]
+    best, largest = certificate.rates[0], applicability.largest_stepsize
+    approximate = "~ " if best.theorem.up_to_constants else ""
+    failed = "; ".join(f"{c.formula} ({c.left:.3g})" for c in best.conditions if not c.holds)
+    return [
+        *measured,
+        f"{approximate}{best.value:.3g}" if best.holds else "—",
+        f"{best.own_stepsize:.3g}",
+        "—" if largest is None else f"{largest:g}",
+        failed or best.theorem.source,
+    ]

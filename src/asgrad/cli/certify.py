@@ -1,101 +1,93 @@
-"""asgrad certify."""
+"""The `asgrad certify` command."""
 
 from __future__ import annotations
 
-from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
 from asgrad._runs.config import ProblemConfig
-from asgrad.cli.certificates import certify_comparison, certify_schedules
-from asgrad.cli.load_run import recorded, refuse_other_problem
-from asgrad.cli.options import ConfigOf, with_options
-from asgrad.cli.output import label
+from asgrad.cli.certificates import (
+    CertifyOptions,
+    certify_comparison,
+    certify_elastic_runs,
+    certify_run,
+)
+from asgrad.cli.load_run import recorded, reject_problem_options
+from asgrad.cli.options import ConfigOption, with_options
+from asgrad.cli.reporter import Reporter
 from asgrad.errors import AsgradError, check_positive, short_repr
 
 
-@with_options(ProblemConfig, leave_out={"workers", "gradient_norm"}, of_a_run=True)
+@with_options(ProblemConfig, exclude={"workers", "gradient_norm"}, show_defaults=False)
 def certify(
+    reporter: Reporter,
     options: dict[str, Any],
-    run: Annotated[Path, typer.Argument(help="A run of compare, train or schedule; a trace.")],
+    run: Annotated[
+        Path, typer.Argument(help="Folder written by compare, train, elastic or simulate.")
+    ],
     method: Annotated[
         str | None,
-        typer.Option(help="Of several methods, or rules: that of which all is shown."),
+        typer.Option(help="Show this method of a comparison, or this elastic rule, in detail."),
     ] = None,
     stepsize: Annotated[
         float | None,
-        typer.Option(help="By default the run's, else the one that theory asks for."),
+        typer.Option(
+            "--stepsize",
+            "--lr",
+            help="Stepsize (learning rate) to check (default: that of the run; for a simulated "
+            "trace, the one that theory prescribes).",
+        ),
     ] = None,
     constants: Annotated[
-        str, typer.Option(help="Constants that you know, e.g. f_star=0,smoothness=4.")
+        str,
+        typer.Option(
+            help="Known problem constants to use instead of estimates, e.g. f_star=0,smoothness=4.",
+            show_default=False,
+        ),
     ] = "",
     quick: Annotated[
-        bool, typer.Option("--quick", help="Leave out AsGrad's theorems, which take longest.")
+        bool,
+        typer.Option("--quick", help="Skip the AsGrad paper's theorems, which take the longest."),
     ] = False,
-    config: ConfigOf = None,
+    config: ConfigOption = None,
 ) -> None:
-    """Put what theorems promise for a run beside what it achieved, term by term.
+    """Check a run against convergence theorems.
 
-    Of a comparison every method has a line, at its best stepsize. The problem is that of the run;
-    of a trace alone --config or the options given here say it.
+    The first line says which theorems apply, or else the largest stepsize at which one would. Each
+    bound is then compared with the measured mean squared gradient norm.
+
+    A run stores its problem. For a trace from `asgrad simulate`, give the problem with --config or
+    the problem options.
     """
     from asgrad._runs.compare_io import is_comparison
     from asgrad._runs.elastic_folder import is_elastic_run
-    from asgrad.theory import certify as measure
-    from asgrad.theory import estimate_constants
-    from asgrad.theory.certify import asked_stepsize
-    from asgrad.theory.consistency import NotPlainError, consistency
 
-    given = _given(constants)
+    certify_options = CertifyOptions(method, stepsize, _parse_constants(constants), quick)
     if stepsize is not None:
         check_positive("certify", "stepsize", stepsize)
-
-    def known_of(problem: Any) -> Any:
-        """Return the constants of a problem, with those that are given."""
-        others = {name: value for name, value in given.items() if name != "f_star"}
-        return estimate_constants(problem, f_star=given.get("f_star")).replace(**others)
-
-    def judge_of(problem: Any) -> Any:
-        """Return what makes the certificate of a trace and a stepsize on a problem."""
-        return partial(measure, problem=problem, constants=known_of(problem), along=not quick)
-
     if is_elastic_run(run):
-        refuse_other_problem("certify", run, config, options)
-        certify_schedules(run, options, method, stepsize, known_of)
-        return
-    if is_comparison(run):
-        refuse_other_problem("certify", run, config, options)
-        certify_comparison(run, options, method, stepsize, judge_of)
-        return
-    if method is not None and run.exists():  # what is not there is refused below
-        raise AsgradError(f"certify: --method is for comparisons, and {run} is none; leave it out.")
-    trace, problem, used, _ = recorded("certify", run, config, options, with_norms=True)
-    if used and not trace.header.replayable and stepsize not in (None, used):
+        reject_problem_options("certify", run, config, options)
+        certify_elastic_runs(reporter, run, options, certify_options)
+    elif is_comparison(run):
+        reject_problem_options("certify", run, config, options)
+        certify_comparison(reporter, run, options, certify_options)
+    elif method is not None and run.exists():  # a missing folder is reported when it is loaded
         raise AsgradError(
-            f"certify: --stepsize must be the run's own, {used:g}, since nobody can compute it "
-            f"again with another, got {stepsize:g}; leave it out."
+            f"certify: --method needs a comparison or an elastic run, got {run}; remove it."
         )
-    judge = judge_of(problem)
-    known = judge.keywords["constants"]
-    if stepsize is None:
-        stepsize = used or asked_stepsize(trace, known, problem.dim)
-    try:
-        found = str(judge(trace, stepsize=stepsize))
-    except NotPlainError as error:
-        found = f"{consistency(trace, problem, stepsize)}\nsays nothing more here: {error}"
-    print(f"{trace.header.recipe}, {trace.n_steps} steps; {label(problem)}")
-    print(known)
-    print(found)
+    else:
+        recording = recorded("certify", run, config, options, with_norms=True)
+        certify_run(reporter, recording, certify_options)
 
 
-def _given(text: str) -> dict[str, float]:
-    """Return the constants of a list name=value, joined by commas."""
+def _parse_constants(text: str) -> dict[str, float]:
+    """Return the values of a comma-separated list of name=value pairs."""
     try:
-        pairs = [piece.split("=") for piece in text.split(",") if piece.strip()]
+        pairs = [item.split("=") for item in text.split(",") if item.strip()]
         return {name.strip(): float(value) for name, value in pairs}
     except ValueError:
         raise AsgradError(
-            f"constants: write them as name=value, joined by commas, got {short_repr(text)}."
+            f"constants: must be name=value pairs separated by commas, got {short_repr(text)}."
         ) from None

@@ -1,4 +1,4 @@
-"""asgrad compare."""
+"""The `asgrad compare` command."""
 
 from __future__ import annotations
 
@@ -9,81 +9,122 @@ from typing import Annotated, Any
 import typer
 
 from asgrad._runs.config import KEYWORDS, CompareConfig, ProblemConfig
-from asgrad._utils.progress import progress_bar
-from asgrad.cli.options import Config, Insist, Overwrite, with_options
-from asgrad.cli.output import print_notes, print_page, print_table
-from asgrad.errors import AsgradError
+from asgrad.cli.command import reject_options_on_resume
+from asgrad.cli.epochs import check_epochs, epochs_to_seconds
+from asgrad.cli.optimizer_options import set_optimizer_options
+from asgrad.cli.options import (
+    DURATION,
+    ConfigArgument,
+    Force,
+    Momentum,
+    Overwrite,
+    WeightDecay,
+    with_options,
+)
+from asgrad.cli.output import print_comparison_tables, print_page
+from asgrad.cli.reporter import Reporter
 
-_ADDABLE = {"methods", "seeds", "stepsizes", "best", "window", "target", "widen"}
-"""What may be said of a comparison that goes on."""
+_ALLOWED_ON_RESUME = ("methods", "seeds", "stepsizes", "best", "window", "target", "widen")
 
 
-@with_options(CompareConfig, leave_out={"extra_stepsizes"})
+@with_options(CompareConfig, exclude={"extra_stepsizes"})
 def compare(
+    context: typer.Context,
+    reporter: Reporter,
     options: dict[str, Any],
-    config: Config = None,
+    config: ConfigArgument = None,
+    *,
+    momentum: Momentum = None,
+    weight_decay: WeightDecay = None,
+    epochs: Annotated[
+        float | None,
+        typer.Option(
+            help="Give every method the simulated time that the workers need for this many passes "
+            "over the training data if none of them waits. Replaces --until-time.",
+            rich_help_panel=DURATION,
+        ),
+    ] = None,
     overwrite: Overwrite = False,
-    insist: Insist = False,
+    force: Force = False,
     resume: Annotated[
         Path | None,
         typer.Option(
-            help="Go on with this run, interrupted or finished; methods, seeds and stepsizes that "
-            "are given are added, and nothing is computed twice."
+            help="Continue this interrupted or finished comparison. Any --methods, --seeds and "
+            "--stepsizes are added to it; existing results are reused."
         ),
     ] = None,
 ) -> None:
-    """Compare methods, each with its best stepsize, by step and by time.
+    """Compare methods in simulation, each at its best stepsize.
 
-    Without arguments: softmax on the bundled digits over ten workers with linear speeds, once with
-    equal data, once split by label.
+    Without options, it trains a softmax classifier on the bundled digits with ten workers that take
+    1, 2, ..., 10 seconds per gradient, once on IID data and once on non-IID data.
+
+    Example: asgrad compare --methods sync,asgd,ringmaster --workers 20 --times exponential
     """
+    from asgrad import experiments
     from asgrad._runs.compare_folder import open_comparison, stored_config
-    from asgrad._utils.registry import label as text_of
-    from asgrad.experiments import compare as run
+    from asgrad._utils.registry import label
+    from asgrad.recipes.parser import recipes_of
     from asgrad.times import FromRun
 
     if options.get("times") == FromRun.name and config is not None and config.is_dir():
-        options["times"], config = text_of(FromRun(str(config))), None  # --times from-run RUN
+        options["times"], config = label(FromRun(str(config))), None  # --times from-run RUN
     if resume is not None:
-        others = sorted({*options, *(["CONFIG"] if config else [])} - _ADDABLE)
-        if others:
-            raise AsgradError(
-                f"compare: a comparison that goes on keeps its settings; leave out "
-                f"{', '.join(others)}."
-            )
+        # The optimizer options may apply to added methods, but not to the stored ones.
+        optimizer_options = ("momentum", "weight_decay") if "methods" in options else ()
+        reject_options_on_resume(context, (*_ALLOWED_ON_RESUME, *optimizer_options))
         config = stored_config(resume)
+    if epochs is not None:
+        check_epochs(context, epochs, replaces="until_time")
+        options["until_time"] = 1.0  # overrides a file's limits; the real value needs the problem
     settings = CompareConfig.read(config, options)
+    if momentum is not None or weight_decay is not None:
+        methods = [
+            set_optimizer_options("compare", recipe, momentum, weight_decay).label
+            for spec in settings.methods
+            for recipe in recipes_of("compare", spec)
+        ]
+        settings = settings.model_copy(update={"methods": methods})
     built = settings.build_problems()
-    print_notes(*(built.values() if isinstance(built, dict) else [built]))
-    place = resume or settings.out
-    asked = settings.model_dump(exclude={*ProblemConfig.model_fields, "times", "methods", "out"})
-    asked = {KEYWORDS.get(key, key): value for key, value in asked.items()}
-    # The folder's own name is not in its config: with that the run can be made again elsewhere.
+    problems = list(built.values()) if isinstance(built, dict) else [built]
+    if epochs is not None:
+        seconds = epochs_to_seconds(problems[0], epochs, settings.times)
+        settings = settings.model_copy(update={"until_time": seconds})
+    reporter.notes(*problems)
+    values = settings.model_dump(exclude={*ProblemConfig.model_fields, "times", "methods", "out"})
+    keywords = {KEYWORDS.get(key, key): value for key, value in values.items()}
+    # Omit `out` so that the stored configuration can repeat the run in another folder.
     stored = settings.model_dump(exclude={"out"})
     with (
-        open_comparison(place, config=stored, overwrite=overwrite, resume=resume is not None) as folder,
-        progress_bar("comparing") as tell,
+        open_comparison(
+            resume or settings.out, config=stored, overwrite=overwrite, resume=resume is not None
+        ) as folder,
+        reporter.progress("comparing") as advance,
     ):
         try:
-            comparison = run(
+            comparison = experiments.compare(
                 built,
                 settings.times,
                 settings.methods,
-                **asked,
+                **keywords,
                 out=folder,
-                progress=tell,
-                force=insist,
+                progress=advance,
+                force=force,
             )
         except KeyboardInterrupt:
+            reporter.record(run=folder.target, complete=False)
             print(f"asgrad: interrupted. {folder.resume_hint}", file=sys.stderr)
             raise typer.Exit(130) from None
-    for panel in comparison.panels:
-        if not panel.name:
-            print(panel.problem)
+    reporter.record(run=folder.target, times=settings.times)
+    for scenario in comparison.panels:
+        if not scenario.name:
+            print(scenario.problem)
+    reporter.settings(settings)
     print(f"times {settings.times}")
-    print_table(comparison)
+    print_comparison_tables(reporter, comparison)
     if not comparison.complete:
         print(f"asgrad: interrupted. {folder.resume_hint}", file=sys.stderr)
         raise typer.Exit(130)
     print(f"Run: {folder.target}   Figures: {folder.target / 'figures'}")
-    print_page(folder.target)
+    if not reporter.quiet:
+        print_page(folder.target)

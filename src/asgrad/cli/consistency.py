@@ -1,80 +1,113 @@
-"""asgrad consistency."""
+"""The `asgrad consistency` command."""
 
 from __future__ import annotations
 
 import math
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from asgrad._runs.config import ProblemConfig
 from asgrad._utils.console import new_table, print_untruncated
-from asgrad._utils.progress import progress_bar
-from asgrad.cli.options import Config, with_options
-from asgrad.cli.output import label, print_notes
+from asgrad.cli.options import DURATION, METHOD, ConfigArgument, with_options
+from asgrad.cli.output import describe_problem
+from asgrad.cli.parsing import parse_specs
+from asgrad.cli.reporter import Reporter
 from asgrad.errors import pluralize
 
+if TYPE_CHECKING:
+    from asgrad.experiments.consistency import SystemResult
 
-@with_options(ProblemConfig, leave_out={"gradient_norm"})
+
+@with_options(ProblemConfig, exclude={"gradient_norm"})
 def consistency(
+    reporter: Reporter,
     options: dict[str, Any],
-    config: Config = None,
+    config: ConfigArgument = None,
     systems: Annotated[
         str | None,
         typer.Option(
-            help="Recipes, and schemes by which threads share the model; joined by spaces; by "
-            "default all that docs/elastic.md has."
+            help="Recipes and shared-memory schemes to measure, e.g. sync,pure+sign,hogwild "
+            "(default: all in docs/theory/elastic-consistency.md).",
+            metavar="LIST",
+            rich_help_panel=METHOD,
         ),
     ] = None,
-    stepsize: Annotated[float, typer.Option(help="γ of all.")] = 0.05,
-    steps: Annotated[int, typer.Option(help="Updates of the model.")] = 2000,
-    seed: Annotated[int, typer.Option(help="Fixes rows and noise.")] = 0,
+    stepsize: Annotated[
+        float,
+        typer.Option(
+            "--stepsize", "--lr", help="Stepsize (learning rate).", rich_help_panel=METHOD
+        ),
+    ] = 0.05,
+    steps: Annotated[
+        int, typer.Option(help="Number of model updates.", rich_help_panel=DURATION)
+    ] = 2000,
+    seed: Annotated[
+        int, typer.Option(help="Random seed of minibatches and noise.", rich_help_panel=METHOD)
+    ] = 0,
 ) -> None:
-    """Measure how far workers' views are from the model, system after system, beside bounds.
+    """Measure how far workers' views of the model are from the true model.
 
-    Faults, compression, asynchrony, threads that share the model: see docs/elastic.md.
+    Delays, faults, compression and shared memory make workers compute gradients at a perturbed
+    model. The elastic consistency constant B is the size of that perturbation, divided by the
+    stepsize. This command measures B for each system and prints it next to its theoretical bound.
     """
-    from asgrad.experiments.consistency import SystemResult
-    from asgrad.experiments.consistency import systems as measure
+    from asgrad.experiments.consistency import systems as measure_systems
 
-    problem = ProblemConfig.read(config, options).build_problem()
-    print_notes(problem)
-    print(f"{label(problem)}, {steps} steps, γ = {stepsize:g}")
-    names, found = None if systems is None else systems.split(), list[SystemResult]()
+    settings = ProblemConfig.read(config, options)
+    problem = settings.build_problem()
+    reporter.notes(problem)
+    print(f"{describe_problem(problem)}, {steps} steps, stepsize {stepsize:g}")
+    reporter.settings(settings)
+    names = None if systems is None else parse_specs("systems", systems)
+    results: list[SystemResult] = []
     try:
-        with progress_bar("measuring") as tell:
-            measured = measure(problem, stepsize, names, steps=steps, seed=seed, progress=tell)
-            found.extend(measured)
+        with reporter.progress("measuring") as advance:
+            results.extend(
+                measure_systems(problem, stepsize, names, steps=steps, seed=seed, progress=advance)
+            )
     finally:
-        if found:  # also of what Ctrl-C has ended
-            _print(found)
+        if results:  # also the partial results after Ctrl-C
+            _print_results(reporter, results)
 
 
-def _print(found: list[Any]) -> None:
-    """Print what systems came to."""
+def _print_results(reporter: Reporter, results: list[SystemResult]) -> None:
+    """Print one table row per system, then remarks on missing bounds and unused workers."""
     table = new_table(
         "system", "B measured", "typical", "bound", "ratio", "t_mix", "lost or late", "loss",
         "updates/s",
     )  # fmt: skip
-    for one in found:
-        b = one.consistency
+    rows = []
+    for system in results:
+        b = system.consistency
+        rows.append(
+            {
+                "system": system.name,
+                "consistency": b.measured,
+                "typical": b.typical,
+                "consistency_bound": b.bound,
+                "loss": system.loss,
+                "updates_per_second": system.speed,
+            }
+        )
         table.add_row(
-            one.name,
+            system.name,
             f"{b.measured:.3g}",
             f"{b.typical:.3g}",
             "none" if b.bound == math.inf else f"{b.bound:.3g}",
             "" if math.isnan(b.ratio) else f"{b.ratio:.2g}",
             "" if b.mixing_time == math.inf else f"{b.mixing_time:g}",
             str(b.n_missed or ""),
-            f"{one.loss:.4g}",
-            "" if math.isnan(one.speed) else f"{one.speed:.0f}",
+            f"{system.loss:.4g}",
+            "" if math.isnan(system.speed) else f"{system.speed:.0f}",
         )
+    reporter.record(results=rows)
     print_untruncated(table)
-    for one in found:
-        if one.consistency.bound == math.inf:
-            print(f"{one.name}: nothing bounds B, {one.consistency.formula}.")
-        if one.n_unused:
+    for system in results:
+        if system.consistency.bound == math.inf:
+            print(f"{system.name}: B is unbounded: {system.consistency.formula}.")
+        if system.n_unused:
             print(
-                f"{one.name}: {pluralize(one.n_unused, 'worker')} had no part in any step; if "
-                "they have rows of their own, those were not seen. Take more --steps."
+                f"{system.name}: {pluralize(system.n_unused, 'worker')} contributed to no step, "
+                "so some local data may be unused. Increase --steps."
             )

@@ -1,6 +1,6 @@
-"""The command line as a process: its streams, its exit code, and errors as one line.
+"""Process-level setup of the command line: streams, signals, exit codes and one-line errors.
 
-Nothing slow is imported before `main` runs, so that Ctrl-C is heard from the beginning.
+Nothing slow is imported before `main` runs, so that Ctrl-C is handled from the start.
 """
 
 from __future__ import annotations
@@ -18,75 +18,80 @@ import warnings
 from collections.abc import Iterator
 from typing import Any, TextIO
 
+from asgrad.cli.diagnostics import log_to_stderr, logger
 from asgrad.errors import AsgradError, sanitize_name
 
-# What stands for our signs where the output's encoding lacks them: one for one, as tables need it.
-_PLAIN = dict(zip("‖∇γλτα→×…≤≥·±−—", "|Dylta>x.<>*+--", strict=True))
+# ASCII substitutes for symbols that the output encoding lacks: one each, to keep tables aligned.
+_ASCII_SUBSTITUTES = dict(zip("‖∇γλτα→×…≤≥·±−—", "|Dylta>x.<>*+--", strict=True))
 
 
 def main() -> None:
-    """Run the command line; an error is one plain line and exit code 2."""
-    hook, ends = sys.unraisablehook, list(_ends())
+    """Run the command in `sys.argv` and exit. Invalid input gives one line and exit code 2."""
+    hook, signal_numbers = sys.unraisablehook, list(_termination_signals())
     try:
-        for number in ends:
-            signal.signal(number, _end)
+        for number in signal_numbers:
+            signal.signal(number, _handle_termination)
         _prepare_streams()
-        _collect_seldom()
-        with warnings.catch_warnings():
+        _reduce_garbage_collection()
+        with warnings.catch_warnings(), log_to_stderr():
             warnings.showwarning = _show_warning
-            sys.unraisablehook = _interrupt_again
-            _hush_matplotlib()
+            sys.unraisablehook = _handle_unraisable
+            _silence_matplotlib()
             from asgrad.cli.app import run
 
             code = run()
             sys.stdout.flush()
     except KeyboardInterrupt as error:
-        signal.signal(signal.SIGINT, signal.SIG_DFL)  # a second one ends what is left at once
-        code = _say(f"interrupted. {error}", 130)
-    except (AsgradError, Warning) as error:  # a warning is raised under python -W error
-        code = _say(str(error), 2)
+        signal.signal(signal.SIGINT, signal.SIG_DFL)  # a second Ctrl-C exits immediately
+        code = _print_error(f"interrupted. {error}", 130)
+    except (AsgradError, Warning) as error:  # warnings are raised under python -W error
+        code = _print_error(str(error), 2)
     except RecursionError:
-        code = _say("what was given, or a file of it, is nested too deeply.", 2)
-    except BrokenPipeError:  # who reads has read enough: asgrad ... | head
+        code = _print_error("an argument or an input file is nested too deeply.", 2)
+    except BrokenPipeError:  # the reader closed the pipe, as in asgrad ... | head
         _discard_output()
         code = 1
     except OSError as error:
         _discard_output()
         where = "" if error.filename is None else f": {error.filename}"
-        code = _say(f"{error.strerror or error}{where}.", 2)
+        code = _print_error(f"{error.strerror or error}{where}.", 2)
     finally:
         sys.unraisablehook = hook
-        for number in ends:
+        for number in signal_numbers:
             signal.signal(number, signal.SIG_DFL)
     sys.exit(code)
 
 
-def _collect_seldom() -> None:
-    """Have Python look for garbage less often, and not in the end: among the objects of Numba and
-    matplotlib, which are none, that took a tenth of a comparison's time."""
+def _reduce_garbage_collection() -> None:
+    """Run garbage collection less often, and not at exit.
+
+    Scanning the long-lived objects of Numba and Matplotlib takes a tenth of a comparison's time.
+    """
     gc.set_threshold(20_000)
     atexit.register(gc.freeze)
 
 
-def _ends() -> Iterator[int]:
-    """Yield the signals by which schedulers, containers and closed terminals end a process, unless
-    whoever started it has them ignored, as nohup does."""
+def _termination_signals() -> Iterator[int]:
+    """Yield the signals with which schedulers, containers and closed terminals stop a process.
+
+    Signals that the parent process ignores, as under nohup, are skipped.
+    """
     for name in ("SIGTERM", "SIGHUP"):
         number = getattr(signal, name, None)  # Windows has no SIGHUP
         if number is not None and signal.getsignal(number) is signal.SIG_DFL:
             yield number
 
 
-def _end(number: int, frame: Any) -> None:
-    """Take such a signal for Ctrl-C, which ends things in order."""
-    heard = signal.getsignal(signal.SIGINT)
-    if not callable(heard):  # ignored, as where a shell has started us in the background
+def _handle_termination(number: int, frame: Any) -> None:
+    """Handle a termination signal like Ctrl-C, which shuts the run down cleanly."""
+    interrupt_handler = signal.getsignal(signal.SIGINT)
+    if not callable(interrupt_handler):  # SIGINT is ignored, as in a shell's background job
         raise KeyboardInterrupt
-    heard(signal.SIGINT, frame)
+    interrupt_handler(signal.SIGINT, frame)
 
 
-def _say(text: str, code: int) -> int:
-    """Say why the command ends; return its exit code."""
+def _print_error(text: str, code: int) -> int:
+    """Print an error on stderr as one line, and return `code`."""
     print(f"asgrad: {' '.join(sanitize_name(word, 300) for word in text.split())}", file=sys.stderr)
     return code
 
@@ -99,54 +104,54 @@ def _show_warning(
     file: TextIO | None = None,
     line: str | None = None,
 ) -> None:
-    """Show a warning as one line, without the place in the code."""
-    print(f"asgrad: warning: {' '.join(str(message).split())}", file=file or sys.stderr)
+    """Log a Python warning without its source location."""
+    logger.warning("%s", message)
 
 
-def _interrupt_again(lost: Any) -> None:
-    """Deal with an exception that nobody can catch: Ctrl-C is heard a moment later.
+def _handle_unraisable(unraisable: Any) -> None:
+    """Handle an unraisable exception, sending SIGINT again if it was a KeyboardInterrupt.
 
-    It is lost where it is raised within a function that compiled code calls, as LLVM does ours.
+    Ctrl-C is otherwise lost when it arrives in a Python callback of compiled code, such as LLVM's.
     """
-    if lost.exc_type is KeyboardInterrupt:
+    if unraisable.exc_type is KeyboardInterrupt:
         threading.Timer(0.02, os.kill, (os.getpid(), signal.SIGINT)).start()
     else:
-        sys.__unraisablehook__(lost)
+        sys.__unraisablehook__(unraisable)
 
 
-def _hush_matplotlib() -> None:
-    """Let it say nothing of caches that it makes for itself where there is no home."""
+def _silence_matplotlib() -> None:
+    """Hide Matplotlib's warning about a temporary cache when there is no home directory."""
     import logging
 
     logging.getLogger("matplotlib").setLevel(logging.ERROR)
 
 
 def _prepare_streams() -> None:
-    """Open the streams that are closed, and let every text be written, whatever the encoding."""
+    """Reopen closed standard streams, and make output work with any encoding."""
     for number, name in enumerate(("stdin", "stdout", "stderr")):
         if getattr(sys, name) is None:
             try:
                 os.fstat(number)
-            except OSError:  # the next file would take its place, and what is printed
+            except OSError:  # otherwise the next opened file gets this descriptor and the output
                 os.open(os.devnull, os.O_RDWR)
             stream = open(os.devnull, "w" if number else "r", encoding="utf-8")  # noqa: SIM115
             setattr(sys, name, stream)
-    codecs.register_error("asgrad", _in_plain_signs)
+    codecs.register_error("asgrad", _substitute_ascii)
     for name in ("stdout", "stderr"):
         output = getattr(sys, name)
         if isinstance(output, io.TextIOWrapper):
             output.reconfigure(errors="asgrad")
             if output.isatty() and os.name == "posix":
-                lasting = io.BufferedWriter(_Terminal(output.fileno(), "w", closefd=False))
-                stream = io.TextIOWrapper(lasting, output.encoding, "asgrad", line_buffering=True)
+                buffer = io.BufferedWriter(_Terminal(output.fileno(), "w", closefd=False))
+                stream = io.TextIOWrapper(buffer, output.encoding, "asgrad", line_buffering=True)
                 setattr(sys, name, stream)
 
 
 class _Terminal(io.FileIO):
-    """A terminal; once it is closed, what is written to it is lost, and nothing else."""
+    """Terminal output that is discarded without an error once the terminal has closed."""
 
     def write(self, data: Any) -> int:
-        """Write to it, if it is there."""
+        """Write `data`, or discard it if the terminal has closed."""
         try:
             return super().write(data)
         except OSError as error:
@@ -155,17 +160,17 @@ class _Terminal(io.FileIO):
             return memoryview(data).nbytes
 
 
-def _in_plain_signs(error: Any) -> tuple[str, int]:
-    """Replace what cannot be written in the output's encoding, sign by sign."""
+def _substitute_ascii(error: Any) -> tuple[str, int]:
+    """Replace each character that the output encoding lacks with one ASCII character."""
     if not isinstance(error, UnicodeEncodeError):
         raise error
-    lacking = error.object[error.start : error.end]
-    return "".join(_PLAIN.get(sign, "?") for sign in lacking), error.end
+    characters = error.object[error.start : error.end]
+    return "".join(_ASCII_SUBSTITUTES.get(character, "?") for character in characters), error.end
 
 
 def _discard_output() -> None:
-    """Throw away what is still to be printed, since it cannot be."""
+    """Redirect stdout to the null device, so that flushing it at exit cannot fail."""
     try:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-    except (OSError, ValueError):  # no file at all, as in a notebook
+    except (OSError, ValueError):  # stdout has no descriptor, as in a notebook
         return

@@ -1,27 +1,32 @@
-"""The run that a command is given: its trace and its problem, however it was recorded."""
+"""Loading of the trace and the problem that `replay` and `certify` work on."""
 
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from asgrad._runs.config import ProblemConfig
-from asgrad.cli.output import print_notes
 from asgrad.errors import AsgradError
 
-_MOVED = {"data", "test", "x0"}
-"""What may be said of any run: where files are now."""
+if TYPE_CHECKING:
+    from asgrad.problems import Problem
+    from asgrad.trace import Trace
+
+_FILE_OPTIONS = {"data", "test", "x0"}
+"""Options allowed with any stored run, because its files may have moved."""
 
 
-class Recorded(NamedTuple):
-    """A run that can be computed again."""
+class Recording(NamedTuple):
+    """A trace with everything needed to replay it."""
 
-    trace: Any
-    problem: Any
+    trace: Trace
+    problem: Problem
+    config: ProblemConfig
+    """Configuration from which the problem was built."""
     stepsize: float | None
-    """With which it was made; None for a simulation."""
+    """Stepsize of the training run; None for a simulation."""
     dtype: str | None
-    """In which it was computed; None: the problem's own."""
+    """Floating-point type of the training run; None for the problem's default."""
 
 
 def recorded(
@@ -31,12 +36,27 @@ def recorded(
     options: dict[str, Any],
     *,
     with_norms: bool = False,
-) -> Recorded:
-    """Read a trace, or a run that train wrote, and build its problem; print what it notes.
+) -> Recording:
+    """Load a trace or a training run, and build its problem.
 
-    The problem is that of the run in which the trace lies, or of `config`, else the default of
-    train; where `path` is a trace, what is `options` overrides it. `with_norms`: evaluations of
-    networks compute ∇f too.
+    Parameters
+    ----------
+    command : str
+        Name of the command, for error messages.
+    path : Path
+        Folder of a trace or of a training run.
+    config : Path, optional
+        TOML file that describes the problem. By default, the problem is that of the run that
+        contains the trace, or else the default problem of `train`.
+    options : dict
+        Typed problem options. They override the problem of a trace. With a training run, they may
+        only give new locations of its files.
+    with_norms : bool
+        Whether neural networks also evaluate the gradient norm.
+
+    Returns
+    -------
+    Recording
     """
     from asgrad._runs.compare_io import is_comparison
     from asgrad._runs.elastic_folder import reject_elastic_run
@@ -47,63 +67,64 @@ def recorded(
     from asgrad.trace.parquet import is_trace
 
     reject_elastic_run(path)
-    within = path.absolute().parent
-    if is_flower_run(path) or (is_flower_run(within) and config is None and not options):
+    parent = path.absolute().parent
+    if is_flower_run(path) or (is_flower_run(parent) and config is None and not options):
         raise AsgradError(
-            f"{command}: {path} is of ag.Flower, whose data are at its clients; verify replays "
-            "what they delivered. For its trace on another problem give that, with --problem."
+            f"{command}: {path} is a Flower run, whose data stays on its clients. Check it with "
+            "asgrad verify, or pass its trace and --problem to use another problem."
         )
-    is_what_if = is_trace(path)
+    is_bare_trace = is_trace(path)
     norms = {"gradient_norm": True} if with_norms else {}
-    if config is None:  # the run that a trace lies in knows the problem
-        beside = within.parent / "config.toml"
-        if path.name == "trace" and is_training(within):
-            if options.keys() - _MOVED:  # another problem, which in all else is the run's
-                config = within / "config.toml"
+    if config is None:  # take the problem from the run that contains the trace
+        comparison_config = parent.parent / "config.toml"
+        if path.name == "trace" and is_training(parent):
+            if options.keys() - _FILE_OPTIONS:  # a variation of the run's problem
+                config = parent / "config.toml"
             else:
-                path = within
-        elif within.name == "traces" and is_trace(path):
-            if beside.exists():
-                config = beside
-            elif is_comparison(within.parent) and not options:
+                path = parent
+        elif parent.name == "traces" and is_trace(path):
+            if comparison_config.exists():
+                config = comparison_config
+            elif is_comparison(parent.parent) and not options:
                 raise AsgradError(
-                    f"{command}: {path} lies in a run of Python, or of a paper, which names no "
-                    "problem; say which it is, with --config or options such as --data."
+                    f"{command}: {path} belongs to a run from Python or asgrad paper, which does "
+                    "not store its problem; give it with --config or options such as --data."
                 )
     if is_training(path):
-        refuse_other_problem(command, path, config, options)
+        reject_problem_options(command, path, config, options)
         stored = StoredTraining.load(path)
-        problem = stored.config.model_copy(update={**options, **norms}).build_problem()
-        if options and not is_what_if:
-            check_moved(command, path, stored.metadata["problem"], problem)
-        print_notes(problem)
-        return Recorded(stored.trace, problem, stored.stepsize, requested_dtype(stored.config))
+        run_config = stored.config.model_copy(update={**options, **norms})
+        problem = run_config.build_problem()
+        if options and not is_bare_trace:
+            check_same_problem(command, path, stored.metadata["problem"], problem)
+        dtype = requested_dtype(run_config)
+        return Recording(stored.trace, problem, run_config, stored.stepsize, dtype)
     if not is_trace(path):
         reject_unfinished_training(path)
     trace = Trace.load(path)
-    options = {**options, **norms, "workers": trace.n_workers}
-    problem = ProblemConfig.read(config, options).build_problem()
-    print_notes(problem)
-    return Recorded(trace, problem, None, None)
+    settings = ProblemConfig.read(config, {**options, **norms, "workers": trace.n_workers})
+    return Recording(trace, settings.build_problem(), settings, None, None)
 
 
-def check_moved(command: str, path: Path, then: dict[str, str], problem: Any) -> None:
-    """Refuse files that are said to have moved, and make another problem than the run's."""
+def check_same_problem(
+    command: str, path: Path, stored_fingerprint: dict[str, str], problem: Problem
+) -> None:
+    """Raise if `problem`, built from relocated files, differs from that of the run at `path`."""
     from asgrad.problems.fingerprint import difference, fingerprint
 
-    if text := difference(then, fingerprint(problem)):
+    if text := difference(stored_fingerprint, fingerprint(problem)):
         raise AsgradError(
-            f"{command}: {path} is of a run with {text}; --data, --test and --x0 say where its "
-            "files have moved. For another problem give a trace of the run in its place."
+            f"{command}: {path} was run with {text}; --data, --test and --x0 only give new "
+            "locations of its files. To change the problem, pass a trace of the run instead."
         )
 
 
-def refuse_other_problem(
+def reject_problem_options(
     command: str, path: Path, config: Path | None, options: dict[str, Any]
 ) -> None:
-    """Refuse a problem for a run that has its own."""
-    if config is not None or options.keys() - _MOVED:
+    """Raise if a config file or an option would change the problem of the run at `path`."""
+    if config is not None or options.keys() - _FILE_OPTIONS:
         raise AsgradError(
-            f"{command}: {path} names its own problem; of --config and the options of the "
-            "problem only --data, --test and --x0 may be given, where files have moved."
+            f"{command}: {path} stores its problem; remove --config and the problem options, "
+            "except --data, --test and --x0 for files that have moved."
         )

@@ -1,41 +1,67 @@
-"""asgrad methods."""
+"""The `asgrad methods` command."""
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Annotated
 
 import typer
 
 from asgrad._utils.console import new_table, print_untruncated
-from asgrad.errors import unknown_name_error
+from asgrad.cli.parsing import parse_specs
+from asgrad.cli.reporter import Reporter
+from asgrad.errors import AsgradError, unknown_name_error
+
+_COLUMNS = ("parameters", "description", "reference")
 
 
 def methods(
-    names: Annotated[list[str] | None, typer.Argument(help="Show these alone.")] = None,
+    reporter: Reporter,
+    names: Annotated[
+        list[str] | None, typer.Argument(help="Show only these names, e.g. ringmaster adam.")
+    ] = None,
 ) -> None:
-    """List methods, parts of recipes, worker times, graphs, and ways to share a model."""
+    """List the available methods, recipe parts, worker times and graphs.
+
+    A recipe is a method followed by optional parts, such as an optimizer or a compressor, joined by
+    "+". Parameters follow a colon: ringmaster:max_delay=8+heavy-ball:momentum=0.5.
+    """
     from asgrad import graphs, times
     from asgrad._utils.registry import describe_classes
     from asgrad.memory import schemes
     from asgrad.recipes.parser import GRAMMAR, rooms
 
-    homes = {**rooms(), "--times": times, "graph": graphs, "--scheme": schemes}
-    known = {title: list(describe_classes(room)) for title, room in homes.items()}
-    valid = {row[0] for rows in known.values() for row in rows}
-    names = [name.partition(":")[0] for name in names or ()]  # as it stands in a recipe
-    for name in names:
-        if name not in valid:
-            raise unknown_name_error("name", name, valid)
-    for title, listed in known.items():
-        rows = [row for row in listed if not names or row[0] in names]
+    packages = {**rooms(), "--times": times, "graph": graphs, "--scheme": schemes}
+    tables = {title: list(describe_classes(package)) for title, package in packages.items()}
+    valid = {row[0] for rows in tables.values() for row in rows}
+    specs = parse_specs("names", " ".join(names or ()))
+    selected = [_resolve_name(spec.partition(":")[0], valid) for spec in specs]
+    entries = []
+    for title, all_rows in tables.items():
+        rows = [row for row in all_rows if not selected or row[0] in selected]
         if not rows:
             continue
-        table = new_table(title, "parameters", "what it does", "reference", n_words=4)
+        table = new_table(title, *_COLUMNS, n_words=4)
         for row in rows:
             table.add_row(*row)
+            columns = dict(zip(("name", *_COLUMNS), row, strict=True))
+            entries.append({"kind": title.removeprefix("--"), **columns})
         print_untruncated(table, wide=200)
         print()
-    print(
-        f"A recipe is {GRAMMAR}. What is None follows from the run, such as its number of workers. "
-        "A scale is one number, one for each worker as 1/2/5, linear (1, 2, 3, …) or sqrt."
+    reporter.record(results=entries)
+    reporter.hint(
+        f"A recipe is {GRAMMAR}. A default of None is derived from the run, e.g. from the number "
+        "of workers. A scale is one number, one number per worker (1/2/5), linear (1, 2, 3, …) or "
+        "sqrt."
     )
+
+
+def _resolve_name(name: str, valid: set[str]) -> str:
+    """Return the listed name for a name or an alias such as "asgd"."""
+    from asgrad.recipes import parse_recipe
+
+    if name in valid:
+        return name
+    with suppress(AsgradError):
+        return parse_recipe("methods", name).method.name
+    raise unknown_name_error("name", name, valid)

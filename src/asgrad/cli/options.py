@@ -1,226 +1,232 @@
-"""Options of commands, made from the fields of a configuration, and what several commands share."""
+"""Options shared by several commands, and options generated from configuration fields."""
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, NamedTuple, Union, get_args, get_origin
 
 import typer
-from typer.models import ArgumentInfo
 
-from asgrad._runs.config import ProblemConfig
-from asgrad._utils.registry import split
-from asgrad.errors import AsgradError, short_repr
+from asgrad._runs.config import PROBLEMS, STANDARD_NAMES, ProblemConfig
+from asgrad.cli import parsing
 
-Config = Annotated[
+METHOD = "Method"
+DURATION = "Duration"
+WORKERS = "Workers"
+PROBLEM = "Problem and data"
+EVALUATION = "Evaluation"
+NETWORKS = "Neural networks"
+OUTPUT = "Output"
+_PANEL_FIELDS = {
+    METHOD: "method methods stepsize stepsizes widen seed seeds dtype margin",
+    DURATION: "steps until_time target",
+    WORKERS: "workers on times sleep slowdown graph",
+    PROBLEM: "",  # all remaining fields
+    EVALUATION: "best window evaluations evaluate_every",
+    NETWORKS: "device evaluation_rows evaluation_batch gradient_norm",
+    "Shared memory (--on memory)": "scheme measure_every evenly",
+    "Ray (--on ray)": "address cpus gpus strategy patience start_deadline",
+    "Fault tolerance": "deadline least_deadline first_deadline restarts max_refused",
+    OUTPUT: "out checkpoint_seconds checkpoint_steps",
+}
+PANELS = list(_PANEL_FIELDS)
+"""Titles of the option groups in `--help`, in display order."""
+
+_PANEL_OF_FIELD = {name: panel for panel, names in _PANEL_FIELDS.items() for name in names.split()}
+_COMPLETIONS = {
+    "best": ("gradient_norm", "loss", "test_loss", "accuracy", "time_to_target"),
+    "problem": PROBLEMS,
+    "split": ("shared", "iid", "shuffled", "contiguous", "label", "dirichlet"),
+}
+
+ConfigArgument = Annotated[
     Path | None,
-    typer.Argument(help="A TOML file of settings, as runs leave one; options override it."),
+    typer.Argument(help="TOML file of settings, such as a run's config.toml. Options override it."),
 ]
-ConfigOf = Annotated[
-    Path | None, typer.Option(help="The config.toml of a run, which names the problem.")
+ConfigOption = Annotated[
+    Path | None,
+    typer.Option(
+        help="Read the problem from this TOML file, such as a run's config.toml.",
+        rich_help_panel=PROBLEM,
+    ),
 ]
-Out = Annotated[str | None, typer.Option(help="Folder to write to.")]
-Overwrite = Annotated[bool, typer.Option("--overwrite", help="Replace what --out names.")]
-Insist = Annotated[bool, typer.Option("--insist", help="Compute what is guessed to be too large.")]
+Out = Annotated[
+    str | None, typer.Option(help="Folder in which to save the result.", rich_help_panel=OUTPUT)
+]
+Overwrite = Annotated[
+    bool,
+    typer.Option(
+        "--overwrite", help="Replace an existing result at --out.", rich_help_panel=OUTPUT
+    ),
+]
+Force = Annotated[
+    bool, typer.Option("--force", help="Run even if the estimated time or memory is too large.")
+]
+Momentum = Annotated[
+    float | None,
+    typer.Option(
+        help="Momentum of the optimizer, in [0, 1). Plain SGD becomes heavy-ball.",
+        rich_help_panel=METHOD,
+    ),
+]
+WeightDecay = Annotated[
+    float | None, typer.Option(help="Weight decay of the optimizer.", rich_help_panel=METHOD)
+]
+Epochs = Annotated[
+    float | None,
+    typer.Option(
+        help="Stop after this many passes over the training data, by all workers together. "
+        "Replaces --steps.",
+        rich_help_panel=DURATION,
+    ),
+]
 
-_ALSO = {"stepsizes": ["--stepsize"]}
-"""Other names of an option."""
+
+class _ValueType(NamedTuple):
+    """Command-line form of a field: Typer's type, a parser of its value, and its metavar."""
+
+    typer_type: type
+    parse: Callable[[str, str], object] | None = None
+    metavar: str | None = None
+
+
+_UNION_TYPES: list[tuple[set[object], _ValueType]] = [
+    ({float, str}, _ValueType(str, parsing.parse_float_or_path)),
+    ({list[float]}, _ValueType(str, parsing.parse_floats, "LIST")),
+    ({list[float], str}, _ValueType(str, parsing.parse_floats_or_word, "LIST")),
+    ({float, list[float]}, _ValueType(str, parsing.parse_float_or_floats, "LIST")),
+    ({int, list[int]}, _ValueType(str, parsing.parse_int_or_ints, "N|LIST")),
+    ({list[str]}, _ValueType(str, parsing.parse_specs, "LIST")),
+    ({str, list[str]}, _ValueType(str, parsing.parse_word_or_words, "LIST")),
+]
 
 
 def with_options(
     config: type[ProblemConfig],
     *,
     only: Collection[str] | None = None,
-    leave_out: Collection[str] = (),
-    of_a_run: bool = False,
+    exclude: Collection[str] = (),
+    show_defaults: bool = True,
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Give a command an option for each field of a configuration; it gets them as `options`.
+    """Return a decorator that gives a command one option per configuration field.
+
+    The command receives the typed values as the dictionary `options`, keyed by field name.
 
     Parameters
     ----------
-    config : class
-        An option is named like its field, with dashes; its help is the field's description. A field
-        of a kind that no option can say, such as a table, has none.
-    only, leave_out : collections of str, optional
-        Which fields.
-    of_a_run : bool
-        Whether what is left out is as in the run that the command is given, not as by default.
+    config : type
+        Configuration class. An option has the field's standard name, with dashes, and its
+        description as help. Fields that cannot be typed, such as tables, get no option.
+    only, exclude : collection of str, optional
+        Fields to include or to omit.
+    show_defaults : bool
+        Whether the help shows defaults. Pass False if omitted values come from a stored run.
 
     Returns
     -------
     callable
-        A decorator of a function with a parameter `options`: what was typed, by field.
+        The decorator.
     """
-    fields = {
-        name: form
+    value_types = {
+        name: value_type
         for name, field in config.model_fields.items()
         if (only is None or name in only)
-        and name not in leave_out
-        and (form := _form_of(field.annotation)) is not None
+        and name not in exclude
+        and (value_type := _get_value_type(name, field.annotation)) is not None
     }
 
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
-        own = dict(inspect.signature(command, eval_str=True).parameters)
-        del own["options"]
-        # What is the command's own before the problem's, which is the same everywhere.
-        made = [
-            _option(config, name, form, "" if of_a_run else _default(config, name))
-            for name, form in sorted(fields.items(), key=lambda pair: _is_of_problem(pair[0]))
-        ]
-
-        def run(**typed: Any) -> None:
+        def run(**arguments: Any) -> None:
             options = {
-                name: form.read(name, value)
-                for name, form in fields.items()
-                if (value := typed.pop(name)) is not None
+                name: value_type.parse(name, value) if value_type.parse else value
+                for name, value_type in value_types.items()
+                if (value := arguments.pop(name)) is not None
             }
-            command(options=options, **typed)
+            command(options=options, **arguments)
 
-        arguments = [each for each in own.values() if _is_argument(each)]
-        others = [each for each in own.values() if not _is_argument(each)]
-        parameters = [
-            each.replace(kind=inspect.Parameter.KEYWORD_ONLY)
-            for each in [*arguments, *made, *others]
+        declared = dict(inspect.signature(command, eval_str=True).parameters)
+        del declared["options"]
+        generated = [
+            _make_option(config, name, value_type, show_defaults)
+            for name, value_type in value_types.items()
         ]
-        run.__name__, run.__doc__ = command.__name__, command.__doc__
-        run.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
-        run.__annotations__ = {each.name: each.annotation for each in parameters}
-        return run
+        return set_signature(run, command, [*generated, *declared.values()])
 
     return decorate
 
 
-def _is_of_problem(name: str) -> bool:
-    """Say whether a field is one of every problem."""
-    return name in ProblemConfig.model_fields
+def get_flag(name: str) -> str:
+    """Return the option that sets a configuration field, e.g. "--batch-size" for "batch"."""
+    return f"--{STANDARD_NAMES.get(name, name).replace('_', '-')}"
 
 
-def _is_argument(parameter: inspect.Parameter) -> bool:
-    """Say whether a command's parameter is typed without a name."""
-    return any(isinstance(each, ArgumentInfo) for each in get_args(parameter.annotation))
-
-
-def _default(config: type[ProblemConfig], name: str) -> str:
-    """Return what an option's help says of the field's default: nothing where it does already."""
-    field = config.model_fields[name]
-    said = field.default or isinstance(field.default, float)  # 0.0 is a number, False goes without
-    if not said or "by default" in str(field.description):
-        return ""
-    several = field.default if isinstance(field.default, list) else [field.default]
-    return "; by default " + " ".join(
-        f"{one:g}" if isinstance(one, float) else str(one) for one in several
-    )
-
-
-def _option(config: type[ProblemConfig], name: str, form: _Form, default: str) -> inspect.Parameter:
-    """Return the parameter that typer makes a field's option from."""
-    words = str(config.model_fields[name].description)
-    first = words[0].upper() if words[0].isascii() else words[0]
-    option = typer.Option(
-        f"--{name.replace('_', '-')}",
-        *_ALSO.get(name, []),
-        help=f"{first}{words[1:]}{form.words}{default}.",
-        rich_help_panel="The problem" if _is_of_problem(name) else None,
-    )
-    annotation = Annotated[form.kind | None, option]  # type: ignore[name-defined]
+def make_parameter(name: str, annotation: object, default: object = None) -> inspect.Parameter:
+    """Return a keyword-only parameter from which Typer builds an option."""
     return inspect.Parameter(
-        name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation
+        name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=annotation
     )
 
 
-class _Form(NamedTuple):
-    """How a field is typed."""
+def set_signature(
+    wrapper: Callable[..., None],
+    command: Callable[..., None],
+    parameters: Iterable[inspect.Parameter],
+) -> Callable[..., None]:
+    """Give `wrapper` the name and docstring of `command` and these parameters, and return it."""
+    keywords = [parameter.replace(kind=parameter.KEYWORD_ONLY) for parameter in parameters]
+    wrapper.__name__, wrapper.__doc__ = command.__name__, command.__doc__
+    wrapper.__signature__ = inspect.Signature(keywords)  # type: ignore[attr-defined]
+    wrapper.__annotations__ = {parameter.name: parameter.annotation for parameter in keywords}
+    return wrapper
 
-    kind: type
-    """As which typer takes it."""
-    read: Callable[[str, Any], Any]
-    """read(name, value) returns what the configuration takes."""
-    words: str = ""
-    """What its help adds."""
+
+def _make_option(
+    config: type[ProblemConfig], name: str, value_type: _ValueType, show_default: bool
+) -> inspect.Parameter:
+    """Return the parameter for the option of one field."""
+    field = config.model_fields[name]
+    text = str(field.description)
+    if show_default and "default" not in text:
+        text += _describe_default(field.default)
+    is_literal = get_origin(field.annotation) is Literal
+    choices = get_args(field.annotation) if is_literal else _COMPLETIONS.get(name)
+
+    def complete(incomplete: str) -> list[str]:
+        return [choice for choice in choices or () if choice.startswith(incomplete)]
+
+    option = typer.Option(
+        get_flag(name),
+        *(["--lr"] if name in ("stepsize", "stepsizes") else []),
+        help=f"{text[0].upper() if text[0].isascii() else text[0]}{text[1:]}.",
+        metavar=value_type.metavar,
+        autocompletion=complete if choices else None,
+        rich_help_panel=_PANEL_OF_FIELD.get(name, PROBLEM),
+    )
+    return make_parameter(name, Annotated[value_type.typer_type | None, option])  # type: ignore
 
 
-def _form_of(annotation: Any) -> _Form | None:
-    """Return how a field of this kind is typed; None if it cannot be."""
-    union = get_origin(annotation) in (Union, UnionType)
-    members = set(get_args(annotation)) - {NoneType} if union else {annotation}
+def _describe_default(default: object) -> str:
+    """Return " (default: ...)", or an empty string for a flag or an unset value."""
+    if default is None or isinstance(default, bool):
+        return ""
+    values = default if isinstance(default, list) else [default]
+    texts = (f"{value:g}" if isinstance(value, float) else str(value) for value in values)
+    return f" (default: {', '.join(texts)})"
+
+
+def _get_value_type(name: str, annotation: Any) -> _ValueType | None:
+    """Return the command-line form of a field, or None if it has none."""
+    if name in ("times", "sleep"):
+        return _ValueType(str, parsing.parse_times_spec)
+    is_union = get_origin(annotation) in (Union, UnionType)
+    members = set(get_args(annotation)) - {NoneType} if is_union else {annotation}
     if len(members) == 1:
-        (single,) = members
-        if single in (str, int, float, bool):
-            return _Form(single, _as_it_is)
-        if get_origin(single) is Literal:
-            return _Form(str, _as_it_is)
-    several = "; joined by commas"
-    forms = [
-        ({float, str}, _Form(str, _number_or_text)),
-        ({list[float]}, _Form(str, numbers, several)),
-        ({list[float], str}, _Form(str, _numbers_or_text, several)),
-        ({float, list[float]}, _Form(str, _one_or_several_numbers, several)),
-        ({int, list[int]}, _Form(str, _one_or_several_integers)),
-        ({list[str]}, _Form(str, _words, "; joined by spaces")),
-        ({str, list[str]}, _Form(str, _one_or_several_words, "; joined by spaces")),
-    ]
-    return next((form for kinds, form in forms if kinds == members), None)
-
-
-def _as_it_is(name: str, value: Any) -> Any:
-    """Return what typer has read."""
-    return value
-
-
-def numbers(name: str, text: str) -> list[float]:
-    """Return the numbers of a list joined by commas."""
-    try:
-        return [float(piece) for piece in text.split(",")]
-    except ValueError:
-        raise AsgradError(f"{name}: write numbers joined by commas, got {short_repr(text)}.") from None
-
-
-def _one_or_several_numbers(name: str, text: str) -> float | list[float]:
-    """Return the numbers of a list joined by commas, a single one as it is."""
-    found = numbers(name, text)
-    return found[0] if len(found) == 1 else found
-
-
-def _one_or_several_integers(name: str, text: str) -> int | list[int]:
-    """Return the integers of a list joined by commas, a single one as it is."""
-    try:
-        found = [int(piece) for piece in text.split(",") if piece.strip()]
-    except ValueError:
-        found = []
-    if not found:
-        raise AsgradError(f"{name}: write integers joined by commas, got {short_repr(text)}.")
-    return found if "," in text else found[0]
-
-
-def _number_or_text(name: str, text: str) -> float | str:
-    """Return a number as such, and the name of a file as it is."""
-    try:
-        return float(text)
-    except ValueError:
-        return text
-
-
-def _numbers_or_text(name: str, text: str) -> list[float] | str:
-    """Return the numbers of a list joined by commas, and a word as it is."""
-    return text if text.isalpha() else numbers(name, text)
-
-
-def _words(name: str, text: str) -> list[str]:
-    """Return texts joined by spaces, which may stand in quotes."""
-    words = [word for word in split(text, r"(?<![+\s])\s+(?![+\s])") if word]  # "pure + adam": one
-    for word in words:
-        if "," in word.partition(":")[0]:  # after a colon it stands between parameters
-            raise AsgradError(
-                f"{name}: write them joined by spaces, got {short_repr(word)}: --{name} "
-                f'"{word.replace(",", " ")}".'
-            )
-    return words
-
-
-def _one_or_several_words(name: str, text: str) -> str | list[str]:
-    """Return texts joined by spaces, a single one as it is."""
-    words = text.split()
-    return words[0] if len(words) == 1 else words
+        (member,) = members
+        if member in (str, int, float, bool):
+            return _ValueType(member)
+        if get_origin(member) is Literal:
+            return _ValueType(str)
+    return next((value_type for types, value_type in _UNION_TYPES if types == members), None)

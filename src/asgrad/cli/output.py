@@ -1,195 +1,238 @@
-"""What the commands print."""
+"""Text and JSON output of traces, training runs, comparisons and elastic runs."""
 
 from __future__ import annotations
 
 import math
-import sys
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
+from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
-from asgrad._utils.console import new_table, print_untruncated, make_console
+from asgrad._utils.console import make_console, new_table, print_untruncated
 from asgrad.errors import AsgradError, pluralize
 
+if TYPE_CHECKING:
+    from asgrad._runs.config import ProblemConfig
+    from asgrad._runs.results import ComparisonResult
+    from asgrad._runs.train_run import StoredTraining
+    from asgrad.cli.reporter import Reporter
+    from asgrad.elastic import ElasticResult
+    from asgrad.problems import Problem
+    from asgrad.trace import Trace
+    from asgrad.training import TrainingResult
 
-def label(problem: Any) -> str:
-    """Return a problem in a few words."""
+METRICS = ("gradient_norm", "loss", "test_loss", "accuracy")
+
+
+def describe_problem(problem: Problem) -> str:
+    """Return a short description of a problem."""
     return str(getattr(problem, "label", problem.name))
 
 
-def print_notes(*built: Any) -> None:
-    """Print what was chosen for the user when problems were built, and why; each note once."""
-    for note in dict.fromkeys(note for problem in built for note in problem.notes):
-        print(f"note: {note}")
-
-
-def print_times(times: Any) -> None:
-    """Print how long the jobs of every worker took."""
-    import numpy as np
-
-    titles = "worker", "jobs", "median s", "mean s", "deviation", "slowest 1%", "times slower"
-    table = new_table(*titles, n_words=0)
-    medians = [float(np.median(took)) if took.size else np.nan for took in times]
-    for worker, took in enumerate(times):
-        numbers = (medians[worker], took.mean(), took.std(), np.quantile(took, 0.99),
-                   medians[worker] / np.nanmin(medians)) if took.size else ()  # fmt: skip
-        table.add_row(str(worker), str(took.size), *(f"{number:.3g}" for number in numbers))
-    print_untruncated(table)
-
-
-def share(accuracy: float) -> str:
-    """Return an accuracy as a text; there is none where there are no labels."""
+def format_accuracy(accuracy: float) -> str:
+    """Return an accuracy in percent, or "-" for a problem without class labels."""
     return "-" if math.isnan(accuracy) else f"{accuracy:.1%}"
 
 
-def print_training(title: str, run: Any) -> None:
-    """Print how a stored training ended."""
-    names = "gradient_norm", "loss", "accuracy", "test_loss"
-    norm, loss, accuracy, test_loss = (run.metrics[name] for name in names)
-    print(f"{title}: stopped by {run.metadata['status']}")
-    print_summary(run.trace)
-    if run.metadata["n_refused"]:
-        print(f"refused {run.metadata['n_refused']} gradients that held NaN or infinity")
+def print_training(reporter: Reporter, title: str, run: StoredTraining) -> None:
+    """Print the stop reason, settings, trace statistics and metrics of a training run."""
+    norm, loss, test_loss, accuracy = (run.metrics[name] for name in METRICS)
+    status, n_nonfinite = run.metadata["status"], run.metadata["n_refused"]
+    reporter.record(
+        run=run.folder,
+        status=status,
+        stepsize=run.stepsize,
+        nonfinite_gradients=n_nonfinite,
+        metrics={name: run.metrics[name][-1] if loss.size else None for name in METRICS},
+    )
+    print(f"{title}: stopped ({status})")
+    reporter.settings(run.config)
+    print_trace(reporter, run.trace)
+    if n_nonfinite:
+        print(f"rejected {pluralize(n_nonfinite, 'gradient')} with NaN or infinite values")
     if loss.size == 0:
-        print("nothing was evaluated")
+        print(f"stepsize {run.stepsize:.4g}; the model was not evaluated")
         return
-    fall = "" if math.isnan(norm[0]) else f"‖∇f‖ {norm[0]:.3e} → {norm[-1]:.3e}, "
-    tested = f", test loss {test_loss[0]:.5g} → {test_loss[-1]:.5g}"
-    tested = "" if math.isnan(test_loss[0]) else tested
-    print(f"{fall}loss {loss[0]:.5g} → {loss[-1]:.5g}{tested}, accuracy {share(accuracy[-1])}")
+    changes = [f"loss {loss[0]:.5g} → {loss[-1]:.5g}"]
+    if not math.isnan(norm[0]):
+        changes.insert(0, f"‖∇f‖ {norm[0]:.3e} → {norm[-1]:.3e}")
+    if not math.isnan(test_loss[0]):
+        changes.append(f"test loss {test_loss[0]:.5g} → {test_loss[-1]:.5g}")
+    changes.append(f"accuracy {format_accuracy(accuracy[-1])}")
+    print(f"stepsize {run.stepsize:.4g}: {', '.join(changes)}")
 
 
-def print_failures(done: Any) -> None:
-    """Print how many jobs and checkpoints of a live run failed, if any, and how the first did."""
-    if done.failures:
-        print(f"{pluralize(len(done.failures), 'failure')}, first: {done.failures[0]}")
+def print_failures(reporter: Reporter, result: TrainingResult) -> None:
+    """Print the number of failed jobs and checkpoints and the first failure, if there is any."""
+    reporter.record(failures=result.failures)
+    if result.failures:
+        print(f"{pluralize(len(result.failures), 'failure')}, first: {result.failures[0]}")
 
 
-def print_lanes(result: Any) -> None:
-    """Print how every lane of a replay ended."""
-    tested = not math.isnan(result.test_loss[0, 0])
-    titles = "stepsize", "status", "final ‖∇f‖", "loss", *["test loss"] * tested, "accuracy"
-    table = new_table(*titles, n_words=0)
-    for lane, stepsize in enumerate(result.stepsizes):
-        table.add_row(
-            f"{stepsize:.4g}",
-            result.status[lane],
-            _number(result.gradient_norm[-1, lane], ".3e"),
-            _number(result.loss[-1, lane], ".5g"),
-            *[_number(result.test_loss[-1, lane], ".5g")] * tested,
-            share(result.accuracy[-1, lane]),
+def print_elastic_runs(
+    reporter: Reporter, config: ProblemConfig, runs: Sequence[ElasticResult]
+) -> None:
+    """Print the time, elastic consistency and loss of each scheduling rule."""
+    table = new_table("rule", "seconds", "waiting", "late", "B", "bound", "loss", "accuracy")
+    rows = []
+    for run in runs:
+        seconds, consistency = run.times[-1], run.consistency
+        waiting = run.waited.sum(axis=0).mean() / max(seconds, 1e-300)
+        rows.append(
+            {
+                "rule": run.rule.label,
+                "seconds": seconds,
+                "waiting_fraction": waiting,
+                "late_fraction": run.late.mean(),
+                "consistency": consistency.measured,
+                "consistency_bound": consistency.bound,
+                "loss": run.loss[-1],
+                "accuracy": run.accuracy[-1],
+            }
         )
-    print_untruncated(table)
-
-
-def print_schedules(schedules: Any) -> None:
-    """Print what rounds came to under each rule: time, loss, and how far views were."""
-    table = new_table("rule", "seconds", "waited", "late", "B", "bound", "loss", "accuracy")
-    for each in schedules:
-        seconds, consistency = each.times[-1], each.consistency
         table.add_row(
-            each.rule.label,
+            run.rule.label,
             f"{seconds:.4g}",
-            f"{each.waited.sum(axis=0).mean() / max(seconds, 1e-300):.0%}",
-            f"{each.late.mean():.0%}",
+            f"{waiting:.0%}",
+            f"{run.late.mean():.0%}",
             f"{consistency.measured:.3g}",
             f"{consistency.formula} = {consistency.bound:.3g}",
-            f"{each.loss[-1]:.5g}",
-            share(each.accuracy[-1]),
+            f"{run.loss[-1]:.5g}",
+            format_accuracy(run.accuracy[-1]),
         )
+    reporter.record(results=rows)
+    reporter.settings(config)
     print_untruncated(table)
-    print("waited: of the time; late: of the layers used; B: how far views were, in stepsizes")
-
-
-def _number(value: float, form: str) -> str:
-    """Return a number as text, a dash where there is none: of a run that diverged, say."""
-    return "—" if math.isnan(value) else format(value, form)
+    reporter.hint(
+        "waiting: fraction of time spent waiting; late: fraction of layers used before their "
+        "average arrived; B: distance between a worker's view and the model, divided by the "
+        "stepsize"
+    )
 
 
 def print_page(folder: Path) -> None:
-    """Print where a run's page stands, or how to get one."""
+    """Print the path of a run's HTML report, or how to create it if Plotly is missing."""
     from asgrad._runs.folder import quoted
     from asgrad._utils.files import REPORT_FILE
 
     if (folder / REPORT_FILE).exists():
-        print(f"Report for a browser: {folder / REPORT_FILE}")
+        print(f"HTML report: {folder / REPORT_FILE}")
     elif find_spec("plotly") is None:
-        way = f"pip install 'asgrad[report]', then asgrad report {quoted(folder)}"
-        print(f"No report for a browser, which needs Plotly: {way}")
+        print(
+            "The HTML report needs Plotly: pip install '.[report]' in a clone of asgrad, then "
+            f"asgrad report {quoted(folder)}"
+        )
 
 
-def print_table(comparison: Any) -> None:
-    """Print the tables of a comparison, as wide as they need where nobody watches."""
+def print_comparison_tables(reporter: Reporter, comparison: ComparisonResult) -> None:
+    """Print the tables and the conclusion of a comparison, and with --verbose its method notes."""
     from asgrad.report import print_comparison
 
-    print_comparison(make_console(), comparison)
+    scenarios = [
+        {
+            "name": scenario.name,
+            "problem": scenario.problem,
+            "targets": scenario.targets,
+            "results": [
+                {
+                    "method": line.method,
+                    "stepsize": line.stepsize,
+                    "steps": line.n_steps,
+                    "time_to_target": [median for median, _, _ in line.times_to_target],
+                    **{name: getattr(line, name) for name in METRICS},
+                    "gradients": line.n_computed,
+                    "wasted_fraction": line.wasted,
+                    "mean_delay": line.tau_avg,
+                    "max_delay": line.tau_max,
+                }
+                for line in comparison.lines
+                if line.panel == scenario.name
+            ],
+        }
+        for scenario in comparison.panels
+    ]
+    reporter.record(
+        complete=comparison.complete, scenarios=scenarios, method_notes=comparison.notes
+    )
+    print_comparison(make_console(), comparison, verbose=reporter.verbose)
 
 
-def print_summary(trace: Any) -> None:
-    """Print what can be read off a trace."""
+def print_trace(reporter: Reporter, trace: Trace) -> None:
+    """Print the statistics of a trace: steps, job outcomes, delays, messages and idle time."""
     import numpy as np
 
-    summary = trace.summary
-    workers = pluralize(trace.n_workers, "worker")
-    print(f"{trace.header.recipe}, times {trace.header.times}, {workers}")
+    summary, header = trace.summary, trace.header
+    idle = max(summary.idle_times.sum() / max(summary.end_time * trace.n_workers, 1e-300), 0.0)
+    jobs = {
+        "applied": summary.n_applied,
+        "dropped": summary.n_dropped,
+        "cancelled": summary.n_cancelled,
+        "lost": summary.n_lost,
+        "in_flight": summary.n_in_flight,
+    }
+    reporter.record(
+        method=header.recipe,
+        times=header.times,
+        workers=trace.n_workers,
+        steps=summary.n_steps,
+        seconds=summary.end_time,
+        jobs={"total": summary.n_jobs, **jobs},
+        mean_delay=summary.tau_avg,
+        max_delay=summary.tau_max,
+        concurrency=summary.tau_c,
+        idle_fraction=idle,
+    )
+    if not summary.n_lost:
+        del jobs["lost"]
+    outcomes = ", ".join(f"{name.replace('_', ' ')} {count}" for name, count in jobs.items())
+    print(f"{header.recipe}, times {header.times}, {pluralize(trace.n_workers, 'worker')}")
     print(f"steps {summary.n_steps} in {summary.end_time:g} s")
-    lost = f"lost {summary.n_lost}, " if summary.n_lost else ""
-    print(f"jobs {summary.n_jobs}: applied {summary.n_applied}, dropped {summary.n_dropped}, "
-          f"cancelled {summary.n_cancelled}, {lost}in flight {summary.n_in_flight}")  # fmt: skip
-    print(f"delay: average {summary.tau_avg:.2f}, largest {summary.tau_max}, with the jobs still "
-          f"in flight; concurrency {summary.tau_c}")  # fmt: skip
-    known = [
-        f"{name}={n:.3g}"
-        for name, n in trace.header.bound.items()
-        if name not in ("apart", "rounding")  # from which `certify` has B's bound
+    print(f"jobs {summary.n_jobs}: {outcomes}")
+    print(
+        f"delay in steps, including jobs in flight: mean {summary.tau_avg:.2f}, "
+        f"max {summary.tau_max}; concurrency {summary.tau_c}"
+    )
+    parameters = [
+        f"{name}={value:.3g}"
+        for name, value in header.bound.items()
+        if name not in ("apart", "rounding")  # internal: `certify` derives its bound on B from them
     ]
-    if known:
-        print("with", ", ".join(known))
+    if parameters:
+        print("derived parameters:", ", ".join(parameters))
     if trace.n_sent:
-        print(f"workers sent one another {trace.n_sent} vectors, {_size_of_messages(trace)}")
-    if "+" in trace.header.recipe and (n_missed := _count_missed(trace)):
-        print(f"{n_missed} messages were lost or late")
-    apart = trace.jobs.view_distance[~np.isnan(trace.jobs.view_distance)]
-    if apart.size:
-        print(f"views ‖x_now − view‖/γ of {apart.size} jobs that were measured: average "
-              f"{apart.mean():.3g}, largest {apart.max():.3g}; "
-              f"{trace.jobs.retries.sum()} retries")  # fmt: skip
-    idle = summary.idle_times.sum() / max(summary.end_time * trace.n_workers, 1e-300)
-    print(f"idle {max(idle, 0.0):.1%} of all workers' time; largest share of the jobs "
-          f"{summary.work_shares.max():.1%}, smallest {summary.work_shares.min():.1%}")  # fmt: skip
+        print(f"workers exchanged {trace.n_sent} vectors, {_describe_message_size(trace)}")
+    if "+" in header.recipe and (n_lost_or_late := _count_missed_messages(trace)):
+        print(f"{n_lost_or_late} messages were lost or late")
+    distances = trace.jobs.view_distance[~np.isnan(trace.jobs.view_distance)]
+    if distances.size:
+        print(
+            f"view distance ‖model − view‖/stepsize in {distances.size} sampled jobs: mean "
+            f"{distances.mean():.3g}, max {distances.max():.3g}; {trace.jobs.retries.sum()} retries"
+        )
+    print(
+        f"idle {idle:.1%} of worker time; share of applied jobs per worker: "
+        f"{summary.work_shares.min():.1%} to {summary.work_shares.max():.1%}"
+    )
 
 
-def _size_of_messages(trace: Any) -> str:
-    """Return how large a vector was that workers sent one another."""
+def _describe_message_size(trace: Trace) -> str:
+    """Return a phrase that gives the size of the vectors exchanged between workers."""
     from asgrad._utils.registry import label
     from asgrad.recipes import parts_of
 
     with suppress(AsgradError):
         encoder = parts_of("show", None, trace.header).encoder
-        if encoder and trace.header.own_models:  # otherwise it is gradients that it shortens
-            return f"each a model's after {label(encoder)}"
-    return "each as large as a model"
+        if encoder and trace.header.own_models:  # otherwise it compresses gradients, not messages
+            return f"each compressed with {label(encoder)}"
+    return "each the size of the model"
 
 
-def _count_missed(trace: Any) -> int:
-    """Return how many messages failed; 0 where only its user knows the recipe."""
+def _count_missed_messages(trace: Trace) -> int:
+    """Return the number of lost or late messages, or 0 if the recipe has unknown parts."""
     from asgrad.recipes import parts_of
     from asgrad.theory.residuals import n_missed
 
     with suppress(AsgradError):
         return n_missed(trace, parts_of("show", None, trace.header))
     return 0
-
-
-@contextmanager
-def progress_callbacks(title: str) -> Iterator[dict[str, Any]]:
-    """Follow a live run on a terminal; stay quiet elsewhere."""
-    if not sys.stderr.isatty():
-        yield {}
-        return
-    from asgrad.report.live import progress_callbacks
-
-    with progress_callbacks(title) as callbacks:
-        yield callbacks

@@ -1,4 +1,4 @@
-"""asgrad paper."""
+"""The `asgrad paper` command."""
 
 from __future__ import annotations
 
@@ -8,54 +8,73 @@ from typing import Annotated
 import typer
 
 from asgrad._utils.console import new_table, print_untruncated
-from asgrad._utils.progress import progress_bar
 from asgrad.cli.options import Out, Overwrite
+from asgrad.cli.reporter import Reporter
 
 
 def paper(
+    reporter: Reporter,
     name: Annotated[
         str | None,
-        typer.Argument(help="The experiment, with settings if you like, as in asgrad:steps=500."),
+        typer.Argument(help="Experiment, optionally with settings, e.g. asgrad:steps=500."),
     ] = None,
     data: Annotated[
         str | None,
-        typer.Option(help="The paper's data set: a LIBSVM file, or w7a, which is then fetched."),
+        typer.Option(
+            help="The paper's dataset: a LIBSVM file, the CIFAR-10 folder, or w7a to download it."
+        ),
     ] = None,
     out: Out = None,
     overwrite: Overwrite = False,
 ) -> None:
-    """Reproduce a figure or a claim of a paper, and judge it; without NAME list what there is.
+    """Reproduce an experiment from a paper and check its claims.
 
-    A run goes to runs/papers/NAME unless --out says where; the same command goes on with one that
-    was interrupted.
+    Without NAME, it lists the experiments. Results are saved in runs/papers/NAME by default. Repeat
+    the same command to resume an interrupted experiment.
     """
     from asgrad.papers import reproduce
+    from asgrad.papers.tables import MEASUREMENT_COLUMNS, make_tables, measurement_rows
 
     if name is None:
-        _list()
+        _list_experiments(reporter)
         return
-    with progress_bar("reproducing") as tell:
-        done = reproduce(name, data=data, out=out, overwrite=overwrite, progress=tell)
-    for note in done.notes:
-        print(f"note: {note}")
-    if not done.found.complete:
-        print("asgrad: interrupted. The same command goes on.", file=sys.stderr)
+    with reporter.progress("reproducing") as advance:
+        result = reproduce(name, data=data, out=out, overwrite=overwrite, progress=advance)
+    reporter.record(run=result.folder, notes=result.notes, complete=result.found.complete)
+    for note in result.notes:
+        reporter.hint(f"note: {note}")
+    if not result.found.complete:
+        print("asgrad: interrupted. Repeat the command to resume.", file=sys.stderr)
         raise typer.Exit(130)
-    table = new_table("verdict", "what the paper says", "what was measured", n_words=3)
-    for verdict in done.verdicts:
-        table.add_row(verdict.outcome, verdict.claim, verdict.measured)
-    print_untruncated(table, wide=200)
-    figure = f"   Figure: {done.figure}" if done.figure.exists() else ""
-    print(f"Run: {done.folder}{figure}")
+    measurements = measurement_rows(result.verdicts)
+    reporter.record(
+        results=[dict(zip(MEASUREMENT_COLUMNS, row, strict=True)) for row in measurements]
+    )
+    for header, *rows in make_tables(measurements):
+        table = new_table(*header, n_words=4)
+        for row in rows:
+            table.add_row(*row)
+        print_untruncated(table, wide=200)
+    figure = f"   Figure: {result.figure}" if result.figure.exists() else ""
+    print(f"Run: {result.folder}{figure}")
 
 
-def _list() -> None:
-    """Print all experiments."""
+def _list_experiments(reporter: Reporter) -> None:
+    """Print the name, summary, paper and dataset of every experiment."""
     from asgrad import papers
     from asgrad._utils.registry import catalogue
 
-    table = new_table("experiment", "what it shows", "paper", "--data", n_words=4)
-    for name, kind in catalogue(papers).items():
-        sentence = str(kind.__doc__).partition("\n")[0]
-        table.add_row(name, sentence, kind.reference, kind.data)  # type: ignore[attr-defined]
+    rows = [
+        {
+            "name": name,
+            "description": str(cls.__doc__).partition("\n")[0],
+            "reference": cls.reference,  # type: ignore[attr-defined]
+            "data": cls.data,  # type: ignore[attr-defined]
+        }
+        for name, cls in catalogue(papers).items()
+    ]
+    reporter.record(results=rows)
+    table = new_table("experiment", "description", "paper", "--data", n_words=4)
+    for row in rows:
+        table.add_row(*row.values())
     print_untruncated(table, wide=200)

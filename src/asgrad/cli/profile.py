@@ -1,42 +1,53 @@
-"""asgrad profile."""
+"""The `asgrad profile` command."""
 
 from __future__ import annotations
 
 import shlex
 import sys
-from typing import Annotated, Any
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from asgrad._runs.config import TrainConfig
-from asgrad.cli.options import Config, Out, Overwrite, with_options
-from asgrad.cli.output import label, print_failures, print_times, progress_callbacks
+from asgrad._utils.console import new_table, print_untruncated
+from asgrad.cli.options import DURATION, ConfigArgument, Out, Overwrite, with_options
+from asgrad.cli.output import describe_problem, print_failures
+from asgrad.cli.reporter import Reporter
 from asgrad.errors import check_positive
 
-_OF_A_RUN = {
+if TYPE_CHECKING:
+    import numpy as np
+
+_TRAINING_ONLY = {
     *("stepsize", "steps", "until_time", "target", "max_refused", "evaluate_every"),
     *("checkpoint_seconds", "checkpoint_steps", "out"),
 }
-"""What does not matter where only times are measured."""
+"""Fields of the training configuration that do not affect the measured times."""
 
 
-@with_options(TrainConfig, leave_out=_OF_A_RUN)
+@with_options(TrainConfig, exclude=_TRAINING_ONLY)
 def profile(
+    reporter: Reporter,
     options: dict[str, Any],
-    config: Config = None,
-    seconds: Annotated[float, typer.Option(help="How long to measure.")] = 60.0,
+    config: ConfigArgument = None,
+    seconds: Annotated[
+        float,
+        typer.Option(help="Duration of the measurement, in seconds.", rich_help_panel=DURATION),
+    ] = 60.0,
     out: Out = None,
     overwrite: Overwrite = False,
 ) -> None:
-    """Measure how long each worker takes for a gradient; compare can then simulate on them.
+    """Measure how long each real worker takes per gradient.
 
-    Of a recipe it takes what workers have to do, local steps and compression.
+    The result is a trace, saved in runs/profile, runs/profile-2, ... by default. Pass it as --times
+    to `asgrad compare` or `asgrad advise` to simulate methods on these workers.
 
-    What is written is a trace: runs/profile, runs/profile-2, ... unless --out says where.
+    Only the worker-side parts of --method are used: local steps and compression.
     """
-    from asgrad._runs.train_run import profile as measure
+    from asgrad._runs.train_run import profile as profile_workers
     from asgrad._utils.files import check_target, reserve_free_name
-    from asgrad._utils.registry import label as text_of
+    from asgrad._utils.registry import label
     from asgrad.times import FromRun
     from asgrad.times.measured import measured_times
     from asgrad.trace.parquet import TRACE, is_trace
@@ -47,20 +58,44 @@ def profile(
         folder = reserve_free_name("runs/profile")
     else:
         folder = check_target(out, TRACE, overwrite=overwrite)
-    built = settings.build_problem()
-    with progress_callbacks("profile") as callbacks:
-        done = measure(settings, built, seconds, **callbacks)
-    trace, interrupted = done.trace, done.status == "interrupted"
-    if interrupted and overwrite and is_trace(folder):  # what is whole is worth more
+    problem = settings.build_problem()
+    with reporter.training_progress("profile") as callbacks:
+        result = profile_workers(settings, problem, seconds, **callbacks)
+    trace, interrupted = result.trace, result.status == "interrupted"
+    if interrupted and overwrite and is_trace(folder):  # do not replace a complete profile
         folder, overwrite = reserve_free_name(f"{folder}-interrupted"), False
     folder = trace.save(folder, overwrite=overwrite, elsewhere=True)
-    print_failures(done)
-    print(f"{label(built)}, {settings.on}: {trace.header.end_time:.3g} s measured")
+    times = label(FromRun(str(folder)))
+    reporter.record(run=folder, times=times, seconds=trace.header.end_time)
+    print_failures(reporter, result)
+    print(f"{describe_problem(problem)}, {settings.on}: measured for {trace.header.end_time:.3g} s")
+    reporter.settings(settings)
     if (trace.jobs.work > 1).any():
-        print("Seconds are of one gradient, of which a job has several.")
-    print_times(measured_times(trace))
-    times = shlex.quote(text_of(FromRun(str(folder))))
-    print(f"Compare methods on these workers: asgrad compare --times {times}")
+        print("Times are per gradient; each job computes several gradients.")
+    _print_durations(reporter, measured_times(trace))
+    print(f"Compare methods on these workers: asgrad compare --times {shlex.quote(times)}")
     if interrupted:
-        print("asgrad: interrupted; what was measured until then is kept.", file=sys.stderr)
+        print("asgrad: interrupted; the measurements so far were saved.", file=sys.stderr)
         raise typer.Exit(130)
+
+
+def _print_durations(reporter: Reporter, durations: Sequence[np.ndarray]) -> None:
+    """Print statistics of each worker's seconds per gradient. No worker's array is empty."""
+    import numpy as np
+
+    fastest = min(np.median(seconds) for seconds in durations)
+    titles = "worker", "jobs", "median (s)", "mean (s)", "std (s)", "p99 (s)", "slowdown"
+    table = new_table(*titles, n_words=0)
+    rows = []
+    for worker, seconds in enumerate(durations):
+        statistics = {
+            "median": np.median(seconds),
+            "mean": seconds.mean(),
+            "std": seconds.std(),
+            "p99": np.quantile(seconds, 0.99),
+            "slowdown": np.median(seconds) / fastest,
+        }
+        rows.append({"worker": worker, "jobs": seconds.size, **statistics})
+        table.add_row(str(worker), str(seconds.size), *(f"{x:.3g}" for x in statistics.values()))
+    reporter.record(results=rows)
+    print_untruncated(table)

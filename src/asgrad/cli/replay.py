@@ -1,56 +1,123 @@
-"""asgrad replay."""
+"""The `asgrad replay` command."""
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from asgrad._runs.config import ProblemConfig
-from asgrad._utils.progress import progress_bar
+from asgrad._utils.console import new_table, print_untruncated
 from asgrad.cli.load_run import recorded
-from asgrad.cli.options import ConfigOf, Insist, numbers, with_options
-from asgrad.cli.output import label, print_lanes
+from asgrad.cli.optimizer_options import set_optimizer_options
+from asgrad.cli.options import METHOD, ConfigOption, Force, Momentum, WeightDecay, with_options
+from asgrad.cli.output import METRICS, describe_problem, format_accuracy
+from asgrad.cli.parsing import parse_floats
+from asgrad.cli.reporter import Reporter
+
+if TYPE_CHECKING:
+    from asgrad import Result
 
 
-@with_options(ProblemConfig, leave_out={"workers"}, of_a_run=True)
+@with_options(ProblemConfig, exclude={"workers"}, show_defaults=False)
 def replay(
+    reporter: Reporter,
     options: dict[str, Any],
-    trace: Annotated[Path, typer.Argument(help="A trace, or a run that train wrote.")],
+    trace: Annotated[Path, typer.Argument(help="Folder of a trace or of a training run.")],
     stepsizes: Annotated[
         str | None,
         typer.Option(
             "--stepsizes",
-            "--stepsize",
-            help="Stepsizes, joined by commas; by default the run's, of a trace 2^k/L, k = -5..2.",
+            "--lr",
+            help="Stepsizes (learning rates), e.g. 0.01,0.1 (default: that of the training run; "
+            "for a trace, 1/32 to 4 times 1/L, where L is the smoothness constant).",
+            metavar="LIST",
+            rich_help_panel=METHOD,
         ),
     ] = None,
     recipe: Annotated[
         str | None,
-        typer.Option(help="Parts other than the trace's own, e.g. koloskova+heavy-ball."),
+        typer.Option(
+            help="Recipe parts to use instead of the recorded ones, e.g. koloskova+heavy-ball.",
+            rich_help_panel=METHOD,
+        ),
     ] = None,
-    config: ConfigOf = None,
-    insist: Insist = False,
+    momentum: Momentum = None,
+    weight_decay: WeightDecay = None,
+    config: ConfigOption = None,
+    force: Force = False,
 ) -> None:
-    """Compute the run that a trace describes, at as many stepsizes as you like.
+    """Recompute a recorded run with other stepsizes or another optimizer.
 
-    The problem is that of the run in which the trace lies, or of --config, else the default of
-    train; of a trace the options given here override it.
+    The order of events stays as recorded in the trace. The problem is that of --config, of the run
+    that contains the trace, or else the default of `asgrad train`. If TRACE is a trace rather than
+    a whole run, the problem options override it.
     """
-    from asgrad.engine.replay import replay as run
+    from asgrad._utils.registry import label
+    from asgrad.engine.replay.replay import replay as replay_trace
     from asgrad.experiments.comparison.initial_grid import POWERS
+    from asgrad.recipes import Parts, parts_of
     from asgrad.stepsizes.base import usable_smoothness
 
-    grid = [] if stepsizes is None else numbers("stepsizes", stepsizes)
-    read, problem, stepsize, dtype = recorded("replay", trace, config, options)
-    if not grid and stepsize is not None:
-        grid = [stepsize]
+    grid = [] if stepsizes is None else parse_floats("stepsizes", stepsizes)
+    run = recorded("replay", trace, config, options)
+    header = run.trace.header
+    reporter.notes(run.problem)
+    if not grid and run.stepsize is not None:
+        grid = [run.stepsize]
     if not grid:
-        smoothness = usable_smoothness("replay", problem.smoothness, "--stepsizes 0.01,0.1")
+        smoothness = usable_smoothness("replay", run.problem.smoothness, "--stepsizes 0.01,0.1")
         grid = [2.0**k / smoothness for k in POWERS]
-    with progress_bar("replaying") as tell:
-        result = run(read, problem, grid, recipe=recipe, dtype=dtype, progress=tell, force=insist)
-    replayed = f"{read.header.recipe}, replayed with {recipe}" if recipe else read.header.recipe
-    print(f"{replayed}, {read.n_steps} steps, {read.header.end_time:g} s; {label(problem)}")
-    print_lanes(result)
+    parts: Parts | str | None = recipe
+    if momentum is not None or weight_decay is not None:
+        parts = parts_of("replay", recipe, header)
+        parts = set_optimizer_options("replay", parts, momentum, weight_decay)
+        recipe = "+".join(map(label, parts.beside(Parts()))) or "sgd"
+    with reporter.progress("replaying") as advance:
+        result = replay_trace(
+            run.trace,
+            run.problem,
+            grid,
+            recipe=parts,
+            dtype=run.dtype,
+            progress=advance,
+            force=force,
+        )
+    reporter.record(
+        method=header.recipe, replayed_with=recipe, steps=run.trace.n_steps, seconds=header.end_time
+    )
+    title = f"{header.recipe}, replayed with {recipe}" if recipe else header.recipe
+    print(
+        f"{title}, {run.trace.n_steps} steps, {header.end_time:g} s; "
+        f"{describe_problem(run.problem)}"
+    )
+    reporter.settings(run.config)
+    _print_results(reporter, result)
+
+
+def _print_results(reporter: Reporter, result: Result) -> None:
+    """Print the final metrics for every stepsize."""
+    has_test = not math.isnan(result.test_loss[0, 0])
+    titles = "stepsize", "status", "final ‖∇f‖", "loss", *["test loss"] * has_test, "accuracy"
+    table = new_table(*titles, n_words=0)
+    rows = []
+    for lane, stepsize in enumerate(result.stepsizes):
+        final = {name: getattr(result, name)[-1, lane] for name in METRICS}
+        rows.append({"stepsize": stepsize, "status": result.status[lane], **final})
+        table.add_row(
+            f"{stepsize:.4g}",
+            result.status[lane],
+            _format_number(final["gradient_norm"], ".3e"),
+            _format_number(final["loss"], ".5g"),
+            *[_format_number(final["test_loss"], ".5g")] * has_test,
+            format_accuracy(final["accuracy"]),
+        )
+    reporter.record(results=rows)
+    print_untruncated(table)
+
+
+def _format_number(value: float, spec: str) -> str:
+    """Return a formatted number, or a dash for NaN, as after divergence."""
+    return "—" if math.isnan(value) else format(value, spec)

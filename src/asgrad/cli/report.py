@@ -1,4 +1,4 @@
-"""asgrad report."""
+"""The `asgrad report` command."""
 
 from __future__ import annotations
 
@@ -8,20 +8,29 @@ from typing import Annotated
 
 import typer
 
+from asgrad.cli.options import OUTPUT
+from asgrad.cli.reporter import Reporter
 from asgrad.errors import AsgradError
 
 
 def report(
-    run: Annotated[Path, typer.Argument(help="A folder that compare, train or simulate wrote.")],
+    reporter: Reporter,
+    run: Annotated[Path, typer.Argument(help="Folder written by compare, train or simulate.")],
     out: Annotated[
-        Path | None, typer.Option(help="File to write; by default report.html in the folder.")
+        Path | None,
+        typer.Option(
+            help="File to write (default: report.html in the run's folder).", rich_help_panel=OUTPUT
+        ),
     ] = None,
-    show: Annotated[bool, typer.Option("--open", help="Open it in a browser.")] = False,
+    open_browser: Annotated[
+        bool, typer.Option("--open", help="Open the report in a browser.", rich_help_panel=OUTPUT)
+    ] = False,
 ) -> None:
-    """Write a run as one HTML page that opens anywhere, without a network."""
+    """Write an interactive HTML report of a run, as one file that works offline."""
     from asgrad.report import write_page
 
     page = write_page(run, out)
+    reporter.record(report=page)
     print(f"Report: {page}")
-    if show and not webbrowser.open(page.resolve().as_uri()):
-        raise AsgradError(f"report: found no browser here; copy {page} to where there is one.")
+    if open_browser and not webbrowser.open(page.resolve().as_uri()):
+        raise AsgradError(f"report: no browser found; copy {page} to a machine that has one.")

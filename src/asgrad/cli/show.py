@@ -1,31 +1,56 @@
-"""asgrad show."""
+"""The `asgrad show` command."""
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from asgrad.cli.output import print_schedules, print_summary, print_table, print_training
+from asgrad._runs.config import CompareConfig, ProblemConfig
+from asgrad._runs.toml import read_toml
+from asgrad.cli.output import (
+    print_comparison_tables,
+    print_elastic_runs,
+    print_trace,
+    print_training,
+)
+from asgrad.cli.reporter import Reporter
 
 
 def show(
-    run: Annotated[Path, typer.Argument(help="A folder that another command wrote.")],
+    reporter: Reporter,
+    run: Annotated[
+        Path,
+        typer.Argument(help="Folder written by compare, train, simulate, profile or elastic."),
+    ],
 ) -> None:
-    """Print the table of a finished comparison, how a training ended, or what a trace holds."""
-    from asgrad._runs.elastic_folder import is_elastic_run, load_elastic_runs
-    from asgrad._runs.load import load_traced_run
+    """Print the results of a saved run."""
+    from asgrad._runs.elastic_folder import StoredElasticRuns
+    from asgrad._runs.load import load_run
     from asgrad._runs.train_run import StoredTraining
     from asgrad.trace import Trace
 
-    if is_elastic_run(run):
-        print_schedules(load_elastic_runs(run).runs)
-        return
-    found = load_traced_run(run)
-    if isinstance(found, StoredTraining):
-        print_training(str(run), found)
-    elif isinstance(found, Trace):
-        print_summary(found)
+    reporter.record(run=run)
+    stored = load_run(run)
+    if isinstance(stored, StoredElasticRuns):
+        print_elastic_runs(reporter, stored.config, stored.runs)
+    elif isinstance(stored, StoredTraining):
+        print_training(reporter, str(run), stored)
+    elif isinstance(stored, Trace):
+        print_trace(reporter, stored)
     else:
-        print_table(found)
+        _print_comparison_settings(reporter, run)
+        print_comparison_tables(reporter, stored)
+
+
+def _print_comparison_settings(reporter: Reporter, run: Path) -> None:
+    """Print the problem settings of a comparison, if it has a readable config.toml."""
+    from asgrad._runs.folder import CONFIG
+
+    # Not CompareConfig.read, which fails if the run's data or worker times have been removed.
+    with suppress(ValueError):
+        values = read_toml(run / CONFIG)
+        keys = ProblemConfig.model_fields.keys() & values.keys()
+        reporter.settings(CompareConfig(**{key: values[key] for key in keys}))

@@ -1,4 +1,4 @@
-"""asgrad simulate."""
+"""The `asgrad simulate` command."""
 
 from __future__ import annotations
 
@@ -8,42 +8,62 @@ from typing import Annotated, Any
 import typer
 
 from asgrad._runs.config import CompareConfig
-from asgrad._utils.progress import progress_bar
-from asgrad.cli.options import Insist, Out, Overwrite, with_options
-from asgrad.cli.output import print_summary
+from asgrad.cli.options import DURATION, WORKERS, Force, Out, Overwrite, with_options
+from asgrad.cli.output import print_trace
+from asgrad.cli.reporter import Reporter
 
 
 @with_options(CompareConfig, only=("times", "workers"))
 def simulate(
+    reporter: Reporter,
     options: dict[str, Any],
-    recipe: Annotated[str, typer.Argument(help="METHOD[:PARAMETERS][+PART]…, see asgrad methods.")],
+    recipe: Annotated[
+        str,
+        typer.Argument(help="Method, e.g. asgd or ringmaster:max_delay=8; see `asgrad methods`."),
+    ],
     steps: Annotated[
         int | None,
-        typer.Option(help="Stop after this many server steps; 1000 where no limit is given."),
+        typer.Option(
+            help="Stop after this many model updates (default: 1000 if no limit is given).",
+            rich_help_panel=DURATION,
+        ),
     ] = None,
-    jobs: Annotated[int | None, typer.Option(help="Stop after this many arrivals.")] = None,
+    jobs: Annotated[
+        int | None,
+        typer.Option(help="Stop after this many completed jobs.", rich_help_panel=DURATION),
+    ] = None,
     until_time: Annotated[
-        float | None, typer.Option(help="Stop at this time, in seconds of the workers.")
+        float | None,
+        typer.Option(help="Stop after this many simulated seconds.", rich_help_panel=DURATION),
     ] = None,
-    seed: Annotated[int, typer.Option(help="Fixes worker times and the method's choices.")] = 0,
+    seed: Annotated[
+        int,
+        typer.Option(
+            help="Random seed of worker times and the method's choices.", rich_help_panel=WORKERS
+        ),
+    ] = 0,
     out: Out = None,
     overwrite: Overwrite = False,
-    insist: Insist = False,
+    force: Force = False,
 ) -> None:
-    """Play a method in virtual time; write its trace with --out, print what can be read off it."""
+    """Simulate the timing of a method: delays, idle time and dropped gradients.
+
+    No gradients are computed. With --out, the order of events is saved as a trace, which
+    `asgrad replay` can apply to any problem.
+    """
     from asgrad._utils.files import check_target
-    from asgrad.engine.simulation import simulate as run
+    from asgrad.engine.simulation import simulate as simulate_trace
     from asgrad.times import known_workers, parse_times
     from asgrad.trace.parquet import TRACE
 
     if steps is jobs is until_time is None:
         steps = 1000
-    if out is not None:  # before the work, not after it
+    if out is not None:  # fail before simulating, not after it
         out = os.path.expanduser(out)
         check_target(out, TRACE, overwrite=overwrite)
     times = parse_times("simulate", options.get("times", "linear"))
-    with progress_bar("simulating") as tell:
-        trace = run(
+    with reporter.progress("simulating") as advance:
+        trace = simulate_trace(
             recipe,
             times,
             n_workers=options.get("workers", known_workers(times) or 10),
@@ -51,9 +71,11 @@ def simulate(
             jobs=jobs,
             until_time=until_time,
             seed=seed,
-            progress=tell,
-            force=insist,
+            progress=advance,
+            force=force,
         )
-    print_summary(trace)
+    print_trace(reporter, trace)
     if out is not None:
-        print(f"Trace: {trace.save(out, overwrite=overwrite, elsewhere=True)}")
+        folder = trace.save(out, overwrite=overwrite, elsewhere=True)
+        reporter.record(run=folder)
+        print(f"Trace: {folder}")

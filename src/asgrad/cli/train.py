@@ -1,4 +1,4 @@
-"""asgrad train."""
+"""The `asgrad train` command."""
 
 from __future__ import annotations
 
@@ -11,58 +11,60 @@ import typer
 
 from asgrad._runs.config import TrainConfig
 from asgrad._utils.registry import command_prefix
-from asgrad.cli.options import Config, with_options
-from asgrad.cli.output import (
-    label,
-    print_failures,
-    print_notes,
-    print_page,
-    print_training,
-    progress_callbacks,
-)
-from asgrad.errors import AsgradError
+from asgrad.cli.command import reject_options_on_resume
+from asgrad.cli.epochs import check_epochs, epochs_to_steps
+from asgrad.cli.optimizer_options import set_optimizer_options
+from asgrad.cli.options import ConfigArgument, Epochs, Momentum, WeightDecay, with_options
+from asgrad.cli.output import describe_problem, print_failures, print_page, print_training
+from asgrad.cli.reporter import Reporter
 
-_GO_ON = "go on with: {} train --resume {}"
-_AFTER = {
-    "interrupted": (_GO_ON, 130),
-    "too few workers": (_GO_ON, 1),
+_ALLOWED_ON_RESUME = ("steps", "epochs", "until_time", "target", "data", "test", "x0")
+_RESUME_HINT = "resume with: {} train --resume {}"
+_FAILURES = {
+    "interrupted": (_RESUME_HINT, 130),
+    "too few workers": (_RESUME_HINT, 1),
     "diverged": ("try a smaller stepsize", 1),
 }
+"""Hint and exit code of each stop reason that is not a success."""
 
 
 @with_options(TrainConfig)
 def train(
+    context: typer.Context,
+    reporter: Reporter,
     options: dict[str, Any],
-    config: Config = None,
+    config: ConfigArgument = None,
+    *,
+    momentum: Momentum = None,
+    weight_decay: WeightDecay = None,
+    epochs: Epochs = None,
     resume: Annotated[
         Path | None,
         typer.Option(
-            help="Go on with this run from its newest checkpoint; new limits may be set, and where "
-            "files are: --data, --test, --x0."
+            help="Continue this run from its latest checkpoint. You can set new limits, and give "
+            "--data, --test and --x0 if files have moved."
         ),
     ] = None,
 ) -> None:
-    """Run a method on real workers; the run survives crashes and can be replayed bit for bit.
+    """Train a model on threads, Ray actors or simulated workers.
 
-    With --on virtual the workers take the --times that are asked for, in virtual time.
+    The run writes checkpoints, so it can be resumed after a crash, and records a trace, so it can
+    be replayed. Without options, it trains a softmax classifier on the bundled digits, split by
+    label over ten threads, with asynchronous SGD for ten seconds.
 
-    Without arguments: pure on the bundled digits, softmax split by label over ten threads, for ten
-    seconds. The exit code is 130 after Ctrl-C, 1 if the run diverged or lost its workers.
+    Example: asgrad train --method ringmaster --workers 4 --lr 0.1 --batch-size 64 --epochs 5
     """
     from asgrad._runs.train_folder import check_training, is_training, resume_training
     from asgrad._runs.train_run import StoredTraining, run_training, save_training
     from asgrad._utils.files import numbered_names
+    from asgrad.recipes import parse_recipe
     from asgrad.report import write_page_if_available
 
+    if epochs is not None:
+        check_epochs(context, epochs, replaces="steps")
+        options["steps"] = 1  # overrides a file's limits; the real value needs the problem
     if resume is not None:
-        others = sorted(
-            {*options, *(["CONFIG"] if config else [])}
-            - {"steps", "until_time", "target", "data", "test", "x0"}
-        )
-        if others:
-            raise AsgradError(
-                f"train: a resumed run keeps its settings; leave out {', '.join(others)}."
-            )
+        reject_options_on_resume(context, _ALLOWED_ON_RESUME)
         settings = resume_training(resume, options)
     else:
         settings = TrainConfig.read(config, options)
@@ -70,20 +72,29 @@ def train(
             out = next(path for path in numbered_names(settings.out) if not is_training(path))
             settings = settings.model_copy(update={"out": str(out)})
         check_training(settings.out)
-    built = settings.build_problem()
-    print_notes(built)
-    with progress_callbacks(settings.method) as callbacks:
-        done = run_training(settings, built, resume=resume is not None, **callbacks)
-    folder = save_training(done, settings, built)
-    print_failures(done)
+    if momentum is not None or weight_decay is not None:
+        recipe = parse_recipe("train", settings.method)
+        recipe = set_optimizer_options("train", recipe, momentum, weight_decay)
+        settings = settings.model_copy(update={"method": recipe.label})
+    problem = settings.build_problem()
+    if epochs is not None:
+        steps = epochs_to_steps(problem, epochs, settings.method, settings.times)
+        settings = settings.model_copy(update={"steps": steps})
+    reporter.notes(problem)
+    with reporter.training_progress(settings.method) as callbacks:
+        result = run_training(settings, problem, resume=resume is not None, **callbacks)
+    folder = save_training(result, settings, problem)
+    print_failures(reporter, result)
     stored = StoredTraining.load(folder)
-    print_training(label(built), stored)
+    print_training(reporter, describe_problem(problem), stored)
     write_page_if_available(stored, folder)
     quoted = shlex.quote(str(folder))
-    check = f"   Check it: {command_prefix()} verify {quoted}" if done.trace.header.replayable else ""
-    print(f"Run: {folder}{check}")
-    print_page(folder)
-    remedy, code = _AFTER.get(done.status, ("", 0))
-    if remedy:
-        print(f"asgrad: {done.status}; {remedy.format(command_prefix(), quoted)}", file=sys.stderr)
+    suggest_verify = result.trace.header.replayable and not reporter.quiet
+    verify_hint = f"   Verify it: {command_prefix()} verify {quoted}" if suggest_verify else ""
+    print(f"Run: {folder}{verify_hint}")
+    if not reporter.quiet:
+        print_page(folder)
+    if result.status in _FAILURES:
+        hint, code = _FAILURES[result.status]
+        print(f"asgrad: {result.status}; {hint.format(command_prefix(), quoted)}", file=sys.stderr)
         raise typer.Exit(code)

@@ -1,4 +1,4 @@
-"""asgrad verify."""
+"""The `asgrad verify` command."""
 
 from __future__ import annotations
 
@@ -9,18 +9,20 @@ import typer
 
 from asgrad._runs.config import ProblemConfig
 from asgrad.cli.options import with_options
-from asgrad.cli.output import print_notes
+from asgrad.cli.reporter import Reporter
 from asgrad.errors import AsgradError
 
 
-@with_options(ProblemConfig, only=("data", "test", "x0"), of_a_run=True)
+@with_options(ProblemConfig, only=("data", "test", "x0"), show_defaults=False)
 def verify(
+    reporter: Reporter,
     options: dict[str, Any],
-    run: Annotated[Path, typer.Argument(help="A run that train wrote.")],
+    run: Annotated[Path, typer.Argument(help="Folder of a training run.")],
 ) -> None:
-    """Compute a run that train wrote anew from its trace, and compare the bits of its models.
+    """Check that replaying a training run reproduces its models bit for bit.
 
-    The options say where files of the problem are, if they have moved.
+    This holds on the same kind of processor. Give --data, --test or --x0 only if the run's files
+    have moved.
     """
     from asgrad._runs.elastic_folder import reject_elastic_run
     from asgrad._runs.flower_folder import is_flower_run, verify_flower_run
@@ -31,17 +33,22 @@ def verify(
     reject_elastic_run(run)
     if is_flower_run(run):
         step = verify_flower_run(run)
-        print(f"{run}: the replay gives back the model of step {step} bit for bit.")
+        reporter.record(run=run, verified_steps=[step])
+        print(f"{run}: the replay reproduces the model of step {step} bit for bit.")
         return
     if run.name == "trace" and is_training(run.absolute().parent):
         run = run.absolute().parent
     if is_trace(run):
-        raise AsgradError(f"verify: {run} is no run that train wrote; there is no model to verify.")
+        raise AsgradError(
+            f"verify: {run} is a trace without a model; pass a folder written by asgrad train."
+        )
     stored = StoredTraining.load(run)
     problem = stored.config.model_copy(update=options).build_problem()
-    print_notes(problem)
+    reporter.notes(problem)
     steps = stored.verify(problem)
+    reporter.record(run=run, verified_steps=steps)
+    reporter.settings(stored.config)
     print(
-        f"{run}: the replay gives back the run bit for bit: {len(steps)} models compared, from "
+        f"{run}: the replay reproduces the run bit for bit: {len(steps)} models compared, from "
         f"step {steps[0]} to {steps[-1]}."
     )

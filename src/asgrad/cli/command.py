@@ -1,0 +1,63 @@
+"""Base class of all commands, which reports errors under the option names that the user typed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import typer
+from typer.core import TyperCommand
+
+from asgrad._compat.cli import warn_about_deprecated_names
+from asgrad._runs.config import get_key_spellings, respell_error
+from asgrad._runs.toml import read_toml
+from asgrad.errors import AsgradError
+
+_TYPED_FLAGS = "asgrad.typed_flags"
+
+
+class Command(TyperCommand):
+    """A command that remembers which of an option's names was typed."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Record the typed flags, warn about deprecated ones, and parse the arguments."""
+        names = {flag: option.name for option in self.params for flag in option.opts}
+        words = (arg.partition("=")[0] for arg in args if arg.startswith("--"))
+        flags = [word for word in words if word in names]
+        ctx.meta[_TYPED_FLAGS] = {names[flag]: flag for flag in flags}
+        if not ctx.resilient_parsing:  # shell completion must not print warnings
+            warn_about_deprecated_names(ctx.info_name, dict.fromkeys(flags))
+        return super().parse_args(ctx, args)
+
+    def invoke(self, ctx: Any) -> Any:
+        """Run the command, and name options in its errors as they were typed."""
+        try:
+            return super().invoke(ctx)
+        except AsgradError as error:
+            spellings: dict[str, str] = {}
+            if ctx.params.get("config"):
+                with suppress(AsgradError, OSError):
+                    if (path := Path(ctx.params["config"])).is_file():
+                        spellings = get_key_spellings(read_toml(path))
+            respell_error(error, spellings | get_typed_flags(ctx), caller=str(self.name))
+            raise
+
+
+def get_typed_flags(context: typer.Context) -> dict[str, str]:
+    """Return the flags on the command line by parameter name, e.g. {"stepsize": "--lr"}."""
+    return context.meta.get(_TYPED_FLAGS, {})
+
+
+def reject_options_on_resume(context: typer.Context, allowed: Iterable[str]) -> None:
+    """Raise if the command line has a config file, or a setting that is not in `allowed`."""
+    allowed = {*allowed, "resume", "overwrite", "force", "as_json", "quiet", "verbose"}
+    rejected = [flag for name, flag in get_typed_flags(context).items() if name not in allowed]
+    if context.params.get("config"):
+        rejected.append("CONFIG")
+    if rejected:
+        raise AsgradError(
+            f"{context.info_name}: --resume keeps the settings of the run; remove "
+            f"{', '.join(rejected)}."
+        )

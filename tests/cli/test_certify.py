@@ -1,0 +1,104 @@
+"""Tests of `asgrad certify`."""
+
+from __future__ import annotations
+
+import pytest
+
+import asgrad as ag
+from cli.helpers import asgrad, get_error, get_json
+
+
+def test_trace_uses_theoretical_stepsize(tmp_path):
+    path = str(tmp_path / "trace")
+    assert asgrad("simulate", "pure", "--steps", "50", "--out", path).returncode == 0
+    result = asgrad("certify", path, "--problem", "tridiagonal", "--dim", "9", "--noise", "0")
+    assert result.returncode == 0, result.stderr
+    problem = ag.problems.Tridiagonal(9, n_workers=10)
+    stepsize = ag.methods.Pure().theory_stepsize(
+        ag.theory.estimate_constants(problem), 50, ag.Trace.load(path)
+    )
+    assert f"stepsize {float(stepsize):.4g}" in result.stdout
+    assert "AsGrad, arXiv 2310.20452, Theorem 2" in result.stdout
+    assert "name=value" in get_error("certify", path, "--constants", "f_star")
+    assert "unknown constant 'f'" in get_error("certify", path, "--constants", "f=1")
+
+
+def test_comparison_table_and_single_method(comparison):
+    result = asgrad("certify", str(comparison), "--quick")
+    assert result.returncode == 0, result.stderr
+    loaded = ag.Comparison.load(comparison)
+    rows = [line.split() for line in result.stdout.splitlines()]
+    printed = [row[:2] for row in rows if row and row[0] in {"sync", "pure+mishchenko", "ace"}]
+    assert printed == [[line.method, f"{line.stepsize:.3g}"] for line in loaded.lines]
+
+    shared = ag.problems.Softmax(
+        "digits", n_workers=3, split="shared", batch=32, regularization=1e-3
+    )
+    stepsize = next(line.stepsize for line in loaded.lines if line.method == "sync")
+    expected = ag.theory.certify(loaded.traces["sync", 0], shared, stepsize, along=False)
+    complete = asgrad("certify", str(comparison), "--quick", "--method", "sync").stdout
+    assert str(expected).splitlines()[0] in complete
+    assert "Did you mean 'sync'?" in get_error("certify", str(comparison), "--method", "sinc")
+    far = get_error("certify", str(comparison), "--quick", "--method", "sync", "--stepsize", "1e99")
+    assert "can be certified; no certificate for sync" in far  # it diverges
+    assert "unknown constant 'f'" in get_error("certify", str(comparison), "--constants", "f=1")
+    assert "stores its problem" in get_error("certify", str(comparison), "--split", "label")
+    assert "needs a comparison" in get_error(
+        "certify", str(comparison / "traces/ace-seed0"), "--method=ace"
+    )
+    assert "no trace at" in get_error("certify", str(comparison / "nope"), "--method=ace")
+
+
+def test_unreplayable_run_requires_its_stepsize(tmp_path):
+    """Distances measured on threads say nothing about another stepsize."""
+    options = ("--problem", "tridiagonal", "--dim", "9", "--workers", "2", "--stepsize", "0.1")
+    folder = str(tmp_path / "run")
+    asgrad("train", "--on=memory", "--scheme=atomic", "--steps=50", "--out", folder, *options)
+    assert asgrad("certify", folder, "--stepsize", "0.1").returncode == 0
+    text = get_error("certify", folder, "--stepsize", "0.2")
+    assert "--stepsize must be the run's stepsize, 0.1" in text
+    assert "rounding=" not in asgrad("show", folder).stdout  # an internal value
+
+
+def test_comparison_requires_same_data(tmp_path):
+    out = str(tmp_path / "run")
+    asgrad("compare", "--workers", "2", "--data", "breast-cancer", "--methods", "sync", "--seeds",
+           "1", "--steps", "5", "--stepsizes", "0.1", "--out", out)  # fmt: skip
+    assert "was run with another x0" in get_error("certify", out, "--quick", "--x0", "ones")
+    same = asgrad("certify", out, "--quick", "--data", "breast-cancer", "--constants", "f_star=0")
+    assert same.returncode == 0, same.stderr
+
+
+def test_uncovered_run_prints_consistency(tmp_path):
+    problem = ag.problems.Tridiagonal(9, n_workers=3)
+    trace = ag.simulate("pure+adam", "linear", n_workers=3, steps=20)
+    options = "--problem", "tridiagonal", "--dim", "9", "--noise", "0", "--stepsize", "0.1"
+    output = asgrad("certify", str(trace.save(tmp_path / "trace")), *options).stdout
+    assert str(ag.theory.consistency(trace, problem, 0.1)) in output
+    assert "the run was made with adam" in output
+
+
+@pytest.mark.parametrize("recipe", ["sync", "pure", "ringmaster:max_delay=2", "d-psgd:ring"])
+def test_summary_gives_largest_stepsize(recipe, tmp_path):
+    """A theorem applies at the reported stepsize, and none applies 2% above it."""
+    trace = ag.simulate(recipe, "linear", n_workers=3, steps=6)
+    problem = ag.problems.Tridiagonal(9, n_workers=3)
+    path = trace.save(tmp_path / "trace")
+    arguments = "certify", path, "--problem", "tridiagonal", "--dim", "9", "--noise", "0"
+    largest = get_json(*arguments, "--lr", "1.5")["results"][0]["largest_stepsize"]
+    assert not any(rate.holds for rate in ag.theory.certify(trace, problem, 1.02 * largest).rates)
+    applying = [rate for rate in ag.theory.certify(trace, problem, largest).rates if rate.holds]
+    assert asgrad(*arguments, "--lr", "1.5").stdout.startswith(
+        f"No theorem applies at stepsize 1.5; the largest stepsize at which one would is "
+        f"{largest:g} ({applying[0].theorem.source})."
+    )
+    assert asgrad(*arguments, "--lr", largest).stdout.startswith(
+        f"Theorems that apply at stepsize {largest:.3g}: {applying[0].theorem.source}"
+    )
+
+
+def test_comparison_opens_with_summary(comparison):
+    arguments = "certify", comparison, "--quick", "--constants", "f_star=0"
+    assert asgrad(*arguments, "--lr", "1e-4").stdout.startswith("Theorems apply to ")
+    first_line = asgrad(*arguments, "--lr", "3").stdout.splitlines()[0]
+    assert first_line.startswith("No theorem applies to any of the 6 runs; the largest stepsize")

@@ -1,0 +1,94 @@
+"""Tests of `asgrad compare`."""
+
+from __future__ import annotations
+
+import os
+import tomllib
+
+import pandas as pd
+import pytest
+
+from cli.helpers import SMALL, asgrad, get_error
+
+
+@pytest.mark.parametrize("first", [[], ["--stepsizes", "0.05,0.2"]], ids=["default", "given"])
+def test_resumed_config_repeats_run(first, tmp_path):
+    """Methods, seeds and stepsizes come from three commands."""
+    folder, again = tmp_path / "run", tmp_path / "again"
+    options = ["--workers", "3", "--until-time", "30", "--batch-size", "8", "--evaluations", "4"]
+    grown = ["--seeds", "1", "--max-grid-extensions", "0", "--split", "label", *first]
+    asgrad("compare", *options, *grown, "--methods", "sync", "--out", str(folder))
+    add = ["compare", "--resume", str(folder)]
+    asgrad(*add, "--methods", "pure:wait=2+mishchenko", "--stepsizes", "0.031,0.2")
+    result = asgrad(*add, "--seeds", "2", "--stepsizes", "0.4")
+    repeated = asgrad("compare", str(folder / "config.toml"), "--out", str(again))
+    assert repeated.stdout == result.stdout.replace(str(folder), str(again))
+    for name in ("metrics", "results"):
+        one, other = (pd.read_parquet(path / f"{name}.parquet") for path in (folder, again))
+        pd.testing.assert_frame_equal(one, other)
+    n_stepsizes = len({0.031, 0.05, 0.2, 0.4}) if first else 8 + len({0.031, 0.2, 0.4})
+    assert one.groupby(["method", "seed"]).size().to_list() == [n_stepsizes] * 4
+
+
+def test_stored_config_repeats_run(comparison, tmp_path):
+    config = tomllib.loads((comparison / "config.toml").read_text())
+    assert config["methods"] == ["sync", "pure+mishchenko", "ace"]
+    again = tmp_path / "again"
+    result = asgrad("compare", str(comparison / "config.toml"), "--out", str(again))
+    assert result.returncode == 0, result.stderr
+    pd.testing.assert_frame_equal(
+        pd.read_parquet(comparison / "results.parquet"), pd.read_parquet(again / "results.parquet")
+    )
+
+
+def test_overwrite_keeps_user_files(tmp_path):
+    """Including files that cannot be copied."""
+    folder = tmp_path / "run"
+    arguments = ["compare", *SMALL, "--methods", "sync", "--out", str(folder)]
+    assert asgrad(*arguments).returncode == 0
+    os.mkfifo(folder / "pipe")
+    (folder / "notes.txt").write_text("mine")
+    assert "holds a finished comparison" in get_error(*arguments)
+    result = asgrad(*arguments, "--overwrite")
+    assert result.returncode == 0, result.stderr
+    assert (folder / "notes.txt").read_text() == "mine"
+    assert (folder / "pipe").is_fifo()
+    assert [path.name for path in tmp_path.iterdir()] == ["run"]
+
+
+def test_parameter_list_expands_to_methods(tmp_path):
+    folder = tmp_path / "run"
+    result = asgrad("compare", *SMALL, "--problem", "tridiagonal", "--dim", "8", "--methods",
+                  "pure:wait=1|2 + clip sync", "--out", str(folder))  # fmt: skip
+    assert result.returncode == 0, result.stderr
+    config = tomllib.loads((folder / "config.toml").read_text())
+    assert config["methods"] == ["pure+clip", "pure:wait=2+clip", "sync"]
+    assert config["dim"] == 8
+    text = get_error("train", "--method", "pure:wait=1|2", cwd=tmp_path)
+    assert "'pure:wait=1|2' stands for 2 recipes; give one of them" in text
+    assert [path.name for path in tmp_path.iterdir()] == ["run"]
+
+
+def test_libsvm_file(tmp_path):
+    rows = [f"{1 if i % 2 else -1} {1 + i % 3}:1 {4 + i % 2}:{0.5 + i / 40}" for i in range(40)]
+    path = tmp_path / "small.svm"
+    path.write_text("\n".join(rows) + "\n")
+    result = asgrad("compare", *SMALL, "--data", str(path), "--methods", "pure", "--split",
+                  "shuffled", "--batch-size", "0", "--out", str(tmp_path / "run"))  # fmt: skip
+    assert result.returncode == 0, result.stderr
+    assert "logistic on small" in result.stdout
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")  # as outside pytest
+def test_ctrl_c_keeps_partial_results(tmp_path):
+    folder, pieces = tmp_path / "run", tmp_path / "run-unfinished" / "pieces"
+    result = asgrad("compare", "--methods", "reshuffling pure", "--until-time", "20000", "--seeds",
+                  "5", "--out", str(folder),
+                  ctrl_c_once=lambda: any(pieces.glob("*.parquet")))  # fmt: skip
+    stderr = result.stderr
+    assert result.returncode == 130, stderr
+    assert "interrupted" in stderr
+    assert len(stderr.splitlines()) == 1, stderr
+    assert f"--resume {folder}" in stderr
+    assert [path.name for path in tmp_path.iterdir()] == ["run-unfinished"]
+    assert "go on with it: asgrad compare --resume" in get_error("show", str(folder))

@@ -1,0 +1,89 @@
+"""Tests of `asgrad profile`."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import signal
+import sys
+from contextlib import nullcontext
+
+import pytest
+
+import asgrad as ag
+from asgrad.cli import main
+from cli.helpers import asgrad, get_error
+
+
+def test_measured_times_feed_compare(tmp_path):
+    folder = tmp_path / "profile"
+    result = asgrad("profile", "--workers", "2", "--seconds", "1", "--slowdown", "1,30",
+                  "--out", str(folder))  # fmt: skip
+    assert result.returncode == 0, result.stderr
+    rows = [line.split() for line in result.stdout.splitlines()[3:5]]
+    assert [row[0] for row in rows] == ["0", "1"]
+    assert float(rows[1][-1]) > 3
+    assert f"--times from-run:run={folder}" in result.stdout
+    compared = asgrad("compare", "--workers", "2", "--times", "from-run", str(folder),
+                      "--until-time", "0.05", "--methods", "pure sync", "--seeds", "1",
+                      "--stepsizes", "0.1", "--out", str(tmp_path / "run"))  # fmt: skip
+    assert compared.returncode == 0, compared.stderr
+    again = ("profile", "--workers", "3", "--out", str(folder))
+    assert "holds a trace already" in get_error(*again)
+    assert asgrad(*again, "--seconds", "0.2", "--overwrite").returncode == 0
+    assert ag.Trace.load(folder).n_workers == 3
+    text = get_error(*again, "--seconds", "1e-7", "--overwrite")
+    assert "delivered nothing in" in text
+    assert "--seconds" in text
+    assert ag.Trace.load(folder).n_jobs > 3  # the old one is still there
+    (folder / "header.json").unlink()
+    assert "is left as it is" in get_error("profile", "--seconds", "0.2", "--out", str(folder))
+    traces = tmp_path / "run" / "traces"
+    (traces.parent / "trace").mkdir()
+    next(traces.glob("*")).rename(traces.parent / "trace")
+    assert "is left as it is" in get_error("profile", "--out", str(traces.parent / "trace"))
+
+
+@pytest.mark.parametrize("out", [None, "a, b=c:d 'e'"])
+def test_suggested_command_runs(out, capsys, monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    small = ["--workers", "2", "--seconds", "0.3", *(["--out", out] if out else [])]
+    for name in ("runs/profile", "runs/profile-2")[: 1 if out else 2]:
+        monkeypatch.setattr(sys, "argv", ["asgrad", "profile", *small])
+        with pytest.raises(SystemExit) as ended:
+            main()
+        assert not ended.value.code
+        output = capsys.readouterr().out.strip().splitlines()[-1]
+        assert ag.Trace.load(out or name).n_jobs > 2
+    command = shlex.split(output.partition("asgrad ")[2])
+    assert command[-1].endswith(("runs/profile-2", f'run="{out}"'))
+    monkeypatch.setattr(
+        sys, "argv", ["asgrad", *command, "--methods", "pure", "--seeds", "1", "--stepsizes", "0.1",
+                      "--until-time", "0.01"],
+    )  # fmt: skip
+    with pytest.raises(SystemExit) as ended:
+        main()
+    assert not ended.value.code
+
+
+def test_interrupted_profile_keeps_complete_one(tmp_path, monkeypatch):
+    seen: set[int] = set()
+
+    def press(job):
+        if len(seen) < 2:
+            seen.add(job.worker)
+            if len(seen) == 2:  # only once: a second Ctrl-C would abort
+                os.kill(os.getpid(), signal.SIGINT)
+
+    folder = tmp_path / "profile"
+    small = ["profile", "--workers", "2", "--out", str(folder)]
+    assert asgrad(*small, "--seconds", "0.2").returncode == 0
+    complete = ag.Trace.load(folder)
+    line = lambda reporter, title: nullcontext({"on_arrival": press})  # noqa: E731
+    monkeypatch.setattr("asgrad.cli.reporter.Reporter.training_progress", line)
+    result = asgrad(*small, "--seconds", "60", "--overwrite")
+    assert result.returncode == 130, result.stderr
+    assert "interrupted" in result.stderr
+    assert f"from-run:run={folder}-interrupted" in result.stdout
+    assert ag.Trace.load(folder).equals(complete)
+    assert ag.Trace.load(f"{folder}-interrupted").n_jobs > 2
