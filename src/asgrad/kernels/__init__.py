@@ -1,6 +1,7 @@
 """Numba compilation and the compiled primitives that the rest of asgrad builds on."""
 
 from asgrad._compat.names import deprecated_names
+from asgrad.kernels import numba_hooks  # noqa: F401  # checks Numba before its API is used
 from asgrad.kernels.compiler import is_builtin
 from asgrad.kernels.decorators import (
     HasKernel,
