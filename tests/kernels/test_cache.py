@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import logging
 import subprocess
 import sys
 
@@ -10,7 +11,7 @@ import pytest
 from numba import types
 
 from asgrad.kernels import cache as code_cache
-from asgrad.kernels import inlined
+from asgrad.kernels import compiler, inlined
 from asgrad.kernels.cache import is_cached
 
 _KERNEL = """
@@ -80,6 +81,23 @@ def test_change_in_dependency_invalidates_cache(changed, value, line):
     assert line(**changed) == (value, 0)
     assert line(**changed) == (value, 1)
     assert line() == (30, 0)
+
+
+def test_compilation_is_logged_once_and_loading_is_not(line, caplog, monkeypatch):
+    logger = logging.getLogger("asgrad.kernels")
+    monkeypatch.setattr(logger, "handlers", [caplog.handler])
+    monkeypatch.setattr(logger, "propagate", False)
+    caplog.set_level(logging.INFO, logger.name)
+    line()
+    caplog.clear()
+    compiler._announce_compilation.cache_clear()  # as in a new process
+    assert line() == (30, 1)
+    assert not caplog.records
+    assert line(_FACTORS.replace("3, 0", "4, 0")) == (40, 0)
+    assert line(_FACTORS.replace("3, 0", "5, 0")) == (50, 0)
+    ((name, level, message),) = caplog.record_tuples
+    assert (name, level) == ("asgrad.kernels", logging.INFO)
+    assert message.startswith("Compiling kernels")
 
 
 def test_unrelated_change_keeps_cache(line):

@@ -9,9 +9,11 @@ a third of the compile time of a first comparison.
 from __future__ import annotations
 
 import gc
+import logging
 import secrets
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import cache
 from types import BuiltinFunctionType
 from typing import Any
 
@@ -21,6 +23,14 @@ from numba.core.codegen import JITCodeLibrary
 from numba.core.compiler import Compiler, Flags
 from numba.core.compiler_machinery import FunctionPass, register_pass
 from numba.core.typed_passes import NoPythonSupportedFeatureValidation
+
+_LOGGER = logging.getLogger("asgrad.kernels")
+
+
+@cache
+def _announce_compilation() -> None:
+    """Log, once per process, that a kernel is being compiled instead of loaded."""
+    _LOGGER.info("Compiling kernels for first use; later runs load them from the cache.")
 
 
 def is_builtin(definition: Any) -> bool:
@@ -146,6 +156,7 @@ class KernelCompiler(Compiler):  # type: ignore[misc]
 
     def compile_extra(self, function: Callable) -> Any:
         """Compile a function and return Numba's compile result."""
+        _announce_compilation()
         with gc_paused(), _memoized_operator_typing():
             return super().compile_extra(function)
 
