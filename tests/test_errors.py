@@ -19,6 +19,7 @@ from asgrad.errors import (
     check_fraction,
     check_integer,
     check_positive,
+    closest_name,
     describe_error,
     describe_read_failure,
     safe_ndim,
@@ -159,6 +160,22 @@ def test_misspelled_name_gets_suggestion():
 def test_unrelated_name_gets_no_suggestion():
     error = unknown_name_error("fruit", "zzzzzz", ["pear", "apple"])
     assert str(error) == "unknown fruit 'zzzzzz'. Valid: apple, pear."
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        ("rign", "ring"),
+        ("BOWL", "Bowl"),
+        ("norm", "norm-bounded"),
+        ("synchronous", "sync"),
+        ("fedprox", None),
+        ("r", None),
+        ("", None),
+    ],
+)
+def test_closest_name_suggests_only_plausible_choices(name, expected):
+    assert closest_name(name, ["Bowl", "drops", "norm-bounded", "ring", "sync"]) == expected
 
 
 def test_describe_error_follows_cause():

@@ -180,11 +180,25 @@ def check_choice(kind: str, name: Any, choices: Iterable[str]) -> str:
     return name
 
 
+def closest_name(name: str, choices: Iterable[str]) -> str | None:
+    """Return the choice that `name` plausibly misspells, shortens or extends, or None."""
+    typed = name[:100].lower()
+    originals = {choice.lower(): choice for choice in choices}
+    # One wrong letter in four scores 0.75; unrelated names, like fedprox and drops, reach 0.5.
+    matches = difflib.get_close_matches(typed, originals, n=1, cutoff=0.7) or [
+        choice
+        for choice in sorted(originals)
+        if min(len(typed), len(choice)) >= 4
+        and (choice.startswith(typed) or typed.startswith(choice))
+    ]
+    return originals[matches[0]] if matches else None
+
+
 def unknown_name_error(kind: str, name: Any, choices: Iterable[str]) -> UnknownNameError:
     """Return the error for an unknown name; it lists the choices and suggests a similar one."""
     valid = sorted(choices)
-    near = difflib.get_close_matches(str(name)[:100].lower(), valid, n=1, cutoff=0.5)
-    hint = f" Did you mean {near[0]!r}?" if near else ""
+    suggestion = closest_name(str(name), valid)
+    hint = f" Did you mean {suggestion!r}?" if suggestion else ""
     return UnknownNameError(f"unknown {kind} {short_repr(name)}.{hint} Valid: {', '.join(valid)}.")
 
 

@@ -210,7 +210,7 @@ def check_training(case: Case, folder: Path) -> None:
     assert_array_equal(again.models[:, 0], run.model)
     again = ag.replay(trace, make_problem(), 0.05, **options)
     assert_array_equal(again.models[:, 0], run.model)
-    checkpoints = ag.Checkpoints(folder / "kept")
+    checkpoints = ag.Checkpoints(folder / "checkpoints")
     case.train(jobs=case.limits["jobs"] // 3, checkpoints=checkpoints)
     resumed = case.train(checkpoints=checkpoints, resume=True)
     # A resumed run keeps its τ_C, which may differ from that of the longer run.

@@ -204,7 +204,7 @@ def test_resume_matches_uninterrupted_run(text, tmp_path):
     """The interruption may fall within a batch, and parts may have state."""
     pytest.importorskip("safetensors")
     uninterrupted = train_virtual(text, TIES, jobs=45)
-    checkpoints = ag.Checkpoints(tmp_path / "kept")
+    checkpoints = ag.Checkpoints(tmp_path / "checkpoints")
     train_virtual(text, TIES, jobs=17, checkpoints=checkpoints)
     run = train_virtual(text, TIES, jobs=45, checkpoints=checkpoints, resume=True)
     assert run.trace.equals(uninterrupted.trace)

@@ -201,8 +201,8 @@ def test_fedbuff_downweights_stale_gradients():
 
 
 def test_compare_accepts_named_recipes():
-    comparison = ag.compare(make_problem(), "linear", ["pure", "fedbuff:size=2|3", "dc-asgd"], steps=20,
-                       seeds=1)  # fmt: skip
+    methods = ["pure", "fedbuff:size=2|3", "dc-asgd"]
+    comparison = ag.compare(make_problem(), "linear", methods, steps=20, seeds=1)
     assert {cell.method for cell in comparison.cells} == {
         "pure", "fedbuff:size=2", "fedbuff:size=3", "dc-asgd",
     }  # fmt: skip

@@ -234,7 +234,7 @@ def test_names_are_unique_across_kinds():
         methods, gossip, recipes, stepsizes, schedules, work, encoders, corrections, optimizers,
     )  # fmt: skip
     names = [name for package in packages for name in catalogue(package)]
-    assert sorted(names) == sorted(kinds_by_name())
+    assert sorted([*names, "asgd", "async"]) == sorted(kinds_by_name())
 
 
 @dataclass(frozen=True)
@@ -371,4 +371,4 @@ def test_split_ignores_separators_in_quotes(text, pieces):
 
 def test_condition_in_recipe_points_to_times(refused):
     text = refused(lambda: ag.simulate("pure+outages", "linear", n_workers=2, steps=3))
-    assert "It modifies worker times, as in 'linear+outages'." in text
+    assert "It modifies worker times, as in 'linear+outages': use --times" in text

@@ -331,7 +331,7 @@ def test_gossip_rule_with_undeclared_vectors_is_rejected(refused):
 
     class Own(ag.gossip.Gossip):
         @staticmethod
-        def rule(numbers, turn, n_turns, down, told, mixed, own, g):
+        def rule(numbers, turn, n_turns, down, sent, mixed, own, g):
             own[0, 0, 0] = 1.0
 
     trace = ag.simulate(Own(), "linear", n_workers=3, steps=3)

@@ -6,14 +6,12 @@ alternatives, and the string then expands to one recipe for each.
 
 from __future__ import annotations
 
-import difflib
 import itertools
 from collections.abc import Iterable
 from dataclasses import replace
 from types import ModuleType
 from typing import Any
 
-from asgrad import times
 from asgrad._utils.catalog import catalogue, exporting_package
 from asgrad._utils.plugins import add_plugin_hint
 from asgrad._utils.registry import build
@@ -21,11 +19,11 @@ from asgrad._utils.specs import split
 from asgrad.corrections import Mixing
 from asgrad.encoders import Encoder
 from asgrad.encoders.chained import together
-from asgrad.errors import ArgumentTypeError, AsgradError, UnknownNameError, mention, short_repr
+from asgrad.errors import ArgumentTypeError, AsgradError, mention, short_repr
 from asgrad.gossip import Gossip
 from asgrad.methods import AnyMethod
 from asgrad.recipes.base import PART_KINDS, Named, Parts, Recipe, as_recipe, part_field
-from asgrad.times.conditions import Condition
+from asgrad.recipes.names import METHOD_ALIASES, unknown_component_error
 from asgrad.trace import Header
 
 __all__ = ["GRAMMAR", "kinds_by_name", "parse_recipe", "parts_of", "recipes_of", "rooms"]
@@ -33,12 +31,6 @@ __all__ = ["GRAMMAR", "kinds_by_name", "parse_recipe", "parts_of", "recipes_of",
 GRAMMAR = "METHOD:name=value,…+PART:name=value,…, where value|value expands to one recipe per value"
 """A one-line summary of the syntax, for help texts."""
 _PLUS = r"\+(?![\d.])"  # not the + in a number such as 1e+3; no name starts with a digit
-_SYNONYMS = {
-    "adamw": "adam:decoupled=true",
-    "momentum": "heavy-ball",
-    "weight-decay": "sgd:weight_decay=0.0001",
-}
-"""Suggestions for common names of parts that asgrad spells differently."""
 _EXPECTED = "a string such as 'pure+koloskova' or an object such as ag.methods.Pure()"
 
 
@@ -166,7 +158,8 @@ def kinds_by_name() -> dict[str, str]:
     kinds: dict[str, str] = {}
     for kind, package in rooms().items():
         kinds.update(dict.fromkeys(catalogue(package), kind))
-    return kinds
+    # A user-defined class takes precedence over an alias with the same name.
+    return kinds | {alias: "method" for alias in METHOD_ALIASES if alias not in kinds}
 
 
 def rooms() -> dict[str, ModuleType]:
@@ -204,30 +197,14 @@ def _parse_components(caller: str, spec: Any, *, begins: bool = True) -> list[An
 
 def _build_component(text: str, is_method: bool) -> Any:
     """Build the method or part of one segment; `is_method` only affects the error message."""
-    name = text.partition(":")[0].strip()
-    known = kinds_by_name()
-    if name not in known:
-        heads = ("method", "gossip", "recipe")
-        valid: dict[str, list[str]] = {}
-        for candidate, title in known.items():
-            if (title in heads) == is_method:
-                valid.setdefault(title, []).append(candidate)
-        near = difflib.get_close_matches(name[:100].lower(), known, n=1, cutoff=0.5)
-        suggestion = _SYNONYMS.get(name.lower().replace("_", "-"), near[0] if near else "")
-        hint = ""
-        if suggestion:
-            title = known[suggestion.partition(":")[0]]
-            kind = "" if is_method and title == "method" else f" ({title})"
-            hint = f" Did you mean {suggestion!r}{kind}?"
-        if issubclass(catalogue(times).get(name, object), Condition):
-            hint = f" It modifies worker times, as in 'linear+{name}'."
-        if len(several := name.replace(",", " ").split()) > 1 and several[0] in known:
-            hint = f" A string is one recipe; pass several as a list: {several[:2]}."
-        listed = "; ".join(f"{title} {', '.join(sorted(names))}" for title, names in valid.items())
-        what = "method" if is_method else "part"
-        text = f"unknown {what} {short_repr(name)}.{hint} Valid: {listed}."
-        raise add_plugin_hint(UnknownNameError(text))
-    return build(known[name], rooms()[known[name]], text)
+    name, colon, arguments = text.partition(":")
+    name, kinds = name.strip(), kinds_by_name()
+    if name not in kinds:
+        raise add_plugin_hint(unknown_component_error(name, kinds, is_method=is_method))
+    package = rooms()[kinds[name]]
+    if name not in catalogue(package):
+        text = f"{METHOD_ALIASES[name]}{colon}{arguments}"
+    return build(kinds[name], package, text)
 
 
 def _assemble(caller: str, spec: Any, components: Iterable[Any]) -> Parts:
