@@ -155,7 +155,7 @@ class LaneResults(NamedTuple):
     """The results of one batch of lanes."""
 
     metrics: np.ndarray
-    """float64 of shape (n_evaluations, 4, n_lanes)."""
+    """f, ‖∇f‖², accuracy and test loss, float64 of shape (n_evaluations, 4, n_lanes)."""
     models: np.ndarray
     """Final models, of shape (dim, n_lanes)."""
     status: list[Status]
@@ -192,9 +192,8 @@ def _run_batch(task: ReplayTask, seed: int, first: int, stepsizes: np.ndarray) -
                 raise Interrupted
             start, before = time.perf_counter(), cursor[STEP]
             loop(calls, task.packed, key, task.plan, task.rules, lanes.blocks, cursor)
-            if (
-                time.perf_counter() - start < _POLL_SECONDS
-            ):  # each return to Python costs about 50 µs
+            # Each return to Python costs about 50 µs.
+            if time.perf_counter() - start < _POLL_SECONDS:
                 cursor[PAUSE] = min(2 * cursor[PAUSE], _MAX_STEPS)
             if n_evaluations == 0:
                 task.report_progress((cursor[STEP] - before) * stepsizes.size / task.n_steps)

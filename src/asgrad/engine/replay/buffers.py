@@ -6,9 +6,10 @@ A block is one model-sized array of shape (dim, n_lanes).
 from __future__ import annotations
 
 from math import isfinite
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
+from numpy.typing import DTypeLike
 
 from asgrad._utils.registry import label
 from asgrad.encoders.base import n_remembered, strays_of
@@ -96,7 +97,7 @@ def allocate_buffers(
     problem: Problem,
     parts: Parts,
     stepsizes: np.ndarray,
-    dtype: Any,
+    dtype: DTypeLike,
     n_slots: int,
     n_entries: int,
     *,
@@ -151,7 +152,7 @@ def estimate_buffer_bytes(
     problem: Problem,
     parts: Parts,
     n_lanes: int,
-    dtype: Any,
+    dtype: DTypeLike,
     n_slots: int,
     n_entries: int,
     *,

@@ -169,9 +169,8 @@ def replay_loop(calls, data, key, plan, rules, buffers, cursor):
                 _add_share(buffers, plan.entry[row], buffers.table_weights[plan.entry[row]])
         d = buffers.table_sum if _add_table(rules, buffers, step, empty) else buffers.direction
         if rules.twice:
-            copy_columns(
-                buffers.gradient, 0, d
-            )  # `d` may be the table's sum, which must not change
+            # `d` may be the table's sum, which must not change.
+            copy_columns(buffers.gradient, 0, d)
             d, no_state = buffers.gradient, buffers.models[:0]
             calls.encoder(rules.encoder, d, -1, step, key, no_state, buffers.encoder_scratch)
         x_next = buffers.models[plan.slot[step + 1]]

@@ -210,9 +210,8 @@ class _RoundSimulation(_GossipSimulation):
         n_steps = int(np.searchsorted(n_jobs, limits.jobs)) + (limits.jobs > 0)  # whole steps
         step_times = round_step_times(round_times[2], turns)[: min(limits.steps, n_steps)]
         step_times = step_times[step_times <= latest_tied(np.array([end]))]
-        round_times[2][np.isneginf(round_times[2])] = (
-            np.inf
-        )  # a node that missed a round never completed it
+        # A node that missed a round never completed it.
+        round_times[2][np.isneginf(round_times[2])] = np.inf
         return record_rounds(
             self.method, self.bound, self.network, round_times, step_times, end, stopped_by
         )

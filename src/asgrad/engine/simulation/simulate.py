@@ -350,11 +350,8 @@ class _Simulation:
         arrivals.
         """
         self.started = time.thread_time()
-        half = (
-            max(_PILOT // (1 if self.loop.is_compiled else _PYTHON_SLOWDOWN), 2 * self.n_workers)
-            // 2
-            + 1
-        )
+        n_events = _PILOT // (1 if self.loop.is_compiled else _PYTHON_SLOWDOWN)
+        half = max(n_events, 2 * self.n_workers) // 2 + 1
         points = []
         for _ in range(2):
             self.advance(half)
@@ -395,8 +392,8 @@ class _Simulation:
             if status == events.GROW:
                 self.storage.grow()
         if status == events.PAUSE:
-            happened, steps, arrived = map(self.storage.count, ("events", "steps", "arrived"))
-            self.stall_detector.check(happened, steps, arrived, float(self.clock[events.NOW]))
+            n_processed, steps, arrived = map(self.storage.count, ("events", "steps", "arrived"))
+            self.stall_detector.check(n_processed, steps, arrived, float(self.clock[events.NOW]))
         else:
             self.raise_on_error(status)
             names = {events.STEPS: "steps", events.JOBS: "jobs", events.TIME: "time"}

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from asgrad.errors import AsgradError, mention
 from asgrad.kernels import is_compiled
+
+if TYPE_CHECKING:
+    from asgrad.methods.base import AnyMethod
 
 # A method may be waiting for a rare event, so a run gets a generous budget of events without
 # progress. The budget allows for one arrival among 100,000 jobs that alarms or outages interrupt,
@@ -36,7 +40,7 @@ class StallDetector:
     """
 
     def __init__(
-        self, caller: str, n_workers: int, rule: Any, *, steps: bool, jobs: bool, time: bool
+        self, caller: str, n_workers: int, rule: Callable, *, steps: bool, jobs: bool, time: bool
     ):
         self._caller, self._limited = caller, (steps, jobs, time)
         gathers = is_compiled(rule) and not (jobs or time)
@@ -84,7 +88,7 @@ class StallDetector:
         )
 
 
-def warn_of_empty_steps(method: Any, n_steps: int, n_arrived: int) -> None:
+def warn_of_empty_steps(method: AnyMethod, n_steps: int, n_arrived: int) -> None:
     """Warn if a run took several steps on alarms alone; a single empty step can be chance."""
     if n_steps > 1 and n_arrived == 0:
         mention(
