@@ -27,7 +27,7 @@ from accounting import Account
 from asgrad._runs.flower_folder import verify_flower_run
 from asgrad._runs.load import load_traced_run
 from asgrad._utils.files import write_arrays
-from asgrad.cli.load_run import recorded
+from asgrad.cli.load_run import load_recording
 from asgrad.flower import transport
 from asgrad.flower.node_ids import NodeSlots
 from asgrad.trace import JobStatus
@@ -849,7 +849,7 @@ def test_failed_run_is_saved_and_readable(tmp_path, refused):
     assert verify_flower_run(tmp_path) == trace.n_steps > 5
     assert ag.report.write_page(tmp_path).read_bytes() == page
     assert "whose data are at its clients" in refused(
-        lambda: recorded("replay", tmp_path, None, {})
+        lambda: load_recording("replay", tmp_path, None, {})
     )
     write_arrays(tmp_path / "arrays.safetensors", START)
     assert "is not what the run came to" in refused(lambda: verify_flower_run(tmp_path))

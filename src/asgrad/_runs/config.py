@@ -223,7 +223,7 @@ class ProblemConfig(BaseModel):
             )
         check_plugin_files(plugins)
         values = {key: value for key, value in file_values.items() if key != WITH}
-        values = cls._taken(cls._translate_keys(path, values), path.parent)
+        values = cls._filter_file_values(cls._translate_keys(path, values), path.parent)
         known = {**cls.model_fields}
         for subclass in cls.__subclasses__():
             known.update(subclass.model_fields)
@@ -310,7 +310,7 @@ class ProblemConfig(BaseModel):
         return None if out is None else os.path.expanduser(out)
 
     @classmethod
-    def _taken(cls, values: dict[str, Any], folder: Path) -> dict[str, Any]:
+    def _filter_file_values(cls, values: dict[str, Any], folder: Path) -> dict[str, Any]:
         """Return the values to use from a file in `folder`. Subclasses may filter them."""
         return values
 

@@ -14,7 +14,7 @@ from asgrad.cli.certificates import (
     certify_elastic_runs,
     certify_run,
 )
-from asgrad.cli.load_run import recorded, reject_problem_options
+from asgrad.cli.load_run import load_recording, reject_problem_options
 from asgrad.cli.options import ConfigOption, with_options
 from asgrad.cli.reporter import Reporter
 from asgrad.errors import AsgradError, check_positive, short_repr
@@ -78,7 +78,7 @@ def certify(
             f"certify: --method needs a comparison or an elastic run, got {run}; remove it."
         )
     else:
-        recording = recorded("certify", run, config, options, with_norms=True)
+        recording = load_recording("certify", run, config, options, with_norms=True)
         certify_run(reporter, recording, certify_options)
 
 

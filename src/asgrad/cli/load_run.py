@@ -29,7 +29,7 @@ class Recording(NamedTuple):
     """Floating-point type of the training run; None for the problem's default."""
 
 
-def recorded(
+def load_recording(
     command: str,
     path: Path,
     config: Path | None,

@@ -10,7 +10,7 @@ import typer
 
 from asgrad._runs.config import ProblemConfig
 from asgrad._utils.console import new_table, print_untruncated
-from asgrad.cli.load_run import recorded
+from asgrad.cli.load_run import load_recording
 from asgrad.cli.optimizer_options import set_optimizer_options
 from asgrad.cli.options import METHOD, ConfigOption, Force, Momentum, WeightDecay, with_options
 from asgrad.cli.output import METRICS, describe_problem, format_accuracy
@@ -62,7 +62,7 @@ def replay(
     from asgrad.stepsizes.base import usable_smoothness
 
     grid = [] if stepsizes is None else parse_floats("stepsizes", stepsizes)
-    run = recorded("replay", trace, config, options)
+    run = load_recording("replay", trace, config, options)
     header = run.trace.header
     reporter.notes(run.problem)
     if not grid and run.stepsize is not None:

@@ -50,7 +50,7 @@ class AdviseConfig(ProblemConfig):
     )
 
     @classmethod
-    def _taken(cls, values: dict[str, Any], folder: Path) -> dict[str, Any]:
+    def _filter_file_values(cls, values: dict[str, Any], folder: Path) -> dict[str, Any]:
         """Keep only the problem and worker times from the file of a comparison or training run.
 
         Its stepsizes, targets and limits do not apply here. A training run on real workers provides
