@@ -142,9 +142,7 @@ def _package_page(name: str, classes: dict[str, type]) -> str:
     """Return a package's index page, with a summary line per component."""
     rows = [f"| [`{key}`]({key}.md) | {_summary_line(cls)} |" for key, cls in classes.items()]
     base = _BASES.get(name)
-    base_docs = (
-        f"\n```{{eval-rst}}\n{_class_directive(f'asgrad.{name}.{shared}')}```" if base else ""
-    )
+    base_docs = f"\n```{{eval-rst}}\n{_class_directive(f'asgrad.{name}.{base}')}```" if base else ""
     return "\n".join(
         [
             f"# {TITLES[name]}\n",

@@ -1,4 +1,4 @@
-"""What an advice looks like, and why it says what it says."""
+"""Tests for the text and HTML output of `advise`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from asgrad.report import advice_html, advice_text
 
 
 def choice(recipe: str, time: float, **changes) -> Choice:
-    """A recipe with plain numbers."""
+    """Return a ranked recipe with simple values."""
     values = {
         "stepsize": 0.5, "least": time, "most": 2 * time, "n_seeds": 6,
         "predicted": math.nan, "idle": 0.25, "wasted": 0.125, "least_heard": 1,
@@ -28,12 +28,12 @@ SPEEDS = np.array([1.0, 8.0])
 
 
 def reasons(best: Choice, ranking: list[Choice], differ: bool, called=str) -> tuple[str, ...]:
-    """Why `best` is recommended for two workers that stay."""
+    """Return the reasons for recommending `best` on two workers without outages."""
     return explain(best, ranking, SPEEDS, np.full(2, np.inf), 0.1, differ, called)
 
 
 def advice(*ranking: Choice, **changes) -> Advice:
-    """An advice to take the first."""
+    """Return advice that recommends the first recipe."""
     values = {
         "best": ranking[0], "ranking": ranking, "limit": 50.0, "gain": 1.5, "paces": SPEEDS,
         "reasons": ("Because a < b.",), "assumptions": ("Assumed: nothing.",), "target": 0.1,
@@ -42,10 +42,12 @@ def advice(*ranking: Choice, **changes) -> Advice:
     return Advice(**{**values, **changes})
 
 
-def test_table_says_what_to_take_and_how_far_from_the_limit_it_is():
-    """One row a recipe, a dash for what is not known or never came."""
+def test_text_shows_recommendation_ranking_and_limit():
     lines = advice_text(advice(FAST, SYNC, choice("ace", math.inf, least=math.inf))).splitlines()
-    assert lines[0] == "m-sync:m=2 with stepsize 0.5: ‖∇f‖ ≤ 0.1 after about 100 s."
+    assert (
+        lines[0]
+        == "Recommended: m-sync:m=2 with stepsize 0.5 reaches ‖∇f‖ ≤ 0.1 after about 100 s."
+    )
     rows = {line.split()[0]: line.split() for line in lines[3:7]}
     assert rows["m-sync:m=2"] == [
         "m-sync:m=2",
@@ -60,21 +62,19 @@ def test_table_says_what_to_take_and_how_far_from_the_limit_it_is():
     ]
     assert rows["sync"] == ["sync", "0.5", "250", "s", "250–500", "6", "300", "s", "25%", "12%"]
     assert rows["ace"] == ["ace", "—", "6", "—", "25%", "12%"]
-    assert any("Limit: 50 s" in line and "takes 2 times as long" in line for line in lines)
+    assert any("or waiting: 50 s" in line and "takes 2 times as long" in line for line in lines)
 
 
-def test_baseline_is_shown_however_late_it_is():
-    """Of twelve recipes ten are shown, and sync at their end."""
+def test_slow_baseline_is_always_shown():
     others = [choice(f"rennala:batch={i}", 100.0 + i) for i in range(1, 12)]
     text = advice_text(advice(*others, SYNC))
     assert "rennala:batch=10 " in text
     assert "rennala:batch=11 " not in text
     assert "\nsync " in text
-    assert "1 slower recipes are not shown" in text
+    assert "Slower recipes not shown: 1." in text
 
 
-def test_html_escapes_what_it_shows():
-    """In notebooks, with the best row in bold."""
+def test_html_is_escaped_and_marks_best_row():
     html = advice_html(advice(FAST, SYNC))
     assert "<p>Because a &lt; b.</p>" in html
     assert "<th>m-sync:m=2</th>" in html
@@ -82,20 +82,19 @@ def test_html_escapes_what_it_shows():
 
 
 @pytest.mark.parametrize(
-    ("best", "ranking", "said"),
+    ("best", "ranking", "expected"),
     [
         (FAST, [FAST, SYNC], "m-sync:m=2 takes 100 s, synchronous SGD 250 s: 2.5 times as long."),
         (SYNC, [SYNC, FAST], "Nothing is faster than plain synchronous SGD, which takes 250 s."),
         (SYNC, [choice("pure", 240.0), SYNC], "the fastest, pure, 240 s: less than 10% apart"),
     ],
 )
-def test_reasons_compare_with_synchronous_sgd(best, ranking, said):
-    """The first sentence has both times."""
-    assert said in reasons(best, ranking, differ=False)[0]
+def test_reasons_compare_with_synchronous_sgd(best, ranking, expected):
+    assert expected in reasons(best, ranking, differ=False)[0]
 
 
-def test_reasons_name_the_slow_worker_and_whose_data_count_less():
-    """Worker 1 is 8 times slower, and has 30 % of an equal share."""
+def test_reasons_name_slow_and_underrepresented_worker():
+    """Worker 1 is 8 times slower and has 30% of an equal weight."""
     _, workers, data = reasons(FAST, [FAST, SYNC], differ=True)
     assert workers.startswith("Worker 1 takes 8 times as long as worker 0")
     assert "those of worker 1 count 30% of an equal share" in data

@@ -1,7 +1,7 @@
-"""The page in a real browser, each control used; skipped where there is no Chromium.
+"""Tests of the HTML report in Chromium, skipped if it is not installed.
 
-No driver is needed: use_page.js stands in the page, uses it, and leaves what it found in the
-document, which Chromium prints.
+No driver is needed: use_page.js is injected into the page, operates its controls and stores its
+observations in the document, which Chromium prints.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ CHROMIUM = shutil.which("chromium") or shutil.which("google-chrome")
 
 
 @pytest.fixture(scope="module")
-def found(tmp_path_factory):
-    """What a reader finds who uses all controls of a comparison's page."""
+def observed(tmp_path_factory):
+    """Return the observations of use_page.js for a comparison's report."""
     if CHROMIUM is None:
-        pytest.skip("no Chromium here")
+        pytest.skip("Chromium is not installed")
     pytest.importorskip("plotly")
     problem = ag.problems.Quadratic(np.ones(3), n_workers=3, noise=0.1)
     folder = tmp_path_factory.mktemp("browser")
@@ -51,58 +51,54 @@ def found(tmp_path_factory):
         options.append("--no-sandbox")
     command = [CHROMIUM, *options, page.as_uri()]
     done = subprocess.run(command, capture_output=True, text=True, timeout=300)
-    said = re.search('data-found="([^"]*)"', done.stdout)
-    assert said, done.stderr[-2000:]
-    return json.loads(unescape(said[1]))
+    match = re.search('data-result="([^"]*)"', done.stdout)
+    assert match, done.stderr[-2000:]
+    return json.loads(unescape(match[1]))
 
 
-def test_nothing_goes_wrong_in_a_browser(found):
-    """No error, no warning, nothing that the page's policy forbids; every chart is drawn."""
-    assert found["errors"] == []
-    assert found["empty"] == 0
-    assert found["unreachable"] == 0
+def test_all_charts_render_without_errors(observed):
+    assert observed["errors"] == []
+    assert observed["empty"] == 0
+    assert observed["unreachable"] == 0
 
 
-def test_long_names_of_workers_can_be_read(found):
-    """None is cut off, and none lies on the name of its axis."""
-    assert found["covered"] == []
+def test_long_worker_names_are_readable(observed):
+    assert observed["covered"] == []
 
 
-def test_every_control_does_what_it_says(found):
-    """Axes, measures, tables, a hidden line, the windows with single jobs, the colours."""
-    norm, last = "‖∇f(x)‖", "gradients computed"
-    assert found["axes"] == [
+def test_controls_update_charts(observed):
+    norm, last = "gradient norm ‖∇f(x)‖", "gradients computed"
+    assert observed["axes"] == [
         ["time (s)", norm], ["server step", norm], [last, norm],
         [last, norm], [last, "loss"], *[[last, "loss"]] * 3,
     ]  # fmt: skip
-    assert set(found["tables"]) == {1}
-    assert found["hidden"] == ["false", 1]
-    first, *windows, whole = found["notes"]
-    assert first == whole
-    assert first.startswith("Bars are shares of spans of")
+    assert set(observed["tables"]) == {1}
+    assert observed["hidden"] == ["false", 1]
+    first, *windows, full = observed["notes"]
+    assert first == full
+    assert first.startswith("Bars show time fractions in bins of")
     assert len(windows) == 3
-    assert all(note.startswith("Every bar is a job") for note in windows)
-    assert len(set(found["paper"])) == 2
+    assert all(note.startswith("Each bar is one job") for note in windows)
+    assert len(set(observed["paper"])) == 2
 
 
-def test_a_dark_page_is_printed_in_light_colours(found):
-    """On white paper the names of its axes would not be seen."""
-    dark, printed, after = found["inks"]
+def test_dark_theme_prints_in_light_colors(observed):
+    dark, printed, after = observed["inks"]
     assert printed != dark == after
 
 
-def test_names_of_a_logarithmic_axis_have_room_on_a_phone(found):
-    """Of 30 pixels a decade every second has a name; where none begins, 2 and 5 have one."""
-    assert found["names"] == [2, "D2"]
+def test_log_ticks_fit_on_a_phone(observed):
+    """At 30 pixels per decade every second one is labeled; within a decade, 2 and 5 are."""
+    assert observed["names"] == [2, "D2"]
 
 
-def test_wheel_and_fingers_zoom(found):
-    """About the pointer by e^(1/2) at most at once; two fingers keep what lies under them.
+def test_wheel_and_pinch_zoom(observed):
+    """One wheel event zooms by at most e^(1/2) around the pointer.
 
-    Fingers on a quarter and the half of the whole run that go to both ends show what was there.
+    Pinching from 1/4 and 1/2 of the axis to its ends shows that range.
     """
     half = 0.5 * np.exp(-0.5)
-    whole, zoomed, pinched = [0, 1], [0.5 - half, 0.5 + half], [0.25, 0.5]
-    ranges = [whole, zoomed, whole, whole, pinched, pinched]
-    assert [taken for taken, *_ in found["ranges"]] == [False, True, True, False, True, False]
-    np.testing.assert_allclose([seen for _, *seen in found["ranges"]], ranges, atol=0.01)
+    full, zoomed, pinched = [0, 1], [0.5 - half, 0.5 + half], [0.25, 0.5]
+    ranges = [full, zoomed, full, full, pinched, pinched]
+    assert [taken for taken, *_ in observed["ranges"]] == [False, True, True, False, True, False]
+    np.testing.assert_allclose([seen for _, *seen in observed["ranges"]], ranges, atol=0.01)

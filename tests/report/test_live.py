@@ -1,4 +1,4 @@
-"""The line that follows a live run."""
+"""Tests for the progress line of training runs."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ from asgrad.report import progress_callbacks
 from asgrad.report.live import _ProgressLine
 
 
-def test_the_line_says_speed_delays_and_loss():
-    """Delay of the newest arrival, average over all, steps a second since the first step seen."""
+def test_line_shows_speed_delays_and_metrics():
     shown = []
     line = _ProgressLine("pure", shown.append)
     for step in range(29):
@@ -22,13 +21,12 @@ def test_the_line_says_speed_delays_and_loss():
         f"pure: step 29, 7 steps/s, delay 4 (average {sum(delays) / 29:.1f}), ‖∇f‖ 2.50e-01, "
         "loss 0.5"
     )
-    assert len(shown) == 30  # an eighth of a second apart
+    assert len(shown) == 30  # updates are 1/8 s apart, so none is skipped
     line.on_evaluation(30, 15.0, 0.5, float("nan"), 0.875, 0.625)
     assert shown[-1].endswith("), loss 0.5, test loss 0.625, accuracy 87.5%")
 
 
-def test_the_line_of_a_slow_run_moves_with_every_step():
-    """And with every evaluation; that of a fast one no more than ten times a second."""
+def test_refresh_rate_is_limited():
     shown = []
     line = _ProgressLine("slow", shown.append)
     line.on_evaluation(0, 0.0, 2.0, 1.0)
@@ -42,8 +40,7 @@ def test_the_line_of_a_slow_run_moves_with_every_step():
     assert len(shown) == 10
 
 
-def test_the_line_of_a_resumed_run_counts_from_where_it_goes_on():
-    """Jobs whose delay cannot be told yet are not counted."""
+def test_resumed_run_counts_from_first_new_step():
     shown = []
     line = _ProgressLine("pure", shown.append)
     line.on_evaluation(3000, 599.0, 2.0, 1.0)
@@ -55,15 +52,14 @@ def test_the_line_of_a_resumed_run_counts_from_where_it_goes_on():
     assert "step 3100, 5 steps/s" in shown[-1]
 
 
-def test_a_callback_of_ones_own_is_called_beside_the_line():
-    """With what it has parameters for; it ends the run."""
+def test_user_callback_is_called_and_can_stop_the_run():
     problem, seen = ag.problems.Quadratic([1.0], n_workers=1, noise=0.1), []
 
-    def enough(step, model):
+    def stop_after_start(step, model):
         seen.append((step, model.shape))
         return step > 0
 
-    with progress_callbacks("pure", enough) as callbacks:
+    with progress_callbacks("pure", stop_after_start) as callbacks:
         options = {"workers": ag.Virtual("linear"), "evaluate_every": 5}
         run = ag.train(problem, "pure", 0.1, steps=1000, **options, **callbacks)
     assert str(run.status) == "callback"

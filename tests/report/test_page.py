@@ -1,4 +1,4 @@
-"""The page of a run: whole, escaped, small, and with the run's own numbers."""
+"""Tests for the structure, escaping and contents of the HTML report."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import dataclasses
 import re
 import shlex
 import sys
+from html import escape
 from html.parser import HTMLParser
 from itertools import pairwise
 
@@ -29,7 +30,12 @@ from asgrad.report.page.sections.settings import rerun_command
 
 pytest.importorskip("plotly")
 
-NASTY = ["</script><script>alert(1)</script>", "]]><b>&amp;", "λ‖∇f‖ 漢字🙂 \"'", "x" * 300]
+HTML_LIKE_NAMES = [
+    "</script><script>alert(1)</script>",
+    "]]><b>&amp;",
+    "λ‖∇f‖ 漢字🙂 \"'",
+    "x" * 300,
+]
 _VOID = {"meta", "input", "line", "br"}
 
 
@@ -41,7 +47,7 @@ class Named(ag.methods.Pure):
 
 
 class Page(HTMLParser):
-    """What stands in a page; refuses tags that are not closed in their order."""
+    """A parsed report. Asserts that tags are properly nested."""
 
     def __init__(self, text: str):
         super().__init__()
@@ -53,7 +59,7 @@ class Page(HTMLParser):
         assert self._open == []
 
     def handle_starttag(self, tag, attrs):
-        """Note a tag; begin a table, a row or a cell."""
+        """Record a tag, and start a table, row or cell."""
         self.tags.append((tag, dict(attrs)))
         if tag not in _VOID:
             self._open.append(tag)
@@ -65,15 +71,15 @@ class Page(HTMLParser):
             self.tables[-1][-1].append("")
 
     def handle_startendtag(self, tag, attrs):
-        """Note a tag that holds nothing."""
+        """Record a self-closing tag."""
         self.tags.append((tag, dict(attrs)))
 
     def handle_endtag(self, tag):
-        """Close what was opened last."""
+        """Check that the innermost open tag is closed."""
         assert self._open.pop() == tag
 
     def handle_data(self, data):
-        """Keep the text of a cell."""
+        """Record the text of a table cell."""
         if self._open and self._open[-1] in ("td", "th"):
             self.tables[-1][-1][-1] += data
 
@@ -84,15 +90,15 @@ class Page(HTMLParser):
 
 @pytest.fixture(autouse=True)
 def no_figures(monkeypatch):
-    """Figures take seconds, and are looked at elsewhere."""
+    """Skip the PNG figures, which are slow and tested separately."""
     monkeypatch.setattr("asgrad.report.write_figures", lambda _, folder, drawn=None: folder.mkdir())
     monkeypatch.setattr("asgrad.report.draw_traces", lambda traces: {})
 
 
 @pytest.fixture(scope="module")
-def found():
-    """A comparison whose names look like HTML, on two problems."""
-    methods = ["sync", *(Named(name=name) for name in NASTY)]
+def result():
+    """Return a comparison with two scenarios and names that look like HTML."""
+    methods = ["sync", *(Named(name=name) for name in HTML_LIKE_NAMES)]
     flat = ag.problems.Quadratic(np.ones(3), n_workers=3, noise=0.1)
     steep = ag.problems.Quadratic(np.array([1.0, 9.0]), n_workers=3, heterogeneity=1.0)
     problems = {"equal": flat, "<i>other</i>": steep}
@@ -103,15 +109,14 @@ def found():
 
 
 @pytest.fixture(scope="module")
-def text(found, tmp_path_factory):
-    """Its page."""
+def text(result, tmp_path_factory):
+    """Return the comparison's report."""
     path = tmp_path_factory.mktemp("page") / "a.html"
-    assert write_page(found, path) == path
+    assert write_page(result, path) == path
     return path.read_text("utf-8")
 
 
-def test_a_page_is_whole_small_and_asks_for_nothing(text):
-    """Tags are closed, names are unique, and no address stands outside of the packed library."""
+def test_report_is_valid_small_and_self_contained(text):
     page = Page(text)
     assert len(text.encode()) < 4e6
     names = [attributes["id"] for _, attributes in page.tags if "id" in attributes]
@@ -125,42 +130,39 @@ def test_a_page_is_whole_small_and_asks_for_nothing(text):
     assert "://" not in text
 
 
-def test_names_that_look_like_html_are_text(text):
-    """As many scripts as the page has of its own; the names can be read in its tables."""
+def test_html_in_names_is_escaped(text):
     page = Page(text)
     assert len(page.all("script")) == 3
     assert not page.all("b")
     assert not page.all("i")
     cells = {row[0] for table in page.tables for row in table}
-    assert set(NASTY) <= cells
+    assert set(HTML_LIKE_NAMES) <= cells
 
 
-def test_who_does_not_see_the_charts_reads_them(text):
-    """Each has a description and a table; headings go down step by step; controls have names."""
+def test_charts_are_accessible(text):
     page = Page(text)
     plots = [a for a in page.all("div") if a.get("class") == "plot"]
     assert len(plots) == len(page.all("figure")) == 12
     assert all(plot["role"] == "img" and plot["aria-label"] for plot in plots)
-    for piece in text.split("<figure")[1:]:
-        assert "<figcaption>" in piece
-        assert "<table>" in piece.partition("</figure>")[0]
+    for fragment in text.split("<figure")[1:]:
+        assert "<figcaption>" in fragment
+        assert "<table>" in fragment.partition("</figure>")[0]
     levels = [int(tag[1]) for tag, _ in page.tags if re.fullmatch("h[1-6]", tag)]
     assert levels[0] == 1
     assert levels.count(1) == 1
     assert all(after <= before + 1 for before, after in pairwise(levels))
 
 
-def test_tables_hold_the_numbers_of_the_run(found, text):
-    """Of the curves the medians at the horizon, of the grid those of every stepsize."""
+def test_tables_match_results(result, text):
     tables = {table[0][0]: table for table in reversed(Page(text).tables)}
     curves = {row[0]: row[1:] for row in tables["gradient norm at time (s)"][1:]}
     grid = {row[0]: row[1:] for row in tables["stepsize"][1:]}
-    for cell in found.cells:
+    for cell in result.cells:
         if cell.panel != "equal" or cell.seed:
             continue
-        runs = [found.results["equal", cell.method, seed] for seed in (0, 1)]
+        runs = [result.results["equal", cell.method, seed] for seed in (0, 1)]
         lane = runs[0].stepsizes.tolist().index(cell.stepsize)
-        ends = [np.median(run.gradient_norm[-2:, lane]) for run in runs]  # a fifth of ten
+        ends = [np.median(run.gradient_norm[-2:, lane]) for run in runs]  # the last 20% of ten
         shown = grid[cell.method][[0.1, 0.5, 900.0].index(cell.stepsize)]
         assert shown.removeprefix("★ ") == (
             "diverged" if cell.stepsize == 900 else f"{np.median(ends):.2e}"
@@ -171,10 +173,9 @@ def test_tables_hold_the_numbers_of_the_run(found, text):
             assert curves[cell.method][-1] == f"{last:.2e}"
 
 
-def test_figures_are_what_plotly_knows(found):
-    """Its own checks refuse an unknown attribute, or a value of the wrong kind."""
+def test_figures_pass_plotly_validation(result):
     go = pytest.importorskip("plotly.graph_objects")
-    subject = ReportContext.of(found, None)
+    subject = ReportContext.of(result, None)
     for section in filter(None, (make(subject) for make in SECTIONS)):
         for chart in section.charts:
             figures = [view.figure for view in chart.views.values() if "gantt" not in view.figure]
@@ -182,8 +183,9 @@ def test_figures_are_what_plotly_knows(found):
                 go.Figure(figure)
 
 
-def test_a_training_a_trace_and_a_run_on_disk_have_pages(tmp_path, monkeypatch, capsys, found):
-    """By the command; a trace's page names the command that makes the same trace."""
+def test_report_command_accepts_training_trace_and_comparison(
+    tmp_path, monkeypatch, capsys, result
+):
     config = TrainConfig.read(None, {"problem": "tridiagonal", "dim": 5, "on": "virtual",
                                      "steps": 30, "out": str(tmp_path / "t")})  # fmt: skip
     problem = config.build_problem()
@@ -192,7 +194,7 @@ def test_a_training_a_trace_and_a_run_on_disk_have_pages(tmp_path, monkeypatch, 
     assert "Tridiagonal" in write_page(training, tmp_path / "t.html").read_text("utf-8")
     trace = ag.simulate("ringmaster:max_delay=3", "poisson", n_workers=4, jobs=50, seed=7)
     trace.save(tmp_path / "trace")
-    assert not (found.save(tmp_path / "c") / "x").exists()
+    assert not (result.save(tmp_path / "c") / "x").exists()
     for name, title in {"t": "Training", "trace": "Trace", "c": "Comparison"}.items():
         monkeypatch.setattr(sys, "argv", ["asgrad", "report", str(tmp_path / name)])
         with pytest.raises(SystemExit) as ended:
@@ -201,7 +203,7 @@ def test_a_training_a_trace_and_a_run_on_disk_have_pages(tmp_path, monkeypatch, 
         assert capsys.readouterr().out == f"Report: {tmp_path / name / REPORT_FILE}\n"
         text = (tmp_path / name / REPORT_FILE).read_text("utf-8")
         assert f"<h1>{title}" in text
-        for section in ("What theory promises", "The least possible time"):
+        for section in ("Convergence guarantees", "Worst-case time bound"):
             assert (section in text) == (title != "Trace")
     monkeypatch.chdir(tmp_path / "c")
     assert write_page(".") == tmp_path / "c" / REPORT_FILE
@@ -213,26 +215,27 @@ def test_a_training_a_trace_and_a_run_on_disk_have_pages(tmp_path, monkeypatch, 
     assert ag.Trace.load(tmp_path / "again").equals(trace)
 
 
-def test_stepsizes_that_are_near_each_other_have_a_column_each():
-    """Whoever adds 0.0938, as it was printed, to a grid that holds 0.09375."""
+def test_close_stepsizes_get_separate_columns():
     problem = ag.problems.Tridiagonal(4, n_workers=2)
-    found = ag.compare(problem, "fixed", "sync", stepsizes=[0.0938, 0.09375, 2], seeds=1, steps=3)
-    table = grid(ReportContext.of(found, None)).charts[0].views[""].table
+    result = ag.compare(problem, "fixed", "sync", stepsizes=[0.0938, 0.09375, 2], seeds=1, steps=3)
+    table = grid(ReportContext.of(result, None)).charts[0].views[""].table
     assert table.header[1:] == ["0.09375", "0.0938", "2"]
-    ends = {f"{cell.stepsize:g}": f"{cell.gradient_norm:.2e}" for cell in found.cells}
+    ends = {f"{cell.stepsize:g}": f"{cell.gradient_norm:.2e}" for cell in result.cells}
     assert [cell.removeprefix("★ ") for cell in table.rows[0][1:]] == [*ends.values()]
 
 
-def test_colours_of_many_decades_have_names_that_do_not_touch():
-    """After 9 steps on x²/2 ‖∇f‖ is 10⁻⁹ at γ = 0.9 and 1 at γ = 2: every second decade has one."""
+def test_color_bar_labels_are_thinned():
+    """After 9 steps on x²/2, ‖∇f‖ is 10⁻⁹ at γ = 0.9 and 1 at γ = 2."""
     problem = ag.problems.LeastSquares([[1.0]], [0.0], n_workers=1, x0="ones")
-    found = ag.compare(problem, "fixed", "sync", stepsizes=[0.9, 2], seeds=1, steps=9)
-    colours = grid(ReportContext.of(found, None)).charts[0].views[""].figure["data"][0]["colorbar"]
-    assert colours["ticktext"] == ["1e-09", "1e-07", "1e-05", "0.001", "0.1"]
+    result = ag.compare(problem, "fixed", "sync", stepsizes=[0.9, 2], seeds=1, steps=9)
+    color_bar = (
+        grid(ReportContext.of(result, None)).charts[0].views[""].figure["data"][0]["colorbar"]
+    )
+    assert color_bar["ticktext"] == ["1e-09", "1e-07", "1e-05", "0.001", "0.1"]
 
 
-def test_a_live_run_begins_with_its_start(tmp_path):
-    """Its clock goes before x_0 is evaluated: at 0 s the table has that model, not the last one."""
+def test_table_shows_initial_model_at_time_zero(tmp_path):
+    """A training run evaluates x_0 slightly after time 0."""
     problem = ag.problems.Tridiagonal(4, n_workers=2)
     run = ag.train(problem, "sync", 0.5, workers=ag.Virtual("fixed"), steps=9, evaluate_every=1.0)
     late = dataclasses.replace(run, times=run.times + 1e-3)
@@ -241,8 +244,7 @@ def test_a_live_run_begins_with_its_start(tmp_path):
     assert run.loss[-1] < run.loss[0]
 
 
-def test_a_run_that_diverged_shows_where_it_began():
-    """A line through one point is not drawn."""
+def test_diverged_run_shows_initial_point():
     problem = ag.problems.Tridiagonal(4, n_workers=2)
     run = ag.train(problem, "sync", 1e300, workers=ag.Virtual("fixed"), steps=9, evaluate_every=1.0)
     assert run.status == "diverged"
@@ -250,8 +252,7 @@ def test_a_run_that_diverged_shows_where_it_began():
     assert [trace["mode"] for trace in view.figure["data"]] == ["markers"]
 
 
-def test_a_run_of_which_nothing_is_known_has_a_page(tmp_path):
-    """Evaluations of one's own may say none of the measures that have curves."""
+def test_run_without_metrics_has_report(tmp_path):
     problem = ag.problems.Tridiagonal(4, n_workers=2)
     run = ag.train(problem, "sync", 0.5, workers=ag.Virtual("fixed"), steps=3, evaluate_every=1.0)
     nothing = run.loss * np.nan
@@ -261,75 +262,74 @@ def test_a_run_of_which_nothing_is_known_has_a_page(tmp_path):
     assert "Convergence" not in (tmp_path / "page.html").read_text()
 
 
-def test_a_target_is_named_where_no_curve_goes(found):
-    """On its left, where curves are still on the side of the start."""
-    views = convergence(ReportContext.of(found, None)).charts[0].views
+def test_target_label_avoids_curves(result):
+    views = convergence(ReportContext.of(result, None)).charts[0].views
     (line,) = views["times gradient_norm"].figure["layout"]["shapes"]
     assert (line["label"]["textposition"], line["label"]["yanchor"]) == ("start", "top")
 
 
-def test_what_cannot_be_shown_or_written_is_refused_in_one_line(tmp_path, found, refused):
-    """No run, a damaged one, somebody else's file, a folder that is not there, no path."""
-    run = found.save(tmp_path / "run")
+def test_invalid_runs_and_paths_are_rejected(tmp_path, result, refused):
+    run = result.save(tmp_path / "run")
     (tmp_path / "mine.html").write_text("mine")
     assert "is no run, but holds 1" in refused(lambda: write_page(tmp_path))
     assert "no run of asgrad at" in refused(lambda: write_page(tmp_path / "nothing"))
-    assert "is left as it is" in refused(lambda: write_page(run, tmp_path / "mine.html"))
+    assert "was not overwritten" in refused(lambda: write_page(run, tmp_path / "mine.html"))
     assert "cannot write report" in refused(lambda: write_page(run, tmp_path / "no" / "a.html"))
-    assert "needs path" in refused(lambda: write_page(found))
+    assert "path is required" in refused(lambda: write_page(result))
     assert "must be a run or its folder, got 5" in refused(lambda: write_page(5))
     (run / "results.parquet").write_bytes(b"PAR1")
     assert "is damaged" in refused(lambda: write_page(run))
     assert (tmp_path / "mine.html").read_text() == "mine"
 
 
-def test_a_page_never_costs_the_run(tmp_path, found, monkeypatch, refused, capsys):
-    """One that fails is a warning; without Plotly there is none, and the command says why."""
+def test_report_failure_warns_and_missing_plotly_is_explained(
+    tmp_path, result, monkeypatch, refused, capsys
+):
     monkeypatch.setattr(document, "render_page", lambda *_: 1 / 0)
-    with pytest.warns(UserWarning, match="the run is written, but not its page: ZeroDivision"):
-        write_page_if_available(found, tmp_path)
+    with pytest.warns(UserWarning, match="its report could not be written: ZeroDivision"):
+        write_page_if_available(result, tmp_path)
     monkeypatch.setattr(document, "find_spec", lambda _: None)
-    write_page_if_available(found, tmp_path)
+    write_page_if_available(result, tmp_path)
     assert not list(tmp_path.iterdir())
     monkeypatch.setattr("asgrad.cli.output.find_spec", lambda _: None)
     print_page(tmp_path)
-    assert capsys.readouterr().out.count("pip install 'asgrad[report]'") == 1
-    assert "pip install 'asgrad[report]'" in refused(lambda: write_page(found, tmp_path / "a.html"))
+    assert capsys.readouterr().out.count("pip install '.[report]'") == 1
+    assert "pip install '.[report]'" in refused(lambda: write_page(result, tmp_path / "a.html"))
 
 
-def test_a_page_goes_with_its_run(tmp_path, found):
-    """A comparison leaves one; when the run is replaced it is not kept as somebody else's file."""
-    run = found.save(tmp_path / "run")
+def test_overwriting_a_run_replaces_its_report(tmp_path, result):
+    run = result.save(tmp_path / "run")
     assert (run / REPORT_FILE).is_file()
     (run / REPORT_FILE).write_text("old")
     (run / "notes.txt").write_text("mine")
-    again = found.save(run, overwrite=True)
+    again = result.save(run, overwrite=True)
     assert {path.name for path in again.iterdir()} >= {REPORT_FILE, "notes.txt"}
     assert "<h1>" in (run / REPORT_FILE).read_text("utf-8")
 
 
-def test_a_run_without_a_server(tmp_path):
-    """Says what sending means there."""
+def test_decentralized_report_explains_sending(tmp_path):
     trace = ag.simulate("d-psgd", "linear", n_workers=4, steps=20)
     text = ag.report.write_page(trace, tmp_path / "page.html").read_text("utf-8")
-    assert "sending includes waiting for neighbours" in text
+    assert "sending includes waiting for neighbors" in text
 
 
-def test_who_never_waits_has_no_empty_charts():
-    """One worker's gradients are never late, which is said in words."""
+def test_all_zero_charts_are_replaced_by_text():
     trace = ag.simulate("pure", "fixed", n_workers=1, steps=3)
     section = by_worker(ReportContext.of(trace, None))
     assert section.charts == []
-    assert section.text[-1] == "Idle time, Mean delay, Longest delay: 0 for every worker."
+    assert section.text[-1] == "Idle time, Mean delay, Maximum delay: 0 for every worker."
 
 
-def test_a_newcomer_reads_what_each_method_does():
-    """In the words of the methods and parts themselves, recipes and a user's own included."""
+def test_methods_are_described_by_their_docstrings():
     problem = ag.problems.Quadratic(np.ones(1), n_workers=2)
     methods = ["sync", "fedbuff", Named(name="<mine>"), "pure+clip"]
     run = ag.compare(problem, "fixed", methods, stepsizes=[0.5], seeds=1, steps=2)
-    said = convergence(ReportContext.of(run, None)).html
-    assert "<strong>sync</strong> – Synchronous SGD: wait for all n" in said
-    assert "<strong>fedbuff</strong> – FedBuff: a step with the mean of K arrivals" in said
-    assert "<strong>&lt;mine&gt;</strong> – Pure by another name.<" in said
-    assert "gets the new model at once. g ← min(1, c/‖g‖) g for" in said
+    html = convergence(ReportContext.of(run, None)).html
+    for label, classes in {
+        "sync": [ag.methods.Sync],
+        "fedbuff": [ag.recipes.FedBuff],
+        "pure+clip": [ag.methods.Pure, ag.encoders.Clip],
+    }.items():
+        description = " ".join(cls.__doc__.splitlines()[0] for cls in classes)
+        assert f"<strong>{label}</strong> – {escape(description)}" in html
+    assert "<strong>&lt;mine&gt;</strong> – Pure by another name.<" in html

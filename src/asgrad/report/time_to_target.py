@@ -121,7 +121,7 @@ def _sorted_bars(comparison: ComparisonResult, scenario: Scenario) -> list[_Bar]
 def _headline(scenario: Scenario, bars: list[_Bar]) -> str:
     """Return the result of a scenario in one sentence."""
     best = bars[0]
-    baseline = next((bar.median for bar in bars if bar.method == BASELINE), math.nan)
+    baseline = next((bar for bar in bars if bar.method == BASELINE), best)
     name, time = method_name(best.method), format_seconds(best.median, " s")
     n_tied = sum(bar.median == best.median for bar in bars)
     if all(math.isnan(bar.stepsize) for bar in bars):
@@ -132,9 +132,11 @@ def _headline(scenario: Scenario, bars: list[_Bar]) -> str:
         text = "no method reached the target"
     elif n_tied > 1:
         text = f"{n_tied} methods reach the target first, in {time}"
-    elif 0 < best.median < baseline < math.inf:
-        speedup = format_speedup(baseline / best.median)
+    elif 0 < best.median < baseline.median < math.inf:
+        speedup = format_speedup(baseline.median / best.median)
         text = f"{name} reaches the target {speedup} as fast as synchronous SGD"
+        if max(best.times) >= min(baseline.times):
+            text += " (the ranges over seeds overlap)"
     else:
         text = f"{name} reaches the target{' first,' if len(bars) > 1 else ''} in {time}"
     if scenario.name:
@@ -167,8 +169,8 @@ def _draw_bars(axes: Axes, bars: list[_Bar], highlighted: list[str], has_target:
         if is_reached:
             axes.barh(y, bar.median, 0.7, color=color)
             if len(bar.times) > 1:
-                # Gray, so that the whisker is also visible on the black bar of the baseline.
-                axes.plot([min(bar.times), end], [y, y], "|-", color="#909090", markersize=6)
+                shade = "#909090" if bar.method == BASELINE else "#222222"  # its bar is black
+                axes.plot([min(bar.times), end], [y, y], "|-", color=shade, linewidth=1)
         elif has_target and not math.isnan(bar.stepsize):
             axes.barh(y, end, 0.7, fill=False, edgecolor=color, hatch="///", alpha=0.35)
         # Long texts do not fit to the right of a long bar and go inside it.
@@ -225,6 +227,9 @@ def _draw_curves(
     axes.set(xlabel="simulated wall-clock time (s)", ylabel=f"{measure.words}, best so far")
     axes.set_xlim(left=0)
     axes.spines[["top", "right"]].set_visible(False)
+    axes.set_visible(bool(highlighted))  # there are no curves if every method diverged
     if highlighted:
+        # Curves that reach the target leave this corner empty.
         corner = "upper right" if measure.sign > 0 else "lower right"
-        axes.legend(loc=corner, fontsize=9, edgecolor="none", framealpha=0.9)
+        corner = corner if math.isfinite(bars[0].median) else "best"
+        axes.legend(loc=corner, fontsize=9, edgecolor="none", framealpha=0.75)

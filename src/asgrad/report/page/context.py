@@ -50,7 +50,7 @@ class ScenarioCurves:
     """Each method's input to its theorem: the worst delays over the seeds, or the first seed's
     trace. Empty for a comparison without theory inputs.
     """
-    grounds: TheoryInputs | None
+    theory: TheoryInputs | None
     """The theory inputs; None if the run did not store them."""
 
 
@@ -85,7 +85,7 @@ class ReportContext:
         ):
             return []
         return [
-            f"Only the workers of {self.run.panels[0].name} are shown; the other scenarios have "
+            f"Only the workers of {self.run.panels[0].label} are shown; the other scenarios have "
             "different worker times."
         ]
 

@@ -149,7 +149,7 @@ def render_page(context: ReportContext) -> str:
 <style>{_read_asset("page.css")}</style>
 </head>
 <body>
-<header><div><h1>{title}</h1><p class="place">{escape(location)}</p></div>
+<header><div><h1>{title}</h1><p class="location">{escape(location)}</p></div>
 <button type="button" id="theme" hidden>Dark</button></header>
 <main>
 <div id="answer">{summary}</div>
@@ -177,7 +177,7 @@ def _figures(sections: dict[str, Section]) -> str:
 
 
 def _compress(text: str) -> str:
-    """Compress and Base64-encode a string. The level is low because the run waits for its report."""
+    """Compress and Base64-encode a string, at a low level because the run waits for it."""
     return base64.b64encode(zlib.compress(text.encode(), 3)).decode()
 
 

@@ -109,8 +109,8 @@ def _constants(context: ReportContext) -> str:
     """Return HTML tables of each problem's constants and how they were estimated."""
     tables, header = "", ["constant", "value", "standard error", "source"]
     for curves in context.curves:
-        if curves.grounds is not None:
-            constants = curves.grounds.difficulty.constants.rows()
+        if curves.theory is not None:
+            constants = curves.theory.difficulty.constants.rows()
             rows = [[f"{symbol} ({name})", *cells] for name, symbol, *cells in constants]
             table = render_table(f"Constants: {curves.title}", HtmlTable(header, rows))
             tables += f"<h3>{escape(curves.title)}</h3>{table}"
@@ -132,11 +132,11 @@ def _best_bounds(
     """Return the best bound of each method, and record in `missing` why a method has none."""
     bounds = {}
     for method, runs in curves.runs.items():
-        if curves.grounds is None or math.isnan(curves.grounds.difficulty.constants.smoothness):
+        if curves.theory is None or math.isnan(curves.theory.difficulty.constants.smoothness):
             missing[method] = "the problem's constants are unknown or too expensive to estimate"
             continue
         n_steps = max(min(int(run.steps[-1]) for run in runs), 1)
-        inputs = curves.grounds.difficulty.constants, n_steps, curves.delays[method]
+        inputs = curves.theory.difficulty.constants, n_steps, curves.delays[method]
         measured = np.mean([_mean_squares(run) for run in runs], axis=0)
         try:
             tried = [

@@ -48,7 +48,7 @@ def lower_bound(context: ReportContext) -> Section | None:
 
 def _view(context: ReportContext, curves: ScenarioCurves) -> ChartView | None:
     """Return the chart of one scenario, or None if the bound's inputs are unknown."""
-    inputs = curves.grounds
+    inputs = curves.theory
     if inputs is None:
         return None
     lines = {method: _running_minimum(curves, method) for method in curves.runs}
