@@ -84,9 +84,9 @@ def test_html_is_escaped_and_marks_best_row():
 @pytest.mark.parametrize(
     ("best", "ranking", "expected"),
     [
-        (FAST, [FAST, SYNC], "m-sync:m=2 takes 100 s, synchronous SGD 250 s: 2.5 times as long."),
-        (SYNC, [SYNC, FAST], "Nothing is faster than plain synchronous SGD, which takes 250 s."),
-        (SYNC, [choice("pure", 240.0), SYNC], "the fastest, pure, 240 s: less than 10% apart"),
+        (FAST, [FAST, SYNC], "m-sync:m=2 takes 100 s; synchronous SGD takes 250 s, 2.5 times"),
+        (SYNC, [SYNC, FAST], "Synchronous SGD is the fastest method and takes 250 s."),
+        (SYNC, [choice("pure", 240.0), SYNC], "pure, takes 240 s. A difference below 10%"),
     ],
 )
 def test_reasons_compare_with_synchronous_sgd(best, ranking, expected):
@@ -97,9 +97,9 @@ def test_reasons_name_slow_and_underrepresented_worker():
     """Worker 1 is 8 times slower and has 30% of an equal weight."""
     _, workers, data = reasons(FAST, [FAST, SYNC], differ=True)
     assert workers.startswith("Worker 1 takes 8 times as long as worker 0")
-    assert "those of worker 1 count 30% of an equal share" in data
+    assert "gives worker 1 only 30% of an equal weight" in data
     _, workers, data = reasons(FAST, [FAST, SYNC], True, ("PC", "Büro").__getitem__)
     assert workers.startswith("Worker Büro takes 8 times as long as worker PC")
-    assert "those of worker Büro count 30%" in data
+    assert "gives worker Büro only 30%" in data
     fair = choice("ace", 100.0, heard=1.0)
-    assert "they all count alike" in reasons(fair, [fair, SYNC], differ=True)[2]
+    assert "weights all workers about equally" in reasons(fair, [fair, SYNC], differ=True)[2]

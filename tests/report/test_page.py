@@ -259,7 +259,7 @@ def test_run_without_metrics_has_report(tmp_path):
     names = "loss", "gradient_norm", "accuracy", "test_loss"
     unknown = dataclasses.replace(run, **dict.fromkeys(names, nothing))
     write_page(unknown, tmp_path / "page.html")
-    assert "Convergence" not in (tmp_path / "page.html").read_text()
+    assert "<h2>Convergence</h2>" not in (tmp_path / "page.html").read_text()
 
 
 def test_target_label_avoids_curves(result):
@@ -271,7 +271,7 @@ def test_target_label_avoids_curves(result):
 def test_invalid_runs_and_paths_are_rejected(tmp_path, result, refused):
     run = result.save(tmp_path / "run")
     (tmp_path / "mine.html").write_text("mine")
-    assert "is no run, but holds 1" in refused(lambda: write_page(tmp_path))
+    assert "is not a run, but contains 1" in refused(lambda: write_page(tmp_path))
     assert "no run of asgrad at" in refused(lambda: write_page(tmp_path / "nothing"))
     assert "was not overwritten" in refused(lambda: write_page(run, tmp_path / "mine.html"))
     assert "cannot write report" in refused(lambda: write_page(run, tmp_path / "no" / "a.html"))

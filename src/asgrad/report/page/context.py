@@ -95,7 +95,7 @@ class ReportContext:
         inputs: TheoryInputs | None = None
         if isinstance(run, StoredTraining):
             stored = run.metadata.get("grounds")
-            inputs = TheoryInputs.read(stored) if stored else None
+            inputs = TheoryInputs.from_dict(stored) if stored else None
             folder, run = run.folder, _to_training_result(run)
         traces: Iterable[tuple[str, Trace]]
         if isinstance(run, Trace):
