@@ -129,7 +129,7 @@ class SuperNodes(Workers):
     def open(self, context: RunContext) -> FlowerSession:
         """Wait for the nodes and return the session of the run described by `context`."""
         problem, limits = context.problem, FailurePolicy.of(self)
-        state = cast("Mapping[str, Any]", context.kept or {})
+        state = cast("Mapping[str, Any]", context.saved_state or {})
         if not hasattr(self.grid, "push_messages"):
             raise ArgumentTypeError(
                 "SuperNodes: grid must be the Grid passed to the ServerApp's main function, "
@@ -187,6 +187,6 @@ class SuperNodes(Workers):
 
     def _writer(self, context: RunContext) -> DeltaWriter | None:
         """Return the writer of client updates, or None if disabled or earlier ones are missing."""
-        if self.deltas is None or (context.resumed and not (context.kept or {}).get("deltas")):
+        if self.deltas is None or (context.resumed and not (context.saved_state or {}).get("deltas")):
             return None
         return DeltaWriter(Path(self.deltas), self.most_bytes, context.resumed)

@@ -100,7 +100,7 @@ class FlowerSession(Session):
         self._per_node, self._wait_timeout = jobs_per_node, wait_timeout
         self._workers = [_NodeWorker(record) for record in records]
         self._slots = NodeSlots(len(records) // jobs_per_node)
-        state = cast("Mapping[str, Any]", context.kept or {})
+        state = cast("Mapping[str, Any]", context.saved_state or {})
         self._nodes: list[list[Any]] = list(state.get("nodes", []))
         """One [worker, node ID, time] entry for each assignment of a node to a worker."""
         self._slots.previous = {index // jobs_per_node: int(node) for index, node, _ in self._nodes}
@@ -215,7 +215,7 @@ class FlowerSession(Session):
             "weighted_by_key": self._codec.keys.weighted_by,
         }
 
-    def facts(self) -> TraceFields:
+    def trace_fields(self) -> TraceFields:
         """Return the trace header fields of a Flower run."""
         gradients = "stored" if self._reader.has_all_deltas else "not kept"
         return {"quantity": "delta", "gradients": gradients, "nodes": self._nodes}

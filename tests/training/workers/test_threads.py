@@ -119,7 +119,7 @@ def test_timeout_restarts_after_process_suspension():
     times = iter((1.0, 1.0, 1.5, 1.5, 3602.0, 3602.0, 3602.5, 3602.5))
     clock, elapsed = TimeoutClock(lambda: next(times)), []
     for _ in range(4):
-        clock.look()
+        clock.check_suspension()
         elapsed.append(clock.after(0.5))
     assert elapsed == [0.5, 1.0, 0.0, 0.5]
 

@@ -140,14 +140,16 @@ class NodePool(ABC):
         if isinstance(self.task.problem, CompiledProblem) or self.task.parts.encoder:
             return  # already compiled, or an encoder requires full-size vectors
         plan, number = self.task.plan, np.zeros((1, 1), self.task.dtype)
-        told, own = (np.zeros((*x.shape[:-2], 1, 1), x.dtype) for x in (space.messages, space.own))
-        small: Any = space._replace(messages=told, own=own, gradient=number)
+        messages, own = (
+            np.zeros((*x.shape[:-2], 1, 1), x.dtype) for x in (space.messages, space.own)
+        )
+        small: Any = space._replace(messages=messages, own=own, gradient=number)
         partner = node if self.method.in_pairs else -1
         turn = NodeRound(node, 0, 0, 0, 0, 0, other=partner, moment=0.0)
         self._mix(self._calls, self.task.packed, self._key, plan, self.rules, small, turn)
         if self.method.tells_late:
             self._calls.rule(
-                self.rules.numbers, 0, self.rules.turns, small.down, told[0, node], told[0, node],
+                self.rules.numbers, 0, self.rules.turns, small.down, messages[0, node], messages[0, node],
                 own[node], number,
             )  # fmt: skip
 
@@ -164,7 +166,7 @@ class NodePool(ABC):
         """Wake all waiting nodes at the end of the run."""
 
     @abstractmethod
-    def _freeze(self) -> AbstractContextManager[Any]:
+    def _freeze(self) -> AbstractContextManager[object]:
         """Return a context in which no node changes the result of `_states`."""
 
     @abstractmethod
@@ -239,7 +241,7 @@ class NodePool(ABC):
         """Let the nodes continue after `pause`."""
         self._frozen.__exit__(None, None, None)
 
-    def look(self) -> tuple[int, np.ndarray]:
+    def read_model(self) -> tuple[int, np.ndarray]:
         """Return the current step and the mean of the nodes' models, of shape (dim, 1)."""
         with self._freeze():
             step, states = self.n_steps, self._states()
@@ -258,7 +260,7 @@ class NodePool(ABC):
         return {
             "nodes": np.array(filled, self.task.dtype),
             "there": np.array([state is not None for state in states], np.int8),
-            "models": self.look()[1][None],
+            "models": self.read_model()[1][None],
             "step": np.array([self.n_steps]),
         }
 
@@ -288,7 +290,7 @@ class NodePool(ABC):
 
     def poll(self) -> None:
         """Drop the nodes whose gradient computation has timed out."""
-        self._while_awake.look()
+        self._while_awake.check_suspension()
         for node in np.flatnonzero(np.isfinite(self._busy_since)).tolist():
             limit = self._records[node].timeout
             if self._while_awake.after(self._busy_since[node]) > limit:

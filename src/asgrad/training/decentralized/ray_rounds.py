@@ -68,7 +68,7 @@ class RayRounds(ThreadRounds):
         """Collect progress reports. Nodes detect their own timeouts unless they are frozen."""
         if self._closed or not self._actors.actors:
             return
-        self._while_awake.look()
+        self._while_awake.check_suspension()
         for node, actor in enumerate(self._actors.actors):
             if self._reports[node] is None:
                 self._reports[node] = actor.report.remote(self.n_steps).future()
@@ -106,7 +106,7 @@ class RayRounds(ThreadRounds):
         if report.error or report.too_few_workers or report.refused:
             self._close()
 
-    def _prepare(self) -> dict[int, Any]:
+    def _prepare(self) -> dict[int, BaseException]:
         """Reset all actors to the last fetched state, and return the errors of dead ones."""
         step, states = self._fetched
         self._generation += 1
@@ -165,7 +165,7 @@ class RayRounds(ThreadRounds):
             dead = self._prepare()
         self._start_all()
 
-    def _freeze(self) -> AbstractContextManager[Any]:
+    def _freeze(self) -> AbstractContextManager[object]:
         """Fetch the nodes' state and return the pool's lock."""
         self._fetch()
         return self.lock

@@ -80,7 +80,7 @@ class ServerRuntime:
         arguments, server, saved = self.arguments, self.server, self._saved
         self._supervisor, criteria = supervisor, arguments.criteria
         self._stalls = StallDetector(
-            "train", server.n_workers, server.opening.rule,
+            "train", server.n_workers, server.method_init.rule,
             steps=criteria.steps < math.inf or criteria.target is not None,
             jobs=criteria.jobs < math.inf, time=criteria.until_time < math.inf,
         )  # fmt: skip
@@ -89,8 +89,10 @@ class ServerRuntime:
             self.deliver, self._wake, until_time=criteria.until_time,
             encoder=arguments.recipe.encoder, work=arguments.recipe.work,
             next_alarm=lambda: server.next_alarm, resumed=bool(saved.arrays),
-            past=server.tables if saved.arrays else None, kept=saved.progress.workers,
-            memories=saved.arrays.get("memories"), is_saved=arguments.has_checkpoints,
+            get_past_tables=server.tables if saved.arrays else None,
+            saved_state=saved.progress.workers,
+            encoder_states=saved.arrays.get("memories"),
+            has_checkpoints=arguments.has_checkpoints,
             stepsize=arguments.stepsize, interrupt=lambda: setattr(self, "interrupted", True),
         )  # fmt: skip
         self.session = self._workers.open(context)
@@ -162,7 +164,7 @@ class ServerRuntime:
     def checkpoint_state(self) -> RuntimeState:
         """Return the server's arrays and event log, and the state of the workers."""
         workers, snapshot = self.session.state(), self.server.snapshot()
-        if (memories := self.session.memories()) is not None:
+        if (memories := self.session.encoder_states()) is not None:
             snapshot.frozen["memories"] = memories
         return snapshot, self.server.event_log.chunks(), workers
 
@@ -331,7 +333,7 @@ class ServerRuntime:
             network = network_of(method, n_workers)
             mixings = make_mixings(method, method.bound(network), network, tables.n_steps)
             tables = tables._replace(mixings=mixings)
-        facts = {"bound": dict(self.bound), "start": arguments.x0_hash, **self.session.facts()}
+        facts = {"bound": dict(self.bound), "start": arguments.x0_hash, **self.session.trace_fields()}
         header = make_header(
             arguments.requested_recipe, self._workers.times_label, n_workers, arguments.seed,
             self.end_time or 0.0, status, **facts,

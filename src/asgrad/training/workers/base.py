@@ -54,7 +54,7 @@ from asgrad.work import Work
 from asgrad.work.base import add_up_gradients, n_local_blocks, rule_of
 
 if TYPE_CHECKING:
-    from asgrad.training.train import TrainingResult
+    from asgrad.training.result import TrainingResult
 
 NOT_FINITE = "the gradient or its encoding contains NaN or infinity"
 POLL_INTERVAL = 0.5
@@ -188,7 +188,7 @@ class RunContext:
     """Ask the run to stop, as Ctrl-C does. Thread-safe."""
     next_alarm: Callable[[], float] = lambda: math.inf
     """Return the time at which the method's next timer fires."""
-    kept: Mapping[str, object] | None = None
+    saved_state: Mapping[str, object] | None = None
     """The value of `Session.state` in the checkpoint that is being resumed."""
     encoder: Encoder | None = None
     """The encoder that workers apply to their gradients, already fitted to the problem."""
@@ -196,11 +196,11 @@ class RunContext:
     """The local update rule for jobs that compute several gradients."""
     resumed: bool = False
     """True if the run resumes from a checkpoint."""
-    past: Callable[[], Tables] | None = None
+    get_past_tables: Callable[[], Tables] | None = None
     """Return the trace tables up to that checkpoint. None for a new run."""
-    memories: np.ndarray | None = None
-    """The value of `Session.memories` in that checkpoint."""
-    is_saved: bool = False
+    encoder_states: np.ndarray | None = None
+    """The value of `Session.encoder_states` in that checkpoint."""
+    has_checkpoints: bool = False
     """True if the run writes checkpoints."""
     stepsize: float = 0.0
     """The stepsize γ, for workers that also update a local model."""
@@ -272,7 +272,7 @@ class Session(ABC):
         """Return the JSON-serializable state that a resumed session needs."""
         return None
 
-    def memories(self) -> ArrayLike | None:
+    def encoder_states(self) -> ArrayLike | None:
         """Return the encoder states for a checkpoint, of shape (n_workers, n_blocks, dim, 1).
 
         The values must not change afterwards. A worker whose entries are NaN resumes with a reset
@@ -280,7 +280,7 @@ class Session(ABC):
         """
         return None
 
-    def facts(self) -> TraceFields:
+    def trace_fields(self) -> TraceFields:
         """Return this session's fields of the trace header. Called after `close`."""
         return {}
 
@@ -379,7 +379,7 @@ class TimeoutClock:
     def __init__(self, clock: Callable[[], float]):
         self._clock, self._last_check, self._resumed_at = clock, math.inf, -math.inf
 
-    def look(self) -> None:
+    def check_suspension(self) -> None:
         """Detect whether the process was suspended. Call this about every `POLL_INTERVAL`."""
         now = self._clock()
         if now - self._last_check > _SUSPEND_SECONDS:
@@ -540,7 +540,7 @@ def has_lost_encoder_state(context: RunContext, worker: int) -> bool:
     """Return True if the run is resumed and the checkpoint lacks the worker's encoder state."""
     if not context.resumed:
         return False
-    return context.memories is None or bool(np.isnan(context.memories[worker]).any())
+    return context.encoder_states is None or bool(np.isnan(context.encoder_states[worker]).any())
 
 
 def make_job_history(context: RunContext, fresh: bool) -> JobHistory | None:

@@ -124,7 +124,7 @@ class Threads(Workers):
         """Compile or load the kernels, then start the threads of the run described by `context`."""
         n, limits = context.problem.n_workers, FailurePolicy.of(self)
         limits.check_workers(n)
-        pauses = SleepSchedule(self, n, context.seed, context.past)
+        pauses = SleepSchedule(self, n, context.seed, context.get_past_tables)
         data = context.problem.packed(np.dtype(context.dtype))  # one copy, shared until close
         run_in_temporary_thread(partial(warm_up, context))
         session = _ThreadSession(context, data, pauses.names)
@@ -206,7 +206,7 @@ class _ThreadSession(Session):
         """
         now = self._context.clock
         self._context.wanted.wait(min(max(until - now(), 0.0), POLL_INTERVAL))
-        self._timeout_clock.look()
+        self._timeout_clock.check_suspension()
         timed_out: list[Arrival] = []
         for index, worker in enumerate(self._workers):
             job, timeout = worker.running, worker.record.timeout
@@ -225,13 +225,13 @@ class _ThreadSession(Session):
                 )
         return timed_out
 
-    def memories(self) -> list[np.ndarray] | None:
+    def encoder_states(self) -> list[np.ndarray] | None:
         """Return each worker's encoder state after its last accepted job."""
         if n_remembered(self._context.encoder) == 0:
             return None
         return [worker.encoder_state() for worker in self._workers]
 
-    def facts(self) -> TraceFields:
+    def trace_fields(self) -> TraceFields:
         """Return the worker names, which are set if `sleep` is a table of times."""
         return {"names": self._names}
 
@@ -270,8 +270,8 @@ class _ThreadWorker:
         # is freed when the thread exits.
         compute = make_computation(context, index)
         self.memory = compute.encoder_state
-        if context.memories is not None and not fresh:
-            self.memory.blocks[:] = context.memories[index]
+        if context.encoder_states is not None and not fresh:
+            self.memory.blocks[:] = context.encoder_states[index]
         self.thread = threading.Thread(
             target=self._run, args=(compute,), daemon=True, name=f"asgrad-{index}"
         )

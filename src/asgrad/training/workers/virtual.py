@@ -156,12 +156,12 @@ class _VirtualSession(Session):
         times = options.times.sized(payload_bytes, context.problem.dim, itemsize)
         self._timing = timing = times.begin(n, context.seed)
         precompile(timing.seconds)
-        remind(timing, context.past)
+        remind(timing, context.get_past_tables)
         warm_up(context)
         first = make_computation(context, 0)
         self._compute = [first, *(first.for_worker(worker) for worker in range(1, n))]
-        if context.memories is not None:
-            for compute, memory in zip(self._compute, context.memories, strict=True):
+        if context.encoder_states is not None:
+            for compute, memory in zip(self._compute, context.encoder_states, strict=True):
                 compute.encoder_state.blocks[:] = memory
         self._n_failures = [0] * n
         self._running: list[_PendingJob | None] = [None] * n
@@ -196,8 +196,8 @@ class _VirtualSession(Session):
         self._saved_jobs: dict[int, list[Any]] = {}
         self._saved_positions: dict[int, int] = {}
         """Position of each job's message in its link queue at the checkpoint, by job row."""
-        if context.kept is not None:
-            self._restore(cast("dict[str, Any]", context.kept))
+        if context.saved_state is not None:
+            self._restore(cast("dict[str, Any]", context.saved_state))
         elif self._has_outages:
             for worker in range(n):
                 self._schedule_outage(worker)
@@ -403,13 +403,13 @@ class _VirtualSession(Session):
             "changes": [timing.changes.own[name].tolist() for name in ("index", "until")],
         }  # fmt: skip
 
-    def memories(self) -> np.ndarray | None:
+    def encoder_states(self) -> np.ndarray | None:
         """Return the encoder states of all workers."""
         if n_remembered(self._context.encoder) == 0:
             return None
         return np.array([compute.encoder_state.blocks for compute in self._compute])
 
-    def facts(self) -> TraceFields:
+    def trace_fields(self) -> TraceFields:
         """Return the worker names, as in a trace of `simulate`."""
         return {"names": list(self._timing.names)}
 

@@ -227,7 +227,7 @@ class RaySession(Session):
         """The process ID of each worker on its node, or 0 if it has no process."""
         return [worker.pid for worker in self._workers]
 
-    def memories(self) -> np.ndarray | _PendingEncoderStates | None:
+    def encoder_states(self) -> np.ndarray | _PendingEncoderStates | None:
         """Return each worker's encoder state after its last accepted job, without blocking."""
         if self._blank is None or not self._workers:
             return self._final_states
@@ -237,8 +237,8 @@ class RaySession(Session):
 
     def close(self) -> None:
         """Kill the actors, and stop Ray if asgrad started it."""
-        if self._context.is_saved and self._workers and self._blank is not None:
-            self._final_states = np.array(self.memories())
+        if self._context.has_checkpoints and self._workers and self._blank is not None:
+            self._final_states = np.array(self.encoder_states())
         for worker in self._workers:
             if worker.actor is not None:
                 self._ray.kill(worker.actor)
@@ -265,7 +265,7 @@ class RaySession(Session):
         worker = self._workers[index]
         is_reset = worker.actor is not None or has_lost_encoder_state(self._context, index)
         worker.history = make_job_history(self._context, is_reset)
-        memories = None if is_reset else self._context.memories
+        memories = None if is_reset else self._context.encoder_states
         worker.memory = self._blank if memories is None else memories[index]
         self._on_done(worker.start(), self._on_process_started, index, worker.actor)
 
@@ -422,7 +422,7 @@ class RaySession(Session):
 
     def _enforce_timeouts(self) -> None:
         """Restart actors whose job or startup has timed out."""
-        self._timeout_clock.look()
+        self._timeout_clock.check_suspension()
         for index, worker in enumerate(self._workers):
             job, timeout = worker.running, worker.record.timeout
             if job is not None and self._timeout_clock.after(job.start_time) > timeout:
