@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad._utils.files import read_arrays
 from asgrad.problems.deltas import Deltas
 from asgrad.trace import JobStatus
 from training.workers.loopback import run_isolated
@@ -43,7 +44,7 @@ def load_and_verify(run: Path) -> ag.Trace:
     """Return the trace of a finished run, after checking that it replays exactly."""
     trace = ag.Trace.load(run / "trace")
     again = ag.replay(trace, ag.problems.Remote.of_run(run), 0.3)
-    last = ag.files.read_arrays(run / "arrays.safetensors")["weight"]
+    last = read_arrays(run / "arrays.safetensors")["weight"]
     assert np.array_equal(again.models[:, 0], last.reshape(-1))
     return trace
 

@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad._utils.files import read_arrays
 from asgrad.trace import JobStatus
 
 pytest.importorskip("flwr")
@@ -150,5 +151,5 @@ def check(run: Path, killed: Counter[int]) -> None:
     assignments = Counter(worker for worker, _, _ in trace.header.nodes)
     assert assignments == {worker: 2 + killed[worker] for worker in range(3)}  # 2 ServerApps
     replayed = ag.replay(trace, ag.problems.Remote.of_run(run), 0.5)
-    last = ag.files.read_arrays(run / "arrays.safetensors")["w"]
+    last = read_arrays(run / "arrays.safetensors")["w"]
     assert np.array_equal(replayed.models[:, 0], last.reshape(-1))

@@ -113,10 +113,14 @@ def check_config(name: str, config: Mapping[str, Any]) -> None:
 
 
 def make_message(
-    kind: str, node: int | None, step: int, arrays: Any, config: Mapping[str, Any],
+    kind: str,
+    node: int | None,
+    step: int,
+    arrays: Any,
+    config: Mapping[str, Any],
     keys: RecordKeys,
     ttl: float,
-) -> Any:  # fmt: skip
+) -> Any:
     """Return a message that sends a model to a node.
 
     Parameters

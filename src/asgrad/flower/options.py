@@ -187,6 +187,8 @@ class SuperNodes(Workers):
 
     def _writer(self, context: RunContext) -> DeltaWriter | None:
         """Return the writer of client updates, or None if disabled or earlier ones are missing."""
-        if self.deltas is None or (context.resumed and not (context.saved_state or {}).get("deltas")):
+        if self.deltas is None or (
+            context.resumed and not (context.saved_state or {}).get("deltas")
+        ):
             return None
         return DeltaWriter(Path(self.deltas), self.most_bytes, context.resumed)

@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._runs.folder import RunFolder, RunKind
 from asgrad._utils.files import write_arrays
 from asgrad.errors import ArgumentTypeError, AsgradError, describe_error, short_repr
 from asgrad.flower.messages import to_flower_array
@@ -141,12 +142,13 @@ class FlowerRecorder:
         return evaluate
 
     def on_open(self, problem: Remote, session: Session) -> None:
-        """Keep `session` for its client metrics, and write the initial model of `problem`."""
+        """Keep `session` for its client metrics, and write the initial model and manifest."""
         self._session, folder = session, self._folder
         if folder:
             session.rescue = partial(self._write, problem)
             if not self._resume:
                 problem.write_start(folder)
+                RunFolder.create(folder, RunKind.FLOWER)
         for name in self._logs:
             self._logs[name] = MetricsLog(folder and folder / f"{name}.jsonl", self._resume)
 

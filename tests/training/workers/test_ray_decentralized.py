@@ -254,7 +254,7 @@ def test_actor_dies_while_averaging(always, wait_timeout, fake, monkeypatch, tmp
     assert run.status == "too few workers"
     assert run.trace.n_steps == run.steps[-1] <= 50
     assert run.trace.n_steps == 50 or wait_timeout < 1
-    assert run.failures[-1].startswith("Ray: models are lost, and known up to step ")
+    assert run.failures[-1].startswith("Ray: models were lost, and recovered up to step ")
     run = ag.train(NOISY, "ad-psgd", GAMMA, workers=ag.Threads(), resume=True, **options)
     assert (run.status, run.trace.n_steps) == ("steps", 200)
     assert_replays(run, NOISY)

@@ -237,7 +237,7 @@ def test_pairwise_run_keeps_progress_after_machine_loss(cluster):
         on_step=kill,
     )  # fmt: skip
     assert run.status == StopReason.TOO_FEW_WORKERS
-    assert run.failures[-1].startswith("Ray: models are lost, and known up to step ")
+    assert run.failures[-1].startswith("Ray: models were lost, and recovered up to step ")
     assert run.trace.n_steps >= 190  # the last few steps may be incomplete
     again = ag.replay(run.trace, large(), 0.05, evaluations=1)
     np.testing.assert_array_equal(again.models[:, 0], run.model)

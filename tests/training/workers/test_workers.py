@@ -253,7 +253,8 @@ def test_dead_actor_resets_encoder_state(recipe, fake):
 
 def test_abandoned_thread_resets_encoder_state():
     run, counts = train(
-        Faulty({(2, 8): "hang"}), STATEFUL_RECIPES[0], ag.Threads(timeout_factor=1.0, min_timeout=1.0),
+        Faulty({(2, 8): "hang"}), STATEFUL_RECIPES[0],
+        ag.Threads(timeout_factor=1.0, min_timeout=1.0),
         until_time=60.0,
         on_arrival=interrupt_when(lambda job: (job.worker, job.draw) == (2, 10)),
     )  # fmt: skip
