@@ -162,7 +162,7 @@ def write_metadata(folder: Path, metadata: dict[str, Any]) -> None:
     write_json(folder / METADATA, _without_nan(metadata))
 
 
-def _without_nan(value: Any) -> Any:
+def _without_nan(value: object) -> Any:
     """Recursively replace NaN and infinity, which JSON cannot represent, with None."""
     if isinstance(value, dict):
         return {name: _without_nan(inner) for name, inner in value.items()}

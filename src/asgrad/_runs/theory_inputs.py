@@ -118,7 +118,7 @@ class ProblemDifficulty:
         return math.inf
 
 
-def _cpu_seconds(call: Callable[[], Any]) -> float:
+def _cpu_seconds(call: Callable[[], object]) -> float:
     """Return the CPU time of a call in this thread, which other load does not affect."""
     durations = []
     for _ in range(2):  # the first may compile

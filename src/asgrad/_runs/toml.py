@@ -62,7 +62,7 @@ def to_toml(config: dict[str, Any]) -> str:
     return "".join(f"{key} = {_format_value(value)}\n" for key, value in values.items())
 
 
-def _format_value(value: Any) -> str:
+def _format_value(value: object) -> str:
     """Serialize a value on one line; JSON scalars are valid TOML."""
     if isinstance(value, dict):
         pairs = (f"{_format_value(key)} = {_format_value(item)}" for key, item in value.items())

@@ -319,7 +319,7 @@ def _checked_workers(times: AnyTimes, requested: int | None) -> int:
     return count
 
 
-def _check_problem(problem: Any, n_workers: int | None, stepsizes: Any) -> None:
+def _check_problem(problem: Problem, n_workers: int | None, stepsizes: list[float] | None) -> None:
     """Check the problem's type and worker count, and that a stepsize grid is available."""
     check_problem("advise", problem)
     if n_workers not in (None, problem.n_workers):

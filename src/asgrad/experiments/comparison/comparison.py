@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -43,6 +43,10 @@ from asgrad.experiments.comparison.validation import make_plan, parse_methods
 from asgrad.problems import Problem
 from asgrad.recipes import AnyRecipe
 from asgrad.times import AnyTimes
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+    from pandas import DataFrame
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -75,7 +79,7 @@ class Comparison(ComparisonResult):
     """
 
     @classmethod
-    def load(cls, path: str | Path, *, methods: Any = ()) -> Comparison:
+    def load(cls, path: str | Path, *, methods: AnyRecipe | Sequence[AnyRecipe] = ()) -> Comparison:
         """Load a finished comparison.
 
         Parameters
@@ -134,7 +138,7 @@ class Comparison(ComparisonResult):
         report.write_page_if_available(self, path)
         return path
 
-    def to_frame(self) -> Any:
+    def to_frame(self) -> DataFrame:
         """Return the metrics as a pandas DataFrame in long format.
 
         There is one row per scenario, method, stepsize, seed and evaluation. The column `chosen`
@@ -157,7 +161,7 @@ class Comparison(ComparisonResult):
 
         report.write_figures(self, folder)
 
-    def plot(self) -> Any:
+    def plot(self) -> Figure:
         """Return the convergence curves as a Matplotlib figure."""
         from asgrad import report
 

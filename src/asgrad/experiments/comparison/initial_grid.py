@@ -47,7 +47,9 @@ def noiseless_constants(smoothness: float, n_workers: int) -> Constants:
 
 
 def parse_grid(
-    stepsizes: Any, extra_stepsizes: Any, stored: Mapping[str, Any]
+    stepsizes: Sequence[float] | str | None,
+    extra_stepsizes: Sequence[float] | None,
+    stored: Mapping[str, Any],
 ) -> tuple[np.ndarray | None, np.ndarray, bool]:
     """Validate the grid arguments of `compare` and merge them with those of a resumed run.
 
@@ -90,7 +92,7 @@ def parse_grid(
     return None, extra, by_theory
 
 
-def _checked_grid(stepsizes: Sequence[float]) -> np.ndarray:
+def _checked_grid(stepsizes: Sequence[float] | str) -> np.ndarray:
     """Validate stepsizes and sort them in increasing order."""
     if isinstance(stepsizes, str) or safe_ndim(stepsizes) != 1:
         raise ArgumentTypeError(

@@ -35,7 +35,7 @@ from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.methods import AnyMethod, Pure
 from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
-from asgrad.recipes import Named, Parts, Recipe, is_part, parse_recipe, recipes_of
+from asgrad.recipes import AnyRecipe, Named, Parts, Recipe, is_part, parse_recipe, recipes_of
 from asgrad.theorems import Constants
 from asgrad.theory import estimate_constants
 from asgrad.times import AnyTimes, Fixed, parse_times
@@ -46,16 +46,16 @@ _MIN_EVALUATIONS, _MAX_EVALUATIONS = 20, 60
 
 
 def make_plan(
-    problem: Any,
-    times: Any,
-    methods: Any,
+    problem: Problem | Mapping[str, Problem],
+    times: str | AnyTimes | Mapping[str, str | AnyTimes],
+    methods: AnyRecipe | Sequence[AnyRecipe],
     *,
-    grid: tuple[Any, Any, int | None],
-    seeds: Any,
-    horizon: tuple[Any, Any, Any],
+    grid: tuple[Sequence[float] | str | None, Sequence[float] | None, int | None],
+    seeds: int | Sequence[int],
+    horizon: tuple[int | None, float | None, int | None],
     metric: str | None,
     window: float,
-    target: Any,
+    target: float | Sequence[float] | None,
     stored: Mapping[str, Any],
 ) -> ComparisonPlan:
     """Validate the arguments of `compare` and return its plan.
@@ -130,7 +130,7 @@ def _make_scenario(
     name: str,
     problem: Problem,
     rule: SelectionRule,
-    target: Any,
+    target: float | Sequence[float] | None,
     in_units: bool,
     constants: Constants | None,
 ) -> Scenario:
@@ -166,7 +166,11 @@ def initial_metrics(problem: Problem) -> dict[str, float]:
 
 
 def _checked_horizon(
-    steps: Any, until_time: Any, evaluations: Any, problems: Mapping[str, Problem], times: Any
+    steps: int | None,
+    until_time: float | None,
+    evaluations: int | None,
+    problems: Mapping[str, Problem],
+    times: Mapping[str, AnyTimes],
 ) -> Horizon:
     """Validate the limits and choose the default number of evaluations.
 
@@ -188,7 +192,7 @@ def _checked_horizon(
     return horizon
 
 
-def _checked_problems(problem: Any) -> dict[str, Problem]:
+def _checked_problems(problem: Problem | Mapping[str, Problem]) -> dict[str, Problem]:
     """Return the validated problems by name; a single problem has the empty name."""
     problems = dict(problem) if isinstance(problem, Mapping) else {"": problem}
     if not problems:
@@ -211,7 +215,9 @@ def _checked_problems(problem: Any) -> dict[str, Problem]:
     return problems
 
 
-def _checked_times(times: Any, problems: Mapping[str, Problem]) -> dict[str, AnyTimes]:
+def _checked_times(
+    times: str | AnyTimes | Mapping[str, str | AnyTimes], problems: Mapping[str, Problem]
+) -> dict[str, AnyTimes]:
     """Return the parsed worker times of each scenario."""
     if not isinstance(times, Mapping):
         return dict.fromkeys(problems, parse_times("compare", times))
@@ -237,7 +243,7 @@ def parse_methods(caller: str, methods: Any) -> list[Recipe]:
     return [recipe for spec in specs for recipe in recipes_of(caller, spec)]
 
 
-def _merge_recipes(methods: Any, stored: Sequence[str]) -> list[Recipe]:
+def _merge_recipes(methods: AnyRecipe | Sequence[AnyRecipe], stored: Sequence[str]) -> list[Recipe]:
     """Return the recipes to compare, with those of a resumed run first."""
     requested = parse_methods("compare", methods)
     new = {recipe.label: recipe for recipe in requested}
