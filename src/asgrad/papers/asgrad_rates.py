@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import partial
+from itertools import cycle
 from typing import Any, ClassVar
 
 import numpy as np
@@ -17,6 +18,7 @@ from asgrad.papers.verdict import Verdict, make_measurements, make_verdict
 from asgrad.problems import synthetic
 from asgrad.recipes import parse_recipe
 from asgrad.report.figures import line_styles
+from asgrad.report.labels import method_name
 from asgrad.theory import estimate_constants
 
 _TOLERANCE = 0.1  # tolerance of a fitted exponent
@@ -101,10 +103,13 @@ def _draw(
 
     figure = Figure(figsize=(7.0, 4.2), layout="constrained")
     axes = figure.subplots()
-    for method, style in line_styles(sorted(errors)).items():
+    styles = line_styles(sorted(errors))
+    for (method, style), marker in zip(styles.items(), cycle("os^Dv")):  # colors may repeat
         measured, predicted = np.array(errors[method]), np.array(rates[method])
         color = style["color"]
-        axes.plot(horizons, measured, "o-", color=color, markersize=4, label=method)
+        axes.plot(
+            horizons, measured, f"{marker}-", color=color, markersize=5, label=method_name(method)
+        )
         axes.plot(horizons, predicted * measured[0] / predicted[0], ":", color=color)
     axes.plot([], [], ":", color="#666666", label="theoretical rate")
     axes.set(xscale="log", yscale="log", xlabel="steps T", ylabel="mean of ‖∇f(x_t)‖² over t < T")

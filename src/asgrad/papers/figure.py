@@ -9,6 +9,7 @@ import numpy as np
 
 from asgrad.experiments import Comparison
 from asgrad.report.figures import axis_label, common_curves, legend_handles, line_styles
+from asgrad.report.labels import method_name
 
 # Lower axis limit relative to the upper one. Without it, a method that converges to rounding error
 # would squeeze all other curves together.
@@ -76,7 +77,11 @@ def draw(
                 grid, values = lines[method][row]
                 indices = np.unique(np.linspace(0, grid.size - 1, _MAX_POINTS).round().astype(int))
                 axes.plot(
-                    grid[indices], values[indices], label=method, linewidth=1.4, **styles[method]
+                    grid[indices],
+                    values[indices],
+                    label=method_name(method),
+                    linewidth=1.4,
+                    **styles[method],
                 )
             axes.set(xlabel=xlabel, yscale="log")
             axes.set_xlim(left=0)
