@@ -3,8 +3,9 @@
 from asgrad._compat.names import deprecated_names
 from asgrad.training.checkpoint import Checkpoints, CheckpointWarning
 from asgrad.training.early_stop import EarlyStop
+from asgrad.training.result import TrainingResult
 from asgrad.training.stopping import StopReason
-from asgrad.training.train import TrainingResult, train
+from asgrad.training.train import train
 
 __all__ = ["CheckpointWarning", "Checkpoints", "EarlyStop", "StopReason", "TrainingResult", "train"]
 

@@ -194,7 +194,7 @@ def _to_float(name: str, value: Any) -> float:
     return as_number("train", f"the {name} that on_evaluation returns", value)
 
 
-def extract_metrics(returned: Any) -> dict[str, float]:
+def extract_metrics(returned: object) -> dict[str, float]:
     """Return the metrics in a callback's return value: all dict entries except "stop".
 
     Raises
@@ -309,7 +309,7 @@ def adapt_callback(callback: OnEvaluation | None) -> OnEvaluation | None:
 def chain_callbacks(
     observer: Callable[..., None],
     callback: OnEvaluation | None,
-    on_return: Callable[[int, Any], None] = lambda step, returned: None,
+    on_return: Callable[[int, object], None] = lambda step, returned: None,
 ) -> OnEvaluation:
     """Combine an observer with a user's `on_evaluation` callback.
 
@@ -331,7 +331,7 @@ def chain_callbacks(
 
     def chained(
         step: int, now: float, loss: float, norm: float, accuracy: float = math.nan,
-        test_loss: float = math.nan, model: Any = None,
+        test_loss: float = math.nan, model: np.ndarray | None = None,
     ) -> Any:  # fmt: skip
         values = step, now, loss, norm, accuracy, test_loss
         observer(*values)

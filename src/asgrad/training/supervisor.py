@@ -1,160 +1,147 @@
-"""A live run without a server: threads work, and are looked at from outside now and then."""
+"""The run loop of `train`: evaluation, checkpointing and stop criteria for every runtime."""
 
 from __future__ import annotations
 
-import warnings
-from abc import ABC, abstractmethod
-from typing import Any, ClassVar
+import signal
+from contextlib import AbstractContextManager
+from types import FrameType
+from typing import Any
 
-import numpy as np
-
-from asgrad._utils.system import available_memory
-from asgrad.errors import AsgradError, AsgradWarning
-from asgrad.trace import Trace
+from asgrad._utils.system import on_ctrl_c
 from asgrad.training.checkpoint import CheckpointWriter
 from asgrad.training.evaluation import Evaluator
-from asgrad.training.event_log import DECISION_DTYPE, LogChunk
-from asgrad.training.server.loop import Facts, ctrl_c_ends
-from asgrad.training.snapshot import Snapshot
+from asgrad.training.resume import RunProgress
+from asgrad.training.runtime import Runtime
 from asgrad.training.stopping import StopCriteria, StopReason
 
-_LOOK = 0.05  # seconds
-_BYTES_A_JOB = 200  # of log and trace, while one is made from the other
 
+class Supervisor:
+    """Drives a runtime to the end, and decides when to evaluate, save and stop.
 
-class Watched(ABC):
-    """A run of threads that do without a server.
+    A server calls `run_due_tasks` and `stop_reason` after every event, from whichever thread holds
+    its lock. Runtimes without a server call them periodically from `advance`.
+
+    Many events can share one timestamp in virtual time. A deadline equal to `now` has therefore
+    passed only if the caller sets `idle`, meaning that no further event has that timestamp.
 
     Parameters
     ----------
-    team : Team
-        Of `asgrad.memory` or `asgrad.training.decentralized`.
-    bounds : Bounds
-    stepsize : float
+    runtime : Runtime
+        Executes the gradients and updates.
+    criteria : StopCriteria
+        The run's limits and evaluation interval.
+    evaluator : Evaluator
+        Evaluates the model snapshots.
+    writer : CheckpointWriter or None
+        Writes the checkpoints.
+    progress : RunProgress
+        Gives the evaluation schedule of a resumed run.
     """
 
-    events: ClassVar[np.dtype]
-    """What its journal holds."""
-    bound: dict[str, float]
-    """What recipe and method have taken from the run."""
+    def __init__(
+        self, runtime: Runtime, criteria: StopCriteria, evaluator: Evaluator,
+        writer: CheckpointWriter | None, progress: RunProgress,
+    ):  # fmt: skip
+        self.runtime, self.criteria = runtime, criteria
+        self.evaluator, self.writer = evaluator, writer
+        self.evaluation_due, self.evaluated_step = progress.due, progress.evaluated
 
-    def __init__(self, team: Any, bounds: StopCriteria, stepsize: float):
-        self.team, self.bounds, self.stepsize = team, bounds, stepsize
-        self.interrupted = False
-        self.failures: list[str] = []
-        """What went wrong with gradients that were lost, in words."""
-        self._began = 0.0
+    def run(self) -> StopReason:
+        """Run until a stop criterion is met, then evaluate and save the final model.
 
-    @abstractmethod
-    def listen(self, **callbacks: Any) -> None:
-        """Take the callbacks of `train`, by name, or refuse them."""
-
-    @abstractmethod
-    def trace(self, end_time: float, status: StopReason) -> Trace:
-        """Return the trace of the run, once it is over."""
-
-    def restore(self, state: dict[str, np.ndarray], parts: list[LogChunk], facts: Facts) -> None:
-        """Go on from a checkpoint."""
-        self.team.restore(state, [part.arrays()[0] for part in parts], facts.elapsed)
-        self._began = facts.elapsed
-        self.failures += facts.failures
-
-    def play(self, evaluator: Evaluator, keeper: CheckpointWriter | None) -> tuple[StopReason, float]:
-        """Run until the first limit that is reached; return why and when it ended.
-
-        Raises
-        ------
-        BaseException
-            What a gradient or an evaluation raised; the run is saved all the same.
+        An exception from a gradient, a method or a callback is raised after the run is saved.
         """
-        team, has_started = self.team, False
+        runtime = self.runtime
         try:
-            with ctrl_c_ends(self):
-                self._evaluate(evaluator, self._began)
-                self._save(evaluator, keeper, self._began)
-                status = self._reached(evaluator, self._began)  # resumed past its limits
-                if status is None:
-                    has_started = True
-                    team.start()
-                    status = self._watch(evaluator, keeper)
+            with ctrl_c_ends(runtime):
+                runtime.start()
+                while (status := runtime.status) is None:
+                    runtime.advance()
+            if runtime.error is not None:
+                raise runtime.error
         finally:
-            team.stop()
-            end_time = team.clock() if has_started else self._began
-            self._evaluate(evaluator, end_time)
-            evaluator.close()
-            self._save(evaluator, keeper, end_time)
-            if keeper:
-                keeper.close()
-        for error in (team.error, evaluator.error):
+            try:
+                runtime.stop()
+            finally:
+                if runtime.end_time is not None:
+                    self._finish(runtime.end_time)
+        for error in (runtime.error, self.evaluator.error):  # raised while stopping
             if error is not None:
                 raise error
-        return (StopReason.DIVERGED if evaluator.has_diverged() else status), end_time
+        return StopReason.DIVERGED if self.evaluator.has_diverged() else runtime.status or status
 
-    def _watch(self, evaluator: Evaluator, keeper: CheckpointWriter | None) -> StopReason:
-        """Have the model evaluated and saved when that is due, until the run is over; say why it
-        is."""
-        team, due = self.team, self._began + self.bounds.evaluate_every
-        while True:
-            now = team.clock()
-            if (status := self._reached(evaluator, now)) is not None:
-                return status
-            if now >= due and not evaluator.busy:
-                self._evaluate(evaluator, now)
-                due = now + self.bounds.evaluate_every
-            if keeper and keeper.due(team.n_steps) and team.pause():
-                try:
-                    self._save(evaluator, keeper, team.clock())
-                finally:
-                    team.unpause()
-            team.ended.wait(max(0.0, min(_LOOK, self.bounds.until_time - now)))
-
-    def _save(self, evaluator: Evaluator, keeper: CheckpointWriter | None, now: float) -> None:
-        """Have a checkpoint written, while no thread works."""
-        if keeper is None:
-            return
-        team = self.team
-        facts = Facts(now, team.n_arrived, team.n_refused, list(self.failures))
-        journal = [LogChunk.of(log, np.empty(0, DECISION_DTYPE)) for log in team.logs]
-        seen = evaluator.checkpoint_state()
-        keeper.save(team.n_steps, Snapshot(team.state(), {}, []), journal, vars(facts) | seen)
-
-    def _evaluate(self, evaluator: Evaluator, now: float) -> None:
-        """Have the model evaluated as it is now."""
-        step, x = self.team.look()
-        evaluator.submit(step, now, Snapshot({"models": [x]}, {}, [step]))
-
-    def _reached(self, evaluator: Evaluator, now: float) -> StopReason | None:
-        """Return the first limit that is reached, if any."""
-        team, bounds = self.team, self.bounds
-        if team.n_refused > bounds.max_nonfinite or evaluator.has_diverged():
-            return StopReason.DIVERGED
-        if team.n_steps >= bounds.steps:
+    def stop_reason(self, now: float, idle: bool = False) -> StopReason | None:
+        """Return the first stop criterion that is met, or None."""
+        runtime, criteria, evaluator = self.runtime, self.criteria, self.evaluator
+        if runtime.n_steps >= criteria.steps:
             return StopReason.STEPS
-        if team.n_arrived >= bounds.jobs or team.ended.is_set():
-            return StopReason.JOBS  # or by no limit if a gradient has raised, which is raised again
-        if evaluator.reached(bounds.target):
+        if runtime.n_arrived >= criteria.jobs:
+            return StopReason.JOBS
+        if runtime.n_refused > criteria.max_nonfinite or evaluator.has_diverged():
+            return StopReason.DIVERGED
+        if evaluator.reached(criteria.target):
             return StopReason.TARGET
         if evaluator.stopped:
             return StopReason.CALLBACK
-        if self.interrupted or evaluator.error is not None or self._is_full():
+        if runtime.interrupted:
             return StopReason.INTERRUPTED
-        return StopReason.TIME if now >= bounds.until_time else None
+        end = criteria.until_time
+        return StopReason.TIME if now > end or (idle and now == end) else None
 
-    def _is_full(self) -> bool:
-        """Say, with a warning, whether the trace will soon be too large for the memory left."""
-        n_jobs = self.team.n_logged
-        if n_jobs * _BYTES_A_JOB < available_memory():
-            return False
-        text = f"train: the run ends after {n_jobs} jobs, whose trace fills the memory."
-        warnings.warn(text, AsgradWarning, stacklevel=2)
-        return True
+    def run_due_tasks(self, now: float, idle: bool) -> None:
+        """Evaluate the model and write a checkpoint, each if it is due."""
+        runtime, due = self.runtime, self.evaluation_due
+        if (now > due or (idle and now == due)) and not self.evaluator.busy:
+            self.evaluate(now)
+        is_due = self.writer is not None and self.writer.due(runtime.n_steps)
+        if is_due and (paused_at := runtime.pause(now)) is not None:
+            try:
+                self.save(paused_at)
+            finally:
+                runtime.unpause()
+
+    def evaluate(self, now: float) -> None:
+        """Evaluate the model unless it is unchanged, and schedule the next evaluation."""
+        if self.runtime.n_steps != self.evaluated_step:
+            self.evaluated_step = self._submit_model(now)
+        self.evaluation_due = now + self.criteria.evaluate_every
+
+    def save(self, now: float) -> None:
+        """Queue a checkpoint, if the run has any. The runtime must not be making progress."""
+        if self.writer is None:
+            return
+        runtime = self.runtime
+        snapshot, event_log, workers = runtime.checkpoint_state()
+        progress = RunProgress(
+            now, runtime.n_arrived, runtime.n_refused, list(runtime.failures), self.evaluation_due,
+            self.evaluated_step, workers,
+        )  # fmt: skip
+        facts = vars(progress) | self.evaluator.checkpoint_state()
+        self.writer.save(runtime.n_steps, snapshot, event_log, facts)
+
+    def _submit_model(self, now: float) -> int:
+        """Submit the current model for evaluation and return its step."""
+        snapshot = self.runtime.snapshot_model()
+        self.evaluator.submit(snapshot.steps[0], now, snapshot)
+        return snapshot.steps[0]
+
+    def _finish(self, end_time: float) -> None:
+        """Evaluate and save the final model, and wait for both."""
+        try:
+            self._submit_model(end_time)
+        finally:  # in virtual time, evaluation errors are raised here
+            self.evaluator.close()
+            if self.writer:
+                if self.runtime.is_consistent:
+                    self.save(end_time)
+                self.writer.close()
 
 
-def refuse_server(who: str, other_way: str, **said: Any) -> None:
-    """Refuse what `train` is asked for and only a server can do."""
-    for name, value in said.items():
-        if value:
-            raise AsgradError(
-                f"train: {name} needs a server, which {who} do without; leave {name} out, or "
-                f"{other_way}."
-            )
+def ctrl_c_ends(runtime: Runtime) -> AbstractContextManager[None]:
+    """Make the first Ctrl-C request a clean stop between two steps. A second one aborts the run."""
+
+    def request_stop(previous_handler: Any, frame: FrameType | None) -> None:
+        runtime.interrupted = True  # only a flag: the interrupted thread may hold an Event's lock
+        signal.signal(signal.SIGINT, previous_handler)
+
+    return on_ctrl_c(request_stop)

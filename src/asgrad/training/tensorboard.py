@@ -63,7 +63,7 @@ def tensorboard_callback(
         previous[:] = step, now
         file.write(step, scalars)
 
-    def log_metrics(step: int, returned: Any) -> None:
+    def log_metrics(step: int, returned: object) -> None:
         if scalars := extract_metrics(returned):
             file.write(step, scalars)
 

@@ -197,7 +197,9 @@ def _select_runtime(arguments: TrainArguments) -> Callable[[TrainArguments], Run
     if isinstance(arguments.workers, SharedMemory):
         return SharedMemoryRuntime
     method = arguments.recipe.method
-    return DecentralizedRuntime if isinstance(method, Gossip) and method.own_models else ServerRuntime
+    return (
+        DecentralizedRuntime if isinstance(method, Gossip) and method.own_models else ServerRuntime
+    )
 
 
 def _make_evaluator(

@@ -1,4 +1,4 @@
-"""The loop of a live run, told by scripted workers what happens; and what goes wrong beside it."""
+"""The server runtime, driven by scripted workers, and its error handling."""
 
 from __future__ import annotations
 
@@ -15,12 +15,15 @@ import pytest
 import asgrad as ag
 from asgrad.trace import JobStatus
 from asgrad.training import StopReason, checkpoint
-from asgrad.training.server import loop as live
+from asgrad.training.evaluation import Evaluator
+from asgrad.training.resume import RunProgress
+from asgrad.training.server import loop
+from asgrad.training.supervisor import Supervisor, ctrl_c_ends
 from asgrad.training.workers.base import Arrival, Joined, Session, Stopwatch, Workers
 
 
 class Scripted(Workers, Session):
-    """Workers whose events come in batches, made from the jobs they have; for one run."""
+    """Single-use workers that deliver scripted batches of events."""
 
     def __init__(self, *script, away=()):
         self.script, self.away = list(script), set(away)
@@ -44,16 +47,15 @@ class Scripted(Workers, Session):
         pass
 
     def gradient(self, worker):
-        """The worker's first job arrives."""
+        """Return the arrival of the worker's oldest job."""
         return Arrival(self.jobs[worker].pop(0), np.full((2, 1), 0.1))
 
     def gone(self, worker):
-        """The worker leaves at its first job."""
+        """Return a permanent failure at the worker's oldest job."""
         return Arrival(self.jobs[worker].pop(0), None, "gone", gone=True)
 
 
 def train(method, workers, **limits):
-    """Three workers on ‖x‖²/2."""
     problem = ag.problems.Quadratic(np.ones(2), n_workers=3)
     return ag.train(problem, method, 0.1, workers=workers, **limits)
 
@@ -62,11 +64,11 @@ def train(method, workers, **limits):
     ("method", "at_steps"),
     [
         (ag.methods.Pure(), [1, 2, 3, 4, 5, 6]),
-        (ag.methods.Ringleader(), [3, 5, 6]),  # the fourth is worker 1's second: a spare
+        # the fourth arrival is worker 1's second, and is held back
+        (ag.methods.Ringleader(), [3, 5, 6]),
     ],
 )
-def test_gradients_that_arrive_together_are_counted_one_by_one(method, at_steps):
-    """The last worker's comes first, though all jobs started at one moment."""
+def test_batched_arrivals_keep_their_order(method, at_steps):
     order = [2, 0, 1, 1, 2, 0]
     workers = Scripted(
         lambda e: [e.gradient(worker) for worker in order[:3]],
@@ -89,8 +91,7 @@ def test_gradients_that_arrive_together_are_counted_one_by_one(method, at_steps)
         ag.methods.Rennala(batch=1, stop_stale=True),
     ],
 )
-def test_a_worker_that_joins_when_the_method_gives_it_a_job_gets_one(method):
-    """Not the one that is owed as well."""
+def test_rejoining_worker_gets_exactly_one_job(method):
 
     def back(workers):
         workers.away.clear()
@@ -106,8 +107,7 @@ def test_a_worker_that_joins_when_the_method_gives_it_a_job_gets_one(method):
     assert len(in_flight) == 1
 
 
-def test_a_run_goes_on_if_the_last_worker_leaves_when_another_joins():
-    """In one batch of events."""
+def test_run_continues_if_worker_joins_as_last_one_leaves():
 
     def swap(workers):
         workers.away = {0, 2}
@@ -118,8 +118,7 @@ def test_a_run_goes_on_if_the_last_worker_leaves_when_another_joins():
     assert run.status == StopReason.STEPS
 
 
-def test_a_run_without_workers_ends():
-    """All leave, none may join."""
+def test_run_stops_when_all_workers_leave():
     workers = Scripted(lambda workers: [workers.gone(worker) for worker in range(3)])
     workers.away = set()
     run = train(ag.methods.Sync(), workers, steps=5, until_time=60)
@@ -127,8 +126,7 @@ def test_a_run_without_workers_ends():
     assert (run.trace.jobs.fate == JobStatus.LOST).all()
 
 
-def test_what_an_evaluation_raises_ends_the_run():
-    """It is raised where the run was started, not lost in a thread."""
+def test_evaluation_exception_is_raised():
 
     def on_evaluation(step, now, loss, norm):
         raise RuntimeError("no room for the log")
@@ -138,8 +136,7 @@ def test_what_an_evaluation_raises_ends_the_run():
 
 
 @pytest.mark.usefixtures("all_checkpoints")
-def test_a_checkpoint_that_cannot_be_written_is_reported_and_later_ones_are(tmp_path, monkeypatch):
-    """Whatever the library that writes it raises on a full disk."""
+def test_failed_checkpoint_is_reported_and_later_ones_are_written(tmp_path, monkeypatch):
     pytest.importorskip("safetensors")
     written, write_arrays = [], checkpoint.write_arrays
 
@@ -150,16 +147,15 @@ def test_a_checkpoint_that_cannot_be_written_is_reported_and_later_ones_are(tmp_
         return write_arrays(path, arrays)
 
     monkeypatch.setattr(checkpoint, "write_arrays", full_at_first)
-    kept = ag.Checkpoints(tmp_path / "kept", steps=5, seconds=1e9, keep=9)
-    run = train(ag.methods.Pure(), ag.Threads(), steps=18, checkpoints=kept)
+    checkpoints = ag.Checkpoints(tmp_path / "kept", steps=5, seconds=1e9, keep=9)
+    run = train(ag.methods.Pure(), ag.Threads(), steps=18, checkpoints=checkpoints)
     failed = [failure.partition(":")[0] for failure in run.failures if "no space" in failure]
     assert failed == ["checkpoint at step 0", "checkpoint at step 5"]
-    there = sorted(int(path.name[5:]) for path in (tmp_path / "kept").glob("step-*"))
-    assert there == [10, 15, 18]
+    saved_steps = sorted(int(path.name[5:]) for path in (tmp_path / "kept").glob("step-*"))
+    assert saved_steps == [10, 15, 18]
 
 
-def test_a_sleep_that_raises_is_the_jobs_failure():
-    """The worker is given up after its restarts; the run ends."""
+def test_exception_in_sleep_model_fails_job():
 
     class Broken(ag.times.Fixed):
         def begin(self, n_workers, seed):
@@ -191,14 +187,13 @@ def test_a_sleep_that_raises_is_the_jobs_failure():
         ({"on_evaluation": []}, "on_evaluation must be a function"),
     ],
 )
-def test_other_kinds_are_refused(options, said):
-    """With what was expected."""
+def test_wrong_argument_types_are_rejected(options, said):
     with pytest.raises(ag.AsgradError, match=said):
         train(ag.methods.Pure(), options.pop("workers", None), steps=5, **options)
 
 
 class Waiting(ag.Problem):
-    """Its second and third evaluation last until ten further steps were taken."""
+    """The second and third evaluations block until ten more steps have been taken."""
 
     n_workers, dim = 3, 2
 
@@ -206,16 +201,13 @@ class Waiting(ag.Problem):
         self.n_steps, self.n_evaluations, self.gained = 0, 0, []
 
     def gradient(self, x, worker, draw=0, rng=None):
-        """x, after a millisecond."""
         time.sleep(0.001)
         return x
 
     def loss(self, x):
-        """Nothing."""
         return 0.0
 
     def full_gradient(self, x):
-        """0 from the fourth evaluation on."""
         self.n_evaluations += 1
         if self.n_evaluations in (2, 3):
             begun, limit = self.n_steps, time.monotonic() + 60.0
@@ -225,12 +217,10 @@ class Waiting(ag.Problem):
         return np.full(2, float(self.n_evaluations < 4))
 
     def count(self, step, now):
-        """Called at every step."""
         self.n_steps = step + 1
 
 
-def test_the_server_steps_while_a_model_is_evaluated():
-    """An evaluation that waits for further steps gets them."""
+def test_server_steps_during_evaluation():
     problem = Waiting()
     run = ag.train(
         problem, ag.methods.Pure(), 0.05, target=0.5, until_time=60.0, evaluate_every=0.01,
@@ -241,33 +231,31 @@ def test_the_server_steps_while_a_model_is_evaluated():
     assert min(problem.gained) >= 10
 
 
-def test_evaluations_are_compiled_before_the_clock_starts(monkeypatch):
-    """A kernel that takes long to compile costs the run nothing."""
+def test_evaluation_compiles_before_clock_starts(monkeypatch):
     from asgrad.training import evaluation
 
     begun = []
     start = Stopwatch.start
     monkeypatch.setattr(Stopwatch, "start", lambda self: (begun.append("clock"), start(self)))
-    made = evaluation._evaluation
+    made = evaluation._make_evaluate
 
     def noted(*of):
         evaluate = made(*of)
         return lambda *model: (begun.append("evaluation"), evaluate(*model))[1]
 
-    monkeypatch.setattr(evaluation, "_evaluation", noted)
+    monkeypatch.setattr(evaluation, "_make_evaluate", noted)
     train(ag.methods.Pure(), None, steps=3)
-    assert begun[:3] == ["clock", "evaluation", "clock"]  # made, compiled, started
+    assert begun[:3] == ["clock", "evaluation", "clock"]  # constructed, compiled, started
 
 
-def test_sleeps_are_times(refused):
-    """Not a number of seconds; as a text, too, as everywhere."""
+def test_sleep_must_be_a_time_model(refused):
     assert "sleep must be a Times" in refused(lambda: ag.Threads(sleep=0.1))
     assert ag.Threads(sleep="exponential:scale=0.1").sleep == ag.times.Exponential(0.1)
     assert "Did you mean 'exponential'" in refused(lambda: ag.Threads(sleep="exponental"))
 
 
 class Idle(ag.Method):
-    """Gives every worker one job, and no more."""
+    """Assigns one job per worker and never another."""
 
     name = "idle"
 
@@ -280,38 +268,36 @@ class Idle(ag.Method):
         server.take_step()
 
 
-def test_a_method_that_leaves_all_workers_idle_is_named(refused):
-    """It is no lack of workers."""
+def test_idle_method_is_named_in_error(refused):
     text = refused(lambda: train(Idle(), None, steps=50))
     assert text.startswith("idle: every worker is idle after 3 steps and none was assigned a job")
     assert train(Idle(), None, steps=3).status == StopReason.STEPS
 
 
-def test_ctrl_c_takes_no_lock_that_the_run_may_hold():
-    """The first only sets a flag, in whatever moment it comes; the second breaks off."""
-    run = SimpleNamespace(interrupted=False)  # nothing else is there to be touched
-    with live.ctrl_c_ends(run):
+def test_first_ctrl_c_sets_flag_and_second_aborts():
+    run = SimpleNamespace(interrupted=False)  # the handler may touch no other attribute
+    with ctrl_c_ends(run):
         signal.raise_signal(signal.SIGINT)
         assert run.interrupted
         with pytest.raises(KeyboardInterrupt):
             signal.raise_signal(signal.SIGINT)
 
 
-class Queued(live.ServerRuntime):
-    """A run of three workers: whenever something is dealt with, something new is brought."""
+class Queued(loop.ServerRuntime):
+    """A runtime that delivers another event whenever it processes one."""
 
     def __init__(self, brought, n_workers=3):
-        super().__init__(SimpleNamespace(n_workers=n_workers), None, None, None)
+        problem = SimpleNamespace(n_workers=n_workers)
+        super().__init__(SimpleNamespace(problem=problem, workers=0, on_step=None, on_arrival=None))
         self.brought, self.dealt = list(brought), []
 
-    def _deal_with(self, events):
+    def _process(self, events):
         self.dealt += events
         if self.brought:
-            assert not self.deliver([self.brought.pop(0)])  # somebody deals with it
+            assert not self.deliver([self.brought.pop(0)])  # the lock is already held
 
 
-def test_what_is_brought_is_dealt_with_in_order_and_in_turns():
-    """Who brings something deals with as much as there are workers, then has its own work."""
+def test_deliver_processes_in_order_up_to_batch_limit():
     run = Queued("bcdefg")
     assert run.deliver(["a"])
     assert run.dealt == list("abc")
@@ -322,8 +308,7 @@ def test_what_is_brought_is_dealt_with_in_order_and_in_turns():
     assert not run.deliver(())
 
 
-def test_what_was_left_during_a_long_step_is_worked_off():
-    """Also with one worker: else the thread that plays would ask again and again, for ever."""
+def test_backlog_drains_with_one_worker():
     run = Queued("", n_workers=1)
     with run._lock:
         for _ in range(5):
@@ -331,53 +316,50 @@ def test_what_was_left_during_a_long_step_is_worked_off():
     assert any(not run.handle([]) for _ in range(6))
 
 
-def test_a_run_of_no_steps_takes_none(monkeypatch):
-    """Though a worker may bring a gradient before anybody looks at the limits."""
-    handle, brought = live.ServerRuntime.handle, threading.Event()
+def test_zero_steps_ignores_early_arrival(monkeypatch):
+    handle, brought = loop.ServerRuntime.handle, threading.Event()
 
     def late(run, events):
         assert brought.wait(20.0)
         return handle(run, events)
 
-    def deliver(run, events, deliver=live.ServerRuntime.deliver):
+    def deliver(run, events, deliver=loop.ServerRuntime.deliver):
         found = deliver(run, events)
         if events:
             brought.set()
         return found
 
-    monkeypatch.setattr(live.ServerRuntime, "handle", late)
-    monkeypatch.setattr(live.ServerRuntime, "deliver", deliver)
+    monkeypatch.setattr(loop.ServerRuntime, "handle", late)
+    monkeypatch.setattr(loop.ServerRuntime, "deliver", deliver)
     problem = ag.problems.Tridiagonal(4, n_workers=1)
     assert ag.train(problem, "pure", 0.1, steps=0).trace.n_steps == 0
 
 
-def test_no_thread_overtakes_others(monkeypatch):
-    """All that have asked while one was dealt with come before its next job."""
-    asked, taken, all_asked = [], [], threading.Event()
-    deliver = live.ServerRuntime.deliver
+def test_no_thread_overtakes_queued_arrivals(monkeypatch):
+    queued, processed, all_asked = [], [], threading.Event()
+    deliver = loop.ServerRuntime.deliver
 
     def noted(run, events):
-        asked.extend(event.job.worker for event in events)
-        if len(set(asked)) == 8:
+        queued.extend(event.job.worker for event in events)
+        if len(set(queued)) == 8:
             all_asked.set()
         return deliver(run, events)
 
     def on_arrival(job):
-        taken.append(job.worker)
-        if len(taken) == 1:
+        processed.append(job.worker)
+        if len(processed) == 1:
             assert all_asked.wait(60.0)
 
-    monkeypatch.setattr(live.ServerRuntime, "deliver", noted)
+    monkeypatch.setattr(loop.ServerRuntime, "deliver", noted)
     problem = ag.problems.Quadratic(np.ones(2), n_workers=8)
     ag.train(problem, ag.methods.Pure(), 0.1, steps=40, on_arrival=on_arrival)
-    second = [*taken, taken[0]].index(taken[0], 1)
-    assert len(set(taken[:second])) >= 7  # the last to ask may be about to
+    second = [*processed, processed[0]].index(processed[0], 1)
+    assert len(set(processed[:second])) >= 7  # the last worker may not have queued its event yet
 
 
-def test_a_limit_that_was_seen_ends_the_run(monkeypatch):
-    """Though an evaluation beside the run changes its mind: what was not dealt with is gone."""
+def test_stop_reason_is_kept_if_evaluation_changes(monkeypatch):
     seen = iter([False, True])
-    monkeypatch.setattr(live.Evaluator, "has_diverged", lambda evaluator: next(seen, False))
+    monkeypatch.setattr(Evaluator, "has_diverged", lambda evaluator: next(seen, False))
     workers = Scripted(lambda s: [s.gradient(0), s.gradient(1), s.gradient(2)])
     run = train(ag.methods.Pure(), workers, steps=20)
     assert run.status == StopReason.DIVERGED
@@ -385,26 +367,27 @@ def test_a_limit_that_was_seen_ends_the_run(monkeypatch):
 
 
 @pytest.mark.parametrize("is_free", [True, False])
-def test_what_another_thread_is_in_the_middle_of_is_not_saved(is_free, monkeypatch):
-    """After a run was broken off it is waited for; nothing is dealt with afterwards."""
-    monkeypatch.setattr(live, "_PATIENCE", 0.01)
+def test_state_is_saved_only_if_lock_is_free(is_free, monkeypatch):
+    monkeypatch.setattr(loop, "_LOCK_TIMEOUT", 0.01)
     run, saved = Queued("b"), []
-    run.facts = SimpleNamespace(failures=[])
-    run.server.n_steps, run.server.snapshot_of_model = 0, lambda: None
-    run.evaluator = SimpleNamespace(ask=lambda *asked: None, close=lambda: None)
-    run.keeper = SimpleNamespace(close=lambda: None, failures=[])
-    monkeypatch.setattr(run, "_save", saved.append)
+    run.status, run.start, run.clock = StopReason.STEPS, lambda: None, lambda: 1.0
+    run.server = SimpleNamespace(snapshot_of_model=lambda: SimpleNamespace(steps=[0]))
+    run.session = writer = SimpleNamespace(close=lambda: None)
+    evaluator = SimpleNamespace(
+        submit=lambda *_: None, close=lambda: None, error=None, has_diverged=lambda: False
+    )
+    supervisor = Supervisor(run, None, evaluator, writer, RunProgress())
+    monkeypatch.setattr(supervisor, "save", saved.append)
     if not is_free:
         run._lock.acquire()
-    run.end(1.0)
+    assert supervisor.run() == StopReason.STEPS
     assert saved == [1.0] * is_free
     assert not run.deliver(["a"])
     assert run.dealt == []
 
 
 @pytest.mark.parametrize("workers", [ag.Threads(), ag.Virtual(ag.times.Linear())])
-def test_what_a_run_held_is_gone_with_it(workers):
-    """At once, without the collector that looks for circles: a large model is in it many times."""
+def test_session_is_freed_without_garbage_collection(workers):
     sessions, problem = [], ag.problems.Tridiagonal(4, n_workers=2)
     gc.disable()
     try:

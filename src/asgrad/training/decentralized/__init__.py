@@ -6,4 +6,4 @@ from asgrad.training.decentralized.ray_rounds import RayRounds
 from asgrad.training.decentralized.thread_pairs import ThreadPairs
 from asgrad.training.decentralized.thread_rounds import ThreadRounds
 
-__all__ = ["RayRounds", "RayPairs", "ThreadPairs", "ThreadRounds", "NodePool"]
+__all__ = ["NodePool", "RayPairs", "RayRounds", "ThreadPairs", "ThreadRounds"]

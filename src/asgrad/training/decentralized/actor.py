@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
@@ -21,6 +21,8 @@ from asgrad.training.workers.base import Stopwatch
 from asgrad.training.workers.ray.actor import MAX_INLINE_BYTES
 from asgrad.training.workers.ray.connection import import_ray
 
+_Pool = TypeVar("_Pool", bound=NodePool)
+
 
 class NodeConfig(NamedTuple):
     """The configuration sent to every node's actor."""
@@ -36,7 +38,7 @@ class NodeConfig(NamedTuple):
     steps: float
     jobs: float
 
-    def make_pool(self, kind: type[NodePool], problem: Problem, node: int) -> Any:
+    def make_pool(self, kind: type[_Pool], problem: Problem, node: int) -> _Pool:
         """Return a pool of class `kind` in which only `node` is local to this process."""
         task = make_training_task(
             problem, self.recipe, self.dtype, self.x0, self.network, self.bound
@@ -105,7 +107,7 @@ class RoundsActor:
     def state(self, step: int) -> np.ndarray:
         """Return the node's shared and private vectors at a step that all nodes have reached."""
         assert self._pool is not None
-        return self._pool.kept(step)
+        return self._pool.saved_state(step)
 
 
 class _RemoteNodeRounds(ThreadRounds):
@@ -146,7 +148,7 @@ class _RemoteNodeRounds(ThreadRounds):
             buffers[side] = message
         self._inboxes[self._node][sender].put(MESSAGE_READY)
 
-    def kept(self, step: int) -> np.ndarray:
+    def saved_state(self, step: int) -> np.ndarray:
         """Return the node's saved state at `step`."""
         with self.lock:
             state = self._saved_states[step][self._node]

@@ -149,8 +149,8 @@ class NodePool(ABC):
         self._mix(self._calls, self.task.packed, self._key, plan, self.rules, small, turn)
         if self.method.tells_late:
             self._calls.rule(
-                self.rules.numbers, 0, self.rules.turns, small.down, messages[0, node], messages[0, node],
-                own[node], number,
+                self.rules.numbers, 0, self.rules.turns, small.down, messages[0, node],
+                messages[0, node], own[node], number,
             )  # fmt: skip
 
     @abstractmethod

@@ -125,7 +125,7 @@ class RayPairs(ThreadPairs):
         super()._leave(node)
         self._actors.kill(node)
 
-    def _freeze(self) -> AbstractContextManager[Any]:
+    def _freeze(self) -> AbstractContextManager[object]:
         """Take all locks and fetch the current models."""
         held = super()._freeze()
         self._fetch()

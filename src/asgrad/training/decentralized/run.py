@@ -1,104 +1,82 @@
-"""A live run in which every worker has a model of its own, and tells its neighbours of it."""
+"""The decentralized runtime, in which each worker keeps a local model and gossips."""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import cast
 
 import numpy as np
 
 from asgrad._utils.system import check_memory
 from asgrad.engine.replay.gossip_task import estimate_node_bytes, make_training_task
-from asgrad.engine.simulation.header import make_header
-from asgrad.errors import AsgradError, ArgumentTypeError
+from asgrad.errors import ArgumentTypeError, AsgradError
 from asgrad.gossip import Gossip
 from asgrad.gossip.base import network_of
-from asgrad.problems import CompiledProblem, Problem
-from asgrad.recipes import Recipe
+from asgrad.problems import CompiledProblem
 from asgrad.trace import Trace
-from asgrad.training.checkpoint import CheckpointWriter
-from asgrad.training.decentralized import RayRounds, RayPairs, ThreadPairs, ThreadRounds
+from asgrad.training.decentralized import NodePool, RayPairs, RayRounds, ThreadPairs, ThreadRounds
 from asgrad.training.decentralized.log import NODE_LOG_DTYPE
-from asgrad.training.evaluation import Evaluator
-from asgrad.training.stopping import StopCriteria, StopReason
-from asgrad.training.supervisor import Watched, refuse_server
+from asgrad.training.pool_runtime import PoolRuntime, reject_server_callbacks
+from asgrad.training.settings import TrainArguments
+from asgrad.training.stopping import StopReason
 from asgrad.training.workers import Ray, Threads
-from asgrad.training.workers.base import Workers, run_in_temporary_thread
+from asgrad.training.workers.base import run_in_temporary_thread
 
 
-class NodeRun(Watched):
-    """A run of threads that are the nodes of a graph.
+class DecentralizedRuntime(PoolRuntime):
+    """The `Runtime` of gossip methods, on `Threads` or `Ray` workers."""
 
-    Raises
-    ------
-    AsgradError
-        If the workers are no threads, or the recipe asks for what no node knows.
-    """
+    event_dtype = NODE_LOG_DTYPE
+    pool: NodePool
 
-    events = NODE_LOG_DTYPE
-
-    def __init__(
-        self, problem: Problem, recipe: Recipe, workers: Workers, stepsize: float,
-        start: np.ndarray, bounds: StopCriteria, seed: int,
-    ):  # fmt: skip
-        method = recipe.method
-        assert isinstance(method, Gossip)
-        _check(method, recipe, workers)
-        dtype, network = start.dtype.name, network_of(method, problem.n_workers)
-        what = f"{problem.n_workers} models of dimension {problem.dim}"
-        n_bytes = 2 * estimate_node_bytes(problem, method, 1, dtype)  # with what is kept of them
-        check_memory("train", what, n_bytes, "take fewer workers")
+    def __init__(self, arguments: TrainArguments):
+        problem, recipe, workers = arguments.problem, arguments.recipe, arguments.workers
+        method, dtype = cast(Gossip, recipe.method), arguments.dtype
+        if not isinstance(workers, Threads | Ray):
+            raise ArgumentTypeError(
+                f"{type(method).__name__}: workers must be ag.Threads() or ag.Ray(), got "
+                f"{type(workers).__name__}. For virtual time, use simulate and replay."
+            )
+        if getattr(recipe.schedule, "by", "") == "seconds" and not method.in_pairs:
+            raise AsgradError(
+                f"{type(method).__name__}: a schedule must count steps or gradients, because "
+                f"workers reach a step at different times, got {recipe.label!r}. Remove by=seconds."
+            )
+        network = network_of(method, problem.n_workers)
+        description = f"{problem.n_workers} models of dimension {problem.dim}"
+        n_bytes = 2 * estimate_node_bytes(problem, method, 1, dtype)  # including the saved copies
+        check_memory("train", description, n_bytes, "use fewer workers")
         self.bound = method.bound(network)
-        task = make_training_task(problem, recipe, dtype, start, network, self.bound)
-        kind: Any = ThreadPairs if method.in_pairs else ThreadRounds
+        x0 = arguments.x0.astype(dtype)
+        task = make_training_task(problem, recipe, dtype, x0, network, self.bound)
+        common = task, network, arguments.stepsize, arguments.seed
+        limits = arguments.criteria.steps, arguments.criteria.jobs
+        pool: NodePool
         if isinstance(workers, Ray):
-            kind = RayPairs if method.in_pairs else RayRounds
-        team = kind(task, network, stepsize, seed, workers, bounds.steps, bounds.jobs)
+            pool = (RayPairs if method.in_pairs else RayRounds)(*common, workers, *limits)
+        else:
+            pool = (ThreadPairs if method.in_pairs else ThreadRounds)(*common, workers, *limits)
         if isinstance(problem, CompiledProblem) or not isinstance(workers, Ray):
-            run_in_temporary_thread(team.warm_up)
-        super().__init__(team, bounds, stepsize)
-        self.failures = team.failures
-        self._workers, self._recipe, self._seed = workers, recipe, seed
+            run_in_temporary_thread(pool.warm_up)
+        super().__init__(arguments, pool)
+        pool.on_step, pool.on_arrival = arguments.on_step, arguments.on_arrival
+        self.failures = pool.failures
+        self._max_nonfinite = 0  # a round has no substitute for a rejected gradient
+        reject_server_callbacks("decentralized", "another method", on_open=arguments.on_open)
 
-    def listen(self, **callbacks: Any) -> None:
-        """Take all but `on_open`: there is no session that one could look at."""
-        self.team.on_step = callbacks.pop("on_step")
-        self.team.on_arrival = callbacks.pop("on_arrival")
-        refuse_server("the workers of this method", "take another method", **callbacks)
+    def stop(self) -> None:
+        """Stop the pool. An actor can still be lost at this point, along with the last steps."""
+        super().stop()
+        if self.pool.too_few_workers and self.status != StopReason.DIVERGED:
+            self.status = StopReason.TOO_FEW_WORKERS
 
-    def trace(self, end_time: float, status: StopReason) -> Trace:
-        """Return the trace of the run."""
-        header = make_header(
-            self._recipe, self._workers.times_label, self.team.n_nodes, self._seed, end_time,
-            status, bound=dict(self.bound), own_models=True,
-        )  # fmt: skip
-        return Trace.of(self.team.tables(end_time, str(status)), header)
+    def result(self, status: StopReason) -> tuple[Trace, np.ndarray]:
+        """Return the trace and the mean of the final models."""
+        tables = self.pool.tables(self.end_time or 0.0, str(status))
+        return self._make_result(tables, status, bound=dict(self.bound), own_models=True)
 
-    def play(self, evaluator: Evaluator, keeper: CheckpointWriter | None) -> tuple[StopReason, float]:
-        """See `Watched`; an actor may be lost as the run ends, with the last steps."""
-        status, end_time = super().play(evaluator, keeper)
-        lost = self.team.too_few_workers and status != StopReason.DIVERGED
-        return (StopReason.TOO_FEW_WORKERS if lost else status), end_time
-
-    def _reached(self, evaluator: Evaluator, now: float) -> StopReason | None:
-        """Return the first limit that is reached, or that too few workers are left."""
-        self.team.poll()
-        if self.team.too_few_workers:
-            return StopReason.TOO_FEW_WORKERS
-        if self.team.n_refused > 0:  # there is no other gradient for its round
-            return StopReason.DIVERGED
-        return super()._reached(evaluator, now)
-
-
-def _check(method: Gossip, recipe: Recipe, workers: Workers) -> None:
-    """Refuse workers that cannot be nodes, and a schedule by a clock that they do not share."""
-    owner = type(method).__name__
-    if not isinstance(workers, Threads | Ray):
-        raise ArgumentTypeError(
-            f"{owner}: workers must be ag.Threads() or ag.Ray(), which tell one another of their "
-            f"models, got {type(workers).__name__}; or simulate and replay it."
-        )
-    if getattr(recipe.schedule, "by", "") == "seconds" and not method.in_pairs:
-        raise AsgradError(
-            f"{owner}: a schedule must go by steps or gradients, since workers take a step at "
-            f"different moments, got {recipe.label!r}; leave by=seconds out."
+    def _stop_reason(self, now: float) -> StopReason | None:
+        """Poll the nodes, and stop if too few remain."""
+        self.pool.poll()
+        return (
+            StopReason.TOO_FEW_WORKERS if self.pool.too_few_workers else super()._stop_reason(now)
         )

@@ -81,7 +81,7 @@ class ThreadPairs(NodePool):
     def _wake(self) -> None:
         """Do nothing: nodes never wait for each other's messages."""
 
-    def _freeze(self) -> AbstractContextManager[Any]:
+    def _freeze(self) -> AbstractContextManager[object]:
         """Take the locks of all nodes and of the pool."""
         held = ExitStack()
         for lock in (*self._locks, self.lock):
@@ -89,9 +89,9 @@ class ThreadPairs(NodePool):
         return held
 
     def _states(self) -> list[np.ndarray | None]:
-        told, own = self.blocks.messages[0], self.blocks.own
+        messages, private = self.blocks.messages[0], self.blocks.own
         return [
-            np.concatenate([told[i], own[i]]) if self.n_steps <= self._left_at[i] else None
+            np.concatenate([messages[i], private[i]]) if self.n_steps <= self._left_at[i] else None
             for i in range(self.n_nodes)
         ]
 

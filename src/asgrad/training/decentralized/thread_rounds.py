@@ -141,7 +141,7 @@ class ThreadRounds(NodePool):
             if self.n_steps + 1 > self._step_limit:
                 self._close()
 
-    def _freeze(self) -> AbstractContextManager[Any]:
+    def _freeze(self) -> AbstractContextManager[object]:
         return self.lock
 
     def _states(self) -> list[np.ndarray | None]:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
-from typing import Any
 
 import numpy as np
 
@@ -77,7 +76,7 @@ class ParameterServer:
         updater: ModelUpdater,
         works: np.ndarray | None = None,
     ):
-        self.method, self.opening, self.n_workers = method, method_init, n_workers
+        self.method, self.method_init, self.n_workers = method, method_init, n_workers
         self.event_log = EventLog()
         self.sends = False
         """Whether workers report the transmission time of their gradients."""
@@ -86,7 +85,7 @@ class ParameterServer:
             method_init, n_workers, record=False, works=works, any_worker=method.any_worker
         )
         self._jobs: dict[int, Job] = {}  # by slot: jobs in flight or waiting for a step
-        self._updater = updater
+        self.updater = updater
         precompile(method_init.rule)  # before the run's clock starts
         compiled = is_compiled(method_init.rule)
         self._rule = entry_point(method_init.rule, RULE) if compiled else method_init.rule
@@ -95,7 +94,7 @@ class ParameterServer:
     @property
     def n_steps(self) -> int:
         """Number of steps taken."""
-        return self._updater.n_steps
+        return self.updater.n_steps
 
     @property
     def has_begun(self) -> bool:
@@ -128,7 +127,7 @@ class ParameterServer:
 
     def model(self, step: int) -> np.ndarray:
         """Return a view of x_step, of shape (dim, 1), which stays valid while a job reads it."""
-        return self._updater.model(step)
+        return self.updater.model(step)
 
     @property
     def x(self) -> np.ndarray:
@@ -151,7 +150,7 @@ class ParameterServer:
         out = server_state.out
         out[0, 0], out[0, 1], out[0, 2] = 0, now, now - job.start_time
         self._storage.set_count("arriving", job.slot)
-        self._rule(self.opening.state, job.worker, job.read_step, self.n_steps, out)
+        self._rule(self.method_init.state, job.worker, job.read_step, self.n_steps, out)
         job.arrival_time, job.gradient = now, gradient
         kind = EventKind.ARRIVED_IN_BATCH if more else EventKind.ARRIVED
         return self._process(kind, job.worker, job.row, now, job.start_time)
@@ -173,7 +172,7 @@ class ParameterServer:
         due = server_state.alarms <= latest_tied(server_state.alarms.min(keepdims=True))
         alarm = int(np.flatnonzero(due)[0])  # ties go to the lowest index
         server_state.out[0] = 0, now, math.nan
-        self._rule(self.opening.state, -1 - alarm, -1, self.n_steps, server_state.out)
+        self._rule(self.method_init.state, -1 - alarm, -1, self.n_steps, server_state.out)
         return self._process(EventKind.TIMER_FIRED, alarm, -1, now)
 
     def assign_waiting(self, now: float) -> ServerActions:
@@ -209,13 +208,13 @@ class ParameterServer:
     def snapshot(self) -> Snapshot:
         """Return a snapshot of the arrays that `restore` needs in addition to the event log."""
         waiting = {job.row: job.gradient for job in self._jobs.values() if job.gradient is not None}
-        snapshot = self._updater.snapshot(list(waiting.values()))
+        snapshot = self.updater.snapshot(list(waiting.values()))
         snapshot.frozen["gradient_rows"] = np.array(list(waiting), np.int64)
         return snapshot
 
     def snapshot_of_model(self) -> Snapshot:
         """Return a snapshot of the current model only."""
-        return self._updater.snapshot_of_model()
+        return self.updater.snapshot_of_model()
 
     def restore(self, chunks: list[LogChunk], state: dict[str, np.ndarray]) -> None:
         """Restore a new server from a checkpoint's event log and state arrays.
@@ -233,7 +232,7 @@ class ParameterServer:
             "differ from those logged in the checkpoint."
         )
         storage = self._storage
-        if not reapply_events(storage, self.opening, chunks, decide=True):
+        if not reapply_events(storage, self.method_init, chunks, decide=True):
             raise mismatch
         self.event_log.read(chunks)
         gradients = dict(zip(state["gradient_rows"].tolist(), state["gradients"], strict=True))
@@ -248,12 +247,12 @@ class ParameterServer:
             job = Job(row, worker, read_step, draw, math.nan, slot=slot, work=work)
             if storage.state.slots["arrived"][slot]:
                 job.arrival_time, job.gradient = 0.0, gradients.pop(job.row, None)
-                if job.gradient is None and not self._updater.sums:
+                if job.gradient is None and not self.updater.sums:
                     raise mismatch
             self._jobs[slot] = job
             readers[job.read_step] = readers.get(job.read_step, 0) + 1
         try:
-            self._updater.restore(state, storage.count("steps"), readers)
+            self.updater.restore(state, storage.count("steps"), readers)
         except ValueError as error:
             raise mismatch from error
 
@@ -261,7 +260,7 @@ class ParameterServer:
         """Return the trace tables up to now. The run can continue afterwards."""
         storage = StateStorage(
             # not needed to build a trace
-            self.opening._replace(keeps_ages=False, keeps_absent=False),
+            self.method_init._replace(keeps_ages=False, keeps_absent=False),
             self.n_workers,
             record=True,
             works=self._works,
@@ -270,7 +269,7 @@ class ParameterServer:
         )
         storage.reserve(min(self._storage.count("assigned"), MAX_RESERVED_JOBS))
         chunks = self.event_log.chunks()
-        reapply_events(storage, self.opening, chunks, decide=False)
+        reapply_events(storage, self.method_init, chunks, decide=False)
         tables = storage.tables()
         for job in self.unfinished():
             tables.jobs.start_time[job.row] = job.start_time
@@ -289,10 +288,12 @@ class ParameterServer:
             tables = tables._replace(jobs=tables.jobs._replace(fresh=fresh))
         return tables
 
-    def _process_without_decision(self, *event: Any) -> ServerActions:
+    def _process_without_decision(
+        self, kind: EventKind, worker: int, row: int, now: float, start_time: float = math.nan
+    ) -> ServerActions:
         """Process an event that needs no decision from the method."""
         self._storage.state.out[0, 0] = 0
-        return self._process(*event)
+        return self._process(kind, worker, row, now, start_time)
 
     def _process(
         self, kind: EventKind, worker: int, row: int, now: float, start_time: float = math.nan
@@ -309,7 +310,7 @@ class ParameterServer:
                 f"{type(self.method).__name__}: at most {out.shape[0] - 1} decisions are "
                 f"allowed per arrival, got {out[0, 0]:.0f}."
             )
-        actions, updater = ServerActions(), self._updater
+        actions, updater = ServerActions(), self.updater
         for code, slot, entry, weight, flag, work in storage.actions():
             if code == _APPLIED:
                 updater.apply(self._jobs[slot], weight)

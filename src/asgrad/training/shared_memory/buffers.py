@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
+from numpy.typing import DTypeLike
 
 from asgrad.encoders.base import Encoder, n_remembered
 from asgrad.kernels.atomics import MUTEX_WORDS
@@ -161,8 +162,8 @@ def make_thread_buffers(
     slots: tuple[int, int],
     block: tuple[int, int],
     dim: int,
-    dtype: Any,
-    buffers: tuple[Any, Any],
+    dtype: DTypeLike,
+    buffers: tuple[np.ndarray, np.ndarray],
     encoder: Encoder | None = None,
     residuals: np.ndarray | None = None,
 ) -> ThreadBuffers:
@@ -208,6 +209,6 @@ def make_thread_buffers(
     )
 
 
-def _padded_zeros(size: int, dtype: Any) -> np.ndarray:
+def _padded_zeros(size: int, dtype: DTypeLike) -> np.ndarray:
     """Return zeros on separate cache lines, to avoid false sharing between threads."""
     return aligned_zeros(-(-size // LINE) * LINE, dtype)

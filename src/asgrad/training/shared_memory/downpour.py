@@ -70,71 +70,73 @@ def _reserve_steps(shared):
 
 
 @inlined
-def _release_steps(shared, own, left):
+def _release_steps(shared, private, left):
     """Return the thread's unused reservations, and set its STEPS_LEFT to `left`."""
-    add_atomic(shared.cells, RESERVED_STEPS, -max(own.cursor[STEPS_LEFT], 0))
-    own.cursor[STEPS_LEFT] = left
+    add_atomic(shared.cells, RESERVED_STEPS, -max(private.cursor[STEPS_LEFT], 0))
+    private.cursor[STEPS_LEFT] = left
 
 
 @inlined
-def release_after_nonfinite(shared, own):
+def release_after_nonfinite(shared, private):
     """Release all reservations after a non-finite gradient: a finite one may never follow."""
-    _release_steps(shared, own, _NO_RESERVATION)
+    _release_steps(shared, private, _NO_RESERVATION)
 
 
 @inlined
-def prepare_job(shared, own, continues):
+def prepare_job(shared, private, continues):
     """Exchange if that is due or the thread is stopping. Return True if it may start a job."""
-    cursor = own.cursor
+    cursor = private.cursor
     if continues and cursor[STEPS_LEFT] == 0:
         cursor[STEPS_LEFT] = _reserve_steps(shared)
         continues = cursor[STEPS_LEFT] > 0
     if not continues:
-        _release_steps(shared, own, 0)
+        _release_steps(shared, private, 0)
     if (
         not continues
-        or cursor[WRITTEN_SINCE_EXCHANGE] >= shared.settings[PERIOD] * own.gradient.size
+        or cursor[WRITTEN_SINCE_EXCHANGE] >= shared.settings[PERIOD] * private.gradient.size
     ):
-        exchange(shared, own)
+        exchange(shared, private)
     return continues
 
 
 @inlined
-def make_step(shared, own):
+def make_step(shared, private):
     """Count a local step, which gets its global number at the next exchange."""
-    if own.cursor[STEPS_LEFT] == _NO_RESERVATION:
-        own.cursor[STEPS_LEFT] = _reserve_steps(shared)
-        if own.cursor[STEPS_LEFT] == 0:
+    if private.cursor[STEPS_LEFT] == _NO_RESERVATION:
+        private.cursor[STEPS_LEFT] = _reserve_steps(shared)
+        if private.cursor[STEPS_LEFT] == 0:
             return IN_FLIGHT
-    own.cursor[LOCAL_STEPS] += 1
-    own.cursor[STEPS_LEFT] -= 1
-    own.scale[0] = 1.0
+    private.cursor[LOCAL_STEPS] += 1
+    private.cursor[STEPS_LEFT] -= 1
+    private.scale[0] = 1.0
     return 0
 
 
 @inlined
-def record_view(shared, own, x):
+def record_view(shared, private, x):
     """Store the thread's own contribution to view − x̃. The next exchange adds that of the others.
 
     The next measurement gets a random offset, so that it does not synchronize with the exchanges.
     """
     n_threads = shared.models.shape[0] // VECTORS_PER_THREAD
-    read = flattened(shared.models[own.cursor[MODEL_SLOT] + n_threads][: shared.dim])
-    ahead = flattened(shared.models[own.cursor[MODEL_SLOT] + 2 * n_threads][: shared.dim])
-    _set_ahead(ahead, flattened(x), read, flattened(own.residuals), shared.stepsize[0], n_threads)
-    own.cursor[MEASURED_ROW] = own.cursor[LOGGED]
+    read = flattened(shared.models[private.cursor[MODEL_SLOT] + n_threads][: shared.dim])
+    ahead = flattened(shared.models[private.cursor[MODEL_SLOT] + 2 * n_threads][: shared.dim])
+    _set_ahead(
+        ahead, flattened(x), read, flattened(private.residuals), shared.stepsize[0], n_threads
+    )
+    private.cursor[MEASURED_ROW] = private.cursor[LOGGED]
     if shared.settings[MEASURE_EVERY] > x.size:
         period = shared.settings[PERIOD] * x.size
-        own.cursor[WRITTEN] = -(np.int64(mix(0, own.cursor[DRAW]) >> np.uint64(1)) % period)
+        private.cursor[WRITTEN] = -(np.int64(mix(0, private.cursor[DRAW]) >> np.uint64(1)) % period)
 
 
 @noinline
-def exchange(shared, own):
+def exchange(shared, private):
     """Merge the thread's steps and refresh its copy: x ← x + (x_i − r_i)/P, x_i ← x, r_i ← x.
 
     The merged steps get consecutive step numbers.
     """
-    cursor, cells, slot = own.cursor, shared.cells, own.cursor[MODEL_SLOT]
+    cursor, cells, slot = private.cursor, shared.cells, private.cursor[MODEL_SLOT]
     n_threads = shared.models.shape[0] // VECTORS_PER_THREAD
     model, local = (
         flattened(shared.models[0][: shared.dim]),
@@ -145,11 +147,11 @@ def exchange(shared, own):
     step = load_atomic(cells, STEP)
     if cursor[MEASURED_ROW] >= 0:
         ahead = flattened(shared.models[slot + 2 * n_threads][: shared.dim])
-        own.distances[cursor[MEASURED_ROW], 0] = _squared_view_distance(
+        private.distances[cursor[MEASURED_ROW], 0] = _squared_view_distance(
             shared, cursor[WORKER], model, read, ahead
         )
     if shared.residuals.shape[0] > 0:
-        copy_columns(shared.residuals[cursor[WORKER]], 0, own.residuals)
+        copy_columns(shared.residuals[cursor[WORKER]], 0, private.residuals)
     if cursor[READ_STEP] == NOTHING_READ:
         copy_columns(shared.models[slot][: shared.dim], 0, shared.models[0][: shared.dim])
         copy_columns(
@@ -161,7 +163,7 @@ def exchange(shared, own):
     unlock(cells, LOCK)
     if step + cursor[LOCAL_STEPS] >= shared.settings[STEPS]:
         store_atomic(cells, STOP, FINISHED)
-    _number_steps(own, step, n_threads)
+    _number_steps(private, step, n_threads)
     cursor[READ_STEP] = step + cursor[LOCAL_STEPS]
     (
         cursor[NUMBERED_ROWS],
@@ -211,11 +213,11 @@ def _squared_view_distance(shared, worker, model, read, ahead):
 
 
 @noinline
-def _number_steps(own, step, n_threads):
+def _number_steps(private, step, n_threads):
     """Write the step numbers into the log. With one thread, each job read the preceding step."""
-    read = own.cursor[READ_STEP]
-    for index in range(own.cursor[NUMBERED_ROWS], own.cursor[LOGGED]):
-        row = own.log[index]
+    read = private.cursor[READ_STEP]
+    for index in range(private.cursor[NUMBERED_ROWS], private.cursor[LOGGED]):
+        row = private.log[index]
         row[0] = read
         if row[1] >= 0:
             row[1] = step

@@ -80,11 +80,11 @@ def set_mean(shared, x):
 
 
 @inlined
-def average_if_due(shared, own, step, key):
+def average_if_due(shared, private, step, key):
     """Average the copies if the group has taken K steps since the last averaging and none is
     running.
     """
-    offset, settings = own.cursor[MODEL_SLOT] * LINE, shared.settings
+    offset, settings = private.cursor[MODEL_SLOT] * LINE, shared.settings
     period = settings[PERIOD] if step >= settings[LOCAL_FROM] else 1
     count = load_atomic(shared.counts, offset)
     last = load_atomic(shared.counts, offset + _LAST)

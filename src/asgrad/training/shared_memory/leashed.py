@@ -13,12 +13,12 @@ from asgrad.kernels.atomics import add_atomic, compare_and_swap, load_atomic
 from asgrad.training.shared_memory.buffers import LINE, PUBLISHED, SLOT_BITS
 
 __all__ = [
+    "acquire_free_slot",
     "acquire_latest",
+    "publish",
     "release_slot",
     "unpack_slot",
-    "publish",
     "unpack_step",
-    "acquire_free_slot",
 ]
 
 

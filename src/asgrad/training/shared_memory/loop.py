@@ -150,18 +150,18 @@ def _descend_atomic(x, g, stepsize, scale):
 
 
 @inlined
-def begin_job(shared, own):
+def begin_job(shared, private):
     """Return True if the thread may start a job, and decide whether to measure its view.
 
     It may not if the run has ended or is paused, its log is full, or it has done its share. The
     interval between measurements varies randomly from 0.5 to 1.5 times the requested one, so that
     it does not synchronize with averaging.
     """
-    cursor = own.cursor
-    continues = cursor[LOGGED] < own.log.shape[0] and load_atomic(shared.cells, STOP) == 0
+    cursor = private.cursor
+    continues = cursor[LOGGED] < private.log.shape[0] and load_atomic(shared.cells, STOP) == 0
     continues &= cursor[DRAW] < cursor[DRAW_LIMIT]
     if shared.settings[KIND] == DOWNPOUR:
-        continues = prepare_job(shared, own, continues)
+        continues = prepare_job(shared, private, continues)
     if not continues:
         return False
     cursor[MEASURED] = cursor[WRITTEN] >= shared.settings[MEASURE_EVERY]
@@ -188,28 +188,30 @@ def is_usable(g, sums):
 
 
 @inlined
-def measure_view(shared, own, x):
+def measure_view(shared, private, x):
     """Log the squared distance from the thread's view to `x`, or to the virtual iterate x̃.
 
     Call this before the step is counted. Every write that it sees has then been counted earlier.
     """
-    if own.cursor[MEASURED]:
-        distances = own.distances[own.cursor[LOGGED]]
+    if private.cursor[MEASURED]:
+        distances = private.distances[private.cursor[LOGGED]]
         if shared.settings[KIND] == DOWNPOUR:
-            record_view(shared, own, x)
+            record_view(shared, private, x)
         elif shared.settings[ENCODES] != 0 or shared.settings[GROUPS] > 1:
             distances[0] = squared_distance_to_virtual(
-                shared, x, shared.models[own.cursor[VIEW_SLOT]][: shared.dim]
+                shared, x, shared.models[private.cursor[VIEW_SLOT]][: shared.dim]
             )
         else:
-            squared_distances(x, shared.models[own.cursor[VIEW_SLOT]][: shared.dim], own.sums)
-            distances[0] = own.sums[0]
+            squared_distances(
+                x, shared.models[private.cursor[VIEW_SLOT]][: shared.dim], private.sums
+            )
+            distances[0] = private.sums[0]
 
 
-def _begin(shared, own):
+def _begin(shared, private):
     """Read the model according to the scheme. Return False if there is no further job."""
-    cursor, kind = own.cursor, shared.settings[KIND]
-    if not begin_job(shared, own):
+    cursor, kind = private.cursor, shared.settings[KIND]
+    if not begin_job(shared, private):
         return False
     if kind == LEASHED:
         word = acquire_latest(shared)
@@ -253,17 +255,17 @@ def _may_arrive(shared):
 
 
 @inlined
-def claim_step(factor, shared, own):
+def claim_step(factor, shared, private):
     """Claim the next step number, set the stepsize factor, and return the step or IN_FLIGHT."""
     if shared.settings[KIND] == DOWNPOUR:
-        return make_step(shared, own)
+        return make_step(shared, private)
     step = add_atomic(shared.cells, STEP, 1)
     if not _may_step(shared, step):
         return IN_FLIGHT
-    delay = step - own.cursor[READ_STEP]
+    delay = step - private.cursor[READ_STEP]
     if shared.settings[GROUPS] > 1:
-        delay = count_step(shared, own.cursor)
-    own.scale[0] = factor(shared.rule, shared.stepsize[0], delay)
+        delay = count_step(shared, private.cursor)
+    private.scale[0] = factor(shared.rule, shared.stepsize[0], delay)
     return step
 
 
@@ -277,63 +279,63 @@ def is_partial(settings, draw):
 
 
 @inlined
-def write_range(shared, own):
+def write_range(shared, private):
     """Return the coordinate range [start, end) that the current gradient updates."""
-    if is_partial(shared.settings, own.cursor[DRAW]):
-        return own.cursor[BLOCK_START], own.cursor[BLOCK_END]
-    return 0, own.gradient.size
+    if is_partial(shared.settings, private.cursor[DRAW]):
+        return private.cursor[BLOCK_START], private.cursor[BLOCK_END]
+    return 0, private.gradient.size
 
 
 @inlined
-def _write_in_place(factor, shared, own):
+def _write_in_place(factor, shared, private):
     """Update the model in place, under the lock if the scheme has one, and return the step."""
-    kind, x = shared.settings[KIND], shared.models[own.cursor[MODEL_SLOT]][: shared.dim]
+    kind, x = shared.settings[KIND], shared.models[private.cursor[MODEL_SLOT]][: shared.dim]
     locked = kind in (LOCKED, HALF_LOCKED)
     if locked:
         lock(shared.cells, LOCK)
-    delay = load_atomic(shared.cells, STEP) - own.cursor[READ_STEP]
+    delay = load_atomic(shared.cells, STEP) - private.cursor[READ_STEP]
     # rare, and includes the largest view distances
-    if kind != DOWNPOUR and delay > own.cursor[MAX_DELAY]:
-        own.cursor[MAX_DELAY], own.cursor[MEASURED] = delay, 1
-    measure_view(shared, own, x)
-    step = claim_step(factor, shared, own)
+    if kind != DOWNPOUR and delay > private.cursor[MAX_DELAY]:
+        private.cursor[MAX_DELAY], private.cursor[MEASURED] = delay, 1
+    measure_view(shared, private, x)
+    step = claim_step(factor, shared, private)
     if step >= 0:
-        first, end = write_range(shared, own)
-        target, g = flattened(x)[first:end], flattened(own.gradient)[first:end]
+        first, end = write_range(shared, private)
+        target, g = flattened(x)[first:end], flattened(private.gradient)[first:end]
         if kind == ATOMIC:
-            _descend_atomic(target, g, shared.stepsize, own.scale)
+            _descend_atomic(target, g, shared.stepsize, private.scale)
         else:
-            _descend(target, g, shared.stepsize, own.scale)
+            _descend(target, g, shared.stepsize, private.scale)
         if shared.settings[ENCODES] != 0:
-            accumulate_residual(shared, own, first, end)
+            accumulate_residual(shared, private, first, end)
     if locked:
         unlock(shared.cells, LOCK)
     return step
 
 
 @inlined
-def _write_and_publish(factor, shared, own, row):
+def _write_and_publish(factor, shared, private, row):
     """Publish an updated copy of the latest model, or drop the gradient after too many retries.
 
     The delay is measured against the replaced model, so the factor is recomputed for each attempt.
     """
     slot, step = acquire_free_slot(shared), DROPPED
-    g = flattened(own.gradient)
+    g = flattened(private.gradient)
     while step == DROPPED and row[2] <= shared.settings[MAX_RETRIES]:
         word = acquire_latest(shared)
         latest = shared.models[unpack_slot(word)][: shared.dim]
         if not _may_step(shared, unpack_step(word)):
             step = IN_FLIGHT
         else:
-            delay = unpack_step(word) - own.cursor[READ_STEP]
-            own.scale[0] = factor(shared.rule, shared.stepsize[0], delay)
+            delay = unpack_step(word) - private.cursor[READ_STEP]
+            private.scale[0] = factor(shared.rule, shared.stepsize[0], delay)
             x, x_new = flattened(latest), flattened(shared.models[slot][: shared.dim])
-            _descend_into(x, g, shared.stepsize, own.scale, x_new)
+            _descend_into(x, g, shared.stepsize, private.scale, x_new)
             if publish(shared, word, slot):
                 step = unpack_step(word)
-                measure_view(shared, own, latest)
+                measure_view(shared, private, latest)
                 if shared.settings[ENCODES] != 0:
-                    accumulate_residual(shared, own, 0, g.size)
+                    accumulate_residual(shared, private, 0, g.size)
             else:
                 row[2] += 1
         release_slot(shared, unpack_slot(word))
@@ -343,34 +345,36 @@ def _write_and_publish(factor, shared, own, row):
 
 
 @inlined
-def record_arrival(shared, own, is_finite):
+def record_arrival(shared, private, is_finite):
     """Start the job's log row and return True if its gradient may be applied. Call after
     `is_usable`.
     """
-    row = own.log[own.cursor[LOGGED]]
-    own.distances[own.cursor[LOGGED], 0] = np.nan
-    own.distances[own.cursor[LOGGED], 1] = own.sums[0]
+    row = private.log[private.cursor[LOGGED]]
+    private.distances[private.cursor[LOGGED], 0] = np.nan
+    private.distances[private.cursor[LOGGED], 1] = private.sums[0]
     # Threads that miss the last step still increment the counter past the limit.
-    row[0] = min(own.cursor[READ_STEP], shared.settings[STEPS])
+    row[0] = min(private.cursor[READ_STEP], shared.settings[STEPS])
     row[1], row[2] = IN_FLIGHT, 0
     if not _may_arrive(shared):
         return False
     if not is_finite:
         row[1] = NONFINITE
         if shared.settings[KIND] == DOWNPOUR:
-            release_after_nonfinite(shared, own)
+            release_after_nonfinite(shared, private)
         if add_atomic(shared.cells, NONFINITE_JOBS, 1) >= shared.settings[MAX_NONFINITE]:
             store_atomic(shared.cells, STOP, FINISHED)
     return is_finite
 
 
 @inlined
-def end_job(own, n_written, reads_clock):
+def end_job(private, n_written, reads_clock):
     """Finish the job's log row and advance the cursor. Reuse the previous time unless
     `reads_clock`.
     """
-    cursor = own.cursor
-    own.log[cursor[LOGGED], 3] = nanoseconds() if reads_clock else own.log[cursor[LOGGED] - 1, 3]
+    cursor = private.cursor
+    private.log[cursor[LOGGED], 3] = (
+        nanoseconds() if reads_clock else private.log[cursor[LOGGED] - 1, 3]
+    )
     cursor[LOGGED] += 1
     cursor[DRAW] += 1
     cursor[WRITTEN] += n_written
@@ -385,49 +389,49 @@ def _copy(x, out):
         target[i] = flat[i]
 
 
-def _finish(encode, factor, key, shared, own):
+def _finish(encode, factor, key, shared, private):
     """Encode and apply the gradient according to the scheme, and log the job's outcome.
 
     The gradient is encoded once, however many attempts follow. If it is dropped or misses the last
     step, the encoder state is rolled back. A job that misses the last step stays in flight and is
     recomputed on resume.
     """
-    cursor, settings = own.cursor, shared.settings
-    may_step = is_usable(flattened(own.gradient), own.sums)
-    row, is_leashed = own.log[cursor[LOGGED]], settings[KIND] == LEASHED
+    cursor, settings = private.cursor, shared.settings
+    may_step = is_usable(flattened(private.gradient), private.sums)
+    row, is_leashed = private.log[cursor[LOGGED]], settings[KIND] == LEASHED
     encodes = settings[ENCODES] != 0 and may_step
     if encodes:
-        _copy(own.memory, own.previous_memory)
-        _copy(own.gradient, own.computed)
+        _copy(private.memory, private.previous_memory)
+        _copy(private.gradient, private.computed)
         encode_job(
-            encode, shared.encoder, settings[FEEDBACK], own.gradient, cursor[WORKER], cursor[DRAW],
-            key, own.memory, own.encoder_scratch,
+            encode, shared.encoder, settings[FEEDBACK], private.gradient, cursor[WORKER],
+            cursor[DRAW], key, private.memory, private.encoder_scratch,
         )  # fmt: skip
-        may_step = is_finite(own.gradient)
-    if record_arrival(shared, own, may_step):
+        may_step = is_finite(private.gradient)
+    if record_arrival(shared, private, may_step):
         if is_leashed:
-            row[1] = _write_and_publish(factor, shared, own, row)
+            row[1] = _write_and_publish(factor, shared, private, row)
         else:
-            row[1] = _write_in_place(factor, shared, own)
+            row[1] = _write_in_place(factor, shared, private)
             if settings[GROUPS] > 1 and row[1] >= 0:
-                average_if_due(shared, own, row[1], key)
+                average_if_due(shared, private, row[1], key)
     if encodes and row[1] < 0:
-        _copy(own.previous_memory, own.memory)
+        _copy(private.previous_memory, private.memory)
     if is_leashed:
         release_slot(shared, cursor[VIEW_SLOT])
-    end_job(own, own.gradient.size, True)
+    end_job(private, private.gradient.size, True)
 
 
-def run_jobs(begin, finish, gradient, encode, factor, data, key, shared, own):
+def run_jobs(begin, finish, gradient, encode, factor, data, key, shared, private):
     """Run jobs until the run stops or the log is full. Works both compiled and as Python."""
-    cursor = own.cursor
-    while begin(shared, own):
+    cursor = private.cursor
+    while begin(shared, private):
         x = shared.models[cursor[VIEW_SLOT]][: shared.dim]
         gradient(
             data.values, data.indices, data.layout, x, select_shard(cursor), cursor[DRAW], key,
-            own.gradient, own.scratch, own.picks,
+            private.gradient, private.scratch, private.picks,
         )  # fmt: skip
-        finish(encode, factor, key, shared, own)
+        finish(encode, factor, key, shared, private)
 
 
 def _read_model(shared, x):
@@ -467,29 +471,29 @@ def numba_types(dtype: str) -> tuple[Any, Any, Any]:
     one = np.zeros(1, dtype)
     data = Packed(one, np.zeros(1, np.int32), np.zeros(1, np.int64))
     shared = make_shared_buffers(1, one, {}, 1.0)
-    own = make_thread_buffers(0, (0, 0), (0, 1), 1, dtype, (one, np.zeros(1, np.int64)))
-    return struct_ref_type(data), struct_ref_type(shared), struct_ref_type(own)
+    private = make_thread_buffers(0, (0, 0), (0, 1), 1, dtype, (one, np.zeros(1, np.int64)))
+    return struct_ref_type(data), struct_ref_type(shared), struct_ref_type(private)
 
 
 @cache
 def _compile_job_kernels(dtype: str) -> tuple[tuple[Any, Any], tuple[Any, Any]]:
     """Return the compiled `_begin` and `_finish`, each with its signature."""
-    _, shared, own = numba_types(dtype)
-    begin = types.boolean(shared, own)
+    _, shared, private = numba_types(dtype)
+    begin = types.boolean(shared, private)
     encode = KernelPointerType(encoder_type(numba.from_dtype(np.dtype(dtype))))
-    finish = types.void(encode, KernelPointerType(FACTOR), types.int64, shared, own)
+    finish = types.void(encode, KernelPointerType(FACTOR), types.int64, shared, private)
     return (compiled(begin)(_begin), begin), (compiled(finish)(_finish), finish)
 
 
 @cache
 def compiled_loop(dtype: str) -> Callable[..., None]:
     """Return `run_jobs` for a compiled gradient, which becomes its first argument."""
-    data, shared, own = numba_types(dtype)
+    data, shared, private = numba_types(dtype)
     pieces = _compile_job_kernels(dtype)
     f = numba.from_dtype(np.dtype(dtype))
     called = [*(kind for _, kind in pieces), gradient_type(f), encoder_type(f), FACTOR]
     calls = [KernelPointerType(kind) for kind in called]
-    signature = types.void(*calls, data, types.int64, shared, own)
+    signature = types.void(*calls, data, types.int64, shared, private)
     return partial(
         entry_point(compiled(signature)(run_jobs), signature),
         *(KernelPointer(function, kind) for function, kind in pieces),
@@ -507,8 +511,8 @@ def plain_loop(dtype: str) -> Callable[..., None]:
 @cache
 def get_exchange(dtype: str) -> Callable[..., None]:
     """Return the compiled entry point of Downpour's `exchange`."""
-    _, shared, own = numba_types(dtype)
-    signature = types.void(shared, own)
+    _, shared, private = numba_types(dtype)
+    signature = types.void(shared, private)
     return entry_point(compiled(signature)(exchange.py_func), signature)
 
 

@@ -1,110 +1,93 @@
-"""A live run without a server: threads share the model, and `train` looks at it now and then."""
+"""The shared-memory runtime, in which threads update one model without a server."""
 
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
+from typing import cast
 
 import numpy as np
 
 from asgrad.encoders.base import strays_of
-from asgrad.engine.replay.replay import make_run_constants, make_kernel_parameters
-from asgrad.engine.simulation.header import make_header
+from asgrad.engine.replay.replay import make_kernel_parameters, make_run_constants
 from asgrad.errors import AsgradError, mention
 from asgrad.kernels.atomics import check_system
-from asgrad.kernels.random import Purpose, stream_key
 from asgrad.memory import PASSM, Scheme, SharedMemory
 from asgrad.methods import Pure
-from asgrad.problems import Problem
-from asgrad.recipes import Recipe, RunConstants
+from asgrad.recipes import Recipe
 from asgrad.stepsizes import Constant
 from asgrad.trace import Trace
+from asgrad.training.pool_runtime import PoolRuntime, reject_server_callbacks
+from asgrad.training.settings import TrainArguments
 from asgrad.training.shared_memory.buffers import JOB_DTYPE
-from asgrad.training.shared_memory.thread_pool import ThreadLimits, SharedMemoryPool
-from asgrad.training.stopping import StopCriteria, StopReason
-from asgrad.training.supervisor import Watched, refuse_server
+from asgrad.training.shared_memory.thread_pool import SharedMemoryPool, ThreadLimits
+from asgrad.training.stopping import StopReason
 from asgrad.training.workers.base import check_n_workers
 
 
-class SharedRun(Watched):
-    """A run of threads that share one model.
+class SharedMemoryRuntime(PoolRuntime):
+    """The `Runtime` of `SharedMemory` workers. It rejects recipes that need a server."""
 
-    Raises
-    ------
-    AsgradError
-        If the recipe asks for a server.
-    """
+    event_dtype = JOB_DTYPE
+    pool: SharedMemoryPool
 
-    events = JOB_DTYPE
-
-    def __init__(
-        self, problem: Problem, recipe: Recipe, workers: SharedMemory, stepsize: float,
-        start: np.ndarray, bounds: StopCriteria, seed: int,
-    ):  # fmt: skip
+    def __init__(self, arguments: TrainArguments):
+        problem, recipe, criteria = arguments.problem, arguments.recipe, arguments.criteria
+        workers = cast(SharedMemory, arguments.workers)
         check_system()
         check_n_workers("SharedMemory", workers.threads, problem.n_workers, "threads")
-        workers = replace(workers, threads=problem.n_workers)  # which refuses too many
-        _check_recipe(recipe)
-        _check_stepsize(recipe, workers.scheme)
-        if (workers.scheme.needs_same_data or isinstance(workers.scheme, PASSM)) and problem.is_split:
+        workers = replace(workers, threads=problem.n_workers)  # validates the maximum
+        self._scheme = scheme = workers.scheme
+        _check_recipe(recipe, scheme)
+        if (scheme.needs_same_data or isinstance(scheme, PASSM)) and problem.is_split:
             mention(
-                f"{workers.scheme.label}: each block of the model learns from the rows of one "
-                "thread alone, which may lead anywhere; give all the same: split='shared'.",
+                f"{scheme.label}: each block of the model is biased toward the data of its own "
+                "thread, so the run may miss the optimum. Use split='shared'.",
                 stacklevel=3,
             )
-        self.bound: RunConstants = make_run_constants(problem, lambda: problem.n_workers, {})
-        rules = make_kernel_parameters(recipe, self.bound, problem)
-        limits = ThreadLimits(bounds.steps, bounds.jobs, bounds.max_nonfinite)
-        key = stream_key(seed, Purpose.GRADIENT)
-        team = SharedMemoryPool(problem, workers, recipe, rules, start, stepsize, key, limits)
-        super().__init__(team, bounds, stepsize)
-        self._workers, self._recipe, self._seed = workers, recipe, seed
-
-    def listen(self, **callbacks: Any) -> None:
-        """See `Watched`."""
-        refuse_server("threads that share the model", "take ag.Threads()", **callbacks)
-
-    def trace(self, end_time: float, status: StopReason) -> Trace:
-        """Return the trace of the run. One thread alone reads what it has written."""
-        header = make_header(
-            self._recipe, self._workers.times_label, self.team.n_threads, self._seed, end_time,
-            status, bound={**self.bound, **self.team.bound},
-            replayable=self._workers.scheme.is_consistent or self.team.n_threads == 1,
+        self.bound: dict[str, float] = make_run_constants(problem, lambda: problem.n_workers, {})
+        pool = SharedMemoryPool(
+            problem, workers, recipe, make_kernel_parameters(recipe, self.bound, problem),
+            arguments.x0.astype(arguments.dtype), arguments.stepsize, arguments.key,
+            ThreadLimits(criteria.steps, criteria.jobs, criteria.max_nonfinite),
         )  # fmt: skip
-        return Trace.of(self.team.tables(), header)
+        super().__init__(arguments, pool)
+        reject_server_callbacks(
+            "shared-memory", "ag.Threads()", on_open=arguments.on_open, on_step=arguments.on_step,
+            on_arrival=arguments.on_arrival,
+        )  # fmt: skip
+
+    def result(self, status: StopReason) -> tuple[Trace, np.ndarray]:
+        """Return the trace and the final model. A single thread is replayable with any scheme."""
+        replayable = self._scheme.is_consistent or self.pool.n_threads == 1
+        bound = {**self.bound, **self.pool.bound}
+        return self._make_result(self.pool.tables(), status, bound=bound, replayable=replayable)
 
 
-def _check_recipe(recipe: Recipe) -> None:
-    """Refuse what only a server can do."""
-    remedy = "leave it out, or take ag.Threads(), on the command line --on threads"
+def _check_recipe(recipe: Recipe, scheme: Scheme) -> None:
+    """Raise if the recipe needs a server, or delays that the scheme does not know in time."""
+    hint = "or use workers=ag.Threads() (--on threads)."
     if recipe.method != Pure():
         raise AsgradError(
-            "SharedMemory: the method must be pure, since every thread goes on with itself, got "
-            f"{recipe.method.label!r}; {remedy}."
+            f"SharedMemory: the method must be pure, got {recipe.method.label!r}. Use pure, {hint}"
         )
-    plain = Recipe(recipe.method, stepsize=recipe.stepsize, encoder=recipe.encoder)
     if recipe.encoder is not None and recipe.encoder.twice:
         raise AsgradError(
-            "SharedMemory: no server is there to encode a direction again, got "
-            f"{recipe.label!r}; leave twice out, or take ag.Threads()."
+            "SharedMemory: the encoder option twice needs a server to encode the update, got "
+            f"{recipe.label!r}. Remove twice, {hint}"
         )
     if strays_of(recipe.encoder):
         raise AsgradError(
-            "SharedMemory: threads read the one model that there is, and have none of their own, "
-            f"got {recipe.label!r}; leave substitute out, or take ag.Threads()."
+            "SharedMemory: the encoder option substitute needs a local model per worker, got "
+            f"{recipe.label!r}. Remove substitute, {hint}"
         )
-    if recipe != plain:
+    if recipe != Recipe(recipe.method, stepsize=recipe.stepsize, encoder=recipe.encoder):
         raise AsgradError(
-            "SharedMemory: threads write gradients into the model themselves; of the parts only a "
-            f"stepsize rule and an encoder apply, got {recipe.label!r}; {remedy}."
+            "SharedMemory: a recipe may contain only a stepsize rule and an encoder, got "
+            f"{recipe.label!r}. Remove the other parts, {hint}"
         )
-
-
-def _check_stepsize(recipe: Recipe, scheme: Scheme) -> None:
-    """Refuse a rule that depends on the delay where nobody knows it in time."""
     if not (scheme.knows_delays or isinstance(recipe.stepsize, Constant)):
         raise AsgradError(
-            f"{type(scheme).__name__}: the stepsize must be constant, since threads learn how late "
-            f"their gradients are after they have used them, got {recipe.stepsize.label!r}; leave "
-            "the rule out, or take another scheme."
+            f"{type(scheme).__name__}: the stepsize must be constant, because delays are known "
+            f"only after the update, got {recipe.stepsize.label!r}. Remove the stepsize rule or "
+            "use another scheme."
         )

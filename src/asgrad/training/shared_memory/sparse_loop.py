@@ -48,11 +48,11 @@ _CLOCK_INTERVAL = 8
 
 
 @inlined
-def _descend(x, columns, n_outputs, g, shared, own):
+def _descend(x, columns, n_outputs, g, shared, private):
     """Compute x −= γ (factor · g) on the nonzeros in the write range, rounded as on a server."""
     # hoisted: LLVM must assume that x aliases them
-    stepsize, scale = shared.stepsize[0], own.scale[0]
-    is_atomic, (first, end) = shared.settings[KIND] == ATOMIC, write_range(shared, own)
+    stepsize, scale = shared.stepsize[0], private.scale[0]
+    is_atomic, (first, end) = shared.settings[KIND] == ATOMIC, write_range(shared, private)
     if n_outputs == 1 and end - first == x.size and not is_atomic:
         for i in range(columns.size):
             x[columns[i]] -= stepsize * (scale * g[i])
@@ -68,12 +68,12 @@ def _descend(x, columns, n_outputs, g, shared, own):
                 x[index] -= stepsize * change
 
 
-def _run_jobs(gradient, encode, factor, data, key, shared, own):
+def _run_jobs(gradient, encode, factor, data, key, shared, private):
     """Run jobs until the run stops or the log is full. Encoders are not supported."""
-    cursor, cells, kind = own.cursor, shared.cells, shared.settings[KIND]
-    model, touched = shared.models[cursor[MODEL_SLOT]][: shared.dim], own.touched
-    x, g = flattened(model), flattened(own.gradient)
-    while begin_job(shared, own):
+    cursor, cells, kind = private.cursor, shared.cells, shared.settings[KIND]
+    model, touched = shared.models[cursor[MODEL_SLOT]][: shared.dim], private.touched
+    x, g = flattened(model), flattened(private.gradient)
+    while begin_job(shared, private):
         if kind == LOCKED:
             lock(cells, LOCK)
         if kind != DOWNPOUR:
@@ -86,33 +86,35 @@ def _run_jobs(gradient, encode, factor, data, key, shared, own):
             copy_columns(shared.models[cursor[VIEW_SLOT]][: shared.dim], 0, model)
         gradient(
             data.values, data.indices, data.layout, model, select_shard(cursor), cursor[DRAW], key,
-            touched, g, own.scratch,
+            touched, g, private.scratch,
         )  # fmt: skip
         if kind == LOCKED:
             unlock(cells, LOCK)
         n_values = touched[1] * touched[2]
-        if record_arrival(shared, own, is_usable(g[:n_values], own.sums)):
+        if record_arrival(shared, private, is_usable(g[:n_values], private.sums)):
             if kind in (LOCKED, HALF_LOCKED):
                 lock(cells, LOCK)
-            measure_view(shared, own, model)
-            step = claim_step(factor, shared, own)
+            measure_view(shared, private, model)
+            step = claim_step(factor, shared, private)
             if step >= 0 and touched[0] >= 0:
-                _descend(x, data.indices[touched[0] :][: touched[1]], touched[2], g, shared, own)
+                _descend(
+                    x, data.indices[touched[0] :][: touched[1]], touched[2], g, shared, private
+                )
             elif step >= 0:
-                _descend(x, touched[-touched[0] :][: touched[1]], touched[2], g, shared, own)
+                _descend(x, touched[-touched[0] :][: touched[1]], touched[2], g, shared, private)
             if kind in (LOCKED, HALF_LOCKED):
                 unlock(cells, LOCK)
             if shared.settings[GROUPS] > 1 and step >= 0:
-                average_if_due(shared, own, step, key)
-            own.log[cursor[LOGGED], 1] = step
-        end_job(own, n_values, cursor[LOGGED] % _CLOCK_INTERVAL == 0)
+                average_if_due(shared, private, step, key)
+            private.log[cursor[LOGGED], 1] = step
+        end_job(private, n_values, cursor[LOGGED] % _CLOCK_INTERVAL == 0)
 
 
 @cache
 def compiled_loop(dtype: str) -> Callable[..., None]:
     """Return the compiled loop, whose first argument is the sparse gradient kernel."""
-    data, shared, own = numba_types(dtype)
+    data, shared, private = numba_types(dtype)
     f = numba.from_dtype(np.dtype(dtype))
     calls = (KernelPointerType(kind) for kind in (sparse_type(f), encoder_type(f), FACTOR))
-    signature = types.void(*calls, data, types.int64, shared, own)
+    signature = types.void(*calls, data, types.int64, shared, private)
     return entry_point(compiled(signature)(_run_jobs), signature)

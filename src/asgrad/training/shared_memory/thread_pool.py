@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numba
 import numpy as np
@@ -42,8 +42,7 @@ from asgrad.problems.base import CompiledProblem, Problem, gradient_type, sparse
 from asgrad.recipes import Parts
 from asgrad.stepsizes.base import FACTOR
 from asgrad.trace.tables import Tables
-from asgrad.training.shared_memory import loop
-from asgrad.training.shared_memory import sparse_loop
+from asgrad.training.shared_memory import loop, sparse_loop
 from asgrad.training.shared_memory.buffers import (
     ARRIVED,
     DRAW,
@@ -170,7 +169,7 @@ class SharedMemoryPool:
         self._size = math.sqrt(squared_norm(x))
         self._data, self._key = problem.packed(x.dtype), key
         self._work = _make_loop(problem, scheme.takes_sparse and encoder is None, parts, dtype)
-        self._read_model = loop.get_model_reader(dtype)
+        self._model_reader = loop.get_model_reader(dtype)
         loop.prepare(self.shared.cells)
         self._buffers = [
             make_thread_buffers(
@@ -181,15 +180,19 @@ class SharedMemoryPool:
             for i in range(n_threads)
         ]  # fmt: skip
         self._share = limits.share(n_threads) if workers.balanced else NEVER
-        for own, group in zip(self._buffers, groups, strict=True):
-            own.cursor[[DRAW_LIMIT, GROUP_START, GROUP_SIZE]] = self._share, group.start, len(group)
+        for private, group in zip(self._buffers, groups, strict=True):
+            private.cursor[[DRAW_LIMIT, GROUP_START, GROUP_SIZE]] = (
+                self._share,
+                group.start,
+                len(group),
+            )
         self.logs: list[np.ndarray] = []
         """Flushed job logs in order of arrival. Each is a `JOB_DTYPE` array from one thread."""
         self._origin_ns, self._start_seconds = now(), 0.0  # reset when the threads start
         self._barrier = threading.Barrier(n_threads + 1)  # the extra party is the supervisor
         self._threads = [
-            threading.Thread(target=self._run, args=(own,), daemon=True, name="asgrad-memory")
-            for own in self._buffers
+            threading.Thread(target=self._run, args=(private,), daemon=True, name="asgrad-memory")
+            for private in self._buffers
         ]
 
     def restore(self, state: dict[str, np.ndarray], logs: list[np.ndarray], seconds: float) -> None:
@@ -200,8 +203,8 @@ class SharedMemoryPool:
         shared, log = self.shared, np.concatenate([np.empty(0, JOB_DTYPE), *logs])
         self.logs = [thread_log for mixed in logs for thread_log in split_by_thread(mixed)]
         shared.models[: len(state["models"]), : self._dim] = state["models"]
-        for own, residual in zip(self._buffers, state.get("kept_back", ()), strict=False):
-            own.residuals[:] = shared.residuals[own.cursor[WORKER]] = residual
+        for private, residual in zip(self._buffers, state.get("kept_back", ()), strict=False):
+            private.residuals[:] = shared.residuals[private.cursor[WORKER]] = residual
         shared.counts[:] = state["counts"]
         steps, arrived = log["step"], log["step"] != IN_FLIGHT
         shared.cells[STEP], shared.cells[ARRIVED] = (steps >= 0).sum(), arrived.sum()
@@ -211,8 +214,8 @@ class SharedMemoryPool:
         shared.settings[STEPS] = max(shared.settings[STEPS], shared.cells[STEP])
         shared.cells[NONFINITE_JOBS] = (steps == NONFINITE).sum()
         draws = np.bincount(log["worker"][arrived], minlength=self.n_threads)
-        for own, memory, draw in zip(self._buffers, state["memories"], draws, strict=True):
-            own.memory[:], own.cursor[DRAW] = memory, draw
+        for private, memory, draw in zip(self._buffers, state["memories"], draws, strict=True):
+            private.memory[:], private.cursor[DRAW] = memory, draw
         self._start_seconds = seconds
 
     def start(self) -> None:
@@ -265,21 +268,21 @@ class SharedMemoryPool:
         """Return the elapsed seconds of a run that has started."""
         return (now() - self._origin_ns) / 1e9
 
-    def state(self) -> dict[str, Any]:
+    def state(self) -> dict[str, np.ndarray]:
         """Return copies of the arrays that `restore` needs besides the logs, while paused."""
         n_groups = int(self.shared.settings[GROUPS])
         copies = self.shared.models[:n_groups, : self._dim]
         return {
-            "models": copies.copy() if n_groups > 1 else self.look()[1][None],
+            "models": copies.copy() if n_groups > 1 else self.read_model()[1][None],
             "kept_back": self.shared.residuals.copy(),
             "counts": self.shared.counts.copy(),
-            "memories": np.stack([own.memory for own in self._buffers]),
+            "memories": np.stack([private.memory for private in self._buffers]),
         }
 
-    def look(self) -> tuple[int, np.ndarray]:
+    def read_model(self) -> tuple[int, np.ndarray]:
         """Return the current step and a copy of the model, of shape (dim, 1)."""
         x = np.empty((self._dim, 1), self._dtype)
-        return self._read_model(self.shared, x), x
+        return self._model_reader(self.shared, x), x
 
     @property
     def n_steps(self) -> int:
@@ -313,7 +316,7 @@ class SharedMemoryPool:
         if counts.size > LINE:
             constants["apart"] = max_averaging_gap(counts, self.n_steps)
         if self._dtype == "float32":  # negligible in float64
-            size = max(self._size, math.sqrt(squared_norm(self.look()[1])))
+            size = max(self._size, math.sqrt(squared_norm(self.read_model()[1])))
             if np.isfinite(size):
                 constants["rounding"] = float(np.finfo(self._dtype).eps) * size / self._stepsize
         return constants
@@ -322,12 +325,12 @@ class SharedMemoryPool:
         """Return the trace tables of a run that has ended."""
         return logs_to_tables(self.logs, self._stepsize)
 
-    def _run(self, own: ThreadBuffers) -> None:
+    def _run(self, private: ThreadBuffers) -> None:
         """Run one thread until the run ends, waiting at the barrier during pauses."""
         try:
             # Start together, or the first thread could finish a short run alone.
             while self._await_barrier():
-                self._run_jobs(own)
+                self._run_jobs(private)
                 if self.shared.cells[STOP] == FINISHED or not self._await_barrier():
                     return
         except BaseException as error:  # re-raised in the thread that called `train`
@@ -337,32 +340,32 @@ class SharedMemoryPool:
             self._barrier.abort()
             self.ended.set()
 
-    def _run_jobs(self, own: ThreadBuffers) -> None:
+    def _run_jobs(self, private: ThreadBuffers) -> None:
         """Run jobs until the run ends or pauses, flushing the log whenever it is full."""
         n_jobs = LOG_ROWS
-        while n_jobs == LOG_ROWS or self._await_more_work(own):
+        while n_jobs == LOG_ROWS or self._await_more_work(private):
             try:
                 with np.errstate(all="ignore"):
-                    self._work(self._data, self._key, self.shared, own)
+                    self._work(self._data, self._key, self.shared, private)
             finally:  # keep the jobs that finished before a gradient raised
-                if own.cursor[LOCAL_STEPS]:
-                    loop.get_exchange(self._dtype)(self.shared, own)
-                n_jobs = int(own.cursor[LOGGED])
-                log = own.log[:n_jobs].copy()
+                if private.cursor[LOCAL_STEPS]:
+                    loop.get_exchange(self._dtype)(self.shared, private)
+                n_jobs = int(private.cursor[LOGGED])
+                log = private.log[:n_jobs].copy()
                 log[:, _END] -= self._origin_ns
                 if n_jobs:
                     self.logs.append(log.view(JOB_DTYPE)[:, 0])
-                own.cursor[LOGGED] = own.cursor[NUMBERED_ROWS] = 0
+                private.cursor[LOGGED] = private.cursor[NUMBERED_ROWS] = 0
 
-    def _await_more_work(self, own: ThreadBuffers) -> bool:
+    def _await_more_work(self, private: ThreadBuffers) -> bool:
         """Wait while other threads finish their shares or their reserved steps.
 
         Return True if steps remain because reservations were released or gradients were dropped.
         """
         cells, steps = self.shared.cells, self.shared.settings[STEPS]
-        while cells[STOP] == 0 and own.cursor[DRAW] >= own.cursor[DRAW_LIMIT]:
+        while cells[STOP] == 0 and private.cursor[DRAW] >= private.cursor[DRAW_LIMIT]:
             if all(other.cursor[DRAW] >= self._share for other in self._buffers):
-                own.cursor[DRAW_LIMIT] = NEVER
+                private.cursor[DRAW_LIMIT] = NEVER
             else:
                 self.ended.wait(_POLL_SECONDS)
         while cells[STOP] == 0 and cells[RESERVED_STEPS] >= steps:

@@ -15,11 +15,14 @@ from asgrad.memory.constants import GROUPS
 
 
 @noinline
-def accumulate_residual(shared, own, first, end):
+def accumulate_residual(shared, private, first, end):
     """Add the part of the gradient that the encoder withheld to the residual, on [first, end)."""
-    residual = flattened(own.residuals)[first:end]
-    computed, encoded = flattened(own.computed)[first:end], flattened(own.gradient)[first:end]
-    factor, reach = own.scale[0], residual.dtype.type(shared.reach)
+    residual = flattened(private.residuals)[first:end]
+    computed, encoded = (
+        flattened(private.computed)[first:end],
+        flattened(private.gradient)[first:end],
+    )
+    factor, reach = private.scale[0], residual.dtype.type(shared.reach)
     for i in range(residual.size):
         residual[i] += factor * (reach * computed[i] - encoded[i])
 

@@ -1,0 +1,162 @@
+"""Base class of the runtimes without a server, whose thread pool is polled from outside."""
+
+from __future__ import annotations
+
+import warnings
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from asgrad._utils.system import available_memory
+from asgrad.engine.simulation.header import make_header
+from asgrad.errors import AsgradError, AsgradWarning
+from asgrad.trace import Tables, Trace
+from asgrad.training.event_log import DECISION_DTYPE, LogChunk
+from asgrad.training.resume import SavedRun
+from asgrad.training.runtime import MakeResult, RuntimeState
+from asgrad.training.settings import TrainArguments
+from asgrad.training.snapshot import Snapshot
+from asgrad.training.stopping import StopReason
+from asgrad.training.supervisor import Supervisor
+
+if TYPE_CHECKING:
+    from asgrad.training.decentralized.base import NodePool
+    from asgrad.training.shared_memory.thread_pool import SharedMemoryPool
+
+_POLL_SECONDS = 0.05
+_BYTES_PER_JOB = 200  # log plus trace, while one is converted to the other
+
+
+class PoolRuntime:
+    """The part of `Runtime` that shared-memory and decentralized training have in common."""
+
+    def __init__(self, arguments: TrainArguments, pool: NodePool | SharedMemoryPool):
+        self.arguments, self.pool = arguments, pool
+        self.failures: list[str] = []
+        self.status: StopReason | None = None
+        self.end_time: float | None = None
+        self.interrupted, self.is_consistent = False, True
+        self._start_time, self._has_started = 0.0, False
+        self._max_nonfinite = arguments.criteria.max_nonfinite
+
+    @property
+    def n_steps(self) -> int:
+        """Number of steps taken."""
+        return self.pool.n_steps
+
+    @property
+    def n_arrived(self) -> int:
+        """Number of arrived gradients."""
+        return self.pool.n_arrived
+
+    @property
+    def n_refused(self) -> int:
+        """Number of non-finite gradients."""
+        return self.pool.n_refused
+
+    @property
+    def error(self) -> BaseException | None:
+        """Exception that ended one of the pool's threads."""
+        return self.pool.error
+
+    def restore(self, saved: SavedRun) -> None:
+        """Restore the pool, if there is a checkpoint."""
+        if saved.arrays:
+            self._start_time = saved.progress.elapsed
+            logs = [chunk.arrays()[0] for chunk in saved.event_log]
+            self.pool.restore(saved.arrays, logs, self._start_time)
+            self.failures += saved.progress.failures
+
+    def open(self, supervisor: Supervisor) -> None:
+        """Attach the supervisor."""
+        self._supervisor = supervisor
+
+    def start(self) -> None:
+        """Evaluate and save the initial model, and start the pool unless a limit is already met."""
+        self._supervisor.evaluate(self._start_time)
+        self._supervisor.save(self._start_time)
+        self.status = self._stop_reason(self._start_time)
+        if self.status is None:
+            self._has_started = True
+            self.pool.start()
+
+    def advance(self) -> None:
+        """Check the stop criteria, run the supervisor's tasks, and wait for one poll interval."""
+        now = self.pool.clock()
+        self.status = self._stop_reason(now)
+        if self.status is None:
+            self._supervisor.run_due_tasks(now, idle=True)
+            remaining = self.arguments.criteria.until_time - now
+            self.pool.ended.wait(max(0.0, min(_POLL_SECONDS, remaining)))
+
+    def pause(self, now: float) -> float | None:
+        """Pause the pool and return the time, or None if the run has ended."""
+        return self.pool.clock() if self.pool.pause() else None
+
+    def unpause(self) -> None:
+        """Let the pool continue."""
+        self.pool.unpause()
+
+    def stop(self) -> None:
+        """Stop the pool and set `end_time`."""
+        self.pool.stop()
+        self.end_time = self.pool.clock() if self._has_started else self._start_time
+
+    def snapshot_model(self) -> Snapshot:
+        """Return a copy of the current model."""
+        step, x = self.pool.read_model()
+        return Snapshot({"models": [x]}, {}, [step])
+
+    def checkpoint_state(self) -> RuntimeState:
+        """Return the pool's arrays, and its job logs as the event log."""
+        event_log = [LogChunk.of(log, np.empty(0, DECISION_DTYPE)) for log in self.pool.logs]
+        return Snapshot({**self.pool.state()}, {}, []), event_log, None
+
+    def rescue(self, make_result: MakeResult) -> None:
+        """Do nothing: a pool stores no results of its own."""
+
+    def close(self) -> None:
+        """Detach the supervisor."""
+        vars(self).pop("_supervisor", None)
+
+    def _make_result(
+        self, tables: Tables, status: StopReason, **facts: Any
+    ) -> tuple[Trace, np.ndarray]:
+        """Return the trace, with `facts` in its header, and the final model."""
+        arguments = self.arguments
+        header = make_header(
+            arguments.recipe, arguments.workers.times_label, arguments.problem.n_workers,
+            arguments.seed, self.end_time or 0.0, status, start=arguments.x0_hash, **facts,
+        )  # fmt: skip
+        header = replace(header, recipe=arguments.requested_recipe.label)
+        trace = replace(Trace.of(tables, header), recipe=arguments.requested_recipe)
+        return trace, self.pool.read_model()[1]
+
+    def _stop_reason(self, now: float) -> StopReason | None:
+        """Return the supervisor's stop reason, or one that only a pool can have."""
+        has_ended = self.pool.ended.is_set()  # first, so that the counters below are final
+        if self.n_refused > self._max_nonfinite:
+            return StopReason.DIVERGED
+        reason = self._supervisor.stop_reason(now, idle=True)
+        if has_ended and reason not in (StopReason.STEPS, StopReason.DIVERGED):
+            return StopReason.JOBS  # or a thread has failed, and the supervisor raises its error
+        if reason not in (None, StopReason.TIME):
+            return reason
+        if self._supervisor.evaluator.error is not None:
+            return StopReason.INTERRUPTED
+        if (n_jobs := self.pool.n_logged) * _BYTES_PER_JOB >= available_memory():
+            text = f"train: stopping after {n_jobs} jobs, because the trace would exhaust memory."
+            warnings.warn(text, AsgradWarning, stacklevel=2)
+            return StopReason.INTERRUPTED
+        return reason
+
+
+def reject_server_callbacks(mode: str, alternative: str, **callbacks: object) -> None:
+    """Raise if any of the callbacks is set, since they require a parameter server."""
+    for name, callback in callbacks.items():
+        if callback:
+            raise AsgradError(
+                f"train: {name} needs a server, which {mode} training does not have. Remove "
+                f"{name} or use {alternative}."
+            )

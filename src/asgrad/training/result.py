@@ -1,0 +1,69 @@
+"""The result of a training run."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+
+from asgrad.errors import pluralize
+from asgrad.trace import Trace
+from asgrad.training.evaluation import format_evaluation
+from asgrad.training.stopping import StopReason
+
+
+@dataclass(frozen=True, eq=False)
+class TrainingResult:
+    """The final model, trace and evaluation history returned by `train`.
+
+    Attributes
+    ----------
+    trace : Trace
+        Replaying it with the same problem, stepsize and x0 reproduces `model` bit for bit. For a
+        diverged run pass `evaluations=0`, or the replay stops when it detects the divergence.
+    model : numpy.ndarray of shape (dim,)
+        The final model.
+    status : StopReason
+        Why the run stopped: "steps", "jobs", "time", "target", "callback", "diverged",
+        "too few workers" or "interrupted".
+    stepsize : float
+        Stepsize γ.
+    steps, times, loss, gradient_norm, accuracy, test_loss : numpy.ndarray
+        The evaluations, each of shape (n_evaluations,), as in `replay`.
+    failures : list of str
+        Descriptions of the first hundred lost jobs, and of failed checkpoints.
+    n_refused : int
+        Number of gradients rejected because they contained NaN or infinity.
+    settings : dict
+        The settings that determine the result, as stored in checkpoints.
+    metrics : dict of str to numpy.ndarray
+        Metrics returned by `on_evaluation`, each of shape (n_evaluations,), with NaN where missing.
+    """
+
+    trace: Trace
+    model: np.ndarray
+    status: StopReason
+    stepsize: float
+    steps: np.ndarray
+    times: np.ndarray
+    loss: np.ndarray
+    gradient_norm: np.ndarray
+    accuracy: np.ndarray
+    test_loss: np.ndarray
+    failures: list[str] = field(default_factory=list)
+    n_refused: int = 0
+    settings: dict[str, Any] = field(default_factory=dict)
+    metrics: dict[str, np.ndarray] = field(default_factory=dict)
+
+    def __repr__(self) -> str:
+        """Summarize the run in one line."""
+        header = self.trace.header
+        columns = self.loss, self.gradient_norm, self.accuracy, self.test_loss
+        is_evaluated = self.steps.size and self.steps[-1] == self.trace.n_steps
+        last = format_evaluation(*(values[-1] for values in columns)) if is_evaluated else ""
+        return (
+            f"<Training by {header.recipe} on {pluralize(header.n_workers, 'worker')}: "
+            f"{pluralize(self.trace.n_steps, 'step')} in {header.end_time:.3g} s, stopped by "
+            f"{self.status}{last}>"
+        )

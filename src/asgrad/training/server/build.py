@@ -1,0 +1,59 @@
+"""Construction of the parameter server for a training run."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+from typing import Any, cast
+
+import numpy as np
+
+from asgrad.engine.replay.precompile import compile_in_background
+from asgrad.engine.replay.replay import make_kernel_parameters, make_run_constants
+from asgrad.engine.simulation.simulate import simulate
+from asgrad.errors import AsgradError
+from asgrad.methods.base import Method, opening_of
+from asgrad.training.server.events import compile_event_kernels
+from asgrad.training.server.server import ParameterServer
+from asgrad.training.server.updates import ModelUpdater
+from asgrad.training.settings import TrainArguments
+from asgrad.training.workers.virtual import Virtual
+
+
+def build_server(
+    arguments: TrainArguments, settings: dict[str, Any]
+) -> tuple[ParameterServer, dict[str, float]]:
+    """Return a server at x_0 and its run constants. Constants found in `settings` are reused."""
+    problem, recipe, n = arguments.problem, arguments.recipe, arguments.problem.n_workers
+    method = cast(Method, recipe.method)
+    with compile_in_background(problem) as is_compiling:  # only with a cold kernel cache
+        if is_compiling:
+            compile_event_kernels()
+    bound = make_run_constants(problem, partial(_find_concurrency, arguments, method), settings)
+    # Resolve the constants first: that may simulate the method, which may keep state from it.
+    make_kernel_parameters(recipe, bound, problem)
+    method_init = opening_of(method, n, arguments.seed)
+    updater = ModelUpdater(
+        problem, recipe, method_init, arguments.x0, arguments.stepsize, arguments.dtype, bound,
+        arguments.key,
+    )  # fmt: skip
+    works = recipe.work.gradients(n) if recipe.work else None
+    # A plain dict, because the lazy mapping would keep x_0 alive for the entire run.
+    return ParameterServer(method, method_init, n, updater, works), dict(bound)
+
+
+def _find_concurrency(arguments: TrainArguments, method: Method) -> int:
+    """Return the concurrency τ_C, by simulating the run if it has virtual workers and a limit.
+
+    Otherwise return the number of initial jobs. The same applies if `simulate` rejects the run,
+    for example because all workers leave, which `train` allows.
+    """
+    problem, recipe, limits = arguments.problem, arguments.recipe, arguments.criteria.limits
+    n, seed = problem.n_workers, arguments.seed
+    if isinstance(arguments.workers, Virtual) and limits:
+        itemsize = np.dtype(arguments.dtype).itemsize
+        times = arguments.workers.times.sized(recipe.code_bytes, problem.dim, itemsize)
+        options = {"n_workers": n, "seed": seed, "record": False, "force": True, **limits}
+        with suppress(AsgradError):
+            return int(simulate(recipe, times, **options).tau_c)
+    return int(opening_of(method, n, seed).workers.size)
