@@ -1,4 +1,4 @@
-"""A problem that shows what threads do to each other: every gradient is a vector of ones."""
+"""A problem with all-ones gradients, which exposes lost updates and torn reads."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _sched_yield = types.ExternalFunction("sched_yield", types.int32())
 
 @inlined
 def _ones(values, indices, layout, x, worker, draw, key, out, scratch, picks):
-    """1 everywhere; a model whose coordinates differ is no model of any step, and is counted."""
+    """Write ones, and count a torn read if the coordinates of `x` differ."""
     torn = 0
     for i in range(x.shape[0]):
         torn |= x[i, 0] != x[0, 0]
@@ -25,67 +25,63 @@ def _ones(values, indices, layout, x, worker, draw, key, out, scratch, picks):
 
 @inlined
 def _sparse_ones(values, indices, layout, x, worker, draw, key, touched, out, scratch):
-    """The same, as a sparse gradient that touches every coordinate."""
+    """Like `_ones`, as a sparse gradient that touches every coordinate."""
     touched[0], touched[1], touched[2] = 0, x.size, 1
     _ones(values, indices, layout, x, worker, draw, key, out.reshape(x.shape), scratch, touched)
 
 
 @inlined
-def _nothing(values, indices, layout, x, metrics, out, scratch, picks):
-    """No number is of interest."""
+def _zero_metrics(values, indices, layout, x, metrics, out, scratch, picks):
     for i in range(4):
         for lane in range(metrics.shape[1]):
             metrics[i, lane] = 0.0
 
 
 @compiled(FACTOR)
-def _one_in_the_end(parameters, stepsize, delay):
-    """1, after others have had the processor."""
+def _yield_then_one(parameters, stepsize, delay):
+    """Yield the processor, then return a factor of 1."""
     _sched_yield()
     return 1.0
 
 
 class Hesitant(Stepsize):
-    """A thread lets others go first when it is about to write: so they meet on any machine."""
+    """Yields the processor before each write, so that threads collide on any machine."""
 
     name = "hesitant"
-    kernel = _one_in_the_end
+    kernel = _yield_then_one
 
     def parameters(self, run):
-        """Return nothing."""
         return np.zeros(1)
 
 
 class Counting(CompiledProblem):
-    """With γ = 1 each step takes 1 from every coordinate, from 0 on: exactly, in float64."""
+    """With γ = 1 and x_0 = 0, each step subtracts exactly 1 from every coordinate."""
 
     name = "counting"
 
     def __init__(self, dim: int, n_workers: int = 2, is_sparse: bool = False):
-        """Begin with no torn view."""
         self.dim, self.n_workers, self.is_sparse = dim, n_workers, is_sparse
         self._data = Packed(
             np.zeros(1), np.arange(dim, dtype=np.int32), np.zeros(16 * n_workers, np.int64)
         )
 
     def packed(self, dtype):
-        """Return what the threads write to, which nobody else does with a problem's data."""
+        """Return the data, in which the kernels count torn reads."""
         return self._data
 
     def kernels(self):
-        """Return both."""
-        return Kernels(_ones, _nothing, _sparse_ones if self.is_sparse else None)
+        return Kernels(_ones, _zero_metrics, _sparse_ones if self.is_sparse else None)
 
     @property
     def n_torn(self) -> int:
-        """How many gradients were taken at a model that was never there."""
+        """Number of gradients computed at a torn model."""
         return int(self._data.layout.sum())
 
 
 def counted(
     scheme: str, *, dim: int, steps: int, is_sparse: bool = False, recipe="pure"
 ) -> tuple[Counting, ag.TrainingResult]:
-    """Return the problem and the run of two threads."""
+    """Train on two threads, and return the problem and the result."""
     problem = Counting(dim, is_sparse=is_sparse)
     workers = ag.SharedMemory(scheme=scheme)
     run = ag.train(

@@ -1,4 +1,4 @@
-"""Damaged checkpoints and odd configurations are refused cleanly, whatever the damage."""
+"""Fuzzing: damaged checkpoints and invalid configurations give one-line errors."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ FILES = ("state.safetensors", "checkpoint.json")
 
 @pytest.fixture(scope="module")
 def checkpoint(tmp_path_factory):
-    """A checkpoint, the contents of its files, and what it holds."""
+    """A checkpoint's path, file contents and loaded state."""
     folder = tmp_path_factory.mktemp("kept")
     problem = ag.problems.Tridiagonal(6, n_workers=2, noise=0.1)
     ag.train(problem, ag.methods.Pure(), 0.1, steps=12, checkpoints=ag.Checkpoints(folder))
@@ -28,29 +28,27 @@ def checkpoint(tmp_path_factory):
 
 
 def same(state: dict, other: dict) -> bool:
-    """Say whether two states are equal, bit for bit."""
     return state.keys() == other.keys() and all(
         np.array_equal(state[name], other[name], equal_nan=True) for name in state
     )
 
 
 def one_line(call) -> tuple[str, object]:
-    """The one line with which a call is refused, or what it returned."""
+    """Return the call's one-line error message and None, or "" and its result."""
     try:
         return "", call()
     except ag.AsgradError as error:
-        said = str(error)
-    assert len(said.splitlines()) == 1
-    return said, None
+        message = str(error)
+    assert len(message.splitlines()) == 1
+    return message, None
 
 
 @settings(max_examples=150, deadline=None, suppress_health_check=list(HealthCheck))
 @given(data=st.data())
-def test_damage_is_seen(checkpoint, data):
-    """Flipped, cut, added or emptied bytes: refused in one line, or without any effect."""
-    path, whole, (state, head) = checkpoint
+def test_damage_is_detected_or_harmless(checkpoint, data):
+    path, contents, (state, metadata) = checkpoint
     name = data.draw(st.sampled_from(FILES))
-    content = bytearray(whole[name])
+    content = bytearray(contents[name])
     kind = data.draw(st.sampled_from(["flip", "cut", "add", "swap"]))
     if kind == "flip":
         for _ in range(data.draw(st.integers(1, 4))):
@@ -62,11 +60,11 @@ def test_damage_is_seen(checkpoint, data):
     else:
         content = bytearray(data.draw(st.binary(max_size=60)))
     (path / name).write_bytes(content)
-    said, found = one_line(lambda: load_checkpoint(path))
-    (path / name).write_bytes(whole[name])
-    if not said:  # for instance a space more in the JSON
-        assert found[1] == head
-        assert same(found[0], state)
+    message, loaded = one_line(lambda: load_checkpoint(path))
+    (path / name).write_bytes(contents[name])
+    if not message:  # for example, added whitespace in the JSON
+        assert loaded[1] == metadata
+        assert same(loaded[0], state)
 
 
 VALUES = st.one_of(
@@ -77,8 +75,7 @@ VALUES = st.one_of(
 
 @settings(max_examples=300, deadline=None)
 @given(said=st.dictionaries(st.sampled_from([*TrainConfig.model_fields, "stepsiz"]), VALUES))
-def test_odd_settings_are_refused_in_one_line(said):
-    """Or taken, if they are valid."""
+def test_invalid_settings_give_one_line_error(said):
     refusal, config = one_line(lambda: TrainConfig.read(None, said))
     if not refusal:
         assert config.stepsize is None or config.stepsize > 0
@@ -87,8 +84,7 @@ def test_odd_settings_are_refused_in_one_line(said):
 
 @settings(max_examples=150, deadline=None, suppress_health_check=list(HealthCheck))
 @given(content=st.one_of(st.binary(max_size=60), st.text(max_size=60).map(str.encode)))
-def test_files_that_are_no_configuration_are_refused(content, tmp_path):
-    """Whatever they hold; an empty one leaves the defaults."""
+def test_invalid_config_file_is_rejected(content, tmp_path):
     path = tmp_path / "config.toml"
     path.write_bytes(content)
     refusal, config = one_line(lambda: TrainConfig.read(path, {}))

@@ -1,4 +1,4 @@
-"""The numbers of a live run at one moment: what is done to them later changes none of them."""
+"""Snapshots are isolated from later steps."""
 
 from __future__ import annotations
 
@@ -13,25 +13,25 @@ from asgrad.training.server.updates import ModelUpdater
 DIM, N = 11, 3
 
 
-class Played:
-    """A server whose workers deliver in turn, whatever their gradients."""
+class RandomRun:
+    """A server fed with random gradients."""
 
     def __init__(self, text: str):
         recipe = ag.recipes.parse_recipe("test", text)
         problem = ag.problems.Quadratic(np.ones(DIM), n_workers=N)
-        opening = recipe.method.begin(N, 0)
-        numbers = ModelUpdater(problem, recipe, opening, np.ones(DIM), 0.1, "float64", {})
-        self.server, self.numbers = ParameterServer(recipe.method, opening, N, numbers), numbers
+        method_init = recipe.method.begin(N, 0)
+        numbers = ModelUpdater(problem, recipe, method_init, np.ones(DIM), 0.1, "float64", {})
+        self.server, self.numbers = ParameterServer(recipe.method, method_init, N, numbers), numbers
         self.rng = np.random.default_rng(1)
         self.jobs = self.server.start(0.0).assigned
 
     def play(self, n_arrivals: int) -> None:
-        """Let so many gradients arrive; worker 0 is the slowest."""
+        """Deliver `n_arrivals` gradients; the oldest job arrives least often."""
         for _ in range(n_arrivals):
             last = len(self.jobs) > 1 and self.rng.random() < 0.8
             job = self.jobs.pop(int(self.rng.integers(1, len(self.jobs))) if last else 0)
-            orders = self.server.arrive(job, self.rng.standard_normal((DIM, 1)), 1.0)
-            self.jobs = [job for job in self.jobs if self.server.expects(job)] + orders.assigned
+            actions = self.server.arrive(job, self.rng.standard_normal((DIM, 1)), 1.0)
+            self.jobs = [job for job in self.jobs if self.server.expects(job)] + actions.assigned
 
 
 @pytest.mark.parametrize(
@@ -44,25 +44,23 @@ class Played:
         "ace",
     ],
 )
-def test_what_comes_later_is_not_in_it(text, monkeypatch):
-    """Copied at once, and after so many arrivals; some of its pieces by the steps in between."""
+def test_later_steps_do_not_change_snapshot(text, monkeypatch):
     monkeypatch.setattr(snapshot, "_PIECE", 4)
-    played = Played(text)
+    run = RandomRun(text)
     for n_later in (1, 2, 3, 5, 8, 40):
-        played.play(9)
-        now = played.server.snapshot().arrays()
-        later = played.server.snapshot()
-        played.play(n_later)
-        found = later.arrays()
-        assert found.keys() == now.keys()
+        run.play(9)
+        now = run.server.snapshot().arrays()
+        later = run.server.snapshot()
+        run.play(n_later)
+        actual = later.arrays()
+        assert actual.keys() == now.keys()
         for name, numbers in now.items():
-            np.testing.assert_array_equal(found[name], numbers, err_msg=name)
-    assert played.numbers.n_steps > 5
+            np.testing.assert_array_equal(actual[name], numbers, err_msg=name)
+    assert run.numbers.n_steps > 5
 
 
-def test_a_snapshot_changes_no_bit_of_the_run():
-    """Gradients that wait are held by it, and must be copied before they are added to."""
-    one, other = Played("ringleader+polynomial"), Played("ringleader+polynomial")
+def test_snapshot_does_not_change_run():
+    one, other = RandomRun("ringleader+polynomial"), RandomRun("ringleader+polynomial")
     for _ in range(30):
         one.play(3)
         other.play(3)
@@ -70,14 +68,13 @@ def test_a_snapshot_changes_no_bit_of_the_run():
         np.testing.assert_array_equal(one.server.x, other.server.x)
 
 
-def test_versions_are_held_until_they_are_copied():
-    """Then their memory is used again, and they are in no other snapshot."""
-    played = Played("pure")
-    first = played.server.snapshot_of_model()
-    played.play(30)
-    read = {job.read_step for job in played.jobs} | {30}
+def test_versions_are_held_until_copied():
+    run = RandomRun("pure")
+    first = run.server.snapshot_of_model()
+    run.play(30)
+    read = {job.read_step for job in run.jobs} | {30}
     assert 0 not in read
-    assert played.server.snapshot().arrays()["model_steps"].tolist() == sorted(read)
+    assert run.server.snapshot().arrays()["model_steps"].tolist() == sorted(read)
     np.testing.assert_array_equal(first.arrays()["models"][0], np.ones((DIM, 1)))
-    played.play(1)
-    assert 0 not in played.numbers._readers
+    run.play(1)
+    assert 0 not in run.numbers._readers

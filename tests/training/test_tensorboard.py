@@ -1,4 +1,4 @@
-"""TensorBoard logs: what was evaluated can be read back from them."""
+"""TensorBoard logging."""
 
 from __future__ import annotations
 
@@ -11,8 +11,7 @@ from asgrad.errors import AsgradWarning
 from asgrad.training.tensorboard import tensorboard_callback
 
 
-def test_evaluations_are_logged_and_passed_on(tmp_path):
-    """What there is, and the speed, at their steps; the callback is called as well."""
+def test_evaluations_are_logged_and_forwarded(tmp_path):
     pytest.importorskip("tensorboard")
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
@@ -35,8 +34,7 @@ def test_evaluations_are_logged_and_passed_on(tmp_path):
     assert values("steps a second") == [(50, 100.0), (80, 30.0)]
 
 
-def test_tensorboard_is_loaded_before_the_run(tmp_path, monkeypatch):
-    """At the first evaluation it would cost seconds of the run, in which nothing is evaluated."""
+def test_tensorboard_is_imported_before_run(tmp_path, monkeypatch):
     pytest.importorskip("tensorboard")
     loaded, load = [], builtins.__import__
 
@@ -49,8 +47,7 @@ def test_tensorboard_is_loaded_before_the_run(tmp_path, monkeypatch):
         assert "tensorboard.summary.writer.record_writer" in loaded
 
 
-def test_without_tensorboard_nothing_is_written(tmp_path, monkeypatch):
-    """The callback itself is given."""
+def test_callback_is_unchanged_without_tensorboard(tmp_path, monkeypatch):
     monkeypatch.setattr("asgrad.training.tensorboard.find_spec", lambda name: None)
 
     def callback(*values):
@@ -61,27 +58,26 @@ def test_without_tensorboard_nothing_is_written(tmp_path, monkeypatch):
     assert not (tmp_path / "logs").exists()
 
 
-def test_a_file_in_the_place_of_the_folder_is_refused(tmp_path, refused):
+def test_file_as_folder_is_rejected(tmp_path, refused):
     pytest.importorskip("tensorboard")
     (tmp_path / "logs").write_text("mine")
-    assert "is a file; give the name of a folder" in refused(
+    assert "folder must be a directory, got the file" in refused(
         lambda: tensorboard_callback(tmp_path / "logs").__enter__()
     )
 
 
-def test_logs_that_fail_cost_nothing_but_the_logs(tmp_path):
-    """One warning; the callback is called all the same."""
+def test_write_error_warns_once_and_run_continues(tmp_path):
     pytest.importorskip("tensorboard")
     seen = []
     with tensorboard_callback(tmp_path / "logs", lambda *values: seen.append(values)) as log:
         log(0, 0.0, 2.0, 1.0)
         shutil.rmtree(tmp_path / "logs")
-        log(10, 0.1, 2.0, 1.0)  # the folder is made again
+        log(10, 0.1, 2.0, 1.0)  # the folder is recreated
         assert len(list((tmp_path / "logs").iterdir())) == 1
         shutil.rmtree(tmp_path / "logs")
         (tmp_path / "logs").write_text("in the way")
         with pytest.warns(
-            AsgradWarning, match=r"TensorBoard are given up, the run goes on: .*logs"
+            AsgradWarning, match=r"TensorBoard logging is disabled and training continues: .*logs"
         ):
             log(50, 0.5, 1.5, 0.25)
         log(60, 0.6, 1.5, 0.25)

@@ -1,4 +1,4 @@
-"""train: what a live run records, that it replays bit for bit, and that failures lose nothing."""
+"""`train`: recorded traces, bit-for-bit replay, limits and callbacks."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from asgrad.training import StopReason, evaluation
 from asgrad.training.snapshot import Snapshot
 
 METHODS = [cls() for cls in catalogue(ag.methods).values() if cls is not ag.methods.LocalSGD] + [
-    ag.methods.LocalSGD(n=2, least=1),  # at once 50 gradients of this stepsize go astray
+    ag.methods.LocalSGD(n=2, least=1),  # 50 local steps would diverge at this stepsize
     ag.methods.Pure(wait=2),
     ag.methods.Shuffled(once=True, wait=2),
     ag.methods.Ringmaster(max_delay=2, stop_stale=True),
@@ -26,14 +26,13 @@ METHODS = [cls() for cls in catalogue(ag.methods).values() if cls is not ag.meth
 
 
 def quadratic(noise: float = 0.1) -> ag.Problem:
-    """A small problem for three workers."""
     return ag.problems.Quadratic(
         np.linspace(0.1, 1.0, 20), n_workers=3, heterogeneity=1.0, noise=noise
     )
 
 
-def check_books(trace: ag.Trace) -> None:
-    """Every job ended once: assigned = applied + dropped + cancelled + lost + in flight."""
+def check_job_accounting(trace: ag.Trace) -> None:
+    """Check that each job has one status, and that exactly the applied jobs contribute."""
     jobs = trace.jobs
     counts = [int((jobs.fate == fate).sum()) for fate in JobStatus]
     assert sum(counts) == trace.n_jobs
@@ -46,11 +45,8 @@ def check_books(trace: ag.Trace) -> None:
 
 @pytest.mark.parametrize("dtype", ["float64", "float32"])
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method.label)
-def test_a_run_on_threads_replays_bit_for_bit(method, dtype, tmp_path):
-    """The model and its evaluation come back from the trace, also through a file.
-
-    Under a rule that takes τ_C from the run, which a live run knows from its first jobs only.
-    """
+def test_thread_run_replays_bit_for_bit(method, dtype, tmp_path):
+    """The stepsize rule needs τ_C, which a run on threads takes from its initial jobs."""
     problem = quadratic()
     recipe = ag.Recipe(
         method, stepsize=ag.stepsizes.Koloskova(), optimizer=ag.optimizers.HeavyBall(0.5)
@@ -58,33 +54,32 @@ def test_a_run_on_threads_replays_bit_for_bit(method, dtype, tmp_path):
     run = ag.train(problem, recipe, 0.05, steps=150, seed=4, dtype=dtype)
     assert run.status == StopReason.STEPS
     assert run.trace.n_steps == 150
-    check_books(run.trace)
+    check_job_accounting(run.trace)
     run.trace.save(tmp_path / "trace")
-    again = ag.replay(ag.Trace.load(tmp_path / "trace"), problem, 0.05, dtype=dtype)
-    np.testing.assert_array_equal(again.models[:, 0], run.model)
-    assert again.gradient_norm[-1, 0] == run.gradient_norm[-1]
+    replayed = ag.replay(ag.Trace.load(tmp_path / "trace"), problem, 0.05, dtype=dtype)
+    np.testing.assert_array_equal(replayed.models[:, 0], run.model)
+    assert replayed.gradient_norm[-1, 0] == run.gradient_norm[-1]
     assert run.model.dtype == dtype
 
 
 @pytest.mark.parametrize(
     "rule", [ag.stepsizes.Mishchenko(), ag.stepsizes.Koloskova(stale="drop", concurrency=2)]
 )
-def test_stepsize_rules_replay_bit_for_bit(rule):
-    """As do rules that depend on the delay, and clipping; the trace knows its recipe."""
+def test_delay_adaptive_rules_replay_bit_for_bit(rule):
     problem = quadratic()
     recipe = ag.Recipe(ag.methods.Pure(), stepsize=rule, encoder=ag.encoders.Clip(0.5))
     workers = ag.Threads(slowdown=[1.0, 1.0, 6.0])
     run = ag.train(problem, recipe, 0.1, steps=200, workers=workers)
     assert run.trace.header.recipe == f"pure+{rule.label}+clip:threshold=0.5"
     for said in (None, recipe, recipe.label):
-        again = ag.replay(run.trace, problem, 0.1, recipe=said)
-        np.testing.assert_array_equal(again.models[:, 0], run.model)
+        replayed = ag.replay(run.trace, problem, 0.1, recipe=said)
+        np.testing.assert_array_equal(replayed.models[:, 0], run.model)
     plain = ag.replay(run.trace, problem, 0.1, recipe="pure")
     assert (plain.models[:, 0] != run.model).any()
 
 
 class Growing(ag.Method):
-    """One job at the start; every arrival asks for one more, up to six in the worker's queue."""
+    """Starts with one job and adds one per arrival, up to six in flight."""
 
     def start(self, server):
         self.flying = 1
@@ -99,11 +94,8 @@ class Growing(ag.Method):
             self.flying += 1
 
 
-def test_what_a_rule_takes_from_a_live_run_is_bound_in_its_trace(tmp_path):
-    """A live run knows its first jobs only, one here; its trace has six in flight.
-
-    Under Koloskova's rule with τ_C = 1 a gradient of delay 5 is scaled, with τ_C = 6 it is not.
-    """
+def test_run_constants_are_stored_in_trace(tmp_path):
+    """Koloskova's rule scales a gradient of delay 5 with τ_C = 1, but not with τ_C = 6."""
     problem = quadratic()
     recipe = (Growing(), ag.stepsizes.Koloskova())
     run = ag.train(problem, recipe, 0.2, steps=60, seed=4)
@@ -114,32 +106,31 @@ def test_what_a_rule_takes_from_a_live_run_is_bound_in_its_trace(tmp_path):
     run.trace.save(tmp_path / "trace")
     loaded = ag.Trace.load(tmp_path / "trace")
     for options in ({}, {"recipe": recipe}, {"recipe": "koloskova"}):
-        again = ag.replay(loaded, problem, 0.2, **options)
-        np.testing.assert_array_equal(again.models[:, 0], run.model)
+        replayed = ag.replay(loaded, problem, 0.2, **options)
+        np.testing.assert_array_equal(replayed.models[:, 0], run.model)
     unbound = ag.replay(run.trace, problem, 0.2, recipe="koloskova:concurrency=6")
     assert np.abs(unbound.models[:, 0] - run.model).max() > 1e-3
 
 
-def test_in_virtual_time_a_rule_takes_what_the_whole_run_will_be(tmp_path):
-    """Six jobs in flight, though it begins with one; a run that is cut off keeps its τ_C."""
+def test_virtual_run_uses_simulated_concurrency(tmp_path):
     problem, recipe = quadratic(), (Growing(), ag.stepsizes.Koloskova())
     options = {"workers": ag.Virtual("linear"), "seed": 4, "evaluate_every": None}
     run = ag.train(problem, recipe, 0.2, steps=60, **options)
     assert run.trace.header.bound == {"smoothness": problem.smoothness, "concurrency": 6}
     trace = ag.simulate(recipe, "linear", n_workers=3, steps=60, seed=4)
-    again = ag.replay(trace, problem, 0.2)
-    np.testing.assert_array_equal(again.models[:, 0], run.model)
+    replayed = ag.replay(trace, problem, 0.2)
+    np.testing.assert_array_equal(replayed.models[:, 0], run.model)
     kept = {"checkpoints": ag.Checkpoints(tmp_path), **options}
     first = ag.train(problem, recipe, 0.2, steps=3, **kept)
     assert first.trace.header.bound["concurrency"] == 4
     longer = ag.train(problem, recipe, 0.2, steps=60, resume=True, **kept)
     assert longer.trace.header.bound == first.trace.header.bound
-    again = ag.replay(longer.trace, problem, 0.2)
-    np.testing.assert_array_equal(again.models[:, 0], longer.model)
+    replayed = ag.replay(longer.trace, problem, 0.2)
+    np.testing.assert_array_equal(replayed.models[:, 0], longer.model)
 
 
-def test_in_virtual_time_a_run_whose_workers_leave_for_good_ends_whatever_its_rule():
-    """`simulate` refuses it; the rule then takes the number of first jobs."""
+def test_virtual_run_stops_when_all_workers_leave():
+    """`simulate` rejects this run, so τ_C falls back to the number of initial jobs."""
     times = (
         ag.times.Fixed(1.0),
         ag.times.ScheduledOutages([0, 1, 2], [3.5, 3.5, 3.5], [np.inf] * 3),
@@ -150,8 +141,7 @@ def test_in_virtual_time_a_run_whose_workers_leave_for_good_ends_whatever_its_ru
     assert run.trace.header.bound["concurrency"] == 3
 
 
-def test_the_settings_of_a_run_name_its_recipe_and_what_it_bound():
-    """By which a resumed run is told from another."""
+def test_settings_include_recipe_and_run_constants():
     problem = quadratic()
     run = ag.train(problem, "pure+mishchenko", 0.1, steps=3)
     assert run.settings["recipe"] == "pure+mishchenko"
@@ -159,8 +149,7 @@ def test_the_settings_of_a_run_name_its_recipe_and_what_it_bound():
     assert ag.train(problem, "pure", 0.1, steps=3).trace.header.bound == {}
 
 
-def test_rules_that_take_nothing_from_a_live_run_replay_bit_for_bit():
-    """A what-if on its trace takes what the run did not bind from the trace."""
+def test_replay_takes_missing_constants_from_trace():
     problem = quadratic()
     run = ag.train(problem, "pure", 0.1, steps=100)
     what_if = ag.replay(run.trace, problem, 0.1, recipe="koloskova")
@@ -173,34 +162,31 @@ def test_rules_that_take_nothing_from_a_live_run_replay_bit_for_bit():
 @pytest.mark.parametrize("method", ["pure", "pure:wait=2", "ringleader"])
 @pytest.mark.parametrize("optimizer", [*catalogue(ag.optimizers), "amsgrad:max_delay=1"])
 def test_optimizers_replay_bit_for_bit(optimizer, method, dtype):
-    """The largest delay of a step is the same, too."""
     problem = quadratic()
     run = ag.train(problem, f"{method}+{optimizer}", 0.5, steps=60, dtype=dtype)
-    again = ag.replay(run.trace, problem, 0.5, dtype=dtype)
-    np.testing.assert_array_equal(again.models[:, 0], run.model)
+    replayed = ag.replay(run.trace, problem, 0.5, dtype=dtype)
+    np.testing.assert_array_equal(replayed.models[:, 0], run.model)
 
 
 @pytest.mark.parametrize("rule", ["polynomial", "hinge:max_delay=1", "fleet"])
-def test_stepsizes_of_the_delay_alone_replay_bit_for_bit(rule):
+def test_delay_only_rules_replay_bit_for_bit(rule):
     problem = quadratic()
     run = ag.train(problem, f"random+{rule}", 0.1, steps=60)
-    again = ag.replay(run.trace, problem, 0.1)
-    np.testing.assert_array_equal(again.models[:, 0], run.model)
+    replayed = ag.replay(run.trace, problem, 0.1)
+    np.testing.assert_array_equal(replayed.models[:, 0], run.model)
 
 
 def test_softmax_replays_bit_for_bit():
-    """A finite sum with sampled rows too."""
     problem = ag.problems.Softmax(
         "digits", n_workers=3, split="label", batch=16, regularization=0.01
     )
     run = ag.train(problem, ag.methods.Random(), 0.05, steps=100, seed=1)
-    again = ag.replay(run.trace, problem, 0.05)
-    np.testing.assert_array_equal(again.models[:, 0], run.model)
-    assert run.accuracy[-1] == again.accuracy[-1, 0]
+    replayed = ag.replay(run.trace, problem, 0.05)
+    np.testing.assert_array_equal(replayed.models[:, 0], run.model)
+    assert run.accuracy[-1] == replayed.accuracy[-1, 0]
 
 
 def test_one_worker_is_sequential_sgd():
-    """One worker never has a delay: x ← x − γ g(x; draw), step by step."""
     problem = ag.problems.Tridiagonal(6, n_workers=1, noise=0.1)
     run = ag.train(problem, ag.methods.Pure(), 0.2, steps=50, seed=9)
     from asgrad.kernels.random import Purpose, stream_key
@@ -213,7 +199,6 @@ def test_one_worker_is_sequential_sgd():
 
 
 def test_limits_and_callbacks():
-    """Each limit ends the run; callbacks see every step and arrival."""
     problem = quadratic()
     seen: dict[str, list] = {"steps": [], "jobs": [], "evaluations": []}
     run = ag.train(
@@ -239,8 +224,7 @@ def test_limits_and_callbacks():
     assert reached.gradient_norm[-1] <= 0.5
 
 
-def test_evaluations_take_no_more_than_a_quarter_of_the_time(monkeypatch):
-    """Workers compute on the same processors: after 10 s the next one waits for 30 s."""
+def test_evaluations_take_at_most_quarter_of_time(monkeypatch):
     clock = SimpleNamespace(now=0.0)
     monkeypatch.setattr(evaluation, "time", SimpleNamespace(monotonic=lambda: clock.now))
     problem = quadratic()
@@ -252,8 +236,7 @@ def test_evaluations_take_no_more_than_a_quarter_of_the_time(monkeypatch):
     assert [evaluator.busy for clock.now in (10.0, 39.0, 41.0)] == [True, True, False]
 
 
-def test_a_callback_is_given_what_it_asks_for_by_name():
-    """Accuracy and test loss, one of them, or neither; they are those of the run."""
+def test_callback_gets_positional_then_named_arguments():
     problem = ag.problems.Softmax("digits", n_workers=2, batch=8, test=0.2)
     seen: list[tuple] = []
     callbacks = (
@@ -270,8 +253,7 @@ def test_a_callback_is_given_what_it_asks_for_by_name():
         seen.clear()
 
 
-def test_a_callback_may_take_any_of_the_names(refused):
-    """In any order, or all of them; what fits neither these nor the first four is refused."""
+def test_callback_may_name_any_arguments(refused):
     seen: list[Any] = []
 
     def any_two(model, step, scale=10):
@@ -288,13 +270,12 @@ def test_a_callback_may_take_any_of_the_names(refused):
         seen.clear()
 
     text = refused(lambda: ag.train(quadratic(), "pure", 0.1, steps=5, on_evaluation=keras))
-    assert "must take some of step, time, loss" in text
+    assert "must be among step, time, loss" in text
     assert "got (epoch, logs)" in text
     assert seen
 
 
-def test_a_run_may_go_without_evaluations():
-    """Not even of x_0; it replays all the same."""
+def test_evaluation_can_be_disabled():
     problem = quadratic()
     seen: list[int] = []
     run = ag.train(
@@ -303,15 +284,14 @@ def test_a_run_may_go_without_evaluations():
     )  # fmt: skip
     assert not seen
     assert run.steps.size == run.loss.size == run.accuracy.size == run.test_loss.size == 0
-    again = ag.replay(run.trace, problem, 0.1, evaluations=0)
-    np.testing.assert_array_equal(again.models[:, 0], run.model)
+    replayed = ag.replay(run.trace, problem, 0.1, evaluations=0)
+    np.testing.assert_array_equal(replayed.models[:, 0], run.model)
 
 
-def test_a_gradient_norm_that_is_no_number_ends_a_run():
-    """Also where f still is one; a replay says the same."""
+def test_nan_gradient_norm_means_divergence():
 
     class Broken(ag.Problem):
-        """f = 0, with a full gradient that is no number away from the start."""
+        """f = 0, with a full gradient that is not finite away from x_0."""
 
         n_workers, dim = 2, 2
 
@@ -330,11 +310,10 @@ def test_a_gradient_norm_that_is_no_number_ends_a_run():
         assert ag.replay(run.trace, Broken(), 0.1).status == ["diverged"]
 
 
-def test_a_job_that_is_called_off_is_not_slept_through():
-    """m-Sync calls the slow worker's job off and it starts the next at once, for the new model."""
+def test_cancelled_job_does_not_finish_its_sleep():
 
     class Seen(ag.Problem):
-        """Worker 0 computes nothing before worker 2 has begun all that came before."""
+        """Worker 0 waits until worker 2 has started all earlier draws."""
 
         n_workers, dim, begun = 3, 2, 0
 
@@ -357,8 +336,7 @@ def test_a_job_that_is_called_off_is_not_slept_through():
     assert problem.begun >= 29
 
 
-def test_threads_end_with_the_run():
-    """No thread of its own is left; those of other tests, whose jobs hang, may be."""
+def test_threads_end_with_run():
     before = set(threading.enumerate())
     seen: set[str] = set()
     ag.train(
@@ -371,8 +349,7 @@ def test_threads_end_with_the_run():
         assert not thread.is_alive()
 
 
-def test_times_may_be_numbers_of_every_make():
-    """Those of NumPy's float32 are no floats of Python."""
+def test_numpy_floats_are_accepted_as_times():
     times = {"until_time": np.float32(0.01), "evaluate_every": np.float32(0.005)}
     assert ag.train(quadratic(), "pure", 0.1, **times).status == "time"
 
@@ -384,15 +361,14 @@ def test_times_may_be_numbers_of_every_make():
         ({"steps": -1}, "steps must be an integer >= 0"),
         ({"steps": 5, "stepsize": 0.0}, "stepsize must be finite and > 0"),
         ({"steps": 5, "evaluate_every": 0.0}, "evaluate_every must be finite and > 0"),
-        ({"target": 1.0, "evaluate_every": None}, "a target is seen by evaluations"),
+        ({"target": 1.0, "evaluate_every": None}, "a target requires evaluations"),
         ({"steps": 5, "dtype": "int8"}, "unknown dtype 'int8'"),
         ({"steps": 5, "max_nonfinite": None}, "max_nonfinite must be an integer, got None"),
         ({"steps": 5, "workers": ag.Threads(slowdown=[1.0])}, "one number for each of the 3"),
         ({"steps": 5, "method": ag.methods.Pure(wait=9)}, "wait must be at most 3"),
     ],
 )
-def test_bad_arguments_are_one_clear_line(options, said):
-    """Each wrong argument is named with its rule."""
+def test_invalid_arguments_are_rejected(options, said):
     options = {"method": ag.methods.Pure(), "stepsize": 0.1, **options}
     with pytest.raises(ag.AsgradError, match=said):
         ag.train(quadratic(), options.pop("method"), options.pop("stepsize"), **options)

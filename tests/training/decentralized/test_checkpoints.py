@@ -1,4 +1,4 @@
-"""Runs without a server, cut off and gone on with; and as a command."""
+"""Checkpointing and resuming decentralized runs."""
 
 from __future__ import annotations
 
@@ -24,8 +24,7 @@ NOISY = ag.problems.Quadratic(np.linspace(0.2, 1.0, 6), n_workers=N, heterogenei
 
 
 @pytest.mark.parametrize("text", ["d-psgd", "dsgt", "d2", "detag", "choco+top-k:k=2", "ad-psgd"])
-def test_a_run_in_parts(text, tmp_path):
-    """Rounds come to what they would have come to in one; whatever it is, it replays."""
+def test_resumed_run_matches_uninterrupted_run(text, tmp_path):
     for n, steps in enumerate((7, 8, 30, 60)):
         run = ag.train(
             NOISY, text, GAMMA, steps=steps, checkpoints=ag.Checkpoints(tmp_path), resume=n > 0
@@ -38,14 +37,15 @@ def test_a_run_in_parts(text, tmp_path):
         assert_array_equal(ag.train(NOISY, text, GAMMA, steps=60).model, run.model)
 
 
-def test_a_run_keeps_the_edges_of_its_file(tmp_path, refused):
-    """It is not resumed with others, and replays without the file."""
+def test_resume_checks_edge_file_and_replay_does_not_need_it(tmp_path, refused):
     (graph := tmp_path / "graph.txt").write_text("0 1\n1 2\n2 3\n")
-    kept = {"steps": 5, "checkpoints": ag.Checkpoints(tmp_path / "kept")}
-    run = ag.train(NOISY, f"d-psgd:edges:{graph}", GAMMA, **kept)
+    options = {"steps": 5, "checkpoints": ag.Checkpoints(tmp_path / "kept")}
+    run = ag.train(NOISY, f"d-psgd:edges:{graph}", GAMMA, **options)
     graph.write_text("0 1\n1 2\n2 3\n3 0\n")
-    said = refused(lambda: ag.train(NOISY, f"d-psgd:edges:{graph}", GAMMA, resume=True, **kept))
-    assert "a resumed run must have the same" in said
+    message = refused(
+        lambda: ag.train(NOISY, f"d-psgd:edges:{graph}", GAMMA, resume=True, **options)
+    )
+    assert "a resumed run must have the same" in message
     graph.unlink()
     run.trace.save(tmp_path / "trace")
     trace = ag.Trace.load(tmp_path / "trace")
@@ -53,49 +53,43 @@ def test_a_run_keeps_the_edges_of_its_file(tmp_path, refused):
 
 
 class Breaks(ag.Problem):
-    """f(x) = ‖x‖²/2; worker 1 never comes beyond its seventh gradient, unless it is mended.
+    """f(x) = ‖x‖²/2, where worker 1 fails from draw 7 on unless `mended` is set.
 
-    Nobody else has fifty before that: pairs, who wait for nobody, might be done.
+    Other workers wait at draw 50 for that failure, or a pairwise run could finish first.
     """
 
     n_workers, dim, mended = N, 3, False
 
     def __init__(self):
-        """Count how often it fails: after the fourth time it is gone."""
         self._counts, self._is_gone = itertools.count(1), threading.Event()
 
     @property
     def x0(self):
-        """1."""
         return np.ones(3)
 
     def gradient(self, x, worker, draw=0, rng=None):
-        """x."""
         if worker == 1 and draw >= 7 and not self.mended:
             if next(self._counts) == 4:
                 self._is_gone.set()
             raise ZeroDivisionError("a mistake")
         if draw == 50 and not self.mended:
             assert self._is_gone.wait(60.0)
-            time.sleep(0.05)  # until the others know
+            time.sleep(0.05)  # until the other nodes have noticed
         return x * (1 + worker)
 
     def loss(self, x):
-        """‖x‖²/2."""
         return float(x @ x) / 2
 
     def full_gradient(self, x):
-        """x."""
         return x
 
 
 @pytest.mark.parametrize("text", ["d-psgd", "ad-psgd"])
-def test_who_is_gone_stays_so(text, tmp_path):
-    """Its neighbours remember."""
-    problem, kept = Breaks(), ag.Checkpoints(tmp_path, steps=1)
+def test_failed_node_stays_failed_after_resume(text, tmp_path):
+    problem, checkpoints = Breaks(), ag.Checkpoints(tmp_path, steps=1)
     for resume in (False, True):
         steps = 700 if resume else 400
-        run = ag.train(problem, text, GAMMA, steps=steps, checkpoints=kept, resume=resume)
+        run = ag.train(problem, text, GAMMA, steps=steps, checkpoints=checkpoints, resume=resume)
         assert len(run.failures) == 4
     problem.mended = True
     check(run.trace.tables, N, text)
@@ -103,23 +97,21 @@ def test_who_is_gone_stays_so(text, tmp_path):
     assert_array_equal(ag.replay(run.trace, problem, GAMMA).models[:, 0], run.model)
 
 
-def test_a_run_that_could_not_go_on_does_so_once_the_problem_is_mended(tmp_path):
-    """Where it has ended."""
-    problem, kept = Breaks(), ag.Checkpoints(tmp_path)
-    run = ag.train(problem, "dsgt", GAMMA, steps=50, checkpoints=kept)
+def test_run_with_too_few_workers_resumes_after_fix(tmp_path):
+    problem, checkpoints = Breaks(), ag.Checkpoints(tmp_path)
+    run = ag.train(problem, "dsgt", GAMMA, steps=50, checkpoints=checkpoints)
     assert run.status == "too few workers"
     problem.mended = True
-    run = ag.train(problem, "dsgt", GAMMA, steps=50, checkpoints=kept, resume=True)
+    run = ag.train(problem, "dsgt", GAMMA, steps=50, checkpoints=checkpoints, resume=True)
     assert (run.status, run.trace.n_steps, run.trace.summary.n_lost) == ("steps", 50, 0)
     assert_array_equal(ag.train(problem, "dsgt", GAMMA, steps=50).model, run.model)
 
 
 @pytest.mark.parametrize("text", ["d2", "ad-psgd"])
-def test_checkpoints_while_it_runs(text, tmp_path):
-    """Each holds the model that the trace has at its step."""
-    kept = ag.Checkpoints(tmp_path, steps=1, keep=1000)
+def test_periodic_checkpoints_match_trace(text, tmp_path):
+    checkpoints = ag.Checkpoints(tmp_path, steps=1, keep=1000)
     run = ag.train(
-        NOISY, text, GAMMA, jobs=10**9, checkpoints=kept, evaluate_every=0.001,
+        NOISY, text, GAMMA, jobs=10**9, checkpoints=checkpoints, evaluate_every=0.001,
         on_evaluation=lambda **_: len(list(tmp_path.glob("step-*"))) > 4,
     )  # fmt: skip
     assert run.status == "callback"
@@ -130,8 +122,7 @@ def test_checkpoints_while_it_runs(text, tmp_path):
 
 
 @pytest.mark.parametrize("text", ["d-psgd:ring", "ad-psgd", "defacto"])
-def test_the_folder_of_a_run(text, tmp_path):
-    """It is written, verified, gone on with, and verified again."""
+def test_run_folder_verifies_before_and_after_resume(text, tmp_path):
     config = TrainConfig(
         method=text, data="digits", workers=N, steps=30, stepsize=0.05, out=str(tmp_path / "run"),
         checkpoint_steps=10,

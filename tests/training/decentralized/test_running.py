@@ -1,4 +1,4 @@
-"""Methods without a server on threads: every run is recorded, and replays bit for bit."""
+"""Decentralized training on threads: replay, failures, limits and callbacks."""
 
 from __future__ import annotations
 
@@ -30,38 +30,33 @@ IN_ROUNDS = [
 
 
 class Plain(ag.Problem):
-    """f_i(x) = ‖x − i‖²/2 in plain Python; what `failing(worker, draw)` does comes first."""
+    """f_i(x) = ‖x − i‖²/2 in Python. `failing(worker, draw)` may raise or replace the gradient."""
 
     n_workers, dim = N, DIM
 
     def __init__(self, failing=lambda worker, draw: None):
-        """Remember that."""
         self.failing = failing
 
     def gradient(self, x, worker, draw=0, rng=None):
-        """x − i."""
         found = self.failing(worker, draw)
         return x - worker if found is None else found
 
     def loss(self, x):
-        """F."""
         return float(np.mean([((x - i) ** 2).sum() / 2 for i in range(N)]))
 
     def full_gradient(self, x):
-        """∇f."""
         return x - (N - 1) / 2
 
 
 def replayed(run: ag.TrainingResult, problem: ag.Problem) -> np.ndarray:
-    """The last model, as the trace gives it back; the trace is sound."""
+    """Validate the trace and return the replayed final model."""
     check(run.trace.tables, run.trace.n_workers, "test")
     return ag.replay(run.trace, problem, run.stepsize).models[:, 0]
 
 
 @pytest.mark.parametrize("dtype", ["float64", "float32"])
 @pytest.mark.parametrize("text", IN_ROUNDS)
-def test_runs_replay_and_are_what_is_simulated(text, dtype):
-    """Whoever waits for whom, rounds have the same numbers."""
+def test_rounds_match_replay_and_simulation(text, dtype):
     run = ag.train(NOISY, text, GAMMA, steps=40, seed=3, dtype=dtype)
     assert (run.status, run.trace.n_steps) == ("steps", 40)
     check(run.trace.tables, N, text)
@@ -69,25 +64,23 @@ def test_runs_replay_and_are_what_is_simulated(text, dtype):
     assert_array_equal(ag.replay(run.trace, NOISY, GAMMA, **options).models[:, 0], run.model)
     trace = ag.simulate(text, "exponential", n_workers=N, steps=40, seed=3)
     found = ag.replay(trace, NOISY, GAMMA, **options).models[:, 0]
-    if "defacto" in text:  # the order in which gradients are added up is that of their coming
+    if "defacto" in text:  # gradients are summed in order of arrival
         assert_allclose(run.model, found, rtol=1e-12 if dtype == "float64" else 1e-5)
     else:
         assert_array_equal(run.model, found)
-    for mine, theirs in zip(run.trace.mixings, trace.mixings, strict=True):
-        assert_array_equal(mine, theirs)
+    for actual, expected in zip(run.trace.mixings, trace.mixings, strict=True):
+        assert_array_equal(actual, expected)
 
 
-def test_pairs_replay():
-    """Meetings have an order, in which a replay has them."""
+def test_pairwise_run_replays():
     run = ag.train(NOISY, "ad-psgd+step-decay:length=0.01,by=seconds", GAMMA, steps=2000)
     assert (run.status, run.trace.n_steps) == ("steps", 2000)
     assert_array_equal(replayed(run, NOISY), run.model)
-    assert run.trace.mixings.worker.size == 2000  # on a ring everybody has neighbours
+    assert run.trace.mixings.worker.size == 2000  # on a ring every node has a neighbor
 
 
 @pytest.mark.parametrize("text", ["d-psgd", "dsgt", "d2", "detag", "defacto", "ad-psgd"])
-def test_one_node(text):
-    """Has nobody to wait for."""
+def test_single_node_replays(text):
     problem = ag.problems.Quadratic(np.linspace(0.2, 1.0, DIM), n_workers=1, noise=0.3)
     run = ag.train(problem, text, GAMMA, steps=30)
     assert_array_equal(replayed(run, problem), run.model)
@@ -98,40 +91,37 @@ def test_one_node(text):
     "text", ["d-psgd:star", "dsgt:atc=true", "d2", "detag:rounds=2", "local-gossip", "ad-psgd",
              "choco+top-k:k=2"],
 )  # fmt: skip
-def test_a_problem_in_plain_python(text):
-    """Has the same pieces, which are made ready before the clock starts."""
+def test_python_problem_replays(text):
     run = ag.train(Plain(), text, GAMMA, steps=12)
     assert run.trace.n_steps == 12
     assert_array_equal(replayed(run, Plain()), run.model)
 
 
 class FallsAsleep(ag.Times):
-    """Worker 0 sleeps in its fifth job, longer than any run lasts."""
+    """Worker 0 sleeps through the rest of the run in its fifth job."""
 
     def seconds(self, worker, draw, start):
-        """See above."""
         return 1000.0 * ((worker, draw) == (0, 4))
 
 
-def test_a_slow_worker_holds_up_its_neighbours_only():
-    """On a path each comes a round further than the one before, and no more; x̄ is where all are."""
-    came = []
+def test_straggler_blocks_only_neighbors():
+    """On a path, each node gets exactly one round further than its predecessor."""
+    arrivals = []
 
     def end(job):
-        came.append(job.worker)
-        if len(came) == 4 + 5 + 6 + 7 + 8:
+        arrivals.append(job.worker)
+        if len(arrivals) == 4 + 5 + 6 + 7 + 8:
             os.kill(os.getpid(), signal.SIGINT)
 
     options = {"workers": ag.Threads(sleep=FallsAsleep()), "until_time": 60.0}
     run = ag.train(Plain(), "d-psgd:path", GAMMA, on_arrival=end, **options)
     assert run.status == "interrupted"
-    assert np.bincount(came).tolist() == [4, 5, 6, 7, 8]
+    assert np.bincount(arrivals).tolist() == [4, 5, 6, 7, 8]
     assert run.trace.n_steps == 4
     assert_array_equal(replayed(run, Plain()), run.model)
 
 
-def test_pairs_wait_for_nobody():
-    """All others go on while one sleeps."""
+def test_straggler_does_not_block_pairs():
     options = {"workers": ag.Threads(sleep=FallsAsleep()), "until_time": 60.0}
     run = ag.train(Plain(), "ad-psgd:path", GAMMA, steps=400, **options)
     assert run.status == "steps"
@@ -140,17 +130,15 @@ def test_pairs_wait_for_nobody():
 
 
 class Once:
-    """Raises, or finds something else, when a worker comes so far: once for each time it is named.
+    """Raises, or returns `found`, once for each listed (worker, draw).
 
-    Nobody has fifty gradients before that: those in pairs, who wait for nobody, might be done.
+    Workers wait at draw 50 until all failures have happened, or a pairwise run could finish first.
     """
 
     def __init__(self, *places, found=None):
-        """Remember where."""
         self.left, self.found, self.over = list(places), found, threading.Event()
 
     def __call__(self, worker, draw):
-        """See above."""
         due = [place for place in self.left if place[0] == worker and place[1] <= draw]
         if due:
             self.left.remove(due[0])
@@ -161,13 +149,12 @@ class Once:
             return self.found
         if draw == 50:
             assert self.over.wait(60.0)
-            time.sleep(0.05)  # until it was dealt with
+            time.sleep(0.05)  # until the failure has been handled
         return None
 
 
 @pytest.mark.parametrize("text", ["d-psgd", "d2", "detag", "ad-psgd"])
-def test_a_gradient_that_fails_is_computed_again(text):
-    """Its neighbours wait for it, and the run is the same."""
+def test_failed_gradient_is_recomputed(text):
     steps = 1000 if text == "ad-psgd" else 30
     run = ag.train(Plain(Once((2, 3), (4, 0), (4, 1))), text, GAMMA, steps=steps)
     assert sorted(run.failures) == [
@@ -180,16 +167,13 @@ def test_a_gradient_that_fails_is_computed_again(text):
 
 
 def breaking():
-    """A problem whose worker 1 never comes beyond its seventh gradient: it may fail three times."""
+    """Return a problem whose worker 1 fails four times at draw 7, once more than allowed."""
     return Plain(Once(*[(1, 7)] * 4))
 
 
 @pytest.mark.parametrize("text", ["d-psgd:ring", "d-psgd:complete", "local-gossip:every=2"])
-def test_neighbours_go_on_without_a_worker_that_is_gone(text):
-    """Each keeps for itself the weight that it had; x̄ is the mean of those that are left.
-
-    Told beforehand, the models of the lost one's last round still count there.
-    """
+def test_neighbors_take_over_weight_of_failed_node(text):
+    """A model sent before the gradient still counts in the failed node's last round."""
     run = ag.train(breaking(), text, GAMMA, steps=40)
     assert (run.status, run.trace.n_steps, len(run.failures)) == ("steps", 40, 4)
     w = network_of(parse_recipe("test", text).method, N).matrix.toarray()
@@ -204,15 +188,15 @@ def test_neighbours_go_on_without_a_worker_that_is_gone(text):
             x = w @ x if step % 2 else x
         else:
             x = w @ x - GAMMA * g
-    there = np.arange(N) != 1
-    assert_allclose(run.model, x[there].mean(axis=0), rtol=1e-12)
+    alive = np.arange(N) != 1
+    assert_allclose(run.model, x[alive].mean(axis=0), rtol=1e-12)
     assert_array_equal(replayed(run, Plain()), run.model)
     assert run.trace.absences.worker.tolist() == [1]
     assert run.trace.summary.n_lost == 1
 
 
-def test_a_step_is_over_once_it_is_known_who_has_a_part_in_it():
-    """Worker 1 is lost in round 7 after others have ended theirs: x̄_8 has no part of it before."""
+def test_step_ends_after_node_failure_is_known():
+    """Worker 1 fails in round 7, after the others have finished that round."""
     ahead, all_are = set(), threading.Event()
 
     def fails(worker, draw):
@@ -231,8 +215,7 @@ def test_a_step_is_over_once_it_is_known_who_has_a_part_in_it():
     assert_array_equal(replayed(run, Plain()), run.model)
 
 
-def test_pairs_go_on_without_one():
-    """Nobody meets it any more."""
+def test_pairs_continue_without_failed_node():
     run = ag.train(breaking(), "ad-psgd:ring", GAMMA, steps=1000)
     assert (run.status, run.trace.n_steps) == ("steps", 1000)
     assert_array_equal(replayed(run, Plain()), run.model)
@@ -240,7 +223,7 @@ def test_pairs_go_on_without_one():
     met = (mixings.worker == 1) | (mixings.other == 1)
     assert (run.trace.step_times[mixings.first_step[met]] <= gone).all()
     assert (run.trace.jobs.worker[run.trace.jobs.fate == JobStatus.APPLIED] == 1).sum() == 7
-    last = int(np.searchsorted(run.trace.step_times, gone))  # x̄ has its model up to here
+    last = int(np.searchsorted(run.trace.step_times, gone))  # the last step that includes its model
     seen: dict[int, np.ndarray] = {}
     options = {"evaluations": 1000, "probe": lambda s, lanes, x, g: seen.update({s: x[:, 0]})}
     ag.replay(run.trace, Plain(), GAMMA, **options)
@@ -252,8 +235,8 @@ def test_pairs_go_on_without_one():
 @pytest.mark.parametrize(
     "text", ["d2", "dsgt", "detag", "defacto", "d-psgd:path", "d-psgd+cosine:by=gradients"]
 )
-def test_a_run_ends_where_the_others_cannot_go_on(text):
-    """Their trackers would miss a part, or some would hear nothing of the others."""
+def test_run_stops_if_node_is_indispensable(text):
+    """Gradient trackers would miss a term, or the graph would be disconnected."""
     run = ag.train(breaking(), text, GAMMA, steps=40)
     assert run.status == "too few workers"
     assert all(why.endswith(": ZeroDivisionError: a mistake") for why in run.failures)
@@ -263,8 +246,7 @@ def test_a_run_ends_where_the_others_cannot_go_on(text):
     assert_array_equal(replayed(run, Plain()), run.model)
 
 
-def test_a_worker_that_hangs_is_given_up():
-    """After its deadline, and nobody waits for its thread."""
+def test_hanging_node_is_dropped_after_timeout():
 
     def hangs(worker, draw):
         if (worker, draw) == (3, 8):
@@ -280,8 +262,7 @@ def test_a_worker_that_hangs_is_given_up():
 
 
 @pytest.mark.parametrize("text", ["dsgt:atc=true", "d-psgd", "ad-psgd"])
-def test_a_gradient_with_nan_ends_the_run(text):
-    """Before it enters a model."""
+def test_nonfinite_gradient_stops_run_before_update(text):
     run = ag.train(Plain(Once((2, 5), found=np.full(DIM, np.nan))), text, GAMMA, steps=1000)
     assert (run.status, run.n_refused) == ("diverged", 1)
     assert run.failures == ["worker 2, draw 5: the gradient, or its code, holds NaN or infinity"]
@@ -291,18 +272,17 @@ def test_a_gradient_with_nan_ends_the_run(text):
 
 @pytest.mark.parametrize("text", ["d-psgd", "ad-psgd"])
 def test_limits_and_callbacks(text):
-    """Arrivals, a target, what a callback says; steps are told of in order."""
-    told, came = [], []
+    steps_seen, arrivals = [], []
     run = ag.train(
-        NOISY, text, GAMMA, jobs=52, on_arrival=came.append,
-        on_step=lambda step, now: told.append(step),
+        NOISY, text, GAMMA, jobs=52, on_arrival=arrivals.append,
+        on_step=lambda step, now: steps_seen.append(step),
     )  # fmt: skip
     assert run.status == "jobs"
-    assert told == list(range(52 if text == "ad-psgd" else 10))
-    assert run.trace.n_steps == len(told)
-    known = {(job.worker, job.draw): job.read_step for job in came}
+    assert steps_seen == list(range(52 if text == "ad-psgd" else 10))
+    assert run.trace.n_steps == len(steps_seen)
+    known = {(job.worker, job.draw): job.read_step for job in arrivals}
     jobs = run.trace.jobs
-    assert len(known) == len(came) == (jobs.fate == JobStatus.APPLIED).sum()
+    assert len(known) == len(arrivals) == (jobs.fate == JobStatus.APPLIED).sum()
     for worker, draw, read_step in zip(jobs.worker, jobs.draw, jobs.read_step, strict=True):
         assert known.get((worker, draw), read_step) == read_step
     options = {"until_time": 60.0, "evaluate_every": 0.01}
@@ -314,8 +294,7 @@ def test_limits_and_callbacks(text):
     assert ag.train(Plain(), text, GAMMA, jobs=3).trace.n_steps in (0, 3)
 
 
-def test_what_a_callback_raises_is_raised_here():
-    """And ends the run."""
+def test_callback_exception_is_raised():
 
     def fail(step, now):
         if step == 20:
@@ -326,8 +305,7 @@ def test_what_a_callback_raises_is_raised_here():
             ag.train(Plain(), text, GAMMA, until_time=60.0, on_step=fail)
 
 
-def test_ctrl_c_ends_a_run_in_order():
-    """What was done until then is returned."""
+def test_ctrl_c_returns_partial_result():
 
     def press(step, now):
         if step == 30:
@@ -340,13 +318,13 @@ def test_ctrl_c_ends_a_run_in_order():
 
 
 REFUSED = {
-    "DPSGD: workers must be ag.Threads() or ag.Ray(), which tell one another of their": (
+    "DPSGD: workers must be ag.Threads() or ag.Ray(), got Virtual": (
         "d-psgd", {"workers": ag.Virtual("fixed")}
     ),
-    "DSGT: a schedule must go by steps or gradients, since workers take": (
+    "DSGT: a schedule must count steps or gradients": (
         "dsgt+cosine:by=seconds", {}
     ),
-    "train: on_open needs a server, which the workers of this method do without": (
+    "train: on_open needs a server, which decentralized training does not have": (
         "d-psgd", {"on_open": print}
     ),
     "SharedMemory: the method must be pure": ("d-psgd", {"workers": ag.SharedMemory()}),
@@ -356,14 +334,12 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("line", REFUSED)
-def test_what_cannot_be_is_refused(line, refused):
-    """In one line."""
+def test_invalid_configuration_is_rejected(line, refused):
     text, options = REFUSED[line]
     assert refused(lambda: ag.train(NOISY, text, GAMMA, steps=2, **options)).startswith(line)
 
 
-def test_gradients_are_those_of_their_workers():
-    """A complete graph with one step is a step with the mean gradient."""
+def test_complete_graph_step_uses_mean_gradient():
     run = ag.train(NOISY, "d-psgd:complete", GAMMA, steps=1, seed=5)
     key = stream_key(5, Purpose.GRADIENT)
     mean = np.mean([NOISY.gradient(np.zeros(DIM), i, 0, key=key) for i in range(N)], axis=0)

@@ -1,4 +1,4 @@
-"""The server of live runs, told by hand what happens."""
+"""The parameter server, driven by explicit events."""
 
 from __future__ import annotations
 
@@ -12,20 +12,18 @@ from asgrad.training.server.updates import ModelUpdater
 
 
 def make(method: ag.Method, n_workers: int = 3) -> ParameterServer:
-    """A server for f = ‖x‖²/2 in two dimensions, from (1, 1), γ = 0.5."""
+    """Return a server for f = ‖x‖²/2 in two dimensions, with x_0 = (1, 1) and γ = 0.5."""
     problem = ag.problems.Quadratic(np.ones(2), n_workers=n_workers)
-    opening = method.begin(n_workers, 0)
-    numbers = ModelUpdater(problem, ag.recipes.Parts(), opening, np.ones(2), 0.5, "float64", {})
-    return ParameterServer(method, opening, n_workers, numbers)
+    method_init = method.begin(n_workers, 0)
+    numbers = ModelUpdater(problem, ag.recipes.Parts(), method_init, np.ones(2), 0.5, "float64", {})
+    return ParameterServer(method, method_init, n_workers, numbers)
 
 
 def column(*numbers: float) -> np.ndarray:
-    """A gradient."""
     return np.array(numbers).reshape(-1, 1)
 
 
-def test_arrivals_one_by_one():
-    """Each worker's next job reads the model after its own gradient."""
+def test_next_job_reads_model_after_own_gradient():
     server = make(ag.methods.Pure())
     first = server.start(0.0).assigned
     assert [(job.worker, job.read_step) for job in first] == [(0, 0), (1, 0), (2, 0)]
@@ -37,14 +35,13 @@ def test_arrivals_one_by_one():
     np.testing.assert_array_equal(server.model(1)[:, 0], [0.5, 1.0])
 
 
-def test_arrivals_that_waited_together():
-    """Each takes its own step; the jobs they lead to all read the model after the last."""
+def test_batched_arrivals_defer_assignments():
     server = make(ag.methods.Pure())
     first = server.start(0.0).assigned
     for job in (first[2], first[0]):
-        orders = server.arrive(job, column(1.0, 0.0), 1.0, more=True)
-        assert orders.assigned == []
-        assert orders.n_steps == 1
+        actions = server.arrive(job, column(1.0, 0.0), 1.0, more=True)
+        assert actions.assigned == []
+        assert actions.n_steps == 1
     assert server.waiting == [2, 0]
     following = server.assign_waiting(1.0).assigned
     assert [(job.worker, job.read_step, job.draw) for job in following] == [(2, 2, 1), (0, 2, 1)]
@@ -56,8 +53,7 @@ def test_arrivals_that_waited_together():
     assert jobs.read_step.tolist() == [0, 0, 0, 2, 2]
 
 
-def test_a_job_that_waits_is_called_off():
-    """m-Sync calls all off and assigns anew: no worker gets two jobs."""
+def test_cancelling_deferred_job_assigns_no_duplicate():
     server = make(ag.methods.MSync(m=1))
     first = server.start(0.0).assigned
     server.arrive(first[0], column(1.0, 1.0), 1.0, more=True)
@@ -74,8 +70,7 @@ def test_a_job_that_waits_is_called_off():
      ag.methods.Rennala(batch=3, stop_stale=True), ag.methods.Shuffled(wait=2)],
     ids=lambda method: method.label,
 )  # fmt: skip
-def test_state_restores_whatever_happened(method):
-    """Arrivals alone and together, losses, joinings: a restored server goes on alike."""
+def test_restored_server_continues_identically(method):
     rng = np.random.default_rng(3)
     server = make(method)
     open_jobs = list(server.start(0.0).assigned)
@@ -96,8 +91,8 @@ def test_state_restores_whatever_happened(method):
         for _ in range(count):
             job = jobs.pop(int(rng.integers(len(jobs))))
             gradient = rng.standard_normal((2, 1))
-            orders = target.arrive(job, gradient, float(step), more=more)
-            jobs = [job for job in jobs if target.expects(job)] + orders.assigned
+            actions = target.arrive(job, gradient, float(step), more=more)
+            jobs = [job for job in jobs if target.expects(job)] + actions.assigned
             if not jobs:
                 break
         if target.waiting:
@@ -118,6 +113,6 @@ def test_state_restores_whatever_happened(method):
     for table, same in zip(server.tables(), other.tables(), strict=True):
         columns = table if isinstance(table, tuple) else (table,)
         sames = same if isinstance(same, tuple) else (same,)
-        for mine, theirs in zip(columns, sames, strict=True):
-            np.testing.assert_array_equal(mine, theirs)
+        for actual, expected in zip(columns, sames, strict=True):
+            np.testing.assert_array_equal(actual, expected)
     assert (server.tables()[0].fate == JobStatus.LOST).any()

@@ -63,10 +63,10 @@ def test_passm_block_converges_to_optimum_of_its_thread():
     np.testing.assert_allclose(train(problem, "passm"), expected, atol=0.08)
 
 
-def test_passm_plus_is_biased_toward_own_shard_and_warns():
+def test_passm_plus_is_biased_toward_own_shard_and_warns(monkeypatch):
     """A block gets every gradient of its own thread and every second one of the other."""
     problem = LockstepQuadratic(2)
-    problem.is_split = True
+    monkeypatch.setattr(LockstepQuadratic, "is_split", True)
     with pytest.warns(ag.errors.AsgradWarning, match="split='shared'"):
         model = train(problem, "passm:alternate=true")
     weights = problem.curvatures * np.array([[2, 1], [1, 2]])

@@ -1,8 +1,7 @@
-"""Leashed-SGD's published vectors, in many orders of what threads do to them.
+"""Leashed-SGD's publication protocol under random thread interleavings.
 
-A race that takes a thread to be held up between two instructions may not show in a million updates.
-So the source of `leash.py` runs as plain Python here, on atomic numbers that are plain ones, and
-before each of them a die says which thread goes on.
+A race between two instructions may not occur in a million updates. The source of `leashed.py`
+therefore runs as Python here, with a random thread switch before every atomic operation.
 """
 
 from __future__ import annotations
@@ -14,23 +13,22 @@ from types import FunctionType, SimpleNamespace
 import numpy as np
 import pytest
 
-from asgrad.training.shared_memory import leashed as leash
+from asgrad.training.shared_memory import leashed
 from asgrad.training.shared_memory.buffers import LINE, PUBLISHED
 
 N_THREADS, N_JOBS = 3, 3
 
 
-class Turns:
-    """Lets one thread go on at a time, and chooses which whenever it calls."""
+class RandomScheduler:
+    """A scheduler that runs one thread at a time and switches at random."""
 
     def __init__(self, seed: int):
-        """Begin with nobody."""
         self.die, self.gates = random.Random(seed), {}
         self.n_left = 10_000
         self.failure: BaseException | None = None
 
     def change(self) -> None:
-        """Let some thread go on, perhaps this one."""
+        """Switch to a random thread, possibly the current one."""
         self.n_left -= 1
         assert self.n_left > 0, "no thread comes to an end"
         mine = self.gates[threading.get_ident()]
@@ -40,7 +38,7 @@ class Turns:
             mine.acquire()
 
     def play(self, work) -> None:
-        """Run `work` in all threads to the end."""
+        """Run `work` in all threads until they finish."""
         ready = threading.Barrier(N_THREADS + 1)
 
         def run():
@@ -66,86 +64,90 @@ class Turns:
             raise self.failure
 
 
-def plain(turns: Turns) -> SimpleNamespace:
-    """The functions of `leash.py` as Python, whose atomic numbers change turns."""
+def plain(scheduler: RandomScheduler) -> SimpleNamespace:
+    """Return the functions of `leashed.py` as Python, with atomics that switch threads."""
 
     def load_atomic(array, index):
-        turns.change()
+        scheduler.change()
         return int(array[index])
 
     def add_atomic(array, index, value):
-        turns.change()
+        scheduler.change()
         array[index] += value
 
     def replace_atomic(array, index, old, new):
-        turns.change()
+        scheduler.change()
         same = array[index] == old
         if same:
             array[index] = new
         return same
 
-    found = {"load_atomic": load_atomic, "add_atomic": add_atomic, "replace_atomic": replace_atomic}
-    names = {**vars(leash), **found}
-    for name in leash.__all__:
-        names[name] = FunctionType(getattr(leash, name).py_func.__code__, names)
-    return SimpleNamespace(**{name: names[name] for name in (*leash.__all__, *found)})
+    atomics = {
+        "load_atomic": load_atomic,
+        "add_atomic": add_atomic,
+        "replace_atomic": replace_atomic,
+    }
+    names = {**vars(leashed), **atomics}
+    for name in leashed.__all__:
+        names[name] = FunctionType(getattr(leashed, name).py_func.__code__, names)
+    return SimpleNamespace(**{name: names[name] for name in (*leashed.__all__, *atomics)})
 
 
 def play(seed: int, plant=None) -> None:
-    """Have threads read and publish; a model that is held must stay what it was.
+    """Let threads read and publish, and check that a held model never changes.
 
-    Instead of numbers a model has the step that wrote it.
+    Each model is represented by the step that wrote it.
     """
-    turns = Turns(seed)
-    does = plain(turns)
+    scheduler = RandomScheduler(seed)
+    protocol = plain(scheduler)
     if plant:
-        plant(does)
-    n_places = 3 * N_THREADS
+        plant(protocol)
+    n_slots = 3 * N_THREADS
     shared = SimpleNamespace(
-        models=np.zeros(n_places), references=np.zeros(n_places * LINE, int),
+        models=np.zeros(n_slots), references=np.zeros(n_slots * LINE, int),
         cells=np.zeros(PUBLISHED + 1, int),
     )  # fmt: skip
     shared.references[0] = 1
 
     def work():
         for _ in range(N_JOBS):
-            view = does.hold_latest(shared)
-            place, published = does.take_free(shared), False
+            view = protocol.acquire_latest(shared)
+            slot, published = protocol.acquire_free_slot(shared), False
             while not published:
-                latest = does.hold_latest(shared)
-                shared.models[place] = -1  # half written
-                turns.change()
+                latest = protocol.acquire_latest(shared)
+                shared.models[slot] = -1  # half written
+                scheduler.change()
                 for held in (view, latest):
-                    assert shared.models[does.place_of(held)] == does.step_of(held), "torn"
-                shared.models[place] = does.step_of(latest) + 1
-                published = does.publish(shared, latest, place)
-                does.let_go(shared, does.place_of(latest))
-            does.let_go(shared, does.place_of(view))
+                    assert shared.models[protocol.unpack_slot(held)] == protocol.unpack_step(
+                        held
+                    ), "torn"
+                shared.models[slot] = protocol.unpack_step(latest) + 1
+                published = protocol.publish(shared, latest, slot)
+                protocol.release_slot(shared, protocol.unpack_slot(latest))
+            protocol.release_slot(shared, protocol.unpack_slot(view))
 
-    turns.play(work)
-    assert sorted(shared.references[::LINE]) == [0] * (n_places - 1) + [1]
-    assert does.step_of(int(shared.cells[PUBLISHED])) == N_THREADS * N_JOBS
+    scheduler.play(work)
+    assert sorted(shared.references[::LINE]) == [0] * (n_slots - 1) + [1]
+    assert protocol.unpack_step(int(shared.cells[PUBLISHED])) == N_THREADS * N_JOBS
 
 
-def test_no_order_tears_a_model_or_loses_a_place():
-    """And all gradients enter."""
+def test_no_interleaving_tears_model_or_leaks_slot():
     for seed in range(150):
         play(seed)
 
 
-def without_second_look(does) -> None:
-    """Refer to what was published a moment ago, whatever has become of it."""
+def without_second_look(protocol) -> None:
+    """Plant a race: take the reference without checking the published word again."""
 
     def hold(shared):
-        word = does.load_atomic(shared.cells, PUBLISHED)
-        does.add_atomic(shared.references, does.place_of(word) * LINE, 1)
+        word = protocol.load_atomic(shared.cells, PUBLISHED)
+        protocol.add_atomic(shared.references, protocol.unpack_slot(word) * LINE, 1)
         return word
 
-    does.hold_latest = hold
+    protocol.acquire_latest = hold
 
 
-def test_a_planted_race_is_found():
-    """The same, where a thread does not look again after it has taken its reference."""
+def test_planted_race_is_detected():
 
     def play_all():
         for seed in range(150):

@@ -1,4 +1,4 @@
-"""PyTorch modules whose parameters threads share."""
+"""PyTorch modules whose parameters are in shared memory."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 import asgrad as ag
 from asgrad.engine.replay.replay import make_kernel_parameters
-from asgrad.training.shared_memory.thread_pool import ThreadLimits, SharedMemoryPool
+from asgrad.training.shared_memory.thread_pool import SharedMemoryPool, ThreadLimits
 
 torch = pytest.importorskip("torch")
 
@@ -21,7 +21,6 @@ from asgrad.problems.torch import TorchProblem  # noqa: E402
 
 
 def module_on_digits(seed: int) -> ag.Problem:
-    """A small network for random rows."""
     torch.manual_seed(seed)
     module = torch.nn.Sequential(torch.nn.Linear(6, 8), torch.nn.Tanh(), torch.nn.Linear(8, 3))
     rng = np.random.default_rng(seed)
@@ -32,19 +31,18 @@ def module_on_digits(seed: int) -> ag.Problem:
 
 
 @pytest.mark.parametrize("scheme", ["leashed", "locked", "hogwild"])
-def test_threads_train_a_module(scheme):
-    """It learns, and where threads read whole models the run replays bit for bit."""
+def test_module_learns_and_consistent_schemes_replay(scheme):
     problem = module_on_digits(0)
     run = ag.train(problem, "pure", 0.2, workers=ag.SharedMemory(scheme=scheme), steps=600)
     assert run.model.dtype == np.float32
     assert run.loss[-1] < 0.6 * run.loss[0]
     if scheme != "hogwild":
-        again = ag.replay(run.trace, problem, 0.2, evaluations=0)
-        np.testing.assert_array_equal(again.models[:, 0], run.model)
+        replayed = ag.replay(run.trace, problem, 0.2, evaluations=0)
+        np.testing.assert_array_equal(replayed.models[:, 0], run.model)
 
 
 class Spy(torch.nn.Linear):
-    """Tells where its weights lie."""
+    """Records the address of its weights."""
 
     seen: ClassVar[set[int]] = set()
 
@@ -55,7 +53,7 @@ class Spy(torch.nn.Linear):
 
 
 class Viewing(torch.nn.Linear):
-    """Keeps a view of its weights."""
+    """Caches a view of its weights."""
 
     kept = None
 
@@ -66,7 +64,7 @@ class Viewing(torch.nn.Linear):
 
 
 class Clipping(torch.nn.Linear):
-    """Clips its weights once there is need, in their place or in another."""
+    """Clips its weights once they exceed 1, in place or by reassignment."""
 
     in_place = True
 
@@ -80,46 +78,51 @@ class Clipping(torch.nn.Linear):
 
 
 def growing(module: torch.nn.Module) -> ag.Problem:
-    """Seven weights grow to 3."""
+    """Return a regression problem whose seven weights converge to 3."""
     rows = torch.randn(64, 7, generator=torch.Generator().manual_seed(0))
     data = rows, 3 * rows.sum(dim=1, keepdim=True)
     return TorchProblem(module, torch.nn.MSELoss(), data, n_workers=2, batch=8)
 
 
-def team_of(module: torch.nn.Module, scheme: str) -> SharedMemoryPool:
-    """Return the two threads of a run that has ended."""
+def run_pool(module: torch.nn.Module, scheme: str) -> SharedMemoryPool:
+    """Return the two-thread pool of a finished run."""
     problem = growing(module)
     parts, workers = ag.recipes.Parts(), ag.SharedMemory(scheme=scheme)
-    team = SharedMemoryPool(
-        problem, workers, parts, make_kernel_parameters(parts, {}, problem), problem.x0, 0.05, 0, ThreadLimits(99)
+    pool = SharedMemoryPool(
+        problem,
+        workers,
+        parts,
+        make_kernel_parameters(parts, {}, problem),
+        problem.x0,
+        0.05,
+        0,
+        ThreadLimits(99),
     )
     Spy.seen.clear()
-    team.start()
-    team.ended.wait(60)
-    team.stop()
-    assert team.error is None
-    return team
+    pool.start()
+    pool.ended.wait(60)
+    pool.stop()
+    assert pool.error is None
+    return pool
 
 
 @pytest.mark.parametrize("scheme", ["leashed", "hogwild", "downpour"])
-def test_the_modules_of_threads_lie_on_the_shared_memory(scheme):
-    """At its beginnings of cache lines, though a model is 7 numbers."""
-    models = team_of(Spy(7, 1, bias=False), scheme).shared.models
+def test_parameters_alias_aligned_shared_slots(scheme):
+    models = run_pool(Spy(7, 1, bias=False), scheme).shared.models
     assert Spy.seen
-    assert Spy.seen <= {place.ctypes.data for place in models}
+    assert Spy.seen <= {slot.ctypes.data for slot in models}
     assert not any(address % 64 for address in Spy.seen)
 
 
-def test_a_module_that_keeps_views_of_its_parameters_takes_copies():
-    """Which would stay with the first vector that was published."""
+def test_module_with_cached_views_is_copied():
     problem = growing(Viewing(7, 1, bias=False))
     run = ag.train(problem, "pure", 0.05, workers=ag.SharedMemory(), steps=40, evaluate_every=None)
-    again = ag.replay(run.trace, problem, 0.05, evaluations=0)
-    np.testing.assert_array_equal(again.models[:, 0], run.model)
+    replayed = ag.replay(run.trace, problem, 0.05, evaluations=0)
+    np.testing.assert_array_equal(replayed.models[:, 0], run.model)
 
 
 @pytest.mark.parametrize("in_place", [True, False])
-def test_a_module_that_changes_what_is_shared_is_refused_when_it_does(in_place, refused):
+def test_module_that_modifies_shared_parameters_is_rejected(in_place, refused):
     module = Clipping(7, 1, bias=False)
     module.in_place = in_place
     options = {"workers": ag.SharedMemory(), "steps": 99, "evaluate_every": None}
@@ -128,22 +131,22 @@ def test_a_module_that_changes_what_is_shared_is_refused_when_it_does(in_place, 
 
 
 class Tempered(torch.nn.Linear):
-    """Clips in every call, as CLIP does its temperature."""
+    """Clips its weights in every call, as CLIP does with its temperature."""
 
     def forward(self, rows):
         self.weight.data.clamp_(-1, 1)
         return super().forward(rows)
 
 
-def test_a_module_that_always_clips_takes_copies():
+def test_module_that_always_clips_is_copied():
     problem = growing(Tempered(7, 1, bias=False))
     run = ag.train(problem, "pure", 0.05, workers=ag.SharedMemory(), steps=40, evaluate_every=None)
-    again = ag.replay(run.trace, problem, 0.05, evaluations=0)
-    np.testing.assert_array_equal(again.models[:, 0], run.model)
+    replayed = ag.replay(run.trace, problem, 0.05, evaluations=0)
+    np.testing.assert_array_equal(replayed.models[:, 0], run.model)
 
 
 class Again(torch.nn.Sequential):
-    """Computes its first layer again in the backward pass, where no graph knows its parameters."""
+    """Recomputes its first layer in the backward pass, hiding its parameters from the graph."""
 
     def forward(self, rows):
         if not torch.is_grad_enabled():
@@ -151,15 +154,15 @@ class Again(torch.nn.Sequential):
         return self[1](checkpoint(self[0], rows.detach().requires_grad_(), use_reentrant=True))
 
 
-def test_layers_that_are_computed_again_are_differentiated_whole():
+def test_recomputed_layers_get_full_gradient():
     problem = growing(Again(torch.nn.Linear(7, 2), torch.nn.Linear(2, 1)))
     in_part = problem.for_threads([problem.x0], lambda worker, draw: (0, 16))
-    whole = problem.gradient(problem.x0, 0)
-    assert whole.all()
-    np.testing.assert_array_equal(in_part.gradient(problem.x0, 0)[:16], whole[:16])
+    full = problem.gradient(problem.x0, 0)
+    assert full.all()
+    np.testing.assert_array_equal(in_part.gradient(problem.x0, 0)[:16], full[:16])
 
 
-def test_a_layer_that_the_trial_has_not_seen_at_work_may_be_such_a_one():
+def test_unused_parameter_forces_full_gradient():
     module = torch.nn.Linear(7, 1)
     module.register_parameter("seldom", torch.nn.Parameter(torch.ones(2)))
     problem = growing(module)
@@ -167,31 +170,31 @@ def test_a_layer_that_the_trial_has_not_seen_at_work_may_be_such_a_one():
     assert in_part.gradient(problem.x0, 0)[7] != 0  # the bias, too
 
 
-def test_a_partial_gradient_differentiates_its_own_tensors_only():
-    """Of 48, 8, 24 and 3 numbers the block has the third and a part of the second."""
+def test_partial_gradient_covers_only_overlapping_tensors():
+    """The tensors have 48, 8, 24 and 3 values; the block overlaps the second and third."""
     problem = module_on_digits(0)
     in_part = problem.for_threads([problem.x0], lambda worker, draw: (50, 80) if draw else (0, 83))
-    whole, part = problem.gradient(problem.x0, 0, 1), in_part.gradient(problem.x0, 0, 1)
-    assert whole.all()
-    np.testing.assert_array_equal(part, np.concatenate([np.zeros(48), whole[48:80], np.zeros(3)]))
-    np.testing.assert_array_equal(in_part.gradient(problem.x0, 0, 0), whole)
+    full, part = problem.gradient(problem.x0, 0, 1), in_part.gradient(problem.x0, 0, 1)
+    assert full.all()
+    np.testing.assert_array_equal(part, np.concatenate([np.zeros(48), full[48:80], np.zeros(3)]))
+    np.testing.assert_array_equal(in_part.gradient(problem.x0, 0, 0), full)
 
 
 @pytest.mark.parametrize("scheme", ["passm", "lpp:groups=1"])
-def test_threads_learn_by_partial_gradients(scheme):
+def test_partial_gradients_learn(scheme):
     problem, workers = module_on_digits(0), ag.SharedMemory(scheme=scheme, balanced=True)
     run = ag.train(problem, "pure", 0.2, workers=workers, steps=400)
     assert (run.model != problem.x0).all()
     assert run.loss[-1] < 0.7 * run.loss[0]
 
 
-def test_blocks_that_see_the_rows_of_one_thread_are_warned_of():
+def test_passm_warns_on_split_data():
     workers = ag.SharedMemory(scheme="passm")
     for problem in (module_on_digits(0), ag.problems.Softmax("digits", n_workers=2)):
-        with pytest.warns(ag.errors.AsgradWarning, match="give all the same: split='shared'"):
+        with pytest.warns(ag.errors.AsgradWarning, match="Use split='shared'"):
             ag.train(problem, "pure", 0.01, workers=workers, steps=2)
     problem = ag.problems.Softmax("digits", n_workers=2, split="shared")
-    with warnings.catch_warnings(record=True) as said:
+    with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         ag.train(problem, "pure", 0.01, workers=workers, steps=2)
-    assert not said
+    assert not caught

@@ -1,4 +1,4 @@
-"""Threads that share one model: what each scheme promises."""
+"""The guarantees of each shared-memory scheme."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from asgrad.trace import JobStatus
 from asgrad.trace.validation import check
 from asgrad.training.shared_memory.buffers import LINE, make_shared_buffers
 from asgrad.training.shared_memory.leashed import (
+    acquire_free_slot,
     acquire_latest,
+    publish,
     release_slot,
     unpack_slot,
-    publish,
     unpack_step,
-    acquire_free_slot,
 )
-from asgrad.training.shared_memory.thread_pool import ThreadLimits, SharedMemoryPool
+from asgrad.training.shared_memory.thread_pool import SharedMemoryPool, ThreadLimits
 from counting import Counting, Hesitant, counted
 
 SCHEMES = [
@@ -30,17 +30,15 @@ SCHEMES = [
     "passm:alternate=true", "lap:groups=1", "fsgdla:groups=1", "downpour", "downpour:every=1",
 ]  # fmt: skip
 CONSISTENT = ["locked", "leashed", "leashed:max_retries=1"]
-LOSES_NOTHING = ["atomic", "assm", "locked", "leashed", "leashed:max_retries=0", "downpour"]
+LOSSLESS = ["atomic", "assm", "locked", "leashed", "leashed:max_retries=0", "downpour"]
 
 
 def softmax(n_workers: int) -> ag.Problem:
-    """Digits, dim = 640."""
     return ag.problems.Softmax("digits", n_workers=n_workers, batch=8)
 
 
 @pytest.mark.parametrize("scheme", SCHEMES)
 def test_one_thread_is_sequential_sgd(scheme):
-    """x ← x − γ g, gradient after gradient, in plain NumPy, to the last bit."""
     problem = softmax(1)
     run = ag.train(problem, "pure", 0.05, workers=ag.SharedMemory(1, scheme=scheme), steps=60)
     x, key = problem.x0, stream_key(0, Purpose.GRADIENT)
@@ -53,24 +51,22 @@ def test_one_thread_is_sequential_sgd(scheme):
 
 @pytest.mark.parametrize("scheme", CONSISTENT)
 def test_consistent_runs_replay_bit_for_bit(scheme):
-    """Also with a stepsize that depends on the delay; the measured views are those of a replay."""
     problem, recipe = softmax(2), "pure+polynomial"
     workers = ag.SharedMemory(scheme=scheme, measure_every=3)
     run = ag.train(problem, recipe, 0.05, workers=workers, steps=4000)
     check(run.trace.tables, 2, scheme)
-    again = ag.replay(run.trace, problem, 0.05, views=True)
-    np.testing.assert_array_equal(again.models[:, 0], run.model)
-    assert again.loss[-1, 0] == pytest.approx(run.loss[-1], rel=1e-12)
+    replayed = ag.replay(run.trace, problem, 0.05, views=True)
+    np.testing.assert_array_equal(replayed.models[:, 0], run.model)
+    assert replayed.loss[-1, 0] == pytest.approx(run.loss[-1], rel=1e-12)
     measured = run.trace.jobs.view_distance
     which = ~np.isnan(measured)
     assert which.sum() > 1000
-    seen = again.views.largest[run.trace.first_steps[which], 0]
+    seen = replayed.views.largest[run.trace.first_steps[which], 0]
     np.testing.assert_allclose(measured[which], seen, rtol=1e-9)
 
 
 @pytest.mark.parametrize("scheme", ["hogwild", "locked", "leashed"])
-def test_many_threads_take_turns(scheme):
-    """Far more than there are processors; those that come after the last step are in flight."""
+def test_more_threads_than_cores(scheme):
     problem = ag.problems.Tridiagonal(20, n_workers=32, noise=0.01)
     for _ in range(5):
         run = ag.train(problem, "pure", 0.05, workers=ag.SharedMemory(scheme=scheme), steps=20_000)
@@ -82,16 +78,14 @@ def test_many_threads_take_turns(scheme):
 @pytest.mark.parametrize(
     "encoder", [ag.encoders.TopK(0.1, feedback=True), ag.encoders.PrivateMomentum(0.5)]
 )
-def test_what_an_encoder_remembers_is_each_threads_own(scheme, encoder):
-    """Also of gradients that were dropped: the run replays bit for bit."""
+def test_encoder_state_is_per_thread(scheme, encoder):
     problem, workers = softmax(2), ag.SharedMemory(scheme=scheme)
     run = ag.train(problem, ("pure", encoder), 0.02, workers=workers, steps=2000)
-    again = ag.replay(run.trace, problem, 0.02, recipe=encoder)
-    np.testing.assert_array_equal(again.models[:, 0], run.model)
+    replayed = ag.replay(run.trace, problem, 0.02, recipe=encoder)
+    np.testing.assert_array_equal(replayed.models[:, 0], run.model)
 
 
-def test_private_momentum_of_one_thread_is_the_heavy_ball():
-    """m ← β m + g, x ← x − γ m, in plain NumPy."""
+def test_private_momentum_of_one_thread_is_heavy_ball():
     problem, recipe = softmax(1), ("pure", ag.encoders.PrivateMomentum(0.5))
     run = ag.train(problem, recipe, 0.05, workers=ag.SharedMemory(), steps=60)
     x, m, key = problem.x0, 0.0, stream_key(0, Purpose.GRADIENT)
@@ -101,22 +95,21 @@ def test_private_momentum_of_one_thread_is_the_heavy_ball():
     np.testing.assert_array_equal(run.model, x)
 
 
-def test_a_gradient_that_is_dropped_does_not_move_the_private_momentum():
-    """Of gradients of ones the k-th that enters, of a thread, brings (1 − β^k)/(1 − β)."""
-    for _ in range(20):  # until somebody was late: threads may run one after the other
+def test_dropped_gradient_leaves_private_momentum_unchanged():
+    """With all-ones gradients, a thread's k-th applied update is (1 − β^k)/(1 − β)."""
+    for _ in range(20):  # repeat until threads overlap, since they may run sequentially
         recipe = "pure", ag.encoders.PrivateMomentum(0.999), Hesitant()
         _, run = counted("leashed:max_retries=0", dim=2000, steps=3000, recipe=recipe)
         jobs = run.trace.jobs
         entered = np.bincount(jobs.worker[jobs.fate == JobStatus.APPLIED], minlength=2)
-        brought = sum(((1 - 0.999 ** np.arange(1, n + 1)) / (1 - 0.999)).sum() for n in entered)
-        np.testing.assert_allclose(run.model, -brought, rtol=1e-9)
+        merged = sum(((1 - 0.999 ** np.arange(1, n + 1)) / (1 - 0.999)).sum() for n in entered)
+        np.testing.assert_allclose(run.model, -merged, rtol=1e-9)
         if (jobs.fate == JobStatus.DROPPED).sum() > 10:
             return
     raise AssertionError("no gradient was dropped in twenty runs")
 
 
-def test_a_thread_writes_only_its_own_block():
-    """PASSM: of each step one block has changed; with PASSM+ every other one is whole."""
+def test_passm_writes_only_own_block():
     _, run = counted("passm", dim=501, steps=5000)
     mine = np.bincount(run.trace.jobs.worker[run.trace.jobs.fate == JobStatus.APPLIED], minlength=2)
     np.testing.assert_array_equal(run.model, -np.repeat(mine, [250, 251]))
@@ -124,35 +117,31 @@ def test_a_thread_writes_only_its_own_block():
     used = run.trace.jobs.fate == JobStatus.APPLIED
     partial = used & (run.trace.jobs.draw % 2 == 1)
     mine = np.bincount(run.trace.jobs.worker[partial], minlength=2)
-    whole = used.sum() - partial.sum()
-    np.testing.assert_array_equal(run.model, -np.repeat(mine + whole, [250, 251]))
+    n_full = used.sum() - partial.sum()
+    np.testing.assert_array_equal(run.model, -np.repeat(mine + n_full, [250, 251]))
 
 
-@pytest.mark.parametrize("scheme", LOSES_NOTHING)
+@pytest.mark.parametrize("scheme", LOSSLESS)
 def test_no_update_is_lost(scheme):
-    """Every step has taken 1 from every coordinate."""
     _, run = counted(scheme, dim=500, steps=20_000)
     assert run.trace.n_steps == 20_000
     assert (run.model == -20_000).all()
 
 
 @pytest.mark.parametrize("scheme", ["locked", "leashed", "leashed:max_retries=0"])
-def test_no_reader_sees_a_torn_model(scheme):
-    """Where writes are long and gradients short."""
+def test_consistent_schemes_never_read_torn_model(scheme):
     problem, _ = counted(scheme, dim=20_000, steps=3000)
     assert problem.n_torn == 0
 
 
 @pytest.mark.parametrize("scheme", ["atomic", "assm", "locked", "downpour"])
-def test_sparse_updates_promise_the_same(scheme):
-    """Of a gradient that says which coordinates it touches: here all of them."""
+def test_sparse_updates_have_same_guarantees(scheme):
     problem, run = counted(scheme, dim=2000, steps=20_000, is_sparse=True)
     assert (run.model == -20_000).all()
     assert problem.n_torn == 0 or scheme != "locked"
 
 
-def test_views_are_measured_anywhere_between_two_exchanges():
-    """Every fourth job would else be the first after one, whose view is nearest."""
+def test_view_measurements_do_not_sync_with_exchanges():
     workers = ag.SharedMemory(scheme="downpour:every=4", measure_every=8)
     run = ag.train(Counting(50), "pure", 1.0, workers=workers, steps=4000, evaluate_every=None)
     places = run.trace.jobs.draw[~np.isnan(run.trace.jobs.view_distance)] % 4
@@ -160,16 +149,15 @@ def test_views_are_measured_anywhere_between_two_exchanges():
 
 
 @pytest.mark.parametrize("is_sparse", [False, True])
-def test_a_copy_is_as_far_from_the_model_as_its_trace_says(is_sparse):
-    """Two threads, gradients of ones, γ = 1. Before its (i + 1)-th step since it read a thread has
-    changed its copy by 2 i, the model by i, and the τ steps that others brought are not in it."""
+def test_downpour_view_distance_matches_trace(is_sparse):
+    """After i local steps, a copy has moved by 2i and the model by i, plus τ steps of others."""
     problem, dim = Counting(100, is_sparse=is_sparse), 100
     workers = ag.SharedMemory(scheme="downpour:every=5", measure_every=1)
     run = ag.train(problem, "pure", 1.0, workers=workers, steps=20_000, evaluate_every=None)
     jobs, step = run.trace.jobs, run.trace.first_steps
     check(run.trace.tables, 2, "downpour")
     measured = np.flatnonzero(~np.isnan(jobs.view_distance))
-    assert measured.size > 20_000 / 10  # one each time that a thread exchanges
+    assert measured.size > 20_000 / 10  # one per exchange
     first: dict[tuple[int, int], int] = {}
     keys = list(zip(jobs.worker.tolist(), jobs.read_step.tolist(), strict=True))
     for key, at in zip(keys, step.tolist(), strict=True):
@@ -180,20 +168,17 @@ def test_a_copy_is_as_far_from_the_model_as_its_trace_says(is_sparse):
         assert jobs.view_distance[at] == pytest.approx(abs(lacks - ahead) * dim**0.5)
 
 
-def test_copies_are_exchanged_as_the_rule_says():
-    """In plain NumPy, from who read what when: the run's last model, to the last bit.
-
-    From r, which it read, a thread goes on by x_i ← x_i − γP g; then x ← x + (x_i − r)/P.
-    """
+def test_downpour_matches_numpy_reference():
+    """From its read r, a thread steps x_i ← x_i − γP g; then x ← x + (x_i − r)/P."""
     problem, n_threads, key = softmax(3), 3, stream_key(0, Purpose.GRADIENT)
     workers = ag.SharedMemory(scheme="downpour:every=2")
     run = ag.train(problem, "pure", 0.05, workers=workers, steps=600, evaluate_every=None)
     jobs, x = run.trace.jobs, problem.x0
     rows = sorted(zip(run.trace.first_steps, jobs.worker, jobs.read_step, jobs.draw, strict=True))
     models, n_steps = {0: x}, 0
-    for (worker, read), brought in groupby(rows, itemgetter(1, 2)):
+    for (worker, read), merged in groupby(rows, itemgetter(1, 2)):
         copy = models[read]
-        for *_, draw in brought:
+        for *_, draw in merged:
             copy = copy - n_threads * 0.05 * problem.gradient(copy, worker, draw, key=key)
             n_steps += 1
         x = models[n_steps] = x + (copy - models[read]) / n_threads
@@ -201,8 +186,7 @@ def test_copies_are_exchanged_as_the_rule_says():
     assert len(models) > 100
 
 
-def test_a_torn_model_would_be_seen():
-    """ASSM reads while others write: the same threads, without the lock for reading."""
+def test_assm_can_read_torn_model():
     for _ in range(20):
         problem, run = counted("assm", dim=20_000, steps=3000)
         if problem.n_torn:
@@ -211,8 +195,7 @@ def test_a_torn_model_would_be_seen():
     assert (run.model == -3000).all()
 
 
-def test_a_gradient_is_dropped_after_its_last_attempt():
-    """Failures are counted; with T_p = 1 a gradient has two attempts."""
+def test_gradient_is_dropped_after_max_retries():
     for _ in range(20):
         recipe = "pure", Hesitant()
         _, run = counted("leashed:max_retries=1", dim=2000, steps=3000, recipe=recipe)
@@ -225,32 +208,32 @@ def test_a_gradient_is_dropped_after_its_last_attempt():
     assert dropped.any()
 
 
-def test_leashed_gives_every_vector_back():
-    """When the threads have gone, only what is published is referred to, of 3 P + 1 vectors."""
+def test_leashed_releases_all_slots():
     parts = ag.recipes.Parts()
     problem = Counting(2000)
     rules = make_kernel_parameters(parts, {}, problem)
-    team = SharedMemoryPool(problem, ag.SharedMemory(), parts, rules, np.zeros(2000), 1.0, 0, ThreadLimits(10_000))
-    team.start()
-    team.ended.wait(60)
-    team.stop()
-    held = team.shared.references[::LINE]
+    pool = SharedMemoryPool(
+        problem, ag.SharedMemory(), parts, rules, np.zeros(2000), 1.0, 0, ThreadLimits(10_000)
+    )
+    pool.start()
+    pool.ended.wait(60)
+    pool.stop()
+    held = pool.shared.references[::LINE]
     assert held.size == 7
     assert sorted(held) == [0] * 6 + [1]
-    step, x = team.look()
+    step, x = pool.read_model()
     assert step == 10_000
     assert (x == -10_000).all()
 
 
-def test_what_was_published_since_makes_a_swap_fail():
-    """Also where the latest model stands in the place of the first again: the ABA problem."""
+def test_swap_fails_after_aba_sequence():
     shared = make_shared_buffers(2, np.zeros(2), {}, 1.0)
     first = acquire_latest(shared)
     release_slot(shared, unpack_slot(first))
-    for place in (1, 0):
+    for slot in (1, 0):
         word = acquire_latest(shared)
-        assert acquire_free_slot(shared) == place
-        assert publish(shared, word, place)
+        assert acquire_free_slot(shared) == slot
+        assert publish(shared, word, slot)
         release_slot(shared, unpack_slot(word))
     latest = acquire_latest(shared)
     assert (unpack_step(latest), unpack_slot(latest)) == (2, unpack_slot(first))
@@ -259,12 +242,11 @@ def test_what_was_published_since_makes_a_swap_fail():
 
 @pytest.mark.soak
 @pytest.mark.parametrize("scheme", [*SCHEMES, "lap", "lap:blocking=true"])
-def test_a_million_updates(scheme):
-    """Nothing is lost where that is promised, nothing torn where that is."""
+def test_million_updates(scheme):
     problem, run = counted(scheme, dim=1000, steps=1_000_000)
     assert run.trace.n_steps == 1_000_000
     jobs = run.trace.jobs
-    if scheme in (*LOSES_NOTHING, "lap:groups=1", "downpour:every=1"):
+    if scheme in (*LOSSLESS, "lap:groups=1", "downpour:every=1"):
         assert (run.model == -1_000_000).all()
     if scheme.startswith("lap") and "groups" not in scheme:
         assert (run.model == -500_000).all()  # the mean of two copies
@@ -280,8 +262,7 @@ def test_a_million_updates(scheme):
         assert problem.n_torn == 0
 
 
-def test_threads_begin_together():
-    """A run that takes some milliseconds is not the first thread's alone."""
+def test_threads_start_together():
     problem = ag.problems.Softmax("digits", n_workers=2, batch=64)
     shares = []
     for _ in range(5):
@@ -290,7 +271,7 @@ def test_threads_begin_together():
     assert max(shares) > 0.02
 
 
-def test_more_threads_than_may_be_are_refused_wherever_they_are_said(refused):
+def test_too_many_threads_are_rejected(refused):
     problem = ag.problems.Quadratic([1.0], n_workers=1025)
     assert "1024" in refused(
         lambda: ag.train(problem, "pure", 0.1, workers=ag.SharedMemory(), steps=9)

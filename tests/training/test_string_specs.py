@@ -1,4 +1,4 @@
-"""Methods, worker times and the parts of a replay may be given as texts, as on the command line."""
+"""Methods, worker times and recipe parts can be given as strings."""
 
 from __future__ import annotations
 
@@ -8,8 +8,7 @@ import pytest
 import asgrad as ag
 
 
-def test_a_text_stands_for_the_object():
-    """The trace and the replay are those of the objects."""
+def test_string_equals_object():
     said = ag.simulate("ringmaster:max_delay=2", "normal:scale=sqrt", n_workers=3, steps=30)
     made = ag.simulate(
         ag.methods.Ringmaster(max_delay=2), ag.times.Normal("sqrt"), n_workers=3, steps=30
@@ -24,8 +23,7 @@ def test_a_text_stands_for_the_object():
     np.testing.assert_array_equal(by_text.models, by_object.models)
 
 
-def test_train_takes_texts():
-    """Also in what the trace says of itself."""
+def test_train_accepts_recipe_string():
     problem = ag.problems.Tridiagonal(4, n_workers=2)
     run = ag.train(problem, "random:wait=2+heavy-ball:momentum=0.5", 0.1, steps=3)
     assert run.trace.header.method == "random:wait=2"
@@ -43,8 +41,7 @@ def test_train_takes_texts():
         (3, "linear", {}, "simulate: a recipe is a text such as 'pure+koloskova', or an object"),
     ],
 )
-def test_a_misspelt_text_is_refused(refused, method, times, options, said):
-    """With the closest name."""
+def test_misspelled_name_suggests_closest(refused, method, times, options, said):
 
     def run():
         trace = ag.simulate(method, times, n_workers=2, steps=3)

@@ -1,4 +1,4 @@
-"""Threads that do equally many jobs, however fast they are."""
+"""Balanced runs, in which every thread does the same number of jobs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ SCHEMES = ["leashed", "locked", "hogwild", "downpour", "lap:groups=3"]
 
 
 class Uneven(ag.Problem):
-    """Worker 0 is slow; gradients of some draws are no numbers."""
+    """Worker 0 is slow, and the draws in `bad` give NaN gradients."""
 
     n_workers, dim = 3, 4
 
@@ -33,7 +33,7 @@ class Uneven(ag.Problem):
 
 
 def trained(problem, scheme, **options):
-    """Return the run, and how many steps each thread made."""
+    """Return the run and the number of steps of each thread."""
     workers = ag.SharedMemory(scheme=scheme, balanced=True)
     run = ag.train(problem, "pure", 0.01, workers=workers, evaluate_every=None, **options)
     jobs = run.trace.jobs
@@ -42,24 +42,28 @@ def trained(problem, scheme, **options):
 
 @pytest.mark.parametrize("limit", ["steps", "jobs"])
 @pytest.mark.parametrize("scheme", SCHEMES)
-def test_each_does_its_share(scheme, limit):
-    run, made = trained(Uneven(), scheme, **{limit: 60})
-    assert (run.status, made) == (limit, [20, 20, 20])
+def test_threads_do_equal_shares(scheme, limit):
+    run, counts = trained(Uneven(), scheme, **{limit: 60})
+    assert (run.status, counts) == (limit, [20, 20, 20])
 
 
 @pytest.mark.parametrize("scheme", SCHEMES)
-def test_steps_that_jobs_did_not_make_are_made_up_for(scheme):
-    run, made = trained(Uneven(bad=(3, 4)), scheme, steps=61)
-    assert (run.status, sum(made)) == ("steps", 61)
-    assert min(made) >= 19
+def test_rejected_gradients_are_made_up_for(scheme):
+    run, counts = trained(Uneven(bad=(3, 4)), scheme, steps=61)
+    assert (run.status, sum(counts)) == ("steps", 61)
+    assert min(counts) >= 19
 
 
 @pytest.mark.parametrize("scheme", SCHEMES)
-def test_who_waits_for_others_pauses_for_checkpoints_and_goes_on(scheme, tmp_path):
-    kept = ag.Checkpoints(tmp_path, steps=10)
-    trained(Uneven(), scheme, steps=450, checkpoints=kept)
-    assert trained(Uneven(), scheme, steps=540, checkpoints=kept, resume=True)[1] == [180] * 3
+def test_waiting_threads_pause_for_checkpoints(scheme, tmp_path):
+    checkpoints = ag.Checkpoints(tmp_path, steps=10)
+    trained(Uneven(), scheme, steps=450, checkpoints=checkpoints)
+    assert (
+        trained(Uneven(), scheme, steps=540, checkpoints=checkpoints, resume=True)[1] == [180] * 3
+    )
 
 
-def test_there_must_be_something_to_share_out(refused):
-    assert "without such a limit" in refused(lambda: trained(Uneven(), "hogwild", until_time=1))
+def test_balanced_requires_step_or_job_limit(refused):
+    assert "requires a limit on steps or jobs" in refused(
+        lambda: trained(Uneven(), "hogwild", until_time=1)
+    )

@@ -1,4 +1,4 @@
-"""x̃ as threads follow it, against a replay, and against numbers that are known."""
+"""The virtual iterate x̃ on threads, compared with replay and with closed forms."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ PARTS = ["top-k:share=0.1,feedback=true", "top-k:share=0.1", "private-momentum:0
 
 
 def by_step(run: ag.TrainingResult) -> np.ndarray:
-    """How far views were, in the order of the steps that they made."""
+    """Return the measured view distances in step order."""
     return run.trace.jobs.view_distance[run.trace.contributions.job]
 
 
 def delays(run: ag.TrainingResult) -> np.ndarray:
-    """Likewise, how late they were."""
+    """Return the delays in step order."""
     return np.arange(run.trace.n_steps) - run.trace.jobs.read_step[run.trace.contributions.job]
 
 
@@ -26,8 +26,7 @@ def delays(run: ag.TrainingResult) -> np.ndarray:
 @pytest.mark.parametrize(
     ("scheme", "n_threads"), [("locked", 3), ("leashed", 1), ("atomic", 1), ("downpour", 1)]
 )
-def test_threads_measure_what_a_replay_does(scheme, n_threads, part):
-    """Which keeps x̃ itself. Of a thread with a copy of its own one view an exchange is known."""
+def test_view_distances_match_replay(scheme, n_threads, part):
     if scheme == "downpour":
         part = part.removesuffix("+polynomial")
     problem = ag.problems.Softmax("digits", n_workers=n_threads, batch=64)
@@ -40,7 +39,7 @@ def test_threads_measure_what_a_replay_does(scheme, n_threads, part):
     np.testing.assert_allclose(by_step(run)[measured], views.largest[measured, 0], atol=1e-9)
 
 
-def test_a_run_that_goes_on_knows_what_was_kept_back(tmp_path):
+def test_residuals_survive_resume(tmp_path):
     problem = ag.problems.Softmax("digits", n_workers=1, batch=8)
     options = {"workers": ag.SharedMemory(scheme="atomic", measure_every=1), "evaluate_every": None}
     run = "pure+top-k:share=0.1", 0.05
@@ -51,10 +50,11 @@ def test_a_run_that_goes_on_knows_what_was_kept_back(tmp_path):
     np.testing.assert_array_equal(by_step(in_two), by_step(whole))
 
 
-def test_threads_with_copies_know_what_others_had_kept_back():
-    """Of gradients of ones top-k sends the first coordinate alone: in the other three no copy ever
-    moves, and x̃ by 1 in each step. In the first the view lacks the steps of others that the model
-    has."""
+def test_downpour_distance_includes_other_residuals():
+    """Top-1 of all-ones gradients sends only coordinate 0, while x̃ moves in all four.
+
+    In coordinate 0, the view lacks only the steps of the other thread.
+    """
     workers = ag.SharedMemory(scheme="downpour:every=1", measure_every=1)
     run = ag.train(
         Counting(4, 2), "pure+top-k:k=1", 1.0, workers=workers, steps=3000, evaluate_every=None
@@ -63,10 +63,11 @@ def test_threads_with_copies_know_what_others_had_kept_back():
     np.testing.assert_allclose(by_step(run) ** 2, 3 * steps**2 + delays(run) ** 2)
 
 
-def test_views_of_groups_are_measured_against_the_mean_of_the_copies():
-    """Two copies that are never averaged, a thread each: after a and b steps they are at −a and −b,
-    |a − b|/2 from their mean in every coordinate. The other's steps are those that were written
-    when the view was measured: one less than were counted at the read at least."""
+def test_group_views_are_measured_against_mean():
+    """Two copies that are never averaged, after a and b steps, are |a − b|/2 from their mean.
+
+    The other copy's step count at the measurement is known only up to the delay plus one.
+    """
     workers = ag.SharedMemory(scheme="lap:every=100000", measure_every=1, balanced=True)
     run = ag.train(Counting(4, 2), "pure", 1.0, workers=workers, steps=400, evaluate_every=None)
     jobs, used = run.trace.jobs, run.trace.contributions.job
