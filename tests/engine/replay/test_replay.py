@@ -370,9 +370,9 @@ def test_manual_trace_accepts_lists_and_arrays():
 @pytest.mark.parametrize(
     ("values", "message"),
     [
-        ([0, 0.5], "worker must be whole numbers of int32, got 0.5 in row 1"),
-        ([0, 2**32], "worker must be whole numbers of int32, got 4294967296 in row 1"),
-        ([np.nan, 1], "worker must be whole numbers of int32, got nan in row 0"),
+        ([0, 0.5], "worker must be int32 integers, got 0.5 in row 1"),
+        ([0, 2**32], "worker must be int32 integers, got 4294967296 in row 1"),
+        ([np.nan, 1], "worker must be int32 integers, got nan in row 0"),
         (["a", "b"], "worker must be numbers"),
     ],
 )
@@ -383,11 +383,15 @@ def test_lossy_column_cast_is_rejected(refused, values, message):
 @pytest.mark.parametrize(
     ("column", "values", "message"),
     [
-        ("worker", [0, 2], "worker must lie in [0, n_workers); row 1"),
-        ("read_step", [0, -1], "read_step must lie in [0, n_steps]; row 1"),
-        ("end_step", [1, 3], "end_step <= n_steps; row 1"),
-        ("first_step", [0, 10**9], "first_step < end_step <= n_steps; row 1"),
-        ("read_step", [0, 2], "a job cannot enter a step before the one it read; row 1"),
+        ("worker", [0, 2], "worker must lie in [0, n_workers); violated in row 1"),
+        ("read_step", [0, -1], "read_step must lie in [0, n_steps]; violated in row 1"),
+        ("end_step", [1, 3], "end_step <= n_steps; violated in row 1"),
+        ("first_step", [0, 10**9], "first_step < end_step <= n_steps; violated in row 1"),
+        (
+            "read_step",
+            [0, 2],
+            "a job cannot enter a step before the one it read; violated in row 1",
+        ),
         ("first_step", [1, 0], "first_step < end_step"),
     ],
 )

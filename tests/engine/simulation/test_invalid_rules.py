@@ -165,5 +165,5 @@ def test_uncompilable_rule_is_rejected(refused, monkeypatch):
     monkeypatch.setattr(Wrong, "begin", lambda *_: init)
     problem = ag.problems.Tridiagonal(3, n_workers=2)
     text = refused(lambda: ag.train(problem, Wrong(0), 0.1, steps=1))
-    assert text.startswith("allocating: a kernel must take 5 arguments, without self, be wh")
+    assert text.startswith("allocating: a kernel must take 5 arguments (no self), compile")
     assert text == refused(lambda: ag.simulate(Wrong(0), "linear", n_workers=2, steps=1))
