@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 import asgrad.report
-from asgrad.cli import entry as process
+from asgrad.cli import entry
 
 COMPARE = {
     "data": '"rows.svm"', "split": '"shared"', "problem": '"logistic"', "workers": "2",
@@ -132,10 +132,10 @@ def check_config(seed: int, monkeypatch, capsys) -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("default")
         with pytest.raises(SystemExit) as end:
-            process.main()
+            entry.main()
     lines = capsys.readouterr().err.splitlines()
     harmless = r"asgrad: warning: |asgrad: [Cc]ompiling|\w+: \d+% after "
-    errors = [line for line in lines if not re.match(passing, line)]
+    errors = [line for line in lines if not re.match(harmless, line)]
     if end.value.code == 2:
         assert len(errors) == 1, content
         assert errors[0].startswith("asgrad: ")

@@ -20,11 +20,12 @@ def test_uses_workers_of_trace(tmp_path):
     assert output.returncode == 0, output.stderr
     assert f"times from-run:run={path}, 3 workers" in output.stdout
     assert "Worker 2 takes 5 times as long as worker 0" in output.stdout
-    assert "Assumed, since no problem was given: all workers hold the same data" in output.stdout
+    assert "No problem was given, so this assumes a quadratic" in output.stdout
+    assert "; IID data;" in output.stdout
     problem = ["--problem", "tridiagonal", "--dim", "8"]
     output = asgrad("advise", "--times", path, *problem, "--target", "0.3").stdout
     assert "‖∇f‖ ≤ 0.3 after about" in output
-    assert "Assumed" not in output
+    assert "No problem was given" not in output
 
 
 def test_config_takes_problem_and_workers_of_run(tmp_path):

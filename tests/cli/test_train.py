@@ -81,7 +81,7 @@ def test_divergence_exits_with_code_1(tmp_path):
     folder = tmp_path / "run"
     config = tmp_path / "config.toml"
     config.write_text("evaluate_every = 1000\n")  # so that gradients reveal the divergence
-    result = asgrad("train", str(config), "--workers", "2", "--stepsize", "1e6", "--steps", "100000",
+    result = asgrad("train", str(config), "--workers", "2", "--lr", "1e6", "--steps", "100000",
                   "--out", str(folder))  # fmt: skip
     assert result.returncode == 1
     assert result.stderr == "asgrad: diverged; try a smaller stepsize\n"

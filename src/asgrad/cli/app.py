@@ -44,7 +44,7 @@ _UsageError: Any = typer.BadParameter.__bases__[0]
 
 app = typer.Typer(
     help="Simulate, run and replay asynchronous SGD on workers that differ in speed.\n\n"
-    "Start with `asgrad compare`. `asgrad COMMAND --help` lists a command's options.",
+    "Start with `asgrad compare`. To list a command's options, run `asgrad COMMAND --help`.",
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
 )

@@ -109,6 +109,7 @@ def with_options(
     *,
     only: Collection[str] | None = None,
     exclude: Collection[str] = (),
+    hidden: Collection[str] = (),
     show_defaults: bool = True,
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Return a decorator that gives a command one option per configuration field.
@@ -122,6 +123,8 @@ def with_options(
         description as help. Fields that cannot be typed, such as tables, get no option.
     only, exclude : collection of str, optional
         Fields to include or to omit.
+    hidden : collection of str, optional
+        Fields whose options are accepted but not listed in the help.
     show_defaults : bool
         Whether the help shows defaults. Pass False if omitted values come from a stored run.
 
@@ -150,7 +153,9 @@ def with_options(
         declared = dict(inspect.signature(command, eval_str=True).parameters)
         del declared["options"]
         generated = [
-            _make_option(config, name, value_type, show_defaults)
+            _make_option(
+                config, name, value_type, show_default=show_defaults, hidden=name in hidden
+            )
             for name, value_type in value_types.items()
         ]
         return set_signature(run, command, [*generated, *declared.values()])
@@ -184,7 +189,12 @@ def set_signature(
 
 
 def _make_option(
-    config: type[ProblemConfig], name: str, value_type: _ValueType, show_default: bool
+    config: type[ProblemConfig],
+    name: str,
+    value_type: _ValueType,
+    *,
+    show_default: bool,
+    hidden: bool,
 ) -> inspect.Parameter:
     """Return the parameter for the option of one field."""
     field = config.model_fields[name]
@@ -202,6 +212,7 @@ def _make_option(
         *(["--lr"] if name in ("stepsize", "stepsizes") else []),
         help=f"{text[0].upper() if text[0].isascii() else text[0]}{text[1:]}.",
         metavar=value_type.metavar,
+        hidden=hidden,
         autocompletion=complete if choices else None,
         rich_help_panel=_PANEL_OF_FIELD.get(name, PROBLEM),
     )

@@ -24,9 +24,11 @@ _TRAINING_ONLY = {
     *("checkpoint_seconds", "checkpoint_steps", "out"),
 }
 """Fields of the training configuration that do not affect the measured times."""
+_UNSUPPORTED = {"times", "scheme", "measure_every", "evenly"}
+"""Fields of workers that cannot be profiled. Using them gives an error that explains why."""
 
 
-@with_options(TrainConfig, exclude=_TRAINING_ONLY)
+@with_options(TrainConfig, exclude=_TRAINING_ONLY, hidden=_UNSUPPORTED)
 def profile(
     reporter: Reporter,
     options: dict[str, Any],
@@ -43,7 +45,8 @@ def profile(
     The result is a trace, saved in runs/profile, runs/profile-2, ... by default. Pass it as --times
     to `asgrad compare` or `asgrad advise` to simulate methods on these workers.
 
-    Only the worker-side parts of --method are used: local steps and compression.
+    --on must be threads or ray. Only the worker-side parts of --method are used: local steps and
+    compression.
     """
     from asgrad._runs.train_run import profile as profile_workers
     from asgrad._utils.files import check_target, reserve_free_name
