@@ -1,4 +1,4 @@
-"""What a theorem is, and the constants that it speaks of: plain numbers, for methods to state."""
+"""Convergence theorems as data: formulas, conditions and the problem constants they use."""
 
 from asgrad.theorems.constants import Constants, Source
 from asgrad.theorems.convex import convex, strongly_convex

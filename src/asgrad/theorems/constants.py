@@ -1,4 +1,4 @@
-"""The constants of a problem that theorems speak of, each with how it was got."""
+"""Problem constants (L, σ², ζ², ...) and the provenance of each value."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ NAN = float("nan")
 
 @dataclass(frozen=True)
 class Source:
-    """How a constant was got.
+    """The provenance of a problem constant.
 
     Attributes
     ----------
     how : str
-        In a few words: by which means, and at which points.
+        Short description of the method and of the points at which the constant was computed.
     n_samples : int
-        How many stochastic gradients it is estimated from; 0 where none were drawn.
+        Number of stochastic gradients in the estimate; 0 if none were sampled.
     error : float
-        Standard error of the estimate; 0 for what is exact, NaN where it is not known.
+        Standard error of the estimate; 0 for an exact value, NaN if unknown.
     """
 
     how: str
@@ -34,33 +34,33 @@ class Source:
 
 
 _GIVEN = Source("given")
-_UNKNOWN = Source("not known", error=NAN)
+_UNKNOWN = Source("unknown", error=NAN)
 
 
 @dataclass(frozen=True, eq=False, repr=False)
 class Constants:
-    """What theorems ask of a problem f = (1/n) Σ f_i; what is not known is NaN.
+    """The constants of a problem f = (1/n) Σ f_i that theorems use. Unknown values are NaN.
 
     Attributes
     ----------
     smoothness : float
         L, a smoothness constant of every f_i.
     variance : float
-        σ², the largest of the workers' variances E‖g_i(x; ξ) − ∇f_i(x)‖².
+        σ², the largest gradient variance E‖g_i(x; ξ) − ∇f_i(x)‖² of any worker.
     heterogeneity : float
         ζ², the largest ‖∇f_i(x) − ∇f(x)‖².
     gradient_bound : float
         G, the largest ‖∇f_i(x)‖.
     f_start, f_star : float
-        f(x_0), and f*, the least value of f.
+        The initial loss f(x_0) and the minimum f*.
     distance : float
-        R_0, the distance from x_0 to a minimiser.
+        R_0, the distance from x_0 to a minimizer.
     strong_convexity : float
-        μ.
+        μ, the strong convexity constant.
     variances, heterogeneities : numpy.ndarray
-        σ² and ζ² of every worker, float64 of shape (n_workers,); empty where not known.
+        σ² and ζ² per worker, float64 of shape (n_workers,); empty if unknown.
     sources : dict of str to Source
-        By the name of the constant.
+        The provenance of each constant, by name.
 
     Examples
     --------
@@ -86,85 +86,98 @@ class Constants:
             if not (np.isnan(number) or name in _ANY_SIGN or number >= 0):
                 raise AsgradError(f"constants: {name} must be >= 0, got {number:g}.")
             object.__setattr__(self, name, number)
-        above = self.f_start - self.f_star
-        if above < -1e-9 * max(abs(self.f_start), 1.0):  # an f* that was computed is rounded
+        gap = self.f_start - self.f_star
+        if gap < -1e-9 * max(abs(self.f_start), 1.0):  # a computed f* has rounding error
             raise AsgradError(
-                f"constants: f_star must be at most f_start, since it is f's least value, got "
+                "constants: f_star is the minimum of f and must be at most f_start, got "
                 f"f_star={self.f_star:g} and f_start={self.f_start:g}."
             )
 
     @property
     def gap(self) -> float:
         """F0 = f(x_0) − f*."""
-        return max(self.f_start - self.f_star, 0.0)  # in this order NaN stays
+        return max(self.f_start - self.f_star, 0.0)  # this argument order propagates NaN
 
     def replace(self, **values: Any) -> Constants:
-        """Return the constants with some given by you, for instance replace(f_star=0.0).
+        """Return a copy with some constants overridden, for example ``replace(f_star=0.0)``.
 
-        A constant over all workers that is given takes the place of what was known of each.
+        Overriding `variance` or `heterogeneity` discards the corresponding per-worker values.
+
+        Parameters
+        ----------
+        **values : float
+            New values, by the name of the constant.
 
         Raises
         ------
         AsgradError
-            If there is no constant of that name, or a value is refused.
+            If a name is unknown or a value is invalid.
         """
         for name in values:
             if name not in SYMBOLS:
                 raise unknown_name_error("constant", name, SYMBOLS)
-        for whole, each in (("variance", "variances"), ("heterogeneity", "heterogeneities")):
-            if whole in values:
-                values[each] = np.zeros(0)
+        for overall, per_worker in (
+            ("variance", "variances"),
+            ("heterogeneity", "heterogeneities"),
+        ):
+            if overall in values:
+                values[per_worker] = np.zeros(0)
         given = {name: _GIVEN for name in values if name in SYMBOLS}
         return dataclasses.replace(self, **values, sources={**self.sources, **given})
 
     def source(self, name: str) -> Source:
-        """Return how a constant was got."""
+        """Return the provenance of the constant called `name`."""
         known = not np.isnan(getattr(self, name))
         return self.sources.get(name, _GIVEN) if known else self.sources.get(name, _UNKNOWN)
 
     def needed(self, name: str) -> float:
-        """Return a constant, `gap` as well, that a theorem cannot do without.
+        """Return the value of a constant that a theorem requires.
+
+        Parameters
+        ----------
+        name : str
+            The name of a constant, or "gap".
 
         Raises
         ------
         AsgradError
-            If it is not known; the error says how to give it.
+            If the value is unknown. The message explains how to provide it.
         """
-        lacking = [part for part in _PARTS.get(name, (name,)) if np.isnan(getattr(self, part))]
-        if lacking:
-            symbols = " and ".join(f"{SYMBOLS[part]} ({part})" for part in lacking)
-            remedy = ", ".join(f"{part}=..." for part in lacking)
+        missing = [part for part in _PARTS.get(name, (name,)) if np.isnan(getattr(self, part))]
+        if missing:
+            symbols = " and ".join(f"{SYMBOLS[part]} ({part})" for part in missing)
+            hint = ", ".join(f"{part}=..." for part in missing)
             raise AsgradError(
-                f"constants: {symbols} must be known here, and is not; give it: "
-                f"constants.replace({remedy}), on the command line --constants."
+                f"constants: {symbols} is required but unknown; set it with "
+                f"constants.replace({hint}) or --constants."
             )
         return float(getattr(self, name))
 
     def rows(self) -> list[tuple[str, str, str, str, str]]:
-        """Return name, symbol, value, standard error and source of each, as texts for a table."""
-        found = []
+        """Return a table row of strings per constant: name, symbol, value, standard error, source."""
+        rows = []
         for name, symbol in SYMBOLS.items():
             value, source = getattr(self, name), self.source(name)
-            number = "not known" if np.isnan(value) else f"{value:.6g}"
+            number = "not known" if np.isnan(value) else "unknown"
             error = f"{source.error:.1g}" if source.error > 0 else ""
             samples = f", {source.n_samples} samples" if source.n_samples else ""
-            remedy = (
+            hint = (
                 ""
                 if not np.isnan(value)
-                else f"; give it: replace({name}=...), --constants {name}=..."
+                else f"; set it with replace({name}=...) or --constants {name}=..."
             )
-            found.append((name, symbol, number, error, f"{source.how}{samples}{remedy}"))
-        return found
+            rows.append((name, symbol, number, error, f"{source.how}{samples}{hint}"))
+        return rows
 
     def __repr__(self) -> str:
-        """What is known, in one line."""
+        """Return the known constants on one line."""
         known = (
             f"{name}={value:.6g}" for name in SYMBOLS if not np.isnan(value := getattr(self, name))
         )
         return f"Constants({', '.join(known)})"
 
     def __str__(self) -> str:
-        """All of them, with their sources, a line each."""
+        """Return one line per constant, with its source."""
         return "\n".join(
             f"{symbol:<6} {name:<17} {number:>12} {'± ' + error if error else '':<9} {how}"
             for name, symbol, number, error, how in self.rows()
@@ -181,6 +194,6 @@ SYMBOLS = {
     "distance": "R_0",
     "strong_convexity": "μ",
 }
-"""How the papers write each constant."""
+"""The conventional symbol of each constant."""
 _ANY_SIGN = ("f_start", "f_star")
 _PARTS = {"gap": ("f_start", "f_star")}

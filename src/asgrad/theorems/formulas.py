@@ -1,15 +1,15 @@
-"""Formulas that are computed as they are written.
+"""Evaluation and display of theorem formulas.
 
-A formula is a text such as "20 * L * sqrt(τ_max * τ_C)"; its value is that of the text, so that
-what is shown cannot differ from what is computed. It may use
+A formula is a string such as "20 * L * sqrt(τ_max * τ_C)". The same string is evaluated and
+displayed, so the two cannot differ. A formula may use:
 
-- L, σ, ζ, G, F0, R_0, μ: the problem's `Constants` (σ and ζ are the roots of σ² and ζ²);
-- ζ_i, τ_i: an array each, of every worker its own ζ, and the mean delay of its jobs;
-- T, n, τ_max, τ_C: the steps and workers of a run, its largest delay, its concurrency;
-- wasted: the share of its jobs that were in vain, as where a worker went away;
-- a = L F0 / T, and γ, the stepsize;
-- what the method calls its own parameters (`HasTheorems.symbols`): b, R, S;
-- sqrt, exp, log, min, max, and mean: over the workers.
+- L, σ, ζ, G, F0, R_0, μ: the problem's `Constants` (σ and ζ are the square roots of σ² and ζ²);
+- ζ_i, τ_i: arrays with each worker's heterogeneity and mean delay;
+- T, n, τ_max, τ_C: the run's number of steps, number of workers, maximum delay and concurrency;
+- wasted: the fraction of jobs whose gradient was not used, for example after an outage;
+- a = L F0 / T, and the stepsize γ;
+- the method's parameters (`HasTheorems.symbols`), such as b, R and S;
+- sqrt, exp, log, min, max, and mean (over workers).
 """
 
 from __future__ import annotations
@@ -40,13 +40,14 @@ _FUNCTIONS: dict[str, Any] = {
 
 
 class Symbols(dict[str, Any]):
-    """What formulas call the numbers of a problem and a run; a constant is asked for when needed.
+    """The variables available to formulas. Problem constants are looked up on first use.
 
     Parameters
     ----------
     constants : Constants
-    known : mapping
-        All that is not the problem's.
+        The constants of the problem.
+    known : mapping of str to float or numpy.ndarray
+        All other variables, by symbol.
     """
 
     def __init__(self, constants: Constants, known: Mapping[str, Any]):
@@ -57,22 +58,22 @@ class Symbols(dict[str, Any]):
         self._constants = constants
 
     def __missing__(self, symbol: str) -> Any:
-        """Look a constant up; KeyError for what is none."""
+        """Look up a problem constant; raise KeyError for any other symbol."""
         if symbol == "a":
             return self["L"] * self["F0"] / self["T"]
         if symbol == "ζ_i":
-            each = self._constants.heterogeneities
-            return np.sqrt(each) if each.size else self["ζ"]
+            per_worker = self._constants.heterogeneities
+            return np.sqrt(per_worker) if per_worker.size else self["ζ"]
         name, root = _CONSTANTS[symbol]
         value = self._constants.needed(name)
         return np.float64(np.sqrt(value) if root else value)
 
     def at(self, stepsize: float) -> Symbols:
-        """Return the same with a stepsize."""
+        """Return a copy in which γ is `stepsize`."""
         return self.and_also({"γ": stepsize})
 
     def and_also(self, known: Mapping[str, Any]) -> Symbols:
-        """Return the same with further numbers."""
+        """Return a copy with the additional variables in `known`."""
         numbers = {name: np.float64(value) for name, value in known.items()}
         return Symbols(self._constants, {**self, **numbers})
 
@@ -89,13 +90,13 @@ _CONSTANTS = {
 
 
 def value_of(formula: str, symbols: Symbols) -> float:
-    """Return the value of a formula; what is divided by zero is infinite."""
+    """Evaluate `formula` with the variables in `symbols`. Division by zero gives infinity."""
     with np.errstate(all="ignore"):
         return float(eval(formula.strip(), _FUNCTIONS, symbols))
 
 
 def shown(formula: str) -> str:
-    """Return a formula as a paper writes it: "2 * L * sqrt(b)**2" as "2 L √(b)²"."""
+    """Return `formula` in mathematical notation: "2 * L * sqrt(b)**2" becomes "2 L √(b)²"."""
     signs = {"sqrt": "√", "**2": "²", "**3": "³", "**4": "⁴", "<=": "≤"}
     for written, sign in signs.items():
         formula = formula.replace(written, sign)
@@ -104,7 +105,21 @@ def shown(formula: str) -> str:
 
 
 class Delays(NamedTuple):
-    """What theorems ask of a run beside its length; a `Trace` and a `Summary` say it too."""
+    """The delay statistics of a run that theorems use; accepted in place of a `Trace` or `Summary`.
+
+    Attributes
+    ----------
+    n_workers : int
+        Number of workers.
+    tau_max : int
+        Maximum delay, in steps.
+    tau_c : int
+        Concurrency: the maximum number of jobs in flight.
+    worker_delays : numpy.ndarray, optional
+        Mean delay per worker, of shape (n_workers,).
+    wasted_share : float
+        Fraction of jobs whose gradient was not used.
+    """
 
     n_workers: int
     tau_max: int
@@ -114,7 +129,7 @@ class Delays(NamedTuple):
 
     @classmethod
     def of(cls, run: AnyRun) -> Delays:
-        """Read them off a run."""
+        """Extract the delay statistics from `run`, a `Trace`, `Summary` or `Delays`."""
         if isinstance(run, Delays):
             return run
         summary: Any = getattr(run, "summary", run)
@@ -131,9 +146,21 @@ def symbols_of(
     trace: AnyRun,
     own: Callable[[int], Mapping[str, float]] = lambda n_workers: {},
 ) -> Symbols:
-    """Return what formulas may use of a problem and a run."""
+    """Return the formula variables for a problem and a run.
+
+    Parameters
+    ----------
+    constants : Constants
+        The constants of the problem.
+    n_steps : int
+        T, the number of steps.
+    trace : Trace, Summary or Delays
+        The source of the delay statistics.
+    own : callable, optional
+        Maps the number of workers to additional variables, such as a method's parameters.
+    """
     n_workers, tau_max, tau_c, delays, wasted = Delays.of(trace)
-    # Where the delays of each are not known, or one had no job: no mean delay is above τ_max.
+    # Where a worker's mean delay is unknown, τ_max is an upper bound on it.
     known = tau_max if delays is None else np.where(np.isnan(delays), tau_max, delays)
     run = {"T": n_steps, "n": n_workers, "τ_max": tau_max, "τ_C": tau_c, "wasted": wasted}
     return Symbols(constants, {"τ_i": known}).and_also({**run, **own(n_workers)})

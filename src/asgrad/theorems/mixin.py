@@ -1,58 +1,65 @@
-"""What methods and stepsize rules offer that have theorems."""
+"""The mixin that gives methods and stepsize rules theoretical stepsizes and rates.
+
+A class lists its theorems and maps its parameters to their symbols. `theory_stepsize`, `rate`,
+certificates and the theorem table in the docs are all computed from that.
+"""
 
 from __future__ import annotations
 
 import math
 from typing import ClassVar
 
-from asgrad.errors import AsgradError, check_integer, check_type, check_positive
+from asgrad.errors import AsgradError, check_integer, check_positive, check_type
 from asgrad.theorems.constants import Constants
 from asgrad.theorems.formulas import AnyRun, Symbols, symbols_of
 from asgrad.theorems.theorem import Promise, Theorem
 
-_MOST_STEPS = 2**60
+_MAX_STEPS = 2**60
 
 
 class HasTheorems:
-    """What papers have proven something of: a method, or a stepsize rule."""
+    """Base class of methods and stepsize rules that have convergence theorems."""
 
     theorems: ClassVar[tuple[Theorem, ...]] = ()
     asks_for_trace: ClassVar[bool] = False
-    """Whether its theorems ask more of a run than its delays, which only a trace says."""
+    """True if the theorems need a full trace rather than only its delay statistics."""
 
     def proven(self) -> tuple[Theorem, ...]:
-        """Return the theorems that hold with these parameters; by default all.
+        """Return the theorems that apply with this object's parameters; by default all.
 
-        Stepsizes and rates are those of the first, and of others that bound the same.
+        `theory_stepsize` and `rate` use those that bound the same quantity as the first one.
         """
         return self.theorems
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return what the formulas of the theorems call the parameters."""
+        """Return the object's parameters by their formula symbols, for `n_workers` workers."""
         return {}
 
     def symbols_of_run(self, run: AnyRun) -> dict[str, float]:
-        """Return what they call numbers of a run that no other theorem asks for; mostly none."""
+        """Return additional formula variables computed from `run`; by default none."""
         return {}
 
     def theory_stepsize(self, constants: Constants, n_steps: int, trace: AnyRun) -> Promise:
-        """Return the stepsize that theory asks for; it can be given wherever a number can.
-
-        It is that of the theorem which promises the best rate.
+        """Return the stepsize of the theorem with the best rate.
 
         Parameters
         ----------
         constants : Constants
-            From `ag.theory.estimate_constants(problem)`.
+            From ``ag.theory.estimate_constants(problem)``.
         n_steps : int >= 1
-            T, the steps that will be taken.
+            T, the number of steps to be taken.
         trace : Trace or Summary
-            Of a simulated or recorded run, from which delays and concurrency are taken.
+            A simulated or recorded run that provides the delays and the concurrency.
+
+        Returns
+        -------
+        Promise
+            The stepsize with its terms. It is accepted wherever a number is.
 
         Raises
         ------
         AsgradError
-            If asgrad knows no theorem for this method, or a constant is missing.
+            If the method has no theorem, or a required constant is unknown.
         """
         symbols = self._symbols(constants, n_steps, trace)
         return self._rates(symbols, None)[0].theorem.tuned(symbols)
@@ -64,29 +71,34 @@ class HasTheorems:
         trace: AnyRun,
         stepsize: float | None = None,
     ) -> Promise:
-        """Return what theory says the mean of E‖∇f(x_t)‖² over T steps is at most, term by term.
+        """Return the best upper bound on the mean of E‖∇f(x_t)‖² over T steps, term by term.
 
-        Parameters as of `theory_stepsize`; `stepsize` is another γ than that.
+        Parameters
+        ----------
+        constants, n_steps, trace
+            See `theory_stepsize`.
+        stepsize : float > 0, optional
+            γ; by default the theorem's own stepsize.
         """
         return self.rates(constants, n_steps, trace, stepsize)[0]
 
     def steps_to(self, accuracy: float, constants: Constants, trace: AnyRun) -> float:
-        """Return the least T for which `rate` is at most ε; infinity if it never is.
+        """Return the smallest T for which `rate` is at most ε, or infinity if there is none.
 
-        With the steps a second of a simulated run it says how long a method takes.
+        Divide it by the steps per second of a simulated run to get a time.
 
         Parameters
         ----------
         accuracy : float > 0
-            ε.
+            ε, the target for the mean of E‖∇f(x_t)‖².
         constants, trace
-            As of `theory_stepsize`.
+            See `theory_stepsize`.
         """
         accuracy = check_positive(type(self).__name__, "accuracy", accuracy)
-        if self.rate(constants, _MOST_STEPS, trace).value > accuracy:
+        if self.rate(constants, _MAX_STEPS, trace).value > accuracy:
             return math.inf
-        low, high = 0, _MOST_STEPS
-        while high - low > 1:  # the rate of `low` is above ε, that of `high` is not
+        low, high = 0, _MAX_STEPS
+        while high - low > 1:  # invariant: rate(low) > ε >= rate(high)
             middle = (low + high) // 2
             enough = self.rate(constants, middle, trace).value <= accuracy
             low, high = (low, middle) if enough else (middle, high)
@@ -101,40 +113,44 @@ class HasTheorems:
         *,
         bounds: str = "",
     ) -> list[Promise]:
-        """Return the rate by every theorem whose constants are known.
+        """Return the bound of every theorem whose constants are known, sorted by `Promise.rank`.
 
-        First come those whose conditions hold; of these, those that say constant factors. `bounds`
-        is what they bound, as `Theorem.bounds`; by default what the first of them does.
+        Parameters
+        ----------
+        constants, n_steps, trace, stepsize
+            See `rate`.
+        bounds : str, optional
+            The bounded quantity, as in `Theorem.bounds`; by default that of the first theorem.
         """
         if stepsize is not None:
             stepsize = check_positive(type(self).__name__, "stepsize", stepsize)
         return self._rates(self._symbols(constants, n_steps, trace), stepsize, bounds)
 
     def _rates(self, symbols: Symbols, stepsize: float | None, bounds: str = "") -> list[Promise]:
-        """Return the rates that symbols give."""
-        proven, found, errors = self.proven(), list[Promise](), list[AsgradError]()
+        """Evaluate the theorems that bound the quantity `bounds`, best first."""
+        proven, rates, errors = self.proven(), list[Promise](), list[AsgradError]()
         bounds = bounds or proven[0].bounds
         for theorem in proven:
             if theorem.bounds != bounds:
                 continue
             try:
-                found.append(theorem.bound(symbols, stepsize))
-            except AsgradError as error:  # a constant that another theorem may do without
+                rates.append(theorem.bound(symbols, stepsize))
+            except AsgradError as error:  # another theorem may not need this constant
                 errors.append(error)
-        if not found:
-            none = AsgradError(f"{type(self).__name__}: no theorem of it is about the {bounds}.")
-            raise errors[0] if errors else none
-        return sorted(found, key=lambda rate: rate.rank)
+        if not rates:
+            fallback = AsgradError(f"{type(self).__name__}: none of its theorems bounds {bounds}.")
+            raise errors[0] if errors else fallback
+        return sorted(rates, key=lambda rate: rate.rank)
 
     def _symbols(self, constants: Constants, n_steps: int, trace: AnyRun) -> Symbols:
-        """Return what formulas may use; refuse what has no theorem."""
+        """Return the formula variables; raise if the object has no theorem."""
         name = type(self).__name__
         if not self.proven():
             raise AsgradError(
-                f"{name}: asgrad knows no theorem that gives a stepsize or a rate; tune the "
-                "stepsize with ag.compare."
+                f"{name}: no theorem is available for a stepsize or a rate; tune the stepsize "
+                "with ag.compare."
             )
         check_type(name, "constants", constants, Constants, "ag.theory.estimate_constants(problem)")
         n_steps = check_integer(name, "n_steps", n_steps, minimum=1)
-        found = symbols_of(constants, n_steps, trace, self.symbols)
-        return found.and_also(self.symbols_of_run(trace))
+        symbols = symbols_of(constants, n_steps, trace, self.symbols)
+        return symbols.and_also(self.symbols_of_run(trace))

@@ -1,34 +1,35 @@
-"""What a smooth f gives by itself: theorems that many methods share, with all constants."""
+"""Theorems for smooth non-convex objectives that many methods share, with explicit constants."""
 
 from __future__ import annotations
 
 from asgrad.theorems.theorem import Theorem
 
-_SOURCE = "the descent lemma, docs/theory.md"
-_UNBIASED = "unbiased gradients, whose noise and times do not depend on one another"
-_DRAWN = "a mean over all draws of workers"
+_SOURCE = "descent lemma, docs/reference/derivations.md"
+_UNBIASED = "unbiased gradients, with noise and job times that are mutually independent"
+_DRAWN = "the expectation includes the random choice of workers"
 
 
 def smooth(variance: str, *, delay: str = "0", overlap: str = "0", data: str = "ζ <= 0") -> Theorem:
-    """Return what a smooth f and unbiased directions give, with all constants.
+    """Return the theorem for smooth f and unbiased update directions.
 
-    Let d_t = Σ_j w_j g_j, Σ_j w_j = 1, with E d_t = Σ_j w_j ∇f(x_{π_j}). If
-    L γ + 2 L² γ² D M ≤ 1, the mean over t < T of E‖∇f(x_t)‖² is at most
-    2 F0/(γ T) + L γ v + 2 L² γ² M v. Without delays this is the theorem of Ghadimi and Lan (SIAM
-    J. Optim. 23, 2013); with them, that of Koloskova, Stich and Jaggi (arXiv 2206.08307) for a
-    constant stepsize, whose constants are derived in docs/theory.md.
+    Let d_t = Σ_j w_j g_j with Σ_j w_j = 1 and E d_t = Σ_j w_j ∇f(x_{π_j}). If L γ + 2 L² γ² D M ≤
+    1, the mean over t < T of E‖∇f(x_t)‖² is at most 2 F0/(γ T) + L γ v + 2 L² γ² M v. Without
+    delays this is the theorem of Ghadimi and Lan (SIAM J. Optim. 23, 2013). With delays it is that
+    of Koloskova, Stich and Jaggi (arXiv 2206.08307) for a constant stepsize, with constants derived
+    in docs/reference/derivations.md.
 
     Parameters
     ----------
     variance : str
-        v, a bound on the variance of a direction, as a formula.
+        Formula of v, a bound on the variance of a direction.
     delay : str
-        D, the largest delay.
+        Formula of D, the maximum delay.
     overlap : str
-        M, the most weight of jobs that have read x_s or an older model, and enter after step s.
+        Formula of M, the maximum total weight of jobs that read x_s or an older model and are
+        applied after step s.
     data : str
-        What is asked of the workers' data, as a condition: by default that they are the same, since
-        some workers are heard more often. Empty where none is.
+        Condition on the workers' data, or "" for none. The default requires IID data, because some
+        workers contribute more often than others.
     """
     noise = f"L * γ * {variance}"
     rate = {"speed": "2 * F0 / (γ * T)", "noise": noise}
@@ -50,38 +51,38 @@ def smooth(variance: str, *, delay: str = "0", overlap: str = "0", data: str = "
 def adaptive(
     source: str, largest: str, *, reach: str, spared: str, same_data: bool = True
 ) -> Theorem:
-    """Return what a smooth f gives where a gradient of delay τ is taken with a factor φ(τ) <= 1.
+    """Return the theorem for smooth f where a gradient of delay τ is scaled by φ(τ) <= 1.
 
-    With D >= φ(τ) τ, if L γ + 2 L² γ² D τ_C ≤ 1, the mean of E‖∇f(x_t)‖², in which x_t counts by
-    the factors of step t, is at most 2 F0 s/(γ T) + L γ σ² + 2 L² γ² τ_C σ², 1/s the least mean
-    factor. On different data the terms with τ_C are twice as large, and 2 ζ² is added. Derived in
-    docs/theory.md: the papers leave the constants out.
+    Let D >= φ(τ) τ, and let 1/s be a lower bound on the mean of φ. If L γ + 2 L² γ² D τ_C ≤ 1, the
+    mean of E‖∇f(x_t)‖², weighted by the factors of step t, is at most 2 F0 s/(γ T) + L γ σ² + 2 L²
+    γ² τ_C σ². On non-IID data the terms with τ_C double and 2 ζ² is added. The papers omit the
+    constants; they are derived in docs/reference/derivations.md.
 
     Parameters
     ----------
     source : str
-        Whose theorem it is.
+        Citation of the theorem.
     largest : str
-        The largest γ that the condition allows, as a formula.
+        Formula of the largest γ that satisfies the condition.
     reach : str
-        D.
+        Formula of D.
     spared : str
-        s.
+        Formula of s.
     same_data : bool
-        Whether the workers must hold the same data.
+        If True, the theorem requires IID data.
     """
-    twice, apart = ("2", {}) if same_data else ("4", {"heterogeneity": "2 * ζ**2"})
+    factor, extra_terms = ("2", {}) if same_data else ("4", {"heterogeneity": "2 * ζ**2"})
     return Theorem(
-        f"{source}, constants from docs/theory.md",
+        f"{source}, constants from docs/reference/derivations.md",
         stepsize={"speed": largest, "noise": "sqrt(2 * F0 / (L * T * σ**2))"},
         rate={
             "speed": f"2 * F0 * ({spared}) / (γ * T)",
             "noise": "L * γ * σ**2",
-            "delay": f"{twice} * (L * γ)**2 * τ_C * σ**2",
-            **apart,
+            "delay": f"{factor} * (L * γ)**2 * τ_C * σ**2",
+            **extra_terms,
         },
         conditions=(
-            f"L * γ + {twice} * (L * γ)**2 * τ_C * {reach} <= 1",
+            f"L * γ + {factor} * (L * γ)**2 * τ_C * {reach} <= 1",
             *(("ζ <= 0",) if same_data else ()),
         ),
         assumes=(_UNBIASED,),
@@ -89,16 +90,16 @@ def adaptive(
 
 
 def balanced(delay: str) -> Theorem:
-    """Return what holds without noise where every worker's gradients weigh 1/n in each step.
+    """Return the noise-free theorem for steps that give every worker the weight 1/n.
 
-    d_t = Σ_j w_j ∇f_{i_j}(x_{π_j}), with Σ w_j = 1/n over the jobs of each worker; a gradient may
-    enter many steps. If L γ + (L γ D)² ≤ 1, the mean over t < T of ‖∇f(x_t)‖² is at most
-    2 F0/(γ T), whatever data the workers hold. Derived in docs/theory.md.
+    Let d_t = Σ_j w_j ∇f_{i_j}(x_{π_j}) with Σ w_j = 1/n over each worker's jobs; a gradient may be
+    used in many steps. If L γ + (L γ D)² ≤ 1, the mean over t < T of ‖∇f(x_t)‖² is at most 2 F0/(γ
+    T) for any data split. Derived in docs/reference/derivations.md.
 
     Parameters
     ----------
     delay : str
-        D, how many steps old a gradient is at most when a step uses it, also the last time.
+        Formula of D, the maximum age of a gradient, in steps, at any step that uses it.
     """
     return Theorem(
         _SOURCE,
@@ -109,16 +110,16 @@ def balanced(delay: str) -> Theorem:
 
 
 def balanced_with_noise(delay: str) -> Theorem:
-    """Return what holds with noise where every worker's gradients weigh 1/n in each step.
+    """Return the theorem for noisy gradients and steps that give every worker the weight 1/n.
 
-    The noise of a gradient that enters many steps is in the models that later ones look at. With D
-    as of `balanced`, if 2 L γ + L γ D + 2 (L γ D)² ≤ 1, the mean over t < T of E‖∇f(x_t)‖² is at
-    most 2 F0/(γ T) + (2 L γ + 3 L γ D + 2 (L γ D)²) σ²/n. Derived in docs/theory.md.
+    The noise of a reused gradient affects the models at which later gradients are computed. If 2 L
+    γ + L γ D + 2 (L γ D)² ≤ 1, the mean over t < T of E‖∇f(x_t)‖² is at most 2 F0/(γ T) + (2 L γ +
+    3 L γ D + 2 (L γ D)²) σ²/n. Derived in docs/reference/derivations.md.
 
     Parameters
     ----------
     delay : str
-        D.
+        Formula of D, as in `balanced`.
     """
     root = f"sqrt((2 + {delay})**2 + 8 * {delay}**2)"
     return Theorem(
@@ -138,34 +139,34 @@ def balanced_with_noise(delay: str) -> Theorem:
 
 
 def drawn(source: str) -> Theorem:
-    """Return what holds on different data where every job goes to a worker drawn uniformly.
+    """Return the theorem for non-IID data where each job goes to a uniformly random worker.
 
-    Steps are means of b gradients, M = τ_C/b − 1. If L γ max(2, τ_C/b) + 4 L² γ² M τ_max ≤ 1, the
-    mean over t < T of E‖∇f(x_t)‖² is at most
-    4 F0/(γ T) + (1 + τ_C/(b T)) (2 L γ (σ² + mean ζ_i²)/b + 4 L² γ² M mean(ζ_i² τ_i))
-    + 2 L² γ² M σ²/b. Derived in docs/theory.md: the paper leaves the constants out.
+    Each step averages b gradients, and M = τ_C/b − 1. If L γ max(2, τ_C/b) + 4 L² γ² M τ_max ≤ 1,
+    the mean over t < T of E‖∇f(x_t)‖² is at most 4 F0/(γ T) + (1 + τ_C/(b T)) (2 L γ (σ² + mean
+    ζ_i²)/b + 4 L² γ² M mean(ζ_i² τ_i)) + 2 L² γ² M σ²/b. The paper omits the constants; they are
+    derived in docs/reference/derivations.md.
 
     Parameters
     ----------
     source : str
-        Whose theorem it is.
+        Citation of the theorem.
     """
-    most, beside, first = "max(2, τ_C / b)", "(τ_C / b - 1)", "(1 + τ_C / (b * T))"
+    concurrency, overlap, startup = "max(2, τ_C / b)", "(τ_C / b - 1)", "(1 + τ_C / (b * T))"
     return Theorem(
-        f"{source}, constants from docs/theory.md",
+        f"{source}, constants from docs/reference/derivations.md",
         stepsize={
-            "speed": f"2 / (L * ({most} + sqrt({most}**2 + 16 * {beside} * τ_max)))",
+            "speed": f"2 / (L * ({concurrency} + sqrt({concurrency}**2 + 16 * {overlap} * τ_max)))",
             "noise": "sqrt(2 * F0 * b / (L * T * (σ**2 + mean(ζ_i**2))))",
-            "heterogeneity": f"(F0 / (2 * L**2 * T * {beside} * mean(ζ_i**2 * τ_i)))**(1/3)",
+            "heterogeneity": f"(F0 / (2 * L**2 * T * {overlap} * mean(ζ_i**2 * τ_i)))**(1/3)",
         },
         rate={
             "speed": "4 * F0 / (γ * T)",
-            "noise": f"2 * L * γ * {first} * (σ**2 + mean(ζ_i**2)) / b",
-            "delay": f"2 * (L * γ)**2 * {beside} * σ**2 / b",
-            "heterogeneity": f"4 * (L * γ)**2 * {first} * {beside} * mean(ζ_i**2 * τ_i)",
+            "noise": f"2 * L * γ * {startup} * (σ**2 + mean(ζ_i**2)) / b",
+            "delay": f"2 * (L * γ)**2 * {overlap} * σ**2 / b",
+            "heterogeneity": f"4 * (L * γ)**2 * {startup} * {overlap} * mean(ζ_i**2 * τ_i)",
         },
         conditions=(
-            f"L * γ * {most} + 4 * (L * γ)**2 * {beside} * τ_max <= 1",
+            f"L * γ * {concurrency} + 4 * (L * γ)**2 * {overlap} * τ_max <= 1",
             "ζ * wasted <= 0",
         ),
         assumes=(f"{_UNBIASED}; {_DRAWN}",),
@@ -173,18 +174,19 @@ def drawn(source: str) -> Theorem:
 
 
 def several() -> Theorem:
-    """Return what a smooth f gives where a job adds up several gradients on a path of its worker's.
+    """Return the theorem for smooth f where a job sums the gradients of several local steps.
 
-    H gradients at most, h a step on average, and η as of `LocalSteps`. With M = min(τ_max, τ_C), if
-    2 L γ H + 4 (L γ H)² τ_max M + 2 (L η H)² ≤ 1, the mean of E‖∇f(x_t)‖² over t < T, in which x_t
-    counts by the gradients of step t, is at most
-    2 F0/(γ h T) + 2 L γ σ² + (4 (L γ H)² M + 2 (L η H)²) σ²/h. Derived in docs/theory.md.
+    A job has at most H gradients, a step has h on average, and η is the local stepsize of
+    `LocalSteps`. Let M = min(τ_max, τ_C). If 2 L γ H + 4 (L γ H)² τ_max M + 2 (L η H)² ≤ 1, the
+    mean of E‖∇f(x_t)‖² over t < T, weighted by the number of gradients in step t, is at most 2
+    F0/(γ h T) + 2 L γ σ² + (4 (L γ H)² M + 2 (L η H)²) σ²/h. Derived in
+    docs/reference/derivations.md.
     """
-    overlap, left = "min(τ_max, τ_C)", "max(0, 1 - 2 * (L * η * H)**2)"
+    overlap, margin = "min(τ_max, τ_C)", "max(0, 1 - 2 * (L * η * H)**2)"
     return Theorem(
         _SOURCE,
         stepsize={
-            "speed": f"{left} / (L * H * (1 + sqrt(1 + 4 * τ_max * {overlap} * {left})))",
+            "speed": f"{margin} / (L * H * (1 + sqrt(1 + 4 * τ_max * {overlap} * {margin})))",
             "noise": "sqrt(F0 / (L * h * T * σ**2))",
         },
         rate={
@@ -202,11 +204,11 @@ def several() -> Theorem:
 
 
 def weighed() -> Theorem:
-    """Return what holds without delays where gradients weigh differently from step to step.
+    """Return the theorem for delay-free steps whose total weight varies from step to step.
 
-    Σ_j w_j of a step is s in the mean, and s_max at most; w = Σ w_j²/Σ w_j over the run. If
-    s_max L γ ≤ 1, the mean of E‖∇f(x_t)‖², in which x_t counts by the weight of step t, is at most
-    2 F0/(s γ T) + L γ w σ². Derived in docs/theory.md.
+    The total weight Σ_j w_j of a step has mean s and maximum s_max, and w = Σ w_j²/Σ w_j over the
+    run. If s_max L γ ≤ 1, the mean of E‖∇f(x_t)‖², weighted by the total weight of step t, is at
+    most 2 F0/(s γ T) + L γ w σ². Derived in docs/reference/derivations.md.
     """
     return Theorem(
         _SOURCE,

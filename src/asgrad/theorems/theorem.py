@@ -1,4 +1,4 @@
-"""What a theorem says of a run: a stepsize and a rate, term by term, and its conditions."""
+"""The `Theorem` record and the results of evaluating it on a run."""
 
 from __future__ import annotations
 
@@ -10,23 +10,25 @@ import numpy as np
 from asgrad.theorems.formulas import Symbols, shown, value_of
 
 GRADIENT, DRAWN, LAST = "mean ‖∇f(x_t)‖²", "mean f(x_π) − f*", "f(x_T) − f*"
-"""What theorems bound: over the steps t < T, each by its stepsize; over the models at which their
-gradients were taken; at the last model."""
+"""The quantities that theorems bound: the stepsize-weighted mean squared gradient norm over t < T,
+the mean suboptimality at the models where gradients were computed, and the final suboptimality.
+"""
 
-_NO_STEP = 1e-150  # in place of 0, by which some conditions divide
+_TINY_STEPSIZE = 1e-150  # replaces a stepsize of 0, by which some conditions divide
 
 
 @dataclass(frozen=True)
 class Term:
-    """One part of a stepsize rule or of a bound.
+    """One term of a stepsize rule or of a bound.
 
     Attributes
     ----------
     name : str
-        What it is about: "speed", "noise", "heterogeneity", "delay", ...
+        The effect that it accounts for: "speed", "noise", "heterogeneity", "delay", ...
     formula : str
-        As a paper writes it.
+        The term in mathematical notation.
     value : float
+        Its value on the run.
     """
 
     name: str
@@ -36,12 +38,14 @@ class Term:
 
 @dataclass(frozen=True)
 class Condition:
-    """What a theorem asks of a run: left <= right.
+    """A condition of a theorem, ``left <= right``, evaluated on a run.
 
     Attributes
     ----------
     formula : str
+        The inequality in mathematical notation.
     left, right : float
+        The values of its two sides.
     """
 
     formula: str
@@ -50,26 +54,29 @@ class Condition:
 
     @property
     def holds(self) -> bool:
-        """Whether the run meets it, up to rounding."""
+        """True if the inequality holds, up to rounding error."""
         return bool(self.left <= self.right * (1 + 1e-12))
 
 
 @dataclass(frozen=True)
 class Promise:
-    """What a theorem says of a run, term by term; as a number, its value.
+    """A theorem's stepsize or convergence bound, evaluated on a run. `float` returns its value.
 
     Attributes
     ----------
     theorem : Theorem
+        The evaluated theorem.
     terms : tuple of Term
+        The terms of the stepsize or bound.
     conditions : tuple of Condition
-        Those that can be computed; `theorem.assumes` has the others in words.
+        The conditions that can be checked numerically; `theorem.assumes` lists the others.
     stepsize : float
-        The γ that it is for.
+        The γ at which the theorem was evaluated.
     value : float
-        For a stepsize the least term, for a rate the sum of all.
+        The smallest term of a stepsize, or the sum of the terms of a bound.
     own_stepsize : float
-        The γ that the theorem asks for. Rates up to constants are for stepsizes of its order.
+        The γ that the theorem prescribes. A rate without constants holds for stepsizes of this
+        order.
     """
 
     theorem: Theorem = field(repr=False)
@@ -81,30 +88,31 @@ class Promise:
 
     @property
     def dominant(self) -> Term:
-        """The term that decides: of a stepsize the least, of a rate the largest."""
-        least = self.value <= min(term.value for term in self.terms)
-        return (min if least else max)(self.terms, key=lambda term: term.value)
+        """The dominant term: the smallest of a stepsize, or the largest of a bound."""
+        is_stepsize = self.value <= min(term.value for term in self.terms)
+        return (min if is_stepsize else max)(self.terms, key=lambda term: term.value)
 
     @property
     def holds(self) -> bool:
-        """Whether all conditions hold that can be computed."""
+        """True if all numerically checkable conditions hold."""
         return all(condition.holds for condition in self.conditions)
 
     @property
     def rank(self) -> tuple[bool, bool, bool, float]:
-        """By which rates are sorted: first those that hold, then those that say constants.
+        """Sort key that puts the most informative bound first.
 
-        An infinite bound says nothing.
+        In order of priority: the conditions hold, the bound is finite, it has explicit constants,
+        and it is small.
         """
-        empty = not np.isfinite(self.value)
-        return not self.holds, empty, self.theorem.up_to_constants, self.value
+        is_vacuous = not np.isfinite(self.value)
+        return not self.holds, is_vacuous, self.theorem.up_to_constants, self.value
 
     def __float__(self) -> float:
-        """The value."""
+        """Return `value`."""
         return self.value
 
     def __str__(self) -> str:
-        """The value, every term, every condition, a line each."""
+        """Return the value, followed by one line per term, condition and assumption."""
         order = ""
         if self.theorem.up_to_constants:
             order = f", up to constant factors, for stepsizes around {self.own_stepsize:.2g}"
@@ -112,33 +120,33 @@ class Promise:
         lines = [f"{self.value:.4g}{about}{order}, by {self.theorem.source}"]
         lines += [f"  {term.value:<10.4g} {term.name}: {term.formula}" for term in self.terms]
         lines += [
-            f"  {'holds' if each.holds else 'FAILS'}: {each.formula} "
-            f"({each.left:.4g} <= {each.right:.4g})"
-            for each in self.conditions
+            f"  {'holds' if condition.holds else 'FAILS'}: {condition.formula} "
+            f"({condition.left:.4g} <= {condition.right:.4g})"
+            for condition in self.conditions
         ]
         return "\n".join([*lines, *(f"  assumes {text}" for text in self.theorem.assumes)])
 
 
 @dataclass(frozen=True)
 class Theorem:
-    """A stepsize, and the rate that it gives: mostly a bound on the mean of E‖∇f(x_t)‖² over t < T.
+    """A convergence theorem: a stepsize, the resulting bound, and its conditions.
 
     Attributes
     ----------
     source : str
-        The paper, and the number of the theorem or table.
+        The paper and the number of the theorem or table.
     stepsize : dict of str to str
-        Names and formulas of terms, of which the least is the stepsize.
+        Formulas by term name; the stepsize is their minimum.
     rate : dict of str to str
-        Names and formulas of terms, whose sum is the bound.
+        Formulas by term name; the bound is their sum.
     conditions : tuple of str
-        "left <= right", in formulas.
+        Inequalities of the form "left <= right".
     assumes : tuple of str
-        What no number of a run says, in words.
+        Assumptions that cannot be checked numerically, in words.
     up_to_constants : bool
-        Whether the rate leaves constant factors out, as tables of rates do.
+        True if the rate omits constant factors.
     bounds : str
-        Of what the mean over all noise is bounded: GRADIENT, DRAWN or LAST.
+        The quantity whose expectation is bounded: GRADIENT, DRAWN or LAST.
     """
 
     source: str
@@ -150,25 +158,27 @@ class Theorem:
     bounds: str = field(default=GRADIENT, kw_only=True)
 
     def tuned(self, symbols: Symbols) -> Promise:
-        """Return the stepsize that the theorem asks for."""
-        terms = _evaluated(self.stepsize, symbols)
-        # 0/0 is a term that asks for nothing: without noise, at a minimum
+        """Return the stepsize that the theorem prescribes for the variables in `symbols`."""
+        terms = _evaluate_terms(self.stepsize, symbols)
+        # A 0/0 term (no noise, starting at a minimum) does not constrain the stepsize.
         value = min(np.inf if np.isnan(term.value) else term.value for term in terms)
-        return Promise(self, terms, self._checked(symbols, value), value, value, value)
+        return Promise(self, terms, self._evaluate_conditions(symbols, value), value, value, value)
 
     def bound(self, symbols: Symbols, stepsize: float | None = None) -> Promise:
-        """Return the rate, for the theorem's own stepsize or another."""
-        own = self.tuned(symbols).value
-        used = own if stepsize is None else stepsize
-        terms = _evaluated(self.rate, symbols.at(used))
-        if used == 0:  # noisy gradients at a minimum: 0/0 is a way that need not be gone
+        """Return the bound for the variables in `symbols`, at `stepsize` or the prescribed one."""
+        prescribed = self.tuned(symbols).value
+        used = prescribed if stepsize is None else stepsize
+        terms = _evaluate_terms(self.rate, symbols.at(used))
+        if used == 0:  # starting at a minimum with noise, the 0/0 terms are zero
             terms = tuple(replace(t, value=0.0) if np.isnan(t.value) else t for t in terms)
         value = float(sum(term.value for term in terms))
-        return Promise(self, terms, self._checked(symbols, used), used, value, own)
+        return Promise(
+            self, terms, self._evaluate_conditions(symbols, used), used, value, prescribed
+        )
 
-    def _checked(self, symbols: Symbols, stepsize: float) -> tuple[Condition, ...]:
-        """Return the conditions at a stepsize."""
-        at = symbols.at(stepsize or _NO_STEP)
+    def _evaluate_conditions(self, symbols: Symbols, stepsize: float) -> tuple[Condition, ...]:
+        """Evaluate the conditions at a stepsize."""
+        at = symbols.at(stepsize or _TINY_STEPSIZE)
         sides = ((text, *text.split("<=")) for text in self.conditions)
         return tuple(
             Condition(shown(text), value_of(left, at), value_of(right, at))
@@ -176,8 +186,8 @@ class Theorem:
         )
 
 
-def _evaluated(formulas: Mapping[str, str], symbols: Symbols) -> tuple[Term, ...]:
-    """Return the terms of some formulas."""
+def _evaluate_terms(formulas: Mapping[str, str], symbols: Symbols) -> tuple[Term, ...]:
+    """Evaluate named formulas as terms."""
     return tuple(
         Term(name, shown(text), value_of(text, symbols)) for name, text in formulas.items()
     )

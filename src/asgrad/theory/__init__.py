@@ -1,4 +1,4 @@
-"""What the papers promise for a problem and a trace, what was achieved, and what is possible."""
+"""Theory computed on runs: problem constants, certificates, consistency and lower bounds."""
 
 from asgrad._compat.names import deprecated_names
 from asgrad.theorems import Constants

@@ -1,4 +1,4 @@
-"""Certificates: what a run achieved, beside what theorems promise for it."""
+"""The result of `certify`: measured convergence alongside the theorems' bounds."""
 
 from __future__ import annotations
 
@@ -12,40 +12,42 @@ from asgrad.theory.consistency import Consistency
 from asgrad.theory.suboptimality import Mean
 from asgrad.theory.variation import Variation
 
-_WHY_LESS = (
-    "  less than was measured, though all conditions hold: a constant may be larger along the run "
-    "than at the points where it was found; and a bound is on the mean over all noise, of which a "
-    "seed is one draw"
+_BELOW_MEASURED_NOTE = (
+    "  The bound is below the measured value although all conditions hold. A constant may be "
+    "larger along the run than where it was estimated, and the bound is on the expectation, "
+    "which a single seed can exceed."
 )
 
 
 @dataclass(frozen=True, eq=False)
 class Certificate:
-    """What a run achieved, and what theorems promise for it.
+    """The measured convergence of a run and the bounds that theorems give for it.
 
     Attributes
     ----------
     measured : float
-        The mean of ‖∇f(x_t)‖² over the evaluated t < T, and over the seeds. Where a rule changes
-        stepsizes, x_t counts by the factors of step t, as in the theorems about such rules; where
-        jobs are several gradients, by their number. NaN of a run that cannot be computed again,
-        since its threads read what others were writing.
+        The mean of ‖∇f(x_t)‖² over the evaluated steps t < T and over the seeds. As in the
+        theorems, x_t is weighted by the stepsize factors of step t under a delay-adaptive rule, and
+        by the number of gradients with local steps. NaN if the run cannot be replayed because its
+        threads made inconsistent reads.
     error : float
-        Its standard error over the seeds; NaN for a single one.
+        Its standard error over the seeds; NaN for a single seed.
     n_evaluated, n_steps : int
-        How many models were evaluated, of T.
+        Number of evaluated models, and T.
     stepsize : float
+        γ, the stepsize of the run.
     rates : tuple of Promise
-        One a theorem: first those whose conditions hold.
+        One bound per theorem, starting with those whose conditions hold.
     left_out : tuple of str
-        Theorems that say nothing of this run, and why.
+        The theorems that do not apply to this run, each with the reason.
     constants : Constants
+        The problem constants that were used.
     consistency : Consistency, optional
-        How far views were from the model, over all seeds.
-    excess : dict of str to Mean
-        How far f was above f*, with standard errors, where a theorem bounds that.
+        The distance between the workers' views and the model, over all seeds.
+    excess : dict of str to Estimate
+        The measured suboptimality f − f* with its standard error, if a theorem bounds it.
     variation : Variation, optional
-        σ²_{k,τ} and ν² of Theorem 1.
+        σ²_{k,τ} and ν² of AsGrad's Theorem 1.
     """
 
     measured: float
@@ -61,20 +63,20 @@ class Certificate:
     excess: Mapping[str, Mean] = field(default_factory=dict, repr=False)
 
     def slack(self, rate: Promise) -> float:
-        """Return how many times larger a bound is than what was measured of what it bounds."""
+        """Return the ratio of the bound `rate` to the measured value of the quantity it bounds."""
         measured = self._measured(rate).value
         return rate.value / measured if measured > 0 else np.inf
 
     def _measured(self, rate: Promise) -> Mean:
-        """Return what was measured of what a theorem bounds."""
+        """Return the measured value of the quantity that `rate` bounds."""
         return self.excess.get(rate.theorem.bounds, Mean(self.measured, self.error))
 
     @property
     def violated(self) -> list[Promise]:
-        """Bounds that the run breaks though all conditions hold: there should be none.
+        """The bounds that the run exceeds although their conditions hold; normally empty.
 
-        Those that leave constant factors out cannot be broken. Of several seeds four standard
-        errors are allowed for; a bound is on the mean over all noise, and one seed is one draw.
+        Rates without constant factors cannot be violated. A bound is on the expectation, so with
+        several seeds the measurement gets a margin of four standard errors.
         """
         return [
             rate
@@ -85,15 +87,15 @@ class Certificate:
         ]
 
     def __str__(self) -> str:
-        """What was measured, and every theorem with its terms and conditions."""
+        """Return the measurements, followed by each theorem with its terms and conditions."""
         error = "" if np.isnan(self.error) else f" ± {self.error:.1g}"
         known = self.n_evaluated > 0
         lines = [
             f"mean ‖∇f(x_t)‖² = {self.measured:.4g}{error} over {self.n_evaluated} of "
             f"{self.n_steps} steps, stepsize {self.stepsize:.4g}"
             if known
-            else "mean ‖∇f(x_t)‖² is not known: threads read what others were writing, so that "
-            f"nobody can compute the run again; {self.n_steps} steps, stepsize {self.stepsize:.4g}",
+            else "mean ‖∇f(x_t)‖² is unknown: threads made inconsistent reads, so the run "
+            f"cannot be replayed; {self.n_steps} steps, stepsize {self.stepsize:.4g}",
             *([str(self.consistency)] if self.consistency else []),
             *([str(self.variation)] if self.variation and not self.variation.is_whole else []),
         ]
@@ -101,8 +103,8 @@ class Certificate:
             head, *rest = str(rate).splitlines()
             bounds = rate.holds and not rate.theorem.up_to_constants
             if bounds and self.slack(rate) < 1 - 1e-9:
-                rest.append(_WHY_LESS)
-            says = "promised" if rate.holds else "no promise, since a condition fails:"
-            slack = f": {self.slack(rate):.3g} times what was measured" if known else ""
-            lines += [f"{says} {head}{slack}", *rest]
-        return "\n".join([*lines, *(f"says nothing here: {text}" for text in self.left_out)])
+                rest.append(_BELOW_MEASURED_NOTE)
+            label = "bound:" if rate.holds else "no guarantee, because a condition fails:"
+            slack = f": {self.slack(rate):.3g} times the measured value" if known else ""
+            lines += [f"{label} {head}{slack}", *rest]
+        return "\n".join([*lines, *(f"not applicable: {text}" for text in self.left_out)])

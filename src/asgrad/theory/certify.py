@@ -1,8 +1,8 @@
-"""certify: measure what theorems bound along a run, and put their promises beside it."""
+"""`certify`: measure convergence along a run and evaluate the theorems that apply to it."""
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Sequence
 
 import numpy as np
 
@@ -11,13 +11,13 @@ from asgrad.errors import (
     AsgradError,
     check_flag,
     check_integer,
-    check_type,
     check_positive,
+    check_type,
 )
 from asgrad.gossip import Gossip
 from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
-from asgrad.recipes import Parts, Recipe, parse_recipe, parts_of
+from asgrad.recipes import AnyRecipe, Parts, Recipe, parse_recipe, parts_of
 from asgrad.stepsizes import Constant, Stepsize
 from asgrad.theorems import GRADIENT, Constants, Promise
 from asgrad.theorems.formulas import AnyRun, Delays
@@ -35,51 +35,53 @@ def certify(
     stepsize: float,
     *,
     constants: Constants | None = None,
-    seeds: int | Any = None,
+    seeds: int | Sequence[int] | None = None,
     evaluations: int = 1000,
     along: bool = True,
     n_periods: int | None = None,
 ) -> Certificate:
-    """Measure the mean of ‖∇f(x_t)‖² along a run, and put what theorems promise beside it.
+    """Measure the mean of ‖∇f(x_t)‖² along a run and compare it with the theorems' bounds.
 
     Parameters
     ----------
     trace : Trace
-        The run is computed with the trace's own recipe; theorems are about plain SGD steps, of
-        gradients that may have been encoded, or have momentum.
+        The run, which is replayed with its own recipe. The theorems cover SGD steps, optionally
+        with compressed gradients or momentum.
     problem : Problem
-        One that evaluates ∇f: for a PyTorch module gradient_norm=True.
+        It must evaluate ∇f; for a PyTorch module, pass ``gradient_norm=True``.
     stepsize : float > 0
+        γ, the stepsize of the run.
     constants : Constants, optional
-        By default `estimate_constants(problem)`.
+        By default ``estimate_constants(problem)``.
     seeds : int or sequence of int, optional
-        Of noise and sampled rows, by default the trace's; a number means that seed. Bounds are on
-        the mean over all of them.
+        The seed or seeds of gradient noise and minibatch sampling; by default the trace's.
+        Measurements are averaged over them.
     evaluations : int >= 1
-        How many of the models x_0, …, x_{T−1} are evaluated at most: the first ones all, later ones
-        further and further apart, and each stands for those around it.
+        Maximum number of the models x_0, …, x_{T−1} to evaluate. Early models are all evaluated.
+        Later ones are spaced increasingly far apart, and each represents its neighbors.
     along : bool
-        Whether σ²_{k,τ} and ν² are computed, which AsGrad's theorems need, and take longest.
+        If True, compute σ²_{k,τ} and ν², which AsGrad's theorems need. This is the slowest part.
     n_periods : int >= 1, optional
-        In how many periods; see `variation`.
+        Number of periods on which they are computed; see `variation`.
 
     Returns
     -------
     Certificate
+        A theorem that needs an unknown constant is listed in `Certificate.left_out`.
 
     Raises
     ------
     AsgradError
-        If the run diverged, or took other steps than those of SGD, of which `consistency` measures
-        B all the same. Where a constant is missing, the theorem is left out, and says which.
+        If the run diverged or did not take SGD steps. `consistency` can still measure B of a run
+        with other steps.
 
     Examples
     --------
     >>> import asgrad as ag
     >>> problem = ag.problems.Tridiagonal(8, n_workers=2)
     >>> trace = ag.simulate("pure", "linear", n_workers=2, steps=50)
-    >>> found = ag.theory.certify(trace, problem, 0.1)
-    >>> found.measured < found.rates[0].value
+    >>> certificate = ag.theory.certify(trace, problem, 0.1)
+    >>> certificate.measured < certificate.rates[0].value
     True
     """
     check_type("certify", "trace", trace, Trace, "ag.Trace.load(path)")
@@ -87,9 +89,9 @@ def certify(
     check_start("certify", trace, problem)
     stepsize = check_positive("certify", "stepsize", stepsize)
     check_flag("certify", "along", along)
-    recipe = _plain(trace)
+    recipe = _get_sgd_recipe(trace)
     if trace.n_steps == 0:
-        raise AsgradError("certify: the run must have taken a step, it took none.")
+        raise AsgradError("certify: the run must have at least one step, got 0.")
     count = check_integer("certify", "evaluations", evaluations, minimum=1)
     stages = Stages.of(trace.n_steps, count)
     if trace.header.replayable:
@@ -101,105 +103,106 @@ def certify(
     )
     if n_periods is not None:
         check_integer("certify", "n_periods", n_periods, minimum=1)
-    found = Findings(trace, problem, stepsize, constants)
+    builder = Findings(trace, problem, stepsize, constants)
     if not trace.header.replayable:
-        return found.of_threads(recipe)
+        return builder.of_threads(recipe)
     if trace.header.own_models:
-        return found.of_models(recipe, stages, seeds)
+        return builder.of_models(recipe, stages, seeds)
     if (trace.jobs.work > 1).any():
-        return found.of_several(recipe, stages, seeds)
+        return builder.of_several(recipe, stages, seeds)
     if along and recipe.is_direct:
-        found.choose_periods(recipe, n_periods)
+        builder.choose_periods(recipe, n_periods)
     elif not along:
-        found.left_out.append(
-            f"{ARRIVALS.source} and 2: they need σ²_{{k,τ}} and ν²: along=True, or no --quick"
+        builder.left_out.append(
+            f"{ARRIVALS.source} and 2: they need σ²_{{k,τ}} and ν²; pass along=True or omit --quick"
         )
     steps = stages.steps
-    models = found.choose_models(recipe, steps)
-    seen = np.union1d(steps, [trace.n_steps] if models is None else models.steps)
-    visited = visit(trace, problem, stepsize, found.steps(), seeds, evaluated=seen, views=True)
-    counts = stages.summed(_counts(trace, problem, recipe, stepsize))
-    measured = found.mean_square(visited.norms(steps), counts)
-    if recipe.is_direct:  # first, since of equal promises the first is shown
-        found.by_parts(recipe)
-        found.by_asgrad(visited)
-    apart = of_views(visited.result, trace, problem)
-    found.by_views(recipe, max(apart.measured, apart.model))
-    excess = found.by_strong_convexity(recipe, apart.measured, visited.result.loss[-1])
-    excess |= models.excess(visited.result, counts, constants.f_star) if models else {}
-    return found.certificate(
+    models = builder.choose_models(recipe, steps)
+    evaluated = np.union1d(steps, [trace.n_steps] if models is None else models.steps)
+    iterates = visit(
+        trace, problem, stepsize, builder.steps(), seeds, evaluated=evaluated, views=True
+    )
+    weights = stages.summed(_step_weights(trace, problem, recipe, stepsize))
+    measured = builder.mean_square(iterates.norms(steps), weights)
+    if recipe.is_direct:  # added first, so that it wins ties between equal bounds
+        builder.by_parts(recipe)
+        builder.by_asgrad(iterates)
+    consistency = of_views(iterates.result, trace, problem)
+    builder.by_views(recipe, max(consistency.measured, consistency.model))
+    excess = builder.by_strong_convexity(recipe, consistency.measured, iterates.result.loss[-1])
+    excess |= models.excess(iterates.result, weights, constants.f_star) if models else {}
+    return builder.certificate(
         measured,
         steps.size,
-        consistency=apart,
-        variation=found.variations.get(ARRIVALS.source),
+        consistency=consistency,
+        variation=builder.variations.get(ARRIVALS.source),
         excess=excess,
     )
 
 
 def asked_stepsize(trace: Trace, constants: Constants, dim: int) -> float:
-    """Return the stepsize that theory asks for, for the steps of a run, in so many dimensions.
+    """Return the theoretical stepsize for a run on a problem of dimension `dim`.
 
-    With momentum β theory's stepsize is γ/(1 − β).
+    With momentum β the theorems constrain γ/(1 − β), so the result is scaled by 1 − β.
 
     Raises
     ------
     AsgradError
-        If no theorem speaks of its recipe, or a constant is missing.
+        If no theorem covers the recipe, or a required constant is unknown.
     """
-    recipe, n_steps = _plain(trace), max(trace.n_steps, 1)
+    recipe, n_steps = _get_sgd_recipe(trace), max(trace.n_steps, 1)
     if (trace.jobs.work > 1).any():
         return float(SEVERAL.tuned(symbols_of_several(trace, recipe, constants)))
-    holder = holder_of(recipe, dim)
-    if isinstance(holder, Stepsize) and (trace.contributions.entry >= 0).any():
-        holder = None  # its theorems are about gradients that are used once
-    found = float(holder.theory_stepsize(constants, n_steps, trace)) if holder else np.nan
-    if found == 0:
+    provider = holder_of(recipe, dim)
+    if isinstance(provider, Stepsize) and (trace.contributions.entry >= 0).any():
+        provider = None  # its theorems assume that each gradient is used once
+    stepsize = float(provider.theory_stepsize(constants, n_steps, trace)) if provider else np.nan
+    if stepsize == 0:
         raise AsgradError(
-            "certify: x_0 is a minimum, from which theory takes no step where gradients are noisy; "
-            "say a stepsize: --stepsize."
+            "certify: x_0 is a minimum and gradients are noisy, so the theoretical stepsize "
+            "is 0; pass --stepsize."
         )
-    if not found > 0:
+    if not stepsize > 0:
         raise AsgradError(
-            f"certify: asgrad knows no theorem of {trace.header.recipe} that gives a stepsize; say "
-            "which: --stepsize."
+            f"certify: no theorem gives a stepsize for {trace.header.recipe}; pass --stepsize."
         )
-    return found / recipe.reach
+    return stepsize / recipe.reach
 
 
 def promised(
-    recipe: Any, constants: Constants, n_steps: int, run: AnyRun, stepsize: float
+    recipe: AnyRecipe, constants: Constants, n_steps: int, run: AnyRun, stepsize: float
 ) -> list[Promise]:
-    """Return what theorems say of the runs of a recipe, as `HasTheorems.rates` does.
+    """Return the theorems' bounds for a recipe, like `HasTheorems.rates`.
 
-    Without those of AsGrad, for which gradients along the run are needed; `certify` has them too.
+    AsGrad's theorems need gradients along the run, so only `certify` includes them.
 
     Raises
     ------
     AsgradError
-        If no theorem speaks of it, or a constant is missing.
+        If no theorem covers the recipe, or a required constant is unknown.
     """
     parts = parse_recipe("certify", recipe)
-    changes_steps = parts.beside(Parts(stepsize=parts.stepsize))  # no theorem is about these
-    holder = None if changes_steps else holder_of(parts)
+    changes_steps = parts.beside(Parts(stepsize=parts.stepsize))  # no theorem covers these parts
+    provider = None if changes_steps else holder_of(parts)
     delays = Delays.of(run)
-    if isinstance(holder, Stepsize) and parts.method.begin(delays.n_workers, 0).n_entries:
-        holder = None  # its theorems are about gradients that are used once
-    if holder is None:
-        raise AsgradError(f"{parts.label}: asgrad knows no theorem of it.")
+    if isinstance(provider, Stepsize) and parts.method.begin(delays.n_workers, 0).n_entries:
+        provider = None  # its theorems assume that each gradient is used once
+    if provider is None:
+        raise AsgradError(f"{parts.label}: no theorem is available.")
     if isinstance(run, Trace) and not run.header.replayable:
         raise AsgradError(
-            f"{parts.label}: theorems about it are of gradients at models of the run, and threads "
-            "read what others were writing."
+            f"{parts.label}: its theorems assume consistent reads of the model, which this "
+            "run's threads did not make."
         )
-    if isinstance(holder, Gossip) and holder.fault_tolerant and delays.wasted_share > 0:
-        raise AsgradError(f"{parts.label}: theorems about it are of workers that are always there.")
-    return holder.rates(constants, n_steps, run, stepsize, bounds=GRADIENT)
+    if isinstance(provider, Gossip) and provider.fault_tolerant and delays.wasted_share > 0:
+        raise AsgradError(f"{parts.label}: its theorems assume that there are no outages.")
+    return provider.rates(constants, n_steps, run, stepsize, bounds=GRADIENT)
 
 
-def _plain(trace: Trace) -> Parts:
-    """Return the trace's recipe, without its method where only its user can make that.
+def _get_sgd_recipe(trace: Trace) -> Parts:
+    """Return the trace's recipe; raise unless it takes SGD steps.
 
-    Refuse what is not SGD.
+    A user-defined method cannot be rebuilt from its label, so only its parts are returned.
     """
     parts = parts_of("certify", trace.recipe, trace.header)
     check_plain("certify", trace, parts, several=trace.header.replayable)
@@ -211,11 +214,11 @@ def _plain(trace: Trace) -> Parts:
         return parts
 
 
-def _counts(trace: Trace, problem: Problem, recipe: Parts, stepsize: float) -> np.ndarray:
-    """Return how much the gradients of each step weigh together, in the mean 1 for most methods."""
+def _step_weights(trace: Trace, problem: Problem, recipe: Parts, stepsize: float) -> np.ndarray:
+    """Return the total gradient weight of each step; the mean is 1 for most methods."""
     rows, rule = trace.contributions, recipe.stepsize
     if isinstance(rule, Constant):
-        if not rows.enter_once:  # then all weigh as much
+        if not rows.enter_once:  # gradient tables give all steps equal weight
             return np.ones(trace.n_steps)
         return np.bincount(rows.first_step, rows.weight, trace.n_steps)
     run = make_run_constants(problem, lambda: trace.summary.tau_c, trace.header.bound)

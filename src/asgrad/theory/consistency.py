@@ -1,4 +1,4 @@
-"""Elastic consistency: how far views, at which gradients are taken, are from the model."""
+"""Elastic consistency: the distance between the workers' views and the model, and its bounds."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from asgrad.engine.replay import Result, replay
 from asgrad.engine.replay.buffers import has_virtual_iterate
 from asgrad.engine.replay.diagnostics import Views
 from asgrad.engine.replay.gossip_task import get_gossip_method
-from asgrad.errors import AsgradError, DivergedError, check_type, check_positive
+from asgrad.errors import AsgradError, DivergedError, check_positive, check_type
 from asgrad.gossip.base import network_of
 from asgrad.optimizers import SGD
 from asgrad.problems import Problem
@@ -27,8 +27,8 @@ from asgrad.theory.residuals import kept_back, n_missed
 from asgrad.trace import Trace
 from asgrad.trace.tables import JobStatus
 
-_OF_VIEWS = Theorem(
-    "elastic consistency, docs/elastic.md",
+_VIEWS_THEOREM = Theorem(
+    "elastic consistency, docs/reference/derivations.md",
     stepsize={"speed": "1 / (2 * L * (τ_max + 1))"},
     rate={
         "speed": "2 * F0 / (γ * T)",
@@ -36,13 +36,15 @@ _OF_VIEWS = Theorem(
         "views": "(L * γ * B)**2",
     },
     conditions=("L * γ <= 1", "ζ <= 0"),
-    assumes=("unbiased gradients, whose noise and times do not depend on one another",),
+    assumes=("unbiased gradients, with noise and job times that are mutually independent",),
 )
-OF_MODELS = replace(_OF_VIEWS, stepsize={"speed": "1 / L"}, conditions=("L * γ <= 1",))
-"""Of a mean of models, whose steps have one gradient of every worker: their data may differ."""
+OF_MODELS = replace(_VIEWS_THEOREM, stepsize={"speed": "1 / L"}, conditions=("L * γ <= 1",))
+"""For the mean model of a decentralized run. Every step uses one gradient of each worker, so the
+data may be non-IID.
+"""
 OF_STRONGLY_CONVEX = replace(
-    _OF_VIEWS,
-    source="elastic consistency, strongly convex, docs/elastic.md",
+    _VIEWS_THEOREM,
+    source="elastic consistency, strongly convex, docs/reference/derivations.md",
     stepsize={"speed": "μ / (4 * L**2)"},
     rate={
         "speed": "L / 2 * R_0**2 * exp(-μ * γ * T / 2)",
@@ -52,9 +54,9 @@ OF_STRONGLY_CONVEX = replace(
     conditions=("4 * L**2 * γ <= μ", "ζ <= 0"),
     bounds=LAST,
 )
-"""Where the model is what is followed."""
-_OF_CODES = replace(
-    _OF_VIEWS,
+"""For strongly convex f, when the virtual iterate equals the model."""
+_COMPRESSION_THEOREM = replace(
+    _VIEWS_THEOREM,
     rate={
         "speed": "4 * F0 / (γ * T)",
         "noise": "2 * L * γ * ω * σ**2",
@@ -63,56 +65,56 @@ _OF_CODES = replace(
 )
 
 
-_ROUNDED = 1e-5  # of what threads add up in single precision
-_DIVERGED = "consistency: the run diverged; take a smaller stepsize."
+_FLOAT32_TOLERANCE = 1e-5  # relative error of the threads' float32 sums
+_DIVERGED = "consistency: the run diverged; use a smaller stepsize."
 
 
 @dataclass(frozen=True)
 class Consistency:
-    """How far the views v of a run were from x̃, the path that plain steps would take from them.
+    """The elastic consistency constant B of a run, and its derived upper bound.
 
-    x̃ moves by the gradients as they were computed at the views, x̃_0 = x_0: where nothing is lost on
-    the way it is the model itself, with compression it is not. With momentum β it moves at once by
-    all that a gradient brings in the end, γ/(1 − β) times it, which then stands for γ. Of a job of
-    several gradients the view is what it has read, and their sum its gradient.
+    B measures the distance between the views v, at which gradients were computed, and the virtual
+    iterate x̃, which starts at x_0 and takes plain SGD steps with the uncompressed gradients.
+    Without compression or message loss, x̃ is the model. With momentum β, x̃ applies a gradient's
+    total effect at once, and γ/(1 − β) replaces γ. For a job with local steps, the view is the
+    model that it read and the gradient is the sum of its gradients.
 
     Attributes
     ----------
     measured : float
-        B: the largest ‖x̃_t − v‖/γ, over all steps t and the gradients that each uses. What a table
-        keeps for many steps is measured at the first and the last of them.
+        B, the maximum of ‖x̃_t − v‖/γ over all steps t and their gradients. A gradient that a table
+        keeps for many steps is measured at the first and last of them.
     typical : float
-        Its root mean square, likewise.
+        The root mean square of the same quantity.
     model : float
-        The largest ‖x_t − x̃_t‖/γ before a step; 0 where x̃ is the model, NaN where there is no x̃
-        (adaptive optimizers, weight decay), so that `measured` is how far views were from the model
-        itself, and of threads that measured only views.
+        The maximum of ‖x_t − x̃_t‖/γ before a step; 0 if x̃ is the model. NaN if threads measured
+        only views, or if x̃ is undefined (adaptive optimizers, weight decay), in which case
+        `measured` is relative to the model.
     gradient : float
-        M: the longest gradient, or direction of a step, that was met; under a schedule times S,
-        which is 1 where the stepsize only falls from γ.
+        M, the largest norm of a gradient or update direction. Under a schedule it is multiplied by
+        the schedule's variation S, which is 1 if the stepsize only decreases from γ.
     bound : float
-        What B can be at most with this M, and as models are rounded; infinity where nothing bounds
-        it.
+        The upper bound on B for this M, including rounding error; infinity if there is none.
     formula : str
-        Of the bound; why there is none, where that is so.
+        The formula of the bound, or the reason why there is none.
     n_missed : int
-        How many messages were lost, or late: faults that the run was made with. Of several seeds
-        the most.
+        Number of messages that injected faults dropped or delayed; the maximum over the seeds.
     mixing_time : float
-        t_mix: after how many steps at most whatever a step did stood in all views; infinity where
-        something never does, or only little by little.
+        t_mix, the maximum number of steps until an update is part of every view; infinity if that
+        happens never or only asymptotically.
     in_mean : bool
-        The bound is on the root mean square, since chance says what is left out of a gradient.
+        True if the bound applies to the root mean square, as with randomized compression.
     own_models : bool
-        Workers had models of their own, and B is how far those were from their mean. Of workers
-        that meet in pairs a gradient may be of an older one, which can be farther away.
+        True for a decentralized run, where B is the distance of the workers' models from their
+        mean. With pairwise averaging a gradient may come from an older model, which can be farther
+        away.
     share : float
-        Of the gradients, whose views were measured; less than 1 of threads that did so themselves.
+        Fraction of gradients whose views were measured; below 1 for shared-memory threads.
 
     References
     ----------
     Nadiradze, Markov, Chatterjee, Kungurtsev, Alistarh: Elastic consistency, arXiv 2001.05918,
-    Definition 1. The bounds are derived in docs/elastic.md.
+    Definition 1. The bounds are derived in docs/reference/derivations.md.
     """
 
     measured: float
@@ -129,65 +131,70 @@ class Consistency:
 
     @property
     def ratio(self) -> float:
-        """What was measured, as a share of the bound; NaN where that is 0, or there is none."""
-        found = self.typical if self.in_mean else self.measured
-        return found / self.bound if 0 < self.bound < np.inf else np.nan
+        """The measured value divided by the bound; NaN if the bound is 0 or infinite."""
+        value = self.typical if self.in_mean else self.measured
+        return value / self.bound if 0 < self.bound < np.inf else np.nan
 
     @property
     def mixed(self) -> float:
-        """2 M t_mix, which B is at most, too."""
+        """The bound 2 M t_mix on B that follows from the mixing time."""
         return 2 * self.gradient * self.mixing_time if self.mixing_time < np.inf else np.inf
 
     def __str__(self) -> str:
-        """One line, and one more of what is known beside."""
-        share = "" if np.isnan(self.ratio) else f", {self.ratio:.2g} of it"
-        share += " in the mean square" if share and self.in_mean else ""
+        """Return the measured constant and its bound on one line."""
+        ratio = "" if np.isnan(self.ratio) else f", ratio {self.ratio:.2g}"
+        ratio += " (root mean square)" if ratio and self.in_mean else ""
         missed = f"; {self.n_missed} messages were lost or late" if self.n_missed else ""
         mixed = ""
         if self.mixing_time < np.inf:
             mixed = f"; t_mix ≤ {self.mixing_time:g}, 2 M t_mix ≤ {self.mixed:.4g}"
-        bound = f"bound, derived: {self.formula} = {self.bound:.4g}{share}{mixed}"
+        bound = f"derived bound: {self.formula} = {self.bound:.4g}{ratio}{mixed}"
         if self.bound == np.inf:
-            bound = f"nothing bounds that: {self.formula}"
-        who, whom = ("models", "their mean") if self.own_models else ("views", "the model")
-        who += f", as far as measured ({self.share:.2g} of them)," if self.share < 1 else ""
+            bound = f"no bound: {self.formula}"
+        subject, center = ("models", "their mean") if self.own_models else ("views", "the model")
+        subject += f" ({100 * self.share:.2g}% measured)" if self.share < 0.995 else ""
         return (
-            f"{who} were at most B = {self.measured:.4g} stepsizes from {whom}, typically "
+            f"{subject} were at most B = {self.measured:.4g} stepsizes from {center}, typically "
             f"{self.typical:.4g}; {bound}{missed}"
         )
 
 
 def consistency(trace: Trace, problem: Problem, stepsize: float) -> Consistency:
-    """Measure the elastic consistency constant B of a run, and put its bound beside it.
+    """Measure the elastic consistency constant B of a run and compute its upper bound.
 
     Parameters
     ----------
     trace : Trace
-        Of any recipe. Of threads that read what others were writing it says how far their views
-        were, as far as they were measured: that is taken.
+        A run of any recipe. A shared-memory run that cannot be replayed is evaluated from the view
+        distances recorded in its trace.
     problem : Problem
+        The problem of the run.
     stepsize : float > 0
-        γ; what a schedule makes of it changes M, not the unit of B.
+        γ, the base stepsize. A schedule changes M, not the unit of B.
+
+    Returns
+    -------
+    Consistency
 
     Raises
     ------
     AsgradError
-        If the run took no step, or diverged.
+        If the run has no steps or diverged.
 
     Examples
     --------
     >>> import asgrad as ag
     >>> problem = ag.problems.Tridiagonal(8, n_workers=2)
     >>> trace = ag.simulate("pure", "linear", n_workers=2, steps=50)
-    >>> found = ag.theory.consistency(trace, problem, 0.1)
-    >>> 0 < found.measured <= found.bound
+    >>> result = ag.theory.consistency(trace, problem, 0.1)
+    >>> 0 < result.measured <= result.bound
     True
     """
     check_type("consistency", "trace", trace, Trace, "ag.Trace.load(path)")
     check_problem("consistency", problem)
     stepsize = check_positive("consistency", "stepsize", stepsize)
     if trace.n_steps == 0:
-        raise AsgradError("consistency: the run must have taken a step, it took none.")
+        raise AsgradError("consistency: the run must have at least one step, got 0.")
     if not trace.header.replayable:
         return of_threads(trace, problem)
     check_start("consistency", trace, problem)
@@ -198,55 +205,54 @@ def consistency(trace: Trace, problem: Problem, stepsize: float) -> Consistency:
 
 
 def of_models(views: Views, trace: Trace) -> Consistency:
-    """Return how far workers with models of their own were from the mean, which takes x̃'s place.
+    """Return the consistency of a decentralized run, where the mean model serves as x̃.
 
-    Where they meet in pairs that is 2 M t_mix at most, t_mix of the run: a gradient counts in full
-    for t_mix steps, then half for as many, and so on. A round of gossip shrinks what models differ
-    by to λ of it, in the mean square over the workers, and H steps add H γ M at most. Neither holds
-    of workers that were away.
+    With pairwise averaging B is at most 2 M t_mix: a gradient contributes fully for t_mix steps, at
+    most half for the next t_mix, and so on. A gossip round contracts the consensus error by λ in
+    the mean square over workers, and H local steps add at most H γ M. Neither bound holds with
+    outages.
     """
     parts = parts_of("consistency", trace.recipe, trace.header)
     method = get_gossip_method(trace.header, parts)
     if not np.isfinite(views.largest).all():
         raise DivergedError(_DIVERGED)
-    longest, bound, mixes = float(views.direction.max(initial=0.0)), np.inf, np.inf
-    formula = "none where more is mixed than models"
+    max_norm, bound, t_mix = float(views.direction.max(initial=0.0)), np.inf, np.inf
+    formula = "the method exchanges more than models"
     if trace.absences.worker.size:
-        formula = "none where workers were away, whose models stayed behind"
+        formula = "the models of offline workers fell behind"
     elif parts.schedule is not None:
-        formula = "none is derived where the stepsize changes"
+        formula = "none is derived for a stepsize schedule"
     elif method.in_pairs:
-        formula = "t_mix is not known of a run so short, or of so many workers"
-        mixes = mixing_time(trace) if trace.n_workers <= MOST_WORKERS else np.inf
-        if mixes < np.inf:
-            bound, formula = 2 * longest * mixes, "2 M t_mix"
+        formula = "t_mix is unknown, because the run is too short or has too many workers"
+        t_mix = mixing_time(trace) if trace.n_workers <= MOST_WORKERS else np.inf
+        if t_mix < np.inf:
+            bound, formula = 2 * max_norm * t_mix, "2 M t_mix"
     elif method.strays_by_steps:
         network, period = network_of(method, trace.n_workers), method.period(trace.header.bound)
-        mixes = period * network.mixing_time
-        bound, formula = period * longest / network.gap, "H M/(1 − λ)"
+        t_mix = period * network.mixing_time
+        bound, formula = period * max_norm / network.gap, "H M/(1 − λ)"
     return Consistency(
         measured=float(views.largest.max(initial=0.0)),
         typical=float(np.sqrt(np.square(views.root_mean_square).mean())),
         model=0.0,
-        gradient=longest,
+        gradient=max_norm,
         bound=bound,
         formula=formula,
         n_missed=n_missed(trace, parts),
-        mixing_time=mixes,
+        mixing_time=t_mix,
         in_mean=True,
         own_models=True,
     )
 
 
 class NotPlainError(AsgradError):
-    """No theorem is about the steps of a run; its B can be measured all the same."""
+    """No theorem covers the run's update rule, although B can still be measured."""
 
 
-def check_plain(owner: str, trace: Trace, parts: Parts, *, several: bool = False) -> None:
-    """Refuse a run whose steps are not those of SGD; its gradients may have been encoded, or have
-    momentum.
+def check_plain(caller: str, trace: Trace, parts: Parts, *, several: bool = False) -> None:
+    """Raise `NotPlainError` unless the run takes SGD steps, optionally compressed or with momentum.
 
-    `several`: a job may be several gradients, which then have none.
+    If `several` is True, jobs with several gradients are also accepted, but only without momentum.
     """
     work = parts.work if several and not (parts.work and parts.work.adam) else None
     once = (trace.jobs.work == 1).all() and not trace.header.own_models
@@ -256,42 +262,42 @@ def check_plain(owner: str, trace: Trace, parts: Parts, *, several: bool = False
     )
     if others or (not several and (trace.jobs.work > 1).any()):
         raise NotPlainError(
-            f"{owner}: theorems are about plain steps of SGD, with one gradient a job; the run was "
-            f"made with {' and '.join(map(label, others)) or 'jobs of several gradients'}."
+            f"{caller}: the theorems cover plain SGD steps with one gradient per job, but the "
+            f"run used {' and '.join(map(label, others)) or 'jobs with several gradients'}."
         )
 
 
 def theorem_of(parts: Parts) -> Theorem:
-    """Return what a measured B promises; twice as much where the model is not what is followed."""
-    return _OF_VIEWS if parts.is_direct else _OF_CODES
+    """Return the convergence theorem in terms of B; it is weaker if x̃ differs from the model."""
+    return _VIEWS_THEOREM if parts.is_direct else _COMPRESSION_THEOREM
 
 
 def overlap(trace: Trace) -> float:
-    """Return ω, the largest Σ_j w_j² of a step: its direction has at most the variance ω σ².
+    """Return ω, the maximum of Σ_j w_j² over steps, so that a direction's variance is at most ω σ².
 
     Raises
     ------
     AsgradError
-        If a step is no mean of gradients that enter no other.
+        If a step is not an average of gradients that are used only once.
     """
     rows = trace.contributions
     sums = np.bincount(rows.first_step, rows.weight, trace.n_steps)
     if not rows.enter_once or not np.allclose(sums, 1, rtol=1e-9):
-        raise AsgradError("every step must be a mean of gradients that enter no other step")
+        raise AsgradError("every step must average gradients that no other step uses")
     return float(
         np.bincount(rows.first_step, np.square(rows.weight)).max(initial=1.0 / rows.job.size)
     )
 
 
 def of_views(result: Result, trace: Trace, problem: Problem) -> Consistency:
-    """Return the constants of a run that a replay has measured, over all its lanes.
+    """Return the consistency of a parameter-server run from a replay, over all of its lanes.
 
-    Each seed has messages of its own that are late.
+    Each seed has different late messages.
 
     Raises
     ------
     AsgradError
-        If it diverged.
+        If the run diverged.
     """
     rows, parts = trace.contributions, parts_of("consistency", trace.recipe, trace.header)
     views = result.views
@@ -299,144 +305,150 @@ def of_views(result: Result, trace: Trace, problem: Problem) -> Consistency:
     parts = parts.fitted(problem.dim, problem.shapes, problem.n_workers)
     if not np.isfinite(views.direction).all():
         raise DivergedError(_DIVERGED)
-    longest, noise = (float(each.max(initial=0.0)) for each in (views.direction, views.noise))
-    follows = has_virtual_iterate(parts)
-    if follows and parts.encoder is not None:  # of a step only the longest gradient is known
-        longest *= max(1.0, float(np.bincount(rows.first_step, abs(rows.weight)).max(initial=0.0)))
-    longest *= _swing(trace, parts)
-    reach = parts.reach if follows else 1.0
+    max_norm, noise = (float(item.max(initial=0.0)) for item in (views.direction, views.noise))
+    has_iterate = has_virtual_iterate(parts)
+    # only the largest gradient norm of a step is recorded
+    if has_iterate and parts.encoder is not None:
+        max_norm *= max(1.0, float(np.bincount(rows.first_step, abs(rows.weight)).max(initial=0.0)))
+    max_norm *= _schedule_variation(trace, parts)
+    reach = parts.reach if has_iterate else 1.0
     seeds = np.unique(result.seeds).tolist()
-    of_seeds = [kept_back(trace, problem.dim, parts, seed) for seed in seeds]
-    kept = max(of_seeds, key=lambda each: each.weight)
-    bound, formula = np.inf, kept.formula
-    if kept.weight < np.inf:  # whose product with M = 0 would be none
+    per_seed = [kept_back(trace, problem.dim, parts, seed) for seed in seeds]
+    residual = max(per_seed, key=lambda item: item.weight)
+    bound, formula = np.inf, residual.formula
+    if residual.weight < np.inf:  # avoids infinity times M = 0
         lag = trace.oldest
-        bound = (lag + kept.weight) * longest
-        rounding = lag * _rounded_off(result, problem)
+        bound = (lag + residual.weight) * max_norm
+        rounding = lag * _rounding_per_step(result, problem)
         formula += " and rounding" if rounding > 1e-3 * bound else ""
         bound += rounding
     substitutes = isinstance(parts.encoder, Faults) and parts.encoder.substitute
-    if substitutes and bound < np.inf and parts.optimizer.reach == 1 and _in_rounds(trace):
+    if substitutes and bound < np.inf and parts.optimizer.reach == 1 and _is_synchronous(trace):
         bound, formula = 2 * strays_of(parts.encoder) * noise, "2 σ f/p"
     return Consistency(
         measured=float(views.largest.max(initial=0.0)) / reach,
         typical=float(np.sqrt(np.square(views.root_mean_square).mean())) / reach,
-        model=float(views.model.max(initial=0.0)) / reach if follows or parts.is_direct else np.nan,
-        gradient=longest,
+        model=float(views.model.max(initial=0.0)) / reach
+        if has_iterate or parts.is_direct
+        else np.nan,
+        gradient=max_norm,
         bound=bound,
         formula=formula,
         n_missed=max(n_missed(trace, parts, seed) for seed in seeds),
-        mixing_time=max(each.mixing_time for each in of_seeds),
-        in_mean=kept.in_mean,
+        mixing_time=max(item.mixing_time for item in per_seed),
+        in_mean=residual.in_mean,
     )
 
 
-def _swing(trace: Trace, parts: Parts) -> float:
-    """Return S: the last factor of the run's schedule, and all by which it has risen and fallen."""
+def _schedule_variation(trace: Trace, parts: Parts) -> float:
+    """Return S: the schedule's last factor plus the total variation of its factors."""
     if parts.schedule is None:
         return 1.0
     first, used = trace.first_steps, np.unique(trace.contributions.job)
     n_used = np.append(0, np.cumsum(np.bincount(first[used], trace.jobs.work[used], trace.n_steps)))
-    kernel, numbers = (
+    kernel, values = (
         type(parts.schedule).kernel,
         parts.schedule.numbers(parts.schedule.parameters()),
     )
     factors = [
-        kernel(numbers, step, moment, int(n_used[step]))
-        for step, moment in enumerate(trace.step_times.tolist())
+        kernel(values, step, time, int(n_used[step]))
+        for step, time in enumerate(trace.step_times.tolist())
     ]
     return float(abs(factors[-1]) + np.abs(np.diff(factors)).sum())
 
 
-def _rounded_off(result: Result, problem: Problem) -> float:
-    """Return by how many stepsizes rounding may move a model in a step, nearly.
+def _rounding_per_step(result: Result, problem: Problem) -> float:
+    """Estimate the rounding error of one update, in stepsizes.
 
-    That is more than nothing in single precision, where a stepsize is small.
+    It matters in float32 with small stepsizes.
     """
-    with np.errstate(over="ignore"):  # of runs that diverge
+    with np.errstate(over="ignore"):  # diverged runs overflow
         size = max(np.linalg.norm(problem.x0), np.linalg.norm(result.models, axis=0).max())
     return float(np.finfo(result.models.dtype).eps * size / result.stepsizes.min())
 
 
 def scheme_of(trace: Trace) -> memory.Scheme:
-    """Return how the threads of a run shared the model."""
+    """Return the shared-memory scheme recorded in the trace."""
     return build("scheme", memory, trace.header.times.removeprefix("measured:"))
 
 
 def lags_of(trace: Trace) -> np.ndarray:
-    """Return of how many steps the view of each gradient may have been from x̃, as the scheme by
-    which threads shared the model has it."""
+    """Return, per applied gradient, the number of updates that its view may lack under the scheme."""
     jobs, used = trace.jobs, trace.jobs.fate == JobStatus.APPLIED
     steps = trace.first_steps[used], jobs.read_step[used]
     return scheme_of(trace).lags(*steps, jobs.worker[used], trace.n_workers)
 
 
 def of_threads(trace: Trace, problem: Problem) -> Consistency:
-    """Return the constants of a run whose threads shared the model, from what they measured.
+    """Return the consistency of a shared-memory run from the distances that its threads recorded.
 
-    Of a step that comes between a read and a write they may have seen any part of the code, and of
-    what was kept back: s M and (1 + s) M at most.
+    Between a read and a write, a thread may see any part of a concurrent update's compressed
+    gradient and of its residual, whose norms are at most s M and (1 + s) M.
 
     Raises
     ------
     AsgradError
-        If they measured nothing, or the run diverged.
+        If no view was measured or the run diverged.
     """
     jobs = trace.jobs
     measured = ~np.isnan(jobs.view_distance)
-    lengths = jobs.view_distance, jobs.gradient_length
-    if trace.header.stopped_by == "diverged" or any(np.isinf(each).any() for each in lengths):
+    norms = jobs.view_distance, jobs.gradient_length
+    if trace.header.stopped_by == "diverged" or any(np.isinf(column).any() for column in norms):
         raise DivergedError(_DIVERGED)
     if not measured.any():
         raise AsgradError(
-            "consistency: the run cannot be computed again, and no view was measured; let it take "
-            "more steps, or ag.SharedMemory(measure_every=1)."
+            "consistency: the run cannot be replayed and no view was measured; take more "
+            "steps or use ag.SharedMemory(measure_every=1)."
         )
     parts = parts_of("consistency", trace.recipe, trace.header)
     parts = parts.fitted(problem.dim, problem.shapes, problem.n_workers)
-    apart = jobs.view_distance[measured] / parts.reach
-    is_known = ~np.isnan(jobs.gradient_length)  # also where no view was noted
-    longest = float(jobs.gradient_length[is_known].max())
+    distances = jobs.view_distance[measured] / parts.reach
+    is_known = ~np.isnan(jobs.gradient_length)  # includes jobs whose view was not measured
+    max_norm = float(jobs.gradient_length[is_known].max())
     scheme = scheme_of(trace)
-    bound, formula, names = np.inf, scheme.why_unbounded, scheme.lag
-    kept = kept_back(trace, problem.dim, parts, trace.header.seed)
+    bound, formula, lag_formula = np.inf, scheme.why_unbounded, scheme.lag
+    residual = kept_back(trace, problem.dim, parts, trace.header.seed)
     if parts.encoder is not None and not formula:
-        formula = kept.formula if kept.weight == np.inf else scheme.why_feedback_fails
+        formula = residual.formula if residual.weight == np.inf else scheme.why_feedback_fails
     lag = int(lags_of(trace).max(initial=0))
     if scheme.n_copies > 1 and not formula:
-        names = names.replace("τ_max", "τ_max + A")
+        lag_formula = lag_formula.replace("τ_max", "τ_max + A")
         lag += int(trace.header.bound.get("apart", trace.n_steps))
-    mixes = np.inf
+    t_mix = np.inf
     if not formula:
-        bound, formula = lag * longest, f"({names}) M"
+        bound, formula = lag * max_norm, f"({lag_formula}) M"
         if parts.encoder is None and scheme.knows_delays:
-            mixes = lag + 1
+            t_mix = lag + 1
         if parts.encoder is not None:
-            bound = (lag * (1 + 2 * kept.sent) + kept.weight) * longest * (1 + _ROUNDED)
-            formula = kept.formula.replace("τ_max", f"({names}) (1 + 2s)")
+            bound = (
+                (lag * (1 + 2 * residual.sent) + residual.weight)
+                * max_norm
+                * (1 + _FLOAT32_TOLERANCE)
+            )
+            formula = residual.formula.replace("τ_max", f"({lag_formula}) (1 + 2s)")
         rounding = lag * trace.header.bound.get("rounding", 0.0)
         formula += " and rounding" if rounding > 1e-3 * bound else ""
         bound += rounding
-        formula += "" if scheme.takes_all else ", a block standing for a gradient"
+        formula += "" if scheme.takes_all else ", with blocks in place of gradients"
         share = is_known[jobs.fate == JobStatus.APPLIED].mean()
         if share < 1:
-            formula += f", estimated, since M is that of {share:.2g} of the gradients"
+            formula += f", estimated, because M covers only a fraction {share:.2g} of the gradients"
     return Consistency(
-        measured=float(apart.max()),
-        typical=float(np.sqrt(np.square(apart).mean())),
+        measured=float(distances.max()),
+        typical=float(np.sqrt(np.square(distances).mean())),
         model=0.0 if parts.is_direct else np.nan,
-        gradient=longest,
+        gradient=max_norm,
         bound=bound,
         formula=formula,
         n_missed=n_missed(trace, parts),
-        mixing_time=mixes,
+        mixing_time=t_mix,
         share=float(measured[jobs.fate == JobStatus.APPLIED].mean()),
-        in_mean=kept.in_mean,
+        in_mean=residual.in_mean,
     )
 
 
-def _in_rounds(trace: Trace) -> bool:
-    """Say whether every step is the mean of one gradient of each worker, none of them old."""
+def _is_synchronous(trace: Trace) -> bool:
+    """Return True if every step averages one undelayed gradient of each worker."""
     rows, n_workers = trace.contributions, trace.n_workers
     return (
         int(trace.delays.max(initial=0)) == 0

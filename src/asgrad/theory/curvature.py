@@ -1,4 +1,4 @@
-"""The largest curvature of any worker's f_i at some points, where L is not known otherwise."""
+"""Estimation of the smoothness constant L from Hessian-vector products."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ _TOLERANCE = 1e-3
 
 
 def largest_curvature(gradients: Gradients, models: np.ndarray, where: str) -> tuple[float, Source]:
-    """Return the largest |eigenvalue| of ∇²f_i over workers and models, by Lanczos' iteration.
+    """Return the largest |eigenvalue| of ∇²f_i over workers and models, by Lanczos iteration.
 
-    It is a lower bound on L: between the points f may be steeper.
+    This is a lower bound on L, because the curvature may be larger at other points.
     """
     problem = gradients.problem
     largest = 0.0
@@ -26,12 +26,12 @@ def largest_curvature(gradients: Gradients, models: np.ndarray, where: str) -> t
                 dtype=np.float64,
             )
             if problem.dim < 3:  # too small for the iteration
-                found = np.linalg.eigvalsh(product @ np.eye(problem.dim))
+                eigenvalues = np.linalg.eigvalsh(product @ np.eye(problem.dim))
             else:
-                found = eigsh(
+                eigenvalues = eigsh(
                     product, k=1, which="LM", tol=_TOLERANCE, v0=np.ones(problem.dim),
                     return_eigenvectors=False,
                 )  # fmt: skip
-            largest = max(largest, float(abs(found).max()))
+            largest = max(largest, float(abs(eigenvalues).max()))
     text = f"the largest curvature of any f_i {where}, a lower bound"
     return largest, Source(text, error=_TOLERANCE * largest)

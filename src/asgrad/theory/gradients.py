@@ -1,4 +1,4 @@
-"""What theory asks of a problem: sampled, local and full gradients at several models at once."""
+"""Stochastic, local and full gradients of a problem at several models at once."""
 
 from __future__ import annotations
 
@@ -11,19 +11,20 @@ from asgrad.kernels.random import Purpose, stream_key
 from asgrad.problems import Problem
 from asgrad.problems.base import WHOLE
 
-_TOGETHER = 64  # models; more of them do not stay in the cache
+_BLOCK_SIZE = 64  # models per block; larger blocks do not fit in the cache
 
 
 class Gradients:
-    """The gradients of a problem, whose data are made ready once.
+    """Gradient oracle of a problem that packs the data only once.
 
-    Models and gradients are blocks of shape (dim, n_models).
+    Models and gradients are arrays of shape (dim, n_models).
 
     Parameters
     ----------
     problem : Problem
+        The problem to differentiate.
     seed : int >= 0
-        Fixes the stochastic gradients.
+        Seed of the stochastic gradients.
     """
 
     def __init__(self, problem: Problem, seed: int = 0):
@@ -35,32 +36,34 @@ class Gradients:
 
     @property
     def rounding(self) -> float:
-        """Below which share of a gradient differences are taken for none."""
+        """The relative difference between gradients that is treated as rounding error."""
         return float(np.sqrt(np.finfo(self.dtype).eps))
 
     def sampled(self, models: np.ndarray, worker: int, draw: int) -> np.ndarray:
-        """Return a stochastic gradient of f_worker, of the same rows and noise at every model."""
-        found = np.empty(models.shape)
-        for first in range(0, models.shape[1], _TOGETHER):
-            some = slice(first, first + _TOGETHER)
-            block, out, buffers = self._buffers(models[:, some])
+        """Return stochastic gradients of f_worker, with the same minibatch and noise at every
+        model.
+        """
+        gradients = np.empty(models.shape)
+        for first in range(0, models.shape[1], _BLOCK_SIZE):
+            columns = slice(first, first + _BLOCK_SIZE)
+            block, out, buffers = self._buffers(models[:, columns])
             with np.errstate(all="ignore"):
                 self._kernels.gradient(*self._packed, block, worker, draw, self._key, out, *buffers)
-            found[:, some] = out
-        return found
+            gradients[:, columns] = out
+        return gradients
 
     def local(self, models: np.ndarray, worker: int) -> np.ndarray:
         """Return ∇f_worker."""
         return self.sampled(models, worker, WHOLE)
 
     def curved(self, x: np.ndarray, direction: np.ndarray, worker: int) -> np.ndarray:
-        """Return ∇²f_worker(x) · direction: the problem's own, or by central differences."""
+        """Return ∇²f_worker(x) · direction, by central differences unless the problem provides it."""
         if hasattr(self.problem, "hessian_product"):
             return np.asarray(self.problem.hessian_product(x, direction, worker), np.float64)
-        length = float(np.linalg.norm(direction))
-        step = np.cbrt(np.finfo(self.dtype).eps) * max(1.0, float(np.linalg.norm(x))) / length
-        beside = np.stack([x + step * direction, x - step * direction], axis=1)
-        ahead, behind = self.local(beside, worker).T
+        norm = float(np.linalg.norm(direction))
+        step = np.cbrt(np.finfo(self.dtype).eps) * max(1.0, float(np.linalg.norm(x))) / norm
+        points = np.stack([x + step * direction, x - step * direction], axis=1)
+        ahead, behind = self.local(points, worker).T
         return np.asarray((ahead - behind) / (2.0 * step), np.float64)
 
     def full(self, models: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
@@ -68,8 +71,8 @@ class Gradients:
         if not self.problem.evaluates_gradient:
             columns = [np.array(x) for x in models.T]
             losses = [self.problem.loss(x) for x in columns]
-            found = [self.problem.full_gradient(x) for x in columns]
-            return np.array(losses), np.stack(found, axis=1).astype(np.float64)
+            gradients = [self.problem.full_gradient(x) for x in columns]
+            return np.array(losses), np.stack(gradients, axis=1).astype(np.float64)
         block, out, buffers = self._buffers(models)
         metrics = np.full((4, block.shape[1]), np.nan)
         with np.errstate(all="ignore"):
@@ -77,7 +80,7 @@ class Gradients:
         return metrics[0], out.astype(np.float64)
 
     def _buffers(self, models: np.ndarray) -> tuple[np.ndarray, np.ndarray, Any]:
-        """Return the models as kernels read them, where results go, and working space."""
+        """Return the models in the kernels' layout, an output array and scratch buffers."""
         block = np.ascontiguousarray(models, self.dtype)
         n_floats, n_picks = self.problem.workspace(block.shape[1])
         return block, np.empty_like(block), (np.empty(n_floats, self.dtype), np.arange(n_picks))

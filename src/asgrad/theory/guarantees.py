@@ -1,10 +1,9 @@
-"""What theorems say of a run, as it is found out."""
+"""Selection and evaluation of the theorems that apply to a run."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any
 
 import numpy as np
 
@@ -67,40 +66,43 @@ ASSIGNMENTS = Theorem(
     conditions=("6 * L * γ <= 1", "30 * L * γ * τ_C <= 1"),
 )
 SEVERAL = several()
-"""Of jobs that are several gradients, whichever method gives them out."""
+"""The theorem for jobs with several gradients, under any method."""
 
 
 def holder_of(recipe: Parts, dim: int | None = None) -> HasTheorems | None:
-    """Return whose theorems speak of a recipe: its method, or the rule that changes stepsizes.
+    """Return the object whose theorems cover a recipe: its stepsize rule, else its method.
 
-    Where workers tell codes of their models, it is about those of an encoder in `dim` dimensions.
+    For CHOCO-SGD the theorems depend on the encoder's contraction in `dim` dimensions. Returns None
+    if there is no theorem.
     """
-    changes = not isinstance(recipe.stepsize, Constant)
-    holder: HasTheorems | None = recipe.stepsize if changes else getattr(recipe, "method", None)
-    if isinstance(holder, Choco) and recipe.encoder is not None:
-        holder = holder.told_in(recipe.encoder, dim) if dim is not None else None
-    return holder if holder is not None and holder.proven() else None
+    is_adaptive = not isinstance(recipe.stepsize, Constant)
+    provider: HasTheorems | None = (
+        recipe.stepsize if is_adaptive else getattr(recipe, "method", None)
+    )
+    if isinstance(provider, Choco) and recipe.encoder is not None:
+        provider = provider.told_in(recipe.encoder, dim) if dim is not None else None
+    return provider if provider is not None and provider.proven() else None
 
 
 def symbols_of_several(trace: Trace, recipe: Parts, constants: Constants) -> Symbols:
-    """Return what formulas may use of a run whose jobs are several gradients."""
-    own = {
+    """Return the formula variables of a run whose jobs have several gradients."""
+    extra = {
         "H": float(trace.jobs.work.max()),
-        "h": float(_taken(trace).mean()),
+        "h": float(_gradients_per_step(trace).mean()),
         "η": recipe.work.local_stepsize if recipe.work else 0.0,
     }
-    return symbols_of(constants, trace.n_steps, trace, lambda _: own)
+    return symbols_of(constants, trace.n_steps, trace, lambda _: extra)
 
 
-def _taken(trace: Trace) -> np.ndarray:
-    """Return how many gradients of its jobs every step uses, in the mean over these."""
+def _gradients_per_step(trace: Trace) -> np.ndarray:
+    """Return the weighted mean number of gradients per job, for each step."""
     rows = trace.contributions
-    found = np.bincount(rows.first_step, rows.weight * trace.jobs.work[rows.job], trace.n_steps)
-    return np.asarray(found, np.float64)
+    counts = np.bincount(rows.first_step, rows.weight * trace.jobs.work[rows.job], trace.n_steps)
+    return np.asarray(counts, np.float64)
 
 
 class Findings:
-    """What theorems say of a run, as it is found out: rates, and why some say nothing."""
+    """Collects the bounds for a run, and the reasons why other theorems do not apply."""
 
     def __init__(self, trace: Trace, problem: Problem, stepsize: float, constants: Constants):
         self.trace, self.problem, self.constants = trace, problem, constants
@@ -112,34 +114,34 @@ class Findings:
         self.variations: dict[str, Variation] = {}
 
     def by_parts(self, recipe: Parts) -> None:
-        """Note what the theorems of the method say, or of the rule by which stepsizes change."""
-        holder = holder_of(recipe, self.problem.dim)
-        if holder is None:
-            own = (
+        """Add the theorems of the recipe's method or stepsize rule."""
+        provider = holder_of(recipe, self.problem.dim)
+        if provider is None:
+            hint = (
                 ""
                 if isinstance(recipe, Recipe)
-                else "; if it is yours: ag.Trace.load(path, recipe=...)"
+                else "; for a user-defined method use ag.Trace.load(path, recipe=...)"
             )
-            self.left_out.append(f"{self.trace.header.recipe}: asgrad knows no theorem of it{own}")
+            self.left_out.append(f"{self.trace.header.recipe}: no theorem is available{hint}")
             return
-        if isinstance(holder, Stepsize) and (self.trace.contributions.entry >= 0).any():
+        if isinstance(provider, Stepsize) and (self.trace.contributions.entry >= 0).any():
             self.left_out.append(
-                f"{holder.label}: its theorem is about gradients that are used once"
+                f"{provider.label}: its theorem assumes that each gradient is used once"
             )
             return
-        symbols = symbols_of(self.constants, self.trace.n_steps, self.trace, holder.symbols)
-        symbols = symbols.and_also(holder.symbols_of_run(self.trace))
-        for theorem in holder.proven():
+        symbols = symbols_of(self.constants, self.trace.n_steps, self.trace, provider.symbols)
+        symbols = symbols.and_also(provider.symbols_of_run(self.trace))
+        for theorem in provider.proven():
             if theorem.bounds == GRADIENT or self.is_answered:
-                with self._or_why_not(theorem):
+                with self._record_inapplicable(theorem):
                     self.rates.append(theorem.bound(symbols, self.stepsize))
 
     def choose_models(self, recipe: Parts, steps: np.ndarray) -> Models | None:
-        """Choose where f is looked at, if a theorem bounds how far it is above its least value."""
-        holder = holder_of(recipe) if recipe.is_direct else None
-        for theorem in holder.proven() if holder else ():
+        """Return the models at which to evaluate f, or None if no theorem bounds f − f*."""
+        provider = holder_of(recipe) if recipe.is_direct else None
+        for theorem in provider.proven() if provider else ():
             if theorem.bounds != GRADIENT:
-                with self._or_why_not(theorem):
+                with self._record_inapplicable(theorem):
                     self.constants.needed("f_star")
                     models = Models(self.trace, steps)
                     self.is_answered = True
@@ -155,7 +157,7 @@ class Findings:
         variation: Variation | None = None,
         excess: Mapping[str, Mean] | None = None,
     ) -> Certificate:
-        """Put what was measured beside what was found out."""
+        """Return the certificate with the given measurements and the collected bounds."""
         return Certificate(
             measured=measured.value,
             error=measured.error,
@@ -171,94 +173,107 @@ class Findings:
         )
 
     def of_threads(self, recipe: Parts) -> Certificate:
-        """Return what is known where threads read what others were writing.
+        """Return the certificate of a shared-memory run that cannot be replayed.
 
-        They measured some views; by its delay each is bounded, and the theorem asks for the mean
-        square of them all.
+        The threads measured only some views, but the theorem needs the mean square over all, so
+        each view's distance is bounded through its delay.
         """
-        apart, scheme = of_threads(self.trace, self.problem), scheme_of(self.trace)
+        consistency, scheme = of_threads(self.trace, self.problem), scheme_of(self.trace)
         lags = lags_of(self.trace)
         if recipe.encoder is not None:
-            why = "of encoded gradients threads follow x̃ only now and then"
-        elif apart.bound == np.inf:
-            why = "nothing bounds how far views were from the model"
+            reason = "with compression, threads track x̃ only periodically"
+        elif consistency.bound == np.inf:
+            reason = "the distance between views and the model has no bound"
         elif scheme.n_copies > 1:
-            why = "threads change copies of the model, not the one that is followed"
+            reason = "threads update copies of the model"
         elif not scheme.takes_all:
-            why = "the model has only a block of each gradient"
+            reason = "only one block of each gradient is applied"
         else:
-            why = ""
-            self.by_views(recipe, apart.gradient * float(np.sqrt(np.square(lags).mean())))
-        self.left_out += [f"{theorem_of(recipe).source}: {why}"] if why else []
-        self.left_out.append("other theorems: threads read what was no model of any step")
-        return self.certificate(Mean(np.nan, np.nan), 0, consistency=apart)
+            reason = ""
+            self.by_views(recipe, consistency.gradient * float(np.sqrt(np.square(lags).mean())))
+        self.left_out += [f"{theorem_of(recipe).source}: {reason}"] if reason else []
+        self.left_out.append("other theorems: they assume consistent reads of the model")
+        return self.certificate(Mean(np.nan, np.nan), 0, consistency=consistency)
 
     def mean_square(self, norms: np.ndarray, counts: np.ndarray) -> Mean:
-        """Return the mean of ‖∇f‖² over steps, each as often as its gradients count."""
+        """Return the mean of ‖∇f‖² over steps, weighted by `counts`."""
         if not counts.any():
             raise AsgradError(
-                f"certify: {self.trace.header.recipe} must let gradients count, it dropped all "
-                "that were looked at."
+                f"certify: {self.trace.header.recipe} gave zero weight to the gradients of "
+                "all evaluated steps."
             )
         return Mean.of(np.average(np.square(norms), axis=0, weights=counts))
 
-    def of_several(self, recipe: Parts, stages: Stages, seeds: Any) -> Certificate:
-        """Return what is known where jobs are several gradients."""
-        taken = _taken(self.trace)
-        with self._or_why_not(SEVERAL):
+    def of_several(
+        self, recipe: Parts, stages: Stages, seeds: int | Sequence[int] | None
+    ) -> Certificate:
+        """Return the certificate of a run whose jobs have several gradients."""
+        weights = _gradients_per_step(self.trace)
+        with self._record_inapplicable(SEVERAL):
             if recipe.encoder or not isinstance(recipe.stepsize, Constant):
-                raise AsgradError("stepsizes must not change, nor gradients be encoded")
+                raise AsgradError("it requires a constant stepsize and uncompressed gradients")
             overlap(self.trace)
             symbols = symbols_of_several(self.trace, recipe, self.constants)
             self.rates.append(SEVERAL.bound(symbols, self.stepsize))
-        self.left_out.append("other theorems: they are about jobs of one gradient")
+        self.left_out.append("other theorems: they assume one gradient per job")
         run, steps = (self.trace, self.problem, self.stepsize), stages.steps
-        visited = visit(*run, steps[:0], seeds, evaluated=steps, views=True)
-        measured = self.mean_square(visited.norms(steps), stages.summed(taken))
-        apart = of_views(visited.result, self.trace, self.problem)
-        return self.certificate(measured, steps.size, consistency=apart)
+        iterates = visit(*run, steps[:0], seeds, evaluated=steps, views=True)
+        measured = self.mean_square(iterates.norms(steps), stages.summed(weights))
+        consistency = of_views(iterates.result, self.trace, self.problem)
+        return self.certificate(measured, steps.size, consistency=consistency)
 
-    def of_models(self, recipe: Parts, stages: Stages, seeds: Any) -> Certificate:
-        """Return what is known where workers have models of their own, of the mean of them."""
+    def of_models(
+        self, recipe: Parts, stages: Stages, seeds: int | Sequence[int] | None
+    ) -> Certificate:
+        """Return the certificate of a decentralized run, measured at the mean model."""
         run, steps = (self.trace, self.problem, self.stepsize), stages.steps
-        visited = visit(*run, steps[:0], seeds, evaluated=steps, views=True)
-        assert visited.result.views is not None
-        apart = of_models(visited.result.views, self.trace)
-        # Where neighbours wait for who is away, the numbers are those of a run without outages.
-        if self.trace.absences.worker.size and get_gossip_method(self.trace.header, recipe).fault_tolerant:
-            text = "theorems about it are of workers that are always there"
+        iterates = visit(*run, steps[:0], seeds, evaluated=steps, views=True)
+        assert iterates.result.views is not None
+        consistency = of_models(iterates.result.views, self.trace)
+        # If neighbors wait for offline workers, the iterates equal those of a run without outages.
+        if (
+            self.trace.absences.worker.size
+            and get_gossip_method(self.trace.header, recipe).fault_tolerant
+        ):
+            text = "its theorems assume that there are no outages"
             self.left_out.append(f"{self.trace.header.recipe}: {text}")
         else:
-            with self._or_why_not(OF_MODELS):
-                known = {"B": apart.typical, "ω": overlap(self.trace)}
+            with self._record_inapplicable(OF_MODELS):
+                known = {"B": consistency.typical, "ω": overlap(self.trace)}
                 symbols = symbols_of(self.constants, self.trace.n_steps, self.trace)
                 self.rates.append(OF_MODELS.bound(symbols.and_also(known), self.stepsize))
             if holder_of(recipe, self.problem.dim):
                 self.by_parts(recipe)
-        self.left_out.append("other theorems: they speak of one model")
+        self.left_out.append("other theorems: they assume a single model")
         measured = self.mean_square(
-            visited.norms(steps), stages.summed(np.ones(self.trace.n_steps))
+            iterates.norms(steps), stages.summed(np.ones(self.trace.n_steps))
         )
-        return self.certificate(measured, steps.size, consistency=apart)
+        return self.certificate(measured, steps.size, consistency=consistency)
 
     def by_views(self, recipe: Parts, b: float) -> None:
-        """Note what follows from how far views, and the model, were from x̃: γ `b` at most, where
-        γ is what momentum makes of it."""
+        """Add the elastic consistency bound, given that views and the model stay within γ `b` of
+        x̃.
+
+        With momentum, γ is the effective stepsize γ/(1 − β).
+        """
         if not recipe.is_direct:
-            self.left_out.append(f"{self.trace.header.recipe}: asgrad knows no theorem of its own")
+            self.left_out.append(
+                f"{self.trace.header.recipe}: no method-specific theorem is available"
+            )
         theorem = theorem_of(recipe)
-        with self._or_why_not(theorem):
+        with self._record_inapplicable(theorem):
             if not isinstance(recipe.stepsize, Constant):
-                raise AsgradError("stepsizes must not change")
+                raise AsgradError("it requires a constant stepsize")
             known = {"B": b, "ω": overlap(self.trace)}
             symbols = symbols_of(self.constants, self.trace.n_steps, self.trace)
             stepsize = self.stepsize * recipe.reach
             self.rates.append(theorem.bound(symbols.and_also(known), stepsize))
 
     def by_strong_convexity(self, recipe: Parts, b: float, last: np.ndarray) -> dict[str, Mean]:
-        """Note what follows from views where f is strongly convex; `last` is f(x_T) by seed.
+        """Add the elastic consistency bound for strongly convex f; `last` is f(x_T) per seed.
 
-        Returns what that bounds; nothing is said where it is not known to be so.
+        Returns the measured suboptimality, or an empty dict if f is not known to be strongly
+        convex.
         """
         if not (recipe.is_direct and isinstance(recipe.stepsize, Constant)):
             return {}
@@ -272,23 +287,25 @@ class Findings:
         return {}
 
     @contextmanager
-    def _or_why_not(self, theorem: Theorem) -> Iterator[None]:
-        """Note why a theorem says nothing, where it does not: mostly that a constant is missing."""
+    def _record_inapplicable(self, theorem: Theorem) -> Iterator[None]:
+        """Catch an `AsgradError`, usually an unknown constant, as the reason for skipping
+        `theorem`.
+        """
         try:
             yield
         except AsgradError as error:
             self.left_out.append(f"{theorem.source}: {error}")
 
     def choose_periods(self, recipe: Parts, n_periods: int | None) -> None:
-        """Choose where along the run AsGrad's theorems are evaluated, if they say something of it.
+        """Select the periods of the run on which AsGrad's theorems are evaluated, if they apply.
 
-        The periods are of ⌊1/(20 L γ)⌋ steps for Theorem 1, and of ⌊1/(30 L γ)⌋ for Theorem 2.
+        A period has ⌊1/(20 L γ)⌋ steps for Theorem 1, and ⌊1/(30 L γ)⌋ steps for Theorem 2.
         """
         if not isinstance(recipe.stepsize, Constant):
-            self.left_out.append(f"{ARRIVALS.source} and 2: stepsizes must not change")
+            self.left_out.append(f"{ARRIVALS.source} and 2: they require a constant stepsize")
             return
         for theorem, factor in ((ARRIVALS, 20), (ASSIGNMENTS, 30)):
-            with self._or_why_not(theorem):
+            with self._record_inapplicable(theorem):
                 scale = factor * self.constants.needed("smoothness") * self.stepsize
                 period = int(min(max(1.0, 1.0 / scale), self.trace.n_steps)) if scale else 1
                 chosen = Periods(self.trace, period, n_periods, theorem is ASSIGNMENTS)
@@ -296,22 +313,22 @@ class Findings:
 
     def steps(self) -> np.ndarray:
         """Return the steps at whose models AsGrad's theorems need gradients."""
-        found = [chosen.steps for chosen in self.periods.values()]
-        return np.unique(np.concatenate([np.zeros(0, np.int64), *found]))
+        steps = [chosen.steps for chosen in self.periods.values()]
+        return np.unique(np.concatenate([np.zeros(0, np.int64), *steps]))
 
-    def by_asgrad(self, visited: Visited) -> None:
-        """Note what AsGrad's theorems say, from the models at `steps`."""
+    def by_asgrad(self, iterates: Visited) -> None:
+        """Add AsGrad's Theorems 1 and 2, computed from the models at `steps`."""
         gradients = Gradients(self.problem)
         symbols = symbols_of(self.constants, self.trace.n_steps, self.trace)
         for theorem in (ARRIVALS, ASSIGNMENTS):
             if theorem.source not in self.periods:
                 continue
-            with self._or_why_not(theorem):
-                found = self.periods[theorem.source].variation(visited, gradients)
-                self.variations[theorem.source] = found
-                known = {"σ_kτ": np.sqrt(found.correlation)}
+            with self._record_inapplicable(theorem):
+                variation = self.periods[theorem.source].variation(iterates, gradients)
+                self.variations[theorem.source] = variation
+                known = {"σ_kτ": np.sqrt(variation.correlation)}
                 if theorem is ARRIVALS:
-                    known["ν"] = np.sqrt(found.delay_variance * self.trace.n_steps)
+                    known["ν"] = np.sqrt(variation.delay_variance * self.trace.n_steps)
                 else:
                     known["F1"] = self._gap_after_first_jobs()
                 self.rates.append(theorem.bound(symbols.and_also(known), self.stepsize))

@@ -1,10 +1,9 @@
-"""The models that a run went through, at some of its steps, and ∇f there."""
+"""Replay of a run that keeps its iterates and full gradients at selected steps."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 
@@ -20,14 +19,14 @@ from asgrad.trace import Trace
 
 @dataclass(frozen=True, eq=False)
 class Stages:
-    """Stretches of a run, in each of which one model stands for all.
+    """A partition of a run into intervals of steps, each represented by one model.
 
     Attributes
     ----------
     begins : numpy.ndarray
-        int64, rising: the first step of each.
+        The first step of each interval; int64, increasing.
     steps : numpy.ndarray
-        int64: the one whose model is looked at.
+        The step whose model represents each interval; int64.
     """
 
     begins: np.ndarray
@@ -35,10 +34,10 @@ class Stages:
 
     @classmethod
     def of(cls, n_steps: int, count: int) -> Stages:
-        """Return at most `count` of them, of one step each where that is enough.
+        """Partition `n_steps` steps into at most `count` intervals.
 
-        Else the first are of one step, since ‖∇f‖ may fall by any factor there: in evenly spread
-        ones x_0 would count a thousand times, and seem to break bounds that are met.
+        The first intervals always have one step, because ‖∇f‖ can drop by any factor there. With
+        even spacing x_0 would get far too much weight, and valid bounds would appear violated.
         """
         if n_steps <= count:
             every = np.arange(n_steps)
@@ -49,21 +48,22 @@ class Stages:
         return cls(edges[:-1], (edges[:-1] + edges[1:]) // 2)
 
     def summed(self, counts: np.ndarray) -> np.ndarray:
-        """Return how much each stands for, where the steps of the run have these weights."""
+        """Return the sum of the per-step weights `counts` over each interval."""
         return np.asarray(np.add.reduceat(counts, self.begins))
 
 
 @dataclass(frozen=True, eq=False)
 class Visited:
-    """Models of the first lane of a replay.
+    """The iterates of the first lane of a replay at selected steps.
 
     Attributes
     ----------
     steps : numpy.ndarray
-        int64, rising.
-    models, slopes : numpy.ndarray
+        The selected steps; int64, increasing.
+    models, gradients : numpy.ndarray
         x_s and ∇f(x_s), float64 of shape (dim, n_steps).
     result : Result
+        The result of the replay.
     """
 
     steps: np.ndarray
@@ -76,21 +76,21 @@ class Visited:
         return self.result.gradient_norm[np.searchsorted(self.result.steps, steps)]
 
 
-def check_start(owner: str, trace: Trace, problem: Problem) -> None:
-    """Refuse a run that began elsewhere than its problem does: another one would be measured."""
-    if trace.header.start and trace.header.start != hashed([resolve_x0(owner, problem, None)]):
+def check_start(caller: str, trace: Trace, problem: Problem) -> None:
+    """Raise if the run started from another model than the problem's x0."""
+    if trace.header.start and trace.header.start != hashed([resolve_x0(caller, problem, None)]):
         raise AsgradError(
-            f"{owner}: the problem must begin where the run did, got a run to which train was "
-            "given another x0; build the problem with that x0."
+            f"{caller}: the run started from a different x0 than the problem's; build the "
+            "problem with the x0 that was passed to train."
         )
 
 
 def check_evaluates(problem: Problem) -> None:
-    """Refuse a problem whose evaluations leave ∇f out; ask before what takes long."""
+    """Raise if the problem does not evaluate ∇f. Call this before any expensive work."""
     if not problem.evaluates_gradient:
         raise AsgradError(
-            f"theory: the problem must evaluate ∇f, {type(problem).__name__} leaves it out; build "
-            "a PyTorch module's with gradient_norm=True."
+            f"theory: the problem must evaluate ∇f, but {type(problem).__name__} does not; "
+            "for a PyTorch module pass gradient_norm=True."
         )
 
 
@@ -99,33 +99,33 @@ def visit(
     problem: Problem,
     stepsize: float,
     steps: np.ndarray,
-    seeds: Any = None,
+    seeds: int | Sequence[int] | None = None,
     *,
     evaluated: Sequence[int] | np.ndarray = (),
     views: bool = False,
 ) -> Visited:
-    """Replay a run, and keep its models at some rising steps; evaluate it at others as well.
+    """Replay a run, keep its models at the increasing `steps`, and also evaluate it at `evaluated`.
 
-    `views`: measure how far workers' views were from the model, too.
+    If `views` is True, the distance between the workers' views and the model is measured too.
 
     Raises
     ------
     AsgradError
-        If it diverges, the problem does not evaluate ∇f, or the models do not fit into memory.
+        If the run diverges, the problem does not evaluate ∇f, or the models do not fit in memory.
     """
     check_evaluates(problem)
     check_memory(
         "theory",
         f"{steps.size} models of dimension {problem.dim}, and their gradients",
         4 * 8 * steps.size * problem.dim,
-        "look at fewer: n_periods=..., or leave them out: along=False",
+        "lower n_periods, or pass along=False",
     )
-    kept = np.zeros((2, steps.size, problem.dim))
+    saved = np.zeros((2, steps.size, problem.dim))
     wanted = set(steps.tolist())
 
-    def keep(step: int, lanes: np.ndarray, models: np.ndarray, gradients: np.ndarray) -> None:
+    def save(step: int, lanes: np.ndarray, models: np.ndarray, gradients: np.ndarray) -> None:
         if lanes[0] == 0 and step in wanted:
-            kept[:, np.searchsorted(steps, step)] = models[:, 0], gradients[:, 0]
+            saved[:, np.searchsorted(steps, step)] = models[:, 0], gradients[:, 0]
 
     result = replay(
         trace,
@@ -133,9 +133,11 @@ def visit(
         stepsize,
         seeds=seeds,
         evaluations=sorted({0, *wanted, *np.asarray(evaluated, np.int64).tolist()}),
-        probe=keep if wanted else None,
+        probe=save if wanted else None,
         views=views,
     )
     if Status.DIVERGED in result.status:
-        raise AsgradError(f"theory: the run diverged with stepsize {stepsize:g}; take a smaller.")
-    return Visited(steps, kept[0].T, kept[1].T, result)
+        raise AsgradError(
+            f"theory: the run diverged with stepsize {stepsize:g}; use a smaller one."
+        )
+    return Visited(steps, saved[0].T, saved[1].T, result)

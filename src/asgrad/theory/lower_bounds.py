@@ -1,16 +1,17 @@
-"""How fast any method can be with given workers, and what asynchrony can buy at most.
+"""Worst-case lower bounds on time complexity, and the maximum gain from asynchrony.
 
-Everything here follows from the mean job times τ_i of the workers: sorted, τ_1 <= … <= τ_n, with
-H_m = (1/m Σ_{i <= m} 1/τ_i)⁻¹, the harmonic mean of the m shortest. Constant factors of the lower
-bounds are left out, as in the papers: compare numbers with each other, not with a clock.
+Everything here follows from the workers' sorted mean job times τ_1 <= … <= τ_n. H_m = (1/m Σ_{i <=
+m} 1/τ_i)⁻¹ is the harmonic mean of the m shortest. As in the papers, the bounds omit constant
+factors and describe the hardest problem, so a real run can be faster. Compare them with each other,
+not with measured times.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
+from numpy.typing import ArrayLike
 
 from asgrad.engine.simulation import simulate
 from asgrad.errors import (
@@ -25,6 +26,7 @@ from asgrad.methods import Sync
 from asgrad.theorems import Constants, Symbols, Term
 from asgrad.theorems.formulas import shown as written
 from asgrad.theorems.formulas import value_of
+from asgrad.times import AnyTimes
 from asgrad.trace import JobStatus
 
 _SOURCE = "Tyurin, Richtárik, arXiv 2305.12387"
@@ -33,28 +35,29 @@ _SPEED = {
     "convex": "sqrt(L) * R_0 / sqrt(ε)",
     "strongly-convex": "sqrt(L / μ)",
 }
-"""How many rounds are needed without noise."""
+"""Number of rounds needed without noise, by problem class."""
 _NOISE = {
     "nonconvex": "σ**2 * L * F0 / ({} * ε**2)",
     "convex": "σ**2 * R_0**2 / ({} * ε**2)",
     "strongly-convex": "σ**2 / ({} * ε * μ)",
 }
-"""How many more the noise asks for, where so many gradients make a round."""
+"""Additional rounds due to noise; the placeholder is the number of gradients per round."""
 
 
 @dataclass(frozen=True)
 class LeastTime:
-    """The least time, up to a constant factor, in which any method can reach ε.
+    """A worst-case lower bound on the time to reach accuracy ε, without constant factors.
 
     Attributes
     ----------
     value : float
-        Seconds; the sum of the terms.
+        The sum of the terms, in seconds.
     terms : tuple of Term
-        "speed" is there without noise, too; "noise" is what more gradients are needed for.
+        The deterministic term "speed" and the stochastic term "noise".
     n_useful : int
-        How many of the fastest workers that takes; where data differ, all.
+        Number of fastest workers that attains the bound; all of them for non-IID data.
     source : str
+        Citation of the bound.
     """
 
     value: float
@@ -63,40 +66,41 @@ class LeastTime:
     source: str = _SOURCE
 
     def __float__(self) -> float:
-        """The value."""
+        """Return `value`."""
         return self.value
 
 
 def time_lower_bound(
-    times: Any,
+    times: ArrayLike,
     constants: Constants,
     accuracy: float,
     *,
     curvature: str = "nonconvex",
     same_data: bool = True,
 ) -> LeastTime:
-    """Return the lower bound on the time to reach an accuracy, for all six settings.
+    """Return the worst-case lower bound on the time to reach an accuracy, without constants.
 
-    | curvature | same data | different data |
+    | curvature | IID data | non-IID data |
     |---|---|---|
     | nonconvex | min_m H_m (L F0/ε + σ² L F0/(m ε²)) | τ_n L F0/ε + mean(τ) σ² L F0/(n ε²) |
     | convex | min_m H_m (√L R_0/√ε + σ² R_0²/(m ε²)) | τ_n √L R_0/√ε + mean(τ) σ² R_0²/(n ε²) |
     | strongly-convex | min_m H_m (√(L/μ) + σ²/(m ε μ)) | τ_n √(L/μ) + mean(τ) σ²/(n ε μ) |
 
-    The last row leaves out logarithms. Rennala and Ringmaster reach the first on the left, Malenia
-    and Ringleader the first on the right.
+    The last row omits logarithmic factors. Rennala and Ringmaster attain the non-convex bound for
+    IID data, and Malenia and Ringleader the one for non-IID data.
 
     Parameters
     ----------
     times : array of float > 0
-        Mean seconds of a gradient, for every worker; infinity for one that never answers.
+        Mean seconds per gradient of each worker; infinity for one that never responds.
     constants : Constants
-        L and σ²; F0 for a non-convex f, R_0 for a convex, μ for a strongly convex one.
+        L and σ², and F0 for non-convex f, R_0 for convex f, or μ for strongly convex f.
     accuracy : float > 0
-        ε: E‖∇f(x)‖² <= ε for a non-convex f, E f(x) − f* <= ε for the others.
+        ε: E‖∇f(x)‖² <= ε for non-convex f, and E f(x) − f* <= ε otherwise.
     curvature : "nonconvex", "convex" or "strongly-convex"
+        The problem class.
     same_data : bool
-        Whether all workers draw from the same data.
+        True if all workers sample from the same distribution (IID data).
 
     Returns
     -------
@@ -105,7 +109,7 @@ def time_lower_bound(
     Raises
     ------
     AsgradError
-        If a constant that the setting needs is not known, or an argument is out of range.
+        If a required constant is unknown, or an argument is out of range.
 
     References
     ----------
@@ -114,73 +118,114 @@ def time_lower_bound(
     Examples
     --------
     >>> constants = Constants(smoothness=1.0, variance=0.0, f_start=1.0, f_star=0.0)
-    >>> float(least_time([1.0, 3.0], constants, 0.5))
+    >>> float(time_lower_bound([1.0, 3.0], constants, 0.5))
     2.0
     """
-    sorted_times = _checked_times(times)
+    sorted_times = _sort_times(times)
     check_choice("curvature", curvature, _SPEED)
-    check_flag("limits", "same_data", same_data)
-    epsilon = check_positive("limits", "accuracy", accuracy)
+    check_flag("theory", "same_data", same_data)
+    epsilon = check_positive("theory", "accuracy", accuracy)
     symbols = Symbols(constants, {}).and_also({"ε": epsilon, "m": 1})
     if curvature == "strongly-convex":
-        check_positive("limits", "strong_convexity", symbols["μ"])
+        check_positive("theory", "strong_convexity", symbols["μ"])
     speed = value_of(_SPEED[curvature], symbols)
     noise = value_of(_NOISE[curvature].format("m"), symbols)
     workers = np.arange(1, sorted_times.size + 1)
     if same_data:
         means = harmonic_means(sorted_times)
         used = int(np.argmin(means * (speed + noise / workers))) + 1
-        rounds = more = ("H_m", means[used - 1])
+        speed_time = noise_time = ("H_m", means[used - 1])
     else:
         used = sorted_times.size
-        rounds, more = ("τ_n", sorted_times[-1]), ("mean(τ)", sorted_times.mean())
+        speed_time, noise_time = ("τ_n", sorted_times[-1]), ("mean(τ)", sorted_times.mean())
     noise_formula = _NOISE[curvature].format("m" if same_data else "n")
     terms = (
-        Term("speed", written(f"{rounds[0]} * {_SPEED[curvature]}"), _product(rounds[1], speed)),
-        Term("noise", written(f"{more[0]} * {noise_formula}"), _product(more[1], noise / used)),
+        Term(
+            "speed",
+            written(f"{speed_time[0]} * {_SPEED[curvature]}"),
+            _product(speed_time[1], speed),
+        ),
+        Term(
+            "noise",
+            written(f"{noise_time[0]} * {noise_formula}"),
+            _product(noise_time[1], noise / used),
+        ),
     )
     return LeastTime(terms[0].value + terms[1].value, terms, used)
 
 
-def harmonic_means(times: Any) -> np.ndarray:
-    """Return H_m for m = 1, …, n: the harmonic mean of the m shortest times."""
-    sorted_times = _checked_times(times)
+def harmonic_means(times: ArrayLike) -> np.ndarray:
+    """Return H_m for m = 1, …, n: the harmonic mean of the m shortest times.
+
+    Parameters
+    ----------
+    times : array of float > 0
+        Mean seconds per gradient of each worker.
+    """
+    sorted_times = _sort_times(times)
     return np.arange(1, sorted_times.size + 1) / np.cumsum(1.0 / sorted_times)
 
 
-def step_time(times: Any, batch: int) -> float:
-    """Return min_m H_m (1 + S/m): seconds in which the fastest workers give S gradients.
+def step_time(times: ArrayLike, batch: int) -> float:
+    """Return min_m H_m (1 + S/m), the time in which the fastest workers compute S gradients.
 
-    Up to a factor of 2 this is how long a step of `Rennala` takes, and S steps of `Ringmaster`.
+    Up to a factor of 2, this is the duration of one `Rennala` step or of S `Ringmaster` steps.
+
+    Parameters
+    ----------
+    times : array of float > 0
+        Mean seconds per gradient of each worker.
+    batch : int >= 1
+        S, the number of gradients.
     """
-    batch = check_integer("limits", "batch", batch, minimum=1)
+    batch = check_integer("theory", "batch", batch, minimum=1)
     means = harmonic_means(times)
     return float(np.min(means * (1.0 + batch / np.arange(1, means.size + 1))))
 
 
-def window_time(times: Any, max_delay: int) -> float:
-    """Return t(R) = 2 min_m H_m (1 + R/m): any R consecutive steps of `Ringmaster` take no longer.
+def window_time(times: ArrayLike, max_delay: int) -> float:
+    """Return t(R) = 2 min_m H_m (1 + R/m), a bound on the time of any R `Ringmaster` steps.
 
-    Holds for fixed worker times. Ringmaster ASGD, arXiv 2501.16168, Lemma 4.1.
+    Parameters
+    ----------
+    times : array of float > 0
+        Seconds per gradient of each worker; the bound holds for fixed times.
+    max_delay : int >= 1
+        R, the delay threshold.
+
+    References
+    ----------
+    Ringmaster ASGD, arXiv 2501.16168, Lemma 4.1.
     """
     return 2.0 * step_time(times, max_delay)
 
 
-def m_sync_time(times: Any, batch: int) -> float:
-    """Return min_m τ_m (1 + S/m): as `step_time`, for workers that wait for one another.
+def m_sync_time(times: ArrayLike, batch: int) -> float:
+    """Return min_m τ_m (1 + S/m), the counterpart of `step_time` for synchronous workers.
 
-    `MSync` with the best m takes ⌈S/m⌉ rounds of τ_m seconds for S gradients.
+    `MSync` with the best m needs ⌈S/m⌉ rounds of τ_m seconds for S gradients.
+
+    Parameters
+    ----------
+    times, batch
+        See `step_time`.
     """
-    batch = check_integer("limits", "batch", batch, minimum=1)
-    sorted_times = _checked_times(times)
+    batch = check_integer("theory", "batch", batch, minimum=1)
+    sorted_times = _sort_times(times)
     return float(np.min(sorted_times * (1.0 + batch / np.arange(1, sorted_times.size + 1))))
 
 
-def asynchrony_gain(times: Any, batch: int) -> float:
-    """Return how many times faster asynchrony can be, at most, than m-synchronous SGD.
+def asynchrony_gain(times: ArrayLike, batch: int) -> float:
+    """Return the maximum speed-up of asynchronous over m-synchronous SGD on IID data.
 
-    `m_sync_time` / `step_time`, for workers with the same data. S = max(1, ⌈σ²/ε⌉) is the batch
-    that an accuracy ε asks for. Near 1 it is not worth the trouble.
+    This is `m_sync_time` divided by `step_time`. A value near 1 means that asynchrony gains little.
+
+    Parameters
+    ----------
+    times : array of float > 0
+        Mean seconds per gradient of each worker.
+    batch : int >= 1
+        S, the number of gradients per step; accuracy ε requires S = max(1, ⌈σ²/ε⌉).
 
     Examples
     --------
@@ -190,18 +235,28 @@ def asynchrony_gain(times: Any, batch: int) -> float:
     return m_sync_time(times, batch) / step_time(times, batch)
 
 
-def mean_times(times: Any, n_workers: int, *, n_draws: int = 100, seed: int = 0) -> np.ndarray:
-    """Return the mean seconds of a gradient of each worker, float64 of shape (n_workers,).
+def mean_times(
+    times: str | AnyTimes, n_workers: int, *, n_draws: int = 100, seed: int = 0
+) -> np.ndarray:
+    """Estimate each worker's mean seconds per gradient by simulation.
 
-    Measured on so many simulated jobs of each, with all that the worker times say: phases, links,
-    on which the way of the model counts as well as that of the gradient.
+    The estimate includes slow phases and the time to transfer both the model and the gradient.
 
     Parameters
     ----------
     times : worker times or str
-        As `simulate` takes them: ag.times.Linear(), "exponential:sqrt".
-    n_workers, n_draws : int >= 1
+        As in `simulate`, for example ``ag.times.Linear()`` or "exponential:sqrt".
+    n_workers : int >= 1
+        Number of workers.
+    n_draws : int >= 1
+        Number of simulated jobs per worker.
     seed : int >= 0
+        Seed of the job times.
+
+    Returns
+    -------
+    numpy.ndarray
+        float64 of shape (n_workers,).
 
     Examples
     --------
@@ -209,25 +264,26 @@ def mean_times(times: Any, n_workers: int, *, n_draws: int = 100, seed: int = 0)
     array([1., 2., 3.])
     """
     trace = simulate(Sync(), times, n_workers=n_workers, steps=n_draws, seed=seed)
-    took = trace.jobs.arrival_time - trace.jobs.assign_time
+    durations = trace.jobs.arrival_time - trace.jobs.assign_time
     used = trace.jobs.fate == JobStatus.APPLIED
-    return np.bincount(trace.jobs.worker[used], took[used], n_workers) / n_draws
+    return np.bincount(trace.jobs.worker[used], durations[used], n_workers) / n_draws
 
 
-def _checked_times(times: Any) -> np.ndarray:
-    """Return the workers' mean times, sorted."""
+def _sort_times(times: ArrayLike) -> np.ndarray:
+    """Validate the workers' mean times and return them sorted."""
     try:
-        found = np.sort(np.asarray(times, np.float64).ravel())
+        values = np.sort(np.asarray(times, np.float64).ravel())
     except (TypeError, ValueError):
-        found = np.zeros(0)
-    if not (found.size and found[0] > 0 and np.isfinite(found[0]) and found[-1] > 0):
+        values = np.zeros(0)
+    if not (values.size and values[0] > 0 and np.isfinite(values[0]) and values[-1] > 0):
         raise AsgradError(
-            "limits: times must hold the seconds of a gradient, > 0, for every worker, got "
-            f"{short_repr(times)}; of worker times they are ag.theory.mean_times(times, n_workers)."
+            "theory: times must be the positive seconds per gradient of each worker, got "
+            f"{short_repr(times)}; for a time model use ag.theory.mean_times(times, "
+            "n_workers)."
         )
-    return found
+    return values
 
 
 def _product(seconds: float, count: float) -> float:
-    """Return how long so many take; none take no time, also of a worker that never answers."""
+    """Return `seconds` times `count`, or 0 for a count of 0 even if `seconds` is infinite."""
     return float(seconds * count) if count else 0.0

@@ -1,4 +1,4 @@
-"""After how many steps of a run whatever one worker knew is spread to all: t_mix."""
+"""The mixing time t_mix: the number of steps until each worker's update has reached all others."""
 
 from __future__ import annotations
 
@@ -12,27 +12,28 @@ from asgrad.errors import AsgradError, check_type
 from asgrad.recipes import parts_of
 from asgrad.trace import Trace
 
-_STARTS = 200  # at which a run whose mixings change is looked at: more would take minutes
-MOST_WORKERS = 2000  # every worker's share in every model is kept
+_MAX_STARTS = 200  # start steps checked if the mixing matrix varies; more would take minutes
+MOST_WORKERS = 2000  # the computation stores an n × n matrix
 
 
 def mixing_time(trace: Trace) -> float:
-    """Return t_mix of a run in its steps; infinity if it ended before anything was spread.
+    """Return the mixing time t_mix of a run in steps, or infinity if the run ended before mixing.
 
-    The least t such that for every start k and every distribution μ over the workers
-    ‖(Π_{s=k}^{k+t−1} W_s) μ − 1/n‖₁ <= ½, W_s as the workers mixed in step s. It is exact where
-    they do the same in every step, and in runs of up to 200; of others 200 starts are looked at,
-    evenly spread, and fewer where there are 100 workers or more. With a server it is one more than
-    the age of the oldest view that a step used.
+    t_mix is the smallest t such that ‖(Π_{s=k}^{k+t−1} W_s) μ − 1/n‖₁ <= ½ for every start k and
+    every distribution μ over workers, where W_s is the mixing matrix of step s. The result is exact
+    if W_s is constant or the run has at most 200 steps. Otherwise 200 evenly spaced starts are
+    checked, and fewer with 100 or more workers. With a parameter server, t_mix is one more than the
+    age of the oldest view that a step used.
 
     Parameters
     ----------
     trace : Trace
+        The run.
 
     Raises
     ------
     AsgradError
-        If there are more than 2000 workers without a server, or they told one another codes.
+        If a decentralized run has more than 2000 workers or uses compression.
 
     References
     ----------
@@ -56,51 +57,57 @@ def mixing_time(trace: Trace) -> float:
     parts = parts_of("mixing_time", trace.recipe, trace.header)
     if parts.encoder is not None:
         raise AsgradError(
-            "mixing_time: workers must tell one another whole models, for what codes leave out "
-            f"comes later or never, got {trace.header.recipe}; simulate it without the encoder."
+            "mixing_time: workers must exchange uncompressed models, got "
+            f"{trace.header.recipe}; simulate it without the encoder."
         )
     pull = get_gossip_method(trace.header, parts).pull()
-    which, matrices = mixing_matrices(trace.mixings, n_steps, n_workers)
-    matrices = [_talking(matrix) for matrix in matrices]
+    matrix_indices, matrices = mixing_matrices(trace.mixings, n_steps, n_workers)
+    matrices = [_active_rows(matrix) for matrix in matrices]
     n_starts = 0
     if n_steps:
-        n_starts = min(n_steps, _STARTS // (1 + n_workers // 100)) if np.ptp(which) else 1
+        n_starts = (
+            min(n_steps, _MAX_STARTS // (1 + n_workers // 100)) if np.ptp(matrix_indices) else 1
+        )
     longest = 0
     for start in np.linspace(0, n_steps - 1, n_starts).astype(int):
-        took = _spread(trace, which[start:], matrices, pull)
-        if took is None:  # the run ended first, as it will for all later starts
+        duration = _steps_to_mix(trace, matrix_indices[start:], matrices, pull)
+        if duration is None:  # the run ended before mixing, and will for all later starts too
             return float(max(longest, n_steps - start + 1)) if longest else np.inf
-        longest = max(longest, took)
+        longest = max(longest, duration)
     return float(longest or np.inf)
 
 
-def _spread(trace: Trace, which: np.ndarray, matrices: list[Any], pull: float) -> int | None:
-    """Return after how many steps every worker's part is everywhere; `which` is W by step.
+def _steps_to_mix(
+    trace: Trace, matrix_indices: np.ndarray, matrices: list[Any], pull: float
+) -> int | None:
+    """Return the number of steps until all workers are mixed, or None if the run ends first.
 
-    Models go so far towards what W makes of them, see `Gossip.pull`.
+    `matrix_indices` holds the index of each step's matrix, and `pull` is the consensus stepsize (see
+    `Gossip.pull`).
     """
-    bound, even = trace.header.bound, 1.0 / trace.n_workers
+    bound, uniform = trace.header.bound, 1.0 / trace.n_workers
     eta, n_rounds = bound.get("acceleration", 0.0), int(bound.get("rounds", 1))
-    shares = np.eye(trace.n_workers)  # a column for each μ that is one worker; others lie between
-    apart = np.abs(shares - even).sum(axis=0)
-    for step, matrix in enumerate(which):
-        if matrix < 0:  # nobody talks
+    # one column per point mass μ; every other μ is a convex combination
+    shares = np.eye(trace.n_workers)
+    distances = np.abs(shares - uniform).sum(axis=0)
+    for step, matrix in enumerate(matrix_indices):
+        if matrix < 0:  # no communication in this step
             continue
         mixing, rows = matrices[matrix]
         before = shares[rows]
-        apart -= np.abs(before - even).sum(axis=0)
+        distances -= np.abs(before - uniform).sum(axis=0)
         for _ in range(n_rounds):
             now = shares[rows]
             mixed = now + pull * (mixing @ shares - now)
             shares[rows] = (1.0 + eta) * mixed - eta * before
             before = now
-        apart += np.abs(shares[rows] - even).sum(axis=0)
-        if apart.max() <= 0.5 + 1e-9:
+        distances += np.abs(shares[rows] - uniform).sum(axis=0)
+        if distances.max() <= 0.5 + 1e-9:
             return step + 1
     return None
 
 
-def _talking(matrix: Any) -> tuple[Any, np.ndarray]:
-    """Return the rows of W that belong to workers who talk, and which these are."""
+def _active_rows(matrix: Any) -> tuple[Any, np.ndarray]:
+    """Return the rows of W for the workers that communicate, and their indices."""
     rows = np.flatnonzero(np.diff(matrix.indptr) > 1)
     return matrix[rows], rows

@@ -1,4 +1,4 @@
-"""How far f is above its least value along a run, for theorems on convex f."""
+"""Measurement of the suboptimality f − f* along a run, for theorems on convex objectives."""
 
 from __future__ import annotations
 
@@ -15,45 +15,45 @@ _ROUNDING = 64 * np.finfo(np.float64).eps
 
 
 class Mean(NamedTuple):
-    """What was measured, the mean over the seeds, and its standard error; NaN for a single one."""
+    """A mean over seeds and its standard error, which is NaN for a single seed."""
 
     value: float
     error: float
 
     @property
     def least(self) -> float:
-        """Return what it surely is: less by four standard errors, where there is one."""
+        """The mean minus four standard errors, or the mean if there is no error estimate."""
         return self.value - 4 * self.error if self.error > 0 else self.value
 
     @classmethod
     def of(cls, lanes: np.ndarray) -> Mean:
-        """Return it from a number a seed."""
+        """Return the mean and standard error of one value per seed."""
         error = lanes.std(ddof=1) / np.sqrt(lanes.size) if lanes.size > 1 else np.nan
         return cls(float(lanes.mean()), float(error))
 
 
 def above(loss: np.ndarray, f_star: float) -> np.ndarray:
-    """Return f − f*; 0 where that is what rounding makes of them, below which bounds may lie."""
-    found: np.ndarray = loss - f_star
-    return np.where(np.abs(found) <= _ROUNDING * abs(f_star), 0.0, found)
+    """Return f − f*, or 0 within rounding error, because a valid bound can be below that error."""
+    gap: np.ndarray = loss - f_star
+    return np.where(np.abs(gap) <= _ROUNDING * abs(f_star), 0.0, gap)
 
 
 class Models:
-    """The models whose f theorems are about: where the gradients of some steps were taken, and x_T.
+    """The iterates that convex theorems bound: the models read by selected steps, and x_T.
 
     Raises
     ------
     TraceError
-        If not every arrival is a step that is answered by one job.
+        Unless each arrival causes exactly one step and one new job.
     """
 
     def __init__(self, trace: Trace, steps: np.ndarray):
         assignments(trace)
         self.steps = np.append(arrivals(trace).read_step[steps], trace.n_steps)
-        """Where f must be evaluated."""
+        """The steps at which f must be evaluated."""
 
     def excess(self, result: Result, counts: np.ndarray, f_star: float) -> dict[str, Mean]:
-        """Return what theorems bound, by its name; `counts` are the factors of the steps."""
-        found = above(result.loss[np.searchsorted(result.steps, self.steps)], f_star)
-        drawn = np.average(found[:-1], axis=0, weights=counts)
-        return {DRAWN: Mean.of(drawn), LAST: Mean.of(found[-1])}
+        """Return the measured DRAWN and LAST suboptimalities; `counts` are the step weights."""
+        gaps = above(result.loss[np.searchsorted(result.steps, self.steps)], f_star)
+        weighted = np.average(gaps[:-1], axis=0, weights=counts)
+        return {DRAWN: Mean.of(weighted), LAST: Mean.of(gaps[-1])}

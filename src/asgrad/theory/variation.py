@@ -1,4 +1,4 @@
-"""How unevenly the workers are heard along a run: AsGrad's sequence correlation, delay variance."""
+"""AsGrad's sequence correlation and delay variance, which measure uneven worker participation."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from asgrad.errors import AsgradError, check_flag, check_integer, check_type, check_positive
+from asgrad.errors import AsgradError, check_flag, check_integer, check_positive, check_type
 from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
 from asgrad.theory.gradients import Gradients
@@ -14,25 +14,25 @@ from asgrad.theory.iterates import Visited, check_start, visit
 from asgrad.trace import Trace
 from asgrad.trace.sequences import arrivals, assignments
 
-_MOST_STEPS = 5000  # of a run whose every period is looked at unless told otherwise
+_DEFAULT_STEPS = 5000  # the default periods cover at most this many steps
 
 
 @dataclass(frozen=True, eq=False)
 class Variation:
-    """σ²_{k,τ} and ν² of AsGrad, Definitions 3 and 4, on some periods of a run.
+    """σ²_{k,τ} and ν² of AsGrad's Definitions 3 and 4, on selected periods of a run.
 
     Attributes
     ----------
     period : int
-        τ, in steps.
+        τ, the length of a period in steps.
     periods : numpy.ndarray
-        int64: the k that were looked at.
+        The indices k of the evaluated periods; int64.
     n_periods : int
-        How many there are.
+        Total number of periods in the run.
     correlations : numpy.ndarray
-        float64: σ²_{k,τ} of each.
+        σ²_{k,τ} of each evaluated period; float64.
     delay_variance : float
-        ν²/T, its mean over the steps in these periods.
+        ν²/T, averaged over the steps of the evaluated periods.
     """
 
     period: int
@@ -48,14 +48,14 @@ class Variation:
 
     @property
     def is_whole(self) -> bool:
-        """Whether every period was looked at."""
+        """True if every period was evaluated."""
         return self.periods.size == self.n_periods
 
     def __str__(self) -> str:
-        """What was looked at."""
+        """Describe the evaluated periods."""
         return (
             f"σ²_{{k,τ}} and ν² over {self.periods.size} of {self.n_periods} periods of "
-            f"{self.period} steps, evenly spread"
+            f"{self.period} steps, evenly spaced"
         )
 
 
@@ -68,7 +68,7 @@ def variation(
     assigned: bool = False,
     n_periods: int | None = None,
 ) -> Variation:
-    """Return how the gradients that a run used differ in sum from those of f.
+    """Compute the sequence correlation σ²_{k,τ} and the delay variance ν² of a run.
 
     Let h_t(x) = ∇f_{i_t}(x) − ∇f(x), without noise, at the models of the replayed run. Then
     σ²_{k,τ} = max_{j < τ} ‖Σ_{t=kτ}^{min(kτ+j, T−1)} h_t(x_{kτ})‖², and
@@ -77,17 +77,18 @@ def variation(
     Parameters
     ----------
     trace : Trace
-        Every step is one gradient with weight 1.
+        A run in which every step applies one gradient with weight 1.
     problem : Problem
+        The problem of the run.
     stepsize : float > 0
+        γ, the stepsize of the run.
     period : int >= 1
-        τ; AsGrad's Theorem 1 has ⌊1/(20 L γ)⌋.
+        τ, in steps; AsGrad's Theorem 1 uses ⌊1/(20 L γ)⌋.
     assigned : bool
-        The same of the sequence (k_t, α_t) in which workers are asked, for Theorem 2; jobs are
-        given out at the current model, so that ν̃² = 0.
+        If True, use the assignment sequence (k_t, α_t) of Theorem 2 instead of the arrivals. Jobs
+        are assigned at the current model, so ν̃² = 0.
     n_periods : int >= 1, optional
-        Look at so many periods, evenly spread; by default at all that lie within 5000 steps, or as
-        many as make 5000.
+        Number of evenly spaced periods to evaluate; by default as many as cover 5000 steps.
 
     Returns
     -------
@@ -96,7 +97,7 @@ def variation(
     Raises
     ------
     AsgradError
-        If the run is none of AsGrad's Algorithm 1, or the models do not fit into memory.
+        If the run is not an instance of AsGrad's Algorithm 1, or the models do not fit in memory.
 
     References
     ----------
@@ -107,44 +108,45 @@ def variation(
     check_start("variation", trace, problem)
     check_positive("variation", "stepsize", stepsize)
     check_flag("variation", "assigned", assigned)
-    looked = Periods(trace, period, n_periods, assigned)
-    return looked.variation(visit(trace, problem, stepsize, looked.steps), Gradients(problem))
+    periods = Periods(trace, period, n_periods, assigned)
+    return periods.variation(visit(trace, problem, stepsize, periods.steps), Gradients(problem))
 
 
 class Periods:
-    """The periods of a run that are looked at, and at which of its models.
-
-    Parameters as of `variation`.
-    """
+    """The periods of a run that `variation` evaluates, and the models that they need."""
 
     def __init__(self, trace: Trace, period: int, n_periods: int | None, assigned: bool):
         self.period = min(
             check_integer("variation", "period", period, minimum=1), max(trace.n_steps, 1)
         )
         self.sequence = assignments(trace) if assigned else arrivals(trace)
-        self.first_step = int(assigned)  # to which the first entry of the sequence belongs
+        self.first_step = int(assigned)  # the step of the sequence's first entry
         n_entries = self.sequence.worker.size
         if n_entries == 0:
-            what = "ask for a gradient after its first step" if assigned else "take a step"
-            raise AsgradError(f"variation: the run must {what}, it did not; let it go on longer.")
+            requirement = "assign a job after its first step" if assigned else "take a step"
+            raise AsgradError(
+                f"variation: the run must {requirement}, but did not; use a longer run."
+            )
         self.count = -(-n_entries // self.period)
         if n_periods is None:
-            n_periods = max(1, _MOST_STEPS // self.period)
+            n_periods = max(1, _DEFAULT_STEPS // self.period)
         wanted = min(check_integer("variation", "n_periods", n_periods, minimum=1), self.count)
         self.chosen = np.unique(np.linspace(0, self.count - 1, wanted).round().astype(np.int64))
         self.starts = self.chosen * self.period
         ranges = [np.arange(a, min(a + self.period, n_entries)) for a in self.starts]
         self.sizes = np.array([entries.size for entries in ranges])
         self.entries = np.concatenate(ranges)
-        self.summed = self._summed(ranges)
+        self.summed = self._delayed_entries(ranges)
 
-    def _summed(self, ranges: list[np.ndarray]) -> np.ndarray:
-        """Return the entries π_t, …, t − 1 of all t that are looked at; none where α_t = t."""
+    def _delayed_entries(self, ranges: list[np.ndarray]) -> np.ndarray:
+        """Return the entries π_t, …, t − 1 of all evaluated t; empty for assignments, where α_t =
+        t.
+        """
         if self.first_step:
             return np.zeros(0, np.int64)
         reads = self.sequence.read_step
         return np.unique(
-            np.concatenate([np.arange(reads[each].min(), each[-1]) for each in ranges])
+            np.concatenate([np.arange(reads[entries].min(), entries[-1]) for entries in ranges])
         )
 
     @property
@@ -152,41 +154,48 @@ class Periods:
         """The steps at whose models gradients are needed."""
         return np.union1d(self.starts + self.first_step, self.sequence.read_step[self.summed])
 
-    def variation(self, visited: Visited, gradients: Gradients) -> Variation:
-        """Return the variation, from the models at `steps`."""
+    def variation(self, iterates: Visited, gradients: Gradients) -> Variation:
+        """Compute σ²_{k,τ} and ν² from the models at `steps`."""
         starts = np.repeat(self.starts, self.sizes)
-        apart = self._apart(visited, gradients, self.entries, starts + self.first_step)
-        begins = np.cumsum(self.sizes) - self.sizes
-        sums = np.cumsum(apart, axis=0)
-        sums -= np.repeat(sums[begins] - apart[begins], self.sizes, axis=0)
-        correlations = np.maximum.reduceat(np.square(sums).sum(axis=1), begins)
+        deviations = self._gradient_deviations(
+            iterates, gradients, self.entries, starts + self.first_step
+        )
+        offsets = np.cumsum(self.sizes) - self.sizes
+        sums = np.cumsum(deviations, axis=0)
+        sums -= np.repeat(sums[offsets] - deviations[offsets], self.sizes, axis=0)
+        correlations = np.maximum.reduceat(np.square(sums).sum(axis=1), offsets)
         return Variation(
             period=self.period,
             periods=self.chosen,
             n_periods=self.count,
             correlations=correlations,
-            delay_variance=self._delay_variance(visited, gradients),
+            delay_variance=self._delay_variance(iterates, gradients),
         )
 
-    def _delay_variance(self, visited: Visited, gradients: Gradients) -> float:
-        """Return the mean of ‖Σ_{j=π_t}^{t−1} h_j(x_{π_j})‖² over the t that are looked at."""
+    def _delay_variance(self, iterates: Visited, gradients: Gradients) -> float:
+        """Return the mean of ‖Σ_{j=π_t}^{t−1} h_j(x_{π_j})‖² over the evaluated t."""
         if self.summed.size == 0:
             return 0.0
-        apart = self._apart(visited, gradients, self.summed, self.sequence.read_step[self.summed])
-        sums = np.concatenate([np.zeros((1, apart.shape[1])), np.cumsum(apart, axis=0)])
+        deviations = self._gradient_deviations(
+            iterates, gradients, self.summed, self.sequence.read_step[self.summed]
+        )
+        sums = np.concatenate([np.zeros((1, deviations.shape[1])), np.cumsum(deviations, axis=0)])
         ends = np.searchsorted(self.summed, self.entries)
         begins = np.searchsorted(self.summed, self.sequence.read_step[self.entries])
         return float(np.square(sums[ends] - sums[begins]).sum(axis=1).mean())
 
-    def _apart(
-        self, visited: Visited, gradients: Gradients, entries: np.ndarray, steps: np.ndarray
+    def _gradient_deviations(
+        self, iterates: Visited, gradients: Gradients, entries: np.ndarray, steps: np.ndarray
     ) -> np.ndarray:
-        """Return ∇f_i − ∇f, a row an entry: i its worker, at the model of a step of its own."""
-        workers, columns = self.sequence.worker[entries], np.searchsorted(visited.steps, steps)
-        found = np.empty((entries.size, len(visited.models)))
+        """Return ∇f_i − ∇f per entry, where i is its worker, at the model of its step in `steps`."""
+        workers, columns = self.sequence.worker[entries], np.searchsorted(iterates.steps, steps)
+        deviations = np.empty((entries.size, len(iterates.models)))
         for worker in np.unique(workers):
-            own = np.flatnonzero(workers == worker)
-            at, back = np.unique(columns[own], return_inverse=True)
-            local = gradients.local(visited.models[:, at], int(worker)) - visited.slopes[:, at]
-            found[own] = local.T[back]
-        return found
+            rows = np.flatnonzero(workers == worker)
+            unique, inverse = np.unique(columns[rows], return_inverse=True)
+            local = (
+                gradients.local(iterates.models[:, unique], int(worker))
+                - iterates.slopes[:, unique]
+            )
+            deviations[rows] = local.T[inverse]
+        return deviations
