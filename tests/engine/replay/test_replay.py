@@ -390,7 +390,7 @@ def test_lossy_column_cast_is_rejected(refused, values, message):
         (
             "read_step",
             [0, 2],
-            "a job cannot enter a step before the one it read; violated in row 1",
+            "first_step must not precede the job's read_step; violated in row 1",
         ),
         ("first_step", [1, 0], "first_step < end_step"),
     ],
