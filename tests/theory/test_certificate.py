@@ -12,9 +12,9 @@ import pytest
 import asgrad as ag
 from asgrad import theory
 from asgrad.theorems import DRAWN, LAST, smooth
-from asgrad.theory.certify import promised
+from asgrad.theory.certify import theoretical_bounds
 from asgrad.theory.guarantees import ARRIVALS, ASSIGNMENTS
-from asgrad.theory.iterates import Stages
+from asgrad.theory.iterates import StepIntervals
 
 METHODS = [
     "pure", "pure:wait=2", "random", "random:wait=2", "random:concurrency=12,wait=3",
@@ -125,7 +125,7 @@ def test_the_start_of_a_long_run_counts_no_more_than_it_lasted():
 @pytest.mark.parametrize("n_steps", [1, 2, 99, 101, 10**6])
 @pytest.mark.parametrize("count", [1, 2, 3, 100])
 def test_some_models_stand_for_all(n_steps, count):
-    stages = Stages.of(n_steps, count)
+    stages = StepIntervals.of(n_steps, count)
     ends = np.append(stages.begins[1:], n_steps)
     assert stages.begins[0] == 0
     assert stages.steps.size <= count
@@ -315,7 +315,7 @@ def test_a_summary_promises_no_more_than_a_certificate(refused, recipe, times, s
     problem = ag.problems.Quadratic([1.0, 0.3], n_workers=4)
     run = ag.simulate(recipe, times, n_workers=4, steps=50)
     known = theory.estimate_constants(problem)
-    assert said in refused(lambda: promised(recipe, known, 50, run.summary, 0.01))
+    assert said in refused(lambda: theoretical_bounds(recipe, known, 50, run.summary, 0.01))
     trace_says_it = recipe == "ace"
     assert any(r.holds for r in theory.certify(run, problem, 0.01).rates) == trace_says_it
 

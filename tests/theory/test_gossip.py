@@ -17,7 +17,7 @@ from asgrad.gossip import ad_psgd
 from asgrad.recipes import parse_recipe
 from asgrad.theorems import Delays
 from asgrad.theory import Constants
-from asgrad.theory.certify import asked_stepsize
+from asgrad.theory.certify import theoretical_stepsize
 
 # L, σ², ζ², F0 = 2, 4, 25, 3.
 CONSTANTS = Constants(smoothness=2, variance=4, heterogeneity=25, f_start=5, f_star=2)
@@ -317,7 +317,7 @@ def least_slack(seeds: range) -> dict[str, float]:
         trace, problem = random_case(seed)
         constants = theory.estimate_constants(problem)
         exact = constants.replace(variance=0, heterogeneity=0)
-        largest = asked_stepsize(trace, exact, problem.dim)
+        largest = theoretical_stepsize(trace, exact, problem.dim)
         noises = range(12) if constants.variance else None
         for share in (1.0, 0.2):
             found = theory.certify(

@@ -65,7 +65,7 @@ class _ScenarioCertificates:
 
 def certify_run(reporter: Reporter, run: Recording, options: CertifyOptions) -> None:
     """Print the summary line and the certificate of a training run or a trace."""
-    from asgrad.theory.certify import asked_stepsize
+    from asgrad.theory.certify import theoretical_stepsize
     from asgrad.theory.consistency import NotPlainError, consistency
 
     trace, problem = run.trace, run.problem
@@ -79,7 +79,7 @@ def certify_run(reporter: Reporter, run: Recording, options: CertifyOptions) -> 
             f"cannot be replayed, got {options.stepsize:g}; remove it."
         )
     constants = options.get_constants(problem)
-    stepsize = options.stepsize or run.stepsize or asked_stepsize(trace, constants, problem.dim)
+    stepsize = options.stepsize or run.stepsize or theoretical_stepsize(trace, constants, problem.dim)
     try:
         certificate, applicability = _certify(trace, problem, stepsize, constants, options.quick)
     except NotPlainError as error:

@@ -62,7 +62,7 @@ class ElasticResult(Rounds):
         """
         from asgrad.theorems.formulas import Delays, symbols_of
         from asgrad.theory import estimate_constants
-        from asgrad.theory.consistency import OF_MODELS
+        from asgrad.theory.consistency import DECENTRALIZED_THEOREM
 
         if self.momentum:
             raise AsgradError(f"promise: it is about plain steps, got momentum {self.momentum:g}.")
@@ -70,7 +70,7 @@ class ElasticResult(Rounds):
         run = Delays(n_workers, self.behind, n_workers)
         known = {"B": self.consistency.typical, "ω": 1 / n_workers}
         symbols = symbols_of(constants or estimate_constants(problem), n_steps, run).and_also(known)
-        return OF_MODELS.bound(symbols, self.stepsize)
+        return DECENTRALIZED_THEOREM.bound(symbols, self.stepsize)
 
 
 def schedule(

@@ -9,7 +9,7 @@ import numpy as np
 
 from asgrad.theorems import Constants, Promise
 from asgrad.theory.consistency import Consistency
-from asgrad.theory.suboptimality import Mean
+from asgrad.theory.suboptimality import Estimate
 from asgrad.theory.variation import Variation
 
 _BELOW_MEASURED_NOTE = (
@@ -60,16 +60,16 @@ class Certificate:
     constants: Constants
     consistency: Consistency | None
     variation: Variation | None = field(default=None, repr=False)
-    excess: Mapping[str, Mean] = field(default_factory=dict, repr=False)
+    excess: Mapping[str, Estimate] = field(default_factory=dict, repr=False)
 
     def slack(self, rate: Promise) -> float:
         """Return the ratio of the bound `rate` to the measured value of the quantity it bounds."""
         measured = self._measured(rate).value
         return rate.value / measured if measured > 0 else np.inf
 
-    def _measured(self, rate: Promise) -> Mean:
+    def _measured(self, rate: Promise) -> Estimate:
         """Return the measured value of the quantity that `rate` bounds."""
-        return self.excess.get(rate.theorem.bounds, Mean(self.measured, self.error))
+        return self.excess.get(rate.theorem.bounds, Estimate(self.measured, self.error))
 
     @property
     def violated(self) -> list[Promise]:

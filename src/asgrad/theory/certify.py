@@ -22,10 +22,10 @@ from asgrad.stepsizes import Constant, Stepsize
 from asgrad.theorems import GRADIENT, Constants, Promise
 from asgrad.theorems.formulas import AnyRun, Delays
 from asgrad.theory.certificate import Certificate
-from asgrad.theory.consistency import check_plain, of_views
+from asgrad.theory.consistency import check_sgd_steps, server_consistency
 from asgrad.theory.constants import estimate_constants
-from asgrad.theory.guarantees import ARRIVALS, SEVERAL, Findings, holder_of, symbols_of_several
-from asgrad.theory.iterates import Stages, check_evaluates, check_start, visit
+from asgrad.theory.guarantees import ARRIVALS, LOCAL_STEPS_THEOREM, CertificateBuilder, get_theorem_provider, local_steps_symbols
+from asgrad.theory.iterates import StepIntervals, check_evaluates, check_start, collect_iterates
 from asgrad.trace import Trace
 
 
@@ -93,7 +93,7 @@ def certify(
     if trace.n_steps == 0:
         raise AsgradError("certify: the run must have at least one step, got 0.")
     count = check_integer("certify", "evaluations", evaluations, minimum=1)
-    stages = Stages.of(trace.n_steps, count)
+    stages = StepIntervals.of(trace.n_steps, count)
     if trace.header.replayable:
         check_evaluates(problem)
     if constants is None:
@@ -103,13 +103,13 @@ def certify(
     )
     if n_periods is not None:
         check_integer("certify", "n_periods", n_periods, minimum=1)
-    builder = Findings(trace, problem, stepsize, constants)
+    builder = CertificateBuilder(trace, problem, stepsize, constants)
     if not trace.header.replayable:
-        return builder.of_threads(recipe)
+        return builder.certify_shared_memory(recipe)
     if trace.header.own_models:
-        return builder.of_models(recipe, stages, seeds)
+        return builder.certify_decentralized(recipe, stages, seeds)
     if (trace.jobs.work > 1).any():
-        return builder.of_several(recipe, stages, seeds)
+        return builder.certify_local_steps(recipe, stages, seeds)
     if along and recipe.is_direct:
         builder.choose_periods(recipe, n_periods)
     elif not along:
@@ -119,17 +119,17 @@ def certify(
     steps = stages.steps
     models = builder.choose_models(recipe, steps)
     evaluated = np.union1d(steps, [trace.n_steps] if models is None else models.steps)
-    iterates = visit(
+    iterates = collect_iterates(
         trace, problem, stepsize, builder.steps(), seeds, evaluated=evaluated, views=True
     )
     weights = stages.summed(_step_weights(trace, problem, recipe, stepsize))
     measured = builder.mean_square(iterates.norms(steps), weights)
     if recipe.is_direct:  # added first, so that it wins ties between equal bounds
-        builder.by_parts(recipe)
-        builder.by_asgrad(iterates)
-    consistency = of_views(iterates.result, trace, problem)
-    builder.by_views(recipe, max(consistency.measured, consistency.model))
-    excess = builder.by_strong_convexity(recipe, consistency.measured, iterates.result.loss[-1])
+        builder.add_method_bounds(recipe)
+        builder.add_asgrad_bounds(iterates)
+    consistency = server_consistency(iterates.result, trace, problem)
+    builder.add_consistency_bound(recipe, max(consistency.measured, consistency.model))
+    excess = builder.add_strongly_convex_bound(recipe, consistency.measured, iterates.result.loss[-1])
     excess |= models.excess(iterates.result, weights, constants.f_star) if models else {}
     return builder.certificate(
         measured,
@@ -140,7 +140,7 @@ def certify(
     )
 
 
-def asked_stepsize(trace: Trace, constants: Constants, dim: int) -> float:
+def theoretical_stepsize(trace: Trace, constants: Constants, dim: int) -> float:
     """Return the theoretical stepsize for a run on a problem of dimension `dim`.
 
     With momentum β the theorems constrain γ/(1 − β), so the result is scaled by 1 − β.
@@ -152,8 +152,8 @@ def asked_stepsize(trace: Trace, constants: Constants, dim: int) -> float:
     """
     recipe, n_steps = _get_sgd_recipe(trace), max(trace.n_steps, 1)
     if (trace.jobs.work > 1).any():
-        return float(SEVERAL.tuned(symbols_of_several(trace, recipe, constants)))
-    provider = holder_of(recipe, dim)
+        return float(LOCAL_STEPS_THEOREM.tuned(local_steps_symbols(trace, recipe, constants)))
+    provider = get_theorem_provider(recipe, dim)
     if isinstance(provider, Stepsize) and (trace.contributions.entry >= 0).any():
         provider = None  # its theorems assume that each gradient is used once
     stepsize = float(provider.theory_stepsize(constants, n_steps, trace)) if provider else np.nan
@@ -169,7 +169,7 @@ def asked_stepsize(trace: Trace, constants: Constants, dim: int) -> float:
     return stepsize / recipe.reach
 
 
-def promised(
+def theoretical_bounds(
     recipe: AnyRecipe, constants: Constants, n_steps: int, run: AnyRun, stepsize: float
 ) -> list[Promise]:
     """Return the theorems' bounds for a recipe, like `HasTheorems.rates`.
@@ -183,7 +183,7 @@ def promised(
     """
     parts = parse_recipe("certify", recipe)
     changes_steps = parts.beside(Parts(stepsize=parts.stepsize))  # no theorem covers these parts
-    provider = None if changes_steps else holder_of(parts)
+    provider = None if changes_steps else get_theorem_provider(parts)
     delays = Delays.of(run)
     if isinstance(provider, Stepsize) and parts.method.begin(delays.n_workers, 0).n_entries:
         provider = None  # its theorems assume that each gradient is used once
@@ -205,7 +205,7 @@ def _get_sgd_recipe(trace: Trace) -> Parts:
     A user-defined method cannot be rebuilt from its label, so only its parts are returned.
     """
     parts = parts_of("certify", trace.recipe, trace.header)
-    check_plain("certify", trace, parts, several=trace.header.replayable)
+    check_sgd_steps("certify", trace, parts, several=trace.header.replayable)
     if isinstance(parts, Recipe):
         return parts
     try:

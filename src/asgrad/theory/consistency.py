@@ -22,8 +22,8 @@ from asgrad.problems.base import check_problem
 from asgrad.recipes import Parts, parts_of
 from asgrad.theorems import LAST, Theorem
 from asgrad.theory.iterates import check_start
-from asgrad.theory.mixing import MOST_WORKERS, mixing_time
-from asgrad.theory.residuals import kept_back, n_missed
+from asgrad.theory.mixing import MAX_WORKERS, mixing_time
+from asgrad.theory.residuals import residual_bound, n_missed
 from asgrad.trace import Trace
 from asgrad.trace.tables import JobStatus
 
@@ -38,11 +38,11 @@ _VIEWS_THEOREM = Theorem(
     conditions=("L * γ <= 1", "ζ <= 0"),
     assumes=("unbiased gradients, with noise and job times that are mutually independent",),
 )
-OF_MODELS = replace(_VIEWS_THEOREM, stepsize={"speed": "1 / L"}, conditions=("L * γ <= 1",))
+DECENTRALIZED_THEOREM = replace(_VIEWS_THEOREM, stepsize={"speed": "1 / L"}, conditions=("L * γ <= 1",))
 """For the mean model of a decentralized run. Every step uses one gradient of each worker, so the
 data may be non-IID.
 """
-OF_STRONGLY_CONVEX = replace(
+STRONGLY_CONVEX_THEOREM = replace(
     _VIEWS_THEOREM,
     source="elastic consistency, strongly convex, docs/reference/derivations.md",
     stepsize={"speed": "μ / (4 * L**2)"},
@@ -196,15 +196,15 @@ def consistency(trace: Trace, problem: Problem, stepsize: float) -> Consistency:
     if trace.n_steps == 0:
         raise AsgradError("consistency: the run must have at least one step, got 0.")
     if not trace.header.replayable:
-        return of_threads(trace, problem)
+        return shared_memory_consistency(trace, problem)
     check_start("consistency", trace, problem)
     result = replay(trace, problem, stepsize, evaluations=0, views=True)
     assert result.views is not None
     own_models = trace.header.own_models
-    return of_models(result.views, trace) if own_models else of_views(result, trace, problem)
+    return decentralized_consistency(result.views, trace) if own_models else server_consistency(result, trace, problem)
 
 
-def of_models(views: Views, trace: Trace) -> Consistency:
+def decentralized_consistency(views: Views, trace: Trace) -> Consistency:
     """Return the consistency of a decentralized run, where the mean model serves as x̃.
 
     With pairwise averaging B is at most 2 M t_mix: a gradient contributes fully for t_mix steps, at
@@ -224,7 +224,7 @@ def of_models(views: Views, trace: Trace) -> Consistency:
         formula = "none is derived for a stepsize schedule"
     elif method.in_pairs:
         formula = "t_mix is unknown, because the run is too short or has too many workers"
-        t_mix = mixing_time(trace) if trace.n_workers <= MOST_WORKERS else np.inf
+        t_mix = mixing_time(trace) if trace.n_workers <= MAX_WORKERS else np.inf
         if t_mix < np.inf:
             bound, formula = 2 * max_norm * t_mix, "2 M t_mix"
     elif method.strays_by_steps:
@@ -249,7 +249,7 @@ class NotPlainError(AsgradError):
     """No theorem covers the run's update rule, although B can still be measured."""
 
 
-def check_plain(caller: str, trace: Trace, parts: Parts, *, several: bool = False) -> None:
+def check_sgd_steps(caller: str, trace: Trace, parts: Parts, *, several: bool = False) -> None:
     """Raise `NotPlainError` unless the run takes SGD steps, optionally compressed or with momentum.
 
     If `several` is True, jobs with several gradients are also accepted, but only without momentum.
@@ -267,12 +267,12 @@ def check_plain(caller: str, trace: Trace, parts: Parts, *, several: bool = Fals
         )
 
 
-def theorem_of(parts: Parts) -> Theorem:
+def get_consistency_theorem(parts: Parts) -> Theorem:
     """Return the convergence theorem in terms of B; it is weaker if x̃ differs from the model."""
     return _VIEWS_THEOREM if parts.is_direct else _COMPRESSION_THEOREM
 
 
-def overlap(trace: Trace) -> float:
+def variance_factor(trace: Trace) -> float:
     """Return ω, the maximum of Σ_j w_j² over steps, so that a direction's variance is at most ω σ².
 
     Raises
@@ -289,7 +289,7 @@ def overlap(trace: Trace) -> float:
     )
 
 
-def of_views(result: Result, trace: Trace, problem: Problem) -> Consistency:
+def server_consistency(result: Result, trace: Trace, problem: Problem) -> Consistency:
     """Return the consistency of a parameter-server run from a replay, over all of its lanes.
 
     Each seed has different late messages.
@@ -313,7 +313,7 @@ def of_views(result: Result, trace: Trace, problem: Problem) -> Consistency:
     max_norm *= _schedule_variation(trace, parts)
     reach = parts.reach if has_iterate else 1.0
     seeds = np.unique(result.seeds).tolist()
-    per_seed = [kept_back(trace, problem.dim, parts, seed) for seed in seeds]
+    per_seed = [residual_bound(trace, problem.dim, parts, seed) for seed in seeds]
     residual = max(per_seed, key=lambda item: item.weight)
     bound, formula = np.inf, residual.formula
     if residual.weight < np.inf:  # avoids infinity times M = 0
@@ -367,19 +367,19 @@ def _rounding_per_step(result: Result, problem: Problem) -> float:
     return float(np.finfo(result.models.dtype).eps * size / result.stepsizes.min())
 
 
-def scheme_of(trace: Trace) -> memory.Scheme:
+def get_scheme(trace: Trace) -> memory.Scheme:
     """Return the shared-memory scheme recorded in the trace."""
     return build("scheme", memory, trace.header.times.removeprefix("measured:"))
 
 
-def lags_of(trace: Trace) -> np.ndarray:
+def view_lags(trace: Trace) -> np.ndarray:
     """Return, per applied gradient, the number of updates that its view may lack under the scheme."""
     jobs, used = trace.jobs, trace.jobs.fate == JobStatus.APPLIED
     steps = trace.first_steps[used], jobs.read_step[used]
-    return scheme_of(trace).lags(*steps, jobs.worker[used], trace.n_workers)
+    return get_scheme(trace).lags(*steps, jobs.worker[used], trace.n_workers)
 
 
-def of_threads(trace: Trace, problem: Problem) -> Consistency:
+def shared_memory_consistency(trace: Trace, problem: Problem) -> Consistency:
     """Return the consistency of a shared-memory run from the distances that its threads recorded.
 
     Between a read and a write, a thread may see any part of a concurrent update's compressed
@@ -405,12 +405,12 @@ def of_threads(trace: Trace, problem: Problem) -> Consistency:
     distances = jobs.view_distance[measured] / parts.reach
     is_known = ~np.isnan(jobs.gradient_length)  # includes jobs whose view was not measured
     max_norm = float(jobs.gradient_length[is_known].max())
-    scheme = scheme_of(trace)
+    scheme = get_scheme(trace)
     bound, formula, lag_formula = np.inf, scheme.why_unbounded, scheme.lag
-    residual = kept_back(trace, problem.dim, parts, trace.header.seed)
+    residual = residual_bound(trace, problem.dim, parts, trace.header.seed)
     if parts.encoder is not None and not formula:
         formula = residual.formula if residual.weight == np.inf else scheme.why_feedback_fails
-    lag = int(lags_of(trace).max(initial=0))
+    lag = int(view_lags(trace).max(initial=0))
     if scheme.n_copies > 1 and not formula:
         lag_formula = lag_formula.replace("τ_max", "τ_max + A")
         lag += int(trace.header.bound.get("apart", trace.n_steps))

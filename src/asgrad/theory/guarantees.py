@@ -26,20 +26,20 @@ from asgrad.theorems import (
 )
 from asgrad.theory.certificate import Certificate
 from asgrad.theory.consistency import (
-    OF_MODELS,
-    OF_STRONGLY_CONVEX,
+    DECENTRALIZED_THEOREM,
+    STRONGLY_CONVEX_THEOREM,
     Consistency,
-    lags_of,
-    of_models,
-    of_threads,
-    of_views,
-    overlap,
-    scheme_of,
-    theorem_of,
+    view_lags,
+    decentralized_consistency,
+    shared_memory_consistency,
+    server_consistency,
+    variance_factor,
+    get_scheme,
+    get_consistency_theorem,
 )
 from asgrad.theory.gradients import Gradients
-from asgrad.theory.iterates import Stages, Visited, visit
-from asgrad.theory.suboptimality import Mean, Models, above
+from asgrad.theory.iterates import StepIntervals, Iterates, collect_iterates
+from asgrad.theory.suboptimality import Estimate, ConvexIterates, suboptimality
 from asgrad.theory.variation import Periods, Variation
 from asgrad.trace import Trace
 
@@ -65,11 +65,11 @@ ASSIGNMENTS = Theorem(
     },
     conditions=("6 * L * γ <= 1", "30 * L * γ * τ_C <= 1"),
 )
-SEVERAL = several()
+LOCAL_STEPS_THEOREM = several()
 """The theorem for jobs with several gradients, under any method."""
 
 
-def holder_of(recipe: Parts, dim: int | None = None) -> HasTheorems | None:
+def get_theorem_provider(recipe: Parts, dim: int | None = None) -> HasTheorems | None:
     """Return the object whose theorems cover a recipe: its stepsize rule, else its method.
 
     For CHOCO-SGD the theorems depend on the encoder's contraction in `dim` dimensions. Returns None
@@ -84,7 +84,7 @@ def holder_of(recipe: Parts, dim: int | None = None) -> HasTheorems | None:
     return provider if provider is not None and provider.proven() else None
 
 
-def symbols_of_several(trace: Trace, recipe: Parts, constants: Constants) -> Symbols:
+def local_steps_symbols(trace: Trace, recipe: Parts, constants: Constants) -> Symbols:
     """Return the formula variables of a run whose jobs have several gradients."""
     extra = {
         "H": float(trace.jobs.work.max()),
@@ -101,7 +101,7 @@ def _gradients_per_step(trace: Trace) -> np.ndarray:
     return np.asarray(counts, np.float64)
 
 
-class Findings:
+class CertificateBuilder:
     """Collects the bounds for a run, and the reasons why other theorems do not apply."""
 
     def __init__(self, trace: Trace, problem: Problem, stepsize: float, constants: Constants):
@@ -109,13 +109,13 @@ class Findings:
         self.stepsize = stepsize
         self.rates: list[Promise] = []
         self.left_out: list[str] = []
-        self.is_answered = False
+        self.measures_suboptimality = False
         self.periods: dict[str, Periods] = {}
         self.variations: dict[str, Variation] = {}
 
-    def by_parts(self, recipe: Parts) -> None:
+    def add_method_bounds(self, recipe: Parts) -> None:
         """Add the theorems of the recipe's method or stepsize rule."""
-        provider = holder_of(recipe, self.problem.dim)
+        provider = get_theorem_provider(recipe, self.problem.dim)
         if provider is None:
             hint = (
                 ""
@@ -132,30 +132,30 @@ class Findings:
         symbols = symbols_of(self.constants, self.trace.n_steps, self.trace, provider.symbols)
         symbols = symbols.and_also(provider.symbols_of_run(self.trace))
         for theorem in provider.proven():
-            if theorem.bounds == GRADIENT or self.is_answered:
+            if theorem.bounds == GRADIENT or self.measures_suboptimality:
                 with self._record_inapplicable(theorem):
                     self.rates.append(theorem.bound(symbols, self.stepsize))
 
-    def choose_models(self, recipe: Parts, steps: np.ndarray) -> Models | None:
+    def choose_models(self, recipe: Parts, steps: np.ndarray) -> ConvexIterates | None:
         """Return the models at which to evaluate f, or None if no theorem bounds f − f*."""
-        provider = holder_of(recipe) if recipe.is_direct else None
+        provider = get_theorem_provider(recipe) if recipe.is_direct else None
         for theorem in provider.proven() if provider else ():
             if theorem.bounds != GRADIENT:
                 with self._record_inapplicable(theorem):
                     self.constants.needed("f_star")
-                    models = Models(self.trace, steps)
-                    self.is_answered = True
+                    models = ConvexIterates(self.trace, steps)
+                    self.measures_suboptimality = True
                     return models
         return None
 
     def certificate(
         self,
-        measured: Mean,
+        measured: Estimate,
         n_evaluated: int,
         *,
         consistency: Consistency | None = None,
         variation: Variation | None = None,
-        excess: Mapping[str, Mean] | None = None,
+        excess: Mapping[str, Estimate] | None = None,
     ) -> Certificate:
         """Return the certificate with the given measurements and the collected bounds."""
         return Certificate(
@@ -172,14 +172,14 @@ class Findings:
             excess=excess or {},
         )
 
-    def of_threads(self, recipe: Parts) -> Certificate:
+    def certify_shared_memory(self, recipe: Parts) -> Certificate:
         """Return the certificate of a shared-memory run that cannot be replayed.
 
         The threads measured only some views, but the theorem needs the mean square over all, so
         each view's distance is bounded through its delay.
         """
-        consistency, scheme = of_threads(self.trace, self.problem), scheme_of(self.trace)
-        lags = lags_of(self.trace)
+        consistency, scheme = shared_memory_consistency(self.trace, self.problem), get_scheme(self.trace)
+        lags = view_lags(self.trace)
         if recipe.encoder is not None:
             reason = "with compression, threads track x̃ only periodically"
         elif consistency.bound == np.inf:
@@ -190,46 +190,46 @@ class Findings:
             reason = "only one block of each gradient is applied"
         else:
             reason = ""
-            self.by_views(recipe, consistency.gradient * float(np.sqrt(np.square(lags).mean())))
-        self.left_out += [f"{theorem_of(recipe).source}: {reason}"] if reason else []
+            self.add_consistency_bound(recipe, consistency.gradient * float(np.sqrt(np.square(lags).mean())))
+        self.left_out += [f"{get_consistency_theorem(recipe).source}: {reason}"] if reason else []
         self.left_out.append("other theorems: they assume consistent reads of the model")
-        return self.certificate(Mean(np.nan, np.nan), 0, consistency=consistency)
+        return self.certificate(Estimate(np.nan, np.nan), 0, consistency=consistency)
 
-    def mean_square(self, norms: np.ndarray, counts: np.ndarray) -> Mean:
+    def mean_square(self, norms: np.ndarray, counts: np.ndarray) -> Estimate:
         """Return the mean of ‖∇f‖² over steps, weighted by `counts`."""
         if not counts.any():
             raise AsgradError(
                 f"certify: {self.trace.header.recipe} gave zero weight to the gradients of "
                 "all evaluated steps."
             )
-        return Mean.of(np.average(np.square(norms), axis=0, weights=counts))
+        return Estimate.of(np.average(np.square(norms), axis=0, weights=counts))
 
-    def of_several(
-        self, recipe: Parts, stages: Stages, seeds: int | Sequence[int] | None
+    def certify_local_steps(
+        self, recipe: Parts, stages: StepIntervals, seeds: int | Sequence[int] | None
     ) -> Certificate:
         """Return the certificate of a run whose jobs have several gradients."""
         weights = _gradients_per_step(self.trace)
-        with self._record_inapplicable(SEVERAL):
+        with self._record_inapplicable(LOCAL_STEPS_THEOREM):
             if recipe.encoder or not isinstance(recipe.stepsize, Constant):
                 raise AsgradError("it requires a constant stepsize and uncompressed gradients")
-            overlap(self.trace)
-            symbols = symbols_of_several(self.trace, recipe, self.constants)
-            self.rates.append(SEVERAL.bound(symbols, self.stepsize))
+            variance_factor(self.trace)
+            symbols = local_steps_symbols(self.trace, recipe, self.constants)
+            self.rates.append(LOCAL_STEPS_THEOREM.bound(symbols, self.stepsize))
         self.left_out.append("other theorems: they assume one gradient per job")
         run, steps = (self.trace, self.problem, self.stepsize), stages.steps
-        iterates = visit(*run, steps[:0], seeds, evaluated=steps, views=True)
+        iterates = collect_iterates(*run, steps[:0], seeds, evaluated=steps, views=True)
         measured = self.mean_square(iterates.norms(steps), stages.summed(weights))
-        consistency = of_views(iterates.result, self.trace, self.problem)
+        consistency = server_consistency(iterates.result, self.trace, self.problem)
         return self.certificate(measured, steps.size, consistency=consistency)
 
-    def of_models(
-        self, recipe: Parts, stages: Stages, seeds: int | Sequence[int] | None
+    def certify_decentralized(
+        self, recipe: Parts, stages: StepIntervals, seeds: int | Sequence[int] | None
     ) -> Certificate:
         """Return the certificate of a decentralized run, measured at the mean model."""
         run, steps = (self.trace, self.problem, self.stepsize), stages.steps
-        iterates = visit(*run, steps[:0], seeds, evaluated=steps, views=True)
+        iterates = collect_iterates(*run, steps[:0], seeds, evaluated=steps, views=True)
         assert iterates.result.views is not None
-        consistency = of_models(iterates.result.views, self.trace)
+        consistency = decentralized_consistency(iterates.result.views, self.trace)
         # If neighbors wait for offline workers, the iterates equal those of a run without outages.
         if (
             self.trace.absences.worker.size
@@ -238,19 +238,19 @@ class Findings:
             text = "its theorems assume that there are no outages"
             self.left_out.append(f"{self.trace.header.recipe}: {text}")
         else:
-            with self._record_inapplicable(OF_MODELS):
-                known = {"B": consistency.typical, "ω": overlap(self.trace)}
+            with self._record_inapplicable(DECENTRALIZED_THEOREM):
+                known = {"B": consistency.typical, "ω": variance_factor(self.trace)}
                 symbols = symbols_of(self.constants, self.trace.n_steps, self.trace)
-                self.rates.append(OF_MODELS.bound(symbols.and_also(known), self.stepsize))
-            if holder_of(recipe, self.problem.dim):
-                self.by_parts(recipe)
+                self.rates.append(DECENTRALIZED_THEOREM.bound(symbols.and_also(known), self.stepsize))
+            if get_theorem_provider(recipe, self.problem.dim):
+                self.add_method_bounds(recipe)
         self.left_out.append("other theorems: they assume a single model")
         measured = self.mean_square(
             iterates.norms(steps), stages.summed(np.ones(self.trace.n_steps))
         )
         return self.certificate(measured, steps.size, consistency=consistency)
 
-    def by_views(self, recipe: Parts, b: float) -> None:
+    def add_consistency_bound(self, recipe: Parts, b: float) -> None:
         """Add the elastic consistency bound, given that views and the model stay within γ `b` of
         x̃.
 
@@ -260,16 +260,16 @@ class Findings:
             self.left_out.append(
                 f"{self.trace.header.recipe}: no method-specific theorem is available"
             )
-        theorem = theorem_of(recipe)
+        theorem = get_consistency_theorem(recipe)
         with self._record_inapplicable(theorem):
             if not isinstance(recipe.stepsize, Constant):
                 raise AsgradError("it requires a constant stepsize")
-            known = {"B": b, "ω": overlap(self.trace)}
+            known = {"B": b, "ω": variance_factor(self.trace)}
             symbols = symbols_of(self.constants, self.trace.n_steps, self.trace)
             stepsize = self.stepsize * recipe.reach
             self.rates.append(theorem.bound(symbols.and_also(known), stepsize))
 
-    def by_strong_convexity(self, recipe: Parts, b: float, last: np.ndarray) -> dict[str, Mean]:
+    def add_strongly_convex_bound(self, recipe: Parts, b: float, last: np.ndarray) -> dict[str, Estimate]:
         """Add the elastic consistency bound for strongly convex f; `last` is f(x_T) per seed.
 
         Returns the measured suboptimality, or an empty dict if f is not known to be strongly
@@ -279,10 +279,10 @@ class Findings:
             return {}
         with suppress(AsgradError):
             if self.constants.needed("strong_convexity") > 0:
-                excess = Mean.of(above(last, self.constants.needed("f_star")))
+                excess = Estimate.of(suboptimality(last, self.constants.needed("f_star")))
                 symbols = symbols_of(self.constants, self.trace.n_steps, self.trace)
-                known = symbols.and_also({"B": b, "ω": overlap(self.trace)})
-                self.rates.append(OF_STRONGLY_CONVEX.bound(known, self.stepsize))
+                known = symbols.and_also({"B": b, "ω": variance_factor(self.trace)})
+                self.rates.append(STRONGLY_CONVEX_THEOREM.bound(known, self.stepsize))
                 return {LAST: excess}
         return {}
 
@@ -316,7 +316,7 @@ class Findings:
         steps = [chosen.steps for chosen in self.periods.values()]
         return np.unique(np.concatenate([np.zeros(0, np.int64), *steps]))
 
-    def by_asgrad(self, iterates: Visited) -> None:
+    def add_asgrad_bounds(self, iterates: Iterates) -> None:
         """Add AsGrad's Theorems 1 and 2, computed from the models at `steps`."""
         gradients = Gradients(self.problem)
         symbols = symbols_of(self.constants, self.trace.n_steps, self.trace)

@@ -18,7 +18,7 @@ from asgrad.trace import Trace
 
 
 @dataclass(frozen=True, eq=False)
-class Stages:
+class StepIntervals:
     """A partition of a run into intervals of steps, each represented by one model.
 
     Attributes
@@ -33,7 +33,7 @@ class Stages:
     steps: np.ndarray
 
     @classmethod
-    def of(cls, n_steps: int, count: int) -> Stages:
+    def of(cls, n_steps: int, count: int) -> StepIntervals:
         """Partition `n_steps` steps into at most `count` intervals.
 
         The first intervals always have one step, because ‖∇f‖ can drop by any factor there. With
@@ -53,7 +53,7 @@ class Stages:
 
 
 @dataclass(frozen=True, eq=False)
-class Visited:
+class Iterates:
     """The iterates of the first lane of a replay at selected steps.
 
     Attributes
@@ -68,7 +68,7 @@ class Visited:
 
     steps: np.ndarray
     models: np.ndarray
-    slopes: np.ndarray
+    gradients: np.ndarray
     result: Result
 
     def norms(self, steps: np.ndarray) -> np.ndarray:
@@ -94,7 +94,7 @@ def check_evaluates(problem: Problem) -> None:
         )
 
 
-def visit(
+def collect_iterates(
     trace: Trace,
     problem: Problem,
     stepsize: float,
@@ -103,7 +103,7 @@ def visit(
     *,
     evaluated: Sequence[int] | np.ndarray = (),
     views: bool = False,
-) -> Visited:
+) -> Iterates:
     """Replay a run, keep its models at the increasing `steps`, and also evaluate it at `evaluated`.
 
     If `views` is True, the distance between the workers' views and the model is measured too.
@@ -140,4 +140,4 @@ def visit(
         raise AsgradError(
             f"theory: the run diverged with stepsize {stepsize:g}; use a smaller one."
         )
-    return Visited(steps, saved[0].T, saved[1].T, result)
+    return Iterates(steps, saved[0].T, saved[1].T, result)

@@ -13,7 +13,7 @@ from asgrad.recipes import parts_of
 from asgrad.trace import Trace
 
 _MAX_STARTS = 200  # start steps checked if the mixing matrix varies; more would take minutes
-MOST_WORKERS = 2000  # the computation stores an n × n matrix
+MAX_WORKERS = 2000  # the computation stores an n × n matrix
 
 
 def mixing_time(trace: Trace) -> float:
@@ -49,9 +49,9 @@ def mixing_time(trace: Trace) -> float:
     if not trace.header.own_models:
         return 1.0 + trace.oldest
     n_workers, n_steps = trace.n_workers, trace.n_steps
-    if n_workers > MOST_WORKERS:
+    if n_workers > MAX_WORKERS:
         raise AsgradError(
-            f"mixing_time: a run must have at most {MOST_WORKERS} workers, got {n_workers}; "
+            f"mixing_time: a run must have at most {MAX_WORKERS} workers, got {n_workers}; "
             "ag.graphs.Network.of(...).mixing_time bounds that of its graph."
         )
     parts = parts_of("mixing_time", trace.recipe, trace.header)

@@ -17,7 +17,7 @@ from asgrad.trace import JobStatus, Trace
 from asgrad.trace.tables import NEVER
 
 
-class KeptBack(NamedTuple):
+class ResidualBound(NamedTuple):
     """A bound on the distance between the model and the virtual iterate x̃."""
 
     weight: float
@@ -32,7 +32,7 @@ class KeptBack(NamedTuple):
     """s: the norm of a message is at most s M."""
 
 
-def kept_back(trace: Trace, dim: int, parts: Parts, seed: int) -> KeptBack:
+def residual_bound(trace: Trace, dim: int, parts: Parts, seed: int) -> ResidualBound:
     """Return the bound on a run's residual. The encoder in `parts` must be fitted to the run.
 
     `seed` is the gradient seed, which determines the messages that fail.
@@ -44,31 +44,31 @@ def kept_back(trace: Trace, dim: int, parts: Parts, seed: int) -> KeptBack:
     """
     rows, mixed = trace.contributions, trace.oldest + 1
     if not (parts.is_direct or has_virtual_iterate(parts)):
-        return KeptBack(np.inf, "the effect of a gradient depends on other gradients", np.inf)
+        return ResidualBound(np.inf, "the effect of a gradient depends on other gradients", np.inf)
     momentum = parts.optimizer.reach - 1.0  # β/(1 − β), of the server's momentum
     if parts.encoder is None:
         formula = "(τ_max + β/(1 − β)) M" if momentum else "τ_max M"
-        return KeptBack(momentum, formula, np.inf if momentum else mixed)
+        return ResidualBound(momentum, formula, np.inf if momentum else mixed)
     worker = trace.jobs.worker[rows.job]
     links = links_of(parts.encoder)
     messages = [link for link in links if link.is_of_messages]
     compressor = next((link for link in links if not link.is_of_messages), None)
     if len(links) - len(messages) > 1:
-        return KeptBack(np.inf, "none is derived for two encoders in sequence", np.inf)
+        return ResidualBound(np.inf, "none is derived for two encoders in sequence", np.inf)
     residual, sent, residual_formula = _compression_bounds(compressor, dim)
     if parts.encoder.twice:
         reason = "the compression error of the server's direction is never compensated"
-        return KeptBack(np.inf, reason, np.inf)
+        return ResidualBound(np.inf, reason, np.inf)
     if residual == np.inf or any(
         isinstance(each, Drops) and not each.feedback for each in messages
     ):
         reason = "lost or truncated updates are never compensated"
         if compressor and compressor.feedback:
             reason = "the compression is not contractive"
-        return KeptBack(np.inf, reason, np.inf)
+        return ResidualBound(np.inf, reason, np.inf)
     if _has_encoder_reset(trace):
         reason = "restarted workers lost their residuals"
-        return KeptBack(np.inf, reason, np.inf)
+        return ResidualBound(np.inf, reason, np.inf)
     max_weights = np.zeros(trace.n_workers)
     np.maximum.at(max_weights, worker, rows.weight)
     is_uniform = rows.enter_once and isinstance(parts.stepsize, Constant)
@@ -76,7 +76,7 @@ def kept_back(trace: Trace, dim: int, parts: Parts, seed: int) -> KeptBack:
         is_uniform and (rows.weight == max_weights[worker]).all()
     ):
         reason = "gradients are dropped or weighted unequally"
-        return KeptBack(np.inf, reason, np.inf)
+        return ResidualBound(np.inf, reason, np.inf)
     terms, weight, max_wait = (
         ["τ_max", *([f"W {residual_formula}"] if compressor else [])],
         max_weights.sum() * residual,
@@ -94,7 +94,7 @@ def kept_back(trace: Trace, dim: int, parts: Parts, seed: int) -> KeptBack:
     in_mean = compressor is not None and compressor.reach == 1 and not compressor.is_deterministic
     formula = f"({' + '.join(terms)}) M"
     mixing_time = mixed + max_wait if mixes else np.inf
-    return KeptBack(float(weight), formula, mixing_time, in_mean, float(sent))
+    return ResidualBound(float(weight), formula, mixing_time, in_mean, float(sent))
 
 
 def _has_dropped_gradients(trace: Trace) -> bool:

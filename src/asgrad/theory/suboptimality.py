@@ -14,7 +14,7 @@ from asgrad.trace.sequences import arrivals, assignments
 _ROUNDING = 64 * np.finfo(np.float64).eps
 
 
-class Mean(NamedTuple):
+class Estimate(NamedTuple):
     """A mean over seeds and its standard error, which is NaN for a single seed."""
 
     value: float
@@ -26,19 +26,19 @@ class Mean(NamedTuple):
         return self.value - 4 * self.error if self.error > 0 else self.value
 
     @classmethod
-    def of(cls, lanes: np.ndarray) -> Mean:
+    def of(cls, lanes: np.ndarray) -> Estimate:
         """Return the mean and standard error of one value per seed."""
         error = lanes.std(ddof=1) / np.sqrt(lanes.size) if lanes.size > 1 else np.nan
         return cls(float(lanes.mean()), float(error))
 
 
-def above(loss: np.ndarray, f_star: float) -> np.ndarray:
+def suboptimality(loss: np.ndarray, f_star: float) -> np.ndarray:
     """Return f − f*, or 0 within rounding error, because a valid bound can be below that error."""
     gap: np.ndarray = loss - f_star
     return np.where(np.abs(gap) <= _ROUNDING * abs(f_star), 0.0, gap)
 
 
-class Models:
+class ConvexIterates:
     """The iterates that convex theorems bound: the models read by selected steps, and x_T.
 
     Raises
@@ -52,8 +52,8 @@ class Models:
         self.steps = np.append(arrivals(trace).read_step[steps], trace.n_steps)
         """The steps at which f must be evaluated."""
 
-    def excess(self, result: Result, counts: np.ndarray, f_star: float) -> dict[str, Mean]:
+    def excess(self, result: Result, counts: np.ndarray, f_star: float) -> dict[str, Estimate]:
         """Return the measured DRAWN and LAST suboptimalities; `counts` are the step weights."""
-        gaps = above(result.loss[np.searchsorted(result.steps, self.steps)], f_star)
+        gaps = suboptimality(result.loss[np.searchsorted(result.steps, self.steps)], f_star)
         weighted = np.average(gaps[:-1], axis=0, weights=counts)
-        return {DRAWN: Mean.of(weighted), LAST: Mean.of(gaps[-1])}
+        return {DRAWN: Estimate.of(weighted), LAST: Estimate.of(gaps[-1])}

@@ -10,7 +10,7 @@ from asgrad.errors import AsgradError, check_flag, check_integer, check_positive
 from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
 from asgrad.theory.gradients import Gradients
-from asgrad.theory.iterates import Visited, check_start, visit
+from asgrad.theory.iterates import Iterates, check_start, collect_iterates
 from asgrad.trace import Trace
 from asgrad.trace.sequences import arrivals, assignments
 
@@ -109,7 +109,7 @@ def variation(
     check_positive("variation", "stepsize", stepsize)
     check_flag("variation", "assigned", assigned)
     periods = Periods(trace, period, n_periods, assigned)
-    return periods.variation(visit(trace, problem, stepsize, periods.steps), Gradients(problem))
+    return periods.variation(collect_iterates(trace, problem, stepsize, periods.steps), Gradients(problem))
 
 
 class Periods:
@@ -154,7 +154,7 @@ class Periods:
         """The steps at whose models gradients are needed."""
         return np.union1d(self.starts + self.first_step, self.sequence.read_step[self.summed])
 
-    def variation(self, iterates: Visited, gradients: Gradients) -> Variation:
+    def variation(self, iterates: Iterates, gradients: Gradients) -> Variation:
         """Compute σ²_{k,τ} and ν² from the models at `steps`."""
         starts = np.repeat(self.starts, self.sizes)
         deviations = self._gradient_deviations(
@@ -172,7 +172,7 @@ class Periods:
             delay_variance=self._delay_variance(iterates, gradients),
         )
 
-    def _delay_variance(self, iterates: Visited, gradients: Gradients) -> float:
+    def _delay_variance(self, iterates: Iterates, gradients: Gradients) -> float:
         """Return the mean of ‖Σ_{j=π_t}^{t−1} h_j(x_{π_j})‖² over the evaluated t."""
         if self.summed.size == 0:
             return 0.0
@@ -185,7 +185,7 @@ class Periods:
         return float(np.square(sums[ends] - sums[begins]).sum(axis=1).mean())
 
     def _gradient_deviations(
-        self, iterates: Visited, gradients: Gradients, entries: np.ndarray, steps: np.ndarray
+        self, iterates: Iterates, gradients: Gradients, entries: np.ndarray, steps: np.ndarray
     ) -> np.ndarray:
         """Return ∇f_i − ∇f per entry, where i is its worker, at the model of its step in `steps`."""
         workers, columns = self.sequence.worker[entries], np.searchsorted(iterates.steps, steps)
@@ -195,7 +195,7 @@ class Periods:
             unique, inverse = np.unique(columns[rows], return_inverse=True)
             local = (
                 gradients.local(iterates.models[:, unique], int(worker))
-                - iterates.slopes[:, unique]
+                - iterates.gradients[:, unique]
             )
             deviations[rows] = local.T[inverse]
         return deviations

@@ -23,7 +23,7 @@ from asgrad.problems import Problem
 from asgrad.problems.fingerprint import attributes_of, fingerprint
 from asgrad.recipes import Recipe, parse_recipe
 from asgrad.theorems import Constants
-from asgrad.theory.certify import asked_stepsize
+from asgrad.theory.certify import theoretical_stepsize
 from asgrad.times import AnyTimes
 from asgrad.trace import Trace
 
@@ -126,7 +126,7 @@ class ComparisonPlan:
                     continue
                 with suppress(AsgradError):  # no theorem applies
                     trace = traces[Key(panel, recipe.label, self.seeds[0])]
-                    stepsize = asked_stepsize(trace, constants, self.problems[panel].dim)
+                    stepsize = theoretical_stepsize(trace, constants, self.problems[panel].dim)
                     if 0 < stepsize < math.inf:
                         stepsizes[panel, recipe.label] = stepsize
         return dataclasses.replace(self, theory_stepsizes=stepsizes)

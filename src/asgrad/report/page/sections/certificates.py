@@ -24,7 +24,7 @@ from asgrad.report.page.components import (
 )
 from asgrad.report.page.context import ReportContext, ScenarioCurves
 from asgrad.theorems import Promise
-from asgrad.theory.certify import promised
+from asgrad.theory.certify import theoretical_bounds
 from asgrad.trace import Trace
 
 _TERMS = {
@@ -140,7 +140,7 @@ def _best_bounds(
         measured = np.mean([_mean_squares(run) for run in runs], axis=0)
         try:
             tried = [
-                _MeasuredBound(promised(context.recipes[method], *inputs, stepsize)[0], float(mean))
+                _MeasuredBound(theoretical_bounds(context.recipes[method], *inputs, stepsize)[0], float(mean))
                 for stepsize, mean in zip(runs[0].stepsizes.tolist(), measured, strict=True)
                 if math.isfinite(mean)
             ]
