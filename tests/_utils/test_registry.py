@@ -255,7 +255,7 @@ def test_stored_run_names_its_plugin_without_loading_it(tmp_path, monkeypatch, r
         TrainConfig.read(tmp_path / "config.toml", {})
     (tmp_path / "config.toml").write_text('with = "mine.py"')
     text = refused(lambda: TrainConfig.read(tmp_path / "config.toml", {}))
-    assert "named on the command line only, since they are run" in text
+    assert "a config file cannot load Python files" in text
 
 
 @pytest.mark.usefixtures("plugin")

@@ -26,7 +26,7 @@ from asgrad.cli import entry as process
 from asgrad.cli import main
 from asgrad.engine.replay.replay import resolve_threads
 from asgrad.kernels import cache as code_cache
-from asgrad.training.server.loop import ctrl_c_ends
+from asgrad.training.supervisor import ctrl_c_ends
 
 FOLDER = Path(kernels.__file__).parents[1]
 
@@ -330,7 +330,7 @@ def test_working_directory_does_not_shadow_modules(tmp_path):
         (tmp_path / f"{name}.py").write_text("raise RuntimeError('not ours')\n")
     done = _run("$ASGRAD methods | tail -1; $ASGRAD show nowhere; echo $?", cwd=tmp_path)
     assert done.stdout.splitlines()[-1] == "2"
-    assert done.stderr == "asgrad: no run of asgrad at nowhere.\n"
+    assert done.stderr == "asgrad: no asgrad run found at nowhere.\n"
 
 
 def test_ctrl_c_during_startup_prints_one_line(tmp_path):

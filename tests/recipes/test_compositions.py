@@ -225,7 +225,7 @@ def check_in_temp_folder(check: Any, case: Case) -> None:
     try:
         check(case, folder)
     except ag.AsgradError as error:
-        if "does not come nearer to its end" not in str(error):
+        if "the run makes no progress" not in str(error):
             raise
         reject()
     finally:

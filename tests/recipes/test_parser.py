@@ -326,11 +326,11 @@ def test_replay_rejects_other_job_sizes(refused):
         return ag.replay(trace, problem, 0.1, recipe=spec, evaluations=1)
 
     assert refused(lambda: replay("pure", "accumulation:n=3")) == (
-        "replay: +accumulation:n=3 must have n=1, as many gradients as the trace's jobs are made "
-        "of; simulate a run with other jobs anew."
+        "replay: +accumulation:n=3 must have n=1, the number of gradients per job in the trace; "
+        "simulate a new trace to change the job size."
     )
     text = refused(lambda: replay("pure+local-steps:n=1/2/3", "local-steps:n=2"))
-    assert "must have n=1/2/3, as many" in text
+    assert "must have n=1/2/3, the number" in text
     replay("pure+accumulation:n=2", "local-steps:n=2,stepsize=0.2")
     replay("local-sgd:n=7", "local-steps:stepsize=0.2")  # the method sets n
 

@@ -136,4 +136,4 @@ def test_invalid_schedule_is_rejected(refused):
     text = refused(
         lambda: ag.train(Slope(), "pure+warm-up", 0.1, workers=ag.SharedMemory(), steps=3)
     )
-    assert "only a stepsize rule and an encoder apply" in text
+    assert "may contain only a stepsize rule and an encoder" in text
