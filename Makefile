@@ -1,47 +1,55 @@
-# Everything runs in .venv, which the first command makes. PYTHON must be 3.11 or newer.
+# All commands run in .venv, which is created on first use. PYTHON must be 3.11 or newer.
 PYTHON ?= python3
 BIN := .venv/bin
-# Processes share the tests by files; more than four would need more memory than they save time.
-SHARED := -n logical --maxprocesses 4 --dist loadgroup --no-loadscope-reorder
+# Test files are distributed over at most four processes; more would need too much memory.
+PARALLEL := -n logical --maxprocesses 4 --dist loadgroup --no-loadscope-reorder
 
-.PHONY: compare test test-compat test-bounds test-lowest check docs tables elastic soak bench clean same-python
+.PHONY: compare test test-slow test-compat test-all test-bounds test-lowest check docs tables \
+	elastic soak bench clean same-python
 
-## Compare the methods on the bundled digits; figures and tables land in runs/compare.
+## Compare ten methods on the bundled digits; write figures and tables to runs/compare.
 compare: .venv/installed
 	$(BIN)/asgrad compare
 
-## Lint, types, import contracts, tests: what CI runs.
+## Lint, types, import contracts and the quick tests of every package.
 test: .venv/installed-for-tests
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
-	$(BIN)/pytest $(SHARED)
+	$(BIN)/pytest $(PARALLEL) -m 'not (slow or compat or soak)'
 
-check: test
+## Real Ray, Flower, the browser, the code in the docs and other long tests.
+test-slow: .venv/installed-for-tests
+	$(BIN)/pytest $(PARALLEL) -m 'slow and not (compat or soak)'
 
 ## Check that programs and stored runs of the releases still work.
 test-compat: .venv/installed-for-tests
-	$(BIN)/pytest tests/compat -m compat
+	$(BIN)/pytest $(PARALLEL) tests/compat -m compat
 
-## The documentation as a site, in build/docs; a warning is an error.
+## All three suites; no test is in more than one.
+test-all: test test-slow test-compat
+
+check: test-all
+
+## Build the documentation in build/docs; warnings are errors.
 docs: .venv/installed-for-tests
 	$(BIN)/sphinx-build --fail-on-warning --keep-going --quiet docs build/docs
 	@echo "build/docs/index.html"
 
-## The tests with every index of every kernel looked at; after a change to kernels.
+## Quick and slow tests with bounds checks in compiled kernels. Run after changing a kernel.
 test-bounds: .venv/installed-for-tests
-	NUMBA_BOUNDSCHECK=1 $(BIN)/pytest $(SHARED)
+	NUMBA_BOUNDSCHECK=1 $(BIN)/pytest $(PARALLEL)
 
-## The tests on the lowest versions of all that pyproject.toml asks for; a CI job of its own.
+## Quick and slow tests with the lowest dependency versions that pyproject.toml allows.
 test-lowest: .venv-lowest/installed
-	NUMBA_CACHE_DIR=$(CURDIR)/.venv-lowest/cache .venv-lowest/bin/pytest $(SHARED) -o filterwarnings=ignore::DeprecationWarning
+	NUMBA_CACHE_DIR=$(CURDIR)/.venv-lowest/cache .venv-lowest/bin/pytest $(PARALLEL) -o filterwarnings=ignore::DeprecationWarning
 
-## The tables of names and theorems in the docs, from what asgrad lists; tests compare them.
+## Regenerate the catalog and the theorem table in the docs; a test checks that they are current.
 tables: .venv/installed
 	$(BIN)/python .ci/tables.py
 
-## The table of systems in docs/elastic.md, measured on this machine in about a minute.
+## Measure the table in docs/theory/elastic-consistency.md (about a minute).
 elastic: .venv/installed
 	$(BIN)/python .ci/elastic.py
 
@@ -50,18 +58,18 @@ soak: .venv/installed-for-tests
 	$(BIN)/pip install --quiet --disable-pip-version-check -e '.[soak]'
 	$(BIN)/pytest -m soak -o faulthandler_timeout=0
 
-## Speed, as ratios against plain loops. W7A=path/to/w7a uses that LIBSVM file.
+## Benchmarks, as ratios to plain loops. W7A=path/to/w7a uses that LIBSVM file.
 bench: .venv/installed
 	$(BIN)/python -m bench $(if $(W7A),--data $(W7A))
 
 .venv/bin/python:
-	@$(PYTHON) -c 'import sys; v = sys.version_info; v < (3, 11) and sys.exit("asgrad needs Python 3.11 or newer, got %d.%d: make $(MAKECMDGOALS) PYTHON=python3.12, say." % v[:2])'
+	@$(PYTHON) -c 'import sys; v = sys.version_info; v < (3, 11) and sys.exit("asgrad needs Python 3.11 or newer, got %d.%d; try make $(MAKECMDGOALS) PYTHON=python3.12" % v[:2])'
 	$(PYTHON) -m venv .venv || { rm -rf .venv; exit 1; }
 
 same-python: | .venv/bin/python
 ifeq ($(origin PYTHON),command line)
 	@grep -q "^version.* = $$($(PYTHON) -c 'import sys; print("%d.%d" % sys.version_info[:2])')\." .venv/pyvenv.cfg \
-		|| { echo ".venv has another Python than $(PYTHON): make clean first."; exit 1; }
+		|| { echo ".venv was created with a different Python than $(PYTHON); run make clean first."; exit 1; }
 endif
 
 .venv/installed: pyproject.toml | same-python
@@ -73,7 +81,7 @@ endif
 	touch $@ .venv/installed
 
 .venv-lowest/installed: pyproject.toml .ci/lowest.py
-	@$(PYTHON) -c 'import sys; v = sys.version_info[:2]; v in [(3, 11), (3, 12)] or sys.exit("The lowest versions exist for Python 3.11 and 3.12 only, got %d.%d: make test-lowest PYTHON=python3.11, say." % v)'
+	@$(PYTHON) -c 'import sys; v = sys.version_info[:2]; v in [(3, 11), (3, 12)] or sys.exit("The lowest versions exist for Python 3.11 and 3.12 only, got %d.%d; try make test-lowest PYTHON=python3.11" % v)'
 	$(PYTHON) -m venv --clear .venv-lowest
 	.venv-lowest/bin/python .ci/lowest.py > .venv-lowest/requirements.txt
 	.venv-lowest/bin/pip install --quiet --disable-pip-version-check -r .venv-lowest/requirements.txt
