@@ -1,4 +1,4 @@
-"""Print the lowest version of each dependency that pyproject.toml allows, as pip reads them."""
+"""Print the lowest allowed version of each dependency as a pip requirements file."""
 
 import re
 import tomllib
@@ -6,10 +6,10 @@ from pathlib import Path
 
 project = tomllib.loads(Path("pyproject.toml").read_text("utf-8"))["project"]
 extras = project["optional-dependencies"]
-del extras["flower"]  # Flower itself asks for newer versions of what others take older ones of
-del extras["soak"]  # what examples need, not asgrad
+del extras["flower"]  # Flower requires newer versions of shared dependencies
+del extras["soak"]  # needed only by examples
 for line in [*project["dependencies"], *(line for extra in extras.values() for line in extra)]:
-    if found := re.fullmatch(r"([\w-]+)>=([\w.]+)", line):
-        print("==".join(found.groups()))
-    elif not re.match(r"asgrad\[|[\w-]+==", line):  # pins are of the tools and the newest versions
+    if match := re.fullmatch(r"([\w-]+)>=([\w.]+)(?:,<[\w.]+)?", line):
+        print("==".join(match.groups()))
+    elif not re.match(r"asgrad\[|[\w-]+==", line):  # pinned tools are not tested at lower versions
         raise SystemExit(f"pyproject.toml: {line!r} names no lowest version.")

@@ -1,5 +1,6 @@
-"""Write the tables of the docs anew that follow from what asgrad itself lists."""
+"""Regenerate the catalog and the theorem table in the docs from the registry."""
 
+import re
 import runpy
 from pathlib import Path
 
@@ -11,45 +12,53 @@ from asgrad.theorems import GRADIENT
 from asgrad.theorems.formulas import shown
 
 DOCS = Path(__file__).parents[1] / "docs"
-TITLES = runpy.run_path(str(DOCS / "reference.py"))["TITLES"]  # of the reference's pages
+TITLES = runpy.run_path(str(DOCS / "reference.py"))["TITLES"]  # titles of the API reference pages
+
+
+def link_arxiv(text: str) -> str:
+    """Turn the arXiv numbers in a citation into Markdown links."""
+    return re.sub(r"\b\d{4}\.\d{4,5}\b", r"[\g<0>](https://arxiv.org/abs/\g<0>)", text)
 
 
 def names() -> str:
-    """Return a table for each kind of thing that has a name: what it does, where it is from."""
+    """Return one table per component family, with names, summaries and references."""
     parts = set(rooms().values()) - {rooms()[kind] for kind in ("method", "gossip", "recipe")}
     tables = []
-    for room in (*rooms().values(), times, graphs, schemes):
-        rows = [("name", "what it does", "from"), ("---",) * 3]
-        for name, _, sentence, reference in describe_classes(room):
+    for package in (*rooms().values(), times, graphs, schemes):
+        rows = [("Name", "Description", "Reference"), ("---",) * 3]
+        for name, _, sentence, reference in describe_classes(package):
             text = sentence.replace("|", r"\|")
-            rows.append((f"`{'+' * (room in parts)}{name}`", text, reference))
+            rows.append((f"`{'+' * (package in parts)}{name}`", text, link_arxiv(reference)))
         width = 3 if any(row[2] for row in rows[2:]) else 2
         lines = (f"| {' | '.join(row[:width])} |" for row in rows)
-        tables.append("\n".join([f"## {TITLES[room.__name__.rpartition('.')[2]]}\n", *lines]))
+        tables.append("\n".join([f"## {TITLES[package.__name__.rpartition('.')[2]]}\n", *lines]))
     return "\n\n".join(tables)
 
 
 def theorems() -> str:
-    """Return the table of theorems: whose, the stepsize, the rate, the conditions, the source."""
-    lines = ["| of | γ: the least of | bound: the sum of | if | from |", "|---|---|---|---|---|"]
-    for plus, room in (("", methods), ("", gossip), ("+", stepsizes)):
-        for name, cls in catalogue(room).items():
+    """Return the table of theorems, with stepsize, bound, conditions and source."""
+    lines = [
+        "| Method | γ (minimum of) | Bound (sum of) | Conditions | Source |",
+        "|---|---|---|---|---|",
+    ]
+    for plus, package in (("", methods), ("", gossip), ("+", stepsizes)):
+        for name, cls in catalogue(package).items():
             for theorem in cls.theorems:
                 formulas = theorem.stepsize.values(), theorem.rate.values(), theorem.conditions
                 cells = ["<br>".join(map(shown, each)) for each in formulas]
-                order = "; order only" if theorem.up_to_constants else ""
-                about = "" if theorem.bounds == GRADIENT else f"; on {theorem.bounds}"
-                row = [f"`{plus}{name}`", *cells, f"{theorem.source}{order}{about}"]
+                order = "; up to constants" if theorem.up_to_constants else ""
+                about = "" if theorem.bounds == GRADIENT else f"; bounds {theorem.bounds}"
+                row = [f"`{plus}{name}`", *cells, f"{link_arxiv(theorem.source)}{order}{about}"]
                 lines.append(f"| {' | '.join(row)} |")
     return "\n".join(lines)
 
 
 TABLES = {"names": names, "theorems": theorems}
-DOCUMENTS = DOCS / "names.md", DOCS / "theory.md"
+DOCUMENTS = DOCS / "methods/catalog.md", DOCS / "theory/guarantees.md"
 
 
-def renewed(text: str) -> str:
-    """Return a document with its tables as they are now."""
+def update_tables(text: str) -> str:
+    """Return a document with its generated tables brought up to date."""
     for name, table in TABLES.items():
         begin, end = f"<!-- {name}: made by make tables -->\n", f"<!-- end of {name} -->\n"
         if begin in text:
@@ -60,4 +69,4 @@ def renewed(text: str) -> str:
 
 if __name__ == "__main__":
     for document in DOCUMENTS:
-        document.write_text(renewed(document.read_text("utf-8")), "utf-8")
+        document.write_text(update_tables(document.read_text("utf-8")), "utf-8")

@@ -1,0 +1,104 @@
+"""Deprecated names, keywords, members and import paths."""
+
+import dataclasses
+import inspect
+import subprocess
+import sys
+from importlib import import_module
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import asgrad as ag
+from asgrad._compat import members, modules, names, parameters
+
+NAMES = [(module, *pair) for module, table in names.RENAMED.items() for pair in table.items()]
+
+
+@pytest.mark.parametrize(("module", "old", "new"), NAMES)
+def test_old_name_warns_and_resolves(module, old, new):
+    package = import_module(module)
+    with pytest.warns(DeprecationWarning, match=rf"{old} is deprecated; use \S*{new} ") as caught:
+        assert getattr(package, old) is getattr(package, new)
+    assert caught[0].filename == __file__
+    assert old not in getattr(package, "__all__", ())
+
+
+@pytest.mark.parametrize("old", modules.MOVED)
+def test_old_import_path_warns_and_forwards(old, monkeypatch):
+    monkeypatch.delitem(sys.modules, old, raising=False)
+    with pytest.warns(DeprecationWarning, match=f"use {modules.MOVED[old]} ") as caught:
+        proxy = import_module(old)
+    assert caught[0].filename == __file__
+    current = import_module(modules.MOVED[old])
+    exported = [name for name in dir(current) if not name.startswith("_")]
+    assert exported
+    assert all(getattr(proxy, name) is getattr(current, name) for name in exported)
+
+
+def test_warning_is_visible_in_a_script():
+    script = "from asgrad.trace import Fate\nfrom asgrad.workers import Threads"
+    process = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
+    assert process.returncode == 0
+    assert "<string>:1: DeprecationWarning: asgrad.trace.Fate" in process.stderr
+    assert "<string>:2: DeprecationWarning: asgrad.workers" in process.stderr
+
+
+def test_old_keywords_set_the_new_options():
+    with pytest.warns(DeprecationWarning, match="is deprecated") as caught:
+        workers = ag.Ray(deadline=3.0, least_deadline=4.0, patience=5.0)
+    assert [warning.filename for warning in caught] == [__file__] * 3
+    assert workers == ag.Ray(timeout_factor=3.0, min_timeout=4.0, wait_timeout=5.0)
+    assert "patience" not in inspect.signature(ag.Ray).parameters
+    with pytest.warns(DeprecationWarning, match="wait_timeout"):
+        assert dataclasses.replace(workers, patience=7.0).wait_timeout == 7.0
+
+
+def test_old_keyword_and_attribute_of_a_subclass():
+    with pytest.warns(DeprecationWarning, match="regularization="):
+        problem = ag.problems.Logistic("breast-cancer", n_workers=2, strength=0.5)
+    assert problem.regularization == 0.5
+    with pytest.warns(DeprecationWarning, match="regularization"):
+        problem.strength = 0.25
+    assert problem.regularization == 0.25
+    with pytest.warns(DeprecationWarning, match="regularization"):
+        assert problem.strength == 0.25
+
+
+def test_old_keyword_of_a_function():
+    problem = ag.problems.Tridiagonal(5, n_workers=2)
+    options = {"stepsizes": [0.1], "steps": 9, "seeds": 1}
+    with pytest.warns(DeprecationWarning, match="is deprecated"):
+        old = ag.compare(problem, "linear", "pure", best="loss", widen=0, insist=True, **options)
+    assert old.rule.best == "loss"
+    assert np.unique([cell.stepsize for cell in old.cells]).tolist() == [0.1]
+
+
+def test_override_of_an_old_member_takes_effect():
+    with pytest.warns(DeprecationWarning, match="use n_sent"):
+
+        class TwoVectors(ag.gossip.DPSGD):
+            n_told = 2
+
+    assert ag.gossip.DPSGD().n_sent == 1
+    assert TwoVectors().n_sent == 2
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_override_of_an_old_member_can_call_super():
+    class Inverted(ag.encoders.TopK):
+        @property
+        def is_certain(self):
+            return not super().is_certain
+
+    assert ag.encoders.TopK().is_deterministic
+    assert not Inverted().is_deterministic
+
+
+def test_upgrade_page_lists_every_alias():
+    page = (Path(__file__).parents[2] / "docs/reference/upgrading.md").read_text("utf-8")
+    tables = [*names.RENAMED.values(), *parameters.RENAMED.values(), *members.RENAMED.values()]
+    pairs = {pair for table in (*tables, modules.MOVED) for pair in table.items()}
+    rows = page.splitlines()
+    assert not [(old, new) for old, new in pairs if not any(old in r and new in r for r in rows)]
