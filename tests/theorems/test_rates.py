@@ -64,8 +64,8 @@ def summary():
     ],
     ids=lambda each: each.label if isinstance(each, methods.AnyMethod) else "",
 )  # fmt: skip
-def test_table_1_of_asgrad(method, stepsizes, rates, summary):
-    """Whatever theorem is chosen in the end: the second of each method is the paper's."""
+def test_asgrad_table_1(method, stepsizes, rates, summary):
+    """The second theorem of each method is the paper's."""
     symbols = method._symbols(CONSTANTS, 600, summary)
     table = method.theorems[1]
     assert "Table 1" in table.source
@@ -87,10 +87,9 @@ def test_pure_with_bounded_gradients(summary):
     assert found == pytest.approx([A * 4, sqrt(A * 9), 0.2 ** (2 / 3), 4])
 
 
-def test_random_assignment_on_different_data(summary):
-    """Koloskova et al.: only the delays of the workers whose data are odd count with ζ².
-
-    γ = 1/200, b = 2: L γ = 1/100, τ_C/b = 2, M = 1, 1 + τ_C/(bT) = 301/300, mean ζ_i² = 1.
+def test_random_assignment_on_non_iid_data(summary):
+    """Koloskova et al.: only the delays of heterogeneous workers multiply ζ². γ = 1/200, b = 2: L γ
+    = 1/100, τ_C/b = 2, M = 1, 1 + τ_C/(bT) = 301/300, mean ζ_i² = 1.
     """
     method = methods.Random(wait=2)
     for odd, weighted in ((0, 1.0), (3, 7.0)):  # mean ζ_i² τ_i
@@ -151,7 +150,7 @@ def test_mishchenko_on_convex_f(summary, refused):
     ],
     ids=lambda each: each.label if isinstance(each, methods.AnyMethod) else "",
 )
-def test_without_delay_it_is_the_theorem_of_ghadimi_and_lan(method, variance, summary):
+def test_zero_delay_matches_ghadimi_lan(method, variance, summary):
     """γ = min{1/L, √(2F0/(LvT))}; 2F0/(γT) + Lγv."""
     stepsize = min(1 / 2, sqrt(6 / (2 * variance * 600)))
     tuned = method.theory_stepsize(ALIKE, 600, summary)
@@ -166,7 +165,7 @@ def test_without_delay_it_is_the_theorem_of_ghadimi_and_lan(method, variance, su
     assert not method.rate(ALIKE, 600, summary, stepsize=0.51).holds
 
 
-def test_minibatch_pays_for_the_workers_it_leaves_out(summary):
+def test_minibatch_variance_includes_worker_sampling(summary):
     """v = σ²/b + (ζ²/b)(n − b)/(n − 1): the variance of a mean drawn without replacement."""
     rate = methods.Minibatch(batch=2).rate(CONSTANTS, 600, summary, stepsize=0.1)
     assert rate.terms[1].value == pytest.approx(0.2 * (9 / 2 + 4 / 2 * 2 / 3))
@@ -174,11 +173,11 @@ def test_minibatch_pays_for_the_workers_it_leaves_out(summary):
 
 @pytest.mark.parametrize("max_delay", [1, 2, 8, 100])
 @pytest.mark.parametrize("n_steps", [10, 10**4, 10**7])
-def test_ringmaster_is_promised_what_birch_sgd_proves(max_delay, n_steps, summary):
+def test_ringmaster_matches_birch_sgd_bound(max_delay, n_steps, summary):
     """K >= 4(R + 1)LF0/ε + 8σ²LF0/ε², R the largest delay, gives ε <= 4(R + 1)a + √(8aσ²)."""
     a = 2 * 3 / n_steps
     birch = 4 * max_delay * a + sqrt(8 * a * 9)
-    many = replace(summary, tau_c=1000)  # with few in flight more is known than Birch SGD uses
+    many = replace(summary, tau_c=1000)  # at low concurrency our bound is tighter than Birch SGD's
     found = methods.Ringmaster(max_delay=max_delay).rate(ALIKE, n_steps, many)
     assert found.holds
     assert 0.3 * birch < float(found) < 1.25 * birch
@@ -186,10 +185,9 @@ def test_ringmaster_is_promised_what_birch_sgd_proves(max_delay, n_steps, summar
 
 @pytest.mark.parametrize("max_delay", [1, 2, 7, 50])
 @pytest.mark.parametrize("accuracy", [100.0, 1.0, 1e-3])
-def test_stepsizes_for_an_accuracy(max_delay, accuracy, summary):
-    """Ringmaster's γ = min{1/(2RL), ε/(4Lσ²)} is promised ε after 4F0/(γε) steps.
-
-    So is Rennala's γ = min{1/L, εS/(2Lσ²)}.
+def test_stepsizes_for_target_accuracy(max_delay, accuracy, summary):
+    """Ringmaster with γ = min{1/(2RL), ε/(4Lσ²)} and Rennala with γ = min{1/L, εS/(2Lσ²)} reach ε
+    after 4F0/(γε) steps.
     """
     many = replace(summary, tau_c=1000)
     for method, stepsize in (
@@ -202,7 +200,7 @@ def test_stepsizes_for_an_accuracy(max_delay, accuracy, summary):
         assert found.value <= accuracy * (1 + 1e-12)
 
 
-def test_how_many_steps_an_accuracy_takes(summary):
+def test_steps_to_accuracy(summary):
     """Sync without noise: γ = 1/L, and 2LF0/T <= ε from T = 12/ε on."""
     calm = CONSTANTS.replace(variance=0)
     assert methods.Sync().steps_to(0.5, calm, summary) == 24
@@ -210,9 +208,9 @@ def test_how_many_steps_an_accuracy_takes(summary):
     assert methods.Pure().steps_to(3.9, CONSTANTS, summary) == float("inf")  # ζ² = 4
 
 
-def test_at_a_minimum_nothing_is_to_be_gone(summary):
-    """Where gradients are noisy the best stepsize is none, and x_0 as good as it was."""
-    there = ALIKE.replace(f_start=1.0, f_star=1.0 + 1e-12)  # by as much as f* is rounded
+def test_stepsize_is_zero_at_minimum(summary):
+    """With noisy gradients, any step from the minimum only increases the bound."""
+    there = ALIKE.replace(f_start=1.0, f_star=1.0 + 1e-12)  # within the rounding error of f*
     assert there.gap == 0
     for holder in (methods.Sync(), stepsizes.Koloskova()):
         assert float(holder.theory_stepsize(there, 100, summary)) == 0
@@ -222,7 +220,7 @@ def test_at_a_minimum_nothing_is_to_be_gone(summary):
         assert holder.steps_to(1e-9, there, summary) == 1
 
 
-def test_the_theorem_that_says_most_is_chosen(summary):
+def test_tightest_theorem_is_chosen(summary):
     alike = methods.Pure().rate(ALIKE, 600, summary)
     assert not alike.theorem.up_to_constants
     apart = methods.Pure().rate(CONSTANTS, 600, summary)
@@ -238,7 +236,7 @@ def test_every_method_has_a_theorem(summary, refused):
     calm = ALIKE.replace(variance=0)
     for name, cls in catalogue(methods).items():
         method, run = cls(), summary
-        if name == "mindflayer":  # of which a summary does not say enough
+        if name == "mindflayer":  # these need a full trace
             text = refused(lambda: methods.MindFlayer().rate(calm, 600, summary))
             assert "give that, got a Summary" in text
             run = ag.simulate(method, "linear", n_workers=4, steps=10)
@@ -246,14 +244,14 @@ def test_every_method_has_a_theorem(summary, refused):
         assert 0 < float(method.theory_stepsize(calm, 600, run)) <= 0.5
 
 
-def test_a_method_without_a_theorem_says_so(summary, refused):
+def test_method_without_theorem_raises(summary, refused):
     class Mine(methods.Pure):
         theorems = ()
 
     assert "knows no theorem" in refused(lambda: Mine().rate(ALIKE, 600, summary))
 
 
-def test_mindflayer_by_the_weights_of_its_steps(refused):
+def test_mindflayer_rate_uses_step_weights(refused):
     """Workers of 1 and 2 s, both allotted 1.5 s, B = 4, p_i = ½: gradients at 1, 2 and 3 s.
 
     Each weighs 1/(4/2), a step 3/2: γ <= 1/(3/2 · 2), and with γ = 1/10, T = 600 the bound is
@@ -270,13 +268,13 @@ def test_mindflayer_by_the_weights_of_its_steps(refused):
     assert "in time" in refused(lambda: method.rate(ALIKE, 600, never))
 
 
-def test_a_missing_constant_is_named_with_its_remedy(summary, refused):
+def test_missing_constant_error_has_hint(summary, refused):
     text = refused(lambda: methods.Sync().rate(Constants(smoothness=1), 10, summary))
     assert "constants.replace(" in text
     assert "estimate_constants" in refused(lambda: methods.Sync().rate(None, 10, summary))
 
 
-def test_a_theorem_of_ones_own(summary):
+def test_user_defined_theorem(summary):
     class Mine(methods.Pure):
         theorems = (Theorem("mine", {"speed": "1 / (L * wait)"}, {"speed": "F0 / (γ * T)"}),)
 
@@ -287,12 +285,12 @@ def test_a_theorem_of_ones_own(summary):
     assert float(Mine(wait=2).rate(CONSTANTS, 600, summary)) == pytest.approx(3 / (0.25 * 600))
 
 
-def test_a_stepsize_can_be_given_where_a_number_can():
+def test_promise_is_accepted_as_stepsize():
     problem = ag.problems.Tridiagonal(8, n_workers=2)
     trace = ag.simulate("pure", "linear", n_workers=2, steps=20)
     stepsize = methods.Pure().theory_stepsize(ag.theory.estimate_constants(problem), 20, trace)
     assert ag.replay(trace, problem, stepsize).stepsizes == [stepsize.value]
 
 
-def test_formulas_are_shown_as_papers_write_them():
+def test_formulas_display_in_mathematical_notation():
     assert shown("2 * L * sqrt(b)**2 <= (a * G)**(2/3)") == "2 L √(b)² ≤ (a G)^(2/3)"

@@ -1,4 +1,4 @@
-"""What theorems promise, against runs on quadratics whose constants are known in closed form."""
+"""Certificates, checked on quadratics whose constants are known in closed form."""
 
 from __future__ import annotations
 
@@ -51,10 +51,7 @@ def random_case(seed: int) -> tuple[ag.Trace, ag.Problem]:
 
 
 def least_slack(seeds: range) -> dict[str, float]:
-    """Certify runs with the largest stepsizes that theorems allow, and with their own.
-
-    Return by how much at least each theorem's bound exceeded what was measured.
-    """
+    """Return each theorem's smallest ratio of bound to measurement, over several stepsizes."""
     least: dict[str, float] = defaultdict(lambda: np.inf)
     for seed in seeds:
         trace, problem = random_case(seed)
@@ -74,25 +71,25 @@ def least_slack(seeds: range) -> dict[str, float]:
     return dict(least)
 
 
-def test_no_bound_is_broken():
+def test_bounds_hold_on_random_runs():
     found = least_slack(range(len(METHODS)))
     assert {ARRIVALS.source, ASSIGNMENTS.source} < found.keys()
     assert sum("constants from docs" in source for source in found) == 7
 
 
-def test_a_bound_below_what_f_is_rounded_by_is_not_broken():
-    """This run is promised to end within 5e-17 of f*."""
+def test_bound_below_rounding_error_is_not_violated():
+    """The bound on f − f* is 5e-17."""
     assert min(least_slack(range(2027, 2028)).values()) >= 1
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("first", range(1000, 3000, 100))
-def test_no_bound_is_broken_in_a_long_search(first):
+def test_bounds_hold_in_long_search(first):
     for source, slack in least_slack(range(first, first + 100)).items():
         print(f"{slack:8.3f} {source}")
 
 
-def test_a_certificate_by_hand():
+def test_certificate_matches_hand_calculation():
     """f = x²/2, one worker, γ = 1/2, x_0 = 1: x_t = 2⁻ᵗ, ‖∇f‖² = 4⁻ᵗ, of three steps 21/16/3."""
     problem = ag.problems.LeastSquares([[1.0]], [0.0], n_workers=1, x0="ones")
     trace = ag.simulate("pure", "fixed", n_workers=1, steps=3)
@@ -110,7 +107,7 @@ def test_a_certificate_by_hand():
     assert "over 3 of 3 steps" in said
 
 
-def test_the_start_of_a_long_run_counts_no_more_than_it_lasted():
+def test_first_model_of_long_run_has_weight_of_one_step():
     """f = x²/2, γ = 1: x_1 = 0, so that the mean over T steps is 1/T = 2F0/(γT), and no more."""
     problem = ag.problems.LeastSquares([[1.0]], [0.0], n_workers=1, x0="ones")
     trace = ag.simulate("sync", "fixed", n_workers=1, steps=3000)
@@ -124,7 +121,7 @@ def test_the_start_of_a_long_run_counts_no_more_than_it_lasted():
 
 @pytest.mark.parametrize("n_steps", [1, 2, 99, 101, 10**6])
 @pytest.mark.parametrize("count", [1, 2, 3, 100])
-def test_some_models_stand_for_all(n_steps, count):
+def test_subsampled_evaluation_approximates_full_mean(n_steps, count):
     stages = StepIntervals.of(n_steps, count)
     ends = np.append(stages.begins[1:], n_steps)
     assert stages.begins[0] == 0
@@ -134,8 +131,8 @@ def test_some_models_stand_for_all(n_steps, count):
 
 
 @pytest.mark.parametrize("method", ["ace", "random", "minibatch"])
-def test_nothing_is_promised_for_a_worker_that_went_away(method):
-    """Its data are not heard any more, so that ∇f does not go to 0."""
+def test_no_guarantee_after_permanent_outage(method):
+    """The worker's data is no longer used, so ∇f does not converge to 0."""
     problem = ag.problems.Quadratic([1.0, 0.3], n_workers=4, heterogeneity=3, x0="normal")
     for times, is_there in (("linear", True), ("linear+away:workers=1,begins=10", False)):
         trace = ag.simulate(method, times, n_workers=4, steps=3000)
@@ -144,7 +141,7 @@ def test_nothing_is_promised_for_a_worker_that_went_away(method):
         assert not found.violated
 
 
-def test_where_stepsizes_change_a_model_counts_by_its_step():
+def test_adaptive_stepsize_weights_the_iterates():
     """f = x²/2, γ = 1/8: the second worker's gradient of x_0 comes at step 3, τ_C = 2.
 
     x_1, x_2, x_3 = 7/8, 49/64, 343/512. Mishchenko's practical form takes that gradient, τ + 1 = 4,
@@ -162,7 +159,7 @@ def test_where_stepsizes_change_a_model_counts_by_its_step():
     assert rate.conditions[0].left == pytest.approx(0.25)
 
 
-def test_of_convex_f_is_measured_what_theorems_are_about():
+def test_convex_theorem_measures_suboptimality():
     """f = x²/2, γ = 1/8, the second worker's gradient of x_0 comes at step 3: models as above.
 
     The steps use gradients at x_0, x_1, x_2 and x_0, the last of delay 3 with the factor 2/4, for
@@ -185,7 +182,7 @@ def test_of_convex_f_is_measured_what_theorems_are_about():
     assert "promised 2 for mean f(x_π) − f*" in str(found)
 
 
-def test_of_jobs_of_several_gradients_a_model_counts_by_their_number():
+def test_local_steps_weight_iterates_by_gradient_count():
     """f = x²/2, one worker, γ = 1/8, η = 1/4: two gradients a job, x and 3x/4.
 
     x_{t+1} = (1 − 7/32) x_t, and 2 F0/(γ h T) = 1/(2/8 · 3).
@@ -203,7 +200,7 @@ def test_of_jobs_of_several_gradients_a_model_counts_by_their_number():
 
 
 @pytest.mark.parametrize("part", ["accumulation", "local-steps:n=3+sign:feedback=true"])
-def test_of_jobs_of_several_gradients_b_is_said_too(part):
+def test_local_steps_report_consistency(part):
     problem = ag.problems.Tridiagonal(5, n_workers=3)
     trace = ag.simulate(f"pure+{part}", "linear", n_workers=3, steps=20)
     alone = theory.consistency(trace, problem, 0.05)
@@ -215,9 +212,7 @@ def test_of_jobs_of_several_gradients_b_is_said_too(part):
     ("recipe", "workers"),
     [("pure", ag.Virtual("linear")), ("pure", ag.SharedMemory(scheme="locked")), ("d-psgd", None)],
 )
-def test_theory_measures_no_other_run_than_that_which_began_at_x0(
-    recipe, workers, refused, tmp_path
-):
+def test_run_from_other_x0_is_rejected(recipe, workers, refused, tmp_path):
     problem, x0 = ag.problems.Tridiagonal(5, n_workers=2), np.full(5, 3.0)
     ag.train(problem, recipe, 0.1, workers=workers, steps=20, x0=x0).trace.save(tmp_path / "t")
     trace = ag.Trace.load(tmp_path / "t")
@@ -228,7 +223,7 @@ def test_theory_measures_no_other_run_than_that_which_began_at_x0(
     assert found.gradient == pytest.approx(np.hypot(1.0, 0.75))  # ∇f(x0) = (1, 0, 0, 0, 3/4)
 
 
-def test_theorems_on_convex_f_ask_for_one_job_a_step_and_for_convexity():
+def test_convex_theorems_need_convexity_and_one_job_per_step():
     problem = ag.problems.Tridiagonal(5, n_workers=3)
     trace = ag.simulate("m-sync:m=2+mishchenko:setting=convex", "linear", n_workers=3, steps=20)
     said = "; ".join(theory.certify(trace, problem, 0.01).left_out)
@@ -239,8 +234,8 @@ def test_theorems_on_convex_f_ask_for_one_job_a_step_and_for_convexity():
     assert "convex, constants from docs/theory.md: constants: μ (strong_convexity) must be" in said
 
 
-def test_a_method_of_a_users_own_brings_its_theorems():
-    """By the trace, which has it: its name alone would not do."""
+def test_user_method_supplies_its_theorems():
+    """The trace holds the method object; its label alone would not suffice."""
 
     class Own(ag.Method):
         theorems = (smooth("σ**2 / K"),)
@@ -262,13 +257,13 @@ def test_a_method_of_a_users_own_brings_its_theorems():
     rate = theory.certify(trace, problem, 0.1, constants=known, along=False).rates[0]
     noise = 0.1 * known.smoothness * known.variance / 2
     assert [term.value for term in rate.terms if term.name == "noise"] == pytest.approx([noise])
-    sent = pickle.loads(pickle.dumps(trace))  # a class of a function stays behind
+    sent = pickle.loads(pickle.dumps(trace))  # a locally defined class cannot be restored
     said = theory.certify(sent, problem, 0.1, constants=known, along=False).left_out
     assert "Own: asgrad knows no theorem of it; if it is yours" in "; ".join(said)
 
 
-def test_a_broken_bound_is_found():
-    """With an L that is too small: without a worker's delay 2F0/(γT) holds for any γ <= 1/L."""
+def test_violated_bound_is_detected():
+    """L is understated; without delays 2F0/(γT) holds for any γ <= 1/L."""
     problem = ag.problems.LeastSquares([[1.0]], [0.0], n_workers=1, x0="ones")
     trace = ag.simulate("pure", "fixed", n_workers=1, steps=50)
     wrong = theory.estimate_constants(problem).replace(smoothness=0.5)
@@ -278,7 +273,7 @@ def test_a_broken_bound_is_found():
     assert str(found).count("less than was measured, though all conditions hold") == 2
 
 
-def test_what_no_theorem_is_about_is_said(refused):
+def test_inapplicable_theorems_are_listed(refused):
     problem = ag.problems.Tridiagonal(5, n_workers=2)
 
     def certified(recipe, **options):
@@ -311,7 +306,7 @@ def test_what_no_theorem_is_about_is_said(refused):
         ("d-psgd", "linear+away:workers=1,begins=5,ends=60", "always there"),
     ],
 )
-def test_a_summary_promises_no_more_than_a_certificate(refused, recipe, times, said):
+def test_summary_gives_no_stronger_bound_than_certificate(refused, recipe, times, said):
     problem = ag.problems.Quadratic([1.0, 0.3], n_workers=4)
     run = ag.simulate(recipe, times, n_workers=4, steps=50)
     known = theory.estimate_constants(problem)
@@ -320,8 +315,8 @@ def test_a_summary_promises_no_more_than_a_certificate(refused, recipe, times, s
     assert any(r.holds for r in theory.certify(run, problem, 0.01).rates) == trace_says_it
 
 
-def test_who_gives_constants_of_a_problem_of_one_s_own_gets_what_they_say():
-    """AsGrad's theorems ask for ∇f_i, which this one does not give; the others need L and F0."""
+def test_given_constants_are_used_for_user_problem():
+    """AsGrad's theorems need ∇f_i, which this problem lacks; the others need only L and F0."""
 
     class Own(ag.Problem):
         n_workers, dim, x0 = 2, 1, np.ones(1)
@@ -344,8 +339,8 @@ def test_who_gives_constants_of_a_problem_of_one_s_own_gets_what_they_say():
     assert [text for text in found.left_out if "Theorem 1: Own: local_gradient" in text]
 
 
-def test_a_problem_that_does_not_evaluate_its_gradient_is_refused_before_any_work(refused):
-    """As of a PyTorch module, whose constants may take minutes."""
+def test_missing_gradient_evaluation_is_rejected_early(refused):
+    """Estimating the constants of a PyTorch module can take minutes."""
 
     class Unseen(ag.Problem):
         dim, n_workers, evaluates_gradient = 2, 2, False
@@ -361,8 +356,8 @@ def test_a_problem_that_does_not_evaluate_its_gradient_is_refused_before_any_wor
 
 
 @pytest.mark.parametrize("work", ["", "+accumulation:n=2"])
-def test_a_run_in_which_no_gradient_counts_is_refused(refused, work):
-    """Nobody is in time, but a step follows upon two trials."""
+def test_run_with_zero_total_weight_is_rejected(refused, work):
+    """No gradient arrives in time, but the server steps after two attempts."""
     trace = ag.simulate(
         f"mindflayer:allotted=1,trials=2{work}", "fixed:scale=2", n_workers=2, steps=1
     )

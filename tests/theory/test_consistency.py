@@ -1,4 +1,4 @@
-"""How far views are from the model, against plain loops, and what it is at most."""
+"""Elastic consistency, checked against plain NumPy loops and against its bounds."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ PROBLEM = ag.problems.Quadratic(np.linspace(0.2, 1.0, 6), n_workers=3, x0="norma
 
 
 def top_two(a: np.ndarray) -> np.ndarray:
-    """The two numbers that are largest in size, the others 0."""
+    """Keep the two entries of largest magnitude and zero the others."""
     kept = np.zeros_like(a)
     largest = np.argsort(-np.abs(a))[:2]
     kept[largest] = a[largest]
@@ -22,7 +22,7 @@ def top_two(a: np.ndarray) -> np.ndarray:
 
 
 @pytest.mark.parametrize("feedback", [True, False])
-def test_b_of_compressed_gradients_is_that_of_a_plain_loop(feedback):
+def test_compression_matches_numpy_loop(feedback):
     """Without noise: every worker's gradient is ∇f at its view."""
     recipe = f"pure+top-k:k=2,feedback={str(feedback).lower()}"
     trace, stepsize = ag.simulate(recipe, "linear", n_workers=3, steps=80), 0.2
@@ -44,8 +44,8 @@ def test_b_of_compressed_gradients_is_that_of_a_plain_loop(feedback):
 
 
 @pytest.mark.parametrize("method", ["ace", "ringleader"])
-def test_views_of_gradients_that_are_kept_grow_old(method):
-    """Every step uses the whole table; the model goes on from where its gradients were taken."""
+def test_stored_gradients_become_stale(method):
+    """Every step uses the whole table, while the model moves away from the stored views."""
     trace = ag.simulate(method, "linear", n_workers=3, steps=30)
     found, rows = theory.consistency(trace, PROBLEM, 0.02), trace.contributions
     passed = passed_by(trace, 0.02)
@@ -60,15 +60,15 @@ def test_views_of_gradients_that_are_kept_grow_old(method):
     assert found.measured <= found.bound
 
 
-def test_synchronous_views_are_the_model():
+def test_synchronous_views_equal_the_model():
     trace = ag.simulate("sync", "linear", n_workers=3, steps=20)
     found = theory.consistency(trace, PROBLEM, 0.2)
     assert (found.measured, found.typical) == (0, 0)
 
 
 @pytest.mark.parametrize("steps", [3, 150])
-def test_no_run_is_less_consistent_than_its_bound(steps):
-    """For any times, delays and contractions; gradients of workers with different data."""
+def test_measured_constant_is_within_bound(steps):
+    """Random times, delays and contractions, on non-IID data."""
     problem = ag.problems.Quadratic(
         np.linspace(0.1, 1, 9), n_workers=4, heterogeneity=1.0, noise=0.5, seed=2
     )
@@ -82,7 +82,7 @@ def test_no_run_is_less_consistent_than_its_bound(steps):
             found = theory.consistency(trace, problem, 0.05)
             assert found.measured <= found.bound * (1 + 1e-9), (method, part, str(found))
             shares.append(found.measured / found.bound if found.bound else 0.0)
-    assert max(shares) > 0.5  # the bound is not idle
+    assert max(shares) > 0.5  # the bound is not vacuous
 
 
 CERTAIN = [
@@ -99,8 +99,8 @@ IN_MEAN = [
 
 @pytest.mark.parametrize("part", [*CERTAIN, *IN_MEAN])
 @pytest.mark.parametrize("seed", range(4))
-def test_what_workers_keep_back_is_within_its_bound(part, seed):
-    """Also of one worker, whose messages may be late again and again."""
+def test_residuals_are_within_bound(part, seed):
+    """Includes a single worker, whose messages can be late repeatedly."""
     rng = np.random.default_rng(seed)
     for n_workers in (1, int(rng.integers(2, 7))):
         problem = ag.problems.Quadratic(
@@ -121,8 +121,8 @@ MOMENTUM = ["heavy-ball:0.7", "nesterov:0.7", "private-momentum:0.7"]
 
 
 @pytest.mark.parametrize("part", ["faults:n=1", "top-k:k=2,feedback=true", "private-momentum"])
-def test_nothing_bounds_what_a_worker_lost_as_it_went(part):
-    """Worker 0 is away from second 10 on, and back from 20, without what it had kept back."""
+def test_no_bound_after_lost_residual(part):
+    """Worker 0 is offline from 10 s to 20 s and returns without its residual."""
     times = "fixed+away:workers=0,begins=10,ends=20"
     trace = ag.simulate(f"sync+{part}", times, n_workers=3, steps=40)
     back = int(np.searchsorted(trace.step_times, 20))
@@ -133,8 +133,8 @@ def test_nothing_bounds_what_a_worker_lost_as_it_went(part):
 
 
 @pytest.mark.parametrize("part", MOMENTUM)
-def test_momentum_is_measured_against_what_gradients_bring_in_the_end(part):
-    """One worker, γ = 0.05, β = 0.7, in plain NumPy: x̃ moves by γ/(1 − β) g, and so is B scaled."""
+def test_momentum_matches_numpy_loop(part):
+    """One worker, γ = 0.05, β = 0.7: x̃ moves by γ/(1 − β) g, and B is scaled accordingly."""
     trace = ag.simulate(f"pure+{part}", "fixed", n_workers=1, steps=60, seed=2)
     problem = ag.problems.Quadratic([0.2, 0.5, 1.0], n_workers=1, noise=0.3, x0="normal")
     x = followed = problem.x0
@@ -153,8 +153,8 @@ def test_momentum_is_measured_against_what_gradients_bring_in_the_end(part):
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_momentum_stays_within_its_bound(seed):
-    """Of workers, of the server, of both, and behind codes and messages."""
+def test_momentum_is_within_bound(seed):
+    """Worker and server momentum, also combined with compression and message faults."""
     rng, shares = np.random.default_rng(seed), []
     p = int(rng.integers(1, 6))
     problem = ag.problems.Quadratic(
@@ -173,8 +173,8 @@ def test_momentum_stays_within_its_bound(seed):
 
 
 @pytest.mark.parametrize("part", ["heavy-ball:0.8", "nesterov:0.5"])
-def test_a_table_that_is_emptied_at_each_step_changes_nothing(part):
-    """Without noise Malenia takes the steps of synchronous SGD, and x̃ is followed as there."""
+def test_table_cleared_each_step_matches_sync(part):
+    """Without noise, Malenia takes the steps of synchronous SGD."""
     problem = ag.problems.Quadratic([0.2, 0.5, 1.0], n_workers=3, heterogeneity=1.0, x0="normal")
     one, other = (
         theory.consistency(
@@ -189,8 +189,8 @@ def test_a_table_that_is_emptied_at_each_step_changes_nothing(part):
 
 @pytest.mark.parametrize("part", ["heavy-ball:0.8", "nesterov:0.5"])
 @pytest.mark.parametrize("n_workers", [1, 4])
-def test_momentum_keeps_back_more_than_ones_own_gradients_put_in(part, n_workers):
-    """Where f workers a round fail, and others take their own gradients for theirs."""
+def test_momentum_residual_exceeds_substitution_bound(part, n_workers):
+    """f workers fail per round, and the others substitute their own gradients."""
     problem = ag.problems.Quadratic([0.2, 0.5, 1.0], n_workers=n_workers, noise=0.3, x0="normal")
     recipe = f"sync+faults:n=1,substitute=true+{part}"
     trace = ag.simulate(recipe, "exponential", n_workers=n_workers, steps=60)
@@ -198,8 +198,8 @@ def test_momentum_keeps_back_more_than_ones_own_gradients_put_in(part, n_workers
     assert found.measured <= found.bound < np.inf
 
 
-def test_local_steps_count_from_what_their_job_has_read():
-    """With η = 0 a job is a batch: B of sums of three gradients, three times as long."""
+def test_local_steps_use_the_model_read():
+    """With η = 0 a job is a batch, whose sum of three gradients is three times as large."""
     trace = ag.simulate("pure+local-steps:n=3,stepsize=0", "linear", n_workers=3, steps=60)
     problem = ag.problems.Quadratic([0.2, 0.5, 1.0], n_workers=3, x0="normal")
     found = theory.consistency(trace, problem, 0.01)
@@ -208,8 +208,8 @@ def test_local_steps_count_from_what_their_job_has_read():
     assert found.bound == pytest.approx(3 * plain.bound, rel=1e-9)
 
 
-def test_nothing_bounds_what_is_left_out_of_directions():
-    """Workers make up for what their codes lack; nobody does for that of their sum."""
+def test_no_bound_for_server_side_compression():
+    """Workers compensate their compression error; the server does not."""
     problem = ag.problems.Quadratic(np.linspace(0.1, 1, 9), n_workers=3, noise=0.5, x0="normal")
     recipe = "sync+quantize:bits=4,feedback=true"
     once, twice = (
@@ -222,8 +222,8 @@ def test_nothing_bounds_what_is_left_out_of_directions():
     assert twice.bound == np.inf
 
 
-def test_every_seed_has_late_messages_of_its_own():
-    """None is late with the trace's seed; a certificate looks at others, too."""
+def test_late_messages_depend_on_seed():
+    """No message is late with the trace's seed, but the certificate uses other seeds too."""
     trace = ag.simulate("sync+drops:0.3,feedback=true", "fixed", n_workers=1, steps=5, seed=34)
     problem = ag.problems.Quadratic([0.2, 0.5, 1.0], n_workers=1, x0="normal")
     assert theory.consistency(trace, problem, 0.1).bound == 0
@@ -249,7 +249,7 @@ class Flat(ag.Problem):
         return 0.0
 
 
-def test_nothing_times_no_bound_is_no_bound():
+def test_zero_gradients_keep_infinite_bound():
     trace = ag.simulate("pure+top-k:k=1", "fixed", n_workers=1, steps=5)
     found = theory.consistency(trace, Flat(), 0.1)
     assert (found.gradient, found.bound, found.mixed) == (0, np.inf, np.inf)
@@ -264,8 +264,8 @@ class Single(Flat):
         return (x - 1) / np.float32(100)
 
 
-def test_the_bound_knows_of_rounding():
-    """A step of 2e-7 from 3 is one of 2.4e-7, the distance between two numbers there."""
+def test_bound_includes_rounding_error():
+    """The float32 spacing at 3 is 2.4e-7, so a step of 2e-7 is rounded up."""
     trace = ag.simulate("pure", "fixed", n_workers=2, steps=50)
     found = ag.theory.consistency(trace, Single(), 1e-5)
     assert found.measured > 1.1 * found.gradient
@@ -274,8 +274,8 @@ def test_the_bound_knows_of_rounding():
     assert ag.theory.consistency(trace, Single(), 1.0).formula == "τ_max M"
 
 
-def test_the_bound_of_threads_knows_of_rounding():
-    """Of two threads with copies of their own each goes ahead by steps that are rounded up."""
+def test_shared_memory_bound_includes_rounding_error():
+    """Two threads advance their local copies by steps that are rounded up."""
     workers = ag.SharedMemory(scheme="downpour", measure_every=1)
     problem = Single()
     run = ag.train(problem, "pure", 1e-5, workers=workers, steps=50, evaluate_every=None)
@@ -300,7 +300,7 @@ def passed_by(trace, stepsize):
     "parts",
     ["adam", "adam+top-k:k=2", "heavy-ball:weight_decay=0.1", "delay-compensation+heavy-ball"],
 )
-def test_where_there_is_no_path_to_follow_views_are_measured_from_the_model(parts):
+def test_views_are_measured_from_model_without_virtual_iterate(parts):
     trace = ag.simulate(f"pure+{parts}", "linear", n_workers=3, steps=30)
     found, x = theory.consistency(trace, PROBLEM, 0.02), passed_by(trace, 0.02)
     apart = [np.linalg.norm(x[s] - x[r]) / 0.02 for s, r in enumerate(theory.arrivals(trace)[1])]
@@ -315,8 +315,8 @@ def test_where_there_is_no_path_to_follow_views_are_measured_from_the_model(part
     [("top-k:k=2,feedback=true", 1), ("heavy-ball:0.5", 2), ("sign+nesterov:0.5", 2)],
 )
 @pytest.mark.parametrize("changes", ["", "+mishchenko", "+cosine:600,warm_up=20"])
-def test_the_path_is_followed_through_tables_rules_and_schedules(method, parts, reach, changes):
-    """x̃ by its definition, from the trace and the models; long enough for a table's sum afresh."""
+def test_virtual_iterate_with_tables_rules_and_schedules(method, parts, reach, changes):
+    """x̃ from its definition; the run is long enough for the table's sum to be recomputed."""
     recipe, gamma = ag.recipes.parse_recipe("test", f"{method}+{parts}{changes}"), 0.05
     trace = ag.simulate(recipe, "exponential", n_workers=3, steps=300, seed=1)
     x, rows, read = passed_by(trace, gamma), trace.contributions, trace.jobs.read_step
@@ -343,7 +343,7 @@ def test_the_path_is_followed_through_tables_rules_and_schedules(method, parts, 
     assert np.array_equal(ag.replay(trace, PROBLEM, [gamma, 0.01], views=True).models, unseen)
 
 
-def test_a_schedule_that_rises_and_falls_counts_twice():
+def test_schedule_variation_scales_the_bound():
     """From 1/20 up to 1 and down to the last factor s: S = s + 19/20 + (1 − s)."""
 
     def longest(schedule):
@@ -354,14 +354,14 @@ def test_a_schedule_that_rises_and_falls_counts_twice():
     assert longest("+cosine:200,warm_up=20") == pytest.approx(1.95 * longest(""), rel=1e-6)
 
 
-def test_a_run_without_steps_or_end_is_refused(refused):
+def test_empty_or_diverged_run_is_rejected(refused):
     none = ag.train(PROBLEM, "pure", 0.1, workers=ag.Virtual("linear"), until_time=1e-9).trace
     assert "it took none" in refused(lambda: theory.consistency(none, PROBLEM, 0.1))
     trace = ag.simulate("pure", "linear", n_workers=3, steps=300)
     assert "diverged" in refused(lambda: theory.consistency(trace, PROBLEM, 1e6))
 
 
-def test_a_compressed_run_has_a_certificate():
+def test_compressed_run_has_certificate():
     trace = ag.simulate("pure+top-k:k=2,feedback=true", "linear", n_workers=3, steps=200)
     found = theory.certify(trace, PROBLEM, 0.1)
     (rate,) = found.rates
@@ -375,8 +375,8 @@ def test_a_compressed_run_has_a_certificate():
 
 
 @pytest.mark.parametrize("part", ["private-momentum", "heavy-ball", "nesterov"])
-def test_momentum_has_a_certificate(part):
-    """That of compressed gradients, with the stepsize that momentum makes of γ: 0.02/(1 − 0.5)."""
+def test_momentum_run_has_certificate(part):
+    """The compression theorem applies with the effective stepsize 0.02/(1 − 0.5)."""
     trace = ag.simulate(f"pure+{part}:0.5", "linear", n_workers=3, steps=200)
     (rate,) = theory.certify(trace, PROBLEM, 0.02).rates
     apart = theory.consistency(trace, PROBLEM, 0.02)
@@ -390,8 +390,8 @@ def test_momentum_has_a_certificate(part):
 @pytest.mark.parametrize(
     "scheme", ["atomic", "assm", "passm", "passm:alternate=true", "lap:groups=1"]
 )
-def test_threads_that_lose_no_write_stay_within_their_bound(scheme):
-    """Torn reads, writes that last, threads that are held up: all measured views."""
+def test_lossless_schemes_are_within_bound(scheme):
+    """All views are measured, including torn reads and those of stalled threads."""
     for n_threads in (2, 6):
         problem = ag.problems.Softmax("digits", n_workers=n_threads, batch=4)
         workers = ag.SharedMemory(scheme=scheme, measure_every=1)
@@ -405,8 +405,8 @@ def test_threads_that_lose_no_write_stay_within_their_bound(scheme):
 
 
 @pytest.mark.parametrize("n_threads", [2, 6])
-def test_threads_with_copies_of_their_own_stay_within_their_bound(n_threads):
-    """They have gone P times as far since they read, and lack what others brought."""
+def test_local_copies_are_within_bound(n_threads):
+    """A copy has taken P local steps since its last read and lacks the other threads' updates."""
     problem = ag.problems.Softmax("digits", n_workers=n_threads, batch=4, split="shared")
     workers = ag.SharedMemory(scheme="downpour:every=3", measure_every=1)
     run = ag.train(problem, "pure", 0.05, workers=workers, steps=3000, evaluate_every=None)
@@ -425,9 +425,8 @@ def test_threads_with_copies_of_their_own_stay_within_their_bound(n_threads):
 
 
 @pytest.mark.parametrize("scheme", ["locked", "leashed", "leashed:max_retries=0"])
-def test_what_comes_too_late_for_the_last_step_is_no_loss(scheme):
-    """The others' codes that nobody used any more, and those that were taken back: of two threads
-    one has them in nearly every run. A code that is dropped between others is lost."""
+def test_gradients_after_last_step_keep_bound(scheme):
+    """Unused final messages and rolled-back writes are harmless; a drop in mid-run is not."""
     problem = ag.problems.Softmax("digits", n_workers=4, batch=4)
     recipe = "pure+top-k:share=0.1,feedback=true"
     run = ag.train(
@@ -446,8 +445,8 @@ def test_what_comes_too_late_for_the_last_step_is_no_loss(scheme):
 @pytest.mark.parametrize(
     "scheme", ["lap", "lap:every=1,blocking=true", "lap:groups=5,every=40", "fsgdla:groups=3"]
 )
-def test_copies_that_are_averaged_stay_within_their_bound(scheme):
-    """It counts the steps from one average to the end of the next, which the run has told."""
+def test_averaged_copies_are_within_bound(scheme):
+    """The bound uses the recorded number of steps between two averaging rounds."""
     problem = ag.problems.Softmax("digits", n_workers=6, batch=4)
     workers = ag.SharedMemory(scheme=scheme, measure_every=1)
     run = ag.train(problem, "pure", 0.05, workers=workers, steps=3000, evaluate_every=None)
@@ -458,8 +457,8 @@ def test_copies_that_are_averaged_stay_within_their_bound(scheme):
     assert 0 < apart <= 3000
 
 
-def test_nothing_bounds_views_where_writes_are_undone_or_samples_averaged():
-    """Why is derived in docs/elastic.md; the run says so, and what was measured."""
+def test_no_bound_for_lost_writes_or_sampled_averaging():
+    """The result still reports the measurement, and the reason."""
     for scheme in ("hogwild", "lap:groups=3,sampled=2"):
         problem = ag.problems.Softmax("digits", n_workers=3, batch=4)
         workers = ag.SharedMemory(scheme=scheme, measure_every=1)
@@ -470,8 +469,8 @@ def test_nothing_bounds_views_where_writes_are_undone_or_samples_averaged():
 
 
 @pytest.mark.parametrize("scheme", ["atomic", "locked", "downpour"])
-def test_of_a_run_that_diverged_there_is_no_b(scheme, refused):
-    """Also where the few views that were measured are of its beginning."""
+def test_diverged_threads_are_rejected(scheme, refused):
+    """Also if the only measured views precede the divergence."""
     problem = ag.problems.Tridiagonal(8, n_workers=2)
     run = ag.train(problem, "pure", 99.0, workers=ag.SharedMemory(scheme=scheme), steps=3000)
     assert run.status == "diverged"
@@ -484,15 +483,15 @@ KEEPING_BACK = ["top-k:share=0.3,feedback=true", "private-momentum:0.75", "drops
 
 @pytest.mark.parametrize("part", KEEPING_BACK)
 @pytest.mark.parametrize("scheme", ["atomic", "assm", "passm", "downpour", "lap"])
-def test_threads_whose_gradients_are_encoded_stay_within_their_bound(scheme, part):
-    """Of x̃, which they follow themselves."""
+def test_compressed_threads_are_within_bound(scheme, part):
+    """The threads track x̃ themselves."""
     problem = ag.problems.Softmax("digits", n_workers=4, batch=4, split="shared")
     workers = ag.SharedMemory(scheme=scheme, measure_every=1)
     run = ag.train(problem, f"pure+{part}", 0.02, workers=workers, steps=600, evaluate_every=None)
     found = theory.consistency(run.trace, problem, 0.02)
     assert 0 < found.measured <= found.bound < np.inf
     assert "(1 + 2s)" in found.formula
-    share = 0.25 if "momentum" in part else 1.0  # γ/(1 − β) stands for γ
+    share = 0.25 if "momentum" in part else 1.0  # γ/(1 − β) replaces γ
     assert found.measured == share * np.nanmax(run.trace.jobs.view_distance)
     assert (found.n_missed > 0) == ("drops" in part)
 
@@ -505,7 +504,7 @@ def test_threads_whose_gradients_are_encoded_stay_within_their_bound(scheme, par
         ("atomic", "top-k:share=0.3,feedback=true+mishchenko", "weigh differently"),
     ],
 )
-def test_what_threads_may_keep_back_for_ever_has_no_bound(scheme, part, why):
+def test_no_bound_for_unbounded_thread_residuals(scheme, part, why):
     problem = ag.problems.Softmax("digits", n_workers=2, batch=4, split="shared")
     workers = ag.SharedMemory(scheme=scheme)
     run = ag.train(problem, f"pure+{part}", 0.02, workers=workers, steps=100, evaluate_every=None)
@@ -515,7 +514,7 @@ def test_what_threads_may_keep_back_for_ever_has_no_bound(scheme, part, why):
 
 
 @pytest.mark.parametrize("is_sparse", [False, True])
-def test_threads_measure_how_long_gradients_are(is_sparse):
+def test_threads_record_gradient_norms(is_sparse):
     """Each is a vector of 500 ones."""
     _, run = counted("atomic", dim=500, steps=4000, is_sparse=is_sparse)
     lengths = run.trace.jobs.gradient_length
@@ -524,8 +523,8 @@ def test_threads_measure_how_long_gradients_are(is_sparse):
     np.testing.assert_allclose(lengths[measured], np.sqrt(500), rtol=1e-12)
 
 
-def test_a_run_whose_threads_read_what_others_wrote_has_a_certificate():
-    """By the bound, for not all views are measured; nobody can compute ‖∇f‖ along it."""
+def test_inconsistent_reads_have_certificate():
+    """It uses the bound on B, because only some views are measured and ‖∇f‖ is unknown."""
     problem = ag.problems.Quadratic(np.linspace(0.2, 1.0, 6), n_workers=2, noise=0.1, x0="normal")
     run = ag.train(problem, "pure", 1e-3, workers=ag.SharedMemory(scheme="atomic"), steps=2000)
     found = theory.certify(run.trace, problem, 1e-3)
@@ -540,13 +539,13 @@ def test_a_run_whose_threads_read_what_others_wrote_has_a_certificate():
     assert "nobody can compute the run again" in str(found)
 
 
-def test_where_a_write_undoes_others_nothing_is_promised(refused):
+def test_no_guarantee_with_lost_writes(refused):
     problem = ag.problems.Softmax("digits", n_workers=2, batch=4)
     run = ag.train(problem, "pure", 0.01, workers=ag.SharedMemory(scheme="hogwild"), steps=500)
     found = theory.certify(run.trace, problem, 0.01)
     assert found.consistency.bound == np.inf
     assert not found.rates
-    workers = ag.SharedMemory(scheme="passm")  # whose model has only half of each gradient
+    workers = ag.SharedMemory(scheme="passm")  # only half of each gradient is applied
     blocks = ag.train(problem, "pure", 0.01, workers=workers, steps=500)
     assert not theory.certify(blocks.trace, problem, 0.01).rates
     nothing = run.trace.jobs._replace(view_distance=np.full(run.trace.n_jobs, np.nan))
@@ -556,7 +555,7 @@ def test_where_a_write_undoes_others_nothing_is_promised(refused):
     )
 
 
-def test_strong_convexity_has_its_rate():
+def test_strongly_convex_rate():
     """μ = 0.2 and L = 1, without noise."""
     problem = ag.problems.Quadratic([0.2, 0.5, 1.0], n_workers=3, x0="ones")
     trace, gamma = ag.simulate("pure", "linear", n_workers=3, steps=200), 0.05
@@ -572,8 +571,8 @@ def test_strong_convexity_has_its_rate():
 
 
 @pytest.mark.parametrize("scheme", ["downpour", "lap", "atomic"])
-def test_a_rare_long_gradient_of_threads_counts_for_the_bound(scheme):
-    """One row in 500 has a gradient of about 10⁵ ‖a‖; views are measured of one job in 1000."""
+def test_rare_large_gradient_enters_bound(scheme):
+    """One sample in 500 has a gradient of about 10⁵ ‖a‖; one view in 1000 is measured."""
     rows, targets = np.random.default_rng(0).standard_normal((500, 20)), np.zeros(500)
     targets[7] = 1e5
     problem = ag.problems.LeastSquares(

@@ -1,4 +1,4 @@
-"""The constants of a problem, against what its formula says of them."""
+"""Estimated problem constants, checked against closed forms."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def hessian_of(problem) -> np.ndarray:
     ],
     ids=["tridiagonal", "quadratic"],
 )
-def test_quadratics_are_known_exactly(problem):
+def test_quadratic_constants_are_exact(problem):
     found = estimate_constants(problem)
     matrix, b = hessian_of(problem), -problem.full_gradient(np.zeros(problem.dim))
     spectrum = np.linalg.eigvalsh(matrix)
@@ -44,7 +44,7 @@ def test_quadratics_are_known_exactly(problem):
     assert found.source("variance").error == 0
 
 
-def test_a_quadratic_without_a_least_value_says_so(refused):
+def test_unbounded_quadratic_is_reported(refused):
     flat = ag.problems.Quadratic([0, 1], n_workers=2)
     found = flat.known_constants()
     assert "f_star" not in found
@@ -61,7 +61,7 @@ def least_squares(**options):
     return ag.problems.LeastSquares(features, targets, n_workers=2, split="contiguous", **options)
 
 
-def test_estimates_at_a_point_by_hand():
+def test_estimates_match_hand_calculation():
     found = estimate_constants(least_squares(batch=1), [np.ones(1)], n_samples=400, f_star=0.0)
     assert_allclose(found.heterogeneities, [(1 / 2 - 7 / 4) ** 2, (3 - 7 / 4) ** 2])
     assert found.heterogeneity == pytest.approx(25 / 16)
@@ -75,16 +75,16 @@ def test_estimates_at_a_point_by_hand():
     assert found.gap == pytest.approx(20 / 8)
 
 
-def test_the_minimum_is_found_where_it_is_not_known():
+def test_unknown_minimum_is_computed():
     """f(x) = (x² + (2x − 2)² + (x − 4)² + 9x²)/8 is least at 8/15, where it is (20 − 64/15)/8."""
     found = estimate_constants(least_squares())
     assert found.f_star == pytest.approx((20 - 64 / 15) / 8)
     assert found.distance == pytest.approx(8 / 15)
-    assert found.variance == 0  # whole shards: what rounding leaves is nothing
+    assert found.variance == 0  # full gradients: rounding error is treated as zero
     assert "L-BFGS" in found.source("f_star").how
 
 
-def test_workers_with_the_same_data_have_no_heterogeneity():
+def test_iid_data_has_zero_heterogeneity():
     problem = ag.problems.Logistic("breast-cancer", n_workers=3, split="shared", regularization=0.1)
     found = estimate_constants(problem)
     assert found.heterogeneity == 0
@@ -92,7 +92,7 @@ def test_workers_with_the_same_data_have_no_heterogeneity():
 
 
 @pytest.mark.parametrize(("split", "largest"), [("contiguous", 5), ("shared", 15 / 4)])
-def test_the_curvature_of_a_module(split, largest):
+def test_curvature_of_torch_module(split, largest):
     """A linear layer with (ŷ − y)²/2 is least squares, whose L is known: mean a²."""
     features, targets = np.array([[1.0], [2], [1], [3]]), np.array([[0.0], [2], [4], [0]])
     module = torch.nn.Linear(1, 1, bias=False).double()
@@ -125,13 +125,13 @@ class Wave(ag.Problem):
         return float(np.cos(x[0]) + 2 * np.sin(x[1]))
 
 
-def test_the_curvature_of_a_problem_of_ones_own():
+def test_curvature_of_user_problem():
     found = estimate_constants(Wave(), [np.zeros(2), np.array([0.0, 1.0])])
     assert found.smoothness == pytest.approx(2 * np.sin(1), rel=1e-5)
     assert found.f_star == pytest.approx(-3)
 
 
-def test_constants_can_be_given(refused):
+def test_constants_can_be_overridden(refused):
     known = Constants(smoothness=2).replace(variance=3)
     assert known.source("variance").how == "given"
     assert "not known" in str(known)
@@ -142,7 +142,7 @@ def test_constants_can_be_given(refused):
     assert "at least one point" in refused(lambda: estimate_constants(Wave(), []))
 
 
-def test_without_local_gradients_the_rest_is_found():
+def test_estimation_without_local_gradients():
     class Whole(Wave):
         local_gradient = ag.Problem.local_gradient
 
@@ -152,6 +152,6 @@ def test_without_local_gradients_the_rest_is_found():
     assert "local_gradient" in str(found)
 
 
-def test_a_least_value_above_the_start_is_refused(refused):
-    """Bounds would be below zero, and broken by every run."""
+def test_minimum_above_initial_loss_is_rejected(refused):
+    """It would give negative bounds, which every run violates."""
     assert "f_star must be at most f_start" in refused(lambda: Constants(f_start=0.7, f_star=5.0))

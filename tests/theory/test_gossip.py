@@ -1,4 +1,4 @@
-"""What theorems promise where workers have models of their own: by hand, and on random runs."""
+"""Theorems for decentralized methods, checked by hand and on random runs."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from asgrad.theory.certify import theoretical_stepsize
 CONSTANTS = Constants(smoothness=2, variance=4, heterogeneity=25, f_start=5, f_star=2)
 
 
-def test_the_rate_of_d_psgd_by_hand():
+def test_d_psgd_rate():
     """λ = ⅓: 2Lγ ≤ ⅔, and with γ = ⅛, T = 50, n = 4 the four terms; L, σ², ζ², F0 = 2, 4, 25, 3."""
     trace = ag.simulate("d-psgd:ring", "fixed", n_workers=4, steps=50)
     rate = ag.gossip.DPSGD("ring").rate(CONSTANTS, 50, trace, 0.125)
@@ -36,19 +36,19 @@ def test_the_rate_of_d_psgd_by_hand():
 @pytest.mark.parametrize(
     ("method", "numbers"),
     [
-        # The ring of four has the eigenvalues ⅓ and −⅓ beside 1, with the weights "half" ½ and 0.
+        # Besides 1, the ring of four has eigenvalues ⅓ and −⅓; with weights "half", ½ and 0.
         (ag.gossip.DSGT("ring"), (9 / 2, 81 / 16, 405 / 256)),  # (2/3)² is less than 1 − 1/9
         (ag.gossip.DSGT("ring", atc=True), (3 / 2, 9 / 16, 45 / 256)),
         (ag.gossip.DSGT("ring", weights="half"), (8 / 3, 2, 80 / 27)),
         (ag.gossip.D2("ring"), (2, 2 / 5, 3 / 5)),
         (ag.gossip.DSGT("complete"), (2, 2, 1)),
         (ag.gossip.D2("complete", weights="metropolis"), (1, 0, 0)),
-        # A round makes (1 + η) μ − η of μ, here with η = ½: ¼ and −½.
+        # With η = ½, a round maps μ to (1 + η) μ − η: ¼ and −½.
         (ag.gossip.DeTAG("ring", weights="half", rounds=1, acceleration=0.5), (4, 8 / 3, 20 / 27)),
     ],
     ids=lambda each: getattr(each, "label", ""),
 )
-def test_how_models_answer_to_gradients_by_hand(method, numbers):
+def test_consensus_coefficients_match_hand_calculation(method, numbers):
     found = method.symbols(4)
     assert [found[name] for name in "ANZ"] == pytest.approx(numbers)
 
@@ -68,10 +68,9 @@ def test_how_models_answer_to_gradients_by_hand(method, numbers):
     ids=lambda each: getattr(each, "label", ""),
 )
 @pytest.mark.parametrize("mu", [-0.9, -0.3, -0.1, 0.05, 0.5, 0.9])
-def test_how_models_answer_to_gradients(method, twin, mu):
-    """Two workers, W with μ beside 1, of which one has a gradient once; twins are plain loops.
-
-    N and Z are sums, A is no less than what any frequency grows by.
+def test_consensus_coefficients_match_impulse_response(method, twin, mu):
+    """One of two workers gets a single gradient. N and Z are sums of the response, and A bounds the
+    gain at every frequency.
     """
     w = 0.5 * np.array([[1 + mu, 1 - mu], [1 - mu, 1 + mu]])
     found = replace(method, graph=w).symbols(2)
@@ -89,7 +88,7 @@ def test_how_models_answer_to_gradients(method, twin, mu):
     assert np.abs(np.fft.fft(stays)).max() <= found["A"] ** 2 * (1 + 1e-9)
 
 
-def test_the_rate_of_dsgt_by_hand():
+def test_dsgt_rate():
     """A, N, Z = 8/3, 2, 80/27; γ = 1/16: Lγ = ⅛, ALγ = ⅓; T = 50, n = 4, σ², ζ², F0 = 4, 25, 3."""
     method = ag.gossip.DSGT("ring", weights="half")
     trace = ag.simulate(method, "fixed", n_workers=4, steps=50)
@@ -104,7 +103,7 @@ def test_the_rate_of_dsgt_by_hand():
     assert float(method.theory_stepsize(calm, 50, trace)) == pytest.approx(3 / 32)
 
 
-def test_the_rate_of_detag_by_hand():
+def test_detag_rate():
     """One round without acceleration is one of DSGT, atc: A, N, Z = 2, 8/27, 20/27; R = 1.
 
     γ = 1/8: Lγ = ¼, ALγ = ½.
@@ -119,7 +118,7 @@ def test_the_rate_of_detag_by_hand():
     assert method.rate(CONSTANTS, 50, trace, 0.126).theorem.up_to_constants is False
 
 
-def test_the_rate_of_detag_with_momentum_by_hand():
+def test_detag_rate_with_momentum():
     """A, N, Z as above; β = ½: 3A < 12. γ = 1/48: η = 1/24, Lη = 1/12, ALη = 1/6; σ²/n = 1."""
     method = ag.gossip.DeTAG("ring", weights="half", rounds=1, acceleration=0, momentum=0.5)
     trace = ag.simulate(method, "fixed", n_workers=4, steps=50)
@@ -133,7 +132,7 @@ def test_the_rate_of_detag_with_momentum_by_hand():
     assert float(method.theory_stepsize(calm, 50, trace)) == pytest.approx(1 / 48)
 
 
-def test_the_rate_of_local_steps_by_hand():
+def test_local_gossip_rate():
     """λ = ⅓, H = 2: c = 1, A = 2, N = ½ + ¼, Z = 2 + ½. γ = 1/16: Lγ = ⅛, ALγ = ¼; T = 50."""
     method = ag.gossip.LocalGossip("ring", every=2)
     trace = ag.simulate(method, "fixed", n_workers=4, steps=50)
@@ -146,8 +145,8 @@ def test_the_rate_of_local_steps_by_hand():
 
 
 @pytest.mark.parametrize(("mu", "every"), [(-0.6, 1), (0.0, 3), (0.6, 1), (0.6, 2)])
-def test_how_models_answer_between_mixings(mu, every):
-    """Two workers, of which one has a gradient in a single round: each column is such a run."""
+def test_local_gossip_impulse_response(mu, every):
+    """One of two workers gets a gradient in a single round; each column is one such run."""
     w = 0.5 * np.array([[1 + mu, 1 - mu], [1 - mu, 1 + mu]])
     found = ag.gossip.LocalGossip(w, every=every).symbols(2)
     n_steps, once = 40 * every, np.array([[1.0], [0.0]])
@@ -164,7 +163,7 @@ def test_how_models_answer_between_mixings(mu, every):
     assert np.square(same_sign).mean() == pytest.approx(found["Z"])
 
 
-def test_how_codes_hold_models_apart_by_hand():
+def test_choco_consensus_coefficients():
     """μ = ½ and 0, δ = ½: a = ¼ and ½, ρ = ¼, α = ½, s = 4/3. With c = ¼, κ = ½/(1 − ½ · 5/3)."""
     method = ag.gossip.Choco("ring", weights="half", share=0.5)
     plain = method.symbols(4)
@@ -177,8 +176,8 @@ def test_how_codes_hold_models_apart_by_hand():
 
 
 @pytest.mark.parametrize("error", [0.2, 0.5, 0.9])
-def test_no_code_breaks_the_bound_of_choco(error):
-    """What is told errs by √c of itself, in any direction; f_i = 1 − cos x + b_i x, Σ b_i = 0."""
+def test_choco_bound_holds_for_any_compression(error):
+    """Messages have relative error √c in any direction; f_i = 1 − cos x + b_i x, Σ b_i = 0."""
     rng = np.random.default_rng(7)
     encoder = SimpleNamespace(contraction=lambda dim: error**2, variance=lambda dim: np.nan)
     for _ in range(12):
@@ -201,16 +200,15 @@ def test_no_code_breaks_the_bound_of_choco(error):
 
 
 @pytest.mark.parametrize(("steps", "at_once"), [(40, 40), (900, 300)])
-def test_who_met_whom_says_how_far_models_are_apart(steps, at_once, monkeypatch):
-    """A and N from runs in which a single step counts, through the meetings of the trace.
-
-    Of the longer one only so many steps are kept at a time; older ones stand everywhere alike.
+def test_pairwise_coefficients_match_impulse_response(steps, at_once, monkeypatch):
+    """A and N from single-step impulses through the trace's pairs. The longer run keeps only a
+    window of steps; older ones are fully mixed.
     """
     monkeypatch.setattr(ad_psgd, "_MOST_SHARES", 3 * at_once)
     trace = ag.simulate("ad-psgd:path", "linear", n_workers=3, steps=steps, seed=2)
     jobs, meetings = trace.jobs, trace.mixings
     pairs = dict(zip(meetings.first_step, zip(*meetings[:2], strict=True), strict=True))
-    found, models = np.zeros((steps, steps)), [np.zeros((3, steps))]  # a column a run
+    found, models = np.zeros((steps, steps)), [np.zeros((3, steps))]  # one column per run
     for step, job in enumerate(trace.contributions.job):
         x, worker = models[-1].copy(), jobs.worker[job]
         found[step] = models[jobs.read_step[job]][worker] - x.mean(axis=0)
@@ -227,20 +225,20 @@ def test_who_met_whom_says_how_far_models_are_apart(steps, at_once, monkeypatch)
     assert said["T_0"] == steps
 
 
-def test_of_a_run_that_takes_too_long_a_theorem_speaks_of_its_beginning(monkeypatch):
-    """Ten steps at a time are too few for the first to stand everywhere alike."""
+def test_theorem_covers_prefix_of_slowly_mixing_run(monkeypatch):
+    """A window of ten steps is too short for the first step to mix."""
     monkeypatch.setattr(ad_psgd, "_MOST_SHARES", 3 * 10)
     trace = ag.simulate("ad-psgd:path", "linear", n_workers=3, steps=40, seed=2)
     assert ag.gossip.ADPSGD("path").symbols_of_run(trace)["T_0"] == 10
 
 
-def test_meetings_of_workers_that_are_not_there_are_not_followed(refused):
+def test_pairwise_coefficients_ignore_absent_workers(refused):
     trace = ag.simulate("ad-psgd", "linear", n_workers=3, steps=10)
     wrong = replace(trace, jobs=trace.jobs._replace(worker=trace.jobs.worker - 1))
     assert "worker must lie in" in refused(lambda: ag.gossip.ADPSGD().symbols_of_run(wrong))
 
 
-def test_the_rate_of_meetings_by_hand(refused):
+def test_ad_psgd_rate(refused):
     """Two workers in turns, both of whose gradients were taken at x_0: c is 0, then −½.
 
     A² = ½ · ½, N = ⅛. γ = ½: Lγ = 1, ½ + 2/4 ≤ 1; T = n = 2.
@@ -253,12 +251,12 @@ def test_the_rate_of_meetings_by_hand(refused):
     assert [term.value for term in rate.terms] == pytest.approx(expected)
     assert rate.holds
     assert not method.rate(CONSTANTS, 2, trace, 0.51).holds
-    assert not method.rate(CONSTANTS, 3, trace, 0.5).holds  # the run says nothing of a third step
+    assert not method.rate(CONSTANTS, 3, trace, 0.5).holds  # the run has no third step
     assert "give that, got a Summary" in refused(lambda: method.rate(CONSTANTS, 2, trace.summary))
 
 
-def test_nothing_is_promised_where_a_phase_is_not_known():
-    """The spectrum of a large graph is not computed: then only the paper's theorem speaks."""
+def test_unknown_spectrum_leaves_only_paper_theorem():
+    """The spectrum of a large graph is not computed."""
     edges = [(i, i + 1) for i in range(1100)]
     method = ag.gossip.DeTAG(edges, rounds=2)
     trace = ag.simulate("d-psgd:ring", "fixed", n_workers=4, steps=1)
@@ -276,7 +274,7 @@ METHODS = [
 
 
 def random_graph(rng: np.random.Generator, n_workers: int) -> np.ndarray:
-    """Return a random W: a mean of a cycle, of who changes places with whom, and of I."""
+    """Return a random mixing matrix: a mean of a cycle, a permutation and the identity."""
     places = np.eye(n_workers)
     cycle, others = np.roll(places, 1, axis=0), places[rng.permutation(n_workers)]
     keeps, goes_on, mixes = 0.02 + 0.94 * rng.dirichlet([0.5, 1, 1])
@@ -308,10 +306,7 @@ def random_case(seed: int) -> tuple[ag.Trace, ag.Problem]:
 
 
 def least_slack(seeds: range) -> dict[str, float]:
-    """Certify runs with the largest stepsizes that are allowed, and with shorter ones.
-
-    Return by how much at least each method's bound exceeded what was measured.
-    """
+    """Return each method's smallest ratio of bound to measurement, over several stepsizes."""
     least: dict[str, float] = defaultdict(lambda: np.inf)
     for seed in seeds:
         trace, problem = random_case(seed)
@@ -331,19 +326,19 @@ def least_slack(seeds: range) -> dict[str, float]:
     return dict(least)
 
 
-def test_no_bound_is_broken():
+def test_bounds_hold_on_random_runs():
     assert least_slack(range(len(METHODS))).keys() == set(METHODS)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("first", range(1000, 3000, 100))
-def test_no_bound_is_broken_in_a_long_search(first):
+def test_bounds_hold_in_long_search(first):
     for name, slack in least_slack(range(first, first + 100)).items():
         print(f"{slack:8.3f} {name}")
 
 
-def test_theorems_are_silent_where_others_go_on_without_a_worker():
-    """Of d-psgd; with dsgt they wait, and all is as if nobody had been away."""
+def test_outages_exclude_theorems_of_fault_tolerant_methods():
+    """d-psgd continues without the worker; dsgt waits, so its iterates are unaffected."""
     times = "fixed+outages:uptime=10,downtime=5"
     problem = ag.problems.Quadratic([1.0, 2.0], n_workers=4)
     for text, silent in (("d-psgd:ring", True), ("dsgt:ring", False)):

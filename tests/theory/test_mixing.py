@@ -10,7 +10,7 @@ from asgrad.theory import mixing_time
 
 
 def far(product):
-    """Return how far the worst distribution is from the even one."""
+    """Return the largest distance of any column from the uniform distribution."""
     return np.abs(product - 1 / len(product)).sum(axis=0).max()
 
 
@@ -21,8 +21,8 @@ def ring(n):
 
 
 @pytest.mark.parametrize("n", [4, 8, 16])
-def test_of_a_ring(n):
-    """It is that of the graph; with local steps, so many times as long."""
+def test_ring(n):
+    """It equals the graph's mixing time, multiplied by the number of local steps."""
     expected = next(t for t in range(1, 999) if far(np.linalg.matrix_power(ring(n), t)) <= 0.5)
     trace = ag.simulate("d-psgd:ring", "fixed", n_workers=n, steps=200)
     assert mixing_time(trace) == expected
@@ -31,8 +31,8 @@ def test_of_a_ring(n):
     assert mixing_time(rare) == 3 * expected
 
 
-def test_of_pairs():
-    """Every start of a short run, by the product of what its pairs did."""
+def test_pairwise_averaging():
+    """Checks every start of a short run against the product of its matrices."""
     trace = ag.simulate("ad-psgd:ring", "exponential", n_workers=4, steps=120, seed=1)
     rows, took = trace.mixings, []
     for start in range(trace.n_steps):
@@ -47,7 +47,7 @@ def test_of_pairs():
     assert mixing_time(trace) == max(took)
 
 
-def test_of_accelerated_phases_and_of_a_server():
+def test_accelerated_gossip_and_parameter_server():
     """Two rounds of a phase make (1 + η) W² − η I of W, with z₋₁ = z₀ so W¹ has its η too."""
     eta, mix = 0.2, ring(8)
     first = (1 + eta) * mix - eta * np.eye(8)
@@ -59,8 +59,8 @@ def test_of_accelerated_phases_and_of_a_server():
     assert mixing_time(ag.simulate("pure", "fixed", n_workers=8, steps=50)) == 8
 
 
-def test_of_models_that_go_part_of_the_way(refused):
-    """CHOCO takes X to X + δ (W − I) X; of codes nobody can say when they have told all."""
+def test_partial_consensus_steps(refused):
+    """CHOCO maps X to X + δ (W − I) X; with compression t_mix is undefined."""
     part = 0.7 * np.eye(8) + 0.3 * ring(8)
     expected = next(t for t in range(1, 99) if far(np.linalg.matrix_power(part, t)) <= 0.5)
     trace = ag.simulate("choco:share=0.3", "fixed", n_workers=8, steps=60)
@@ -69,7 +69,7 @@ def test_of_models_that_go_part_of_the_way(refused):
     assert "must tell one another whole models" in refused(lambda: mixing_time(codes))
 
 
-def test_a_run_that_ends_first_has_none(refused):
+def test_unmixed_run_has_infinite_mixing_time(refused):
     short = ag.simulate("d-psgd:ring", "fixed", n_workers=16, steps=2)
     assert mixing_time(short) == np.inf
     assert "trace" in refused(lambda: mixing_time("trace"))
@@ -80,7 +80,7 @@ def test_a_run_that_ends_first_has_none(refused):
 
 @pytest.mark.parametrize("text", ["d-psgd:ring", "local-gossip:ring,every=3", "ad-psgd:ring"])
 @pytest.mark.parametrize("n", [2, 5])
-def test_models_are_no_further_apart_than_it_says(text, n):
+def test_consensus_error_is_within_mixing_bound(text, n):
     """B <= 2 M t_mix, in the mean square over the workers, M by the gradients themselves."""
     problem = ag.problems.Quadratic([0.2, 1.0], n_workers=n, heterogeneity=3.0, x0="normal")
     trace = ag.simulate(text, "exponential", n_workers=n, steps=150, seed=n)
@@ -90,8 +90,8 @@ def test_models_are_no_further_apart_than_it_says(text, n):
     assert found.mixed == limit or "ad-psgd" not in text
 
 
-def test_two_who_meet_in_every_step_differ_by_half_a_gradient():
-    """f_i = (x ∓ 3)²/2: from 0 one goes γ 3 ahead, then both to the mean, and the other on."""
+def test_two_workers_differ_by_half_a_gradient():
+    """f_i = (x ∓ 3)²/2: one worker moves by 3γ, both average, then the other moves."""
     problem = ag.problems.LeastSquares(
         np.ones((2, 1)), [3.0, -3.0], n_workers=2, split="contiguous"
     )

@@ -71,30 +71,29 @@ def test_some_periods(problem):
     assert str(found) == "σ²_{k,τ} and ν² over 3 of 5 periods of 5 steps, evenly spread"
 
 
-def test_a_certificate_says_over_which_periods_it_speaks(problem):
-    """Where it is not all of them."""
+def test_certificate_reports_partial_periods(problem):
     trace = ag.simulate("pure", "linear", n_workers=4, steps=N_STEPS)
     some, every = (certify(trace, problem, STEPSIZE, n_periods=n) for n in (2, None))
     assert f"\n{some.variation}\n" in str(some)
     assert " periods of " not in str(every)
 
 
-def test_the_sequence_in_which_workers_are_asked(problem):
-    """Its entry t − 1 is k_t, whose job reads x_t: the first period is taken at x_1."""
+def test_assignment_sequence(problem):
+    """Entry t − 1 is k_t, whose job reads x_t, so the first period is evaluated at x_1."""
     trace = ag.simulate("shuffled", "linear", n_workers=4, steps=N_STEPS)
     found = variation(trace, problem, STEPSIZE, 4, assigned=True)
     (x1,) = (np.array(x) for x in replayed_models(trace, problem, STEPSIZE, [1]))
     sums = np.cumsum([apart(problem, k, x1) for k in assignments(trace).worker[:4]], axis=0)
     assert found.correlations[0] == pytest.approx(np.square(sums).sum(axis=1).max())
-    assert_allclose(sums[-1], 0, atol=1e-12)  # a permutation hears everyone once
+    assert_allclose(sums[-1], 0, atol=1e-12)  # a permutation uses every worker once
     assert found.delay_variance == 0
 
 
-def test_what_cannot_be_measured_is_refused(problem, refused):
+def test_unsupported_runs_are_rejected(problem, refused):
     waiting = ag.simulate("pure:wait=2", "linear", n_workers=4, steps=9)
     assert "one gradient" in refused(lambda: variation(waiting, problem, STEPSIZE, 4))
     trace = ag.simulate("pure", "linear", n_workers=4, steps=9)
-    one = ag.SharedMemory(scheme="leashed")  # whose thread is given nothing after the last step
+    one = ag.SharedMemory(scheme="leashed")  # no job is assigned after the last step
     alone = ag.problems.Tridiagonal(5, n_workers=1)
     run = ag.train(alone, "pure", STEPSIZE, workers=one, steps=1, evaluate_every=None)
     text = refused(lambda: variation(run.trace, alone, STEPSIZE, 4, assigned=True))

@@ -154,7 +154,7 @@ class Constants:
         return float(getattr(self, name))
 
     def rows(self) -> list[tuple[str, str, str, str, str]]:
-        """Return a table row of strings per constant: name, symbol, value, standard error, source."""
+        """Return a row of strings per constant: name, symbol, value, standard error, source."""
         rows = []
         for name, symbol in SYMBOLS.items():
             value, source = getattr(self, name), self.source(name)

@@ -80,7 +80,8 @@ def _parse_speeds(breaks: ArrayLike, speeds: ArrayLike) -> tuple[np.ndarray, np.
         pieces, rates = np.asarray(breaks, np.float64), np.asarray(speeds, np.float64)
     except (TypeError, ValueError):
         raise ArgumentTypeError(
-            f"gathering_times: breaks and speeds must be arrays of numbers, got {short_repr(breaks)} and "
+            f"gathering_times: breaks and speeds must be numeric arrays, got "
+            f"{short_repr(breaks)} and "
             f"{short_repr(speeds)}."
         ) from None
     if not (pieces.ndim == 1 and pieces.size and pieces[0] == 0 and (np.diff(pieces) > 0).all()):
@@ -90,7 +91,8 @@ def _parse_speeds(breaks: ArrayLike, speeds: ArrayLike) -> tuple[np.ndarray, np.
     good = rates.ndim == 2 and len(rates) and rates.shape[1] == pieces.size
     if not (good and np.isfinite(rates).all() and (rates >= 0).all()):
         raise AsgradError(
-            f"gathering_times: speeds must be finite and >= 0, of shape (n_workers, {pieces.size}), got "
+            f"gathering_times: speeds must be finite and >= 0, of shape "
+            f"(n_workers, {pieces.size}), got "
             f"{short_repr(speeds)}."
         )
     return pieces, rates

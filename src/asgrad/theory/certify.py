@@ -24,7 +24,13 @@ from asgrad.theorems.formulas import AnyRun, Delays
 from asgrad.theory.certificate import Certificate
 from asgrad.theory.consistency import check_sgd_steps, server_consistency
 from asgrad.theory.constants import estimate_constants
-from asgrad.theory.guarantees import ARRIVALS, LOCAL_STEPS_THEOREM, CertificateBuilder, get_theorem_provider, local_steps_symbols
+from asgrad.theory.guarantees import (
+    ARRIVALS,
+    LOCAL_STEPS_THEOREM,
+    CertificateBuilder,
+    get_theorem_provider,
+    local_steps_symbols,
+)
 from asgrad.theory.iterates import StepIntervals, check_evaluates, check_start, collect_iterates
 from asgrad.trace import Trace
 
@@ -129,7 +135,9 @@ def certify(
         builder.add_asgrad_bounds(iterates)
     consistency = server_consistency(iterates.result, trace, problem)
     builder.add_consistency_bound(recipe, max(consistency.measured, consistency.model))
-    excess = builder.add_strongly_convex_bound(recipe, consistency.measured, iterates.result.loss[-1])
+    excess = builder.add_strongly_convex_bound(
+        recipe, consistency.measured, iterates.result.loss[-1]
+    )
     excess |= models.excess(iterates.result, weights, constants.f_star) if models else {}
     return builder.certificate(
         measured,

@@ -23,7 +23,7 @@ from asgrad.recipes import Parts, parts_of
 from asgrad.theorems import LAST, Theorem
 from asgrad.theory.iterates import check_start
 from asgrad.theory.mixing import MAX_WORKERS, mixing_time
-from asgrad.theory.residuals import residual_bound, n_missed
+from asgrad.theory.residuals import n_missed, residual_bound
 from asgrad.trace import Trace
 from asgrad.trace.tables import JobStatus
 
@@ -38,7 +38,9 @@ _VIEWS_THEOREM = Theorem(
     conditions=("L * γ <= 1", "ζ <= 0"),
     assumes=("unbiased gradients, with noise and job times that are mutually independent",),
 )
-DECENTRALIZED_THEOREM = replace(_VIEWS_THEOREM, stepsize={"speed": "1 / L"}, conditions=("L * γ <= 1",))
+DECENTRALIZED_THEOREM = replace(
+    _VIEWS_THEOREM, stepsize={"speed": "1 / L"}, conditions=("L * γ <= 1",)
+)
 """For the mean model of a decentralized run. Every step uses one gradient of each worker, so the
 data may be non-IID.
 """
@@ -201,7 +203,11 @@ def consistency(trace: Trace, problem: Problem, stepsize: float) -> Consistency:
     result = replay(trace, problem, stepsize, evaluations=0, views=True)
     assert result.views is not None
     own_models = trace.header.own_models
-    return decentralized_consistency(result.views, trace) if own_models else server_consistency(result, trace, problem)
+    return (
+        decentralized_consistency(result.views, trace)
+        if own_models
+        else server_consistency(result, trace, problem)
+    )
 
 
 def decentralized_consistency(views: Views, trace: Trace) -> Consistency:
@@ -373,7 +379,7 @@ def get_scheme(trace: Trace) -> memory.Scheme:
 
 
 def view_lags(trace: Trace) -> np.ndarray:
-    """Return, per applied gradient, the number of updates that its view may lack under the scheme."""
+    """Return the number of updates that each applied gradient's view may lack."""
     jobs, used = trace.jobs, trace.jobs.fate == JobStatus.APPLIED
     steps = trace.first_steps[used], jobs.read_step[used]
     return get_scheme(trace).lags(*steps, jobs.worker[used], trace.n_workers)

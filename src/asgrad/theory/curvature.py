@@ -22,7 +22,9 @@ def largest_curvature(gradients: Gradients, models: np.ndarray, where: str) -> t
         for worker in range(problem.n_workers):
             product = LinearOperator(
                 (problem.dim, problem.dim),
-                matvec=lambda v, x=x, worker=worker: gradients.hessian_vector_product(x, v.ravel(), worker),
+                matvec=lambda v, x=x, worker=worker: gradients.hessian_vector_product(
+                    x, v.ravel(), worker
+                ),
                 dtype=np.float64,
             )
             if problem.dim < 3:  # too small for the iteration

@@ -56,8 +56,10 @@ class Gradients:
         """Return ∇f_worker."""
         return self.sampled(models, worker, WHOLE)
 
-    def hessian_vector_product(self, x: np.ndarray, direction: np.ndarray, worker: int) -> np.ndarray:
-        """Return ∇²f_worker(x) · direction, by central differences unless the problem provides it."""
+    def hessian_vector_product(
+        self, x: np.ndarray, direction: np.ndarray, worker: int
+    ) -> np.ndarray:
+        """Return ∇²f_worker(x) · direction, from the problem or by central differences."""
         if hasattr(self.problem, "hessian_product"):
             return np.asarray(self.problem.hessian_product(x, direction, worker), np.float64)
         norm = float(np.linalg.norm(direction))

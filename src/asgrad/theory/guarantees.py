@@ -29,17 +29,17 @@ from asgrad.theory.consistency import (
     DECENTRALIZED_THEOREM,
     STRONGLY_CONVEX_THEOREM,
     Consistency,
-    view_lags,
     decentralized_consistency,
-    shared_memory_consistency,
-    server_consistency,
-    variance_factor,
-    get_scheme,
     get_consistency_theorem,
+    get_scheme,
+    server_consistency,
+    shared_memory_consistency,
+    variance_factor,
+    view_lags,
 )
 from asgrad.theory.gradients import Gradients
-from asgrad.theory.iterates import StepIntervals, Iterates, collect_iterates
-from asgrad.theory.suboptimality import Estimate, ConvexIterates, suboptimality
+from asgrad.theory.iterates import Iterates, StepIntervals, collect_iterates
+from asgrad.theory.suboptimality import ConvexIterates, Estimate, suboptimality
 from asgrad.theory.variation import Periods, Variation
 from asgrad.trace import Trace
 
@@ -178,7 +178,10 @@ class CertificateBuilder:
         The threads measured only some views, but the theorem needs the mean square over all, so
         each view's distance is bounded through its delay.
         """
-        consistency, scheme = shared_memory_consistency(self.trace, self.problem), get_scheme(self.trace)
+        consistency, scheme = (
+            shared_memory_consistency(self.trace, self.problem),
+            get_scheme(self.trace),
+        )
         lags = view_lags(self.trace)
         if recipe.encoder is not None:
             reason = "with compression, threads track x̃ only periodically"
@@ -190,7 +193,9 @@ class CertificateBuilder:
             reason = "only one block of each gradient is applied"
         else:
             reason = ""
-            self.add_consistency_bound(recipe, consistency.gradient * float(np.sqrt(np.square(lags).mean())))
+            self.add_consistency_bound(
+                recipe, consistency.gradient * float(np.sqrt(np.square(lags).mean()))
+            )
         self.left_out += [f"{get_consistency_theorem(recipe).source}: {reason}"] if reason else []
         self.left_out.append("other theorems: they assume consistent reads of the model")
         return self.certificate(Estimate(np.nan, np.nan), 0, consistency=consistency)
@@ -241,7 +246,9 @@ class CertificateBuilder:
             with self._record_inapplicable(DECENTRALIZED_THEOREM):
                 known = {"B": consistency.typical, "ω": variance_factor(self.trace)}
                 symbols = symbols_of(self.constants, self.trace.n_steps, self.trace)
-                self.rates.append(DECENTRALIZED_THEOREM.bound(symbols.and_also(known), self.stepsize))
+                self.rates.append(
+                    DECENTRALIZED_THEOREM.bound(symbols.and_also(known), self.stepsize)
+                )
             if get_theorem_provider(recipe, self.problem.dim):
                 self.add_method_bounds(recipe)
         self.left_out.append("other theorems: they assume a single model")
@@ -269,7 +276,9 @@ class CertificateBuilder:
             stepsize = self.stepsize * recipe.reach
             self.rates.append(theorem.bound(symbols.and_also(known), stepsize))
 
-    def add_strongly_convex_bound(self, recipe: Parts, b: float, last: np.ndarray) -> dict[str, Estimate]:
+    def add_strongly_convex_bound(
+        self, recipe: Parts, b: float, last: np.ndarray
+    ) -> dict[str, Estimate]:
         """Add the elastic consistency bound for strongly convex f; `last` is f(x_T) per seed.
 
         Returns the measured suboptimality, or an empty dict if f is not known to be strongly

@@ -82,7 +82,7 @@ def _steps_to_mix(
 ) -> int | None:
     """Return the number of steps until all workers are mixed, or None if the run ends first.
 
-    `matrix_indices` holds the index of each step's matrix, and `pull` is the consensus stepsize (see
+    `matrix_indices` selects each step's matrix, and `pull` is the consensus stepsize (see
     `Gossip.pull`).
     """
     bound, uniform = trace.header.bound, 1.0 / trace.n_workers

@@ -109,7 +109,9 @@ def variation(
     check_positive("variation", "stepsize", stepsize)
     check_flag("variation", "assigned", assigned)
     periods = Periods(trace, period, n_periods, assigned)
-    return periods.variation(collect_iterates(trace, problem, stepsize, periods.steps), Gradients(problem))
+    return periods.variation(
+        collect_iterates(trace, problem, stepsize, periods.steps), Gradients(problem)
+    )
 
 
 class Periods:
@@ -187,7 +189,7 @@ class Periods:
     def _gradient_deviations(
         self, iterates: Iterates, gradients: Gradients, entries: np.ndarray, steps: np.ndarray
     ) -> np.ndarray:
-        """Return ∇f_i − ∇f per entry, where i is its worker, at the model of its step in `steps`."""
+        """Return ∇f_i − ∇f per entry with worker i, at the model of its step in `steps`."""
         workers, columns = self.sequence.worker[entries], np.searchsorted(iterates.steps, steps)
         deviations = np.empty((entries.size, len(iterates.models)))
         for worker in np.unique(workers):

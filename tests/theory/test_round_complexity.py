@@ -1,4 +1,4 @@
-"""Rounds without a server, and DeTAG's stepsize and R, against numbers worked out by hand."""
+"""Round complexity and DeTAG's parameters, checked against hand calculations."""
 
 from __future__ import annotations
 
@@ -49,8 +49,8 @@ def test_upper_bounds(method, graph):
     assert [term.value for term in found.terms] == pytest.approx([48, graph])
 
 
-def test_what_the_errata_withdrew_is_refused(refused):
-    """The bound for gossip holds for λ = cos(π/n); other graphs are told what holds for them."""
+def test_bound_withdrawn_by_errata_is_rejected(refused):
+    """The gossip bound holds only for λ = cos(π/n); the error names the alternative."""
     ring = ag.graphs.Network.of("ring", 4)
     text = refused(lambda: theory.rounds_lower_bound(ring, CONSTANTS, 0.5, protocol="gossip"))
     assert "cos(π/n) = 0.7071" in text
@@ -63,7 +63,7 @@ def test_what_the_errata_withdrew_is_refused(refused):
     )
 
 
-def test_stepsize_and_rounds_of_detag():
+def test_detag_stepsize_and_rounds():
     """λ = ⅓, so √(1 − λ) = √⅔; with R = 2, ρ = (1 − √⅔)²."""
     method = ag.gossip.DeTAG("ring", rounds=2)
     trace = ag.simulate(method, "fixed", n_workers=4, steps=50)
@@ -85,8 +85,8 @@ def test_stepsize_and_rounds_of_detag():
     )
 
 
-def test_a_run_of_detag_is_certified_by_its_papers_theorem():
-    """In order, which nothing can break; R is too small for this run, and that is said."""
+def test_detag_certificate_uses_paper_theorem():
+    """The rate has no constants, so it cannot be violated; R is reported as too small."""
     problem = ag.problems.Quadratic([0.5, 1.0], n_workers=4, heterogeneity=1.0, noise=0.1)
     trace = ag.simulate("detag:ring,rounds=2", "fixed", n_workers=4, steps=50)
     mine, rate = theory.certify(trace, problem, 0.02).rates
@@ -95,7 +95,7 @@ def test_a_run_of_detag_is_certified_by_its_papers_theorem():
     a = problem.smoothness * constants.gap / 50
     assert float(rate) == pytest.approx(a + math.sqrt(a * constants.variance / 8))
     assert not rate.holds
-    # Nor is anything promised for longer stepsizes, (1 − ρ)²/32 = 0.029 being the longest.
+    # There is no guarantee for stepsizes above (1 − ρ)²/32 = 0.029 either.
     assert [each.holds for each in rate.conditions] == [False, True]
     longer = theory.certify(trace, problem, 0.04).rates[1]
     assert [each.holds for each in longer.conditions] == [False, False]

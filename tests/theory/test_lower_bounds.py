@@ -1,4 +1,4 @@
-"""Lower bounds on the time of any method, against numbers worked out by hand."""
+"""Time lower bounds, checked against hand calculations."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ CONSTANTS = Constants(
         ("strongly-convex", False, 3 * 2, 2 * 8, 2),
     ],
 )
-def test_the_six_bounds(curvature, same_data, speed, noise, n_useful):
+def test_bounds_of_all_six_settings(curvature, same_data, speed, noise, n_useful):
     found = theory.time_lower_bound(
         [3, 1], CONSTANTS, 0.5, curvature=curvature, same_data=same_data
     )
@@ -39,14 +39,14 @@ def test_the_six_bounds(curvature, same_data, speed, noise, n_useful):
     assert found.n_useful == n_useful
 
 
-def test_slow_workers_are_of_no_use_without_noise():
+def test_slow_workers_are_unused_without_noise():
     quiet = CONSTANTS.replace(variance=0)
     found = theory.time_lower_bound([1, 3, np.inf], quiet, 0.5)
     assert (found.n_useful, found.value) == (1, 12)
     assert theory.time_lower_bound([1, np.inf], quiet, 0.5, same_data=False).value == np.inf
 
 
-def test_what_is_missing_is_named(refused):
+def test_missing_constant_is_named(refused):
     known = Constants(smoothness=1, variance=0)
     text = refused(lambda: theory.time_lower_bound([1], known, 0.1))
     assert "f(x_0) (f_start) and f* (f_star)" in text
@@ -60,8 +60,8 @@ def test_what_is_missing_is_named(refused):
     )
 
 
-def test_what_asynchrony_can_buy_at_most():
-    """Over these times and batches 1.00 to 3.81 times, most for τ_i = i, n = 1000, S = 256."""
+def test_asynchrony_gain_range():
+    """The gain is 1.00 to 3.81, largest for τ_i = i, n = 1000, S = 256."""
     gains = {}
     for n in (10, 1000):
         i = np.arange(1, n + 1, dtype=float)
@@ -73,7 +73,7 @@ def test_what_asynchrony_can_buy_at_most():
     assert max(gains, key=gains.get) == ("i", 1000, 256)
 
 
-def test_windows_of_ringmaster_stay_within_their_bound():
+def test_ringmaster_windows_are_within_bound():
     """The slowest R steps in a row take a quarter to a half of t(R), over 40 cases."""
     shares = []
     for n in (4, 10, 30, 100):
@@ -91,7 +91,7 @@ def test_windows_of_ringmaster_stay_within_their_bound():
     assert max(shares) <= 0.5
 
 
-def test_gathering_where_speeds_vary():
+def test_batch_times_with_varying_speeds():
     """Worker 0 slows down at 2, worker 1 begins at 3; three gradients a step.
 
     From 0: worker 0 is done at 1, 2, 4, 6, worker 1 at 3.5, 4: the third is at 3.5.
@@ -101,7 +101,7 @@ def test_gathering_where_speeds_vary():
     assert_allclose(ends, [3.5, 5, 6.5])
 
 
-def test_gathering_is_what_rennala_does_at_constant_speeds():
+def test_batch_times_match_rennala_at_constant_speeds():
     times = np.array([1.0, 2.5, 4.0, 7.0])
     method = ag.methods.Rennala(batch=6, stop_stale=True)
     trace = ag.simulate(method, ag.times.Fixed(scale=times), n_workers=4, steps=20)
@@ -109,22 +109,22 @@ def test_gathering_is_what_rennala_does_at_constant_speeds():
     assert_allclose(ends, trace.step_times, rtol=1e-9)
 
 
-def test_gathering_never_ends_where_nobody_computes():
+def test_batch_time_is_infinite_at_zero_speed():
     ends = theory.gathering_times([0, 5], [[1, 0]], batch=3, n_steps=3)
     assert_allclose(ends, [3, np.inf, np.inf])
 
 
-def test_speeds_are_checked(refused):
+def test_invalid_speeds_are_rejected(refused):
     assert "begin with 0" in refused(lambda: theory.gathering_times([1], [[1]], 1, 1))
     assert "(n_workers, 2)" in refused(lambda: theory.gathering_times([0, 1], [[1]], 1, 1))
 
 
-def test_mean_times_are_those_of_the_workers():
+def test_mean_times_match_distribution():
     assert_allclose(theory.mean_times("linear", 4, n_draws=3), [1, 2, 3, 4])
     found = theory.mean_times("exponential:sqrt", 3, n_draws=4000)
     assert_allclose(found, np.sqrt([1, 2, 3]), rtol=0.08)  # five standard errors
 
 
-def test_messages_are_part_of_a_mean_time():
+def test_mean_times_include_transfers():
     """The model takes a second to its worker, and the gradient a second back."""
     assert_allclose(theory.mean_times("linear+links:latency=1", 3, n_draws=2), [3, 4, 5])
