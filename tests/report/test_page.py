@@ -272,7 +272,7 @@ def test_invalid_runs_and_paths_are_rejected(tmp_path, result, refused):
     run = result.save(tmp_path / "run")
     (tmp_path / "mine.html").write_text("mine")
     assert "is not a run, but contains 1" in refused(lambda: write_page(tmp_path))
-    assert "no run of asgrad at" in refused(lambda: write_page(tmp_path / "nothing"))
+    assert "no asgrad run found at" in refused(lambda: write_page(tmp_path / "nothing"))
     assert "was not overwritten" in refused(lambda: write_page(run, tmp_path / "mine.html"))
     assert "cannot write report" in refused(lambda: write_page(run, tmp_path / "no" / "a.html"))
     assert "path is required" in refused(lambda: write_page(result))
