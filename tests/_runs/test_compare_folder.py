@@ -303,11 +303,11 @@ def test_edited_metadata_is_detected(tmp_path, refused, change):
     written = (path / "run.json").read_bytes()
     assert written.replace(*change) != written
     (path / "run.json").write_bytes(written.replace(*change))
-    assert "is not what was written" in refused(lambda: ag.Comparison.load(path))
-    assert "is not what was written" in refused(lambda: compare(path, ["pure"], resume=True))
+    assert "checksum mismatch" in refused(lambda: ag.Comparison.load(path))
+    assert "checksum mismatch" in refused(lambda: compare(path, ["pure"], resume=True))
     bare = json.loads(written)
     del bare["checksum"]
-    for version, message in ((3, "is not what was written"), (2, "another version of asgrad")):
+    for version, message in ((3, "checksum mismatch"), (2, "another version of asgrad")):
         (path / "run.json").write_text(json.dumps({**bare, "schema_version": version}))
         assert message in refused(lambda: ag.Comparison.load(path))
 
@@ -638,7 +638,7 @@ def test_name_taken_during_comparison_saves_under_another(tmp_path):
             (tmp_path / "run").mkdir(exist_ok=True)
             (tmp_path / "run" / "thesis.txt").write_text("mine")
 
-        with pytest.warns(AsgradWarning, match="has been taken in the meantime"):
+        with pytest.warns(AsgradWarning, match="is no longer available"):
             ag.compare(problem(), TIMES, "sync", out=folder, **SETTINGS, progress=take_the_name)
     assert folder.target == tmp_path / "run-2"
     assert len(ag.Comparison.load(tmp_path / "run-2").cells) == 4

@@ -180,7 +180,7 @@ def test_rejected_resume_leaves_no_folder(tmp_path):
     config, problem = small(tmp_path)
     save_training(run_training(config, problem), config)
     other = config.model_copy(update={"seed": 5, "steps": 40})
-    with pytest.raises(ag.AsgradError, match="is of a run with seed = 0, this one has 5"):
+    with pytest.raises(ag.AsgradError, match="was written by a run with seed = 0, this one has 5"):
         run_training(other, problem, resume=True)
     assert [path.name for path in tmp_path.iterdir()] == ["run"]
     longer = resume_training(config.out, {"steps": 40})
@@ -317,9 +317,7 @@ def test_user_files_survive_kill_at_any_rename(tmp_path, monkeypatch):
         assert checkpoints == ["notes.txt"]
         assert (Path(config.out) / "notes.txt").read_text() == "mine"
     assert n_kills >= 5
-    assert sorted(path.name for path in tmp_path.iterdir()) == [
-        f"run{i}" for i in range(1, n_kills + 2)
-    ]
+    assert {path.name for path in tmp_path.iterdir()} == {f"run{i}" for i in range(1, n_kills + 2)}
 
 
 def test_leftover_working_folder_does_not_hide_finished_run(tmp_path):
@@ -377,7 +375,9 @@ def test_invalid_names_and_symlinks_are_rejected_before_training(tmp_path, refus
     config, problem = small(tmp_path)
     save_training(run_training(config, problem), config)
     (tmp_path / "alias").symlink_to("run")
-    assert "is no training run" in refused(lambda: resume_training(tmp_path / "alias", {}))
+    assert "is not an asgrad training run" in refused(
+        lambda: resume_training(tmp_path / "alias", {})
+    )
     assert "names that end in" in refused(lambda: check_training(tmp_path / "a-unfinished"))
 
 
@@ -400,7 +400,7 @@ def test_resume_with_moved_data(tmp_path, refused):
     assert run_training(longer, moved.build_problem(), resume=True).trace.n_steps == 40
     other = resume_training(config.out, {"data": str(tmp_path / "other.svm")})
     text = refused(lambda: run_training(other, other.build_problem(), resume=True))
-    assert "is of a run with other" in text
+    assert "was written by a run with other" in text
 
 
 def test_unfinished_run_error_has_resume_command(tmp_path, refused):
@@ -477,7 +477,7 @@ def test_name_taken_during_training_saves_under_another(tmp_path):
     done = run_training(config, problem)
     (tmp_path / "run").mkdir()
     (tmp_path / "run" / "thesis.txt").write_text("mine")
-    with pytest.warns(AsgradWarning, match="has been taken in the meantime; .* is in .*run-2"):
+    with pytest.warns(AsgradWarning, match="is no longer available; .* was saved to .*run-2"):
         assert save_training(done, config) == tmp_path / "run-2"
     assert len(StoredTraining.load(tmp_path / "run-2").verify(problem)) >= 2
     assert [path.name for path in (tmp_path / "run").iterdir()] == ["thesis.txt"]
@@ -519,7 +519,7 @@ def test_deleted_working_folder_is_recreated(tmp_path, monkeypatch):
         if files.fcntl is None:
             held.append(False)
             return
-        monkeypatch.setattr(files, "_mine", set())  # as another process sees it
+        monkeypatch.setattr(files, "_locked_here", set())  # as another process sees it
         with files.locked(working, wait=False) as is_held:
             held.append(is_held)
         monkeypatch.undo()
@@ -538,8 +538,8 @@ def test_full_disk_saves_to_fallback_folder(tmp_path, monkeypatch):
     """The working folder stays resumable."""
     config, problem = small(tmp_path / "full")
     done = run_training(config, problem)
-    monkeypatch.setattr(files, "gettempdir", lambda: str(tmp_path / "room"))
-    (tmp_path / "room").mkdir()
+    monkeypatch.setattr(files, "gettempdir", lambda: str(tmp_path / "temp"))
+    (tmp_path / "temp").mkdir()
     written = training.write_table
 
     def full(path, columns):
@@ -548,9 +548,9 @@ def test_full_disk_saves_to_fallback_folder(tmp_path, monkeypatch):
         written(path, columns)
 
     monkeypatch.setattr(training, "write_table", full)
-    with pytest.warns(AsgradWarning, match=r"No space left .* The run is in .*; move it"):
+    with pytest.warns(AsgradWarning, match=r"No space left .* The run was saved to .*; move it"):
         path = save_training(done, config)
-    assert path == tmp_path / "room" / "asgrad-saved" / "run"
+    assert path == tmp_path / "temp" / "asgrad-saved" / "run"
     assert len(StoredTraining.load(path).verify(problem)) >= 2
     assert [p.name for p in (tmp_path / "full").iterdir()] == ["run-unfinished"]
     monkeypatch.setattr(training, "write_table", written)
@@ -584,7 +584,7 @@ class FailingDisk:
 @pytest.mark.parametrize("number", [28, 30], ids=["full", "read-only"])
 def test_disk_failure_at_any_call_loses_no_result(number, tmp_path, monkeypatch):
     """The run is either rejected before training, or saved, with a warning if elsewhere."""
-    monkeypatch.setattr(files, "gettempdir", lambda: str(tmp_path / "room"))
+    monkeypatch.setattr(files, "gettempdir", lambda: str(tmp_path / "temp"))
     monkeypatch.setattr(tensorboard, "find_spec", lambda name: None)
     ends = []
     for first in range(0, 1000, 5 + 6 * (number == 30)):

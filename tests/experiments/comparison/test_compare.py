@@ -94,8 +94,8 @@ def test_link_times_depend_on_each_scenarios_model_size():
     sent = [note for note in comparison.notes if note.startswith("Sent between workers (")]
     assert len(sent) == 2
     text = render_page(ReportContext.of(comparison, None))
-    assert "These are the workers of 40" in text
-    assert "No promise for ad-psgd on some problems" in text  # its theorem needs a trace
+    assert "Only the workers of 40 are shown" in text
+    assert "No bound for ad-psgd in some scenarios" in text  # its theorem needs a trace
 
 
 def test_notes_report_encoded_bytes():
@@ -209,7 +209,7 @@ def test_save_overwrites_only_runs_and_only_on_request(comparison, tmp_path, ref
     mine = tmp_path / "mine"
     mine.mkdir()
     (mine / "thesis.tex").write_text("years of work")
-    assert "is no comparison of asgrad" in refused(lambda: comparison.save(mine, overwrite=True))
+    assert "is not an asgrad comparison" in refused(lambda: comparison.save(mine, overwrite=True))
     assert (mine / "thesis.tex").read_text() == "years of work"
 
 
@@ -318,9 +318,9 @@ def test_no_improvement_gives_no_target():
     sizes = {result.stepsizes.size for result in comparison.results.values()}
     assert min(sizes) > 8  # smaller ones were tried
     text = str(comparison)
-    assert "No stepsize helps: " in text
-    assert "none, because no method improved" in text
-    assert text.splitlines()[1].startswith("(start)")
+    assert "No improvement in gradient norm at any stepsize: sync, pure." in text
+    assert "Target: none, because no method improved." in comparison.notes
+    assert text.splitlines()[2].startswith("(start)")  # after the title and the header
 
 
 def test_several_problems_match_separate_comparisons(problem):
@@ -334,7 +334,7 @@ def test_several_problems_match_separate_comparisons(problem):
     assert [panel.name for panel in both.panels] == ["one", "two"]
     assert list(both.traces) == [(m, s) for m in ("sync", "pure") for s in (0, 1)]
     assert "one: " in str(both)
-    assert "<caption>two</caption>" in both._repr_html_()
+    assert "<caption>two: quadratic" in both._repr_html_()
     uneven = ag.problems.Quadratic(np.ones(2), n_workers=2)
     with pytest.raises(ag.AsgradError, match="the same number of workers"):
         ag.compare({"one": problem, "two": uneven}, "linear", ["sync"], **settings)
@@ -586,15 +586,9 @@ NOT_RECIPES = [
 @pytest.mark.parametrize(
     ("override", "text"),
     [
-        *(
-            ({"methods": [spec]}, "compare: a recipe is a text such as")
-            for spec in NOT_RECIPES[1:3]
-        ),
-        *(({"methods": [spec]}, "compare: a recipe is a text such as") for spec in NOT_RECIPES[4:]),
-        *(
-            ({"methods": [NOT_RECIPES[i]]}, "is a method, not a part; a recipe has one")
-            for i in (0, 3)
-        ),
+        *(({"methods": [spec]}, "compare: a recipe must be a string") for spec in NOT_RECIPES[1:3]),
+        *(({"methods": [spec]}, "compare: a recipe must be a string") for spec in NOT_RECIPES[4:]),
+        *(({"methods": [NOT_RECIPES[i]]}, "is a method, not a part") for i in (0, 3)),
         (
             {"stepsizes": [[1, 2], [3]]},
             "or 'theory', got [[1, 2",
@@ -622,7 +616,7 @@ def test_cost_estimate_excludes_scheduler_wait(problem, monkeypatch):
         return waited[-1]
 
     monkeypatch.setattr(time, "perf_counter", lambda: clock() + waited[-1])
-    monkeypatch.setattr(system, "_queued", queued)
+    monkeypatch.setattr(system, "_run_queue_seconds", queued)
     assert ag.simulate("pure", "linear", n_workers=3, steps=200_000).n_steps == 200_000
     comparison = ag.compare(problem, "linear", ["pure"], stepsizes=[0.1], seeds=1, until_time=99)
     assert comparison.complete
@@ -646,7 +640,7 @@ def test_slow_external_gradients_are_rejected_early(monkeypatch, refused):
             return x
 
     monkeypatch.setattr(time, "perf_counter", lambda: clock() + 60 * len(settings))
-    monkeypatch.setattr(system, "_queued", lambda: 0.0)
+    monkeypatch.setattr(system, "_run_queue_seconds", lambda: 0.0)
     options = {"stepsizes": [0.1], "seeds": 1, "threads": 1}
     text = refused(lambda: ag.compare(Elsewhere(), "fixed", ["pure"], until_time=500, **options))
     assert "1e+03 gradients, 17 hours" in text

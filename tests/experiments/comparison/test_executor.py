@@ -51,4 +51,4 @@ def test_prepared_replay_of_another_trace_is_rejected(refused):
     assert again.steps.tolist() == [0, 2, 5]
     assert again.models.dtype == np.float32
     text = refused(lambda: ag.replay(traces[1], problem, 0.1, prepared=ready))
-    assert text == "replay: what is prepared must be of this very trace and problem."
+    assert text.startswith("replay: prepared was built for another trace or problem;")
