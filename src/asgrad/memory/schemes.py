@@ -86,8 +86,7 @@ class Scheme(ABC):
     def lags(
         self, step: np.ndarray, read_step: np.ndarray, worker: np.ndarray, n_threads: int
     ) -> np.ndarray:
-        """Return, per gradient, a bound on the number of steps by which its view differs from the
-        model.
+        """Return a bound on the number of steps between each gradient's view and the model.
 
         The bound includes writes that other threads had started but not finished at the read.
 
@@ -339,8 +338,7 @@ class Downpour(Scheme):
 
 @dataclass(frozen=True)
 class PASSM(Scheme):
-    """PASSM: each thread reads the full model and writes only its own block, so writes never
-    collide.
+    """PASSM: each thread reads the full model but writes only its own block, without collisions.
 
     Each block has ⌊d/P⌋ coordinates, and the last thread also gets the remainder. A block is
     trained on its own thread's data (with `alternate`, mostly on it), so all threads need the same
@@ -520,8 +518,7 @@ class LPP(LAP):
 
 @dataclass(frozen=True)
 class FSGDLA(LAP):
-    """FSGDLA: federated clients that run lock-free threads, with partial gradients and client
-    sampling.
+    """FSGDLA: federated clients with lock-free threads, partial gradients and client sampling.
 
     This is `LAP` with `partial=True`, and its options give the ablations. For example, one thread
     per client is non-blocking local SGD.

@@ -116,8 +116,7 @@ class Checkpoints:
 
     @property
     def model(self) -> np.ndarray:
-        """The model in the newest readable checkpoint, of shape (dim,), for use as `x0` of a new
-        run.
+        """The newest saved model, of shape (dim,), for use as `x0` of a new run.
 
         Raises
         ------
@@ -230,8 +229,7 @@ def lock_folder(folder: str | Path) -> Iterator[None]:
 
 
 class CheckpointWriter:
-    """Background thread that writes checkpoints. A failed write is reported but does not stop the
-    run.
+    """Writes checkpoints in a background thread. A failed write warns but does not stop the run.
 
     Parameters
     ----------
@@ -297,9 +295,7 @@ class CheckpointWriter:
         event_log: Sequence[LogChunk],
         facts: dict[str, Any],
     ) -> None:
-        """Queue a checkpoint. `facts` holds JSON-serializable values, the evaluations and the
-        metrics.
-        """
+        """Queue a checkpoint. `facts` holds JSON values, the evaluations and the metrics."""
         self._step, self._time = step, time.monotonic()
         self._waiting.put((step, state, event_log, facts))
 

@@ -85,9 +85,7 @@ class EarlyStop:
         test_loss: float,
         model: np.ndarray,
     ) -> bool:
-        """Record an evaluation, passed as `train` describes, and return True if the run should
-        stop.
-        """
+        """Record an evaluation from `train`, and return True if the run should stop."""
         metrics = {
             "loss": loss,
             "gradient_norm": gradient_norm,

@@ -13,8 +13,7 @@ _PIECE = 1 << 17  # values per chunk; a step waits for at most one chunk being c
 
 
 class Snapshot:
-    """The arrays of a run at one point in time, which another thread copies while the run
-    continues.
+    """The arrays of a run at one point in time, copied by another thread as the run continues.
 
     Parameters
     ----------
@@ -39,9 +38,7 @@ class Snapshot:
         self._changing = {name: _CopyOnWrite(array) for name, array in changing.items()}
 
     def save(self, name: str, begin: int = 0, end: int | None = None) -> None:
-        """Copy the range [begin, end) of array `name`, by default all of it, before a step modifies
-        it.
-        """
+        """Copy array `name`, or its range [begin, end), before a step modifies it."""
         if name in self._changing:
             self._changing[name].save(begin, end)
 

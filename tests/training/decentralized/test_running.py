@@ -265,7 +265,9 @@ def test_hanging_node_is_dropped_after_timeout():
 def test_nonfinite_gradient_stops_run_before_update(text):
     run = ag.train(Plain(Once((2, 5), found=np.full(DIM, np.nan))), text, GAMMA, steps=1000)
     assert (run.status, run.n_refused) == ("diverged", 1)
-    assert run.failures == ["worker 2, draw 5: the gradient, or its code, holds NaN or infinity"]
+    assert run.failures == [
+        "worker 2, draw 5: the gradient or its encoding contains NaN or infinity"
+    ]
     assert np.isfinite(run.model).all()
     assert_array_equal(replayed(run, Plain()), run.model)
 
@@ -328,7 +330,7 @@ REFUSED = {
         "d-psgd", {"on_open": print}
     ),
     "SharedMemory: the method must be pure": ("d-psgd", {"workers": ag.SharedMemory()}),
-    "Threads: the problem has 5 workers, n_workers is 3": ("d2", {"workers": ag.Threads(3)}),
+    "Threads: n_workers must match the problem's 5 workers, got 3": ("d2", {"workers": ag.Threads(3)}),
     "Choco: an encoder must remember nothing": ("choco+top-k:feedback=true", {}),
 }  # fmt: skip
 

@@ -200,7 +200,7 @@ REFUSED = {
     "unknown scheme 'leshed'. Did you mean 'leashed'?": lambda: ag.SharedMemory(scheme="leshed"),
     "unknown scheme 'private-momentum'": lambda: ag.SharedMemory(scheme="private-momentum"),
     "Leashed: max_retries must be an integer >= 0, got -1.": lambda: ag.memory.Leashed(-1),
-    "SharedMemory: the problem has 2 workers, threads is 3; give": lambda: ag.train(
+    "SharedMemory: threads must match the problem's 2 workers, got 3": lambda: ag.train(
         QUADRATIC, "pure", 0.1, workers=ag.SharedMemory(3), steps=1
     ),
     "SharedMemory: the method must be pure, got 'random'": lambda: ag.train(

@@ -66,9 +66,7 @@ class NodeReport(NamedTuple):
 
 
 class RoundsActor:
-    """Actor for one node of a round-based method. A thread runs rounds while calls deliver
-    messages.
-    """
+    """Actor for one node of a round-based method. It receives messages while a thread computes."""
 
     def __init__(self, node: int, config: NodeConfig):
         self._node, self._config, self._generation = node, config, -1
@@ -196,9 +194,7 @@ class _RemoteNodeRounds(ThreadRounds):
 
 
 class PairsActor:
-    """Actor for one node of a pairwise method. It holds no state that a replacement cannot
-    recompute.
-    """
+    """Actor for one node of a pairwise method. A replacement can recompute all of its state."""
 
     def __init__(self, node: int, config: NodeConfig):
         self._node, self._config = node, config

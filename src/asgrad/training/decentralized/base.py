@@ -79,9 +79,7 @@ class NodePool(ABC):
         self.failures: list[str] = []
         """Descriptions of failed gradients."""
         self.error: BaseException | None = None
-        """Exception that ended the run, for example from a callback. Failed gradients are not
-        included.
-        """
+        """Exception that ended the run, such as a callback's, but not a failed gradient's."""
         self.on_step: Callable[[int, float], None] | None = None
         self.on_arrival: Callable[[Job], None] | None = None
         """The callbacks of `train` with the same names."""
@@ -387,9 +385,7 @@ class NodePool(ABC):
             self._leave(node)
 
     def _can_drop(self, node: int) -> bool:
-        """Return True if the method tolerates losing `node` and the rest of the graph stays
-        connected.
-        """
+        """Return True if the method tolerates losing `node` and the graph stays connected."""
         from scipy.sparse.csgraph import connected_components
 
         alive = np.isinf(self._failed_at)

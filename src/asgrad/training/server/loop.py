@@ -333,7 +333,11 @@ class ServerRuntime:
             network = network_of(method, n_workers)
             mixings = make_mixings(method, method.bound(network), network, tables.n_steps)
             tables = tables._replace(mixings=mixings)
-        facts = {"bound": dict(self.bound), "start": arguments.x0_hash, **self.session.trace_fields()}
+        facts = {
+            "bound": dict(self.bound),
+            "start": arguments.x0_hash,
+            **self.session.trace_fields(),
+        }
         header = make_header(
             arguments.requested_recipe, self._workers.times_label, n_workers, arguments.seed,
             self.end_time or 0.0, status, **facts,

@@ -14,9 +14,7 @@ from asgrad.memory.constants import GROUPS, N_SETTINGS, NEVER
 from asgrad.problems.base import N_TOLD
 
 LINE = 16
-"""Spacing, in int64 values, of cells that different threads write: two cache lines, fetched as a
-pair.
-"""
+"""Spacing in int64 values between cells of different threads: a pair of cache lines."""
 _ALIGNED = 64  # bytes
 LOG_ROWS = 1 << 14
 """Capacity of a thread's log buffer, in jobs."""

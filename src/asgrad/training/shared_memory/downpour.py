@@ -186,9 +186,7 @@ def _merge(model, local, read, n_threads):
 
 @noinline
 def _set_ahead(ahead, view, read, residuals, local_stepsize, n_threads):
-    """Compute the view's offset from x̃: a copy moves P times as far as x̃, apart from the
-    residual.
-    """
+    """Compute the view's offset from x̃: a copy moves P times as far as x̃, up to the residual."""
     rest, stepsize = (
         view.dtype.type(1.0 - 1.0 / n_threads),
         view.dtype.type(local_stepsize / n_threads),

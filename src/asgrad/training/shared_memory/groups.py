@@ -81,9 +81,7 @@ def set_mean(shared, x):
 
 @inlined
 def average_if_due(shared, private, step, key):
-    """Average the copies if the group has taken K steps since the last averaging and none is
-    running.
-    """
+    """Average the copies if the group has taken K more steps and no averaging is running."""
     offset, settings = private.cursor[MODEL_SLOT] * LINE, shared.settings
     period = settings[PERIOD] if step >= settings[LOCAL_FROM] else 1
     count = load_atomic(shared.counts, offset)
@@ -103,9 +101,7 @@ def average_if_due(shared, private, step, key):
 
 @noinline
 def average(shared, step, key):
-    """Average all or a sample of the groups: s_i = copy of x_i, a = mean of the s_i, x_i += a −
-    s_i.
-    """
+    """Average all or some groups: s_i = copy of x_i, a = mean of the s_i, x_i += a − s_i."""
     began = load_atomic(shared.cells, STEP)
     n_groups, wanted = shared.settings[GROUPS], shared.settings[SAMPLED]
     mean = shared.models[shared.models.shape[0] - 1][: shared.dim]

@@ -346,9 +346,7 @@ def _write_and_publish(factor, shared, private, row):
 
 @inlined
 def record_arrival(shared, private, is_finite):
-    """Start the job's log row and return True if its gradient may be applied. Call after
-    `is_usable`.
-    """
+    """Start the job's log row, after `is_usable`. Return True if the gradient may be applied."""
     row = private.log[private.cursor[LOGGED]]
     private.distances[private.cursor[LOGGED], 0] = np.nan
     private.distances[private.cursor[LOGGED], 1] = private.sums[0]
@@ -368,9 +366,7 @@ def record_arrival(shared, private, is_finite):
 
 @inlined
 def end_job(private, n_written, reads_clock):
-    """Finish the job's log row and advance the cursor. Reuse the previous time unless
-    `reads_clock`.
-    """
+    """Finish the job's log row, with the previous timestamp unless `reads_clock` is set."""
     cursor = private.cursor
     private.log[cursor[LOGGED], 3] = (
         nanoseconds() if reads_clock else private.log[cursor[LOGGED] - 1, 3]
