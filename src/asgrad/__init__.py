@@ -37,8 +37,9 @@ if TYPE_CHECKING:
         times,
         work,
     )
-    from asgrad.engine.replay import Result, replay
-    from asgrad.engine.simulation import simulate
+    from asgrad.engine.replay import Result
+    from asgrad.engine.replay.replay import replay
+    from asgrad.engine.simulation.simulate import simulate
     from asgrad.errors import AsgradError, TraceError
     from asgrad.experiments import Advice, Comparison, advise, compare
     from asgrad.flower import Flower
@@ -48,7 +49,8 @@ if TYPE_CHECKING:
     from asgrad.recipes import Recipe
     from asgrad.times import Times
     from asgrad.trace import Summary, Trace
-    from asgrad.training import Checkpoints, TrainingResult, train
+    from asgrad.training import Checkpoints, TrainingResult
+    from asgrad.training.train import train
     from asgrad.training.workers import Ray, Threads, Virtual
 
 # Imported on first use, which keeps `import asgrad` and `asgrad --help` fast.
