@@ -340,7 +340,7 @@ def test_killed_process_is_replaced_on_real_ray(tmp_path, monkeypatch):
             "until_time": 300.0,
             "evaluate_every": 0.1,
         }
-        options["replaced"] = lambda *_: (sign / "heir").exists()
+        options["on_evaluation"] = lambda *_: (sign / "replaced").exists()
         pairs = ag.train(Dies(sign), "ad-psgd", GAMMA, **options)
     finally:
         connection.close()
