@@ -250,9 +250,9 @@ def test_invalid_duration_error_matches_simulate(refused):
 
 
 def test_stalled_clock_is_rejected_without_other_limit(refused, monkeypatch):
-    monkeypatch.setattr("asgrad.engine.simulation.stall_detection._EVENTS", 50)
+    monkeypatch.setattr("asgrad.engine.simulation.stall_detection._MAX_EVENTS", 50)
     workers, method = ag.Virtual(ZeroTimes()), ag.methods.Pure()
-    assert "train: time stands still at 0 s: the last 40" in refused(
+    assert "train: time does not advance at 0 s: the last 40" in refused(
         lambda: ag.train(quadratic(), method, 0.1, workers=workers, until_time=1.0)
     )
     check(method, ZeroTimes(), steps=5000)
