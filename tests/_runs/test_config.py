@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad._runs.config import CompareConfig, ProblemConfig, TrainConfig
+from asgrad._runs.config import KEYWORDS, CompareConfig, ProblemConfig, TrainConfig
 from asgrad._runs.toml import to_toml
 from asgrad._runs.train_run import (
     StoredTraining,
@@ -20,7 +20,7 @@ from asgrad._runs.train_run import (
     run_training,
     save_training,
 )
-from asgrad.experiments.comparison import plan
+from asgrad.experiments.comparison import cost, executor, validation
 from asgrad.recipes.parser import parse_recipe
 
 _NO_TORCH = """
@@ -142,7 +142,8 @@ def test_network_needs_stepsize(refused, monkeypatch):
     config = TrainConfig.read(None, {"problem": "mlp", "workers": 2})
     problem = config.build_problem()
     assert "give --stepsize" in refused(lambda: run_training(config, problem))
-    monkeypatch.setattr(plan, "simulate", None)  # must not be called
+    for module in (cost, executor, validation):
+        monkeypatch.setattr(module, "simulate", None)  # must not be called
     times, methods = ag.times.Linear(), ["sync", "pure+koloskova"]
     assert "give the stepsizes" in refused(lambda: ag.compare(problem, times, methods, steps=9))
     text = refused(lambda: ag.compare(problem, times, methods, steps=9, stepsizes=[0.1]))
@@ -204,7 +205,7 @@ def test_options_of_other_backends_are_rejected(values, refused):
     key = list(values)[-1]
     known = {"times": "virtual", "sleep": "threads", "slowdown": "threads or ray"}.get(key, "ray")
     text = refused(lambda: make_workers(config))
-    assert text.startswith(f"{key}: is for workers on {known} only, got ")
+    assert text.startswith(f"{KEYWORDS.get(key, key)}: applies only to workers on {known}, got ")
 
 
 def test_virtual_workers_have_default_times_and_limit(refused):
@@ -215,7 +216,7 @@ def test_virtual_workers_have_default_times_and_limit(refused):
     assert config.until_time is None
     assert make_workers(config) == ag.Virtual("sqrt", restarts=1)
     text = refused(lambda: profile(config, config.build_problem(), 1.0))
-    assert text.startswith("profile: it measures workers on threads or ray, got on = 'virtual'")
+    assert text.startswith("profile: on must be 'threads' or 'ray', got 'virtual'")
 
 
 def test_worker_settings_round_trip(tmp_path, refused):
@@ -457,10 +458,10 @@ def test_paths_are_relative_to_config(tmp_path, monkeypatch, refused):
         (b"data = '" + b"a" * 100_000 + b"'", "unknown data set 'aaa"),
         (b"data = '" + b"a/" * 50_000 + b"'", "data: no file "),
         (b"batch = 7\0", "is not valid TOML"),
-        (b"\xff\xfe", "is not in UTF-8"),
+        (b"\xff\xfe", "is not valid UTF-8"),
         (b'data = "C:\\Users\\a9a"', r"as in 'C:\data\a9a'"),
-        (b'data = "data\\new.svm"', r"stands in single quotes"),
-        ("data = “digits”".encode(), "(at line 1, column 8). It says 'data = “digits”': texts"),
+        (b'data = "data\\new.svm"', r"must be in single quotes"),
+        ("data = “digits”".encode(), "(at line 1, column 8). The line is 'data = “digits”'"),
     ],
 )
 def test_unusual_files_load_or_fail_briefly(text, expected, tmp_path, refused):
@@ -521,7 +522,7 @@ def test_strings_round_trip(text):
 
 def test_invalid_unicode_is_rejected(refused):
     """A file name may be any bytes, but TOML cannot store those."""
-    assert "no text in Unicode" in refused(lambda: to_toml({"data": "\udcff.svm"}))
+    assert "not valid Unicode" in refused(lambda: to_toml({"data": "\udcff.svm"}))
 
 
 def test_splits_are_ignored_without_dataset(tmp_path):

@@ -65,7 +65,7 @@ def test_parameter_list_expands_to_methods(tmp_path):
     assert config["methods"] == ["pure+clip", "pure:wait=2+clip", "sync"]
     assert config["dim"] == 8
     text = get_error("train", "--method", "pure:wait=1|2", cwd=tmp_path)
-    assert "'pure:wait=1|2' stands for 2 recipes; give one of them" in text
+    assert "'pure:wait=1|2' expands to 2 recipes; pass only one" in text
     assert [path.name for path in tmp_path.iterdir()] == ["run"]
 
 
@@ -91,4 +91,4 @@ def test_ctrl_c_keeps_partial_results(tmp_path):
     assert len(stderr.splitlines()) == 1, stderr
     assert f"--resume {folder}" in stderr
     assert [path.name for path in tmp_path.iterdir()] == ["run-unfinished"]
-    assert "go on with it: asgrad compare --resume" in get_error("show", str(folder))
+    assert "resume it with: asgrad compare --resume" in get_error("show", str(folder))

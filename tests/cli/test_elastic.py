@@ -55,7 +55,7 @@ def test_saved_run_is_shown_and_certified(tmp_path):
     assert output.stdout.endswith(f"{run.consistency}\nbound: {run.promise(problem, known)}\n")
     assert output.stdout.count("bound, derived") == 1
     for arguments, expected in {
-        ("elastic", *options, "--out", out): "holds a run in rounds already",
+        ("elastic", *options, "--out", out): "elastic scheduling run; choose another name",
         ("certify", out, "--method", "norm-bounded:beta=0.3"): "must be a rule of",
         ("certify", out, "--stepsize", "0.2"): "the run's stepsize, 0.1",
         ("certify", out, "--problem", "softmax"): "stores its problem",

@@ -15,7 +15,7 @@ from cli.helpers import asgrad, get_error, get_json
         ("--method pure --on memory", 30),
         ("--method sync", 3 * 30),
         ("--method sync --on virtual --split shared", 3 * 30),
-        ("--method d-psgd:ring --on virtual", 3 * 30),
+        ("--method d-psgd:ring", 3 * 30),
         ("--method pure+accumulation:n=4 --on virtual --times linear+links:bandwidth=1e6", 4 * 30),
         ("--method pure --on virtual --batch-size 0", 599),
     ],

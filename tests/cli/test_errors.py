@@ -28,8 +28,8 @@ from cli.helpers import get_error
         (["compare", "--data", "digts"], "Did you mean 'digits'"),
         (["compare", "--workers", "0"], "workers"),
         (["compare", "--workers", "5000"], "at least one row a worker"),
-        (["compare", "--stepsizes", "-1"], "stepsize must be finite and > 0"),
-        (["compare", "--stepsizes", "a"], "numbers separated by commas"),
+        (["compare", "--stepsizes", "-1"], "--stepsizes must be finite and > 0"),
+        (["compare", "--stepsizes", "a"], "--stepsizes must be a list of numbers"),
         (["train", "--slowdown", "1,2"], "one number for each of the 10 workers"),
         (["train", "--slowdown", "0.5"], "slowdown"),
         (["train", "--steps", "abc"], "--steps must be a valid integer, got 'abc'. Help: Stop"),
@@ -40,32 +40,32 @@ from cli.helpers import get_error
         (["compare", "--target", "nan"], "target"),
         (["compare", "--out", "/proc/nothing"], "cannot write"),
         (["compare", "nowhere.toml"], "cannot read nowhere.toml"),
-        (["compare", "--methods", "sync", "pure"], 'stand in quotes: --methods "sync pure"'),
+        (["compare", "--methods", "sync", "pure"], 'quote several: --methods "sync pure"'),
         (["compare", "--wrkers", "3"], "--wrkers"),
-        (["compare", "."], "say --resume .; settings are a file, as config.toml."),
-        (["train", "pure"], "Methods belong to an option: --method pure"),
+        (["compare", "."], "use --resume .; to reuse its settings, pass config.toml."),
+        (["train", "pure"], "To pass methods, use --method pure"),
         (["frobnicate"], "frobnicate"),
         (["replay"], "Missing argument"),
         (["replay", "nowhere"], "no trace at nowhere"),
         (["replay", "my", "run"], "argument (run); put values that contain spaces in quotes."),
-        (["verify", "nowhere"], "no training run of asgrad at nowhere"),
+        (["verify", "nowhere"], "no training run found at nowhere"),
         (["certify", "nowhere", "--stepsize", "0"], "stepsize must be finite and > 0, got 0"),
-        (["show", "nowhere"], "no run of asgrad"),
+        (["show", "nowhere"], "no asgrad run found at nowhere"),
         (["paper", "asgrad-coda"], "Did you mean 'asgrad-code'"),
         (["paper", "mishchenko", "--data", "w7a.svm"], "this experiment makes its own data"),
         (["paper", "asgrad:steps=-1"], "steps must be an integer >= 1"),
         (["simulate", "rennala:batch=0"], "batch must be an integer >= 1"),
         (["simulate", "pure", "--steps", "-1"], "steps must be an integer >= 0"),
-        (["simulate", "pure", "--until-time", "1e15"], "or insist: insist=True, on the command"),
+        (["simulate", "pure", "--until-time", "1e15"], "or pass force=True (--force)"),
         (["simulate", "pure", "--out", "/proc/nothing"], "cannot write"),
         (["simulate", "pure", "--workers", "0"], "--workers must be an integer >= 1, got 0"),
         (["simulate", "PURE"], "Did you mean 'pure'"),
         (["compare", "--data", "."], "is a folder; name a file in it"),
         (["compare", "--test", "nowhere.svm"], "test: data: no file"),
-        (["consistency", "--systems", ""], "name at least one"),
-        (["simulate", "pure", "--out", "a\nb"], "a name must have no line breaks"),
-        (["simulate", "mindflayer:trials=1|2"], "join a list of numbers by /, as in 1/2/5."),
-        (["simulate", "pure", "--times", "fixed:1|2"], "A list is joined by /, as in 1/2/5."),
+        (["consistency", "--systems", ""], "at least one system"),
+        (["simulate", "pure", "--out", "a\nb"], "must not contain line breaks"),
+        (["simulate", "mindflayer:trials=1|2"], "separate per-worker values with /, as in 1/2/5."),
+        (["simulate", "pure", "--times", "fixed:1|2"], "Separate list items with /, as in 1/2/5."),
     ],
 )
 def test_invalid_input_is_one_line(arguments, expected, tmp_path):
@@ -96,7 +96,8 @@ def test_invalid_config_file(tmp_path):
 def test_nameless_paths_hold_no_run(arguments, tmp_path):
     text = get_error(*arguments, cwd=tmp_path)
     assert any(
-        expected in text for expected in ("no run", "no training run", "is not a trace", "no trace")
+        expected in text
+        for expected in ("no asgrad run", "no training run", "is not a trace", "no trace")
     )
 
 

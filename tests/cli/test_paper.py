@@ -14,7 +14,7 @@ def test_list_and_reproduce(tmp_path):
         "paper", "koloskova-odd-data:steps=100,early=50,seeds=1,slower=5/", cwd=tmp_path
     )
     assert result.returncode == 0, result.stderr
-    assert "over T = 50 steps the error grows" in result.stdout
+    assert "over 50 steps, the error grows" in result.stdout
     assert "Run: runs/papers/koloskova-odd-data " in result.stdout
     folder = tmp_path / "runs/papers/koloskova-odd-data"
     assert (folder / "figures/paper.png").is_file()

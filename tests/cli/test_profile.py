@@ -29,7 +29,7 @@ def test_measured_times_feed_compare(tmp_path):
                       "--stepsizes", "0.1", "--out", str(tmp_path / "run"))  # fmt: skip
     assert compared.returncode == 0, compared.stderr
     again = ("profile", "--workers", "3", "--out", str(folder))
-    assert "holds a trace already" in get_error(*again)
+    assert "already holds a trace" in get_error(*again)
     assert asgrad(*again, "--seconds", "0.2", "--overwrite").returncode == 0
     assert ag.Trace.load(folder).n_workers == 3
     text = get_error(*again, "--seconds", "1e-7", "--overwrite")
@@ -37,11 +37,11 @@ def test_measured_times_feed_compare(tmp_path):
     assert "--seconds" in text
     assert ag.Trace.load(folder).n_jobs > 3  # the old one is still there
     (folder / "header.json").unlink()
-    assert "is left as it is" in get_error("profile", "--seconds", "0.2", "--out", str(folder))
+    assert "was left unchanged" in get_error("profile", "--seconds", "0.2", "--out", str(folder))
     traces = tmp_path / "run" / "traces"
     (traces.parent / "trace").mkdir()
     next(traces.glob("*")).rename(traces.parent / "trace")
-    assert "is left as it is" in get_error("profile", "--out", str(traces.parent / "trace"))
+    assert "was left unchanged" in get_error("profile", "--out", str(traces.parent / "trace"))
 
 
 @pytest.mark.parametrize("out", [None, "a, b=c:d 'e'"])

@@ -41,9 +41,9 @@ def test_existing_trace_is_checked_first(tmp_path, monkeypatch):
     old.save(tmp_path / "trace")
     module = sys.modules["asgrad.engine.simulation.simulate"]
     with monkeypatch.context() as patched:
-        patched.setattr(module, "_Run", None)
+        patched.setattr(module, "_Simulation", None)
         output = get_error("simulate", "pure", "--steps", "5", "--out", "trace", cwd=tmp_path)
-    assert "holds a trace already" in output
+    assert "already holds a trace" in output
     assert "--overwrite" in output
     assert ag.Trace.load(tmp_path / "trace").equals(old)
     command = ["simulate", "pure", "--steps", "5", "--out", "trace", "--overwrite"]

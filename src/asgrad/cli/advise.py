@@ -80,12 +80,15 @@ def advise(reporter: Reporter, options: dict[str, Any], config: ConfigArgument =
     print()
     if problem is None:
         reporter.hint("The next command uses the digits dataset; add --data and --lr for your own.")
-    reporter.hint("Train on simulated workers (for real ones, remove --on and --times):")
+    if settings.graph is None:
+        reporter.hint("Train on simulated workers (for real ones, remove --on and --times):")
+    else:
+        reporter.hint("Train on threads (for Ray actors, add --on ray):")
     print(command)
 
 
 def _make_train_command(settings: AdviseConfig, advice: Advice, *, has_problem: bool) -> str:
-    """Return the shell command that trains the recommended method on the same worker times."""
+    """Return the shell command that trains with the recommended method."""
     words = ["train", "--method", advice.best.recipe]
     if has_problem:
         words += ["--lr", f"{advice.best.stepsize:.6g}"]
@@ -97,9 +100,13 @@ def _make_train_command(settings: AdviseConfig, advice: Advice, *, has_problem: 
             words += ["--target", f"{advice.target:.3g}"]
     else:  # the stepsize tuned on the synthetic quadratic does not carry over to another problem
         words += ["--split", "label" if settings.different_data else "shared"]
-    seconds = _TIME_MARGIN * advice.best.time
-    words += ["--workers", str(settings.workers), "--on", "virtual", "--times", settings.times]
-    words += ["--until-time", _round(seconds), "--evaluate-every", _round(seconds / _EVALUATIONS)]
+    words += ["--workers", str(settings.workers)]
+    if settings.graph is None:
+        seconds = _TIME_MARGIN * advice.best.time
+        words += ["--on", "virtual", "--times", settings.times, "--until-time", _round(seconds)]
+        words += ["--evaluate-every", _round(seconds / _EVALUATIONS)]
+    else:  # decentralized methods train only on real workers
+        words += ["--until-time", "10"]
     return f"{command_prefix()} {shlex.join(words)}"
 
 

@@ -79,7 +79,9 @@ def certify_run(reporter: Reporter, run: Recording, options: CertifyOptions) -> 
             f"cannot be replayed, got {options.stepsize:g}; remove it."
         )
     constants = options.get_constants(problem)
-    stepsize = options.stepsize or run.stepsize or theoretical_stepsize(trace, constants, problem.dim)
+    stepsize = (
+        options.stepsize or run.stepsize or theoretical_stepsize(trace, constants, problem.dim)
+    )
     try:
         certificate, applicability = _certify(trace, problem, stepsize, constants, options.quick)
     except NotPlainError as error:
