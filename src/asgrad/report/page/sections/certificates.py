@@ -140,7 +140,9 @@ def _best_bounds(
         measured = np.mean([_mean_squares(run) for run in runs], axis=0)
         try:
             tried = [
-                _MeasuredBound(theoretical_bounds(context.recipes[method], *inputs, stepsize)[0], float(mean))
+                _MeasuredBound(
+                    theoretical_bounds(context.recipes[method], *inputs, stepsize)[0], float(mean)
+                )
                 for stepsize, mean in zip(runs[0].stepsizes.tolist(), measured, strict=True)
                 if math.isfinite(mean)
             ]
