@@ -119,7 +119,7 @@ def test_hogwild_has_no_bound(tmp_path):
     result = StoredTraining.load(save_training(run_training(config, problem), config, problem))
     section = guarantees(ReportContext.of(result, None))
     assert not section.charts
-    assert "threads read what others were writing" in section.text[0]
+    assert "theorems assume consistent reads" in section.text[0]
 
 
 def test_unknown_constants_suggest_certify(tmp_path):
