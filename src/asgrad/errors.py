@@ -222,7 +222,7 @@ def describe_read_failure(error: Exception) -> str:
     return "cannot be read" if isinstance(error, PermissionError) else "is damaged"
 
 
-def mention(text: str, kind: type[AsgradWarning] = AsgradWarning, *, stacklevel: int = 1) -> None:
+def warn(text: str, kind: type[AsgradWarning] = AsgradWarning, *, stacklevel: int = 1) -> None:
     """Issue a warning that never raises, even if warnings are configured as errors."""
     with suppress(kind):
         warnings.warn(text, kind, stacklevel=stacklevel + 1)
@@ -234,7 +234,7 @@ def warn_on_error(text: str) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        mention(f"{text}: {describe_error(error)}", stacklevel=3)
+        warn(f"{text}: {describe_error(error)}", stacklevel=3)
 
 
 def short_repr(value: Any) -> str:

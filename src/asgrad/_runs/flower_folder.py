@@ -10,7 +10,7 @@ from asgrad._runs.folder import RunKind
 from asgrad._runs.train_folder import CHECKPOINTS, TRACE
 from asgrad._utils.files import read_arrays
 from asgrad.engine.replay import replay
-from asgrad.errors import AsgradError, mention
+from asgrad.errors import AsgradError, warn
 from asgrad.problems.remote import LAST, Remote
 from asgrad.trace import Trace
 from asgrad.trace.parquet import is_trace
@@ -42,7 +42,7 @@ def load_flower_trace(folder: Path) -> Trace:
     trace = Trace.load(folder / TRACE)
     for newest in list_checkpoints(folder / CHECKPOINTS)[-1:]:
         if (step := load_metadata(newest)["step"]) > trace.n_steps:
-            mention(
+            warn(
                 f"{folder} has a checkpoint at step {step}, later than its trace; {_RESUME_HINT}."
             )
     return trace

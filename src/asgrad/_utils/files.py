@@ -34,7 +34,7 @@ from asgrad.errors import (
     check_flag,
     describe_error,
     describe_read_failure,
-    mention,
+    warn,
     short_repr,
 )
 
@@ -217,7 +217,7 @@ def new_folder(
             flush(target.parent)
         if new.path != Path(path):
             text = f"{path} is no longer available; the {kind.what} was saved to {new.path}."
-            mention(text, stacklevel=3)
+            warn(text, stacklevel=3)
     except OSError as error:
         raise write_error(f"{kind.what} {target}", error) from error
     finally:
@@ -234,7 +234,7 @@ def write_with_fallback(write: Callable[[Path], Path], path: Path, noun: str) ->
         return write(path)
     except AsgradError as error:
         fallback = write(Path(gettempdir(), FALLBACK_FOLDER, path.name))
-        mention(
+        warn(
             f"{error} The {noun} was saved to {fallback} instead; move it to a permanent location.",
             stacklevel=3,
         )

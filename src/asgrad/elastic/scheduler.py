@@ -19,7 +19,7 @@ from asgrad.elastic.optimizer_steps import Steps, set_gradients
 from asgrad.elastic.process_group import Processes
 from asgrad.elastic.rules import Rule, rule_of
 from asgrad.elastic.statistics import Rounds
-from asgrad.errors import AsgradError, check_flag, check_type, check_positive, mention
+from asgrad.errors import AsgradError, check_flag, check_type, check_positive, warn
 
 
 class Scheduler:
@@ -201,7 +201,7 @@ class Scheduler:
         size = np.linalg.norm([float(each.detach().double().norm()) for each in trained])
         sizes = self._processes.gathered(np.array([size]))
         if np.ptp(sizes) > 1e-6 * sizes.max():
-            mention(
+            warn(
                 "Scheduler: processes end with different models; call scheduler.drain() before you "
                 "change parameters yourself.",
                 stacklevel=2,
@@ -455,7 +455,7 @@ class Scheduler:
         for name, tensor, version in self._others:
             if tensor.grad is not None and tensor._version != version:
                 self._others = []
-                mention(
+                warn(
                     f"Scheduler: {name} is not the optimizer's, and changes; its gradients are not "
                     "averaged, so that processes go apart. Give one optimizer all, in groups."
                 )

@@ -15,7 +15,7 @@ from typing import Any, cast
 
 import numpy as np
 
-from asgrad.errors import AsgradError, mention
+from asgrad.errors import AsgradError, warn
 from asgrad.flower.messages import MessageCodec, read_partition
 from asgrad.flower.node_ids import NodeSlots
 from asgrad.flower.replies import CLIENT_APP_ERROR, ReplyFailure, ReplyReader, read_failure
@@ -149,7 +149,7 @@ class FlowerSession(Session):
                     f" {self._slots.n_waiting} more reported a partition that is already in "
                     "use. Give each node a unique partition-id, starting at 0."
                 )
-            mention(text, stacklevel=2)
+            warn(text, stacklevel=2)
 
     def submit(self, job: Job, x: np.ndarray) -> bool:
         """Queue `job` at the model `x`. Return False if its worker has no node."""

@@ -17,7 +17,7 @@ from typing import NamedTuple
 import numpy as np
 
 from asgrad._utils.files import require_safetensors, write_arrays
-from asgrad.errors import AsgradError, describe_error, mention
+from asgrad.errors import AsgradError, describe_error, warn
 
 _FILE = 1 << 26  # bytes of deltas in a file, about
 
@@ -163,7 +163,7 @@ class DeltaWriter:
 
     def _give_up(self) -> None:
         """Remove all."""
-        mention(
+        warn(
             f"{self.folder}: deltas outgrew most_bytes, or the disk, and are not kept; the run "
             "goes on, and cannot be replayed."
         )

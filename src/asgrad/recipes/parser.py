@@ -19,7 +19,7 @@ from asgrad._utils.specs import split
 from asgrad.corrections import Mixing
 from asgrad.encoders import Encoder
 from asgrad.encoders.chained import together
-from asgrad.errors import ArgumentTypeError, AsgradError, mention, short_repr
+from asgrad.errors import ArgumentTypeError, AsgradError, warn, short_repr
 from asgrad.gossip import Gossip
 from asgrad.methods import AnyMethod
 from asgrad.recipes.base import PART_KINDS, Named, Parts, Recipe, as_recipe, part_field
@@ -247,7 +247,7 @@ def _warn_of_mixing(caller: str, parts: Parts) -> None:
     mixed, is_one_gradient = parts.correction.local_stepsize, getattr(work, "n", 0) == 1
     if work.local_stepsize not in (0, mixed) and (work.adam or not is_one_gradient):
         name = _component_name(getattr(parts, "named", None) or parts.correction)
-        mention(
+        warn(
             f"{caller}: local_stepsize of {name} should equal that of +{_component_name(work)}, "
             f"{work.local_stepsize:g}, so that the worker's local model is averaged in, got "
             f"{mixed:g}."

@@ -13,7 +13,7 @@ from typing import Any, ClassVar
 import numpy as np
 
 from asgrad._utils.text_io import normalize_worker_name, column_index, read_csv
-from asgrad.errors import AsgradError, UnknownNameError, mention, short_repr
+from asgrad.errors import AsgradError, UnknownNameError, warn, short_repr
 from asgrad.kernels import compiled
 from asgrad.kernels.random import Purpose, stream_key, uniform
 from asgrad.times.base import SECONDS, AnyTimes, Clock, worker_key
@@ -151,7 +151,7 @@ class FromRun(Measured):
         )
         n_begun = n_cut + sum(took.size for took in times)
         if n_cut > _FEW * n_begun:
-            mention(
+            warn(
                 f"FromRun: {trace.header.recipe} called off {n_cut} of {n_begun} jobs in "
                 f"{self.run}, and times are those of the others, which were the faster ones; "
                 "measure with asgrad profile, which lets all jobs end."

@@ -45,7 +45,7 @@ from asgrad.errors import (
     check_integer,
     check_path,
     check_positive,
-    mention,
+    warn,
 )
 from asgrad.problems.fingerprint import difference
 from asgrad.training.evaluation import evaluations_to_arrays
@@ -317,7 +317,7 @@ class CheckpointWriter:
                 self.failures.append(f"checkpoint at step {item[0]}: {error}")
                 text = f"{self.failures[-1]} Training continues, and saving will be retried."
                 if not is_warned:  # warn once per series of failures
-                    mention(text, CheckpointWarning)
+                    warn(text, CheckpointWarning)
                 is_warned = True
             finally:
                 self._waiting.task_done()

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from asgrad._compat.names import deprecated_names
-from asgrad.errors import AsgradError, describe_error, mention
+from asgrad.errors import AsgradError, describe_error, warn
 from asgrad.training.evaluation import OnEvaluation, chain_callbacks, extract_metrics
 
 __all__ = ["tensorboard_callback"]
@@ -91,7 +91,7 @@ class _EventFile:
             self._append(step, numbers)
         except Exception as error:  # from TensorBoard, its dependencies or the disk
             self._disabled = True
-            mention(
+            warn(
                 f"TensorBoard logging is disabled and training continues: {describe_error(error)}."
             )
 

@@ -158,7 +158,7 @@ def test_long_wait_for_gradient_warns(monkeypatch):
             os.kill(os.getpid(), signal.SIGINT)  # which ends the run
         return x if warned.wait(60.0) else None
 
-    monkeypatch.setattr("asgrad.training.shared_memory.thread_pool.mention", mention)
+    monkeypatch.setattr("asgrad.training.shared_memory.thread_pool.warn", mention)
     ag.train(Plain(hang), "pure", 0.1, workers=SHARED, until_time=60.0)
     assert "still waiting for a gradient" in texts[0]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from asgrad.errors import AsgradError, mention
+from asgrad.errors import AsgradError, warn
 from asgrad.kernels import is_compiled
 
 if TYPE_CHECKING:
@@ -91,7 +91,7 @@ class StallDetector:
 def warn_of_empty_steps(method: AnyMethod, n_steps: int, n_arrived: int) -> None:
     """Warn if a run took several steps on alarms alone; a single empty step can be chance."""
     if n_steps > 1 and n_arrived == 0:
-        mention(
+        warn(
             f"{method.label}: no gradient arrived in {n_steps} steps, so the model was not "
             "trained; allow each job more time than the fastest worker needs.",
             stacklevel=3,

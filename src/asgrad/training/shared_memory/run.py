@@ -9,7 +9,7 @@ import numpy as np
 
 from asgrad.encoders.base import strays_of
 from asgrad.engine.replay.replay import make_kernel_parameters, make_run_constants
-from asgrad.errors import AsgradError, mention
+from asgrad.errors import AsgradError, warn
 from asgrad.kernels.atomics import check_system
 from asgrad.memory import PASSM, Scheme, SharedMemory
 from asgrad.methods import Pure
@@ -39,7 +39,7 @@ class SharedMemoryRuntime(PoolRuntime):
         self._scheme = scheme = workers.scheme
         _check_recipe(recipe, scheme)
         if (scheme.needs_same_data or isinstance(scheme, PASSM)) and problem.is_split:
-            mention(
+            warn(
                 f"{scheme.label}: each block of the model is biased toward the data of its own "
                 "thread, so the run may miss the optimum. Use split='shared'.",
                 stacklevel=3,

@@ -21,7 +21,7 @@ import numpy as np
 from asgrad._utils.system import check_memory
 from asgrad.encoders.base import encode_nothing, encoder_type, n_remembered
 from asgrad.engine.replay.loop import KernelParameters
-from asgrad.errors import AsgradError, mention
+from asgrad.errors import AsgradError, warn
 from asgrad.kernels import KernelPointer
 from asgrad.kernels.atomics import now
 from asgrad.kernels.vectors import squared_norm
@@ -377,14 +377,14 @@ class SharedMemoryPool:
 def _warn_if_slow() -> Iterator[None]:
     """Warn if the enclosed wait for the threads takes too long."""
 
-    def warn() -> None:
+    def report_delay() -> None:
         text = (
             f"SharedMemory: still waiting for a gradient after {_HANG_WARNING_SECONDS:g} s. "
             "If it hangs, press Ctrl-C twice to abort; the last checkpoint is kept."
         )
-        mention(text)
+        warn(text)
 
-    timer = threading.Timer(_HANG_WARNING_SECONDS, warn)
+    timer = threading.Timer(_HANG_WARNING_SECONDS, report_delay)
     timer.daemon = True
     timer.start()
     try:

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from asgrad.encoders.base import n_remembered
-from asgrad.errors import AsgradError, check_integer, describe_error, mention
+from asgrad.errors import AsgradError, check_integer, describe_error, warn
 from asgrad.problems.base import Problem
 from asgrad.trace import JobStatus
 from asgrad.training.workers.base import (
@@ -57,7 +57,7 @@ class _PendingEncoderStates:
             try:
                 state = state.result(max(0.0, end - time.monotonic()))
             except TimeoutError:
-                mention(
+                warn(
                     f"Ray: a worker did not finish its job within {self._wait_timeout:.3g} s, so "
                     "the checkpoint lacks its encoder state. That state will be reset if you "
                     "resume."
@@ -303,7 +303,7 @@ class RaySession(Session):
             run_pending_calls(self._calls, min(left, POLL_INTERVAL))
             self._enforce_timeouts()
         if self._has_only_starting_workers():
-            mention(
+            warn(
                 f"Ray: no worker is ready after {self._wait_timeout:g} s, but some are still "
                 "loading data, compiling or computing their first gradient. Waiting up to "
                 f"{self._start_deadline:g} s (start_deadline)."
@@ -335,7 +335,7 @@ class RaySession(Session):
         )
         if n_ready == 0:
             raise AsgradError(f"Ray: no worker was ready within {self._wait_timeout:g} s: {reason}")
-        mention(
+        warn(
             f"Ray: {n_ready} of {len(self._workers)} workers were ready within "
             f"{self._wait_timeout:g} s. Starting with these; the others may join later. Cause: "
             f"{reason}"
