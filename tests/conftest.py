@@ -1,4 +1,4 @@
-"""Fixtures that many tests use."""
+"""Shared fixtures, and the assignment of tests to suites and processes."""
 
 from __future__ import annotations
 
@@ -17,51 +17,55 @@ from asgrad._utils.system import cpu_count
 from asgrad.errors import AsgradError
 
 RAY = "Ray"
-"""The group of tests that start Ray: no two clusters run at once."""
+"""The group of tests that start Ray, so that no two clusters run at once."""
 FIRST = (RAY, str(Path(__file__).parent / "elastic" / "test_processes.py"))
-"""The groups that come first: the longest, and beside it one for which nothing is compiled, while
-the other's process compiles what all need."""
+"""Groups that start first: the longest, and one that needs no kernels while those are compiled."""
 
 
 def pytest_configure() -> None:
-    """Have Python look for garbage as seldom as the command line does, which some tests call."""
+    """Collect garbage as rarely as the command line does, which some tests call in-process."""
     gc.set_threshold(20_000)
 
 
 def pytest_xdist_auto_num_workers() -> int:
-    """Return how many processes share the tests: one more than can compute, for many wait."""
+    """Use one process more than there are CPUs, because many tests spend time waiting."""
     return cpu_count() + 1
 
 
+@pytest.hookimpl(tryfirst=True)  # before -m selects tests and xdist reads the groups
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Say which tests one process takes, where several share them: those of a file.
+    """Assign each test to a process group, and mark the tests that start Ray.
 
-    They have fixtures and kernels in common. Those that start Ray are one group wherever they
-    stand. Of a test that is there for all workers, a real Ray has the first case if it is marked
-    so, and the others in `make soak`: a fake one, which runs the same code, has them all.
+    The tests of a file form one group, because they share fixtures and kernels. All tests that
+    start Ray form one group and are slow. A test parametrized over worker backends runs on a real
+    Ray only in its first case, and only if marked `on_ray`. Its other Ray cases belong to
+    `make soak`; the fake Ray, which runs the same code, covers them all.
     """
-    tried: set[str] = set()
+    seen: set[str] = set()
     for item in items:
-        workers = item.callspec.params if hasattr(item, "callspec") else {}
-        if "ray" in (workers.get("kind"), workers.get("real")):
-            if item.originalname in tried or not item.get_closest_marker("on_ray"):
+        params = item.callspec.params if hasattr(item, "callspec") else {}
+        if "ray" in (params.get("kind"), params.get("real")):
+            if item.originalname in seen or not item.get_closest_marker("on_ray"):
                 item.add_marker(pytest.mark.soak)
-            tried.add(item.originalname)
+            seen.add(item.originalname)
         if not item.get_closest_marker("xdist_group"):
-            named = {value for value in workers.values() if isinstance(value, str)}
+            named = {value for value in params.values() if isinstance(value, str)}
             starts_ray = {"ray", "real_ray"} & {*item.fixturenames, *named}
             item.add_marker(pytest.mark.xdist_group(RAY if starts_ray else str(item.path)))
+        if _group(item) == RAY:
+            item.add_marker(pytest.mark.slow)
+    items.sort(key=lambda item: FIRST.index(group) if (group := _group(item)) in FIRST else 9)
     items.sort(key=lambda item: FIRST.index(group) if (group := _group(item)) in FIRST else 9)
 
 
 def _group(item: pytest.Item) -> str:
-    """Return what the tests that run in one process have in common."""
+    """Return the name of a test's process group."""
     return str(item.get_closest_marker("xdist_group").args[0])
 
 
 @pytest.fixture
 def refused() -> Callable[..., str]:
-    """A function that makes a call, expects asgrad to refuse it, and returns its one line."""
+    """Return a function that makes a call, expects an error, and returns its one-line message."""
 
     def refused(call: Callable[[], object], kind: type[Exception] = AsgradError) -> str:
         with pytest.raises(kind) as caught:
@@ -76,44 +80,42 @@ def refused() -> Callable[..., str]:
 
 @pytest.fixture
 def all_checkpoints(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Have a run wait for its checkpoints, so that none is left out, however slow the disk is."""
+    """Wait for every checkpoint to be written, so that a slow disk skips none."""
     from asgrad.training.checkpoint import CheckpointWriter
 
     save = CheckpointWriter.save
 
-    def save_and_wait(keeper: CheckpointWriter, *arguments: Any) -> None:
-        save(keeper, *arguments)
-        keeper._waiting.join()
+    def save_and_wait(writer: CheckpointWriter, *arguments: Any) -> None:
+        save(writer, *arguments)
+        writer._waiting.join()
 
     monkeypatch.setattr(CheckpointWriter, "save", save_and_wait)
 
 
 @pytest.fixture(autouse=True, scope="session")
-def no_disk_is_waited_for() -> Iterator[None]:
-    """Let files be where the next process finds them: that they outlive a power failure, which no
-    test can tell, took a third of the time in which folders are written.
-    """
+def skip_fsync() -> Iterator[None]:
+    """Disable fsync: no test can observe it, and it takes a third of the time of writing a run."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(os, "fsync", lambda handle: None)
         yield
 
 
 @pytest.fixture(autouse=True, scope="session")
-def drawn_where_it_matters() -> Iterator[None]:
-    """Let figures be drawn in tests/report alone: elsewhere it took half the time of a comparison.
+def skip_rendering() -> Iterator[None]:
+    """Rasterize figures only in tests/report; elsewhere it takes half the time of a comparison.
 
-    They are made all the same, and a file stands for each. What a document saves by itself is
-    drawn, for which matplotlib first asks for a renderer, with a `draw` of its own.
+    Other tests still build the figures, but write placeholder files. Figures that the docs save by
+    path are rendered, as is matplotlib's layout pass, which overrides the figure's draw method.
     """
     draw = FigureCanvasAgg.print_png
 
-    @wraps(draw)  # matplotlib passes what the signature has
-    def print_png(canvas: FigureCanvasAgg, place: IO[bytes] | str, **options: Any) -> None:
-        matters = os.environ["PYTEST_CURRENT_TEST"].startswith("tests/report/")
-        if matters or isinstance(place, str) or "draw" in vars(canvas.figure):
-            draw(canvas, place, **options)
+    @wraps(draw)  # matplotlib inspects the signature
+    def print_png(canvas: FigureCanvasAgg, target: IO[bytes] | str, **options: Any) -> None:
+        is_report_test = os.environ["PYTEST_CURRENT_TEST"].startswith("tests/report/")
+        if is_report_test or isinstance(target, str) or "draw" in vars(canvas.figure):
+            draw(canvas, target, **options)
         else:
-            place.write(b"a figure")
+            target.write(b"a figure")
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(FigureCanvasAgg, "print_png", print_png)
@@ -122,9 +124,9 @@ def drawn_where_it_matters() -> Iterator[None]:
 
 @pytest.fixture(autouse=True, scope="session")
 def ctrl_c() -> None:
-    """Let SIGINT be heard, here and in processes that tests start, whoever started us.
+    """Handle SIGINT here and in child processes.
 
-    A shell that starts a job in the background has it ignore SIGINT, and children inherit that.
+    A shell starts background jobs with SIGINT ignored, and children inherit that.
     """
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -1,4 +1,4 @@
-"""The code in the README and the docs runs, and what they name exists."""
+"""The code in the README and the docs runs, and their links and options exist."""
 
 from __future__ import annotations
 
@@ -22,37 +22,40 @@ from asgrad.cli import main
 from asgrad.cli.app import app
 
 ROOT = Path(__file__).parents[2]
-_ADVICE = set[str]()
-"""Questions of `asgrad advise` that a document before has asked; they leave no files."""
+_ADVISE_COMMANDS = set[str]()
+"""`asgrad advise` commands that an earlier page has run. They write no files, so once is enough."""
 _PAGES = sorted(path.relative_to(ROOT).as_posix() for path in (ROOT / "docs").rglob("*.md"))
-DOCUMENTS = ["README.md", *(page for page in _PAGES if not page.startswith("docs/reference/"))]
+DOCUMENTS = [
+    "README.md",
+    "CONTRIBUTING.md",
+    *(page for page in _PAGES if not page.startswith("docs/api/")),
+]
 _CODE = re.compile(r"^```(sh|python)\n(.*?)^```", re.DOTALL | re.MULTILINE)
-_ON_RAY = "docs/cluster.md"
+_ON_RAY = "docs/guide/ray.md"
 WITH_CODE = [name for name in DOCUMENTS if _CODE.search((ROOT / name).read_text("utf-8"))]
 
 
 def _commands(block: str) -> list[str]:
-    """Return the commands of a block for the shell, each on one line."""
+    """Return the commands of a shell block, with continuation lines joined."""
     return [line for line in block.replace("\\\n", " ").splitlines() if line.strip()]
 
 
-def _apart(name: str) -> str:
-    """Return a group of its own for a document, so that processes share them; or that of Ray."""
+def _process_group(name: str) -> str:
+    """Give each page its own xdist group, except the one that starts Ray."""
     return "Ray" if name == _ON_RAY else name
 
 
 @pytest.mark.parametrize(
     "document",
-    [pytest.param(name, marks=pytest.mark.xdist_group(_apart(name))) for name in WITH_CODE],
+    [pytest.param(name, marks=pytest.mark.xdist_group(_process_group(name))) for name in WITH_CODE],
 )
-@rc_context()  # the fonts of a document are its own
-def test_code_of_a_document_runs_from_its_beginning_to_its_end(
-    document, tmp_path, monkeypatch, capsys
-):
-    """As somebody would who starts in an empty folder; all of it prints something.
+@pytest.mark.slow
+@rc_context()  # a page may change matplotlib's settings
+def test_page_code_runs(document, tmp_path, monkeypatch, capsys):
+    """Run a page's blocks in order in an empty folder; each must print something.
 
-    Not run is what is no command of asgrad, and a command whose comment says what it needs:
-    "# needs a cluster"; Python that begins with "# needs MODULE" runs where that is installed.
+    Only asgrad commands are run, except those with a "# needs ..." comment. A Python block that
+    starts with "# needs MODULE" runs only if that module is installed.
     """
     monkeypatch.chdir(tmp_path)
     for kind, block in _CODE.findall((ROOT / document).read_text("utf-8")):
@@ -60,16 +63,21 @@ def test_code_of_a_document_runs_from_its_beginning_to_its_end(
             needs = re.match(r"# needs (\w+)\n", block)
             if needs and find_spec(needs[1]) is None:
                 continue
-            code = compile(block, document, "exec", dont_inherit=True)  # no annotations as text
+            # do not inherit postponed annotations
+            code = compile(block, document, "exec", dont_inherit=True)
             exec(code, {"__name__": "example"})
             assert capsys.readouterr().out
             continue
         for line in _commands(block):
             words = shlex.split(line, comments=True)
-            if words[0] != "asgrad" or re.search("# needs ", line) or shlex.join(words) in _ADVICE:
+            if (
+                words[0] != "asgrad"
+                or re.search("# needs ", line)
+                or shlex.join(words) in _ADVISE_COMMANDS
+            ):
                 continue
             if words[1] == "advise":
-                _ADVICE.add(shlex.join(words))
+                _ADVISE_COMMANDS.add(shlex.join(words))
             monkeypatch.setattr(sys, "argv", words)
             with pytest.raises(SystemExit) as ended:
                 main()
@@ -78,8 +86,7 @@ def test_code_of_a_document_runs_from_its_beginning_to_its_end(
             assert printed.out
 
 
-def test_other_commands_of_documents_exist():
-    """Those of make are in the Makefile; what is left is known."""
+def test_other_commands_exist():
     makefile = (ROOT / "Makefile").read_text("utf-8")
     for document in WITH_CODE:
         for kind, block in _CODE.findall((ROOT / document).read_text("utf-8")):
@@ -92,12 +99,11 @@ def test_other_commands_of_documents_exist():
 
 
 @pytest.mark.parametrize("document", DOCUMENTS)
-def test_commands_in_documents_have_the_options_they_show(document):
-    """Every `asgrad` command of a document exists and knows its options."""
+def test_documented_options_exist(document):
     text = (ROOT / document).read_text()
     blocks = re.findall(r"```sh\n(.*?)```", text, re.DOTALL) + re.findall(r"`(asgrad [^`]*)`", text)
     commands = [
-        line.split("#")[0].replace("--with mine.py ", "").split()  # what stands before commands
+        line.split("#")[0].replace("--with mine.py ", "").split()  # drop the global option
         for block in blocks
         for line in block.replace("\\\n", " ").splitlines()
         if line.startswith("asgrad ")
@@ -108,100 +114,103 @@ def test_commands_in_documents_have_the_options_they_show(document):
         assert {word for word in words if word.startswith("--")} <= known, (name, words)
 
 
-def test_links_lead_somewhere():
-    """Relative links and pictures of the documents exist.
-
-    What is made with the site is checked when that is built.
-    """
+def test_relative_links_exist():
+    """Links to generated pages are checked by the Sphinx build."""
     for document in DOCUMENTS:
         folder = (ROOT / document).parent
         for target in re.findall(r"\]\(([^)#:]+)\)", (ROOT / document).read_text()):
-            is_made = target.startswith("reference/")
-            assert is_made or (folder / target).exists(), (document, target)
+            is_generated = "api/" in target
+            assert is_generated or (folder / target).exists(), (document, target)
 
 
-def test_tables_are_of_the_methods_parts_and_theorems_there_are():
-    """If not, `make tables` writes them anew."""
-    made = runpy.run_path(str(ROOT / ".ci/tables.py"))
-    for document in made["DOCUMENTS"]:
+def test_generated_tables_are_current():
+    """Run make tables if this fails."""
+    script = runpy.run_path(str(ROOT / ".ci/tables.py"))
+    for document in script["DOCUMENTS"]:
         text = document.read_text("utf-8")
-        assert made["renewed"](text) == text
+        assert script["update_tables"](text) == text
         for name, cls in catalogue(ag.methods).items():
-            assert f"| `{name}` |" in text or not (cls.theorems or document.stem == "names")
+            assert f"| `{name}` |" in text or not (cls.theorems or document.stem == "catalog")
 
 
-def test_architecture_names_every_room():
-    """docs/architecture.md has a row for every package and module at the top."""
+def test_architecture_lists_every_package():
     text = (ROOT / "docs/architecture.md").read_text()
     for path in (ROOT / "src/asgrad").iterdir():
         if path.is_dir() and (path / "__init__.py").exists():
             assert f"`{path.name}/`" in text, path.name
-        elif path.suffix == ".py" and path.stem != "__init__":
-            assert f"`{path.name}`" in text, path.name
+        elif path.suffix == ".py" and not path.stem.startswith("__"):
+            assert f"`{path.stem}`" in text, path.name
 
 
-def _trained_as_shown(name: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
-    """Run the example of docs/pytorch.md with this pretrained model, where it can be had."""
+def _run_pretrained_example(
+    name: str, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> dict[str, Any]:
+    """Run the documented example for a pretrained model; skip if it cannot be downloaded."""
     pytest.importorskip("transformers", reason="pretrained models need transformers")
-    text = (ROOT / "docs/pytorch.md").read_text("utf-8")
+    text = (ROOT / "docs/reference/pytorch-modules.md").read_text("utf-8")
     code = next(block for block in re.findall(r"```py\n(.*?)```", text, re.DOTALL) if name in block)
     monkeypatch.chdir(folder)
-    shown: dict[str, Any] = {"__name__": "example"}
+    namespace: dict[str, Any] = {"__name__": "example"}
     try:
-        exec(compile(code, "docs/pytorch.md", "exec", dont_inherit=True), shown)
-    except OSError as error:  # what transformers raises without network, or where a hub is closed
+        exec(
+            compile(code, "docs/reference/pytorch-modules.md", "exec", dont_inherit=True), namespace
+        )
+    except OSError as error:  # raised by transformers when the hub is unreachable
         pytest.skip(f"{name} cannot be downloaded: {str(error).splitlines()[0]}")
-    run = shown["run"]
-    again = ag.replay(run.trace, shown["problem"], run.stepsize, evaluations=0)
+    run = namespace["run"]
+    again = ag.replay(run.trace, namespace["problem"], run.stepsize, evaluations=0)
     assert (again.models[:, 0] == run.model).all()
-    return shown
+    return namespace
 
 
-def _is_what_was_trained(module, run):
-    """A module that a library has read again is the run's, to the bit."""
+def _assert_has_trained_parameters(module, run):
+    """Assert that a reloaded module holds exactly the trained parameters."""
     trained = [part.detach().numpy().ravel() for part in module.parameters() if part.requires_grad]
     assert (np.concatenate(trained) == run.model).all()
 
 
 @pytest.mark.soak
-def test_a_pretrained_classifier_is_trained_as_shown(tmp_path, monkeypatch):
-    """It is right on what it has seen, and transformers reads it again."""
-    shown = _trained_as_shown("all-MiniLM-L6-v2", tmp_path, monkeypatch)
-    assert shown["run"].accuracy[-1] == 1
-    read = type(shown["model"]).from_pretrained("critic")
-    _is_what_was_trained(read, shown["run"])
+def test_pretrained_classifier_example(tmp_path, monkeypatch):
+    namespace = _run_pretrained_example("all-MiniLM-L6-v2", tmp_path, monkeypatch)
+    assert namespace["run"].accuracy[-1] == 1
+    read = type(namespace["model"]).from_pretrained("critic")
+    _assert_has_trained_parameters(read, namespace["run"])
 
 
 @pytest.mark.soak
-def test_adapters_are_trained_as_shown(tmp_path, monkeypatch):
-    """Those of peft, which reads them again."""
+def test_peft_adapter_example(tmp_path, monkeypatch):
     peft = pytest.importorskip("peft")
-    shown = _trained_as_shown("distilgpt2", tmp_path, monkeypatch)
-    run = shown["run"]
+    namespace = _run_pretrained_example("distilgpt2", tmp_path, monkeypatch)
+    run = namespace["run"]
     assert run.loss[-1] < run.loss[0] / 2
-    base = type(shown["model"].get_base_model()).from_pretrained(shown["name"], dtype="float32")
+    base = type(namespace["model"].get_base_model()).from_pretrained(
+        namespace["name"], dtype="float32"
+    )
     read = peft.PeftModel.from_pretrained(base, "adapters", is_trainable=True)
-    _is_what_was_trained(read, run)
+    _assert_has_trained_parameters(read, run)
 
 
 @pytest.mark.soak
-def test_embeddings_are_trained_as_shown(tmp_path, monkeypatch):
-    """Pairs are told apart better than before, and the library reads the model again."""
+def test_sentence_embedding_example(tmp_path, monkeypatch):
     library = pytest.importorskip("sentence_transformers")
-    shown = _trained_as_shown("SentenceTransformer", tmp_path, monkeypatch)
-    run = shown["run"]
+    namespace = _run_pretrained_example("SentenceTransformer", tmp_path, monkeypatch)
+    run = namespace["run"]
     assert run.loss[-1] < run.loss[0] / 2
     read = library.SentenceTransformer("embeddings", device="cpu")
-    _is_what_was_trained(read, run)
+    _assert_has_trained_parameters(read, run)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("package", ["transformers", "wandb", "mlflow"])
-def test_examples_that_need_a_large_package_run(package, tmp_path, monkeypatch, capsys):
-    """`make soak` installs them."""
+def test_examples_with_large_packages(package, tmp_path, monkeypatch, capsys):
     pytest.importorskip(package)
     monkeypatch.chdir(tmp_path)
-    blocks = (block for _, block in _CODE.findall((ROOT / "docs/pytorch.md").read_text("utf-8")))
+    blocks = (
+        block
+        for _, block in _CODE.findall(
+            (ROOT / "docs/reference/pytorch-modules.md").read_text("utf-8")
+        )
+    )
     for block in (block for block in blocks if block.startswith(f"# needs {package}\n")):
         done = subprocess.run([sys.executable, "-c", block], capture_output=True, text=True)
         assert done.returncode == 0, done.stderr

@@ -134,7 +134,7 @@ def test_mishchenko_on_convex_f(summary, refused):
     assert float(calm) == pytest.approx(1 / (2 * 19))
     assert not rule.rate(known.replace(strong_convexity=0.4), 600, summary, 0.01).holds
     text = refused(lambda: rule.rates(known, 600, summary, bounds=GRADIENT))
-    assert text == "Mishchenko: no theorem of it is about the mean ‖∇f(x_t)‖²."
+    assert text == "Mishchenko: none of its theorems bounds mean ‖∇f(x_t)‖²."
 
 
 @pytest.mark.parametrize(
@@ -248,7 +248,7 @@ def test_method_without_theorem_raises(summary, refused):
     class Mine(methods.Pure):
         theorems = ()
 
-    assert "knows no theorem" in refused(lambda: Mine().rate(ALIKE, 600, summary))
+    assert "no theorem is available" in refused(lambda: Mine().rate(ALIKE, 600, summary))
 
 
 def test_mindflayer_rate_uses_step_weights(refused):

@@ -218,7 +218,7 @@ def test_run_from_other_x0_is_rejected(recipe, workers, refused, tmp_path):
     trace = ag.Trace.load(tmp_path / "t")
     for measure in (theory.consistency, theory.certify, partial(theory.variation, period=2)):
         said = refused(lambda measure=measure: measure(trace, problem, 0.1))
-        assert "must begin where the run did" in said
+        assert "started from a different x0" in said
     found = theory.consistency(trace, ag.problems.Tridiagonal(5, n_workers=2, x0=x0), 0.1)
     assert found.gradient == pytest.approx(np.hypot(1.0, 0.75))  # ∇f(x0) = (1, 0, 0, 0, 3/4)
 
@@ -227,11 +227,17 @@ def test_convex_theorems_need_convexity_and_one_job_per_step():
     problem = ag.problems.Tridiagonal(5, n_workers=3)
     trace = ag.simulate("m-sync:m=2+mishchenko:setting=convex", "linear", n_workers=3, steps=20)
     said = "; ".join(theory.certify(trace, problem, 0.01).left_out)
-    assert "convex, constants from docs/theory.md: trace: every step must be one gradient" in said
+    assert (
+        "derivations.md: trace: every step must be one gradient"
+        in said
+    )
     trace = ag.simulate("pure+mishchenko:setting=convex", "linear", n_workers=3, steps=20)
     unknown = theory.estimate_constants(problem).replace(strong_convexity=float("nan"))
     said = "; ".join(theory.certify(trace, problem, 0.01, constants=unknown).left_out)
-    assert "convex, constants from docs/theory.md: constants: μ (strong_convexity) must be" in said
+    assert (
+        "derivations.md: constants: μ (strong_convexity) is required"
+        in said
+    )
 
 
 def test_user_method_supplies_its_theorems():
@@ -259,7 +265,7 @@ def test_user_method_supplies_its_theorems():
     assert [term.value for term in rate.terms if term.name == "noise"] == pytest.approx([noise])
     sent = pickle.loads(pickle.dumps(trace))  # a locally defined class cannot be restored
     said = theory.certify(sent, problem, 0.1, constants=known, along=False).left_out
-    assert "Own: asgrad knows no theorem of it; if it is yours" in "; ".join(said)
+    assert "Own: no theorem is available; for a user-defined method" in "; ".join(said)
 
 
 def test_violated_bound_is_detected():
@@ -268,9 +274,12 @@ def test_violated_bound_is_detected():
     trace = ag.simulate("pure", "fixed", n_workers=1, steps=50)
     wrong = theory.estimate_constants(problem).replace(smoothness=0.5)
     found = theory.certify(trace, problem, 1.99, constants=wrong)
-    sources = ["elastic consistency, docs/elastic.md", "the descent lemma, docs/theory.md"]
+    sources = [
+        "elastic consistency, docs/reference/derivations.md",
+        "descent lemma, docs/reference/derivations.md",
+    ]
     assert sorted(rate.theorem.source for rate in found.violated) == sources
-    assert str(found).count("less than was measured, though all conditions hold") == 2
+    assert str(found).count("below the measured value although all conditions hold") == 2
 
 
 def test_inapplicable_theorems_are_listed(refused):
@@ -284,12 +293,12 @@ def test_inapplicable_theorems_are_listed(refused):
     assert "weight_decay" in refused(lambda: certified("pure+heavy-ball:weight_decay=0.1"))
     assert "heavy-ball" in refused(lambda: certified("local-sgd+heavy-ball"))
     assert "Theorem 1 and 2" in certified("pure+koloskova").left_out[0]
-    assert "jobs of one gradient" in certified("local-sgd").left_out[-1]
-    assert "stepsizes must not change" in certified("local-sgd+mishchenko").left_out[0]
+    assert "one gradient per job" in certified("local-sgd").left_out[-1]
+    assert "constant stepsize" in certified("local-sgd+mishchenko").left_out[0]
     assert "one gradient" in certified("sync").left_out[0]
     assert "along=True" in certified("pure", along=False).left_out[0]
     assert any("no theorem" in why for why in certified("pure+fleet").left_out)
-    assert "must not change" in certified("pure+koloskova+heavy-ball").left_out[-1]
+    assert "constant stepsize" in certified("pure+koloskova+heavy-ball").left_out[-1]
     assert "no other step" in certified("ace+top-k:k=1").left_out[-1]
     unknown = theory.Constants(smoothness=1, variance=0, heterogeneity=0, f_start=1)
     found = certified("pure", constants=unknown)
@@ -301,7 +310,7 @@ def test_inapplicable_theorems_are_listed(refused):
 @pytest.mark.parametrize(
     ("recipe", "times", "said"),
     [
-        ("ace+koloskova", "linear", "no theorem of it"),
+        ("ace+koloskova", "linear", "no theorem is available"),
         ("ace", "linear+away:workers=1,begins=5,ends=60", "which a trace says"),
         ("d-psgd", "linear+away:workers=1,begins=5,ends=60", "always there"),
     ],
@@ -362,4 +371,6 @@ def test_run_with_zero_total_weight_is_rejected(refused, work):
         f"mindflayer:allotted=1,trials=2{work}", "fixed:scale=2", n_workers=2, steps=1
     )
     problem = ag.problems.Tridiagonal(4, n_workers=2)
-    assert "must let gradients count" in refused(lambda: ag.theory.certify(trace, problem, 0.05))
+    assert "gave zero weight to the gradients" in refused(
+        lambda: ag.theory.certify(trace, problem, 0.05)
+    )

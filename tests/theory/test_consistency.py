@@ -129,7 +129,7 @@ def test_no_bound_after_lost_residual(part):
     assert theory.consistency(trace.until(back), PROBLEM, 0.2).bound < np.inf
     found = theory.consistency(trace, PROBLEM, 0.2)
     assert (found.bound, found.mixing_time) == (np.inf, np.inf)
-    assert found.formula == "workers that came back had forgotten what they kept"
+    assert found.formula == "restarted workers lost their residuals"
 
 
 @pytest.mark.parametrize("part", MOMENTUM)
@@ -306,7 +306,10 @@ def test_views_are_measured_from_model_without_virtual_iterate(parts):
     apart = [np.linalg.norm(x[s] - x[r]) / 0.02 for s, r in enumerate(theory.arrivals(trace)[1])]
     assert found.measured == pytest.approx(max(apart), rel=1e-9)
     assert np.isnan(found.model)
-    assert (found.bound, found.formula) == (np.inf, "what a gradient brings depends on others")
+    assert (found.bound, found.formula) == (
+        np.inf,
+        "the effect of a gradient depends on other gradients",
+    )
 
 
 @pytest.mark.parametrize("method", ["pure", "buffered:size=3", "ace", "ringleader", "malenia"])
@@ -356,7 +359,7 @@ def test_schedule_variation_scales_the_bound():
 
 def test_empty_or_diverged_run_is_rejected(refused):
     none = ag.train(PROBLEM, "pure", 0.1, workers=ag.Virtual("linear"), until_time=1e-9).trace
-    assert "it took none" in refused(lambda: theory.consistency(none, PROBLEM, 0.1))
+    assert "at least one step, got 0" in refused(lambda: theory.consistency(none, PROBLEM, 0.1))
     trace = ag.simulate("pure", "linear", n_workers=3, steps=300)
     assert "diverged" in refused(lambda: theory.consistency(trace, PROBLEM, 1e6))
 
@@ -465,7 +468,7 @@ def test_no_bound_for_lost_writes_or_sampled_averaging():
         run = ag.train(problem, "pure", 0.05, workers=workers, steps=300, evaluate_every=None)
         found = theory.consistency(run.trace, problem, 0.05)
         assert found.bound == np.inf
-        assert "nothing bounds that" in str(found)
+        assert "no bound" in str(found)
 
 
 @pytest.mark.parametrize("scheme", ["atomic", "locked", "downpour"])
@@ -475,7 +478,7 @@ def test_diverged_threads_are_rejected(scheme, refused):
     run = ag.train(problem, "pure", 99.0, workers=ag.SharedMemory(scheme=scheme), steps=3000)
     assert run.status == "diverged"
     text = refused(lambda: theory.consistency(run.trace, problem, 99.0))
-    assert text == "consistency: the run diverged; take a smaller stepsize."
+    assert text == "consistency: the run diverged; use a smaller stepsize."
 
 
 KEEPING_BACK = ["top-k:share=0.3,feedback=true", "private-momentum:0.75", "drops:0.5,feedback=true"]
@@ -499,9 +502,9 @@ def test_compressed_threads_are_within_bound(scheme, part):
 @pytest.mark.parametrize(
     ("scheme", "part", "why"),
     [
-        ("atomic", "top-k:share=0.3", "never made up for"),
-        ("passm:alternate=true", "top-k:share=0.3,feedback=true", "thrown away"),
-        ("atomic", "top-k:share=0.3,feedback=true+mishchenko", "weigh differently"),
+        ("atomic", "top-k:share=0.3", "never compensated"),
+        ("passm:alternate=true", "top-k:share=0.3,feedback=true", "may be discarded"),
+        ("atomic", "top-k:share=0.3,feedback=true+mishchenko", "weighted unequally"),
     ],
 )
 def test_no_bound_for_unbounded_thread_residuals(scheme, part, why):
@@ -536,7 +539,7 @@ def test_inconsistent_reads_have_certificate():
     expected = 2 * constants.gap / (1e-3 * 2000) + lγ * constants.variance
     lags = found.consistency.gradient * (run.trace.delays + 1)  # of two threads
     assert rate.value == pytest.approx(expected + lγ**2 * np.square(lags).mean())
-    assert "nobody can compute the run again" in str(found)
+    assert "the run cannot be replayed" in str(found)
 
 
 def test_no_guarantee_with_lost_writes(refused):

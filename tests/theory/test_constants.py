@@ -139,7 +139,7 @@ def test_constants_can_be_overridden(refused):
     assert repr(known) == "Constants(smoothness=2, variance=3)"
     assert "smoothness" in refused(lambda: known.replace(smoothnes=1))
     assert ">= 0" in refused(lambda: known.replace(variance=-1))
-    assert "at least one point" in refused(lambda: estimate_constants(Wave(), []))
+    assert "points must not be empty" in refused(lambda: estimate_constants(Wave(), []))
 
 
 def test_estimation_without_local_gradients():
@@ -154,4 +154,4 @@ def test_estimation_without_local_gradients():
 
 def test_minimum_above_initial_loss_is_rejected(refused):
     """It would give negative bounds, which every run violates."""
-    assert "f_star must be at most f_start" in refused(lambda: Constants(f_start=0.7, f_star=5.0))
+    assert "must be at most f_start" in refused(lambda: Constants(f_start=0.7, f_star=5.0))

@@ -66,7 +66,7 @@ def test_partial_consensus_steps(refused):
     trace = ag.simulate("choco:share=0.3", "fixed", n_workers=8, steps=60)
     assert mixing_time(trace) == expected
     codes = ag.simulate("choco:share=0.3+top-k", "fixed", n_workers=8, steps=60)
-    assert "must tell one another whole models" in refused(lambda: mixing_time(codes))
+    assert "must exchange uncompressed models" in refused(lambda: mixing_time(codes))
 
 
 def test_unmixed_run_has_infinite_mixing_time(refused):
@@ -75,7 +75,7 @@ def test_unmixed_run_has_infinite_mixing_time(refused):
     assert "trace" in refused(lambda: mixing_time("trace"))
     problem = ag.problems.Quadratic([1.0], n_workers=16, x0="normal")
     pairs = ag.simulate("ad-psgd:ring", "fixed", n_workers=16, steps=3)
-    assert "nothing bounds that: t_mix" in str(ag.theory.consistency(pairs, problem, 0.1))
+    assert "no bound: t_mix" in str(ag.theory.consistency(pairs, problem, 0.1))
 
 
 @pytest.mark.parametrize("text", ["d-psgd:ring", "local-gossip:ring,every=3", "ad-psgd:ring"])

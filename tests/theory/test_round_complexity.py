@@ -54,7 +54,7 @@ def test_bound_withdrawn_by_errata_is_rejected(refused):
     ring = ag.graphs.Network.of("ring", 4)
     text = refused(lambda: theory.rounds_lower_bound(ring, CONSTANTS, 0.5, protocol="gossip"))
     assert "cos(π/n) = 0.7071" in text
-    assert "got 0.3333; ask for protocol='synchronous'" in text
+    assert "got 0.3333; use protocol='synchronous'" in text
     assert "gossip" in refused(
         lambda: theory.rounds_lower_bound(ring, CONSTANTS, 0.5, protocol="gossips")
     )

@@ -68,7 +68,7 @@ def test_some_periods(problem):
     assert_allclose(found.correlations, np.array(correlations)[[0, 2, 4]], rtol=1e-9)
     some = [*squares[:5], *squares[10:15], *squares[20:]]
     assert found.delay_variance == pytest.approx(np.mean(some))
-    assert str(found) == "σ²_{k,τ} and ν² over 3 of 5 periods of 5 steps, evenly spread"
+    assert str(found) == "σ²_{k,τ} and ν² over 3 of 5 periods of 5 steps, evenly spaced"
 
 
 def test_certificate_reports_partial_periods(problem):
@@ -97,7 +97,7 @@ def test_unsupported_runs_are_rejected(problem, refused):
     alone = ag.problems.Tridiagonal(5, n_workers=1)
     run = ag.train(alone, "pure", STEPSIZE, workers=one, steps=1, evaluate_every=None)
     text = refused(lambda: variation(run.trace, alone, STEPSIZE, 4, assigned=True))
-    assert "must ask for a gradient after its first step" in text
+    assert "must assign a job after its first step" in text
     assert any(text in why for why in ag.theory.certify(run.trace, alone, STEPSIZE).left_out)
     problem = ag.problems.Tridiagonal(5, n_workers=4)
     assert "diverged" in refused(lambda: variation(trace, problem, 1e9, 4))
