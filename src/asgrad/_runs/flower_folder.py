@@ -42,9 +42,7 @@ def load_flower_trace(folder: Path) -> Trace:
     trace = Trace.load(folder / TRACE)
     for newest in list_checkpoints(folder / CHECKPOINTS)[-1:]:
         if (step := load_metadata(newest)["step"]) > trace.n_steps:
-            warn(
-                f"{folder} has a checkpoint at step {step}, later than its trace; {_RESUME_HINT}."
-            )
+            warn(f"{folder} has a checkpoint at step {step}, later than its trace; {_RESUME_HINT}.")
     return trace
 
 
