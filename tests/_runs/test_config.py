@@ -20,7 +20,7 @@ from asgrad._runs.train_run import (
     run_training,
     save_training,
 )
-from asgrad.experiments.comparison import cost, executor, validation
+from asgrad.experiments.comparison import cost, executor
 from asgrad.recipes.parser import parse_recipe
 
 _NO_TORCH = """
@@ -142,7 +142,7 @@ def test_network_needs_stepsize(refused, monkeypatch):
     config = TrainConfig.read(None, {"problem": "mlp", "workers": 2})
     problem = config.build_problem()
     assert "give --stepsize" in refused(lambda: run_training(config, problem))
-    for module in (cost, executor, validation):
+    for module in (cost, executor):
         monkeypatch.setattr(module, "simulate", None)  # must not be called
     times, methods = ag.times.Linear(), ["sync", "pure+koloskova"]
     assert "give the stepsizes" in refused(lambda: ag.compare(problem, times, methods, steps=9))

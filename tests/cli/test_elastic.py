@@ -35,7 +35,7 @@ def test_single_rule_prints_bound():
     result = asgrad(
         "elastic", "--rules", "norm-bounded", "--problem", "tridiagonal", "--steps", "5"
     )
-    assert "bound, derived: τ M" in result.stdout
+    assert "derived bound: τ M" in result.stdout
     assert "views: (L γ B)²" in result.stdout
 
 
@@ -47,13 +47,13 @@ def test_saved_run_is_shown_and_certified(tmp_path):
     layers = ag.elastic.Layers(None, 1.0, 2.0, 3.0)
     run = ag.elastic.schedule(problem, 0.1, "variance-bounded", layers=layers, steps=20)
     output = asgrad("certify", out).stdout
-    assert output.count("bound, derived") == 4
+    assert output.count("derived bound") == 4
     assert f"= {np.mean(run.gradient_norm[:-1] ** 2):.4g} over 20 of 20 steps" in output
     assert run.gradient_norm[-1] == pytest.approx(np.linalg.norm(problem.full_gradient(run.model)))
     output = asgrad("certify", out, "--method", "variance-bounded", "--constants", "smoothness=2")
     known = ag.theory.estimate_constants(problem).replace(smoothness=2.0)
     assert output.stdout.endswith(f"{run.consistency}\nbound: {run.promise(problem, known)}\n")
-    assert output.stdout.count("bound, derived") == 1
+    assert output.stdout.count("derived bound") == 1
     for arguments, expected in {
         ("elastic", *options, "--out", out): "elastic scheduling run; choose another name",
         ("certify", out, "--method", "norm-bounded:beta=0.3"): "must be a rule of",
