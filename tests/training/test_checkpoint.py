@@ -391,7 +391,7 @@ def test_trace_until_replays_to_that_step():
     longer = ag.replay(run.trace, problem, 0.05, evaluations=40)
     short = ag.replay(early, problem, 0.05, evaluations=1)
     assert short.gradient_norm[-1, 0] == longer.gradient_norm[17, 0]
-    with pytest.raises(ag.TraceError, match="no step 41"):
+    with pytest.raises(ag.TraceError, match=r"step must lie in \[0, 40\], got 41"):
         run.trace.until(41)
 
 

@@ -47,13 +47,13 @@ def short_pages(monkeypatch):
 @pytest.mark.parametrize("method", [ag.methods.Pure(), ag.methods.Ringleader()])
 def test_spilled_log_matches_in_memory_log(method, short_pages, monkeypatch):
     spilled = run_server(method, 100)
-    in_files = [chunk.spool is not None for chunk in spilled.event_log.parts()]
+    in_files = [chunk.spool is not None for chunk in spilled.event_log.chunks()]
     assert sum(in_files) == len(in_files) - 2
     monkeypatch.undo()
     whole = run_server(method, 100)
-    assert len(whole.event_log.parts()) == 1
+    assert len(whole.event_log.chunks()) == 1
     for actual, expected in zip(
-        columns(spilled.event_log.parts()), columns(whole.event_log.parts()), strict=True
+        columns(spilled.event_log.chunks()), columns(whole.event_log.chunks()), strict=True
     ):
         assert actual.tobytes() == expected.tobytes()
     for actual, expected in zip(spilled.tables()[:2], whole.tables()[:2], strict=True):
@@ -68,13 +68,13 @@ def test_full_disk_keeps_pages_in_memory(short_pages, monkeypatch):
 
     monkeypatch.setattr(event_log.tempfile, "TemporaryFile", full)
     server = run_server(ag.methods.Pure(), 100)
-    assert all(chunk.spool is None for chunk in server.event_log.parts())
+    assert all(chunk.spool is None for chunk in server.event_log.chunks())
     assert server.tables().n_steps == 100
 
 
 def test_chunks_are_unchanged_by_later_writes():
     server = run_server(ag.methods.Pure(), 10)
-    chunks = server.event_log.parts()
+    chunks = server.event_log.chunks()
     before = [column.copy() for column in columns(chunks)]
     for moment in range(11, 20):
         server.arrive(server.unfinished()[0], np.zeros((2, 1)), float(moment))
@@ -99,7 +99,7 @@ def test_changed_decision_is_detected():
 
     for method in (ag.methods.Pure(), Own()):
         server = run_server(method, 30)
-        events, decisions = columns(server.event_log.parts())
+        events, decisions = columns(server.event_log.chunks())
 
         def repeats(events, decisions, method=method):
             method_init = method.begin(N_WORKERS, 0)
@@ -147,7 +147,7 @@ def test_only_short_last_segment_is_rewritten(tmp_path, short_pages, monkeypatch
     files = _SegmentStore(tmp_path, [])
     actual = []
     for n_arrivals in (9, 19, 39, 39, 49, 99):  # the start is one more event
-        chunks = run_server(ag.methods.Ringleader(), n_arrivals).event_log.parts()
+        chunks = run_server(ag.methods.Ringleader(), n_arrivals).event_log.chunks()
         written = files.write(chunks)
         actual.append(edges(written))
         assert read(tmp_path, written) == b"".join(c.tobytes() for c in columns(chunks))
@@ -162,10 +162,10 @@ def test_deleted_segments_are_rewritten(tmp_path, monkeypatch):
     monkeypatch.setattr(checkpoint, "_MIN_SEGMENT_EVENTS", 5)
     files = _SegmentStore(tmp_path, [])
     for n_arrivals in (9, 19):
-        written = files.write(run_server(ag.methods.Pure(), n_arrivals).event_log.parts())
+        written = files.write(run_server(ag.methods.Pure(), n_arrivals).event_log.chunks())
     assert edges(written) == [[0, 10], [10, 20]]
     (tmp_path / "journal" / written[0][0]).unlink()
-    chunks = run_server(ag.methods.Pure(), 29).event_log.parts()
+    chunks = run_server(ag.methods.Pure(), 29).event_log.chunks()
     written = files.write(chunks)
     assert edges(written) == [[0, 30]]
     assert read(tmp_path, written) == b"".join(c.tobytes() for c in columns(chunks))
@@ -179,7 +179,7 @@ def test_failed_segment_write_leaves_no_file(tmp_path, monkeypatch):
 
     monkeypatch.setattr(checkpoint, "write_arrays", cut_off)
     with pytest.raises(AsgradError, match="No space left"):
-        _SegmentStore(tmp_path, []).write(run_server(ag.methods.Pure(), 9).event_log.parts())
+        _SegmentStore(tmp_path, []).write(run_server(ag.methods.Pure(), 9).event_log.chunks())
     assert list((tmp_path / "journal").iterdir()) == []
 
 

@@ -37,8 +37,8 @@ def test_train_accepts_recipe_string():
         ("pure", "linaer", {}, "unknown worker times 'linaer'. Did you mean 'linear'?"),
         ("pure", "linear", {"recipe": "kolskova"}, "Did you mean 'koloskova' (stepsize rule)?"),
         ("pure", "linear", {"recipe": "heavy-bal"}, "Did you mean 'heavy-ball' (optimizer)?"),
-        ("pure", "linear", {"recipe": 3}, "replay: a recipe is a text such as"),
-        (3, "linear", {}, "simulate: a recipe is a text such as 'pure+koloskova', or an object"),
+        ("pure", "linear", {"recipe": 3}, "replay: a recipe must be a string such as"),
+        (3, "linear", {}, "simulate: a recipe must be a string such as 'pure+koloskova' or an"),
     ],
 )
 def test_misspelled_name_suggests_closest(refused, method, times, options, said):

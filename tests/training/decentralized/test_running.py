@@ -330,7 +330,9 @@ REFUSED = {
         "d-psgd", {"on_open": print}
     ),
     "SharedMemory: the method must be pure": ("d-psgd", {"workers": ag.SharedMemory()}),
-    "Threads: n_workers must match the problem's 5 workers, got 3": ("d2", {"workers": ag.Threads(3)}),
+    "Threads: n_workers must match the problem's 5 workers, got 3": (
+        "d2", {"workers": ag.Threads(3)}
+    ),
     "Choco: an encoder must remember nothing": ("choco+top-k:feedback=true", {}),
 }  # fmt: skip
 

@@ -75,7 +75,7 @@ def plain(scheduler: RandomScheduler) -> SimpleNamespace:
         scheduler.change()
         array[index] += value
 
-    def replace_atomic(array, index, old, new):
+    def compare_and_swap(array, index, old, new):
         scheduler.change()
         same = array[index] == old
         if same:
@@ -85,7 +85,7 @@ def plain(scheduler: RandomScheduler) -> SimpleNamespace:
     atomics = {
         "load_atomic": load_atomic,
         "add_atomic": add_atomic,
-        "replace_atomic": replace_atomic,
+        "compare_and_swap": compare_and_swap,
     }
     names = {**vars(leashed), **atomics}
     for name in leashed.__all__:

@@ -177,7 +177,7 @@ def test_racy_trace_is_marked_not_replayable(tmp_path, refused):
     trace = ag.Trace.load(run.trace.save(tmp_path / "racy"))
     assert trace.equals(run.trace)
     text = refused(lambda: ag.replay(trace, QUADRATIC, 0.1), TraceError)
-    assert text.startswith("replay: threads of this run read what was no model of any step")
+    assert text.startswith("replay: this run cannot be replayed, because its threads read")
     run = ag.train(QUADRATIC, "pure", 0.1, workers=SHARED, steps=100)
     path = run.trace.save(tmp_path / "whole")
     assert "replayable" not in (path / "header.json").read_text()
@@ -257,7 +257,9 @@ def test_run_folder_verifies_and_resumes(tmp_path, refused):
     save_training(run_training(more, problem, resume=True), more)
     assert StoredTraining.load(folder).verify(problem) == [0, 300, 400]
     other = config.model_copy(update={"on": "threads"})
-    assert refused(lambda: run_training(other, problem)).startswith("scheme: is for workers on mem")
+    assert refused(lambda: run_training(other, problem)).startswith(
+        "scheme: applies only to workers on memory"
+    )
 
 
 def test_wrong_type_raises_argument_type_error():

@@ -165,7 +165,7 @@ class ServerRuntime:
         """Return the server's arrays and event log, and the state of the workers."""
         workers, snapshot = self.session.state(), self.server.snapshot()
         if (memories := self.session.encoder_states()) is not None:
-            snapshot.frozen["memories"] = memories
+            snapshot.frozen["memories"] = cast(np.ndarray, memories)  # converted when copied
         return snapshot, self.server.event_log.chunks(), workers
 
     def result(self, status: StopReason) -> tuple[Trace, np.ndarray]:
