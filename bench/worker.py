@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 import numpy as np
 
 import asgrad as ag
-from asgrad.encoders.base import encode_job, feedback_of
+from asgrad.encoders.base import encode_job, feedback_mode
 from asgrad.kernels.vectors import multiply
 from asgrad.training.workers.base import Computation
 
@@ -69,7 +69,7 @@ def compression(encoder: ag.encoders.Encoder, dim: int, goal: int) -> dict[str, 
     memory, out = np.zeros((int(encoder.feedback), dim, 1)), g.copy()
     parameters, scratch = encoder.parameters(), np.zeros(encoder.n_scratch(dim), np.int64)
     kernel, factor, took, passes = type(encoder).kernel, np.array([1.0000001]), [], []
-    feedback = feedback_of(encoder)
+    feedback = feedback_mode(encoder)
     for draw in range(40_000_000 // dim):
         out[:] = g
         passes.append(shortest(lambda: multiply(out, factor), 1))

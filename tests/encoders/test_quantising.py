@@ -9,7 +9,7 @@ import pytest
 
 import asgrad as ag
 from asgrad.encoders import QSGD, Natural, PowerSGD, Quantize, RandK, Sign, TopK
-from asgrad.encoders.bit_packing import AT_ONCE
+from asgrad.encoders.bit_packing import PACK_SIZE
 from asgrad.kernels.random import Purpose, stream_key
 from coding import chances, encoded, sent
 
@@ -85,7 +85,7 @@ def test_natural_compression_rounds_to_a_power_of_two_around(dtype):
 
 
 @both_precisions
-@pytest.mark.parametrize("dim", [1, 6, 33, 2 * AT_ONCE + 7])
+@pytest.mark.parametrize("dim", [1, 6, 33, 2 * PACK_SIZE + 7])
 @every
 def test_a_code_is_as_long_as_declared_and_comes_back_to_the_bit(encoder, dim, dtype):
     """And a lane is that of the lane alone."""

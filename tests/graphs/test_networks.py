@@ -15,7 +15,7 @@ from scipy.sparse import csr_array
 from asgrad import gossip, graphs
 from asgrad._utils.registry import build, catalogue
 from asgrad.errors import AsgradWarning
-from asgrad.gossip.base import network_of
+from asgrad.gossip.base import get_network
 from asgrad.graphs import Network
 
 THEIRS = {
@@ -189,9 +189,9 @@ def test_a_file_of_edges_that_has_changed_is_another_graph(tmp_path, refused):
     path = tmp_path / "graph.txt"
     path.write_text("0 1\n1 2\n")
     before = gossip.DPSGD(f"edges:{path}")
-    assert len(network_of(before, 3).edges) == 2
+    assert len(get_network(before, 3).edges) == 2
     path.write_text("0 1\n1 2\n2 0\n")
-    assert len(network_of(gossip.DPSGD(f"edges:{path}"), 3).edges) == 3
+    assert len(get_network(gossip.DPSGD(f"edges:{path}"), 3).edges) == 3
     assert "must have the edges that it had" in refused(lambda: Network.of(before.graph, 3))
 
 

@@ -17,7 +17,7 @@ from numpy.testing import assert_array_equal
 import asgrad as ag
 from asgrad import methods
 from asgrad._utils.registry import catalogue
-from asgrad.encoders.base import n_remembered
+from asgrad.encoders.base import n_state_blocks
 from asgrad.recipes.parser import parse_recipe, rooms
 from asgrad.trace import JobStatus
 from asgrad.trace import validation as consistency
@@ -202,7 +202,7 @@ def check_training(case: Case, folder: Path) -> None:
     """Check that training in virtual time, also when resumed, equals simulate and replay."""
     if isinstance(case.recipe.method, Erratic):
         # It reorders a worker's gradients, which cannot be replayed with a stateful encoder.
-        assume(n_remembered(case.recipe.encoder) == 0)
+        assume(n_state_blocks(case.recipe.encoder) == 0)
     run, trace = case.train(), case.simulate()
     assert run.trace.equals(trace)
     options = {"evaluations": 0, "dtype": case.dtype, "recipe": case.recipe}

@@ -54,7 +54,7 @@ from asgrad.methods import LocalSGD, Pure
 from asgrad.problems import Problem
 from asgrad.problems.fingerprint import difference, fingerprint
 from asgrad.recipes import Recipe, parse_recipe
-from asgrad.stepsizes.base import usable_smoothness
+from asgrad.stepsizes.base import require_smoothness
 from asgrad.times import parse_times
 from asgrad.times.measured import measured_times
 from asgrad.trace import Trace
@@ -231,7 +231,7 @@ def run_training(
     """
     stepsize = config.stepsize
     if stepsize is None:
-        stepsize = 0.25 / usable_smoothness("train", problem.smoothness, "--stepsize")
+        stepsize = 0.25 / require_smoothness("train", problem.smoothness, "--stepsize")
     config = config.model_copy(update={"stepsize": stepsize})
     workers = make_workers(config)
     has_server = not isinstance(workers, SharedMemory)  # only a server calls back at every step

@@ -59,7 +59,7 @@ def replay(
     from asgrad.engine.replay.replay import replay as replay_trace
     from asgrad.experiments.comparison.initial_grid import POWERS
     from asgrad.recipes import Parts, parts_of
-    from asgrad.stepsizes.base import usable_smoothness
+    from asgrad.stepsizes.base import require_smoothness
 
     grid = [] if stepsizes is None else parse_floats("stepsizes", stepsizes)
     run = load_recording("replay", trace, config, options)
@@ -68,7 +68,7 @@ def replay(
     if not grid and run.stepsize is not None:
         grid = [run.stepsize]
     if not grid:
-        smoothness = usable_smoothness("replay", run.problem.smoothness, "--stepsizes 0.01,0.1")
+        smoothness = require_smoothness("replay", run.problem.smoothness, "--stepsizes 0.01,0.1")
         grid = [2.0**k / smoothness for k in POWERS]
     parts: Parts | str | None = recipe
     if momentum is not None or weight_decay is not None:

@@ -140,23 +140,23 @@ class Encoder(HasKernel, ABC):
         raise NotImplementedError("sends_codes asks for a method unpack(self, code, dim, dtype)")
 
 
-def feedback_of(encoder: Encoder | None) -> int:
+def feedback_mode(encoder: Encoder | None) -> int:
     """Return what `encode_job` takes: 0 without error feedback, 2 where the kernel lists."""
     return 0 if encoder is None or not encoder.feedback else 1 + encoder.lists_kept
 
 
-def n_remembered(encoder: Encoder | None) -> int:
+def n_state_blocks(encoder: Encoder | None) -> int:
     """Return how many model-sized blocks every worker remembers, error feedback included."""
     return encoder.n_blocks() + int(encoder.feedback) if encoder else 0
 
 
-def strays_of(encoder: Encoder | None) -> float:
+def get_local_drift(encoder: Encoder | None) -> float:
     """Return how far workers go on by themselves; 0: not at all."""
     return encoder.local_drift if encoder else 0.0
 
 
 @noinline
-def stray(view, x, stepsizes, share, g):
+def compute_local_model(view, x, stepsizes, share, g):
     """view = x − γ c g, lane by lane: the worker's own model."""
     for i in range(x.shape[0]):
         for lane in range(x.shape[1]):

@@ -6,25 +6,25 @@ import numpy as np
 
 from asgrad.kernels import noinline, inlined
 
-AT_ONCE = 1024
+PACK_SIZE = 1024
 """How many numbers are coded together: they stay in the nearest cache."""
 _WORD = 32
 
 
 @inlined
 def n_words(count, bits):
-    """Return how many words of 32 bits hold so many numbers, which are packed `AT_ONCE` at once."""
+    """Return how many words of 32 bits hold so many numbers, which are packed `PACK_SIZE` at once."""
     return ((count + _WORD - 1) // _WORD) * bits
 
 
 def n_packed(count, bits):
-    """Return how many words any count of numbers takes, `AT_ONCE` after `AT_ONCE`."""
-    return count // AT_ONCE * n_words(AT_ONCE, bits) + n_words(count % AT_ONCE, bits)
+    """Return how many words any count of numbers takes, `PACK_SIZE` after `PACK_SIZE`."""
+    return count // PACK_SIZE * n_words(PACK_SIZE, bits) + n_words(count % PACK_SIZE, bits)
 
 
 @noinline
 def pack_levels(levels, count, bits, words):
-    """Write `count` <= `AT_ONCE` numbers of `bits` bits into `words`, both int32.
+    """Write `count` <= `PACK_SIZE` numbers of `bits` bits into `words`, both int32.
 
     Numbers m apart, m = ⌈count/32⌉, share words, so that vectors of neighbours are shifted alike;
     `levels` has room for 32 m of them.
@@ -63,10 +63,10 @@ def unpack_levels(words, count, bits, levels):
 
 @noinline
 def pack_all(numbers, bits, levels, words):
-    """Pack any count of numbers; `levels` is working space for `AT_ONCE`."""
+    """Pack any count of numbers; `levels` is working space for `PACK_SIZE`."""
     word = 0
-    for here in range(0, numbers.size, AT_ONCE):
-        some = numbers[here : here + AT_ONCE]
+    for here in range(0, numbers.size, PACK_SIZE):
+        some = numbers[here : here + PACK_SIZE]
         for i in range(some.size):
             levels[i] = some[i]
         pack_levels(levels, some.size, bits, words[word:])
@@ -77,8 +77,8 @@ def pack_all(numbers, bits, levels, words):
 def unpack_all(words, bits, levels, numbers):
     """Bring them back."""
     word = 0
-    for here in range(0, numbers.size, AT_ONCE):
-        some = numbers[here : here + AT_ONCE]
+    for here in range(0, numbers.size, PACK_SIZE):
+        some = numbers[here : here + PACK_SIZE]
         unpack_levels(words[word:], some.size, bits, levels)
         word += n_words(some.size, bits)
         for i in range(some.size):

@@ -8,14 +8,14 @@ from typing import ClassVar
 
 import numpy as np
 
-from asgrad.encoders.bit_packing import AT_ONCE, n_packed, n_words, pack_levels, unpack_levels
-from asgrad.encoders.codec import Coded, give_back, take_out
-from asgrad.encoders.scales import N_APART, RANGE, unit_of
+from asgrad.encoders.bit_packing import PACK_SIZE, n_packed, n_words, pack_levels, unpack_levels
+from asgrad.encoders.codec import ChunkedEncoder, scatter_lane, gather_lane
+from asgrad.encoders.scales import SCALE_SCRATCH, RANGE, bucket_scale
 from asgrad.kernels import noinline, inlined
 from asgrad.kernels.random import encoder_stream, uniform
 
 _RULE, _BITS, _LEVELS, _TOP, _CENTRE, _ROUNDING, _SHRINKS, _BUCKETS = range(8)
-_CODE = AT_ONCE // 2 + AT_ONCE + N_APART  # where it begins in `scratch`, behind working space
+_CODE = PACK_SIZE // 2 + PACK_SIZE + SCALE_SCRATCH  # where it begins in `scratch`, behind working space
 RANDOM = -1.0
 
 
@@ -46,24 +46,24 @@ def _to_levels(parameters, values, least, unit, noise, levels):
 @noinline
 def _encode(parameters, values, stream, scratch):
     """Write the code of one lane: units, then levels."""
-    levels = scratch[: AT_ONCE // 2].view(np.int32)
-    noise = scratch[AT_ONCE // 2 : _CODE - N_APART].view(np.float64)
-    apart, code = scratch[_CODE - N_APART : _CODE].view(np.float64), scratch[_CODE:]
+    levels = scratch[: PACK_SIZE // 2].view(np.int32)
+    noise = scratch[PACK_SIZE // 2 : _CODE - SCALE_SCRATCH].view(np.float64)
+    apart, code = scratch[_CODE - SCALE_SCRATCH : _CODE].view(np.float64), scratch[_CODE:]
     units, n_units = code.view(values.dtype), _n_units(parameters)
     words, bits = code.view(np.int32)[n_units * values.itemsize // 4 :], int(parameters[_BITS])
     word = 0
     noise[:] = parameters[_ROUNDING]
     for k in range((parameters.size - _BUCKETS) // 2):
         first, last = int(parameters[_BUCKETS + 2 * k]), int(parameters[_BUCKETS + 2 * k + 1])
-        least, unit = unit_of(parameters[_RULE], parameters[_LEVELS], values[first:last], apart)
+        least, unit = bucket_scale(parameters[_RULE], parameters[_LEVELS], values[first:last], apart)
         if parameters[_RULE] == RANGE:
             units[2 * k], units[2 * k + 1] = unit, least
         elif parameters[_SHRINKS] != 0:
             units[k] = _shrunk(unit, last - first, parameters[_LEVELS])
         else:
             units[k] = unit
-        for here in range(first, last, AT_ONCE):
-            some = values[here : min(here + AT_ONCE, last)]
+        for here in range(first, last, PACK_SIZE):
+            some = values[here : min(here + PACK_SIZE, last)]
             if parameters[_ROUNDING] == RANDOM:
                 for i in range(some.size):
                     noise[i] = uniform(stream, here + i)
@@ -78,7 +78,7 @@ def _encode(parameters, values, stream, scratch):
 @noinline
 def _decode(parameters, scratch, out):
     """least + unit (level − centre) for every number of a code; what is in no bucket stays."""
-    levels, code = scratch[: AT_ONCE // 2].view(np.int32), scratch[_CODE:]
+    levels, code = scratch[: PACK_SIZE // 2].view(np.int32), scratch[_CODE:]
     units, n_units = code.view(out.dtype), _n_units(parameters)
     words, bits = code.view(np.int32)[n_units * out.itemsize // 4 :], int(parameters[_BITS])
     word, centre = 0, out.dtype.type(parameters[_CENTRE])
@@ -87,8 +87,8 @@ def _decode(parameters, scratch, out):
         unit, least = units[k], out.dtype.type(0)
         if parameters[_RULE] == RANGE:
             unit, least = units[2 * k], units[2 * k + 1]
-        for here in range(first, last, AT_ONCE):
-            some = out[here : min(here + AT_ONCE, last)]
+        for here in range(first, last, PACK_SIZE):
+            some = out[here : min(here + PACK_SIZE, last)]
             unpack_levels(words[word:], some.size, bits, levels)
             word += n_words(some.size, bits)
             for i in range(some.size):
@@ -102,13 +102,13 @@ def _send(parameters, g, worker, draw, key, memory, scratch):
     alone = scratch[scratch.size - dim :].view(g.dtype)[:dim]
     values = g.reshape(dim) if lanes == 1 else alone
     for lane in range(lanes):
-        take_out(g, lane, values)
+        gather_lane(g, lane, values)
         _encode(parameters, values, stream, scratch)
         _decode(parameters, scratch, values)
-        give_back(g, lane, values)
+        scatter_lane(g, lane, values)
 
 
-class Bucketed(Coded):
+class Bucketed(ChunkedEncoder):
     """Buckets of numbers, each sent as a unit, and of every number the level, in a few bits.
 
     A bucket lies within one tensor, where a gradient is made of several, as a PyTorch module's is.
@@ -117,7 +117,7 @@ class Bucketed(Coded):
     bucket: int | None = None
     kernel: ClassVar = _send
     decode: ClassVar = _decode
-    n_before: ClassVar[int] = _CODE
+    payload_offset: ClassVar[int] = _CODE
     rule: ClassVar[int]
 
     @property
@@ -131,7 +131,7 @@ class Bucketed(Coded):
         return self.n_levels
 
     @property
-    def centre(self) -> float:
+    def center(self) -> float:
         """The level that would stand for what the others are counted from."""
         return 0.0
 
@@ -145,23 +145,23 @@ class Bucketed(Coded):
         """Whether what is unbiased is sent smaller, so that it contracts."""
         return False
 
-    def pieces(self, first: int, size: int, shape: tuple[int, ...]) -> list[tuple[int, ...]]:
+    def chunks(self, first: int, size: int, shape: tuple[int, ...]) -> list[tuple[int, ...]]:
         """Return the buckets of a tensor."""
         step, end = self.bucket or size, first + size
         return [(start, min(start + step, end)) for start in range(first, end, step)]
 
-    def longest(self, dim: int) -> int:
+    def max_bucket_size(self, dim: int) -> int:
         """Return how many numbers the longest bucket has."""
-        return int(np.diff(self.pieces_of(dim)).max(initial=0))
+        return int(np.diff(self.get_chunks(dim)).max(initial=0))
 
     def parameters(self) -> np.ndarray:
         """Return the rule's numbers, then the buckets."""
         bits = int(self.top).bit_length()
-        rule = [self.rule, bits, self.n_levels, self.top, self.centre, self.offset, self.shrinks]
-        return np.append(rule, self._pieces)
+        rule = [self.rule, bits, self.n_levels, self.top, self.center, self.offset, self.shrinks]
+        return np.append(rule, self._chunks)
 
     def n_coded(self, dim: int, itemsize: int) -> int:
         """Return the bytes of units and levels."""
-        sizes, bits = np.diff(self.pieces_of(dim)).ravel(), int(self.top).bit_length()
+        sizes, bits = np.diff(self.get_chunks(dim)).ravel(), int(self.top).bit_length()
         words = sum(n_packed(size, bits) for size in sizes)
         return (1 + (self.rule == RANGE)) * len(sizes) * itemsize + 4 * int(words)

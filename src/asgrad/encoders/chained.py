@@ -15,8 +15,8 @@ from asgrad.encoders.base import (
     Shapes,
     encode_job,
     encode_nothing,
-    feedback_of,
-    n_remembered,
+    feedback_mode,
+    n_state_blocks,
 )
 from asgrad.errors import AsgradError
 
@@ -34,7 +34,7 @@ class Chained(Encoder):
 
     def __init__(self, code: Encoder, message: Encoder):
         self.code, self.message = code, message
-        self._passes_on = code.prepares and not links_of(message)[0].is_of_messages
+        self._passes_on = code.prepares and not chain_stages(message)[0].is_of_messages
         """Whether what follows says what is sent."""
         self.name = f"{label(code)}+{label(message)}"  # type: ignore[misc]
 
@@ -63,11 +63,11 @@ class Chained(Encoder):
     def parameters(self) -> np.ndarray:
         """Return how many numbers and blocks belong to whom, and the numbers."""
         first, last = (each.numbers(each.parameters()) for each in (self.code, self.message))
-        return np.concatenate([[first.size, n_remembered(self.message)], first, last])
+        return np.concatenate([[first.size, n_state_blocks(self.message)], first, last])
 
     def n_blocks(self) -> int:
         """Return the blocks of both."""
-        return n_remembered(self.code) + n_remembered(self.message)
+        return n_state_blocks(self.code) + n_state_blocks(self.message)
 
     def n_scratch(self, dim: int) -> int:
         """Return what either needs."""
@@ -128,20 +128,20 @@ class Chained(Encoder):
         return self.code.reach * self.message.reach
 
 
-def links_of(encoder: Encoder | None) -> list[Encoder]:
+def chain_stages(encoder: Encoder | None) -> list[Encoder]:
     """Return what is chained in an encoder, in the order in which a gradient meets it."""
     if isinstance(encoder, Chained):
-        return links_of(encoder.code) + links_of(encoder.message)
+        return chain_stages(encoder.code) + chain_stages(encoder.message)
     return [encoder] if encoder else []
 
 
-def together(one: Encoder, other: Encoder) -> Encoder | None:
+def combine_encoders(one: Encoder, other: Encoder) -> Encoder | None:
     """Return what is made of two encoders that a recipe has side by side; None, if it cannot.
 
     There is one code; before it each thing that prepares, and behind it each that messages meet,
     once, in the order of their names.
     """
-    links = links_of(one) + links_of(other)
+    links = chain_stages(one) + chain_stages(other)
     links.sort(key=lambda link: (link.is_of_messages, not link.prepares, link.name))
     kinds = {type(link) if link.is_of_messages or link.prepares else Encoder for link in links}
     if len(kinds) < len(links):
@@ -156,7 +156,7 @@ def chained(code: Encoder, message: Encoder) -> Chained:
             f"{label(code)}+{label(message)}: what encodes directions again cannot stand beside "
             "other encoders; leave twice out."
         )
-    kind = _class_of(type(code), feedback_of(code), type(message), feedback_of(message))
+    kind = _class_of(type(code), feedback_mode(code), type(message), feedback_mode(message))
     return kind(code, message)
 
 

@@ -14,10 +14,10 @@ from asgrad.encoders.base import Encoder, Shapes
 from asgrad.kernels import inlined
 
 
-class Coded(Encoder):
+class ChunkedEncoder(Encoder):
     """Pieces of a gradient are coded, each within one tensor; what is in no piece is sent as it is.
 
-    The kernel leaves its code in `scratch`, which begins with `n_before` integers of working space
+    The kernel leaves its code in `scratch`, which begins with `payload_offset` integers of working space
     and ends with room for one lane by itself.
     """
 
@@ -25,13 +25,13 @@ class Coded(Encoder):
     decode: ClassVar[Callable[..., Any]]
     """decode(parameters, scratch, out) writes what a code stands for into `out`, of shape
     (dim,), and leaves what is in no piece."""
-    n_before: ClassVar[int]
-    _pieces = np.zeros((0, 2), np.int64)
+    payload_offset: ClassVar[int]
+    _chunks = np.zeros((0, 2), np.int64)
     """Where each begins and ends, and what else the kernel is told of it; `fitted` finds them."""
     _dim = 0
 
     @abstractmethod
-    def pieces(self, first: int, size: int, shape: tuple[int, ...]) -> list[tuple[int, ...]]:
+    def chunks(self, first: int, size: int, shape: tuple[int, ...]) -> list[tuple[int, ...]]:
         """Return the pieces of the tensor of this shape that begins at number `first`.
 
         () is the shape of a gradient that is not known to be made of tensors.
@@ -45,56 +45,56 @@ class Coded(Encoder):
         """Return the encoder that knows its pieces."""
         if sum(math.prod(shape) for shape in shapes) != dim:
             shapes = ()  # somebody wants to know of as many numbers, whatever they are
-        pieces: list[tuple[int, ...]] = [] if shapes else self.pieces(0, dim, ())
+        pieces: list[tuple[int, ...]] = [] if shapes else self.chunks(0, dim, ())
         first = 0
         for shape in shapes:
             size = math.prod(shape)
-            pieces += self.pieces(first, size, shape) if size else []
+            pieces += self.chunks(first, size, shape) if size else []
             first += size
         made = copy(self)
         object.__setattr__(
-            made, "_pieces", np.array(pieces, np.int64) if pieces else self._pieces[:0]
+            made, "_chunks", np.array(pieces, np.int64) if pieces else self._chunks[:0]
         )
         object.__setattr__(made, "_dim", dim)
         return made
 
-    def pieces_of(self, dim: int) -> np.ndarray:
+    def get_chunks(self, dim: int) -> np.ndarray:
         """Return the pieces of as many numbers: its own, if it was fitted to them."""
-        return (self if self._dim == dim else self.fitted(dim))._pieces
+        return (self if self._dim == dim else self.fitted(dim))._chunks
 
-    def _alone(self, dim: int) -> np.ndarray:
+    def _uncompressed_mask(self, dim: int) -> np.ndarray:
         """Return which numbers are in no piece."""
         alone = np.ones(dim, bool)
-        for first, last, *_ in self.pieces_of(dim):
+        for first, last, *_ in self.get_chunks(dim):
             alone[first:last] = False
         return alone
 
     def n_scratch(self, dim: int) -> int:
         """Return room for working space, a code, and a lane by itself."""
-        return self.n_before + -(-self.n_coded(dim, 8) // 8) + dim
+        return self.payload_offset + -(-self.n_coded(dim, 8) // 8) + dim
 
     def n_bytes(self, dim: int, itemsize: int) -> int:
         """Return how long the code of a gradient is."""
-        return self.n_coded(dim, itemsize) + int(self._alone(dim).sum()) * itemsize
+        return self.n_coded(dim, itemsize) + int(self._uncompressed_mask(dim).sum()) * itemsize
 
     def pack(self, g: np.ndarray, scratch: np.ndarray) -> bytes:
         """Return the code that the kernel has left in `scratch`, and what is sent as it is."""
-        code = scratch[self.n_before :].view(np.uint8)[: self.n_coded(len(g), g.itemsize)]
-        return code.tobytes() + g[self._alone(len(g)), 0].tobytes()
+        code = scratch[self.payload_offset :].view(np.uint8)[: self.n_coded(len(g), g.itemsize)]
+        return code.tobytes() + g[self._uncompressed_mask(len(g)), 0].tobytes()
 
     def unpack(self, code: bytes, dim: int, dtype: str) -> np.ndarray:
         """Return the gradient of a code, of shape (dim, 1)."""
         g, n_coded = np.empty((dim, 1), dtype), self.n_coded(dim, np.dtype(dtype).itemsize)
-        scratch = np.zeros(self.n_before + -(-n_coded // 8), np.int64)
-        scratch[self.n_before :].view(np.uint8)[:n_coded] = np.frombuffer(code, np.uint8, n_coded)
+        scratch = np.zeros(self.payload_offset + -(-n_coded // 8), np.int64)
+        scratch[self.payload_offset :].view(np.uint8)[:n_coded] = np.frombuffer(code, np.uint8, n_coded)
         parameters = (self if self._dim == dim else self.fitted(dim)).parameters()
         type(self).decode(parameters, scratch, g[:, 0])
-        g[self._alone(dim), 0] = np.frombuffer(code, dtype, offset=n_coded)
+        g[self._uncompressed_mask(dim), 0] = np.frombuffer(code, dtype, offset=n_coded)
         return g
 
 
 @inlined
-def take_out(g, lane, values):
+def gather_lane(g, lane, values):
     """Copy a lane to where it is one run; a single one is `values` already."""
     if g.shape[1] > 1:
         for i in range(g.shape[0]):
@@ -102,7 +102,7 @@ def take_out(g, lane, values):
 
 
 @inlined
-def give_back(g, lane, values):
+def scatter_lane(g, lane, values):
     """Bring a lane back to its place."""
     if g.shape[1] > 1:
         for i in range(g.shape[0]):

@@ -7,7 +7,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from asgrad.encoders.lossy import Messages, fails
+from asgrad.encoders.lossy import LossyChannel, message_fails
 from asgrad.errors import AsgradError, as_number, check_flag
 from asgrad.kernels import inlined
 from asgrad.kernels.vectors import set_zero
@@ -16,12 +16,12 @@ from asgrad.kernels.vectors import set_zero
 @inlined
 def _lose(parameters, g, worker, draw, key, memory, scratch):
     """Clear the gradient of a job whose message is lost."""
-    if fails(parameters, worker, draw, key):
+    if message_fails(parameters, worker, draw, key):
         set_zero(g)
 
 
 @dataclass(frozen=True)
-class Drops(Messages):
+class Drops(LossyChannel):
     """A message is lost with probability p: what arrives then is no gradient, but 0.
 
     Each job by itself: C(g) = 0 or g, E‖C(g) − g‖² = p ‖g‖². With feedback what was lost is sent

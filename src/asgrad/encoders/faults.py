@@ -8,7 +8,7 @@ from typing import ClassVar, Self
 
 import numpy as np
 
-from asgrad.encoders.lossy import Messages, fails
+from asgrad.encoders.lossy import LossyChannel, message_fails
 from asgrad.errors import AsgradError, check_flag, check_integer
 from asgrad.kernels import inlined
 
@@ -16,7 +16,7 @@ from asgrad.kernels import inlined
 @inlined
 def _delay(parameters, g, worker, draw, key, memory, scratch):
     """Send what was late, and this gradient unless it is late itself."""
-    late, is_late = memory[memory.shape[0] - 1], fails(parameters, worker, draw, key)
+    late, is_late = memory[memory.shape[0] - 1], message_fails(parameters, worker, draw, key)
     for i in range(g.shape[0]):
         for lane in range(g.shape[1]):
             now, before = g[i, lane], late[i, lane]
@@ -27,7 +27,7 @@ def _delay(parameters, g, worker, draw, key, memory, scratch):
 
 
 @dataclass(frozen=True)
-class Faults(Messages):
+class Faults(LossyChannel):
     """In every round f of the p workers fail as they send: their gradients come a round later.
 
     Whether a worker crashes and sends again what it had saved once it is back, or its message is

@@ -16,7 +16,7 @@ _OWN = -1
 
 
 @inlined
-def fails(parameters, worker, draw, key):
+def message_fails(parameters, worker, draw, key):
     """Say whether a job's message does.
 
     By (p, 0) each by itself with probability p; by (f, n) f of n workers in every round, a row of
@@ -37,11 +37,11 @@ def fails(parameters, worker, draw, key):
 def _find(parameters, workers, draws, key, found):
     """Note which jobs' messages fail."""
     for i in range(found.size):
-        found[i] = fails(parameters, workers[i], draws[i], key)
+        found[i] = message_fails(parameters, workers[i], draws[i], key)
 
 
-class Messages(Encoder):
-    """What becomes of messages; its parameters are those of `fails`."""
+class LossyChannel(Encoder):
+    """What becomes of messages; its parameters are those of `message_fails`."""
 
     is_of_messages: ClassVar[bool] = True
 

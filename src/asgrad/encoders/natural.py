@@ -8,7 +8,7 @@ from typing import ClassVar
 import numpy as np
 
 from asgrad.encoders.base import Encoder
-from asgrad.encoders.bit_packing import AT_ONCE, n_packed, pack_all, unpack_all
+from asgrad.encoders.bit_packing import PACK_SIZE, n_packed, pack_all, unpack_all
 from asgrad.errors import check_flag
 from asgrad.kernels import inlined
 from asgrad.kernels.random import encoder_stream, mix
@@ -94,7 +94,7 @@ class Natural(Encoder):
         mantissa, whole = _BITS[g.itemsize]
         words = np.zeros(self.n_bytes(len(g), g.itemsize) // 4, np.int32)
         numbers = (g[:, 0].view(whole) >> whole(mantissa)).astype(np.int32)
-        pack_all(numbers, 8 * g.itemsize - mantissa, np.zeros(AT_ONCE, np.int32), words)
+        pack_all(numbers, 8 * g.itemsize - mantissa, np.zeros(PACK_SIZE, np.int32), words)
         return words.tobytes()
 
     def unpack(self, code: bytes, dim: int, dtype: str) -> np.ndarray:
@@ -102,5 +102,5 @@ class Natural(Encoder):
         itemsize, numbers = np.dtype(dtype).itemsize, np.empty(dim, np.int32)
         mantissa, whole = _BITS[itemsize]
         words = np.frombuffer(bytearray(code), np.int32)
-        unpack_all(words, 8 * itemsize - mantissa, np.zeros(AT_ONCE, np.int32), numbers)
+        unpack_all(words, 8 * itemsize - mantissa, np.zeros(PACK_SIZE, np.int32), numbers)
         return (numbers.astype(whole) << whole(mantissa)).view(dtype).reshape(dim, 1)

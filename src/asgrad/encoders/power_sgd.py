@@ -8,7 +8,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from asgrad.encoders.codec import Coded, give_back, take_out
+from asgrad.encoders.codec import ChunkedEncoder, scatter_lane, gather_lane
 from asgrad.errors import check_flag, check_integer
 from asgrad.kernels import noinline, inlined
 from asgrad.kernels.random import encoder_stream, normal
@@ -127,7 +127,7 @@ def _send(parameters, g, worker, draw, key, memory, scratch):
     values = g.reshape(dim) if lanes == 1 else alone
     apart, factors = scratch[:_APART].view(np.float64), scratch[_APART:].view(g.dtype)
     for lane in range(lanes):
-        take_out(g, lane, values)
+        gather_lane(g, lane, values)
         at = 0
         for k in range(0, parameters.size - _PIECE + 1, _PIECE):
             first, last = int(parameters[k]), int(parameters[k + 1])
@@ -143,11 +143,11 @@ def _send(parameters, g, worker, draw, key, memory, scratch):
                 for i in range(q.size):
                     memory[0, first + i, lane] = q[i // n_columns, i % n_columns]
         _multiply_out(parameters, scratch, values)
-        give_back(g, lane, values)
+        scatter_lane(g, lane, values)
 
 
 @dataclass(frozen=True)
-class PowerSGD(Coded):
+class PowerSGD(ChunkedEncoder):
     """Every matrix M of a gradient is sent as P Qᵀ of rank r: one step of the power method.
 
     P = M Q made orthonormal, Q ← Mᵀ P, from the Q of the worker's last gradient, at first random.
@@ -180,14 +180,14 @@ class PowerSGD(Coded):
     reference: ClassVar[str] = "arXiv 1905.13727"
     kernel: ClassVar = _send
     decode: ClassVar = _multiply_out
-    n_before: ClassVar[int] = _APART
+    payload_offset: ClassVar[int] = _APART
 
     def __post_init__(self) -> None:
         check_integer("PowerSGD", "rank", self.rank, minimum=1)
         check_flag("PowerSGD", "feedback", self.feedback)
         check_flag("PowerSGD", "reuse", self.reuse)
 
-    def pieces(self, first: int, size: int, shape: tuple[int, ...]) -> list[tuple[int, ...]]:
+    def chunks(self, first: int, size: int, shape: tuple[int, ...]) -> list[tuple[int, ...]]:
         """Return the matrix that a tensor is, if its factors are shorter."""
         n_columns = size // shape[0] if shape else math.isqrt(size - 1) + 1
         n_rows = -(-size // n_columns)
@@ -197,12 +197,12 @@ class PowerSGD(Coded):
 
     def _sides(self, dim: int) -> np.ndarray:
         """Return rows, columns and rank of every matrix."""
-        first, last, n_columns, rank = self.pieces_of(dim).reshape(-1, _PIECE).T
+        first, last, n_columns, rank = self.get_chunks(dim).reshape(-1, _PIECE).T
         return np.array([-(-(last - first) // np.maximum(n_columns, 1)), n_columns, rank])
 
     def parameters(self) -> np.ndarray:
         """Return the matrices."""
-        return self._pieces.reshape(-1).astype(np.float64)
+        return self._chunks.reshape(-1).astype(np.float64)
 
     def n_blocks(self) -> int:
         """Return 1 for Q, which is shorter than the model."""

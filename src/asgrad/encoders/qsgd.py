@@ -60,7 +60,7 @@ class QSGD(Bucketed):
         return 2 * self.levels
 
     @property
-    def centre(self) -> float:
+    def center(self) -> float:
         """s stands for 0."""
         return float(self.levels)
 
@@ -71,7 +71,7 @@ class QSGD(Bucketed):
 
     def _omega(self, dim: int) -> float:
         """Return ω of the longest bucket."""
-        n = self.longest(dim)
+        n = self.max_bucket_size(dim)
         return min(n / self.levels**2, math.sqrt(n) / self.levels)
 
     def contraction(self, dim: int) -> float:

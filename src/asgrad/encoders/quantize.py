@@ -74,14 +74,14 @@ class Quantize(Bucketed):
         """r."""
         return RANDOM if self.rounding == "stochastic" else 0.5
 
-    def pieces(self, first: int, size: int, shape: tuple[int, ...]) -> list[tuple[int, ...]]:
+    def chunks(self, first: int, size: int, shape: tuple[int, ...]) -> list[tuple[int, ...]]:
         """Return the buckets of a tensor; none of biases, and of what is small."""
         is_coded = not shape or (len(shape) > 1 and size >= _FEW)
-        return super().pieces(first, size, shape) if is_coded else []
+        return super().chunks(first, size, shape) if is_coded else []
 
     def distortion(self, dim: int) -> float:
         """Return (n − 2)/(2 (2^b − 1)²): half a unit off at most, or in the mean square."""
-        return max(self.longest(dim) - 2, 0) / (2 * self.n_levels**2)
+        return max(self.max_bucket_size(dim) - 2, 0) / (2 * self.n_levels**2)
 
     @property
     def is_deterministic(self) -> bool:

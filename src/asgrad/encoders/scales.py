@@ -10,11 +10,11 @@ from asgrad.kernels import noinline
 from asgrad.kernels.simd import SIMD_WIDTH, maximum, load, minus, zero_vector, plus, store, to_float64
 
 _APART = 32
-N_APART = 3 * _APART
+SCALE_SCRATCH = 3 * _APART
 """Numbers of working space: what is added up apart need not wait for another."""
 
 
-SIZE, NORM, RANGE = range(3)
+MEAN_ABS, NORM, RANGE = range(3)
 """How the unit follows from a bucket's numbers: twice their mean size; their norm by the level that
 it is sent as; or from the least to the largest of them, by the number of levels but one."""
 
@@ -64,12 +64,12 @@ def _total(values, by, is_squared, sums):
 
 
 @noinline
-def unit_of(rule, levels, values, apart):
+def bucket_scale(rule, levels, values, apart):
     """Return (least, unit) of a bucket; the unit is NaN if a number is not finite.
 
     `levels` is what the rule divides by; `apart` working space, float64 of shape (N_APART,).
     """
-    if rule == SIZE:
+    if rule == MEAN_ABS:
         return 0.0, 2.0 * _total(values, 1.0, False, apart) / values.size
     least, most = _ends(values, apart)
     if rule == RANGE:

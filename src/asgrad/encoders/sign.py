@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from asgrad.encoders.bucketed import Bucketed
-from asgrad.encoders.scales import SIZE
+from asgrad.encoders.scales import MEAN_ABS
 from asgrad.errors import check_flag
 
 
@@ -32,9 +32,9 @@ class Sign(Bucketed):
 
     name: ClassVar[str] = "sign"
     reference: ClassVar[str] = "arXiv 1901.09847"
-    rule: ClassVar[int] = SIZE
+    rule: ClassVar[int] = MEAN_ABS
     n_levels: ClassVar[int] = 1
-    centre: ClassVar[float] = 0.5
+    center: ClassVar[float] = 0.5
 
     def __post_init__(self) -> None:
         check_flag("Sign", "feedback", self.feedback)
@@ -46,4 +46,4 @@ class Sign(Bucketed):
 
     def contraction(self, dim: int) -> float:
         """Return 1 − 1/d, d that of the largest tensor."""
-        return 1 - 1 / self.longest(dim)
+        return 1 - 1 / self.max_bucket_size(dim)

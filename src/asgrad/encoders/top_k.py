@@ -9,7 +9,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from asgrad.encoders.codec import give_back, take_out
+from asgrad.encoders.codec import scatter_lane, gather_lane
 from asgrad.encoders.sparse import Sparse, n_kept
 from asgrad.kernels import noinline, inlined
 from asgrad.kernels.selection import N_BINS, MAGNITUDE_MASK, threshold
@@ -103,9 +103,9 @@ def _keep_largest(parameters, g, worker, draw, key, memory, scratch):
     alone = scratch[scratch.size - dim :].view(g.dtype)[:dim]
     values = g.reshape(dim) if lanes == 1 else alone
     for lane in range(lanes):
-        take_out(g, lane, values)
+        gather_lane(g, lane, values)
         count = _keep_of_lane(values, k, found, bits, bins, flags)
-        give_back(g, lane, values)
+        scatter_lane(g, lane, values)
         if lanes == 1:
             scratch[0] = count
 

@@ -11,7 +11,7 @@ from typing import Any, cast
 from asgrad._compat.members import has_deprecated_members
 from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad._utils.registry import label
-from asgrad.encoders.base import n_remembered, strays_of
+from asgrad.encoders.base import n_state_blocks, get_local_drift
 from asgrad.errors import (
     ArgumentTypeError,
     AsgradError,
@@ -148,7 +148,7 @@ class SuperNodes(Workers):
                 f"{problem.n_workers}, got {self.jobs_per_node}."
             )
         encoder = context.encoder
-        if context.work or n_remembered(encoder) or strays_of(encoder):
+        if context.work or n_state_blocks(encoder) or get_local_drift(encoder):
             raise AsgradError(
                 "SuperNodes: local steps and stateful encoders must be implemented in the "
                 f"ClientApp. Remove {label(context.work or encoder)} from the recipe."

@@ -12,7 +12,7 @@ import numpy as np
 from numba import types
 
 from asgrad.errors import AsgradError
-from asgrad.gossip.base import NO_PARTS, Gossip, plain_step
+from asgrad.gossip.base import UNSUPPORTED_PARTS, Gossip, plain_step
 from asgrad.kernels import compiled, inlined
 from asgrad.theorems import Theorem
 from asgrad.theorems.formulas import AnyRun
@@ -149,7 +149,7 @@ class ADPSGD(Gossip):
     asks_for_trace: ClassVar[bool] = True
     fault_tolerant: ClassVar[bool] = True
     rule: ClassVar[Callable] = plain_step
-    refuses = NO_PARTS | {"correction": "its workers mix models that read others' steps"}
+    refuses = UNSUPPORTED_PARTS | {"correction": "its workers mix models that read others' steps"}
     n_own: ClassVar[int] = 1
     n_own_models: ClassVar[int] = 1
     rests: ClassVar[bool] = True

@@ -20,8 +20,8 @@ from numba import types
 from asgrad._compat.members import has_deprecated_members
 from asgrad._utils.registry import label
 from asgrad.encoders import Encoder
-from asgrad.encoders.base import n_remembered
-from asgrad.encoders.chained import links_of
+from asgrad.encoders.base import n_state_blocks
+from asgrad.encoders.chained import chain_stages
 from asgrad.errors import AsgradError
 from asgrad.graphs import Network
 from asgrad.graphs.network import check_weights, graph_of
@@ -29,9 +29,9 @@ from asgrad.kernels import inlined
 from asgrad.kernels.vectors import add_scaled
 from asgrad.methods.base import AnyMethod, MethodInit
 
-LOOKED_AT = 1000
+MAX_SPECTRUM_NODES = 1000
 """Workers up to which all eigenvalues take little time."""
-NO_PARTS = {
+UNSUPPORTED_PARTS = {
     "stepsize": "delays are not what its workers' models differ by",
     "work": "its rounds have one gradient of each worker",
     "encoder": "its workers send models, not gradients; take choco for codes or lost messages",
@@ -85,7 +85,7 @@ class Gossip(AnyMethod):
     weights: str = "metropolis"
     slack: float = 1.0
 
-    refuses: ClassVar[Mapping[str, str]] = NO_PARTS
+    refuses: ClassVar[Mapping[str, str]] = UNSUPPORTED_PARTS
     own_models: ClassVar[bool] = True
     """Whether workers have models of their own; if not, they all take the steps of a server."""
     n_sent: ClassVar[int] = 1
@@ -135,7 +135,7 @@ class Gossip(AnyMethod):
         or that errs by more than there is, if the dimension is known."""
         if encoder is None:
             return
-        if n_remembered(encoder) or encoder.twice or encoder.local_drift:
+        if n_state_blocks(encoder) or encoder.twice or encoder.local_drift:
             raise AsgradError(
                 f"{type(self).__name__}: an encoder must remember nothing, got +{label(encoder)}; "
                 "take drops for lost messages, top-k or another without feedback for codes, "
@@ -143,7 +143,7 @@ class Gossip(AnyMethod):
             )
         if dim is None:
             return
-        for link in links_of(encoder):
+        for link in chain_stages(encoder):
             if link.variance(dim) >= 1:
                 raise AsgradError(
                     f"{type(self).__name__}: an encoder must err by less than what is sent, or "
@@ -181,7 +181,7 @@ class Gossip(AnyMethod):
 
 
 @lru_cache(maxsize=4)  # a network may be large
-def network_of(method: Gossip, n_workers: int) -> Network:
+def get_network(method: Gossip, n_workers: int) -> Network:
     """Return a method's graph with a node for each worker."""
     try:
         return Network.of(method.graph, n_workers, weights=method.weights, slack=method.slack)

@@ -12,10 +12,10 @@ from typing import ClassVar
 import numpy as np
 
 from asgrad.encoders import Drops, Encoder
-from asgrad.encoders.chained import links_of
+from asgrad.encoders.chained import chain_stages
 from asgrad.encoders.sparse import Sparse
 from asgrad.errors import AsgradError, AsgradWarning, check_positive
-from asgrad.gossip.base import NO_PARTS, Gossip, network_of
+from asgrad.gossip.base import UNSUPPORTED_PARTS, Gossip, get_network
 from asgrad.kernels import noinline
 from asgrad.kernels.vectors import add_scaled, flattened
 from asgrad.theorems import Theorem, drifting
@@ -66,7 +66,7 @@ class Choco(Gossip):
     left_out: ClassVar[float] = 0.0
     """c of E‖C(v) − v‖² <= c ‖v‖², for the theorem: see `told_in`."""
     fault_tolerant: ClassVar[bool] = True
-    refuses: ClassVar[Mapping[str, str]] = {k: v for k, v in NO_PARTS.items() if k != "encoder"}
+    refuses: ClassVar[Mapping[str, str]] = {k: v for k, v in UNSUPPORTED_PARTS.items() if k != "encoder"}
     n_own: ClassVar[int] = 1
     n_own_models: ClassVar[int] = 1
     rests: ClassVar[bool] = True
@@ -87,7 +87,7 @@ class Choco(Gossip):
         if dim is None:
             return
         sent = 1.0
-        for link in links_of(encoder):
+        for link in chain_stages(encoder):
             if isinstance(link, Sparse):
                 sent *= link.n_kept(dim) / dim
             elif isinstance(link, Drops):
@@ -108,7 +108,7 @@ class Choco(Gossip):
 
     def symbols(self, n_workers: int) -> dict[str, float]:
         """Return A, N and Z of docs/theory.md; infinite where models might go apart."""
-        apart = self.share * (1.0 - network_of(self, n_workers).ends)
+        apart = self.share * (1.0 - get_network(self, n_workers).ends)
         most, gap = float(apart.max()), float((1.0 - abs(1.0 - apart)).min())
         root, swing = math.sqrt(self.left_out), 2.0 / (2.0 - most)
         grows = root * (1.0 + most * swing)

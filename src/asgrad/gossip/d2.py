@@ -8,7 +8,7 @@ from typing import ClassVar
 import numpy as np
 
 from asgrad.errors import AsgradError
-from asgrad.gossip.base import LOOKED_AT, Gossip, network_of
+from asgrad.gossip.base import MAX_SPECTRUM_NODES, Gossip, get_network
 from asgrad.graphs import Network
 from asgrad.kernels import noinline
 from asgrad.kernels.vectors import add_scaled, flattened
@@ -59,7 +59,7 @@ class D2(Gossip):
 
         Of an eigenvector with μ x⁺ = μ (2 x − x_prev) is left, which grows if μ < −⅓.
         """
-        least = network.spectrum[0] if network.n_nodes <= LOOKED_AT else 0.0
+        least = network.spectrum[0] if network.n_nodes <= MAX_SPECTRUM_NODES else 0.0
         if least < -1 / 3 - 1e-9:
             raise AsgradError(
                 f"D2: W must have no eigenvalue below −⅓, got {least:.3g}: models would go ever "
@@ -69,7 +69,7 @@ class D2(Gossip):
 
     def symbols(self, n_workers: int) -> dict[str, float]:
         """Return A, N and Z of docs/theory.md, which are largest at an end of W's spectrum."""
-        mu = network_of(self, n_workers).ends
+        mu = get_network(self, n_workers).ends
         left = np.maximum(1.0 + 3.0 * mu, 0.0)
         with np.errstate(divide="ignore"):
             gain = np.maximum(1.0 / (1.0 - np.abs(mu)), -2.0 * mu / left)

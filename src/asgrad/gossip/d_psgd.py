@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import ClassVar
 
-from asgrad.gossip.base import Gossip, network_of, plain_step
+from asgrad.gossip.base import Gossip, get_network, plain_step
 from asgrad.theorems import Theorem
 
 
@@ -54,4 +54,4 @@ class DPSGD(Gossip):
 
     def symbols(self, n_workers: int) -> dict[str, float]:
         """Return what the formulas of the theorem call the parameters."""
-        return {"λ": network_of(self, n_workers).eigenvalue}
+        return {"λ": get_network(self, n_workers).eigenvalue}

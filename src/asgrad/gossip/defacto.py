@@ -9,7 +9,7 @@ from typing import ClassVar
 import numpy as np
 
 from asgrad.errors import check_integer
-from asgrad.gossip.base import Gossip, network_of
+from asgrad.gossip.base import Gossip, get_network
 from asgrad.graphs import Network
 from asgrad.kernels import compiled
 from asgrad.methods.base import RULE, MethodInit
@@ -76,7 +76,7 @@ class DeFacto(Gossip):
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:
         """Return the opening of a real run, where whoever counts the gradients takes their mean."""
-        rounds = self.turns(self.bound(network_of(self, n_workers)))
+        rounds = self.turns(self.bound(get_network(self, n_workers)))
         state = np.zeros(_GIVEN + n_workers, np.int64)
         state[_ALL], state[_EACH] = n_workers * rounds, rounds
         return MethodInit(state, np.arange(n_workers), _rule, 0)
@@ -85,11 +85,11 @@ class DeFacto(Gossip):
         """Return what R comes to if it was left open, else nothing."""
         if self.rounds is not None:
             return ""
-        return f"R = {self.bound(network_of(self, n_workers))['rounds']:g}"
+        return f"R = {self.bound(get_network(self, n_workers))['rounds']:g}"
 
     def symbols(self, n_workers: int) -> dict[str, float]:
         """Return what the formulas of the theorems call the parameters."""
-        return {"R": self.bound(network_of(self, n_workers))["rounds"]}
+        return {"R": self.bound(get_network(self, n_workers))["rounds"]}
 
     def period(self, bound: Mapping[str, float]) -> int:
         """Return R: the mean is taken once all gradients of a step are there."""

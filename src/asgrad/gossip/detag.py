@@ -10,8 +10,8 @@ from typing import ClassVar
 import numpy as np
 
 from asgrad.errors import check_decay, check_flag, check_integer, check_type
-from asgrad.gossip.base import LOOKED_AT, Gossip, network_of
-from asgrad.gossip.dsgt import answers, track
+from asgrad.gossip.base import MAX_SPECTRUM_NODES, Gossip, get_network
+from asgrad.gossip.dsgt import tracking_constants, track
 from asgrad.graphs import Network
 from asgrad.kernels import noinline
 from asgrad.kernels.vectors import add_scaled, copy_columns, flattened, set_zero
@@ -125,13 +125,13 @@ class DeTAG(Gossip):
         """Return R and η."""
         rounds = self.rounds or network.rounds
         eta = network.acceleration if self.acceleration is None else self.acceleration
-        if network.n_nodes <= LOOKED_AT:
+        if network.n_nodes <= MAX_SPECTRUM_NODES:
             network.contraction(rounds, eta)  # warns where a phase would drive models apart
         return {"rounds": float(rounds), "acceleration": float(eta)}
 
     def defaults(self, n_workers: int) -> str:
         """Return what the parameters that were left open come to, empty where none was."""
-        found = self.bound(network_of(self, n_workers))
+        found = self.bound(get_network(self, n_workers))
         said = {"R": (self.rounds, "rounds"), "η": (self.acceleration, "acceleration")}
         return ", ".join(
             f"{sign} = {found[name]:.3g}" for sign, (given, name) in said.items() if given is None
@@ -146,14 +146,14 @@ class DeTAG(Gossip):
 
         A phase is a round of gradient tracking, with what it makes of W's eigenvalues.
         """
-        network = network_of(self, n_workers)
+        network = get_network(self, n_workers)
         rounds = self.rounds or network.rounds
         shrinks = (1.0 - math.sqrt(network.gap)) ** rounds
         known = {"R": rounds, "λ": network.eigenvalue, "ρ": shrinks, "β": self.momentum}
         phase = np.array([-1.0, 1.0])  # not known of a large graph: nothing is promised
-        if network.n_nodes <= LOOKED_AT:
+        if network.n_nodes <= MAX_SPECTRUM_NODES:
             phase = network.phase(rounds, self.acceleration)
-        return known | answers(phase, atc=self.gossiped)
+        return known | tracking_constants(phase, atc=self.gossiped)
 
     def theory_rounds(self, constants: Constants, n_rounds: int, n_workers: int) -> int:
         """Return R as the paper sets it: the more, the longer the run and the more data differ.
@@ -174,7 +174,7 @@ class DeTAG(Gossip):
         known = {
             "n": check_integer("DeTAG", "n_workers", n_workers, minimum=1),
             "T": check_integer("DeTAG", "n_rounds", n_rounds, minimum=1),
-            "λ": network_of(self, n_workers).eigenvalue,
+            "λ": get_network(self, n_workers).eigenvalue,
         }
         symbols = Symbols(constants, {}).and_also(known)
         return max(1, math.ceil(value_of(_LEAST_ROUNDS.format("T"), symbols)))

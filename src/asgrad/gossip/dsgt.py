@@ -8,13 +8,13 @@ from typing import ClassVar
 import numpy as np
 
 from asgrad.errors import check_flag
-from asgrad.gossip.base import Gossip, network_of
+from asgrad.gossip.base import Gossip, get_network
 from asgrad.kernels import noinline
 from asgrad.kernels.vectors import add_scaled, flattened
 from asgrad.theorems import Theorem, corrected
 
 
-def answers(eigenvalues: np.ndarray, *, atc: bool) -> dict[str, float]:
+def tracking_constants(eigenvalues: np.ndarray, *, atc: bool) -> dict[str, float]:
     """Return A, N and Z of docs/theory.md for what a round makes of W's eigenvalues beside 1.
 
     `atc`: W comes after the step, not beside it.
@@ -75,7 +75,7 @@ class DSGT(Gossip):
 
     def symbols(self, n_workers: int) -> dict[str, float]:
         """Return what the formulas of the theorem call the parameters."""
-        return answers(network_of(self, n_workers).ends, atc=self.atc)
+        return tracking_constants(get_network(self, n_workers).ends, atc=self.atc)
 
     @staticmethod
     def rule(numbers, turn, n_turns, down, told, mixed, own, g):

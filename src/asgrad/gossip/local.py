@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from asgrad.errors import check_integer
-from asgrad.gossip.base import Gossip, network_of, plain_step
+from asgrad.gossip.base import Gossip, get_network, plain_step
 from asgrad.theorems import Theorem, drifting
 
 
@@ -54,7 +54,7 @@ class LocalGossip(Gossip):
 
     def symbols(self, n_workers: int) -> dict[str, float]:
         """Return A, N and Z of docs/theory.md."""
-        h, eigenvalue = self.every, network_of(self, n_workers).eigenvalue
+        h, eigenvalue = self.every, get_network(self, n_workers).eigenvalue
         before = h * eigenvalue / (1.0 - eigenvalue)  # what is left of all earlier periods
         return {
             "A": h - 1 + before,

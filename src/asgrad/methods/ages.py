@@ -21,7 +21,7 @@ def new_ages(n_workers: int) -> np.ndarray:
     return np.concatenate([np.zeros(2 * n_workers, np.int64), ring, ring])
 
 
-def in_order(n_workers: int) -> np.ndarray:
+def ordered_ages(n_workers: int) -> np.ndarray:
     """Return the same with all workers in the ring, worker 0 the oldest."""
     ring = np.arange(n_workers + 1)
     return np.concatenate([np.zeros(2 * n_workers, np.int64), np.roll(ring, -1), np.roll(ring, 1)])
@@ -34,7 +34,7 @@ def _n_workers(ages):
 
 
 @noinline
-def leave(ages, worker):
+def remove_job(ages, worker):
     """Note that a worker has lost its job, or waits for one."""
     follow, precede = 2 * _n_workers(ages), 3 * _n_workers(ages) + 1
     before, after = ages[precede + worker], ages[follow + worker]
@@ -44,9 +44,9 @@ def leave(ages, worker):
 
 
 @noinline
-def join_youngest(ages, worker, step, now):
+def append_job(ages, worker, step, now):
     """Note that a worker is given a job, which reads x_step."""
-    leave(ages, worker)
+    remove_job(ages, worker)
     n = _n_workers(ages)
     follow, precede = 2 * n, 3 * n + 1
     last = ages[precede + n]
@@ -64,7 +64,7 @@ def next_younger(ages, worker):
 
 
 @inlined
-def read_step_of(ages, worker):
+def get_read_step(ages, worker):
     """Return the step that the job of `worker` reads."""
     return ages[worker]
 

@@ -12,7 +12,7 @@ from asgrad.errors import check_integer, check_positive
 from asgrad.kernels import compiled, inlined
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit, check_jobs
 from asgrad.methods.decisions import apply, assign, job_time, take_step
-from asgrad.methods.state import real, set_real
+from asgrad.methods.state import get_float, set_float
 from asgrad.theorems import Theorem, smooth
 
 # state: B, n, gradients that lack, the round, α and the width as numbers (α < 0: from the mean);
@@ -29,15 +29,15 @@ def _set_scores(state):
     n_low = 0
     for i in range(n):
         if state[_OWN + 4 * n + i]:
-            set_real(state, _OWN + 2 * n + i, np.inf)
+            set_float(state, _OWN + 2 * n + i, np.inf)
             continue
         share = log / state[_OWN + i]
-        mean = real(state, _OWN + n + i) / state[_OWN + i]
-        alpha = real(state, _ALPHA)
+        mean = get_float(state, _OWN + n + i) / state[_OWN + i]
+        alpha = get_float(state, _ALPHA)
         if alpha < 0.0:
             alpha = 2.0 * mean
-        score = mean - real(state, _WIDTH) * alpha * (math.sqrt(share) + share)
-        set_real(state, _OWN + 2 * n + i, score)
+        score = mean - get_float(state, _WIDTH) * alpha * (math.sqrt(share) + share)
+        set_float(state, _OWN + 2 * n + i, score)
         n_low += score <= 0.0
     return n_low
 
@@ -61,14 +61,14 @@ def _allot(state):
     while left > 0 and n_unheard + n_low > 0:
         for i in range(n):
             unheard = state[counts + i] + state[absent + i] == 0
-            low = n_unheard == 0 and real(state, scores + i) <= 0.0
+            low = n_unheard == 0 and get_float(state, scores + i) <= 0.0
             if left > 0 and (unheard or low):
                 state[shares + i] += 1
                 left -= 1
     for _ in range(left):
         best, least = 0, np.inf
         for i in range(n):
-            longest = (state[shares + i] + 1) * real(state, scores + i)
+            longest = (state[shares + i] + 1) * get_float(state, scores + i)
             if longest < (1.0 - 1e-9) * least:  # times are rounded: of equal ones the first counts
                 best, least = i, longest
         state[shares + best] += 1
@@ -80,7 +80,7 @@ def _rule(state, worker, read_step, step, out):
     n = state[_N]
     apply(out, 1.0 / state[_BATCH])
     state[_OWN + worker] += 1
-    set_real(state, _OWN + n + worker, real(state, _OWN + n + worker) + job_time(out))
+    set_float(state, _OWN + n + worker, get_float(state, _OWN + n + worker) + job_time(out))
     state[_MISSING] -= 1
     if state[_MISSING] > 0:
         return

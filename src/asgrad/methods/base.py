@@ -25,7 +25,7 @@ from asgrad.errors import (
 )
 from asgrad.kernels.random import Purpose, generator, stream_key
 from asgrad.methods import decisions
-from asgrad.methods.validation import check_reach
+from asgrad.methods.validation import check_rule_bounds
 from asgrad.theorems import HasTheorems
 
 __all__ = [
@@ -35,9 +35,9 @@ __all__ = [
     "MethodInit",
     "RULE",
     "Server",
-    "batch_size",
+    "check_at_most",
     "check_jobs",
-    "opening_of",
+    "init_method",
 ]
 
 # What a method in plain Python is called with.
@@ -111,7 +111,7 @@ class AnyMethod(HasTheorems, ABC):
         return label(self)
 
 
-def opening_of(method: AnyMethod, n_workers: int, seed: int) -> MethodInit:
+def init_method(method: AnyMethod, n_workers: int, seed: int) -> MethodInit:
     """Begin a run with a method, which may be of one's own.
 
     Raises
@@ -125,7 +125,7 @@ def opening_of(method: AnyMethod, n_workers: int, seed: int) -> MethodInit:
     if not callable(opening.rule):
         raise ArgumentTypeError(f"{owner}: the opening's rule must be a function, got {opening.rule!r}.")
     check_integer(owner, "the opening's n_entries", opening.n_entries, minimum=0)
-    check_integer(owner, "the opening's work", opening.work, minimum=0, maximum=decisions.MOST_WORK)
+    check_integer(owner, "the opening's work", opening.work, minimum=0, maximum=decisions.MAX_WORK)
     opening = opening._replace(
         state=_row(owner, "state", opening.state, np.int64),
         workers=_row(owner, "workers", opening.workers, np.int64),
@@ -147,7 +147,7 @@ def opening_of(method: AnyMethod, n_workers: int, seed: int) -> MethodInit:
         )
     for moment in opening.alarms[~(opening.alarms >= 0)]:
         raise AsgradError(f"{owner}: the opening's alarms must be >= 0, got {moment:g}.")
-    check_reach(owner, opening, n_workers)
+    check_rule_bounds(owner, opening, n_workers)
     return opening
 
 
@@ -403,7 +403,7 @@ class Server:
         if work is None:
             return 0.0
         return float(
-            check_integer(self._name, "work", work, minimum=1, maximum=decisions.MOST_WORK)
+            check_integer(self._name, "work", work, minimum=1, maximum=decisions.MAX_WORK)
         )
 
     def _entry(self, entry: Any) -> int:
@@ -413,7 +413,7 @@ class Server:
         return check_integer(self._name, "entry", entry, minimum=0, maximum=self.n_entries - 1)
 
 
-def batch_size(owner: str, name: str, value: int, limit: int, what: str) -> int:
+def check_at_most(owner: str, name: str, value: int, limit: int, what: str) -> int:
     """Return `value` if it is at most `limit`, which is a fact of the run, else raise."""
     if not value <= limit:
         raise AsgradError(f"{owner}: {name} must be at most {limit} ({what}), got {value}.")

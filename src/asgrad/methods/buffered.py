@@ -9,7 +9,7 @@ import numpy as np
 
 from asgrad.errors import check_integer
 from asgrad.kernels import compiled
-from asgrad.methods.base import RULE, CompiledMethod, MethodInit, batch_size
+from asgrad.methods.base import RULE, CompiledMethod, MethodInit, check_at_most
 from asgrad.methods.decisions import assign
 from asgrad.methods.gather import gather
 from asgrad.theorems import Theorem, smooth
@@ -71,6 +71,6 @@ class Buffered(CompiledMethod):
     def begin(self, n_workers: int, seed: int) -> MethodInit:
         """Return the opening: the first workers have a job at x_0."""
         at_work = self.concurrency or n_workers
-        batch_size("Buffered", "concurrency", at_work, n_workers, "one job a worker")
+        check_at_most("Buffered", "concurrency", at_work, n_workers, "one job a worker")
         state = np.array([self.size, 0], np.int64)
         return MethodInit(state, np.arange(at_work), _rule, 0, takes_turns=at_work < n_workers)

@@ -36,7 +36,7 @@ WEIGH = 7
 CLEAR = 8
 RESTART = 9
 ALARM = 10
-MOST_WORK = 2**15 - 1  # as a slot of the ledger holds it
+MAX_WORK = 2**15 - 1  # as a slot of the ledger holds it
 
 
 @inlined

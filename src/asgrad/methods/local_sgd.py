@@ -12,7 +12,7 @@ from asgrad.errors import AsgradError, check_integer
 from asgrad.kernels import compiled, inlined
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit
 from asgrad.methods.decisions import apply, assign, job_time, take_step
-from asgrad.methods.state import real, set_real
+from asgrad.methods.state import get_float, set_float
 from asgrad.theorems import Theorem, several
 
 # state: H, the least H_i, where the fastest worker stands; then of every worker its H_i, how many
@@ -25,12 +25,12 @@ _JOBS, _TIME, _EACH = 1, 2, 3
 def _mean_time(state, at, took):
     """Return a worker's mean time with one more; note who is fastest now."""
     state[at + _JOBS] += 1
-    before = real(state, at + _TIME)
+    before = get_float(state, at + _TIME)
     own = took if state[at + _JOBS] == 1 else before + (took - before) / state[at + _JOBS]
-    set_real(state, at + _TIME, own)
+    set_float(state, at + _TIME, own)
     is_passed = at == state[_FASTEST] and own > before  # perhaps, by any other
     for other in range(_OWN, state.size, _EACH) if is_passed else range(at, at + 1, 1):
-        if real(state, other + _TIME) < real(state, state[_FASTEST] + _TIME):
+        if get_float(state, other + _TIME) < get_float(state, state[_FASTEST] + _TIME):
             state[_FASTEST] = other
     return own
 
@@ -41,7 +41,7 @@ def _rule(state, worker, read_step, step, out):
     at = _OWN + _EACH * worker
     own = _mean_time(state, at, job_time(out) / state[at])
     # Times are differences of moments, and rounded: a whole quotient must not fall below itself.
-    share = (1.0 + 1e-9) * real(state, state[_FASTEST] + _TIME)
+    share = (1.0 + 1e-9) * get_float(state, state[_FASTEST] + _TIME)
     n_local = state[_MOST]
     if own > 0.0:
         n_local = max(state[_LEAST], min(state[_MOST], int(state[_MOST] * (share / own))))

@@ -24,7 +24,7 @@ from asgrad.methods.decisions import (
     take_step,
     weigh,
 )
-from asgrad.methods.state import real
+from asgrad.methods.state import get_float
 from asgrad.theorems import Theorem, weighed
 from asgrad.theorems.formulas import AnyRun
 from asgrad.trace import Trace
@@ -41,7 +41,7 @@ def _weight(state):
     n = state[_N]
     expected = 0.0
     for i in range(n):
-        chance = real(state, _OWN + n + i)
+        chance = get_float(state, _OWN + n + i)
         tried = state[_OWN + 3 * n + i]
         if state[_GIVEN] == 0 and tried > 0:
             chance = state[_OWN + 4 * n + i] / tried
@@ -56,7 +56,7 @@ def _rule(state, worker, read_step, step, out):
     finished = worker >= 0
     tried = worker if finished else -1 - worker
     if not finished:  # of a trial that replaced one which was lost, or of an older one
-        due = assigned_at(state[_OWN + 5 * n :], tried) + real(state, _OWN + tried)
+        due = assigned_at(state[_OWN + 5 * n :], tried) + get_float(state, _OWN + tried)
         if is_later(due, moment(out)):
             set_alarm(out, tried, due - moment(out))
             return
@@ -71,7 +71,7 @@ def _rule(state, worker, read_step, step, out):
             assign(out, tried)
         else:
             restart(out, tried)
-        set_alarm(out, tried, real(state, _OWN + tried))
+        set_alarm(out, tried, get_float(state, _OWN + tried))
         return
     weigh(out, 0, _weight(state))
     take_step(out)
@@ -80,7 +80,7 @@ def _rule(state, worker, read_step, step, out):
     for i in range(n):
         state[_OWN + 2 * n + i] = 0
         restart(out, i)
-        set_alarm(out, i, real(state, _OWN + i))
+        set_alarm(out, i, get_float(state, _OWN + i))
 
 
 @dataclass(frozen=True)

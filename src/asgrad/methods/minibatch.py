@@ -10,7 +10,7 @@ import numpy as np
 from asgrad.errors import check_integer
 from asgrad.kernels import compiled
 from asgrad.kernels.random import Purpose, shuffle, stream_key
-from asgrad.methods.base import RULE, CompiledMethod, MethodInit, batch_size
+from asgrad.methods.base import RULE, CompiledMethod, MethodInit, check_at_most
 from asgrad.methods.decisions import assign
 from asgrad.methods.gather import gather
 from asgrad.theorems import Theorem, smooth
@@ -83,7 +83,7 @@ class Minibatch(CompiledMethod):
     def begin(self, n_workers: int, seed: int) -> MethodInit:
         """Return the opening: the first b workers drawn."""
         batch = self.batch or (n_workers + 1) // 2
-        batch_size("Minibatch", "batch", batch, n_workers, "the number of workers")
+        check_at_most("Minibatch", "batch", batch, n_workers, "the number of workers")
         head = np.array([stream_key(seed, Purpose.METHOD), 0, batch, 0], np.int64)
         state = np.concatenate([head, np.arange(n_workers)])
         shuffle(state, state[_ORDER:], batch)

@@ -9,7 +9,7 @@ import numpy as np
 
 from asgrad.errors import check_integer
 from asgrad.kernels import compiled
-from asgrad.methods.base import RULE, CompiledMethod, MethodInit, batch_size
+from asgrad.methods.base import RULE, CompiledMethod, MethodInit, check_at_most
 from asgrad.methods.decisions import assign
 from asgrad.methods.gather import gather
 from asgrad.theorems import Theorem, smooth
@@ -94,7 +94,7 @@ class Pure(CompiledMethod):
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:
         """Return the opening: every worker has a job at x_0."""
-        wait = batch_size("Pure", "wait", self.wait, n_workers, "one job a worker")
+        wait = check_at_most("Pure", "wait", self.wait, n_workers, "one job a worker")
         state = np.zeros(_GATHERED + wait, np.int64)
         state[_WAIT] = wait
         return MethodInit(state, np.arange(n_workers), _rule, 0)

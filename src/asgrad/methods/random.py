@@ -10,7 +10,7 @@ import numpy as np
 from asgrad.errors import check_integer
 from asgrad.kernels import compiled
 from asgrad.kernels.random import Purpose, below, stream_key
-from asgrad.methods.base import RULE, CompiledMethod, MethodInit, batch_size, check_jobs
+from asgrad.methods.base import RULE, CompiledMethod, MethodInit, check_at_most, check_jobs
 from asgrad.methods.decisions import assign
 from asgrad.methods.gather import gather
 from asgrad.theorems import Theorem, drawn, smooth
@@ -92,7 +92,7 @@ class Random(CompiledMethod):
     def begin(self, n_workers: int, seed: int) -> MethodInit:
         """Return the opening: one job a worker, or `concurrency` uniform draws."""
         concurrency = self.concurrency or n_workers
-        batch_size("Random", "wait", self.wait, concurrency, "the concurrency")
+        check_at_most("Random", "wait", self.wait, concurrency, "the concurrency")
         check_jobs("Random", "concurrency", concurrency)
         key = stream_key(seed, Purpose.METHOD)
         state = np.array([key, 0, n_workers, self.wait, 0], np.int64)

@@ -9,7 +9,7 @@ import numpy as np
 
 from asgrad.errors import check_flag, check_integer
 from asgrad.kernels import compiled
-from asgrad.methods.ages import new_ages, next_younger, read_step_of
+from asgrad.methods.ages import new_ages, next_younger, get_read_step
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit
 from asgrad.methods.decisions import apply, assign, drop, restart, take_step
 from asgrad.theorems import Theorem, smooth
@@ -33,7 +33,7 @@ def _rule(state, worker, read_step, step, out):
         return
     ages = state[_AGES:]
     oldest = next_younger(ages, state[_N])
-    while oldest != state[_N] and step - read_step_of(ages, oldest) >= max_delay:
+    while oldest != state[_N] and step - get_read_step(ages, oldest) >= max_delay:
         if oldest != worker:  # whose job has just ended
             restart(out, oldest)
         oldest = next_younger(ages, oldest)

@@ -10,7 +10,7 @@ import numpy as np
 from asgrad.errors import check_flag, check_integer
 from asgrad.kernels import compiled, inlined
 from asgrad.kernels.random import Purpose, shuffle, stream_key
-from asgrad.methods.base import RULE, CompiledMethod, MethodInit, batch_size
+from asgrad.methods.base import RULE, CompiledMethod, MethodInit, check_at_most
 from asgrad.methods.decisions import assign
 from asgrad.methods.gather import gather
 from asgrad.theorems import Theorem, smooth
@@ -111,8 +111,8 @@ class Shuffled(CompiledMethod):
     def begin(self, n_workers: int, seed: int) -> MethodInit:
         """Return the opening: one job a worker, or the head of the first permutation."""
         concurrency = self.concurrency or n_workers
-        batch_size("Shuffled", "concurrency", concurrency, n_workers, "the number of workers")
-        batch_size("Shuffled", "wait", self.wait, concurrency, "the concurrency")
+        check_at_most("Shuffled", "concurrency", concurrency, n_workers, "the number of workers")
+        check_at_most("Shuffled", "wait", self.wait, concurrency, "the concurrency")
         head = [stream_key(seed, Purpose.METHOD), 0, self.wait, 0, int(self.once), n_workers]
         state = np.concatenate([np.array(head, np.int64), np.arange(n_workers)])
         if self.concurrency is None:

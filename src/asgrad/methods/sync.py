@@ -9,7 +9,7 @@ import numpy as np
 
 from asgrad.errors import check_integer
 from asgrad.kernels import compiled
-from asgrad.methods.base import RULE, CompiledMethod, MethodInit, batch_size
+from asgrad.methods.base import RULE, CompiledMethod, MethodInit, check_at_most
 from asgrad.methods.decisions import restart
 from asgrad.methods.gather import gather
 from asgrad.theorems import Theorem, smooth
@@ -66,7 +66,7 @@ class MSync(CompiledMethod):
     def begin(self, n_workers: int, seed: int) -> MethodInit:
         """Return the opening: every worker has a job at x_0."""
         m = self.m or (n_workers + 1) // 2
-        batch_size("MSync", "m", m, n_workers, "the number of workers")
+        check_at_most("MSync", "m", m, n_workers, "the number of workers")
         state = np.zeros(_ARRIVED + n_workers, np.int64)
         state[_M] = m
         return MethodInit(state, np.arange(n_workers), _rule, 0)

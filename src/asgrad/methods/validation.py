@@ -14,7 +14,7 @@ from asgrad.methods import decisions
 _ARRIVALS = 300  # a millisecond or two of Python
 
 
-def check_reach(owner: str, opening: Any, n_workers: int) -> None:
+def check_rule_bounds(owner: str, opening: Any, n_workers: int) -> None:
     """Refuse a user's compiled rule that goes beyond its state in the first arrivals.
 
     It is called as plain Python, which sees that, for jobs that end in some random order. What goes

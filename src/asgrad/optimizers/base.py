@@ -81,7 +81,7 @@ class Optimizer(HasKernel, ABC):
         return self.n_blocks()
 
 
-def reach_of(optimizer: Optimizer, momentum: float) -> float:
+def momentum_gain(optimizer: Optimizer, momentum: float) -> float:
     """Return 1 + β + β² + …, of an optimizer without weight decay."""
     return 1.0 / (1.0 - momentum) if optimizer.weight_decay == 0 else float("nan")
 

@@ -15,7 +15,7 @@ _NEGLIGIBLE = 1e-30  # of the squares of a matrix, those beside its diagonal
 
 
 @noinline
-def diagonalise(a, v, n):
+def diagonalize(a, v, n):
     """Write a = V D Vᵀ: D into a, of which rows and columns 0 to n − 1 count, V's columns into v's
     rows. By Jacobi's rotations, row after row.
     """

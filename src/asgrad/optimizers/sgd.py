@@ -11,7 +11,7 @@ from asgrad.errors import check_decay
 from asgrad.kernels import inlined
 from asgrad.kernels.simd import SIMD_WIDTH, load, minus, plus_product, round_like, store, times, to_float64
 from asgrad.kernels.vectors import flattened
-from asgrad.optimizers.base import Optimizer, check_weight_decay, reach_of
+from asgrad.optimizers.base import Optimizer, check_weight_decay, momentum_gain
 
 
 @inlined
@@ -81,7 +81,7 @@ class SGD(Optimizer):
     @property
     def reach(self) -> float:
         """Return how far a direction has moved the model in the end."""
-        return reach_of(self, 0.0)
+        return momentum_gain(self, 0.0)
 
     def parameters(self) -> np.ndarray:
         """Return nothing: the kernel reads no parameter."""
@@ -107,7 +107,7 @@ class _WithMomentum(Optimizer):
     @property
     def reach(self) -> float:
         """Return how far a direction has moved the model in the end."""
-        return reach_of(self, self.momentum)
+        return momentum_gain(self, self.momentum)
 
     def parameters(self) -> np.ndarray:
         """Return β, and 1 if the momentum is Nesterov's."""

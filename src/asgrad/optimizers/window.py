@@ -11,14 +11,14 @@ from asgrad.kernels import noinline, inlined
 from asgrad.kernels.selection import N_BINS, MAGNITUDE_MASK, threshold
 from asgrad.kernels.vectors import flattened
 from asgrad.optimizers.base import Optimizer
-from asgrad.optimizers.matrices import diagonalise, solve
+from asgrad.optimizers.matrices import diagonalize, solve
 
 _RULE, _LENGTH, _SHARE, _DAMPING = range(4)
 GGT, MFAC = range(2)
 _RIDGE = 1e-6
 
 
-class Layout(NamedTuple):
+class WindowLayout(NamedTuple):
     """Where things stand: first working space, in cells of 8 bytes, then what each lane remembers,
     in numbers of the model's precision."""
 
@@ -39,7 +39,7 @@ class Layout(NamedTuple):
 
 
 @inlined
-def layout_of(parameters, dim):
+def make_layout(parameters, dim):
     """Return the layout; working space takes two numbers a cell, as in single precision."""
     length, k = int(parameters[_LENGTH]), max(1, int(parameters[_SHARE] * dim + 0.5))
     matrix = dim + N_BINS + 2 * length
@@ -48,7 +48,7 @@ def layout_of(parameters, dim):
     places = values + length * k
     products = places + length * k
     n_numbers = products + 2 * length * length
-    return Layout(dim, length, k, matrix, n_cells, values, places, products, n_numbers)
+    return WindowLayout(dim, length, k, matrix, n_cells, values, places, products, n_numbers)
 
 
 @noinline
@@ -103,7 +103,7 @@ def _weigh(parameters, at, count, a, v, y, z):
         return
     for i in range(count):
         a[i, i] += _RIDGE
-    diagonalise(a, v, count)
+    diagonalize(a, v, count)
     for i in range(count):
         total, sigma = 0.0, np.sqrt(max(a[i, i], _RIDGE))
         for j in range(count):
@@ -119,7 +119,7 @@ def _weigh(parameters, at, count, a, v, y, z):
 def _step(parameters, stepsizes, step, delay, direction, memory, x, x_new):
     """Lane by lane: x − γ u, u made of c and of the directions before it."""
     (dim, lanes), numbers = x.shape, flattened(memory)
-    at = layout_of(parameters, dim)
+    at = make_layout(parameters, dim)
     places, work = numbers.view(np.int32), numbers[: 2 * at.n_cells].view(np.float64)
     slot, count, length = step % at.length, min(step + 1, at.length), at.length
     y, z = work[at.matrix - 2 * length :][:length], work[at.matrix - length :][:length]
@@ -163,4 +163,4 @@ class Window(Optimizer):
 
     def n_blocks_of(self, dim: int) -> int:
         """Return how many blocks all of it takes."""
-        return -(-layout_of.py_func(self.parameters(), dim).n_numbers // dim)
+        return -(-make_layout.py_func(self.parameters(), dim).n_numbers // dim)

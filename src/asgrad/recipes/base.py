@@ -16,7 +16,7 @@ from asgrad._utils.specs import label
 from asgrad.corrections import Correction
 from asgrad.encoders import Encoder
 from asgrad.encoders.base import Shapes
-from asgrad.encoders.chained import links_of
+from asgrad.encoders.chained import chain_stages
 from asgrad.errors import AsgradError, check_positive, check_type
 from asgrad.kernels import HasKernel
 from asgrad.methods import AnyMethod
@@ -109,7 +109,7 @@ class Parts:
             If a part does not fit the model, or a user-defined kernel fails validation.
         """
         others = (self.stepsize, self.schedule, self.correction, self.optimizer)
-        for part in (*others, *links_of(self.encoder)):
+        for part in (*others, *chain_stages(self.encoder)):
             if part is not None:
                 check_user_part(part, ModelLayout(dim, shapes, n_workers))
         if self.encoder is None:
@@ -120,7 +120,7 @@ class Parts:
     def attributes(self) -> dict[str, str]:
         """Fingerprints of the attributes of user-defined parts that the label does not record."""
         parts = (getattr(self, kind) for kind in PART_KINDS if kind != "encoder")
-        return attributes_of([*parts, *links_of(self.encoder)])
+        return attributes_of([*parts, *chain_stages(self.encoder)])
 
     @property
     def largest_stepsize(self) -> float:
@@ -152,7 +152,7 @@ class Parts:
         """Return the bytes sent for one gradient of `dim` values of `itemsize` bytes each."""
         if self.encoder is None:
             return dim * itemsize
-        caller = type(links_of(self.encoder)[0]).__name__
+        caller = type(chain_stages(self.encoder)[0]).__name__
         n_bytes = self.encoder.n_bytes(dim, itemsize)
         return check_positive(caller, "the result of n_bytes()", n_bytes, zero=True)
 

@@ -13,7 +13,7 @@ from asgrad.optimizers import AMSGrad
 from asgrad.recipes.base import Named, Recipe
 from asgrad.stepsizes import Hinge, Polynomial, Stepsize
 from asgrad.work import LocalSteps
-from asgrad.work.local_steps import checked_steps
+from asgrad.work.local_steps import check_steps
 
 
 @dataclass(frozen=True)
@@ -172,6 +172,6 @@ class FADAS(Named):
 
 def _make_local_steps(caller: str, local_steps: Any, local_stepsize: float) -> LocalSteps | None:
     """Validate and return the local steps, or None if each job is a single gradient."""
-    n = checked_steps(caller, "local_steps", local_steps)
+    n = check_steps(caller, "local_steps", local_steps)
     check_positive(caller, "local_stepsize", local_stepsize, zero=True)
     return None if n == 1 else LocalSteps(n, local_stepsize)

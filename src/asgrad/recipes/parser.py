@@ -18,7 +18,7 @@ from asgrad._utils.registry import build
 from asgrad._utils.specs import split
 from asgrad.corrections import Mixing
 from asgrad.encoders import Encoder
-from asgrad.encoders.chained import together
+from asgrad.encoders.chained import combine_encoders
 from asgrad.errors import ArgumentTypeError, AsgradError, warn, short_repr
 from asgrad.gossip import Gossip
 from asgrad.methods import AnyMethod
@@ -226,7 +226,7 @@ def _assemble(caller: str, spec: Any, components: Iterable[Any]) -> Parts:
                 f"{caller}: a recipe must be {_EXPECTED}, got {short_repr(component)}."
             )
         previous = parts.get(name)
-        chained = together(previous, component) if isinstance(previous, Encoder) else None
+        chained = combine_encoders(previous, component) if isinstance(previous, Encoder) else None
         if name in parts and chained is None:
             raise AsgradError(
                 f"{caller}: recipe {short_repr(spec)}: {_component_name(parts[name])!r} and "

@@ -43,13 +43,13 @@ class Stepsize(HasKernel, HasTheorems, ABC):
         return label(self)
 
 
-def known_smoothness(owner: str, given: float | None, run: Mapping[str, float]) -> float:
+def resolve_smoothness(owner: str, given: float | None, run: Mapping[str, float]) -> float:
     """Return L as given, else the problem's, which must be known."""
     remedy = f"smoothness=..., on the command line as in {owner.lower()}:smoothness=10"
-    return usable_smoothness(owner, run["smoothness"], remedy) if given is None else given
+    return require_smoothness(owner, run["smoothness"], remedy) if given is None else given
 
 
-def usable_smoothness(owner: str, smoothness: float, remedy: str) -> float:
+def require_smoothness(owner: str, smoothness: float, remedy: str) -> float:
     """Return a problem's L if stepsizes follow from it, else raise and ask for `remedy`."""
     if not _LEAST <= smoothness <= _MOST:
         found = (

@@ -15,7 +15,7 @@ from asgrad.stepsizes.base import (
     Stepsize,
     check_concurrency,
     check_smoothness,
-    known_smoothness,
+    resolve_smoothness,
 )
 from asgrad.theorems import Theorem, adaptive
 
@@ -87,5 +87,5 @@ class Koloskova(Stepsize):
     def parameters(self, run: Mapping[str, float]) -> np.ndarray:
         """Return L, τ_C and whether stale gradients are dropped."""
         drop = self.stale == "drop"
-        bound = 1.0 if drop else known_smoothness("Koloskova", self.smoothness, run)
+        bound = 1.0 if drop else resolve_smoothness("Koloskova", self.smoothness, run)
         return np.array([bound, self.concurrency or run["concurrency"], float(drop)])

@@ -10,7 +10,7 @@ import numpy as np
 
 from asgrad.errors import AsgradError, check_choice, check_positive
 from asgrad.kernels import compiled
-from asgrad.stepsizes.base import FACTOR, Stepsize, check_smoothness, known_smoothness
+from asgrad.stepsizes.base import FACTOR, Stepsize, check_smoothness, resolve_smoothness
 from asgrad.theorems import Theorem, adaptive, convex, strongly_convex
 
 _SETTINGS = ("practical", "convex", "nonconvex", "heterogeneous", "strongly-convex")
@@ -117,7 +117,7 @@ class Mishchenko(Stepsize):
         """Return the setting, n, the constant before Lτ⁺, μ and L."""
         if self.setting == "practical":
             return np.array([_PRACTICAL, run["n_workers"], 0.0, 0.0, 0.0])
-        bound = known_smoothness("Mishchenko", self.smoothness, run)
+        bound = resolve_smoothness("Mishchenko", self.smoothness, run)
         scale = 8.0 if self.setting == "heterogeneous" else 4.0
         kind = _STRONGLY if self.setting == "strongly-convex" else 1
         convexity = self.strong_convexity or 0.0

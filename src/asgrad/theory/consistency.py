@@ -9,13 +9,13 @@ import numpy as np
 from asgrad import memory
 from asgrad._utils.registry import build, label
 from asgrad.encoders import Faults
-from asgrad.encoders.base import strays_of
+from asgrad.encoders.base import get_local_drift
 from asgrad.engine.replay import Result, replay
 from asgrad.engine.replay.buffers import has_virtual_iterate
 from asgrad.engine.replay.diagnostics import Views
 from asgrad.engine.replay.gossip_task import get_gossip_method
 from asgrad.errors import AsgradError, DivergedError, check_positive, check_type
-from asgrad.gossip.base import network_of
+from asgrad.gossip.base import get_network
 from asgrad.optimizers import SGD
 from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
@@ -234,7 +234,7 @@ def decentralized_consistency(views: Views, trace: Trace) -> Consistency:
         if t_mix < np.inf:
             bound, formula = 2 * max_norm * t_mix, "2 M t_mix"
     elif method.strays_by_steps:
-        network, period = network_of(method, trace.n_workers), method.period(trace.header.bound)
+        network, period = get_network(method, trace.n_workers), method.period(trace.header.bound)
         t_mix = period * network.mixing_time
         bound, formula = period * max_norm / network.gap, "H M/(1 − λ)"
     return Consistency(
@@ -330,7 +330,7 @@ def server_consistency(result: Result, trace: Trace, problem: Problem) -> Consis
         bound += rounding
     substitutes = isinstance(parts.encoder, Faults) and parts.encoder.substitute
     if substitutes and bound < np.inf and parts.optimizer.reach == 1 and _is_synchronous(trace):
-        bound, formula = 2 * strays_of(parts.encoder) * noise, "2 σ f/p"
+        bound, formula = 2 * get_local_drift(parts.encoder) * noise, "2 σ f/p"
     return Consistency(
         measured=float(views.largest.max(initial=0.0)) / reach,
         typical=float(np.sqrt(np.square(views.root_mean_square).mean())) / reach,

@@ -7,8 +7,8 @@ from typing import NamedTuple
 import numpy as np
 
 from asgrad.encoders import Drops, Encoder
-from asgrad.encoders.base import strays_of
-from asgrad.encoders.chained import links_of
+from asgrad.encoders.base import get_local_drift
+from asgrad.encoders.chained import chain_stages
 from asgrad.engine.replay.buffers import has_virtual_iterate
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.recipes import Parts
@@ -50,7 +50,7 @@ def residual_bound(trace: Trace, dim: int, parts: Parts, seed: int) -> ResidualB
         formula = "(τ_max + β/(1 − β)) M" if momentum else "τ_max M"
         return ResidualBound(momentum, formula, np.inf if momentum else mixed)
     worker = trace.jobs.worker[rows.job]
-    links = links_of(parts.encoder)
+    links = chain_stages(parts.encoder)
     messages = [link for link in links if link.is_of_messages]
     compressor = next((link for link in links if not link.is_of_messages), None)
     if len(links) - len(messages) > 1:
@@ -84,7 +84,7 @@ def residual_bound(trace: Trace, dim: int, parts: Parts, seed: int) -> ResidualB
     )
     if messages:
         late, max_wait, max_batched = _late_message_bounds(trace, messages, seed)
-        weight += sent * (late + max_batched * strays_of(parts.encoder))
+        weight += sent * (late + max_batched * get_local_drift(parts.encoder))
         sent *= 1 + max_batched  # a message also carries the late gradients
         terms.append("ℓ (1 + √c)/(1 − √c)" if compressor and compressor.reach == 1 else "ℓ")
     if momentum:

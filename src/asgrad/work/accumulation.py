@@ -9,7 +9,7 @@ from typing import ClassVar
 import numpy as np
 
 from asgrad.work.base import Work
-from asgrad.work.local_steps import checked_steps, of_each_worker
+from asgrad.work.local_steps import check_steps, broadcast_steps
 
 
 @dataclass(frozen=True)
@@ -35,11 +35,11 @@ class Accumulation(Work):
     reference: ClassVar[str] = "textbook rule"
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "n", checked_steps("Accumulation", "n", self.n))
+        object.__setattr__(self, "n", check_steps("Accumulation", "n", self.n))
 
     def gradients(self, n_workers: int) -> np.ndarray:
         """Return n of every worker, int16 of shape (n_workers,)."""
-        return of_each_worker("Accumulation", self.n, n_workers)
+        return broadcast_steps("Accumulation", self.n, n_workers)
 
     @property
     def local_stepsize(self) -> float:

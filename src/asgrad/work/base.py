@@ -41,7 +41,7 @@ class Work(ABC):
         return ()
 
 
-def rule_of(work: Work | None) -> np.ndarray:
+def local_step_parameters(work: Work | None) -> np.ndarray:
     """Return what `add_up_gradients` reads."""
     return np.array([work.local_stepsize, *work.adam] if work else [0.0], np.float64)
 

@@ -11,20 +11,20 @@ import numpy as np
 from asgrad.errors import AsgradError, ArgumentTypeError, check_integer, check_positive, safe_ndim, short_repr
 from asgrad.work.base import Work
 
-MOST_WORK = 2**15 - 1
+MAX_WORK = 2**15 - 1
 """The most gradients that one job may be made of."""
 
 
-def checked_steps(owner: str, name: str, said: Any) -> int | tuple[int, ...]:
+def check_steps(owner: str, name: str, said: Any) -> int | tuple[int, ...]:
     """Return a number of gradients, or one a worker, if it is such."""
     if safe_ndim(said) > 1 or isinstance(said, str) or np.size(said) == 0:
         raise ArgumentTypeError(f"{owner}: {name} must be an integer, or one a worker, got {short_repr(said)}.")
     if safe_ndim(said) == 0:
-        return check_integer(owner, name, said, minimum=1, maximum=MOST_WORK)
-    return tuple(check_integer(owner, name, n, minimum=1, maximum=MOST_WORK) for n in said)
+        return check_integer(owner, name, said, minimum=1, maximum=MAX_WORK)
+    return tuple(check_integer(owner, name, n, minimum=1, maximum=MAX_WORK) for n in said)
 
 
-def of_each_worker(owner: str, n: int | Sequence[int], n_workers: int) -> np.ndarray:
+def broadcast_steps(owner: str, n: int | Sequence[int], n_workers: int) -> np.ndarray:
     """Return a number of gradients for every worker, int16 of shape (n_workers,)."""
     if isinstance(n, tuple) and len(n) != n_workers:
         raise AsgradError(
@@ -61,11 +61,11 @@ class LocalSteps(Work):
 
     def __post_init__(self) -> None:
         check_positive(type(self).__name__, "stepsize", self.stepsize, zero=True)
-        object.__setattr__(self, "n", checked_steps(type(self).__name__, "n", self.n))
+        object.__setattr__(self, "n", check_steps(type(self).__name__, "n", self.n))
 
     def gradients(self, n_workers: int) -> np.ndarray:
         """Return Q of every worker, int16 of shape (n_workers,)."""
-        return of_each_worker(type(self).__name__, self.n, n_workers)
+        return broadcast_steps(type(self).__name__, self.n, n_workers)
 
     @property
     def local_stepsize(self) -> float:

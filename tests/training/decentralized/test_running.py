@@ -12,7 +12,7 @@ import pytest
 from numpy.testing import assert_allclose, assert_array_equal
 
 import asgrad as ag
-from asgrad.gossip.base import network_of
+from asgrad.gossip.base import get_network
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.recipes import parse_recipe
 from asgrad.trace import JobStatus
@@ -176,7 +176,7 @@ def test_neighbors_take_over_weight_of_failed_node(text):
     """A model sent before the gradient still counts in the failed node's last round."""
     run = ag.train(breaking(), text, GAMMA, steps=40)
     assert (run.status, run.trace.n_steps, len(run.failures)) == ("steps", 40, 4)
-    w = network_of(parse_recipe("test", text).method, N).matrix.toarray()
+    w = get_network(parse_recipe("test", text).method, N).matrix.toarray()
     x, data, late = np.zeros((N, DIM)), np.arange(N)[:, None], "local" in text
     for step in range(40):
         if step == 7 + (not late):

@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import DTypeLike
 
 from asgrad._utils.registry import label
-from asgrad.encoders.base import n_remembered, strays_of
+from asgrad.encoders.base import n_state_blocks, get_local_drift
 from asgrad.engine.replay.diagnostics import MODEL, N_MEASURED, NOISE
 from asgrad.engine.replay.fused_step import allocate_sums
 from asgrad.kernels.simd import SIMD_WIDTH
@@ -113,7 +113,7 @@ def allocate_buffers(
     dim, lanes = problem.dim, stepsizes.size
     n_floats, n_picks = problem.workspace(lanes)
     n_corrected, n_optimized = _count_state_blocks(problem, parts)
-    n_encoded, n_local = n_remembered(parts.encoder), _count_local_blocks(parts, local)
+    n_encoded, n_local = n_state_blocks(parts.encoder), _count_local_blocks(parts, local)
     sums, distances = allocate_sums(lanes), np.zeros((N_MEASURED, n_measured, lanes))
     distances[: count_diagnostics(parts)] = 0.0  # reading a fresh page first would fault twice
     return ReplayBuffers(
@@ -163,7 +163,7 @@ def estimate_buffer_bytes(
     n_blocks = n_slots + 2 + n_entries + (n_entries > 0)  # gradient, direction, table sum
     n_blocks += sum(_count_state_blocks(problem, parts)) + sums_by_version(parts)
     n_blocks += _count_local_blocks(parts, local) + views * _count_virtual_blocks(parts, n_entries)
-    n_blocks += problem.n_workers * n_remembered(parts.encoder)
+    n_blocks += problem.n_workers * n_state_blocks(parts.encoder)
     columns = evaluation_batch_size(problem.dim, n_lanes)
     n_floats, n_picks = problem.workspace(columns)
     evaluated = 3 * problem.dim * columns  # the snapshots, a copy, and their gradients
@@ -205,14 +205,14 @@ def count_diagnostics(parts: Parts) -> int:
         MODEL
         if not has_virtual_iterate(parts)
         else N_MEASURED
-        if strays_of(parts.encoder)
+        if get_local_drift(parts.encoder)
         else NOISE
     )
 
 
 def _count_local_blocks(parts: Parts, several: bool) -> int:
     """Return the number of blocks needed for a worker's local model."""
-    return n_local_blocks(parts.work, several or strays_of(parts.encoder) > 0)
+    return n_local_blocks(parts.work, several or get_local_drift(parts.encoder) > 0)
 
 
 def _count_virtual_blocks(parts: Parts, n_entries: int) -> int:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from asgrad.encoders.base import strays_of
+from asgrad.encoders.base import get_local_drift
 from asgrad.engine.replay.buffers import VIRTUAL_TABLE, has_virtual_iterate
 from asgrad.engine.replay.diagnostics import LARGEST, MEAN, MODEL, NOISE, NORM
 from asgrad.engine.replay.fused_step import DIRECTION, GAP, ONE, OTHER, fused_pass
@@ -41,7 +41,7 @@ class ViewKernels(NamedTuple):
 
 def select_view_kernels(parts: Parts) -> ViewKernels:
     """Return the kernels that measure views with the fewest passes over memory."""
-    local = _record_local_view if strays_of(parts.encoder) else None
+    local = _record_local_view if get_local_drift(parts.encoder) else None
     if not has_virtual_iterate(parts):
         return ViewKernels(_sgd_step if parts.optimizer == SGD() else _measure_only, None, local)
     if parts.encoder is not None:

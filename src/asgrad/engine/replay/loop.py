@@ -19,7 +19,7 @@ import numpy as np
 from numba import types
 
 from asgrad.corrections.base import correction_type
-from asgrad.encoders.base import encode_job, encoder_type, stray
+from asgrad.encoders.base import encode_job, encoder_type, compute_local_model
 from asgrad.engine.replay.buffers import VIRTUAL_TABLE, ReplayBuffers
 from asgrad.engine.replay.consistency import ViewKernels, open_virtual_entry, select_view_kernels
 from asgrad.engine.replay.plan import USED, empty_plan
@@ -401,7 +401,7 @@ def _deliver(calls, data, key, plan, rules, buffers, step, row, g):
         set_zero(buffers.encoder_memory[worker])
     if rules.local_drift != 0:
         last = buffers.encoder_memory[worker, 0]
-        stray(buffers.local[0], view, buffers.stepsizes, rules.local_drift, last)
+        compute_local_model(buffers.local[0], view, buffers.stepsizes, rules.local_drift, last)
         view = buffers.local[0]
         if is_measured:
             calls.own(plan, rules, buffers, step, row, view)

@@ -12,7 +12,7 @@ from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad._utils.progress import Progress, progress_context
 from asgrad._utils.registry import label
 from asgrad._utils.system import cpu_count
-from asgrad.encoders.base import feedback_of, n_remembered, strays_of
+from asgrad.encoders.base import feedback_mode, n_state_blocks, get_local_drift
 from asgrad.engine.replay.batching import ReplayTask, run_batches
 from asgrad.engine.replay.buffers import count_diagnostics
 from asgrad.engine.replay.diagnostics import Probe, make_views
@@ -33,7 +33,7 @@ from asgrad.problems.base import Problem
 from asgrad.problems.initialization import checked_model
 from asgrad.recipes import Part, Parts, RunConstants, parts_of
 from asgrad.trace import Trace
-from asgrad.work.base import Work, rule_of
+from asgrad.work.base import Work, local_step_parameters
 
 _MAX_BATCH_LANES = 32
 _LARGE_DIM = 1 << 16  # from this dimension on, the versions of several lanes exceed the caches
@@ -269,8 +269,8 @@ def _make_task(
     if trace.header.own_models:
         return make_gossip_task(prepared, parts, resolve_x0("replay", problem, x0))
     run = make_run_constants(problem, lambda: trace.summary.tau_c, trace.header.bound)
-    last_use = not strays_of(parts.encoder)  # local models are not stored for later steps
-    plan, n_slots, n_entries = prepared.planned(n_remembered(parts.encoder) > 0, views, last_use)
+    last_use = not get_local_drift(parts.encoder)  # local models are not stored for later steps
+    plan, n_slots, n_entries = prepared.planned(n_state_blocks(parts.encoder) > 0, views, last_use)
     return ReplayTask(
         problem=problem,
         plan=plan,
@@ -321,11 +321,11 @@ def make_kernel_parameters(
         schedules=schedule is not None,
         weight_decay=float(parts.optimizer.weight_decay),
         decoupled=bool(parts.optimizer.decoupled),
-        feedback=feedback_of(parts.encoder),
+        feedback=feedback_mode(parts.encoder),
         twice=parts.encoder is not None and parts.encoder.twice,
-        local_drift=strays_of(encoder),
+        local_drift=get_local_drift(encoder),
         reach=parts.reach,
-        work=rule_of(parts.work),
+        work=local_step_parameters(parts.work),
         refresh=table_refresh_period(problem.n_workers),
         decayed=parts.optimizer.ranges_decayed(problem.dim, problem.shapes),
     )

@@ -34,7 +34,7 @@ from asgrad.engine.simulation.gossip_trace import (
 from asgrad.engine.simulation.header import make_header
 from asgrad.errors import AsgradError
 from asgrad.gossip import Gossip
-from asgrad.gossip.base import network_of
+from asgrad.gossip.base import get_network
 from asgrad.graphs import Network
 from asgrad.kernels.timestamps import latest_tied
 from asgrad.recipes import Recipe
@@ -60,7 +60,7 @@ def simulate_gossip(
     method = recipe.method
     assert isinstance(method, Gossip)
     method.check_encoder(recipe.encoder if method.own_models else None)
-    network = network_of(method, n_workers)
+    network = get_network(method, n_workers)
     clock = times.sized(recipe.code_bytes).begin(n_workers, seed)  # the server's link is ignored
     bound = method.bound(network)
     timing = GossipTiming.of(clock, network, method, method.turns(bound))

@@ -12,7 +12,7 @@ import numpy as np
 from asgrad.engine.simulation.link_queue import dequeue_message, enqueue_message
 from asgrad.engine.simulation.state_arrays import ActionCode
 from asgrad.kernels import inlined, noinline
-from asgrad.methods.ages import join_youngest
+from asgrad.methods.ages import append_job
 from asgrad.times.links import DOWN, UP, cut_off, delivered_at, is_busy, received_at
 from asgrad.trace.tables import JobStatus
 
@@ -97,7 +97,7 @@ def add_job(state, record, training, worker, work, now):
                 ready = received_at(state.links, state.server, worker, now)
             state.transit[slot]["ready"] = ready
     if state.ages.size > 0:
-        join_youngest(state.ages, worker, counts[0]["steps"], now)
+        append_job(state.ages, worker, counts[0]["steps"], now)
     workers[worker]["draws"] = draw + work
     counts[0]["assigned"] = row + 1
     counts[0]["flying"] += 1

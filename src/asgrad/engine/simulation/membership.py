@@ -11,7 +11,7 @@ import numpy as np
 
 from asgrad.engine.simulation.jobs import abandon_job, add_job, gather_jobs, unlink_job
 from asgrad.kernels import inlined, noinline
-from asgrad.methods.ages import join_youngest, leave, next_younger
+from asgrad.methods.ages import append_job, remove_job, next_younger
 from asgrad.trace.tables import JobStatus
 
 _LOST = int(JobStatus.LOST)
@@ -26,7 +26,7 @@ def assign(state, record, training, deferred, worker, work, now):
         state.waiting[counts[0]["n_waiting"]]["work"] = work
         counts[0]["n_waiting"] += 1
         if state.ages.size > 0:
-            leave(state.ages, worker)
+            remove_job(state.ages, worker)
         return
     replacement = worker
     if state.idle.size > 0:
@@ -48,7 +48,7 @@ def _mark_idle(state, worker):
     has_job = has_job or (state.links.size > 0 and state.links[worker]["head"] >= 0)
     is_free = state.presence[worker]["away"] == 0 and not has_job
     if is_free and next_younger(state.idle, worker) == worker:
-        join_youngest(state.idle, worker, 0, 0.0)
+        append_job(state.idle, worker, 0, 0.0)
 
 
 @noinline
@@ -59,7 +59,7 @@ def _pop_idle(state, worker):
     if first == state.workers.size:
         state.counts[0]["owed"] += 1
         return -1
-    leave(state.idle, first)
+    remove_job(state.idle, first)
     return first
 
 
@@ -84,7 +84,7 @@ def _lose_and_pick_worker(state, record, training, slot, worker, now):
     work = state.slots[slot]["work"]
     abandon_job(state, record, training, slot, now, _LOST)
     if state.ages.size > 0:
-        leave(state.ages, worker)
+        remove_job(state.ages, worker)
     if presence[worker]["away"] == 0 or state.idle.size > 0:  # `assign` picks an idle worker
         return worker
     if counts[0]["any_worker"] == 0:
@@ -130,7 +130,7 @@ def mark_offline(state, record, worker, now):
             state.absent[worker] = 1
         presence[worker]["encoder_reset"] = 1
         if state.idle.size > 0:
-            leave(state.idle, worker)
+            remove_job(state.idle, worker)
         if record:
             row = counts[0]["n_absences"]
             state.absences[row]["worker"] = worker

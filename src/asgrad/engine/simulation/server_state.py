@@ -31,7 +31,7 @@ from asgrad.methods.decisions import (
     CLEAR,
     DROP,
     HOLD,
-    MOST_WORK,
+    MAX_WORK,
     RESTART,
     STEP,
     WEIGH,
@@ -44,7 +44,7 @@ _LAST_VERDICT = max(APPLY, HOLD, DROP)  # these three have the smallest codes
 def _is_valid_number(code, number):
     """Return True if `number` is valid as the decision's job size, delay in seconds or weight."""
     if code in (ASSIGN, RESTART):
-        return 0 <= number <= MOST_WORK and number == int(number)
+        return 0 <= number <= MAX_WORK and number == int(number)
     return number >= 0 if code == ALARM else abs(number) < math.inf
 
 

@@ -38,7 +38,7 @@ from asgrad.errors import (
 )
 from asgrad.gossip import Gossip
 from asgrad.kernels import entry_point
-from asgrad.methods.base import opening_of
+from asgrad.methods.base import init_method
 from asgrad.recipes import AnyRecipe, Recipe, parse_recipe
 from asgrad.times import AnyTimes, parse_times
 from asgrad.times.base import endless, refused_seconds
@@ -284,7 +284,7 @@ class _Simulation:
     ):
         self.recipe, self.method, self.times = recipe, recipe.method, times
         self.n_workers, self.seed, self.limits = n_workers, seed, limits
-        self.init = opening_of(self.method, n_workers, seed)
+        self.init = init_method(self.method, n_workers, seed)
         self.stall_detector = StallDetector(
             "simulate",
             n_workers,

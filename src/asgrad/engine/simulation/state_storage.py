@@ -27,7 +27,7 @@ from asgrad.engine.simulation.state_arrays import (
 from asgrad.kernels import entry_point
 from asgrad.kernels.struct_ref import LayoutCache
 from asgrad.kernels.vectors import aligned_zeros
-from asgrad.methods.ages import in_order, new_ages
+from asgrad.methods.ages import ordered_ages, new_ages
 from asgrad.methods.base import MethodInit
 from asgrad.methods.decisions import (
     ALARM,
@@ -37,7 +37,7 @@ from asgrad.methods.decisions import (
     CLEAR,
     DROP,
     HOLD,
-    MOST_WORK,
+    MAX_WORK,
     RESTART,
     STEP,
     WEIGH,
@@ -132,7 +132,7 @@ class StateStorage:
             alarmed=np.empty(out.shape[0], np.int64),
             ages=init.state[-new_ages(n_workers).size if init.keeps_ages else init.state.size :],
             absent=init.state[init.state.size - n_workers * init.keeps_absent :],
-            idle=in_order(n_workers) if init.takes_turns else np.empty(0, np.int64),
+            idle=ordered_ages(n_workers) if init.takes_turns else np.empty(0, np.int64),
             links=np.empty(0, LINK) if links is None else links,
             server=NO_SERVER_LINK if server is None else server,
             transit=np.empty(0, TRANSIT),
@@ -296,7 +296,7 @@ def describe_invalid_decision(caller: str, state: ServerState) -> str:
         return f"{caller}: exactly one of apply, hold and drop must be called for each arrival."
     code, target, number = int(out[index, 0]), int(out[index, 1]), out[index, 2]
     if 0 <= code < state.limits.size and 0 <= target < state.limits[code]:
-        work = f"a job's work must be an integer in [0, {MOST_WORK}]"
+        work = f"a job's work must be an integer in [0, {MAX_WORK}]"
         rules = {ASSIGN: work, RESTART: work, ALARM: "an alarm's seconds must be >= 0"}
         return f"{caller}: {rules.get(code, 'a weight must be finite')}, got {number:g}."
     if code in (HOLD, WEIGH, CLEAR):

@@ -29,7 +29,7 @@ from asgrad.gossip import ADPSGD
 from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
 from asgrad.recipes import parse_recipe
-from asgrad.stepsizes.base import usable_smoothness
+from asgrad.stepsizes.base import require_smoothness
 from asgrad.times import AnyTimes, known_workers, parse_times
 from asgrad.times.outages import outages_until
 
@@ -328,7 +328,7 @@ def _check_problem(problem: Problem, n_workers: int | None, stepsizes: list[floa
         )
     if stepsizes is None:
         hint = "stepsizes=[...] (--stepsizes 0.01,0.1)"
-        usable_smoothness("advise", problem.smoothness, hint)
+        require_smoothness("advise", problem.smoothness, hint)
 
 
 def _checked_target(problem: Problem, target: float | None) -> float:

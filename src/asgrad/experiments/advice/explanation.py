@@ -10,7 +10,7 @@ import numpy as np
 from asgrad._runs.keys import BASELINE
 from asgrad.experiments.advice.prediction import StepComplexity
 from asgrad.experiments.advice.ranking import Choice
-from asgrad.gossip.base import Gossip, network_of
+from asgrad.gossip.base import Gossip, get_network
 from asgrad.recipes import parse_recipe
 from asgrad.trace import Trace
 
@@ -83,7 +83,7 @@ def explain_decentralized(
     if complexity is not None:
         n_workers, summary = trace.n_workers, trace.summary
         rounds = best.time * summary.n_applied / (n_workers * summary.end_time)
-        diameter = network_of(method, n_workers).diameter
+        diameter = get_network(method, n_workers).diameter
         reasons.append(
             f"{best.recipe} takes about {rounds:.0f} rounds of one gradient per worker. The "
             f"worst-case lower bound for this graph (diameter {diameter}) is about "

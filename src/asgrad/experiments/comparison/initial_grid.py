@@ -10,7 +10,7 @@ import numpy as np
 
 from asgrad._runs.keys import unite_stepsizes
 from asgrad.errors import ArgumentTypeError, AsgradError, check_positive, safe_ndim, short_repr
-from asgrad.stepsizes.base import usable_smoothness
+from asgrad.stepsizes.base import require_smoothness
 from asgrad.theorems import Constants
 
 POWERS = range(-5, 3)  # exponents k of the grid 2^k/L, used when the delays are unknown
@@ -23,7 +23,7 @@ def check_smoothness(smoothness: float) -> None:
     hint = "the stepsizes, for example --stepsizes 0.01,0.1"
     if math.isnan(smoothness):
         hint += '; stepsizes="theory" (--stepsizes theory) estimates L from local_gradient'
-    usable_smoothness("compare", smoothness, hint)
+    require_smoothness("compare", smoothness, hint)
 
 
 def grid_around(stepsize: float, smoothness: float) -> np.ndarray:

@@ -10,7 +10,7 @@ from asgrad._utils.system import check_memory
 from asgrad.engine.replay.gossip_task import estimate_node_bytes, make_training_task
 from asgrad.errors import ArgumentTypeError, AsgradError
 from asgrad.gossip import Gossip
-from asgrad.gossip.base import network_of
+from asgrad.gossip.base import get_network
 from asgrad.problems import CompiledProblem
 from asgrad.trace import Trace
 from asgrad.training.decentralized import NodePool, RayPairs, RayRounds, ThreadPairs, ThreadRounds
@@ -41,7 +41,7 @@ class DecentralizedRuntime(PoolRuntime):
                 f"{type(method).__name__}: a schedule must count steps or gradients, because "
                 f"workers reach a step at different times, got {recipe.label!r}. Remove by=seconds."
             )
-        network = network_of(method, problem.n_workers)
+        network = get_network(method, problem.n_workers)
         description = f"{problem.n_workers} models of dimension {problem.dim}"
         n_bytes = 2 * estimate_node_bytes(problem, method, 1, dtype)  # including the saved copies
         check_memory("train", description, n_bytes, "use fewer workers")

@@ -12,7 +12,7 @@ from asgrad.engine.replay.precompile import compile_in_background
 from asgrad.engine.replay.replay import make_kernel_parameters, make_run_constants
 from asgrad.engine.simulation.simulate import simulate
 from asgrad.errors import AsgradError
-from asgrad.methods.base import Method, opening_of
+from asgrad.methods.base import Method, init_method
 from asgrad.training.server.events import compile_event_kernels
 from asgrad.training.server.server import ParameterServer
 from asgrad.training.server.updates import ModelUpdater
@@ -32,7 +32,7 @@ def build_server(
     bound = make_run_constants(problem, partial(_find_concurrency, arguments, method), settings)
     # Resolve the constants first: that may simulate the method, which may keep state from it.
     make_kernel_parameters(recipe, bound, problem)
-    method_init = opening_of(method, n, arguments.seed)
+    method_init = init_method(method, n, arguments.seed)
     updater = ModelUpdater(
         problem, recipe, method_init, arguments.x0, arguments.stepsize, arguments.dtype, bound,
         arguments.key,
@@ -56,4 +56,4 @@ def _find_concurrency(arguments: TrainArguments, method: Method) -> int:
         options = {"n_workers": n, "seed": seed, "record": False, "force": True, **limits}
         with suppress(AsgradError):
             return int(simulate(recipe, times, **options).tau_c)
-    return int(opening_of(method, n, seed).workers.size)
+    return int(init_method(method, n, seed).workers.size)

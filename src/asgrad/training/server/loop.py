@@ -15,7 +15,7 @@ from asgrad.engine.simulation.header import make_header
 from asgrad.engine.simulation.stall_detection import StallDetector, warn_of_empty_steps
 from asgrad.errors import AsgradError, warn_on_error
 from asgrad.gossip import Gossip
-from asgrad.gossip.base import network_of
+from asgrad.gossip.base import get_network
 from asgrad.kernels.timestamps import is_later
 from asgrad.trace import Trace
 from asgrad.training.event_log import EVENT_DTYPE
@@ -330,7 +330,7 @@ class ServerRuntime:
         """Return the trace, including the messages of a gossip method that runs on a server."""
         arguments, n_workers, tables = self.arguments, self.server.n_workers, self.server.tables()
         if isinstance(method := arguments.recipe.method, Gossip):
-            network = network_of(method, n_workers)
+            network = get_network(method, n_workers)
             mixings = make_mixings(method, method.bound(network), network, tables.n_steps)
             tables = tables._replace(mixings=mixings)
         facts = {

@@ -7,7 +7,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import DTypeLike
 
-from asgrad.encoders.base import Encoder, n_remembered
+from asgrad.encoders.base import Encoder, n_state_blocks
 from asgrad.kernels.atomics import MUTEX_WORDS
 from asgrad.kernels.vectors import aligned_zeros, new_norm_buffer
 from asgrad.memory.constants import GROUPS, N_SETTINGS, NEVER
@@ -196,8 +196,8 @@ def make_thread_buffers(
         picks=picks,
         cursor=cursor,
         touched=touched,
-        memory=np.zeros((n_remembered(encoder), dim, 1), dtype),
-        previous_memory=np.zeros((n_remembered(encoder), dim, 1), dtype),
+        memory=np.zeros((n_state_blocks(encoder), dim, 1), dtype),
+        previous_memory=np.zeros((n_state_blocks(encoder), dim, 1), dtype),
         encoder_scratch=np.zeros(encoder.n_scratch(dim) if encoder else 0, np.int64),
         computed=np.zeros_like(gradient) if encoder else gradient,
         residuals=np.zeros((dim if encoder else 0, 1), dtype) if residuals is None else residuals,

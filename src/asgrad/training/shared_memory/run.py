@@ -7,7 +7,7 @@ from typing import cast
 
 import numpy as np
 
-from asgrad.encoders.base import strays_of
+from asgrad.encoders.base import get_local_drift
 from asgrad.engine.replay.replay import make_kernel_parameters, make_run_constants
 from asgrad.errors import AsgradError, warn
 from asgrad.kernels.atomics import check_system
@@ -75,7 +75,7 @@ def _check_recipe(recipe: Recipe, scheme: Scheme) -> None:
             "SharedMemory: the encoder option twice needs a server to encode the update, got "
             f"{recipe.label!r}. Remove twice, {hint}"
         )
-    if strays_of(recipe.encoder):
+    if get_local_drift(recipe.encoder):
         raise AsgradError(
             "SharedMemory: the encoder option substitute needs a local model per worker, got "
             f"{recipe.label!r}. Remove substitute, {hint}"

@@ -19,7 +19,7 @@ import numba
 import numpy as np
 
 from asgrad._utils.system import check_memory
-from asgrad.encoders.base import encode_nothing, encoder_type, n_remembered
+from asgrad.encoders.base import encode_nothing, encoder_type, n_state_blocks
 from asgrad.engine.replay.loop import KernelParameters
 from asgrad.errors import AsgradError, warn
 from asgrad.kernels import KernelPointer
@@ -141,7 +141,7 @@ class SharedMemoryPool:
         has_copies = settings[KIND] == DOWNPOUR
         # Each thread has a gradient. An encoder adds the unencoded gradient, the residual, the
         # encoder state and its backup.
-        n_own = 1 + (2 + has_copies + 2 * n_remembered(encoder) if encoder else 0)
+        n_own = 1 + (2 + has_copies + 2 * n_state_blocks(encoder) if encoder else 0)
         n_vectors = n_slots + n_threads * n_own
         scratch_bytes = 8 * n_threads * (encoder.n_scratch(problem.dim) if encoder else 0)
         description = f"{n_vectors} vectors of dimension {problem.dim}"

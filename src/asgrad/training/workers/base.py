@@ -31,10 +31,10 @@ from asgrad.encoders import Encoder
 from asgrad.encoders.base import (
     encode_job,
     encoder_type,
-    feedback_of,
-    n_remembered,
-    stray,
-    strays_of,
+    feedback_mode,
+    n_state_blocks,
+    compute_local_model,
+    get_local_drift,
 )
 from asgrad.errors import (
     ArgumentTypeError,
@@ -51,7 +51,7 @@ from asgrad.problems.base import Problem
 from asgrad.trace import JobStatus, Tables
 from asgrad.training.workers.encoder_state import EncoderState, JobHistory, RollbackMark
 from asgrad.work import Work
-from asgrad.work.base import add_up_gradients, n_local_blocks, rule_of
+from asgrad.work.base import add_up_gradients, n_local_blocks, local_step_parameters
 
 if TYPE_CHECKING:
     from asgrad.training.result import TrainingResult
@@ -465,12 +465,12 @@ class Computation:
         if self._encode is not None:  # report compilation errors before the run starts
             KernelPointer(self._encode, encoder_type(from_dtype(np.dtype(dtype))))
         self._parameters = encoder.numbers(encoder.parameters()) if encoder else None
-        self._feedback = feedback_of(encoder)
+        self._feedback = feedback_mode(encoder)
         self._scratch = np.zeros(encoder.n_scratch(problem.dim) if encoder else 0, np.int64)
-        self.encoder_state = EncoderState(n_remembered(encoder), problem.dim, dtype)
+        self.encoder_state = EncoderState(n_state_blocks(encoder), problem.dim, dtype)
         """The encoder's state for this worker."""
-        self._rule = rule_of(work)
-        self._drift, self._stepsizes = strays_of(encoder), np.array([stepsize], dtype)
+        self._rule = local_step_parameters(work)
+        self._drift, self._stepsizes = get_local_drift(encoder), np.array([stepsize], dtype)
         n_local = n_local_blocks(work, self._drift > 0)
         self._local = np.empty((n_local or 2, problem.dim if n_local else 0, 1), dtype)
 
@@ -494,7 +494,7 @@ class Computation:
         if work > 1 and self._local.shape[1] == 0:
             self._local = np.empty((2, *x.shape), self._dtype)
         if self._drift:
-            stray(self._local[0], x, self._stepsizes, self._drift, self.encoder_state.blocks[0])
+            compute_local_model(self._local[0], x, self._stepsizes, self._drift, self.encoder_state.blocks[0])
             x = self._local[0]
         add_up_gradients(
             self._gradient, self._packed, x, self._worker, draw, work, self._rule,
@@ -545,7 +545,7 @@ def has_lost_encoder_state(context: RunContext, worker: int) -> bool:
 
 def make_job_history(context: RunContext, fresh: bool) -> JobHistory | None:
     """Return a new job history, or None for a stateless encoder. See `JobHistory` for `fresh`."""
-    if n_remembered(context.encoder) == 0:
+    if n_state_blocks(context.encoder) == 0:
         return None
     return JobHistory(fresh)
 

@@ -16,7 +16,7 @@ import numpy as np
 
 from asgrad._compat.members import has_deprecated_members
 from asgrad._compat.parameters import accepts_deprecated_keywords
-from asgrad.encoders.base import n_remembered
+from asgrad.encoders.base import n_state_blocks
 from asgrad.errors import ArgumentTypeError, check_positive, check_type, describe_error
 from asgrad.kernels import precompile
 from asgrad.problems.base import Packed
@@ -227,7 +227,7 @@ class _ThreadSession(Session):
 
     def encoder_states(self) -> list[np.ndarray] | None:
         """Return each worker's encoder state after its last accepted job."""
-        if n_remembered(self._context.encoder) == 0:
+        if n_state_blocks(self._context.encoder) == 0:
             return None
         return [worker.encoder_state() for worker in self._workers]
 

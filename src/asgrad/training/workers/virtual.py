@@ -11,7 +11,7 @@ from typing import Any, ClassVar, cast
 
 import numpy as np
 
-from asgrad.encoders.base import n_remembered
+from asgrad.encoders.base import n_state_blocks
 from asgrad.engine.simulation.event_queue import (
     CHANGES_LAST,
     finish_ordinal,
@@ -405,7 +405,7 @@ class _VirtualSession(Session):
 
     def encoder_states(self) -> np.ndarray | None:
         """Return the encoder states of all workers."""
-        if n_remembered(self._context.encoder) == 0:
+        if n_state_blocks(self._context.encoder) == 0:
             return None
         return np.array([compute.encoder_state.blocks for compute in self._compute])
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from asgrad.encoders.base import n_remembered
+from asgrad.encoders.base import n_state_blocks
 from asgrad.errors import AsgradError, check_integer, describe_error, warn
 from asgrad.problems.base import Problem
 from asgrad.trace import JobStatus
@@ -149,7 +149,7 @@ class RaySession(Session):
         self._next_check = 0.0
         self._last_result_at = -math.inf
         """Time at which the last job finished."""
-        n_blocks = n_remembered(context.encoder)
+        n_blocks = n_state_blocks(context.encoder)
         self._blank = np.zeros((n_blocks, self._dim, 1), self._dtype) if n_blocks else None
         self._final_states: np.ndarray | None = None
         """The encoder states, saved by `close` before it kills the actors."""
