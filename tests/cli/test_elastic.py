@@ -66,4 +66,4 @@ def test_saved_run_is_shown_and_certified(tmp_path):
         assert (result.returncode, expected in result.stderr) == (2, True), result.stderr
     asgrad("elastic", *options, "--steps", "20", "--stepsize", "0.2", "--out", f"{out}-2")
     (tmp_path / "rounds-2" / "rounds.parquet").replace(tmp_path / "rounds" / "rounds.parquet")
-    assert "rounds.parquet and run.json are of different runs" in asgrad("show", out).stderr
+    assert "rounds.parquet and run.json belong to different runs" in asgrad("show", out).stderr
