@@ -249,14 +249,6 @@ _NAMES = ("step", "time", "loss", "gradient_norm", "accuracy", "test_loss", "mod
 _N_POSITIONAL = 4
 
 
-def format_evaluation(loss: float, norm: float, accuracy: float, test_loss: float) -> str:
-    """Format the available metrics as a suffix of a status line, starting with a comma."""
-    text = "" if math.isnan(norm) else f", ‖∇f‖ {norm:.2e}"
-    text += f", loss {loss:.4g}"
-    text += "" if math.isnan(test_loss) else f", test loss {test_loss:.4g}"
-    return text + ("" if math.isnan(accuracy) else f", accuracy {accuracy:.1%}")
-
-
 def adapt_callback(callback: OnEvaluation | None) -> OnEvaluation | None:
     """Wrap a user callback so that it accepts a full `Evaluation` followed by the model.
 

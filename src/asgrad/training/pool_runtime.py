@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import threading
 import warnings
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import numpy as np
 
@@ -14,24 +15,48 @@ from asgrad.errors import AsgradError, AsgradWarning
 from asgrad.trace import Tables, Trace
 from asgrad.training.event_log import DECISION_DTYPE, LogChunk
 from asgrad.training.resume import SavedRun
-from asgrad.training.runtime import MakeResult, RuntimeState
+from asgrad.training.runtime import MakeResult, RunControl, RuntimeState
 from asgrad.training.settings import TrainArguments
 from asgrad.training.snapshot import Snapshot
 from asgrad.training.stopping import StopReason
-from asgrad.training.supervisor import Supervisor
-
-if TYPE_CHECKING:
-    from asgrad.training.decentralized.base import NodePool
-    from asgrad.training.shared_memory.thread_pool import SharedMemoryPool
 
 _POLL_SECONDS = 0.05
 _BYTES_PER_JOB = 200  # log plus trace, while one is converted to the other
 
 
+class Pool(Protocol):
+    """Threads or actors that run on their own; implemented by `NodePool` and `SharedMemoryPool`."""
+
+    ended: threading.Event
+    error: BaseException | None
+
+    @property
+    def n_steps(self) -> int: ...
+    @property
+    def n_arrived(self) -> int: ...
+    @property
+    def n_refused(self) -> int: ...
+    @property
+    def n_logged(self) -> int: ...
+    @property
+    def logs(self) -> list[np.ndarray]: ...
+
+    def start(self) -> None: ...
+    def pause(self) -> bool: ...
+    def unpause(self) -> None: ...
+    def stop(self) -> None: ...
+    def clock(self) -> float: ...
+    def read_model(self) -> tuple[int, np.ndarray]: ...
+    def state(self) -> dict[str, np.ndarray]: ...
+    def restore(
+        self, state: dict[str, np.ndarray], logs: list[np.ndarray], seconds: float
+    ) -> None: ...
+
+
 class PoolRuntime:
     """The part of `Runtime` that shared-memory and decentralized training have in common."""
 
-    def __init__(self, arguments: TrainArguments, pool: NodePool | SharedMemoryPool):
+    def __init__(self, arguments: TrainArguments, pool: Pool):
         self.arguments, self.pool = arguments, pool
         self.failures: list[str] = []
         self.status: StopReason | None = None
@@ -68,7 +93,7 @@ class PoolRuntime:
             self.pool.restore(saved.arrays, logs, self._start_time)
             self.failures += saved.progress.failures
 
-    def open(self, supervisor: Supervisor) -> None:
+    def open(self, supervisor: RunControl) -> None:
         """Attach the supervisor."""
         self._supervisor = supervisor
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -9,7 +10,6 @@ import numpy as np
 
 from asgrad.errors import pluralize
 from asgrad.trace import Trace
-from asgrad.training.evaluation import format_evaluation
 from asgrad.training.stopping import StopReason
 
 
@@ -67,3 +67,11 @@ class TrainingResult:
             f"{pluralize(self.trace.n_steps, 'step')} in {header.end_time:.3g} s, stopped by "
             f"{self.status}{last}>"
         )
+
+
+def format_evaluation(loss: float, norm: float, accuracy: float, test_loss: float) -> str:
+    """Format the available metrics as a suffix of a status line, starting with a comma."""
+    text = "" if math.isnan(norm) else f", ‖∇f‖ {norm:.2e}"
+    text += f", loss {loss:.4g}"
+    text += "" if math.isnan(test_loss) else f", test loss {test_loss:.4g}"
+    return text + ("" if math.isnan(accuracy) else f", accuracy {accuracy:.1%}")

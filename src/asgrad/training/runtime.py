@@ -3,23 +3,35 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 import numpy as np
 
 from asgrad.trace import Trace
+from asgrad.training.evaluation import Evaluator
 from asgrad.training.event_log import LogChunk
 from asgrad.training.result import TrainingResult
 from asgrad.training.resume import SavedRun
 from asgrad.training.snapshot import Snapshot
-from asgrad.training.stopping import StopReason
-
-if TYPE_CHECKING:
-    from asgrad.training.supervisor import Supervisor
+from asgrad.training.stopping import StopCriteria, StopReason
 
 MakeResult = Callable[[Trace, np.ndarray, StopReason], TrainingResult]
 RuntimeState = tuple[Snapshot, list[LogChunk], Mapping[str, object] | None]
 """A runtime's part of a checkpoint: its arrays, its event log and the workers' JSON state."""
+
+
+class RunControl(Protocol):
+    """The part of `Supervisor` that a runtime calls back; see there for the members."""
+
+    criteria: StopCriteria
+    evaluator: Evaluator
+    evaluation_due: float
+    evaluated_step: int
+
+    def stop_reason(self, now: float, idle: bool = False) -> StopReason | None: ...
+    def run_due_tasks(self, now: float, idle: bool) -> None: ...
+    def evaluate(self, now: float) -> None: ...
+    def save(self, now: float) -> None: ...
 
 
 class Runtime(Protocol):
@@ -70,7 +82,7 @@ class Runtime(Protocol):
     def restore(self, saved: SavedRun) -> None:
         """Set up the state from a checkpoint, or from x_0 if `saved` is empty."""
 
-    def open(self, supervisor: Supervisor) -> None:
+    def open(self, supervisor: RunControl) -> None:
         """Attach the supervisor and connect to the workers."""
 
     def start(self) -> None:

@@ -12,10 +12,12 @@ from asgrad.memory import SharedMemory
 from asgrad.problems.base import Problem
 from asgrad.problems.fingerprint import attributes_of, fingerprint, hashed
 from asgrad.recipes import Recipe
-from asgrad.training.server.updates import ARITHMETIC_VERSION
 from asgrad.training.stopping import StopCriteria
 from asgrad.training.workers.base import Job, Session, Workers
 from asgrad.training.workers.virtual import Virtual
+
+ARITHMETIC_VERSION = 4
+"""Increment this whenever a change makes the same trace and problem give different bits."""
 
 
 class TrainArguments(NamedTuple):

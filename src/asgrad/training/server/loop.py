@@ -20,13 +20,12 @@ from asgrad.kernels.timestamps import is_later
 from asgrad.trace import Trace
 from asgrad.training.event_log import EVENT_DTYPE
 from asgrad.training.resume import SavedRun
-from asgrad.training.runtime import MakeResult, RuntimeState
+from asgrad.training.runtime import MakeResult, RunControl, RuntimeState
 from asgrad.training.server.build import build_server
 from asgrad.training.server.server import ServerActions
 from asgrad.training.settings import TrainArguments
 from asgrad.training.snapshot import Snapshot
 from asgrad.training.stopping import StopReason
-from asgrad.training.supervisor import Supervisor
 from asgrad.training.workers.base import Arrival, Joined, Left, RunContext, Workers
 
 _MAX_FAILURES = 100  # failure messages to keep
@@ -75,7 +74,7 @@ class ServerRuntime:
         self.n_arrived, self.n_refused = progress.n_arrived, progress.n_refused
         self.failures, self.clock = progress.failures, self._workers.clock(progress.elapsed)
 
-    def open(self, supervisor: Supervisor) -> None:
+    def open(self, supervisor: RunControl) -> None:
         """Attach the supervisor, open the workers' session and call `on_open`."""
         arguments, server, saved = self.arguments, self.server, self._saved
         self._supervisor, criteria = supervisor, arguments.criteria

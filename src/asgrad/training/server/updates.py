@@ -39,8 +39,6 @@ from asgrad.recipes import Parts
 from asgrad.training.snapshot import Snapshot
 from asgrad.training.workers.base import Job
 
-ARITHMETIC_VERSION = 4
-"""Increment this whenever a change makes the same trace and problem give different bits."""
 _MEMORY = ("table", "table_sum", "table_weights", "correction_memory", "optimizer_memory")
 """Buffers that steps modify in place: single entries of the table, and all of the others."""
 _BY_STEP = ("first_row", "slot", "n_used", "moment")
