@@ -179,7 +179,7 @@ def test_convex_theorem_measures_suboptimality():
     assert float(drawn) == pytest.approx(2)
     assert drawn.conditions[0].left == pytest.approx(3 / 8)
     assert found.slack(drawn) == pytest.approx(2 / found.excess[DRAWN].value)
-    assert "promised 2 for mean f(x_π) − f*" in str(found)
+    assert "bound: 2 for mean f(x_π) − f*" in str(found)
 
 
 def test_local_steps_weight_iterates_by_gradient_count():
@@ -227,17 +227,11 @@ def test_convex_theorems_need_convexity_and_one_job_per_step():
     problem = ag.problems.Tridiagonal(5, n_workers=3)
     trace = ag.simulate("m-sync:m=2+mishchenko:setting=convex", "linear", n_workers=3, steps=20)
     said = "; ".join(theory.certify(trace, problem, 0.01).left_out)
-    assert (
-        "derivations.md: trace: every step must be one gradient"
-        in said
-    )
+    assert "derivations.md: trace: every step must be one gradient" in said
     trace = ag.simulate("pure+mishchenko:setting=convex", "linear", n_workers=3, steps=20)
     unknown = theory.estimate_constants(problem).replace(strong_convexity=float("nan"))
     said = "; ".join(theory.certify(trace, problem, 0.01, constants=unknown).left_out)
-    assert (
-        "derivations.md: constants: μ (strong_convexity) is required"
-        in said
-    )
+    assert "derivations.md: constants: μ (strong_convexity) is required" in said
 
 
 def test_user_method_supplies_its_theorems():
@@ -278,7 +272,7 @@ def test_violated_bound_is_detected():
         "elastic consistency, docs/reference/derivations.md",
         "descent lemma, docs/reference/derivations.md",
     ]
-    assert sorted(rate.theorem.source for rate in found.violated) == sources
+    assert sorted(rate.theorem.source for rate in found.violated) == sorted(sources)
     assert str(found).count("below the measured value although all conditions hold") == 2
 
 
@@ -312,7 +306,7 @@ def test_inapplicable_theorems_are_listed(refused):
     [
         ("ace+koloskova", "linear", "no theorem is available"),
         ("ace", "linear+away:workers=1,begins=5,ends=60", "which a trace says"),
-        ("d-psgd", "linear+away:workers=1,begins=5,ends=60", "always there"),
+        ("d-psgd", "linear+away:workers=1,begins=5,ends=60", "no outages"),
     ],
 )
 def test_summary_gives_no_stronger_bound_than_certificate(refused, recipe, times, said):

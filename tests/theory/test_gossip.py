@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from dataclasses import replace
 from itertools import cycle
@@ -319,7 +320,11 @@ def least_slack(seeds: range) -> dict[str, float]:
                 trace, problem, share * largest, constants=constants, seeds=noises
             )
             assert not found.violated, (seed, share, str(found))
-            (mine,) = (rate for rate in found.rates if "gossip" in rate.theorem.source)
+            (mine,) = (
+                rate
+                for rate in found.rates
+                if re.search("gossip|decentralized|tracking", rate.theorem.source)
+            )
             assert mine.holds, (seed, share, str(found))
             name = METHODS[seed % len(METHODS)]
             least[name] = min(least[name], found.slack(mine))
@@ -345,5 +350,5 @@ def test_outages_exclude_theorems_of_fault_tolerant_methods():
         trace = ag.simulate(text, times, n_workers=4, steps=50)
         assert trace.absences.worker.size
         found = theory.certify(trace, problem, 0.01)
-        assert any("always there" in said for said in found.left_out) == silent
+        assert any("no outages" in said for said in found.left_out) == silent
         assert bool(found.rates) != silent

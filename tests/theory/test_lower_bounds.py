@@ -115,7 +115,7 @@ def test_batch_time_is_infinite_at_zero_speed():
 
 
 def test_invalid_speeds_are_rejected(refused):
-    assert "begin with 0" in refused(lambda: theory.gathering_times([1], [[1]], 1, 1))
+    assert "start at 0" in refused(lambda: theory.gathering_times([1], [[1]], 1, 1))
     assert "(n_workers, 2)" in refused(lambda: theory.gathering_times([0, 1], [[1]], 1, 1))
 
 
