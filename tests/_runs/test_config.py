@@ -98,7 +98,7 @@ def test_networks_are_built(tmp_path, refused):
     values = {"problem": "mlp", "workers": 2, "evaluation_rows": 0, "evaluation_batch": 7}
     built = ProblemConfig.read(None, values).build_problem()
     assert sum(len(rows) for rows in built._training.evaluated) == 1437
-    assert built._evaluation.piece == 7
+    assert built._evaluation.chunk_size == 7
     assert not built.evaluates_gradient
     for wanted in ({"gradient_norm": True}, {"target": 0.1}):  # a target is a gradient norm
         config = TrainConfig.read(None, {"problem": "mlp", "workers": 2, **wanted})

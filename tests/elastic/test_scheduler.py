@@ -14,7 +14,7 @@ from torch import nn  # noqa: E402
 from torch.nn.utils import prune  # noqa: E402
 
 import asgrad as ag  # noqa: E402
-from asgrad.elastic.process_group import Processes  # noqa: E402
+from asgrad.elastic.process_group import GlooGroup  # noqa: E402
 from asgrad.errors import AsgradWarning, ArgumentTypeError  # noqa: E402
 
 
@@ -49,7 +49,7 @@ class Network:
     def n_steps(self):
         return self.n_sent // 3
 
-    def add_up(self, processes, flat):
+    def start_all_reduce(self, processes, flat):
         sizes = {6 * 8 + 8 + 3: 0, 8 * 8 + 8 + 3: 1, 8 * 3 + 3 + 3: 2}
         message = Message(self, self.late[sizes[flat.numel()]])
         self.n_sent += 1
@@ -68,7 +68,7 @@ def late(monkeypatch):
         network = Network(steps)
         for name in ("add_up", "wait_for"):
             function = getattr(network, name)
-            monkeypatch.setattr(Processes, name, lambda *told, f=function: f(*told))
+            monkeypatch.setattr(GlooGroup, name, lambda *told, f=function: f(*told))
         return network
 
     return late
@@ -166,7 +166,7 @@ def test_parameters_may_be_changed_after_a_step_that_all_have_waited_for(late):
 def test_models_that_have_gone_apart_are_noticed(monkeypatch):
     """As by changes between steps that had not arrived everywhere."""
     _, _, scheduler = trained("norm-bounded", 2, lr=0.1)
-    monkeypatch.setattr(Processes, "gathered", lambda _, own: np.stack([own, 1.01 * own]))
+    monkeypatch.setattr(GlooGroup, "all_gather", lambda _, own: np.stack([own, 1.01 * own]))
     with pytest.warns(AsgradWarning, match="different models; call scheduler.drain"):
         scheduler.finish()
 
@@ -405,7 +405,7 @@ def test_when_others_are_lost_the_model_can_still_be_saved(late, refused, monkey
     def lost(*told):
         raise ag.AsgradError("Scheduler: process 0 waited in vain.")
 
-    monkeypatch.setattr(Processes, "wait_for", lost)
+    monkeypatch.setattr(GlooGroup, "wait_for", lost)
     for _ in range(2):
         assert refused(lambda: backward(module, 3)) == "Scheduler: process 0 waited in vain."
     assert len(module.state_dict()) == 6
@@ -424,7 +424,7 @@ def test_what_was_guessed_goes_when_others_are_lost(late, refused, monkeypatch):
     def lost(*told):
         raise ag.AsgradError("Scheduler: process 0 waited in vain.")
 
-    monkeypatch.setattr(Processes, "wait_for", lost)
+    monkeypatch.setattr(GlooGroup, "wait_for", lost)
     refused(module.state_dict)
     assert np.array_equal(vector(module), vector(kept[0]))
     for ours, theirs in zip(optimizer.state.values(), kept[1].state.values(), strict=True):
@@ -511,7 +511,7 @@ def test_processes_that_differ_are_refused(refused, monkeypatch, ours, theirs, w
         text = bytes(numbers).replace(ours.encode(), theirs.encode())
         return np.array([numbers, np.frombuffer(text, np.uint8)])
 
-    monkeypatch.setattr(Processes, "gathered", gathered)
+    monkeypatch.setattr(GlooGroup, "all_gather", gathered)
     text = refused(lambda: trained("norm-bounded", 0, lr=0.1))
     assert text.startswith(
         "Scheduler: all processes must have the same rule, layers and settings of the optimizer; "
@@ -579,14 +579,14 @@ def test_what_a_second_optimizer_steps_is_said_not_to_be_averaged(
     steps_the_rest, monkeypatch, recwarn
 ):
     """Once; layers that nobody steps may have gradients."""
-    module, begin = three_layers(), Processes.__init__
+    module, begin = three_layers(), GlooGroup.__init__
 
     def as_two(processes, timeout):
         begin(processes, timeout)
         processes.count = 2
 
-    monkeypatch.setattr(Processes, "__init__", as_two)
-    monkeypatch.setattr(Processes, "check_alike", lambda *_: None)
+    monkeypatch.setattr(GlooGroup, "__init__", as_two)
+    monkeypatch.setattr(GlooGroup, "check_same_config", lambda *_: None)
     optimizer, other = (torch.optim.SGD(module[i].parameters(), lr=0.1) for i in (4, 0))
     scheduler = ag.elastic.Scheduler(module, optimizer)
     scheduler._processes.count = 1

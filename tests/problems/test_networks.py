@@ -263,7 +263,7 @@ def test_resnet20_replays_and_takes_several_stepsizes(cifar10):
     trace = ag.simulate(ag.methods.Pure(), ag.times.Linear(), n_workers=2, steps=2)
     options = {"evaluations": 0, "dtype": "float64"}
     together = ag.replay(trace, chosen, [0.01, 0.02], threads=1, **options)
-    assert chosen._lanes_work
+    assert chosen._supports_vmap
     alone = ag.replay(trace, chosen, 0.02, **options)
     np.testing.assert_allclose(together.models[:, 1], alone.models[:, 0], rtol=1e-6, atol=1e-8)
 

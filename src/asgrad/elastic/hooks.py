@@ -1,4 +1,4 @@
-"""How the scheduler learns what a module does, without becoming a part of it; needs `torch`."""
+"""Hooks through which the scheduler observes a module without being copied or saved with it."""
 
 from __future__ import annotations
 
@@ -10,60 +10,60 @@ import torch
 
 
 class Hook:
-    """Calls a function; of a module that is copied or saved it calls nothing."""
+    """Callback wrapper that becomes a no-op when its module is deep-copied or pickled."""
 
     def __init__(self, function: Callable[..., None] | None = None):
         self._function = function
 
-    def __call__(self, *told: Any) -> None:
-        """Call it."""
+    def __call__(self, *args: Any) -> None:
+        """Call the wrapped function, if there is one."""
         if self._function:
-            self._function(*told)
+            self._function(*args)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Return one without a function."""
+        """Pickle as a hook without a function."""
         return Hook, ()
 
 
-class Watched(dict[str, Any]):
-    """A module's parameters, which tell when one is read by name; a copy tells nothing."""
+class ObservedParameters(dict[str, Any]):
+    """Parameter dict of a module that calls a function whenever a parameter is read by name."""
 
-    def __init__(self, parameters: dict[str, Any], tell: Callable[[Any], None]):
+    def __init__(self, parameters: dict[str, Any], on_read: Callable[[Any], None]):
         super().__init__(parameters)
-        self._tell = tell
+        self._on_read = on_read
 
     def __getitem__(self, name: str) -> Any:
-        """Return a parameter."""
-        found = super().__getitem__(name)
-        self._tell(found)
-        return found
+        """Return a parameter and report the read."""
+        parameter = super().__getitem__(name)
+        self._on_read(parameter)
+        return parameter
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Return a plain one."""
+        """Pickle and copy as a plain dict."""
         return dict, (), None, None, iter(self.items())
 
 
-class _Mark:
-    """What lives as long as a node of a graph does."""
+class _GraphMarker:
+    """Marker stored in an autograd node, so that it lives exactly as long as the node."""
 
 
-class Graphs:
-    """The graphs of forward passes in training that may yet be gone through backwards."""
+class GraphTracker:
+    """Tracker of the autograd graphs of training forward passes that still await a backward pass."""
 
     def __init__(self) -> None:
-        self._marks = WeakSet[_Mark]()
+        self._markers = WeakSet[_GraphMarker]()
 
     @property
-    def any_waits(self) -> bool:
-        """Whether somebody keeps one: it needs the parameters as they were used."""
-        return bool(self._marks)
+    def any_alive(self) -> bool:
+        """Whether a tracked graph is alive; its backward pass needs the parameters unchanged."""
+        return bool(self._markers)
 
-    def note(self, module: torch.nn.Module, inputs: Any, outputs: Any) -> None:
-        """Mark the graph of what a module has returned."""
-        for each in outputs if isinstance(outputs, (tuple, list)) else [outputs]:
-            if module.training and isinstance(each, torch.Tensor) and each.grad_fn is not None:
-                self._marks.add(each.grad_fn.metadata.setdefault("asgrad", _Mark()))
+    def track_outputs(self, module: torch.nn.Module, inputs: Any, outputs: Any) -> None:
+        """Track the autograd graphs of a module's outputs (a forward hook)."""
+        for output in outputs if isinstance(outputs, (tuple, list)) else [outputs]:
+            if module.training and isinstance(output, torch.Tensor) and output.grad_fn is not None:
+                self._markers.add(output.grad_fn.metadata.setdefault("asgrad", _GraphMarker()))
 
     def forget(self) -> None:
-        """Let none count any more: the backward pass has come."""
-        self._marks.clear()
+        """Stop tracking all graphs; called when the backward pass starts."""
+        self._markers.clear()

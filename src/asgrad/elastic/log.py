@@ -1,4 +1,4 @@
-"""What one process of a training notes down, step by step; needs the extra `torch`."""
+"""Per-step statistics collected by each process of a `Scheduler`. Requires the `torch` extra."""
 
 from __future__ import annotations
 
@@ -10,78 +10,80 @@ import numpy as np
 import torch
 
 from asgrad.elastic.layer_groups import Exchange
-from asgrad.elastic.process_group import Processes
+from asgrad.elastic.process_group import GlooGroup
 from asgrad.elastic.rules import Rule
 from asgrad.elastic.statistics import Rounds
 
 _COLUMNS = ("waited", "late", "apart", "direction", "deviation", "rounding")
-"""Seconds, layers, and squares of lengths in stepsizes, of every step."""
+"""Values per step: seconds waited, late layers, and four squared norms (see `Rounds`)."""
 
 
-class Log:
-    """How long this process waited, and how far its views were from the model.
+class StepLog:
+    """Log of one process's waiting times and of the distances between its views and the model.
 
     Parameters
     ----------
     rule : Rule
+        Scheduling rule of the run.
     measures : bool
-        Whether it will be told of steps; what it is not told of is NaN in the record.
+        Whether `record_step` will be called. Quantities that are not measured are NaN.
     is_linear : bool
-        Whether the optimizer's steps are in proportion to their gradients.
+        Whether the optimizer's update is linear in the gradient.
     """
 
     def __init__(self, rule: Rule, measures: bool, is_linear: bool):
         self.rule, self.is_linear = rule, is_linear
-        self._empty = dict.fromkeys(_COLUMNS, 0.0)
+        self._empty_row = dict.fromkeys(_COLUMNS, 0.0)
         if not measures:
-            self._empty.update(apart=np.nan, direction=np.nan)
+            self._empty_row.update(apart=np.nan, direction=np.nan)
         if not (measures and rule.substitutes):
-            self._empty.update(deviation=np.nan)
-        self._rows = [self._empty.copy()]
-        self._behind = 0
+            self._empty_row.update(deviation=np.nan)
+        self._rows = [self._empty_row.copy()]
+        self._max_staleness = 0
 
     @contextmanager
     def waiting(self) -> Iterator[None]:
-        """Count the time within as waited."""
-        begun = time.perf_counter()
+        """Add the time spent in the block to the waiting time of the current step."""
+        start = time.perf_counter()
         try:
             yield
         finally:
-            self._rows[-1]["waited"] += time.perf_counter() - begun
+            self._rows[-1]["waited"] += time.perf_counter() - start
 
     def used(self, n_missing: int) -> None:
-        """Note down that a part was used without so many steps."""
+        """Record that a layer group was used with `n_missing` updates outstanding."""
         self._rows[-1]["late"] += n_missing > 0
-        self._behind = max(self._behind, n_missing)
+        self._max_staleness = max(self._max_staleness, n_missing)
 
     def next_pass(self, n_parts: int) -> None:
-        """Begin with the next step."""
+        """Finish the row of the current step and start a new one."""
         self._rows[-1]["late"] /= n_parts
-        self._rows.append(self._empty.copy())
+        self._rows.append(self._empty_row.copy())
 
-    def stepped(self, exchange: Exchange, before: list[torch.Tensor]) -> None:
-        """Note down what a part's step has changed, and how far its view was from the model."""
+    def record_step(self, exchange: Exchange, before: list[torch.Tensor]) -> None:
+        """Record the size of an applied update and the staleness of the view that lacked it."""
         part, row = exchange.part, self._rows[exchange.step]
-        row["direction"] += part.square_from(before, exchange.stepsizes)
-        row["rounding"] += part.square_of_rounding(exchange.stepsizes)
+        row["direction"] += part.squared_distance(before, exchange.stepsizes)
+        row["rounding"] += part.squared_rounding_error(exchange.stepsizes)
         if exchange.own is not None:
-            apart = part.numbers(exchange.own) - part.numbers(exchange.flat) / exchange.flat[-1]
+            apart = part.strip_counts(exchange.own) - part.strip_counts(exchange.flat) / exchange.flat[-1]
             row["deviation"] += float(torch.linalg.vector_norm(apart, dtype=torch.float64)) ** 2
-        view = part.views.pop(exchange.step + 1, None)  # what the next pass has used
+        # the parameters used by the next forward pass
+        view = part.views.pop(exchange.step + 1, None)
         if view is not None:
-            self._rows[exchange.step + 1]["apart"] += part.square_from(*view)
+            self._rows[exchange.step + 1]["apart"] += part.squared_distance(*view)
 
-    def record(self, processes: Processes) -> Rounds:
-        """Return the record of all processes."""
+    def record(self, processes: GlooGroup) -> Rounds:
+        """Gather the logs of all processes and return them as `Rounds`."""
         rows = np.array([[row[name] for name in _COLUMNS] for row in self._rows[:-1]])
-        found = processes.gathered(rows.reshape(-1, len(_COLUMNS)))
-        waited, late, apart, direction, deviation, rounding = found.transpose(2, 1, 0)
+        all_rows = processes.all_gather(rows.reshape(-1, len(_COLUMNS)))
+        waited, late, apart, direction, deviation, rounding = all_rows.transpose(2, 1, 0)
         return Rounds(
             rule=self.rule,
             waited=waited,
             late=late,
             apart=np.sqrt(apart),
-            behind=int(processes.gathered(np.array([self._behind])).max()),
+            behind=int(processes.all_gather(np.array([self._max_staleness])).max()),
             gradient=float(np.sqrt(direction.max(initial=0.0))),
             deviation=float(np.sqrt(deviation.max(initial=0.0))),
             rounding=float(np.sqrt(rounding.max(initial=0.0))),

@@ -1,4 +1,4 @@
-"""An optimizer's steps, taken for one part of a module after the other; needs `torch`."""
+"""Optimizer steps applied to a subset of the layer groups. Requires `torch`."""
 
 from __future__ import annotations
 
@@ -8,28 +8,28 @@ from typing import Any
 
 import torch
 
-from asgrad.elastic.layer_groups import Part
+from asgrad.elastic.layer_groups import LayerGroup
 
-Change = tuple[Part, list[torch.Tensor | None]]
-"""A part, and the gradients by which it steps."""
+Change = tuple[LayerGroup, list[torch.Tensor | None]]
+"""A layer group and the gradients with which to update it."""
 
 
-class Steps:
-    """An optimizer that steps in some parts at a time, with the settings that a step had."""
+class LayerwiseOptimizer:
+    """Wrapper that runs an optimizer on selected layer groups with saved hyperparameters."""
 
     def __init__(self, optimizer: torch.optim.Optimizer):
         self.optimizer = optimizer
-        self.under_way = False
+        self.in_flight = False
 
     def groups(self) -> list[dict[str, Any]]:
-        """Return the settings as they are now, group by group."""
+        """Return a copy of the current hyperparameters of each parameter group."""
         return [
-            {name: _copied(value) for name, value in group.items() if name != "params"}
+            {name: _copy_value(value) for name, value in group.items() if name != "params"}
             for group in self.optimizer.param_groups
         ]
 
-    def has_others(self, parts: Sequence[Part]) -> bool:
-        """Whether there are gradients of parameters that are of no part."""
+    def has_others(self, parts: Sequence[LayerGroup]) -> bool:
+        """Return True if an optimizer parameter outside `parts` has a gradient."""
         known = {id(tensor) for part in parts for tensor in part.tensors}
         return any(
             tensor.grad is not None and id(tensor) not in known
@@ -38,55 +38,55 @@ class Steps:
         )
 
     def take(self, changes: Sequence[Change], groups: list[dict[str, Any]]) -> None:
-        """Step in some parts only, each with its gradients."""
+        """Update only the layer groups in `changes`, using the hyperparameters `groups`."""
         tensors = [tensor for part, _ in changes for tensor in part.tensors]
-        places = [i for part, _ in changes for i in part.groups]
-        kept = [tensor.grad for tensor in tensors]
-        now = self.optimizer.param_groups
-        taken: list[dict[str, Any]] = [{**group, "params": []} for group in groups]
-        for tensor, i in zip(tensors, places, strict=True):
-            taken[i]["params"].append(tensor)
-        self.optimizer.param_groups, self.under_way = taken, True
+        group_indices = [i for part, _ in changes for i in part.groups]
+        saved_gradients = [tensor.grad for tensor in tensors]
+        original_groups = self.optimizer.param_groups
+        active_groups: list[dict[str, Any]] = [{**group, "params": []} for group in groups]
+        for tensor, i in zip(tensors, group_indices, strict=True):
+            active_groups[i]["params"].append(tensor)
+        self.optimizer.param_groups, self.in_flight = active_groups, True
         try:
-            set_gradients(tensors, [each for _, gradients in changes for each in gradients])
-            with torch.inference_mode(False):  # or what it remembers could not be changed later
+            set_gradients(tensors, [gradient for _, gradients in changes for gradient in gradients])
+            with torch.inference_mode(False):  # state created in inference mode is immutable
                 type(self.optimizer).step(self.optimizer)
         finally:
-            self.optimizer.param_groups, self.under_way = now, False
-            set_gradients(tensors, kept)
+            self.optimizer.param_groups, self.in_flight = original_groups, False
+            set_gradients(tensors, saved_gradients)
 
-    def save(self, part: Part) -> None:
-        """Remember a part, and what the optimizer knows of it."""
+    def save(self, part: LayerGroup) -> None:
+        """Save a layer group's parameters and optimizer state for `restore`."""
         state = self.optimizer.state
-        known = [
-            {name: _copied(value) for name, value in state[tensor].items()}
+        saved_state = [
+            {name: _copy_value(value) for name, value in state[tensor].items()}
             if tensor in state
             else None
             for tensor in part.tensors
         ]
-        part.before = part.copied(), known
+        part.before = part.copy_parameters(), saved_state
 
-    def restore(self, part: Part) -> None:
-        """Undo what was done since, if anything was remembered."""
+    def restore(self, part: LayerGroup) -> None:
+        """Restore the parameters and optimizer state saved by `save`, if any."""
         if part.before is None:
             return
         with torch.no_grad():
-            for tensor, before, known in zip(part.tensors, *part.before, strict=True):
+            for tensor, before, saved_state in zip(part.tensors, *part.before, strict=True):
                 tensor.copy_(before)
                 self.optimizer.state.pop(tensor, None)
-                if known is not None:
-                    self.optimizer.state[tensor] = known
+                if saved_state is not None:
+                    self.optimizer.state[tensor] = saved_state
         part.before = None
 
 
 def set_gradients(
     tensors: Iterable[torch.nn.Parameter], gradients: Iterable[torch.Tensor | None]
 ) -> None:
-    """Give each parameter its gradient, or none."""
+    """Set the `grad` attribute of each parameter; None clears it."""
     for tensor, gradient in zip(tensors, gradients, strict=True):
         tensor.grad = gradient
 
 
-def _copied(value: Any) -> Any:
-    """Return a copy of what an optimizer remembers of a parameter, be it a list of tensors."""
+def _copy_value(value: Any) -> Any:
+    """Return a deep copy of an optimizer state entry or hyperparameter."""
     return value.clone() if isinstance(value, torch.Tensor) else deepcopy(value)

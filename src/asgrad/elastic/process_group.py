@@ -1,4 +1,4 @@
-"""The processes of one training, and what they tell one another; needs the extra `torch`."""
+"""Gloo process group and collectives used by the scheduler. Requires the `torch` extra."""
 
 from __future__ import annotations
 
@@ -17,23 +17,26 @@ import torch.distributed as dist
 
 from asgrad.errors import AsgradError, check_positive
 
-_LOOK = 5e-5
-"""Seconds between two looks at what is under way: a wait within gloo would not hear Ctrl-C."""
-_KEPT = 4  # works; gloo has two threads
+_POLL_INTERVAL = 5e-5
+"""Seconds between polls of a collective. A blocking wait inside gloo would ignore Ctrl-C."""
+_N_RETAINED_WORKS = 4  # work handles kept alive, see _start_collective; gloo has two threads
 
 
 def connect(timeout: float = 300.0) -> None:
-    """Initialise `torch.distributed` with gloo, as torchrun says; alone without it.
+    """Initialize `torch.distributed` with the gloo backend, unless it is already initialized.
+
+    Under torchrun the process group is read from the environment. Otherwise it consists of this
+    process alone.
 
     Parameters
     ----------
     timeout : float > 0
-        Seconds after which processes that do not come are given up.
+        Seconds to wait for the other processes.
 
     Raises
     ------
     AsgradError
-        If the others cannot be reached, or gloo finds no network address.
+        If the other processes cannot be reached, or gloo finds no network address.
     """
     check_positive("connect", "timeout", timeout)
     if dist.is_initialized():
@@ -44,120 +47,121 @@ def connect(timeout: float = 300.0) -> None:
         open_group(timeout, store=dist.HashStore(), rank=0, world_size=1)
 
 
-def open_group(timeout: float, **place: Any) -> None:
-    """Initialise `torch.distributed` with gloo."""
+def open_group(timeout: float, **options: Any) -> None:
+    """Create the default gloo process group; keyword arguments go to `init_process_group`."""
     try:
-        dist.init_process_group("gloo", timeout=_span(timeout), **place)
-    except (RuntimeError, ValueError) as error:  # torch has kinds of its own, all of them these
-        raise _refused("connect", error) from error
+        dist.init_process_group("gloo", timeout=_to_timedelta(timeout), **options)
+    except (RuntimeError, ValueError) as error:  # base classes of torch's distributed errors
+        raise _make_connection_error("connect", error) from error
 
 
-def _span(seconds: float) -> timedelta:
-    """Return a time as gloo takes it; it cannot wait for centuries."""
+def _to_timedelta(seconds: float) -> timedelta:
+    """Return seconds as a timedelta, capped because gloo cannot wait for centuries."""
     return timedelta(seconds=min(seconds, 1e9))
 
 
-def _refused(owner: str, error: Exception) -> AsgradError:
-    """Return the error for processes that cannot come together."""
+def _make_connection_error(caller: str, error: Exception) -> AsgradError:
+    """Return the error for a process group that cannot be created."""
     return AsgradError(
-        f"{owner}: gloo cannot connect the processes: {_first_line(str(error))}. "
-        "GLOO_SOCKET_IFNAME must name a network interface that they share, such as lo on one "
-        "machine; MASTER_ADDR and MASTER_PORT a free port of process 0."
+        f"{caller}: gloo cannot connect the processes: {_first_line(str(error))}. Set "
+        "GLOO_SOCKET_IFNAME to a network interface that they share (lo on a single machine), "
+        "and MASTER_ADDR and MASTER_PORT to the address and a free port of process 0."
     )
 
 
 def _first_line(text: str) -> str:
-    """Return what gloo says, without the place in its code."""
+    """Return the first line of a gloo error message without its source location."""
     return re.sub(r"^.*(\] |nullptr\. )", "", text.strip().split("\n")[0]).rstrip(".")
 
 
-class Processes:
-    """A group of its own for a scheduler, so that it can be mixed up with nothing else.
+class GlooGroup:
+    """Dedicated process group of a scheduler, so that its collectives never mix with the user's.
 
     Parameters
     ----------
     timeout : float
-        Seconds after which a process that does not answer is given up.
+        Seconds to wait for an unresponsive process.
     """
 
     def __init__(self, timeout: float):
         self.timeout = timeout
         try:
-            self._group = dist.new_group(backend="gloo", timeout=_span(timeout))
+            self._group = dist.new_group(backend="gloo", timeout=_to_timedelta(timeout))
         except (RuntimeError, ValueError) as error:
-            raise _refused("Scheduler", error) from error
+            raise _make_connection_error("Scheduler", error) from error
         self.count = dist.get_world_size(self._group)
-        self._last: deque[Any] = deque(maxlen=_KEPT)
+        self._recent_works: deque[Any] = deque(maxlen=_N_RETAINED_WORKS)
 
-    def add_up(self, flat: torch.Tensor) -> Any:
-        """Begin to replace a vector by its sum over all processes; return the work."""
-        with self.expected("the gradients"):
-            return self._begin(dist.all_reduce, flat)
+    def start_all_reduce(self, flat: torch.Tensor) -> Any:
+        """Start an in-place sum of `flat` over all processes and return the work handle."""
+        with self.translate_errors("the gradients"):
+            return self._start_collective(dist.all_reduce, flat)
 
     def wait_for(self, work: Any, what: str) -> None:
-        """Wait until a work is done."""
-        with self.expected(what):
+        """Wait for a work handle to complete; `what` names the data in error messages."""
+        with self.translate_errors(what):
             while not work.is_completed():
-                time.sleep(_LOOK)
+                time.sleep(_POLL_INTERVAL)
             work.wait()
 
-    def share(self, tensors: Sequence[torch.Tensor]) -> None:
-        """Give all processes the numbers of process 0."""
-        with self.expected("the model of process 0"), torch.no_grad():
+    def broadcast(self, tensors: Sequence[torch.Tensor]) -> None:
+        """Overwrite the tensors in all processes with those of process 0."""
+        with self.translate_errors("the model of process 0"), torch.no_grad():
             for tensor in tensors:
-                self._begin(dist.broadcast, tensor, 0).wait()
+                self._start_collective(dist.broadcast, tensor, 0).wait()
 
-    def gathered(self, numbers: np.ndarray) -> np.ndarray:
-        """Return the numbers of all processes, of equal shapes, along a new first axis."""
-        own = torch.from_numpy(np.ascontiguousarray(numbers))
-        found = [torch.empty_like(own) for _ in range(self.count)]
-        with self.expected("the records"):
-            self._begin(dist.all_gather, found, own).wait()
-        return torch.stack(found).numpy()
+    def all_gather(self, array: np.ndarray) -> np.ndarray:
+        """Return the equally shaped arrays of all processes, stacked along a new first axis."""
+        local = torch.from_numpy(np.ascontiguousarray(array))
+        outputs = [torch.empty_like(local) for _ in range(self.count)]
+        with self.translate_errors("the statistics"):
+            self._start_collective(dist.all_gather, outputs, local).wait()
+        return torch.stack(outputs).numpy()
 
-    def check_alike(self, lines: Sequence[str]) -> None:
-        """Refuse processes whose lines differ, in every one of them."""
-        own = np.frombuffer("\n".join(lines).encode(), np.uint8)
-        padded = np.zeros(self.gathered(np.array([own.size])).max(), np.uint8)
-        padded[: own.size] = own
-        texts = [bytes(text).rstrip(b"\0").decode() for text in self.gathered(padded)]
+    def check_same_config(self, lines: Sequence[str]) -> None:
+        """Raise `AsgradError` in every process unless all processes pass the same `lines`."""
+        encoded = np.frombuffer("\n".join(lines).encode(), np.uint8)
+        padded = np.zeros(self.all_gather(np.array([encoded.size])).max(), np.uint8)
+        padded[: encoded.size] = encoded
+        texts = [bytes(text).rstrip(b"\0").decode() for text in self.all_gather(padded)]
         first, *others = [[*text.split("\n"), "nothing more"] for text in texts]
         for process, other in enumerate(others, 1):
-            for one, another in zip(first, other, strict=False):
-                if one != another:
+            for expected, actual in zip(first, other, strict=False):
+                if expected != actual:
                     raise AsgradError(
-                        "Scheduler: all processes must have the same rule, layers and settings of "
-                        f"the optimizer; process 0 has {one}, process {process} has {another}."
+                        "Scheduler: all processes must have the same rule, layers and "
+                        f"optimizer settings; process 0 has {expected}, process {process} has "
+                        f"{actual}."
                     )
 
     def close(self) -> None:
-        """Give up the group."""
+        """Destroy the process group."""
         dist.destroy_process_group(self._group)
         del self._group
-        self._last.clear()
+        self._recent_works.clear()
 
-    def _begin(self, collective: Callable[..., Any], *arguments: Any) -> Any:
-        """Begin a collective; return its work, of which the last few outlive the group.
+    def _start_collective(self, collective: Callable[..., Any], *arguments: Any) -> Any:
+        """Start a collective and return its work handle; the last few handles outlive the group.
 
-        Else a thread of gloo may be the last to let go of a tensor, for which it needs the GIL;
-        and PyTorch 2.5 holds that while it waits for those threads to end.
+        Otherwise a gloo thread could drop the last reference to a tensor, which needs the GIL.
+        PyTorch 2.5 holds the GIL while it joins those threads, so this would deadlock.
         """
-        self._last.append(collective(*arguments, group=self._group, async_op=True))
-        return self._last[-1]
+        self._recent_works.append(collective(*arguments, group=self._group, async_op=True))
+        return self._recent_works[-1]
 
     @contextmanager
-    def expected(self, what: str) -> Iterator[None]:
-        """Say in one line what did not come, and why."""
+    def translate_errors(self, what: str) -> Iterator[None]:
+        """Convert gloo errors in the block to a one-line `AsgradError` that names `what`."""
         try:
             yield
         except RuntimeError as error:
             text = str(error)
             if re.search("timed out|timeout", text, re.IGNORECASE):
-                reason = f"another process did not answer for {self.timeout:g} s"
+                reason = f"another process did not respond for {self.timeout:g} s"
             elif re.search("closed|reset|[Bb]roken pipe", text):
-                reason = "another process has ended"
+                reason = "another process has exited"
             else:
                 reason = _first_line(text)
             raise AsgradError(
-                f"Scheduler: process {dist.get_rank()} waited in vain for {what}: {reason}."
+                f"Scheduler: process {dist.get_rank()} did not receive {what}: {reason}."
             ) from error

@@ -31,7 +31,7 @@ from torch.utils.data import (  # noqa: E402
 
 from asgrad.problems.torch import TorchProblem  # noqa: E402
 from asgrad.problems.torch import data as torch_data  # noqa: E402
-from asgrad.problems.torch.shards import Tensors, Tray  # noqa: E402
+from asgrad.problems.torch.shards import TensorSource, BatchBuffer  # noqa: E402
 
 CROSS = nn.functional.cross_entropy
 N_ROWS = 30
@@ -869,7 +869,7 @@ def test_a_row_of_a_large_tensor_is_sent_without_it(are_objects):
 def test_a_tray_has_the_rows_that_are_taken(dtype):
     """Of several tensors, also where NumPy does not know their dtype."""
     inputs = {"a": torch.arange(24.0).reshape(8, 3).to(dtype), "b": torch.arange(8) % 2 == 0}
-    tray = Tray(Tensors(inputs, torch.arange(8)), 3)
+    tray = BatchBuffer(TensorSource(inputs, torch.arange(8)), 3)
     for rows in ([7, 0, 2], [1, 5, 4]):
         found = tray.take(np.array(rows))
         assert found.targets.tolist() == rows

@@ -227,7 +227,7 @@ def test_running_statistics_are_the_mean_of_those_of_the_pieces():
     """Of all evaluated pieces, worker by worker, whatever the layer's momentum."""
     problem = TorchProblem(net(4, nn.BatchNorm1d(8)), CROSS, ROWS, n_workers=2, evaluation_batch=16)
     norm, weight = problem.module_at(problem.x0)[1], net()[0]
-    pieces = [batch.inputs for i in range(2) for batch in problem._training.pieces(i, 16)]
+    pieces = [batch.inputs for i in range(2) for batch in problem._training.iter_chunks(i, 16)]
     assert [len(piece) for piece in pieces] == [15] * 4
     with torch.no_grad():
         means = torch.stack([weight(piece).mean(dim=0) for piece in pieces])
@@ -411,7 +411,7 @@ def test_models_are_evaluated_together_as_far_as_memory_is_bounded(monkeypatch):
     assert not problem.gains_by_threads
     x = problem.x0[:, None] + np.arange(7, dtype=np.float32) / 100
     for models, calls in ((7, 1), (3, 3), (1, 7), (0.01, 7)):
-        monkeypatch.setattr(torch_lanes, "MEMORY", int(models * 10 * problem._row_bytes))
+        monkeypatch.setattr(torch_lanes, "MEMORY_BUDGET", int(models * 10 * problem._bytes_per_sample))
         metrics, out = np.full((4, 7), np.nan), np.empty_like(x)
         Watched.seen.clear()
         evaluate = problem.kernels().evaluation
@@ -420,8 +420,8 @@ def test_models_are_evaluated_together_as_far_as_memory_is_bounded(monkeypatch):
         alone = [problem.loss(column) for column in np.ascontiguousarray(x.T)]
         np.testing.assert_allclose(metrics[0], alone, rtol=1e-6)
     trace = trace_of(3)
-    monkeypatch.setattr(torch_lanes, "MEMORY", 2 * 5 * problem._row_bytes)
-    monkeypatch.setattr(problem, "_lanes_pay", True)  # whatever a clock says
+    monkeypatch.setattr(torch_lanes, "MEMORY_BUDGET", 2 * 5 * problem._bytes_per_sample)
+    monkeypatch.setattr(problem, "_vmap_is_faster", True)  # whatever a clock says
     Watched.seen.clear()
     ag.replay(trace, problem, [0.1] * 6, evaluations=0, threads=1)
     assert Watched.seen == [5] * 3 * 3  # gradients likewise: six lanes, two at a time
@@ -437,7 +437,7 @@ def test_a_large_model_is_evaluated_where_it_stands(more, monkeypatch):
     large = ag.replay(trace, problem, 0.1, evaluations=3)
     for name in ("loss", "accuracy", "test_loss"):
         np.testing.assert_allclose(getattr(large, name), getattr(small, name), rtol=1e-5)
-    problem._module.forget()
+    problem._module.clear_replicas()
     problem.loss(problem.x0)
     assert not vars(problem._module._local)
 
@@ -445,12 +445,12 @@ def test_a_large_model_is_evaluated_where_it_stands(more, monkeypatch):
 @pytest.mark.parametrize(("rows", "piece"), [(40, 40), (5, 16), (9_000, 500)])
 def test_pieces_are_as_large_as_memory_and_batch_allow(monkeypatch, rows, piece):
     """At most 500 rows, at least those of a stochastic gradient."""
-    width = TorchProblem(net(), CROSS, ROWS, n_workers=2)._row_bytes
+    width = TorchProblem(net(), CROSS, ROWS, n_workers=2)._bytes_per_sample
     floats_of_a_row = 8 + 4 + 4  # hidden values and scores, and their softmax
     assert width >= 4 * floats_of_a_row
     monkeypatch.setattr(torch_module, "_CACHED", rows * width)
     problem = TorchProblem(net(), CROSS, ROWS, n_workers=2, batch=16)
-    assert problem._evaluation.piece == piece
+    assert problem._evaluation.chunk_size == piece
 
 
 # Whoever calls
@@ -621,7 +621,7 @@ def test_networks_take_the_options_of_evaluations(refused):
     """They are handed on."""
     problem = digits_mlp(2, evaluation_rows=50, evaluation_batch=20, gradient_norm=True)
     assert [len(rows) for rows in problem._training.evaluated] == [25, 25]
-    assert problem._evaluation.piece == 20
+    assert problem._evaluation.chunk_size == 20
     assert problem.evaluates_gradient
     assert problem.dtype == "float32"
     for option in ("evaluation_rows", "evaluation_batch"):
@@ -651,7 +651,7 @@ def test_images_are_turned_where_the_module_lets_them():
     unseen = nn.Sequential(nn.Flatten(), nn.Linear(50, 3))
     for module, turns in ((seen, True), (Viewed(), False), (unseen, False)):
         problem = TorchProblem(module, CROSS, (images, labels), n_workers=2)
-        assert problem._evaluation.turns == turns
+        assert problem._evaluation.use_channels_last == turns
         expected = CROSS(module(images), labels).item()
         assert problem.loss(problem.x0) == pytest.approx(expected, rel=1e-5)
 

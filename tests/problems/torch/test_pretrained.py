@@ -243,7 +243,7 @@ def test_a_callback_may_replay_on_threads_of_its_own():
 
 
 def test_a_call_of_collate_that_hangs_costs_its_job_alone(monkeypatch):
-    monkeypatch.setattr("asgrad.problems.torch.shards._PATIENCE", 0.1)
+    monkeypatch.setattr("asgrad.problems.torch.shards._COLLATE_TIMEOUT", 0.1)
     over, calls = threading.Event(), []
 
     def collate(items):

@@ -134,7 +134,7 @@ def test_lanes_at_once_equal_lanes_one_by_one(module):
     stepsizes = [0.01, 0.05, 0.1]
     options = {"evaluations": 2, "dtype": "float64"}
     together = ag.replay(trace, chosen, stepsizes, threads=1, **options)
-    assert chosen._lanes_work
+    assert chosen._supports_vmap
     for lane, stepsize in enumerate(stepsizes):
         alone = ag.replay(trace, chosen, stepsize, **options)
         np.testing.assert_allclose(
@@ -180,7 +180,7 @@ def test_the_cross_entropy_of_all_lanes_at_once_is_that_of_each(loss, outputs, t
     last = nn.Unflatten(1, outputs) if outputs else nn.Flatten(0)
     module = nn.Sequential(nn.Linear(4, int(np.prod(outputs))), last)
     flat, inputs = FlatModule(module, loss), torch.randn(12, 4)
-    flat.bring_to(torch.device("cpu"))
+    flat.move_to(torch.device("cpu"))
     models = torch.randn(3, flat.dim)
     models[1] = torch.nan
     flat.sum_of_losses(models.requires_grad_(), inputs, targets).backward()

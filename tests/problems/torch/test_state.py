@@ -251,7 +251,7 @@ def test_lanes_are_computed_as_is_faster(monkeypatch, pays):
     from asgrad.problems.torch import vectorized as home
 
     timed = []
-    monkeypatch.setattr(home, "lanes_pay", lambda *_: timed.append(1) or pays)
+    monkeypatch.setattr(home, "is_vmap_faster", lambda *_: timed.append(1) or pays)
     words = torch.randn(16, 8, 32, generator=torch.Generator().manual_seed(0))
     problem = TorchProblem(Attention(), CROSS, (words, torch.arange(16) % 3), n_workers=2, batch=4)
     trace = ag.simulate("pure", "linear", n_workers=2, steps=8)
@@ -281,8 +281,8 @@ def test_large_models_are_computed_one_by_one(monkeypatch):
     """Lanes of a model that alone takes more than they may together are not even tried."""
     from asgrad.problems.torch import problem as home
 
-    monkeypatch.setattr(home, "MEMORY", 4 * 8)
-    monkeypatch.setattr(home, "lanes_work", lambda *_: pytest.fail("tried"))
+    monkeypatch.setattr(home, "MEMORY_BUDGET", 4 * 8)
+    monkeypatch.setattr(home, "supports_vmap", lambda *_: pytest.fail("tried"))
     problem = TorchProblem(nn.Linear(4, 3), CROSS, DATA, n_workers=2, batch=4)
     trace = ag.simulate("pure", "linear", n_workers=2, steps=8)
     both = ag.replay(trace, problem, [0.05, 0.1], evaluations=0, threads=1)
@@ -303,4 +303,4 @@ def test_lanes_pay_unless_they_are_clearly_slower(together, pays, monkeypatch):
 
     monkeypatch.setattr(trial, "time", SimpleNamespace(thread_time=lambda: now[0]))
     module = SimpleNamespace(sum_of_losses=sum_of_losses)
-    assert trial.lanes_pay(module, torch.ones(4, 3), ()) == pays
+    assert trial.is_vmap_faster(module, torch.ones(4, 3), ()) == pays

@@ -20,7 +20,7 @@ from torch.utils.checkpoint import checkpoint  # noqa: E402
 from asgrad.problems.torch import TorchProblem  # noqa: E402
 from asgrad.problems.torch import gradient as torch_learner  # noqa: E402
 from asgrad.problems.torch import module as torch_module  # noqa: E402
-from asgrad.problems.torch.gradient import Learner  # noqa: E402
+from asgrad.problems.torch.gradient import ModuleReplica  # noqa: E402
 
 CROSS = nn.functional.cross_entropy
 INPUTS = torch.randn(40, 6, generator=torch.Generator().manual_seed(0))
@@ -389,14 +389,14 @@ def test_only_those_who_compute_have_a_copy_of_the_module(recipe, monkeypatch):
     """One a thread; what made the kernels ready before the run has let go of its own."""
     alive, most = weakref.WeakSet(), []
 
-    class Counted(Learner):
+    class Counted(ModuleReplica):
         """One that can be counted."""
 
         def __init__(self, *arguments):
             super().__init__(*arguments)
             alive.add(self)
 
-    monkeypatch.setattr(torch_module, "Learner", Counted)
+    monkeypatch.setattr(torch_module, "ModuleReplica", Counted)
     problem = TorchProblem(net(), CROSS, (INPUTS, LABELS), n_workers=2, batch=4)
     ag.train(
         problem, recipe, 0.1, steps=4, evaluate_every=None,

@@ -642,7 +642,7 @@ def test_what_vmap_takes_one_by_one_is_not_batched():
     margin = nn.functional.multi_margin_loss  # vmap takes it row by row, with a warning
     for module, loss in ((net(3, Doubled()), CROSS), (net(), margin)):
         problem = TorchProblem(module, loss, CLASSES, n_workers=2, batch=4)
-        assert not problem._lanes_work
+        assert not problem._supports_vmap
         together = ag.replay(trace, problem, [0.1, 0.2], threads=1)
         alone = ag.replay(trace, problem, 0.2)
         np.testing.assert_array_equal(together.models[:, 1], alone.models[:, 0])

@@ -31,27 +31,27 @@ class Batch(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Stacked:
+class DefaultCollate:
     """Puts items together where no collate function is given: as PyTorch does, but that of dicts it
     leaves out texts, such as names of files, unless the module has a parameter for them."""
 
-    taken: Sequence[str]
+    arg_names: Sequence[str]
     """What the module's parameters are called."""
 
     def __call__(self, items: list) -> Any:
         """Return a batch."""
-        return self.kept_of(default_collate(items))
+        return self.drop_unused_strings(default_collate(items))
 
-    def kept_of(self, made: Any) -> Any:
+    def drop_unused_strings(self, made: Any) -> Any:
         """Return a batch without the texts that nobody takes; as it is, if it has no more."""
-        if not isinstance(made, Mapping) or "**" in self.taken:
+        if not isinstance(made, Mapping) or "**" in self.arg_names:
             return made
-        wanted = {*self.taken, *_TARGETS}
-        kept = {name: part for name, part in made.items() if name in wanted or not are_texts(part)}
+        wanted = {*self.arg_names, *_TARGETS}
+        kept = {name: part for name, part in made.items() if name in wanted or not is_string_column(part)}
         return kept if 2 <= len(kept) < len(made) else made
 
 
-def are_texts(part: Any) -> bool:
+def is_string_column(part: Any) -> bool:
     """Say whether a part of a batch is a text of every row."""
     is_row = isinstance(part, list | tuple) or (isinstance(part, np.ndarray) and part.ndim == 1)
     return is_row and len(part) > 0 and isinstance(part[0], str)
@@ -89,7 +89,7 @@ def as_batch(made: Any, taken: Sequence[str] = ()) -> Batch:
     )
 
 
-def each_tensor(
+def map_tensors(
     function: Callable[[torch.Tensor], Any], nested: Any, others: Callable[[Any], Any] | None = None
 ) -> Any:
     """Return the same nesting with what `function` makes of its tensors, and `others` of all else;
@@ -101,10 +101,10 @@ def each_tensor(
         moved = (part if part is None else function(part) for part in (order, back))
         return PackedSequence(function(data), n_rows, *moved)
     if isinstance(nested, tuple | list):
-        parts = [each_tensor(function, part, others) for part in nested]
+        parts = [map_tensors(function, part, others) for part in nested]
         return type(nested)(*parts) if hasattr(nested, "_fields") else type(nested)(parts)
     if isinstance(nested, Mapping):
-        named = {name: each_tensor(function, part, others) for name, part in nested.items()}
+        named = {name: map_tensors(function, part, others) for name, part in nested.items()}
         return named if type(nested) is dict else _like(nested, named)
     return others(nested) if others else nested
 
@@ -120,40 +120,40 @@ def _like(given: Mapping, parts: dict) -> Any:
     return made
 
 
-def brought_to(device: torch.device, nested: Any) -> Any:
+def to_device(device: torch.device, nested: Any) -> Any:
     """Return a batch on a device, with objects of the user's own that can be brought there."""
-    return each_tensor(
+    return map_tensors(
         lambda part: part.to(device),
         nested,
         lambda part: part.to(device) if hasattr(part, "to") else part,
     )
 
 
-def leaves_of(nested: Any) -> Iterator[Any]:
+def iter_leaves(nested: Any) -> Iterator[Any]:
     """Yield all that stands in a nesting, in order: tensors, and whatever else there is."""
     if isinstance(nested, Mapping):
         nested = tuple(nested.values())
     if isinstance(nested, tuple | list):
         for part in nested:
-            yield from leaves_of(part)
+            yield from iter_leaves(part)
     else:
         yield nested
 
 
-def tensors_of(nested: Any) -> list[torch.Tensor]:
+def get_tensors(nested: Any) -> list[torch.Tensor]:
     """Return all tensors of a nesting, in order."""
-    return [part for part in leaves_of(nested) if isinstance(part, torch.Tensor)]
+    return [part for part in iter_leaves(nested) if isinstance(part, torch.Tensor)]
 
 
-def held_alone(item: Any) -> Any:
+def copy_views(item: Any) -> Any:
     """Return an item whose tensors hold no more memory than their own.
 
     A row of a large tensor is a view of it: who copies the row, or sends it, takes all of that.
     """
     parts = [
         part
-        for leaf in leaves_of(item)
-        for part in leaves_of(leaf if isinstance(leaf, torch.Tensor) else _attributes(leaf))
+        for leaf in iter_leaves(item)
+        for part in iter_leaves(leaf if isinstance(leaf, torch.Tensor) else _attributes(leaf))
     ]
     rows = {
         id(part): part.detach().clone()
@@ -185,7 +185,7 @@ def dense_parts(tensor: torch.Tensor) -> tuple[torch.Tensor, ...]:
     return tensor.ccol_indices(), tensor.row_indices(), tensor.values()
 
 
-def numbers_of(nested: Any, within: tuple[int, ...] = ()) -> Iterator[np.ndarray]:
+def iter_arrays(nested: Any, within: tuple[int, ...] = ()) -> Iterator[np.ndarray]:
     """Yield the bytes of all that stands in an item or a batch: tensors, arrays, images, texts.
 
     Of an object of the user's own that is what its attributes hold; `within` has the ids of those
@@ -196,22 +196,22 @@ def numbers_of(nested: Any, within: tuple[int, ...] = ()) -> Iterator[np.ndarray
             yield part.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy()
     elif isinstance(nested, Mapping):
         for name in nested:
-            yield from numbers_of(str(name), within)
-            yield from numbers_of(nested[name], within)
+            yield from iter_arrays(str(name), within)
+            yield from iter_arrays(nested[name], within)
     elif isinstance(nested, tuple | list):
         for part in nested:
-            yield from numbers_of(part, within)
+            yield from iter_arrays(part, within)
     else:
         array = np.asarray(nested)
         if array.dtype.kind in "biufc":
             yield array
         elif (own := getattr(nested, "__dict__", None)) and id(nested) not in within:
-            yield from numbers_of(own, (*within, id(nested)))
+            yield from iter_arrays(own, (*within, id(nested)))
         else:  # no more than its text is known
-            yield np.frombuffer(without_addresses(str(nested)).encode(), np.uint8)
+            yield np.frombuffer(strip_addresses(str(nested)).encode(), np.uint8)
 
 
-def without_addresses(text: str) -> str:
+def strip_addresses(text: str) -> str:
     """Return what objects say of themselves without where they lie in memory."""
     return re.sub(r" at 0x[0-9a-fA-F]+", "", text)
 

@@ -16,21 +16,21 @@ from asgrad.errors import AsgradError, ArgumentTypeError, short_repr
 from asgrad.problems.data import check_order
 from asgrad.problems.torch.batch import (
     Batch,
-    Stacked,
-    are_texts,
+    DefaultCollate,
+    is_string_column,
     as_batch,
-    each_tensor,
-    held_alone,
-    tensors_of,
+    map_tensors,
+    copy_views,
+    get_tensors,
 )
-from asgrad.problems.torch.random import generators_seeded, generators_state
-from asgrad.problems.torch.settings import own_settings
+from asgrad.problems.torch.random import seed_global_rngs, get_global_rng_state
+from asgrad.problems.torch.settings import reproducible_settings
 from asgrad.problems.torch.shards import (
-    Items,
-    Tensors,
-    drawn_mark,
-    mark_of,
-    put_together,
+    DatasetSource,
+    TensorSource,
+    compute_seeded_checksum,
+    compute_checksum,
+    collate_items,
     read_item,
 )
 
@@ -40,7 +40,7 @@ _CPU = torch.device("cpu")
 _SHARE = 0.25  # of the free memory, that the items of a data set may take
 
 
-def data_sets(data: Any) -> list | None:
+def as_dataset_list(data: Any) -> list | None:
     """Return the data sets of a list of them, one a worker; None if it is something else.
 
     A list of items is a data set itself: items are tuples, dicts or arrays.
@@ -61,7 +61,7 @@ def _is_column(part: Any) -> bool:
 
 def read_data(
     data: Any, name: str, collate: Callable[[list], Any] | None, taken: Sequence[str]
-) -> Tensors | Items:
+) -> TensorSource | DatasetSource:
     """Return rows of numbers, finite and of equal length, or the items of a data set.
 
     Items are read once, and kept, if they are the same whenever they are read and take no more than
@@ -79,7 +79,7 @@ def read_data(
             "what it has of batch_size and collate_fn as batch and collate_fn, and for a sampler "
             "of its own Subset(dataset, list(sampler))."
         )
-    several = data_sets(data)
+    several = as_dataset_list(data)
     if several:
         empty = [i for i, one in enumerate(several) if len(one) == 0]
         if empty:
@@ -92,7 +92,7 @@ def read_data(
         data = (data,) if collate is None else _items_of(data, name)
     is_named = isinstance(data, Mapping)
     others = [one for one in data.values() if not _is_column(one)] if is_named else []
-    if data_sets(others):
+    if as_dataset_list(others):
         names = [short_repr(name) for name in data]
         raise ArgumentTypeError(
             f"TorchProblem: {name} must be one data set, got a dict of {', '.join(names)}; give "
@@ -104,7 +104,7 @@ def read_data(
     are_arrays = isinstance(data, tuple) and all(hasattr(part, "__array__") for part in data)
     if is_pair or (are_arrays and data) or is_named:
         if collate is None:
-            batch = as_batch(Stacked(taken).kept_of(data), taken)
+            batch = as_batch(DefaultCollate(taken).drop_unused_strings(data), taken)
             if not _has_texts(batch):
                 return _checked(batch, name)
         data = _items_of(data, name)
@@ -112,56 +112,56 @@ def read_data(
         raise ArgumentTypeError(
             f"TorchProblem: {name} must be (inputs, targets) or a data set, got {short_repr(data)}."
         )
-    return _read_items(data, name, Stacked(taken) if collate is None else collate, taken)
+    return _read_items(data, name, DefaultCollate(taken) if collate is None else collate, taken)
 
 
 def _has_texts(batch: Batch) -> bool:
     """Say whether the module is given texts by name."""
-    return isinstance(batch.inputs, Mapping) and any(map(are_texts, batch.inputs.values()))
+    return isinstance(batch.inputs, Mapping) and any(map(is_string_column, batch.inputs.values()))
 
 
 def _read_items(
     data: Any, name: str, collate: Callable[[list], Any], taken: Sequence[str]
-) -> Tensors | Items:
+) -> TensorSource | DatasetSource:
     """Return what `read_data` does, of a map-style data set."""
     if len(data) == 0:
         raise AsgradError(f"TorchProblem: the data set given as {name} is empty.")
     known = np.linspace(0, len(data) - 1, min(len(data), _TRIED)).round().astype(int).tolist()
     marks, draws = _marks_of(data, name, known)
     draws_together = False  # as a collate function does that masks words
-    if not isinstance(collate, Stacked):
+    if not isinstance(collate, DefaultCollate):
         # The longest, of which a collate function may take a random part.
         largest = sorted(zip(marks, known, strict=True), reverse=True)[:_COLLATED]
-        with generators_seeded(0):
+        with seed_global_rngs(0):
             some = [read_item(data, i) for _, i in largest]
-            before = generators_state(_CPU)
+            before = get_global_rng_state(_CPU)
             collate = _leaving_alone(collate, some)
-            draws_together = generators_state(_CPU) != before
+            draws_together = get_global_rng_state(_CPU) != before
     n_bytes = sum(size for size, _ in marks) / len(known) * len(data)
     if draws or n_bytes > _SHARE * available_memory():
         kept = {} if draws else dict(zip(known, marks, strict=True))
-        drawn = {i: drawn_mark(data, i) for i in known if draws}
-        return Items(data, collate, taken, known, draws or draws_together, kept, drawn)
-    with generators_seeded(0):
+        drawn = {i: compute_seeded_checksum(data, i) for i in known if draws}
+        return DatasetSource(data, collate, taken, known, draws or draws_together, kept, drawn)
+    with seed_global_rngs(0):
         items = [read_item(data, i) for i in range(len(data))]
-    if isinstance(collate, Stacked):
-        batch = as_batch(put_together(collate, items), taken)
+    if isinstance(collate, DefaultCollate):
+        batch = as_batch(collate_items(collate, items), taken)
         if not _has_texts(batch):
             return _checked(batch, name)
-    return Items([*map(held_alone, items)], collate, taken, known, draws_together)
+    return DatasetSource([*map(copy_views, items)], collate, taken, known, draws_together)
 
 
 def _marks_of(data: Any, name: str, known: list[int]) -> tuple[list[tuple[int, int]], bool]:
-    """Return `mark_of` some items, and whether they are drawn anew from a global generator.
+    """Return `compute_checksum` some items, and whether they are drawn anew from a global generator.
 
     Refuse those that are others whenever they are read.
     """
     marks, draws = [], False
     for seed in (0, 1, 0):
-        with generators_seeded(seed), own_settings(_CPU):  # as when gradients read them
-            before = generators_state(_CPU)
-            marks.append([mark_of(read_item(data, i)) for i in known])
-            draws = generators_state(_CPU) != before  # a rare transform may not have changed any
+        with seed_global_rngs(seed), reproducible_settings(_CPU):  # as when gradients read them
+            before = get_global_rng_state(_CPU)
+            marks.append([compute_checksum(read_item(data, i)) for i in known])
+            draws = get_global_rng_state(_CPU) != before  # a rare transform may not have changed any
     if marks[0] != marks[2]:
         raise AsgradError(
             f"TorchProblem: an item of {name} must be the same whenever it is read, but for what it"
@@ -200,7 +200,7 @@ def _leaving_alone(collate: Callable[[list], Any], items: list) -> Callable[[lis
         collate(given[:])
     except Exception:  # it is said why where a batch is needed
         return collate
-    same = all(mark_of(one) == mark_of(other) for one, other in zip(given, items, strict=True))
+    same = all(compute_checksum(one) == compute_checksum(other) for one, other in zip(given, items, strict=True))
     return collate if same else partial(_collate_copies, collate)
 
 
@@ -209,16 +209,16 @@ def _collate_copies(collate: Callable[[list], Any], items: list) -> Any:
     return collate(copy.deepcopy(items))
 
 
-def labels_of(source: Tensors | Items, split: Any) -> np.ndarray:
+def get_split_labels(source: TensorSource | DatasetSource, split: Any) -> np.ndarray:
     """Return one label a row, by which rows are dealt out; refuse a split that needs what is not.
 
     Splits that need none get zeros where a row has several numbers, or would have to be read.
     """
     needed = isinstance(split, str) and split in ("label", "dirichlet")
-    if isinstance(source, Items):
+    if isinstance(source, DatasetSource):
         if not needed:
             return np.zeros(source.n_rows)
-        with generators_seeded(0):
+        with seed_global_rngs(0):
             parts = [source.take(np.array([i])).targets for i in range(source.n_rows)]
         single = all(isinstance(part, torch.Tensor) and part.numel() == 1 for part in parts)
         if single:
@@ -239,14 +239,14 @@ def labels_of(source: Tensors | Items, split: Any) -> np.ndarray:
     return np.zeros(source.n_rows)
 
 
-def _checked(batch: Batch, name: str) -> Tensors:
+def _checked(batch: Batch, name: str) -> TensorSource:
     """Return inputs and targets as tensors with one row a sample, finite and of equal length."""
     inputs, targets = (
         _as_tensors(part, f"{what} of {name}")
         for part, what in zip(batch, ("inputs", "targets"), strict=True)
     )
     lengths = [
-        {len(part) if part.ndim else 0 for part in tensors_of(side)} for side in (inputs, targets)
+        {len(part) if part.ndim else 0 for part in get_tensors(side)} for side in (inputs, targets)
     ]
     if lengths[0] != lengths[1] or len(lengths[0]) != 1 or 0 in lengths[0]:
         said = [" and ".join(map(str, sorted(several))) or "no" for several in lengths]
@@ -255,10 +255,10 @@ def _checked(batch: Batch, name: str) -> Tensors:
             f"{said[0]} inputs and {said[1]} targets."
         )
     for side, what in ((inputs, "inputs"), (targets, "targets")):
-        for part in tensors_of(side):
+        for part in get_tensors(side):
             if part.is_floating_point() and not torch.isfinite(part).all():
                 raise AsgradError(f"TorchProblem: the {what} of {name} must be finite.")
-    return Tensors(*each_tensor(lambda part: part.cpu(), (inputs, targets)))
+    return TensorSource(*map_tensors(lambda part: part.cpu(), (inputs, targets)))
 
 
 def _is_part(one: Any) -> bool:
@@ -275,7 +275,7 @@ def _as_tensors(part: Any, name: str) -> Any:
         return type(part)(*parts) if hasattr(part, "_fields") else tuple(parts)
     if isinstance(part, Sequence) and not isinstance(part, str | list):
         part = part[:]  # a column that is read when it is asked for
-    if isinstance(part, list) and (tensors_of(part[:1]) or any(map(_is_part, part))):
+    if isinstance(part, list) and (get_tensors(part[:1]) or any(map(_is_part, part))):
         return [_as_tensors(value, name) for value in part]
     if hasattr(part, "__array__") and not isinstance(part, torch.Tensor):  # pandas has its own
         part = np.require(part, requirements="W")  # torch warns of what it might write to

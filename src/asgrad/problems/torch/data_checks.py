@@ -11,14 +11,14 @@ from torch.utils.data import IterableDataset
 
 from asgrad.errors import AsgradError, ArgumentTypeError, check_integer, short_repr
 from asgrad.problems.split import workers_of
-from asgrad.problems.torch.batch import tensors_of
-from asgrad.problems.torch.data import data_sets
-from asgrad.problems.torch.shards import Tensors
+from asgrad.problems.torch.batch import get_tensors
+from asgrad.problems.torch.data import as_dataset_list
+from asgrad.problems.torch.shards import TensorSource
 
 
 def is_iterable(data: Any) -> bool:
     """Say whether data come one item after the other, or are a list of data sets that do."""
-    kinds = {isinstance(one, IterableDataset) for one in (data_sets(data) or [data])}
+    kinds = {isinstance(one, IterableDataset) for one in (as_dataset_list(data) or [data])}
     if len(kinds) > 1:
         raise ArgumentTypeError(
             "TorchProblem: the data sets of a list must all be iterable or all be map-style, got "
@@ -27,7 +27,7 @@ def is_iterable(data: Any) -> bool:
     return kinds == {True}
 
 
-def check_no_pair(name: str, data: Any) -> None:
+def check_not_list_pair(name: str, data: Any) -> None:
     """Refuse [inputs, targets]: a list holds items, here two of them, without targets."""
     several = data if isinstance(data, list) else []
     lengths: list[Any] = [getattr(one, "shape", ())[:1] for one in several]
@@ -42,7 +42,7 @@ def count_workers(given: int | None, data: Any, split: Any) -> int:
     """Return how many workers there are, each with a data set of its own if there are several."""
     if given is not None:
         check_integer("TorchProblem", "n_workers", given, minimum=1)
-    several = data_sets(data)
+    several = as_dataset_list(data)
     if several is None:
         count = given or workers_of(split)
         are_lists = isinstance(data, list) and all(isinstance(one, tuple | list) for one in data)
@@ -89,12 +89,12 @@ def takes_targets(augment: Callable[..., Any] | None) -> bool:
     )
 
 
-def check_alike(test: Any, training: Any) -> None:
+def check_test_data(test: Any, training: Any) -> None:
     """Refuse test rows that are not like the training rows, where both are tensors."""
-    if not (isinstance(test, Tensors) and isinstance(training, Tensors)):
+    if not (isinstance(test, TensorSource) and isinstance(training, TensorSource)):
         return
     for what in ("inputs", "targets"):
-        ones, others = (tensors_of(getattr(rows, what)) for rows in (test, training))
+        ones, others = (get_tensors(getattr(rows, what)) for rows in (test, training))
         for one, other in zip(ones, others, strict=False):
             if one.shape[1:] != other.shape[1:]:
                 raise AsgradError(

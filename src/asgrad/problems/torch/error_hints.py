@@ -8,19 +8,19 @@ from typing import Any
 import torch
 
 from asgrad.errors import short_repr
-from asgrad.problems.torch.batch import Batch, numbers_of
-from asgrad.problems.torch.model_checks import NEEDS_TARGETS, NO_SLOPE
+from asgrad.problems.torch.batch import Batch, iter_arrays
+from asgrad.problems.torch.model_checks import TARGETS_HINT, NO_GRAD_MESSAGE
 from asgrad.problems.torch.module import FlatModule
 
 
-def remedy_of(error: Exception, few: Batch, module: FlatModule) -> str:
+def get_error_hint(error: Exception, few: Batch, module: FlatModule) -> str:
     """Return what may be done about a gradient that fails on a few rows."""
     if isinstance(error, TypeError) and (returned := _named_outputs(module, few.inputs)):
         return (
             f"; the loss gets what the module returns, a {returned}: give lambda outputs, targets: "
             "loss(outputs.logits, targets), or what else of it is needed"
         )
-    inputs, targets = (b"".join(part.tobytes() for part in numbers_of(side)) for side in few)
+    inputs, targets = (b"".join(part.tobytes() for part in iter_arrays(side)) for side in few)
     if inputs == targets:
         return "; data without targets have the inputs in their place: is that meant?"
     inputs = few.inputs
@@ -41,13 +41,13 @@ def remedy_of(error: Exception, few: Batch, module: FlatModule) -> str:
             "input's numbers, or return ((inputs,), targets) for a module that takes the list"
         )
     if isinstance(error, ValueError) and isinstance(inputs, Mapping):
-        return NEEDS_TARGETS
+        return TARGETS_HINT
     if isinstance(inputs, torch.Tensor | Mapping) and (wanted := _looks_for(module)):
         return (
             f"; the module looks for {short_repr(wanted)} in a dict, which it gets if collate_fn "
             "returns ((inputs,), targets)"
         )
-    if NO_SLOPE in str(error):
+    if NO_GRAD_MESSAGE in str(error):
         return "; let the module's forward() compute derivatives, and return them"
     if module.autocast:
         return "; not every operation takes bfloat16 everywhere: leave autocast out"

@@ -15,22 +15,22 @@ from asgrad.problems.torch.batch import Batch
 from asgrad.problems.torch.gradient import is_large
 from asgrad.problems.torch.model_checks import channels_last
 from asgrad.problems.torch.module import (
-    COUNTS,
-    LEARNS,
-    PREDICTS,
+    UPDATE_BUFFERS,
+    TRAIN,
+    PREDICT,
     Buffers,
     FlatModule,
     as_array,
 )
-from asgrad.problems.torch.random import generators_seeded
-from asgrad.problems.torch.shards import Rows
-from asgrad.problems.torch.targets import IGNORED, Classes, scores_of
+from asgrad.problems.torch.random import seed_global_rngs
+from asgrad.problems.torch.shards import ShardedData
+from asgrad.problems.torch.targets import IGNORE_INDEX, DecisionRule, get_logits
 
 _Weighed = tuple[list[int], list[float]]
 
 
 @dataclass
-class Evaluation:
+class ModuleEvaluator:
     """f, accuracy and test loss of a module, piece by piece of its rows.
 
     Attributes
@@ -61,16 +61,16 @@ class Evaluation:
     """
 
     module: FlatModule
-    training: Rows
-    test: Rows | None
-    piece: int
-    classes: Classes | None = None
-    counts: bool = False
-    predicts: bool = False
+    training: ShardedData
+    test: ShardedData | None
+    chunk_size: int
+    classes: DecisionRule | None = None
+    updates_buffers: bool = False
+    differs_in_eval: bool = False
     draws: bool = False
     ignored: int | None = None
     n_unscored: int = 0
-    turns: bool = False
+    use_channels_last: bool = False
     known: dict[tuple[bool, int], _Weighed] = field(default_factory=dict, repr=False)
 
     def objective(
@@ -81,9 +81,9 @@ class Evaluation:
         For each row of `flat` if it has two axes. ∇f is added to flat.grad where flat requires a
         gradient. With a `shard`, likewise of its rows alone.
         """
-        buffers = self.module.new_buffers(flat.dtype) if self.counts else None
+        buffers = self.module.new_buffers(flat.dtype) if self.updates_buffers else None
         with torch.set_grad_enabled(flat.requires_grad):
-            use = COUNTS if self.counts else LEARNS
+            use = UPDATE_BUFFERS if self.updates_buffers else TRAIN
             value, share = self._mean(flat, self.training, use, buffers, shard)
         return value, share, buffers
 
@@ -93,10 +93,10 @@ class Evaluation:
         test_loss: Any = np.nan
         with torch.no_grad():
             if self.test is not None:
-                use = PREDICTS if self.predicts else LEARNS
+                use = PREDICT if self.differs_in_eval else TRAIN
                 test_loss, share = self._mean(flat, self.test, use, buffers)
-            elif self.predicts and self.classes is not None:
-                share = self._mean(flat, self.training, PREDICTS, buffers)[1]
+            elif self.differs_in_eval and self.classes is not None:
+                share = self._mean(flat, self.training, PREDICT, buffers)[1]
         return value, share, test_loss
 
     def predictions(self, flat: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
@@ -104,10 +104,10 @@ class Evaluation:
         buffers = self.objective(flat)[2]
         rows, places, scores, targets = self.test or self.training, [], [], []
         for i in range(len(rows.evaluated)):
-            places += rows.dealt(i, self.piece)
-            for k, batch in enumerate(rows.pieces(i, self.piece)):
+            places += rows.chunk_indices(i, self.chunk_size)
+            for k, batch in enumerate(rows.iter_chunks(i, self.chunk_size)):
                 with self.seeded(i, k), torch.no_grad():
-                    found = scores_of(self.module.outputs(flat, batch.inputs, PREDICTS, buffers))
+                    found = get_logits(self.module.outputs(flat, batch.inputs, PREDICT, buffers))
                 if found is None or not isinstance(batch.targets, torch.Tensor):
                     raise AsgradError(
                         "TorchProblem: predictions must be one tensor, or have logits, and so must "
@@ -116,27 +116,27 @@ class Evaluation:
                 scores.append(found.cpu())
                 targets.append(batch.targets.cpu())
         order = torch.from_numpy(np.argsort(np.concatenate(places)))
-        filler = IGNORED if self.ignored is None else self.ignored
+        filler = IGNORE_INDEX if self.ignored is None else self.ignored
         filler = torch.nan if targets[0].is_floating_point() else filler
         return _together(scores, 0)[order], _together(targets, filler)[order]
 
     def seeded(self, *words: int) -> AbstractContextManager[None]:
         """Have the module draw the same in every evaluation, if it draws."""
-        return generators_seeded(*words) if self.draws else nullcontext()
+        return seed_global_rngs(*words) if self.draws else nullcontext()
 
-    def shares(self, rows: Rows, i: int) -> list[float]:
+    def shares(self, rows: ShardedData, i: int) -> list[float]:
         """Return how much each piece of a shard weighs in its mean."""
-        weights = self.weighed(rows, i)[1]
+        weights = self.get_chunk_weights(rows, i)[1]
         return [weight / (sum(weights) or 1.0) for weight in weights]
 
-    def weighed(self, rows: Rows, i: int) -> _Weighed:
+    def get_chunk_weights(self, rows: ShardedData, i: int) -> _Weighed:
         """Return how many targets count in each piece of a shard, and what they weigh together."""
         key = (rows is self.test, i)
         if key not in self.known:
             loss: Any = self.module.loss
-            counts, weights = [len(part) for part in rows.dealt(i, self.piece)], []
+            counts, weights = [len(part) for part in rows.chunk_indices(i, self.chunk_size)], []
             if self.ignored is not None or _weighs_classes(loss):
-                targets = [batch.targets for batch in rows.pieces(i, self.piece)]
+                targets = [batch.targets for batch in rows.iter_chunks(i, self.chunk_size)]
                 if self.n_unscored:
                     targets = [part[:, self.n_unscored :] for part in targets]
                 if self.ignored is not None:
@@ -150,7 +150,7 @@ class Evaluation:
     def _mean(
         self,
         flat: torch.Tensor,
-        rows: Rows,
+        rows: ShardedData,
         use: str,
         buffers: Buffers | None,
         shard: int | None = None,
@@ -169,10 +169,10 @@ class Evaluation:
             evaluated = rows.evaluated[i]
             n_right: Any = 0.0
             weights = self.shares(rows, i)
-            for k, batch in enumerate(rows.pieces(i, self.piece)):
+            for k, batch in enumerate(rows.iter_chunks(i, self.chunk_size)):
                 if weights[k] == 0:  # its loss is the mean of nothing
                     continue
-                if self.turns and not lanes:
+                if self.use_channels_last and not lanes:
                     batch = batch._replace(inputs=channels_last(batch.inputs))
                 with self.seeded(i, k):
                     losses, outputs = self._losses(flat, batch, use, buffers)
@@ -181,23 +181,23 @@ class Evaluation:
                         (losses * weight).sum().backward()
                 value = value + weight * losses.detach().double().cpu().numpy()
                 if classes is not None:
-                    n_right = n_right + classes.n_right(scores_of(outputs), batch.targets, lanes)
+                    n_right = n_right + classes.count_correct(get_logits(outputs), batch.targets, lanes)
             size = int(rows.bounds[i + 1] - rows.bounds[i])
             share = share + n_right * (size / len(evaluated))
-            n_rows += size * sum(self.weighed(rows, i)[0]) / len(evaluated)
+            n_rows += size * sum(self.get_chunk_weights(rows, i)[0]) / len(evaluated)
         if is_large(flat):
-            self.module.let_go()
+            self.module.release_model()
         return value, share / n_rows if n_rows else np.nan
 
     def _losses(
         self, flat: torch.Tensor, batch: Batch, use: str, buffers: Buffers | None
     ) -> tuple[torch.Tensor, Any]:
         """Return loss and outputs on some rows; in the way of gradients, where it does as well."""
-        others = use != LEARNS or buffers is not None or flat.ndim == 2 or flat.requires_grad
+        others = use != TRAIN or buffers is not None or flat.ndim == 2 or flat.requires_grad
         if others or is_large(flat):
             return self.module.losses(flat, *batch, use, buffers)
         x = as_array(flat)
-        return self.module.losses_of(self.module.learner(x.dtype).learn(x), *batch, flat.dtype)
+        return self.module.call_with_loss(self.module.get_replica(x.dtype).prepare(x), *batch, flat.dtype)
 
 
 def _weighs_classes(loss: Any) -> bool:

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 
 from asgrad.errors import AsgradError
-from asgrad.problems.torch.shards import Tray
+from asgrad.problems.torch.shards import BatchBuffer
 
 _ENGINE: Any = torch.autograd.Variable._execution_engine
 _LARGE = 1 << 24  # bytes
@@ -22,7 +22,7 @@ def is_large(x: np.ndarray | torch.Tensor) -> bool:
     return x.nbytes > _LARGE
 
 
-class Learner:
+class ModuleReplica:
     """A copy of a module whose parameters are views of one vector, into which models are copied.
 
     It is called like any module: to put tensors into it at every call takes longer than a small
@@ -91,7 +91,7 @@ class Learner:
         )
         if self._places:
             self._add_up_in(self._places)
-        self.tray: Tray | None = None
+        self.batch_buffer: BatchBuffer | None = None
         """Where its thread gathers rows."""
         self._buffers = [
             (part._buffers, name, buffer)
@@ -100,7 +100,7 @@ class Learner:
             if buffer is not None
         ]
 
-    def hold(self, x: np.ndarray) -> torch.Tensor:
+    def load_parameters(self, x: np.ndarray) -> torch.Tensor:
         """Return the vector of all parameters, which are `x` until others are taken."""
         if self._shared:
             is_shared = x.flags.c_contiguous and _address(x) in self._shared
@@ -123,9 +123,9 @@ class Learner:
             part.data = view
         self._lies_at, self._starts = address, [part.data_ptr() for part in self._parameters]
 
-    def learn(self, x: np.ndarray) -> torch.nn.Module:
+    def prepare(self, x: np.ndarray) -> torch.nn.Module:
         """Return the module with the parameters `x`, of shape (dim,), and buffers as at first."""
-        self.hold(x)
+        self.load_parameters(x)
         self._forget_gradients()
         fresh = {id(buffer): buffer.clone() for _, _, buffer in self._buffers}
         for place, name, buffer in self._buffers:  # a module may also set new tensors

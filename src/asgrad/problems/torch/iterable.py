@@ -13,10 +13,10 @@ import numpy as np
 import torch
 
 from asgrad.errors import AsgradError, describe_error
-from asgrad.problems.torch.batch import Batch, Stacked, as_batch, brought_to, numbers_of
+from asgrad.problems.torch.batch import Batch, DefaultCollate, as_batch, to_device, iter_arrays
 from asgrad.problems.torch.data import read_data
-from asgrad.problems.torch.random import generators_seeded
-from asgrad.problems.torch.shards import Items, Rows, Tensors, Tray, put_together
+from asgrad.problems.torch.random import seed_global_rngs
+from asgrad.problems.torch.shards import DatasetSource, ShardedData, TensorSource, BatchBuffer, collate_items
 
 _LOOKED_AT = 4  # items of a stream, at every evaluation
 _TRIED = 8  # items that are read by two iterators at once
@@ -30,7 +30,7 @@ class _Place:
     next_draw: int = 0
 
 
-class Streams(Rows):
+class IterableShards(ShardedData):
     """Batches of iterable data sets: draw k of a worker is the k-th batch of its stream.
 
     A worker's stream is its own data set, or, where all share one, every n-th item of it, from item
@@ -63,14 +63,14 @@ class Streams(Rows):
         seed: int,
     ):
         self._data, self._n_workers, self._seed = data, n_workers, seed
-        self._collate, self._taken = Stacked(taken) if collate is None else collate, taken
+        self._collate, self._taken = DefaultCollate(taken) if collate is None else collate, taken
         for one in data:
             _check_beginning(one)
         most = None if n_evaluated is None else max(1, n_evaluated // n_workers)
         parts = [self._first(worker, most) for worker in range(n_workers)]
         items = [item for part in parts for item in part]
-        source: Tensors | Items = read_data(items, "data", collate, taken)
-        if isinstance(source, Items):
+        source: TensorSource | DatasetSource = read_data(items, "data", collate, taken)
+        if isinstance(source, DatasetSource):
             self._collate = source.collate  # it leaves items alone, which a data set may keep
         super().__init__(source, np.cumsum([0, *map(len, parts)]), None, seed)
         for worker in range(n_workers):
@@ -87,7 +87,7 @@ class Streams(Rows):
         self.__dict__.update(state)
         self._local = threading.local()
 
-    def part_of(self, worker: int) -> Rows:
+    def part_of(self, worker: int) -> ShardedData:
         """Return the stream of one worker alone."""
         own = copy.copy(self)
         own.source, own.bounds = self.source.part(np.arange(1)), np.array([0, 1])
@@ -96,19 +96,19 @@ class Streams(Rows):
             own._data = [one if i == worker else None for i, one in enumerate(self._data)]
         return own
 
-    def brought_to(self, device: torch.device) -> Rows:
+    def to_device(self, device: torch.device) -> ShardedData:
         """Return the rows on a device."""
-        moved = super().brought_to(device)
-        assert isinstance(moved, Streams)
+        moved = super().to_device(device)
+        assert isinstance(moved, IterableShards)
         moved._device = device
         return moved
 
-    def n_drawn(self, worker: int, batch: int) -> int:
+    def get_batch_size(self, worker: int, batch: int) -> int:
         """Return how many rows a stochastic gradient takes."""
         return batch
 
-    def drawn(
-        self, worker: int, draw: int, batch: int, rng: np.random.Generator, tray: Tray | None = None
+    def sample_batch(
+        self, worker: int, draw: int, batch: int, rng: np.random.Generator, tray: BatchBuffer | None = None
     ) -> Batch:
         """Return batch number `draw` of a worker's stream."""
         places: dict[int, _Place] = self._local.__dict__.setdefault("places", {})
@@ -116,19 +116,19 @@ class Streams(Rows):
         if place is None or place.next_draw > draw:
             place = _Place(self._endless(worker))
         while True:
-            with generators_seeded(self._seed, worker, place.next_draw):
+            with seed_global_rngs(self._seed, worker, place.next_draw):
                 items = list(islice(place.items, batch))
                 place.next_draw += 1
                 if place.next_draw > draw:
-                    made = as_batch(put_together(self._collate, items), self._taken)
+                    made = as_batch(collate_items(self._collate, items), self._taken)
                     break
         places[worker] = place
-        return Batch(*brought_to(self._device, made))
+        return Batch(*to_device(self._device, made))
 
-    def pieces(self, i: int, most: int) -> Iterator[Batch]:
+    def iter_chunks(self, i: int, most: int) -> Iterator[Batch]:
         """Yield the evaluated rows of a worker, if its stream still begins as it did."""
         self._check_same(i, self._first(i, _LOOKED_AT))
-        yield from super().pieces(i, most)
+        yield from super().iter_chunks(i, most)
 
     def _stream(self, worker: int) -> Iterator[Any]:
         """Begin one pass over a worker's items."""
@@ -148,16 +148,16 @@ class Streams(Rows):
 
     def _first(self, worker: int, most: int | None) -> list[Any]:
         """Return the first items of a worker's stream."""
-        with generators_seeded(self._seed, worker):
+        with seed_global_rngs(self._seed, worker):
             found = _read(lambda: self._stream(worker), most)
         if not found:
             raise AsgradError(f"TorchProblem: worker {worker} has no item of the data; take fewer.")
         return found
 
 
-def first_items(data: Any, most: int | None) -> list[Any]:
+def read_first_items(data: Any, most: int | None) -> list[Any]:
     """Return the first items of an iterable data set, or all."""
-    with generators_seeded(0):
+    with seed_global_rngs(0):
         return _read(lambda: iter(data), most)
 
 
@@ -181,13 +181,13 @@ def _check_beginning(data: Any) -> None:
         both = iter(data), iter(data)
         for k in range(_TRIED):
             for items, kept in zip(both, found, strict=True):
-                with generators_seeded(k):
+                with seed_global_rngs(k):
                     kept.extend(islice(items, 1))
     except Exception as error:
         raise AsgradError(
             f"TorchProblem: the iterable data set cannot be read: {describe_error(error)}"
         ) from error
-    ones, others = ([part.tobytes() for part in numbers_of(kept)] for kept in found)
+    ones, others = ([part.tobytes() for part in iter_arrays(kept)] for kept in found)
     if ones != others:
         raise AsgradError(
             "TorchProblem: an iterable data set must give the same items whenever iter(data) is "

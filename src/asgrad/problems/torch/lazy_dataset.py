@@ -11,7 +11,7 @@ from torch.utils.data import IterableDataset
 from asgrad.errors import AsgradError, describe_error
 
 
-class Opened:
+class LazyDataset:
     """The map-style data set that a function returns. Another process is sent the function."""
 
     def __init__(self, factory: Callable[[], Any]):
@@ -41,16 +41,16 @@ class Opened:
         return {"_factory": self._factory}
 
 
-def opened(data: Any) -> Any:
+def resolve_factories(data: Any) -> Any:
     """Return data, or a list of them, with data sets in the place of functions that make them.
 
     Tensors stay what they are, of which every worker is sent its rows; a stream opens its own.
     """
     if isinstance(data, list) and data and all(map(_is_factory, data)):
-        return [opened(one) for one in data]
+        return [resolve_factories(one) for one in data]
     if not _is_factory(data):
         return data
-    made = Opened(data)
+    made = LazyDataset(data)
     is_map_style = hasattr(made.data, "__getitem__") and not hasattr(made.data, "__array__")
     is_other = isinstance(made.data, tuple | Mapping | IterableDataset)
     return made if is_map_style and not is_other else made.data

@@ -18,29 +18,29 @@ from asgrad.problems.torch.batch import (
     Batch,
     are_equal,
     dense_parts,
-    each_tensor,
-    leaves_of,
-    numbers_of,
-    tensors_of,
+    map_tensors,
+    iter_leaves,
+    iter_arrays,
+    get_tensors,
 )
 from asgrad.problems.torch.module import (
-    COUNTS,
-    LEARNS,
-    PREDICTS,
+    UPDATE_BUFFERS,
+    TRAIN,
+    PREDICT,
     Buffers,
     FlatModule,
     as_array,
-    copied,
+    copy_module,
 )
-from asgrad.problems.torch.random import generators_seeded
+from asgrad.problems.torch.random import seed_global_rngs
 
 _HAVE_MODES = torch.nn.modules.dropout._DropoutNd, torch.nn.modules.batchnorm._BatchNorm
-NO_SLOPE = "not require grad"  # in what autograd raises where it is off
+NO_GRAD_MESSAGE = "not require grad"  # in what autograd raises where it is off
 _CLEARLY = 1.1  # a tie is not to be decided by chance
 _MOST_TIMED, _ENOUGH = 6, 0.4  # times that two ways are compared, unless that takes so many seconds
 
 
-NEEDS_TARGETS = (
+TARGETS_HINT = (
     "; a module that computes its loss itself, or decodes, needs the targets among its inputs: let "
     'collate_fn return (batch, batch["labels"])'
 )
@@ -62,7 +62,7 @@ def warn_of_evaluation_mode(module: torch.nn.Module) -> None:
         )
 
 
-def without_zeros(flat: torch.Tensor) -> torch.Tensor:
+def perturb_zeros(flat: torch.Tensor) -> torch.Tensor:
     """Return parameters with small numbers in the place of 0, as they are after some steps.
 
     A layer that begins with zeros, as adapters do, hides all that is done before it.
@@ -79,11 +79,11 @@ def check_outputs(module: FlatModule, flat: torch.Tensor, batch: Batch) -> Any:
     loss, targets = module.loss, module.as_targets(batch.targets, flat.dtype)
     with torch.no_grad():
         outputs = module.outputs(flat, batch.inputs)
-    with warnings.catch_warnings(record=True) as said, module.casting():
+    with warnings.catch_warnings(record=True) as said, module.autocast_context():
         warnings.simplefilter("always")
         value = loss(outputs, targets)
     if any("Using a target size" in str(warning.message) for warning in said):
-        shapes = [tuple(part.shape) for part in tensors_of((outputs, targets))]
+        shapes = [tuple(part.shape) for part in get_tensors((outputs, targets))]
         raise AsgradError(
             f"TorchProblem: targets must have the outputs' shape {shapes[0]} for this "
             f"loss, got {shapes[-1]}; it would pair every row with every other one. Give "
@@ -98,7 +98,7 @@ def check_outputs(module: FlatModule, flat: torch.Tensor, batch: Batch) -> Any:
     else:
         got = ""
     if got:
-        remedy = NEEDS_TARGETS if value is None else ""
+        remedy = TARGETS_HINT if value is None else ""
         raise AsgradError(
             "TorchProblem: loss must return a real tensor without dimensions, the mean over the "
             f"rows, got {got}{remedy}."
@@ -125,19 +125,19 @@ def _check_that_parameters_stay(module: FlatModule, batch: Batch) -> None:
     """
 
     def mark(part: torch.Tensor) -> tuple[int, int]:
-        numbers: Any = next(numbers_of(part))
+        numbers: Any = next(iter_arrays(part))
         # Where they lie, too: with part.data = ... it would no longer be given models.
         is_trained_here = part.requires_grad and part.is_cpu
         return zlib.crc32(numbers), part.data_ptr() if is_trained_here else 0
 
-    called = copied(module.module, module.module.parameters())
+    called = copy_module(module.module, module.module.parameters())
     kept = _kept_tensors(called)
     before = {name: (part, mark(part)) for name, part in called.named_parameters()}
     try:
         with torch.no_grad(), warnings.catch_warnings():
             warnings.simplefilter("ignore")
             module.differentiates = _differentiates(module, called, batch)
-            module.losses_of(called, *batch)
+            module.call_with_loss(called, *batch)
     finally:
         after = dict(called.named_parameters())
         for name, (part, known) in before.items():
@@ -159,9 +159,9 @@ def _check_that_parameters_stay(module: FlatModule, batch: Batch) -> None:
 def _differentiates(module: FlatModule, called: torch.nn.Module, batch: Batch) -> bool:
     """Say whether a module needs autograd where it is off, or turns it on."""
     try:
-        found = tensors_of(module.losses_of(called, *batch))
+        found = get_tensors(module.call_with_loss(called, *batch))
     except RuntimeError as error:
-        return NO_SLOPE in str(error)
+        return NO_GRAD_MESSAGE in str(error)
     return any(part.grad_fn is not None for part in found)
 
 
@@ -182,12 +182,12 @@ def check_that_loss_sees_outputs(module: FlatModule, flat: torch.Tensor, batch: 
     """
 
     def value(*later: torch.Tensor) -> float:
-        with generators_seeded(0), torch.no_grad():
+        with seed_global_rngs(0), torch.no_grad():
             outputs = module.outputs(flat, batch.inputs)
         for other in later:
-            with generators_seeded(0), torch.no_grad():
+            with seed_global_rngs(0), torch.no_grad():
                 module.outputs(other, batch.inputs)
-        with generators_seeded(0), torch.no_grad(), module.casting():
+        with seed_global_rngs(0), torch.no_grad(), module.autocast_context():
             return float(module.loss(outputs, module.as_targets(batch.targets, flat.dtype)))
 
     now, after = value(), value(1.5 * flat)
@@ -209,19 +209,19 @@ def check_that_loss_is_a_mean(
     are repeated, not the inputs. A batch that is not made of tensors with a row a sample tells
     nothing.
     """
-    for part in leaves_of(batch):
+    for part in iter_leaves(batch):
         if not isinstance(part, torch.Tensor) or part.ndim == 0 or len(part) != n_rows:
             return
 
     def pick(nested: Any, rows: torch.Tensor) -> Any:
-        return each_tensor(lambda part: part[rows.to(part.device)], nested)
+        return map_tensors(lambda part: part[rows.to(part.device)], nested)
 
     def of_inputs(rows: torch.Tensor) -> float:
         return float(module.losses(flat, *pick(batch, rows))[0])
 
     def of_outputs(rows: torch.Tensor) -> float:
         targets = module.as_targets(pick(batch.targets, rows), flat.dtype)
-        with module.casting():
+        with module.autocast_context():
             return float(module.loss(pick(outputs, rows), targets))
 
     with torch.no_grad():
@@ -268,7 +268,7 @@ def check_test_loss(module: FlatModule, flat: torch.Tensor, batch: Batch) -> Non
     """Refuse test rows where the loss does not take what the module returns in evaluation mode."""
     try:
         with torch.no_grad():
-            module.losses(flat, *batch, PREDICTS)
+            module.losses(flat, *batch, PREDICT)
     except Exception as error:
         raise AsgradError(
             "TorchProblem: with test the loss must take what module.eval() returns, got "
@@ -277,19 +277,19 @@ def check_test_loss(module: FlatModule, flat: torch.Tensor, batch: Batch) -> Non
         ) from error
 
 
-def check_that_parameters_count(module: FlatModule, flat: torch.Tensor, batch: Batch) -> None:
+def check_parameters_are_registered(module: FlatModule, flat: torch.Tensor, batch: Batch) -> None:
     """Refuse a module that holds parameters elsewhere than in its layers, as in a list of them.
 
     Those are not found where others are put in their place, so that f and its slope would be wrong.
     """
     flat = flat.detach().requires_grad_()
-    with generators_seeded(0):
+    with seed_global_rngs(0):
         module.losses(flat, *batch)[0].backward()
     slope = torch.zeros_like(flat) if flat.grad is None else flat.grad
     x, found = as_array(flat), np.empty(len(flat), as_array(flat).dtype)
-    learner = module.learner(x.dtype)
-    with generators_seeded(0):
-        learner.differentiate(module.losses_of(learner.learn(x), *batch)[0], found)
+    learner = module.get_replica(x.dtype)
+    with seed_global_rngs(0):
+        learner.differentiate(module.call_with_loss(learner.prepare(x), *batch)[0], found)
     size = np.linalg.norm(found)
     found -= as_array(slope)  # a large model has no room for one more
     if np.linalg.norm(found) > 0.01 * size:  # NaN passes
@@ -300,40 +300,40 @@ def check_that_parameters_count(module: FlatModule, flat: torch.Tensor, batch: B
         )
 
 
-def keeps_scale_of_bytes(given: Any, made: Any) -> bool:
+def keeps_uint8_scale(given: Any, made: Any) -> bool:
     """Say whether real numbers that were made of images in bytes, as by Mixup, are as large as
     these; others may have been divided already."""
     return any(
         before.dtype == torch.uint8
         and after.is_floating_point()
         and float(after.abs().max()) > 0.25 * float(before.max())
-        for before, after in zip(tensors_of(given), tensors_of(made), strict=False)
+        for before, after in zip(get_tensors(given), get_tensors(made), strict=False)
     )
 
 
-def writes_to_rows(module: FlatModule, flat: torch.Tensor, batch: Batch) -> bool:
+def mutates_batch(module: FlatModule, flat: torch.Tensor, batch: Batch) -> bool:
     """Say whether module or loss write to what they are given, as a first layer in place does."""
-    given = Batch(*each_tensor(torch.clone, batch))
+    given = Batch(*map_tensors(torch.clone, batch))
     module.writes = False
-    before = [part._version for part in tensors_of(given)]
+    before = [part._version for part in get_tensors(given)]
     with torch.no_grad():
-        module.outputs(flat, given.inputs, PREDICTS)
+        module.outputs(flat, given.inputs, PREDICT)
         module.losses(flat, *given)
-    return before != [part._version for part in tensors_of(given)]
+    return before != [part._version for part in get_tensors(given)]
 
 
-def what_training_changes(module: FlatModule, flat: torch.Tensor, inputs: Any) -> tuple[bool, bool]:
+def detect_training_effects(module: FlatModule, flat: torch.Tensor, inputs: Any) -> tuple[bool, bool]:
     """Say whether a call changes buffers, and whether module.eval() may predict something else."""
     with torch.no_grad():
         buffers, before = (module.new_buffers(flat.dtype) for _ in range(2))
-        outputs = module.outputs(flat, inputs, COUNTS, buffers)
-        predicted = module.outputs(flat, inputs, PREDICTS)
+        outputs = module.outputs(flat, inputs, UPDATE_BUFFERS, buffers)
+        predicted = module.outputs(flat, inputs, PREDICT)
         after = buffers.values
         changed = [name for name, old in before.values.items() if not are_equal(after[name], old)]
         if changed:
             _warn_of_buffers(module, flat, inputs, buffers, changed)
     counts = bool(changed)
-    both = tensors_of(outputs), tensors_of(predicted)
+    both = get_tensors(outputs), get_tensors(predicted)
     return counts, counts or not all(map(are_equal, *both))
 
 
@@ -343,8 +343,8 @@ def _warn_of_buffers(
     """Warn if gradients would be others with the buffers that training has changed."""
     found = []
     for values in (None, buffers):
-        with generators_seeded(0):
-            found.append(tensors_of(module.outputs(flat, inputs, LEARNS, values)))
+        with seed_global_rngs(0):
+            found.append(get_tensors(module.outputs(flat, inputs, TRAIN, values)))
     if not all(map(are_equal, *found)):
         warnings.warn(
             f"TorchProblem: the module learns with {' and '.join(changed)}, which it changes in "
@@ -355,7 +355,7 @@ def _warn_of_buffers(
         )
 
 
-def bytes_of_a_row(module: FlatModule, flat: torch.Tensor, batch: Batch, n_rows: int) -> int:
+def measure_bytes_per_sample(module: FlatModule, flat: torch.Tensor, batch: Batch, n_rows: int) -> int:
     """Return how many bytes autograd holds for a row of a batch; an evaluation needs about them."""
     flat = flat.detach().requires_grad_()
     held: dict[int, torch.UntypedStorage] = {}
@@ -368,16 +368,16 @@ def bytes_of_a_row(module: FlatModule, flat: torch.Tensor, batch: Batch, n_rows:
 
     with torch.autograd.graph.saved_tensors_hooks(hold, lambda tensor: tensor):
         value, outputs = module.losses(flat, *batch)
-    for output in tensors_of(outputs):
+    for output in get_tensors(outputs):
         hold(output)
-    for known in (flat, *tensors_of(batch.inputs)):
+    for known in (flat, *get_tensors(batch.inputs)):
         held.pop(known.untyped_storage().data_ptr(), None)
     total = sum(storage.nbytes() for storage in held.values())
     del value
     return max(1, total // n_rows)
 
 
-def calls_layers_again(module: FlatModule, flat: torch.Tensor, batch: Batch) -> bool:
+def uses_checkpointing(module: FlatModule, flat: torch.Tensor, batch: Batch) -> bool:
     """Say whether a backward pass calls layers, as activation checkpointing has it."""
     loss, again = module.losses(flat.detach().requires_grad_(), *batch)[0], []
     hooks = [
@@ -392,7 +392,7 @@ def calls_layers_again(module: FlatModule, flat: torch.Tensor, batch: Batch) -> 
     return bool(again)
 
 
-def lanes_work(module: FlatModule, flat: torch.Tensor, batch: Batch) -> bool:
+def supports_vmap(module: FlatModule, flat: torch.Tensor, batch: Batch) -> bool:
     """Say whether vmap takes several models at once, without falling back to a slow loop."""
     both = torch.stack([flat, flat]).requires_grad_()
     with warnings.catch_warnings(record=True) as said:
@@ -404,7 +404,7 @@ def lanes_work(module: FlatModule, flat: torch.Tensor, batch: Batch) -> bool:
     return not any("batching rule" in str(warning.message) for warning in said)
 
 
-def lanes_pay(module: FlatModule, flats: torch.Tensor, batch: Batch) -> bool:
+def is_vmap_faster(module: FlatModule, flats: torch.Tensor, batch: Batch) -> bool:
     """Say whether vmap is no slower than one model after the other, of which it saves the overhead.
 
     It may be slower on a CPU, where it takes apart an attention or a convolution that is one fast
@@ -427,7 +427,7 @@ def lanes_pay(module: FlatModule, flats: torch.Tensor, batch: Batch) -> bool:
 
 def channels_last(inputs: Any) -> Any:
     """Return images of shape (rows, channels, height, width) with the channels last in memory."""
-    return each_tensor(
+    return map_tensors(
         lambda part: part.to(memory_format=torch.channels_last) if part.ndim == 4 else part, inputs
     )
 
@@ -441,13 +441,13 @@ def takes_channels_last(module: FlatModule, flat: torch.Tensor, inputs: Any) -> 
         return False
 
     def outputs(inputs: Any, use: str) -> list[torch.Tensor]:
-        with generators_seeded(0), torch.no_grad():
-            return tensors_of(module.outputs(flat, inputs, use))
+        with seed_global_rngs(0), torch.no_grad():
+            return get_tensors(module.outputs(flat, inputs, use))
 
     try:
         return all(
             torch.allclose(one, other, rtol=1e-2, atol=1e-3)
-            for use in (LEARNS, PREDICTS)
+            for use in (TRAIN, PREDICT)
             for one, other in zip(
                 outputs(inputs, use), outputs(channels_last(inputs), use), strict=True
             )

@@ -17,15 +17,15 @@ from torch.nn.parameter import is_lazy
 from torch.nn.utils.parametrize import is_parametrized
 
 from asgrad.errors import AsgradError, ArgumentTypeError, describe_error, short_repr
-from asgrad.problems.torch.batch import each_tensor
-from asgrad.problems.torch.gradient import Learner
+from asgrad.problems.torch.batch import map_tensors
+from asgrad.problems.torch.gradient import ModuleReplica
 from asgrad.problems.torch.state import COMPILED, load_state
 
 # What a copy of the module is for: stochastic gradients; an evaluation that also updates buffers,
 # in the modes that the module was given in; predictions, all of it in evaluation mode.
-LEARNS, COUNTS, PREDICTS = "learns", "counts", "predicts"
+TRAIN, UPDATE_BUFFERS, PREDICT = "learns", "counts", "predicts"
 
-HALVES = torch.bfloat16, torch.float16
+HALF_DTYPES = torch.bfloat16, torch.float16
 _BATCH_NORMS = (torch.nn.BatchNorm1d, torch.nn.BatchNorm2d, torch.nn.BatchNorm3d)
 
 
@@ -73,7 +73,7 @@ class FlatModule:
         Attributes that the loss reads, if it has the module at hand that was given.
     """
 
-    scales_bytes, keeps_halves, writes, differentiates = False, False, True, False
+    scales_uint8, keeps_half_dtypes, writes, differentiates = False, False, True, False
     scales_targets = False
     """Whether targets in bytes are images, and divided by 255 like the inputs."""
     _places: Sequence[np.ndarray] = ()
@@ -110,7 +110,7 @@ class FlatModule:
         _check_that_gradients_stay(module)
         self.read_by_loss = _names_read(loss, module)
         try:
-            self.module = copied(module)
+            self.module = copy_module(module)
         except Exception as error:
             raise AsgradError(
                 f"TorchProblem: the module must be one that can be copied: {describe_error(error)}"
@@ -153,28 +153,28 @@ class FlatModule:
         trained = (part for part in self.module.parameters() if part.requires_grad)
         return torch.cat([part.detach().reshape(-1) for part in trained]).cpu()
 
-    def bring_to(self, device: torch.device) -> None:
+    def move_to(self, device: torch.device) -> None:
         """Bring the module to a device."""
         self.device = device
         self.module.to(device)
         named = self.module.named_parameters()
         self.frozen = {name: part.detach() for name, part in named if not part.requires_grad}
         self.buffers = dict(self.module.named_buffers())
-        self.forget()
+        self.clear_replicas()
 
-    def forget(self) -> None:
+    def clear_replicas(self) -> None:
         """Let go of the threads' own copies, and of the models that were last put into them."""
         self._local = threading.local()
 
-    def lying_on(self, places: Sequence[np.ndarray]) -> FlatModule:
+    def with_shared_models(self, places: Sequence[np.ndarray]) -> FlatModule:
         """Return the same, whose learners compute at models in these arrays without a copy."""
         lying = copy.copy(self)  # with learners of its own
         lying._places = places
         return lying
 
-    def let_go(self) -> None:
+    def release_model(self) -> None:
         """Let go of the model that `outputs` was last called with in this thread, here alone."""
-        for use in (LEARNS, COUNTS, PREDICTS):
+        for use in (TRAIN, UPDATE_BUFFERS, PREDICT):
             vars(self._local).pop(use, None)
 
     def __getstate__(self) -> dict[str, Any]:
@@ -195,7 +195,7 @@ class FlatModule:
         flat: torch.Tensor,
         inputs: Any,
         targets: Any,
-        use: str = LEARNS,
+        use: str = TRAIN,
         buffers: Buffers | None = None,
     ) -> tuple[torch.Tensor, Any]:
         """Return loss and outputs on some rows, for parameters `flat` or for each row of it."""
@@ -203,7 +203,7 @@ class FlatModule:
             each = vmap(lambda one: self.losses(one, inputs, targets, use))
             return each(flat)  # type: ignore[no-any-return]
         outputs = self.outputs(flat, inputs, use, buffers)
-        with self.casting():
+        with self.autocast_context():
             return self.loss(outputs, self.as_targets(targets, flat.dtype)), outputs
 
     def sum_of_losses(self, flats: torch.Tensor, inputs: Any, targets: Any) -> torch.Tensor:
@@ -216,13 +216,13 @@ class FlatModule:
             return self.losses(flats, inputs, targets)[0].sum()
         outputs = vmap(lambda one: self.outputs(one, inputs))(flats)
         targets = self.as_targets(targets, flats.dtype)
-        with self.casting():
+        with self.autocast_context():
             if outputs.ndim < 3:  # one score a row: to the loss the rows are the classes
                 return torch.stack([self.loss(one, targets) for one in outputs]).sum()
             return len(flats) * self.loss(outputs.flatten(0, 1), torch.cat([targets] * len(flats)))
 
     @property
-    def taken(self) -> tuple[str, ...]:
+    def arg_names(self) -> tuple[str, ...]:
         """What the parameters of the module's `forward` are called; "**" where it takes any."""
         with suppress(TypeError, ValueError):  # it has no signature
             found = inspect.signature(self.module.forward).parameters.values()
@@ -235,13 +235,13 @@ class FlatModule:
             return targets.to(dtype) / 255
         if type(targets) is torch.Tensor:
             return self._own(_in_dtype(targets, dtype), targets)
-        return each_tensor(lambda part: self._own(_in_dtype(part, dtype), part), targets)
+        return map_tensors(lambda part: self._own(_in_dtype(part, dtype), part), targets)
 
     def outputs(
         self,
         flat: torch.Tensor,
         inputs: Any,
-        use: str = LEARNS,
+        use: str = TRAIN,
         buffers: Buffers | None = None,
     ) -> Any:
         """Return what the module says with the parameters `flat`.
@@ -260,26 +260,26 @@ class FlatModule:
         tensors.update({name: self._as(part, flat.dtype) for name, part in self.frozen.items()})
         tensors.update((buffers or self.new_buffers(flat.dtype)).values)
         in_order, by_name = self._arguments(inputs, flat.dtype)
-        if use == COUNTS and buffers is not None:
+        if use == UPDATE_BUFFERS and buffers is not None:
             buffers.n_calls += 1
             for part in module.modules():
                 if hasattr(part, "track_running_stats") and hasattr(part, "momentum"):
                     part.momentum = 1.0 / buffers.n_calls
         for place, leaf, name in places:
             place[leaf] = tensors[name]
-        with self.casting():
+        with self.autocast_context():
             said = self._said(module, in_order, by_name)
-        if use == COUNTS and buffers is not None:  # a module may also set new tensors
+        if use == UPDATE_BUFFERS and buffers is not None:  # a module may also set new tensors
             found = {name: place[leaf] for place, leaf, name in places}
             buffers.values = {name: found[name].detach() for name in buffers.values}
         return said
 
-    def losses_of(
+    def call_with_loss(
         self, module: torch.nn.Module, inputs: Any, targets: Any, dtype: torch.dtype | None = None
     ) -> tuple[torch.Tensor, Any]:
         """Return loss and outputs of another module on some rows, which is called like this one."""
         in_order, by_name = self._arguments(inputs, dtype or self.dtype)
-        with self.casting():
+        with self.autocast_context():
             outputs = self._said(module, in_order, by_name)
             return self.loss(outputs, self.as_targets(targets, dtype or self.dtype)), outputs
 
@@ -289,11 +289,11 @@ class FlatModule:
             return module(*in_order, **by_name)
         with torch.enable_grad():
             said = module(*in_order, **by_name)
-        return each_tensor(torch.Tensor.detach, said)
+        return map_tensors(torch.Tensor.detach, said)
 
-    def learner(self, dtype: np.dtype) -> Learner:
+    def get_replica(self, dtype: np.dtype) -> ModuleReplica:
         """Return this thread's copy of the module that computes gradients at models of a dtype."""
-        known: dict[np.dtype, Learner] = self._local.__dict__.setdefault("learners", {})
+        known: dict[np.dtype, ModuleReplica] = self._local.__dict__.setdefault("learners", {})
         if dtype not in known:
             own = getattr(torch, dtype.name)
             others = {id(part): self._as(part, own) for part in self.buffers.values()}
@@ -304,20 +304,20 @@ class FlatModule:
                 else:
                     frozen = self._as(part.detach(), own)
                     others[id(part)] = torch.nn.Parameter(frozen, requires_grad=False)
-            layers = self._new_copy(LEARNS)
-            known[dtype] = Learner(layers, trained, others, own, self.device, self._places)
+            layers = self._new_copy(TRAIN)
+            known[dtype] = ModuleReplica(layers, trained, others, own, self.device, self._places)
         return known[dtype]
 
     def _arguments(self, inputs: Any, dtype: torch.dtype) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Return the inputs as the module's arguments, in order and by name."""
         if type(inputs) is torch.Tensor:
             return (self._as_input(inputs, dtype),), {}
-        inputs = each_tensor(lambda part: self._as_input(part, dtype), inputs)
+        inputs = map_tensors(lambda part: self._as_input(part, dtype), inputs)
         if isinstance(inputs, Mapping):
             return (), dict(inputs)
         return tuple(inputs) if type(inputs) in (tuple, list) else (inputs,), {}
 
-    def casting(self) -> AbstractContextManager[Any]:
+    def autocast_context(self) -> AbstractContextManager[Any]:
         """Have operations compute in bfloat16, if they are to."""
         if not self.autocast:
             return nullcontext()
@@ -326,7 +326,7 @@ class FlatModule:
 
     def with_parameters(self, flat: torch.Tensor, buffers: Buffers | None) -> torch.nn.Module:
         """Return a module of its own with these parameters, and buffers where there are others."""
-        module = copied(self.module)
+        module = copy_module(self.module)
         trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
         torch.nn.utils.vector_to_parameters(flat.to(self.dtype), trained)
         for name, value in (buffers.values if buffers else {}).items():
@@ -337,9 +337,9 @@ class FlatModule:
 
     def _as_input(self, part: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
         """Return a tensor as the module takes it."""
-        if self.scales_bytes and part.dtype == torch.uint8:
+        if self.scales_uint8 and part.dtype == torch.uint8:
             return part.to(dtype) / 255
-        stays = self.keeps_halves and part.dtype in HALVES
+        stays = self.keeps_half_dtypes and part.dtype in HALF_DTYPES
         return self._own(part if stays else _in_dtype(part, dtype), part)
 
     def _own(self, part: torch.Tensor, given: torch.Tensor) -> torch.Tensor:
@@ -355,7 +355,7 @@ class FlatModule:
 
     def layers(self) -> torch.nn.Module:
         """Return this thread's copy of the module that `outputs` calls for gradients."""
-        return self._copy_for(LEARNS)[0]
+        return self._copy_for(TRAIN)[0]
 
     def _copy_for(self, use: str) -> tuple[torch.nn.Module, list[tuple[dict[str, Any], str, str]]]:
         """Return this thread's copy of the module for a use, and where its tensors belong.
@@ -382,9 +382,9 @@ class FlatModule:
         """Return a copy of the layers, which have the module's own parameters and buffers."""
         shared = chain(self.module.parameters(), self.module.buffers())
         made = copy.deepcopy(self.module, {id(part): part for part in shared})
-        if use == PREDICTS:
+        if use == PREDICT:
             made.eval()
-        if use == LEARNS:  # what it would count is thrown away, and stands in the way of vmap
+        if use == TRAIN:  # what it would count is thrown away, and stands in the way of vmap
             for part in made.modules():
                 if type(part) in _BATCH_NORMS and part.training:
                     part.track_running_stats = False
@@ -429,7 +429,7 @@ def _names_read(loss: Any, module: torch.nn.Module) -> set[str]:
     return set(function.__code__.co_names)
 
 
-def copied(module: torch.nn.Module, same: Iterable[torch.Tensor] = ()) -> torch.nn.Module:
+def copy_module(module: torch.nn.Module, same: Iterable[torch.Tensor] = ()) -> torch.nn.Module:
     """Return a copy that its owner may change in any way, but for tensors that are to be the same.
 
     Parametrized layers get classes of their own: PyTorch has copies share them, and changes the

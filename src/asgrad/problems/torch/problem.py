@@ -34,52 +34,52 @@ from asgrad.problems.split import split as split_rows
 from asgrad.problems.split import warn_of_small_shards
 from asgrad.problems.torch.batch import (
     Batch,
-    each_tensor,
-    numbers_of,
-    tensors_of,
-    without_addresses,
+    map_tensors,
+    iter_arrays,
+    get_tensors,
+    strip_addresses,
 )
-from asgrad.problems.torch.data import data_sets, labels_of, read_data
+from asgrad.problems.torch.data import as_dataset_list, get_split_labels, read_data
 from asgrad.problems.torch.data_checks import (
-    check_alike,
-    check_no_pair,
+    check_test_data,
+    check_not_list_pair,
     count_workers,
     is_iterable,
     takes_targets,
 )
-from asgrad.problems.torch.error_hints import remedy_of
-from asgrad.problems.torch.evaluation import Evaluation
-from asgrad.problems.torch.iterable import Streams, first_items
-from asgrad.problems.torch.lazy_dataset import opened
+from asgrad.problems.torch.error_hints import get_error_hint
+from asgrad.problems.torch.evaluation import ModuleEvaluator
+from asgrad.problems.torch.iterable import IterableShards, read_first_items
+from asgrad.problems.torch.lazy_dataset import resolve_factories
 from asgrad.problems.torch.model_checks import (
-    bytes_of_a_row,
-    calls_layers_again,
+    measure_bytes_per_sample,
+    uses_checkpointing,
     check_outputs,
     check_test_loss,
     check_that_loss_is_a_mean,
     check_that_loss_sees_outputs,
-    check_that_parameters_count,
-    keeps_scale_of_bytes,
-    lanes_work,
+    check_parameters_are_registered,
+    keeps_uint8_scale,
+    supports_vmap,
     takes_channels_last,
     warn_of_evaluation_mode,
-    what_training_changes,
-    without_zeros,
-    writes_to_rows,
+    detect_training_effects,
+    perturb_zeros,
+    mutates_batch,
 )
-from asgrad.problems.torch.module import HALVES, FlatModule, as_array
-from asgrad.problems.torch.random import generators_seeded, generators_state, workers_kept_out
-from asgrad.problems.torch.settings import own_settings
-from asgrad.problems.torch.shards import Rows
-from asgrad.problems.torch.shared_memory import adapted
+from asgrad.problems.torch.module import HALF_DTYPES, FlatModule, as_array
+from asgrad.problems.torch.random import seed_global_rngs, get_global_rng_state, block_worker_rngs
+from asgrad.problems.torch.settings import reproducible_settings
+from asgrad.problems.torch.shards import ShardedData
+from asgrad.problems.torch.shared_memory import adapt_to_threads
 from asgrad.problems.torch.state import is_state, write_state
 from asgrad.problems.torch.targets import (
-    are_images_in_bytes,
+    has_uint8_image_targets,
     count_unscored,
-    find_classes,
-    find_ignored,
+    infer_decision_rule,
+    infer_ignore_index,
 )
-from asgrad.problems.torch.vectorized import MEMORY, ManyModels
+from asgrad.problems.torch.vectorized import MEMORY_BUDGET, VectorizedProblem
 
 _AUTO = "auto"
 _MOST_ROWS = 500  # of a piece of an evaluation, unless asked for
@@ -88,7 +88,7 @@ _TRIED_WORKERS = 32
 _TRIED_ROWS = 8  # or as many as a batch has, of which a large model may take no more
 
 
-class TorchProblem(ManyModels):
+class TorchProblem(VectorizedProblem):
     """Any `nn.Module` with a loss and data: f_i(x) = loss(module(X_i), y_i) over worker i's rows.
 
     x is the flat vector of the module's parameters that require a gradient, in the order of
@@ -129,7 +129,7 @@ class TorchProblem(ManyModels):
         is not seen.
     data : (inputs, targets), data set, or list of data sets
         Tensors or arrays with one row a sample, or tuples and dicts of them; a map-style data set;
-        or an iterable one, of which `asgrad.problems.torch.iterable.Streams` says what is asked. A
+        or an iterable one, of which `asgrad.problems.torch.iterable.IterableShards` says what is asked. A
         list has one for every worker, of any sizes. A function that returns a data set may stand
         for it: workers in other processes then open theirs, unless items are read once.
         Items are (input, target), (input, input, ..., target), or dicts with "labels" or the like;
@@ -200,11 +200,11 @@ class TorchProblem(ManyModels):
         x0: Any = None,
         seed: int = 0,
     ):
-        data, test = opened(data), opened(test)
+        data, test = resolve_factories(data), resolve_factories(test)
         if isinstance(data, tuple) and all(isinstance(one, TorchDataset) for one in data):
             data = list(data)
-        check_no_pair("data", data)
-        check_no_pair("test", test)
+        check_not_list_pair("data", data)
+        check_not_list_pair("test", test)
         state = x0 if is_state(x0) else None
         self._module = FlatModule(module, loss, state, autocast)
         warn_of_evaluation_mode(module)
@@ -233,13 +233,13 @@ class TorchProblem(ManyModels):
             training = self._dealt(data, split, (alpha, equal), evaluation_rows, seed)
         tested = None
         if test is not None:
-            rows = first_items(test, evaluation_rows) if is_iterable(test) else test
-            source = read_data(rows, "test", collate_fn, self._module.taken)
-            check_alike(source, training.source)
+            rows = read_first_items(test, evaluation_rows) if is_iterable(test) else test
+            source = read_data(rows, "test", collate_fn, self._module.arg_names)
+            check_test_data(source, training.source)
             if isinstance(data, tuple) and isinstance(test, tuple):
                 check_columns("TorchProblem", columns_of(data[0]), columns_of(test[0]))
-            tested = Rows(source, np.array([0, source.n_rows]), evaluation_rows, seed)
-        self._evaluation = Evaluation(
+            tested = ShardedData(source, np.array([0, source.n_rows]), evaluation_rows, seed)
+        self._evaluation = ModuleEvaluator(
             self._module, training, tested, evaluation_batch or _MOST_ROWS
         )
         self._wanted = device
@@ -251,33 +251,33 @@ class TorchProblem(ManyModels):
                 f"TorchProblem: the module cannot be brought to device {short_repr(device)}; here it "
                 f"can be {here}: {describe_error(error)}"
             ) from error
-        with own_settings(self.device), generators_seeded(0):
+        with reproducible_settings(self.device), seed_global_rngs(0):
             self._try_out(chooses_piece=evaluation_batch is None)
-        self._module.forget()
+        self._module.clear_replicas()
 
     def _dealt(
         self, data: Any, split: Any, options: tuple[Any, Any], n_evaluated: int | None, seed: int
-    ) -> Rows:
+    ) -> ShardedData:
         """Read data and deal them out to the workers."""
         source, several = (
-            read_data(data, "data", self._collate, self._module.taken),
-            data_sets(data),
+            read_data(data, "data", self._collate, self._module.arg_names),
+            as_dataset_list(data),
         )
         if isinstance(data, tuple):
             check_order("TorchProblem", "split", data[0], split)
         if several:
             split = np.repeat(np.arange(len(several)), [len(one) for one in several])
-        labels = labels_of(source, split)
+        labels = get_split_labels(source, split)
         rows = Dataset(sparse.csr_matrix((len(labels), 1)), labels)
         alpha, equal = options
         shards = split_rows(rows, self.n_workers, split, alpha=alpha, equal=equal, seed=seed)
         warn_of_small_shards("TorchProblem", shards.sizes, self.batch)
         self.notes = tuple(shards.said_of_rows_left(len(labels)))
-        return Rows(source.ordered(shards.order), shards.bounds, n_evaluated, seed)
+        return ShardedData(source.ordered(shards.order), shards.bounds, n_evaluated, seed)
 
     def _streams(
         self, data: Any, split: Any, options: tuple[Any, Any], n_evaluated: int | None, seed: int
-    ) -> Rows:
+    ) -> ShardedData:
         """Return the streams of iterable data sets."""
         if self.batch == 0:
             raise AsgradError(
@@ -293,78 +293,78 @@ class TorchProblem(ManyModels):
                     "worker."
                 )
         several = data if isinstance(data, list) else [data]
-        return Streams(
-            several, self.n_workers, self._collate, self._module.taken, n_evaluated, seed
+        return IterableShards(
+            several, self.n_workers, self._collate, self._module.arg_names, n_evaluated, seed
         )
 
     def _bring_to(self, device: torch.device) -> None:
         """Bring module and rows to a device."""
         self.device = device
-        self._module.bring_to(device)
-        self._training = self._evaluation.training.brought_to(device)
+        self._module.move_to(device)
+        self._training = self._evaluation.training.to_device(device)
         test = self._evaluation.test
         self._evaluation = replace(
             self._evaluation,
             module=self._module,
             training=self._training,
-            test=test.brought_to(device) if test else None,
+            test=test.to_device(device) if test else None,
         )
 
     def _try_out(self, chooses_piece: bool) -> None:
         """Find out on a few rows what the module and its loss are like; refuse what is unfit."""
         module, evaluation = self._module, self._evaluation
         flat = self._module.start.to(self.device)
-        n_rows = min(_TRIED_ROWS, max(2, self._n_drawn(0)), self._training.size(0))
+        n_rows = min(_TRIED_ROWS, max(2, self._get_batch_size(0)), self._training.size(0))
         few = self._training.shard(0, n_rows)
         try:
             outputs = self._try_bytes(flat, few)
-            if module.scales_bytes and self._augment is not None:
+            if module.scales_uint8 and self._augment is not None:
                 made = self._augmented(
-                    Batch(*each_tensor(torch.clone, few)), np.random.default_rng(0)
+                    Batch(*map_tensors(torch.clone, few)), np.random.default_rng(0)
                 )
-                self._augments_bytes = keeps_scale_of_bytes(few.inputs, made.inputs)
-            module.writes = writes_to_rows(module, flat, few) or module.differentiates
-            before = generators_state(self.device)
+                self._augments_bytes = keeps_uint8_scale(few.inputs, made.inputs)
+            module.writes = mutates_batch(module, flat, few) or module.differentiates
+            before = get_global_rng_state(self.device)
             module.losses(flat, *few)
             self._go_through_others(flat, n_rows)
-            evaluation.draws = generators_state(self.device) != before
+            evaluation.draws = get_global_rng_state(self.device) != before
             self._check_repetition(flat)
-            stirred = without_zeros(flat)
+            stirred = perturb_zeros(flat)
             check_that_loss_sees_outputs(module, stirred, few)
-            check_that_parameters_count(module, stirred, few)
-            self._draws_again = self._draws and calls_layers_again(module, flat, few)
+            check_parameters_are_registered(module, stirred, few)
+            self._backward_uses_global_rng = self._uses_global_rng and uses_checkpointing(module, flat, few)
             check_that_loss_is_a_mean(module, flat, few, n_rows)
-            evaluation.counts, predicts = what_training_changes(module, stirred, few.inputs)
-            evaluation.predicts = predicts or evaluation.draws
+            evaluation.updates_buffers, predicts = detect_training_effects(module, stirred, few.inputs)
+            evaluation.differs_in_eval = predicts or evaluation.draws
             if evaluation.test is not None:
                 check_test_loss(module, flat, few)
             on_cpu = self.device.type == "cpu"
-            evaluation.turns = on_cpu and takes_channels_last(module, stirred, few.inputs)
-            self._row_bytes = bytes_of_a_row(module, flat, few, n_rows)
+            evaluation.use_channels_last = on_cpu and takes_channels_last(module, stirred, few.inputs)
+            self._bytes_per_sample = measure_bytes_per_sample(module, flat, few, n_rows)
             if chooses_piece:
-                least = max(self._n_drawn(worker) for worker in range(self.n_workers))
-                most = _CACHED if on_cpu else MEMORY
-                evaluation.piece = min(_MOST_ROWS, max(least, most // self._row_bytes))
+                least = max(self._get_batch_size(worker) for worker in range(self.n_workers))
+                most = _CACHED if on_cpu else MEMORY_BUDGET
+                evaluation.chunk_size = min(_MOST_ROWS, max(least, most // self._bytes_per_sample))
             smallest = int(np.argmin([len(rows) for rows in self._training.evaluated]))
             with torch.no_grad():
-                module.losses(flat, *next(self._training.pieces(smallest, evaluation.piece)))
+                module.losses(flat, *next(self._training.iter_chunks(smallest, evaluation.chunk_size)))
         except (AsgradError, AsgradWarning):
             raise
         except Exception as error:
             raise AsgradError(
                 "TorchProblem: the gradient of loss(module(inputs), targets) fails on rows of the "
-                f"data: {describe_error(error).rstrip('.')}{remedy_of(error, few, module)}"
+                f"data: {describe_error(error).rstrip('.')}{get_error_hint(error, few, module)}"
             ) from error
-        known = self._training.source.known_targets()
-        with module.casting():
-            evaluation.classes = find_classes(outputs, few.targets, known, module.loss)
-            evaluation.ignored = find_ignored(outputs, few.targets, known, module.loss)
+        known = self._training.source.probe_targets()
+        with module.autocast_context():
+            evaluation.classes = infer_decision_rule(outputs, few.targets, known, module.loss)
+            evaluation.ignored = infer_ignore_index(outputs, few.targets, known, module.loss)
             if evaluation.ignored is None and evaluation.test is not None:
-                tested = evaluation.test.source.known_targets()
-                evaluation.ignored = find_ignored(outputs, few.targets, tested, module.loss)
+                tested = evaluation.test.source.probe_targets()
+                evaluation.ignored = infer_ignore_index(outputs, few.targets, tested, module.loss)
         evaluation.n_unscored = count_unscored(module, flat, few, evaluation.ignored)
-        is_large = flat.nbytes > MEMORY  # its numbers alone take more than lanes may together
-        self._lanes_work = not is_large and lanes_work(module, flat, few)
+        is_large = flat.nbytes > MEMORY_BUDGET  # its numbers alone take more than lanes may together
+        self._supports_vmap = not is_large and supports_vmap(module, flat, few)
 
     def _go_through_others(self, flat: torch.Tensor, n_rows: int) -> None:
         """Call the module on a few rows of other workers: it may draw for some data only."""
@@ -379,25 +379,25 @@ class TorchProblem(ManyModels):
         try:
             return check_outputs(self._module, flat, few)
         except RuntimeError:
-            kinds = {part.dtype for part in tensors_of(few.inputs)}
-            if not kinds & {torch.uint8, *HALVES}:
+            kinds = {part.dtype for part in get_tensors(few.inputs)}
+            if not kinds & {torch.uint8, *HALF_DTYPES}:
                 raise
-        self._module.keeps_halves = torch.uint8 not in kinds
+        self._module.keeps_half_dtypes = torch.uint8 not in kinds
         if torch.uint8 in kinds:
-            self._module.scales_bytes = True
-            self._module.scales_targets = are_images_in_bytes(few, self._module.loss)
+            self._module.scales_uint8 = True
+            self._module.scales_targets = has_uint8_image_targets(few, self._module.loss)
             what = "inputs and targets" if self._module.scales_targets else "inputs"
             self.notes = (*self.notes, f"the module takes no bytes: {what} are divided by 255")
         return check_outputs(self._module, flat, few)
 
     def _check_repetition(self, flat: torch.Tensor) -> None:
         """Compute a gradient twice; refuse what is another then, though generators are seeded."""
-        start, before = as_array(flat), generators_state(self.device)
-        self._draws = self._draws_again = False
+        start, before = as_array(flat), get_global_rng_state(self.device)
+        self._uses_global_rng = self._backward_uses_global_rng = False
         first = self.gradient(start, 0)
-        self._draws = generators_state(self.device) != before or self._training.source.draws
-        self._draws |= self._evaluation.draws
-        if self._draws:
+        self._uses_global_rng = get_global_rng_state(self.device) != before or self._training.source.draws
+        self._uses_global_rng |= self._evaluation.draws
+        if self._uses_global_rng:
             first = self.gradient(start, 0)  # with seeded generators
         second = self.gradient(start, 0)
         if self.device.type == "cpu":
@@ -424,10 +424,10 @@ class TorchProblem(ManyModels):
             "collate_fn": _function_name(self._collate),
             **_options_of("loss", module.loss),
             **_options_of("augment", self._augment),
-            "module": np.frombuffer(without_addresses(f"{module.module!r}").encode(), np.uint8),
+            "module": np.frombuffer(strip_addresses(f"{module.module!r}").encode(), np.uint8),
             **_settings_of(module.module),
             "training": np.array([part.training for part in module.module.modules()]),
-            "parameters": list(numbers_of(frozen)),
+            "parameters": list(iter_arrays(frozen)),
             "split": np.asarray(self._training.bounds),
             "data": self._training.source.parts(),
             "test": None if test is None else test.source.parts(),
@@ -443,12 +443,12 @@ class TorchProblem(ManyModels):
         """By the rows that go through the module; a way forward is a third of a gradient."""
         both = self._evaluation.training, self._evaluation.test
         n_training, n_test = (sum(map(len, rows.evaluated)) if rows else 0 for rows in both)
-        n_drawn = np.mean([self._n_drawn(worker) for worker in range(self.n_workers)])
+        n_drawn = np.mean([self._get_batch_size(worker) for worker in range(self.n_workers)])
         return float((n_training * (3 if self.evaluates_gradient else 1) + n_test) / (3 * n_drawn))
 
     def undisturbed(self) -> AbstractContextManager[Any] | None:
         """Return what keeps workers from the global generators, if gradients draw from them."""
-        return workers_kept_out() if self._draws else None
+        return block_worker_rngs() if self._uses_global_rng else None
 
     @property
     def x0(self) -> np.ndarray:
@@ -501,7 +501,7 @@ class TorchProblem(ManyModels):
     def for_threads(self, places: Sequence[np.ndarray], needed: Needed | None) -> Problem:
         """Return the problem whose modules have their parameters in these arrays themselves, and
         differentiate only the tensors that are needed; either as far as the module allows."""
-        return adapted(self, places, needed)
+        return adapt_to_threads(self, places, needed)
 
     def pack(self, dtype: Any) -> Packed:
         """Return no data; refuse a dtype in which the module cannot compute."""
@@ -527,28 +527,28 @@ class TorchProblem(ManyModels):
         For those who train the module themselves; parameters as of `gradient`.
         """
         with self._seeded(rng):
-            return self._module.losses_of(module, *self._sample(worker, draw, rng))[0]
+            return self._module.call_with_loss(module, *self._sample(worker, draw, rng))[0]
 
     def loss(self, x: np.ndarray) -> float:
         """Return f(x)."""
-        with own_settings(self.device):
+        with reproducible_settings(self.device):
             return float(self._evaluation.objective(self._flat(x))[0])
 
     def full_gradient(self, x: np.ndarray) -> np.ndarray:
         """Return ∇f(x), of shape (dim,)."""
-        with own_settings(self.device):
+        with reproducible_settings(self.device):
             flat = self._flat(x).requires_grad_()
             self._evaluation.objective(flat)
             return as_array(flat.grad)
 
     def hessian_product(self, x: np.ndarray, direction: np.ndarray, worker: int) -> np.ndarray:
         """Return ∇²f_worker(x) · direction, over the rows of an evaluation, of shape (dim,)."""
-        with own_settings(self.device):
+        with reproducible_settings(self.device):
             flat, along = self._flat(x).requires_grad_(), self._flat(direction)
             shard = min(worker, len(self._training.evaluated) - 1)
             total = torch.zeros_like(along)
             shares = self._evaluation.shares(self._training, shard)
-            pieces = self._training.pieces(shard, self._evaluation.piece)
+            pieces = self._training.iter_chunks(shard, self._evaluation.chunk_size)
             for k, batch in enumerate(pieces):
                 with self._evaluation.seeded(shard, k):
                     loss = self._module.losses(flat, *batch)[0] * shares[k]
@@ -559,14 +559,14 @@ class TorchProblem(ManyModels):
     def local_gradient(self, x: np.ndarray, worker: int) -> np.ndarray:
         """Return ∇f_worker(x) over the worker's rows that are evaluated, of shape (dim,)."""
         check_integer("TorchProblem", "worker", worker, minimum=0, maximum=self.n_workers - 1)
-        with own_settings(self.device):
+        with reproducible_settings(self.device):
             flat = self._flat(x).requires_grad_()
             self._evaluation.objective(flat, min(worker, len(self._training.evaluated) - 1))
             return as_array(flat.grad)
 
     def test_loss(self, x: np.ndarray) -> float:
         """Return the loss at x on the test rows; NaN where there are none."""
-        with own_settings(self.device):
+        with reproducible_settings(self.device):
             return float(self._evaluation.measure(self._flat(x))[2])
 
     def accuracy(self, x: np.ndarray) -> float:
@@ -574,7 +574,7 @@ class TorchProblem(ManyModels):
 
         NaN unless targets are classes, or give every class its share of a row.
         """
-        with own_settings(self.device):
+        with reproducible_settings(self.device):
             return float(self._evaluation.measure(self._flat(x))[1])
 
     def module_at(self, x: np.ndarray) -> torch.nn.Module:
@@ -586,9 +586,9 @@ class TorchProblem(ManyModels):
         if np.shape(x) != (self.dim,):
             got = np.shape(x) or f"{short_repr(x)}; of a run give run.model"
             raise AsgradError(f"TorchProblem: a model must have shape ({self.dim},), got {got}.")
-        with own_settings(self.device):
+        with reproducible_settings(self.device):
             flat = self._flat(x)
-            buffers = self._evaluation.objective(flat)[2] if self._evaluation.counts else None
+            buffers = self._evaluation.objective(flat)[2] if self._evaluation.updates_buffers else None
             return self._module.with_parameters(flat, buffers)
 
     def predictions(self, x: np.ndarray) -> tuple[torch.Tensor, torch.Tensor]:
@@ -598,7 +598,7 @@ class TorchProblem(ManyModels):
         Where batches are padded to different lengths, shorter ones are filled up: outputs with 0,
         targets with what the loss ignores, or -100 (real ones with NaN).
         """
-        with own_settings(self.device):
+        with reproducible_settings(self.device):
             return self._evaluation.predictions(self._flat(x))
 
     def save(self, x: np.ndarray, path: str | Path) -> None:
@@ -612,7 +612,7 @@ class TorchProblem(ManyModels):
 def _function_name(function: Any) -> str:
     """Return a function's name with its module; what a loss that is a module says of itself."""
     if function is None or isinstance(function, torch.nn.Module):
-        return without_addresses(str(function))
+        return strip_addresses(str(function))
     named = function if hasattr(function, "__qualname__") else type(function)
     return f"{named.__module__}.{named.__qualname__}"
 
@@ -620,7 +620,7 @@ def _function_name(function: Any) -> str:
 def _options_of(owner: str, function: Any) -> dict[str, Any]:
     """Return the numbers and tensors that a function is set to."""
     return {
-        f"{owner}.{name}": list(numbers_of(value)) if isinstance(value, torch.Tensor) else value
+        f"{owner}.{name}": list(iter_arrays(value)) if isinstance(value, torch.Tensor) else value
         for name, value in made_with(function).items()
         if value is None or isinstance(value, Real | torch.Tensor)
     }

@@ -20,7 +20,7 @@ _KEPT_OUT: list[set[threading.Thread]] = []
 
 
 @contextmanager
-def generators_seeded(*words: int) -> Iterator[None]:
+def seed_global_rngs(*words: int) -> Iterator[None]:
     """Seed the global generators by some integers >= 0, then give them back as they were."""
     seed = int(np.random.SeedSequence(words).generate_state(1)[0])
     with _in_turn(), torch.random.fork_rng(devices=range(torch.cuda.device_count())):
@@ -45,7 +45,7 @@ def _in_turn() -> Iterator[None]:
 
 
 @contextmanager
-def workers_kept_out() -> Iterator[None]:
+def block_worker_rngs() -> Iterator[None]:
     """Let no worker of a live run draw, so that a callback may; threads of its own may as well."""
     ours = (one for one in threading.enumerate() if one.name.startswith("asgrad-"))
     workers = {one for one in ours if one.name != "asgrad-evaluation"}
@@ -60,7 +60,7 @@ def workers_kept_out() -> Iterator[None]:
             _ONE_AT_A_TIME.notify_all()
 
 
-def generators_state(device: torch.device) -> list[bytes]:
+def get_global_rng_state(device: torch.device) -> list[bytes]:
     """Return what changes when somebody draws from a global generator."""
     torchs = [torch.random.get_rng_state()]
     if device.type == "cuda":

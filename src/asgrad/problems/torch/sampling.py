@@ -26,7 +26,7 @@ _HIGH, _LOW, _STEP_HIGH, _STEP_LOW, _SPARE, _HAS_SPARE = range(4, 10)
 _N_STATE = 10  # the first four are SeedSequence's
 
 
-class FirstChoice(NamedTuple):
+class BatchSampler(NamedTuple):
     """A generator that is asked for one choice: it is that of `numpy.random.default_rng(seed)`."""
 
     seed: int

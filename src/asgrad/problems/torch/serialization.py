@@ -43,7 +43,7 @@ def _blank(kind: Any) -> Any:
     return kind.__new__(kind)
 
 
-def as_sent(data: Any, known: dict[int, Any] | None = None, depth: int = _DEPTH) -> Any:
+def prepare_for_pickling(data: Any, known: dict[int, Any] | None = None, depth: int = _DEPTH) -> Any:
     """Return what arrives as `data` does, with arrays for its large tensors; `data` is not changed.
 
     They are looked for in tuples, lists, dicts, and the attributes of plain data sets. What stands
@@ -52,7 +52,7 @@ def as_sent(data: Any, known: dict[int, Any] | None = None, depth: int = _DEPTH)
     known = {} if known is None else known
     if id(data) in known or depth == 0:
         return known.get(id(data), data)
-    inner = partial(as_sent, known=known, depth=depth - 1)
+    inner = partial(prepare_for_pickling, known=known, depth=depth - 1)
     made: Any
     if type(data) is torch.Tensor:
         with suppress(TypeError, RuntimeError):  # of another dtype, layout or device than NumPy's

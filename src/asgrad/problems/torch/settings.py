@@ -10,7 +10,7 @@ import torch
 _CPU = torch.device("cpu")
 
 
-def own_settings(device: torch.device) -> AbstractContextManager[None]:
+def reproducible_settings(device: torch.device) -> AbstractContextManager[None]:
     """Compute with one torch thread, with autograd and without autocast; give the settings back.
 
     Bits depend on all of them, and a caller may have set any in one thread and not in another.
@@ -30,7 +30,7 @@ def _casts(device: torch.device) -> bool:
 
 @contextmanager
 def _changed_settings(device: torch.device) -> Iterator[None]:
-    """Change all settings that are not as `own_settings` says."""
+    """Change all settings that are not as `reproducible_settings` says."""
     with ExitStack() as given_back:
         n_threads = torch.get_num_threads()
         if n_threads != 1:

@@ -19,24 +19,24 @@ from asgrad.errors import AsgradError, describe_error
 from asgrad.kernels.random import Purpose, generator, stream_key
 from asgrad.problems.torch.batch import (
     Batch,
-    Stacked,
+    DefaultCollate,
     as_batch,
-    brought_to,
-    each_tensor,
-    held_alone,
-    numbers_of,
-    tensors_of,
+    to_device,
+    map_tensors,
+    copy_views,
+    iter_arrays,
+    get_tensors,
 )
-from asgrad.problems.torch.random import generators_seeded
-from asgrad.problems.torch.serialization import as_sent
-from asgrad.problems.torch.settings import own_settings
+from asgrad.problems.torch.random import seed_global_rngs
+from asgrad.problems.torch.serialization import prepare_for_pickling
+from asgrad.problems.torch.settings import reproducible_settings
 
 _LOOKS_EVERY = 16  # batches
-_PATIENCE = 2.0  # seconds
+_COLLATE_TIMEOUT = 2.0  # seconds
 _COLLATING: list[Any] = [threading.RLock(), 0.0]  # and since when it is held
 
 
-class Tensors:
+class TensorSource:
     """Rows that stand in tensors, one after the other."""
 
     draws = False
@@ -44,11 +44,11 @@ class Tensors:
 
     def __init__(self, inputs: Any, targets: Any):
         self.inputs, self.targets = inputs, targets
-        self.n_rows = len(tensors_of((inputs, targets))[0])
+        self.n_rows = len(get_tensors((inputs, targets))[0])
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Return what another process is sent."""
-        return Tensors, as_sent((self.inputs, self.targets))
+        return TensorSource, prepare_for_pickling((self.inputs, self.targets))
 
     def take(self, rows: Any) -> Batch:
         """Return some rows: a slice, or int64 of shape (n_rows,)."""
@@ -59,38 +59,38 @@ class Tensors:
                 return part[picked]
             return part.index_select(0, picked)  # the same, in half the time
 
-        return Batch(each_tensor(pick, self.inputs), each_tensor(pick, self.targets))
+        return Batch(map_tensors(pick, self.inputs), map_tensors(pick, self.targets))
 
-    def ordered(self, order: np.ndarray) -> Tensors:
+    def ordered(self, order: np.ndarray) -> TensorSource:
         """Return the rows in another order."""
-        return Tensors(*self.take(order))
+        return TensorSource(*self.take(order))
 
     part = ordered
 
-    def brought_to(self, device: torch.device) -> Tensors:
+    def to_device(self, device: torch.device) -> TensorSource:
         """Return the rows on a device."""
-        return Tensors(*each_tensor(lambda part: part.to(device), (self.inputs, self.targets)))
+        return TensorSource(*map_tensors(lambda part: part.to(device), (self.inputs, self.targets)))
 
-    def known_targets(self) -> Any:
+    def probe_targets(self) -> Any:
         """Return the targets of all rows."""
         return self.targets
 
     def parts(self) -> tuple[np.ndarray, ...]:
         """Return what tells these rows from others."""
-        return tuple(numbers_of((self.inputs, self.targets)))
+        return tuple(iter_arrays((self.inputs, self.targets)))
 
 
-class Tray:
+class BatchBuffer:
     """One thread's batch, into which it gathers rows again and again.
 
     NumPy does that in a fifth of the time in which PyTorch makes new tensors. These are PyTorch's
     own, aligned as ever: bits may depend on that.
     """
 
-    def __init__(self, source: Tensors, n_rows: int):
+    def __init__(self, source: TensorSource, n_rows: int):
         self.source, self.n_rows = source, n_rows
         self._batch = source.take(np.zeros(n_rows, np.int64))
-        pairs = zip(tensors_of(source.take(slice(None))), tensors_of(self._batch), strict=True)
+        pairs = zip(get_tensors(source.take(slice(None))), get_tensors(self._batch), strict=True)
         self._pairs: list[tuple[np.ndarray, np.ndarray]] | None = None
         with suppress(TypeError, RuntimeError):  # of another dtype, layout or device than NumPy's
             arrays = [(whole.numpy(), part.numpy()) for whole, part in pairs]
@@ -105,10 +105,10 @@ class Tray:
             whole[first:].take(rows, 0, part, "clip")  # "raise" would go by way of a copy
         # New objects: a module may give them a gradient or other numbers, or know them again.
         (inputs, targets), anew = self._batch, torch.Tensor.detach
-        return Batch(each_tensor(anew, inputs), each_tensor(anew, targets))
+        return Batch(map_tensors(anew, inputs), map_tensors(anew, targets))
 
 
-class Items:
+class DatasetSource:
     """Rows that are items of a data set, read and put together whenever they are needed.
 
     Parameters
@@ -124,10 +124,10 @@ class Items:
         Whether items, or batches of them, are drawn anew, from a global generator, whenever they
         are read.
     marks : dict of int to tuple, optional
-        What `mark_of` says of some items. They must stay as they are, and all others as they are
+        What `compute_checksum` says of some items. They must stay as they are, and all others as they are
         when they are first read.
     drawn_marks : dict of int to tuple, optional
-        The same of items that are drawn anew, see `drawn_mark`; one is read again now and then.
+        The same of items that are drawn anew, see `compute_seeded_checksum`; one is read again now and then.
     """
 
     def __init__(
@@ -141,7 +141,7 @@ class Items:
         drawn_marks: Mapping[int, tuple[int, int]] | None = None,
     ):
         self.data, self.collate, self.known, self.draws = data, collate, known, draws
-        self._taken, self.drawn_marks, self._n_batches = taken, drawn_marks or {}, 0
+        self._taken, self.seeded_checksums, self._n_batches = taken, drawn_marks or {}, 0
         self.n_rows = self.n_items = len(data)
         self._marks = np.zeros(self.n_items if marks else 0, np.uint32)
         """Of every item that has been read its CRC-32, or 1 for 0."""
@@ -150,15 +150,15 @@ class Items:
         self.order = np.arange(self.n_rows)
         self.device = torch.device("cpu")
 
-    def __copy__(self) -> Items:
+    def __copy__(self) -> DatasetSource:
         """Return the same, with the very data."""
-        made = object.__new__(Items)
+        made = object.__new__(DatasetSource)
         vars(made).update(vars(self))
         return made
 
     def __getstate__(self) -> dict[str, Any]:
         """Return what another process is sent."""
-        return vars(self) | {"data": as_sent(self.data)}
+        return vars(self) | {"data": prepare_for_pickling(self.data)}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Take it over; marks are written to."""
@@ -174,33 +174,33 @@ class Items:
             )
         items = [read_item(self.data, i) for i in picked]
         for i, item in zip(picked, items if self._marks.size else (), strict=False):
-            mark = mark_of(item)[1] or 1
+            mark = compute_checksum(item)[1] or 1
             self._marks[i] = self._marks[i] or mark
             _check_mark(i, mark, self._marks[i])
         turn, rest = divmod(self._n_batches, _LOOKS_EVERY)
-        if self.drawn_marks and rest == 0:
-            i = list(self.drawn_marks)[turn % len(self.drawn_marks)]
-            _check_mark(i, drawn_mark(self.data, i), self.drawn_marks[i])
+        if self.seeded_checksums and rest == 0:
+            i = list(self.seeded_checksums)[turn % len(self.seeded_checksums)]
+            _check_mark(i, compute_seeded_checksum(self.data, i), self.seeded_checksums[i])
         self._n_batches += 1  # not before: what has changed is refused from then on
-        batch = as_batch(put_together(self.collate, items, picked), self._taken)
-        return Batch(*brought_to(self.device, batch))
+        batch = as_batch(collate_items(self.collate, items, picked), self._taken)
+        return Batch(*to_device(self.device, batch))
 
-    def ordered(self, order: np.ndarray) -> Items:
+    def ordered(self, order: np.ndarray) -> DatasetSource:
         """Return the rows in another order."""
         moved = copy.copy(self)
         moved.order = self.order[order]
         moved.n_rows = len(order)
         return moved
 
-    def part(self, rows: np.ndarray) -> Items:
+    def part(self, rows: np.ndarray) -> DatasetSource:
         """Return some rows without the others, of a list, or of several data sets if one has them.
 
         Another data set stays whole: it reads its items from somewhere.
         """
         kept, picked = self.ordered(rows), self.order[rows]
         if isinstance(self.data, list):
-            kept.data = [held_alone(self.data[i]) for i in picked]
-            kept.order, kept.drawn_marks = np.arange(picked.size), {}
+            kept.data = [copy_views(self.data[i]) for i in picked]
+            kept.order, kept.seeded_checksums = np.arange(picked.size), {}
             kept._marks = self._marks[:0]  # nobody else has these items
         elif isinstance(self.data, ConcatDataset):
             ends = np.array(self.data.cumulative_sizes)
@@ -210,45 +210,45 @@ class Items:
                 return kept
             kept.data, kept.order = self.data.datasets[owner], picked - first
             kept._marks = self._marks[first : ends[owner]]
-            drawn = self.drawn_marks.items()
-            kept.drawn_marks = {i - first: mark for i, mark in drawn if first <= i < ends[owner]}
+            drawn = self.seeded_checksums.items()
+            kept.seeded_checksums = {i - first: mark for i, mark in drawn if first <= i < ends[owner]}
         kept.n_items, kept.known = len(kept.data), [0]
         return kept
 
-    def brought_to(self, device: torch.device) -> Items:
+    def to_device(self, device: torch.device) -> DatasetSource:
         """Return the rows such that batches are on a device."""
         moved = copy.copy(self)
         moved.device = device
         return moved
 
-    def known_targets(self) -> Any:
+    def probe_targets(self) -> Any:
         """Return the targets of some rows."""
-        with generators_seeded(0):
-            made = put_together(
+        with seed_global_rngs(0):
+            made = collate_items(
                 self.collate, [read_item(self.data, i) for i in self.known], self.known
             )
             return as_batch(made).targets
 
     def parts(self) -> tuple[np.ndarray, ...]:
         """Return what tells these rows from others, as far as some items do."""
-        with generators_seeded(0):
+        with seed_global_rngs(0):
             some = [read_item(self.data, i) for i in self.known]
-        return (self.order, *numbers_of(some))
+        return (self.order, *iter_arrays(some))
 
 
-def mark_of(item: Any) -> tuple[int, int]:
+def compute_checksum(item: Any) -> tuple[int, int]:
     """Return how many bytes there are in an item, and their CRC-32."""
     n_bytes = mark = 0
-    for numbers in numbers_of(item):
+    for numbers in iter_arrays(item):
         n_bytes += numbers.nbytes
         mark = zlib.crc32(np.ascontiguousarray(numbers).tobytes(), mark)
     return n_bytes, mark
 
 
-def drawn_mark(data: Any, i: int) -> tuple[int, int]:
-    """Return `mark_of` an item that is drawn anew, as it is when generators are seeded by 0."""
-    with generators_seeded(0), own_settings(torch.device("cpu")):
-        return mark_of(read_item(data, i))
+def compute_seeded_checksum(data: Any, i: int) -> tuple[int, int]:
+    """Return `compute_checksum` an item that is drawn anew, as it is when generators are seeded by 0."""
+    with seed_global_rngs(0), reproducible_settings(torch.device("cpu")):
+        return compute_checksum(read_item(data, i))
 
 
 def _check_mark(i: int, found: Any, known: Any) -> None:
@@ -277,8 +277,8 @@ def _collating() -> Iterator[None]:
 
     Who has waited long takes another lock, from now on: the call before may never end.
     """
-    while not (lock := _COLLATING[0]).acquire(timeout=_PATIENCE):
-        if _COLLATING[0] is lock and time.monotonic() - _COLLATING[1] >= _PATIENCE:
+    while not (lock := _COLLATING[0]).acquire(timeout=_COLLATE_TIMEOUT):
+        if _COLLATING[0] is lock and time.monotonic() - _COLLATING[1] >= _COLLATE_TIMEOUT:
             _COLLATING[0] = threading.RLock()
     _COLLATING[1] = time.monotonic()
     try:
@@ -287,9 +287,9 @@ def _collating() -> Iterator[None]:
         lock.release()
 
 
-def put_together(collate: Callable[[list], Any], items: list, numbers: Sequence[int] = ()) -> Any:
+def collate_items(collate: Callable[[list], Any], items: list, numbers: Sequence[int] = ()) -> Any:
     """Return a batch of items, which have these numbers; say what to do if there is none."""
-    is_default = collate is torch.utils.data.default_collate or isinstance(collate, Stacked)
+    is_default = collate is torch.utils.data.default_collate or isinstance(collate, DefaultCollate)
     try:
         with nullcontext() if is_default else _collating():
             return collate(items)
@@ -317,7 +317,7 @@ def _fails(collate: Callable[[list], Any], item: Any) -> bool:
     return True
 
 
-class Rows:
+class ShardedData:
     """Inputs and targets on a device, in order of their shards, and which of them are evaluated.
 
     Every worker has a shard of its own, or there is one shard for all of them.
@@ -333,7 +333,7 @@ class Rows:
     """
 
     def __init__(
-        self, source: Tensors | Items, bounds: np.ndarray, n_evaluated: int | None, seed: int
+        self, source: TensorSource | DatasetSource, bounds: np.ndarray, n_evaluated: int | None, seed: int
     ):
         self.source, self.bounds = source, bounds
         self._marks: dict[Any, tuple[int, int]] = {}
@@ -345,19 +345,19 @@ class Rows:
                 rows[np.sort(rng.permutation(len(rows))[:most])] for rows in self.evaluated
             ]
 
-    def part_of(self, worker: int) -> Rows:
+    def part_of(self, worker: int) -> ShardedData:
         """Return the rows of one worker alone, whoever asks for a shard gets that; or these very
         rows, where their data set would go whole to every worker."""
         own = np.arange(*self._place(worker))
         part = self.source.part(own)
-        if isinstance(part, Items) and part.data is getattr(self.source, "data", None):
+        if isinstance(part, DatasetSource) and part.data is getattr(self.source, "data", None):
             return self
-        return Rows(part, np.array([0, own.size]), 1, 0)
+        return ShardedData(part, np.array([0, own.size]), 1, 0)
 
-    def brought_to(self, device: torch.device) -> Rows:
+    def to_device(self, device: torch.device) -> ShardedData:
         """Return the rows on a device."""
         moved = copy.copy(self)
-        moved.source = self.source.brought_to(device)
+        moved.source = self.source.to_device(device)
         return moved
 
     def _place(self, worker: int) -> tuple[int, int]:
@@ -381,12 +381,12 @@ class Rows:
         """Whether there is one shard for all workers."""
         return len(self.bounds) == 2
 
-    def n_drawn(self, worker: int, batch: int) -> int:
+    def get_batch_size(self, worker: int, batch: int) -> int:
         """Return how many rows a stochastic gradient takes."""
         return min(batch or self.size(worker), self.size(worker))
 
-    def drawn(
-        self, worker: int, draw: int, batch: int, rng: np.random.Generator, tray: Tray | None = None
+    def sample_batch(
+        self, worker: int, draw: int, batch: int, rng: np.random.Generator, tray: BatchBuffer | None = None
     ) -> Batch:
         """Return the rows of one stochastic gradient, without replacement; all for batch 0."""
         first, end = self._place(worker)
@@ -395,7 +395,7 @@ class Rows:
         rows = rng.choice(end - first, batch, replace=False)
         return tray.take(rows, first) if tray else self.source.take(first + rows)
 
-    def dealt(self, i: int, most: int) -> list[np.ndarray]:
+    def chunk_indices(self, i: int, most: int) -> list[np.ndarray]:
         """Return which evaluated rows of a shard go into which piece, of at most so many rows.
 
         Their sizes are nearly equal. Row k of p pieces, and every p-th after it, go to piece k, so
@@ -406,21 +406,21 @@ class Rows:
 
     def _check_same(self, key: Any, found: Any) -> None:
         """Refuse what is not as it was when it was first read."""
-        mark = mark_of(found)
+        mark = compute_checksum(found)
         if self._marks.setdefault(key, mark) != mark:
             raise AsgradError(
                 "TorchProblem: the data set must stay as it was when the problem was built, got "
                 "other items in an evaluation; give it back what it had, and resume."
             )
 
-    def pieces(self, i: int, most: int) -> Iterator[Batch]:
+    def iter_chunks(self, i: int, most: int) -> Iterator[Batch]:
         """Yield the evaluated rows of a shard, piece by piece.
 
         Rows that are drawn anew whenever they are read are the same in every evaluation.
         """
-        for k, rows in enumerate(self.dealt(i, most)):
+        for k, rows in enumerate(self.chunk_indices(i, most)):
             if self.source.draws:
-                with generators_seeded(i, k):
+                with seed_global_rngs(i, k):
                     batch = self.source.take(rows)
                 if k == 0:  # other rows are looked at whenever they are read
                     self._check_same((i, most), batch)

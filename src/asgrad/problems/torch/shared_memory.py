@@ -14,11 +14,11 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from asgrad.kernels.vectors import aligned_zeros
 from asgrad.problems.base import Needed
-from asgrad.problems.torch.batch import tensors_of
-from asgrad.problems.torch.vectorized import ManyModels
+from asgrad.problems.torch.batch import get_tensors
+from asgrad.problems.torch.vectorized import VectorizedProblem
 
 
-def adapted(problem: ManyModels, places: Sequence[np.ndarray], needed: Needed | None) -> ManyModels:
+def adapt_to_threads(problem: VectorizedProblem, places: Sequence[np.ndarray], needed: Needed | None) -> VectorizedProblem:
     """Return what `Problem.for_threads` does.
 
     Each way is tried against a plain gradient, at a model without zeros: those hide layers.
@@ -44,15 +44,15 @@ def adapted(problem: ManyModels, places: Sequence[np.ndarray], needed: Needed | 
 
 
 def _with(
-    problem: ManyModels, places: Sequence[np.ndarray] = (), needed: Needed | None = None
-) -> ManyModels:
+    problem: VectorizedProblem, places: Sequence[np.ndarray] = (), needed: Needed | None = None
+) -> VectorizedProblem:
     """Return a copy, with modules of its own."""
     made = copy.copy(problem)
-    made._module, made._needed = problem._module.lying_on(places), needed
+    made._module, made._needed = problem._module.with_shared_models(places), needed
     return made
 
 
-def _may_lie(problem: ManyModels, tried: list[np.ndarray], plain: np.ndarray) -> bool:
+def _may_lie(problem: VectorizedProblem, tried: list[np.ndarray], plain: np.ndarray) -> bool:
     """Say whether a module follows its parameters from one array to another, as one that keeps
     views of them does not; and never writes to them, as one that clips them does."""
     lying = _with(problem, tried)
@@ -74,7 +74,7 @@ class _Writes(TorchDispatchMode):  # type: ignore[misc]
         """Look at an operation, and do it."""
         known = func._schema.arguments
         given = dict(zip((one.name for one in known), args, strict=False)) | (kwargs or {})
-        written = tensors_of([given.get(one.name) for one in known if one.is_write])
+        written = get_tensors([given.get(one.name) for one in known if one.is_write])
         dense = (part for part in written if part.layout == torch.strided)
         self.seen |= any(part.untyped_storage().data_ptr() == self._address for part in dense)
         return func(*args, **(kwargs or {}))

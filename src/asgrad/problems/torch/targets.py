@@ -8,21 +8,21 @@ from typing import Any, NamedTuple
 
 import torch
 
-from asgrad.problems.torch.batch import Batch, are_equal, each_tensor, tensors_of
+from asgrad.problems.torch.batch import Batch, are_equal, map_tensors, get_tensors
 from asgrad.problems.torch.module import FlatModule
-from asgrad.problems.torch.random import generators_seeded
+from asgrad.problems.torch.random import seed_global_rngs
 
-IGNORED = -100  # by PyTorch's losses, unless they are told otherwise
+IGNORE_INDEX = -100  # by PyTorch's losses, unless they are told otherwise
 
 
-class Classes(NamedTuple):
+class DecisionRule(NamedTuple):
     """How an output becomes a class."""
 
     threshold: float | None
     """Above it a row's one output says class 1; None: the largest of several outputs counts, and
     where targets are shares of the classes, the largest share."""
 
-    def n_right(self, outputs: torch.Tensor, targets: torch.Tensor, lanes: bool) -> Any:
+    def count_correct(self, outputs: torch.Tensor, targets: torch.Tensor, lanes: bool) -> Any:
         """Return how many predictions are right, for each lane if `outputs` begins with lanes."""
         if self.threshold is None:
             right = outputs.argmax(dim=-1) == (targets.argmax(-1) if targets.ndim > 1 else targets)
@@ -32,7 +32,7 @@ class Classes(NamedTuple):
         return right.sum(dim=-1).double().cpu().numpy()
 
 
-def scores_of(outputs: Any) -> torch.Tensor | None:
+def get_logits(outputs: Any) -> torch.Tensor | None:
     """Return the tensor that classes are read off: the output, or what it calls its logits."""
     if isinstance(outputs, dict):
         outputs = outputs.get("logits")
@@ -40,7 +40,7 @@ def scores_of(outputs: Any) -> torch.Tensor | None:
     return found.detach() if isinstance(found, torch.Tensor) else None
 
 
-def find_classes(outputs: Any, some: Any, targets: Any, loss: Any) -> Classes | None:
+def infer_decision_rule(outputs: Any, some: Any, targets: Any, loss: Any) -> DecisionRule | None:
     """Return how the outputs for rows with targets `some` become classes; None if they do not.
 
     Several outputs a row, and integers, or as many shares of 1 (one-hot or soft labels): the
@@ -48,7 +48,7 @@ def find_classes(outputs: Any, some: Any, targets: Any, loss: Any) -> Classes | 
     above 0 it says 1, unless the loss likes no output above 1 (probabilities, least squares): then
     above the middle of the targets.
     """
-    outputs = scores_of(outputs)
+    outputs = get_logits(outputs)
     if outputs is None or not isinstance(some, torch.Tensor) or some.ndim == 0:
         return None
     n_rows = len(some)
@@ -56,12 +56,12 @@ def find_classes(outputs: Any, some: Any, targets: Any, loss: Any) -> Classes | 
         return None
     if outputs.ndim == 2 and outputs.shape[1] > 1:
         whole = not targets.is_floating_point() and targets.ndim == 1
-        return Classes(None) if whole or _are_shares(targets, outputs.shape[1]) else None
+        return DecisionRule(None) if whole or _are_shares(targets, outputs.shape[1]) else None
     if outputs.numel() != n_rows or some.numel() != n_rows:
         return None
     values = {float(value) for value in torch.unique(targets)}
     if values <= {-1.0, 1.0} and -1.0 in values:
-        return Classes(0.0)
+        return DecisionRule(0.0)
     if not values <= {0.0, 1.0}:
         return None
     if isinstance(loss, torch.nn.Module):
@@ -72,11 +72,11 @@ def find_classes(outputs: Any, some: Any, targets: Any, loss: Any) -> Classes | 
     try:
         at_one, beyond = (float(loss(torch.full_like(output, at), target)) for at in (1.0, 2.0))
     except Exception:  # no loss beyond 1: probabilities
-        return Classes(0.5)
-    return Classes(0.0 if beyond < at_one else 0.5)
+        return DecisionRule(0.5)
+    return DecisionRule(0.0 if beyond < at_one else 0.5)
 
 
-def find_ignored(outputs: Any, some: Any, targets: Any, loss: Any) -> int | None:
+def infer_ignore_index(outputs: Any, some: Any, targets: Any, loss: Any) -> int | None:
     """Return the target that the loss leaves out of its mean, if there is one among `targets`.
 
     A loss that is a function does not say which; of targets that are all left out it is the mean of
@@ -84,7 +84,7 @@ def find_ignored(outputs: Any, some: Any, targets: Any, loss: Any) -> int | None
     """
     if not isinstance(targets, torch.Tensor) or targets.is_floating_point():
         return None
-    ignored = int(getattr(loss, "ignore_index", IGNORED))
+    ignored = int(getattr(loss, "ignore_index", IGNORE_INDEX))
     others = targets[targets != ignored]
     if len(others) < targets.numel() and bool((others >= 0).all()):  # no numbers of a regression
         return ignored
@@ -102,13 +102,13 @@ def find_ignored(outputs: Any, some: Any, targets: Any, loss: Any) -> int | None
     return of_nothing[0] if 0 < len(of_nothing) < len(values) else None
 
 
-def are_images_in_bytes(batch: Batch, loss: Any) -> bool:
+def has_uint8_image_targets(batch: Batch, loss: Any) -> bool:
     """Say whether targets are images like the inputs, which the loss takes as they are: it is 0
     of outputs that are the same numbers, up to 255. Masks of 0 and 1 are none."""
     targets = batch.targets
     if not (isinstance(targets, torch.Tensor) and targets.dtype == torch.uint8):
         return False
-    shapes = [part.shape for part in tensors_of(batch.inputs) if part.dtype == torch.uint8]
+    shapes = [part.shape for part in get_tensors(batch.inputs) if part.dtype == torch.uint8]
     if targets.shape not in shapes or targets.max() <= 1:
         return False
     some = (torch.arange(targets.numel()) * 7 % 250 + 3).reshape(targets.shape).to(targets)
@@ -130,12 +130,12 @@ def count_unscored(
         return 0
 
     def of_outputs(targets: torch.Tensor) -> torch.Tensor:
-        with module.casting():
+        with module.autocast_context():
             return module.loss(outputs, targets)
 
     def of_inputs(targets: torch.Tensor) -> torch.Tensor:
-        inputs = each_tensor(lambda part: targets if are_equal(part, given) else part, batch.inputs)
-        with generators_seeded(0):
+        inputs = map_tensors(lambda part: targets if are_equal(part, given) else part, batch.inputs)
+        with seed_global_rngs(0):
             return module.losses(flat, inputs, targets)[0]
 
     def only(place: slice) -> torch.Tensor:

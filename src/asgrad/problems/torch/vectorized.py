@@ -15,24 +15,24 @@ from torch.utils.flop_counter import FlopCounterMode
 from asgrad.errors import AsgradError, GradientError, ArgumentTypeError, describe_error, short_repr
 from asgrad.kernels.random import job_stream
 from asgrad.problems.base import WHOLE, Needed, Problem, is_astray
-from asgrad.problems.torch.batch import Batch, each_tensor, tensors_of
-from asgrad.problems.torch.evaluation import Evaluation
-from asgrad.problems.torch.gradient import Learner, backward, is_large
-from asgrad.problems.torch.model_checks import lanes_pay
+from asgrad.problems.torch.batch import Batch, map_tensors, get_tensors
+from asgrad.problems.torch.evaluation import ModuleEvaluator
+from asgrad.problems.torch.gradient import ModuleReplica, backward, is_large
+from asgrad.problems.torch.model_checks import is_vmap_faster
 from asgrad.problems.torch.module import FlatModule, as_array
-from asgrad.problems.torch.random import generators_seeded
-from asgrad.problems.torch.sampling import FirstChoice
-from asgrad.problems.torch.settings import own_settings
-from asgrad.problems.torch.shards import Rows, Tensors, Tray
+from asgrad.problems.torch.random import seed_global_rngs
+from asgrad.problems.torch.sampling import BatchSampler
+from asgrad.problems.torch.settings import reproducible_settings
+from asgrad.problems.torch.shards import ShardedData, TensorSource, BatchBuffer
 
-MEMORY = 1 << 26
+MEMORY_BUDGET = 1 << 26
 """Bytes that what is computed together may hold, unless a single batch needs more."""
 _FEW_ROWS = 256
 _FEW_FLOPS = 4_000_000
 _TIMING = threading.Lock()  # one thread decides for all, so that they compute the same bits
 
 
-class ManyModels(Problem):
+class VectorizedProblem(Problem):
     """What runs and replays ask of a module: one model after the other, or many at once.
 
     `TorchProblem` sets what stands here without a value.
@@ -41,22 +41,22 @@ class ManyModels(Problem):
     device: torch.device
     batch: int
     _module: FlatModule
-    _training: Rows
-    _evaluation: Evaluation
+    _training: ShardedData
+    _evaluation: ModuleEvaluator
     _augment: Callable[..., Any] | None
     _augments_targets: bool
     _augments_bytes = False
     """Whether `augment` makes real numbers of bytes, which are still to be divided by 255."""
-    _draws: bool
+    _uses_global_rng: bool
     """Whether something draws from the global generators in a gradient."""
-    _draws_again: bool
+    _backward_uses_global_rng: bool
     """Whether a backward pass may draw as well, since it calls layers once more."""
-    _row_bytes: int
+    _bytes_per_sample: int
     """What a row needs while a gradient is computed."""
-    _lanes_work: bool
+    _supports_vmap: bool
     """Whether the module can be computed at several models together."""
     _needed: Needed | None = None
-    _lanes_pay: bool | None = None
+    _vmap_is_faster: bool | None = None
     """Whether lanes are faster together than one by one; None until there are some."""
 
     @cached_property
@@ -83,13 +83,13 @@ class ManyModels(Problem):
         self, x: np.ndarray, worker: int, draw: int, rng: np.random.Generator, out: np.ndarray
     ) -> None:
         """Write a stochastic gradient of f_worker at x into `out`, in whose type it is computed."""
-        with own_settings(self.device):
-            learner = self._module.learner(out.dtype)
-            module, needed = learner.learn(x), self._needed and self._needed(worker, draw)
+        with reproducible_settings(self.device):
+            learner = self._module.get_replica(out.dtype)
+            module, needed = learner.prepare(x), self._needed and self._needed(worker, draw)
             with self._seeded(rng):
-                batch = self._sample(worker, draw, rng, self._tray_of(learner))
-                loss = self._module.losses_of(module, *batch, learner.dtype)[0]
-                if self._draws_again:
+                batch = self._sample(worker, draw, rng, self._get_batch_buffer(learner))
+                loss = self._module.call_with_loss(module, *batch, learner.dtype)[0]
+                if self._backward_uses_global_rng:
                     learner.differentiate(loss, out, needed)
                     return
             learner.differentiate(loss, out, needed)
@@ -106,14 +106,14 @@ class ManyModels(Problem):
             return
         seed, n_lanes = job_stream(key, worker, draw) & (2**63 - 1), x.shape[1]
         together = 1
-        if n_lanes > 1 and self._lanes_work:
-            together = min(n_lanes, self._at_once(self._n_drawn(int(worker))))
+        if n_lanes > 1 and self._supports_vmap:
+            together = min(n_lanes, self._max_models_per_call(self._get_batch_size(int(worker))))
         if together == 1 or not self._gains_by_lanes(x[:, :together], int(worker)):
             self._gradients_one_by_one(x, int(worker), int(draw), seed, out)
             return
         rng = self._generator(seed)
         try:
-            with own_settings(self.device):
+            with reproducible_settings(self.device):
                 with self._seeded(rng):  # of a module that draws no lanes are computed together
                     batch = self._sample(int(worker), int(draw), rng)
                 for first in range(0, n_lanes, together):
@@ -122,7 +122,7 @@ class ManyModels(Problem):
                     backward(self._module.sum_of_losses(flats, *batch))
                     out[:, lanes] = as_array(flats.grad).T
         except Exception:  # no batching rule, or it only fits one by one, or one lane fails
-            self._lanes_work = self._lanes_work and is_astray(x)
+            self._supports_vmap = self._supports_vmap and is_astray(x)
             self._gradients_one_by_one(x, int(worker), int(draw), seed, out)
 
     def _gradients_one_by_one(
@@ -143,13 +143,13 @@ class ManyModels(Problem):
     def _gains_by_lanes(self, x: np.ndarray, worker: int) -> bool:
         """Say whether lanes are computed faster together; they are timed when there are some."""
         with _TIMING, suppress(Exception):  # the gradient itself says better what is wrong
-            if self._lanes_pay is None:
-                with own_settings(self.device):
-                    batch = self._training.shard(worker, self._n_drawn(worker))
+            if self._vmap_is_faster is None:
+                with reproducible_settings(self.device):
+                    batch = self._training.shard(worker, self._get_batch_size(worker))
                     flats = self._rows(x)
                     on_cpu = self.device.type == "cpu"
-                    self._lanes_pay = not on_cpu or lanes_pay(self._module, flats, batch)
-            return self._lanes_pay
+                    self._vmap_is_faster = not on_cpu or is_vmap_faster(self._module, flats, batch)
+            return self._vmap_is_faster
         return True
 
     def _evaluate_columns(
@@ -158,19 +158,19 @@ class ManyModels(Problem):
     ) -> None:  # fmt: skip
         """Evaluate one by one, models of small networks as many at once as fit."""
         n_columns = x.shape[1]
-        can = self._lanes_work and self._lanes_pay is not False
-        can = can and not self._evaluation.counts and not self.gains_by_threads
-        together = min(n_columns, self._at_once(self._evaluation.piece)) if can else 1
+        can = self._supports_vmap and self._vmap_is_faster is not False
+        can = can and not self._evaluation.updates_buffers and not self.gains_by_threads
+        together = min(n_columns, self._max_models_per_call(self._evaluation.chunk_size)) if can else 1
         for first in range(0, n_columns, together):
             some = slice(first, first + together)
             try:
-                with own_settings(self.device):
+                with reproducible_settings(self.device):
                     self._evaluate_together(
                         x[:, some], metrics[:, some], out[:, some], together > 1
                     )
             except Exception as error:
                 if together > 1:  # no batching rule, or it only fits one by one, or one model fails
-                    self._lanes_work = is_astray(x[:, some])
+                    self._supports_vmap = is_astray(x[:, some])
                     for i in range(first, n_columns):
                         one = slice(i, i + 1)
                         self._evaluate_columns(
@@ -194,58 +194,58 @@ class ManyModels(Problem):
         elif is_large(block):  # no copy, where its losses are computed with it
             flat = torch.from_numpy(block[0]).to(self.device)
         else:
-            flat = self._module.learner(block.dtype).hold(block[0])
+            flat = self._module.get_replica(block.dtype).load_parameters(block[0])
         metrics[0], metrics[2], metrics[3] = self._evaluation.measure(flat)
         metrics[1] = np.nan
         if self.evaluates_gradient:
             out[:] = as_array(flat.grad).reshape(-1, self.dim).T
             metrics[1] = np.square(out, dtype=np.float64).sum(axis=0)
 
-    def _at_once(self, n_rows: int) -> int:
+    def _max_models_per_call(self, n_rows: int) -> int:
         """Return how many models may go through batches of so many rows together."""
-        return max(1, MEMORY // (n_rows * self._row_bytes))
+        return max(1, MEMORY_BUDGET // (n_rows * self._bytes_per_sample))
 
-    def _n_drawn(self, worker: int) -> int:
+    def _get_batch_size(self, worker: int) -> int:
         """Return how many rows a stochastic gradient takes."""
-        return self._training.n_drawn(worker, self.batch)
+        return self._training.get_batch_size(worker, self.batch)
 
     def _generator(self, seed: int) -> Any:
         """Return the generator of one gradient, or what stands for it where it only picks rows."""
-        others_draw = self._draws or self._augment is not None
-        return np.random.default_rng(seed) if others_draw else FirstChoice(seed)
+        others_draw = self._uses_global_rng or self._augment is not None
+        return np.random.default_rng(seed) if others_draw else BatchSampler(seed)
 
     def _seeded(self, rng: np.random.Generator) -> AbstractContextManager[None]:
         """Seed the global generators for one gradient, if something draws from them."""
-        return generators_seeded(int(rng.integers(2**63))) if self._draws else nullcontext()
+        return seed_global_rngs(int(rng.integers(2**63))) if self._uses_global_rng else nullcontext()
 
-    def _tray_of(self, learner: Learner) -> Tray | None:
+    def _get_batch_buffer(self, learner: ModuleReplica) -> BatchBuffer | None:
         """Return where a thread's batches are gathered, if they are small and stay as they are."""
         source = self._training.source
-        if not (type(source) is Tensors and self._augment is None and 0 < self.batch <= _FEW_ROWS):
+        if not (type(source) is TensorSource and self._augment is None and 0 < self.batch <= _FEW_ROWS):
             return None
-        if learner.tray is None or learner.tray.source is not source:
-            learner.tray = Tray(source, self.batch)
-        return learner.tray
+        if learner.batch_buffer is None or learner.batch_buffer.source is not source:
+            learner.batch_buffer = BatchBuffer(source, self.batch)
+        return learner.batch_buffer
 
     def _sample(
-        self, worker: int, draw: int, rng: np.random.Generator, tray: Tray | None = None
+        self, worker: int, draw: int, rng: np.random.Generator, tray: BatchBuffer | None = None
     ) -> Batch:
         """Return the rows of one stochastic gradient."""
-        batch = self._training.drawn(worker, draw, self.batch, rng, tray)
+        batch = self._training.sample_batch(worker, draw, self.batch, rng, tray)
         if self._augment is None:
             return batch
-        if self._n_drawn(worker) == self._training.size(worker):
-            batch = Batch(*each_tensor(torch.clone, batch))  # not to change the data themselves
+        if self._get_batch_size(worker) == self._training.size(worker):
+            batch = Batch(*map_tensors(torch.clone, batch))  # not to change the data themselves
         made = self._augmented(batch, rng)
         if not self._augments_bytes:
             return made
-        given = iter(tensors_of(batch.inputs))
+        given = iter(get_tensors(batch.inputs))
 
         def scaled(part: torch.Tensor) -> torch.Tensor:
             was_bytes = next(given, part).dtype == torch.uint8
             return part / 255 if was_bytes and part.is_floating_point() else part
 
-        return made._replace(inputs=each_tensor(scaled, made.inputs))
+        return made._replace(inputs=map_tensors(scaled, made.inputs))
 
     def _augmented(self, batch: Batch, rng: np.random.Generator) -> Batch:
         """Return what `augment` makes of some rows."""
