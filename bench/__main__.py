@@ -1,4 +1,19 @@
-"""All benchmarks: a line each, and a JSON file. python -m bench [--data W7A] [--only NAME]."""
+"""Run the benchmark suites, print a table and save it as JSON.
+
+Usage: ``python -m bench [--data W7A] [--only SUITE] [--out FILE]``
+
+A suite is a module whose ``run(path)`` yields one dict per measurement. `path` is the value of
+``--data``; only the suites `notebook` and `parts` use it. Each dict has these keys:
+
+job : str
+    Description of the workload.
+asgrad, plain : str
+    Results of asgrad and of the baseline, with units.
+ratio : float or None
+    Speedup over the baseline. In the `replays` suite it is the relative cost instead.
+goal : float or None
+    Target value of the ratio.
+"""
 
 from __future__ import annotations
 
@@ -44,55 +59,59 @@ SUITES = {
     "pytorch": pytorch,
     "worker": worker,
 }
-NEEDS = {"cluster": "ray", "flower": "flwr", "networks": "torch", "pytorch": "torch"}
-"""The package without which a suite cannot run."""
+REQUIRED_PACKAGES = {"cluster": "ray", "flower": "flwr", "networks": "torch", "pytorch": "torch"}
+"""The optional package that each suite requires."""
 
 
 def main() -> int:
-    """Run what is asked for; return the exit code."""
+    """Run the selected suites and return the exit code."""
     parser = argparse.ArgumentParser(prog="bench")
-    parser.add_argument("--data", help="the LIBSVM file w7a; without it random data like it")
-    parser.add_argument("--only", choices=SUITES, help="one suite")
-    parser.add_argument("--out", help="by default bench/results/bench.json, or NAME.json with NAME")
-    said = parser.parse_args()
-    out = Path(said.out or f"bench/results/{said.only or 'bench'}.json")
+    parser.add_argument("--data", help="path of the LIBSVM file w7a (default: similar random data)")
+    parser.add_argument("--only", choices=SUITES, help="run only this suite")
+    parser.add_argument(
+        "--out", help="JSON output file (default: bench/results/bench.json, or SUITE.json there)"
+    )
+    args = parser.parse_args()
+    out = Path(args.out or f"bench/results/{args.only or 'bench'}.json")
     out.parent.mkdir(parents=True, exist_ok=True)
     rows: list[dict[str, object]] = []
-    code = 0
-    show("job", "asgrad", "plain NumPy/Python", "ratio", "goal")
+    exit_code = 0
+    print_row("benchmark", "asgrad", "baseline", "ratio", "goal")
     try:
-        for name in [said.only] if said.only else list(SUITES):
-            package = NEEDS.get(name)
+        for name in [args.only] if args.only else list(SUITES):
+            package = REQUIRED_PACKAGES.get(name)
             if package and find_spec(package) is None:
                 extra = "flower" if package == "flwr" else package
-                print(f"{name}: skipped, it needs {package}: pip install 'asgrad[{extra}]'.")
+                print(
+                    f"{name}: skipped because {package} is missing; run pip install '.[{extra}]'."
+                )
                 continue
             try:
-                for row in SUITES[name].run(said.data):
+                for row in SUITES[name].run(args.data):
                     rows.append(row)
-                    write(out, rows)
+                    save_results(out, rows)
                     ratio = "" if row["ratio"] is None else f"{row['ratio']:.3g}×"
                     goal = "" if row["goal"] is None else f"{row['goal']:g}×"
-                    show(row["job"], row["asgrad"], row["plain"], ratio, goal)
-            except Exception as error:  # the other suites have nothing to do with it
-                print(f"{name}: could not be measured: {describe_error(error)}", flush=True)
-                code = 1
+                    print_row(row["job"], row["asgrad"], row["plain"], ratio, goal)
+            except Exception as error:  # the remaining suites can still run
+                print(f"{name}: failed: {describe_error(error)}", flush=True)
+                exit_code = 1
     except KeyboardInterrupt:
         print("interrupted", flush=True)
-        code = 130
-    print(f"JSON: {out}" if rows else "nothing was measured")
-    return code
+        exit_code = 130
+    print(f"JSON: {out}" if rows else "no results")
+    return exit_code
 
 
-def show(*cells: object) -> None:
-    """Print a line at once, in columns."""
-    widths = (78, 46, 30, 8, 5)
-    line = "".join(f"{cell!s:<{width}}" for cell, width in zip(cells, widths, strict=True))
+def print_row(*cells: object) -> None:
+    """Print one table row and flush the output."""
+    widths = (77, 45, 29, 7, 5)
+    line = " ".join(f"{cell!s:<{width}}" for cell, width in zip(cells, widths, strict=True))
     print(line.rstrip(), flush=True)
 
 
-def write(out: Path, rows: list[dict[str, object]]) -> None:
-    """Write what has been measured; the file is whole at any moment."""
+def save_results(out: Path, rows: list[dict[str, object]]) -> None:
+    """Write the results so far to the JSON file `out`, atomically."""
     machine = platform.processor() or platform.machine()
     temporary = out.with_suffix(".writing")
     temporary.write_text(json.dumps({"machine": machine, "rows": rows}, indent=1), encoding="utf-8")

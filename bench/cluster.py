@@ -1,4 +1,4 @@
-"""Ray, eight workers: updates a second against a plain loop over actors."""
+"""Throughput of eight Ray workers, compared with a plain parameter server loop on Ray."""
 
 from __future__ import annotations
 
@@ -11,12 +11,13 @@ from unittest import mock
 import numpy as np
 
 import asgrad as ag
+from asgrad.training.workers.ray.connection import local_only
 
 N_WORKERS, STEPSIZE = 8, 0.1
 
 
-class Half(ag.Problem):
-    """f = ‖x‖²/4: a gradient costs one pass, so that the rest shows."""
+class ScaledSquaredNorm(ag.Problem):
+    """The problem f(x) = ‖x‖²/4. Its gradient is so cheap that overhead dominates."""
 
     n_workers = N_WORKERS
 
@@ -24,7 +25,7 @@ class Half(ag.Problem):
         self.dim = dim
 
     def kernels(self):
-        """The gradient writes where it is told, without a generator or a copy."""
+        """Return kernels whose gradient writes directly to `out`, without an RNG or a copy."""
 
         def gradient(values, indices, layout, x, worker, draw, key, out, scratch, picks):
             np.multiply(x, 0.5, out=out)
@@ -32,20 +33,20 @@ class Half(ag.Problem):
         return super().kernels()._replace(gradient=gradient)
 
     def gradient(self, x, worker, draw=0, rng=None):
-        """x/2."""
+        """Return x/2."""
         return 0.5 * x
 
     def loss(self, x):
-        """‖x‖²/4."""
+        """Return ‖x‖²/4."""
         return float(x @ x) / 4
 
     def full_gradient(self, x):
-        """x/2."""
+        """Return x/2."""
         return 0.5 * x
 
 
-def plain(ray: Any, dim: int, steps: int) -> float:
-    """Updates a second of the last half: wait for one, get, update, call again with the array."""
+def measure_baseline(ray: Any, dim: int, steps: int) -> float:
+    """Return the updates per second of a plain wait-update-resubmit loop, over its second half."""
 
     @ray.remote(num_cpus=1)
     class Worker:
@@ -58,7 +59,7 @@ def plain(ray: Any, dim: int, steps: int) -> float:
     pending = {worker.gradient.remote(x): worker for worker in workers}
     start = 0.0
     for step in range(steps):
-        if step == steps // 2:  # by then the object store's memory has been used once
+        if step == steps // 2:  # the first half warms up the object store's memory
             start = time.perf_counter()
         done, _ = ray.wait(list(pending), num_returns=1)
         g = ray.get(done[0])
@@ -71,69 +72,74 @@ def plain(ray: Any, dim: int, steps: int) -> float:
     return rate
 
 
-def ours(dim: int, steps: int) -> float:
-    """Updates a second of the last half of `train`, on a Ray that it starts itself."""
+def measure_asgrad(dim: int, steps: int) -> float:
+    """Return the updates per second of `train`, over its second half. `train` starts Ray."""
     run = ag.train(
-        Half(dim), ag.methods.Pure(), STEPSIZE, workers=ag.Ray(), steps=steps, x0=np.ones(dim),
-        evaluate_every=1e9,
+        ScaledSquaredNorm(dim), ag.methods.Pure(), STEPSIZE, workers=ag.Ray(), steps=steps,
+        x0=np.ones(dim), evaluate_every=1e9,
     )  # fmt: skip
     times = run.trace.step_times
     return steps / 2 / float(times[-1] - times[steps // 2])
 
 
-def rates(dim: int, steps: int) -> tuple[float, float]:
-    """The plain loop, then ours."""
+def measure_pair(dim: int, steps: int) -> tuple[float, float]:
+    """Return the updates per second of the baseline and of asgrad."""
     import ray
 
-    ray.init(address="local", num_cpus=N_WORKERS, include_dashboard=False, log_to_driver=False,
-             logging_level="error")  # fmt: skip
-    loop = plain(ray, dim, steps)
-    ray.shutdown()
-    return loop, ours(dim, steps)
+    with local_only(ray):
+        ray.init(
+            address="local", num_cpus=N_WORKERS, include_dashboard=False, log_to_driver=False,
+            logging_level="error",
+        )  # fmt: skip
+    try:
+        baseline = measure_baseline(ray, dim, steps)
+    finally:
+        ray.shutdown()
+    return baseline, measure_asgrad(dim, steps)
 
 
-def traffic(dim: int = 10_000_000, steps: int = 16) -> dict[str, object]:
-    """Count the bytes of the codes that come from actors; stage a link of 100 MB/s with as many."""
-    recipe, came, unpack = "pure+top-k:share=0.01", [], ag.encoders.TopK.unpack
+def measure_traffic(dim: int = 10_000_000, steps: int = 16) -> dict[str, object]:
+    """Measure the size of top-k gradients from Ray actors and simulate a 100 MB/s transfer."""
+    recipe, payload_sizes, unpack = "pure+top-k:share=0.01", [], ag.encoders.TopK.unpack
 
-    def counted(self, code, *how):
-        came.append(len(code))
-        return unpack(self, code, *how)
+    def unpack_and_count(self, payload, *args):
+        payload_sizes.append(len(payload))
+        return unpack(self, payload, *args)
 
-    start = np.random.default_rng(0).normal(size=dim)
-    with mock.patch.object(ag.encoders.TopK, "unpack", counted):
+    x0 = np.random.default_rng(0).normal(size=dim)
+    with mock.patch.object(ag.encoders.TopK, "unpack", unpack_and_count):
         ag.train(
-            Half(dim), recipe, STEPSIZE, workers=ag.Ray(), steps=steps, x0=start,
+            ScaledSquaredNorm(dim), recipe, STEPSIZE, workers=ag.Ray(), steps=steps, x0=x0,
             evaluate_every=None,
         )  # fmt: skip
-    sent, times = np.mean(came), f"fixed+links:bandwidth=1e8,size={start.nbytes}"
-    jobs = (ag.simulate(one, times, n_workers=1, steps=1).jobs for one in (recipe, "pure"))
-    coded, whole = (each.arrival_time[0] - each.finish_time[0] for each in jobs)
+    mean_size, times = np.mean(payload_sizes), f"fixed+links:bandwidth=1e8,size={x0.nbytes}"
+    jobs = (ag.simulate(name, times, n_workers=1, steps=1).jobs for name in (recipe, "pure"))
+    compressed, uncompressed = (job.arrival_time[0] - job.finish_time[0] for job in jobs)
     return {
-        "job": f"TopK 1 % on Ray, d = {dim}: bytes of a gradient, and their time at 100 MB/s",
-        "asgrad": f"{sent / 1e6:.1f} MB, {coded * 1e3:.0f} ms",
-        "plain": f"{start.nbytes / 1e6:.1f} MB, {whole * 1e3:.0f} ms",
-        "ratio": min(start.nbytes / sent, whole / coded),
+        "job": f"top-k 1% on Ray, d = {dim}: gradient size and transfer time at 100 MB/s",
+        "asgrad": f"{mean_size / 1e6:.1f} MB, {compressed * 1e3:.0f} ms",
+        "plain": f"{x0.nbytes / 1e6:.1f} MB, {uncompressed * 1e3:.0f} ms",
+        "ratio": min(x0.nbytes / mean_size, uncompressed / compressed),
         "goal": 40.0,
     }
 
 
 def run(path: str | None) -> Iterator[dict[str, object]]:
-    """Alternate the two several times; the ratio is the median of the pairs' ratios."""
+    """Yield one row per workload. Speedups are medians over alternating pairs of runs."""
     import ray
 
     ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
-    yield traffic()
-    for dim, steps, pairs, goal in (
+    yield measure_traffic()
+    for dim, steps, n_pairs, goal in (
         (300, 3000, 9, 1.2),
         (100_000, 1000, 3, 2.2),
         (10_000_000, 160, 3, 2.1),
     ):
-        loop, own = np.array([rates(dim, steps) for _ in range(pairs)]).T
+        baseline, asgrad_rates = np.array([measure_pair(dim, steps) for _ in range(n_pairs)]).T
         yield {
             "job": f"train on Ray, {N_WORKERS} workers, d = {dim}",
-            "asgrad": f"{np.median(own):.0f} updates/s",
-            "plain": f"{np.median(loop):.0f} updates/s",
-            "ratio": float(np.median(own / loop)),
+            "asgrad": f"{np.median(asgrad_rates):.0f} updates/s",
+            "plain": f"{np.median(baseline):.0f} updates/s",
+            "ratio": float(np.median(asgrad_rates / baseline)),
             "goal": goal,
         }

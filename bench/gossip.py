@@ -1,4 +1,4 @@
-"""Models without a server: a step of many nodes, many lanes of few, and λ of a large graph."""
+"""Decentralized SGD: replay with many nodes or stepsizes, and the spectrum of a large graph."""
 
 from __future__ import annotations
 
@@ -13,30 +13,30 @@ from asgrad.engine.replay import prepare
 DIM = 100
 
 
-def ours(n_workers: int, steps: int, stepsizes: object) -> float:
-    """Processor seconds of a replay of D-PSGD on a ring, the best of four."""
+def time_replay(n_workers: int, steps: int, stepsizes: object) -> float:
+    """Return the CPU seconds of a D-PSGD replay on a ring, best of four."""
     problem = ag.problems.Tridiagonal(DIM, n_workers=n_workers)
     trace = ag.simulate("d-psgd", "fixed", n_workers=n_workers, steps=steps)
-    prepared, took = prepare(trace, problem, 0), []
+    prepared, durations = prepare(trace, problem, 0), []
     for _ in range(4):
         start = time.process_time()
         ag.replay(trace, problem, stepsizes, prepared=prepared, threads=1)
-        took.append(time.process_time() - start)
-    return min(took)
+        durations.append(time.process_time() - start)
+    return min(durations)
 
 
-def one_pass(n_workers: int) -> float:
-    """Seconds in which all models are read and written once."""
-    models, others, took = np.ones((n_workers, DIM)), np.ones((n_workers, DIM)), []
+def time_memory_pass(n_workers: int) -> float:
+    """Return the CPU seconds needed to read and write all models once."""
+    models, out, durations = np.ones((n_workers, DIM)), np.ones((n_workers, DIM)), []
     for _ in range(100):
         start = time.process_time()
-        np.multiply(models, 0.5, out=others)
-        took.append(time.process_time() - start)
-    return float(np.median(took))
+        np.multiply(models, 0.5, out=out)
+        durations.append(time.process_time() - start)
+    return float(np.median(durations))
 
 
-def plain(n_workers: int, steps: int) -> float:
-    """Processor seconds of one run in NumPy, all workers at once."""
+def time_baseline(n_workers: int, steps: int) -> float:
+    """Return the CPU seconds of one D-PSGD run in NumPy, vectorized over workers."""
     w = ag.graphs.Network.of("ring", n_workers).matrix.toarray()
     x, b = np.zeros((n_workers, DIM)), np.zeros(DIM)
     b[0] = -0.25
@@ -50,29 +50,29 @@ def plain(n_workers: int, steps: int) -> float:
 
 
 def run(path: str | None) -> Iterator[dict[str, object]]:
-    """Measure."""
-    step, once = ours(10_000, 200, 0.1) / 200, one_pass(10_000)
+    """Yield one row per workload."""
+    step, memory_pass = time_replay(10_000, 200, 0.1) / 200, time_memory_pass(10_000)
     yield {
-        "job": f"D-PSGD on a ring of 10000 nodes, d = {DIM}, a step with its gradients",
+        "job": f"D-PSGD on a ring of 10000 nodes, d = {DIM}, one step including gradients",
         "asgrad": f"{1e3 * step:.2f} ms (goal 2 passes)",
-        "plain": f"{1e3 * once:.2f} ms, one pass",
-        "ratio": once / step,
+        "plain": f"{1e3 * memory_pass:.2f} ms, one pass",
+        "ratio": memory_pass / step,
         "goal": 0.5,
     }
-    lanes, alone = ours(16, 2000, np.geomspace(0.01, 1.0, 32)), plain(16, 2000)
+    batched, single = time_replay(16, 2000, np.geomspace(0.01, 1.0, 32)), time_baseline(16, 2000)
     yield {
         "job": f"D-PSGD on a ring of 16 nodes, d = {DIM}, 32 stepsizes, 2000 steps",
-        "asgrad": f"{lanes:.3f} s",
-        "plain": f"{32 * alone:.3f} s, one after the other",
-        "ratio": 32 * alone / lanes,
+        "asgrad": f"{batched:.3f} s",
+        "plain": f"{32 * single:.3f} s, sequential",
+        "ratio": 32 * single / batched,
         "goal": 8.0,
     }
     start = time.perf_counter()
     graph = ag.graphs.Network.of("random-regular", 1_000_000)
-    found = graph.eigenvalue
+    eigenvalue = graph.eigenvalue
     yield {
-        "job": "a random graph of 10^6 nodes with 4 neighbours each, made, and its λ",
-        "asgrad": f"{time.perf_counter() - start:.1f} s (goal 60), λ = {found:.3f}",
+        "job": "build a random 4-regular graph with 10^6 nodes and compute its λ",
+        "asgrad": f"{time.perf_counter() - start:.1f} s (goal 60), λ = {eigenvalue:.3f}",
         "plain": "",
         "ratio": None,
         "goal": None,

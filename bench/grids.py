@@ -1,10 +1,10 @@
-"""How good the stepsizes are that `ag.compare` tries by itself; the numbers of docs/comparing.md.
+"""Quality of the automatic stepsize grid of `ag.compare`, reported in docs/guide/comparing.md.
 
 python -m bench.grids [--stepsizes theory]
 
-In every case each method runs at the stepsizes that `compare` chooses, and at 25 from 2⁻¹² to 2¹²
-over L. Said are how many the former were, and how far what they found ends above the best of the
-25.
+Each method runs on the automatic grid and on a reference grid of 25 stepsizes from 2⁻¹²/L to
+2¹²/L. The output is the mean size of the automatic grid and the excess of its best final gradient
+norm over that of the reference grid.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ import asgrad as ag
 from asgrad._runs.config import CompareConfig
 
 TIMES = ("linear", "stragglers", "exponential", "log-normal:scale=1.0")
-WIDE = 2.0 ** np.arange(-12, 13)  # over L
-NEAR = 0.05  # above the best; what ends higher is counted
+REFERENCE_GRID = 2.0 ** np.arange(-12, 13)  # in units of 1/L
+TOLERANCE = 0.05  # cases with a larger relative excess are counted
 
 
-def problems(n_workers: int = 10) -> Iterator[ag.Problem]:
-    """Yield classification, regression and quadratics, with equal and with different data."""
+def make_problems(n_workers: int = 10) -> Iterator[ag.Problem]:
+    """Yield softmax, logistic and quadratic problems with IID and non-IID data."""
     digits, cancer = ag.problems.load("digits"), ag.problems.load("breast-cancer")
-    for kind in ("shared", "label"):
-        yield ag.problems.Softmax(digits, n_workers=n_workers, split=kind, batch=32)
-        yield ag.problems.Logistic(cancer, n_workers=n_workers, split=kind, batch=8)
+    for split in ("shared", "label"):
+        yield ag.problems.Softmax(digits, n_workers=n_workers, split=split, batch=32)
+        yield ag.problems.Logistic(cancer, n_workers=n_workers, split=split, batch=8)
     for heterogeneity in (0.0, 1.0):
         spectrum = np.geomspace(0.01, 1.0, 30)
         yield ag.problems.Quadratic(
@@ -37,35 +37,38 @@ def problems(n_workers: int = 10) -> Iterator[ag.Problem]:
         )
 
 
-def ends(found: ag.Comparison) -> dict[str, tuple[float, int]]:
-    """Return where each method ends, the start where that is lower, and how many were tried."""
-    start = found.panels[0].start["gradient_norm"]
-    count = Counter(cell.method for cell in found.cells)
+def get_best_results(comparison: ag.Comparison) -> dict[str, tuple[float, int]]:
+    """Return each method's best final gradient norm (at most the initial one) and grid size."""
+    start = comparison.panels[0].start["gradient_norm"]
+    count = Counter(cell.method for cell in comparison.cells)
     return {
         cell.method: (min(cell.gradient_norm, start), count[cell.method])
-        for cell in found.cells
+        for cell in comparison.cells
         if cell.chosen
     }
 
 
 def main() -> None:
-    """Print what all cases come to."""
+    """Run all cases and print a summary."""
     parser = argparse.ArgumentParser(prog="bench.grids")
-    parser.add_argument("--stepsizes", choices=["theory"], help="as `asgrad compare` takes it")
-    said = parser.parse_args()
-    sizes, above = [], []
+    parser.add_argument("--stepsizes", choices=["theory"], help="same as in `asgrad compare`")
+    args = parser.parse_args()
+    sizes, log_ratios = [], []
     methods = CompareConfig().methods
-    for problem, times in itertools.product(problems(), TIMES):
-        asked = {"until_time": 300.0, "seeds": 1, "evaluations": 60}
-        found = ends(ag.compare(problem, times, methods, stepsizes=said.stepsizes, **asked))
-        among = WIDE / problem.smoothness
-        wide = ends(ag.compare(problem, times, methods, stepsizes=among, **asked))
-        for method, (value, size) in found.items():
+    for problem, times in itertools.product(make_problems(), TIMES):
+        options = {"until_time": 300.0, "seeds": 1, "evaluations": 60}
+        automatic = get_best_results(
+            ag.compare(problem, times, methods, stepsizes=args.stepsizes, **options)
+        )
+        grid = REFERENCE_GRID / problem.smoothness
+        reference = get_best_results(ag.compare(problem, times, methods, stepsizes=grid, **options))
+        for method, (value, size) in automatic.items():
             sizes.append(size)
-            above.append(max(np.log(value / wide[method][0]), 0.0))
-    far, excess = np.mean(np.expm1(above) > NEAR), np.expm1(np.mean(above))
-    print(f"{len(sizes)} cases, {np.mean(sizes):.1f} stepsizes in the mean; what they found ends")
-    print(f"{excess:.1%} above the best of {WIDE.size} (geometric mean), {far:.0%} by more than 5%")
+            log_ratios.append(max(np.log(value / reference[method][0]), 0.0))
+    miss_rate, excess = np.mean(np.expm1(log_ratios) > TOLERANCE), np.expm1(np.mean(log_ratios))
+    print(f"cases: {len(sizes)}; mean grid size: {np.mean(sizes):.1f}")
+    print(f"excess over the best of {REFERENCE_GRID.size} stepsizes (geometric mean): {excess:.1%}")
+    print(f"cases with an excess above {TOLERANCE:.0%}: {miss_rate:.0%}")
 
 
 if __name__ == "__main__":

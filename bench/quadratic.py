@@ -1,4 +1,4 @@
-"""Noisy tridiagonal quadratic with 1000 workers: updates a second."""
+"""Updates per second on a noisy tridiagonal quadratic with 1000 workers."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ DIM, N_WORKERS, NOISE, STEPSIZE = 1729, 1000, 0.01, 0.05
 THRESHOLD = N_WORKERS // 8
 
 
-def loop(method: str, n_arrivals: int) -> float:
-    """Updates a second of a plain heap loop that computes a gradient when its job is given out."""
+def measure_baseline(method: str, n_arrivals: int) -> float:
+    """Return the updates per second of a heap-based loop that computes gradients at dispatch."""
     rng = np.random.default_rng(0)
 
     def gradient(x: np.ndarray) -> np.ndarray:
@@ -25,14 +25,14 @@ def loop(method: str, n_arrivals: int) -> float:
         g[0] += 0.25
         return g + NOISE * rng.standard_normal(DIM)
 
-    def seconds(worker: int) -> float:
+    def draw_duration(worker: int) -> float:
         return worker + 1 + abs(rng.normal(0.0, np.sqrt(worker + 1.0)))
 
     x = np.zeros(DIM)
     x[0] = np.sqrt(DIM)
-    heap = [(seconds(w), w, 0, gradient(x)) for w in range(N_WORKERS)]
+    heap = [(draw_duration(w), w, 0, gradient(x)) for w in range(N_WORKERS)]
     heapq.heapify(heap)
-    steps, gathered, batch = 0, 0, np.zeros(DIM)
+    steps, n_buffered, batch = 0, 0, np.zeros(DIM)
     start = time.perf_counter()
     for _ in range(n_arrivals):
         now, worker, read_step, g = heap[0]
@@ -42,16 +42,16 @@ def loop(method: str, n_arrivals: int) -> float:
             steps += 1
         elif method == "rennala" and delay == 0:
             batch += g
-            gathered += 1
-            if gathered == THRESHOLD:
+            n_buffered += 1
+            if n_buffered == THRESHOLD:
                 x = x - STEPSIZE * batch / THRESHOLD
-                steps, gathered, batch = steps + 1, 0, np.zeros(DIM)
-        heapq.heapreplace(heap, (now + seconds(worker), worker, steps, gradient(x)))
+                steps, n_buffered, batch = steps + 1, 0, np.zeros(DIM)
+        heapq.heapreplace(heap, (now + draw_duration(worker), worker, steps, gradient(x)))
     return steps / (time.perf_counter() - start)
 
 
-def ours(method: ag.Method, steps: int, n_lanes: int) -> float:
-    """Updates a second over all lanes, simulation and replay together, evaluated at the ends."""
+def measure_asgrad(method: ag.Method, steps: int, n_lanes: int) -> float:
+    """Return the updates per second of simulation plus replay, summed over all stepsizes."""
     problem = ag.problems.Tridiagonal(DIM, n_workers=N_WORKERS, noise=NOISE)
     stepsizes = STEPSIZE * 0.9 ** np.arange(n_lanes)
     start = time.perf_counter()
@@ -60,25 +60,28 @@ def ours(method: ag.Method, steps: int, n_lanes: int) -> float:
     return steps * n_lanes / (time.perf_counter() - start)
 
 
-def cases() -> Iterator[tuple[str, ag.Method, int, int, float]]:
-    """Yield name, method, arrivals for the plain loop, steps for ours, goal."""
+def make_cases() -> Iterator[tuple[str, ag.Method, int, int, float]]:
+    """Yield (name, method, baseline arrivals, asgrad steps, target speedup)."""
     yield "pure", ag.methods.Pure(), 20_000, 40_000, 10.0
     yield "ringmaster", ag.methods.Ringmaster(max_delay=THRESHOLD), 20_000, 20_000, 20.0
     yield "rennala", ag.methods.Rennala(batch=THRESHOLD), 20_000, 400, 27.0
 
 
 def run(path: str | None) -> Iterator[dict[str, object]]:
-    """Measure one stepsize, and ten at once, by turns with the plain loop; the best counts."""
-    for name, method, arrivals, steps, goal in cases():
+    """Yield rows for one and for ten stepsizes. Each rate is the best of three runs."""
+    for name, method, arrivals, steps, goal in make_cases():
         for n_lanes in (1, 10):
-            ours(method, 2, n_lanes)
-            pairs = [(ours(method, steps, n_lanes), loop(name, arrivals)) for _ in range(3)]
-            rate, plain = np.max(pairs, axis=0)
-            what = "one stepsize" if n_lanes == 1 else f"{n_lanes} stepsizes"
+            measure_asgrad(method, 2, n_lanes)
+            pairs = [
+                (measure_asgrad(method, steps, n_lanes), measure_baseline(name, arrivals))
+                for _ in range(3)
+            ]
+            rate, baseline = np.max(pairs, axis=0)
+            label = "one stepsize" if n_lanes == 1 else f"{n_lanes} stepsizes"
             yield {
-                "job": f"quadratic, d = {DIM}, n = {N_WORKERS}, {name}, {what}",
+                "job": f"quadratic, d = {DIM}, n = {N_WORKERS}, {name}, {label}",
                 "asgrad": f"{rate:.0f} updates/s",
-                "plain": f"{plain:.0f} updates/s",
-                "ratio": rate / plain,
+                "plain": f"{baseline:.0f} updates/s",
+                "ratio": rate / baseline,
                 "goal": goal,
             }

@@ -1,4 +1,7 @@
-"""Replaying alone: what a gradient costs with a table, with a buffer, and in large models."""
+"""Cost of replay with view distances, gradient tables, buffers and large models.
+
+The ratios of this suite are relative costs, so lower is better.
+"""
 
 from __future__ import annotations
 
@@ -11,120 +14,124 @@ import asgrad as ag
 from asgrad.engine.replay import prepare
 
 DIM, N_WORKERS, N_GRADIENTS, N_LANES = 1729, 1000, 12_000, 10
-LARGE, LARGE_JOBS = 100_000, (40, 240)
-MEASURED = ("pure", "pure+sign:feedback=true", "pure+heavy-ball", "ringleader", "ace")
-RECIPES = {"FedBuff": ("fedbuff", 1.3), "ACE": ("ace", 2.0), "Ringleader": ("ringleader", 2.0)}
+LARGE_DIM, LARGE_JOBS = 100_000, (40, 240)
+VIEW_RECIPES = ("pure", "pure+sign:feedback=true", "pure+heavy-ball", "ringleader", "ace")
+TABLE_RECIPES = {
+    "FedBuff": ("fedbuff", 1.3),
+    "ACE": ("ace", 2.0),
+    "Ringleader": ("ringleader", 2.0),
+}
 
 
-def replayed(
+def make_timer(
     recipe: str, problem: ag.Problem, stepsizes: np.ndarray, jobs: int
 ) -> Callable[[], float]:
-    """Return a function that replays a run and says how many seconds a gradient of a lane took."""
+    """Return a function that replays a trace and returns the CPU seconds per gradient and lane."""
     times = ag.times.HalfNormal()
     trace = ag.simulate(recipe, times, n_workers=problem.n_workers, jobs=jobs)
-    ready = prepare(trace, problem, 1)
-    n_gradients = int(ready.plan.computes.sum())
+    prepared = prepare(trace, problem, 1)
+    n_gradients = int(prepared.plan.computes.sum())
 
-    def seconds() -> float:
+    def time_replay() -> float:
         start = time.thread_time()
-        ag.replay(trace, problem, stepsizes, threads=1, prepared=ready)
+        ag.replay(trace, problem, stepsizes, threads=1, prepared=prepared)
         return (time.thread_time() - start) / (n_gradients * stepsizes.size)
 
-    return seconds
+    return time_replay
 
 
-def in_turns(runs: list[Callable[[], float]], n_turns: int = 4) -> list[float]:
-    """Return the least that each has taken, run one after the other, again and again."""
-    taken = [[run() for run in runs] for _ in range(n_turns)]
-    return [min(times) for times in zip(*taken, strict=True)]
+def time_alternating(timers: list[Callable[[], float]], n_repeats: int = 4) -> list[float]:
+    """Call the timers in alternation `n_repeats` times and return the minimum of each."""
+    durations = [[timer() for timer in timers] for _ in range(n_repeats)]
+    return [min(times) for times in zip(*durations, strict=True)]
 
 
-def bandwidth() -> float:
-    """Bytes a second that a = b + c moves in large arrays; a is read, too, before it is written."""
+def measure_bandwidth() -> float:
+    """Return the memory bandwidth of a = b + c in bytes per second, counting a read of a."""
     a, b, c = (np.ones(20_000_000) for _ in range(3))
-    taken = []
+    durations = []
     for _ in range(5):
         start = time.thread_time()
         np.add(b, c, out=a)
-        taken.append(time.thread_time() - start)
-    return 4 * a.nbytes / min(taken)
+        durations.append(time.thread_time() - start)
+    return 4 * a.nbytes / min(durations)
 
 
-def tables() -> Iterator[dict[str, object]]:
-    """A gradient's cost against that of Pure's, with 1000 workers."""
+def measure_tables() -> Iterator[dict[str, object]]:
+    """Yield the cost per gradient of buffered and table methods relative to `pure`."""
     for name, problem in {
         f"quadratic, d = {DIM}": ag.problems.Tridiagonal(DIM, n_workers=N_WORKERS, noise=0.01),
         "softmax on digits": ag.problems.Softmax("digits", n_workers=N_WORKERS, batch=1),
     }.items():
         stepsizes = 0.05 * 0.9 ** np.arange(N_LANES)
-        recipes = ["pure", *(recipe for recipe, _ in RECIPES.values())]
-        runs = [replayed(recipe, problem, stepsizes, N_GRADIENTS) for recipe in recipes]
-        pure, *others = in_turns(runs)
-        for (what, (_, most)), taken in zip(RECIPES.items(), others, strict=True):
+        recipes = ["pure", *(recipe for recipe, _ in TABLE_RECIPES.values())]
+        timers = [make_timer(recipe, problem, stepsizes, N_GRADIENTS) for recipe in recipes]
+        pure, *others = time_alternating(timers)
+        for (label, (_, goal)), seconds in zip(TABLE_RECIPES.items(), others, strict=True):
             yield {
-                "job": f"replay {what}, {name}, n = {N_WORKERS}, {N_LANES} lanes",
-                "asgrad": f"{taken * 1e9:.0f} ns a gradient (at most {most:g}× Pure)",
+                "job": f"replay {label}, {name}, n = {N_WORKERS}, {N_LANES} lanes",
+                "asgrad": f"{seconds * 1e9:.0f} ns per gradient (goal {goal:g}× Pure or less)",
                 "plain": f"{pure * 1e9:.0f} ns (Pure)",
-                "ratio": taken / pure,
+                "ratio": seconds / pure,
                 "goal": None,
             }
 
 
-def large() -> Iterator[dict[str, object]]:
-    """A step's cost in a large model, a lane and coordinate, once all memory has been touched.
+def measure_large_model() -> Iterator[dict[str, object]]:
+    """Yield the cost per step, lane and coordinate of a large model, excluding first-touch costs.
 
-    No step can move less than the gradient's and the step's reads and writes: seven float64.
+    The baseline is the minimum memory traffic of a gradient and an update: seven float64 values.
     """
-    problem = ag.problems.Tridiagonal(LARGE, n_workers=10, noise=0.01)
-    floor = 7 * 8 / bandwidth()
+    problem = ag.problems.Tridiagonal(LARGE_DIM, n_workers=10, noise=0.01)
+    floor = 7 * 8 / measure_bandwidth()
     for n_lanes in (1, 8, 32):
         stepsizes = 0.05 * 0.9 ** np.arange(n_lanes)
-        short, long = in_turns(
-            [replayed("pure", problem, stepsizes, jobs) for jobs in LARGE_JOBS], 3
+        short, long = time_alternating(
+            [make_timer("pure", problem, stepsizes, jobs) for jobs in LARGE_JOBS], 3
         )
-        more = (long * LARGE_JOBS[1] - short * LARGE_JOBS[0]) / (LARGE_JOBS[1] - LARGE_JOBS[0])
+        marginal = (long * LARGE_JOBS[1] - short * LARGE_JOBS[0]) / (LARGE_JOBS[1] - LARGE_JOBS[0])
         yield {
-            "job": f"replay Pure, quadratic, d = {LARGE}, n = 10, {n_lanes} lanes",
-            "asgrad": f"{more / LARGE * 1e9:.2f} ns a step, lane, coordinate",
-            "plain": f"{floor * 1e9:.2f} ns (memory)",
-            "ratio": more / LARGE / floor,
+            "job": f"replay Pure, quadratic, d = {LARGE_DIM}, n = 10, {n_lanes} lanes",
+            "asgrad": f"{marginal / LARGE_DIM * 1e9:.2f} ns per step, lane and coordinate",
+            "plain": f"{floor * 1e9:.2f} ns (memory bound)",
+            "ratio": marginal / LARGE_DIM / floor,
             "goal": None,
         }
 
 
-def views() -> Iterator[dict[str, object]]:
-    """What it adds to a replay to measure how far views are."""
+def measure_views() -> Iterator[dict[str, object]]:
+    """Yield the overhead of ``views=True``, which measures view distances during replay."""
     for name, problem in {
-        "logistic, d = 30, single rows": ag.problems.Logistic(
-            "breast-cancer", n_workers=8, batch=1
-        ),
-        "softmax, d = 640, single rows": ag.problems.Softmax("digits", n_workers=8, batch=1),
-        "softmax, d = 640, batches of 32": ag.problems.Softmax("digits", n_workers=8, batch=32),
+        "logistic, d = 30, batch 1": ag.problems.Logistic("breast-cancer", n_workers=8, batch=1),
+        "softmax, d = 640, batch 1": ag.problems.Softmax("digits", n_workers=8, batch=1),
+        "softmax, d = 640, batch 32": ag.problems.Softmax("digits", n_workers=8, batch=32),
         "quadratic, d = 1729": ag.problems.Tridiagonal(1729, n_workers=8, noise=0.01),
     }.items():
-        for recipe in MEASURED:
+        for recipe in VIEW_RECIPES:
             n_steps = N_GRADIENTS // (4 if recipe == "ringleader" else 1)
             trace = ag.simulate(recipe, "linear", n_workers=8, steps=n_steps)
-            ready = prepare(trace, problem, 0)
+            prepared = prepare(trace, problem, 0)
 
-            def seconds(measures: bool, trace=trace, problem=problem, ready=ready) -> float:
+            def time_step(
+                with_views: bool, trace=trace, problem=problem, prepared=prepared
+            ) -> float:
                 start = time.thread_time()
-                ag.replay(trace, problem, 0.01, threads=1, prepared=ready, views=measures)
+                ag.replay(trace, problem, 0.01, threads=1, prepared=prepared, views=with_views)
                 return (time.thread_time() - start) / trace.n_steps
 
-            pairs = np.array([(seconds(False), seconds(True)) for _ in range(30)])
-            without, measured = np.median(pairs, axis=0)
+            pairs = np.array([(time_step(False), time_step(True)) for _ in range(30)])
+            baseline, measured = np.median(pairs, axis=0)
             yield {
-                "job": f"replay {recipe}, {name}, how far views are",
-                "asgrad": f"{measured * 1e9:.0f} ns a step",
-                "plain": f"{without * 1e9:.0f} ns (not measured)",
+                "job": f"replay {recipe}, {name}, views=True",
+                "asgrad": f"{measured * 1e9:.0f} ns per step",
+                "plain": f"{baseline * 1e9:.0f} ns (views=False)",
                 "ratio": float(np.median(pairs[:, 1] / pairs[:, 0])),
                 "goal": 1.15,
             }
 
 
 def run(path: str | None) -> Iterator[dict[str, object]]:
-    """Measure, in turns, in processor time."""
-    yield from views()
-    yield from tables()
-    yield from large()
+    """Yield one row per workload, measured in CPU time."""
+    yield from measure_views()
+    yield from measure_tables()
+    yield from measure_large_model()

@@ -1,4 +1,4 @@
-"""Simulating alone: jobs a second."""
+"""Throughput of `simulate` in jobs per second."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from collections.abc import Iterator
 import asgrad as ag
 
 
-def plain(n_workers: int, n_jobs: int) -> float:
-    """Jobs a second of a plain heap loop for Pure that keeps only times and delays."""
+def measure_baseline(n_workers: int, n_jobs: int) -> float:
+    """Return the jobs per second of a heap-based Python loop that tracks only times and delays."""
     start = time.perf_counter()
     heap = [(random.expovariate(1.0), worker, 0) for worker in range(n_workers)]
     heapq.heapify(heap)
@@ -23,11 +23,11 @@ def plain(n_workers: int, n_jobs: int) -> float:
     return n_jobs / (time.perf_counter() - start)
 
 
-def ours(
+def measure_asgrad(
     n_workers: int, n_jobs: int, record: bool, method: str = "pure",
     times: str = "exponential:scale=1",
 ) -> float:  # fmt: skip
-    """Jobs a second of `simulate`, the best of three runs."""
+    """Return the jobs per second of `simulate`, best of three."""
     rates = []
     for _ in range(3):
         start = time.perf_counter()
@@ -43,22 +43,24 @@ def ours(
 
 
 def run(path: str | None) -> Iterator[dict[str, object]]:
-    """Measure."""
-    ours(2, 100, True)
-    loop = plain(100, 300_000)
+    """Yield one row per workload."""
+    measure_asgrad(2, 100, True)
+    baseline = measure_baseline(100, 300_000)
     for n_workers, record, goal in ((100, True, 10e6), (100, False, 10e6), (1_000_000, True, 3e6)):
-        rate = ours(n_workers, 5_000_000, record)
-        what = "whole trace" if record else "statistics only"
+        rate = measure_asgrad(n_workers, 5_000_000, record)
+        label = "full trace" if record else "statistics only"
         yield {
-            "job": f"simulate Pure, {n_workers} workers, exponential times, {what}",
+            "job": f"simulate Pure, {n_workers} workers, exponential times, {label}",
             "asgrad": f"{rate / 1e6:.2f} M jobs/s (goal {goal / 1e6:g})",
-            "plain": f"{loop / 1e6:.2f} M jobs/s (100 workers)",
-            "ratio": rate / loop,
+            "plain": f"{baseline / 1e6:.2f} M jobs/s (100 workers)",
+            "ratio": rate / baseline,
             "goal": None,
         }
     for n_workers in (1_000, 10_000, 100_000):
-        # So many that each worker has some rounds; Pure says what the caches alone do to a rate.
-        rate, pure = (ours(n_workers, 5_000_000, False, name) for name in ("ringleader", "pure"))
+        # Enough jobs for several rounds per worker. Pure shows the effect of cache misses alone.
+        rate, pure = (
+            measure_asgrad(n_workers, 5_000_000, False, name) for name in ("ringleader", "pure")
+        )
         yield {
             "job": f"simulate Ringleader, {n_workers} workers, exponential times, statistics only",
             "asgrad": f"{rate / 1e6:.2f} M jobs/s",
@@ -68,12 +70,12 @@ def run(path: str | None) -> Iterator[dict[str, object]]:
         }
     links = "links:latency=0.1,bandwidth=1e7,size=1e6"
     for conditions in (links, f"outages:uptime=100,downtime=10+{links}"):
-        rate = ours(10_000, 1_000_000, True, times=f"exponential:scale=1+{conditions}")
-        what = "links and outages" if conditions != links else "links"
+        rate = measure_asgrad(10_000, 1_000_000, True, times=f"exponential:scale=1+{conditions}")
+        label = "links and outages" if conditions != links else "links"
         yield {
-            "job": f"simulate Pure, 10000 workers, exponential times, {what}, whole trace",
+            "job": f"simulate Pure, 10000 workers, exponential times, {label}, full trace",
             "asgrad": f"{rate / 1e6:.2f} M jobs/s (goal 2)",
-            "plain": f"{loop / 1e6:.2f} M jobs/s (100 workers, no conditions)",
-            "ratio": rate / loop,
+            "plain": f"{baseline / 1e6:.2f} M jobs/s (100 workers, no conditions)",
+            "ratio": rate / baseline,
             "goal": None,
         }

@@ -1,4 +1,4 @@
-"""How long a newcomer waits: import, help, first compare with nothing compiled yet."""
+"""Startup times: import, ``--help``, and `compare` with a cold and a warm compilation cache."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ import time
 from collections.abc import Iterator
 
 
-def _seconds(command: list[str], **environment: str) -> tuple[float, float]:
-    """Return how long a command takes, and its processor time; it must succeed."""
+def _time_command(command: list[str], **environment: str) -> tuple[float, float]:
+    """Run a command and return its wall-clock and CPU seconds. Raise an error if it fails."""
     start, before = time.perf_counter(), os.times()
     subprocess.run(command, check=True, capture_output=True, env={**os.environ, **environment})
     seconds, after = time.perf_counter() - start, os.times()
@@ -20,14 +20,14 @@ def _seconds(command: list[str], **environment: str) -> tuple[float, float]:
 
 
 def run(path: str | None) -> Iterator[dict[str, object]]:
-    """Measure in fresh processes; an empty cache folder stands for a fresh installation."""
+    """Yield one row per command. An empty Numba cache stands for a fresh installation."""
     asgrad = [sys.executable, "-m", "asgrad"]
     with tempfile.TemporaryDirectory() as folder:
         cache = {"NUMBA_CACHE_DIR": folder}
         for job, command, environment in (
             ("import asgrad (goal 1 s)", [sys.executable, "-c", "import asgrad"], {}),
             (
-                "import all of its rooms (goal 1 s)",
+                "import compare and problems (goal 1 s)",
                 [sys.executable, "-c", "import asgrad; asgrad.compare; asgrad.problems"],
                 {},
             ),
@@ -43,6 +43,6 @@ def run(path: str | None) -> Iterator[dict[str, object]]:
                 cache,
             ),
         ):
-            seconds, used = _seconds(command, **environment)
-            taken = f"{seconds:.2f} s ({used:.2f} s of processors)"
-            yield {"job": job, "asgrad": taken, "plain": "", "ratio": None, "goal": None}
+            seconds, cpu_seconds = _time_command(command, **environment)
+            result = f"{seconds:.2f} s ({cpu_seconds:.2f} s CPU)"
+            yield {"job": job, "asgrad": result, "plain": "", "ratio": None, "goal": None}

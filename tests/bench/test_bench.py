@@ -1,4 +1,4 @@
-"""make bench keeps what it has measured, whatever comes between."""
+"""Error handling of the benchmark runner."""
 
 from __future__ import annotations
 
@@ -14,39 +14,40 @@ ROW = {"job": "a", "asgrad": "1 s", "plain": "2 s", "ratio": 2.0, "goal": None}
 
 
 @pytest.mark.parametrize(
-    ("ending", "code", "said"),
+    ("error", "code", "message"),
     [
         (KeyboardInterrupt(), 130, "interrupted"),
         (
             RuntimeError("no more\nmemory"),
             1,
-            "broken: could not be measured: RuntimeError: no more",
+            "broken: failed: RuntimeError: no more",
         ),
-        (None, 0, "without: skipped, it needs nowhere: pip install 'asgrad[nowhere]'."),
+        (None, 0, "without: skipped because nowhere is missing; run pip install '.[nowhere]'."),
     ],
 )
-def test_what_was_measured_is_kept(ending, code, said, tmp_path, monkeypatch, capsys):
-    """A suite that cannot run, or breaks, is told of in a line; the others run."""
+def test_results_survive_failed_or_skipped_suite(
+    error, code, message, tmp_path, monkeypatch, capsys
+):
     monkeypatch.syspath_prepend(Path(__file__).parents[2])
     bench = importlib.import_module("bench.__main__")
     out = tmp_path / "new" / "bench.json"
 
-    def breaks(path):
-        assert json.loads(out.read_text())["rows"] == [ROW]  # it is there already
+    def run_broken(path):
+        assert json.loads(out.read_text())["rows"] == [ROW]  # saved before this suite started
         yield ROW
-        if ending:
-            raise ending
+        if error:
+            raise error
 
     suites = {
         "good": SimpleNamespace(run=lambda path: [ROW]),
         "without": None,
-        "broken": SimpleNamespace(run=breaks),
+        "broken": SimpleNamespace(run=run_broken),
         "last": SimpleNamespace(run=lambda path: [ROW]),
     }
     monkeypatch.setattr(bench, "SUITES", suites)
-    monkeypatch.setattr(bench, "NEEDS", {"without": "nowhere"})
+    monkeypatch.setattr(bench, "REQUIRED_PACKAGES", {"without": "nowhere"})
     monkeypatch.setattr(sys, "argv", ["bench", "--out", str(out)])
     assert bench.main() == code
-    assert said in capsys.readouterr().out.splitlines()
+    assert message in capsys.readouterr().out.splitlines()
     measured = json.loads(out.read_text())["rows"]
     assert measured == [ROW] * (2 if code == 130 else 3)
