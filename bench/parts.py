@@ -29,7 +29,7 @@ def _run_stage(stage, values, indices, layout, x, picks, z, metrics, out):
     for begin in range(0, picks.size, TILE_SIZE):
         end = min(begin + TILE_SIZE, picks.size)
         if stage == 0:
-            linear.take_scores(values, indices, starts, x, 0, picks, begin, end, scores)
+            linear.compute_scores(values, indices, starts, x, 0, picks, begin, end, scores)
         elif stage == 1:
             metrics[linear.PRODUCT] = 1.0
             linear._logistic(

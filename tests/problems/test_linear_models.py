@@ -20,7 +20,7 @@ from asgrad.problems import (
     Tridiagonal,
     load,
 )
-from asgrad.problems.models import suited_model
+from asgrad.problems.models import select_model
 from asgrad.problems.split import Shards
 
 N_ROWS, N_FEATURES, N_CLASSES = 137, 11, 4
@@ -218,7 +218,7 @@ def test_features_and_targets_may_be_given_one_after_the_other(kind, refused):
     ],
 )
 def test_the_model_that_suits_the_targets(targets, model, said):
-    chosen, why = suited_model(load((np.ones((len(targets), 1)), targets)))
+    chosen, why = select_model(load((np.ones((len(targets), 1)), targets)))
     assert chosen is model
     assert said in why
 

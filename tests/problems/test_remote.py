@@ -94,13 +94,13 @@ def test_deltas_are_read_where_their_model_is_the_same(tmp_path, refused, resume
     """The later one counts; a run that begins anew removes what was there."""
     x, other = np.arange(3.0), np.arange(3.0) + 1e-15
     writer = DeltaWriter(tmp_path / "d", 1e6)
-    writer.keep(0, 0, x, np.ones((3, 1)))
-    writer.keep(1, 4, x, np.zeros((3, 1)))
+    writer.add(0, 0, x, np.ones((3, 1)))
+    writer.add(1, 4, x, np.zeros((3, 1)))
     writer.close()
     writer = DeltaWriter(tmp_path / "d", 1e6, resumed)
-    writer.keep(0, 0, x, np.full((3, 1), 2.0))
+    writer.add(0, 0, x, np.full((3, 1), 2.0))
     writer.close()
-    assert writer.is_whole
+    assert writer.is_complete
     deltas = Deltas(tmp_path / "d")
     np.testing.assert_array_equal(deltas.of(0, 0, x), [2.0, 2.0, 2.0])
     assert "from another model" in refused(lambda: deltas.of(0, 0, other))
@@ -120,21 +120,21 @@ def test_a_checkpoint_waits_for_the_deltas_that_it_needs(tmp_path, monkeypatch):
 
     monkeypatch.setattr(deltas_module, "write_arrays", slowly)
     writer = DeltaWriter(tmp_path / "d", 1e6)
-    writer.keep(0, 0, np.zeros(3), np.ones((3, 1)))
-    writer.cut()
+    writer.add(0, 0, np.zeros(3), np.ones((3, 1)))
+    writer.flush()
     np.testing.assert_array_equal(Deltas(tmp_path / "d").of(0, 0, np.zeros(3)), np.ones(3))
     writer.close()
-    writer.cut()  # a run saves itself once more when its workers are closed
+    writer.flush()  # a run saves itself once more when its workers are closed
 
 
 def test_deltas_above_their_limit_are_not_kept(tmp_path, refused):
     """Nor those of before: a part cannot be replayed."""
     writer = DeltaWriter(tmp_path / "d", 50.0)
     for draw in range(3):
-        writer.keep(0, draw, np.zeros(3), np.zeros((3, 1)))
-        writer.cut()
+        writer.add(0, draw, np.zeros(3), np.zeros((3, 1)))
+        writer.flush()
     writer.close()
-    assert not writer.is_whole
+    assert not writer.is_complete
     assert "holds no deltas" in refused(lambda: Deltas(tmp_path / "d"))
 
 

@@ -31,7 +31,7 @@ from asgrad._runs.theory_inputs import TheoryInputs
 from asgrad._utils.files import FolderKind, new_folder, read_json, write_table
 from asgrad.engine.replay import Result, Status
 from asgrad.errors import AsgradError, describe_error, describe_read_failure, unknown_name_error
-from asgrad.problems.fingerprint import hashed
+from asgrad.problems.fingerprint import hash_arrays
 from asgrad.recipes import Recipe
 from asgrad.trace import Trace
 from asgrad.trace.tables import stored_columns
@@ -126,7 +126,7 @@ def metrics_table(comparison: ComparisonResult) -> dict[str, np.ndarray]:
 def trace_digests(traces: Mapping[tuple[str, int], Trace]) -> dict[str, str]:
     """Return a hash of the jobs, contributions and step times of each of `traces`."""
     return {
-        f"{method} (seed {seed})": hashed(
+        f"{method} (seed {seed})": hash_arrays(
             [*stored_columns(trace.jobs).values(), *trace.contributions, trace.step_times]
         )
         for (method, seed), trace in traces.items()

@@ -339,7 +339,7 @@ class ProblemConfig(BaseModel):
     def build_problem(self) -> Problem:
         """Return the problem that this configuration describes."""
         from asgrad import problems
-        from asgrad.problems.models import suited_model
+        from asgrad.problems.models import select_model
         from asgrad.problems.split import SPLITS
 
         if _is_plugin(self.problem):
@@ -372,7 +372,7 @@ class ProblemConfig(BaseModel):
             )
         data, reason = problems.load(self.data), ""
         if self.problem == "auto":
-            model_class, reason = suited_model(data)
+            model_class, reason = select_model(data)
         else:
             model_class = getattr(problems, _LINEAR_MODELS[self.problem])
         problem = model_class(

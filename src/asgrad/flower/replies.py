@@ -78,7 +78,7 @@ class ReplyReader:
     @property
     def has_all_deltas(self) -> bool:
         """True if every update so far has been stored."""
-        return self.deltas is not None and self.deltas.is_whole
+        return self.deltas is not None and self.deltas.is_complete
 
     def record_query(self, node: int | None, sent: float, reply: Any) -> None:
         """Record a node's clock offset and example count from its reply to a query.
@@ -132,7 +132,7 @@ class ReplyReader:
         if self._encode and not np.isfinite(encoded).all():
             return ReplyFailure(NOT_FINITE)
         if self.deltas:
-            self.deltas.keep(job.worker, job.draw, x, delta)
+            self.deltas.add(job.worker, job.draw, x, delta)
         with self._mix_lock:  # a running mean at first, then an average over about one round
             self._n_mixed += 1
             share = max(1 / self._n_mixed, min(1.0, weight / len(self.n_examples)))

@@ -205,7 +205,7 @@ class FlowerSession(Session):
         This also flushes the stored updates, so that the checkpoint never refers to missing ones.
         """
         if self._reader.deltas:
-            self._reader.deltas.cut()
+            self._reader.deltas.flush()
         return {
             "nodes": list(self._nodes),
             "n_examples": list(self._reader.n_examples),

@@ -24,7 +24,7 @@ from asgrad.encoders.base import n_state_blocks
 from asgrad.encoders.chained import chain_stages
 from asgrad.errors import AsgradError
 from asgrad.graphs import Network
-from asgrad.graphs.network import check_weights, graph_of
+from asgrad.graphs.network import check_weights, parse_graph
 from asgrad.kernels import inlined
 from asgrad.kernels.vectors import add_scaled
 from asgrad.methods.base import AnyMethod, MethodInit
@@ -127,7 +127,7 @@ class Gossip(AnyMethod):
         owner = type(self).__name__
         if self.own_models and not callable(getattr(self, "rule", None)):
             raise AsgradError(f"{owner}: rule must be a function, see ag.gossip.Gossip, got none.")
-        object.__setattr__(self, "graph", graph_of(owner, self.graph).label)
+        object.__setattr__(self, "graph", parse_graph(owner, self.graph).label)
         check_weights(owner, self.weights, self.slack)
 
     def check_encoder(self, encoder: Encoder | None, dim: int | None = None) -> None:

@@ -36,7 +36,7 @@ class Graph(ABC):
         return label(self)
 
 
-def tidied(pairs: np.ndarray, n_nodes: int) -> np.ndarray:
+def normalize_edges(pairs: np.ndarray, n_nodes: int) -> np.ndarray:
     """Return pairs of nodes as `Graph.pairs` has them: without loops and repetitions."""
     pairs = np.sort(np.asarray(pairs, np.int64).reshape(-1, 2), axis=1)
     pairs = pairs[pairs[:, 0] != pairs[:, 1]]

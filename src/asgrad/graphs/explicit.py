@@ -15,7 +15,7 @@ import numpy as np
 
 from asgrad._utils.text_io import read_text
 from asgrad.errors import AsgradError, AsgradWarning, ArgumentTypeError, short_repr
-from asgrad.graphs.base import Graph, tidied
+from asgrad.graphs.base import Graph, normalize_edges
 
 _BETWEEN = str.maketrans(dict.fromkeys(',;"', " "))
 """What may stand around the nodes of a file."""
@@ -32,7 +32,7 @@ class Edges(Graph):
     Parameters
     ----------
     edges : sequence of pairs of int, networkx.Graph, or path
-        Nodes are numbered from 0; those of a networkx graph by their names, see `in_order`. What
+        Nodes are numbered from 0; those of a networkx graph by their names, see `sort_node_names`. What
         its edges weigh is not looked at: that says a matrix, see `Weighted`.
         As a text 0/1/1/2: the edges 0–1 and 1–2. A file has a pair a line; what is kept of it is
         its path and a checksum, since a run must not go on with other edges than it had.
@@ -66,7 +66,7 @@ class Edges(Graph):
     def pairs(self, n_nodes: int) -> np.ndarray:
         """Return the pairs of neighbours, int64 of shape (n_edges, 2): i < j, rising, each once."""
         pairs = _unchanged(self.edges) if isinstance(self.edges, str) else np.array(self.edges)
-        return tidied(_within("Edges", pairs, n_nodes), n_nodes)
+        return normalize_edges(_within("Edges", pairs, n_nodes), n_nodes)
 
 
 @dataclass(frozen=True)
@@ -107,7 +107,7 @@ class Weighted(Graph):
         if not (np.isfinite(rows[:, 2]) & (rows[:, 2] > 0)).all():
             raise AsgradError(f"Weighted: weights must be finite and > 0, got {short_repr(given)}.")
         pairs = nodes.astype(np.int64)
-        if tidied(pairs, int(pairs.max()) + 1).shape != pairs.shape:
+        if normalize_edges(pairs, int(pairs.max()) + 1).shape != pairs.shape:
             raise AsgradError("Weighted: weights must name each edge once, from node to node.")
         order = np.lexsort((pairs.max(axis=1), pairs.min(axis=1)))
         said = [
@@ -190,11 +190,11 @@ def _numbered(given: Any) -> Any:
             AsgradWarning,
             stacklevel=2,
         )
-    number = {node: place for place, node in enumerate(in_order(nodes))}
+    number = {node: place for place, node in enumerate(sort_node_names(nodes))}
     return [(number[one], number[other]) for one, other, *_ in given.edges]
 
 
-def in_order(names: Iterable[Any]) -> list[Any]:
+def sort_node_names(names: Iterable[Any]) -> list[Any]:
     """Return names of nodes as workers are numbered: numbers by their size, other texts sorted, as
     the owners of rows and of measured times are; what is neither as it comes."""
     found = list(names)

@@ -27,7 +27,7 @@ from asgrad.errors import (
     safe_ndim,
 )
 from asgrad.graphs.base import Graph
-from asgrad.graphs.explicit import Edges, Weighted, in_order
+from asgrad.graphs.explicit import Edges, Weighted, sort_node_names
 
 _DENSE = 1000  # nodes up to which all eigenvalues are computed where one is asked for
 _MOST_DENSE = 6000  # and where all of them are
@@ -110,7 +110,7 @@ class Network:
         """
         n_nodes = check_integer("Network", "n_nodes", n_nodes, minimum=1)
         check_memory("Network", f"{n_nodes} nodes", 50.0 * n_nodes)
-        found = graph_of("Network", graph)
+        found = parse_graph("Network", graph)
         check_weights("Network", weights, slack)
         owner = type(found).__name__
         edges = found.pairs(n_nodes)
@@ -354,7 +354,7 @@ def acceleration(eigenvalue: float) -> float:
     return (1.0 - root) / (1.0 + root)
 
 
-def graph_of(owner: str, said: Any) -> Graph:
+def parse_graph(owner: str, said: Any) -> Graph:
     """Return the graph that an argument is, see `Network.of`; of a network its own."""
     if isinstance(said, Network):
         said = said.matrix
@@ -362,7 +362,7 @@ def graph_of(owner: str, said: Any) -> Graph:
         said = list(said)
     if hasattr(said, "iloc"):  # a table of pandas
         if {*said.index} == {*said.columns}:
-            said = said.loc[names := in_order(said.index), names]
+            said = said.loc[names := sort_node_names(said.index), names]
         said = said.to_numpy()
     if isinstance(said, list | tuple) and len(said):  # rows of W, or two pairs of whole numbers
         is_square = all(safe_ndim(row) == 1 and len(row) == len(said) for row in said)

@@ -12,7 +12,7 @@ import numpy as np
 
 from asgrad._utils.system import check_memory
 from asgrad.errors import AsgradError, check_integer
-from asgrad.graphs.base import Graph, tidied
+from asgrad.graphs.base import Graph, normalize_edges
 
 
 class _Symmetric(Graph):
@@ -32,7 +32,7 @@ class _Symmetric(Graph):
         axes = tuple(range(len(shape)))
         others = [np.roll(nodes, way, axes).ravel() for way in self.ways(n_nodes)]
         pairs = [np.stack([nodes.ravel(), other], axis=1) for other in others]
-        return tidied(np.concatenate(pairs), n_nodes)
+        return normalize_edges(np.concatenate(pairs), n_nodes)
 
 
 @dataclass(frozen=True)

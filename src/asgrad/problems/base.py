@@ -1,4 +1,9 @@
-"""What a problem is: f = (1/n) Σ f_i over the workers, and stochastic gradients of every f_i."""
+"""Base classes for problems: the objective f = (1/n) Σ f_i and stochastic gradients of each f_i.
+
+Kernels work on blocks of shape (dim, n_lanes), where a lane is one of several models that are
+replayed together. Compiled kernels use no fast-math and sum in a fixed order, so the result for a
+lane does not depend on the other lanes or on the number of threads.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +21,9 @@ import numpy as np
 from numba import from_dtype, types
 
 from asgrad.errors import (
+    ArgumentTypeError,
     AsgradError,
     GradientError,
-    ArgumentTypeError,
     as_number,
     check_integer,
     check_type,
@@ -31,35 +36,35 @@ from asgrad.kernels.vectors import squared_norm
 __all__ = [
     "CompiledProblem",
     "Kernels",
-    "N_TOLD",
-    "Needed",
+    "PICKS_OFFSET",
+    "NeededRange",
     "Packed",
     "Problem",
     "WHOLE",
     "check_problem",
     "gradient_type",
-    "is_astray",
+    "is_diverged",
     "sparse_type",
 ]
 
 
-_ASTRAY = 1e5  # the products of some layers' numbers overflow in float32 before they do themselves
+_DIVERGED_MAGNITUDE = 1e5  # in float32, products across layers overflow before the weights do
 
 WHOLE = -1
-"""In a draw's place: asks a gradient kernel for ∇f_i itself, over all data and without noise."""
+"""Special draw index that requests the exact ∇f_i: all of the worker's data and no noise."""
 
 
-Needed = Callable[[int, int], tuple[int, int]]
-"""needed(worker, draw) says which coordinates of a gradient are used: from where to where."""
+NeededRange = Callable[[int, int], tuple[int, int]]
+"""needed(worker, draw) returns the range (begin, end) of gradient coordinates that are used."""
 
 
 def gradient_type(f: Any) -> Any:
-    """Return the signature of a gradient kernel for float type `f` (numba float32 or float64).
+    """Return the signature of a gradient kernel for the Numba type `f` (float32 or float64).
 
-    gradient(values, indices, layout, x, worker, draw, key, out, scratch, picks) writes into `out`,
-    of shape (dim, n_lanes), the stochastic gradient of f_worker at each column of `x`. The sampled
-    rows and the noise follow from (key, worker, draw) alone and are the same in every lane; the
-    draw `WHOLE` has neither.
+    gradient(values, indices, layout, x, worker, draw, key, out, scratch, picks) writes the
+    stochastic gradient of f_worker at each column of `x` into `out`, of shape (dim, n_lanes). The
+    minibatch and the noise depend only on (key, worker, draw) and are the same in every lane. The
+    draw `WHOLE` uses all samples and no noise.
     """
     block = types.Array(f, 2, "C")
     data = (types.Array(f, 1, "C"), types.int32[::1], types.int64[::1])
@@ -74,20 +79,22 @@ def evaluation_type(f: Any) -> Any:
     return types.void(*data, block, types.float64[:, ::1], block, numbers, types.int64[::1])
 
 
-N_TOLD = 20
-"""Where in `touched` the picks begin, see `sparse_type`."""
+PICKS_OFFSET = 20
+"""Offset of the row picks in the `touched` array; see `sparse_type`."""
 
 
 def sparse_type(f: Any) -> Any:
-    """Return the signature of a kernel that gives a stochastic gradient only where it is not zero.
+    """Return the signature of a sparse gradient kernel for the Numba float type `f`.
 
-    sparse(values, indices, layout, x, worker, draw, key, touched, out, scratch) writes into `out`
-    the numbers, with the bits of `gradient` for one lane, and into `touched` where they
-    stand: coordinate indices[touched[0] + i] · K + k has out[i · K + k], for i < touched[1] and
-    k < K = touched[2]. It reads x there only. What stands in `touched` behind that, up to
-    N_TOLD, is 0 before the first call, and the kernel's own: what it has worked out for the
-    draws to come of this worker and key. From N_TOLD on it holds the picks of `gradient`. Columns
-    that are no run of `indices` the kernel lists there: then touched[0] is minus where they begin.
+    sparse(values, indices, layout, x, worker, draw, key, touched, out, scratch) writes the nonzero
+    values into `out`, bit-identical to `gradient` for one lane, and their positions into `touched`.
+    Coordinate indices[touched[0] + i] · K + k has the value out[i · K + k], for i < touched[1] and
+    k < K = touched[2]. The kernel reads x only at these coordinates.
+
+    touched[3:PICKS_OFFSET] is 0 before the first call and belongs to the kernel, which may cache
+    results there for later draws of this worker and key. touched[PICKS_OFFSET:] holds the `picks`
+    of `gradient`. If the columns are not a contiguous slice of `indices`, the kernel lists them in
+    that part too, and touched[0] is the negated offset of the list.
     """
     numbers, integers = types.Array(f, 1, "C"), types.int64[::1]
     data = (numbers, types.int32[::1], integers)
@@ -96,21 +103,23 @@ def sparse_type(f: Any) -> Any:
 
 
 class Kernels(NamedTuple):
-    """What a problem computes, many lanes at a time."""
+    """The functions that compute a problem's gradients and metrics, for many lanes per call."""
 
     gradient: Callable
-    """As `gradient_type` says."""
+    """The gradient kernel; see `gradient_type`."""
     evaluation: Callable
-    """evaluate(values, indices, layout, x, metrics, out, scratch, picks) writes f, ‖∇f‖², the share
-    of correct predictions (NaN where there are no labels) and the loss on test rows (NaN where
-    there are none) for each column of `x` into the rows of `metrics`, float64 of shape
-    (4, n_columns), and ∇f into `out`. All else is as for `gradient`."""
+    """The evaluation kernel, evaluate(values, indices, layout, x, metrics, out, scratch, picks).
+
+    For each column of `x` it writes f, ‖∇f‖², the accuracy (NaN without labels) and the test loss
+    (NaN without test data) into the rows of `metrics`, float64 of shape (4, n_columns). It writes
+    ∇f into `out`. The other arguments are the same as for `gradient`.
+    """
     sparse: Callable | None = None
-    """As `sparse_type` says, if stochastic gradients are zero nearly everywhere."""
+    """An optional kernel for problems with sparse stochastic gradients; see `sparse_type`."""
 
 
 class Packed(NamedTuple):
-    """A compiled problem's data in three flat arrays, so that one walk serves all problems."""
+    """A problem's data as three flat arrays, so that one compiled loop serves all problems."""
 
     values: np.ndarray
     """float: parameters, features, targets."""
@@ -121,25 +130,31 @@ class Packed(NamedTuple):
 
 
 class Problem(ABC):
-    """f = (1/n) Σ f_i. Subclass it to write a problem of your own in plain Python.
+    """Base class for an objective f = (1/n) Σ f_i, where worker i holds f_i.
+
+    To define a problem in pure Python, subclass it, set `n_workers` and `dim`, and implement
+    `gradient` and `loss`.
 
     Attributes
     ----------
-    n_workers, dim : int
+    n_workers : int
+        Number of workers.
+    dim : int
+        Number of model parameters.
     x0 : numpy.ndarray
-        float64 of shape (dim,), where a run starts unless told otherwise.
+        The default initial model, float64 of shape (dim,).
     notes : tuple of str
-        What was chosen for the user, and why; a line each, which the command line prints.
+        One line for each choice that was made automatically. The command line prints them.
     shapes : tuple of tuples of int
-        Of the tensors that a model is made of, one after the other; none, where it is one vector.
-        Some encoders go by them.
-    dtype : "float64" or "float32"
-        In which a run computes unless told otherwise.
+        Shapes of the model's tensors, in order; empty if the model is a single vector. Layer-wise
+        encoders use them.
+    dtype : {"float64", "float32"}
+        The default precision of a run.
     evaluates_gradient : bool
-        Whether an evaluation computes ∇f. If not, ‖∇f‖ is NaN there, and a run has diverged by its
+        Whether evaluations compute ∇f. If False, ‖∇f‖ is NaN and divergence is detected from the
         loss.
     is_evaluated : bool
-        Whether there is anything to evaluate. If not, runs and replays evaluate nothing.
+        Whether the problem can be evaluated. If False, runs and replays skip evaluation.
     """
 
     name: ClassVar[str] = ""
@@ -147,7 +162,7 @@ class Problem(ABC):
     evaluates_gradient: bool = True
     is_evaluated: bool = True
     lanes_at_once: ClassVar[int] = 1
-    """How many lanes of a replay take hardly longer than one."""
+    """Number of lanes that a replay computes in about the time of one."""
 
     n_workers: int
     dim: int
@@ -155,10 +170,10 @@ class Problem(ABC):
     shapes: tuple[tuple[int, ...], ...] = ()
 
     def __repr__(self) -> str:
-        """What it is, in one line; also while it is being built."""
+        """Return a one-line summary. Works on a partly constructed problem too."""
         size, n_workers = getattr(self, "dim", "?"), getattr(self, "n_workers", "?")
-        said = getattr(self, "label", f"{size} parameters, {n_workers} workers")
-        return f"<{type(self).__name__}: {said}>"
+        summary = getattr(self, "label", f"{size} parameters, {n_workers} workers")
+        return f"<{type(self).__name__}: {summary}>"
 
     @abstractmethod
     def gradient(
@@ -166,9 +181,19 @@ class Problem(ABC):
     ) -> np.ndarray:
         """Return a stochastic gradient of f_worker at x, of shape (dim,).
 
-        All randomness is to come from `rng`, which follows from the run's seed, the worker and the
-        draw; so a job's gradient is the same in every run. `train` calls it from the threads of
-        several workers at once.
+        `train` calls this method from several worker threads concurrently.
+
+        Parameters
+        ----------
+        x : numpy.ndarray of shape (dim,)
+            The model.
+        worker : int
+            Index of the worker, from 0.
+        draw : int
+            Index of this gradient among the worker's gradients, from 0.
+        rng : numpy.random.Generator, optional
+            Seeded from the run's seed, the worker and the draw. Take all randomness from it, so
+            that a job's gradient is reproducible.
         """
 
     @abstractmethod
@@ -178,203 +203,217 @@ class Problem(ABC):
     def full_gradient(self, x: np.ndarray) -> np.ndarray:
         """Return ∇f(x), of shape (dim,); by default the mean of the workers' `local_gradient`s."""
         if type(self).local_gradient is Problem.local_gradient:
-            owner = type(self).__name__
+            caller = type(self).__name__
             raise AsgradError(
-                f"{owner}: full_gradient(x) must return ∇f(x), or local_gradient(x, worker) "
-                f"∇f_worker(x), for what is asked here; {owner} defines neither. Runs do without, "
-                "judged by their loss, where a class says evaluates_gradient = False."
+                f"{caller}: this operation needs ∇f, so define full_gradient(x) or "
+                "local_gradient(x, worker). To train without ∇f and select by loss, set "
+                "evaluates_gradient = False on the class."
             )
         return np.mean([self.local_gradient(x.copy(), i) for i in range(self.n_workers)], axis=0)
 
     def local_gradient(self, x: np.ndarray, worker: int) -> np.ndarray:
-        """Return ∇f_worker(x), over all data of the worker and without noise, of shape (dim,).
+        """Return the exact ∇f_worker(x), over all of the worker's data, of shape (dim,).
 
-        Runs do without it; what theory says of different data is measured with it.
+        Training does not need it. The theory tools use it to measure data heterogeneity.
         """
-        owner = type(self).__name__
+        caller = type(self).__name__
         raise AsgradError(
-            f"{owner}: local_gradient(x, worker) must return ∇f_worker(x) for what is asked here; "
-            f"{owner} does not define it."
+            f"{caller}: this operation needs ∇f_worker, so define local_gradient(x, worker)."
         )
 
     def accuracy(self, x: np.ndarray) -> float:
-        """Return the share of correct predictions at x; NaN where there are no labels."""
+        """Return the fraction of correct predictions at x, or NaN if there are no labels."""
         return float("nan")
 
     def test_loss(self, x: np.ndarray) -> float:
-        """Return the loss at x on rows that are none of f's; NaN where there are none."""
+        """Return the loss on the test data at x, or NaN if there is no test data."""
         return float("nan")
 
     @cached_property
     def x0(self) -> np.ndarray:
-        """Where a run starts unless told otherwise."""
+        """The default initial model."""
         return np.zeros(self.dim)
 
     @cached_property
     def smoothness(self) -> float:
-        """L, a smoothness constant of every f_i; NaN where it is not known."""
+        """A smoothness constant L that holds for every f_i, or NaN if unknown."""
         return float("nan")
 
     def parts(self) -> dict[str, Any]:
-        """Return, by name, what the numbers follow from beside size and start.
+        """Return the named settings and data that identify the problem, besides its size and x0.
 
-        `asgrad.problems.fingerprint` compares what is a number, a text, an array or several arrays,
-        when a run goes on. By default: all attributes that are numbers or arrays. Texts may be
-        names of files, which change without the data.
+        When a run is resumed, `asgrad.problems.fingerprint` compares the values that are numbers,
+        strings, arrays or sequences of arrays. The default is all numeric and array attributes.
+        String attributes are left out because they may be file names, which can change while the
+        data stays the same.
         """
-        found = vars(self) if hasattr(self, "__dict__") else {}
+        attributes = vars(self) if hasattr(self, "__dict__") else {}
         return {
             name: part
-            for name, part in found.items()
+            for name, part in attributes.items()
             if not isinstance(part, str)
             and not isinstance(getattr(type(self), name, None), cached_property)
         }
 
     serves_all = False
-    """Of what `part_of` returns: that of every worker is the same, and need be sent only once."""
+    """True if the result of `part_of` is the same for all workers and need be sent only once."""
 
     def part_of(self, worker: int) -> Problem:
-        """Return what a worker in another process needs of the problem, by default all of it.
+        """Return the part of the problem that a remote worker needs; by default all of it.
 
-        Its gradients for that worker must be the same, bit for bit; nothing is evaluated there.
+        The part must give bit-identical gradients for that worker. It is never evaluated.
         """
         return self
 
-    def for_threads(self, places: Sequence[np.ndarray], needed: Needed | None) -> Problem:
-        """Return the problem for threads whose models all stand in these arrays, of shape (dim,).
+    def for_threads(self, places: Sequence[np.ndarray], needed: NeededRange | None) -> Problem:
+        """Return a version of the problem for threads that keep their models in fixed buffers.
 
-        One that copies models may compute at them there instead, and leave at 0 what is not
-        `needed`; by default the problem itself.
+        The default returns the problem itself.
+
+        Parameters
+        ----------
+        places : sequence of numpy.ndarray of shape (dim,)
+            The buffers. A problem that normally copies the model may compute on them directly.
+        needed : callable or None
+            Gives the gradient coordinates that a job uses. The others may be left at 0.
         """
         return self
 
     @property
     def is_split(self) -> bool:
-        """Whether it is known that workers have different rows."""
+        """Whether the workers are known to hold different samples."""
         return False
 
     def known_constants(self) -> dict[str, Any]:
-        """Return, by name, what is known exactly of the constants that theorems ask for.
+        """Return the constants of the convergence theorems that are known exactly.
 
-        The names are those of `asgrad.theorems.Constants`, and `minimiser`, of shape (dim,). What
-        is left out is estimated by `ag.theory.estimate_constants`; L is `smoothness`.
+        The keys are the field names of `asgrad.theory.Constants`, and "minimiser" for an array of
+        shape (dim,). `ag.theory.estimate_constants` estimates the missing ones. L is given by
+        `smoothness`.
         """
         return {}
 
     @property
     def smoothness_source(self) -> str:
-        """How L is got, in a few words."""
-        return "the problem's own" if np.isfinite(self.smoothness) else "not known"
+        """A short description of how L was obtained."""
+        return "given by the problem" if np.isfinite(self.smoothness) else "not known"
 
     @property
     def measure(self) -> str:
-        """The measure by which a stepsize is chosen unless told otherwise.
+        """The default metric for selecting a stepsize.
 
-        The gradient norm, which theory bounds, where it is evaluated. A network of which a part is
-        dead has a small one as well, so that its natural measure is the loss.
+        It is the gradient norm, which the theorems bound, if ∇f is evaluated. Neural networks use
+        the loss, because a network with dead units has a small gradient too.
         """
         return "gradient_norm" if self.evaluates_gradient else "loss"
 
     @property
     def gains_by_threads(self) -> bool:
-        """Whether a replay of many lanes is faster on several threads than in one."""
+        """Whether a replay of many lanes is faster on several threads than on one."""
         return True
 
     @property
     def gains_by_lanes(self) -> bool:
-        """Whether lanes share much of a gradient's work, such as reading its rows; else those of a
-        large model are replayed one by one, for which caches have room."""
+        """Whether lanes share much of the work of a gradient, such as reading the samples.
+
+        If False, the lanes of a large model are replayed one at a time, to fit in the CPU cache.
+        """
         return True
 
     @property
     def evaluation_cost(self) -> float:
-        """How many stochastic gradients take about as long as an evaluation, where comparisons are
-        to make fewer for that; by default 0."""
+        """The cost of an evaluation, in stochastic gradients.
+
+        Comparisons evaluate less often if it is high. The default, 0, ignores the cost.
+        """
         return 0.0
 
     def undisturbed(self) -> AbstractContextManager[Any] | None:
-        """Return what has workers wait while `on_evaluation` is called, if gradients use something
-        that it may use too, such as a global generator; by default None."""
+        """Return a context manager that pauses the workers during `on_evaluation`, or None.
+
+        It is needed if gradients use state that the callback may use too, such as a global random
+        generator.
+        """
         return None
 
     def lanes_beside(self, n_lanes: int) -> int:
-        """Return how many lanes are computed beside `n_lanes`, since all are done faster so."""
+        """Return the number of padding lanes that make a replay of `n_lanes` lanes faster."""
         missing = -n_lanes % self.lanes_at_once
         return missing if 2 * missing < self.lanes_at_once else 0
 
     def pack(self, dtype: Any) -> Packed:
-        """Return the data that the kernels read, with floats of `dtype`."""
+        """Return the data that the kernels read, with floats of type `dtype`."""
         return Packed(np.zeros(1, dtype), np.zeros(1, np.int32), np.zeros(1, np.int64))
 
     def packed(self, dtype: Any) -> Packed:
-        """Return what `pack` does, for those who only read it."""
+        """Return the result of `pack` for read-only use."""
         return self.pack(dtype)
 
     def workspace(self, n_columns: int) -> tuple[int, int]:
-        """Return how many floats and how many integers the kernels need beside their arguments."""
+        """Return the sizes of the float and integer scratch buffers for `n_columns` lanes."""
         return 1, 1
 
     def kernels(self) -> Kernels:
-        """Return what computes gradients and evaluations."""
+        """Return the gradient and evaluation kernels."""
         return Kernels(self._gradient_of_lanes, self._evaluate_columns)
 
     def _gradient_of_lanes(
         self, values: Any, indices: Any, layout: Any, x: Any, worker: Any, draw: Any, key: Any,
         out: Any, scratch: Any, picks: Any,
     ) -> None:  # fmt: skip
-        """Compute the gradient lane by lane, each with the same random numbers."""
+        """Gradient kernel that calls `gradient` once per lane, with the same random numbers."""
         stream = job_stream(key, worker, draw)
         rng = generator(stream)
-        begun = rng.bit_generator.state
+        initial_state = rng.bit_generator.state
         for lane in range(x.shape[1]):
-            rng = _begun_again(rng, begun, stream) if lane else rng
+            rng = _rewind(rng, initial_state, stream) if lane else rng
             model = np.array(x[:, lane])  # a copy: the stored model must not change
             try:
                 if draw == WHOLE:
-                    found = self.local_gradient(model, int(worker))
+                    gradient = self.local_gradient(model, int(worker))
                 else:
-                    found = self.gradient(model, int(worker), int(draw), rng)
+                    gradient = self.gradient(model, int(worker), int(draw), rng)
             except AsgradError:
                 raise
             except (Exception, SystemExit) as error:
-                if not is_astray(x[:, lane]):
-                    owner = type(self).__name__
-                    raise GradientError.of(owner, int(worker), int(draw), error) from error
-                found = np.full(self.dim, np.nan)
-            out[:, lane] = self._checked("gradient", found)
+                if not is_diverged(x[:, lane]):
+                    caller = type(self).__name__
+                    raise GradientError.of(caller, int(worker), int(draw), error) from error
+                gradient = np.full(self.dim, np.nan)
+            out[:, lane] = self._check_gradient("gradient", gradient)
 
     def _evaluate_columns(
         self, values: Any, indices: Any, layout: Any, x: Any, metrics: Any, out: Any, scratch: Any,
         picks: Any,
     ) -> None:  # fmt: skip
-        """Evaluate column by column."""
+        """Evaluation kernel that calls the Python methods once per column."""
         for column in range(x.shape[1]):
             try:
                 self._evaluate_column(x[:, column], metrics[:, column], out[:, column])
             except Exception:
-                if not is_astray(x[:, column]):
+                if not is_diverged(x[:, column]):
                     raise
                 metrics[:, column] = np.nan
 
     def _evaluate_column(self, model: Any, metrics: Any, out: Any) -> None:
-        """Evaluate one model, of which every function gets a copy: some change it, or keep it."""
+        """Evaluate one model. Each method gets a copy, since user code may modify or keep it."""
         metrics[1] = np.nan
         if self.evaluates_gradient:
-            out[:] = self._checked("full_gradient", self.full_gradient(model.copy()))
+            out[:] = self._check_gradient("full_gradient", self.full_gradient(model.copy()))
             metrics[1] = squared_norm(out)
         for row, name in ((0, "loss"), (2, "accuracy"), (3, "test_loss")):
-            found = getattr(self, name)(model.copy())
-            metrics[row] = as_number(type(self).__name__, f"what {name} returns", found)
+            value = getattr(self, name)(model.copy())
+            metrics[row] = as_number(type(self).__name__, f"the result of {name}", value)
 
-    def _checked(self, name: str, found: Any) -> np.ndarray:
-        """Return what a gradient function returned, if it is a real vector of the right shape."""
+    def _check_gradient(self, name: str, result: Any) -> np.ndarray:
+        """Return the result of a gradient method as an array; it must be real, of shape (dim,)."""
         try:
-            vector = np.asarray(found)
-        except ValueError:  # rows of different lengths
+            vector = np.asarray(result)
+        except ValueError:  # ragged rows
             vector = np.asarray(None)
         if vector.shape != (self.dim,) or vector.dtype.kind not in "fiu":
-            is_array = isinstance(found, np.ndarray)
-            got = f"{vector.dtype} of shape {vector.shape}" if is_array else short_repr(found)
+            is_array = isinstance(result, np.ndarray)
+            got = f"{vector.dtype} of shape {vector.shape}" if is_array else short_repr(result)
             raise AsgradError(
                 f"{type(self).__name__}: {name} must return real numbers of shape ({self.dim},), "
                 f"got {got}."
@@ -382,140 +421,149 @@ class Problem(ABC):
         return vector
 
 
-def is_astray(x: np.ndarray) -> bool:
-    """Say whether a model has diverged so far that code which computes with it may well fail.
+def is_diverged(x: np.ndarray) -> bool:
+    """Return True if a model has diverged so far that computing with it may raise.
 
-    Some functions refuse NaN, or numbers that have overflowed. That is no mistake of the problem's,
-    and is to end no other lanes.
+    Some functions reject NaN or overflowed inputs. That is not a bug in the problem, and it must
+    not stop the other lanes.
     """
-    return not np.abs(x).max() <= _ASTRAY
+    return not np.abs(x).max() <= _DIVERGED_MAGNITUDE
 
 
-def _begun_again(rng: np.random.Generator, begun: Any, stream: int) -> np.random.Generator:
-    """Return a generator as it was made: a new one takes twenty times as long as going back.
+def _rewind(rng: np.random.Generator, initial_state: Any, stream: int) -> np.random.Generator:
+    """Return the generator in its initial state. Rewinding is 20 times faster than creating one.
 
-    How many generators were spawned of it is no part of what one can go back to.
+    The count of spawned children cannot be rewound, so a generator that has spawned is replaced.
     """
     seeds: Any = rng.bit_generator.seed_seq
     if seeds.n_children_spawned:
         return generator(stream)
-    rng.bit_generator.state = begun
+    rng.bit_generator.state = initial_state
     return rng
 
 
-def check_problem(owner: str, problem: Any) -> None:
-    """Refuse what is no problem, or is an unfinished one, before anything is computed with it."""
-    check_type(owner, "problem", problem, Problem, "ag.problems.Softmax('digits')")
+def check_problem(caller: str, problem: Any) -> None:
+    """Raise if `problem` is not a complete, usable `Problem`. `caller` prefixes the message."""
+    check_type(caller, "problem", problem, Problem, "ag.problems.Softmax('digits')")
     name = type(problem).__name__
     for size in ("n_workers", "dim"):
         check_integer(name, size, getattr(problem, size, None), minimum=1)
     try:
-        held = sum(math.prod(shape) for shape in problem.shapes)
+        n_values = sum(math.prod(shape) for shape in problem.shapes)
     except TypeError:
         raise ArgumentTypeError(
-            f"{name}: shapes must hold one tuple for each tensor of a model, such as "
-            f"((30, 40), (40,)), got {short_repr(problem.shapes)}."
+            f"{name}: shapes must hold one tuple per model tensor, such as ((30, 40), (40,)), "
+            f"got {short_repr(problem.shapes)}."
         ) from None
-    if problem.shapes and held != problem.dim:
+    if problem.shapes and n_values != problem.dim:
         raise AsgradError(
-            f"{name}: shapes must hold the model's {problem.dim} numbers, got tensors of {held}."
+            f"{name}: the sizes in shapes must add up to dim = {problem.dim}, got {n_values}."
         )
     if isinstance(problem, CompiledProblem) and not is_builtin(type(problem)):
-        kinds = gradient_type, evaluation_type, sparse_type
+        signatures = gradient_type, evaluation_type, sparse_type
         kernels = problem.kernels() if type(problem).kernels is not Problem.kernels else None
         if not (isinstance(kernels, Kernels) and all(map(callable, kernels[:2]))):
             raise ArgumentTypeError(
                 f"{name}: kernels() must return Kernels(gradient, evaluation), got "
                 f"{short_repr(kernels)}."
             )
-        for kernel, kind in zip(kernels, kinds, strict=True):
+        for kernel, make_signature in zip(kernels, signatures, strict=True):
             if inspect.isfunction(kernel):
                 raise ArgumentTypeError(
-                    f"{name}: kernels must return compiled functions, got the plain "
-                    f"{kernel.__name__}; write @inlined above it, from asgrad.kernels."
+                    f"{name}: kernels must return compiled functions, got the Python function "
+                    f"{kernel.__name__}. Decorate it with @inlined from asgrad.kernels."
                 )
             if kernel is not None and not is_builtin(kernel):
-                KernelPointer(kernel, kind(from_dtype(np.dtype(problem.dtype))))  # or it is refused
+                # raises if it does not compile
+                KernelPointer(kernel, make_signature(from_dtype(np.dtype(problem.dtype))))
     try:
         signature = inspect.signature(problem.gradient, follow_wrapped=False)
     except ValueError:
-        return  # written in another language; it will be seen
+        return  # no signature (implemented in C); a mismatch shows at the first call
     try:
         signature.bind(None, 0, 0, None)
     except TypeError as error:
         raise ArgumentTypeError(
-            f"{name}: gradient is called as gradient(x, worker, draw, rng): {error}."
+            f"{name}: gradient must accept the arguments (x, worker, draw, rng): {error}."
         ) from None
 
 
 _PACKING = threading.RLock()
 _PACKED: weakref.WeakKeyDictionary[Problem, dict[str, tuple[weakref.ref, ...]]]
 _PACKED = weakref.WeakKeyDictionary()
-"""Where the packed data of problems are, as long as somebody holds them. Not kept by the problems:
-these may be copied and changed, or sent elsewhere."""
+"""Weak references to each problem's packed data, by dtype. They are not stored on the problem,
+which may be copied and modified, or sent to another process.
+"""
 
 
 class CompiledProblem(Problem):
-    """A problem whose gradients run compiled, many lanes at a time.
+    """Base class for problems with compiled kernels that process many lanes per call.
 
-    A subclass gives `pack`, `workspace` and `kernels`; the methods for one model follow from them.
+    A subclass implements `pack`, `workspace` and `kernels`. The single-model methods, such as
+    `loss` and `gradient`, are derived from them.
     """
 
     _x0: np.ndarray | None = None
-    """Where a run starts; None: at zero."""
+    """The initial model; None means zeros."""
 
     @property
     def x0(self) -> np.ndarray:
-        """Where a run starts unless told otherwise."""
+        """The default initial model."""
         return np.zeros(self.dim) if self._x0 is None else self._x0.copy()
 
     def parts(self) -> dict[str, Any]:
-        """Return nothing: what the kernels read is compared itself. A subclass names settings."""
+        """Return no parts, because the packed data is hashed. Subclasses add named settings."""
         return {}
 
     def packed(self, dtype: Any) -> Packed:
-        """Return what `pack` does, for those who only read it: one copy for all threads.
+        """Return the result of `pack` for read-only use, as one copy shared by all threads.
 
-        It is forgotten when nobody holds it any more, so that a run sees what has been changed
-        since the last one.
+        The copy is freed when its last user releases it, so a later run sees any changes made to
+        the problem in between.
         """
         if type(self).__hash__ is None:  # a subclass that compares by value
             return self._checked_pack(dtype)
         with _PACKING:
-            places = _PACKED.setdefault(self, {})
-            found: list[Any] = [place() for place in places.get(np.dtype(dtype).name, ())]
-            if found and all(array is not None for array in found):
-                return Packed(*found)
+            by_dtype = _PACKED.setdefault(self, {})
+            arrays: list[Any] = [ref() for ref in by_dtype.get(np.dtype(dtype).name, ())]
+            if arrays and all(array is not None for array in arrays):
+                return Packed(*arrays)
             packed = self._checked_pack(dtype)
-            places[np.dtype(dtype).name] = tuple(weakref.ref(array) for array in packed)
+            by_dtype[np.dtype(dtype).name] = tuple(weakref.ref(array) for array in packed)
             return packed
 
     def _checked_pack(self, dtype: Any) -> Packed:
-        """Return what `pack` does, if the kernels can read it."""
-        owner, found = type(self).__name__, self.pack(dtype)
-        if not (isinstance(found, tuple) and len(found) == len(Packed._fields)):
-            raise ArgumentTypeError(f"{owner}: pack(dtype) must return a Packed, got {short_repr(found)}.")
-        arrays = [np.asarray(each) for each in found]
-        for name, array, kind in zip(
+        """Return the result of `pack` after checking its types and shapes."""
+        caller, packed = type(self).__name__, self.pack(dtype)
+        if not (isinstance(packed, tuple) and len(packed) == len(Packed._fields)):
+            raise ArgumentTypeError(
+                f"{caller}: pack(dtype) must return a Packed, got {short_repr(packed)}."
+            )
+        arrays = [np.asarray(item) for item in packed]
+        for name, array, expected in zip(
             Packed._fields, arrays, map(np.dtype, (dtype, np.int32, np.int64)), strict=True
         ):
-            if array.ndim != 1 or array.dtype != kind:
+            if array.ndim != 1 or array.dtype != expected:
                 raise ArgumentTypeError(
-                    f"{owner}: of what pack({np.dtype(dtype)}) returns, {name} must be {kind} in a "
-                    f"row, got {array.dtype} of shape {array.shape}."
+                    f"{caller}: pack({np.dtype(dtype)}).{name} must be a 1-D {expected} array, got "
+                    f"{array.dtype} of shape {array.shape}."
                 )
         return Packed(*arrays)
 
     def gradient(
         self, x: np.ndarray, worker: int, draw: int = 0, rng: Any = None, *, key: int = 0
     ) -> np.ndarray:
-        """Return the stochastic gradient of f_worker at x for stream `key`, of shape (dim,)."""
+        """Return a stochastic gradient of f_worker at x, of shape (dim,).
+
+        The parameters are those of `Problem.gradient`, except that `rng` is ignored: the integer
+        `key` selects the random stream.
+        """
         check_integer(type(self).__name__, "draw", draw, minimum=0)
         return self._gradient_at(self.pack(np.float64), x, worker, draw, key)
 
     def local_gradient(self, x: np.ndarray, worker: int) -> np.ndarray:
-        """Return ∇f_worker(x), over all data of the worker and without noise, of shape (dim,)."""
-        # `packed`: whoever asks for many of them holds the data meanwhile.
+        """Return the exact ∇f_worker(x), over all of the worker's data, of shape (dim,)."""
+        # `packed` avoids repacking if the caller holds the data across many calls.
         return self._gradient_at(self.packed(np.float64), x, worker, WHOLE, 0)
 
     def loss(self, x: np.ndarray) -> float:
@@ -527,24 +575,24 @@ class CompiledProblem(Problem):
         return self._evaluate(x)[1][:, 0]
 
     def accuracy(self, x: np.ndarray) -> float:
-        """Return the share of correct predictions at x; NaN where there are no labels."""
+        """Return the fraction of correct predictions at x, or NaN if there are no labels."""
         return float(self._evaluate(x)[0][2, 0])
 
     def test_loss(self, x: np.ndarray) -> float:
-        """Return the loss at x on the test rows; NaN where there are none."""
+        """Return the loss on the test data at x, or NaN if there is no test data."""
         return float(self._evaluate(x)[0][3, 0])
 
     def buffers(self, n_columns: int, dtype: Any) -> tuple[np.ndarray, np.ndarray]:
-        """Return scratch floats and the identity 0, 1, ... that kernels pick rows with."""
+        """Return the kernels' `scratch` buffer and their `picks` buffer, set to 0, 1, 2, ..."""
         n_floats, n_picks = self.workspace(n_columns)
         return np.empty(n_floats, dtype), np.arange(n_picks)
 
     def _gradient_at(
         self, packed: Packed, x: np.ndarray, worker: int, draw: int, key: int
     ) -> np.ndarray:
-        """Return what the gradient's kernel gives at one model."""
-        owner = type(self).__name__
-        check_integer(owner, "worker", worker, minimum=0, maximum=self.n_workers - 1)
+        """Run the gradient kernel on a single model."""
+        caller = type(self).__name__
+        check_integer(caller, "worker", worker, minimum=0, maximum=self.n_workers - 1)
         out = np.empty((self.dim, 1))
         scratch, picks = self.buffers(1, np.float64)
         block = self._column(x)
@@ -552,7 +600,7 @@ class CompiledProblem(Problem):
         return out[:, 0]
 
     def _evaluate(self, x: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """Return metrics and gradient at one model."""
+        """Return the metrics and the gradient of a single model."""
         metrics, out = np.full((4, 1), np.nan), np.empty((self.dim, 1))
         scratch, picks = self.buffers(1, np.float64)
         block = self._column(x)
@@ -560,7 +608,7 @@ class CompiledProblem(Problem):
         return metrics, out
 
     def _column(self, x: np.ndarray) -> np.ndarray:
-        """Return a model as a block of one lane."""
+        """Return a model as an array of shape (dim, 1)."""
         try:
             model = np.ascontiguousarray(x, np.float64)
         except (TypeError, ValueError) as error:

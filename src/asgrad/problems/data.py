@@ -1,4 +1,4 @@
-"""Data sets: bundled ones, LIBSVM files, arrays, and the synthetic Syn(α, β)."""
+"""Loading and validation of datasets: bundled data, LIBSVM files, arrays and Syn(α, β)."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from scipy import sparse
 
 from asgrad._utils.system import check_memory
 from asgrad.errors import (
-    AsgradError,
     ArgumentTypeError,
+    AsgradError,
     check_integer,
     check_positive,
     describe_error,
@@ -27,17 +27,20 @@ from asgrad.errors import (
 )
 from asgrad.kernels.random import Purpose, generator, stream_key
 from asgrad.problems.download import FETCHED, fetch, is_fetched
-from asgrad.problems.libsvm import MOST_COLUMNS, line_of_row, read_libsvm
+from asgrad.problems.libsvm import MAX_COLUMNS, line_of_row, read_libsvm
 
-# Squares of a thousand million numbers of this size can still be added.
-LARGEST = 1e140
-_EXACT = 2**53  # float64 holds all integers below
+# The squares of 10^9 values of this magnitude can be summed without overflow.
+MAX_MAGNITUDE = 1e140
+_MAX_EXACT_INTEGER = 2**53  # float64 represents all smaller integers exactly
 
-_Where = Callable[[int, int | None], str]
+_PositionFormatter = Callable[[int, int | None], str]
 
 
-def _where_in(features: Any) -> _Where:
-    """Return what says where a number stands; a target has no column, and those of frames names."""
+def _make_position_formatter(features: Any) -> _PositionFormatter:
+    """Return a function that describes a (row, column) position for error messages.
+
+    The column is None for a target. Data frame columns are given by name.
+    """
     names = getattr(features, "columns", None)
 
     def where(row: int, column: int | None) -> str:
@@ -50,20 +53,21 @@ def _where_in(features: Any) -> _Where:
 
 @dataclass(frozen=True, eq=False)
 class Dataset:
-    """Features and targets, checked.
+    """A validated feature matrix with its targets.
 
     Attributes
     ----------
     features : scipy.sparse.csr_matrix
-        float64 of shape (n_rows, n_features), finite. Dense features are held as sparse rows too:
-        the kernels run over many lanes at once, where an index costs nothing.
+        Finite float64 of shape (n_rows, n_features). Dense features are stored as CSR too: the
+        kernels process many lanes per entry, so the cost of an index is negligible.
     targets : numpy.ndarray
-        float64 of shape (n_rows,): labels or values.
+        float64 of shape (n_rows,): class labels or regression targets.
     name : str
-    zero_based : bool, optional
-        Of a LIBSVM file: whether it counts features from 0. None: the data are of another origin.
-    columns : tuple of str, optional
-        What the features are called, if they came with names.
+        Name used in labels and messages.
+    zero_based : bool or None
+        Whether the LIBSVM file numbers its features from 0. None for other sources.
+    columns : tuple of str or None
+        The feature names, if the source has any.
     """
 
     features: sparse.csr_matrix
@@ -74,113 +78,133 @@ class Dataset:
 
     @classmethod
     def of(
-        cls, features: Any, targets: Any, name: str = "data", *, where: _Where | None = None
+        cls,
+        features: Any,
+        targets: Any,
+        name: str = "data",
+        *,
+        where: _PositionFormatter | None = None,
     ) -> Dataset:
-        """Check arrays and make a data set of them.
+        """Validate arrays and return them as a dataset.
 
         Parameters
         ----------
-        features, targets : array, sparse matrix, data frame or list
-            Of numbers or truth values.
+        features : array, sparse matrix, data frame or list, of shape (n_rows, n_features)
+            Numbers or booleans.
+        targets : array, series or list, of shape (n_rows,)
+            Numbers or booleans.
         name : str
+            Name used in labels and messages.
         where : callable, optional
-            Says in errors where a number stands, of its row and column.
+            where(row, column) describes a position for error messages.
 
         Raises
         ------
         AsgradError
-            If the data are empty or ragged, of unequal length, masked, or not finite real numbers
-            below 1e140.
+            If the data is empty, ragged or masked, the lengths differ, or a value is not a real
+            number of magnitude at most 1e140.
         """
-        where = where or _where_in(features)
+        where = where or _make_position_formatter(features)
         check_order(name, "targets", features, targets)
-        rows, values = _features(features, name, where), _targets(targets, name, where)
+        rows, values = _parse_features(features, name, where), _parse_targets(targets, name, where)
         n_rows, n_features = rows.shape
         if n_rows == 0 or n_features == 0:
-            raise AsgradError(f"{name}: the data are empty: {n_rows} rows, {n_features} columns.")
+            raise AsgradError(f"{name}: the dataset is empty: {n_rows} rows, {n_features} columns.")
         if values.shape != (n_rows,):
-            remedy = " Make one row of them: np.ravel(targets)." if values.size == n_rows else ""
+            hint = " Flatten them with np.ravel(targets)." if values.size == n_rows else ""
             raise AsgradError(
-                f"{name}: there must be one target a row, got targets of shape {values.shape} for "
-                f"{n_rows} rows.{remedy}"
+                f"{name}: there must be one target per row, got targets of shape "
+                f"{values.shape} for {n_rows} rows.{hint}"
             )
-        return cls(rows, values, name, columns=columns_of(features))
+        return cls(rows, values, name, columns=get_column_names(features))
 
     def take(self, rows: np.ndarray) -> Dataset:
-        """Return some rows, in the order given."""
+        """Return the subset with the given row indices, in that order."""
         return replace(self, features=self.features[rows], targets=self.targets[rows])
 
 
-def columns_of(features: Any) -> tuple[str, ...] | None:
-    """Return what the columns of a table are called; None if they have no names."""
+def get_column_names(features: Any) -> tuple[str, ...] | None:
+    """Return the column names of a table, or None if it has none."""
     names: Any = getattr(features, "column_names", None) or getattr(features, "columns", ())
     return tuple(map(str, names)) or None
 
 
 def check_columns(
-    owner: str, training: tuple[str, ...] | None, test: tuple[str, ...] | None
+    caller: str, training: tuple[str, ...] | None, test: tuple[str, ...] | None
 ) -> None:
-    """Refuse test rows whose columns are called otherwise, or stand in another order."""
+    """Raise if the test and training columns differ in name or order."""
     if not (training and test):
         return
     are_numbered = any(all(map(str.isdecimal, names)) for names in (training, test))
-    if are_numbered and set(training) != set(test):  # as a table is that was made of an array
+    if are_numbered and set(training) != set(test):  # default names of a frame built from an array
         return
-    for name, found in zip(training, test, strict=False):
-        if name != found:
+    for name, test_name in zip(training, test, strict=False):
+        if name != test_name:
             raise AsgradError(
-                f"{owner}: test rows must have the columns of the training rows in their order, "
-                f"got {found!r} in the place of {name!r}; take test[training.columns]."
+                f"{caller}: test data must have the training columns in the same order, got "
+                f"{test_name!r} instead of {name!r}. Use test[training.columns]."
             )
 
 
-def check_order(owner: str, name: str, rows: Any, beside: Any) -> None:
-    """Refuse a series of pandas whose index has that of the rows in another order.
+def check_order(caller: str, name: str, rows: Any, series: Any) -> None:
+    """Raise if the pandas index of `series` is a permutation of the index of `rows`.
 
-    What stands beside rows is taken place by place: it would belong to others.
+    Values are matched to rows by position, so a permuted index would mismatch them silently.
     """
-    if not (hasattr(rows, "iloc") and hasattr(beside, "iloc")) or rows.index.equals(beside.index):
+    if not (hasattr(rows, "iloc") and hasattr(series, "iloc")) or rows.index.equals(series.index):
         return
-    if len(rows) == len(beside) and set(rows.index) == set(beside.index):
+    if len(rows) == len(series) and set(rows.index) == set(series.index):
         raise AsgradError(
-            f"{owner}: {name} must stand in the order of the rows, but their index has another; "
-            f"take {name}.loc[features.index], or {name}.to_numpy() if they do."
+            f"{caller}: {name} must be in the same order as the features, but the index order "
+            f"differs. Use {name}.loc[features.index], or {name}.to_numpy() to match by "
+            "position."
         )
 
 
 def load(source: Any) -> Dataset:
-    """Load a data set.
+    """Load a dataset.
 
     Parameters
     ----------
     source : str, path, Dataset or (features, targets)
-        "digits" (1797 images of 8×8 pixels scaled to [0, 1], ten classes) and "breast-cancer" (569
-        rows of 30 standardised features, two classes) come with scikit-learn. "w7a" (25 057 rows of
-        300 binary features, two classes) is fetched once, with pooch; so is an address that ends
-        with the checksum of its file, as in "https://.../a9a#sha256=...". A path is read as a
-        LIBSVM file, plain or packed by gzip, bzip2 or xz; it may begin with ~. Arrays may be NumPy
-        or SciPy sparse, lists or data frames.
+        - "digits": 1797 images of 8×8 pixels scaled to [0, 1], ten classes (from scikit-learn).
+        - "breast-cancer": 569 samples, 30 standardized features, two classes (from scikit-learn).
+        - "w7a": the AsGrad authors' file, with 25,057 samples, 300 binary features and two classes.
+          It is downloaded once, with pooch.
+        - A URL that ends with the file's checksum, such as "https://.../a9a#sha256=...". It is
+          downloaded once too.
+        - The path of a LIBSVM file, plain or compressed with gzip, bzip2 or xz. A leading ~ is
+          expanded.
+        - (features, targets) as NumPy arrays, SciPy sparse matrices, lists or data frames.
+
+    Returns
+    -------
+    Dataset
 
     Raises
     ------
     AsgradError
-        If there is no such data set or file, or its content is no usable data.
+        If the dataset or file does not exist, or its content is invalid.
     """
     if isinstance(source, Dataset):
         return source
     if isinstance(source, tuple) and len(source) == 2:
         return Dataset.of(*source)
     if not isinstance(source, str | Path):
-        raise ArgumentTypeError(f"data: give a name, a path or (features, targets), got {short_repr(source)}.")
+        raise ArgumentTypeError(
+            f"data must be a name, a path or (features, targets), got {short_repr(source)}."
+        )
     if str(source) in BUNDLED:
         return BUNDLED[str(source)]()
     path = Path(os.path.expanduser(source))
-    if os.path.isfile(path):  # also says no of names that no file can have
-        return _libsvm(path)
+    if os.path.isfile(path):  # unlike Path.is_file, returns False for invalid file names
+        return _load_libsvm(path)
     if isinstance(source, str) and is_fetched(source):
-        return _libsvm(fetch(str(source)))
+        return _load_libsvm(fetch(str(source)))
     if source and os.path.isdir(path):
-        raise AsgradError(f"data: {sanitize_name(str(path), 200)} is a folder; name a file in it.")
+        raise AsgradError(
+            f"data: {sanitize_name(str(path), 200)} is a folder. Give the path of a file in it."
+        )
     if path.suffix or len(path.parts) > 1:
         raise AsgradError(f"data: no file {sanitize_name(str(path), 200)}.")
     raise unknown_name_error("data set", str(source), [*BUNDLED, *FETCHED])
@@ -195,20 +219,31 @@ def synthetic(
     n_features: int = 300,
     seed: int = 0,
 ) -> Dataset:
-    """Make Syn(α, β): α sets how much the workers' models differ, β how much their features do.
+    """Generate the heterogeneous binary classification dataset Syn(α, β).
 
-    B_i ~ N(0, β²); v_i ~ N(B_i, 1)^d; a_ij ~ N(v_i, diag(k^{−1.2})); u_i ~ N(0, α²); c_i ~
-    N(u_i, 1); w_i ~ N(u_i, 1)^d; label −1 with probability sigmoid(w_i·a_ij + c_i), else +1. The
-    rows stand worker by worker: split them "contiguous".
+    B_i ~ N(0, β²); v_i ~ N(B_i, 1)^d; a_ij ~ N(v_i, diag(k^{−1.2})); u_i ~ N(0, α²);
+    c_i ~ N(u_i, 1); w_i ~ N(u_i, 1)^d. The label is −1 with probability sigmoid(w_i·a_ij + c_i),
+    and +1 otherwise.
 
     Parameters
     ----------
-    alpha, beta : float >= 0
-        Standard deviations.
-    n_workers, n_features : int >= 1
+    alpha : float >= 0
+        Standard deviation that controls how much the workers' true models differ.
+    beta : float >= 0
+        Standard deviation that controls how much the workers' features differ.
+    n_workers : int >= 1
+        Number of workers.
     n_rows : int >= 1
-        Of each worker.
+        Number of samples per worker.
+    n_features : int >= 1
+        Number of features d.
     seed : int >= 0
+        Random seed.
+
+    Returns
+    -------
+    Dataset
+        The samples are grouped by worker, so use it with split="contiguous".
 
     References
     ----------
@@ -219,8 +254,10 @@ def synthetic(
     for name, value in (("n_workers", n_workers), ("n_rows", n_rows), ("n_features", n_features)):
         check_integer("synthetic", name, value, minimum=1)
     n_numbers = n_workers * n_rows * n_features
-    # The blocks, all of them together, and those as sparse rows: 8 + 8 + 12 bytes.
-    check_memory("synthetic", f"{n_numbers} features", 28 * n_numbers, "make fewer or shorter rows")
+    # Bytes per value: 8 in the blocks, 8 in their concatenation and 12 in the CSR matrix.
+    check_memory(
+        "synthetic", f"{n_numbers} features", 28 * n_numbers, "use fewer samples or features"
+    )
     rng = generator(stream_key(seed, Purpose.DATA))
     spread = np.arange(1, n_features + 1) ** -0.6  # standard deviations: variances are k^-1.2
     blocks, labels = [], []
@@ -238,121 +275,123 @@ def synthetic(
     return Dataset.of(np.concatenate(blocks), np.concatenate(labels), name)
 
 
-def _features(features: Any, name: str, where: _Where) -> sparse.csr_matrix:
+def _parse_features(features: Any, name: str, where: _PositionFormatter) -> sparse.csr_matrix:
     """Return features as finite CSR rows of float64."""
     if sparse.issparse(features):
-        _real(features.dtype, f"{name}: the features", "biuf")
+        _check_real(features.dtype, f"{name}: the features", "biuf")
     else:
-        features = _numbers(
+        features = _to_float64(
             features,
             f"{name}: the features",
-            "a table of numbers with rows of one length; fill what is missing, and code texts by "
-            "numbers, as pandas.get_dummies does",
+            "a numeric table with rows of equal length (fill missing values, and encode "
+            "strings, for example with pandas.get_dummies)",
             where,
         )
     if features.ndim != 2:
         raise AsgradError(
             f"{name}: the features must have two axes (rows, columns), got shape {features.shape}."
         )
-    if not features.shape[1] <= MOST_COLUMNS:
+    if not features.shape[1] <= MAX_COLUMNS:
         raise AsgradError(
-            f"{name}: there must be at most {MOST_COLUMNS} columns, got {features.shape[1]}."
+            f"{name}: there must be at most {MAX_COLUMNS} columns, got {features.shape[1]}."
         )
-    if hasattr(features, "check_format"):  # SciPy builds them from any indices
+    if hasattr(features, "check_format"):  # SciPy does not validate indices on construction
         try:
             features.copy().check_format(full_check=True)
         except ValueError as error:
             raise AsgradError(
-                f"{name}: the indices of sparse features must lie within their shape "
-                f"{features.shape}, and rows follow one another: {describe_error(error)}"
+                f"{name}: sparse features must have indices within their shape "
+                f"{features.shape} and nondecreasing index pointers: {describe_error(error)}"
             ) from error
     rows = sparse.csr_matrix(features, dtype=np.float64, copy=True)
     rows.sum_duplicates()
-    bad = ~(np.abs(rows.data) <= LARGEST)
+    bad = ~(np.abs(rows.data) <= MAX_MAGNITUDE)
     if bad.any():
         position = int(np.argmax(bad))
         row = int(np.searchsorted(rows.indptr, position, side="right") - 1)
         raise AsgradError(
-            f"{name}: features must be finite and at most {LARGEST:g} in size, got "
-            f"{rows.data[position]} in {where(row, int(rows.indices[position]))}."
-            f"{_of_missing(rows.data[position])}"
+            f"{name}: features must be finite and at most {MAX_MAGNITUDE:g} in magnitude, got "
+            f"{rows.data[position]} in "
+            f"{where(row, int(rows.indices[position]))}.{_missing_value_hint(rows.data[position])}"
         )
     return rows
 
 
-def _targets(targets: Any, name: str, where: _Where) -> np.ndarray:
+def _parse_targets(targets: Any, name: str, where: _PositionFormatter) -> np.ndarray:
     """Return targets as finite float64."""
-    remedy = (
-        "numbers; map your labels to numbers first, for instance with np.unique(labels, "
-        "return_inverse=True)[1]"
+    rule = (
+        "numbers (encode labels first, for example with np.unique(labels, return_inverse=True)[1])"
     )
-    values = _numbers(targets, f"{name}: the targets", remedy, where)
-    bad = ~(np.abs(values) <= LARGEST)
+    values = _to_float64(targets, f"{name}: the targets", rule, where)
+    bad = ~(np.abs(values) <= MAX_MAGNITUDE)
     if bad.any():
         row = int(np.argmax(bad))
         raise AsgradError(
-            f"{name}: targets must be finite and at most {LARGEST:g} in size, got "
-            f"{values.flat[row]} in {where(row, None)}.{_of_missing(values.flat[row])}"
+            f"{name}: targets must be finite and at most {MAX_MAGNITUDE:g} in magnitude, got "
+            f"{values.flat[row]} in {where(row, None)}.{_missing_value_hint(values.flat[row])}"
         )
     return values
 
 
-def _of_missing(number: float) -> str:
-    """Return what to do about a number that is missing."""
-    return " Fill what is missing, or leave its row out." if np.isnan(number) else ""
+def _missing_value_hint(number: float) -> str:
+    """Return the hint to append to an error if `number` is NaN, otherwise ""."""
+    return " Fill in missing values or drop their rows." if np.isnan(number) else ""
 
 
-def _numbers(values: Any, what: str, rule: str, where: _Where) -> np.ndarray:
-    """Return real numbers as an array of float64; `what` must be `rule`."""
+def _to_float64(values: Any, subject: str, rule: str, where: _PositionFormatter) -> np.ndarray:
+    """Convert real values to a float64 array. Errors read "`subject` must be `rule`"."""
     if np.ma.is_masked(values):
-        raise AsgradError(f"{what} must have no masked entries; fill them, or leave the rows out.")
+        raise AsgradError(
+            f"{subject} must have no masked entries. Fill them in or drop their rows."
+        )
     try:
-        found = np.asarray(values)
+        array = np.asarray(values)
     except ValueError as error:  # rows of unequal length
-        raise AsgradError(f"{what} must be {rule}: {short_repr(str(error))}.") from error
-    except (RuntimeError, TypeError) as error:  # tensors that NumPy cannot look at
+        raise AsgradError(f"{subject} must be {rule}: {short_repr(str(error))}.") from error
+    except (RuntimeError, TypeError) as error:  # tensors that NumPy cannot convert
         raise AsgradError(
-            f"{what} must be numbers that NumPy can read: {describe_error(error).rstrip('.')}; of a "
-            "tensor give tensor.detach().cpu().double()."
+            f"{subject} must be convertible to a NumPy array: "
+            f"{describe_error(error).rstrip('.')}. For a tensor, pass "
+            "tensor.detach().cpu().double()."
         ) from error
-    for place, value in _of_no_number(found):
-        at = f" in {where(place[0], place[1] if len(place) > 1 else None)}" if place else ""
-        is_european = isinstance(value, str) and re.fullmatch(r"\s*-?[\d.]*,\d+\s*", value)
-        remedy = " Read it with pandas.read_csv(..., decimal=',')." if is_european else ""
-        raise AsgradError(f"{what} must be {rule}; got {short_repr(value)}{at}.{remedy}")
-    _real(found.dtype, what, "biufO")
-    with np.errstate(over="ignore"):  # longer floats become infinite, which is refused
-        numbers: np.ndarray = found.astype(np.float64)
-    if found.dtype.kind in "iu" and found.size and not (np.abs(numbers) < _EXACT).all():
+    for index, value in _find_non_numeric(array):
+        at = f" in {where(index[0], index[1] if len(index) > 1 else None)}" if index else ""
+        has_decimal_comma = isinstance(value, str) and re.fullmatch(r"\s*-?[\d.]*,\d+\s*", value)
+        hint = " Read it with pandas.read_csv(..., decimal=',')." if has_decimal_comma else ""
+        raise AsgradError(f"{subject} must be {rule}; got {short_repr(value)}{at}.{hint}")
+    _check_real(array.dtype, subject, "biufO")
+    with np.errstate(over="ignore"):  # a long double may become infinite, which callers reject
+        numbers: np.ndarray = array.astype(np.float64)
+    if array.dtype.kind in "iu" and array.size and not (np.abs(numbers) < _MAX_EXACT_INTEGER).all():
         raise AsgradError(
-            f"{what} must be integers below 2^53 in size, which float64 holds exactly; give "
-            "them as floats, or number them anew."
+            f"{subject} must be integers below 2^53 in magnitude, which float64 represents "
+            "exactly. Convert them to floats or renumber them."
         )
     return numbers
 
 
-def _of_no_number(found: np.ndarray) -> Iterator[tuple[tuple[int, ...], Any]]:
-    """Yield where texts, and other objects that are no numbers, stand, and what they are."""
-    if found.dtype.kind not in "USO":
+def _find_non_numeric(array: np.ndarray) -> Iterator[tuple[tuple[int, ...], Any]]:
+    """Yield the index and value of each string or other non-numeric element."""
+    if array.dtype.kind not in "USO":
         return
-    for place, value in np.ndenumerate(found.astype(object)):
-        if value is None:  # as NumPy has it, that is NaN
+    for index, value in np.ndenumerate(array.astype(object)):
+        if value is None:  # NumPy converts None to NaN
             continue
         try:
             if isinstance(value, str | bytes):
                 raise TypeError
             float(value)
         except (TypeError, ValueError, OverflowError):
-            yield place, value
+            yield index, value
 
 
-def _real(dtype: np.dtype, what: str, kinds: str) -> None:
-    """Refuse types that hold no real numbers."""
+def _check_real(dtype: np.dtype, subject: str, kinds: str) -> None:
+    """Raise unless the kind of `dtype` is one of `kinds`."""
     if dtype.kind not in kinds:
-        raise AsgradError(f"{what} must be real numbers, got {dtype}.")
+        raise AsgradError(f"{subject} must be real numbers, got {dtype}.")
 
 
-def _libsvm(path: Path) -> Dataset:
+def _load_libsvm(path: Path) -> Dataset:
     """Read a LIBSVM file."""
     features, targets, zero_based = read_libsvm(path)
 
@@ -368,27 +407,27 @@ def _libsvm(path: Path) -> Dataset:
     return replace(data, zero_based=zero_based)
 
 
-def _bundled(name: str, n_headers: int, loader: str) -> tuple[np.ndarray, np.ndarray]:
-    """Return features and targets that scikit-learn brings along; importing it takes a second."""
-    home = find_spec("sklearn")
+def _read_bundled(name: str, n_headers: int, loader: str) -> tuple[np.ndarray, np.ndarray]:
+    """Read a dataset from scikit-learn's files directly; importing the package takes a second."""
+    spec = find_spec("sklearn")
     try:
-        path = Path(str(home and home.origin)).parent / "datasets" / "data" / name
+        path = Path(str(spec and spec.origin)).parent / "datasets" / "data" / name
         table = np.loadtxt(path, delimiter=",", skiprows=n_headers)
-    except (OSError, ValueError):  # another version may keep them elsewhere
-        found = getattr(import_module("sklearn.datasets"), loader)(return_X_y=True)
-        return found[0], found[1]
+    except (OSError, ValueError):  # other versions may store the files elsewhere
+        arrays = getattr(import_module("sklearn.datasets"), loader)(return_X_y=True)
+        return arrays[0], arrays[1]
     return table[:, :-1], table[:, -1]
 
 
 def _digits() -> Dataset:
     """Return the bundled handwritten digits, pixels scaled to [0, 1]."""
-    features, targets = _bundled("digits.csv.gz", 0, "load_digits")
+    features, targets = _read_bundled("digits.csv.gz", 0, "load_digits")
     return Dataset.of(features / 16.0, targets, "digits")
 
 
 def _breast_cancer() -> Dataset:
     """Return the bundled breast cancer data, every feature with mean 0 and variance 1."""
-    features, targets = _bundled("breast_cancer.csv", 1, "load_breast_cancer")
+    features, targets = _read_bundled("breast_cancer.csv", 1, "load_breast_cancer")
     return Dataset.of(
         (features - features.mean(axis=0)) / features.std(axis=0), targets, "breast-cancer"
     )

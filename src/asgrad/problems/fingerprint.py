@@ -1,4 +1,7 @@
-"""What a run's numbers follow from, written down so that another problem is told from it."""
+"""Fingerprints that detect a changed problem when a run is resumed or verified.
+
+Fingerprints are saved with runs, so their keys and value formats must not change.
+"""
 
 from __future__ import annotations
 
@@ -15,149 +18,161 @@ from asgrad.kernels import is_builtin
 from asgrad.problems.base import CompiledProblem, Problem
 
 _HASH, _NUMBERS = "sha256:", "numbers:"
-_TOLERANCE = 1e-4  # other processors add in another order, some problems in single precision
+_TOLERANCE = 1e-4  # other processors sum in a different order, and some problems use float32
 
 
 def fingerprint(problem: Problem) -> dict[str, str]:
-    """Return what the problem's numbers follow from, as texts by name, for `difference`.
+    """Return a problem's fingerprint, a dict of strings that `difference` can compare.
 
-    Of a problem of asgrad that is all of it: settings, and the SHA-256 of start and data. Of a
-    problem in plain Python it is what can be known: the numbers and arrays that are its attributes,
-    and some gradients and a loss, which are computed here. An attribute that changes while they are
-    is none of it.
+    For a built-in problem the fingerprint is complete: the settings and the SHA-256 of x0 and of
+    the data. For a pure Python problem it is best effort: the numeric and array attributes, plus a
+    few gradients and a loss that are computed here. Attributes that change during these calls are
+    left out.
     """
-    found = {
+    basics = {
         "class": type(problem).__name__,
         "n_workers": str(problem.n_workers),
         "dim": str(problem.dim),
     }
-    parts = _texts(problem)
+    parts = _serialize_parts(problem)
     if isinstance(problem, CompiledProblem):
         kernels = problem.kernels()
-        parts["kernels"] = ", ".join(map(_name_of, (kernels.gradient, kernels.evaluation)))
-        parts["data"] = hashed(problem.pack(np.float64))
+        parts["kernels"] = ", ".join(map(_kernel_name, (kernels.gradient, kernels.evaluation)))
+        parts["data"] = hash_arrays(problem.pack(np.float64))
     elif type(problem).parts is Problem.parts:
-        numbers = _numbers(problem)
-        after = _texts(problem)
+        numbers = _probe_values(problem)
+        after = _serialize_parts(problem)
         parts = {name: text for name, text in parts.items() if after.get(name) == text}
         parts |= numbers
-    return {**found, "x0": hashed([problem.x0]), **parts}
+    return {**basics, "x0": hash_arrays([problem.x0]), **parts}
 
 
-def attributes_of(things: Iterable[Any], *, remember: bool = False) -> dict[str, str]:
-    """Return the numbers and arrays that users' own parts, or worker times, are set to, likewise.
+def fingerprint_attributes(objects: Iterable[Any], *, remember: bool = False) -> dict[str, str]:
+    """Return a fingerprint of the numeric and array attributes of user-defined objects.
 
-    A label has those of a dataclass; of other classes it is their name alone. Of things that may
-    `remember` only what they were made with.
+    Built-in objects and dataclasses are skipped, because their labels contain their parameters. The
+    label of any other class is only its name.
+
+    Parameters
+    ----------
+    objects : iterable
+        Recipe components or worker time models.
+    remember : bool
+        Whether the objects may be stateful. If True, only constructor arguments are included.
     """
-    own = (one for one in things if not (is_builtin(type(one)) or is_dataclass(one)))
+    user_defined = (obj for obj in objects if not (is_builtin(type(obj)) or is_dataclass(obj)))
     texts = (
-        (f"{type(one).__name__}.{name}", _text(value))
-        for one in own
-        for name, value in (_settled(one) if remember else getattr(one, "__dict__", {})).items()
+        (f"{type(obj).__name__}.{name}", _serialize(value))
+        for obj in user_defined
+        for name, value in (
+            _stable_arguments(obj) if remember else getattr(obj, "__dict__", {})
+        ).items()
     )
     return {name: text for name, text in texts if text}
 
 
-def _settled(thing: Any) -> dict[str, Any]:
-    """Return what a thing was made with, but for what it may fill in; a list that has grown is
-    another by its name."""
-    found = {}
-    for name, value in made_with(thing).items():
-        if isinstance(value, tuple | list) and all(type(one) in (int, float) for one in value):
-            found[f"{name} of {len(value)} numbers"] = np.array(value, np.float64)
+def _stable_arguments(obj: Any) -> dict[str, Any]:
+    """Return the constructor arguments of an object, except None, which it may fill in later.
+
+    The key of a list includes its length, so a list that has grown is not compared.
+    """
+    arguments = {}
+    for name, value in constructor_arguments(obj).items():
+        if isinstance(value, tuple | list) and all(type(item) in (int, float) for item in value):
+            arguments[f"{name} of {len(value)} numbers"] = np.array(value, np.float64)
         elif value is not None:
-            found[name] = value
-    return found
+            arguments[name] = value
+    return arguments
 
 
-def made_with(thing: Any) -> dict[str, Any]:
-    """Return the defaults of a function, or the attributes that are named as an object's class
-    names its parameters. Other attributes may count calls, or keep what was computed last."""
-    is_function = inspect.isroutine(thing) or isinstance(thing, partial)
+def constructor_arguments(obj: Any) -> dict[str, Any]:
+    """Return a function's defaults, or an object's attributes named after constructor parameters.
+
+    Other attributes are ignored because they may be call counters or caches.
+    """
+    is_function = inspect.isroutine(obj) or isinstance(obj, partial)
     try:
-        named = inspect.signature(thing if is_function else type(thing)).parameters
-    except (TypeError, ValueError):  # written in another language
+        parameters = inspect.signature(obj if is_function else type(obj)).parameters
+    except (TypeError, ValueError):  # no signature: implemented in C
         return {}
     empty = inspect.Parameter.empty
-    found = {
-        name: one.default
+    arguments = {
+        name: parameter.default
         if is_function
-        else getattr(thing, name, getattr(thing, f"_{name}", empty))
-        for name, one in named.items()
+        else getattr(obj, name, getattr(obj, f"_{name}", empty))
+        for name, parameter in parameters.items()
     }
-    return {name: value for name, value in found.items() if value is not empty}
+    return {name: value for name, value in arguments.items() if value is not empty}
 
 
-def difference(then: Mapping[str, Any], now: Mapping[str, Any]) -> str:
-    """Say in words for "a run with ..." where two fingerprints differ first, "" if they do not.
+def difference(saved: Mapping[str, Any], current: Mapping[str, Any]) -> str:
+    """Describe the first difference between two fingerprints, or return "" if they match.
 
-    Only what both name is compared: not everything can be known of a problem at every time.
+    The result completes the phrase "a run with ...". Only keys present in both are compared,
+    because some entries cannot always be computed.
     """
-    for name, before in then.items():
-        if name in now and not _is_same(before, now[name]):
-            if str(before).startswith((_HASH, _NUMBERS)):
+    for name, value in saved.items():
+        if name in current and not _is_same(value, current[name]):
+            if str(value).startswith((_HASH, _NUMBERS)):
                 return f"another {name}" if name == "x0" else f"other {name}"
-            return f"{name} = {before}, this one has {now[name]}"
+            return f"{name} = {value}, this one has {current[name]}"
     return ""
 
 
-def hashed(arrays: Sequence[np.ndarray]) -> str:
-    """Return what tells the bits of some arrays from all others."""
-    found = hashlib.sha256()
+def hash_arrays(arrays: Sequence[np.ndarray]) -> str:
+    """Return the SHA-256 of the dtypes, shapes and bytes of some arrays, with a prefix."""
+    digest = hashlib.sha256()
     for array in map(np.ascontiguousarray, arrays):
-        found.update(f"{array.dtype.str}{array.shape}".encode())
-        found.update(array.reshape(-1).view(np.uint8).data)
-    return _HASH + found.hexdigest()
+        digest.update(f"{array.dtype.str}{array.shape}".encode())
+        digest.update(array.reshape(-1).view(np.uint8).data)
+    return _HASH + digest.hexdigest()
 
 
-def _texts(problem: Problem) -> dict[str, str]:
-    """Return the parts of a problem as texts, as far as they have one."""
-    texts = ((name, _text(part)) for name, part in problem.parts().items())
+def _serialize_parts(problem: Problem) -> dict[str, str]:
+    """Return `problem.parts()` as strings, without the parts that cannot be serialized."""
+    texts = ((name, _serialize(part)) for name, part in problem.parts().items())
     return {name: text for name, text in texts if text}
 
 
-def _text(part: Any) -> str:
-    """Return a number, a text or arrays as a text, "" for anything else."""
+def _serialize(part: Any) -> str:
+    """Return a scalar as a string, arrays as their hash, and "" for anything else."""
     if isinstance(part, np.generic):
         part = part.item()
     if part is None or isinstance(part, bool | int | float | str):
         return str(part)
-    if hasattr(part, "indptr"):  # a sparse matrix, by rows or columns
+    if hasattr(part, "indptr"):  # a CSR or CSC matrix
         part = (part.data, part.indices, part.indptr)
-    several = part if isinstance(part, tuple | list) else (part,)
+    items = part if isinstance(part, tuple | list) else (part,)
     try:
-        arrays = [np.asarray(one) for one in several if hasattr(one, "__array__")]
-    except Exception:  # a tensor that is elsewhere, or is asked for by a gradient
+        arrays = [np.asarray(item) for item in items if hasattr(item, "__array__")]
+    except Exception:  # a tensor on another device, or one that requires grad
         return ""
-    if len(arrays) < max(len(several), 1) or any(
-        array.dtype.kind not in "biufc" for array in arrays
-    ):
+    if len(arrays) < max(len(items), 1) or any(array.dtype.kind not in "biufc" for array in arrays):
         return ""
-    return hashed(arrays)
+    return hash_arrays(arrays)
 
 
-def _name_of(kernel: Any) -> str:
-    """Return a kernel's name, with its module."""
+def _kernel_name(kernel: Any) -> str:
+    """Return the qualified name of a kernel, including its module."""
     function = getattr(kernel, "py_func", kernel)
     return f"{function.__module__}.{function.__qualname__}"
 
 
-def _numbers(problem: Problem) -> dict[str, str]:
-    """Return numbers of the gradients of the first and the last worker, and a loss, as texts.
+def _probe_values(problem: Problem) -> dict[str, str]:
+    """Return summaries of the first and last worker's gradients, and a loss, as strings.
 
-    None of those that are others when they are computed again, or cannot be computed.
+    Values that are not reproducible or cannot be computed are left out.
     """
     direction = np.cos(np.arange(problem.dim))
-    point = problem.x0 + 0.1 * direction  # at x0 itself a regulariser may have no say
+    point = problem.x0 + 0.1 * direction  # the regularizer may vanish at x0 itself
 
     def gradients() -> list[float]:
-        found = []
+        summaries = []
         for worker in sorted({0, problem.n_workers - 1}):
             rng = np.random.default_rng(worker)
             gradient = np.asarray(problem.gradient(point.copy(), worker, 0, rng), np.float64)
-            found += [float(direction @ gradient), float(np.linalg.norm(gradient))]
-        return found
+            summaries += [float(direction @ gradient), float(np.linalg.norm(gradient))]
+        return summaries
 
     numbers = {}
     for name, compute in {
@@ -166,24 +181,25 @@ def _numbers(problem: Problem) -> dict[str, str]:
     }.items():
         try:
             first, second = (_NUMBERS + " ".join(map(repr, compute())) for _ in range(2))
-        except Exception:  # whatever it raises: the run itself says so better
+        except Exception:  # the run itself reports this error with more context
             continue
         if _is_same(first, second):
             numbers[name] = first
     return numbers
 
 
-def _is_same(then: Any, now: Any) -> bool:
-    """Say whether two parts are the same, numbers up to rounding."""
-    if then == now:
+def _is_same(saved: Any, current: Any) -> bool:
+    """Return True if two fingerprint entries are equal, up to rounding for numbers."""
+    if saved == current:
         return True
     try:
         a, b = (
-            np.array(str(text).removeprefix(_NUMBERS).split(), np.float64) for text in (then, now)
+            np.array(str(text).removeprefix(_NUMBERS).split(), np.float64)
+            for text in (saved, current)
         )
     except ValueError:
         return False
-    tolerance = _TOLERANCE if str(then).startswith(_NUMBERS) else 1e-12
+    tolerance = _TOLERANCE if str(saved).startswith(_NUMBERS) else 1e-12
     if a.shape != b.shape:
         return False
     size = max(np.abs(a[np.isfinite(a)]).max(initial=0.0), 1e-300)

@@ -1,4 +1,4 @@
-"""Where a run starts: x_0 by name, from a file or as an array."""
+"""Construction of the initial model x0 from a name, a file or an array."""
 
 from __future__ import annotations
 
@@ -10,37 +10,44 @@ from typing import Any
 import numpy as np
 
 from asgrad._utils.files import read_arrays
-from asgrad.errors import AsgradError, ArgumentTypeError, check_integer, describe_error, short_repr, unknown_name_error
+from asgrad.errors import (
+    ArgumentTypeError,
+    AsgradError,
+    check_integer,
+    describe_error,
+    short_repr,
+    unknown_name_error,
+)
 from asgrad.kernels.random import Purpose, generator, stream_key
 
 STARTS = ("normal", "ones", "zeros")
 
 
-def start(owner: str, x0: Any, dim: int, seed: int) -> np.ndarray | None:
-    """Return x_0 as a new array, None for None.
+def make_x0(caller: str, x0: Any, dim: int, seed: int) -> np.ndarray | None:
+    """Return the initial model as a new float64 array, or None if `x0` is None.
 
     Parameters
     ----------
-    owner : str
-        Whose, for error messages.
+    caller : str
+        Name that prefixes error messages.
     x0 : str, path, array or None
-        "zeros"; "ones"; "normal": independent standard normal numbers, x_0 ~ N(0, I), not scaled,
-        from a stream of their own under `seed`; a .npy file, or a run's model.safetensors, whose
-        name may begin with ~; or numbers of shape (dim,).
+        "zeros", "ones", "normal" (x_0 ~ N(0, I), unscaled), an array of shape (dim,), or the path
+        of a .npy file or of a run's model.safetensors. A leading ~ is expanded.
     dim : int
+        Number of model parameters.
     seed : int >= 0
+        Seeds the random stream used by "normal".
 
     Raises
     ------
     AsgradError
-        If the name is unknown, the file cannot be read, the shape is another one, or a number is
-        not finite.
+        If the name is unknown, the file is unreadable, the shape is wrong or a value is not finite.
     """
-    check_integer(owner, "seed", seed, minimum=0)
+    check_integer(caller, "seed", seed, minimum=0)
     if x0 is None:
         return None
     if not isinstance(x0, str | Path):
-        return checked_model(owner, x0, dim).copy()
+        return checked_model(caller, x0, dim).copy()
     if x0 == "zeros":
         return np.zeros(dim)
     if x0 == "ones":
@@ -51,50 +58,51 @@ def start(owner: str, x0: Any, dim: int, seed: int) -> np.ndarray | None:
     path = Path(os.path.expanduser(x0))
     if path.is_dir():
         raise AsgradError(
-            f"{owner}: x0 must be a file, got the folder {short_repr(str(path))}; name the file in it."
+            f"{caller}: x0 must be a file, got the folder {short_repr(str(path))}. Give the "
+            "path of a file in it."
         )
     if not os.path.isfile(path):
         if path.suffix or len(path.parts) > 1:
-            raise AsgradError(f"{owner}: x0: no file {short_repr(str(path))}.")
+            raise AsgradError(f"{caller}: x0: no file {short_repr(str(path))}.")
         raise unknown_name_error("x0", str(x0), [*STARTS, "a .npy file"])
-    return checked_model(f"{owner}: {path}", _read(owner, path), dim).copy()
+    return checked_model(f"{caller}: {path}", _read(caller, path), dim).copy()
 
 
-def checked_model(owner: str, x0: Any, dim: int) -> np.ndarray:
-    """Return numbers of shape (dim,) as float64, finite; not a copy where they are that already."""
+def checked_model(caller: str, x0: Any, dim: int) -> np.ndarray:
+    """Return `x0` as a finite float64 array of shape (dim,), without copying if it already is one."""
     try:
-        found = np.asarray(x0)
-        if np.ma.is_masked(x0) or found.dtype.kind not in "biufO":
+        array = np.asarray(x0)
+        if np.ma.is_masked(x0) or array.dtype.kind not in "biufO":
             raise TypeError
-        numbers: np.ndarray = np.asarray(found, np.float64)
+        model: np.ndarray = np.asarray(array, np.float64)
     except (TypeError, ValueError, OverflowError):
-        remedy = "; names, files and state_dicts are for the x0 of a problem"
+        hint = "; names, files and state_dicts are accepted only by the x0 argument of a problem"
         raise ArgumentTypeError(
-            f"{owner}: x0 must be an array of numbers, got {short_repr(x0)}"
-            f"{remedy if isinstance(x0, str | Path | Mapping) else ''}."
+            f"{caller}: x0 must be an array of numbers, got {short_repr(x0)}"
+            f"{hint if isinstance(x0, str | Path | Mapping) else ''}."
         ) from None
-    if numbers.shape != (dim,):
-        raise AsgradError(f"{owner}: x0 must have shape ({dim},), got {numbers.shape}.")
-    if not np.isfinite(numbers).all():
-        raise AsgradError(f"{owner}: x0 must be finite.")
-    return numbers
+    if model.shape != (dim,):
+        raise AsgradError(f"{caller}: x0 must have shape ({dim},), got {model.shape}.")
+    if not np.isfinite(model).all():
+        raise AsgradError(f"{caller}: x0 must be finite.")
+    return model
 
 
-def _read(owner: str, path: Path) -> np.ndarray:
-    """Return what stands in a .npy file, which is read as far as it is used, or a run's model."""
+def _read(caller: str, path: Path) -> np.ndarray:
+    """Return the array in a .npy file (memory-mapped) or in a run's model.safetensors."""
     if path.suffix == ".safetensors":
         arrays = read_arrays(path)
         if list(arrays) != ["model"]:
             raise AsgradError(
-                f"{owner}: x0: {path} must be the model of a run, one array of that name, got "
+                f"{caller}: x0: {path} must contain a single array named 'model', got "
                 f"{short_repr(list(arrays))}."
             )
         return arrays["model"]
     try:
-        found: np.ndarray = np.lib.format.open_memmap(path, mode="r")
-    except Exception as error:  # NumPy raises many kinds
+        array: np.ndarray = np.lib.format.open_memmap(path, mode="r")
+    except Exception as error:  # NumPy raises many exception types
         raise AsgradError(
-            f"{owner}: x0: {path} is no .npy file of numbers, as np.save writes them: "
+            f"{caller}: x0: {path} is not a numeric .npy file as written by np.save: "
             f"{describe_error(error)}"
         ) from error
-    return found
+    return array

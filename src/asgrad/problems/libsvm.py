@@ -1,4 +1,4 @@
-"""LIBSVM files: a row a line, "label index:value index:value ... # remark", indices rising."""
+"""Reader for LIBSVM files: one "label index:value index:value ... # comment" line per sample."""
 
 from __future__ import annotations
 
@@ -18,35 +18,35 @@ from asgrad._utils.text_io import open_decompressed
 from asgrad.errors import AsgradError, short_repr
 
 _BOM = b"\xef\xbb\xbf"
-MOST_COLUMNS = 2**31 - 1  # kernels hold columns as int32
-_REMEDY = (
-    " Read a table with pandas, arrays with numpy.load, and give features and targets in Python, "
-    "or write such a file with sklearn.datasets.dump_svmlight_file."
+MAX_COLUMNS = 2**31 - 1  # the kernels store column indices as int32
+_FORMAT_HINT = (
+    " For other formats, load the data with pandas or numpy.load and pass (features, "
+    "targets) in Python, or convert it with sklearn.datasets.dump_svmlight_file."
 )
-_PIECE = 1 << 24  # bytes of a line that are read at once
+_CHUNK_BYTES = 1 << 24  # long lines are read in chunks of this many bytes
 
 
 def read_libsvm(path: Path) -> tuple[sparse.csr_matrix, np.ndarray, bool]:
-    """Read a file, plain or packed by gzip, bzip2 or xz.
+    """Read a LIBSVM file, plain or compressed with gzip, bzip2 or xz.
 
-    Features are counted from 0 if one of them has the index 0, else from 1. What stands after a #
-    and the groups of a ranking (qid:7) are left out.
+    Feature indices must increase within a line. They are zero-based if index 0 occurs, and
+    one-based otherwise. Comments and query ids (qid:7) are ignored.
 
     Returns
     -------
     features : scipy.sparse.csr_matrix
     targets : numpy.ndarray
     zero_based : bool
-        Whether the file counts features from 0.
+        Whether the file numbers its features from 0.
 
     Raises
     ------
     AsgradError
-        If the file cannot be read, is of another form, or holds no rows; it names the line.
+        If the file is unreadable, malformed or empty. The message names the line.
     """
     from sklearn.datasets import load_svmlight_file
 
-    lines = _Lines(path)
+    lines = _LineReader(path)
     try:
         features, targets = load_svmlight_file(lines, zero_based=True)
     except (OSError, EOFError, ValueError, OverflowError, zlib.error, lzma.LZMAError) as error:
@@ -54,33 +54,33 @@ def read_libsvm(path: Path) -> tuple[sparse.csr_matrix, np.ndarray, bool]:
             raise
         raise AsgradError(
             f"data: {path} is not a readable LIBSVM file: line {max(lines.number, 1)}: "
-            f"{_reason(error)}.{_REMEDY if isinstance(error, ValueError) else ''}"
+            f"{_explain_error(error)}.{_FORMAT_HINT if isinstance(error, ValueError) else ''}"
         ) from error
     if targets.size == 0:
-        raise AsgradError(f"data: {path} is empty: its {lines.number} lines hold no rows.")
+        raise AsgradError(f"data: {path} is empty: its {lines.number} lines contain no samples.")
     zero_based = features.nnz == 0 or features.indices.min() == 0
-    if zero_based and features.shape[1] > MOST_COLUMNS:
+    if zero_based and features.shape[1] > MAX_COLUMNS:
         row = np.searchsorted(features.indptr, features.indices.argmax(), side="right") - 1
         raise AsgradError(
             f"data: {path} is not a readable LIBSVM file: line {line_of_row(path, int(row))}: "
-            f"an index must be below {MOST_COLUMNS} where the first is 0."
+            f"a zero-based index must be below {MAX_COLUMNS}."
         )
     rows = sparse.csr_matrix(features if zero_based else features[:, 1:])
     return rows, targets, bool(zero_based)
 
 
 def line_of_row(path: Path, row: int) -> int:
-    """Return the number of the line, from 1, in which a row stands."""
-    lines = _Lines(path)
+    """Return the one-based number of the line that holds sample `row`."""
+    lines = _LineReader(path)
     with_data = (lines.number for line in lines if line.partition(b"#")[0].strip())
     return next(islice(with_data, row, None))
 
 
-class _Lines:
-    """The lines of a file, without a byte order mark; it knows how many have been read.
+class _LineReader:
+    """Iterates over the lines of a file, counting them and removing a byte order mark.
 
-    A packed file may hold a thousand times its own size, even in a single line. What has been read
-    is no longer than the copies of its numbers that are still to come, so there must be as much.
+    A compressed file can expand a thousandfold, even within one line, so memory is checked while
+    reading. Parsing needs at least as much free memory as the text read so far.
     """
 
     def __init__(self, path: Path):
@@ -88,45 +88,45 @@ class _Lines:
         self._size = self._checked = 0
 
     def __iter__(self) -> Iterator[bytes]:
-        """Yield line by line."""
+        """Yield the lines as bytes."""
         self._size, self._checked = 0, self.path.stat().st_size
         check_memory("data", f"the rows of {self.path}", self._checked)
         with open_decompressed(self.path) as file:
-            while line := self._line(file):
+            while line := self._read_line(file):
                 self.number += 1
                 yield line.removeprefix(_BOM) if self.number == 1 else line
 
-    def _line(self, file: Any) -> bytes:
-        """Return the next line, an empty one at the end of the file."""
-        pieces = []
+    def _read_line(self, file: Any) -> bytes:
+        """Return the next line, or b"" at the end of the file."""
+        chunks = []
         while True:
-            piece: bytes = file.readline(_PIECE)
-            self._size += len(piece)
+            chunk: bytes = file.readline(_CHUNK_BYTES)
+            self._size += len(chunk)
             if self._size > self._checked:
                 check_memory("data", f"the rows of {self.path}", self._size)
                 self._checked = self._size + self._size // 4
-            pieces.append(piece)
-            if len(piece) < _PIECE or piece.endswith(b"\n"):
-                return piece if len(pieces) == 1 else b"".join(pieces)
+            chunks.append(chunk)
+            if len(chunk) < _CHUNK_BYTES or chunk.endswith(b"\n"):
+                return chunk if len(chunks) == 1 else b"".join(chunks)
 
     def read(self) -> bytes:
-        """Only lines are read; what takes files wants to see such a method."""
+        """Raise. The method exists because scikit-learn detects file objects by it."""
         raise TypeError("read line by line")
 
 
-def _reason(error: BaseException) -> str:
-    """Return in a few words why a line cannot be read."""
+def _explain_error(error: BaseException) -> str:
+    """Translate a parser exception into a short explanation."""
     text = " ".join(str(error).split()).rstrip(".")
     if isinstance(error, OverflowError):
         return "a feature's index must be at most 2147483647"
     if "unpack" in text:
         return "features must be written index:value"
     if text.startswith("could not convert string to float: b"):
-        said = literal_eval(text.partition(": ")[2]).decode(errors="replace")
-        return f"labels and values must be numbers, got {short_repr(said)}"
+        token = literal_eval(text.partition(": ")[2]).decode(errors="replace")
+        return f"labels and values must be numbers, got {short_repr(token)}"
     if text.startswith("invalid literal for int() with base 10: b"):
-        said = literal_eval(text.partition(": ")[2]).decode(errors="replace")
-        return f"a feature's index must be an integer, got {short_repr(said)}"
+        token = literal_eval(text.partition(": ")[2]).decode(errors="replace")
+        return f"a feature's index must be an integer, got {short_repr(token)}"
     if "sorted and unique" in text:
-        return "the indices of the features must rise, each only once"
+        return "feature indices must be strictly increasing"
     return short_repr(text)[1:-1] if text else type(error).__name__

@@ -28,9 +28,9 @@ from asgrad.problems import linear
 from asgrad.problems import sparse_gradients as touched
 from asgrad.problems.base import CompiledProblem, Kernels, Packed
 from asgrad.problems.curvature import largest_eigenvalue
-from asgrad.problems.data import LARGEST, Dataset, check_order, load
+from asgrad.problems.data import MAX_MAGNITUDE, Dataset, check_order, load
 from asgrad.problems.holdout import hold_out
-from asgrad.problems.initialization import start
+from asgrad.problems.initialization import make_x0
 from asgrad.problems.sampling import (
     BATCH,
     HEAD,
@@ -40,59 +40,70 @@ from asgrad.problems.sampling import (
     N_SHARDS,
     N_STORED,
     REGULARIZER,
-    TOGETHER,
+    SHUFFLE_BLOCK,
 )
-from asgrad.problems.split import Shards, owners_of, warn_of_small_shards, workers_of
+from asgrad.problems.split import (
+    Shards,
+    normalize_split,
+    parse_owners,
+    warn_of_small_shards,
+    default_n_workers,
+)
 from asgrad.problems.split import split as split_rows
 
 _REGULARIZERS = {"l2": linear.L2, "nonconvex": linear.NONCONVEX}
 _CURVATURE = {"l2": 1.0, "nonconvex": 2.0}
-_MOST_CLASSES = 1000
+_MAX_CLASSES = 1000
 
 
 @has_deprecated_members
 @accepts_deprecated_keywords
 class LinearModel(CompiledProblem):
-    """f_i(x) = mean over worker i's rows of ℓ(a·x, y) + a regulariser; concrete classes choose ℓ.
+    """Base class for linear models: f_i(x) = mean of ℓ(a·x, y) over shard i + a regularizer.
+
+    Subclasses define the loss ℓ.
 
     Parameters
     ----------
     data : str, path, Dataset or (features, targets)
-        See `asgrad.problems.load`; also two arrays, features and targets, one after the other.
+        See `asgrad.problems.load`. If `targets` is given, the feature matrix.
+    targets : array of shape (n_samples,), optional
+        The targets, if `data` holds only the features.
     n_workers : int >= 1, optional
-        By default 10, or as many as `split` names owners.
+        Default: 10, or the number of distinct owners if `split` is an array.
     split : str or array
-        "contiguous", "shuffled", "label", "dirichlet" or "shared", or the owner of every row; see
-        `asgrad.problems.split`.
+        "shuffled" (alias "iid"), "contiguous", "label", "dirichlet", "shared", or the owner of each
+        sample; see `asgrad.problems.split`.
     alpha : float > 0, optional
-        For the Dirichlet split.
+        Concentration of the Dirichlet split.
     equal : bool
-        Whether rows are left out so that all workers have as many.
+        Whether to drop samples so that all shards have the same size.
     test : float in (0, 1), str, path, Dataset or (features, targets), optional
-        Rows on which accuracy and `test_loss` are measured: a share of the rows of `data`, drawn
-        uniformly under `seed` before the others are dealt out, or other rows. By default there are
-        none, and the accuracy is that of the training rows. f is the training rows' in any case.
+        The test set for `accuracy` and `test_loss`: a fraction of `data`, held out at random before
+        the split, or a separate dataset. Without one, the accuracy is measured on the training set.
+        f is always the training loss.
     batch : int >= 1, optional
-        Rows of a stochastic gradient, drawn without replacement; a worker with fewer rows uses all
-        of them, of which a warning tells. By default every gradient is over all rows of its worker.
+        Batch size; samples are drawn without replacement. A worker with fewer samples uses all of
+        them, with a warning. By default every gradient uses the worker's entire shard.
     reshuffle : bool or int >= 0
-        Whether a worker goes through all its rows before it takes one again, in another order each
-        time; by default each batch is drawn anew. A number above 1: so many neighbours stay
-        together, which memory gives faster; a split that shuffles has drawn them at random.
-    regularizer : str
-        "l2": (λ/2) ‖x‖². "nonconvex": λ Σ x²/(1 + x²), as in AsGrad, arXiv 2310.20452.
+        Whether to use random reshuffling: each worker passes through its shard in a new order every
+        epoch. By default batches are sampled independently. An integer above 1 shuffles blocks of
+        that many adjacent samples, which is faster to read from memory. With a shuffled split,
+        adjacent samples are already random.
+    regularizer : {"l2", "nonconvex"}
+        "l2" is (λ/2) ‖x‖². "nonconvex" is λ Σ x²/(1 + x²), as in AsGrad, arXiv 2310.20452.
     regularization : float in [0, 1e140], optional
-        λ; by default 0.
+        The strength λ. Default: 0.
     x0 : str, path or array, optional
-        Where a run starts: "zeros" (the default), "ones", "normal" (x_0 ~ N(0, I) under `seed`), a
-        .npy file, or numbers of shape (dim,).
+        The initial model: "zeros" (default), "ones", "normal" (x_0 ~ N(0, I)), a .npy file, or an
+        array of shape (dim,).
     seed : int >= 0
-        Fixes the split, the test rows and a random start.
+        Seeds the split, the test set and a random x0.
 
     Raises
     ------
     AsgradError
-        If the data, the labels or a parameter are refused.
+        If the data, the labels or a parameter are invalid.
     """
 
     lanes_at_once: ClassVar[int] = SIMD_WIDTH
@@ -117,105 +128,117 @@ class LinearModel(CompiledProblem):
         x0: Any = None,
         seed: int = 0,
     ):
-        owner = type(self).__name__
-        count = workers_of(split) if n_workers is None else n_workers
-        self.n_workers = check_integer(owner, "n_workers", count, minimum=1)
+        caller = type(self).__name__
+        count = default_n_workers(split) if n_workers is None else n_workers
+        self.n_workers = check_integer(caller, "n_workers", count, minimum=1)
         self.batch = 0
         if batch is not None:
-            self.batch = check_integer(owner, "batch", batch, minimum=1, none="all rows")
+            self.batch = check_integer(caller, "batch", batch, minimum=1, none="full batches")
         if isinstance(reshuffle, bool):
             reshuffle = int(reshuffle)
-        self.reshuffle = check_integer(owner, "reshuffle", reshuffle, minimum=0)
+        self.reshuffle = check_integer(caller, "reshuffle", reshuffle, minimum=0)
         self.regularization = check_positive(
-            owner, "regularization", 0 if regularization is None else regularization, zero=True
+            caller, "regularization", 0 if regularization is None else regularization, zero=True
         )
-        if not self.regularization <= LARGEST:
+        if not self.regularization <= MAX_MAGNITUDE:
             raise AsgradError(
-                f"{owner}: regularization must be at most {LARGEST:g}, got {self.regularization:g}."
+                f"{caller}: regularization must be at most {MAX_MAGNITUDE:g}, got {self.regularization:g}."
             )
         self.regularizer = check_choice("regularizer", regularizer, _REGULARIZERS)
         if regularization is None and regularizer != "l2":
             raise AsgradError(
-                f"{owner}: regularizer {regularizer!r} needs a strength, for instance regularization=0.1."
+                f"{caller}: regularizer {regularizer!r} needs a strength, for example "
+                "regularization=0.1."
             )
-        whole = load(data if targets is None else _pair(owner, data, targets))
-        classes = self._classes(whole)
-        dataset, held, kept, notes = hold_out(owner, whole, test, seed)
+        all_data = load(data if targets is None else _as_pair(caller, data, targets))
+        classes = self._classes(all_data)
+        dataset, test_set, training_indices, notes = hold_out(caller, all_data, test, seed)
         if not isinstance(split, str):
-            check_order(owner, "split", data[0] if isinstance(data, tuple) else data, split)
-            split = owners_of(split, whole.targets.size)[kept]
+            check_order(caller, "split", data[0] if isinstance(data, tuple) else data, split)
+            split = parse_owners(split, all_data.targets.size)[training_indices]
         self.n_outputs = len(classes) if self._loss == linear.SOFTMAX else 1
-        self.dim = self._size(whole.features.shape[1])
-        # The least that any use takes: x0, a model and a gradient.
-        check_memory(owner, f"vectors of dimension {self.dim}", 3 * 8 * self.dim)
-        coded = self._coded(classes, dataset, "training")
-        self.split_name = split if isinstance(split, str) else "by owner"
-        rows = Dataset(dataset.features, coded)
+        self.dim = self._size(all_data.features.shape[1])
+        # The minimum for any use: x0, a model and a gradient.
+        check_memory(caller, f"vectors of dimension {self.dim}", 3 * 8 * self.dim)
+        encoded = self._encode_targets(classes, dataset, "training")
+        self.split_name = normalize_split(split) if isinstance(split, str) else "by owner"
+        rows = Dataset(dataset.features, encoded)
         self.shards = split_rows(rows, self.n_workers, split, alpha=alpha, equal=equal, seed=seed)
         self.features: sparse.csr_matrix = dataset.features[self.shards.order]
-        self.targets = coded[self.shards.order]
+        self.targets = encoded[self.shards.order]
         self._largest_shard = int(self.shards.sizes.max())
         self.test_features, self.test_targets = self.features[:0], self.targets[:0]
-        if held is not None:
-            self.test_features = held.features
-            self.test_targets = self._coded(classes, held, "test")
-        self.data_name = whole.name
-        self._x0 = start(owner, x0, self.dim, seed)
-        left = self.shards.said_of_rows_left(coded.size)
-        self.notes = (*self._said_of(classes, whole), *notes, *left)
-        warn_of_small_shards(owner, self.shards.sizes, self.batch)
+        if test_set is not None:
+            self.test_features = test_set.features
+            self.test_targets = self._encode_targets(classes, test_set, "test")
+        self.data_name = all_data.name
+        self._x0 = make_x0(caller, x0, self.dim, seed)
+        dropped = self.shards.dropped_row_notes(encoded.size)
+        self.notes = (*self._label_notes(classes, all_data), *notes, *dropped)
+        warn_of_small_shards(caller, self.shards.sizes, self.batch)
+
+    def __repr__(self) -> str:
+        """Return a one-line summary with the split, the batch size and the regularization."""
+        if not hasattr(self, "data_name"):  # still being constructed
+            return super().__repr__()
+        settings = [self.label] if self.batch else [self.label, "full batch"]
+        kind = f" ({self.regularizer})" if self.regularization else ""
+        settings.append(f"regularization {self.regularization:g}{kind}")
+        return f"<{type(self).__name__}: {', '.join(settings)}>"
 
     def _size(self, n_features: int) -> int:
-        """Return how many numbers a model has."""
+        """Return the number of model parameters."""
         return n_features * self.n_outputs
 
     def _classes(self, data: Dataset) -> np.ndarray:
-        """Return the labels, sorted; none where targets are values."""
+        """Return the sorted class labels; empty for regression."""
         return np.zeros(0)
 
-    def _coded(self, classes: np.ndarray, data: Dataset, which: str) -> np.ndarray:
-        """Return targets as the kernel wants them; `which` rows they are, for error messages."""
+    def _encode_targets(self, classes: np.ndarray, data: Dataset, subset: str) -> np.ndarray:
+        """Return the targets as the kernels expect them. `subset` is "training" or "test"."""
         if not classes.size:
             return data.targets
-        owner = type(self).__name__
+        caller = type(self).__name__
         unknown = ~np.isin(data.targets, classes)
         if unknown.any():
             row = int(np.argmax(unknown))
             raise AsgradError(
-                f"{owner}: labels of {which} rows must be labels of the data, got "
+                f"{caller}: {subset} labels must be classes of the training data, got "
                 f"{data.targets[row]:g} in row {row} of {data.name}."
             )
-        if which == "training" and np.ptp(data.targets) == 0:
+        if subset == "training" and np.ptp(data.targets) == 0:
             raise AsgradError(
-                f"{owner}: the training rows that test leaves are of one class only; take a "
-                "smaller share, or another seed."
+                f"{caller}: only one class remains after holding out the test set. Use a "
+                "smaller test fraction or another seed."
             )
         index: np.ndarray = np.searchsorted(classes, data.targets).astype(np.float64)
         return index
 
-    def _said_of(self, classes: np.ndarray, data: Dataset) -> list[str]:
-        """Return what is to be said of the labels."""
+    def _label_notes(self, classes: np.ndarray, data: Dataset) -> list[str]:
+        """Return notes for the user on how the labels are interpreted."""
         return []
 
     @cached_property
     def smoothness(self) -> float:
-        """L = max_i L_i: the largest eigenvalue of A_iᵀA_i/m_i times ℓ's curvature, plus the
-        regulariser's curvature (λ, or 2λ for the non-convex one). See `largest_eigenvalue` for how
-        exact it is."""
+        """The smoothness constant L = max_i L_i.
+
+        L_i is the largest eigenvalue of A_iᵀA_i/m_i times the curvature of ℓ, plus the curvature of
+        the regularizer (λ, or 2λ for the nonconvex one). See `largest_eigenvalue` for its accuracy.
+        """
         bounds = self.shards.bounds
-        with threadpool_limits(1):  # the matrices are small: threads would wait for each other
+        with threadpool_limits(1):  # the matrices are too small to gain from BLAS threads
             largest = max(
                 largest_eigenvalue(self.features[a:b]) / (b - a) for a, b in pairwise(bounds)
             )
         return self._loss_curvature * largest + _CURVATURE[self.regularizer] * self.regularization
 
     def known_constants(self) -> dict[str, Any]:
-        """Return μ >= λ where (λ/2) ‖x‖² is added; the data may make f more convex."""
+        """Return λ as a lower bound on the strong convexity μ, if the regularizer is convex."""
         is_convex = self.regularizer == "l2" or self.regularization == 0
         return {"strong_convexity": self.regularization} if is_convex else {}
 
     def parts(self) -> dict[str, Any]:
-        """Return the settings of which a change is to be named."""
+        """Return the settings that are named in the error if they change between runs."""
         return {
             "batch": self.batch,
             "regularizer": self.regularizer,
@@ -225,12 +248,12 @@ class LinearModel(CompiledProblem):
 
     @property
     def gains_by_lanes(self) -> bool:
-        """Whether the rows of a gradient hold more numbers than a tenth of the model has."""
-        a_row = self.features.nnz * self.n_outputs / self.features.shape[0]
-        return bool(10 * (self.batch or self._largest_shard) * a_row > self.dim)
+        """Whether a minibatch takes more multiplications than a tenth of the model size."""
+        per_row = self.features.nnz * self.n_outputs / self.features.shape[0]
+        return bool(10 * (self.batch or self._largest_shard) * per_row > self.dim)
 
     def part_of(self, worker: int) -> LinearModel:
-        """Return the problem with the rows of one worker alone, unless all share them."""
+        """Return the problem with only this worker's shard, or all of it for a shared split."""
         if self.shards.sizes.size == 1:
             return self
         part, (first, end) = copy(self), self.shards.bounds[worker : worker + 2]
@@ -241,15 +264,15 @@ class LinearModel(CompiledProblem):
 
     @property
     def is_split(self) -> bool:
-        """Whether workers have different rows."""
+        """Whether the workers hold different samples."""
         return self.n_workers > 1 and self.split_name != "shared"
 
     def pack(self, dtype: Any) -> Packed:
-        """Return the data that the kernels read, with floats of `dtype`."""
+        """Return the data that the kernels read, with floats of type `dtype`."""
         rows, targets = self.features, np.concatenate([self.targets, self.test_targets])
         if self.test_targets.size:
             rows = sparse.vstack([rows, self.test_features], "csr")
-        order = self._by_length(rows)
+        order = self._order_by_length(rows)
         if (np.diff(order) < 0).any():
             rows, targets = rows[order], targets[order]
         head = np.zeros(HEAD, np.int64)
@@ -257,7 +280,7 @@ class LinearModel(CompiledProblem):
         head[N_FEATURES] = rows.shape[1]
         head[N_OUTPUTS] = self.n_outputs
         head[BATCH] = self.batch
-        head[TOGETHER] = self.reshuffle
+        head[SHUFFLE_BLOCK] = self.reshuffle
         head[LOSS] = self._loss
         head[REGULARIZER] = _REGULARIZERS[self.regularizer]
         head[N_STORED] = rows.nnz
@@ -269,21 +292,22 @@ class LinearModel(CompiledProblem):
             ),
         )
 
-    def _by_length(self, rows: sparse.csr_matrix) -> np.ndarray:
-        """Return an order in which rows that are only used all together stand by their length.
+    def _order_by_length(self, rows: sparse.csr_matrix) -> np.ndarray:
+        """Return a row order that sorts each shard by row length, unless it is sampled from.
 
-        A processor guesses where a row ends, and guesses right where it is as long as the last: a
-        step of a few lanes takes a fifth less time. Rows of which batches are drawn stay in place.
+        The branch predictor anticipates the end of a row that is as long as the previous one, which
+        makes a step with few lanes 20% faster. Rows used for minibatches keep their order.
         """
         lengths = np.diff(rows.indptr)
-        if 0 < self.batch < self._largest_shard:  # of all, also in a part: the bits depend on it
+        # Use the largest shard of the full problem even in `part_of`: the order affects rounding.
+        if 0 < self.batch < self._largest_shard:
             lengths[: self.targets.size] = 0
         shard = np.searchsorted(self.shards.bounds, np.arange(lengths.size), side="right")
         order: np.ndarray = np.lexsort([lengths, shard])
         return order
 
     def workspace(self, n_columns: int) -> tuple[int, int]:
-        """Return how many floats and how many integers the kernels need beside their arguments."""
+        """Return the sizes of the float and integer scratch buffers for `n_columns` lanes."""
         n_picks = int(max(self.shards.sizes.max(), self.test_targets.size))
         n_floats = linear.n_floats(self.n_outputs, n_columns)
         if self._sparse_kernel() is touched.sparse_batch:
@@ -291,23 +315,23 @@ class LinearModel(CompiledProblem):
         return n_floats, n_picks
 
     def kernels(self) -> Kernels:
-        """Return what computes gradients and evaluations."""
+        """Return the gradient and evaluation kernels."""
         return Kernels(linear.gradient, linear.evaluate, self._sparse_kernel())
 
     def _sparse_kernel(self) -> Any:
-        """Return what computes a gradient only where it is not zero, if that is little of it."""
-        if self.regularization > 0 or self.batch == 0:  # λ x is nowhere zero
+        """Return the sparse gradient kernel, or None if gradients are not sparse enough."""
+        if self.regularization > 0 or self.batch == 0:  # the term λx is dense
             return None
         if self.batch == 1:
             return touched.sparse_gradient
         n_rows, n_columns = self.features.shape
-        # Beyond an eighth of the columns it takes longer to list them than to go through all.
-        is_few = 8 * self.batch * self.features.nnz <= n_rows * n_columns
-        return touched.sparse_batch if is_few else None
+        # Above an eighth of the columns, listing them is slower than a dense pass.
+        is_sparse = 8 * self.batch * self.features.nnz <= n_rows * n_columns
+        return touched.sparse_batch if is_sparse else None
 
     @property
     def label(self) -> str:
-        """The problem in a few words."""
+        """A short description of the problem."""
         batch = f", batch {self.batch}" if self.batch else ""
         test = f", {self.test_targets.size} test rows" if self.test_targets.size else ""
         workers = f"{pluralize(self.n_workers, 'worker')}, split {self.split_name}"
@@ -315,14 +339,15 @@ class LinearModel(CompiledProblem):
 
     @property
     def smoothness_source(self) -> str:
-        """How L is got, in a few words."""
-        return "exact, by the largest eigenvalue of every worker's AᵀA/m"
+        """A short description of how L was obtained."""
+        return "exact, from the largest eigenvalue of each worker's AᵀA/m"
 
 
 class Logistic(LinearModel):
     """Binary logistic regression: ℓ(z, y) = log(1 + exp(−y z)), y = ±1.
 
-    The labels may be any two numbers; the smaller one is −1. See `LinearModel` for the parameters.
+    The labels may be any two numbers; the smaller one is mapped to −1. See `LinearModel` for the
+    parameters.
     """
 
     name: ClassVar[str] = "logistic"
@@ -331,33 +356,34 @@ class Logistic(LinearModel):
 
     def _classes(self, data: Dataset) -> np.ndarray:
         """Return the two labels."""
-        found = _two_at_least("Logistic", data)
+        found = _find_classes("Logistic", data)
         if found.size > 2:
             some = ", ".join(f"{label:g}" for label in found[:6])
             raise AsgradError(
-                f"Logistic: labels must be of two classes, got {found.size}: {some}"
-                f"{', ...' if found.size > 6 else ''} in {data.name}. Map them first, for instance "
-                "labels = np.where(labels == positive, 1, -1), or take Softmax for several classes."
+                f"Logistic: labels must have two classes, got {found.size}: "
+                f"{some}{', ...' if found.size > 6 else ''} in {data.name}. Binarize them, "
+                "for example with labels = np.where(labels == positive, 1, -1), or use "
+                "Softmax."
             )
         return found
 
-    def _coded(self, classes: np.ndarray, data: Dataset, which: str) -> np.ndarray:
+    def _encode_targets(self, classes: np.ndarray, data: Dataset, which: str) -> np.ndarray:
         """Return the labels as ±1."""
-        return 2.0 * super()._coded(classes, data, which) - 1.0
+        return 2.0 * super()._encode_targets(classes, data, which) - 1.0
 
-    def _said_of(self, classes: np.ndarray, data: Dataset) -> list[str]:
-        """Return how the labels are mapped, where they are."""
+    def _label_notes(self, classes: np.ndarray, data: Dataset) -> list[str]:
+        """Return a note on the mapping to ±1, unless the labels already are ±1."""
         smaller, larger = classes
         if (smaller, larger) == (-1, 1):
             return []
-        return [f"label {smaller:.15g} of {data.name} counts as -1, label {larger:.15g} as 1"]
+        return [f"label {smaller:.15g} of {data.name} is mapped to -1, label {larger:.15g} to 1"]
 
 
 class Softmax(LinearModel):
-    """Softmax regression: the cross-entropy of K linear scores, one for every label.
+    """Softmax regression: the cross-entropy of K linear scores, one per class.
 
-    Labels may be any numbers. The model is a flat vector of K numbers a feature. See `LinearModel`
-    for the parameters; the curvature of the cross-entropy is at most 1/2.
+    The labels may be any numbers. The model is a flat vector with K weights per feature. The
+    curvature of the cross-entropy is at most 1/2. See `LinearModel` for the parameters.
     """
 
     name: ClassVar[str] = "softmax"
@@ -365,12 +391,12 @@ class Softmax(LinearModel):
     _loss_curvature: ClassVar[float] = 0.5
 
     def _classes(self, data: Dataset) -> np.ndarray:
-        """Return the labels, sorted; refuse measurements, of which hardly two are the same."""
-        found, n_rows = _two_at_least("Softmax", data), data.targets.size
+        """Return the sorted class labels; raise if the targets look continuous."""
+        found, n_rows = _find_classes("Softmax", data), data.targets.size
         if 2 * found.size > n_rows and not (found == np.round(found)).all():
             raise AsgradError(
-                f"Softmax: targets must be classes, got {found.size} different real numbers in "
-                f"{n_rows} rows of {data.name}; LeastSquares takes them."
+                f"Softmax: targets must be class labels, got {found.size} distinct real "
+                f"values in {n_rows} rows of {data.name}. Use LeastSquares for regression."
             )
         return found
 
@@ -383,43 +409,44 @@ class LeastSquares(LinearModel):
     _loss_curvature: ClassVar[float] = 1.0
 
 
-def suited_model(data: Dataset) -> tuple[type[LinearModel], str]:
-    """Return the model that suits the targets of some data, and why in words.
+def select_model(data: Dataset) -> tuple[type[LinearModel], str]:
+    """Return the linear model class that suits a dataset's targets, and the reason as text.
 
-    Two different targets: logistic regression, whatever they are. Integers: softmax regression,
-    unless there are more than 1000 different ones, or more than half as many as rows. All else is a
-    regression: least squares.
+    Two distinct targets give logistic regression. Integers give softmax regression, unless there
+    are more than 1000 distinct values or more than half as many as samples. Everything else gives
+    least squares.
     """
-    found, n_rows = np.unique(data.targets), data.targets.size
-    if found.size <= 2:
-        labels = " and ".join(f"{label:g}" for label in found)
-        return Logistic, f"the targets of {data.name} are of two classes, {labels}"
-    if not (found == np.round(found)).all():
+    values, n_rows = np.unique(data.targets), data.targets.size
+    if values.size <= 2:
+        labels = " and ".join(f"{label:g}" for label in values)
+        return Logistic, f"the targets of {data.name} have two classes, {labels}"
+    if not (values == np.round(values)).all():
         return LeastSquares, f"the targets of {data.name} are real numbers, not classes"
-    if found.size <= _MOST_CLASSES and 2 * found.size <= n_rows:
-        return Softmax, f"the targets of {data.name} are integers, {found.size} classes"
+    if values.size <= _MAX_CLASSES and 2 * values.size <= n_rows:
+        return Softmax, f"the targets of {data.name} are integers, {values.size} classes"
     return (
         LeastSquares,
-        f"the targets of {data.name} are {found.size} different integers in {n_rows} rows, too "
-        "many for classes",
+        f"the targets of {data.name} are {values.size} distinct integers in {n_rows} rows, too "
+        "many for classification",
     )
 
 
-def _two_at_least(owner: str, data: Dataset) -> np.ndarray:
-    """Return the labels of data, sorted; refuse a single one."""
-    found: np.ndarray = np.unique(data.targets)
-    if found.size == 1:
+def _find_classes(caller: str, data: Dataset) -> np.ndarray:
+    """Return the sorted class labels; raise if there is only one."""
+    classes: np.ndarray = np.unique(data.targets)
+    if classes.size == 1:
         raise AsgradError(
-            f"{owner}: {data.name} has one class only, label {found[0]:g}; two are needed."
+            f"{caller}: at least two classes are needed, but {data.name} has only the label "
+            f"{classes[0]:g}."
         )
-    return found
+    return classes
 
 
-def _pair(owner: str, data: Any, targets: Any) -> tuple[Any, Any]:
-    """Return features and targets that were given one after the other."""
+def _as_pair(caller: str, data: Any, targets: Any) -> tuple[Any, Any]:
+    """Return features and targets that were passed as separate arguments as a pair."""
     if isinstance(data, str | Path | Dataset | tuple):
         raise AsgradError(
-            f"{owner}: targets are given beside {short_repr(data)}, which has its own; give features "
-            "and targets as two arrays, or leave the targets out."
+            f"{caller}: targets were given, but {short_repr(data)} already includes targets. "
+            "Pass features and targets as two arrays, or omit targets."
         )
     return data, targets

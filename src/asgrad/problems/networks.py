@@ -1,4 +1,4 @@
-"""Neural networks on images, ready to run; needs the extra `torch`."""
+"""Ready-made image classification problems in PyTorch. Requires the `torch` extra."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from torch import nn
 from asgrad.errors import AsgradError, check_flag, check_integer, check_path
 from asgrad.problems.data import Dataset, load
 from asgrad.problems.holdout import hold_out
-from asgrad.problems.split import owners_of
+from asgrad.problems.split import parse_owners
 from asgrad.problems.torch import TorchProblem
 
 __all__ = ["cifar10_lenet", "cifar10_resnet20", "digits_cnn", "digits_mlp", "training_labels"]
@@ -21,7 +21,7 @@ __all__ = ["cifar10_lenet", "cifar10_resnet20", "digits_cnn", "digits_mlp", "tra
 _TRAINING_FILES = tuple(f"data_batch_{i}.bin" for i in range(1, 6))
 _TEST_FILE = "test_batch.bin"
 _RECORD = 1 + 3 * 32 * 32  # bytes: the label, then the red, green and blue plane
-_ARCHIVE = "cifar-10-batches-bin, the folder in the published archive of the binary version"
+_ARCHIVE = "cifar-10-batches-bin, the folder in the archive of the CIFAR-10 binary version"
 # Mean and standard deviation of red, green and blue over CIFAR-10's training images, in [0, 1].
 _MEAN, _DEVIATION = (0.4914, 0.4822, 0.4465), (0.2470, 0.2435, 0.2616)
 
@@ -35,25 +35,25 @@ def digits_mlp(
     seed: int = 0,
     **options: Any,
 ) -> TorchProblem:
-    """Return a perceptron with one hidden layer on scikit-learn's bundled digits.
+    """Return an MLP with one hidden layer on scikit-learn's digits dataset.
 
-    64 pixels in [0, 1] → `hidden` rectified units → 10 classes, cross-entropy. Rows 0, 5, 10, ...
-    are the test rows unless there are others, the other 1437 train.
+    64 pixels in [0, 1] → `hidden` ReLU units → 10 classes, with cross-entropy loss. By default
+    samples 0, 5, 10, ... form the test set and the other 1437 the training set.
 
     Parameters
     ----------
     n_workers : int >= 1, optional
-        By default 10, or as many as `split` names owners.
+        Default: 10, or the number of distinct owners if `split` is an array.
     hidden : int >= 1
-        Units of the hidden layer.
-    batch : int >= 1, optional
-        Rows of a stochastic gradient; None: all of the worker's.
+        Width of the hidden layer.
+    batch : int >= 1 or None
+        Batch size. None uses all of a worker's samples.
     test : float in (0, 1), str, path or (features, targets), optional
-        Other rows for testing: a share of the digits, drawn at random, or rows of their form.
+        A different test set: a random fraction of the digits, or data in the same format.
     seed : int >= 0
-        Fixes the split, the test rows that are drawn, and the initial parameters.
+        Seeds the split, the test set and the initial parameters.
     **options
-        Others of `TorchProblem`: split, alpha, equal, evaluation_rows, evaluation_batch,
+        Passed to `TorchProblem`: split, alpha, equal, evaluation_rows, evaluation_batch,
         gradient_norm, device, x0.
 
     Examples
@@ -62,9 +62,9 @@ def digits_mlp(
     'MLP with 2410 parameters, 4 workers'
     """
     check_integer("digits_mlp", "hidden", hidden, minimum=1)
-    module = _seeded("digits_mlp", lambda: MLP(hidden), seed)
+    module = _build_seeded("digits_mlp", lambda: MLP(hidden), seed)
     options |= {"n_workers": n_workers, "batch": batch, "test": test, "seed": seed}
-    return _on_digits("digits_mlp", module, (64,), **options)
+    return _make_digits_problem("digits_mlp", module, (64,), **options)
 
 
 def digits_cnn(
@@ -75,24 +75,24 @@ def digits_cnn(
     seed: int = 0,
     **options: Any,
 ) -> TorchProblem:
-    """Return a small convolutional network on scikit-learn's bundled digits.
+    """Return a small convolutional network on scikit-learn's digits dataset.
 
-    Two 3×3 convolutions with 16 and 32 channels, each rectified and halved by max pooling, then a
-    linear layer; cross-entropy. Rows 0, 5, 10, ... are the test rows unless there are others, the
-    other 1437 train.
+    Two 3×3 convolutions with 16 and 32 channels, each followed by ReLU and 2×2 max pooling, then a
+    linear layer, with cross-entropy loss. By default samples 0, 5, 10, ... form the test set and
+    the other 1437 the training set.
 
     Parameters
     ----------
     n_workers : int >= 1, optional
-        By default 10, or as many as `split` names owners.
-    batch : int >= 1, optional
-        Rows of a stochastic gradient; None: all of the worker's.
+        Default: 10, or the number of distinct owners if `split` is an array.
+    batch : int >= 1 or None
+        Batch size. None uses all of a worker's samples.
     test : float in (0, 1), str, path or (features, targets), optional
-        Other rows for testing: a share of the digits, drawn at random, or rows of their form.
+        A different test set: a random fraction of the digits, or data in the same format.
     seed : int >= 0
-        Fixes the split, the test rows that are drawn, and the initial parameters.
+        Seeds the split, the test set and the initial parameters.
     **options
-        Others of `TorchProblem`: split, alpha, equal, evaluation_rows, evaluation_batch,
+        Passed to `TorchProblem`: split, alpha, equal, evaluation_rows, evaluation_batch,
         gradient_norm, device, x0.
 
     Examples
@@ -100,9 +100,9 @@ def digits_cnn(
     >>> digits_cnn(4).label
     'CNN with 6090 parameters, 4 workers'
     """
-    module = _seeded("digits_cnn", CNN, seed)
+    module = _build_seeded("digits_cnn", CNN, seed)
     options |= {"n_workers": n_workers, "batch": batch, "test": test, "seed": seed}
-    return _on_digits("digits_cnn", module, (1, 8, 8), **options)
+    return _make_digits_problem("digits_cnn", module, (1, 8, 8), **options)
 
 
 def cifar10_resnet20(
@@ -114,47 +114,47 @@ def cifar10_resnet20(
     seed: int = 0,
     **options: Any,
 ) -> TorchProblem:
-    """Return ResNet-20 on CIFAR-10, read from its published binary form.
+    """Return ResNet-20 on CIFAR-10, read from the binary version of the dataset.
 
-    A 3×3 convolution; 3 stages of 3 basic blocks with 16, 32 and 64 channels, the second and third
-    at half the resolution of the one before; global average pooling; a linear layer with 10
-    outputs: 269 722 parameters. Shortcuts are identities with zeros for the channels that are
-    added (option A). Weights begin as He et al. (arXiv 1502.01852) draw them.
+    The network has a 3×3 convolution, 3 stages of 3 basic blocks with 16, 32 and 64 channels,
+    global average pooling and a linear layer with 10 outputs: 269,722 parameters. The second and
+    third stages halve the resolution. Shortcuts are zero-padded identities (option A). Weights use
+    He initialization (arXiv 1502.01852).
 
-    The problem holds the images as bytes; the module's first layer normalises the channels.
+    The images are stored as bytes, and the first layer normalizes the channels.
 
     Parameters
     ----------
     folder : str or path
-        Holds data_batch_1.bin to data_batch_5.bin for training and test_batch.bin for the accuracy;
-        in the published archive it is called cifar-10-batches-bin.
+        The folder with data_batch_1.bin to data_batch_5.bin (training) and test_batch.bin. In the
+        published archive it is named cifar-10-batches-bin.
     n_workers : int >= 1, optional
-        By default 10, or as many as `split` names owners.
-    batch : int >= 1, optional
-        Rows of a stochastic gradient; None: all of the worker's.
+        Default: 10, or the number of distinct owners if `split` is an array.
+    batch : int >= 1 or None
+        Batch size. None uses all of a worker's samples.
     augment : bool
-        Pad the images of a stochastic gradient with 4 black pixels on every side, crop 32×32 at
-        random and flip every second one on average; drawn from (seed, worker, draw) of the job.
+        Whether to pad training images with 4 black pixels, crop 32×32 at random and flip with
+        probability 1/2. The randomness is determined by the job's (seed, worker, draw).
     seed : int >= 0
-        Fixes the split and the initial parameters.
+        Seeds the split and the initial parameters.
     **options
-        Others of `TorchProblem`: split, alpha, equal, evaluation_rows, evaluation_batch,
+        Passed to `TorchProblem`: split, alpha, equal, evaluation_rows, evaluation_batch,
         gradient_norm, device, x0.
 
     Raises
     ------
     AsgradError
-        If a file is missing or is not of CIFAR-10's binary form.
+        If a file is missing or is not in the CIFAR-10 binary format.
 
     References
     ----------
     He, Zhang, Ren, Sun: Deep residual learning for image recognition, arXiv 1512.03385, section
-    4.2. Deviations: no weight decay; every channel is normalised, where the paper subtracts a mean
-    image; BatchNorm's running statistics are estimated anew at every evaluation, see
-    `TorchProblem`.
+    4.2. Deviations: there is no weight decay; each channel is normalized, whereas the paper
+    subtracts a mean image; BatchNorm statistics are re-estimated at every evaluation (see
+    `TorchProblem`).
     """
     options |= {"n_workers": n_workers, "batch": batch}
-    return _on_cifar10("cifar10_resnet20", ResNet20, folder, augment, seed, **options)
+    return _make_cifar10_problem("cifar10_resnet20", ResNet20, folder, augment, seed, **options)
 
 
 def cifar10_lenet(
@@ -166,26 +166,24 @@ def cifar10_lenet(
     seed: int = 0,
     **options: Any,
 ) -> TorchProblem:
-    """Return LeNet-5 on CIFAR-10, read from its published binary form.
+    """Return LeNet-5 on CIFAR-10, read from the binary version of the dataset.
 
-    Two 5×5 convolutions with 6 and 16 channels, each rectified and halved by max pooling, then
-    linear layers with 120, 84 and 10 outputs: 62 006 parameters.
+    Two 5×5 convolutions with 6 and 16 channels, each followed by ReLU and 2×2 max pooling, then
+    linear layers with 120, 84 and 10 outputs: 62,006 parameters.
 
     Parameters
     ----------
-    folder, n_workers, batch, augment, seed
-        As in `cifar10_resnet20`.
-    **options
-        Others of its options, likewise.
+    folder, n_workers, batch, augment, seed, **options
+        See `cifar10_resnet20`.
 
     References
     ----------
     LeCun, Bottou, Bengio, Haffner: Gradient-based learning applied to document recognition, 1998.
-    Deviations, as they are common by now: three colours, rectifiers, maxima for means, all channels
-    joined, a softmax at the end.
+    Deviations, all common today: three input channels, ReLU, max pooling instead of average
+    pooling, full connections between channels, and a softmax output.
     """
     options |= {"n_workers": n_workers, "batch": batch}
-    return _on_cifar10("cifar10_lenet", LeNet, folder, augment, seed, **options)
+    return _make_cifar10_problem("cifar10_lenet", LeNet, folder, augment, seed, **options)
 
 
 class MLP(nn.Sequential):
@@ -212,7 +210,7 @@ class CNN(nn.Sequential):
 
 
 class LeNet(nn.Sequential):
-    """Two convolutions and three linear layers on images of bytes, shape (rows, 3, 32, 32)."""
+    """Two convolutions and three linear layers on uint8 images of shape (N, 3, 32, 32)."""
 
     def __init__(self) -> None:
         super().__init__(
@@ -233,18 +231,18 @@ class LeNet(nn.Sequential):
 
 
 class ResNet20(nn.Module):
-    """The residual network of 20 layers on images of bytes, shape (rows, 3, 32, 32)."""
+    """A 20-layer residual network on uint8 images of shape (N, 3, 32, 32)."""
 
     def __init__(self) -> None:
         super().__init__()
         self.normalize = _Normalize()
         self.first = _convolution(3, 16, stride=1)
         self.blocks = nn.Sequential(
-            *(_Block(16, 16, stride=1) for _ in range(3)),
-            _Block(16, 32, stride=2),
-            *(_Block(32, 32, stride=1) for _ in range(2)),
-            _Block(32, 64, stride=2),
-            *(_Block(64, 64, stride=1) for _ in range(2)),
+            *(_BasicBlock(16, 16, stride=1) for _ in range(3)),
+            _BasicBlock(16, 32, stride=2),
+            *(_BasicBlock(32, 32, stride=1) for _ in range(2)),
+            _BasicBlock(32, 64, stride=2),
+            *(_BasicBlock(64, 64, stride=1) for _ in range(2)),
         )
         self.last = nn.Linear(64, 10)
         for part in self.modules():
@@ -253,14 +251,14 @@ class ResNet20(nn.Module):
         nn.init.zeros_(self.last.bias)
 
     def forward(self, images: torch.Tensor) -> torch.Tensor:
-        """Return ten scores an image."""
+        """Return the class logits, of shape (N, 10)."""
         features = self.blocks(torch.relu(self.first(self.normalize(images))))
         scores: torch.Tensor = self.last(features.mean(dim=(2, 3)))
         return scores
 
 
 class _Normalize(nn.Module):
-    """Bytes → channels with mean 0 and deviation 1 over the training images."""
+    """Normalizes each channel of uint8 images with the mean and deviation of the training set."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -268,12 +266,12 @@ class _Normalize(nn.Module):
         self.register_buffer("deviation", 255 * torch.tensor(_DEVIATION).view(3, 1, 1))
 
     def forward(self, images: torch.Tensor) -> torch.Tensor:
-        """Return the images in the type of the parameters."""
+        """Return the normalized images in the module's dtype."""
         return (images.to(self.mean.dtype) - self.mean) / self.deviation
 
 
-class _Block(nn.Module):
-    """Two convolutions beside an identity shortcut."""
+class _BasicBlock(nn.Module):
+    """A basic residual block: two convolutions and an identity shortcut."""
 
     def __init__(self, n_in: int, n_out: int, stride: int):
         super().__init__()
@@ -295,84 +293,85 @@ def _convolution(n_in: int, n_out: int, stride: int) -> nn.Sequential:
     )
 
 
-def _seeded(owner: str, make: Callable[[], nn.Module], seed: int) -> nn.Module:
-    """Return a module drawn from `seed`; torch's global generator is left as it was."""
-    check_integer(owner, "seed", seed, minimum=0)
+def _build_seeded(caller: str, make: Callable[[], nn.Module], seed: int) -> nn.Module:
+    """Build a module under `seed` without changing torch's global random state."""
+    check_integer(caller, "seed", seed, minimum=0)
     with torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(seed)
         return make()
 
 
-_Rows = tuple[torch.Tensor, torch.Tensor]
+_Samples = tuple[torch.Tensor, torch.Tensor]
 
 
 def training_labels(data: str | Path = "digits") -> np.ndarray:
-    """Return the label of each row that trains a network here, to make a split of one's own.
+    """Return the training labels of a built-in image dataset, for building a custom split.
 
     Parameters
     ----------
-    data : "digits" or a path
-        The digits without their test rows, or the folder of CIFAR-10, see `cifar10_resnet20`.
+    data : "digits" or path
+        "digits" (without the default test set), or the CIFAR-10 folder; see `cifar10_resnet20`.
 
     Returns
     -------
-    ndarray of int64
+    numpy.ndarray
+        int64 of shape (n_samples,).
 
     Examples
     --------
-    >>> digits_cnn(2, split=training_labels() % 2).n_workers  # one has odd digits
+    >>> digits_cnn(2, split=training_labels() % 2).n_workers  # even and odd digits
     2
     """
     if data == "digits":
         labels = load("digits").targets
-        return labels[~_in_test(labels.size)].astype(np.int64)
-    return _cifar10(data)[0][1].numpy()
+        return labels[~_test_mask(labels.size)].astype(np.int64)
+    return _load_cifar10(data)[0][1].numpy()
 
 
-def _in_test(n_rows: int) -> np.ndarray:
-    """Say of each of the digits whether it is for testing."""
+def _test_mask(n_rows: int) -> np.ndarray:
+    """Return the boolean mask of the default test set of the digits."""
     return np.arange(n_rows) % 5 == 0
 
 
-def _on_digits(
-    owner: str, module: nn.Module, shape: tuple[int, ...], *, test: Any, seed: int, **options: Any
+def _make_digits_problem(
+    caller: str, module: nn.Module, shape: tuple[int, ...], *, test: Any, seed: int, **options: Any
 ) -> TorchProblem:
-    """Return cross-entropy on the digits, each image of the given shape, but for the test rows."""
+    """Return a cross-entropy problem on the digits, with each image reshaped to `shape`."""
     data = load("digits")
-    in_test = _in_test(data.targets.size)
+    in_test = _test_mask(data.targets.size)
     training, notes = data.take(np.flatnonzero(~in_test)), list[str]()
-    held: Dataset | None = data.take(np.flatnonzero(in_test))
+    test_set: Dataset | None = data.take(np.flatnonzero(in_test))
     if test is not None:
-        training, held, kept, notes = hold_out(owner, data, test, seed)
+        training, test_set, training_indices, notes = hold_out(caller, data, test, seed)
         if not isinstance(options.get("split", ""), str):
-            options["split"] = owners_of(options["split"], data.targets.size)[kept]
-    assert held is not None
-    unknown = ~np.isin(held.targets, data.targets)
+            options["split"] = parse_owners(options["split"], data.targets.size)[training_indices]
+    assert test_set is not None
+    unknown = ~np.isin(test_set.targets, data.targets)
     if unknown.any():
         raise AsgradError(
-            f"{owner}: labels of test rows must be 0 to 9, got {held.targets[unknown][0]:g}."
+            f"{caller}: test labels must be 0 to 9, got {test_set.targets[unknown][0]:g}."
         )
-    built = TorchProblem(
+    problem = TorchProblem(
         module,
         nn.functional.cross_entropy,
-        _images_of(training, shape),
-        test=_images_of(held, shape),
+        _to_images(training, shape),
+        test=_to_images(test_set, shape),
         seed=seed,
         **options,
     )
-    built.notes = (*notes, *built.notes)
-    return built
+    problem.notes = (*notes, *problem.notes)
+    return problem
 
 
-def _on_cifar10(
-    owner: str, make: Callable[[], nn.Module], folder: str | Path, augment: bool, seed: int,
+def _make_cifar10_problem(
+    caller: str, make: Callable[[], nn.Module], folder: str | Path, augment: bool, seed: int,
     **options: Any,
 ) -> TorchProblem:  # fmt: skip
-    """Return cross-entropy on CIFAR-10."""
-    check_flag(owner, "augment", augment)
-    training, test = _cifar10(folder)
+    """Return a cross-entropy problem on CIFAR-10."""
+    check_flag(caller, "augment", augment)
+    training, test = _load_cifar10(folder)
     return TorchProblem(
-        _seeded(owner, make, seed),
+        _build_seeded(caller, make, seed),
         nn.functional.cross_entropy,
         training,
         augment=_crop_and_flip if augment else None,
@@ -382,14 +381,14 @@ def _on_cifar10(
     )
 
 
-def _images_of(data: Dataset, shape: tuple[int, ...]) -> _Rows:
-    """Return rows of features as images of a shape, and their labels as int64."""
+def _to_images(data: Dataset, shape: tuple[int, ...]) -> _Samples:
+    """Return a dataset as float32 images of the given shape and int64 labels."""
     images = torch.tensor(data.features.toarray(), dtype=torch.float32).view(-1, *shape)
     return images, torch.tensor(data.targets, dtype=torch.int64)
 
 
 def _crop_and_flip(images: torch.Tensor, rng: np.random.Generator) -> torch.Tensor:
-    """Return every image moved by up to 4 pixels each way, and mirrored with probability 1/2."""
+    """Return the images shifted by up to 4 pixels per axis and flipped with probability 1/2."""
     n_rows, n_channels, height, width = images.shape
     top, left = torch.from_numpy(rng.integers(0, 9, (2, n_rows))).to(images.device)
     mirrored = torch.from_numpy(rng.integers(0, 2, n_rows)).to(images.device) == 1
@@ -402,20 +401,20 @@ def _crop_and_flip(images: torch.Tensor, rng: np.random.Generator) -> torch.Tens
     return padded[image, channel, rows[:, None, :, None], columns[:, None, None, :]]
 
 
-def _cifar10(folder: str | Path) -> tuple[_Rows, _Rows]:
-    """Return training and test rows of CIFAR-10: images as bytes, labels as int64."""
+def _load_cifar10(folder: str | Path) -> tuple[_Samples, _Samples]:
+    """Return the CIFAR-10 training and test sets, as uint8 images and int64 labels."""
     check_path("CIFAR-10", "the folder", folder)
     path = Path(folder)
     if not path.is_dir():
-        raise AsgradError(f"CIFAR-10: data must be a folder, got {path}; give {_ARCHIVE}.")
+        raise AsgradError(f"CIFAR-10: data must be a folder, got {path}. Use {_ARCHIVE}.")
     for name in (*_TRAINING_FILES, _TEST_FILE):
         if not (path / name).is_file():
-            raise AsgradError(f"CIFAR-10: {path} must hold {name}, got none; give {_ARCHIVE}.")
-    records = np.concatenate([_records(path / name) for name in _TRAINING_FILES])
-    return _rows(records), _rows(_records(path / _TEST_FILE))
+            raise AsgradError(f"CIFAR-10: {name} is missing from {path}. Use {_ARCHIVE}.")
+    records = np.concatenate([_read_records(path / name) for name in _TRAINING_FILES])
+    return _parse_records(records), _parse_records(_read_records(path / _TEST_FILE))
 
 
-def _records(path: Path) -> np.ndarray:
+def _read_records(path: Path) -> np.ndarray:
     """Return the records of one file, uint8 of shape (n_records, 3073)."""
     try:
         read = np.fromfile(path, np.uint8)
@@ -423,21 +422,22 @@ def _records(path: Path) -> np.ndarray:
         raise AsgradError(f"CIFAR-10: cannot read {path}: {error.strerror}.") from error
     if not (read.size > 0 and read.size % _RECORD == 0):
         raise AsgradError(
-            f"CIFAR-10: the size of {path} must be a positive multiple of {_RECORD} bytes, got "
-            f"{read.size}; the file is cut off or of another form, unpack the archive again."
+            f"CIFAR-10: the size of {path} must be a positive multiple of {_RECORD} bytes, "
+            f"got {read.size}. The file is truncated or in another format; extract the "
+            "archive again."
         )
     records = read.reshape(-1, _RECORD)
     labels = records[:, 0]
     if not (labels <= 9).all():
         record = int(np.argmax(labels > 9))
         raise AsgradError(
-            f"CIFAR-10: labels must be 0 to 9, got {labels[record]} in record {record} of {path}; "
-            "the file is damaged or of another form, unpack the archive again."
+            f"CIFAR-10: labels must be 0 to 9, got {labels[record]} in record {record} of "
+            f"{path}. The file is damaged or in another format; extract the archive again."
         )
     return records
 
 
-def _rows(records: np.ndarray) -> _Rows:
+def _parse_records(records: np.ndarray) -> _Samples:
     """Return the images and labels of some records."""
     images = torch.from_numpy(records[:, 1:].reshape(-1, 3, 32, 32))
     return images, torch.from_numpy(records[:, 0].astype(np.int64))

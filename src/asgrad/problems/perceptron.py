@@ -1,4 +1,7 @@
-"""Perceptrons with hidden layers, compiled: threads compute at once, whatever Python does."""
+"""A compiled multilayer perceptron whose gradients run in parallel threads, without the GIL.
+
+The module and the names of `_gradient` and `_evaluate` are stored in fingerprints.
+"""
 
 from __future__ import annotations
 
@@ -10,21 +13,21 @@ import numpy as np
 
 from asgrad._utils.system import check_memory
 from asgrad.errors import ArgumentTypeError, check_integer, short_repr
-from asgrad.kernels import noinline, inlined
+from asgrad.kernels import inlined, noinline
 from asgrad.kernels.random import Purpose, generator, stream_key
-from asgrad.kernels.simd import SIMD_WIDTH, load, zero_vector, plus_product, store
+from asgrad.kernels.simd import SIMD_WIDTH, load, plus_product, store, zero_vector
 from asgrad.kernels.vectors import exp_nonpositive
 from asgrad.problems.base import Kernels, Packed
 from asgrad.problems.models import Softmax
-from asgrad.problems.sampling import FEATURES, HEAD, N_SHARDS, N_STORED, put_back, take_rows
+from asgrad.problems.sampling import FEATURES, HEAD, N_SHARDS, N_STORED, restore_picks, sample_batch
 
-_ROWS = 2 * SIMD_WIDTH  # that go through the layers together
-_AT_ONCE = 4  # products that are added to a sum before it goes back to memory
+_TILE = 2 * SIMD_WIDTH  # samples that pass through the layers together
+_UNROLL = 4  # products added to a sum before it is written back to memory
 
 
 @inlined
 def _add_four(sums, a, at, step, table, row):
-    """sums += Σ a[at + i · step] · table[row + i] over i < 4: one visit to the sums."""
+    """sums += Σ a[at + i · step] · table[row + i] over i < 4, in one pass over `sums`."""
     a0, a1, a2, a3 = a[at], a[at + step], a[at + 2 * step], a[at + 3 * step]
     t0, t1, t2, t3 = table[row], table[row + 1], table[row + 2], table[row + 3]
     for j in range(sums.size):
@@ -33,155 +36,156 @@ def _add_four(sums, a, at, step, table, row):
 
 @noinline
 def _forward(units, weights, n_in, n_out):
-    """Take the rows through a layer: its outputs stand behind its inputs, b behind W."""
-    inputs, outputs = units[: _ROWS * n_in], units[_ROWS * n_in : _ROWS * (n_in + n_out)]
-    table, sums = weights.reshape(n_in + 1, n_out), outputs.reshape(_ROWS, n_out)
-    for r in range(_ROWS):
+    """Apply one linear layer. In `units` the outputs follow the inputs; in `weights` b follows W."""
+    inputs, outputs = units[: _TILE * n_in], units[_TILE * n_in : _TILE * (n_in + n_out)]
+    table, sums = weights.reshape(n_in + 1, n_out), outputs.reshape(_TILE, n_out)
+    for r in range(_TILE):
         for j in range(n_out):
             sums[r, j] = table[n_in, j]
-    whole = n_in - n_in % _AT_ONCE
-    for i in range(0, whole, _AT_ONCE):  # four rows of W stay near while all inputs meet them
-        for r in range(_ROWS):
+    unrolled = n_in - n_in % _UNROLL
+    for i in range(0, unrolled, _UNROLL):  # four rows of W stay in cache for all samples
+        for r in range(_TILE):
             _add_four(sums[r], inputs, r * n_in + i, 1, table, i)
-    for i in range(whole, n_in):
-        for r in range(_ROWS):
+    for i in range(unrolled, n_in):
+        for r in range(_TILE):
             for j in range(n_out):
                 sums[r, j] += inputs[r * n_in + i] * table[i, j]
 
 
 @noinline
-def _spread(units, out, n_in, n_out):
-    """Add inputsᵀ slopes to the gradient of W, and the slopes to that of b."""
-    inputs = units[: _ROWS * n_in]
-    slopes = units[_ROWS * n_in : _ROWS * (n_in + n_out)].reshape(_ROWS, n_out)
+def _add_layer_gradient(units, out, n_in, n_out):
+    """Add inputsᵀ · slopes to the gradient of W, and the slopes to the gradient of b."""
+    inputs = units[: _TILE * n_in]
+    slopes = units[_TILE * n_in : _TILE * (n_in + n_out)].reshape(_TILE, n_out)
     sums = out.reshape(n_in + 1, n_out)
     for i in range(n_in):
-        for r in range(0, _ROWS, _AT_ONCE):
+        for r in range(0, _TILE, _UNROLL):
             _add_four(sums[i], inputs, r * n_in + i, n_in, slopes, r)
-    for r in range(_ROWS):
+    for r in range(_TILE):
         for j in range(n_out):
             sums[n_in, j] += slopes[r, j]
 
 
 @noinline
 def _backward(units, weights, n_in, n_out, spare):
-    """inputs ← slopes Wᵀ where the inputs are above zero, else 0: the slopes one layer before."""
-    inputs = units[: _ROWS * n_in].reshape(_ROWS, n_in)
-    slopes = units[_ROWS * n_in : _ROWS * (n_in + n_out)].reshape(_ROWS, n_out)
-    table, turned, sums = weights.reshape(n_in + 1, n_out), spare[_ROWS:], spare[:_ROWS]
-    for r in range(_ROWS):  # rows beside each other, to be added up at once
+    """Backpropagate through a layer and its ReLU: inputs ← slopes · Wᵀ where inputs > 0, else 0."""
+    inputs = units[: _TILE * n_in].reshape(_TILE, n_in)
+    slopes = units[_TILE * n_in : _TILE * (n_in + n_out)].reshape(_TILE, n_out)
+    table, transposed, sums = weights.reshape(n_in + 1, n_out), spare[_TILE:], spare[:_TILE]
+    for r in range(_TILE):  # transpose, so that SIMD runs over the samples
         for j in range(n_out):
-            turned[j * _ROWS + r] = slopes[r, j]
+            transposed[j * _TILE + r] = slopes[r, j]
     for i in range(n_in):
-        low, high = zero_vector(sums), zero_vector(sums)  # of the rows, two eights that stay in registers
+        low, high = zero_vector(sums), zero_vector(sums)  # two SIMD vectors, kept in registers
         for j in range(n_out):
-            low = plus_product(low, table[i, j], load(turned, j * _ROWS))
-            high = plus_product(high, table[i, j], load(turned, j * _ROWS + SIMD_WIDTH))
+            low = plus_product(low, table[i, j], load(transposed, j * _TILE))
+            high = plus_product(high, table[i, j], load(transposed, j * _TILE + SIMD_WIDTH))
         store(sums, 0, low)
         store(sums, SIMD_WIDTH, high)
-        for r in range(_ROWS):
+        for r in range(_TILE):
             inputs[r, i] = sums[r] if inputs[r, i] > 0 else 0
 
 
 @inlined
-def _judge(scores, label, scale):
-    """Scores of a row → scale · slope of the cross-entropy; return its loss, and whether the row
-    was right."""
-    top, rivals, total = scores[0], 0, 0.0
+def _cross_entropy(scores, label, scale):
+    """Replace logits by scale · d(cross-entropy)/d(logits); return (loss, is_correct)."""
+    top, rank, total = scores[0], 0, 0.0
     for k in range(scores.size):
         top = max(top, scores[k])
-        rivals += scores[k] >= scores[label]
-    ahead = np.float64(top - scores[label])
+        rank += scores[k] >= scores[label]
+    margin = np.float64(top - scores[label])
     for k in range(scores.size):
         scores[k] = exp_nonpositive(scores[k] - top)
         total += scores[k]
     for k in range(scores.size):
         scores[k] *= scale / total
     scores[label] -= scale
-    return ahead + np.log(total), rivals == 1  # a tie is no right answer
+    return margin + np.log(total), rank == 1  # a tie counts as incorrect
 
 
 @noinline
-def _climb(sizes, x, scratch):
-    """Take the rows at the front of `scratch` through the layers; return where the scores begin."""
-    at = place = 0
+def _forward_pass(sizes, x, scratch):
+    """Run the forward pass on the samples at the front of `scratch`; return the logits' offset."""
+    at = offset = 0
     for layer in range(sizes.size - 1):
         n_in, n_out = sizes[layer], sizes[layer + 1]
         size = (n_in + 1) * n_out
-        _forward(scratch[at:], x[place : place + size], n_in, n_out)
-        at, place = at + _ROWS * n_in, place + size
+        _forward(scratch[at:], x[offset : offset + size], n_in, n_out)
+        at, offset = at + _TILE * n_in, offset + size
         if layer < sizes.size - 2:
-            outputs = scratch[at : at + _ROWS * n_out]
+            outputs = scratch[at : at + _TILE * n_out]
             for i in range(outputs.size):
                 outputs[i] = max(outputs[i], 0)
     return at
 
 
 @noinline
-def _descend(sizes, x, scratch, at, out):
-    """Add the gradient to `out`; the slopes of the scores begin at `at`, behind all other units."""
-    place, spare = x.size, scratch[at + _ROWS * sizes[sizes.size - 1] :]
+def _backward_pass(sizes, x, scratch, at, out):
+    """Run the backward pass and add the gradient to `out`. The logits' slopes start at `at`."""
+    offset, spare = x.size, scratch[at + _TILE * sizes[sizes.size - 1] :]
     for layer in range(sizes.size - 2, -1, -1):
         n_in, n_out = sizes[layer], sizes[layer + 1]
         size = (n_in + 1) * n_out
-        at, place = at - _ROWS * n_in, place - size
-        _spread(scratch[at:], out[place : place + size], n_in, n_out)
+        at, offset = at - _TILE * n_in, offset - size
+        _add_layer_gradient(scratch[at:], out[offset : offset + size], n_in, n_out)
         if layer > 0:
-            _backward(scratch[at:], x[place : place + size], n_in, n_out, spare)
+            _backward(scratch[at:], x[offset : offset + size], n_in, n_out, spare)
 
 
 @noinline
-def _pass(values, layout, x, shard, picks, count, scale, out, scratch, is_test):
-    """Add scale · Σ of the loss's gradient over `count` picked rows of a shard to `out`, unless
-    they are for testing; return scale · Σ of the losses, and how many were right."""
+def _process_samples(values, layout, x, shard, picks, count, scale, out, scratch, is_test):
+    """Process `count` picked samples of a shard; return scale · Σ loss and the number correct.
+
+    Unless `is_test`, also add scale · Σ of the loss gradients to `out`.
+    """
     sizes = layout[HEAD + layout[N_SHARDS] + 2 :]
     targets = values[FEATURES + layout[N_STORED] :]
-    loss, n_right, n_features, n_outputs = 0.0, 0, sizes[0], sizes[sizes.size - 1]
-    for begin in range(0, count, _ROWS):
-        n_rows = min(_ROWS, count - begin)
-        for r in range(_ROWS):  # the last row again where there are no more
+    loss, n_correct, n_features, n_outputs = 0.0, 0, sizes[0], sizes[sizes.size - 1]
+    for begin in range(0, count, _TILE):
+        n_rows = min(_TILE, count - begin)
+        for r in range(_TILE):  # pad an incomplete tile with its last sample
             row = layout[HEAD + shard] + picks[begin + min(r, n_rows - 1)]
             features, copy = values[FEATURES + row * n_features :], scratch[r * n_features :]
             for i in range(n_features):
                 copy[i] = features[i]
-        at = _climb(sizes, x, scratch)
+        at = _forward_pass(sizes, x, scratch)
         for r in range(n_rows):
             label = int(targets[layout[HEAD + shard] + picks[begin + r]])
             scores = scratch[at + r * n_outputs : at + (r + 1) * n_outputs]
-            found, is_right = _judge(scores, label, scale)
-            loss += scale * found
-            n_right += is_right
-        for i in range(at + n_rows * n_outputs, at + _ROWS * n_outputs):
+            sample_loss, is_correct = _cross_entropy(scores, label, scale)
+            loss += scale * sample_loss
+            n_correct += is_correct
+        for i in range(at + n_rows * n_outputs, at + _TILE * n_outputs):
             scratch[i] = 0
         if not is_test:
-            _descend(sizes, x, scratch, at, out)
-    return loss, n_right
+            _backward_pass(sizes, x, scratch, at, out)
+    return loss, n_correct
 
 
 @inlined
 def _gradient(values, indices, layout, x, worker, draw, key, out, scratch, picks):
-    """Gradient of f_worker over its whole data, or over a batch, lane after lane."""
+    """Gradient kernel: ∇f_worker over the whole shard or a minibatch, one lane at a time."""
     dim, n_lanes = x.shape
-    shard, count = take_rows(layout, worker, draw, key, picks)
+    shard, count = sample_batch(layout, worker, draw, key, picks)
     for lane in range(n_lanes):
         model, g, rest = scratch[:dim], scratch[dim : 2 * dim], scratch[2 * dim :]
-        if n_lanes == 1:  # others may be reading x: it is not to be written to, not even as it is
+        if n_lanes == 1:  # other threads may be reading x, so never write to it
             model, g, rest = x.reshape(dim), out.reshape(dim), scratch
         else:
             for i in range(dim):
                 model[i] = x[i, lane]
         for i in range(dim):
             g[i] = 0
-        _pass(values, layout, model, shard, picks, count, 1.0 / count, g, rest, False)
+        _process_samples(values, layout, model, shard, picks, count, 1.0 / count, g, rest, False)
         if n_lanes > 1:
             for i in range(dim):
                 out[i, lane] = g[i]
-    put_back(layout, worker, draw, key, picks, shard, count)
+    restore_picks(layout, worker, draw, key, picks, shard, count)
 
 
 @inlined
 def _evaluate(values, indices, layout, x, metrics, out, scratch, picks):
-    """f, ‖∇f‖², share of right answers, test loss, and ∇f, lane after lane."""
+    """Evaluation kernel: f, ‖∇f‖², accuracy, test loss and ∇f, one lane at a time."""
     (dim, n_lanes), n_shards = x.shape, layout[N_SHARDS]
     bounds = layout[HEAD : HEAD + n_shards + 2]
     n_test = bounds[n_shards + 1] - bounds[n_shards]
@@ -189,49 +193,52 @@ def _evaluate(values, indices, layout, x, metrics, out, scratch, picks):
         model, g, rest = scratch[:dim], scratch[dim : 2 * dim], scratch[2 * dim :]
         for i in range(dim):
             model[i], g[i] = x[i, lane], 0
-        loss, n_right, norm = 0.0, 0, 0.0
+        loss, n_correct, norm = 0.0, 0, 0.0
         for shard in range(n_shards):
             size = bounds[shard + 1] - bounds[shard]
             scale = 1.0 / (n_shards * size)
-            found = _pass(values, layout, model, shard, picks, size, scale, g, rest, False)
-            loss, n_right = loss + found[0], n_right + found[1]
+            totals = _process_samples(
+                values, layout, model, shard, picks, size, scale, g, rest, False
+            )
+            loss, n_correct = loss + totals[0], n_correct + totals[1]
         for i in range(dim):
             out[i, lane] = g[i]
             norm += np.float64(g[i]) ** 2
         metrics[0, lane], metrics[1, lane] = loss, norm
-        metrics[2, lane], metrics[3, lane] = n_right / bounds[n_shards], np.nan
-        if n_test > 0:  # then their answers count
+        metrics[2, lane], metrics[3, lane] = n_correct / bounds[n_shards], np.nan
+        if n_test > 0:  # the accuracy is then measured on the test set
             scale = 1.0 / n_test
-            found = _pass(values, layout, model, n_shards, picks, n_test, scale, g, rest, True)
-            metrics[2, lane], metrics[3, lane] = found[1] * scale, found[0]
+            totals = _process_samples(
+                values, layout, model, n_shards, picks, n_test, scale, g, rest, True
+            )
+            metrics[2, lane], metrics[3, lane] = totals[1] * scale, totals[0]
 
 
 class Perceptron(Softmax):
-    """A network of fully connected layers with rectified units; cross-entropy of K scores.
+    """A multilayer perceptron with ReLU activations and cross-entropy loss.
 
-    a_0 = the features, a_l = max(a_{l−1} W_l + b_l, 0), and the last layer's a W + b are the
-    scores. Gradients are compiled and hold no lock of Python's, so that threads really compute at
-    once: what a network of `TorchProblem` of this size cannot do. Layers stand one after the other,
-    each W_l, n_{l−1} × n_l, before its b_l.
+    a_0 is the feature vector, a_l = max(a_{l−1} W_l + b_l, 0), and the last layer's a W + b gives
+    the logits. Gradients are compiled and release the GIL, so threads compute in parallel, which a
+    `TorchProblem` of this size cannot do. The model vector holds the layers in order, each as W_l
+    (n_{l−1} × n_l) followed by b_l.
 
     Parameters
     ----------
     data, targets
-        As of `Softmax`; features are held densely.
+        See `Softmax`. The features are stored densely.
     hidden : sequence of int >= 1
-        Units of each hidden layer.
+        Width of each hidden layer.
     n_workers, split, alpha, equal, test, batch, reshuffle
-        As of `Softmax`.
+        See `Softmax`.
     x0 : str, path or array, optional
-        By default W_l and b_l are uniform within ±1/√n_{l−1}, drawn from `seed`, as PyTorch draws
-        them.
+        The initial model. By default W_l and b_l are uniform in ±1/√n_{l−1}, as in PyTorch.
     seed : int >= 0
-        Fixes the split, the test rows and a random start.
+        Seeds the split, the test set and the initial model.
 
     Raises
     ------
     AsgradError
-        If the data, the labels or a parameter are refused.
+        If the data, the labels or a parameter are invalid.
 
     Examples
     --------
@@ -261,11 +268,11 @@ class Perceptron(Softmax):
     ):
         if not isinstance(hidden, list | tuple):
             raise ArgumentTypeError(
-                f"Perceptron: hidden must be a list of layers' units, such as (32,), got "
+                "Perceptron: hidden must be a list of layer widths, such as (32,), got "
                 f"{short_repr(hidden)}."
             )
         self.hidden = tuple(
-            check_integer("Perceptron", "units of a hidden layer", n, minimum=1) for n in hidden
+            check_integer("Perceptron", "a hidden layer's width", n, minimum=1) for n in hidden
         )
         super().__init__(
             data, targets, n_workers=n_workers, split=split, alpha=alpha, equal=equal, test=test,
@@ -288,31 +295,31 @@ class Perceptron(Softmax):
             )
 
     def _size(self, n_features: int) -> int:
-        """Return how many numbers a model has."""
+        """Return the number of model parameters."""
         sizes = (n_features, *self.hidden, self.n_outputs)
         return sum((n_in + 1) * n_out for n_in, n_out in pairwise(sizes))
 
     @property
     def smoothness(self) -> float:
-        """L, which nobody knows."""
+        """NaN, because the smoothness constant of a neural network is unknown."""
         return math.nan
 
     @property
     def smoothness_source(self) -> str:
-        """How L is got, in a few words."""
+        """A short description of how L was obtained."""
         return "not known"
 
     def known_constants(self) -> dict[str, Any]:
-        """Return nothing: the loss is not convex."""
+        """Return no constants, because the loss is not convex."""
         return {}
 
     @property
     def measure(self) -> str:
-        """The loss: a network of which a part is dead has a small gradient as well."""
+        """The loss, because a network with dead units has a small gradient too."""
         return "loss"
 
     def pack(self, dtype: Any) -> Packed:
-        """Return the data that the kernels read, with floats of `dtype`."""
+        """Return the data that the kernels read, with floats of type `dtype`."""
         rows = [part.toarray().ravel() for part in (self.features, self.test_features)]
         head = np.array(super().pack(dtype).layout[:HEAD])
         head[N_STORED] = sum(part.size for part in rows)
@@ -322,10 +329,10 @@ class Perceptron(Softmax):
         return Packed(values.astype(dtype), np.zeros(1, np.int32), layout)
 
     def workspace(self, n_columns: int) -> tuple[int, int]:
-        """Return how many floats and how many integers the kernels need beside their arguments."""
-        units = _ROWS * (sum(self.sizes) + max(self.sizes[1:]) + 1)
+        """Return the sizes of the float and integer scratch buffers for `n_columns` lanes."""
+        units = _TILE * (sum(self.sizes) + max(self.sizes[1:]) + 1)
         return 2 * self.dim + units, int(max(self.shards.sizes.max(), self.test_targets.size))
 
     def kernels(self) -> Kernels:
-        """Return what computes gradients and evaluations."""
+        """Return the gradient and evaluation kernels."""
         return Kernels(_gradient, _evaluate)

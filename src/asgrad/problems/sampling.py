@@ -1,4 +1,8 @@
-"""The rows of a linear model's data: where they stand in its arrays, and which a gradient takes."""
+"""Packed data layout and minibatch sampling for the compiled problems.
+
+`picks` is an integer buffer that holds 0, 1, 2, ... between calls. A kernel moves the indices of
+its batch to the front with `sample_batch` and must call `restore_picks` before it returns.
+"""
 
 from __future__ import annotations
 
@@ -9,28 +13,28 @@ from asgrad.kernels.random import job_stream, mix
 from asgrad.kernels.vectors import prefetch, prefetch_once
 from asgrad.problems.base import WHOLE
 
-# layout: sizes and offsets, then bounds of the shards' rows and of the test rows, which come last,
-# then row pointers. A worker has the shard of its number, or all share the only one.
-# TOGETHER is how many neighbouring rows follow one another where a worker goes through all its rows
-# before one comes again, and 0 where every batch is drawn anew.
-N_SHARDS, N_FEATURES, N_OUTPUTS, BATCH, LOSS, REGULARIZER, N_STORED, TOGETHER, HEAD = range(9)
-# values: the regulariser's strength, the stored features, the targets
-STRENGTH, FEATURES = 0, 1
-_AHEAD = 2  # draws between asking for a row and using it
-_KNOWN = 8  # draws whose rows are remembered: 2 · _AHEAD and four more
-_TURNS = 6
+# `layout` holds the header fields below, then the row bounds of the shards and of the test rows
+# (which come last), then the CSR row pointers. Worker i uses shard i, or all share a single shard.
+# SHUFFLE_BLOCK is the number of adjacent rows that stay together under random reshuffling. It is 0
+# if every batch is sampled independently.
+N_SHARDS, N_FEATURES, N_OUTPUTS, BATCH, LOSS, REGULARIZER, N_STORED, SHUFFLE_BLOCK, HEAD = range(9)
+# `values` holds the regularization strength, then the stored features, then the targets.
+REGULARIZATION, FEATURES = 0, 1
+_PREFETCH_DISTANCE = 2  # number of draws between prefetching a row and using it
+_CACHE_SIZE = 8  # number of draws whose rows are cached: 2 · _PREFETCH_DISTANCE + 4
+_FEISTEL_ROUNDS = 6
 
 
 @inlined
 def _pick(stream, i, size):
-    """Return a number in [i, size) that follows from the stream and i."""
+    """Return a pseudorandom integer in [i, size), determined by `stream` and `i`."""
     span = np.uint64(size - i)
     return i + np.int64(((mix(stream, i) >> np.uint64(32)) * span) >> np.uint64(32))
 
 
 @inlined
 def _swap_in(stream, picks, size, count):
-    """Bring `count` of the first `size` picks to the front: a uniform draw without replacement."""
+    """Move `count` of the first `size` picks to the front, uniformly without replacement."""
     for i in range(count):
         j = _pick(stream, i, size)
         picks[i], picks[j] = picks[j], picks[i]
@@ -45,100 +49,108 @@ def _swap_back(stream, picks, size, count):
 
 
 @inlined
-def _in_turn(key, worker, size, place, together):
-    """Return the row at a place in the order in which a worker goes through its rows.
+def _reshuffled_row(key, worker, size, position, block_size):
+    """Return the row at `position` in a worker's random reshuffling order.
 
-    All its rows come before one comes again, in an order of their own each time: blocks of so many
-    neighbours, and last the rows that fill no block. The order of the blocks is a Feistel network
-    of six rounds on pairs of numbers below the root of their number, rounded up, so that any place
-    can be had without the others; what falls beyond goes through it again. Of a handful of rows
-    some orders are likelier than others, but no row is at any place.
+    Each epoch visits every row once, in a new order: first blocks of `block_size` adjacent rows,
+    then the rows that do not fill a block. The blocks are permuted by a six-round Feistel network
+    on pairs of integers below ⌈√n_blocks⌉, so any position can be computed without the others.
+    Results that are out of range pass through the network again (cycle walking). With very few rows
+    the permutations are not equally likely, but each row is equally likely at each position.
     """
-    epoch = place // size
-    place -= epoch * size
-    n_blocks, found, inside = size, place, 0
-    if together > 1:
-        n_blocks, found = size // together, place // together
-        inside = place - found * together
-        if found == n_blocks:
-            return place
+    epoch = position // size
+    position -= epoch * size
+    n_blocks, block, offset = size, position, 0
+    if block_size > 1:
+        n_blocks, block = size // block_size, position // block_size
+        offset = position - block * block_size
+        if block == n_blocks:
+            return position
     side = np.int64(np.ceil(np.sqrt(n_blocks)))
-    stream = job_stream(key, worker, -2 - epoch)  # no job has such a draw
+    stream = job_stream(key, worker, -2 - epoch)  # negative, so it collides with no job
     while True:
-        pair = _pair(found, side)
-        for turn in range(_TURNS):
-            pair = _turned(pair, turn, side, stream)
-        found = pair[0] * side + pair[1]
-        if found < n_blocks:
-            return found * together + inside
+        pair = _pair(block, side)
+        for round_index in range(_FEISTEL_ROUNDS):
+            pair = _feistel_round(pair, round_index, side, stream)
+        block = pair[0] * side + pair[1]
+        if block < n_blocks:
+            return block * block_size + offset
 
 
 @inlined
-def _pair(found, side):
-    """Return the two numbers below `side` that make a place."""
-    left = np.int64(found / side)  # exact below 2^52, and faster than among integers
-    return left, found - left * side
+def _pair(index, side):
+    """Split `index` into its two digits in base `side`."""
+    left = np.int64(index / side)  # exact below 2^52, and faster than integer division
+    return left, index - left * side
 
 
 @inlined
-def _turned(pair, turn, side, stream):
-    """Return the pair after another round of the network."""
+def _feistel_round(pair, round_index, side, stream):
+    """Return the pair after one Feistel round."""
     left, right = pair
-    bits = mix(stream, _TURNS * right + turn) >> np.uint64(32)
+    bits = mix(stream, _FEISTEL_ROUNDS * right + round_index) >> np.uint64(32)
     left += np.int64((bits * np.uint64(side)) >> np.uint64(32))
     return right, left - side * (left >= side)
 
 
 @inlined
-def _four_in_turn(key, worker, size, place):
-    """Return what `_in_turn` does of four places with nobody together; -1 where it takes longer.
+def _four_reshuffled_rows(key, worker, size, position):
+    """Return `_reshuffled_row` of four consecutive positions, for a block size of 1.
 
-    Each round waits for the one before: of four at a time none takes longer than alone.
+    An entry is -1 if it needs cycle walking or lies in the next epoch. Each round depends on the
+    previous one, so interleaving four positions costs no more than computing one.
     """
-    epoch = place // size
+    epoch = position // size
     side = np.int64(np.ceil(np.sqrt(size)))
-    stream, place = job_stream(key, worker, -2 - epoch), place - epoch * size
+    stream, position = job_stream(key, worker, -2 - epoch), position - epoch * size
     a, b, c, d = (
-        _pair(place, side), _pair(place + 1, side), _pair(place + 2, side), _pair(place + 3, side)
+        _pair(position, side), _pair(position + 1, side), _pair(position + 2, side), _pair(position + 3, side)
     )  # fmt: skip
-    for turn in range(_TURNS):
-        a, b = _turned(a, turn, side, stream), _turned(b, turn, side, stream)
-        c, d = _turned(c, turn, side, stream), _turned(d, turn, side, stream)
+    for round_index in range(_FEISTEL_ROUNDS):
+        a, b = (
+            _feistel_round(a, round_index, side, stream),
+            _feistel_round(b, round_index, side, stream),
+        )
+        c, d = (
+            _feistel_round(c, round_index, side, stream),
+            _feistel_round(d, round_index, side, stream),
+        )
     return (
-        _inside(a, side, size, place), _inside(b, side, size, place + 1),
-        _inside(c, side, size, place + 2), _inside(d, side, size, place + 3),
+        _row_if_in_range(a, side, size, position), _row_if_in_range(b, side, size, position + 1),
+        _row_if_in_range(c, side, size, position + 2), _row_if_in_range(d, side, size, position + 3),
     )  # fmt: skip
 
 
 @inlined
-def _inside(pair, side, size, place):
-    """Return the row that a pair makes, or -1 if that or the place is beyond the last."""
-    found = pair[0] * side + pair[1]
-    return found if found < size and place < size else -1
+def _row_if_in_range(pair, side, size, position):
+    """Return the row that a pair encodes, or -1 if the row or the position is out of range."""
+    row = pair[0] * side + pair[1]
+    return row if row < size and position < size else -1
 
 
 @inlined
-def take_rows(layout, worker, draw, key, picks):
-    """Bring the rows of a gradient to the front of the picks; return their shard and their number.
+def sample_batch(layout, worker, draw, key, picks):
+    """Move the rows of a minibatch to the front of `picks`; return the shard and the batch size.
 
-    They are a batch, drawn without replacement or the next in turn, or all that the worker has.
+    The batch is sampled without replacement, is the next one in the reshuffling order, or is the
+    worker's entire shard.
     """
     shard = min(worker, layout[N_SHARDS] - 1)
     size = layout[HEAD + shard + 1] - layout[HEAD + shard]
     count = size if layout[BATCH] == 0 or draw == WHOLE else min(size, layout[BATCH])
-    if count < size and layout[TOGETHER] > 0:
+    if count < size and layout[SHUFFLE_BLOCK] > 0:
         for i in range(count):
-            picks[i] = _in_turn(key, worker, size, draw * count + i, layout[TOGETHER])
+            picks[i] = _reshuffled_row(key, worker, size, draw * count + i, layout[SHUFFLE_BLOCK])
     elif count < size:
         _swap_in(job_stream(key, worker, draw), picks, size, count)
     return shard, count
 
 
 @inlined
-def put_back(layout, worker, draw, key, picks, shard, count):
-    """Undo `take_rows`: the picks are 0, 1, ... again."""
+def restore_picks(layout, worker, draw, key, picks, shard, count):
+    """Undo `sample_batch`, so that `picks` is 0, 1, 2, ... again."""
     size = layout[HEAD + shard + 1] - layout[HEAD + shard]
-    if count < size and layout[TOGETHER] > 0:
+    if count < size and layout[SHUFFLE_BLOCK] > 0:
         for i in range(count):
             picks[i] = i
     elif count < size:
@@ -146,59 +158,66 @@ def put_back(layout, worker, draw, key, picks, shard, count):
 
 
 @inlined
-def _only_row(layout, worker, draw, key):
-    """Return the row of which `gradient` makes a batch of one."""
+def _single_row(layout, worker, draw, key):
+    """Return the row that `sample_batch` selects for a batch size of 1."""
     shard = min(worker, layout[N_SHARDS] - 1)
     first, size = layout[HEAD + shard], layout[HEAD + shard + 1] - layout[HEAD + shard]
     if size == 1:
         return first
-    if layout[TOGETHER] > 0:
-        return first + _in_turn(key, worker, size, draw, layout[TOGETHER])
+    if layout[SHUFFLE_BLOCK] > 0:
+        return first + _reshuffled_row(key, worker, size, draw, layout[SHUFFLE_BLOCK])
     return first + _pick(job_stream(key, worker, draw), 0, size)
 
 
 @inlined
-def _is_inside(layout, worker, draw, together):
-    """Say whether the row of a draw is the neighbour of the one before, in the same block."""
+def _continues_block(layout, worker, draw, block_size):
+    """Return True if the row of `draw` is in the same block as that of the previous draw."""
     shard = min(worker, layout[N_SHARDS] - 1)
     size = layout[HEAD + shard + 1] - layout[HEAD + shard]
-    return (draw - draw // size * size) % together > 0
+    return (draw - draw // size * size) % block_size > 0
 
 
 @inlined
-def _know_four(layout, worker, draw, key, known):
-    """Remember the rows of four draws, of which the first may be left out; return that."""
+def _cache_four_rows(layout, worker, draw, key, cache):
+    """Return the row of `draw`, and cache the rows of the next three draws where possible."""
     shard = min(worker, layout[N_SHARDS] - 1)
     first, size = layout[HEAD + shard], layout[HEAD + shard + 1] - layout[HEAD + shard]
-    rows = _four_in_turn(key, worker, size, draw)
+    rows = _four_reshuffled_rows(key, worker, size, draw)
     for i in range(1, 4):
         if rows[i] >= 0:
-            place = 2 * ((draw + i) % _KNOWN)
-            known[place], known[place + 1] = draw + i + 1, first + rows[i]
-    return first + rows[0] if rows[0] >= 0 else _only_row(layout, worker, draw, key)
+            slot = 2 * ((draw + i) % _CACHE_SIZE)
+            cache[slot], cache[slot + 1] = draw + i + 1, first + rows[i]
+    return first + rows[0] if rows[0] >= 0 else _single_row(layout, worker, draw, key)
 
 
 @inlined
-def row_of(layout, worker, draw, key, known):
-    """Return what `_only_row` does; it is worked out once, `known` holds those of some draws."""
-    place, before, together = 2 * (draw % _KNOWN), 2 * ((draw - 1) % _KNOWN), layout[TOGETHER]
-    if known[place] != draw + 1:
-        if together > 1 and known[before] == draw and _is_inside(layout, worker, draw, together):
-            row = known[before + 1] + 1
-        elif together == 1:
-            row = _know_four(layout, worker, draw, key, known)
+def cached_row(layout, worker, draw, key, cache):
+    """Return `_single_row`, computed once per draw. `cache` holds pairs (draw + 1, row)."""
+    slot, previous, block_size = (
+        2 * (draw % _CACHE_SIZE),
+        2 * ((draw - 1) % _CACHE_SIZE),
+        layout[SHUFFLE_BLOCK],
+    )
+    if cache[slot] != draw + 1:
+        if (
+            block_size > 1
+            and cache[previous] == draw
+            and _continues_block(layout, worker, draw, block_size)
+        ):
+            row = cache[previous + 1] + 1
+        elif block_size == 1:
+            row = _cache_four_rows(layout, worker, draw, key, cache)
         else:
-            row = _only_row(layout, worker, draw, key)
-        known[place], known[place + 1] = draw + 1, row
-    return known[place + 1]
+            row = _single_row(layout, worker, draw, key)
+        cache[slot], cache[slot + 1] = draw + 1, row
+    return cache[slot + 1]
 
 
 @inlined
-def fetch_ahead(values, indices, layout, starts, worker, draw, key, known):
-    """Ask for the rows of the next draws, which lie anywhere: a row takes less time than one such
-    line of memory."""
-    prefetch(starts, row_of(layout, worker, draw + 2 * _AHEAD, key, known))
-    row = row_of(layout, worker, draw + _AHEAD, key, known)
+def prefetch_rows(values, indices, layout, starts, worker, draw, key, cache):
+    """Prefetch the rows of upcoming draws: a cache miss costs more than processing a row."""
+    prefetch(starts, cached_row(layout, worker, draw + 2 * _PREFETCH_DISTANCE, key, cache))
+    row = cached_row(layout, worker, draw + _PREFETCH_DISTANCE, key, cache)
     begin, end = starts[row], starts[row + 1]
     if end > begin:
         prefetch_once(values, FEATURES + begin, FEATURES + end)

@@ -1,17 +1,17 @@
-"""Gradients of linear models only where they are not zero: in the columns that their rows hold."""
+"""Sparse gradient kernels for linear models, restricted to the columns present in a batch."""
 
 from __future__ import annotations
 
 from asgrad.kernels import inlined, jitable
 from asgrad.kernels.vectors import exp_nonpositive, flattened, prefetch_once
-from asgrad.problems.base import N_TOLD
+from asgrad.problems.base import PICKS_OFFSET
 from asgrad.problems.linear import (
     GRADIENT,
     LOGISTIC,
     logistic_slope,
-    pass_rows,
+    accumulate_gradient,
     softmax_slopes,
-    take_scores,
+    compute_scores,
 )
 from asgrad.problems.sampling import (
     FEATURES,
@@ -21,36 +21,36 @@ from asgrad.problems.sampling import (
     N_OUTPUTS,
     N_SHARDS,
     N_STORED,
-    fetch_ahead,
-    put_back,
-    row_of,
-    take_rows,
+    prefetch_rows,
+    restore_picks,
+    cached_row,
+    sample_batch,
 )
 
 
 @inlined
 def sparse_gradient(values, indices, layout, x, worker, draw, key, touched, out, scratch):
-    """What `linear.gradient` computes for a batch of one without a regulariser.
+    """Compute `linear.gradient` sparsely, for a batch size of 1 and no regularizer.
 
-    With the same bits. `touched` says where: coordinate indices[touched[0] + i] · K + k has the
-    number out[i · K + k], for i < touched[1] and k < K = touched[2].
+    The result is bit-identical. Coordinate indices[touched[0] + i] · K + k has the value out[i · K
+    + k], for i < touched[1] and k < K = touched[2].
     """
     n_shards, n_outputs = layout[N_SHARDS], layout[N_OUTPUTS]
     starts = layout[HEAD + n_shards + 2 :]
     targets = values[FEATURES + layout[N_STORED] :]
-    known, picks = touched[4:N_TOLD], touched[3:4]  # the only row of a batch: number 0
-    fetch_ahead(values, indices, layout, starts, worker, draw, key, known)
-    row = row_of(layout, worker, draw, key, known)
+    row_cache, picks = touched[4:PICKS_OFFSET], touched[3:4]  # a single pick: 0
+    prefetch_rows(values, indices, layout, starts, worker, draw, key, row_cache)
+    row = cached_row(layout, worker, draw, key, row_cache)
     begin, end = starts[row], starts[row + 1]
     touched[0], touched[1], touched[2] = begin, end - begin, n_outputs
     if n_outputs == 1:
         columns = indices[begin:end]
         entries = values[FEATURES + begin : FEATURES + end]
-        _sparse_of_one(columns, entries, flattened(x), targets[row], layout[LOSS], out)
+        _single_output_gradient(columns, entries, flattened(x), targets[row], layout[LOSS], out)
         return
     z, aux = scratch[:n_outputs].reshape(1, n_outputs), scratch[n_outputs : n_outputs + 2]
     table, unused = x.reshape(layout[N_FEATURES], n_outputs), out.reshape(1, out.size)
-    take_scores(values, indices, starts, table, row, picks, 0, 1, z)
+    compute_scores(values, indices, starts, table, row, picks, 0, 1, z)
     softmax_slopes(targets, row, picks, 0, 1, 1.0, z, unused, GRADIENT, aux)
     for i in range(end - begin):
         for k in range(n_outputs):
@@ -58,8 +58,8 @@ def sparse_gradient(values, indices, layout, x, worker, draw, key, touched, out,
 
 
 @inlined
-def _sparse_of_one(columns, entries, x, y, loss, out):
-    """Compute `sparse_gradient` for one output, which is logistic or least squares."""
+def _single_output_gradient(columns, entries, x, y, loss, out):
+    """Compute `sparse_gradient` for a single output (logistic or least-squares loss)."""
     z = x.dtype.type(0)
     for i in range(columns.size):
         z += entries[i] * x[columns[i]]
@@ -74,39 +74,40 @@ def _sparse_of_one(columns, entries, x, y, loss, out):
 
 @inlined
 def sparse_batch(values, indices, layout, x, worker, draw, key, touched, out, scratch):
-    """The same of a batch: each column that its rows hold is listed once, unless its sums are 0.
+    """Compute the sparse gradient of a minibatch, in the format of `sparse_gradient`.
 
-    They are added up as `linear.gradient` does, in the end of `scratch`; the list is in that of
-    `touched`.
+    Each column present in the batch is listed once, unless its sums are 0. The sums are accumulated
+    at the end of `scratch`, in the same order as in `linear.gradient`. The list of columns is
+    written at the end of `touched`.
     """
     n_features, n_outputs = layout[N_FEATURES], layout[N_OUTPUTS]
-    picks, rest = touched[N_TOLD:], scratch.size - n_sums(x.size)
-    shard, count = take_rows(layout, worker, draw, key, picks)
+    picks, rest = touched[PICKS_OFFSET:], scratch.size - n_sums(x.size)
+    shard, count = sample_batch(layout, worker, draw, key, picks)
     starts = layout[HEAD + layout[N_SHARDS] + 2 + layout[HEAD + shard] :]
     rows, sums = picks[:count], scratch[rest : rest + x.size]
     listed = touched[touched.size - n_features :]
-    for row in rows:  # they lie anywhere: all are on their way at once
+    for row in rows:  # the rows are scattered in memory, so prefetch all of them first
         if starts[row + 1] > starts[row]:
             prefetch_once(indices, starts[row], starts[row + 1])
             prefetch_once(values, FEATURES + starts[row], FEATURES + starts[row + 1])
-    if n_outputs == 1:  # for which LLVM leaves out the innermost loops
-        _clear(indices, starts, rows, sums, 1)
+    if n_outputs == 1:  # a constant 1 lets LLVM remove the innermost loops
+        _clear_sums(indices, starts, rows, sums, 1)
     else:
-        _clear(indices, starts, rows, sums, n_outputs)
+        _clear_sums(indices, starts, rows, sums, n_outputs)
     table, spread = x.reshape(n_features, n_outputs), sums.reshape(n_features, n_outputs)
     data, scale = (values, indices, layout), 1.0 / count
-    pass_rows(data, table, shard, picks, count, scale, spread, spread, GRADIENT, scratch[:rest])
+    accumulate_gradient(data, table, shard, picks, count, scale, spread, spread, GRADIENT, scratch[:rest])
     if n_outputs == 1:
-        n_listed = _list(indices, starts, rows, sums, 1, listed, out)
+        n_listed = _gather_nonzero(indices, starts, rows, sums, 1, listed, out)
     else:
-        n_listed = _list(indices, starts, rows, sums, n_outputs, listed, out)
-    put_back(layout, worker, draw, key, picks, shard, count)
+        n_listed = _gather_nonzero(indices, starts, rows, sums, n_outputs, listed, out)
+    restore_picks(layout, worker, draw, key, picks, shard, count)
     touched[0], touched[1], touched[2] = listed.size - touched.size, n_listed, n_outputs
 
 
 @inlined
-def _clear(indices, starts, rows, sums, n_outputs):
-    """Set the sums of the columns that some rows hold to 0."""
+def _clear_sums(indices, starts, rows, sums, n_outputs):
+    """Zero the sums of the columns present in `rows`."""
     for row in rows:
         for p in range(starts[row], starts[row + 1]):
             for k in range(n_outputs):
@@ -114,8 +115,8 @@ def _clear(indices, starts, rows, sums, n_outputs):
 
 
 @inlined
-def _list(indices, starts, rows, sums, n_outputs, listed, out):
-    """Move those sums to `out`, one column after the other; return how many are `listed`."""
+def _gather_nonzero(indices, starts, rows, sums, n_outputs, listed, out):
+    """Move nonzero sums to `out` and their column indices to `listed`; return the column count."""
     n_listed = 0
     for row in rows:
         for p in range(starts[row], starts[row + 1]):
@@ -132,5 +133,5 @@ def _list(indices, starts, rows, sums, n_outputs, listed, out):
 
 @jitable
 def n_sums(dim):
-    """Return how many floats `sparse_batch` needs for its sums: whole float64, as all the rest."""
+    """Return the scratch size of the sums in `sparse_batch`, padded to a multiple of 8 bytes."""
     return dim + dim % 2

@@ -1,4 +1,4 @@
-"""How rows of data are dealt out to the workers."""
+"""Partitioning of a dataset across workers."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 
 from asgrad.errors import (
+    ArgumentTypeError,
     AsgradError,
     AsgradWarning,
-    ArgumentTypeError,
     check_choice,
     check_flag,
     check_integer,
@@ -25,20 +25,20 @@ from asgrad.problems.data import Dataset
 
 SPLITS = ("contiguous", "dirichlet", "label", "shared", "shuffled")
 
-_N_RANGES = 10
+_N_QUANTILES = 10
 
 
 @dataclass(frozen=True, eq=False)
 class Shards:
-    """Rows sorted by worker.
+    """The assignment of samples to workers.
 
     Attributes
     ----------
     order : numpy.ndarray
-        int64 of shape (n_rows,): the rows, shard by shard.
+        int64 of shape (n_rows,): the sample indices, grouped by shard.
     bounds : numpy.ndarray
-        int64 of shape (n_shards + 1,): shard i is order[bounds[i]:bounds[i + 1]]. Every worker has
-        a shard of its own, or there is one shard for all of them.
+        int64 of shape (n_shards + 1,): shard i is order[bounds[i]:bounds[i + 1]]. There is one
+        shard per worker, or a single shard that all workers share.
     """
 
     order: np.ndarray
@@ -46,26 +46,26 @@ class Shards:
 
     @classmethod
     def of(cls, owner: np.ndarray, n_workers: int) -> Shards:
-        """Return the shards of rows by the number of their owner."""
+        """Return the shards that assign sample i to the worker `owner[i]`."""
         sizes = np.bincount(owner, minlength=n_workers)
         return cls(np.argsort(owner, kind="stable"), np.concatenate([[0], np.cumsum(sizes)]))
 
     @property
     def sizes(self) -> np.ndarray:
-        """How many rows every shard has, int64 of shape (n_shards,)."""
+        """The number of samples in each shard, int64 of shape (n_shards,)."""
         return np.diff(self.bounds)
 
     def equal(self) -> Shards:
-        """Return shards of the smallest one's size: of the others the last rows are left out."""
+        """Return the shards truncated to the size of the smallest one."""
         size = int(self.sizes.min())
         rows = np.concatenate([self.order[first : first + size] for first in self.bounds[:-1]])
         return Shards(rows, size * np.arange(self.bounds.size))
 
-    def said_of_rows_left(self, n_rows: int) -> list[str]:
-        """Return what is to be said of rows that no worker has, if there are some."""
+    def dropped_row_notes(self, n_rows: int) -> list[str]:
+        """Return a note on how many of the `n_rows` samples are in no shard, if any."""
         n_left = n_rows - self.order.size
         size = self.sizes[0]
-        text = f"{n_left} of {n_rows} rows are left out, for equal shards of {size} rows"
+        text = f"{n_left} of {n_rows} samples are dropped to get equal shards of {size} samples"
         return [text] if n_left else []
 
 
@@ -78,149 +78,165 @@ def split(
     equal: bool = False,
     seed: int = 0,
 ) -> Shards:
-    """Deal the rows of `data` out to `n_workers` workers; every row to one at most, or all to all.
+    """Partition the samples of `data` across `n_workers` workers.
 
     Parameters
     ----------
     data : Dataset
+        The samples to partition.
     n_workers : int >= 1
-        At most the number of rows, unless they are shared.
+        At most the number of samples, except for the "shared" split.
     how : str or array
-        "contiguous": equal parts in file order. "shuffled": equal parts of a random order. "label":
-        equal parts after sorting by target, so that a worker sees few classes. "dirichlet": each
-        class is dealt out in proportions drawn from Dirichlet(α), fewer classes a worker for
-        smaller α; shares are unequal, and classes of real targets are their ten ranges of equally
-        many rows. "shared": every worker has all rows; they are held once.
-        An array names the owner of every row, by numbers or texts, as many different ones as there
-        are workers, which have their rows in sorted order of these; of numbers, if all are written
-        in digits.
+        - "shuffled" or "iid": equal parts of a random permutation.
+        - "contiguous": equal parts in the original order.
+        - "label": equal parts after sorting by target, so that each worker has few classes.
+        - "dirichlet": each class is divided in proportions drawn from Dirichlet(α). A smaller α
+          gives each worker fewer classes. Shard sizes are unequal. Real-valued targets are grouped
+          into ten classes by decile.
+        - "shared": every worker uses all samples, which are stored once.
+        - An array with the owner of each sample, as numbers or strings, with `n_workers` distinct
+          values. Owners map to workers in sorted order, which is numeric if all are digit strings.
     alpha : float > 0, optional
-        For "dirichlet", by default 0.5.
+        The concentration α of the "dirichlet" split. Default: 0.5.
     equal : bool
-        Equal parts may differ by one row; with `equal` they do not, and the rows that are over,
-        fewer than there are workers, are left out.
+        Equal parts may differ by one sample. If True, the surplus (fewer than `n_workers` samples)
+        is dropped so that all shards have the same size.
     seed : int >= 0
+        Seeds the random splits.
+
+    Returns
+    -------
+    Shards
 
     Raises
     ------
     AsgradError
-        If there are more workers than rows, a worker would have none, or an option is of another
-        split.
+        If a worker would get no samples, or an option does not apply to the chosen split.
     """
     check_integer("split", "n_workers", n_workers, minimum=1)
     if not isinstance(how, str):
         if alpha is not None or equal:
             raise AsgradError(
-                "split: alpha and equal are for rules, not for owners; leave them out."
+                "split: alpha and equal do not apply to an array of owners. Remove them."
             )
-        return _owned(how, n_workers, data.targets.size)
-    check_choice("split", how, SPLITS)
+        return _split_by_owner(how, n_workers, data.targets.size)
+    how = normalize_split(check_choice("split", how, (*SPLITS, "iid")))
     if alpha is not None and how != "dirichlet":
         raise AsgradError(
-            f"split: alpha is for the split 'dirichlet' only, got {short_repr(alpha)} with {how!r}; "
-            "leave it out."
+            "split: alpha applies only to the 'dirichlet' split, got "
+            f"alpha={short_repr(alpha)} with {how!r}. Remove it."
         )
     if check_flag("split", "equal", equal) and how in ("dirichlet", "shared"):
         raise AsgradError(
-            f"split: equal is for parts that differ by one row at most, got split {how!r}; leave "
-            "it out."
+            "split: equal applies only to the 'contiguous', 'shuffled' and 'label' splits, "
+            f"got {how!r}. Remove it."
         )
-    shards = _dealt(data.targets, n_workers, how, 0.5 if alpha is None else alpha, seed)
+    shards = _split_by_rule(data.targets, n_workers, how, 0.5 if alpha is None else alpha, seed)
     return shards.equal() if equal else shards
 
 
-def owners_of(owners: Any, n_rows: int | None = None) -> np.ndarray:
-    """Return the owner of every row, as an array of numbers or of texts.
+def normalize_split(name: str) -> str:
+    """Return the name under which a split is stored: "shuffled" for its alias "iid"."""
+    return "shuffled" if name == "iid" else name
+
+
+def parse_owners(owners: Any, n_rows: int | None = None) -> np.ndarray:
+    """Return the owner of each sample as an array of numbers or strings.
 
     Parameters
     ----------
     owners : array, series or list
-        Numbers, texts or categories.
+        Numbers, strings or categories.
     n_rows : int, optional
-        How many there must be.
+        The required length.
 
     Raises
     ------
-    KindError
-        If there are more or fewer, or a row has none.
+    ArgumentTypeError
+        If the length is wrong or an owner is missing.
     """
     if np.ma.is_masked(owners):
-        raise ArgumentTypeError("split: owners must have no masked entries; leave those rows out.")
+        raise ArgumentTypeError("split: owners must have no masked entries. Remove those samples.")
     try:
-        found = np.asarray(owners)
-        if found.dtype.kind not in "biu":
-            found = np.asarray(owners, object)  # or what is missing among texts would become one
+        array = np.asarray(owners)
+        if array.dtype.kind not in "biu":
+            array = np.asarray(owners, object)  # otherwise NaN among strings would become "nan"
     except ValueError:  # lists of unequal length
-        found = np.zeros(())
-    if found.ndim == 1 and n_rows in (None, found.size):
-        return found if found.dtype.kind in "biu" else np.array(_named(found.tolist()))
-    each = "row" if n_rows is None else f"of the {n_rows} rows"
+        array = np.zeros(())
+    if array.ndim == 1 and n_rows in (None, array.size):
+        return array if array.dtype.kind in "biu" else np.array(_check_owner_types(array.tolist()))
+    unit = "sample" if n_rows is None else f"of the {n_rows} samples"
     raise ArgumentTypeError(
-        f"split: owners must be numbers or names, one for each {each}, as np.repeat([0, 1], "
-        f"[20, 80]) makes them for parts of 20 and 80 rows, got {short_repr(owners)}."
+        f"split: owners must be numbers or strings, one for each {unit}, got "
+        f"{short_repr(owners)}. For example, np.repeat([0, 1], [20, 80]) gives shards of 20 "
+        "and 80 samples."
     )
 
 
-def workers_of(how: Any) -> int:
-    """Return how many workers rows are dealt out to unless told otherwise."""
-    return 10 if isinstance(how, str) else int(np.unique(owners_of(how)).size)
+def default_n_workers(how: Any) -> int:
+    """Return the default number of workers: 10, or the number of distinct owners."""
+    return 10 if isinstance(how, str) else int(np.unique(parse_owners(how)).size)
 
 
-def _named(owners: list[Any]) -> list[Any]:
-    """Return owners if each is a number or a text."""
+def _check_owner_types(owners: list[Any]) -> list[Any]:
+    """Return `owners` after checking that each is a number or a string."""
     for row, owner in enumerate(owners):
         if not (isinstance(owner, str | bytes) or (isinstance(owner, Real) and owner == owner)):
             raise ArgumentTypeError(
-                f"split: the owner of row {row} must be a number or a name, got {short_repr(owner)}."
+                f"split: the owner of sample {row} must be a number or a string, got "
+                f"{short_repr(owner)}."
             )
     return owners
 
 
-def warn_of_small_shards(owner: str, sizes: np.ndarray, batch: int) -> None:
-    """Say that a batch is larger than what a worker has; called where a problem is built."""
+def warn_of_small_shards(caller: str, sizes: np.ndarray, batch: int) -> None:
+    """Warn if the batch size exceeds the size of a shard. Call it from a problem's constructor."""
     worker = int(np.argmin(sizes))
     if sizes[worker] < batch:
         n_others = int((sizes < batch).sum()) - 1
-        does = "does" if n_others == 1 else "do"
-        others = f", as {does} {pluralize(n_others, 'other')}" if n_others else ""
-        who = f"worker {worker} has" if sizes.size > 1 else "the workers share"
-        rows = pluralize(int(sizes[worker]), "row")
+        verb = "does" if n_others == 1 else "do"
+        others = f", as {verb} {pluralize(n_others, 'other')}" if n_others else ""
+        subject = f"worker {worker} has" if sizes.size > 1 else "the shared dataset has"
+        samples = pluralize(int(sizes[worker]), "sample")
         warnings.warn(
-            f"{owner}: {who} {rows}, fewer than the batch of {batch}, and computes with all of "
-            f"them{others}; take a batch of at most {sizes[worker]}, or all rows (None, on the "
-            "command line 0), or a split with larger shards.",
+            f"{caller}: {subject} {samples}, fewer than the batch size of {batch}{others}; such "
+            f"shards are used in full. Use a batch size of at most {sizes[worker]}, full batches "
+            "(batch=None, --batch-size 0) or a split with larger shards.",
             AsgradWarning,
             stacklevel=3,
         )
 
 
-def _owned(owners: Any, n_workers: int, n_rows: int) -> Shards:
-    """Give every row to its owner."""
-    found = owners_of(owners, n_rows)
-    names, owner = np.unique(found, return_inverse=True)
-    if names.dtype.kind == "U" and all(name.isdecimal() for name in names):  # as tables of times
+def _split_by_owner(owners: Any, n_workers: int, n_rows: int) -> Shards:
+    """Return the shards defined by an array of owners."""
+    array = parse_owners(owners, n_rows)
+    names, owner = np.unique(array, return_inverse=True)
+    # numeric order, as in tables of worker times
+    if names.dtype.kind == "U" and all(name.isdecimal() for name in names):
         owner = np.argsort(sorted(range(names.size), key=lambda i: int(names[i])))[owner]
     if names.size != n_workers:
         raise AsgradError(
-            f"split: every worker needs rows of its own, got {names.size} owners and {n_workers} "
-            f"workers; take n_workers={names.size}."
+            f"split: the number of owners must equal the number of workers, got {names.size} "
+            f"owners and {n_workers} workers. Set n_workers={names.size}."
         )
     return Shards.of(owner, n_workers)
 
 
-def _dealt(targets: np.ndarray, n_workers: int, how: str, alpha: float, seed: int) -> Shards:
-    """Deal all rows out."""
+def _split_by_rule(
+    targets: np.ndarray, n_workers: int, how: str, alpha: float, seed: int
+) -> Shards:
+    """Return the shards of a named split."""
     n_rows = targets.size
     if how == "shared":
         return Shards(np.arange(n_rows), np.array([0, n_rows]))
     if not n_workers <= n_rows:
         raise AsgradError(
-            f"split: there must be at least one row a worker, got {n_workers} workers and "
-            f"{n_rows} rows; take fewer workers, or the split 'shared'."
+            f"split: every worker needs at least one sample, got {n_workers} workers and "
+            f"{n_rows} samples. Use fewer workers or the 'shared' split."
         )
     rng = generator(stream_key(seed, Purpose.SPLIT))
     if how == "dirichlet":
-        return _dirichlet(targets, n_workers, check_positive("split", "alpha", alpha), rng)
+        return _split_dirichlet(targets, n_workers, check_positive("split", "alpha", alpha), rng)
     if how == "contiguous":
         order = np.arange(n_rows)
     elif how == "shuffled":
@@ -231,31 +247,33 @@ def _dealt(targets: np.ndarray, n_workers: int, how: str, alpha: float, seed: in
     return Shards(order, np.concatenate([[0], np.cumsum(sizes)]))
 
 
-def _classes_of(targets: np.ndarray) -> list[np.ndarray]:
-    """Return the rows of each class; where most have a target of their own, of each tenth."""
+def _group_by_class(targets: np.ndarray) -> list[np.ndarray]:
+    """Return the sample indices of each class, or of each decile if most targets are distinct."""
     order = np.argsort(targets, kind="stable")
     begins = np.unique(targets[order], return_index=True)[1]
     if 2 * begins.size > targets.size:
-        return np.array_split(order, min(_N_RANGES, targets.size))
+        return np.array_split(order, min(_N_QUANTILES, targets.size))
     return np.split(order, begins[1:])
 
 
-def _dirichlet(
+def _split_dirichlet(
     targets: np.ndarray, n_workers: int, alpha: float, rng: np.random.Generator
 ) -> Shards:
-    """Deal each class out in Dirichlet(α) proportions; draw again while a worker has no row."""
-    classes = _classes_of(targets)
+    """Divide each class in Dirichlet(α) proportions, resampling until no shard is empty."""
+    classes = _group_by_class(targets)
     for _ in range(1000):
         owner = np.empty(targets.size, np.int64)
         for rows in map(rng.permutation, classes):
-            shares = np.cumsum(rng.dirichlet(np.full(n_workers, alpha)))
-            # Rounded at random: else of every small class the same workers would get a row more.
-            cuts = np.floor(shares[:-1] * rows.size + rng.random()).astype(np.int64)
+            fractions = np.cumsum(rng.dirichlet(np.full(n_workers, alpha)))
+            # Round randomly. Otherwise the same workers would get the extra sample of every small
+            # class.
+            cuts = np.floor(fractions[:-1] * rows.size + rng.random()).astype(np.int64)
             owner[rows] = np.searchsorted(cuts, np.arange(rows.size), side="right")
         shards = Shards.of(owner, n_workers)
         if shards.sizes.min() > 0:
             return shards
     raise AsgradError(
-        f"split: every worker needs at least one row; Dirichlet({alpha:g}) left one of "
-        f"{n_workers} workers without in 1000 draws. Take a larger alpha or fewer workers."
+        f"split: every worker needs at least one sample, but Dirichlet({alpha:g}) left one of "
+        f"{n_workers} workers empty in each of 1000 attempts. Use a larger alpha or fewer "
+        "workers."
     )

@@ -21,7 +21,7 @@ from asgrad.errors import AsgradError, check_positive, check_type
 from asgrad.kernels import HasKernel
 from asgrad.methods import AnyMethod
 from asgrad.optimizers import SGD, Optimizer
-from asgrad.problems.fingerprint import attributes_of
+from asgrad.problems.fingerprint import fingerprint_attributes
 from asgrad.recipes.validation import ModelLayout, check_user_part
 from asgrad.schedules import Schedule
 from asgrad.stepsizes import Constant, Stepsize
@@ -120,7 +120,7 @@ class Parts:
     def attributes(self) -> dict[str, str]:
         """Fingerprints of the attributes of user-defined parts that the label does not record."""
         parts = (getattr(self, kind) for kind in PART_KINDS if kind != "encoder")
-        return attributes_of([*parts, *chain_stages(self.encoder)])
+        return fingerprint_attributes([*parts, *chain_stages(self.encoder)])
 
     @property
     def largest_stepsize(self) -> float:

@@ -22,7 +22,7 @@ __all__ = [
     "CHANGES",
     "Changes",
     "Clock",
-    "CodeBytes",
+    "PayloadSize",
     "LINK",
     "NO_SERVER_LINK",
     "SECONDS",
@@ -32,10 +32,10 @@ __all__ = [
     "Slowing",
     "Times",
     "check_scale",
-    "endless",
-    "refused_seconds",
-    "remind",
-    "scales_of",
+    "endless_run_error",
+    "invalid_duration_error",
+    "restore_time_model",
+    "expand_scale",
     "worker_key",
 ]
 
@@ -48,7 +48,7 @@ infinity: it never ends."""
 _ASKED_WORKERS = (0.0, 0.25, 0.5, 0.75, 1.0)  # by their place among all
 _ASKED_DRAWS = 3
 
-CodeBytes = Callable[[int, int], float]
+PayloadSize = Callable[[int, int], float]
 """How many bytes a gradient takes on its way, from its dimension and the bytes of a number."""
 Scale = float | str | Sequence[float]
 """One number for all workers, one number each, "linear" (s_i = i) or "sqrt" (s_i = √i), i >= 1."""
@@ -130,7 +130,7 @@ class AnyTimes(ABC):
     def begin(self, n_workers: int, seed: int) -> Clock:
         """Return the clock of a run; random times follow from `seed`."""
 
-    def sized(self, code: CodeBytes, dim: int | None = None, itemsize: int = 8) -> AnyTimes:
+    def sized(self, code: PayloadSize, dim: int | None = None, itemsize: int = 8) -> AnyTimes:
         """Return the times where messages have the bytes that are left open, as far as known.
 
         Parameters
@@ -217,7 +217,7 @@ class Times(AnyTimes):
             )
 
 
-def remind(clock: Clock, past: Callable[[], Tables] | None) -> None:
+def restore_time_model(clock: Clock, past: Callable[[], Tables] | None) -> None:
     """Ask a user's times again, in their order, for the jobs of a run that goes on: they may go by
     what they have answered."""
     if past is None or is_compiled(clock.seconds):
@@ -265,7 +265,7 @@ class ScaledTimes(AnyTimes):
 
     def scales(self, n_workers: int) -> np.ndarray:
         """Return s_i for every worker, float64 of shape (n_workers,)."""
-        return scales_of(type(self).__name__, "scale", self.scale, n_workers)
+        return expand_scale(type(self).__name__, "scale", self.scale, n_workers)
 
     def begin(self, n_workers: int, seed: int) -> Clock:
         """Return the clock of a run; random times follow from `seed`."""
@@ -281,7 +281,7 @@ class ScaledTimes(AnyTimes):
         return Clock(self.scales(n_workers), self.shape, key, kernel)
 
 
-def scales_of(
+def expand_scale(
     owner: str, name: str, scale: Scale, n_workers: int, *, infinite: bool = False
 ) -> np.ndarray:
     """Return a scale as one number a worker, float64 of shape (n_workers,)."""
@@ -329,7 +329,7 @@ def worker_key(key, worker):
     return np.int64(mix(key, worker))
 
 
-def refused_seconds(times: AnyTimes, seconds: float, worker: int, draw: int) -> AsgradError:
+def invalid_duration_error(times: AnyTimes, seconds: float, worker: int, draw: int) -> AsgradError:
     """Return the error for a job's time that is none."""
     return AsgradError(
         f"{type(times).__name__}: the time of a job must be >= 0, got {seconds:g} for worker "
@@ -337,7 +337,7 @@ def refused_seconds(times: AnyTimes, seconds: float, worker: int, draw: int) -> 
     )
 
 
-def endless(times: AnyTimes, now: float) -> AsgradError:
+def endless_run_error(times: AnyTimes, now: float) -> AsgradError:
     """Return the error for a run that waits for jobs of which none will ever end."""
     return AsgradError(
         f"{type(times).__name__}: at least one job must end, but after {now:g} s none that is "

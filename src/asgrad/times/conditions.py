@@ -12,7 +12,7 @@ from typing import Any, ClassVar
 
 from asgrad._utils.registry import build, catalogue, label, split
 from asgrad.errors import AsgradError, ArgumentTypeError, check_type, short_repr
-from asgrad.times.base import AnyTimes, Clock, CodeBytes, ScaledTimes
+from asgrad.times.base import AnyTimes, Clock, PayloadSize, ScaledTimes
 from asgrad.times.measured import Measured, measured_at
 
 _REMEDY = (
@@ -32,7 +32,7 @@ class Condition(ABC):
     def add_to(self, clock: Clock, n_workers: int) -> Clock:
         """Return the clock with this condition, for a run of `n_workers` workers."""
 
-    def sized(self, code: CodeBytes, dim: int | None, itemsize: int) -> Condition:
+    def sized(self, code: PayloadSize, dim: int | None, itemsize: int) -> Condition:
         """Return the same where messages have the bytes that are left open, as far as known."""
         return self
 
@@ -93,7 +93,7 @@ class Conditions(AnyTimes):
         """The times, and the conditions under which they are."""
         return (self.times, *self.conditions)
 
-    def sized(self, code: CodeBytes, dim: int | None = None, itemsize: int = 8) -> Conditions:
+    def sized(self, code: PayloadSize, dim: int | None = None, itemsize: int = 8) -> Conditions:
         """Return the times where messages have the bytes that are left open, as far as known."""
         sized = tuple(condition.sized(code, dim, itemsize) for condition in self.conditions)
         return Conditions(self.times, sized)

@@ -8,7 +8,7 @@ from typing import ClassVar
 import numpy as np
 
 from asgrad.kernels import compiled
-from asgrad.times.base import SECONDS, Scale, ScaledTimes, scales_of
+from asgrad.times.base import SECONDS, Scale, ScaledTimes, expand_scale
 
 
 @compiled(SECONDS)
@@ -34,7 +34,7 @@ class Fixed(ScaledTimes):
 
     def scales(self, n_workers: int) -> np.ndarray:
         """Return s_i for every worker, float64 of shape (n_workers,)."""
-        return scales_of(type(self).__name__, "scale", self.scale, n_workers, infinite=True)
+        return expand_scale(type(self).__name__, "scale", self.scale, n_workers, infinite=True)
 
 
 @dataclass(frozen=True, repr=False)

@@ -15,10 +15,10 @@ from asgrad.times.base import (
     LINK,
     NO_SERVER_LINK,
     Clock,
-    CodeBytes,
+    PayloadSize,
     Scale,
     check_scale,
-    scales_of,
+    expand_scale,
 )
 from asgrad.times.conditions import Condition
 
@@ -56,7 +56,7 @@ def delivered_at(links, server, worker, now):
 
 
 @inlined
-def cut_off(links, server, worker, now):
+def abort_transfers(links, server, worker, now):
     """Free the links of what is on its way to and from a worker: the rest of it is not sent."""
     links[worker]["down_free"] = min(links[worker]["down_free"], now)
     links[worker]["up_free"] = min(links[worker]["up_free"], now)
@@ -112,7 +112,7 @@ class Links(Condition):
             if getattr(self, name) is not None:
                 check_positive("Links", name, getattr(self, name), zero=True)
 
-    def sized(self, code: CodeBytes, dim: int | None, itemsize: int) -> Links:
+    def sized(self, code: PayloadSize, dim: int | None, itemsize: int) -> Links:
         """Return the same where messages have the bytes that are left open, as far as known."""
         if self.bandwidth == self.server_bandwidth == math.inf:
             return self  # bytes take no time
@@ -131,7 +131,7 @@ class Links(Condition):
     def add_to(self, clock: Clock, n_workers: int) -> Clock:
         """Return the clock with links."""
         links = np.zeros(n_workers, LINK)
-        bandwidth = scales_of("Links", "bandwidth", self.bandwidth, n_workers, infinite=True)
+        bandwidth = expand_scale("Links", "bandwidth", self.bandwidth, n_workers, infinite=True)
         if not (bandwidth > 0).all():
             raise AsgradError(f"Links: bandwidth must be > 0, got {bandwidth.min():g}.")
         limited = bool(np.isfinite(bandwidth).any()) or math.isfinite(self.server_bandwidth)
@@ -141,7 +141,7 @@ class Links(Condition):
             )
         size = self.size or 0.0
         upload = size if self.upload is None else self.upload
-        links["latency"] = scales_of("Links", "latency", self.latency, n_workers)
+        links["latency"] = expand_scale("Links", "latency", self.latency, n_workers)
         links["download"], links["upload"] = size / bandwidth, upload / bandwidth
         links["head"] = links["tail"] = -1
         server = NO_SERVER_LINK.copy()

@@ -23,7 +23,7 @@ from asgrad.times.base import (
     Clock,
     Scale,
     check_scale,
-    scales_of,
+    expand_scale,
 )
 from asgrad.times.conditions import Condition
 
@@ -105,7 +105,7 @@ class Outages(Condition):
         """Return the clock with outages."""
         own = np.zeros(n_workers, CHANGES)
         for name in ("uptime", "downtime"):
-            means = scales_of("Outages", name, getattr(self, name), n_workers)
+            means = expand_scale("Outages", name, getattr(self, name), n_workers)
             if not (means > 0).all():
                 raise AsgradError(f"Outages: {name} must be > 0, got {means.min():g}.")
             own[name] = means

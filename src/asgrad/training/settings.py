@@ -10,7 +10,7 @@ import numpy as np
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.memory import SharedMemory
 from asgrad.problems.base import Problem
-from asgrad.problems.fingerprint import attributes_of, fingerprint, hashed
+from asgrad.problems.fingerprint import fingerprint_attributes, fingerprint, hash_arrays
 from asgrad.recipes import Recipe
 from asgrad.training.stopping import StopCriteria
 from asgrad.training.workers.base import Job, Session, Workers
@@ -55,9 +55,9 @@ class TrainArguments(NamedTuple):
             "seed": self.seed,
             "stepsize": self.stepsize,
             "arithmetic": ARITHMETIC_VERSION,
-            "x0": hashed([self.x0]),
+            "x0": hash_arrays([self.x0]),
             "times": "measured" if is_measured else self.workers.times_label,
             "problem": fingerprint(self.problem) if self.has_checkpoints else {},
             **self.recipe.attributes,
-            **attributes_of(times, remember=True),
+            **fingerprint_attributes(times, remember=True),
         }

@@ -39,7 +39,7 @@ from asgrad.graphs import Network
 from asgrad.kernels.timestamps import latest_tied
 from asgrad.recipes import Recipe
 from asgrad.times import AnyTimes, Clock
-from asgrad.times.base import endless, refused_seconds
+from asgrad.times.base import endless_run_error, invalid_duration_error
 from asgrad.times.outages import outages_until
 from asgrad.trace import Trace
 
@@ -140,7 +140,7 @@ class _GossipSimulation:
         """Raise AsgradError if a loop returned BAD_DURATION."""
         if count == BAD_DURATION:
             node, draw, seconds = self.timing.invalid_job.tolist()
-            raise refused_seconds(self.times, seconds, int(node), int(draw))
+            raise invalid_duration_error(self.times, seconds, int(node), int(draw))
 
     def check_time_advances(self, limits: RunLimits, seconds: float) -> None:
         """Raise AsgradError if the run has only a time limit and its jobs take no time."""
@@ -198,7 +198,7 @@ class _RoundSimulation(_GossipSimulation):
             return float(end), stopped_by
         if np.isinf(end) and np.isinf(horizon):
             finite = round_times[1][np.isfinite(round_times[1])]
-            raise endless(self.times, float(finite.max(initial=0.0)))
+            raise endless_run_error(self.times, float(finite.max(initial=0.0)))
         return None
 
     def _truncate(
@@ -246,7 +246,7 @@ class _PairSimulation(_GossipSimulation):
         columns = [np.concatenate(column) for column in zip(*chunks, strict=True)]
         stopped_by = "time" if remaining else "steps" if limits.steps <= limits.jobs else "jobs"
         if stopped_by == "time" and limits.time == np.inf:
-            raise endless(self.times, float(columns[4].max(initial=0.0)))
+            raise endless_run_error(self.times, float(columns[4].max(initial=0.0)))
         end = limits.time if stopped_by == "time" else float(columns[4].max(initial=0.0))
         outages = outages_until(self.clock.changes, self.clock.key, end)
         in_flight, never = (pairs.started, pairs.ended), np.full(n, np.inf)

@@ -13,7 +13,7 @@ from asgrad.engine.simulation.link_queue import dequeue_message, enqueue_message
 from asgrad.engine.simulation.state_arrays import ActionCode
 from asgrad.kernels import inlined, noinline
 from asgrad.methods.ages import append_job
-from asgrad.times.links import DOWN, UP, cut_off, delivered_at, is_busy, received_at
+from asgrad.times.links import DOWN, UP, abort_transfers, delivered_at, is_busy, received_at
 from asgrad.trace.tables import JobStatus
 
 _IN_FLIGHT = int(JobStatus.IN_FLIGHT)
@@ -154,7 +154,7 @@ def gather_jobs(state, record, worker, now):
             slots[links[worker]["tail"]]["link"] = workers[worker]["head"]
             workers[worker]["head"] = links[worker]["head"]
             links[worker]["head"] = -1
-        cut_off(links, state.server, worker, now)
+        abort_transfers(links, state.server, worker, now)
         if max(state.server[DOWN]["head"], state.server[UP]["head"]) >= 0:
             state.counts[0]["turns"] = 1
 

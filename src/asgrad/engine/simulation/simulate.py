@@ -41,7 +41,7 @@ from asgrad.kernels import entry_point
 from asgrad.methods.base import init_method
 from asgrad.recipes import AnyRecipe, Recipe, parse_recipe
 from asgrad.times import AnyTimes, parse_times
-from asgrad.times.base import endless, refused_seconds
+from asgrad.times.base import endless_run_error, invalid_duration_error
 from asgrad.trace import Summary, Trace
 
 _EVENTS_PER_CALL = 500_000  # a few tenths of a second, so that Ctrl-C is handled promptly
@@ -404,7 +404,7 @@ class _Simulation:
         count, out = self.storage.count, self.storage.state.out
         if status == events.STALLED:
             if (self.storage.state.workers["running"] >= 0).any():
-                raise endless(self.times, float(self.clock[events.NOW]))
+                raise endless_run_error(self.times, float(self.clock[events.NOW]))
             if count("n_away"):
                 raise AsgradError(
                     f"{self.times.label}: at least one worker with a job must stay online or "
@@ -427,7 +427,7 @@ class _Simulation:
             )
         if status == events.BAD_TIME:
             seconds = float(self.clock[events.DURATION])
-            raise refused_seconds(self.times, seconds, count("worker"), count("draw"))
+            raise invalid_duration_error(self.times, seconds, count("worker"), count("draw"))
 
     def trace(self) -> Trace:
         """Return the recorded trace."""

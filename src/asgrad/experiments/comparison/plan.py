@@ -20,7 +20,7 @@ from asgrad.experiments.comparison.initial_grid import BY_THEORY, grid_around
 from asgrad.gossip import Gossip
 from asgrad.methods import Pure
 from asgrad.problems import Problem
-from asgrad.problems.fingerprint import attributes_of, fingerprint
+from asgrad.problems.fingerprint import fingerprint_attributes, fingerprint
 from asgrad.recipes import Recipe, parse_recipe
 from asgrad.theorems import Constants
 from asgrad.theory.certify import theoretical_stepsize
@@ -74,7 +74,7 @@ class ComparisonPlan:
             **{
                 f"{name} in {panel}" if len(times) > 1 else name: text
                 for panel, item in self.times.items()
-                for name, text in attributes_of(item.things, remember=True).items()
+                for name, text in fingerprint_attributes(item.things, remember=True).items()
             },
         }
 

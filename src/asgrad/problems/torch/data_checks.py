@@ -10,7 +10,7 @@ from torch import nn
 from torch.utils.data import IterableDataset
 
 from asgrad.errors import AsgradError, ArgumentTypeError, check_integer, short_repr
-from asgrad.problems.split import workers_of
+from asgrad.problems.split import default_n_workers
 from asgrad.problems.torch.batch import get_tensors
 from asgrad.problems.torch.data import as_dataset_list
 from asgrad.problems.torch.shards import TensorSource
@@ -44,7 +44,7 @@ def count_workers(given: int | None, data: Any, split: Any) -> int:
         check_integer("TorchProblem", "n_workers", given, minimum=1)
     several = as_dataset_list(data)
     if several is None:
-        count = given or workers_of(split)
+        count = given or default_n_workers(split)
         are_lists = isinstance(data, list) and all(isinstance(one, tuple | list) for one in data)
         is_shared = isinstance(split, str) and split == "shared"
         if are_lists and not is_shared and 0 < len(data) < count:

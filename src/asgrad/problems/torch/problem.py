@@ -26,10 +26,10 @@ from asgrad.errors import (
     describe_error,
     short_repr,
 )
-from asgrad.problems.base import Needed, Packed, Problem
-from asgrad.problems.data import Dataset, check_columns, check_order, columns_of
-from asgrad.problems.fingerprint import made_with
-from asgrad.problems.initialization import start
+from asgrad.problems.base import NeededRange, Packed, Problem
+from asgrad.problems.data import Dataset, check_columns, check_order, get_column_names
+from asgrad.problems.fingerprint import constructor_arguments
+from asgrad.problems.initialization import make_x0
 from asgrad.problems.split import split as split_rows
 from asgrad.problems.split import warn_of_small_shards
 from asgrad.problems.torch.batch import (
@@ -225,7 +225,7 @@ class TorchProblem(VectorizedProblem):
         self.dim, self.shapes = self._module.dim, self._module.shapes
         self.dtype = str(self._module.dtype).removeprefix("torch.")
         self._computes_in = {self.dtype: ""}
-        given = None if state is not None else start("TorchProblem", x0, self.dim, seed)
+        given = None if state is not None else make_x0("TorchProblem", x0, self.dim, seed)
         self._x0 = given  # None: the module's own, of which there is no second copy
         if is_iterable(data):
             training = self._streams(data, split, (alpha, equal), evaluation_rows, seed)
@@ -237,7 +237,7 @@ class TorchProblem(VectorizedProblem):
             source = read_data(rows, "test", collate_fn, self._module.arg_names)
             check_test_data(source, training.source)
             if isinstance(data, tuple) and isinstance(test, tuple):
-                check_columns("TorchProblem", columns_of(data[0]), columns_of(test[0]))
+                check_columns("TorchProblem", get_column_names(data[0]), get_column_names(test[0]))
             tested = ShardedData(source, np.array([0, source.n_rows]), evaluation_rows, seed)
         self._evaluation = ModuleEvaluator(
             self._module, training, tested, evaluation_batch or _MOST_ROWS
@@ -272,7 +272,7 @@ class TorchProblem(VectorizedProblem):
         alpha, equal = options
         shards = split_rows(rows, self.n_workers, split, alpha=alpha, equal=equal, seed=seed)
         warn_of_small_shards("TorchProblem", shards.sizes, self.batch)
-        self.notes = tuple(shards.said_of_rows_left(len(labels)))
+        self.notes = tuple(shards.dropped_row_notes(len(labels)))
         return ShardedData(source.ordered(shards.order), shards.bounds, n_evaluated, seed)
 
     def _streams(
@@ -498,7 +498,7 @@ class TorchProblem(VectorizedProblem):
         """Whether workers have different rows."""
         return not self._training.is_shared
 
-    def for_threads(self, places: Sequence[np.ndarray], needed: Needed | None) -> Problem:
+    def for_threads(self, places: Sequence[np.ndarray], needed: NeededRange | None) -> Problem:
         """Return the problem whose modules have their parameters in these arrays themselves, and
         differentiate only the tensors that are needed; either as far as the module allows."""
         return adapt_to_threads(self, places, needed)
@@ -621,7 +621,7 @@ def _options_of(owner: str, function: Any) -> dict[str, Any]:
     """Return the numbers and tensors that a function is set to."""
     return {
         f"{owner}.{name}": list(iter_arrays(value)) if isinstance(value, torch.Tensor) else value
-        for name, value in made_with(function).items()
+        for name, value in constructor_arguments(function).items()
         if value is None or isinstance(value, Real | torch.Tensor)
     }
 
@@ -633,7 +633,7 @@ def _settings_of(module: torch.nn.Module) -> dict[str, Any]:
     for layer in module.modules():
         if type(layer).__module__.startswith("torch."):
             continue
-        for name, value in made_with(layer).items():
+        for name, value in constructor_arguments(layer).items():
             for one in value.values() if isinstance(value, dict) else (value,):  # by adapter
                 if isinstance(one, Real):
                     found.setdefault(f"{type(layer).__name__}.{name}", []).append(float(one))

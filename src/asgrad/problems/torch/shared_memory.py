@@ -13,12 +13,12 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from asgrad.kernels.vectors import aligned_zeros
-from asgrad.problems.base import Needed
+from asgrad.problems.base import NeededRange
 from asgrad.problems.torch.batch import get_tensors
 from asgrad.problems.torch.vectorized import VectorizedProblem
 
 
-def adapt_to_threads(problem: VectorizedProblem, places: Sequence[np.ndarray], needed: Needed | None) -> VectorizedProblem:
+def adapt_to_threads(problem: VectorizedProblem, places: Sequence[np.ndarray], needed: NeededRange | None) -> VectorizedProblem:
     """Return what `Problem.for_threads` does.
 
     Each way is tried against a plain gradient, at a model without zeros: those hide layers.
@@ -44,7 +44,7 @@ def adapt_to_threads(problem: VectorizedProblem, places: Sequence[np.ndarray], n
 
 
 def _with(
-    problem: VectorizedProblem, places: Sequence[np.ndarray] = (), needed: Needed | None = None
+    problem: VectorizedProblem, places: Sequence[np.ndarray] = (), needed: NeededRange | None = None
 ) -> VectorizedProblem:
     """Return a copy, with modules of its own."""
     made = copy.copy(problem)

@@ -14,7 +14,7 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from asgrad.errors import AsgradError, GradientError, ArgumentTypeError, describe_error, short_repr
 from asgrad.kernels.random import job_stream
-from asgrad.problems.base import WHOLE, Needed, Problem, is_astray
+from asgrad.problems.base import WHOLE, NeededRange, Problem, is_diverged
 from asgrad.problems.torch.batch import Batch, map_tensors, get_tensors
 from asgrad.problems.torch.evaluation import ModuleEvaluator
 from asgrad.problems.torch.gradient import ModuleReplica, backward, is_large
@@ -55,7 +55,7 @@ class VectorizedProblem(Problem):
     """What a row needs while a gradient is computed."""
     _supports_vmap: bool
     """Whether the module can be computed at several models together."""
-    _needed: Needed | None = None
+    _needed: NeededRange | None = None
     _vmap_is_faster: bool | None = None
     """Whether lanes are faster together than one by one; None until there are some."""
 
@@ -122,7 +122,7 @@ class VectorizedProblem(Problem):
                     backward(self._module.sum_of_losses(flats, *batch))
                     out[:, lanes] = as_array(flats.grad).T
         except Exception:  # no batching rule, or it only fits one by one, or one lane fails
-            self._supports_vmap = self._supports_vmap and is_astray(x)
+            self._supports_vmap = self._supports_vmap and is_diverged(x)
             self._gradients_one_by_one(x, int(worker), int(draw), seed, out)
 
     def _gradients_one_by_one(
@@ -136,7 +136,7 @@ class VectorizedProblem(Problem):
             except AsgradError:
                 raise
             except Exception as error:
-                if not is_astray(x[:, lane]):
+                if not is_diverged(x[:, lane]):
                     raise GradientError.of("TorchProblem", worker, draw, error) from error
                 out[:, lane] = np.nan
 
@@ -170,7 +170,7 @@ class VectorizedProblem(Problem):
                     )
             except Exception as error:
                 if together > 1:  # no batching rule, or it only fits one by one, or one model fails
-                    self._supports_vmap = is_astray(x[:, some])
+                    self._supports_vmap = is_diverged(x[:, some])
                     for i in range(first, n_columns):
                         one = slice(i, i + 1)
                         self._evaluate_columns(
@@ -178,7 +178,7 @@ class VectorizedProblem(Problem):
                             scratch, picks,
                         )  # fmt: skip
                     return
-                if not is_astray(x[:, some]):
+                if not is_diverged(x[:, some]):
                     if isinstance(error, AsgradError):  # of a row that cannot be read
                         raise
                     raise AsgradError(

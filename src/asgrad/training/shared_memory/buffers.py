@@ -11,7 +11,7 @@ from asgrad.encoders.base import Encoder, n_state_blocks
 from asgrad.kernels.atomics import MUTEX_WORDS
 from asgrad.kernels.vectors import aligned_zeros, new_norm_buffer
 from asgrad.memory.constants import GROUPS, N_SETTINGS, NEVER
-from asgrad.problems.base import N_TOLD
+from asgrad.problems.base import PICKS_OFFSET
 
 LINE = 16
 """Spacing in int64 values between cells of different threads: a pair of cache lines."""
@@ -172,9 +172,9 @@ def make_thread_buffers(
     """
     cursor, touched = (
         _padded_zeros(N_CURSORS, np.int64),
-        _padded_zeros(N_TOLD + buffers[1].size, np.int64),
+        _padded_zeros(PICKS_OFFSET + buffers[1].size, np.int64),
     )
-    picks = touched[N_TOLD : N_TOLD + buffers[1].size]
+    picks = touched[PICKS_OFFSET : PICKS_OFFSET + buffers[1].size]
     picks[:] = buffers[1]
     cursor[WORKER], cursor[MODEL_SLOT], cursor[VIEW_SLOT] = worker, *slots
     cursor[BLOCK_START], cursor[BLOCK_END] = block

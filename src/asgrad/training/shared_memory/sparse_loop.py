@@ -18,7 +18,7 @@ from asgrad.kernels import KernelPointerType, compiled, entry_point, inlined
 from asgrad.kernels.atomics import add_atomic, load_atomic, lock, unlock
 from asgrad.kernels.vectors import copy_columns, flattened
 from asgrad.memory.constants import ATOMIC, DOWNPOUR, GROUPS, HALF_LOCKED, KIND, LOCKED
-from asgrad.problems.base import N_TOLD, sparse_type
+from asgrad.problems.base import PICKS_OFFSET, sparse_type
 from asgrad.stepsizes.base import FACTOR
 from asgrad.training.shared_memory.buffers import (
     DRAW,
@@ -81,7 +81,7 @@ def _run_jobs(gradient, encode, factor, data, key, shared, private):
         if shared.settings[GROUPS] > 1:
             begin_group_job(shared, cursor)
         if cursor[GROUP_SIZE] > 1:
-            touched[:N_TOLD] = 0  # the kernel's cached sample indices may be of another shard
+            touched[:PICKS_OFFSET] = 0  # the kernel's cached sample indices may be of another shard
         if cursor[MEASURED] and cursor[VIEW_SLOT] != cursor[MODEL_SLOT]:
             copy_columns(shared.models[cursor[VIEW_SLOT]][: shared.dim], 0, model)
         gradient(

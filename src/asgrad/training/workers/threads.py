@@ -21,7 +21,7 @@ from asgrad.errors import ArgumentTypeError, check_positive, check_type, describ
 from asgrad.kernels import precompile
 from asgrad.problems.base import Packed
 from asgrad.times import AnyTimes, Conditions, parse_times
-from asgrad.times.base import remind
+from asgrad.times.base import restore_time_model
 from asgrad.trace import JobStatus, Tables
 from asgrad.training.workers.base import (
     MAX_WAIT,
@@ -163,7 +163,7 @@ class SleepSchedule:
         self._slowdown = check_slowdown("Threads", workers.slowdown, n_workers)
         self._sleep = workers.sleep.begin(n_workers, seed) if workers.sleep else None
         if self._sleep:
-            remind(self._sleep, past)
+            restore_time_model(self._sleep, past)
         self.names = list(self._sleep.names) if self._sleep else []
         precompile(self._sleep and self._sleep.seconds)
 

@@ -24,8 +24,8 @@ from asgrad.kernels import precompile
 from asgrad.kernels.timestamps import due_correction, from_ordinal, is_later, rounding_error
 from asgrad.recipes import Parts
 from asgrad.times import AnyTimes, parse_times
-from asgrad.times.base import endless, refused_seconds, remind
-from asgrad.times.links import DOWN, UP, cut_off, delivered_at, received_at
+from asgrad.times.base import endless_run_error, invalid_duration_error, restore_time_model
+from asgrad.times.links import DOWN, UP, abort_transfers, delivered_at, received_at
 from asgrad.times.outages import next_change
 from asgrad.times.phases import slowness
 from asgrad.trace import JobStatus
@@ -156,7 +156,7 @@ class _VirtualSession(Session):
         times = options.times.sized(payload_bytes, context.problem.dim, itemsize)
         self._timing = timing = times.begin(n, context.seed)
         precompile(timing.seconds)
-        remind(timing, context.get_past_tables)
+        restore_time_model(timing, context.get_past_tables)
         warm_up(context)
         first = make_computation(context, 0)
         self._compute = [first, *(first.for_worker(worker) for worker in range(1, n))]
@@ -233,7 +233,7 @@ class _VirtualSession(Session):
             time = from_ordinal(int(self._tree[1]["finish"]))
             first = min(time, self._context.next_alarm())
             if first == until == math.inf and any(self._running):
-                raise endless(self._options.times, self._now)
+                raise endless_run_error(self._options.times, self._now)
             if first == math.inf or is_later(first, until):
                 if self._clock.moment < until < math.inf:
                     self._clock.moment = float(until)
@@ -500,7 +500,7 @@ class _VirtualSession(Session):
     def _free_links(self, worker: int) -> None:
         """Abort a worker's transfers for canceled or lost jobs."""
         if self._has_links:
-            cut_off(self._timing.links, self._timing.server, worker, self._now)
+            abort_transfers(self._timing.links, self._timing.server, worker, self._now)
             if not self._sent[worker]:
                 reschedule(self._tree, self._n_started, len(self._running) + worker, math.inf)
 
@@ -546,7 +546,7 @@ class _VirtualSession(Session):
         )
         seconds *= slowness(timing.slowing, timing.key, job.worker, job.draw, job.start_time)
         if not seconds >= 0:
-            raise refused_seconds(self._options.times, seconds, job.worker, job.draw)
+            raise invalid_duration_error(self._options.times, seconds, job.worker, job.draw)
         return float(seconds * job.work)
 
     def _compute_arrival(self, job: Job, x: np.ndarray) -> Arrival:
