@@ -22,7 +22,7 @@ N_REPEATS = 20
 
 @njit
 def _run_stage(stage, values, indices, layout, x, picks, z, metrics, out):
-    """Run stage `stage` of `linear.pass_rows` on all samples, tile by tile; `z` is scratch."""
+    """Run one stage of `linear.accumulate_gradient` on all samples; `z` is a scratch buffer."""
     starts = layout[HEAD + layout[N_SHARDS] + 2 :]
     targets = values[FEATURES + layout[N_STORED] :]
     scores, powers = z[:TILE_SIZE], z[TILE_SIZE:].reshape(-1)
@@ -36,7 +36,9 @@ def _run_stage(stage, values, indices, layout, x, picks, z, metrics, out):
                 targets, 0, picks, begin, end, 1e-4, scores, metrics, linear.EVALUATION, powers
             )
         else:
-            linear._spread(values, indices, starts, scores, 0, picks, begin, end, out)
+            linear._add_transposed_product(
+                values, indices, starts, scores, 0, picks, begin, end, out
+            )
 
 
 def make_asgrad_stages(
