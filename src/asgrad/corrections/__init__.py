@@ -1,4 +1,4 @@
-"""What happens to a gradient at the server, when a step uses it."""
+"""Server-side gradient corrections: delay compensation and model mixing."""
 
 from asgrad.corrections.base import Correction
 from asgrad.corrections.delay_compensation import DelayCompensation

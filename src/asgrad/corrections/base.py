@@ -1,4 +1,4 @@
-"""What happens to a gradient at the server, when a step uses it."""
+"""Base class of corrections, which transform a gradient on the server."""
 
 from __future__ import annotations
 
@@ -13,30 +13,39 @@ from asgrad.kernels import HasKernel
 
 
 def correction_type(f: Any) -> Any:
-    """Return the signature of a correction's kernel for float type `f`; see `Correction`."""
+    """Return the signature of a correction's kernel for Numba float type `f`."""
     block, lanes = types.Array(f, 2, "C"), types.Array(f, 1, "C")
     job, memory = (types.int64, lanes, types.int64), types.Array(f, 3, "C")
     return types.void(types.float64[::1], block, block, block, *job, memory)
 
 
 class Correction(HasKernel, ABC):
-    """A map of one job's gradient at the server: delay compensation, mixing of models.
+    """Base class of server-side gradient transforms, such as delay compensation.
 
-    kernel(parameters, g, x_read, x_now, delay, stepsizes, worker, memory) changes the gradient
-    `g`, of shape (dim, n_lanes), in place, when a step first uses it. It sees the model that the
-    job read, the model now, the steps between them, γ of every lane, and the server's own memory,
-    of shape (n_blocks, dim, n_lanes). Gradients come in the order in which the step uses them.
+    kernel(parameters, g, x_read, x_now, delay, stepsizes, worker, memory) transforms a gradient in
+    place when a step first uses it:
+
+    - parameters: float64 array returned by `parameters`.
+    - g: the gradient, shape (dim, n_lanes).
+    - x_read, x_now: the model that the job read and the current model. Read-only.
+    - delay: number of steps between these two models.
+    - stepsizes: stepsizes[lane] is γ for that lane.
+    - worker: index of the worker that computed the gradient.
+    - memory: the correction's state, shape (n_blocks, dim, n_lanes). Saved in checkpoints.
+
+    Gradients are passed in the order in which the step uses them. A user-defined kernel is rejected
+    if it writes to a read-only array or is not deterministic.
     """
 
     name: ClassVar[str] = ""
     reference: ClassVar[str] = ""
     largest_stepsize: ClassVar[float] = math.inf
-    """Beyond it a step means nothing."""
+    """The largest stepsize γ for which the correction is meaningful."""
 
     @abstractmethod
     def parameters(self) -> np.ndarray:
-        """Return what the kernel reads."""
+        """Return the float64 array passed to the kernel."""
 
     def n_blocks(self, n_workers: int) -> int:
-        """Return how many model-sized blocks the server remembers."""
+        """Return the number of model-sized state blocks for a run with `n_workers` workers."""
         return 0

@@ -1,4 +1,4 @@
-"""DC-ASGD: a gradient is carried from the model where it was taken to the model now."""
+"""DC-ASGD: delay compensation by a first-order Taylor expansion of the gradient."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _EPSILON = 1e-7
 
 @inlined
 def _compensate(parameters, g, x_read, x_now, delay, stepsizes, worker, memory):
-    """g + λ g⊙g⊙(x_now − x_read); λ a number, or λ_0/√(mean square of g + ε)."""
+    """Set g += λ g⊙g⊙(x_now − x_read), with λ fixed or λ_0/√(mean square of g + ε)."""
     strength, decay = parameters[0], parameters[1]
     flat_g, flat_read, flat_now = flattened(g), flattened(x_read), flattened(x_now)
     if memory.shape[0] == 0:
@@ -36,25 +36,27 @@ def _compensate(parameters, g, x_read, x_now, delay, stepsizes, worker, memory):
 
 @dataclass(frozen=True)
 class DelayCompensation(Correction):
-    """g ← g + λ g⊙g⊙(x_now − x_read): DC-ASGD's first-order guess of the gradient at x_now.
+    """Delay compensation (DC-ASGD) extrapolates a stale gradient to the current model.
 
-    g⊙g stands for the diagonal of the Hessian, of which it is an estimate where the loss is a
-    log-likelihood near its optimum; elsewhere the correction may do harm. Without a decay λ is
-    fixed (DC-ASGD-c). With one, λ_t = λ_0/√(MeanSquare(t) + 1e-7) in every coordinate (DC-ASGD-a),
-    MeanSquare(t) = m MeanSquare(t − 1) + (1 − m) g⊙g, MeanSquare(−1) = 0, one for all workers.
+    g ← g + λ g⊙g⊙(x_now − x_read). The term g⊙g estimates the diagonal of the Hessian if the loss
+    is a log-likelihood near its optimum. For other losses, the correction may hurt.
+
+    Without `decay`, λ is fixed (DC-ASGD-c). With `decay`, each coordinate uses λ_t =
+    λ_0/√(MeanSquare(t) + 1e-7) (DC-ASGD-a), where MeanSquare(t) = m MeanSquare(t − 1) + (1 − m) g⊙g
+    starts at 0 and is shared by all workers.
 
     Parameters
     ----------
     strength : float >= 0
-        λ, or λ_0. The paper takes 0.04 on CIFAR-10 without a decay, and λ_0 = 2 with m = 0.95.
+        λ, or λ_0 with `decay`. On CIFAR-10, the paper uses λ = 0.04, or λ_0 = 2 with m = 0.95.
     decay : float in [0, 1), optional
-        m; it makes λ adaptive, at the price of one block of memory of the model's size.
+        Decay rate m of the mean square. Enables the adaptive λ and stores one model-sized block.
 
     References
     ----------
-    Zheng et al., arXiv 1609.08326, Algorithm 2. Deviations: none. Where a step has several
-    gradients, or a table, which the paper has not, each is compensated by itself, once, in the step
-    that is the first to use it.
+    Zheng et al., arXiv 1609.08326, Algorithm 2. Deviations: none. The paper does not cover steps
+    with several gradients or a table; here each gradient is compensated once, in the first step
+    that uses it.
     """
 
     strength: float = 0.04
@@ -70,9 +72,9 @@ class DelayCompensation(Correction):
             check_decay("DelayCompensation", "decay", self.decay)
 
     def parameters(self) -> np.ndarray:
-        """Return λ, or λ_0, and m."""
+        """Return the kernel's parameters: λ (or λ_0) and m."""
         return np.array([self.strength, self.decay or 0.0])
 
     def n_blocks(self, n_workers: int) -> int:
-        """Return 1 for the mean square, if there is one."""
+        """Return 1, for the mean square, if `decay` is set; otherwise 0."""
         return 0 if self.decay is None else 1

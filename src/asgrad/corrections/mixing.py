@@ -1,4 +1,4 @@
-"""FedAsync: the server's model is mixed with the worker's."""
+"""FedAsync's mixing of the server's and the worker's models."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from asgrad.kernels.vectors import flattened
 
 @inlined
 def _mix(parameters, g, x_read, x_now, delay, stepsizes, worker, memory):
-    """η g + (x_now − x_read)."""
+    """Set g = η g + (x_now − x_read)."""
     flat_g, flat_read, flat_now = flattened(g), flattened(x_read), flattened(x_now)
     for i in range(flat_g.size):
         flat_g[i] = parameters[0] * flat_g[i] + (flat_now[i] - flat_read[i])
@@ -23,22 +23,24 @@ def _mix(parameters, g, x_read, x_now, delay, stepsizes, worker, memory):
 
 @dataclass(frozen=True)
 class Mixing(Correction):
-    """g ← η g + (x_now − x_read), which makes a step x ← (1 − α) x + α x_worker, as in FedAsync.
+    """Model mixing (FedAsync) moves the server's model toward the worker's updated model.
 
-    x_worker = x_read − η g is the worker's own model after its local step, and the run's stepsize
-    γ is the mixing weight α, in (0, 1]. With `stepsizes.Polynomial` or `stepsizes.Hinge` it is
-    FedAsync's α s(τ). Stale models pull the server back to where they began: for plain
-    asynchronous SGD leave it out.
+    The correction g ← η g + (x_now − x_read) turns a step into x ← (1 − α) x + α x_worker, where
+    x_worker = x_read − η g. The run's stepsize γ is the mixing weight α, in (0, 1]. With
+    `stepsizes.Polynomial` or `stepsizes.Hinge`, the weight becomes FedAsync's α s(τ).
+
+    A stale worker model pulls the server back toward an older model, so omit this correction for
+    plain asynchronous SGD.
 
     Parameters
     ----------
     local_stepsize : float > 0
-        η, the worker's.
+        The worker's stepsize η.
 
     References
     ----------
     Xie, Koyejo, Gupta, arXiv 1903.03934, Algorithm 1. Deviations: none for one local step, where
-    the gradient of the local regulariser (ρ/2) ‖x − x_read‖² is 0.
+    the gradient of the local regularizer (ρ/2) ‖x − x_read‖² is 0.
     """
 
     local_stepsize: float = 0.1
@@ -52,5 +54,5 @@ class Mixing(Correction):
         check_positive("Mixing", "local_stepsize", self.local_stepsize)
 
     def parameters(self) -> np.ndarray:
-        """Return η."""
+        """Return the kernel's parameter array, [η]."""
         return np.array([self.local_stepsize])

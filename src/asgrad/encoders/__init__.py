@@ -1,4 +1,4 @@
-"""What happens to a gradient at its worker."""
+"""Worker-side gradient transforms: clipping, momentum, compression and message faults."""
 
 from asgrad.encoders.base import Encoder
 from asgrad.encoders.clip import Clip

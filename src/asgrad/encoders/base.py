@@ -1,4 +1,4 @@
-"""What happens to a gradient at its worker, before it is sent."""
+"""Base class of encoders, which transform a gradient on the worker before it is sent."""
 
 from __future__ import annotations
 
@@ -9,168 +9,208 @@ import numpy as np
 from numba import types
 
 from asgrad._compat.members import has_deprecated_members
-from asgrad.kernels import HasKernel, noinline, inlined, jitable
+from asgrad.kernels import HasKernel, inlined, jitable, noinline
 from asgrad.kernels.vectors import flattened, prefetch
 
 
 def encoder_type(f: Any) -> Any:
-    """Return the signature of an encoder's kernel for float type `f`; see `Encoder`."""
+    """Return the signature of an encoder's kernel for Numba float type `f`; see `Encoder`."""
     job = (types.int64, types.int64, types.int64)
-    spaces = (types.Array(f, 3, "C"), types.int64[::1])
-    return types.void(types.float64[::1], types.Array(f, 2, "C"), *job, *spaces)
+    buffers = (types.Array(f, 3, "C"), types.int64[::1])
+    return types.void(types.float64[::1], types.Array(f, 2, "C"), *job, *buffers)
 
 
-_AHEAD = 16  # coordinates whose memory is asked for before they are needed
+_PREFETCH_DISTANCE = 16  # in coordinates
 
 Shapes = tuple[tuple[int, ...], ...]
-"""Of the tensors that a gradient is made of, one after the other; none, where it is one vector."""
+"""Shapes of the tensors in a gradient, in order; empty if the gradient is a single vector."""
 
 
 @has_deprecated_members
 class Encoder(HasKernel, ABC):
-    """A map C of one job's gradient at the worker that computed it: clipping, compression.
+    """Base class of worker-side gradient transforms C(g), such as clipping and compression.
 
-    kernel(parameters, g, worker, draw, key, memory, scratch) changes the gradient `g`, of shape
-    (dim, n_lanes), in place. It knows neither the server's model nor the stepsize. Randomness
-    follows from (key, worker, draw), on a stream other than the job's own, from which the rows are
-    drawn (`streams.encoder_stream`); `memory` is that of the worker, of shape
-    (n_blocks, dim, n_lanes), and `scratch` working space, int64 of shape (n_scratch(dim),). A lane
-    must not depend on those beside it.
+    kernel(parameters, g, worker, draw, key, memory, scratch) transforms a gradient in place:
 
-    What it remembers moves with every gradient that its worker has delivered, in their order,
-    whether the server uses it or not, and with no other.
+    - parameters: float64 array returned by `parameters`.
+    - g: the gradient, shape (dim, n_lanes). Lanes must not affect each other.
+    - worker, draw, key: determine all randomness. Use `encoder_stream(key, worker, draw)`, which is
+      independent of the stream that samples the job's minibatch.
+    - memory: the worker's encoder state, shape (n_blocks, dim, n_lanes).
+    - scratch: int64 scratch buffer, shape (n_scratch(dim),).
+
+    The kernel has no access to the server's model or the stepsize. The server always steps with the
+    result that the kernel leaves in `g`, which equals the decoded payload.
+
+    The state is updated by exactly those gradients that the worker delivers, in order of delivery,
+    whether or not the server uses them. A replay rejects a trace that uses a worker's gradients in
+    a different order.
     """
 
     name: ClassVar[str] = ""
     reference: ClassVar[str] = ""
     feedback: bool = False
-    """Error feedback: a = g + e is encoded, and e = a − C(a) is remembered, from e = 0. It is done
-    around the kernel, for any encoder that lets its user ask for it."""
+    """Whether to use error feedback: encode a = g + e and keep the residual e = a − C(a).
+
+    The residual starts at 0. The engine implements this around the kernel, so any encoder can offer
+    it as a parameter.
+    """
     twice: bool = False
-    """Whether the direction of a step is encoded again, by itself, before anything is done with it.
-    Of the memories of workers nothing is used there."""
+    """Whether each step's direction is encoded again on the server before any other processing.
+
+    This second pass does not use the workers' encoder state.
+    """
     lists_kept: ClassVar[bool] = False
-    """Whether the kernel says in `scratch` which coordinates it has not set to zero: how many from
-    scratch[0], −1 if it does not after all, and which from scratch[1] on. Feedback is faster then.
+    """Whether the kernel lists the coordinates that it keeps, which speeds up error feedback.
+
+    scratch[0] is their number, or −1 if there is no list. The indices start at scratch[1].
     """
 
     @property
     def local_drift(self) -> float:
-        """c, where workers compute at models of their own, x_read − γ c g; 0: at what they read.
+        """The factor c if workers compute at local models x_read − γ c g; 0 if at x_read.
 
-        g is the last gradient that the worker has computed, which the kernel leaves in the first
-        block.
+        g is the worker's previous gradient, which the kernel stores in the first state block.
         """
         return 0.0
 
     @property
     def reach(self) -> float:
-        """How far a gradient g has moved the model in the end, as a multiple of γ g."""
+        """Total displacement of the model caused by a gradient g, as a multiple of γ g."""
         return 1.0
 
     is_of_messages: ClassVar[bool] = False
-    """Whether it says what becomes of messages, whatever they carry: a recipe may have several
-    such encoders beside another."""
+    """Whether the encoder models the loss or delay of messages, regardless of their content.
+
+    A recipe may combine several such encoders with one compressor.
+    """
     prepares: ClassVar[bool] = False
-    """Whether it changes a gradient before any code is made of it: a recipe may have several such
-    encoders before another, in the order of their names."""
+    """Whether the encoder preprocesses the gradient before compression.
+
+    A recipe may have several such encoders; they run first, in alphabetical order.
+    """
     sends_codes: ClassVar[bool] = False
-    """Whether `pack` and `unpack` are there; otherwise all numbers of a gradient are sent."""
+    """Whether `pack` and `unpack` are implemented; if not, the dense gradient is sent.
+
+    Both methods are tested before a training run starts.
+    """
 
     @abstractmethod
     def parameters(self) -> np.ndarray:
-        """Return what the kernel reads."""
+        """Return the float64 array passed to the kernel."""
 
     def fitted(self, dim: int, shapes: Shapes = ()) -> Encoder:
-        """Return the encoder of gradients of `dim` numbers, in tensors of these shapes.
+        """Return this encoder configured for a model, or raise if it does not fit.
 
-        Whoever runs a kernel asks for it first; what does not fit is refused here.
+        It is called before the kernel runs.
+
+        Parameters
+        ----------
+        dim : int
+            Number of model parameters.
+        shapes : tuple of tuples of int
+            Shapes of the model's tensors, if known. Quantizers encode each tensor separately.
         """
         return self
 
     def among(self, n_workers: int) -> Encoder:
-        """Return the encoder of a run with so many workers; what does not fit is refused."""
+        """Return this encoder configured for `n_workers` workers, or raise if it does not fit."""
         return self
 
     def n_blocks(self) -> int:
-        """Return how many model-sized blocks the kernel remembers of every worker."""
+        """Return the number of model-sized state blocks that the kernel keeps per worker."""
         return 0
 
     def n_scratch(self, dim: int) -> int:
-        """Return how many integers the kernel needs as working space."""
+        """Return the int64 length of the kernel's scratch buffer for model dimension `dim`."""
         return 0
 
     def contraction(self, dim: int) -> float:
-        """Return γ of E‖C(g) − g‖² <= γ ‖g‖², γ < 1, in this dimension; NaN: there is none.
+        """Return γ < 1 with E‖C(g) − g‖² <= γ ‖g‖² in dimension `dim`, or NaN if there is none.
 
-        To within rounding: of a number below the least one with a full mantissa, all may be lost.
+        The bound holds up to rounding; subnormal values may be lost entirely.
         """
         return float("nan")
 
     @property
     def is_deterministic(self) -> bool:
-        """Whether that holds for each gradient, not only in the mean over chance."""
+        """Whether the error bounds hold for every gradient, not only in expectation."""
         return False
 
     def variance(self, dim: int) -> float:
-        """Return ω of E C(g) = g, E‖C(g) − g‖² <= ω ‖g‖², in this dimension; NaN: it is biased.
+        """Return ω with E‖C(g) − g‖² <= ω ‖g‖² in dimension `dim`, or NaN if C is biased.
 
-        To within rounding, likewise.
+        The bound holds up to rounding, as for `contraction`.
         """
         return float("nan")
 
     def distortion(self, dim: int) -> float:
-        """Return c of E‖C(g) − g‖² <= c ‖g‖², also if it is biased and c >= 1; NaN: unknown."""
+        """Return c with E‖C(g) − g‖² <= c ‖g‖² in dimension `dim`, or NaN if it is unknown.
+
+        Unlike `contraction` and `variance`, it also covers biased encoders with c >= 1.
+        """
         return float(np.fmin(self.contraction(dim), self.variance(dim)))
 
     def missed(self, workers: np.ndarray, draws: np.ndarray, key: int) -> np.ndarray:
-        """Return which jobs' messages are lost or late, bool; they are given by worker and draw."""
+        """Return a boolean mask of the jobs whose messages are lost or late.
+
+        Parameters
+        ----------
+        workers, draws : ndarray of int, shape (n_jobs,)
+            Worker and draw index of each job.
+        key : int
+            Key of the run's gradient stream.
+        """
         return np.zeros(workers.size, bool)
 
     def n_bytes(self, dim: int, itemsize: int) -> int:
-        """Return how long the code of a gradient is, of numbers of `itemsize` bytes."""
+        """Return the payload size in bytes for `dim` values of `itemsize` bytes each."""
         return dim * itemsize
 
     def pack(self, g: np.ndarray, scratch: np.ndarray) -> bytes:
-        """Return the code of `g`, of shape (dim, 1), as the kernel has left it and `scratch`."""
-        raise NotImplementedError("sends_codes asks for a method pack(self, g, scratch)")
+        """Return the payload of `g`, shape (dim, 1), from the kernel's `g` and `scratch`."""
+        raise NotImplementedError(
+            "an encoder with sends_codes=True must implement pack(self, g, scratch)"
+        )
 
     def unpack(self, code: bytes, dim: int, dtype: str) -> np.ndarray:
-        """Return the gradient of a code, of shape (dim, 1): `g`, bit for bit."""
-        raise NotImplementedError("sends_codes asks for a method unpack(self, code, dim, dtype)")
+        """Decode the payload `code` into the exact `g` that was packed, of shape (dim, 1)."""
+        raise NotImplementedError(
+            "an encoder with sends_codes=True must implement unpack(self, code, dim, dtype)"
+        )
 
 
 def feedback_mode(encoder: Encoder | None) -> int:
-    """Return what `encode_job` takes: 0 without error feedback, 2 where the kernel lists."""
+    """Return the error feedback mode for `encode_job`: 0 (off), 1 (dense) or 2 (sparse)."""
     return 0 if encoder is None or not encoder.feedback else 1 + encoder.lists_kept
 
 
 def n_state_blocks(encoder: Encoder | None) -> int:
-    """Return how many model-sized blocks every worker remembers, error feedback included."""
+    """Return the number of model-sized state blocks per worker, including the residual."""
     return encoder.n_blocks() + int(encoder.feedback) if encoder else 0
 
 
 def get_local_drift(encoder: Encoder | None) -> float:
-    """Return how far workers go on by themselves; 0: not at all."""
+    """Return the encoder's `local_drift`, or 0 if there is no encoder."""
     return encoder.local_drift if encoder else 0.0
 
 
 @noinline
-def compute_local_model(view, x, stepsizes, share, g):
-    """view = x − γ c g, lane by lane: the worker's own model."""
+def compute_local_model(view, x, stepsizes, drift, g):
+    """Write the worker's local model x − γ c g to `view`, with c = `drift` and γ per lane."""
     for i in range(x.shape[0]):
         for lane in range(x.shape[1]):
-            view[i, lane] = x[i, lane] - stepsizes[lane] * (x.dtype.type(share) * g[i, lane])
+            view[i, lane] = x[i, lane] - stepsizes[lane] * (x.dtype.type(drift) * g[i, lane])
 
 
 @inlined
 def encode_nothing(parameters, g, worker, draw, key, memory, scratch):
-    """Leave the gradient as it is: what stands for no encoder."""
+    """Leave the gradient unchanged; the kernel used when a recipe has no encoder."""
 
 
 @inlined
-def _bring_back(g, error):
-    """a = g + e, in the place of both."""
+def _add_residual(g, error):
+    """Write a = g + e to both `g` and `error`."""
     flat_g, flat_error = flattened(g), flattened(error)
     for i in range(flat_g.size):
         total = flat_g[i] + flat_error[i]
@@ -179,19 +219,19 @@ def _bring_back(g, error):
 
 
 @inlined
-def _leave_behind(error, g):
-    """e = a − C(a), where a stands in e's place."""
+def _update_residual(error, g):
+    """Set e = a − C(a), where `error` holds a and `g` holds C(a)."""
     flat_g, flat_error = flattened(g), flattened(error)
     for i in range(flat_g.size):
         flat_error[i] -= flat_g[i]
 
 
 @inlined
-def _leave_listed(error, g, listed):
-    """Likewise, where all but the listed coordinates of C(a) are zero."""
+def _update_residual_sparse(error, g, listed):
+    """Set e = a − C(a), where C(a) is zero outside the `listed` coordinates."""
     flat_g, flat_error, lanes = flattened(g), flattened(error), g.shape[1]
     for i in range(listed[0]):
-        ahead = listed[min(1 + i + _AHEAD, listed[0])] * lanes
+        ahead = listed[min(1 + i + _PREFETCH_DISTANCE, listed[0])] * lanes
         prefetch(flat_error, ahead)
         prefetch(flat_g, ahead)
         start = listed[1 + i] * lanes
@@ -201,14 +241,17 @@ def _leave_listed(error, g, listed):
 
 @jitable
 def encode_job(encode, parameters, feedback, g, worker, draw, key, memory, scratch):
-    """Encode a gradient with what its worker remembers; error feedback has the last block."""
+    """Run the kernel `encode` with error feedback mode `feedback` (see `feedback_mode`).
+
+    The residual is the last block of `memory`. The other arguments are described in `Encoder`.
+    """
     if feedback == 0:
         encode(parameters, g, worker, draw, key, memory, scratch)
         return
     last = memory.shape[0] - 1
-    _bring_back(g, memory[last])
+    _add_residual(g, memory[last])
     encode(parameters, g, worker, draw, key, memory[:last], scratch)
     if feedback == 2 and scratch[0] >= 0:
-        _leave_listed(memory[last], g, scratch)
+        _update_residual_sparse(memory[last], g, scratch)
     else:
-        _leave_behind(memory[last], g)
+        _update_residual(memory[last], g)

@@ -1,33 +1,33 @@
-"""Small whole numbers in as few bits as they need."""
+"""Bit packing of small non-negative integers into 32-bit words."""
 
 from __future__ import annotations
 
 import numpy as np
 
-from asgrad.kernels import noinline, inlined
+from asgrad.kernels import inlined, noinline
 
 PACK_SIZE = 1024
-"""How many numbers are coded together: they stay in the nearest cache."""
+"""Number of values packed at a time, chosen so that they fit in the L1 cache."""
 _WORD = 32
 
 
 @inlined
 def n_words(count, bits):
-    """Return how many words of 32 bits hold so many numbers, which are packed `PACK_SIZE` at once."""
+    """Return the 32-bit words needed for `count` <= `PACK_SIZE` values of `bits` bits each."""
     return ((count + _WORD - 1) // _WORD) * bits
 
 
 def n_packed(count, bits):
-    """Return how many words any count of numbers takes, `PACK_SIZE` after `PACK_SIZE`."""
+    """Return the 32-bit words needed for any `count` of values of `bits` bits each."""
     return count // PACK_SIZE * n_words(PACK_SIZE, bits) + n_words(count % PACK_SIZE, bits)
 
 
 @noinline
 def pack_levels(levels, count, bits, words):
-    """Write `count` <= `PACK_SIZE` numbers of `bits` bits into `words`, both int32.
+    """Pack `count` <= `PACK_SIZE` values of `bits` bits from `levels` into `words` (both int32).
 
-    Numbers m apart, m = ⌈count/32⌉, share words, so that vectors of neighbours are shifted alike;
-    `levels` has room for 32 m of them.
+    Values that are m = ⌈count/32⌉ apart share a word, so adjacent values have the same shift and
+    the loop vectorizes. `levels` must have space for 32 m values.
     """
     m = (count + _WORD - 1) // _WORD
     for i in range(count, _WORD * m):
@@ -35,51 +35,51 @@ def pack_levels(levels, count, bits, words):
     for i in range(bits * m):
         words[i] = 0
     for k in range(_WORD):
-        some, word, shift = levels[k * m :], (k * bits) // _WORD * m, (k * bits) % _WORD
+        group, word, shift = levels[k * m :], (k * bits) // _WORD * m, (k * bits) % _WORD
         first, second = words[word:], words[word + m :]
         for j in range(m):
-            first[j] |= np.int32(some[j] << shift)
+            first[j] |= np.int32(group[j] << shift)
         if shift + bits > _WORD:
             for j in range(m):
-                second[j] |= np.int32(some[j] >> (_WORD - shift))
+                second[j] |= np.int32(group[j] >> (_WORD - shift))
 
 
 @noinline
 def unpack_levels(words, count, bits, levels):
-    """Write the numbers that `words` hold back into `levels`."""
+    """Unpack `count` values of `bits` bits from `words` into `levels`; inverts `pack_levels`."""
     m, mask = (count + _WORD - 1) // _WORD, (np.int64(1) << bits) - 1
     for k in range(_WORD):
-        some, word, shift = levels[k * m :], (k * bits) // _WORD * m, (k * bits) % _WORD
+        group, word, shift = levels[k * m :], (k * bits) // _WORD * m, (k * bits) % _WORD
         first, second = words[word:], words[word + m :]
         if shift + bits > _WORD:
             for j in range(m):
                 low = np.int64(np.uint32(first[j])) >> shift
                 high = np.int64(np.uint32(second[j])) << (_WORD - shift)
-                some[j] = np.int32((low | high) & mask)
+                group[j] = np.int32((low | high) & mask)
         else:
             for j in range(m):
-                some[j] = np.int32((np.int64(np.uint32(first[j])) >> shift) & mask)
+                group[j] = np.int32((np.int64(np.uint32(first[j])) >> shift) & mask)
 
 
 @noinline
-def pack_all(numbers, bits, levels, words):
-    """Pack any count of numbers; `levels` is working space for `PACK_SIZE`."""
+def pack_all(values, bits, levels, words):
+    """Pack all `values` into `words`, `bits` bits each; `levels` is scratch of `PACK_SIZE`."""
     word = 0
-    for here in range(0, numbers.size, PACK_SIZE):
-        some = numbers[here : here + PACK_SIZE]
-        for i in range(some.size):
-            levels[i] = some[i]
-        pack_levels(levels, some.size, bits, words[word:])
-        word += n_words(some.size, bits)
+    for start in range(0, values.size, PACK_SIZE):
+        chunk = values[start : start + PACK_SIZE]
+        for i in range(chunk.size):
+            levels[i] = chunk[i]
+        pack_levels(levels, chunk.size, bits, words[word:])
+        word += n_words(chunk.size, bits)
 
 
 @noinline
-def unpack_all(words, bits, levels, numbers):
-    """Bring them back."""
+def unpack_all(words, bits, levels, values):
+    """Unpack `words` into `values`; inverts `pack_all`."""
     word = 0
-    for here in range(0, numbers.size, PACK_SIZE):
-        some = numbers[here : here + PACK_SIZE]
-        unpack_levels(words[word:], some.size, bits, levels)
-        word += n_words(some.size, bits)
-        for i in range(some.size):
-            some[i] = levels[i]
+    for start in range(0, values.size, PACK_SIZE):
+        chunk = values[start : start + PACK_SIZE]
+        unpack_levels(words[word:], chunk.size, bits, levels)
+        word += n_words(chunk.size, bits)
+        for i in range(chunk.size):
+            chunk[i] = levels[i]

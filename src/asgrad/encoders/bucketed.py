@@ -1,4 +1,4 @@
-"""Encoders that send every number as one of a few levels, and a unit for each bucket of them."""
+"""Bucketed quantization: one scale per bucket and a few bits per value."""
 
 from __future__ import annotations
 
@@ -9,98 +9,103 @@ from typing import ClassVar
 import numpy as np
 
 from asgrad.encoders.bit_packing import PACK_SIZE, n_packed, n_words, pack_levels, unpack_levels
-from asgrad.encoders.codec import ChunkedEncoder, scatter_lane, gather_lane
-from asgrad.encoders.scales import SCALE_SCRATCH, RANGE, bucket_scale
-from asgrad.kernels import noinline, inlined
+from asgrad.encoders.codec import ChunkedEncoder, gather_lane, scatter_lane
+from asgrad.encoders.scales import RANGE, SCALE_SCRATCH, bucket_scale
+from asgrad.kernels import inlined, noinline
 from asgrad.kernels.random import encoder_stream, uniform
 
-_RULE, _BITS, _LEVELS, _TOP, _CENTRE, _ROUNDING, _SHRINKS, _BUCKETS = range(8)
-_CODE = PACK_SIZE // 2 + PACK_SIZE + SCALE_SCRATCH  # where it begins in `scratch`, behind working space
+_RULE, _BITS, _LEVELS, _TOP, _CENTER, _ROUNDING, _SHRINKS, _BUCKETS = range(8)
+_PAYLOAD = PACK_SIZE // 2 + PACK_SIZE + SCALE_SCRATCH  # offset of the payload in `scratch`
 RANDOM = -1.0
 
 
 @inlined
-def _n_units(parameters):
-    """Return how many numbers stand before the levels: of every bucket its unit, and its least."""
+def _n_scales(parameters):
+    """Return the number of floats before the levels: each bucket's scale and, if used, minimum."""
     n_buckets = (parameters.size - _BUCKETS) // 2
     return 2 * n_buckets if parameters[_RULE] == RANGE else n_buckets
 
 
 @inlined
-def _shrunk(unit, size, levels):
-    """unit/(1 + ω), ω = min(n/s², √n/s): what is unbiased contracts, and may be fed back."""
+def _contractive_scale(unit, size, levels):
+    """Return unit/(1 + ω), ω = min(n/s², √n/s), which makes an unbiased quantizer contractive."""
     return unit / (1.0 + min(size / levels**2, math.sqrt(size) / levels))
 
 
 @noinline
-def _to_levels(parameters, values, least, unit, noise, levels):
-    """⌊(v − least)/unit + r⌋ + ⌈centre⌉ for every number, within the levels that there are."""
-    # np.floor leaves floats: of those eight become whole numbers at once.
-    top, zero = parameters[_TOP], np.ceil(parameters[_CENTRE])
+def _to_levels(parameters, values, minimum, unit, noise, levels):
+    """Set levels = ⌊(v − minimum)/unit + r⌋ + ⌈center⌉, clamped to the valid range."""
+    # np.floor returns floats, whose conversion to integers vectorizes.
+    top, zero = parameters[_TOP], np.ceil(parameters[_CENTER])
     for i in range(values.size):
-        level = np.floor((np.float64(values[i]) - least) / unit + noise[i]) + zero
+        level = np.floor((np.float64(values[i]) - minimum) / unit + noise[i]) + zero
         level = level if level > 0.0 else 0.0
         levels[i] = np.int32(level if level < top else top)
 
 
 @noinline
 def _encode(parameters, values, stream, scratch):
-    """Write the code of one lane: units, then levels."""
+    """Write the payload of one lane to `scratch`: the scales, then the packed levels."""
     levels = scratch[: PACK_SIZE // 2].view(np.int32)
-    noise = scratch[PACK_SIZE // 2 : _CODE - SCALE_SCRATCH].view(np.float64)
-    apart, code = scratch[_CODE - SCALE_SCRATCH : _CODE].view(np.float64), scratch[_CODE:]
-    units, n_units = code.view(values.dtype), _n_units(parameters)
-    words, bits = code.view(np.int32)[n_units * values.itemsize // 4 :], int(parameters[_BITS])
+    noise = scratch[PACK_SIZE // 2 : _PAYLOAD - SCALE_SCRATCH].view(np.float64)
+    partials, payload = (
+        scratch[_PAYLOAD - SCALE_SCRATCH : _PAYLOAD].view(np.float64),
+        scratch[_PAYLOAD:],
+    )
+    units, n_units = payload.view(values.dtype), _n_scales(parameters)
+    words, bits = payload.view(np.int32)[n_units * values.itemsize // 4 :], int(parameters[_BITS])
     word = 0
     noise[:] = parameters[_ROUNDING]
     for k in range((parameters.size - _BUCKETS) // 2):
         first, last = int(parameters[_BUCKETS + 2 * k]), int(parameters[_BUCKETS + 2 * k + 1])
-        least, unit = bucket_scale(parameters[_RULE], parameters[_LEVELS], values[first:last], apart)
+        minimum, unit = bucket_scale(
+            parameters[_RULE], parameters[_LEVELS], values[first:last], partials
+        )
         if parameters[_RULE] == RANGE:
-            units[2 * k], units[2 * k + 1] = unit, least
+            units[2 * k], units[2 * k + 1] = unit, minimum
         elif parameters[_SHRINKS] != 0:
-            units[k] = _shrunk(unit, last - first, parameters[_LEVELS])
+            units[k] = _contractive_scale(unit, last - first, parameters[_LEVELS])
         else:
             units[k] = unit
-        for here in range(first, last, PACK_SIZE):
-            some = values[here : min(here + PACK_SIZE, last)]
+        for start in range(first, last, PACK_SIZE):
+            chunk = values[start : min(start + PACK_SIZE, last)]
             if parameters[_ROUNDING] == RANDOM:
-                for i in range(some.size):
-                    noise[i] = uniform(stream, here + i)
+                for i in range(chunk.size):
+                    noise[i] = uniform(stream, start + i)
             if unit > 0.0:
-                _to_levels(parameters, some, least, unit, noise, levels)
+                _to_levels(parameters, chunk, minimum, unit, noise, levels)
             else:
                 levels[:] = 0
-            pack_levels(levels, some.size, bits, words[word:])
-            word += n_words(some.size, bits)
+            pack_levels(levels, chunk.size, bits, words[word:])
+            word += n_words(chunk.size, bits)
 
 
 @noinline
 def _decode(parameters, scratch, out):
-    """least + unit (level − centre) for every number of a code; what is in no bucket stays."""
-    levels, code = scratch[: PACK_SIZE // 2].view(np.int32), scratch[_CODE:]
-    units, n_units = code.view(out.dtype), _n_units(parameters)
-    words, bits = code.view(np.int32)[n_units * out.itemsize // 4 :], int(parameters[_BITS])
-    word, centre = 0, out.dtype.type(parameters[_CENTRE])
+    """Write minimum + unit (level − center) to `out`; leave values outside buckets unchanged."""
+    levels, payload = scratch[: PACK_SIZE // 2].view(np.int32), scratch[_PAYLOAD:]
+    units, n_units = payload.view(out.dtype), _n_scales(parameters)
+    words, bits = payload.view(np.int32)[n_units * out.itemsize // 4 :], int(parameters[_BITS])
+    word, center = 0, out.dtype.type(parameters[_CENTER])
     for k in range((parameters.size - _BUCKETS) // 2):
         first, last = int(parameters[_BUCKETS + 2 * k]), int(parameters[_BUCKETS + 2 * k + 1])
-        unit, least = units[k], out.dtype.type(0)
+        unit, minimum = units[k], out.dtype.type(0)
         if parameters[_RULE] == RANGE:
-            unit, least = units[2 * k], units[2 * k + 1]
-        for here in range(first, last, PACK_SIZE):
-            some = out[here : min(here + PACK_SIZE, last)]
-            unpack_levels(words[word:], some.size, bits, levels)
-            word += n_words(some.size, bits)
-            for i in range(some.size):
-                some[i] = least + unit * (out.dtype.type(levels[i]) - centre)
+            unit, minimum = units[2 * k], units[2 * k + 1]
+        for start in range(first, last, PACK_SIZE):
+            chunk = out[start : min(start + PACK_SIZE, last)]
+            unpack_levels(words[word:], chunk.size, bits, levels)
+            word += n_words(chunk.size, bits)
+            for i in range(chunk.size):
+                chunk[i] = minimum + unit * (out.dtype.type(levels[i]) - center)
 
 
 @inlined
-def _send(parameters, g, worker, draw, key, memory, scratch):
-    """Lane by lane: g becomes what the server makes of its code, which stays in `scratch`."""
+def _round_trip(parameters, g, worker, draw, key, memory, scratch):
+    """Replace each lane of `g` by its decoded payload; the last payload stays in `scratch`."""
     (dim, lanes), stream = g.shape, encoder_stream(key, worker, draw)
-    alone = scratch[scratch.size - dim :].view(g.dtype)[:dim]
-    values = g.reshape(dim) if lanes == 1 else alone
+    lane_buffer = scratch[scratch.size - dim :].view(g.dtype)[:dim]
+    values = g.reshape(dim) if lanes == 1 else lane_buffer
     for lane in range(lanes):
         gather_lane(g, lane, values)
         _encode(parameters, values, stream, scratch)
@@ -109,21 +114,21 @@ def _send(parameters, g, worker, draw, key, memory, scratch):
 
 
 class Bucketed(ChunkedEncoder):
-    """Buckets of numbers, each sent as a unit, and of every number the level, in a few bits.
+    """Base class of quantizers that send a scale per bucket and an integer level per value.
 
-    A bucket lies within one tensor, where a gradient is made of several, as a PyTorch module's is.
+    If the gradient consists of several tensors, as for a PyTorch module, no bucket spans two.
     """
 
     bucket: int | None = None
-    kernel: ClassVar = _send
+    kernel: ClassVar = _round_trip
     decode: ClassVar = _decode
-    payload_offset: ClassVar[int] = _CODE
+    payload_offset: ClassVar[int] = _PAYLOAD
     rule: ClassVar[int]
 
     @property
     @abstractmethod
     def n_levels(self) -> int:
-        """What the rule divides by."""
+        """The divisor that turns a bucket's norm or range into its scale."""
 
     @property
     def top(self) -> int:
@@ -132,36 +137,36 @@ class Bucketed(ChunkedEncoder):
 
     @property
     def center(self) -> float:
-        """The level that would stand for what the others are counted from."""
+        """The level that represents the reference value (0, or the bucket's minimum)."""
         return 0.0
 
     @property
     def offset(self) -> float:
-        """What is added before a level is rounded down; `RANDOM`: a random number."""
+        """The offset added before rounding down; `RANDOM` selects stochastic rounding."""
         return 0.0
 
     @property
     def shrinks(self) -> bool:
-        """Whether what is unbiased is sent smaller, so that it contracts."""
+        """Whether the unbiased result is scaled down to make the quantizer contractive."""
         return False
 
     def chunks(self, first: int, size: int, shape: tuple[int, ...]) -> list[tuple[int, ...]]:
-        """Return the buckets of a tensor."""
+        """Return the (start, stop) of each bucket of the tensor that starts at index `first`."""
         step, end = self.bucket or size, first + size
         return [(start, min(start + step, end)) for start in range(first, end, step)]
 
     def max_bucket_size(self, dim: int) -> int:
-        """Return how many numbers the longest bucket has."""
+        """Return the size of the largest bucket in dimension `dim`."""
         return int(np.diff(self.get_chunks(dim)).max(initial=0))
 
     def parameters(self) -> np.ndarray:
-        """Return the rule's numbers, then the buckets."""
+        """Return the quantization settings, followed by the bucket boundaries."""
         bits = int(self.top).bit_length()
         rule = [self.rule, bits, self.n_levels, self.top, self.center, self.offset, self.shrinks]
         return np.append(rule, self._chunks)
 
     def n_coded(self, dim: int, itemsize: int) -> int:
-        """Return the bytes of units and levels."""
+        """Return the size of the scales and the packed levels, in bytes."""
         sizes, bits = np.diff(self.get_chunks(dim)).ravel(), int(self.top).bit_length()
         words = sum(n_packed(size, bits) for size in sizes)
         return (1 + (self.rule == RANGE)) * len(sizes) * itemsize + 4 * int(words)

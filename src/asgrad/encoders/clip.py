@@ -1,4 +1,4 @@
-"""Clipping of every gradient."""
+"""Gradient clipping by norm."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from asgrad.kernels import inlined
 
 @inlined
 def _clip(parameters, g, worker, draw, key, memory, scratch):
-    """g · min(1, c/‖g‖), lane by lane."""
+    """Scale each lane of `g` by min(1, c/‖g‖)."""
     for lane in range(g.shape[1]):
-        largest = 0.0  # divided by, so that the squares do not overflow
+        largest = 0.0  # dividing by the largest magnitude keeps the squares from overflowing
         for i in range(g.shape[0]):
             largest = max(largest, abs(np.float64(g[i, lane])))
         if not 0.0 < largest < np.inf:
@@ -27,19 +27,21 @@ def _clip(parameters, g, worker, draw, key, memory, scratch):
             square += (np.float64(g[i, lane]) / largest) ** 2
         root = math.sqrt(square)
         if largest * root > parameters[0]:
-            shrink = parameters[0] / largest / root  # the norm may be beyond all floats
+            shrink = parameters[0] / largest / root  # two divisions, because the norm may overflow
             for i in range(g.shape[0]):
                 g[i, lane] *= shrink
 
 
 @dataclass(frozen=True)
 class Clip(Encoder):
-    """g ← min(1, c/‖g‖) g for every job by itself.
+    """Gradient clipping limits the norm of each job's gradient on the worker.
+
+    g ← min(1, c/‖g‖) g.
 
     Parameters
     ----------
     threshold : float > 0
-        c.
+        Maximum Euclidean norm c.
 
     References
     ----------
@@ -57,5 +59,5 @@ class Clip(Encoder):
         check_positive("Clip", "threshold", self.threshold)
 
     def parameters(self) -> np.ndarray:
-        """Return c."""
+        """Return the kernel's parameter array, [c]."""
         return np.array([self.threshold])

@@ -1,4 +1,4 @@
-"""Messages that are lost on their way, or come late."""
+"""Random message loss."""
 
 from __future__ import annotations
 
@@ -15,29 +15,29 @@ from asgrad.kernels.vectors import set_zero
 
 @inlined
 def _lose(parameters, g, worker, draw, key, memory, scratch):
-    """Clear the gradient of a job whose message is lost."""
+    """Zero the gradient if the job's message is lost."""
     if message_fails(parameters, worker, draw, key):
         set_zero(g)
 
 
 @dataclass(frozen=True)
 class Drops(LossyChannel):
-    """A message is lost with probability p: what arrives then is no gradient, but 0.
+    """Message drops replace each gradient by zero with probability p, simulating packet loss.
 
-    Each job by itself: C(g) = 0 or g, E‖C(g) − g‖² = p ‖g‖². With feedback what was lost is sent
-    again with the worker's next gradient: messages are late, not lost.
+    Independently for each job, C(g) is 0 or g, and E‖C(g) − g‖² = p ‖g‖². With error feedback, a
+    lost gradient is added to the worker's next one, so it is delayed instead of lost.
 
     Parameters
     ----------
     share : float in [0, 1)
-        p.
+        Drop probability p.
     feedback : bool
-        Send it again, at the price of a block of the model's size a worker.
+        Resend lost gradients. Stores one model-sized residual per worker.
 
     References
     ----------
-    Nadiradze et al.: Elastic consistency, arXiv 2001.05918: the system with message drops, or late
-    messages. Deviations: chance, not an adversary, chooses which.
+    Nadiradze et al.: Elastic consistency, arXiv 2001.05918, the system with dropped or late
+    messages. Deviations: messages are dropped at random instead of by an adversary.
     """
 
     share: float = 0.1
@@ -55,9 +55,9 @@ class Drops(LossyChannel):
         object.__setattr__(self, "share", share)
 
     def parameters(self) -> np.ndarray:
-        """Return p, for each message by itself."""
+        """Return [p, 0], which selects independent drops in `message_fails`."""
         return np.array([self.share, 0.0])
 
     def contraction(self, dim: int) -> float:
-        """Return p."""
+        """Return the drop probability p."""
         return self.share

@@ -1,4 +1,4 @@
-"""Workers that fail as they send: a few in every round."""
+"""Crash faults that delay a fixed number of gradients per round."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from asgrad.kernels import inlined
 
 @inlined
 def _delay(parameters, g, worker, draw, key, memory, scratch):
-    """Send what was late, and this gradient unless it is late itself."""
+    """Send the previously delayed gradient, plus the current one unless it is delayed."""
     late, is_late = memory[memory.shape[0] - 1], message_fails(parameters, worker, draw, key)
     for i in range(g.shape[0]):
         for lane in range(g.shape[1]):
@@ -28,29 +28,29 @@ def _delay(parameters, g, worker, draw, key, memory, scratch):
 
 @dataclass(frozen=True)
 class Faults(LossyChannel):
-    """In every round f of the p workers fail as they send: their gradients come a round later.
+    """Crash faults delay the gradients of f random workers per round by one round.
 
-    Whether a worker crashes and sends again what it had saved once it is back, or its message is
-    dropped or slow: f gradients do not reach the others in time, and enter the next step. Chance
-    says which f, a row of neighbours. A round is one draw of every worker; where steps take one
-    gradient of each (`sync`), it is a step.
+    This models a worker that crashes and resends its saved gradient after recovery, or a message
+    that is dropped or slow. Of the p workers, f with consecutive indices are chosen at random, and
+    their gradients enter the next step. A round is one draw of every worker, which is one step for
+    `sync`.
 
-    With `substitute` nobody waits for what is missing: each worker takes its own gradient in place
-    of those f, and goes on from x − γ (f/p) g, until they come.
+    With `substitute`, each worker replaces the f missing gradients by its own and continues from x
+    − γ (f/p) g until they arrive.
 
     Parameters
     ----------
     n : int >= 1
-        f, at most p.
+        Faulty workers per round, f; at most the number of workers.
     substitute : bool
-        Take one's own gradients for the missing ones, at the price of another block of the model's
-        size a worker.
+        Substitute the local gradient for the missing ones. Stores one more model-sized block per
+        worker.
 
     References
     ----------
-    Nadiradze et al.: Elastic consistency, arXiv 2001.05918: the synchronous system with crash
-    faults or late messages, and with substitution. Deviations: a gradient that is late is so for
-    all others; there each may lack different ones.
+    Nadiradze et al.: Elastic consistency, arXiv 2001.05918, the synchronous system with crash
+    faults or late messages, and with substitution. Deviations: a late gradient is late for all
+    workers; in the paper, each worker may miss different gradients.
     """
 
     n: int = 1
@@ -66,24 +66,24 @@ class Faults(LossyChannel):
         check_flag("Faults", "substitute", self.substitute)
 
     def among(self, n_workers: int) -> Self:
-        """Return the faults of a run with so many workers."""
+        """Return a copy configured for `n_workers` workers; raise if `n` exceeds that number."""
         if self.n > n_workers:
             raise AsgradError(
-                f"Faults: n must be at most the number of workers, {n_workers}, got {self.n}."
+                f"Faults: n must be at most {n_workers} (the number of workers), got {self.n}."
             )
-        made = copy(self)
-        object.__setattr__(made, "_n_workers", n_workers)
-        return made
+        encoder = copy(self)
+        object.__setattr__(encoder, "_n_workers", n_workers)
+        return encoder
 
     def parameters(self) -> np.ndarray:
-        """Return f and p."""
+        """Return the kernel's parameter array, [f, p]."""
         return np.array([self.n, max(self._n_workers, self.n)], np.float64)
 
     def n_blocks(self) -> int:
-        """Return 1 for the gradient that is late, and 1 for the last one."""
+        """Return 1 for the delayed gradient, plus 1 for the latest gradient with `substitute`."""
         return 1 + self.substitute
 
     @property
     def local_drift(self) -> float:
-        """f/p, with substitution."""
+        """The fraction f/p with `substitute`, otherwise 0."""
         return self.n / max(self._n_workers, self.n) if self.substitute else 0.0

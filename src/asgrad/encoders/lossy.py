@@ -1,4 +1,4 @@
-"""Messages that fail, whatever they carry: which ones."""
+"""Selection of the messages that are lost or delayed."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from asgrad.encoders.base import Encoder
 from asgrad.kernels import compiled, inlined
 from asgrad.kernels.random import encoder_stream, uniform
 
-_OWN = -1
-"""A number of an encoder's stream that no code takes, for codes must not depend on what fails."""
+_FAULT_INDEX = -1
+"""Index in the encoder stream that no compressor uses, so faults are independent of them."""
 
 
 @inlined
 def message_fails(parameters, worker, draw, key):
-    """Say whether a job's message does.
+    """Return True if the message of job (`worker`, `draw`) fails in the stream `key`.
 
-    By (p, 0) each by itself with probability p; by (f, n) f of n workers in every round, a row of
-    neighbours, where a round is one draw of each.
+    With parameters (p, 0), each message fails independently with probability p. With (f, n), f
+    cyclically consecutive workers out of n fail in each round, which is one draw of every worker.
     """
     n_workers = np.int64(parameters[1])
     if n_workers == 0:
-        return uniform(encoder_stream(key, worker, draw), _OWN) < parameters[0]
+        return uniform(encoder_stream(key, worker, draw), _FAULT_INDEX) < parameters[0]
     first = np.int64(n_workers * uniform(encoder_stream(key, n_workers, draw), 0))
     return (worker - first) % n_workers < parameters[0]
 
@@ -34,19 +34,19 @@ def message_fails(parameters, worker, draw, key):
         types.float64[::1], types.int64[::1], types.int64[::1], types.int64, types.boolean[::1]
     )
 )
-def _find(parameters, workers, draws, key, found):
-    """Note which jobs' messages fail."""
-    for i in range(found.size):
-        found[i] = message_fails(parameters, workers[i], draws[i], key)
+def _mark_failures(parameters, workers, draws, key, failed):
+    """Set failed[i] to whether the message of job i fails."""
+    for i in range(failed.size):
+        failed[i] = message_fails(parameters, workers[i], draws[i], key)
 
 
 class LossyChannel(Encoder):
-    """What becomes of messages; its parameters are those of `message_fails`."""
+    """Base class of encoders that lose or delay messages; `message_fails` reads the parameters."""
 
     is_of_messages: ClassVar[bool] = True
 
     def missed(self, workers: np.ndarray, draws: np.ndarray, key: int) -> np.ndarray:
-        """Return which jobs' messages are lost or late."""
-        found = np.zeros(workers.size, bool)
-        _find(self.parameters(), workers.astype(np.int64), draws, key, found)
-        return found
+        """Return a boolean mask of the jobs whose messages are lost or late."""
+        failed = np.zeros(workers.size, bool)
+        _mark_failures(self.parameters(), workers.astype(np.int64), draws, key, failed)
+        return failed

@@ -1,4 +1,4 @@
-"""Natural compression: every number as a power of two."""
+"""Natural compression: stochastic rounding to powers of two."""
 
 from __future__ import annotations
 
@@ -15,28 +15,28 @@ from asgrad.kernels.random import encoder_stream, mix
 from asgrad.kernels.vectors import flattened
 
 _BITS = {8: (52, np.uint64), 4: (23, np.uint32)}
-"""Of a number's bytes: the bits of its mantissa, and all of its bits as a whole number."""
+"""Maps a float's size in bytes to its mantissa bits and the unsigned type of that size."""
 
 
 @inlined
-def _carry(bits, lanes, n_bits, full, stream):
-    """Add random bits to every mantissa, and clear it.
+def _carry(bits, lanes, n_bits, exponent_mask, stream):
+    """Round stochastically by adding random bits to each mantissa and then clearing it.
 
-    It is carried into the exponent as often as it is large. From a full exponent, of infinity or
-    NaN, nothing may be carried.
+    The probability of a carry into the exponent is proportional to the mantissa. Infinity and NaN,
+    whose exponent bits are all set, must not carry.
     """
-    mantissa, full = np.uint64((1 << n_bits) - 1), np.uint64(full)
+    mantissa, exponent_mask = np.uint64((1 << n_bits) - 1), np.uint64(exponent_mask)
     for i in range(bits.size // lanes):
         noise = mix(stream, i) >> np.uint64(64 - n_bits)
         for at in range(i * lanes, (i + 1) * lanes):
-            number = np.uint64(bits[at])
-            carried = noise if number & full != full else np.uint64(0)
-            bits[at] = (number + carried) & ~mantissa
+            value = np.uint64(bits[at])
+            carried = noise if value & exponent_mask != exponent_mask else np.uint64(0)
+            bits[at] = (value + carried) & ~mantissa
 
 
 @inlined
 def _to_powers(parameters, g, worker, draw, key, memory, scratch):
-    """Every number as one of the two powers of two around it."""
+    """Round each value to one of its two neighboring powers of two."""
     flat, lanes, stream = flattened(g), g.shape[1], encoder_stream(key, worker, draw)
     if g.itemsize == 8:
         _carry(flat.view(np.uint64), lanes, 52, 0x7FF << 52, stream)
@@ -46,20 +46,21 @@ def _to_powers(parameters, g, worker, draw, key, memory, scratch):
 
 @dataclass(frozen=True)
 class Natural(Encoder):
-    """Every number is rounded at random to one of the powers of two around it: E C(g) = g.
+    """Natural compression rounds each value stochastically to a neighboring power of two.
 
-    2^a, or 2^(a+1) with probability |g|/2^a − 1, with its sign: E‖C(g) − g‖² <= ‖g‖²/8. Sign and
-    exponent are sent, 9 bits of a number in single precision and 12 in double.
+    A magnitude in [2^a, 2^(a+1)) becomes 2^(a+1) with probability |g|/2^a − 1, and 2^a otherwise.
+    The result is unbiased, with E‖C(g) − g‖² <= ‖g‖²/8. Only the sign and the exponent are sent: 9
+    bits per value in single precision and 12 in double precision.
 
     Parameters
     ----------
     feedback : bool
-        Error feedback, at the price of a block of the model's size a worker.
+        Use error feedback. Stores one model-sized residual per worker.
 
     References
     ----------
-    Horváth et al., arXiv 1905.10988, Definition 1 and Theorem 1. Deviations: none; what is smaller
-    than the least number with a full mantissa is rounded to that or to 0.
+    Horváth et al., arXiv 1905.10988, Definition 1 and Theorem 1. Deviations: none, except that
+    subnormal values are rounded to 0 or to the smallest normal value.
     """
 
     feedback: bool = False
@@ -73,11 +74,11 @@ class Natural(Encoder):
         check_flag("Natural", "feedback", self.feedback)
 
     def parameters(self) -> np.ndarray:
-        """Return nothing."""
+        """Return an empty array; the kernel has no parameters."""
         return np.zeros(0)
 
     def contraction(self, dim: int) -> float:
-        """Return 1/8."""
+        """Return the contraction factor, 1/8."""
         return 1 / 8
 
     def variance(self, dim: int) -> float:
@@ -85,22 +86,22 @@ class Natural(Encoder):
         return 1 / 8
 
     def n_bytes(self, dim: int, itemsize: int) -> int:
-        """Return how long the code of a gradient is."""
+        """Return the payload size in bytes."""
         bits = 8 * itemsize - _BITS[itemsize][0]
         return 4 * n_packed(dim, bits)
 
     def pack(self, g: np.ndarray, scratch: np.ndarray) -> bytes:
-        """Return signs and exponents."""
-        mantissa, whole = _BITS[g.itemsize]
+        """Return the bit-packed signs and exponents of `g`."""
+        mantissa, uint = _BITS[g.itemsize]
         words = np.zeros(self.n_bytes(len(g), g.itemsize) // 4, np.int32)
-        numbers = (g[:, 0].view(whole) >> whole(mantissa)).astype(np.int32)
-        pack_all(numbers, 8 * g.itemsize - mantissa, np.zeros(PACK_SIZE, np.int32), words)
+        fields = (g[:, 0].view(uint) >> uint(mantissa)).astype(np.int32)
+        pack_all(fields, 8 * g.itemsize - mantissa, np.zeros(PACK_SIZE, np.int32), words)
         return words.tobytes()
 
     def unpack(self, code: bytes, dim: int, dtype: str) -> np.ndarray:
-        """Return the gradient of a code, of shape (dim, 1)."""
-        itemsize, numbers = np.dtype(dtype).itemsize, np.empty(dim, np.int32)
-        mantissa, whole = _BITS[itemsize]
+        """Decode a payload into a gradient of shape (dim, 1)."""
+        itemsize, fields = np.dtype(dtype).itemsize, np.empty(dim, np.int32)
+        mantissa, uint = _BITS[itemsize]
         words = np.frombuffer(bytearray(code), np.int32)
-        unpack_all(words, 8 * itemsize - mantissa, np.zeros(PACK_SIZE, np.int32), numbers)
-        return (numbers.astype(whole) << whole(mantissa)).view(dtype).reshape(dim, 1)
+        unpack_all(words, 8 * itemsize - mantissa, np.zeros(PACK_SIZE, np.int32), fields)
+        return (fields.astype(uint) << uint(mantissa)).view(dtype).reshape(dim, 1)

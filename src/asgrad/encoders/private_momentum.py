@@ -1,4 +1,4 @@
-"""Momentum that each worker has for itself."""
+"""Worker-side momentum."""
 
 from __future__ import annotations
 
@@ -14,16 +14,19 @@ from asgrad.kernels.vectors import flattened
 
 @dataclass(frozen=True)
 class PrivateMomentum(Encoder):
-    """m_i ← β m_i + g, and m_i is what worker i delivers, m_i = 0 at first.
+    """Private momentum keeps a momentum buffer on each worker and sends it instead of g.
 
-    As threads that share a model have it, which no server could do for them; it works on all other
-    workers, too. With one worker it is the heavy ball. A gradient moves it once, however often it
-    has to try to enter a shared model, and not at all if it is dropped there in the end.
+    Worker i sets m_i ← β m_i + g and delivers m_i, starting from m_i = 0. The scheme comes from
+    shared-memory training, which has no server to hold momentum, but works with every backend. With
+    one worker it equals heavy-ball momentum.
+
+    In shared memory, a gradient updates m_i once, however many attempts its write takes, and not at
+    all if it is finally dropped.
 
     Parameters
     ----------
     momentum : float in [0, 1)
-        β.
+        Momentum coefficient β.
 
     References
     ----------
@@ -40,21 +43,21 @@ class PrivateMomentum(Encoder):
         check_decay("PrivateMomentum", "momentum", self.momentum)
 
     def parameters(self) -> np.ndarray:
-        """Return β."""
+        """Return the kernel's parameter array, [β]."""
         return np.array([self.momentum])
 
     @property
     def reach(self) -> float:
-        """Return 1 + β + β² + …."""
+        """Total weight of a gradient over all later steps, 1 + β + β² + …."""
         return 1.0 / (1.0 - self.momentum)
 
     def n_blocks(self) -> int:
-        """Return 1: the momentum."""
+        """Return 1, for the momentum buffer."""
         return 1
 
     @staticmethod
     def kernel(parameters, g, worker, draw, key, memory, scratch):
-        """m ← β m + g."""
+        """Set m ← β m + g, and replace `g` by m."""
         momentum, m, flat = parameters[0], flattened(memory[0]), flattened(g)
         for i in range(m.size):
             m[i] = momentum * m[i] + flat[i]

@@ -1,4 +1,4 @@
-"""QSGD: random levels of every gradient's norm."""
+"""QSGD: stochastic quantization relative to the gradient norm."""
 
 from __future__ import annotations
 
@@ -13,24 +13,24 @@ from asgrad.errors import check_flag, check_integer
 
 @dataclass(frozen=True)
 class QSGD(Bucketed):
-    """Every number is rounded at random to a multiple of ‖g‖/s, so that E C(g) = g.
+    """QSGD quantizes each value by unbiased stochastic rounding to a multiple of ‖g‖/s.
 
-    ‖g‖ is that of a bucket of n numbers: E‖C(g) − g‖² <= ω ‖g‖², ω = min(n/s², √n/s). With error
-    feedback C(g)/(1 + ω) is sent instead, which contracts: ω/(1 + ω) stands for 1 − K/d.
+    The norm is taken per bucket of n values, and E‖C(g) − g‖² <= ω ‖g‖² with ω = min(n/s², √n/s).
+    With error feedback, C(g)/(1 + ω) is sent instead, which is contractive with factor ω/(1 + ω).
 
     Parameters
     ----------
     levels : int in [1, 2^15)
-        s; a number takes the bits of 2 s + 1 levels, four for s = 7.
+        Number of positive levels, s. A value takes one of 2 s + 1 levels: four bits for s = 7.
     bucket : int >= 1, optional
-        n; None: the whole gradient, or each tensor of a PyTorch module.
+        Bucket size n. None uses the whole gradient, or each tensor of a PyTorch module.
     feedback : bool
-        Error feedback, at the price of a block of the model's size a worker.
+        Use error feedback. Stores one model-sized residual per worker.
 
     References
     ----------
-    Alistarh et al., arXiv 1610.02132, Section 3.1 and Lemma 3.1. Deviations: levels take as many
-    bits each, where the paper codes small ones shorter.
+    Alistarh et al., arXiv 1610.02132, Section 3.1 and Lemma 3.1. Deviations: levels have a fixed
+    bit width; the paper uses a variable-length code.
     """
 
     levels: int = 7
@@ -44,43 +44,43 @@ class QSGD(Bucketed):
 
     def __post_init__(self) -> None:
         levels = check_integer("QSGD", "levels", self.levels, minimum=1, maximum=2**15 - 1)
-        object.__setattr__(self, "levels", levels)  # twice an int8 may be no int8
+        object.__setattr__(self, "levels", levels)  # 2 s could overflow a NumPy int8
         if self.bucket is not None:
             check_integer("QSGD", "bucket", self.bucket, minimum=1)
         check_flag("QSGD", "feedback", self.feedback)
 
     @property
     def n_levels(self) -> int:
-        """s."""
+        """The number of positive levels, s."""
         return self.levels
 
     @property
     def top(self) -> int:
-        """2 s: one level for each multiple from −s to s."""
+        """The highest level, 2 s; the levels represent the multiples −s to s."""
         return 2 * self.levels
 
     @property
     def center(self) -> float:
-        """s stands for 0."""
+        """The level that represents 0, which is s."""
         return float(self.levels)
 
     @property
     def shrinks(self) -> bool:
-        """With feedback, which would hand back what chance adds."""
+        """True with error feedback, which would otherwise accumulate the quantization noise."""
         return self.feedback
 
     def _omega(self, dim: int) -> float:
-        """Return ω of the longest bucket."""
+        """Return ω for the largest bucket."""
         n = self.max_bucket_size(dim)
         return min(n / self.levels**2, math.sqrt(n) / self.levels)
 
     def contraction(self, dim: int) -> float:
-        """Return ω/(1 + ω) with feedback, else ω if that is below 1."""
+        """Return ω/(1 + ω) with feedback; otherwise ω if it is below 1, or NaN."""
         omega = self._omega(dim)
         if self.feedback:
             return omega / (1 + omega)
         return omega if omega < 1 else math.nan
 
     def variance(self, dim: int) -> float:
-        """Return ω = min(n/s², √n/s); NaN with feedback, for which it is biased."""
+        """Return ω = min(n/s², √n/s); NaN with feedback, which makes the quantizer biased."""
         return math.nan if self.feedback else self._omega(dim)

@@ -1,4 +1,4 @@
-"""Quantisation by buckets: a few bits a number, between the least and the largest."""
+"""Uniform min-max quantization in buckets, as in CGX."""
 
 from __future__ import annotations
 
@@ -10,40 +10,45 @@ from asgrad.encoders.bucketed import RANDOM, Bucketed
 from asgrad.encoders.scales import RANGE
 from asgrad.errors import check_choice, check_flag, check_integer
 
-_FEW = 1024
+_MIN_TENSOR_SIZE = 1024
 
 
 @dataclass(frozen=True)
 class Quantize(Bucketed):
-    """Every number is sent as one of 2^b levels between the least and the largest of its bucket.
+    """CGX quantization maps each value to one of 2^b levels between its bucket's min and max.
 
     unit = (max − min)/(2^b − 1), level = ⌊(g − min)/unit + r⌋, C(g) = min + unit · level. In a
-    PyTorch module, tensors of one axis or of fewer than 1024 numbers are left alone.
-    ‖C(g) − g‖² <= (n − 2)/(2 (2^b − 1)²) ‖g‖², n the numbers of a bucket, which is no contraction
-    for few bits and long buckets: a bucket with one number of each sign, and zeros between levels.
+    PyTorch module, one-dimensional tensors and tensors with fewer than 1024 values are sent
+    uncompressed.
+
+    For buckets of n values, ‖C(g) − g‖² <= (n − 2)/(2 (2^b − 1)²) ‖g‖². With few bits and large
+    buckets this is not a contraction. The worst case is a bucket with one value of each sign whose
+    zeros fall between two levels.
 
     Parameters
     ----------
     bits : int in [1, 16]
-        b.
+        Bits per value, b.
     bucket : int >= 1
-        n.
+        Bucket size n.
     rounding : "nearest" or "stochastic"
-        r = 1/2, or uniform on (0, 1), by which E C(g) = g.
+        "nearest" uses r = 1/2. "stochastic" samples r uniformly from (0, 1), which is unbiased.
     feedback : bool
-        Error feedback, at the price of a block of the model's size a worker.
+        Use error feedback. Stores one model-sized residual per worker.
     twice : bool
-        Quantise the direction of a step, too, as an all-reduce among workers does, where whoever
-        owns a part of the model adds up what came and sends the sum in the same code: for `sync`
-        and its like. In virtual time the model still travels whole, unless `links` says otherwise.
+        Also quantize each step's direction, as a compressed all-reduce does when it broadcasts the
+        sum. Intended for `sync` and similar methods. Simulated links carry the compressed gradient
+        up and the full model down, unless `links` sets another size.
 
     References
     ----------
-    CGX: Markov et al., arXiv 2111.08617. Deviations: buckets begin where tensors do, not where the
-    parts of an all-reduce do; an owner's own gradient is quantised like the others; they are
-    divided by n once they are decoded, not before; and a unit may be as small as it comes, where
-    there of a bucket with one below 1e-10 only min is sent, so that small gradients are lost, and
-    with more bits the sooner.
+    CGX: Markov et al., arXiv 2111.08617. Deviations:
+
+    - Buckets are aligned to tensors, not to the shards of an all-reduce.
+    - The gradient of a shard's owner is quantized like all others.
+    - Gradients are divided by the number of workers after decoding, not before.
+    - The unit has no lower limit. CGX sends only the minimum of a bucket whose unit is below 1e-10,
+      which loses small gradients, and does so sooner with more bits.
     """
 
     bits: int = 4
@@ -58,7 +63,7 @@ class Quantize(Bucketed):
 
     def __post_init__(self) -> None:
         bits = check_integer("Quantize", "bits", self.bits, minimum=1, maximum=16)
-        object.__setattr__(self, "bits", bits)  # 2^8 is no int8
+        object.__setattr__(self, "bits", bits)  # 2^8 would overflow a NumPy int8
         check_integer("Quantize", "bucket", self.bucket, minimum=1)
         check_choice("rounding", self.rounding, ("nearest", "stochastic"))
         check_flag("Quantize", "feedback", self.feedback)
@@ -71,28 +76,28 @@ class Quantize(Bucketed):
 
     @property
     def offset(self) -> float:
-        """r."""
+        """The rounding offset r."""
         return RANDOM if self.rounding == "stochastic" else 0.5
 
     def chunks(self, first: int, size: int, shape: tuple[int, ...]) -> list[tuple[int, ...]]:
-        """Return the buckets of a tensor; none of biases, and of what is small."""
-        is_coded = not shape or (len(shape) > 1 and size >= _FEW)
-        return super().chunks(first, size, shape) if is_coded else []
+        """Return the buckets of a tensor; none if it is one-dimensional or small."""
+        is_compressed = not shape or (len(shape) > 1 and size >= _MIN_TENSOR_SIZE)
+        return super().chunks(first, size, shape) if is_compressed else []
 
     def distortion(self, dim: int) -> float:
-        """Return (n − 2)/(2 (2^b − 1)²): half a unit off at most, or in the mean square."""
+        """Return (n − 2)/(2 (2^b − 1)²), from a root mean square error of at most half a unit."""
         return max(self.max_bucket_size(dim) - 2, 0) / (2 * self.n_levels**2)
 
     @property
     def is_deterministic(self) -> bool:
-        """Say whether nothing is left to chance."""
+        """True if values are rounded to the nearest level."""
         return self.rounding == "nearest"
 
     def contraction(self, dim: int) -> float:
-        """Return (n − 2)/(2 (2^b − 1)²), if that is below 1."""
+        """Return `distortion` if it is below 1, otherwise NaN."""
         error = self.distortion(dim)
         return error if error < 1 else math.nan
 
     def variance(self, dim: int) -> float:
-        """Return the same if it rounds at random; NaN to the nearest level, which is biased."""
+        """Return `distortion` for stochastic rounding; NaN for "nearest", which is biased."""
         return self.distortion(dim) if self.rounding == "stochastic" else math.nan

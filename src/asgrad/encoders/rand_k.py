@@ -1,4 +1,4 @@
-"""RandK: coordinates of every gradient that chance picks."""
+"""Rand-K: random gradient sparsification."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from asgrad.kernels.random import below, encoder_stream
 
 
 @inlined
-def _keep_some(parameters, g, worker, draw, key, memory, scratch):
-    """Shuffle the indices until K are drawn, the same in all lanes; scale those, clear the rest."""
+def _keep_random(parameters, g, worker, draw, key, memory, scratch):
+    """Keep K coordinates chosen by a partial shuffle, the same in all lanes; zero the rest."""
     dim, lanes = g.shape
     k = n_kept(parameters, dim)
     scratch[0] = k
@@ -33,37 +33,38 @@ def _keep_some(parameters, g, worker, draw, key, memory, scratch):
                 g[picks[i], lane] *= scale
     for i in range(k, dim):
         for lane in range(lanes):
-            g[picks[i], lane] -= g[picks[i], lane]  # 0, but what is no number is not hidden
+            # x − x is 0 but preserves NaN and infinity as NaN
+            g[picks[i], lane] -= g[picks[i], lane]
 
 
 @dataclass(frozen=True)
 class RandK(Sparse):
-    """Only K coordinates of each gradient are sent, every choice of K being equally likely.
+    """Rand-K sparsification sends K uniformly random coordinates of each gradient.
 
-    Unbiased, they are scaled by d/K: E C(g) = g and E‖C(g) − g‖² = ω ‖g‖², ω = d/K − 1. Otherwise
-    they are sent as they are: E‖C(g) − g‖² = (1 − K/d) ‖g‖², as error feedback needs it.
+    The unbiased variant scales them by d/K, so E‖C(g) − g‖² = ω ‖g‖² with ω = d/K − 1. The unscaled
+    variant has E‖C(g) − g‖² = (1 − K/d) ‖g‖², the contraction that error feedback requires.
 
     Parameters
     ----------
     share : float in (0, 1], optional
-        K/d; at least one coordinate is kept. By default 0.01, unless k is given.
+        Fraction K/d of coordinates to keep (at least one). Defaults to 0.01 unless `k` is given.
     k : int >= 1, optional
-        K, at most the model's coordinates.
+        Number K of coordinates to keep; at most the model dimension.
     feedback : bool
-        Error feedback, at the price of a block of the model's size a worker.
+        Use error feedback. Stores one model-sized residual per worker.
     unbiased : bool, optional
-        By default, unless there is error feedback.
+        Scale by d/K. Defaults to True without error feedback and to False with it.
 
     References
     ----------
-    Shadowheart SGD, arXiv 2402.04785, for the unbiased one. Deviations: none.
+    Shadowheart SGD, arXiv 2402.04785, for the unbiased variant. Deviations: none.
     """
 
     unbiased: bool | None = None
 
     name: ClassVar[str] = "rand-k"
     reference: ClassVar[str] = "arXiv 2402.04785"
-    kernel: ClassVar = _keep_some
+    kernel: ClassVar = _keep_random
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -71,27 +72,27 @@ class RandK(Sparse):
             check_flag("RandK", "unbiased", self.unbiased)
         if self.unbiased and self.feedback:
             raise AsgradError(
-                "RandK: unbiased must be false with feedback, which would be handed back what "
-                "scaling by d/K adds, and grow without end, got true."
+                "RandK: unbiased must be false with feedback, because scaling by d/K makes "
+                "the residual grow without bound, got true."
             )
 
     @property
     def is_unbiased(self) -> bool:
-        """Whether what is sent is scaled."""
+        """Whether the kept coordinates are scaled by d/K."""
         return not self.feedback if self.unbiased is None else self.unbiased
 
     def parameters(self) -> np.ndarray:
-        """Return K or 0, the share, and whether to scale."""
+        """Return the kernel's parameters: K (or 0), the fraction K/d, and whether to scale."""
         return np.append(super().parameters(), float(self.is_unbiased))
 
     def n_scratch(self, dim: int) -> int:
-        """Return room for the list of all coordinates, and for a stream's state."""
+        """Return the scratch size: a count, all indices, and the random stream's state."""
         return 1 + dim + 2
 
     def contraction(self, dim: int) -> float:
-        """Return 1 − K/d, by which E‖C(g) − g‖² <= (1 − K/d) ‖g‖²; NaN if it is scaled."""
+        """Return the contraction factor 1 − K/d; NaN for the unbiased variant."""
         return np.nan if self.is_unbiased else 1 - self.n_kept(dim) / dim
 
     def variance(self, dim: int) -> float:
-        """Return ω = d/K − 1, by which E‖C(g) − g‖² <= ω ‖g‖²; NaN if it is biased."""
+        """Return ω = d/K − 1; NaN for the biased variant."""
         return dim / self.n_kept(dim) - 1 if self.is_unbiased else np.nan

@@ -1,4 +1,4 @@
-"""What the levels of a bucket are measured in."""
+"""Per-bucket scales for quantization."""
 
 from __future__ import annotations
 
@@ -7,74 +7,96 @@ import math
 import numpy as np
 
 from asgrad.kernels import noinline
-from asgrad.kernels.simd import SIMD_WIDTH, maximum, load, minus, zero_vector, plus, store, to_float64
+from asgrad.kernels.simd import (
+    SIMD_WIDTH,
+    load,
+    maximum,
+    minus,
+    plus,
+    store,
+    to_float64,
+    zero_vector,
+)
 
-_APART = 32
-SCALE_SCRATCH = 3 * _APART
-"""Numbers of working space: what is added up apart need not wait for another."""
+_N_PARTIALS = 32
+SCALE_SCRATCH = 3 * _N_PARTIALS
+"""Size of the float64 scratch buffer, which holds independent partial results."""
 
 
 MEAN_ABS, NORM, RANGE = range(3)
-"""How the unit follows from a bucket's numbers: twice their mean size; their norm by the level that
-it is sent as; or from the least to the largest of them, by the number of levels but one."""
+"""Rules for a bucket's scale: twice the mean magnitude, norm / levels, or (max − min) / levels."""
 
 
 @noinline
-def _ends(values, apart):
-    """Return the least and the largest number; NaN for both, if one is not finite.
+def _min_max(values, partials):
+    """Return the minimum and maximum of `values`; both are NaN if any value is not finite.
 
-    Eight at a time, which stay in registers: through `apart` this took most of an encoding.
+    The accumulators are SIMD vectors in registers. Keeping them in `partials` dominated the
+    encoding time.
     """
-    least, most, sick, done = np.float64(values[0]), np.float64(values[0]), 0.0, 0
+    smallest, largest, nan_sum, done = np.float64(values[0]), np.float64(values[0]), 0.0, 0
     if values.size >= SIMD_WIDTH:
         zero = zero_vector(values)
-        ill, high = zero, load(values, 0)
-        low = minus(zero, high)  # the largest of −v
+        nan_vector, high = zero, load(values, 0)
+        low = minus(zero, high)  # running maximum of −v
         while done + SIMD_WIDTH <= values.size:
-            some = load(values, done)
-            high, low = maximum(high, some), maximum(low, minus(zero, some))
-            ill = plus(ill, minus(some, some))
+            vector = load(values, done)
+            high, low = maximum(high, vector), maximum(low, minus(zero, vector))
+            nan_vector = plus(nan_vector, minus(vector, vector))
             done += SIMD_WIDTH
-        store(apart, 0, to_float64(low))
-        store(apart, SIMD_WIDTH, to_float64(high))
-        store(apart, 2 * SIMD_WIDTH, to_float64(ill))
+        store(partials, 0, to_float64(low))
+        store(partials, SIMD_WIDTH, to_float64(high))
+        store(partials, 2 * SIMD_WIDTH, to_float64(nan_vector))
         for i in range(SIMD_WIDTH):
-            least, most = min(least, -apart[i]), max(most, apart[SIMD_WIDTH + i])
-            sick += apart[2 * SIMD_WIDTH + i]
+            smallest, largest = min(smallest, -partials[i]), max(largest, partials[SIMD_WIDTH + i])
+            nan_sum += partials[2 * SIMD_WIDTH + i]
     for i in range(done, values.size):
         value = np.float64(values[i])
-        least, most, sick = min(least, value), max(most, value), sick + (value - value)
-    return least + sick, most + sick
+        smallest, largest, nan_sum = (
+            min(smallest, value),
+            max(largest, value),
+            nan_sum + (value - value),
+        )
+    return smallest + nan_sum, largest + nan_sum
 
 
 @noinline
-def _total(values, by, is_squared, sums):
-    """Return Σ |v|/by, or Σ (v/by)², added up in one order whatever stands beside them."""
-    for i in range(_APART):
+def _scaled_sum(values, divisor, is_squared, sums):
+    """Return Σ |v|/divisor or Σ (v/divisor)², summed in a fixed order."""
+    for i in range(_N_PARTIALS):
         sums[i] = 0.0
-    for start in range(0, values.size, _APART):
-        some = values[start : start + _APART]
-        for i in range(some.size):
-            share = abs(np.float64(some[i])) / by
-            sums[i] += share * share if is_squared else share
+    for start in range(0, values.size, _N_PARTIALS):
+        chunk = values[start : start + _N_PARTIALS]
+        for i in range(chunk.size):
+            ratio = abs(np.float64(chunk[i])) / divisor
+            sums[i] += ratio * ratio if is_squared else ratio
     total = 0.0
-    for i in range(_APART):
+    for i in range(_N_PARTIALS):
         total += sums[i]
     return total
 
 
 @noinline
-def bucket_scale(rule, levels, values, apart):
-    """Return (least, unit) of a bucket; the unit is NaN if a number is not finite.
+def bucket_scale(rule, levels, values, partials):
+    """Return the (offset, scale) of a bucket; the scale is NaN if a value is not finite.
 
-    `levels` is what the rule divides by; `apart` working space, float64 of shape (N_APART,).
+    Parameters
+    ----------
+    rule : int
+        `MEAN_ABS`, `NORM` or `RANGE`. The offset is the minimum for `RANGE` and otherwise 0.
+    levels : float
+        Divisor of the norm or the range.
+    values : ndarray of shape (n,)
+        Values of the bucket.
+    partials : ndarray of float64, shape (SCALE_SCRATCH,)
+        Scratch buffer.
     """
     if rule == MEAN_ABS:
-        return 0.0, 2.0 * _total(values, 1.0, False, apart) / values.size
-    least, most = _ends(values, apart)
+        return 0.0, 2.0 * _scaled_sum(values, 1.0, False, partials) / values.size
+    smallest, largest = _min_max(values, partials)
     if rule == RANGE:
-        return least, (most - least) / levels
-    most = max(-least, most)  # divided by, so that the squares do not overflow
-    if most == 0.0:
+        return smallest, (largest - smallest) / levels
+    largest = max(-smallest, largest)  # dividing by this keeps the squares from overflowing
+    if largest == 0.0:
         return 0.0, 0.0
-    return 0.0, most * math.sqrt(_total(values, most, True, apart)) / levels
+    return 0.0, largest * math.sqrt(_scaled_sum(values, largest, True, partials)) / levels

@@ -1,4 +1,4 @@
-"""Signs of every gradient's numbers, and how large they are in the mean."""
+"""Scaled sign compression."""
 
 from __future__ import annotations
 
@@ -12,20 +12,21 @@ from asgrad.errors import check_flag
 
 @dataclass(frozen=True)
 class Sign(Bucketed):
-    """C(g) = (‖g‖₁/d) sign(g), one bit a number; of a PyTorch module tensor by tensor.
+    """Scaled sign compression sends one bit per value and the gradient's mean magnitude.
 
-    ‖C(g) − g‖² = ‖g‖² − ‖g‖₁²/d <= (1 − 1/d) ‖g‖². It is biased: without error feedback a run may
-    stall, or go elsewhere.
+    C(g) = (‖g‖₁/d) sign(g), applied per tensor for a PyTorch module. The error is ‖C(g) − g‖² =
+    ‖g‖² − ‖g‖₁²/d <= (1 − 1/d) ‖g‖². It is biased, so without error feedback a run may stall or
+    move away from the optimum.
 
     Parameters
     ----------
     feedback : bool
-        Error feedback, at the price of a block of the model's size a worker.
+        Use error feedback. Stores one model-sized residual per worker.
 
     References
     ----------
-    Karimireddy et al., arXiv 1901.09847, Algorithm 1. Deviations: 0 counts as positive, and the
-    gradient is encoded, not γ times it, which is the same while γ does not change.
+    Karimireddy et al., arXiv 1901.09847, Algorithm 1. Deviations: 0 counts as positive, and g is
+    encoded instead of γ g, which is equivalent for a constant stepsize.
     """
 
     feedback: bool = False
@@ -41,9 +42,9 @@ class Sign(Bucketed):
 
     @property
     def is_deterministic(self) -> bool:
-        """Return yes: nothing is left to chance."""
+        """Always True."""
         return True
 
     def contraction(self, dim: int) -> float:
-        """Return 1 − 1/d, d that of the largest tensor."""
+        """Return 1 − 1/d, where d is the size of the largest tensor."""
         return 1 - 1 / self.max_bucket_size(dim)

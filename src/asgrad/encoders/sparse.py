@@ -1,4 +1,4 @@
-"""Encoders that keep K coordinates of a gradient."""
+"""Base class of sparsifiers, which keep K coordinates of a gradient."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from asgrad.encoders.base import Encoder, Shapes
 from asgrad.errors import AsgradError, check_flag, check_integer, check_positive
 from asgrad.kernels import inlined
 
-_SHARE = 0.01
+_DEFAULT_SHARE = 0.01
 _INDEX = np.dtype(np.int32)
 
 
 @inlined
 def n_kept(parameters, dim):
-    """K: the first parameter, or where that is 0 the second, a share, of the dimension."""
+    """Return K: parameters[0], or the fraction parameters[1] of `dim` if that is 0."""
     k = int(parameters[0])
     if k == 0:
         k = int(parameters[1] * dim + 0.5)
@@ -26,16 +26,16 @@ def n_kept(parameters, dim):
 
 @dataclass(frozen=True)
 class Sparse(Encoder):
-    """K coordinates of d are kept; a code is their indices, of four bytes each, and values.
+    """Base class of encoders that keep K of d coordinates and send int32 indices and values.
 
     Parameters
     ----------
     share : float in (0, 1], optional
-        K/d; at least one coordinate is kept. By default 0.01, unless k is given.
+        Fraction K/d of coordinates to keep (at least one). Defaults to 0.01 unless `k` is given.
     k : int >= 1, optional
-        K, at most the model's coordinates.
+        Number K of coordinates to keep; at most the model dimension.
     feedback : bool
-        Error feedback: what was not sent is added to the worker's next gradient.
+        Use error feedback: add the unsent coordinates to the worker's next gradient.
     """
 
     share: float | None = None
@@ -52,40 +52,43 @@ class Sparse(Encoder):
             check_integer(name, "k", self.k, minimum=1)
             if self.share is not None:
                 raise AsgradError(
-                    f"{name}: give share or k, not both, got share={self.share} and k={self.k}."
+                    f"{name}: pass either share or k, not both, got share={self.share} and "
+                    f"k={self.k}."
                 )
         if self.share is not None and not check_positive(name, "share", self.share) <= 1:
             raise AsgradError(f"{name}: share must lie in (0, 1], got {self.share:g}.")
 
     def fitted(self, dim: int, shapes: Shapes = ()) -> Sparse:
-        """Return the same; refuse a K that is larger than the model."""
+        """Return this encoder; raise if `k` exceeds the model dimension `dim`."""
         if self.k is not None and self.k > dim:
             raise AsgradError(
-                f"{type(self).__name__}: k must be at most the model's {dim} numbers, got {self.k}."
+                f"{type(self).__name__}: k must be at most {dim} (the model dimension), got "
+                f"{self.k}."
             )
         return self
 
     def parameters(self) -> np.ndarray:
-        """Return K or 0, and the share."""
-        return np.array([self.k or 0, _SHARE if self.share is None else self.share])
+        """Return the kernel's parameters: K (or 0) and the fraction K/d."""
+        return np.array([self.k or 0, _DEFAULT_SHARE if self.share is None else self.share])
 
     def n_kept(self, dim: int) -> int:
-        """Return K."""
+        """Return the number K of coordinates kept in dimension `dim`."""
         return int(n_kept.py_func(self.parameters(), dim))
 
     def n_bytes(self, dim: int, itemsize: int) -> int:
-        """Return how long the code of a gradient is."""
+        """Return the payload size in bytes."""
         return self.n_kept(dim) * (_INDEX.itemsize + itemsize)
 
     def pack(self, g: np.ndarray, scratch: np.ndarray) -> bytes:
-        """Return indices and values of what was kept."""
+        """Return the indices and values of the kept coordinates."""
         indices = scratch[1 : 1 + scratch[0]] if scratch[0] >= 0 else np.arange(len(g))
-        # Of zeros that make up K nobody has made a list: the first number stands for them.
+        # The kernel may not list zeros that it keeps. Pad with index 0, so the payload has K
+        # entries.
         indices = np.pad(indices, (0, max(0, self.n_kept(len(g)) - indices.size)))
         return indices.astype(_INDEX).tobytes() + g[indices, 0].tobytes()
 
     def unpack(self, code: bytes, dim: int, dtype: str) -> np.ndarray:
-        """Return the gradient of a code, of shape (dim, 1)."""
+        """Decode a payload into a gradient of shape (dim, 1)."""
         g = np.zeros((dim, 1), dtype)
         n = len(code) // (_INDEX.itemsize + g.itemsize)
         indices = np.frombuffer(code, _INDEX, n)

@@ -1,4 +1,4 @@
-"""TopK: the largest coordinates of every gradient."""
+"""Top-K gradient sparsification."""
 
 from __future__ import annotations
 
@@ -9,37 +9,37 @@ from typing import ClassVar
 
 import numpy as np
 
-from asgrad.encoders.codec import scatter_lane, gather_lane
+from asgrad.encoders.codec import gather_lane, scatter_lane
 from asgrad.encoders.sparse import Sparse, n_kept
-from asgrad.kernels import noinline, inlined
-from asgrad.kernels.selection import N_BINS, MAGNITUDE_MASK, threshold
+from asgrad.kernels import inlined, noinline
+from asgrad.kernels.selection import MAGNITUDE_MASK, N_BINS, threshold
 from asgrad.kernels.vectors import first_marked
 
 _SAMPLE = 4096
-_BLOCK = 2048  # numbers whose flags stay in the nearest cache
-_FIRST_IS_LOW = sys.byteorder == "little"
+_BLOCK = 2048  # values per block, chosen so that their flags fit in the L1 cache
+_LITTLE_ENDIAN = sys.byteorder == "little"
 
 
 @noinline
-def _guess(values, k, bits, bins):
-    """Return what is hardly ever above the k-th largest, so that few numbers need a second look."""
+def _estimate_threshold(values, k, bits, bins):
+    """Estimate from a sample a likely lower bound on the k-th largest magnitude; −1 if none."""
     n = values.size
-    share = k * _SAMPLE // n
-    wanted = share + 4 * int(math.sqrt(share)) + 8
-    if n <= _SAMPLE or wanted >= _SAMPLE:
+    expected = k * _SAMPLE // n
+    rank = expected + 4 * int(math.sqrt(expected)) + 8
+    if n <= _SAMPLE or rank >= _SAMPLE:
         return -1.0
     for i in range(_SAMPLE):
         bits[i] = np.float64(values[i * (n // _SAMPLE)]).view(np.int64)
-    least, _ = threshold(bits, _SAMPLE, wanted, bins)
-    return np.int64(least).view(np.float64)
+    cutoff, _ = threshold(bits, _SAMPLE, rank, bins)
+    return np.int64(cutoff).view(np.float64)
 
 
 @noinline
-def _gather(values, low, found, bits, flags):
-    """Write where |value| > low, or NaN, into `found`, rising, and its bits into `bits`.
+def _collect_candidates(values, low, indices, bits, flags):
+    """Collect the indices, in order, and the bits of values that are NaN or have |value| > low.
 
-    Return how many there are. Block by block: first a byte a number, in vectors; then eight at a
-    time, most of them all zero.
+    Return their number. For each block, a vectorized pass writes one flag byte per value. A second
+    pass reads the flags eight at a time, and most of these words are zero.
     """
     words, count = flags.view(np.int64), 0
     for first in range(0, values.size, _BLOCK):
@@ -50,61 +50,62 @@ def _gather(values, low, found, bits, flags):
         for word in range((block.size + 7) // 8):
             marks = words[word]
             while marks != 0:
-                place = first_marked(marks)
-                found[count] = first + 8 * word + place
+                offset = first_marked(marks)
+                indices[count] = first + 8 * word + offset
                 count += 1
-                marks ^= np.int64(1) << 8 * (place if _FIRST_IS_LOW else 7 - place)
+                marks ^= np.int64(1) << 8 * (offset if _LITTLE_ENDIAN else 7 - offset)
         for i in range(begin, count):
-            bits[i] = np.float64(values[found[i]]).view(np.int64)
+            bits[i] = np.float64(values[indices[i]]).view(np.int64)
     return count
 
 
 @noinline
-def _select(found, bits, count, least, ties):
-    """Keep those of `count` numbers that are above `least`, and the first `ties` that are it."""
+def _select(indices, bits, count, cutoff, ties):
+    """Keep the candidates above `cutoff` and the first `ties` equal to it; return the count."""
     n_kept = 0
     for i in range(count):
-        size = bits[i] & MAGNITUDE_MASK
-        found[n_kept], bits[n_kept] = found[i], bits[i]
-        n_kept += size > least or (size == least and ties > 0)
-        ties -= size == least
+        magnitude = bits[i] & MAGNITUDE_MASK
+        indices[n_kept], bits[n_kept] = indices[i], bits[i]
+        n_kept += magnitude > cutoff or (magnitude == cutoff and ties > 0)
+        ties -= magnitude == cutoff
     return n_kept
 
 
 @noinline
-def _keep_of_lane(values, k, found, bits, bins, flags):
-    """Set all but the k largest of a lane to zero; return how many stay; where, is in `found`."""
-    low = _guess(values, k, bits, bins)
-    count = _gather(values, values.dtype.type(low), found, bits, flags)
-    if count < k and low > 0:  # many are as large as the guess; of zeros any will do
-        count = _gather(values, values.dtype.type(0.999 * low), found, bits, flags)
+def _sparsify_lane(values, k, indices, bits, bins, flags):
+    """Zero all but the k largest magnitudes; list the kept `indices` and return their count."""
+    low = _estimate_threshold(values, k, bits, bins)
+    count = _collect_candidates(values, values.dtype.type(low), indices, bits, flags)
+    # Too few candidates, as when many values equal the estimate. A threshold of 0 needs no retry.
+    if count < k and low > 0:
+        count = _collect_candidates(values, values.dtype.type(0.999 * low), indices, bits, flags)
         if count < k:
-            count = _gather(values, values.dtype.type(-1), found, bits, flags)
+            count = _collect_candidates(values, values.dtype.type(-1), indices, bits, flags)
     if count > k:
-        least, ties = threshold(bits, count, k, bins)
-        count = _select(found, bits, count, least, ties)
+        cutoff, ties = threshold(bits, count, k, bins)
+        count = _select(indices, bits, count, cutoff, ties)
     for i in range(values.size):
         values[i] = 0
     for i in range(count):
-        values[found[i]] = np.int64(bits[i]).view(np.float64)
+        values[indices[i]] = np.int64(bits[i]).view(np.float64)
     return count
 
 
 @inlined
 def _keep_largest(parameters, g, worker, draw, key, memory, scratch):
-    """Lane by lane."""
+    """Keep the K largest magnitudes in each lane of `g`."""
     dim, lanes = g.shape
     k = n_kept(parameters, dim)
-    scratch[0] = -1  # several lanes have several lists
+    scratch[0] = -1  # no single index list exists for several lanes
     if k == dim:
         return
-    found, bits = scratch[1 : dim + 1], scratch[dim + 1 : 2 * dim + 1]
+    indices, bits = scratch[1 : dim + 1], scratch[dim + 1 : 2 * dim + 1]
     bins, flags = scratch[2 * dim + 1 :][:N_BINS], scratch[2 * dim + 1 + N_BINS :].view(np.int8)
-    alone = scratch[scratch.size - dim :].view(g.dtype)[:dim]
-    values = g.reshape(dim) if lanes == 1 else alone
+    lane_buffer = scratch[scratch.size - dim :].view(g.dtype)[:dim]
+    values = g.reshape(dim) if lanes == 1 else lane_buffer
     for lane in range(lanes):
         gather_lane(g, lane, values)
-        count = _keep_of_lane(values, k, found, bits, bins, flags)
+        count = _sparsify_lane(values, k, indices, bits, bins, flags)
         scatter_lane(g, lane, values)
         if lanes == 1:
             scratch[0] = count
@@ -112,25 +113,25 @@ def _keep_largest(parameters, g, worker, draw, key, memory, scratch):
 
 @dataclass(frozen=True)
 class TopK(Sparse):
-    """Only the K coordinates of largest |g| are sent, of equal ones the first.
+    """Top-K sparsification sends the K coordinates of each gradient with the largest magnitude.
 
-    ‖C(g) − g‖² <= (1 − K/d) ‖g‖², and NaN counts as the largest. It is biased: without error
-    feedback a run may stall where the coordinates that are never sent matter. With it, a = g + e is
-    encoded and e ← a − C(a) kept.
+    Ties go to the lower index, and NaN counts as the largest value. The error is ‖C(g) − g‖² <= (1
+    − K/d) ‖g‖². It is biased, so without error feedback a run may stall on coordinates that are
+    never sent. With error feedback, a = g + e is encoded and e ← a − C(a).
 
     Parameters
     ----------
     share : float in (0, 1], optional
-        K/d; at least one coordinate is kept. By default 0.01, unless k is given.
+        Fraction K/d of coordinates to keep (at least one). Defaults to 0.01 unless `k` is given.
     k : int >= 1, optional
-        K, at most the model's coordinates.
+        Number K of coordinates to keep; at most the model dimension.
     feedback : bool
-        Error feedback, at the price of a block of the model's size a worker.
+        Use error feedback. Stores one model-sized residual per worker.
 
     References
     ----------
-    Sparsified asynchronous SGD in Nadiradze et al., arXiv 2001.05918. Deviations: the gradient is
-    encoded, not γ times it, which is the same while γ does not change.
+    Sparsified asynchronous SGD in Nadiradze et al., arXiv 2001.05918. Deviations: g is encoded
+    instead of γ g, which is equivalent for a constant stepsize.
     """
 
     name: ClassVar[str] = "top-k"
@@ -138,14 +139,14 @@ class TopK(Sparse):
     kernel: ClassVar = _keep_largest
 
     def n_scratch(self, dim: int) -> int:
-        """Return room for the list, every coordinate's size, bins, flags, and a lane by itself."""
+        """Return the scratch size: indices, magnitudes, bins, flags and a buffer for one lane."""
         return 1 + N_BINS + _BLOCK // 8 + 3 * dim
 
     @property
     def is_deterministic(self) -> bool:
-        """Return yes: nothing is left to chance."""
+        """Always True."""
         return True
 
     def contraction(self, dim: int) -> float:
-        """Return 1 − K/d, by which ‖C(g) − g‖² <= (1 − K/d) ‖g‖²."""
+        """Return the contraction factor 1 − K/d."""
         return 1 - self.n_kept(dim) / dim

@@ -1,4 +1,4 @@
-"""SGD without a server, a file a method: what workers tell their neighbours and make of it."""
+"""Decentralized SGD methods, in which workers exchange models with their neighbors in a graph."""
 
 from asgrad.gossip.ad_psgd import ADPSGD
 from asgrad.gossip.base import Gossip

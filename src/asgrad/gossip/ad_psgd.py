@@ -1,4 +1,4 @@
-"""AD-PSGD: whoever is ready meets one neighbour, and nobody waits."""
+"""AD-PSGD: asynchronous decentralized SGD with pairwise averaging."""
 
 from __future__ import annotations
 
@@ -19,45 +19,63 @@ from asgrad.theorems.formulas import AnyRun
 from asgrad.trace import Trace
 from asgrad.trace.validation import check
 
-_MOST_SHARES, _MOST_LOOKED_AT = 5_000_000, 2_000_000_000
-"""How many numbers what a theorem asks of a run may take at once, and how many it may look at."""
-_KNOWN: WeakKeyDictionary[Trace, dict[str, float]] = WeakKeyDictionary()
-"""What was found of runs: it takes a few seconds, and is asked for over and over."""
+_MAX_COEFFICIENTS, _MAX_OPERATIONS = 5_000_000, 2_000_000_000
+"""Limits on memory (array elements) and work (elements visited) for the theorem's constants."""
+_CONSTANTS_CACHE: WeakKeyDictionary[Trace, dict[str, float]] = WeakKeyDictionary()
+"""Constants per trace, which take seconds to compute and are requested repeatedly."""
 _I, _F, _FF = types.int64[::1], types.float64[::1], types.float64[:, ::1]
 
 
-def _shares_apart(run: Trace) -> dict[str, float]:
-    """Return A and N of docs/theory.md, from how much of each gradient stands in which model.
+def _mixing_constants(run: Trace) -> dict[str, float]:
+    """Return A, N and T_0 (docs/reference/derivations.md) from each gradient's weight per model.
 
-    And T_0, of how many steps they speak: all, unless that would take too long.
+    T_0 is the number of steps that A and N cover: all of them, unless a limit is reached.
     """
-    n, meetings, rows = run.n_workers, run.mixings, run.contributions
-    who = run.jobs.worker[rows.job].astype(np.int64)
+    n, mixings, rows = run.n_workers, run.mixings, run.contributions
+    workers = run.jobs.worker[rows.job].astype(np.int64)
     read = run.jobs.read_step[rows.job].astype(np.int64)
-    other, met = who.copy(), meetings.first_step
-    other[met] = np.where(meetings.worker == who[met], meetings.other, meetings.worker)
-    width = max(1, min(who.size, _MOST_SHARES // n))
-    shares, seen, columns = np.zeros((n, width)), np.zeros((n, width)), np.zeros((1, width))
-    begun, found = np.argsort(read, kind="stable"), np.zeros(3)
-    n_steps = _follow(who, other, read, begun, shares, seen, columns, found, _MOST_LOOKED_AT)
-    of_rows, of_columns, mean_square = found.tolist()
-    return {"A": math.sqrt(of_rows * of_columns), "N": mean_square, "T_0": float(n_steps)}
+    partners, pair_steps = workers.copy(), mixings.first_step
+    partners[pair_steps] = np.where(
+        mixings.worker == workers[pair_steps], mixings.other, mixings.worker
+    )
+    width = max(1, min(workers.size, _MAX_COEFFICIENTS // n))
+    weights, read_weights, columns = (
+        np.zeros((n, width)),
+        np.zeros((n, width)),
+        np.zeros((1, width)),
+    )
+    start_order, maxima = np.argsort(read, kind="stable"), np.zeros(3)
+    n_steps = _track_coefficients(
+        workers,
+        partners,
+        read,
+        start_order,
+        weights,
+        read_weights,
+        columns,
+        maxima,
+        _MAX_OPERATIONS,
+    )
+    max_row_sum, max_column_sum, mean_square = maxima.tolist()
+    return {"A": math.sqrt(max_row_sum * max_column_sum), "N": mean_square, "T_0": float(n_steps)}
 
 
 @inlined
-def _is_even(shares, seen, column, little):
-    """Say whether a step stands in all models alike, and where gradients are taken."""
-    even = 1.0 / shares.shape[0]
-    for node in range(shares.shape[0]):
-        apart = max(abs(shares[node, column] - even), abs(seen[node, column] - even))
-        if apart > little:
+def _is_mixed(weights, read_weights, column, tolerance):
+    """Return True if a gradient has weight 1/n in all models and all in-flight copies of them."""
+    uniform = 1.0 / weights.shape[0]
+    for node in range(weights.shape[0]):
+        deviation = max(
+            abs(weights[node, column] - uniform), abs(read_weights[node, column] - uniform)
+        )
+        if deviation > tolerance:
             return False
     return True
 
 
 @inlined
-def _move(rows, by):
-    """Move all columns to the front, and leave zeros behind them."""
+def _shift_left(rows, by):
+    """Shift all columns left by `by` positions, filling with zeros."""
     width = rows.shape[1]
     for row in range(rows.shape[0]):
         for s in range(width):
@@ -65,69 +83,76 @@ def _move(rows, by):
 
 
 @compiled(types.int64(_I, _I, _I, _I, _FF, _FF, _FF, _F, types.int64))
-def _follow(who, other, read, begun, shares, seen, columns, found, most):
-    """Note the largest Σ_s |c_ts|, the largest Σ_t |c_ts| and N; return how many steps count.
+def _track_coefficients(
+    workers, partners, read, start_order, weights, read_weights, columns, maxima, budget
+):
+    """Write max_t Σ_s |c_ts|, max_s Σ_t |c_ts| and N to `maxima`; return the steps covered.
 
-    What stands everywhere alike is looked at no more: in all it would add 1e-9 to a sum at most.
+    Fully mixed gradients are no longer tracked; together they would add at most 1e-9 to a sum.
     """
-    even, little = 1.0 / shares.shape[0], 1e-9 / max(1, who.size)
-    first, low, n_begun, squares = 0, 0, 0, 0.0  # step `first` has column 0, `low` still counts
-    for step in range(who.size):
-        while low < step and _is_even(shares, seen, low - first, little):
+    uniform, tolerance = 1.0 / weights.shape[0], 1e-9 / max(1, workers.size)
+    # Column 0 holds step `first`; `low` is the oldest step that is still tracked.
+    first, low, n_started, squares = 0, 0, 0, 0.0
+    for step in range(workers.size):
+        while low < step and _is_mixed(weights, read_weights, low - first, tolerance):
             low += 1
-        if step - first == shares.shape[1] and low > first:
-            for rows in (shares, seen, columns):
-                _move(rows, low - first)
-            first, most = low, most - shares.size
-        begin, end, node, met = low - first, step - first, who[step], other[step]
-        most -= end - begin
-        if end == shares.shape[1] or most < 0:
+        if step - first == weights.shape[1] and low > first:
+            for rows in (weights, read_weights, columns):
+                _shift_left(rows, low - first)
+            first, budget = low, budget - weights.size
+        begin, end, node, partner = low - first, step - first, workers[step], partners[step]
+        budget -= end - begin
+        if end == weights.shape[1] or budget < 0:
             return step
-        while n_begun < who.size and read[begun[n_begun]] == step:
-            starts = who[begun[n_begun]]
+        while n_started < workers.size and read[start_order[n_started]] == step:
+            starter = workers[start_order[n_started]]
             for s in range(begin, end):
-                seen[starts, s] = shares[starts, s]
-            n_begun += 1
-        total, largest = 0.0, found[1]
+                read_weights[starter, s] = weights[starter, s]
+            n_started += 1
+        total, largest = 0.0, maxima[1]
         for s in range(begin, end):
-            apart = abs(seen[node, s] - even)
-            total += apart
-            squares += apart * apart
-            columns[0, s] += apart
+            deviation = abs(read_weights[node, s] - uniform)
+            total += deviation
+            squares += deviation * deviation
+            columns[0, s] += deviation
             largest = max(largest, columns[0, s])
-            shares[node, s] = shares[met, s] = 0.5 * (shares[node, s] + shares[met, s])
-        shares[node, end] = 1.0
-        found[0], found[1] = max(found[0], total), largest
-        found[2] = max(found[2], squares / (step + 1))
-    return who.size
+            weights[node, s] = weights[partner, s] = 0.5 * (weights[node, s] + weights[partner, s])
+        weights[node, end] = 1.0
+        maxima[0], maxima[1] = max(maxima[0], total), largest
+        maxima[2] = max(maxima[2], squares / (step + 1))
+    return workers.size
 
 
 @dataclass(frozen=True)
 class ADPSGD(Gossip):
-    """AD-PSGD: a worker that is ready and a random neighbour take their mean; then it steps.
+    """AD-PSGD is asynchronous decentralized SGD that averages with one random neighbor per step.
 
-    Its gradient was taken at its model as it was when it began; others may have changed that since.
-    A step is one gradient. The edges of a node are drawn alike, whatever they weigh.
+    When worker i finishes a gradient, it samples a neighbor j and atomically sets x_i, x_j ← (x_i +
+    x_j)/2, then x_i ← x_i − γ g. The gradient was computed at the worker's model when the job
+    started; other workers may have changed that model since. Each gradient is one step. Neighbors
+    are sampled uniformly, regardless of edge weights.
 
-    For workers of unequal speed: nobody waits. Where their data differ fast ones are heard more
-    often, and models end apart: take `D2` or `DeTAG` then.
+    Use it for workers of unequal speed, since no worker waits. On non-IID data the result is biased
+    toward fast workers and the models do not reach consensus; use `D2` or `DeTAG` instead.
 
     Parameters
     ----------
-    graph, weights, slack
-        See `Gossip`; a pair takes its mean, so that weights and slack must be left as they are.
+    graph : str, Graph, networkx.Graph, list of pairs or matrix
+        Communication graph; see `Gossip`.
+    weights, slack
+        Must keep their defaults, because a pair always takes the plain average.
 
     References
     ----------
-    Lian et al., arXiv 1710.06952, Algorithm 1. Deviations: a pair meets at one moment, so that no
-    two meetings can wait for one another, and the graph need not have two sides.
+    Lian et al., arXiv 1710.06952, Algorithm 1. Deviations: averaging is instantaneous, so it cannot
+    deadlock and the graph does not have to be bipartite.
     """
 
     name: ClassVar[str] = "ad-psgd"
     reference: ClassVar[str] = "arXiv 1710.06952"
     theorems: ClassVar[tuple[Theorem, ...]] = (
         Theorem(
-            "gossip in pairs, docs/theory.md",
+            "pairwise gossip, docs/reference/derivations.md",
             stepsize={
                 "speed": "2 / (L * (1 / n + sqrt(1 / n**2 + 8 * A**2)))",
                 "noise": "n * sqrt(2 * F0 / (L * T * σ**2))",
@@ -141,15 +166,17 @@ class ADPSGD(Gossip):
             },
             conditions=("L * γ / n + 2 * (A * L * γ)**2 <= 1", "T <= T_0"),
             assumes=(
-                "unbiased gradients, whose noise and times do not depend on one another",
-                "workers that are always there, and go on meeting as in the run that was looked at",
+                "unbiased gradients, with noise and job times that are mutually independent",
+                "no worker outages, and pairwise averaging that continues as in the analyzed trace",
             ),
         ),
     )
     asks_for_trace: ClassVar[bool] = True
     fault_tolerant: ClassVar[bool] = True
     rule: ClassVar[Callable] = plain_step
-    refuses = UNSUPPORTED_PARTS | {"correction": "its workers mix models that read others' steps"}
+    refuses = UNSUPPORTED_PARTS | {
+        "correction": "other workers' updates change a model while its gradient is computed"
+    }
     n_own: ClassVar[int] = 1
     n_own_models: ClassVar[int] = 1
     rests: ClassVar[bool] = True
@@ -161,18 +188,18 @@ class ADPSGD(Gossip):
         if (self.weights, self.slack) != ("metropolis", 1.0):
             name = "slack" if self.weights == "metropolis" else "weights"
             raise AsgradError(
-                f"ADPSGD: {name} must be left out, since a pair takes its mean, got "
-                f"{getattr(self, name)}."
+                f"ADPSGD: {name} is not supported, because a pair always takes the plain "
+                f"average, got {getattr(self, name)}; omit it."
             )
 
     def symbols_of_run(self, run: AnyRun) -> dict[str, float]:
-        """Return A, N and T_0 of docs/theory.md, which chance and the times say."""
+        """Return A, N and T_0 (docs/reference/derivations.md), which depend on the trace."""
         if not isinstance(run, Trace):
             raise AsgradError(
-                "ADPSGD: its theorem asks who met whom, which a trace says; give that, got a "
-                f"{type(run).__name__}."
+                "ADPSGD: the theorem needs a Trace to determine which pairs averaged, got a "
+                f"{type(run).__name__}; pass the trace."
             )
-        if run not in _KNOWN:
-            check(run.tables, run.n_workers, "ADPSGD: trace")  # or a kernel looks where nothing is
-            _KNOWN[run] = _shares_apart(run)
-        return _KNOWN[run]
+        if run not in _CONSTANTS_CACHE:
+            check(run.tables, run.n_workers, "ADPSGD: trace")  # the kernel does not check indices
+            _CONSTANTS_CACHE[run] = _mixing_constants(run)
+        return _CONSTANTS_CACHE[run]

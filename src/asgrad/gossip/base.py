@@ -1,9 +1,11 @@
-"""What a method without a server is: a graph, how its rounds follow one another, and a rule.
+"""Base class of decentralized methods: a graph, a round structure and an update rule.
 
-Every worker is a node of the graph and has a model x_i of its own. In a round it computes a
-gradient at its model, and mixes what it has with what its neighbours have, Σ_j W_ij z_j; the rule
-says what comes of both. What is told, z, is one vector of the model's size or several, the model
-first.
+Each worker is a node of the graph with a local model x_i. In a round, it computes a gradient at its
+model and mixes its message with its neighbors' messages, Σ_j W_ij z_j. The rule combines the two
+results. A message z consists of one or more model-sized vectors, with the model first.
+
+Gossip preserves the mean, so the jobs, contributions and steps of a trace describe the mean model
+just as they describe a server's model. The mixings table records who mixed with whom.
 """
 
 from __future__ import annotations
@@ -30,55 +32,59 @@ from asgrad.kernels.vectors import add_scaled
 from asgrad.methods.base import AnyMethod, MethodInit
 
 MAX_SPECTRUM_NODES = 1000
-"""Workers up to which all eigenvalues take little time."""
+"""Largest number of workers for which computing all eigenvalues of W is cheap."""
 UNSUPPORTED_PARTS = {
-    "stepsize": "delays are not what its workers' models differ by",
-    "work": "its rounds have one gradient of each worker",
-    "encoder": "its workers send models, not gradients; take choco for codes or lost messages",
-    "correction": "no gradient is used at another model than its worker's",
-    "optimizer": "its workers take their steps by themselves",
+    "stepsize": "it has no server delay to adapt the stepsize to",
+    "work": "each worker computes exactly one gradient per round",
+    "encoder": "its workers send models, not gradients; use choco for compression or lost messages",
+    "correction": "each gradient is applied to the model at which it was computed",
+    "optimizer": "there is no server optimizer and each worker updates its own model",
 }
-"""Why parts of a recipe do not go with gossip, by kind."""
+"""Kinds of recipe parts that gossip methods do not support, with the reason for each."""
 
 
 def rule_type(f: Any) -> Any:
-    """Return the signature of a rule for float type `f` (numba float32 or float64).
+    """Return the signature of a gossip rule for the Numba float type `f` (float32 or float64).
 
-    rule(numbers, turn, n_turns, down, told, mixed, own, g) is called for every node in every round.
+    rule(parameters, turn, n_turns, minus_gamma, sent, mixed, state, g) is called for every node in
+    every round.
 
-    - numbers: float64, what `parameters` returned.
-    - turn, n_turns: which round of its step it is, from 0, of how many.
-    - down: −γ of every lane, (lanes,).
-    - told: z as it was told, (n_told, dim, lanes); not to be changed, unless it `tells_late`.
-    - mixed: Σ_j W_ij z_j, likewise, to be changed into what the node tells next. If the method
-      `tells_late` the rule is called before it tells: both are what is to be told then.
-    - own: what the node keeps to itself, (n_own, dim, lanes).
-    - g: its gradient, (dim, lanes), which may be overwritten.
+    - parameters: float64 array returned by `Gossip.parameters`.
+    - turn, n_turns: zero-based index of the round within its step, and the rounds per step.
+    - minus_gamma: −γ for each lane, shape (n_lanes,).
+    - sent: the node's message z, shape (n_sent, dim, n_lanes). Read-only unless `tells_late`.
+    - mixed: Σ_j W_ij z_j, same shape. The rule overwrites it with the node's next message. With
+      `tells_late`, the rule runs before sending, and both arrays are the outgoing message.
+    - state: the node's private vectors, shape (n_own, dim, n_lanes).
+    - g: the node's gradient, shape (dim, n_lanes). May be overwritten.
     """
-    many, block = types.Array(f, 3, "C"), types.Array(f, 2, "C")
-    numbers, lanes = types.float64[::1], types.Array(f, 1, "C")
-    return types.void(numbers, types.int64, types.int64, lanes, many, many, many, block)
+    blocks, block = types.Array(f, 3, "C"), types.Array(f, 2, "C")
+    parameters, lanes = types.float64[::1], types.Array(f, 1, "C")
+    return types.void(parameters, types.int64, types.int64, lanes, blocks, blocks, blocks, block)
 
 
 @inlined
-def plain_step(numbers, turn, n_turns, down, told, mixed, own, g):
-    """x − γ g: a rule for methods that make no more of a round. The walk does it while it mixes."""
-    add_scaled(mixed[0], down, g)
+def plain_step(parameters, turn, n_turns, minus_gamma, sent, mixed, state, g):
+    """Apply x − γ g. The replay loop fuses this default rule with the mixing."""
+    add_scaled(mixed[0], minus_gamma, g)
 
 
 @has_deprecated_members
 @dataclass(frozen=True)
 class Gossip(AnyMethod):
-    """SGD without a server; a subclass is a frozen dataclass with a `rule`.
+    """Base class of decentralized methods.
+
+    A subclass is a frozen dataclass that defines `rule`; see `rule_type` for its signature.
 
     Parameters
     ----------
     graph : str, Graph, networkx.Graph, list of pairs or matrix
-        Who talks to whom: "ring", "torus:rows=4"; or a matrix W. It is kept as a text.
+        Communication graph, such as "ring" or "torus:rows=4", or a mixing matrix W. It is stored as
+        a string.
     weights : str
-        "metropolis", "third", "half" or "lazy", see `ag.graphs.Network`.
+        Edge weighting: "metropolis", "third", "half" or "lazy"; see `ag.graphs.Network`.
     slack : float in (0, 1]
-        κ: gossip with κ W + (1 − κ) I.
+        κ in the mixing matrix κ W + (1 − κ) I.
     """
 
     graph: Any = "ring"
@@ -87,102 +93,117 @@ class Gossip(AnyMethod):
 
     refuses: ClassVar[Mapping[str, str]] = UNSUPPORTED_PARTS
     own_models: ClassVar[bool] = True
-    """Whether workers have models of their own; if not, they all take the steps of a server."""
+    """Whether each worker has a local model. If False, all workers share one sequence of steps."""
     n_sent: ClassVar[int] = 1
-    """How many vectors of the model's size a node tells its neighbours in a round."""
+    """Number of model-sized vectors that a node sends to its neighbors per round."""
     n_own: ClassVar[int] = 0
-    """How many it keeps to itself."""
+    """Number of model-sized vectors in a node's private state."""
     n_own_models: ClassVar[int] = 0
-    """How many of these are x_0 at first, the others 0."""
+    """Number of leading private vectors that are initialized to x_0; the rest start at 0."""
     rests: ClassVar[bool] = False
-    """Whether gradients are taken at the first of its own vectors, not at what it tells."""
+    """Whether gradients are computed at the first private vector instead of the sent model."""
     tells_late: ClassVar[bool] = False
-    """Whether a node needs the round's gradient before it can tell anything."""
+    """Whether a node needs the round's gradient before it can send its message."""
     tells_changes: ClassVar[bool] = False
-    """Whether the rule leaves in g by how much what is told changes. That passes through the
-    recipe's encoder on its way; the model is then the first of a node's own vectors."""
+    """Whether the rule writes the change of the message to g, to be sent through the recipe's
+    encoder. The model is then the first private vector.
+    """
     adds_up: ClassVar[bool] = False
-    """Whether the first of a node's own vectors is the sum of all that mixing has added to its
-    model. It `tells_late` then, and only its model."""
+    """Whether the first private vector accumulates everything that mixing has added to the model.
+    This requires `tells_late` and a message that contains only the model.
+    """
     in_pairs: ClassVar[bool] = False
-    """Whether nodes meet in pairs, and nobody waits; there are no rounds then."""
+    """Whether nodes average in pairs without waiting, instead of running in rounds."""
     lag: ClassVar[int] = 0
-    """How many steps later than its own a gradient enters the mean of the models."""
+    """Number of steps by which a gradient's effect on the mean model is delayed."""
     strays_by_steps: ClassVar[bool] = False
-    """Whether all that models differ by is γ times gradients that are not mixed yet. They are then
-    2 M t_mix γ from their mean at most, in the mean square over the workers."""
+    """Whether models differ only by γ times gradients that are not yet mixed. Their root mean
+    square distance from the mean model is then at most 2 M t_mix γ.
+    """
     fault_tolerant: ClassVar[bool] = False
-    """Whether the others go on when a worker is gone; else they wait for it. Not where nodes keep
-    parts of a sum over all: what is lost of it would pull them in one direction for ever."""
+    """Whether the other workers continue while one is offline, instead of waiting for it.
+
+    Must be False if nodes hold parts of a global sum: losing a part would bias them permanently.
+    """
     rule: ClassVar[Callable]
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
-        found = vars(cls).get("rule")
-        function = getattr(found, "__func__", found)  # of a static method
+        rule = vars(cls).get("rule")
+        function = getattr(rule, "__func__", rule)  # unwrap a staticmethod
         if isfunction(function):
             cls.rule = inlined(function)
 
     def __post_init__(self) -> None:
-        owner = type(self).__name__
+        caller = type(self).__name__
         if self.own_models and not callable(getattr(self, "rule", None)):
-            raise AsgradError(f"{owner}: rule must be a function, see ag.gossip.Gossip, got none.")
-        object.__setattr__(self, "graph", parse_graph(owner, self.graph).label)
-        check_weights(owner, self.weights, self.slack)
+            raise AsgradError(f"{caller}: rule must be a function, got none; see ag.gossip.Gossip.")
+        object.__setattr__(self, "graph", parse_graph(caller, self.graph).label)
+        check_weights(caller, self.weights, self.slack)
 
     def check_encoder(self, encoder: Encoder | None, dim: int | None = None) -> None:
-        """Refuse an encoder that does more than to say what a message carries, or whether it comes,
-        or that errs by more than there is, if the dimension is known."""
+        """Raise if an encoder is stateful or its variance is too large for gossip.
+
+        Parameters
+        ----------
+        encoder : Encoder or None
+            The recipe's encoder. It may only compress or drop messages.
+        dim : int, optional
+            Model dimension. If given, each stage must have a relative variance below 1.
+        """
         if encoder is None:
             return
         if n_state_blocks(encoder) or encoder.twice or encoder.local_drift:
             raise AsgradError(
-                f"{type(self).__name__}: an encoder must remember nothing, got +{label(encoder)}; "
-                "take drops for lost messages, top-k or another without feedback for codes, "
-                "power-sgd with reuse=false."
+                f"{type(self).__name__}: the encoder must be stateless, got "
+                f"+{label(encoder)}; use drops for lost messages, a compressor such as top-k "
+                "without feedback, or power-sgd with reuse=false."
             )
         if dim is None:
             return
-        for link in chain_stages(encoder):
-            if link.variance(dim) >= 1:
+        for stage in chain_stages(encoder):
+            if stage.variance(dim) >= 1:
                 raise AsgradError(
-                    f"{type(self).__name__}: an encoder must err by less than what is sent, or "
-                    f"errors grow, got +{label(link)} with E‖C(v) − v‖² up to "
-                    f"{link.variance(dim):.3g} ‖v‖² in {dim} dimensions; send more, or take top-k, "
-                    "or rand-k:unbiased=false."
+                    f"{type(self).__name__}: the compression error must be smaller than the "
+                    f"message, got +{label(stage)} with E‖C(v) − v‖² up to "
+                    f"{stage.variance(dim):.3g} ‖v‖² in {dim} dimensions; compress less, or "
+                    "use top-k or rand-k:unbiased=false."
                 )
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:
-        """Refuse to decide for a server."""
+        """Raise an error, because a decentralized method cannot drive a parameter server."""
         raise AsgradError(
-            f"{type(self).__name__}: there must be no server, which runs of this kind have; "
-            "simulate, replay, compare and train play it without."
+            f"{type(self).__name__}: a decentralized method cannot run with a parameter "
+            "server; use simulate, replay, compare or train, which run it without one."
         )
 
     def bound(self, network: Network) -> dict[str, float]:
-        """Return what follows from the graph, by name: a trace keeps it, and a replay reads it."""
+        """Return the constants derived from `network`, by name.
+
+        They are stored in the trace header, so that a replay needs no eigenvalues.
+        """
         return {}
 
     def turns(self, bound: Mapping[str, float]) -> int:
-        """Return of how many rounds a step consists, each with a gradient."""
+        """Return the number of rounds per step, given the constants from `bound`."""
         return int(bound.get("rounds", 1))
 
     def period(self, bound: Mapping[str, float]) -> int:
-        """Return in every how-many-th round nodes talk."""
+        """Return the number of rounds between communications, given the constants from `bound`."""
         return 1
 
     def pull(self) -> float:
-        """Return how far a round takes the models towards W X: 1 for all the way."""
+        """Return the fraction of the distance to W X that the models move in one round."""
         return 1.0
 
     def parameters(self, bound: Mapping[str, float]) -> np.ndarray:
-        """Return the numbers that the rule reads, float64."""
+        """Return the float64 array passed to the rule, given the constants from `bound`."""
         return np.zeros(1)
 
 
-@lru_cache(maxsize=4)  # a network may be large
+@lru_cache(maxsize=4)  # the cache is small because a network can be large
 def get_network(method: Gossip, n_workers: int) -> Network:
-    """Return a method's graph with a node for each worker."""
+    """Return the graph of `method` as a `Network` with `n_workers` nodes."""
     try:
         return Network.of(method.graph, n_workers, weights=method.weights, slack=method.slack)
     except AsgradError as error:

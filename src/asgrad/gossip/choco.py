@@ -22,40 +22,41 @@ from asgrad.theorems import Theorem, drifting
 
 
 @noinline
-def _draw_near(x, g, told, mixed, share):
-    """x += δ (W x̂ − x̂), g = x − x̂."""
+def _consensus_step(x, g, sent, mixed, delta):
+    """Set x += δ (W x̂ − x̂), then g = x − x̂."""
     size = x.size
     model, change = flattened(x), flattened(g)
-    known, mean = flattened(told), flattened(mixed)
+    estimate, mean = flattened(sent), flattened(mixed)
     for i in range(size):
-        model[i] += share * (mean[i] - known[i])
-        change[i] = model[i] - known[i]
+        model[i] += delta * (mean[i] - estimate[i])
+        change[i] = model[i] - estimate[i]
 
 
 @dataclass(frozen=True)
 class Choco(Gossip):
-    """CHOCO-SGD: X⁺ = X − γ G(X) + δ (W − I) X̂, and workers tell C(X⁺ − X̂), by which X̂ grows.
+    """CHOCO-SGD is decentralized SGD that sends compressed model differences to its neighbors.
 
-    X̂ is what all neighbours know of the models. C is the recipe's encoder, as in
-    "choco:ring,share=0.2+top-k:share=0.1"; what it leaves out stays in X − X̂, so that it needs no
-    error feedback of its own. With "choco+drops" messages are lost, each for all neighbours, who go
-    on with what they knew; the worker learns of it.
+    X⁺ = X − γ G(X) + δ (W − I) X̂ and X̂⁺ = X̂ + C(X⁺ − X̂). X̂ holds the public estimates of the
+    models, which all neighbors know. C is the recipe's encoder, as in
+    "choco:ring,share=0.2+top-k:share=0.1". The compression error stays in X − X̂, so the encoder
+    needs no error feedback. With "choco+drops", a lost message is lost for all neighbors; they keep
+    their previous estimate, and the sender is notified.
 
-    For links on which a whole model takes longer than a gradient. Where data differ models end
-    apart, as with `DPSGD`.
+    Use it when sending a full model takes longer than computing a gradient. As with `DPSGD`, the
+    models do not reach consensus on non-IID data.
 
     Parameters
     ----------
     graph, weights, slack
-        See `Gossip`.
+        Communication graph and mixing weights; see `Gossip`.
     share : float in (0, 1]
-        δ: how far models go towards their neighbours' in a round. The more is left out of messages,
-        the smaller it has to be, or models run apart: at most about twice the part that is sent.
+        Consensus stepsize δ. Stronger compression requires a smaller δ: above about twice the
+        fraction of coordinates that is sent, the models diverge from each other.
 
     References
     ----------
-    Koloskova, Stich and Jaggi, arXiv 1902.00340, Algorithm 2. Deviations: X̂ is that of the round
-    before, so that messages travel while gradients are computed, and begins with x_0.
+    Koloskova, Stich and Jaggi, arXiv 1902.00340, Algorithm 2. Deviations: X̂ is taken from the
+    previous round, so that communication overlaps with computation, and it starts at x_0.
     """
 
     share: float = 0.5
@@ -64,9 +65,11 @@ class Choco(Gossip):
     reference: ClassVar[str] = "arXiv 1902.00340"
     theorems: ClassVar[tuple[Theorem, ...]] = (drifting(),)
     left_out: ClassVar[float] = 0.0
-    """c of E‖C(v) − v‖² <= c ‖v‖², for the theorem: see `told_in`."""
+    """The constant c in E‖C(v) − v‖² <= c ‖v‖² that the theorem uses; set by `told_in`."""
     fault_tolerant: ClassVar[bool] = True
-    refuses: ClassVar[Mapping[str, str]] = {k: v for k, v in UNSUPPORTED_PARTS.items() if k != "encoder"}
+    refuses: ClassVar[Mapping[str, str]] = {
+        k: v for k, v in UNSUPPORTED_PARTS.items() if k != "encoder"
+    }
     n_own: ClassVar[int] = 1
     n_own_models: ClassVar[int] = 1
     rests: ClassVar[bool] = True
@@ -78,56 +81,56 @@ class Choco(Gossip):
             raise AsgradError(f"Choco: share must lie in (0, 1], got {share:g}.")
 
     def check_encoder(self, encoder: Encoder | None, dim: int | None = None) -> None:
-        """Warn, too, where so little of a model is sent at once that models may run apart.
+        """Validate the encoder as `Gossip` does, and warn if `share` is too large for it.
 
-        A number that is told every m-th round goes m δ of the way to what its neighbours had, and
-        beyond it if that is more than 1 or 2.
+        A coordinate that is sent every m-th round moves by m δ times the distance to its neighbors'
+        last known value. It overshoots if m δ > 1 and diverges if m δ > 2.
         """
         super().check_encoder(encoder, dim)
         if dim is None:
             return
         sent = 1.0
-        for link in chain_stages(encoder):
-            if isinstance(link, Sparse):
-                sent *= link.n_kept(dim) / dim
-            elif isinstance(link, Drops):
-                sent *= 1.0 - link.share
+        for stage in chain_stages(encoder):
+            if isinstance(stage, Sparse):
+                sent *= stage.n_kept(dim) / dim
+            elif isinstance(stage, Drops):
+                sent *= 1.0 - stage.share
         if self.share > 2.0 * sent * (1.0 + 1e-9):
             warnings.warn(
-                f"Choco: share={self.share:g} may drive models apart where a round tells "
-                f"{sent:.2g} of a model; take share={sent:.2g}.",
+                f"Choco: share={self.share:g} may make the models diverge when each round "
+                f"sends only {sent:.2g} of a model; use share={sent:.2g}.",
                 AsgradWarning,
-                stacklevel=1,  # once, whoever asks
+                stacklevel=1,  # a fixed location, so that the warning appears once for all callers
             )
 
     def told_in(self, encoder: Encoder, dim: int) -> Choco:
-        """Return the same with theorems for messages that an encoder makes, in this dimension."""
-        found, errors = copy(self), [encoder.contraction(dim), encoder.variance(dim)]
-        object.__setattr__(found, "left_out", float(np.fmin.reduce([1.0, *errors])))
-        return found
+        """Return a copy whose theorem accounts for the error of `encoder` in dimension `dim`."""
+        method, errors = copy(self), [encoder.contraction(dim), encoder.variance(dim)]
+        object.__setattr__(method, "left_out", float(np.fmin.reduce([1.0, *errors])))
+        return method
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return A, N and Z of docs/theory.md; infinite where models might go apart."""
-        apart = self.share * (1.0 - get_network(self, n_workers).ends)
-        most, gap = float(apart.max()), float((1.0 - abs(1.0 - apart)).min())
-        root, swing = math.sqrt(self.left_out), 2.0 / (2.0 - most)
-        grows = root * (1.0 + most * swing)
-        kept = root / (1.0 - grows) if grows < 1.0 else math.inf
-        kept *= max(1.0, 0.5 * most * swing)
-        gain = 1.0 / gap + swing * kept
-        noise = 1.0 / math.sqrt(gap * (2.0 - gap)) + math.sqrt(swing) * kept
+        """Return A, N and Z (docs/reference/derivations.md); infinite if models may diverge."""
+        rates = self.share * (1.0 - get_network(self, n_workers).ends)
+        max_rate, gap = float(rates.max()), float((1.0 - abs(1.0 - rates)).min())
+        root, overshoot = math.sqrt(self.left_out), 2.0 / (2.0 - max_rate)
+        growth = root * (1.0 + max_rate * overshoot)
+        residual = root / (1.0 - growth) if growth < 1.0 else math.inf
+        residual *= max(1.0, 0.5 * max_rate * overshoot)
+        gain = 1.0 / gap + overshoot * residual
+        noise = 1.0 / math.sqrt(gap * (2.0 - gap)) + math.sqrt(overshoot) * residual
         return {"A": gain, "N": noise**2, "Z": gain**2}
 
     def pull(self) -> float:
-        """Return δ."""
+        """Return the consensus stepsize δ."""
         return self.share
 
     def parameters(self, bound: Mapping[str, float]) -> np.ndarray:
-        """Return δ."""
+        """Return the rule's parameter array, [δ]."""
         return np.array([self.share], np.float64)
 
     @staticmethod
-    def rule(numbers, turn, n_turns, down, told, mixed, own, g):
-        """x − γ g + δ (W x̂ − x̂), and how far it is from x̂."""
-        add_scaled(own[0], down, g)
-        _draw_near(own[0], g, told[0], mixed[0], numbers[0])
+    def rule(parameters, turn, n_turns, minus_gamma, sent, mixed, state, g):
+        """Set x ← x − γ g + δ (W x̂ − x̂), and write x − x̂ to g."""
+        add_scaled(state[0], minus_gamma, g)
+        _consensus_step(state[0], g, sent[0], mixed[0], parameters[0])

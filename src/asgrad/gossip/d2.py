@@ -1,4 +1,4 @@
-"""D²: each worker takes its last step's difference out of the next."""
+"""D²: decentralized SGD with a correction for non-IID data."""
 
 from __future__ import annotations
 
@@ -17,28 +17,31 @@ from asgrad.theorems import Theorem, corrected
 
 @noinline
 def _add(x, change):
-    """x += change."""
-    flat, more = flattened(x), flattened(change)
+    """Add `change` to `x` in place."""
+    flat, flat_change = flattened(x), flattened(change)
     for i in range(flat.size):
-        flat[i] += more[i]
+        flat[i] += flat_change[i]
 
 
 @dataclass(frozen=True)
 class D2(Gossip):
-    """D²: X⁺ = W (2 X − X_prev − γ (G(X) − G(X_prev))), at first W (X − γ G(X)).
+    """D² is decentralized SGD that cancels the bias from non-IID data without extra messages.
 
-    It is computed as Z = X − γ G(X) + C, X⁺ = W Z, C⁺ = C + (W − I) Z, C = 0 at first: X − X_prev
-    would sum up rounding errors, which in single precision drive the mean model away. A gradient is
-    taken back by the γ that it had.
+    X⁺ = W (2 X − X_prev − γ (G(X) − G(X_prev))), starting with W (X − γ G(X)).
 
-    With exact gradients all models come to one minimiser, whatever their data, with messages as
-    small as those of D-PSGD. They wait for the gradient. No eigenvalue of W may be below −⅓, which
-    is looked at for up to 1000 workers; hence the weights "half" by default, which have none.
+    It is computed as Z = X − γ G(X) + C, X⁺ = W Z, C⁺ = C + (W − I) Z, with C = 0 initially. The
+    form with X − X_prev accumulates rounding errors, which make the mean model drift in single
+    precision. If γ changes, the previous gradient is subtracted with its original γ.
+
+    With exact gradients, all models converge to the same minimizer, even on non-IID data. Messages
+    are as small as in D-PSGD but are sent after the gradient is computed. W must have no eigenvalue
+    below −⅓, which is checked for up to 1000 workers.
 
     Parameters
     ----------
     graph, weights, slack
-        See `Gossip`.
+        Communication graph and mixing weights; see `Gossip`. The default weights, "half", always
+        satisfy the eigenvalue condition.
 
     References
     ----------
@@ -55,31 +58,31 @@ class D2(Gossip):
     adds_up: ClassVar[bool] = True
 
     def bound(self, network: Network) -> dict[str, float]:
-        """Return nothing; refuse a W with which models go apart.
+        """Check that W is stable for D², and return an empty dictionary.
 
-        Of an eigenvector with μ x⁺ = μ (2 x − x_prev) is left, which grows if μ < −⅓.
+        Along an eigenvector with eigenvalue μ, x⁺ = μ (2 x − x_prev), which grows if μ < −⅓.
         """
-        least = network.spectrum[0] if network.n_nodes <= MAX_SPECTRUM_NODES else 0.0
-        if least < -1 / 3 - 1e-9:
+        smallest = network.spectrum[0] if network.n_nodes <= MAX_SPECTRUM_NODES else 0.0
+        if smallest < -1 / 3 - 1e-9:
             raise AsgradError(
-                f"D2: W must have no eigenvalue below −⅓, got {least:.3g}: models would go ever "
-                "farther apart; take weights='half' or 'lazy', or slack=0.5."
+                f"D2: W must have no eigenvalue below −⅓, got {smallest:.3g}, so the models "
+                "would diverge; use weights='half', weights='lazy' or slack=0.5."
             )
         return {}
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return A, N and Z of docs/theory.md, which are largest at an end of W's spectrum."""
+        """Return A, N and Z (docs/reference/derivations.md), from W's extreme eigenvalues."""
         mu = get_network(self, n_workers).ends
-        left = np.maximum(1.0 + 3.0 * mu, 0.0)
+        margin = np.maximum(1.0 + 3.0 * mu, 0.0)
         with np.errstate(divide="ignore"):
-            gain = np.maximum(1.0 / (1.0 - np.abs(mu)), -2.0 * mu / left)
-            noise = 2.0 * mu**2 / ((1.0 - mu) * left)
-            first = mu**2 * (1.0 + mu) / ((1.0 - mu) ** 2 * left)
-        found = {"A": gain, "N": noise, "Z": first}
-        return {name: float(each.max()) for name, each in found.items()}
+            gain = np.maximum(1.0 / (1.0 - np.abs(mu)), -2.0 * mu / margin)
+            noise = 2.0 * mu**2 / ((1.0 - mu) * margin)
+            first = mu**2 * (1.0 + mu) / ((1.0 - mu) ** 2 * margin)
+        constants = {"A": gain, "N": noise, "Z": first}
+        return {name: float(values.max()) for name, values in constants.items()}
 
     @staticmethod
-    def rule(numbers, turn, n_turns, down, told, mixed, own, g):
-        """x − γ g + c."""
-        add_scaled(told[0], down, g)
-        _add(told[0], own[0])
+    def rule(parameters, turn, n_turns, minus_gamma, sent, mixed, state, g):
+        """Set the outgoing message to x − γ g + c."""
+        add_scaled(sent[0], minus_gamma, g)
+        _add(sent[0], state[0])

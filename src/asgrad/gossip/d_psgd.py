@@ -1,4 +1,4 @@
-"""D-PSGD: a mean over the neighbours, and a step."""
+"""D-PSGD: decentralized parallel SGD."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from asgrad.theorems import Theorem
 
 @dataclass(frozen=True)
 class DPSGD(Gossip):
-    """D-PSGD: X⁺ = W X − γ G(X), each worker's step beside its neighbours' mean.
+    """D-PSGD is decentralized SGD that averages with all neighbors and steps in every round.
 
-    Workers send their models while they compute. Where their data differ their models end apart, by
-    an amount that grows with γ: take `DSGT` or `DeTAG` then.
+    X⁺ = W X − γ G(X). Workers send their models while they compute gradients. On non-IID data the
+    models stay apart by a distance that grows with γ; use `DSGT` or `DeTAG` in that case.
 
     Parameters
     ----------
     graph, weights, slack
-        See `Gossip`.
+        Communication graph and mixing weights; see `Gossip`.
 
     References
     ----------
@@ -32,7 +32,7 @@ class DPSGD(Gossip):
     reference: ClassVar[str] = "arXiv 1705.09056"
     theorems: ClassVar[tuple[Theorem, ...]] = (
         Theorem(
-            "rounds of gossip, docs/theory.md",
+            "synchronous gossip, docs/reference/derivations.md",
             stepsize={
                 "speed": "(1 - λ) / (2 * L)",
                 "noise": "sqrt(2 * F0 * n / (L * T * σ**2))",
@@ -46,12 +46,12 @@ class DPSGD(Gossip):
                 "heterogeneity": "4 * (L * γ)**2 * mean(ζ_i**2) / (1 - λ)**2",
             },
             conditions=("2 * L * γ <= 1 - λ",),
-            assumes=("workers that are always there",),
+            assumes=("no worker outages",),
         ),
     )
     fault_tolerant: ClassVar[bool] = True
     rule: ClassVar[Callable] = plain_step
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return what the formulas of the theorem call the parameters."""
+        """Return the values of the symbols used in the theorem."""
         return {"λ": get_network(self, n_workers).eigenvalue}

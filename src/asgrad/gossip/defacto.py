@@ -1,4 +1,4 @@
-"""DeFacto: gradients first, then an exact mean over a tree."""
+"""DeFacto: local gradient batches, averaged exactly over a spanning tree."""
 
 from __future__ import annotations
 
@@ -17,43 +17,47 @@ from asgrad.methods.decisions import assign
 from asgrad.methods.gather import gather
 from asgrad.theorems import Theorem, smooth
 
-# state: n R, gradients of this step, R, then how many of them each worker has given
-_ALL, _COUNT, _EACH, _GIVEN = 0, 1, 2, 3
+# State layout: n R, the gradient count of this step, R, and the gradient count of each worker.
+_TOTAL, _COUNT, _PER_WORKER, _COUNTS = 0, 1, 2, 3
 
 
 @compiled(RULE)
 def _rule(state, worker, read_step, step, out):
-    """Let every worker compute R gradients, then step with their mean."""
-    given = state[_GIVEN:]
-    given[worker] += 1
-    if gather(state, _ALL, _COUNT, out):
-        for i in range(given.size):
-            given[i] = 0
+    """Collect R gradients from every worker, then step with their mean."""
+    counts = state[_COUNTS:]
+    counts[worker] += 1
+    if gather(state, _TOTAL, _COUNT, out):
+        for i in range(counts.size):
+            counts[i] = 0
             assign(out, i)
-    elif given[worker] < state[_EACH]:
+    elif counts[worker] < state[_PER_WORKER]:
         assign(out, worker)
 
 
 @dataclass(frozen=True)
 class DeFacto(Gossip):
-    """DeFacto: each worker computes R gradients; their mean is gathered along a tree, and spread.
+    """DeFacto computes R gradients per worker and averages them exactly over a spanning tree.
 
-    All models are one, and their steps those of a server with batches of n R gradients; so a recipe
-    may have other parts. Its bound is the best that is possible. The tree is one of shortest ways
-    to worker 0; the mean takes twice its height in messages, and all wait for the slowest worker.
+    x_{k+1} = x_k − γ/(n R) Σ_i Σ_{r <= R} g_i(x_k; ξ_ir). All workers hold the same model, and the
+    steps equal those of a server with batch size n R, so the recipe may include server-side parts.
+    Its convergence bound is optimal.
+
+    The tree consists of shortest paths to worker 0. Reducing and broadcasting the mean takes twice
+    the tree's height in sequential messages, and all workers wait for the slowest.
 
     Parameters
     ----------
-    graph : see `Gossip`
+    graph : str, Graph, networkx.Graph, list of pairs or matrix
+        Communication graph; see `Gossip`.
     weights, slack
-        Without a meaning here: the mean is exact.
+        Ignored, because the average is exact.
     rounds : int >= 1, optional
-        R; by default twice the height of the tree, as many as there are messages in a row.
+        Gradients per worker and step, R. Defaults to twice the height of the tree.
 
     References
     ----------
-    Lu and De Sa, arXiv 2006.08085, Algorithm 1. Deviations: a worker goes on as soon as the mean
-    has reached it.
+    Lu and De Sa, arXiv 2006.08085, Algorithm 1. Deviations: a worker continues as soon as it has
+    received the mean.
     """
 
     rounds: int | None = None
@@ -61,7 +65,9 @@ class DeFacto(Gossip):
     name: ClassVar[str] = "defacto"
     reference: ClassVar[str] = "arXiv 2006.08085"
     theorems: ClassVar[tuple[Theorem, ...]] = (smooth("σ**2 / (n * R)", data=""),)
-    refuses: ClassVar[Mapping[str, str]] = {"work": "its workers compute `rounds` gradients"}
+    refuses: ClassVar[Mapping[str, str]] = {
+        "work": "its parameter `rounds` sets the number of gradients per worker"
+    }
     own_models: ClassVar[bool] = False
     tells_late: ClassVar[bool] = True
 
@@ -71,26 +77,26 @@ class DeFacto(Gossip):
             check_integer("DeFacto", "rounds", self.rounds, minimum=1)
 
     def bound(self, network: Network) -> dict[str, float]:
-        """Return R."""
+        """Return R under the key "rounds"."""
         return {"rounds": float(self.rounds or max(1, 2 * network.tree.height))}
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:
-        """Return the opening of a real run, where whoever counts the gradients takes their mean."""
+        """Return the initial state for training, where a server loop computes the average."""
         rounds = self.turns(self.bound(get_network(self, n_workers)))
-        state = np.zeros(_GIVEN + n_workers, np.int64)
-        state[_ALL], state[_EACH] = n_workers * rounds, rounds
+        state = np.zeros(_COUNTS + n_workers, np.int64)
+        state[_TOTAL], state[_PER_WORKER] = n_workers * rounds, rounds
         return MethodInit(state, np.arange(n_workers), _rule, 0)
 
     def defaults(self, n_workers: int) -> str:
-        """Return what R comes to if it was left open, else nothing."""
+        """Return the resolved default of R as a string; empty if `rounds` was given."""
         if self.rounds is not None:
             return ""
         return f"R = {self.bound(get_network(self, n_workers))['rounds']:g}"
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return what the formulas of the theorems call the parameters."""
+        """Return the values of the symbols used in the theorems."""
         return {"R": self.bound(get_network(self, n_workers))["rounds"]}
 
     def period(self, bound: Mapping[str, float]) -> int:
-        """Return R: the mean is taken once all gradients of a step are there."""
+        """Return R, because workers communicate once per step."""
         return self.turns(bound)

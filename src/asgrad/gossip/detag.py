@@ -11,27 +11,28 @@ import numpy as np
 
 from asgrad.errors import check_decay, check_flag, check_integer, check_type
 from asgrad.gossip.base import MAX_SPECTRUM_NODES, Gossip, get_network
-from asgrad.gossip.dsgt import tracking_constants, track
+from asgrad.gossip.dsgt import track, tracking_constants
 from asgrad.graphs import Network
 from asgrad.kernels import noinline
 from asgrad.kernels.vectors import add_scaled, copy_columns, flattened, set_zero
 from asgrad.theorems import Constants, Symbols, Theorem, corrected, corrected_with_momentum
 from asgrad.theorems.formulas import value_of
 
-# What a node tells: its gossiped copy x̃, and its tracker y. What it keeps: the model x, v of the
-# last phase, the sum g of this one, x̃ and y of the round before, and y as the phase began.
+# A node sends its gossiped model copy x̃ and its tracker y. Its private state holds the model x, v
+# from the previous phase, this phase's gradient sum g, x̃ and y from the previous round, and y from
+# the start of the phase.
 _COPY, _TRACKER = 0, 1
 _MODEL, _LAST, _SUM, _BEFORE, _FIRST = 0, 1, 2, 3, 5
 _ACCELERATION, _MOMENTUM, _GOSSIPED = 0, 1, 2
-_LEAST_ROUNDS = "max(log(n), log(ζ**2 * {} / (L * F0))) / (2 * sqrt(1 - λ))"
-"""R as the paper sets it, by how many rounds a run has."""
+_MIN_ROUNDS = "max(log(n), log(ζ**2 * {} / (L * F0))) / (2 * sqrt(1 - λ))"
+"""The paper's formula for R, with a placeholder for the total number of rounds."""
 
 
 @noinline
-def _accelerate(mixed, told, before, eta):
-    """mixed = (1 + η) mixed − η before, before = told: a round of accelerated gossip."""
+def _accelerate(mixed, sent, before, eta):
+    """Run one accelerated gossip round: mixed = (1 + η) mixed − η before, then before = sent."""
     size = mixed.size
-    new, now, last = flattened(mixed), flattened(told), flattened(before)
+    new, now, last = flattened(mixed), flattened(sent), flattened(before)
     for i in range(size):
         new[i] = (1.0 + eta) * new[i] - eta * last[i]
         last[i] = now[i]
@@ -39,7 +40,7 @@ def _accelerate(mixed, told, before, eta):
 
 @noinline
 def _add_momentum(v, beta, last):
-    """v += β last."""
+    """Add β last to `v` in place."""
     size = v.size
     new, old = flattened(v), flattened(last)
     for i in range(size):
@@ -47,8 +48,8 @@ def _add_momentum(v, beta, last):
 
 
 @noinline
-def _add_share(total, g, n_turns):
-    """total += g/R."""
+def _accumulate_mean(total, g, n_turns):
+    """Add g/R to `total` in place."""
     size = g.size
     flat, part = flattened(total), flattened(g)
     for i in range(size):
@@ -57,28 +58,30 @@ def _add_share(total, g, n_turns):
 
 @dataclass(frozen=True)
 class DeTAG(Gossip):
-    """DeTAG: phases of R rounds, in which models and trackers mix and gradients gather.
+    """DeTAG combines gradient tracking with R rounds of accelerated gossip per step.
 
-    In a phase x stays, and R gradients are taken there, g their mean; x̃ and y go through R rounds
-    of accelerated gossip. Then x ← x̃ − γ y, y ← y + g − g of the phase before, x̃ ← x. So the mean
-    model moves by gradients that are a phase old. A step is a phase.
+    During a phase of R rounds, x is fixed and each worker computes R gradients at it, with mean g.
+    Meanwhile the model copy x̃ and the tracker y go through R rounds of accelerated gossip. The
+    phase ends with one step: x ← x̃ − γ y, y ← y + g − g_prev, x̃ ← x. The mean model therefore
+    moves by gradients that are one phase old.
 
-    For graphs that mix slowly, and data that differ: all models agree. Where one round mixes well
-    `DSGT` and `D2` take a step for every gradient instead.
+    Use it for slowly mixing graphs and non-IID data; the models reach consensus. If one round
+    already mixes well, prefer `DSGT` or `D2`, which step after every gradient.
 
     Parameters
     ----------
     graph, weights, slack
-        See `Gossip`; weights="half" or "lazy" where R is small, see `Network.contraction`.
+        Communication graph and mixing weights; see `Gossip`. For small R, use weights="half" or
+        "lazy"; see `Network.contraction`.
     rounds : int >= 1, optional
-        R; by default ⌈½ ln n/√(1 − λ)⌉.
+        Rounds per phase, R. Defaults to ⌈½ ln n/√(1 − λ)⌉.
     acceleration : float in [0, 1), optional
-        η; by default what suits λ, (1 − √(1 − λ²))/(1 + √(1 − λ²)). 0 is plain gossip.
+        Gossip momentum η; 0 gives plain gossip. Defaults to (1 − √(1 − λ²))/(1 + √(1 − λ²)).
     momentum : float in [0, 1)
-        β: the tracker follows v = β v + g in place of g.
+        Gradient momentum β: the tracker follows v = β v + g instead of g.
     gossiped : bool
-        Whether a step takes the tracker as the phase has mixed it; False: as the phase began, as
-        some code does.
+        Step with the tracker after the phase's gossip. If False, step with its value at the start
+        of the phase, as some implementations do.
 
     References
     ----------
@@ -100,7 +103,7 @@ class DeTAG(Gossip):
                 "noise": "sqrt(F0 * n * R / (L * σ**2 * T))",
             },
             rate={"speed": "a", "noise": "sqrt(a * σ**2 / (n * R))"},
-            conditions=(f"{_LEAST_ROUNDS.format('R * T')} <= R", "32 * L * γ <= (1 - ρ)**2"),
+            conditions=(f"{_MIN_ROUNDS.format('R * T')} <= R", "32 * L * γ <= (1 - ρ)**2"),
             up_to_constants=True,
         ),
         corrected(in_phases=True),
@@ -122,82 +125,88 @@ class DeTAG(Gossip):
         check_flag("DeTAG", "gossiped", self.gossiped)
 
     def bound(self, network: Network) -> dict[str, float]:
-        """Return R and η."""
+        """Return R and η under the keys "rounds" and "acceleration"."""
         rounds = self.rounds or network.rounds
         eta = network.acceleration if self.acceleration is None else self.acceleration
         if network.n_nodes <= MAX_SPECTRUM_NODES:
-            network.contraction(rounds, eta)  # warns where a phase would drive models apart
+            network.contraction(rounds, eta)  # warns if a phase would amplify disagreement
         return {"rounds": float(rounds), "acceleration": float(eta)}
 
     def defaults(self, n_workers: int) -> str:
-        """Return what the parameters that were left open come to, empty where none was."""
-        found = self.bound(get_network(self, n_workers))
-        said = {"R": (self.rounds, "rounds"), "η": (self.acceleration, "acceleration")}
+        """Return the resolved default parameters as a string; empty if all were given."""
+        resolved = self.bound(get_network(self, n_workers))
+        options = {"R": (self.rounds, "rounds"), "η": (self.acceleration, "acceleration")}
         return ", ".join(
-            f"{sign} = {found[name]:.3g}" for sign, (given, name) in said.items() if given is None
+            f"{symbol} = {resolved[name]:.3g}"
+            for symbol, (given, name) in options.items()
+            if given is None
         )
 
     def proven(self) -> tuple[Theorem, ...]:
-        """Return the theorems that hold: with momentum only that about it."""
+        """Return the applicable theorems; with momentum, only the momentum theorem applies."""
         return self.theorems[2:] if self.momentum else self.theorems[:2]
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return what the formulas of the theorems call the parameters.
+        """Return the values of the symbols used in the theorems.
 
-        A phase is a round of gradient tracking, with what it makes of W's eigenvalues.
+        A phase acts as one round of gradient tracking with transformed eigenvalues of W.
         """
         network = get_network(self, n_workers)
         rounds = self.rounds or network.rounds
-        shrinks = (1.0 - math.sqrt(network.gap)) ** rounds
-        known = {"R": rounds, "λ": network.eigenvalue, "ρ": shrinks, "β": self.momentum}
-        phase = np.array([-1.0, 1.0])  # not known of a large graph: nothing is promised
+        contraction = (1.0 - math.sqrt(network.gap)) ** rounds
+        symbols = {"R": rounds, "λ": network.eigenvalue, "ρ": contraction, "β": self.momentum}
+        phase = np.array([-1.0, 1.0])  # unknown for a large graph, so the bound is vacuous
         if network.n_nodes <= MAX_SPECTRUM_NODES:
             phase = network.phase(rounds, self.acceleration)
-        return known | tracking_constants(phase, atc=self.gossiped)
+        return symbols | tracking_constants(phase, atc=self.gossiped)
 
     def theory_rounds(self, constants: Constants, n_rounds: int, n_workers: int) -> int:
-        """Return R as the paper sets it: the more, the longer the run and the more data differ.
-
-        R = max(ln n, ln(ζ² T/(L F0)))/(2 √(1 − λ)), rounded up.
+        """Return the paper's choice of R, which grows with the run length and the heterogeneity.
 
         Parameters
         ----------
         constants : Constants
-            L, F0 and ζ², for the paper's ς_0².
+            Provides L, F0 and ζ², which replaces the paper's ς_0².
         n_rounds : int >= 1
-            T, the rounds of the whole run; there is a step in every R of them.
+            Total number of rounds T in the run; every R rounds make one step.
         n_workers : int >= 1
+            Number of workers, n.
+
+        Returns
+        -------
+        int
+            R = max(ln n, ln(ζ² T/(L F0)))/(2 √(1 − λ)), rounded up.
         """
         check_type(
             "DeTAG", "constants", constants, Constants, "ag.theory.estimate_constants(problem)"
         )
-        known = {
+        values = {
             "n": check_integer("DeTAG", "n_workers", n_workers, minimum=1),
             "T": check_integer("DeTAG", "n_rounds", n_rounds, minimum=1),
             "λ": get_network(self, n_workers).eigenvalue,
         }
-        symbols = Symbols(constants, {}).and_also(known)
-        return max(1, math.ceil(value_of(_LEAST_ROUNDS.format("T"), symbols)))
+        symbols = Symbols(constants, {}).and_also(values)
+        return max(1, math.ceil(value_of(_MIN_ROUNDS.format("T"), symbols)))
 
     def parameters(self, bound: Mapping[str, float]) -> np.ndarray:
-        """Return η, β and which tracker a step takes."""
+        """Return the rule's parameter array, [η, β, gossiped]."""
         return np.array([bound["acceleration"], self.momentum, self.gossiped], np.float64)
 
     @staticmethod
-    def rule(numbers, turn, n_turns, down, told, mixed, own, g):
-        """Add the gradient up, gossip once, and step in the last round."""
+    def rule(parameters, turn, n_turns, minus_gamma, sent, mixed, state, g):
+        """Accumulate the gradient and gossip once; step in the last round of the phase."""
         if turn == 0:
-            set_zero(own[_SUM])
-            copy_columns(own[_BEFORE], 0, told[_COPY])
-            copy_columns(own[_BEFORE + 1], 0, told[_TRACKER])
-            copy_columns(own[_FIRST], 0, told[_TRACKER])
-        _add_share(own[_SUM], g, n_turns)
-        _accelerate(mixed, told, own[_BEFORE : _BEFORE + 2], numbers[_ACCELERATION])
+            set_zero(state[_SUM])
+            copy_columns(state[_BEFORE], 0, sent[_COPY])
+            copy_columns(state[_BEFORE + 1], 0, sent[_TRACKER])
+            copy_columns(state[_FIRST], 0, sent[_TRACKER])
+        _accumulate_mean(state[_SUM], g, n_turns)
+        _accelerate(mixed, sent, state[_BEFORE : _BEFORE + 2], parameters[_ACCELERATION])
         if turn + 1 < n_turns:
             return
-        gossiped = numbers[_GOSSIPED] != 0
-        add_scaled(mixed[_COPY], down, mixed[_TRACKER] if gossiped else own[_FIRST])
-        copy_columns(own[_MODEL], 0, mixed[_COPY])
-        if numbers[_MOMENTUM] != 0:
-            _add_momentum(own[_SUM], numbers[_MOMENTUM], own[_LAST])
-        track(mixed[_TRACKER], own[_SUM], own[_LAST])
+        gossiped = parameters[_GOSSIPED] != 0
+        add_scaled(mixed[_COPY], minus_gamma, mixed[_TRACKER] if gossiped else state[_FIRST])
+        copy_columns(state[_MODEL], 0, mixed[_COPY])
+        if parameters[_MOMENTUM] != 0:
+            _add_momentum(state[_SUM], parameters[_MOMENTUM], state[_LAST])
+        track(mixed[_TRACKER], state[_SUM], state[_LAST])

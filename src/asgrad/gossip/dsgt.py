@@ -1,4 +1,4 @@
-"""DSGT: each worker follows the mean gradient of all."""
+"""DSGT: distributed stochastic gradient tracking."""
 
 from __future__ import annotations
 
@@ -15,9 +15,19 @@ from asgrad.theorems import Theorem, corrected
 
 
 def tracking_constants(eigenvalues: np.ndarray, *, atc: bool) -> dict[str, float]:
-    """Return A, N and Z of docs/theory.md for what a round makes of W's eigenvalues beside 1.
+    """Return the constants of the gradient tracking theorem (docs/reference/derivations.md).
 
-    `atc`: W comes after the step, not beside it.
+    Parameters
+    ----------
+    eigenvalues : ndarray of shape (k,)
+        Eigenvalues of one round's mixing matrix, excluding the eigenvalue 1.
+    atc : bool
+        Whether mixing follows the gradient step (adapt, then combine).
+
+    Returns
+    -------
+    dict
+        The constants "A", "N" and "Z".
     """
     mu = np.clip(eigenvalues, -1.0, 1.0)
     with np.errstate(divide="ignore"):
@@ -25,14 +35,14 @@ def tracking_constants(eigenvalues: np.ndarray, *, atc: bool) -> dict[str, float
         gain = np.maximum(slow, -2.0 * mu / (1.0 + mu) ** 2) if atc else 2.0 * slow / (1.0 + mu)
         noise = 2.0 / ((1.0 - mu) * (1.0 + mu) ** 3)
         first = (1.0 + mu**2) / (1.0 - mu**2) ** 3
-    share = mu**2 if atc else 1.0
-    found = {"A": gain, "N": share * noise, "Z": share * first}
-    return {name: float(each.max(initial=0.0)) for name, each in found.items()}
+    scale = mu**2 if atc else 1.0
+    constants = {"A": gain, "N": scale * noise, "Z": scale * first}
+    return {name: float(values.max(initial=0.0)) for name, values in constants.items()}
 
 
 @noinline
 def track(y, g, last):
-    """y += g − last, last = g."""
+    """Update the tracker in place: y += g − last, then last = g."""
     size = g.size
     tracker, new, old = flattened(y), flattened(g), flattened(last)
     for i in range(size):
@@ -42,22 +52,25 @@ def track(y, g, last):
 
 @dataclass(frozen=True)
 class DSGT(Gossip):
-    """Gradient tracking: X⁺ = W X − γ Y, Y⁺ = W Y + G(X⁺) − G(X), Y_0 = G(X_0).
+    """DSGT is decentralized SGD in which each worker tracks the global mean gradient.
 
-    The mean of the trackers y_i is that of the gradients, so that with exact gradients all models
-    come to one minimiser, whatever their data. Twice as much is sent as in D-PSGD.
+    X⁺ = W X − γ Y, Y⁺ = W Y + G(X⁺) − G(X), Y_0 = G(X_0).
+
+    The mean of the trackers y_i equals the mean gradient. With exact gradients, all models
+    therefore converge to the same minimizer, even on non-IID data. Messages are twice as large as
+    in D-PSGD.
 
     Parameters
     ----------
     graph, weights, slack
-        See `Gossip`.
+        Communication graph and mixing weights; see `Gossip`.
     atc : bool
-        Adapt, then combine: X⁺ = W (X − γ Y), which bears longer stepsizes. Messages then wait for
-        the gradient; by default they travel while it is computed.
+        Adapt, then combine: X⁺ = W (X − γ Y), which tolerates larger stepsizes. Messages are then
+        sent after the gradient is computed; by default, the two overlap.
 
     References
     ----------
-    Pu and Nedić, arXiv 1805.11454, is the one with atc=True. Deviations: none.
+    Pu and Nedić, arXiv 1805.11454, which describes the variant atc=True. Deviations: none.
     """
 
     atc: bool = False
@@ -74,11 +87,11 @@ class DSGT(Gossip):
         object.__setattr__(self, "tells_late", self.atc)
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return what the formulas of the theorem call the parameters."""
+        """Return the values of the symbols used in the theorem."""
         return tracking_constants(get_network(self, n_workers).ends, atc=self.atc)
 
     @staticmethod
-    def rule(numbers, turn, n_turns, down, told, mixed, own, g):
-        """W x − γ y, y = W y + g − g of the last round; with `atc` W is still to come."""
-        track(mixed[1], g, own[0])
-        add_scaled(mixed[0], down, mixed[1])
+    def rule(parameters, turn, n_turns, minus_gamma, sent, mixed, state, g):
+        """Set y = W y + g − g_prev and x = W x − γ y; with `atc`, W is applied afterward."""
+        track(mixed[1], g, state[0])
+        add_scaled(mixed[0], minus_gamma, mixed[1])

@@ -1,4 +1,4 @@
-"""Local SGD without a server: steps by oneself, then a mean over the neighbours."""
+"""Decentralized local SGD: local steps with periodic gossip averaging."""
 
 from __future__ import annotations
 
@@ -13,24 +13,25 @@ from asgrad.theorems import Theorem, drifting
 
 @dataclass(frozen=True)
 class LocalGossip(Gossip):
-    """Local SGD: X⁺ = X − γ G(X), and in every H-th round X⁺ = W (X − γ G(X)).
+    """Decentralized local SGD takes local steps and averages with neighbors every H rounds.
 
-    On the complete graph, the default, that is an average over all; "local-sgd" is the same with a
-    server.
+    X⁺ = X − γ G(X), and in every H-th round X⁺ = W (X − γ G(X)). On the default complete graph,
+    this averages all models. "local-sgd" is the counterpart with a parameter server.
 
-    Where messages cost more than gradients. Where data differ models drift apart between two such
-    rounds, the farther the larger H is.
+    Use it when messages cost more than gradients. On non-IID data the models drift apart between
+    communications, and the drift grows with H.
 
     Parameters
     ----------
     graph, weights, slack
-        See `Gossip`.
+        Communication graph and mixing weights; see `Gossip`.
     every : int >= 1
-        H.
+        Rounds between communications, H.
 
     References
     ----------
-    Stich, arXiv 1805.09767; on any graph Koloskova et al., arXiv 2003.10422. Deviations: none.
+    Stich, arXiv 1805.09767; for general graphs, Koloskova et al., arXiv 2003.10422. Deviations:
+    none.
     """
 
     graph: Any = "complete"
@@ -49,15 +50,15 @@ class LocalGossip(Gossip):
         check_integer("LocalGossip", "every", self.every, minimum=1)
 
     def period(self, bound: Mapping[str, float]) -> int:
-        """Return H."""
+        """Return H, the number of rounds between communications."""
         return self.every
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return A, N and Z of docs/theory.md."""
+        """Return A, N and Z as defined in docs/reference/derivations.md."""
         h, eigenvalue = self.every, get_network(self, n_workers).eigenvalue
-        before = h * eigenvalue / (1.0 - eigenvalue)  # what is left of all earlier periods
+        residual = h * eigenvalue / (1.0 - eigenvalue)  # contribution of all earlier periods
         return {
-            "A": h - 1 + before,
+            "A": h - 1 + residual,
             "N": (h - 1) / 2 + h * eigenvalue**2 / (1.0 - eigenvalue**2),
-            "Z": before * (before + h - 1) + (h - 1) * (2 * h - 1) / 6,
+            "Z": residual * (residual + h - 1) + (h - 1) * (2 * h - 1) / 6,
         }

@@ -1,4 +1,4 @@
-"""The server's decisions, a file each: who computes what next, and which gradients make a step."""
+"""Parameter server methods: rules for assigning jobs and combining gradients into steps."""
 
 from asgrad._compat.names import deprecated_names
 from asgrad.methods.ace import ACE

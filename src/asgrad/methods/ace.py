@@ -15,20 +15,21 @@ from asgrad.theorems import Theorem, balanced, balanced_with_noise
 from asgrad.theorems.formulas import AnyRun, Delays
 from asgrad.trace import Trace
 
-_N, _MISSING, _HEARD = 0, 1, 2  # state: n, workers that the table waits for, who has answered
+# State layout: n, the number of empty table entries, and one "has reported" flag per worker.
+_N, _MISSING, _REPORTED = 0, 1, 2
 
 
 @compiled(RULE)
 def _rule(state, worker, read_step, step, out):
-    """Replace the worker's entry; once the table waits for nobody, step with its mean."""
+    """Replace the worker's table entry; once the table is full, step with its mean."""
     n = state[_N]
     clear(out, worker)
     hold(out, worker)
     if state[_MISSING] == 0:
         weigh(out, worker, 1.0 / n)
         take_step(out)
-    elif state[_HEARD + worker] == 0:
-        state[_HEARD + worker] = 1
+    elif state[_REPORTED + worker] == 0:
+        state[_REPORTED + worker] = 1
         state[_MISSING] -= 1
         if state[_MISSING] == 0:
             for i in range(n):
@@ -39,24 +40,25 @@ def _rule(state, worker, read_step, step, out):
 
 @dataclass(frozen=True)
 class ACE(CompiledMethod):
-    """ACE (IA²SGD): each arrival replaces its worker's gradient, a step with the mean of all.
+    """ACE (IA²SGD) steps at every arrival with the mean of all workers' latest gradients.
 
-    x_{t+1} = x_t − (γ/n) Σ_i G_i, G_i the latest gradient of worker i. No step is taken until every
-    worker has answered once; until then all work at x_0.
+    x_{t+1} = x_t − (γ/n) Σ_i G_i, where G_i is the latest gradient of worker i. No step is taken
+    until every worker has reported once; until then, all workers compute at x_0.
 
-    It hears all workers equally however unequal their speeds, so it converges with unequal data;
-    the price is a table of n gradients, and that a slow worker's gradient is used many times.
+    All workers have equal weight regardless of their speed, so the method converges on non-IID
+    data. It stores n gradients, and it reuses a slow worker's gradient many times.
 
     Parameters
     ----------
     wait : bool
-        False: step from the first arrival on, with G_i = 0 for workers that have not answered.
+        Wait for a full table before the first step. If False, step from the first arrival on, with
+        G_i = 0 for workers that have not reported.
 
     References
     ----------
-    Chang et al.: ACE, arXiv 2511.19066. Deviations: the paper leaves open how the table is filled.
-    As other published code does, no step is taken before it is full, and nothing that arrives until
-    then is refused: a worker's later gradient replaces its earlier one.
+    Chang et al.: ACE, arXiv 2511.19066. Deviations: the paper does not specify how the table is
+    initialized. As in other published code, no step is taken until it is full. No gradient is
+    rejected in that phase: a worker's newer gradient replaces its older one.
     """
 
     wait: bool = True
@@ -73,14 +75,15 @@ class ACE(CompiledMethod):
         check_flag("ACE", "wait", self.wait)
 
     def proven(self) -> tuple[Theorem, ...]:
-        """Return the theorem, for which every step must have a gradient of each worker."""
+        """Return the applicable theorems, which require a gradient of every worker in each step."""
         return self.theorems if self.wait else ()
 
     def symbols_of_run(self, run: AnyRun) -> dict[str, float]:
-        """Return how old a gradient was at most when a step used it, also for the last time.
+        """Return D, the largest age of a gradient in any step that uses it.
 
-        That is 2 τ_max at most, unless a worker went away: its gradient stays in the table. Numbers
-        alone do not tell that from gradients that were replaced before the first step.
+        D <= 2 τ_max unless a worker goes offline, in which case its gradient stays in the table.
+        Summary statistics cannot distinguish that case from gradients that were replaced before the
+        first step, so a run with unused gradients requires a trace.
         """
         if isinstance(run, Trace):
             rows = run.contributions
@@ -89,13 +92,13 @@ class ACE(CompiledMethod):
         delays = Delays.of(run)
         if delays.wasted_share > 0:
             raise AsgradError(
-                "ACE: where gradients were in vain its theorem asks how old the others became, "
-                f"which a trace says; give that, got a {type(run).__name__}."
+                "ACE: for a run with unused gradients, the theorem needs a Trace to "
+                f"determine gradient ages, got a {type(run).__name__}; pass the trace."
             )
         return {"D": 2.0 * delays.tau_max}
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:
-        """Return the opening: every worker has a job at x_0; the table is empty."""
-        state = np.zeros(_HEARD + n_workers, np.int64)
+        """Return the initial state: an empty table and one job per worker at x_0."""
+        state = np.zeros(_REPORTED + n_workers, np.int64)
         state[_N], state[_MISSING] = n_workers, n_workers if self.wait else 0
         return MethodInit(state, np.arange(n_workers), _rule, n_workers)

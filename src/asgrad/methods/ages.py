@@ -1,75 +1,77 @@
-"""Who has the oldest job: kept for a method that asks, at the end of its state.
+"""Job ages: a list of workers, oldest job first, stored at the end of a method's state.
 
-The ledger writes there whenever a worker is given a job, or has lost it, for only it knows what was
-lost and given out again. Meant for methods whose workers have one job each, and get another as soon
-as it has arrived or was called off.
+A method opts in with `MethodInit.keeps_ages`. The engine updates the list whenever a worker
+receives or loses a job, because only the engine knows which jobs were lost and reassigned. The list
+suits methods in which each worker has one job and receives the next as soon as that job arrives or
+is cancelled.
 """
 
 from __future__ import annotations
 
 import numpy as np
 
-from asgrad.kernels import noinline, inlined
+from asgrad.kernels import inlined, noinline
 
-# For n workers: the step that each one's job reads; when it was assigned, a float64's bits; and a
-# ring of those that have one, the oldest first: next, then previous, with n as the ring's head.
+# Layout for n workers: the step that each job reads; each job's assignment time (float64 bits); and
+# a circular doubly linked list of busy workers, oldest first (next indices, then previous indices),
+# in which index n is the head.
 
 
 def new_ages(n_workers: int) -> np.ndarray:
-    """Return the part of a state in which ages are kept, while nobody has a job."""
+    """Return an empty age list for `n_workers` workers, int64 of shape (4 n_workers + 2,)."""
     ring = np.arange(n_workers + 1)
     return np.concatenate([np.zeros(2 * n_workers, np.int64), ring, ring])
 
 
 def ordered_ages(n_workers: int) -> np.ndarray:
-    """Return the same with all workers in the ring, worker 0 the oldest."""
+    """Return an age list that contains all `n_workers` workers, with worker 0 the oldest."""
     ring = np.arange(n_workers + 1)
     return np.concatenate([np.zeros(2 * n_workers, np.int64), np.roll(ring, -1), np.roll(ring, 1)])
 
 
 @inlined
 def _n_workers(ages):
-    """Return for how many workers ages are kept."""
+    """Return the number of workers that the age list covers."""
     return (ages.size - 2) // 4
 
 
 @noinline
 def remove_job(ages, worker):
-    """Note that a worker has lost its job, or waits for one."""
-    follow, precede = 2 * _n_workers(ages), 3 * _n_workers(ages) + 1
-    before, after = ages[precede + worker], ages[follow + worker]
-    ages[follow + before] = after
-    ages[precede + after] = before
-    ages[follow + worker] = ages[precede + worker] = worker
+    """Remove `worker` from the list, because it lost its job or is waiting for one."""
+    next_at, previous_at = 2 * _n_workers(ages), 3 * _n_workers(ages) + 1
+    before, after = ages[previous_at + worker], ages[next_at + worker]
+    ages[next_at + before] = after
+    ages[previous_at + after] = before
+    ages[next_at + worker] = ages[previous_at + worker] = worker
 
 
 @noinline
 def append_job(ages, worker, step, now):
-    """Note that a worker is given a job, which reads x_step."""
+    """Append `worker`, whose job reads x_step and was assigned at time `now` (seconds)."""
     remove_job(ages, worker)
     n = _n_workers(ages)
-    follow, precede = 2 * n, 3 * n + 1
-    last = ages[precede + n]
+    next_at, previous_at = 2 * n, 3 * n + 1
+    last = ages[previous_at + n]
     ages[worker] = step
     ages[n + worker] = np.float64(now).view(np.int64)
-    ages[follow + last] = ages[precede + n] = worker
-    ages[precede + worker] = last
-    ages[follow + worker] = n
+    ages[next_at + last] = ages[previous_at + n] = worker
+    ages[previous_at + worker] = last
+    ages[next_at + worker] = n
 
 
 @inlined
 def next_younger(ages, worker):
-    """Return who has the oldest job after that of `worker`, n after the last; of n: of all."""
+    """Return the worker after `worker` in the list, or n at the end; pass n for the oldest."""
     return ages[2 * _n_workers(ages) + worker]
 
 
 @inlined
 def get_read_step(ages, worker):
-    """Return the step that the job of `worker` reads."""
+    """Return the step whose model the job of `worker` reads."""
     return ages[worker]
 
 
 @inlined
 def assigned_at(ages, worker):
-    """Return when the last job of `worker` was assigned, in seconds since the run began."""
+    """Return the assignment time of the latest job of `worker`, in seconds since the start."""
     return np.int64(ages[_n_workers(ages) + worker]).view(np.float64)

@@ -1,4 +1,12 @@
-"""What a method is: the server's decisions, written once, for simulated and live runs."""
+"""Base classes of parameter server methods, shared by simulation and training.
+
+A method only makes scheduling decisions: it never sees gradient values. Built-in methods provide a
+compiled rule with the fixed signature `RULE`, so the event loop is compiled once for all of them.
+`Server` adapts a plain Python `Method` to the same interface.
+
+Methods need no checkpointing code. On resume, the recorded events are passed to the method again,
+so its decisions must be a deterministic function of the seed and the events.
+"""
 
 from __future__ import annotations
 
@@ -9,14 +17,15 @@ from types import MappingProxyType
 from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
+import numpy.typing as npt
 from numba import types
 
 from asgrad._compat.names import deprecated_names
 from asgrad._utils.registry import label
 from asgrad._utils.system import check_memory
 from asgrad.errors import (
-    AsgradError,
     ArgumentTypeError,
+    AsgradError,
     as_number,
     check_integer,
     check_parameters,
@@ -40,8 +49,8 @@ __all__ = [
     "init_method",
 ]
 
-# What a method in plain Python is called with.
-_WRITTEN = {
+# The hooks of a Python method and the arguments that each must accept.
+_HOOK_PARAMETERS = {
     "start": ("server",),
     "arrive": ("server", "worker", "read_step"),
     "alarm": ("server", "alarm"),
@@ -50,162 +59,227 @@ _WRITTEN = {
 }
 
 RULE = types.void(types.int64[::1], types.int64, types.int64, types.int64, types.float64[:, ::1])
-"""rule(state, worker, read_step, step, out): `worker`'s job, which read x_{read_step}, has arrived
-after `step` steps; the rule changes `state` and writes its decisions into `out`."""
+"""Signature of a compiled rule, rule(state, worker, read_step, step, out).
+
+The job of `worker`, which read x_{read_step}, arrived after `step` steps. The rule updates `state`
+and writes its decisions to `out` (see `asgrad.methods.decisions`).
+"""
 
 
 class MethodInit(NamedTuple):
-    """What a method begins a run with."""
+    """Initial state, first jobs and decision rule of a method, as returned by `begin`.
+
+    Attributes
+    ----------
+    state : ndarray of int64, shape (size,)
+        The method's entire mutable state. The run owns it and may save it.
+    workers : ndarray of int64, shape (n_jobs,)
+        Workers of the first jobs, in order of assignment. All of these jobs read x_0.
+    rule : callable
+        Compiled or Python function called at every arrival; see `RULE`. The engine rejects
+        decisions with an invalid worker, entry, timer, weight, work or duration.
+    n_entries : int
+        Number of entries in the server's table of held gradients.
+    says_work : bool
+        Whether the rule sets the number of gradients per job.
+    work : int
+        Number of gradients in each of the first jobs; 0 uses the recipe's value.
+    alarms : ndarray of float64, shape (n_alarms,)
+        First firing time of each timer, in seconds; infinity means that the timer is not set.
+    keeps_ages : bool
+        Whether `state` ends with `ages.new_ages(n_workers)`. The engine keeps this list up to date,
+        also when jobs are lost and reassigned.
+    takes_turns : bool
+        Whether jobs rotate among the workers. A worker that the rule assigns joins a queue, and the
+        job goes to the worker that has been idle longest; so does a lost job. The queue starts in
+        index order and excludes offline workers.
+    keeps_absent : bool
+        Whether `state` ends with one flag per worker, which the engine sets to 1 while the worker
+        is offline and to 0 otherwise. Cannot be combined with `keeps_ages`.
+    """
 
     state: np.ndarray
-    """int64, all that the method remembers; the run owns it and may save it."""
     workers: np.ndarray
-    """int64, the workers of the first jobs, all at x_0, in the order of assignment."""
     rule: Callable
-    """The decision at an arrival, see `RULE`; compiled, or a Python function."""
     n_entries: int
-    """How many entries the server's table of held gradients has."""
     says_work: bool = False
-    """Whether the rule says of how many gradients jobs are made."""
     work: int = 0
-    """Of how many gradients the first jobs are made; 0: of as many as the recipe says."""
     alarms: np.ndarray = np.empty(0)
-    """float64, one an alarm: when it goes off first, in seconds; infinity: not before it is set."""
     keeps_ages: bool = False
-    """Whether the state ends with `ages.new_ages`, which whoever plays the method then keeps."""
     takes_turns: bool = False
-    """Whether a worker that is assigned a job lines up for one, and the job goes to the first in
-    line, as is one that is lost. At first all stand there in their order; who is away does not."""
     keeps_absent: bool = False
-    """Whether the state ends with a number for each worker, instead of ages, which whoever plays
-    the method keeps: 1 while it is away, else 0."""
 
     def decision_table(self, n_workers: int) -> np.ndarray:
-        """Return an empty table large enough for the decisions of any one arrival."""
+        """Return a zeroed table that can hold all decisions made at one arrival."""
         return np.zeros((4 * n_workers + 4 * self.workers.size + 16, 3))
 
 
 class AnyMethod(HasTheorems, ABC):
-    """The server's decisions, compiled (`CompiledMethod`) or in plain Python (`Method`)."""
+    """Base class of all methods, whether compiled (`CompiledMethod`) or in Python (`Method`)."""
 
     name: ClassVar[str] = ""
     """The method's name on the command line and in figures."""
     reference: ClassVar[str] = ""
-    """Where the method is from, with its arXiv number."""
+    """The publication that defines the method, with its arXiv number."""
     refuses: ClassVar[Mapping[str, str]] = MappingProxyType({})
-    """Which kinds of parts, or parts by name, a recipe of this method cannot have, and why."""
+    """Recipe parts that the method does not support: maps a part's kind or name to the reason."""
     any_worker: ClassVar[bool] = False
-    """Whether a job whose worker is gone may be given to any other worker."""
+    """Whether the job of a failed worker may be reassigned to any other worker."""
 
     @abstractmethod
     def begin(self, n_workers: int, seed: int) -> MethodInit:
-        """Return the opening of a run; every random choice of the method follows from `seed`."""
+        """Return the initial state of a run.
+
+        Parameters
+        ----------
+        n_workers : int
+            Number of workers.
+        seed : int
+            Seed that determines all random choices of the method.
+
+        Returns
+        -------
+        MethodInit
+        """
 
     def defaults(self, n_workers: int) -> str:
-        """Return what the parameters that were left open come to, empty where none was."""
+        """Return the resolved default parameters as a string; empty if all were given."""
         return ""
 
     @property
     def label(self) -> str:
-        """The method with its parameters, as the command line takes it."""
+        """The method and its parameters in command-line syntax."""
         return label(self)
 
 
 def init_method(method: AnyMethod, n_workers: int, seed: int) -> MethodInit:
-    """Begin a run with a method, which may be of one's own.
+    """Call `begin` of a built-in or user-defined method and validate the result.
+
+    Parameters
+    ----------
+    method : AnyMethod
+        The method to initialize.
+    n_workers : int
+        Number of workers.
+    seed : int
+        Seed of the run.
+
+    Returns
+    -------
+    MethodInit
+        The initial state, with contiguous arrays of the dtypes that compiled code expects.
 
     Raises
     ------
     AsgradError
-        If what it returns is no opening.
+        If `begin` does not return a valid `MethodInit`.
     """
-    owner, opening = type(method).__name__, method.begin(n_workers, seed)
-    if not isinstance(opening, MethodInit):
-        raise ArgumentTypeError(f"{owner}: begin() must return an Opening, got {short_repr(opening)}.")
-    if not callable(opening.rule):
-        raise ArgumentTypeError(f"{owner}: the opening's rule must be a function, got {opening.rule!r}.")
-    check_integer(owner, "the opening's n_entries", opening.n_entries, minimum=0)
-    check_integer(owner, "the opening's work", opening.work, minimum=0, maximum=decisions.MAX_WORK)
-    opening = opening._replace(
-        state=_row(owner, "state", opening.state, np.int64),
-        workers=_row(owner, "workers", opening.workers, np.int64),
-        alarms=_row(owner, "alarms", opening.alarms, np.float64),
-    )
-    if opening.keeps_ages and opening.state.size < 4 * n_workers + 2:
-        raise AsgradError(
-            f"{owner}: with keeps_ages the opening's state must end with new_ages({n_workers}), "
-            f"{4 * n_workers + 2} numbers, got {opening.state.size} in all."
-        )
-    if opening.keeps_absent and (opening.keeps_ages or opening.state.size < n_workers):
-        raise AsgradError(
-            f"{owner}: with keeps_absent the opening's state must end with {n_workers} zeros, and "
-            f"no ages, got {opening.state.size} numbers in all."
-        )
-    for worker in opening.workers[(opening.workers < 0) | (opening.workers >= n_workers)]:
-        raise AsgradError(
-            f"{owner}: the opening's workers must be in [0, {n_workers - 1}], got {worker}."
-        )
-    for moment in opening.alarms[~(opening.alarms >= 0)]:
-        raise AsgradError(f"{owner}: the opening's alarms must be >= 0, got {moment:g}.")
-    check_rule_bounds(owner, opening, n_workers)
-    return opening
-
-
-def _row(owner: str, name: str, found: Any, kind: type) -> np.ndarray:
-    """Return one of an opening's arrays, as compiled code reads it."""
-    kinds = "iub" if kind is np.int64 else "iubf"
-    array = np.asarray(found) if safe_ndim(found) == 1 else np.empty((0, 0))
-    if array.ndim != 1 or (array.size and array.dtype.kind not in kinds):
-        what = "integers" if kind is np.int64 else "numbers"
+    caller, init = type(method).__name__, method.begin(n_workers, seed)
+    if not isinstance(init, MethodInit):
         raise ArgumentTypeError(
-            f"{owner}: the opening's {name} must be {what} in a row, got {short_repr(found)}."
+            f"{caller}: begin() must return a MethodInit, got {short_repr(init)}."
         )
-    return np.ascontiguousarray(array, kind)
+    if not callable(init.rule):
+        raise ArgumentTypeError(f"{caller}: MethodInit.rule must be a function, got {init.rule!r}.")
+    check_integer(caller, "MethodInit.n_entries", init.n_entries, minimum=0)
+    check_integer(caller, "MethodInit.work", init.work, minimum=0, maximum=decisions.MAX_WORK)
+    init = init._replace(
+        state=_as_vector(caller, "state", init.state, np.int64),
+        workers=_as_vector(caller, "workers", init.workers, np.int64),
+        alarms=_as_vector(caller, "alarms", init.alarms, np.float64),
+    )
+    if init.keeps_ages and init.state.size < 4 * n_workers + 2:
+        raise AsgradError(
+            f"{caller}: with keeps_ages, MethodInit.state must end with new_ages({n_workers}), "
+            f"which has {4 * n_workers + 2} elements, got a state of size "
+            f"{init.state.size}."
+        )
+    if init.keeps_absent and (init.keeps_ages or init.state.size < n_workers):
+        raise AsgradError(
+            f"{caller}: with keeps_absent, MethodInit.state must end with {n_workers} zeros "
+            f"and keeps_ages must be False, got a state of size {init.state.size} and "
+            f"keeps_ages={init.keeps_ages}."
+        )
+    for worker in init.workers[(init.workers < 0) | (init.workers >= n_workers)]:
+        raise AsgradError(
+            f"{caller}: MethodInit.workers must be in [0, {n_workers - 1}], got {worker}."
+        )
+    for seconds in init.alarms[~(init.alarms >= 0)]:
+        raise AsgradError(f"{caller}: MethodInit.alarms must be >= 0, got {seconds:g}.")
+    check_rule_bounds(caller, init, n_workers)
+    return init
+
+
+def _as_vector(caller: str, name: str, value: npt.ArrayLike, dtype: type) -> np.ndarray:
+    """Convert a field of `MethodInit` to a contiguous 1-D array of the given dtype."""
+    kinds = "iub" if dtype is np.int64 else "iubf"
+    array = np.asarray(value) if safe_ndim(value) == 1 else np.empty((0, 0))
+    if array.ndim != 1 or (array.size and array.dtype.kind not in kinds):
+        expected = "integers" if dtype is np.int64 else "numbers"
+        raise ArgumentTypeError(
+            f"{caller}: MethodInit.{name} must be a 1-D array of {expected}, got "
+            f"{short_repr(value)}."
+        )
+    return np.ascontiguousarray(array, dtype)
 
 
 class CompiledMethod(AnyMethod):
-    """A method whose rule runs compiled inside the simulator's event loop.
+    """Base class of methods whose rule is compiled and runs inside the event loop.
 
-    A subclass is a frozen dataclass of its parameters and gives `begin`.
+    A subclass is a frozen dataclass of its parameters and implements `begin`.
     """
 
 
 class Method(AnyMethod):
-    """The server's decisions. Subclass it to write a method of your own in plain Python.
+    """Base class for user-defined methods written in plain Python.
 
-    A method knows no clock, no network and no gradient: `start` names the first jobs, `arrive` says
-    what becomes of a gradient and who computes what next. One object can serve many runs: each
-    begins with its attributes as they were before the last one, but for those set since. Lists and
-    whatever else a run changes in place are set up in `start`.
+    A method is independent of the clock, the network and gradient values. `start` assigns the first
+    jobs. `arrive` decides how to use each gradient and which jobs to assign next.
+
+    One object can be used for many runs. Attributes that a run sets can be inspected afterward.
+    They are restored before the next run, unless they were reassigned in between. Initialize lists
+    and other objects that a run modifies in place in `start`.
     """
 
     @abstractmethod
     def start(self, server: Server) -> None:
-        """Assign the first jobs."""
+        """Assign the first jobs with `server.assign`; their size is always set by the recipe."""
 
     @abstractmethod
     def arrive(self, server: Server, worker: int, read_step: int) -> None:
-        """Decide on the gradient that `worker` computed at x_{read_step}.
+        """Handle the arrival of a gradient.
 
-        Call exactly one of server.apply, server.hold and server.drop, and whatever else the method
-        says: server.take_step, server.assign, server.cancel, server.restart.
+        Call exactly one of `server.apply`, `server.hold` and `server.drop`. Then call
+        `server.take_step`, `server.assign`, `server.cancel` or `server.restart` as needed.
+
+        Parameters
+        ----------
+        server : Server
+            Records the decisions.
+        worker : int
+            Index of the worker that computed the gradient.
+        read_step : int
+            The gradient was computed at x_{read_step}.
         """
 
     def alarm(self, server: Server, alarm: int) -> None:
-        """Decide when an alarm goes off that `server.set_alarm` has set; no gradient is there."""
+        """Handle the firing of timer number `alarm`, set with `server.set_alarm`.
+
+        There is no gradient to apply, hold or drop.
+        """
 
     def n_alarms(self, n_workers: int) -> int:
-        """Return how many alarms the method sets (0 for most)."""
+        """Return the number of timers that the method uses (default: 0)."""
         return 0
 
     def n_entries(self, n_workers: int) -> int:
-        """Return how many table entries the method holds gradients in (0 for most)."""
+        """Return the number of table entries in which the method holds gradients (default: 0)."""
         return 0
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:
-        """Return the opening of a run; every random choice of the method follows from `seed`."""
-        for name, given in _WRITTEN.items():
-            check_parameters(type(self).__name__, name, getattr(self, name), *given)
+        """Call `start` and return the initial state; `seed` determines all random choices."""
+        for name, parameters in _HOOK_PARAMETERS.items():
+            check_parameters(type(self).__name__, name, getattr(self, name), *parameters)
         server = Server(self, n_workers, seed)
         workers, alarms = server.first_jobs()
         return MethodInit(
@@ -218,122 +292,154 @@ class Method(AnyMethod):
         )
 
 
-def _begin_anew(method: Method) -> dict[str, Any]:
-    """Put back the attributes that the run before has set, but for those that were set since.
+def _reset_attributes(method: Method) -> dict[str, Any]:
+    """Restore the attributes that the previous run set, unless they were reassigned since.
 
-    Return the dictionary in which the coming run notes what they are. What they refer to is never
-    copied: others may have it too, such as a callback that tells the method of evaluations.
+    Return the dictionary in which the next run records its final attributes. Values are never
+    copied, because other objects may share them, such as a callback that passes evaluations to the
+    method.
     """
-    own = vars(method)
-    before, left = own.pop("_last_run", ({}, {}))
-    for name in [name for name, value in left.items() if own.get(name) is value]:
-        own.pop(name, None)
+    attributes = vars(method)
+    before, final = attributes.pop("_last_run", ({}, {}))
+    for name in [name for name, value in final.items() if attributes.get(name) is value]:
+        attributes.pop(name, None)
         if name in before:
-            own[name] = before[name]
-    own["_last_run"] = dict(own), (left := {})
-    return left
+            attributes[name] = before[name]
+    attributes["_last_run"] = dict(attributes), (final := {})
+    return final
 
 
 class Server:
-    """The server as a method written in Python sees it: a place to say decisions.
+    """The interface through which a Python `Method` reads the run's state and issues decisions.
+
+    Parameters
+    ----------
+    method : Method
+        The method whose hooks are called.
+    n_workers : int
+        Number of workers.
+    seed : int
+        Seed of the run.
 
     Attributes
     ----------
     n_workers : int
+        Number of workers.
     step : int
-        Steps taken so far; x_step is the current model.
+        Number of steps taken; x_step is the current model.
     now : float
-        When the gradient arrived, in seconds since the run began.
+        Time of the current event, in seconds since the start of the run.
     job_time : float
-        How long its job took, in seconds, from its start to its arrival.
+        Duration of the arrived job from its start to its arrival, in seconds.
     rng : numpy.random.Generator
-        For the method's random choices; fixed by the run's seed, and new in every run.
+        Generator for the method's random choices, created from the seed for each run.
     """
 
     def __init__(self, method: Method, n_workers: int, seed: int):
-        self._left = _begin_anew(method)
+        self._final_attributes = _reset_attributes(method)
         self._method = method
         self._name = type(method).__name__
         self.n_workers = n_workers
-        self.n_entries = self._count("n_entries")
-        self.n_alarms = self._count("n_alarms")
+        self.n_entries = self._check_count("n_entries")
+        self.n_alarms = self._check_count("n_alarms")
         self.step = 0
         self.now = self.job_time = 0.0
         self.rng = generator(stream_key(seed, Purpose.METHOD))
-        self._said: list[tuple[int, int, float]] = []
+        self._decisions: list[tuple[int, int, float]] = []
 
     def apply(self, weight: float = 1.0) -> None:
-        """Let the arrived gradient enter the direction of the next step with this weight."""
-        self._said.append((decisions.APPLY, 0, self._weight(weight)))
+        """Add the arrived gradient, times `weight`, to the direction of the next step."""
+        self._decisions.append((decisions.APPLY, 0, self._check_weight(weight)))
 
     def drop(self) -> None:
-        """Throw the arrived gradient away."""
-        self._said.append((decisions.DROP, 0, 0.0))
+        """Discard the arrived gradient."""
+        self._decisions.append((decisions.DROP, 0, 0.0))
 
     def hold(self, entry: int) -> None:
-        """Add the arrived gradient to a table entry, where it stays until `clear`."""
-        self._said.append((decisions.HOLD, self._entry(entry), 0.0))
+        """Add the arrived gradient to table entry `entry`, where it stays until `clear`."""
+        self._decisions.append((decisions.HOLD, self._check_entry(entry), 0.0))
 
     def take_step(self) -> None:
-        """Take a step; from here on, jobs are assigned at the new model."""
-        self._said.append((decisions.STEP, 0, 0.0))
+        """Take a step; jobs assigned afterward read the new model."""
+        self._decisions.append((decisions.STEP, 0, 0.0))
         self.step += 1
 
     def assign(self, worker: int, work: int | None = None) -> None:
-        """Give `worker` a job at the current model; a busy worker queues it.
+        """Assign a job at the current model; a busy worker queues it.
 
-        The job is made of `work` gradients, by default of as many as the recipe says.
+        Parameters
+        ----------
+        worker : int
+            Index of the worker.
+        work : int >= 1, optional
+            Number of gradients in the job; defaults to the recipe's value. All are computed at the
+            model that the job reads, unless the recipe has local steps.
         """
-        self._said.append((decisions.ASSIGN, self._worker(worker), self._work(work)))
+        self._decisions.append(
+            (decisions.ASSIGN, self._check_worker(worker), self._check_work(work))
+        )
 
     def restart(self, worker: int, work: int | None = None) -> None:
-        """Call off the unfinished jobs of `worker`, and give it one at the current model."""
-        self._said.append((decisions.RESTART, self._worker(worker), self._work(work)))
+        """Cancel the unfinished jobs of `worker`, then `assign` it a job of `work` gradients."""
+        self._decisions.append(
+            (decisions.RESTART, self._check_worker(worker), self._check_work(work))
+        )
 
     def cancel(self, worker: int) -> None:
-        """Call off the unfinished jobs of `worker`."""
-        self._said.append((decisions.CANCEL, self._worker(worker), 0.0))
+        """Cancel the unfinished jobs of `worker`."""
+        self._decisions.append((decisions.CANCEL, self._check_worker(worker), 0.0))
 
     def weigh(self, entry: int, weight: float) -> None:
-        """Let the sum in `entry` enter every later direction with this weight."""
-        self._said.append((decisions.WEIGH, self._entry(entry), self._weight(weight)))
+        """Include the sum in table entry `entry`, times `weight`, in every later step."""
+        self._decisions.append(
+            (decisions.WEIGH, self._check_entry(entry), self._check_weight(weight))
+        )
 
     def clear(self, entry: int) -> None:
-        """Empty `entry`."""
-        self._said.append((decisions.CLEAR, self._entry(entry), 0.0))
+        """Empty table entry `entry`."""
+        self._decisions.append((decisions.CLEAR, self._check_entry(entry), 0.0))
 
     def set_alarm(self, alarm: int, seconds: float) -> None:
-        """Have the method's `alarm` called after so many seconds; infinity takes it back.
+        """Schedule a call to the method's `alarm` hook.
 
-        What arrives at that very moment comes first. A second call for the same alarm sets it anew.
+        Gradients that arrive at the same timestamp are handled first.
+
+        Parameters
+        ----------
+        alarm : int
+            Index of the timer. Setting a timer again replaces its previous firing time.
+        seconds : float >= 0
+            Time until the timer fires; infinity cancels it.
         """
         if self.n_alarms == 0:
-            raise AsgradError(f"{self._name}: to set alarms, let n_alarms() return > 0.")
-        number = check_integer(self._name, "alarm", alarm, minimum=0, maximum=self.n_alarms - 1)
-        after = as_number(self._name, "an alarm's seconds", seconds)
-        if not after >= 0:
-            raise AsgradError(f"{self._name}: an alarm's seconds must be >= 0, got {after:g}.")
-        self._said.append((decisions.ALARM, number, after))
+            raise AsgradError(
+                f"{self._name}: set_alarm() requires n_alarms() > 0, got 0; override n_alarms()."
+            )
+        index = check_integer(self._name, "alarm", alarm, minimum=0, maximum=self.n_alarms - 1)
+        delay = as_number(self._name, "set_alarm(seconds)", seconds)
+        if not delay >= 0:
+            raise AsgradError(f"{self._name}: set_alarm(seconds) must be >= 0, got {delay:g}.")
+        self._decisions.append((decisions.ALARM, index, delay))
 
     def first_jobs(self) -> tuple[list[int], np.ndarray]:
-        """Run the method's `start`; return the workers it named, and when alarms go off first."""
+        """Call the method's `start`; return the assigned workers and each timer's firing time."""
         try:
             self._method.start(self)
         except FrozenInstanceError as error:
-            raise self._frozen(error) from error
-        self._left.update(vars(self._method))
+            raise self._frozen_error(error) from error
+        self._final_attributes.update(vars(self._method))
         allowed = (decisions.ASSIGN, decisions.ALARM)
-        if any(code not in allowed for code, _, _ in self._said):
+        if any(code not in allowed for code, _, _ in self._decisions):
             raise AsgradError(f"{self._name}: start() may only assign jobs and set alarms.")
         workers, alarms = [], np.full(self.n_alarms, np.inf)
-        for code, target, number in self._said:
+        for code, target, value in self._decisions:
             if code == decisions.ALARM:
-                alarms[target] = number
+                alarms[target] = value
                 continue
-            if number:
+            if value:
                 raise AsgradError(
-                    f"{self._name}: the work of the first jobs is the recipe's; start() may not "
-                    f"say it, got {number:g}."
+                    f"{self._name}: start() must not pass work=, because the recipe sets the "
+                    f"size of the first jobs, got work={value:g}."
                 )
             workers.append(target)
         return workers, alarms
@@ -341,88 +447,111 @@ class Server:
     def rule(
         self, state: np.ndarray, worker: int, read_step: int, step: int, out: np.ndarray
     ) -> None:
-        """Put an arrival to the method and write down what it says, as `RULE` asks."""
+        """Pass an event to the method and write its decisions to `out`; implements `RULE`."""
         self.step = int(step)
         self.now, self.job_time = float(out[0, 1]), float(out[0, 2])
-        self._said = []
+        self._decisions = []
         try:
             if worker < 0:
                 self._method.alarm(self, -1 - int(worker))
             else:
                 self._method.arrive(self, int(worker), int(read_step))
         except FrozenInstanceError as error:
-            raise self._frozen(error) from error
-        self._left.update(vars(self._method))
-        verdicts = sum(
-            code in (decisions.APPLY, decisions.HOLD, decisions.DROP) for code, _, _ in self._said
+            raise self._frozen_error(error) from error
+        self._final_attributes.update(vars(self._method))
+        n_outcomes = sum(
+            code in (decisions.APPLY, decisions.HOLD, decisions.DROP)
+            for code, _, _ in self._decisions
         )
-        if worker < 0 and verdicts:
+        if worker < 0 and n_outcomes:
             raise AsgradError(
-                f"{self._name}: alarm() has no gradient to apply, hold or drop, but did so."
+                f"{self._name}: alarm() has no gradient, so it must not call server.apply, "
+                "server.hold or server.drop."
             )
-        if worker >= 0 and verdicts != 1:
+        if worker >= 0 and n_outcomes != 1:
             raise AsgradError(
-                f"{self._name}: arrive() must call exactly one of server.apply, server.hold and "
-                f"server.drop, it called {verdicts}."
+                f"{self._name}: arrive() must call exactly one of server.apply, server.hold "
+                f"and server.drop, got {n_outcomes} calls."
             )
-        if len(self._said) >= out.shape[0]:
+        if len(self._decisions) >= out.shape[0]:
             raise AsgradError(
-                f"{self._name}: at most {out.shape[0] - 1} decisions fit one arrival, "
-                f"got {len(self._said)}."
+                f"{self._name}: at most {out.shape[0] - 1} decisions are allowed per arrival, "
+                f"got {len(self._decisions)}."
             )
-        out[0, 0] = len(self._said)
-        if self._said:  # at an alarm it may have nothing to say
-            out[1 : len(self._said) + 1] = self._said
+        out[0, 0] = len(self._decisions)
+        if self._decisions:  # a timer may produce no decisions
+            out[1 : len(self._decisions) + 1] = self._decisions
 
-    def _frozen(self, error: Exception) -> AsgradError:
-        """Return the error for a method that cannot remember anything."""
+    def _frozen_error(self, error: Exception) -> AsgradError:
+        """Return the error for a frozen dataclass that tries to set an attribute."""
         return AsgradError(
-            f"{self._name}: a method that sets attributes must not be frozen: {error}; write "
+            f"{self._name}: a method that sets attributes must not be frozen ({error}); use "
             "@dataclass without frozen=True."
         )
 
-    def _count(self, name: str) -> int:
-        """Return how many entries or alarms the method has."""
+    def _check_count(self, name: str) -> int:
+        """Call the method's `n_entries` or `n_alarms` hook and validate the result."""
         return check_integer(
             self._name, name, getattr(self._method, name)(self.n_workers), minimum=0
         )
 
-    def _weight(self, weight: Any) -> float:
-        """Check a weight."""
+    def _check_weight(self, weight: float) -> float:
+        """Return `weight` as a float, or raise if it is not finite."""
         number = as_number(self._name, "weight", weight)
         if not np.isfinite(number):
-            raise AsgradError(f"{self._name}: a weight must be finite, got {number}.")
+            raise AsgradError(f"{self._name}: weight must be finite, got {number}.")
         return number
 
-    def _worker(self, worker: Any) -> int:
-        """Check a worker's index."""
+    def _check_worker(self, worker: int) -> int:
+        """Return `worker`, or raise if it is not a valid worker index."""
         return check_integer(self._name, "worker", worker, minimum=0, maximum=self.n_workers - 1)
 
-    def _work(self, work: Any) -> float:
-        """Check how many gradients a job is to be made of; 0 leaves it to the recipe."""
+    def _check_work(self, work: int | None) -> float:
+        """Return the validated number of gradients in a job, or 0 for the recipe's value."""
         if work is None:
             return 0.0
-        return float(
-            check_integer(self._name, "work", work, minimum=1, maximum=decisions.MAX_WORK)
-        )
+        return float(check_integer(self._name, "work", work, minimum=1, maximum=decisions.MAX_WORK))
 
-    def _entry(self, entry: Any) -> int:
-        """Check an entry's index."""
+    def _check_entry(self, entry: int) -> int:
+        """Return `entry`, or raise if it is not a valid table index."""
         if self.n_entries == 0:
-            raise AsgradError(f"{self._name}: to hold gradients, let n_entries() return > 0.")
+            raise AsgradError(
+                f"{self._name}: using the gradient table requires n_entries() > 0, got 0; "
+                "override n_entries()."
+            )
         return check_integer(self._name, "entry", entry, minimum=0, maximum=self.n_entries - 1)
 
 
-def check_at_most(owner: str, name: str, value: int, limit: int, what: str) -> int:
-    """Return `value` if it is at most `limit`, which is a fact of the run, else raise."""
+def check_at_most(caller: str, name: str, value: int, limit: int, reason: str) -> int:
+    """Check a method's parameter against a limit that depends on the run.
+
+    Parameters
+    ----------
+    caller, name : str
+        Names of the method and the parameter, for the error message.
+    value : int
+        Value of the parameter.
+    limit : int
+        Largest allowed value.
+    reason : str
+        Origin of the limit, such as "the number of workers".
+
+    Returns
+    -------
+    int
+        `value`, unchanged.
+    """
     if not value <= limit:
-        raise AsgradError(f"{owner}: {name} must be at most {limit} ({what}), got {value}.")
+        raise AsgradError(f"{caller}: {name} must be at most {limit} ({reason}), got {value}.")
     return value
 
 
-def check_jobs(owner: str, name: str, count: int) -> None:
-    """Refuse more first jobs than there is memory for, some 100 bytes each."""
-    check_memory(owner, f"{count} first jobs", 100.0 * count, f"take a smaller {name}")
+def check_jobs(caller: str, name: str, count: int) -> None:
+    """Raise if `count` initial jobs, at about 100 bytes each, do not fit in memory.
+
+    The message names the method `caller` and its parameter `name`.
+    """
+    check_memory(caller, f"{count} initial jobs", 100.0 * count, f"use a smaller {name}")
 
 
 __getattr__ = deprecated_names(__name__)

@@ -1,4 +1,4 @@
-"""A buffer of K arrivals, as in FedBuff: whoever has delivered goes on at once."""
+"""Buffered asynchronous SGD, the scheduling rule of FedBuff."""
 
 from __future__ import annotations
 
@@ -19,35 +19,37 @@ _SIZE, _COUNT = 0, 1  # state: K, arrivals since the last step
 
 @compiled(RULE)
 def _rule(state, worker, read_step, step, out):
-    """Gather K arrivals for a step; the worker, or who has waited longest, goes on at once."""
+    """Step after every K arrivals, and assign the next job immediately."""
     gather(state, _SIZE, _COUNT, out)
     assign(out, worker)
 
 
 @dataclass(frozen=True)
 class Buffered(CompiledMethod):
-    """Buffered asynchronous SGD: K arrivals make a step, and nobody waits for it.
+    """Buffered asynchronous SGD (as in FedBuff) steps with the mean of every K arrivals.
 
-    x_{k+1} = x_k − (γ/K) Σ g(x_{r_j}; ξ_j) over the K arrivals since step k, whatever models they
-    read. Other than in `pure:wait=b`, whose b workers wait for the step, a worker begins its next
-    job at once, at the model that is current when it delivers. The delay counts steps.
+    x_{k+1} = x_k − (γ/K) Σ g(x_{r_j}; ξ_j), summed over the K arrivals since step k, whichever
+    models they read. A worker starts its next job immediately, at the current model. In contrast,
+    the b workers of `pure:wait=b` wait for the step. Delays are counted in steps.
 
-    For noisy gradients of many workers, whose mean makes a better step than each alone. With
-    unequal data fast workers are heard more often; with little noise `Pure` takes K steps instead.
+    Use it with many workers and noisy gradients, where averaging improves the step. With little
+    noise, `Pure` is preferable because it takes K steps instead of one. On non-IID data the result
+    is biased toward fast workers.
 
     Parameters
     ----------
     size : int >= 1
-        K. It may exceed the number of workers: a worker may deliver several gradients of a step.
+        Buffer size K. It may exceed the number of workers, because a worker can contribute several
+        gradients to one step.
     concurrency : int >= 1, optional
-        The most jobs in flight, by default one a worker. With fewer, who delivers waits until all
-        that wait already have had their turn. Who goes away leaves its job to the first of
-        them, and waits behind the last when it is back.
+        Maximum number of jobs in flight; defaults to one per worker. With fewer jobs, idle workers
+        wait in a first-in, first-out queue. The job of a worker that goes offline passes to the
+        head of the queue, and that worker joins the end when it returns.
 
     References
     ----------
-    Nguyen et al.: FedBuff, arXiv 2106.06639, Algorithm 1 with one local step. Deviations: the
-    clients are those that deliver, not drawn anew; the weights by the delay are a stepsize rule.
+    Nguyen et al.: FedBuff, arXiv 2106.06639, Algorithm 1 with one local step. Deviations: clients
+    are not resampled; staleness weighting is a separate stepsize rule.
     """
 
     size: int = 10
@@ -65,12 +67,12 @@ class Buffered(CompiledMethod):
             check_integer("Buffered", "concurrency", self.concurrency, minimum=1)
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return what the formulas of the theorems call the parameters."""
+        """Return the values of the symbols used in the theorems."""
         return {"K": self.size}
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:
-        """Return the opening: the first workers have a job at x_0."""
-        at_work = self.concurrency or n_workers
-        check_at_most("Buffered", "concurrency", at_work, n_workers, "one job a worker")
+        """Return the initial state: the first `concurrency` workers each get a job at x_0."""
+        n_active = self.concurrency or n_workers
+        check_at_most("Buffered", "concurrency", n_active, n_workers, "one job per worker")
         state = np.array([self.size, 0], np.int64)
-        return MethodInit(state, np.arange(at_work), _rule, 0, takes_turns=at_work < n_workers)
+        return MethodInit(state, np.arange(n_active), _rule, 0, takes_turns=n_active < n_workers)

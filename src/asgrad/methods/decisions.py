@@ -1,10 +1,11 @@
-"""The decisions a method can take at an arrival, and how a compiled rule writes them down.
+"""Decisions available to a compiled rule, and the table in which it records them.
 
-A rule fills a table `out` (float64, one decision a row): out[0, 0] counts the decisions, row i >= 1
-holds (code, target, weight). Exactly one of apply, hold and drop must be said of the job that
-arrived. Decisions are carried out in the order in which they were written. Beside the count stand
-the moment, out[0, 1], and how long the job took, out[0, 2]. When an alarm goes off, nothing is said
-of a gradient.
+A rule fills the float64 table `out`. Row 0 holds the number of decisions, the timestamp and the
+duration of the arrived job. Each later row holds one decision as (code, target, weight). The engine
+executes decisions in the order in which they were written.
+
+At an arrival, the rule must call exactly one of `apply`, `hold` and `drop`. When a timer fires, it
+must call none of them.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ WEIGH = 7
 CLEAR = 8
 RESTART = 9
 ALARM = 10
-MAX_WORK = 2**15 - 1  # as a slot of the ledger holds it
+MAX_WORK = 2**15 - 1  # the largest value that a job slot of the server state can store
 
 
 @inlined
@@ -44,87 +45,88 @@ def _write(out, code, target, weight):
     """Append one decision."""
     count = out[0, 0] + 1
     row = int(count)
-    if row < out.shape[0]:  # what does not fit is refused by whoever carries it out
+    if row < out.shape[0]:  # the engine reports an overflow when it executes the table
         out[row, 0] = code
         out[row, 1] = target
         out[row, 2] = weight
-    out[0, 0] = count  # last, so that the next decision need not read it again
+    out[0, 0] = count  # written last, so that the next decision does not have to reload it
 
 
 @inlined
 def apply(out, weight):
-    """The arrived gradient enters the direction of the next step, once, with this weight."""
+    """Add the arrived gradient, times `weight`, to the direction of the next step only."""
     _write(out, APPLY, 0, weight)
 
 
 @inlined
 def hold(out, entry):
-    """The arrived gradient is added to an entry of the server's table and stays until cleared."""
+    """Add the arrived gradient to table entry `entry`, where it stays until `clear`."""
     _write(out, HOLD, entry, 0.0)
 
 
 @inlined
 def drop(out):
-    """The arrived gradient is thrown away."""
+    """Discard the arrived gradient."""
     _write(out, DROP, 0, 0.0)
 
 
 @inlined
 def take_step(out):
-    """The server takes a step: all that is applied, and every weighed entry, is its direction."""
+    """Take a step along the sum of the applied gradients and the weighted table entries."""
     _write(out, STEP, 0, 0.0)
 
 
 @inlined
 def assign(out, worker, work=0):
-    """`worker` gets a job at the current model; if it is busy, the job joins its queue.
+    """Assign `worker` a job at the current model; a busy worker queues it.
 
-    `work` is how many gradients it is made of; 0: as many as the recipe says.
+    `work` is the number of gradients in the job; 0 uses the recipe's value.
     """
     _write(out, ASSIGN, worker, float(work))
 
 
 @inlined
 def cancel(out, worker):
-    """The unfinished jobs of `worker` are called off, the running one and those in its queue."""
+    """Cancel the running and queued jobs of `worker`."""
     _write(out, CANCEL, worker, 0.0)
 
 
 @inlined
 def weigh(out, entry, weight):
-    """From the next step on, the sum in `entry` enters every direction with this weight."""
+    """Include the sum in table entry `entry`, times `weight`, in every later step."""
     _write(out, WEIGH, entry, weight)
 
 
 @inlined
 def clear(out, entry):
-    """`entry` is emptied: its gradients enter no later step. Its weight becomes 0."""
+    """Empty table entry `entry` and reset its weight to 0."""
     _write(out, CLEAR, entry, 0.0)
 
 
 @inlined
 def restart(out, worker, work=0):
-    """The unfinished jobs of `worker` are called off; it gets one at the current model instead."""
+    """Cancel the unfinished jobs of `worker`, then `assign` it a job of `work` gradients."""
     _write(out, RESTART, worker, float(work))
 
 
 @inlined
 def set_alarm(out, alarm, seconds):
-    """After so many seconds the rule is asked, unless the alarm is set anew; infinity: never.
+    """Set timer number `alarm` to fire after `seconds`; infinity cancels it.
 
-    It is then called with worker = −1 − alarm and read_step = −1, and must not say anything of a
-    gradient. What arrives at that very moment comes first.
+    When it fires, the rule is called with worker = −1 − alarm and read_step = −1, and must not
+    apply, hold or drop a gradient. Gradients that arrive at the same timestamp are handled first.
+    Setting a timer again replaces its previous firing time.
     """
     _write(out, ALARM, alarm, seconds)
 
 
 @inlined
 def moment(out):
-    """Return when the job arrived, in seconds since the run began."""
+    """Return the timestamp of the current event, in seconds since the start of the run."""
     return out[0, 1]
 
 
 @inlined
 def job_time(out):
-    """Return how long the job that arrived took, in seconds, from its start to its arrival."""
+    """Return the duration of the arrived job from its start to its arrival, in seconds."""
     return out[0, 2]

@@ -1,4 +1,4 @@
-"""Waiting for b arrivals: the part that many rules share."""
+"""Batching of b arrivals into one step, shared by several rules."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ from asgrad.methods.decisions import apply, take_step
 
 @inlined
 def gather(state, size, count, out):
-    """Apply the arrival with weight 1/b; at the b-th, take the step and return True.
+    """Apply the arrived gradient with weight 1/b; on the b-th arrival, step and return True.
 
-    state[size] is b, state[count] the arrivals since the last step; both places are >= 0.
+    `size` and `count` are non-negative indices: state[size] is b, and state[count] is the number of
+    arrivals since the last step. Decisions are written to `out`.
     """
     apply(out, 1.0 / state[size])
     state[count] += 1

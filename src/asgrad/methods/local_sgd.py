@@ -15,37 +15,50 @@ from asgrad.methods.decisions import apply, assign, job_time, take_step
 from asgrad.methods.state import get_float, set_float
 from asgrad.theorems import Theorem, several
 
-# state: H, the least H_i, where the fastest worker stands; then of every worker its H_i, how many
-# jobs it has done, and the mean over them of the time of a gradient
-_MOST, _LEAST, _FASTEST, _OWN = 0, 1, 2, 3
-_JOBS, _TIME, _EACH = 1, 2, 3
+# State layout: H, H_min, and the offset of the fastest worker's record. One record per worker
+# follows: H_i, the number of completed jobs, and the mean seconds per gradient over those jobs.
+_MAX_STEPS, _MIN_STEPS, _FASTEST, _RECORDS = 0, 1, 2, 3
+_JOBS, _TIME, _RECORD_SIZE = 1, 2, 3
 
 
 @inlined
-def _mean_time(state, at, took):
-    """Return a worker's mean time with one more; note who is fastest now."""
-    state[at + _JOBS] += 1
-    before = get_float(state, at + _TIME)
-    own = took if state[at + _JOBS] == 1 else before + (took - before) / state[at + _JOBS]
-    set_float(state, at + _TIME, own)
-    is_passed = at == state[_FASTEST] and own > before  # perhaps, by any other
-    for other in range(_OWN, state.size, _EACH) if is_passed else range(at, at + 1, 1):
+def _update_mean_time(state, record, seconds):
+    """Add a measurement to a worker's mean time, update the fastest worker, return the mean."""
+    state[record + _JOBS] += 1
+    before = get_float(state, record + _TIME)
+    mean = (
+        seconds
+        if state[record + _JOBS] == 1
+        else before + (seconds - before) / state[record + _JOBS]
+    )
+    set_float(state, record + _TIME, mean)
+    fastest_slowed = (
+        record == state[_FASTEST] and mean > before
+    )  # any other worker may now be faster
+    for other in (
+        range(_RECORDS, state.size, _RECORD_SIZE)
+        if fastest_slowed
+        else range(record, record + 1, 1)
+    ):
         if get_float(state, other + _TIME) < get_float(state, state[_FASTEST] + _TIME):
             state[_FASTEST] = other
-    return own
+    return mean
 
 
 @compiled(RULE)
 def _rule(state, worker, read_step, step, out):
-    """Step with what arrived; its worker goes on with H_i steps by the time that it needed."""
-    at = _OWN + _EACH * worker
-    own = _mean_time(state, at, job_time(out) / state[at])
-    # Times are differences of moments, and rounded: a whole quotient must not fall below itself.
-    share = (1.0 + 1e-9) * get_float(state, state[_FASTEST] + _TIME)
-    n_local = state[_MOST]
-    if own > 0.0:
-        n_local = max(state[_LEAST], min(state[_MOST], int(state[_MOST] * (share / own))))
-    state[at] = n_local
+    """Step with the arrived update; size the worker's next job by its relative speed."""
+    record = _RECORDS + _RECORD_SIZE * worker
+    mean = _update_mean_time(state, record, job_time(out) / state[record])
+    # Times are differences of rounded timestamps. The margin keeps an integer ratio from being
+    # truncated to the next lower integer.
+    fastest = (1.0 + 1e-9) * get_float(state, state[_FASTEST] + _TIME)
+    n_local = state[_MAX_STEPS]
+    if mean > 0.0:
+        n_local = max(
+            state[_MIN_STEPS], min(state[_MAX_STEPS], int(state[_MAX_STEPS] * (fastest / mean)))
+        )
+    state[record] = n_local
     apply(out, 1.0)
     take_step(out)
     assign(out, worker, n_local)
@@ -53,30 +66,32 @@ def _rule(state, worker, read_step, step, out):
 
 @dataclass(frozen=True)
 class LocalSGD(CompiledMethod):
-    """Asynchronous local SGD: H_i gradients a job, fewer for slow workers; with +local-steps.
+    """Asynchronous local SGD gives slower workers fewer local steps (use with +local-steps).
 
-    H_i = max(H_min, ⌊H · fastest/own⌋), from the time that worker i needed for a gradient, in the
-    mean over its jobs, and the least such mean; at first H for all. Whoever delivers gets the new
-    model at once, as with `Pure`. How a local step moves says the recipe:
-    `local-sgd:n=50+local-steps:stepsize=0.1`, of which n is not used; without it all gradients of a
-    job are taken at one model.
+    Worker i takes H_i = max(H_min, ⌊H t_min/t_i⌋) local steps per job, where t_i is its mean time
+    per gradient and t_min is the smallest t_i. All workers start with H. As in `Pure`, a worker
+    receives the new model as soon as it delivers.
 
-    For networks so slow that a message costs more than many gradients. With unequal data every
-    worker's model drifts to its own optimum, the farther the more steps it takes.
+    The recipe defines the local update, as in `local-sgd:n=50+local-steps:stepsize=0.1`; the `n` of
+    `local-steps` is ignored. Without that part, all gradients of a job are computed at the same
+    model.
+
+    Use it when a message costs more than many gradients. On non-IID data each local model drifts
+    toward its worker's optimum, and the drift grows with the number of local steps.
 
     Parameters
     ----------
     n : int >= 1
-        H, of the fastest worker; at most 32767.
+        Local steps H of the fastest worker; at most 32767.
     least : int >= 1
-        H_min.
+        Minimum number of local steps, H_min.
 
     References
     ----------
     Liu et al.: Asynchronous Local-SGD Training for Language Modeling, arXiv 2401.09135 (dynamic
-    local updates); its server's steps are `+delayed-nesterov`. Deviations: a worker's time is that
-    until its job arrives, so that one whose uploads take long is taken for slow; and a mean, so
-    that one lucky job does not make all others seem slow.
+    local updates); its server optimizer is `+delayed-nesterov`. Deviations: a job is timed until
+    its arrival, so a worker with slow uploads counts as slow. Times are averaged, so that one
+    unusually fast job does not make all other workers appear slow.
     """
 
     n: int = 50
@@ -85,7 +100,7 @@ class LocalSGD(CompiledMethod):
     name: ClassVar[str] = "local-sgd"
     reference: ClassVar[str] = "Asynchronous local SGD, arXiv 2401.09135"
     refuses: ClassVar[Mapping[str, str]] = {
-        "accumulation": "it says itself how many gradients a job adds up; set n"
+        "accumulation": "it sets the number of gradients per job itself; use its parameter n"
     }
 
     theorems: ClassVar[tuple[Theorem, ...]] = (several(),)
@@ -97,11 +112,11 @@ class LocalSGD(CompiledMethod):
             raise AsgradError(f"LocalSGD: least must be at most n = {self.n}, got {self.least}.")
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return what the formulas call the parameters; without +local-steps η = 0."""
+        """Return the values of the symbols used in the theorems; η = 0 without +local-steps."""
         return {"H": self.n, "h": self.least, "η": 0.0}
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:
-        """Return the opening: every worker has a job of H gradients at x_0."""
-        each = np.array([self.n, 0, np.array(np.inf).view(np.int64)])
-        state = np.concatenate([[self.n, self.least, _OWN], np.tile(each, n_workers)])
+        """Return the initial state: every worker gets a job of H gradients at x_0."""
+        record = np.array([self.n, 0, np.array(np.inf).view(np.int64)])
+        state = np.concatenate([[self.n, self.least, _RECORDS], np.tile(record, n_workers)])
         return MethodInit(state, np.arange(n_workers), _rule, 0, says_work=True, work=self.n)

@@ -1,4 +1,4 @@
-"""Malenia SGD: Rennala's collection, with every worker heard equally."""
+"""Malenia SGD: the variant of Rennala SGD that weights all workers equally."""
 
 from __future__ import annotations
 
@@ -13,28 +13,28 @@ from asgrad.methods.decisions import assign, clear, drop, hold, restart, take_st
 from asgrad.methods.rennala import Rennala
 from asgrad.theorems import Theorem, smooth
 
-# state: S, whether stale jobs are stopped, n, workers without a gradient at this model, gradients
-# at this model, then how many of them each worker has given, B_i
+# State layout: S, the stop_stale flag, n, the number of workers without a gradient at the current
+# model, the total number of gradients at that model, and the per-worker counts B_i.
 _BATCH, _STOP, _N, _MISSING, _GATHERED, _SIZES = 0, 1, 2, 3, 4, 5
 
 
 @inlined
 def _is_enough(state):
-    """Say whether the harmonic mean of the B_i exceeds S/n."""
+    """Return True if the harmonic mean of the B_i exceeds S/n."""
     n = state[_N]
-    # It is at most the mean, so that most arrivals need not look at all workers.
+    # The harmonic mean is at most the arithmetic mean, so most arrivals skip the O(n) loop.
     if state[_MISSING] > 0 or state[_GATHERED] <= state[_BATCH]:
         return False
     inverse = 0.0
     for i in range(n):
         inverse += 1.0 / state[_SIZES + i]
-    # Rounding must not make more of what is equal in exact numbers.
+    # The margin keeps rounding from turning an exact equality into "greater than".
     return np.float64(n) * n > state[_BATCH] * inverse * (1.0 + 1e-12)
 
 
 @compiled(RULE)
 def _rule(state, worker, read_step, step, out):
-    """Add up every worker's gradients of the current model; step with the mean of their means."""
+    """Sum each worker's gradients at the current model; step with the mean of their means."""
     if read_step < step:
         drop(out)
         assign(out, worker)
@@ -64,23 +64,24 @@ def _rule(state, worker, read_step, step, out):
 
 @dataclass(frozen=True)
 class Malenia(Rennala):
-    """Malenia SGD: all compute at x_k over and over, a step with the mean of the workers' means.
+    """Malenia SGD collects a batch at one model and weights all workers equally (non-IID data).
 
-    x_{k+1} = x_k − (γ/n) Σ_i (1/B_i) Σ_{j <= B_i} g_i(x_k; ξ_ij), as soon as the harmonic mean of
-    the B_i, (1/n Σ 1/B_i)⁻¹, exceeds S/n; an arrival that read an older model is dropped. Every
-    applied gradient has delay 0.
+    All workers repeatedly compute gradients at x_k. As soon as the harmonic mean of their counts
+    B_i, (1/n Σ 1/B_i)⁻¹, exceeds S/n, the server sets x_{k+1} = x_k − (γ/n) Σ_i (1/B_i) Σ_{j <=
+    B_i} g_i(x_k; ξ_ij). Gradients of older models are dropped, so every applied gradient has delay
+    0.
 
-    Optimal in time among methods that wait for every worker, for non-convex problems where the
-    workers hold different data: all count equally, and fast ones lessen the noise. Stepsize:
-    γ = min{1/L, εS/(2Lσ²)}, S = max(n, ⌈σ²/ε⌉).
+    For non-convex problems with non-IID data, its time complexity is optimal among methods that
+    wait for every worker. Fast workers reduce the noise without gaining weight. Stepsize: γ =
+    min{1/L, εS/(2Lσ²)}, with S = max(n, ⌈σ²/ε⌉).
 
     Parameters
     ----------
     batch : int >= 1, optional
-        S. By default the number of workers, with which some B_i must reach 2; below that a step is
-        taken as soon as every worker has answered.
+        Batch size S. Defaults to the number of workers, in which case some B_i must reach 2. With a
+        smaller S, the server steps as soon as every worker has reported.
     stop_stale : bool
-        Cancel unfinished jobs at a step; otherwise they arrive and are dropped.
+        Cancel unfinished jobs at each step. Otherwise they finish and are dropped.
 
     References
     ----------
@@ -93,7 +94,7 @@ class Malenia(Rennala):
     theorems: ClassVar[tuple[Theorem, ...]] = (smooth("σ**2 / S", data=""),)
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:
-        """Return the opening: every worker has a job at x_0; the table is empty."""
+        """Return the initial state: an empty table and one job per worker at x_0."""
         state = np.zeros(_SIZES + n_workers, np.int64)
         state[_BATCH], state[_STOP] = self.batch or n_workers, self.stop_stale
         state[_N] = state[_MISSING] = n_workers

@@ -1,11 +1,11 @@
-"""MindFlayer SGD: who takes too long is asked anew."""
+"""MindFlayer SGD: jobs that exceed a time limit are restarted."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import numpy as np
 
@@ -29,83 +29,86 @@ from asgrad.theorems import Theorem, weighed
 from asgrad.theorems.formulas import AnyRun
 from asgrad.trace import Trace
 
-# state: B, n, trials since the last step, whether the p_i are given; then of every worker its t_i,
-# its p_i, its trials since the last step, and all its trials and gradients so far; then the ages of
-# the trials that are under way
-_TRIALS, _N, _COUNT, _GIVEN, _OWN = 0, 1, 2, 3, 4
+# State layout: B, n, trials since the last step, and whether the p_i were given. Five per-worker
+# arrays follow: t_i, p_i, trials since the last step, total trials and total gradients. The job
+# ages come last.
+_TRIALS, _N, _COUNT, _GIVEN, _PER_WORKER = 0, 1, 2, 3, 4
 
 
 @inlined
 def _weight(state):
-    """Return 1/Σ p_i B_i, 0 where nothing was to be expected."""
+    """Return 1/Σ p_i B_i, or 0 if that sum is 0."""
     n = state[_N]
     expected = 0.0
     for i in range(n):
-        chance = get_float(state, _OWN + n + i)
-        tried = state[_OWN + 3 * n + i]
-        if state[_GIVEN] == 0 and tried > 0:
-            chance = state[_OWN + 4 * n + i] / tried
-        expected += chance * state[_OWN + 2 * n + i]
+        probability = get_float(state, _PER_WORKER + n + i)
+        n_trials = state[_PER_WORKER + 3 * n + i]
+        if state[_GIVEN] == 0 and n_trials > 0:
+            probability = state[_PER_WORKER + 4 * n + i] / n_trials
+        expected += probability * state[_PER_WORKER + 2 * n + i]
     return 1.0 / expected if expected > 0.0 else 0.0
 
 
 @compiled(RULE)
 def _rule(state, worker, read_step, step, out):
-    """Count a trial that has ended, by its gradient or its alarm; step after B of them."""
+    """Count a trial that finished or timed out; step after B trials."""
     n = state[_N]
     finished = worker >= 0
-    tried = worker if finished else -1 - worker
-    if not finished:  # of a trial that replaced one which was lost, or of an older one
-        due = assigned_at(state[_OWN + 5 * n :], tried) + get_float(state, _OWN + tried)
+    trial_worker = worker if finished else -1 - worker
+    # The timer may belong to an older trial, such as one that was lost and replaced.
+    if not finished:
+        due = assigned_at(state[_PER_WORKER + 5 * n :], trial_worker) + get_float(
+            state, _PER_WORKER + trial_worker
+        )
         if is_later(due, moment(out)):
-            set_alarm(out, tried, due - moment(out))
+            set_alarm(out, trial_worker, due - moment(out))
             return
     if finished:
         hold(out, 0)
-        state[_OWN + 4 * n + tried] += 1
-    state[_OWN + 3 * n + tried] += 1
-    state[_OWN + 2 * n + tried] += 1
+        state[_PER_WORKER + 4 * n + trial_worker] += 1
+    state[_PER_WORKER + 3 * n + trial_worker] += 1
+    state[_PER_WORKER + 2 * n + trial_worker] += 1
     state[_COUNT] += 1
     if state[_COUNT] < state[_TRIALS]:
         if finished:
-            assign(out, tried)
+            assign(out, trial_worker)
         else:
-            restart(out, tried)
-        set_alarm(out, tried, get_float(state, _OWN + tried))
+            restart(out, trial_worker)
+        set_alarm(out, trial_worker, get_float(state, _PER_WORKER + trial_worker))
         return
     weigh(out, 0, _weight(state))
     take_step(out)
     clear(out, 0)
     state[_COUNT] = 0
     for i in range(n):
-        state[_OWN + 2 * n + i] = 0
+        state[_PER_WORKER + 2 * n + i] = 0
         restart(out, i)
-        set_alarm(out, i, get_float(state, _OWN + i))
+        set_alarm(out, i, get_float(state, _PER_WORKER + i))
 
 
 @dataclass(frozen=True)
 class MindFlayer(CompiledMethod):
-    """MindFlayer SGD: a trial that takes longer than t_i is given up and begun afresh.
+    """MindFlayer SGD collects a batch at one model and restarts jobs that exceed a time limit.
 
-    All compute at x_k. A trial ends with its gradient, or after t_i seconds without one; then its
-    worker begins another. After B trials in all, of which worker i made B_i,
-    x_{k+1} = x_k − γ Σ g / Σ_i p_i B_i, where p_i is the chance that a trial of worker i is in
-    time; everyone stops and begins at x_{k+1}. Every applied gradient has delay 0. A gradient that
-    is done at the very moment counts.
+    All workers compute at x_k. A trial of worker i ends when its gradient arrives or after t_i
+    seconds, and the worker then starts another. A gradient that arrives exactly at the limit
+    counts. After B trials in total, B_i of them by worker i, x_{k+1} = x_k − γ Σ g / Σ_i p_i B_i,
+    where p_i is the probability that a trial of worker i finishes in time. All workers then restart
+    at x_{k+1}, so every applied gradient has delay 0.
 
-    Made for times with heavy tails, and for workers that hang. With t_i = ∞ it is Rennala that
-    stops stale jobs. For equal data: fast workers are heard more often.
+    Use it for heavy-tailed job times and for workers that hang. With t_i = ∞ it equals
+    `Rennala(stop_stale=True)`. It assumes IID data, because fast workers contribute more often.
 
     Parameters
     ----------
-    allotted : float > 0, or one a worker
-        t_i, in seconds.
+    allotted : float > 0, or a sequence with one value per worker
+        Time limit t_i of a trial, in seconds.
     trials : int >= 1, optional
-        B; by default the number of workers.
-    success : float in (0, 1], or one a worker, optional
-        p_i. By default what the trials so far say, gradients over trials, with which a step is
-        nearly unbiased. With the true p_i steps are longer in the mean: trials that succeed are
-        over sooner, so that they are more than their share of the first B.
+        Trials per step, B. Defaults to the number of workers.
+    success : float in (0, 1], or a sequence with one value per worker, optional
+        Success probability p_i. Defaults to the observed success rate, which makes a step nearly
+        unbiased. The true p_i give longer steps on average, because successful trials end sooner
+        and are overrepresented among the first B.
 
     References
     ----------
@@ -129,57 +132,64 @@ class MindFlayer(CompiledMethod):
                 object.__setattr__(
                     self, name, tuple(as_number("MindFlayer", name, v) for v in value)
                 )
-        _numbers("allotted", self.allotted, None, math.inf)
+        _per_worker_values("allotted", self.allotted, None, math.inf)
         if self.success is not None:
-            _numbers("success", self.success, None, 1.0)
+            _per_worker_values("success", self.success, None, 1.0)
         if self.trials is not None:
             check_integer("MindFlayer", "trials", self.trials, minimum=1)
 
     def defaults(self, n_workers: int) -> str:
-        """Return what the parameters that were left open come to, empty where none was."""
+        """Return the resolved default parameters as a string; empty if all were given."""
         return f"trials = B = {n_workers} (the number of workers)" if self.trials is None else ""
 
     def symbols_of_run(self, run: AnyRun) -> dict[str, float]:
-        """Return how much the gradients of a step weighed, which chance and the times say."""
+        """Return statistics of the gradient weights per step, which depend on the job times."""
         if not isinstance(run, Trace):
             raise AsgradError(
-                "MindFlayer: its theorem asks how much the steps' gradients weighed, which a trace "
-                f"says; give that, got a {type(run).__name__}."
+                "MindFlayer: the theorem needs a Trace to determine the gradient weights, "
+                f"got a {type(run).__name__}; pass the trace."
             )
         rows = run.contributions
         if not rows.job.size:
-            raise AsgradError("MindFlayer: a gradient must have been in time, none was.")
+            raise AsgradError(
+                "MindFlayer: the theorem needs at least one gradient that finished in time, got "
+                "none; increase allotted."
+            )
         sums = np.bincount(rows.first_step, rows.weight, run.n_steps)
         typical = np.square(rows.weight).sum() / rows.weight.sum()
         return {"s": sums.mean(), "s_max": sums.max(), "w": typical}
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:
-        """Return the opening: every worker has a job at x_0, and an alarm."""
+        """Return the initial state: every worker gets a job at x_0 and a timer."""
         n = n_workers
-        allotted = _numbers("allotted", self.allotted, n, math.inf)
+        allotted = _per_worker_values("allotted", self.allotted, n, math.inf)
         given = self.success is not None
-        chances = _numbers("success", self.success, n, 1.0) if given else np.ones(n)
-        state = np.concatenate([np.zeros(_OWN + 5 * n, np.int64), new_ages(n)])
+        probabilities = _per_worker_values("success", self.success, n, 1.0) if given else np.ones(n)
+        state = np.concatenate([np.zeros(_PER_WORKER + 5 * n, np.int64), new_ages(n)])
         state[_TRIALS], state[_N], state[_GIVEN] = self.trials or n, n, given
-        state[_OWN : _OWN + n] = allotted.view(np.int64)
-        state[_OWN + n : _OWN + 2 * n] = chances.view(np.int64)
+        state[_PER_WORKER : _PER_WORKER + n] = allotted.view(np.int64)
+        state[_PER_WORKER + n : _PER_WORKER + 2 * n] = probabilities.view(np.int64)
         return MethodInit(state, np.arange(n), _rule, 1, alarms=allotted, keeps_ages=True)
 
 
-def _numbers(name: str, value: Any, n_workers: int | None, most: float) -> np.ndarray:
-    """Return one number a worker, each in (0, most]; without `n_workers` as many as are given."""
-    listed = value if isinstance(value, tuple) else [as_number("MindFlayer", name, value)]
-    if not listed:
-        raise AsgradError(f"MindFlayer: {name} must be a number, or one a worker, got none.")
-    for number in listed:
-        if not 0 < number <= most:
-            rule = "> 0" if most == math.inf else f"in (0, {most:g}]"
+def _per_worker_values(
+    name: str, value: float | Sequence[float], n_workers: int | None, maximum: float
+) -> np.ndarray:
+    """Validate values in (0, maximum] and broadcast them to `n_workers`, if that is given."""
+    values = value if isinstance(value, tuple) else [as_number("MindFlayer", name, value)]
+    if not values:
+        raise AsgradError(
+            f"MindFlayer: {name} must be a number or one number per worker, got an empty sequence."
+        )
+    for number in values:
+        if not 0 < number <= maximum:
+            rule = "> 0" if maximum == math.inf else f"in (0, {maximum:g}]"
             raise AsgradError(f"MindFlayer: {name} must be {rule}, got {number:g}.")
     if n_workers is None:
-        return np.array(listed, float)
+        return np.array(values, float)
     if isinstance(value, tuple) and len(value) != n_workers:
         raise AsgradError(
-            f"MindFlayer: {name} must hold one number for each of the {n_workers} workers, got "
+            f"MindFlayer: {name} must have one value for each of the {n_workers} workers, got "
             f"{len(value)}."
         )
-    return np.broadcast_to(np.array(listed, float), n_workers).copy()
+    return np.broadcast_to(np.array(values, float), n_workers).copy()

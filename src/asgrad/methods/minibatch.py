@@ -15,14 +15,14 @@ from asgrad.methods.decisions import assign
 from asgrad.methods.gather import gather
 from asgrad.theorems import Theorem, smooth
 
-# state: stream key and position (as `shuffle` wants them), b, arrivals of this round, then the
-# workers, of which the first b are this round's
+# State layout: the random stream's key and position (as `shuffle` expects), b, the arrivals in this
+# round, and a permutation of the workers whose first b elements are this round's sample.
 _BATCH, _COUNT, _ORDER = 2, 3, 4
 
 
 @compiled(RULE)
 def _rule(state, worker, read_step, step, out):
-    """When all b are in, step with their mean and draw the next b."""
+    """After b arrivals, step with their mean and sample the next b workers."""
     if gather(state, _BATCH, _COUNT, out):
         order = state[_ORDER:]
         shuffle(state, order, state[_BATCH])
@@ -32,16 +32,17 @@ def _rule(state, worker, read_step, step, out):
 
 @dataclass(frozen=True)
 class Minibatch(CompiledMethod):
-    """Minibatch SGD: b workers drawn without replacement, a step with the mean of their gradients.
+    """Minibatch SGD steps with the mean gradient of b workers sampled without replacement.
 
-    x_{q+1} = x_q − (γ/b) Σ_{i in S_q} g_i(x_q). Synchronous: the slowest of the b sets the pace.
+    x_{q+1} = x_q − (γ/b) Σ_{i in S_q} g_i(x_q). The method is synchronous: each step waits for the
+    slowest of the b workers.
 
-    Stepsize: 20 L γ ≤ 1. Rate: a + (a ζ²/b)^½.
+    Stepsize: 20 L γ ≤ 1. Rate: a + (a ζ²/b)^½, with a = L F0 / T.
 
     Parameters
     ----------
     batch : int, 1 <= batch <= n_workers, optional
-        b. By default half of the workers, rounded up.
+        Workers per step, b. Defaults to half of the workers, rounded up.
 
     References
     ----------
@@ -69,7 +70,7 @@ class Minibatch(CompiledMethod):
             check_integer("Minibatch", "batch", self.batch, minimum=1)
 
     def defaults(self, n_workers: int) -> str:
-        """Return what the parameters that were left open come to, empty where none was."""
+        """Return the resolved default parameters as a string; empty if all were given."""
         return (
             f"batch = b = {(n_workers + 1) // 2} (half of the workers)"
             if self.batch is None
@@ -77,11 +78,11 @@ class Minibatch(CompiledMethod):
         )
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return what the formulas of the theorems call the parameters."""
+        """Return the values of the symbols used in the theorems."""
         return {"b": self.batch or (n_workers + 1) // 2}
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:
-        """Return the opening: the first b workers drawn."""
+        """Return the initial state: b sampled workers each get a job at x_0."""
         batch = self.batch or (n_workers + 1) // 2
         check_at_most("Minibatch", "batch", batch, n_workers, "the number of workers")
         head = np.array([stream_key(seed, Purpose.METHOD), 0, batch, 0], np.int64)

@@ -1,4 +1,4 @@
-"""Pure asynchronous SGD, with or without waiting for b."""
+"""Pure asynchronous SGD, optionally waiting for b gradients per step."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from asgrad.methods.decisions import assign
 from asgrad.methods.gather import gather
 from asgrad.theorems import Theorem, smooth
 
-_WAIT, _COUNT, _GATHERED = 0, 1, 2  # state: b, arrivals gathered, then their workers
+_WAIT, _COUNT, _GATHERED = 0, 1, 2  # state: b, the arrival count, the arrived workers
 
 
 @compiled(RULE)
 def _rule(state, worker, read_step, step, out):
-    """Gather b arrivals, step with their mean, give each of those workers the new model."""
+    """After b arrivals, step with their mean and send those workers the new model."""
     state[_GATHERED + state[_COUNT]] = worker
     if gather(state, _WAIT, _COUNT, out):
         for i in range(state[_WAIT]):
@@ -28,18 +28,19 @@ def _rule(state, worker, read_step, step, out):
 
 @dataclass(frozen=True)
 class Pure(CompiledMethod):
-    """Pure asynchronous SGD: whoever delivers a gradient gets the new model at once.
+    """Pure asynchronous SGD applies each gradient on arrival and returns the new model.
 
-    x_{t+1} = x_t − γ g_{i_t}(x_{π_t}), k_{t+1} = i_t, α_{t+1} = t + 1. With waiting: gather b
-    arrivals, step with their mean, give each of those b workers the new model.
+    x_{t+1} = x_t − γ g_{i_t}(x_{π_t}), k_{t+1} = i_t, α_{t+1} = t + 1: the worker i_t that
+    delivered receives the next job, at the new model. With `wait`, the server collects b gradients,
+    steps with their mean, and sends the new model to those b workers.
 
-    Stepsize: 20 L γ √(τ_max τ_C) ≤ 1. Rate: a√(τ_max τ_C) + (a σ²)^½ + ζ², a = L F0 / T: with
-    unequal data it stalls at ζ², because fast workers are heard more often.
+    Stepsize: 20 L γ √(τ_max τ_C) ≤ 1. Rate: a√(τ_max τ_C) + (a σ²)^½ + ζ², with a = L F0 / T. On
+    non-IID data it stalls at ζ², because fast workers contribute more often.
 
     Parameters
     ----------
     wait : int, 1 <= wait <= n_workers
-        b, the arrivals that make a step.
+        Gradients per step, b.
 
     References
     ----------
@@ -89,12 +90,12 @@ class Pure(CompiledMethod):
         check_integer("Pure", "wait", self.wait, minimum=1)
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return what the formulas of the theorems call the parameters."""
+        """Return the values of the symbols used in the theorems."""
         return {"b": self.wait}
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:
-        """Return the opening: every worker has a job at x_0."""
-        wait = check_at_most("Pure", "wait", self.wait, n_workers, "one job a worker")
+        """Return the initial state: one job per worker at x_0."""
+        wait = check_at_most("Pure", "wait", self.wait, n_workers, "one job per worker")
         state = np.zeros(_GATHERED + wait, np.int64)
         state[_WAIT] = wait
         return MethodInit(state, np.arange(n_workers), _rule, 0)

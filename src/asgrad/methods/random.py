@@ -1,4 +1,4 @@
-"""Random asynchronous SGD, with or without waiting for b."""
+"""Random asynchronous SGD, optionally waiting for b gradients per step."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from asgrad.methods.decisions import assign
 from asgrad.methods.gather import gather
 from asgrad.theorems import Theorem, drawn, smooth
 
-# state: stream key and position (as `below` wants them), n, b, arrivals gathered
+# State layout: the random stream's key and position (as `below` expects), n, b, the arrival count.
 _N, _WAIT, _COUNT = 2, 3, 4
 
 
 @compiled(RULE)
 def _rule(state, worker, read_step, step, out):
-    """Gather b arrivals, step with their mean, then b fresh uniform draws at the new model."""
+    """After b arrivals, step with their mean and assign b jobs to uniformly random workers."""
     if gather(state, _WAIT, _COUNT, out):
         for _ in range(state[_WAIT]):
             assign(out, below(state, state[_N]))
@@ -29,22 +29,22 @@ def _rule(state, worker, read_step, step, out):
 
 @dataclass(frozen=True)
 class Random(CompiledMethod):
-    """Random asynchronous SGD: the next job goes to a worker drawn uniformly, busy or not.
+    """Random asynchronous SGD assigns each job to a uniformly random worker, even a busy one.
 
-    x_{t+1} = x_t − γ g_{i_t}(x_{π_t}), k_{t+1} ~ U[n], α_{t+1} = t + 1. With waiting: gather b
-    arrivals, step with their mean, then b independent draws at the new model; this is FedBuff with
-    one local step.
+    x_{t+1} = x_t − γ g_{i_t}(x_{π_t}), k_{t+1} ~ U[n], α_{t+1} = t + 1. With `wait`, the server
+    collects b gradients, steps with their mean, and assigns b jobs at the new model to
+    independently sampled workers. That variant is FedBuff with one local step.
 
-    Stepsize (bounded gradients): 30 L τ_C γ ≤ 1. Rate: a τ_C + (a σ²)^½ + (a ζ²)^½ + (a τ_C G)^⅔.
-    It converges with unequal data; the price is that a slow worker's queue grows.
+    Stepsize (bounded gradients): 30 L τ_C γ ≤ 1. Rate: a τ_C + (a σ²)^½ + (a ζ²)^½ + (a τ_C G)^⅔,
+    with a = L F0 / T. It converges on non-IID data, but jobs queue up at slow workers.
 
     Parameters
     ----------
     wait : int, 1 <= wait <= concurrency
-        b, the arrivals that make a step.
+        Gradients per step, b.
     concurrency : int >= 1, optional
-        How many jobs there are at the start, each for a worker drawn uniformly (Koloskova et al.,
-        Algorithm 2). By default every worker has one job (AsGrad).
+        Number of initial jobs, each assigned to a uniformly random worker (Koloskova et al.,
+        Algorithm 2). By default every worker gets one job (AsGrad).
 
     References
     ----------
@@ -77,7 +77,7 @@ class Random(CompiledMethod):
             conditions=("30 * L * γ * max(b, τ_C) <= b", "ζ * wasted <= 0"),
             up_to_constants=True,
         ),
-        drawn("Koloskova, Stich, Jaggi, arXiv 2206.08307, different data"),
+        drawn("Koloskova, Stich, Jaggi, arXiv 2206.08307, non-IID data"),
     )
 
     def __post_init__(self) -> None:
@@ -86,11 +86,11 @@ class Random(CompiledMethod):
             check_integer("Random", "concurrency", self.concurrency, minimum=1)
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return what the formulas of the theorems call the parameters."""
+        """Return the values of the symbols used in the theorems."""
         return {"b": self.wait}
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:
-        """Return the opening: one job a worker, or `concurrency` uniform draws."""
+        """Return the initial state: one job per worker, or `concurrency` random assignments."""
         concurrency = self.concurrency or n_workers
         check_at_most("Random", "wait", self.wait, concurrency, "the concurrency")
         check_jobs("Random", "concurrency", concurrency)

@@ -14,12 +14,12 @@ from asgrad.methods.decisions import assign, drop, restart
 from asgrad.methods.gather import gather
 from asgrad.theorems import Theorem, smooth
 
-_BATCH, _STOP, _N, _COUNT = 0, 1, 2, 3  # state: S, whether stale jobs are stopped, n, gathered
+_BATCH, _STOP, _N, _COUNT = 0, 1, 2, 3  # state: S, the stop_stale flag, n, the gradient count
 
 
 @compiled(RULE)
 def _rule(state, worker, read_step, step, out):
-    """Gather S gradients of the current model; ask every worker again at once."""
+    """Collect S gradients at the current model, reassigning each worker immediately."""
     if read_step < step:
         drop(out)
         assign(out, worker)
@@ -33,20 +33,22 @@ def _rule(state, worker, read_step, step, out):
 
 @dataclass(frozen=True)
 class Rennala(CompiledMethod):
-    """Rennala SGD: all compute at x_k, whoever is ready computes again, S gradients make a step.
+    """Rennala SGD steps with the first S gradients that any workers compute at the current model.
 
-    x_{k+1} = x_k − (γ/S) Σ g(x_k; ξ_j) over the first S gradients taken at x_k; an arrival that
-    read an older model is dropped. Every applied gradient has delay 0.
+    x_{k+1} = x_k − (γ/S) Σ g(x_k; ξ_j), summed over the first S gradients computed at x_k. A worker
+    that finishes starts another job immediately. Gradients of older models are dropped, so every
+    applied gradient has delay 0.
 
-    Optimal in time for non-convex problems where all workers hold the same data; with unequal data
-    the fast workers dominate every batch. Stepsize: γ = min{1/L, εS/(2Lσ²)}, S = max(1, ⌈σ²/ε⌉).
+    Its time complexity is optimal for non-convex problems with IID data. On non-IID data, fast
+    workers dominate every batch. Stepsize: γ = min{1/L, εS/(2Lσ²)}, with S = max(1, ⌈σ²/ε⌉).
 
     Parameters
     ----------
     batch : int >= 1, optional
-        S. By default the number of workers. It may be larger: a worker may contribute often.
+        Gradients per step, S. Defaults to the number of workers. It may be larger, because a worker
+        can contribute several gradients.
     stop_stale : bool
-        Cancel unfinished jobs at a step; otherwise they arrive and are dropped.
+        Cancel unfinished jobs at each step. Otherwise they finish and are dropped.
 
     References
     ----------
@@ -62,21 +64,21 @@ class Rennala(CompiledMethod):
     theorems: ClassVar[tuple[Theorem, ...]] = (smooth("σ**2 / S"),)
 
     def __post_init__(self) -> None:
-        owner = type(self).__name__
-        check_flag(owner, "stop_stale", self.stop_stale)
+        caller = type(self).__name__
+        check_flag(caller, "stop_stale", self.stop_stale)
         if self.batch is not None:
-            check_integer(owner, "batch", self.batch, minimum=1)
+            check_integer(caller, "batch", self.batch, minimum=1)
 
     def defaults(self, n_workers: int) -> str:
-        """Return what the parameters that were left open come to, empty where none was."""
+        """Return the resolved default parameters as a string; empty if all were given."""
         return f"batch = S = {n_workers} (the number of workers)" if self.batch is None else ""
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return what the formulas of the theorems call the parameters."""
+        """Return the values of the symbols used in the theorems."""
         return {"S": self.batch or n_workers}
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:
-        """Return the opening: every worker has a job at x_0."""
+        """Return the initial state: one job per worker at x_0."""
         batch = self.batch or n_workers
         state = np.array([batch, int(self.stop_stale), n_workers, 0], np.int64)
         return MethodInit(state, np.arange(n_workers), _rule, 0)

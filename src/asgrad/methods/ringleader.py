@@ -12,15 +12,16 @@ from asgrad.methods.base import RULE, CompiledMethod, MethodInit
 from asgrad.methods.decisions import assign, clear, hold, take_step, weigh
 from asgrad.theorems import Theorem, balanced, balanced_with_noise
 
-# state: n, the first entry of the current table (0 or n; the spare one has the other), how many of
-# its entries are filled, how many workers are served in this phase 2 (0: phase 1), then for every
-# worker the size of its entry in the table, in the spare table, and whether it is served
+# State layout: n, the first entry of the active table (0 or n; the spare table is the other half),
+# its number of filled entries, and the number of workers served in phase 2 (0 in phase 1). Three
+# per-worker arrays follow: gradient counts in the active table, gradient counts in the spare table,
+# and "served" flags.
 _N, _TABLE, _FILLED, _SERVED, _ARRAYS = 0, 1, 2, 3, 4
 
 
 @inlined
 def _serve(state, served, worker, out):
-    """Take a step with the table; the worker goes on at the new model."""
+    """Step with the active table and assign the worker a job at the new model."""
     take_step(out)
     assign(out, worker)
     served[worker] = 1
@@ -29,7 +30,7 @@ def _serve(state, served, worker, out):
 
 @inlined
 def _swap(state, sizes, spare_sizes, served, out):
-    """End phase 2: empty the table, let the spare one take its place."""
+    """End phase 2: clear the active table and swap it with the spare table."""
     n = state[_N]
     filled = 0
     for i in range(n):
@@ -74,17 +75,19 @@ def _rule(state, worker, read_step, step, out):
 
 @dataclass(frozen=True)
 class Ringleader(CompiledMethod):
-    """Ringleader ASGD: every step uses the mean over workers of the means of their gradients.
+    """Ringleader ASGD steps with a table of per-worker mean gradients (non-IID data).
 
-    Per worker a sum G_i and a count b_i. Phase 1: add every arrival to its entry and restart its
-    worker at the current model, until every b_i >= 1. Phase 2: exactly n steps
-    x ← x − γ (1/n) Σ_i G_i / b_i, the first with the worker that ended phase 1, then one at the
-    first arrival of each worker not yet served, whose gradient is added to its entry before the
-    step; a served worker restarts at the new model and its further gradients go to a spare table,
-    which becomes the table after the n steps.
+    The table holds a gradient sum G_i and a count b_i for each worker. A round has two phases.
 
-    The delay is at most 2n − 2. Optimal in time for non-convex problems where the workers hold
-    different data. Stepsize: γ = min{1/(8nL), …}.
+    1. Each arrival is added to its worker's entry, and the worker continues at the current model,
+    until every b_i >= 1.
+    2. The server takes exactly n steps x ← x − γ (1/n) Σ_i G_i / b_i. The arrival that ended phase
+    1 triggers the first step. Each other worker triggers one step with its next gradient, which is
+    added to its entry first. A worker that has triggered its step continues at the new model, and
+    its further gradients go to a spare table, which replaces the table after the n steps.
+
+    The delay is at most 2n − 2. The time complexity is optimal for non-convex problems with non-IID
+    data. Stepsize: γ = min{1/(8nL), …}.
 
     References
     ----------
@@ -99,7 +102,7 @@ class Ringleader(CompiledMethod):
     )
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:
-        """Return the opening: every worker has a job at x_0; the table is empty."""
+        """Return the initial state: an empty table and one job per worker at x_0."""
         state = np.zeros(_ARRAYS + 3 * n_workers, np.int64)
         state[_N] = n_workers
         return MethodInit(state, np.arange(n_workers), _rule, 2 * n_workers)

@@ -1,4 +1,4 @@
-"""Shuffled asynchronous SGD, with or without waiting for b, and random reshuffling."""
+"""Shuffled asynchronous SGD, and SGD with random reshuffling of the workers."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from asgrad.methods.decisions import assign
 from asgrad.methods.gather import gather
 from asgrad.theorems import Theorem, smooth
 
-# state: stream key and position (as `shuffle` wants them), b, arrivals gathered, whether one
-# permutation is kept for ever, r (n: a new permutation is due), then the permutation χ
+# State layout: the random stream's key and position (as `shuffle` expects), b, the arrival count,
+# the shuffle mode, the position r in the permutation (n: exhausted), and the permutation χ.
 _WAIT, _COUNT, _ONCE, _NEXT, _ORDER = 2, 3, 4, 5, 6
 
 
 @inlined
 def _next_worker(state):
-    """Return χ(r) and move on; at r = n, draw a new permutation unless one is kept for ever."""
+    """Return χ(r) and advance r; at r = n, reshuffle unless the permutation is fixed."""
     order = state[_ORDER:]
     if state[_NEXT] == order.size:
-        if state[_ONCE] < 2:  # 0: reshuffle every time; 1: the one shuffle is due; 2: it is done
+        if state[_ONCE] < 2:  # 0: always reshuffle; 1: shuffle once; 2: already shuffled once
             shuffle(state, order, order.size)
             if state[_ONCE] == 1:
                 state[_ONCE] = 2
@@ -37,7 +37,7 @@ def _next_worker(state):
 
 @compiled(RULE)
 def _rule(state, worker, read_step, step, out):
-    """Gather b arrivals, step with their mean, then the next b workers of the permutation."""
+    """After b arrivals, step with their mean and assign the next b workers of the permutation."""
     if gather(state, _WAIT, _COUNT, out):
         for _ in range(state[_WAIT]):
             assign(out, _next_worker(state))
@@ -45,24 +45,26 @@ def _rule(state, worker, read_step, step, out):
 
 @dataclass(frozen=True)
 class Shuffled(CompiledMethod):
-    """Shuffled asynchronous SGD: jobs go round the workers in a random order, epoch by epoch.
+    """Shuffled asynchronous SGD assigns jobs by cycling through random worker permutations.
 
-    x_{t+1} = x_t − γ g_{i_t}(x_{π_t}), k_{t+1} = χ(r), r ← r + 1, α_{t+1} = t + 1; at r = n a new
-    permutation χ is drawn and r = 0. Between two reshuffles each worker is assigned exactly once.
+    x_{t+1} = x_t − γ g_{i_t}(x_{π_t}), k_{t+1} = χ(r), r ← r + 1, α_{t+1} = t + 1. At r = n, a new
+    permutation χ is sampled and r is reset to 0. Each worker receives exactly one job per
+    permutation.
 
-    Stepsize (bounded gradients): 30 L n γ ≤ 1. Rate: a n + (a σ²)^½ + (a √n ζ)^⅔ + (a G n)^⅔.
-    With very unequal data (ζ ≥ √(n ε)) it beats `Random`; with equal data it has no advantage.
+    Stepsize (bounded gradients): 30 L n γ ≤ 1. Rate: a n + (a σ²)^½ + (a √n ζ)^⅔ + (a G n)^⅔, with
+    a = L F0 / T. It improves on `Random` for strongly non-IID data (ζ ≥ √(n ε)) and has no
+    advantage on IID data.
 
     Parameters
     ----------
     once : bool
-        Keep one permutation for ever (shuffle once).
+        Shuffle once and reuse that permutation.
     wait : int, 1 <= wait <= concurrency
-        b, the arrivals that make a step; b workers then follow in the permutation. The paper has
-        b = 1; larger b is the natural combination with its waiting methods.
+        Gradients per step, b. After a step, the next b workers of the permutation get jobs. The
+        paper has b = 1; larger values combine this method with its waiting variants.
     concurrency : int, 1 <= concurrency <= n_workers, optional
-        How many jobs there are at the start, for the first workers of the first permutation. By
-        default every worker has one job and the first permutation begins after that.
+        Number of initial jobs, assigned to the first workers of the first permutation. By default
+        every worker gets one job, and the first permutation starts after that.
 
     References
     ----------
@@ -105,11 +107,11 @@ class Shuffled(CompiledMethod):
             check_integer("Shuffled", "concurrency", self.concurrency, minimum=1)
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return what the formulas of the theorems call the parameters."""
+        """Return the values of the symbols used in the theorems."""
         return {"b": self.wait}
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:
-        """Return the opening: one job a worker, or the head of the first permutation."""
+        """Return the initial state: one job per worker, or the start of the first permutation."""
         concurrency = self.concurrency or n_workers
         check_at_most("Shuffled", "concurrency", concurrency, n_workers, "the number of workers")
         check_at_most("Shuffled", "wait", self.wait, concurrency, "the concurrency")
@@ -124,17 +126,17 @@ class Shuffled(CompiledMethod):
 
 @dataclass(frozen=True)
 class Reshuffling(CompiledMethod):
-    """SGD with random reshuffling over the workers: one job in flight, a permutation an epoch.
+    """SGD with random reshuffling visits the workers one at a time in a random order per epoch.
 
-    x_{t+1} = x_t − γ g_{χ(t mod n)}(x_t): no delay, and no parallelism. The yardstick for what the
-    order of the workers alone does.
+    x_{t+1} = x_t − γ g_{χ(t mod n)}(x_t). There is no delay and no parallelism, so this baseline
+    isolates the effect of the worker order.
 
-    Stepsize: 20 n L γ ≤ 1. Rate: a n + (a √n ζ)^⅔.
+    Stepsize: 20 n L γ ≤ 1. Rate: a n + (a √n ζ)^⅔, with a = L F0 / T.
 
     Parameters
     ----------
     once : bool
-        Keep one permutation for ever (shuffle once).
+        Shuffle once and reuse that permutation.
 
     References
     ----------
@@ -164,5 +166,5 @@ class Reshuffling(CompiledMethod):
         check_flag("Reshuffling", "once", self.once)
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:
-        """Return the opening: `Shuffled` with a single job in flight."""
+        """Return the initial state of `Shuffled` with a single job in flight."""
         return Shuffled(once=self.once, concurrency=1).begin(n_workers, seed)

@@ -1,4 +1,4 @@
-"""Real numbers in a method's state, which is made of integers: their bits stand there."""
+"""Accessors for float64 values stored bitwise in a method's int64 state."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from asgrad.kernels import inlined
 
 
 @inlined
-def get_float(state, place):
-    """Return the float64 number that stands at a place >= 0."""
-    return np.int64(state[place]).view(np.float64)
+def get_float(state, index):
+    """Return the float64 value stored in state[index], for index >= 0."""
+    return np.int64(state[index]).view(np.float64)
 
 
 @inlined
-def set_float(state, place, number):
-    """Put a float64 number at a place >= 0."""
-    state[place] = np.float64(number).view(np.int64)
+def set_float(state, index, value):
+    """Store the float64 `value` in state[index], for index >= 0."""
+    state[index] = np.float64(value).view(np.int64)

@@ -14,12 +14,12 @@ from asgrad.methods.decisions import restart
 from asgrad.methods.gather import gather
 from asgrad.theorems import Theorem, smooth
 
-_M, _COUNT, _ARRIVED = 0, 1, 2  # state: m, arrivals of this round, then a flag for every worker
+_M, _COUNT, _ARRIVED = 0, 1, 2  # state: m, the arrival count, one flag per worker
 
 
 @compiled(RULE)
 def _rule(state, worker, read_step, step, out):
-    """At the m-th arrival step with the mean, cancel the rest, start all at the new model."""
+    """On the m-th arrival, step with the mean and restart all workers at the new model."""
     arrived = state[_ARRIVED:]
     arrived[worker] = 1
     if gather(state, _M, _COUNT, out):
@@ -30,15 +30,15 @@ def _rule(state, worker, read_step, step, out):
 
 @dataclass(frozen=True)
 class MSync(CompiledMethod):
-    """m-synchronous SGD: wait for the first m of n gradients, cancel the rest, go on together.
+    """m-Synchronous SGD steps with the first m of n gradients and cancels the remaining jobs.
 
-    x_{q+1} = x_q − (γ/m) Σ_{first m} g_i(x_q). Near-optimal in many regimes when all workers hold
-    the same data; with unequal data it never hears the slow ones.
+    x_{q+1} = x_q − (γ/m) Σ_{first m} g_i(x_q). It is near-optimal in many regimes with IID data. On
+    non-IID data, the slow workers' data is never used.
 
     Parameters
     ----------
     m : int, 1 <= m <= n_workers, optional
-        How many arrivals make a step. By default half of the workers, rounded up.
+        Gradients per step. Defaults to half of the workers, rounded up.
 
     References
     ----------
@@ -56,15 +56,15 @@ class MSync(CompiledMethod):
             check_integer("MSync", "m", self.m, minimum=1)
 
     def defaults(self, n_workers: int) -> str:
-        """Return what the parameters that were left open come to, empty where none was."""
+        """Return the resolved default parameters as a string; empty if all were given."""
         return f"m = {(n_workers + 1) // 2} (half of the workers)" if self.m is None else ""
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return what the formulas of the theorems call the parameters."""
+        """Return the values of the symbols used in the theorems."""
         return {"m": self.m or (n_workers + 1) // 2}
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:
-        """Return the opening: every worker has a job at x_0."""
+        """Return the initial state: one job per worker at x_0."""
         m = self.m or (n_workers + 1) // 2
         check_at_most("MSync", "m", m, n_workers, "the number of workers")
         state = np.zeros(_ARRIVED + n_workers, np.int64)
@@ -74,10 +74,10 @@ class MSync(CompiledMethod):
 
 @dataclass(frozen=True)
 class Sync(CompiledMethod):
-    """Synchronous SGD: wait for all n, step with the mean of their gradients.
+    """Synchronous SGD waits for all workers and steps with the mean of their gradients.
 
-    x_{q+1} = x_q − (γ/n) Σ_i g_i(x_q). The baseline that every asynchronous method has to beat at
-    equal time: no delay and no bias, but the slowest worker sets the pace.
+    x_{q+1} = x_q − (γ/n) Σ_i g_i(x_q). This is the baseline for asynchronous methods at equal
+    wall-clock time. It has no delay and no bias, but every step waits for the slowest worker.
 
     References
     ----------
@@ -89,5 +89,5 @@ class Sync(CompiledMethod):
     theorems: ClassVar[tuple[Theorem, ...]] = (smooth("σ**2 / n", data=""),)
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:
-        """Return the opening: `MSync` that waits for every worker."""
+        """Return the initial state of `MSync` with m equal to the number of workers."""
         return MSync(m=n_workers).begin(n_workers, seed)

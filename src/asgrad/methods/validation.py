@@ -1,9 +1,11 @@
-"""A compiled rule that a user wrote, tried before a run: compiled code does not look whether an
-index is in its array, and what it changes beyond belongs to something else."""
+"""Bounds checking of user-defined compiled rules before a run.
+
+Compiled code does not check array indices, so an out-of-bounds write would corrupt other memory.
+"""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -11,25 +13,38 @@ from asgrad.errors import AsgradError, describe_error_line
 from asgrad.kernels import is_builtin
 from asgrad.methods import decisions
 
-_ARRIVALS = 300  # a millisecond or two of Python
+if TYPE_CHECKING:
+    from asgrad.methods.base import MethodInit
+
+_ARRIVALS = 300  # takes one or two milliseconds in Python
 
 
-def check_rule_bounds(owner: str, opening: Any, n_workers: int) -> None:
-    """Refuse a user's compiled rule that goes beyond its state in the first arrivals.
+def check_rule_bounds(caller: str, init: MethodInit, n_workers: int) -> None:
+    """Raise if a user-defined compiled rule indexes out of bounds in its first arrivals.
 
-    It is called as plain Python, which sees that, for jobs that end in some random order. What goes
-    wrong only later is not found.
+    The rule runs as plain Python, which checks indices, on jobs that arrive in random order. Errors
+    that occur only later in a run are not detected.
+
+    Parameters
+    ----------
+    caller : str
+        Name of the method, for the error message.
+    init : MethodInit
+        Result of the method's `begin`. Its state is not modified.
+    n_workers : int
+        Number of workers.
     """
-    rule = getattr(opening.rule, "py_func", None)
-    if rule is None or is_builtin(rule) or opening.keeps_ages:  # those are kept by whoever plays it
+    rule = getattr(init.rule, "py_func", None)
+    # job ages are maintained by the engine, which does not run here
+    if rule is None or is_builtin(rule) or init.keeps_ages:
         return
-    state, out, step = opening.state.copy(), opening.decision_table(n_workers), 0
-    jobs = [(worker, 0) for worker in opening.workers[-_ARRIVALS:].tolist()]
-    for chosen in np.random.default_rng(0).random(_ARRIVALS):
+    state, out, step = init.state.copy(), init.decision_table(n_workers), 0
+    jobs = [(worker, 0) for worker in init.workers[-_ARRIVALS:].tolist()]
+    for sample in np.random.default_rng(0).random(_ARRIVALS):
         if not jobs:
             return
-        worker = jobs[int(chosen * len(jobs))][0]
-        first = next(job for job in jobs if job[0] == worker)  # of those in its queue
+        worker = jobs[int(sample * len(jobs))][0]
+        first = next(job for job in jobs if job[0] == worker)  # the head of its queue
         jobs.remove(first)
         out[0] = 0.0, float(step), 1.0
         try:
@@ -37,10 +52,11 @@ def check_rule_bounds(owner: str, opening: Any, n_workers: int) -> None:
                 rule(state, *first, step, out)
         except IndexError as error:
             raise AsgradError(
-                f"{owner}: its rule must stay within its arrays, but {describe_error_line(error)}: {error}; "
-                f"begin() returned a state of {state.size} numbers."
+                f"{caller}: the rule indexes an array out of bounds: "
+                f"{describe_error_line(error)}: {error}; begin() returned a state of size "
+                f"{state.size}."
             ) from None
-        except Exception:  # whatever it is, the compiler says so
+        except Exception:  # leave other errors to the compiler
             return
         for code, target, _ in out[1 : int(out[0, 0]) + 1].tolist():
             step += code == decisions.STEP

@@ -1,4 +1,4 @@
-"""What the server does with a direction."""
+"""Server-side optimizers, which turn a step's direction into a model update."""
 
 from asgrad.optimizers.adam import Adam, AMSGrad
 from asgrad.optimizers.base import Optimizer

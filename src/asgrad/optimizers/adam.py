@@ -1,4 +1,4 @@
-"""Adam and AMSGrad at the server."""
+"""The Adam and AMSGrad server optimizers."""
 
 from __future__ import annotations
 
@@ -16,63 +16,65 @@ from asgrad.optimizers.base import Optimizer, check_weight_decay
 
 @inlined
 def _adam(parameters, stepsizes, step, delay, direction, memory, x, x_new):
-    """m ← β₁ m + (1 − β₁) d, v ← β₂ v + (1 − β₂) d⊙d, x − γ m̂/(√v̂ + ε), both bias-corrected."""
-    first, second, epsilon = parameters[0], parameters[1], parameters[2]
-    first_share, second_share = 1.0 - first ** (step + 1.0), 1.0 - second ** (step + 1.0)
-    size, run = x.size, stepsizes.size
+    """Update the moments m and v, and set x_new = x − γ m̂/(√v̂ + ε) with bias correction."""
+    beta1, beta2, epsilon = parameters[0], parameters[1], parameters[2]
+    correction1, correction2 = 1.0 - beta1 ** (step + 1.0), 1.0 - beta2 ** (step + 1.0)
+    size, tile = x.size, stepsizes.size
     d, m, v = flattened(direction), flattened(memory[0]), flattened(memory[1])
     old, new = flattened(x), flattened(x_new)
-    for start in range(0, size, run):
-        for i in range(start, min(start + run, size)):
-            m[i] = first * m[i] + (1.0 - first) * d[i]
-            v[i] = second * v[i] + (1.0 - second) * (d[i] * d[i])
-            root = math.sqrt(v[i] / second_share)
-            new[i] = old[i] - stepsizes[i - start] * (m[i] / first_share / (root + epsilon))
+    for start in range(0, size, tile):
+        for i in range(start, min(start + tile, size)):
+            m[i] = beta1 * m[i] + (1.0 - beta1) * d[i]
+            v[i] = beta2 * v[i] + (1.0 - beta2) * (d[i] * d[i])
+            root = math.sqrt(v[i] / correction2)
+            new[i] = old[i] - stepsizes[i - start] * (m[i] / correction1 / (root + epsilon))
 
 
 @inlined
 def _amsgrad(parameters, stepsizes, step, delay, direction, memory, x, x_new):
-    """As Adam's m and v, v̂ ← max(v̂, v), x − γ_s m/(√v̂ + ε), γ_s = min(γ, 1/τ) beyond τ_c."""
-    first, second, epsilon = parameters[0], parameters[1], parameters[2]
-    most = 1.0 / delay if delay > parameters[3] else np.inf
-    size, run = x.size, stepsizes.size
+    """Update m, v and v̂; set x_new = x − γ_s m/(√v̂ + ε), with γ_s = min(γ, 1/τ) if τ > τ_c."""
+    beta1, beta2, epsilon = parameters[0], parameters[1], parameters[2]
+    max_stepsize = 1.0 / delay if delay > parameters[3] else np.inf
+    size, tile = x.size, stepsizes.size
     d, m, v = flattened(direction), flattened(memory[0]), flattened(memory[1])
     largest, old, new = flattened(memory[2]), flattened(x), flattened(x_new)
-    for start in range(0, size, run):
-        for i in range(start, min(start + run, size)):
-            m[i] = first * m[i] + (1.0 - first) * d[i]
-            v[i] = second * v[i] + (1.0 - second) * (d[i] * d[i])
-            # Written so that NaN stays: a lane that blew up must be seen to have diverged.
+    for start in range(0, size, tile):
+        for i in range(start, min(start + tile, size)):
+            m[i] = beta1 * m[i] + (1.0 - beta1) * d[i]
+            v[i] = beta2 * v[i] + (1.0 - beta2) * (d[i] * d[i])
+            # This form propagates NaN, so that a diverged lane is detected.
             largest[i] = largest[i] if largest[i] >= v[i] else v[i]
-            stepsize = min(np.float64(stepsizes[i - start]), most)
+            stepsize = min(np.float64(stepsizes[i - start]), max_stepsize)
             new[i] = old[i] - stepsize * (m[i] / (math.sqrt(largest[i]) + epsilon))
 
 
 @dataclass(frozen=True)
 class Adam(Optimizer):
-    """m ← β₁ m + (1 − β₁) d, v ← β₂ v + (1 − β₂) d⊙d, x ← x − γ m̂/(√v̂ + ε), in coordinates.
+    """Adam scales each coordinate of the step by running estimates of the gradient's moments.
 
-    m̂ = m/(1 − β₁^t) and v̂ = v/(1 − β₂^t) at the t-th step, t = s + 1; m_0 = v_0 = 0.
+    For the step's direction d: m ← β₁ m + (1 − β₁) d, v ← β₂ v + (1 − β₂) d⊙d and x ← x − γ m̂/(√v̂
+    + ε). At step s, m̂ = m/(1 − β₁^t) and v̂ = v/(1 − β₂^t) with t = s + 1. Both moments start at
+    0.
 
     Parameters
     ----------
     momentum : float in [0, 1)
-        β₁.
+        Decay rate β₁ of the first moment.
     decay : float in [0, 1)
-        β₂.
+        Decay rate β₂ of the second moment.
     epsilon : float > 0
-        ε.
+        Term ε added to the denominator.
     weight_decay : float >= 0
-        λ: the direction becomes d + λ x.
+        Weight decay λ, which changes the direction to d + λ x.
     decoupled : bool
-        Whether x shrinks by (1 − γ λ) before the step instead: AdamW, arXiv 1711.05101.
+        Instead, multiply x by (1 − γ λ) before the step (AdamW, arXiv 1711.05101).
     weight_decay_on : "all" or "matrices"
-        What λ is for; with "matrices" biases and the scales of normalisation are left alone.
+        Parameters to decay; "matrices" excludes biases and normalization scales.
 
     References
     ----------
-    Kingma, Ba, arXiv 1412.6980, Algorithm 1, with its bias correction. Deviations: none; d is the
-    server's direction, of however many gradients.
+    Kingma, Ba, arXiv 1412.6980, Algorithm 1, with bias correction. Deviations: none; d may combine
+    several gradients.
     """
 
     momentum: float = 0.9
@@ -93,44 +95,46 @@ class Adam(Optimizer):
         check_weight_decay(self)
 
     def parameters(self) -> np.ndarray:
-        """Return β₁, β₂ and ε."""
+        """Return the kernel's parameter array, [β₁, β₂, ε]."""
         return np.array([self.momentum, self.decay, self.epsilon])
 
     def n_blocks(self) -> int:
-        """Return 2: m and v."""
+        """Return 2, for m and v."""
         return 2
 
 
 @dataclass(frozen=True)
 class AMSGrad(Optimizer):
-    """m, v as in Adam, v̂ ← max(v̂, v), x ← x − γ m/(√v̂ + ε); with max_delay that of FADAS.
+    """AMSGrad is Adam with the running maximum of v; `max_delay` adds FADAS's delay adaptation.
 
-    There is no bias correction. With `max_delay` τ_c, a step whose largest delay τ is beyond it is
-    taken with min(γ, 1/τ) in place of γ: FADAS's delay-adaptive stepsize. τ is that of the
-    gradients that the step is the first to use.
+    m and v are updated as in `Adam`, then v̂ ← max(v̂, v) and x ← x − γ m/(√v̂ + ε). There is no
+    bias correction.
+
+    Let τ be the largest delay among the gradients that a step uses for the first time. If τ exceeds
+    `max_delay`, the step uses min(γ, 1/τ) instead of γ.
 
     Parameters
     ----------
     momentum : float in [0, 1)
-        β₁.
+        Decay rate β₁ of the first moment.
     decay : float in [0, 1)
-        β₂.
+        Decay rate β₂ of the second moment.
     epsilon : float > 0
-        ε.
+        Term ε added to the denominator.
     max_delay : int >= 0, optional
-        τ_c; by default the stepsize does not depend on the delay.
+        Delay threshold τ_c. By default the stepsize does not depend on the delay.
     weight_decay : float >= 0
-        λ: the direction becomes d + λ x.
+        Weight decay λ, which changes the direction to d + λ x.
     decoupled : bool
-        Whether x shrinks by (1 − γ λ) before the step instead, which momentum does not see.
+        Instead, multiply x by (1 − γ λ) before the step, bypassing the moments.
     weight_decay_on : "all" or "matrices"
-        What λ is for; with "matrices" biases and the scales of normalisation are left alone.
+        Parameters to decay; "matrices" excludes biases and normalization scales.
 
     References
     ----------
     Reddi, Kale, Kumar, arXiv 1904.09237, Algorithm 2; FADAS: Wang et al., arXiv 2407.18365.
-    Deviations: β₁ does not fall with the steps, and the paper on AMSGrad has no ε. FADAS's rule is
-    taken from second sources, which have ε outside of the root.
+    Deviations: β₁ is constant, and the AMSGrad paper has no ε. The FADAS rule follows secondary
+    sources, which place ε outside the square root.
     """
 
     momentum: float = 0.9
@@ -154,10 +158,10 @@ class AMSGrad(Optimizer):
             check_integer("AMSGrad", "max_delay", self.max_delay, minimum=0)
 
     def parameters(self) -> np.ndarray:
-        """Return β₁, β₂, ε and τ_c."""
+        """Return the kernel's parameter array, [β₁, β₂, ε, τ_c]."""
         threshold = np.inf if self.max_delay is None else self.max_delay
         return np.array([self.momentum, self.decay, self.epsilon, threshold])
 
     def n_blocks(self) -> int:
-        """Return 3: m, v and v̂."""
+        """Return 3, for m, v and v̂."""
         return 3

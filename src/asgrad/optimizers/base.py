@@ -1,4 +1,4 @@
-"""What the server does with a direction."""
+"""Base class of server-side optimizers, and weight decay helpers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _ALL, _MATRICES = "all", "matrices"
 
 
 def optimizer_type(f: Any) -> Any:
-    """Return the signature of an optimizer's kernel for float type `f`; see `Optimizer`."""
+    """Return the signature of an optimizer's kernel for Numba float type `f`."""
     block = types.Array(f, 2, "C")
     lanes = types.Array(f, 1, "C")
     memory = types.Array(f, 3, "C")
@@ -26,69 +26,88 @@ def optimizer_type(f: Any) -> Any:
 
 
 class Optimizer(HasKernel, ABC):
-    """A rule x_{s+1} = x_s + something(γ, d_s, memory).
+    """Base class of rules that compute x_{s+1} from x_s, the stepsize and the direction d_s.
 
-    kernel(parameters, stepsizes, step, delay, direction, memory, x, x_new) writes x_{s+1} into
-    `x_new`, which may be `x` itself; `direction` is only read. `delay` is the largest of the
-    gradients that the step is the first to use, 0 where there are none. Blocks have shape
-    (dim, n_lanes), the optimizer's own memory (n_blocks, dim, n_lanes). The stepsizes are those of
-    the lanes, repeated: they fit a flat block, run after run, which lets LLVM vectorise over few
-    lanes too.
+    kernel(parameters, stepsizes, step, delay, direction, memory, x, x_new) takes one step:
+
+    - parameters: float64 array returned by `parameters`.
+    - stepsizes: the lanes' stepsizes, tiled; stepsizes[lane] is γ. The array lines up with
+      consecutive tiles of a flattened block, so LLVM can vectorize even with few lanes.
+    - step: zero-based index s of the step.
+    - delay: largest delay among the gradients that this step uses first; 0 if there are none.
+    - direction: the weighted sum of gradients, shape (dim, n_lanes). Read-only.
+    - memory: the optimizer's state, shape (n_blocks, dim, n_lanes).
+    - x, x_new: the current model and the output, shape (dim, n_lanes). They may be one array.
+
+    A user-defined kernel is rejected if it writes to a read-only array or is not deterministic.
     """
 
     name: ClassVar[str] = ""
     reference: ClassVar[str] = ""
     weight_decay: float = 0.0
-    """λ of d ← d + λ x. It is done around the kernel, for any optimizer that lets its user ask for
-    it."""
+    """Weight decay λ in d ← d + λ x. The engine applies it before the kernel, so any optimizer can
+    offer it as a parameter.
+    """
     decoupled: bool = False
-    """Whether instead x ← (1 − γ λ) x, before the kernel moves it: as in AdamW."""
+    """Whether weight decay is instead applied as x ← (1 − γ λ) x, as in AdamW."""
     weight_decay_on: str = _ALL
-    """Of which numbers that is: "all", or "matrices", tensors of two dimensions or more."""
+    """Parameters to decay: "all", or "matrices" for tensors with at least two dimensions."""
 
     @property
     def reach(self) -> float:
-        """How far a direction d has moved the model in the end, by what multiple of γ d; NaN where
-        that depends on more than d."""
+        """Total displacement of the model caused by a direction d, as a multiple of γ d.
+
+        NaN if the displacement depends on more than d.
+        """
         return float("nan")
 
     def ranges_decayed(self, dim: int, shapes: tuple[tuple[int, ...], ...]) -> np.ndarray:
-        """Return which numbers of a model decay: int64 of shape (n_ranges, 2), from where to where.
+        """Return the index ranges of the model to which weight decay applies.
 
-        Of `dim` numbers, in tensors of these shapes, if it has any.
+        Parameters
+        ----------
+        dim : int
+            Number of model parameters.
+        shapes : tuple of tuples of int
+            Shapes of the model's tensors; empty if the model is a single vector.
+
+        Returns
+        -------
+        ndarray of int64, shape (n_ranges, 2)
+            Start and stop of each range.
         """
         if self.weight_decay_on == _ALL:
             return np.array([[0, dim]], np.int64)
         if not shapes:
             raise AsgradError(
-                f"{type(self).__name__}: weight_decay_on={_MATRICES} needs a model of several "
-                "tensors, got one that is a single vector; leave it out."
+                f"{type(self).__name__}: weight_decay_on={_MATRICES} requires a model with "
+                "tensor shapes, got a single vector; omit weight_decay_on."
             )
         ends = np.cumsum([math.prod(shape) for shape in shapes], dtype=np.int64)
-        several = np.array([len(shape) > 1 for shape in shapes])
-        return np.stack([ends - [math.prod(shape) for shape in shapes], ends], axis=1)[several]
+        is_matrix = np.array([len(shape) > 1 for shape in shapes])
+        return np.stack([ends - [math.prod(shape) for shape in shapes], ends], axis=1)[is_matrix]
 
     @abstractmethod
     def parameters(self) -> np.ndarray:
-        """Return what the kernel reads."""
+        """Return the float64 array passed to the kernel."""
 
     def n_blocks(self) -> int:
-        """Return how many model-sized blocks the optimizer remembers."""
+        """Return the number of model-sized state blocks."""
         return 0
 
     def n_blocks_of(self, dim: int) -> int:
-        """Return the same for a model of `dim` numbers, where it goes by them."""
+        """Return the number of state blocks; override this if it depends on the dimension."""
         return self.n_blocks()
 
 
 def momentum_gain(optimizer: Optimizer, momentum: float) -> float:
-    """Return 1 + β + β² + …, of an optimizer without weight decay."""
+    """Return 1 + β + β² + … for β = `momentum`; NaN if `optimizer` has weight decay."""
     return 1.0 / (1.0 - momentum) if optimizer.weight_decay == 0 else float("nan")
 
 
 def check_weight_decay(optimizer: Optimizer) -> None:
-    """Refuse a weight decay that is none."""
-    owner = type(optimizer).__name__
-    check_positive(owner, "weight_decay", optimizer.weight_decay, zero=True)
-    check_flag(owner, "decoupled", optimizer.decoupled)
+    """Validate an optimizer's `weight_decay`, `decoupled` and `weight_decay_on`."""
+    caller = type(optimizer).__name__
+    check_positive(caller, "weight_decay", optimizer.weight_decay, zero=True)
+    check_flag(caller, "decoupled", optimizer.decoupled)
     check_choice("weight_decay_on", optimizer.weight_decay_on, (_ALL, _MATRICES))

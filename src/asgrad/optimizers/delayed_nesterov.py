@@ -1,4 +1,4 @@
-"""Nesterov's momentum that moves only now and then."""
+"""Delayed Nesterov momentum, which is updated every N steps."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from asgrad.optimizers.base import Optimizer
 
 @inlined
 def _delayed_nesterov(parameters, stepsizes, step, delay, direction, memory, x, x_new):
-    """Δ += d; every N-th time m ← β m + Δ/N and Δ ← 0; x − γ (a share of β m + d/N)."""
+    """Accumulate d, update the momentum every N-th step, and move along d/N and part of β m."""
     momentum, every, share = parameters[0], parameters[1], parameters[2]
-    moves = (step + 1) % int(every) == 0
-    if moves:
+    updates_momentum = (step + 1) % int(every) == 0
+    if updates_momentum:
         share = 1.0 - share * every + share
-    size, run = x.size, stepsizes.size
+    size, tile = x.size, stepsizes.size
     d, m, total = flattened(direction), flattened(memory[0]), flattened(memory[1])
     old, new = flattened(x), flattened(x_new)
-    for start in range(0, size, run):
-        for i in range(start, min(start + run, size)):
+    for start in range(0, size, tile):
+        for i in range(start, min(start + tile, size)):
             total[i] += d[i]
-            if moves:
+            if updates_momentum:
                 m[i] = momentum * m[i] + total[i] / every
                 total[i] = 0
             new[i] = old[i] - stepsizes[i - start] * (share * momentum * m[i] + d[i] / every)
@@ -34,20 +34,22 @@ def _delayed_nesterov(parameters, stepsizes, step, delay, direction, memory, x, 
 
 @dataclass(frozen=True)
 class DelayedNesterov(Optimizer):
-    """Steps x ← x − γ d/N, and every N-th of them one of Nesterov's momentum, with their mean.
+    """Delayed Nesterov updates the momentum only every N steps, using their mean direction.
 
-    Δ ← Δ + d. At every N-th step m ← β m + Δ/N, x ← x − γ ((1 − cN + c) β m + d/N), Δ ← 0; at the
-    others x ← x − γ (c β m + d/N). So N arrivals move the model as one round of N workers would,
-    where momentum in every step would be applied N times. With N = 1 it is `Nesterov`.
+    Each step sets Δ ← Δ + d. Every N-th step sets m ← β m + Δ/N, x ← x − γ ((1 − cN + c) β m + d/N)
+    and Δ ← 0. The other steps set x ← x − γ (c β m + d/N).
+
+    N arrivals thus move the model like one synchronous round of N workers, whereas ordinary
+    momentum would be applied N times. With N = 1 it equals `Nesterov`.
 
     Parameters
     ----------
     momentum : float in [0, 1)
-        β.
+        Momentum coefficient β.
     every : int >= 1
-        N, best the number of workers.
+        Steps between momentum updates, N. The number of workers is a good choice.
     share : float in [0, 1/N]
-        c, of the momentum that each step in between takes.
+        Fraction c of the momentum applied in each intermediate step.
 
     References
     ----------
@@ -73,9 +75,9 @@ class DelayedNesterov(Optimizer):
             )
 
     def parameters(self) -> np.ndarray:
-        """Return β, N and c."""
+        """Return the kernel's parameter array, [β, N, c]."""
         return np.array([self.momentum, self.every, self.share], np.float64)
 
     def n_blocks(self) -> int:
-        """Return 2: m and Δ."""
+        """Return 2, for m and Δ."""
         return 2

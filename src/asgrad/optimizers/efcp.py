@@ -1,4 +1,4 @@
-"""Sparse GGT and sparse M-FAC: directions made sparse with error feedback, then preconditioned."""
+"""Sparse GGT and sparse M-FAC: full-matrix preconditioning with error feedback (EFCP)."""
 
 from __future__ import annotations
 
@@ -9,34 +9,38 @@ from asgrad.errors import AsgradError, check_integer, check_positive
 from asgrad.optimizers.window import GGT, MFAC, Window
 
 
-def _check(owner: str, window: int, share: float) -> None:
-    """Refuse a window or a share that cannot be."""
-    check_integer(owner, "window", window, minimum=1)
-    if not check_positive(owner, "share", share) <= 1:
-        raise AsgradError(f"{owner}: share must lie in (0, 1], got {share:g}.")
+def _check(caller: str, window: int, share: float) -> None:
+    """Validate the window length and the fraction of kept coordinates."""
+    check_integer(caller, "window", window, minimum=1)
+    if not check_positive(caller, "share", share) <= 1:
+        raise AsgradError(f"{caller}: share must lie in (0, 1], got {share:g}.")
 
 
 @dataclass(frozen=True)
 class SparseGGT(Window):
-    """x ← x − γ [(GGᵀ)^½ + ε]⁻¹ c, G the last r sparse c; c = TopK(e + d), e ← e + d − c.
+    """Sparse GGT (EFCP) is full-matrix AdaGrad over a window of Top-K compressed directions.
 
-    GᵀG + 1e-6 I = V Σ² Vᵀ, U = G V Σ⁻¹, and the step is c/ε + U [(Σ + ε)⁻¹ − 1/ε] Uᵀ c. Along what
-    G has seen it is of the length 1 or so, whatever the gradients are; so γ is not that of SGD.
+    c = TopK(e + d), e ← e + d − c and x ← x − γ [(GGᵀ)^½ + ε]⁻¹ c, where the columns of G are the
+    last r vectors c.
+
+    With GᵀG + 1e-6 I = V Σ² Vᵀ and U = G V Σ⁻¹, the update is c/ε + U [(Σ + ε)⁻¹ − 1/ε] Uᵀ c.
+    Within the span of G, its norm is about 1 regardless of the gradient scale, so stepsizes tuned
+    for SGD do not transfer.
 
     Parameters
     ----------
     window : int >= 1
-        r. A step finds the eigenvalues of an r × r matrix: some 10 ms for 100.
+        Window length r. Each step diagonalizes an r × r matrix (about 10 ms for r = 100).
     share : float in (0, 1]
-        K/d; at least one number is kept.
+        Fraction K/d of coordinates to keep (at least one).
     epsilon : float > 0
-        ε.
+        Damping ε.
 
     References
     ----------
-    EFCP: Modoranu et al., arXiv 2306.06098. Deviations: no momentum, no weight decay; c is made
-    of the server's direction d, of however many gradients. With `top-k:feedback=true` at the
-    workers, K alike and one gradient a step, c = d and e = 0 here.
+    EFCP: Modoranu et al., arXiv 2306.06098. Deviations: there is no momentum or weight decay, and c
+    is computed from the server's direction d, which may combine several gradients. With
+    `top-k:feedback=true` on the workers, the same K and one gradient per step, c = d and e = 0.
     """
 
     window: int = 100
@@ -53,29 +57,30 @@ class SparseGGT(Window):
 
     @property
     def damping(self) -> float:
-        """ε."""
+        """The damping ε."""
         return self.epsilon
 
 
 @dataclass(frozen=True)
 class SparseMFAC(Window):
-    """x ← x − γ F⁻¹ c, F = λ I + (1/m) Σ c cᵀ over the last m sparse c; c = TopK(e + d).
+    """Sparse M-FAC (EFCP) preconditions with the empirical Fisher matrix of Top-K directions.
 
-    e ← e + d − c is what was left out. F⁻¹ c = (c − G (m λ I + GᵀG)⁻¹ Gᵀ c)/λ.
+    c = TopK(e + d), e ← e + d − c and x ← x − γ F⁻¹ c, where F = λ I + (1/m) Σ c cᵀ over the last m
+    vectors c. With these vectors as the columns of G, F⁻¹ c = (c − G (m λ I + GᵀG)⁻¹ Gᵀ c)/λ.
 
     Parameters
     ----------
     window : int >= 1
-        m. A step solves m equations.
+        Window length m. Each step solves an m × m linear system.
     share : float in (0, 1]
-        K/d; at least one number is kept.
+        Fraction K/d of coordinates to keep (at least one).
     damping : float > 0
-        λ.
+        Damping λ.
 
     References
     ----------
-    EFCP: Modoranu et al., arXiv 2306.06098; M-FAC: Frantar et al., arXiv 2107.03356. Deviations: as
-    `SparseGGT`.
+    EFCP: Modoranu et al., arXiv 2306.06098; M-FAC: Frantar et al., arXiv 2107.03356. Deviations:
+    the same as for `SparseGGT`.
     """
 
     window: int = 1024

@@ -1,7 +1,7 @@
-"""Small symmetric matrices: their eigenvalues, and equations with them.
+"""Deterministic eigendecomposition and linear solver for small symmetric matrices.
 
-LAPACK's bits depend on the processor and on where an array begins; here the order of all sums is
-fixed, as it must be where a replay is to give a live run's bits.
+LAPACK's rounding depends on the processor and on array alignment. These routines sum in a fixed
+order, so that a replay reproduces a training run bitwise.
 """
 
 from __future__ import annotations
@@ -10,25 +10,26 @@ import math
 
 from asgrad.kernels import noinline
 
-_MOST_SWEEPS = 30
-_NEGLIGIBLE = 1e-30  # of the squares of a matrix, those beside its diagonal
+_MAX_SWEEPS = 30
+_TOLERANCE = 1e-30  # on the off-diagonal fraction of the squared Frobenius norm
 
 
 @noinline
 def diagonalize(a, v, n):
-    """Write a = V D Vᵀ: D into a, of which rows and columns 0 to n − 1 count, V's columns into v's
-    rows. By Jacobi's rotations, row after row.
+    """Compute A = V D Vᵀ for A = a[:n, :n] with the cyclic Jacobi method.
+
+    D overwrites `a`, and the rows of `v` receive the eigenvectors.
     """
     for i in range(n):
         for j in range(n):
             v[i, j] = 1.0 if i == j else 0.0
-    for _ in range(_MOST_SWEEPS):
-        beside, all_of_it = 0.0, 0.0
+    for _ in range(_MAX_SWEEPS):
+        off_diagonal, total = 0.0, 0.0
         for i in range(n):
             for j in range(n):
-                all_of_it += a[i, j] ** 2
-                beside += a[i, j] ** 2 if i != j else 0.0
-        if not beside > _NEGLIGIBLE * all_of_it:
+                total += a[i, j] ** 2
+                off_diagonal += a[i, j] ** 2 if i != j else 0.0
+        if not off_diagonal > _TOLERANCE * total:
             return
         for p in range(n - 1):
             for q in range(p + 1, n):
@@ -38,7 +39,7 @@ def diagonalize(a, v, n):
 
 @noinline
 def _rotate(a, v, n, p, q):
-    """Turn rows and columns p and q so that a[p, q] becomes 0."""
+    """Apply the Jacobi rotation that zeroes a[p, q] to `a` and `v`."""
     theta = (a[q, q] - a[p, p]) / (2.0 * a[p, q])
     t = math.copysign(1.0, theta) / (abs(theta) + math.sqrt(theta * theta + 1.0))
     c = 1.0 / math.sqrt(t * t + 1.0)
@@ -56,7 +57,10 @@ def _rotate(a, v, n, p, q):
 
 @noinline
 def solve(a, y, n):
-    """Write A⁻¹ y into y, A positive definite; by Cholesky's L, which replaces a's lower half."""
+    """Overwrite `y` with A⁻¹ y, for the positive definite A = a[:n, :n].
+
+    The Cholesky factor overwrites the lower triangle of `a`.
+    """
     for i in range(n):
         for j in range(i + 1):
             total = a[i, j]

@@ -9,24 +9,37 @@ import numpy as np
 
 from asgrad.errors import check_decay
 from asgrad.kernels import inlined
-from asgrad.kernels.simd import SIMD_WIDTH, load, minus, plus_product, round_like, store, times, to_float64
+from asgrad.kernels.simd import (
+    SIMD_WIDTH,
+    load,
+    minus,
+    plus_product,
+    round_like,
+    store,
+    times,
+    to_float64,
+)
 from asgrad.kernels.vectors import flattened
 from asgrad.optimizers.base import Optimizer, check_weight_decay, momentum_gain
 
 
 @inlined
 def _sgd(parameters, stepsizes, step, delay, direction, memory, x, x_new):
-    """x_new = x − γ d, lane by lane."""
+    """Set x_new = x − γ d in each lane."""
     flat_d, flat_x, flat_new = flattened(direction), flattened(x), flattened(x_new)
     for start in range(0, flat_x.size, stepsizes.size):
-        run_d, run_x, run_new = flat_d[start:], flat_x[start:], flat_new[start:]
-        for i in range(min(stepsizes.size, run_x.size)):
-            run_new[i] = run_x[i] - stepsizes[i] * run_d[i]
+        tile_d, tile_x, tile_new = flat_d[start:], flat_x[start:], flat_new[start:]
+        for i in range(min(stepsizes.size, tile_x.size)):
+            tile_new[i] = tile_x[i] - stepsizes[i] * tile_d[i]
 
 
 @inlined
 def with_momentum(momentum, looks_ahead, x, stepsize, d, m):
-    """Return m ← β m + d, and x − γ m or Nesterov's x − γ (d + β m); of eight numbers, or one."""
+    """Return the updated momentum buffer and model, for scalars or SIMD vectors.
+
+    m ← β m + d, with β = `momentum` and γ = `stepsize`. The new model is x − γ m, or Nesterov's x −
+    γ (d + β m) if `looks_ahead`.
+    """
     m = round_like(plus_product(to_float64(d), momentum, to_float64(m)), d)
     if looks_ahead:
         ahead = plus_product(to_float64(d), momentum, to_float64(m))
@@ -36,35 +49,35 @@ def with_momentum(momentum, looks_ahead, x, stepsize, d, m):
 
 @inlined
 def _momentum(parameters, stepsizes, step, delay, direction, memory, x, x_new):
-    """The step of either kind of momentum, in one pass."""
-    momentum, looks_ahead, size, run = parameters[0], parameters[1] != 0, x.size, stepsizes.size
+    """Take a heavy-ball or Nesterov step in one pass."""
+    momentum, looks_ahead, size, tile = parameters[0], parameters[1] != 0, x.size, stepsizes.size
     d, m = flattened(direction), flattened(memory[0])
     old, new = flattened(x), flattened(x_new)
-    for start in range(0, size, run):
-        end = min(start + run, size)
-        whole = end - (end - start) % SIMD_WIDTH
-        for i in range(start, whole, SIMD_WIDTH):
-            given = load(old, i), load(stepsizes, i - start), load(d, i), load(m, i)
-            remembered, moved = with_momentum(momentum, looks_ahead, *given)
-            store(m, i, remembered)
-            store(new, i, moved)
-        for i in range(whole, end):
-            last = old[i], stepsizes[i - start], d[i], m[i]
-            m[i], new[i] = with_momentum(momentum, looks_ahead, *last)
+    for start in range(0, size, tile):
+        end = min(start + tile, size)
+        vector_end = end - (end - start) % SIMD_WIDTH
+        for i in range(start, vector_end, SIMD_WIDTH):
+            vectors = load(old, i), load(stepsizes, i - start), load(d, i), load(m, i)
+            new_m, new_x = with_momentum(momentum, looks_ahead, *vectors)
+            store(m, i, new_m)
+            store(new, i, new_x)
+        for i in range(vector_end, end):
+            scalars = old[i], stepsizes[i - start], d[i], m[i]
+            m[i], new[i] = with_momentum(momentum, looks_ahead, *scalars)
 
 
 @dataclass(frozen=True)
 class SGD(Optimizer):
-    """x_{s+1} = x_s − γ d_s.
+    """Plain SGD moves the model against the step's direction, x_{s+1} = x_s − γ d_s.
 
     Parameters
     ----------
     weight_decay : float >= 0
-        λ: the direction becomes d + λ x.
+        Weight decay λ, which changes the direction to d + λ x.
     decoupled : bool
-        Whether x shrinks by (1 − γ λ) before the step instead, which momentum does not see.
+        Instead, multiply x by (1 − γ λ) before the step.
     weight_decay_on : "all" or "matrices"
-        What λ is for; with "matrices" biases and the scales of normalisation are left alone.
+        Parameters to decay; "matrices" excludes biases and normalization scales.
     """
 
     weight_decay: float = 0.0
@@ -80,17 +93,17 @@ class SGD(Optimizer):
 
     @property
     def reach(self) -> float:
-        """Return how far a direction has moved the model in the end."""
+        """Total weight of a direction: 1, or NaN with weight decay."""
         return momentum_gain(self, 0.0)
 
     def parameters(self) -> np.ndarray:
-        """Return nothing: the kernel reads no parameter."""
+        """Return a placeholder array; the kernel has no parameters."""
         return np.zeros(1)
 
 
 @dataclass(frozen=True)
 class _WithMomentum(Optimizer):
-    """What remembers m_{s+1} = β m_s + d_s, m_0 = 0, and steps by it."""
+    """Base class of optimizers with a momentum buffer m_{s+1} = β m_s + d_s, m_0 = 0."""
 
     momentum: float = 0.9
     weight_decay: float = 0.0
@@ -106,32 +119,34 @@ class _WithMomentum(Optimizer):
 
     @property
     def reach(self) -> float:
-        """Return how far a direction has moved the model in the end."""
+        """Total weight of a direction over all steps: 1/(1 − β), or NaN with weight decay."""
         return momentum_gain(self, self.momentum)
 
     def parameters(self) -> np.ndarray:
-        """Return β, and 1 if the momentum is Nesterov's."""
+        """Return the kernel's parameters: β, and 1 for Nesterov momentum or 0 for heavy ball."""
         return np.array([self.momentum, self.looks_ahead], np.float64)
 
     def n_blocks(self) -> int:
-        """Return 1: the momentum."""
+        """Return 1, for the momentum buffer."""
         return 1
 
 
 @dataclass(frozen=True)
 class HeavyBall(_WithMomentum):
-    """m_{s+1} = β m_s + d_s, x_{s+1} = x_s − γ m_{s+1}, m_0 = 0.
+    """Heavy-ball (Polyak) momentum steps along an exponentially weighted sum of directions.
+
+    m_{s+1} = β m_s + d_s and x_{s+1} = x_s − γ m_{s+1}, with m_0 = 0.
 
     Parameters
     ----------
     momentum : float in [0, 1)
-        β.
+        Momentum coefficient β.
     weight_decay : float >= 0
-        λ: the direction becomes d + λ x.
+        Weight decay λ, which changes the direction to d + λ x.
     decoupled : bool
-        Whether x shrinks by (1 − γ λ) before the step instead, which momentum does not see.
+        Instead, multiply x by (1 − γ λ) before the step, bypassing the momentum.
     weight_decay_on : "all" or "matrices"
-        What λ is for; with "matrices" biases and the scales of normalisation are left alone.
+        Parameters to decay; "matrices" excludes biases and normalization scales.
 
     References
     ----------
@@ -144,25 +159,25 @@ class HeavyBall(_WithMomentum):
 
 @dataclass(frozen=True)
 class Nesterov(_WithMomentum):
-    """m_{s+1} = β m_s + d_s, x_{s+1} = x_s − γ (d_s + β m_{s+1}), m_0 = 0.
+    """Nesterov momentum steps along the current direction plus the updated momentum.
 
-    Of Nesterov's two sequences x is the one ahead, where gradients are taken; workers read it.
+    m_{s+1} = β m_s + d_s and x_{s+1} = x_s − γ (d_s + β m_{s+1}), with m_0 = 0. Of Nesterov's two
+    sequences, x is the look-ahead point, at which workers compute gradients.
 
     Parameters
     ----------
     momentum : float in [0, 1)
-        β.
+        Momentum coefficient β.
     weight_decay : float >= 0
-        λ: the direction becomes d + λ x.
+        Weight decay λ, which changes the direction to d + λ x.
     decoupled : bool
-        Whether x shrinks by (1 − γ λ) before the step instead, which momentum does not see.
+        Instead, multiply x by (1 − γ λ) before the step, bypassing the momentum.
     weight_decay_on : "all" or "matrices"
-        What λ is for; with "matrices" biases and the scales of normalisation are left alone.
+        Parameters to decay; "matrices" excludes biases and normalization scales.
 
     References
     ----------
-    Nesterov 1983, in the form that Sutskever et al. 2013 and PyTorch give it. Deviations: β is the
-    same in every step.
+    Nesterov 1983, in the form used by Sutskever et al. 2013 and PyTorch. Deviations: β is constant.
     """
 
     name: ClassVar[str] = "nesterov"
@@ -171,5 +186,5 @@ class Nesterov(_WithMomentum):
 
 
 def has_momentum(optimizer: Optimizer) -> bool:
-    """Say whether an optimizer's step is `with_momentum`, and nothing else."""
+    """Return True if the optimizer's step is exactly `with_momentum`, without weight decay."""
     return type(optimizer) in (HeavyBall, Nesterov) and optimizer.weight_decay == 0

@@ -1,4 +1,4 @@
-"""A window of the last sparse directions, by which others are preconditioned."""
+"""Preconditioning with a sliding window of sparse directions, shared by GGT and M-FAC."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from typing import ClassVar, NamedTuple
 
 import numpy as np
 
-from asgrad.kernels import noinline, inlined
-from asgrad.kernels.selection import N_BINS, MAGNITUDE_MASK, threshold
+from asgrad.kernels import inlined, noinline
+from asgrad.kernels.selection import MAGNITUDE_MASK, N_BINS, threshold
 from asgrad.kernels.vectors import flattened
 from asgrad.optimizers.base import Optimizer
 from asgrad.optimizers.matrices import diagonalize, solve
@@ -19,28 +19,31 @@ _RIDGE = 1e-6
 
 
 class WindowLayout(NamedTuple):
-    """Where things stand: first working space, in cells of 8 bytes, then what each lane remembers,
-    in numbers of the model's precision."""
+    """Offsets into the optimizer's state.
+
+    The state starts with a scratch buffer, measured in 8-byte cells. The per-lane data follows,
+    measured in elements of the model's dtype.
+    """
 
     dim: int
     length: int
-    """r: how many directions are remembered."""
+    """Window length r."""
     k: int
-    """How many numbers each has."""
+    """Number of nonzero values per direction."""
     matrix: int
-    """Cell of one r × r matrix, or two; before it c, bins, and two rows of r."""
+    """Cell offset of one or two r × r matrices, which follow c, the bins and two r-vectors."""
     n_cells: int
     values: int
-    """Place of the first number of the directions; before them the error e, of dim numbers."""
+    """Offset of the directions' values, which follow the residual e of `dim` elements."""
     places: int
     products: int
-    """Place of GᵀG, and after it of what rounding took from it in single precision."""
+    """Offset of GᵀG, which is followed by its rounding error in single precision."""
     n_numbers: int
 
 
 @inlined
 def make_layout(parameters, dim):
-    """Return the layout; working space takes two numbers a cell, as in single precision."""
+    """Return the state layout for dimension `dim`, reserving two elements per scratch cell."""
     length, k = int(parameters[_LENGTH]), max(1, int(parameters[_SHARE] * dim + 0.5))
     matrix = dim + N_BINS + 2 * length
     n_cells = matrix + length * length * (2 if parameters[_RULE] == GGT else 1)
@@ -52,23 +55,23 @@ def make_layout(parameters, dim):
 
 
 @noinline
-def _enter(at, slot, direction, lane, numbers, places, work):
-    """a = e + d; its K largest, c, take a place in the window and stand in `work`; e = a − c."""
+def _push_direction(layout, slot, direction, lane, state, indices, work):
+    """Store c = TopK(e + d) in window position `slot` and in `work`; set e ← e + d − c."""
     lanes, bits = direction.shape[1], work.view(np.int64)
-    wide = numbers.itemsize // 4  # a place is kept as an integer in the bits of a number
-    error = numbers[2 * at.n_cells * lanes :]
-    for i in range(at.dim):
+    stride = state.itemsize // 4  # an index is stored as an int32 inside one element
+    error = state[2 * layout.n_cells * lanes :]
+    for i in range(layout.dim):
         error[i * lanes + lane] += direction[i, lane]
         work[i] = error[i * lanes + lane]
-    least, ties = threshold(bits, at.dim, at.k, bits[at.dim : at.dim + N_BINS])
+    cutoff, ties = threshold(bits, layout.dim, layout.k, bits[layout.dim : layout.dim + N_BINS])
     n_kept = 0
-    for i in range(at.dim):
-        size = bits[i] & MAGNITUDE_MASK
-        if size > least or (size == least and ties > 0):
-            ties -= size == least
-            entry = slot * at.k + n_kept
-            numbers[(at.values + entry) * lanes + lane] = error[i * lanes + lane]
-            places[((at.places + entry) * lanes + lane) * wide] = i
+    for i in range(layout.dim):
+        magnitude = bits[i] & MAGNITUDE_MASK
+        if magnitude > cutoff or (magnitude == cutoff and ties > 0):
+            ties -= magnitude == cutoff
+            entry = slot * layout.k + n_kept
+            state[(layout.values + entry) * lanes + lane] = error[i * lanes + lane]
+            indices[((layout.places + entry) * lanes + lane) * stride] = i
             error[i * lanes + lane] = 0
             n_kept += 1
         else:
@@ -76,29 +79,29 @@ def _enter(at, slot, direction, lane, numbers, places, work):
 
 
 @noinline
-def _multiply(at, count, slot, lanes, lane, numbers, places, work, y):
-    """y = Gᵀ c, which is row `slot` of GᵀG as well."""
-    wide = numbers.itemsize // 4
+def _update_gram(layout, count, slot, lanes, lane, state, indices, work, y):
+    """Set y = Gᵀ c, and store it as row and column `slot` of GᵀG."""
+    stride = state.itemsize // 4
     for j in range(count):
         total = 0.0
-        for entry in range(j * at.k, (j + 1) * at.k):
-            place = places[((at.places + entry) * lanes + lane) * wide]
-            total += np.float64(numbers[(at.values + entry) * lanes + lane]) * work[place]
+        for entry in range(j * layout.k, (j + 1) * layout.k):
+            index = indices[((layout.places + entry) * lanes + lane) * stride]
+            total += np.float64(state[(layout.values + entry) * lanes + lane]) * work[index]
         y[j] = total
-        for entry in (slot * at.length + j, j * at.length + slot):
-            place = (at.products + entry) * lanes + lane
-            numbers[place] = total
-            rest = total - np.float64(numbers[place])
-            numbers[place + at.length * at.length * lanes] = rest
+        for entry in (slot * layout.length + j, j * layout.length + slot):
+            index = (layout.products + entry) * lanes + lane
+            state[index] = total
+            rest = total - np.float64(state[index])
+            state[index + layout.length * layout.length * lanes] = rest
 
 
 @noinline
-def _weigh(parameters, at, count, a, v, y, z):
-    """Have y say how much of each remembered direction is taken from c: u = (c − G y)/damping."""
+def _solve_coefficients(parameters, layout, count, a, v, y, z):
+    """Replace y = Gᵀ c by the coefficients y of the update u = (c − G y)/damping."""
     damping = parameters[_DAMPING]
     if parameters[_RULE] == MFAC:
         for i in range(count):
-            a[i, i] += at.length * damping
+            a[i, i] += layout.length * damping
         solve(a, y, count)
         return
     for i in range(count):
@@ -117,35 +120,39 @@ def _weigh(parameters, at, count, a, v, y, z):
 
 @inlined
 def _step(parameters, stepsizes, step, delay, direction, memory, x, x_new):
-    """Lane by lane: x − γ u, u made of c and of the directions before it."""
-    (dim, lanes), numbers = x.shape, flattened(memory)
-    at = make_layout(parameters, dim)
-    places, work = numbers.view(np.int32), numbers[: 2 * at.n_cells].view(np.float64)
-    slot, count, length = step % at.length, min(step + 1, at.length), at.length
-    y, z = work[at.matrix - 2 * length :][:length], work[at.matrix - length :][:length]
-    a = work[at.matrix :][: length * length].reshape(length, length)
-    v = work[at.n_cells - length * length : at.n_cells].reshape(length, length)  # or a itself
-    wide = numbers.itemsize // 4
+    """Set x_new = x − γ u in each lane, where u is the preconditioned sparse direction."""
+    (dim, lanes), state = x.shape, flattened(memory)
+    layout = make_layout(parameters, dim)
+    indices, work = state.view(np.int32), state[: 2 * layout.n_cells].view(np.float64)
+    slot, count, length = step % layout.length, min(step + 1, layout.length), layout.length
+    y, z = work[layout.matrix - 2 * length :][:length], work[layout.matrix - length :][:length]
+    a = work[layout.matrix :][: length * length].reshape(length, length)
+    # M-FAC: unused, aliases a
+    v = work[layout.n_cells - length * length : layout.n_cells].reshape(length, length)
+    stride = state.itemsize // 4
     for lane in range(lanes):
-        _enter(at, slot, direction, lane, numbers, places, work)
-        _multiply(at, count, slot, lanes, lane, numbers, places, work, y)
+        _push_direction(layout, slot, direction, lane, state, indices, work)
+        _update_gram(layout, count, slot, lanes, lane, state, indices, work, y)
         for i in range(count):
             for j in range(count):
-                entry = (at.products + i * length + j) * lanes + lane
-                rest = np.float64(numbers[entry + length * length * lanes])
-                a[i, j] = np.float64(numbers[entry]) + rest
-        _weigh(parameters, at, count, a, v, y, z)
+                entry = (layout.products + i * length + j) * lanes + lane
+                rest = np.float64(state[entry + length * length * lanes])
+                a[i, j] = np.float64(state[entry]) + rest
+        _solve_coefficients(parameters, layout, count, a, v, y, z)
         for j in range(count):
-            for entry in range(j * at.k, (j + 1) * at.k):
-                place = places[((at.places + entry) * lanes + lane) * wide]
-                work[place] -= y[j] * np.float64(numbers[(at.values + entry) * lanes + lane])
+            for entry in range(j * layout.k, (j + 1) * layout.k):
+                index = indices[((layout.places + entry) * lanes + lane) * stride]
+                work[index] -= y[j] * np.float64(state[(layout.values + entry) * lanes + lane])
         for i in range(dim):
             x_new[i, lane] = x[i, lane] - stepsizes[lane] * (work[i] / parameters[_DAMPING])
 
 
 class Window(Optimizer):
-    """u = (c − G y)/ε: c the K largest of the direction and what was left of those before, G the
-    last such c, and y by the rule of a subclass."""
+    """Base class of optimizers with the update u = (c − G y)/damping.
+
+    c is the Top-K of the direction plus the residual, G holds the most recent vectors c, and the
+    subclass's rule determines y.
+    """
 
     kernel: ClassVar = _step
     rule: ClassVar[int]
@@ -155,12 +162,12 @@ class Window(Optimizer):
     @property
     @abstractmethod
     def damping(self) -> float:
-        """ε or λ."""
+        """The damping: ε for GGT, λ for M-FAC."""
 
     def parameters(self) -> np.ndarray:
-        """Return the rule, r, K/d and the damping."""
+        """Return the kernel's parameters: the rule, r, K/d and the damping."""
         return np.array([self.rule, self.window, self.share, self.damping])
 
     def n_blocks_of(self, dim: int) -> int:
-        """Return how many blocks all of it takes."""
+        """Return the number of model-sized blocks needed for the state in dimension `dim`."""
         return -(-make_layout.py_func(self.parameters(), dim).n_numbers // dim)

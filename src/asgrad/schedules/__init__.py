@@ -1,4 +1,4 @@
-"""How the stepsize changes in the course of a run."""
+"""Learning rate schedules."""
 
 from asgrad.schedules.base import Schedule
 from asgrad.schedules.decays import Cosine, LinearDecay, StepDecay, WarmUp

@@ -1,4 +1,4 @@
-"""How the stepsize changes in the course of a run: a factor on γ for every step."""
+"""Base class of learning rate schedules."""
 
 from __future__ import annotations
 
@@ -15,12 +15,13 @@ SCHEDULE = types.float64(types.float64[::1], types.int64, types.float64, types.i
 
 
 class Schedule(HasKernel, ABC):
-    """A rule γ_s = γ · factor(s), whatever the delay.
+    """Base class of learning rate schedules, γ_s = γ · factor(s), independent of the delay.
 
-    γ_s takes the place of γ wherever a step goes by it: in the rule for delays, the correction and
-    the optimizer. Local steps keep their own. kernel(parameters, step, seconds, gradients) returns
-    the factor; it is told the step s, the moment at which it is taken, and how many gradients
-    earlier steps have used.
+    γ_s replaces γ in the stepsize rule, the correction and the optimizer. It does not affect the
+    stepsize of local steps.
+
+    kernel(parameters, step, seconds, gradients) returns the factor, given the step index s, the
+    step's timestamp, and the number of gradients used by earlier steps.
     """
 
     name: ClassVar[str] = ""
@@ -28,4 +29,4 @@ class Schedule(HasKernel, ABC):
 
     @abstractmethod
     def parameters(self) -> np.ndarray:
-        """Return what the kernel reads."""
+        """Return the float64 array passed to the kernel."""

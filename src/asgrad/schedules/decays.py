@@ -1,4 +1,4 @@
-"""Schedules as they are common in deep learning."""
+"""Standard learning rate schedules: warm-up, cosine, linear and step decay."""
 
 from __future__ import annotations
 
@@ -14,59 +14,61 @@ from asgrad.schedules.base import Schedule
 
 _CLOCKS = ("steps", "seconds", "gradients")
 _WARM_UP, _COSINE, _LINEAR, _STEPS = range(4)
-_LEAST = 1e-12  # other rules divide by the stepsize
+_MIN_FACTOR = 1e-12  # the factor is never 0, because other rules divide by the stepsize
 
 
 @inlined
 def _factor(parameters, step, seconds, gradients):
-    """Rise to 1 in the warm-up, then fall by the rule."""
+    """Return the factor: a linear rise to 1 during the warm-up, then the selected decay."""
     rule, clock, warm_up, length, least = parameters[:5]
-    # Steps and gradients count from 0, so that a warm-up begins with one of them, not with none.
-    now, first = (seconds, 0.0) if clock == 1 else (float(gradients if clock == 2 else step), 1.0)
-    if now + first < warm_up:
-        return max(_LEAST, (now + first) / warm_up)
-    share = (now - warm_up) / length
+    # Steps and gradients count from 0; the offset keeps the first warm-up factor above 0.
+    now, offset = (seconds, 0.0) if clock == 1 else (float(gradients if clock == 2 else step), 1.0)
+    if now + offset < warm_up:
+        return max(_MIN_FACTOR, (now + offset) / warm_up)
+    progress = (now - warm_up) / length
     if rule == _STEPS:
-        return max(_LEAST, least ** math.floor(min(1e9, max(0.0, share))))
-    share = min(1.0, max(0.0, share))
+        return max(_MIN_FACTOR, least ** math.floor(min(1e9, max(0.0, progress))))
+    progress = min(1.0, max(0.0, progress))
     if rule == _COSINE:
-        share = (1.0 - math.cos(math.pi * share)) / 2.0
-    return max(_LEAST, 1.0 if rule == _WARM_UP else 1.0 - (1.0 - least) * share)
+        progress = (1.0 - math.cos(math.pi * progress)) / 2.0
+    return max(_MIN_FACTOR, 1.0 if rule == _WARM_UP else 1.0 - (1.0 - least) * progress)
 
 
-class _Common(Schedule):
-    """What the schedules have in common: one kernel, and when their time runs."""
+class _BuiltinSchedule(Schedule):
+    """Base class of the built-in schedules, which share one kernel and a choice of clock."""
 
     kernel: ClassVar = _factor
     by: str
 
-    def _numbers(self, rule: int, warm_up: float, end: float, least: float) -> np.ndarray:
-        """Return the rule, the clock, and how long what lasts."""
+    def _pack_parameters(self, rule: int, warm_up: float, end: float, least: float) -> np.ndarray:
+        """Return the kernel's parameters: rule, clock, warm-up, decay length and decay factor."""
         length = end if rule == _STEPS else max(end - warm_up, 1e-300)
         return np.array([rule, _CLOCKS.index(self.by), warm_up, length, least])
 
     def _check(self, length: float, warm_up: float = 0.0) -> None:
-        """Refuse a clock that there is not, and lengths that are none."""
-        owner = type(self).__name__
+        """Validate the clock name, `length` and `warm_up`."""
+        caller = type(self).__name__
         check_choice("by", self.by, _CLOCKS)
-        check_positive(owner, "length", length)
-        check_positive(owner, "warm_up", warm_up, zero=True)
+        check_positive(caller, "length", length)
+        check_positive(caller, "warm_up", warm_up, zero=True)
 
 
 @dataclass(frozen=True)
-class WarmUp(_Common):
-    """γ rises with the steps until `length`, and then stays: γ_s = γ min{1, (s + 1)/length}.
+class WarmUp(_BuiltinSchedule):
+    """Linear warm-up raises the learning rate from near 0 to γ and then keeps it constant.
+
+    γ_s = γ min{1, (s + 1)/length}.
 
     Parameters
     ----------
     length : float > 0
+        Duration of the warm-up, in the unit given by `by`.
     by : "steps", "seconds" or "gradients"
-        What `length` counts: steps of the server, the run's time, or the gradients that steps have
-        used.
+        Unit of `length`: server steps, elapsed time, or gradients used by steps.
 
     References
     ----------
-    Goyal et al., arXiv 1706.02677, section 2.2. Deviations: γ rises from γ/length.
+    Goyal et al., arXiv 1706.02677, section 2.2. Deviations: the warm-up starts at γ/length.
     """
 
     length: float = 1000
@@ -79,13 +81,13 @@ class WarmUp(_Common):
         self._check(self.length)
 
     def parameters(self) -> np.ndarray:
-        """Return the length and its clock."""
-        return self._numbers(_WARM_UP, self.length, self.length, 1.0)
+        """Return the float64 array passed to the kernel."""
+        return self._pack_parameters(_WARM_UP, self.length, self.length, 1.0)
 
 
 @dataclass(frozen=True)
-class _Falling(_Common):
-    """A schedule that rises in its warm-up, then falls to a share of γ by the end of its length."""
+class _DecaySchedule(_BuiltinSchedule):
+    """A schedule with an optional warm-up that decays to `least` times γ at `length`."""
 
     length: float = 10_000
     least: float = 0.0
@@ -95,35 +97,38 @@ class _Falling(_Common):
     rule: ClassVar[int]
 
     def __post_init__(self) -> None:
-        owner = type(self).__name__
+        caller = type(self).__name__
         self._check(self.length, self.warm_up)
-        check_fraction(owner, "least", self.least)
+        check_fraction(caller, "least", self.least)
         if not self.warm_up < self.length:
             raise AsgradError(
-                f"{owner}: warm_up must be less than length, {self.length:g}, got {self.warm_up:g}."
+                f"{caller}: warm_up must be less than length = {self.length:g}, got "
+                f"{self.warm_up:g}."
             )
 
     def parameters(self) -> np.ndarray:
-        """Return lengths and ℓ."""
-        return self._numbers(self.rule, self.warm_up, self.length, self.least)
+        """Return the float64 array passed to the kernel."""
+        return self._pack_parameters(self.rule, self.warm_up, self.length, self.least)
 
 
 @dataclass(frozen=True)
-class Cosine(_Falling):
-    """γ falls along half a cosine until `length`: γ_s = γ (ℓ + (1 − ℓ)(1 + cos(π s/length))/2).
+class Cosine(_DecaySchedule):
+    """Cosine annealing lowers the learning rate along half a cosine period.
 
-    As PyTorch's CosineAnnealingLR, but that it stays at its least afterwards. With a warm-up, γ
-    rises until then and falls in the rest of `length`.
+    γ_s = γ (ℓ + (1 − ℓ)(1 + cos(π s/length))/2). This matches PyTorch's CosineAnnealingLR, except
+    that the rate stays at its minimum after `length`. With a warm-up, the decay takes the remainder
+    of `length`.
 
     Parameters
     ----------
     length : float > 0
+        Duration of the schedule including the warm-up, in the unit given by `by`.
     least : float in [0, 1]
-        ℓ, the share of γ that is left.
+        Final learning rate ℓ, as a fraction of γ.
     warm_up : float >= 0
-        As the length of `WarmUp`; less than `length`.
+        Duration of a linear warm-up (see `WarmUp`); must be less than `length`.
     by : "steps", "seconds" or "gradients"
-        What `length` and `warm_up` count.
+        Unit of `length` and `warm_up`.
 
     References
     ----------
@@ -136,16 +141,22 @@ class Cosine(_Falling):
 
 
 @dataclass(frozen=True)
-class LinearDecay(_Falling):
-    """γ falls in proportion to the steps until `length`: γ_s = γ (1 − (1 − ℓ) s/length).
+class LinearDecay(_DecaySchedule):
+    """Linear decay lowers the learning rate at a constant rate to a final value.
 
-    As PyTorch's LinearLR from 1 to ℓ. With a warm-up, γ rises until then and falls in the rest of
-    `length`.
+    γ_s = γ (1 − (1 − ℓ) s/length), as in PyTorch's LinearLR from 1 to ℓ. With a warm-up, the decay
+    takes the remainder of `length`.
 
     Parameters
     ----------
-    length, least, warm_up, by
-        As of `Cosine`.
+    length : float > 0
+        Duration of the schedule including the warm-up, in the unit given by `by`.
+    least : float in [0, 1]
+        Final learning rate ℓ, as a fraction of γ.
+    warm_up : float >= 0
+        Duration of a linear warm-up (see `WarmUp`); must be less than `length`.
+    by : "steps", "seconds" or "gradients"
+        Unit of `length` and `warm_up`.
 
     References
     ----------
@@ -158,17 +169,21 @@ class LinearDecay(_Falling):
 
 
 @dataclass(frozen=True)
-class StepDecay(_Common):
-    """γ is multiplied by `factor` after every `length`: γ_s = γ factor^⌊s/length⌋.
+class StepDecay(_BuiltinSchedule):
+    """Step decay multiplies the learning rate by a fixed factor at regular intervals.
 
-    As PyTorch's StepLR. With a warm-up, the first `length` begins when it has ended.
+    γ_s = γ factor^⌊s/length⌋, as in PyTorch's StepLR.
 
     Parameters
     ----------
     length : float > 0
+        Interval between decays, in the unit given by `by`.
     factor : float in [0, 1]
-    warm_up, by
-        As of `Cosine`.
+        Multiplier applied after each interval.
+    warm_up : float >= 0
+        Duration of a linear warm-up (see `WarmUp`). The first interval starts after it.
+    by : "steps", "seconds" or "gradients"
+        Unit of `length` and `warm_up`.
 
     References
     ----------
@@ -188,5 +203,5 @@ class StepDecay(_Common):
         check_fraction("StepDecay", "factor", self.factor)
 
     def parameters(self) -> np.ndarray:
-        """Return lengths and the factor."""
-        return self._numbers(_STEPS, self.warm_up, self.length, self.factor)
+        """Return the float64 array passed to the kernel."""
+        return self._pack_parameters(_STEPS, self.warm_up, self.length, self.factor)

@@ -1,4 +1,4 @@
-"""Stepsizes that depend on the delay, a rule each."""
+"""Delay-adaptive stepsize rules."""
 
 from asgrad.stepsizes.base import Stepsize
 from asgrad.stepsizes.constant import Constant

@@ -1,4 +1,4 @@
-"""How a stepsize depends on the delay: a factor on the weight of a job."""
+"""Base class of stepsize rules, which scale each gradient according to its delay."""
 
 from __future__ import annotations
 
@@ -17,13 +17,17 @@ from asgrad.theorems import HasTheorems
 FACTOR = types.float64(types.float64[::1], types.float64, types.int64)
 """The signature of the kernel of a stepsize rule; see `Stepsize`."""
 
-_LEAST, _MOST = 1e-300, 1e300  # of L, so that 1/L and its multiples are numbers
+_MIN_SMOOTHNESS, _MAX_SMOOTHNESS = (
+    1e-300,
+    1e300,
+)  # range of L in which 1/L and its multiples are finite
 
 
 class Stepsize(HasKernel, HasTheorems, ABC):
-    """A rule that turns the tuned stepsize γ and a job's delay τ into the stepsize used for it.
+    """Base class of rules that map the base stepsize γ and a job's delay τ to that job's stepsize.
 
-    kernel(parameters, stepsize, delay) returns what the job's gradient is multiplied by.
+    kernel(parameters, stepsize, delay) returns the factor by which the job's gradient is
+    multiplied. `parameters` is the array returned by the method of that name.
     """
 
     name: ClassVar[str] = ""
@@ -31,43 +35,66 @@ class Stepsize(HasKernel, HasTheorems, ABC):
 
     @abstractmethod
     def parameters(self, run: Mapping[str, float]) -> np.ndarray:
-        """Return what the kernel reads.
+        """Return the float64 array passed to the kernel.
 
-        `run` has, by name, what may be taken from the run: the concurrency τ_C, n_workers, and the
-        problem's smoothness L. What is asked for is bound: stored in a live run's trace.
+        Parameters
+        ----------
+        run : Mapping[str, float]
+            Constants of the run: "concurrency" (τ_C), "n_workers" and "smoothness" (the problem's
+            L). The values that are read are stored in the trace of a training run.
         """
 
     @property
     def label(self) -> str:
-        """The rule as the command line takes it."""
+        """The rule and its parameters in command-line syntax."""
         return label(self)
 
 
-def resolve_smoothness(owner: str, given: float | None, run: Mapping[str, float]) -> float:
-    """Return L as given, else the problem's, which must be known."""
-    remedy = f"smoothness=..., on the command line as in {owner.lower()}:smoothness=10"
-    return require_smoothness(owner, run["smoothness"], remedy) if given is None else given
+def resolve_smoothness(caller: str, given: float | None, run: Mapping[str, float]) -> float:
+    """Return the smoothness constant L for a stepsize rule.
+
+    Parameters
+    ----------
+    caller : str
+        Class name of the rule, for the error message.
+    given : float or None
+        The value passed by the user, which takes precedence.
+    run : Mapping[str, float]
+        Constants of the run. Its "smoothness" must be known if `given` is None.
+    """
+    hint = f"smoothness=... (on the command line, for example, {caller.lower()}:smoothness=10)"
+    return require_smoothness(caller, run["smoothness"], hint) if given is None else given
 
 
-def require_smoothness(owner: str, smoothness: float, remedy: str) -> float:
-    """Return a problem's L if stepsizes follow from it, else raise and ask for `remedy`."""
-    if not _LEAST <= smoothness <= _MOST:
-        found = (
-            "is not known; set the problem's attribute `smoothness`, or"
+def require_smoothness(caller: str, smoothness: float, hint: str) -> float:
+    """Return a problem's smoothness constant, or raise if no stepsize can be derived from it.
+
+    Parameters
+    ----------
+    caller : str
+        Name of the function or class, for the error message.
+    smoothness : float
+        The problem's L; NaN if unknown.
+    hint : str
+        The argument that the error message asks the user to pass.
+    """
+    if not _MIN_SMOOTHNESS <= smoothness <= _MAX_SMOOTHNESS:
+        reason = (
+            "is unknown; set the problem's `smoothness` attribute or"
             if np.isnan(smoothness)
-            else f"gives no stepsize, it is {smoothness:g};"
+            else f"must be finite and > 0 to derive a stepsize, got {smoothness:g};"
         )
-        raise AsgradError(f"{owner}: the problem's smoothness constant {found} give {remedy}.")
+        raise AsgradError(f"{caller}: the problem's smoothness constant {reason} pass {hint}.")
     return smoothness
 
 
-def check_smoothness(owner: str, value: float | None) -> None:
-    """Refuse a smoothness constant that is no positive number."""
+def check_smoothness(caller: str, value: float | None) -> None:
+    """Raise an error that names `caller` unless `value` is None or a positive number."""
     if value is not None:
-        check_positive(owner, "smoothness", value)
+        check_positive(caller, "smoothness", value)
 
 
-def check_concurrency(owner: str, value: int | None) -> None:
-    """Refuse a concurrency that is no positive integer."""
+def check_concurrency(caller: str, value: int | None) -> None:
+    """Raise an error that names `caller` unless `value` is None or a positive integer."""
     if value is not None:
-        check_integer(owner, "concurrency", value, minimum=1)
+        check_integer(caller, "concurrency", value, minimum=1)

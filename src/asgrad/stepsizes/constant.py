@@ -1,4 +1,4 @@
-"""The stepsize that ignores the delay."""
+"""The constant stepsize rule."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from asgrad.stepsizes.base import FACTOR, Stepsize
 
 @compiled(FACTOR)
 def _factor(parameters, stepsize, delay):
-    """1."""
+    """Return 1 for every delay."""
     return 1.0
 
 
 @dataclass(frozen=True)
 class Constant(Stepsize):
-    """γ_t = γ, whatever the delay."""
+    """The constant stepsize γ_t = γ ignores the delay."""
 
     name: ClassVar[str] = "constant"
     reference: ClassVar[str] = "textbook rule"
     kernel: ClassVar = _factor
 
     def parameters(self, run: Mapping[str, float]) -> np.ndarray:
-        """Return nothing: the kernel reads no parameter."""
+        """Return a placeholder array; the kernel has no parameters."""
         return np.zeros(1)

@@ -22,7 +22,7 @@ from asgrad.theorems import Theorem, adaptive
 
 @compiled(FACTOR)
 def _factor(parameters, stepsize, delay):
-    """1 up to delay τ_C, beyond it min{1, 1/(4 L τ γ)} or 0."""
+    """Return 1 for delays up to τ_C, and min{1, 1/(4 L τ γ)} or 0 for larger delays."""
     smoothness, concurrency, drop = parameters[0], parameters[1], parameters[2]
     if delay <= concurrency:
         return 1.0
@@ -33,24 +33,27 @@ def _factor(parameters, stepsize, delay):
 
 @dataclass(frozen=True)
 class Koloskova(Stepsize):
-    """η_t = η if τ_t <= τ_C, else a value in [0, min{η, 1/(4 L τ_t)}): either end of it.
+    """The delay-adaptive rule of Koloskova et al. shrinks or drops gradients with delay > τ_C.
 
-    It takes τ_max out of the rate: O(σ²/ε² + τ_C/ε), for η of the order of 1/(L τ_C). With unequal
-    data it biases the model towards fast workers, as its authors warn.
+    η_t = η if τ_t <= τ_C. Otherwise η_t is one of the two ends of [0, min{η, 1/(4 L τ_t)}).
+
+    This removes τ_max from the rate, which is O(σ²/ε² + τ_C/ε) for η of order 1/(L τ_C). As the
+    authors note, it biases the model toward fast workers on non-IID data.
 
     Parameters
     ----------
     stale : "shrink" or "drop"
-        Beyond τ_C take the upper end min{η, 1/(4 L τ_t)}, or 0: ignore the gradient.
+        Treatment of delays above τ_C: use min{η, 1/(4 L τ_t)}, or ignore the gradient.
     concurrency : int >= 1, optional
-        τ_C. By default that of the trace; on real workers the number of first jobs.
+        Delay threshold τ_C. Defaults to the trace's concurrency or, in a training run, to the
+        number of initial jobs.
     smoothness : float > 0, optional
-        L. By default the problem's.
+        Smoothness constant L. Defaults to the problem's.
 
     References
     ----------
-    Koloskova, Stich, Jaggi, arXiv 2206.08307, Theorem 8. Deviations: the upper end itself is taken,
-    which the half-open interval excludes.
+    Koloskova, Stich, Jaggi, arXiv 2206.08307, Theorem 8. Deviations: "shrink" uses the upper end of
+    the interval, which the paper excludes.
     """
 
     stale: str = "shrink"
@@ -79,13 +82,13 @@ class Koloskova(Stepsize):
         check_smoothness("Koloskova", self.smoothness)
 
     def proven(self) -> tuple[Theorem, ...]:
-        """Return the theorem of that treatment; it is about the run's own τ_C and L."""
+        """Return the theorem for `stale`; none applies if τ_C or L is overridden."""
         if self.concurrency is not None or self.smoothness is not None:
             return ()
         return (self.theorems[self.stale == "drop"],)
 
     def parameters(self, run: Mapping[str, float]) -> np.ndarray:
-        """Return L, τ_C and whether stale gradients are dropped."""
+        """Return the kernel's parameters: L, τ_C and whether stale gradients are dropped."""
         drop = self.stale == "drop"
-        bound = 1.0 if drop else resolve_smoothness("Koloskova", self.smoothness, run)
-        return np.array([bound, self.concurrency or run["concurrency"], float(drop)])
+        smoothness = 1.0 if drop else resolve_smoothness("Koloskova", self.smoothness, run)
+        return np.array([smoothness, self.concurrency or run["concurrency"], float(drop)])

@@ -19,42 +19,45 @@ _PRACTICAL, _STRONGLY = 0, 2
 
 @compiled(FACTOR)
 def _factor(parameters, stepsize, delay):
-    """n / max(n, τ⁺), or min{1, bound(τ⁺)/γ}, τ⁺ = τ + 1."""
+    """Return n / max(n, τ⁺) or min{1, bound(τ⁺)/γ}, where τ⁺ = τ + 1."""
     setting, n_workers = parameters[0], parameters[1]
-    since = delay + 1.0
+    tau_plus = delay + 1.0
     if setting == _PRACTICAL:
-        return n_workers / max(n_workers, since)
+        return n_workers / max(n_workers, tau_plus)
     scale, convexity, smoothness = parameters[2], parameters[3], parameters[4]
-    bound = 1.0 / (scale * smoothness * since)
+    bound = 1.0 / (scale * smoothness * tau_plus)
     if setting == _STRONGLY:
-        bound *= np.exp(-convexity * since / (4.0 * n_workers * smoothness))
+        bound *= np.exp(-convexity * tau_plus / (4.0 * n_workers * smoothness))
     return min(1.0, bound / stepsize)
 
 
 @dataclass(frozen=True)
 class Mishchenko(Stepsize):
-    """A stepsize that falls as 1/τ⁺, τ⁺ = τ + 1, beyond the tuned γ.
+    """The delay-adaptive rule of Mishchenko et al. scales the stepsize as 1/delay, capped at γ.
 
-    convex and nonconvex: γ_t = min{γ, 1/(4 L τ⁺)}; heterogeneous: min{γ, 1/(8 L τ⁺)};
-    strongly-convex: min{γ, exp(−μ τ⁺/(4 n L))/(4 L τ⁺)}; practical, as in the authors' code:
-    γ n / max(n, τ⁺). The other terms of the paper's minima do not depend on the delay and are part
-    of γ.
+    With τ⁺ = τ + 1, the stepsize γ_t of each setting is:
 
-    Made for `Pure`; in the homogeneous settings the rate depends on n and on no delay at all.
+    - practical (as in the authors' code): γ n / max(n, τ⁺)
+    - convex and nonconvex: min{γ, 1/(4 L τ⁺)}
+    - heterogeneous: min{γ, 1/(8 L τ⁺)}
+    - strongly-convex: min{γ, exp(−μ τ⁺/(4 n L))/(4 L τ⁺)}
+
+    The other terms in the paper's minima do not depend on the delay and are absorbed into γ. The
+    rule is designed for `Pure`. On IID data, its rate depends on n but not on the delays.
 
     Parameters
     ----------
     setting : str
         "practical", "convex", "nonconvex", "heterogeneous" or "strongly-convex".
     smoothness : float > 0, optional
-        L. By default the problem's; the practical form needs none.
+        Smoothness constant L. Defaults to the problem's; unused by "practical".
     strong_convexity : float > 0, optional
-        μ; for "strongly-convex" only.
+        Strong convexity constant μ; required by "strongly-convex" and otherwise unused.
 
     References
     ----------
-    Mishchenko, Bach, Even, Woodworth, arXiv 2206.07638. Deviations: the point that is reported is
-    the last one, not one drawn with probability proportional to the stepsizes.
+    Mishchenko, Bach, Even, Woodworth, arXiv 2206.07638. Deviations: the last iterate is reported,
+    instead of one sampled with probability proportional to the stepsizes.
     """
 
     setting: str = "practical"
@@ -72,7 +75,7 @@ class Mishchenko(Stepsize):
             spared="1 + 4 * L * γ * τ_C",
         ),
         adaptive(
-            "Mishchenko, Bach, Even, Woodworth, arXiv 2206.07638, different data",
+            "Mishchenko, Bach, Even, Woodworth, arXiv 2206.07638, non-IID data",
             "1 / (L * (1 + τ_C / 2))",
             reach="(1 / (8 * L * γ))",
             spared="1 + 8 * L * γ * τ_C",
@@ -94,31 +97,33 @@ class Mishchenko(Stepsize):
         if self.strong_convexity is not None:
             check_positive("Mishchenko", "strong_convexity", self.strong_convexity)
         elif self.setting == "strongly-convex":
-            raise AsgradError("Mishchenko: strongly-convex needs strong_convexity=...")
+            raise AsgradError(
+                "Mishchenko: setting 'strongly-convex' requires strong_convexity=..., got None."
+            )
 
     def proven(self) -> tuple[Theorem, ...]:
-        """Return the theorems of the setting; they are about the problem's own L."""
+        """Return the theorems for `setting`; none applies if L is overridden."""
         if self.smoothness is not None:
             return ()
-        numbers = {
+        indices = {
             "convex": (3, 0),
             "nonconvex": (0,),
             "heterogeneous": (1,),
             "practical": (2,),
             "strongly-convex": (4,),
         }
-        return tuple(self.theorems[number] for number in numbers[self.setting])
+        return tuple(self.theorems[index] for index in indices[self.setting])
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return what the formulas of the theorems call the parameters."""
+        """Return the values of the symbols used in the theorems."""
         return {"μ_0": self.strong_convexity or 0.0}
 
     def parameters(self, run: Mapping[str, float]) -> np.ndarray:
-        """Return the setting, n, the constant before Lτ⁺, μ and L."""
+        """Return the kernel's parameters: the setting, n, the factor on L τ⁺, μ and L."""
         if self.setting == "practical":
             return np.array([_PRACTICAL, run["n_workers"], 0.0, 0.0, 0.0])
-        bound = resolve_smoothness("Mishchenko", self.smoothness, run)
+        smoothness = resolve_smoothness("Mishchenko", self.smoothness, run)
         scale = 8.0 if self.setting == "heterogeneous" else 4.0
         kind = _STRONGLY if self.setting == "strongly-convex" else 1
         convexity = self.strong_convexity or 0.0
-        return np.array([kind, run["n_workers"], scale, convexity, bound])
+        return np.array([kind, run["n_workers"], scale, convexity, smoothness])

@@ -1,4 +1,4 @@
-"""Stepsizes that are a function of the delay alone."""
+"""Staleness weighting: stepsize rules that depend only on the delay."""
 
 from __future__ import annotations
 
@@ -16,31 +16,33 @@ from asgrad.stepsizes.base import FACTOR, Stepsize
 
 @compiled(FACTOR)
 def _polynomial(parameters, stepsize, delay):
-    """(τ + 1)^−a."""
+    """Return (τ + 1)^−a."""
     return (delay + 1.0) ** -parameters[0]
 
 
 @compiled(FACTOR)
 def _hinge(parameters, stepsize, delay):
-    """1 up to b, beyond it 1/(a (τ − b) + 1)."""
-    slope, last = parameters[0], parameters[1]
-    return 1.0 if delay <= last else 1.0 / (slope * (delay - last) + 1.0)
+    """Return 1 for delays up to b, and 1/(a (τ − b) + 1) for larger delays."""
+    slope, max_delay = parameters[0], parameters[1]
+    return 1.0 if delay <= max_delay else 1.0 / (slope * (delay - max_delay) + 1.0)
 
 
 @compiled(FACTOR)
 def _fleet(parameters, stepsize, delay):
-    """exp(−β τ)."""
+    """Return exp(−β τ)."""
     return np.exp(-parameters[0] * delay)
 
 
 @dataclass(frozen=True)
 class Polynomial(Stepsize):
-    """γ_t = γ (τ + 1)^−a: FedAsync's polynomial rule; a = 1/2 is FedBuff's, a = 1 is INVERSE.
+    """FedAsync's polynomial staleness rule scales the stepsize by (delay + 1)^−a.
+
+    γ_t = γ (τ + 1)^−a. FedBuff uses a = 1/2, and a = 1 is the INVERSE rule.
 
     Parameters
     ----------
     power : float >= 0
-        a.
+        Exponent a.
 
     References
     ----------
@@ -57,24 +59,26 @@ class Polynomial(Stepsize):
         check_positive("Polynomial", "power", self.power, zero=True)
 
     def parameters(self, run: Mapping[str, float]) -> np.ndarray:
-        """Return a."""
+        """Return the kernel's parameter array, [a]."""
         return np.array([float(self.power)])
 
 
 @dataclass(frozen=True)
 class Hinge(Stepsize):
-    """γ_t = γ up to a delay of b, beyond it γ/(a (τ − b) + 1): FedAsync's hinge.
+    """FedAsync's hinge staleness rule reduces the stepsize only for delays above a threshold.
+
+    γ_t = γ if τ <= b, and γ_t = γ/(a (τ − b) + 1) otherwise.
 
     Parameters
     ----------
     slope : float > 0
-        a.
+        Rate a at which the penalty grows with the delay.
     max_delay : int >= 0
-        b, the largest delay that costs nothing.
+        Largest delay b that is not penalized.
 
     References
     ----------
-    Xie, Koyejo, Gupta, arXiv 1903.03934, whose experiments have a = 10, b = 4. Deviations: none.
+    Xie, Koyejo, Gupta, arXiv 1903.03934, whose experiments use a = 10, b = 4. Deviations: none.
     """
 
     slope: float = 10.0
@@ -89,26 +93,26 @@ class Hinge(Stepsize):
         check_integer("Hinge", "max_delay", self.max_delay, minimum=0)
 
     def parameters(self, run: Mapping[str, float]) -> np.ndarray:
-        """Return a and b."""
+        """Return the kernel's parameter array, [a, b]."""
         return np.array([float(self.slope), float(self.max_delay)])
 
 
 @dataclass(frozen=True)
 class Fleet(Stepsize):
-    """γ_t = γ exp(−β τ), β = (2/τ_θ) ln(1 + τ_θ/2): FLeet's rule, 1/(τ + 1) at τ = τ_θ/2.
+    """FLeet's staleness rule reduces the stepsize exponentially with the delay.
 
-    It spares small delays what `Polynomial(power=1)` takes from them, and takes more from large
-    ones.
+    γ_t = γ exp(−β τ), with β = (2/τ_θ) ln(1 + τ_θ/2). The factor equals 1/(τ + 1) at τ = τ_θ/2.
+    Compared with `Polynomial(power=1)`, it penalizes smaller delays less and larger delays more.
 
     Parameters
     ----------
     threshold : float > 0, optional
-        τ_θ, twice the delay at which it meets 1/(τ + 1). By default n + 1.
+        Staleness threshold τ_θ, in steps. Defaults to the number of workers plus 1.
 
     References
     ----------
-    FLeet, arXiv 2006.07273. Deviations: τ_θ is a given number, not a percentile of the delays seen
-    so far; FLeet's boost for rare labels is left out.
+    FLeet, arXiv 2006.07273. Deviations: τ_θ is fixed instead of being a percentile of the observed
+    delays, and FLeet's boost for rare labels is omitted.
     """
 
     threshold: float | None = None
@@ -122,6 +126,6 @@ class Fleet(Stepsize):
             check_positive("Fleet", "threshold", self.threshold)
 
     def parameters(self, run: Mapping[str, float]) -> np.ndarray:
-        """Return β."""
+        """Return the kernel's parameter array, [β]."""
         threshold = run["n_workers"] + 1.0 if self.threshold is None else self.threshold
         return np.array([2.0 / threshold * math.log1p(threshold / 2.0)])

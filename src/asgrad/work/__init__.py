@@ -1,4 +1,4 @@
-"""Of how many gradients a job is made, and how one leads to the next."""
+"""Jobs with several gradients: gradient accumulation and local steps."""
 
 from asgrad.work.accumulation import Accumulation
 from asgrad.work.base import Work

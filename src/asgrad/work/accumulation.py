@@ -1,4 +1,4 @@
-"""Gradient accumulation: a job is several gradients at one model."""
+"""Gradient accumulation: several gradients per job, all at the same model."""
 
 from __future__ import annotations
 
@@ -9,20 +9,20 @@ from typing import ClassVar
 import numpy as np
 
 from asgrad.work.base import Work
-from asgrad.work.local_steps import check_steps, broadcast_steps
+from asgrad.work.local_steps import broadcast_steps, check_steps
 
 
 @dataclass(frozen=True)
 class Accumulation(Work):
-    """A job adds up n gradients, each with rows of its own, at the model that it read.
+    """Gradient accumulation sums n minibatch gradients at the same model in each job.
 
-    As calling `backward` n times before a step does. It is their sum, not their mean: γ is that of
-    a batch n times as large, divided by n.
+    This corresponds to calling `backward` n times before a step. The job delivers the sum, not the
+    mean, so divide the stepsize for an n times larger batch by n.
 
     Parameters
     ----------
-    n : int >= 1, or one a worker
-        At most 32767.
+    n : int >= 1, or a sequence with one value per worker
+        Gradients per job; at most 32767.
 
     References
     ----------
@@ -38,10 +38,10 @@ class Accumulation(Work):
         object.__setattr__(self, "n", check_steps("Accumulation", "n", self.n))
 
     def gradients(self, n_workers: int) -> np.ndarray:
-        """Return n of every worker, int16 of shape (n_workers,)."""
+        """Return each worker's gradients per job, int16 of shape (n_workers,)."""
         return broadcast_steps("Accumulation", self.n, n_workers)
 
     @property
     def local_stepsize(self) -> float:
-        """0: a worker stays at the model that it read."""
+        """Always 0, because all gradients are computed at the model that the job read."""
         return 0.0

@@ -1,4 +1,4 @@
-"""Local steps of AdamW, as the workers of DiLoCo take them."""
+"""Local AdamW steps, as in DiLoCo."""
 
 from __future__ import annotations
 
@@ -11,28 +11,30 @@ from asgrad.work.local_steps import LocalSteps
 
 @dataclass(frozen=True)
 class LocalAdam(LocalSteps):
-    """A job is Q local steps of AdamW, y_{q+1} = y_q − η d_q; it delivers (y_0 − y_Q)/η.
+    """Local AdamW (DiLoCo's inner optimizer) takes Q AdamW steps on the worker in each job.
 
-    d_q = m̂/(√v̂ + ε) + λ y_q, with Adam's corrected moments of the job's own gradients. So γ = η
-    moves the model as far as the worker has gone, and `nesterov` is DiLoCo's outer optimizer.
+    y_{q+1} = y_q − η d_q with d_q = m̂/(√v̂ + ε) + λ y_q, where m̂ and v̂ are the bias-corrected
+    moments of the job's gradients. The job delivers (y_0 − y_Q)/η. With γ = η, the server's model
+    therefore moves as far as the worker's did. Add `nesterov` for DiLoCo's outer optimizer.
 
     Parameters
     ----------
-    n : int >= 1, or one a worker
-        Q, at most 32767.
+    n : int >= 1, or a sequence with one value per worker
+        Local steps per job, Q; at most 32767.
     stepsize : float >= 0
-        η.
+        Local stepsize η.
     momentum, decay : float in [0, 1)
-        β₁ and β₂.
+        Decay rates β₁ and β₂ of the first and second moment.
     epsilon : float > 0
-        ε.
+        Term ε added to the denominator.
     weight_decay : float >= 0
-        λ.
+        Decoupled weight decay λ.
 
     References
     ----------
-    DiLoCo, arXiv 2311.08105; asynchronous, arXiv 2401.09135. Deviations: the moments begin at 0 in
-    every job, as those of a Flower client that makes its optimizer anew; there workers keep them.
+    DiLoCo, arXiv 2311.08105; asynchronous version, arXiv 2401.09135. Deviations: the moments are
+    reset to 0 for every job, as in a Flower client that recreates its optimizer. In the papers,
+    workers keep them.
     """
 
     stepsize: float = 0.001
@@ -53,5 +55,5 @@ class LocalAdam(LocalSteps):
 
     @property
     def adam(self) -> tuple[float, ...]:
-        """β₁, β₂, ε and λ."""
+        """The AdamW parameters (β₁, β₂, ε, λ)."""
         return self.momentum, self.decay, self.epsilon, self.weight_decay

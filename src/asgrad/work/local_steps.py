@@ -1,52 +1,66 @@
-"""Local SGD: a job is several steps of its worker's own."""
+"""Local SGD steps within a job."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import ClassVar, cast
 
 import numpy as np
 
-from asgrad.errors import AsgradError, ArgumentTypeError, check_integer, check_positive, safe_ndim, short_repr
+from asgrad.errors import (
+    ArgumentTypeError,
+    AsgradError,
+    check_integer,
+    check_positive,
+    safe_ndim,
+    short_repr,
+)
 from asgrad.work.base import Work
 
 MAX_WORK = 2**15 - 1
-"""The most gradients that one job may be made of."""
+"""Maximum number of gradients in one job."""
 
 
-def check_steps(owner: str, name: str, said: Any) -> int | tuple[int, ...]:
-    """Return a number of gradients, or one a worker, if it is such."""
-    if safe_ndim(said) > 1 or isinstance(said, str) or np.size(said) == 0:
-        raise ArgumentTypeError(f"{owner}: {name} must be an integer, or one a worker, got {short_repr(said)}.")
-    if safe_ndim(said) == 0:
-        return check_integer(owner, name, said, minimum=1, maximum=MAX_WORK)
-    return tuple(check_integer(owner, name, n, minimum=1, maximum=MAX_WORK) for n in said)
+def check_steps(caller: str, name: str, value: int | Sequence[int]) -> int | tuple[int, ...]:
+    """Validate a number of gradients per job, given once or per worker, and return it.
+
+    The error message names the class `caller` and its parameter `name`.
+    """
+    if safe_ndim(value) > 1 or isinstance(value, str) or np.size(value) == 0:
+        raise ArgumentTypeError(
+            f"{caller}: {name} must be an integer or one integer per worker, "
+            f"got {short_repr(value)}."
+        )
+    if safe_ndim(value) == 0:
+        return check_integer(caller, name, value, minimum=1, maximum=MAX_WORK)
+    per_worker = cast(Sequence[int], value)
+    return tuple(check_integer(caller, name, n, minimum=1, maximum=MAX_WORK) for n in per_worker)
 
 
-def broadcast_steps(owner: str, n: int | Sequence[int], n_workers: int) -> np.ndarray:
-    """Return a number of gradients for every worker, int16 of shape (n_workers,)."""
+def broadcast_steps(caller: str, n: int | Sequence[int], n_workers: int) -> np.ndarray:
+    """Broadcast `n` to an int16 array of shape (n_workers,); errors name the class `caller`."""
     if isinstance(n, tuple) and len(n) != n_workers:
         raise AsgradError(
-            f"{owner}: n must hold one number for each of the {n_workers} workers, got {len(n)}."
+            f"{caller}: n must have one value for each of the {n_workers} workers, got {len(n)}."
         )
     return np.broadcast_to(np.array(n, np.int16), n_workers).copy()
 
 
 @dataclass(frozen=True)
 class LocalSteps(Work):
-    """A job is Q local steps y_{q+1} = y_q − η g(y_q) from y_0 = x_read; it delivers (y_0 − y_Q)/η.
+    """Local SGD steps let a worker take Q steps per job and deliver the sum of their gradients.
 
-    That is the sum of its Q gradients, as which it is computed. So a step of the server moves by γ
-    times a sum of Q gradients, and γ = η with one such job a step is the worker's own movement.
-    A method that says itself how many gradients a job is made of takes only η from here.
+    y_{q+1} = y_q − η g(y_q), starting from y_0 = x_read. The job delivers (y_0 − y_Q)/η, computed
+    as the sum of its Q gradients. With γ = η and one job per step, the server's model moves exactly
+    as the worker's did. A method that sets the number of gradients per job ignores `n`.
 
     Parameters
     ----------
-    n : int >= 1, or one a worker
-        Q, at most 32767.
+    n : int >= 1, or a sequence with one value per worker
+        Local steps per job, Q; at most 32767.
     stepsize : float >= 0
-        η. With 0 all gradients are taken at the model that the job read: a job is a batch.
+        Local stepsize η. With 0, all gradients are computed at x_read, as in one large batch.
 
     References
     ----------
@@ -64,10 +78,10 @@ class LocalSteps(Work):
         object.__setattr__(self, "n", check_steps(type(self).__name__, "n", self.n))
 
     def gradients(self, n_workers: int) -> np.ndarray:
-        """Return Q of every worker, int16 of shape (n_workers,)."""
+        """Return each worker's local steps per job, int16 of shape (n_workers,)."""
         return broadcast_steps(type(self).__name__, self.n, n_workers)
 
     @property
     def local_stepsize(self) -> float:
-        """η."""
+        """Stepsize η of the local steps."""
         return float(self.stepsize)
