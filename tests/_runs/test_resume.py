@@ -516,10 +516,7 @@ def test_deleted_working_folder_is_recreated(tmp_path, monkeypatch):
             shutil.rmtree(working, ignore_errors=True)
         if step <= 20 or held or not (working / "config.toml").exists():
             return
-        if files.fcntl is None:
-            held.append(False)
-            return
-        monkeypatch.setattr(files, "_locked_here", set())  # as another process sees it
+        monkeypatch.setattr("asgrad._utils.locks._held_until_exit", {})  # as in another process
         with files.locked(working, wait=False) as is_held:
             held.append(is_held)
         monkeypatch.undo()

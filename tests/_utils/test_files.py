@@ -123,7 +123,8 @@ def test_only_temporaries_of_dead_processes_are_removed(tmp_path):
     )  # fmt: skip
     left = process.stdout.readline().strip()
     assert write(tmp_path / "a", "new") == tmp_path / "a"
-    assert names(tmp_path) == sorted([left, "a"])
+    (lock,) = tmp_path.glob(files.LOCK_FILES)
+    assert names(tmp_path) == sorted([left, lock.name, "a"])
     process.kill()
     process.communicate()
     write(tmp_path / "a", "newer", overwrite=True)
@@ -204,7 +205,7 @@ def test_writing_works_without_locks(tmp_path, monkeypatch):
     def no_locks(handle, how):
         raise OSError(95, "Operation not supported")
 
-    monkeypatch.setattr(files.fcntl, "flock", no_locks)
+    monkeypatch.setattr(fcntl, "flock", no_locks)
     (tmp_path / ".a.01234567.writing").mkdir()
     assert write(reserve_free_name(tmp_path / "a"), "new") == tmp_path / "a"
     assert reserve_free_name(tmp_path / "a").name == "a-2"

@@ -17,7 +17,8 @@ from typing import Any
 from asgrad._compat.run_folders import detect_kind
 from asgrad._runs.config import WITH
 from asgrad._runs.toml import to_toml
-from asgrad._utils.files import locked, move_user_files, read_json, write_json, write_text
+from asgrad._utils.files import move_user_files, read_json, write_json, write_text
+from asgrad._utils.locks import locked_locally
 from asgrad._utils.registry import plugin_files
 from asgrad.errors import AsgradError, warn_on_error
 
@@ -206,7 +207,7 @@ def check_config(folder: Path, command: str) -> Path:
 @contextmanager
 def lock_folder(folder: Path) -> Iterator[None]:
     """Lock `folder`, or raise if another process holds it. Does nothing without file locks."""
-    with locked(folder, wait=False) as held:
+    with locked_locally(folder, wait=False) as held:
         if held is False:
             raise AsgradError(
                 f"another process is using {folder}; wait until it ends, or choose another "

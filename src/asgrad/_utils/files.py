@@ -1,8 +1,8 @@
 """Atomic, crash-safe writing of files and folders, and reading with checksums.
 
 A file or folder is written under a hidden temporary name, flushed to disk and then renamed, so a
-partial write never appears under the final name. Folder locks (flock) coordinate concurrent
-processes and reveal which temporaries belong to dead ones.
+partial write never appears under the final name. Locks coordinate concurrent processes
+and reveal which temporaries belong to dead ones.
 """
 
 from __future__ import annotations
@@ -28,21 +28,25 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._utils.locks import (
+    LOCK_FILES,
+    get_identity,
+    locked_entries,
+    locked_unguarded,
+    remove_stale_locks,
+    unlock,
+)
+from asgrad._utils.locks import lock_until_exit as lock_until_exit
+from asgrad._utils.locks import locked as locked
 from asgrad._utils.system import on_ctrl_c
 from asgrad.errors import (
     AsgradError,
     check_flag,
     describe_error,
     describe_read_failure,
-    warn,
     short_repr,
+    warn,
 )
-
-try:
-    import fcntl
-except ImportError:  # not on Windows
-    fcntl = None  # type: ignore[assignment]
-
 
 REPORT_FILE = "report.html"
 """The HTML report of an output folder. It is deleted when the folder is replaced."""
@@ -102,7 +106,7 @@ def check_target(path: str | Path, kind: FolderKind, *, overwrite: bool = False)
             "line breaks or other control characters."
         )
     try:
-        with locked(target.parent):
+        with locked_entries(target.parent):
             _recover_replacement(target, kind)
         empty = target.is_dir() and not any(target.iterdir())
         if target.is_symlink() or (target.exists() and not empty and not kind.may_replace(target)):
@@ -144,29 +148,20 @@ def _try_reserve(folder: Path) -> bool:
     """Create or adopt an empty folder and lock it; return True on success."""
     is_new = not os.path.lexists(folder)
     if is_new:
-        with suppress(FileExistsError):
+        try:
             folder.mkdir(parents=True)
-    elif folder.is_symlink() or not folder.is_dir():
+        except FileExistsError:
+            is_new = False
+    if folder.is_symlink() or not folder.is_dir() or any(folder.iterdir()):
         return False
-    if not lock_until_exit(folder, is_new) or any(folder.iterdir()):
+    if not lock_until_exit(folder, is_new):
+        return False
+    if any(folder.iterdir()):  # its owner has finished since the first check
+        unlock(get_identity(folder))
         return False
     if is_new:
         atexit.register(_remove_empty, folder)
     return True
-
-
-def lock_until_exit(folder: Path, is_new: bool) -> bool:
-    """Lock a folder until this process ends, and return True on success.
-
-    On file systems without locks, a folder that was just created (`is_new`) counts as locked.
-    """
-    handle = os.open(folder, os.O_RDONLY)
-    held = _lock(handle, wait=False)
-    if held or (held is None and is_new):
-        _locked_here.add(_stat_identity(os.fstat(handle)))
-        return True
-    os.close(handle)
-    return False
 
 
 @contextmanager
@@ -202,18 +197,20 @@ def new_folder(
             raise
         target = reserve_free_name(path)
     new = NewFolder(_temporary(target), target)
-    old = _identity(target) if overwrite and kind.may_replace(target) else None
+    old = get_identity(target) if overwrite and kind.may_replace(target) else None
     try:
         with uninterrupted(), ExitStack() as stack:
             target.parent.mkdir(parents=True, exist_ok=True)
             remove_stale_temporaries(target.parent, target.name)
-            with locked(target.parent):  # so that no process mistakes it for a stale one
+            with locked_entries(target.parent):  # so that no process mistakes it for a stale one
                 new.folder.mkdir()
-                stack.enter_context(_locked_for_writing(new.folder))
+                stack.enter_context(locked_unguarded(new.folder, wait=False))
             yield new
             _flush_all(new.folder)
-            with locked(target.parent):
+            with locked_entries(target.parent):
+                reservation = get_identity(target)
                 new.path = _move_into_place(new.folder, target, kind, old)
+                unlock(reservation)
             flush(target.parent)
         if new.path != Path(path):
             text = f"{path} is no longer available; the {kind.what} was saved to {new.path}."
@@ -248,11 +245,11 @@ def _move_into_place(
     replaced.
     """
     try:
-        if old is not None and _identity(target) == old:
+        if old is not None and get_identity(target) == old:
             os.rename(target, _hidden_sibling(target, _OLD))
         for candidate in numbered_names(target):
             try:
-                os.rename(temporary, candidate)  # replaces an empty folder, but nothing else
+                _rename_folder(temporary, candidate)
             except OSError as error:
                 if error.errno not in (errno.ENOTEMPTY, errno.EEXIST, errno.ENOTDIR):
                     raise
@@ -264,25 +261,37 @@ def _move_into_place(
     raise AssertionError("numbered_names is infinite")
 
 
+def _rename_folder(source: Path, target: Path) -> None:
+    """Rename a folder, replacing an empty folder at `target` but nothing else."""
+    try:
+        os.rename(source, target)
+    except FileExistsError:  # Windows does not replace even an empty folder
+        if target.is_symlink() or not target.is_dir() or any(target.iterdir()):
+            raise
+        target.rmdir()
+        os.rename(source, target)
+
+
 def remove_stale_temporaries(folder: Path, name: str | None = None) -> None:
     """Remove the temporaries for `name` (default: any name) that dead processes left in `folder`.
 
     Nothing is removed on file systems without locks, because the writer may still be alive.
     """
     pattern = "*" if name is None else glob.escape(name)
-    for temporary in folder.glob(f".{pattern}.{_RANDOM}{_WRITING}"):
-        if temporary.is_symlink() or _identity(temporary) in _locked_here:
-            continue
-        with suppress(OSError), locked(folder), locked(temporary, wait=False) as held:
-            if held:
-                shutil.rmtree(temporary, ignore_errors=True)
+    with suppress(OSError), locked_entries(folder):
+        for temporary in folder.glob(f".{pattern}.{_RANDOM}{_WRITING}"):
+            if not temporary.is_symlink():
+                with locked_unguarded(temporary, wait=False) as held:
+                    if held:
+                        shutil.rmtree(temporary, ignore_errors=True)
+        remove_stale_locks(folder)
 
 
 def recover_replacements(folder: Path, kind: FolderKind) -> None:
     """Complete or roll back all interrupted replacements in `folder`, if it is writable."""
     backups = [path for path in folder.glob(f".*.{_RANDOM}{_OLD}") if not path.is_symlink()]
     if backups:
-        with suppress(OSError), locked(folder):
+        with suppress(OSError), locked_entries(folder):
             for name in {path.name[1 : -len(".12345678" + _OLD)] for path in backups}:
                 _recover_replacement(folder / name, kind)
 
@@ -290,7 +299,8 @@ def recover_replacements(folder: Path, kind: FolderKind) -> None:
 def move_user_files(source: Path, target: Path, parts: Collection[str]) -> None:
     """Move the entries of `source` that are not in `parts` to `target`, renaming on conflict."""
     for path in sorted(source.iterdir()):
-        if path.name in parts or (path.name.startswith(".") and path.suffix == _WRITING):
+        is_temporary = path.name.startswith(".") and path.suffix == _WRITING
+        if path.name in parts or is_temporary or path.match(LOCK_FILES):
             continue
         free = target / path.name
         while os.path.lexists(free):
@@ -301,9 +311,10 @@ def move_user_files(source: Path, target: Path, parts: Collection[str]) -> None:
 def copy_folder(source: Path, target: Path) -> None:
     """Copy a folder whose files are never modified in place, using hard links where possible.
 
-    Symbolic links are copied, not followed.
+    Symbolic links are copied, not followed. Lock files are left out.
     """
-    shutil.copytree(source, target, copy_function=_link_or_copy, symlinks=True)
+    ignore = shutil.ignore_patterns(LOCK_FILES)
+    shutil.copytree(source, target, copy_function=_link_or_copy, symlinks=True, ignore=ignore)
 
 
 def _link_or_copy(source: str, target: str) -> None:
@@ -323,54 +334,6 @@ def write_error(subject: str, error: OSError) -> AsgradError:
     return AsgradError(f"cannot write {subject}: {error.strerror or error}{where}.")
 
 
-@contextmanager
-def locked(folder: Path, *, wait: bool = True) -> Iterator[bool | None]:
-    """Hold an exclusive lock on a folder. The lock is released even if the process is killed.
-
-    Yields True if the lock is held, False if another process has it, and None if locks are
-    unavailable.
-    """
-    try:
-        handle = os.open(folder, os.O_RDONLY)
-    except OSError:  # missing or unreadable
-        yield None
-        return
-    try:
-        yield _stat_identity(os.fstat(handle)) in _locked_here or _lock(handle, wait)
-    finally:
-        os.close(handle)
-
-
-_locked_here: set[tuple[int, int]] = set()
-"""Identities of the folders that this process has locked; writing in them needs no new lock."""
-
-
-@contextmanager
-def _locked_for_writing(folder: Path) -> Iterator[None]:
-    """Lock a temporary folder while it is being written."""
-    with locked(folder):
-        identity = _identity(folder)
-        assert identity is not None
-        _locked_here.add(identity)
-        try:
-            yield
-        finally:
-            _locked_here.discard(identity)
-
-
-def _lock(handle: int, wait: bool) -> bool | None:
-    """Lock an open folder; the result has the same meaning as in `locked`."""
-    if fcntl is None:
-        return None
-    try:
-        fcntl.flock(handle, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
-    except BlockingIOError:
-        return False
-    except OSError:  # the file system does not support locks
-        return None
-    return True
-
-
 def _temporary(target: Path) -> Path:
     """Return a unique temporary name for `target`."""
     return _hidden_sibling(target, _WRITING)
@@ -386,19 +349,6 @@ def numbered_names(path: str | Path) -> Iterator[Path]:
     yield (target := Path(path))
     for number in itertools.count(2):
         yield target.with_name(f"{target.name}-{number}")
-
-
-def _identity(path: Path) -> tuple[int, int] | None:
-    """Return the device and inode of a path, or None if it does not exist."""
-    try:
-        return _stat_identity(os.lstat(path))
-    except OSError:
-        return None
-
-
-def _stat_identity(stat: os.stat_result) -> tuple[int, int]:
-    """Return a file's device and inode."""
-    return stat.st_dev, stat.st_ino
 
 
 def _remove_empty(folder: Path) -> None:
@@ -428,7 +378,8 @@ def write_text(path: Path, text: str) -> None:
     """Write a text file atomically and flush it to disk."""
     temporary = _temporary(path)
     try:
-        with open(temporary, "x", encoding="utf-8") as file:  # "x" never follows a symbolic link
+        # "x" never follows a symbolic link. Line endings are the same on every system.
+        with open(temporary, "x", encoding="utf-8", newline="\n") as file:
             file.write(text)
         flush(temporary)
         os.replace(temporary, path)
@@ -539,10 +490,19 @@ def _is_in_new(path: Path) -> bool:
 
 
 def _flush(path: Path) -> None:
-    """Call fsync on a file or folder."""
-    handle = os.open(path, os.O_RDONLY)
+    """Call fsync on a file or folder, if the system supports that."""
+    try:
+        handle = os.open(path, os.O_RDWR)  # Windows flushes only files that are open for writing
+    except (IsADirectoryError, PermissionError):
+        try:
+            handle = os.open(path, os.O_RDONLY)
+        except PermissionError:  # Windows cannot open folders
+            return
     try:
         os.fsync(handle)
+    except OSError as error:
+        if error.errno not in (errno.EBADF, errno.EINVAL):  # read-only, or a folder on SMB
+            raise
     finally:
         os.close(handle)
 

@@ -25,7 +25,7 @@ from numba import types
 from numba.core.caching import FunctionCache, IndexDataCacheFile
 from numba.core.sigutils import normalize_signature
 
-from asgrad._utils.files import locked
+from asgrad._utils.locks import locked_entries
 
 
 class _StampedCacheFile(IndexDataCacheFile):  # type: ignore[misc]
@@ -101,7 +101,7 @@ class CodeCache(FunctionCache):  # type: ignore[misc]
     def save_overload(self, signature: Any, result: Any) -> None:
         """Save a compile result, replacing a damaged index. Write errors are ignored."""
         self._stamp()
-        with locked(Path(self.cache_path)):
+        with locked_entries(Path(self.cache_path)):
             try:
                 super().save_overload(signature, result)
             except Exception:
