@@ -7,6 +7,7 @@ import signal
 
 import pytest
 
+from asgrad._utils.files import read_json, write_json
 from asgrad.cli.entry import _Terminal
 from cli.helpers import asgrad
 
@@ -52,3 +53,21 @@ def test_closed_terminal_discards_output():
         assert output.write(b"seen") == 4
         os.close(controller)
         assert output.write(b"unseen") == 6
+
+
+def test_control_characters_do_not_reach_terminal(tmp_path):
+    name = "d\x1b]0;title\x07\x1b[8m\x9b.svm"
+    (tmp_path / name).write_text("".join(f"{i % 3} 1:{i % 7} 2:1\n" for i in range(60)))
+    options = "--methods pure --workers 2 --batch-size 4 --steps 9 --seeds 1 --split shared --out r"
+    results = [asgrad("compare", "--data", name, *options.split(), cwd=tmp_path)]
+    path = tmp_path / "r" / "run.json"
+    write_json(path, {**read_json(path), "notes": ["a\x1b[2Kb"]})
+    results.append(asgrad("show", "r", "--verbose", cwd=tmp_path))
+    assert [result.returncode for result in results] == [0, 0]
+    assert "a?[2Kb" in results[1].stdout
+    assert not set("\x1b\x07\x9b") & {c for r in results for c in r.stdout + r.stderr}
+
+
+def test_printed_text_is_masked(monkeypatch):
+    monkeypatch.setattr("asgrad.__version__", "1\r\x1b[8m2")
+    assert asgrad("--version").stdout == "asgrad 1??[8m2\n"

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
+
+from asgrad._utils.terminal import mask_controls
 
 if TYPE_CHECKING:
     from rich.console import Console
+    from rich.segment import Segment
     from rich.table import Table
 
 _MIN_TEXT_WIDTH = 12  # minimum width of a text column, in characters
@@ -14,10 +18,15 @@ _GAP = 2  # spaces between columns
 
 
 def make_console(wide: int = 160) -> Console:
-    """Return a rich console, `wide` columns wide if stdout is not a terminal."""
+    """Return a console that masks control characters, `wide` columns wide without a terminal."""
     from rich.console import Console
 
-    return Console() if sys.stdout.isatty() else Console(width=wide)
+    class MaskedConsole(Console):
+        def render(self, *arguments: Any, **options: Any) -> Iterator[Segment]:
+            for part in super().render(*arguments, **options):
+                yield part if part.control else part._replace(text=mask_controls(part.text))
+
+    return MaskedConsole(width=None if sys.stdout.isatty() else wide)
 
 
 def new_table(*titles: str, n_words: int = 1) -> Table:
@@ -34,8 +43,8 @@ def print_untruncated(table: Table, console: Console | None = None, *, wide: int
     """Print a borderless rich table, `wide` columns wide if stdout is not a terminal.
 
     Right-aligned columns hold numbers and are never cut, because half of 2.58e-05 reads as a
-    different
-    number. Left-aligned columns are folded. The terminal wraps any line that is still too long.
+    different number. Left-aligned columns are folded. The terminal wraps lines that are still too
+    long.
     """
     from rich.cells import cell_len
 

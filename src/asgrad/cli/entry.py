@@ -18,6 +18,7 @@ import warnings
 from collections.abc import Iterator
 from typing import Any, TextIO
 
+from asgrad._utils.terminal import MaskedStream, mask_controls
 from asgrad.cli.diagnostics import log_to_stderr, logger
 from asgrad.errors import AsgradError, sanitize_name
 
@@ -105,7 +106,7 @@ def _show_warning(
     line: str | None = None,
 ) -> None:
     """Log a Python warning without its source location."""
-    logger.warning("%s", message)
+    logger.warning("%s", mask_controls(str(message)))  # a progress bar would interpret colors
 
 
 def _handle_unraisable(unraisable: Any) -> None:
@@ -127,7 +128,7 @@ def _silence_matplotlib() -> None:
 
 
 def _prepare_streams() -> None:
-    """Reopen closed standard streams, and make output work with any encoding."""
+    """Reopen closed standard streams, allow any encoding, and mask control characters."""
     for number, name in enumerate(("stdin", "stdout", "stderr")):
         if getattr(sys, name) is None:
             try:
@@ -144,7 +145,9 @@ def _prepare_streams() -> None:
             if output.isatty() and os.name == "posix":
                 buffer = io.BufferedWriter(_Terminal(output.fileno(), "w", closefd=False))
                 stream = io.TextIOWrapper(buffer, output.encoding, "asgrad", line_buffering=True)
-                setattr(sys, name, stream)
+                output = stream
+        if not isinstance(output, MaskedStream):
+            setattr(sys, name, MaskedStream(output))
 
 
 class _Terminal(io.FileIO):
