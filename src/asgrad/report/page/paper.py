@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import csv
+import re
 import tomllib
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
-from asgrad._runs.folder import SETTINGS, VERDICTS
+from asgrad._runs.folder import SETTINGS, VERDICTS, quoted
+from asgrad._utils.specs import format_value
 from asgrad.errors import AsgradError, describe_error
 
 
@@ -36,7 +39,7 @@ class PaperResults:
                 raise ValueError("a row is truncated")
             return cls(
                 title=f"Experiment {spec['experiment']} of {spec['paper']}",
-                command=spec["command"],
+                command=_build_command(spec),
                 settings=settings,
                 verdicts=_format_verdicts(rows),
             )
@@ -46,6 +49,24 @@ class PaperResults:
                 "Repeat the command that created the run; it rewrites both files without "
                 "recomputing."
             ) from error
+
+
+def _build_command(settings: dict[str, Any]) -> str:
+    """Return the command that runs the experiment with these settings.
+
+    The stored "command" is ignored: the folder may come from someone else, and readers paste the
+    result into a shell.
+    """
+    name = str(settings["experiment"])
+    if not re.fullmatch(r"\w[\w.-]*", name):
+        raise ValueError(f"{name!r} is not the name of an experiment")
+    parameters = ",".join(
+        f"{key}={format_value(tuple(value) if isinstance(value, list) else value)}"
+        for key, value in settings.items()
+        if key not in ("experiment", "paper", "command", "data")
+    )
+    command = f"asgrad paper {quoted(f'{name}:{parameters}' if parameters else name)}"
+    return f"{command} --data {quoted(settings['data'])}" if "data" in settings else command
 
 
 def _format_verdicts(rows: list[dict[str, str]]) -> list[str]:

@@ -9,6 +9,7 @@ from html import escape
 from asgrad._runs.folder import CONFIG, quoted
 from asgrad._runs.results import ComparisonResult
 from asgrad._utils.registry import command_prefix
+from asgrad._utils.terminal import mask_controls
 from asgrad.errors import AsgradError
 from asgrad.recipes.parser import parse_recipe
 from asgrad.report.page.components import Section
@@ -20,7 +21,7 @@ from asgrad.training import TrainingResult
 
 def settings(context: ReportContext) -> Section:
     """Return the command and the configuration as copyable text."""
-    command = rerun_command(context)
+    command = mask_controls(rerun_command(context))  # quotes do not stop a pasted Ctrl-C
     html = f"<h3>Configuration</h3><pre tabindex='0'>{escape(_settings(context))}</pre>"
     if command:
         html = f"<h3>Command to repeat this run</h3><pre tabindex='0'>{escape(command)}</pre>{html}"
