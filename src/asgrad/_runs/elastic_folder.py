@@ -21,7 +21,7 @@ from asgrad._runs.folder import (
 from asgrad._runs.train_folder import read_metadata
 from asgrad._utils.files import FolderKind, new_folder, read_table, write_table, write_with_fallback
 from asgrad.elastic import ElasticResult
-from asgrad.elastic.rules import rule_of
+from asgrad.elastic.rules import parse_rule
 from asgrad.errors import AsgradError
 from asgrad.problems import Problem
 from asgrad.problems.fingerprint import fingerprint
@@ -129,7 +129,7 @@ def load_elastic_runs(folder: Path) -> StoredElasticRuns:
         for file, names in _TABLES.items():
             fields |= {name: tables[file][name].reshape(n_runs, -1)[i] for name in names}
         fields |= {name: fields[name].reshape(fields["steps"][-1], -1) for name in _TABLES[_ROUNDS]}
-        runs.append(ElasticResult(**fields | {"rule": rule_of(str(folder), scalars["rule"])}))
+        runs.append(ElasticResult(**fields | {"rule": parse_rule(str(folder), scalars["rule"])}))
     return StoredElasticRuns(runs, config, metadata["problem"])
 
 

@@ -176,10 +176,10 @@ def certify_elastic_runs(
     `files` holds the new locations of data files that have moved.
     """
     from asgrad._runs.elastic_folder import load_elastic_runs
-    from asgrad.elastic.rules import rule_of
+    from asgrad.elastic.rules import parse_rule
 
     stored = load_elastic_runs(run)
-    rule = None if options.method is None else rule_of("certify", options.method)
+    rule = None if options.method is None else parse_rule("certify", options.method)
     results = [result for result in stored.runs if rule is None or result.rule == rule]
     if not results:
         rules = ", ".join(result.rule.label for result in stored.runs)

@@ -115,7 +115,7 @@ def elastic(
     from asgrad._runs.elastic_folder import ELASTIC_RUN, save_elastic_runs
     from asgrad._runs.folder import quoted
     from asgrad._utils.files import check_target
-    from asgrad.elastic.rules import rule_of
+    from asgrad.elastic.rules import parse_rule
 
     target = None
     if out is not None:  # fail before training, not after it
@@ -146,7 +146,7 @@ def elastic(
         )
 
     try:
-        for rule in [rule_of("elastic", spec) for spec in specs]:  # parse all before running any
+        for rule in [parse_rule("elastic", spec) for spec in specs]:  # parse all before running any
             try:
                 results.append(run(rule))
             except DivergedError as error:

@@ -1,4 +1,4 @@
-"""When a worker may go on although layers of the last step are still on their way."""
+"""Rules that decide when a worker may continue while averaged gradients are still in flight."""
 
 from __future__ import annotations
 
@@ -6,27 +6,28 @@ import math
 from abc import ABC
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from asgrad._utils.registry import build, label
 from asgrad.errors import AsgradError, check_fraction, check_integer, check_type
 
-__all__ = ["NormBounded", "Rule", "VarianceBounded", "rule_of"]
+__all__ = ["NormBounded", "Rule", "VarianceBounded", "parse_rule"]
 
 
 class Rule(ABC):
-    """What a layer waits for before its next forward pass.
+    """Base class of elastic scheduling rules.
 
-    It goes on once its own gradient, averaged over the workers, has arrived, or once the worker may
-    pass; from then on no layer of this pass waits.
+    In a forward pass, each layer waits until its averaged gradient has arrived or until `passes`
+    returns True. Once `passes` is True, no later layer of that forward pass waits.
 
     Attributes
     ----------
     beta : float
+        Fraction of the gradient norm that must have arrived before a worker continues.
     max_outstanding : int
-        A forward pass begins only when fewer steps than this have gradients on their way.
+        A forward pass starts only when fewer than this many steps have gradients in flight.
     substitutes : bool
-        Whether a worker steps by its own gradient where the average is missing.
+        Whether a worker provisionally applies its local gradient to layers whose average is late.
     """
 
     name: ClassVar[str] = ""
@@ -35,48 +36,50 @@ class Rule(ABC):
     max_outstanding: int
 
     def passes(self, norms: Sequence[float], arrived: Sequence[bool]) -> bool:
-        """Say whether a worker may go on without the layers that are missing.
+        """Return True if a worker may continue without the layers that have not arrived.
 
         Parameters
         ----------
         norms : sequence of float
-            ‖g_l‖ of the worker's own gradient, by layer, once its backward pass has ended.
+            Norm ‖g_l‖ of the worker's local gradient in each layer, after its backward pass.
         arrived : sequence of bool
-            Whether the layer's average is there.
+            Whether the averaged gradient of each layer has arrived.
         """
         if all(arrived) or self.beta == 0.0:
             return True
-        if self.beta == 1.0:  # a layer whose own gradient is zero counts too
+        if self.beta == 1.0:  # also wait for layers whose local gradient is zero
             return False
-        there = math.fsum(norm for norm, is_there in zip(norms, arrived, strict=True) if is_there)
-        return there > 0.0 and there >= self.beta * math.fsum(norms)
+        arrived_norm = math.fsum(
+            norm for norm, has_arrived in zip(norms, arrived, strict=True) if has_arrived
+        )
+        return arrived_norm > 0.0 and arrived_norm >= self.beta * math.fsum(norms)
 
     @property
     def label(self) -> str:
-        """The rule with its parameters, as a text from which it can be built."""
+        """Spec string of the rule and its parameters, from which the rule can be rebuilt."""
         return label(self)
 
 
 @dataclass(frozen=True)
 class NormBounded(Rule):
-    """Go on once the layers that have arrived make up a share β of the gradient's norm.
+    """Rule that continues once the arrived layers account for a fraction β of the gradient norm.
 
-    The norms are those of the worker's own gradient, Σ_l ‖g_l‖ over the layers that have arrived
-    against all, so that each worker decides for itself. A layer that is late is used as it is, and
-    steps when its average arrives.
+    Each worker decides independently, by comparing the sum Σ_l ‖g_l‖ of its local gradient over the
+    arrived layers with the sum over all layers. A late layer is used with stale parameters and is
+    updated when its average arrives.
 
     Parameters
     ----------
     beta : float in [0, 1]
-        0 never waits, 1 waits for every layer: synchronous SGD.
+        Required fraction. 0 never waits; 1 waits for every layer, which is synchronous SGD.
     max_outstanding : int >= 1
-        How many steps may have gradients on their way. With β > 0 it is never more than two; with 1
-        a forward pass begins only when all layers have arrived.
+        Maximum number of steps with gradients in flight. With β > 0 there are never more than two.
+        With 1, a forward pass starts only after all layers have arrived.
 
     References
     ----------
     Nadiradze, Markov, Chatterjee, Kungurtsev, Alistarh: Elastic consistency, AAAI 2021, arXiv
-    2001.05918. Deviations: a late layer takes a step for every gradient, with its momentum as ever.
+    2001.05918. Deviation: a late layer takes one step per gradient, with ordinary momentum.
     """
 
     beta: float = 0.5
@@ -86,27 +89,27 @@ class NormBounded(Rule):
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "beta", check_fraction("NormBounded", "beta", self.beta))
-        n_most = check_integer("NormBounded", "max_outstanding", self.max_outstanding, minimum=1)
-        object.__setattr__(self, "max_outstanding", n_most)
+        limit = check_integer("NormBounded", "max_outstanding", self.max_outstanding, minimum=1)
+        object.__setattr__(self, "max_outstanding", limit)
 
 
 @dataclass(frozen=True)
 class VarianceBounded(Rule):
-    """Go on at once, with one's own gradient where the average is missing.
+    """Rule that continues immediately, substituting the local gradient for late averages.
 
-    v = x − γ g_i in the layers that are late. The next step makes up for the difference: the layer
-    goes back to x, and steps by the average.
+    Worker i uses v = x − γ g_i in the late layers. The next step corrects the difference: the layer
+    is reset to x and updated with the averaged gradient.
 
     Parameters
     ----------
     beta : float in [0, 1]
-        As for `NormBounded`: 0 never waits, 1 is synchronous SGD.
+        As in `NormBounded`: 0 never waits, 1 is synchronous SGD.
 
     References
     ----------
     Nadiradze, Markov, Chatterjee, Kungurtsev, Alistarh: Elastic consistency, AAAI 2021, arXiv
-    2001.05918. Deviations: averages come whole, so that of a late layer all others' gradients are
-    missing.
+    2001.05918. Deviation: an average arrives all at once, so a late layer lacks the gradients of
+    all other workers.
     """
 
     beta: float = 0.0
@@ -114,22 +117,30 @@ class VarianceBounded(Rule):
     name: ClassVar[str] = "variance-bounded"
     substitutes: ClassVar[bool] = True
     max_outstanding: ClassVar[int] = 2  # type: ignore[misc]
-    """The step that is being computed, and the one before: that is made up for by the next."""
+    """The current step and the previous one, whose substitution the next step corrects."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "beta", check_fraction("VarianceBounded", "beta", self.beta))
 
 
-def rule_of(owner: str, said: Any) -> Rule:
-    """Return the rule that an argument is: an object, or a text such as "norm-bounded:beta=0.5"."""
-    if isinstance(said, str):
+def parse_rule(caller: str, spec: object) -> Rule:
+    """Return the rule for a `Rule` object or a spec string.
+
+    Parameters
+    ----------
+    caller : str
+        Name of the calling function, for error messages.
+    spec : Rule or str
+        A rule, or a string such as "norm-bounded:beta=0.5".
+    """
+    if isinstance(spec, str):
         from asgrad.elastic import rules
 
         try:
-            built: Rule = build("rule", rules, said)
+            built: Rule = build("rule", rules, spec)
         except AsgradError as error:
-            raise type(error)(f"{owner}: {error}") from None
+            raise type(error)(f"{caller}: {error}") from None
         return built
-    check_type(owner, "rule", said, Rule, "ag.elastic.NormBounded(beta=0.5)")
-    found: Rule = said
-    return found
+    check_type(caller, "rule", spec, Rule, "ag.elastic.NormBounded(beta=0.5)")
+    assert isinstance(spec, Rule)
+    return spec

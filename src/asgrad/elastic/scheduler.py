@@ -17,7 +17,7 @@ from asgrad.elastic.layer_groups import Exchange, LayerGroup, compute_fingerprin
 from asgrad.elastic.log import StepLog
 from asgrad.elastic.optimizer_steps import LayerwiseOptimizer, set_gradients
 from asgrad.elastic.process_group import GlooGroup
-from asgrad.elastic.rules import Rule, rule_of
+from asgrad.elastic.rules import Rule, parse_rule
 from asgrad.elastic.statistics import Rounds
 from asgrad.errors import AsgradError, check_flag, check_positive, check_type, warn
 
@@ -117,7 +117,7 @@ class Scheduler:
                 "Scheduler: the module must support hooks, got one that contains "
                 "TorchScript; train the eager module and script it afterward."
             )
-        self.rule = rule_of("Scheduler", rule)
+        self.rule = parse_rule("Scheduler", rule)
         check_positive("Scheduler", "timeout", timeout)
         self._measures = measure = check_flag("Scheduler", "measure", measure)
         if not dist.is_initialized():
@@ -130,7 +130,9 @@ class Scheduler:
         """Order in which all processes send their gradients."""
         self._processes = GlooGroup(timeout)
         lines = (line for part in self._layer_groups for line in part.describe())
-        self._processes.check_same_config([self.rule.label, *lines, *_describe_optimizer(optimizer)])
+        self._processes.check_same_config(
+            [self.rule.label, *lines, *_describe_optimizer(optimizer)]
+        )
         self._processes.broadcast([*module.parameters(), *module.buffers()])
         optimized_ids = set(map(id, self._tensors))
         self._unsynchronized = [
@@ -242,7 +244,9 @@ class Scheduler:
             yield target.register_state_dict_pre_hook(Hook(self._drain_for_read))
             yield target.register_load_state_dict_pre_hook(Hook(lambda *_: self.drain()))
 
-    def _make_forward_hook(self, module: Any, parts: list[LayerGroup]) -> Callable[[Any, Any], None]:
+    def _make_forward_hook(
+        self, module: Any, parts: list[LayerGroup]
+    ) -> Callable[[Any, Any], None]:
         """Return a forward pre-hook that ignores shallow copies of the module, which share hooks."""
 
         def before_forward(called: Any, inputs: Any) -> None:
@@ -357,7 +361,7 @@ class Scheduler:
         """Send the completed gradients, in the order that all processes share."""
         if not self._sync_enabled:
             return
-        self._graphs.forget()
+        self._graphs.clear()
         if index in part.ready:
             raise AsgradError(
                 "Scheduler: expected one backward pass per step, got a second one; run all "
@@ -456,7 +460,7 @@ class Scheduler:
             self._agree_on_order()
         self._n_steps += 1
         self._n_sent, self._in_pass = 0, False
-        self._graphs.forget()
+        self._graphs.clear()
         self._log.next_pass(len(self._layer_groups))
         for part in self._layer_groups:
             part.ready.clear()

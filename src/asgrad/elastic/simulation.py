@@ -1,4 +1,4 @@
-"""Data-parallel rounds in virtual time, in which layers may come late."""
+"""Simulation of elastic scheduling in virtual time."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from typing import Any
 import numpy as np
 
 from asgrad.elastic.layers import Layers
-from asgrad.elastic.rules import Rule, rule_of
+from asgrad.elastic.rules import Rule, parse_rule
 from asgrad.elastic.statistics import Rounds
-from asgrad.errors import AsgradError, DivergedError, check_integer, check_type, check_positive
+from asgrad.errors import AsgradError, DivergedError, check_integer, check_positive, check_type
 from asgrad.kernels.timestamps import latest_tied
 from asgrad.kernels.vectors import squared_norm
 from asgrad.problems import Problem
@@ -26,19 +26,20 @@ from asgrad.times import Conditions, parse_times
 
 @dataclass(frozen=True, eq=False, repr=False)
 class ElasticResult(Rounds):
-    """Rounds in virtual time, and what they trained.
+    """Result of an elastic run: the statistics of `Rounds`, the metrics and the final model.
 
     Attributes
     ----------
     steps : numpy.ndarray
-        int64 of shape (n_evaluations,): the evaluated models x_t.
+        int64 of shape (n_evaluations,): the steps t at which the model x_t was evaluated.
     times : numpy.ndarray
-        float64 of shape (n_evaluations,): when the last layer of each had arrived, in seconds.
+        float64 of shape (n_evaluations,): seconds until the last layer of each x_t arrived.
     loss, accuracy, gradient_norm : numpy.ndarray
-        Likewise, the problem's; ‖∇f‖ is NaN where that does not evaluate it.
+        Metrics of shape (n_evaluations,). ‖∇f‖ is NaN if the problem does not evaluate it.
     model : numpy.ndarray
-        float64 of shape (dim,): the last one, with all that was under way.
+        float64 of shape (dim,): the final model, with all pending updates applied.
     stepsize, momentum : float
+        Hyperparameters of the run.
     """
 
     steps: np.ndarray
@@ -51,21 +52,28 @@ class ElasticResult(Rounds):
     momentum: float = field(default=0.0, kw_only=True)
 
     def promise(self, problem: Problem, constants: Constants | None = None) -> Promise:
-        """Return what B, as it was measured, promises of the mean of ‖∇f(x_t)‖² over the run.
+        """Return the bound on the mean of ‖∇f(x_t)‖² that follows from the measured constant B.
 
-        `constants` are by default `theory.estimate_constants(problem)`.
+        Parameters
+        ----------
+        problem : Problem
+            Problem that was trained.
+        constants : Constants, optional
+            Constants of the problem; by default `theory.estimate_constants(problem)`.
 
         Raises
         ------
         AsgradError
-            If a constant of the problem is not known, or there was momentum.
+            If a required constant is unknown, or the run used momentum.
         """
         from asgrad.theorems.formulas import Delays, symbols_of
         from asgrad.theory import estimate_constants
         from asgrad.theory.consistency import DECENTRALIZED_THEOREM
 
         if self.momentum:
-            raise AsgradError(f"promise: it is about plain steps, got momentum {self.momentum:g}.")
+            raise AsgradError(
+                f"promise: the bound requires SGD without momentum, got momentum {self.momentum:g}."
+            )
         n_steps, n_workers = self.apart.shape
         run = Delays(n_workers, self.behind, n_workers)
         known = {"B": self.consistency.typical, "ω": 1 / n_workers}
@@ -85,53 +93,64 @@ def schedule(
     evaluations: int = 20,
     seed: int = 0,
 ) -> ElasticResult:
-    """Train in data-parallel rounds in virtual time, layer by layer under an elastic rule.
+    """Simulate data-parallel training with layer-wise elastic scheduling, in virtual time.
 
-    All workers compute a gradient, forward and backward. As soon as all have that of a layer it is
-    averaged, the last layer first; meanwhile the next forward pass goes on as the rule says:
+    In each round every worker runs a forward and a backward pass. A layer's gradient is averaged as
+    soon as all workers have computed it, last layer first. Meanwhile the next forward pass proceeds
+    as the rule allows:
 
         x_{t+1} = x_t − (γ/n) Σ_i g_i(v_t^i),
 
-    where worker i's view v_t^i is x_t but for what had not arrived when a layer was used.
+    where worker i's view v_t^i is x_t without the updates that had not arrived when a layer was
+    used.
 
     Parameters
     ----------
     problem : Problem
+        Problem to train.
     stepsize : float > 0
+        Stepsize γ.
     rule : Rule or str
-        `NormBounded`, "norm-bounded:beta=0.5", "variance-bounded".
+        Scheduling rule, such as `NormBounded(0.5)`, "norm-bounded:beta=0.5" or "variance-bounded".
     layers : Layers, optional
-        How the model is cut into layers, and what each takes.
+        Partition of the model into layers, and their timings.
     steps : int >= 1
+        Number of rounds.
     times : worker times or str
-        By what the seconds of each worker's passes are multiplied, job by job.
+        Factor on the duration of each worker's passes, drawn per job.
     network : worker times or str
-        By what those of exchanges are multiplied: worker i is layer i, a job is a step.
+        Factor on the duration of exchanges. Layer i takes the role of worker i, and a step that of
+        a job.
     evaluations : int >= 1
-        How many models are evaluated, evenly spaced, beside the first.
+        Number of evenly spaced evaluations, in addition to that of the initial model.
     seed : int >= 0
-        Fixes the stochastic gradients and random times.
+        Seed of the stochastic gradients and the random times.
+
+    Returns
+    -------
+    ElasticResult
+        Metrics, waiting times and the final model.
 
     Raises
     ------
     AsgradError
-        If an argument is refused, or the run diverges.
+        If an argument is invalid, or the run diverges.
 
     Examples
     --------
     >>> import asgrad as ag
     >>> problem = ag.problems.Tridiagonal(8, n_workers=2)
     >>> layers = ag.elastic.Layers(4, forward=1, backward=1, exchange=2)
-    >>> waits, goes_on = (
+    >>> synchronous, elastic = (
     ...     ag.elastic.schedule(problem, 0.1, rule, layers=layers, steps=50)
     ...     for rule in ("norm-bounded:beta=1", "variance-bounded")
     ... )
-    >>> float(goes_on.times[-1]) < float(waits.times[-1])
+    >>> float(elastic.times[-1]) < float(synchronous.times[-1])
     True
     """
     check_problem("schedule", problem)
     stepsize = check_positive("schedule", "stepsize", stepsize)
-    rule = rule_of("schedule", rule)
+    rule = parse_rule("schedule", rule)
     layers = Layers() if layers is None else layers
     check_type("schedule", "layers", layers, Layers, "ag.elastic.Layers(4)")
     check_integer("schedule", "steps", steps, minimum=1)
@@ -139,19 +158,21 @@ def schedule(
     bounds = layers.bounds(problem)
     n_workers, n_layers = problem.n_workers, bounds.size - 1
     seconds = layers.seconds(np.diff(bounds), np.dtype(problem.dtype).itemsize)
-    clock = _Clock(rule, seconds, _pace("times", times, n_workers, seed), n_workers, steps)
-    slowed = _pace("network", network, n_layers, seed)
-    model = _Model(Gradients(problem, seed), stepsize, rule, bounds)
+    clock = _RoundTimeline(
+        rule, seconds, _make_time_factor("times", times, n_workers, seed), n_workers, steps
+    )
+    network_factor = _make_time_factor("network", network, n_layers, seed)
+    model = _ModelHistory(Gradients(problem, seed), stepsize, rule, bounds)
     evaluated = np.unique(np.linspace(0, steps, evaluations + 1).astype(np.int64))
     measured = []
-    with np.errstate(all="ignore"):  # a run that diverges is refused
+    with np.errstate(all="ignore"):  # divergence raises DivergedError instead
         for t in range(steps + 1):
             if t in evaluated:
                 measured.append(metrics_at(problem, model.x))
             if t < steps:
                 clock.compute(t)
                 norms = model.step(t, clock.used[t])
-                clock.exchange(t, norms, slowed)
+                clock.exchange(t, norms, network_factor)
     loss, accuracy, gradient_norm = np.array(measured).T
     return ElasticResult(
         rule=rule,
@@ -173,84 +194,90 @@ def schedule(
 
 
 def metrics_at(problem: Problem, x: np.ndarray) -> tuple[float, float, float]:
-    """Return loss, accuracy and ‖∇f‖ of a model, the last if the problem evaluates it."""
+    """Return the loss, accuracy and ‖∇f‖ at x; ‖∇f‖ is NaN if the problem does not evaluate it."""
     square = np.nan
-    with suppress(AsgradError):  # of one that has no ∇f: rounds do without
+    with suppress(AsgradError):  # the full gradient is optional here
         square = squared_norm(problem.full_gradient(x)) if problem.evaluates_gradient else square
     return problem.loss(x), problem.accuracy(x), float(np.sqrt(square))
 
 
-class _Clock:
-    """When each layer of each step is computed and arrives, and which steps are in it by then.
+class _RoundTimeline:
+    """Compute and arrival times of each layer in each step, and the resulting staleness.
 
-    Nothing that a round decides needs what comes after it, so that there are no events: moments
-    follow from those of the step before.
+    No event queue is needed, because the times of a round follow from those of earlier rounds.
     """
 
     def __init__(
-        self, rule: Rule, seconds: tuple[np.ndarray, ...], pace: _Pace, n_workers: int, steps: int
+        self,
+        rule: Rule,
+        seconds: tuple[np.ndarray, ...],
+        pace: _TimeFactor,
+        n_workers: int,
+        steps: int,
     ):
         self.rule, self.pace = rule, pace
         self.forward, self.backward, self.takes = seconds
         n_layers = self.takes.size
-        self.free = np.zeros(n_workers)  # when each worker has ended its last backward pass
-        self.passed = np.full(n_workers, -np.inf)  # when it may go on in spite of missing layers
-        self.ready = np.zeros(n_layers)  # when the last worker has the gradient of the layer
+        self.free = np.zeros(n_workers)  # end of each worker's last backward pass
+        self.passed = np.full(n_workers, -np.inf)  # when the rule lets each worker continue
+        self.ready = np.zeros(n_layers)  # when the slowest worker has each layer's gradient
         self.arrived = np.empty((steps, n_layers))
         self.waited = np.zeros((steps, n_workers))
         self.used = np.empty((steps, n_workers, n_layers), np.int64)
         self.used[:] = np.arange(steps)[:, None, None]
-        """How many steps were in the layer that a worker used."""
+        """Number of updates applied to each layer when it was used, by step, worker and layer."""
 
     def compute(self, t: int) -> None:
-        """Let all workers go forward and backward."""
-        first = max(0, t - self.rule.max_outstanding)  # what is older has arrived
+        """Simulate the forward and backward passes of all workers in step t."""
+        first = max(0, t - self.rule.max_outstanding)  # all earlier steps have arrived
         self.ready[:] = 0.0
         for i, now in enumerate(self.free):
-            begun = max(now, self.arrived[first].max()) if t >= self.rule.max_outstanding else now
-            self.waited[t, i] += begun - now
-            now, pace = begun, self.pace(i, t, begun)
-            for layer, taken in enumerate(self.forward):
-                arrived = self.arrived[first:t, layer]  # in the order of the steps
-                begun = max(now, min(arrived[-1], self.passed[i])) if t else now
-                self.waited[t, i] += begun - now
-                if t and begun < arrived[-1]:
-                    self.used[t, i, layer] = first + (arrived <= latest_tied(np.array(begun))).sum()
-                now = begun + pace * taken
+            start = max(now, self.arrived[first].max()) if t >= self.rule.max_outstanding else now
+            self.waited[t, i] += start - now
+            now, pace = start, self.pace(i, t, start)
+            for layer, duration in enumerate(self.forward):
+                arrived = self.arrived[first:t, layer]  # in step order
+                start = max(now, min(arrived[-1], self.passed[i])) if t else now
+                self.waited[t, i] += start - now
+                if t and start < arrived[-1]:
+                    self.used[t, i, layer] = first + (arrived <= latest_tied(np.array(start))).sum()
+                now = start + pace * duration
             for layer in reversed(range(self.backward.size)):
                 now += pace * self.backward[layer]
                 self.ready[layer] = max(self.ready[layer], now)
             self.free[i] = now
 
-    def exchange(self, t: int, norms: np.ndarray, slowed: _Pace) -> None:
-        """Let the gradients of a step be averaged, and find out when workers may pass."""
+    def exchange(self, t: int, norms: np.ndarray, network_factor: _TimeFactor) -> None:
+        """Simulate the all-reduces of step t and compute when each worker may continue."""
         now = self.arrived[t - 1].max() if t else 0.0
         for layer in reversed(range(self.takes.size)):
-            begun = max(now, self.ready[layer])
-            now = begun + slowed(layer, t, begun) * self.takes[layer]
+            start = max(now, self.ready[layer])
+            now = start + network_factor(layer, t, start) * self.takes[layer]
             self.arrived[t, layer] = now
-        moments = [-np.inf, *np.unique(self.arrived[t])]
-        for i, own in enumerate(norms):
+        timestamps = [-np.inf, *np.unique(self.arrived[t])]
+        for i, worker_norms in enumerate(norms):
             self.passed[i] = next(
-                moment for moment in moments if self.rule.passes(own, self.arrived[t] <= moment)
+                timestamp
+                for timestamp in timestamps
+                if self.rule.passes(worker_norms, self.arrived[t] <= timestamp)
             )
 
 
-class _Model:
-    """The model, and what workers see of it."""
+class _ModelHistory:
+    """The model, its recent history and the workers' stale views of it."""
 
     def __init__(self, gradients: Gradients, stepsize: float, rule: Rule, bounds: np.ndarray):
         self.gradients, self.stepsize, self.rule = gradients, stepsize, rule
         self.layers = [slice(*pair) for pair in pairwise(bounds)]
         self.x = np.array(gradients.problem.x0, np.float64)
-        self.past = deque([self.x], maxlen=rule.max_outstanding + 1)  # x_t is the last
+        self.past = deque([self.x], maxlen=rule.max_outstanding + 1)  # x_t is the last entry
         self.own = np.zeros((gradients.problem.n_workers, self.x.size))
         self.apart: list[np.ndarray] = []
         self.longest = self.deviation = 0.0
         self.size = float(np.linalg.norm(self.x))
 
     def step(self, t: int, used: np.ndarray) -> np.ndarray:
-        """Take step t, with gradients at the views; return ‖g_i‖ by worker and layer."""
+        """Take step t with gradients computed at the views; return ‖g_i‖ by worker and layer."""
         views = np.array([self._view(t, i, steps) for i, steps in enumerate(used)])
         self.apart.append(np.linalg.norm(views - self.x, axis=1) / self.stepsize)
         self.own = np.array(
@@ -259,7 +286,7 @@ class _Model:
         mean = self.own.mean(axis=0)
         self.x = self.x - self.stepsize * mean
         if not np.isfinite(self.x).all():
-            raise DivergedError(f"schedule: the run diverged at step {t}; take a smaller stepsize.")
+            raise DivergedError(f"schedule: the run diverged at step {t}; use a smaller stepsize.")
         self.past.append(self.x)
         self.size = max(self.size, float(np.linalg.norm(self.x)))
         self.longest = max(self.longest, float(np.linalg.norm(mean)))
@@ -268,7 +295,7 @@ class _Model:
         return np.stack([np.linalg.norm(self.own[:, part], axis=1) for part in self.layers], axis=1)
 
     def _view(self, t: int, worker: int, used: np.ndarray) -> np.ndarray:
-        """Return what a worker uses at step t: each layer with as many steps as had arrived."""
+        """Return a worker's view at step t: each layer with the updates that had arrived."""
         view = np.empty_like(self.x)
         for part, n_steps in zip(self.layers, used, strict=True):
             view[part] = self.past[n_steps - t - 1][part]
@@ -277,17 +304,17 @@ class _Model:
         return view
 
 
-_Pace = Callable[[int, int, float], float]
-"""By what the seconds of a worker's job, or a layer's exchange, are multiplied."""
+_TimeFactor = Callable[[int, int, float], float]
+"""Function (worker or layer, step, start time) -> factor on the duration."""
 
 
-def _pace(name: str, said: Any, count: int, seed: int) -> _Pace:
-    """Return worker times as factors."""
-    times = parse_times("schedule", said)
+def _make_time_factor(name: str, spec: Any, count: int, seed: int) -> _TimeFactor:
+    """Return a function that draws duration factors from a worker time model."""
+    times = parse_times("schedule", spec)
     if isinstance(times, Conditions):
         raise AsgradError(
-            f"schedule: {name} must be worker times without conditions, got {times.label}; layers "
-            "have an exchange of their own."
+            f"schedule: {name} must be worker times without conditions, got {times.label}; "
+            "set communication times in Layers instead."
         )
     clock = times.begin(count, seed)
 
@@ -295,8 +322,8 @@ def _pace(name: str, said: Any, count: int, seed: int) -> _Pace:
         factor = float(clock.seconds(*clock[:3], index, step, start))
         if not 0 <= factor < np.inf:
             raise AsgradError(
-                f"schedule: {name} must be finite and >= 0, since all wait for each, got "
-                f"{factor:g} of {times.label} at step {step}."
+                f"schedule: {name} must be finite and >= 0, because every round needs all "
+                f"workers, got {factor:g} from {times.label} at step {step}."
             )
         return factor
 

@@ -1,4 +1,4 @@
-"""A problem trained by several processes of this machine; needs the extra `torch`."""
+"""Elastic training of a `TorchProblem` in local processes. Requires the `torch` extra."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ import torch
 import torch.distributed as dist
 
 from asgrad.elastic.launcher import launch
-from asgrad.elastic.rules import Rule, rule_of
+from asgrad.elastic.rules import Rule, parse_rule
 from asgrad.elastic.scheduler import Scheduler
 from asgrad.elastic.simulation import ElasticResult, metrics_at
 from asgrad.elastic.statistics import Rounds
-from asgrad.errors import check_decay, check_integer, check_type, check_positive
+from asgrad.errors import check_decay, check_integer, check_positive, check_type
 from asgrad.kernels.random import Purpose, generator, job_stream, stream_key
 from asgrad.problems import Problem
 from asgrad.problems.torch import TorchProblem
 
 
-class _Settings(NamedTuple):
-    """What every process is told."""
+class _WorkerSettings(NamedTuple):
+    """Training options sent to every worker process."""
 
     stepsize: float
     rule: Rule
@@ -41,39 +41,45 @@ def train(
     seed: int = 0,
     timeout: float = 300.0,
 ) -> ElasticResult:
-    """Train a network in real processes of this machine, one a worker, under an elastic rule.
+    """Train a network with elastic scheduling, using one local process per worker.
 
-    What `schedule` plays in virtual time, with `Scheduler` and `torch.optim.SGD`; the stochastic
-    gradients are of the same rows. Which layers are late is up to the machine.
+    This runs what `schedule` simulates, with `Scheduler` and `torch.optim.SGD`, on the same
+    mini-batches. Which layers are late depends on the machine's actual timing.
 
     Parameters
     ----------
     problem : TorchProblem
+        Problem to train. It must be picklable.
     stepsize : float > 0
+        Learning rate.
     rule : Rule or str
+        Scheduling rule, such as `NormBounded(0.5)` or "variance-bounded".
     steps : int >= 1
+        Number of rounds.
     momentum : float in [0, 1)
+        Momentum of SGD.
     seed : int >= 0
-        Fixes the rows of the stochastic gradients.
+        Seed of the mini-batch sampling.
     timeout : float > 0
-        Seconds after which a process that does not answer is given up.
+        Seconds to wait for an unresponsive process.
 
     Returns
     -------
-    Schedule
-        Evaluated at its beginning and end; times are in seconds since all processes were ready.
+    ElasticResult
+        Metrics of the initial and the final model. Times are in seconds since all processes were
+        ready.
     """
     check_type("train", "problem", problem, TorchProblem, "asgrad.problems.networks.digits_mlp(2)")
-    settings = _Settings(
+    settings = _WorkerSettings(
         check_positive("train", "stepsize", stepsize),
-        rule_of("train", rule),
+        parse_rule("train", rule),
         check_integer("train", "steps", steps, minimum=1),
         check_decay("train", "momentum", momentum),
         check_integer("train", "seed", seed, minimum=0),
         check_positive("train", "timeout", timeout),
     )
-    found = launch(_work, problem.n_workers, problem, settings, timeout=timeout)
-    record, seconds, model = found[0]
+    results = launch(_run_worker, problem.n_workers, problem, settings, timeout=timeout)
+    record, seconds, model = results[0]
     ends = np.array(problem.x0, np.float64), model
     loss, accuracy, gradient_norm = np.array([metrics_at(problem, x) for x in ends]).T
     return ElasticResult(
@@ -89,23 +95,26 @@ def train(
     )
 
 
-def _work(problem: TorchProblem, settings: _Settings) -> tuple[Rounds, float, np.ndarray]:
-    """Be one of the workers; return the record, the seconds that it took, and the model."""
+def _run_worker(
+    problem: TorchProblem, settings: _WorkerSettings
+) -> tuple[Rounds, float, np.ndarray]:
+    """Run one worker process; return its statistics, the elapsed seconds and the final model."""
     worker, key = dist.get_rank(), stream_key(settings.seed, Purpose.GRADIENT)
     module = problem.module_at(problem.x0).train()
-    trained = [each for each in module.parameters() if each.requires_grad]
+    trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
     optimizer = torch.optim.SGD(trained, lr=settings.stepsize, momentum=settings.momentum)
-    # The first takes longest: it is no time of the run, for which all meet in the next line.
-    first = generator(job_stream(key, worker, 0))
-    problem.sampled_loss(problem.module_at(problem.x0).train(), worker, 0, first).backward()
+    # The first gradient is slow, so compute one before the Scheduler synchronizes the processes and
+    # timing starts.
+    warmup_rng = generator(job_stream(key, worker, 0))
+    problem.sampled_loss(problem.module_at(problem.x0).train(), worker, 0, warmup_rng).backward()
     scheduler = Scheduler(module, optimizer, settings.rule, timeout=settings.timeout)
-    begun = time.perf_counter()
+    start = time.perf_counter()
     for step in range(settings.steps):
         rng = generator(job_stream(key, worker, step))
         optimizer.zero_grad()
         problem.sampled_loss(module, worker, step, rng).backward()
         optimizer.step()
     record = scheduler.finish()
-    seconds = time.perf_counter() - begun
-    model = torch.cat([each.detach().reshape(-1) for each in trained]).double().numpy()
+    seconds = time.perf_counter() - start
+    model = torch.cat([parameter.detach().reshape(-1) for parameter in trained]).double().numpy()
     return record, seconds, model
