@@ -9,6 +9,7 @@ import copy
 import sys
 import warnings
 from collections.abc import Iterable
+from importlib import import_module
 from typing import Any
 
 from asgrad._compat.warn import warn_deprecated
@@ -16,6 +17,7 @@ from asgrad._compat.warn import warn_deprecated
 DEPRECATED_FLAGS = {
     "--best": "--metric",
     "--deadline": "--timeout-factor",
+    "--engine": "--on",
     "--evenly": "--balanced",
     "--insist": "--force",
     "--least-deadline": "--min-timeout",
@@ -25,6 +27,13 @@ DEPRECATED_FLAGS = {
     "--widen": "--max-grid-extensions",
 }
 """Replacement of each deprecated option."""
+
+REMOVED_REPLAY_FLAGS = {
+    "--method-stepsize": "--recipe",
+    "--no-verify": "`asgrad replay`",
+    "--verify": "`asgrad verify`",
+}
+"""Replacement of each option of `asgrad replay` that `legacy.replay_options` emulates."""
 
 DEPRECATED_COMMANDS = {"schedule": "elastic"}
 """Replacement of each deprecated command."""
@@ -46,6 +55,7 @@ def add_hidden_names(group: Any) -> None:
         alias = copy.copy(group.commands[new])
         alias.name, alias.hidden = old, True
         group.add_command(alias)
+    import_module("asgrad._compat.legacy.replay_options").add_options(group)
 
 
 def warn_about_deprecated_names(command: str, flags: Iterable[str]) -> None:
@@ -56,5 +66,5 @@ def warn_about_deprecated_names(command: str, flags: Iterable[str]) -> None:
         if command in DEPRECATED_COMMANDS:
             warn_deprecated(f"`asgrad {command}`", f"`asgrad {DEPRECATED_COMMANDS[command]}`")
         for flag in flags:
-            if flag in DEPRECATED_FLAGS:
-                warn_deprecated(flag, DEPRECATED_FLAGS[flag])
+            if replacement := (DEPRECATED_FLAGS | REMOVED_REPLAY_FLAGS).get(flag):
+                warn_deprecated(flag, replacement)

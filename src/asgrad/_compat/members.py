@@ -1,20 +1,28 @@
-"""Deprecated names of attributes and methods."""
+"""Deprecated attributes, methods and behavior of classes."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from typing import Any, TypeVar
 
 from asgrad._compat.parameters import RENAMED as RENAMED_KEYWORDS
+from asgrad._compat.removed_members import REMOVED, Removed, accept_old_result_keys, track_sessions
+from asgrad._compat.signatures import accept_old_save, adapt_optimizer, adapt_stepsize_rule
 from asgrad._compat.warn import warn_deprecated
 
 C = TypeVar("C", bound=type)
+_Adapter = Callable[[Any], None]
 
 RENAMED: dict[str, dict[str, str]] = {
+    "Bucketed": {"centre": "center", "longest": "max_bucket_size"},
+    "ChunkedEncoder": {"n_before": "payload_offset", "pieces": "chunks", "pieces_of": "get_chunks"},
     "Encoder": {"is_certain": "is_deterministic", "strays": "local_drift"},
     "Gossip": {"n_told": "n_sent", "outlasts": "fault_tolerant"},
+    "Ray": {**RENAMED_KEYWORDS["Ray"], "asked_for": "actor_options"},
     **{
         name: RENAMED_KEYWORDS[name]
-        for name in ("LinearModel", "Ray", "SharedMemory", "SuperNodes", "Threads")
+        for name in ("LinearModel", "SharedMemory", "SuperNodes", "Threads")
     },
 }
 """For each class, the current name of each deprecated member."""
@@ -41,27 +49,91 @@ class _Alias:
         setattr(instance, self._new, value)
 
 
-def has_deprecated_members(cls: C) -> C:
-    """Add the deprecated members that `RENAMED` lists for a class.
+class _Emulation:
+    """A descriptor that warns and then delegates to the emulation of a removed member."""
 
-    A user-defined subclass that overrides a deprecated member also overrides the current one.
-    """
+    def __init__(self, name: str, removed: Removed) -> None:
+        self._name, self._removed = name, removed
+
+    def __get__(self, instance: Any, cls: type) -> Any:
+        if instance is not None:  # documentation tools read every attribute of the class
+            warn_deprecated(self._name, self._removed.replacement)
+        return self._removed.member.__get__(instance, cls)
+
+
+def has_deprecated_members(cls: C) -> C:
+    """Give a class the deprecated members and behavior that the tables list under its name."""
+    name = cls.__name__
+    if name in RENAMED:
+        _add_aliases(cls)
+    for old, removed in REMOVED.get(name, {}).items():
+        setattr(cls, old, _Emulation(f"{name}.{old}", removed))
+    for adapt in _ADAPTERS.get(name, ()):
+        adapt(cls)
+    return cls
+
+
+def _add_aliases(cls: type) -> None:
+    """Add the aliases in `RENAMED`. A subclass that overrides one also overrides its target."""
     renamed = RENAMED[cls.__name__]
     for old, new in renamed.items():
         setattr(cls, old, _Alias(cls, old, new))
-    original = vars(cls).get("__init_subclass__")
 
-    def init_subclass(subclass: type, **options: Any) -> None:
+    def follow_overrides(subclass: type) -> None:
         for old, new in renamed.items():
             # The override may also come from a mixin that precedes asgrad's class.
             owner = next(b for b in subclass.__mro__ if old in vars(b) or new in vars(b))
             if owner is not cls and new not in vars(owner):
                 warn_deprecated(f"{subclass.__name__}.{old}", new)
                 setattr(subclass, new, vars(owner)[old])
+
+    _on_subclassing(cls, before=follow_overrides)
+
+
+def _on_subclassing(
+    cls: type, *, before: _Adapter | None = None, after: _Adapter | None = None
+) -> None:
+    """Call `before` and `after` with each new subclass, around the class's own hook."""
+    original = vars(cls).get("__init_subclass__")
+
+    def init_subclass(subclass: type, **options: Any) -> None:
+        if before:
+            before(subclass)
         if original is None:
             super(cls, subclass).__init_subclass__(**options)  # type: ignore[arg-type]
         else:
             original.__func__(subclass, **options)
+        if after:
+            after(subclass)
 
     cls.__init_subclass__ = classmethod(init_subclass)  # type: ignore[assignment, arg-type]
-    return cls
+
+
+def _include_siblings(cls: Any) -> None:
+    """Make `isinstance` against `cls` hold for everything that derives from its base class.
+
+    Python caches the answer, so the warning appears once per class.
+    """
+    (base,) = cls.__bases__
+
+    def subclasshook(queried: type, other: type) -> Any:
+        if queried is not cls or cls in other.__mro__ or base not in other.__mro__[1:]:
+            return NotImplemented
+        warn_deprecated(
+            f"Checking {other.__name__} against asgrad.{cls.__name__}",
+            f"{base.__module__.rpartition('.')[0]}.{base.__name__}",
+        )
+        return True
+
+    cls.__subclasshook__ = classmethod(subclasshook)
+
+
+_ADAPTERS: dict[str, tuple[_Adapter, ...]] = {
+    "Comparison": (accept_old_result_keys, accept_old_save),
+    "Method": (_include_siblings,),
+    "Optimizer": (partial(_on_subclassing, after=adapt_optimizer),),
+    "Ray": (track_sessions,),
+    "Stepsize": (adapt_stepsize_rule, partial(_on_subclassing, after=adapt_stepsize_rule)),
+    "Times": (_include_siblings,),
+}
+"""For each class, the functions that add other deprecated behavior to it."""

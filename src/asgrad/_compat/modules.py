@@ -1,4 +1,4 @@
-"""Deprecated import paths of modules that have moved."""
+"""Deprecated import paths of modules that were moved or removed."""
 
 from __future__ import annotations
 
@@ -17,21 +17,33 @@ MOVED: dict[str, str] = {
 }
 """The current path of each deprecated one."""
 
+REMOVED: dict[str, tuple[str, str]] = {
+    "asgrad.transforms": ("asgrad.encoders", "asgrad._compat.legacy.transforms"),
+}
+"""For each removed module, its replacement and the module that emulates it."""
+
+
+def is_deprecated(module: str) -> bool:
+    """Return whether `module` is a deprecated import path."""
+    return module in MOVED or module in REMOVED
+
 
 class MovedModuleImporter:
     """An import hook that serves each deprecated path as a proxy of the current module."""
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         """Claim the import of a deprecated path."""
-        return ModuleSpec(name, self) if name in MOVED else None  # type: ignore[arg-type]
+        return ModuleSpec(name, self) if is_deprecated(name) else None  # type: ignore[arg-type]
 
     def create_module(self, spec: ModuleSpec) -> None:
         """Use the default module object."""
 
     def exec_module(self, module: ModuleType) -> None:
         """Forward attribute access to the current module."""
-        warn_deprecated(module.__name__, MOVED[module.__name__])
-        current = import_module(MOVED[module.__name__])
+        old = module.__name__
+        replacement, source = REMOVED[old] if old in REMOVED else (MOVED[old], MOVED[old])
+        warn_deprecated(old, replacement)
+        current = import_module(source)
 
         def forward(name: str) -> object:
             if name == "__path__":  # submodules would be executed again under the old path

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from importlib import import_module
 
+from asgrad._compat.modules import is_deprecated
 from asgrad._compat.warn import warn_deprecated
 
 TYPE_CHECKING = False  # importing typing would take longer than importing asgrad
@@ -37,7 +38,11 @@ RENAMED: dict[str, dict[str, str]] = {
     "asgrad.methods": {"Opening": "MethodInit"},
     "asgrad.methods.base": {"Opening": "MethodInit"},
     "asgrad.recipes": {"Bound": "RunConstants", "recipe_of": "parse_recipe"},
-    "asgrad.report": {"leave_page": "write_page_if_available", "live_line": "progress_callbacks"},
+    "asgrad.report": {
+        "leave_page": "write_page_if_available",
+        "live_line": "progress_callbacks",
+        "logged": "asgrad.training.tensorboard.tensorboard_callback",
+    },
     "asgrad.theory": {
         "arrived": "arrivals",
         "asked": "assignments",
@@ -51,17 +56,20 @@ RENAMED: dict[str, dict[str, str]] = {
     "asgrad.training": {"Ending": "StopReason", "Training": "TrainingResult"},
     "asgrad.training.tensorboard": {"logged": "tensorboard_callback"},
 }
-"""For each module, the current name of each deprecated one."""
+"""For each module, the current name of each deprecated one; a full path if it has moved."""
 
 
 def deprecated_names(module: str) -> Callable[[str], Any]:
     """Return a module-level ``__getattr__`` that resolves the deprecated names of `module`."""
 
     def __getattr__(name: str) -> Any:
+        if is_deprecated(f"{module}.{name}"):
+            return import_module(f"{module}.{name}")
         new = RENAMED.get(module, {}).get(name)
         if new is None:
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
-        warn_deprecated(f"{module}.{name}", f"{module}.{new}")
-        return getattr(import_module(module), new)
+        source, _, new = (new if "." in new else f"{module}.{new}").rpartition(".")
+        warn_deprecated(f"{module}.{name}", f"{source}.{new}")
+        return getattr(import_module(source), new)
 
     return __getattr__

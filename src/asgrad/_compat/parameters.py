@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import wraps
+from importlib import import_module
 from typing import Any, TypeVar
 
 from asgrad._compat.warn import warn_deprecated
@@ -18,8 +19,8 @@ REMOTE_TIMEOUTS = {**TIMEOUTS, "patience": "wait_timeout"}
 RENAMED: dict[str, dict[str, str]] = {
     "compare": {"best": "metric", "insist": "force", "widen": "max_grid_extensions"},
     "replay": {"insist": "force"},
-    "simulate": {"insist": "force"},
-    "train": {"max_refused": "max_nonfinite"},
+    "simulate": {"insist": "force", "method": "recipe"},
+    "train": {"engine": "workers", "max_refused": "max_nonfinite", "method": "recipe"},
     "Flower": REMOTE_TIMEOUTS,
     "Flower.start": {"max_refused": "max_nonfinite"},
     "LinearModel": {"strength": "regularization"},
@@ -29,6 +30,9 @@ RENAMED: dict[str, dict[str, str]] = {
     "Threads": TIMEOUTS,
 }
 """For each function or class, the current name of each deprecated keyword."""
+
+RECIPE_PARTS = ("method_stepsize", "transform", "optimizer")
+"""Deprecated keywords of `replay` and `train`, whose values have become parts of `recipe`."""
 
 
 def accepts_deprecated_keywords(target: T) -> T:
@@ -44,7 +48,32 @@ def accepts_deprecated_keywords(target: T) -> T:
     else:
         result = _translating(target, target.__qualname__, renamed)
     result.__renamed_parameters__ = renamed
+    if target.__qualname__ in ("replay", "train"):
+        result = _merging_parts(result)
+        result.__renamed_parameters__ = renamed | dict.fromkeys(RECIPE_PARTS)
     return result
+
+
+def _merging_parts(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `replay` or `train` so that it receives the `RECIPE_PARTS` as part of its recipe."""
+
+    @wraps(function)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        given = {old: kwargs.pop(old) for old in RECIPE_PARTS if old in kwargs}
+        for old in given:
+            warn_deprecated(f"{function.__name__}({old}=)", "a part of recipe=")
+        values = [value for value in given.values() if value is not None]
+        if not values:
+            return function(*args, **kwargs)
+        as_parts = import_module("asgrad._compat.legacy.transforms").as_parts
+        parts = tuple(part for value in values for part in as_parts(value))
+        if function.__name__ == "train" and len(args) > 1:
+            return function(args[0], (args[1], *parts), *args[2:], **kwargs)
+        key = "method" if "method" in kwargs else "recipe"
+        kwargs[key] = parts if kwargs.get(key) is None else (kwargs[key], *parts)
+        return function(*args, **kwargs)
+
+    return wrapper
 
 
 def _translating(

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from asgrad._compat.members import has_deprecated_members
 from asgrad._runs.keys import Horizon, Key
 from asgrad._runs.selection import (
     MEASURES,
@@ -72,6 +73,7 @@ class Scenario:
         return sanitize_name(f"{self.label}: {self.problem}" if self.name else self.problem, 200)
 
 
+@has_deprecated_members
 @dataclass(frozen=True)
 class Cell:
     """The result of one method, stepsize and seed in one scenario: a row of results.parquet.
@@ -100,6 +102,7 @@ class Cell:
     tau_c: int
 
 
+@has_deprecated_members
 @dataclass(frozen=True)
 class MethodSummary:
     """The result of a method at its best stepsize, as medians over seeds.

@@ -8,6 +8,7 @@ from typing import ClassVar
 
 import numpy as np
 
+from asgrad._compat.members import has_deprecated_members
 from asgrad.encoders.bit_packing import PACK_SIZE, n_packed, n_words, pack_levels, unpack_levels
 from asgrad.encoders.codec import ChunkedEncoder, gather_lane, scatter_lane
 from asgrad.encoders.scales import RANGE, SCALE_SCRATCH, bucket_scale
@@ -113,6 +114,7 @@ def _round_trip(parameters, g, worker, draw, key, memory, scratch):
         scatter_lane(g, lane, values)
 
 
+@has_deprecated_members
 class Bucketed(ChunkedEncoder):
     """Base class of quantizers that send a scale per bucket and an integer level per value.
 

@@ -10,10 +10,12 @@ from typing import Any, ClassVar, Self
 
 import numpy as np
 
+from asgrad._compat.members import has_deprecated_members
 from asgrad.encoders.base import Encoder, Shapes
 from asgrad.kernels import inlined
 
 
+@has_deprecated_members
 class ChunkedEncoder(Encoder):
     """Base class of encoders that compress a gradient in chunks, each within one tensor.
 

@@ -20,6 +20,7 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
+from asgrad._compat.members import has_deprecated_members
 from asgrad._compat.names import deprecated_names
 from asgrad._utils.registry import label
 from asgrad._utils.system import check_memory
@@ -230,6 +231,7 @@ class CompiledMethod(AnyMethod):
     """
 
 
+@has_deprecated_members
 class Method(AnyMethod):
     """Base class for user-defined methods written in plain Python.
 

@@ -9,6 +9,7 @@ from typing import Any, ClassVar
 import numpy as np
 from numba import types
 
+from asgrad._compat.members import has_deprecated_members
 from asgrad.errors import AsgradError, check_choice, check_flag, check_positive
 from asgrad.kernels import HasKernel
 
@@ -25,6 +26,7 @@ def optimizer_type(f: Any) -> Any:
     )
 
 
+@has_deprecated_members
 class Optimizer(HasKernel, ABC):
     """Base class of rules that compute x_{s+1} from x_s, the stepsize and the direction d_s.
 

@@ -9,6 +9,7 @@ from typing import ClassVar
 import numpy as np
 from numba import types
 
+from asgrad._compat.members import has_deprecated_members
 from asgrad._utils.registry import label
 from asgrad.errors import AsgradError, check_integer, check_positive
 from asgrad.kernels import HasKernel
@@ -23,6 +24,7 @@ _MIN_SMOOTHNESS, _MAX_SMOOTHNESS = (
 )  # range of L in which 1/L and its multiples are finite
 
 
+@has_deprecated_members
 class Stepsize(HasKernel, HasTheorems, ABC):
     """Base class of rules that map the base stepsize γ and a job's delay τ to that job's stepsize.
 

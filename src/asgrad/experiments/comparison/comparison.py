@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from asgrad._compat.members import has_deprecated_members
 from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad._runs.compare_folder import ComparisonWriter, open_comparison
 from asgrad._runs.compare_io import (
@@ -49,6 +50,7 @@ if TYPE_CHECKING:
     from pandas import DataFrame
 
 
+@has_deprecated_members
 @dataclass(frozen=True, eq=False, repr=False)
 class Comparison(ComparisonResult):
     """The result of `compare`. Print it for a table.

@@ -1,0 +1,68 @@
+"""The deprecated options `--verify` and `--method-stepsize` of `asgrad replay`."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from asgrad.errors import AsgradError
+
+
+def _declare(
+    verify: Annotated[bool, typer.Option(hidden=True)] = False,
+    method_stepsize: Annotated[str | None, typer.Option(hidden=True)] = None,
+) -> None:
+    """Declare the options through Typer, whose classes for them differ between its releases."""
+
+
+def add_options(group: Any) -> None:
+    """Add the options to the `replay` command of a Click group, in place."""
+    app = typer.Typer(add_completion=False)
+    app.command()(_declare)
+    command = group.commands["replay"]
+    command.params.extend(typer.main.get_command(app).params)
+    replay = command.callback
+    defaults = {parameter.name: parameter.default for parameter in command.params}
+
+    def callback(*, verify: bool, method_stepsize: str | None, **arguments: Any) -> Any:
+        if verify:
+            given = {**arguments, "method_stepsize": method_stepsize}
+            changed = [name for name, value in given.items() if value != defaults[name]]
+            return _verify(group.commands["verify"], arguments, changed)
+        if method_stepsize:
+            if arguments["recipe"] is not None:
+                raise AsgradError("replay: --method-stepsize and --recipe cannot be combined.")
+            arguments["recipe"] = _with_stepsize_rule(Path(arguments["trace"]), method_stepsize)
+        return replay(**arguments)
+
+    command.callback = callback
+
+
+def _verify(command: Any, arguments: dict[str, Any], changed: list[str]) -> Any:
+    """Run `asgrad verify` with the arguments of `asgrad replay`, of which `changed` were given."""
+    names = {parameter.name for parameter in command.params}
+    if rejected := [name for name in changed if name not in {*names, "trace"}]:
+        flags = ", ".join(f"--{name.replace('_', '-')}" for name in rejected)
+        raise AsgradError(f"replay: --verify recomputes the run as it was; remove {flags}.")
+    shared = {name: value for name, value in arguments.items() if name in names}
+    return command.callback(run=arguments["trace"], **shared)
+
+
+def _with_stepsize_rule(path: Path, rule: str) -> str:
+    """Return the recipe parts recorded in a trace or run, with `rule` as the stepsize rule."""
+    # Imported here to keep `asgrad --help` fast.
+    from asgrad import stepsizes
+    from asgrad._utils.registry import build, label
+    from asgrad.recipes import Parts, parts_of
+    from asgrad.trace import Trace
+    from asgrad.trace.parquet import is_trace
+
+    stepsize = build("stepsize rule", stepsizes, rule)
+    folder = next((folder for folder in (path, path / "trace") if is_trace(folder)), None)
+    if folder is None:  # the command reports this
+        return rule
+    parts = replace(parts_of("replay", None, Trace.load(folder).header), stepsize=stepsize)
+    return "+".join(map(label, parts.beside(Parts()))) or rule

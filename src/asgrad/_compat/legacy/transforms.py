@@ -1,0 +1,108 @@
+"""The deprecated module `asgrad.transforms`, and the recipe parts that replace its classes."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import ClassVar
+
+import numpy as np
+
+from asgrad import encoders
+from asgrad._compat.legacy.kernels import as_correction_kernel
+from asgrad._utils.registry import label
+from asgrad.corrections import Correction
+from asgrad.errors import check_positive
+from asgrad.kernels import inlined
+
+__all__ = ["Clip", "Identity", "Transform"]
+
+_clip_encoder = encoders.Clip.kernel
+
+
+@inlined
+def _keep(parameters, g, x_read, x_now, worker, memory):
+    """Leave the gradient unchanged."""
+
+
+@inlined
+def _clip(parameters, g, x_read, x_now, worker, memory):
+    """Call the encoder's kernel, which reads only its first two arguments."""
+    _clip_encoder(parameters, g, worker, 0, 0, memory, memory)
+
+
+class Transform(ABC):
+    """A map that the server applies to each gradient. Use an encoder or a correction instead.
+
+    ``kernel(parameters, g, x_read, x_now, worker, memory)`` modifies `g` in place.
+    """
+
+    name: ClassVar[str] = ""
+    reference: ClassVar[str] = ""
+    kernel: ClassVar[Callable]
+
+    @abstractmethod
+    def parameters(self) -> np.ndarray:
+        """Return the array that the kernel receives."""
+
+    def n_blocks(self, n_workers: int) -> int:
+        """Return the number of model-sized blocks in the kernel's `memory`."""
+        return 0
+
+
+@dataclass(frozen=True)
+class Identity(Transform):
+    """Leave the gradient unchanged."""
+
+    name: ClassVar[str] = "identity"
+    reference: ClassVar[str] = "none"
+    kernel: ClassVar = _keep
+
+    def parameters(self) -> np.ndarray:
+        """Return a placeholder; the kernel has no parameters."""
+        return np.zeros(1)
+
+
+@dataclass(frozen=True)
+class Clip(Transform):
+    """Clip each gradient to the norm `threshold`, like `asgrad.encoders.Clip`."""
+
+    threshold: float = 1.0
+
+    name: ClassVar[str] = "clip"
+    reference: ClassVar[str] = encoders.Clip.reference
+    kernel: ClassVar = _clip
+
+    def __post_init__(self) -> None:
+        check_positive("Clip", "threshold", self.threshold)
+
+    def parameters(self) -> np.ndarray:
+        """Return the threshold."""
+        return np.array([self.threshold])
+
+
+def as_parts(transform: object) -> tuple[object, ...]:
+    """Return the recipe parts that are equivalent to a transform; pass anything else through."""
+    if type(transform) is Identity:
+        return ()
+    if type(transform) is Clip:
+        return (encoders.Clip(transform.threshold),)
+    return (_as_correction(transform) if isinstance(transform, Transform) else transform,)
+
+
+def _as_correction(transform: Transform) -> Correction:
+    """Wrap a user-defined transform. Each needs a new class, because kernels belong to classes."""
+
+    class TransformCorrection(Correction):
+        # The prefix keeps a subclass of Clip from being read back as the built-in encoder.
+        name = f"transform-{label(transform)}"
+        kernel = as_correction_kernel(type(transform).kernel)
+
+        def parameters(self) -> np.ndarray:
+            return transform.parameters()
+
+        def n_blocks(self, n_workers: int) -> int:
+            return transform.n_blocks(n_workers)
+
+    return TransformCorrection()
