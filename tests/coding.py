@@ -1,4 +1,4 @@
-"""What encoders do to a gradient, called as workers and replays call them."""
+"""Helpers that call an encoder's kernel in the same way as workers and replays."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ WORKER, KEY = 2, 11
 
 
 def encoded(encoder: Encoder, g: np.ndarray, draw: int = 7, shapes: Shapes = ()) -> np.ndarray:
-    """What the kernel makes of a gradient of shape (dim, n_lanes)."""
-    return sent(encoder, g, draw, shapes)[0]
+    """Return the kernel's output for a gradient of shape (dim, n_lanes)."""
+    return encode_and_pack(encoder, g, draw, shapes)[0]
 
 
-def sent(
+def encode_and_pack(
     encoder: Encoder, g: np.ndarray, draw: int = 7, shapes: Shapes = ()
 ) -> tuple[np.ndarray, bytes, Encoder]:
-    """Likewise, with the code of the last lane, and the encoder that reads it."""
+    """Return the kernel's output, the payload of its last lane, and the fitted encoder."""
     out, fitted = np.ascontiguousarray(g).copy(), encoder.fitted(len(g), shapes)
     memory = np.zeros((fitted.n_blocks(), *g.shape), g.dtype)
     scratch = np.zeros(fitted.n_scratch(len(g)), np.int64)
@@ -30,7 +30,7 @@ def sent(
     return out, fitted.pack(last, scratch) if fitted.sends_codes else last.tobytes(), fitted
 
 
-def chances(dim: int, draw: int = 7, worker: int = WORKER, key: int = KEY) -> np.ndarray:
-    """The random numbers, uniform on (0, 1), by which a job's gradient is rounded."""
+def rounding_noise(dim: int, draw: int = 7, worker: int = WORKER, key: int = KEY) -> np.ndarray:
+    """Return the uniform random values that stochastic rounding uses for a job."""
     stream = encoder_stream(key, worker, draw)
     return np.array([uniform(stream, i) for i in range(dim)])

@@ -1,7 +1,7 @@
-"""What each part of a recipe is said to do, a row each: the table of the laws in tests/recipes.
+"""NumPy reference for every recipe part: the table used by the laws in tests/recipes.
 
-A row says with which settings its part goes through the laws, and what the part does where one
-worker computes alone, in plain NumPy: without a delay x_read is x_now.
+A row lists the settings to test and the part's behavior with a single worker, where there is no
+delay and x_read equals x_now.
 """
 
 from __future__ import annotations
@@ -15,28 +15,28 @@ import numpy as np
 
 import reference
 from asgrad.kernels.random import Purpose, encoder_stream, normal, stream_key, uniform
-from coding import chances
+from coding import rounding_noise
 
 Take = Callable[[np.ndarray], np.ndarray]
-"""The worker's next stochastic gradient, at a model."""
+"""Returns the worker's next stochastic gradient at a model."""
 
 
-def a_gradient(part: Any) -> Callable[[np.ndarray, Take], np.ndarray]:
-    """A job delivers the gradient at the model that it read."""
+def plain_gradient(part: Any) -> Callable[[np.ndarray, Take], np.ndarray]:
+    """Return a job that delivers the gradient at the model that it read."""
     return lambda x, take: take(x)
 
 
 def one(part: Any, gamma: float) -> float:
-    """The stepsize is γ."""
+    """Return the stepsize factor 1."""
     return 1.0
 
 
 SEED = 5
 GAMMA = 0.2
-"""γ of all laws."""
+"""The stepsize γ used by all laws."""
 KEY = stream_key(SEED, Purpose.GRADIENT)
 N = 4
-"""How many workers there are, where it is not one."""
+"""Number of workers in the multi-worker laws."""
 
 
 class Descent:
@@ -51,7 +51,6 @@ class HeavyBall:
     """x − γ m, m = Σ β^age d."""
 
     def __init__(self, momentum: float) -> None:
-        """Nothing is seen yet."""
         self.momentum, self.m = momentum, 0.0
 
     def __call__(self, x: np.ndarray, d: np.ndarray, gamma: float, delay: int) -> np.ndarray:
@@ -61,10 +60,9 @@ class HeavyBall:
 
 
 class Delayed:
-    """Liu et al.'s rule, by a list of the directions since the momentum last moved."""
+    """Delayed Nesterov (Liu et al.), using a list of the directions since the last update."""
 
     def __init__(self, part: Any) -> None:
-        """Nothing is seen yet."""
         self.part, self.m = part, 0.0
         self.seen: list[np.ndarray] = []
 
@@ -78,11 +76,10 @@ class Delayed:
         return x - gamma * ((1 - c * n + c) * beta * self.m + d / n)
 
 
-class Again(Descent):
-    """x − γ C(d), the direction quantised once more."""
+class Requantized(Descent):
+    """x − γ C(d), with the direction quantized again."""
 
     def __init__(self, part: Any) -> None:
-        """Nothing is seen yet."""
         self.part = part
 
     def __call__(self, x: np.ndarray, d: np.ndarray, gamma: float, delay: int) -> np.ndarray:
@@ -91,10 +88,9 @@ class Again(Descent):
 
 
 class Preconditioned:
-    """x − γ u: EFCP's two matrices, written out in full, of the last r sparse directions."""
+    """x − γ u, with EFCP's dense preconditioners built from the last r sparse directions."""
 
     def __init__(self, name: str, window: int, share: float, damping: float) -> None:
-        """Nothing is seen yet."""
         self.name, self.window, self.share, self.damping = name, window, share, damping
         self.seen: list[np.ndarray] = []
         self.error: Any = 0.0
@@ -103,9 +99,9 @@ class Preconditioned:
         """Return the next model."""
         a = self.error + d
         c = np.zeros_like(a)
-        places = np.argsort(-abs(a), kind="stable")[: max(1, round(self.share * a.size))]
-        c[places], self.error = a[places], a.copy()
-        self.error[places] = 0.0
+        indices = np.argsort(-abs(a), kind="stable")[: max(1, round(self.share * a.size))]
+        c[indices], self.error = a[indices], a.copy()
+        self.error[indices] = 0.0
         self.seen = [*self.seen, c][-self.window :]
         g, eps = np.array(self.seen).T, self.damping
         if self.name == "s-mfac":
@@ -117,7 +113,7 @@ class Preconditioned:
 
 
 class Decayed:
-    """Another rule, on d + λ x; or, decoupled, after x has shrunk by 1 − γ λ."""
+    """Weight decay around another optimizer: d + λ x or, if decoupled, (1 − γ λ) x."""
 
     def __init__(self, part: Any, inner: Callable[..., np.ndarray]) -> None:
         """Take λ from the part."""
@@ -135,7 +131,6 @@ class Scheduled(Descent):
     """x − γ_s d."""
 
     def __init__(self, factor: Callable[[int], float]) -> None:
-        """Nothing is seen yet."""
         self.factor, self.step = factor, itertools.count()
 
     def __call__(self, x: np.ndarray, d: np.ndarray, gamma: float, delay: int) -> np.ndarray:
@@ -143,8 +138,8 @@ class Scheduled(Descent):
         return super().__call__(x, d, self.factor(next(self.step)) * gamma, delay)
 
 
-def warmed(part: Any, after: Callable[[int], float]) -> Callable[[int], float]:
-    """(s + 1)/w until the warm-up w has ended, then the rule, which counts from there."""
+def with_warm_up(part: Any, after: Callable[[int], float]) -> Callable[[int], float]:
+    """Return the factor (s + 1)/w during the warm-up w, and after(s − w) from then on."""
     w = part.warm_up
     return lambda s: (s + 1) / w if s + 1 < w else after(max(0, s - w))
 
@@ -152,7 +147,7 @@ def warmed(part: Any, after: Callable[[int], float]) -> Callable[[int], float]:
 def cosine(part: Any) -> Callable[[int], float]:
     """ℓ + (1 − ℓ)(1 + cos(π t/T))/2."""
     length = part.length - part.warm_up
-    return warmed(
+    return with_warm_up(
         part,
         lambda t: (
             part.least + (1 - part.least) * (1 + math.cos(math.pi * min(t, length) / length)) / 2
@@ -163,20 +158,20 @@ def cosine(part: Any) -> Callable[[int], float]:
 def linear_decay(part: Any) -> Callable[[int], float]:
     """1 − (1 − ℓ) t/T."""
     length = part.length - part.warm_up
-    return warmed(part, lambda t: 1 - (1 - part.least) * min(t, length) / length)
+    return with_warm_up(part, lambda t: 1 - (1 - part.least) * min(t, length) / length)
 
 
 class Row(NamedTuple):
-    """What a part does."""
+    """Test settings and reference behavior of a part."""
 
     settings: tuple[str, ...] = ("",)
-    """Its parameters as a recipe's text has them; a list has one number for each of N workers."""
-    delivers: Callable[[Any], Callable[[np.ndarray, Take], np.ndarray]] = a_gradient
-    """Of a part: what a job at x is to the server, made of gradients of its worker's."""
+    """Parameter strings in recipe syntax; a list has one value for each of the N workers."""
+    delivers: Callable[[Any], Callable[[np.ndarray, Take], np.ndarray]] = plain_gradient
+    """Maps a part to a function that computes a job's result from x and the worker's gradients."""
     factor: Callable[[Any, float], float] = one
-    """Of a part and γ: the factor on what is delivered."""
+    """Maps a part and γ to the factor on a job's result."""
     moves: Callable[[Any], Callable[..., np.ndarray]] = lambda part: Descent()
-    """Of a part: the next model from x, d, γ and the delay, 0."""
+    """Maps a part to a function that computes the next model from x, d, γ and the delay."""
 
 
 def clipped(part: Any) -> Callable[[np.ndarray, Take], np.ndarray]:
@@ -190,11 +185,11 @@ def clipped(part: Any) -> Callable[[np.ndarray, Take], np.ndarray]:
 
 
 def local_steps(part: Any) -> Callable[[np.ndarray, Take], np.ndarray]:
-    """(y_0 − y_Q)/η, as the sum of the gradients, which is one for η = 0 as well."""
+    """(y_0 − y_Q)/η, computed as the sum of the gradients so that η = 0 works too."""
 
     def delivered(x: np.ndarray, take: Take) -> np.ndarray:
         total, y = np.zeros_like(x), x
-        for _ in range(np.atleast_1d(part.n)[0]):  # the one worker's
+        for _ in range(np.atleast_1d(part.n)[0]):  # the first worker's count
             g = take(y)
             total, y = total + g, y - part.stepsize * g
         return total
@@ -220,56 +215,56 @@ def local_adam(part: Any) -> Callable[[np.ndarray, Take], np.ndarray]:
 
 
 def top_k(part: Any) -> Callable[[np.ndarray, Take], np.ndarray]:
-    """The K largest of a = g + e; e = a less those, with feedback."""
+    """Top-K of a = g + e; with feedback, e keeps the rest."""
     error: Any = 0.0
 
     def delivered(x: np.ndarray, take: Take) -> np.ndarray:
         nonlocal error
         a = take(x) + error
         c = np.zeros_like(a)
-        places = np.argsort(-abs(a), kind="stable")[: part.k]
-        c[places] = a[places]
+        indices = np.argsort(-abs(a), kind="stable")[: part.k]
+        c[indices] = a[indices]
         error = a - c if part.feedback else 0.0
         return c
 
     return delivered
 
 
-def levels(part: Any) -> Callable[[np.ndarray, Take], np.ndarray]:
-    """C(a) of a = g + e, as the part's own formula has it; e = a − C(a), with feedback."""
+def quantized(part: Any) -> Callable[[np.ndarray, Take], np.ndarray]:
+    """C(a) for a = g + e, using `FORMULAS`; with feedback, e = a − C(a)."""
     error: Any = 0.0
     draws = itertools.count()
 
     def delivered(x: np.ndarray, take: Take) -> np.ndarray:
         nonlocal error
         a = take(x) + error
-        chance = chances(a.size, next(draws), worker=0, key=KEY)
-        c = FORMULAS[part.name](part, a, chance)
+        noise = rounding_noise(a.size, next(draws), worker=0, key=KEY)
+        c = FORMULAS[part.name](part, a, noise)
         error = a - c if part.feedback else 0.0
         return c
 
     return delivered
 
 
-def _sign(part: Any, a: np.ndarray, chance: np.ndarray) -> np.ndarray:
+def _sign(part: Any, a: np.ndarray, noise: np.ndarray) -> np.ndarray:
     return np.mean(abs(a)) * np.sign(a)
 
 
-def _qsgd(part: Any, a: np.ndarray, chance: np.ndarray) -> np.ndarray:
+def _qsgd(part: Any, a: np.ndarray, noise: np.ndarray) -> np.ndarray:
     unit = np.linalg.norm(a) / part.levels
     omega = min(a.size / part.levels**2, math.sqrt(a.size) / part.levels)
-    return unit * np.floor(a / unit + chance) / (1 + omega * part.feedback)
+    return unit * np.floor(a / unit + noise) / (1 + omega * part.feedback)
 
 
-def _quantize(part: Any, a: np.ndarray, chance: np.ndarray) -> np.ndarray:
+def _quantize(part: Any, a: np.ndarray, noise: np.ndarray) -> np.ndarray:
     unit = (a.max() - a.min()) / (2**part.bits - 1)
-    r = 0.5 if part.rounding == "nearest" else chance
+    r = 0.5 if part.rounding == "nearest" else noise
     return a.min() + unit * np.floor((a - a.min()) / unit + r)
 
 
-def _natural(part: Any, a: np.ndarray, chance: np.ndarray) -> np.ndarray:
+def _natural(part: Any, a: np.ndarray, noise: np.ndarray) -> np.ndarray:
     below = 2.0 ** np.floor(np.log2(abs(a)))
-    return np.sign(a) * below * np.where(abs(a) / below - 1 > 1 - chance, 2, 1)
+    return np.sign(a) * below * np.where(abs(a) / below - 1 > 1 - noise, 2, 1)
 
 
 FORMULAS = {
@@ -278,11 +273,11 @@ FORMULAS = {
     "quantize": _quantize,
     "natural": _natural,
 }
-"""What these encoders make of a vector, given a random number for each of its own."""
+"""Reference quantizers, given a vector and one uniform random value per coordinate."""
 
 
 def power_sgd(part: Any) -> Callable[[np.ndarray, Take], np.ndarray]:
-    """The projection of a = g + e, two rows of three, onto what M Q spans; Q = Mᵀ P is kept."""
+    """Projection of a = g + e, as a 2 × 3 matrix, onto the span of M Q; Q = Mᵀ P is reused."""
     error: Any = 0.0
     stream, q = encoder_stream(KEY, 0, 0), None
 
@@ -313,7 +308,7 @@ def private_momentum(part: Any) -> Callable[[np.ndarray, Take], np.ndarray]:
 
 
 def drops(part: Any) -> Callable[[np.ndarray, Take], np.ndarray]:
-    """g + e or nothing, by number −1 of the job's stream; e is what was not sent, with feedback."""
+    """g + e or 0, decided by index −1 of the job's stream; with feedback, e is the unsent part."""
     error: Any = 0.0
     draws = itertools.count()
 
@@ -328,8 +323,10 @@ def drops(part: Any) -> Callable[[np.ndarray, Take], np.ndarray]:
 
 
 def faults(part: Any) -> Callable[[np.ndarray, Take], np.ndarray]:
-    """The gradient before, since one worker alone is late each time; with its own in the place of
-    what is missing it goes on as if nothing were."""
+    """The previous gradient, since a single worker is always late.
+
+    With substitution, the worker computes as if its late gradient had been applied.
+    """
     late: Any = 0.0
 
     def delivered(x: np.ndarray, take: Take) -> np.ndarray:
@@ -368,7 +365,9 @@ ROWS: dict[str, Row] = {
     ),
     "step-decay": Row(
         ("length=9,factor=0.5", "length=8,warm_up=5"),
-        moves=lambda part: Scheduled(warmed(part, lambda t: part.factor ** (t // part.length))),
+        moves=lambda part: Scheduled(
+            with_warm_up(part, lambda t: part.factor ** (t // part.length))
+        ),
     ),
     "local-adam": Row(
         ("n=3,stepsize=0.1,weight_decay=0.2", "n=1/3/2/5,stepsize=0.05,momentum=0.5"), local_adam
@@ -384,14 +383,14 @@ ROWS: dict[str, Row] = {
     "clip": Row(("threshold=0.5", "threshold=1e9"), clipped),
     "top-k": Row(("k=2", "k=1,feedback=true", "k=3,feedback=true"), top_k),
     "rand-k": Row(("k=6", "share=1,feedback=true")),  # all six: nothing is lost
-    "sign": Row(("", "feedback=true"), levels),
-    "qsgd": Row(("levels=3", "levels=3,feedback=true"), levels),
+    "sign": Row(("", "feedback=true"), quantized),
+    "qsgd": Row(("levels=3", "levels=3,feedback=true"), quantized),
     "quantize": Row(
         ("bits=3,feedback=true,twice=true", "bits=3,rounding=stochastic"),
-        levels,
-        moves=lambda part: Again(part) if part.twice else Descent(),
+        quantized,
+        moves=lambda part: Requantized(part) if part.twice else Descent(),
     ),
-    "natural": Row(("", "feedback=true"), levels),
+    "natural": Row(("", "feedback=true"), quantized),
     "drops": Row(("share=0.3", "share=0.3,feedback=true"), drops),
     "faults": Row(("", "substitute=true"), faults),
     "power-sgd": Row(("", "feedback=true"), power_sgd),
@@ -464,13 +463,17 @@ NAMED: dict[str, dict[str, str]] = {
         ),
     },
 }
-"""What recipes with a name of their own stand for, written out, setting by setting."""
+"""Predefined recipes: maps each name and setting to the equivalent explicit recipe."""
 
 
 def spelt(name: str, setting: str) -> str:
-    """Return a name with its parameters, as a text."""
+    """Return a name and its parameters in recipe syntax."""
     return f"{name}:{setting}" if setting else name
 
 
 PARTS = [spelt(name, setting) for name, row in ROWS.items() for setting in row.settings]
-RECIPES = {spelt(name, said): same for name, rows in NAMED.items() for said, same in rows.items()}
+RECIPES = {
+    spelt(name, setting): expanded
+    for name, rows in NAMED.items()
+    for setting, expanded in rows.items()
+}

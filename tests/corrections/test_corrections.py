@@ -1,4 +1,4 @@
-"""What the server does to a gradient, against plain NumPy, and in live runs."""
+"""Server-side corrections, compared with NumPy and checked in training runs."""
 
 from __future__ import annotations
 
@@ -15,23 +15,23 @@ both_precisions = pytest.mark.parametrize("dtype", [np.float64, np.float32])
 
 
 def corrected(correction: Correction, dtype, lanes: slice) -> np.ndarray:
-    """Three gradients of a thirteen-dimensional model after the kernel, some lanes of five."""
+    """Return three corrected 13-dimensional gradients, for a subset of five lanes."""
     rng = np.random.default_rng(3)
     blocks = rng.normal(size=(3, 3, 13, 5)).astype(dtype)[..., lanes]
     stepsizes = np.linspace(0.1, 1, 5).astype(dtype)[lanes]
     memory = np.zeros((correction.n_blocks(4), *blocks.shape[2:]), dtype)
-    found = []
+    outputs = []
     for g, x_read, x_now in blocks:
         out, models = g.copy(), (x_read.copy(), x_now.copy())
         type(correction).kernel(correction.parameters(), out, *models, 2, stepsizes, 1, memory)
         np.testing.assert_array_equal(models, (x_read, x_now))
-        found.append(out)
-    return np.array(found)
+        outputs.append(out)
+    return np.array(outputs)
 
 
 @both_precisions
 @pytest.mark.parametrize("correction", ALL, ids=str)
-def test_a_lane_is_that_of_the_lane_alone(dtype, correction):
+def test_lanes_are_independent(dtype, correction):
     together = corrected(correction, dtype, slice(None))
     assert together.dtype == dtype
     for lane in range(5):
@@ -39,16 +39,18 @@ def test_a_lane_is_that_of_the_lane_alone(dtype, correction):
         assert together[..., lane].tobytes() == alone[..., 0].tobytes()
 
 
-def test_compensation_is_worked_by_hand():
-    """g = 2, x_now − x_read = 3, λ = ½: 2 + ½·4·3 = 8. Adaptive, m = ½: mean square ½·4 = 2, then
-    ½·2 + ½·4 = 3: 2 + ½·4·3/√(2 + 1e-7), 2 + ½·4·3/√(3 + 1e-7)."""
+def test_delay_compensation_by_hand():
+    """g = 2, x_now − x_read = 3 and λ = ½ give 2 + ½·4·3 = 8.
+
+    With m = ½, the mean square is 2 and then 3, and λ is divided by its square root.
+    """
     x_read, x_now, stepsizes = np.ones((1, 1)), np.full((1, 1), 4.0), np.ones(1)
-    for correction, wanted in (
+    for correction, expected in (
         (DelayCompensation(0.5), [8.0, 8.0]),
         (DelayCompensation(0.5, 0.5), [2 + 6 / math.sqrt(2 + 1e-7), 2 + 6 / math.sqrt(3 + 1e-7)]),
     ):
         memory = np.zeros((correction.n_blocks(4), 1, 1))
-        for number in wanted:
+        for number in expected:
             g = np.full((1, 1), 2.0)
             type(correction).kernel(
                 correction.parameters(), g, x_read, x_now, 1, stepsizes, 0, memory
@@ -74,24 +76,24 @@ def test_compensation_is_worked_by_hand():
         (lambda: Mixing(0), "Mixing: local_stepsize must be finite and > 0, got 0."),
     ],
 )
-def test_a_parameter_that_cannot_be_is_refused(refused, make, text):
+def test_rejects_invalid_parameters(refused, make, text):
     assert refused(make) == text
 
 
 @pytest.mark.parametrize("dtype", ["float64", "float32"])
 @pytest.mark.parametrize("method", ["pure", "pure:wait=2", "ringleader"])
 @pytest.mark.parametrize("correction", ALL, ids=str)
-def test_a_run_on_threads_replays_bit_for_bit(correction, method, dtype):
+def test_threaded_run_replays_bitwise(correction, method, dtype):
     problem = ag.problems.Quadratic(np.linspace(0.1, 1, 6), n_workers=3, noise=0.3)
     run = ag.train(problem, (method, correction, "polynomial"), 0.3, steps=60, dtype=dtype)
-    # It may diverge, as threads have it; a lane that is evaluated would end where that shows.
+    # The run may diverge, depending on thread timing; an evaluation would stop the replay early.
     again = ag.replay(run.trace, problem, 0.3, dtype=dtype, evaluations=0)
     np.testing.assert_array_equal(again.models[:, 0], run.model)
 
 
 @pytest.mark.parametrize("correction", ALL, ids=str)
-def test_many_lanes_are_single_lanes(correction):
-    """Through the whole walk, a lane that diverges and is taken out among them, if one can."""
+def test_replay_lanes_are_independent(correction):
+    """Includes a diverging lane where the correction allows a large stepsize."""
     problem = ag.problems.Quadratic(np.linspace(0.1, 1, 6), n_workers=3, noise=0.3)
     trace = ag.simulate("random", "normal", n_workers=3, steps=80)
     stepsizes = [0.02, min(30.0, correction.largest_stepsize), 0.1, 0.3]

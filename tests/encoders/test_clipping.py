@@ -1,4 +1,4 @@
-"""Clipping at the worker, against plain NumPy."""
+"""Gradient clipping, compared with NumPy."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ both_precisions = pytest.mark.parametrize("dtype", [np.float64, np.float32])
 
 
 def encoded(encoder: Encoder, g: np.ndarray) -> np.ndarray:
-    """What the kernel makes of a gradient."""
+    """Return the kernel's output for a gradient."""
     out = np.ascontiguousarray(g).copy()
     memory = np.zeros((0, *g.shape), g.dtype)
     type(encoder).kernel(encoder.parameters(), out, 2, 7, 11, memory, np.zeros(0, np.int64))
@@ -22,7 +22,7 @@ def encoded(encoder: Encoder, g: np.ndarray) -> np.ndarray:
 
 
 def gradients(dtype, n_lanes: int) -> np.ndarray:
-    """Gradients of norms from about 0.01 to 1000."""
+    """Return gradients with norms from about 0.01 to 1000."""
     rng = np.random.default_rng(n_lanes)
     sizes = 10.0 ** rng.uniform(-2, 3, n_lanes)
     return (sizes * rng.normal(size=(11, n_lanes))).astype(dtype)
@@ -31,16 +31,16 @@ def gradients(dtype, n_lanes: int) -> np.ndarray:
 @both_precisions
 @pytest.mark.parametrize("threshold", [1e-3, 1.0, 20.0])
 @pytest.mark.parametrize("n_lanes", [1, 2, 9])
-def test_clip_is_the_formula_lane_by_lane(dtype, threshold, n_lanes):
+def test_matches_formula(dtype, threshold, n_lanes):
     g = gradients(dtype, n_lanes)
     norms = np.linalg.norm(g.astype(np.float64), axis=0)
-    wanted = np.minimum(1, threshold / norms) * g
+    expected = np.minimum(1, threshold / norms) * g
     precision = 1e-14 if dtype == np.float64 else 1e-6
-    np.testing.assert_allclose(encoded(Clip(threshold), g), wanted, rtol=precision)
+    np.testing.assert_allclose(encoded(Clip(threshold), g), expected, rtol=precision)
 
 
 @both_precisions
-def test_clip_leaves_what_is_short_enough_to_the_bit(dtype):
+def test_small_gradient_is_unchanged(dtype):
     g = gradients(dtype, 5)
     np.testing.assert_array_equal(encoded(Clip(1e6), g), g)
     np.testing.assert_array_equal(encoded(Clip(1.0), np.zeros((4, 2), dtype)), 0)
@@ -48,12 +48,12 @@ def test_clip_leaves_what_is_short_enough_to_the_bit(dtype):
     np.testing.assert_array_equal(encoded(Clip(5.0), edge), edge)
 
 
-def test_a_norm_may_be_beyond_the_largest_float():
+def test_norm_may_overflow():
     np.testing.assert_allclose(encoded(Clip(1.0), np.full((4, 1), 1.7e308)), 0.5, rtol=1e-12)
 
 
 @both_precisions
-def test_a_clipped_lane_is_that_of_the_lane_alone(dtype):
+def test_lanes_are_independent(dtype):
     g = gradients(dtype, 7)
     together = encoded(Clip(0.5), g)
     for lane in range(7):
@@ -61,22 +61,22 @@ def test_a_clipped_lane_is_that_of_the_lane_alone(dtype):
         assert together[:, lane].tobytes() == alone.tobytes()
 
 
-def test_a_lane_that_blew_up_leaves_the_others_alone():
+def test_diverged_lane_does_not_affect_others():
     g = gradients(np.float64, 3)
-    wanted = encoded(Clip(0.5), g)
-    for poison in (np.nan, np.inf):
-        ill = g.copy()
-        ill[:, 1] = poison
-        np.testing.assert_array_equal(encoded(Clip(0.5), ill)[:, [0, 2]], wanted[:, [0, 2]])
-        assert not np.isfinite(encoded(Clip(0.5), ill)[:, 1]).any()
+    expected = encoded(Clip(0.5), g)
+    for bad_value in (np.nan, np.inf):
+        corrupted = g.copy()
+        corrupted[:, 1] = bad_value
+        np.testing.assert_array_equal(encoded(Clip(0.5), corrupted)[:, [0, 2]], expected[:, [0, 2]])
+        assert not np.isfinite(encoded(Clip(0.5), corrupted)[:, 1]).any()
 
 
-def test_single_precision_gradients_of_any_size_are_clipped():
+def test_clips_large_float32_gradient():
     g = np.array([[3e37], [4e37]], np.float32)
     np.testing.assert_allclose(encoded(Clip(5.0), g), [[3.0], [4.0]], rtol=1e-6)
 
 
-def test_clipping_remembers_nothing():
+def test_is_stateless():
     assert Clip().n_blocks() == 0
     assert Clip().name == "clip"
     assert Clip().parameters().dtype == np.float64
@@ -93,5 +93,5 @@ def test_clipping_remembers_nothing():
         (None, "Clip: threshold must be a number, got None."),
     ],
 )
-def test_a_threshold_that_cannot_be_is_refused(refused, threshold, text):
+def test_rejects_invalid_threshold(refused, threshold, text):
     assert refused(lambda: Clip(threshold)) == text

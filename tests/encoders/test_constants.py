@@ -1,4 +1,4 @@
-"""The constants that encoders declare, on random vectors and on those that are worst for them."""
+"""Declared error bounds of encoders, on random and worst-case vectors."""
 
 from __future__ import annotations
 
@@ -31,33 +31,43 @@ KINDS = {
 }
 
 
-def shaped(dim: int, seed: int, kind: str) -> np.ndarray:
-    """Vectors that are worst for some encoder, and ordinary ones."""
+def make_vector(dim: int, seed: int, kind: str) -> np.ndarray:
+    """Return a worst-case or a typical vector of the given kind."""
     rng = np.random.default_rng(seed)
     signs, spike = rng.choice([-1.0, 1.0], dim), np.eye(1, dim, rng.integers(dim))[0]
     return {
         "normal": rng.normal(size=dim),
         "heavy tails": rng.standard_cauchy(dim),
-        "all alike": signs,
-        "one alone": spike,
+        "equal magnitudes": signs,
+        "one-hot": spike,
         "between powers": signs * 4 / 3,
         "between levels": np.resize([1.0, -1.0, *[0.0] * int(rng.integers(1, 7))], dim),
     }[kind]
 
 
-SHAPES = ["normal", "heavy tails", "all alike", "one alone", "between powers", "between levels"]
+SHAPES = [
+    "normal",
+    "heavy tails",
+    "equal magnitudes",
+    "one-hot",
+    "between powers",
+    "between levels",
+]
 NUMBERS = st.sampled_from([0.0, 1.0, -1.0, 1 / 15, 1e-3, 1e4]) | st.floats(-100, 100).filter(
     lambda number: abs(number) > 1e-9
 )
 VECTORS = arrays(np.float64, st.integers(1, 12), elements=NUMBERS) | st.builds(
-    shaped, st.sampled_from([1, 2, 9, 64, 100, 1030]), st.integers(0, 99), st.sampled_from(SHAPES)
+    make_vector,
+    st.sampled_from([1, 2, 9, 64, 100, 1030]),
+    st.integers(0, 99),
+    st.sampled_from(SHAPES),
 )
 
 
-def errors_of(encoder, g: np.ndarray, draws: int) -> np.ndarray:
-    """(C(g) − g)/‖g‖ in so many draws, a row each."""
-    found = np.array([encoded(encoder, g[:, None], draw)[:, 0] for draw in range(draws)], float)
-    return (found - g) / (np.linalg.norm(g.astype(float)) or 1.0)
+def relative_errors(encoder, g: np.ndarray, draws: int) -> np.ndarray:
+    """Return (C(g) − g)/‖g‖, with one row per draw."""
+    outputs = np.array([encoded(encoder, g[:, None], draw)[:, 0] for draw in range(draws)], float)
+    return (outputs - g) / (np.linalg.norm(g.astype(float)) or 1.0)
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -65,14 +75,13 @@ def errors_of(encoder, g: np.ndarray, draws: int) -> np.ndarray:
 @given(data=st.data(), g=VECTORS, dtype=st.sampled_from([np.float64, np.float32]),
        power=st.sampled_from([-40, 0, 30]))  # fmt: skip
 def test_declared_constants_hold(kind, data, g, dtype, power):
-    """‖C(g) − g‖² <= γ ‖g‖², or ω ‖g‖²: of each draw where it is called certain, else in the mean,
-    to within five standard errors; and E C(g) = g where ω is given, likewise.
+    """Bounds hold per draw for deterministic encoders, and otherwise within five standard errors.
 
-    What is rare may not come in so few draws, and then the error is not seen: it is at most 1/DRAWS
-    for a code that leaves out nearly everything nearly always.
+    Where ω is given, E C(g) = g is checked too. Rare events may not occur in so few draws; the
+    5/DRAWS slack covers an encoder that almost always drops almost everything.
     """
     encoder, g = data.draw(KINDS[kind]), (g * 2.0**power).astype(dtype)
-    errors = errors_of(encoder, g, 2 if encoder.is_deterministic else DRAWS)
+    errors = relative_errors(encoder, g, 2 if encoder.is_deterministic else DRAWS)
     squares, rounding = np.square(errors).sum(axis=1), 20 * np.finfo(dtype).eps
     slack = 0 if encoder.is_deterministic else 5 * squares.std() / math.sqrt(DRAWS) + 5 / DRAWS
     gamma, omega = encoder.contraction(g.size), encoder.variance(g.size)
@@ -90,22 +99,22 @@ def test_declared_constants_hold(kind, data, g, dtype, power):
         (RandK(k=4), np.ones(16), 16 / 4 - 1),
         (Sign(), np.eye(1, 16)[0], 1 - 1 / 16),
         (Natural(), np.full(16, 4 / 3), 1 / 8),
-        (QSGD(2, bucket=None), np.ones(16), 1.0),  # each 1/4 of the norm: off by 1/4 either way
+        (QSGD(2, bucket=None), np.ones(16), 1.0),  # each value is 1/4 of the norm and off by 1/4
     ],
     ids=str,
 )
-def test_no_smaller_constant_would_hold(encoder, worst, constant):
-    """Each at its worst vector, by hand."""
+def test_constants_are_tight(encoder, worst, constant):
+    """Each encoder attains its bound on a hand-picked vector."""
     assert np.nanmin([encoder.contraction(16), encoder.variance(16)]) >= constant - 1e-12
-    squares = np.square(errors_of(encoder, worst, 2000)).sum(axis=1)
+    squares = np.square(relative_errors(encoder, worst, 2000)).sum(axis=1)
     assert squares.mean() == pytest.approx(constant, rel=0.02)
-    if not isinstance(encoder, QSGD):  # whose paper has a bound that is wider
+    if not isinstance(encoder, QSGD):  # QSGD's published bound is not tight
         assert np.nanmin([encoder.contraction(16), encoder.variance(16)]) == pytest.approx(constant)
 
 
-def test_four_bits_in_a_bucket_of_1024_are_no_contraction():
-    """Between −1 and 1 all zeros are half a unit of 2/15 off: 1022/15² against ‖g‖² = 2."""
+def test_default_quantize_is_not_contractive():
+    """In [−1, 1], each zero is off by half the unit 2/15: an error of 1022/15² for ‖g‖² = 2."""
     g = np.append([1.0, -1.0], np.zeros(1022))
-    assert np.square(errors_of(Quantize(), g, 1)).sum() == pytest.approx(1022 / 15**2 / 2)
+    assert np.square(relative_errors(Quantize(), g, 1)).sum() == pytest.approx(1022 / 15**2 / 2)
     assert Quantize().distortion(1024) == pytest.approx(1022 / 15**2 / 2)
     assert math.isnan(Quantize().contraction(1024))

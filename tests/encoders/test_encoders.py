@@ -1,4 +1,4 @@
-"""Encoders in general: where they run, and what is refused."""
+"""Encoders in training and replay, including user-defined ones."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def _mark(parameters, g, worker, draw, key, memory, scratch):
 
 @dataclass(frozen=True)
 class Mark(Encoder):
-    """Every gradient is what the encoder is told."""
+    """Replaces a gradient by a value that identifies the kernel's arguments."""
 
     blocks: int = 0
     kernel: ClassVar = _mark
@@ -40,29 +40,28 @@ class Mark(Encoder):
 PROBLEM = ag.problems.Tridiagonal(3, n_workers=2)
 
 
-def test_an_encoder_is_told_worker_draw_and_stream():
-    """At the worker: what it delivers is encoded already."""
+def test_kernel_receives_worker_draw_and_key():
     out = np.empty((3, 1))
     assert Computation(PROBLEM, "float64", 50, 1, Mark())(np.ones((3, 1)), 7, out)
     np.testing.assert_array_equal(out, 1057.0)
 
 
-def test_a_replay_encodes_as_the_worker_does():
-    """Two workers one after the other: x_0 − γ Σ (1000 worker + draw + key), by hand."""
+def test_replay_passes_same_arguments():
+    """The final model is x_0 − γ Σ (1000 worker + draw + key)."""
     from asgrad.kernels.random import Purpose, stream_key
 
     trace = ag.simulate(ag.methods.Pure(), ag.times.Fixed([1.0, 1.5]), n_workers=2, steps=3)
     result = ag.replay(trace, PROBLEM, 0.5, recipe=Mark(), x0=np.zeros(3), evaluations=0)
     key = np.float64(stream_key(0, Purpose.GRADIENT))
     # Arrivals at 1 (worker 0), 1.5 (worker 1), 2 (worker 0, draw 1).
-    wanted = 0.0
-    for told in (0, 1000, 1):
-        wanted = wanted - 0.5 * np.float64(told + key)
-    np.testing.assert_allclose(result.models[:, 0], wanted, rtol=1e-12)
+    expected = 0.0
+    for job_code in (0, 1000, 1):
+        expected = expected - 0.5 * np.float64(job_code + key)
+    np.testing.assert_allclose(result.models[:, 0], expected, rtol=1e-12)
 
 
-def test_what_is_not_finite_is_refused_before_it_is_encoded():
-    """An encoder may hide it."""
+def test_nonfinite_gradient_rejected_before_encoding():
+    """Encoding could hide a non-finite value."""
     out, x = np.empty((3, 1)), np.full((3, 1), np.inf)
     assert not Computation(PROBLEM, "float64", 50, 1, Mark())(x, 7, out)
     assert not np.isfinite(out).all()
@@ -70,7 +69,7 @@ def test_what_is_not_finite_is_refused_before_it_is_encoded():
 
 @inlined
 def _add_up(parameters, g, worker, draw, key, memory, scratch):
-    """g ← the sum of all gradients so far, and the number of them in the second block."""
+    """Set g to the sum of all gradients so far, plus 100 times their count."""
     for i in range(g.shape[0]):
         for lane in range(g.shape[1]):
             memory[0, i, lane] += g[i, lane]
@@ -80,7 +79,7 @@ def _add_up(parameters, g, worker, draw, key, memory, scratch):
 
 @dataclass(frozen=True)
 class AddUp(Mark):
-    """An encoder that remembers two blocks; a third one with feedback."""
+    """An encoder with two state blocks, plus a residual with feedback."""
 
     blocks: int = 2
     feedback: bool = False
@@ -88,8 +87,8 @@ class AddUp(Mark):
 
 
 @pytest.mark.parametrize("feedback", [False, True])
-def test_an_encoder_of_ones_own_may_remember(feedback):
-    """Rennala drops gradients, which it sees as well."""
+def test_user_encoder_may_have_state(feedback):
+    """Gradients that Rennala drops also update the state."""
     recipe = ("rennala:batch=2", AddUp(feedback=feedback))
     run = ag.train(PROBLEM, recipe, 1e-3, workers=ag.Virtual("normal"), steps=15)
     again = ag.replay(run.trace, PROBLEM, 1e-3, recipe=recipe)
@@ -99,8 +98,7 @@ def test_an_encoder_of_ones_own_may_remember(feedback):
 
 @pytest.mark.parametrize("name", catalogue(ag.encoders))
 @pytest.mark.parametrize("dtype", ["float64", "float32"])
-def test_a_run_with_an_encoder_replays_bit_for_bit(name, dtype):
-    """Encoded by the worker there, by the walk here."""
+def test_run_replays_bitwise(name, dtype):
     problem = ag.problems.Quadratic(np.linspace(0.1, 1, 6), n_workers=3, noise=0.3)
     run = ag.train(problem, f"pure+{name}", 0.3, steps=80, dtype=dtype)
     again = ag.replay(run.trace, problem, 0.3, dtype=dtype, evaluations=0)
@@ -109,8 +107,8 @@ def test_a_run_with_an_encoder_replays_bit_for_bit(name, dtype):
     assert (plain.models[:, 0] != run.model).any()
 
 
-def test_a_gradient_is_clipped_then_has_momentum_then_is_encoded():
-    """In whatever order that is written; against the three, one after the other, in NumPy."""
+def test_order_is_clip_momentum_compress():
+    """The order in the recipe string does not matter."""
     problem = ag.problems.Quadratic(np.linspace(0.1, 1, 6), n_workers=1, x0="normal")
     recipe = "pure+top-k:k=2,feedback=true+private-momentum:0.5+clip:0.3"
     run = ag.train(problem, recipe, 0.2, steps=20)
@@ -119,8 +117,8 @@ def test_a_gradient_is_clipped_then_has_momentum_then_is_encoded():
         g = problem.gradient(x, 0)
         m = 0.5 * m + g * min(1, 0.3 / np.linalg.norm(g))
         a = m + e
-        code = np.where(abs(a) >= np.sort(abs(a))[-2], a, 0)
-        x, e = x - 0.2 * code, a - code
+        compressed = np.where(abs(a) >= np.sort(abs(a))[-2], a, 0)
+        x, e = x - 0.2 * compressed, a - compressed
     np.testing.assert_allclose(run.model, x, rtol=1e-10)
     np.testing.assert_array_equal(ag.replay(run.trace, problem, 0.2).models[:, 0], run.model)
     assert run.trace.recipe.code_bytes(6, 8) == ag.encoders.TopK(k=2).n_bytes(6, 8)

@@ -1,4 +1,4 @@
-"""Gradients that come a round later, and workers that go on with their own meanwhile."""
+"""Crash faults that delay gradients by a round, with and without substitution."""
 
 from __future__ import annotations
 
@@ -15,137 +15,136 @@ from asgrad.training.workers.base import Computation
 GAMMA = 0.1
 
 
-def a_problem(n_workers: int, seed: int = 0) -> ag.Problem:
-    """A noisy quadratic whose workers differ."""
+def make_problem(n_workers: int, seed: int = 0) -> ag.Problem:
+    """Return a noisy quadratic with non-IID workers."""
     return ag.problems.Quadratic(
         np.linspace(0.1, 1.0, 5), n_workers=n_workers, heterogeneity=0.5, noise=0.4, seed=seed,
         x0="normal",
     )  # fmt: skip
 
 
-def late_ones(n: int, n_workers: int, rounds: int, seed: int) -> np.ndarray:
-    """Return who is late in which round, of shape (rounds, n_workers)."""
+def late_mask(n: int, n_workers: int, rounds: int, seed: int) -> np.ndarray:
+    """Return a mask of the late workers, shape (rounds, n_workers)."""
     draws, workers = np.mgrid[:rounds, :n_workers].reshape(2, -1)
     key = stream_key(seed, Purpose.GRADIENT)
     return Faults(n).among(n_workers).missed(workers, draws, key).reshape(rounds, n_workers)
 
 
-def test_as_many_as_is_said_fail_in_every_round_and_none_is_spared():
-    late = late_ones(3, 7, 500, seed=1)
+def test_fault_count_and_distribution():
+    late = late_mask(3, 7, 500, seed=1)
     assert (late.sum(axis=1) == 3).all()
     # Each is late with probability 3/7: four standard deviations of a mean over 500 rounds.
     np.testing.assert_allclose(late.mean(axis=0), 3 / 7, atol=4 * np.sqrt(12 / 49 / 500))
 
 
 @pytest.mark.parametrize("substitute", [False, True])
-def test_a_run_with_faults_is_a_plain_loop_in_which_every_worker_has_a_model(substitute):
-    """p = 4, f = 2: what is late enters the next step; meanwhile g_i stands in, if it may."""
-    p, f, rounds, problem = 4, 2, 40, a_problem(4)
+def test_matches_reference(substitute):
+    """With p = 4 and f = 2, late gradients enter the next step."""
+    p, f, rounds, problem = 4, 2, 40, make_problem(4)
     recipe = f"sync+faults:n=2,substitute={str(substitute).lower()}"
     trace = ag.simulate(recipe, "linear", n_workers=p, steps=rounds, seed=3)
-    key, late = stream_key(3, Purpose.GRADIENT), late_ones(f, p, rounds, seed=3)
-    x = followed = problem.x0
-    views, missing, apart, spread = [x] * p, 0.0, [], []
+    key, late = stream_key(3, Purpose.GRADIENT), late_mask(f, p, rounds, seed=3)
+    x = ideal = problem.x0
+    views, missing, distances, spread = [x] * p, 0.0, [], []
     for t in range(rounds):
-        apart += [np.linalg.norm(followed - view) / GAMMA for view in views]
+        distances += [np.linalg.norm(ideal - view) / GAMMA for view in views]
         g = np.array([problem.gradient(views[i], i, t, key=key) for i in range(p)])
-        followed = followed - GAMMA * g.mean(axis=0)
+        ideal = ideal - GAMMA * g.mean(axis=0)
         x = x - GAMMA / p * (g[~late[t]].sum(axis=0) + missing)
         missing = g[late[t]].sum(axis=0)
         views = [x - GAMMA * f / p * g[i] * substitute for i in range(p)]
         spread += [np.linalg.norm(g[i] - g.mean(axis=0)) for i in range(p)]
     result = ag.replay(trace, problem, GAMMA, evaluations=0)
     np.testing.assert_allclose(result.models[:, 0], x, rtol=1e-10)
-    found = theory.consistency(trace, problem, GAMMA)
-    assert found.measured == pytest.approx(max(apart), rel=1e-9)
-    assert found.n_missed == f * rounds
+    report = theory.consistency(trace, problem, GAMMA)
+    assert report.measured == pytest.approx(max(distances), rel=1e-9)
+    assert report.n_missed == f * rounds
     if substitute:
-        assert found.bound == pytest.approx(2 * max(spread) * f / p, rel=1e-9)
+        assert report.bound == pytest.approx(2 * max(spread) * f / p, rel=1e-9)
     else:
-        assert found.bound == pytest.approx(found.gradient * f / p, rel=1e-9)
-    assert found.mixing_time == 2  # a step stands in all views after the next
+        assert report.bound == pytest.approx(report.gradient * f / p, rel=1e-9)
+    assert report.mixing_time == 2  # a gradient reaches all views one step later
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_faults_stay_within_their_row_of_the_table(seed):
-    """Any number of workers and of faults, any method whose steps use all that is sent alike."""
+def test_consistency_bound_holds(seed):
+    """Covers random worker and fault counts, for methods that weight all gradients equally."""
     rng = np.random.default_rng(seed)
     p = int(rng.integers(1, 9))
-    problem, f = a_problem(p, seed), int(rng.integers(1, p + 1))
+    problem, f = make_problem(p, seed), int(rng.integers(1, p + 1))
     for method in ("sync", "pure", "shuffled:wait=2", "buffered:size=3"):
         for substitute in ("false", "true"):
             recipe = f"{method}+faults:n={f},substitute={substitute}"
             trace = ag.simulate(recipe, "pareto", n_workers=p, steps=60, seed=seed)
-            found = theory.consistency(trace, problem, GAMMA)
-            assert found.n_missed > 0
-            assert found.measured <= found.bound * (1 + 1e-9) + 1e-12, (recipe, str(found))
-            assert found.measured <= found.mixed, (recipe, str(found))
+            report = theory.consistency(trace, problem, GAMMA)
+            assert report.n_missed > 0
+            assert report.measured <= report.bound * (1 + 1e-9) + 1e-12, (recipe, str(report))
+            assert report.measured <= report.mixed, (recipe, str(report))
 
 
-def test_live_workers_meet_the_same_faults():
-    """Threads, whose run replays to the last bit."""
-    problem = a_problem(3)
+def test_threaded_run_replays_bitwise():
+    problem = make_problem(3)
     run = ag.train(problem, "sync+faults:n=1,substitute=true", GAMMA, steps=50)
     again = ag.replay(run.trace, problem, GAMMA)
     np.testing.assert_array_equal(again.models[:, 0], run.model)
     assert theory.consistency(run.trace, problem, GAMMA).n_missed == 50
 
 
-def test_more_faults_than_workers_are_refused(refused):
+def test_rejects_more_faults_than_workers(refused):
     for run in (
-        lambda: ag.train(a_problem(3), "sync+faults:n=4", GAMMA, steps=1),
+        lambda: ag.train(make_problem(3), "sync+faults:n=4", GAMMA, steps=1),
         lambda: ag.simulate("sync+sign+faults:n=4", "fixed", n_workers=3, steps=1),
     ):
-        assert refused(run) == "Faults: n must be at most the number of workers, 3, got 4."
+        assert refused(run) == "Faults: n must be at most 3 (the number of workers), got 4."
 
 
-def test_a_worker_that_goes_on_by_itself_has_no_schedule(refused):
-    """A replay would take γ of the step in which a gradient is used, which nobody knows before."""
+def test_rejects_substitute_with_schedule(refused):
+    """The worker would need the stepsize of a future step."""
     text = refused(lambda: ag.simulate("sync+faults:substitute=true+warm-up", "fixed", n_workers=2))
-    assert "+warm-up does not go with +faults:substitute=true" in text
+    assert "+warm-up cannot be combined with +faults:substitute=true" in text
 
 
-def test_threads_that_share_the_model_have_none_of_their_own(refused):
+def test_rejects_substitute_in_shared_memory(refused):
     shared = ag.SharedMemory()
     text = refused(
         lambda: ag.train(
-            a_problem(2), "pure+faults:substitute=true", GAMMA, workers=shared, steps=1
+            make_problem(2), "pure+faults:substitute=true", GAMMA, workers=shared, steps=1
         )
     )
-    assert "none of their own" in text
+    assert "substitute needs a local model per worker" in text
 
 
-def test_what_is_late_may_be_a_code():
-    """Two workers, of whom both are late each time: x moves by the codes of the step before."""
-    problem, recipe = a_problem(2), "sync+faults:n=2+top-k:k=2,feedback=true"
+def test_faults_after_compression():
+    """Both workers are always late, so x moves by the previous step's compressed gradients."""
+    problem, recipe = make_problem(2), "sync+faults:n=2+top-k:k=2,feedback=true"
     trace = ag.simulate(recipe, "fixed", n_workers=2, steps=12, seed=3)
-    assert trace.header.recipe == "sync+top-k:k=2,feedback=true+faults:n=2"  # whatever the order
+    assert trace.header.recipe == "sync+top-k:k=2,feedback=true+faults:n=2"  # canonical order
     x, late, errors = problem.x0, 0.0, np.zeros((2, 5))
     for t in range(12):
-        codes = np.zeros((2, 5))
+        compressed = np.zeros((2, 5))
         for i in range(2):
             a = errors[i] + problem.gradient(x, i, t, key=stream_key(3, Purpose.GRADIENT))
             kept = np.argsort(-abs(a))[:2]
-            codes[i, kept] = a[kept]
-            errors[i] = a - codes[i]
-        x, late = x - GAMMA * late, codes.mean(axis=0)
+            compressed[i, kept] = a[kept]
+            errors[i] = a - compressed[i]
+        x, late = x - GAMMA * late, compressed.mean(axis=0)
     result = ag.replay(trace, problem, GAMMA, evaluations=0)
     np.testing.assert_allclose(result.models[:, 0], x, rtol=1e-10)
 
 
-def test_what_is_late_may_have_been_dropped_before():
-    """Of two workers both are late each time; what is dropped is sent again with the next."""
-    problem = a_problem(2)
+def test_faults_after_drops():
+    """Both workers are always late, and dropped gradients are resent."""
+    problem = make_problem(2)
     recipe = "sync+faults:n=2+drops:share=0.4,feedback=true"
     trace = ag.simulate(recipe, "fixed", n_workers=2, steps=25, seed=3)
     assert trace.header.recipe == "sync+drops:share=0.4,feedback=true+faults:n=2"
     key, workers = stream_key(3, Purpose.GRADIENT), np.arange(2)
-    x, late, owed, n_dropped = problem.x0, 0.0, np.zeros((2, 5)), 0
+    x, late, residuals, n_dropped = problem.x0, 0.0, np.zeros((2, 5)), 0
     for t in range(25):
         dropped = ag.encoders.Drops(0.4).missed(workers, np.full(2, t), key)
-        owed += [problem.gradient(x, i, t, key=key) for i in range(2)]
-        x, late = x - GAMMA * late, owed[~dropped].sum(axis=0) / 2
-        owed[~dropped] = 0.0
+        residuals += [problem.gradient(x, i, t, key=key) for i in range(2)]
+        x, late = x - GAMMA * late, residuals[~dropped].sum(axis=0) / 2
+        residuals[~dropped] = 0.0
         n_dropped += dropped.sum()
     assert n_dropped > 10
     result = ag.replay(trace, problem, GAMMA, evaluations=0)
@@ -153,8 +152,8 @@ def test_what_is_late_may_have_been_dropped_before():
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_several_faults_at_once_stay_within_the_row(seed):
-    """Messages dropped and sent again, late ones, and one's own gradient in their place."""
+def test_combined_faults_meet_bound(seed):
+    """Combines drops with feedback, late messages and substitution."""
     rng = np.random.default_rng(seed)
     p = int(rng.integers(1, 7))
     parts = f"drops:share={rng.uniform(0, 0.6)},feedback=true+faults:n={rng.integers(1, p + 1)}"
@@ -162,28 +161,28 @@ def test_several_faults_at_once_stay_within_the_row(seed):
         for more in ("", ",substitute=true", "+top-k:k=4,feedback=true"):
             recipe = f"{method}+{parts}{more}"
             trace = ag.simulate(recipe, "pareto", n_workers=p, steps=60, seed=seed)
-            found = theory.consistency(trace, a_problem(p, seed), GAMMA)
-            assert 0 < found.measured <= found.bound * (1 + 1e-9), (recipe, str(found))
-            assert found.measured <= found.mixed, (recipe, str(found))
+            report = theory.consistency(trace, make_problem(p, seed), GAMMA)
+            assert 0 < report.measured <= report.bound * (1 + 1e-9), (recipe, str(report))
+            assert report.measured <= report.mixed, (recipe, str(report))
 
 
-def test_a_recipe_has_each_fault_once(refused):
+def test_rejects_duplicate_fault(refused):
     text = refused(lambda: ag.simulate("pure+drops+faults+drops", "fixed", n_workers=2))
-    assert "are of one kind" in text
+    assert "are of the same kind" in text
 
 
-def test_directions_cannot_be_encoded_again_beside_messages_that_fail(refused):
+def test_rejects_twice_with_faults(refused):
     text = refused(
         lambda: ag.simulate("sync+quantize:twice=true+faults", "fixed", n_workers=2, steps=1)
     )
-    assert "leave twice out" in text
+    assert "twice=true cannot be combined with other encoders" in text
 
 
 @pytest.mark.parametrize("dtype", ["float64", "float32"])
 @pytest.mark.parametrize("failing", ["faults:n=1", "drops:0.3", "drops:0.3,feedback=true"])
 @pytest.mark.parametrize("code", ["top-k:k=5,feedback=true", "qsgd", "quantize:bits=4"])
-def test_codes_travel_where_messages_fail(code, failing, dtype):
-    """With one byte more; what was late may make a message longer, and none is changed."""
+def test_payload_round_trip_with_faults(code, failing, dtype):
+    """The payload has one extra byte, and is longer only if it includes a late gradient."""
     problem = ag.problems.Tridiagonal(2000, n_workers=4, noise=1.0)
     encoder = parse_recipe("test", f"sync+{code}+{failing}").fitted(2000, (), 4).encoder
     compute, g = Computation(problem, dtype, 5, 1, encoder), np.empty((2000, 1), dtype)

@@ -1,4 +1,4 @@
-"""Workers without a server that are away for a while: who waits, and what models become."""
+"""Worker outages in decentralized methods: waiting times and resulting models."""
 
 from __future__ import annotations
 
@@ -14,23 +14,22 @@ N, DIM, SEED, GAMMA = 4, 5, 3, 0.1
 PROBLEM = ag.problems.Quadratic(
     np.linspace(0.2, 1.0, DIM), n_workers=N, heterogeneity=1.0, noise=0.3
 )
-AWAY = "fixed+away:workers=1,begins=3.5,ends=6.2"
-"""A gradient takes 1 s, so that worker 1 is lost in round 3, begun at second 3, and is back after
-round 6 has begun: the first round that it can have a part in is the 7th."""
+ONE_OUTAGE = "fixed+away:workers=1,begins=3.5,ends=6.2"
+"""With 1 s gradients, worker 1 fails in round 3, returns during round 6 and rejoins in round 7."""
 OUTAGES = "exponential:scale=1+outages:uptime=6,downtime=3"
-GO_ON = ["d-psgd", "choco", "local-gossip:graph=ring,every=2"]
-WAIT = ["dsgt", "d2", "detag:rounds=2", "defacto"]
+FAULT_TOLERANT = ["d-psgd", "choco", "local-gossip:graph=ring,every=2"]
+BLOCKING = ["dsgt", "d2", "detag:rounds=2", "defacto"]
 
 
-def jobs_of(trace: ag.Trace, worker: int) -> list[tuple[float, ...]]:
-    """Draw, start, end and fate of a worker's jobs."""
-    jobs, mine = trace.jobs, trace.jobs.worker == worker
-    columns = jobs.draw[mine], jobs.start_time[mine], jobs.arrival_time[mine], jobs.fate[mine]
+def worker_jobs(trace: ag.Trace, worker: int) -> list[tuple[float, ...]]:
+    """Return the draw, start, end and status of each job of a worker."""
+    jobs, mask = trace.jobs, trace.jobs.worker == worker
+    columns = jobs.draw[mask], jobs.start_time[mask], jobs.arrival_time[mask], jobs.fate[mask]
     return list(zip(*(column.tolist() for column in columns), strict=True))
 
 
 def mean_models(trace: ag.Trace, **options) -> np.ndarray:
-    """x̄ after every step, (n_steps + 1, dim)."""
+    """Return the mean model after every step, shape (n_steps + 1, dim)."""
     seen = []
     ag.replay(
         trace, PROBLEM, GAMMA, evaluations=trace.n_steps,
@@ -39,28 +38,28 @@ def mean_models(trace: ag.Trace, **options) -> np.ndarray:
     return np.array(seen)
 
 
-def drawn(x: np.ndarray, k: int) -> np.ndarray:
-    """All workers' gradients of a round, each at its own model."""
+def round_gradients(x: np.ndarray, k: int) -> np.ndarray:
+    """Return all workers' gradients of round k, each at its local model."""
     key = stream_key(SEED, Purpose.GRADIENT)
     return np.array([PROBLEM.gradient(x[i], i, k, key=key) for i in range(N)])
 
 
-@pytest.mark.parametrize("text", GO_ON)
-def test_others_go_on(text):
-    """A step a second, whoever is away; the gradient at hand is lost."""
-    trace = ag.simulate(text, AWAY, n_workers=N, steps=9)
+@pytest.mark.parametrize("text", FAULT_TOLERANT)
+def test_fault_tolerant_methods_continue(text):
+    """Steps continue once per second; the gradient in progress is lost."""
+    trace = ag.simulate(text, ONE_OUTAGE, n_workers=N, steps=9)
     assert_allclose(trace.step_times, np.arange(1.0, 10.0))
     done, lost = int(JobStatus.APPLIED), int(JobStatus.LOST)
-    mixed = 8.0 if text.startswith("local") else 7.2  # in round 7 it waits for others' gradients
-    assert jobs_of(trace, 1)[3:5] == [(3, 3.0, 3.5, lost), (7, 6.2, mixed, done)]
+    mixed = 8.0 if text.startswith("local") else 7.2  # waits for neighbors in round 7
+    assert worker_jobs(trace, 1)[3:5] == [(3, 3.0, 3.5, lost), (7, 6.2, mixed, done)]
     assert [x.tolist() for x in trace.absences] == [[1], [3.5], [6.2]]
-    there = np.where((np.arange(9) >= 3) & (np.arange(9) < 7), 3, 4)
-    assert_array_equal(np.bincount(trace.contributions.first_step), there)
-    assert_allclose(trace.contributions.weight, 1 / there[trace.contributions.first_step])
+    n_online = np.where((np.arange(9) >= 3) & (np.arange(9) < 7), 3, 4)
+    assert_array_equal(np.bincount(trace.contributions.first_step), n_online)
+    assert_allclose(trace.contributions.weight, 1 / n_online[trace.contributions.first_step])
 
 
-def w_without(silent: bool) -> np.ndarray:
-    """W of a ring of 4 with weights ⅓; where worker 1 is silent, others keep its weight."""
+def ring_matrix(silent: bool) -> np.ndarray:
+    """Return W for a ring of 4; if worker 1 is silent, its neighbors keep its weight."""
     w = np.array([[1, 1, 0, 1], [1, 1, 1, 0], [0, 1, 1, 1], [1, 0, 1, 1]]) / 3
     if silent:
         w[[0, 2], [0, 2]] += w[[0, 2], 1]
@@ -69,106 +68,105 @@ def w_without(silent: bool) -> np.ndarray:
     return w
 
 
-@pytest.mark.parametrize("text", GO_ON)
-def test_models_are_their_twins(text):
-    """Worker 1 keeps its model from x_3 to x_7; what it had told in step 3 still counts if it had.
+@pytest.mark.parametrize("text", FAULT_TOLERANT)
+def test_models_match_reference(text):
+    """Worker 1 keeps its model from x_3 to x_7; a message sent in step 3 still counts.
 
-    The mean is that of the workers that had a part in the step before.
+    The mean is taken over the workers that participated in the previous step.
     """
-    trace = ag.simulate(text, AWAY, n_workers=N, steps=12, seed=SEED)
-    x, known, wanted = np.zeros((N, DIM)), np.zeros((N, DIM)), [np.zeros(DIM)]
+    trace = ag.simulate(text, ONE_OUTAGE, n_workers=N, steps=12, seed=SEED)
+    x, estimates, expected = np.zeros((N, DIM)), np.zeros((N, DIM)), [np.zeros(DIM)]
     for step in range(12):
-        there = np.array([True, not 3 <= step < 7, True, True])
+        online = np.array([True, not 3 <= step < 7, True, True])
         late = text.startswith("local")
-        w = w_without(silent=(3 if late else 4) <= step < 7)
-        g = drawn(x, step)
+        w = ring_matrix(silent=(3 if late else 4) <= step < 7)
+        g = round_gradients(x, step)
         if text == "d-psgd":
             new = w @ x - GAMMA * g
         elif text == "choco":
-            new = x - GAMMA * g + 0.5 * (w @ known - known)
-            known[there] = new[there]  # without an encoder all is told
+            new = x - GAMMA * g + 0.5 * (w @ estimates - estimates)
+            estimates[online] = new[online]  # no compression
         else:
-            new = np.where(there[:, None], x - GAMMA * g, x)
+            new = np.where(online[:, None], x - GAMMA * g, x)
             new = w @ new if step % 2 else new
-        x = np.where(there[:, None], new, x)
-        wanted.append(x[there].mean(axis=0))
-    assert_allclose(mean_models(trace), wanted, atol=1e-13)
+        x = np.where(online[:, None], new, x)
+        expected.append(x[online].mean(axis=0))
+    assert_allclose(mean_models(trace), expected, atol=1e-13)
 
 
-def test_who_is_lost_twice_in_a_row_has_told_its_model_each_time():
-    """Worker 1 is back at 3.9, before the others begin round 4, and is lost in that, too.
+def test_messages_count_in_consecutive_outages():
+    """Worker 1 fails in round 3, returns at 3.9 s and fails again in round 4.
 
-    It had told its model when it began either; so only in rounds 5 and 6 do the others lack it.
+    It sent its model at the start of both rounds, so it is missing only in rounds 5 and 6.
     """
-    away = "fixed+away:workers=1/1,begins=3.5/4.5,ends=3.9/6.2"
-    trace = ag.simulate("d-psgd", away, n_workers=N, steps=9)
-    assert [job[:3] for job in jobs_of(trace, 1)[3:6]] == [
+    times = "fixed+away:workers=1/1,begins=3.5/4.5,ends=3.9/6.2"
+    trace = ag.simulate("d-psgd", times, n_workers=N, steps=9)
+    assert [job[:3] for job in worker_jobs(trace, 1)[3:6]] == [
         (3, 3, 3.5),
         (4, 3.9, 4.5),
         (7, 6.2, 7.2),
     ]
     table = trace.mixings
-    with_it = (table.worker == 1) | (table.other == 1)
-    told = {s for row in np.flatnonzero(with_it) for s in range(*(x[row] for x in table[2:4]))}
-    assert told == {0, 1, 2, 3, 4, 7, 8}
+    involved = (table.worker == 1) | (table.other == 1)
+    steps = {s for row in np.flatnonzero(involved) for s in range(*(x[row] for x in table[2:4]))}
+    assert steps == {0, 1, 2, 3, 4, 7, 8}
 
 
-def test_a_step_is_over_once_it_is_known_who_has_a_part_in_it():
-    """Worker 1 needs 5 s and is lost at 4.5, in its first round, which the others end at 1 s.
+def test_step_waits_until_participants_known():
+    """Worker 1 fails at 4.5 s, during its first round; the others finished that round at 1 s.
 
-    x̄_1 is theirs alone, but only from then on; its neighbours wait as long for its second message.
+    x̄_1 excludes worker 1, which is only known at 4.5 s. Its neighbors wait just as long.
     """
     times = ag.times.Fixed((1.0, 5.0, 1.0, 1.0)), ag.times.ScheduledOutages(1, 4.5)
     for steps, seconds in ((1, [4.5]), (4, [4.5, 4.5, 5.5, 6.5])):
         trace = ag.simulate("d-psgd", times, n_workers=N, steps=steps, seed=SEED)
         assert_allclose(trace.step_times, seconds)
-        mean = -GAMMA * drawn(np.zeros((N, DIM)), 0)[[0, 2, 3]].mean(axis=0)
+        mean = -GAMMA * round_gradients(np.zeros((N, DIM)), 0)[[0, 2, 3]].mean(axis=0)
         assert_allclose(mean_models(trace)[1], mean, atol=1e-15)
 
 
-@pytest.mark.parametrize("text", WAIT)
-def test_others_wait(text):
-    """The numbers are those of a run without outages; only time is not."""
+@pytest.mark.parametrize("text", BLOCKING)
+def test_blocking_methods_wait(text):
+    """Outages change the timing but not the models."""
     trace = ag.simulate(text, OUTAGES, n_workers=N, steps=12, seed=SEED)
-    calm = ag.simulate(text, "exponential:scale=1", n_workers=N, steps=12, seed=SEED)
+    baseline = ag.simulate(text, "exponential:scale=1", n_workers=N, steps=12, seed=SEED)
     assert (trace.jobs.fate == JobStatus.LOST).sum() > 0
-    assert trace.header.end_time > calm.header.end_time
-    # DeFacto adds up gradients in the order in which they came.
+    assert trace.header.end_time > baseline.header.end_time
+    # DeFacto sums gradients in order of arrival.
     rounding = 1e-14 if text == "defacto" else 0
-    assert_allclose(mean_models(trace), mean_models(calm), rtol=0, atol=rounding)
-    assert trace.n_sent == calm.n_sent
+    assert_allclose(mean_models(trace), mean_models(baseline), rtol=0, atol=rounding)
+    assert trace.n_sent == baseline.n_sent
 
 
-def test_who_waits_for_whom():
-    """DSGT: worker 1 begins its fourth round anew at 6.2, and sends its message then.
+def test_dsgt_waiting_times_by_hand():
+    """Worker 1 restarts its fourth round and sends its message at 6.2 s.
 
-    Its neighbours 0 and 2 have that at 6.2 and begin the next round; worker 1 does at 7.2.
+    Its neighbors 0 and 2 start the next round at 6.2 s, and worker 1 at 7.2 s.
     """
-    trace = ag.simulate("dsgt", AWAY, n_workers=N, steps=5)
+    trace = ag.simulate("dsgt", ONE_OUTAGE, n_workers=N, steps=5)
     assert_allclose(trace.step_times, [1.0, 2.0, 3.0, 7.2, 8.2])
     done, lost = int(JobStatus.APPLIED), int(JobStatus.LOST)
-    assert jobs_of(trace, 1)[3:5] == [(3, 3.0, 3.5, lost), (3, 6.2, 7.2, done)]
-    assert jobs_of(trace, 0)[3:5] == [(3, 3.0, 6.2, done), (4, 6.2, 7.2, done)]
-    assert jobs_of(trace, 3)[3:5] == [(3, 3.0, 4.0, done), (4, 4.0, 6.2, done)]
+    assert worker_jobs(trace, 1)[3:5] == [(3, 3.0, 3.5, lost), (3, 6.2, 7.2, done)]
+    assert worker_jobs(trace, 0)[3:5] == [(3, 3.0, 6.2, done), (4, 6.2, 7.2, done)]
+    assert worker_jobs(trace, 3)[3:5] == [(3, 3.0, 4.0, done), (4, 4.0, 6.2, done)]
 
 
-def test_ad_psgd_waits_for_nobody():
-    """Who would meet a worker that is away steps alone; it begins its gradient anew when back."""
-    trace = ag.simulate("ad-psgd", AWAY, n_workers=N, until_time=9, seed=SEED)
+def test_ad_psgd_never_waits():
+    """A worker whose partner is offline steps alone; the partner restarts its job on return."""
+    trace = ag.simulate("ad-psgd", ONE_OUTAGE, n_workers=N, until_time=9, seed=SEED)
     done, lost = int(JobStatus.APPLIED), int(JobStatus.LOST)
-    assert jobs_of(trace, 1)[3:5] == [(3, 3.0, 3.5, lost), (3, 6.2, 7.2, done)]
-    assert [len(jobs_of(trace, worker)) for worker in (0, 2, 3)] == [10, 10, 10]
+    assert worker_jobs(trace, 1)[3:5] == [(3, 3.0, 3.5, lost), (3, 6.2, 7.2, done)]
+    assert [len(worker_jobs(trace, worker)) for worker in (0, 2, 3)] == [10, 10, 10]
     times = trace.step_times[trace.mixings.first_step]
-    with_it = (trace.mixings.worker == 1) | (trace.mixings.other == 1)
-    assert not (with_it & (times > 3.5) & (times < 6.2)).any()
-    assert with_it.any()
+    involved = (trace.mixings.worker == 1) | (trace.mixings.other == 1)
+    assert not (involved & (times > 3.5) & (times < 6.2)).any()
+    assert involved.any()
     assert trace.mixings.first_step.size < trace.n_steps
 
 
-@pytest.mark.parametrize("text", [*GO_ON, *WAIT, "ad-psgd"])
+@pytest.mark.parametrize("text", [*FAULT_TOLERANT, *BLOCKING, "ad-psgd"])
 def test_laws(text, tmp_path):
-    """Equal seeds, limits, files; the outages are those that workers with a server would have; and
-    what is known of a run does not depend on what comes later."""
+    """Runs are reproducible, storable and causal, with the same outages as a server's run."""
     options = {"n_workers": N, "seed": SEED}
     trace = ag.simulate(text, OUTAGES, steps=20, **options)
     assert ag.simulate(text, OUTAGES, steps=20, **options).equals(trace)
@@ -176,20 +174,20 @@ def test_laws(text, tmp_path):
     end = trace.header.end_time
     assert_array_equal(ag.simulate(text, OUTAGES, until_time=end, **options).step_times,
                        trace.step_times)  # fmt: skip
-    served = ag.simulate("pure", OUTAGES, until_time=end, **options)
-    for mine, theirs in zip(trace.absences, served.absences, strict=True):
+    with_server = ag.simulate("pure", OUTAGES, until_time=end, **options)
+    for mine, theirs in zip(trace.absences, with_server.absences, strict=True):
         assert_array_equal(mine, theirs)
     longer = ag.simulate(text, OUTAGES, steps=60, **options)
     assert_array_equal(mean_models(longer)[:21], mean_models(trace))
     lanes = ag.replay(trace, PROBLEM, [0.05, GAMMA]).models[:, 1]
     assert_array_equal(lanes, ag.replay(trace, PROBLEM, GAMMA).models[:, 0])
-    jobs, gone = trace.jobs, trace.absences
+    jobs, absences = trace.jobs, trace.absences
     for worker in range(N):
         mine = jobs.worker == worker
         start = jobs.start_time[mine]
         stop = np.fmin(jobs.finish_time, jobs.arrival_time)[mine]
         assert (start[1:] >= stop[:-1]).all()
-        for begin, back in zip(*(x[gone.worker == worker] for x in gone[1:]), strict=True):
+        for begin, back in zip(*(x[absences.worker == worker] for x in absences[1:]), strict=True):
             computes = (start < np.nan_to_num(back, nan=end)) & (stop > begin) & (stop > start)
             assert not computes.any()
     early = ag.simulate(text, OUTAGES, jobs=17, **options)
@@ -197,47 +195,44 @@ def test_laws(text, tmp_path):
     assert early.summary.n_computed <= 17
 
 
-def test_a_worker_alone_begins_anew():
-    """Nobody could go on without it: second 3.5 of its fourth gradient, again from 6.2 on."""
+def test_single_worker_restarts_job():
+    """The fourth job is lost at 3.5 s and restarted at 6.2 s."""
     trace = ag.simulate("d-psgd", "fixed+away:workers=0,begins=3.5,ends=6.2", n_workers=1, steps=5)
     assert_allclose(trace.step_times, [1.0, 2.0, 3.0, 7.2, 8.2])
 
 
-def test_workers_that_never_come_back(refused):
-    """The others go on for good, or wait for good."""
-    gone = "fixed+away:workers=1,begins=3.5"
-    trace = ag.simulate("d-psgd", gone, n_workers=N, steps=50)
+def test_permanent_failure(refused):
+    """The other workers either continue or wait forever."""
+    times = "fixed+away:workers=1,begins=3.5"
+    trace = ag.simulate("d-psgd", times, n_workers=N, steps=50)
     assert trace.header.end_time == 50
     assert np.isnan(trace.absences.end_time).all()
     assert trace.n_sent == 2 * (4 * 4 + 2 * 46)
-    line = refused(lambda: ag.simulate("dsgt", gone, n_workers=N, steps=50))
-    assert "at least one job must end" in line
-    assert ag.simulate("dsgt", gone, n_workers=N, until_time=50).n_steps == 3
-    hopeless = "fixed:1000+outages:uptime=1,downtime=1"
-    assert "at least one job" in refused(
-        lambda: ag.simulate("dsgt", hopeless, n_workers=2, steps=1)
+    line = refused(lambda: ag.simulate("dsgt", times, n_workers=N, steps=50))
+    assert "no job in flight will ever finish" in line
+    assert ag.simulate("dsgt", times, n_workers=N, until_time=50).n_steps == 3
+    always_failing = "fixed:1000+outages:uptime=1,downtime=1"
+    assert "no job in flight will ever finish" in refused(
+        lambda: ag.simulate("dsgt", always_failing, n_workers=2, steps=1)
     )
 
 
-def test_times_of_ones_own():
-    """In plain Python, with the same loop."""
+def test_python_time_model():
 
     class Mine(ag.Times):
-        """One second."""
+        """Every job takes one second."""
 
         def seconds(self, worker, draw, start):
-            """1."""
             return 1.0
 
-    gone = ag.times.ScheduledOutages(1, 3.5, 6.2)
+    outage = ag.times.ScheduledOutages(1, 3.5, 6.2)
     for text in ("d-psgd", "dsgt", "ad-psgd"):
-        mine = ag.simulate(text, (Mine(), gone), n_workers=N, steps=12)
-        assert mine.equals(ag.simulate(text, ("fixed", gone), n_workers=N, steps=12))
+        trace = ag.simulate(text, (Mine(), outage), n_workers=N, steps=12)
+        assert trace.equals(ag.simulate(text, ("fixed", outage), n_workers=N, steps=12))
 
 
 @pytest.mark.parametrize("text", ["d-psgd", "local-gossip:graph=ring,every=2", "ad-psgd"])
-def test_nothing_bounds_how_far_models_are_that_stayed_behind(text):
-    """Without outages the same methods have a bound."""
+def test_outages_void_consistency_bound(text):
     bounds = []
     for times in ("exponential:scale=1", OUTAGES):
         trace = ag.simulate(text, times, n_workers=N, steps=200, seed=SEED)

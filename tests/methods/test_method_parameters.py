@@ -1,4 +1,4 @@
-"""Parameters that a method cannot have are refused, at its making or by the run they do not fit."""
+"""Validation of method parameters, at construction and at the start of a run."""
 
 from __future__ import annotations
 
@@ -26,28 +26,28 @@ every_count = pytest.mark.parametrize(
 
 
 def run(method, n_workers: int = 4, **options):
-    """A short run."""
+    """Simulate a short run."""
     return simulate(method, Fixed(), n_workers=n_workers, **({"steps": 6} | options))
 
 
 @every_count
 @pytest.mark.parametrize("value", [0, -3])
-def test_a_count_below_one_is_refused(refused, method, name, value):
+def test_rejects_count_below_one(refused, method, name, value):
     text = refused(lambda: method(**{name: value}))
     assert text == f"{method.__name__}: {name} must be an integer >= 1, got {value}."
 
 
 @every_count
 @pytest.mark.parametrize("value", [1.0, "2", True, [1], float("nan")])
-def test_a_count_that_is_no_integer_is_refused(refused, method, name, value):
+def test_rejects_non_integer_count(refused, method, name, value):
     text = refused(lambda: method(**{name: value}))
     assert text == f"{method.__name__}: {name} must be an integer, got {value!r}."
 
 
-def test_a_count_may_be_an_integer_of_numpy():
-    own, plain = (run(Pure(wait=kind(2))) for kind in (np.int64, int))
-    np.testing.assert_array_equal(own.step_times, plain.step_times)
-    np.testing.assert_array_equal(own.jobs.worker, plain.jobs.worker)
+def test_accepts_numpy_integer():
+    from_numpy, plain = (run(Pure(wait=kind(2))) for kind in (np.int64, int))
+    np.testing.assert_array_equal(from_numpy.step_times, plain.step_times)
+    np.testing.assert_array_equal(from_numpy.jobs.worker, plain.jobs.worker)
 
 
 @pytest.mark.parametrize(
@@ -63,7 +63,7 @@ def test_a_count_may_be_an_integer_of_numpy():
         (MSync(m=5), "m", 4, 5),
     ],
 )
-def test_a_count_larger_than_the_run_is_refused_by_the_run(refused, method, name, limit, value):
+def test_rejects_count_above_run_limit(refused, method, name, limit, value):
     text = refused(lambda: run(method))
     assert text.startswith(f"{type(method).__name__}: {name} must be at most {limit} ")
     assert text.endswith(f"got {value}.")
@@ -87,12 +87,12 @@ def test_a_count_larger_than_the_run_is_refused_by_the_run(refused, method, name
     ],
     ids=lambda method: method.label,
 )
-def test_the_largest_and_smallest_counts_that_fit_run(method):
+def test_accepts_extreme_valid_counts(method):
     assert run(method).n_steps == 6
 
 
 @pytest.mark.parametrize("method", ALL, ids=lambda method: method.name)
-def test_every_method_runs_with_one_worker_and_its_defaults(method):
+def test_defaults_run_with_one_worker(method):
     assert run(method, n_workers=1).n_steps == 6
     assert method.name
     assert method.reference
@@ -105,7 +105,7 @@ def test_methods_are_frozen(method):
 
 
 @every_count
-def test_a_count_beyond_64_bits_is_refused(refused, method, name):
+def test_rejects_count_beyond_64_bits(refused, method, name):
     text = refused(lambda: run(method(**{name: 2**63}), steps=None, jobs=4))
     assert text.startswith(f"{method.__name__}: {name} must be ")
     assert text.endswith(f"got {2**63}.")
@@ -127,14 +127,14 @@ def test_a_count_beyond_64_bits_is_refused(refused, method, name):
             {"steps": None, "until_time": -0.5},
             "simulate: until_time must be finite and >= 0, got -0.5.",
         ),
-        ({"steps": None}, "simulate: give a limit: steps, jobs or until_time."),
+        ({"steps": None}, "simulate: a limit is required; set steps, jobs or until_time."),
     ],
 )
-def test_a_run_that_cannot_be_is_refused(refused, options, text):
+def test_rejects_invalid_run_options(refused, options, text):
     assert refused(lambda: run(Pure(), **options)) == text
 
 
 @pytest.mark.parametrize("seed", [-1, 0.5, "1"])
-def test_a_seed_that_cannot_be_is_refused(refused, seed):
+def test_rejects_invalid_seed(refused, seed):
     text = refused(lambda: run(Pure(), seed=seed))
     assert "seed must be an integer" in text

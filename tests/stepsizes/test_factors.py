@@ -1,4 +1,4 @@
-"""Stepsizes that depend on the delay, against the formulas of their papers."""
+"""Delay-adaptive stepsize rules, compared with the formulas in their papers."""
 
 from __future__ import annotations
 
@@ -24,8 +24,10 @@ DELAYS = (0, 1, 2, 5, 9, 10, 11, 50, 1000, 10**6)
 STEPSIZES = (1e-6, 1e-3, 0.02, 0.5, 10.0)
 
 
-def stepsize_of(rule: Stepsize, stepsize: float, delay: int, smoothness=1.0, concurrency=1, n=1):
-    """γ_t for the tuned γ and a delay τ."""
+def effective_stepsize(
+    rule: Stepsize, stepsize: float, delay: int, smoothness=1.0, concurrency=1, n=1
+):
+    """Return γ_t for the base stepsize γ and a delay τ."""
     parameters = rule.parameters(
         {"smoothness": smoothness, "concurrency": concurrency, "n_workers": n}
     )
@@ -34,103 +36,105 @@ def stepsize_of(rule: Stepsize, stepsize: float, delay: int, smoothness=1.0, con
 
 
 @pytest.mark.parametrize("stepsize", STEPSIZES)
-def test_a_constant_stepsize_is_constant(stepsize):
+def test_constant_ignores_delay(stepsize):
     for delay in DELAYS:
-        assert stepsize_of(Constant(), stepsize, delay, smoothness=math.nan) == stepsize
+        assert effective_stepsize(Constant(), stepsize, delay, smoothness=math.nan) == stepsize
 
 
 @pytest.mark.parametrize("smoothness", [0.1, 1.0, 40.0])
 @pytest.mark.parametrize("concurrency", [1, 10, 300])
-def test_koloskova_shrinks_to_the_upper_end_beyond_the_concurrency(smoothness, concurrency):
+def test_koloskova_shrinks_stale_steps(smoothness, concurrency):
     # η_t = η if τ_t <= τ_C, else min{η, 1/(4 L τ_t)}.
     for stepsize, delay in itertools.product(STEPSIZES, DELAYS):
         stale = delay > concurrency
-        wanted = min(stepsize, 1 / (4 * smoothness * delay)) if stale else stepsize
-        got = stepsize_of(Koloskova(), stepsize, delay, smoothness, concurrency)
-        assert got == pytest.approx(wanted, rel=1e-14)
+        expected = min(stepsize, 1 / (4 * smoothness * delay)) if stale else stepsize
+        actual = effective_stepsize(Koloskova(), stepsize, delay, smoothness, concurrency)
+        assert actual == pytest.approx(expected, rel=1e-14)
 
 
 @pytest.mark.parametrize("concurrency", [1, 10, 300])
-def test_koloskova_drops_beyond_the_concurrency(concurrency):
+def test_koloskova_drops_stale_steps(concurrency):
     rule = Koloskova(stale="drop")
     for stepsize, delay in itertools.product(STEPSIZES, DELAYS):
-        wanted = 0.0 if delay > concurrency else stepsize
-        got = stepsize_of(rule, stepsize, delay, math.nan, concurrency)
-        assert got == wanted
+        expected = 0.0 if delay > concurrency else stepsize
+        actual = effective_stepsize(rule, stepsize, delay, math.nan, concurrency)
+        assert actual == expected
 
 
-def test_koloskova_takes_its_own_constants_before_those_of_the_run():
+def test_koloskova_parameters_override_run():
     rule = Koloskova(concurrency=3, smoothness=2.0)
     for delay in DELAYS:
-        got = stepsize_of(rule, 0.5, delay, smoothness=77.0, concurrency=88)
-        wanted = 0.5 if delay <= 3 else min(0.5, 1 / (8 * delay))
-        assert got == pytest.approx(wanted, rel=1e-14)
+        actual = effective_stepsize(rule, 0.5, delay, smoothness=77.0, concurrency=88)
+        expected = 0.5 if delay <= 3 else min(0.5, 1 / (8 * delay))
+        assert actual == pytest.approx(expected, rel=1e-14)
 
 
 @pytest.mark.parametrize("n", [1, 10, 64])
-def test_the_practical_form_of_mishchenko(n):
+def test_mishchenko_practical(n):
     # γ n / max(n, τ⁺), τ⁺ = τ + 1; no smoothness constant is needed.
     for stepsize, delay in itertools.product(STEPSIZES, DELAYS):
-        got = stepsize_of(Mishchenko(), stepsize, delay, math.nan, 5, n)
-        assert got == pytest.approx(stepsize * n / max(n, delay + 1), rel=1e-14)
+        actual = effective_stepsize(Mishchenko(), stepsize, delay, math.nan, 5, n)
+        assert actual == pytest.approx(stepsize * n / max(n, delay + 1), rel=1e-14)
 
 
 @pytest.mark.parametrize(
     ("setting", "constant"), [("convex", 4), ("nonconvex", 4), ("heterogeneous", 8)]
 )
 @pytest.mark.parametrize("smoothness", [0.1, 1.0, 40.0])
-def test_mishchenko_falls_with_the_delay(setting, constant, smoothness):
-    # min{γ, 1/(4 L τ⁺)}, with 8 in place of 4 for unequal data.
+def test_mishchenko_decays_with_delay(setting, constant, smoothness):
+    # min{γ, 1/(4 L τ⁺)}, with 8 instead of 4 for non-IID data.
     rule = Mishchenko(setting)
     for stepsize, delay in itertools.product(STEPSIZES, DELAYS):
-        got = stepsize_of(rule, stepsize, delay, smoothness, 5, 10)
-        wanted = min(stepsize, 1 / (constant * smoothness * (delay + 1)))
-        assert got == pytest.approx(wanted, rel=1e-14)
+        actual = effective_stepsize(rule, stepsize, delay, smoothness, 5, 10)
+        expected = min(stepsize, 1 / (constant * smoothness * (delay + 1)))
+        assert actual == pytest.approx(expected, rel=1e-14)
 
 
 @pytest.mark.parametrize("convexity", [1e-3, 0.5])
 @pytest.mark.parametrize("n", [1, 10])
-def test_mishchenko_falls_exponentially_under_strong_convexity(convexity, n):
+def test_mishchenko_strongly_convex(convexity, n):
     # min{γ, exp(−μ τ⁺/(4 n L))/(4 L τ⁺)}.
     smoothness = 2.0
     rule = Mishchenko("strongly-convex", strong_convexity=convexity)
     for stepsize, delay in itertools.product(STEPSIZES, DELAYS):
         since = delay + 1
         bound = math.exp(-convexity * since / (4 * n * smoothness)) / (4 * smoothness * since)
-        got = stepsize_of(rule, stepsize, delay, smoothness, 5, n)
-        assert got == pytest.approx(min(stepsize, bound), rel=1e-13)
+        actual = effective_stepsize(rule, stepsize, delay, smoothness, 5, n)
+        assert actual == pytest.approx(min(stepsize, bound), rel=1e-13)
 
 
-def test_mishchenko_takes_its_own_smoothness_before_the_problems():
-    got = stepsize_of(Mishchenko("convex", smoothness=2.0), 1.0, 3, smoothness=77.0)
-    assert got == pytest.approx(1 / (4 * 2 * 4))
+def test_mishchenko_smoothness_overrides_problem():
+    actual = effective_stepsize(Mishchenko("convex", smoothness=2.0), 1.0, 3, smoothness=77.0)
+    assert actual == pytest.approx(1 / (4 * 2 * 4))
 
 
 @pytest.mark.parametrize("power", [0.0, 0.5, 1.0, 2])
-def test_the_polynomial_rule(power):
+def test_polynomial(power):
     for delay in DELAYS:
-        got = stepsize_of(Polynomial(power), 0.5, delay, smoothness=math.nan)
-        assert got == pytest.approx(0.5 * (delay + 1) ** -float(power), rel=1e-14)
+        actual = effective_stepsize(Polynomial(power), 0.5, delay, smoothness=math.nan)
+        assert actual == pytest.approx(0.5 * (delay + 1) ** -float(power), rel=1e-14)
 
 
-def test_the_hinge_costs_nothing_up_to_its_threshold():
+def test_hinge():
     for delay in DELAYS:
-        got = stepsize_of(Hinge(slope=10, max_delay=5), 0.5, delay, smoothness=math.nan)
-        assert got == pytest.approx(0.5 if delay <= 5 else 0.5 / (10 * (delay - 5) + 1), rel=1e-14)
+        actual = effective_stepsize(Hinge(slope=10, max_delay=5), 0.5, delay, smoothness=math.nan)
+        assert actual == pytest.approx(
+            0.5 if delay <= 5 else 0.5 / (10 * (delay - 5) + 1), rel=1e-14
+        )
 
 
 @pytest.mark.parametrize("n", [1, 9, 41])
-def test_fleet_meets_the_inverse_at_half_its_threshold(n):
-    """exp(−β τ) = 1/(τ + 1) at τ = τ_θ/2 = (n + 1)/2, and at 0; above it between, below beyond."""
+def test_fleet_matches_inverse_at_half_threshold(n):
+    """exp(−β τ) equals 1/(τ + 1) at τ = 0 and τ = (n + 1)/2, and is smaller beyond."""
     half = (n + 1) // 2
-    assert stepsize_of(Fleet(), 1.0, half, n=n) == pytest.approx(1 / (half + 1), rel=1e-13)
-    assert stepsize_of(Fleet(), 1.0, 0, n=n) == 1.0
-    assert stepsize_of(Fleet(), 1.0, 3 * half, n=n) < 1 / (3 * half + 1)
-    assert stepsize_of(Fleet(threshold=8.0), 1.0, 4, n=n) == pytest.approx(1 / 5, rel=1e-13)
+    assert effective_stepsize(Fleet(), 1.0, half, n=n) == pytest.approx(1 / (half + 1), rel=1e-13)
+    assert effective_stepsize(Fleet(), 1.0, 0, n=n) == 1.0
+    assert effective_stepsize(Fleet(), 1.0, 3 * half, n=n) < 1 / (3 * half + 1)
+    assert effective_stepsize(Fleet(threshold=8.0), 1.0, 4, n=n) == pytest.approx(1 / 5, rel=1e-13)
 
 
-def test_rules_of_the_delay_alone_take_nothing_else_from_a_run():
-    """L and τ_C may take long to find, and what is taken is bound in a live run's trace."""
+def test_staleness_rules_read_no_run_constants():
+    """L and τ_C can be expensive to compute, and values that are read are stored in the trace."""
     for rule in (Constant(), Polynomial(), Hinge()):
         rule.parameters({})
     Fleet().parameters({"n_workers": 3})
@@ -150,15 +154,15 @@ RULES = [
 
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.label)
-def test_no_rule_raises_a_stepsize_or_turns_it_round(rule):
+def test_stepsize_is_bounded_and_decreasing(rule):
     for stepsize in STEPSIZES:
-        taken = [stepsize_of(rule, stepsize, delay, 1.0, 10, 10) for delay in DELAYS]
-        assert all(0 <= got <= stepsize * (1 + 1e-15) for got in taken)
+        taken = [effective_stepsize(rule, stepsize, delay, 1.0, 10, 10) for delay in DELAYS]
+        assert all(0 <= actual <= stepsize * (1 + 1e-15) for actual in taken)
         assert all(a >= b * (1 - 1e-15) for a, b in itertools.pairwise(taken))
 
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.label)
-def test_a_rule_is_frozen_and_says_where_it_is_from(rule):
+def test_rule_is_frozen_and_has_reference(rule):
     assert rule.name
     assert rule.reference
     assert rule.label.startswith(rule.name)
@@ -170,7 +174,7 @@ def test_a_rule_is_frozen_and_says_where_it_is_from(rule):
     "rule", [Koloskova(), Mishchenko("convex"), Mishchenko("heterogeneous")], ids=lambda r: r.label
 )
 @pytest.mark.parametrize("smoothness", [math.nan, math.inf, 0.0, -1.0])
-def test_an_unknown_smoothness_must_be_given(refused, rule, smoothness):
+def test_requires_known_smoothness(refused, rule, smoothness):
     text = refused(
         lambda: rule.parameters({"smoothness": smoothness, "concurrency": 1, "n_workers": 1})
     )
@@ -216,11 +220,11 @@ def test_an_unknown_smoothness_must_be_given(refused, rule, smoothness):
         ),
     ],
 )
-def test_a_parameter_that_cannot_be_is_refused(refused, make, text):
+def test_rejects_invalid_parameters(refused, make, text):
     assert refused(make) == text
 
 
-def test_strong_convexity_must_be_given(refused):
+def test_requires_strong_convexity(refused):
     text = refused(lambda: Mishchenko("strongly-convex"))
     assert text.startswith("Mishchenko: ")
     assert "strong_convexity=" in text
@@ -236,11 +240,11 @@ def test_strong_convexity_must_be_given(refused):
         (lambda: Mishchenko("strongly_convex"), "'strongly-convex'"),
     ],
 )
-def test_a_misspelt_choice_gets_the_closest_name(refused, make, guess):
+def test_misspelled_choice_gets_suggestion(refused, make, guess):
     assert f"Did you mean {guess}?" in refused(make, UnknownNameError)
 
 
 @pytest.mark.parametrize("wrong", [None, 3])
-def test_a_choice_that_is_no_name_is_refused(refused, wrong):
+def test_rejects_non_string_choice(refused, wrong):
     assert "stale" in refused(lambda: Koloskova(stale=wrong))
     assert "setting" in refused(lambda: Mishchenko(wrong))

@@ -1,4 +1,4 @@
-"""What an encoder remembers: of all that its worker delivered, in order, and of nothing else."""
+"""Encoder state, which only delivered gradients update, in order of delivery."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ ENCODERS = [
 
 
 def quadratic() -> ag.Problem:
-    """Eight numbers, noise, and workers with different data."""
+    """Return a noisy 8-dimensional quadratic with non-IID workers."""
     return ag.problems.Quadratic(
         np.linspace(0.1, 1.0, DIM), n_workers=N, heterogeneity=1.0, noise=0.2
     )
@@ -42,8 +42,8 @@ def quadratic() -> ag.Problem:
 
 @pytest.mark.parametrize("encoder", ENCODERS)
 @pytest.mark.parametrize("recipe", RECIPES)
-def test_virtual_workers_remember_what_a_replay_does(recipe, encoder):
-    """Dropped gradients move the memory, those that were called off do not; ties included."""
+def test_virtual_run_matches_replay(recipe, encoder):
+    """Dropped gradients update the state and cancelled ones do not, also with tied times."""
     problem, text = quadratic(), f"{recipe}+{encoder}"
     for times in ("normal", "linear"):
         run = ag.train(problem, text, 0.05, workers=ag.Virtual(times), steps=40, seed=SEED,
@@ -65,28 +65,28 @@ def test_virtual_workers_remember_what_a_replay_does(recipe, encoder):
         "malenia",
     ],
 )
-def test_the_model_is_that_of_error_feedback_by_hand(recipe):
-    """a = g + e, c the two largest of a, e = a − c, over all that each worker delivered."""
+def test_error_feedback_matches_reference(recipe):
+    """a = g + e, c = Top2(a) and e = a − c, over all delivered gradients."""
     problem, gamma = quadratic(), 0.1
     text = f"{recipe}+top-k:k=2,feedback=true"
     trace = ag.simulate(text, "normal", n_workers=N, steps=50, seed=SEED)
     jobs, rows = trace.jobs, trace.contributions
     key = stream_key(SEED, Purpose.GRADIENT)
-    came = np.isin(jobs.fate, (JobStatus.APPLIED, JobStatus.DROPPED))
-    order = [np.flatnonzero(came & (jobs.worker == worker)).tolist() for worker in range(N)]
+    delivered = np.isin(jobs.fate, (JobStatus.APPLIED, JobStatus.DROPPED))
+    order = [np.flatnonzero(delivered & (jobs.worker == worker)).tolist() for worker in range(N)]
     if recipe in ("rennala:batch=4", "ringmaster:max_delay=1", "malenia"):
         assert (jobs.fate == JobStatus.DROPPED).any()
     errors, codes, models = [np.zeros(DIM) for _ in range(N)], {}, [problem.x0]
 
     def code(job: int) -> np.ndarray:
         worker = int(jobs.worker[job])
-        while job not in codes:  # all that came before it of its worker
+        while job not in codes:  # first encode the worker's earlier gradients
             turn = order[worker].pop(0)
             read = models[jobs.read_step[turn]]
             a = errors[worker] + problem.gradient(read, worker, int(jobs.draw[turn]), key=key)
             c = np.zeros(DIM)
-            places = np.argsort(-abs(a), kind="stable")[:2]
-            c[places] = a[places]
+            indices = np.argsort(-abs(a), kind="stable")[:2]
+            c[indices] = a[indices]
             codes[turn], errors[worker] = c, a - c
         return codes[job]
 
@@ -94,16 +94,16 @@ def test_the_model_is_that_of_error_feedback_by_hand(recipe):
         used = (rows.first_step <= step) & (step < rows.end_step)
         total = sum(w * code(job) for job, w in zip(rows.job[used], rows.weight[used], strict=True))
         models.append(models[-1] - gamma * total)
-    found = ag.replay(trace, problem, gamma, evaluations=0).models[:, 0]
-    np.testing.assert_allclose(found, models[-1], rtol=1e-10, atol=1e-12)
+    result = ag.replay(trace, problem, gamma, evaluations=0).models[:, 0]
+    np.testing.assert_allclose(result, models[-1], rtol=1e-10, atol=1e-12)
 
 
 @pytest.mark.parametrize(
     "recipe",
     ["pure", "rennala:batch=2,stop_stale=true", "ringmaster:max_delay=1,stop_stale=true", "random"],
 )
-def test_a_run_on_threads_replays_bit_for_bit(recipe):
-    """Workers may be at the next job before the last is dealt with."""
+def test_threaded_run_replays_bitwise(recipe):
+    """A worker may start its next job before the server has handled the previous one."""
     problem = quadratic()
     run = ag.train(problem, f"{recipe}+top-k:k=2,feedback=true", 0.05, steps=400,
                    evaluate_every=None)  # fmt: skip
@@ -115,13 +115,13 @@ def test_a_run_on_threads_replays_bit_for_bit(recipe):
 @pytest.mark.parametrize(
     "method", ["pure", "ringmaster:max_delay=1,stop_stale=true", "rennala:batch=4", "sync"]
 )
-def test_threads_remember_after_a_resume_from_any_checkpoint(method, tmp_path):
-    """Also from one of the midst of a run, when workers were at later jobs already."""
+def test_state_survives_resume(method, tmp_path):
+    """Includes mid-run checkpoints, taken while workers were on later jobs."""
     pytest.importorskip("safetensors")
     problem, text = quadratic(), f"{method}+top-k:k=1,feedback=true"
-    kept = ag.Checkpoints(tmp_path, steps=7)
+    checkpoints = ag.Checkpoints(tmp_path, steps=7)
     for steps in (30, 60, 90, 120):
-        run = ag.train(problem, text, 0.05, steps=steps, checkpoints=kept, resume=steps > 30)
+        run = ag.train(problem, text, 0.05, steps=steps, checkpoints=checkpoints, resume=steps > 30)
         again = ag.replay(run.trace, problem, 0.05)
         np.testing.assert_array_equal(again.models[:, 0], run.model)
         *_, before, last = list_checkpoints(tmp_path)
@@ -131,15 +131,15 @@ def test_threads_remember_after_a_resume_from_any_checkpoint(method, tmp_path):
 
 
 class Failing(ag.Problem):
-    """A gradient that fails, or is not finite, at some draws."""
+    """A problem whose gradient raises or is not finite for some draws."""
 
     n_workers, dim = N, DIM
 
     def gradient(self, x, worker, draw=0, rng=None):
         if draw % 7 == 3:
             raise RuntimeError("no")
-        found = x - worker + 0.1 * np.sin(np.arange(DIM) * (draw + 1))
-        return found * (np.inf if draw % 11 == 5 else 1.0)
+        result = x - worker + 0.1 * np.sin(np.arange(DIM) * (draw + 1))
+        return result * (np.inf if draw % 11 == 5 else 1.0)
 
     def loss(self, x):
         return float(x @ x)
@@ -150,7 +150,7 @@ class Failing(ag.Problem):
 
 @pytest.mark.parametrize("workers", [ag.Virtual("normal", restarts=99), ag.Threads(restarts=99)],
                          ids=["virtual", "threads"])  # fmt: skip
-def test_a_job_that_failed_has_moved_nothing(workers):
+def test_failed_job_leaves_state_unchanged(workers):
     problem = Failing()
     run = ag.train(problem, "random+top-k:k=2,feedback=true", 0.05, steps=80, workers=workers,
                    max_nonfinite=99)  # fmt: skip
@@ -160,7 +160,7 @@ def test_a_job_that_failed_has_moved_nothing(workers):
     np.testing.assert_array_equal(again.models[:, 0], run.model)
 
 
-class Given(Failing):
+class Identity(Failing):
     """The gradient is x."""
 
     n_workers, dim = 1, 2
@@ -169,24 +169,24 @@ class Given(Failing):
         return x
 
 
-def a_job(draw: int) -> Job:
-    """A job of worker 0."""
+def make_job(draw: int) -> Job:
+    """Return a job of worker 0."""
     return Job(draw, 0, 0, draw, 0.0)
 
 
-def test_what_was_called_off_is_undone_and_what_was_delivered_is_not():
-    """Draw 0 delivered; 1 and 2 started before anybody said that they are called off; then 3.
+def test_cancelled_jobs_are_rolled_back():
+    """Draw 0 is delivered, draws 1 and 2 are cancelled after they ran, and draw 3 follows.
 
-    The larger number of a = g + e is sent, and the other kept.
+    Top-1 sends the larger value of a = g + e and keeps the other as the residual.
     """
-    problem = Given()
-    encoder, lineage = ag.encoders.TopK(k=1, feedback=True), JobHistory(fresh=False)
+    problem = Identity()
+    encoder, history = ag.encoders.TopK(k=1, feedback=True), JobHistory(fresh=False)
     compute = Computation(problem, "float64", 0, 0, encoder)
-    jobs = [a_job(draw) for draw in range(4)]
+    jobs = [make_job(draw) for draw in range(4)]
 
     def sent(job: Job, *x: float) -> list[float]:
         out = np.empty((2, 1))
-        assert compute(np.array(x)[:, None], job.draw, out, 1, lineage.follow(job))
+        assert compute(np.array(x)[:, None], job.draw, out, 1, history.follow(job))
         return out[:, 0].tolist()
 
     assert sent(jobs[0], 2, 1) == [2, 0]  # e = (0, 1)
@@ -194,27 +194,27 @@ def test_what_was_called_off_is_undone_and_what_was_delivered_is_not():
     assert sent(jobs[1], 0, 2) == [0, 3]  # e = (0, 0)
     assert sent(jobs[2], 5, 1) == [5, 0]  # e = (0, 1)
     jobs[1].fate = jobs[2].fate = JobStatus.CANCELLED
-    assert sent(jobs[3], 0, 4) == [0, 5]  # on e = (0, 1) of draw 0
+    assert sent(jobs[3], 0, 4) == [0, 5]  # uses e = (0, 1) from draw 0
     assert not any(job.fresh for job in jobs)
 
 
-def test_the_first_job_that_counts_is_fresh():
-    """Of a worker that was started anew: until one of its jobs has been delivered."""
-    lineage = JobHistory(fresh=True)
-    jobs = [a_job(draw) for draw in range(5, 10)]
-    assert lineage.follow(jobs[0]) == (-1, -1)
+def test_first_delivered_job_is_fresh():
+    """After a worker restarts, its jobs are fresh until one is delivered."""
+    history = JobHistory(fresh=True)
+    jobs = [make_job(draw) for draw in range(5, 10)]
+    assert history.follow(jobs[0]) == (-1, -1)
     jobs[0].fate = JobStatus.CANCELLED
-    assert lineage.follow(jobs[1]) == (-1, -1)
-    assert lineage.follow(jobs[2]) == (-1, 6)
-    lineage.drop(jobs[2])
+    assert history.follow(jobs[1]) == (-1, -1)
+    assert history.follow(jobs[2]) == (-1, 6)
+    history.drop(jobs[2])
     jobs[1].delivered = True
-    assert lineage.follow(jobs[3]) == (6, 6)
-    assert lineage.follow(jobs[4]) == (6, 8)
+    assert history.follow(jobs[3]) == (6, 6)
+    assert history.follow(jobs[4]) == (6, 8)
     assert [job.fresh for job in jobs] == [True, True, False, False, False]
 
 
-def test_rows_that_no_step_uses_stand_between_those_of_their_worker():
-    """And there are none where nothing is remembered, nor after the last step."""
+def test_plan_includes_dropped_gradients():
+    """They are planned in draw order, only for stateful encoders, and not after the last step."""
     trace = ag.simulate("rennala:batch=3", "normal", n_workers=N, steps=20, seed=SEED)
     steps = np.array([0, 20])
     assert not (plan_replay(trace, steps)[0].computes == SEEN).any()
@@ -230,7 +230,7 @@ def test_rows_that_no_step_uses_stand_between_those_of_their_worker():
 
 
 class Backwards(ag.Method):
-    """Holds a worker's first gradient, and uses the second before it."""
+    """Holds a worker's first gradient and uses the second one before it."""
 
     name = "backwards"
 
@@ -252,17 +252,17 @@ class Backwards(ag.Method):
         server.assign(worker)
 
 
-def test_gradients_that_are_used_in_another_order_are_refused(refused):
-    """A replay would encode them in that of their use."""
+def test_rejects_out_of_order_gradients(refused):
+    """A replay would encode them in order of use instead of delivery."""
     problem = ag.problems.Tridiagonal(4, n_workers=1)
     trace = ag.simulate(Backwards(), "fixed", n_workers=1, steps=3)
     ag.replay(trace, problem, 0.1, recipe="top-k:k=1")
-    said = refused(lambda: ag.replay(trace, problem, 0.1, recipe="top-k:k=1,feedback=true"))
-    assert "worker 0 draw 2 does before draw 0" in said
+    message = refused(lambda: ag.replay(trace, problem, 0.1, recipe="top-k:k=1,feedback=true"))
+    assert "worker 0, draw 2 precedes draw 0" in message
 
 
-def test_what_is_remembered_is_counted():
-    """A block of every worker and lane, beside the kernel's own space."""
+def test_memory_estimate_includes_state():
+    """Error feedback adds one block per worker and lane."""
     problem = ag.problems.Tridiagonal(1000, n_workers=7)
     sizes = [
         estimate_buffer_bytes(problem, ag.recipes.Parts(encoder=encoder), 5, "float64", 4, 0)
@@ -273,8 +273,7 @@ def test_what_is_remembered_is_counted():
 
 
 @pytest.mark.parametrize("code", ["rand-k:k=1", "top-k:k=1", "sign", "qsgd", "natural", "quantize"])
-def test_no_code_hides_from_a_replay_that_a_gradient_was_no_number(code):
-    """In one coordinate of 40, once."""
+def test_compression_does_not_hide_nan(code):
 
     class Faulty(ag.Problem):
         dim, n_workers = 40, 1

@@ -1,4 +1,4 @@
-"""A method that a user writes in Python."""
+"""User-defined methods, in plain Python and compiled."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from asgrad.methods.base import RULE, CompiledMethod, MethodInit
 from asgrad.methods.decisions import apply, assign, take_step
 
 
-class Anyone(ag.Method):
-    """Whoever is drawn gets the next job."""
+class RandomAssignment(ag.Method):
+    """Assigns each job to a random worker."""
 
     def start(self, server):
         for worker in range(server.n_workers):
@@ -26,8 +26,8 @@ class Anyone(ag.Method):
         server.assign(int(server.rng.integers(server.n_workers)))
 
 
-def test_random_choices_follow_from_the_seed_in_every_run_of_one_object():
-    method = Anyone()
+def test_seed_determines_random_choices():
+    method = RandomAssignment()
     one, two, other = (
         ag.simulate(method, "linear", n_workers=4, steps=60, seed=seed).jobs.worker
         for seed in (5, 5, 6)
@@ -36,19 +36,18 @@ def test_random_choices_follow_from_the_seed_in_every_run_of_one_object():
     assert (one[:60] != other[:60]).any()
 
 
-def test_what_is_compiled_has_nothing_that_only_a_method_in_python_has():
-    """Two classes with one base: nothing is inherited only to be refused."""
+def test_compiled_methods_lack_python_hooks():
     compiled = ag.methods.Pure()
     assert isinstance(compiled, ag.methods.AnyMethod)
-    assert isinstance(Anyone(), ag.methods.AnyMethod)
+    assert isinstance(RandomAssignment(), ag.methods.AnyMethod)
     assert not isinstance(compiled, ag.Method)
     assert not hasattr(compiled, "arrive")
     assert not hasattr(ag.times.Poisson(), "seconds")
     assert ag.times.FromTable().seconds == "seconds"  # a column
 
 
-class Clocked(ag.Method):
-    """Gather what arrives; every second a step, if something did."""
+class TimedSteps(ag.Method):
+    """Steps on whole seconds if any gradient has arrived."""
 
     def n_alarms(self, n_workers):
         return 1
@@ -72,17 +71,17 @@ class Clocked(ag.Method):
             self.gathered = 0
 
 
-def test_an_alarm_at_which_nothing_is_said_passes():
-    """One worker of 2.5 s: arrivals at 2.5, 5, 7.5; alarms at 1, in vain, at 3, and at 6."""
-    trace = ag.simulate(Clocked(), ag.times.Fixed(2.5), n_workers=1, jobs=3)
+def test_timer_without_decisions():
+    """Arrivals at 2.5, 5 and 7.5 s; timers at 1 (no gradient yet), 3 and 6 s."""
+    trace = ag.simulate(TimedSteps(), ag.times.Fixed(2.5), n_workers=1, jobs=3)
     assert trace.step_times.tolist() == [3.0, 6.0]
     problem = ag.problems.Quadratic(np.ones(2), n_workers=1)
-    run = ag.train(problem, Clocked(), 0.1, workers=ag.Virtual(ag.times.Fixed(2.5)), jobs=3)
+    run = ag.train(problem, TimedSteps(), 0.1, workers=ag.Virtual(ag.times.Fixed(2.5)), jobs=3)
     assert run.trace.equals(trace)
 
 
 @pytest.mark.parametrize(
-    ("name", "written", "said"),
+    ("name", "hook", "expected"),
     [
         ("arrive", lambda self, server, worker: 0, "(server, worker, read_step)"),
         ("start", lambda self: 0, "(server)"),
@@ -91,42 +90,42 @@ def test_an_alarm_at_which_nothing_is_said_passes():
         ("n_entries", lambda self: 1, "(n_workers)"),
     ],
 )
-def test_a_method_that_does_not_take_what_it_is_given_is_refused(refused, name, written, said):
-    method = type("Mine", (Anyone,), {name: written})()
+def test_rejects_wrong_hook_signature(refused, name, hook, expected):
+    method = type("Mine", (RandomAssignment,), {name: hook})()
     text = refused(lambda: ag.simulate(method, "linear", n_workers=2, steps=5))
-    assert text.startswith(f"Mine: {name} must take the parameters {said}, got (")
+    assert text.startswith(f"Mine: {name} must take the parameters {expected}, got (")
 
 
-class Beginning(Anyone):
-    """Remember who is there."""
+class SetsInStart(RandomAssignment):
+    """Sets an attribute in `start`."""
 
     def start(self, server):
         self.n = server.n_workers
         super().start(server)
 
 
-class Counting(Anyone):
-    """Count arrivals."""
+class SetsInArrive(RandomAssignment):
+    """Sets an attribute in `arrive`."""
 
     def arrive(self, server, worker, read_step):
         self.n = 1
         super().arrive(server, worker, read_step)
 
 
-@pytest.mark.parametrize("kind", [Beginning, Counting])
-def test_a_method_that_remembers_may_be_a_dataclass_but_no_frozen_one(kind, refused):
+@pytest.mark.parametrize("kind", [SetsInStart, SetsInArrive])
+def test_stateful_method_must_not_be_frozen(kind, refused):
     fine, frozen = (dataclass(frozen=frozen)(type("Mine", (kind,), {})) for frozen in (False, True))
     assert ag.simulate(fine(), "linear", n_workers=2, steps=5).n_steps == 5
     text = refused(lambda: ag.simulate(frozen(), "linear", n_workers=2, steps=5))
     assert text == (
-        "Mine: a method that sets attributes must not be frozen: cannot assign to field 'n'; write "
-        "@dataclass without frozen=True."
+        "Mine: a method that sets attributes must not be frozen (cannot assign to field "
+        "'n'); use @dataclass without frozen=True."
     )
 
 
 @compiled(RULE)
 def counts_by_worker(state, worker, read_step, step, out):
-    """Step with every gradient, and count them."""
+    """Step with every gradient and count the gradients per worker."""
     state[1 + worker] += 1
     apply(out, 1.0)
     take_step(out)
@@ -135,32 +134,31 @@ def counts_by_worker(state, worker, read_step, step, out):
 
 @dataclass(frozen=True)
 class Counting(CompiledMethod):
-    """With room for so many numbers."""
+    """A compiled method whose state has `size` elements."""
 
     size: int
 
     def begin(self, n_workers, seed):
-        """As it says."""
         return MethodInit(np.zeros(self.size, np.int64), np.arange(n_workers), counts_by_worker, 0)
 
 
-def test_a_compiled_rule_that_goes_beyond_its_state_is_refused(refused):
-    """By its line; compiled code would change what is not its own, or end the process."""
+def test_rejects_out_of_bounds_rule(refused):
+    """The error quotes the line; compiled code would corrupt memory instead."""
     for run in (
         lambda: ag.simulate(Counting(4), "linear", n_workers=4, steps=9),
         lambda: ag.train(ag.problems.Tridiagonal(3, n_workers=4), Counting(4), 0.1, steps=9),
     ):
-        said = refused(run)
-        assert "state[1 + worker] += 1" in said
-        assert said.endswith("begin() returned a state of 4 numbers.")
+        message = refused(run)
+        assert "state[1 + worker] += 1" in message
+        assert message.endswith("begin() returned a state of size 4.")
     assert ag.simulate(Counting(5), "linear", n_workers=4, steps=9).summary.n_steps == 9
 
 
-class Gathering(ag.Method):
-    """A step with every third gradient, counted from where the object was made."""
+class EveryNth(ag.Method):
+    """Steps after every `size` gradients, with a counter set in the constructor."""
 
-    def __init__(self, size=3, told=None):
-        self.size, self.n, self.told = size, 0, told
+    def __init__(self, size=3, shared=None):
+        self.size, self.n, self.shared = size, 0, shared
 
     def start(self, server):
         for worker in range(server.n_workers):
@@ -174,14 +172,14 @@ class Gathering(ag.Method):
         server.assign(worker)
 
 
-def test_what_a_run_has_set_in_a_method_is_seen_and_does_not_change_the_next():
-    """But what somebody sets between two runs does; and what others have too stays the same."""
-    told = {}
-    method = Gathering(told=told)
-    played = [ag.simulate(method, "linear", n_workers=3, jobs=10) for _ in range(2)]
-    assert played[0].equals(played[1])
+def test_attributes_reset_between_runs():
+    """Attributes set between runs persist, and shared objects are not copied."""
+    shared = {}
+    method = EveryNth(shared=shared)
+    traces = [ag.simulate(method, "linear", n_workers=3, jobs=10) for _ in range(2)]
+    assert traces[0].equals(traces[1])
     assert method.n == 10
-    assert method.told is told
+    assert method.shared is shared
     method.size = 2
     again = ag.simulate(method, "linear", n_workers=3, jobs=10)
-    assert again.equals(ag.simulate(Gathering(2), "linear", n_workers=3, jobs=10))
+    assert again.equals(ag.simulate(EveryNth(2), "linear", n_workers=3, jobs=10))
