@@ -1,4 +1,4 @@
-"""What processes do that tests launch; they import it."""
+"""Functions that the launched test processes import and run."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ if "pytest" not in sys.modules:  # which has filters of its own, for all tests
 
 
 def network(seed: int = 0) -> nn.Sequential:
-    """Three layers, under way as 4, 2 and 0."""
+    """Three layers, whose gradients are sent in the order 4, 2, 0."""
     torch.manual_seed(seed)
     return nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 8), Pause(), nn.Linear(8, 3))
 
 
 class Pause(nn.Module):
-    """Hands on what it gets; on the way back process 1 takes a nap."""
+    """Tanh whose backward pass sleeps in process 1."""
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         if x.requires_grad and dist.is_initialized() and dist.get_rank() == 1:
@@ -36,13 +36,13 @@ class Pause(nn.Module):
 
 
 class Odd(nn.Module):
-    """What else there is: weights that are shared, used without a call, at times, never."""
+    """Module with tied, uncalled, occasionally used, unused and frozen weights."""
 
     def __init__(self) -> None:
         super().__init__()
         self.into = nn.Linear(6, 8)
         self.norm = nn.BatchNorm1d(8)
-        self.attention = nn.MultiheadAttention(8, 2, batch_first=True)  # calls not its out_proj
+        self.attention = nn.MultiheadAttention(8, 2, batch_first=True)  # never calls out_proj
         self.again = nn.Linear(6, 8)
         self.again.weight = self.into.weight
         self.at_times = nn.Linear(8, 8)
@@ -61,7 +61,7 @@ class Odd(nn.Module):
 
 
 def batch(step: int, process: int) -> tuple[torch.Tensor, torch.Tensor]:
-    """Rows that follow from step and process alone."""
+    """Return a batch determined by step and process."""
     rng = torch.Generator().manual_seed(1000 * step + process)
     inputs = torch.randn(16, 6, generator=rng)
     return inputs, inputs[:, :3].argmax(1)
@@ -73,7 +73,7 @@ def numbers_of(module: nn.Module) -> list:
 
 
 def train(make, rule: str | None, steps: int, settings: dict, backward: int = 1):
-    """Return the model that a process ends with, and the record; without a rule that of DDP."""
+    """Return the final model and statistics; use DDP if `rule` is None."""
     torch.manual_seed(dist.get_rank())
     module = make()
     optimizer = torch.optim.SGD(module.parameters(), **settings)
@@ -98,7 +98,7 @@ def train(make, rule: str | None, steps: int, settings: dict, backward: int = 1)
 
 
 def compare_with_ddp(cases: list) -> list:
-    """Return for each case the models of both."""
+    """Return the models of the Scheduler and of DDP for each case."""
     return [
         (train(make, "norm-bounded:beta=1", 20, *more)[0], train(make, None, 20, *more)[0])
         for make, *more in cases
@@ -106,13 +106,13 @@ def compare_with_ddp(cases: list) -> list:
 
 
 def train_all(cases: list) -> list:
-    """Return what each network and rule come to."""
+    """Return the result for each network and rule."""
     settings = {"lr": 0.1, "momentum": 0.5}
     return [train(make, rule, 50, settings) for make, rule in cases]
 
 
 def train_both(compared: list, trained: list) -> tuple[list, list]:
-    """Return what both functions above do."""
+    """Run `compare_with_ddp` and `train_all` in one launch."""
     return compare_with_ddp(compared), train_all(trained)
 
 
@@ -138,11 +138,11 @@ def lose_a_process(how: str) -> None:
 
 
 def run_out() -> None:
-    """Fail in a way of one's own."""
+    """Raise a user-defined error."""
     raise ValueError("no more data")
 
 
-def say_who() -> None:
-    """Say whether Ctrl-C would be heard, and hang."""
+def report_sigint() -> None:
+    """Print whether SIGINT is blocked, then hang."""
     print(signal.SIGINT in signal.pthread_sigmask(signal.SIG_BLOCK, ()), flush=True)
     time.sleep(600)

@@ -1,4 +1,4 @@
-"""Real processes over gloo: synchronous at the strictest, one model, one line when one dies."""
+"""Elastic training in real gloo processes: equality with DDP, consistency and failures."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ import jobs
 
 @pytest.fixture(scope="module")
 def trained():
-    """What two processes come to that train with rules, and one after the other with DDP."""
+    """Results of two processes that train with elastic rules and with DDP."""
     settings = {"lr": 0.1, "momentum": 0.9, "weight_decay": 1e-3, "nesterov": True}
     compared = [(jobs.network, {"lr": 0.1}), (jobs.network, settings, 3), (jobs.Odd, settings)]
     rules = ["norm-bounded:beta=0", "norm-bounded:beta=0.1", "variance-bounded"]
@@ -31,47 +31,44 @@ def trained():
     return ag.elastic.launch(jobs.train_both, 2, compared, late)
 
 
-def test_at_its_strictest_it_is_ddp_to_the_last_bit(trained):
-    """Momentum, weight decay, a schedule, several backward passes, and an odd network.
-
-    In process 0: with DDP the others' running statistics have seen a batch more of their own.
-    """
+def test_beta_one_matches_ddp_bitwise(trained):
+    """Only in process 0: with DDP, the others' running statistics see one more local batch."""
     for ours, theirs in trained[0][0]:
         assert len(ours) >= 6
         assert all(map(np.array_equal, ours, theirs))
 
 
-def test_late_layers_leave_all_processes_with_one_model(trained):
+def test_processes_finish_with_same_model(trained):
     one, other = (both[1].copy() for both in trained)
     assert all(map(np.array_equal, one.pop()[0], other.pop()[0]))
-    for (ours, found), (theirs, _) in zip(one, other, strict=True):
+    for (ours, result), (theirs, _) in zip(one, other, strict=True):
         assert all(map(np.array_equal, ours, theirs))
-        assert (found.late[:, 0] > 0).any()  # process 1 naps between its layers
-        consistency = found.consistency
+        assert (result.late[:, 0] > 0).any()  # process 1 sleeps between its layers
+        consistency = result.consistency
         assert 0 < consistency.measured <= consistency.bound * (1 + 1e-3)
 
 
 @pytest.mark.parametrize(
     ("how", "text"),
     [
-        ("is killed", "launch: process 1 was ended by SIGKILL before it was done."),
-        pytest.param("hangs", "another process did not answer for 2 s.", marks=pytest.mark.soak),
+        ("is killed", "launch: process 1 was terminated by SIGKILL before it finished."),
+        pytest.param("hangs", "another process did not respond for 2 s.", marks=pytest.mark.soak),
         pytest.param(
             "ends",
-            "all processes must take as many steps, got one that ended after 3; ",
+            "all processes must take the same number of steps, got one that stopped after 3; ",
             marks=pytest.mark.soak,
         ),
     ],
 )
-def test_a_process_that_is_lost_ends_the_others_with_one_line(refused, how, text):
+def test_lost_process_raises(refused, how, text):
     begun = time.monotonic()
     assert text in refused(lambda: ag.elastic.launch(jobs.lose_a_process, 2, how))
     assert time.monotonic() - begun < 500
 
 
-def test_a_process_hears_no_ctrl_c_and_goes_with_the_one_that_has_started_it():
-    """The terminal tells both; in the midst of its imports it would say so at length."""
-    command = "import asgrad as ag, jobs; ag.elastic.launch(jobs.say_who, 1)"
+def test_child_blocks_sigint_and_exits_with_parent():
+    """Ctrl-C during its imports would print a long traceback."""
+    command = "import asgrad as ag, jobs; ag.elastic.launch(jobs.report_sigint, 1)"
     folders = os.pathsep.join([str(Path(__file__).parent), *sys.path])
     launching = subprocess.Popen(
         [sys.executable, "-c", command],
@@ -81,25 +78,25 @@ def test_a_process_hears_no_ctrl_c_and_goes_with_the_one_that_has_started_it():
     with launching:
         assert launching.stdout.readline() == b"True\n"
         launching.kill()
-        assert not launching.stdout.read()  # which ends once nobody is left who could write
+        assert not launching.stdout.read()  # EOF once the child has exited
 
 
-def test_a_process_that_never_begins_keeps_nobody_waiting(refused, monkeypatch):
-    """Also where there is more to tell it than a pipe holds."""
+def test_child_that_fails_to_start_raises(refused, monkeypatch):
+    """Also when the payload exceeds the pipe's capacity."""
     resource_tracker.ensure_running()
     monkeypatch.setattr("multiprocessing.spawn._python_exe", os.fsencode(shutil.which("false")))
     text = refused(lambda: ag.elastic.launch(len, 2, bytes(1_000_000)))
     assert 'under `if __name__ == "__main__":`' in text
 
 
-def test_a_network_interface_that_does_not_exist_is_named(refused, monkeypatch):
+def test_unknown_network_interface_raises(refused, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "nowhere0")
     text = refused(lambda: ag.elastic.launch(jobs.run_out, 1))
     assert "gloo cannot connect the processes: Unable to find address for: nowhere0. " in text
 
 
-def test_what_a_process_raises_is_told(refused):
+def test_child_exception_is_reported(refused):
     text = refused(lambda: ag.elastic.launch(jobs.run_out, 1))
     assert text == "launch: process 0 failed: ValueError: no more data"
     text = refused(lambda: ag.elastic.launch(lambda: None, 1))
-    assert text.startswith("launch: function and arguments must be such that other processes can")
+    assert text.startswith("launch: function and arguments must be picklable and importable")

@@ -1,4 +1,4 @@
-"""The scheduler in one process, on a network that is as late as the tests say."""
+"""The Scheduler in one process, with a fake network that delays gradients."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from torch.nn.utils import prune  # noqa: E402
 
 import asgrad as ag  # noqa: E402
 from asgrad.elastic.process_group import GlooGroup  # noqa: E402
-from asgrad.errors import AsgradWarning, ArgumentTypeError  # noqa: E402
+from asgrad.errors import ArgumentTypeError, AsgradWarning  # noqa: E402
 
 
 @pytest.fixture(autouse=True, scope="module")
 def alone():
-    """Be a process that has no others."""
+    """Initialize a process group of size one."""
     ag.elastic.connect()
     yield
     dist.destroy_process_group()
 
 
 class Message:
-    """Gradients that arrive so many steps late, or when they are waited for."""
+    """Fake all-reduce that completes `late` steps later, or when awaited."""
 
     def __init__(self, network, late):
         self.network, self.due, self.waited_for = network, network.n_steps + late, False
@@ -40,7 +40,7 @@ class Message:
 
 
 class Network:
-    """Of three layers those in `late` come a number of steps late."""
+    """Fake network that delays each of three layers by `late` steps."""
 
     def __init__(self, late):
         self.late, self.n_sent, self.n_waits = late, 0, 0
@@ -62,13 +62,13 @@ class Network:
 
 @pytest.fixture
 def late(monkeypatch):
-    """A function that makes the layers of what is trained next so many steps late."""
+    """Return a function that sets the per-layer delays of the next run."""
 
     def late(*steps):
         network = Network(steps)
-        for name in ("add_up", "wait_for"):
+        for name in ("start_all_reduce", "wait_for"):
             function = getattr(network, name)
-            monkeypatch.setattr(GlooGroup, name, lambda *told, f=function: f(*told))
+            monkeypatch.setattr(GlooGroup, name, lambda *reported, f=function: f(*reported))
         return network
 
     return late
@@ -127,8 +127,7 @@ def by_formula(missing, steps, gamma, beta=0.0, substitutes=False):
 
 @pytest.mark.parametrize("missing", [(0, 0, 0), (1, 0, 0), (2, 1, 0), (3, 3, 3), (0, 5, 2)])
 @pytest.mark.parametrize("beta", [0.0, 0.9])
-def test_every_layer_takes_every_step_however_late(late, missing, beta):
-    """Against the formula: views lack steps, and nothing else changes, momentum included."""
+def test_late_layers_match_reference(late, missing, beta):
     network = late(*missing)
     module, _, scheduler = trained("norm-bounded:beta=0", 15, lr=0.1, momentum=beta)
     assert network.n_waits == 0
@@ -141,8 +140,7 @@ def test_every_layer_takes_every_step_however_late(late, missing, beta):
     assert record.apart.max() <= record.consistency.bound * (1 + 1e-9)
 
 
-def test_parameters_may_be_changed_after_a_step_that_all_have_waited_for(late):
-    """As by whoever keeps weights within bounds."""
+def test_beta_one_allows_parameter_changes_after_step(late):
 
     def bounded(rule):
         module = three_layers()
@@ -163,16 +161,15 @@ def test_parameters_may_be_changed_after_a_step_that_all_have_waited_for(late):
     assert np.array_equal(bounded("norm-bounded:beta=1"), alone)
 
 
-def test_models_that_have_gone_apart_are_noticed(monkeypatch):
-    """As by changes between steps that had not arrived everywhere."""
+def test_diverged_models_warn(monkeypatch):
     _, _, scheduler = trained("norm-bounded", 2, lr=0.1)
     monkeypatch.setattr(GlooGroup, "all_gather", lambda _, own: np.stack([own, 1.01 * own]))
     with pytest.warns(AsgradWarning, match="different models; call scheduler.drain"):
         scheduler.finish()
 
 
-def test_an_eleventh_step_waits_for_the_first(late):
-    """Nothing arrives by itself; nine steps are missing in every view from the tenth on."""
+def test_max_outstanding_blocks(late):
+    """Nothing arrives unless awaited, so views lack nine steps from step 10 on."""
     network = late(99, 99, 99)
     _, _, scheduler = trained("norm-bounded:beta=0", 10, lr=0.01)
     assert network.n_waits == 0
@@ -185,8 +182,8 @@ def test_an_eleventh_step_waits_for_the_first(late):
 
 
 @pytest.mark.parametrize("above", [False, True])
-def test_a_worker_passes_by_the_norms_of_its_own_gradient(late, above):
-    """The first layer is late. β lies just above, or just below, the share of the other two."""
+def test_rule_uses_local_gradient_norms(late, above):
+    """The first layer is late; β is just above or below the share of the other two."""
     module = three_layers()
     backward(module, 0)
     norms = [
@@ -201,8 +198,7 @@ def test_a_worker_passes_by_the_norms_of_its_own_gradient(late, above):
     assert network.n_waits == above
 
 
-def test_whoever_waits_for_layers_lacks_the_last_step_alone(late):
-    """Also where gradients overtake one another: the first layer's come two steps late."""
+def test_positive_beta_limits_staleness_to_one(late):
     late(2, 0, 0)
     module, _, scheduler = trained("norm-bounded:beta=0.01", 15, lr=0.1)
     record = scheduler.finish()
@@ -223,7 +219,7 @@ class Sums(torch.optim.SGD):
 
 
 class Fades(torch.optim.SGD):
-    """Each step is shorter than the last, as is noted for all parameters together."""
+    """Decays the learning rate in its parameter groups on every step."""
 
     def step(self, closure=None):
         for group in self.param_groups:
@@ -240,8 +236,8 @@ class Fades(torch.optim.SGD):
         lambda tensors: Fades(tensors, lr=0.1, momentum=0.9),
     ],
 )
-def test_what_was_guessed_is_undone_to_the_last_bit(late, make):
-    """Alone one's own gradient is the mean: a guess is right, and leaves no trace."""
+def test_substituted_step_is_undone_bitwise(late, make):
+    """With one process, the local gradient equals the average."""
     late(1, 1, 0)
     ours, plain = three_layers(), three_layers()
     optimizer, other = make(ours.parameters()), make(plain.parameters())
@@ -260,8 +256,7 @@ def test_what_was_guessed_is_undone_to_the_last_bit(late, make):
     assert (record.consistency.bound < np.inf) == is_linear
 
 
-def test_whoever_looks_sees_the_whole_model(late):
-    """Evaluations, state_dict and copies: with all steps, though all layers are late."""
+def test_evaluation_and_state_dict_drain(late):
     late(3, 3, 3)
     x, _ = by_formula((3, 3, 3), 5, 0.1)
     whole = three_layers()
@@ -285,8 +280,7 @@ def test_whoever_looks_sees_the_whole_model(late):
 
 
 @pytest.mark.parametrize("rule", ["norm-bounded:beta=0", "variance-bounded"])
-def test_whoever_looks_between_forward_and_backward_sees_what_the_loss_was_of(late, rule):
-    """Save the best, ask a teacher: the backward pass still finds what the forward pass used."""
+def test_read_between_forward_and_backward_keeps_view(late, rule):
     late(1, 1, 1)
     module, optimizer, scheduler = trained(rule, 3, lr=0.1)
     (inputs, targets), saved = batch(3), three_layers()
@@ -298,7 +292,7 @@ def test_whoever_looks_between_forward_and_backward_sees_what_the_loss_was_of(la
     assert torch.equal(saved(inputs), outputs)
     nn.functional.cross_entropy(outputs, targets).backward()
     module.state_dict()
-    # Nothing holds the layers any more; what an only process has guessed was right.
+    # The graph is gone, so updates apply; with one process the substitution was exact.
     assert np.array_equal(vector(module), vector(saved)) == (rule == "variance-bounded")
     optimizer.step()
     unseen, _, other = trained(rule, 4, lr=0.1)
@@ -306,7 +300,7 @@ def test_whoever_looks_between_forward_and_backward_sees_what_the_loss_was_of(la
     assert np.array_equal(vector(module), vector(unseen))
 
 
-def test_a_pass_that_nobody_keeps_holds_no_layer_back(late):
+def test_discarded_forward_pass_does_not_block(late):
     late(3, 3, 3)
     module, *_ = trained("norm-bounded:beta=0", 5, lr=0.1)
     module(batch(0)[0]).sum().item()
@@ -316,8 +310,7 @@ def test_a_pass_that_nobody_keeps_holds_no_layer_back(late):
 
 @pytest.mark.parametrize("rule", ["norm-bounded:beta=0.5", "variance-bounded"])
 @pytest.mark.parametrize("when", ["pre", "post"])
-def test_an_optimizers_hook_that_reads_weights_changes_nothing(late, rule, when):
-    """It is called within a pass, while layers step."""
+def test_optimizer_hook_may_read_weights(late, rule, when):
     late(1, 1, 1)
     plain, _, scheduler = trained(rule, 6, lr=0.1, momentum=0.5)
     scheduler.finish()
@@ -336,8 +329,8 @@ def test_an_optimizers_hook_that_reads_weights_changes_nothing(late, rule, when)
     assert np.array_equal(vector(module), vector(plain))
 
 
-def test_a_weight_that_is_read_before_its_layer_is_called_stays_for_the_pass(late):
-    """Its gradient arrives while the pass is between the two."""
+def test_weight_read_before_call_stays_fixed(late):
+    """Its gradient arrives between the read and the call."""
     network = late(1, 1, 1)
 
     class Tied(nn.Module):
@@ -367,14 +360,14 @@ def test_a_weight_that_is_read_before_its_layer_is_called_stays_for_the_pass(lat
 
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
-def test_torchscript_is_refused(refused):
+def test_torchscript_raises(refused):
     module = nn.Sequential(torch.jit.script(nn.Linear(2, 2)))
     optimizer = torch.optim.SGD(module.parameters(), lr=0.1)
-    assert "script that afterwards" in refused(lambda: ag.elastic.Scheduler(module, optimizer))
+    assert "script it afterward" in refused(lambda: ag.elastic.Scheduler(module, optimizer))
 
 
-def test_an_evaluation_may_take_the_first_step(late):
-    """In inference mode, where what an optimizer begins to remember could not be changed later."""
+def test_first_update_in_inference_mode(late):
+    """Optimizer state created in inference mode could not be modified later."""
     late(1, 1, 1)
     module, optimizer, scheduler = trained("norm-bounded:beta=0", 1, lr=0.1, momentum=0.9)
     with torch.inference_mode():
@@ -386,7 +379,7 @@ def test_an_evaluation_may_take_the_first_step(late):
     assert scheduler.finish().late[:, 0].tolist() == [0, 0, 1]
 
 
-def test_after_the_end_module_and_optimizer_are_as_before():
+def test_finish_detaches_scheduler():
     module, optimizer, scheduler = trained("norm-bounded", 3, lr=0.1)
     assert all(each.grad.abs().sum() > 0 for each in module.parameters())  # they are the caller's
     scheduler.finish()
@@ -398,11 +391,11 @@ def test_after_the_end_module_and_optimizer_are_as_before():
     assert vector(module) == pytest.approx(before - 0.1 * g)
 
 
-def test_when_others_are_lost_the_model_can_still_be_saved(late, refused, monkeypatch):
+def test_model_can_be_saved_after_failure(late, refused, monkeypatch):
     late(9, 9, 9)
     module, _, scheduler = trained("norm-bounded", 3, lr=0.1)
 
-    def lost(*told):
+    def lost(*reported):
         raise ag.AsgradError("Scheduler: process 0 waited in vain.")
 
     monkeypatch.setattr(GlooGroup, "wait_for", lost)
@@ -412,8 +405,8 @@ def test_when_others_are_lost_the_model_can_still_be_saved(late, refused, monkey
     refused(scheduler.finish)
 
 
-def test_what_was_guessed_goes_when_others_are_lost(late, refused, monkeypatch):
-    """Two steps have arrived. Of the third each layer has taken this process's own gradient."""
+def test_substituted_step_is_undone_after_failure(late, refused, monkeypatch):
+    """Two steps have arrived; the third used the local gradient."""
     kept = trained("norm-bounded:beta=1", 2, lr=0.1, momentum=0.9)
     kept[2].finish()
     late(1, 1, 1)
@@ -421,7 +414,7 @@ def test_what_was_guessed_goes_when_others_are_lost(late, refused, monkeypatch):
     module(batch(3)[0])
     assert (vector(module) != vector(kept[0])).any()
 
-    def lost(*told):
+    def lost(*reported):
         raise ag.AsgradError("Scheduler: process 0 waited in vain.")
 
     monkeypatch.setattr(GlooGroup, "wait_for", lost)
@@ -431,26 +424,27 @@ def test_what_was_guessed_goes_when_others_are_lost(late, refused, monkeypatch):
         assert torch.equal(ours["momentum_buffer"], theirs["momentum_buffer"])
 
 
-def test_what_does_not_fit_is_refused(refused):
+def test_invalid_usage_raises(refused):
     module = three_layers()
     optimizer = torch.optim.SGD(module.parameters(), lr=0.1)
 
-    def told(*arguments, kind=ag.AsgradError):
+    def reported(*arguments, kind=ag.AsgradError):
         return refused(lambda: ag.elastic.Scheduler(*arguments), kind)
 
-    assert "module must be a Module" in told(optimizer, module, kind=ArgumentTypeError)
-    assert "got LBFGS" in told(module, torch.optim.LBFGS(module.parameters()))
-    assert "got 6 that require a gradient, 2 of them the module's." in told(module[0], optimizer)
+    assert "module must be a Module" in reported(optimizer, module, kind=ArgumentTypeError)
+    assert "got LBFGS" in reported(module, torch.optim.LBFGS(module.parameters()))
+    assert "got 6 trainable parameters, of which 2 belong to the module." in reported(
+        module[0], optimizer
+    )
     ag.elastic.Scheduler(module, optimizer)
     backward(module, 0)
     assert "scheduler.no_sync()" in refused(lambda: backward(module, 1))
     assert "without a closure" in refused(lambda: optimizer.step(lambda: 0.0))
     nn.utils.clip_grad_norm_(module.parameters(), 1e-3)
-    assert "Clip each as it is computed" in refused(optimizer.step)
+    assert "To clip, use parameter.register_hook" in refused(optimizer.step)
 
 
-def test_gradients_may_be_clipped_as_they_are_computed():
-    """x − γ clip(∇f(x)): a hook of a parameter comes before its gradient leaves."""
+def test_gradient_clipping_in_parameter_hook():
     module, optimizer, scheduler = trained("norm-bounded", 0, lr=0.1)
     for tensor in module.parameters():
         tensor.register_hook(lambda g: g.clamp(-0.01, 0.01))
@@ -465,8 +459,7 @@ def test_gradients_may_be_clipped_as_they_are_computed():
     assert np.array_equal(vector(module), vector(plain))
 
 
-def test_weights_that_hooks_make_are_made_of_the_newest_parameters(late):
-    """Pruning hangs a hook before the module, which multiplies the parameter by a mask."""
+def test_pruning_hook_sees_updated_parameters(late):
     late(0, 1, 0)  # so that the module waits for its step
     models = []
     for is_scheduled in (True, False):
@@ -484,11 +477,13 @@ def test_weights_that_hooks_make_are_made_of_the_newest_parameters(late):
     assert np.array_equal(*map(vector, models))
 
 
-def test_gradients_that_gloo_cannot_add_up_are_refused(refused):
+def test_sparse_and_complex_gradients_raise(refused):
     module = nn.Embedding(4, 2, sparse=True)
     ag.elastic.Scheduler(module, torch.optim.SGD(module.parameters(), lr=0.1))
     text = refused(module(torch.tensor([1])).sum().backward)
-    assert text.startswith("Scheduler: gradients must be dense, got a sparse one of the module")
+    assert text.startswith(
+        "Scheduler: gradients must be dense, got a sparse gradient in the module"
+    )
     module = nn.Linear(2, 1, dtype=torch.complex64)
     optimizer = torch.optim.SGD(module.parameters(), lr=0.1)
     text = refused(lambda: ag.elastic.Scheduler(module, optimizer))
@@ -502,8 +497,7 @@ def test_gradients_that_gloo_cannot_add_up_are_refused(refused):
         ("lr=0.1", "lr=0.2", "SGD with lr=0.1, momentum=0"),
     ],
 )
-def test_processes_that_differ_are_refused(refused, monkeypatch, ours, theirs, what):
-    """As process 1 tells of its own, which has another last layer, or stepsize."""
+def test_mismatched_processes_raise(refused, monkeypatch, ours, theirs, what):
 
     def gathered(self, numbers):
         if numbers.size == 1:  # lengths
@@ -514,24 +508,23 @@ def test_processes_that_differ_are_refused(refused, monkeypatch, ours, theirs, w
     monkeypatch.setattr(GlooGroup, "all_gather", gathered)
     text = refused(lambda: trained("norm-bounded", 0, lr=0.1))
     assert text.startswith(
-        "Scheduler: all processes must have the same rule, layers and settings of the optimizer; "
+        "Scheduler: all processes must have the same rule, layers and optimizer settings; "
         f"process 0 has {what}"
     )
     assert f"process 1 has {what.replace(ours, theirs)}" in text
 
 
-def test_parameters_that_come_later_are_refused(refused):
-    """They would be stepped by each process as it likes."""
+def test_new_trainable_parameter_raises(refused):
     module = three_layers()
     module[0].requires_grad_(False)
     optimizer = torch.optim.SGD(module.parameters(), lr=0.1)
     ag.elastic.Scheduler(module, optimizer)
     module[0].requires_grad_(True)
     backward(module, 0)
-    assert "got a gradient of another; finish, and make a new" in refused(optimizer.step)
+    assert "got a gradient for a new parameter; call finish()" in refused(optimizer.step)
 
 
-def test_what_was_not_measured_is_said_to_be_unknown(late):
+def test_unmeasured_statistics_are_nan(late):
     late(1, 0, 0)
     module = three_layers()
     optimizer = torch.optim.SGD(module.parameters(), lr=0.1)
@@ -546,8 +539,7 @@ def test_what_was_not_measured_is_said_to_be_unknown(late):
     assert np.isnan(record.consistency.measured)
 
 
-def test_several_backward_passes_make_one_step():
-    """Those in no_sync only add up; the model stays as it is between them."""
+def test_no_sync_accumulates_gradients():
     module, optimizer, scheduler = trained("norm-bounded", 0, lr=0.1)
     plain = three_layers()
     with scheduler.no_sync():
@@ -562,8 +554,7 @@ def test_several_backward_passes_make_one_step():
 
 
 @pytest.mark.parametrize("how", ["scaler", "fused", "data"])
-def test_changes_of_gradients_that_no_version_counts_are_refused_too(how, refused):
-    """They would be passed over: a step 128 times too long, say."""
+def test_unversioned_gradient_changes_raise(how, refused):
     module = three_layers().float()
     optimizer = torch.optim.SGD(module.parameters(), lr=0.1, fused=how == "fused")
     ag.elastic.Scheduler(module, optimizer)
@@ -571,14 +562,11 @@ def test_changes_of_gradients_that_no_version_counts_are_refused_too(how, refuse
     scaler.scale(module(torch.ones(2, 6)).square().mean()).backward()
     if how == "data":
         module[0].weight.grad.data.clamp_(-1e-4, 1e-4)
-    assert "gradients must stay as they are" in refused(lambda: scaler.step(optimizer))
+    assert "gradients must not be modified" in refused(lambda: scaler.step(optimizer))
 
 
 @pytest.mark.parametrize("steps_the_rest", [False, True])
-def test_what_a_second_optimizer_steps_is_said_not_to_be_averaged(
-    steps_the_rest, monkeypatch, recwarn
-):
-    """Once; layers that nobody steps may have gradients."""
+def test_second_optimizer_warns(steps_the_rest, monkeypatch, recwarn):
     module, begin = three_layers(), GlooGroup.__init__
 
     def as_two(processes, timeout):
@@ -597,17 +585,16 @@ def test_what_a_second_optimizer_steps_is_said_not_to_be_averaged(
             other.step()
     said = [str(each.message) for each in recwarn]
     assert len(said) == steps_the_rest
-    assert all("0.weight is not the optimizer's, and changes" in text for text in said)
+    assert all("0.weight changes but is not in the optimizer" in text for text in said)
 
 
-def test_it_finishes_once(refused):
+def test_second_finish_raises(refused):
     _, _, scheduler = trained("norm-bounded", 2, lr=0.1)
     scheduler.finish()
-    assert "it has finished" in refused(scheduler.finish)
+    assert "finish() was already called" in refused(scheduler.finish)
 
 
-def test_a_module_can_be_saved_whole_and_so_can_its_copy():
-    """What is loaded computes the same, and knows no scheduler."""
+def test_module_can_be_pickled_with_scheduler():
     module, inputs = nn.Linear(3, 1), torch.ones(2, 3)
     scheduler = ag.elastic.Scheduler(module, torch.optim.SGD(module.parameters(), lr=0.1))
     files, best = [io.BytesIO(), io.BytesIO()], copy.deepcopy(module)

@@ -1,4 +1,4 @@
-"""A network trained for real, as it is in virtual time."""
+"""Elastic training in processes, compared with its simulation."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from asgrad.errors import ArgumentTypeError
 from asgrad.problems.networks import digits_mlp
 
 
-def test_synchronous_training_is_that_of_virtual_time():
-    """The same rows, averaged in float32 here and in float64 there."""
+def test_synchronous_training_matches_simulation():
+    """The same batches, averaged in float32 and in float64."""
     problem = digits_mlp(2, hidden=8, split="shared", batch=16)
     real = ag.elastic.train(problem, 0.2, "norm-bounded:beta=1", steps=30, seed=3)
     virtual = ag.elastic.schedule(problem, 0.2, "norm-bounded:beta=1", steps=30, seed=3)
@@ -22,7 +22,7 @@ def test_synchronous_training_is_that_of_virtual_time():
     assert real.times[-1] > 0
 
 
-def test_only_networks_are_trained_so(refused):
+def test_train_requires_torch_problem(refused):
     problem = ag.problems.Softmax("digits")
     text = refused(lambda: ag.elastic.train(problem, 0.1), ArgumentTypeError)
     assert text.startswith("train: problem must be a TorchProblem")

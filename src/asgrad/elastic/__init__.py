@@ -1,4 +1,4 @@
-"""Data-parallel rounds in which a forward pass need not wait for every layer."""
+"""Elastic scheduling: data-parallel SGD that need not wait for every layer's update."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from asgrad.elastic.statistics import Rounds
     from asgrad.elastic.training import train
 
-# Imported on first use: half needs torch, and processes of a training need only that half.
+# Imported lazily: only some names need torch, and worker processes import only those.
 _MODULES = {
     "Layers": ".layers",
     "NormBounded": ".rules",

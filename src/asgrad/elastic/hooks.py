@@ -48,7 +48,7 @@ class _GraphMarker:
 
 
 class GraphTracker:
-    """Tracker of the autograd graphs of training forward passes that still await a backward pass."""
+    """Tracker of the autograd graphs of training passes that still await a backward pass."""
 
     def __init__(self) -> None:
         self._markers = WeakSet[_GraphMarker]()
@@ -64,6 +64,6 @@ class GraphTracker:
             if module.training and isinstance(output, torch.Tensor) and output.grad_fn is not None:
                 self._markers.add(output.grad_fn.metadata.setdefault("asgrad", _GraphMarker()))
 
-    def forget(self) -> None:
+    def clear(self) -> None:
         """Stop tracking all graphs; called when the backward pass starts."""
         self._markers.clear()

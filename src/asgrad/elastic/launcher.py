@@ -1,4 +1,4 @@
-"""Several processes of this machine for one training; needs the extra `torch`."""
+"""Launcher of local `torch.distributed` processes. Requires the `torch` extra."""
 
 from __future__ import annotations
 
@@ -25,77 +25,81 @@ from asgrad._utils.system import cpu_count
 from asgrad.elastic.process_group import open_group
 from asgrad.errors import AsgradError, check_callable, check_integer, check_positive, describe_error
 
-_GRACE = 3.0
-"""Seconds that the others have to end by themselves after one has failed."""
-_NAME = "asgrad launch"
+_GRACE_SECONDS = 3.0
+"""Seconds that the other processes get to exit after one has failed."""
+_PROCESS_NAME = "asgrad launch"
 
 
 def launch(
     function: Callable[..., Any], n_processes: int, *arguments: Any, timeout: float = 300.0
 ) -> list[Any]:
-    """Call a function in several processes of this machine, connected by `torch.distributed`.
+    """Call a function in several local processes that are connected by `torch.distributed`.
 
     Parameters
     ----------
     function : callable
-        One that other processes can import: it stands at the top of a module, and a script that
-        calls `launch` does so under `if __name__ == "__main__":`.
+        Function to call. The child processes must be able to import it, so define it at module
+        level. A script must call `launch` under `if __name__ == "__main__":`.
     n_processes : int >= 1
+        Number of processes.
     arguments
-        What it is called with.
+        Positional arguments for `function`. They must be picklable.
     timeout : float > 0
-        Seconds after which processes give one another up, where `Scheduler` does not say.
+        Timeout of the default process group, in seconds. A `Scheduler` has its own.
 
     Returns
     -------
     list
-        What it has returned, by process.
+        Return values of `function`, ordered by rank.
 
     Raises
     ------
     AsgradError
-        If one fails or dies; the others are then ended.
+        If a process raises or dies. The other processes are then killed.
     """
-    ours = multiprocessing.current_process()
-    if ours.name == _NAME and hasattr(ours, "_inheriting"):  # in the midst of its imports
-        os._exit(1)  # whoever has started it says why
+    current = multiprocessing.current_process()
+    if current.name == _PROCESS_NAME and hasattr(current, "_inheriting"):
+        # This is a child that is still importing __main__.
+        os._exit(1)  # the parent reports the missing __main__ guard
     check_callable("launch", "function", function)
     check_integer("launch", "n_processes", n_processes, minimum=1)
     check_positive("launch", "timeout", timeout)
-    # Pickled, since a user's modules and functions have no other form. It goes through pipes that
-    # only this process and those that it has started can open; nothing of it is ever in a file.
-    # Sent as bytes: tensors that multiprocessing sends itself would lie in memory that all share.
+    # User modules and functions can only be sent by pickling. The payload goes through pipes that
+    # only this process and its children can open, and is never written to a file. It is sent as
+    # bytes because multiprocessing would move tensors into memory shared by all processes.
     try:
-        told = pickle.dumps((function, arguments))
-    except Exception as error:  # of many kinds
+        payload = pickle.dumps((function, arguments))
+    except Exception as error:  # pickling raises many exception types
         raise AsgradError(
-            "launch: function and arguments must be such that other processes can import them, got "
-            f"{describe_error(error)}."
+            "launch: function and arguments must be picklable and importable by other "
+            f"processes, got {describe_error(error)}."
         ) from error
     context = multiprocessing.get_context("spawn")
     with tempfile.TemporaryDirectory(prefix="asgrad-") as folder:
-        place = str(Path(folder, "store")), n_processes, timeout
+        group_config = str(Path(folder, "store")), n_processes, timeout
         pipes, processes = list[Connection](), list[Any]()
 
         def start() -> None:
-            if sys.platform != "win32":  # only this process is to hear a terminal's Ctrl-C
-                resource_tracker.ensure_running()  # which would undo what comes next
+            if sys.platform != "win32":  # only the parent should receive Ctrl-C
+                resource_tracker.ensure_running()  # starting it later would unblock SIGINT
                 signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
             for rank in range(n_processes):
-                ours, theirs = context.Pipe()
-                pipes.append(ours)
-                call = rank, place, theirs
-                processes.append(context.Process(target=_run, args=call, name=_NAME, daemon=True))
+                connection, child_end = context.Pipe()
+                pipes.append(connection)
+                call = rank, group_config, child_end
+                processes.append(
+                    context.Process(target=_run, args=call, name=_PROCESS_NAME, daemon=True)
+                )
                 processes[-1].start()
-                theirs.close()
+                child_end.close()
 
         try:
-            with ThreadPoolExecutor(1) as thread:  # where no Ctrl-C breaks a start off halfway
+            with ThreadPoolExecutor(1) as thread:  # Ctrl-C cannot interrupt this thread mid-start
                 thread.submit(start).result()
-            for pipe in pipes:  # not as arguments: for one that dies early `Process` waits for ever
+            for pipe in pipes:  # not as arguments: Process.start hangs if a child dies early
                 with suppress(OSError):
-                    pipe.send_bytes(told)
-            return _results(pipes, processes)
+                    pipe.send_bytes(payload)
+            return _collect_results(pipes, processes)
         finally:
             for process in processes:
                 if process.pid is not None:
@@ -103,10 +107,10 @@ def launch(
                     process.join()
 
 
-def _run(rank: int, place: tuple[str, int, float], pipe: Connection) -> None:
-    """Be one of the processes."""
-    path, n_processes, timeout = place
-    threading.Thread(target=_end_with_parent, daemon=True).start()
+def _run(rank: int, group_config: tuple[str, int, float], pipe: Connection) -> None:
+    """Entry point of a child process: join the group, call the function and send the outcome."""
+    path, n_processes, timeout = group_config
+    threading.Thread(target=_exit_with_parent, daemon=True).start()
     try:
         torch.set_num_threads(max(1, cpu_count() // n_processes))
         store = dist.FileStore(path, n_processes)
@@ -117,30 +121,30 @@ def _run(rank: int, place: tuple[str, int, float], pipe: Connection) -> None:
         text = str(error) if isinstance(error, AsgradError) else describe_error(error)
         pipe.send_bytes(pickle.dumps((False, text, traceback.format_exc())))
         sys.stdout.flush()
-        os._exit(1)  # gloo would wait for those who do not answer
+        os._exit(1)  # a clean shutdown of gloo would wait for unresponsive peers
     dist.destroy_process_group()
 
 
-def _end_with_parent() -> None:
-    """End this process once the one that has started it is gone, however that was ended."""
+def _exit_with_parent() -> None:
+    """Exit this process as soon as its parent exits, even if the parent was killed."""
     parent = multiprocessing.parent_process()
     assert parent is not None
     parent.join()
     os._exit(1)
 
 
-def _results(pipes: list[Connection], processes: list[Any]) -> list[Any]:
-    """Return what all have returned, or raise what made the first of them fail."""
+def _collect_results(pipes: list[Connection], processes: list[Any]) -> list[Any]:
+    """Return the results of all processes by rank, or raise the error of the first failure."""
     missing: dict[Any, int] = {pipe: rank for rank, pipe in enumerate(pipes)}
     results, failures = dict[int, Any](), list[AsgradError]()
-    while missing and (heard := wait(list(missing), _GRACE if failures else None)):
-        for rank in [missing.pop(pipe) for pipe in heard]:
+    while missing and (ready := wait(list(missing), _GRACE_SECONDS if failures else None)):
+        for rank in [missing.pop(pipe) for pipe in ready]:
             try:
-                went_well, results[rank], trace = pickle.loads(pipes[rank].recv_bytes())
-            except (EOFError, OSError):  # what the others say has followed from it
-                failures.insert(0, _died(rank, processes[rank]))
+                succeeded, results[rank], trace = pickle.loads(pipes[rank].recv_bytes())
+            except (EOFError, OSError):  # listed first: it caused the other failures
+                failures.insert(0, _make_exit_error(rank, processes[rank]))
                 continue
-            if not went_well:
+            if not succeeded:
                 error = AsgradError(f"launch: process {rank} failed: {results[rank]}")
                 error.add_note(str(trace))
                 failures.append(error)
@@ -149,14 +153,14 @@ def _results(pipes: list[Connection], processes: list[Any]) -> list[Any]:
     return [results[rank] for rank in range(len(pipes))]
 
 
-def _died(rank: int, process: Any) -> AsgradError:
-    """Return the error for a process that has ended without a word."""
+def _make_exit_error(rank: int, process: Any) -> AsgradError:
+    """Return the error for a process that exited without sending a result."""
     process.join()
     code = process.exitcode
-    if code == 1:  # whatever fails once it has begun is told
+    if code == 1:  # failures after start-up are sent through the pipe
         return AsgradError(
-            f"launch: process {rank} could not import the script that has started it; what starts "
-            'processes must stand there under `if __name__ == "__main__":`.'
+            f"launch: process {rank} could not import the main script; call launch under `if "
+            '__name__ == "__main__":`.'
         )
     how = f"by {signal.Signals(-code).name}" if code < 0 else f"with exit code {code}"
-    return AsgradError(f"launch: process {rank} was ended {how} before it was done.")
+    return AsgradError(f"launch: process {rank} was terminated {how} before it finished.")

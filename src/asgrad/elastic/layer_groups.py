@@ -116,12 +116,12 @@ class LayerGroup:
         ]
 
     def save_view(self, step: int) -> None:
-        """Save the stale parameters used at `step`, to measure their distance from the model later."""
+        """Save the stale parameters used at `step`, to measure their error later."""
         stepsizes = zip(*(exchange.stepsizes for exchange in self.in_flight), strict=True)
         self.views[step] = self.copy_parameters(), [max(per_tensor) for per_tensor in stepsizes]
 
     def squared_distance(self, others: list[torch.Tensor], stepsizes: list[float]) -> float:
-        """Return ‖x − y‖²/γ² between the parameters x and `others` y, skipping tensors with γ = 0."""
+        """Return ‖x − y‖²/γ² for parameters x and `others` y, skipping tensors with γ = 0."""
         total = 0.0
         with torch.no_grad():
             for tensor, other, stepsize in zip(self.tensors, others, stepsizes, strict=True):
@@ -131,7 +131,7 @@ class LayerGroup:
         return total
 
     def squared_rounding_error(self, stepsizes: list[float]) -> float:
-        """Return an estimate of the squared rounding error of one step, in units of the stepsize."""
+        """Estimate the squared rounding error of one step, in units of the stepsize."""
         zeros = [torch.zeros((), dtype=tensor.dtype) for tensor in self.tensors]
         coarsest = max(torch.finfo(tensor.dtype).eps for tensor in self.tensors)
         return coarsest**2 * self.squared_distance(zeros, stepsizes)
@@ -149,7 +149,9 @@ def compute_fingerprint(gradient: torch.Tensor) -> tuple[int, str]:
     return gradient._version, float(torch.linalg.vector_norm(gradient.detach())).hex()
 
 
-def make_layer_groups(module: torch.nn.Module, optimizer: torch.optim.Optimizer) -> list[LayerGroup]:
+def make_layer_groups(
+    module: torch.nn.Module, optimizer: torch.optim.Optimizer
+) -> list[LayerGroup]:
     """Return the layer groups of a module, in module order.
 
     A parameter shared by several submodules belongs to the first. Raises `AsgradError` unless all

@@ -1,4 +1,4 @@
-"""Of which layers a model is made, and how long each takes."""
+"""Layer sizes and per-layer compute and communication times for simulated elastic scheduling."""
 
 from __future__ import annotations
 
@@ -9,32 +9,41 @@ from typing import Any
 
 import numpy as np
 
-from asgrad.errors import AsgradError, as_number, check_integer, check_positive, safe_ndim, short_repr
+from asgrad.errors import (
+    AsgradError,
+    as_number,
+    check_integer,
+    check_positive,
+    safe_ndim,
+    short_repr,
+)
 from asgrad.problems import Problem
 
 Seconds = float | Sequence[float]
-"""Of each layer; one number is the time of all together, dealt out by how many numbers each has."""
+"""Seconds per layer, or a total that is divided among the layers in proportion to their sizes."""
 
 
 @dataclass(frozen=True)
 class Layers:
-    """The layers of a model, first to last, and the seconds that they take.
+    """Partition of a model into layers, first to last, with compute and communication times.
 
     Parameters
     ----------
     sizes : int or sequence of int, optional
-        How many numbers each layer has, or into how many of nearly equal size the model is cut. By
-        default the problem's tensors are layers, those of one axis with the one before (a bias with
-        its matrix), and a model that is one vector is cut into four.
+        Number of parameters in each layer, or the number of layers of nearly equal size. By default
+        each tensor of the problem is a layer, one-dimensional tensors (biases) join the preceding
+        layer, and a model that is a single vector is split into four layers.
     forward, backward : float or sequence of float >= 0
-        Seconds of a pass, of each layer, or of all together.
+        Duration of the forward and backward pass in seconds, per layer or in total. A total is
+        divided in proportion to the layer sizes.
     exchange : float or sequence of float >= 0
-        Seconds until a layer's gradient is averaged over the workers, counted from when the last
-        worker has it; one layer is under way at a time.
+        Seconds to average a layer's gradient over the workers, per layer or in total, counted from
+        when the slowest worker has computed it. Layers are exchanged one at a time.
     latency : float >= 0
-        Seconds that every layer's exchange takes in addition.
+        Seconds added to the exchange of each layer.
     bandwidth : float > 0
-        Bytes a second: 8 or 4 for each number, as the problem computes, take time in addition.
+        Bytes per second. Each parameter takes 4 or 8 bytes, depending on the problem's dtype; the
+        transfer time is added to the exchange.
     """
 
     sizes: int | Sequence[int] | None = None
@@ -46,7 +55,7 @@ class Layers:
 
     def __post_init__(self) -> None:
         for name in ("forward", "backward", "exchange"):
-            object.__setattr__(self, name, _checked(name, getattr(self, name)))
+            object.__setattr__(self, name, _check_seconds(name, getattr(self, name)))
         check_positive("Layers", "latency", self.latency, zero=True)
         object.__setattr__(self, "bandwidth", as_number("Layers", "bandwidth", self.bandwidth))
         if not self.bandwidth > 0:
@@ -62,42 +71,70 @@ class Layers:
             object.__setattr__(self, "sizes", sizes)
 
     def bounds(self, problem: Problem) -> np.ndarray:
-        """Return where layers begin in the problem's model, and its dimension, as int64."""
+        """Return the layer boundaries in a problem's parameter vector.
+
+        Parameters
+        ----------
+        problem : Problem
+            Problem whose model is partitioned.
+
+        Returns
+        -------
+        numpy.ndarray
+            int64 of shape (n_layers + 1,): the offset of each layer, followed by `problem.dim`.
+        """
         sizes: Any = self.sizes
         if sizes is None:
-            sizes = _tensors(problem.shapes) or min(4, problem.dim)
+            sizes = _infer_layer_sizes(problem.shapes) or min(4, problem.dim)
         if isinstance(sizes, int):
             if sizes > problem.dim:
                 raise AsgradError(
-                    f"Layers: sizes must be at most the model's {problem.dim} numbers, got {sizes}."
+                    f"Layers: sizes must be at most the model's {problem.dim} parameters, got "
+                    f"{sizes}."
                 )
             sizes = [part.size for part in np.array_split(np.empty(problem.dim), sizes)]
         if sum(sizes) != problem.dim:
             raise AsgradError(
-                f"Layers: sizes must add up to the model's {problem.dim} numbers, got {sum(sizes)}."
+                f"Layers: sizes must add up to the model's {problem.dim} parameters, got "
+                f"{sum(sizes)}."
             )
         return np.concatenate([[0], np.cumsum(sizes)])
 
     def seconds(self, sizes: np.ndarray, itemsize: int) -> tuple[np.ndarray, ...]:
-        """Return the seconds of each layer, forward, backward, and exchanged."""
+        """Return the forward, backward and exchange time of each layer.
+
+        Parameters
+        ----------
+        sizes : numpy.ndarray of shape (n_layers,)
+            Number of parameters in each layer.
+        itemsize : int
+            Bytes per parameter.
+
+        Returns
+        -------
+        forward, backward, exchange : numpy.ndarray of shape (n_layers,)
+            Durations in seconds. `exchange` includes latency and transfer time.
+        """
         forward, backward, exchange = (
-            _of_each(name, getattr(self, name), sizes)
+            _expand_per_layer(name, getattr(self, name), sizes)
             for name in ("forward", "backward", "exchange")
         )
         return forward, backward, exchange + self.latency + sizes * itemsize / self.bandwidth
 
 
-def _checked(name: str, seconds: Any) -> Seconds:
-    """Return seconds as a number or a tuple."""
+def _check_seconds(name: str, seconds: Any) -> Seconds:
+    """Validate a duration option and return it as a float or a tuple of floats."""
     if safe_ndim(seconds) == 0:
         return check_positive("Layers", name, seconds, zero=True)
     if safe_ndim(seconds) > 1:
-        raise AsgradError(f"Layers: {name} must hold one number a layer, got {short_repr(seconds)}.")
-    return tuple(check_positive("Layers", name, each, zero=True) for each in seconds)
+        raise AsgradError(
+            f"Layers: {name} must hold one number per layer, got {short_repr(seconds)}."
+        )
+    return tuple(check_positive("Layers", name, value, zero=True) for value in seconds)
 
 
-def _of_each(name: str, seconds: Any, sizes: np.ndarray) -> np.ndarray:
-    """Return one number a layer."""
+def _expand_per_layer(name: str, seconds: Any, sizes: np.ndarray) -> np.ndarray:
+    """Return one duration per layer, dividing a total in proportion to the layer sizes."""
     if not isinstance(seconds, tuple):
         return np.asarray(seconds * sizes / sizes.sum())
     if len(seconds) != sizes.size:
@@ -108,8 +145,8 @@ def _of_each(name: str, seconds: Any, sizes: np.ndarray) -> np.ndarray:
     return np.array(seconds)
 
 
-def _tensors(shapes: Sequence[tuple[int, ...]]) -> list[int]:
-    """Return the sizes of layers: a tensor, and those of one axis that follow it."""
+def _infer_layer_sizes(shapes: Sequence[tuple[int, ...]]) -> list[int]:
+    """Return layer sizes from tensor shapes; one-dimensional tensors join the preceding layer."""
     sizes: list[int] = []
     for shape in shapes:
         if sizes and len(shape) < 2:

@@ -66,7 +66,10 @@ class StepLog:
         row["direction"] += part.squared_distance(before, exchange.stepsizes)
         row["rounding"] += part.squared_rounding_error(exchange.stepsizes)
         if exchange.own is not None:
-            apart = part.strip_counts(exchange.own) - part.strip_counts(exchange.flat) / exchange.flat[-1]
+            apart = (
+                part.strip_counts(exchange.own)
+                - part.strip_counts(exchange.flat) / exchange.flat[-1]
+            )
             row["deviation"] += float(torch.linalg.vector_norm(apart, dtype=torch.float64)) ** 2
         # the parameters used by the next forward pass
         view = part.views.pop(exchange.step + 1, None)

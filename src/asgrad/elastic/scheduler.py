@@ -219,7 +219,7 @@ class Scheduler:
         return record
 
     def _register_hooks(self, module: Any, optimizer: Any) -> Iterator[Any]:
-        """Register hooks on the module, its parameters and the optimizer, and yield their handles."""
+        """Register hooks on the module, its parameters and the optimizer; yield the handles."""
         group_by_id = self._group_by_id
         for submodule in module.modules():
             owned = [
@@ -247,7 +247,7 @@ class Scheduler:
     def _make_forward_hook(
         self, module: Any, parts: list[LayerGroup]
     ) -> Callable[[Any, Any], None]:
-        """Return a forward pre-hook that ignores shallow copies of the module, which share hooks."""
+        """Return a forward pre-hook that ignores shallow copies, which share the module's hooks."""
 
         def before_forward(called: Any, inputs: Any) -> None:
             if called is module:
@@ -280,7 +280,7 @@ class Scheduler:
             self._use(part)
 
     def _before_read(self, tensor: Any) -> None:
-        """Update a layer group whose parameter is read before its module is called (tied weights)."""
+        """Update a layer group that is read before its module is called, as tied weights are."""
         part = self._group_by_id.get(id(tensor))
         if part is not None and self._in_pass and not (self._error or self._steps.in_flight):
             self._use(part)

@@ -1,9 +1,9 @@
-"""How long workers waited in rounds, and how far their views were from the model."""
+"""Waiting times and staleness statistics of an elastic run."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -16,31 +16,32 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, eq=False, repr=False)
 class Rounds:
-    """A run in rounds, by step and worker.
+    """Statistics of an elastic run, by step and worker.
 
     Attributes
     ----------
     rule : Rule
+        Scheduling rule of the run.
     waited : numpy.ndarray
-        float64 of shape (n_steps, n_workers): seconds that forward passes waited for layers.
+        float64 of shape (n_steps, n_workers): seconds that each forward pass waited for layers.
     late : numpy.ndarray
-        Likewise, the share of the layers that were used although a step was missing in them.
+        Same shape: fraction of the layers that were used with at least one update missing.
     apart : numpy.ndarray
-        Likewise, ‖x_t − v‖/γ: x_t is the model with all steps before t, v what the worker used.
-        NaN, like M, where that was not measured.
+        Same shape: ‖x_t − v‖/γ, where x_t is the model after all steps before t and v is the view
+        that the worker used. NaN if not measured.
     behind : int
-        τ, how many steps a layer that was used lacked at most.
+        τ, the largest number of updates missing from a layer when it was used.
     gradient : float
-        M, the longest direction of a step.
+        M, the largest norm of an update direction. NaN if not measured.
     deviation : float
-        σ, the farthest that a worker's gradient was from the mean of all; NaN where nobody measured
-        it.
+        σ, the largest distance between a worker's gradient and the mean gradient. NaN if not
+        measured.
     rounding : float
-        By how many stepsizes rounding may move the model in a step, nearly: more than nothing in
-        single precision, where a stepsize is small.
+        Estimated rounding error of one step, in units of the stepsize. It matters in single
+        precision with small stepsizes.
     is_linear : bool
-        Whether steps differ as much as their gradients do, as those of SGD: others may be long
-        however short a gradient is, and σ says nothing of them.
+        Whether updates are linear in the gradient, as in SGD. Otherwise a small gradient can cause
+        a large update, and σ gives no bound.
     """
 
     rule: Rule
@@ -55,11 +56,11 @@ class Rounds:
 
     @property
     def consistency(self) -> Consistency:
-        """The constant B of elastic consistency as measured, and its bound."""
-        from asgrad.theory import Consistency  # not with this module, which every process imports
+        """The measured elastic consistency constant B and its theoretical bound."""
+        from asgrad.theory import Consistency  # deferred: every worker imports this module
 
         if self.rule.substitutes and not self.is_linear:
-            bound, formula = np.inf, "steps by two gradients may differ by more than these do"
+            bound, formula = np.inf, "no bound for nonlinear optimizers"
         elif self.rule.substitutes:
             bound, formula = 3.0 * self.deviation, "3σ"
         else:
@@ -77,7 +78,7 @@ class Rounds:
         )
 
     def __repr__(self) -> str:
-        """What it is, in one line."""
+        """Return a one-line summary."""
         n_steps, n_workers = self.apart.shape
         return (
             f"<{type(self).__name__} of {self.rule.label}: {pluralize(n_workers, 'worker')}, "
@@ -86,11 +87,11 @@ class Rounds:
         )
 
 
-def _mean(numbers: np.ndarray) -> float:
-    """Return the mean; of nothing 0."""
-    return float(numbers.mean()) if numbers.size else 0.0
+def _mean(values: np.ndarray) -> float:
+    """Return the mean, or 0 for an empty array."""
+    return float(values.mean()) if values.size else 0.0
 
 
-def _root_mean_square(numbers: Any) -> float:
-    """Return the root of the mean square; of nothing 0."""
-    return float(np.sqrt(_mean(np.square(numbers))))
+def _root_mean_square(values: np.ndarray) -> float:
+    """Return the root mean square, or 0 for an empty array."""
+    return float(np.sqrt(_mean(np.square(values))))

@@ -1,4 +1,4 @@
-"""Data sets as PyTorch's users have them: of any items, one a worker, streamed, augmented."""
+"""Data for TorchProblem: per-worker datasets, collation, streams, augmentation and pickling."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from torch.utils.data import (  # noqa: E402
 
 from asgrad.problems.torch import TorchProblem  # noqa: E402
 from asgrad.problems.torch import data as torch_data  # noqa: E402
-from asgrad.problems.torch.shards import TensorSource, BatchBuffer  # noqa: E402
+from asgrad.problems.torch.shards import BatchBuffer, TensorSource  # noqa: E402
 
 CROSS = nn.functional.cross_entropy
 N_ROWS = 30
@@ -54,12 +54,12 @@ def run_and_replay(problem: TorchProblem, **options) -> ag.TrainingResult:
     return run
 
 
-# Who has what
+# Partitioning
 
 
 @pytest.mark.parametrize("kind", [list, tuple])
-def test_every_worker_has_a_data_set_of_its_own(kind):
-    """Of unequal sizes, as hospitals have them: f is the mean of the workers' own losses."""
+def test_one_dataset_per_worker(kind):
+    """With unequal sizes, f is the mean of the workers' losses."""
     whole = TensorDataset(INPUTS, LABELS)
     parts = random_split(whole, [5, 10, 15], torch.Generator().manual_seed(1))
     problem = TorchProblem(net(), CROSS, kind(parts), batch=4)
@@ -69,8 +69,8 @@ def test_every_worker_has_a_data_set_of_its_own(kind):
     run_and_replay(problem)
 
 
-def test_rows_belong_to_their_owners():
-    """A column of clients is a split; names are taken in sorted order."""
+def test_split_by_owner_array():
+    """Owners are numbered in sorted order."""
     clients = np.array(["b", "a", "c"])[np.arange(N_ROWS) % 3]
     problem = TorchProblem(net(), CROSS, (INPUTS, LABELS), split=clients)
     assert problem.n_workers == 3
@@ -79,8 +79,7 @@ def test_rows_belong_to_their_owners():
         assert torch.equal(inputs, INPUTS[torch.from_numpy(clients == name)])
 
 
-def test_linear_models_take_owners_too():
-    """The same array, the same shards."""
+def test_linear_problem_accepts_owner_array():
     owners = np.array([2, 0, 1, 1, 0, 2, 2])
     rows = np.arange(7.0)[:, None]
     problem = ag.problems.LeastSquares(rows, np.ones(7), n_workers=3, split=owners)
@@ -90,51 +89,48 @@ def test_linear_models_take_owners_too():
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "message"),
     [
-        ({"split": np.zeros(4, int)}, "one for each of the 30 rows"),
-        ({"split": LABELS.numpy(), "n_workers": 4}, "3 owners and 4 workers; take n_workers=3"),
-        ({"split": LABELS.numpy(), "equal": True}, "for rules, not for owners"),
+        ({"split": np.zeros(4, int)}, "one for each of the 30 samples"),
+        ({"split": LABELS.numpy(), "n_workers": 4}, "3 owners and 4 workers. Set n_workers=3"),
+        ({"split": LABELS.numpy(), "equal": True}, "do not apply to an array of owners"),
     ],
 )
-def test_owners_that_do_not_fit_are_refused(options, said, refused):
-    """With the number that does."""
+def test_invalid_owner_array_raises(options, message, refused):
     text = refused(lambda: TorchProblem(net(), CROSS, (INPUTS, LABELS), **options))
-    assert said in text
+    assert message in text
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "message"),
     [
-        ({"n_workers": 3}, "the number of data sets, 2, got 3"),
-        ({"split": "label"}, "split is for one data set"),
+        ({"n_workers": 3}, "the number of datasets, 2, got 3"),
+        ({"split": "label"}, "split requires a single dataset"),
     ],
 )
-def test_a_list_of_data_sets_says_itself_who_has_what(options, said, refused):
-    """What else is said of it must agree."""
+def test_dataset_list_rejects_conflicting_options(options, message, refused):
     parts = [TensorDataset(INPUTS, LABELS)] * 2
-    assert said in refused(lambda: TorchProblem(net(), CROSS, parts, **options))
+    assert message in refused(lambda: TorchProblem(net(), CROSS, parts, **options))
 
 
 @pytest.mark.parametrize("name", ["data", "test"])
-def test_inputs_and_targets_in_a_list_are_refused(name, refused):
-    """They would be two items without targets, which a regression might learn without a word."""
+def test_inputs_and_targets_as_list_raises(name, refused):
+    """They would silently be read as two items without targets."""
     given = {"data": (INPUTS, INPUTS), name: [INPUTS, 2 * INPUTS]}
     text = refused(lambda: TorchProblem(nn.Linear(4, 4), nn.MSELoss(), **given))
     assert f"{name} must be a tuple (inputs, targets), got a list of two" in text
 
 
-def test_an_empty_data_set_of_a_list_is_named(refused):
-    """A hospital whose rows were all filtered out."""
+def test_empty_dataset_in_list_raises(refused):
     parts = [TensorDataset(INPUTS[:n], LABELS[:n]) for n in (5, 0, 9)]
-    assert "got none in number 1" in refused(lambda: TorchProblem(net(), CROSS, parts))
+    assert "got an empty one at index 1" in refused(lambda: TorchProblem(net(), CROSS, parts))
 
 
 # Items of all kinds
 
 
 class Sentences(Dataset):
-    """Words of different number, and whether most of them are above 4."""
+    """Token sequences of varying length, labeled by whether most tokens exceed 4."""
 
     def __init__(self, kind=tuple):
         generator = np.random.default_rng(0)
@@ -151,7 +147,7 @@ class Sentences(Dataset):
 
 
 class Bag(nn.Module):
-    """The mean of the words' vectors, those that are there."""
+    """Bag-of-words classifier."""
 
     def __init__(self):
         super().__init__()
@@ -176,8 +172,7 @@ def padded_by_name(items):
 
 
 @pytest.mark.parametrize(("kind", "collate"), [(tuple, padded), (dict, padded_by_name)])
-def test_items_of_variable_length_are_put_together_by_the_users_function(kind, collate):
-    """f is the loss on all rows, padded together; a run learns and replays."""
+def test_collate_fn_pads_variable_length_items(kind, collate):
     data = Sentences(kind)
     problem = TorchProblem(Bag(), CROSS, data, n_workers=1, collate_fn=collate, batch=5)
     words, lengths, labels = padded([(w, k) for w, k in Sentences()])
@@ -191,9 +186,7 @@ def test_items_of_variable_length_are_put_together_by_the_users_function(kind, c
     assert run.loss[-1] < run.loss[0]
 
 
-def test_predictions_of_every_word_come_together():
-    """Whatever the lengths to which batches were padded; what fills them up is known by its
-    target."""
+def test_predictions_pad_chunks_of_different_lengths():
 
     def of_words(items):
         words = pad_sequence([words for words, _ in items], batch_first=True)
@@ -213,7 +206,7 @@ def test_predictions_of_every_word_come_together():
 
 
 class Reader(nn.Module):
-    """Reads packed sentences, word by word."""
+    """RNN over packed sequences."""
 
     def __init__(self):
         super().__init__()
@@ -225,8 +218,8 @@ class Reader(nn.Module):
 
 
 @pytest.mark.parametrize("longest", [9, 1])
-def test_packed_sentences_are_taken(longest):
-    """As recurrent layers have them; also where every sentence is one word."""
+def test_packed_sequences(longest):
+    """Also when every sequence has length one."""
 
     def packed(items):
         words, labels = zip(*items, strict=True)
@@ -254,7 +247,7 @@ class Graph:
 
 
 class Graphs(Dataset):
-    """Graphs of 2 to 4 nodes, to which noise may be added whenever one is read."""
+    """Graphs of 2 to 4 nodes, with optional noise on every read."""
 
     def __init__(self, noise=0.0):
         self.noise = noise
@@ -268,7 +261,7 @@ class Graphs(Dataset):
 
 
 def joined(items):
-    """One graph of many, which are not connected."""
+    """Collate graphs into one disconnected graph."""
     graphs, labels = zip(*items, strict=True)
     sizes = torch.tensor([len(graph.nodes) for graph in graphs])
     owners = torch.repeat_interleave(torch.arange(len(graphs)), sizes)
@@ -288,8 +281,8 @@ class OfGraphs(nn.Module):
         return self.scores(sums)
 
 
-def test_objects_of_a_library_are_taken():
-    """What they hold is looked at: they are the same whenever they are read, or are drawn anew."""
+def test_user_defined_batch_objects():
+    """Their attributes show whether items are deterministic or random."""
     options = {"n_workers": 1, "collate_fn": joined, "batch": 5}
     problem = TorchProblem(OfGraphs(), CROSS, Graphs(), **options)
     sums = torch.stack([graph.nodes.sum(dim=0) for graph, _ in Graphs()])
@@ -303,8 +296,7 @@ def test_objects_of_a_library_are_taken():
     run_and_replay(noisy)
 
 
-def test_tables_of_pandas_are_taken():
-    """Inputs, targets and owners as columns, whatever the rows are called."""
+def test_pandas_inputs():
     pandas = pytest.importorskip("pandas")
     table = pandas.DataFrame(INPUTS.numpy(), index=range(5, 5 + N_ROWS))
     owners = pandas.Series(["b", "a"] * (N_ROWS // 2), dtype=object)
@@ -317,27 +309,25 @@ def test_tables_of_pandas_are_taken():
     assert collated.loss(problem.x0) == pytest.approx(problem.loss(problem.x0), rel=1e-6)
 
 
-def test_tables_in_another_order_are_refused(refused):
-    """Rows are taken place by place, and so are columns."""
+def test_misaligned_pandas_inputs_raise(refused):
     pandas = pytest.importorskip("pandas")
     table = pandas.DataFrame(INPUTS.numpy(), columns=[f"x{i}" for i in range(INPUTS.shape[1])])
     labels = pandas.Series(LABELS.numpy())
     for data, split in (((table, labels[::-1]), "shuffled"), ((table, labels), labels[::-1])):
         text = refused(lambda d=data, s=split: TorchProblem(net(), CROSS, d, split=s))
-        assert "must stand in the order of the rows" in text
+        assert "must be in the same order as the features" in text
     test = table[table.columns[::-1]], labels
     text = refused(lambda: TorchProblem(net(), CROSS, (table, labels), test=test))
-    assert "take test[training.columns]" in text
+    assert "Use test[training.columns]" in text
 
 
-def test_sentences_without_a_collate_function_are_refused_with_the_remedy(refused):
-    """PyTorch stacks tensors of one shape only."""
+def test_variable_length_items_require_collate_fn(refused):
     text = refused(lambda: TorchProblem(Bag(), CROSS, Sentences(), n_workers=2))
-    assert "give a collate_fn that puts such items together" in text
+    assert "pass a collate_fn that handles such items" in text
 
 
 class Column(Sequence):
-    """Numbers that are read when they are asked for, as those of Hugging Face's data sets."""
+    """Lazy column, as in Hugging Face datasets."""
 
     def __init__(self, numbers):
         self.numbers = numbers
@@ -350,8 +340,7 @@ class Column(Sequence):
 
 
 @pytest.mark.parametrize("as_numbers", [torch.Tensor, torch.Tensor.tolist])
-def test_columns_of_a_data_set_are_taken(as_numbers):
-    """In a tuple as in a dict, whether they hold tensors or lists."""
+def test_lazy_columns(as_numbers):
     columns = Column(as_numbers(INPUTS)), Column(LABELS.tolist())
     known = TorchProblem(net(), CROSS, (INPUTS, LABELS), n_workers=2)
     for data in (columns, dict(zip(("x", "label"), columns, strict=True))):
@@ -359,21 +348,20 @@ def test_columns_of_a_data_set_are_taken(as_numbers):
         assert problem.loss(problem.x0) == known.loss(known.x0)
 
 
-def test_of_several_data_sets_one_has_to_be_named(refused):
-    """As of what Hugging Face's `train_test_split` returns."""
+def test_dict_of_datasets_raises(refused):
+    """As returned by Hugging Face's `train_test_split`."""
     both = {"train": Sentences(), "test": Sentences()}
     text = refused(lambda: TorchProblem(Bag(), CROSS, both, n_workers=2))
-    assert "give the one that is for training, as data['train'], and another as test" in text
+    assert "pass the training split, such as data['train'], and another split as test" in text
 
 
 def masking(items):
-    """Hides some of what a batch holds, others whenever it is called."""
+    """Mask random entries of a batch."""
     batch = default_collate(items)
     return batch * (torch.rand(batch.shape) < 0.5), batch
 
 
-def test_a_collate_function_that_draws_does_so_alike_in_every_evaluation():
-    """It leaves the global generators alone, from which gradients draw beside it."""
+def test_random_collate_fn_is_seeded_in_evaluation():
     module = nn.Linear(INPUTS.shape[1], INPUTS.shape[1])
     rows = list(INPUTS)
     problem = TorchProblem(
@@ -396,8 +384,8 @@ class Encoded(UserDict):
 
 
 @pytest.mark.parametrize("kind", [dict, Encoded])
-def test_a_module_may_take_the_dict_itself(kind):
-    """Inputs that are a tuple of one dict are one argument, which keeps its kind."""
+def test_module_takes_dict_argument(kind):
+    """A tuple of one dict is a single argument that keeps its type."""
 
     class OfDicts(nn.Module):
         def __init__(self):
@@ -419,24 +407,23 @@ def test_a_module_may_take_the_dict_itself(kind):
     run_and_replay(problem)
 
 
-class Wanting(nn.Linear):
-    """Takes its input out of a dict."""
+class DictInput(nn.Linear):
+    """Reads its input from a dict."""
 
     def forward(self, batch):
         return super().forward(batch["image"])
 
 
 @pytest.mark.parametrize("inputs", [{}, {"size": LABELS}])
-def test_a_module_that_looks_for_a_dict_is_named_what_it_looks_for(inputs, refused):
-    """A single input has no name any more, several are arguments by name."""
+def test_missing_dict_argument_hint(inputs, refused):
     data = {"image": INPUTS, "label": LABELS, **inputs}
-    text = refused(lambda: TorchProblem(Wanting(4, 3), CROSS, data))
+    text = refused(lambda: TorchProblem(DictInput(4, 3), CROSS, data))
     assert "((inputs,), targets)" in text
     assert inputs or "looks for 'image' in a dict" in text
 
 
 def doubled(items):
-    """Takes twice the inputs, whatever they are called."""
+    """Collate and double the inputs."""
     batch = default_collate(items)
     inputs, labels = batch.values() if isinstance(batch, dict) else batch
     return 2 * inputs, labels
@@ -451,23 +438,21 @@ def doubled(items):
         TensorDataset(INPUTS, LABELS),
     ],
 )
-def test_a_collate_function_gets_the_rows_of_columns_too(data):
-    """Training rows as test rows; it was not called where they were no data set."""
+def test_collate_fn_applies_to_columns(data):
     problem = TorchProblem(net(), CROSS, data, n_workers=2, collate_fn=doubled, test=data)
     expected = float(CROSS(net()(2 * INPUTS), LABELS).detach())
     assert problem.loss(problem.x0) == pytest.approx(expected, rel=1e-5)
     assert problem.test_loss(problem.x0) == pytest.approx(expected, rel=1e-5)
 
 
-def test_columns_of_different_sizes_have_no_rows(refused):
-    """With a collate function as without."""
+def test_columns_of_unequal_length_raise(refused):
     data = INPUTS, LABELS[:4]
     text = refused(lambda: TorchProblem(net(), CROSS, data, collate_fn=doubled))
     assert "as many inputs as targets, got 4 and 30" in text
 
 
 class Held(IterableDataset):
-    """A stream of items that it holds."""
+    """Stream over a stored list."""
 
     def __init__(self, items):
         self.items = items
@@ -477,7 +462,7 @@ class Held(IterableDataset):
 
 
 def taking_out(items):
-    """Takes the labels out of the items, as collators of Hugging Face do."""
+    """Pop the labels from the items, as Hugging Face collators do."""
     labels = torch.tensor([item.pop("label") for item in items])
     return torch.stack([item["x"] for item in items]), labels
 
@@ -491,8 +476,7 @@ def halving(items):
 
 @pytest.mark.parametrize("collate", [taking_out, halving])
 @pytest.mark.parametrize("kind", [list, Held])
-def test_a_collate_function_may_change_the_items(kind, collate):
-    """Which are read once here, and put together again and again."""
+def test_collate_fn_may_modify_cached_items(kind, collate):
     items = [{"x": one, "label": int(k)} for one, k in zip(INPUTS.clone(), LABELS, strict=True)]
     problem = TorchProblem(net(), CROSS, kind(items), n_workers=2, batch=5, collate_fn=collate)
     expected = float(CROSS(net()(INPUTS), LABELS).detach())
@@ -501,7 +485,7 @@ def test_a_collate_function_may_change_the_items(kind, collate):
     assert problem.loss(problem.x0) == pytest.approx(expected, rel=1e-5)
 
 
-class TwoEyes(nn.Module):
+class TwoInputs(nn.Module):
     """Takes two inputs, by position or by name, and returns a dict."""
 
     def __init__(self):
@@ -514,7 +498,7 @@ class TwoEyes(nn.Module):
 
 
 def named_cross(outputs, labels):
-    """Cross-entropy of outputs that have a name."""
+    """Cross-entropy of dict outputs."""
     return CROSS(outputs["logits"], labels)
 
 
@@ -531,10 +515,9 @@ def named_cross(outputs, labels):
         [(({"x": i[:2]}, {"x": i}), int(k)) for i, k in zip(INPUTS, LABELS, strict=True)],
     ],
 )
-def test_a_module_takes_several_inputs(data):
-    """In whatever form they come, loss and accuracy are the module's own."""
-    problem = TorchProblem(TwoEyes(), named_cross, data, n_workers=2, split="contiguous", batch=4)
-    outputs = TwoEyes()(INPUTS[:, :2], INPUTS)["logits"]
+def test_multiple_inputs(data):
+    problem = TorchProblem(TwoInputs(), named_cross, data, n_workers=2, split="contiguous", batch=4)
+    outputs = TwoInputs()(INPUTS[:, :2], INPUTS)["logits"]
     expected = float(CROSS(outputs, LABELS).detach())
     assert problem.loss(problem.x0) == pytest.approx(expected, rel=1e-6)
     assert problem.accuracy(problem.x0) == float((outputs.argmax(1) == LABELS).double().mean())
@@ -544,8 +527,7 @@ def test_a_module_takes_several_inputs(data):
 @pytest.mark.parametrize(
     "data", [INPUTS, (INPUTS.numpy(),), TensorDataset(INPUTS), list(INPUTS.numpy())]
 )
-def test_inputs_alone_are_targets_too(data):
-    """An autoencoder is to return them."""
+def test_inputs_without_targets_are_own_targets(data):
     module, mse = nn.Linear(4, 4), nn.MSELoss()
     plain, problem = (
         TorchProblem(module, mse, rows, n_workers=2, batch=5) for rows in ((INPUTS, INPUTS), data)
@@ -555,19 +537,19 @@ def test_inputs_alone_are_targets_too(data):
 
 
 @pytest.mark.parametrize(
-    ("module", "data", "said"),
+    ("module", "data", "message"),
     [
-        (net(), INPUTS, "data without targets have the inputs in their place"),
-        (TwoEyes(), TensorDataset(INPUTS, -INPUTS), r"let items be \(\(input, input\), target\)"),
+        (net(), INPUTS, "so the inputs are used as targets"),
+        (TwoInputs(), TensorDataset(INPUTS, -INPUTS), r"use items \(\(input, input\), target\)"),
     ],
 )
-def test_a_target_that_is_missing_is_named(module, data, said, refused):
-    """Where it goes wrong."""
-    assert re.search(said, refused(lambda: TorchProblem(module, nn.MSELoss(), data, n_workers=2)))
+def test_missing_target_hint(module, data, message, refused):
+    assert re.search(
+        message, refused(lambda: TorchProblem(module, nn.MSELoss(), data, n_workers=2))
+    )
 
 
-def test_images_in_bytes_are_held_as_bytes_and_seen_as_numbers_up_to_one():
-    """As torchvision's ToTensor gives them; a module that takes bytes gets bytes."""
+def test_uint8_images_are_stored_as_is_and_scaled():
     images = (torch.rand(N_ROWS, 1, 4, 4, generator=torch.Generator().manual_seed(0)) * 255).byte()
     torch.manual_seed(0)
     module = nn.Sequential(nn.Conv2d(1, 2, 3), nn.Flatten(), nn.Linear(8, 3))
@@ -575,11 +557,11 @@ def test_images_in_bytes_are_held_as_bytes_and_seen_as_numbers_up_to_one():
     assert problem._training.shard(0).inputs.dtype == torch.uint8
     expected = float(CROSS(module(images / 255.0), LABELS).detach())
     assert problem.loss(problem.x0) == pytest.approx(expected, rel=1e-6)
-    assert problem.notes == ("the module takes no bytes: inputs are divided by 255",)
+    assert problem.notes == ("the module does not accept uint8: inputs are divided by 255",)
 
 
 def mixed(inputs, targets, rng):
-    """Mixup: every row and its label are drawn towards another's (Zhang et al., 1710.09412)."""
+    """Mixup (Zhang et al., arXiv 1710.09412)."""
     share = float(rng.beta(0.4, 0.4))
     other = torch.from_numpy(rng.permutation(len(inputs)))
     shares = nn.functional.one_hot(targets, 3).double()
@@ -589,8 +571,7 @@ def mixed(inputs, targets, rng):
     )
 
 
-def test_an_augmentation_may_change_the_targets_too():
-    """The gradient is that of the mixed rows."""
+def test_augment_may_change_targets():
     problem = TorchProblem(
         net(), CROSS, (INPUTS, LABELS), n_workers=1, split="contiguous", augment=mixed
     )
@@ -598,27 +579,26 @@ def test_an_augmentation_may_change_the_targets_too():
     rows = mixed(INPUTS, LABELS, np.random.default_rng(5))
     CROSS(module(rows[0]), rows[1].float()).backward()
     flat = torch.cat([part.grad.reshape(-1) for part in module.parameters()]).numpy()
-    found = problem.gradient(problem.x0, 0, 0, np.random.default_rng(5))
-    np.testing.assert_allclose(found, flat, rtol=1e-4, atol=1e-7)
+    result = problem.gradient(problem.x0, 0, 0, np.random.default_rng(5))
+    np.testing.assert_allclose(result, flat, rtol=1e-4, atol=1e-7)
     run_and_replay(TorchProblem(net(), CROSS, (INPUTS, LABELS), n_workers=3, augment=mixed))
 
 
 class Flip(nn.Module):
-    """Takes what it is given, as torchvision's transforms do."""
+    """Variadic transform, as in torchvision."""
 
     def forward(self, *inputs):
         return inputs if len(inputs) > 1 else inputs[0].flip(-1)
 
 
-def test_a_transform_that_takes_anything_is_no_augmentation(refused):
+def test_variadic_transform_as_augment_raises(refused):
     """It would return the generator as another input."""
     data = INPUTS, LABELS
     text = refused(lambda: TorchProblem(net(), CROSS, data, augment=Flip()))
-    assert text.endswith("got (*inputs); give lambda inputs, rng: transform(inputs).")
+    assert text.endswith("got (*inputs); pass lambda inputs, rng: transform(inputs).")
 
 
-def test_an_augmentation_that_is_given_targets_returns_them(refused):
-    """Of two rows it might pass for inputs and targets."""
+def test_augment_with_targets_must_return_pair(refused):
     text = refused(
         lambda: TorchProblem(net(), CROSS, (INPUTS, LABELS), augment=lambda x, y, rng: 2 * x)
     )
@@ -629,7 +609,7 @@ def test_an_augmentation_that_is_given_targets_returns_them(refused):
 
 
 class Stream(IterableDataset):
-    """Rows from `first` on, one after the other, moved a little at random."""
+    """Samples from index `first` on, with optional noise."""
 
     def __init__(self, first=0, noise=0.0, n_rows=N_ROWS):
         self.rows, self.noise = range(first, n_rows), noise
@@ -640,14 +620,14 @@ class Stream(IterableDataset):
 
 
 def own_gradient(rows) -> np.ndarray:
-    """Plain autograd at the start."""
+    """Reference gradient at the initial model."""
     module = net()
     CROSS(module(INPUTS[rows]), LABELS[rows]).backward()
     return torch.cat([part.grad.reshape(-1) for part in module.parameters()]).numpy()
 
 
-def test_a_draw_of_a_stream_is_its_next_batch_whenever_it_is_asked_for():
-    """Worker 1 of 2 has items 1, 3, 5, ..., 29, and begins again after the fifteenth."""
+def test_stream_draws_in_any_order():
+    """Worker 1 of 2 has items 1, 3, ..., 29 and restarts after the fifteenth."""
     problem = TorchProblem(net(), CROSS, Stream(), n_workers=2, batch=4)
     own = [*range(1, N_ROWS, 2)] * 2
     for draw in (0, 1, 3, 2, 0, 5):
@@ -656,13 +636,12 @@ def test_a_draw_of_a_stream_is_its_next_batch_whenever_it_is_asked_for():
 
 
 @pytest.mark.parametrize("data", [Stream(noise=0.1), [Stream(0, 0.1), Stream(7, 0.1)]])
-def test_a_run_on_streams_replays(data):
-    """With random transforms, from one stream or one a worker."""
+def test_run_on_streams_replays(data):
     run_and_replay(TorchProblem(net(), CROSS, data, n_workers=2, batch=4, test=Stream()))
 
 
 class Once(Stream):
-    """Goes on where it was left."""
+    """Stream that does not restart."""
 
     def __init__(self):
         super().__init__()
@@ -674,16 +653,16 @@ class Once(Stream):
 
 
 @pytest.mark.parametrize(
-    ("data", "options", "said"),
+    ("data", "options", "message"),
     [
-        (Once(), {"batch": 4}, "Let __iter__ begin anew"),
-        (Stream(), {}, "give a batch"),
-        (Stream(), {"batch": 4, "split": "label"}, "leave it out, or give a list of data sets"),
-        (Stream(), {"batch": 4, "split": LABELS.numpy()}, "split is for rows that can be dealt"),
+        (Once(), {"batch": 4}, "make __iter__ start from the beginning"),
+        (Stream(), {}, "require a batch size"),
+        (Stream(), {"batch": 4, "split": "label"}, "omit it, or pass a list with one dataset"),
+        (Stream(), {"batch": 4, "split": LABELS.numpy()}, "split requires map-style data"),
         (
             Stream(),
             {"batch": 4, "equal": True},
-            "equal is for rows that can be dealt out",
+            "equal requires map-style data",
         ),
         (Stream(n_rows=1), {"batch": 4}, "worker 1 has no item"),
         (Stream(n_rows=31), {"batch": 4}, "cannot be read beyond its first 15 items: IndexError: "),
@@ -692,19 +671,18 @@ class Once(Stream):
             {"batch": 4, "test": Stream(n_rows=31)},
             "beyond its first 30 items: IndexError",
         ),
-        ([TensorDataset(INPUTS, LABELS), Stream()], {"batch": 4}, "all be map-style, got both"),
+        ([TensorDataset(INPUTS, LABELS), Stream()], {"batch": 4}, "all map-style, got both"),
     ],
 )
-def test_a_stream_that_cannot_be_had_again_is_refused(data, options, said, refused):
-    """In one line."""
-    assert said in refused(lambda: TorchProblem(net(), CROSS, data, n_workers=2, **options))
+def test_invalid_stream_raises(data, options, message, refused):
+    assert message in refused(lambda: TorchProblem(net(), CROSS, data, n_workers=2, **options))
 
 
-# What goes wrong
+# Failures
 
 
 class Changing(Dataset):
-    """Says something else every time, from a generator of its own."""
+    """Dataset with its own random generator."""
 
     def __init__(self):
         self.own = np.random.default_rng(0)
@@ -716,21 +694,19 @@ class Changing(Dataset):
         return INPUTS[i] * float(self.own.random()), int(LABELS[i])
 
 
-def test_a_data_set_that_changes_between_draws_is_refused(refused):
-    """It could not be replayed."""
+def test_nonreproducible_dataset_raises(refused):
     text = refused(lambda: TorchProblem(net(), CROSS, Changing(), n_workers=2))
-    assert "must be the same whenever it is read" in text
+    assert "items of data must be reproducible" in text
 
 
 def picky(items):
-    """Fails on one item, which a problem is not tried out on."""
+    """Fail on one item, but not during construction."""
     if any(label == 7 for _, label in items) and len(items) == 2:
         raise KeyError("no sevens")
     return torch.utils.data.default_collate([(row, label % 3) for row, label in items])
 
 
-def test_a_run_survives_an_item_that_cannot_be_put_together(tmp_path):
-    """Its job is lost, and said in one line; the run goes on, also after a resume, and replays."""
+def test_collate_failure_loses_only_its_job(tmp_path):
     items = [(INPUTS[i], 7 if i == 25 else int(LABELS[i])) for i in range(N_ROWS)]
     problem = TorchProblem(
         net(), CROSS, items, n_workers=2, split="contiguous", batch=2, collate_fn=picky
@@ -752,14 +728,14 @@ def strict(items):
     return default_collate(items)
 
 
-def test_an_item_that_an_evaluation_needs_ends_the_run(refused, tmp_path):
-    """In a line that says what to do, and who failed; once that is mended the run goes on."""
+def test_collate_failure_in_evaluation_stops_run(refused, tmp_path):
+    """The run can be resumed once the function is fixed."""
     items = [(INPUTS[i % N_ROWS], 7 if i == 200 else i % 3) for i in range(300)]
     options = {"n_workers": 1, "split": "contiguous", "evaluation_batch": 10, "batch": 2}
     problem = TorchProblem(net(), CROSS, items, collate_fn=strict, **options)
-    said = {"workers": ag.Virtual("linear"), "steps": 5, "checkpoints": ag.Checkpoints(tmp_path)}
-    text = refused(lambda: ag.train(problem, "pure", 0.1, **said))
-    assert text.startswith("TorchProblem: collate_fn fails on 10 items of the data set: KeyError:")
+    message = {"workers": ag.Virtual("linear"), "steps": 5, "checkpoints": ag.Checkpoints(tmp_path)}
+    text = refused(lambda: ag.train(problem, "pure", 0.1, **message))
+    assert text.startswith("TorchProblem: collate_fn fails on 10 items of the dataset: KeyError:")
     assert "on item 200 alone" in text
     assert "Subset" in text
 
@@ -768,11 +744,11 @@ def test_an_item_that_an_evaluation_needs_ends_the_run(refused, tmp_path):
         return default_collate([(row, label % 3) for row, label in items])
 
     problem = TorchProblem(net(), CROSS, items, collate_fn=mended, **options)
-    assert ag.train(problem, "pure", 0.1, resume=True, **said).trace.n_steps == 5
+    assert ag.train(problem, "pure", 0.1, resume=True, **message).trace.n_steps == 5
 
 
 class Growing(Dataset):
-    """Reads its items from somewhere, where one may change."""
+    """Dataset whose items can be modified."""
 
     def __init__(self):
         self.factors = [1.0] * N_ROWS
@@ -784,14 +760,14 @@ class Growing(Dataset):
         return self.factors[i] * INPUTS[i], int(LABELS[i])
 
 
-def test_a_data_set_too_large_to_keep_is_read_for_every_gradient(monkeypatch, tmp_path):
-    """The same bits. An item that changes under the run costs the jobs that draw it, in a line."""
-    kept = TorchProblem(net(), CROSS, Growing(), n_workers=2, batch=3)
-    monkeypatch.setattr(torch_data, "_SHARE", 0.0)
+def test_uncached_dataset_matches_cached(monkeypatch, tmp_path):
+    """An item that changes during the run fails only the jobs that sample it."""
+    saved = TorchProblem(net(), CROSS, Growing(), n_workers=2, batch=3)
+    monkeypatch.setattr(torch_data, "_CACHE_FRACTION", 0.0)
     data = Growing()
     read = TorchProblem(net(), CROSS, data, n_workers=2, batch=3)
     options = {"workers": ag.Virtual("linear"), "evaluate_every": None}
-    one, other = (ag.train(p, "pure", 0.1, steps=30, **options) for p in (kept, read))
+    one, other = (ag.train(p, "pure", 0.1, steps=30, **options) for p in (saved, read))
     np.testing.assert_array_equal(one.model, other.model)
 
     options["checkpoints"] = ag.Checkpoints(tmp_path)
@@ -799,12 +775,12 @@ def test_a_data_set_too_large_to_keep_is_read_for_every_gradient(monkeypatch, tm
     run = ag.train(read, "pure", 0.1, steps=30, **options, **changes)
     assert run.status == "steps"
     assert run.failures
-    assert all("item 11 of the data set must stay as it was" in text for text in run.failures)
+    assert all("item 11 of the dataset must not change" in text for text in run.failures)
     more = ag.train(read, "pure", 0.1, steps=40, resume=True, **options)
     np.testing.assert_array_equal(ag.replay(more.trace, read, 0.1).models[:, 0], more.model)
 
 
-# What a worker in another process is sent
+# Pickling for other processes
 
 
 class Noisy(Dataset):
@@ -829,8 +805,7 @@ class Noisy(Dataset):
         ([Stream(n_rows=12), Stream(12), Stream(7)], {}),
     ],
 )
-def test_a_worker_elsewhere_has_its_own_rows_only(data, options):
-    """A third of all data each, and the same gradients, bit for bit."""
+def test_part_of_holds_only_worker_data(data, options):
     streams = isinstance(data, list) and isinstance(data[0], Stream)
     problem = TorchProblem(
         net(), CROSS, data, n_workers=3, batch=4, evaluation_batch=100, **options
@@ -849,13 +824,12 @@ def test_a_worker_elsewhere_has_its_own_rows_only(data, options):
 
 
 def of_objects(items):
-    """Puts objects together that hold a row each."""
+    """Collate objects that hold one sample each."""
     return default_collate([(item.row, item.label) for item in items])
 
 
 @pytest.mark.parametrize("are_objects", [False, True])
-def test_a_row_of_a_large_tensor_is_sent_without_it(are_objects):
-    """It is a view, with which PyTorch sends all that it is a view of."""
+def test_views_are_pickled_without_their_base(are_objects):
     rows, labels = INPUTS.repeat(20, 1), LABELS.repeat(20)
     data, collate = TensorDataset(rows, labels), default_collate
     if are_objects:
@@ -866,17 +840,16 @@ def test_a_row_of_a_large_tensor_is_sent_without_it(are_objects):
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_a_tray_has_the_rows_that_are_taken(dtype):
-    """Of several tensors, also where NumPy does not know their dtype."""
+def test_batch_buffer_gathers_rows(dtype):
     inputs = {"a": torch.arange(24.0).reshape(8, 3).to(dtype), "b": torch.arange(8) % 2 == 0}
     tray = BatchBuffer(TensorSource(inputs, torch.arange(8)), 3)
     for rows in ([7, 0, 2], [1, 5, 4]):
-        found = tray.take(np.array(rows))
-        assert found.targets.tolist() == rows
-        assert all(torch.equal(found.inputs[name], part[rows]) for name, part in inputs.items())
+        result = tray.take(np.array(rows))
+        assert result.targets.tolist() == rows
+        assert all(torch.equal(result.inputs[name], part[rows]) for name, part in inputs.items())
 
 
-class Shaken(torch.utils.data.Dataset):
+class LargeNoisy(torch.utils.data.Dataset):
     """400 kB of rows, with a random transform."""
 
     def __init__(self, seed):
@@ -889,21 +862,20 @@ class Shaken(torch.utils.data.Dataset):
         return self.rows[i] + 0.1 * torch.randn(1000), i % 2
 
 
-def test_a_worker_is_sent_the_function_that_opens_its_data(refused):
-    """With a module of 8 kB; it computes the same."""
+def test_dataset_factory_is_sent_instead_of_data(refused):
     module, loss = nn.Linear(1000, 2), nn.functional.cross_entropy
-    problem = TorchProblem(module, loss, [partial(Shaken, 0), partial(Shaken, 1)], batch=4)
-    given = TorchProblem(module, loss, [Shaken(0), Shaken(1)], batch=4)
+    problem = TorchProblem(module, loss, [partial(LargeNoisy, 0), partial(LargeNoisy, 1)], batch=4)
+    given = TorchProblem(module, loss, [LargeNoisy(0), LargeNoisy(1)], batch=4)
     sent = pickle.dumps(problem.part_of(1))
     assert len(sent) < 50_000 < 400_000 < len(pickle.dumps(given.part_of(1)))
     np.testing.assert_array_equal(
         pickle.loads(sent).gradient(given.x0, 1), given.gradient(given.x0, 1)
     )
-    assert "called without arguments" in refused(lambda: TorchProblem(module, loss, Shaken))
+    assert "called without arguments" in refused(lambda: TorchProblem(module, loss, LargeNoisy))
 
 
 class Shifting(torch.utils.data.Dataset):
-    """Noise on rows that somebody may move."""
+    """Noisy samples with an adjustable offset."""
 
     shift = 0.0
 
@@ -914,7 +886,7 @@ class Shifting(torch.utils.data.Dataset):
         return INPUTS[i] + self.shift + 0.1 * torch.randn(INPUTS.shape[1:]), LABELS[i]
 
 
-def test_rows_that_are_drawn_and_change_are_noticed_without_evaluations():
+def test_changed_random_items_detected_without_evaluation():
     data = Shifting()
     problem = TorchProblem(net(), CROSS, data, n_workers=1, batch=2)
 
@@ -923,11 +895,11 @@ def test_rows_that_are_drawn_and_change_are_noticed_without_evaluations():
 
     run = ag.train(problem, "pure", 0.1, steps=60, evaluate_every=None, on_step=moves)
     assert run.trace.n_steps <= 6 + 16
-    assert "must stay as it was when" in run.failures[0]
+    assert "of the dataset must not change" in run.failures[0]
 
 
-def test_rows_that_are_drawn_stay_the_same_whatever_threads_the_caller_has():
-    """A long sum has other bits on two."""
+def test_random_items_independent_of_torch_threads():
+    """A long sum rounds differently on two threads."""
 
     class Normalised(Shifting):
         def __getitem__(self, i):
@@ -943,34 +915,32 @@ def test_rows_that_are_drawn_stay_the_same_whatever_threads_the_caller_has():
 
 
 def named_items():
-    """Items as a folder of images has them."""
+    """Dict items with a file name."""
     return [{"x": INPUTS[i], "file": f"{i}.png", "label": LABELS[i]} for i in range(N_ROWS)]
 
 
 class Endless(IterableDataset):
-    """The same, one after the other."""
+    """Stream of `named_items`."""
 
     def __iter__(self):
         return iter(named_items())
 
 
 @pytest.mark.parametrize("kind", ["items", "columns", "read", "stream"])
-def test_texts_in_dicts_are_left_out(kind, monkeypatch):
-    """The gradient is that of the rows alone."""
-    monkeypatch.setattr(torch_data, "_SHARE", 0.0 if kind == "read" else 0.25)
+def test_unused_string_columns_are_dropped(kind, monkeypatch):
+    monkeypatch.setattr(torch_data, "_CACHE_FRACTION", 0.0 if kind == "read" else 0.25)
     data = {"columns": default_collate(named_items()), "stream": Endless()}.get(kind, named_items())
     module = net()
     problem = TorchProblem(module, CROSS, data, n_workers=1, batch=N_ROWS, test=named_items())
-    slopes = torch.autograd.grad(CROSS(module(INPUTS), LABELS), list(module.parameters()))
-    wanted = torch.cat([part.reshape(-1) for part in slopes])
-    np.testing.assert_allclose(problem.gradient(problem.x0, 0), wanted, atol=1e-6)
+    gradients = torch.autograd.grad(CROSS(module(INPUTS), LABELS), list(module.parameters()))
+    expected_value = torch.cat([part.reshape(-1) for part in gradients])
+    np.testing.assert_allclose(problem.gradient(problem.x0, 0), expected_value, atol=1e-6)
 
 
 @pytest.mark.parametrize(
     ("as_columns", "takes_any"), [(False, False), (True, False), (False, True)]
 )
-def test_a_module_is_given_the_texts_that_it_names(as_columns, takes_any):
-    """Here one that it could do without."""
+def test_string_columns_named_by_forward_are_kept(as_columns, takes_any):
 
     class Reads(nn.Linear):
         def forward(self, x, file=()):
@@ -982,29 +952,31 @@ def test_a_module_is_given_the_texts_that_it_names(as_columns, takes_any):
 
     module, batch = (Takes if takes_any else Reads)(4, 3), default_collate(named_items())
     problem = TorchProblem(module, CROSS, batch if as_columns else named_items(), n_workers=2)
-    wanted = CROSS(module(INPUTS, file=batch["file"]), LABELS).item()
-    assert problem.loss(problem.x0) == pytest.approx(wanted, rel=1e-5)
+    expected_value = CROSS(module(INPUTS, file=batch["file"]), LABELS).item()
+    assert problem.loss(problem.x0) == pytest.approx(expected_value, rel=1e-5)
     run_and_replay(problem)
 
 
-def test_any_single_item_that_changes_after_it_was_read_is_noticed(monkeypatch, refused):
-    """Item 1 of 1000 is none of those that are tried at first."""
-    monkeypatch.setattr(torch_data, "_SHARE", 0.0)
+def test_change_of_any_item_is_detected(monkeypatch, refused):
+    """Item 1 of 1000 is not among the probed items."""
+    monkeypatch.setattr(torch_data, "_CACHE_FRACTION", 0.0)
     rows = torch.randn(1000, 4)
     data = TensorDataset(rows, torch.arange(1000) % 3)
     problem = TorchProblem(net(), CROSS, data, n_workers=1)
     problem.gradient(problem.x0, 0)
     rows[1, 2] += 1
-    assert "item 1 of the data set must stay" in refused(lambda: problem.gradient(problem.x0, 0))
+    assert "item 1 of the dataset must not change" in refused(
+        lambda: problem.gradient(problem.x0, 0)
+    )
 
 
 @pytest.mark.parametrize("draws", [False, True])
-def test_data_that_all_workers_need_are_sent_once_and_read_where_they_lie(draws):
-    """As Ray sends them: buffers beside the rest, which are not copied again."""
-    data = Shaken(0)
+def test_shared_data_is_pickled_out_of_band(draws):
+    """As Ray sends it: in buffers that are not copied again."""
+    data = LargeNoisy(0)
     data.rows = rows = data.rows.repeat(10, 1)
     if draws:
-        given, options = ConcatDataset(random_split(data, [600, 400])), {"test": Shaken(1)}
+        given, options = ConcatDataset(random_split(data, [600, 400])), {"test": LargeNoisy(1)}
         data.itself, options["test"].lock = [data], threading.Lock()  # test rows stay here
     else:
         given, options = (rows, torch.arange(1000) % 2), {"split": "shared"}
@@ -1020,8 +992,7 @@ def test_data_that_all_workers_need_are_sent_once_and_read_where_they_lie(draws)
 
 
 @pytest.mark.parametrize("collate", [None, default_collate])
-def test_a_single_input_keeps_the_name_of_a_later_argument(collate):
-    """In the place of the first it would be taken for something else."""
+def test_single_input_named_like_later_argument(collate):
 
     class Either(nn.Linear):
         def forward(self, text=None, x=None):
@@ -1033,25 +1004,25 @@ def test_a_single_input_keeps_the_name_of_a_later_argument(collate):
 
 
 @pytest.mark.parametrize("kind", ["itself", "divided by the loss", "logits", "mask"])
-def test_images_in_bytes_that_are_targets_are_on_the_scale_of_the_inputs(kind):
-    """Once, whoever divides them; a mask stays 0 and 1."""
+def test_uint8_image_targets_are_scaled_once(kind):
+    """A mask stays 0 and 1."""
     images = torch.randint(256, (8, 5), generator=torch.Generator().manual_seed(0)).byte()
     module, distance = nn.Linear(5, 5), nn.functional.mse_loss
-    data, loss, wanted = images, distance, images / 255
+    data, loss, expected_value = images, distance, images / 255
     if kind == "mask":
-        data, wanted = (images, (images > 99).byte()), (images > 99).float()
+        data, expected_value = (images, (images > 99).byte()), (images > 99).float()
     elif kind == "logits":  # of which 255 says more than 1
-        data, wanted = (images, 255 * (images > 99).byte()), (images > 99).float()
+        data, expected_value = (images, 255 * (images > 99).byte()), (images > 99).float()
         distance = nn.functional.binary_cross_entropy_with_logits
     if kind in ("logits", "divided by the loss"):
         loss = lambda outputs, targets: distance(outputs, targets / 255)  # noqa: E731
     problem = TorchProblem(module, loss, data, n_workers=1)
-    found = problem.loss(problem.x0)
-    assert found == pytest.approx(distance(module(images / 255), wanted).item(), rel=1e-5)
+    result = problem.loss(problem.x0)
+    assert result == pytest.approx(distance(module(images / 255), expected_value).item(), rel=1e-5)
 
 
-def test_targets_that_only_the_test_rows_leave_out_do_not_count():
-    """In its loss and its accuracy, also where a whole piece has none."""
+def test_ignore_index_only_in_test_data():
+    """Also when a whole chunk is ignored."""
     module, some = net(), torch.where(torch.arange(N_ROWS) % 2 == 0, -100, LABELS)
     problem = TorchProblem(
         module, nn.CrossEntropyLoss(), (INPUTS, LABELS), n_workers=1, test=(INPUTS, some),

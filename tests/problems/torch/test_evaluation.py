@@ -1,4 +1,4 @@
-"""What evaluations of PyTorch problems compute, from what, at what cost; whoever asks for them."""
+"""Evaluation of TorchProblem: metrics, buffers, chunking, reproducibility and failures."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from torch import nn  # noqa: E402
 
 from asgrad.problems.networks import digits_mlp  # noqa: E402
 from asgrad.problems.torch import TorchProblem  # noqa: E402
-from asgrad.problems.torch import gradient as torch_learner  # noqa: E402
+from asgrad.problems.torch import gradient as torch_gradient  # noqa: E402
 from asgrad.problems.torch import problem as torch_module  # noqa: E402
-from asgrad.problems.torch import vectorized as torch_lanes  # noqa: E402
+from asgrad.problems.torch import vectorized as torch_vectorized  # noqa: E402
 
 CROSS = nn.functional.cross_entropy
 F = nn.functional
@@ -40,18 +40,18 @@ def trace_of(steps: int = 20) -> ag.Trace:
     return ag.simulate(ag.methods.Pure(), ag.times.Linear(), n_workers=2, steps=steps)
 
 
-# One output a row
+# Accuracy
 
 
 class Squashed(nn.Sequential):
-    """One output a row, a probability; without its axis."""
+    """Returns one probability per sample, as a vector."""
 
     def forward(self, rows):
         return torch.sigmoid(super().forward(rows)).squeeze(1)
 
 
 def as_numbers(outputs, labels):
-    """A loss of a user who has integers."""
+    """Binary cross-entropy for integer labels."""
     return F.binary_cross_entropy_with_logits(outputs.squeeze(1), labels.float())
 
 
@@ -69,8 +69,7 @@ WEIGHTED = nn.BCEWithLogitsLoss(pos_weight=torch.tensor(5.0))
         (net(1), nn.SoftMarginLoss(), "signs", 0.0),
     ],
 )
-def test_a_classifier_of_one_output_is_right_on_either_side(module, loss, shape, threshold):
-    """The share is counted by hand: above the threshold it says 1; NumPy decides."""
+def test_binary_accuracy_threshold(module, loss, shape, threshold):
     labels = LABELS % 2
     if shape == "signs":
         targets = (2.0 * labels - 1).reshape(-1, 1)
@@ -89,7 +88,7 @@ def test_a_classifier_of_one_output_is_right_on_either_side(module, loss, shape,
 
 
 class Focal(nn.CrossEntropyLoss):
-    """Takes the class weights of PyTorch's loss, and the mean over the rows."""
+    """Focal loss with class weights and an unweighted mean."""
 
     def forward(self, outputs, targets):
         losses = nn.functional.cross_entropy(outputs, targets, reduction="none")
@@ -104,21 +103,21 @@ class Focal(nn.CrossEntropyLoss):
     ],
 )
 @pytest.mark.parametrize("piece", [7, 60])
-def test_class_weights_weigh_over_all_rows(piece, loss):
-    """However many go through the module at once: f and the test loss are PyTorch's own numbers."""
+def test_class_weights_independent_of_chunk_size(piece, loss):
     rows, test = (INPUTS[:60], LABELS[:60]), (INPUTS[60:], LABELS[60:])
     problem = TorchProblem(net(), loss, rows, n_workers=1, test=test, evaluation_batch=piece)
     with torch.no_grad():
-        wanted = [
+        expected_value = [
             float(loss(net()(torch.from_numpy(inputs)), torch.from_numpy(labels)))
             for inputs, labels in (rows, test)
         ]
-    assert [problem.loss(problem.x0), problem.test_loss(problem.x0)] == pytest.approx(wanted)
+    assert [problem.loss(problem.x0), problem.test_loss(problem.x0)] == pytest.approx(
+        expected_value
+    )
 
 
 @pytest.mark.parametrize("smoothing", [0.0, 0.3], ids=["one-hot", "soft"])
-def test_shares_of_the_classes_name_the_class_with_the_largest(smoothing):
-    """What is right is counted by hand, on training rows and on test rows, one lane and several."""
+def test_accuracy_with_soft_labels(smoothing):
     shares = (1 - smoothing) * np.eye(4, dtype=np.float32)[LABELS] + smoothing / 4
     for given, own in (({}, slice(60)), ({"test": (INPUTS[60:], shares[60:])}, slice(60, 90))):
         problem = TorchProblem(net(), CROSS, (INPUTS[:60], shares[:60]), n_workers=2, **given)
@@ -138,7 +137,7 @@ def test_shares_of_the_classes_name_the_class_with_the_largest(smoothing):
     [np.eye(4, dtype=np.float32)[LABELS] * 2, INPUTS, np.eye(4, dtype=np.float32)[LABELS] - 0.001],
     ids=["sums of 2", "real", "below 0"],
 )
-def test_several_outputs_without_shares_have_no_accuracy(targets):
+def test_no_accuracy_for_multioutput_regression(targets):
     problem = TorchProblem(net(), nn.MSELoss(), (INPUTS, targets), n_workers=2)
     assert np.isnan(problem.accuracy(problem.x0))
 
@@ -148,8 +147,7 @@ def test_several_outputs_without_shares_have_no_accuracy(targets):
     [INPUTS[:60, :1], INPUTS[:60, :1].round(), np.zeros((60, 1), np.float32) + 2],
     ids=["real", "integers", "a constant"],
 )
-def test_a_regression_has_no_accuracy(targets):
-    """Its loss it has, on test rows as well."""
+def test_no_accuracy_for_regression(targets):
     problem = TorchProblem(
         net(1), nn.MSELoss(), (INPUTS[:60], targets), n_workers=2, test=(INPUTS[:9], targets[:9])
     )
@@ -204,8 +202,7 @@ MODULES = {
 
 @pytest.mark.parametrize("test", [None, TEST])
 @pytest.mark.parametrize("name", MODULES)
-def test_what_eval_predicts_is_what_the_accuracy_is_the_share_of(name, test):
-    """After a run, on test rows or on training rows, live and replayed, and so is the test loss."""
+def test_metrics_match_module_at_in_eval_mode(name, test):
     problem = TorchProblem(
         MODULES[name](), CROSS, ROWS, n_workers=2, batch=8, test=test, evaluation_batch=16
     )
@@ -223,8 +220,7 @@ def test_what_eval_predicts_is_what_the_accuracy_is_the_share_of(name, test):
     assert run.accuracy[-1] > (0.5 if name == "InstanceNorm" else 0.7)
 
 
-def test_running_statistics_are_the_mean_of_those_of_the_pieces():
-    """Of all evaluated pieces, worker by worker, whatever the layer's momentum."""
+def test_running_statistics_are_mean_over_chunks():
     problem = TorchProblem(net(4, nn.BatchNorm1d(8)), CROSS, ROWS, n_workers=2, evaluation_batch=16)
     norm, weight = problem.module_at(problem.x0)[1], net()[0]
     pieces = [batch.inputs for i in range(2) for batch in problem._training.iter_chunks(i, 16)]
@@ -236,8 +232,7 @@ def test_running_statistics_are_the_mean_of_those_of_the_pieces():
     torch.testing.assert_close(norm.running_var, variances.mean(dim=0))
 
 
-def test_a_layer_in_evaluation_mode_keeps_its_statistics():
-    """Fine-tuning with frozen BatchNorm: they are the user's own, in gradients and afterwards."""
+def test_frozen_batch_norm_keeps_statistics():
     module = net(4, nn.BatchNorm1d(8))
     module[1].eval().running_mean.fill_(0.25)
     problem = TorchProblem(module, CROSS, ROWS, n_workers=2)
@@ -249,11 +244,10 @@ def test_a_layer_in_evaluation_mode_keeps_its_statistics():
     assert problem.loss(problem.x0) == pytest.approx(float(loss), rel=1e-5)
 
 
-# What is evaluated, and when
+# Evaluation options
 
 
-def test_a_sample_of_the_rows_is_evaluated_if_asked_for():
-    """As many of every worker as it has, up to the same number; always the same ones."""
+def test_evaluation_rows_subsamples_each_shard():
     labels = np.sort(LABELS[:60])
     problem, again, whole = (
         TorchProblem(
@@ -281,8 +275,7 @@ def test_a_sample_of_the_rows_is_evaluated_if_asked_for():
     assert len(whole._evaluation.test.evaluated[0]) == 30
 
 
-def test_accuracy_of_a_sample_weighs_the_workers_by_their_rows():
-    """Unequal shards, equally many rows of each: an estimate of the share over all rows."""
+def test_subsampled_accuracy_weights_by_shard_size():
     problem = TorchProblem(net(), CROSS, ROWS, n_workers=2, split="dirichlet", evaluation_rows=12)
     assert np.diff(problem._training.bounds).tolist() != [30, 30]
     rows = problem._training
@@ -294,12 +287,11 @@ def test_accuracy_of_a_sample_weighs_the_workers_by_their_rows():
     assert problem.accuracy(problem.x0) == pytest.approx(expected, abs=1e-12)
 
 
-def test_the_gradient_norm_is_computed_only_if_asked_for():
-    """Loss, accuracy and models are the same; ‖∇f‖ is NaN or the norm of the full gradient."""
+def test_gradient_norm_is_optional():
     trace = trace_of()
     without, with_norm = (
-        TorchProblem(net(), CROSS, ROWS, n_workers=2, gradient_norm=wanted)
-        for wanted in (False, True)
+        TorchProblem(net(), CROSS, ROWS, n_workers=2, gradient_norm=expected_value)
+        for expected_value in (False, True)
     )
     one, other = (ag.replay(trace, p, [0.1, 0.2], evaluations=3) for p in (without, with_norm))
     assert one.status == other.status == ["finished", "finished"]
@@ -313,7 +305,7 @@ def test_the_gradient_norm_is_computed_only_if_asked_for():
 
 
 def squares(outputs, targets):
-    """A loss that a large stepsize blows up without end."""
+    """Unbounded squared loss."""
     return (outputs - targets).square().mean()
 
 
@@ -325,20 +317,20 @@ def linear(gradient_norm: bool = False) -> TorchProblem:
     return TorchProblem(module, squares, data, n_workers=2, gradient_norm=gradient_norm)
 
 
-def test_a_run_without_gradient_norms_diverges_by_its_loss():
-    """In replay, lane by lane, and in a live run, as with ‖∇f‖."""
-    for wanted in (False, True):
-        result = ag.replay(trace_of(200), linear(wanted), [1e3, 0.05], evaluations=100)
+def test_divergence_detected_from_loss():
+    for expected_value in (False, True):
+        result = ag.replay(trace_of(200), linear(expected_value), [1e3, 0.05], evaluations=100)
         assert result.status == ["diverged", "finished"]
         last = np.flatnonzero(np.isfinite(result.loss[:, 0]))[-1]
         assert np.isnan(result.loss[last + 1 :, 0]).all()
         assert 0 < last < 100
-        run = ag.train(linear(wanted), ag.methods.Pure(), 10.0, steps=100, evaluate_every=1e-3)
+        run = ag.train(
+            linear(expected_value), ag.methods.Pure(), 10.0, steps=100, evaluate_every=1e-3
+        )
         assert run.status == StopReason.DIVERGED
 
 
-def test_a_target_needs_gradient_norms(refused):
-    """A run that waits for what nobody computes would never end."""
+def test_target_requires_gradient_norm(refused):
     text = refused(lambda: ag.train(linear(), ag.methods.Pure(), 0.1, target=0.1))
     assert "gradient_norm=True" in text
     text = refused(
@@ -349,8 +341,8 @@ def test_a_target_needs_gradient_norms(refused):
     assert run.status == StopReason.TARGET
 
 
-def test_a_run_may_go_on_with_gradient_norms(tmp_path):
-    """Those of its beginning are NaN; that is no divergence, and f at the start is compared."""
+def test_resume_may_enable_gradient_norm(tmp_path):
+    """The earlier NaN norms must not count as divergence."""
     pytest.importorskip("safetensors")
     options = {"checkpoints": ag.Checkpoints(tmp_path), "evaluate_every": 1e-3}
     ag.train(linear(), ag.methods.Pure(), 0.2, steps=5, **options)
@@ -360,8 +352,8 @@ def test_a_run_may_go_on_with_gradient_norms(tmp_path):
     assert np.nanmin(run.gradient_norm) <= 0.1  # by the end the model has moved on
 
 
-class Watched(nn.Module):
-    """A module that notes how many rows it is given at once."""
+class SizeRecorder(nn.Module):
+    """Records the size of each batch."""
 
     def __init__(self):
         super().__init__()
@@ -375,65 +367,63 @@ class Watched(nn.Module):
         return self.module(rows)
 
 
-def test_nothing_is_evaluated_if_asked_for():
-    """No row goes through the module but those of the gradients; the models are the same."""
-    problem = TorchProblem(Watched(), CROSS, ROWS, n_workers=2, batch=7, test=TEST)
+def test_evaluation_can_be_disabled():
+    problem = TorchProblem(SizeRecorder(), CROSS, ROWS, n_workers=2, batch=7, test=TEST)
     trace, evaluated = trace_of(), ag.replay(trace_of(), problem, [0.1, 0.2], evaluations=2)
-    Watched.seen.clear()
-    told: list[float] = []
-    result = ag.replay(trace, problem, [0.1, 0.2], evaluations=0, progress=told.append)
-    assert set(Watched.seen) == {7}
+    SizeRecorder.seen.clear()
+    reported: list[float] = []
+    result = ag.replay(trace, problem, [0.1, 0.2], evaluations=0, progress=reported.append)
+    assert set(SizeRecorder.seen) == {7}
     assert result.steps.size == result.times.size == result.gradients.size == 0
     assert result.loss.shape == result.gradient_norm.shape == (0, 2)
     assert result.accuracy.shape == result.test_loss.shape == (0, 2)
     assert result.status == ["finished", "finished"]
-    assert sum(told) == pytest.approx(1.0)
+    assert sum(reported) == pytest.approx(1.0)
     np.testing.assert_array_equal(result.models, evaluated.models)
-    Watched.seen.clear()
+    SizeRecorder.seen.clear()
     run = ag.train(problem, ag.methods.Pure(), 0.1, steps=20, evaluate_every=None)
-    assert set(Watched.seen) == {7}
+    assert set(SizeRecorder.seen) == {7}
     assert run.status == StopReason.STEPS
     assert run.steps.size == run.loss.size == run.gradient_norm.size == run.accuracy.size == 0
     again = ag.replay(run.trace, problem, 0.1, evaluations=0)
     np.testing.assert_array_equal(again.models[:, 0], run.model)
 
 
-def test_without_evaluations_a_lane_has_diverged_if_its_model_is_not_finite():
-    """Nothing else is looked at."""
+def test_divergence_detected_without_evaluation():
     result = ag.replay(trace_of(1000), linear(), [1e3, 0.05], evaluations=0)
     assert result.status == ["diverged", "finished"]
     assert not np.isfinite(result.models[:, 0]).all()
 
 
-def test_models_are_evaluated_together_as_far_as_memory_is_bounded(monkeypatch):
-    """Rows times models times bytes a row stay within the bound, down to a model at a time."""
-    problem = TorchProblem(Watched(), CROSS, ROWS, n_workers=2, batch=5, evaluation_batch=10)
+def test_batched_evaluation_respects_memory_budget(monkeypatch):
+    problem = TorchProblem(SizeRecorder(), CROSS, ROWS, n_workers=2, batch=5, evaluation_batch=10)
     assert not problem.gains_by_threads
     x = problem.x0[:, None] + np.arange(7, dtype=np.float32) / 100
     for models, calls in ((7, 1), (3, 3), (1, 7), (0.01, 7)):
-        monkeypatch.setattr(torch_lanes, "MEMORY_BUDGET", int(models * 10 * problem._bytes_per_sample))
+        monkeypatch.setattr(
+            torch_vectorized, "MEMORY_BUDGET", int(models * 10 * problem._bytes_per_sample)
+        )
         metrics, out = np.full((4, 7), np.nan), np.empty_like(x)
-        Watched.seen.clear()
+        SizeRecorder.seen.clear()
         evaluate = problem.kernels().evaluation
         evaluate(*problem.pack("float32"), x, metrics, out, np.zeros(1), np.zeros(1))
-        assert Watched.seen == [10] * 6 * calls
+        assert SizeRecorder.seen == [10] * 6 * calls
         alone = [problem.loss(column) for column in np.ascontiguousarray(x.T)]
         np.testing.assert_allclose(metrics[0], alone, rtol=1e-6)
     trace = trace_of(3)
-    monkeypatch.setattr(torch_lanes, "MEMORY_BUDGET", 2 * 5 * problem._bytes_per_sample)
-    monkeypatch.setattr(problem, "_vmap_is_faster", True)  # whatever a clock says
-    Watched.seen.clear()
+    monkeypatch.setattr(torch_vectorized, "MEMORY_BUDGET", 2 * 5 * problem._bytes_per_sample)
+    monkeypatch.setattr(problem, "_vmap_is_faster", True)  # skip the timing
+    SizeRecorder.seen.clear()
     ag.replay(trace, problem, [0.1] * 6, evaluations=0, threads=1)
-    assert Watched.seen == [5] * 3 * 3  # gradients likewise: six lanes, two at a time
+    assert SizeRecorder.seen == [5] * 3 * 3  # gradients likewise: six lanes, two at a time
 
 
 @pytest.mark.parametrize("more", [(), (nn.BatchNorm1d(8),)])
-def test_a_large_model_is_evaluated_where_it_stands(more, monkeypatch):
-    """Its measures are those of a small one, and nothing holds it afterwards."""
+def test_large_model_is_evaluated_without_copy(more, monkeypatch):
     problem = TorchProblem(net(4, *more), CROSS, ROWS, n_workers=2, test=TEST)
     trace = trace_of()
     small = ag.replay(trace, problem, 0.1, evaluations=3)
-    monkeypatch.setattr(torch_learner, "_LARGE", 0)
+    monkeypatch.setattr(torch_gradient, "_LARGE", 0)
     large = ag.replay(trace, problem, 0.1, evaluations=3)
     for name in ("loss", "accuracy", "test_loss"):
         np.testing.assert_allclose(getattr(large, name), getattr(small, name), rtol=1e-5)
@@ -443,21 +433,21 @@ def test_a_large_model_is_evaluated_where_it_stands(more, monkeypatch):
 
 
 @pytest.mark.parametrize(("rows", "piece"), [(40, 40), (5, 16), (9_000, 500)])
-def test_pieces_are_as_large_as_memory_and_batch_allow(monkeypatch, rows, piece):
-    """At most 500 rows, at least those of a stochastic gradient."""
+def test_default_chunk_size(monkeypatch, rows, piece):
+    """At most 500 samples, and at least the batch size."""
     width = TorchProblem(net(), CROSS, ROWS, n_workers=2)._bytes_per_sample
     floats_of_a_row = 8 + 4 + 4  # hidden values and scores, and their softmax
     assert width >= 4 * floats_of_a_row
-    monkeypatch.setattr(torch_module, "_CACHED", rows * width)
+    monkeypatch.setattr(torch_module, "_CPU_CHUNK_BYTES", rows * width)
     problem = TorchProblem(net(), CROSS, ROWS, n_workers=2, batch=16)
     assert problem._evaluation.chunk_size == piece
 
 
-# Whoever calls
+# Caller settings
 
 
 def wide() -> TorchProblem:
-    """A problem whose gradients have other bits on two torch threads than on one."""
+    """A problem whose gradients differ bitwise between one and two torch threads."""
     torch.manual_seed(0)
     rows = torch.randn(2000, 300), torch.randint(0, 10, (2000,))
     module = nn.Sequential(nn.Linear(300, 400), nn.ReLU(), nn.Linear(400, 10))
@@ -465,7 +455,7 @@ def wide() -> TorchProblem:
 
 
 def n_threads_of_a_new_thread() -> int:
-    """How many torch threads a thread would compute with that begins now."""
+    """Return torch's thread count in a new thread."""
     found: list[int] = []
     thread = threading.Thread(target=lambda: found.append(torch.get_num_threads()))
     thread.start()
@@ -475,14 +465,14 @@ def n_threads_of_a_new_thread() -> int:
 
 @pytest.fixture
 def torch_threads():
-    """Give back how many threads torch computes with."""
+    """Restore torch's thread count after the test."""
     n_threads = torch.get_num_threads()
     yield
     torch.set_num_threads(n_threads)
 
 
-def test_bits_do_not_depend_on_what_the_caller_has_set(torch_threads):
-    """Torch threads, autograd, autocast: live and replayed, and all is given back."""
+def test_results_independent_of_caller_settings(torch_threads):
+    """Thread count, autograd and autocast are overridden and then restored."""
     problem = wide()
     run = ag.train(problem, ag.methods.Pure(), 0.05, steps=3, evaluate_every=None)
     for n_threads in (1, 2, 3):
@@ -509,7 +499,7 @@ def test_bits_do_not_depend_on_what_the_caller_has_set(torch_threads):
         np.testing.assert_array_equal(model[:, 0], run.model)
 
 
-# What goes wrong on the way
+# Failures during a run
 
 
 class Picky(nn.Module):
@@ -548,13 +538,11 @@ def picky_loss(outputs, targets):
         (net, CROSS, {"augment": augment}, "KeyError: 'no sevens'"),
     ],
 )
-def test_what_fails_in_the_middle_of_a_run_names_worker_and_draw(
-    module, loss, options, said, refused
-):
-    """In a replay of one lane or several it ends it; in a live run the job is lost."""
+def test_gradient_error_names_worker_and_draw(module, loss, options, said, refused):
+    """A replay raises; a training run loses the job."""
     inputs = INPUTS[:60].copy()
     inputs[LABELS[:60] == 3, 0] = 7
-    # Whole by worker 0's first eight rows, which a new problem is tried out on.
+    # Sort so that worker 0's first eight samples, which construction probes, are valid.
     order = np.argsort(LABELS[:60], kind="stable")
     rows = inputs[order], LABELS[:60][order]
     problem = TorchProblem(
@@ -573,8 +561,8 @@ def test_what_fails_in_the_middle_of_a_run_names_worker_and_draw(
     assert all(failure.endswith(f": {said}") for failure in run.failures)
 
 
-class Believing(nn.Linear):
-    """Returns a distribution, which takes no NaN."""
+class GaussianHead(nn.Linear):
+    """Returns a distribution, which rejects NaN."""
 
     def forward(self, rows):
         middle, width = super().forward(rows).chunk(2, dim=1)
@@ -582,18 +570,18 @@ class Believing(nn.Linear):
 
 
 @pytest.mark.parametrize("stepsizes", [1e3, [1e-3, 1e3]])
-def test_what_a_module_refuses_of_a_diverged_model_ends_no_other_lane(stepsizes):
-    """Neither in a gradient nor in an evaluation."""
+def test_error_in_diverged_lane_spares_other_lanes(stepsizes):
     rows = INPUTS, INPUTS.sum(axis=1, keepdims=True)
     torch.manual_seed(0)
-    problem = TorchProblem(Believing(4, 2), lambda o, t: -o.log_prob(t).mean(), rows, n_workers=2)
+    problem = TorchProblem(
+        GaussianHead(4, 2), lambda o, t: -o.log_prob(t).mean(), rows, n_workers=2
+    )
     found = ag.replay(trace_of(60), problem, stepsizes, evaluations=3)
     assert found.status == ["finished", "diverged"][-np.size(stepsizes) :]
     assert np.isfinite(problem.loss(problem.x0))
 
 
-def test_a_problem_may_say_its_dtype_as_torch_does():
-    """A plain problem that computes with torch."""
+def test_torch_dtype_is_accepted():
     problem = ag.problems.Tridiagonal(4, n_workers=2)
     problem.dtype = torch.float32
     assert ag.replay(trace_of(3), problem, 0.1).models.dtype == np.float32
@@ -601,15 +589,13 @@ def test_a_problem_may_say_its_dtype_as_torch_does():
 
 
 @pytest.mark.parametrize("dtype", ["bfloat16", torch.bfloat16, np.float16])
-def test_models_are_not_kept_in_half_precision(dtype, refused):
-    """What is meant is most likely autocast."""
+def test_half_precision_dtype_raises(dtype, refused):
     problem = ag.problems.Tridiagonal(4, n_workers=2)
     said = refused(lambda: ag.train(problem, "pure", 0.1, steps=1, dtype=dtype))
     assert "autocast='bfloat16'" in said
 
 
-def test_an_evaluation_that_fails_says_so(refused):
-    """The test rows are not tried out."""
+def test_evaluation_failure_raises(refused):
     labels = TEST[1].copy()
     labels[3] = 9
     problem = TorchProblem(net(), CROSS, ROWS, n_workers=2, test=(TEST[0], labels))
@@ -617,8 +603,7 @@ def test_an_evaluation_that_fails_says_so(refused):
     assert "an evaluation failed: IndexError: Target 9" in text
 
 
-def test_networks_take_the_options_of_evaluations(refused):
-    """They are handed on."""
+def test_networks_forward_evaluation_options(refused):
     problem = digits_mlp(2, evaluation_rows=50, evaluation_batch=20, gradient_norm=True)
     assert [len(rows) for rows in problem._training.evaluated] == [25, 25]
     assert problem._evaluation.chunk_size == 20
@@ -633,7 +618,7 @@ def test_networks_take_the_options_of_evaluations(refused):
 
 
 class Viewed(nn.Module):
-    """Asks how its tensors lie in memory."""
+    """Depends on the memory layout through `view`."""
 
     def __init__(self):
         super().__init__()
@@ -643,8 +628,7 @@ class Viewed(nn.Module):
         return self.last(self.first(images).view(len(images), -1))
 
 
-def test_images_are_turned_where_the_module_lets_them():
-    """f is the mean loss either way; a module that needs its images as they were gets them so."""
+def test_channels_last_only_when_supported():
     torch.manual_seed(0)
     images, labels = torch.randn(30, 2, 5, 5), torch.arange(30) % 3
     seen = nn.Sequential(nn.Conv2d(2, 3, 3), nn.Flatten(), nn.Linear(27, 3))
@@ -666,14 +650,14 @@ def test_images_are_turned_where_the_module_lets_them():
         ({"steps": 100, "evaluations": 45}, 45),
     ],
 )
-def test_a_comparison_evaluates_no_longer_than_it_trains(asked, n_looks):
-    """90 rows forward are 15 gradients of 2 rows; two workers compute 1.5 in a second."""
+def test_compare_limits_evaluation_cost(asked, n_looks):
+    """A forward pass on 90 samples costs 15 gradients of 2; the workers compute 1.5 per second."""
     problem = TorchProblem(net(), CROSS, ROWS, n_workers=2, batch=2, test=TEST)
     found = ag.compare(problem, "linear", "pure", stepsizes=[0.1], seeds=1, **asked)
     assert found.horizon.evaluations == n_looks
 
 
-def test_ten_live_runs_replay_whatever_the_caller_sets_meanwhile(torch_threads):
+def test_runs_replay_under_changing_thread_counts(torch_threads):
     problem = wide()
     for number in range(10):
         torch.set_num_threads(1 + number % 3)
@@ -683,8 +667,8 @@ def test_ten_live_runs_replay_whatever_the_caller_sets_meanwhile(torch_threads):
         np.testing.assert_array_equal(again.models[:, 0], run.model)
 
 
-def test_a_run_stops_early_by_a_measure_of_ones_own():
-    """The third value is the best; two worse ones end it."""
+def test_early_stop_on_custom_metric():
+    """The third value is the best, and two worse ones stop the run."""
     values = iter([3.0, 2.0, 1.0, 1.5, 1.2, 0.0])
     stop = ag.training.EarlyStop(lambda model: next(values), patience=2)
     options = {"workers": ag.Virtual("fixed"), "evaluate_every": 1, "on_evaluation": stop}

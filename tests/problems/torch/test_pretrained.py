@@ -1,4 +1,4 @@
-"""What pretrained models bring along, in small: adapters, next words, tokenizers, half floats."""
+"""Features of pretrained models in miniature: adapters, token losses, tokenizers, bfloat16."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ ROWS = torch.randn(40, 4, generator=torch.Generator().manual_seed(0)), torch.ara
 
 
 class Adapted(nn.Module):
-    """A frozen layer, and beside it one of low rank with Dropout, which adds nothing at first."""
+    """Frozen layer with a zero-initialized low-rank adapter and Dropout."""
 
     def __init__(self, alpha=1.0):
         super().__init__()
@@ -42,20 +42,20 @@ class Adapted(nn.Module):
 
 
 def replays(run: ag.TrainingResult, problem: ag.Problem) -> bool:
-    """Say whether the trace gives back the model."""
+    """Return True if the replay reproduces the model bitwise."""
     again = ag.replay(run.trace, problem, run.stepsize, evaluations=0)
     return np.array_equal(again.models[:, 0], run.model)
 
 
-def test_test_rows_meet_no_dropout_that_zeros_had_hidden():
+def test_test_loss_excludes_dropout_hidden_by_zero_init():
     problem = TorchProblem(Adapted(), CROSS, ROWS, n_workers=1, batch=8, test=ROWS)
     run = ag.train(problem, "pure", 0.5, steps=30)
     with torch.no_grad():
-        wanted = CROSS(problem.module_at(run.model).eval()(ROWS[0]), ROWS[1])
-    assert run.test_loss[-1] == pytest.approx(float(wanted), rel=1e-6)
+        expected_value = CROSS(problem.module_at(run.model).eval()(ROWS[0]), ROWS[1])
+    assert run.test_loss[-1] == pytest.approx(float(expected_value), rel=1e-6)
 
 
-def test_a_run_goes_on_with_layers_that_are_set_as_they_were(tmp_path, refused):
+def test_resume_requires_same_layer_options(tmp_path, refused):
     def train(alpha, resume):
         problem = TorchProblem(Adapted(alpha), CROSS, ROWS, n_workers=1, batch=8)
         ag.train(problem, "pure", 0.1, steps=3, checkpoints=ag.Checkpoints(tmp_path), resume=resume)
@@ -71,12 +71,12 @@ def next_word(scores, words):
 
 
 def each_word(scores, words):
-    """That of one which tags them."""
+    """The loss of a token classifier."""
     return CROSS(scores.flatten(0, 1), words.flatten())
 
 
-class Speaker(nn.Module):
-    """Scores of words from the word alone; with labels it says its loss."""
+class TokenModel(nn.Module):
+    """Bigram model that returns its loss when given labels."""
 
     def __init__(self, loss):
         super().__init__()
@@ -89,8 +89,8 @@ class Speaker(nn.Module):
 
 @pytest.mark.parametrize("loss", [next_word, each_word])
 @pytest.mark.parametrize("inside", [False, True])
-def test_a_loss_of_words_is_the_mean_over_those_that_it_looks_at(loss, inside):
-    """Of a row of one word nothing is predicted."""
+def test_token_loss_averages_scored_targets(loss, inside):
+    """A one-token sample has no next-token target."""
     texts = [torch.arange(length) * 4 % 9 for length in (2, 7, 3, 1, 8)]
 
     def padded(items):
@@ -99,14 +99,16 @@ def test_a_loss_of_words_is_the_mean_over_those_that_it_looks_at(loss, inside):
 
     said = (lambda value, _: value) if inside else loss
     problem = TorchProblem(
-        Speaker(loss), said, texts, n_workers=1, batch=4, collate_fn=padded, evaluation_batch=1
+        TokenModel(loss), said, texts, n_workers=1, batch=4, collate_fn=padded, evaluation_batch=1
     )
     words, labels = (pad_sequence(texts, True, filler) for filler in (0, -100))
-    assert problem.loss(problem.x0) == pytest.approx(Speaker(loss)(words, labels).item(), rel=1e-6)
+    assert problem.loss(problem.x0) == pytest.approx(
+        TokenModel(loss)(words, labels).item(), rel=1e-6
+    )
 
 
-def test_a_callback_may_draw_and_take_its_time():
-    """Workers wait for it beyond their deadlines, and draw what a replay draws."""
+def test_slow_callback_may_use_global_rng():
+    """Workers wait past their timeouts and still match the replay."""
     problem, calls = TorchProblem(Adapted(), CROSS, ROWS, n_workers=2, batch=8), []
 
     def sample(step):
@@ -123,8 +125,7 @@ def test_a_callback_may_draw_and_take_its_time():
     assert replays(run, problem)
 
 
-def test_threads_call_a_collate_function_in_turn():
-    """As a tokenizer it is set for what it does next."""
+def test_collate_fn_calls_are_serialized():
     inside, most = [], []
 
     def collate(items):
@@ -142,13 +143,13 @@ def test_threads_call_a_collate_function_in_turn():
 
 
 class Filling(nn.Linear):
-    """Draws what is missing."""
+    """Imputes missing values at random."""
 
     def forward(self, x):
         return super().forward(x.where(x != 9, torch.rand_like(x)) if (x == 9).any() else x)
 
 
-def test_what_draws_for_the_rows_of_a_later_worker_is_seeded():
+def test_randomness_on_later_worker_is_seeded():
     holes = ROWS[0].clone()
     holes[:, 0] = 9
     data = [TensorDataset(*ROWS), TensorDataset(holes, ROWS[1])]
@@ -157,7 +158,7 @@ def test_what_draws_for_the_rows_of_a_later_worker_is_seeded():
     assert replays(ag.train(problem, "sync", 0.1, steps=5), problem)
 
 
-def test_a_problem_takes_the_default_dtype_to_other_processes(monkeypatch):
+def test_default_dtype_is_sent_to_other_processes(monkeypatch):
     problem = TorchProblem(nn.Linear(4, 3), CROSS, ROWS, n_workers=1)
     try:
         torch.set_default_dtype(torch.float64)
@@ -173,7 +174,7 @@ def test_a_problem_takes_the_default_dtype_to_other_processes(monkeypatch):
         torch.set_default_dtype(torch.float32)
 
 
-def test_buffers_that_are_no_part_of_a_state_stay_so(tmp_path):
+def test_nonpersistent_buffers_are_not_saved(tmp_path):
     module = nn.Sequential(nn.Linear(4, 3), nn.BatchNorm1d(3))
     module.register_buffer("places", torch.arange(3), persistent=False)
     problem = TorchProblem(module, CROSS, ROWS, n_workers=1, batch=8)
@@ -192,13 +193,13 @@ class Halves(nn.Module):
         return self.head(self.below(x).float())
 
 
-def test_inputs_in_the_dtype_of_frozen_layers_stay_in_it():
+def test_half_inputs_kept_for_frozen_layers():
     module, rows = Halves(), (ROWS[0].bfloat16(), ROWS[1])
     problem = TorchProblem(module, CROSS, rows, n_workers=1, split="contiguous")
     assert problem.loss(problem.x0) == pytest.approx(CROSS(module(rows[0]), rows[1]).item())
 
 
-def test_a_wrapper_does_not_hide_that_its_model_is_in_evaluation_mode():
+def test_eval_mode_warning_sees_through_peft_wrapper():
     class Wrapper(nn.Sequential):
         peft_config = None
 
@@ -221,7 +222,7 @@ def test_a_wrapper_does_not_hide_that_its_model_is_in_evaluation_mode():
         ),
     ],
 )
-def test_other_names_in_files_of_adapters(own, written):
+def test_peft_file_name_variants(own, written):
     layer = module = nn.Linear(2, 3, bias=False)
     for name in reversed(own.split(".")):
         module = nn.ModuleDict({name: module})
@@ -230,19 +231,19 @@ def test_other_names_in_files_of_adapters(own, written):
     assert layer.weight.sum().item() == 6
 
 
-def test_a_callback_may_replay_on_threads_of_its_own():
-    problem, found = TorchProblem(Adapted(), CROSS, ROWS, n_workers=2, batch=8), []
+def test_callback_may_replay_on_threads():
+    problem, result = TorchProblem(Adapted(), CROSS, ROWS, n_workers=2, batch=8), []
     vars(problem)["gains_by_threads"] = True
     trace = ag.simulate("pure", "linear", n_workers=2, steps=4)
 
     def go_on(model):
-        found.append(ag.replay(trace, problem, [0.1, 0.2], x0=model, threads=2, evaluations=0))
+        result.append(ag.replay(trace, problem, [0.1, 0.2], x0=model, threads=2, evaluations=0))
 
     ag.train(problem, "pure", 0.01, steps=20, on_evaluation=go_on)
-    assert len(found) >= 2
+    assert len(result) >= 2
 
 
-def test_a_call_of_collate_that_hangs_costs_its_job_alone(monkeypatch):
+def test_hanging_collate_fn_loses_only_its_job(monkeypatch):
     monkeypatch.setattr("asgrad.problems.torch.shards._COLLATE_TIMEOUT", 0.1)
     over, calls = threading.Event(), []
 
@@ -262,7 +263,7 @@ def test_a_call_of_collate_that_hangs_costs_its_job_alone(monkeypatch):
 
 
 class Odd(nn.Linear):
-    """Does to its inputs or gradients what few modules do."""
+    """Modifies its inputs, gradients or weights in unusual ways."""
 
     def __init__(self, how):
         torch.manual_seed(0)
@@ -280,25 +281,25 @@ class Odd(nn.Linear):
 
 
 @pytest.mark.parametrize("how", ["clamps", "goes back"])
-def test_gradients_of_odd_modules_are_those_of_backward(how):
+def test_gradients_of_unusual_modules_match_backward(how):
     problem = TorchProblem(Odd(how), CROSS, ROWS, n_workers=1, batch=8, split="contiguous")
     for seed in range(3):
         module, rows = Odd(how), np.random.default_rng(seed).choice(40, 8, replace=False)
         CROSS(module(ROWS[0][rows]), ROWS[1][rows]).backward()
-        wanted = torch.cat([part.grad.flatten() for part in module.parameters()])
-        found = problem.gradient(problem.x0, 0, rng=np.random.default_rng(seed))
-        np.testing.assert_array_equal(found, wanted)
+        expected_value = torch.cat([part.grad.flatten() for part in module.parameters()])
+        result = problem.gradient(problem.x0, 0, rng=np.random.default_rng(seed))
+        np.testing.assert_array_equal(result, expected_value)
 
 
-def test_a_module_that_gives_its_parameters_other_memory_is_refused(refused):
-    """Though with the same numbers: it would stay at the first model."""
+def test_reassigning_parameter_data_raises(refused):
+    """Even with equal values, the module would be stuck at the first model."""
     assert "changes weight" in refused(
         lambda: TorchProblem(Odd("limits"), CROSS, ROWS, n_workers=1)
     )
 
 
 @pytest.mark.parametrize("augment", [lambda x, rng: x * 1.0, lambda x, rng: x / 255])
-def test_bytes_that_are_augmented_are_divided_once(augment):
+def test_augmented_uint8_is_scaled_once(augment):
     rows = torch.randint(256, (40, 4), dtype=torch.uint8), ROWS[1]
     plain, augmented = (
         TorchProblem(Odd(""), CROSS, rows, n_workers=1, augment=one) for one in (None, augment)
@@ -312,24 +313,24 @@ class Pair(NamedTuple):
 
 
 @pytest.mark.parametrize("nested", [Pair, lambda one, other: ((one, other),)])
-def test_nested_items_need_no_collate_function(nested):
+def test_nested_items_need_no_collate_fn(nested):
     class Both(nn.Linear):
         def forward(self, pair):
             return super().forward(pair.one + pair.other if nested is Pair else sum(pair))
 
     module, items = Both(4, 3), [(nested(x, x), y) for x, y in zip(*ROWS, strict=True)]
     problem = TorchProblem(module, CROSS, items, n_workers=1)
-    wanted = CROSS(nn.Linear.forward(module, 2 * ROWS[0]), ROWS[1]).item()
-    assert problem.loss(problem.x0) == pytest.approx(wanted)
+    expected_value = CROSS(nn.Linear.forward(module, 2 * ROWS[0]), ROWS[1]).item()
+    assert problem.loss(problem.x0) == pytest.approx(expected_value)
 
 
-def test_lists_of_rows_are_no_data_sets(refused):
+def test_lists_of_items_per_worker_raise(refused):
     items = list(zip(*ROWS, strict=True))
     assert "Subset(rows" in refused(lambda: TorchProblem(Odd(""), CROSS, [items[:9], items[9:]]))
 
 
 @pytest.mark.parametrize("is_stream", [False, True])
-def test_data_that_draw_or_stream_must_not_change(is_stream, refused):
+def test_changed_random_or_iterable_data_raises(is_stream, refused):
     class Noisy(torch.utils.data.IterableDataset if is_stream else torch.utils.data.Dataset):
         shift = 0.0
 
@@ -346,4 +347,4 @@ def test_data_that_draw_or_stream_must_not_change(is_stream, refused):
     problem = TorchProblem(Odd(""), CROSS, data, n_workers=2, batch=4)
     ag.train(problem, "pure", 0.1, steps=5)
     data.shift = 1.0
-    assert "must stay as it was" in refused(lambda: ag.train(problem, "pure", 0.1, steps=5))
+    assert "must not change" in refused(lambda: ag.train(problem, "pure", 0.1, steps=5))

@@ -1,4 +1,4 @@
-"""PyTorch problems: gradients, lanes, buffers, live runs that replay bit for bit."""
+"""TorchProblem: gradients, lanes, buffers, devices and bitwise replay."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ ROWS = (np.ones((4, 2)), np.array([0, 1, 0, 1]))
 
 
 class Counting(nn.Linear):
-    """Says more every time."""
+    """Stateful module whose outputs grow with each call."""
 
     def __init__(self):
         super().__init__(2, 2)
@@ -42,7 +42,7 @@ class Counting(nn.Linear):
 
 
 def frozen(part: nn.Module) -> nn.Module:
-    """The same, to be trained no more."""
+    """Freeze a module."""
     return part.requires_grad_(False)
 
 
@@ -92,8 +92,7 @@ def own_value(module: nn.Module, flat: np.ndarray, inputs, targets) -> tuple[flo
     return float(value.detach()), torch.cat([part.reshape(-1) for part in parts]).numpy()
 
 
-def test_full_objective_is_the_mean_over_workers(problem):
-    """f and ∇f against plain autograd over each worker's shard."""
+def test_objective_is_mean_over_workers(problem):
     inputs, labels = digits()
     order = torch.from_numpy(np.argsort(labels.numpy(), kind="stable"))
     parts = torch.tensor_split(order, 4)
@@ -109,26 +108,23 @@ def test_full_objective_is_the_mean_over_workers(problem):
     assert problem.accuracy(x) == pytest.approx(right / len(labels), abs=2 / len(labels))
 
 
-def test_start_is_the_modules_own_parameters(problem):
-    """x0 is flat in the order of module.parameters(), and module_at goes back."""
+def test_x0_is_module_parameters(problem):
     flat = nn.utils.parameters_to_vector(mlp().parameters()).detach().numpy()
     np.testing.assert_array_equal(problem.x0, flat.astype(np.float64))
     assert problem.dim == 64 * 16 + 16 + 16 * 10 + 10
 
 
-def test_a_stochastic_gradient_is_that_of_its_rows(problem):
-    """Rows are drawn without replacement from the worker's shard by the generator given."""
+def test_stochastic_gradient_matches_autograd(problem):
     inputs, labels = digits()
     shard = torch.tensor_split(torch.from_numpy(np.argsort(labels.numpy(), kind="stable")), 4)[2]
     rows = shard[np.random.default_rng(5).choice(len(shard), 16, replace=False)]
     _, expected = own_value(mlp(), double(problem), inputs[rows], labels[rows])
-    found = problem.gradient(double(problem), 2, 0, np.random.default_rng(5))
-    np.testing.assert_allclose(found, expected, rtol=1e-9, atol=1e-14)
+    result = problem.gradient(double(problem), 2, 0, np.random.default_rng(5))
+    np.testing.assert_allclose(result, expected, rtol=1e-9, atol=1e-14)
 
 
 @pytest.mark.parametrize("module", [mlp, cnn])
-def test_lanes_at_once_equal_lanes_one_by_one(module):
-    """vmap over stepsizes gives the numbers of single runs, to rounding."""
+def test_batched_lanes_match_single_runs(module):
     chosen = TorchProblem(module(), LOSS, digits(), n_workers=3, batch=32)
     trace = ag.simulate(ag.methods.Pure(), ag.times.Linear(), n_workers=3, steps=12)
     stepsizes = [0.01, 0.05, 0.1]
@@ -143,7 +139,7 @@ def test_lanes_at_once_equal_lanes_one_by_one(module):
 
 
 class Centred(nn.CrossEntropyLoss):
-    """A loss in which rows meet, and which only looks like PyTorch's."""
+    """Subclass of PyTorch's loss that couples samples."""
 
     def forward(self, scores, labels):
         """The loss of the scores less their mean."""
@@ -151,7 +147,7 @@ class Centred(nn.CrossEntropyLoss):
 
 
 def squared() -> nn.Module:
-    """PyTorch's own cross-entropy, of which a hook makes its square."""
+    """Cross-entropy that a hook squares."""
     loss = nn.CrossEntropyLoss()
     loss.register_forward_hook(lambda module, given, value: value**2)
     return loss
@@ -174,8 +170,8 @@ def squared() -> nn.Module:
     ],
     ids=["classes", "shares", "two a row", "rows as classes", "weighted", "derived", "hooked"],
 )
-def test_the_cross_entropy_of_all_lanes_at_once_is_that_of_each(loss, outputs, targets):
-    """Also beside a lane that has diverged."""
+def test_batched_cross_entropy_matches_per_lane(loss, outputs, targets):
+    """Also next to a diverged lane."""
     torch.manual_seed(0)
     last = nn.Unflatten(1, outputs) if outputs else nn.Flatten(0)
     module = nn.Sequential(nn.Linear(4, int(np.prod(outputs))), last)
@@ -186,13 +182,12 @@ def test_the_cross_entropy_of_all_lanes_at_once_is_that_of_each(loss, outputs, t
     flat.sum_of_losses(models.requires_grad_(), inputs, targets).backward()
     for lane in (0, 2):
         nn.utils.vector_to_parameters(models[lane].detach(), module.parameters())
-        slopes = torch.autograd.grad(loss(module(inputs), targets), module.parameters())
-        expected = nn.utils.parameters_to_vector(slopes)
+        gradients = torch.autograd.grad(loss(module(inputs), targets), module.parameters())
+        expected = nn.utils.parameters_to_vector(gradients)
         torch.testing.assert_close(models.grad[lane], expected)
 
 
-def test_a_module_without_batching_rules_falls_back_to_single_lanes():
-    """A layer that vmap cannot batch gives the very bits of single runs."""
+def test_fallback_when_vmap_fails():
 
     class Stubborn(nn.Module):
         """A linear layer that looks at its output's numbers."""
@@ -216,8 +211,7 @@ def test_a_module_without_batching_rules_falls_back_to_single_lanes():
 
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize("module", [mlp, cnn])
-def test_a_live_run_replays_bit_for_bit(module, dtype):
-    """On the CPU, on threads, with sampling and augmentation."""
+def test_threaded_run_replays_bitwise(module, dtype):
     chosen = TorchProblem(
         module(), LOSS, digits(), n_workers=3, split="label", batch=16, augment=rolled
     )
@@ -233,8 +227,7 @@ def test_a_live_run_replays_bit_for_bit(module, dtype):
 
 
 @pytest.mark.parametrize("copier", ["copy", "pickle", "cloudpickle"])
-def test_a_copy_computes_the_same_bits(copier):
-    """Copied and pickled problems, before and after use, in gradients and evaluation alike."""
+def test_copies_compute_identical_results(copier):
     module = pickle if copier == "copy" else pytest.importorskip(copier)
     inputs, labels = digits()
     chosen = TorchProblem(
@@ -249,8 +242,7 @@ def test_a_copy_computes_the_same_bits(copier):
         assert chosen.accuracy(chosen.x0) == twin.accuracy(twin.x0)
 
 
-def test_buffers_stay_as_they_were():
-    """Neither f nor the module that was given changes by gradients and evaluations."""
+def test_buffers_are_not_modified():
     module, (images, labels) = cnn(), digits()
     chosen = TorchProblem(module, LOSS, (images[:100], labels[:100]), n_workers=2, batch=16)
     before = chosen.full_gradient(chosen.x0), chosen.accuracy(chosen.x0)
@@ -263,8 +255,7 @@ def test_buffers_stay_as_they_were():
         assert torch.equal(buffer, fresh)
 
 
-def test_a_data_set_of_pairs_is_taken():
-    """Any map-style data set gives the same problem as its tensors."""
+def test_map_style_dataset_matches_tensors():
     inputs, labels = digits()
     pairs = torch.utils.data.TensorDataset(inputs[:60], labels[:60])
     one = TorchProblem(mlp(), LOSS, pairs, n_workers=3)
@@ -272,8 +263,8 @@ def test_a_data_set_of_pairs_is_taken():
     np.testing.assert_array_equal(one.full_gradient(one.x0), two.full_gradient(two.x0))
 
 
-class Watched(nn.Module):
-    """A module that notes how many rows it is given at once."""
+class SizeRecorder(nn.Module):
+    """Records the size of each batch."""
 
     def __init__(self, module: nn.Module):
         super().__init__()
@@ -287,36 +278,35 @@ class Watched(nn.Module):
         return self.module(images)
 
 
-def test_an_evaluation_in_pieces_has_the_value_of_the_whole():
-    """Rows that do not meet: loss, gradient and accuracy as in one piece, from small pieces."""
+def test_chunked_evaluation_matches_unchunked():
     inputs, labels = digits()
     rows = (inputs[:410], labels[:410])
     whole, pieces = (
         TorchProblem(
-            Watched(mlp()), LOSS, rows, n_workers=3, test=(inputs[410:], labels[410:]),
+            SizeRecorder(mlp()), LOSS, rows, n_workers=3, test=(inputs[410:], labels[410:]),
             evaluation_batch=batch,
         )
         for batch in (2000, 40)
     )  # fmt: skip
     x = double(whole) + 0.01
-    Watched.seen.clear()
+    SizeRecorder.seen.clear()
     assert pieces.loss(x) == pytest.approx(whole.loss(x), rel=1e-12)
     pieces_of_137_137_136 = [35, 34, 34, 34] * 2 + [34] * 4
-    assert Watched.seen == [*pieces_of_137_137_136, 137, 137, 136]
+    assert SizeRecorder.seen == [*pieces_of_137_137_136, 137, 137, 136]
     np.testing.assert_allclose(
         pieces.full_gradient(x), whole.full_gradient(x), rtol=1e-9, atol=1e-14
     )
-    Watched.seen.clear()
+    SizeRecorder.seen.clear()
     assert pieces.accuracy(x) == pytest.approx(whole.accuracy(x), abs=1e-12)
-    assert Watched.seen[:12] == pieces_of_137_137_136
+    assert SizeRecorder.seen[:12] == pieces_of_137_137_136
     n_test = 1797 - 410
-    assert Watched.seen[-4:] == [137, 137, 136, n_test]
-    assert max(Watched.seen[12:-4]) <= 40
-    assert sum(Watched.seen[12:-4]) == n_test
+    assert SizeRecorder.seen[-4:] == [137, 137, 136, n_test]
+    assert max(SizeRecorder.seen[12:-4]) <= 40
+    assert sum(SizeRecorder.seen[12:-4]) == n_test
 
 
-def test_pieces_with_batch_norm_are_normalised_by_themselves():
-    """f_i is the mean over pieces k, k + p, ..., each its own batch, weighted by their rows."""
+def test_batch_norm_normalizes_each_chunk():
+    """f_i is the mean over chunks of samples k, k + p, ..., weighted by size."""
     inputs, labels = digits()
     chosen = TorchProblem(
         cnn(), LOSS, (inputs[:50], labels[:50]), n_workers=1, split="contiguous",
@@ -331,8 +321,7 @@ def test_pieces_with_batch_norm_are_normalised_by_themselves():
 
 
 @pytest.mark.parametrize("module", [mlp, cnn])
-def test_a_shard_of_one_piece_is_evaluated_as_one_batch(module):
-    """The gradients with whole shards as batches average to ∇f, BatchNorm or not."""
+def test_single_chunk_matches_full_batch_gradient(module):
     chosen = TorchProblem(module(), LOSS, digits(), n_workers=4)
     x = double(chosen)
     mean = np.mean([chosen.gradient(x, worker) for worker in range(4)], axis=0)
@@ -340,8 +329,7 @@ def test_a_shard_of_one_piece_is_evaluated_as_one_batch(module):
 
 
 @pytest.mark.parametrize("as_data_set", [False, True])
-def test_accuracy_is_that_of_the_test_rows(as_data_set):
-    """With test rows accuracy is theirs, in evaluations too; loss and gradient do not change."""
+def test_accuracy_uses_test_data(as_data_set):
     inputs, labels = digits()
     training, test = (inputs[:900], labels[:900]), (inputs[900:1100], labels[900:1100])
     given = torch.utils.data.TensorDataset(*test) if as_data_set else test
@@ -365,10 +353,10 @@ def test_accuracy_is_that_of_the_test_rows(as_data_set):
 @pytest.mark.parametrize(
     ("test", "said"),
     [
-        (3, "test must be .*a data set"),
-        ((np.zeros((4, 2)), np.zeros(3, int)), "test must have one target a row"),
+        (3, "test must be .*a dataset"),
+        ((np.zeros((4, 2)), np.zeros(3, int)), "test must have one target per sample"),
         ((np.zeros((4, 5)), np.zeros(4, int)), r"the data's shape \(2,\), got \(5,\)"),
-        ((np.zeros((4, 2)), np.zeros(4)), r"of torch\.int64, got torch\.float64"),
+        ((np.zeros((4, 2)), np.zeros(4)), r"dtype torch\.int64, got torch\.float64"),
         (
             (np.zeros((4, 2)), np.zeros((4, 1), int)),
             r"targets of the data's shape \(\), got \(1,\)",
@@ -376,42 +364,37 @@ def test_accuracy_is_that_of_the_test_rows(as_data_set):
         ((np.full((4, 2), np.inf), np.zeros(4, int)), "inputs of test must be finite"),
     ],
 )
-def test_unfit_test_rows_are_refused(test, said):
-    """One clear line each."""
+def test_invalid_test_data_raises(test, said):
     with pytest.raises(ag.AsgradError, match=said):
         TorchProblem(nn.Linear(2, 2), LOSS, (np.ones((4, 2)), np.zeros(4, int)), n_workers=2,
                      test=test)  # fmt: skip
 
 
-def test_a_batch_that_is_larger_than_a_shard_is_said():
-    """As of linear models."""
+def test_batch_larger_than_shard_warns():
     rows = torch.zeros(7, 2), torch.zeros(7, 1)
-    text = "TorchProblem: worker 1 has 3 rows, fewer than the batch of 4, and computes with all"
+    text = "TorchProblem: worker 1 has 3 samples, fewer than the batch size of 4"
     with pytest.warns(AsgradWarning, match=text) as caught:
         TorchProblem(nn.Linear(2, 1), nn.MSELoss(), rows, n_workers=2, batch=4)
     assert len(caught) == 1
     TorchProblem(nn.Linear(2, 1), nn.MSELoss(), rows, n_workers=2, batch=3)
 
 
-def test_equal_shards_leave_rows_out():
-    """Seven rows over three workers: two each, and the seventh is none's."""
+def test_equal_shards_drop_samples():
     rows = torch.arange(7.0).reshape(7, 1), torch.zeros(7, 1)
     options = {"n_workers": 3, "split": "contiguous", "equal": True}
     chosen = TorchProblem(nn.Linear(1, 1), nn.MSELoss(), rows, **options)
     assert chosen._training.source.inputs.flatten().tolist() == [0, 1, 3, 4, 5, 6]
-    assert chosen.notes == ("1 of 7 rows are left out, for equal shards of 2 rows",)
+    assert chosen.notes == ("1 of 7 samples are dropped to get equal shards of 2 samples",)
 
 
-def test_accuracy_is_not_a_number_without_classes():
-    """A regression has none."""
+def test_accuracy_is_nan_without_classes():
     rows = torch.randn(6, 2, generator=torch.Generator().manual_seed(0))
     chosen = TorchProblem(nn.Linear(2, 1), nn.functional.mse_loss, (rows, rows[:, :1]), n_workers=2)
     assert np.isnan(chosen.accuracy(chosen.x0))
     assert chosen.loss(chosen.x0) > 0
 
 
-def test_frozen_parameters_stay():
-    """x is the rest; gradients are those of a module whose frozen layer is a constant."""
+def test_frozen_parameters_do_not_change():
     module = mlp()
     frozen(module[1])
     images, labels = digits()
@@ -426,7 +409,7 @@ def test_frozen_parameters_stay():
     np.testing.assert_array_equal(again.models[:, 0], run.model)
 
 
-def test_trying_a_module_out_leaves_torch_as_it_was():
+def test_construction_preserves_torch_state():
     module = nn.Linear(2, 2)
     torch.manual_seed(3)
     expected, n_threads = torch.rand(2), torch.get_num_threads()
@@ -437,7 +420,6 @@ def test_trying_a_module_out_leaves_torch_as_it_was():
 
 
 def test_training_learns():
-    """Two hundred steps of shuffled SGD bring the perceptron above 85 % on the training data."""
     chosen = TorchProblem(mlp(), LOSS, digits(), n_workers=4, split="shuffled", batch=32)
     run = ag.train(chosen, ag.methods.Shuffled(), 0.3, steps=300, dtype="float32")
     assert run.accuracy[-1] > 0.85
@@ -449,44 +431,43 @@ def test_training_learns():
     [
         ((3, LOSS, (np.zeros((4, 2)), np.zeros(4))), "must be an nn.Module"),
         ((nn.Flatten(), LOSS, (np.zeros((4, 2)), np.zeros(4))), "no parameters that"),
-        ((nn.Linear(2, 2), LOSS, (np.zeros((4, 2)), np.zeros(3))), "one target a row"),
+        ((nn.Linear(2, 2), LOSS, (np.zeros((4, 2)), np.zeros(3))), "one target per sample"),
         ((nn.Linear(2, 2), LOSS, (np.full((4, 2), np.nan), np.zeros(4))), "must be finite"),
-        ((nn.Linear(2, 2), LOSS, 3), "a data set"),
-        ((Counting(), LOSS, ROWS), "it remembers, or draws from a generator of its own"),
-        ((nn.Linear(3, 2), LOSS, ROWS), "fails on rows of the data: RuntimeError: mat1"),
+        ((nn.Linear(2, 2), LOSS, 3), "a dataset"),
+        ((Counting(), LOSS, ROWS), "has state or uses its own random generator"),
+        ((nn.Linear(3, 2), LOSS, ROWS), "fails on the data: RuntimeError: mat1"),
         ((nn.Linear(2, 2), LOSS, (np.ones((4, 2)), np.full(4, 2))), "IndexError: Target 2"),
         ((nn.Linear(2, 2), 0.5, ROWS), "loss must be a function, got 0.5"),
         ((nn.Linear(2, 2), lambda outputs, targets: outputs, ROWS), r"got one of shape \(2, 2\)"),
         ((frozen(nn.Linear(2, 2)), LOSS, ROWS), "no parameters that require a gradient"),
         ((nn.Linear(2, 2), LOSS, [(np.ones(2), 0, 0)] * 4), "takes 2 positional arguments but 3"),
         ((nn.Linear(2, 2), LOSS, {"inputs": np.ones((4, 2))}), "one of labels, .* got inputs;"),
-        ((nn.Linear(2, 2), LOSS, [(np.ones(2), 0), (np.ones(3), 1)]), "give a collate_fn that"),
-        ((nn.Linear(2, 2), nn.MSELoss, ROWS), r"make one: MSELoss\(\)"),
-        ((nn.Linear(2, 2), LOSS, DataLoader([(np.ones(2), 0)])), "give its .dataset"),
-        ((nn.Linear(2, 2), LOSS, [DataLoader([(np.ones(2), 0)])] * 2), "give its .dataset"),
+        ((nn.Linear(2, 2), LOSS, [(np.ones(2), 0), (np.ones(3), 1)]), "pass a collate_fn that"),
+        ((nn.Linear(2, 2), nn.MSELoss, ROWS), r"instantiate it: MSELoss\(\)"),
+        ((nn.Linear(2, 2), LOSS, DataLoader([(np.ones(2), 0)])), "pass its .dataset"),
+        ((nn.Linear(2, 2), LOSS, [DataLoader([(np.ones(2), 0)])] * 2), "pass its .dataset"),
         ((nn.Linear(2, 2), LOSS, [{"x": np.ones(2), "z": 1, "y": 0}] * 4), "the dict itself"),
         ((nn.Linear(2, 2), LOSS, [{"x": np.ones(2), "y": "a"}] * 4), "the targets of data must be"),
     ],
 )  # fmt: skip
-def test_what_is_no_problem_is_refused(arguments, said):
-    """One clear line each."""
+def test_invalid_arguments_raise(arguments, said):
     with pytest.raises(ag.AsgradError, match=said):
         TorchProblem(*arguments, n_workers=2)
 
 
 @pytest.mark.parametrize("device", ["gpu", "cuda:99", 3.5])
-def test_a_device_that_is_not_there_is_refused(device, refused):
-    """With those that are."""
+def test_unavailable_device_raises(device, refused):
     text = refused(lambda: TorchProblem(nn.Linear(2, 2), LOSS, ROWS, n_workers=2, device=device))
-    assert "here it can be 'cpu'" in text
+    assert "use 'cpu'" in text
 
 
-def test_with_device_auto_every_process_takes_the_best_it_has(monkeypatch):
-    """Module, buffers and rows move when the problem arrives in another process."""
+def test_auto_device_is_resolved_per_process(monkeypatch):
     module = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2), frozen(nn.Linear(2, 2)))
     problem = TorchProblem(module, LOSS, ROWS, n_workers=2, test=ROWS, device="auto")
     assert problem.device.type == "cuda" if torch.cuda.is_available() else "cpu"
-    monkeypatch.setattr(torch_module, "_device", lambda wanted: torch.device("meta"))
+    monkeypatch.setattr(
+        torch_module, "_resolve_device", lambda expected_value: torch.device("meta")
+    )
     there = pickle.loads(pickle.dumps(problem))
     assert there.device.type == "meta"
     evaluation, module = there._evaluation, there._module
@@ -498,28 +479,25 @@ def test_with_device_auto_every_process_takes_the_best_it_has(monkeypatch):
     assert list(module.buffers) == list(problem._module.buffers)
     assert list(module.frozen) == list(problem._module.frozen)
     fixed = TorchProblem.__new__(TorchProblem)
-    fixed.__setstate__({**problem.__getstate__(), "_wanted": "cpu"})
+    fixed.__setstate__({**problem.__getstate__(), "_requested_device": "cpu"})
     assert fixed.device.type == "cpu"  # where a device was asked for, it stays
 
 
-def test_a_module_that_cannot_be_copied_is_refused_for_that(refused):
-    """Each thread has its own; the device is not to blame."""
+def test_uncopyable_module_raises(refused):
     module = nn.Linear(2, 2)
     module.lock = threading.Lock()
     text = refused(lambda: TorchProblem(module, LOSS, ROWS, n_workers=2))
-    assert "can be copied: TypeError: cannot pickle '_thread.lock'" in text
+    assert "copy.deepcopy: TypeError: cannot pickle '_thread.lock'" in text
 
 
-def test_a_model_of_another_size_makes_no_module(refused):
-    """Instead of one with some of its parameters."""
+def test_module_at_rejects_wrong_shape(refused):
     problem = TorchProblem(nn.Linear(2, 2), LOSS, ROWS, n_workers=2)
     assert "must have shape (6,), got (5,)" in refused(lambda: problem.module_at(np.ones(5)))
 
 
 @pytest.mark.gpu
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="no GPU")
-def test_on_a_gpu_gradients_agree_and_a_live_run_replays():
-    """The same gradient as on the CPU to rounding; live and replayed models agree closely."""
+def test_gpu_matches_cpu_and_replays():
     here = TorchProblem(mlp(), LOSS, digits(), n_workers=3, batch=16)
     there = TorchProblem(mlp(), LOSS, digits(), n_workers=3, batch=16, device="cuda")
     rng = np.random.default_rng
@@ -530,11 +508,11 @@ def test_on_a_gpu_gradients_agree_and_a_live_run_replays():
     np.testing.assert_allclose(again.models[:, 0], run.model, rtol=1e-3, atol=1e-5)
 
 
-def test_the_start_stays_when_multiprocessing_sends_a_problem():
-    """It moves tensors into memory that processes share; where they lay other things come."""
+def test_x0_survives_multiprocessing_pickling():
+    """Pickling moves tensors to shared memory and frees their old storage."""
     from multiprocessing.reduction import ForkingPickler
 
-    import torch.multiprocessing  # has it know tensors
+    import torch.multiprocessing  # registers tensor reducers
 
     inputs, labels = digits()
     chosen = TorchProblem(mlp(), LOSS, (inputs[:50], labels[:50]), n_workers=1)

@@ -1,4 +1,4 @@
-"""Models of PyTorch in and out of a problem, in one call each."""
+"""Saving and loading the models of a TorchProblem, and the choice of vmap."""
 
 from __future__ import annotations
 
@@ -45,8 +45,7 @@ def trained() -> tuple[TorchProblem, ag.TrainingResult]:
 
 
 @pytest.mark.parametrize("name", ["model.safetensors", "model.pt", "best.pth.tar"])
-def test_a_saved_model_is_as_accurate_as_was_reported(name, tmp_path, trained):
-    """PyTorch reads it alone, with BatchNorm's statistics; it says what the run said last."""
+def test_saved_model_has_reported_accuracy(name, tmp_path, trained):
     problem, run = trained
     problem.save(run.model, tmp_path / name)
     if name.endswith(".safetensors"):
@@ -64,8 +63,7 @@ def test_a_saved_model_is_as_accurate_as_was_reported(name, tmp_path, trained):
 
 
 @pytest.mark.parametrize("name", ["model.safetensors", "model.pt", ""])
-def test_a_run_starts_from_a_saved_model(name, tmp_path, trained):
-    """From a file or a state_dict, its statistics too, also one that was saved in a wrapper."""
+def test_x0_from_file_or_state_dict(name, tmp_path, trained):
     problem, run = trained
     state = {
         f"module.{key}": part for key, part in problem.module_at(run.model).state_dict().items()
@@ -77,8 +75,7 @@ def test_a_run_starts_from_a_saved_model(name, tmp_path, trained):
     assert torch.equal(start._module.buffers["1.running_mean"], state["module.1.running_mean"])
 
 
-def test_a_network_starts_from_the_model_of_a_run(tmp_path):
-    """Of the command line's folders as well: --x0 runs/one/model.safetensors."""
+def test_x0_from_run_folder(tmp_path):
     from typer.testing import CliRunner
 
     from asgrad.cli.app import app
@@ -86,16 +83,15 @@ def test_a_network_starts_from_the_model_of_a_run(tmp_path):
     first, more = tmp_path / "one", tmp_path / "more"
     line = "train --problem mlp --workers 2 --stepsize 0.1 --steps 20 --out"
     for folder, options in ((first, []), (more, ["--x0", str(first / "model.safetensors")])):
-        found = CliRunner().invoke(app, [*line.split(), str(folder), *options])
-        assert found.exit_code == 0, found.output
+        result = CliRunner().invoke(app, [*line.split(), str(folder), *options])
+        assert result.exit_code == 0, result.output
     model = StoredTraining.load(first).model
     np.testing.assert_array_equal(digits_mlp(2, x0=first / "model.safetensors").x0, model)
     first_loss = StoredTraining.load(more).metrics["loss"][0]
     assert first_loss == pytest.approx(StoredTraining.load(first).metrics["loss"][-1])
 
 
-def test_a_tensor_with_two_names_may_stand_in_a_file_once(tmp_path, trained):
-    """As `save_pretrained` writes tied weights; what asgrad writes says whose tensors they are."""
+def test_tied_weights_may_be_stored_once(tmp_path, trained):
     from safetensors import safe_open
 
     problem, run = trained
@@ -109,8 +105,7 @@ def test_a_tensor_with_two_names_may_stand_in_a_file_once(tmp_path, trained):
         np.testing.assert_array_equal(again.x0, run.model)
 
 
-def test_a_checkpoint_s_file_may_have_any_name(tmp_path, trained):
-    """Such as those of Lightning, and of PyTorch's examples."""
+def test_x0_file_with_any_suffix(tmp_path, trained):
     problem, run = trained
     for name in ("last.ckpt", "best.pth.tar"):
         torch.save(problem.module_at(run.model).state_dict(), tmp_path / name)
@@ -118,16 +113,16 @@ def test_a_checkpoint_s_file_may_have_any_name(tmp_path, trained):
         np.testing.assert_array_equal(again.x0, run.model)
 
 
-def test_a_run_is_no_model_and_a_file_no_array(trained, refused):
-    """What is to be given is said."""
+def test_run_or_path_as_model_raises(trained, refused):
     problem, run = trained
-    assert refused(lambda: problem.module_at(run)).endswith("; of a run give run.model.")
+    assert refused(lambda: problem.module_at(run)).endswith("; for a run, pass run.model.")
     text = refused(lambda: ag.train(problem, "pure", 0.1, steps=1, x0="model.pt"))
-    assert text.endswith("; names, files and state_dicts are for the x0 of a problem.")
+    assert text.endswith(
+        "; names, files and state_dicts are accepted only by the x0 argument of a problem."
+    )
 
 
-def test_a_pruned_module_learns_and_stays_so():
-    """As in a plain loop. Hooks compute its weights, which PyTorch does not copy by itself."""
+def test_pruned_module_trains_and_stays_pruned():
     given = net()
     prune.l1_unstructured(given[0], "weight", 0.5)
     problem = TorchProblem(given, CROSS, DATA, n_workers=1)
@@ -145,42 +140,46 @@ def test_a_pruned_module_learns_and_stays_so():
 
 
 def other(change) -> dict:
-    """The state of the module, changed."""
+    """Return a modified state_dict."""
     state = dict(net().state_dict())
     change(state)
     return state
 
 
 @pytest.mark.parametrize(
-    ("state", "said"),
+    ("state", "message"),
     [
-        (other(lambda s: s.pop("1.bias")), "must fit the module: 1.bias is missing;"),
-        (other(lambda s: s.update(more=torch.ones(2))), "more is none of the module's"),
-        (other(lambda s: s.update({"4.bias": torch.ones(2)})), r"4.bias has shape (2,), the mod"),
-        ({"model": net().state_dict(), "epoch": 3}, "of a checkpoint give the part"),
+        (other(lambda s: s.pop("1.bias")), "must match the module: 1.bias is missing;"),
+        (other(lambda s: s.update(more=torch.ones(2))), "more is not in the module"),
+        (
+            other(lambda s: s.update({"4.bias": torch.ones(2)})),
+            r"4.bias has shape (2,) instead of (3,)",
+        ),
+        (
+            {"model": net().state_dict(), "epoch": 3},
+            "for a checkpoint, pass only the model's entry",
+        ),
         ("nowhere.pt", "no file 'nowhere.pt'"),
     ],
 )
-def test_a_state_that_does_not_fit_is_refused(state, said, refused):
-    """It says which tensors do not."""
-    assert said in refused(lambda: TorchProblem(net(), CROSS, DATA, n_workers=2, x0=state))
+def test_mismatched_state_dict_raises(state, message, refused):
+    assert message in refused(lambda: TorchProblem(net(), CROSS, DATA, n_workers=2, x0=state))
 
 
-def test_files_that_are_none_are_refused(tmp_path, trained, refused):
-    """Damaged ones, one with code in it, and names that say nothing."""
+def test_invalid_files_raise(tmp_path, trained, refused):
     problem, run = trained
     (tmp_path / "cut.safetensors").write_bytes(b"no tensors")
     torch.save(problem.module_at(run.model), tmp_path / "code.pt")
     for name in ("cut.safetensors", "code.pt"):
         text = refused(lambda name=name: TorchProblem(net(), CROSS, DATA, x0=tmp_path / name))
-        assert "is no file of tensors" in text
-    assert text.endswith("alone; of a module save its state_dict().")
+        assert "is not a file of tensors" in text
+    assert text.endswith("only; save module.state_dict() instead of the module.")
     assert "must end in .safetensors" in refused(lambda: problem.save(run.model, tmp_path / "x"))
     assert "cannot write" in refused(lambda: problem.save(run.model, tmp_path / "no" / "x.pt"))
 
 
 class Adapted(nn.Module):
-    """A frozen layer, and a matrix of rank 2 beside it that is learnt."""
+    """Frozen layer with a trainable rank-2 adapter."""
 
     def __init__(self, layer):
         super().__init__()
@@ -193,8 +192,7 @@ class Adapted(nn.Module):
         return self.layer(x) + self.up(self.down(self.dropout(x)))
 
 
-def test_of_adapters_nothing_else_is_trained_and_kept(tmp_path):
-    """12 · 2 numbers where 50 000 stay; they replay, Dropout included, and start another run."""
+def test_only_adapters_are_trained_and_saved(tmp_path):
 
     def adapted(seed: int) -> nn.Module:
         torch.manual_seed(3)
@@ -219,8 +217,7 @@ def test_of_adapters_nothing_else_is_trained_and_kept(tmp_path):
     np.testing.assert_array_equal(again.x0, run.model)
 
 
-def test_adapters_are_known_by_the_names_that_peft_gives_them_in_files():
-    """They lack the adapter's own name, and where layers stand that are trained as a whole."""
+def test_peft_adapter_names():
 
     def inner(n_rows: int) -> nn.ModuleDict:
         return nn.ModuleDict({"default": nn.Linear(2, n_rows, bias=False)})
@@ -246,8 +243,7 @@ class Attention(nn.Module):
 
 
 @pytest.mark.parametrize("pays", [True, False])
-def test_lanes_are_computed_as_is_faster(monkeypatch, pays):
-    """One decision for a problem: one by one the bits are those of single runs."""
+def test_vmap_is_timed_once(monkeypatch, pays):
     from asgrad.problems.torch import vectorized as home
 
     timed = []
@@ -263,8 +259,8 @@ def test_lanes_are_computed_as_is_faster(monkeypatch, pays):
         np.testing.assert_array_equal(both.models[:, 1], alone.models[:, 0])
 
 
-def test_whoever_gets_a_module_may_take_its_parametrizations_off():
-    """As one does to export a model: PyTorch changes a class for that, which copies share."""
+def test_parametrizations_can_be_removed_from_copies():
+    """PyTorch does this by modifying a class that copies share."""
     given = weight_norm(nn.Linear(4, 3))
     problem = TorchProblem(given, CROSS, DATA, n_workers=2)
     before, returned = problem.gradient(problem.x0, 0), problem.module_at(problem.x0)
@@ -277,8 +273,7 @@ def test_whoever_gets_a_module_may_take_its_parametrizations_off():
     assert np.isfinite(problem.loss(problem.x0))
 
 
-def test_large_models_are_computed_one_by_one(monkeypatch):
-    """Lanes of a model that alone takes more than they may together are not even tried."""
+def test_large_models_skip_vmap(monkeypatch):
     from asgrad.problems.torch import problem as home
 
     monkeypatch.setattr(home, "MEMORY_BUDGET", 4 * 8)
@@ -291,8 +286,8 @@ def test_large_models_are_computed_one_by_one(monkeypatch):
 
 
 @pytest.mark.parametrize(("together", "pays"), [(3.0, True), (4.2, True), (10.0, False)])
-def test_lanes_pay_unless_they_are_clearly_slower(together, pays, monkeypatch):
-    """By a clock on which each of four models alone takes a second."""
+def test_vmap_used_unless_clearly_slower(together, pays, monkeypatch):
+    """On a fake clock, each of four models takes one second alone."""
     from asgrad.problems.torch import model_checks as trial
 
     now = [0.0]

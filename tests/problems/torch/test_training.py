@@ -1,4 +1,4 @@
-"""Training as PyTorch's users do it: their own loop, bfloat16, tokens that do not count."""
+"""Training with TorchProblem, compared with plain PyTorch training loops."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from torch.nn.utils.parametrize import register_parametrization  # noqa: E402
 from torch.utils.checkpoint import checkpoint  # noqa: E402
 
 from asgrad.problems.torch import TorchProblem  # noqa: E402
-from asgrad.problems.torch import gradient as torch_learner  # noqa: E402
+from asgrad.problems.torch import gradient as torch_gradient  # noqa: E402
 from asgrad.problems.torch import module as torch_module  # noqa: E402
 from asgrad.problems.torch.gradient import ModuleReplica  # noqa: E402
 
@@ -35,15 +35,15 @@ def net() -> nn.Module:
 
 @pytest.fixture
 def one_thread():
-    """As asgrad computes; a loop of one's own has to ask for it."""
+    """Use one torch thread, as asgrad does."""
     before = torch.get_num_threads()
     torch.set_num_threads(1)
     yield
     torch.set_num_threads(before)
 
 
-def test_one_worker_is_a_loop_written_by_hand(one_thread):
-    """Bit for bit: x − γ g is rounded twice, where torch.optim.SGD may round once."""
+def test_one_worker_matches_manual_loop(one_thread):
+    """Bitwise: x − γ g rounds twice, whereas torch.optim.SGD may round once."""
     module = net()
     for _ in range(50):
         module.zero_grad()
@@ -57,8 +57,7 @@ def test_one_worker_is_a_loop_written_by_hand(one_thread):
     np.testing.assert_array_equal(run.model, flat)
 
 
-def test_pytorchs_own_recipe_is_the_same_run(one_thread):
-    """Momentum, weight decay and a cosine with a warm-up, as people write them."""
+def test_recipe_matches_torch_sgd_with_schedule(one_thread):
     module = net()
     optimizer = torch.optim.SGD(module.parameters(), 0.1, momentum=0.9, weight_decay=1e-2)
     schedulers = torch.optim.lr_scheduler
@@ -80,8 +79,7 @@ def test_pytorchs_own_recipe_is_the_same_run(one_thread):
 
 
 @pytest.mark.parametrize("decoupled", [True, False])
-def test_weights_may_decay_without_biases(decoupled, one_thread):
-    """As with PyTorch's groups of parameters, in which networks are fine-tuned."""
+def test_weight_decay_on_matrices_matches_torch(decoupled, one_thread):
 
     def normalised() -> nn.Module:
         return nn.Sequential(net()[0], nn.LayerNorm(8), net()[2])
@@ -104,8 +102,8 @@ def test_weights_may_decay_without_biases(decoupled, one_thread):
     np.testing.assert_array_equal(ag.replay(run.trace, problem, 0.01).models[:, 0], run.model)
 
 
-def test_a_round_of_diloco_is_pytorchs():
-    """Four steps of a new AdamW, and Nesterov's momentum over what they come to, three times."""
+def test_diloco_matches_torch():
+    """Three rounds of four steps of a fresh AdamW, with outer Nesterov momentum."""
     torch.manual_seed(0)
     module, rows = nn.Linear(3, 2).double(), torch.randn(20, 3, dtype=torch.float64)
     data, loss = (rows, rows[:, :2] ** 2), nn.MSELoss()
@@ -123,30 +121,28 @@ def test_a_round_of_diloco_is_pytorchs():
         for part, moved in zip(module.parameters(), local.parameters(), strict=True):
             part.grad = (part - moved).detach()
         outer.step()
-    wanted = nn.utils.parameters_to_vector(module.parameters()).detach()
-    np.testing.assert_allclose(run.model, wanted, rtol=1e-10)
+    expected_value = nn.utils.parameters_to_vector(module.parameters()).detach()
+    np.testing.assert_allclose(run.model, expected_value, rtol=1e-10)
 
 
-def test_a_vector_has_no_matrices_to_decay(refused):
-    """Said before the run, with what to do."""
+def test_weight_decay_on_matrices_requires_tensors(refused):
     problem = ag.problems.Quadratic(np.ones(3), n_workers=1)
     recipe = "pure+sgd:weight_decay=0.1,weight_decay_on=matrices"
     text = refused(lambda: ag.train(problem, recipe, 0.1, steps=3))
     assert "weight_decay_on=matrices needs a model of several tensors" in text
 
 
-def test_a_loss_with_class_weights_is_computed_under_autocast(one_thread):
-    """Its float32 weights stand beside outputs in bfloat16, which PyTorch takes there alone."""
+def test_class_weights_under_autocast(one_thread):
+    """PyTorch mixes float32 weights and bfloat16 outputs only under autocast."""
     module = net()
     loss = nn.CrossEntropyLoss(weight=torch.arange(1.0, 1 + module(INPUTS).shape[1]))
     with torch.autocast("cpu", torch.bfloat16):
-        wanted = loss(module(INPUTS), LABELS).detach()
+        expected_value = loss(module(INPUTS), LABELS).detach()
     problem = TorchProblem(net(), loss, (INPUTS, LABELS), n_workers=1, autocast="bfloat16")
-    assert problem.loss(problem.x0) == pytest.approx(float(wanted))
+    assert problem.loss(problem.x0) == pytest.approx(float(expected_value))
 
 
-def test_autocast_computes_in_bfloat16(one_thread):
-    """The gradient is that of torch.autocast; parameters and steps stay in float32, and replay."""
+def test_autocast_matches_torch(one_thread):
     module = net()
     with torch.autocast("cpu", torch.bfloat16):
         CROSS(module(INPUTS), LABELS).backward()
@@ -165,12 +161,9 @@ def test_autocast_computes_in_bfloat16(one_thread):
     np.testing.assert_array_equal(ag.replay(run.trace, several, 0.1).models[:, 0], run.model)
 
 
-@pytest.mark.skipif(
-    torch.__version__ < "2.6", reason="there its layers fail as well, by themselves"
-)
-def test_padded_sentences_are_read_in_bfloat16():
-    """PyTorch's own encoder fails there in evaluation mode: it takes padding out in one dtype, and
-    goes on in the other."""
+@pytest.mark.skipif(torch.__version__ < "2.6", reason="the layers also fail without asgrad")
+def test_padded_transformer_under_autocast():
+    """PyTorch's encoder mixes dtypes when it removes padding in evaluation mode."""
 
     class Encoder(nn.Module):
         def __init__(self):
@@ -189,14 +182,13 @@ def test_padded_sentences_are_read_in_bfloat16():
     assert 0 <= problem.accuracy(problem.x0) <= 1
 
 
-def test_float16_is_refused(refused):
-    """It would need scaled losses."""
+def test_float16_autocast_raises(refused):
     options = {"n_workers": 1, "autocast": "float16"}
     text = refused(lambda: TorchProblem(net(), CROSS, (INPUTS, LABELS), **options))
     assert "autocast must be 'bfloat16'" in text
 
 
-class Speaker(nn.Module):
+class TokenModel(nn.Module):
     """Scores for the next word, after each."""
 
     def __init__(self):
@@ -209,31 +201,29 @@ class Speaker(nn.Module):
 
 
 def but_six(scores, words):
-    """A function that does not say which target it leaves out."""
+    """Loss function without an `ignore_index` attribute."""
     return CROSS(scores, words, ignore_index=6)
 
 
 @pytest.mark.parametrize(
     ("loss", "ignored"), [(CROSS, -100), (nn.CrossEntropyLoss(ignore_index=6), 6), (but_six, 6)]
 )
-def test_a_loss_of_tokens_is_their_mean_whatever_the_pieces(loss, ignored):
-    """Padding does not count: rows with many words weigh more, as in one batch of all."""
+def test_token_loss_independent_of_chunk_size(loss, ignored):
     generator = torch.Generator().manual_seed(1)
     words = torch.randint(0, 6, (20, 9), generator=generator)
     following = words.roll(-1, 1)
     for row in range(20):
         following[row, 1 + row % 8 :] = ignored
     following[::4] = ignored  # with pieces of one row some have no word at all
-    expected = float(loss(Speaker()(words), following).detach())
+    expected = float(loss(TokenModel()(words), following).detach())
     for piece in (1, 3, 20):
         problem = TorchProblem(
-            Speaker(), loss, (words, following), n_workers=1, evaluation_batch=piece
+            TokenModel(), loss, (words, following), n_workers=1, evaluation_batch=piece
         )
         assert problem.loss(problem.x0) == pytest.approx(expected, rel=1e-5)
 
 
-def test_a_loss_that_is_no_number_leaves_no_target_out():
-    """Whatever the targets: accuracies were above 1."""
+def test_nan_loss_is_not_taken_for_ignore_index():
     data = INPUTS, LABELS % 2
     problem = TorchProblem(net(), lambda scores, labels: CROSS(scores.log(), labels), data)
     assert np.isnan(problem.loss(problem.x0))
@@ -241,8 +231,7 @@ def test_a_loss_that_is_no_number_leaves_no_target_out():
     assert problem.accuracy(problem.x0) == pytest.approx(expected)
 
 
-def test_whole_numbers_of_a_regression_all_count():
-    """Also that which PyTorch's losses leave out among classes."""
+def test_regression_target_minus_100_is_not_ignored():
     degrees = torch.arange(len(INPUTS)) * 10 - 100
 
     def square(outputs, targets):
@@ -254,8 +243,7 @@ def test_whole_numbers_of_a_regression_all_count():
     assert problem.loss(problem.x0) == pytest.approx(expected, rel=1e-5)
 
 
-def test_rows_without_a_label_are_neither_right_nor_wrong():
-    """As when few rows have been labelled: the accuracy is that of those, of whatever worker."""
+def test_accuracy_excludes_unlabeled_samples():
     labels = LABELS.clone()
     labels[len(labels) // 3 :: 2] = -100
     known = labels != -100
@@ -264,22 +252,22 @@ def test_rows_without_a_label_are_neither_right_nor_wrong():
     assert problem.accuracy(problem.x0) == pytest.approx(expected)
 
 
-def test_a_large_models_gradient_has_the_bits_of_a_small_ones(monkeypatch):
-    """It grows where it will stand, from nothing; also of weights that are used twice, or never."""
+def test_large_model_gradient_matches_small_path(monkeypatch):
+    """Also for tied and unused weights."""
     module = nn.Sequential(net(), nn.Linear(3, 3), nn.Linear(3, 3))
     module[1].weight = module[2].weight
     module.register_parameter("unused", nn.Parameter(torch.ones(5)))
     problem = TorchProblem(module, CROSS, (INPUTS, LABELS), n_workers=2, batch=8)
     start = problem.x0
     expected = problem.gradient(start, 1, 3)
-    monkeypatch.setattr(torch_learner, "_LARGE", 0)
+    monkeypatch.setattr(torch_gradient, "_LARGE", 0)
     monkeypatch.setattr(torch, "cat", lambda *_, **__: pytest.fail("a second copy"))
     for _ in range(2):  # nothing is left of the first
         np.testing.assert_array_equal(problem.gradient(start, 1, 3), expected)
 
 
 class Slower(nn.Module):
-    """A parameter is a tenth of what is trained, and has the same gradient."""
+    """Parametrization that scales the learning rate by 0.1."""
 
     def forward(self, trained):
         known = trained.detach()
@@ -293,8 +281,7 @@ class Slower(nn.Module):
     ("optimizer", "recipe"),
     [(torch.optim.SGD, "pure"), (torch.optim.Adam, "pure+adam")],
 )
-def test_layers_may_have_stepsizes_of_their_own(optimizer, recipe):
-    """In the way that the documentation shows: the same as groups of parameters in PyTorch."""
+def test_per_layer_stepsizes_match_parameter_groups(optimizer, recipe):
     inputs, plain, module = INPUTS.double(), net().double(), net().double()
     for name in ("weight", "bias"):
         register_parametrization(module[0], name, Slower())
@@ -309,8 +296,7 @@ def test_layers_may_have_stepsizes_of_their_own(optimizer, recipe):
     assert torch.allclose(problem.module_at(run.model)(inputs), plain(inputs), atol=1e-9)
 
 
-def test_measures_of_ones_own_are_computed_of_predictions():
-    """Outputs for the test rows in their order, in evaluation mode, as a callback uses them."""
+def test_predictions_for_custom_metrics():
     module = nn.Sequential(net(), nn.Dropout(0.5))
     test = INPUTS[::2], LABELS[::2]
     problem = TorchProblem(
@@ -319,18 +305,18 @@ def test_measures_of_ones_own_are_computed_of_predictions():
     outputs, targets = problem.predictions(problem.x0)
     assert torch.allclose(outputs, net()(test[0]), atol=1e-6)
     assert torch.equal(targets, test[1])
-    found = []
+    result = []
 
     def recall_of_class_two(step, time, loss, gradient_norm, model):
         outputs, targets = problem.predictions(model)
-        found.append(float((outputs.argmax(1)[targets == 2] == 2).double().mean()))
+        result.append(float((outputs.argmax(1)[targets == 2] == 2).double().mean()))
 
     ag.train(problem, "pure", 0.1, steps=5, on_evaluation=recall_of_class_two)
-    assert len(found) >= 2
+    assert len(result) >= 2
 
 
-class Frugal(nn.Module):
-    """The perceptron of `net`, whose backward pass computes the hidden layer again."""
+class Checkpointed(nn.Module):
+    """The perceptron of `net` with activation checkpointing."""
 
     def __init__(self, reentrant: bool):
         super().__init__()
@@ -343,23 +329,21 @@ class Frugal(nn.Module):
 
 
 @pytest.mark.parametrize("reentrant", [False, True])
-def test_layers_that_are_computed_again_have_the_same_gradients(reentrant):
-    """Activation checkpointing: a backward pass finds the parameters at which it was called."""
+def test_activation_checkpointing_gradients(reentrant):
     frugal, plain = (
         TorchProblem(module, CROSS, (INPUTS, LABELS), n_workers=2)
-        for module in (Frugal(reentrant), net())
+        for module in (Checkpointed(reentrant), net())
     )
     elsewhere = plain.x0 + np.linspace(-1, 1, plain.dim, dtype=np.float32)
     for of in ("full_gradient", "gradient", "local_gradient"):
         worker = () if of == "full_gradient" else (1,)
-        found, expected = (getattr(each, of)(elsewhere, *worker) for each in (frugal, plain))
-        np.testing.assert_allclose(found, expected, rtol=1e-5, atol=1e-7, err_msg=of)
+        result, expected = (getattr(each, of)(elsewhere, *worker) for each in (frugal, plain))
+        np.testing.assert_allclose(result, expected, rtol=1e-5, atol=1e-7, err_msg=of)
 
 
 @pytest.mark.parametrize("reentrant", [False, True])
-def test_what_is_drawn_again_is_the_same(reentrant, recwarn):
-    """Checkpointed Dropout, on threads that all draw: a backward pass has the masks once more."""
-    module = Frugal(reentrant)
+def test_checkpointed_dropout_replays(reentrant, recwarn):
+    module = Checkpointed(reentrant)
     module.layers[1] = nn.Sequential(nn.Linear(8, 64), nn.Dropout(0.3), nn.Linear(64, 8))
     problem = TorchProblem(module, CROSS, (INPUTS, LABELS), n_workers=3, batch=8)
     run = ag.train(problem, "pure", 0.05, steps=150)
@@ -376,8 +360,7 @@ def test_what_is_drawn_again_is_the_same(reentrant, recwarn):
         "d-psgd+cosine:length=40",
     ],
 )
-def test_a_recipe_replays_bit_for_bit_in_float32(recipe):
-    """Whether the walk is compiled or not, factors are rounded once, when they are stored."""
+def test_recipe_replays_bitwise_in_float32(recipe):
     problem = TorchProblem(net(), CROSS, (INPUTS, LABELS), n_workers=3, batch=8)
     run = ag.train(problem, recipe, 0.05, steps=30)
     again = ag.replay(run.trace, problem, 0.05)
@@ -385,8 +368,7 @@ def test_a_recipe_replays_bit_for_bit_in_float32(recipe):
 
 
 @pytest.mark.parametrize("recipe", ["sync", "d-psgd"])
-def test_only_those_who_compute_have_a_copy_of_the_module(recipe, monkeypatch):
-    """One a thread; what made the kernels ready before the run has let go of its own."""
+def test_one_replica_per_worker_thread(recipe, monkeypatch):
     alive, most = weakref.WeakSet(), []
 
     class Counted(ModuleReplica):
@@ -411,7 +393,7 @@ def noisy(inputs, rng, deviation=0.1):
 
 
 @pytest.mark.parametrize(
-    ("then", "now", "said"),
+    ("then", "now", "message"),
     [
         (
             {"loss": nn.CrossEntropyLoss()},
@@ -436,27 +418,25 @@ def noisy(inputs, rng, deviation=0.1):
     ],
     ids=["smoothing", "weights", "partial", "augment"],
 )
-def test_a_run_goes_on_with_the_same_options_of_its_loss_only(then, now, said, tmp_path, refused):
-    """Near x_0 they may hardly change f, and nobody may have looked at it."""
+def test_resume_requires_same_loss_options(then, now, message, tmp_path, refused):
     pytest.importorskip("safetensors")
-    module, kept = nn.Linear(3, 2), ag.Checkpoints(tmp_path)
+    module, saved = nn.Linear(3, 2), ag.Checkpoints(tmp_path)
     rows = torch.arange(24.0).view(8, 3).sin(), torch.arange(8) % 2
 
     def train(options, steps):
         problem = TorchProblem(module, data=rows, n_workers=1, **options)
         return ag.train(
-            problem, "pure", 0.1, steps=steps, evaluate_every=None, checkpoints=kept,
-            resume=kept.begun,
+            problem, "pure", 0.1, steps=steps, evaluate_every=None, checkpoints=saved,
+            resume=saved.begun,
         )  # fmt: skip
 
     train(then, 2)
-    assert said in refused(lambda: train(now, 4))
+    assert message in refused(lambda: train(now, 4))
     assert train(then, 4).trace.n_steps == 4
 
 
 @pytest.mark.filterwarnings("ignore:The .grad attribute")
-def test_a_module_may_forget_its_gradients_as_it_is_called():
-    """As one does that has looked for adversarial inputs."""
+def test_forward_may_call_zero_grad():
 
     class Forgets(nn.Sequential):
         def forward(self, rows):
@@ -466,7 +446,7 @@ def test_a_module_may_forget_its_gradients_as_it_is_called():
     torch.manual_seed(0)
     module = Forgets(nn.Linear(INPUTS.shape[1], 5), nn.Linear(5, int(LABELS.max()) + 1))
     problem = TorchProblem(module, CROSS, (INPUTS, LABELS), n_workers=1, split="contiguous")
-    slopes = torch.autograd.grad(CROSS(module(INPUTS), LABELS), list(module.parameters()))
+    gradients = torch.autograd.grad(CROSS(module(INPUTS), LABELS), list(module.parameters()))
     for _ in range(3):
-        found = problem.gradient(problem.x0, 0)
-        np.testing.assert_array_equal(found, torch.cat([part.flatten() for part in slopes]))
+        result = problem.gradient(problem.x0, 0)
+        np.testing.assert_array_equal(result, torch.cat([part.flatten() for part in gradients]))

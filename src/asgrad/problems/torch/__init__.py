@@ -1,4 +1,4 @@
-"""PyTorch models as problems; needs the extra `torch`."""
+"""PyTorch models as optimization problems. Requires the `torch` extra."""
 
 from asgrad.problems.torch.problem import TorchProblem
 

@@ -1,4 +1,4 @@
-"""Batches of several tensors, as PyTorch's data sets and collate functions make them."""
+"""Utilities for batches made of nested tensors, as datasets and collate functions return them."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ _TARGETS = ("labels", "label", "targets", "target", "y")
 
 
 class Batch(NamedTuple):
-    """What goes into a module, and what its loss compares the outputs with.
+    """Inputs of a module and targets of its loss.
 
-    Both are tensors, or any nesting of dicts, tuples and lists of them. Of the inputs a tuple or a
-    list is several arguments of the module, a dict arguments by name.
+    Both are tensors or nested dicts, tuples and lists of tensors. A tuple or list of inputs is
+    passed as positional arguments, a dict as keyword arguments.
     """
 
     inputs: Any
@@ -32,96 +32,105 @@ class Batch(NamedTuple):
 
 @dataclass(frozen=True)
 class DefaultCollate:
-    """Puts items together where no collate function is given: as PyTorch does, but that of dicts it
-    leaves out texts, such as names of files, unless the module has a parameter for them."""
+    """PyTorch's default collate function, except that it drops unused string columns.
+
+    String entries of a dict, such as file names, are kept only if `forward` names them or takes
+    `**kwargs`.
+    """
 
     arg_names: Sequence[str]
-    """What the module's parameters are called."""
+    """Parameter names of the module's `forward`; "**" stands for `**kwargs`."""
 
     def __call__(self, items: list) -> Any:
-        """Return a batch."""
+        """Collate items into a batch."""
         return self.drop_unused_strings(default_collate(items))
 
-    def drop_unused_strings(self, made: Any) -> Any:
-        """Return a batch without the texts that nobody takes; as it is, if it has no more."""
-        if not isinstance(made, Mapping) or "**" in self.arg_names:
-            return made
+    def drop_unused_strings(self, batch: Any) -> Any:
+        """Return a dict batch without unused string columns, provided that two entries remain."""
+        if not isinstance(batch, Mapping) or "**" in self.arg_names:
+            return batch
         wanted = {*self.arg_names, *_TARGETS}
-        kept = {name: part for name, part in made.items() if name in wanted or not is_string_column(part)}
-        return kept if 2 <= len(kept) < len(made) else made
+        filtered = {
+            name: column
+            for name, column in batch.items()
+            if name in wanted or not is_string_column(column)
+        }
+        return filtered if 2 <= len(filtered) < len(batch) else batch
 
 
 def is_string_column(part: Any) -> bool:
-    """Say whether a part of a batch is a text of every row."""
-    is_row = isinstance(part, list | tuple) or (isinstance(part, np.ndarray) and part.ndim == 1)
-    return is_row and len(part) > 0 and isinstance(part[0], str)
+    """Return True if a batch entry holds one string per sample."""
+    is_sequence = isinstance(part, list | tuple) or (
+        isinstance(part, np.ndarray) and part.ndim == 1
+    )
+    return is_sequence and len(part) > 0 and isinstance(part[0], str)
 
 
-def as_batch(made: Any, taken: Sequence[str] = ()) -> Batch:
-    """Return what a collate function made as inputs and targets.
+def as_batch(collated: Any, arg_names: Sequence[str] = ()) -> Batch:
+    """Split the output of a collate function into inputs and targets.
 
-    Of a tuple or a list the last is the targets. Of a dict it is the entry that is called so, and a
-    single other entry is the module's first argument, unless it has the name of a later one, of
-    those that are `taken`. What stands alone is both: an autoencoder is to return its inputs, and
-    other losses know what to take of them.
+    In a tuple or list, the last entry is the target. In a dict, the target is the entry with a name
+    in `_TARGETS`; a single other entry becomes the module's first argument, unless its key names a
+    later parameter in `arg_names`. A lone value is both input and target, as for an autoencoder.
     """
-    if isinstance(made, Mapping):
-        named = [name for name in _TARGETS if name in made]
-        if len(named) == 1 and len(made) > 1:
-            inputs = {name: part for name, part in made.items() if name != named[0]}
+    if isinstance(collated, Mapping):
+        target_keys = [name for name in _TARGETS if name in collated]
+        if len(target_keys) == 1 and len(collated) > 1:
+            inputs = {name: part for name, part in collated.items() if name != target_keys[0]}
             first = next(iter(inputs))
-            by_name = len(inputs) > 1 or first in taken[1:]
-            return Batch(inputs if by_name else inputs[first], made[named[0]])
+            by_name = len(inputs) > 1 or first in arg_names[1:]
+            return Batch(inputs if by_name else inputs[first], collated[target_keys[0]])
         raise AsgradError(
-            "TorchProblem: a batch that is a dict must have inputs and one of "
-            f"{', '.join(_TARGETS)}, got {', '.join(map(str, made)) or 'nothing'}; give a "
+            "TorchProblem: a dict batch must have inputs and exactly one of "
+            f"{', '.join(_TARGETS)}, got {', '.join(map(str, collated)) or 'nothing'}; pass a "
             "collate_fn that returns (inputs, targets)."
         )
-    if isinstance(made, tuple | list) and len(made) > 1:
-        *others, targets = made
+    if isinstance(collated, tuple | list) and len(collated) > 1:
+        *others, targets = collated
         return Batch(tuple(others) if len(others) > 1 else others[0], targets)
-    alone = (made[0] if made else None) if isinstance(made, tuple | list) else made
-    if alone is not None and not isinstance(alone, str):
-        return Batch(alone, alone)
+    single = (collated[0] if collated else None) if isinstance(collated, tuple | list) else collated
+    if single is not None and not isinstance(single, str):
+        return Batch(single, single)
     raise AsgradError(
-        "TorchProblem: an item of a data set must be (input, target), (input, input, ..., target) "
-        f"or a dict, got {short_repr(made)}; give a collate_fn that returns (inputs, targets)."
+        "TorchProblem: a dataset item must be (input, target), (input, input, ..., target) "
+        f"or a dict, got {short_repr(collated)}; pass a collate_fn that returns (inputs, targets)."
     )
 
 
 def map_tensors(
     function: Callable[[torch.Tensor], Any], nested: Any, others: Callable[[Any], Any] | None = None
 ) -> Any:
-    """Return the same nesting with what `function` makes of its tensors, and `others` of all else;
-    without that it stays."""
+    """Apply `function` to each tensor of a nested structure, and `others` to the other leaves."""
     if isinstance(nested, torch.Tensor):
         return function(nested)
-    if isinstance(nested, PackedSequence):  # whose numbers of rows stay integers, on the CPU
-        data, n_rows, order, back = nested
-        moved = (part if part is None else function(part) for part in (order, back))
-        return PackedSequence(function(data), n_rows, *moved)
+    if isinstance(nested, PackedSequence):  # batch_sizes must remain integers on the CPU
+        data, batch_sizes, sorted_indices, unsorted_indices = nested
+        moved = (
+            part if part is None else function(part) for part in (sorted_indices, unsorted_indices)
+        )
+        return PackedSequence(function(data), batch_sizes, *moved)
     if isinstance(nested, tuple | list):
         parts = [map_tensors(function, part, others) for part in nested]
         return type(nested)(*parts) if hasattr(nested, "_fields") else type(nested)(parts)
     if isinstance(nested, Mapping):
         named = {name: map_tensors(function, part, others) for name, part in nested.items()}
-        return named if type(nested) is dict else _like(nested, named)
+        return named if type(nested) is dict else _rebuild_mapping(nested, named)
     return others(nested) if others else nested
 
 
-def _like(given: Mapping, parts: dict) -> Any:
-    """Return a mapping of the same kind, whose entries may be attributes too, with other parts."""
+def _rebuild_mapping(given: Mapping, parts: dict) -> Any:
+    """Return a mapping of the type of `given` with new values, or a dict if it is immutable."""
     try:
-        made: Any = copy.copy(given)
+        result: Any = copy.copy(given)
         for name, part in parts.items():
-            made[name] = part
-    except Exception:  # one that nobody can write to
+            result[name] = part
+    except Exception:  # immutable mapping
         return parts
-    return made
+    return result
 
 
 def to_device(device: torch.device, nested: Any) -> Any:
-    """Return a batch on a device, with objects of the user's own that can be brought there."""
+    """Move a batch to a device, including user-defined objects that have a `to` method."""
     return map_tensors(
         lambda part: part.to(device),
         nested,
@@ -130,7 +139,7 @@ def to_device(device: torch.device, nested: Any) -> Any:
 
 
 def iter_leaves(nested: Any) -> Iterator[Any]:
-    """Yield all that stands in a nesting, in order: tensors, and whatever else there is."""
+    """Yield all leaves of a nested structure in order, tensors or not."""
     if isinstance(nested, Mapping):
         nested = tuple(nested.values())
     if isinstance(nested, tuple | list):
@@ -141,40 +150,40 @@ def iter_leaves(nested: Any) -> Iterator[Any]:
 
 
 def get_tensors(nested: Any) -> list[torch.Tensor]:
-    """Return all tensors of a nesting, in order."""
+    """Return all tensors of a nested structure, in order."""
     return [part for part in iter_leaves(nested) if isinstance(part, torch.Tensor)]
 
 
 def copy_views(item: Any) -> Any:
-    """Return an item whose tensors hold no more memory than their own.
+    """Return an item in which views of larger tensors are replaced by copies.
 
-    A row of a large tensor is a view of it: who copies the row, or sends it, takes all of that.
+    Copying or pickling a view would otherwise include the entire underlying storage.
     """
     parts = [
         part
         for leaf in iter_leaves(item)
-        for part in iter_leaves(leaf if isinstance(leaf, torch.Tensor) else _attributes(leaf))
+        for part in iter_leaves(leaf if isinstance(leaf, torch.Tensor) else _get_attributes(leaf))
     ]
-    rows = {
+    clones = {
         id(part): part.detach().clone()
         for part in parts
         if isinstance(part, torch.Tensor)
         and part.layout == torch.strided
         and part.untyped_storage().nbytes() > part.nbytes
     }
-    if rows:
-        with suppress(Exception):  # an object that cannot be copied stays
-            return copy.deepcopy(item, {id(part): part for part in parts} | rows)
+    if clones:
+        with suppress(Exception):  # an object that cannot be copied is returned as is
+            return copy.deepcopy(item, {id(part): part for part in parts} | clones)
     return item
 
 
-def _attributes(leaf: Any) -> Any:
-    """Return what an object holds, as one of a library for graphs does; of others themselves."""
+def _get_attributes(leaf: Any) -> Any:
+    """Return the attributes of an object (such as a graph), or the object itself if it has none."""
     return getattr(leaf, "__dict__", None) or leaf
 
 
 def dense_parts(tensor: torch.Tensor) -> tuple[torch.Tensor, ...]:
-    """Return the tensors of which a sparse one is made; of another itself."""
+    """Return the index and value tensors of a sparse tensor, or a dense tensor itself."""
     if tensor.layout == torch.strided:
         return (tensor,)
     if tensor.layout == torch.sparse_coo:
@@ -186,12 +195,12 @@ def dense_parts(tensor: torch.Tensor) -> tuple[torch.Tensor, ...]:
 
 
 def iter_arrays(nested: Any, within: tuple[int, ...] = ()) -> Iterator[np.ndarray]:
-    """Yield the bytes of all that stands in an item or a batch: tensors, arrays, images, texts.
+    """Yield the contents of an item or batch as NumPy arrays, for hashing and comparison.
 
-    Of an object of the user's own that is what its attributes hold; `within` has the ids of those
-    in which it stands itself.
+    User-defined objects contribute their attributes. `within` holds the ids of the enclosing
+    objects, to stop at reference cycles.
     """
-    if isinstance(nested, torch.Tensor):  # NumPy does not know all of torch's types
+    if isinstance(nested, torch.Tensor):  # as bytes, since NumPy lacks some torch dtypes
         for part in dense_parts(nested):
             yield part.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy()
     elif isinstance(nested, Mapping):
@@ -205,21 +214,21 @@ def iter_arrays(nested: Any, within: tuple[int, ...] = ()) -> Iterator[np.ndarra
         array = np.asarray(nested)
         if array.dtype.kind in "biufc":
             yield array
-        elif (own := getattr(nested, "__dict__", None)) and id(nested) not in within:
-            yield from iter_arrays(own, (*within, id(nested)))
-        else:  # no more than its text is known
+        elif (attributes := getattr(nested, "__dict__", None)) and id(nested) not in within:
+            yield from iter_arrays(attributes, (*within, id(nested)))
+        else:  # fall back to the string representation
             yield np.frombuffer(strip_addresses(str(nested)).encode(), np.uint8)
 
 
 def strip_addresses(text: str) -> str:
-    """Return what objects say of themselves without where they lie in memory."""
+    """Remove memory addresses (" at 0x...") from a repr."""
     return re.sub(r" at 0x[0-9a-fA-F]+", "", text)
 
 
 def are_equal(one: torch.Tensor, other: torch.Tensor) -> bool:
-    """Say whether two tensors hold the same, NaN included."""
+    """Return True if two tensors have the same shape and values, treating NaNs as equal."""
     return one.shape == other.shape and all(
-        mine.shape == its.shape
-        and torch.allclose(mine.to(its.dtype), its, rtol=0, atol=0, equal_nan=True)
-        for mine, its in zip(dense_parts(one), dense_parts(other), strict=True)
+        left.shape == right.shape
+        and torch.allclose(left.to(right.dtype), right, rtol=0, atol=0, equal_nan=True)
+        for left, right in zip(dense_parts(one), dense_parts(other), strict=True)
     )

@@ -1,4 +1,4 @@
-"""Data sets as PyTorch's users have them, read for a problem; needs the extra `torch`."""
+"""Loading and validation of tensors, arrays and map-style datasets for `TorchProblem`."""
 
 from __future__ import annotations
 
@@ -12,91 +12,102 @@ import torch
 from torch.utils.data import ConcatDataset, DataLoader, IterableDataset
 
 from asgrad._utils.system import available_memory
-from asgrad.errors import AsgradError, ArgumentTypeError, short_repr
+from asgrad.errors import ArgumentTypeError, AsgradError, short_repr
 from asgrad.problems.data import check_order
 from asgrad.problems.torch.batch import (
     Batch,
     DefaultCollate,
-    is_string_column,
     as_batch,
-    map_tensors,
     copy_views,
     get_tensors,
+    is_string_column,
+    map_tensors,
 )
-from asgrad.problems.torch.random import seed_global_rngs, get_global_rng_state
+from asgrad.problems.torch.random import get_global_rng_state, seed_global_rngs
 from asgrad.problems.torch.settings import reproducible_settings
 from asgrad.problems.torch.shards import (
     DatasetSource,
     TensorSource,
-    compute_seeded_checksum,
-    compute_checksum,
     collate_items,
+    compute_checksum,
+    compute_seeded_checksum,
     read_item,
 )
 
-_TRIED = 100  # items that are read several times
-_COLLATED = 8  # items that are put together to see what becomes of them
+_N_PROBED = 100  # items read repeatedly to test for determinism
+_N_COLLATED = 8  # items collated to probe collate_fn
 _CPU = torch.device("cpu")
-_SHARE = 0.25  # of the free memory, that the items of a data set may take
+_CACHE_FRACTION = 0.25  # largest fraction of free memory used to cache items
 
 
 def as_dataset_list(data: Any) -> list | None:
-    """Return the data sets of a list of them, one a worker; None if it is something else.
+    """Return `data` if it is a list of datasets, one per worker, and None otherwise.
 
-    A list of items is a data set itself: items are tuples, dicts or arrays.
+    A list of items (tuples, dicts or arrays) is a single dataset.
     """
     if not isinstance(data, list) or not data:
         return None
-    for one in data:
-        is_item = isinstance(one, tuple | list | Mapping | torch.Tensor | np.ndarray | str)
-        if is_item or not (hasattr(one, "__getitem__") or isinstance(one, IterableDataset)):
+    for entry in data:
+        is_item = isinstance(entry, tuple | list | Mapping | torch.Tensor | np.ndarray | str)
+        if is_item or not (hasattr(entry, "__getitem__") or isinstance(entry, IterableDataset)):
             return None
     return data
 
 
 def _is_column(part: Any) -> bool:
-    """Say whether something has a number, or several, of every row."""
+    """Return True if `part` is an array or a sequence with one entry per sample."""
     return hasattr(part, "__array__") or isinstance(part, Sequence)
 
 
 def read_data(
-    data: Any, name: str, collate: Callable[[list], Any] | None, taken: Sequence[str]
+    data: Any, name: str, collate: Callable[[list], Any] | None, arg_names: Sequence[str]
 ) -> TensorSource | DatasetSource:
-    """Return rows of numbers, finite and of equal length, or the items of a data set.
+    """Load data as validated tensors or as a dataset that is read on demand.
 
-    Items are read once, and kept, if they are the same whenever they are read and take no more than
-    a quarter of the free memory; they are kept as tensors where no `collate` is given, unless
-    there are texts among what the module's parameters are called, `taken`.
+    Items are read once and cached if they are deterministic and fit into a quarter of the free
+    memory. Cached items are stacked into tensors, unless there is a `collate` function or the
+    module takes strings.
+
+    Parameters
+    ----------
+    data : tuple, dict, array, map-style dataset or list of datasets
+        Data as passed to `TorchProblem`.
+    name : str
+        Name of the argument ("data" or "test"), for error messages.
+    collate : callable or None
+        User-defined collate function.
+    arg_names : sequence of str
+        Parameter names of the module's `forward`.
 
     Raises
     ------
     AsgradError
-        Also if an item is another when it is read again, however the generators stand.
+        If the data are invalid, or an item differs between reads with equally seeded generators.
     """
-    if any(isinstance(one, DataLoader) for one in (data if isinstance(data, list) else [data])):
+    if any(isinstance(entry, DataLoader) for entry in (data if isinstance(data, list) else [data])):
         raise ArgumentTypeError(
-            f"TorchProblem: {name} must be a data set, got a DataLoader; give its .dataset, "
-            "what it has of batch_size and collate_fn as batch and collate_fn, and for a sampler "
-            "of its own Subset(dataset, list(sampler))."
+            f"TorchProblem: {name} must be a dataset, got a DataLoader; pass its .dataset, "
+            "its batch_size and collate_fn as batch and collate_fn, and Subset(dataset, "
+            "list(sampler)) for a custom sampler."
         )
-    several = as_dataset_list(data)
-    if several:
-        empty = [i for i, one in enumerate(several) if len(one) == 0]
+    datasets = as_dataset_list(data)
+    if datasets:
+        empty = [i for i, entry in enumerate(datasets) if len(entry) == 0]
         if empty:
             raise AsgradError(
-                f"TorchProblem: every data set of the list given as {name} must have rows, got "
-                f"none in number {empty[0]}; leave it out."
+                f"TorchProblem: every dataset in {name} must have samples, got an empty one "
+                f"at index {empty[0]}; remove it."
             )
-        data = ConcatDataset(several)
+        data = ConcatDataset(datasets)
     if hasattr(data, "__array__"):
-        data = (data,) if collate is None else _items_of(data, name)
+        data = (data,) if collate is None else _columns_to_items(data, name)
     is_named = isinstance(data, Mapping)
-    others = [one for one in data.values() if not _is_column(one)] if is_named else []
+    others = [entry for entry in data.values() if not _is_column(entry)] if is_named else []
     if as_dataset_list(others):
         names = [short_repr(name) for name in data]
         raise ArgumentTypeError(
-            f"TorchProblem: {name} must be one data set, got a dict of {', '.join(names)}; give "
-            f"the one that is for training, as data[{names[0]}], and another as test."
+            f"TorchProblem: {name} must be one dataset, got a dict of {', '.join(names)}; "
+            f"pass the training split, such as data[{names[0]}], and another split as test."
         )
     is_pair = isinstance(data, tuple) and len(data) == 2
     if is_pair:
@@ -104,83 +115,99 @@ def read_data(
     are_arrays = isinstance(data, tuple) and all(hasattr(part, "__array__") for part in data)
     if is_pair or (are_arrays and data) or is_named:
         if collate is None:
-            batch = as_batch(DefaultCollate(taken).drop_unused_strings(data), taken)
-            if not _has_texts(batch):
-                return _checked(batch, name)
-        data = _items_of(data, name)
+            batch = as_batch(DefaultCollate(arg_names).drop_unused_strings(data), arg_names)
+            if not _has_strings(batch):
+                return _to_tensor_source(batch, name)
+        data = _columns_to_items(data, name)
     if isinstance(data, str) or not (hasattr(data, "__len__") and hasattr(data, "__getitem__")):
         raise ArgumentTypeError(
-            f"TorchProblem: {name} must be (inputs, targets) or a data set, got {short_repr(data)}."
+            f"TorchProblem: {name} must be (inputs, targets) or a dataset, got {short_repr(data)}."
         )
-    return _read_items(data, name, DefaultCollate(taken) if collate is None else collate, taken)
+    return _read_items(
+        data, name, DefaultCollate(arg_names) if collate is None else collate, arg_names
+    )
 
 
-def _has_texts(batch: Batch) -> bool:
-    """Say whether the module is given texts by name."""
+def _has_strings(batch: Batch) -> bool:
+    """Return True if the batch passes strings to the module as keyword arguments."""
     return isinstance(batch.inputs, Mapping) and any(map(is_string_column, batch.inputs.values()))
 
 
 def _read_items(
-    data: Any, name: str, collate: Callable[[list], Any], taken: Sequence[str]
+    data: Any, name: str, collate: Callable[[list], Any], arg_names: Sequence[str]
 ) -> TensorSource | DatasetSource:
-    """Return what `read_data` does, of a map-style data set."""
+    """Load a map-style dataset; see `read_data`."""
     if len(data) == 0:
-        raise AsgradError(f"TorchProblem: the data set given as {name} is empty.")
-    known = np.linspace(0, len(data) - 1, min(len(data), _TRIED)).round().astype(int).tolist()
-    marks, draws = _marks_of(data, name, known)
-    draws_together = False  # as a collate function does that masks words
+        raise AsgradError(f"TorchProblem: the dataset passed as {name} is empty.")
+    probe_indices = (
+        np.linspace(0, len(data) - 1, min(len(data), _N_PROBED)).round().astype(int).tolist()
+    )
+    checksums, is_random = _probe_items(data, name, probe_indices)
+    collate_is_random = False  # for example, random token masking
     if not isinstance(collate, DefaultCollate):
-        # The longest, of which a collate function may take a random part.
-        largest = sorted(zip(marks, known, strict=True), reverse=True)[:_COLLATED]
+        # Probe the largest items, which a collate function may crop at random.
+        largest = sorted(zip(checksums, probe_indices, strict=True), reverse=True)[:_N_COLLATED]
         with seed_global_rngs(0):
-            some = [read_item(data, i) for _, i in largest]
+            probe_items = [read_item(data, i) for _, i in largest]
             before = get_global_rng_state(_CPU)
-            collate = _leaving_alone(collate, some)
-            draws_together = get_global_rng_state(_CPU) != before
-    n_bytes = sum(size for size, _ in marks) / len(known) * len(data)
-    if draws or n_bytes > _SHARE * available_memory():
-        kept = {} if draws else dict(zip(known, marks, strict=True))
-        drawn = {i: compute_seeded_checksum(data, i) for i in known if draws}
-        return DatasetSource(data, collate, taken, known, draws or draws_together, kept, drawn)
+            collate = _protect_items(collate, probe_items)
+            collate_is_random = get_global_rng_state(_CPU) != before
+    n_bytes = sum(size for size, _ in checksums) / len(probe_indices) * len(data)
+    if is_random or n_bytes > _CACHE_FRACTION * available_memory():
+        fixed_checksums = {} if is_random else dict(zip(probe_indices, checksums, strict=True))
+        seeded_checksums = {i: compute_seeded_checksum(data, i) for i in probe_indices if is_random}
+        return DatasetSource(
+            data,
+            collate,
+            arg_names,
+            probe_indices,
+            is_random or collate_is_random,
+            fixed_checksums,
+            seeded_checksums,
+        )
     with seed_global_rngs(0):
         items = [read_item(data, i) for i in range(len(data))]
     if isinstance(collate, DefaultCollate):
-        batch = as_batch(collate_items(collate, items), taken)
-        if not _has_texts(batch):
-            return _checked(batch, name)
-    return DatasetSource([*map(copy_views, items)], collate, taken, known, draws_together)
+        batch = as_batch(collate_items(collate, items), arg_names)
+        if not _has_strings(batch):
+            return _to_tensor_source(batch, name)
+    return DatasetSource(
+        [*map(copy_views, items)], collate, arg_names, probe_indices, collate_is_random
+    )
 
 
-def _marks_of(data: Any, name: str, known: list[int]) -> tuple[list[tuple[int, int]], bool]:
-    """Return `compute_checksum` some items, and whether they are drawn anew from a global generator.
+def _probe_items(
+    data: Any, name: str, probe_indices: list[int]
+) -> tuple[list[tuple[int, int]], bool]:
+    """Return checksums of the probed items, and whether reading them uses a global generator.
 
-    Refuse those that are others whenever they are read.
+    Raises `AsgradError` if the items differ between reads with the same seed.
     """
-    marks, draws = [], False
+    checksums, is_random = [], False
     for seed in (0, 1, 0):
-        with seed_global_rngs(seed), reproducible_settings(_CPU):  # as when gradients read them
+        with seed_global_rngs(seed), reproducible_settings(_CPU):  # as in a gradient
             before = get_global_rng_state(_CPU)
-            marks.append([compute_checksum(read_item(data, i)) for i in known])
-            draws = get_global_rng_state(_CPU) != before  # a rare transform may not have changed any
-    if marks[0] != marks[2]:
+            checksums.append([compute_checksum(read_item(data, i)) for i in probe_indices])
+            is_random = get_global_rng_state(_CPU) != before  # catches transforms that rarely apply
+    if checksums[0] != checksums[2]:
         raise AsgradError(
-            f"TorchProblem: an item of {name} must be the same whenever it is read, but for what it"
-            " draws from the global generators of torch, NumPy and Python, which are seeded for "
-            "every gradient; it changes, or draws from a generator of its own. Give random "
-            "transforms as augment=, and draw there from its rng."
+            f"TorchProblem: items of {name} must be reproducible, got one that changes "
+            "between reads or uses its own random generator; use the global generators of "
+            "torch, NumPy or Python, which are seeded for every gradient, or pass random "
+            "transforms as augment= and use its rng."
         )
-    return marks[0], draws
+    return checksums[0], is_random
 
 
-def _items_of(columns: Any, name: str) -> list:
-    """Return the rows of columns, and of tuples and dicts of them, one by one."""
+def _columns_to_items(columns: Any, name: str) -> list:
+    """Convert columns, or tuples and dicts of columns, into a list of per-sample items."""
     if isinstance(columns, Mapping):
-        rows = _items_of(tuple(columns.values()), name)
+        rows = _columns_to_items(tuple(columns.values()), name)
         return [dict(zip(columns, row, strict=True)) for row in rows]
     if not isinstance(columns, tuple):
         is_table = hasattr(columns, "__array__") and not isinstance(columns, torch.Tensor)
         return list(np.require(columns, requirements="W") if is_table else columns)
-    parts = [_items_of(part, name) for part in columns]
+    parts = [_columns_to_items(part, name) for part in columns]
     lengths = sorted({len(part) for part in parts})
     if len(lengths) > 1:
         raise AsgradError(
@@ -190,29 +217,33 @@ def _items_of(columns: Any, name: str) -> list:
     return list(zip(*parts, strict=True))
 
 
-def _leaving_alone(collate: Callable[[list], Any], items: list) -> Callable[[list], Any]:
-    """Return a collate function that leaves items as they are: they are read once, and used again.
+def _protect_items(collate: Callable[[list], Any], items: list) -> Callable[[list], Any]:
+    """Return a collate function that does not modify the cached items.
 
-    One that takes entries out of them, or writes to their tensors, is given copies.
+    If `collate` removes entries or writes to tensors, it is wrapped to receive copies.
     """
     try:
-        given = copy.deepcopy(items)
-        collate(given[:])
-    except Exception:  # it is said why where a batch is needed
+        copies = copy.deepcopy(items)
+        collate(copies[:])
+    except Exception:  # reported later, when a batch is needed
         return collate
-    same = all(compute_checksum(one) == compute_checksum(other) for one, other in zip(given, items, strict=True))
+    same = all(
+        compute_checksum(one) == compute_checksum(other)
+        for one, other in zip(copies, items, strict=True)
+    )
     return collate if same else partial(_collate_copies, collate)
 
 
 def _collate_copies(collate: Callable[[list], Any], items: list) -> Any:
-    """Put copies of items together."""
+    """Collate deep copies of the items."""
     return collate(copy.deepcopy(items))
 
 
 def get_split_labels(source: TensorSource | DatasetSource, split: Any) -> np.ndarray:
-    """Return one label a row, by which rows are dealt out; refuse a split that needs what is not.
+    """Return one label per sample for partitioning the data among workers.
 
-    Splits that need none get zeros where a row has several numbers, or would have to be read.
+    If the split needs no labels, zeros are returned when targets are not scalars or would have to
+    be read. Otherwise non-scalar targets raise `AsgradError`.
     """
     needed = isinstance(split, str) and split in ("label", "dirichlet")
     if isinstance(source, DatasetSource):
@@ -223,74 +254,77 @@ def get_split_labels(source: TensorSource | DatasetSource, split: Any) -> np.nda
         single = all(isinstance(part, torch.Tensor) and part.numel() == 1 for part in parts)
         if single:
             return np.array([float(part) for part in parts])
-        shape = "several numbers a row"
+        shape = "several values per sample"
     else:
         targets = source.targets
         if isinstance(targets, torch.Tensor) and targets.numel() == len(targets):
-            found: np.ndarray = targets.reshape(-1).double().numpy()
-            return found
-        is_one = isinstance(targets, torch.Tensor)
-        shape = f"shape {tuple(targets.shape)}" if is_one else "several kinds"
+            labels: np.ndarray = targets.reshape(-1).double().numpy()
+            return labels
+        is_tensor = isinstance(targets, torch.Tensor)
+        shape = f"shape {tuple(targets.shape)}" if is_tensor else "several tensors"
     if needed:
         raise AsgradError(
-            f"TorchProblem: split {split!r} deals rows out by their one target, got targets of "
-            f"{shape}; take another split."
+            f"TorchProblem: split {split!r} needs one target per sample, got targets of "
+            f"{shape}; use another split."
         )
     return np.zeros(source.n_rows)
 
 
-def _checked(batch: Batch, name: str) -> TensorSource:
-    """Return inputs and targets as tensors with one row a sample, finite and of equal length."""
+def _to_tensor_source(batch: Batch, name: str) -> TensorSource:
+    """Convert a batch to CPU tensors and check that they are finite and of equal length."""
     inputs, targets = (
-        _as_tensors(part, f"{what} of {name}")
-        for part, what in zip(batch, ("inputs", "targets"), strict=True)
+        _as_tensors(part, f"{role} of {name}")
+        for part, role in zip(batch, ("inputs", "targets"), strict=True)
     )
     lengths = [
         {len(part) if part.ndim else 0 for part in get_tensors(side)} for side in (inputs, targets)
     ]
     if lengths[0] != lengths[1] or len(lengths[0]) != 1 or 0 in lengths[0]:
-        said = [" and ".join(map(str, sorted(several))) or "no" for several in lengths]
+        descriptions = [
+            " and ".join(map(str, sorted(side_lengths))) or "no" for side_lengths in lengths
+        ]
         raise AsgradError(
-            f"TorchProblem: {name} must have one target a row and at least one row, got "
-            f"{said[0]} inputs and {said[1]} targets."
+            f"TorchProblem: {name} must have one target per sample and at least one sample, "
+            f"got {descriptions[0]} inputs and {descriptions[1]} targets."
         )
-    for side, what in ((inputs, "inputs"), (targets, "targets")):
+    for side, role in ((inputs, "inputs"), (targets, "targets")):
         for part in get_tensors(side):
             if part.is_floating_point() and not torch.isfinite(part).all():
-                raise AsgradError(f"TorchProblem: the {what} of {name} must be finite.")
+                raise AsgradError(f"TorchProblem: the {role} of {name} must be finite.")
     return TensorSource(*map_tensors(lambda part: part.cpu(), (inputs, targets)))
 
 
-def _is_part(one: Any) -> bool:
-    """Say whether what stands in a list is a part of a batch, and no row."""
-    return isinstance(one, torch.Tensor | Mapping)
+def _is_component(entry: Any) -> bool:
+    """Return True if a list entry is a batch component and not a single sample."""
+    return isinstance(entry, torch.Tensor | Mapping)
 
 
 def _as_tensors(part: Any, name: str) -> Any:
-    """Return arrays, lists of numbers and tensors, in tuples and dicts, as tensors."""
+    """Convert the arrays and lists of numbers in a nested structure to tensors."""
     if isinstance(part, Mapping):
         return {key: _as_tensors(value, f"{key!r} in the {name}") for key, value in part.items()}
     if isinstance(part, tuple):
         parts = [_as_tensors(value, name) for value in part]
         return type(part)(*parts) if hasattr(part, "_fields") else tuple(parts)
     if isinstance(part, Sequence) and not isinstance(part, str | list):
-        part = part[:]  # a column that is read when it is asked for
-    if isinstance(part, list) and (get_tensors(part[:1]) or any(map(_is_part, part))):
+        part = part[:]  # materialize a lazy column
+    if isinstance(part, list) and (get_tensors(part[:1]) or any(map(_is_component, part))):
         return [_as_tensors(value, name) for value in part]
-    if hasattr(part, "__array__") and not isinstance(part, torch.Tensor):  # pandas has its own
-        part = np.require(part, requirements="W")  # torch warns of what it might write to
-        if min(part.strides, default=0) < 0:  # read backwards, which torch does not
+    if hasattr(part, "__array__") and not isinstance(part, torch.Tensor):  # includes pandas objects
+        part = np.require(part, requirements="W")  # torch warns about read-only arrays
+        if min(part.strides, default=0) < 0:  # torch rejects negative strides
             part = part.copy()
     try:
         if not isinstance(part, torch.Tensor | np.ndarray | list):
             raise TypeError
-        found = torch.as_tensor(part).detach()
-        if found.layout != torch.strided or found.is_nested:
+        tensor = torch.as_tensor(part).detach()
+        if tensor.layout != torch.strided or tensor.is_nested:
             raise TypeError("it is sparse or nested; call .to_dense()")
-        return found
+        return tensor
     except (TypeError, ValueError, RuntimeError, OverflowError) as error:
-        why = f": {error}" if str(error) else ""
+        reason = f": {error}" if str(error) else ""
         raise ArgumentTypeError(
-            f"TorchProblem: the {name} must be tensors or arrays of numbers, a row a sample, got "
-            f"{short_repr(part)}{why}; leave out what the module does not take."
+            f"TorchProblem: the {name} must be numeric tensors or arrays with one row per "
+            f"sample, got {short_repr(part)}{reason}; remove the columns that the module does "
+            "not use."
         ) from error

@@ -1,4 +1,4 @@
-"""What is asked of the data of a PyTorch problem before they are dealt out to its workers."""
+"""Validation of the data-related arguments of `TorchProblem`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 from torch import nn
 from torch.utils.data import IterableDataset
 
-from asgrad.errors import AsgradError, ArgumentTypeError, check_integer, short_repr
+from asgrad.errors import ArgumentTypeError, AsgradError, check_integer, short_repr
 from asgrad.problems.split import default_n_workers
 from asgrad.problems.torch.batch import get_tensors
 from asgrad.problems.torch.data import as_dataset_list
@@ -17,97 +17,100 @@ from asgrad.problems.torch.shards import TensorSource
 
 
 def is_iterable(data: Any) -> bool:
-    """Say whether data come one item after the other, or are a list of data sets that do."""
-    kinds = {isinstance(one, IterableDataset) for one in (as_dataset_list(data) or [data])}
+    """Return True if `data` is an iterable dataset or a list of them."""
+    kinds = {isinstance(dataset, IterableDataset) for dataset in (as_dataset_list(data) or [data])}
     if len(kinds) > 1:
         raise ArgumentTypeError(
-            "TorchProblem: the data sets of a list must all be iterable or all be map-style, got "
-            "both; make one of them the other."
+            "TorchProblem: the datasets in a list must be all iterable or all map-style, got "
+            "both; convert them to one kind."
         )
     return kinds == {True}
 
 
 def check_not_list_pair(name: str, data: Any) -> None:
-    """Refuse [inputs, targets]: a list holds items, here two of them, without targets."""
-    several = data if isinstance(data, list) else []
-    lengths: list[Any] = [getattr(one, "shape", ())[:1] for one in several]
+    """Reject the list [inputs, targets], which would be read as two items without targets."""
+    entries = data if isinstance(data, list) else []
+    lengths: list[Any] = [getattr(entry, "shape", ())[:1] for entry in entries]
     if len(lengths) == 2 and lengths[0] == lengths[1] != ():
         raise ArgumentTypeError(
-            f"TorchProblem: {name} must be a tuple (inputs, targets), got a list of two, of "
-            f"{lengths[0][0]} rows each; a list is one of items. If they are two items, stack them."
+            f"TorchProblem: {name} must be a tuple (inputs, targets), got a list of two "
+            f"arrays with {lengths[0][0]} rows each; use a tuple, or stack them if they are "
+            "two samples."
         )
 
 
-def count_workers(given: int | None, data: Any, split: Any) -> int:
-    """Return how many workers there are, each with a data set of its own if there are several."""
-    if given is not None:
-        check_integer("TorchProblem", "n_workers", given, minimum=1)
-    several = as_dataset_list(data)
-    if several is None:
-        count = given or default_n_workers(split)
-        are_lists = isinstance(data, list) and all(isinstance(one, tuple | list) for one in data)
+def count_workers(n_workers: int | None, data: Any, split: Any) -> int:
+    """Return the number of workers, inferred from a list of datasets or the split if not given."""
+    if n_workers is not None:
+        check_integer("TorchProblem", "n_workers", n_workers, minimum=1)
+    datasets = as_dataset_list(data)
+    if datasets is None:
+        count = n_workers or default_n_workers(split)
+        are_lists = isinstance(data, list) and all(
+            isinstance(entry, tuple | list) for entry in data
+        )
         is_shared = isinstance(split, str) and split == "shared"
         if are_lists and not is_shared and 0 < len(data) < count:
             raise ArgumentTypeError(
-                f"TorchProblem: data must have a row for each of {count} workers, got a list of "
-                f"{len(data)} items. If each has all rows of a worker, make a data set of it: "
-                "TensorDataset(inputs, targets), or Subset(rows, range(len(rows)))."
+                f"TorchProblem: data must have a sample for each of {count} workers, got a "
+                f"list of {len(data)} items; if each item holds one worker's data, wrap it in "
+                "TensorDataset(inputs, targets) or Subset(rows, range(len(rows)))."
             )
         return count
-    if given not in (None, len(several)):
+    if n_workers not in (None, len(datasets)):
         raise AsgradError(
-            f"TorchProblem: n_workers must be the number of data sets, {len(several)}, got "
-            f"{given}; leave it out."
+            f"TorchProblem: n_workers must equal the number of datasets, {len(datasets)}, got "
+            f"{n_workers}; omit it."
         )
     if not (isinstance(split, str) and split == "shuffled"):
         raise AsgradError(
-            f"TorchProblem: split is for one data set, got {short_repr(split)} with {len(several)}, one "
-            "a worker; leave it out."
+            f"TorchProblem: split requires a single dataset, got {short_repr(split)} with "
+            f"{len(datasets)} per-worker datasets; omit it."
         )
-    return len(several)
+    return len(datasets)
 
 
 def takes_targets(augment: Callable[..., Any] | None) -> bool:
-    """Say whether `augment` is called as augment(inputs, targets, rng)."""
+    """Return True if `augment` has the signature (inputs, targets, rng), not (inputs, rng)."""
     if augment is None:
         return False
     try:
         signature = inspect.signature(getattr(augment, "forward", augment))
-    except ValueError:  # written in another language
+    except ValueError:  # no signature, as for C functions
         return False
-    kinds = {one.kind for one in signature.parameters.values()}
+    kinds = {parameter.kind for parameter in signature.parameters.values()}
     is_transform = isinstance(augment, nn.Module) and inspect.Parameter.VAR_POSITIONAL in kinds
-    for given in () if is_transform else (2, 3):
+    for n_args in () if is_transform else (2, 3):
         try:
-            signature.bind(*range(given))
-            return given == 3
+            signature.bind(*range(n_args))
+            return n_args == 3
         except TypeError:
             continue
     raise ArgumentTypeError(
         "TorchProblem: augment must take (inputs, rng) or (inputs, targets, rng), got "
-        f"{signature}; give lambda inputs, rng: transform(inputs)."
+        f"{signature}; pass lambda inputs, rng: transform(inputs)."
     )
 
 
 def check_test_data(test: Any, training: Any) -> None:
-    """Refuse test rows that are not like the training rows, where both are tensors."""
+    """Check that test tensors match the training tensors in number, shape and kind of target."""
     if not (isinstance(test, TensorSource) and isinstance(training, TensorSource)):
         return
-    for what in ("inputs", "targets"):
-        ones, others = (get_tensors(getattr(rows, what)) for rows in (test, training))
-        for one, other in zip(ones, others, strict=False):
-            if one.shape[1:] != other.shape[1:]:
+    for role in ("inputs", "targets"):
+        test_tensors, reference = (get_tensors(getattr(rows, role)) for rows in (test, training))
+        for actual, expected in zip(test_tensors, reference, strict=False):
+            if actual.shape[1:] != expected.shape[1:]:
                 raise AsgradError(
-                    f"TorchProblem: test must have {what} of the data's shape "
-                    f"{tuple(other.shape[1:])}, got {tuple(one.shape[1:])}."
+                    f"TorchProblem: test must have {role} of the data's shape "
+                    f"{tuple(expected.shape[1:])}, got {tuple(actual.shape[1:])}."
                 )
-            if what == "targets" and one.is_floating_point() != other.is_floating_point():
+            if role == "targets" and actual.is_floating_point() != expected.is_floating_point():
                 raise AsgradError(
-                    f"TorchProblem: test must have targets like the data's, of {other.dtype}, got "
-                    f"{one.dtype}."
+                    f"TorchProblem: test must have targets of the data's dtype {expected.dtype}, "
+                    f"got {actual.dtype}."
                 )
-        if len(ones) != len(others):
+        if len(test_tensors) != len(reference):
             raise AsgradError(
-                f"TorchProblem: test must have {what} like the data's, {len(others)} tensors, got "
-                f"{len(ones)}."
+                f"TorchProblem: test must have {len(reference)} tensors of {role} like the data, "
+                f"got {len(test_tensors)}."
             )

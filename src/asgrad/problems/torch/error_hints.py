@@ -1,4 +1,4 @@
-"""What a user may do about a module that fails on its first rows; needs the extra `torch`."""
+"""Hints for error messages about a module that fails on its first batch."""
 
 from __future__ import annotations
 
@@ -9,68 +9,68 @@ import torch
 
 from asgrad.errors import short_repr
 from asgrad.problems.torch.batch import Batch, iter_arrays
-from asgrad.problems.torch.model_checks import TARGETS_HINT, NO_GRAD_MESSAGE
+from asgrad.problems.torch.model_checks import NO_GRAD_MESSAGE, TARGETS_HINT
 from asgrad.problems.torch.module import FlatModule
 
 
-def get_error_hint(error: Exception, few: Batch, module: FlatModule) -> str:
-    """Return what may be done about a gradient that fails on a few rows."""
-    if isinstance(error, TypeError) and (returned := _named_outputs(module, few.inputs)):
+def get_error_hint(error: Exception, batch: Batch, module: FlatModule) -> str:
+    """Return a suffix for the error message that suggests a fix, or "" if none is known."""
+    if isinstance(error, TypeError) and (returned := _get_output_type(module, batch.inputs)):
         return (
-            f"; the loss gets what the module returns, a {returned}: give lambda outputs, targets: "
-            "loss(outputs.logits, targets), or what else of it is needed"
+            f"; the loss receives the module's output, a {returned}: pass lambda outputs, "
+            "targets: loss(outputs.logits, targets), or select another field"
         )
-    inputs, targets = (b"".join(part.tobytes() for part in iter_arrays(side)) for side in few)
+    inputs, targets = (b"".join(part.tobytes() for part in iter_arrays(side)) for side in batch)
     if inputs == targets:
-        return "; data without targets have the inputs in their place: is that meant?"
-    inputs = few.inputs
+        return "; the data have no targets, so the inputs are used as targets: is that intended?"
+    inputs = batch.inputs
     if isinstance(error, TypeError) and "missing" in str(error):
         return (
-            "; of an item the last entry is the target: for a module that takes all of them let "
-            "items be ((input, input), target), whatever the target"
+            "; the last entry of an item is the target: if the module takes all entries, use "
+            "items ((input, input), target) with any target"
         )
     if isinstance(error, TypeError) and isinstance(inputs, Mapping):
         return (
-            "; a dict's entries are the module's arguments by name: let collate_fn leave others "
-            "out, or return ((inputs,), targets) for a module that takes the dict itself"
+            "; dict entries are passed as keyword arguments: drop the others in collate_fn, "
+            "or return ((inputs,), targets) if the module takes the dict itself"
         )
     if isinstance(error, TypeError) and isinstance(inputs, tuple | list):
         return (
-            "; of an item the last entry is the target, the others are the module's arguments in "
-            "their order: let collate_fn leave out what is neither, and make one tensor of an "
-            "input's numbers, or return ((inputs,), targets) for a module that takes the list"
+            "; the last entry of an item is the target and the others are positional "
+            "arguments: in collate_fn, drop unused entries and make one tensor per input, or "
+            "return ((inputs,), targets) if the module takes the list itself"
         )
     if isinstance(error, ValueError) and isinstance(inputs, Mapping):
         return TARGETS_HINT
-    if isinstance(inputs, torch.Tensor | Mapping) and (wanted := _looks_for(module)):
+    if isinstance(inputs, torch.Tensor | Mapping) and (wanted := _find_required_key(module)):
         return (
-            f"; the module looks for {short_repr(wanted)} in a dict, which it gets if collate_fn "
-            "returns ((inputs,), targets)"
+            f"; the module looks for {short_repr(wanted)} in a dict: to pass it the dict, "
+            "return ((inputs,), targets) from collate_fn"
         )
     if NO_GRAD_MESSAGE in str(error):
-        return "; let the module's forward() compute derivatives, and return them"
+        return "; compute derivatives in the module's forward() and return them"
     if module.autocast:
-        return "; not every operation takes bfloat16 everywhere: leave autocast out"
+        return "; some operations do not support bfloat16: omit autocast"
     return ""
 
 
-def _named_outputs(module: FlatModule, inputs: Any) -> str:
-    """Return the kind of an object with logits that the module returns; "" if it is none."""
+def _get_output_type(module: FlatModule, inputs: Any) -> str:
+    """Return the type name of the module's output if it has a `logits` attribute, else ""."""
     try:
         with torch.no_grad():
             outputs = module.outputs(module.start.to(module.device), inputs)
-    except Exception:  # it is the module that fails
+    except Exception:  # the module itself fails
         return ""
     return type(outputs).__name__ if hasattr(outputs, "logits") else ""
 
 
-def _looks_for(module: FlatModule) -> str:
-    """Return the first name for which a module looks in a dict that it takes; "" if it does not."""
+def _find_required_key(module: FlatModule) -> str:
+    """Return the first key that the module looks up in a dict argument, or "" if there is none."""
     try:
         with torch.no_grad():
             module.outputs(module.start.to(module.device), ({},))
     except KeyError as error:
         return str(error.args[0])
-    except Exception:  # it takes something else
+    except Exception:  # the module does not take a dict
         pass
     return ""

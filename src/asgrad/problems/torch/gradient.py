@@ -1,4 +1,4 @@
-"""A module that computes one gradient after the other; needs the extra `torch`."""
+"""Per-thread module replica that computes gradients with little overhead."""
 
 from __future__ import annotations
 
@@ -18,34 +18,35 @@ _LARGE = 1 << 24  # bytes
 
 
 def is_large(x: np.ndarray | torch.Tensor) -> bool:
-    """Say whether a model is not to be there once more, for its gradient or an evaluation."""
+    """Return True if a model is too large to copy for a gradient or an evaluation."""
     return x.nbytes > _LARGE
 
 
 class ModuleReplica:
-    """A copy of a module whose parameters are views of one vector, into which models are copied.
+    """Copy of a module whose parameters are views of one flat vector.
 
-    It is called like any module: to put tensors into it at every call takes longer than a small
-    network.
+    Each model is copied into that vector and the module is called normally. Swapping tensors into
+    the module on every call would take longer than a small network's forward pass.
 
     Parameters
     ----------
     module : torch.nn.Module
-        Copied, with its modes.
+        Module to copy, including its training modes.
     trained : sequence of torch.nn.Parameter
-        Of the module, in the order in which they stand in a model.
+        Trainable parameters of the module, in the order of the flat vector.
     others : dict of int to torch.Tensor
-        What stands for the module's other parameters and its buffers, by their id.
+        Replacements for the frozen parameters and the buffers, by id of the original.
     dtype : torch.dtype
-        Of the models.
+        Data type of the models.
     device : torch.device
+        Device to compute on.
     shared : sequence of numpy.ndarray
-        Of shape (dim,). A model that is one of them is not copied: the parameters lie on it.
+        Arrays of shape (dim,). If a model is one of them, the parameters view it without a copy.
 
     Raises
     ------
     AsgradError
-        If a copy does not take the parameters, as TorchScript's: it would not learn.
+        If the copy does not use the supplied parameters, as with TorchScript; it would not learn.
     """
 
     def __init__(
@@ -58,41 +59,41 @@ class ModuleReplica:
         shared: Sequence[np.ndarray] = (),
     ):
         self.dtype, self._sizes = dtype, [part.numel() for part in trained]
-        self._numbers = torch.empty(sum(self._sizes), dtype=dtype)
-        self._host = self._numbers.numpy()
-        self._vector = self._numbers.to(device)  # on the CPU the same
-        pieces = torch.split(self._vector, self._sizes)
+        self._cpu_vector = torch.empty(sum(self._sizes), dtype=dtype)
+        self._host = self._cpu_vector.numpy()
+        self._vector = self._cpu_vector.to(device)  # the same tensor on the CPU
+        segments = torch.split(self._vector, self._sizes)
         self._parameters = [
-            torch.nn.Parameter(piece.view(part.shape))
-            for piece, part in zip(pieces, trained, strict=True)
+            torch.nn.Parameter(segment.view(part.shape))
+            for segment, part in zip(segments, trained, strict=True)
         ]
-        self._shared = {_address(place): place for place in shared}
-        self._views = {_address(self._host): [part.data for part in self._parameters]}
-        """What the parameters are, by the address of their model."""
-        self._lies_at = _address(self._host)
-        self._starts = [part.data_ptr() for part in self._parameters]
-        self._mark = 0
-        """Of the shared model, before the module was called."""
+        self._shared = {_get_address(array): array for array in shared}
+        self._views = {_get_address(self._host): [part.data for part in self._parameters]}
+        """Parameter views by the address of the underlying model."""
+        self._current_address = _get_address(self._host)
+        self._data_pointers = [part.data_ptr() for part in self._parameters]
+        self._checksum = 0
+        """Checksum of the shared model before the forward pass."""
         self._one = torch.ones((), dtype=dtype, device=device)
-        own = dict(zip(map(id, trained), self._parameters, strict=True))
-        self.module = copy.deepcopy(module, {**others, **own})
-        taken = set(map(id, self.module.parameters()))
-        if not all(id(part) in taken for part in self._parameters):
+        replacements = dict(zip(map(id, trained), self._parameters, strict=True))
+        self.module = copy.deepcopy(module, {**others, **replacements})
+        used_ids = set(map(id, self.module.parameters()))
+        if not all(id(part) in used_ids for part in self._parameters):
             raise AsgradError(
-                "TorchProblem: a copy of the module must compute with the parameters that it is "
-                f"given, got a {type(module).__name__} that makes others; of a compiled module "
-                "give the one from which it was made."
+                "TorchProblem: a deep copy of the module must use the parameters supplied to "
+                f"it, got a {type(module).__name__} that creates new ones; for a compiled "
+                "module, pass the original."
             )
-        is_small = self._vector is self._numbers and not is_large(self._numbers)
-        self._slopes = np.empty_like(self._host) if is_small else None
-        """Where all gradients of a small model are added up: to gather them would take longer."""
-        self._places = (
-            [] if self._slopes is None else self._pieces_of(torch.from_numpy(self._slopes))
+        is_small = self._vector is self._cpu_vector and not is_large(self._cpu_vector)
+        self._gradient = np.empty_like(self._host) if is_small else None
+        """Flat gradient of a small model; accumulating in place is faster than concatenating."""
+        self._gradient_views = (
+            [] if self._gradient is None else self._split(torch.from_numpy(self._gradient))
         )
-        if self._places:
-            self._add_up_in(self._places)
+        if self._gradient_views:
+            self._bind_gradients(self._gradient_views)
         self.batch_buffer: BatchBuffer | None = None
-        """Where its thread gathers rows."""
+        """Reusable mini-batch buffer of the thread that owns this replica."""
         self._buffers = [
             (part._buffers, name, buffer)
             for part in self.module.modules()
@@ -101,114 +102,121 @@ class ModuleReplica:
         ]
 
     def load_parameters(self, x: np.ndarray) -> torch.Tensor:
-        """Return the vector of all parameters, which are `x` until others are taken."""
+        """Set the parameters to `x` and return their flat vector, valid until the next call."""
         if self._shared:
-            is_shared = x.flags.c_contiguous and _address(x) in self._shared
-            self._lie_at(_address(x if is_shared else self._host))
+            is_shared = x.flags.c_contiguous and _get_address(x) in self._shared
+            self._bind_parameters(_get_address(x if is_shared else self._host))
             if is_shared:
-                self._mark = _mark_of(x)
+                self._checksum = _compute_checksum(x)
                 return torch.from_numpy(x)
         self._host[:] = x
-        if self._vector is not self._numbers:
-            self._vector.copy_(self._numbers)
+        if self._vector is not self._cpu_vector:
+            self._vector.copy_(self._cpu_vector)
         return self._vector
 
-    def _lie_at(self, address: int) -> None:
-        """Let the parameters be views of the model at an address."""
-        if address == self._lies_at:
+    def _bind_parameters(self, address: int) -> None:
+        """Point the parameters at the model stored at `address`."""
+        if address == self._current_address:
             return
         if address not in self._views:
-            self._views[address] = self._pieces_of(torch.from_numpy(self._shared[address]))
+            self._views[address] = self._split(torch.from_numpy(self._shared[address]))
         for part, view in zip(self._parameters, self._views[address], strict=True):
             part.data = view
-        self._lies_at, self._starts = address, [part.data_ptr() for part in self._parameters]
+        self._current_address, self._data_pointers = (
+            address,
+            [part.data_ptr() for part in self._parameters],
+        )
 
     def prepare(self, x: np.ndarray) -> torch.nn.Module:
-        """Return the module with the parameters `x`, of shape (dim,), and buffers as at first."""
+        """Return the module with parameters `x`, its initial buffers and no gradients."""
         self.load_parameters(x)
-        self._forget_gradients()
+        self._reset_gradients()
         fresh = {id(buffer): buffer.clone() for _, _, buffer in self._buffers}
-        for place, name, buffer in self._buffers:  # a module may also set new tensors
-            place[name] = fresh[id(buffer)]
+        for layer_buffers, name, buffer in self._buffers:  # the module may have reassigned them
+            layer_buffers[name] = fresh[id(buffer)]
         return self.module
 
     def differentiate(
         self, loss: torch.Tensor, out: np.ndarray, needed: tuple[int, int] | None = None
     ) -> None:
-        """Write the gradient of a loss of the module into `out`, of shape (dim,); 0 in tensors that
-        have none of the coordinates that are `needed`, from where to where.
+        """Write the gradient of `loss` into `out`, of shape (dim,).
 
-        As `loss.backward()` does, so that layers may compute again what they need (checkpointing);
-        its engine is called by itself, since all that is checked before takes as long as to
-        differentiate a small layer.
+        With `needed` = (start, end), tensors outside that coordinate range get a zero gradient.
+        This acts like `loss.backward()`, so activation checkpointing works, but it calls the
+        autograd engine directly: the usual argument checks cost as much as differentiating a small
+        layer.
         """
         self._check_parameters()
-        some = self._within(*needed) if needed and needed != (0, out.size) else ()
+        inputs = self._select_parameters(*needed) if needed and needed != (0, out.size) else ()
         one = self._one if not loss.shape and loss.dtype == self.dtype else torch.ones_like(loss)
-        if self._slopes is not None:
-            self._add_up_in(self._places)
-            backward(loss, one, some)
-            out[:] = self._slopes
+        if self._gradient is not None:
+            self._bind_gradients(self._gradient_views)
+            backward(loss, one, inputs)
+            out[:] = self._gradient
             return
-        in_place = self._vector is self._numbers and out.flags.c_contiguous
-        slopes = torch.from_numpy(out) if in_place else torch.empty_like(self._vector)
+        in_place = self._vector is self._cpu_vector and out.flags.c_contiguous
+        gradient = torch.from_numpy(out) if in_place else torch.empty_like(self._vector)
         try:
-            self._add_up_in(self._pieces_of(slopes))
-            backward(loss, one, some)
+            self._bind_gradients(self._split(gradient))
+            backward(loss, one, inputs)
         finally:
-            self._forget_gradients()
+            self._reset_gradients()
         if not in_place:
-            out[:] = slopes.cpu().numpy()
+            out[:] = gradient.cpu().numpy()
 
     def _check_parameters(self) -> None:
-        """Refuse a module that has changed what others read, or no longer has the models that it is
-        given: at the start it may have had nothing to clip."""
-        shared = self._shared.get(self._lies_at)
-        stay = list(map(torch.Tensor.data_ptr, self._parameters)) == self._starts
-        if not (stay and (shared is None or _mark_of(shared) == self._mark)):
+        """Raise if the module modified a shared model or replaced its parameters' storage.
+
+        The checks at construction can miss this: the initial model may need no clipping.
+        """
+        shared = self._shared.get(self._current_address)
+        same_storage = list(map(torch.Tensor.data_ptr, self._parameters)) == self._data_pointers
+        if not (same_storage and (shared is None or _compute_checksum(shared) == self._checksum)):
             raise AsgradError(
-                "TorchProblem: the module must leave its parameters alone, got one that has "
-                "changed them in the run, as if to clip them; compute with a changed copy, and do "
-                "not store it."
+                "TorchProblem: the module must not modify its parameters, got one that "
+                "changed them during the run (by clipping, for example); compute with a "
+                "modified copy instead."
             )
 
-    def _within(self, first: int, end: int) -> tuple[torch.Tensor, ...]:
-        """Return the parameters that have some of these coordinates."""
-        places = zip(self._parameters, accumulate(self._sizes), strict=True)
-        return tuple(part for part, last in places if last > first and last - part.numel() < end)
+    def _select_parameters(self, first: int, end: int) -> tuple[torch.Tensor, ...]:
+        """Return the parameters that overlap the coordinate range [first, end)."""
+        ends = zip(self._parameters, accumulate(self._sizes), strict=True)
+        return tuple(part for part, last in ends if last > first and last - part.numel() < end)
 
-    def _pieces_of(self, slopes: torch.Tensor) -> list[torch.Tensor]:
-        """Return the places of the parameters, or of their gradients, in a vector."""
-        pieces = zip(torch.split(slopes, self._sizes), self._parameters, strict=True)
-        return [piece.view(part.shape) for piece, part in pieces]
+    def _split(self, flat: torch.Tensor) -> list[torch.Tensor]:
+        """Split a flat vector into views with the shapes of the parameters."""
+        pairs = zip(torch.split(flat, self._sizes), self._parameters, strict=True)
+        return [segment.view(part.shape) for segment, part in pairs]
 
-    def _add_up_in(self, places: list[torch.Tensor]) -> None:
-        """Have gradients grow where they will stand, from what the module's call has left of them:
-        it may have called backward() or zero_grad() itself."""
-        for part, place in zip(self._parameters, places, strict=True):
-            if (left := part.grad) is not place:
-                part.grad = place.zero_() if left is None else place.copy_(left)
+    def _bind_gradients(self, views: list[torch.Tensor]) -> None:
+        """Make `views` the parameters' `grad` tensors, keeping any existing gradient.
 
-    def _forget_gradients(self) -> None:
-        """Let the next gradient begin with nothing."""
-        if self._slopes is not None:
-            self._slopes.fill(0)
+        The forward pass may itself have called backward() or zero_grad().
+        """
+        for part, view in zip(self._parameters, views, strict=True):
+            if (existing := part.grad) is not view:
+                part.grad = view.zero_() if existing is None else view.copy_(existing)
+
+    def _reset_gradients(self) -> None:
+        """Reset the gradients."""
+        if self._gradient is not None:
+            self._gradient.fill(0)
             return
         for part in self._parameters:
             part.grad = None
 
 
-def _address(x: np.ndarray) -> int:
-    """Return where an array begins."""
+def _get_address(x: np.ndarray) -> int:
+    """Return the memory address of an array's first element."""
     return int(x.__array_interface__["data"][0])
 
 
-def _mark_of(x: np.ndarray) -> int:
-    """Return what changes with the bits of a model, at the speed of reading them."""
+def _compute_checksum(x: np.ndarray) -> int:
+    """Return a checksum of a model that is as fast as reading it."""
     return int(np.add.reduce(x.view(np.uint32), dtype=np.uint32))
 
 
-def backward(loss: torch.Tensor, one: torch.Tensor | None = None, some: tuple = ()) -> None:
-    """Add the gradient of a loss to those that parameters have: `some`, by default all."""
+def backward(loss: torch.Tensor, one: torch.Tensor | None = None, inputs: tuple = ()) -> None:
+    """Accumulate the gradient of `loss` into `inputs`, by default into all parameters."""
     one = torch.ones_like(loss) if one is None else one
-    _ENGINE.run_backward((loss,), (one,), False, False, some, True, accumulate_grad=True)
+    _ENGINE.run_backward((loss,), (one,), False, False, inputs, True, accumulate_grad=True)

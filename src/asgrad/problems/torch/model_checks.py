@@ -1,4 +1,4 @@
-"""What a few rows tell of a module and its loss before a run; needs the extra `torch`."""
+"""Checks and probes that run a module and its loss on a small batch before training."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from asgrad.problems.torch.batch import (
     Batch,
     are_equal,
     dense_parts,
-    map_tensors,
-    iter_leaves,
-    iter_arrays,
     get_tensors,
+    iter_arrays,
+    iter_leaves,
+    map_tensors,
 )
 from asgrad.problems.torch.module import (
-    UPDATE_BUFFERS,
-    TRAIN,
     PREDICT,
+    TRAIN,
+    UPDATE_BUFFERS,
     Buffers,
     FlatModule,
     as_array,
@@ -34,60 +34,60 @@ from asgrad.problems.torch.module import (
 )
 from asgrad.problems.torch.random import seed_global_rngs
 
-_HAVE_MODES = torch.nn.modules.dropout._DropoutNd, torch.nn.modules.batchnorm._BatchNorm
-NO_GRAD_MESSAGE = "not require grad"  # in what autograd raises where it is off
-_CLEARLY = 1.1  # a tie is not to be decided by chance
-_MOST_TIMED, _ENOUGH = 6, 0.4  # times that two ways are compared, unless that takes so many seconds
+_MODE_DEPENDENT_LAYERS = torch.nn.modules.dropout._DropoutNd, torch.nn.modules.batchnorm._BatchNorm
+NO_GRAD_MESSAGE = "not require grad"  # part of the error raised when autograd is disabled
+_SLOWDOWN_MARGIN = 1.1  # margin, so that timing noise does not decide a tie
+_MAX_TIMINGS, _MAX_TIMING_SECONDS = 6, 0.4  # limits on timing repetitions and seconds
 
 
 TARGETS_HINT = (
-    "; a module that computes its loss itself, or decodes, needs the targets among its inputs: let "
-    'collate_fn return (batch, batch["labels"])'
+    "; a module that computes its own loss, or a decoder, needs the targets among its "
+    'inputs: return (batch, batch["labels"]) from collate_fn'
 )
 
 
 def warn_of_evaluation_mode(module: torch.nn.Module) -> None:
-    """Warn of a module that is in evaluation mode throughout, and would learn otherwise."""
-    parts = list(module.modules())
-    learns = any(part.training for part in parts)
+    """Warn if a module with Dropout or BatchNorm is entirely in evaluation mode."""
+    layers = list(module.modules())
+    is_training = any(layer.training for layer in layers)
     if hasattr(module, "peft_config") and hasattr(module, "get_base_model"):
-        learns = module.get_base_model().training  # type: ignore[operator]  # what is new does
-    if not learns and any(isinstance(part, _HAVE_MODES) for part in parts):
+        is_training = module.get_base_model().training  # type: ignore[operator]  # adapters always are
+    if not is_training and any(isinstance(layer, _MODE_DEPENDENT_LAYERS) for layer in layers):
         warnings.warn(
-            "TorchProblem: the module is in evaluation mode, as from_pretrained returns it, and "
-            "learns in it: without Dropout, and with BatchNorm's statistics as they are. Call "
-            "module.train() before, for it to learn as usual.",
+            "TorchProblem: the module is in evaluation mode, as from_pretrained returns it, "
+            "so it will train without Dropout and with fixed BatchNorm statistics. Call "
+            "module.train() first to train normally.",
             AsgradWarning,
             stacklevel=3,
         )
 
 
 def perturb_zeros(flat: torch.Tensor) -> torch.Tensor:
-    """Return parameters with small numbers in the place of 0, as they are after some steps.
+    """Return the parameters with zeros replaced by small random values.
 
-    A layer that begins with zeros, as adapters do, hides all that is done before it.
+    A zero-initialized layer, as in adapters, would hide the behavior of the layers before it.
     """
     if bool(flat.all()):
         return flat
-    stirred = torch.rand(len(flat), dtype=flat.dtype, generator=torch.Generator().manual_seed(0))
-    return stirred.to(flat.device).mul_(flat == 0).mul_(0.02).add_(flat)
+    noise = torch.rand(len(flat), dtype=flat.dtype, generator=torch.Generator().manual_seed(0))
+    return noise.to(flat.device).mul_(flat == 0).mul_(0.02).add_(flat)
 
 
 def check_outputs(module: FlatModule, flat: torch.Tensor, batch: Batch) -> Any:
-    """Return the module's outputs; refuse a loss that is not of the needed kind."""
-    _check_that_parameters_stay(module, batch)  # first: others share what it writes to
+    """Return the module's outputs, after checking that the loss is a differentiable scalar."""
+    _check_parameters_unchanged(module, batch)  # first, since other copies share the parameters
     loss, targets = module.loss, module.as_targets(batch.targets, flat.dtype)
     with torch.no_grad():
         outputs = module.outputs(flat, batch.inputs)
-    with warnings.catch_warnings(record=True) as said, module.autocast_context():
+    with warnings.catch_warnings(record=True) as caught, module.autocast_context():
         warnings.simplefilter("always")
         value = loss(outputs, targets)
-    if any("Using a target size" in str(warning.message) for warning in said):
+    if any("Using a target size" in str(warning.message) for warning in caught):
         shapes = [tuple(part.shape) for part in get_tensors((outputs, targets))]
         raise AsgradError(
-            f"TorchProblem: targets must have the outputs' shape {shapes[0]} for this "
-            f"loss, got {shapes[-1]}; it would pair every row with every other one. Give "
-            "targets of that shape, or let the module return outputs of the targets'."
+            f"TorchProblem: targets must have the outputs' shape {shapes[0]} for this loss, "
+            f"got {shapes[-1]}; broadcasting would pair every sample with every other. "
+            "Reshape the targets or the outputs."
         )
     if not isinstance(value, torch.Tensor):
         got = type(value).__name__
@@ -98,16 +98,16 @@ def check_outputs(module: FlatModule, flat: torch.Tensor, batch: Batch) -> Any:
     else:
         got = ""
     if got:
-        remedy = TARGETS_HINT if value is None else ""
+        hint = TARGETS_HINT if value is None else ""
         raise AsgradError(
-            "TorchProblem: loss must return a real tensor without dimensions, the mean over the "
-            f"rows, got {got}{remedy}."
+            "TorchProblem: loss must return a floating-point scalar tensor, the mean over "
+            f"the batch, got {got}{hint}."
         )
     if value.requires_grad:
         raise AsgradError(
-            "TorchProblem: loss must depend on parameters through the module's outputs alone, got "
-            "one that has parameters at hand itself; a copy of the module is trained, so let the "
-            "module return what a regulariser needs."
+            "TorchProblem: loss must depend on parameters only through the module's outputs, "
+            "got one that accesses them directly; a copy of the module is trained, so return "
+            "any regularization term from forward()."
         )
     if not module.losses(flat.detach().requires_grad_(), *batch)[0].requires_grad:
         raise AsgradError(
@@ -117,68 +117,67 @@ def check_outputs(module: FlatModule, flat: torch.Tensor, batch: Batch) -> Any:
     return outputs
 
 
-def _check_that_parameters_stay(module: FlatModule, batch: Batch) -> None:
-    """Refuse a module that writes to its parameters, or puts others in their place.
+def _check_parameters_unchanged(module: FlatModule, batch: Batch) -> None:
+    """Check that the forward pass neither modifies nor replaces the module's parameters.
 
-    Others may be reading the same numbers, and what stands in their place would not learn. A large
-    model is not copied for that: what is changed here is refused.
+    Other threads may be reading them, and replacements would not be trained. To save memory the
+    check runs on the parameters themselves; a module that modifies them is rejected anyway.
     """
 
-    def mark(part: torch.Tensor) -> tuple[int, int]:
-        numbers: Any = next(iter_arrays(part))
-        # Where they lie, too: with part.data = ... it would no longer be given models.
+    def fingerprint(part: torch.Tensor) -> tuple[int, int]:
+        data: Any = next(iter_arrays(part))
+        # Include the address: after `part.data = ...` the parameter no longer views the model.
         is_trained_here = part.requires_grad and part.is_cpu
-        return zlib.crc32(numbers), part.data_ptr() if is_trained_here else 0
+        return zlib.crc32(data), part.data_ptr() if is_trained_here else 0
 
-    called = copy_module(module.module, module.module.parameters())
-    kept = _kept_tensors(called)
-    before = {name: (part, mark(part)) for name, part in called.named_parameters()}
+    replica = copy_module(module.module, module.module.parameters())
+    attributes = _get_tensor_attributes(replica)
+    before = {name: (part, fingerprint(part)) for name, part in replica.named_parameters()}
     try:
         with torch.no_grad(), warnings.catch_warnings():
             warnings.simplefilter("ignore")
-            module.differentiates = _differentiates(module, called, batch)
-            module.call_with_loss(called, *batch)
+            module.differentiates = _needs_autograd(module, replica, batch)
+            module.call_with_loss(replica, *batch)
     finally:
-        after = dict(called.named_parameters())
-        for name, (part, known) in before.items():
-            if after.get(name) is not part or mark(part) != known:
+        after = dict(replica.named_parameters())
+        for name, (part, original) in before.items():
+            if after.get(name) is not part or fingerprint(part) != original:
                 raise AsgradError(
-                    "TorchProblem: the module must leave its parameters alone, got one that "
-                    f"changes {name} when it is called; compute with a changed copy, and do not "
-                    "store it."
+                    "TorchProblem: the module must not modify its parameters, got one that "
+                    f"changes {name} in forward(); compute with a modified copy instead."
                 )
-    for name, tensor in _kept_tensors(called).items():
-        if kept.get(name) is not tensor and name.rpartition(".")[2] in module.read_by_loss:
+    for name, tensor in _get_tensor_attributes(replica).items():
+        if attributes.get(name) is not tensor and name.rpartition(".")[2] in module.read_by_loss:
             raise AsgradError(
-                "TorchProblem: loss must see what the module computes in its outputs alone, got "
-                f"one that reads {name}, which the module sets when it is called; a copy of the "
-                "module is trained, so let it return that, too."
+                "TorchProblem: loss must use only the module's outputs, got one that reads "
+                f"{name}, which forward() sets; a copy of the module is trained, so return "
+                "that value from forward()."
             )
 
 
-def _differentiates(module: FlatModule, called: torch.nn.Module, batch: Batch) -> bool:
-    """Say whether a module needs autograd where it is off, or turns it on."""
+def _needs_autograd(module: FlatModule, replica: torch.nn.Module, batch: Batch) -> bool:
+    """Return True if the forward pass needs autograd or enables it."""
     try:
-        found = get_tensors(module.call_with_loss(called, *batch))
+        tensors = get_tensors(module.call_with_loss(replica, *batch))
     except RuntimeError as error:
         return NO_GRAD_MESSAGE in str(error)
-    return any(part.grad_fn is not None for part in found)
+    return any(part.grad_fn is not None for part in tensors)
 
 
-def _kept_tensors(module: torch.nn.Module) -> dict[str, torch.Tensor]:
-    """Return the tensors that layers hold as plain attributes, by name."""
+def _get_tensor_attributes(module: torch.nn.Module) -> dict[str, torch.Tensor]:
+    """Return the tensors that layers store as plain attributes, by qualified name."""
     return {
-        f"{place}.{name}".lstrip("."): part
-        for place, layer in module.named_modules()
+        f"{prefix}.{name}".lstrip("."): part
+        for prefix, layer in module.named_modules()
         for name, part in vars(layer).items()
         if isinstance(part, torch.Tensor)
     }
 
 
 def check_that_loss_sees_outputs(module: FlatModule, flat: torch.Tensor, batch: Batch) -> None:
-    """Refuse a loss that reads what hooks have left somewhere when layers were last called.
+    """Check that the loss does not read values that forward hooks have stored.
 
-    Threads call their copies at the same time, and would find what others have left.
+    Threads call their replicas concurrently and would read each other's values.
     """
 
     def value(*later: torch.Tensor) -> float:
@@ -193,21 +192,21 @@ def check_that_loss_sees_outputs(module: FlatModule, flat: torch.Tensor, batch: 
     now, after = value(), value(1.5 * flat)
     if abs(now - after) > 1e-3 * abs(now):  # NaN passes
         raise AsgradError(
-            "TorchProblem: loss must follow from outputs and targets alone, got one that changes "
-            "when the module is called again in between, as if a hook had left it something; "
-            "other threads would change that, so let the module return it."
+            "TorchProblem: loss must depend only on outputs and targets, got one that "
+            "changes when the module is called again in between, as with values saved by a "
+            "hook; return those values from forward()."
         )
 
 
 def check_that_loss_is_a_mean(
     module: FlatModule, flat: torch.Tensor, batch: Batch, n_rows: int
 ) -> None:
-    """Refuse a loss that changes when every row stands there twice; a mean of any kind does not.
+    """Check that the loss is unchanged when every sample is duplicated, as any mean is.
 
-    Class weights pass, and so does BatchNorm: mean and variance of a batch stay what they are. So
-    does a loss in which rows meet, such as a contrastive one. Of a module that draws the outputs
-    are repeated, not the inputs. A batch that is not made of tensors with a row a sample tells
-    nothing.
+    Class weights pass, as do BatchNorm (batch mean and variance are unchanged) and losses that
+    couple samples, such as contrastive ones. For a stochastic module the outputs are duplicated
+    instead of the inputs. The check is skipped unless the batch consists of tensors with one row
+    per sample.
     """
     for part in iter_leaves(batch):
         if not isinstance(part, torch.Tensor) or part.ndim == 0 or len(part) != n_rows:
@@ -216,114 +215,116 @@ def check_that_loss_is_a_mean(
     def pick(nested: Any, rows: torch.Tensor) -> Any:
         return map_tensors(lambda part: part[rows.to(part.device)], nested)
 
-    def of_inputs(rows: torch.Tensor) -> float:
+    def loss_from_inputs(rows: torch.Tensor) -> float:
         return float(module.losses(flat, *pick(batch, rows))[0])
 
-    def of_outputs(rows: torch.Tensor) -> float:
+    def loss_from_outputs(rows: torch.Tensor) -> float:
         targets = module.as_targets(pick(batch.targets, rows), flat.dtype)
         with module.autocast_context():
             return float(module.loss(pick(outputs, rows), targets))
 
     with torch.no_grad():
         computed = module.losses(flat, *batch)[0], *module.frozen.values()
-        halves = module.autocast or any(part.element_size() <= 2 for part in computed)
-        every, tolerance = torch.arange(n_rows), 0.05 if halves else 1e-3
-        if of_inputs(every) == of_inputs(every):
-            sums = _sums(of_inputs, every, tolerance)
+        is_low_precision = module.autocast or any(part.element_size() <= 2 for part in computed)
+        indices, tolerance = torch.arange(n_rows), 0.05 if is_low_precision else 1e-3
+        if loss_from_inputs(indices) == loss_from_inputs(indices):
+            sums = _detect_sum(loss_from_inputs, indices, tolerance)
         else:
             outputs, sums = module.outputs(flat, batch.inputs), None
-            with suppress(Exception):  # they have no row a sample, or rows meet there
-                sums = _sums(of_outputs, every, tolerance)
+            with suppress(Exception):  # outputs are not per sample, or couple samples
+                sums = _detect_sum(loss_from_outputs, indices, tolerance)
     if sums:
         raise AsgradError(
-            "TorchProblem: loss(module(inputs), targets) must be a mean over the rows, got "
-            f"{sums[0]:.4g} for {n_rows} rows and {sums[1]:.4g} for the same rows twice; use "
-            "reduction='mean', or divide by their number."
+            "TorchProblem: loss(module(inputs), targets) must be a mean over the batch, got "
+            f"{sums[0]:.4g} for {n_rows} samples and {sums[1]:.4g} for the same samples "
+            "twice; use reduction='mean' or divide by the batch size."
         )
 
 
-def _sums(
-    value: Callable[[torch.Tensor], float], every: torch.Tensor, tolerance: float
+def _detect_sum(
+    value: Callable[[torch.Tensor], float], indices: torch.Tensor, tolerance: float
 ) -> tuple[float, float] | None:
-    """Return a loss of all rows, and of all twice, if it adds them up; None if it does not."""
+    """Return the loss on the batch and on the duplicated batch if it is a sum, else None."""
 
-    def differ(one: float, other: float) -> bool:  # NaN does not
+    def differ(one: float, other: float) -> bool:  # False for NaN
         return abs(one - other) > tolerance * abs(other) + 1e-9
 
-    once, twice = value(every), value(every.repeat(2))
-    if not differ(twice, once) or once != value(every):
+    once, twice = value(indices), value(indices.repeat(2))
+    if not differ(twice, once) or once != value(indices):
         return None
-    # What grows by a power of the number of rows is a sum, or a norm; and so is what of two halves
-    # together is the mean of each taken twice: every row adds its own.
-    half = len(every) // 2
-    first, last = every[:half], every[half : 2 * half]
-    if half and differ(value(every.repeat(4)) * once, twice * twice):
-        apart = value(first.repeat(2)) + value(last.repeat(2))
-        if differ(apart, 2 * value(torch.cat([first, last]))):
+    # A loss that grows as a power of the batch size is a sum or a norm. So is one that is additive
+    # over samples: its value on the whole batch equals the mean of its values on the two duplicated
+    # halves.
+    half = len(indices) // 2
+    first, last = indices[:half], indices[half : 2 * half]
+    if half and differ(value(indices.repeat(4)) * once, twice * twice):
+        separate = value(first.repeat(2)) + value(last.repeat(2))
+        if differ(separate, 2 * value(torch.cat([first, last]))):
             return None
     return once, twice
 
 
 def check_test_loss(module: FlatModule, flat: torch.Tensor, batch: Batch) -> None:
-    """Refuse test rows where the loss does not take what the module returns in evaluation mode."""
+    """Check that the loss accepts the module's outputs in evaluation mode."""
     try:
         with torch.no_grad():
             module.losses(flat, *batch, PREDICT)
     except Exception as error:
         raise AsgradError(
-            "TorchProblem: with test the loss must take what module.eval() returns, got "
-            f"{describe_error(error).rstrip('.')}; leave test out, and measure with "
-            "module_at(x).eval() on rows of your own."
+            "TorchProblem: with test, the loss must accept the outputs of module.eval(), got "
+            f"{describe_error(error).rstrip('.')}; omit test and evaluate module_at(x).eval() "
+            "yourself."
         ) from error
 
 
 def check_parameters_are_registered(module: FlatModule, flat: torch.Tensor, batch: Batch) -> None:
-    """Refuse a module that holds parameters elsewhere than in its layers, as in a list of them.
+    """Check that the module reads its parameters from its layers and not from, say, a list.
 
-    Those are not found where others are put in their place, so that f and its slope would be wrong.
+    Such references are missed when parameters are swapped, which would make f and ∇f wrong.
     """
     flat = flat.detach().requires_grad_()
     with seed_global_rngs(0):
         module.losses(flat, *batch)[0].backward()
-    slope = torch.zeros_like(flat) if flat.grad is None else flat.grad
-    x, found = as_array(flat), np.empty(len(flat), as_array(flat).dtype)
-    learner = module.get_replica(x.dtype)
+    reference = torch.zeros_like(flat) if flat.grad is None else flat.grad
+    x, gradient = as_array(flat), np.empty(len(flat), as_array(flat).dtype)
+    replica = module.get_replica(x.dtype)
     with seed_global_rngs(0):
-        learner.differentiate(module.call_with_loss(learner.prepare(x), *batch)[0], found)
-    size = np.linalg.norm(found)
-    found -= as_array(slope)  # a large model has no room for one more
-    if np.linalg.norm(found) > 0.01 * size:  # NaN passes
+        replica.differentiate(module.call_with_loss(replica.prepare(x), *batch)[0], gradient)
+    norm = np.linalg.norm(gradient)
+    gradient -= as_array(reference)  # in place, to save memory
+    if np.linalg.norm(gradient) > 0.01 * norm:  # NaN passes
         raise AsgradError(
-            "TorchProblem: the module must compute with the parameters of its layers, got one that "
-            "holds some elsewhere, as in a list, or that calls backward(); take them from the "
-            "layers in forward(), and slopes from torch.autograd.grad."
+            "TorchProblem: the module must use the parameters of its layers, got one that "
+            "stores them elsewhere (in a list, for example) or calls backward(); read them "
+            "from the layers in forward(), and use torch.autograd.grad for derivatives."
         )
 
 
-def keeps_uint8_scale(given: Any, made: Any) -> bool:
-    """Say whether real numbers that were made of images in bytes, as by Mixup, are as large as
-    these; others may have been divided already."""
+def keeps_uint8_scale(original: Any, augmented: Any) -> bool:
+    """Return True if `augment` turned uint8 images into floats still on the 0 to 255 scale."""
     return any(
         before.dtype == torch.uint8
         and after.is_floating_point()
         and float(after.abs().max()) > 0.25 * float(before.max())
-        for before, after in zip(get_tensors(given), get_tensors(made), strict=False)
+        for before, after in zip(get_tensors(original), get_tensors(augmented), strict=False)
     )
 
 
 def mutates_batch(module: FlatModule, flat: torch.Tensor, batch: Batch) -> bool:
-    """Say whether module or loss write to what they are given, as a first layer in place does."""
-    given = Batch(*map_tensors(torch.clone, batch))
+    """Return True if the module or the loss modifies its inputs or targets in place."""
+    clone = Batch(*map_tensors(torch.clone, batch))
     module.writes = False
-    before = [part._version for part in get_tensors(given)]
+    before = [part._version for part in get_tensors(clone)]
     with torch.no_grad():
-        module.outputs(flat, given.inputs, PREDICT)
-        module.losses(flat, *given)
-    return before != [part._version for part in get_tensors(given)]
+        module.outputs(flat, clone.inputs, PREDICT)
+        module.losses(flat, *clone)
+    return before != [part._version for part in get_tensors(clone)]
 
 
-def detect_training_effects(module: FlatModule, flat: torch.Tensor, inputs: Any) -> tuple[bool, bool]:
-    """Say whether a call changes buffers, and whether module.eval() may predict something else."""
+def detect_training_effects(
+    module: FlatModule, flat: torch.Tensor, inputs: Any
+) -> tuple[bool, bool]:
+    """Return whether a forward pass updates buffers, and whether eval mode changes the outputs."""
     with torch.no_grad():
         buffers, before = (module.new_buffers(flat.dtype) for _ in range(2))
         outputs = module.outputs(flat, inputs, UPDATE_BUFFERS, buffers)
@@ -331,57 +332,59 @@ def detect_training_effects(module: FlatModule, flat: torch.Tensor, inputs: Any)
         after = buffers.values
         changed = [name for name, old in before.values.items() if not are_equal(after[name], old)]
         if changed:
-            _warn_of_buffers(module, flat, inputs, buffers, changed)
-    counts = bool(changed)
+            _warn_if_buffers_matter(module, flat, inputs, buffers, changed)
+    updates_buffers = bool(changed)
     both = get_tensors(outputs), get_tensors(predicted)
-    return counts, counts or not all(map(are_equal, *both))
+    return updates_buffers, updates_buffers or not all(map(are_equal, *both))
 
 
-def _warn_of_buffers(
+def _warn_if_buffers_matter(
     module: FlatModule, flat: torch.Tensor, inputs: Any, buffers: Buffers, changed: list[str]
 ) -> None:
-    """Warn if gradients would be others with the buffers that training has changed."""
-    found = []
+    """Warn if the training outputs depend on buffers that training itself changes."""
+    outputs = []
     for values in (None, buffers):
         with seed_global_rngs(0):
-            found.append(get_tensors(module.outputs(flat, inputs, TRAIN, values)))
-    if not all(map(are_equal, *found)):
+            outputs.append(get_tensors(module.outputs(flat, inputs, TRAIN, values)))
+    if not all(map(are_equal, *outputs)):
         warnings.warn(
-            f"TorchProblem: the module learns with {' and '.join(changed)}, which it changes in "
-            "training, as a moving average or a counter; every gradient begins with what was there "
-            "at first. What is to learn must be a parameter.",
+            f"TorchProblem: the training outputs depend on {' and '.join(changed)}, which "
+            "forward() changes, but every gradient starts from the initial buffers. Make it "
+            "a parameter if it should be learned.",
             AsgradWarning,
             stacklevel=5,
         )
 
 
-def measure_bytes_per_sample(module: FlatModule, flat: torch.Tensor, batch: Batch, n_rows: int) -> int:
-    """Return how many bytes autograd holds for a row of a batch; an evaluation needs about them."""
+def measure_bytes_per_sample(
+    module: FlatModule, flat: torch.Tensor, batch: Batch, n_rows: int
+) -> int:
+    """Return the bytes per sample that autograd saves, an estimate of activation memory."""
     flat = flat.detach().requires_grad_()
-    held: dict[int, torch.UntypedStorage] = {}
+    storages: dict[int, torch.UntypedStorage] = {}
 
-    def hold(tensor: torch.Tensor) -> torch.Tensor:
+    def record(tensor: torch.Tensor) -> torch.Tensor:
         for part in dense_parts(tensor):
             storage = part.untyped_storage()
-            held[storage.data_ptr()] = storage
-        return tensor.detach()  # itself would keep the graph, and the model with it, for ever
+            storages[storage.data_ptr()] = storage
+        return tensor.detach()  # the tensor itself would leak the graph and the model
 
-    with torch.autograd.graph.saved_tensors_hooks(hold, lambda tensor: tensor):
+    with torch.autograd.graph.saved_tensors_hooks(record, lambda tensor: tensor):
         value, outputs = module.losses(flat, *batch)
     for output in get_tensors(outputs):
-        hold(output)
-    for known in (flat, *get_tensors(batch.inputs)):
-        held.pop(known.untyped_storage().data_ptr(), None)
-    total = sum(storage.nbytes() for storage in held.values())
+        record(output)
+    for excluded in (flat, *get_tensors(batch.inputs)):
+        storages.pop(excluded.untyped_storage().data_ptr(), None)
+    total = sum(storage.nbytes() for storage in storages.values())
     del value
     return max(1, total // n_rows)
 
 
 def uses_checkpointing(module: FlatModule, flat: torch.Tensor, batch: Batch) -> bool:
-    """Say whether a backward pass calls layers, as activation checkpointing has it."""
-    loss, again = module.losses(flat.detach().requires_grad_(), *batch)[0], []
+    """Return True if the backward pass calls layers again, as activation checkpointing does."""
+    loss, calls = module.losses(flat.detach().requires_grad_(), *batch)[0], []
     hooks = [
-        layer.register_forward_pre_hook(lambda *_: again.append(True))
+        layer.register_forward_pre_hook(lambda *_: calls.append(True))
         for layer in module.layers().modules()
     ]
     try:
@@ -389,53 +392,56 @@ def uses_checkpointing(module: FlatModule, flat: torch.Tensor, batch: Batch) -> 
     finally:
         for hook in hooks:
             hook.remove()
-    return bool(again)
+    return bool(calls)
 
 
 def supports_vmap(module: FlatModule, flat: torch.Tensor, batch: Batch) -> bool:
-    """Say whether vmap takes several models at once, without falling back to a slow loop."""
+    """Return True if vmap can batch the module over models without its slow fallback."""
     both = torch.stack([flat, flat]).requires_grad_()
-    with warnings.catch_warnings(record=True) as said:
+    with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         try:
             module.sum_of_losses(both, *batch).backward()
         except Exception:
             return False
-    return not any("batching rule" in str(warning.message) for warning in said)
+    return not any("batching rule" in str(warning.message) for warning in caught)
 
 
 def is_vmap_faster(module: FlatModule, flats: torch.Tensor, batch: Batch) -> bool:
-    """Say whether vmap is no slower than one model after the other, of which it saves the overhead.
+    """Return True unless vmap is clearly slower than a loop over the models.
 
-    It may be slower on a CPU, where it takes apart an attention or a convolution that is one fast
-    operation for a single model. Both are timed in turn, and the fastest of a few times counts.
+    vmap saves overhead, but on a CPU it may decompose an attention or convolution that is one fast
+    kernel for a single model. Both are timed alternately, and the minimum of a few runs counts.
     """
 
     def seconds(blocks: list[torch.Tensor]) -> float:
-        began = time.thread_time()
+        start = time.thread_time()
         for block in blocks:
             module.sum_of_losses(block.detach().requires_grad_(), *batch).backward()
-        return time.thread_time() - began
+        return time.thread_time() - start
 
-    together, alone, began = math.inf, math.inf, time.thread_time()
-    for n_timed in range(_MOST_TIMED):
-        together, alone = min(together, seconds([flats])), min(alone, seconds(list(flats)))
-        if n_timed > 0 and time.thread_time() - began > _ENOUGH:
+    vmap_seconds, loop_seconds, start = math.inf, math.inf, time.thread_time()
+    for n_timed in range(_MAX_TIMINGS):
+        vmap_seconds, loop_seconds = (
+            min(vmap_seconds, seconds([flats])),
+            min(loop_seconds, seconds(list(flats))),
+        )
+        if n_timed > 0 and time.thread_time() - start > _MAX_TIMING_SECONDS:
             break
-    return together <= _CLEARLY * alone
+    return vmap_seconds <= _SLOWDOWN_MARGIN * loop_seconds
 
 
 def channels_last(inputs: Any) -> Any:
-    """Return images of shape (rows, channels, height, width) with the channels last in memory."""
+    """Convert images of shape (batch, channels, height, width) to the channels-last format."""
     return map_tensors(
         lambda part: part.to(memory_format=torch.channels_last) if part.ndim == 4 else part, inputs
     )
 
 
 def takes_channels_last(module: FlatModule, flat: torch.Tensor, inputs: Any) -> bool:
-    """Say whether images may lie in memory in the order in which a CPU convolves them faster.
+    """Return True if a convolutional module gives the same outputs on channels-last images.
 
-    It takes up to half the time. A module that asks how its tensors lie, as with `view`, fails.
+    The format can halve the time on a CPU, but breaks modules that rely on strides, as `view` does.
     """
     if not any(isinstance(part, torch.nn.Conv2d) for part in module.module.modules()):
         return False

@@ -1,4 +1,4 @@
-"""A PyTorch model as a problem."""
+"""`TorchProblem`: a PyTorch module, loss and dataset as an optimization problem."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from asgrad.errors import (
     check_callable,
     check_flag,
     check_integer,
-    pluralize,
     describe_error,
+    pluralize,
     short_repr,
 )
 from asgrad.problems.base import NeededRange, Packed, Problem
@@ -34,15 +34,15 @@ from asgrad.problems.split import split as split_rows
 from asgrad.problems.split import warn_of_small_shards
 from asgrad.problems.torch.batch import (
     Batch,
-    map_tensors,
-    iter_arrays,
     get_tensors,
+    iter_arrays,
+    map_tensors,
     strip_addresses,
 )
 from asgrad.problems.torch.data import as_dataset_list, get_split_labels, read_data
 from asgrad.problems.torch.data_checks import (
-    check_test_data,
     check_not_list_pair,
+    check_test_data,
     count_workers,
     is_iterable,
     takes_targets,
@@ -52,128 +52,141 @@ from asgrad.problems.torch.evaluation import ModuleEvaluator
 from asgrad.problems.torch.iterable import IterableShards, read_first_items
 from asgrad.problems.torch.lazy_dataset import resolve_factories
 from asgrad.problems.torch.model_checks import (
-    measure_bytes_per_sample,
-    uses_checkpointing,
     check_outputs,
+    check_parameters_are_registered,
     check_test_loss,
     check_that_loss_is_a_mean,
     check_that_loss_sees_outputs,
-    check_parameters_are_registered,
+    detect_training_effects,
     keeps_uint8_scale,
+    measure_bytes_per_sample,
+    mutates_batch,
+    perturb_zeros,
     supports_vmap,
     takes_channels_last,
+    uses_checkpointing,
     warn_of_evaluation_mode,
-    detect_training_effects,
-    perturb_zeros,
-    mutates_batch,
 )
 from asgrad.problems.torch.module import HALF_DTYPES, FlatModule, as_array
-from asgrad.problems.torch.random import seed_global_rngs, get_global_rng_state, block_worker_rngs
+from asgrad.problems.torch.random import block_worker_rngs, get_global_rng_state, seed_global_rngs
 from asgrad.problems.torch.settings import reproducible_settings
 from asgrad.problems.torch.shards import ShardedData
 from asgrad.problems.torch.shared_memory import adapt_to_threads
 from asgrad.problems.torch.state import is_state, write_state
 from asgrad.problems.torch.targets import (
-    has_uint8_image_targets,
     count_unscored,
+    has_uint8_image_targets,
     infer_decision_rule,
     infer_ignore_index,
 )
 from asgrad.problems.torch.vectorized import MEMORY_BUDGET, VectorizedProblem
 
 _AUTO = "auto"
-_MOST_ROWS = 500  # of a piece of an evaluation, unless asked for
-_CACHED = 3 << 20  # bytes; beyond them a CPU fetches memory from the system every time
-_TRIED_WORKERS = 32
-_TRIED_ROWS = 8  # or as many as a batch has, of which a large model may take no more
+_MAX_CHUNK_SIZE = 500  # default limit on samples per evaluation chunk
+_CPU_CHUNK_BYTES = 3 << 20  # bytes; above this, each CPU allocation requests memory from the system
+_N_PROBED_WORKERS = 32
+_N_PROBED_SAMPLES = 8  # at most the batch size, since a large model may not fit more
 
 
 class TorchProblem(VectorizedProblem):
-    """Any `nn.Module` with a loss and data: f_i(x) = loss(module(X_i), y_i) over worker i's rows.
+    """Problem defined by an `nn.Module`, a loss and data: f_i(x) = loss(module(X_i), y_i).
 
-    x is the flat vector of the module's parameters that require a gradient, in the order of
-    `module.parameters()`; a run starts at the module's own, and computes in their dtype. Frozen
-    parameters stay what they are. Parts of the module that were given in evaluation mode stay in
-    it, in stochastic gradients as in f.
-
-    Evaluation. f is that of at most `evaluation_rows` training rows, drawn once with `seed`, as
-    many of every worker as it has, up to the same number. A worker's are dealt out to pieces of
-    nearly equal size, of at most `evaluation_batch` rows: rows k, k + p, k + 2p, ... to piece k of
-    p; f_i is the mean of the pieces' losses, weighted by their rows. Where rows do not meet in the
-    module this is the loss on all of them; with BatchNorm it is the loss with each piece normalised
-    by itself, as a batch of a stochastic gradient is. Test rows are sampled and dealt out likewise.
-    A stochastic gradient is never cut up, whatever `batch` is.
-
-    Buffers are no part of x: gradients begin with those that the module was given with, and throw
-    changes away. An evaluation keeps them from piece to piece, workers in their order; running
-    statistics (BatchNorm's) become the mean of those of all pieces. Accuracy and test loss are
-    those of module.eval() with these buffers, and `module_at` returns just that module.
-
-    A gradient's rows, and what `augment` draws, follow from (seed, worker, draw) alone. So does
-    what module, data set or loss draw from the global generators of torch, NumPy and Python, as
-    Dropout and random transforms do: these are seeded for every gradient, and given back; where
-    something draws from them, one thread at a time reads its batch and goes forward through the
-    module. In f it draws the same at all models. On the CPU each thread computes with one torch
-    thread, so that a job's bits do not depend on who computes it, nor on what the caller has set. A
-    problem can be copied and pickled, if module, data set and functions can.
+    (X_i, y_i) are worker i's samples. x is the flat vector of the module's trainable parameters, in
+    the order of `module.parameters()`. A run starts from the module's parameters and computes in
+    their dtype. Frozen parameters do not change. Submodules that are in evaluation mode stay in it,
+    both in stochastic gradients and in f.
 
     Parameters
     ----------
     module : torch.nn.Module
-        Copied; its parameters must all be float32 or all be float64. Inputs that are a tuple are
-        its arguments, those of a dict its arguments by name. Images in bytes are given to it as
-        they are, or as numbers in [0, 1] if it takes no bytes.
+        Model, which is copied. Its trainable parameters must be all float32 or all float64. A tuple
+        of inputs is passed as positional arguments, a dict as keyword arguments. uint8 images are
+        passed unchanged, or scaled to [0, 1] if the module rejects uint8.
     loss : callable
-        loss(outputs, targets) → scalar, a mean over the rows. A weighted mean is taken as it is,
-        batch by batch, unless it is PyTorch's own with class weights. What it does with parameters
-        is not seen.
-    data : (inputs, targets), data set, or list of data sets
-        Tensors or arrays with one row a sample, or tuples and dicts of them; a map-style data set;
-        or an iterable one, of which `asgrad.problems.torch.iterable.IterableShards` says what is asked. A
-        list has one for every worker, of any sizes. A function that returns a data set may stand
-        for it: workers in other processes then open theirs, unless items are read once.
-        Items are (input, target), (input, input, ..., target), or dicts with "labels" or the like;
-        inputs alone are the targets, too. They are read once if they are the same every time, and
-        fit into a quarter of the free memory; otherwise for every gradient.
+        Function loss(outputs, targets) that returns the mean over the batch as a scalar. A weighted
+        mean is applied batch by batch, except for PyTorch's own losses with class weights, which
+        are weighted over all samples. It may depend on the parameters only through `outputs`.
+    data : (inputs, targets), dataset, or list of datasets
+        Tensors or arrays with one row per sample (or tuples and dicts of them), a map-style
+        dataset, or an iterable dataset (see `asgrad.problems.torch.iterable.IterableShards` for the
+        requirements). A list holds one dataset per worker, of any sizes. A function that returns a
+        dataset is also accepted; workers in other processes then call it themselves, unless the
+        items are cached.
+
+        Items are (input, target), (input, input, ..., target), or dicts with a key such as
+        "labels". Inputs without targets are their own targets. Items are read once and cached if
+        they are deterministic and fit into a quarter of the free memory; otherwise they are read
+        for every gradient.
     n_workers : int >= 1, optional
-        By default as many as there are data sets or owners, or 10.
-    split, alpha, equal, seed
-        How the rows are dealt out, see `asgrad.problems.split`: a rule, or the owner of each row.
+        Number of workers. By default the number of datasets or of owners in `split`, or else 10.
+    split : str or array of shape (n_samples,)
+        How samples are partitioned among the workers: a rule, or the owner of each sample. See
+        `asgrad.problems.split`.
+    alpha : float, optional
+        Concentration parameter of the "dirichlet" split.
+    equal : bool
+        Whether to drop samples so that all shards have the same size.
     batch : int >= 1, optional
-        Rows of a stochastic gradient, drawn without replacement; by default all of the worker's.
+        Batch size; samples are drawn without replacement. By default the worker's entire shard.
     collate_fn : callable, optional
-        collate_fn(items) → (inputs, targets) or a dict, as for a DataLoader: for items of
-        different sizes, or of kinds that PyTorch does not stack. Test rows go through it, too.
+        Function collate_fn(items) that returns (inputs, targets) or a dict, as for a DataLoader. It
+        also applies to the test data. Without it, string columns are dropped unless `forward` names
+        them or takes `**kwargs`.
     augment : callable, optional
-        augment(inputs, rng) → inputs, or augment(inputs, targets, rng) → (inputs, targets), `rng` a
-        NumPy generator; for stochastic gradients only.
+        Function augment(inputs, rng) → inputs, or augment(inputs, targets, rng) → (inputs,
+        targets), where `rng` is a NumPy generator. It applies to stochastic gradients only.
     autocast : "bfloat16", optional
-        What the module computes in, as far as `torch.autocast` lets it; parameters, gradients and
-        steps stay in the parameters' own dtype.
-    test : (inputs, targets) or data set, optional
-        Rows on which accuracy and test loss are measured; without them the accuracy is that of the
-        training rows. Loss and gradient are those of the training rows in any case.
-    evaluation_rows : int >= 1, optional
-        Training rows, and test rows, of an evaluation; None: all.
+        Data type for `torch.autocast`. Parameters, gradients and updates keep the parameters'
+        dtype.
+    test : (inputs, targets) or dataset, optional
+        Data for the accuracy and the test loss. Without it the accuracy is that of the training
+        data. The loss and gradient always refer to the training data.
+    evaluation_rows : int >= 1 or None
+        Maximum number of training samples, and of test samples, per evaluation. None: all.
     evaluation_batch : int >= 1, optional
-        Rows that go through the module at once in an evaluation; by default as many as need no more
-        than about 3 MB (64 MB on a GPU), or as a stochastic gradient takes if those are more, and
-        at most 500. As many models as fit into 64 MB are evaluated together.
+        Samples per forward pass in an evaluation. By default as many as fit into about 3 MB (64 MB
+        on a GPU) or the batch size, whichever is larger, and at most 500. As many models as fit
+        into 64 MB are evaluated together.
     gradient_norm : bool
-        Whether evaluations compute ∇f too, at two to three times the cost. Without it their ‖∇f‖ is
-        NaN, a run has diverged by its loss, and `train` takes no `target`.
+        Whether evaluations also compute ∇f, at two to three times the cost. Without it ‖∇f‖ is NaN,
+        divergence is detected from the loss, and `train` accepts no `target`.
     device : str
-        "cpu", "cuda", ...; "auto": in every process the GPU if it has one, else the CPU, as for the
-        workers of a cluster whose driver has none.
+        Device such as "cpu" or "cuda". With "auto" each process uses its GPU if it has one, which
+        suits a cluster whose driver has none.
     x0 : str, path, dict or array, optional
-        Where a run starts, by default at the module's own parameters: a state_dict or its file
-        (.pt, .safetensors), whose buffers are taken too; "zeros", "ones", "normal" (x_0 ~ N(0, I)
-        under `seed`), a .npy file, or numbers of shape (dim,).
+        Initial model; by default the module's parameters. A state_dict or its file (.pt,
+        .safetensors), whose buffers are loaded too; "zeros", "ones" or "normal" (x_0 ~ N(0, I),
+        drawn with `seed`); a .npy file; or an array of shape (dim,).
+    seed : int >= 0
+        Seed of the split, of the evaluated samples and of a random `x0`.
 
     Raises
     ------
     AsgradError
-        If the module or the data are refused.
+        If the module, the loss or the data are not supported.
+
+    Notes
+    -----
+    Evaluation. f is computed on at most `evaluation_rows` training samples, drawn once with `seed`,
+    with the same limit for every worker. A worker's samples are divided into p chunks of nearly
+    equal size, at most `evaluation_batch`; chunk k gets samples k, k + p, k + 2p, ... f_i is the
+    mean of the chunk losses, weighted by chunk size. If the module treats samples independently,
+    this equals the loss on all of them. BatchNorm normalizes each chunk separately, as it does a
+    mini-batch. Test data are sampled and chunked in the same way. A mini-batch is never chunked.
+
+    Buffers are not part of x. Every gradient starts from the module's initial buffers and discards
+    changes. An evaluation carries them from chunk to chunk, in worker order, so running statistics
+    become the mean over all chunks. Accuracy and test loss use module.eval() with these buffers,
+    and `module_at` returns the same module.
+
+    Reproducibility. A gradient's samples and the draws of `augment` depend only on (seed, worker,
+    draw). So do draws from the global generators of torch, NumPy and Python, as in Dropout and
+    random transforms: they are seeded for every gradient and restored afterward. If they are used,
+    only one thread at a time reads a batch and runs the forward pass, and threads pause during
+    `on_evaluation`. f uses the same draws for all models. On the CPU each thread computes with one
+    torch thread, so results are bitwise independent of the thread and of the caller's settings.
+
+    The problem can be copied and pickled if the module, the datasets and the functions can.
     """
 
     name: ClassVar[str] = "torch"
@@ -201,7 +214,7 @@ class TorchProblem(VectorizedProblem):
         seed: int = 0,
     ):
         data, test = resolve_factories(data), resolve_factories(test)
-        if isinstance(data, tuple) and all(isinstance(one, TorchDataset) for one in data):
+        if isinstance(data, tuple) and all(isinstance(entry, TorchDataset) for entry in data):
             data = list(data)
         check_not_list_pair("data", data)
         check_not_list_pair("test", test)
@@ -209,13 +222,13 @@ class TorchProblem(VectorizedProblem):
         self._module = FlatModule(module, loss, state, autocast)
         warn_of_evaluation_mode(module)
         self.n_workers = count_workers(n_workers, data, split)
-        for name, count, none in (
+        for name, count, none_means in (
             ("batch", batch, "all rows"),
             ("evaluation_rows", evaluation_rows, "all rows"),
             ("evaluation_batch", evaluation_batch, "what fits"),
         ):
             if count is not None:
-                check_integer("TorchProblem", name, count, minimum=1, none=none)
+                check_integer("TorchProblem", name, count, minimum=1, none=none_means)
         self.batch = batch or 0
         self.evaluates_gradient = check_flag("TorchProblem", "gradient_norm", gradient_norm)
         check_callable("TorchProblem", "augment", augment)
@@ -224,49 +237,51 @@ class TorchProblem(VectorizedProblem):
         self._augments_targets = takes_targets(augment)
         self.dim, self.shapes = self._module.dim, self._module.shapes
         self.dtype = str(self._module.dtype).removeprefix("torch.")
-        self._computes_in = {self.dtype: ""}
-        given = None if state is not None else make_x0("TorchProblem", x0, self.dim, seed)
-        self._x0 = given  # None: the module's own, of which there is no second copy
+        self._dtype_errors = {self.dtype: ""}
+        initial = None if state is not None else make_x0("TorchProblem", x0, self.dim, seed)
+        self._x0 = initial  # None: use the module's, which avoids a copy
         if is_iterable(data):
-            training = self._streams(data, split, (alpha, equal), evaluation_rows, seed)
+            training = self._make_iterable_shards(
+                data, split, (alpha, equal), evaluation_rows, seed
+            )
         else:
-            training = self._dealt(data, split, (alpha, equal), evaluation_rows, seed)
-        tested = None
+            training = self._make_shards(data, split, (alpha, equal), evaluation_rows, seed)
+        test_data = None
         if test is not None:
             rows = read_first_items(test, evaluation_rows) if is_iterable(test) else test
             source = read_data(rows, "test", collate_fn, self._module.arg_names)
             check_test_data(source, training.source)
             if isinstance(data, tuple) and isinstance(test, tuple):
                 check_columns("TorchProblem", get_column_names(data[0]), get_column_names(test[0]))
-            tested = ShardedData(source, np.array([0, source.n_rows]), evaluation_rows, seed)
+            test_data = ShardedData(source, np.array([0, source.n_rows]), evaluation_rows, seed)
         self._evaluation = ModuleEvaluator(
-            self._module, training, tested, evaluation_batch or _MOST_ROWS
+            self._module, training, test_data, evaluation_batch or _MAX_CHUNK_SIZE
         )
-        self._wanted = device
+        self._requested_device = device
         try:
-            self._bring_to(_device(device))
-        except (RuntimeError, AssertionError, TypeError) as error:  # no such device, or not here
-            here = "'cpu' or 'cuda'" if torch.cuda.is_available() else "'cpu'"
+            self._move_to(_resolve_device(device))
+        except (RuntimeError, AssertionError, TypeError) as error:  # unknown or unavailable device
+            available = "'cpu' or 'cuda'" if torch.cuda.is_available() else "'cpu'"
             raise AsgradError(
-                f"TorchProblem: the module cannot be brought to device {short_repr(device)}; here it "
-                f"can be {here}: {describe_error(error)}"
+                f"TorchProblem: cannot move the module to device {short_repr(device)}; use "
+                f"{available}: {describe_error(error)}"
             ) from error
         with reproducible_settings(self.device), seed_global_rngs(0):
-            self._try_out(chooses_piece=evaluation_batch is None)
+            self._probe(choose_chunk_size=evaluation_batch is None)
         self._module.clear_replicas()
 
-    def _dealt(
+    def _make_shards(
         self, data: Any, split: Any, options: tuple[Any, Any], n_evaluated: int | None, seed: int
     ) -> ShardedData:
-        """Read data and deal them out to the workers."""
-        source, several = (
+        """Load map-style data and partition it among the workers."""
+        source, datasets = (
             read_data(data, "data", self._collate, self._module.arg_names),
             as_dataset_list(data),
         )
         if isinstance(data, tuple):
             check_order("TorchProblem", "split", data[0], split)
-        if several:
-            split = np.repeat(np.arange(len(several)), [len(one) for one in several])
+        if datasets:
+            split = np.repeat(np.arange(len(datasets)), [len(dataset) for dataset in datasets])
         labels = get_split_labels(source, split)
         rows = Dataset(sparse.csr_matrix((len(labels), 1)), labels)
         alpha, equal = options
@@ -275,30 +290,28 @@ class TorchProblem(VectorizedProblem):
         self.notes = tuple(shards.dropped_row_notes(len(labels)))
         return ShardedData(source.ordered(shards.order), shards.bounds, n_evaluated, seed)
 
-    def _streams(
+    def _make_iterable_shards(
         self, data: Any, split: Any, options: tuple[Any, Any], n_evaluated: int | None, seed: int
     ) -> ShardedData:
-        """Return the streams of iterable data sets."""
+        """Return the shards for iterable datasets."""
         if self.batch == 0:
-            raise AsgradError(
-                "TorchProblem: iterable data sets have no end that could be known; give a batch."
-            )
-        for name, said, none in zip(
+            raise AsgradError("TorchProblem: iterable datasets require a batch size; pass batch.")
+        for name, value, default in zip(
             ("split", "alpha", "equal"), (split, *options), ("shuffled", None, False), strict=True
         ):
-            if not (isinstance(said, type(none)) and said == none):
+            if not (isinstance(value, type(default)) and value == default):
                 raise AsgradError(
-                    f"TorchProblem: {name} is for rows that can be dealt out, got {short_repr(said)} "
-                    "with an iterable data set; leave it out, or give a list of data sets, one a "
+                    f"TorchProblem: {name} requires map-style data, got {short_repr(value)} "
+                    "with an iterable dataset; omit it, or pass a list with one dataset per "
                     "worker."
                 )
-        several = data if isinstance(data, list) else [data]
+        datasets = data if isinstance(data, list) else [data]
         return IterableShards(
-            several, self.n_workers, self._collate, self._module.arg_names, n_evaluated, seed
+            datasets, self.n_workers, self._collate, self._module.arg_names, n_evaluated, seed
         )
 
-    def _bring_to(self, device: torch.device) -> None:
-        """Bring module and rows to a device."""
+    def _move_to(self, device: torch.device) -> None:
+        """Move the module and the data to a device."""
         self.device = device
         self._module.move_to(device)
         self._training = self._evaluation.training.to_device(device)
@@ -310,110 +323,138 @@ class TorchProblem(VectorizedProblem):
             test=test.to_device(device) if test else None,
         )
 
-    def _try_out(self, chooses_piece: bool) -> None:
-        """Find out on a few rows what the module and its loss are like; refuse what is unfit."""
+    def _probe(self, choose_chunk_size: bool) -> None:
+        """Run the module and loss on a few samples to validate them and detect their properties."""
         module, evaluation = self._module, self._evaluation
         flat = self._module.start.to(self.device)
-        n_rows = min(_TRIED_ROWS, max(2, self._get_batch_size(0)), self._training.size(0))
-        few = self._training.shard(0, n_rows)
+        n_rows = min(_N_PROBED_SAMPLES, max(2, self._get_batch_size(0)), self._training.size(0))
+        probe_batch = self._training.shard(0, n_rows)
         try:
-            outputs = self._try_bytes(flat, few)
+            outputs = self._probe_input_dtypes(flat, probe_batch)
             if module.scales_uint8 and self._augment is not None:
-                made = self._augmented(
-                    Batch(*map_tensors(torch.clone, few)), np.random.default_rng(0)
+                augmented = self._augmented(
+                    Batch(*map_tensors(torch.clone, probe_batch)), np.random.default_rng(0)
                 )
-                self._augments_bytes = keeps_uint8_scale(few.inputs, made.inputs)
-            module.writes = mutates_batch(module, flat, few) or module.differentiates
+                self._augments_bytes = keeps_uint8_scale(probe_batch.inputs, augmented.inputs)
+            module.writes = mutates_batch(module, flat, probe_batch) or module.differentiates
             before = get_global_rng_state(self.device)
-            module.losses(flat, *few)
-            self._go_through_others(flat, n_rows)
+            module.losses(flat, *probe_batch)
+            self._probe_other_workers(flat, n_rows)
             evaluation.draws = get_global_rng_state(self.device) != before
-            self._check_repetition(flat)
-            stirred = perturb_zeros(flat)
-            check_that_loss_sees_outputs(module, stirred, few)
-            check_parameters_are_registered(module, stirred, few)
-            self._backward_uses_global_rng = self._uses_global_rng and uses_checkpointing(module, flat, few)
-            check_that_loss_is_a_mean(module, flat, few, n_rows)
-            evaluation.updates_buffers, predicts = detect_training_effects(module, stirred, few.inputs)
+            self._check_reproducible(flat)
+            perturbed = perturb_zeros(flat)
+            check_that_loss_sees_outputs(module, perturbed, probe_batch)
+            check_parameters_are_registered(module, perturbed, probe_batch)
+            self._backward_uses_global_rng = self._uses_global_rng and uses_checkpointing(
+                module, flat, probe_batch
+            )
+            check_that_loss_is_a_mean(module, flat, probe_batch, n_rows)
+            evaluation.updates_buffers, predicts = detect_training_effects(
+                module, perturbed, probe_batch.inputs
+            )
             evaluation.differs_in_eval = predicts or evaluation.draws
             if evaluation.test is not None:
-                check_test_loss(module, flat, few)
+                check_test_loss(module, flat, probe_batch)
             on_cpu = self.device.type == "cpu"
-            evaluation.use_channels_last = on_cpu and takes_channels_last(module, stirred, few.inputs)
-            self._bytes_per_sample = measure_bytes_per_sample(module, flat, few, n_rows)
-            if chooses_piece:
-                least = max(self._get_batch_size(worker) for worker in range(self.n_workers))
-                most = _CACHED if on_cpu else MEMORY_BUDGET
-                evaluation.chunk_size = min(_MOST_ROWS, max(least, most // self._bytes_per_sample))
+            evaluation.use_channels_last = on_cpu and takes_channels_last(
+                module, perturbed, probe_batch.inputs
+            )
+            self._bytes_per_sample = measure_bytes_per_sample(module, flat, probe_batch, n_rows)
+            if choose_chunk_size:
+                max_batch_size = max(
+                    self._get_batch_size(worker) for worker in range(self.n_workers)
+                )
+                budget = _CPU_CHUNK_BYTES if on_cpu else MEMORY_BUDGET
+                evaluation.chunk_size = min(
+                    _MAX_CHUNK_SIZE, max(max_batch_size, budget // self._bytes_per_sample)
+                )
             smallest = int(np.argmin([len(rows) for rows in self._training.evaluated]))
             with torch.no_grad():
-                module.losses(flat, *next(self._training.iter_chunks(smallest, evaluation.chunk_size)))
+                module.losses(
+                    flat, *next(self._training.iter_chunks(smallest, evaluation.chunk_size))
+                )
         except (AsgradError, AsgradWarning):
             raise
         except Exception as error:
             raise AsgradError(
-                "TorchProblem: the gradient of loss(module(inputs), targets) fails on rows of the "
-                f"data: {describe_error(error).rstrip('.')}{get_error_hint(error, few, module)}"
+                "TorchProblem: the gradient of loss(module(inputs), targets) fails on the "
+                "data: "
+                f"{describe_error(error).rstrip('.')}{get_error_hint(error, probe_batch, module)}"
             ) from error
-        known = self._training.source.probe_targets()
+        targets = self._training.source.probe_targets()
         with module.autocast_context():
-            evaluation.classes = infer_decision_rule(outputs, few.targets, known, module.loss)
-            evaluation.ignored = infer_ignore_index(outputs, few.targets, known, module.loss)
+            evaluation.classes = infer_decision_rule(
+                outputs, probe_batch.targets, targets, module.loss
+            )
+            evaluation.ignored = infer_ignore_index(
+                outputs, probe_batch.targets, targets, module.loss
+            )
             if evaluation.ignored is None and evaluation.test is not None:
-                tested = evaluation.test.source.probe_targets()
-                evaluation.ignored = infer_ignore_index(outputs, few.targets, tested, module.loss)
-        evaluation.n_unscored = count_unscored(module, flat, few, evaluation.ignored)
-        is_large = flat.nbytes > MEMORY_BUDGET  # its numbers alone take more than lanes may together
-        self._supports_vmap = not is_large and supports_vmap(module, flat, few)
+                test_targets = evaluation.test.source.probe_targets()
+                evaluation.ignored = infer_ignore_index(
+                    outputs, probe_batch.targets, test_targets, module.loss
+                )
+        evaluation.n_unscored = count_unscored(module, flat, probe_batch, evaluation.ignored)
+        is_large = flat.nbytes > MEMORY_BUDGET  # one model alone exceeds the budget for vmap
+        self._supports_vmap = not is_large and supports_vmap(module, flat, probe_batch)
 
-    def _go_through_others(self, flat: torch.Tensor, n_rows: int) -> None:
-        """Call the module on a few rows of other workers: it may draw for some data only."""
+    def _probe_other_workers(self, flat: torch.Tensor, n_rows: int) -> None:
+        """Run the module on other workers' samples, since it may be random for some data only."""
         n_shards = len(self._training.evaluated)
-        for worker in np.unique(np.linspace(0, n_shards - 1, _TRIED_WORKERS, dtype=int))[1:]:
-            with torch.no_grad(), suppress(Exception):  # what fails on some rows costs their jobs
+        for worker in np.unique(np.linspace(0, n_shards - 1, _N_PROBED_WORKERS, dtype=int))[1:]:
+            with torch.no_grad(), suppress(Exception):  # a bad sample only fails its own jobs
                 self._module.losses(flat, *self._training.shard(int(worker), n_rows))
 
-    def _try_bytes(self, flat: torch.Tensor, few: Batch) -> Any:
-        """Return the module's outputs; find out whether it takes images in bytes as they are, and
-        needs numbers of 16 bits so, for frozen layers."""
-        try:
-            return check_outputs(self._module, flat, few)
-        except RuntimeError:
-            kinds = {part.dtype for part in get_tensors(few.inputs)}
-            if not kinds & {torch.uint8, *HALF_DTYPES}:
-                raise
-        self._module.keeps_half_dtypes = torch.uint8 not in kinds
-        if torch.uint8 in kinds:
-            self._module.scales_uint8 = True
-            self._module.scales_targets = has_uint8_image_targets(few, self._module.loss)
-            what = "inputs and targets" if self._module.scales_targets else "inputs"
-            self.notes = (*self.notes, f"the module takes no bytes: {what} are divided by 255")
-        return check_outputs(self._module, flat, few)
+    def _probe_input_dtypes(self, flat: torch.Tensor, batch: Batch) -> Any:
+        """Return the module's outputs, retrying with other input conversions if it fails.
 
-    def _check_repetition(self, flat: torch.Tensor) -> None:
-        """Compute a gradient twice; refuse what is another then, though generators are seeded."""
+        uint8 images may need scaling to [0, 1], and frozen layers may need 16-bit inputs
+        unconverted.
+        """
+        try:
+            return check_outputs(self._module, flat, batch)
+        except RuntimeError:
+            dtypes = {part.dtype for part in get_tensors(batch.inputs)}
+            if not dtypes & {torch.uint8, *HALF_DTYPES}:
+                raise
+        self._module.keeps_half_dtypes = torch.uint8 not in dtypes
+        if torch.uint8 in dtypes:
+            self._module.scales_uint8 = True
+            self._module.scales_targets = has_uint8_image_targets(batch, self._module.loss)
+            scaled = "inputs and targets" if self._module.scales_targets else "inputs"
+            self.notes = (
+                *self.notes,
+                f"the module does not accept uint8: {scaled} are divided by 255",
+            )
+        return check_outputs(self._module, flat, batch)
+
+    def _check_reproducible(self, flat: torch.Tensor) -> None:
+        """Compute a gradient twice and raise if the results differ despite seeded generators."""
         start, before = as_array(flat), get_global_rng_state(self.device)
         self._uses_global_rng = self._backward_uses_global_rng = False
         first = self.gradient(start, 0)
-        self._uses_global_rng = get_global_rng_state(self.device) != before or self._training.source.draws
+        self._uses_global_rng = (
+            get_global_rng_state(self.device) != before or self._training.source.draws
+        )
         self._uses_global_rng |= self._evaluation.draws
         if self._uses_global_rng:
             first = self.gradient(start, 0)  # with seeded generators
         second = self.gradient(start, 0)
         if self.device.type == "cpu":
-            same = np.array_equal(first.view(np.uint32), second.view(np.uint32))  # NaN as well
-        else:  # where sums are not taken in one order, bits may differ for no other reason
+            # also compares NaNs
+            same = np.array_equal(first.view(np.uint32), second.view(np.uint32))
+        else:  # GPU reductions are not deterministic
             same = np.allclose(first, second, rtol=1e-2, atol=1e-4, equal_nan=True)
         if not same:
             raise AsgradError(
-                "TorchProblem: module, loss, collate_fn or augment gives something else when it is "
-                "computed again, and cannot be replayed: it remembers, or draws from a generator "
-                "of its own. Draw from augment's rng, or from the global generators, which are "
-                "seeded for every gradient."
+                "TorchProblem: module, loss, collate_fn and augment must be reproducible so "
+                "that runs can be replayed, got two different gradients; one of them has "
+                "state or uses its own random generator. Use augment's rng or the global "
+                "generators, which are seeded for every gradient."
             )
 
     def parts(self) -> dict[str, Any]:
-        """Return what the numbers follow from; of functions their names, and options."""
+        """Return the components that identify the problem; functions by name and options."""
         module, test = self._module, self._evaluation.test
         frozen = [*module.buffers.values(), *module.module.parameters()]
         return {
@@ -422,10 +463,10 @@ class TorchProblem(VectorizedProblem):
             "loss": _function_name(module.loss),
             "augment": _function_name(self._augment),
             "collate_fn": _function_name(self._collate),
-            **_options_of("loss", module.loss),
-            **_options_of("augment", self._augment),
+            **_get_function_options("loss", module.loss),
+            **_get_function_options("augment", self._augment),
             "module": np.frombuffer(strip_addresses(f"{module.module!r}").encode(), np.uint8),
-            **_settings_of(module.module),
+            **_get_layer_options(module.module),
             "training": np.array([part.training for part in module.module.modules()]),
             "parameters": list(iter_arrays(frozen)),
             "split": np.asarray(self._training.bounds),
@@ -435,56 +476,63 @@ class TorchProblem(VectorizedProblem):
 
     @property
     def measure(self) -> str:
-        """The loss, see `Problem`; evaluations need not compute the gradient norm."""
+        """Default metric for comparisons: "loss", since the gradient norm is optional."""
         return "loss"
 
     @property
     def evaluation_cost(self) -> float:
-        """By the rows that go through the module; a way forward is a third of a gradient."""
+        """Cost of an evaluation in stochastic gradients; a forward pass counts as a third."""
         both = self._evaluation.training, self._evaluation.test
         n_training, n_test = (sum(map(len, rows.evaluated)) if rows else 0 for rows in both)
         n_drawn = np.mean([self._get_batch_size(worker) for worker in range(self.n_workers)])
         return float((n_training * (3 if self.evaluates_gradient else 1) + n_test) / (3 * n_drawn))
 
     def undisturbed(self) -> AbstractContextManager[Any] | None:
-        """Return what keeps workers from the global generators, if gradients draw from them."""
+        """Return a context that blocks workers from the global generators, or None if unused."""
         return block_worker_rngs() if self._uses_global_rng else None
 
     @property
     def x0(self) -> np.ndarray:
-        """Where a run starts: by default the parameters that the module had, in their dtype."""
+        """Initial model, of shape (dim,); by default the module's parameters in their dtype."""
         return as_array(self._module.start) if self._x0 is None else self._x0.copy()
 
     @property
     def label(self) -> str:
-        """The problem in a few words."""
+        """Short description of the problem."""
         kind = type(self._module.module).__name__
         return f"{kind} with {self.dim} parameters, {pluralize(self.n_workers, 'worker')}"
 
     def __getstate__(self) -> dict[str, Any]:
-        """Return all that there is; with device "auto" on the CPU: there may be no other.
+        """Return the state, moved to the CPU for device "auto" since the receiver may lack a GPU.
 
-        With it the default dtype, which another process takes over: modules make tensors in it.
+        It includes torch's default dtype, which other processes adopt because modules create
+        tensors in it.
         """
         settings = {"_settings": (os.getpid(), torch.get_default_dtype())}
-        if self._wanted == _AUTO and self.device.type != "cpu":
+        if self._requested_device == _AUTO and self.device.type != "cpu":
             moved = object.__new__(type(self))
             moved.__dict__.update(self.__dict__, _module=copy.deepcopy(self._module))
-            moved._bring_to(torch.device("cpu"))
+            moved._move_to(torch.device("cpu"))
             return moved.__dict__ | settings
         return self.__dict__ | settings
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        """Take over what `__getstate__` returned."""
+        """Restore the state and, in another process, the default dtype."""
         self.__dict__.update(state)
         process, dtype = self.__dict__.pop("_settings")
         if process != os.getpid():
             torch.set_default_dtype(dtype)
-        if self._wanted == _AUTO:
-            self._bring_to(_device(_AUTO))
+        if self._requested_device == _AUTO:
+            self._move_to(_resolve_device(_AUTO))
 
     def part_of(self, worker: int) -> Problem:
-        """Return the problem with the rows of one worker alone, unless all share them."""
+        """Return a problem that holds only the data that one worker needs.
+
+        Parameters
+        ----------
+        worker : int
+            Index of the worker.
+        """
         if self.n_workers > 1 and self._training.is_shared:
             return self
         part = copy.copy(self)
@@ -495,69 +543,109 @@ class TorchProblem(VectorizedProblem):
 
     @property
     def is_split(self) -> bool:
-        """Whether workers have different rows."""
+        """Whether the workers have different data."""
         return not self._training.is_shared
 
     def for_threads(self, places: Sequence[np.ndarray], needed: NeededRange | None) -> Problem:
-        """Return the problem whose modules have their parameters in these arrays themselves, and
-        differentiate only the tensors that are needed; either as far as the module allows."""
+        """Return a copy of the problem that is optimized for threads that share the model.
+
+        Each optimization is used only if the module supports it.
+
+        Parameters
+        ----------
+        places : sequence of numpy.ndarray
+            Arrays of shape (dim,) that the module's parameters may view without a copy.
+        needed : callable or None
+            Function (worker, draw) that returns the coordinate range to differentiate.
+        """
         return adapt_to_threads(self, places, needed)
 
     def pack(self, dtype: Any) -> Packed:
-        """Return no data; refuse a dtype in which the module cannot compute."""
+        """Check that the module can compute in `dtype`, and return an empty data pack.
+
+        Parameters
+        ----------
+        dtype : numpy.dtype or str
+            Data type of the run.
+        """
         name = np.dtype(dtype).name
-        if name not in self._computes_in:
+        if name not in self._dtype_errors:
             try:
                 self.gradient(as_array(self._module.start).astype(name), 0)
-                self._computes_in[name] = ""
+                self._dtype_errors[name] = ""
             except Exception as error:
-                self._computes_in[name] = describe_error(error)
-        if self._computes_in[name]:
+                self._dtype_errors[name] = describe_error(error)
+        if self._dtype_errors[name]:
             raise AsgradError(
-                f"TorchProblem: the module must compute in {name} if a run is to, got "
-                f"{self._computes_in[name]}; leave dtype out, its own is {self.dtype}."
+                f"TorchProblem: the module must compute in {name} for a run with that dtype, "
+                f"got {self._dtype_errors[name]}; omit dtype to use the module's {self.dtype}."
             )
         return super().pack(dtype)
 
     def sampled_loss(
         self, module: torch.nn.Module, worker: int, draw: int, rng: np.random.Generator
     ) -> torch.Tensor:
-        """Return the loss of a module, such as `module_at` returns, on the rows of a gradient.
+        """Return the differentiable loss on a gradient's mini-batch, for custom training loops.
 
-        For those who train the module themselves; parameters as of `gradient`.
+        Parameters
+        ----------
+        module : torch.nn.Module
+            Module to call, such as one returned by `module_at`.
+        worker : int
+            Index of the worker.
+        draw : int
+            Index of the worker's stochastic gradient.
+        rng : numpy.random.Generator
+            Generator for sampling and augmentation.
         """
         with self._seeded(rng):
             return self._module.call_with_loss(module, *self._sample(worker, draw, rng))[0]
 
     def loss(self, x: np.ndarray) -> float:
-        """Return f(x)."""
+        """Return f(x) for a model x of shape (dim,)."""
         with reproducible_settings(self.device):
             return float(self._evaluation.objective(self._flat(x))[0])
 
     def full_gradient(self, x: np.ndarray) -> np.ndarray:
-        """Return ∇f(x), of shape (dim,)."""
+        """Return ∇f(x) over the evaluated samples; x and the result have shape (dim,)."""
         with reproducible_settings(self.device):
             flat = self._flat(x).requires_grad_()
             self._evaluation.objective(flat)
             return as_array(flat.grad)
 
     def hessian_product(self, x: np.ndarray, direction: np.ndarray, worker: int) -> np.ndarray:
-        """Return ∇²f_worker(x) · direction, over the rows of an evaluation, of shape (dim,)."""
+        """Return the Hessian-vector product ∇²f_worker(x) · direction, of shape (dim,).
+
+        Parameters
+        ----------
+        x, direction : numpy.ndarray of shape (dim,)
+            Model and vector.
+        worker : int
+            Worker whose evaluated samples are used.
+        """
         with reproducible_settings(self.device):
-            flat, along = self._flat(x).requires_grad_(), self._flat(direction)
+            flat, vector = self._flat(x).requires_grad_(), self._flat(direction)
             shard = min(worker, len(self._training.evaluated) - 1)
-            total = torch.zeros_like(along)
-            shares = self._evaluation.shares(self._training, shard)
-            pieces = self._training.iter_chunks(shard, self._evaluation.chunk_size)
-            for k, batch in enumerate(pieces):
+            total = torch.zeros_like(vector)
+            weights = self._evaluation.shares(self._training, shard)
+            chunks = self._training.iter_chunks(shard, self._evaluation.chunk_size)
+            for k, batch in enumerate(chunks):
                 with self._evaluation.seeded(shard, k):
-                    loss = self._module.losses(flat, *batch)[0] * shares[k]
-                (slope,) = torch.autograd.grad(loss, flat, create_graph=True)
-                total += torch.autograd.grad(slope @ along, flat)[0]
+                    loss = self._module.losses(flat, *batch)[0] * weights[k]
+                (gradient,) = torch.autograd.grad(loss, flat, create_graph=True)
+                total += torch.autograd.grad(gradient @ vector, flat)[0]
             return as_array(total)
 
     def local_gradient(self, x: np.ndarray, worker: int) -> np.ndarray:
-        """Return ∇f_worker(x) over the worker's rows that are evaluated, of shape (dim,)."""
+        """Return ∇f_worker(x), of shape (dim,).
+
+        Parameters
+        ----------
+        x : numpy.ndarray of shape (dim,)
+            Model.
+        worker : int
+            Worker whose evaluated samples are used.
+        """
         check_integer("TorchProblem", "worker", worker, minimum=0, maximum=self.n_workers - 1)
         with reproducible_settings(self.device):
             flat = self._flat(x).requires_grad_()
@@ -565,83 +653,111 @@ class TorchProblem(VectorizedProblem):
             return as_array(flat.grad)
 
     def test_loss(self, x: np.ndarray) -> float:
-        """Return the loss at x on the test rows; NaN where there are none."""
+        """Return the test loss of a model x of shape (dim,), or NaN without test data."""
         with reproducible_settings(self.device):
             return float(self._evaluation.measure(self._flat(x))[2])
 
     def accuracy(self, x: np.ndarray) -> float:
-        """Return the share of right predictions, on the test rows if there are any.
+        """Return the accuracy of a model x of shape (dim,), on the test data if there is any.
 
-        NaN unless targets are classes, or give every class its share of a row.
+        The result is NaN unless the targets are class labels or class probabilities.
         """
         with reproducible_settings(self.device):
             return float(self._evaluation.measure(self._flat(x))[1])
 
     def module_at(self, x: np.ndarray) -> torch.nn.Module:
-        """Return a copy of the module with the parameters x, in the modes that it was given in.
+        """Return a copy of the module with the parameters x and its original training modes.
 
-        Buffers that training changes, such as BatchNorm's running statistics, are those of an
-        evaluation at x: after .eval() it predicts what the accuracy is the share of.
+        Buffers that training changes, such as BatchNorm's running statistics, come from an
+        evaluation at x. After `.eval()` the module makes the predictions that `accuracy` scores.
+
+        Parameters
+        ----------
+        x : numpy.ndarray of shape (dim,)
+            Model, such as `run.model`.
         """
         if np.shape(x) != (self.dim,):
-            got = np.shape(x) or f"{short_repr(x)}; of a run give run.model"
+            got = np.shape(x) or f"{short_repr(x)}; for a run, pass run.model"
             raise AsgradError(f"TorchProblem: a model must have shape ({self.dim},), got {got}.")
         with reproducible_settings(self.device):
             flat = self._flat(x)
-            buffers = self._evaluation.objective(flat)[2] if self._evaluation.updates_buffers else None
+            buffers = (
+                self._evaluation.objective(flat)[2] if self._evaluation.updates_buffers else None
+            )
             return self._module.with_parameters(flat, buffers)
 
     def predictions(self, x: np.ndarray) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return the outputs for the test rows at x, and their targets, for measures of your own.
+        """Return the module's outputs in evaluation mode and the targets, for custom metrics.
 
-        Of the module in evaluation mode; without test rows, for the training rows of evaluations.
-        Where batches are padded to different lengths, shorter ones are filled up: outputs with 0,
-        targets with what the loss ignores, or -100 (real ones with NaN).
+        Parameters
+        ----------
+        x : numpy.ndarray of shape (dim,)
+            Model.
+
+        Returns
+        -------
+        outputs, targets : torch.Tensor
+            One row per evaluated test sample, or per evaluated training sample without test data.
+            If batches differ in length, outputs are padded with 0 and targets with the loss's
+            ignore index (by default -100), or with NaN if they are floats.
         """
         with reproducible_settings(self.device):
             return self._evaluation.predictions(self._flat(x))
 
     def save(self, x: np.ndarray, path: str | Path) -> None:
-        """Write the state_dict of `module_at(x)`, to a .safetensors file or, as torch does, a .pt.
+        """Write the state_dict of `module_at(x)` to a file.
 
-        `x0=path` starts a run there, and `module.load_state_dict` takes it without asgrad.
+        The file can be passed as `x0`, or loaded with `module.load_state_dict` without asgrad.
+
+        Parameters
+        ----------
+        x : numpy.ndarray of shape (dim,)
+            Model.
+        path : str or Path
+            Destination: a .safetensors file, or a .pt file as `torch.save` writes it.
         """
         write_state(self.module_at(x), path)
 
 
 def _function_name(function: Any) -> str:
-    """Return a function's name with its module; what a loss that is a module says of itself."""
+    """Return a function's qualified name, or the repr of an `nn.Module`. Stored in runs."""
     if function is None or isinstance(function, torch.nn.Module):
         return strip_addresses(str(function))
     named = function if hasattr(function, "__qualname__") else type(function)
     return f"{named.__module__}.{named.__qualname__}"
 
 
-def _options_of(owner: str, function: Any) -> dict[str, Any]:
-    """Return the numbers and tensors that a function is set to."""
+def _get_function_options(prefix: str, function: Any) -> dict[str, Any]:
+    """Return a function's numeric and tensor options, keyed by "prefix.name"."""
     return {
-        f"{owner}.{name}": list(iter_arrays(value)) if isinstance(value, torch.Tensor) else value
+        f"{prefix}.{name}": list(iter_arrays(value)) if isinstance(value, torch.Tensor) else value
         for name, value in constructor_arguments(function).items()
         if value is None or isinstance(value, Real | torch.Tensor)
     }
 
 
-def _settings_of(module: torch.nn.Module) -> dict[str, Any]:
-    """Return the numbers that layers were made with, by class and name; of PyTorch's own layers
-    they stand in the module's text."""
-    found: dict[str, list[float]] = {}
+def _get_layer_options(module: torch.nn.Module) -> dict[str, Any]:
+    """Return the numeric options of user-defined layers, keyed by "class.name".
+
+    The options of PyTorch's own layers already appear in the module's repr.
+    """
+    options: dict[str, list[float]] = {}
     for layer in module.modules():
         if type(layer).__module__.startswith("torch."):
             continue
         for name, value in constructor_arguments(layer).items():
-            for one in value.values() if isinstance(value, dict) else (value,):  # by adapter
-                if isinstance(one, Real):
-                    found.setdefault(f"{type(layer).__name__}.{name}", []).append(float(one))
-    return {name: each[0] if len(set(each)) == 1 else each for name, each in found.items()}
+            for number in (
+                value.values() if isinstance(value, dict) else (value,)
+            ):  # one per adapter
+                if isinstance(number, Real):
+                    options.setdefault(f"{type(layer).__name__}.{name}", []).append(float(number))
+    return {
+        name: values[0] if len(set(values)) == 1 else values for name, values in options.items()
+    }
 
 
-def _device(wanted: Any) -> torch.device:
-    """Return the device of that name in this process."""
-    if wanted == _AUTO:
+def _resolve_device(name: Any) -> torch.device:
+    """Return the device with this name, resolving "auto" for the current process."""
+    if name == _AUTO:
         return torch.device("cuda" if torch.cuda.is_available() else "cpu")
-    return torch.device(wanted)
+    return torch.device(name)

@@ -1,7 +1,8 @@
-"""The global generators of torch, NumPy and Python, from which modules and data sets draw.
+"""Seeding of the global random generators of torch, NumPy and Python.
 
-All threads share them. What draws from them is therefore computed by one thread at a time, and
-finds them seeded by what it is computed for: so it draws the same again in a replay.
+Modules and datasets use these generators, and all threads share them. Code that draws from them
+therefore runs in one thread at a time, seeded by the job that it computes, so that a replay makes
+the same draws. Workers are blocked from them while an `on_evaluation` callback runs.
 """
 
 from __future__ import annotations
@@ -15,56 +16,62 @@ from typing import Any
 import numpy as np
 import torch
 
-_ONE_AT_A_TIME = threading.Condition(threading.RLock())
-_KEPT_OUT: list[set[threading.Thread]] = []
+_RNG_LOCK = threading.Condition(threading.RLock())
+_BLOCKED_THREADS: list[set[threading.Thread]] = []
 
 
 @contextmanager
 def seed_global_rngs(*words: int) -> Iterator[None]:
-    """Seed the global generators by some integers >= 0, then give them back as they were."""
+    """Lock the global generators, seed them from integers >= 0, and restore them on exit."""
     seed = int(np.random.SeedSequence(words).generate_state(1)[0])
-    with _in_turn(), torch.random.fork_rng(devices=range(torch.cuda.device_count())):
-        numpys, pythons = np.random.get_state(), random.getstate()  # noqa: NPY002
+    with _lock_rngs(), torch.random.fork_rng(devices=range(torch.cuda.device_count())):
+        numpy_state, python_state = np.random.get_state(), random.getstate()  # noqa: NPY002
         try:
             torch.manual_seed(seed)
             np.random.seed(seed)  # noqa: NPY002
             random.seed(seed)
             yield
         finally:
-            np.random.set_state(numpys)  # noqa: NPY002
-            random.setstate(pythons)
+            np.random.set_state(numpy_state)  # noqa: NPY002
+            random.setstate(python_state)
 
 
 @contextmanager
-def _in_turn() -> Iterator[None]:
-    """Have the generators to oneself."""
-    me = threading.current_thread()
-    with _ONE_AT_A_TIME:
-        _ONE_AT_A_TIME.wait_for(lambda: not any(me in threads for threads in _KEPT_OUT))
+def _lock_rngs() -> Iterator[None]:
+    """Acquire exclusive use of the global generators."""
+    current = threading.current_thread()
+    with _RNG_LOCK:
+        _RNG_LOCK.wait_for(lambda: not any(current in threads for threads in _BLOCKED_THREADS))
         yield
 
 
 @contextmanager
 def block_worker_rngs() -> Iterator[None]:
-    """Let no worker of a live run draw, so that a callback may; threads of its own may as well."""
-    ours = (one for one in threading.enumerate() if one.name.startswith("asgrad-"))
-    workers = {one for one in ours if one.name != "asgrad-evaluation"}
+    """Block worker threads from the global generators, so that a callback can use them."""
+    asgrad_threads = (
+        thread for thread in threading.enumerate() if thread.name.startswith("asgrad-")
+    )
+    workers = {thread for thread in asgrad_threads if thread.name != "asgrad-evaluation"}
     workers.discard(threading.current_thread())
-    with _ONE_AT_A_TIME:
-        _KEPT_OUT.append(workers)
+    with _RNG_LOCK:
+        _BLOCKED_THREADS.append(workers)
     try:
         yield
     finally:
-        with _ONE_AT_A_TIME:
-            _KEPT_OUT.remove(workers)
-            _ONE_AT_A_TIME.notify_all()
+        with _RNG_LOCK:
+            _BLOCKED_THREADS.remove(workers)
+            _RNG_LOCK.notify_all()
 
 
 def get_global_rng_state(device: torch.device) -> list[bytes]:
-    """Return what changes when somebody draws from a global generator."""
-    torchs = [torch.random.get_rng_state()]
+    """Return the states of the global generators, to detect whether code has drawn from them."""
+    torch_states = [torch.random.get_rng_state()]
     if device.type == "cuda":
-        torchs.append(torch.cuda.get_rng_state(device))
-    numpys: Any = np.random.get_state()  # noqa: NPY002
-    others = [numpys[1].tobytes(), bytes(str(numpys[2]), "ascii"), repr(random.getstate()).encode()]
-    return [state.numpy().tobytes() for state in torchs] + others
+        torch_states.append(torch.cuda.get_rng_state(device))
+    numpy_state: Any = np.random.get_state()  # noqa: NPY002
+    others = [
+        numpy_state[1].tobytes(),
+        bytes(str(numpy_state[2]), "ascii"),
+        repr(random.getstate()).encode(),
+    ]
+    return [state.numpy().tobytes() for state in torch_states] + others

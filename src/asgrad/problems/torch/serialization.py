@@ -1,7 +1,7 @@
-"""Data on their way to other processes; needs the extra `torch`.
+"""Pickling of datasets with large tensors replaced by NumPy arrays.
 
-Of an array that Ray has put on a machine all processes there read the same memory; of a tensor each
-makes a copy. So large tensors travel as arrays.
+All processes on a machine share the memory of an array in Ray's object store, whereas each makes
+its own copy of a tensor.
 """
 
 from __future__ import annotations
@@ -16,66 +16,72 @@ import numpy as np
 import torch
 
 _LARGE = 1 << 20  # bytes
-_FEW = 1000  # longer lists are of items
+_MAX_LENGTH = 1000  # longer containers hold samples and are not searched
 _DEPTH = 12
 
 
-class _StandIn:
-    """Arrives as what a function makes, which is then given a state."""
+class _PickleProxy:
+    """Object that unpickles as `make(argument)`, with `state` then applied to the result."""
 
-    def __init__(self, make: Callable[[Any], Any], said: Any):
-        self._make, self._said = make, said
+    def __init__(self, make: Callable[[Any], Any], argument: Any):
+        self._make, self._argument = make, argument
         self.state: Any = None
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Return how it becomes that."""
-        return self._make, (self._said,), self.state
+        """Return the pickle recipe of the replaced object."""
+        return self._make, (self._argument,), self.state
 
 
-def _tensor_of(array: np.ndarray) -> torch.Tensor:
-    """Return a tensor on an array's memory, to which nobody writes: data stay as they are."""
+def _wrap_array(array: np.ndarray) -> torch.Tensor:
+    """Return a tensor that shares an array's memory, which may be read-only; data are never
+    written.
+    """
     with warnings.catch_warnings(action="ignore"):
         return torch.from_numpy(array)
 
 
-def _blank(kind: Any) -> Any:
-    """Return an object of a class, without attributes."""
+def _new_instance(kind: Any) -> Any:
+    """Return an uninitialized instance of a class."""
     return kind.__new__(kind)
 
 
-def prepare_for_pickling(data: Any, known: dict[int, Any] | None = None, depth: int = _DEPTH) -> Any:
-    """Return what arrives as `data` does, with arrays for its large tensors; `data` is not changed.
+def prepare_for_pickling(data: Any, memo: dict[int, Any] | None = None, depth: int = _DEPTH) -> Any:
+    """Return an object that unpickles like `data` but sends large tensors as arrays.
 
-    They are looked for in tuples, lists, dicts, and the attributes of plain data sets. What stands
-    in several places is sent once: `known` has what it became, by its id.
+    Tuples, lists, dicts and the attributes of plain datasets are searched to `depth` levels. `data`
+    is not modified. `memo` maps ids to replacements, so that shared objects are sent once.
     """
-    known = {} if known is None else known
-    if id(data) in known or depth == 0:
-        return known.get(id(data), data)
-    inner = partial(prepare_for_pickling, known=known, depth=depth - 1)
-    made: Any
+    memo = {} if memo is None else memo
+    if id(data) in memo or depth == 0:
+        return memo.get(id(data), data)
+    convert = partial(prepare_for_pickling, known=memo, depth=depth - 1)
+    replacement: Any
     if type(data) is torch.Tensor:
-        with suppress(TypeError, RuntimeError):  # of another dtype, layout or device than NumPy's
+        with suppress(TypeError, RuntimeError):  # NumPy lacks this dtype, layout or device
             if data.nbytes >= _LARGE and data.is_contiguous():
-                known[id(data)] = _StandIn(_tensor_of, data.numpy())
-    elif type(data) is dict and len(data) <= _FEW:
-        made = known[id(data)] = {}
-        made.update({name: inner(part) for name, part in data.items()})
-    elif type(data) is list and len(data) <= _FEW:
-        made = known[id(data)] = []
-        made.extend(map(inner, data))
-    elif type(data) is tuple and len(data) <= _FEW:
-        return tuple(map(inner, data))
-    elif _is_plain(data):
-        made = known[id(data)] = _StandIn(_blank, type(data))
-        made.state = inner(vars(data)) or None
-    return known.get(id(data), data)
+                memo[id(data)] = _PickleProxy(_wrap_array, data.numpy())
+    elif type(data) is dict and len(data) <= _MAX_LENGTH:
+        replacement = memo[id(data)] = {}
+        replacement.update({name: convert(part) for name, part in data.items()})
+    elif type(data) is list and len(data) <= _MAX_LENGTH:
+        replacement = memo[id(data)] = []
+        replacement.extend(map(convert, data))
+    elif type(data) is tuple and len(data) <= _MAX_LENGTH:
+        return tuple(map(convert, data))
+    elif _is_plain_dataset(data):
+        replacement = memo[id(data)] = _PickleProxy(_new_instance, type(data))
+        replacement.state = convert(vars(data)) or None
+    return memo.get(id(data), data)
 
 
-def _is_plain(data: Any) -> bool:
-    """Say whether something is a data set that is all in its attributes, and has no say in how it
-    is sent."""
-    kind, ways = type(data), ("__getstate__", "__reduce__", "__reduce_ex__", "__new__")
-    as_any = all(getattr(kind, way) is getattr(object, way) for way in ways)
+def _is_plain_dataset(data: Any) -> bool:
+    """Return True if `data` is a dataset with default pickling and all its state in `__dict__`."""
+    kind, hooks = type(data), ("__getstate__", "__reduce__", "__reduce_ex__", "__new__")
+    uses_defaults = all(getattr(kind, hook) is getattr(object, hook) for hook in hooks)
     has_slots = any(vars(base).get("__slots__") for base in kind.__mro__)
-    return as_any and not has_slots and hasattr(kind, "__getitem__") and hasattr(data, "__dict__")
+    return (
+        uses_defaults
+        and not has_slots
+        and hasattr(kind, "__getitem__")
+        and hasattr(data, "__dict__")
+    )

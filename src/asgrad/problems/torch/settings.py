@@ -1,4 +1,4 @@
-"""The settings of PyTorch under which asgrad computes; needs the extra `torch`."""
+"""The PyTorch settings under which gradients are bitwise reproducible."""
 
 from __future__ import annotations
 
@@ -11,35 +11,36 @@ _CPU = torch.device("cpu")
 
 
 def reproducible_settings(device: torch.device) -> AbstractContextManager[None]:
-    """Compute with one torch thread, with autograd and without autocast; give the settings back.
+    """Return a context with one torch thread, autograd enabled and autocast disabled.
 
-    Bits depend on all of them, and a caller may have set any in one thread and not in another.
+    Results depend bitwise on these settings, and a caller may have changed them in some threads
+    only. They are restored on exit.
     """
-    as_wanted = torch.get_num_threads() == 1 and torch.is_grad_enabled()
-    if as_wanted and not (torch.is_inference_mode_enabled() or _casts(device)):
+    is_set = torch.get_num_threads() == 1 and torch.is_grad_enabled()
+    if is_set and not (torch.is_inference_mode_enabled() or _is_autocast_enabled(device)):
         return nullcontext()
-    return _changed_settings(device)
+    return _override_settings(device)
 
 
-def _casts(device: torch.device) -> bool:
-    """Say whether operations compute in another dtype."""
-    # To name the device takes microseconds.
+def _is_autocast_enabled(device: torch.device) -> bool:
+    """Return True if autocast is enabled for the device."""
+    # Reading `device.type` takes microseconds, so try a cheaper test first.
     is_any = device != _CPU or torch._C._is_any_autocast_enabled()
     return is_any and torch.is_autocast_enabled(device.type)
 
 
 @contextmanager
-def _changed_settings(device: torch.device) -> Iterator[None]:
-    """Change all settings that are not as `reproducible_settings` says."""
-    with ExitStack() as given_back:
+def _override_settings(device: torch.device) -> Iterator[None]:
+    """Apply the settings of `reproducible_settings` that differ, and restore them on exit."""
+    with ExitStack() as stack:
         n_threads = torch.get_num_threads()
         if n_threads != 1:
             torch.set_num_threads(1)
-            given_back.callback(torch.set_num_threads, n_threads)
+            stack.callback(torch.set_num_threads, n_threads)
         if torch.is_inference_mode_enabled():
-            given_back.enter_context(torch.inference_mode(False))
+            stack.enter_context(torch.inference_mode(False))
         if not torch.is_grad_enabled():
-            given_back.enter_context(torch.enable_grad())
-        if _casts(device):
-            given_back.enter_context(torch.autocast(device.type, enabled=False))
+            stack.enter_context(torch.enable_grad())
+        if _is_autocast_enabled(device):
+            stack.enter_context(torch.autocast(device.type, enabled=False))
         yield

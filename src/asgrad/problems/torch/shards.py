@@ -1,4 +1,4 @@
-"""Rows for PyTorch modules, dealt out to workers; needs the extra `torch`."""
+"""Sample storage for `TorchProblem`, its partition into worker shards, and mini-batch sampling."""
 
 from __future__ import annotations
 
@@ -21,70 +21,70 @@ from asgrad.problems.torch.batch import (
     Batch,
     DefaultCollate,
     as_batch,
-    to_device,
-    map_tensors,
     copy_views,
-    iter_arrays,
     get_tensors,
+    iter_arrays,
+    map_tensors,
+    to_device,
 )
 from asgrad.problems.torch.random import seed_global_rngs
 from asgrad.problems.torch.serialization import prepare_for_pickling
 from asgrad.problems.torch.settings import reproducible_settings
 
-_LOOKS_EVERY = 16  # batches
+_RECHECK_INTERVAL = 16  # batches
 _COLLATE_TIMEOUT = 2.0  # seconds
-_COLLATING: list[Any] = [threading.RLock(), 0.0]  # and since when it is held
+_COLLATE_LOCK: list[Any] = [threading.RLock(), 0.0]  # the lock and the time when it was acquired
 
 
 class TensorSource:
-    """Rows that stand in tensors, one after the other."""
+    """Samples stored in memory as tensors with one row per sample."""
 
     draws = False
-    """Whether rows are drawn anew, from a global generator, whenever they are read."""
+    """Whether reading a sample uses a global random generator."""
 
     def __init__(self, inputs: Any, targets: Any):
         self.inputs, self.targets = inputs, targets
         self.n_rows = len(get_tensors((inputs, targets))[0])
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Return what another process is sent."""
+        """Pickle large tensors as arrays."""
         return TensorSource, prepare_for_pickling((self.inputs, self.targets))
 
     def take(self, rows: Any) -> Batch:
-        """Return some rows: a slice, or int64 of shape (n_rows,)."""
+        """Return the samples selected by a slice or an int64 index array."""
         picked = rows if isinstance(rows, slice) else torch.from_numpy(rows)
 
         def pick(part: torch.Tensor) -> torch.Tensor:
             if isinstance(picked, slice) or not (part.is_cpu and part.is_contiguous()):
                 return part[picked]
-            return part.index_select(0, picked)  # the same, in half the time
+            return part.index_select(0, picked)  # same result, twice as fast
 
         return Batch(map_tensors(pick, self.inputs), map_tensors(pick, self.targets))
 
     def ordered(self, order: np.ndarray) -> TensorSource:
-        """Return the rows in another order."""
+        """Return a source with the samples at the indices `order`."""
         return TensorSource(*self.take(order))
 
     part = ordered
 
     def to_device(self, device: torch.device) -> TensorSource:
-        """Return the rows on a device."""
+        """Return a source with the samples on `device`."""
         return TensorSource(*map_tensors(lambda part: part.to(device), (self.inputs, self.targets)))
 
     def probe_targets(self) -> Any:
-        """Return the targets of all rows."""
+        """Return the targets of all samples."""
         return self.targets
 
     def parts(self) -> tuple[np.ndarray, ...]:
-        """Return what tells these rows from others."""
+        """Return the arrays that identify this data."""
         return tuple(iter_arrays((self.inputs, self.targets)))
 
 
 class BatchBuffer:
-    """One thread's batch, into which it gathers rows again and again.
+    """Reusable mini-batch tensors, into which one thread gathers its samples.
 
-    NumPy does that in a fifth of the time in which PyTorch makes new tensors. These are PyTorch's
-    own, aligned as ever: bits may depend on that.
+    Gathering with NumPy takes a fifth of the time that PyTorch needs to create new tensors. The
+    tensors are allocated by PyTorch, because results may depend bitwise on their alignment.
     """
 
     def __init__(self, source: TensorSource, n_rows: int):
@@ -92,338 +92,361 @@ class BatchBuffer:
         self._batch = source.take(np.zeros(n_rows, np.int64))
         pairs = zip(get_tensors(source.take(slice(None))), get_tensors(self._batch), strict=True)
         self._pairs: list[tuple[np.ndarray, np.ndarray]] | None = None
-        with suppress(TypeError, RuntimeError):  # of another dtype, layout or device than NumPy's
+        with suppress(TypeError, RuntimeError):  # NumPy lacks this dtype, layout or device
             arrays = [(whole.numpy(), part.numpy()) for whole, part in pairs]
-            if all(one.flags.c_contiguous for pair in arrays for one in pair):
+            if all(array.flags.c_contiguous for pair in arrays for array in pair):
                 self._pairs = arrays
 
     def take(self, rows: np.ndarray, first: int = 0) -> Batch:
-        """Return some rows, counted from `first`, which stay until others are taken."""
+        """Return the samples `first + rows`. The next call overwrites them."""
         if self._pairs is None:
             return self.source.take(first + rows)
         for whole, part in self._pairs:
-            whole[first:].take(rows, 0, part, "clip")  # "raise" would go by way of a copy
-        # New objects: a module may give them a gradient or other numbers, or know them again.
-        (inputs, targets), anew = self._batch, torch.Tensor.detach
-        return Batch(map_tensors(anew, inputs), map_tensors(anew, targets))
+            whole[first:].take(rows, 0, part, "clip")  # mode "raise" would make a copy
+        # New tensor objects, since a module may set their grad or data, or cache by identity.
+        (inputs, targets), detach = self._batch, torch.Tensor.detach
+        return Batch(map_tensors(detach, inputs), map_tensors(detach, targets))
 
 
 class DatasetSource:
-    """Rows that are items of a data set, read and put together whenever they are needed.
+    """Samples that are read from a dataset and collated on demand.
 
     Parameters
     ----------
-    data : map-style data set, or a list of items
+    data : map-style dataset or list
+        The items.
     collate : callable
-        collate(items) → a batch.
-    taken : sequence of str
-        What the module's parameters are called.
-    known : array of int
-        Some items, from which is seen what all are like.
+        Function that makes a batch from a list of items.
+    arg_names : sequence of str
+        Parameter names of the module's `forward`.
+    known : sequence of int
+        Indices of the items that are probed as representatives of the dataset.
     draws : bool
-        Whether items, or batches of them, are drawn anew, from a global generator, whenever they
-        are read.
-    marks : dict of int to tuple, optional
-        What `compute_checksum` says of some items. They must stay as they are, and all others as they are
-        when they are first read.
-    drawn_marks : dict of int to tuple, optional
-        The same of items that are drawn anew, see `compute_seeded_checksum`; one is read again now and then.
+        Whether reading or collating items uses a global random generator.
+    checksums : dict of int to tuple, optional
+        `compute_checksum` of some items, by index. If given, every item must stay as it was when
+        first read.
+    seeded_checksums : dict of int to tuple, optional
+        `compute_seeded_checksum` of some random items. One of them is rechecked periodically.
     """
 
     def __init__(
         self,
         data: Any,
         collate: Callable[[list], Any],
-        taken: Sequence[str],
+        arg_names: Sequence[str],
         known: Sequence[int],
         draws: bool = False,
-        marks: Mapping[int, tuple[int, int]] | None = None,
-        drawn_marks: Mapping[int, tuple[int, int]] | None = None,
+        checksums: Mapping[int, tuple[int, int]] | None = None,
+        seeded_checksums: Mapping[int, tuple[int, int]] | None = None,
     ):
         self.data, self.collate, self.known, self.draws = data, collate, known, draws
-        self._taken, self.seeded_checksums, self._n_batches = taken, drawn_marks or {}, 0
+        self._arg_names, self.seeded_checksums, self._n_batches = (
+            arg_names,
+            seeded_checksums or {},
+            0,
+        )
         self.n_rows = self.n_items = len(data)
-        self._marks = np.zeros(self.n_items if marks else 0, np.uint32)
-        """Of every item that has been read its CRC-32, or 1 for 0."""
-        for i, (_, mark) in (marks or {}).items():
-            self._marks[i] = mark or 1
+        self._checksums = np.zeros(self.n_items if checksums else 0, np.uint32)
+        """CRC-32 of each item. 0 means not read yet, so a CRC of 0 is stored as 1."""
+        for i, (_, crc) in (checksums or {}).items():
+            self._checksums[i] = crc or 1
         self.order = np.arange(self.n_rows)
         self.device = torch.device("cpu")
 
     def __copy__(self) -> DatasetSource:
-        """Return the same, with the very data."""
-        made = object.__new__(DatasetSource)
-        vars(made).update(vars(self))
-        return made
+        """Return a shallow copy, bypassing the conversion in `__getstate__`."""
+        clone = object.__new__(DatasetSource)
+        vars(clone).update(vars(self))
+        return clone
 
     def __getstate__(self) -> dict[str, Any]:
-        """Return what another process is sent."""
+        """Return the state with large tensors as arrays."""
         return vars(self) | {"data": prepare_for_pickling(self.data)}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        """Take it over; marks are written to."""
-        vars(self).update(state, _marks=state["_marks"].copy())
+        """Restore the state, copying the checksums because they must be writable."""
+        vars(self).update(state, _checksums=state["_checksums"].copy())
 
     def take(self, rows: Any) -> Batch:
-        """Return some rows: a slice, or int64 of shape (n_rows,)."""
+        """Return the samples selected by a slice or an int64 index array."""
         picked = self.order[rows].tolist()
         if len(self.data) != self.n_items:
             raise AsgradError(
-                f"TorchProblem: the data set must stay as it was, with {self.n_items} items, got "
+                f"TorchProblem: the dataset must not change its length of {self.n_items}, got "
                 f"{len(self.data)}."
             )
         items = [read_item(self.data, i) for i in picked]
-        for i, item in zip(picked, items if self._marks.size else (), strict=False):
-            mark = compute_checksum(item)[1] or 1
-            self._marks[i] = self._marks[i] or mark
-            _check_mark(i, mark, self._marks[i])
-        turn, rest = divmod(self._n_batches, _LOOKS_EVERY)
-        if self.seeded_checksums and rest == 0:
-            i = list(self.seeded_checksums)[turn % len(self.seeded_checksums)]
-            _check_mark(i, compute_seeded_checksum(self.data, i), self.seeded_checksums[i])
-        self._n_batches += 1  # not before: what has changed is refused from then on
-        batch = as_batch(collate_items(self.collate, items, picked), self._taken)
+        for i, item in zip(picked, items if self._checksums.size else (), strict=False):
+            crc = compute_checksum(item)[1] or 1
+            self._checksums[i] = self._checksums[i] or crc
+            _check_item_unchanged(i, crc, self._checksums[i])
+        n_checks, remainder = divmod(self._n_batches, _RECHECK_INTERVAL)
+        if self.seeded_checksums and remainder == 0:
+            i = list(self.seeded_checksums)[n_checks % len(self.seeded_checksums)]
+            _check_item_unchanged(
+                i, compute_seeded_checksum(self.data, i), self.seeded_checksums[i]
+            )
+        self._n_batches += 1  # after the check, so that a failure repeats
+        batch = as_batch(collate_items(self.collate, items, picked), self._arg_names)
         return Batch(*to_device(self.device, batch))
 
     def ordered(self, order: np.ndarray) -> DatasetSource:
-        """Return the rows in another order."""
+        """Return a source with the samples at the indices `order`."""
         moved = copy.copy(self)
         moved.order = self.order[order]
         moved.n_rows = len(order)
         return moved
 
     def part(self, rows: np.ndarray) -> DatasetSource:
-        """Return some rows without the others, of a list, or of several data sets if one has them.
+        """Return a source with the given samples that holds as little other data as possible.
 
-        Another data set stays whole: it reads its items from somewhere.
+        A list is reduced to these items, and a ConcatDataset to the one dataset that contains them.
+        Any other dataset is kept entirely.
         """
-        kept, picked = self.ordered(rows), self.order[rows]
+        subset, picked = self.ordered(rows), self.order[rows]
         if isinstance(self.data, list):
-            kept.data = [copy_views(self.data[i]) for i in picked]
-            kept.order, kept.seeded_checksums = np.arange(picked.size), {}
-            kept._marks = self._marks[:0]  # nobody else has these items
+            subset.data = [copy_views(self.data[i]) for i in picked]
+            subset.order, subset.seeded_checksums = np.arange(picked.size), {}
+            subset._checksums = self._checksums[:0]  # private copies cannot change
         elif isinstance(self.data, ConcatDataset):
             ends = np.array(self.data.cumulative_sizes)
-            owner = int(np.searchsorted(ends, picked[0], side="right"))
-            first = int(ends[owner - 1]) if owner else 0
-            if picked.min() < first or picked.max() >= ends[owner]:
-                return kept
-            kept.data, kept.order = self.data.datasets[owner], picked - first
-            kept._marks = self._marks[first : ends[owner]]
-            drawn = self.seeded_checksums.items()
-            kept.seeded_checksums = {i - first: mark for i, mark in drawn if first <= i < ends[owner]}
-        kept.n_items, kept.known = len(kept.data), [0]
-        return kept
+            dataset_index = int(np.searchsorted(ends, picked[0], side="right"))
+            first = int(ends[dataset_index - 1]) if dataset_index else 0
+            if picked.min() < first or picked.max() >= ends[dataset_index]:
+                return subset
+            subset.data, subset.order = self.data.datasets[dataset_index], picked - first
+            subset._checksums = self._checksums[first : ends[dataset_index]]
+            seeded = self.seeded_checksums.items()
+            subset.seeded_checksums = {
+                i - first: checksum for i, checksum in seeded if first <= i < ends[dataset_index]
+            }
+        subset.n_items, subset.known = len(subset.data), [0]
+        return subset
 
     def to_device(self, device: torch.device) -> DatasetSource:
-        """Return the rows such that batches are on a device."""
+        """Return a source whose batches are on `device`."""
         moved = copy.copy(self)
         moved.device = device
         return moved
 
     def probe_targets(self) -> Any:
-        """Return the targets of some rows."""
+        """Return the targets of the probed items."""
         with seed_global_rngs(0):
-            made = collate_items(
+            collated = collate_items(
                 self.collate, [read_item(self.data, i) for i in self.known], self.known
             )
-            return as_batch(made).targets
+            return as_batch(collated).targets
 
     def parts(self) -> tuple[np.ndarray, ...]:
-        """Return what tells these rows from others, as far as some items do."""
+        """Return arrays that identify this data: the sample order and the probed items."""
         with seed_global_rngs(0):
-            some = [read_item(self.data, i) for i in self.known]
-        return (self.order, *iter_arrays(some))
+            items = [read_item(self.data, i) for i in self.known]
+        return (self.order, *iter_arrays(items))
 
 
 def compute_checksum(item: Any) -> tuple[int, int]:
-    """Return how many bytes there are in an item, and their CRC-32."""
-    n_bytes = mark = 0
-    for numbers in iter_arrays(item):
-        n_bytes += numbers.nbytes
-        mark = zlib.crc32(np.ascontiguousarray(numbers).tobytes(), mark)
-    return n_bytes, mark
+    """Return an item's size in bytes and its CRC-32."""
+    n_bytes = crc = 0
+    for array in iter_arrays(item):
+        n_bytes += array.nbytes
+        crc = zlib.crc32(np.ascontiguousarray(array).tobytes(), crc)
+    return n_bytes, crc
 
 
 def compute_seeded_checksum(data: Any, i: int) -> tuple[int, int]:
-    """Return `compute_checksum` an item that is drawn anew, as it is when generators are seeded by 0."""
+    """Return the checksum of item i, read with the global generators seeded by 0."""
     with seed_global_rngs(0), reproducible_settings(torch.device("cpu")):
         return compute_checksum(read_item(data, i))
 
 
-def _check_mark(i: int, found: Any, known: Any) -> None:
-    """Refuse an item that has changed."""
-    if found != known:
+def _check_item_unchanged(i: int, actual: Any, expected: Any) -> None:
+    """Raise if the checksum of item i has changed."""
+    if actual != expected:
         raise AsgradError(
-            f"TorchProblem: item {i} of the data set must stay as it was when it was first read, "
-            "got another."
+            f"TorchProblem: item {i} of the dataset must not change, but it differs from when "
+            "it was first read."
         )
 
 
 def read_item(data: Any, i: int) -> Any:
-    """Return an item of a data set; name it if it cannot be read."""
+    """Return item i of a dataset, raising an `AsgradError` that names it on failure."""
     try:
         return data[i]
     except Exception as error:
         raise AsgradError(
-            f"TorchProblem: item {i} of the data set cannot be read: {describe_error(error)}; mend "
-            "it, or leave it out with torch.utils.data.Subset."
+            f"TorchProblem: item {i} of the dataset cannot be read: {describe_error(error)}; "
+            "fix it, or exclude it with torch.utils.data.Subset."
         ) from error
 
 
 @contextmanager
-def _collating() -> Iterator[None]:
-    """Let threads call a user's collate_fn in turn: its tokenizer is set anew for every text.
+def _lock_collate() -> Iterator[None]:
+    """Serialize calls to a user's collate_fn, since tokenizers are not thread-safe.
 
-    Who has waited long takes another lock, from now on: the call before may never end.
+    If the lock has been held for `_COLLATE_TIMEOUT` seconds it is replaced, because that call may
+    never return.
     """
-    while not (lock := _COLLATING[0]).acquire(timeout=_COLLATE_TIMEOUT):
-        if _COLLATING[0] is lock and time.monotonic() - _COLLATING[1] >= _COLLATE_TIMEOUT:
-            _COLLATING[0] = threading.RLock()
-    _COLLATING[1] = time.monotonic()
+    while not (lock := _COLLATE_LOCK[0]).acquire(timeout=_COLLATE_TIMEOUT):
+        if _COLLATE_LOCK[0] is lock and time.monotonic() - _COLLATE_LOCK[1] >= _COLLATE_TIMEOUT:
+            _COLLATE_LOCK[0] = threading.RLock()
+    _COLLATE_LOCK[1] = time.monotonic()
     try:
         yield
     finally:
         lock.release()
 
 
-def collate_items(collate: Callable[[list], Any], items: list, numbers: Sequence[int] = ()) -> Any:
-    """Return a batch of items, which have these numbers; say what to do if there is none."""
+def collate_items(collate: Callable[[list], Any], items: list, indices: Sequence[int] = ()) -> Any:
+    """Collate items into a batch; `indices` identify them in the error message on failure."""
     is_default = collate is torch.utils.data.default_collate or isinstance(collate, DefaultCollate)
     try:
-        with nullcontext() if is_default else _collating():
+        with nullcontext() if is_default else _lock_collate():
             return collate(items)
     except Exception as error:
-        remedy = (
-            "; give a collate_fn that puts such items together, for instance by padding them, or, "
-            "if each has all rows of a worker, TensorDataset(inputs, targets) in its place"
+        hint = (
+            "; pass a collate_fn that handles such items (by padding them, for example), or "
+            "wrap each item in TensorDataset(inputs, targets) if it holds one worker's data"
         )
         if not is_default:
-            found = [i for i, item in zip(numbers, items, strict=False) if _fails(collate, item)]
-            is_known = 0 < len(found) < max(len(items), 2)
-            remedy = f"; it fails on item {found[0]} alone" if is_known else ""
-            remedy += "; mend it, or begin anew without what it does not take, by a Subset"
+            failing = [
+                i for i, item in zip(indices, items, strict=False) if _fails_alone(collate, item)
+            ]
+            is_known = 0 < len(failing) < max(len(items), 2)
+            hint = f"; it fails on item {failing[0]} alone" if is_known else ""
+            hint += "; fix it, or start a new run on a Subset without the failing items"
         raise AsgradError(
-            f"TorchProblem: collate_fn fails on {len(items)} items of the data set: "
-            f"{describe_error(error)}{remedy}"
+            f"TorchProblem: collate_fn fails on {len(items)} items of the dataset: "
+            f"{describe_error(error)}{hint}"
         ) from error
 
 
-def _fails(collate: Callable[[list], Any], item: Any) -> bool:
-    """Say whether an item alone cannot be made a batch."""
-    with suppress(Exception), _collating():
+def _fails_alone(collate: Callable[[list], Any], item: Any) -> bool:
+    """Return True if `collate` raises on this item alone."""
+    with suppress(Exception), _lock_collate():
         collate([item])
         return False
     return True
 
 
 class ShardedData:
-    """Inputs and targets on a device, in order of their shards, and which of them are evaluated.
+    """Samples divided into contiguous shards, with the subset of each that is evaluated.
 
-    Every worker has a shard of its own, or there is one shard for all of them.
+    There is either one shard per worker or a single shard for all workers.
 
     Parameters
     ----------
-    source : Tensors or Items
+    source : TensorSource or DatasetSource
+        Samples, ordered by shard.
     bounds : numpy.ndarray
-        int64; rows bounds[i] to bounds[i + 1] − 1 are shard i.
-    n_evaluated : int, optional
-        At most so many, or one a shard, are evaluated: as many of every shard as it has, up to the
-        same number, drawn with `seed`; None: all.
+        int64 of shape (n_shards + 1,): shard i holds samples bounds[i] to bounds[i + 1] − 1.
+    n_evaluated : int or None
+        Maximum number of evaluated samples, divided equally among the shards (at least one each).
+        None: all.
+    seed : int
+        Seed for choosing the evaluated samples.
     """
 
     def __init__(
-        self, source: TensorSource | DatasetSource, bounds: np.ndarray, n_evaluated: int | None, seed: int
+        self,
+        source: TensorSource | DatasetSource,
+        bounds: np.ndarray,
+        n_evaluated: int | None,
+        seed: int,
     ):
         self.source, self.bounds = source, bounds
-        self._marks: dict[Any, tuple[int, int]] = {}
+        self._checksums: dict[Any, tuple[int, int]] = {}
         self.evaluated = [np.arange(first, end) for first, end in pairwise(bounds)]
         if n_evaluated is not None and n_evaluated < source.n_rows:
             rng = generator(stream_key(seed, Purpose.EVALUATION))
-            most = max(1, n_evaluated // len(self.evaluated))
+            limit = max(1, n_evaluated // len(self.evaluated))
             self.evaluated = [
-                rows[np.sort(rng.permutation(len(rows))[:most])] for rows in self.evaluated
+                rows[np.sort(rng.permutation(len(rows))[:limit])] for rows in self.evaluated
             ]
 
     def part_of(self, worker: int) -> ShardedData:
-        """Return the rows of one worker alone, whoever asks for a shard gets that; or these very
-        rows, where their data set would go whole to every worker."""
-        own = np.arange(*self._place(worker))
-        part = self.source.part(own)
+        """Return data with only one worker's shard, or `self` if the dataset cannot be divided."""
+        indices = np.arange(*self._get_range(worker))
+        part = self.source.part(indices)
         if isinstance(part, DatasetSource) and part.data is getattr(self.source, "data", None):
             return self
-        return ShardedData(part, np.array([0, own.size]), 1, 0)
+        return ShardedData(part, np.array([0, indices.size]), 1, 0)
 
     def to_device(self, device: torch.device) -> ShardedData:
-        """Return the rows on a device."""
+        """Return a copy whose batches are on `device`."""
         moved = copy.copy(self)
         moved.source = self.source.to_device(device)
         return moved
 
-    def _place(self, worker: int) -> tuple[int, int]:
-        """Return where a worker's shard begins and ends."""
+    def _get_range(self, worker: int) -> tuple[int, int]:
+        """Return the start and end index of a worker's shard."""
         i = min(worker, len(self.bounds) - 2)
         first, end = self.bounds[i : i + 2].tolist()
         return first, end
 
     def size(self, worker: int) -> int:
-        """Return how many rows a worker's shard has."""
-        first, end = self._place(worker)
+        """Return the number of samples in a worker's shard."""
+        first, end = self._get_range(worker)
         return end - first
 
-    def shard(self, worker: int, most: int | None = None) -> Batch:
-        """Return the rows of a worker's shard, or the first of them."""
-        first, end = self._place(worker)
-        return self.source.take(slice(first, end if most is None else min(end, first + most)))
+    def shard(self, worker: int, limit: int | None = None) -> Batch:
+        """Return a worker's shard as one batch, or its first `limit` samples."""
+        first, end = self._get_range(worker)
+        return self.source.take(slice(first, end if limit is None else min(end, first + limit)))
 
     @property
     def is_shared(self) -> bool:
-        """Whether there is one shard for all workers."""
+        """Whether all workers share one shard."""
         return len(self.bounds) == 2
 
     def get_batch_size(self, worker: int, batch: int) -> int:
-        """Return how many rows a stochastic gradient takes."""
+        """Return a worker's actual batch size; `batch` = 0 means the entire shard."""
         return min(batch or self.size(worker), self.size(worker))
 
     def sample_batch(
-        self, worker: int, draw: int, batch: int, rng: np.random.Generator, tray: BatchBuffer | None = None
+        self,
+        worker: int,
+        draw: int,
+        batch: int,
+        rng: np.random.Generator,
+        buffer: BatchBuffer | None = None,
     ) -> Batch:
-        """Return the rows of one stochastic gradient, without replacement; all for batch 0."""
-        first, end = self._place(worker)
+        """Return a mini-batch drawn without replacement, or the entire shard if `batch` is 0."""
+        first, end = self._get_range(worker)
         if not 0 < batch < end - first:
             return self.shard(worker)
         rows = rng.choice(end - first, batch, replace=False)
-        return tray.take(rows, first) if tray else self.source.take(first + rows)
+        return buffer.take(rows, first) if buffer else self.source.take(first + rows)
 
-    def chunk_indices(self, i: int, most: int) -> list[np.ndarray]:
-        """Return which evaluated rows of a shard go into which piece, of at most so many rows.
+    def chunk_indices(self, i: int, chunk_size: int) -> list[np.ndarray]:
+        """Return the sample indices of each evaluation chunk of shard i.
 
-        Their sizes are nearly equal. Row k of p pieces, and every p-th after it, go to piece k, so
-        that each is like the whole if rows are sorted.
+        With p chunks of at most `chunk_size` samples, chunk k gets samples k, k + p, ... Chunks
+        thus have nearly equal sizes and are representative even if the data are sorted.
         """
-        n_pieces = -(-len(self.evaluated[i]) // most)
-        return [self.evaluated[i][k::n_pieces] for k in range(n_pieces)]
+        n_chunks = -(-len(self.evaluated[i]) // chunk_size)
+        return [self.evaluated[i][k::n_chunks] for k in range(n_chunks)]
 
-    def _check_same(self, key: Any, found: Any) -> None:
-        """Refuse what is not as it was when it was first read."""
-        mark = compute_checksum(found)
-        if self._marks.setdefault(key, mark) != mark:
+    def _check_same(self, key: Any, data: Any) -> None:
+        """Raise if `data` differs from what was first seen under this key."""
+        checksum = compute_checksum(data)
+        if self._checksums.setdefault(key, checksum) != checksum:
             raise AsgradError(
-                "TorchProblem: the data set must stay as it was when the problem was built, got "
-                "other items in an evaluation; give it back what it had, and resume."
+                "TorchProblem: the dataset must not change after the problem is built, got "
+                "different items in an evaluation; restore its contents and resume."
             )
 
-    def iter_chunks(self, i: int, most: int) -> Iterator[Batch]:
-        """Yield the evaluated rows of a shard, piece by piece.
+    def iter_chunks(self, i: int, chunk_size: int) -> Iterator[Batch]:
+        """Yield the evaluated samples of shard i in chunks.
 
-        Rows that are drawn anew whenever they are read are the same in every evaluation.
+        Random samples are seeded, so they are the same in every evaluation.
         """
-        for k, rows in enumerate(self.chunk_indices(i, most)):
+        for k, rows in enumerate(self.chunk_indices(i, chunk_size)):
             if self.source.draws:
                 with seed_global_rngs(i, k):
                     batch = self.source.take(rows)
-                if k == 0:  # other rows are looked at whenever they are read
-                    self._check_same((i, most), batch)
+                if k == 0:  # deterministic items are checked on every read
+                    self._check_same((i, chunk_size), batch)
             else:
                 batch = self.source.take(rows)
             yield batch

@@ -1,4 +1,4 @@
-"""Models of PyTorch in and out: a state_dict, or its file; needs the extra `torch`."""
+"""Loading and saving of a module's state_dict."""
 
 from __future__ import annotations
 
@@ -14,68 +14,76 @@ import torch
 from asgrad._utils.files import require_safetensors
 from asgrad.errors import AsgradError, check_path, describe_error, short_repr
 
-_SAFE, _TORCHS = ".safetensors", (".pt", ".pth", ".bin", ".ckpt", ".tar")  # as in .pth.tar
+_SAFETENSORS, _TORCH_SUFFIXES = (
+    ".safetensors",
+    (".pt", ".pth", ".bin", ".ckpt", ".tar"),
+)  # as in .pth.tar
 COMPILED = "_orig_mod"
-"""Where a module that `torch.compile` made has the one of which it was made."""
+"""Attribute in which a `torch.compile` wrapper stores the original module."""
 _WRAPPER = "module."  # DistributedDataParallel
-_ADAPTER = re.compile(  # what peft's files leave out
+_ADAPTER = re.compile(  # name parts that peft omits in files
     r"\.modules_to_save|\.default(?=\.|$)|(?<=lora_magnitude_vector\.default)\.weight"
 )
-_PROMPT = {"prompt_embeddings": "prompt_encoder.embedding.weight"}  # and what they call otherwise
+_PROMPT = {"prompt_embeddings": "prompt_encoder.embedding.weight"}  # names that peft changes
 
 
-def is_state(given: Any) -> bool:
-    """Say whether somebody gives a state_dict, or the name of a file of one."""
-    if isinstance(given, str | Path):
-        return Path(given).suffix not in ("", ".npy")  # .pt, .ckpt, .pth.tar, ...
-    return isinstance(given, Mapping)
+def is_state(x0: Any) -> bool:
+    """Return True if `x0` is a state_dict or the path of a state_dict file."""
+    if isinstance(x0, str | Path):
+        return Path(x0).suffix not in ("", ".npy")  # .pt, .ckpt, .pth.tar, ...
+    return isinstance(x0, Mapping)
 
 
-def load_state(module: torch.nn.Module, given: Any) -> None:
-    """Give a module the parameters and buffers of a state_dict, or of the file that holds one.
+def load_state(module: torch.nn.Module, source: Any) -> None:
+    """Load parameters and buffers from a state_dict or its file into a module.
 
-    The model of a run's folder is one vector, of the parameters that are trained. Where others are
-    frozen, a state_dict may have the trained ones alone, under the names that peft gives them in
-    files, too.
+    Parameters
+    ----------
+    module : torch.nn.Module
+        Module to modify.
+    source : dict, str or Path
+        A state_dict, or a file that holds one. If some parameters are frozen, it may contain only
+        the trainable ones, also under the names that peft uses in files. A run folder's model,
+        which is one flat vector of the trainable parameters, is accepted too.
 
     Raises
     ------
     AsgradError
-        If the file cannot be read, or its tensors are not those of the module.
+        If the file cannot be read, or its tensors do not match the module.
     """
-    state = given if isinstance(given, Mapping) else _read(Path(os.path.expanduser(given)))
+    state = source if isinstance(source, Mapping) else _read(Path(os.path.expanduser(source)))
     state = {str(name).replace(f"{COMPILED}.", ""): part for name, part in state.items()}
     if all(name.startswith(_WRAPPER) for name in state):
         state = {name.removeprefix(_WRAPPER): part for name, part in state.items()}
-    own = module.state_dict()
-    learnt = {name for name, part in module.named_parameters() if part.requires_grad}
-    in_files = {_ADAPTER.sub("", name): name for name in learnt}
-    used = (name for name in state if ".original_module." not in name)  # what a head was before
+    expected = module.state_dict()
+    trainable = {name for name, part in module.named_parameters() if part.requires_grad}
+    by_file_name = {_ADAPTER.sub("", name): name for name in trainable}
+    used = (name for name in state if ".original_module." not in name)  # skip original heads
     plain = {_PROMPT.get(name, _ADAPTER.sub("", name)): state[name] for name in used}
-    if set(plain) == set(in_files):
-        state = {in_files[name]: part for name, part in plain.items()}
-    if set(state) == learnt != {name for name, _ in module.named_parameters()}:
-        state = {**own, **state}  # adapters, without what they adapt
-    state = _with_tied(own, state)
-    if list(state) == ["model"] and "model" not in own:
+    if set(plain) == set(by_file_name):
+        state = {by_file_name[name]: part for name, part in plain.items()}
+    if set(state) == trainable != {name for name, _ in module.named_parameters()}:
+        state = {**expected, **state}  # adapters without their base model
+    state = _add_tied_names(expected, state)
+    if list(state) == ["model"] and "model" not in expected:
         trained = [part for part in module.parameters() if part.requires_grad]
         if state["model"].numel() == sum(part.numel() for part in trained):
             torch.nn.utils.vector_to_parameters(state["model"].to(trained[0]), trained)
             return
-    wrong = [f"{name} is missing" for name in own if name not in state]
-    wrong += [f"{name} is none of the module's" for name in state if name not in own]
-    wrong += [
-        f"{name} has shape {tuple(state[name].shape)}, the module's {tuple(part.shape)}"
-        for name, part in own.items()
+    mismatches = [f"{name} is missing" for name in expected if name not in state]
+    mismatches += [f"{name} is not in the module" for name in state if name not in expected]
+    mismatches += [
+        f"{name} has shape {tuple(state[name].shape)} instead of {tuple(part.shape)}"
+        for name, part in expected.items()
         if isinstance(part, torch.Tensor)
         and isinstance(state.get(name), torch.Tensor)
         and state[name].shape != part.shape
     ]
-    if wrong:
-        more = f", and {len(wrong) - 3} more" if len(wrong) > 3 else ""
+    if mismatches:
+        more = f", and {len(mismatches) - 3} more" if len(mismatches) > 3 else ""
         raise AsgradError(
-            "TorchProblem: x0: a state_dict must fit the module: "
-            f"{', '.join(wrong[:3])}{more}; of a checkpoint give the part that is the model's."
+            "TorchProblem: x0: the state_dict must match the module: "
+            f"{', '.join(mismatches[:3])}{more}; for a checkpoint, pass only the model's entry."
         )
     try:
         module.load_state_dict(state)
@@ -85,73 +93,83 @@ def load_state(module: torch.nn.Module, given: Any) -> None:
         ) from error
 
 
-def _with_tied(own: Mapping[str, Any], state: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a state with all names of tensors that have several, as tied weights do.
+def _add_tied_names(expected: Mapping[str, Any], state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return `state` with the missing names of tied tensors filled in.
 
-    Hugging Face's files have each tensor once.
+    Hugging Face's `save_pretrained` stores each tensor only once.
     """
 
-    def place(part: Any) -> Any:
-        lies = isinstance(part, torch.Tensor) and part.layout == torch.strided
-        return (part.data_ptr(), part.shape) if lies else id(part)
+    def storage_key(part: Any) -> Any:
+        is_dense = isinstance(part, torch.Tensor) and part.layout == torch.strided
+        return (part.data_ptr(), part.shape) if is_dense else id(part)
 
-    stored = {place(part): state[name] for name, part in own.items() if name in state}
-    tied = {name: stored[place(part)] for name, part in own.items() if place(part) in stored}
+    stored = {storage_key(part): state[name] for name, part in expected.items() if name in state}
+    tied = {
+        name: stored[storage_key(part)]
+        for name, part in expected.items()
+        if storage_key(part) in stored
+    }
     return {**tied, **state}
 
 
 def write_state(module: torch.nn.Module, path: str | Path) -> None:
-    """Write a module's state_dict: .safetensors, or .pt as torch.save does."""
+    """Atomically write a module's state_dict to a .safetensors file or with `torch.save`."""
     check_path("TorchProblem", "path", path)
     target = Path(os.path.expanduser(path))
-    if target.suffix not in (_SAFE, *_TORCHS):
+    if target.suffix not in (_SAFETENSORS, *_TORCH_SUFFIXES):
         raise AsgradError(
-            f"TorchProblem: a model's file must end in {_SAFE} or .pt, got {short_repr(str(path))}."
+            f"TorchProblem: path must end in {_SAFETENSORS} or .pt, got {short_repr(str(path))}."
         )
-    # Copies, since safetensors takes no tensors that share their memory, as tied weights do.
+    # Clone, because safetensors rejects tensors that share memory, as tied weights do.
     state = {name: part.detach().cpu().clone() for name, part in module.state_dict().items()}
-    unfinished = target.with_name(f".{target.name}-{os.getpid()}")
+    temporary = target.with_name(f".{target.name}-{os.getpid()}")
     try:
-        if target.suffix == _SAFE:
+        if target.suffix == _SAFETENSORS:
             require_safetensors()
             from safetensors.torch import save_file
 
-            whole = {name: part.contiguous() for name, part in state.items()}
-            save_file(whole, unfinished, metadata={"format": "pt"})  # from_pretrained asks for it
+            contiguous = {name: part.contiguous() for name, part in state.items()}
+            save_file(
+                contiguous, temporary, metadata={"format": "pt"}
+            )  # required by from_pretrained
         else:
-            torch.save(state, unfinished)
-        os.replace(unfinished, target)
+            torch.save(state, temporary)
+        os.replace(temporary, target)
     except AsgradError:
         raise
-    except Exception as error:  # safetensors and torch raise kinds of their own
-        raise AsgradError(f"TorchProblem: cannot write {target}: {describe_error(error)}") from error
+    except Exception as error:  # safetensors and torch have their own error types
+        raise AsgradError(
+            f"TorchProblem: cannot write {target}: {describe_error(error)}"
+        ) from error
     finally:
-        unfinished.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
 
 
 def _read(path: Path) -> Mapping[str, Any]:
-    """Return what stands in a file; no code that stands there is run."""
+    """Read a state_dict from a file without executing any code in it."""
     if not path.is_file():
         raise AsgradError(f"TorchProblem: x0: no file {short_repr(str(path))}.")
     try:
-        if path.suffix == _SAFE:
+        if path.suffix == _SAFETENSORS:
             require_safetensors()
             from safetensors.torch import load_file
 
-            found: Any = load_file(path)
+            state: Any = load_file(path)
         else:
-            found = torch.load(path, map_location="cpu", weights_only=True)
+            state = torch.load(path, map_location="cpu", weights_only=True)
     except AsgradError:
         raise
-    except UnpicklingError as error:  # torch's own text proposes to run what stands there
+    except UnpicklingError as error:  # torch's message suggests unsafe loading
         raise AsgradError(
-            f"TorchProblem: x0: {path} is no file of tensors alone; of a module save its "
-            "state_dict()."
+            f"TorchProblem: x0: {path} is not a file of tensors only; save "
+            "module.state_dict() instead of the module."
         ) from error
     except Exception as error:
         raise AsgradError(
-            f"TorchProblem: x0: {path} is no file of tensors: {describe_error(error)}"
+            f"TorchProblem: x0: {path} is not a file of tensors: {describe_error(error)}"
         ) from error
-    if not isinstance(found, Mapping):
-        raise AsgradError(f"TorchProblem: x0: {path} must hold a state_dict, got {short_repr(found)}.")
-    return found
+    if not isinstance(state, Mapping):
+        raise AsgradError(
+            f"TorchProblem: x0: {path} must hold a state_dict, got {short_repr(state)}."
+        )
+    return state

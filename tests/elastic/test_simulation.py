@@ -1,4 +1,4 @@
-"""Rounds in virtual time: by hand, against synchronous SGD, and B within its bound."""
+"""Simulated elastic scheduling: worked examples, synchronous SGD and the bound on B."""
 
 from __future__ import annotations
 
@@ -50,17 +50,17 @@ def test_norm_bounded_by_hand():
         g = (−1.25, 0.5) and (0, −1.5). B leaves at 19 and arrives at 22, A at 24.
         x_3 = (2.0625, 1.75).
     """
-    found = schedule(PULLED, 0.5, NormBounded(0.5), layers=BY_HAND, steps=3, evaluations=3)
-    assert found.times.tolist() == [0, 8, 16, 24]
-    assert found.waited.tolist() == [[0, 0], [4, 2], [4, 4]]
-    assert found.late.tolist() == [[0, 0], [0, 0.5], [0, 0.5]]
-    assert found.apart.tolist() == [[0, 0], [0, 2], [0, 1.5]]
-    assert found.model.tolist() == [2.0625, 1.75]
-    assert found.loss.tolist() == [PULLED.loss(np.array(x)) for x in
+    result = schedule(PULLED, 0.5, NormBounded(0.5), layers=BY_HAND, steps=3, evaluations=3)
+    assert result.times.tolist() == [0, 8, 16, 24]
+    assert result.waited.tolist() == [[0, 0], [4, 2], [4, 4]]
+    assert result.late.tolist() == [[0, 0], [0, 0.5], [0, 0.5]]
+    assert result.apart.tolist() == [[0, 0], [0, 2], [0, 1.5]]
+    assert result.model.tolist() == [2.0625, 1.75]
+    assert result.loss.tolist() == [PULLED.loss(np.array(x)) for x in
                                    ([0, 0], [1, 1], [1.75, 1.5], [2.0625, 1.75])]  # fmt: skip
     # The longest mean gradient is the first, (−2, −2); one step was missing at most.
-    assert found.behind == 1
-    assert found.consistency.bound == pytest.approx(math.sqrt(8))
+    assert result.behind == 1
+    assert result.consistency.bound == pytest.approx(math.sqrt(8))
 
 
 def test_variance_bounded_by_hand():
@@ -74,19 +74,19 @@ def test_variance_bounded_by_hand():
         is step 1. Views x_1 − γ g_i = (1.75, 1.25) and (1.25, 1.75).
         g = (−1.25, 0.25) and (0.25, −1.25), x_3 = (1.75, 1.75). B arrives at 16, A at 18.
     """
-    found = schedule(PULLED, 0.5, VarianceBounded(), layers=BY_HAND, steps=3, evaluations=3)
-    assert found.times.tolist() == [0, 8, 13, 18]
-    assert found.waited.tolist() == [[0, 0], [0, 0], [0, 0]]
-    assert found.late.tolist() == [[0, 0], [1, 1], [1, 1]]
+    result = schedule(PULLED, 0.5, VarianceBounded(), layers=BY_HAND, steps=3, evaluations=3)
+    assert result.times.tolist() == [0, 8, 13, 18]
+    assert result.waited.tolist() == [[0, 0], [0, 0], [0, 0]]
+    assert result.late.tolist() == [[0, 0], [1, 1], [1, 1]]
     half, quarter = math.sqrt(2), math.sqrt(2) / 2  # (1/2, 1/2)/γ and (1/4, 1/4)/γ
-    assert found.apart == pytest.approx(np.array([[0, 0], [half, half], [quarter, quarter]]))
-    assert found.model.tolist() == [1.75, 1.75]
+    assert result.apart == pytest.approx(np.array([[0, 0], [half, half], [quarter, quarter]]))
+    assert result.model.tolist() == [1.75, 1.75]
 
 
 @pytest.mark.parametrize("unit", [0.1, 1 / 3, 1e-3, 0.7])
 @pytest.mark.parametrize("rule", [VarianceBounded(), NormBounded(0.5), NormBounded(0)])
-def test_the_unit_of_time_changes_nothing_else(rule, unit):
-    """Above a layer arrives just when it is used; sums of 0.1 s round otherwise than those of 1."""
+def test_result_independent_of_time_unit(rule, unit):
+    """Layers arrive exactly when needed, and sums of 0.1 round differently from sums of 1."""
     layers = Layers(2, forward=(unit,) * 2, backward=(unit,) * 2, exchange=(2 * unit, 3 * unit))
     ones, others = (
         schedule(PULLED, 0.1, rule, layers=each, steps=300) for each in (BY_HAND, layers)
@@ -98,34 +98,31 @@ def test_the_unit_of_time_changes_nothing_else(rule, unit):
 
 @pytest.mark.parametrize("rule", ["norm-bounded:beta=1", "variance-bounded:beta=1",
                                   "norm-bounded:beta=0.3,max_outstanding=1"])  # fmt: skip
-def test_at_its_strictest_it_is_synchronous_to_the_last_bit(rule):
-    """Against a plain loop; with random times, which then change nothing but the clock."""
+def test_strictest_rule_matches_synchronous_sgd(rule):
     problem = ag.problems.Softmax("digits", n_workers=3, batch=8)
     layers = Layers(4, exchange=2)
-    found = schedule(
+    result = schedule(
         problem, 0.3, rule, layers=layers, steps=30, times="exponential", network="gamma", seed=4
     )
     x, key = problem.x0, stream_key(4, Purpose.GRADIENT)
     for t in range(30):
         x = x - 0.3 * np.mean([problem.gradient(x, i, t, key=key) for i in range(3)], axis=0)
-    assert np.array_equal(found.model, x)
-    assert not found.apart.any()
-    assert not found.late.any()
+    assert np.array_equal(result.model, x)
+    assert not result.apart.any()
+    assert not result.late.any()
 
 
-def test_synchronous_rounds_are_those_of_the_method_sync():
-    """Its replay adds up in another order; a step takes as long: the slowest, then the exchange."""
+def test_synchronous_rounds_match_sync_method():
     problem = ag.problems.Logistic("breast-cancer", n_workers=4, batch=8)
     layers = Layers(1, forward=0.25, backward=0.75)
-    found = schedule(problem, 0.1, "norm-bounded:beta=1", layers=layers, steps=50, times="linear")
+    result = schedule(problem, 0.1, "norm-bounded:beta=1", layers=layers, steps=50, times="linear")
     trace = ag.simulate("sync", "linear", n_workers=4, steps=50)
     replayed = ag.replay(trace, problem, 0.1, evaluations=20)
-    assert found.model == pytest.approx(replayed.models[:, 0], rel=1e-9, abs=1e-12)
-    assert found.times[-1] == pytest.approx(trace.header.end_time)
+    assert result.model == pytest.approx(replayed.models[:, 0], rel=1e-9, abs=1e-12)
+    assert result.times[-1] == pytest.approx(trace.header.end_time)
 
 
-def test_going_on_saves_time_and_layers_are_late():
-    """Where an exchange takes as long as the passes, up to half of the time is saved."""
+def test_elastic_rule_saves_time():
     problem = ag.problems.Softmax("digits", n_workers=4, split="shared", batch=32)
     layers = Layers(5, forward=1, backward=2, exchange=3)
     waits, goes_on = (
@@ -137,27 +134,22 @@ def test_going_on_saves_time_and_layers_are_late():
     assert goes_on.loss[-1] < 1.05 * waits.loss[-1]
 
 
-def test_numbers_may_be_those_of_numpy():
-    """As `np.arange` has them."""
-    found, as_ever = (
+def test_numpy_integers_are_accepted():
+    result, as_ever = (
         schedule(PULLED, 0.01, NormBounded(0, number(3)), layers=Layers(number(2)), steps=5)
         for number in (np.int64, int)
     )
-    assert np.array_equal(found.model, as_ever.model)
+    assert np.array_equal(result.model, as_ever.model)
 
 
-def test_an_eleventh_step_blocks():
-    """β = 0 never waits; an exchange takes 10 s, the passes 1: all that bounds it is the number.
-
-    Once ten steps are under way, one begins whenever one arrives, every 10 s; it sees none of the
-    nine that are still missing.
-    """
+def test_max_outstanding_blocks():
+    """With ten steps in flight, one starts per arrival (every 10 s) and lacks nine updates."""
     layers = Layers(1, forward=0.5, backward=0.5, exchange=10)
-    found = schedule(PULLED, 0.01, NormBounded(0), layers=layers, steps=30, evaluations=30)
-    assert found.behind == 9
-    assert np.diff(found.times).tolist() == [11.0] + [10.0] * 29
+    result = schedule(PULLED, 0.01, NormBounded(0), layers=layers, steps=30, evaluations=30)
+    assert result.behind == 9
+    assert np.diff(result.times).tolist() == [11.0] + [10.0] * 29
     # Step 10 could begin at 10 s, and does at 11, when step 0 arrives; the next ones 10 s after it.
-    assert found.waited[:, 0].tolist() == [0.0] * 10 + [1.0] + [9.0] * 19
+    assert result.waited[:, 0].tolist() == [0.0] * 10 + [1.0] + [9.0] * 19
 
 
 @settings(max_examples=40, deadline=None)
@@ -166,31 +158,31 @@ def test_an_eleventh_step_blocks():
     most=st.integers(1, 12), exchange=st.floats(0, 20), seed=st.integers(0, 99),
     times=st.sampled_from(["fixed", "linear", "exponential", "pareto"]),
 )  # fmt: skip
-def test_b_stays_within_its_bound(n_workers, n_layers, beta, most, exchange, seed, times):
-    """τ M: what is missing are τ steps of a layer at most, each no longer than M."""
+def test_consistency_within_bound(n_workers, n_layers, beta, most, exchange, seed, times):
+    """B ≤ τ M: a layer lacks at most τ updates, each of norm at most M."""
     problem = ag.problems.Tridiagonal(12, n_workers=n_workers, noise=0.1)
     rule = NormBounded(beta, most)
     layers = Layers(n_layers, exchange=exchange)
-    found = schedule(
+    result = schedule(
         problem, 0.05, rule, layers=layers, steps=40, times=times, evaluations=1, seed=seed
     )
-    assert found.apart.max() <= found.behind * found.gradient * (1 + 1e-9)
-    assert found.behind <= (most - 1 if beta == 0 else min(1, most - 1))
-    assert (found.apart > 0).sum() == (found.late > 0).sum()
+    assert result.apart.max() <= result.behind * result.gradient * (1 + 1e-9)
+    assert result.behind <= (most - 1 if beta == 0 else min(1, most - 1))
+    assert (result.apart > 0).sum() == (result.late > 0).sum()
 
 
-def test_rounds_have_a_promise():
+def test_promise_matches_formula():
     """2 F0/(γT) + Lγσ²/n + (LγB)², with L = 1."""
     problem = ag.problems.Quadratic(np.linspace(0.2, 1.0, 6), n_workers=3, noise=0.1, x0="normal")
-    found = schedule(problem, 0.1, "norm-bounded:beta=0", layers=Layers(3, exchange=9), steps=50)
-    known, b = ag.theory.estimate_constants(problem), found.consistency
-    wanted = 2 * known.gap / (0.1 * 50) + 0.1 * known.variance / 3 + (0.1 * b.typical) ** 2
-    assert found.promise(problem).holds
-    assert found.promise(problem).value == pytest.approx(wanted)
-    assert 0 < b.measured <= b.mixed == 2 * b.gradient * (found.behind + 1)
+    result = schedule(problem, 0.1, "norm-bounded:beta=0", layers=Layers(3, exchange=9), steps=50)
+    known, b = ag.theory.estimate_constants(problem), result.consistency
+    expected_value = 2 * known.gap / (0.1 * 50) + 0.1 * known.variance / 3 + (0.1 * b.typical) ** 2
+    assert result.promise(problem).holds
+    assert result.promise(problem).value == pytest.approx(expected_value)
+    assert 0 < b.measured <= b.mixed == 2 * b.gradient * (result.behind + 1)
 
 
-def test_variance_bounded_stays_within_three_deviations():
+def test_variance_bounded_within_three_sigma():
     """E‖x − v‖² ≤ (3σγ)² with the σ that the noise has, for γ ≤ 1/(6L); nobody waits.
 
     Where all is late it is near (1 − 1/n) σ²: a worker's own noise against the mean's.
@@ -199,15 +191,15 @@ def test_variance_bounded_stays_within_three_deviations():
     deviation = 0.5 * math.sqrt(20)
     layers = Layers(3, exchange=3)
     gamma = 1 / (6 * problem.smoothness)
-    found = schedule(problem, gamma, "variance-bounded", layers=layers, steps=400)
-    assert found.late[1:].min() > 0
-    mean_square = np.square(found.apart[200:]).mean()
+    result = schedule(problem, gamma, "variance-bounded", layers=layers, steps=400)
+    assert result.late[1:].min() > 0
+    mean_square = np.square(result.apart[200:]).mean()
     assert 0.3 * deviation**2 < mean_square < 9 * deviation**2
-    assert found.consistency.measured <= found.consistency.bound
+    assert result.consistency.measured <= result.consistency.bound
 
 
 class Slope(ag.Problem):
-    """f(x) = Σ x_j, far away."""
+    """f(x) = Σ x_j, started far from the origin."""
 
     dim, n_workers, x0 = 6, 2, np.full(6, 1e4 / 3)
 
@@ -221,19 +213,18 @@ class Slope(ag.Problem):
         return np.ones(6)
 
 
-def test_the_bound_allows_for_rounding():
-    """x_j lies between 2¹¹ and 2¹², where numbers are 2⁻⁴¹ = 4.5e-13 apart: steps of 3e-13 become
-    half as long again."""
-    found = schedule(Slope(), 3e-13, "norm-bounded:beta=0", layers=Layers(3, exchange=3), steps=20)
-    assert found.behind == 1
-    assert found.apart.max() == pytest.approx(2**-41 / 3e-13 * 2)  # of three layers two are late
-    assert found.apart.max() > found.gradient
-    consistency = found.consistency
-    assert consistency.measured <= consistency.bound < 4 * found.gradient
+def test_bound_includes_rounding():
+    """Between 2¹¹ and 2¹², floats are 2⁻⁴¹ = 4.5e-13 apart, so steps of 3e-13 grow by half."""
+    result = schedule(Slope(), 3e-13, "norm-bounded:beta=0", layers=Layers(3, exchange=3), steps=20)
+    assert result.behind == 1
+    assert result.apart.max() == pytest.approx(2**-41 / 3e-13 * 2)  # of three layers two are late
+    assert result.apart.max() > result.gradient
+    consistency = result.consistency
+    assert consistency.measured <= consistency.bound < 4 * result.gradient
     assert consistency.formula == "τ M and rounding"
 
 
-def test_equal_seeds_give_equal_runs():
+def test_same_seed_gives_same_run():
     runs = [
         schedule(PULLED, 0.1, layers=BY_HAND, steps=20, times="exponential", seed=seed)
         for seed in (1, 1, 2)
@@ -241,7 +232,7 @@ def test_equal_seeds_give_equal_runs():
     assert runs[0].times.tolist() == runs[1].times.tolist() != runs[2].times.tolist()
 
 
-def test_layers_of_a_network_are_its_matrices_with_their_biases():
+def test_default_layers_group_weights_with_biases():
     from asgrad.problems.networks import digits_mlp
 
     problem = digits_mlp(2, hidden=5)
@@ -250,7 +241,7 @@ def test_layers_of_a_network_are_its_matrices_with_their_biases():
         np.array([10, 30]), 4
     )
     assert forward.tolist() == [1, 2]
-    assert backward.tolist() == [0.5, 1.5]  # 2 s, dealt out by size
+    assert backward.tolist() == [0.5, 1.5]  # 2 s, divided by size
     assert exchange.tolist() == [0.5 + 40 / 100, 0.5 + 120 / 100]
 
 
@@ -261,9 +252,9 @@ def test_layers_of_a_network_are_its_matrices_with_their_biases():
          "Layers: forward must be finite and >= 0, got -1."),
         (lambda: Layers(0), "Layers: sizes must be an integer >= 1, got 0."),
         (lambda: schedule(PULLED, 0.1, layers=Layers((1, 2))),
-         "Layers: sizes must add up to the model's 2 numbers, got 3."),
+         "Layers: sizes must add up to the model's 2 parameters, got 3."),
         (lambda: schedule(PULLED, 0.1, layers=Layers(3)),
-         "Layers: sizes must be at most the model's 2 numbers, got 3."),
+         "Layers: sizes must be at most the model's 2 parameters, got 3."),
         (lambda: schedule(PULLED, 0.1, layers=Layers(2, exchange=(1, 2, 3))),
          "Layers: exchange must hold one number for each of the 2 layers, got 3."),
         (lambda: NormBounded(1.5), "NormBounded: beta must lie in [0, 1], got 1.5."),
@@ -273,20 +264,20 @@ def test_layers_of_a_network_are_its_matrices_with_their_biases():
          "schedule: unknown rule 'norm'. Did you mean 'norm-bounded'? Valid: norm-bounded, "
          "variance-bounded."),
         (lambda: schedule(PULLED, 0.1, times=ag.times.Fixed(math.inf)),
-         "schedule: times must be finite and >= 0, since all wait for each, got inf of "
-         "fixed:scale=inf at step 0."),
+         "schedule: times must be finite and >= 0, because every round needs all workers, got inf "
+         "from fixed:scale=inf at step 0."),
         (lambda: schedule(PULLED, 0.1, times="linear+links:latency=1"),
          "schedule: times must be worker times without conditions, got "
-         "linear+links:latency=1.0; layers have an exchange of their own."),
+         "linear+links:latency=1.0; set communication times in Layers instead."),
         (lambda: schedule(PULLED, 1e200, steps=9),
-         "schedule: the run diverged at step 1; take a smaller stepsize."),
+         "schedule: the run diverged at step 1; use a smaller stepsize."),
     ],
 )  # fmt: skip
-def test_what_does_not_fit_is_refused(refused, call, text):
+def test_invalid_arguments_raise(refused, call, text):
     assert refused(call) == text
 
 
-def test_rounds_do_without_the_full_gradient():
+def test_full_gradient_is_optional():
     class Bowl(ag.Problem):
         dim, n_workers = 4, 2
 

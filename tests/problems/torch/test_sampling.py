@@ -1,4 +1,4 @@
-"""Rows are drawn as NumPy's generators draw them."""
+"""Compiled mini-batch sampling matches NumPy's generator."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from asgrad.problems.torch.sampling import BatchSampler
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 64, 1437, 10_000, 10_001, 5_000_000])
-def test_it_is_what_numpy_chooses(size):
-    """Seeds of one word and of two, some rows and all, and where NumPy goes another way."""
+def test_choice_matches_numpy(size):
+    """Covers one- and two-word seeds, partial and full draws, and NumPy's other algorithm."""
     rng = np.random.default_rng(size)
     for seed in (0, 1, 2**32 - 1, 2**32, 2**63 - 1, *rng.integers(2**63, size=60).tolist()):
         for count in {1, min(size, 33), min(size, 300)}:

@@ -1,4 +1,4 @@
-"""What is found out of a PyTorch module, its loss and its data when a problem is built."""
+"""Checks of the module, loss and data that run when a TorchProblem is constructed."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ class Named(NamedTuple):
     logits: torch.Tensor
 
 
-class Says(nn.Module):
-    """A linear layer whose outputs are put into some other object."""
+class Wrapped(nn.Module):
+    """Linear layer that wraps its outputs in another object."""
 
     def __init__(self, made):
         super().__init__()
@@ -54,7 +54,7 @@ class Says(nn.Module):
 
 
 def with_regulariser(module: nn.Module):
-    """A loss that reaches into the module that was given, where a copy of it is trained."""
+    """A loss that reads the original module's parameters."""
 
     def loss(outputs, targets):
         return CROSS(outputs, targets) + sum(p.square().sum() for p in module.parameters())
@@ -63,7 +63,7 @@ def with_regulariser(module: nn.Module):
 
 
 def contrastive(outputs, targets):
-    """Every row is to be told from all others: more of them make it larger."""
+    """Contrastive loss, which grows with the batch size."""
     return CROSS(outputs @ outputs.T, torch.arange(len(outputs)))
 
 
@@ -97,7 +97,7 @@ class Clipping(nn.Module):
 
 
 class Stubborn(nn.Linear):
-    """A layer that is copied in a way of its own, as compiled modules are."""
+    """Layer with a custom deepcopy, like compiled modules."""
 
     def __deepcopy__(self, memo):
         copied = Stubborn(4, 3)
@@ -119,21 +119,21 @@ class Listed(nn.Module):
 
 
 def hooked() -> nn.Module:
-    """A layer one of whose weights is masked by its gradient."""
+    """Layer with a gradient hook."""
     module = nn.Linear(4, 3)
     module.weight.register_hook(lambda slope: slope * 0)
     return module
 
 
 def with_features():
-    """A loss that reads what a hook has caught, be it of another thread's rows."""
+    """A loss that reads features saved by a hook."""
     module, caught = net(), {}
     module[1].register_forward_hook(lambda layer, rows, made: caught.update(hidden=made))
     return module, lambda o, t: CROSS(o, t) + caught["hidden"].square().mean()
 
 
-class Sparing(nn.Linear):
-    """A layer that leaves a part of its loss in an attribute, as of a variational autoencoder."""
+class AuxiliaryLoss(nn.Linear):
+    """Layer that stores a loss term in an attribute, as in a VAE."""
 
     cost = torch.zeros(())
 
@@ -148,12 +148,12 @@ class Sparing(nn.Linear):
 
 
 def with_cost():
-    """A loss that reads the attribute of the module that was given, of which a copy is called."""
-    module = nn.Sequential(Sparing(4, 3))
+    """A loss that reads an attribute of the original module."""
+    module = nn.Sequential(AuxiliaryLoss(4, 3))
     return module, lambda o, t: CROSS(o, t) + module[0].cost
 
 
-SPARING = Sparing(4, 3)
+AUXILIARY = AuxiliaryLoss(4, 3)
 
 
 class Decoder(nn.Linear):
@@ -173,7 +173,7 @@ def lazy() -> nn.Module:
 
 
 def scripted() -> nn.Module:
-    """A layer in another language; torch warns of those, too."""
+    """TorchScript layer, built without its warnings."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         return nn.Sequential(torch.jit.script(nn.Linear(4, 3)))
@@ -185,60 +185,89 @@ def mixed() -> nn.Module:
 
 
 @pytest.mark.parametrize(
-    ("module", "loss", "data", "said"),
+    ("module", "loss", "data", "message"),
     [
-        (net(), nn.CrossEntropyLoss(reduction="sum"), CLASSES, "must be a mean over the rows"),
-        (net(3, nn.Dropout()), nn.CrossEntropyLoss(reduction="sum"), CLASSES, "over the rows"),
-        (net(1), lambda o, t: (o - t).square().sum() / 32, REGRESSION, "for the same rows twice"),
-        (net(1), lambda o, t: torch.norm(o - t), REGRESSION, "must be a mean over the rows"),
-        (net(3, nn.BatchNorm1d(8)), nn.CrossEntropyLoss(reduction="sum"), CLASSES, "over the rows"),
+        (net(), nn.CrossEntropyLoss(reduction="sum"), CLASSES, "must be a mean over the batch"),
+        (net(3, nn.Dropout()), nn.CrossEntropyLoss(reduction="sum"), CLASSES, "over the batch"),
+        (
+            net(1),
+            lambda o, t: (o - t).square().sum() / 32,
+            REGRESSION,
+            "for the same samples twice",
+        ),
+        (net(1), lambda o, t: torch.norm(o - t), REGRESSION, "must be a mean over the batch"),
+        (
+            net(3, nn.BatchNorm1d(8)),
+            nn.CrossEntropyLoss(reduction="sum"),
+            CLASSES,
+            "over the batch",
+        ),
         (net(), lambda o, t: CROSS(o, t, reduction="sum") + o.square().mean(), CLASSES, "a mean"),
         (net(1), nn.MSELoss(), (INPUTS, VALUES[:, 0]), r"shape \(8, 1\) for this loss, got \(8,\)"),
-        (*with_regulariser(net()), CLASSES, "through the module's outputs alone"),
+        (*with_regulariser(net()), CLASSES, "only through the module's outputs"),
         (net(), lambda o, t: CROSS(o.detach(), t), CLASSES, "without a gradient; is it detached?"),
-        (net(), lambda o, t: CROSS(o, t).item(), CLASSES, "without dimensions, .* got float"),
+        (net(), lambda o, t: CROSS(o, t).item(), CLASSES, "scalar tensor, .* got float"),
         (net(), lambda o, t: CROSS(o, t, reduction="none"), CLASSES, r"got one of shape \(8,\)"),
-        (Says(lambda scores: None), lambda o, t: o, CLASSES, "got NoneType; .* among its inputs"),
+        (
+            Wrapped(lambda scores: None),
+            lambda o, t: o,
+            CLASSES,
+            "got NoneType; .* among its inputs",
+        ),
         (net(), lambda o, t: (o.argmax(1) == t).sum(), CLASSES, "got one of torch.int64"),
-        (Says(Named), CROSS, CLASSES, r"returns, a Named: .* loss\(outputs.logits, targets\)"),
+        (Wrapped(Named), CROSS, CLASSES, r"output, a Named: .* loss\(outputs.logits, targets\)"),
         (net().half(), CROSS, CLASSES, r"got float16; .* module.float\(\)"),
         (Rotated(), CROSS, CLASSES, "got complex64; .* torch.view_as_complex"),
         (mixed(), CROSS, CLASSES, "got float32 and float64"),
-        (Clipping(True), CROSS, CLASSES, "leave its parameters alone, .* changes linear.weight"),
-        (Clipping(False), CROSS, CLASSES, "leave its parameters alone, .* changes linear.weight"),
-        (Stubborn(4, 3), CROSS, CLASSES, "got a Stubborn that makes others"),
-        (Listed(), CROSS, CLASSES, "holds some elsewhere, as in a list"),
-        (hooked(), CROSS, CLASSES, "weight must have no hook of its own"),
+        (Clipping(True), CROSS, CLASSES, "not modify its parameters, .* changes linear.weight"),
+        (Clipping(False), CROSS, CLASSES, "not modify its parameters, .* changes linear.weight"),
+        (Stubborn(4, 3), CROSS, CLASSES, "got a Stubborn that creates new ones"),
+        (Listed(), CROSS, CLASSES, "stores them elsewhere"),
+        (hooked(), CROSS, CLASSES, "weight must not have gradient hooks"),
         (*with_features(), CLASSES, "changes when the module is called again in between"),
-        (*with_cost(), CLASSES, "one that reads 0.cost, which the module sets"),
-        (SPARING, SPARING.loss, CLASSES, "one that reads cost, which the module sets"),
+        (*with_cost(), CLASSES, "one that reads 0.cost, which forward.. sets"),
+        (AUXILIARY, AUXILIARY.loss, CLASSES, "one that reads cost, which forward.. sets"),
         (lazy(), CROSS, CLASSES, "call it once on some inputs"),
-        (nn.Linear(4, 3, device="meta"), CROSS, CLASSES, "weight .* has a shape but no numbers"),
+        (nn.Linear(4, 3, device="meta"), CROSS, CLASSES, "weight must have data, .* 'meta'"),
         (net(), CROSS, ((INPUTS, INPUTS), LABELS), "takes 2 positional arguments but 3 were"),
         (net(), CROSS, ({"rows": INPUTS}, LABELS), "unexpected keyword argument 'rows'"),
-        (Decoder(4, 3), CROSS, ({"rows": INPUTS, "more": INPUTS}, LABELS), "labels; .* or decodes"),
+        (
+            Decoder(4, 3),
+            CROSS,
+            ({"rows": INPUTS, "more": INPUTS}, LABELS),
+            "labels; .* or a decoder",
+        ),
         (
             net(),
             CROSS,
             [(i.tolist(), 1) for i in INPUTS],
             "5 were given; .* make one tensor",
         ),
-        (net(), CROSS, [(INPUTS[:9], LABELS[:9]), CLASSES, CLASSES], "all rows of a worker, Tens"),
-        (scripted(), CROSS, CLASSES, "got TorchScript; give that from which it was made"),
-        (net(), CROSS, (INPUTS, list("abc" * 8)), "the targets of data must be tensors or arrays"),
+        (
+            net(),
+            CROSS,
+            [(INPUTS[:9], LABELS[:9]), CLASSES, CLASSES],
+            "wrap each item in TensorDataset",
+        ),
+        (scripted(), CROSS, CLASSES, "got TorchScript; pass the original module"),
+        (
+            net(),
+            CROSS,
+            (INPUTS, list("abc" * 8)),
+            "the targets of data must be numeric tensors or arrays",
+        ),
         (net(), CROSS, (INPUTS.to_sparse(), LABELS), r"sparse or nested; call .to_dense\(\)"),
         (net(1), CROSS, (INPUTS, VALUES * np.nan), "targets of data must be finite"),
         (net(), CROSS, (torch.tensor(1.0), LABELS), "got 0 inputs and 24 targets"),
         (net(3, nn.BatchNorm1d(8)), CROSS, (INPUTS[:5], LABELS[:5]), "more than 1 value per"),
     ],
 )
-def test_what_would_go_wrong_in_a_run_is_refused_before(module, loss, data, said, refused):
-    """In one line that says what to do."""
-    assert re.search(said, refused(lambda: TorchProblem(module, loss, data, n_workers=3)))
+def test_unsupported_module_loss_or_data_raises(module, loss, data, message, refused):
+    assert re.search(message, refused(lambda: TorchProblem(module, loss, data, n_workers=3)))
 
 
-class Moved(nn.Module):
-    """Writes to its inputs, as a preparation or a first layer in place does."""
+class InPlace(nn.Module):
+    """Modifies its inputs in place."""
 
     def __init__(self):
         super().__init__()
@@ -257,10 +286,9 @@ def cleaned(outputs, labels):
 
 
 @pytest.mark.parametrize("batch", [None, 5])
-def test_what_is_written_to_rows_is_not_written_to_the_data(batch):
-    """Modules and losses get copies; a loader would have given them some, too."""
-    problem = TorchProblem(Moved(), cleaned, CLASSES, n_workers=2, batch=batch, test=CLASSES)
-    value = float(CROSS(Moved().linear(INPUTS + 1), LABELS % 2).detach())
+def test_in_place_module_and_loss_preserve_data(batch):
+    problem = TorchProblem(InPlace(), cleaned, CLASSES, n_workers=2, batch=batch, test=CLASSES)
+    value = float(CROSS(InPlace().linear(INPUTS + 1), LABELS % 2).detach())
     assert problem.loss(problem.x0) == pytest.approx(value, rel=1e-5)
     run = ag.train(problem, "pure", 0.05, steps=20)
     assert not run.failures
@@ -268,8 +296,7 @@ def test_what_is_written_to_rows_is_not_written_to_the_data(batch):
     assert problem.loss(problem.x0) == pytest.approx(value, rel=1e-5)
 
 
-def test_an_augmentation_in_place_leaves_the_data_alone():
-    """Also where a gradient is of all rows."""
+def test_in_place_augment_preserves_data():
 
     def noisy(inputs, rng):
         inputs += torch.from_numpy(rng.normal(size=inputs.shape))
@@ -282,7 +309,7 @@ def test_an_augmentation_in_place_leaves_the_data_alone():
 
 
 class Sparse(nn.Module):
-    """Tables of words, one with gradients of the words that occur alone."""
+    """Embeddings with optionally sparse gradients."""
 
     def __init__(self, sparse):
         super().__init__()
@@ -294,8 +321,7 @@ class Sparse(nn.Module):
         return self.table(words).mean(dim=1) + self.bag(words)
 
 
-def test_sparse_gradients_are_those_of_dense_tables():
-    """A model's gradient is one vector."""
+def test_sparse_embeddings_match_dense():
     words = torch.arange(N_ROWS * 3).reshape(N_ROWS, 3) % 4
     sparse, dense = (
         TorchProblem(Sparse(kind), CROSS, (words, LABELS), n_workers=2, batch=6)
@@ -317,12 +343,12 @@ class Detector(nn.Module):
         return {"loss": CROSS(scores, labels)} if self.training else [scores]
 
 
-def test_a_module_that_has_no_loss_in_evaluation_mode_is_not_tested(refused):
-    """As object detectors; without test rows they train."""
+def test_test_data_requires_loss_in_eval_mode(refused):
+    """As for object detectors, which still train without test data."""
     data = (INPUTS, LABELS), LABELS
     loss = lambda outputs, _: outputs["loss"]  # noqa: E731
-    said = refused(lambda: TorchProblem(Detector(), loss, data, n_workers=2, test=data))
-    assert "leave test out" in said
+    message = refused(lambda: TorchProblem(Detector(), loss, data, n_workers=2, test=data))
+    assert "omit test" in message
     run = ag.train(TorchProblem(Detector(), loss, data, n_workers=2), "pure", 0.1, steps=20)
     assert run.loss[-1] < run.loss[0]
 
@@ -334,7 +360,7 @@ def train_part(module: nn.Module, part: int) -> nn.Module:
 
 
 class Tied(nn.Module):
-    """A table of words that is read in both directions."""
+    """Tied input and output embeddings."""
 
     def __init__(self):
         super().__init__()
@@ -354,7 +380,7 @@ DOUBLES = (INPUTS.double().numpy(), VALUES.double().numpy())
 
 
 def as_is(tensor: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
-    """What a user would convert by hand."""
+    """Cast floating-point tensors to `dtype`."""
     return tensor.to(dtype) if tensor.is_floating_point() else tensor
 
 
@@ -374,8 +400,7 @@ def as_is(tensor: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
     ],
 )  # fmt: skip
 @pytest.mark.filterwarnings("ignore:TorchProblem. the module is in evaluation mode")
-def test_what_is_well_defined_is_taken(module, loss, data):
-    """Computed as the module computes by itself: f, its slope, and a live run's replay."""
+def test_supported_modules_match_torch(module, loss, data):
     modes = [part.training for part in module.modules()]
     problem = TorchProblem(module, loss, data, n_workers=2, evaluation_batch=N_ROWS)
     trained = problem.module_at(problem.x0)
@@ -404,8 +429,7 @@ class Matched(nn.Sequential):
 
 
 @pytest.mark.parametrize("share", [0.0, 0.5])
-def test_rows_may_meet_in_what_a_module_returns(share):
-    """Where it has a row a sample, and a column, too; whether it draws or not."""
+def test_outputs_may_couple_samples(share):
 
     def own(scores, _):
         return CROSS(scores, torch.arange(len(scores)))
@@ -414,17 +438,15 @@ def test_rows_may_meet_in_what_a_module_returns(share):
     assert np.isfinite(problem.loss(problem.x0))
 
 
-def test_a_module_in_evaluation_mode_is_warned_of():
-    """As `from_pretrained` returns it; one that has layers in either mode is meant so."""
+def test_eval_mode_module_warns():
     whole, part = (net(3, nn.Dropout(0.5)).eval() for _ in range(2))
-    with pytest.warns(AsgradWarning, match=r"Call module.train\(\) before"):
+    with pytest.warns(AsgradWarning, match=r"Call module.train\(\) first"):
         TorchProblem(whole, CROSS, CLASSES, n_workers=2)
     TorchProblem(train_part(part, 0), CROSS, CLASSES, n_workers=2)
     TorchProblem(net(3).eval(), CROSS, CLASSES, n_workers=2)
 
 
-def test_a_model_is_copied_once_however_much_is_tried_out(monkeypatch):
-    """A large one may take half of the memory."""
+def test_construction_copies_parameters_once(monkeypatch):
     copied, copy_of = [], nn.Parameter.__deepcopy__
     monkeypatch.setattr(
         nn.Parameter, "__deepcopy__", lambda part, memo: copied.append(1) or copy_of(part, memo)
@@ -434,19 +456,18 @@ def test_a_model_is_copied_once_however_much_is_tried_out(monkeypatch):
     assert len(copied) == len(list(module.parameters()))
 
 
-def test_a_problem_holds_one_copy_of_its_module():
-    """Nothing of its size is left of what was tried, though Softmax keeps its own output."""
+def test_problem_holds_one_module_copy():
+    """Probing leaks nothing, although Softmax saves its output."""
     module = nn.Sequential(nn.Linear(4, 37), nn.Softmax(dim=1))
     problem = TorchProblem(module, CROSS, CLASSES, n_workers=2, batch=4)
     gc.collect()
     kinds = torch.Tensor, nn.Parameter
-    found = [part for part in gc.get_objects() if type(part) in kinds]
-    assert not [part for part in found if part.shape == (problem.dim,)]
-    assert sum(part.shape == (37, 4) for part in found) == 2  # with the one that was given
+    result = [part for part in gc.get_objects() if type(part) in kinds]
+    assert not [part for part in result if part.shape == (problem.dim,)]
+    assert sum(part.shape == (37, 4) for part in result) == 2  # with the one that was given
 
 
-def test_rows_are_dealt_out_by_targets_of_any_shape_with_one_number_a_row(refused):
-    """One column is as good as none; of several numbers a row none is a label."""
+def test_label_split_requires_scalar_targets(refused):
     loss, signs = nn.BCEWithLogitsLoss(), (LABELS % 2).double()
     for targets, module in (
         (signs[:, None], net(1)),
@@ -464,15 +485,13 @@ def test_rows_are_dealt_out_by_targets_of_any_shape_with_one_number_a_row(refuse
     TorchProblem(net(2), loss, several, n_workers=2, split="shuffled")
 
 
-def test_a_read_only_array_is_taken_without_a_word():
-    """torch warns of those; here warnings are errors."""
+def test_read_only_arrays_do_not_warn():
     inputs, targets = INPUTS.numpy().copy(), VALUES.numpy().copy()
     inputs.flags.writeable = targets.flags.writeable = False
     TorchProblem(net(1), nn.functional.mse_loss, (inputs, targets), n_workers=2)
 
 
-def test_a_dtype_in_which_the_module_cannot_compute_is_refused(refused):
-    """It is asked for at the start of a run; the module's own does."""
+def test_unsupported_run_dtype_raises(refused):
 
     class Recurrent(nn.Module):
         """Begins with a state in the default dtype."""
@@ -493,7 +512,7 @@ def test_a_dtype_in_which_the_module_cannot_compute_is_refused(refused):
     ):
         text = refused(run)
         assert "must compute in float64" in text
-        assert "its own is float32" in text
+        assert "use the module's float32" in text
 
 
 class Items:
@@ -517,7 +536,7 @@ DRAWS = {
 
 
 def replays(problem: TorchProblem) -> None:
-    """Threads draw what a replay draws, bit for bit, and an evaluation says the same twice."""
+    """Assert that a run replays bitwise and that evaluations are repeatable."""
     run = ag.train(problem, "pure", 0.05, steps=12)
     assert not run.failures
     again = ag.replay(run.trace, problem, 0.05)
@@ -526,8 +545,7 @@ def replays(problem: TorchProblem) -> None:
 
 
 @pytest.mark.parametrize("draw", DRAWS)
-def test_random_transforms_in_a_data_set_are_drawn_anew_and_replay(draw):
-    """As users write them: two draws of a worker that has one batch are different gradients."""
+def test_random_transforms_are_redrawn_and_replay(draw):
     problem = TorchProblem(net(), CROSS, Items(DRAWS[draw]), n_workers=2)
     first, other, same = (
         problem.gradient(problem.x0, 0, 0, np.random.default_rng(seed)) for seed in (0, 1, 0)
@@ -537,8 +555,7 @@ def test_random_transforms_in_a_data_set_are_drawn_anew_and_replay(draw):
     replays(problem)
 
 
-def test_a_transform_that_is_rare_is_drawn_anew_too():
-    """Though no item that was looked at has come out otherwise."""
+def test_rare_random_transform_is_detected():
     rare = Items(lambda row: -row if random.random() < 1e-9 else row)
     problem = TorchProblem(net(), CROSS, rare, n_workers=2)
     assert problem._training.source.draws
@@ -552,15 +569,14 @@ def cut(items):
     return torch.stack(parts), torch.tensor(labels)
 
 
-def test_what_is_rarely_cut_is_cut_alike_in_a_replay():
-    """Of a few items alone, which need not be among the first."""
+def test_rarely_random_collate_fn_replays():
     long = torch.cat([INPUTS[-1], INPUTS[0]])
     items = [*zip(INPUTS[:-1], LABELS[:-1].tolist(), strict=True), (long, int(LABELS[-1]))]
     replays(TorchProblem(net(), CROSS, items, n_workers=2, collate_fn=cut))
 
 
 class Drawing(nn.Linear):
-    """Draws in its forward pass, with no layer that says so."""
+    """Uses functional dropout, without a Dropout layer."""
 
     def __init__(self):
         super().__init__(4, 3)
@@ -572,7 +588,6 @@ class Drawing(nn.Linear):
 
 @pytest.mark.parametrize("module", [net(3, nn.Dropout(0.5)), Drawing()])
 def test_dropout_replays(module):
-    """Its masks follow from seed, worker and draw; lanes of a replay have the same."""
     problem = TorchProblem(module, CROSS, CLASSES, n_workers=3)
     replays(problem)
     trace = ag.simulate("pure", "linear", n_workers=3, steps=9)
@@ -582,8 +597,7 @@ def test_dropout_replays(module):
         np.testing.assert_array_equal(both.models[:, lane], alone.models[:, 0])
 
 
-def test_accuracy_and_test_loss_are_without_dropout():
-    """The module predicts in evaluation mode."""
+def test_accuracy_and_test_loss_exclude_dropout():
     module = net(3, nn.Dropout(0.9))
     problem = TorchProblem(module, CROSS, CLASSES, n_workers=2, test=CLASSES)
     outputs = module.eval()(INPUTS)
@@ -593,8 +607,7 @@ def test_accuracy_and_test_loss_are_without_dropout():
 
 
 @pytest.mark.parametrize("draw", [*DRAWS, "a module", "nothing"])
-def test_building_a_problem_leaves_the_global_generators_alone(draw):
-    """Whatever its items or its module draw from, and however it ends."""
+def test_construction_preserves_global_rngs(draw):
     module = net(3, nn.Dropout(0.5)) if draw == "a module" else net()
     states = torch.get_rng_state(), str(np.random.get_state()), random.getstate()  # noqa: NPY002
     try:
@@ -611,13 +624,11 @@ def flipped(rows, rng):
     return -rows if random.random() < 0.5 else rows
 
 
-def test_an_augmentation_may_draw_from_a_global_generator():
-    """That is seeded for every gradient too."""
+def test_augment_may_use_global_rng():
     replays(TorchProblem(net(), CROSS, CLASSES, n_workers=2, batch=4, augment=flipped))
 
 
-def test_what_vmap_takes_one_by_one_is_not_batched():
-    """torch would warn of every one in the middle of a replay; here warnings are errors."""
+def test_vmap_slow_fallback_is_avoided():
 
     class Slow(torch.autograd.Function):
         """Twice its input, with no rule for several at once."""
@@ -666,8 +677,7 @@ class Graph(nn.Module):
 
 
 @pytest.mark.parametrize("layout", [torch.sparse_coo, torch.sparse_csr, torch.sparse_csc])
-def test_buffers_may_be_sparse(layout, tmp_path):
-    """As the neighbours in a graph are."""
+def test_sparse_buffers(layout, tmp_path):
     rows = torch.arange(24), LABELS
     sparse, dense = (
         TorchProblem(Graph(kind), CROSS, rows, n_workers=2) for kind in (layout, torch.strided)
@@ -681,15 +691,14 @@ def test_buffers_may_be_sparse(layout, tmp_path):
 
 
 class Compiled(nn.Module):
-    """Has another module as those that `torch.compile` makes do, which takes seconds."""
+    """Cheap imitation of a `torch.compile` wrapper."""
 
     def __init__(self, module):
         super().__init__()
         self._orig_mod = module
 
 
-def test_compiled_modules_are_computed_as_they_were():
-    """Each thread would compile its copy anew; names are those of the module itself."""
+def test_compiled_modules_are_unwrapped():
     plain = net()
     for module in (Compiled(plain), nn.Sequential(Compiled(plain[0]), *plain[1:])):
         problem = TorchProblem(module, CROSS, CLASSES, n_workers=2, x0=module.state_dict())
@@ -699,7 +708,7 @@ def test_compiled_modules_are_computed_as_they_were():
 
 
 class Potential(nn.Module):
-    """Energies, and forces: minus their slopes by the rows, with or without autograd around."""
+    """Returns energies and forces, the negative gradients with respect to the inputs."""
 
     def __init__(self, turns_on):
         super().__init__()
@@ -713,8 +722,7 @@ class Potential(nn.Module):
 
 
 @pytest.mark.parametrize("turns_on", [False, True])
-def test_a_module_may_compute_slopes_itself(turns_on):
-    """As of a potential, or of what is to solve a differential equation."""
+def test_forward_may_use_autograd(turns_on):
 
     def loss(outputs, values):
         return outputs[0].sub(values).square().mean() + outputs[1].square().mean()
@@ -732,7 +740,7 @@ def test_a_module_may_compute_slopes_itself(turns_on):
 
 
 class Annealed(nn.Linear):
-    """Has larger outputs from call to call."""
+    """Scales its outputs by a buffer that grows with each call."""
 
     def __init__(self):
         super().__init__(4, 3)
@@ -744,9 +752,8 @@ class Annealed(nn.Linear):
         return self.scale * super().forward(rows)
 
 
-def test_a_buffer_that_is_to_learn_is_warned_of():
-    """Running statistics, with which nothing is learnt, are not."""
-    with pytest.warns(AsgradWarning, match="learns with 0.scale, which it changes"):
+def test_stateful_buffer_warns():
+    with pytest.warns(AsgradWarning, match="depend on 0.scale, which forward"):
         TorchProblem(nn.Sequential(Annealed()), CROSS, CLASSES, n_workers=2)
 
 
@@ -762,8 +769,8 @@ class HalfHead(nn.Module):
         return self.head(self.first(rows).relu().bfloat16())
 
 
-def test_a_mean_in_bfloat16_is_not_taken_for_a_sum_by_its_rounding(refused):
-    """With this seed the loss of eight rows and of the same twice are neighbouring numbers."""
+def test_bfloat16_rounding_is_not_taken_for_sum(refused):
+    """With this seed, the losses of the batch and its duplicate are adjacent floats."""
     torch.manual_seed(4)
     module, rows = HalfHead(), (torch.randn(60, 5), torch.randint(0, 10, (60,)))
     assert TorchProblem(module, nn.CrossEntropyLoss(), rows, n_workers=2, batch=8).dim == 96
