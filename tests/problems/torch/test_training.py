@@ -129,7 +129,7 @@ def test_weight_decay_on_matrices_requires_tensors(refused):
     problem = ag.problems.Quadratic(np.ones(3), n_workers=1)
     recipe = "pure+sgd:weight_decay=0.1,weight_decay_on=matrices"
     text = refused(lambda: ag.train(problem, recipe, 0.1, steps=3))
-    assert "weight_decay_on=matrices needs a model of several tensors" in text
+    assert "weight_decay_on=matrices requires a model with tensor shapes" in text
 
 
 def test_class_weights_under_autocast(one_thread):

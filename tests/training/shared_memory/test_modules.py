@@ -127,7 +127,7 @@ def test_module_that_modifies_shared_parameters_is_rejected(in_place, refused):
     module.in_place = in_place
     options = {"workers": ag.SharedMemory(), "steps": 99, "evaluate_every": None}
     text = refused(lambda: ag.train(growing(module), "pure", 0.05, **options))
-    assert "must leave its parameters alone, got one that has changed them in the run" in text
+    assert "must not modify its parameters, got one that changed them during the run" in text
 
 
 class Tempered(torch.nn.Linear):
