@@ -1,4 +1,4 @@
-"""Graphs and the matrices of gossip on them, against formulas, dense algebra and networkx."""
+"""Tests of graphs and mixing matrices against formulas, dense algebra and networkx."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from asgrad.errors import AsgradWarning
 from asgrad.gossip.base import get_network
 from asgrad.graphs import Network
 
-THEIRS = {
+NETWORKX = {
     "complete": nx.complete_graph,
     "hypercube": lambda n: nx.hypercube_graph(n.bit_length() - 1),
     "path": nx.path_graph,
@@ -29,16 +29,15 @@ THEIRS = {
 }
 
 
-@pytest.mark.parametrize("name", THEIRS)
-def test_graphs_are_those_of_networkx(name):
-    """Up to the numbers of the nodes, which row-major order gives; and their diameters."""
-    theirs = THEIRS[name](16)
-    wanted = nx.convert_node_labels_to_integers(theirs, ordering="sorted")
-    found = Network.of(name, 16)
-    assert {tuple(edge) for edge in found.edges.tolist()} == {
-        tuple(sorted(edge)) for edge in wanted.edges
+@pytest.mark.parametrize("name", NETWORKX)
+def test_graphs_match_networkx(name):
+    reference = NETWORKX[name](16)
+    expected = nx.convert_node_labels_to_integers(reference, ordering="sorted")
+    result = Network.of(name, 16)
+    assert {tuple(edge) for edge in result.edges.tolist()} == {
+        tuple(sorted(edge)) for edge in expected.edges
     }
-    assert found.diameter == nx.diameter(theirs)
+    assert result.diameter == nx.diameter(reference)
 
 
 # (1 + 2 cos(2π/n))/3 is λ of a ring; the contraction is that of the exact polynomial.
@@ -51,8 +50,7 @@ def test_graphs_are_those_of_networkx(name):
         (64, 0.9968, 37, 0.198, 0.888),
     ],
 )
-def test_contraction_on_a_ring(n, eigenvalue, rounds, accelerated, plain):
-    """Worked out by hand, to three digits."""
+def test_contraction_on_ring(n, eigenvalue, rounds, accelerated, plain):
     ring = Network.of("ring", n, weights="third")
     assert_allclose(ring.eigenvalue, (1 + 2 * math.cos(2 * math.pi / n)) / 3, rtol=1e-12)
     assert_allclose(ring.eigenvalue, eigenvalue, atol=5e-5)
@@ -61,8 +59,7 @@ def test_contraction_on_a_ring(n, eigenvalue, rounds, accelerated, plain):
     assert_allclose(ring.contraction(rounds, acceleration=0), plain, atol=5e-4)
 
 
-def test_contraction_is_what_gossip_does():
-    """To the worst start, orthogonal to the mean, with the matrix written out."""
+def test_contraction_matches_explicit_iteration():
     network = Network.of("path", 9)
     w, rounds, eta = network.matrix.toarray(), 5, network.acceleration
     vectors = np.linalg.eigh(w)[1][:, :-1]
@@ -73,21 +70,20 @@ def test_contraction_is_what_gossip_does():
 
 
 def test_amplifying_gossip_warns():
-    """A ring of even length with little of its own has eigenvalues near −λ."""
+    """An even ring with small self-weights has eigenvalues near −λ."""
     edges = [number for i in range(8) for number in (i, (i + 1) % 8, 0.4999)]
     network = Network.of(graphs.Weighted(edges), 8)
-    with pytest.warns(AsgradWarning, match="times more"):
+    with pytest.warns(AsgradWarning, match="increases the consensus error"):
         assert network.contraction(2) > 1
     assert Network.of("ring", 8, weights="half").contraction(2) < 1
 
 
 @pytest.mark.parametrize("weights", ["metropolis", "half", "lazy"])
 @pytest.mark.parametrize("name", sorted(catalogue(graphs)))
-def test_weights_make_a_matrix_to_gossip_with(name, weights):
-    """Symmetric, doubly stochastic; its spectrum is that of dense algebra, and slack moves it."""
+def test_mixing_matrix_properties(name, weights):
     graph = {"edges": "edges:0/1/1/2/2/3/1/3", "weighted": "weighted:0/1/0.25/1/2/0.5/2/3/0.5"}
-    said, n = graph.get(name, name), 4 if name in graph else 8
-    network = Network.of(said, n, weights=weights)
+    spec, n = graph.get(name, name), 4 if name in graph else 8
+    network = Network.of(spec, n, weights=weights)
     w = network.matrix.toarray()
     assert_array_equal(w, w.T)
     assert_allclose(w.sum(axis=1), 1.0, rtol=1e-14)
@@ -96,20 +92,18 @@ def test_weights_make_a_matrix_to_gossip_with(name, weights):
     assert_allclose(network.eigenvalue, np.abs(np.linalg.eigvalsh(w - 1 / n)).max(), atol=1e-12)
     if weights != "metropolis" and name != "weighted":
         assert network.spectrum[0] > -1e-12
-    slack = Network.of(said, n, weights=weights, slack=0.3)
+    slack = Network.of(spec, n, weights=weights, slack=0.3)
     assert_allclose(slack.matrix.toarray(), 0.3 * w + 0.7 * np.eye(n), atol=1e-15)
 
 
-def test_named_weights():
-    """⅓–⅓–⅓, ½–¼–¼ and (I + W)/2 on a ring; Metropolis and Hastings' on a star."""
+def test_weight_rules():
     for weights, own in {"third": 1 / 3, "metropolis": 1 / 3, "half": 1 / 2, "lazy": 2 / 3}.items():
         row = Network.of("ring", 5, weights=weights).matrix.toarray()[0]
         assert_allclose(row, [own, (1 - own) / 2, 0, 0, (1 - own) / 2])
     assert_allclose(Network.of("star", 4).matrix.toarray()[0], 1 / 4)
 
 
-def test_random_regular():
-    """Every degree is the one asked for, and a seed fixes the graph."""
+def test_random_regular_degree_and_seed():
     graph = graphs.RandomRegular(3, seed=5)
     edges = graph.pairs(50)
     assert_array_equal(np.bincount(edges.ravel()), 3)
@@ -118,8 +112,7 @@ def test_random_regular():
     assert (edges != graphs.RandomRegular(3, seed=6).pairs(50)).any()
 
 
-def test_given_graphs():
-    """Pairs, a networkx graph with names, and a matrix, read back from their texts."""
+def test_explicit_graphs_roundtrip():
     named = nx.Graph([("a", "b"), ("b", "c"), ("c", "d"), ("d", "b")])
     pairs = graphs.Edges([(0, 1), (1, 2), (2, 3), (3, 1)])
     assert_array_equal(Network.of(named, 4).edges, Network.of(pairs, 4).edges)
@@ -132,8 +125,7 @@ def test_given_graphs():
     assert_allclose(Network.of(ring, 5).matrix.toarray(), ring.matrix.toarray(), atol=1e-15)
 
 
-def test_graphs_as_they_come():
-    """A ring in float32, whose rows miss 1 by rounding; an array of pairs; a graph of one node."""
+def test_float32_matrix_edge_array_and_single_node():
     for w in (
         Network.of("ring", 7).matrix,
         Network.of("ring", 7, weights="half", slack=1.0).matrix,
@@ -149,54 +141,48 @@ def test_graphs_as_they_come():
 
 @pytest.mark.parametrize("kind", [int, str])
 @pytest.mark.parametrize("first", [0, 1])
-def test_nodes_that_are_numbers_keep_their_order(kind, first):
-    """In whatever order a graph came to know them; networkx reads those of a file as text."""
+def test_numeric_nodes_are_sorted_numerically(kind, first):
     pairs = [(0, 11), (2, 0), (1, 2), *((i, i + 1) for i in range(2, 11))]
     lines = [f"{one + first} {other + first}" for one, other in pairs]
-    found = Network.of(nx.parse_edgelist(lines, nodetype=kind), 12)
-    assert_array_equal(found.edges, Network.of(pairs, 12).edges)
+    result = Network.of(nx.parse_edgelist(lines, nodetype=kind), 12)
+    assert_array_equal(result.edges, Network.of(pairs, 12).edges)
 
 
-def test_nodes_with_names_are_the_workers_of_that_name():
-    """Owners of rows are sorted: north is worker 0, between the two others."""
+def test_named_nodes_are_sorted_alphabetically():
     clinics = nx.path_graph(["west", "north", "south"])
     w = pd.DataFrame([[0.5, 0.5, 0], [0.5, 0, 0.5], [0, 0.5, 0.5]], [*clinics], [*clinics])
     for graph in (clinics, w):
         assert_array_equal(Network.of(graph, 3).edges, [[0, 1], [0, 2]])
 
 
-def test_weights_of_a_networkx_graph_do_not_count():
-    """They may be anything, such as lengths; who means W is told how to give it."""
+def test_networkx_weights_are_ignored_with_warning():
     roads = nx.Graph()
     roads.add_weighted_edges_from([("a", "b", 30), ("b", "c", 12)])
-    with pytest.warns(AsgradWarning, match="as a matrix"):
-        found = Network.of(roads, 3)
-    assert_array_equal(found.weights, Network.of("path", 3).weights)
+    with pytest.warns(AsgradWarning, match="pass the mixing matrix"):
+        result = Network.of(roads, 3)
+    assert_array_equal(result.weights, Network.of("path", 3).weights)
 
 
-def test_edges_of_a_file(tmp_path, refused):
-    """A pair a line, as networkx writes them; the graph's text has the file's name."""
+def test_edge_file(tmp_path, refused):
     path = tmp_path / "graph.txt"
     nx.write_edgelist(nx.star_graph(5), path, data=False)
-    found = Network.of(f"edges:{path}", 6)
-    assert_array_equal(found.edges, Network.of("star", 6).edges)
+    result = Network.of(f"edges:{path}", 6)
+    assert_array_equal(result.edges, Network.of("star", 6).edges)
     assert graphs.Edges(path).label.startswith(f"edges:edges={path}@")
     assert "No such file" in refused(lambda: Network.of("edges:nowhere.txt", 3))
 
 
-def test_a_file_of_edges_that_has_changed_is_another_graph(tmp_path, refused):
-    """Whoever names it anew gets the new edges; what was made before never has others."""
+def test_changed_edge_file_is_detected(tmp_path, refused):
     path = tmp_path / "graph.txt"
     path.write_text("0 1\n1 2\n")
     before = gossip.DPSGD(f"edges:{path}")
     assert len(get_network(before, 3).edges) == 2
     path.write_text("0 1\n1 2\n2 0\n")
     assert len(get_network(gossip.DPSGD(f"edges:{path}"), 3).edges) == 3
-    assert "must have the edges that it had" in refused(lambda: Network.of(before.graph, 3))
+    assert "no longer match the recorded checksum" in refused(lambda: Network.of(before.graph, 3))
 
 
-def test_the_path_of_edges_may_have_spaces_and_marks(tmp_path, monkeypatch):
-    """Also within a recipe, which tells its graph as a text, and that is read from anywhere."""
+def test_edge_path_with_special_characters_roundtrips(tmp_path, monkeypatch):
     path = tmp_path / "my graph (1), a+b.txt"
     path.write_text("0 1\n1 2\n")
     monkeypatch.chdir(tmp_path)
@@ -217,56 +203,53 @@ def test_the_path_of_edges_may_have_spaces_and_marks(tmp_path, monkeypatch):
         "0 1 {}\n1 2 {}\n",
     ],
 )
-def test_edges_as_spreadsheets_and_networkx_save_them(tmp_path, text):
+def test_edge_file_formats(tmp_path, text):
     for encoding in ("utf-8", "utf-16"):
         (tmp_path / "graph.csv").write_bytes(text.encode(encoding))
         assert_array_equal(graphs.Edges(tmp_path / "graph.csv").pairs(3), [[0, 1], [1, 2]])
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
-        ("0 1\n1 2 0.5\n", "line 2: there must be a pair of nodes from 0 on, got '1 2 0.5'. What"),
-        ("a b\nb c\n", "line 2: there must be a pair of nodes from 0 on, got 'b c'."),
-        ("0 1\na b\n", "line 2: there must be a pair of nodes from 0 on, got 'a b'."),
+        ("0 1\n1 2 0.5\n", "line 2: expected a pair of node indices >= 0, got '1 2 0.5'. To set"),
+        ("a b\nb c\n", "line 2: expected a pair of node indices >= 0, got 'b c'."),
+        ("0 1\na b\n", "line 2: expected a pair of node indices >= 0, got 'a b'."),
         ("# none\n", "has no edges"),
         ("1 2\n2 3\n", "nodes must be 0 to 2, one for each worker, got 1 to 3."),
     ],
 )
-def test_what_is_no_edge_is_named_with_its_line(tmp_path, refused, text, said):
+def test_invalid_edge_file_reports_line(tmp_path, refused, text, message):
     (tmp_path / "graph.txt").write_text(text)
-    assert said in refused(lambda: Network.of(f"edges:{tmp_path / 'graph.txt'}", 3))
+    assert message in refused(lambda: Network.of(f"edges:{tmp_path / 'graph.txt'}", 3))
 
 
-def test_mixing_time():
-    """⌈ln(2√n)/ln(1/λ)⌉ bounds it; one round suffices where all are neighbours."""
+def test_mixing_time_is_upper_bound():
     assert Network.of("complete", 9).mixing_time == 1
     ring = Network.of("ring", 12)
     power = np.linalg.matrix_power(ring.matrix.toarray(), ring.mixing_time)
     assert np.abs(power - 1 / 12).sum(axis=0).max() <= 0.5
 
 
-def test_large_graphs():
-    """λ of 2·10⁴ nodes by Lanczos' method is that of the Fourier transform, to some 10⁻³."""
-    known = Network.of("random-regular:degree=4", 1000)  # its spectrum is computed
-    bulk = (1 + 2 * math.sqrt(3)) / 5  # where that of large ones ends (Friedman's theorem)
+def test_eigenvalue_of_large_graphs():
+    known = Network.of("random-regular:degree=4", 1000)  # uses the full spectrum
+    bulk = (1 + 2 * math.sqrt(3)) / 5  # the limit for large n (Friedman's theorem)
     assert_allclose(known.eigenvalue, bulk, atol=0.01)
     started = time.process_time()
     assert_allclose(Network.of("random-regular:degree=4", 20_000).eigenvalue, bulk, atol=5e-3)
-    assert time.process_time() - started < 200  # not as a dense matrix
-    slow = Network.of("path", 3000)  # 1 − λ = (2 − 2 cos(π/n))/3 is too small for it
+    assert time.process_time() - started < 200  # rules out a dense solver
+    slow = Network.of("path", 3000)  # 1 − λ = (2 − 2 cos(π/n))/3 is too small for Lanczos
     assert_allclose(slow.gap, (2 - 2 * math.cos(math.pi / 3000)) / 3, rtol=1e-3)
 
 
-def test_the_least_eigenvalue_may_be_the_largest_in_size():
-    """A ring of n, odd, whose nodes keep nothing: cos(2πk/n), of which −cos(π/n) is λ_n."""
+def test_negative_eigenvalue_can_dominate():
+    """An odd ring without self-weights has eigenvalues cos(2πk/n), so λ_n = −cos(π/n)."""
     n = 1201
     swaps = graphs.Weighted([number for i in range(n) for number in (i, (i + 1) % n, 0.5)])
     assert_allclose(Network.of(swaps, n).gap, 1 - math.cos(math.pi / n), rtol=1e-6)
 
 
-def test_a_long_path():
-    """Its matrix has three diagonals: λ to rounding, in a moment."""
+def test_long_path_uses_tridiagonal_solver():
     n = 100_000
     started = time.process_time()
     gap = Network.of("path", n).gap
@@ -279,58 +262,55 @@ def test_a_long_path():
 
 
 @pytest.mark.parametrize(
-    ("said", "n", "options", "line"),
+    ("graph", "n", "options", "line"),
     [
-        ("weighted:0/1/0.9/1/2/0.2", 3, {}, "2 edges of node 1 weigh 1.1; make them smaller."),
-        ("edges:0/1/2/3", 4, {}, "Edges: the graph must be connected, got 2 parts among 4 nodes"),
+        ("weighted:0/1/0.9/1/2/0.2", 3, {}, "2 edges of node 1 sum to 1.1. Reduce the weights."),
+        ("edges:0/1/2/3", 4, {}, "Edges: the graph must be connected, got 2 components among 4"),
         ("edges:0/1", 3, {}, "Edges: nodes must be 0 to 2, one for each worker, got 0 to 1."),
         ("edges:0/5", 3, {}, "Edges: nodes must be 0 to 2, one for each worker, got 0 to 5."),
         (np.zeros((0, 0)), 3, {}, "weights must be a square matrix"),
         (np.full((3, 3), 1 / 3), 4, {}, "Weighted: nodes must be 0 to 3, one for each worker"),
         ([(0, 1, 2), (1, 2, 3)], 4, {}, "edges must be pairs of nodes, numbered from 0, such as"),
-        (nx.DiGraph([(0, 1), (1, 2)]), 3, {}, "must go both ways, got a directed graph"),
-        (nx.Graph({"a": "b", "c": []}), 2, {}, "every node must have a neighbour, 'c' has none"),
-        (np.ones((3, 3)), 3, {}, "got 3 in row 0; of neighbours alone make a graph: networkx"),
+        (nx.DiGraph([(0, 1), (1, 2)]), 3, {}, "must be undirected, got a directed graph"),
+        (nx.Graph({"a": "b", "c": []}), 2, {}, "must have a neighbor, but 'c' has none"),
+        (np.ones((3, 3)), 3, {}, "row 0 sums to 3. For an adjacency matrix, use networkx"),
         ("hypercube", 6, {}, "the number of nodes must be a power of 2, got 6"),
         ("torus:rows=4", 6, {}, "rows must be a divisor of the number of nodes, 6, got 4."),
-        ("random-regular:degree=3", 5, {}, "degree times nodes even, got 3"),
+        ("random-regular:degree=3", 5, {}, "degree × nodes must be even, got 3"),
         ("ring", 8, {"weights": "thirds"}, "Did you mean 'third'?"),
         ("ring", 8, {"slack": 0}, "slack must be finite and > 0, got 0"),
         ("ring", 8, {"slack": 1.5}, "slack must lie in (0, 1], got 1.5"),
-        ("complete", 8, {"weights": "third"}, "the 7 edges of node 0 weigh 2.33"),
+        ("complete", 8, {"weights": "third"}, "the 7 edges of node 0 sum to 2.33"),
         ("rign", 8, {}, "Did you mean 'ring'?"),
         ("ring", 10**14, {}, "Network: 100000000000000 nodes would take 5 PB of memory"),
         (np.array([[0.5, 0.5j], [-0.5j, 0.5]]), 2, {}, "weights must be a square matrix, or i, j,"),
         (np.array([[0.5, 0.5], [0.4, 0.6]]), 2, {}, "symmetric, got 0.5 from node 1 to 0 and 0.4"),
-        (np.array([[0.5, 0.4], [0.4, 0.6]]), 2, {}, "doubly stochastic, every row with the sum 1"),
+        (np.array([[0.5, 0.4], [0.4, 0.6]]), 2, {}, "doubly stochastic, but row 0 sums to 0.9"),
         (np.array([[0.0, 1.0], [1.0, 0.0]]), 2, {}, "weights must have λ < 1, got 1"),
         (np.eye(3), 3, {}, "must join at least two nodes"),
         (np.array([[1.5, -0.5], [-0.5, 1.5]]), 2, {}, "got -0.5 from node 1 to 0."),
-        ("ring", 8, {"slack": 1e-300}, "every edge must weigh at least 1e-15, got 3.33e-301"),
-        (np.array([[1, 1e-16], [1e-16, 1]]), 2, {}, "every edge must weigh at least 1e-15"),
+        ("ring", 8, {"slack": 1e-300}, "must be at least 1e-15 for models to mix, got 3.33e-301"),
+        (np.array([[1, 1e-16], [1e-16, 1]]), 2, {}, "every edge weight must be at least 1e-15"),
     ],
 )
-def test_what_cannot_be_gossiped_with_is_refused(said, n, options, line, refused):
-    """In one line."""
-    assert line in refused(lambda: Network.of(said, n, **options))
+def test_invalid_network_is_rejected(graph, n, options, line, refused):
+    assert line in refused(lambda: Network.of(graph, n, **options))
 
 
-def test_one_node_agrees_with_itself():
-    """Whatever the graph."""
+def test_single_node_network():
     for name in ("ring", "complete", "path", "star", "torus", "hypercube", "random-regular"):
         alone = Network.of(name, 1)
         assert (alone.eigenvalue, alone.diameter, alone.rounds, alone.mixing_time) == (0, 0, 1, 1)
         assert_array_equal(alone.matrix.toarray(), [[1.0]])
 
 
-def test_a_graph_that_hardly_mixes(refused):
-    """1 − λ = (2 − 2 cos(π/n)) w of a path with weights w: 10⁻²⁰ is lost in rounding."""
+def test_gap_below_rounding_is_rejected(refused):
+    """A path with weights w has 1 − λ = (2 − 2 cos(π/n)) w, here about 10⁻²⁰."""
     slow = Network.of("path", 1000, slack=1e-14)
-    assert "λ < 1, got 1 but for rounding" in refused(lambda: slow.rounds)
+    assert "λ < 1, got 1 up to rounding" in refused(lambda: slow.rounds)
 
 
-def test_many_rounds():
-    """p_R by the recurrence, and R = 10⁹ in no time."""
+def test_contraction_for_many_rounds():
     ring, eta, mu = Network.of("ring", 9), 0.3, (1 + 2 * np.cos(2 * np.pi / 9)) / 3
     before = now = 1.0
     for _ in range(40):
@@ -339,8 +319,8 @@ def test_many_rounds():
     assert ring.contraction(10**9) == 0
 
 
-def test_the_ends_of_the_spectrum():
-    """A path with weights ⅓ has the eigenvalues ⅓ + ⅔ cos(kπ/n); of a long one −⅓ is a bound."""
+def test_spectrum_ends():
+    """A path with weights ⅓ has eigenvalues ⅓ + ⅔ cos(kπ/n); a long one reports the bound −⅓."""
     for n_nodes, least in ((10, 1 / 3 - 2 / 3 * np.cos(np.pi / 10)), (1200, -1 / 3)):
         path = Network.of("path", n_nodes, weights="third")
         assert_allclose(path.ends, [least, 1 / 3 + 2 / 3 * np.cos(np.pi / n_nodes)], rtol=1e-9)
@@ -348,8 +328,7 @@ def test_the_ends_of_the_spectrum():
 
 
 @pytest.mark.parametrize("make", [np.ndarray.tolist, pd.DataFrame, np.asfortranarray, csr_array])
-def test_a_matrix_of_every_make_is_taken(make):
-    """Of two nodes, and of one, as well."""
+def test_matrix_container_types(make):
     for rows in (
         [[0.5, 0.3, 0.2], [0.3, 0.4, 0.3], [0.2, 0.3, 0.5]],
         [[0.9, 0.1], [0.1, 0.9]],
@@ -359,5 +338,5 @@ def test_a_matrix_of_every_make_is_taken(make):
         assert_allclose(Network.of(make(w), len(w)).matrix.toarray(), w, atol=1e-15)
 
 
-def test_three_edges_are_no_matrix():
+def test_three_pairs_are_parsed_as_edges():
     assert Network.of([(0, 1), (1, 2), (2, 3)], 4).matrix.shape == (4, 4)

@@ -1,4 +1,4 @@
-"""Data and parameters that cannot be used are refused in one clear line."""
+"""Tests of the one-line errors for invalid data and parameters."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from scipy import sparse
 
 from asgrad._utils import system as machine
-from asgrad.errors import AsgradError, ArgumentTypeError, UnknownNameError
+from asgrad.errors import ArgumentTypeError, AsgradError, UnknownNameError
 from asgrad.problems import (
     LeastSquares,
     Logistic,
@@ -37,7 +37,7 @@ NAN, INF = float("nan"), float("inf")
         (np.zeros((3, 0)), [1, 1, 1], ["empty", "0 columns"]),
         ([], [], ["features"]),
         (sparse.csr_matrix((0, 3)), [], ["empty"]),
-        ([[1, 2], [3]], [1, -1], ["features", "one length"]),
+        ([[1, 2], [3]], [1, -1], ["features", "equal length"]),
         ([1.0, 2.0], [1, -1], ["two axes", "(2,)"]),
         (np.zeros((2, 2, 2)), [1, -1], ["two axes", "(2, 2, 2)"]),
         ([["a", "b"]], [1], ["features", "numbers"]),
@@ -48,19 +48,19 @@ NAN, INF = float("nan"), float("inf")
         (sparse.csr_matrix([[0, 0], [0, NAN]]), [1, -1], ["finite", "row 1", "column 1"]),
         (sparse.csr_matrix(([1.0, 2], [0, -1], [0, 1, 2]), (2, 3)), [1, -1], ["indices", "(2, 3)"]),
         (sparse.csc_array(([1.0, 2], [0, 7], [0, 1, 2]), (2, 2)), [1, -1], ["indices", "(2, 2)"]),
-        (ROWS, [1, -1], ["one target a row", "(2,)", "4 rows"]),
-        (ROWS, SIGNS[:, None], ["one target a row", "(4, 1)", "np.ravel(targets)"]),
+        (ROWS, [1, -1], ["one target per row", "(2,)", "4 rows"]),
+        (ROWS, SIGNS[:, None], ["one target per row", "(4, 1)", "np.ravel(targets)"]),
         (ROWS, [1, -1, NAN, 1], ["targets", "finite", "nan", "row 2"]),
         (ROWS, [1, -1, 1, INF], ["targets", "finite", "inf", "row 3"]),
-        (ROWS, ["cat", "dog", "cat", "dog"], ["targets must be numbers", "map your labels"]),
+        (ROWS, ["cat", "dog", "cat", "dog"], ["targets must be numbers", "encode labels first"]),
         (ROWS, [None] * 4, ["targets", "nan"]),
         (ROWS, [[1], [1, 2], [1], [1]], ["targets"]),
         (ROWS * 1j, SIGNS, ["features", "real numbers", "complex128"]),
         (sparse.csr_matrix(ROWS * 1j), SIGNS, ["features", "real numbers", "complex128"]),
         (ROWS, SIGNS * 1j, ["targets", "real numbers", "complex128"]),
-        ([["1", "2"]], [1], ["features", "numbers", "text"]),
-        (np.array([["1", 2.0]], object), [1], ["features", "text"]),
-        (ROWS, ["1", "-1", "1", "-1"], ["targets must be numbers", "map your labels"]),
+        ([["1", "2"]], [1], ["features", "numbers", "encode strings"]),
+        (np.array([["1", 2.0]], object), [1], ["features", "encode strings"]),
+        (ROWS, ["1", "-1", "1", "-1"], ["targets must be numbers", "encode labels first"]),
         (np.array([["2020-01-01"]], "M8[D]"), [1], ["features", "real numbers", "datetime64"]),
         (np.ma.masked_equal(ROWS, 5), SIGNS, ["features", "masked"]),
         (ROWS, np.ma.masked_equal(SIGNS, 1), ["targets", "masked"]),
@@ -79,37 +79,37 @@ NAN, INF = float("nan"), float("inf")
         (sparse.coo_array([1.0, 2.0]), [1, -1], ["two axes", "(2,)"]),
     ],
 )
-def test_arrays_that_are_no_data_are_refused(refused, features, targets, words):
+def test_invalid_arrays_are_rejected(refused, features, targets, words):
     text = refused(lambda: load((features, targets)))
     assert all(word in text for word in words), text
 
 
 @pytest.mark.parametrize("source", [[ROWS, SIGNS], ROWS, (ROWS, SIGNS, 1), 3, None])
-def test_what_is_no_source_of_data_is_a_type_error(refused, source):
+def test_invalid_source_is_type_error(refused, source):
     text = refused(lambda: load(source), ArgumentTypeError)
-    assert text.startswith("data: give a name, a path or (features, targets)")
+    assert text.startswith("data must be a name, a path or (features, targets)")
 
 
 @pytest.mark.parametrize("model", [Logistic, Softmax])
-def test_one_class_is_refused(refused, model):
+def test_single_class_is_rejected(refused, model):
     text = refused(lambda: model((ROWS, np.ones(4)), n_workers=2))
     assert text.startswith(f"{model.__name__}: ")
-    assert "one class only" in text
+    assert "at least two classes are needed" in text
 
 
 @pytest.mark.parametrize("labels", [[1, 2, 1, 3], [0, 1, 2, 0], [-1, 0, 1, 0]])
-def test_labels_of_more_than_two_classes_are_refused_with_the_way_to_map_them(refused, labels):
+def test_logistic_rejects_multiclass_labels(refused, labels):
     text = refused(lambda: Logistic((ROWS, labels), n_workers=2))
-    assert text.startswith("Logistic: labels must be of two classes, got 3: ")
+    assert text.startswith("Logistic: labels must have two classes, got 3: ")
     assert "np.where(" in text
     assert "Softmax" in text
 
 
-def test_the_ten_digits_are_no_binary_labels(refused):
+def test_logistic_rejects_digits(refused):
     assert "0, 1, 2, 3, 4, 5, ..." in refused(lambda: Logistic("digits"))
 
 
-def test_a_misspelt_data_set_gets_the_closest_name(refused):
+def test_misspelled_dataset_gets_suggestion(refused):
     text = refused(lambda: load("digts"), UnknownNameError)
     assert "'digts'" in text
     assert "Did you mean 'digits'?" in text
@@ -117,13 +117,13 @@ def test_a_misspelt_data_set_gets_the_closest_name(refused):
 
 
 @pytest.mark.parametrize("name", ["nowhere.svm", "no/where", "/no/such/folder/w7a.svm.gz"])
-def test_a_missing_file_is_named(refused, name):
+def test_missing_file_is_named(refused, name):
     text = refused(lambda: load(name))
     assert "no file" in text
     assert name in text
 
 
-def test_a_folder_is_no_file(refused, tmp_path):
+def test_folder_is_rejected(refused, tmp_path):
     assert str(tmp_path) in refused(lambda: load(tmp_path))
 
 
@@ -161,8 +161,8 @@ LINES = {
     "Größe 1:1": "labels and values must be numbers, got 'Größe'",
     "cat 1:1": "labels and values must be numbers, got 'cat'",
     "1,2 1:1": "labels and values must be numbers, got '1,2'",
-    "1 3:1 2:1": "the indices of the features must rise, each only once",
-    "1 3:1 3:1": "the indices of the features must rise, each only once",
+    "1 3:1 2:1": "feature indices must be strictly increasing",
+    "1 3:1 3:1": "feature indices must be strictly increasing",
     "1 -3:1": "Invalid index -3",
     "1 4000000000:1": "a feature's index must be at most 2147483647",
     "1 99999999999999999999:1": "a feature's index must be at most 2147483647",
@@ -174,15 +174,15 @@ LINES = {
 }
 
 
-def test_a_table_is_refused_with_the_way_to_read_it(refused, tmp_path):
+def test_csv_file_is_rejected_with_hint(refused, tmp_path):
     (tmp_path / "own.csv").write_text("age,label\n1,2\n")
     assert "line 1" in (text := refused(lambda: load(tmp_path / "own.csv")))
-    assert "Read a table with pandas" in text
+    assert "load the data with pandas" in text
 
 
 @pytest.mark.parametrize("ending", ["", ".gz", ".bz2", ".xz"])
 @pytest.mark.parametrize("line", LINES)
-def test_what_is_wrong_in_a_libsvm_file_is_said_with_its_line(refused, tmp_path, line, ending):
+def test_malformed_libsvm_line_is_reported(refused, tmp_path, line, ending):
     path = tmp_path / f"small.svm{ending}"
     pack = {"": bytes, ".gz": gzip.compress, ".bz2": bz2.compress, ".xz": lzma.compress}[ending]
     path.write_bytes(pack(f"1 1:1\n# remark\n\n{line}\n1 1:1\n".encode()))
@@ -191,43 +191,43 @@ def test_what_is_wrong_in_a_libsvm_file_is_said_with_its_line(refused, tmp_path,
 
 
 @pytest.mark.parametrize(
-    ("line", "said"),
+    ("line", "message"),
     [
-        ("1 7:nan", "features must be finite and at most 1e+140 in size, got nan in line 4, index"),
+        ("1 7:nan", "must be finite and at most 1e+140 in magnitude, got nan in line 4, index"),
         ("1 7:-inf", "got -inf in line 4, index 7."),
         ("1 7:1e150", "got 1e+150 in line 4, index 7."),
-        ("nan 7:1", "targets must be finite and at most 1e+140 in size, got nan in line 4."),
+        ("nan 7:1", "targets must be finite and at most 1e+140 in magnitude, got nan in line 4."),
         ("1e400 7:1", "got inf in line 4."),
     ],
 )
 @pytest.mark.parametrize("first", [0, 1])
-def test_numbers_that_are_none_are_said_with_their_line(refused, tmp_path, line, said, first):
+def test_out_of_range_value_reports_line(refused, tmp_path, line, message, first):
     path = tmp_path / "small.svm"
     path.write_text(f"1 {first}:1\n# remark\n\n{line}\n1 1:1\n")
     text = refused(lambda: load(path))
     assert text.startswith(f"data: {path}: ")
-    assert said in text
+    assert message in text
 
 
-def test_a_file_that_is_cut_off_says_after_which_line(refused, tmp_path):
+def test_truncated_file_reports_line(refused, tmp_path):
     path = tmp_path / "short.gz"
     path.write_bytes(gzip.compress(b"1 1:1\n" * 9)[:-9])
     assert "short.gz is not a readable LIBSVM file: line " in refused(lambda: load(path))
     assert "Compressed file ended" in refused(lambda: load(path))
 
 
-def test_a_file_without_rows_is_empty(refused, tmp_path):
+def test_file_without_samples_is_rejected(refused, tmp_path):
     path = tmp_path / "none.svm"
     path.write_text("# a\n\n# b\n")
-    assert refused(lambda: load(path)) == f"data: {path} is empty: its 3 lines hold no rows."
+    assert refused(lambda: load(path)) == f"data: {path} is empty: its 3 lines contain no samples."
 
 
 @pytest.mark.parametrize("name", ["x" * 5000, "x" * 5000 + ".svm", "nul\0.svm", "a/" * 300 + "b"])
-def test_names_that_no_file_can_have_are_one_short_line(refused, name):
+def test_invalid_file_name_gives_short_error(refused, name):
     assert len(refused(lambda: load(name))) < 300
 
 
-def test_data_that_memory_cannot_hold_are_refused(refused, tmp_path, monkeypatch):
+def test_data_too_large_for_memory_is_rejected(refused, tmp_path, monkeypatch):
     path = tmp_path / "small.svm"
     path.write_text("1 1:1\n" * 100)
     monkeypatch.setattr(machine, "available_memory", lambda: 500)
@@ -240,35 +240,33 @@ def test_data_that_memory_cannot_hold_are_refused(refused, tmp_path, monkeypatch
 
 @pytest.mark.parametrize("ending", [".gz", ".bz2", ".xz"])
 @pytest.mark.parametrize("text", [b"1 1:1\n" * 200_000, b"1" * 1_200_000], ids=["rows", "line"])
-def test_a_packed_file_that_is_too_large_is_refused_while_it_is_read(
-    refused, tmp_path, monkeypatch, ending, text
-):
-    """Of 1.2 MB that come out of some kB, 100 kB and what is read at once are taken at most."""
+def test_large_compressed_file_is_rejected_early(refused, tmp_path, monkeypatch, ending, text):
+    """A few kB expand to 1.2 MB; at most 100 kB plus one chunk is read."""
     path = tmp_path / f"small.svm{ending}"
     path.write_bytes(
         {".gz": gzip.compress, ".bz2": bz2.compress, ".xz": lzma.compress}[ending](text)
     )
     assert path.stat().st_size < 5000
-    monkeypatch.setattr(libsvm, "_PIECE", 1000)
+    monkeypatch.setattr(libsvm, "_CHUNK_BYTES", 1000)
     monkeypatch.setattr(machine, "available_memory", lambda: 100_000)
-    said = refused(lambda: load(path))
-    assert said.startswith(f"data: the rows of {path} would take 1")
-    assert said.endswith(" kB of memory, 100 kB are available.")
+    message = refused(lambda: load(path))
+    assert message.startswith(f"data: the rows of {path} would take 1")
+    assert message.endswith(" kB of memory, 100 kB are available.")
 
 
-def test_a_line_may_come_in_pieces(tmp_path, monkeypatch):
+def test_long_line_is_read_in_chunks(tmp_path, monkeypatch):
     path = tmp_path / "small.svm"
     path.write_text("1 1:0.25 20:3 # remark\n\n-1 2:4 3:1\n1 1:5")
     whole = load(path)
     for size in (1, 2, 7, 25):
-        monkeypatch.setattr(libsvm, "_PIECE", size)
+        monkeypatch.setattr(libsvm, "_CHUNK_BYTES", size)
         cut = load(path)
         np.testing.assert_array_equal(cut.features.toarray(), whole.features.toarray())
         np.testing.assert_array_equal(cut.targets, [1, -1, 1])
 
 
 @pytest.mark.parametrize("name", DAMAGED)
-def test_a_damaged_libsvm_file_is_refused(refused, tmp_path, name):
+def test_damaged_libsvm_file_is_rejected(refused, tmp_path, name):
     path = tmp_path / name
     path.write_bytes(DAMAGED[name])
     assert name.split(".")[0] in refused(lambda: load(path))
@@ -285,7 +283,7 @@ def logistic(**options):
         (lambda: logistic(n_workers=0), "Logistic: n_workers must be an integer >= 1, got 0."),
         (
             lambda: logistic(batch=0),
-            "Logistic: batch must be an integer >= 1, or None for all rows, got 0.",
+            "Logistic: batch must be an integer >= 1, or None for full batches, got 0.",
         ),
         (
             lambda: logistic(regularization=-0.5),
@@ -322,7 +320,7 @@ def logistic(**options):
         ),
     ],
 )
-def test_a_parameter_out_of_range_is_refused(refused, make, text):
+def test_parameter_out_of_range_is_rejected(refused, make, text):
     assert refused(make) == text
 
 
@@ -332,7 +330,7 @@ def test_a_parameter_out_of_range_is_refused(refused, make, text):
         (lambda: logistic(n_workers=2.0), "Logistic: n_workers must be an integer, got 2.0."),
         (
             lambda: logistic(batch="5"),
-            "Logistic: batch must be an integer, or None for all rows, got '5'.",
+            "Logistic: batch must be an integer, or None for full batches, got '5'.",
         ),
         (
             lambda: logistic(regularization="0.1"),
@@ -343,20 +341,20 @@ def test_a_parameter_out_of_range_is_refused(refused, make, text):
         (lambda: synthetic(None, 1), "synthetic: alpha must be a number, got None."),
     ],
 )
-def test_a_parameter_of_the_wrong_kind_is_refused(refused, make, start):
+def test_parameter_of_wrong_type_is_rejected(refused, make, start):
     assert refused(make, ArgumentTypeError) == start
 
 
 @pytest.mark.parametrize("wrong", [None, 3, ["l2"]])
 @pytest.mark.parametrize("name", ["regularizer", "split"])
-def test_a_choice_that_is_no_name_is_refused_by_its_own_name(refused, name, wrong):
+def test_non_string_choice_is_rejected(refused, name, wrong):
     text = refused(lambda: logistic(**{name: wrong}))
     assert name in text
     assert repr(wrong) in text
 
 
 @pytest.mark.parametrize("spectrum", [[], [[1.0]], 3.0, [1.0, -1.0], [NAN], "abc", [[1, 2], [3]]])
-def test_a_spectrum_must_be_a_list_of_eigenvalues(refused, spectrum):
+def test_invalid_spectrum_is_rejected(refused, spectrum):
     assert refused(lambda: Quadratic(spectrum)).startswith("Quadratic: ")
 
 
@@ -369,19 +367,19 @@ def test_a_spectrum_must_be_a_list_of_eigenvalues(refused, spectrum):
         (lambda: logistic(split="shufled"), "'shuffled'"),
     ],
 )
-def test_a_misspelt_choice_gets_the_closest_name(refused, make, guess):
+def test_misspelled_choice_gets_suggestion(refused, make, guess):
     assert f"Did you mean {guess}?" in refused(make, UnknownNameError)
 
 
 @pytest.mark.parametrize("how", ["contiguous", "shuffled", "label", "dirichlet"])
 @pytest.mark.parametrize("model", [Logistic, Softmax, LeastSquares])
-def test_more_workers_than_rows_are_refused(refused, model, how):
+def test_more_workers_than_samples_is_rejected(refused, model, how):
     text = refused(lambda: model((ROWS, SIGNS), n_workers=5, split=how))
-    assert all(word in text for word in ("one row a worker", "5 workers", "4 rows"))
+    assert all(word in text for word in ("at least one sample", "5 workers", "4 samples"))
 
 
 @pytest.mark.parametrize("n_workers", [0, -1])
-def test_a_split_over_no_worker_is_refused(refused, n_workers):
+def test_split_requires_a_worker(refused, n_workers):
     data = load((ROWS, SIGNS))
     assert "n_workers" in refused(lambda: split(data, n_workers))
 
@@ -392,14 +390,14 @@ def test_alpha_must_be_positive(refused, alpha):
     assert "alpha must be finite and > 0" in text
 
 
-def test_a_dirichlet_split_that_cannot_serve_every_worker_is_refused(refused):
+def test_impossible_dirichlet_split_is_rejected(refused):
     # Nearly all of either class goes to one worker: two workers at most have rows, not three.
     text = refused(lambda: logistic(n_workers=3, split="dirichlet", alpha=1e-6))
     assert "larger alpha" in text
 
 
 @pytest.mark.parametrize("seed", [-1, 1.5])
-def test_a_seed_must_be_a_whole_number(refused, seed):
+def test_seed_must_be_nonnegative_integer(refused, seed):
     for make in (logistic, lambda seed: Quadratic([1.0], seed=seed)):
         text = refused(lambda make=make: make(seed=seed))
         assert "seed must be an integer" in text
@@ -415,7 +413,7 @@ PROBLEMS = {
 
 @pytest.mark.parametrize("make", PROBLEMS.values(), ids=PROBLEMS)
 @pytest.mark.parametrize("worker", [2, -1])
-def test_a_worker_that_does_not_exist_has_no_gradient(make, worker):
+def test_gradient_rejects_unknown_worker(make, worker):
     problem = make()
     with pytest.raises((AsgradError, IndexError), match="worker"):
         problem.gradient(problem.x0, worker)

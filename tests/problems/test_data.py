@@ -29,7 +29,7 @@ LABELS = np.array([1.0, -1.0, 1.0, -1.0])
 WRITERS: dict[str, Callable] = {"": open, ".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
 
 
-def test_digits_are_the_ten_digits_between_zero_and_one():
+def test_digits_are_scaled_to_unit_interval():
     data = load("digits")
     features, targets = datasets.load_digits(return_X_y=True)
     np.testing.assert_array_equal(data.features.toarray(), features / 16)
@@ -40,7 +40,7 @@ def test_digits_are_the_ten_digits_between_zero_and_one():
     assert Softmax("digits", n_workers=4).dim == 640
 
 
-def test_breast_cancer_is_standardised():
+def test_breast_cancer_is_standardized():
     data = load("breast-cancer")
     features, targets = datasets.load_breast_cancer(return_X_y=True)
     rows = data.features.toarray()
@@ -54,17 +54,17 @@ def test_breast_cancer_is_standardised():
 
 
 @pytest.mark.parametrize("name", ["digits", "breast-cancer"])
-def test_bundled_data_are_found_wherever_scikit_learn_keeps_them(name, monkeypatch):
-    found = load(name)
+def test_bundled_data_falls_back_to_sklearn_loader(name, monkeypatch):
+    result = load(name)
     monkeypatch.setattr("asgrad.problems.data.find_spec", lambda package: None)
     other = load(name)
-    np.testing.assert_array_equal(found.features.toarray(), other.features.toarray(), strict=True)
-    np.testing.assert_array_equal(found.targets, other.targets, strict=True)
+    np.testing.assert_array_equal(result.features.toarray(), other.features.toarray(), strict=True)
+    np.testing.assert_array_equal(result.targets, other.targets, strict=True)
 
 
 @pytest.mark.parametrize("ending", WRITERS)
 @pytest.mark.parametrize("as_text", [False, True])
-def test_a_libsvm_file_is_read_plain_or_compressed(tmp_path, ending, as_text):
+def test_libsvm_plain_or_compressed(tmp_path, ending, as_text):
     path = tmp_path / f"small.svm{ending}"
     with WRITERS[ending](path, "wb") as file:
         file.write(LIBSVM.encode())
@@ -75,7 +75,7 @@ def test_a_libsvm_file_is_read_plain_or_compressed(tmp_path, ending, as_text):
     assert data.name == "small"
 
 
-def test_a_libsvm_file_gives_the_problem_of_its_arrays(tmp_path):
+def test_libsvm_file_matches_arrays(tmp_path):
     path = tmp_path / "small.svm"
     path.write_text(LIBSVM)
     x = np.arange(5.0) / 10
@@ -102,7 +102,7 @@ def test_a_libsvm_file_gives_the_problem_of_its_arrays(tmp_path):
         lambda rows: pd.DataFrame(rows, dtype=object),
     ],
 )
-def test_features_of_every_make_are_taken(make):
+def test_feature_container_types(make):
     rows = np.where(ROWS == 1e-3, 0.25, ROWS)  # exact in single precision, too
     data = load((make(rows), LABELS.astype(int).tolist()))
     np.testing.assert_array_equal(data.features.toarray(), rows)
@@ -110,30 +110,30 @@ def test_features_of_every_make_are_taken(make):
     assert data.features.dtype == data.targets.dtype == np.float64
 
 
-def test_a_data_set_is_taken_as_it_is():
+def test_load_returns_dataset_unchanged():
     data = Dataset.of(ROWS, LABELS, "mine")
     assert load(data) is data
     assert data.name == "mine"
 
 
-def test_entries_given_twice_are_added():
+def test_duplicate_entries_are_summed():
     twice = sparse.coo_matrix(([1.0, 2.0, 5.0], ([0, 0, 1], [1, 1, 0])), shape=(2, 2))
     np.testing.assert_array_equal(load((twice, [1, -1])).features.toarray(), [[0, 3], [5, 0]])
 
 
-def test_the_users_arrays_are_left_as_they_were():
+def test_input_arrays_are_not_modified():
     parts = np.array([1.0, 2.0, 5.0]), np.array([1, 1, 0]), np.array([0, 2, 3])
-    mine = sparse.csr_matrix(parts, shape=(2, 2))  # an entry twice, and none in order
-    kept = [part.copy() for part in (mine.data, mine.indices, mine.indptr)]
+    mine = sparse.csr_matrix(parts, shape=(2, 2))  # duplicate and unsorted entries
+    originals = [part.copy() for part in (mine.data, mine.indices, mine.indptr)]
     targets = np.array([1.0, -1.0])
     problem = Logistic((mine, targets), n_workers=1)
     problem.loss(np.ones(2))
-    for part, before in zip((mine.data, mine.indices, mine.indptr), kept, strict=True):
+    for part, before in zip((mine.data, mine.indices, mine.indptr), originals, strict=True):
         np.testing.assert_array_equal(part, before)
     np.testing.assert_array_equal(targets, [1.0, -1.0])
 
 
-def test_a_data_set_does_not_follow_later_changes_of_the_arrays():
+def test_input_arrays_are_copied():
     rows, targets = ROWS.copy(), LABELS.copy()
     problem = Logistic((rows, targets), n_workers=2)
     before = problem.loss(np.ones(5))
@@ -142,7 +142,7 @@ def test_a_data_set_does_not_follow_later_changes_of_the_arrays():
 
 
 @pytest.mark.parametrize("kind", [bool, np.int8, np.uint64, np.float16, pd.Series, list])
-def test_targets_of_every_make_are_taken(kind):
+def test_target_container_types(kind):
     made = kind([1, 0, 1, 0]) if kind in (pd.Series, list) else np.array([1, 0, 1, 0], kind)
     data = load((np.eye(4).astype(int), made))
     np.testing.assert_array_equal(data.targets, [1.0, 0.0, 1.0, 0.0], strict=True)
@@ -161,7 +161,7 @@ def test_targets_of_every_make_are_taken(kind):
         (b"1\t1:2\t2:1e1\n 2.5 1:0\n", [[2, 10], [0, 0]], [1, 2.5]),
     ],
 )
-def test_libsvm_files_of_every_make_are_read(tmp_path, text, rows, labels):
+def test_libsvm_format_variants(tmp_path, text, rows, labels):
     path = tmp_path / "small.svm"
     path.write_bytes(text)
     data = load(path)
@@ -170,13 +170,13 @@ def test_libsvm_files_of_every_make_are_read(tmp_path, text, rows, labels):
     assert data.zero_based is (b" 0:" in text)
 
 
-def test_a_path_may_begin_at_home(tmp_path, monkeypatch):
+def test_path_expands_home(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
     (tmp_path / "small.svm").write_text(LIBSVM)
     assert load("~/small.svm").name == load(Path("~/small.svm")).name == "small"
 
 
-def test_a_folder_with_dots_and_blanks_in_its_name_is_no_hindrance(tmp_path):
+def test_path_with_dots_and_spaces(tmp_path):
     folder = tmp_path / "my data.v1"
     folder.mkdir()
     path: Path = folder / "a b.c.svm"
@@ -184,13 +184,13 @@ def test_a_folder_with_dots_and_blanks_in_its_name_is_no_hindrance(tmp_path):
     assert load(path).features.shape == (4, 5)
 
 
-def test_series_in_another_order_than_their_rows_are_refused(refused):
-    """Place by place each would be that of another row; an index of its own says nothing."""
+def test_permuted_series_index_is_rejected(refused):
+    """An unrelated index is accepted and matched by position."""
     rows = pd.DataFrame(np.eye(3), index=[5, 1, 7])
     labels = pd.Series([1.0, 2.0, 3.0], index=[7, 5, 1])
-    assert "take targets.loc[features.index]" in refused(lambda: load((rows, labels)))
+    assert "Use targets.loc[features.index]" in refused(lambda: load((rows, labels)))
     text = refused(lambda: LeastSquares(rows, [1, 2, 3], split=labels))
-    assert text.startswith("LeastSquares: split must stand in the order of the rows")
+    assert text.startswith("LeastSquares: split must be in the same order as the features")
     other = labels.reset_index(drop=True)
     np.testing.assert_array_equal(load((rows, other)).targets, [1.0, 2.0, 3.0])
     np.testing.assert_array_equal(load((rows, labels.loc[rows.index])).targets, [2.0, 3.0, 1.0])

@@ -1,4 +1,4 @@
-"""What a problem's numbers follow from is told from all else, and a change is named."""
+"""Tests of problem fingerprints."""
 
 from __future__ import annotations
 
@@ -14,27 +14,27 @@ from asgrad.problems.fingerprint import difference, fingerprint
 ROWS, LABELS = np.random.default_rng(0).normal(size=(60, 4)), np.arange(60) % 2 * 2 - 1.0
 
 
-def flipped(array: np.ndarray, place: int) -> np.ndarray:
+def flipped(array: np.ndarray, index: int) -> np.ndarray:
     """A copy with the last bit of one number changed."""
     copy = array.copy()
-    raw = struct.unpack("<q", struct.pack("<d", copy.flat[place]))[0] ^ 1
-    copy.flat[place] = struct.unpack("<d", struct.pack("<q", raw))[0]
+    raw = struct.unpack("<q", struct.pack("<d", copy.flat[index]))[0] ^ 1
+    copy.flat[index] = struct.unpack("<d", struct.pack("<q", raw))[0]
     return copy
 
 
 def logistic(rows=ROWS, labels=LABELS, **changed) -> ag.Problem:
-    """A linear model."""
-    said = {"n_workers": 3, "batch": 8, "regularization": 0.1, "split": "contiguous"}
-    return ag.problems.Logistic((rows, labels), **{**said, **changed})
+    """Return a small logistic regression problem."""
+    defaults = {"n_workers": 3, "batch": 8, "regularization": 0.1, "split": "contiguous"}
+    return ag.problems.Logistic((rows, labels), **{**defaults, **changed})
 
 
 def tridiagonal(dim=8, **changed) -> ag.Problem:
-    """A quadratic."""
+    """Return a small tridiagonal quadratic."""
     return ag.problems.Tridiagonal(dim, **{"n_workers": 3, "noise": 0.1, **changed})
 
 
 def quadratic(seed=0) -> ag.Problem:
-    """One with a random rotation."""
+    """Return a small random quadratic."""
     return ag.problems.Quadratic([1.0, 2.0], seed=seed)
 
 
@@ -70,7 +70,7 @@ Steep.__name__ = "Own"  # as if the user had edited it
 
 @dataclasses.dataclass
 class Declared(Own):
-    """Its fields stand in its head."""
+    """A problem defined as a dataclass."""
 
     power: int = 2
 
@@ -79,7 +79,7 @@ class Declared(Own):
 
 
 @pytest.mark.parametrize(
-    ("one", "other", "said"),
+    ("one", "other", "message"),
     [
         (logistic(), logistic(n_workers=4), "n_workers = 3, this one has 4"),
         (logistic(), logistic(batch=None), "batch = 8, this one has 0"),
@@ -100,13 +100,12 @@ class Declared(Own):
         (Declared(), Declared(power=3), "power = 2, this one has 3"),
     ],
 )  # fmt: skip
-def test_a_change_is_named(one, other, said):
-    assert said in difference(fingerprint(one), fingerprint(other))
+def test_change_is_described(one, other, message):
+    assert message in difference(fingerprint(one), fingerprint(other))
 
 
 @pytest.mark.parametrize("make", [logistic, tridiagonal, quadratic, Own, Declared])
-def test_the_same_problem_made_again_is_the_same(make):
-    """Also after it has been used, and its smoothness has been asked for."""
+def test_fingerprint_is_reproducible_and_stable_after_use(make):
     one, other = make(), make()
     before = fingerprint(one)
     one.gradient(np.ones(one.dim), 0, 0, np.random.default_rng(0))
@@ -115,18 +114,16 @@ def test_the_same_problem_made_again_is_the_same(make):
     assert difference(before, fingerprint(one)) == ""
 
 
-def test_names_of_files_and_roundings_are_no_difference():
-    """Data move; other processors sum in another order."""
+def test_file_names_and_rounding_are_ignored():
     here = fingerprint(Own())
     assert difference(here, fingerprint(Own(file="there.csv"))) == ""
     numbers = [float(text) for text in here["gradients"].removeprefix("numbers:").split()]
-    for factor, said in ((1 + 1e-9, ""), (1.01, "other gradients")):
+    for factor, message in ((1 + 1e-9, ""), (1.01, "other gradients")):
         moved = "numbers:" + " ".join(repr(number * factor) for number in numbers)
-        assert difference(here, {**here, "gradients": moved}) == said
+        assert difference(here, {**here, "gradients": moved}) == message
 
 
-def test_what_cannot_be_computed_or_repeated_is_left_out():
-    """The run itself says what is wrong with it."""
+def test_failing_or_random_probes_are_omitted():
 
     class Wild(Own):
         def gradient(self, x, worker, draw=0, rng=None):
@@ -138,8 +135,7 @@ def test_what_cannot_be_computed_or_repeated_is_left_out():
     assert not {"gradients", "loss"} & fingerprint(Wild()).keys()
 
 
-def test_a_torch_problem_is_told_from_others():
-    """Parameters, buffers, activation, loss, augment, rows, their types and the split."""
+def test_torch_problem_changes_are_detected():
     torch = pytest.importorskip("torch")
     from asgrad.problems.torch import TorchProblem
 
@@ -160,7 +156,7 @@ def test_a_torch_problem_is_told_from_others():
 
     here = fingerprint(problem())
     assert difference(here, fingerprint(problem())) == ""
-    for changed, said in (
+    for changed, message in (
         ({"batch": 4}, "batch = 3, this one has 4"),
         ({"loss": torch.nn.functional.multi_margin_loss}, "cross_entropy, this one has torch.nn"),
         ({"loss": torch.nn.CrossEntropyLoss(label_smoothing=0.1)}, "loss = "),
@@ -171,4 +167,4 @@ def test_a_torch_problem_is_told_from_others():
         ({"pixel": 1.0000001}, "other data"),
         ({"split": "contiguous"}, "other data"),
     ):  # fmt: skip
-        assert said in difference(here, fingerprint(problem(**changed))), changed
+        assert message in difference(here, fingerprint(problem(**changed))), changed

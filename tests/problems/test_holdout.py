@@ -1,4 +1,4 @@
-"""Rows kept for testing: chosen from the seed, measured apart from f, and never trained on."""
+"""Tests of test sets and held-out fractions."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from asgrad.problems import LeastSquares, Logistic, Softmax, Tridiagonal, load
 
 RNG = np.random.default_rng(0)
 ROWS, LABELS = RNG.normal(size=(90, 4)), RNG.choice([2.0, 5.0, 9.0], 90)
-OTHER, NAMES = RNG.normal(size=(31, 4)), RNG.choice([2.0, 5.0, 9.0], 31)
-SAID = {"n_workers": 3, "split": "contiguous", "regularization": 0.1}
+TEST_ROWS, TEST_LABELS = RNG.normal(size=(31, 4)), RNG.choice([2.0, 5.0, 9.0], 31)
+OPTIONS = {"n_workers": 3, "split": "contiguous", "regularization": 0.1}
 
 
-def test_accuracy_and_test_loss_are_those_of_the_test_rows():
-    """The test loss has no regulariser; loss and gradient are as without test rows, bit for bit."""
+def test_metrics_use_test_set():
+    """The test loss has no regularizer, and the test set does not change f or its gradients."""
     x = np.random.default_rng(1).normal(size=12)
-    plain = Softmax(ROWS, LABELS, **SAID)
-    problem = Softmax(ROWS, LABELS, test=(OTHER, NAMES), **SAID)
-    scores, right = OTHER @ x.reshape(4, 3), np.searchsorted([2, 5, 9], NAMES)
+    plain = Softmax(ROWS, LABELS, **OPTIONS)
+    problem = Softmax(ROWS, LABELS, test=(TEST_ROWS, TEST_LABELS), **OPTIONS)
+    scores, right = TEST_ROWS @ x.reshape(4, 3), np.searchsorted([2, 5, 9], TEST_LABELS)
     losses = special.logsumexp(scores, axis=1) - scores[np.arange(31), right]
     assert problem.test_loss(x) == pytest.approx(losses.mean(), rel=1e-13)
     assert problem.accuracy(x) == (scores.argmax(axis=1) == right).mean()
@@ -32,24 +32,26 @@ def test_accuracy_and_test_loss_are_those_of_the_test_rows():
         np.testing.assert_array_equal(problem.gradient(x, worker), plain.gradient(x, worker))
     assert problem.smoothness == plain.smoothness
     assert np.isnan(plain.test_loss(x))
-    assert problem.notes == ("31 rows of data are for testing",)
+    assert problem.notes == ("31 samples of data are used for testing",)
 
 
-def test_the_test_loss_of_values_and_of_two_classes():
+def test_test_loss_of_regression_and_logistic():
     x = np.array([1.0, -2.0, 0.5, 0.25])
-    problem = LeastSquares(ROWS, LABELS, test=(OTHER, NAMES), **SAID)
-    assert problem.test_loss(x) == pytest.approx(((OTHER @ x - NAMES) ** 2).mean() / 2, rel=1e-13)
+    problem = LeastSquares(ROWS, LABELS, test=(TEST_ROWS, TEST_LABELS), **OPTIONS)
+    assert problem.test_loss(x) == pytest.approx(
+        ((TEST_ROWS @ x - TEST_LABELS) ** 2).mean() / 2, rel=1e-13
+    )
     assert np.isnan(problem.accuracy(x))
-    signs = np.where(NAMES > 2, 1.0, -1.0)
-    problem = Logistic(ROWS, LABELS > 2, test=(OTHER, NAMES > 2), **SAID)
-    margins = signs * (OTHER @ x)
+    signs = np.where(TEST_LABELS > 2, 1.0, -1.0)
+    problem = Logistic(ROWS, LABELS > 2, test=(TEST_ROWS, TEST_LABELS > 2), **OPTIONS)
+    margins = signs * (TEST_ROWS @ x)
     assert problem.test_loss(x) == pytest.approx(np.logaddexp(0, -margins).mean(), rel=1e-13)
     assert problem.accuracy(x) == (margins > 0).mean()
 
 
 @pytest.mark.parametrize("dtype", ["float64", "float32"])
-def test_a_replay_carries_the_test_loss_of_every_lane(dtype):
-    problem = Softmax(ROWS, LABELS, test=0.3, batch=4, **SAID)
+def test_replay_reports_test_loss_per_lane(dtype):
+    problem = Softmax(ROWS, LABELS, test=0.3, batch=4, **OPTIONS)
     trace = ag.simulate(ag.methods.Pure(), ag.times.Linear(), n_workers=3, steps=40)
     result = ag.replay(trace, problem, [0.01, 0.5, 1e30], evaluations=4, dtype=dtype)
     for lane in (0, 1):
@@ -63,16 +65,16 @@ def test_a_replay_carries_the_test_loss_of_every_lane(dtype):
     assert np.isnan(none.test_loss).all()
 
 
-def test_compare_keeps_the_test_loss_of_all_lanes():
-    problem = Softmax(ROWS, LABELS, test=0.3, **SAID)
-    found = ag.compare(problem, ag.times.Linear(), ["sync"], steps=5, seeds=1, threads=2)
-    result = found.results["", "sync", 0]
+def test_compare_reports_test_loss():
+    problem = Softmax(ROWS, LABELS, test=0.3, **OPTIONS)
+    actual = ag.compare(problem, ag.times.Linear(), ["sync"], steps=5, seeds=1, threads=2)
+    result = actual.results["", "sync", 0]
     assert result.test_loss.shape == result.loss.shape
     assert np.isfinite(result.test_loss[-1, 0])
 
 
-def test_a_share_is_drawn_from_the_seed_and_leaves_the_rest_in_order():
-    """Row k has the feature k: the rows can be told from each other."""
+def test_holdout_is_seeded_uniform_and_keeps_order():
+    """Sample k has the feature value k, which identifies it."""
     rows, targets = np.arange(1.0, 41.0)[:, None], np.arange(40.0)
 
     def parts(seed):
@@ -94,27 +96,25 @@ def test_a_share_is_drawn_from_the_seed_and_leaves_the_rest_in_order():
     assert stats.chisquare(counts[1:]).pvalue > 1e-3
 
 
-def test_rows_keep_their_owners_when_a_share_is_for_testing():
-    """Worker i has the rows with target i, but for those that were drawn."""
+def test_holdout_keeps_owners():
     targets = np.arange(60.0) % 3
     problem = LeastSquares(np.ones((60, 1)), targets, split=targets, test=0.25)
     assert problem.shards.sizes.sum() == 45
     np.testing.assert_array_equal(problem.targets, np.repeat([0, 1, 2], problem.shards.sizes))
 
 
-def test_test_rows_whose_columns_stand_in_another_order_are_refused(refused):
-    """Their numbers would be taken for those of other features."""
+def test_reordered_test_columns_are_rejected(refused):
     rows, signs = pd.DataFrame(np.eye(4), columns=list("abcd")), np.ones(4)
     LeastSquares(rows, signs, test=(rows, signs), n_workers=1)
     LeastSquares(rows, signs, test=(rows.to_numpy(), signs), n_workers=1)
     other = (rows[["a", "c", "b", "d"]], signs)
     text = refused(lambda: LeastSquares(rows, signs, test=other, n_workers=1))
-    assert "got 'c' in the place of 'b'; take test[training.columns]" in text
+    assert "got 'c' instead of 'b'. Use test[training.columns]" in text
 
 
-def test_a_share_says_how_many_rows_it_is():
+def test_holdout_size_is_reported():
     problem = Softmax("digits", test=0.2, n_workers=4)
-    assert problem.notes == ("359 of 1797 rows, drawn at random, are for testing",)
+    assert problem.notes == ("359 of 1797 samples are held out at random for testing",)
     assert problem.label == "softmax on digits, 4 workers, split shuffled, 359 test rows"
     assert problem.targets.size == 1438
 
@@ -123,60 +123,59 @@ TRAINING = "1 1:1 3:2\n-1 2:1\n1 1:3\n-1 3:1\n"
 
 
 @pytest.mark.parametrize(
-    ("text", "rows", "said"),
+    ("text", "rows", "message"),
     [
         ("1 1:5\n-1 2:7\n", [[5, 0, 0], [0, 7, 0]], ""),  # fewer features
-        ("1 1:5 3:1\n-1 9:7\n", [[5, 0, 1], [0, 0, 0]], ", without 6 features that no training"),
+        ("1 1:5 3:1\n-1 9:7\n", [[5, 0, 1], [0, 0, 0]], ", ignoring 6 features that are not in"),
     ],
 )
-def test_a_test_file_has_the_features_of_the_training_file(tmp_path, text, rows, said):
+def test_test_file_features_are_aligned(tmp_path, text, rows, message):
     (tmp_path / "a.svm").write_text(TRAINING)
     (tmp_path / "a.t").write_text(text)
     problem = Logistic(tmp_path / "a.svm", test=str(tmp_path / "a.t"), n_workers=2)
     np.testing.assert_array_equal(problem.test_features.toarray(), rows)
-    assert problem.notes[-1].startswith(f"2 rows of a are for testing{said}")
+    assert problem.notes[-1].startswith(f"2 samples of a are used for testing{message}")
     given = load(tmp_path / "a.t")
     before = given.features.toarray()
     Logistic(tmp_path / "a.svm", test=given, n_workers=2)
-    np.testing.assert_array_equal(given.features.toarray(), before)  # it is the user's
+    np.testing.assert_array_equal(given.features.toarray(), before)  # not modified
 
 
-def test_files_that_count_from_zero(tmp_path, refused):
-    """A test file without index 0 counts as its training file does."""
+def test_test_file_uses_index_base_of_training_file(tmp_path, refused):
     (tmp_path / "zero.svm").write_text("1 0:1 2:2\n-1 1:1\n")
     (tmp_path / "one.svm").write_text("1 1:5\n-1 2:7\n")
     problem = Logistic(tmp_path / "zero.svm", test=tmp_path / "one.svm", n_workers=2)
     np.testing.assert_array_equal(problem.test_features.toarray(), [[0, 5, 0], [0, 0, 7]])
     text = refused(lambda: Logistic(tmp_path / "one.svm", test=tmp_path / "zero.svm", n_workers=2))
-    assert "got index 0 in zero, and none in one" in text
+    assert "index 0 occurs in zero and not in one" in text
 
 
 @pytest.mark.parametrize(
-    ("test", "said"),
+    ("test", "message"),
     [
-        (0.0, "test as a share must lie between 0 and 1, got 0"),
-        (1, "test as a share must lie between 0 and 1, got 1"),
-        (-0.5, "test as a share must lie between 0 and 1, got -0.5"),
-        (float("nan"), "test as a share must lie between 0 and 1, got nan"),
-        (0.001, "rows for training and for testing, got 0 of 90 rows for testing"),
-        (0.999, "rows for training and for testing, got 90 of 90 rows for testing"),
+        (0.0, "a test fraction must be between 0 and 1, got 0"),
+        (1, "a test fraction must be between 0 and 1, got 1"),
+        (-0.5, "a test fraction must be between 0 and 1, got -0.5"),
+        (float("nan"), "a test fraction must be between 0 and 1, got nan"),
+        (0.001, "both training and testing, got 0 test samples out of 90"),
+        (0.999, "both training and testing, got 90 test samples out of 90"),
         ("nowhere.t", "no file nowhere.t"),
-        ((OTHER[:, :3], NAMES), "must have the 4 features of the training rows, got 3"),
-        ((OTHER, NAMES + 1), "must be labels of the data, got "),
-        ((OTHER, NAMES[:-1]), "one target a row"),
+        ((TEST_ROWS[:, :3], TEST_LABELS), "same 4 features as the training data, got 3"),
+        ((TEST_ROWS, TEST_LABELS + 1), "must be classes of the training data, got "),
+        ((TEST_ROWS, TEST_LABELS[:-1]), "one target per row"),
     ],
 )
-def test_test_rows_that_are_none_are_refused(refused, test, said):
-    assert said in refused(lambda: Softmax(ROWS, LABELS, test=test, **SAID))
+def test_invalid_test_set_is_rejected(refused, test, message):
+    assert message in refused(lambda: Softmax(ROWS, LABELS, test=test, **OPTIONS))
 
 
-@pytest.mark.parametrize("test", [True, OTHER, [OTHER, NAMES], {"rows": 3}])
-def test_test_rows_of_another_kind_are_refused(refused, test):
-    text = refused(lambda: Softmax(ROWS, LABELS, test=test, **SAID), ArgumentTypeError)
-    assert text.startswith("Softmax: test must be a share such as 0.2, a name, a path or")
+@pytest.mark.parametrize("test", [True, TEST_ROWS, [TEST_ROWS, TEST_LABELS], {"rows": 3}])
+def test_test_set_of_wrong_type_is_rejected(refused, test):
+    text = refused(lambda: Softmax(ROWS, LABELS, test=test, **OPTIONS), ArgumentTypeError)
+    assert text.startswith("Softmax: test must be a fraction such as 0.2, a name, a path or")
 
 
-def test_a_share_that_leaves_one_class_is_refused(refused):
+def test_holdout_leaving_one_class_is_rejected(refused):
     labels = np.array([1.0] + [-1.0] * 9)
     seeds = range(20)
 
@@ -186,21 +185,21 @@ def test_a_share_that_leaves_one_class_is_refused(refused):
         except ag.AsgradError as error:
             return str(error)
 
-    found = {outcome(seed) for seed in seeds}
-    assert found == {
+    actual = {outcome(seed) for seed in seeds}
+    assert actual == {
         1.0,
-        "Logistic: the training rows that test leaves are of one class only; take a smaller share, "
-        "or another seed.",
+        "Logistic: only one class remains after holding out the test set. Use a smaller test "
+        "fraction or another seed.",
     }
 
 
 @pytest.mark.parametrize("names", [[0, 1, 2], ["a", 1, (2, 3)]])
-def test_columns_of_any_names_must_stand_in_their_order(names, refused):
+def test_column_order_is_checked_for_any_names(names, refused):
     pd = pytest.importorskip("pandas")
     rows, signs = pd.DataFrame(np.eye(3), columns=names), np.array([1, -1, 1])
 
     def made(test):
         return ag.problems.Logistic(rows, signs, n_workers=1, test=(test, signs))
 
-    assert "in their order" in refused(lambda: made(rows.iloc[:, ::-1]))
+    assert "in the same order" in refused(lambda: made(rows.iloc[:, ::-1]))
     made(pd.DataFrame(np.eye(3)))

@@ -1,4 +1,4 @@
-"""Many models at once: the bits of every lane are those of the lane alone, in either precision."""
+"""Tests that a lane's results are bit-identical whether it is computed alone or with others."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ N_ROWS, N_FEATURES = 150, 9
 
 
 def data(targets: str) -> tuple[np.ndarray, np.ndarray]:
-    """Half-empty features; labels of two or of four kinds, or numbers."""
+    """Return half-zero features with binary, four-class or real targets."""
     rng = np.random.default_rng(1)
     rows = rng.normal(size=(N_ROWS, N_FEATURES)) * (rng.random((N_ROWS, N_FEATURES)) < 0.5)
     kinds = {
@@ -69,7 +69,7 @@ def evaluate(problem, x: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
 
 
 def models(problem, n_lanes: int, dtype) -> np.ndarray:
-    """Models of sizes from 1e-3 to 1e3, so that a lane has every chance to disturb another."""
+    """Return models of magnitudes from 1e-3 to 1e3, to expose interference between lanes."""
     rng = np.random.default_rng(n_lanes)
     sizes = 10.0 ** rng.uniform(-3, 3, n_lanes)
     return (sizes * rng.normal(size=(problem.dim, n_lanes))).astype(dtype)
@@ -77,7 +77,7 @@ def models(problem, n_lanes: int, dtype) -> np.ndarray:
 
 @every_problem
 @both_precisions
-def test_gradients_of_many_lanes_are_those_of_each_alone(problem, dtype):
+def test_multi_lane_gradient_matches_single_lane(problem, dtype):
     for n_lanes in N_LANES:
         x = models(problem, n_lanes, dtype)
         for worker in range(problem.n_workers):
@@ -91,7 +91,7 @@ def test_gradients_of_many_lanes_are_those_of_each_alone(problem, dtype):
 
 @every_problem
 @both_precisions
-def test_evaluations_of_many_lanes_are_those_of_each_alone(problem, dtype):
+def test_multi_lane_evaluation_matches_single_lane(problem, dtype):
     for n_lanes in N_LANES:
         x = models(problem, n_lanes, dtype)
         metrics, slopes = evaluate(problem, x)
@@ -102,29 +102,29 @@ def test_evaluations_of_many_lanes_are_those_of_each_alone(problem, dtype):
 
 
 @every_problem
-def test_a_lane_that_blows_up_leaves_the_others_alone(problem):
+def test_diverged_lane_does_not_affect_others(problem):
     x = models(problem, 3, np.float64)
-    wanted = gradient(problem, x, 0, 1), *evaluate(problem, x)
+    expected = gradient(problem, x, 0, 1), *evaluate(problem, x)
     for poison in (np.nan, np.inf, 1e300):
         ill = x.copy()
         ill[:, 1] = poison
         with np.errstate(all="ignore"):
             got = gradient(problem, ill, 0, 1), *evaluate(problem, ill)
-        for a, b in zip(got, wanted, strict=True):
+        for a, b in zip(got, expected, strict=True):
             assert a[:, [0, 2]].tobytes() == b[:, [0, 2]].tobytes()
 
 
 @every_problem
-def test_the_kernels_leave_the_models_alone(problem):
+def test_kernels_do_not_modify_models(problem):
     x = models(problem, 3, np.float64)
-    kept = x.copy()
+    original = x.copy()
     gradient(problem, x, 0, 0)
     evaluate(problem, x)
-    np.testing.assert_array_equal(x, kept)
+    np.testing.assert_array_equal(x, original)
 
 
 @every_problem
-def test_the_methods_for_one_model_are_the_kernels(problem):
+def test_single_model_methods_match_kernels(problem):
     x = models(problem, 1, np.float64)
     metrics, slope = evaluate(problem, x)
     model = x[:, 0]
@@ -138,16 +138,16 @@ def test_the_methods_for_one_model_are_the_kernels(problem):
 
 
 @every_problem
-def test_single_precision_is_close_to_double(problem):
+def test_float32_is_close_to_float64(problem):
     rng = np.random.default_rng(5)
     x = rng.normal(size=(problem.dim, 4)).astype(np.float32)
     exact = x.astype(np.float64)
     for worker in range(problem.n_workers):
-        wanted = gradient(problem, exact, worker, 2)
-        error = np.abs(gradient(problem, x, worker, 2) - wanted).max()
-        assert error <= 2e-5 * np.abs(wanted).max()
+        expected = gradient(problem, exact, worker, 2)
+        error = np.abs(gradient(problem, x, worker, 2) - expected).max()
+        assert error <= 2e-5 * np.abs(expected).max()
     metrics, slopes = evaluate(problem, x)
-    wanted, wanted_slopes = evaluate(problem, exact)
-    np.testing.assert_allclose(metrics[:2], wanted[:2], rtol=2e-5)
-    np.testing.assert_allclose(metrics[2], wanted[2], atol=1.5 / N_ROWS)
+    expected, wanted_slopes = evaluate(problem, exact)
+    np.testing.assert_allclose(metrics[:2], expected[:2], rtol=2e-5)
+    np.testing.assert_allclose(metrics[2], expected[2], atol=1.5 / N_ROWS)
     assert np.abs(slopes - wanted_slopes).max() <= 2e-5 * np.abs(wanted_slopes).max()

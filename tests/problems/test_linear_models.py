@@ -1,4 +1,4 @@
-"""Linear models against dense NumPy twins, finite differences and their own Hessians."""
+"""Tests of the linear models against dense NumPy references and finite differences."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ MODELS = {"logistic": Logistic, "softmax": Softmax, "least-squares": LeastSquare
 def features(seed: int = 0, n_rows: int = N_ROWS, n_features: int = N_FEATURES) -> np.ndarray:
     """Features of unequal scale, half of them zero."""
     rng = np.random.default_rng(seed)
-    kept = rng.random((n_rows, n_features)) < 0.5
-    return kept * rng.normal(size=(n_rows, n_features)) * np.linspace(0.3, 3.0, n_features)
+    retained = rng.random((n_rows, n_features)) < 0.5
+    return retained * rng.normal(size=(n_rows, n_features)) * np.linspace(0.3, 3.0, n_features)
 
 
 def labels(kind: str, seed: int = 1, n_rows: int = N_ROWS) -> np.ndarray:
@@ -44,8 +44,8 @@ def labels(kind: str, seed: int = 1, n_rows: int = N_ROWS) -> np.ndarray:
     return rng.normal(size=n_rows)
 
 
-class Twin:
-    """The same model in dense NumPy: mean loss over some rows, and the regulariser."""
+class DenseReference:
+    """The same model in dense NumPy: the mean loss over some samples plus the regularizer."""
 
     def __init__(
         self, kind: str, rows: np.ndarray, targets: np.ndarray, regularizer, regularization
@@ -55,7 +55,7 @@ class Twin:
         self.classes = np.unique(targets) if kind == "softmax" else np.zeros(1)
 
     def scores(self, x: np.ndarray, rows=slice(None)) -> np.ndarray:
-        """One score a row, or one a row and class; the classes of a feature stand together."""
+        """Return one score per sample, or one per sample and class for softmax."""
         scores = self.rows[rows] @ x.reshape(N_FEATURES, -1)
         return scores if self.kind == "softmax" else scores[:, 0]
 
@@ -95,7 +95,7 @@ class Twin:
 def pair(
     kind, regularizer="l2", regularization=0.1, split="dirichlet", n_workers=5, sparse_rows=False
 ):
-    """A problem and its twin on the same data."""
+    """Return a problem and its dense reference on the same data."""
     rows, targets = features(), labels(kind)
     problem = MODELS[kind](
         (sparse.csc_matrix(rows) if sparse_rows else rows, targets),
@@ -105,7 +105,7 @@ def pair(
         regularization=regularization,
         seed=3,
     )
-    return problem, Twin(kind, rows, targets, regularizer, regularization)
+    return problem, DenseReference(kind, rows, targets, regularizer, regularization)
 
 
 def rows_of(problem, worker: int) -> np.ndarray:
@@ -114,11 +114,11 @@ def rows_of(problem, worker: int) -> np.ndarray:
     return problem.shards.order[bounds[worker] : bounds[worker + 1]]
 
 
-def assert_close(got, wanted, tolerance: float = 1e-12) -> None:
-    """Compare in norm, relative to the wanted value."""
-    got, wanted = np.asarray(got), np.asarray(wanted)
-    assert got.shape == wanted.shape
-    assert np.linalg.norm(got - wanted) <= tolerance * np.linalg.norm(wanted)
+def assert_close(got, expected, tolerance: float = 1e-12) -> None:
+    """Compare in norm, relative to the expected value."""
+    got, expected = np.asarray(got), np.asarray(expected)
+    assert got.shape == expected.shape
+    assert np.linalg.norm(got - expected) <= tolerance * np.linalg.norm(expected)
 
 
 every_kind = pytest.mark.parametrize("kind", MODELS)
@@ -131,46 +131,46 @@ every_regularizer = pytest.mark.parametrize(
 @every_regularizer
 @pytest.mark.parametrize("sparse_rows", [False, True], ids=["dense", "sparse"])
 @pytest.mark.parametrize("split", ["shuffled", "dirichlet"])
-def test_values_and_gradients_are_those_of_the_twin(
+def test_values_and_gradients_match_reference(
     kind, regularizer, regularization, sparse_rows, split
 ):
-    problem, twin = pair(kind, regularizer, regularization, split, sparse_rows=sparse_rows)
+    problem, reference = pair(kind, regularizer, regularization, split, sparse_rows=sparse_rows)
     shards = [rows_of(problem, worker) for worker in range(problem.n_workers)]
     assert len({len(rows) for rows in shards}) > 1  # unequal shards: the mean is over workers
     for x in np.random.default_rng(4).normal(size=(3, problem.dim)):
-        assert_close(problem.loss(x), np.mean([twin.loss(x, rows) for rows in shards]))
-        slopes = [twin.gradient(x, rows) for rows in shards]
+        assert_close(problem.loss(x), np.mean([reference.loss(x, rows) for rows in shards]))
+        slopes = [reference.gradient(x, rows) for rows in shards]
         assert_close(problem.full_gradient(x), np.mean(slopes, axis=0))
         for worker, slope in enumerate(slopes):
             assert_close(problem.gradient(x, worker), slope)
-        assert problem.accuracy(x) == pytest.approx(twin.accuracy(x), nan_ok=True)
+        assert problem.accuracy(x) == pytest.approx(reference.accuracy(x), nan_ok=True)
 
 
 @every_kind
-def test_extreme_models_neither_overflow_nor_lose_digits(kind):
-    problem, twin = pair(kind)
+def test_large_models_are_numerically_stable(kind):
+    problem, reference = pair(kind)
     shards = [rows_of(problem, worker) for worker in range(problem.n_workers)]
     for scale in (1e3, 1e6):
         x = scale * np.random.default_rng(5).normal(size=problem.dim)
-        assert_close(problem.loss(x), np.mean([twin.loss(x, rows) for rows in shards]))
-        slope = np.mean([twin.gradient(x, rows) for rows in shards], axis=0)
+        assert_close(problem.loss(x), np.mean([reference.loss(x, rows) for rows in shards]))
+        slope = np.mean([reference.gradient(x, rows) for rows in shards], axis=0)
         assert_close(problem.full_gradient(x), slope)
 
 
 @every_kind
 @every_regularizer
-def test_the_gradient_is_the_slope_of_the_loss(kind, regularizer, regularization):
+def test_gradient_matches_finite_differences(kind, regularizer, regularization):
     problem, _ = pair(kind, regularizer, regularization)
     rng = np.random.default_rng(6)
     x, h = rng.normal(size=problem.dim), 1e-5
-    for way in rng.normal(size=(5, problem.dim)):
-        way /= np.linalg.norm(way)
-        slope = (problem.loss(x + h * way) - problem.loss(x - h * way)) / (2 * h)
-        assert slope == pytest.approx(problem.full_gradient(x) @ way, rel=1e-7, abs=1e-8)
+    for direction in rng.normal(size=(5, problem.dim)):
+        direction /= np.linalg.norm(direction)
+        slope = (problem.loss(x + h * direction) - problem.loss(x - h * direction)) / (2 * h)
+        assert slope == pytest.approx(problem.full_gradient(x) @ direction, rel=1e-7, abs=1e-8)
 
 
 @every_kind
-def test_dense_and_sparse_features_give_the_same_bits(kind):
+def test_dense_and_sparse_features_are_bit_identical(kind):
     dense, _ = pair(kind)
     thin, _ = pair(kind, sparse_rows=True)
     x = np.random.default_rng(7).normal(size=dense.dim)
@@ -179,8 +179,7 @@ def test_dense_and_sparse_features_give_the_same_bits(kind):
 
 
 @pytest.mark.parametrize("names", [(0, 1), (False, True), (1, 2), (3, 7), (-2.5, 0.5)])
-def test_two_classes_are_one_problem_whatever_their_names(names):
-    """The smaller label is −1, and a note says so."""
+def test_binary_labels_map_to_signs(names):
     rows, signs = features(), labels("logistic")
     plain = Logistic((rows, signs), n_workers=4)
     named = Logistic((rows, np.where(signs < 0, *names)), n_workers=4)
@@ -190,11 +189,11 @@ def test_two_classes_are_one_problem_whatever_their_names(names):
     assert named.loss(x) == plain.loss(x)
     assert plain.notes == ()
     smaller, larger = map(float, names)
-    assert named.notes == (f"label {smaller:g} of data counts as -1, label {larger:g} as 1",)
+    assert named.notes == (f"label {smaller:g} of data is mapped to -1, label {larger:g} to 1",)
 
 
 @every_kind
-def test_features_and_targets_may_be_given_one_after_the_other(kind, refused):
+def test_features_and_targets_as_separate_arguments(kind, refused):
     rows, targets = features(), labels(kind)
     one, two = MODELS[kind]((rows, targets), n_workers=3), MODELS[kind](rows, targets, n_workers=3)
     np.testing.assert_array_equal(one.features.toarray(), two.features.toarray())
@@ -202,30 +201,30 @@ def test_features_and_targets_may_be_given_one_after_the_other(kind, refused):
     name = type(one).__name__
     for first in ("digits", (rows, targets)):
         text = refused(lambda first=first: MODELS[kind](first, targets))
-        assert text.startswith(f"{name}: targets are given beside ")
+        assert text.startswith(f"{name}: targets were given, but ")
 
 
 @pytest.mark.parametrize(
-    ("targets", "model", "said"),
+    ("targets", "model", "message"),
     [
-        ([1, 2, 1, 2], Logistic, "of two classes, 1 and 2"),
-        ([0.25, -3, 0.25, 0.25], Logistic, "of two classes, -3 and 0.25"),
+        ([1, 2, 1, 2], Logistic, "have two classes, 1 and 2"),
+        ([0.25, -3, 0.25, 0.25], Logistic, "have two classes, -3 and 0.25"),
         ([0, 1, 2] * 2, Softmax, "integers, 3 classes"),
-        ([1, 2, 3, 1, 2], LeastSquares, "3 different integers in 5 rows, too many for classes"),
+        ([1, 2, 3, 1, 2], LeastSquares, "3 distinct integers in 5 rows, too many for class"),
         (list(range(1000)) * 2, Softmax, "integers, 1000 classes"),
-        (list(range(1001)) * 3, LeastSquares, "1001 different integers in 3003 rows, too many"),
+        (list(range(1001)) * 3, LeastSquares, "1001 distinct integers in 3003 rows, too many"),
         ([0.5, 1, 2] * 5, LeastSquares, "real numbers, not classes"),
     ],
 )
-def test_the_model_that_suits_the_targets(targets, model, said):
+def test_select_model_by_targets(targets, model, message):
     chosen, why = select_model(load((np.ones((len(targets), 1)), targets)))
     assert chosen is model
-    assert said in why
+    assert message in why
 
 
 @every_kind
-def test_shared_rows_are_held_once_and_every_worker_draws_from_all(kind):
-    """f_i = f; the rows of a job still depend on the worker."""
+def test_shared_split_stores_data_once(kind):
+    """f_i = f, but each worker still draws its own batches."""
     rows, targets = features(), labels(kind)
     alone = MODELS[kind](rows, targets, n_workers=1, split="contiguous", regularization=0.1)
     shared = MODELS[kind](rows, targets, n_workers=500, split="shared", regularization=0.1)
@@ -243,62 +242,82 @@ def test_shared_rows_are_held_once_and_every_worker_draws_from_all(kind):
     assert drawn[0] != drawn[1] != drawn[2]
 
 
-def test_equal_shards_say_what_they_leave_out():
+def test_iid_split_is_stored_as_shuffled():
+    iid, shuffled = (Logistic(features(), labels("logistic"), split=s) for s in ("iid", "shuffled"))
+    assert iid.split_name == "shuffled"
+    assert iid.label == shuffled.label
+    np.testing.assert_array_equal(iid.shards.order, shuffled.shards.order)
+
+
+def test_repr_shows_split_batch_and_regularization():
+    data = features(), labels("logistic")
+    assert repr(Logistic(data, n_workers=2)) == (
+        "<Logistic: logistic on data, 2 workers, split shuffled, full batch, regularization 0>"
+    )
+    assert repr(Logistic(data, n_workers=2, split="label", batch=8, regularization=0.001)) == (
+        "<Logistic: logistic on data, 2 workers, split label, batch 8, regularization 0.001 (l2)>"
+    )
+
+
+def test_equal_shards_report_dropped_samples():
     rows, targets = features(), labels("logistic")
     problem = Logistic(rows, targets, n_workers=5, split="contiguous", equal=True)
     assert problem.shards.sizes.tolist() == [27] * 5
-    assert problem.notes == ("2 of 137 rows are left out, for equal shards of 27 rows",)
+    assert problem.notes == ("2 of 137 samples are dropped to get equal shards of 27 samples",)
     x = np.ones(N_FEATURES)
-    kept = np.r_[0:27, 28:55, 56:83, 83:110, 110:137]  # array_split gives 28, 28, 27, 27, 27
+    retained = np.r_[0:27, 28:55, 56:83, 83:110, 110:137]  # array_split gives 28, 28, 27, 27, 27
     assert problem.loss(x) == pytest.approx(
-        np.logaddexp(0, -targets[kept] * (rows[kept] @ x)).mean(), rel=1e-13
+        np.logaddexp(0, -targets[retained] * (rows[retained] @ x)).mean(), rel=1e-13
     )
     assert Logistic(rows[:135], targets[:135], n_workers=5, equal=True).notes == ()
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "message"),
     [
         (
             {"n_workers": 3, "split": "contiguous", "batch": 46},
-            "Logistic: worker 2 has 45 rows, fewer than the batch of 46, and computes with all of "
-            "them; take a batch of at most 45, or all rows (None, on the command line 0), or a "
-            "split with larger shards.",
+            "Logistic: worker 2 has 45 samples, fewer than the batch size of 46; such shards "
+            "are used in full. Use a batch size of at most 45, full batches (batch=None, "
+            "--batch-size 0) or a split with larger shards.",
         ),
-        ({"n_workers": 5, "split": "contiguous", "batch": 99}, "all of them, as do 4 others; take"),
-        ({"n_workers": 2, "split": "contiguous", "batch": 999}, "them, as does 1 other; take"),
-        ({"split": "shared", "batch": 138}, "Logistic: the workers share 137 rows, fewer than the"),
+        ({"n_workers": 5, "split": "contiguous", "batch": 99}, "size of 99, as do 4 others; such"),
+        (
+            {"n_workers": 2, "split": "contiguous", "batch": 999},
+            "size of 999, as does 1 other; such",
+        ),
+        ({"split": "shared", "batch": 138}, "Logistic: the shared dataset has 137 samples, fewer"),
     ],
 )
-def test_a_batch_that_is_larger_than_a_shard_is_said(options, said):
+def test_batch_larger_than_shard_warns(options, message):
     rows, targets = features(), labels("logistic")
     with pytest.warns(errors.AsgradWarning, match="fewer than the batch") as caught:
         Logistic(rows, targets, **options)
     assert len(caught) == 1
-    assert said in str(caught[0].message)
+    assert message in str(caught[0].message)
 
 
-def test_a_batch_of_a_whole_shard_is_no_surprise():
+def test_batch_equal_to_shard_does_not_warn():
     Logistic(features(), labels("logistic"), n_workers=137, batch=1)
     Logistic(features(), labels("logistic"), n_workers=1, batch=137)
 
 
-def test_a_regularizer_without_strength_is_refused(refused):
+def test_regularizer_without_strength_is_rejected(refused):
     data = features(), labels("logistic")
     text = refused(lambda: Logistic(*data, regularizer="nonconvex"))
     assert (
         text
-        == "Logistic: regularizer 'nonconvex' needs a strength, for instance regularization=0.1."
+        == "Logistic: regularizer 'nonconvex' needs a strength, for example regularization=0.1."
     )
     assert Logistic(*data, regularizer="nonconvex", regularization=0).regularization == 0.0
 
 
 @pytest.mark.parametrize("n_classes", [40_000, 70_000])
-def test_a_softmax_of_very_many_classes_has_a_finite_loss(n_classes):
-    """At x = 0 it is ln K, and its gradient that of equal probabilities."""
+def test_softmax_with_many_classes_is_finite(n_classes):
+    """At x = 0 the loss is ln K and all probabilities are equal."""
     labels = np.arange(n_classes) % n_classes
     problem = Softmax(np.ones((n_classes, 1)), labels, n_workers=1, split="contiguous")
-    # 64 rows a worker suffice to see a tile; the rest would only take time.
+    # 130 samples span more than one tile; more would only take time.
     problem.shards = Shards(np.arange(130), np.array([0, 130]))
     problem.features, problem.targets = problem.features[:130], problem.targets[:130]
     assert problem.loss(problem.x0) == pytest.approx(np.log(n_classes), rel=1e-12)
@@ -307,17 +326,16 @@ def test_a_softmax_of_very_many_classes_has_a_finite_loss(n_classes):
     np.testing.assert_allclose(problem.full_gradient(problem.x0), slope, rtol=1e-9)
 
 
-def test_measurements_are_no_classes(refused):
-    """Real numbers that come again may be: somebody's labels are 0.5 and 1.5."""
+def test_softmax_rejects_continuous_targets(refused):
+    """Repeated real values, such as 0.5 and 1.5, are valid labels."""
     measured = [0.1, 0.2, 0.3, 0.4, 0.5]
     text = refused(lambda: Softmax(np.eye(5), measured, n_workers=1))
-    assert "got 5 different real numbers in 5 rows" in text
+    assert "got 5 distinct real values in 5 rows" in text
     assert "LeastSquares" in text
     assert Softmax(np.eye(6), 2 * [0.5, 1.5, 2.5], n_workers=1).n_outputs == 3
 
 
-def test_models_that_memory_cannot_hold_are_refused(refused, tmp_path, monkeypatch):
-    """A feature number in the thousand millions makes a model of as many numbers."""
+def test_model_too_large_for_memory_is_rejected(refused, tmp_path, monkeypatch):
     monkeypatch.setattr(machine, "available_memory", lambda: 16e9)
     path = tmp_path / "far.svm"
     path.write_text("1 2000000000:1\n-1 1:1\n")
@@ -327,39 +345,39 @@ def test_models_that_memory_cannot_hold_are_refused(refused, tmp_path, monkeypat
     rows = sparse.csr_matrix((3000, 10**6))
     text = refused(lambda: Softmax(rows, np.arange(3000), n_workers=1))
     assert "vectors of dimension 3000000000 would take 72 GB" in text
-    for make, said in (
+    for make, message in (
         (lambda: Tridiagonal(10**12), "Tridiagonal: vectors of dimension 1000000000000 would take"),
         (lambda: Quadratic(np.ones(30_000)), "Quadratic: dimension 30000 and 10 workers would"),
         (lambda: Quadratic([1.0], n_workers=10**10), "Quadratic: dimension 1 and 10000000000 work"),
     ):
-        assert said in refused(make)
+        assert message in refused(make)
 
 
-def test_numbers_of_the_largest_size_give_a_finite_problem():
+def test_max_magnitude_data_gives_finite_problem():
     rows = 1e140 * np.random.default_rng(0).uniform(-1, 1, size=(20, 3))
     problem = LeastSquares(rows, rows[:, 0], n_workers=2)
     assert np.isfinite([problem.smoothness, problem.loss(np.ones(3))]).all()
 
 
 @pytest.mark.parametrize("shape", [(20, 3), (2500, 2400)])
-def test_workers_without_a_feature_have_no_curvature(shape):
+def test_zero_features_add_no_curvature(shape):
     problem = LeastSquares(
         sparse.csr_matrix(shape), np.ones(shape[0]), n_workers=1, regularization=0.1
     )
     assert problem.smoothness == 0.1
 
 
-def test_smoothness_of_the_differences_of_neighbours():
-    """(1, …, 1) is in the kernel, and the top eigenvalues of the path, 4 sin²(πk/2n), crowd."""
+def test_smoothness_with_clustered_eigenvalues():
+    """(1, …, 1) is in the kernel, and the top eigenvalues 4 sin²(πk/2n) are clustered."""
     n = 2500
     rows = sparse.diags([np.ones(n - 1), -np.ones(n - 1)], [0, 1], shape=(n - 1, n))
     problem = LeastSquares(rows, np.zeros(n - 1), n_workers=1, split="contiguous")
-    wanted = 4 * np.sin(np.pi * (n - 1) / (2 * n)) ** 2 / (n - 1)
-    assert problem.smoothness == pytest.approx(wanted, rel=1e-6)
+    expected = 4 * np.sin(np.pi * (n - 1) / (2 * n)) ** 2 / (n - 1)
+    assert problem.smoothness == pytest.approx(expected, rel=1e-6)
 
 
-def test_smoothness_where_all_but_the_top_is_seen_from_the_ones():
-    """The block of neighbours' differences has the larger eigenvalue, 4; the identity has 1."""
+def test_smoothness_with_top_eigenvector_orthogonal_to_ones():
+    """The difference block has the eigenvalue 2 · 1.4²; the identity block has 1."""
     n = 2200
     pairs = sparse.kron(sparse.identity(n), [[1.4, -1.4]])
     rows = sparse.block_diag([pairs, sparse.identity(n)])
@@ -368,7 +386,7 @@ def test_smoothness_where_all_but_the_top_is_seen_from_the_ones():
 
 
 @every_kind
-def test_a_problem_says_its_size_and_where_to_start(kind):
+def test_size_and_default_x0(kind):
     problem, _ = pair(kind)
     assert problem.n_workers == 5
     assert problem.dim == N_FEATURES * (N_CLASSES if kind == "softmax" else 1)
@@ -376,9 +394,9 @@ def test_a_problem_says_its_size_and_where_to_start(kind):
 
 
 @every_kind
-def test_neither_data_nor_model_are_changed(kind):
+def test_data_and_model_are_not_modified(kind):
     rows, targets = features(), labels(kind)
-    kept = rows.copy(), targets.copy()
+    retained = rows.copy(), targets.copy()
     problem = MODELS[kind](
         (rows, targets), n_workers=3, batch=5, regularizer="nonconvex", regularization=1
     )
@@ -386,8 +404,8 @@ def test_neither_data_nor_model_are_changed(kind):
     model = x.copy()
     problem.loss(x), problem.gradient(x, 0), problem.full_gradient(x)
     np.testing.assert_array_equal(x, model)
-    np.testing.assert_array_equal(rows, kept[0])
-    np.testing.assert_array_equal(targets, kept[1])
+    np.testing.assert_array_equal(rows, retained[0])
+    np.testing.assert_array_equal(targets, retained[1])
 
 
 def largest_eigenvalues(problem) -> list[float]:
@@ -408,19 +426,17 @@ def hessian(problem, x: np.ndarray, worker: int) -> np.ndarray:
 
 @every_kind
 @every_regularizer
-def test_smoothness_is_the_largest_curvature_that_the_model_can_have(
-    kind, regularizer, regularization
-):
+def test_smoothness_matches_formula(kind, regularizer, regularization):
     problem, _ = pair(kind, regularizer, regularization)
     curvature = {"logistic": 1 / 4, "softmax": 1 / 2, "least-squares": 1.0}[kind]
     extra = regularization if regularizer == "l2" else 2 * regularization
-    wanted = curvature * max(largest_eigenvalues(problem)) + extra
-    assert problem.smoothness == pytest.approx(wanted, rel=1e-12)
+    expected = curvature * max(largest_eigenvalues(problem)) + extra
+    assert problem.smoothness == pytest.approx(expected, rel=1e-12)
 
 
 @every_kind
 @every_regularizer
-def test_no_hessian_exceeds_the_smoothness(kind, regularizer, regularization):
+def test_smoothness_bounds_hessians(kind, regularizer, regularization):
     problem, _ = pair(kind, regularizer, regularization)
     rng = np.random.default_rng(10)
     models = [np.zeros(problem.dim), *rng.normal(scale=0.5, size=(2, problem.dim))]
@@ -448,11 +464,13 @@ def test_smoothness_is_attained_at_zero(kind, regularizer, regularization):
 def test_smoothness_of_workers_with_fewer_rows_than_features():
     rows = np.random.default_rng(11).normal(size=(12, 30))
     problem = LeastSquares((rows, np.zeros(12)), n_workers=3, split="contiguous")
-    wanted = max(np.linalg.eigvalsh(rows[i : i + 4].T @ rows[i : i + 4] / 4)[-1] for i in (0, 4, 8))
-    assert problem.smoothness == pytest.approx(wanted, rel=1e-12)
+    expected = max(
+        np.linalg.eigvalsh(rows[i : i + 4].T @ rows[i : i + 4] / 4)[-1] for i in (0, 4, 8)
+    )
+    assert problem.smoothness == pytest.approx(expected, rel=1e-12)
 
 
-def test_smoothness_of_many_sparse_rows_and_features():
+def test_smoothness_of_large_sparse_data():
     # AᵀA = I + 9 (e_0 − e_1)(e_0 − e_1)ᵀ has the eigenvalues 19 and 1; its top eigenvector is
     # orthogonal to (1, …, 1), where a careless iteration starts.
     n = 2100
@@ -472,7 +490,7 @@ def test_smoothness_does_not_depend_on_the_batch(kind):
 def batched(kind, rows, batch=9, **options):
     """A problem on the unequal shards of `pair` whose gradients take a batch."""
     with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", ".* rows, fewer than the batch of")
+        warnings.filterwarnings("ignore", ".* samples?, fewer than the batch size of")
         return MODELS[kind](
             (rows, labels(kind)), n_workers=5, split="dirichlet", seed=3, batch=batch, **options
         )
@@ -481,7 +499,7 @@ def batched(kind, rows, batch=9, **options):
 def picked_rows(kind: str, worker: int, draw: int, key: int) -> np.ndarray:
     """The rows of a batch: with the unit vectors as features, a gradient names its rows."""
     with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", ".* rows, fewer than the batch of")
+        warnings.filterwarnings("ignore", ".* samples?, fewer than the batch size of")
         marked = LeastSquares(
             (np.eye(N_ROWS), labels(kind)), n_workers=5, split="dirichlet", seed=3, batch=9
         )
@@ -490,10 +508,8 @@ def picked_rows(kind: str, worker: int, draw: int, key: int) -> np.ndarray:
 
 @every_kind
 @every_regularizer
-def test_a_stochastic_gradient_is_the_twins_over_the_rows_of_its_batch(
-    kind, regularizer, regularization
-):
-    whole, twin = pair(kind, regularizer, regularization)
+def test_minibatch_gradient_matches_reference(kind, regularizer, regularization):
+    whole, reference = pair(kind, regularizer, regularization)
     problem = batched(kind, features(), regularizer=regularizer, regularization=regularization)
     x = np.random.default_rng(12).normal(size=problem.dim)
     for worker in range(5):
@@ -502,11 +518,11 @@ def test_a_stochastic_gradient_is_the_twins_over_the_rows_of_its_batch(
             rows = picked_rows(kind, worker, draw, key=77)
             assert rows.size == min(9, held.size)
             assert set(rows) <= set(held)
-            assert_close(problem.gradient(x, worker, draw, key=77), twin.gradient(x, rows))
+            assert_close(problem.gradient(x, worker, draw, key=77), reference.gradient(x, rows))
 
 
 @every_kind
-def test_a_batch_larger_than_the_shard_is_the_shard(kind):
+def test_oversized_batch_uses_whole_shard(kind):
     whole, _ = pair(kind)
     large = batched(kind, features(), batch=10_000, regularization=0.1)
     x = np.random.default_rng(13).normal(size=whole.dim)
@@ -518,13 +534,13 @@ def test_a_batch_larger_than_the_shard_is_the_shard(kind):
 
 @pytest.mark.parametrize("batch", [None, 1, 9, 60])
 @pytest.mark.parametrize("model", [*MODELS.values(), Perceptron])
-def test_a_worker_elsewhere_has_its_own_rows_only(model, batch):
-    """And the same gradients, bit for bit; a batch of 9 is less than some shards, 60 than none."""
+def test_part_of_holds_one_shard_with_same_gradients(model, batch):
+    """A batch of 9 is smaller than some shards; a batch of 60 is smaller than none."""
     rows = features()
     rows[np.random.default_rng(5).random(rows.shape) < 0.4] = 0.0  # rows of different length
     kind = next((kind for kind, known in MODELS.items() if known is model), "softmax")
     with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", ".* rows, fewer than the batch of")
+        warnings.filterwarnings("ignore", ".* samples?, fewer than the batch size of")
         problem = model(
             (rows, labels(kind)), n_workers=5, split="dirichlet", seed=3, batch=batch, test=0.2
         )
@@ -540,7 +556,7 @@ def test_a_worker_elsewhere_has_its_own_rows_only(model, batch):
 
 
 @pytest.mark.parametrize("function", ["loss", "accuracy", "full_gradient"])
-def test_a_model_that_is_none_is_refused(function, refused):
+def test_non_numeric_model_is_rejected(function, refused):
     problem = LeastSquares(np.ones((2, 1)), [1, 2], n_workers=1)
     text = refused(lambda: getattr(problem, function)("ones"))
     assert text == "LeastSquares: a model must be an array of numbers, got 'ones'."

@@ -1,4 +1,4 @@
-"""∇f_i itself: without noise, over all data of a worker, and ∇f their mean."""
+"""Tests of the exact local gradients ∇f_i."""
 
 from __future__ import annotations
 
@@ -29,8 +29,7 @@ PROBLEMS = {
 
 
 @pytest.mark.parametrize("name", PROBLEMS)
-def test_the_full_gradient_is_the_mean_of_the_local_ones(name):
-    """Which no sample of 2 rows, and no noise, gives."""
+def test_full_gradient_is_mean_of_local_gradients(name):
     problem, x = PROBLEMS[name], RNG.normal(size=PROBLEMS[name].dim)
     local = [problem.local_gradient(x, worker) for worker in range(problem.n_workers)]
     whole = problem.full_gradient(x)
@@ -40,8 +39,7 @@ def test_the_full_gradient_is_the_mean_of_the_local_ones(name):
 
 
 @pytest.mark.parametrize("name", PROBLEMS)
-def test_kernels_give_it_in_every_lane(name):
-    """Asked for by a draw, so that the same kernel serves runs and theory."""
+def test_whole_draw_gives_local_gradient_in_every_lane(name):
     problem = PROBLEMS[name]
     x = np.ascontiguousarray(RNG.normal(size=(problem.dim, 3)))
     out, workspace = np.empty_like(x), problem.workspace(3)
@@ -49,11 +47,11 @@ def test_kernels_give_it_in_every_lane(name):
     packed = problem.packed(np.float64)
     problem.kernels().gradient(*packed, x, 1, WHOLE, 5, out, scratch, picks)
     for lane in range(3):
-        wanted = problem.local_gradient(x[:, lane], 1)
-        np.testing.assert_allclose(out[:, lane], wanted, rtol=1e-5, atol=1e-6)
+        expected = problem.local_gradient(x[:, lane], 1)
+        np.testing.assert_allclose(out[:, lane], expected, rtol=1e-5, atol=1e-6)
 
 
-def test_it_must_be_defined_where_it_is_asked_for(refused):
+def test_missing_local_gradient_is_reported(refused):
     class Own(ag.Problem):
         n_workers, dim = 2, 1
 
@@ -66,8 +64,8 @@ def test_it_must_be_defined_where_it_is_asked_for(refused):
         def full_gradient(self, x):
             return x
 
-    said = refused(lambda: Own().local_gradient(np.zeros(1), 0))
-    assert "Own: local_gradient(x, worker) must return ∇f_worker(x)" in said
+    message = refused(lambda: Own().local_gradient(np.zeros(1), 0))
+    assert "Own: this operation needs ∇f_worker, so define local_gradient(x, worker)" in message
     assert "worker must be an integer <= 2, got 3" in refused(
         lambda: PROBLEMS["quadratic"].local_gradient(np.zeros(3), 3)
     )

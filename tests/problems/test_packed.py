@@ -1,4 +1,4 @@
-"""A problem's data are packed once for all who hold them, and afresh once nobody does."""
+"""Tests of the cache of packed problem data."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ def logistic() -> ag.problems.Logistic:
     return ag.problems.Logistic((rng.normal(size=(8, 3)), np.tile([-1.0, 1.0], 4)), n_workers=2)
 
 
-def counted(problem, monkeypatch) -> list[str]:
-    """The dtypes that the problem is packed in from here on."""
+def record_packings(problem, monkeypatch) -> list[str]:
+    """Return a list that records the dtype of every later call of `pack`."""
     packings, pack = [], type(problem).pack
     monkeypatch.setattr(
         type(problem),
@@ -30,16 +30,15 @@ def counted(problem, monkeypatch) -> list[str]:
     return packings
 
 
-def test_who_comes_while_it_is_held_shares_it(monkeypatch):
-    """Whatever the spelling of the dtype; from all threads that ask at once."""
+def test_concurrent_callers_share_one_copy(monkeypatch):
     problem = logistic()
-    packings = counted(problem, monkeypatch)
-    found = []
+    packings = record_packings(problem, monkeypatch)
+    result = []
     ready = threading.Barrier(4)
 
     def ask(dtype):
         ready.wait()
-        found.append(problem.packed(dtype))
+        result.append(problem.packed(dtype))
 
     kinds = ("float64", np.float64, np.dtype("float64"), "float64")
     threads = [threading.Thread(target=ask, args=(dtype,)) for dtype in kinds]
@@ -47,13 +46,12 @@ def test_who_comes_while_it_is_held_shares_it(monkeypatch):
         thread.start()
     for thread in threads:
         thread.join()
-    assert len({id(packed.values) for packed in found}) == 1
+    assert len({id(packed.values) for packed in result}) == 1
     assert problem.packed("float32").values.dtype == np.float32
     assert packings == ["float64", "float32"]
 
 
-def test_what_is_changed_between_runs_is_seen():
-    """Data in place, or a setting; nothing is held any more then."""
+def test_changes_between_runs_are_seen():
     problem = logistic()
     before = problem.packed("float64")
     trace = ag.simulate("pure", "linear", n_workers=2, steps=20)
@@ -71,8 +69,7 @@ def test_what_is_changed_between_runs_is_seen():
     assert (first.models != second.models).any()
 
 
-def test_a_copy_is_another_problem_and_nothing_packed_is_sent():
-    """A copy may be changed while the first is held."""
+def test_cache_is_not_copied_or_pickled():
     problem = logistic()
     size = len(pickle.dumps(problem))
     held = problem.packed("float64")
@@ -84,8 +81,7 @@ def test_a_copy_is_another_problem_and_nothing_packed_is_sent():
     assert pickle.loads(pickle.dumps(problem)).packed("float64").values[0] == 0.0
 
 
-def test_a_problem_that_is_forgotten_is_let_go():
-    """Nothing here keeps it alive."""
+def test_cache_does_not_keep_problem_alive():
     from asgrad.problems.base import _PACKED
 
     problem = logistic()
@@ -98,8 +94,7 @@ def test_a_problem_that_is_forgotten_is_let_go():
     assert packed.values.size
 
 
-def test_a_problem_that_compares_by_value_is_packed_each_time():
-    """Equal ones need not have the same data."""
+def test_unhashable_problem_can_be_packed():
 
     @dataclass(eq=True)
     class Compared(ag.problems.Tridiagonal):
@@ -111,10 +106,9 @@ def test_a_problem_that_compares_by_value_is_packed_each_time():
     assert Compared().packed("float64").values.size == 7
 
 
-def test_a_live_run_packs_once(monkeypatch):
-    """For all its threads and its evaluations; and holds nothing afterwards."""
+def test_training_run_packs_once(monkeypatch):
     problem = logistic()
-    packings = counted(problem, monkeypatch)
+    packings = record_packings(problem, monkeypatch)
     threads = ag.Threads()
     for n_runs in (1, 2):
         ag.train(problem, "pure", 0.1, steps=20, workers=threads)

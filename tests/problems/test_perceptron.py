@@ -1,4 +1,4 @@
-"""Perceptrons in compiled code, against PyTorch's gradients of the same network."""
+"""Tests of the compiled perceptron against PyTorch."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ RNG = np.random.default_rng(3)
 ROWS, LABELS = RNG.normal(size=(90, 7)), RNG.integers(4, size=90)
 
 
-def torchs(x: np.ndarray, sizes: tuple[int, ...], rows: np.ndarray, labels: np.ndarray):
-    """Return loss, gradient and scores of the network whose layers stand in x, W_l before b_l."""
+def torch_reference(x: np.ndarray, sizes: tuple[int, ...], rows: np.ndarray, labels: np.ndarray):
+    """Return the loss, gradient and logits of the network x, computed with PyTorch."""
     numbers = torch.tensor(x, requires_grad=True)
     units, at = torch.tensor(rows), 0
     for layer, (n_in, n_out) in enumerate(pairwise(sizes)):
@@ -31,27 +31,26 @@ def torchs(x: np.ndarray, sizes: tuple[int, ...], rows: np.ndarray, labels: np.n
 
 
 @pytest.mark.parametrize("hidden", [(), (1,), (5,), (9, 4, 6)])
-def test_loss_and_gradient_are_those_of_pytorch(hidden):
-    """Of 60 training rows, in one shard; the other 30 test."""
-    kept = ROWS[:60], LABELS[:60]
-    held = ROWS[60:], LABELS[60:]
+def test_loss_and_gradient_match_pytorch(hidden):
+    training = ROWS[:60], LABELS[:60]
+    test = ROWS[60:], LABELS[60:]
     problem = Perceptron(
-        *kept, hidden=hidden, n_workers=1, batch=None, split="contiguous", test=held
+        *training, hidden=hidden, n_workers=1, batch=None, split="contiguous", test=test
     )
     sizes = (7, *hidden, 4)
     assert problem.dim == sum((n_in + 1) * n_out for n_in, n_out in pairwise(sizes))
     for x in (problem.x0, RNG.normal(size=problem.dim)):
-        loss, slope, _ = torchs(x, sizes, *kept)
-        test_loss, _, scores = torchs(x, sizes, *held)
+        loss, slope, _ = torch_reference(x, sizes, *training)
+        test_loss, _, scores = torch_reference(x, sizes, *test)
         assert problem.loss(x) == pytest.approx(loss, rel=1e-12)
         np.testing.assert_allclose(problem.full_gradient(x), slope, rtol=1e-10, atol=1e-13)
         np.testing.assert_allclose(problem.gradient(x, 0), slope, rtol=1e-10, atol=1e-13)
         assert problem.test_loss(x) == pytest.approx(test_loss, rel=1e-12)
-        assert problem.accuracy(x) == np.mean(scores.argmax(axis=1) == held[1])
+        assert problem.accuracy(x) == np.mean(scores.argmax(axis=1) == test[1])
 
 
-def test_it_begins_as_pytorch_does():
-    """Uniform within ±1/√n of a layer's n inputs."""
+def test_initialization_matches_pytorch():
+    """Uniform in ±1/√n for a layer with n inputs."""
     problem = Perceptron(ROWS, LABELS, hidden=(400,), n_workers=1)
     first, second = np.split(problem.x0, [8 * 400])
     for numbers, n_in in ((first, 7), (second, 400)):
@@ -60,8 +59,7 @@ def test_it_begins_as_pytorch_does():
         assert numbers.std() == pytest.approx(edge / np.sqrt(3), rel=0.05)
 
 
-def test_threads_that_share_it_learn_and_replay():
-    """As their trace says, in float32."""
+def test_shared_memory_training_learns_and_replays():
     problem = Perceptron("digits", hidden=(16,), n_workers=2, split="shared")
     run = ag.train(problem, "pure", 0.2, workers=ag.SharedMemory(scheme="leashed"), steps=3000)
     assert run.accuracy[-1] > 0.95
@@ -69,13 +67,12 @@ def test_threads_that_share_it_learn_and_replay():
     np.testing.assert_array_equal(again.models[:, 0], run.model)
 
 
-def test_what_is_no_network_is_refused(refused):
-    """Each in one line."""
+def test_invalid_arguments_are_rejected(refused):
     assert refused(lambda: Perceptron(ROWS, LABELS, hidden=32)) == (
-        "Perceptron: hidden must be a list of layers' units, such as (32,), got 32."
+        "Perceptron: hidden must be a list of layer widths, such as (32,), got 32."
     )
     assert refused(lambda: Perceptron(ROWS, LABELS, hidden=(0,))) == (
-        "Perceptron: units of a hidden layer must be an integer >= 1, got 0."
+        "Perceptron: a hidden layer's width must be an integer >= 1, got 0."
     )
     text = refused(lambda: Perceptron(ROWS, LABELS, x0=np.zeros(3)))
     assert text == "Perceptron: x0 must have shape (388,), got (3,)."

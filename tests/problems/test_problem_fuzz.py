@@ -1,7 +1,7 @@
-"""Linear models on data of any kind: refused in one line, or right to rounding.
+"""Fuzz tests: a linear model either rejects its data in one line or is correct up to rounding.
 
-Right means: what the formulas give in long double, worker by worker; L is above every change of a
-gradient; and the fingerprint sees a single bit.
+Correct means that values match a long double reference for each worker, that L bounds every change
+of the gradient, and that the fingerprint detects a single flipped bit.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ FORMS = (
 )  # fmt: skip
 
 
-def drawn_features(rng: np.random.Generator) -> np.ndarray:
-    """A table of odd size and content."""
+def random_features(rng: np.random.Generator) -> np.ndarray:
+    """Return a random feature matrix of unusual size and content."""
     shape = tuple(rng.choice([[1, 2, 3, 17, 70, 130], [1, 2, 3, 7, 20, 9]], axis=1))
     features = rng.normal(size=shape)
     changes = (
@@ -40,8 +40,8 @@ def drawn_features(rng: np.random.Generator) -> np.ndarray:
     return changes[rng.integers(len(changes))](features)
 
 
-def drawn_targets(rng: np.random.Generator, n_rows: int) -> object:
-    """Labels or values, some of which nobody can use."""
+def random_targets(rng: np.random.Generator, n_rows: int) -> object:
+    """Return random labels or values, some of them invalid."""
     y = rng.integers(0, 2, n_rows)
     kinds = (
         2.0 * y - 1, y, (y + 1).tolist(), np.array(["a", "b"])[y], rng.normal(size=n_rows),
@@ -53,8 +53,8 @@ def drawn_targets(rng: np.random.Generator, n_rows: int) -> object:
     return kinds[rng.integers(len(kinds))]
 
 
-def drawn_options(rng: np.random.Generator) -> dict:
-    """Options of a linear model, few of them at odds with one another."""
+def random_options(rng: np.random.Generator) -> dict:
+    """Return random options of a linear model, occasionally conflicting."""
     strengths = [0, 1e-3, 0.1, 10, 1e-300, 1e140, 1e308]
     return {
         "n_workers": int(rng.choice([1, 1, 2, 3, 7])),
@@ -69,9 +69,10 @@ def drawn_options(rng: np.random.Generator) -> dict:
 
 
 def reference(problem, rows, targets, x, regularization):
-    """Loss and gradient over some rows, and who is answered right, in long double.
+    """Return the loss, the gradient and the mask of correct predictions, in long double.
 
-    Then which of the answers rounding may change, and the sizes of what is added up in both.
+    Also returns the mask of predictions that rounding may flip, and the magnitudes of the terms in
+    the loss and in the gradient.
     """
     rows, x = rows.toarray().astype(LONG), x.astype(LONG)
     z, m = rows @ x.reshape(rows.shape[1], -1), targets.size
@@ -95,7 +96,7 @@ def reference(problem, rows, targets, x, regularization):
         losses, margin = (slope[:, 0] ** 2) / 2, np.zeros(m)
     q = 1 / (1 + x * x)
     l2 = problem.regularizer == "l2"
-    loud = regularization * np.square(x).sum()  # x² comes first, also where x²/(1 + x²) is meant
+    loud = regularization * np.square(x).sum()  # x² is computed first, also for x²/(1 + x²)
     extra = (x * x / 2 if l2 else x * x * q).sum() * regularization
     push = (x if l2 else 2 * x * q * q) * regularization
     size = 1 + np.abs(slope).max() + reach.max()
@@ -109,15 +110,15 @@ def reference(problem, rows, targets, x, regularization):
     )
 
 
-def assert_near(got, wanted, size) -> None:
-    """Equal to rounding of numbers of that size, unless float64 cannot hold them."""
+def assert_near(got, expected, size) -> None:
+    """Assert equality up to rounding at magnitude `size`, unless that overflows float64."""
     if size < 1e290:
         assert np.isfinite(got).all()
-        assert (np.abs(got - wanted) <= 1e-11 * size + 1e-300).all()
+        assert (np.abs(got - expected) <= 1e-11 * size + 1e-300).all()
 
 
 def check_values(problem, x: np.ndarray) -> None:
-    """Losses, gradients and answers at a model, worker by worker."""
+    """Check the losses, gradients and accuracy at x against the reference."""
     shards = [
         reference(problem, problem.features[a:b], problem.targets[a:b], x, problem.regularization)
         for a, b in pairwise(problem.shards.bounds)
@@ -130,7 +131,7 @@ def check_values(problem, x: np.ndarray) -> None:
         assert_near(problem.gradient(x, worker), gradients[shard], slopes[shard])
     accuracy, test_loss = problem.accuracy(x), problem.test_loss(x)
     if problem.test_targets.size:
-        loss, _, *answers, size, _ = reference(  # a loss without the regulariser
+        loss, _, *answers, size, _ = reference(  # the test loss has no regularizer
             problem, problem.test_features, problem.test_targets, x, 0.0
         )
         right, close = answers[:1], answers[1:]
@@ -145,7 +146,7 @@ def check_values(problem, x: np.ndarray) -> None:
 
 
 def check_smoothness(problem, x: np.ndarray, y: np.ndarray) -> None:
-    """No gradient changes by more than L times the way; targets of squares drop out of it."""
+    """Check ‖∇f_i(x) − ∇f_i(y)‖ <= L ‖x − y‖. Least-squares targets cancel, so they are zeroed."""
     for a, b in pairwise(problem.shards.bounds):
         targets = problem.targets[a:b] * (not isinstance(problem, LeastSquares))
         one, two = (
@@ -156,25 +157,25 @@ def check_smoothness(problem, x: np.ndarray, y: np.ndarray) -> None:
             continue
         noise = 1e-17 * (one[5] + two[5])
         change = np.sqrt(np.square(one[1] - two[1]).sum()) - noise
-        way = np.sqrt(np.square(x.astype(LONG) - y).sum())
-        assert change <= problem.smoothness * way * (1 + 1e-7)
+        distance = np.sqrt(np.square(x.astype(LONG) - y).sum())
+        assert change <= problem.smoothness * distance * (1 + 1e-7)
 
 
 def check_problem(seed: int) -> None:
-    """Draw data, a model and options; refused in one line, or all of the above."""
+    """Build a random problem; it must be rejected in one line or pass all checks."""
     rng = np.random.default_rng(seed)
-    table = drawn_features(rng)
+    table = random_features(rng)
     with np.errstate(over="ignore"):
         features = FORMS[rng.integers(len(FORMS))](table)
-    targets, options = drawn_targets(rng, len(table)), drawn_options(rng)
+    targets, options = random_targets(rng, len(table)), random_options(rng)
     model = (Logistic, Softmax, LeastSquares)[rng.integers(3)]
-    said, problem = "", None
+    message, problem = "", None
     try:
         problem = model((features, targets), **options)
     except AsgradError as error:
-        said = str(error)
+        message = str(error)
     if problem is None:
-        assert len(said.splitlines()) == 1
+        assert len(message.splitlines()) == 1
         return
     size = np.abs(problem.features.data).max(initial=0.0)
     with np.errstate(all="ignore"):
@@ -185,20 +186,20 @@ def check_problem(seed: int) -> None:
     here = fingerprint(problem)
     assert here == fingerprint(model((features, targets), **options))
     data = load((features, targets))
-    if data.features.nnz and not options["equal"]:  # which leaves rows out
+    if data.features.nnz and not options["equal"]:  # equal may drop the modified sample
         bits = data.features.data.view(np.int64)
         bits[rng.integers(bits.size)] ^= 1
         assert difference(here, fingerprint(model(data, **options))).startswith("other data")
 
 
 @pytest.mark.parametrize("first", range(0, 400, 50))
-def test_any_data_are_refused_or_right(first):
+def test_random_problem_is_rejected_or_correct(first):
     for seed in range(first, first + 50):
         check_problem(seed)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("first", range(1000, 41_000, 1000))
-def test_any_data_for_long(first):
+def test_random_problem_soak(first):
     for seed in range(first, first + 1000):
         check_problem(seed)

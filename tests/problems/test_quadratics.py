@@ -1,4 +1,4 @@
-"""Quadratics against dense NumPy, and the law of their noise."""
+"""Tests of the quadratic problems against dense NumPy, and of their noise distribution."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def assert_is_quadratic(problem, matrix: np.ndarray, vectors: np.ndarray) -> Non
 
 @pytest.mark.parametrize("dim", [2, 3, 4, 51])
 @pytest.mark.parametrize("n_workers", [1, 3])
-def test_tridiagonal_is_the_classic_quadratic(dim, n_workers):
+def test_tridiagonal_matches_dense_reference(dim, n_workers):
     problem = Tridiagonal(dim, n_workers=n_workers)
     assert (problem.dim, problem.n_workers) == (dim, n_workers)
     b = np.zeros(dim)
@@ -43,22 +43,27 @@ def test_tridiagonal_is_the_classic_quadratic(dim, n_workers):
 
 
 @pytest.mark.parametrize("dim", [2, 3, 4, 51])
-def test_the_smoothness_of_tridiagonal_is_its_largest_eigenvalue(dim):
+def test_tridiagonal_smoothness_is_largest_eigenvalue(dim):
     largest = np.linalg.eigvalsh(laplacian(dim))[-1]
     assert Tridiagonal(dim).smoothness == pytest.approx(largest, rel=1e-12)
 
 
-def test_tridiagonal_starts_at_the_root_of_its_dimension():
-    wanted = np.zeros(9)
-    wanted[0] = 3.0
-    np.testing.assert_array_equal(Tridiagonal(9).x0, wanted, strict=True)
+def test_tridiagonal_default_x0():
+    expected = np.zeros(9)
+    expected[0] = 3.0
+    np.testing.assert_array_equal(Tridiagonal(9).x0, expected, strict=True)
+
+
+def test_repr_shows_noise():
+    text = repr(Tridiagonal(9, n_workers=2, noise=0.5))
+    assert text == "<Tridiagonal: tridiagonal, dimension 9, 2 workers, noise 0.5>"
 
 
 @pytest.mark.parametrize(
     ("spectrum", "n_workers", "heterogeneity"),
     [([2.0], 1, 0.0), ([0.5, 3.0, 0.0], 1, 2.0), (np.linspace(0, 4, 12), 5, 1.5), ([1, 2], 4, 0)],
 )
-def test_quadratic_has_its_spectrum_and_its_gradients(spectrum, n_workers, heterogeneity):
+def test_quadratic_spectrum_and_gradients(spectrum, n_workers, heterogeneity):
     problem = Quadratic(spectrum, n_workers=n_workers, heterogeneity=heterogeneity, seed=2)
     assert (problem.dim, problem.n_workers) == (len(spectrum), n_workers)
     np.testing.assert_allclose(
@@ -70,7 +75,7 @@ def test_quadratic_has_its_spectrum_and_its_gradients(spectrum, n_workers, heter
     assert_is_quadratic(problem, problem.matrix, vectors)
 
 
-def test_the_rotation_of_a_quadratic_is_random_and_fixed_by_its_seed():
+def test_rotation_depends_on_seed():
     first, again, other = (Quadratic([1, 2, 3.0], seed=seed) for seed in (1, 1, 2))
     np.testing.assert_array_equal(first.matrix, again.matrix)
     np.testing.assert_array_equal(first.vectors, again.vectors)
@@ -78,7 +83,7 @@ def test_the_rotation_of_a_quadratic_is_random_and_fixed_by_its_seed():
     assert np.abs(first.matrix - np.diag(np.diag(first.matrix))).max() > 0.01
 
 
-def test_heterogeneity_spreads_the_workers_about_the_same_mean():
+def test_heterogeneity_scales_offsets_around_mean():
     mild, strong = (
         Quadratic(np.ones(200), n_workers=30, heterogeneity=size, seed=5) for size in (1.0, 3.0)
     )
@@ -90,7 +95,7 @@ def test_heterogeneity_spreads_the_workers_about_the_same_mean():
     assert stats.kstest(z.ravel(), "norm").pvalue > 1e-3
 
 
-def test_the_workers_differ_by_the_same_everywhere():
+def test_gradient_dissimilarity_is_constant():
     problem = Quadratic(np.linspace(0, 2, 6), n_workers=4, heterogeneity=2.0)
     apart = problem.vectors.mean(axis=0) - problem.vectors
     for x in np.random.default_rng(3).normal(size=(3, 6)):
@@ -99,7 +104,7 @@ def test_the_workers_differ_by_the_same_everywhere():
             np.testing.assert_allclose(difference, apart[worker], atol=1e-12)
 
 
-def test_without_heterogeneity_all_workers_are_the_same():
+def test_zero_heterogeneity_gives_identical_workers():
     problem = Quadratic([1.0, 2.0], n_workers=3)
     x = np.array([0.3, -4.0])
     first = problem.gradient(x, 0)
@@ -115,7 +120,7 @@ noisy = pytest.mark.parametrize("problem", NOISY.values(), ids=NOISY)
 
 
 def noise_of(problem, x: np.ndarray, worker: int, draw: int, key: int = KEY) -> np.ndarray:
-    """What a stochastic gradient adds to the exact one, dim × lanes."""
+    """Return the stochastic gradient minus the exact one, of shape (dim, n_lanes)."""
     out = np.empty_like(x)
     scratch, picks = problem.buffers(x.shape[1], x.dtype)
     kernel = problem.kernels().gradient
@@ -128,7 +133,7 @@ def noise_of(problem, x: np.ndarray, worker: int, draw: int, key: int = KEY) -> 
 
 
 @noisy
-def test_the_noise_has_its_mean_its_variance_and_its_law(problem):
+def test_noise_is_iid_gaussian(problem):
     x = np.zeros((problem.dim, 1))
     noise = np.array([noise_of(problem, x, 1, draw)[:, 0] for draw in range(1500)]) / 0.7
     assert stats.kstest(noise.ravel(), "norm").pvalue > 1e-3
@@ -142,7 +147,7 @@ def test_the_noise_has_its_mean_its_variance_and_its_law(problem):
 
 
 @noisy
-def test_the_noise_is_the_same_in_every_lane(problem):
+def test_noise_is_same_in_every_lane(problem):
     x = np.random.default_rng(6).normal(size=(problem.dim, 5))
     noise = noise_of(problem, x, 2, 9)
     np.testing.assert_allclose(noise, np.tile(noise[:, :1], 5), rtol=0, atol=1e-14)
@@ -152,7 +157,7 @@ def test_the_noise_is_the_same_in_every_lane(problem):
 
 
 @noisy
-def test_the_noise_follows_from_key_worker_and_draw(problem):
+def test_noise_depends_on_key_worker_and_draw(problem):
     x = np.zeros((problem.dim, 1))
     jobs = [(worker, draw, key) for worker in range(3) for draw in range(5) for key in (KEY, 1)]
     noises = [noise_of(problem, x, *job) for job in jobs]
@@ -163,7 +168,7 @@ def test_the_noise_follows_from_key_worker_and_draw(problem):
 
 
 @noisy
-def test_evaluation_knows_no_noise(problem):
+def test_evaluation_is_noise_free(problem):
     quiet = type(problem)(
         *([problem.spectrum] if isinstance(problem, Quadratic) else [problem.dim]),
         n_workers=3,
@@ -176,7 +181,7 @@ def test_evaluation_knows_no_noise(problem):
 
 @pytest.mark.parametrize("dtype", [np.float64, np.float32])
 @pytest.mark.parametrize("dim", [2, 3, 64, 1023, 1024, 1025, 1026, 2049])
-def test_one_lane_of_a_noisy_tridiagonal_has_the_bits_of_several(dim, dtype):
+def test_tridiagonal_single_lane_matches_multi_lane(dim, dtype):
     problem = Tridiagonal(dim, n_workers=3, noise=0.7)
     x = np.random.default_rng(dim).normal(size=(dim, 3)).astype(dtype)
     packed, kernel = problem.pack(dtype), problem.kernels().gradient

@@ -1,4 +1,4 @@
-"""A problem without data: what a model is made of, and what workers elsewhere delivered."""
+"""Tests of `Remote` and of the storage of deltas."""
 
 from __future__ import annotations
 
@@ -20,8 +20,7 @@ ARRAYS = {
 }
 
 
-def test_a_model_goes_into_a_vector_and_comes_back():
-    """With its shapes and types; whole numbers are rounded."""
+def test_flatten_roundtrip_keeps_shapes_and_dtypes():
     problem = Remote(ARRAYS, 4)
     assert (problem.dim, problem.n_workers, problem.dtype) == (9, 4, "float32")
     assert problem.shapes == ((2, 3), (), (2,))
@@ -33,56 +32,51 @@ def test_a_model_goes_into_a_vector_and_comes_back():
     np.testing.assert_allclose(back["weight"], ARRAYS["weight"] + 0.4, rtol=1e-6)
 
 
-def test_a_list_of_arrays_has_names_as_flower_gives_them():
-    """And numbers in double precision make the run one."""
+def test_list_of_arrays_gets_flower_names():
     problem = Remote([np.zeros(2), np.ones((1, 2), "float32")], 1)
     assert list(problem.arrays(problem.x0)) == ["0", "1"]
     assert problem.dtype == "float64"
 
 
-def test_what_is_no_model_is_refused(refused):
-    """Each by what is wrong with it."""
+def test_invalid_arrays_are_rejected(refused):
     problem = Remote(ARRAYS, 2)
     for changed, why in (
         ({"seen": None}, "'seen' must hold real numbers of shape ()"),
         ({"weight": np.zeros(6)}, "'weight' must hold real numbers of shape (2, 3), got float64"),
-        ({"more": np.zeros(1)}, "'more' is none of them"),
+        ({"more": np.zeros(1)}, "'more' is unexpected"),
     ):
         assert why in refused(lambda: problem.flat({**ARRAYS, **changed}, "float32"))  # noqa: B023
     without = {name: array for name, array in ARRAYS.items() if name != "bias"}
     assert "'bias' is missing" in refused(lambda: problem.flat(without, "float32"))
-    assert "arrays by name" in refused(lambda: Remote(3, 2))
+    assert "a dict or a list of arrays" in refused(lambda: Remote(3, 2))
     assert "at least one number" in refused(lambda: Remote({}, 2))
     assert "'a' must hold real numbers" in refused(lambda: Remote({"a": np.array(["x"])}, 2))
     assert "finite" in refused(lambda: Remote([np.array([np.inf])], 2))
 
 
-def test_the_way_from_one_model_to_another():
-    """x less what came back, in the dtype of x."""
+def test_moved_returns_delta_in_dtype_of_x():
     problem = Remote(ARRAYS, 2)
     x = problem.x0.astype("float32")
     moved = problem.moved(x, {**ARRAYS, "weight": np.full((2, 3), 1.0), "seen": np.array(10)})
     np.testing.assert_array_equal(moved, np.array([-1, 0, 1, 2, 3, 4, -3, 0, 0], "float32"))
 
 
-def test_an_evaluation_says_what_it_likes(refused):
-    """A number is the loss; a mapping names its measures; nothing is NaN."""
+def test_evaluate_may_return_number_mapping_or_none(refused):
 
-    def measured(found):
-        return Remote(ARRAYS, 2, lambda step, arrays: found).measured(np.zeros(9), 3)
+    def measured(actual):
+        return Remote(ARRAYS, 2, lambda step, arrays: actual).measured(np.zeros(9), 3)
 
     nan = float("nan")
     np.testing.assert_equal(measured(2.0), (2.0, nan, nan, nan))
     np.testing.assert_equal(measured({"accuracy": 0.5}), (nan, nan, 0.5, nan))
     np.testing.assert_equal(measured(None), (nan,) * 4)
     assert "Did you mean 'accuracy'" in refused(lambda: measured({"acuracy": 1.0}))
-    told = []
-    Remote(ARRAYS, 2, lambda step, arrays: told.append((step, list(arrays)))).loss(np.zeros(9))
-    assert told == [(-1, list(ARRAYS))]
+    calls = []
+    Remote(ARRAYS, 2, lambda step, arrays: calls.append((step, list(arrays)))).loss(np.zeros(9))
+    assert calls == [(-1, list(ARRAYS))]
 
 
-def test_another_model_is_told_from_it():
-    """When a run goes on: by its arrays, since nothing can be computed."""
+def test_fingerprint_detects_renamed_arrays():
     then = fingerprint(Remote(ARRAYS, 2))
     assert difference(then, fingerprint(Remote(ARRAYS, 2))) == ""
     renamed = {name.upper(): array for name, array in ARRAYS.items()}
@@ -90,8 +84,8 @@ def test_another_model_is_told_from_it():
 
 
 @pytest.mark.parametrize("resumed", [False, True])
-def test_deltas_are_read_where_their_model_is_the_same(tmp_path, refused, resumed):
-    """The later one counts; a run that begins anew removes what was there."""
+def test_deltas_require_matching_model(tmp_path, refused, resumed):
+    """The later delta wins, and a new run deletes the old files."""
     x, other = np.arange(3.0), np.arange(3.0) + 1e-15
     writer = DeltaWriter(tmp_path / "d", 1e6)
     writer.add(0, 0, x, np.ones((3, 1)))
@@ -103,15 +97,14 @@ def test_deltas_are_read_where_their_model_is_the_same(tmp_path, refused, resume
     assert writer.is_complete
     deltas = Deltas(tmp_path / "d")
     np.testing.assert_array_equal(deltas.of(0, 0, x), [2.0, 2.0, 2.0])
-    assert "from another model" in refused(lambda: deltas.of(0, 0, other))
+    assert "from a different model" in refused(lambda: deltas.of(0, 0, other))
     if resumed:
         np.testing.assert_array_equal(deltas.of(1, 4, x), np.zeros(3))
     else:
-        assert "no delta of worker 1, draw 4" in refused(lambda: deltas.of(1, 4, x))
+        assert "no delta for worker 1, draw 4" in refused(lambda: deltas.of(1, 4, x))
 
 
-def test_a_checkpoint_waits_for_the_deltas_that_it_needs(tmp_path, monkeypatch):
-    """However slow the disk is: the process may be killed once the checkpoint is there."""
+def test_flush_waits_for_slow_disk(tmp_path, monkeypatch):
     write = deltas_module.write_arrays
 
     def slowly(path, arrays):
@@ -124,49 +117,47 @@ def test_a_checkpoint_waits_for_the_deltas_that_it_needs(tmp_path, monkeypatch):
     writer.flush()
     np.testing.assert_array_equal(Deltas(tmp_path / "d").of(0, 0, np.zeros(3)), np.ones(3))
     writer.close()
-    writer.flush()  # a run saves itself once more when its workers are closed
+    writer.flush()  # a run checkpoints once more after closing its workers
 
 
-def test_deltas_above_their_limit_are_not_kept(tmp_path, refused):
-    """Nor those of before: a part cannot be replayed."""
+def test_deltas_over_size_limit_are_deleted(tmp_path, refused):
     writer = DeltaWriter(tmp_path / "d", 50.0)
     for draw in range(3):
         writer.add(0, draw, np.zeros(3), np.zeros((3, 1)))
         writer.flush()
     writer.close()
     assert not writer.is_complete
-    assert "holds no deltas" in refused(lambda: Deltas(tmp_path / "d"))
+    assert "contains no deltas" in refused(lambda: Deltas(tmp_path / "d"))
 
 
-def test_nothing_is_evaluated_where_nothing_can_be():
-    """Neither live nor in a replay, whatever is asked for."""
+def test_replay_skips_evaluation_without_evaluate():
     trace = ag.simulate("pure", "fixed", n_workers=2, steps=0)
     result = ag.replay(trace, Remote(ARRAYS, 2), 1.0, evaluations=5)
     assert result.steps.size == 0
     np.testing.assert_array_equal(result.models[:, 0], Remote(ARRAYS, 2).x0)
 
 
-def test_a_client_that_changes_nothing_has_moved_nothing():
-    """Whatever the server has that does not show in the types of the arrays yet."""
+def test_unchanged_model_gives_zero_delta():
+    """Holds even if x has changes that the arrays' dtypes cannot represent."""
     problem = Remote(ARRAYS, 2)
     x = (problem.x0 + 1e-4).astype(problem.dtype)
     assert not problem.moved(x, problem.arrays(x)).any()
 
 
-def test_whole_numbers_stay_what_they_are_and_within_their_type(refused):
+def test_integer_arrays_are_exact_and_clipped(refused):
     large = np.array([123_456_789, 2**31 - 1], "int32")
     problem = Remote({"w": np.ones(1, "float32"), "n": large}, 1)
     assert problem.arrays(problem.x0.astype(problem.dtype))["n"].tolist() == large.tolist()
     small = Remote({"bytes": np.zeros(2, "uint8"), "flags": np.zeros(2, bool)}, 1)
-    found = small.arrays(np.array([260.0, -4.0, -0.9, 1.7], "float32"))
-    assert (found["bytes"].tolist(), found["flags"].tolist()) == ([255, 0], [False, True])
+    actual = small.arrays(np.array([260.0, -4.0, -0.9, 1.7], "float32"))
+    assert (actual["bytes"].tolist(), actual["flags"].tolist()) == ([255, 0], [False, True])
     assert "at most 2^53" in refused(lambda: Remote({"seed": np.array(2**60)}, 1))
 
 
-def test_what_is_beside_the_model_follows_sound_replies_only():
-    """A quarter of the way from 1 to 5; not to what float32 cannot hold, nor below 0."""
+def test_buffers_ignore_invalid_values():
+    """Moves a quarter of the way from 1 to 5; ignores overflow, negative variance and NaN."""
     start = {"w": np.ones(2, np.float32), "running_var": np.ones(1, np.float32)}
     problem = ag.problems.Remote(start, 2, beside=["running_var"])
-    for said in (5.0, 1e300, -1.0, np.nan):
-        problem.mix({"running_var": np.array([said])}, 0.25)
+    for value in (5.0, 1e300, -1.0, np.nan):
+        problem.mix({"running_var": np.array([value])}, 0.25)
     assert (problem.dim, problem.arrays(problem.x0)["running_var"].tolist()) == (2, [2.0])

@@ -1,4 +1,4 @@
-"""Syn(α, β) follows its recipe, as far as statistics can tell.
+"""Statistical tests that Syn(α, β) follows its definition.
 
 B_i ~ N(0, β²); v_i ~ N(B_i, 1)^d; a_ij ~ N(v_i, diag(k^−1.2)); u_i ~ N(0, α²); c_i ~ N(u_i, 1);
 w_i ~ N(u_i, 1)^d; label −1 with probability sigmoid(w_i·a_ij + c_i), else +1.
@@ -21,13 +21,13 @@ def workers(alpha: float, beta: float, **sizes) -> tuple[np.ndarray, np.ndarray]
 
 
 def assert_variance(sample: np.ndarray, variance: float) -> None:
-    """Independent normal numbers of mean 0: Σ x²/σ² is χ² with as many degrees of freedom."""
+    """Assert the variance of independent zero-mean normals, by a χ² test."""
     p = stats.chi2.cdf((sample**2).sum() / variance, sample.size)
     assert 1e-3 < p < 1 - 1e-3
 
 
 @pytest.mark.parametrize("beta", [0.0, 0.5, 3.0])
-def test_the_features_follow_the_recipe(beta):
+def test_feature_distribution(beta):
     n_workers, n_rows, d = 150, 30, 40
     rows, _ = workers(1.0, beta, n_workers=n_workers, n_rows=n_rows, n_features=d, seed=3)
     variances = np.arange(1, d + 1) ** -1.2
@@ -49,7 +49,7 @@ def test_the_features_follow_the_recipe(beta):
 
 
 def fitted(rows: np.ndarray, labels: np.ndarray) -> np.ndarray:
-    """Maximum-likelihood (w, c) of P(label = −1) = sigmoid(w a + c), a worker each, by Newton."""
+    """Fit (w, c) of P(label = −1) = sigmoid(w a + c) for each worker, by Newton's method."""
     theta = np.zeros((len(rows), 2))
     inputs = np.stack([rows, np.ones_like(rows)], axis=2)
     for _ in range(25):
@@ -61,7 +61,7 @@ def fitted(rows: np.ndarray, labels: np.ndarray) -> np.ndarray:
 
 
 @pytest.mark.parametrize("alpha", [0.0, 1.5])
-def test_the_labels_follow_the_recipe(alpha):
+def test_label_distribution(alpha):
     # With one feature: w − c ~ N(0, 2) whatever u_i is, and w + c ~ N(0, 2 + 4α²).
     rows, labels = workers(alpha, 0.0, n_workers=250, n_rows=2500, n_features=1, seed=5)
     w, c = fitted(rows[:, :, 0], labels).T
@@ -70,7 +70,7 @@ def test_the_labels_follow_the_recipe(alpha):
     assert_variance(w + c, (2 + 4 * alpha**2) * errors)
 
 
-def test_the_labels_depend_on_every_feature():
+def test_labels_depend_on_every_feature():
     # Very large α: w_i ≈ (u_i, …, u_i) and c_i ≈ u_i, so the sign of Σ_k a_k + 1 decides, and the
     # sign of u_i which label it gets.
     rows, labels = workers(1e4, 1.0, n_workers=100, n_rows=50, n_features=5, seed=6)
@@ -84,7 +84,7 @@ def test_the_labels_depend_on_every_feature():
     assert 30 <= (signs > 0).sum() <= 70
 
 
-def test_the_sizes_are_as_asked_and_rows_stand_worker_by_worker():
+def test_shapes_and_sample_order():
     data = synthetic(0.5, 2.0, n_workers=4, n_rows=6, n_features=3)
     assert data.features.shape == (24, 3)
     assert set(data.targets) <= {-1.0, 1.0}
@@ -94,7 +94,7 @@ def test_the_sizes_are_as_asked_and_rows_stand_worker_by_worker():
     np.testing.assert_array_equal(problem.features.toarray(), data.features.toarray())
 
 
-def test_the_seed_fixes_the_data():
+def test_data_depends_on_seed():
     first, again, other = (
         synthetic(1, 1, n_workers=3, n_rows=5, n_features=4, seed=s) for s in (1, 1, 2)
     )
@@ -103,7 +103,7 @@ def test_the_seed_fixes_the_data():
     assert np.abs(first.features - other.features).min() > 0
 
 
-def test_another_worker_leaves_the_data_of_the_others():
+def test_adding_worker_keeps_existing_data():
     few, many = (synthetic(1, 1, n_workers=n, n_rows=5, n_features=4) for n in (3, 4))
     np.testing.assert_array_equal(few.features.toarray(), many.features.toarray()[:15])
     np.testing.assert_array_equal(few.targets, many.targets[:15])

@@ -1,4 +1,4 @@
-"""Times drawn from a table in a file."""
+"""Tests of worker times resampled from a table."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from pyarrow import parquet
 
 import asgrad as ag
-from asgrad import times as room
+from asgrad import times as times_package
 from asgrad._utils.registry import build
 from asgrad.report.figures import gantt
 from asgrad.report.page.activity import summarize_activity
@@ -33,17 +33,17 @@ def written(tmp_path):
 
 
 def columns(path: str, **more: str) -> list[list[float]]:
-    return [took.tolist() for took in FromTable(path, **more).measured()]
+    return [durations.tolist() for durations in FromTable(path, **more).measured()]
 
 
-def test_integers_are_sorted_as_numbers_and_texts_as_texts(written):
+def test_workers_are_sorted_numerically_or_alphabetically(written):
     rows = ROWS.replace("10,", "4,")
     assert columns(written(rows)) == [[1.5, 2.5], [0.0], [4.0, 5.0]]
     assert columns(written("worker,seconds\n10,4\n9,1\n8,2\n")) == [[2.0], [1.0], [4.0]]
     assert columns(written("worker,seconds\nw2,4\nw10,1\n")) == [[1.0], [4.0]]
 
 
-def test_columns_have_any_name_and_place(written):
+def test_custom_column_names(written):
     text = '\ufeffid, took ,host\n7,3,b\n8,4,"a, first"\n'
     assert columns(written(text), worker="host", seconds="took") == [[4.0], [3.0]]
 
@@ -52,14 +52,13 @@ def test_columns_have_any_name_and_place(written):
     "names", [pa.array([1, 0, 1]), pa.array(["y", "x", "y"]), pa.array(["1", "0", "1"]),
               pa.array(["y", "x", "y"]).dictionary_encode()], ids=str
 )  # fmt: skip
-def test_a_parquet_file_is_read_like_a_csv_file(tmp_path, names):
+def test_parquet_table(tmp_path, names):
     path = tmp_path / "times"
     parquet.write_table(pa.table({"seconds": [3.0, 1.0, 2.0], "worker": names}), path)
     assert columns(str(path)) == [[1.0], [3.0, 2.0]]
 
 
-def test_a_file_is_read_once_and_again_when_it_changes(written, monkeypatch):
-    """Whatever asks: runs under several seeds, and the slowest worker."""
+def test_table_is_cached_until_file_changes(written, monkeypatch):
     reads = []
     real = FromTable.measured
     monkeypatch.setattr(FromTable, "measured", lambda self: reads.append(self) or real(self))
@@ -72,30 +71,30 @@ def test_a_file_is_read_once_and_again_when_it_changes(written, monkeypatch):
     assert times == FromTable(times.path)
 
 
-def test_every_job_takes_one_of_its_workers_times(written):
+def test_durations_are_resampled_per_worker(written):
     """Worker 1 took 2 s once and 3 s three times."""
     times = FromTable(written("worker,seconds\n0,1\n1,2\n1,3\n1,3\n1,3\n"))
     trace = ag.simulate("shuffled", times, n_workers=2, steps=4000, seed=3)
-    took = room.measured_times(trace)
-    np.testing.assert_allclose(took[0], 1.0)
-    twos = np.isclose(took[1], 2.0)
-    assert (twos | np.isclose(took[1], 3.0)).all()
+    durations = times_package.measured_times(trace)
+    np.testing.assert_allclose(durations[0], 1.0)
+    twos = np.isclose(durations[1], 2.0)
+    assert (twos | np.isclose(durations[1], 3.0)).all()
     assert abs(twos.mean() - 0.25) < 4 * np.sqrt(0.25 * 0.75 / twos.size)
     again = ag.simulate("shuffled", times, n_workers=2, steps=4000, seed=3)
     np.testing.assert_array_equal(trace.step_times, again.step_times)
 
 
-def test_a_table_is_named_on_the_command_line(written, monkeypatch, tmp_path):
+def test_spec_string_roundtrip(written, monkeypatch, tmp_path):
     path = written("host,took\nb,3\na,4\n")
-    times = build("worker times", room, f"from-table:{path},worker=host,seconds=took")
+    times = build("worker times", times_package, f"from-table:{path},worker=host,seconds=took")
     assert times == FromTable(path, "host", "took")
-    assert build("worker times", room, times.label) == times
+    assert build("worker times", times_package, times.label) == times
     monkeypatch.setenv("HOME", str(tmp_path))
     assert columns("~/times.csv", worker="host", seconds="took") == [[4.0], [3.0]]
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("", "FromTable: PATH is empty."),
         ("worker,seconds\n", "FromTable: PATH has no rows."),
@@ -111,55 +110,55 @@ def test_a_table_is_named_on_the_command_line(written, monkeypatch, tmp_path):
         ("worker,seconds\n0,\n", "PATH, line 2: seconds must be a number >= 0, got ''."),
         ("worker,seconds\n0\n", "PATH, line 2: seconds must be a number >= 0, got ''."),
         ("host,x,seconds,worker\n", "FromTable: PATH has no rows."),
-        ("worker,seconds\n,1\n", "PATH, line 2: no worker is named."),
-        ("worker,seconds\n0,1\n2,1\n", "there are workers 0 to 2, but worker 1 has no rows"),
+        ("worker,seconds\n,1\n", "PATH, line 2: the worker is missing."),
+        ("worker,seconds\n0,1\n2,1\n", "workers range from 0 to 2, but worker 1 has no rows"),
         (
             "worker,seconds\n0,1\n1,1\n",
-            "PATH has 2 workers, 3 are wanted; ask for as many: --workers 2",
+            "PATH has 2 workers, but the run has 3. Use n_workers=2 (--workers 2)",
         ),
-        ("worker,seconds\nx,1\ny,1\nTotal,2\nz,3", "They are 'Total', 'x', 'y', 'z'."),
-        (b"PK\x03\x04\0\0", "FromTable: PATH holds no text; save it as CSV."),
-        (b"PAR1 and so on", "PATH is no Parquet file"),
+        ("worker,seconds\nx,1\ny,1\nTotal,2\nz,3", "The workers are 'Total', 'x', 'y', 'z'."),
+        (b"PK\x03\x04\0\0", "FromTable: PATH is not a text file; save it as CSV."),
+        (b"PAR1 and so on", "PATH is not a valid Parquet file"),
     ],
 )
-def test_a_table_that_does_not_fit_is_refused(refused, written, text, said):
+def test_invalid_table_is_rejected(refused, written, text, message):
     path = written(text)
     times = FromTable(path)
-    assert said.replace("PATH", path) in refused(
+    assert message.replace("PATH", path) in refused(
         lambda: ag.simulate("pure", times, n_workers=3, steps=1)
     )
 
 
 @pytest.mark.parametrize(
-    ("column", "said"),
+    ("column", "message"),
     [
-        (pa.array([0.5, 1.5]), "must name workers by integers or texts, got double"),
-        (pa.array([0, None]), "row 1: no worker is named"),
+        (pa.array([0.5, 1.5]), "must hold integers or strings, got double"),
+        (pa.array([0, None]), "row 1: the worker is missing"),
     ],
 )
-def test_a_parquet_file_that_does_not_fit_is_refused(refused, tmp_path, column, said):
+def test_invalid_parquet_is_rejected(refused, tmp_path, column, message):
     path = tmp_path / "times"
     parquet.write_table(pa.table({"seconds": [3.0, 1.0], "worker": column}), path)
-    assert said in refused(FromTable(str(path)).measured)
+    assert message in refused(FromTable(str(path)).measured)
     parquet.write_table(pa.table({"seconds": ["1", None], "worker": [0, 0]}), path)
-    wanted = f"{path}, row 1: seconds must be a number >= 0, got None."
-    assert wanted in refused(FromTable(str(path)).measured)
+    expected = f"{path}, row 1: seconds must be a number >= 0, got None."
+    assert expected in refused(FromTable(str(path)).measured)
 
 
-def test_a_file_that_cannot_be_read_is_refused(refused, tmp_path):
-    assert "say from which file" in refused(FromTable().measured)
+def test_unreadable_file_is_rejected(refused, tmp_path):
+    assert "path must name a file" in refused(FromTable().measured)
     assert "No such file" in refused(FromTable(str(tmp_path / "none.csv")).measured)
     assert "Is a directory" in refused(FromTable(str(tmp_path)).measured)
 
 
 @pytest.mark.parametrize("kind", [ag.times.FromRun, FromTable])
 @pytest.mark.parametrize("path", ["n" * 5000, "a\0b", "~nobody-of-this-name/times"])
-def test_a_name_that_no_file_can_have_is_refused(refused, kind, path):
+def test_invalid_file_name_is_rejected(refused, kind, path):
     assert path in refused(kind(path).measured)
 
 
-def test_a_path_stands_for_what_was_measured_there(written, monkeypatch, refused):
-    """Unless it is the name of worker times."""
+def test_path_is_accepted_as_times(written, monkeypatch, refused):
+    """A built-in name takes precedence over a file of that name."""
     path = written("worker,seconds\n0,1\n1,2\n")
     monkeypatch.chdir(Path(path).parent)
     Path("linear").write_text("worker,seconds\n0,7\n1,7\n")
@@ -167,21 +166,22 @@ def test_a_path_stands_for_what_was_measured_there(written, monkeypatch, refused
     def ends(times):
         return ag.simulate("pure", times, n_workers=2, steps=3).step_times.tolist()
 
-    assert [ends(said) for said in (path, Path(path), "times.csv", "linear")] == 4 * [[1, 2, 2]]
+    assert [ends(spec) for spec in (path, Path(path), "times.csv", "linear")] == 4 * [[1, 2, 2]]
     ag.simulate("pure", "fixed:3", n_workers=2, steps=2).save("played")
     assert ends("played") == ends("played+outages:uptime=1e9") == [3, 3, 6]
     assert "no recorded run or table at 'tmies.csv'" in refused(lambda: ends("tmies.csv"))
-    assert "are fixed:1/2.5, got '1,2.5'" in refused(lambda: ends("1,2.5"))
+    assert "got '1,2.5'. For constant seconds per worker, use fixed:1/2.5" in refused(
+        lambda: ends("1,2.5")
+    )
 
 
-def test_columns_of_other_names_are_listed_where_decimals_have_commas(written, refused):
+def test_semicolon_csv_lists_valid_columns(written, refused):
     path = written("Rechner;Dauer (s);Kern\r\nBüro;1,5;2,5\r\nLabor;0,25;1,5\r\n".encode("cp1252"))
-    said = refused(lambda: columns(path))
-    assert "'worker'. Valid: Dauer (s), Kern, Rechner." in said
+    message = refused(lambda: columns(path))
+    assert "'worker'. Valid: Dauer (s), Kern, Rechner." in message
 
 
-def test_a_trace_knows_the_names_in_the_table(written, tmp_path):
-    """Live in virtual time, without a server and from a file too; figures and pages have them."""
+def test_worker_names_reach_trace_and_report(written, tmp_path):
     times = FromTable(written("worker,seconds\nBüro PC,2\nalter Laptop,7\n"))
     (tmp_path / "short").write_text("worker,seconds\nBüro PC,0\nalter Laptop,0\n")
     names = ["Büro PC", "alter Laptop"]

@@ -1,4 +1,4 @@
-"""The scale of every worker, stragglers, labels, and what is refused."""
+"""Tests of per-worker scales, stragglers and labels."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ SCALED = [Fixed, Linear, Sqrt, Poisson, Normal, Uniform, Exponential, LogNormal,
 
 @pytest.mark.parametrize("times", SCALED)
 @pytest.mark.parametrize(
-    ("scale", "wanted"),
+    ("scale", "expected"),
     [
         ("linear", [1, 2, 3, 4]),
         ("sqrt", [1, math.sqrt(2), math.sqrt(3), 2]),
@@ -39,22 +39,22 @@ SCALED = [Fixed, Linear, Sqrt, Poisson, Normal, Uniform, Exponential, LogNormal,
         (np.array([4.0, 3, 2, 1]), [4, 3, 2, 1]),
     ],
 )
-def test_every_form_of_scale(times, scale, wanted):
+def test_scale_forms(times, scale, expected):
     scales = times(scale=scale).begin(4, 0).scales
-    np.testing.assert_array_equal(scales, np.array(wanted, np.float64), strict=True)
+    np.testing.assert_array_equal(scales, np.array(expected, np.float64), strict=True)
 
 
-def test_a_scale_may_be_an_integer_of_numpy():
+def test_scale_accepts_numpy_integer():
     assert Fixed(np.int64(3)) == Fixed(3)
 
 
 @pytest.mark.parametrize("times", [Poisson, Normal, Uniform, Exponential, LogNormal, HalfNormal])
-def test_random_times_are_linear_unless_told_otherwise(times):
+def test_default_scale_is_linear(times):
     assert times() == times(scale="linear")
     np.testing.assert_array_equal(times().begin(3, 0).scales, [1, 2, 3])
 
 
-def test_times_with_equal_parameters_are_equal():
+def test_equality_and_hash():
     assert Fixed([1, 2]) == Fixed((1.0, 2.0))
     assert hash(Fixed([1, 2])) == hash(Fixed((1.0, 2.0)))
     assert LogNormal(1.0, sigma=2.0) != LogNormal(1.0)
@@ -76,21 +76,20 @@ def test_times_with_equal_parameters_are_equal():
     ],
 )
 @pytest.mark.parametrize("times", [Fixed, Poisson, LogNormal])
-def test_a_scale_that_does_not_fit_is_refused(refused, times, scale, words):
+def test_invalid_scale_is_rejected(refused, times, scale, words):
     text = refused(lambda: times(scale=scale).begin(4, 0))
     assert text.startswith(f"{times.__name__}: scale must ")
     assert all(word in text for word in words), text
 
 
 def test_only_fixed_times_may_be_infinite(refused):
-    """What is random with an infinite mean is no number."""
     assert Fixed(scale=(1, float("inf"))).begin(2, 0).scales.tolist() == [1, float("inf")]
     text = refused(lambda: Poisson(scale=float("inf")).begin(4, 0))
     assert text == "Poisson: scale must be finite and >= 0, got inf for worker 0."
 
 
 @pytest.mark.parametrize("scale", [None, {}, ["a", "b"], [[1, 2], [3, 4]], 1j])
-def test_a_scale_that_is_no_number_is_refused(refused, scale):
+def test_non_numeric_scale_is_rejected(refused, scale):
     text = refused(lambda: Uniform(scale=scale).begin(2, 0))
     assert text.startswith("Uniform: scale must ")
 
@@ -112,12 +111,12 @@ def test_sigma_must_be_positive(refused, sigma, text):
     # The last ⌈q n⌉ workers; 0.07 · 100 is 7 workers and not 8, although it rounds to 7.000…01.
     [(0.0, 10, 0), (0.1, 10, 1), (0.1, 11, 2), (0.07, 100, 7), (0.5, 5, 3), (1.0, 4, 4)],
 )
-def test_the_last_workers_are_the_stragglers(share, n_workers, n_slow):
+def test_last_workers_are_stragglers(share, n_workers, n_slow):
     scales = Stragglers(share, 5.0).begin(n_workers, 0).scales
     np.testing.assert_array_equal(scales, [1.0] * (n_workers - n_slow) + [5.0] * n_slow)
 
 
-def test_the_share_of_stragglers_is_rounded_up_for_every_number_of_workers():
+def test_straggler_count_is_rounded_up():
     for n_workers in range(1, 120):
         for percent in range(1, 100, 3):
             scales = Stragglers(percent / 100, 2.0).begin(n_workers, 0).scales
@@ -125,19 +124,19 @@ def test_the_share_of_stragglers_is_rounded_up_for_every_number_of_workers():
 
 
 @pytest.mark.parametrize("times", [Linear(), Exponential((1, 2, 3, 4)), Poisson(40.0)])
-def test_a_straggler_has_the_times_of_a_larger_scale(times):
+def test_straggler_equals_larger_scale(times):
     slowed, plain = Stragglers(0.5, 3.0, times).begin(4, 7), times.begin(4, 7)
     larger = type(times)(tuple(plain.scales * [1, 1, 3, 3])).begin(4, 7)
     for worker in range(4):
         for draw in range(30):
-            got, wanted = (
+            got, expected = (
                 clock.seconds(clock.scales, clock.shape, clock.key, worker, draw, 0.0)
                 for clock in (slowed, larger)
             )
-            assert got == wanted
+            assert got == expected
 
 
-def test_the_times_under_stragglers_are_left_alone():
+def test_stragglers_do_not_modify_base_times():
     times = Linear()
     Stragglers(1.0, 3.0, times).begin(4, 0)
     np.testing.assert_array_equal(times.begin(4, 0).scales, [1, 2, 3, 4])
@@ -155,23 +154,23 @@ def test_the_times_under_stragglers_are_left_alone():
         ),
     ],
 )
-def test_stragglers_out_of_range_are_refused(refused, make, text):
+def test_stragglers_out_of_range_are_rejected(refused, make, text):
     assert refused(make) == text
 
 
 @pytest.mark.parametrize("times", [3, None, "linear", Stragglers()])
-def test_stragglers_need_times_with_a_scale(refused, times):
+def test_stragglers_require_scaled_times(refused, times):
     text = refused(lambda: Stragglers(times=times), ArgumentTypeError)
     assert text.startswith("Stragglers: times must be worker times with a scale")
 
 
 @pytest.mark.parametrize("times", [*(kind() for kind in SCALED), Stragglers()])
-def test_times_say_their_name_in_their_label(times: Times):
+def test_label_starts_with_name(times: Times):
     assert times.name
     assert times.label.startswith(times.name)
 
 
-def test_a_label_holds_every_parameter():
+def test_label_contains_parameters():
     assert "0.5" in Uniform(0.5).label
     assert "sqrt" in Uniform("sqrt").label
     assert "sigma=2.5" in LogNormal(1.0, sigma=2.5).label
@@ -180,7 +179,7 @@ def test_a_label_holds_every_parameter():
 
 
 @pytest.mark.parametrize("kind", [Fixed, Normal, Poisson])
-def test_times_with_many_scales_are_shown_in_one_short_line(kind):
+def test_repr_abbreviates_many_scales(kind):
     times = kind(scale=np.ones(100_000))
     assert repr(times).startswith(f"{kind.__name__}(scale=(1.0, 1.0, ")
     for thing in (times, Stragglers(0.1, 2.0, times)):

@@ -1,4 +1,4 @@
-"""Who talks to whom where no server is, and how fast gossip among them mixes."""
+"""Communication graphs for decentralized methods, and their mixing properties."""
 
 from asgrad.graphs.base import Graph
 from asgrad.graphs.explicit import Edges, Weighted

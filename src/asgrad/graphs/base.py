@@ -1,4 +1,4 @@
-"""What a graph is: for any number of nodes, which pairs of them talk to one another."""
+"""Base class of communication graphs."""
 
 from __future__ import annotations
 
@@ -11,35 +11,39 @@ from asgrad._utils.registry import label
 
 
 class Graph(ABC):
-    """Which nodes talk to one another, both ways; a subclass is a frozen dataclass."""
+    """An undirected topology, defined for a given number of nodes.
+
+    Subclasses are frozen dataclasses that implement `pairs`.
+    """
 
     name: ClassVar[str] = ""
 
     @abstractmethod
     def pairs(self, n_nodes: int) -> np.ndarray:
-        """Return the pairs of neighbours, int64 of shape (n_edges, 2): i < j, rising, each once."""
+        """Return the unique edges (i, j), i < j, sorted, as int64 of shape (n_edges, 2)."""
 
     def shape(self, n_nodes: int) -> tuple[int, ...] | None:
-        """Return the sizes of a grid, closed in all directions, on which all nodes see the same.
+        """Return the shape of a periodic grid on which the graph is shift-invariant, or None.
 
-        The spectrum is then a Fourier transform. None: there is no such grid.
+        The spectrum of such a graph is computed with a Fourier transform.
         """
         return None
 
     def own_weights(self, n_nodes: int) -> np.ndarray | None:
-        """Return the weights of the edges, float64, if the graph brings them along."""
+        """Return the float64 edge weights if the graph defines them, otherwise None."""
         return None
 
     @property
     def label(self) -> str:
-        """The graph with its parameters, as the command line takes it."""
+        """The spec string of the graph, as accepted by the command line."""
         return label(self)
 
 
 def normalize_edges(pairs: np.ndarray, n_nodes: int) -> np.ndarray:
-    """Return pairs of nodes as `Graph.pairs` has them: without loops and repetitions."""
+    """Return edges in the format of `Graph.pairs`: sorted, without self-loops or duplicates."""
     pairs = np.sort(np.asarray(pairs, np.int64).reshape(-1, 2), axis=1)
     pairs = pairs[pairs[:, 0] != pairs[:, 1]]
-    one_number = np.sort(pairs[:, 0] * n_nodes + pairs[:, 1])
-    one_number = one_number[np.diff(one_number, prepend=-1) > 0]  # np.unique hashes, for 10 seconds
-    return np.stack(np.divmod(one_number, n_nodes), axis=1)
+    keys = np.sort(pairs[:, 0] * n_nodes + pairs[:, 1])
+    # np.unique hashes, which can take 10 seconds
+    keys = keys[np.diff(keys, prepend=-1) > 0]
+    return np.stack(np.divmod(keys, n_nodes), axis=1)

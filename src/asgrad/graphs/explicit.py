@@ -1,4 +1,4 @@
-"""Graphs that somebody gives edge by edge: pairs, networkx graphs, matrices of weights."""
+"""User-defined graphs, given as edge lists, networkx graphs or weight matrices."""
 
 from __future__ import annotations
 
@@ -14,28 +14,28 @@ from typing import Any, ClassVar
 import numpy as np
 
 from asgrad._utils.text_io import read_text
-from asgrad.errors import AsgradError, AsgradWarning, ArgumentTypeError, short_repr
+from asgrad.errors import ArgumentTypeError, AsgradError, AsgradWarning, short_repr
 from asgrad.graphs.base import Graph, normalize_edges
 
-_BETWEEN = str.maketrans(dict.fromkeys(',;"', " "))
-"""What may stand around the nodes of a file."""
-_SIGNED = re.compile(r"(.+)@([0-9a-f]{8})", re.DOTALL)
-"""The path of a file, and what tells its edges from all others."""
-_ROUNDING = 1e-6
-"""By how much sums of weights that somebody has computed, maybe in float32, may miss 1."""
+_SEPARATORS = str.maketrans(dict.fromkeys(',;"', " "))
+"""Separators and quotes that may surround the nodes in an edge file."""
+_PATH_WITH_CHECKSUM = re.compile(r"(.+)@([0-9a-f]{8})", re.DOTALL)
+"""The path of an edge file followed by the checksum of its edges."""
+_TOLERANCE = 1e-6
+"""Tolerance on the symmetry and row sums of a user's matrix, which may have been float32."""
 
 
 @dataclass(frozen=True)
 class Edges(Graph):
-    """The pairs that are given.
+    """A graph given by an explicit list of edges.
 
     Parameters
     ----------
     edges : sequence of pairs of int, networkx.Graph, or path
-        Nodes are numbered from 0; those of a networkx graph by their names, see `sort_node_names`. What
-        its edges weigh is not looked at: that says a matrix, see `Weighted`.
-        As a text 0/1/1/2: the edges 0–1 and 1–2. A file has a pair a line; what is kept of it is
-        its path and a checksum, since a run must not go on with other edges than it had.
+        Nodes are numbered from 0. The nodes of a networkx graph are numbered by name (see
+        `sort_node_names`), and its edge weights are ignored; use `Weighted` to set weights. In a
+        spec string, 0/1/1/2 means the edges 0–1 and 1–2. A file has one pair per line. Its path is
+        stored with a checksum, so that a run cannot be resumed with different edges.
     """
 
     edges: Any = (0, 1)
@@ -44,19 +44,20 @@ class Edges(Graph):
 
     def __post_init__(self) -> None:
         if isinstance(self.edges, str | Path):
-            path = os.path.abspath(os.path.expanduser(self.edges))  # a run is repeated elsewhere
-            if os.path.exists(path) or not _SIGNED.fullmatch(path):
-                path += f"@{_checksum(_read(self.edges))}"
+            # a run may be repeated from another directory
+            path = os.path.abspath(os.path.expanduser(self.edges))
+            if os.path.exists(path) or not _PATH_WITH_CHECKSUM.fullmatch(path):
+                path += f"@{_checksum(_read_edges(self.edges))}"
             object.__setattr__(self, "edges", path)
             return
-        given = _numbered(self.edges)
+        given = _from_networkx(self.edges)
         try:
             numbers = np.asarray(given)
             in_pairs = numbers.size % 2 == 0 and numbers.shape[1:] in ((), (2,))
-            good = numbers.dtype.kind in "iu" and in_pairs and numbers.size > 0
+            is_valid = numbers.dtype.kind in "iu" and in_pairs and numbers.size > 0
         except ValueError:
-            good = False
-        if not (good and (numbers >= 0).all()):
+            is_valid = False
+        if not (is_valid and (numbers >= 0).all()):
             raise ArgumentTypeError(
                 "Edges: edges must be pairs of nodes, numbered from 0, such as "
                 f"[(0, 1), (1, 2)], got {short_repr(given)}."
@@ -64,20 +65,20 @@ class Edges(Graph):
         object.__setattr__(self, "edges", tuple(numbers.ravel().tolist()))
 
     def pairs(self, n_nodes: int) -> np.ndarray:
-        """Return the pairs of neighbours, int64 of shape (n_edges, 2): i < j, rising, each once."""
-        pairs = _unchanged(self.edges) if isinstance(self.edges, str) else np.array(self.edges)
-        return normalize_edges(_within("Edges", pairs, n_nodes), n_nodes)
+        """Return the unique edges (i, j), i < j, sorted, as int64 of shape (n_edges, 2)."""
+        pairs = _read_verified(self.edges) if isinstance(self.edges, str) else np.array(self.edges)
+        return normalize_edges(_check_node_range("Edges", pairs, n_nodes), n_nodes)
 
 
 @dataclass(frozen=True)
 class Weighted(Graph):
-    """Edges with weights of their own: a matrix W that somebody has made.
+    """A graph given by an explicit mixing matrix W.
 
     Parameters
     ----------
     weights : array of shape (n_nodes, n_nodes), or (i, j, w, i, j, w, …)
-        W, symmetric and with rows of sum 1; or its entries above the diagonal, as in a text
-        0/1/0.5/1/2/0.25.
+        A symmetric matrix whose rows sum to 1, or its nonzero entries above the diagonal. In a spec
+        string these are written 0/1/0.5/1/2/0.25.
     """
 
     weights: Any = (0, 1, 0.5)
@@ -102,77 +103,81 @@ class Weighted(Graph):
         nodes = rows[:, :2]
         if not ((nodes >= 0) & (nodes == np.floor(nodes)) & (nodes < 2**31)).all():
             raise AsgradError(
-                f"Weighted: weights must name nodes by numbers from 0, got {short_repr(given)}."
+                f"Weighted: node indices in weights must be integers >= 0, got {short_repr(given)}."
             )
         if not (np.isfinite(rows[:, 2]) & (rows[:, 2] > 0)).all():
             raise AsgradError(f"Weighted: weights must be finite and > 0, got {short_repr(given)}.")
         pairs = nodes.astype(np.int64)
         if normalize_edges(pairs, int(pairs.max()) + 1).shape != pairs.shape:
-            raise AsgradError("Weighted: weights must name each edge once, from node to node.")
+            raise AsgradError(
+                "Weighted: weights must list each edge once and contain no self-loops."
+            )
         order = np.lexsort((pairs.max(axis=1), pairs.min(axis=1)))
-        said = [
+        edges = [
             (min(i, j), max(i, j), w)
             for (i, j), w in zip(pairs[order].tolist(), rows[order, 2].tolist(), strict=True)
         ]
-        object.__setattr__(self, "weights", tuple(number for edge in said for number in edge))
+        object.__setattr__(self, "weights", tuple(number for edge in edges for number in edge))
 
     def pairs(self, n_nodes: int) -> np.ndarray:
-        """Return the pairs of neighbours, int64 of shape (n_edges, 2): i < j, rising, each once."""
+        """Return the unique edges (i, j), i < j, sorted, as int64 of shape (n_edges, 2)."""
         pairs = np.array(self.weights).reshape(-1, 3)[:, :2].astype(np.int64)
-        return _within("Weighted", pairs, n_nodes)
+        return _check_node_range("Weighted", pairs, n_nodes)
 
     def own_weights(self, n_nodes: int) -> np.ndarray:
-        """Return the weights of the edges, float64."""
+        """Return the float64 edge weights, in the order of `pairs`."""
         return np.array(self.weights, np.float64).reshape(-1, 3)[:, 2]
 
 
-def _read(path: str | Path) -> np.ndarray:
-    """Return the pairs of a file: a pair a line, between any marks, with names above or not."""
+def _read_edges(path: str | Path) -> np.ndarray:
+    """Read an edge file with one pair per line, any common separator and an optional header."""
     pairs: list[list[int]] = []
-    has_names = False
+    has_header = False
     for number, line in enumerate(read_text("Edges", path).splitlines(), 1):
-        words = re.split("[#%]", line, maxsplit=1)[0].translate(_BETWEEN).split()
-        if words[2:] == ["{}"]:  # what networkx knows of an edge
+        words = re.split("[#%]", line, maxsplit=1)[0].translate(_SEPARATORS).split()
+        if words[2:] == ["{}"]:  # the empty attribute dict that networkx writes
             del words[2:]
         if len(words) == 2 and all(map(str.isdecimal, words)):
             pairs.append([int(word) for word in words])
-        elif words and (pairs or has_names or re.search(r"\d", line)):
-            remedy = " What edges weigh is said by a matrix." if len(words) > 2 else ""
+        elif words and (pairs or has_header or re.search(r"\d", line)):
+            hint = " To set edge weights, pass a matrix." if len(words) > 2 else ""
             raise AsgradError(
-                f"Edges: {path}, line {number}: there must be a pair of nodes from 0 on, got "
-                f"{short_repr(line)}.{remedy}"
+                f"Edges: {path}, line {number}: expected a pair of node indices >= 0, got "
+                f"{short_repr(line)}.{hint}"
             )
         else:
-            has_names = has_names or bool(words)
+            has_header = has_header or bool(words)
     if not pairs:
-        raise AsgradError(f"Edges: {path} has no edges; write a pair of nodes a line, such as 0 1.")
+        raise AsgradError(
+            f"Edges: {path} has no edges. Write one pair of nodes per line, such as 0 1."
+        )
     return np.array(pairs, np.int64)
 
 
-def _unchanged(signed: str) -> np.ndarray:
-    """Return the pairs of a file, if they are those that it had when it was named."""
+def _read_verified(signed: str) -> np.ndarray:
+    """Read the edge file named by "path@checksum"; raise if the checksum does not match."""
     path, _, checksum = signed.rpartition("@")
-    pairs = _read(path)
+    pairs = _read_edges(path)
     if _checksum(pairs) != checksum:
         raise AsgradError(
-            f"Edges: {path} must have the edges that it had when it was named, got others; put "
-            "those back, or name it anew."
+            f"Edges: the edges in {path} no longer match the recorded checksum. Restore the "
+            "file, or pass its path again for a new run."
         )
     return pairs
 
 
 def _checksum(pairs: np.ndarray) -> str:
-    """Return what tells these pairs from all others."""
+    """Return a checksum of the edges as 8 hexadecimal digits."""
     return hashlib.sha256(pairs.tobytes()).hexdigest()[:8]
 
 
-def _numbered(given: Any) -> Any:
-    """Return a networkx graph's edges with its nodes numbered; else what was given."""
+def _from_networkx(given: Any) -> Any:
+    """Return the edges of a networkx graph as index pairs. Other values pass through."""
     if not (hasattr(given, "nodes") and hasattr(given, "edges")):
         return given
     if given.is_directed():
         raise AsgradError(
-            "Edges: edges must go both ways, got a directed graph; take graph.to_undirected()."
+            "Edges: the graph must be undirected, got a directed graph. Use graph.to_undirected()."
         )
     nodes = list(given.nodes)
     if len(nodes) == 1:
@@ -180,64 +185,68 @@ def _numbered(given: Any) -> Any:
     for node in nodes:
         if set(given[node]) <= {node}:
             raise AsgradError(
-                f"Edges: every node must have a neighbour, {node!r} has none; take it out of the "
-                "graph, or give it an edge."
+                f"Edges: every node must have a neighbor, but {node!r} has none. Remove it or "
+                "add an edge."
             )
     if any(weight != 1 for *_, weight in given.edges.data("weight", default=1)):
         warnings.warn(
-            "the weights of a networkx graph's edges are not used; for a W of your own give that "
-            "as a matrix.",
+            "the edge weights of a networkx graph are ignored. To set weights, pass the "
+            "mixing matrix W.",
             AsgradWarning,
             stacklevel=2,
         )
-    number = {node: place for place, node in enumerate(sort_node_names(nodes))}
-    return [(number[one], number[other]) for one, other, *_ in given.edges]
+    index = {node: position for position, node in enumerate(sort_node_names(nodes))}
+    return [(index[u], index[v]) for u, v, *_ in given.edges]
 
 
 def sort_node_names(names: Iterable[Any]) -> list[Any]:
-    """Return names of nodes as workers are numbered: numbers by their size, other texts sorted, as
-    the owners of rows and of measured times are; what is neither as it comes."""
-    found = list(names)
-    if all(str(name).isdecimal() for name in found):  # networkx reads those of a file as text
-        return sorted(found, key=int)
-    return sorted(found) if all(isinstance(name, str) for name in found) else found
+    """Return node names in the order in which workers are numbered.
+
+    Integers are sorted numerically and other strings alphabetically, like the owners in a split and
+    the workers in a table of times. Names of other types keep their order.
+    """
+    nodes = list(names)
+    # networkx reads node names from files as strings
+    if all(str(name).isdecimal() for name in nodes):
+        return sorted(nodes, key=int)
+    return sorted(nodes) if all(isinstance(name, str) for name in nodes) else nodes
 
 
-def _within(owner: str, pairs: np.ndarray, n_nodes: int) -> np.ndarray:
-    """Return the pairs, if there is a node for each worker."""
+def _check_node_range(caller: str, pairs: np.ndarray, n_nodes: int) -> np.ndarray:
+    """Return `pairs` after checking that the largest node index is n_nodes − 1."""
     if pairs.max() + 1 != n_nodes:
         raise AsgradError(
-            f"{owner}: nodes must be 0 to {n_nodes - 1}, one for each worker, got {pairs.min()} to "
-            f"{pairs.max()}."
+            f"{caller}: nodes must be 0 to {n_nodes - 1}, one for each worker, got "
+            f"{pairs.min()} to {pairs.max()}."
         )
     return pairs
 
 
 def _above_diagonal(matrix: np.ndarray) -> np.ndarray:
-    """Return i, j, w of every edge of W, one after the other, if W can be gossiped with."""
-    good = np.isfinite(matrix) & (matrix >= 0)
-    if not good.all():
-        i, j = np.unravel_index(int(good.argmin()), good.shape)
+    """Validate a mixing matrix and return its edges as a flat array i, j, w, i, j, w, …"""
+    is_valid = np.isfinite(matrix) & (matrix >= 0)
+    if not is_valid.all():
+        i, j = np.unravel_index(int(is_valid.argmin()), is_valid.shape)
         raise AsgradError(
             f"Weighted: weights must be finite and >= 0, got {matrix[i, j]:g} from node {j} to {i}."
         )
-    apart = np.abs(matrix - matrix.T)
-    if apart.max() > _ROUNDING:
-        i, j = np.unravel_index(int(apart.argmax()), apart.shape)
+    asymmetry = np.abs(matrix - matrix.T)
+    if asymmetry.max() > _TOLERANCE:
+        i, j = np.unravel_index(int(asymmetry.argmax()), asymmetry.shape)
         raise AsgradError(
             f"Weighted: weights must be symmetric, got {matrix[i, j]:g} from node {j} to {i} and "
             f"{matrix[j, i]:g} back."
         )
     sums = matrix.sum(axis=1)
-    if np.abs(sums - 1.0).max() > _ROUNDING:
+    if np.abs(sums - 1.0).max() > _TOLERANCE:
         row = int(np.abs(sums - 1.0).argmax())
         raise AsgradError(
-            "Weighted: weights must be doubly stochastic, every row with the sum 1, got "
-            f"{sums[row]:.7g} in row {row}; of neighbours alone make a graph: "
-            "networkx.from_numpy_array(matrix)."
+            f"Weighted: weights must be doubly stochastic, but row {row} sums to "
+            f"{sums[row]:.7g}. For an adjacency matrix, use networkx.from_numpy_array(matrix)."
         )
     rows, columns = np.nonzero(np.triu(matrix, 1))
     if not rows.size:
         raise AsgradError("Weighted: weights must join at least two nodes, got a diagonal matrix.")
-    most = (sums - matrix.diagonal()).max()  # above 1 by rounding, where a node has no own weight
-    return np.stack([rows, columns, matrix[rows, columns] / max(1.0, most)], axis=1).ravel()
+    # Rounding can push this above 1 if a node has no self-weight.
+    max_sum = (sums - matrix.diagonal()).max()
+    return np.stack([rows, columns, matrix[rows, columns] / max(1.0, max_sum)], axis=1).ravel()

@@ -1,7 +1,7 @@
-"""A graph on so many nodes, with weights: the matrix W of a round of gossip, and how fast it mixes.
+"""Mixing matrices of gossip networks, and their spectral properties.
 
-A round is X⁺ = W X, W symmetric and doubly stochastic: means stay, and what nodes differ by shrinks
-by λ = max(|λ_2|, |λ_n|) at least.
+A gossip round is X⁺ = W X, where W is symmetric and doubly stochastic. It preserves the mean of the
+nodes' models and multiplies their distance from it by at most λ = max(|λ_2|, |λ_n|).
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ from asgrad.errors import (
 from asgrad.graphs.base import Graph
 from asgrad.graphs.explicit import Edges, Weighted, sort_node_names
 
-_DENSE = 1000  # nodes up to which all eigenvalues are computed where one is asked for
-_MOST_DENSE = 6000  # and where all of them are
+_DENSE_THRESHOLD = 1000  # up to this many nodes, λ comes from the full spectrum
+_MAX_DENSE_NODES = 6000  # largest graph whose full spectrum is computed on request
 _ROUNDING = 1e-9
-_LEAST = 1e-15  # a smaller part of a neighbour's model is lost in rounding
-_TOLERANCE = 1e-2  # of the eigenvector of a large graph
-_NEAR_ONE = 0.97  # from here on the gap would be known too badly
+_MIN_WEIGHT = 1e-15  # smaller edge weights are lost in rounding
+_TOLERANCE = 1e-2  # eigenvector tolerance for large graphs
+_NEAR_ONE = 0.97  # above this λ, the Lanczos estimate of the gap is too coarse
 
 WEIGHTS: dict[str, Callable[[np.ndarray], np.ndarray]] = {
     "metropolis": lambda degrees: 1.0 / (1.0 + degrees),
@@ -42,36 +42,37 @@ WEIGHTS: dict[str, Callable[[np.ndarray], np.ndarray]] = {
     "half": lambda degrees: 0.5 / degrees,
     "lazy": lambda degrees: 0.5 / (1.0 + degrees),
 }
-"""What an edge weighs, by the larger degree of its ends; the rest of a node's weight is its own.
+"""Rules that give an edge's weight from the larger degree of its two nodes.
 
-"metropolis" is Metropolis and Hastings' choice, ⅓ on a ring and 1/n where all are neighbours;
-"third" is ⅓ everywhere; "half" is ½–¼–¼ on a ring; "lazy" is (I + W)/2 of "metropolis". The last
-two have no negative eigenvalue.
+A node's self-weight is 1 minus the weights of its edges. "metropolis" is the Metropolis-Hastings
+rule: ⅓ on a ring and 1/n on the complete graph. "third" is ⅓ for every edge. "half" is ½–¼–¼ on a
+ring. "lazy" is (I + W)/2 for the W of "metropolis". The last two have no negative eigenvalues.
 """
 
 
 class Tree(NamedTuple):
-    """The shortest ways from all nodes to node 0."""
+    """A shortest-path tree rooted at node 0."""
 
     order: np.ndarray
-    """int64 of shape (n_nodes,): each node after its parent."""
+    """int64 of shape (n_nodes,): the nodes, each after its parent."""
     parent: np.ndarray
-    """int64 of shape (n_nodes,), by node; −1 for node 0."""
+    """int64 of shape (n_nodes,): the parent of each node; −1 for node 0."""
     height: int
 
 
 @dataclass(frozen=True, eq=False)
 class Network:
-    """A graph on so many nodes, with weights.
+    """A graph with a fixed number of nodes and its mixing matrix W.
 
     Attributes
     ----------
     n_nodes : int
+        Number of nodes.
     edges : numpy.ndarray
-        int64 of shape (n_edges, 2): i < j, rising.
+        int64 of shape (n_edges, 2): the sorted pairs (i, j) with i < j.
     weights : numpy.ndarray
-        float64 of shape (n_edges,): W_ij; a node's own weight is what is left of 1.
-    shape : tuple of int, optional
+        float64 of shape (n_edges,): W_ij. The self-weight W_ii makes each row sum to 1.
+    shape : tuple of int or None
         See `Graph.shape`.
 
     Examples
@@ -91,134 +92,143 @@ class Network:
     def of(
         cls, graph: Any, n_nodes: int, *, weights: str = "metropolis", slack: float = 1.0
     ) -> Network:
-        """Return a graph's network.
+        """Build the network of a graph with `n_nodes` nodes.
 
         Parameters
         ----------
         graph : Graph, str, networkx.Graph, list of pairs or matrix
-            An object, its text as on the command line, "torus:rows=4", or a matrix W.
+            A graph, a spec string such as "torus:rows=4", an edge list or a mixing matrix W.
         n_nodes : int >= 1
-        weights : str
-            A name in `WEIGHTS`; what a matrix says stands.
+            Number of nodes.
+        weights : {"metropolis", "third", "half", "lazy"}
+            The rule for edge weights; see `WEIGHTS`. Ignored if `graph` is a matrix.
         slack : float in (0, 1]
-            κ: gossip with κ W + (1 − κ) I, which mixes more slowly.
+            κ: the mixing matrix becomes κ W + (1 − κ) I, which mixes more slowly.
 
         Raises
         ------
         AsgradError
-            If a parameter is refused, nodes are not connected, or W would not bring them together.
+            If a parameter is invalid, the graph is disconnected, or gossip would not reach
+            consensus.
         """
         n_nodes = check_integer("Network", "n_nodes", n_nodes, minimum=1)
         check_memory("Network", f"{n_nodes} nodes", 50.0 * n_nodes)
-        found = parse_graph("Network", graph)
+        topology = parse_graph("Network", graph)
         check_weights("Network", weights, slack)
-        owner = type(found).__name__
-        edges = found.pairs(n_nodes)
+        caller = type(topology).__name__
+        edges = topology.pairs(n_nodes)
         degrees = np.bincount(edges.ravel(), minlength=n_nodes)
-        given = found.own_weights(n_nodes)
-        if given is None:
-            given = WEIGHTS[weights](degrees[edges].max(axis=1, initial=0).astype(np.float64))
-        shares = np.bincount(edges.ravel(), np.repeat(given, 2), minlength=n_nodes)
-        if shares.max() > 1.0 + _ROUNDING:
-            node = int(shares.argmax())
-            remedy = "make them smaller" if isinstance(found, Weighted) else "take 'metropolis'"
-            raise AsgradError(
-                f"{owner}: weights must leave every node a part >= 0 of its own, but the "
-                f"{degrees[node]} edges of node {node} weigh {shares[node]:.3g}; {remedy}."
+        edge_weights = topology.own_weights(n_nodes)
+        if edge_weights is None:
+            edge_weights = WEIGHTS[weights](
+                degrees[edges].max(axis=1, initial=0).astype(np.float64)
             )
-        given = float(slack) * given
-        if given.min(initial=1.0) < _LEAST:
-            raise AsgradError(
-                f"{owner}: every edge must weigh at least {_LEAST:g}, got {given.min():.3g}: "
-                "models would never mix; take a larger slack or weight."
+        totals = np.bincount(edges.ravel(), np.repeat(edge_weights, 2), minlength=n_nodes)
+        if totals.max() > 1.0 + _ROUNDING:
+            node = int(totals.argmax())
+            hint = (
+                "Reduce the weights"
+                if isinstance(topology, Weighted)
+                else "Use weights='metropolis'"
             )
-        network = cls(n_nodes, edges, given, found.shape(n_nodes))
-        network._check_mixing(owner)
+            raise AsgradError(
+                f"{caller}: a node's edge weights must sum to at most 1, but the "
+                f"{degrees[node]} edges of node {node} sum to {totals[node]:.3g}. {hint}."
+            )
+        edge_weights = float(slack) * edge_weights
+        if edge_weights.min(initial=1.0) < _MIN_WEIGHT:
+            raise AsgradError(
+                f"{caller}: every edge weight must be at least {_MIN_WEIGHT:g} for models to mix, "
+                f"got {edge_weights.min():.3g}. Increase slack or the weights."
+            )
+        network = cls(n_nodes, edges, edge_weights, topology.shape(n_nodes))
+        network._check_mixing(caller)
         return network
 
-    def _check_mixing(self, owner: str) -> None:
-        """Refuse a network on which gossip would not end in agreement: λ = 1."""
+    def _check_mixing(self, caller: str) -> None:
+        """Raise if gossip on this network would not reach consensus, that is, if λ = 1."""
         from scipy.sparse import block_array
         from scipy.sparse.csgraph import connected_components
 
         adjacency = self.matrix - _diagonal(self.own)
-        n_parts = connected_components(adjacency, directed=False, return_labels=False)
-        if n_parts > 1:
+        n_components = connected_components(adjacency, directed=False, return_labels=False)
+        if n_components > 1:
             raise AsgradError(
-                f"{owner}: the graph must be connected, got {n_parts} parts among {self.n_nodes} "
-                "nodes; add edges, or take another seed."
+                f"{caller}: the graph must be connected, got {n_components} components among "
+                f"{self.n_nodes} nodes. Add edges or use another seed."
             )
         if self.n_nodes == 1 or self.own.max() > _ROUNDING:
             return
-        # Without weights of their own nodes of two colours would swap models for ever. There are
-        # two colours if and only if the graph's double cover falls apart.
+        # On a bipartite graph without self-weights, the two sides swap models forever. A connected
+        # graph is bipartite if and only if its double cover is disconnected.
         cover = block_array([[None, adjacency], [adjacency, None]])
         if connected_components(cover, directed=False, return_labels=False) > 1:
             raise AsgradError(
-                f"{owner}: weights must have λ < 1, got 1: no node keeps a part of its own "
-                "model, so that neighbours swap theirs for ever; take slack=0.5."
+                f"{caller}: weights must have λ < 1, got 1: the graph is bipartite and has no "
+                "self-weights, so neighbors swap models forever. Use slack=0.5."
             )
 
     @cached_property
     def own(self) -> np.ndarray:
-        """float64 of shape (n_nodes,): W_ii."""
-        shares = np.bincount(self.edges.ravel(), np.repeat(self.weights, 2), minlength=self.n_nodes)
-        return np.maximum(1.0 - shares, 0.0)
+        """The self-weights W_ii, float64 of shape (n_nodes,)."""
+        totals = np.bincount(self.edges.ravel(), np.repeat(self.weights, 2), minlength=self.n_nodes)
+        return np.maximum(1.0 - totals, 0.0)
 
     @cached_property
     def matrix(self) -> Any:
-        """W as a sparse matrix of SciPy, float64, by rows."""
+        """The mixing matrix W as a float64 SciPy CSR array."""
         from scipy.sparse import coo_array
 
         i, j = self.edges.T
-        places = np.concatenate([i, j]), np.concatenate([j, i])
-        beside = coo_array((np.tile(self.weights, 2), places), (self.n_nodes, self.n_nodes))
-        return (beside + _diagonal(self.own)).tocsr()
+        indices = np.concatenate([i, j]), np.concatenate([j, i])
+        off_diagonal = coo_array((np.tile(self.weights, 2), indices), (self.n_nodes, self.n_nodes))
+        return (off_diagonal + _diagonal(self.own)).tocsr()
 
     @cached_property
     def spectrum(self) -> np.ndarray:
-        """float64 of shape (n_nodes,): all eigenvalues of W, rising; the last is 1.
+        """The eigenvalues of W in increasing order, float64 of shape (n_nodes,). The last is 1.
 
         Raises
         ------
         AsgradError
-            If there are too many nodes, and they do not all see the same.
+            If the graph has more than 6000 nodes and no grid symmetry.
         """
         if self.shape is not None:
             row = self.matrix[[0]].toarray().reshape(self.shape)
             return np.sort(np.fft.fftn(row).real.ravel())
-        if self.n_nodes > _MOST_DENSE:
+        if self.n_nodes > _MAX_DENSE_NODES:
             raise AsgradError(
-                f"Network: the spectrum of a graph like this takes at most {_MOST_DENSE} nodes, "
-                f"got {self.n_nodes}; its eigenvalue λ is there for any number."
+                "Network: the spectrum of a graph without grid symmetry is limited to "
+                f"{_MAX_DENSE_NODES} nodes, got {self.n_nodes}. The attribute eigenvalue (λ) is "
+                "available at any size."
             )
-        found: np.ndarray = np.linalg.eigvalsh(self.matrix.toarray())
-        return found
+        eigenvalues: np.ndarray = np.linalg.eigvalsh(self.matrix.toarray())
+        return eigenvalues
 
     @cached_property
     def eigenvalue(self) -> float:
-        """λ = max(|λ_2|, |λ_n|); of a large graph an estimate to some 10⁻³ of it.
+        """λ = max(|λ_2|, |λ_n|). For large graphs it is estimated, to a relative error near 10⁻³.
 
         Raises
         ------
         AsgradError
-            If it is 1 but for rounding.
+            If λ equals 1 up to rounding.
         """
         if self.n_nodes == 1:
             return 0.0
-        if self.shape is not None or self.n_nodes <= _DENSE:
-            found = float(max(abs(self.spectrum[0]), abs(self.spectrum[-2]), 0.0))
+        if self.shape is not None or self.n_nodes <= _DENSE_THRESHOLD:
+            value = float(max(abs(self.spectrum[0]), abs(self.spectrum[-2]), 0.0))
         else:
-            found = self._estimated()
-        if not 1.0 - found > _LEAST:
+            value = self._estimate_eigenvalue()
+        if not 1.0 - value > _MIN_WEIGHT:
             raise AsgradError(
-                "Network: weights must have λ < 1, got 1 but for rounding: models hardly mix; take "
-                "a larger slack, or larger weights."
+                "Network: weights must have λ < 1, got 1 up to rounding, so models barely "
+                "mix. Increase slack or the weights."
             )
-        return found
+        return value
 
-    def _estimated(self) -> float:
-        """Return λ by Lanczos' method, or by a factorisation where the gap is too small."""
+    def _estimate_eigenvalue(self) -> float:
+        """Estimate λ by Lanczos iteration, or by shift-invert if the spectral gap is small."""
         from scipy.linalg import eigh_tridiagonal
         from scipy.sparse.linalg import ArpackNoConvergence, LinearOperator, eigsh
 
@@ -227,50 +237,50 @@ class Network:
             last = (self.n_nodes - 2,) * 2
             return max(abs(eigh_tridiagonal(**bands, select_range=k)[0]) for k in ((0, 0), last))
         start = np.random.default_rng(0).normal(size=self.n_nodes)
-        apart = LinearOperator(
+        deflated = LinearOperator(
             self.matrix.shape, matvec=lambda x: self.matrix @ x - x.mean(), dtype=np.float64
         )
         options = {"v0": start, "return_eigenvectors": False}
         try:
-            # An eigenvalue errs by the square of its vector's error.
-            found = float(eigsh(apart, 1, ncv=40, tol=_TOLERANCE, maxiter=8, **options)[0])
+            # The eigenvalue error is the square of the eigenvector error.
+            estimate = float(eigsh(deflated, 1, ncv=40, tol=_TOLERANCE, maxiter=8, **options)[0])
         except ArpackNoConvergence:
-            found = 1.0
-        if abs(found) < _NEAR_ONE:
-            return abs(found)
-        matrix, beyond = self.matrix.tocsc(), 1.0 + 1e-9
-        largest = float(eigsh(matrix, 2, sigma=beyond, **options).min())
-        if self._least >= -largest:
+            estimate = 1.0
+        if abs(estimate) < _NEAR_ONE:
+            return abs(estimate)
+        matrix, shift = self.matrix.tocsc(), 1.0 + 1e-9
+        largest = float(eigsh(matrix, 2, sigma=shift, **options).min())
+        if self._lower_bound >= -largest:
             return largest
-        return max(largest, -float(eigsh(matrix, 1, sigma=-beyond, **options)[0]))
+        return max(largest, -float(eigsh(matrix, 1, sigma=-shift, **options)[0]))
 
     @property
-    def _least(self) -> float:
-        """Below this no eigenvalue lies, by Gershgorin: a node's neighbours weigh 1 − W_ii."""
+    def _lower_bound(self) -> float:
+        """Gershgorin's lower bound on the eigenvalues: a row's off-diagonal sum is 1 − W_ii."""
         return 2.0 * float(self.own.min()) - 1.0
 
     @cached_property
     def ends(self) -> np.ndarray:
-        """λ_n and λ_2, the least and largest eigenvalue beside 1; of many nodes a bound, and λ."""
+        """The array (λ_n, λ_2). For large graphs, a lower bound on λ_n and λ are used instead."""
         if self.n_nodes == 1:
             return np.zeros(2)
-        if self.shape is not None or self.n_nodes <= _DENSE:
+        if self.shape is not None or self.n_nodes <= _DENSE_THRESHOLD:
             return self.spectrum[[0, -2]]
-        return np.array([max(self._least, -self.eigenvalue), self.eigenvalue])
+        return np.array([max(self._lower_bound, -self.eigenvalue), self.eigenvalue])
 
     @property
     def gap(self) -> float:
-        """1 − λ."""
+        """The spectral gap 1 − λ."""
         return 1.0 - self.eigenvalue
 
     @cached_property
     def diameter(self) -> int:
-        """How many edges the farthest two nodes are apart."""
+        """The largest shortest-path distance between two nodes, in edges."""
         if self.n_nodes == 1:
             return 0
-        if self.shape is not None:  # one node stands for all
+        if self.shape is not None:  # by symmetry, node 0 is representative
             return self.tree.height
-        import networkx as nx  # only here: importing it takes a quarter of a second
+        import networkx as nx  # deferred: the import takes a quarter of a second
 
         graph = nx.Graph()
         graph.add_edges_from(self.edges.tolist())
@@ -278,7 +288,7 @@ class Network:
 
     @cached_property
     def tree(self) -> Tree:
-        """Along which gradients can be gathered, and their mean spread."""
+        """A spanning tree for gathering gradients and broadcasting their mean."""
         from scipy.sparse.csgraph import breadth_first_order
 
         order, parent = breadth_first_order(self.matrix, 0, directed=False)
@@ -290,9 +300,9 @@ class Network:
 
     @property
     def mixing_time(self) -> int:
-        """t_mix: after so many rounds whatever one node knew is spread to within ½ (MixML).
+        """The mixing time t_mix of MixML: the rounds until any distribution is within ½ of uniform.
 
-        ⌈ln(2√n)/ln(1/λ)⌉, an upper bound; 1 where one round suffices.
+        This is the upper bound ⌈ln(2√n)/ln(1/λ)⌉, or 1 if one round suffices.
         """
         if self.eigenvalue < _ROUNDING:
             return 1
@@ -300,43 +310,44 @@ class Network:
 
     @property
     def rounds(self) -> int:
-        """R = ⌈½ ln n/√(1 − λ)⌉: how many rounds of accelerated gossip DeTAG takes a phase."""
+        """R = ⌈½ ln n/√(1 − λ)⌉, the number of accelerated gossip rounds per phase of DeTAG."""
         return max(1, math.ceil(0.5 * math.log(self.n_nodes) / math.sqrt(self.gap)))
 
     @property
     def acceleration(self) -> float:
-        """η of accelerated gossip, see `acceleration`."""
+        """The momentum of accelerated gossip, η = (1 − √(1 − λ²))/(1 + √(1 − λ²))."""
         return acceleration(self.eigenvalue)
 
     def contraction(self, rounds: int, acceleration: float | None = None) -> float:
-        """Return by how much R rounds of accelerated gossip shrink what nodes differ by, at least.
+        """Return the worst-case factor by which R accelerated rounds scale the consensus error.
 
-        The largest size in `phase`, exact. Warns if it is above 1: with eigenvalues near −λ few
-        rounds drive nodes apart.
+        The factor is exact: the largest magnitude in `phase`. A warning is issued if it exceeds 1,
+        which can happen for small R if W has eigenvalues near −λ.
 
         Parameters
         ----------
         rounds : int >= 0
-            R.
+            The number of rounds R.
         acceleration : float in [0, 1), optional
-            η; by default what suits λ. 0 is plain gossip.
+            The momentum η; 0 is plain gossip. Default: the attribute `acceleration`.
         """
-        found = float(np.abs(self.phase(rounds, acceleration)).max(initial=0.0))
-        if found > 1.0:
+        factor = float(np.abs(self.phase(rounds, acceleration)).max(initial=0.0))
+        if factor > 1.0:
             warnings.warn(
-                f"accelerated gossip with R = {rounds} makes nodes differ up to {found:.3g} times "
-                "more: W has eigenvalues near −λ; take weights='half' or 'lazy', slack=0.5, or a "
-                "larger R.",
+                f"accelerated gossip with R = {rounds} increases the consensus error by a "
+                f"factor of up to {factor:.3g}, because W has eigenvalues near −λ. Use "
+                "weights='half' or 'lazy', slack=0.5, or a larger R.",
                 AsgradWarning,
                 stacklevel=2,
             )
-        return found
+        return factor
 
     def phase(self, rounds: int, acceleration: float | None = None) -> np.ndarray:
-        """Return what R rounds of accelerated gossip make of W's eigenvalues beside 1, float64.
+        """Return the eigenvalues of R rounds of accelerated gossip, except the eigenvalue 1.
 
-        z_{r+1} = (1 + η) W z_r − η z_{r−1}, z_{−1} = z_0, makes of an eigenvalue μ the polynomial
-        p_{r+1}(μ) = (1 + η) μ p_r − η p_{r−1}, p_{−1} = p_0 = 1. Parameters as of `contraction`.
+        The iteration z_{r+1} = (1 + η) W z_r − η z_{r−1}, z_{−1} = z_0, maps an eigenvalue μ of W
+        to p_R(μ), where p_{r+1} = (1 + η) μ p_r − η p_{r−1} and p_{−1} = p_0 = 1. See `contraction`
+        for the parameters. The result is float64 of shape (n_nodes − 1,).
         """
         check_integer("Network", "rounds", rounds, minimum=0)
         eta = self.acceleration if acceleration is None else acceleration
@@ -344,8 +355,8 @@ class Network:
         mu = self.spectrum[:-1]
         step = np.zeros((mu.size, 2, 2))  # (p_r, p_{r−1}) ↦ (p_{r+1}, p_r)
         step[:, 0, 0], step[:, 0, 1], step[:, 1, 0] = (1.0 + eta) * mu, -eta, 1.0
-        found: np.ndarray = np.linalg.matrix_power(step, rounds)[:, 0].sum(axis=1)
-        return found
+        values: np.ndarray = np.linalg.matrix_power(step, rounds)[:, 0].sum(axis=1)
+        return values
 
 
 def acceleration(eigenvalue: float) -> float:
@@ -354,40 +365,40 @@ def acceleration(eigenvalue: float) -> float:
     return (1.0 - root) / (1.0 + root)
 
 
-def parse_graph(owner: str, said: Any) -> Graph:
-    """Return the graph that an argument is, see `Network.of`; of a network its own."""
-    if isinstance(said, Network):
-        said = said.matrix
-    if isinstance(said, Set):  # such as the edges of a networkx graph
-        said = list(said)
-    if hasattr(said, "iloc"):  # a table of pandas
-        if {*said.index} == {*said.columns}:
-            said = said.loc[names := sort_node_names(said.index), names]
-        said = said.to_numpy()
-    if isinstance(said, list | tuple) and len(said):  # rows of W, or two pairs of whole numbers
-        is_square = all(safe_ndim(row) == 1 and len(row) == len(said) for row in said)
-        said = np.array(said) if is_square else said
-    if getattr(said, "shape", None) == (1, 1) and said.sum() == 1:
-        said = [(0, 0)]  # one node by itself
+def parse_graph(caller: str, spec: Any) -> Graph:
+    """Return the `Graph` for a `Network` or for any argument that `Network.of` accepts."""
+    if isinstance(spec, Network):
+        spec = spec.matrix
+    if isinstance(spec, Set):  # such as the edges of a networkx graph
+        spec = list(spec)
+    if hasattr(spec, "iloc"):  # a pandas DataFrame
+        if {*spec.index} == {*spec.columns}:
+            spec = spec.loc[names := sort_node_names(spec.index), names]
+        spec = spec.to_numpy()
+    if isinstance(spec, list | tuple) and len(spec):  # a square list is W or two integer pairs
+        is_square = all(safe_ndim(row) == 1 and len(row) == len(spec) for row in spec)
+        spec = np.array(spec) if is_square else spec
+    if getattr(spec, "shape", None) == (1, 1) and spec.sum() == 1:
+        spec = [(0, 0)]  # a single node
     try:
-        if isinstance(said, list | tuple) or (hasattr(said, "nodes") and hasattr(said, "edges")):
-            return Edges(said)
-        if isinstance(said, np.ndarray) and said.dtype.kind in "iu" and said.shape[1:] == (2,):
-            return Edges(said)  # such as `Network.edges`; no W is of whole numbers
-        if isinstance(said, np.ndarray) or hasattr(said, "toarray"):
-            return Weighted(said)
-    except AsgradError as error:  # which names the class that was made of it
-        wrong = str(error).partition(": ")[2]
-        raise type(error)(f"{owner}: graph must be one: {wrong}") from error
-    found: Graph = resolve(owner, "graph", said, Graph, "ag.graphs.Ring()")
-    return found
+        if isinstance(spec, list | tuple) or (hasattr(spec, "nodes") and hasattr(spec, "edges")):
+            return Edges(spec)
+        if isinstance(spec, np.ndarray) and spec.dtype.kind in "iu" and spec.shape[1:] == (2,):
+            return Edges(spec)  # such as `Network.edges`; a valid W is never an integer array
+        if isinstance(spec, np.ndarray) or hasattr(spec, "toarray"):
+            return Weighted(spec)
+    except AsgradError as error:  # replace the class name in the message by the caller
+        reason = str(error).partition(": ")[2]
+        raise type(error)(f"{caller}: invalid graph: {reason}") from error
+    graph: Graph = resolve(caller, "graph", spec, Graph, "ag.graphs.Ring()")
+    return graph
 
 
-def check_weights(owner: str, weights: str, slack: float) -> None:
-    """Refuse a rule for weights that there is not, and a slack that is none."""
+def check_weights(caller: str, weights: str, slack: float) -> None:
+    """Raise if `weights` is not a known rule or `slack` is not in (0, 1]."""
     check_choice("weights", weights, WEIGHTS)
-    if not check_positive(owner, "slack", slack) <= 1:
-        raise AsgradError(f"{owner}: slack must lie in (0, 1], got {slack:g}.")
+    if not check_positive(caller, "slack", slack) <= 1:
+        raise AsgradError(f"{caller}: slack must lie in (0, 1], got {slack:g}.")
 
 
 def _diagonal(numbers: np.ndarray) -> Any:

@@ -1,4 +1,4 @@
-"""Graphs that look the same from each of their nodes: ring, torus, hypercube, exponential, all."""
+"""Vertex-transitive graphs: ring, torus, hypercube, exponential and complete."""
 
 from __future__ import annotations
 
@@ -15,56 +15,56 @@ from asgrad.errors import AsgradError, check_integer
 from asgrad.graphs.base import Graph, normalize_edges
 
 
-class _Symmetric(Graph):
-    """Nodes on a closed grid, each a neighbour of those that lie some way off."""
+class _GridGraph(Graph):
+    """Base class of graphs on a periodic grid whose neighbors lie at fixed offsets."""
 
     @abstractmethod
     def ways(self, n_nodes: int) -> Iterable[tuple[int, ...]]:
-        """Return how far off neighbours lie, along each side of the grid; back counts as well."""
+        """Return the neighbor offsets along each grid axis. Their negatives are implied."""
 
     def pairs(self, n_nodes: int) -> np.ndarray:
-        """Return the pairs of neighbours, int64 of shape (n_edges, 2): i < j, rising, each once."""
+        """Return the unique edges (i, j), i < j, sorted, as int64 of shape (n_edges, 2)."""
         shape = self.shape(n_nodes)
         assert shape is not None
         if n_nodes == 1:
             return np.zeros((0, 2), np.int64)
         nodes = np.arange(n_nodes).reshape(shape)
         axes = tuple(range(len(shape)))
-        others = [np.roll(nodes, way, axes).ravel() for way in self.ways(n_nodes)]
+        others = [np.roll(nodes, offset, axes).ravel() for offset in self.ways(n_nodes)]
         pairs = [np.stack([nodes.ravel(), other], axis=1) for other in others]
         return normalize_edges(np.concatenate(pairs), n_nodes)
 
 
 @dataclass(frozen=True)
-class Ring(_Symmetric):
-    """Every node has two neighbours, one on either side."""
+class Ring(_GridGraph):
+    """A cycle: every node has two neighbors."""
 
     name: ClassVar[str] = "ring"
 
     def shape(self, n_nodes: int) -> tuple[int, ...]:
-        """Return the number of nodes: they lie in a row."""
+        """Return the one-dimensional grid (n_nodes,)."""
         return (n_nodes,)
 
     def ways(self, n_nodes: int) -> Iterable[tuple[int, ...]]:
-        """Return one node further."""
+        """Return the offset 1."""
         return [(1,)]
 
 
 @dataclass(frozen=True)
 class Complete(Ring):
-    """All nodes are neighbours: a round of gossip is an average over all."""
+    """All nodes are neighbors, so one gossip round computes the exact average."""
 
     name: ClassVar[str] = "complete"
 
     def ways(self, n_nodes: int) -> Iterable[tuple[int, ...]]:
-        """Return every distance."""
-        check_memory("Complete", f"the edges of {n_nodes} nodes", 48.0 * n_nodes**2, "take a ring")
-        return [(way,) for way in range(1, n_nodes // 2 + 1)]
+        """Return all offsets up to n_nodes / 2."""
+        check_memory("Complete", f"the edges of {n_nodes} nodes", 48.0 * n_nodes**2, "use a ring")
+        return [(offset,) for offset in range(1, n_nodes // 2 + 1)]
 
 
 @dataclass(frozen=True)
 class Exponential(Ring):
-    """Neighbours lie 1, 2, 4, 8, … nodes away: some 2 log₂ n for each, a diameter of ½ log₂ n."""
+    """Neighbors are 1, 2, 4, 8, … nodes apart: degree about 2 log₂ n, diameter about ½ log₂ n."""
 
     name: ClassVar[str] = "exponential"
 
@@ -74,14 +74,14 @@ class Exponential(Ring):
 
 
 @dataclass(frozen=True)
-class Torus(_Symmetric):
-    """A grid whose sides are closed: every node has four neighbours.
+class Torus(_GridGraph):
+    """A two-dimensional grid with wraparound: every node has four neighbors.
 
     Parameters
     ----------
     rows : int >= 1, optional
-        How many rows the grid has, a divisor of the number of nodes; by default as many as make it
-        nearly a square.
+        Number of rows, a divisor of the number of nodes. By default the grid is as square as
+        possible.
     """
 
     rows: int | None = None
@@ -93,7 +93,7 @@ class Torus(_Symmetric):
             check_integer("Torus", "rows", self.rows, minimum=1)
 
     def shape(self, n_nodes: int) -> tuple[int, ...]:
-        """Return rows and columns."""
+        """Return the numbers of rows and columns."""
         root = math.isqrt(n_nodes)
         rows = self.rows or next(k for k in range(root, 0, -1) if n_nodes % k == 0)
         if n_nodes % rows:
@@ -103,27 +103,27 @@ class Torus(_Symmetric):
         return rows, n_nodes // rows
 
     def ways(self, n_nodes: int) -> Iterable[tuple[int, ...]]:
-        """Return one row further, one column further."""
+        """Return the offsets of one row and one column."""
         return [(1, 0), (0, 1)]
 
 
 @dataclass(frozen=True)
-class Hypercube(_Symmetric):
-    """2^k nodes, neighbours where their numbers differ in one bit: k for each, diameter k."""
+class Hypercube(_GridGraph):
+    """2^k nodes, adjacent if their indices differ in one bit: degree k, diameter k."""
 
     name: ClassVar[str] = "hypercube"
 
     def shape(self, n_nodes: int) -> tuple[int, ...]:
-        """Return a 2 for every bit."""
+        """Return a grid with one axis of length 2 per bit."""
         n_bits = n_nodes.bit_length() - 1
         if n_nodes != 1 << n_bits:
             raise AsgradError(
-                f"Hypercube: the number of nodes must be a power of 2, got {n_nodes}; take "
-                "'exponential' for others."
+                f"Hypercube: the number of nodes must be a power of 2, got {n_nodes}. Use "
+                "'exponential' for other sizes."
             )
         return (2,) * n_bits or (1,)
 
     def ways(self, n_nodes: int) -> Iterable[tuple[int, ...]]:
-        """Return each bit."""
+        """Return a unit offset along each axis."""
         n_bits = len(self.shape(n_nodes))
         return [tuple(int(bit == k) for bit in range(n_bits)) for k in range(n_bits)]

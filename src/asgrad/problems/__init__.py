@@ -1,4 +1,4 @@
-"""What a gradient is: problems, data sets, and their split over the workers."""
+"""Optimization problems, datasets and the partitioning of data across workers."""
 
 from asgrad.problems.base import CompiledProblem, Problem
 from asgrad.problems.data import Dataset, load, synthetic

@@ -36,8 +36,8 @@ from asgrad.kernels.vectors import squared_norm
 __all__ = [
     "CompiledProblem",
     "Kernels",
-    "PICKS_OFFSET",
     "NeededRange",
+    "PICKS_OFFSET",
     "Packed",
     "Problem",
     "WHOLE",

@@ -283,7 +283,7 @@ def _parse_features(features: Any, name: str, where: _PositionFormatter) -> spar
         features = _to_float64(
             features,
             f"{name}: the features",
-            "a numeric table with rows of equal length (fill missing values, and encode "
+            "a table of numbers with rows of equal length (fill missing values, and encode "
             "strings, for example with pandas.get_dummies)",
             where,
         )

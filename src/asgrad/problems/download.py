@@ -1,4 +1,4 @@
-"""Data sets that are fetched when they are first asked for, and checked."""
+"""Download of datasets on first use, with checksum verification."""
 
 from __future__ import annotations
 
@@ -15,64 +15,65 @@ FETCHED = {
         "8d8441243c081b67b2da7a3fd169b664be2535e245c9b951eb90d22c438dc1e8",
     ),
 }
-"""Where each is, and its SHA-256."""
+"""The URL and SHA-256 of each named dataset."""
 
 
-_MARK = "#sha256="
+_CHECKSUM_PREFIX = "#sha256="
 
 
 def is_fetched(source: str) -> bool:
-    """Say whether a data set is one that is fetched: by its name here, or its address."""
+    """Return True if `source` is a URL or the name of a downloadable dataset."""
     return source in FETCHED or source.startswith(("https://", "http://"))
 
 
 def fetch(source: str) -> Path:
-    """Return the file of a data set, fetched unless it is there from before.
+    """Return the path of a dataset's file, downloading it unless it is cached.
 
     Parameters
     ----------
     source : str
-        A name, or an address that ends with the file's checksum: https://...#sha256=...
+        A name, or a URL that ends with the file's checksum: https://...#sha256=...
 
     Raises
     ------
     AsgradError
-        If pooch is not installed, it cannot be fetched, or it is not what it was.
+        If pooch is not installed, the download fails or the checksum does not match.
     """
-    name, address, checksum = _known(source)
-    remedy = "get the LIBSVM file yourself and give its path"
+    name, url, checksum = _parse_source(source)
+    hint = "download the LIBSVM file yourself and pass its path"
     try:
         import pooch
     except ImportError as error:
         raise AsgradError(
-            f"data: {name} has to be fetched, which needs pooch: pip install 'asgrad[data]'; or "
-            f"{remedy}."
+            f"data: downloading {name} requires pooch. Run pip install '.[data]' in a clone "
+            f"of asgrad, or {hint}."
         ) from error
     folder = pooch.os_cache("asgrad")
-    if source not in FETCHED:  # others have files of that name too
+    if source not in FETCHED:  # different URLs may have the same file name
         folder = folder / checksum[:16]
     try:
-        found = pooch.retrieve(address, f"sha256:{checksum}", fname=name, path=folder)
+        path = pooch.retrieve(url, f"sha256:{checksum}", fname=name, path=folder)
     except OSError as error:
-        host, kind = urlsplit(address).hostname, type(error).__name__
+        host, kind = urlsplit(url).hostname, type(error).__name__
         raise AsgradError(
-            f"data: {name} could not be fetched, {host} did not give it ({kind}); {remedy}."
+            f"data: could not download {name} from {host} ({kind}); {hint}."
         ) from error
     except ValueError as error:
         raise AsgradError(
-            f"data: {name} could not be fetched: what came is another file than it was; {remedy}."
+            f"data: the download of {name} does not match its checksum; {hint}."
         ) from error
-    return Path(found)
+    return Path(path)
 
 
-def _known(source: str) -> tuple[str, str, str]:
-    """Return the name of a file, its address and its checksum."""
+def _parse_source(source: str) -> tuple[str, str, str]:
+    """Return the file name, the URL and the checksum of a source."""
     if source in FETCHED:
         return (f"{source}.svm", *FETCHED[source])
-    address, _, checksum = source.partition(_MARK)
+    url, _, checksum = source.partition(_CHECKSUM_PREFIX)
     if not re.fullmatch("[0-9a-f]{64}", checksum):
         raise AsgradError(
-            f"data: an address must end with the checksum of its file, {_MARK} and 64 hexadecimal "
-            f"digits, which sha256sum says of a copy that you trust; got {source}."
+            f"data: a URL must end with {_CHECKSUM_PREFIX} and the file's checksum of 64 "
+            "hexadecimal digits, "
+            f"got {source}. Compute it with sha256sum on a trusted copy."
         )
-    return urlsplit(address).path.rpartition("/")[2] or "data", address, checksum
+    return urlsplit(url).path.rpartition("/")[2] or "data", url, checksum

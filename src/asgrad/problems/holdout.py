@@ -1,4 +1,4 @@
-"""Rows that are kept for testing, apart from those that a run is trained on."""
+"""Train/test splitting."""
 
 from __future__ import annotations
 
@@ -10,92 +10,103 @@ from typing import Any
 import numpy as np
 from scipy import sparse
 
-from asgrad.errors import AsgradError, ArgumentTypeError, short_repr
+from asgrad.errors import ArgumentTypeError, AsgradError, short_repr
 from asgrad.kernels.random import Purpose, generator, stream_key
 from asgrad.problems.data import Dataset, check_columns, load
 
 
 def hold_out(
-    owner: str, data: Dataset, test: Any, seed: int
+    caller: str, data: Dataset, test: Any, seed: int
 ) -> tuple[Dataset, Dataset | None, np.ndarray, list[str]]:
-    """Return rows for training, those for testing if any, which of `data` the former are, and what
-    is to be said of them.
+    """Separate the test set from the training set.
 
     Parameters
     ----------
-    owner : str
-        Whose, for error messages.
+    caller : str
+        Name that prefixes error messages.
     data : Dataset
+        All samples.
     test : float in (0, 1), str, path, Dataset, (features, targets) or None
-        A share of the rows, drawn uniformly, without regard to targets or workers, from a stream of
-        its own under `seed`; or other rows, of the same features. Of two LIBSVM files the second
-        may name features that the first does not: no model can have learnt them, they are left out.
+        A fraction of the samples, drawn uniformly without stratification, or a separate dataset
+        with the same features. If both are LIBSVM files, features that occur only in the test file
+        are dropped, since no model can have learned them.
     seed : int >= 0
+        Seeds the random stream that selects the test samples.
+
+    Returns
+    -------
+    training : Dataset
+    test : Dataset or None
+    training_indices : numpy.ndarray
+        Indices of the training samples in `data`.
+    notes : list of str
+        Lines that describe the test set to the user.
 
     Raises
     ------
     AsgradError
-        If the share leaves no rows, or the test rows are of another kind.
+        If either set would be empty, or the test features do not match the training features.
     """
-    every = np.arange(data.targets.size)
+    indices = np.arange(data.targets.size)
     if test is None:
-        return data, None, every, []
+        return data, None, indices, []
     if isinstance(test, Real) and not isinstance(test, bool):
-        held = _drawn(owner, every.size, float(test), seed)
-        note = f"{held.sum()} of {every.size} rows, drawn at random, are for testing"
-        return data.take(every[~held]), data.take(every[held]), every[~held], [note]
+        is_test = _sample_test_mask(caller, indices.size, float(test), seed)
+        note = f"{is_test.sum()} of {indices.size} samples are held out at random for testing"
+        return data.take(indices[~is_test]), data.take(indices[is_test]), indices[~is_test], [note]
     if not isinstance(test, str | Path | Dataset | tuple):
         raise ArgumentTypeError(
-            f"{owner}: test must be a share such as 0.2, a name, a path or (features, targets), "
-            f"got {short_repr(test)}."
+            f"{caller}: test must be a fraction such as 0.2, a name, a path or (features, "
+            f"targets), got {short_repr(test)}."
         )
     try:
         rows = load(test)
-    except AsgradError as error:  # it speaks of data
-        raise type(error)(f"{owner}: test: {error}") from error
-    rows, note = _with_features_of(owner, data, rows)
-    return data, rows, every, [note]
+    except AsgradError as error:  # the message says "data", so add "test"
+        raise type(error)(f"{caller}: test: {error}") from error
+    rows, note = _align_features(caller, data, rows)
+    return data, rows, indices, [note]
 
 
-def _drawn(owner: str, n_rows: int, share: float, seed: int) -> np.ndarray:
-    """Return which rows are for testing, bool, where these are a share of them."""
-    if not 0 < share < 1:
-        raise AsgradError(f"{owner}: test as a share must lie between 0 and 1, got {share:g}.")
-    n_test = round(share * n_rows)
+def _sample_test_mask(caller: str, n_rows: int, fraction: float, seed: int) -> np.ndarray:
+    """Return a boolean mask that selects a random fraction of the samples."""
+    if not 0 < fraction < 1:
+        raise AsgradError(f"{caller}: a test fraction must be between 0 and 1, got {fraction:g}.")
+    n_test = round(fraction * n_rows)
     if not 0 < n_test < n_rows:
         raise AsgradError(
-            f"{owner}: test must leave rows for training and for testing, got {n_test} of "
-            f"{n_rows} rows for testing."
+            f"{caller}: test must leave samples for both training and testing, got {n_test} "
+            f"test samples out of {n_rows}."
         )
-    held = np.zeros(n_rows, bool)
-    held[generator(stream_key(seed, Purpose.TEST)).permutation(n_rows)[:n_test]] = True
-    return held
+    is_test = np.zeros(n_rows, bool)
+    is_test[generator(stream_key(seed, Purpose.TEST)).permutation(n_rows)[:n_test]] = True
+    return is_test
 
 
-def _with_features_of(owner: str, data: Dataset, rows: Dataset) -> tuple[Dataset, str]:
-    """Return test rows with the features of the training data, and what is to be said of them."""
-    note = f"{rows.targets.size} rows of {rows.name} are for testing"
-    n_features, found = data.features.shape[1], rows.features.shape[1]
+def _align_features(caller: str, data: Dataset, rows: Dataset) -> tuple[Dataset, str]:
+    """Return the test set with its features aligned to the training set, and a note on it."""
+    note = f"{rows.targets.size} samples of {rows.name} are used for testing"
+    n_features, n_test_features = data.features.shape[1], rows.features.shape[1]
     if rows.zero_based is not None and data.zero_based is not None:
         if rows.zero_based and rows.features.nnz and not data.zero_based:
             raise AsgradError(
-                f"{owner}: test rows must count features as the training rows do, got index 0 in "
-                f"{rows.name}, and none in {data.name}."
+                f"{caller}: test and training data must use the same feature numbering, but "
+                f"index 0 occurs in {rows.name} and not in {data.name}."
             )
         if data.zero_based and not rows.zero_based:
-            # The other file happens to lack index 0.
+            # The test file is zero-based too, but happens not to use index 0.
             first = sparse.csr_matrix((rows.targets.size, 1))
             rows = replace(rows, features=sparse.hstack([first, rows.features], "csr"))
-            found += 1
-        if found > n_features:
-            note += f", without {found - n_features} features that no training row has"
+            n_test_features += 1
+        if n_test_features > n_features:
+            n_extra = n_test_features - n_features
+            note += f", ignoring {n_extra} features that are not in the training data"
         features = rows.features.copy()
         features.resize(rows.targets.size, n_features)
         rows = replace(rows, features=features)
-    elif found != n_features:
+    elif n_test_features != n_features:
         raise AsgradError(
-            f"{owner}: test rows must have the {n_features} features of the training rows, got "
-            f"{found}."
+            f"{caller}: test data must have the same {n_features} features as the training "
+            f"data, got {n_test_features}."
         )
-    check_columns(owner, data.columns, rows.columns)
+    check_columns(caller, data.columns, rows.columns)
     return rows, note

@@ -69,7 +69,7 @@ def make_x0(caller: str, x0: Any, dim: int, seed: int) -> np.ndarray | None:
 
 
 def checked_model(caller: str, x0: Any, dim: int) -> np.ndarray:
-    """Return `x0` as a finite float64 array of shape (dim,), without copying if it already is one."""
+    """Return `x0` as a finite float64 array of shape (dim,), copying only if necessary."""
     try:
         array = np.asarray(x0)
         if np.ma.is_masked(x0) or array.dtype.kind not in "biufO":

@@ -42,8 +42,8 @@ from asgrad.problems.sampling import (
     N_OUTPUTS,
     N_SHARDS,
     N_STORED,
-    REGULARIZER,
     REGULARIZATION,
+    REGULARIZER,
     restore_picks,
     sample_batch,
 )

@@ -24,8 +24,7 @@ from asgrad.errors import (
     short_repr,
 )
 from asgrad.kernels.simd import SIMD_WIDTH
-from asgrad.problems import linear
-from asgrad.problems import sparse_gradients as touched
+from asgrad.problems import linear, sparse_gradients
 from asgrad.problems.base import CompiledProblem, Kernels, Packed
 from asgrad.problems.curvature import largest_eigenvalue
 from asgrad.problems.data import MAX_MAGNITUDE, Dataset, check_order, load
@@ -44,10 +43,10 @@ from asgrad.problems.sampling import (
 )
 from asgrad.problems.split import (
     Shards,
+    default_n_workers,
     normalize_split,
     parse_owners,
     warn_of_small_shards,
-    default_n_workers,
 )
 from asgrad.problems.split import split as split_rows
 
@@ -142,7 +141,8 @@ class LinearModel(CompiledProblem):
         )
         if not self.regularization <= MAX_MAGNITUDE:
             raise AsgradError(
-                f"{caller}: regularization must be at most {MAX_MAGNITUDE:g}, got {self.regularization:g}."
+                f"{caller}: regularization must be at most {MAX_MAGNITUDE:g}, got "
+                f"{self.regularization:g}."
             )
         self.regularizer = check_choice("regularizer", regularizer, _REGULARIZERS)
         if regularization is None and regularizer != "l2":
@@ -310,8 +310,8 @@ class LinearModel(CompiledProblem):
         """Return the sizes of the float and integer scratch buffers for `n_columns` lanes."""
         n_picks = int(max(self.shards.sizes.max(), self.test_targets.size))
         n_floats = linear.n_floats(self.n_outputs, n_columns)
-        if self._sparse_kernel() is touched.sparse_batch:
-            return n_floats + touched.n_sums(self.dim), n_picks + self.features.shape[1]
+        if self._sparse_kernel() is sparse_gradients.sparse_batch:
+            return n_floats + sparse_gradients.n_sums(self.dim), n_picks + self.features.shape[1]
         return n_floats, n_picks
 
     def kernels(self) -> Kernels:
@@ -323,11 +323,11 @@ class LinearModel(CompiledProblem):
         if self.regularization > 0 or self.batch == 0:  # the term λx is dense
             return None
         if self.batch == 1:
-            return touched.sparse_gradient
+            return sparse_gradients.sparse_gradient
         n_rows, n_columns = self.features.shape
         # Above an eighth of the columns, listing them is slower than a dense pass.
         is_sparse = 8 * self.batch * self.features.nnz <= n_rows * n_columns
-        return touched.sparse_batch if is_sparse else None
+        return sparse_gradients.sparse_batch if is_sparse else None
 
     @property
     def label(self) -> str:
@@ -356,20 +356,20 @@ class Logistic(LinearModel):
 
     def _classes(self, data: Dataset) -> np.ndarray:
         """Return the two labels."""
-        found = _find_classes("Logistic", data)
-        if found.size > 2:
-            some = ", ".join(f"{label:g}" for label in found[:6])
+        classes = _find_classes("Logistic", data)
+        if classes.size > 2:
+            examples = ", ".join(f"{label:g}" for label in classes[:6])
             raise AsgradError(
-                f"Logistic: labels must have two classes, got {found.size}: "
-                f"{some}{', ...' if found.size > 6 else ''} in {data.name}. Binarize them, "
+                f"Logistic: labels must have two classes, got {classes.size}: "
+                f"{examples}{', ...' if classes.size > 6 else ''} in {data.name}. Binarize them, "
                 "for example with labels = np.where(labels == positive, 1, -1), or use "
                 "Softmax."
             )
-        return found
+        return classes
 
-    def _encode_targets(self, classes: np.ndarray, data: Dataset, which: str) -> np.ndarray:
+    def _encode_targets(self, classes: np.ndarray, data: Dataset, subset: str) -> np.ndarray:
         """Return the labels as ±1."""
-        return 2.0 * super()._encode_targets(classes, data, which) - 1.0
+        return 2.0 * super()._encode_targets(classes, data, subset) - 1.0
 
     def _label_notes(self, classes: np.ndarray, data: Dataset) -> list[str]:
         """Return a note on the mapping to ±1, unless the labels already are ±1."""
@@ -392,13 +392,13 @@ class Softmax(LinearModel):
 
     def _classes(self, data: Dataset) -> np.ndarray:
         """Return the sorted class labels; raise if the targets look continuous."""
-        found, n_rows = _find_classes("Softmax", data), data.targets.size
-        if 2 * found.size > n_rows and not (found == np.round(found)).all():
+        classes, n_rows = _find_classes("Softmax", data), data.targets.size
+        if 2 * classes.size > n_rows and not (classes == np.round(classes)).all():
             raise AsgradError(
-                f"Softmax: targets must be class labels, got {found.size} distinct real "
+                f"Softmax: targets must be class labels, got {classes.size} distinct real "
                 f"values in {n_rows} rows of {data.name}. Use LeastSquares for regression."
             )
-        return found
+        return classes
 
 
 class LeastSquares(LinearModel):

@@ -36,7 +36,7 @@ def _add_four(sums, a, at, step, table, row):
 
 @noinline
 def _forward(units, weights, n_in, n_out):
-    """Apply one linear layer. In `units` the outputs follow the inputs; in `weights` b follows W."""
+    """Apply one linear layer. `units` holds inputs, then outputs; `weights` holds W, then b."""
     inputs, outputs = units[: _TILE * n_in], units[_TILE * n_in : _TILE * (n_in + n_out)]
     table, sums = weights.reshape(n_in + 1, n_out), outputs.reshape(_TILE, n_out)
     for r in range(_TILE):

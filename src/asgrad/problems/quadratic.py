@@ -59,7 +59,7 @@ def _tridiagonal_product(matrix, first, count, x, out):
 
     The dimension must be at least 2.
     """
-    dim, n_lanes = x.shape  # in the flat array, adjacent coordinates are n_lanes apart
+    dim, n_lanes = x.shape  # in the flat array, adjacent coordinates are n_lanes offsets
     diagonal, off_diagonal = matrix[0], matrix[1]
     flat, result = flattened(x), flattened(out)
     if first == 0:
@@ -130,7 +130,7 @@ def _evaluate(b, x, metrics, out):
 
 @inlined
 def _offset_of_b(layout, size, worker):
-    """Return the offset of b_worker in `values`, after `size` matrix entries. Worker n is the mean."""
+    """Return the offset of b_worker after `size` matrix entries. Worker n gives the mean."""
     return _MATRIX + size + (worker if layout[_N_B] > 1 else 0) * layout[_DIM]
 
 
@@ -322,8 +322,8 @@ class Tridiagonal(_Quadratic):
 
     def _solve(self, b: np.ndarray) -> np.ndarray:
         bands = np.full((2, self.dim), [[-0.25], [0.5]])
-        found: np.ndarray = solveh_banded(bands, b)
-        return found
+        solution: np.ndarray = solveh_banded(bands, b)
+        return solution
 
 
 class Quadratic(_Quadratic):
@@ -388,9 +388,9 @@ class Quadratic(_Quadratic):
         rotation = np.linalg.qr(rng.normal(size=(self.dim, self.dim)))[0]
         self.matrix = (rotation * eigenvalues) @ rotation.T
         self.matrix = 0.5 * self.matrix + 0.5 * self.matrix.T  # halve first to avoid overflow
-        apart = rng.normal(size=(self.n_workers, self.dim))
+        offsets = rng.normal(size=(self.n_workers, self.dim))
         with np.errstate(over="ignore"):
-            self.vectors = rng.normal(size=self.dim) + spread * (apart - apart.mean(axis=0))
+            self.vectors = rng.normal(size=self.dim) + spread * (offsets - offsets.mean(axis=0))
         if not (np.isfinite(self.vectors).all() and np.isfinite(self.matrix).all()):
             raise AsgradError(
                 "Quadratic: A or b overflows float64. Use smaller eigenvalues or heterogeneity."
@@ -413,5 +413,5 @@ class Quadratic(_Quadratic):
         return float(self.spectrum.min())
 
     def _solve(self, b: np.ndarray) -> np.ndarray:
-        found: np.ndarray = np.linalg.solve(self.matrix, b)
-        return found
+        solution: np.ndarray = np.linalg.solve(self.matrix, b)
+        return solution

@@ -104,7 +104,8 @@ def _four_reshuffled_rows(key, worker, size, position):
     side = np.int64(np.ceil(np.sqrt(size)))
     stream, position = job_stream(key, worker, -2 - epoch), position - epoch * size
     a, b, c, d = (
-        _pair(position, side), _pair(position + 1, side), _pair(position + 2, side), _pair(position + 3, side)
+        _pair(position, side), _pair(position + 1, side),
+        _pair(position + 2, side), _pair(position + 3, side)
     )  # fmt: skip
     for round_index in range(_FEISTEL_ROUNDS):
         a, b = (
@@ -116,8 +117,10 @@ def _four_reshuffled_rows(key, worker, size, position):
             _feistel_round(d, round_index, side, stream),
         )
     return (
-        _row_if_in_range(a, side, size, position), _row_if_in_range(b, side, size, position + 1),
-        _row_if_in_range(c, side, size, position + 2), _row_if_in_range(d, side, size, position + 3),
+        _row_if_in_range(a, side, size, position),
+        _row_if_in_range(b, side, size, position + 1),
+        _row_if_in_range(c, side, size, position + 2),
+        _row_if_in_range(d, side, size, position + 3),
     )  # fmt: skip
 
 

@@ -8,10 +8,10 @@ from asgrad.problems.base import PICKS_OFFSET
 from asgrad.problems.linear import (
     GRADIENT,
     LOGISTIC,
-    logistic_slope,
     accumulate_gradient,
-    softmax_slopes,
     compute_scores,
+    logistic_slope,
+    softmax_slopes,
 )
 from asgrad.problems.sampling import (
     FEATURES,
@@ -21,9 +21,9 @@ from asgrad.problems.sampling import (
     N_OUTPUTS,
     N_SHARDS,
     N_STORED,
+    cached_row,
     prefetch_rows,
     restore_picks,
-    cached_row,
     sample_batch,
 )
 
@@ -96,7 +96,9 @@ def sparse_batch(values, indices, layout, x, worker, draw, key, touched, out, sc
         _clear_sums(indices, starts, rows, sums, n_outputs)
     table, spread = x.reshape(n_features, n_outputs), sums.reshape(n_features, n_outputs)
     data, scale = (values, indices, layout), 1.0 / count
-    accumulate_gradient(data, table, shard, picks, count, scale, spread, spread, GRADIENT, scratch[:rest])
+    accumulate_gradient(
+        data, table, shard, picks, count, scale, spread, spread, GRADIENT, scratch[:rest]
+    )
     if n_outputs == 1:
         n_listed = _gather_nonzero(indices, starts, rows, sums, 1, listed, out)
     else:

@@ -1,4 +1,4 @@
-"""How long a job takes, a distribution each."""
+"""Worker time models: distributions of job durations, and network and failure conditions."""
 
 from asgrad._compat.names import deprecated_names
 from asgrad.times.base import AnyTimes, Clock, ScaledTimes, Times

@@ -1,4 +1,8 @@
-"""How long a job takes: given a worker, its draw and the moment it starts, the seconds."""
+"""Base classes of worker time models, and the `Clock` through which a run uses them.
+
+A time model maps a worker, a draw (the index of the worker's gradient) and a start time to the
+duration of a job in seconds.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,14 @@ import numpy as np
 from numba import types
 
 from asgrad._utils.registry import label
-from asgrad.errors import AsgradError, ArgumentTypeError, as_number, check_parameters, safe_ndim, short_repr
+from asgrad.errors import (
+    ArgumentTypeError,
+    AsgradError,
+    as_number,
+    check_parameters,
+    safe_ndim,
+    short_repr,
+)
 from asgrad.kernels import inlined, is_compiled
 from asgrad.kernels.random import Purpose, generator, job_stream, mix, stream_key
 from asgrad.trace import Tables
@@ -22,9 +33,9 @@ __all__ = [
     "CHANGES",
     "Changes",
     "Clock",
-    "PayloadSize",
     "LINK",
     "NO_SERVER_LINK",
+    "PayloadSize",
     "SECONDS",
     "SERVER_LINK",
     "Scale",
@@ -33,45 +44,46 @@ __all__ = [
     "Times",
     "check_scale",
     "endless_run_error",
+    "expand_scale",
     "invalid_duration_error",
     "restore_time_model",
-    "expand_scale",
     "worker_key",
 ]
 
 SECONDS = types.float64(
     types.float64[::1], types.float64, types.int64, types.int64, types.int64, types.float64
 )
-"""seconds(scales, shape, key, worker, draw, start): how long this job of this worker takes;
-infinity: it never ends."""
+"""Signature of seconds(scales, shape, key, worker, draw, start), which returns the duration of a
+job. Infinity means that the job never finishes.
+"""
 
-_ASKED_WORKERS = (0.0, 0.25, 0.5, 0.75, 1.0)  # by their place among all
-_ASKED_DRAWS = 3
+_PROBED_WORKERS = (0.0, 0.25, 0.5, 0.75, 1.0)  # quantiles of the worker index
+_PROBED_DRAWS = 3
 
 PayloadSize = Callable[[int, int], float]
-"""How many bytes a gradient takes on its way, from its dimension and the bytes of a number."""
+"""A function of the dimension and the item size that returns an encoded gradient's bytes."""
 Scale = float | str | Sequence[float]
-"""One number for all workers, one number each, "linear" (s_i = i) or "sqrt" (s_i = √i), i >= 1."""
+"""A number for all workers, one per worker, "linear" (s_i = i) or "sqrt" (s_i = √i), i >= 1."""
 
 
-# The phase that a worker is in, and until when.
+# A worker's current fast or slow phase, and when it ends.
 PHASES = np.dtype([("until", np.float64), ("began", np.float64), ("index", np.int64)])
-# A worker's link: seconds that a message occupies it each way, its latency, when it is free again;
-# and the list of the jobs whose gradients are on their way, as slots of the ledger.
+# A worker's link: the transfer time per message in each direction, the latency, the times at which
+# it is free again, and a linked list of the job slots whose gradients are in transit.
 LINK = np.dtype(
     [(name, np.float64) for name in ("download", "upload", "latency", "down_free", "up_free")]
     + [("head", np.int64), ("tail", np.int64)]
 )
-# The server's link, which all share, one way: seconds that a message occupies it, when it is free
-# again, whose message went last; and the list of those that wait for their turn, by their jobs'
-# slots in the ledger.
+# One direction of the server's shared link: the transfer time per message, the time at which it is
+# free again, the worker of the last message, and a linked list of the job slots that wait for it.
 SERVER_LINK = np.dtype(
     [(name, np.float64) for name in ("seconds", "free")]
     + [(name, np.int64) for name in ("worker", "head", "tail")]
 )
 NO_SERVER_LINK = np.array([(0.0, 0.0, -1, -1, -1)] * 2, SERVER_LINK)
-# How often a worker has gone or come back, and when it does: by mean times, of which the last
-# ended at `until`, or by moments that stand in a list.
+# A worker's outage state. `index` counts its failures and recoveries. Their times are either random
+# with means `uptime` and `downtime` (the last period ended at `until`), or listed in
+# `Changes.moments[first:end]`.
 CHANGES = np.dtype(
     [(name, np.float64) for name in ("uptime", "downtime", "until")]
     + [(name, np.int64) for name in ("index", "first", "end")]
@@ -79,21 +91,22 @@ CHANGES = np.dtype(
 
 
 class Slowing(NamedTuple):
-    """What makes some jobs take longer than others."""
+    """Parameters and state of the slowdowns applied by `Mixture` and `Phases`."""
 
     numbers: np.ndarray
-    """float64: share and factor of a mixture; factor, fast and slow mean times of phases."""
+    """float64 of shape (5,): the mixture's share and factor; the phases' factor and mean lengths.
+    """
     phases: np.ndarray
     """PHASES of shape (n_workers,); empty without phases."""
 
 
 class Changes(NamedTuple):
-    """When workers go and come back."""
+    """The schedule of worker failures and recoveries."""
 
     own: np.ndarray
-    """CHANGES of shape (n_workers,); empty where all stay."""
+    """CHANGES of shape (n_workers,); empty without outages."""
     moments: np.ndarray
-    """float64; empty where the times are random."""
+    """float64: the listed failure and recovery times; empty if they are random."""
 
 
 NO_SLOWING = Slowing(np.zeros(5), np.zeros(0, PHASES))
@@ -101,65 +114,67 @@ NO_CHANGES = Changes(np.zeros(0, CHANGES), np.zeros(0))
 
 
 class Clock(NamedTuple):
-    """Worker times made ready for a run of `n_workers` workers; the run owns what changes."""
+    """A time model and its conditions, instantiated for one run, which owns the mutable arrays."""
 
     scales: np.ndarray
-    """float64, s_i of every worker."""
+    """float64: the scale s_i of each worker."""
     shape: float
-    """A second parameter of the distribution, where it has one."""
+    """The distribution's shape parameter, if it has one."""
     key: int
-    """The random stream."""
+    """Key of the random stream."""
     seconds: Callable
-    """See `SECONDS`; compiled, or a Python function."""
+    """The duration function, compiled or in Python; see `SECONDS`."""
     slowing: Slowing = NO_SLOWING
     links: np.ndarray = np.zeros(0, LINK)
-    """Empty where messages take no time."""
+    """LINK of shape (n_workers,); empty if communication is instantaneous."""
     server: np.ndarray = NO_SERVER_LINK
-    """SERVER_LINK of shape (2,): to the workers, and from them."""
+    """SERVER_LINK of shape (2,): the downlink and the uplink."""
     changes: Changes = NO_CHANGES
     names: tuple[str, ...] = ()
-    """What the workers are called; none if they are numbers from 0."""
+    """The worker names; empty if workers are numbered from 0."""
 
 
 class AnyTimes(ABC):
-    """How long each job takes, compiled or in plain Python (`Times`)."""
+    """Base class of all worker time models, compiled (`ScaledTimes`) or in Python (`Times`)."""
 
     name: ClassVar[str] = ""
 
     @abstractmethod
     def begin(self, n_workers: int, seed: int) -> Clock:
-        """Return the clock of a run; random times follow from `seed`."""
+        """Return the clock for a run with `n_workers` workers and the given random `seed`."""
 
     def sized(self, code: PayloadSize, dim: int | None = None, itemsize: int = 8) -> AnyTimes:
-        """Return the times where messages have the bytes that are left open, as far as known.
+        """Return the time model with unspecified message sizes filled in, where possible.
 
         Parameters
         ----------
         code : callable
-            Of how many bytes a gradient's code is, code(dim, itemsize).
-        dim, itemsize : int
-            How many numbers a model has, if that is known, and their bytes.
+            code(dim, itemsize) returns the size of an encoded gradient in bytes.
+        dim : int, optional
+            Number of model parameters, if known.
+        itemsize : int
+            Bytes per parameter.
         """
         return self
 
     @property
     def label(self) -> str:
-        """The times with their parameters, as the command line takes them."""
+        """The spec string of the time model, as accepted by the command line."""
         return label(self)
 
     @property
     def things(self) -> tuple[Any, ...]:
-        """The times, and the conditions under which they are."""
+        """The time model followed by its conditions."""
         return (self,)
 
 
 class Times(AnyTimes):
-    """How long each job takes. Subclass it, with `seconds`, for worker times of your own.
+    """Base class for user-defined worker times. Subclass it and implement `seconds`.
 
-    `seconds` must answer the same when asked again; what it remembers of earlier jobs it keeps by
-    worker and draw. Infinity is a job that never ends: its worker hangs until the job is called
-    off, or the worker goes. Random times take a further parameter `rng`, a
-    `numpy.random.Generator` that is fixed by the run's seed, the worker and the draw:
+    `seconds` must return the same value when it is called again with the same arguments, so any
+    state must be keyed by worker and draw. A duration of infinity makes the worker hang until the
+    job is cancelled or the worker fails. For random times add a parameter `rng`. It receives a
+    `numpy.random.Generator` seeded from the run's seed, the worker and the draw:
 
         def seconds(self, worker, draw, start, rng):
             return rng.exponential(worker + 1)
@@ -167,59 +182,71 @@ class Times(AnyTimes):
 
     @abstractmethod
     def seconds(self, worker: int, draw: int, start: float) -> float:
-        """Return how many seconds a job of `worker` takes if it starts at `start`.
+        """Return the duration of a job in seconds.
 
-        `draw` counts the worker's gradients from 0: the job begins with this one.
+        Parameters
+        ----------
+        worker : int
+            Index of the worker, from 0.
+        draw : int
+            Index of the job's first gradient among the worker's gradients, from 0.
+        start : float
+            Start time of the job in seconds.
         """
 
     def begin(self, n_workers: int, seed: int) -> Clock:
-        """Return the clock of a run; random times follow from `seed`.
+        """Return the clock for a run with `n_workers` workers and the given random `seed`.
 
         Raises
         ------
         AsgradError
-            If the times come from a random generator of their own, which no seed fixes.
+            If `seconds` is not reproducible, for example because it uses an unseeded generator.
         """
         takes_rng = _takes_rng(self.seconds)
         named = ("rng",) if takes_rng else ()
-        owner, given = type(self).__name__, ("worker", "draw", "start")
-        check_parameters(owner, "seconds", self.seconds, *given, named=named)
+        caller, positional = type(self).__name__, ("worker", "draw", "start")
+        check_parameters(caller, "seconds", self.seconds, *positional, named=named)
 
         def seconds(
             scales: np.ndarray, shape: float, key: int, worker: int, draw: int, start: float
         ) -> float:
-            more = {}
+            keywords = {}
             if takes_rng:
-                more["rng"] = generator(job_stream(key, worker, draw))
-            found = self.seconds(int(worker), int(draw), float(start), **more)
-            return as_number(type(self).__name__, f"seconds of worker {worker}, draw {draw}", found)
+                keywords["rng"] = generator(job_stream(key, worker, draw))
+            duration = self.seconds(int(worker), int(draw), float(start), **keywords)
+            return as_number(
+                type(self).__name__, f"seconds of worker {worker}, draw {draw}", duration
+            )
 
         clock = Clock(np.ones(n_workers), 0.0, stream_key(seed, Purpose.TIMES), seconds)
-        for worker in sorted({round(share * (n_workers - 1)) for share in _ASKED_WORKERS}):
-            for draw in range(_ASKED_DRAWS):
-                self._check_repetition(clock, worker, draw)
+        for worker in sorted({round(quantile * (n_workers - 1)) for quantile in _PROBED_WORKERS}):
+            for draw in range(_PROBED_DRAWS):
+                self._check_reproducible(clock, worker, draw)
         return clock
 
-    def _check_repetition(self, clock: Clock, worker: int, draw: int) -> None:
-        """Refuse times that are others when they are asked for again."""
+    def _check_reproducible(self, clock: Clock, worker: int, draw: int) -> None:
+        """Raise if repeated calls of `seconds` with the same arguments return different values."""
         try:
-            # Several times, since integers that are drawn at random may agree by chance.
-            answers = [clock.seconds(*clock[:3], worker, draw, 0.0) for _ in range(4)]
-        except Exception:  # if the run gets there, it shows
+            # Call four times, because two random integers can coincide.
+            durations = [clock.seconds(*clock[:3], worker, draw, 0.0) for _ in range(4)]
+        except Exception:  # the run reports the error if it reaches this job
             return
-        if not np.array_equal(answers, answers[:1] * 4, equal_nan=True):
-            other = next(answer for answer in answers if answer != answers[0])
+        if not np.array_equal(durations, durations[:1] * 4, equal_nan=True):
+            other = next(duration for duration in durations if duration != durations[0])
             raise AsgradError(
-                f"{type(self).__name__}: seconds(worker={worker}, draw={draw}, start=0.0) must "
-                f"answer the same when asked again, got {answers[0]:g}, then {other:g}; draw "
-                "random times from a parameter `rng`, which seconds is then given, and keep what "
-                "it remembers by worker and draw."
+                f"{type(self).__name__}: seconds(worker={worker}, draw={draw}, start=0.0) "
+                f"must return the same value on every call, got {durations[0]:g}, then "
+                f"{other:g}. For random times add a parameter `rng` and draw from it; key any "
+                "state by worker and draw."
             )
 
 
 def restore_time_model(clock: Clock, past: Callable[[], Tables] | None) -> None:
-    """Ask a user's times again, in their order, for the jobs of a run that goes on: they may go by
-    what they have answered."""
+    """Rebuild the state of a user-defined time model when a run is resumed.
+
+    Calls `seconds` again for every past job, in order of start time, because later durations may
+    depend on earlier calls. `past` returns the tables of the run so far, or is None for a new run.
+    """
     if past is None or is_compiled(clock.seconds):
         return
     worker, _, draw, _, start_time, *_ = past().jobs
@@ -228,22 +255,22 @@ def restore_time_model(clock: Clock, past: Callable[[], Tables] | None) -> None:
 
 
 def _takes_rng(seconds: Callable) -> bool:
-    """Whether a user's function has a parameter `rng`."""
+    """Return True if a user's function has a parameter named `rng`."""
     try:
         return "rng" in inspect.signature(seconds).parameters
-    except (TypeError, ValueError):  # no function, or one written in another language
+    except (TypeError, ValueError):  # not callable, or implemented in C
         return False
 
 
 @dataclass(frozen=True, repr=False)
 class ScaledTimes(AnyTimes):
-    """A distribution with a scale s_i for every worker; concrete classes choose the kernel.
+    """Base class of compiled distributions with a scale s_i per worker. Subclasses set `kernel`.
 
     Parameters
     ----------
     scale : float, sequence of float, "linear" or "sqrt"
-        s_i, mostly in seconds: one number for all workers, or one each, on the command line as in
-        `exponential:scale=1/2/5`; "linear" is s_i = i, "sqrt" is s_i = √i, i = 1, …, n.
+        s_i, usually in seconds: one number for all workers, or one per worker (on the command line
+        `exponential:scale=1/2/5`). "linear" is s_i = i and "sqrt" is s_i = √i, i = 1, …, n.
     """
 
     scale: Scale = "linear"
@@ -254,13 +281,15 @@ class ScaledTimes(AnyTimes):
         object.__setattr__(self, "scale", check_scale(type(self).__name__, "scale", self.scale))
 
     def __repr__(self) -> str:
-        """The parameters; many scales in short."""
-        said = (f"{each.name}={short_repr(getattr(self, each.name))}" for each in fields(self))
-        return f"{type(self).__name__}({', '.join(said)})"
+        """Return the class name and parameters, with long lists of scales abbreviated."""
+        arguments = (
+            f"{field.name}={short_repr(getattr(self, field.name))}" for field in fields(self)
+        )
+        return f"{type(self).__name__}({', '.join(arguments)})"
 
     @property
     def shape(self) -> float:
-        """The distribution's second parameter."""
+        """The distribution's shape parameter; 0 if it has none."""
         return 0.0
 
     def scales(self, n_workers: int) -> np.ndarray:
@@ -268,7 +297,7 @@ class ScaledTimes(AnyTimes):
         return expand_scale(type(self).__name__, "scale", self.scale, n_workers)
 
     def begin(self, n_workers: int, seed: int) -> Clock:
-        """Return the clock of a run; random times follow from `seed`."""
+        """Return the clock for a run with `n_workers` workers and the given random `seed`."""
         kernel: Any = getattr(type(self), "kernel", None)
         if kernel is None:
             raise ArgumentTypeError(
@@ -282,9 +311,13 @@ class ScaledTimes(AnyTimes):
 
 
 def expand_scale(
-    owner: str, name: str, scale: Scale, n_workers: int, *, infinite: bool = False
+    caller: str, name: str, scale: Scale, n_workers: int, *, infinite: bool = False
 ) -> np.ndarray:
-    """Return a scale as one number a worker, float64 of shape (n_workers,)."""
+    """Expand a scale to one number per worker, float64 of shape (n_workers,).
+
+    The values must be >= 0, and finite unless `infinite` is set. `caller` and `name` identify the
+    parameter in error messages.
+    """
     index = np.arange(1, n_workers + 1, dtype=np.float64)
     if isinstance(scale, str):
         scales = index if scale == "linear" else np.sqrt(index)
@@ -294,53 +327,55 @@ def expand_scale(
         scales = np.full(n_workers, float(scale))  # type: ignore[arg-type]
     if scales.shape != (n_workers,):
         raise AsgradError(
-            f"{owner}: {name} must hold one number for each of the {n_workers} workers, "
+            f"{caller}: {name} must hold one number for each of the {n_workers} workers, "
             f"got {scales.size}."
         )
-    good = (scales >= 0) & (np.isfinite(scales) | infinite)
-    if not good.all():
-        worker = int(np.argmin(good))
+    is_valid = (scales >= 0) & (np.isfinite(scales) | infinite)
+    if not is_valid.all():
+        worker = int(np.argmin(is_valid))
         rule = ">= 0" if infinite else "finite and >= 0"
         raise AsgradError(
-            f"{owner}: {name} must be {rule}, got {scales[worker]:g} for worker {worker}."
+            f"{caller}: {name} must be {rule}, got {scales[worker]:g} for worker {worker}."
         )
     return scales
 
 
-def check_scale(owner: str, name: str, scale: Any) -> Scale:
-    """Return a scale as a word, a number, or a tuple of numbers."""
+def check_scale(caller: str, name: str, scale: Any) -> Scale:
+    """Validate a scale and return it as a string, a number or a tuple of numbers."""
     if isinstance(scale, str):
         if scale not in ("linear", "sqrt"):
             raise AsgradError(
-                f"{owner}: {name} must be a number, a number for every worker, 'linear' or 'sqrt', "
-                f"got {short_repr(scale)}."
+                f"{caller}: {name} must be a number, one number per worker, 'linear' or "
+                f"'sqrt', got {short_repr(scale)}."
             )
         return scale
     if safe_ndim(scale) == 0:
-        return as_number(owner, name, scale)
+        return as_number(caller, name, scale)
     if safe_ndim(scale) > 1:
-        raise ArgumentTypeError(f"{owner}: {name} must hold one number a worker, got {short_repr(scale)}.")
-    return tuple(as_number(owner, name, number) for number in scale)
+        raise ArgumentTypeError(
+            f"{caller}: {name} must hold one number per worker, got {short_repr(scale)}."
+        )
+    return tuple(as_number(caller, name, number) for number in scale)
 
 
 @inlined
 def worker_key(key, worker):
-    """Return the stream of one worker's times; its numbers are indexed by the draw."""
+    """Return the key of a worker's random stream of durations, which is indexed by draw."""
     return np.int64(mix(key, worker))
 
 
 def invalid_duration_error(times: AnyTimes, seconds: float, worker: int, draw: int) -> AsgradError:
-    """Return the error for a job's time that is none."""
+    """Return the error for a negative or NaN job duration."""
     return AsgradError(
-        f"{type(times).__name__}: the time of a job must be >= 0, got {seconds:g} for worker "
-        f"{worker}. It was asked for draw {draw}."
+        f"{type(times).__name__}: the duration of a job must be >= 0, got {seconds:g} for "
+        f"worker {worker}, draw {draw}."
     )
 
 
 def endless_run_error(times: AnyTimes, now: float) -> AsgradError:
-    """Return the error for a run that waits for jobs of which none will ever end."""
+    """Return the error for a run in which no job in flight will ever finish."""
     return AsgradError(
-        f"{type(times).__name__}: at least one job must end, but after {now:g} s none that is "
-        "under way ever does: their times are infinite, or too large to be added up; set "
-        "until_time, or let a worker answer."
+        f"{type(times).__name__}: after {now:g} s no job in flight will ever finish, because "
+        "their durations are infinite or overflow. Set until_time, or give at least one "
+        "worker a finite duration."
     )

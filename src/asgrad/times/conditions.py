@@ -1,63 +1,63 @@
-"""What workers meet beside the time that a gradient takes: links, outages, slow phases."""
+"""Conditions that modify a time model (links, outages, slowdowns), and the parser of time specs."""
 
 from __future__ import annotations
 
 import re
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
-from importlib import import_module
 from pathlib import Path
-from types import ModuleType
 from typing import Any, ClassVar
 
-from asgrad._utils.registry import build, catalogue, label, split
-from asgrad.errors import AsgradError, ArgumentTypeError, check_type, short_repr
+from asgrad._utils.registry import build, catalogue, exporting_package, label, split
+from asgrad.errors import ArgumentTypeError, AsgradError, check_type, short_repr
 from asgrad.times.base import AnyTimes, Clock, PayloadSize, ScaledTimes
 from asgrad.times.measured import Measured, measured_at
 
-_REMEDY = (
-    "ag.times.Fixed([1, 2, 5]), or a text such as 'linear' or 'linear+outages:uptime=100', or the "
-    "path of a recorded run, which trace.save writes, or of a table"
+_EXAMPLE = (
+    "ag.times.Fixed([1, 2, 5]), a string such as 'linear' or 'linear+outages:uptime=100', or "
+    "the path of a saved trace or of a table of times"
 )
 
 
 class Condition(ABC):
-    """One thing that workers meet beside the time that a gradient takes; a part of worker times."""
+    """Base class of effects added to a time model, such as communication delays or outages."""
 
     name: ClassVar[str] = ""
     about: ClassVar[str] = ""
-    """Worker times take one condition about each thing."""
+    """The condition's category. A time model accepts one condition per category."""
 
     @abstractmethod
     def add_to(self, clock: Clock, n_workers: int) -> Clock:
-        """Return the clock with this condition, for a run of `n_workers` workers."""
+        """Return `clock` with this condition applied, for a run with `n_workers` workers."""
 
     def sized(self, code: PayloadSize, dim: int | None, itemsize: int) -> Condition:
-        """Return the same where messages have the bytes that are left open, as far as known."""
+        """Return the condition with unspecified message sizes filled in; see `AnyTimes.sized`."""
         return self
 
     def called(self, names: tuple[str, ...]) -> Condition:
-        """Return the same for workers that have such names in the table of their times."""
+        """Return the condition for workers that have the given names in a table of times."""
         return self
 
     @property
     def label(self) -> str:
-        """The condition with its parameters, as the command line takes it."""
+        """The spec string of the condition, as accepted by the command line."""
         return label(self)
 
 
 @dataclass(frozen=True)
 class Conditions(AnyTimes):
-    """Worker times under conditions: links to the server, outages, phases, mixtures.
+    """A time model combined with conditions: links, outages, phases or mixtures.
 
-    As a text TIMES+CONDITION+…, "linear:scale=sqrt+links:latency=0.1+outages:uptime=100".
+    The spec string is TIMES+CONDITION+…, for example
+    "linear:scale=sqrt+links:latency=0.1+outages:uptime=100".
 
     Parameters
     ----------
-    times : worker times
-        How long a gradient takes where no condition makes it longer.
-    conditions : conditions
-        `Links`, `Outages`, `ScheduledOutages`, `Availability`, `Phases`, `Mixture`; one of each kind at most.
+    times : AnyTimes
+        The computation time of a gradient before any condition applies.
+    conditions : tuple of Condition
+        At most one each of `Links`, `Phases` and `Mixture`, and at most one of `Outages`,
+        `ScheduledOutages` and `Availability`.
     """
 
     times: AnyTimes
@@ -69,37 +69,37 @@ class Conditions(AnyTimes):
             raise ArgumentTypeError("Conditions: times must be worker times without conditions.")
         if not isinstance(self.conditions, tuple | list):
             raise ArgumentTypeError(
-                f"Conditions: conditions must be several, as in (ag.times.Outages(100),), got "
-                f"{short_repr(self.conditions)}."
+                "Conditions: conditions must be a tuple or list, such as "
+                f"(ag.times.Outages(100),), got {short_repr(self.conditions)}."
             )
         object.__setattr__(self, "conditions", tuple(self.conditions))
-        taken: dict[str, Condition] = {}
+        by_category: dict[str, Condition] = {}
         for condition in self.conditions:
             check_type("Conditions", "a condition", condition, Condition, "ag.times.Outages(100)")
-            if condition.about in taken:
+            if condition.about in by_category:
                 raise AsgradError(
-                    f"Conditions: {taken[condition.about].name!r} and {condition.name!r} are both "
-                    f"about {condition.about}; give one of them."
+                    f"Conditions: {by_category[condition.about].name!r} and {condition.name!r} "
+                    f"both model {condition.about}. Use only one of them."
                 )
-            taken[condition.about] = condition
+            by_category[condition.about] = condition
 
     @property
     def label(self) -> str:
-        """The times and their conditions, as the command line takes them."""
+        """The spec string of the time model and its conditions, as accepted by the command line."""
         return "+".join([self.times.label, *(condition.label for condition in self.conditions)])
 
     @property
     def things(self) -> tuple[Any, ...]:
-        """The times, and the conditions under which they are."""
+        """The time model followed by its conditions."""
         return (self.times, *self.conditions)
 
     def sized(self, code: PayloadSize, dim: int | None = None, itemsize: int = 8) -> Conditions:
-        """Return the times where messages have the bytes that are left open, as far as known."""
+        """Return a copy with unspecified message sizes filled in; see `AnyTimes.sized`."""
         sized = tuple(condition.sized(code, dim, itemsize) for condition in self.conditions)
         return Conditions(self.times, sized)
 
     def begin(self, n_workers: int, seed: int) -> Clock:
-        """Return the clock of a run; all that is random follows from `seed`."""
+        """Return the clock for a run with `n_workers` workers and the given random `seed`."""
         clock = self.times.begin(n_workers, seed)
         for condition in self.conditions:
             clock = condition.called(clock.names).add_to(clock, n_workers)
@@ -107,25 +107,31 @@ class Conditions(AnyTimes):
 
 
 def parse_times(owner: str, said: Any) -> AnyTimes:
-    """Return the worker times that an argument is: an object, a text, or a tuple with conditions.
+    """Return the time model that an argument describes.
 
-    The path of a recorded run or of a table stands for what was measured there, unless it is the
-    name of worker times.
+    Parameters
+    ----------
+    owner : str
+        Name of the calling function, which prefixes error messages.
+    said : AnyTimes, str, path or tuple
+        A time model, a spec string, or a tuple of a time model and conditions. The path of a
+        recorded run or of a table gives the times measured there. A built-in name takes precedence
+        over a path.
 
     Raises
     ------
     AsgradError
-        If a name or a parameter is unknown, a value is refused, or it is none.
+        If a name or parameter is unknown, a value is invalid, or the argument has another type.
     """
-    parts = _parts(owner, said)
+    parts = _parse_parts(owner, said)
     if len(parts) == 1 and isinstance(parts[0], AnyTimes):
         return parts[0]
     if parts and isinstance(parts[0], Condition):
         raise AsgradError(
-            f"{owner}: times {short_repr(said)}: {parts[0].name!r} is a condition; it follows worker "
-            f"times, as in linear+{parts[0].name}."
+            f"{owner}: times {short_repr(said)}: {parts[0].name!r} is a condition and must "
+            f"follow a time model, as in linear+{parts[0].name}."
         )
-    check_type(owner, "times", parts[0] if parts else said, AnyTimes, _REMEDY)
+    check_type(owner, "times", parts[0] if parts else said, AnyTimes, _EXAMPLE)
     for part in parts[1:]:
         check_type(owner, "a condition", part, Condition, "ag.times.Outages(100)")
     first, rest = parts[0], tuple(parts[1:])
@@ -135,7 +141,7 @@ def parse_times(owner: str, said: Any) -> AnyTimes:
 
 
 def known_workers(times: AnyTimes) -> int | None:
-    """Return of how many workers times are, if they say so: those that were measured, or listed."""
+    """Return the number of workers that measured or listed times imply, otherwise None."""
     inner = times.times if isinstance(times, Conditions) else times
     if isinstance(inner, Measured):
         return inner.n_workers
@@ -144,40 +150,40 @@ def known_workers(times: AnyTimes) -> int | None:
     return None
 
 
-def _parts(owner: str, said: Any) -> list[Any]:
-    """Return the objects that an argument consists of."""
-    if isinstance(said, tuple):
-        return [part for each in said for part in _parts(owner, each)]
-    if isinstance(said, Path):
-        return [measured_at(said) or said]
-    if not isinstance(said, str):
-        return [said]
-    room = import_module("asgrad.times")
-    texts = [text.strip() for text in split(said, r"\+(?![\d.])")]
-    if not said.strip():
+def _parse_parts(caller: str, spec: object) -> list[Any]:
+    """Return the time models and conditions in an argument. Other values pass through."""
+    if isinstance(spec, tuple):
+        return [part for item in spec for part in _parse_parts(caller, item)]
+    if isinstance(spec, Path):
+        return [measured_at(spec) or spec]
+    if not isinstance(spec, str):
+        return [spec]
+    texts = [text.strip() for text in split(spec, r"\+(?![\d.])")]
+    if not spec.strip():
         raise AsgradError(
-            f"{owner}: times must say something, such as 'linear', got {short_repr(said)}."
+            f"{caller}: times must name a time model, such as 'linear', got {short_repr(spec)}."
         )
     if not all(texts):
-        raise AsgradError(f"{owner}: times {short_repr(said)}: a '+' joins two parts; one is missing.")
-    return [_part(owner, room, text) for text in texts]
+        raise AsgradError(f"{caller}: times {short_repr(spec)}: '+' needs a part on each side.")
+    return [_parse_part(caller, text) for text in texts]
 
 
-def _part(owner: str, room: ModuleType, text: str) -> Any:
-    """Return the object that one name, or one path, stands for."""
+def _parse_part(caller: str, text: str) -> Any:
+    """Return the time model or condition that a single spec string or path describes."""
+    package = exporting_package(AnyTimes)
     name = text.partition(":")[0].strip()
-    if name not in catalogue(room):
+    if name not in catalogue(package):
         if (measured := measured_at(text)) is not None:
             return measured
         if re.fullmatch(r"[\d.]+([,;/ ]+[\d.]+)*", text):
             seconds = "/".join(re.findall(r"[\d.]+", text))
             raise AsgradError(
-                f"{owner}: times must say what the numbers are: seconds for each worker are "
-                f"fixed:{seconds}, got {short_repr(text)}."
+                f"{caller}: times must name a time model, got {short_repr(text)}. For constant "
+                f"seconds per worker, use fixed:{seconds}."
             )
         if "/" in name or "." in name:
             raise AsgradError(
-                f"{owner}: times: no recorded run or table at {short_repr(text)}. A path with a + in it "
-                'is written from-table:"PATH", or from-run:"PATH".'
+                f"{caller}: times: no recorded run or table at {short_repr(text)}. If the path "
+                'contains a +, write from-table:"PATH" or from-run:"PATH".'
             )
-    return build("worker times", room, text)
+    return build("worker times", package, text)

@@ -1,4 +1,4 @@
-"""Times that never vary."""
+"""Deterministic worker times."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from asgrad.times.base import SECONDS, Scale, ScaledTimes, expand_scale
 
 @compiled(SECONDS)
 def _seconds(scales, shape, key, worker, draw, start):
-    """s_i."""
+    """Return the constant duration s_i."""
     return scales[worker]
 
 
 @dataclass(frozen=True, repr=False)
 class Fixed(ScaledTimes):
-    """Every job of worker i takes exactly s_i seconds; by default all take 1.
+    """Every job of worker i takes exactly s_i seconds (default: 1).
 
     Parameters
     ----------
     scale : float, sequence of float, "linear" or "sqrt"
-        s_i in seconds, >= 0. Infinity: the worker never answers.
+        s_i in seconds, >= 0. Infinity means that the worker never responds.
     """
 
     scale: Scale = 1.0
@@ -39,7 +39,7 @@ class Fixed(ScaledTimes):
 
 @dataclass(frozen=True, repr=False)
 class Linear(Fixed):
-    """Worker i = 1, ..., n takes s_i = i seconds for every job."""
+    """Worker i = 1, ..., n takes s_i = i seconds per job."""
 
     scale: Scale = "linear"
 
@@ -48,7 +48,7 @@ class Linear(Fixed):
 
 @dataclass(frozen=True, repr=False)
 class Sqrt(Fixed):
-    """Worker i = 1, ..., n takes s_i = √i seconds for every job."""
+    """Worker i = 1, ..., n takes s_i = √i seconds per job."""
 
     scale: Scale = "sqrt"
 

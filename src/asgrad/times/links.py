@@ -1,4 +1,7 @@
-"""Links: models and gradients take time on their way, beside the computation."""
+"""Communication delays: latency and bandwidth of the links between server and workers.
+
+Transfer times are computed when a message is sent, so a message needs no event but its arrival.
+"""
 
 from __future__ import annotations
 
@@ -22,74 +25,75 @@ from asgrad.times.base import (
 )
 from asgrad.times.conditions import Condition
 
-DOWN, UP = 0, 1  # the ways of the server's link: models, gradients
+DOWN, UP = 0, 1  # directions of the server's link: models go down, gradients go up
 
 
 @inlined
-def is_busy(server, way, now):
-    """Say whether a message has to wait for its turn on the server's link."""
-    return server[way]["head"] >= 0 or is_later(server[way]["free"], now)
+def is_busy(server, direction, now):
+    """Return True if a new message has to queue for the server's link in this direction."""
+    return server[direction]["head"] >= 0 or is_later(server[direction]["free"], now)
 
 
 @inlined
 def received_at(links, server, worker, now):
-    """Return when a model has reached its worker that goes now; the links are busy meanwhile.
+    """Send a model now: occupy the links and return the time at which it reaches the worker.
 
-    The server's link must be free. A message that waits for its worker's link has had its turn on
-    the server's: it holds up nobody else.
+    The server's link must be free. A message that waits for its worker's link has already passed
+    the server's link and blocks no other worker.
     """
     server[DOWN]["free"] = now + server[DOWN]["seconds"]
     server[DOWN]["worker"] = worker
-    alone = max(now, links[worker]["down_free"]) + links[worker]["download"]
-    links[worker]["down_free"] = max(alone, server[DOWN]["free"])
+    finish = max(now, links[worker]["down_free"]) + links[worker]["download"]
+    links[worker]["down_free"] = max(finish, server[DOWN]["free"])
     return links[worker]["down_free"] + links[worker]["latency"]
 
 
 @inlined
 def delivered_at(links, server, worker, now):
-    """Return when a gradient that goes now has reached the server, likewise."""
+    """Send a gradient now: occupy the links and return the time at which it reaches the server."""
     server[UP]["free"] = now + server[UP]["seconds"]
     server[UP]["worker"] = worker
-    alone = max(now, links[worker]["up_free"]) + links[worker]["upload"]
-    links[worker]["up_free"] = max(alone, server[UP]["free"])
+    finish = max(now, links[worker]["up_free"]) + links[worker]["upload"]
+    links[worker]["up_free"] = max(finish, server[UP]["free"])
     return links[worker]["up_free"] + links[worker]["latency"]
 
 
 @inlined
 def abort_transfers(links, server, worker, now):
-    """Free the links of what is on its way to and from a worker: the rest of it is not sent."""
+    """Abort all transfers to and from a worker and free the links that they occupy."""
     links[worker]["down_free"] = min(links[worker]["down_free"], now)
     links[worker]["up_free"] = min(links[worker]["up_free"], now)
-    for way in range(server.size):
-        if server[way]["worker"] == worker:
-            server[way]["free"] = min(server[way]["free"], now)
+    for direction in range(server.size):
+        if server[direction]["worker"] == worker:
+            server[direction]["free"] = min(server[direction]["free"], now)
 
 
 @dataclass(frozen=True)
 class Links(Condition):
-    """A model travels to its worker and a gradient back: latency + bytes/bandwidth each way.
+    """Sending a model or a gradient takes latency + bytes/bandwidth seconds.
 
-    A link carries one message at a time in each direction, the first first; latency does not occupy
-    it. The model of a job is sent when the job is assigned, while its worker may still compute
-    another; a gradient is sent while its worker computes its next job, if it has one. The server's
-    own link, where it has a bandwidth, carries the messages of all workers one after the other; one
-    that waits for its worker's link holds up no other. Of a job that is called off, or lost with
-    its worker, nothing more is sent: a message that waits gives up its turn, one that is on its way
-    is broken off, and whoever is next goes at once. To call a job off takes no time itself.
+    Each link carries one message at a time per direction, in FIFO order; latency does not occupy
+    it. Communication overlaps with computation: a model is sent when its job is assigned, and a
+    gradient is sent while the worker computes its next job. If the server's link has a finite
+    bandwidth, it carries the messages of all workers one at a time. A message that waits for its
+    worker's link blocks no other worker.
+
+    When a job is cancelled or its worker fails, its queued messages are dropped, a transfer in
+    progress is aborted, and the next message starts immediately. Cancelling takes no time.
 
     Parameters
     ----------
-    latency : Scale >= 0
-        Seconds each way: a number, one a worker, "linear" or "sqrt".
-    bandwidth : Scale > 0
-        Of every worker's link, in bytes a second; infinite by default.
+    latency : float, sequence of float, "linear" or "sqrt"
+        One-way latency in seconds, >= 0, for all workers or per worker.
+    bandwidth : float, sequence of float, "linear" or "sqrt"
+        Bandwidth of each worker's link in bytes per second, > 0. Infinite by default.
     server_bandwidth : float > 0
-        Of the link that all share.
+        Bandwidth of the server's shared link in bytes per second. Infinite by default.
     size : float >= 0, optional
-        Bytes of a model; `compare` and `train` know them, 8 or 4 for each of its numbers.
+        Size of a model in bytes. `compare` and `train` fill it in, with 8 or 4 bytes per parameter.
     upload : float >= 0, optional
-        Bytes of a gradient; by default those of the recipe's encoder's code, of as many numbers as
-        a model has (of 8 bytes, if `size` is given), or without an encoder those of a model.
+        Size of a gradient in bytes. The default is the payload size of the recipe's encoder, or the
+        model size without an encoder. If `size` is given, 8 bytes per parameter are assumed.
     """
 
     latency: Scale = 0.0
@@ -113,9 +117,9 @@ class Links(Condition):
                 check_positive("Links", name, getattr(self, name), zero=True)
 
     def sized(self, code: PayloadSize, dim: int | None, itemsize: int) -> Links:
-        """Return the same where messages have the bytes that are left open, as far as known."""
+        """Return a copy with `size` and `upload` filled in if possible; see `AnyTimes.sized`."""
         if self.bandwidth == self.server_bandwidth == math.inf:
-            return self  # bytes take no time
+            return self  # sizes do not matter
         size = self.size
         if size is not None:
             dim, itemsize = max(1, round(size / 8)), 8
@@ -129,7 +133,7 @@ class Links(Condition):
         return replace(self, size=size, upload=upload)
 
     def add_to(self, clock: Clock, n_workers: int) -> Clock:
-        """Return the clock with links."""
+        """Return `clock` with the workers' links and the server's link."""
         links = np.zeros(n_workers, LINK)
         bandwidth = expand_scale("Links", "bandwidth", self.bandwidth, n_workers, infinite=True)
         if not (bandwidth > 0).all():
@@ -137,7 +141,8 @@ class Links(Condition):
         limited = bool(np.isfinite(bandwidth).any()) or math.isfinite(self.server_bandwidth)
         if limited and self.size is None:
             raise AsgradError(
-                "Links: size must be given where a bandwidth is, the bytes of a model: 8 a number."
+                "Links: a finite bandwidth requires size, the model size in bytes (8 per "
+                "float64 parameter)."
             )
         size = self.size or 0.0
         upload = size if self.upload is None else self.upload

@@ -1,4 +1,4 @@
-"""Outages: workers are away for a while; the jobs that they have then are lost."""
+"""Worker outages: a worker goes offline for a while and loses its jobs."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import numpy as np
 from numba import typeof, types
 
 from asgrad._utils.text_io import read_csv
-from asgrad.errors import AsgradError, ArgumentTypeError, as_number, safe_ndim, short_repr
+from asgrad.errors import ArgumentTypeError, AsgradError, as_number, safe_ndim, short_repr
 from asgrad.kernels import compiled, inlined
 from asgrad.kernels.random import mix, uniform
 from asgrad.times.base import (
@@ -27,68 +27,68 @@ from asgrad.times.base import (
 )
 from asgrad.times.conditions import Condition
 
-_OF_OUTAGES = 1 << 52  # a stream beside that of the times
+_OUTAGE_STREAM = 1 << 52  # selects a random stream separate from that of the durations
 
 
 @inlined
 def next_change(changes, key, worker):
-    """Return when a worker will go, or come back, next; infinity if it stays as it is.
+    """Advance a worker's state and return the time of its next failure or recovery.
 
-    Change number 0 is its first going.
+    Change 0 is the first failure. The result is infinity if there are no more changes.
     """
-    own = changes.own[worker]
-    index = own["index"]
-    own["index"] = index + 1
+    state = changes.own[worker]
+    index = state["index"]
+    state["index"] = index + 1
     if changes.moments.size > 0:
-        place = own["first"] + index
-        return changes.moments[place] if place < own["end"] else np.inf
-    mean = own["uptime"] if index % 2 == 0 else own["downtime"]
-    stream = np.int64(mix(mix(key, _OF_OUTAGES), worker))
-    own["until"] -= mean * math.log(uniform(stream, index))
-    return own["until"]
+        position = state["first"] + index
+        return changes.moments[position] if position < state["end"] else np.inf
+    mean = state["uptime"] if index % 2 == 0 else state["downtime"]
+    stream = np.int64(mix(mix(key, _OUTAGE_STREAM), worker))
+    state["until"] -= mean * math.log(uniform(stream, index))
+    return state["until"]
 
 
 @compiled(types.int64(typeof(NO_CHANGES), types.int64, types.float64, *3 * (types.float64[::1],)))
-def _list_outages(changes, key, end, worker, begin, back):
-    """Write down the outages that begin by `end`, as far as there is room; return their number."""
+def _list_outages(changes, key, end, worker, begin, recovery):
+    """Record the outages that begin by `end`, as far as they fit; return their total count."""
     count = 0
-    for who in range(changes.own.size):
-        goes = next_change(changes, key, who)
-        while goes <= end and goes < np.inf:
-            returns = next_change(changes, key, who)
+    for index in range(changes.own.size):
+        fails_at = next_change(changes, key, index)
+        while fails_at <= end and fails_at < np.inf:
+            recovers_at = next_change(changes, key, index)
             if count < worker.size:
-                worker[count], begin[count], back[count] = who, goes, returns
+                worker[count], begin[count], recovery[count] = index, fails_at, recovers_at
             count += 1
-            goes = next_change(changes, key, who)
+            fails_at = next_change(changes, key, index)
     return count
 
 
 def outages_until(changes: Changes, key: int, end: float) -> np.ndarray:
-    """Return the outages that begin by `end`: worker, begin and end of each, (3, n_outages).
+    """Return the worker, start and end of each outage that begins by `end`, shape (3, n_outages).
 
-    They stand by worker, then by time. `changes` are those of a run that has not begun.
+    Outages are sorted by worker, then by time. `changes` must be in its initial state, and `key` is
+    the clock's random key.
     """
     size = 0
     while True:
-        found = np.empty((3, size))
-        size = _list_outages(changes._replace(own=changes.own.copy()), key, end, *found)
-        if size <= found.shape[1]:
-            return found
+        outages = np.empty((3, size))
+        size = _list_outages(changes._replace(own=changes.own.copy()), key, end, *outages)
+        if size <= outages.shape[1]:
+            return outages
 
 
 @dataclass(frozen=True)
 class Outages(Condition):
-    """Every worker is there for a while, then away for a while, by exponential times.
+    """Each worker fails and recovers after exponentially distributed times.
 
-    The jobs of a worker that goes are lost, also a gradient on its way; a method that assigns jobs
-    to any worker has others take them over, otherwise a worker gets one when it is back. A
-    worker's encoder forgets what it remembered.
+    A failing worker loses its jobs, including gradients in transit, and its encoder state is reset.
+    Methods that can assign a job to any worker reassign the lost jobs. Otherwise the worker gets a
+    new job when it recovers.
 
     Parameters
     ----------
-    uptime, downtime : Scale > 0
-        Mean time to failure and mean time to repair, in seconds: a number, one a worker, "linear"
-        or "sqrt".
+    uptime, downtime : float, sequence of float, "linear" or "sqrt"
+        Mean time to failure and mean time to repair in seconds, > 0, for all workers or per worker.
     """
 
     uptime: Scale = 100.0
@@ -102,28 +102,29 @@ class Outages(Condition):
             object.__setattr__(self, name, check_scale("Outages", name, getattr(self, name)))
 
     def add_to(self, clock: Clock, n_workers: int) -> Clock:
-        """Return the clock with outages."""
-        own = np.zeros(n_workers, CHANGES)
+        """Return `clock` with random outages."""
+        states = np.zeros(n_workers, CHANGES)
         for name in ("uptime", "downtime"):
             means = expand_scale("Outages", name, getattr(self, name), n_workers)
             if not (means > 0).all():
                 raise AsgradError(f"Outages: {name} must be > 0, got {means.min():g}.")
-            own[name] = means
-        return clock._replace(changes=Changes(own, np.empty(0)))
+            states[name] = means
+        return clock._replace(changes=Changes(states, np.empty(0)))
 
 
 @dataclass(frozen=True)
 class ScheduledOutages(Condition):
-    """Workers are away between given moments, in seconds.
+    """The given workers are offline during the given time intervals.
 
-    What becomes of their jobs `Outages` says.
+    See `Outages` for the effect on their jobs.
 
     Parameters
     ----------
-    workers : int >= 0, or several
-    begins, ends : float >= 0, or several
-        From when to when each is away, in seconds, one for each of `workers`, which may name a
-        worker more than once; one number holds for all. An infinite end: for good.
+    workers : int >= 0 or sequence of int
+        The worker of each outage. A worker may occur more than once.
+    begins, ends : float >= 0 or sequence of float
+        Start and end of each outage in seconds. A single number applies to all outages. An infinite
+        end makes the outage permanent.
     """
 
     workers: int | Sequence[int] = 0
@@ -138,45 +139,47 @@ class ScheduledOutages(Condition):
             value = getattr(self, name)
             if isinstance(value, str) or safe_ndim(value) > 1:
                 raise ArgumentTypeError(
-                    f"ScheduledOutages: {name} must be a number or several, got {short_repr(value)}."
+                    f"ScheduledOutages: {name} must be a number or a sequence of numbers, got "
+                    f"{short_repr(value)}."
                 )
             numbers = tuple(
-                as_number("ScheduledOutages", name, number) for number in _listed(value)
+                as_number("ScheduledOutages", name, number) for number in _as_tuple(value)
             )
-            if name == "workers":  # counted, so that a label says 3 and not 3.0
+            if name == "workers":  # so that the label shows 3, not 3.0
                 numbers = tuple(int(n) if n.is_integer() else n for n in map(float, numbers))
             if safe_ndim(value) == 1:
                 object.__setattr__(self, name, numbers)
         sizes = {len(column) for column in self._columns() if isinstance(column, tuple)}
         if len(sizes) > 1 or 0 in sizes:
             raise AsgradError(
-                "ScheduledOutages: workers, begins and ends must be equally many, or one for all, got "
+                "ScheduledOutages: workers, begins and ends must be single numbers or "
+                "sequences of equal length, got lengths "
                 f"{' and '.join(map(str, sorted(sizes)))}."
             )
 
     def add_to(self, clock: Clock, n_workers: int) -> Clock:
-        """Return the clock with these absences."""
+        """Return `clock` with the scheduled outages."""
         rows = np.transpose(np.broadcast_arrays(*map(np.atleast_1d, self._columns())))
         return clock._replace(
-            changes=_changes((("ScheduledOutages", *row) for row in rows), n_workers)
+            changes=_make_schedule((("ScheduledOutages", *row) for row in rows), n_workers)
         )
 
     def _columns(self) -> tuple[float | Sequence[float], ...]:
-        """Return the numbers as they are given."""
+        """Return (workers, begins, ends) without broadcasting."""
         return self.workers, self.begins, self.ends
 
 
 @dataclass(frozen=True)
 class Availability(Condition):
-    """Workers are away as an availability trace says, a CSV file of worker, begin and end.
+    """Workers are offline as listed in a CSV file with the columns worker, begin and end.
 
-    What becomes of their jobs `Outages` says.
+    See `Outages` for the effect on their jobs.
 
     Parameters
     ----------
     path : str
-        A file with the columns worker, begin, end, a row an absence, in seconds; an empty end: for
-        good. Workers count from 0, or are called what a table of times calls them.
+        The CSV file, with one row per outage and times in seconds. An empty end makes the outage
+        permanent. Workers are numbered from 0, or named as in the table of worker times.
     """
 
     path: str = ""
@@ -186,77 +189,77 @@ class Availability(Condition):
     _names: ClassVar[tuple[str, ...]] = ()
 
     def called(self, names: tuple[str, ...]) -> Availability:
-        """Return the same for workers that the file calls by these names."""
-        known = dataclasses.replace(self)
-        vars(known)["_names"] = names  # no parameter: it follows from the times
-        return known
+        """Return a copy that looks up the file's workers in `names`."""
+        named = dataclasses.replace(self)
+        vars(named)["_names"] = names  # not a dataclass field: it comes from the time model
+        return named
 
     def add_to(self, clock: Clock, n_workers: int) -> Clock:
-        """Return the clock with the absences of the file."""
-        return clock._replace(changes=_changes(self._rows(), n_workers))
+        """Return `clock` with the outages listed in the file."""
+        return clock._replace(changes=_make_schedule(self._read_rows(), n_workers))
 
-    def _rows(self) -> list[tuple[str, float, float, float]]:
-        """Read the file."""
+    def _read_rows(self) -> list[tuple[str, float, float, float]]:
+        """Return (source, worker, begin, end) for each row of the file."""
         if not isinstance(self.path, str | Path) or not str(self.path):
             raise AsgradError(
-                "Availability: say from which file: availability:path=away.csv, got "
-                f"{short_repr(self.path)}."
+                "Availability: path must name a CSV file, as in availability:path=away.csv, "
+                f"got {short_repr(self.path)}."
             )
         rows = []
-        for place, name, (begin, end) in read_csv(
+        for location, name, (begin, end) in read_csv(
             "Availability", self.path, "worker", ["begin", "end"]
         ):
-            owner = f"Availability: {place}"
+            source = f"Availability: {location}"
             if self._names and name not in self._names:
                 raise AsgradError(
-                    f"{owner}: worker must be one of the table of times, {short_repr(self._names)}, got "
-                    f"{name!r}."
+                    f"{source}: worker must be one of those in the table of times, "
+                    f"{short_repr(self._names)}, got {name!r}."
                 )
             try:
                 worker = self._names.index(name) if self._names else float(name)
-                rows.append((owner, worker, float(begin), float(end or math.inf)))
+                rows.append((source, worker, float(begin), float(end or math.inf)))
             except ValueError as error:
                 raise AsgradError(
-                    f"{owner}: worker, begin and end must be numbers, got "
+                    f"{source}: worker, begin and end must be numbers, got "
                     f"{short_repr([name, begin, end])}."
                 ) from error
         return rows
 
 
-def _listed(value: float | Sequence[float]) -> Sequence[float]:
-    """Return one number, or several, as a sequence."""
+def _as_tuple(value: float | Sequence[float]) -> Sequence[float]:
+    """Return a number or a sequence of numbers as a tuple."""
     return tuple(np.ravel(value).tolist())
 
 
-def _changes(rows: Iterable[Any], n_workers: int) -> Changes:
-    """Return the changes that absences come to: of every worker apart, rising.
+def _make_schedule(rows: Iterable[Any], n_workers: int) -> Changes:
+    """Validate outages and return them as a sorted schedule per worker.
 
-    Of each are given who says so, for errors, its worker, begin and end.
+    Each row is (source, worker, begin, end), where source prefixes error messages.
     """
-    absences: list[list[tuple[float, float, str]]] = [[] for _ in range(n_workers)]
-    for owner, worker, begin, end in rows:
+    outages: list[list[tuple[float, float, str]]] = [[] for _ in range(n_workers)]
+    for source, worker, begin, end in rows:
         if not (0 <= worker < n_workers and worker == int(worker)):
             raise AsgradError(
-                f"{owner}: worker must be an integer in [0, {n_workers - 1}], got {worker:g}."
+                f"{source}: worker must be an integer in [0, {n_workers - 1}], got {worker:g}."
             )
         if not (0 <= begin < end and begin < math.inf):
             raise AsgradError(
-                f"{owner}: an absence must begin at 0 or later and before it ends, got {begin:g} "
-                f"to {end:g} for worker {worker:g}."
+                f"{source}: an outage must satisfy 0 <= begin < end, got {begin:g} to {end:g} "
+                f"for worker {worker:g}."
             )
-        absences[int(worker)].append((begin, end, owner))
-    moments: list[float] = []
-    own = np.zeros(n_workers, CHANGES)
-    for worker, spans in enumerate(absences):
-        own["first"][worker] = len(moments)
+        outages[int(worker)].append((begin, end, source))
+    timestamps: list[float] = []
+    states = np.zeros(n_workers, CHANGES)
+    for worker, spans in enumerate(outages):
+        states["first"][worker] = len(timestamps)
         latest = -math.inf
-        for begin, end, owner in sorted(spans):
+        for begin, end, source in sorted(spans):
             if not begin > latest:
                 raise AsgradError(
-                    f"{owner}: absences of a worker must lie apart, got one at {begin:g} before "
-                    f"another's end, {latest:g}, for worker {worker}."
+                    f"{source}: a worker's outages must not overlap or touch, got one that "
+                    f"begins at {begin:g} and one that ends at {latest:g} for worker {worker}."
                 )
-            moments += [begin, end]
+            timestamps += [begin, end]
             latest = end
-        own["end"][worker] = len(moments)
-    return Changes(own, np.array([*moments, math.inf], float))
+        states["end"][worker] = len(timestamps)
+    return Changes(states, np.array([*timestamps, math.inf], float))

@@ -1,4 +1,4 @@
-"""Times that some jobs, or some while, take longer: mixtures, and slow and fast phases."""
+"""Random slowdowns of single jobs (`Mixture`) and of periods of time (`Phases`)."""
 
 from __future__ import annotations
 
@@ -14,58 +14,60 @@ from asgrad.kernels.random import mix, uniform
 from asgrad.times.base import Clock, Slowing
 from asgrad.times.conditions import Condition
 
-_OF_MIXTURE, _OF_PHASES = 1 << 50, 1 << 51  # streams beside that of the times
-_LONG = 4096.0  # cycles of a fast and a slow phase
+# These select random streams separate from that of the durations.
+_MIXTURE_STREAM, _PHASE_STREAM = 1 << 50, 1 << 51
+_RESTART_CYCLES = 4096.0  # the phase process restarts after this many mean cycles
 
 
 @inlined
-def _is_slow(phase, numbers, stream, start):
-    """Say whether a worker is slow at a moment; `phase` is where it was asked last.
+def _is_slow(phase, parameters, stream, start):
+    """Return True if a worker is in a slow phase at time `start`. `phase` caches the last query.
 
-    To go through all phases that a long job outlasts might take for ever. So they begin anew after
-    very many, slow for their share of the time; and still follow from the moment alone.
+    Stepping through every phase within a very long job could take arbitrarily long. The process
+    therefore restarts periodically from its stationary distribution, and the result still depends
+    only on the time.
     """
-    cycle = numbers[3] + numbers[4]
-    within = start % (_LONG * cycle)
+    cycle = parameters[3] + parameters[4]
+    within = start % (_RESTART_CYCLES * cycle)
     began = np.float64(start - within)
     if began > 0:
         stream = np.int64(mix(stream, began.view(np.int64)))
     if began != phase["began"]:
         phase["began"], phase["until"] = began, 0.0
-        phase["index"] = 2 if uniform(stream, 0) * cycle < numbers[4] else 1
-    while phase["until"] <= within:  # an even phase is fast
+        phase["index"] = 2 if uniform(stream, 0) * cycle < parameters[4] else 1
+    while phase["until"] <= within:  # even phases are fast
         phase["index"] += 1
-        mean = numbers[3] if phase["index"] % 2 == 0 else numbers[4]
+        mean = parameters[3] if phase["index"] % 2 == 0 else parameters[4]
         phase["until"] -= mean * math.log(uniform(stream, phase["index"]))
     return phase["index"] % 2 == 1
 
 
 @inlined
 def slowness(slowing, key, worker, draw, start):
-    """Return how many times longer a job takes that starts now; a worker's starts never fall."""
-    longer = 1.0
-    numbers, phases = slowing.numbers, slowing.phases
-    if numbers[0] > 0.0:
-        stream = np.int64(mix(mix(key, _OF_MIXTURE), worker))
-        if uniform(stream, draw) < numbers[0]:
-            longer = numbers[1]
+    """Return the slowdown factor of a job. A worker's start times must be nondecreasing."""
+    factor = 1.0
+    parameters, phases = slowing.numbers, slowing.phases
+    if parameters[0] > 0.0:
+        stream = np.int64(mix(mix(key, _MIXTURE_STREAM), worker))
+        if uniform(stream, draw) < parameters[0]:
+            factor = parameters[1]
     if phases.size > 0:
-        stream = np.int64(mix(mix(key, _OF_PHASES), worker))
-        if _is_slow(phases[worker], numbers, stream, start):
-            longer *= numbers[2]
-    return longer
+        stream = np.int64(mix(mix(key, _PHASE_STREAM), worker))
+        if _is_slow(phases[worker], parameters, stream, start):
+            factor *= parameters[2]
+    return factor
 
 
 @dataclass(frozen=True)
 class Mixture(Condition):
-    """A job takes k times as long with probability q: a mixture of a law and its multiple.
+    """Each job independently takes k times as long with probability q.
 
     Parameters
     ----------
     share : float in [0, 1]
-        q.
+        The probability q.
     factor : float > 0
-        k.
+        The slowdown factor k.
     """
 
     share: float = 0.1
@@ -79,7 +81,7 @@ class Mixture(Condition):
         check_positive("Mixture", "factor", self.factor)
 
     def add_to(self, clock: Clock, n_workers: int) -> Clock:
-        """Return the clock with longer jobs among the others."""
+        """Return `clock` with randomly slowed jobs."""
         numbers = clock.slowing.numbers.copy()
         numbers[:2] = self.share, self.factor
         return clock._replace(slowing=clock.slowing._replace(numbers=numbers))
@@ -87,18 +89,18 @@ class Mixture(Condition):
 
 @dataclass(frozen=True)
 class Phases(Condition):
-    """Every worker is fast for a while, then slow for a while; a job's time is set at its start.
+    """Each worker alternates between fast and slow phases of exponentially distributed length.
 
-    The phases follow one another by exponential times, of each worker by itself; all begin fast. A
-    job that starts in a slow phase takes k times as long, whatever comes after. Every 4096
-    cycles a worker's phase is drawn anew, by the shares of the time.
+    Workers are independent and start in a fast phase. A job that starts in a slow phase takes k
+    times as long, even if the phase ends earlier. Every 4096 mean cycles, a worker's phase is
+    redrawn from the stationary distribution.
 
     Parameters
     ----------
     factor : float > 0
-        k.
+        The slowdown factor k.
     fast_time, slow_time : float > 0
-        The mean lengths of the phases, in seconds.
+        Mean lengths of the fast and slow phases, in seconds.
     """
 
     factor: float = 5.0
@@ -113,7 +115,7 @@ class Phases(Condition):
             check_positive("Phases", name, getattr(self, name))
 
     def add_to(self, clock: Clock, n_workers: int) -> Clock:
-        """Return the clock with slow phases."""
+        """Return `clock` with fast and slow phases."""
         numbers = clock.slowing.numbers.copy()
         numbers[2:5] = self.factor, self.fast_time, self.slow_time
         phases = np.zeros(n_workers, clock.slowing.phases.dtype)

@@ -1,4 +1,7 @@
-"""Times drawn anew for every job, all from one stream per worker."""
+"""Random worker times, sampled independently for each job from one random stream per worker.
+
+Every distribution takes the parameter `scale`, the s_i of `ScaledTimes`.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +16,8 @@ from asgrad.kernels import compiled, inlined
 from asgrad.kernels.random import mix, normal, uniform
 from asgrad.times.base import SECONDS, ScaledTimes, worker_key
 
-# Po(μ) is normal to six digits from here on, and logarithms of its weights lose theirs.
-_NORMAL = 1e12
+# Above this mean, Po(μ) matches a normal to six digits, and its log-probabilities lose precision.
+_NORMAL_THRESHOLD = 1e12
 
 
 @inlined
@@ -56,74 +59,74 @@ def _poisson_large(mean, key):
 
 @compiled(SECONDS)
 def _poisson(scales, shape, key, worker, draw, start):
-    """Po(s_i)."""
+    """Sample from Po(s_i)."""
     mean = scales[worker]
-    stream = np.int64(mix(worker_key(key, worker), draw))  # a draw takes several numbers
+    stream = np.int64(mix(worker_key(key, worker), draw))  # one sample needs several random numbers
     if mean < 30.0:
         return _poisson_small(mean, stream)
-    if mean > _NORMAL:
+    if mean > _NORMAL_THRESHOLD:
         return np.floor(mean + math.sqrt(mean) * normal(stream, 0) + 0.5)
     return _poisson_large(mean, stream)
 
 
 @compiled(SECONDS)
 def _normal(scales, shape, key, worker, draw, start):
-    """|N(s_i, s_i)| + 1, the second s_i a standard deviation."""
+    """Sample |N(s_i, s_i²)| + 1."""
     s = scales[worker]
     return abs(s + s * normal(worker_key(key, worker), draw)) + 1.0
 
 
 @compiled(SECONDS)
 def _uniform(scales, shape, key, worker, draw, start):
-    """U(0, s_i)."""
+    """Sample from U(0, s_i)."""
     return scales[worker] * uniform(worker_key(key, worker), draw)
 
 
 @compiled(SECONDS)
 def _exponential(scales, shape, key, worker, draw, start):
-    """Exponential with mean s_i."""
+    """Sample from the exponential distribution with mean s_i."""
     return -scales[worker] * math.log(uniform(worker_key(key, worker), draw))
 
 
 @compiled(SECONDS)
 def _log_normal(scales, shape, key, worker, draw, start):
-    """s_i exp(σ N(0, 1)): median s_i."""
+    """Sample s_i exp(σ N(0, 1)), which has median s_i."""
     return scales[worker] * math.exp(shape * normal(worker_key(key, worker), draw))
 
 
 @compiled(SECONDS)
 def _half_normal(scales, shape, key, worker, draw, start):
-    """s_i + |N(0, s_i)|, the second s_i a variance."""
+    """Sample s_i + |N(0, s_i)|, where the normal has variance s_i."""
     s = scales[worker]
     return s + math.sqrt(s) * abs(normal(worker_key(key, worker), draw))
 
 
 @compiled(SECONDS)
 def _shifted_exponential(scales, shape, key, worker, draw, start):
-    """s_i (1 + c E), E exponential with mean 1."""
+    """Sample s_i (1 + c E), where E is exponential with mean 1."""
     return scales[worker] * (1.0 - shape * math.log(uniform(worker_key(key, worker), draw)))
 
 
 @compiled(SECONDS)
 def _weibull(scales, shape, key, worker, draw, start):
-    """s_i E^{1/k}, E exponential with mean 1."""
-    drawn = -math.log(uniform(worker_key(key, worker), draw))
-    return scales[worker] * drawn ** (1.0 / shape)
+    """Sample s_i E^{1/k}, where E is exponential with mean 1."""
+    sample = -math.log(uniform(worker_key(key, worker), draw))
+    return scales[worker] * sample ** (1.0 / shape)
 
 
 @compiled(SECONDS)
 def _pareto(scales, shape, key, worker, draw, start):
-    """s_i U^{−1/α}."""
+    """Sample s_i U^{−1/α}, where U is uniform on (0, 1)."""
     return scales[worker] * uniform(worker_key(key, worker), draw) ** (-1.0 / shape)
 
 
 @compiled(SECONDS)
 def _gamma(scales, shape, key, worker, draw, start):
-    """s_i G/k, G of the gamma law of shape k, by the method of Marsaglia and Tsang (2000).
+    """Sample s_i G/k with G ~ Gamma(k), by the method of Marsaglia and Tsang (2000).
 
-    For k < 1 a number of shape k + 1 is multiplied by U^{1/k}.
+    For k < 1, a sample of shape k + 1 is multiplied by U^{1/k}.
     """
-    stream = np.int64(mix(worker_key(key, worker), draw))  # a draw takes several numbers
+    stream = np.int64(mix(worker_key(key, worker), draw))  # one sample needs several random numbers
     d = (shape if shape >= 1.0 else shape + 1.0) - 1.0 / 3.0
     c = 1.0 / math.sqrt(9.0 * d)
     index = 1
@@ -134,15 +137,22 @@ def _gamma(scales, shape, key, worker, draw, start):
         index += 1
         if v > 0.0 and math.log(u) < 0.5 * x * x + d - d * v + d * math.log(v):
             break
-    drawn = d * v
+    sample = d * v
     if shape < 1.0:
-        drawn *= uniform(stream, 0) ** (1.0 / shape)
-    return scales[worker] * drawn / shape
+        sample *= uniform(stream, 0) ** (1.0 / shape)
+    return scales[worker] * sample / shape
 
 
 @dataclass(frozen=True, repr=False)
 class Poisson(ScaledTimes):
-    """Po(s_i) seconds; zero may come up. AsGrad, arXiv 2310.20452, experiments."""
+    """Poisson times with mean s_i seconds; a job may take zero time.
+
+    See `ScaledTimes` for `scale`.
+
+    References
+    ----------
+    AsGrad, arXiv 2310.20452, experiments.
+    """
 
     name: ClassVar[str] = "poisson"
     kernel: ClassVar = _poisson
@@ -150,7 +160,14 @@ class Poisson(ScaledTimes):
 
 @dataclass(frozen=True, repr=False)
 class Normal(ScaledTimes):
-    """|N(s_i, s_i)| + 1 seconds, s_i mean and standard deviation. AsGrad, arXiv 2310.20452."""
+    """Jobs take |Z| + 1 seconds, where Z is normal with mean and standard deviation s_i.
+
+    See `ScaledTimes` for `scale`.
+
+    References
+    ----------
+    AsGrad, arXiv 2310.20452.
+    """
 
     name: ClassVar[str] = "normal"
     kernel: ClassVar = _normal
@@ -158,7 +175,14 @@ class Normal(ScaledTimes):
 
 @dataclass(frozen=True, repr=False)
 class Uniform(ScaledTimes):
-    """U(0, s_i) seconds. AsGrad, arXiv 2310.20452, experiments."""
+    """Uniform times between 0 and s_i seconds.
+
+    See `ScaledTimes` for `scale`.
+
+    References
+    ----------
+    AsGrad, arXiv 2310.20452, experiments.
+    """
 
     name: ClassVar[str] = "uniform"
     kernel: ClassVar = _uniform
@@ -172,8 +196,8 @@ class Exponential(ScaledTimes):
     kernel: ClassVar = _exponential
 
 
-class _Shaped(ScaledTimes):
-    """A distribution with a parameter of its own, `shape_name`, which must be above 0."""
+class _ShapedTimes(ScaledTimes):
+    """Base class of distributions with a positive shape parameter, the field `shape_name`."""
 
     shape_name: ClassVar[str]
 
@@ -183,16 +207,18 @@ class _Shaped(ScaledTimes):
 
     @property
     def shape(self) -> float:
-        """The parameter."""
+        """The value of the shape parameter."""
         return float(getattr(self, self.shape_name))
 
 
 @dataclass(frozen=True, repr=False)
-class LogNormal(_Shaped):
-    """s_i exp(σ N(0, 1)) seconds: median s_i, with a heavy tail.
+class LogNormal(_ShapedTimes):
+    """Log-normal times with median s_i seconds: s_i exp(σ N(0, 1)).
 
     Parameters
     ----------
+    scale : float, sequence of float, "linear" or "sqrt"
+        s_i; see `ScaledTimes`.
     sigma : float > 0
         σ, the standard deviation of the logarithm.
     """
@@ -206,20 +232,29 @@ class LogNormal(_Shaped):
 
 @dataclass(frozen=True, repr=False)
 class HalfNormal(ScaledTimes):
-    """s_i + |N(0, s_i)| seconds, the second s_i a variance. Ringmaster, arXiv 2501.16168."""
+    """Jobs take s_i + |Z| seconds, where Z is normal with mean 0 and variance s_i.
+
+    See `ScaledTimes` for `scale`.
+
+    References
+    ----------
+    Ringmaster ASGD, arXiv 2501.16168.
+    """
 
     name: ClassVar[str] = "half-normal"
     kernel: ClassVar = _half_normal
 
 
 @dataclass(frozen=True, repr=False)
-class ShiftedExponential(_Shaped):
-    """s_i (1 + c E) seconds, E exponential with mean 1: a least time, and chance on top.
+class ShiftedExponential(_ShapedTimes):
+    """Jobs take s_i seconds plus an exponential delay with mean c s_i.
 
     Parameters
     ----------
+    scale : float, sequence of float, "linear" or "sqrt"
+        s_i; see `ScaledTimes`.
     tail : float > 0
-        c; the mean is s_i (1 + c).
+        c. The mean duration is s_i (1 + c).
     """
 
     tail: float = 1.0
@@ -230,13 +265,15 @@ class ShiftedExponential(_Shaped):
 
 
 @dataclass(frozen=True, repr=False)
-class Weibull(_Shaped):
-    """Weibull times with scale s_i seconds; a heavy tail for k < 1.
+class Weibull(_ShapedTimes):
+    """Weibull times with scale s_i seconds and shape k, heavy-tailed for k < 1.
 
     Parameters
     ----------
+    scale : float, sequence of float, "linear" or "sqrt"
+        s_i; see `ScaledTimes`.
     power : float > 0
-        k; at k = 1 the times are exponential.
+        The shape k. For k = 1 the times are exponential.
     """
 
     power: float = 0.5
@@ -247,13 +284,15 @@ class Weibull(_Shaped):
 
 
 @dataclass(frozen=True, repr=False)
-class Pareto(_Shaped):
-    """s_i U^{−1/α} seconds, at least s_i: the chance of more than t falls as t^−α.
+class Pareto(_ShapedTimes):
+    """Pareto times of at least s_i seconds: a job exceeds t with probability (s_i/t)^α.
 
     Parameters
     ----------
+    scale : float, sequence of float, "linear" or "sqrt"
+        s_i; see `ScaledTimes`.
     tail : float > 0
-        α. The mean, s_i α/(α − 1), is finite for α > 1, the variance for α > 2.
+        The tail index α. The mean, s_i α/(α − 1), is finite for α > 1, and the variance for α > 2.
     """
 
     tail: float = 2.0
@@ -264,13 +303,15 @@ class Pareto(_Shaped):
 
 
 @dataclass(frozen=True, repr=False)
-class Gamma(_Shaped):
-    """Gamma times with mean s_i seconds.
+class Gamma(_ShapedTimes):
+    """Gamma-distributed times with mean s_i seconds and shape k.
 
     Parameters
     ----------
+    scale : float, sequence of float, "linear" or "sqrt"
+        s_i; see `ScaledTimes`.
     k : float > 0
-        The shape: a standard deviation of s_i/√k; at k = 1 the times are exponential.
+        The shape. The standard deviation is s_i/√k. For k = 1 the times are exponential.
     """
 
     k: float = 2.0

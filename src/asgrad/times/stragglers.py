@@ -1,4 +1,4 @@
-"""A share of the workers is slower than the others."""
+"""A time model in which a fraction of the workers is persistently slow."""
 
 from __future__ import annotations
 
@@ -15,19 +15,20 @@ from asgrad.times.fixed import Fixed
 
 @dataclass(frozen=True)
 class Stragglers(AnyTimes):
-    """The last ⌈q n⌉ workers have a scale s_i that is k times larger than `times` says.
+    """A fraction q of the workers are stragglers whose time scale is k times larger.
 
-    So they are k times slower wherever the time is proportional to the scale: fixed, uniform,
-    exponential, log-normal, and in the mean Poisson.
+    The stragglers are the last ⌈q n⌉ workers. They are k times slower if the duration is
+    proportional to the scale s_i: for fixed, uniform, exponential and log-normal times, and on
+    average for Poisson times.
 
     Parameters
     ----------
     share : float in [0, 1]
-        q, the share of stragglers.
+        The fraction q of stragglers.
     slowdown : float > 0
-        k: a straggler's s_i is multiplied by it.
+        The factor k by which a straggler's s_i is multiplied.
     times : ScaledTimes
-        The times of all workers before the slowdown; by default 1 second for every job.
+        The times of all workers before the slowdown. Default: 1 second per job.
     """
 
     share: float = 0.1
@@ -41,11 +42,12 @@ class Stragglers(AnyTimes):
         check_positive("Stragglers", "slowdown", self.slowdown)
         if not isinstance(self.times, ScaledTimes):
             raise ArgumentTypeError(
-                f"Stragglers: times must be worker times with a scale, got {short_repr(self.times)}."
+                f"Stragglers: times must be worker times with a scale, got "
+                f"{short_repr(self.times)}."
             )
 
     def begin(self, n_workers: int, seed: int) -> Clock:
-        """Return the clock of a run; random times follow from `seed`."""
+        """Return the clock for a run with `n_workers` workers and the given random `seed`."""
         clock = self.times.begin(n_workers, seed)
         n_slow = math.ceil(self.share * n_workers - 1e-9)
         slow = np.arange(n_workers) >= n_workers - n_slow

@@ -1,4 +1,4 @@
-"""Which rows a stochastic gradient takes: uniform, without replacement, from the stream alone."""
+"""Tests of minibatch sampling and random reshuffling."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def marked(n_rows: int, batch: int, n_workers: int = 1, **options) -> LeastSquar
 
 
 class Sampler:
-    """Calls the gradient kernel with buffers that live on from call to call."""
+    """Calls the gradient kernel, reusing its buffers across calls."""
 
     def __init__(self, problem: LeastSquares, n_lanes: int = 1):
         self.problem = problem
@@ -38,7 +38,7 @@ class Sampler:
         self.out = np.empty_like(self.x)
 
     def __call__(self, draw: int, worker: int = 0, key: int = KEY) -> np.ndarray:
-        """Return the gradient; the caller is to be done with it before the next call."""
+        """Return the gradient in a buffer that the next call overwrites."""
         self.kernel(
             *self.packed, self.x, worker, draw, key, self.out, self.scratch, self.picks
         )  # fmt: skip
@@ -46,16 +46,16 @@ class Sampler:
 
 
 @pytest.mark.parametrize(("n_rows", "batch"), [(1, 1), (7, 1), (7, 3), (7, 6), (7, 7), (200, 130)])
-def test_rows_are_drawn_without_replacement(n_rows, batch):
+def test_sampling_is_without_replacement(n_rows, batch):
     sample = Sampler(marked(n_rows, batch))
     for draw in range(50):
         # A row that came twice would weigh 2/b.
         got = np.sort(sample(draw)[:, 0])[::-1]
-        wanted = np.append(np.full(batch, 1 / batch), np.zeros(n_rows - batch))
-        np.testing.assert_array_equal(got, wanted)
+        target_value = np.append(np.full(batch, 1 / batch), np.zeros(n_rows - batch))
+        np.testing.assert_array_equal(got, target_value)
 
 
-def test_picks_are_left_as_they_were():
+def test_picks_are_restored():
     sample = Sampler(marked(60, 7, n_workers=4))
     for draw, worker in itertools.product(range(100), range(4)):
         sample(draw, worker)
@@ -63,7 +63,7 @@ def test_picks_are_left_as_they_were():
 
 
 @pytest.mark.parametrize(("n_rows", "batch"), [(23, 1), (23, 7), (23, 22), (70, 66)])
-def test_every_row_is_equally_likely(n_rows, batch):
+def test_samples_are_uniform(n_rows, batch):
     sample = Sampler(marked(n_rows, batch))
     n_draws = 6000
     counts = sum((sample(draw)[:, 0] > 0).astype(int) for draw in range(n_draws))
@@ -73,7 +73,7 @@ def test_every_row_is_equally_likely(n_rows, batch):
     assert 1e-3 < stats.chi2.sf(statistic, n_rows - 1) < 1 - 1e-3
 
 
-def test_every_pair_of_rows_is_equally_likely():
+def test_pairs_are_uniform():
     sample = Sampler(marked(6, 2))
     counts = dict.fromkeys(itertools.combinations(range(6), 2), 0)
     for draw in range(15 * 400):
@@ -82,7 +82,7 @@ def test_every_pair_of_rows_is_equally_likely():
 
 
 @pytest.mark.parametrize("what", ["draw", "worker", "key"])
-def test_batches_that_differ_in_one_index_are_independent(what):
+def test_batches_are_independent(what):
     # Independent batches of 5 in 20 overlap in a hypergeometric number of rows.
     sample = Sampler(marked(20 * 50, 5, n_workers=50))
     overlaps = np.zeros(6, int)
@@ -98,12 +98,12 @@ def test_batches_that_differ_in_one_index_are_independent(what):
     assert stats.chisquare(*merged).pvalue > 1e-3
 
 
-def test_a_batch_follows_from_key_worker_and_draw_alone():
+def test_batch_depends_only_on_key_worker_and_draw():
     small = marked(60, 7, n_workers=4)
     jobs = list(itertools.product(range(20), range(4), (KEY, KEY + 1)))
     sample = Sampler(small)
     forward = {job: sample(*job)[:, 0].copy() for job in jobs}
-    # In another order, in other buffers, beside other lanes, by another door, in a larger problem.
+    # Vary the call order, the buffers, the number of lanes, the entry point and the problem size.
     many = Sampler(small, n_lanes=3)
     larger = Sampler(marked(90, 7, n_workers=6))
     for job in reversed(jobs):
@@ -117,7 +117,7 @@ def test_a_batch_follows_from_key_worker_and_draw_alone():
     assert len({tuple(np.flatnonzero(v) % 15) for v in forward.values()}) > 0.9 * len(jobs)
 
 
-def test_a_batch_is_unbiased():
+def test_minibatch_gradient_is_unbiased():
     rng = np.random.default_rng(2)
     rows, targets = rng.normal(size=(40, 3)), rng.normal(size=40)
     part = LeastSquares((rows, targets), n_workers=2, batch=4)
@@ -130,8 +130,8 @@ def test_a_batch_is_unbiased():
 
 
 @pytest.mark.parametrize(("n_rows", "batch"), [(2, 1), (7, 1), (12, 4), (101, 1), (200, 130)])
-def test_a_worker_goes_through_all_its_rows_in_turn(n_rows, batch):
-    """After n draws of b rows each has come b times; with b = 1 in another order each time."""
+def test_reshuffle_visits_every_sample_each_epoch(n_rows, batch):
+    """After n batches of size b each sample was used b times; epochs differ in order."""
     sample = Sampler(marked(n_rows, batch, reshuffle=True))
     epochs = [[sample(epoch * n_rows + i)[:, 0].copy() for i in range(n_rows)] for epoch in (0, 1)]
     for rows in epochs:
@@ -140,8 +140,8 @@ def test_a_worker_goes_through_all_its_rows_in_turn(n_rows, batch):
     np.testing.assert_array_equal(sample.picks, np.arange(n_rows))
 
 
-def test_neighbours_stay_together_where_that_is_asked_for():
-    """19 rows by four: blocks 0, ..., 3 in any order, and then the last three rows."""
+def test_block_reshuffle_keeps_blocks_together():
+    """19 samples in blocks of 4: four blocks in any order, then the last three samples."""
     sample = Sampler(marked(19, 1, reshuffle=4))
     blocks = set()
     for epoch in range(40):
@@ -154,10 +154,9 @@ def test_neighbours_stay_together_where_that_is_asked_for():
     assert len(blocks) > 12  # of 24 orders
 
 
-def test_orders_favour_no_row():
-    """Each row is as likely to come first, second, ... as the others, and all orders occur."""
+def test_reshuffle_positions_are_uniform():
     sample = Sampler(marked(4, 1, reshuffle=True))
     orders = np.array([[sample(4 * e + i)[:, 0].argmax() for i in range(4)] for e in range(4800)])
     assert np.unique(orders, axis=0).shape[0] == 24
-    for place in range(4):
-        assert stats.chisquare(np.bincount(orders[:, place])).pvalue > 1e-3
+    for position in range(4):
+        assert stats.chisquare(np.bincount(orders[:, position])).pvalue > 1e-3

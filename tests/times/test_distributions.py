@@ -1,4 +1,4 @@
-"""Every distribution of worker times against its law."""
+"""Statistical tests of the worker time distributions."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from scipy import stats
 
 import asgrad as ag
-from asgrad import times as room
+from asgrad import times as times_package
 from asgrad._utils.registry import catalogue
 from asgrad.times import (
     AnyTimes,
@@ -61,7 +61,7 @@ LAWS = {
 
 @pytest.mark.parametrize("s", [0.25, 1.0, 7.0])
 @pytest.mark.parametrize("name", LAWS)
-def test_times_follow_their_law(name, s):
+def test_samples_match_distribution(name, s):
     times, law = LAWS[name]
     assert stats.kstest(sample(times(s)), law(s)).pvalue > 1e-3
 
@@ -76,7 +76,7 @@ SHAPED = {
 
 @pytest.mark.parametrize("shape", [0.2, 0.9, 1.0, 3.7, 50.0])
 @pytest.mark.parametrize("name", SHAPED)
-def test_times_with_a_shape_follow_their_law(name, shape):
+def test_shaped_samples_match_distribution(name, shape):
     times, law = SHAPED[name]
     drawn = sample(times(3.0, shape))
     assert (drawn >= 0).all()
@@ -89,19 +89,19 @@ def test_times_with_a_shape_follow_their_law(name, shape):
 
 @pytest.mark.parametrize("name", SHAPED)
 @pytest.mark.parametrize("shape", [0.0, -1.0, math.nan, math.inf, "x"])
-def test_a_shape_is_above_0(refused, name, shape):
+def test_shape_must_be_positive(refused, name, shape):
     times, _ = SHAPED[name]
     assert f"{times.__name__}: {times.shape_name} must be" in refused(lambda: times(1.0, shape))
 
 
 @pytest.mark.parametrize("sigma", [0.1, 2.5])
-def test_log_normal_times_have_the_deviation_of_their_logarithm(sigma):
+def test_log_normal_sigma(sigma):
     logs = np.log(sample(LogNormal(3.0, sigma=sigma)) / 3.0) / sigma
     assert stats.kstest(logs, "norm").pvalue > 1e-3
 
 
 @pytest.mark.parametrize("mean", [0.01, 0.5, 3.0, 10.0, 17.5, 29.99, 30.0, 40.0, 200.0, 1e4])
-def test_poisson_times_follow_their_law(mean):
+def test_poisson_distribution(mean):
     times = sample(Poisson(mean))
     assert (times == np.floor(times)).all()
     law = stats.poisson(mean)
@@ -117,7 +117,7 @@ def test_poisson_times_follow_their_law(mean):
 
 
 @pytest.mark.parametrize("mean", [1e11, 1e13, 1e17, 1e300])
-def test_poisson_times_of_large_means_are_normal(mean):
+def test_poisson_with_large_mean_is_normal(mean):
     times = sample(Poisson(mean), n=20_000)
     assert (times == np.floor(times)).all()
     standard = (times - mean) / math.sqrt(mean)
@@ -126,7 +126,7 @@ def test_poisson_times_of_large_means_are_normal(mean):
     assert np.abs(times / mean - 1).max() < 1e-4
 
 
-def test_poisson_tails_are_those_of_the_law():
+def test_poisson_tails():
     for mean in (5.0, 25.0, 35.0):
         times = sample(Poisson(mean), n=40_000)
         for bound in (stats.poisson(mean).ppf(1 - 2e-3), stats.poisson(mean).ppf(2e-3)):
@@ -136,17 +136,17 @@ def test_poisson_tails_are_those_of_the_law():
 
 
 @pytest.mark.parametrize("times", [Poisson(0), Uniform(0), Exponential(0), LogNormal(0), Fixed(0)])
-def test_a_scale_of_zero_takes_no_time(times):
+def test_zero_scale_gives_zero_duration(times):
     assert (sample(times, n=20) == 0).all()
 
 
-def test_normal_times_of_scale_zero_take_their_one_second():
+def test_normal_with_zero_scale():
     assert (sample(Normal(0), n=20) == 1).all()
     assert (sample(HalfNormal(0), n=20) == 0).all()
 
 
 @pytest.mark.parametrize(
-    ("times", "wanted"),
+    ("times", "target_value"),
     [
         (Fixed(), [1, 1, 1, 1]),
         (Fixed(2.5), [2.5, 2.5, 2.5, 2.5]),
@@ -156,8 +156,8 @@ def test_normal_times_of_scale_zero_take_their_one_second():
         (Sqrt(), [1, math.sqrt(2), math.sqrt(3), 2]),
     ],
 )
-def test_fixed_times_never_vary(times, wanted):
-    for worker, seconds in enumerate(wanted):
+def test_fixed_times_are_constant(times, target_value):
+    for worker, seconds in enumerate(target_value):
         np.testing.assert_array_equal(
             sample(times, worker, n=5, n_workers=4, seed=worker), np.full(5, seconds)
         )
@@ -174,7 +174,7 @@ RANDOM = [
 
 
 @pytest.mark.parametrize("times", RANDOM, ids=lambda times: times.name)
-def test_neighbouring_draws_and_workers_and_seeds_are_unrelated(times):
+def test_draws_workers_and_seeds_are_uncorrelated(times):
     n = 4000
     first = sample(times, 0, n, n_workers=3)
     others = {
@@ -187,8 +187,7 @@ def test_neighbouring_draws_and_workers_and_seeds_are_unrelated(times):
 
 
 @pytest.mark.parametrize("times", RANDOM, ids=lambda times: times.name)
-def test_times_scale_with_their_worker(times):
-    # The same hash behind it: a worker's times have the law of its own scale.
+def test_each_worker_uses_its_scale(times):
     scaled = type(times)((1.0, 4.0, 20.0))
     for worker, s in enumerate((1.0, 4.0, 20.0)):
         if times.name == "poisson":
@@ -200,7 +199,7 @@ def test_times_scale_with_their_worker(times):
 
 
 @pytest.mark.parametrize("times", RANDOM, ids=lambda times: times.name)
-def test_the_moment_of_the_start_does_not_matter(times):
+def test_duration_is_independent_of_start_time(times):
     clock = times.begin(2, 0)
     for worker, draw in itertools.product(range(2), range(20)):
         seconds = {
@@ -212,43 +211,41 @@ def test_the_moment_of_the_start_does_not_matter(times):
 
 FIELDS = [
     (cls, field.name)
-    for cls in catalogue(room).values()
+    for cls in catalogue(times_package).values()
     for field in dataclasses.fields(cls)
-    if str(field.type) != "str" or not issubclass(cls, AnyTimes)  # names of columns, any text
+    if str(field.type) != "str" or not issubclass(cls, AnyTimes)  # column names may be any string
 ]
 
 
 @pytest.mark.parametrize(
     ("cls", "name"), FIELDS, ids=[f"{cls.__name__}-{name}" for cls, name in FIELDS]
 )
-def test_a_parameter_that_cannot_be_is_refused(cls, name, refused):
-    """By the time that a run begins, in one line that says of which class and what."""
+def test_invalid_parameter_is_rejected(cls, name, refused):
     for value in (float("nan"), "pork", [], object(), -7, [[1.0]], [math.nan] * 3):
 
         def begin(value=value):
-            made = cls(**{name: value})
-            paces = made if isinstance(made, AnyTimes) else Conditions(Fixed(), (made,))
-            return paces.begin(3, 0)
+            instance = cls(**{name: value})
+            times = instance if isinstance(instance, AnyTimes) else Conditions(Fixed(), (instance,))
+            return times.begin(3, 0)
 
         assert refused(begin).startswith(f"{cls.__name__}: ")
 
 
-def test_conditions_that_are_none_are_refused(refused):
-    for said in (None, Outages(), "outages", (Fixed(),)):
-        assert refused(lambda s=said: Conditions(Fixed(), s)).startswith("Conditions: ")
+def test_invalid_conditions_are_rejected(refused):
+    for value in (None, Outages(), "outages", (Fixed(),)):
+        assert refused(lambda s=value: Conditions(Fixed(), s)).startswith("Conditions: ")
 
 
 @pytest.mark.parametrize("seconds", [1e6, 1e25])
-def test_phases_that_a_long_job_has_outlasted_are_not_gone_through(seconds):
-    """The next job begins in a slow one for its share of the time, 1/6: within 4 σ of 3000 jobs."""
+def test_phases_are_stationary_for_very_long_jobs(seconds):
+    """A job starts in a slow phase with probability 1/6; checked within 4 σ over 3000 jobs."""
     trace = ag.simulate("pure", f"fixed:scale={seconds}+phases", n_workers=1, steps=3000)
-    took = np.diff(trace.step_times) / seconds
-    assert set(took.round(6)) == {1, 5}
-    assert (took > 2).mean() == pytest.approx(1 / 6, abs=4 * (5 / 36 / 3000) ** 0.5)
+    durations = np.diff(trace.step_times) / seconds
+    assert set(durations.round(6)) == {1, 5}
+    assert (durations > 2).mean() == pytest.approx(1 / 6, abs=4 * (5 / 36 / 3000) ** 0.5)
 
 
-def test_phases_follow_from_the_moment_alone(tmp_path):
-    """A run that is resumed after many of them goes on as if it had not ended."""
+def test_phases_survive_resume(tmp_path):
     problem = ag.problems.Tridiagonal(2, n_workers=2)
     workers = ag.Virtual("fixed:scale=100+phases:fast_time=1,slow_time=1")
     train = partial(ag.train, problem, "pure", 0.01, workers=workers, evaluate_every=None)

@@ -1,4 +1,4 @@
-"""Data sets that are fetched, from a server on this machine."""
+"""Tests of dataset downloads, against a server on the loopback interface."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ TEXT = b"+1 1:1 3:0.5\n-1 2:1\n"
 
 
 class _Quiet(SimpleHTTPRequestHandler):
-    """Says nothing of what it is asked."""
+    """A file server that does not log requests."""
 
-    def log_message(self, *said):
+    def log_message(self, *args):
         """Stay silent."""
 
 
 @pytest.fixture
 def server(tmp_path, monkeypatch):
-    """A server that has a small file in the place of w7a; an empty cache."""
+    """Serve a small file as w7a, with an empty cache."""
     pytest.importorskip("pooch")
     (tmp_path / "site").mkdir()
     (tmp_path / "site" / "w7a.txt").write_bytes(TEXT)
@@ -43,8 +43,7 @@ def server(tmp_path, monkeypatch):
         thread.join()
 
 
-def test_a_named_set_is_fetched_once(server, monkeypatch):
-    """The second time the server need not be there."""
+def test_named_dataset_is_cached(server, monkeypatch):
     data = ag.problems.load("w7a")
     assert data.features.toarray().tolist() == [[1, 0, 0.5], [0, 1, 0]]
     assert data.targets.tolist() == [1, -1]
@@ -52,24 +51,24 @@ def test_a_named_set_is_fetched_once(server, monkeypatch):
     assert ag.problems.load("w7a").name == "w7a"
 
 
-def test_what_cannot_be_fetched_is_one_line(server, monkeypatch, refused):
-    """Another file than it was, no server, no pooch."""
+def test_download_failures_are_reported(server, monkeypatch, refused):
     address, checksum = FETCHED["w7a"]
     monkeypatch.setitem(FETCHED, "w7a", (address, "0" * 64))
-    assert "could not be fetched" in refused(lambda: ag.problems.load("w7a"))
+    assert "does not match its checksum" in refused(lambda: ag.problems.load("w7a"))
     monkeypatch.setitem(FETCHED, "w7a", ("http://127.0.0.1:9/nobody", checksum))
-    assert "give its path" in refused(lambda: ag.problems.load("w7a"))
+    assert "could not download w7a.svm from 127.0.0.1" in refused(lambda: ag.problems.load("w7a"))
     monkeypatch.setitem(sys.modules, "pooch", None)
-    assert "pip install 'asgrad[data]'" in refused(lambda: ag.problems.load("w7a"))
+    assert "pip install '.[data]'" in refused(lambda: ag.problems.load("w7a"))
 
 
-def test_any_file_is_fetched_by_its_address_and_checksum(server, refused):
-    """It is named after the file."""
+def test_url_requires_matching_checksum(server, refused):
     address, checksum = FETCHED["w7a"]
     data = ag.problems.load(f"{address}#sha256={checksum}")
     assert data.targets.tolist() == [1, -1]
     assert data.name == "w7a"
-    assert "another file" in refused(lambda: ag.problems.load(f"{address}#sha256={'0' * 64}"))
+    assert "does not match its checksum" in refused(
+        lambda: ag.problems.load(f"{address}#sha256={'0' * 64}")
+    )
     for without in (address, f"{address}#sha256=", f"{address}#sha256={checksum}0"):
-        said = refused(lambda without=without: ag.problems.load(without))
-        assert "an address must end with the checksum of its file" in said
+        message = refused(lambda without=without: ag.problems.load(without))
+        assert "a URL must end with #sha256=" in message
