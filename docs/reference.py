@@ -12,7 +12,7 @@ from typing import Any
 from docstrings import ARXIV
 
 import asgrad as ag
-from asgrad._compat.members import RENAMED
+from asgrad._compat.members import list_deprecated_members
 from asgrad._utils.registry import catalogue
 from asgrad.memory import schemes
 from asgrad.recipes.parser import rooms
@@ -132,8 +132,8 @@ def _package_directives(package: str) -> str:
 def _class_directive(name: str) -> str:
     """Return the autodoc directive for a class and its members, without deprecated ones."""
     module, _, attribute = name.rpartition(".")
-    bases = getattr(getattr(import_module(module), attribute), "__mro__", ())
-    deprecated = ", ".join(old for base in bases for old in RENAMED.get(base.__name__, ()))
+    cls = getattr(import_module(module), attribute)
+    deprecated = ", ".join(list_deprecated_members(cls)) if isinstance(cls, type) else ""
     exclude = f"   :exclude-members: {deprecated}\n" if deprecated else ""
     return f".. autoclass:: {name}\n   :members:\n{exclude}"
 

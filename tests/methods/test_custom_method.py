@@ -40,7 +40,7 @@ def test_compiled_methods_lack_python_hooks():
     compiled = ag.methods.Pure()
     assert isinstance(compiled, ag.methods.AnyMethod)
     assert isinstance(RandomAssignment(), ag.methods.AnyMethod)
-    assert not isinstance(compiled, ag.Method)
+    assert ag.Method not in type(compiled).__mro__
     assert not hasattr(compiled, "arrive")
     assert not hasattr(ag.times.Poisson(), "seconds")
     assert ag.times.FromTable().seconds == "seconds"  # a column

@@ -73,6 +73,12 @@ def has_deprecated_members(cls: C) -> C:
     return cls
 
 
+def list_deprecated_members(cls: type) -> list[str]:
+    """Return the names of the deprecated members of a class, including inherited ones."""
+    tables = (table.get(base.__name__, ()) for base in cls.__mro__ for table in (RENAMED, REMOVED))
+    return [name for table in tables for name in table]
+
+
 def _add_aliases(cls: type) -> None:
     """Add the aliases in `RENAMED`. A subclass that overrides one also overrides its target."""
     renamed = RENAMED[cls.__name__]

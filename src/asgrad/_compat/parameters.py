@@ -38,8 +38,9 @@ RECIPE_PARTS = ("method_stepsize", "transform", "optimizer")
 def accepts_deprecated_keywords(target: T) -> T:
     """Let a function or class accept the deprecated keywords that `RENAMED` lists for it.
 
-    The signature shows only the current names. They are recorded in ``__renamed_parameters__``,
-    which the compatibility tests read.
+    The signature shows only the current names. For the compatibility tests,
+    ``__renamed_parameters__`` maps each deprecated keyword to the parameter whose default it
+    shares. That is None for those that set the recipe.
     """
     renamed = RENAMED[target.__qualname__]
     result: Any = target
@@ -47,10 +48,11 @@ def accepts_deprecated_keywords(target: T) -> T:
         result.__init__ = _translating(result.__init__, target.__qualname__, renamed)
     else:
         result = _translating(target, target.__qualname__, renamed)
-    result.__renamed_parameters__ = renamed
+    recorded = {old: None if new == "recipe" else new for old, new in renamed.items()}
     if target.__qualname__ in ("replay", "train"):
         result = _merging_parts(result)
-        result.__renamed_parameters__ = renamed | dict.fromkeys(RECIPE_PARTS)
+        recorded |= dict.fromkeys(RECIPE_PARTS)
+    result.__renamed_parameters__ = recorded
     return result
 
 

@@ -15,6 +15,7 @@ from typing import Any, ClassVar, NamedTuple
 import numpy as np
 from numba import types
 
+from asgrad._compat.members import has_deprecated_members
 from asgrad._utils.registry import label
 from asgrad.errors import (
     ArgumentTypeError,
@@ -168,6 +169,7 @@ class AnyTimes(ABC):
         return (self,)
 
 
+@has_deprecated_members
 class Times(AnyTimes):
     """Base class for user-defined worker times. Subclass it and implement `seconds`.
 

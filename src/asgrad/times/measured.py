@@ -12,6 +12,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 
+from asgrad._compat.members import has_deprecated_members
 from asgrad._utils.text_io import column_index, normalize_worker_name, read_csv
 from asgrad.errors import AsgradError, UnknownNameError, short_repr, warn
 from asgrad.kernels import compiled
@@ -108,6 +109,7 @@ class Measured(AnyTimes):
         return None
 
 
+@has_deprecated_members
 @dataclass(frozen=True)
 class FromRun(Measured):
     """Job durations are sampled from each worker's durations in a recorded run.
