@@ -336,7 +336,7 @@ def test_target_requires_gradient_norm(refused):
     text = refused(
         lambda: ag.train(linear(True), ag.methods.Pure(), 0.1, target=0.1, evaluate_every=None)
     )
-    assert "evaluate_every None" in text
+    assert "evaluate_every=None" in text
     run = ag.train(linear(True), ag.methods.Pure(), 0.2, target=0.1, evaluate_every=1e-3)
     assert run.status == StopReason.TARGET
 

@@ -51,7 +51,8 @@ def warn_of_evaluation_mode(module: torch.nn.Module) -> None:
     layers = list(module.modules())
     is_training = any(layer.training for layer in layers)
     if hasattr(module, "peft_config") and hasattr(module, "get_base_model"):
-        is_training = module.get_base_model().training  # type: ignore[operator]  # adapters always are
+        # New adapter layers are always in training mode, so check the base model.
+        is_training = module.get_base_model().training  # type: ignore[operator]
     if not is_training and any(isinstance(layer, _MODE_DEPENDENT_LAYERS) for layer in layers):
         warnings.warn(
             "TorchProblem: the module is in evaluation mode, as from_pretrained returns it, "

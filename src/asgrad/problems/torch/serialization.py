@@ -54,7 +54,7 @@ def prepare_for_pickling(data: Any, memo: dict[int, Any] | None = None, depth: i
     memo = {} if memo is None else memo
     if id(data) in memo or depth == 0:
         return memo.get(id(data), data)
-    convert = partial(prepare_for_pickling, known=memo, depth=depth - 1)
+    convert = partial(prepare_for_pickling, memo=memo, depth=depth - 1)
     replacement: Any
     if type(data) is torch.Tensor:
         with suppress(TypeError, RuntimeError):  # NumPy lacks this dtype, layout or device

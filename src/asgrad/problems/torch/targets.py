@@ -20,7 +20,7 @@ class DecisionRule(NamedTuple):
 
     threshold: float | None
     """Binary threshold above which a single output predicts class 1. None: take the argmax of the
-        outputs, and of the targets if they are class probabilities.
+    outputs, and of the targets if they are class probabilities.
     """
 
     def count_correct(self, outputs: torch.Tensor, targets: torch.Tensor, lanes: bool) -> Any:
