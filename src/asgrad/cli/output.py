@@ -37,6 +37,9 @@ def format_accuracy(accuracy: float) -> str:
 
 def print_training(reporter: Reporter, title: str, run: StoredTraining) -> None:
     """Print the stop reason, settings, trace statistics and metrics of a training run."""
+    from asgrad.training.missing_data import find_missing_workers, format_workers
+
+    missing = find_missing_workers(run.trace)
     norm, loss, test_loss, accuracy = (run.metrics[name] for name in METRICS)
     status, n_nonfinite = run.metadata["status"], run.metadata["n_refused"]
     reporter.record(
@@ -44,11 +47,14 @@ def print_training(reporter: Reporter, title: str, run: StoredTraining) -> None:
         status=status,
         stepsize=run.stepsize,
         nonfinite_gradients=n_nonfinite,
+        missing_workers=missing,
         metrics={name: run.metrics[name][-1] if loss.size else None for name in METRICS},
     )
     print(f"{title}: stopped ({status})")
     reporter.settings(run.config)
     print_trace(reporter, run.trace)
+    if missing:
+        print(f"ended without the data of {format_workers(missing)}")
     if n_nonfinite:
         print(f"rejected {pluralize(n_nonfinite, 'gradient')} with NaN or infinite values")
     if loss.size == 0:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any
 
 import numpy as np
 
 from asgrad.errors import pluralize
 from asgrad.trace import Trace
+from asgrad.training.missing_data import find_missing_workers, format_workers
 from asgrad.training.stopping import StopReason
 
 
@@ -32,7 +34,8 @@ class TrainingResult:
     steps, times, loss, gradient_norm, accuracy, test_loss : numpy.ndarray
         The evaluations, each of shape (n_evaluations,), as in `replay`.
     failures : list of str
-        Descriptions of the first hundred lost jobs, and of failed checkpoints.
+        Descriptions of the first hundred lost jobs, of workers that could not start, and of failed
+        checkpoints.
     n_refused : int
         Number of gradients rejected because they contained NaN or infinity.
     settings : dict
@@ -56,12 +59,30 @@ class TrainingResult:
     settings: dict[str, Any] = field(default_factory=dict)
     metrics: dict[str, np.ndarray] = field(default_factory=dict)
 
+    @cached_property
+    def missing_workers(self) -> list[int]:
+        """The workers without whose data the run ended. With non-IID data, this biases the model.
+
+        A worker is listed in any of these cases:
+
+        - It went offline and has delivered no gradient since.
+        - It was assigned a job but never delivered a gradient, in a run of at least 0.1 seconds and
+          `n_workers` gradients.
+        - At the end, the run had been waiting for its next gradient for more than 10 seconds and
+          more than 50 times its mean job duration.
+
+        A gradient that the method chose to discard counts as delivered.
+        """
+        return find_missing_workers(self.trace)
+
     def __repr__(self) -> str:
         """Summarize the run in one line."""
         header = self.trace.header
         columns = self.loss, self.gradient_norm, self.accuracy, self.test_loss
         is_evaluated = self.steps.size and self.steps[-1] == self.trace.n_steps
         last = format_evaluation(*(values[-1] for values in columns)) if is_evaluated else ""
+        if self.missing_workers:
+            last += f"; ended without the data of {format_workers(self.missing_workers)}"
         return (
             f"<Training by {header.recipe} on {pluralize(header.n_workers, 'worker')}: "
             f"{pluralize(self.trace.n_steps, 'step')} in {header.end_time:.3g} s, stopped by "

@@ -10,7 +10,7 @@ import numpy as np
 from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad.engine.replay.prepared import resolve_dtype
 from asgrad.engine.replay.replay import resolve_x0
-from asgrad.errors import check_callable, check_flag, check_positive, check_type
+from asgrad.errors import check_callable, check_flag, check_positive, check_type, warn
 from asgrad.gossip import Gossip
 from asgrad.memory import SharedMemory
 from asgrad.problems.base import Problem, check_problem
@@ -25,6 +25,7 @@ from asgrad.training.evaluation import (
     check_initial_evaluation,
     check_target,
 )
+from asgrad.training.missing_data import format_workers
 from asgrad.training.result import TrainingResult
 from asgrad.training.resume import SavedRun, load_saved_run
 from asgrad.training.runtime import Runtime
@@ -129,6 +130,11 @@ def train(
     ------
     AsgradError
         If an argument is invalid. An exception from a callback is raised after the run is saved.
+
+    Warns
+    -----
+    AsgradWarning
+        If the run ends without the data of some workers; see `TrainingResult.missing_workers`.
 
     Examples
     --------
@@ -240,4 +246,20 @@ def _run(supervisor: Supervisor, stepsize: float, settings: dict[str, object]) -
     finally:
         if writer:
             writer.release()
-    return make_result(*runtime.result(status), status)
+    result = make_result(*runtime.result(status), status)
+    _warn_of_missing_data(result)
+    return result
+
+
+def _warn_of_missing_data(result: TrainingResult) -> None:
+    """Warn if the run ended without some workers, or because of them."""
+    cause = f" Last failure: {result.failures[-1]}" if result.failures else ""
+    if result.status == StopReason.DIVERGED:
+        return  # the model is unusable in any case
+    if result.missing_workers:
+        warn(
+            f"train: the run ended without the data of {format_workers(result.missing_workers)} "
+            f"(offline or too slow), so the model may be biased.{cause}"
+        )
+    elif result.status == StopReason.TOO_FEW_WORKERS:
+        warn(f"train: the run ended early, because too few workers remained.{cause}")

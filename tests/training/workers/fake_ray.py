@@ -29,6 +29,10 @@ class RayActorError(Exception):
     """The actor is dead."""
 
 
+class ActorUnavailableError(RayActorError):
+    """The actor cannot be reached."""
+
+
 class Ref:
     """An object reference, possibly still pending."""
 
@@ -103,7 +107,7 @@ class Handle:
             assert name != "compute" or not any(other.computes for other in self.open), "two jobs"
             ref.computes = name == "compute"
             if self.dead:
-                ref.content.set_exception(RayActorError("the actor is dead"))
+                ref.content.set_exception(self._error("the actor is dead"))
                 return ref
             self.open.add(ref)
         self.calls.put((ref, name, self._fake.resolved(arguments)))
@@ -138,12 +142,12 @@ class Handle:
         else:
             ref.content.set_result(value)
 
-    def die(self) -> None:
+    def die(self, error: type[Exception] = RayActorError) -> None:
         """Kill the actor and fail its pending calls."""
-        self.dead = True
+        self._error, self.dead = error, True
         self.calls.put(None)
         for ref in list(self.open):
-            self.end(ref, None, RayActorError("the actor died"))
+            self.end(ref, None, error("the actor died"))
 
 
 class FakeRay(SimpleNamespace):
@@ -151,7 +155,11 @@ class FakeRay(SimpleNamespace):
 
     def __init__(self) -> None:
         super().__init__()
-        self.exceptions = SimpleNamespace(RayTaskError=RayTaskError, RayActorError=RayActorError)
+        self.exceptions = SimpleNamespace(
+            RayTaskError=RayTaskError,
+            RayActorError=RayActorError,
+            ActorUnavailableError=ActorUnavailableError,
+        )
         self._private = SimpleNamespace(
             node=SimpleNamespace(Node=SimpleNamespace(start_api_server=lambda **options: None)),
             ray_constants=SimpleNamespace(ENABLE_RAY_CLUSTER=True),
@@ -164,7 +172,7 @@ class FakeRay(SimpleNamespace):
         self._lock = threading.Lock()
 
     def init(self, **options: Any) -> None:
-        self._running = True
+        self._running, self.init_options = True, options
 
     def shutdown(self) -> None:
         self._running = False

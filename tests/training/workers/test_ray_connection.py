@@ -1,9 +1,11 @@
-"""A Ray instance started by asgrad contacts nothing outside the machine."""
+"""Connecting to Ray. A local instance contacts nothing outside the machine and leaves no token."""
 
 from __future__ import annotations
 
+import importlib
 import os
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -16,11 +18,13 @@ from loopback import run_isolated
 pytestmark = pytest.mark.xdist_group("Ray")
 
 TRAIN = """
+import os
 import asgrad as ag
 
 problem = ag.problems.Quadratic([1.0, 2.0], n_workers=1)
 run = ag.train(problem, "pure", 0.01, workers=ag.Ray(wait_timeout=200), steps=5)
 assert run.status == "steps", run
+assert not [name for name in os.environ if name.startswith("RAY_AUTH")]
 """
 START_SCRIPT = """
 import contextlib, subprocess, sys
@@ -30,10 +34,18 @@ with contextlib.suppress(PermissionError):
 """
 
 
-def test_local_ray_starts_no_dashboard(tmp_path):
-    """Also fails if the private hooks are gone, because asgrad then does not start Ray."""
+def test_local_ray_starts_no_dashboard_and_leaves_no_token(tmp_path, monkeypatch):
+    """Uses a long TMPDIR. Also fails if the private hooks are gone, as Ray is then not started."""
     pytest.importorskip("ray")
+    home, scratch = tmp_path / "home", tmp_path / ("slurm" * 12)
+    for name, folder in (("HOME", home), ("TMPDIR", scratch)):
+        folder.mkdir()
+        monkeypatch.setenv(name, str(folder))
+    for name in ("RAY_TMPDIR", "RAY_AUTH_MODE", "RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH"):
+        monkeypatch.delenv(name, raising=False)
     assert not run_isolated(TRAIN, tmp_path)
+    assert not (home / ".ray" / "auth_token").exists()
+    assert list(scratch.glob("ray/session_2*/logs/raylet.out"))
 
 
 def test_isolation_detects_dashboard_start(tmp_path):
@@ -68,3 +80,72 @@ def test_ray_is_not_started_without_a_hook(hook, refused):
     delattr(private.node.Node if hook == "start_api_server" else private.ray_constants, hook)
     assert hook in refused(lambda: connect(fake, None, 1))
     assert not fake.is_initialized()
+
+
+@pytest.mark.parametrize(
+    ("variable", "address", "expected"),
+    [
+        ("auto", None, "auto"),
+        ("auto", "local", "local"),
+        ("local", "auto", "auto"),
+        ("", None, "local"),
+    ],
+)
+def test_address_defaults_to_environment(variable, address, expected, monkeypatch):
+    monkeypatch.setenv("RAY_ADDRESS", variable)
+    fake = FakeRay()
+    connect(fake, address, 1).close()
+    assert fake.init_options["address"] == expected
+    assert ("num_cpus" in fake.init_options) == (expected == "local")
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="Ray uses no Unix sockets on Windows")
+@pytest.mark.parametrize("variable", ["TMPDIR", "RAY_TMPDIR"])
+def test_long_temporary_directory_gets_short_link(variable, tmp_path, monkeypatch, refused):
+    monkeypatch.delenv("RAY_TMPDIR", raising=False)
+    monkeypatch.setenv(variable, str(scratch := tmp_path / ("é" * 30)))
+    fake = FakeRay()
+    connection = connect(fake, "local", 1)
+    link = Path(fake.init_options["_temp_dir"])
+    target = link.resolve()
+    connection.close()
+    assert (len(str(link)) < 35, target) == (True, scratch.resolve() / "ray")
+    assert (link.parent.exists(), target.exists()) == (False, True)
+    monkeypatch.setattr("asgrad.training.workers.ray.connection._SHORT_DIRECTORIES", ())
+    assert "Set RAY_TMPDIR" in refused(lambda: connect(fake, "local", 1))
+
+
+@pytest.mark.parametrize("token", [None, "chosen by the user"])
+def test_local_token_is_not_left_in_environment(token, monkeypatch):
+    for name in ("RAY_AUTH_MODE", "RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH"):
+        monkeypatch.delenv(name, raising=False)
+    if token:
+        monkeypatch.setenv("RAY_AUTH_TOKEN", token)
+    with local_only(FakeRay()):
+        os.environ["RAY_AUTH_MODE"] = "token"  # as ray.init does
+        inside = os.environ["RAY_AUTH_TOKEN"]
+    assert inside == token if token else len(inside) == 64
+    assert (os.environ.get("RAY_AUTH_TOKEN"), os.environ.get("RAY_AUTH_MODE")) == (token, None)
+
+
+def test_imported_user_modules_are_uploaded(tmp_path, monkeypatch):
+    folder = tmp_path.resolve()
+    names = ["my_data_package", "my_model", "my_package"]
+    for name in ("my_data_package/__init__", "my_model", "my_package/__init__", "not_imported"):
+        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / f"{name}.py").touch()
+    with open(folder / "my_data_package" / "data", "wb") as file:
+        file.truncate(60_000_000)
+    monkeypatch.chdir(folder)
+    monkeypatch.syspath_prepend(folder)
+    monkeypatch.delattr(sys.modules["__main__"], "__file__", raising=False)
+    fake = FakeRay()
+    try:
+        for name in names:
+            importlib.import_module(name)
+        connect(fake, "auto", 1).close()
+    finally:
+        for name in names:
+            sys.modules.pop(name, None)
+    expected = [str(folder / "my_model.py"), str(folder / "my_package")]
+    assert fake.init_options["runtime_env"] == {"py_modules": expected}

@@ -466,9 +466,12 @@ def test_jobs_of_offline_worker_are_reassigned(method, kind):
 
 def test_worker_is_dropped_after_repeated_failures(kind):
     problem = Faulty(always={2: "raise"})
-    run, counts = train(problem, ag.methods.Pure(), kind(restarts=2), steps=40)
-    assert run.status == StopReason.STEPS
-    assert counts[JobStatus.LOST] == 3
+    run, counts = train(problem, ag.methods.Pure(), kind(restarts=1), steps=40)
+    assert (run.status, run.missing_workers) == (StopReason.STEPS, [2])
+    assert counts[JobStatus.LOST] == 2
+    stuck, counts = train(problem, ag.methods.Sync(), kind(restarts=2), steps=40)
+    assert (stuck.status, stuck.missing_workers) == (StopReason.TOO_FEW_WORKERS, [2])
+    assert sum("out of memory" in failure for failure in stuck.failures) == 3
     stuck, _ = train(problem, ag.methods.Sync(), kind(restarts=0), steps=40)
     assert stuck.status == StopReason.TOO_FEW_WORKERS
 
@@ -662,7 +665,10 @@ def test_no_capacity_error_lists_resources(fake):
 
 def test_partial_capacity_warns(fake):
     fake.capacity = 2
-    with pytest.warns(ag.errors.AsgradWarning, match=r"[12] of 3 workers were ready .* others"):
+    with (
+        pytest.warns(ag.errors.AsgradWarning, match="ended without the data of worker"),
+        pytest.warns(ag.errors.AsgradWarning, match=r"[12] of 3 workers were ready .* others"),
+    ):
         train(Faulty(), ag.methods.Pure(), ag.Ray(wait_timeout=0.5), steps=10)
 
 
@@ -720,7 +726,7 @@ def test_slow_first_gradient_extends_wait(fake, monkeypatch):
 
     monkeypatch.setattr(
         asgrad.training.workers.ray.session,
-        "mention",
+        "warn",
         lambda text: (expected.append(text), warned.set()),
     )
     run = ag.train(Loads(), ag.methods.Pure(), 0.1, workers=ag.Ray(wait_timeout=0.5), steps=5)

@@ -20,6 +20,7 @@ from asgrad.training.workers import Threads
 from asgrad.training.workers.base import Stopwatch
 from asgrad.training.workers.ray.actor import MAX_INLINE_BYTES
 from asgrad.training.workers.ray.connection import import_ray
+from asgrad.training.workers.ray.environment import ActorEnvironment
 
 _Pool = TypeVar("_Pool", bound=NodePool)
 
@@ -65,7 +66,16 @@ class NodeReport(NamedTuple):
     """Description of any error other than a failed gradient, or ""."""
 
 
-class RoundsActor:
+class NodeActor:
+    """Base class of the actors. The driver calls `initialize`, and then a subclass's `prepare`."""
+
+    def initialize(self, environment: ActorEnvironment) -> None:
+        """Set up the process."""
+        environment.check_version()
+        environment.hide_unreserved_gpus()
+
+
+class RoundsActor(NodeActor):
     """Actor for one node of a round-based method. It receives messages while a thread computes."""
 
     def __init__(self, node: int, config: NodeConfig):
@@ -193,7 +203,7 @@ class _RemoteNodeRounds(ThreadRounds):
         return False
 
 
-class PairsActor:
+class PairsActor(NodeActor):
     """Actor for one node of a pairwise method. A replacement can recompute all of its state."""
 
     def __init__(self, node: int, config: NodeConfig):

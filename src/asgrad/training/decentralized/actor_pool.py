@@ -2,20 +2,29 @@
 
 from __future__ import annotations
 
+import math
 import threading
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
 from typing import Any
 
 from asgrad.engine.replay.gossip_task import NodeTask
-from asgrad.errors import AsgradError, describe_error
+from asgrad.errors import AsgradError, warn
 from asgrad.graphs import Network
 from asgrad.training.decentralized.actor import NodeConfig
 from asgrad.training.workers import Ray, Threads
-from asgrad.training.workers.base import MAX_WAIT
+from asgrad.training.workers.base import WorkerHealth
 from asgrad.training.workers.ray.connection import Connection, connect, import_ray
+from asgrad.training.workers.ray.environment import (
+    ActorEnvironment,
+    describe_setup_error,
+    explain_code_mismatch,
+)
 from asgrad.training.workers.ray.session import put_problems
 
+_POLL_SECONDS = 0.1  # between checks whether the run is over
+_MIN_GRACE = 10.0  # seconds
 _THREAD_OPTIONS = (
     "n_workers",
     "slowdown",
@@ -41,11 +50,13 @@ class NodeActors:
         Cluster address, resources and timeouts.
     stepsize, seed, steps, jobs
         See `NodePool`.
+    is_over : callable
+        Returns True once the run should end. No wait continues for long after that.
     """
 
     def __init__(
         self, kind: type, task: NodeTask, network: Network, workers: Ray, stepsize: float,
-        seed: int, steps: float, jobs: float,
+        seed: int, steps: float, jobs: float, is_over: Callable[[], bool],
     ):  # fmt: skip
         self.threads = Threads(**{name: getattr(workers, name) for name in _THREAD_OPTIONS})
         """The thread options that correspond to the Ray options."""
@@ -55,6 +66,11 @@ class NodeActors:
         options = stepsize, seed, self.threads, steps, jobs
         self._config = NodeConfig(recipe, network, task.dtype, task.x0, dict(task.bound), *options)
         self._options = [workers.actor_options(node, n) for node in range(n)]
+        self._environments = [ActorEnvironment.for_actor(one["num_gpus"]) for one in self._options]
+        self._initialized: dict[int, Future] = {}
+        """The `initialize` call of each node's actor, which completes once its process runs."""
+        self._replaced: set[int] = set()
+        self._is_over, self._over_at = is_over, math.inf
         self._connection: Connection | None = None
         self._lock = threading.Lock()
         self.actors: list[Any] = []
@@ -74,14 +90,21 @@ class NodeActors:
         """Return a new actor for a node."""
         assert self._connection is not None
         actor_class = self._connection.ray.remote(self._kind).options(**self._options[node])
-        return actor_class.remote(node, self._config)
+        actor = actor_class.remote(node, self._config)
+        self._initialized[node] = actor.initialize.remote(self._environments[node]).future()
+        return actor
 
     def replace(self, node: int) -> Any:
         """Kill a node's actor, if it is still alive, and return its replacement."""
         with self._lock:
             if not self.actors:
                 raise AsgradError("Ray: cannot replace an actor after the run has ended.")
+            warn(
+                f"Ray: worker {node} failed or does not respond. Waiting up to "
+                f"{self._ray.wait_timeout:g} s (wait_timeout) for a new actor."
+            )
             self.kill(node)
+            self._replaced.add(node)
             self.actors[node] = self._start_actor(node)
             return self.actors[node]
 
@@ -90,8 +113,30 @@ class NodeActors:
         assert self._connection is not None
         self._connection.ray.kill(self.actors[node])
 
-    def await_ready(self, calls: Sequence[Future]) -> dict[int, BaseException]:
-        """Wait for the actors' `prepare` calls, and return the errors of dead actors by position.
+    def wait(self, calls: Sequence[Future], timeout: float = math.inf, grace: float = 0.0) -> bool:
+        """Wait for `calls`, and return True if all have completed.
+
+        Give up after `timeout` seconds, or `grace` seconds after the run is over.
+        """
+        end = time.monotonic() + timeout
+        while wait(calls, max(0.0, min(_POLL_SECONDS, end - time.monotonic()))).not_done:
+            now = time.monotonic()
+            if self._is_over():
+                self._over_at = min(self._over_at, now)
+            if now >= min(end, self._over_at + grace):
+                return False
+        return True
+
+    def get_grace(self, records: Sequence[WorkerHealth]) -> float:
+        """Return the seconds that healthy actors may need to finish a step and send their state."""
+        longest = max(max(record.durations.copy(), default=0.0) for record in records)
+        extended = max(record.extended_timeout for record in records)
+        return max(_MIN_GRACE, self._ray.min_timeout) + max(2 * longest, min(extended, 30.0))
+
+    def await_ready(self, calls: dict[int, Future], grace: float = 0.0) -> dict[int, BaseException]:
+        """Wait for the nodes' `prepare` calls, and return the errors of dead actors.
+
+        `grace` is as in `wait`.
 
         Raises
         ------
@@ -99,18 +144,36 @@ class NodeActors:
             If an actor is not ready in time or cannot use the problem.
         """
         assert self._connection is not None
-        wait_timeout, ray = self._ray.start_deadline, self._connection.ray
-        if wait(calls, timeout=min(wait_timeout, MAX_WAIT)).not_done:
-            raise AsgradError(
-                f"Ray: not all {self.n_nodes} workers were ready within {wait_timeout:g} s, "
+        options, ray = self._ray, self._connection.ray
+        for node in self._replaced.intersection(calls):
+            if not self.wait([self._initialized[node]], options.wait_timeout, grace):
+                raise self._make_timeout_error(
+                    f"the cluster provided no new actor for worker {node} within "
+                    f"{options.wait_timeout:g} s. Add a node or increase wait_timeout."
+                )
+        if not self.wait(list(calls.values()), options.start_deadline, grace):
+            raise self._make_timeout_error(
+                f"not all {self.n_nodes} workers were ready within {options.start_deadline:g} s, "
                 "and a decentralized method needs all of them. Use fewer workers or a longer "
                 "start_deadline."
             )
-        failed = {node: error for node, call in enumerate(calls) if (error := call.exception())}
-        for error in failed.values():
+        dead = {}
+        for node, call in calls.items():
+            error = self._initialized[node].exception() or call.exception()
+            if error is None:
+                continue
+            if mismatch := explain_code_mismatch(error):
+                raise AsgradError(f"Ray: worker {node} could not start: {mismatch}")
             if isinstance(error, ray.exceptions.RayTaskError):
-                raise AsgradError(f"Ray: a worker could not start: {describe_error(error)}.")
-        return failed
+                reason = describe_setup_error(error, self._environments[node])
+                raise AsgradError(f"Ray: a worker could not start: {reason}.")
+            dead[node] = error
+        return dead
+
+    def _make_timeout_error(self, reason: str) -> AsgradError:
+        """Return the error for a wait that failed for `reason`, unless the run ended first."""
+        ended = "the run ended while it was waiting for a new actor."
+        return AsgradError(f"Ray: {ended if self._is_over() else reason}")
 
     def kill_all(self) -> None:
         """Kill all actors and prevent replacements."""

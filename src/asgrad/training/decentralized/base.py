@@ -83,6 +83,8 @@ class NodePool(ABC):
         self.on_step: Callable[[int, float], None] | None = None
         self.on_arrival: Callable[[Job], None] | None = None
         """The callbacks of `train` with the same names."""
+        self.should_stop: Callable[[float], bool] = lambda now: False
+        """Returns True if the run is interrupted or past its time limit at the given time."""
         self.too_few_workers = False
         """Whether a node has failed and the others cannot continue without it."""
         self.ended = threading.Event()
@@ -213,6 +215,10 @@ class NodePool(ABC):
         """Return the elapsed seconds, or the run's duration once it has ended."""
         return min(self._stopwatch(), self._end_time)
 
+    def is_over(self) -> bool:
+        """Return True if the run has ended, or will end when the supervisor next checks."""
+        return self._closed or self.should_stop(self.clock())
+
     def start(self) -> None:
         """Start the clock and the nodes' threads."""
         self._stopwatch.start()
@@ -318,7 +324,7 @@ class NodePool(ABC):
         if not finite:
             self._stop_on_nonfinite(node)
         ended = self.clock()
-        record.durations.append(ended - began)
+        record.record_duration(ended - began)
         self._in_flight[1, node] = ended
         return started, ended
 

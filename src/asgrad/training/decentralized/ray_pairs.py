@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from concurrent.futures import Future, wait
 from contextlib import AbstractContextManager
 from typing import Any
 
@@ -17,6 +18,8 @@ from asgrad.training.decentralized.actor_pool import NodeActors
 from asgrad.training.decentralized.log import LOST, NODE_LOG_DTYPE, NodeLog, valid_rows
 from asgrad.training.decentralized.thread_pairs import ThreadPairs
 from asgrad.training.workers import Ray
+from asgrad.training.workers.base import POLL_INTERVAL
+from asgrad.training.workers.ray.environment import is_device_error
 
 
 class RayPairs(ThreadPairs):
@@ -32,7 +35,9 @@ class RayPairs(ThreadPairs):
         self, task: NodeTask, network: Network, stepsize: float, seed: int, workers: Ray,
         steps: float, jobs: float,
     ):  # fmt: skip
-        self._actors = NodeActors(PairsActor, task, network, workers, stepsize, seed, steps, jobs)
+        self._actors = NodeActors(
+            PairsActor, task, network, workers, stepsize, seed, steps, jobs, self.is_over
+        )
         super().__init__(task, network, stepsize, seed, self._actors.threads, steps, jobs)
         self._dead = np.zeros(self.n_nodes, bool)
         """Whether each node's actor is dead."""
@@ -58,7 +63,7 @@ class RayPairs(ThreadPairs):
         self._read_models = [ray.put(state[1]) for state in states]
         pairs = zip(self._actors.actors, self._actors.problems, strict=True)
         calls = [actor.prepare.remote(problem).future() for actor, problem in pairs]
-        self._dead[list(self._actors.await_ready(calls))] = True
+        self._dead[list(self._actors.await_ready(dict(enumerate(calls))))] = True
         super().start()
 
     def stop(self) -> None:
@@ -69,18 +74,42 @@ class RayPairs(ThreadPairs):
         super().stop()
         self._actors.close()
 
+    def poll(self) -> None:
+        """Detect a suspended process. Each node's thread enforces its own timeout."""
+        self._while_awake.check_suspension()
+
     def gradient(self, turn: NodeRound) -> bool:
-        """Compute a node's gradient on its actor, replacing a dead actor first."""
-        node = turn.node
-        if self._dead[node]:
-            self._raise_if_stopped(node)
-            self._busy_since[node] = np.inf  # actor startup has its own timeout
-            try:
+        """Compute a node's gradient on its actor, replacing a dead actor first.
+
+        After a timeout, retry with a new actor and a longer timeout, because a slow network can
+        recover. A timeout counts as a failure only if all remaining nodes are unresponsive.
+        """
+        node, record = turn.node, self._records[turn.node]
+        while True:
+            if self._dead[node]:
+                self._raise_if_stopped(node)
                 self._replace_actor(node)
-            finally:
-                self._busy_since[node] = self.clock()
-        ref = self._actors.actors[node].compute.remote(turn, self._read_models[node])
-        return bool(self._await_result(node, ref))
+            call = self._actors.actors[node].compute.remote(turn, self._read_models[node]).future()
+            if self._await_gradient(node, call):
+                record.n_timeouts = 0
+                return bool(self._get_result(node, call))
+            error = TimeoutError(f"no answer within {record.timeout:.3g} s")
+            record.record_timeout(record.timeout)
+            self._dead[node] = True
+            remaining = np.flatnonzero(np.isinf(self._failed_at))
+            if all(self._records[other].is_unresponsive for other in remaining):
+                raise error
+            self._record_failure(node, str(error))
+            self.ended.wait(record.retry_delay)
+
+    def _await_gradient(self, node: int, call: Future) -> bool:
+        """Wait for a node's gradient. Return False if it times out."""
+        began, record = self.clock(), self._records[node]
+        while not wait([call], POLL_INTERVAL).done:
+            self._raise_if_stopped(node)
+            if self._while_awake.after(began) > record.timeout:
+                return False
+        return True
 
     def mix(self, turn: NodeRound) -> None:
         """Average two nodes on an actor. The step is already logged, so retry after a failure."""
@@ -88,11 +117,11 @@ class RayPairs(ThreadPairs):
         while self._failed_step == np.inf:
             try:
                 if self._dead[node]:
-                    self._replace_actor(node)
+                    self._replace_actor(node, self._actors.get_grace(self._records))
                 average = self._actors.actors[node].average_with.options(num_returns=3)
                 read, models = self._read_models[node], self._models
                 mine, theirs, done = average.remote(turn, read, models[node], models[other])
-                self._await_result(node, done)
+                self._get_result(node, self._await_model(done.future()))
                 models[other], models[node], self._read_models[node] = theirs, mine, mine
                 return
             except Exception as error:
@@ -105,18 +134,28 @@ class RayPairs(ThreadPairs):
         self.too_few_workers = True
         self._close()
 
-    def _await_result(self, node: int, ref: Any) -> Any:
-        """Wait for an actor's result, and mark the actor as dead if it has died."""
+    def _await_model(self, call: Future) -> Future:
+        """Wait for a call that the state depends on, even shortly past the end of the run."""
+        if not wait([call], POLL_INTERVAL).done:
+            grace = self._actors.get_grace(self._records)
+            if not self._actors.wait([call], grace=grace):
+                raise AsgradError(f"no answer within {grace:.3g} s of the end of the run")
+        return call
+
+    def _get_result(self, node: int, call: Future) -> Any:
+        """Return the result of a completed call, and mark the actor if it is dead or unusable."""
         try:
-            return ref.future().result()
-        except self._died:
-            self._dead[node] = True
+            return call.result()
+        except Exception as error:
+            if isinstance(error, self._died) or is_device_error(describe_error(error)):
+                self._dead[node] = True
             raise
 
-    def _replace_actor(self, node: int) -> None:
-        """Start a replacement actor for a node and wait until it is ready."""
+    def _replace_actor(self, node: int, grace: float = 0.0) -> None:
+        """Start a replacement actor and wait for it, up to `grace` seconds past the run's end."""
         actor, problem = self._actors.replace(node), self._actors.problems[node]
-        for error in self._actors.await_ready([actor.prepare.remote(problem).future()]).values():
+        calls = {node: actor.prepare.remote(problem).future()}
+        for error in self._actors.await_ready(calls, grace).values():
             raise error
         self._dead[node] = False
 
@@ -147,7 +186,9 @@ class RayPairs(ThreadPairs):
                 refs = zip(self._models, self._read_models, strict=True)
                 calls = [[ref.future() for ref in pair] for pair in refs]
                 states = [
-                    np.stack([call.result() for call in pair]) if self.n_steps <= left_at else None
+                    np.stack([self._await_model(call).result() for call in pair])
+                    if self.n_steps <= left_at
+                    else None
                     for pair, left_at in zip(calls, self._left_at, strict=True)
                 ]
             self._fetched = self.n_steps, states, self._log.parts()

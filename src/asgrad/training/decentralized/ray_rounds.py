@@ -17,10 +17,10 @@ from asgrad.training.decentralized.actor_pool import NodeActors
 from asgrad.training.decentralized.log import NO_PARTNER, ROLLBACK, valid_rows
 from asgrad.training.decentralized.thread_rounds import ThreadRounds
 from asgrad.training.workers import Ray
+from asgrad.training.workers.ray.environment import is_device_error
 
 _REPORT_TIMEOUT = 0.02  # seconds that `poll` waits for reports
 _GRACE = 2.0  # extra seconds, so that a responsive actor reports its own timeout first
-_FETCH_TIMEOUT = 10.0  # seconds within which a node must return its state
 
 
 class RayRounds(ThreadRounds):
@@ -35,7 +35,9 @@ class RayRounds(ThreadRounds):
         self, task: NodeTask, network: Network, stepsize: float, seed: int, workers: Ray,
         steps: float, jobs: float,
     ):  # fmt: skip
-        self._actors = NodeActors(RoundsActor, task, network, workers, stepsize, seed, steps, jobs)
+        self._actors = NodeActors(
+            RoundsActor, task, network, workers, stepsize, seed, steps, jobs, self.is_over
+        )
         super().__init__(task, network, stepsize, seed, self._actors.threads, steps, jobs)
         self._reports: list[Any] = []
         """Each node's pending report request, or None."""
@@ -80,10 +82,16 @@ class RayRounds(ThreadRounds):
                 if future.exception():
                     self._roll_back({node: future.exception()})
                     return
-                self._merge_report(node, future.result())
+                report = future.result()
+                if broken := next(filter(is_device_error, report.failures), None):
+                    # The node's own retries cannot succeed in that process.
+                    self._roll_back({node: RuntimeError(broken.split(": ", 2)[-1])})
+                    return
+                self._merge_report(node, report)
                 continue
             limit = self._records[node].timeout  # a gradient may block the entire actor
             if self._while_awake.after(self._requested_at[node]) > limit + _GRACE:
+                self._records[node].record_timeout(limit)
                 self._roll_back({node: TimeoutError(f"no answer within {limit:.3g} s")})
                 return
         self._advance()
@@ -95,7 +103,7 @@ class RayRounds(ThreadRounds):
         for _, _, draw, started, ended, done in report.rows.tolist():
             turn = NodeRound(node, draw // self._turns, 0, draw, 0, 0)
             self._log_job(turn, NO_PARTNER, (started, ended), done)
-            self._records[node].durations.append(ended - started)
+            self._records[node].record_duration(ended - started)
         self._reached[node], self._draws[node] = report.reached, report.draw
         self._in_flight[:, node] = report.in_flight
         self.failures += report.failures
@@ -112,11 +120,11 @@ class RayRounds(ThreadRounds):
         self._generation += 1
         self._reports = [None] * self.n_nodes
         actors, problems = self._actors.actors, self._actors.problems
-        calls = []
+        calls = {}
         for node, actor in enumerate(actors):
             others = {other: actors[other] for other in self._inboxes[node]}
             arguments = problems[node], self._generation, others, step, states[node]
-            calls.append(actor.prepare.remote(*arguments).future())
+            calls[node] = actor.prepare.remote(*arguments).future()
         return self._actors.await_ready(calls)
 
     def _start_all(self) -> None:
@@ -129,21 +137,28 @@ class RayRounds(ThreadRounds):
         if self._fetched[0] == self.n_steps or not self._actors.actors:
             return
         calls = [actor.state.remote(self.n_steps).future() for actor in self._actors.actors]
-        wait(calls, timeout=_FETCH_TIMEOUT)
-        lost = {
-            node: call.exception() if call.done() else TimeoutError("no answer")
-            for node, call in enumerate(calls)
-            if not call.done() or call.exception()
-        }
+        grace = self._actors.get_grace(self._records)
+        limit = max(grace, *(record.extended_timeout for record in self._records))
+        self._actors.wait(calls, limit, grace)
+        lost: dict[int, BaseException] = {}
+        for node, call in enumerate(calls):
+            if not call.done():
+                self._records[node].record_timeout(limit)
+                lost[node] = TimeoutError("no answer to a request for its state")
+            elif error := call.exception():
+                lost[node] = error
         if lost:
             self._roll_back(lost)
-        else:
-            self._fetched = self.n_steps, [np.asarray(call.result()) for call in calls]
+            return
+        self._fetched = self.n_steps, [np.asarray(call.result()) for call in calls]
+        for record in self._records:  # only saved progress counts, since a rollback repeats jobs
+            record.n_timeouts = 0
 
     def _roll_back(self, dead: dict[int, Any]) -> None:
         """Roll back to the last fetched state, replace the dead actors and restart the rounds.
 
-        If the run has ended or a node has failed too often, only roll back.
+        If the run has ended, a node has failed too often or its replacement does not start in time,
+        only roll back. Timeouts count only if consecutive, because a slow network can recover.
         """
         self.too_few_workers |= self._closed
         self.n_steps = self._fetched[0]
@@ -155,14 +170,21 @@ class RayRounds(ThreadRounds):
                 self._record_failure(node, describe_error(error))
                 if self._closed:
                     continue
-                if self._records[node].record_failure():
+                record, is_late = self._records[node], isinstance(error, TimeoutError)
+                if record.is_unresponsive if is_late else record.record_failure():
                     self.too_few_workers = True
                     self._close()
                 else:
                     self._actors.replace(node)
             if self._closed:
                 return
-            dead = self._prepare()
+            try:
+                dead = self._prepare()
+            except AsgradError as error:
+                self.failures.append(str(error))
+                self.too_few_workers = True
+                self._close()
+                return
         self._start_all()
 
     def _freeze(self) -> AbstractContextManager[object]:

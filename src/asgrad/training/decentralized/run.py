@@ -63,6 +63,17 @@ class DecentralizedRuntime(PoolRuntime):
         self._max_nonfinite = 0  # a round has no substitute for a rejected gradient
         reject_server_callbacks("decentralized", "another method", on_open=arguments.on_open)
 
+    def start(self) -> None:
+        """Start the pool. Later waits for actors end with the run, but not the first one."""
+        super().start()
+        until_time = self.arguments.criteria.until_time
+        self.pool.should_stop = lambda now: self.interrupted or now >= until_time
+
+    def close(self) -> None:
+        """Detach the supervisor and the pool, which both refer back to this runtime."""
+        super().close()
+        self.pool.should_stop = lambda now: True
+
     def stop(self) -> None:
         """Stop the pool. An actor can still be lost at this point, along with the last steps."""
         super().stop()

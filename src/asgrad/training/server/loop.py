@@ -170,6 +170,7 @@ class ServerRuntime:
     def result(self, status: StopReason) -> tuple[Trace, np.ndarray]:
         """Return the trace and the final model, and warn if no gradient ever arrived."""
         warn_of_empty_steps(self.server.method, self.n_steps, self.n_arrived)
+        self.failures += self.session.setup_failures
         return self._make_trace(status), self.server.x
 
     def rescue(self, make_result: MakeResult) -> None:

@@ -29,12 +29,12 @@ from numpy.typing import ArrayLike
 
 from asgrad.encoders import Encoder
 from asgrad.encoders.base import (
+    compute_local_model,
     encode_job,
     encoder_type,
     feedback_mode,
-    n_state_blocks,
-    compute_local_model,
     get_local_drift,
+    n_state_blocks,
 )
 from asgrad.errors import (
     ArgumentTypeError,
@@ -51,7 +51,7 @@ from asgrad.problems.base import Problem
 from asgrad.trace import JobStatus, Tables
 from asgrad.training.workers.encoder_state import EncoderState, JobHistory, RollbackMark
 from asgrad.work import Work
-from asgrad.work.base import add_up_gradients, n_local_blocks, local_step_parameters
+from asgrad.work.base import add_up_gradients, local_step_parameters, n_local_blocks
 
 if TYPE_CHECKING:
     from asgrad.training.result import TrainingResult
@@ -64,6 +64,7 @@ MAX_WAIT = 1e9
 _SUSPEND_SECONDS = 5.0  # a longer gap between checks means the process was suspended
 _MEDIAN_WINDOW = 31  # recent job durations in a worker's median
 _MIN_JOBS = 5  # jobs required before the median is used
+_MAX_RETRY_DELAY = 30.0  # seconds
 _N_TRIAL_DRAWS = 4  # draws tried before a run starts; one must succeed
 
 
@@ -248,6 +249,9 @@ class Session(ABC):
     rescue: Callable[[TrainingResult], None] | None = None
     """Optional callback that receives the partial result before `train` raises an error."""
 
+    setup_failures: Sequence[str] = ()
+    """Reasons why workers could not start. They are added to the failures of the result."""
+
     @abstractmethod
     def submit(self, job: Job, x: np.ndarray) -> bool:
         """Queue `job` at the model `x` of shape (dim, 1). Return False if its worker is offline."""
@@ -331,15 +335,46 @@ class WorkerHealth:
     """Number of consecutive failures. Decentralized training counts all failures."""
     n_abandoned: int = 0
     """Number of hung threads. Each one holds memory, so it counts as a failure permanently."""
+    n_timeouts: int = 0
+    """Number of consecutive timeouts."""
+    extended_timeout: float = 0.0
+    """Lower limit on the timeout after a job has missed it, in seconds."""
+    _n_since_timeout: int = 0
 
     @property
     def timeout(self) -> float:
         """Seconds after which a job of this worker is abandoned."""
         if len(self.durations) < _MIN_JOBS:
-            return self.limits.first_deadline
-        return max(
-            self.limits.min_timeout, self.limits.timeout_factor * statistics.median(self.durations)
-        )
+            return max(self.limits.first_deadline, self.extended_timeout)
+        relative = self.limits.timeout_factor * statistics.median(self.durations)
+        return max(self.limits.min_timeout, relative, self.extended_timeout)
+
+    @property
+    def is_unresponsive(self) -> bool:
+        """True after more than `restarts` consecutive timeouts."""
+        return self.n_timeouts > self.limits.restarts
+
+    @property
+    def backoff(self) -> float:
+        """1 for a responsive worker; otherwise 2, 4, 8, ... with each further timeout."""
+        return 2.0 ** min(max(self.n_timeouts - self.limits.restarts, 0), 30)
+
+    @property
+    def retry_delay(self) -> float:
+        """Seconds to wait before restarting the worker after a timeout."""
+        return min(self.backoff / 2, _MAX_RETRY_DELAY) if self.is_unresponsive else 0.0
+
+    def record_timeout(self, missed: float = 0.0) -> None:
+        """Count a timeout, and allow the next jobs twice the `missed` seconds."""
+        self.n_timeouts += 1
+        self.extended_timeout, self._n_since_timeout = max(self.extended_timeout, 2 * missed), 0
+
+    def record_duration(self, seconds: float) -> None:
+        """Record a finished job. An extended timeout lasts until the median has adapted."""
+        self.durations.append(seconds)
+        self._n_since_timeout += 1
+        if self._n_since_timeout == _MEDIAN_WINDOW:
+            self.extended_timeout = 0.0
 
     def record_failure(self) -> bool:
         """Count a failure. Return True if the worker has used up its restarts."""
@@ -494,7 +529,9 @@ class Computation:
         if work > 1 and self._local.shape[1] == 0:
             self._local = np.empty((2, *x.shape), self._dtype)
         if self._drift:
-            compute_local_model(self._local[0], x, self._stepsizes, self._drift, self.encoder_state.blocks[0])
+            compute_local_model(
+                self._local[0], x, self._stepsizes, self._drift, self.encoder_state.blocks[0]
+            )
             x = self._local[0]
         add_up_gradients(
             self._gradient, self._packed, x, self._worker, draw, work, self._rule,

@@ -90,7 +90,8 @@ class Threads(Workers):
         Seconds that a worker sleeps in every job, in addition to computing.
     timeout_factor : float > 0
         A job that takes longer than this multiple of its worker's median duration is abandoned,
-        together with its thread. This applies from the worker's sixth job.
+        together with its thread. This applies from the worker's sixth job. The timeout doubles
+        after each miss.
     min_timeout : float > 0
         Lower limit on that timeout, in seconds.
     first_deadline : float > 0
@@ -218,6 +219,7 @@ class _ThreadSession(Session):
                     if replacement is None:
                         continue
                     self._workers[index] = replacement
+                worker.record.record_timeout(timeout)
                 timed_out.append(
                     failed_arrival(
                         job, f"no answer within {timeout:.3g} s", gone=replacement.record_failure()

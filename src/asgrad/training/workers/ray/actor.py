@@ -14,6 +14,7 @@ from asgrad.encoders import Encoder
 from asgrad.problems.base import Problem
 from asgrad.training.workers.base import MAX_WAIT, NOT_FINITE, Computation, try_first_draws
 from asgrad.training.workers.encoder_state import RollbackMark
+from asgrad.training.workers.ray.environment import ActorEnvironment
 from asgrad.training.workers.ray.shared_memory import SlotFileAddress, attach
 from asgrad.work import Work
 
@@ -52,8 +53,10 @@ class WorkerActor:
         self._key, self._dtype, self._encoder, self._work = key, np.dtype(dtype), encoder, work
         self._index, self._slowdown, self._inline = index, slowdown, inline
 
-    def get_pid(self) -> int:
-        """Return the process ID. Any startup time after this call is due to the problem."""
+    def initialize(self, environment: ActorEnvironment) -> int:
+        """Set up the process and return its ID. Any later startup time is due to the problem."""
+        environment.check_version()
+        environment.hide_unreserved_gpus()
         return os.getpid()
 
     @cached_property

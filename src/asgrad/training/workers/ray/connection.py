@@ -7,23 +7,30 @@ import os
 import secrets
 import signal
 import socket
+import sys
+import tempfile
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any, NamedTuple
 
 from asgrad._utils.system import cpu_count
 from asgrad.errors import AsgradError, describe_error
 from asgrad.training.workers.ray.actor import MAX_INLINE_BYTES
+from asgrad.training.workers.ray.environment import find_user_modules
 
 _LOCAL_INLINE_BYTES = 1_000_000  # replaces MAX_INLINE_BYTES in a local instance
 _CONNECT_TIMEOUT = 5.0  # seconds
 _CLUSTER_VARIABLE = "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"  # ENABLE_RAY_CLUSTER in child processes
+_LONGEST_SOCKET = "/ray/session_2000-01-01_00-00-00_000000_4194304/sockets/plasma_store"
+_MAX_SOCKET_BYTES = 103 if sys.platform == "darwin" else 107  # of a Unix socket's path
+_SHORT_DIRECTORIES = ("/tmp", "/var/tmp", "/dev/shm")
 _QUIET = {"log_to_driver": False, "logging_level": "error"}
 # A process can have only one Ray connection. Concurrent runs share it. If asgrad opened it, the
 # last run to finish closes it.
 _lock = threading.Lock()
 _users: list[Connection] = []
+_after_shutdown = ExitStack()
 
 
 class Connection(NamedTuple):
@@ -40,7 +47,8 @@ class Connection(NamedTuple):
             if self in _users:
                 _users.remove(self)
                 if not _users:
-                    self.ray.shutdown()
+                    with _after_shutdown:
+                        self.ray.shutdown()
 
 
 def import_ray() -> Any:
@@ -62,16 +70,18 @@ def connect(ray: Any, address: str | None, n_cpus: float) -> Connection:
     ray : module
         The `ray` module.
     address : str or None
-        Address of a running cluster, or None to start a local instance.
+        Address of a running cluster, "local" to start a local instance, or None for the value of
+        RAY_ADDRESS, which defaults to "local".
     n_cpus : float
         CPUs that the actors request in total. A local instance offers at least this many.
     """
+    address = address or os.environ.get("RAY_ADDRESS") or "local"
     with _lock:
         if _users:
             _users.append(_users[0])
         elif ray.is_initialized():
             return Connection(ray, MAX_INLINE_BYTES)
-        elif address is not None:
+        elif address != "local":
             _connect_to_cluster(ray, address)
             _users.append(Connection(ray, MAX_INLINE_BYTES))
         else:
@@ -91,16 +101,20 @@ def _preserve_sigterm() -> Iterator[None]:
 
 @_preserve_sigterm()
 def _connect_to_cluster(ray: Any, address: str) -> None:
-    """Connect to a running cluster."""
+    """Connect to a running cluster, and upload the user's modules."""
     _check_reachable(address)
+    # A job from `ray job submit` has its own runtime environment, which must not be overridden.
+    modules = [] if "RAY_JOB_CONFIG_JSON_ENV_VAR" in os.environ else find_user_modules()
     try:
-        ray.init(address=address, **_QUIET)
+        ray.init(
+            address=address, runtime_env={"py_modules": modules} if modules else None, **_QUIET
+        )
     except Exception as error:  # Ray raises its own exception types
         reason = describe_error(error).rstrip(".")
         raise AsgradError(
             f"Ray: no cluster at {address}: {reason}. Pass the HOST:PORT of a cluster started "
-            "with ray start --head, or omit the address. If it requires a token, set "
-            "RAY_AUTH_MODE=token and put the token in ~/.ray/auth_token."
+            "with ray start --head, or omit the address and unset RAY_ADDRESS. If it requires a "
+            "token, set RAY_AUTH_MODE=token and put the token in ~/.ray/auth_token."
         ) from error
 
 
@@ -108,21 +122,22 @@ def _connect_to_cluster(ray: Any, address: str) -> None:
 def _start_local(ray: Any, n_cpus: int) -> None:
     """Start a local Ray instance with `n_cpus` CPUs."""
     os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
-    if not os.access(os.path.expanduser("~"), os.W_OK):  # Ray stores its token there
-        os.environ.setdefault("RAY_AUTH_TOKEN", secrets.token_hex(32))
     system_config = {
         "max_direct_call_object_size": _LOCAL_INLINE_BYTES,
         "task_rpc_inlined_bytes_limit": 100 * _LOCAL_INLINE_BYTES,
         "free_objects_batch_size": 1,  # free at once: fresh memory costs more than a copy
         "event_stats": False,  # per-message statistics, meant for Ray's developers
     }
-    with local_only(ray):
+    with ExitStack() as cleanup, local_only(ray):
+        cleanup.callback(_reload_token, ray)
+        directory = cleanup.enter_context(_short_temp_directory())
         try:
             ray.init(
                 address="local",  # never an existing cluster on this machine
                 num_cpus=n_cpus,
                 include_dashboard=False,
                 _system_config=system_config,
+                _temp_dir=directory,
                 **_QUIET,
             )
         except Exception as error:  # Ray also raises plain Exception
@@ -130,6 +145,61 @@ def _start_local(ray: Any, n_cpus: int) -> None:
                 f"Ray: could not start a local instance: {describe_error(error).rstrip('.')}. Try "
                 "again if the machine is busy, or use ag.Threads."
             ) from error
+        _after_shutdown.push(cleanup.pop_all())
+
+
+@contextmanager
+def _short_temp_directory() -> Iterator[str | None]:
+    """Yield a short link to Ray's temporary directory, or None if its own path is short enough.
+
+    Ray creates Unix sockets there, and their paths are limited to about 100 bytes. With a link, the
+    logs and spilled objects stay on the file system that the user chose.
+    """
+    variable = "RAY_TMPDIR" if "RAY_TMPDIR" in os.environ else "TMPDIR"
+    base = os.environ.get(variable, "")
+    if sys.platform == "win32" or len(os.fsencode(base + _LONGEST_SOCKET)) <= _MAX_SOCKET_BYTES:
+        yield None
+        return
+    target = os.path.abspath(os.path.join(base, "ray"))
+    with ExitStack() as stack:
+        for parent in _SHORT_DIRECTORIES:
+            with suppress(OSError):
+                os.makedirs(target, exist_ok=True)
+                folder = stack.enter_context(tempfile.TemporaryDirectory("", "asgrad-", parent))
+                os.symlink(target, link := os.path.join(folder, "ray"))
+                break
+        else:
+            raise AsgradError(
+                f"Ray: {variable} must be a writable directory with a path of at most "
+                f"{_MAX_SOCKET_BYTES - len(_LONGEST_SOCKET)} bytes, got {base!r}. Set RAY_TMPDIR "
+                "to one."
+            )
+        yield link
+
+
+def _reload_token(ray: Any) -> None:
+    """Make Ray read its authentication token again. It caches the token per process."""
+    with suppress(AttributeError):  # older versions have no tokens
+        ray._raylet.AuthenticationTokenLoader.instance().reset_cache()
+
+
+@contextmanager
+def _temporary_variables(values: dict[str, str | None]) -> Iterator[None]:
+    """Set environment variables, or unset those that are None, and restore them afterwards."""
+
+    def assign(variables: dict[str, str | None]) -> None:
+        for name, value in variables.items():
+            if value is None:
+                os.environ.pop(name, None)
+            else:
+                os.environ[name] = value
+
+    previous = {name: os.environ.get(name) for name in values}
+    assign(values)
+    try:
+        yield
+    finally:
+        assign(previous)
 
 
 @contextmanager
@@ -140,6 +210,9 @@ def local_only(ray: Any) -> Iterator[None]:
     They also start no dashboard process: it probes cloud metadata addresses even if the dashboard
     and usage statistics are disabled. Ray has no public option for either, so two private
     attributes are replaced temporarily.
+
+    Unless the environment names a token, the nodes get a random one that is never stored. Ray would
+    write a world-readable ~/.ray/auth_token, which turns on authentication in a later `ray start`.
 
     Parameters
     ----------
@@ -160,17 +233,17 @@ def local_only(ray: Any) -> Iterator[None]:
             "2.60, or call ray.init() yourself before training."
         ) from error
     os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
-    previous = os.environ.get(_CLUSTER_VARIABLE)
-    os.environ[_CLUSTER_VARIABLE] = "0"
+    # Ray sets RAY_AUTH_MODE itself. It is listed so that it is restored.
+    variables = {_CLUSTER_VARIABLE: "0", "RAY_AUTH_MODE": os.environ.get("RAY_AUTH_MODE")}
+    if not {"RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH"} & os.environ.keys():
+        variables["RAY_AUTH_TOKEN"] = secrets.token_hex(32)
     constants.ENABLE_RAY_CLUSTER, node.start_api_server = False, lambda *args, **kwargs: None
     try:
-        yield
+        with _temporary_variables(variables):
+            _reload_token(ray)
+            yield
     finally:
         constants.ENABLE_RAY_CLUSTER, node.start_api_server = originals
-        if previous is None:
-            os.environ.pop(_CLUSTER_VARIABLE, None)
-        else:
-            os.environ[_CLUSTER_VARIABLE] = previous
 
 
 def _check_reachable(address: str) -> None:
@@ -183,5 +256,5 @@ def _check_reachable(address: str) -> None:
     except (OSError, OverflowError, ValueError) as error:
         raise AsgradError(
             f"Ray: no cluster at {address}: {error}. Start one with ray start --head, or omit "
-            "the address."
+            "the address and unset RAY_ADDRESS."
         ) from error

@@ -34,18 +34,20 @@ class Ray(Workers):
     call to the arrival of its result. A canceled job is skipped if it has not been sent yet;
     otherwise the actor finishes it and the result is discarded.
 
-    An actor that dies is restarted, up to `restarts` times in a row. Its worker is offline during
-    the restart and while the cluster has no capacity for it. Nodes may join and leave during a run.
+    An actor that dies or raises a GPU error is restarted, up to `restarts` times in a row. One that
+    times out is restarted for as long as the run continues. Its worker is offline during the
+    restart and while the cluster has no capacity for it. Nodes may join and leave during a run.
 
     Parameters
     ----------
     n_workers : int, optional
         Number of workers. If given, it must match the problem's.
     address : str, optional
-        Address of a running cluster, or "auto" for the one on this machine. By default, asgrad
-        starts a local instance and stops it after the run. An existing connection is always reused.
+        Address of a running cluster, or "auto" for the one on this machine. The default is the
+        environment variable RAY_ADDRESS. Without either, or with "local", asgrad starts a local
+        instance and stops it after the run. An existing connection is always reused.
     cpus, gpus : float >= 0, or a sequence with one value per worker
-        CPUs and GPUs that each actor requests.
+        CPUs and GPUs that each actor requests. An actor with `gpus=0` sees no GPU.
     resources : mapping, or a sequence with one mapping per worker, optional
         Custom resources that Ray uses to choose a node, for example {"a100": 1}.
     strategy : {"DEFAULT", "SPREAD"}
@@ -53,12 +55,14 @@ class Ray(Workers):
     slowdown : sequence of float >= 1, optional
         Factor by which each worker is slowed down, to emulate stragglers.
     timeout_factor, min_timeout, first_deadline, restarts
-        As in `Threads`. An actor that times out is killed and restarted.
+        As in `Threads`. An actor that times out is killed and restarted. After more than `restarts`
+        timeouts in a row, the restarts are 1, 2, 4, ... and at most 30 seconds apart.
     wait_timeout : float > 0
         Seconds to wait for workers at the start; later ones join during the run. If none is ready
         by then, actors whose process is running get until `start_deadline`. A stalled run waits
-        equally long for a worker that left, or for cluster capacity. In decentralized training,
-        this also limits the time that the driver spends recomputing the models of a lost machine.
+        equally long for a worker that left or keeps timing out, or for cluster capacity. In
+        decentralized training, this also limits the time that the driver spends recomputing the
+        models of a lost machine.
     start_deadline : float > 0
         Seconds that an actor may take from process start to the end of its first gradient,
         including data loading and compilation. After that it is killed and restarted. Waiting for

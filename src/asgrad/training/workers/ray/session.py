@@ -32,6 +32,12 @@ from asgrad.training.workers.base import (
 )
 from asgrad.training.workers.ray.actor import JOB_HEADER, MAX_INLINE_BYTES, WorkerActor
 from asgrad.training.workers.ray.connection import Connection
+from asgrad.training.workers.ray.environment import (
+    ActorEnvironment,
+    describe_setup_error,
+    explain_code_mismatch,
+    is_device_error,
+)
 from asgrad.training.workers.ray.shared_memory import SlotLease, SlotPool
 from asgrad.training.workers.ray.worker import ActorStatus, RayWorker
 
@@ -146,7 +152,8 @@ class RaySession(Session):
         """Step and reference of the newest model in the object store."""
         self._problems: list[Any] = []
         """Object store reference to each worker's part of the problem."""
-        self._next_check = 0.0
+        self._next_check, self._has_started = 0.0, False
+        self.setup_failures: list[str] = []
         self._last_result_at = -math.inf
         """Time at which the last job finished."""
         n_blocks = n_state_blocks(context.encoder)
@@ -175,12 +182,14 @@ class RaySession(Session):
                     context.stepsize,
                 ),
                 records[i],
+                ActorEnvironment.for_actor(options[i]["num_gpus"]),
             )
             for i in range(len(options))
         ]
         for index in range(len(options)):
             self._start(index)
         self._wait_for_workers(options)
+        self._has_started = True
 
     def submit(self, job: Job, x: np.ndarray) -> bool:
         """Queue `job` at the model `x`. Return False if its worker is offline."""
@@ -276,7 +285,7 @@ class RaySession(Session):
             return
         error = future.exception()
         if error is not None:
-            self._restart(index, describe_error(error))
+            self._on_setup_error(index, error)
             return
         worker.pid, worker.started_at = future.result(), time.monotonic()
         slots = self._make_slot_pool()
@@ -294,12 +303,30 @@ class RaySession(Session):
             worker.slots = slots if future.result() else None
             self._events.append(Joined(index))
         else:
-            self._restart(index, describe_error(error))
+            self._on_setup_error(index, error)
+
+    def _on_setup_error(self, index: int, error: BaseException) -> None:
+        """Restart an actor that could not start. Before the run, missing code is an error."""
+        worker, mismatch = self._workers[index], explain_code_mismatch(error)
+        if mismatch and not self._has_started:
+            raise AsgradError(f"Ray: worker {index} could not start: {mismatch}")
+        if self._is_unreachable(error):
+            self._retry(index, describe_error(error))
+            return
+        self._restart(index, mismatch or describe_setup_error(error, worker.environment))
+        if worker.status == ActorStatus.GONE:
+            self.setup_failures.append(f"worker {index} could not start: {worker.failure}")
+            if self._has_started:
+                warn(f"Ray: {self.setup_failures[-1]}")
+
+    def _is_unreachable(self, error: BaseException) -> bool:
+        """Return True if `error` means that the network failed, not the actor."""
+        return isinstance(error, getattr(self._ray.exceptions, "ActorUnavailableError", ()))
 
     def _wait_for_workers(self, options: list[dict[str, Any]]) -> None:
         """Wait for the workers before the run starts. Late ones join afterwards."""
         end = time.monotonic() + self._wait_timeout
-        while self.may_join() and (left := end - time.monotonic()) > 0:
+        while self._get_starting_workers() and (left := end - time.monotonic()) > 0:
             run_pending_calls(self._calls, min(left, POLL_INTERVAL))
             self._enforce_timeouts()
         if self._has_only_starting_workers():
@@ -316,9 +343,17 @@ class RaySession(Session):
         if n_ready < len(self._workers):
             self._report_missing_workers(n_ready, options)
 
+    def _get_starting_workers(self) -> list[RayWorker]:
+        """Return the workers whose actor is starting, except for unresponsive ones."""
+        return [
+            worker
+            for worker in self._workers
+            if worker.status == ActorStatus.STARTING and not worker.record.is_unresponsive
+        ]
+
     def _has_only_starting_workers(self) -> bool:
         """Return True if no worker is ready but at least one actor process is running."""
-        starting = [worker for worker in self._workers if worker.status == ActorStatus.STARTING]
+        starting = self._get_starting_workers()
         is_ready = any(worker.status == ActorStatus.READY for worker in self._workers)
         return not is_ready and any(worker.started_at < math.inf for worker in starting)
 
@@ -360,6 +395,21 @@ class RaySession(Session):
         if not worker.record.record_failure():
             self._start(index)
 
+    def _retry(self, index: int, reason: str, missed: float = 0.0) -> None:
+        """Replace an actor that is unreachable or missed a timeout of `missed` seconds.
+
+        The cause may be a slow network, which can recover, so the worker is never retired.
+        """
+        worker, now = self._workers[index], time.monotonic()
+        worker.failure = reason
+        self._kill(worker, ActorStatus.BACKING_OFF)
+        if not worker.record.is_unresponsive:
+            worker.unresponsive_at = now
+        worker.record.record_timeout(missed)
+        worker.retry_at = now + worker.record.retry_delay
+        if not worker.record.is_unresponsive:
+            self._start(index)
+
     def _kill(self, worker: RayWorker, status: ActorStatus) -> None:
         """Kill a worker's actor."""
         self._ray.kill(worker.actor)
@@ -391,8 +441,8 @@ class RaySession(Session):
         error = future.exception()
         if error is None:
             worker.running = None
-            worker.record.durations.append(self._clock() - job.start_time)
-            worker.record.failures = 0
+            worker.record.record_duration(self._clock() - job.start_time)
+            worker.record.failures = worker.record.n_timeouts = 0
             result = future.result()
             if result is None and lease is not None:
                 result = lease.array
@@ -405,39 +455,52 @@ class RaySession(Session):
                 worker.history.drop(job)
             self._events.append(make_arrival(job, result))
         elif isinstance(error, self._ray.exceptions.RayTaskError):
-            worker.running = None
-            if worker.history:
-                worker.history.drop(job)
-            gone = worker.record.record_failure()
-            reason = describe_error(error)
-            self._events.append(failed_arrival(job, reason, gone=gone))
-            if gone:
-                self._events += worker.abandon_jobs(reason)
-                self._kill(worker, ActorStatus.GONE)
+            self._on_job_error(job, describe_error(error))
         else:
             reason = describe_error(error)
             self._events += worker.abandon_jobs(reason)
-            self._restart(job.worker, reason)
+            (self._retry if self._is_unreachable(error) else self._restart)(job.worker, reason)
         self._send_next(worker)
 
+    def _on_job_error(self, job: Job, reason: str) -> None:
+        """Process an exception in a gradient, and replace the process if it may be the cause.
+
+        After a CUDA error, every later call in that process fails. Other libraries can break in the
+        same way, so the last attempt after repeated exceptions also gets a new process.
+        """
+        worker = self._workers[job.worker]
+        if worker.history:
+            worker.history.drop(job)
+        n_failures = worker.record.failures + 1
+        if is_device_error(reason) or n_failures >= max(worker.record.limits.restarts, 2):
+            self._events += worker.abandon_jobs(reason)
+            self._restart(job.worker, reason)
+        elif worker.record.record_failure():
+            self._events += worker.abandon_jobs(reason)
+            self._kill(worker, ActorStatus.GONE)
+        else:
+            worker.running = None
+            self._events.append(failed_arrival(job, reason))
+
     def _enforce_timeouts(self) -> None:
-        """Restart actors whose job or startup has timed out."""
+        """Restart actors whose job or startup has timed out, or whose back-off has ended."""
         self._timeout_clock.check_suspension()
         for index, worker in enumerate(self._workers):
             job, timeout = worker.running, worker.record.timeout
             if job is not None and self._timeout_clock.after(job.start_time) > timeout:
                 reason = f"no answer within {timeout:.3g} s"
                 self._events += worker.abandon_jobs(reason)
-                self._restart(index, reason)
-            starting = worker.status == ActorStatus.STARTING
-            if starting and time.monotonic() - worker.started_at > self._start_deadline:
-                late = f"not ready within {self._start_deadline:.3g} s"
-                self._restart(index, f"{late}; increase start_deadline")
+                self._retry(index, reason, timeout)
+            now, deadline = time.monotonic(), self._start_deadline * worker.record.backoff
+            if worker.status == ActorStatus.STARTING and now - worker.started_at > deadline:
+                self._retry(index, f"not ready within {deadline:.3g} s; increase start_deadline")
+            if worker.status == ActorStatus.BACKING_OFF and now >= worker.retry_at:
+                self._start(index)
 
     def _remove_worker(self, index: int) -> None:
         """Execute `leave` in the server's thread."""
         worker = self._workers[index]
-        if worker.status in (ActorStatus.READY, ActorStatus.STARTING):
+        if worker.status not in (ActorStatus.LEFT, ActorStatus.GONE):
             self._events += worker.abandon_jobs("the worker left")
             self._kill(worker, ActorStatus.LEFT)
             worker.left_at = time.monotonic()
@@ -445,6 +508,6 @@ class RaySession(Session):
     def _add_worker(self, index: int) -> None:
         """Execute `join` in the server's thread."""
         worker = self._workers[index]
-        if worker.status in (ActorStatus.LEFT, ActorStatus.GONE):
-            worker.record.failures = 0
+        if worker.status in (ActorStatus.LEFT, ActorStatus.GONE, ActorStatus.BACKING_OFF):
+            worker.record.failures = worker.record.n_timeouts = 0
             self._start(index)

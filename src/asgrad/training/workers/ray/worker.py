@@ -13,16 +13,21 @@ import numpy as np
 
 from asgrad.training.workers.base import Arrival, Job, WorkerHealth, failed_arrival
 from asgrad.training.workers.encoder_state import JobHistory
+from asgrad.training.workers.ray.environment import ActorEnvironment
 from asgrad.training.workers.ray.shared_memory import SlotPool
 
 
 class ActorStatus(Enum):
-    """Lifecycle state of a worker's actor. LEFT is voluntary; GONE follows a failure."""
+    """Lifecycle state of a worker's actor.
+
+    LEFT is voluntary, and GONE follows failures. BACKING_OFF precedes a restart after a timeout.
+    """
 
     STARTING = auto()
     READY = auto()
     LEFT = auto()
     GONE = auto()
+    BACKING_OFF = auto()
 
 
 @dataclass
@@ -34,6 +39,7 @@ class RayWorker:
     arguments: tuple[Any, ...]
     """Constructor arguments of `WorkerActor`."""
     record: WorkerHealth
+    environment: ActorEnvironment
     actor: Any = None
     compute: Any = None
     pid: int = 0
@@ -43,6 +49,10 @@ class RayWorker:
     left_at: float = -math.inf
     requested_at: float = -math.inf
     """Time at which the actor was requested from Ray."""
+    retry_at: float = math.inf
+    """Time at which the back-off ends."""
+    unresponsive_at: float = math.inf
+    """Time at which the consecutive timeouts exceeded `restarts`."""
     slots: SlotPool | None = None
     running: Job | None = None
     waiting: deque[tuple[Job, Any]] = field(default_factory=deque)
@@ -62,7 +72,7 @@ class RayWorker:
         self.actor = self.actor_class.remote(*self.arguments)
         # Task events for Ray's dashboard would cost more than a cheap gradient.
         self.compute = self.actor.compute.options(enable_task_events=False)
-        return self.actor.get_pid.remote()
+        return self.actor.initialize.remote(self.environment)
 
     def is_starting(self, actor: Any) -> bool:
         """Return True if `actor` is this worker's current actor and is still starting."""
@@ -72,10 +82,12 @@ class RayWorker:
         """Return True if it is still worth waiting for this worker.
 
         That holds while its process starts up. It also holds if one of these happened after the
-        time `since`: the worker left, its actor was requested, or any worker finished a job (at
-        `worked_at`). The wait for capacity is bounded because two runs on one cluster may each hold
-        the resources that the other needs.
+        time `since`: the worker left or became unresponsive, its actor was requested, or any worker
+        finished a job (at `worked_at`). The wait for capacity is bounded because two runs on one
+        cluster may each hold the resources that the other needs.
         """
+        if self.status == ActorStatus.BACKING_OFF:
+            return self.unresponsive_at > since
         if self.status == ActorStatus.STARTING:
             return self.started_at < math.inf or max(self.requested_at, worked_at) > since
         return self.status == ActorStatus.LEFT and self.left_at > since

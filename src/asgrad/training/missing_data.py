@@ -1,0 +1,47 @@
+"""Detection of workers whose data is missing from a run, or from its last part."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from asgrad.trace import JobStatus, Trace
+
+# A job is overdue under the default timeout of `Threads`, but relative to the mean duration.
+_OVERDUE_FACTOR = 50.0
+_MIN_OVERDUE_SECONDS = 10.0
+_MIN_RUN_SECONDS = 0.1  # a shorter run can end before the system schedules a healthy thread
+_MAX_LISTED = 8  # workers named in a message
+
+
+def find_missing_workers(trace: Trace) -> list[int]:
+    """Return the workers without whose data the run ended. See `TrainingResult.missing_workers`."""
+    jobs, absences, n = trace.jobs, trace.absences, trace.n_workers
+    delivered = jobs.delivered
+    senders, arrivals = jobs.worker[delivered], jobs.arrival_time[delivered]
+    last_arrival = np.full(n, -np.inf)
+    np.maximum.at(last_arrival, senders, arrivals)
+
+    missing = np.zeros(n, bool)
+    is_final = np.isnan(absences.end_time) | (absences.begin_time >= last_arrival[absences.worker])
+    missing[absences.worker[is_final]] = True
+
+    n_delivered = np.bincount(senders, minlength=n)
+    if senders.size >= n and trace.header.end_time >= _MIN_RUN_SECONDS:
+        missing |= (n_delivered == 0) & (np.bincount(jobs.worker, minlength=n) > 0)
+
+    seconds = np.bincount(senders, arrivals - jobs.start_time[delivered], minlength=n)
+    mean_seconds = seconds / np.maximum(n_delivered, 1)
+    timeout = np.maximum(_OVERDUE_FACTOR * mean_seconds, _MIN_OVERDUE_SECONDS)
+    unanswered = ~delivered & (jobs.fate != JobStatus.CANCELLED)
+    workers, assigned = jobs.worker[unanswered], jobs.assign_time[unanswered]
+    waited = trace.header.end_time - np.maximum(assigned, last_arrival[workers])
+    is_open = (assigned >= last_arrival[workers]) | (jobs.fate[unanswered] == JobStatus.IN_FLIGHT)
+    missing[workers[is_open & (waited > timeout[workers])]] = True
+    return [int(worker) for worker in np.flatnonzero(missing)]
+
+
+def format_workers(workers: list[int]) -> str:
+    """Return a phrase such as "worker 1" or "workers 1, 3"."""
+    listed = ", ".join(map(str, workers[:_MAX_LISTED]))
+    more = f" and {len(workers) - _MAX_LISTED} more" if len(workers) > _MAX_LISTED else ""
+    return f"worker{'s' if len(workers) > 1 else ''} {listed}{more}"

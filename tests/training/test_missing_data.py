@@ -1,0 +1,102 @@
+"""A run that ends without some worker's data says so."""
+
+from __future__ import annotations
+
+import threading
+import time
+import warnings
+
+import pytest
+
+import asgrad as ag
+from asgrad.errors import AsgradWarning
+from asgrad.training.missing_data import find_missing_workers, format_workers
+from cli.helpers import asgrad
+
+QUADRATIC = ag.problems.Quadratic([1.0, 2.0], n_workers=3, heterogeneity=1.0)
+
+
+class FailsOnWorkerOne(ag.Problem):
+    """f = ‖x‖²/2. From draw 1 on, worker 1 calls `fault` before each gradient."""
+
+    n_workers, dim = 3, 2
+
+    def __init__(self, fault):
+        self.fault = fault
+
+    def gradient(self, x, worker, draw=0, rng=None):
+        if worker == 1 and draw >= 1:
+            self.fault()
+        time.sleep(0.001)
+        return x
+
+    def loss(self, x):
+        return float(x @ x) / 2
+
+    def full_gradient(self, x):
+        return x
+
+
+def fail():
+    raise OSError("disk failed")
+
+
+@pytest.mark.parametrize(
+    ("method", "workers"),
+    [("pure", ag.Threads()), ("pure", ag.Virtual("fixed")), ("ad-psgd:complete", ag.Threads())],
+)
+def test_failed_worker_is_in_result_summary_and_warning(method, workers):
+    with pytest.warns(AsgradWarning, match="without the data of worker 1 .*OSError: disk failed"):
+        run = ag.train(FailsOnWorkerOne(fail), method, 0.1, workers=workers, steps=200)
+    assert (run.status, run.missing_workers) == ("steps", [1])
+    assert repr(run).endswith("; ended without the data of worker 1>")
+
+
+def test_hung_worker_is_missing_before_its_timeout(monkeypatch):
+    monkeypatch.setattr("asgrad.training.missing_data._MIN_OVERDUE_SECONDS", 0.5)
+    monkeypatch.setattr("asgrad.training.missing_data._OVERDUE_FACTOR", 1.0)
+    release = threading.Event()
+    try:
+        run = ag.train(FailsOnWorkerOne(lambda: release.wait(60)), "pure", 0.1, until_time=1.5)
+    finally:
+        release.set()
+    assert (run.failures, run.missing_workers) == ([], [1])
+
+
+@pytest.mark.parametrize(
+    ("slowest", "until_time", "expected"),
+    [
+        (5.0, 4.0, [2]),  # never delivered
+        (5.0, 9.0, []),  # delivered at time 5
+        (5.0, 1.5, []),  # two gradients cannot come from three workers
+        (100.0, 190.0, []),  # silent for long, but not for this worker
+    ],
+)
+def test_slow_worker_is_missing_until_it_delivers(slowest, until_time, expected):
+    workers = ag.Virtual(ag.times.Fixed([1.0, 1.0, slowest]))
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        run = ag.train(QUADRATIC, "pure", 0.001, workers=workers, until_time=until_time)
+    assert run.missing_workers == expected
+    assert len(caught) == len(expected)
+
+
+@pytest.mark.parametrize(("until_time", "expected"), [(4.0, [1]), (5.5, [1]), (7.0, [])])
+def test_offline_worker_is_missing_until_it_delivers_again(until_time, expected):
+    """Worker 1 is offline from 2.5 to 5, and delivers again at 6."""
+    times = ag.times.Fixed(), ag.times.ScheduledOutages(1, 2.5, 5.0)
+    trace = ag.simulate("pure", times, n_workers=3, until_time=until_time)
+    assert find_missing_workers(trace) == expected
+
+
+def test_long_list_is_abbreviated():
+    assert format_workers(list(range(10))) == "workers 0, 1, 2, 3, 4, 5, 6, 7 and 2 more"
+
+
+@pytest.mark.slow
+def test_command_reports_missing_worker(tmp_path):
+    options = "--problem tridiagonal --on virtual --workers 3 --times fixed:scale=1/1/100 --steps 9"
+    result = asgrad("train", *options.split(), "--out", str(tmp_path / "run"))
+    assert result.returncode == 0, result.stderr
+    assert "\nended without the data of worker 2\n" in result.stdout
+    assert "warning: train: the run ended without the data of worker 2" in result.stderr

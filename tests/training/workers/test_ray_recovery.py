@@ -1,0 +1,218 @@
+"""Slow links, GPU errors, missing code and lost machines, on the fake Ray."""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import time
+
+import numpy as np
+import pytest
+
+import asgrad as ag
+from asgrad.errors import AsgradWarning
+from asgrad.training.workers.base import FailurePolicy, WorkerHealth
+from asgrad.training.workers.ray import environment
+from asgrad.training.workers.ray.environment import ActorEnvironment
+
+sys.path.insert(0, os.path.dirname(__file__))
+from fake_ray import ActorUnavailableError, FakeRay, Handle
+
+METHODS = ["sync", "d-psgd", "ad-psgd"]
+
+
+@pytest.fixture
+def fake(monkeypatch):
+    module = FakeRay()
+    monkeypatch.setitem(sys.modules, "ray", module)
+    monkeypatch.setattr("asgrad.training.workers.ray.session.POLL_INTERVAL", 0.02)
+    monkeypatch.setattr("asgrad.training.decentralized.ray_pairs.POLL_INTERVAL", 0.02)
+    return module
+
+
+class Centers(ag.Problem):
+    """f_i(x) = (x − 10 i)²/2, with optimum 5. `fault(worker, draw)` runs before each gradient."""
+
+    n_workers, dim = 2, 1
+
+    def __init__(self, fault=lambda worker, draw: None):
+        self.fault = fault
+
+    def gradient(self, x, worker, draw=0, rng=None):
+        self.fault(worker, draw)
+        time.sleep(0.001)
+        return x - 10.0 * worker
+
+    def loss(self, x):
+        return float(x @ x + (x - 10) @ (x - 10)) / 4
+
+    def full_gradient(self, x):
+        return x - 5.0
+
+
+def assert_replays(run):
+    np.testing.assert_array_equal(ag.replay(run.trace, Centers(), 0.1).models[:, 0], run.model)
+
+
+def test_timeout_doubles_and_retries_back_off():
+    health = WorkerHealth(FailurePolicy("Ray", None, 50.0, 10.0, 3600.0, 1))
+    health.durations.extend([0.1] * 5)
+    timeouts, delays = [], []
+    for _ in range(8):
+        timeouts.append(health.timeout)
+        health.record_timeout(health.timeout)
+        delays.append(health.retry_delay)
+    assert timeouts == [10, 20, 40, 80, 160, 320, 640, 1280]
+    assert delays == [0, 1, 2, 4, 8, 16, 30, 30]
+    for _ in range(31):
+        assert health.timeout == 2560
+        health.record_duration(0.1)
+    assert health.timeout == 10
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["pure", "sync", "ad-psgd"])
+def test_worker_returns_after_slow_period(method, fake):
+    """Worker 1 misses more timeouts than `restarts` allows failures."""
+    pauses, is_back = [1.5, 1.5], threading.Event()
+
+    def slow_link(worker, draw):
+        if worker == 1 and draw >= 8 and pauses:
+            time.sleep(pauses.pop())
+        elif worker == 1 and draw >= 40:
+            is_back.set()
+
+    run = ag.train(
+        Centers(slow_link), method, 0.1, until_time=60.0, evaluate_every=0.05,
+        workers=ag.Ray(min_timeout=0.3, timeout_factor=1.0, restarts=1),
+        on_evaluation=lambda: is_back.is_set(),
+    )  # fmt: skip
+    assert (run.status, run.missing_workers) == ("callback", [])
+    reasons = [text.split(": ")[1] for text in run.failures if text.startswith("worker 1")]
+    assert reasons[:2] == ["no answer within 0.3 s", "no answer within 0.6 s"]
+    assert_replays(run)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["sync", "ad-psgd"])
+def test_run_ends_if_no_worker_ever_answers(method, fake):
+    release = threading.Event()
+    problem = Centers(lambda worker, draw: draw >= 8 and release.wait(60))
+    workers = ag.Ray(min_timeout=0.3, timeout_factor=1.0, restarts=0, wait_timeout=0.2)
+    try:
+        run = ag.train(problem, method, 0.1, workers=workers, steps=1000, until_time=30.0)
+    finally:
+        release.set()
+    assert run.status == "too few workers"
+
+
+def test_unreachable_actor_does_not_use_up_restarts(fake):
+    def cut(step, now):
+        if step == 5:
+            fake.actors[1].die(ActorUnavailableError)
+
+    run = ag.train(Centers(), "sync", 0.1, workers=ag.Ray(restarts=0), steps=20, on_step=cut)
+    assert (run.status, len(fake.actors)) == ("steps", 3)
+    assert run.model[0] == pytest.approx(5 * (1 - 0.9**20))
+
+
+@pytest.mark.parametrize(
+    ("method", "message", "n_failures"),
+    [*((method, "CUDA error: an illegal access", 1) for method in METHODS), ("sync", "broken", 3)],
+)
+def test_broken_process_is_replaced(method, message, n_failures, fake):
+    """After one error, every gradient in that actor fails."""
+    broken = []
+
+    def fault(worker, draw):
+        if (worker, draw) == (1, 5) and not broken:
+            broken.append(threading.current_thread())
+        if threading.current_thread() in broken:
+            raise RuntimeError(message)
+
+    run = ag.train(Centers(fault), method, 0.1, workers=ag.Ray(), steps=200)
+    assert (run.status, run.missing_workers, len(fake.actors)) == ("steps", [], 3)
+    assert [text.split(": ", 1)[1] for text in run.failures] == [
+        f"RuntimeError: {message}"
+    ] * n_failures
+    assert_replays(run)
+
+
+@pytest.mark.parametrize("method", METHODS)
+def test_module_missing_on_one_node_fails_at_once(method, fake, refused):
+    def fault(worker, draw):
+        if worker == 1:
+            raise ModuleNotFoundError("No module named 'mine'")
+
+    text = refused(lambda: ag.train(Centers(fault), method, 0.1, workers=ag.Ray(), steps=5))
+    assert text.startswith("Ray: worker 1 could not start: No module named 'mine' on the worker's")
+    assert "runtime_env" in text
+    assert len(fake.actors) == 2
+
+
+@pytest.mark.parametrize("method", METHODS)
+def test_other_version_on_workers_is_rejected(method, fake, refused, monkeypatch):
+    def get_version():
+        return "1.0" if threading.current_thread().name == "fake-actor" else "2.0"
+
+    monkeypatch.setattr(environment, "get_version", get_version)
+    text = refused(lambda: ag.train(Centers(), method, 0.1, workers=ag.Ray(), steps=5))
+    assert "asgrad 1.0 is installed on the worker's node, but 2.0 on the driver. Install" in text
+
+
+def test_worker_that_cannot_start_is_reported(fake):
+    def fault(worker, draw):
+        if worker == 1:
+            raise FileNotFoundError("shard-1")
+
+    with pytest.warns(AsgradWarning) as caught:
+        run = ag.train(Centers(fault), "pure", 0.1, workers=ag.Ray(), steps=5)
+    assert run.missing_workers == [1]
+    assert run.failures == ["worker 1 could not start: FileNotFoundError: shard-1"]
+    assert run.failures[0] in str(caught[-1].message)
+
+
+@pytest.mark.parametrize("method", METHODS)
+def test_only_actors_without_gpu_hide_gpus(method, fake, monkeypatch):
+    sent, call = [], Handle._call
+
+    def record(self, name, arguments):
+        sent.extend(value for value in arguments if isinstance(value, ActorEnvironment))
+        return call(self, name, arguments)
+
+    monkeypatch.setattr(Handle, "_call", record)
+    for name in ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES"):
+        monkeypatch.setenv(name, "3")
+    ag.train(Centers(), method, 0.1, workers=ag.Ray(gpus=[0.5, 0]), steps=2)
+    visible = []
+    for settings in sent:
+        settings._replace(driver="another process").hide_unreserved_gpus()
+        visible.append(os.environ["CUDA_VISIBLE_DEVICES"])
+    assert visible == ["3", ""]
+
+
+@pytest.mark.parametrize("method", ["d-psgd", "ad-psgd"])
+@pytest.mark.parametrize(("until_time", "wait_timeout"), [(1.0, 300.0), (300.0, 0.1)])
+def test_gossip_keeps_its_limits_after_machine_loss(
+    method, until_time, wait_timeout, fake, monkeypatch
+):
+    """Both actors die, and the cluster has no capacity for new ones."""
+    monkeypatch.setattr("asgrad.training.decentralized.actor_pool._MIN_GRACE", 0.0)
+
+    def lose_machine(step, now):
+        if step == 3 and fake.capacity:
+            fake.capacity = 0
+            for actor in fake.actors:
+                actor.die()
+
+    workers, began = ag.Ray(wait_timeout=wait_timeout, min_timeout=1.0), time.monotonic()
+    with pytest.warns(AsgradWarning) as caught:
+        run = ag.train(
+            Centers(), method, 0.1, workers=workers, until_time=until_time, on_step=lose_machine
+        )
+    assert time.monotonic() - began < 30
+    assert run.status == "too few workers"
+    assert "(wait_timeout) for a new actor" in str(caught[0].message)
+    assert str(caught[-1].message).startswith("train: the run ended ")
+    assert_replays(run)
