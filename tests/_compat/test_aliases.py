@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad._compat import members, modules, names, parameters
+from asgrad._compat import members, modules, names, parameters, removed_members
 
 NAMES = [(module, *pair) for module, table in names.RENAMED.items() for pair in table.items()]
 
@@ -19,8 +19,9 @@ NAMES = [(module, *pair) for module, table in names.RENAMED.items() for pair in 
 @pytest.mark.parametrize(("module", "old", "new"), NAMES)
 def test_old_name_warns_and_resolves(module, old, new):
     package = import_module(module)
+    source, _, name = new.rpartition(".")
     with pytest.warns(DeprecationWarning, match=rf"{old} is deprecated; use \S*{new} ") as caught:
-        assert getattr(package, old) is getattr(package, new)
+        assert getattr(package, old) is getattr(import_module(source or module), name)
     assert caught[0].filename == __file__
     assert old not in getattr(package, "__all__", ())
 
@@ -96,9 +97,22 @@ def test_override_of_an_old_member_can_call_super():
     assert not Inverted().is_deterministic
 
 
+def test_renamed_members_of_encoders_and_ray():
+    encoder = ag.encoders.QSGD(bucket=4).fitted(10)
+    with pytest.warns(DeprecationWarning, match="use max_bucket_size"):
+        assert encoder.longest(10) == 4
+    with pytest.warns(DeprecationWarning, match="use chunks"):
+        assert encoder.pieces(0, 10, (10,)) == [(0, 4), (4, 8), (8, 10)]
+    with pytest.warns(DeprecationWarning, match="use actor_options"):
+        assert ag.Ray(gpus=[0, 0.5]).asked_for(1, 2)["num_gpus"] == 0.5
+
+
 def test_upgrade_page_lists_every_alias():
     page = (Path(__file__).parents[2] / "docs/reference/upgrading.md").read_text("utf-8")
     tables = [*names.RENAMED.values(), *parameters.RENAMED.values(), *members.RENAMED.values()]
     pairs = {pair for table in (*tables, modules.MOVED) for pair in table.items()}
+    pairs |= {(old, new) for old, (new, _) in modules.REMOVED.items()}
+    pairs |= {(old, "recipe") for old in parameters.RECIPE_PARTS}
+    pairs |= {(old, "") for table in removed_members.REMOVED.values() for old in table}
     rows = page.splitlines()
     assert not [(old, new) for old, new in pairs if not any(old in r and new in r for r in rows)]

@@ -5,6 +5,8 @@ import re
 import runpy
 import subprocess
 import sys
+import tomllib
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -21,6 +23,16 @@ CHANGES_GLOBAL_STATE = re.compile(r"^(class |import torch)", re.MULTILINE)
 
 def programs(release):
     return sorted((release_dir(release) / "programs").glob("[0-9]*.py"))
+
+
+def expected_failure(path):
+    """Return a context that requires the program's exempted error, if it has one."""
+    exemptions = tomllib.loads((path.parents[1] / "exemptions.toml").read_text("utf-8"))
+    for line in (line for entry in exemptions.get("programs", ()) for line in entry["breaks"]):
+        name, _, message = line.partition(": ")
+        if name == path.name:
+            return pytest.raises(AssertionError, match=re.escape(message))
+    return nullcontext()
 
 
 def run_in_subprocess(path, search_path):
@@ -65,7 +77,8 @@ def test_program(path, tmp_path, monkeypatch):
     search_path = [*map(os.path.abspath, inherited), GOLDEN_DIR]  # before changing directory
     monkeypatch.delenv("GOLDEN", raising=False)
     monkeypatch.chdir(tmp_path)
-    if CHANGES_GLOBAL_STATE.search(path.read_text("utf-8")):
-        run_in_subprocess(path, search_path)
-    else:
-        run_in_this_process(path, monkeypatch)
+    with expected_failure(path):
+        if CHANGES_GLOBAL_STATE.search(path.read_text("utf-8")):
+            run_in_subprocess(path, search_path)
+        else:
+            run_in_this_process(path, monkeypatch)

@@ -9,6 +9,7 @@ import pytest
 
 from compat import breaks
 from compat.declarations import read_commands, read_config, read_registry
+from compat.introspection import get_parameters, resolve
 from compat.sample_runs import make_sample_runs
 from compat.versions import RELEASES, release_dir
 
@@ -47,8 +48,18 @@ def check_section(release, section, compare, run_errors=()):
         pytest.fail("\n".join([heading, *problems, *causes]), pytrace=False)
 
 
+def compare_name(path, recorded):
+    """Return the breaks of a name. A method may accept its recorded signature as a second form."""
+    found = list(breaks.compare_name(path, recorded))
+    if found and recorded["kind"] == "method":
+        with contextlib.suppress(AttributeError):
+            old = resolve(path).__deprecated_signature__
+            return list(breaks.compare_parameters(recorded["parameters"], get_parameters(old)))
+    return found
+
+
 def test_names(release):
-    check_section(release, "names", breaks.compare_name)
+    check_section(release, "names", compare_name)
 
 
 def test_registry(release):
@@ -81,6 +92,6 @@ def test_strings(release, runs):
 
 def test_exemptions_have_reasons(release):
     for section, exemptions in read_exemptions(release).items():
-        assert section in read_surface(release).keys() - {"release"}
+        assert section in {*read_surface(release), "programs"} - {"release"}
         for exemption in exemptions:
             assert exemption.get("reason", "").strip(), f"no reason for {exemption['breaks']}"
