@@ -36,8 +36,11 @@ from asgrad.training import StopReason
 pytest.importorskip("flwr")
 sys.path.insert(0, os.path.dirname(__file__))
 from fake_grid import FakeGrid, Node, make_record, make_reply
-from flwr.app import Message, MetricRecord, RecordDict
+from flwr.app import Error, Message, MetricRecord, RecordDict
 from flwr.supercore.run import RunNotRunningException
+
+# In these short runs, it depends on thread timing whether every node delivers.
+pytestmark = pytest.mark.filterwarnings("ignore:train. the run ended without the data")
 
 START = {"w": np.array([[1.0, -2.0], [0.5, 4.0]]), "b": np.zeros(3)}
 METHODS = [
@@ -143,8 +146,8 @@ def test_run_replays_exactly_from_stored_updates(method, tmp_path):
 def test_replay_rejects_other_stepsize_or_recipe(tmp_path, refused):
     run_flower(federation(), folder=tmp_path, jobs=8)
     trace, problem = ag.Trace.load(tmp_path / "trace"), ag.problems.Remote.of_run(tmp_path)
-    assert "own recipe, stepsize" in refused(lambda: ag.replay(trace, problem, 0.5))
-    assert "own recipe, stepsize" in refused(
+    assert "original recipe, stepsize" in refused(lambda: ag.replay(trace, problem, 0.5))
+    assert "original recipe, stepsize" in refused(
         lambda: ag.replay(trace, problem, 1.0, recipe="heavy-ball")
     )
 
@@ -600,7 +603,10 @@ def test_no_nodes_raise_and_too_few_warn(refused):
     grid.kill(next(iter(grid.nodes)))
     grid.get_node_ids = lambda: grid.nodes  # listed but not responding
     assert "or increase wait_timeout" in refused(lambda: run_flower(grid, wait_timeout=1.0, jobs=1))
-    with pytest.warns(ag.errors.AsgradWarning, match="1 of 3 nodes"):
+    with (
+        pytest.warns(ag.errors.AsgradWarning, match="without the data of workers 1, 2"),
+        pytest.warns(ag.errors.AsgradWarning, match="1 of 3 nodes"),
+    ):
         run = run_flower(federation(1), wait_timeout=1.0, jobs=3).run
     assert run.trace.n_steps == 3
 
@@ -848,18 +854,18 @@ def test_failed_run_is_saved_and_readable(tmp_path, refused):
     trace, page = load_traced_run(tmp_path), (tmp_path / "report.html").read_bytes()
     assert verify_flower_run(tmp_path) == trace.n_steps > 5
     assert ag.report.write_page(tmp_path).read_bytes() == page
-    assert "whose data are at its clients" in refused(
+    assert "whose data stays on its clients" in refused(
         lambda: load_recording("replay", tmp_path, None, {})
     )
     write_arrays(tmp_path / "arrays.safetensors", START)
-    assert "is not what the run came to" in refused(lambda: verify_flower_run(tmp_path))
+    assert "differs from the replay" in refused(lambda: verify_flower_run(tmp_path))
     shutil.move(tmp_path / "trace", tmp_path / "old")  # as if a resumed run had been killed
-    assert "was not finished" in refused(lambda: load_traced_run(tmp_path))
+    assert "holds an unfinished ag.Flower run" in refused(lambda: load_traced_run(tmp_path))
     assert run_flower(federation(3), folder=tmp_path, resume=True, steps=0).run.trace.n_steps > 5
     run_flower(federation(3), folder=tmp_path, resume=True, steps=trace.n_steps + 3)
     shutil.rmtree(tmp_path / "trace")
     shutil.move(tmp_path / "old", tmp_path / "trace")
-    with pytest.warns(ag.errors.AsgradWarning, match="has gone on to step"):
+    with pytest.warns(ag.errors.AsgradWarning, match="later than its trace"):
         load_traced_run(tmp_path)
 
 
@@ -915,7 +921,9 @@ def test_bad_folder_fails_before_waiting_for_nodes(tmp_path, refused):
     (tmp_path / "file").write_text("mine")
     start = lambda **options: run_flower(FakeGrid(), wait_timeout=60, jobs=1, **options)  # noqa: E731
     assert "cannot write run" in refused(lambda: start(folder=tmp_path / "file"))
-    assert "holds no run" in refused(lambda: start(folder=tmp_path / "none", resume=True))
+    assert "contains no ag.Flower run" in refused(
+        lambda: start(folder=tmp_path / "none", resume=True)
+    )
 
 
 @pytest.mark.parametrize("recipe", ["fedbuff:size=2", "fadas:size=2", "dc-asgd", "ringleader"])
@@ -1057,3 +1065,93 @@ def test_guide_mod_reports_train_time():
     grid.add(node, 0)
     jobs = run_flower(grid, n=1, jobs=1).run.trace.jobs
     assert inner[0] <= jobs.finish_time[0] - jobs.start_time[0] + 1e-6 < inner[0] + 0.2
+
+
+@pytest.mark.parametrize(
+    ("metrics", "loss", "accuracy"),
+    [
+        ({"top5_acc": 0.9, "accuracy": 0.6, "loss": 1.0}, 1.0, 0.6),
+        ({"top-5-acc": 0.9, "top1_accuracy": 0.6, "kl_loss": 3.0, "eval_loss": 1.0}, 1.0, 0.6),
+        ({"train_acc": 0.9, "val/Accuracy": 0.6, "test-loss": 1.0}, 1.0, 0.6),
+        ({"top10_accuracy": 0.9, "test_loss": 2.0, "train_loss": 1.0}, 1.0, None),
+        ({"balanced_acc": 0.6, "f1": 0.9}, None, 0.6),
+    ],
+)
+def test_standard_metrics_prefer_plain_names(metrics, loss, accuracy):
+    chosen = asgrad.flower.results._extract_standard_metrics(metrics)
+    assert (chosen.get("loss"), chosen.get("accuracy")) == (loss, accuracy)
+
+
+def make_weighted_grid(empty_value: float) -> FakeGrid:
+    """Return clients that return 1, 2 and `empty_value`, with 10, 30 and 0 examples."""
+
+    def app(value, n_examples, message):
+        arrays = {n: np.full(a.shape, value) for n, a in message.content["arrays"].items()}
+        return make_reply(make_record(**arrays), **{"num-examples": n_examples, "loss": value})
+
+    grid = FakeGrid()
+    for worker, (value, n_examples) in enumerate([(1.0, 10), (2.0, 30), (empty_value, 0)]):
+        node = grid.add(partial(app, value, n_examples), worker)
+        grid.nodes[node].query_metrics = MetricRecord({"num-examples": n_examples})
+    return grid
+
+
+@pytest.mark.parametrize("empty_value", [5.0, np.nan])
+def test_client_without_examples_has_weight_zero(empty_value):
+    result = run_flower(make_weighted_grid(empty_value), "sync", steps=1, evaluate_config={})
+    fedavg = (10 * 1 + 30 * 2) / 40
+    np.testing.assert_allclose(result.run.model, fedavg)
+    assert result.evaluate_metrics_clientapp[1]["loss"] == fedavg
+    assert not result.run.failures
+
+
+@pytest.mark.parametrize("method", ["ace", "ringleader", "sync+clip:threshold=5"])
+def test_client_without_examples_does_not_stall(method, tmp_path):
+    grid = make_weighted_grid(5.0)
+    run = run_flower(grid, method, stepsize=0.1, steps=4, folder=tmp_path).run
+    assert (run.trace.n_steps, run.n_refused, len(run.failures)) == (4, 0, 0)
+    replayed = ag.replay(run.trace, ag.problems.Remote.of_run(tmp_path), 0.1)
+    np.testing.assert_array_equal(replayed.models[:, 0], run.model)
+
+
+@pytest.mark.parametrize("code", [0, 1, 8])
+def test_node_that_crashes_at_query_is_asked_again(code, monkeypatch):
+    monkeypatch.setattr(transport, "_NODE_POLL_INTERVAL", 0.02)
+    grid = federation(2)
+    push, crashes = grid.push_messages, [code]
+
+    def crash_once(messages):
+        if not crashes:
+            return push(messages)
+        (message,) = messages
+        message.metadata.__dict__["_message_id"] = "first"
+        grid.replies["first"] = Message(Error(crashes.pop(), "crashed"), reply_to=message)
+        grid.sent["first"] = message
+        return ["first"]
+
+    grid.push_messages = crash_once
+    run_flower(grid, "sync", n=2, wait_timeout=30.0, steps=2)
+    assert all(count_jobs(node) >= 2 for node in grid.nodes.values())
+
+
+def test_infinite_buffers_survive_training_and_resuming(tmp_path):
+    """A causal mask is constant, and the bounds of a quantization observer start at infinity."""
+    mask = np.triu(np.full((3, 3), -np.inf), 1)
+
+    def app(message):
+        arrays = {name: array.numpy() for name, array in message.content["arrays"].items()}
+        arrays |= {"w": arrays["w"] + 1, "bounds": np.array([2.0, -np.inf])}
+        return make_reply(make_record(**arrays), **{"num-examples": 1})
+
+    start = make_record(w=np.zeros(2), mask=mask, bounds=[np.inf, -np.inf])
+    for steps in (2, 4):
+        grid = FakeGrid()
+        grid.add(app, 0)
+        result = ag.Flower("sync", 1).start(
+            grid, start, steps=steps, folder=tmp_path, resume=steps == 4
+        )
+        assert result.arrays["w"].numpy().tolist() == [steps, steps]
+        assert result.arrays["bounds"].numpy().tolist() == [2.0, -np.inf]
+        np.testing.assert_array_equal(result.arrays["mask"].numpy(), mask)
+    replayed = ag.replay(result.run.trace, ag.problems.Remote.of_run(tmp_path), 1.0)
+    assert replayed.models[:, 0].tolist() == [4, 4]

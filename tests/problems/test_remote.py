@@ -51,7 +51,16 @@ def test_invalid_arrays_are_rejected(refused):
     assert "a dict or a list of arrays" in refused(lambda: Remote(3, 2))
     assert "at least one number" in refused(lambda: Remote({}, 2))
     assert "'a' must hold real numbers" in refused(lambda: Remote({"a": np.array(["x"])}, 2))
-    assert "finite" in refused(lambda: Remote([np.array([np.inf])], 2))
+    assert "infinite entries are not trained" in refused(lambda: Remote([np.array([np.inf])], 2))
+    assert "must not contain NaN" in refused(lambda: Remote([np.array([np.nan])], 2))
+
+
+def test_arrays_with_infinite_entries_are_buffers():
+    problem = Remote({"w": np.zeros(2), "range": np.array([np.inf, -np.inf, 1.0])}, 2)
+    assert problem.dim == 2
+    for returned in ([4.0, -np.inf, 3.0], [4.0, np.nan, 9.0], [np.inf, -np.inf, 9.0]):
+        problem.mix({"range": np.array(returned)}, 0.5)  # only the first is valid
+        assert problem.arrays(problem.x0)["range"].tolist() == [4.0, -np.inf, 2.0]
 
 
 def test_moved_returns_delta_in_dtype_of_x():

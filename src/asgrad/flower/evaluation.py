@@ -53,7 +53,8 @@ class ClientEvaluation:
                 LOG.warning("a client failed to evaluate step %d: %s", step, describe_error(error))
                 continue
             metrics.pop(self._keys.weighted_by or "", None)
-            results.append((metrics, n_examples))
+            if n_examples > 0:  # a mean over no examples may be NaN
+                results.append((metrics, n_examples))
         return average(results) or None
 
     def _collect_replies(self, step: int, arrays: Any) -> list[Any]:

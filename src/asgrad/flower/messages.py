@@ -153,15 +153,15 @@ def read_metrics(reply: Any, keys: RecordKeys) -> tuple[dict[str, Any], float]:
     Raises
     ------
     AsgradError
-        If that metric is missing or is not a positive number.
+        If that metric is missing or is not a number >= 0.
     """
     records = reply.content.metric_records.values()
     metrics = {name: value for record in records for name, value in record.items()}
     n_examples = metrics.get(keys.weighted_by, np.nan) if keys.weighted_by else 1.0
-    if not (isinstance(n_examples, int | float) and 0 < n_examples < np.inf):  # it may be a list
+    if not (isinstance(n_examples, int | float) and 0 <= n_examples < np.inf):  # it may be a list
         raise AsgradError(
-            f"the metrics of a reply must include the weight {keys.weighted_by!r}, a number > "
-            f"0, got {metrics}. To weight all clients equally, pass weighted_by_key=None."
+            f"the metrics of a reply must include the weight {keys.weighted_by!r}, a number "
+            f">= 0, got {metrics}. To weight all clients equally, pass weighted_by_key=None."
         )
     return metrics, float(n_examples)
 

@@ -71,7 +71,7 @@ class ReplyReader:
     ):
         self.n_examples, self.deltas = n_examples, deltas
         self._problem, self._codec, self._clock = problem, codec, clock
-        self._encode = encode
+        self._encode, self._initial = encode, problem.beside
         self._n_mixed, self._mix_lock = 0, threading.Lock()
         self._nodes: dict[int | None, _NodeTiming] = {}
 
@@ -90,7 +90,7 @@ class ReplyReader:
 
     def bind_worker(self, worker: int, node: int | None) -> None:
         """Use the example count of `node` for `worker`, if the node has reported one."""
-        if (n_examples := self._node(node).n_examples) > 0:
+        if (n_examples := self._node(node).n_examples) >= 0:
             self.n_examples[worker] = n_examples
 
     def record_times(self, job: Job, node: int | None, reply: Any) -> None:
@@ -121,6 +121,8 @@ class ReplyReader:
         except Exception as error:  # a client may send anything
             reason = str(error) if isinstance(error, AsgradError) else describe_error(error)
             return ReplyFailure(reason.rstrip("."))
+        if n_examples == 0:  # its weight is 0, even if training on no data produced NaN
+            delta[:] = 0
         if not np.isfinite(delta).all():  # reject it before its example count affects other weights
             return ReplyFailure(NOT_FINITE)
         with np.errstate(all="ignore"):
@@ -133,6 +135,8 @@ class ReplyReader:
             return ReplyFailure(NOT_FINITE)
         if self.deltas:
             self.deltas.add(job.worker, job.draw, x, delta)
+        if n_examples == 0:
+            return ClientUpdate(encoded, metrics)
         with self._mix_lock:  # a running mean at first, then an average over about one round
             self._n_mixed += 1
             share = max(1 / self._n_mixed, min(1.0, weight / len(self.n_examples)))
@@ -140,9 +144,17 @@ class ReplyReader:
         return ClientUpdate(encoded, metrics)
 
     def statistics(self) -> dict[str, Any]:
-        """Return the averaged statistics (such as BatchNorm's) in JSON-serializable form."""
+        """Return the averaged statistics (such as BatchNorm's) in JSON-serializable form.
+
+        Unchanged arrays with infinite entries, such as large attention masks, are left out.
+        """
         beside = self._problem.beside.items()
-        mixed = {name: array.tolist() for name, array in beside if array.dtype.kind == "f"}
+        mixed = {
+            name: array.tolist()
+            for name, array in beside
+            if array.dtype.kind == "f"
+            and (np.isfinite(array).all() or not np.array_equal(array, self._initial[name]))
+        }
         return {"n_mixed": self._n_mixed, "arrays": mixed}
 
     def restore(self, statistics: dict[str, Any]) -> None:
@@ -156,8 +168,8 @@ class ReplyReader:
     def _weight(self, worker: int, n_examples: float) -> float:
         """Record a worker's example count and return its ratio to the mean of all known counts."""
         self.n_examples[worker] = n_examples
-        known = [n for n in self.n_examples if n > 0]
-        return n_examples * len(known) / sum(known)
+        known = [n for n in self.n_examples if n >= 0]
+        return n_examples * len(known) / sum(known) if n_examples else 0.0
 
     def _node(self, node: int | None) -> _NodeTiming:
         """Return the timing record of a node, creating it if needed."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -28,8 +29,13 @@ _TRACE = "trace"
 _METRIC_SUFFIXES = {
     "loss": ("loss",),
     "accuracy": ("accuracy", "acc"),
-    "test_loss": ("test_loss", "test-loss"),
+    "test_loss": ("test_loss",),
 }
+_TOP_K = re.compile(r"(top|_at|@)_?(?!1(?!\d))\d")
+_NEUTRAL_PREFIX = re.compile(
+    r"((e?val|valid|validation|evaluation|test|central(i[sz]ed)?|global|server|mean|avg|top_?1)_?)*"
+)
+"""Prefixes that say where a metric was measured, as opposed to naming a different metric."""
 _TRAINED, _ON_CLIENTS, _ON_SERVER = "clients", "evaluations-of-clients", "evaluations"
 
 
@@ -206,15 +212,26 @@ def _select_records(log: MetricsLog, indices: np.ndarray) -> dict[int, Any]:
 
 
 def _extract_standard_metrics(record: Any) -> dict[str, float]:
-    """Return the loss, accuracy and test loss among the scalar metrics, matched by suffix."""
-    measures, scalars = {}, [name for name in record if not isinstance(record[name], list)]
+    """Return the loss, accuracy and test loss among the scalar metrics, matched by suffix.
+
+    The exact name is preferred, then one such as "val_acc", then any other, such as "train_acc".
+    A top-k metric with k > 1 is never used, and a test loss is the loss only if there is no other.
+    """
+    scalars = {
+        re.sub(r"[-/. ]", "_", name.lower()): value
+        for name, value in record.items()
+        if not isinstance(value, list)
+    }
+    measures = {}
     for measure, suffixes in _METRIC_SUFFIXES.items():
-        names = [name for name in scalars if name.endswith(suffixes)]
-        if names:  # use a test loss as the loss only if there is no other
-            name = min(
-                names, key=lambda name: (name.endswith(_METRIC_SUFFIXES["test_loss"]), len(name))
-            )
-            measures[measure] = float(record[name])
+        ranked = [
+            (name.endswith("test_loss"), not _NEUTRAL_PREFIX.fullmatch(prefix), len(prefix), name)
+            for name in scalars
+            for suffix in suffixes
+            if (prefix := name.removesuffix(suffix)) != name and not _TOP_K.search(prefix)
+        ]
+        if ranked:
+            measures[measure] = float(scalars[min(ranked)[-1]])
     return measures
 
 

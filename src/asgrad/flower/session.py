@@ -41,6 +41,8 @@ LOG = logging.getLogger("flwr")
 _MIN_POLL_INTERVAL, _MAX_POLL_INTERVAL = 0.1, 2.0  # seconds between polls for replies
 _GRACE = 30.0
 """Seconds past its timeout after which a job is abandoned even if Flower reports nothing."""
+_MAX_QUERY_DELAY = 60.0
+"""Maximum seconds between queries to a node whose ClientApp keeps crashing."""
 _NODE_UNAVAILABLE = 5
 _NO_REPLY = (3, 4, _NODE_UNAVAILABLE)
 """Flower's error codes for an expired message, an expired reply and an unavailable node."""
@@ -110,6 +112,12 @@ class FlowerSession(Session):
         self._events: list[Arrival | Joined | Left] = []
         self._query_error = ""
         """The most recent error in a reply to a query."""
+        self._query_delays: dict[int, float] = {}
+        """Seconds to wait after a node's next failed query. The delay doubles each time."""
+        self._query_due: dict[int, float] = {}
+        """Time at which each node whose query failed is queried again."""
+        self._empty_workers: set[int] = set()
+        """Workers that have reported zero examples."""
         self._last_activity = time.monotonic()
         """Time at which a node last delivered an update or was last known to be available."""
         self._has_delivered = context.resumed
@@ -248,6 +256,10 @@ class FlowerSession(Session):
 
     def _on_node_list(self, listed: Mapping[int, bool]) -> None:
         """Query new nodes and free the slots of nodes that are no longer listed."""
+        for node in [node for node, due in self._query_due.items() if due <= time.monotonic()]:
+            del self._query_due[node]
+            if node not in self._slots.nodes:
+                self._slots.forget(node)  # it counts as new, and is therefore queried
         for node in self._slots.update(listed, [node for node in listed if listed[node]]):
             if self._asks_partition:
                 query = partial(self._codec.query, node, self._wait_timeout)
@@ -270,9 +282,15 @@ class FlowerSession(Session):
         if failure and failure.code != CLIENT_APP_ERROR:
             if failure.code not in _NO_REPLY:  # a late node may still be installing dependencies
                 self._query_error = f"node {node}: {failure.reason}"
-            if failure.code in (0, *_NO_REPLY):
-                self._slots.forget(node)  # query it again at the next poll
+            delay = 0.0
+            if failure.code not in (0, *_NO_REPLY):  # every query starts a ClientApp process
+                LOG.warning("node %d will be queried again: %s", node, failure.reason)
+                delay = self._query_delays.get(node, 0.0)
+                self._query_delays[node] = min(max(2 * delay, 1.0), _MAX_QUERY_DELAY)
+            self._query_due[node] = time.monotonic() + delay
             return
+        self._query_delays.pop(node, None)
+        self._query_due.pop(node, None)
         self._reader.record_query(node, sent, reply)
         self._slots.request(node, read_partition(reply))
         self._fill_slots(node)
@@ -385,6 +403,9 @@ class FlowerSession(Session):
         worker.record.durations.append(self._clock() - worker.requested_at)
         worker.record.failures = 0
         worker.running = None
+        if self._reader.n_examples[job.worker] == 0 and job.worker not in self._empty_workers:
+            self._empty_workers.add(job.worker)
+            LOG.warning("worker %d reported 0 examples, so its updates have weight 0", job.worker)
         self.metrics[job.row] = result.metrics
         self._events.append(Arrival(job, result.delta))
         self._send_next(job.worker)

@@ -152,7 +152,8 @@ class Flower:
             evaluate_fn(step, arrays) returns a MetricRecord or None, as in Flower's strategies. It
             runs concurrently with training if the model has changed: by default every 10 seconds,
             or every 300 if clients also evaluate. Metrics whose names end in "loss", "accuracy" or
-            "acc" become the run's metrics, and take precedence over those of the clients.
+            "acc" become the run's metrics, and take precedence over those of the clients. Exact
+            names are preferred, and top-k metrics such as "top5_acc" are not used.
         folder : path, optional
             Folder for the checkpoints, trace, client updates, final model and report. They are also
             written if the run fails, unless the process is killed. By default nothing is saved.

@@ -63,7 +63,8 @@ class Remote(Problem):
     beside : collection of str
         Names of buffers: arrays that are not part of the optimized vector x. Integer buffers stay
         constant. Float buffers, such as running statistics, track the values that the workers
-        return (see `mix`).
+        return (see `mix`). Arrays with infinite entries, such as attention masks, are always
+        buffers.
 
     Attributes
     ----------
@@ -96,6 +97,7 @@ class Remote(Problem):
         initial = {name: _check_array(name, array) for name, array in _as_dict(arrays).items()}
         for name in beside:
             check_choice("array", name, list(initial))
+        beside = [name for name in initial if name in beside or np.isinf(initial[name]).any()]
         tensors, self.dim = [], 0
         for name, array in initial.items():
             size = 0 if name in beside else array.size
@@ -107,7 +109,10 @@ class Remote(Problem):
         )
         self.beside = {name: initial[name].copy() for name in beside}
         if self.dim == 0:
-            raise AsgradError("Remote: arrays must hold at least one number, got none.")
+            raise AsgradError(
+                "Remote: arrays must hold at least one number to train, got none. Buffers and "
+                "arrays with infinite entries are not trained."
+            )
         self.shapes = tuple(array.shape for array in trained.values())
         is_double = any(array.dtype == np.float64 for array in trained.values())
         self.dtype = "float64" if is_double or _max_integer(trained) > 2**24 else "float32"
@@ -214,14 +219,17 @@ class Remote(Problem):
     def mix(self, arrays: Mapping[str, Any], share: float) -> None:
         """Move the float buffers toward their values in `arrays` by the fraction `share`.
 
-        A buffer is left unchanged if the result is not finite or the new variance is negative.
+        An infinite entry takes the new value directly. A buffer is left unchanged if another entry
+        would become infinite, any would become NaN, or the new variance is negative.
         """
         mixed = dict(self.beside)
         for name, current in self.beside.items():
             if current.dtype.kind == "f":
                 with np.errstate(all="ignore"):
-                    new = np.asarray(current + share * (arrays[name] - current), current.dtype)
-                if np.isfinite(new).all() and not is_negative_variance(name, arrays[name]):
+                    moved = current + share * (arrays[name] - current)
+                    new = np.where(np.isinf(current), arrays[name], moved).astype(current.dtype)
+                is_valid = (np.isfinite(new) | (new == current)).all()
+                if is_valid and not is_negative_variance(name, arrays[name]):
                     mixed[name] = new
         self.beside = mixed
 
@@ -348,10 +356,10 @@ def _as_dict(arrays: Any) -> dict[str, Any]:
 
 
 def _check_array(name: str, array: Any) -> np.ndarray:
-    """Return `array` as a NumPy array after checking that it is real and finite."""
+    """Return `array` as a NumPy array after checking that it is real and has no NaN."""
     values = np.asarray(array)
     if values.dtype.kind not in "fiub":
         raise ArgumentTypeError(f"Remote: {name!r} must hold real numbers, got {values.dtype}.")
-    if not np.isfinite(values).all():
-        raise AsgradError(f"Remote: {name!r} must hold finite numbers, got NaN or infinity.")
+    if np.isnan(values).any():
+        raise AsgradError(f"Remote: {name!r} must not contain NaN; initialize it first.")
     return values
