@@ -7,7 +7,7 @@ problem = ag.problems.Softmax("digits", n_workers=10, split="label", batch=32, r
 # With "linear" worker times, the ten workers take 1, 2, ..., 10 seconds per gradient.
 comparison = ag.compare(problem, "linear", ["sync", "pure", "ace"], until_time=300, seeds=2)
 print(comparison)
-comparison.plot().savefig("comparison.png")
+ag.report.summary_figure(comparison).savefig("comparison.png")
 
 best = min(comparison.lines, key=lambda line: line.gradient_norm)
 print(f"lowest gradient norm: {best.method}")
