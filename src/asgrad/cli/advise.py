@@ -28,8 +28,11 @@ def advise(reporter: Reporter, options: dict[str, Any], config: ConfigArgument =
     Simulates the candidate methods on the given worker times, explains which one reaches the
     target first, and ends with the `asgrad train` command that runs it.
 
-    Without problem options, a synthetic quadratic is used and the assumptions are printed. CONFIG
-    can also be the folder of a run or of a profile, whose workers (and problem) are then used.
+    If no problem option is given, it uses a synthetic quadratic and prints its assumptions. The
+    defaults of the problem options apply once you give one of them, such as --data.
+
+    CONFIG can also be the folder written by `asgrad profile`, which supplies the worker times, or
+    by `asgrad train`, which also supplies the problem.
     """
     from asgrad import experiments
     from asgrad._runs.folder import CONFIG

@@ -29,7 +29,7 @@ def certify(
     ],
     method: Annotated[
         str | None,
-        typer.Option(help="Show this method of a comparison, or this elastic rule, in detail."),
+        typer.Option(help="Show all terms for this compared method or elastic scheduling rule."),
     ] = None,
     stepsize: Annotated[
         float | None,
@@ -49,7 +49,7 @@ def certify(
     ] = "",
     quick: Annotated[
         bool,
-        typer.Option("--quick", help="Skip the AsGrad paper's theorems, which take the longest."),
+        typer.Option("--quick", help="Skip the slow bounds that need gradients along the run."),
     ] = False,
     config: ConfigOption = None,
 ) -> None:

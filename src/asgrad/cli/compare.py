@@ -59,6 +59,9 @@ def compare(
     Without options, it trains a softmax classifier on the bundled digits with ten workers that take
     1, 2, ..., 10 seconds per gradient, once on IID data and once on non-IID data.
 
+    `sync` is synchronous SGD, and `pure` (or `asgd`) is plain asynchronous SGD. `asgrad methods`
+    describes all methods and the parts, such as +adam, that can be added to them.
+
     Example: asgrad compare --methods sync,asgd,ringmaster --workers 20 --times exponential
     """
     from asgrad import experiments
