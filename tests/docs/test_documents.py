@@ -13,13 +13,12 @@ from typing import Any
 
 import numpy as np
 import pytest
-import typer
 from matplotlib import rc_context
 
 import asgrad as ag
 from asgrad._utils.registry import catalogue
 from asgrad.cli import main
-from asgrad.cli.app import app
+from asgrad.cli.app import build_commands
 
 ROOT = Path(__file__).parents[2]
 _ADVISE_COMMANDS = set[str]()
@@ -103,15 +102,18 @@ def test_documented_options_exist(document):
     text = (ROOT / document).read_text()
     blocks = re.findall(r"```sh\n(.*?)```", text, re.DOTALL) + re.findall(r"`(asgrad [^`]*)`", text)
     commands = [
-        line.split("#")[0].replace("--with mine.py ", "").split()  # drop the global option
+        re.sub(r"--with \S+", "", line.split("#")[0]).split()[1:]  # drop the global option
         for block in blocks
         for line in block.replace("\\\n", " ").splitlines()
         if line.startswith("asgrad ")
     ]
-    commands_of = typer.main.get_command(app)
-    for _, name, *words in commands:
-        known = {option for p in commands_of.commands[name].params for option in p.opts}
-        assert {word for word in words if word.startswith("--")} <= known, (name, words)
+    group = build_commands()
+    for words in commands:
+        # Without a command name, or with the placeholder, only the global options are valid.
+        is_global = words[0] == "COMMAND" or words[0].startswith("--")
+        command = group if is_global else group.commands[words[0]]
+        known = {"--help", *(option for p in command.params for option in p.opts)}
+        assert {word for word in words if word.startswith("--")} <= known, words
 
 
 def test_relative_links_exist():

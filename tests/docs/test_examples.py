@@ -34,6 +34,7 @@ def test_every_script_is_listed_and_tested():
         assert f"test_{name}" in globals()
 
 
+@pytest.mark.slow
 def test_simulate_delays(run_example):
     # The workers take 1, 1 and 3 s for 30 s. Synchronous SGD steps every 3 s, of which two workers
     # idle for 2 s. Pure steps at every arrival, six times during each job of the slow worker.
@@ -47,18 +48,21 @@ def test_simulate_delays(run_example):
     }
 
 
+@pytest.mark.slow
 def test_sweep_stepsizes(run_example):
     initial, *final = map(float, run_example("sweep_stepsizes").values())
     assert initial == pytest.approx(math.log(2), abs=1e-4)  # the logistic loss at x = 0
     assert initial > final[0] > final[1] > final[2] > 0
 
 
+@pytest.mark.slow
 def test_compare_methods(run_example, tmp_path):
     # On non-IID data, pure is biased toward the fast workers and sync takes only 30 steps.
     assert run_example("compare_methods")["lowest gradient norm"] == "ace"
     assert imread(tmp_path / "comparison.png").std() > 0
 
 
+@pytest.mark.slow
 def test_custom_data(run_example):
     output = run_example("custom_data")
     assert output["workers"] == "3"
@@ -66,6 +70,7 @@ def test_custom_data(run_example):
     assert coefficients == pytest.approx([1, 2, 3, 4], abs=0.01)  # these generated the targets
 
 
+@pytest.mark.slow
 def test_train_on_threads(run_example):
     output = run_example("train_on_threads")
     assert output["steps"] == "1000"
@@ -73,6 +78,7 @@ def test_train_on_threads(run_example):
     assert output["replay is identical"] == "True"
 
 
+@pytest.mark.slow
 def test_resume_from_checkpoint(run_example):
     assert run_example("resume_from_checkpoint") == {
         "stopped at step": "200",
@@ -81,12 +87,14 @@ def test_resume_from_checkpoint(run_example):
     }
 
 
+@pytest.mark.slow
 def test_custom_method(run_example):
     # In 50 s, the two fast workers deliver 100 gradients with delay at most 1. The slow worker
     # delivers 10 gradients with delay 10.
     assert run_example("custom_method") == {"applied gradients": "100", "dropped gradients": "10"}
 
 
+@pytest.mark.slow
 def test_pytorch_module(run_example):
     pytest.importorskip("torch")
     reported, recomputed = map(float, run_example("pytorch_module").values())
