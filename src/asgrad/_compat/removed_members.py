@@ -72,13 +72,18 @@ def _first(values: list[Any], default: Any) -> Any:
     return values[0] if values else default
 
 
-def time_to_target(cell: Any) -> float:
-    """Return a cell's time to the first target, as in the column of results.parquet."""
+def _time_to_target(cell: Any) -> float:
+    """The time to the first target; infinity if it was not reached."""
     return float(_first(cell.times_to_target, math.inf))
 
 
+def deprecated_columns(cells: list[Any]) -> dict[str, list[float]]:
+    """Return the columns that results.parquet keeps for programs that read the file."""
+    return {"time_to_target": [_time_to_target(cell) for cell in cells]}
+
+
 REMOVED: dict[str, dict[str, Removed]] = {
-    "Cell": {"time_to_target": Removed("times_to_target[0]", property(time_to_target))},
+    "Cell": {"time_to_target": Removed("times_to_target[0]", property(_time_to_target))},
     "Comparison": {
         "smoothness": Removed("panels[0].smoothness", property(lambda c: c.panels[0].smoothness)),
         "target": Removed(

@@ -12,7 +12,8 @@ from asgrad.errors import AsgradError
 
 
 def _declare(
-    verify: Annotated[bool, typer.Option(hidden=True)] = False,
+    verify: Annotated[bool, typer.Option("--verify", hidden=True)] = False,
+    no_verify: Annotated[bool, typer.Option("--no-verify", hidden=True)] = False,
     method_stepsize: Annotated[str | None, typer.Option(hidden=True)] = None,
 ) -> None:
     """Declare the options through Typer, whose classes for them differ between its releases."""
@@ -27,8 +28,10 @@ def add_options(group: Any) -> None:
     replay = command.callback
     defaults = {parameter.name: parameter.default for parameter in command.params}
 
-    def callback(*, verify: bool, method_stepsize: str | None, **arguments: Any) -> Any:
-        if verify:
+    def callback(
+        *, verify: bool, no_verify: bool, method_stepsize: str | None, **arguments: Any
+    ) -> Any:
+        if verify and not no_verify:
             given = {**arguments, "method_stepsize": method_stepsize}
             changed = [name for name, value in given.items() if value != defaults[name]]
             return _verify(group.commands["verify"], arguments, changed)
