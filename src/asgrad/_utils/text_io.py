@@ -9,21 +9,36 @@ import gzip
 import lzma
 import os
 import re
+import unicodedata
 import zlib
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import lru_cache
 from io import StringIO
 from itertools import islice
 from pathlib import Path
 from typing import Any
 
+from asgrad._utils.system import check_memory
 from asgrad.errors import AsgradError, short_repr, unknown_name_error
+
+MAX_TEXT_BYTES = 250_000_000
+"""Maximum size of a table or edge list after decompression."""
+MAX_LINES = 10_000_000
+MAX_LINE_BYTES = 1_000_000
+
+Row = tuple[str, str, list[str]]
+"""The location of a row for messages, its label and its numeric cells."""
 
 _DECOMPRESSORS: dict[bytes, Callable[..., Any]] = {
     b"\x1f\x8b": gzip.open,
     b"BZh": bz2.open,
     b"\xfd7zXZ\0": lzma.open,
 }
+_CHUNK_BYTES = 1 << 16  # less than MAX_LINE_BYTES, so a line that is too long spans chunks
+_MEMORY_PER_BYTE = 8  # the bytes, the string, a StringIO of 4 bytes per character and the numbers
+_JSON = re.compile(r'\s*(\{\s*["}]|\[\s*[\[{"\]]|\[\s*[\d.]+\s*,)')
+_NUMBER_AND_UNIT = re.compile(r"([\d.,\s]*\d)(\s?[^\W\d_]+)")
 _SEPARATORS = ",;\t"
 _HEADER_SEARCH_LINES = 50
 """Number of lines searched for the header row; exported files may have titles above it."""
@@ -51,11 +66,13 @@ def read_text(caller: str, path: str | Path) -> str:
     Raises
     ------
     AsgradError
-        If the file is unreadable or binary.
+        If the file is unreadable, binary or JSON, or exceeds a limit.
     """
     try:
         with open_decompressed(os.path.expanduser(path)) as file:
-            content: bytes = file.read()
+            content = _read_within_limits(caller, path, file)
+    except AsgradError:
+        raise
     except (OSError, EOFError, ValueError, zlib.error, lzma.LZMAError) as error:
         reason = getattr(error, "strerror", None) or short_repr(str(error))[1:-1]
         raise AsgradError(f"{caller}: {path} cannot be read: {reason}.") from error
@@ -65,17 +82,45 @@ def read_text(caller: str, path: str | Path) -> str:
         text = content.decode("latin-1")
     if "\0" in text:
         raise AsgradError(f"{caller}: {path} is not a text file; save it as CSV.")
+    if _JSON.match(text):
+        raise AsgradError(f"{caller}: {path} is JSON, which is not supported; save it as CSV.")
     return text
 
 
-def read_csv(
-    caller: str, path: str | Path, worker: str, numbers: Sequence[str]
-) -> Iterator[tuple[str, str, list[str]]]:
-    """Yield the location, worker name and numeric cells of each row of a CSV file.
+def _read_within_limits(caller: str, path: str | Path, file: Any) -> bytearray:
+    """Return the content of a binary file; raise as soon as it exceeds a limit."""
+    content, n_lines, line_start, next_check = bytearray(), 0, 0, 1 << 22
+    while chunk := file.read(_CHUNK_BYTES):
+        offset = len(content)
+        content += chunk
+        # Count a CRLF once, also if it spans two chunks.
+        n_lines += chunk.count(b"\n") + chunk.count(b"\r")
+        n_lines -= content.count(b"\r\n", max(offset - 1, 0))
+        ends = chunk.replace(b"\r", b"\n")
+        line_end = offset + ends.find(b"\n") if b"\n" in ends else len(content)
+        for count, limit, what in (
+            (len(content), MAX_TEXT_BYTES, "bytes after decompression"),
+            (n_lines, MAX_LINES, "lines"),
+            (line_end - line_start, MAX_LINE_BYTES, "bytes in a line"),
+        ):
+            if count > limit:
+                kind = "is JSON and " if _JSON.match(content[:100].decode("latin-1")) else ""
+                raise AsgradError(
+                    f"{caller}: {path} {kind}exceeds the limit of {limit:,} {what}. Use a smaller "
+                    "text file with one record per line."
+                )
+        if line_end < len(content):
+            line_start = offset + ends.rfind(b"\n") + 1
+        if len(content) > next_check:
+            check_memory(caller, f"reading {path}", _MEMORY_PER_BYTE * len(content))
+            next_check += 1 << 22
+    return content
 
-    The separator may be a comma, semicolon or tab. Blank rows and lines above the header are
-    skipped.
-    Numeric cells are returned as strings, with decimal commas converted to points.
+
+class CsvFile:
+    """A CSV file whose separator is a comma, semicolon or tab.
+
+    Blank rows and lines above the header are skipped.
 
     Parameters
     ----------
@@ -83,43 +128,66 @@ def read_csv(
         The name that begins error messages.
     path : path
         The file.
-    worker : str
-        The name of the column that identifies the worker.
-    numbers : sequence of str
-        The names of the numeric columns.
-
-    Raises
-    ------
-    AsgradError
-        If a column is missing, a row has too many cells, or a number is ambiguous.
+    score : callable
+        Rates the cells of a row as a header: 2 if it has all required columns, 1 if it has some,
+        otherwise 0.
     """
-    text, columns = read_text(caller, path), [worker, *numbers]
-    separator, top, header = _find_header(text, columns)
-    if not any(header):
-        raise AsgradError(f"{caller}: {path} is empty.")
-    indices = [column_index(path, name, header) for name in columns]
-    n_named = max(position for position, name in enumerate(header, 1) if name)
-    decimals = _DecimalFormat(caller, separator)
-    lines = _csv_reader(text, separator, strict=True)
-    try:
-        for row in islice(lines, top, None):
-            if not "".join(row).strip():
-                continue
-            location = f"{path}, line {lines.line_num}"
-            if len(row) > len(header) or "".join(row[n_named:]).strip():
-                raise AsgradError(
-                    f"{caller}: {location}: there must be {n_named} columns, got {len(row)}; "
-                    "a decimal comma needs quotes around its number, or semicolons between columns."
+
+    def __init__(self, caller: str, path: str | Path, score: Callable[[list[str]], int]):
+        self._caller, self._path, self._text = caller, path, read_text(caller, path)
+        self._separator, self._top, self.header = _find_header(self._text, score)
+        if not any(self.header):
+            reason = "has no header row" if self._text.strip() else "is empty"
+            raise AsgradError(f"{caller}: {path} {reason}.")
+
+    def rows(self, label: int | None, values: Sequence[int]) -> Iterator[Row]:
+        """Yield the location, the label and the numeric cells of each row.
+
+        `label` and `values` are column indices. Numeric cells are returned as strings, with decimal
+        commas converted to points.
+
+        Raises
+        ------
+        AsgradError
+            If a row has too many cells or a number is ambiguous.
+        """
+        caller, path, header = self._caller, self._path, self.header
+        n_named = max(position for position, name in enumerate(header, 1) if name)
+        decimals = _DecimalFormat(caller, self._separator)
+        lines = _csv_reader(self._text, self._separator, strict=True)
+        try:
+            for row in islice(lines, self._top, None):
+                if not "".join(row).strip():
+                    continue
+                location = f"{path}, line {lines.line_num}"
+                if len(row) > len(header) or "".join(row[n_named:]).strip():
+                    raise AsgradError(
+                        f"{caller}: {location}: there must be {n_named} columns, got {len(row)}; a "
+                        "decimal comma needs quotes around its number, or semicolons between "
+                        "columns."
+                    )
+                row += [""] * (len(header) - len(row))
+                yield (
+                    location,
+                    "" if label is None else normalize_worker_name(row[label].strip()),
+                    [decimals.with_point(location, row[index].strip()) for index in values],
                 )
-            name, *cells = (row[index].strip() if index < len(row) else "" for index in indices)
-            yield (
-                location,
-                normalize_worker_name(name),
-                [decimals.with_point(location, cell) for cell in cells],
-            )
-    except csv.Error as error:
-        raise AsgradError(f"{caller}: {path}, line {lines.line_num}: {error}.") from error
-    decimals.check()
+        except csv.Error as error:
+            raise AsgradError(f"{caller}: {path}, line {lines.line_num}: {error}.") from error
+        decimals.check()
+
+
+def read_csv(caller: str, path: str | Path, worker: str, numbers: Sequence[str]) -> Iterator[Row]:
+    """Return the rows of a `CsvFile` with the column `worker` and the numeric columns `numbers`."""
+    wanted = {name.casefold() for name in (worker, *numbers)}
+
+    def score(header: list[str]) -> int:
+        found = wanted.intersection(name.casefold() for name in header)
+        return bool(found) + (found == wanted)
+
+    file = CsvFile(caller, path, score)
+    label, *values = (column_index(path, name, file.header) for name in (worker, *numbers))
+    return file.rows(label, values)
 
 
 class _DecimalFormat:
@@ -132,7 +200,10 @@ class _DecimalFormat:
 
     def with_point(self, location: str, cell: str) -> str:
         """Return a cell with a decimal point and without thousands separators."""
-        if not cell[-1:].isdecimal():  # not a number, e.g. "n.a."
+        if not cell[-1:].isdecimal():  # a number with a unit, or text such as "n.a."
+            match = _NUMBER_AND_UNIT.fullmatch(cell)
+            return self.with_point(location, match[1]) + match[2] if match else cell
+        if ":" in cell:  # a time of day, whose fraction is never ambiguous
             return cell
         if not cell.isascii() or "," in cell or " " in cell:
             cell = _WITH_THOUSANDS.sub(
@@ -168,6 +239,13 @@ def normalize_worker_name(worker: str) -> str:
     return str(int(number[1])) if number else worker
 
 
+def name_key(name: str) -> str:
+    """Return a key that is equal for names that differ in letter case, spacing or Unicode form."""
+    folded = unicodedata.normalize("NFKC", unicodedata.normalize("NFKC", name).casefold())
+    visible = "".join(char for char in folded if unicodedata.category(char) != "Cf")
+    return normalize_worker_name(" ".join(visible.split()))
+
+
 def column_index(path: str | Path, name: str, header: Sequence[str]) -> int:
     """Return the index of a column; an exact match takes precedence over one that ignores case."""
     matches = [index for index, title in enumerate(header) if title == name] or [
@@ -182,19 +260,22 @@ def column_index(path: str | Path, name: str, header: Sequence[str]) -> int:
     return matches[0]
 
 
-def _find_header(text: str, columns: Sequence[str]) -> tuple[str, int, list[str]]:
-    """Return the separator, line number and cells of the row that best matches `columns`."""
-    wanted = {name.casefold() for name in columns}
-    best, best_score = (",", 0, [""]), (0, 0)
+def _find_header(text: str, score: Callable[[list[str]], int]) -> tuple[str, int, list[str]]:
+    """Return the separator, row number and cells of the row that most resembles a header."""
+    best, best_rank = (",", 0, [""]), (0, 0, 0)
+    top = text[: 2 * MAX_LINE_BYTES]
     for separator in _SEPARATORS:
-        for number, row in enumerate(islice(_csv_reader(text, separator), _HEADER_SEARCH_LINES), 1):
-            names = [cell.strip() for cell in row]
-            n_clean = sum(set(_SEPARATORS).isdisjoint(name) for name in names)
-            score = len(wanted & {name.casefold() for name in names}), n_clean
-            if score[0] == len(wanted):
-                return separator, number, names
-            if any(names) and score > best_score:
-                best, best_score = (separator, number, names), score
+        rows = islice(_csv_reader(top, separator), _HEADER_SEARCH_LINES)
+        with suppress(csv.Error):  # a cell is too long, as it may be with the wrong separator
+            for number, row in enumerate(rows, 1):
+                names = [cell.strip() for cell in row]
+                clean = [name for name in names if set(_SEPARATORS).isdisjoint(name)]
+                n_words = sum(name[:1].isalpha() for name in clean) if len(names) > 1 else 0
+                rank = score(names), n_words, len(clean)
+                if rank[0] == 2:
+                    return separator, number, names
+                if any(names) and rank > best_rank:
+                    best, best_rank = (separator, number, names), rank
     return best
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 import re
 import warnings
@@ -13,12 +12,10 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from asgrad._utils.text_io import read_text
 from asgrad.errors import ArgumentTypeError, AsgradError, AsgradWarning, short_repr
 from asgrad.graphs.base import Graph, normalize_edges
+from asgrad.graphs.edge_file import EdgeFile, read_edge_file
 
-_SEPARATORS = str.maketrans(dict.fromkeys(',;"', " "))
-"""Separators and quotes that may surround the nodes in an edge file."""
 _PATH_WITH_CHECKSUM = re.compile(r"(.+)@([0-9a-f]{8})", re.DOTALL)
 """The path of an edge file followed by the checksum of its edges."""
 _TOLERANCE = 1e-6
@@ -34,8 +31,9 @@ class Edges(Graph):
     edges : sequence of pairs of int, networkx.Graph, or path
         Nodes are numbered from 0. The nodes of a networkx graph are numbered by name (see
         `sort_node_names`), and its edge weights are ignored; use `Weighted` to set weights. In a
-        spec string, 0/1/1/2 means the edges 0–1 and 1–2. A file has one pair per line. Its path is
-        stored with a checksum, so that a run cannot be resumed with different edges.
+        spec string, 0/1/1/2 means the edges 0–1 and 1–2. A file has one pair per line, counted
+        from 0 or 1, optionally with the weight W_ij; its first line may be the number of nodes. Its
+        path is stored with a checksum, so that a run cannot be resumed with different edges.
     """
 
     edges: Any = (0, 1)
@@ -47,7 +45,7 @@ class Edges(Graph):
             # a run may be repeated from another directory
             path = os.path.abspath(os.path.expanduser(self.edges))
             if os.path.exists(path) or not _PATH_WITH_CHECKSUM.fullmatch(path):
-                path += f"@{_checksum(_read_edges(self.edges))}"
+                path += f"@{read_edge_file(self.edges).checksum}"
             object.__setattr__(self, "edges", path)
             return
         given = _from_networkx(self.edges)
@@ -66,8 +64,15 @@ class Edges(Graph):
 
     def pairs(self, n_nodes: int) -> np.ndarray:
         """Return the unique edges (i, j), i < j, sorted, as int64 of shape (n_edges, 2)."""
-        pairs = _read_verified(self.edges) if isinstance(self.edges, str) else np.array(self.edges)
-        return normalize_edges(_check_node_range("Edges", pairs, n_nodes), n_nodes)
+        if isinstance(self.edges, str):
+            return _read_verified(self.edges).resolve(n_nodes)[0]
+        return normalize_edges(_check_node_range("Edges", np.array(self.edges), n_nodes), n_nodes)
+
+    def own_weights(self, n_nodes: int) -> np.ndarray | None:
+        """Return the float64 edge weights, in the order of `pairs`, if a file gives them."""
+        if isinstance(self.edges, str):
+            return _read_verified(self.edges).resolve(n_nodes)[1]
+        return None
 
 
 @dataclass(frozen=True)
@@ -129,46 +134,16 @@ class Weighted(Graph):
         return np.array(self.weights, np.float64).reshape(-1, 3)[:, 2]
 
 
-def _read_edges(path: str | Path) -> np.ndarray:
-    """Read an edge file with one pair per line, any common separator and an optional header."""
-    pairs: list[list[int]] = []
-    has_header = False
-    for number, line in enumerate(read_text("Edges", path).splitlines(), 1):
-        words = re.split("[#%]", line, maxsplit=1)[0].translate(_SEPARATORS).split()
-        if words[2:] == ["{}"]:  # the empty attribute dict that networkx writes
-            del words[2:]
-        if len(words) == 2 and all(map(str.isdecimal, words)):
-            pairs.append([int(word) for word in words])
-        elif words and (pairs or has_header or re.search(r"\d", line)):
-            hint = " To set edge weights, pass a matrix." if len(words) > 2 else ""
-            raise AsgradError(
-                f"Edges: {path}, line {number}: expected a pair of node indices >= 0, got "
-                f"{short_repr(line)}.{hint}"
-            )
-        else:
-            has_header = has_header or bool(words)
-    if not pairs:
-        raise AsgradError(
-            f"Edges: {path} has no edges. Write one pair of nodes per line, such as 0 1."
-        )
-    return np.array(pairs, np.int64)
-
-
-def _read_verified(signed: str) -> np.ndarray:
+def _read_verified(signed: str) -> EdgeFile:
     """Read the edge file named by "path@checksum"; raise if the checksum does not match."""
     path, _, checksum = signed.rpartition("@")
-    pairs = _read_edges(path)
-    if _checksum(pairs) != checksum:
+    file = read_edge_file(path)
+    if file.checksum != checksum:
         raise AsgradError(
             f"Edges: the edges in {path} no longer match the recorded checksum. Restore the "
             "file, or pass its path again for a new run."
         )
-    return pairs
-
-
-def _checksum(pairs: np.ndarray) -> str:
-    """Return a checksum of the edges as 8 hexadecimal digits."""
-    return hashlib.sha256(pairs.tobytes()).hexdigest()[:8]
+    return file
 
 
 def _from_networkx(given: Any) -> Any:

@@ -101,7 +101,7 @@ class Network:
         n_nodes : int >= 1
             Number of nodes.
         weights : {"metropolis", "third", "half", "lazy"}
-            The rule for edge weights; see `WEIGHTS`. Ignored if `graph` is a matrix.
+            The rule for edge weights; see `WEIGHTS`. Ignored if `graph` has weights.
         slack : float in (0, 1]
             κ: the mixing matrix becomes κ W + (1 − κ) I, which mixes more slowly.
 

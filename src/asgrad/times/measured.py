@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import math
+import copy
 import os
 from abc import abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar
@@ -13,11 +13,13 @@ from typing import Any, ClassVar
 import numpy as np
 
 from asgrad._compat.members import has_deprecated_members
-from asgrad._utils.text_io import column_index, normalize_worker_name, read_csv
 from asgrad.errors import AsgradError, UnknownNameError, short_repr, warn
 from asgrad.kernels import compiled
 from asgrad.kernels.random import Purpose, stream_key, uniform
 from asgrad.times.base import SECONDS, AnyTimes, Clock, worker_key
+from asgrad.times.durations import UNITS
+from asgrad.times.layout import Columns
+from asgrad.times.table import read_durations
 from asgrad.trace import JobStatus, Trace
 
 _MAX_CANCELLED_FRACTION = 0.01  # warn if a larger fraction of the started jobs was cancelled
@@ -52,8 +54,14 @@ class Measured(AnyTimes):
     def names(self) -> tuple[str, ...]:
         """The worker names in the source; empty if workers are numbered from 0."""
         self._cached_durations()
-        names: tuple[str, ...] = vars(self).get("_names", ())
+        names: tuple[str, ...] = vars(self).get("_order") or vars(self).get("_names", ())
         return names
+
+    def in_order(self, names: Sequence[str]) -> Measured:
+        """Return a copy whose worker i is `names[i]`; `names` is a permutation of `self.names`."""
+        ordered = copy.copy(self)
+        vars(ordered)["_order"] = tuple(names)  # not a dataclass field: it comes from the problem
+        return ordered
 
     def begin(self, n_workers: int, seed: int) -> Clock:
         """Return the clock for a run with `n_workers` workers and the given random `seed`.
@@ -102,6 +110,14 @@ class Measured(AnyTimes):
             cache = stamp, self.measured()
             vars(self)["_cache"] = cache  # bypasses the frozen dataclass
         times: list[np.ndarray] = cache[1]
+        if order := vars(self).get("_order"):
+            by_name = dict(zip(vars(self)["_names"], times, strict=False))
+            if by_name.keys() != set(order):
+                raise AsgradError(
+                    f"{type(self).__name__}: the workers in {self.source} changed during the run. "
+                    "Start it again."
+                )
+            return [by_name[name] for name in order]
         return times
 
     def _stamp(self) -> Any:
@@ -173,22 +189,35 @@ class FromTable(Measured):
     """Job durations are sampled from each worker's durations in a CSV or Parquet table.
 
     Workers are identified by consecutive integers (0, 1, 2 or 1, 2, 3) or by strings. They are
-    numbered in sorted order, so "w10" comes before "w2".
+    numbered in sorted order, so "w10" comes before "w2". If a problem's data is split by owner,
+    each owner gets the times of the worker with the same name.
+
+    The table has one row per job, or one column per worker. Totals and missing times are skipped
+    with a warning. Columns left at their defaults may also have common other names, such as "host"
+    and "duration_ms".
 
     Parameters
     ----------
     path : str
-        A Parquet file, or a CSV file with a header (spreadsheet exports work), with one row per
-        job.
+        A Parquet file, or a CSV file with a header (spreadsheet exports work).
     worker : str
         The column that identifies the worker.
     seconds : str
-        The column of durations in seconds. "inf" marks a job that never finished.
+        The column of durations, such as 1.5, "300 ms" or "00:01:30". "inf" marks a job that never
+        finished.
+    start, end : str
+        The columns of each job's start and end, as numbers or ISO 8601 times. They are used if they
+        are given or there is no column of durations.
+    unit : {"", "ns", "us", "ms", "s", "min", "h"}
+        The unit of bare numbers. By default it is the unit that ends the column name, or seconds.
     """
 
     path: str = ""
     worker: str = "worker"
     seconds: str = "seconds"
+    start: str = "start"
+    end: str = "end"
+    unit: str = ""
 
     name: ClassVar[str] = "from-table"
 
@@ -208,16 +237,14 @@ class FromTable(Measured):
                 "FromTable: path must name a file, as in from-table:path=times.csv, got "
                 f"{short_repr(self.path)}."
             )
-        path = Path(os.path.expanduser(self.path))
-        durations: dict[str, list[float]] = {}
+        unit = str(self.unit)
+        if unit and unit.casefold() not in UNITS:
+            raise AsgradError(
+                f"FromTable: unit must be ns, us, ms, s, min or h, got {short_repr(self.unit)}."
+            )
+        columns = Columns(*map(str, (self.worker, self.seconds, self.start, self.end)))
         try:
-            with path.open("rb") as file:
-                is_parquet = file.read(4) == b"PAR1"
-            rows = self._read_parquet(path) if is_parquet else self._read_csv()
-            for location, name, cell in rows:
-                if not name:
-                    raise AsgradError(f"FromTable: {location}: the worker is missing.")
-                durations.setdefault(name, []).append(_parse_duration(location, self.seconds, cell))
+            durations = read_durations(str(self.path), columns, unit)
         except UnknownNameError as error:
             raise UnknownNameError(
                 f"{error} Name the columns with from-table:{self.path},worker=...,seconds=..."
@@ -227,74 +254,8 @@ class FromTable(Measured):
         except (OSError, ValueError) as error:  # ValueError: invalid file name
             reason = getattr(error, "strerror", None) or str(error).splitlines()[0]
             raise AsgradError(f"FromTable: cannot read {self.path}: {reason}.") from error
-        if not durations:
-            raise AsgradError(f"FromTable: {self.path} has no rows.")
-        names = self._sort_names(list(durations))
-        vars(self)["_names"] = tuple(names)
-        return [np.array(durations[name]) for name in names]
-
-    def _read_csv(self) -> Iterator[tuple[str, str, Any]]:
-        """Yield the location, worker and duration of each row of a CSV file."""
-        for location, name, (cell,) in read_csv(
-            "FromTable", self.path, self.worker, [self.seconds]
-        ):
-            yield location, name, cell
-
-    def _read_parquet(self, path: Path) -> Iterator[tuple[str, str, Any]]:
-        """Yield the location, worker and duration of each row of a Parquet file."""
-        import pyarrow
-        from pyarrow import parquet
-
-        try:
-            with parquet.ParquetFile(path) as file:
-                header = file.schema_arrow.names
-                columns = [
-                    header[column_index(self.path, name, header)]
-                    for name in (self.worker, self.seconds)
-                ]
-                table = file.read(columns)
-        except pyarrow.ArrowException as error:
-            reason = str(error).splitlines()[0]
-            raise AsgradError(
-                f"FromTable: {self.path} is not a valid Parquet file: {reason}"
-            ) from error
-        kind = table[columns[0]].type
-        types = pyarrow.types
-        if types.is_dictionary(kind):
-            kind = kind.value_type
-        if not (types.is_integer(kind) or str(kind) in ("string", "large_string", "string_view")):
-            raise AsgradError(
-                f"FromTable: {self.path}: column {self.worker!r} must hold integers or "
-                f"strings, got {kind}."
-            )
-        if types.is_timestamp(table[columns[1]].type) or types.is_date(table[columns[1]].type):
-            raise AsgradError(
-                f"FromTable: {self.path}: column {self.seconds!r} must hold durations in "
-                f"seconds, got {table[columns[1]].type}. Subtract each job's start time from "
-                "its end time."
-            )
-        names, times = (table[name].to_pylist() for name in columns)
-        for row, (name, cell) in enumerate(zip(names, times, strict=True)):
-            yield (
-                f"{self.path}, row {row}",
-                "" if name is None else normalize_worker_name(str(name).strip()),
-                cell,
-            )
-
-    def _sort_names(self, names: list[str]) -> list[str]:
-        """Return the worker names sorted, numerically if all are integers."""
-        try:
-            names = sorted(names, key=int)
-        except ValueError:
-            return sorted(names)
-        for number, name in enumerate(names, int(names[0])):
-            if int(name) != number:
-                raise AsgradError(
-                    f"FromTable: {self.path}: workers range from {names[0]} to {names[-1]}, "
-                    f"but worker {number} has no rows. Number them consecutively or use "
-                    "string names."
-                )
-        return names
+        vars(self)["_names"] = tuple(durations)
+        return list(durations.values())
 
 
 def measured_at(path: str | Path) -> Measured | None:
@@ -313,19 +274,6 @@ def _file_stamp(get_path: Callable[[], Path]) -> Any:
     except (OSError, ValueError, TypeError):  # reading the file reports the error
         return None
     return path.absolute(), stat.st_dev, stat.st_ino, stat.st_size, stat.st_mtime_ns
-
-
-def _parse_duration(location: str, column: str, cell: Any) -> float:
-    """Parse a table cell as a duration >= 0, which may be infinite."""
-    try:
-        number = float(cell)
-    except (TypeError, ValueError):
-        number = math.nan
-    if not number >= 0:
-        raise AsgradError(
-            f"FromTable: {location}: {column} must be a number >= 0, got {short_repr(cell)}."
-        )
-    return number
 
 
 def measured_times(trace: Trace) -> list[np.ndarray]:

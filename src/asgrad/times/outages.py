@@ -12,7 +12,7 @@ from typing import Any, ClassVar
 import numpy as np
 from numba import typeof, types
 
-from asgrad._utils.text_io import read_csv
+from asgrad._utils.text_io import name_key, read_csv
 from asgrad.errors import ArgumentTypeError, AsgradError, as_number, safe_ndim, short_repr
 from asgrad.kernels import compiled, inlined
 from asgrad.kernels.random import mix, uniform
@@ -121,7 +121,7 @@ class ScheduledOutages(Condition):
     Parameters
     ----------
     workers : int >= 0 or sequence of int
-        The worker of each outage. A worker may occur more than once.
+        The worker of each outage. A worker's outages are merged if they overlap or touch.
     begins, ends : float >= 0 or sequence of float
         Start and end of each outage in seconds. A single number applies to all outages. An infinite
         end makes the outage permanent.
@@ -206,17 +206,18 @@ class Availability(Condition):
                 f"got {short_repr(self.path)}."
             )
         rows = []
+        indices = {name_key(name): index for index, name in enumerate(self._names)}
         for location, name, (begin, end) in read_csv(
             "Availability", self.path, "worker", ["begin", "end"]
         ):
             source = f"Availability: {location}"
-            if self._names and name not in self._names:
+            if self._names and name_key(name) not in indices:
                 raise AsgradError(
                     f"{source}: worker must be one of those in the table of times, "
                     f"{short_repr(self._names)}, got {name!r}."
                 )
             try:
-                worker = self._names.index(name) if self._names else float(name)
+                worker = indices[name_key(name)] if self._names else float(name)
                 rows.append((source, worker, float(begin), float(end or math.inf)))
             except ValueError as error:
                 raise AsgradError(
@@ -234,32 +235,30 @@ def _as_tuple(value: float | Sequence[float]) -> Sequence[float]:
 def _make_schedule(rows: Iterable[Any], n_workers: int) -> Changes:
     """Validate outages and return them as a sorted schedule per worker.
 
-    Each row is (source, worker, begin, end), where source prefixes error messages.
+    Each row is (source, worker, begin, end), where source prefixes error messages. Outages that
+    overlap or touch are merged, and those of zero length are dropped.
     """
-    outages: list[list[tuple[float, float, str]]] = [[] for _ in range(n_workers)]
+    outages: list[list[tuple[float, float]]] = [[] for _ in range(n_workers)]
     for source, worker, begin, end in rows:
         if not (0 <= worker < n_workers and worker == int(worker)):
             raise AsgradError(
                 f"{source}: worker must be an integer in [0, {n_workers - 1}], got {worker:g}."
             )
-        if not (0 <= begin < end and begin < math.inf):
+        if not (0 <= begin <= end and begin < math.inf):
             raise AsgradError(
-                f"{source}: an outage must satisfy 0 <= begin < end, got {begin:g} to {end:g} "
+                f"{source}: an outage must satisfy 0 <= begin <= end, got {begin:g} to {end:g} "
                 f"for worker {worker:g}."
             )
-        outages[int(worker)].append((begin, end, source))
+        if begin < end:
+            outages[int(worker)].append((begin, end))
     timestamps: list[float] = []
     states = np.zeros(n_workers, CHANGES)
     for worker, spans in enumerate(outages):
         states["first"][worker] = len(timestamps)
         latest = -math.inf
-        for begin, end, source in sorted(spans):
-            if not begin > latest:
-                raise AsgradError(
-                    f"{source}: a worker's outages must not overlap or touch, got one that "
-                    f"begins at {begin:g} and one that ends at {latest:g} for worker {worker}."
-                )
-            timestamps += [begin, end]
-            latest = end
+        for begin, end in sorted(spans):
+            if begin > latest:
+                timestamps += [begin, end]
+            timestamps[-1] = latest = max(latest, end)
         states["end"][worker] = len(timestamps)
     return Changes(states, np.array([*timestamps, math.inf], float))

@@ -1,0 +1,76 @@
+"""Parsing of durations, timestamps and time units in the cells and column names of a table."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+
+_SPELLINGS = {
+    "1e-9": "ns nsec nanos nanosecond nanoseconds",
+    "1e-6": "us μs usec micros microsecond microseconds",
+    "1e-3": "ms msec msecs millis millisecond milliseconds",
+    "1": "s sec secs second seconds",
+    "60": "min mins minute minutes",
+    "3600": "h hr hrs hour hours",
+}
+UNITS = {name: Decimal(size) for size, names in _SPELLINGS.items() for name in names.split()}
+"""Seconds per unit, by the case-folded name of the unit."""
+
+_MISSING = {"na", "n/a", "n.a.", "#n/a", "<na>", "nan", "nat", "null", "none", "-", "–", "—", "?"}
+_WITH_UNIT = re.compile(r"(\d+\.?\d*(?:e[+-]?\d{1,3})?|\.\d+)\s*([^\W\d_]+)")
+_CLOCK = re.compile(r"(?:(\d+) days?,? )?(\d+):([0-5]\d):([0-5]\d(?:[.,]\d+)?)")
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_MAX_CELL_LENGTH = 100
+
+
+def is_missing(cell: str) -> bool:
+    """Return True if a cell is empty or holds a placeholder such as "n/a"."""
+    return not cell or cell.casefold() in _MISSING
+
+
+def split_unit(title: str) -> tuple[str, Decimal | None]:
+    """Split a column name such as "duration_ms" or "Time (s)" into its stem and its unit.
+
+    The stem is in lowercase with underscores. The unit is in seconds, or None if there is none.
+    """
+    words = re.findall(r"[^\W_]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", title).casefold())
+    # Without brackets, "time_min" may be a minimum.
+    is_ambiguous = words[-1:] == ["min"] and not title.endswith((")", "]"))
+    if not words or words[-1] not in UNITS or is_ambiguous:
+        return "_".join(words), None
+    return "_".join(words[:-1]).removesuffix("_in"), UNITS[words[-1]]
+
+
+def parse_seconds(cell: str, unit: Decimal) -> Decimal | None:
+    """Return the seconds in "1.5", "300 ms" or "00:01:30", or None if the cell is invalid.
+
+    A bare number is multiplied by `unit`. Decimal arithmetic makes 140 ms equal to 0.14 s.
+    """
+    if len(cell) > _MAX_CELL_LENGTH:
+        return None
+    with suppress(ArithmeticError):
+        seconds = Decimal(cell) * unit
+        return None if seconds.is_nan() else seconds
+    if (match := _WITH_UNIT.fullmatch(cell.casefold())) and match[2] in UNITS:
+        return Decimal(match[1]) * UNITS[match[2]]
+    if match := _CLOCK.fullmatch(cell):
+        days, hours, minutes, rest = (Decimal(part.replace(",", ".")) for part in match.groups("0"))
+        return ((24 * days + hours) * 60 + minutes) * 60 + rest
+    return None
+
+
+def parse_timestamp(cell: str, unit: Decimal) -> Decimal | None:
+    """Return a point in time in seconds, or None if the cell is invalid.
+
+    The cell is in a format of `parse_seconds`, or in ISO 8601, by default in UTC.
+    """
+    if (seconds := parse_seconds(cell, unit)) is not None:
+        return seconds
+    try:
+        moment = datetime.fromisoformat(cell)
+    except ValueError:
+        return None
+    elapsed = moment.replace(tzinfo=moment.tzinfo or UTC) - _EPOCH
+    return elapsed // timedelta(microseconds=1) * UNITS["us"]

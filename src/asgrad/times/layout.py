@@ -1,0 +1,114 @@
+"""Detection of the columns that hold the workers and durations in a table of times."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from asgrad._utils.text_io import column_index
+from asgrad.times.durations import split_unit
+
+_ALIASES = {
+    "worker": r"(worker|host|node|client|site|machine|device|rank)(_?(id|name))?",
+    "seconds": r"(\w+_)?(duration|runtime)|elapsed(_time)?|(step|job|batch|iter|compute)_time",
+    "start": r"(start|started|begin)(_time|_at)?",
+    "end": r"(end|ended|finish|finished|stop)(_time|_at)?",
+}
+_ROW_LABEL = re.compile(
+    r"|unnamed_0|index|step|iter|iteration|epoch|round|job|batch|run|trial|timestamp|date"
+)
+_NOT_A_WORKER = re.compile("|".join([*_ALIASES.values(), r"(\w+_)?(times?|id|name|loss)|workers"]))
+_SUMMARY = re.compile(
+    r"((grand|sub)[ -]?)?(totals?|sum|summe|gesamt|overall|average|avg|mean|median)( ?[:(].*)?"
+    r"|.+ total",
+    re.IGNORECASE,
+)
+
+
+class Columns(NamedTuple):
+    """The requested column names. A name that has its default value also matches its aliases."""
+
+    worker: str = "worker"
+    seconds: str = "seconds"
+    start: str = "start"
+    end: str = "end"
+
+
+class Layout(NamedTuple):
+    """The positions of the columns to read."""
+
+    label: int | None
+    """The column of worker names or, in a wide table, of row labels if there is one."""
+    values: tuple[int, ...]
+    """The duration column, the start and end columns, or one column per worker."""
+    is_wide: bool = False
+
+
+def is_summary(name: str) -> bool:
+    """Return True if a row or column name denotes a summary, such as "Total"."""
+    return _SUMMARY.fullmatch(name) is not None
+
+
+def score_header(columns: Columns, header: Sequence[str]) -> int:
+    """Return 2 if a row names the workers' and the times' columns, 1 for either, otherwise 0."""
+    worker, seconds, start, end = (_candidates(columns, role, header) for role in Columns._fields)
+    return bool(worker) + bool(seconds or (start and end))
+
+
+def find_layout(path: str, columns: Columns, header: Sequence[str]) -> Layout:
+    """Return the layout of a table with the given column names.
+
+    Raises
+    ------
+    AsgradError
+        If a column is missing or ambiguous.
+    """
+    found = {role: _candidates(columns, role, header) for role in Columns._fields}
+
+    def index(role: str) -> int:
+        name = found[role][0] if len(found[role]) == 1 else getattr(columns, role)
+        return column_index(path, name, header)
+
+    if columns == Columns() and not found["worker"] and (wide := _wide_layout(header)):
+        return wide
+    is_interval = (columns.start, columns.end) != ("start", "end") or (
+        columns.seconds == "seconds" and found["start"] and found["end"] and not found["seconds"]
+    )
+    roles = ("start", "end") if is_interval else ("seconds",)
+    return Layout(index("worker"), tuple(map(index, roles)))
+
+
+def _candidates(columns: Columns, role: str, header: Sequence[str]) -> list[str]:
+    """Return the column names that match the requested name or, failing that, an alias."""
+    name = getattr(columns, role)
+    exact = [title for title in header if title.casefold() == name.casefold()]
+    if exact or name != role:
+        return exact
+    return [title for title in header if _is_alias(role, title)]
+
+
+def _is_alias(role: str, title: str) -> bool:
+    """Return True if `title` is a common name for the column `role`."""
+    stem, unit = split_unit(title)
+    if role == "seconds" and unit and stem in ("", "time", "seconds"):
+        return True  # without a unit, "time" is often a timestamp
+    return re.fullmatch(_ALIASES[role], stem) is not None and not (role == "worker" and unit)
+
+
+def _wide_layout(header: Sequence[str]) -> Layout | None:
+    """Return the layout with one column per worker, or None if the names do not suggest it."""
+    parts = [split_unit(title) for title in header]
+    labels = [i for i, (stem, unit) in enumerate(parts) if not unit and _ROW_LABEL.fullmatch(stem)]
+    values = tuple(sorted(set(range(len(header))) - set(labels)))
+    workers = [i for i in values if not is_summary(header[i])]
+    if len(workers) < 2 or len({parts[i][1] is None for i in workers}) > 1:
+        return None
+    if any(not parts[i][0] or _NOT_A_WORKER.fullmatch(parts[i][0]) for i in workers):
+        return None
+    # Numbers in the first row are data, unless they count at least three workers.
+    titles = [header[i] for i in workers]
+    counts = [[str(first + i) for i in range(max(len(titles), 3))] for first in (0, 1)]
+    if titles not in counts and any(re.fullmatch(r"[\d.,:e+-]*\d", title) for title in titles):
+        return None
+    return Layout(labels[0] if labels else None, values, is_wide=True)

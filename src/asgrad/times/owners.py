@@ -1,0 +1,77 @@
+"""Pairing of named worker times with the named owners of a problem's data."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from asgrad._utils.text_io import name_key
+from asgrad.errors import AsgradError, short_repr, warn
+from asgrad.times.base import AnyTimes
+from asgrad.times.conditions import Conditions
+from asgrad.times.measured import Measured
+
+
+def pair_with_owners(caller: str, times: AnyTimes, owners: Sequence[str]) -> AnyTimes:
+    """Return `times` with its workers in the order of `owners`, if both have names.
+
+    Raises
+    ------
+    AsgradError
+        If the names differ by more than letter case or Unicode form.
+    """
+    if isinstance(times, Conditions):
+        paired = pair_with_owners(caller, times.times, owners)
+        return times if paired is times.times else Conditions(paired, times.conditions)
+    if not (owners and isinstance(times, Measured)):
+        return times
+    names = _match(caller, times.source, times.names, owners)
+    if names is None:
+        warn(
+            f"{caller}: the data's owners {_listing(owners)} are paired in this order with the "
+            f"workers {_listing(times.names)} of {times.source}. Use the same names to pair them "
+            "by name."
+        )
+    return times if names is None or names == list(times.names) else times.in_order(names)
+
+
+def check_owner_order(caller: str, names: Sequence[str], owners: Sequence[str]) -> None:
+    """Raise unless the workers of a trace, called `names`, are the `owners` in the same order."""
+    if _match(caller, "the trace", names, owners) not in (None, list(names)):
+        raise AsgradError(
+            f"{caller}: the trace must list the data's owners in the order {_listing(owners)}, got "
+            f"{_listing(names)}. Spell the names in the table of times like the owners, and "
+            "simulate again."
+        )
+
+
+def _match(
+    caller: str, source: str, names: Sequence[str], owners: Sequence[str]
+) -> list[str] | None:
+    """Return the name in `names` that belongs to each owner, or None if one side is numbered."""
+    keys = [name_key(owner) for owner in owners]
+    # Owners 0, 1, 2 are worker indices. Different lengths are reported when the run begins.
+    if len(names) != len(owners) or _counts_from(0, keys):
+        return list(names)
+    by_key = {name_key(name): name for name in names}
+    if sorted(by_key) == sorted(keys):
+        return [by_key[key] for key in keys]
+    if _counts_from(0, names) or _counts_from(1, names) or _counts_from(1, keys):
+        return None
+    known = set(keys)
+    unpaired = [owner for owner in owners if name_key(owner) not in by_key]
+    unused = [name for name in names if name_key(name) not in known]
+    raise AsgradError(
+        f"{caller}: the data's owners and the workers of {source} must have the same names, got "
+        f"the owners {_listing(unpaired or owners)} and the workers {_listing(unused or names)}. "
+        "Rename them to match."
+    )
+
+
+def _counts_from(first: int, names: Sequence[str]) -> bool:
+    """Return True if `names` are the consecutive integers from `first`."""
+    return all(name == str(number) for number, name in enumerate(names, first))
+
+
+def _listing(names: Sequence[str]) -> str:
+    """Return names for a message, shortened if there are many."""
+    return short_repr(list(names))
