@@ -145,6 +145,8 @@ class Problem(ABC):
         The default initial model, float64 of shape (dim,).
     notes : tuple of str
         One line for each choice that was made automatically. The command line prints them.
+    owner_names : tuple of str
+        The owner of each worker's data, if it is split by owner. Worker times are paired by name.
     shapes : tuple of tuples of int
         Shapes of the model's tensors, in order; empty if the model is a single vector. Layer-wise
         encoders use them.
@@ -167,6 +169,7 @@ class Problem(ABC):
     n_workers: int
     dim: int
     notes: tuple[str, ...] = ()
+    owner_names: tuple[str, ...] = ()
     shapes: tuple[tuple[int, ...], ...] = ()
 
     def __repr__(self) -> str:

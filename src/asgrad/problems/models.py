@@ -164,6 +164,7 @@ class LinearModel(CompiledProblem):
         self.split_name = normalize_split(split) if isinstance(split, str) else "by owner"
         rows = Dataset(dataset.features, encoded)
         self.shards = split_rows(rows, self.n_workers, split, alpha=alpha, equal=equal, seed=seed)
+        self.owner_names = self.shards.owner_names
         self.features: sparse.csr_matrix = dataset.features[self.shards.order]
         self.targets = encoded[self.shards.order]
         self._largest_shard = int(self.shards.sizes.max())

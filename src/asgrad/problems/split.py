@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from numbers import Real
 from typing import Any
 
@@ -39,10 +39,13 @@ class Shards:
     bounds : numpy.ndarray
         int64 of shape (n_shards + 1,): shard i is order[bounds[i]:bounds[i + 1]]. There is one
         shard per worker, or a single shard that all workers share.
+    owner_names : tuple of str
+        The owner of each shard, for a split by owner.
     """
 
     order: np.ndarray
     bounds: np.ndarray
+    owner_names: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, owner: np.ndarray, n_workers: int) -> Shards:
@@ -213,13 +216,18 @@ def _split_by_owner(owners: Any, n_workers: int, n_rows: int) -> Shards:
     names, owner = np.unique(array, return_inverse=True)
     # numeric order, as in tables of worker times
     if names.dtype.kind == "U" and all(name.isdecimal() for name in names):
-        owner = np.argsort(sorted(range(names.size), key=lambda i: int(names[i])))[owner]
+        order = sorted(range(names.size), key=lambda i: int(names[i]))
+        names, owner = names[order], np.argsort(order)[owner]
     if names.size != n_workers:
         raise AsgradError(
             f"split: the number of owners must equal the number of workers, got {names.size} "
             f"owners and {n_workers} workers. Set n_workers={names.size}."
         )
-    return Shards.of(owner, n_workers)
+    texts = (
+        name.decode(errors="replace") if isinstance(name, bytes) else str(name)
+        for name in (names.astype(int) if names.dtype == bool else names).tolist()
+    )
+    return replace(Shards.of(owner, n_workers), owner_names=tuple(texts))
 
 
 def _split_by_rule(

@@ -27,6 +27,7 @@ from asgrad.errors import (
     short_repr,
 )
 from asgrad.problems.base import Packed, Problem, check_problem
+from asgrad.times.owners import check_owner_order
 from asgrad.trace import Trace
 from asgrad.trace.validation import check
 
@@ -114,6 +115,7 @@ def prepare(
             "replay: the trace and the problem must have the same number of workers, got "
             f"{trace.n_workers} and {problem.n_workers}."
         )
+    check_owner_order("replay", trace.header.names, problem.owner_names)
     if not trace.header.replayable:
         raise TraceError(
             "replay: this run cannot be replayed, because its threads read partially updated "

@@ -32,6 +32,7 @@ from asgrad.recipes import parse_recipe
 from asgrad.stepsizes.base import require_smoothness
 from asgrad.times import AnyTimes, known_workers, parse_times
 from asgrad.times.outages import outages_until
+from asgrad.times.owners import pair_with_owners
 
 _FIRST_JOBS = 10  # average jobs per worker in the first tuning round
 _SEQUENTIAL = "minibatch:batch=1"  # sequential SGD with one gradient per step
@@ -185,6 +186,7 @@ def advise(
             "without a problem; remove them or the problem."
         )
     _check_problem(problem, n_workers, grid)
+    workers = pair_with_owners("advise", workers, problem.owner_names)
     target = _checked_target(problem, target)
     n_workers = problem.n_workers
     recipes = candidates(n_workers) if graph is None else decentralized_candidates(graph, n_workers)

@@ -39,6 +39,7 @@ from asgrad.recipes import AnyRecipe, Named, Parts, Recipe, is_part, parse_recip
 from asgrad.theorems import Constants
 from asgrad.theory import estimate_constants
 from asgrad.times import AnyTimes, Fixed, parse_times
+from asgrad.times.owners import pair_with_owners
 
 _DEFAULT_EXTENSIONS = 6  # default for max_grid_extensions with a default grid
 
@@ -75,7 +76,10 @@ def make_plan(
     if isinstance(times, Mapping) and not isinstance(problem, Mapping):
         problem = dict.fromkeys(times, problem)
     problems = _checked_problems(problem)
-    times = _checked_times(times, problems)
+    times = {
+        name: pair_with_owners("compare", item, problems[name].owner_names)
+        for name, item in _checked_times(times, problems).items()
+    }
     limits = _checked_horizon(*horizon, problems, times)
     recipes = _merge_recipes(methods, stored.get("methods", []))
     seed_list = list(dict.fromkeys([*stored.get("seeds", []), *_checked_seeds(seeds)]))

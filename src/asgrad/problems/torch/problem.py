@@ -286,6 +286,7 @@ class TorchProblem(VectorizedProblem):
         rows = Dataset(sparse.csr_matrix((len(labels), 1)), labels)
         alpha, equal = options
         shards = split_rows(rows, self.n_workers, split, alpha=alpha, equal=equal, seed=seed)
+        self.owner_names = shards.owner_names
         warn_of_small_shards("TorchProblem", shards.sizes, self.batch)
         self.notes = tuple(shards.dropped_row_notes(len(labels)))
         return ShardedData(source.ordered(shards.order), shards.bounds, n_evaluated, seed)

@@ -13,6 +13,7 @@ from asgrad.engine.replay.replay import make_kernel_parameters, make_run_constan
 from asgrad.engine.simulation.simulate import simulate
 from asgrad.errors import AsgradError
 from asgrad.methods.base import Method, init_method
+from asgrad.times.owners import pair_with_owners
 from asgrad.training.server.events import compile_event_kernels
 from asgrad.training.server.server import ParameterServer
 from asgrad.training.server.updates import ModelUpdater
@@ -52,7 +53,8 @@ def _find_concurrency(arguments: TrainArguments, method: Method) -> int:
     n, seed = problem.n_workers, arguments.seed
     if isinstance(arguments.workers, Virtual) and limits:
         itemsize = np.dtype(arguments.dtype).itemsize
-        times = arguments.workers.times.sized(recipe.code_bytes, problem.dim, itemsize)
+        times = pair_with_owners("Virtual", arguments.workers.times, problem.owner_names)
+        times = times.sized(recipe.code_bytes, problem.dim, itemsize)
         options = {"n_workers": n, "seed": seed, "record": False, "force": True, **limits}
         with suppress(AsgradError):
             return int(simulate(recipe, times, **options).tau_c)

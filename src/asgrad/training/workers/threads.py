@@ -22,6 +22,7 @@ from asgrad.kernels import precompile
 from asgrad.problems.base import Packed
 from asgrad.times import AnyTimes, Conditions, parse_times
 from asgrad.times.base import restore_time_model
+from asgrad.times.owners import pair_with_owners
 from asgrad.trace import JobStatus, Tables
 from asgrad.training.workers.base import (
     MAX_WAIT,
@@ -125,7 +126,9 @@ class Threads(Workers):
         """Compile or load the kernels, then start the threads of the run described by `context`."""
         n, limits = context.problem.n_workers, FailurePolicy.of(self)
         limits.check_workers(n)
-        pauses = SleepSchedule(self, n, context.seed, context.get_past_tables)
+        pauses = SleepSchedule(
+            self, n, context.seed, context.get_past_tables, context.problem.owner_names
+        )
         data = context.problem.packed(np.dtype(context.dtype))  # one copy, shared until close
         run_in_temporary_thread(partial(warm_up, context))
         session = _ThreadSession(context, data, pauses.names)
@@ -160,9 +163,11 @@ class SleepSchedule:
         n_workers: int,
         seed: int,
         past: Callable[[], Tables] | None = None,
+        owners: tuple[str, ...] = (),
     ):
         self._slowdown = check_slowdown("Threads", workers.slowdown, n_workers)
-        self._sleep = workers.sleep.begin(n_workers, seed) if workers.sleep else None
+        sleep = pair_with_owners("Threads", workers.sleep, owners) if workers.sleep else None
+        self._sleep = sleep.begin(n_workers, seed) if sleep else None
         if self._sleep:
             restore_time_model(self._sleep, past)
         self.names = list(self._sleep.names) if self._sleep else []

@@ -27,6 +27,7 @@ from asgrad.times import AnyTimes, parse_times
 from asgrad.times.base import endless_run_error, invalid_duration_error, restore_time_model
 from asgrad.times.links import DOWN, UP, abort_transfers, delivered_at, received_at
 from asgrad.times.outages import next_change
+from asgrad.times.owners import pair_with_owners
 from asgrad.times.phases import slowness
 from asgrad.trace import JobStatus
 from asgrad.training.workers.base import (
@@ -153,7 +154,8 @@ class _VirtualSession(Session):
             Parts(encoder=context.encoder).code_bytes,
             np.dtype(context.dtype).itemsize,
         )
-        times = options.times.sized(payload_bytes, context.problem.dim, itemsize)
+        times = pair_with_owners("Virtual", options.times, context.problem.owner_names)
+        times = times.sized(payload_bytes, context.problem.dim, itemsize)
         self._timing = timing = times.begin(n, context.seed)
         precompile(timing.seconds)
         restore_time_model(timing, context.get_past_tables)
