@@ -6,12 +6,14 @@ The module and the names of the gradient and evaluation kernels are stored in fi
 from __future__ import annotations
 
 import math
+import threading
 from abc import abstractmethod
-from functools import cached_property
+from functools import cache, cached_property
 from typing import Any, ClassVar
 
 import numpy as np
 from scipy.linalg import solveh_banded
+from threadpoolctl import ThreadpoolController
 
 from asgrad._utils.system import check_memory
 from asgrad.errors import AsgradError, check_integer, check_positive, pluralize, short_repr
@@ -27,6 +29,14 @@ _N_WORKERS, _DIM, _N_B = 0, 1, 2
 _NOISE, _MATRIX = 0, 1
 # Noise is generated for this many coordinates at a time, so that it stays in the L1 cache.
 _TILE = 1024
+# The number of BLAS threads is global, so only one thread at a time may change and restore it.
+_BLAS_LOCK = threading.Lock()
+
+
+@cache
+def _blas() -> ThreadpoolController:
+    """Return the controller of the BLAS libraries; finding them takes milliseconds."""
+    return ThreadpoolController().select(user_api="blas")
 
 
 @inlined
@@ -332,6 +342,9 @@ class Quadratic(_Quadratic):
     The workers share A and have b_i = b + heterogeneity · z_i, where the z_i are standard normal
     and centered so that Σ z_i = 0. Hence ‖∇f_i − ∇f‖ does not depend on x.
 
+    A does not depend on the number of BLAS threads. Its last bits may differ between processors
+    and between BLAS libraries.
+
     Parameters
     ----------
     spectrum : sequence of float >= 0
@@ -385,8 +398,10 @@ class Quadratic(_Quadratic):
             "reduce them, or use Tridiagonal, whose workers share one b",
         )
         rng = generator(stream_key(seed, Purpose.DATA))
-        rotation = np.linalg.qr(rng.normal(size=(self.dim, self.dim)))[0]
-        self.matrix = (rotation * eigenvalues) @ rotation.T
+        # The order of summation in BLAS, and so the rounding, depends on its number of threads.
+        with _BLAS_LOCK, _blas().limit(limits=1):
+            rotation = np.linalg.qr(rng.normal(size=(self.dim, self.dim)))[0]
+            self.matrix = (rotation * eigenvalues) @ rotation.T
         self.matrix = 0.5 * self.matrix + 0.5 * self.matrix.T  # halve first to avoid overflow
         offsets = rng.normal(size=(self.n_workers, self.dim))
         with np.errstate(over="ignore"):
