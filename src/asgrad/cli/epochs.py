@@ -98,7 +98,9 @@ def _size_messages(times: str, recipe: str, problem: Problem) -> AnyTimes:
     from asgrad.engine.replay.prepared import resolve_dtype
     from asgrad.recipes import parse_recipe
     from asgrad.times import parse_times
+    from asgrad.times.owners import pair_with_owners
 
     itemsize = np.dtype(resolve_dtype(problem, None)).itemsize
     payload_bytes = parse_recipe("--epochs", recipe).code_bytes
-    return parse_times("--epochs", times).sized(payload_bytes, problem.dim, itemsize)
+    paired = pair_with_owners("--epochs", parse_times("--epochs", times), problem.owner_names)
+    return paired.sized(payload_bytes, problem.dim, itemsize)

@@ -101,7 +101,7 @@ class NodePool(ABC):
         self.blocks: NodeBuffers = task.blocks(np.array([stepsize]), self._local_nodes)
         """The nodes' message buffers and private state."""
         self._workspaces = {node: self._make_workspace() for node in self._local_nodes}
-        self._pauses = SleepSchedule(workers, self.n_nodes, seed)
+        self._pauses = SleepSchedule(workers, self.n_nodes, seed, owners=task.problem.owner_names)
         limits = FailurePolicy.of(workers)
         limits.check_workers(self.n_nodes)
         self._records = [WorkerHealth(limits) for _ in range(self.n_nodes)]
