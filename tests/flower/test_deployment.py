@@ -52,7 +52,7 @@ def load_and_verify(run: Path) -> ag.Trace:
 def workers_with_updates(run: Path) -> set[int]:
     """Return the workers that have a stored update."""
     try:
-        return {worker for worker, _ in Deltas(run / "deltas")._places}
+        return {worker for worker, _ in Deltas(run / "deltas")._locations}
     except ag.AsgradError:
         return set()
 

@@ -118,7 +118,8 @@ def get_identity(path: Path) -> tuple[int, int] | None:
 @contextmanager
 def _locked_file(path: Path, wait: bool) -> Iterator[bool | None]:
     """Create and lock a file, and delete it on release. Yields the same values as `locked`."""
-    held, handle, lacks_locks = None, None, False
+    handle: int | None = None
+    held, lacks_locks = None, False
     try:
         try:
             while held is None:
