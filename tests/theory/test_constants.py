@@ -155,3 +155,9 @@ def test_estimation_without_local_gradients():
 def test_minimum_above_initial_loss_is_rejected(refused):
     """It would give negative bounds, which every run violates."""
     assert "must be at most f_start" in refused(lambda: Constants(f_start=0.7, f_star=5.0))
+
+
+def test_table_shows_known_and_unknown_values():
+    values = {row[0]: row[2] for row in theory.Constants(smoothness=2.5).rows()}
+    assert values.pop("smoothness") == "2.5"
+    assert set(values.values()) == {"unknown"}

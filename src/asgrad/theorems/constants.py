@@ -158,7 +158,7 @@ class Constants:
         rows = []
         for name, symbol in SYMBOLS.items():
             value, source = getattr(self, name), self.source(name)
-            number = "not known" if np.isnan(value) else "unknown"
+            number = "unknown" if np.isnan(value) else f"{value:.6g}"
             error = f"{source.error:.1g}" if source.error > 0 else ""
             samples = f", {source.n_samples} samples" if source.n_samples else ""
             hint = (
