@@ -345,9 +345,9 @@ def test_split_options_apply_to_matching_splits(refused):
 @pytest.mark.parametrize(
     ("targets", "expected"),
     [
-        ("1 2 1 2", "logistic: the targets of small are of two classes, 1 and 2"),
-        ("1 -1 1 -1", "logistic: the targets of small are of two classes, -1 and 1"),
-        ("3 1 2 1 2 3", "softmax: the targets of small are integers, 3 classes"),
+        ("1 2 1 2", "logistic: the targets of small have two classes, 1 and 2"),
+        ("1 -1 1 -1", "logistic: the targets of small have two classes, -1 and 1"),
+        ("3 1 2 1 2 3", "softmax: the targets of small are integer labels of 3 classes"),
         ("0.5 1.5 2 3", "least-squares: the targets of small are real numbers, not classes"),
         ("1 2 3 4", "least-squares: the targets of small are 4 different integers in 4 rows, too"),
     ],

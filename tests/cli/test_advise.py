@@ -18,7 +18,7 @@ def test_uses_workers_of_trace(tmp_path):
     path = str(trace.save(tmp_path / "trace"))
     output = asgrad("advise", path, "--noise-ratio", "0")  # a trace has no problem
     assert output.returncode == 0, output.stderr
-    assert f"times from-run:run={path}, 3 workers" in output.stdout
+    assert f"worker times: from-run:run={path}, 3 workers" in output.stdout
     assert "Worker 2 takes 5 times as long as worker 0" in output.stdout
     assert "No problem was given, so this assumes a quadratic" in output.stdout
     assert "; IID data;" in output.stdout

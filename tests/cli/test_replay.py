@@ -11,7 +11,7 @@ def test_comparison_trace_uses_stored_problem(comparison):
     trace = comparison / "traces" / "sync-seed0"
     assert "--split label" in get_error("replay", str(trace))
     without_l = get_error("replay", str(trace), "--problem", "mlp", "--split", "shared")
-    assert without_l.startswith("asgrad: replay: the problem's smoothness constant is not known")
+    assert without_l.startswith("asgrad: replay: the problem's smoothness constant is unknown")
     result = asgrad("replay", str(trace), "--split", "shared", "--stepsizes", "0.2")
     assert result.returncode == 0, result.stderr
     results = pd.read_parquet(comparison / "metrics.parquet")

@@ -23,7 +23,7 @@ def test_verify_replay_and_certify_a_run(tmp_path):
                   "--out", str(folder))  # fmt: skip
     assert result.returncode == 0, result.stderr
     assert result.stderr == ""
-    assert "stopped (steps)" in result.stdout
+    assert "stopped (reason: steps)" in result.stdout
     verified = asgrad("verify", str(folder))
     assert verified.returncode == 0, verified.stderr
     assert "bit for bit: 2 models compared, from step 0 to 60" in verified.stdout
@@ -85,7 +85,7 @@ def test_divergence_exits_with_code_1(tmp_path):
                   "--out", str(folder))  # fmt: skip
     assert result.returncode == 1
     assert result.stderr == "asgrad: diverged; try a smaller stepsize\n"
-    assert "stopped (diverged)" in result.stdout
+    assert "stopped (reason: diverged)" in result.stdout
     assert "lost 11, in flight 2" in result.stdout
     assert asgrad("verify", str(folder)).returncode == 0
     assert "nan" not in asgrad("replay", str(folder)).stdout
@@ -119,7 +119,7 @@ def test_virtual_run_matches_simulation(tmp_path):
                   "--method", "shuffled", "--steps", "30", "--split", "shared",
                   "--out", out)  # fmt: skip
     assert result.returncode == 0, result.stderr
-    assert "shuffled, times normal:scale=sqrt, 3 workers" in result.stdout
+    assert "shuffled, 3 workers, worker times: normal:scale=sqrt" in result.stdout
     replayed = asgrad("replay", f"{out}/trace", "--batch-size", "8", "--stepsizes", "0.1")
     assert "split shared, batch 8" in replayed.stdout  # other settings come from the run
     result = asgrad("train", "--resume", out, "--steps", "50")
@@ -160,7 +160,7 @@ def test_ctrl_c_saves_run(tmp_path):
         process.kill()  # in case it is still running
     assert process.returncode == 130, errors
     assert errors == f"asgrad: interrupted; resume with: asgrad train --resume {folder}\n"
-    assert "stopped (interrupted)" in output
+    assert "stopped (reason: interrupted)" in output
     assert asgrad("verify", str(folder)).returncode == 0
 
 
@@ -176,5 +176,5 @@ def test_ray_run_is_verified(tmp_path):
         command, env={**os.environ, "HOME": "/proc/nothing"}, capture_output=True, text=True
     )
     assert result.returncode == 0, result.stderr
-    assert "times measured:ray" in result.stdout
+    assert "worker times: measured:ray" in result.stdout
     assert asgrad("verify", str(folder)).returncode == 0

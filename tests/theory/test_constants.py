@@ -158,6 +158,6 @@ def test_minimum_above_initial_loss_is_rejected(refused):
 
 
 def test_table_shows_known_and_unknown_values():
-    values = {row[0]: row[2] for row in theory.Constants(smoothness=2.5).rows()}
+    values = {row[0]: row[2] for row in Constants(smoothness=2.5).rows()}
     assert values.pop("smoothness") == "2.5"
     assert set(values.values()) == {"unknown"}

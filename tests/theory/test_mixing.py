@@ -101,4 +101,4 @@ def test_two_workers_differ_by_half_a_gradient():
     assert found.gradient == pytest.approx(3)
     assert found.bound == pytest.approx(6)
     assert found.measured == pytest.approx(1.5)
-    assert str(found).startswith("models were at most B = 1.5 stepsizes from their mean")
+    assert str(found).startswith("elastic consistency B = 1.5 (the largest distance of models from")

@@ -50,7 +50,7 @@ def advise(reporter: Reporter, options: dict[str, Any], config: ConfigArgument =
         reporter.notes(problem)
         print(describe_problem(problem))
         reporter.settings(settings)
-    print(f"times {settings.times}, {pluralize(settings.workers, 'worker')}")
+    print(f"worker times: {settings.times}, {pluralize(settings.workers, 'worker')}")
     with reporter.progress("advising") as advance:
         advice = experiments.advise(
             settings.times,

@@ -123,7 +123,7 @@ def compare(
         if not scenario.name:
             print(scenario.problem)
     reporter.settings(settings)
-    print(f"times {settings.times}")
+    print(f"worker times: {settings.times}")
     print_comparison_tables(reporter, comparison)
     if not comparison.complete:
         print(f"asgrad: interrupted. {folder.resume_hint}", file=sys.stderr)

@@ -50,7 +50,7 @@ def print_training(reporter: Reporter, title: str, run: StoredTraining) -> None:
         missing_workers=missing,
         metrics={name: run.metrics[name][-1] if loss.size else None for name in METRICS},
     )
-    print(f"{title}: stopped ({status})")
+    print(f"{title}: stopped (reason: {status})")
     reporter.settings(run.config)
     print_trace(reporter, run.trace)
     if missing:
@@ -192,7 +192,7 @@ def print_trace(reporter: Reporter, trace: Trace) -> None:
     if not summary.n_lost:
         del jobs["lost"]
     outcomes = ", ".join(f"{name.replace('_', ' ')} {count}" for name, count in jobs.items())
-    print(f"{header.recipe}, times {header.times}, {pluralize(trace.n_workers, 'worker')}")
+    print(f"{header.recipe}, {pluralize(trace.n_workers, 'worker')}, worker times: {header.times}")
     print(f"steps {summary.n_steps} in {summary.end_time:g} s")
     print(f"jobs {summary.n_jobs}: {outcomes}")
     print(

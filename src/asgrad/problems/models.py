@@ -424,7 +424,7 @@ def select_model(data: Dataset) -> tuple[type[LinearModel], str]:
     if not (values == np.round(values)).all():
         return LeastSquares, f"the targets of {data.name} are real numbers, not classes"
     if values.size <= _MAX_CLASSES and 2 * values.size <= n_rows:
-        return Softmax, f"the targets of {data.name} are integers, {values.size} classes"
+        return Softmax, f"the targets of {data.name} are integer labels of {values.size} classes"
     return (
         LeastSquares,
         f"the targets of {data.name} are {values.size} distinct integers in {n_rows} rows, too "

@@ -153,11 +153,13 @@ class Consistency:
         bound = f"derived bound: {self.formula} = {self.bound:.4g}{ratio}{mixed}"
         if self.bound == np.inf:
             bound = f"no bound: {self.formula}"
-        subject, center = ("models", "their mean") if self.own_models else ("views", "the model")
+        subject, center = (
+            ("models", "their mean") if self.own_models else ("stale views", "the model")
+        )
         subject += f" ({100 * self.share:.2g}% measured)" if self.share < 0.995 else ""
         return (
-            f"{subject} were at most B = {self.measured:.4g} stepsizes from {center}, typically "
-            f"{self.typical:.4g}; {bound}{missed}"
+            f"elastic consistency B = {self.measured:.4g} (the largest distance of {subject} from "
+            f"{center}, divided by γ; root mean square {self.typical:.4g}); {bound}{missed}"
         )
 
 

@@ -78,7 +78,9 @@ class Iterates:
 
 def check_start(caller: str, trace: Trace, problem: Problem) -> None:
     """Raise if the run started from another model than the problem's x0."""
-    if trace.header.start and trace.header.start != hash_arrays([resolve_x0(caller, problem, None)]):
+    if trace.header.start and trace.header.start != hash_arrays(
+        [resolve_x0(caller, problem, None)]
+    ):
         raise AsgradError(
             f"{caller}: the run started from a different x0 than the problem's; build the "
             "problem with the x0 that was passed to train."

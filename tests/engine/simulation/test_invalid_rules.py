@@ -125,16 +125,16 @@ class Opened(CompiledMethod):
 @pytest.mark.parametrize(
     ("spec", "message"),
     [
-        ({"opening": None}, "begin() must return an Opening, got None."),
-        ({"rule": None}, "the opening's rule must be a function, got None."),
-        ({"state": 3}, "the opening's state must be integers in a row, got 3."),
-        ({"state": [0.5]}, "the opening's state must be integers in a row, got [0.5]."),
-        ({"workers": [[0]]}, "the opening's workers must be integers in a row, got [[0]]."),
-        ({"workers": [0, 2]}, "the opening's workers must be in [0, 1], got 2."),
-        ({"n_entries": 1.0}, "the opening's n_entries must be an integer, got 1.0."),
-        ({"work": -1}, "the opening's work must be an integer >= 0, got -1."),
-        ({"alarms": ["soon"]}, "the opening's alarms must be numbers in a row, got ['soon']."),
-        ({"alarms": [np.nan]}, "the opening's alarms must be >= 0, got nan."),
+        ({"opening": None}, "begin() must return a MethodInit, got None."),
+        ({"rule": None}, "MethodInit.rule must be a function, got None."),
+        ({"state": 3}, "MethodInit.state must be a 1-D array of integers, got 3."),
+        ({"state": [0.5]}, "MethodInit.state must be a 1-D array of integers, got [0.5]."),
+        ({"workers": [[0]]}, "MethodInit.workers must be a 1-D array of integers, got [[0]]."),
+        ({"workers": [0, 2]}, "MethodInit.workers must be in [0, 1], got 2."),
+        ({"n_entries": 1.0}, "MethodInit.n_entries must be an integer, got 1.0."),
+        ({"work": -1}, "MethodInit.work must be an integer >= 0, got -1."),
+        ({"alarms": ["soon"]}, "MethodInit.alarms must be a 1-D array of numbers, got ['soon']."),
+        ({"alarms": [np.nan]}, "MethodInit.alarms must be >= 0, got nan."),
     ],
 )
 def test_invalid_method_init_is_rejected(refused, spec, message):

@@ -140,7 +140,7 @@ class HoldsWithoutTable(NeverReassigns):
         (AssignsMissingWorker(), ag.times.Linear(), "worker must be an integer <= 2, got 3"),
         (DropsAll(), ag.times.Fixed(0.0), "time does not advance at 0 s"),
         (TooManyDecisions(), ag.times.Linear(), "decisions are allowed per arrival"),
-        (HoldsWithoutTable(), ag.times.Linear(), r"let n_entries\(\) return > 0"),
+        (HoldsWithoutTable(), ag.times.Linear(), r"requires n_entries\(\) > 0"),
     ],
 )
 def test_faulty_method_is_reported(method, times, message):

@@ -478,7 +478,7 @@ def test_default_stepsizes_need_smoothness():
 
     with pytest.raises(ag.AsgradError, match="give the stepsizes") as caught:
         ag.compare(Flat(), ag.times.Linear(), ["pure"], until_time=5)
-    assert "attribute `smoothness`" in str(caught.value)
+    assert "`smoothness` attribute" in str(caught.value)
     assert "--stepsizes theory" in str(caught.value)
 
 

@@ -333,7 +333,7 @@ REFUSED = {
     "Threads: n_workers must match the problem's 5 workers, got 3": (
         "d2", {"workers": ag.Threads(3)}
     ),
-    "Choco: an encoder must remember nothing": ("choco+top-k:feedback=true", {}),
+    "Choco: the encoder must be stateless": ("choco+top-k:feedback=true", {}),
 }  # fmt: skip
 
 
