@@ -238,7 +238,7 @@ def test_every_method_has_a_theorem(summary, refused):
         method, run = cls(), summary
         if name == "mindflayer":  # these need a full trace
             text = refused(lambda: methods.MindFlayer().rate(calm, 600, summary))
-            assert "give that, got a Summary" in text
+            assert "got a Summary; pass the trace" in text
             run = ag.simulate(method, "linear", n_workers=4, steps=10)
         assert method.rate(calm, 600, run).holds, name
         assert 0 < float(method.theory_stepsize(calm, 600, run)) <= 0.5

@@ -305,7 +305,7 @@ def test_inapplicable_theorems_are_listed(refused):
     ("recipe", "times", "said"),
     [
         ("ace+koloskova", "linear", "no theorem is available"),
-        ("ace", "linear+away:workers=1,begins=5,ends=60", "which a trace says"),
+        ("ace", "linear+away:workers=1,begins=5,ends=60", "the theorem needs a Trace"),
         ("d-psgd", "linear+away:workers=1,begins=5,ends=60", "no outages"),
     ],
 )

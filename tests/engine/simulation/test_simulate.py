@@ -135,7 +135,7 @@ class HoldsWithoutTable(NeverReassigns):
 @pytest.mark.parametrize(
     ("method", "times", "message"),
     [
-        (NeverReassigns(), ag.times.Linear(), "Forgetful: every worker is idle after 3 steps"),
+        (NeverReassigns(), ag.times.Linear(), "NeverReassigns: every worker is idle after 3 steps"),
         (NoVerdict(), ag.times.Linear(), "exactly one of server.apply, server.hold"),
         (AssignsMissingWorker(), ag.times.Linear(), "worker must be an integer <= 2, got 3"),
         (DropsAll(), ag.times.Fixed(0.0), "time does not advance at 0 s"),

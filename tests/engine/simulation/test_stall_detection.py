@@ -193,7 +193,7 @@ def test_lost_hanging_job_is_replaced():
 )
 def test_only_hanging_jobs_require_time_limit(times):
     """Training raises the same error; 2 · 10³⁰⁸ overflows to infinity."""
-    message = "at least one job must end, but after .* s none that is under way ever does"
+    message = "after .* s no job in flight will ever finish"
     with pytest.raises(AsgradError, match=message) as simulated:
         simulate("sync", times, n_workers=2, steps=500)
     with pytest.raises(AsgradError, match=message) as live:
