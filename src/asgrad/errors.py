@@ -62,6 +62,16 @@ class DivergedError(AsgradError):
     """A run diverged, so it has no result to report."""
 
 
+class FileTooLargeError(OSError, MemoryError):
+    """A file exceeds a size limit or the available memory. It may well be intact.
+
+    Readers catch it like any other OSError and raise an `AsgradError`.
+    """
+
+    def __str__(self) -> str:
+        return f"{self.filename}: {self.strerror}"
+
+
 class UnknownNameError(AsgradError):
     """A name is not one of the valid choices."""
 
@@ -72,8 +82,7 @@ def check_integer(
     """Return `value` as an int if minimum <= value <= maximum, else raise.
 
     If the caller also accepts None, `none` describes its meaning for the message, e.g. "all
-    samples".
-    The caller must handle None itself.
+    samples". The caller must handle None itself.
     """
     none = none and f", or None for {none}"
     if isinstance(value, bool) or not isinstance(value, Integral):
@@ -218,8 +227,8 @@ def describe_error_line(error: Exception) -> str:
 
 
 def describe_read_failure(error: Exception) -> str:
-    """Return the phrase that follows a file's name in a read error: no permission, or damage."""
-    return "cannot be read" if isinstance(error, PermissionError) else "is damaged"
+    """Return the phrase that follows a file's name in a read error: unreadable or damaged."""
+    return "cannot be read" if isinstance(error, PermissionError | MemoryError) else "is damaged"
 
 
 def warn(text: str, kind: type[AsgradWarning] = AsgradWarning, *, stacklevel: int = 1) -> None:

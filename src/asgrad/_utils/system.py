@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from asgrad._utils.cgroups import cgroup_free_memory
 from asgrad.errors import AsgradError
 
 
@@ -53,8 +54,7 @@ def thread_clock() -> float:
     """Return a clock in seconds for timing the current thread; only differences are meaningful.
 
     The clock counts computation and blocking, such as waiting for I/O, but not time spent waiting
-    for
-    a CPU. Only Linux reports the latter; on other systems the clock counts CPU time only.
+    for a CPU. Only Linux reports the latter; on other systems the clock counts CPU time only.
     """
     queued = _run_queue_seconds()
     return time.thread_time() if queued is None else time.perf_counter() - queued
@@ -85,19 +85,35 @@ def check_memory(caller: str, subject: str, n_bytes: float, hint: str = "") -> N
 
 
 def available_memory() -> float:
-    """Return an estimate of the available memory in bytes, or infinity if it is unknown."""
-    limits = [math.inf]
+    """Return the bytes that this process can still allocate, or infinity if that is unknown.
+
+    This is the minimum of the machine's free memory and what cgroups and ulimit leave.
+    """
+    resident = _read_size("/proc/self/status", "VmRSS") or 0
+    limits = [free_address_space(), cgroup_free_memory(resident)]
     with suppress(OSError, ValueError, AttributeError):  # not on Windows
-        limits.append(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
-    with suppress(OSError, ValueError, StopIteration):
-        lines = Path("/proc/meminfo").read_text(encoding="ascii").splitlines()
-        entry = next(line for line in lines if line.startswith("MemAvailable:"))
-        limits.append(1024 * int(entry.split()[1]))
-    # container limits, cgroup v2 and v1
-    for limit in ("memory.max", "memory/memory.limit_in_bytes"):
-        with suppress(OSError, ValueError):  # "max" means no limit
-            limits.append(int((Path("/sys/fs/cgroup") / limit).read_text(encoding="ascii")))
-    return min(number for number in limits if number > 0)
+        if (physical := os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")) > 0:
+            limits.append(physical)
+    return min(*limits, _read_size("/proc/meminfo", "MemAvailable") or math.inf)
+
+
+def free_address_space() -> float:
+    """Return the bytes that ``ulimit -v`` and ``ulimit -d`` leave, or infinity without a limit."""
+    free = math.inf
+    with suppress(ImportError):  # not on Windows
+        import resource
+
+        for kind, used in ((resource.RLIMIT_AS, "VmSize"), (resource.RLIMIT_DATA, "VmData")):
+            if (limit := resource.getrlimit(kind)[0]) != resource.RLIM_INFINITY:
+                free = min(free, limit - (_read_size("/proc/self/status", used) or 0))
+    return max(free, 0)
+
+
+def _read_size(path: str, key: str) -> int | None:
+    """Return the bytes in the line "key: 12 kB" of a file in /proc, or None if there is none."""
+    with suppress(OSError, ValueError, IndexError):
+        return 1024 * int(Path(path).read_bytes().partition(f"{key}:".encode())[2].split()[0])
+    return None
 
 
 def format_bytes(n_bytes: float) -> str:
