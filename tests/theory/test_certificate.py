@@ -339,7 +339,7 @@ def test_given_constants_are_used_for_user_problem():
     trace = ag.simulate("pure", "fixed", n_workers=2, steps=3)
     found = theory.certify(trace, Own(), 0.01, constants=known)
     assert found.rates[0].holds
-    assert [text for text in found.left_out if "Theorem 1: Own: local_gradient" in text]
+    assert [text for text in found.left_out if "Theorem 1: Own: this operation needs" in text]
 
 
 def test_missing_gradient_evaluation_is_rejected_early(refused):

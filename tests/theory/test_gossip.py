@@ -253,7 +253,9 @@ def test_ad_psgd_rate(refused):
     assert rate.holds
     assert not method.rate(CONSTANTS, 2, trace, 0.51).holds
     assert not method.rate(CONSTANTS, 3, trace, 0.5).holds  # the run has no third step
-    assert "got a Summary; pass the trace" in refused(lambda: method.rate(CONSTANTS, 2, trace.summary))
+    assert "got a Summary; pass the trace" in refused(
+        lambda: method.rate(CONSTANTS, 2, trace.summary)
+    )
 
 
 def test_unknown_spectrum_leaves_only_paper_theorem():
