@@ -234,8 +234,8 @@ def test_data_too_large_for_memory_is_rejected(refused, tmp_path, monkeypatch):
     assert refused(lambda: load(path)) == (
         f"data: the rows of {path} would take 600 B of memory, 500 B are available."
     )
-    text = refused(lambda: synthetic(1, 1, n_workers=10**9))
-    assert text.startswith("synthetic: 60000000000000 features would take 1.68 PB of memory")
+    text = refused(lambda: synthetic(1, 1, n_workers=10**6))
+    assert text.startswith("synthetic: 60000000000 features would take 1.68 TB of memory")
 
 
 @pytest.mark.parametrize("ending", [".gz", ".bz2", ".xz"])

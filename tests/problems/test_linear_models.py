@@ -348,7 +348,7 @@ def test_model_too_large_for_memory_is_rejected(refused, tmp_path, monkeypatch):
     for make, message in (
         (lambda: Tridiagonal(10**12), "Tridiagonal: vectors of dimension 1000000000000 would take"),
         (lambda: Quadratic(np.ones(30_000)), "Quadratic: dimension 30000 and 10 workers would"),
-        (lambda: Quadratic([1.0], n_workers=10**10), "Quadratic: dimension 1 and 10000000000 work"),
+        (lambda: Quadratic(np.ones(99), n_workers=10**7), "dimension 99 and 10000000 workers"),
     ):
         assert message in refused(make)
 

@@ -18,6 +18,7 @@ from asgrad._compat.run_folders import detect_kind
 from asgrad._runs.config import WITH
 from asgrad._runs.toml import to_toml
 from asgrad._utils.files import move_user_files, read_json, write_json, write_text
+from asgrad._utils.limits import MAX_CONFIG_BYTES, read_limited
 from asgrad._utils.locks import locked_locally
 from asgrad._utils.registry import plugin_files
 from asgrad.errors import AsgradError, warn_on_error
@@ -194,7 +195,7 @@ def check_config(folder: Path, command: str) -> Path:
     hint = f"Resume it from Python: ag.{command}(..., {arguments[command]}, resume=True)."
     if not path.is_file():
         raise AsgradError(f"run {folder} is damaged: it has no {CONFIG}. {hint}")
-    content = path.read_bytes().replace(b"\r\n", b"\n")  # Git and Windows editors may write CRLF
+    content = read_limited(path, MAX_CONFIG_BYTES).replace(b"\r\n", b"\n")  # Git may write CRLF
     text, mark, checksum = content.rpartition(_CHECKSUM_PREFIX.encode())
     if not mark or checksum.strip() != f"{zlib.crc32(text):08x}".encode():
         raise AsgradError(

@@ -8,6 +8,7 @@ import tomllib
 from pathlib import Path
 from typing import Any
 
+from asgrad._utils.limits import MAX_CONFIG_BYTES, read_limited
 from asgrad.errors import AsgradError, short_repr
 
 BACKSLASH_HINT = r"a path with \ must be in single quotes, as in 'C:\data\a9a'"
@@ -24,7 +25,7 @@ def read_toml(path: Path) -> dict[str, Any]:
         If the file cannot be read or is not valid TOML.
     """
     try:
-        return tomllib.loads(path.read_text(encoding="utf-8-sig"))
+        return tomllib.loads(read_limited(path, MAX_CONFIG_BYTES).decode("utf-8-sig"))
     except OSError as error:
         hint = "" if path.suffix else _METHODS_HINT
         # such as a Flower run

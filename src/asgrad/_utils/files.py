@@ -28,6 +28,7 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._utils.limits import check_file_fits, check_parquet_fits, read_limited
 from asgrad._utils.locks import (
     LOCK_FILES,
     get_identity,
@@ -400,7 +401,7 @@ def read_json(path: Path, *, bare: bool = False) -> Any:
     OSError, ValueError, RecursionError
         If the file is unreadable, is not valid JSON, or fails its checksum.
     """
-    data = json.loads(path.read_bytes())
+    data = json.loads(read_limited(path))
     if bare and not (isinstance(data, dict) and "checksum" in data):
         return data
     if not isinstance(data, dict) or data.pop("checksum", None) != checksum(data):
@@ -440,6 +441,7 @@ def read_arrays(path: Path, checksum: int | None = None) -> dict[str, np.ndarray
     from safetensors.numpy import load_file
 
     try:
+        check_file_fits(path)
         if checksum is not None and _file_checksum(path) != checksum:
             raise AsgradError(f"{path} is damaged: checksum mismatch.")
         arrays: dict[str, np.ndarray] = load_file(path)
@@ -531,6 +533,7 @@ def read_table(path: Path) -> dict[str, np.ndarray]:
     import pyarrow.parquet as pq
 
     try:
+        check_parquet_fits(path)
         table = pq.read_table(path, page_checksum_verification=True)
         return {name: table[name].to_numpy() for name in table.column_names}
     except (OSError, ValueError, pa.ArrowException) as error:

@@ -14,6 +14,7 @@ from pathlib import Path
 from types import ModuleType
 
 from asgrad._utils.catalog import PLUGIN_CLASSES, catalogue, spec_name
+from asgrad._utils.limits import MAX_CONFIG_BYTES, read_limited
 from asgrad.errors import AsgradError, AsgradWarning, UnknownNameError, describe_error, short_repr
 
 _PROBLEMS = "asgrad.problems"
@@ -35,7 +36,7 @@ def load_plugin(path: str | Path) -> None:
         If the file cannot be read or executed, defines no such class, or uses an invalid name.
     """
     try:
-        source = Path(path).read_bytes()
+        source = read_limited(Path(path), MAX_CONFIG_BYTES)
     except OSError as error:
         raise AsgradError(f"{path} cannot be read: {error.strerror}.") from error
     if b"\0" in source:  # some editors save UTF-16

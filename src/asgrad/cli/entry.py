@@ -18,6 +18,7 @@ import warnings
 from collections.abc import Iterator
 from typing import Any, TextIO
 
+from asgrad._utils.limits import explain_exhaustion
 from asgrad._utils.terminal import MaskedStream, mask_controls
 from asgrad.cli.diagnostics import log_to_stderr, logger
 from asgrad.errors import AsgradError, sanitize_name
@@ -34,7 +35,7 @@ def main() -> None:
             signal.signal(number, _handle_termination)
         _prepare_streams()
         _reduce_garbage_collection()
-        with warnings.catch_warnings(), log_to_stderr():
+        with warnings.catch_warnings(), log_to_stderr(), explain_exhaustion():
             warnings.showwarning = _show_warning
             sys.unraisablehook = _handle_unraisable
             _silence_matplotlib()

@@ -16,6 +16,7 @@ import numpy as np
 
 from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad._utils.files import write_error
+from asgrad._utils.limits import check_worker_count
 from asgrad._utils.system import on_ctrl_c
 from asgrad.errors import (
     ArgumentTypeError,
@@ -106,7 +107,7 @@ class Flower:
         for name in nodes:
             check_choice("option of ag.Flower", name, _OPTIONS)
         self.recipe: Recipe = parse_recipe("Flower", recipe)
-        self.n_workers = check_integer("Flower", "n_workers", n_workers, minimum=1)
+        self.n_workers = check_worker_count("Flower", n_workers)
         self.stepsize = check_positive("Flower", "stepsize", stepsize)
         self.recipe.check_stepsize("Flower", self.stepsize)
         if self.recipe.largest_stepsize < np.inf:

@@ -18,6 +18,7 @@ from asgrad._runs.compare_io import is_comparison, is_unfinished_comparison
 from asgrad._runs.folder import PAPER_FIGURE, SETTINGS, VERDICTS, quoted, unfinished_path
 from asgrad._runs.toml import to_toml
 from asgrad._utils.files import write_error, write_text
+from asgrad._utils.limits import MAX_CONFIG_BYTES, read_limited
 from asgrad._utils.progress import Progress, progress_context
 from asgrad._utils.registry import label, resolve
 from asgrad.errors import AsgradError, describe_error
@@ -154,7 +155,7 @@ def problems_of(folder: Path, panels: Sequence[str], data: str | None = None) ->
         If the settings file is damaged.
     """
     try:
-        settings = tomllib.loads((folder / SETTINGS).read_text(encoding="utf-8"))
+        settings = tomllib.loads(read_limited(folder / SETTINGS, MAX_CONFIG_BYTES).decode())
         spec = shlex.split(str(settings["command"]))[2]
     except (OSError, ValueError, KeyError, IndexError) as error:
         raise AsgradError(

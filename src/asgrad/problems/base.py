@@ -20,6 +20,7 @@ from typing import Any, ClassVar, NamedTuple
 import numpy as np
 from numba import from_dtype, types
 
+from asgrad._utils.limits import check_worker_count
 from asgrad.errors import (
     ArgumentTypeError,
     AsgradError,
@@ -451,6 +452,7 @@ def check_problem(caller: str, problem: Any) -> None:
     name = type(problem).__name__
     for size in ("n_workers", "dim"):
         check_integer(name, size, getattr(problem, size, None), minimum=1)
+    check_worker_count(name, problem.n_workers)
     try:
         n_values = sum(math.prod(shape) for shape in problem.shapes)
     except TypeError:

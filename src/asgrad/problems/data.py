@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 from scipy import sparse
 
+from asgrad._utils.limits import check_worker_count
 from asgrad._utils.system import check_memory
 from asgrad.errors import (
     ArgumentTypeError,
@@ -251,7 +252,8 @@ def synthetic(
     """
     check_positive("synthetic", "alpha", alpha, zero=True)
     check_positive("synthetic", "beta", beta, zero=True)
-    for name, value in (("n_workers", n_workers), ("n_rows", n_rows), ("n_features", n_features)):
+    check_worker_count("synthetic", n_workers)
+    for name, value in (("n_rows", n_rows), ("n_features", n_features)):
         check_integer("synthetic", name, value, minimum=1)
     n_numbers = n_workers * n_rows * n_features
     # Bytes per value: 8 in the blocks, 8 in their concatenation and 12 in the CSR matrix.

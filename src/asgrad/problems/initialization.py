@@ -74,7 +74,9 @@ def checked_model(caller: str, x0: Any, dim: int) -> np.ndarray:
         array = np.asarray(x0)
         if np.ma.is_masked(x0) or array.dtype.kind not in "biufO":
             raise TypeError
-        model: np.ndarray = np.asarray(array, np.float64)
+        # A memory-mapped file of the wrong shape may be too large to convert.
+        is_converted = array.shape == (dim,) or array.dtype.kind == "O"
+        model: np.ndarray = np.asarray(array, np.float64) if is_converted else array
     except (TypeError, ValueError, OverflowError):
         hint = "; names, files and state_dicts are accepted only by the x0 argument of a problem"
         raise ArgumentTypeError(
@@ -100,6 +102,8 @@ def _read(caller: str, path: Path) -> np.ndarray:
         return arrays["model"]
     try:
         array: np.ndarray = np.lib.format.open_memmap(path, mode="r")
+    except OSError as error:  # for example, the file exceeds the address space
+        raise AsgradError(f"{caller}: x0: {path} cannot be read: {error.strerror}.") from error
     except Exception as error:  # NumPy raises many exception types
         raise AsgradError(
             f"{caller}: x0: {path} is not a numeric .npy file as written by np.save: "

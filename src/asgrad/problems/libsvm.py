@@ -23,7 +23,13 @@ _FORMAT_HINT = (
     " For other formats, load the data with pandas or numpy.load and pass (features, "
     "targets) in Python, or convert it with sklearn.datasets.dump_svmlight_file."
 )
-_CHUNK_BYTES = 1 << 24  # long lines are read in chunks of this many bytes
+MAX_LINE_BYTES = 250_000_000
+MAX_EMPTY_LINES = 1_000_000
+"""Maximum number of consecutive lines that are blank or hold only a comment."""
+_CHUNK_BYTES = 1 << 20  # long lines are read in chunks of this size; memory is checked as often
+# Memory that is still needed after parsing, for the copies made by SciPy and by validation.
+_BYTES_PER_VALUE, _BYTES_PER_ROW = 32, 40
+_MEMORY_PER_LINE_BYTE = 20  # the parser splits a line into one Python object per token
 
 
 def read_libsvm(path: Path) -> tuple[sparse.csr_matrix, np.ndarray, bool]:
@@ -80,34 +86,56 @@ class _LineReader:
     """Iterates over the lines of a file, counting them and removing a byte order mark.
 
     A compressed file can expand a thousandfold, even within one line, so memory is checked while
-    reading. Parsing needs at least as much free memory as the text read so far.
+    reading. The free memory must suffice to split the current line and to finish loading the rows
+    read so far, and must be at least the size of their text.
     """
 
     def __init__(self, path: Path):
         self.path, self.number = path, 0
-        self._size = self._checked = 0
+        self._size = self._next_check = self._n_values = 0
 
     def __iter__(self) -> Iterator[bytes]:
         """Yield the lines as bytes."""
-        self._size, self._checked = 0, self.path.stat().st_size
-        check_memory("data", f"the rows of {self.path}", self._checked)
+        check_memory("data", f"the rows of {self.path}", self.path.stat().st_size)
+        self._size, self._next_check, self._n_values, n_empty = 0, _CHUNK_BYTES, 0, 0
         with open_decompressed(self.path) as file:
             while line := self._read_line(file):
                 self.number += 1
+                n_empty = n_empty + 1 if line.lstrip()[:1] in b"#" else 0
+                if n_empty > MAX_EMPTY_LINES:
+                    raise self._limit_error(
+                        self.number, f"{MAX_EMPTY_LINES:,} empty lines in a row"
+                    )
                 yield line.removeprefix(_BOM) if self.number == 1 else line
 
     def _read_line(self, file: Any) -> bytes:
         """Return the next line, or b"" at the end of the file."""
-        chunks = []
+        chunks, start = [], self._size
         while True:
             chunk: bytes = file.readline(_CHUNK_BYTES)
             self._size += len(chunk)
-            if self._size > self._checked:
-                check_memory("data", f"the rows of {self.path}", self._size)
-                self._checked = self._size + self._size // 4
+            self._n_values += chunk.count(b":")
+            if self._size >= self._next_check:
+                self._check_size(self._size - start)
             chunks.append(chunk)
             if len(chunk) < _CHUNK_BYTES or chunk.endswith(b"\n"):
                 return chunk if len(chunks) == 1 else b"".join(chunks)
+
+    def _check_size(self, line_bytes: int) -> None:
+        """Raise if the text read so far, with a current line of `line_bytes`, is too large."""
+        if line_bytes > MAX_LINE_BYTES:
+            raise self._limit_error(self.number + 1, f"{MAX_LINE_BYTES:,} bytes in a line")
+        copies = _BYTES_PER_VALUE * self._n_values + _BYTES_PER_ROW * self.number
+        n_bytes = max(self._size, copies + _MEMORY_PER_LINE_BYTE * line_bytes)
+        check_memory("data", f"the rows of {self.path}", n_bytes)
+        self._next_check = self._size + _CHUNK_BYTES
+
+    def _limit_error(self, number: int, limit: str) -> AsgradError:
+        """Return the error for a file that exceeds `limit` in line `number`."""
+        return AsgradError(
+            f"data: {self.path}: line {number} exceeds the limit of {limit}. A LIBSVM file has "
+            "one sample per line."
+        )
 
     def read(self) -> bytes:
         """Raise. The method exists because scikit-learn detects file objects by it."""

@@ -14,6 +14,7 @@ from threadpoolctl import threadpool_limits
 
 from asgrad._compat.members import has_deprecated_members
 from asgrad._compat.parameters import accepts_deprecated_keywords
+from asgrad._utils.limits import check_worker_count
 from asgrad._utils.system import check_memory
 from asgrad.errors import (
     AsgradError,
@@ -129,7 +130,7 @@ class LinearModel(CompiledProblem):
     ):
         caller = type(self).__name__
         count = default_n_workers(split) if n_workers is None else n_workers
-        self.n_workers = check_integer(caller, "n_workers", count, minimum=1)
+        self.n_workers = check_worker_count(caller, count)
         self.batch = 0
         if batch is not None:
             self.batch = check_integer(caller, "batch", batch, minimum=1, none="full batches")

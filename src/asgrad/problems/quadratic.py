@@ -15,6 +15,7 @@ import numpy as np
 from scipy.linalg import solveh_banded
 from threadpoolctl import ThreadpoolController
 
+from asgrad._utils.limits import check_worker_count
 from asgrad._utils.system import check_memory
 from asgrad.errors import AsgradError, check_integer, check_positive, pluralize, short_repr
 from asgrad.kernels import inlined, noinline
@@ -304,7 +305,7 @@ class Tridiagonal(_Quadratic):
         seed: int = 0,
     ):
         self.dim = check_integer("Tridiagonal", "dim", dim, minimum=2)
-        self.n_workers = check_integer("Tridiagonal", "n_workers", n_workers, minimum=1)
+        self.n_workers = check_worker_count("Tridiagonal", n_workers)
         self.noise = check_positive("Tridiagonal", "noise", noise, zero=True)
         # The minimum for a run: two copies of b, x0, a model and a gradient.
         check_memory("Tridiagonal", f"vectors of dimension {dim}", 5 * 8 * self.dim)
@@ -385,7 +386,7 @@ class Quadratic(_Quadratic):
         if not (np.isfinite(eigenvalues) & (eigenvalues >= 0)).all():
             raise AsgradError("Quadratic: every eigenvalue must be finite and >= 0.")
         self.dim = eigenvalues.size
-        self.n_workers = check_integer("Quadratic", "n_workers", n_workers, minimum=1)
+        self.n_workers = check_worker_count("Quadratic", n_workers)
         self.noise = check_positive("Quadratic", "noise", noise, zero=True)
         self.spectrum = eigenvalues
         spread = check_positive("Quadratic", "heterogeneity", heterogeneity, zero=True)

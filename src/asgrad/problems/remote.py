@@ -10,13 +10,13 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from asgrad._utils.files import read_arrays, write_arrays
+from asgrad._utils.limits import check_worker_count
 from asgrad.errors import (
     ArgumentTypeError,
     AsgradError,
     as_number,
     check_callable,
     check_choice,
-    check_integer,
     short_repr,
 )
 from asgrad.problems.base import Problem
@@ -92,7 +92,7 @@ class Remote(Problem):
         deltas: str | Path | None = None,
         beside: Collection[str] = (),
     ):
-        self.n_workers = check_integer("Remote", "n_workers", n_workers, minimum=1)
+        self.n_workers = check_worker_count("Remote", n_workers)
         check_callable("Remote", "evaluate", evaluate)
         initial = {name: _check_array(name, array) for name, array in _as_dict(arrays).items()}
         for name in beside:

@@ -7,6 +7,7 @@ alternatives, and the string then expands to one recipe for each.
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Iterable
 from dataclasses import replace
 from types import ModuleType
@@ -16,10 +17,11 @@ from asgrad._utils.catalog import catalogue, exporting_package
 from asgrad._utils.plugins import add_plugin_hint
 from asgrad._utils.registry import build
 from asgrad._utils.specs import split
+from asgrad._utils.system import check_memory
 from asgrad.corrections import Mixing
 from asgrad.encoders import Encoder
 from asgrad.encoders.chained import combine_encoders
-from asgrad.errors import ArgumentTypeError, AsgradError, warn, short_repr
+from asgrad.errors import ArgumentTypeError, AsgradError, short_repr, warn
 from asgrad.gossip import Gossip
 from asgrad.methods import AnyMethod
 from asgrad.recipes.base import PART_KINDS, Named, Parts, Recipe, as_recipe, part_field
@@ -30,6 +32,10 @@ __all__ = ["GRAMMAR", "kinds_by_name", "parse_recipe", "parts_of", "recipes_of",
 
 GRAMMAR = "METHOD:name=value,…+PART:name=value,…, where value|value expands to one recipe per value"
 """A one-line summary of the syntax, for help texts."""
+MAX_RECIPES = 10_000
+"""Maximum number of recipes in one string and in one comparison."""
+MAX_SEGMENTS = 100
+"""Maximum number of names and parameters in one string."""
 _PLUS = r"\+(?![\d.])"  # not the + in a number such as 1e+3; no name starts with a digit
 _EXPECTED = "a string such as 'pure+koloskova' or an object such as ag.methods.Pure()"
 
@@ -273,6 +279,24 @@ def _component_name(component: Any) -> str:
     return getattr(component, "name", "") or type(component).__name__
 
 
+def _check_expansion(text: str, slots: list[list[str]]) -> None:
+    """Raise if a recipe string, split into the alternatives of each segment, is too large."""
+    if len(slots) > MAX_SEGMENTS:
+        raise AsgradError(
+            f"recipe {short_repr(text)}: a recipe may have at most {MAX_SEGMENTS} names and "
+            f"parameters, got {len(slots)}."
+        )
+    count = math.prod(map(len, slots))
+    if count > MAX_RECIPES:
+        raise AsgradError(
+            f"recipe {short_repr(text)}: the alternatives may expand to at most {MAX_RECIPES:,} "
+            f"recipes, got {short_repr(count)}; list fewer values."
+        )
+    if count > 1:
+        longest = sum(max(map(len, options)) for options in slots)
+        check_memory(f"recipe {short_repr(text)}", f"{count} recipes", count * longest)
+
+
 def _expand_alternatives(text: str) -> list[str]:
     """Expand the alternatives (a|b) in a recipe string; the last parameter varies fastest."""
     slots: list[list[str]] = []
@@ -288,4 +312,5 @@ def _expand_alternatives(text: str) -> list[str]:
                 raise AsgradError(f"recipe {short_repr(text)}: '|' needs a value on both sides.")
             comma = "," if index else ""
             slots.append([f"{comma}{key}{equals}{option}" for option in values])
+    _check_expansion(text, slots)
     return ["".join(chosen) for chosen in itertools.product(*slots)]

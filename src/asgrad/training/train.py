@@ -8,6 +8,7 @@ from contextlib import ExitStack, closing
 import numpy as np
 
 from asgrad._compat.parameters import accepts_deprecated_keywords
+from asgrad._utils.limits import check_backend_size
 from asgrad.engine.replay.prepared import resolve_dtype
 from asgrad.engine.replay.replay import resolve_x0
 from asgrad.errors import check_callable, check_flag, check_positive, check_type, warn
@@ -154,6 +155,7 @@ def train(
         workers, checkpoints, on_open=on_open, on_step=on_step, on_arrival=on_arrival,
         on_evaluation=on_evaluation,
     )  # fmt: skip
+    check_backend_size(type(workers).__name__, problem.n_workers)
     criteria = StopCriteria.checked(steps, jobs, until_time, target, evaluate_every, max_nonfinite)
     check_target(problem, target, evaluate_every)
     recipe.check_stepsize("train", check_positive("train", "stepsize", stepsize))

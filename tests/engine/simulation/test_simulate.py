@@ -301,7 +301,7 @@ def test_huge_limit_is_not_treated_as_missing(refused, limit, jobs):
 
 def test_too_many_workers_are_rejected(refused):
     text = refused(lambda: ag.simulate("pure", "fixed", n_workers=10**12, steps=1))
-    assert text.startswith("simulate: 1000000000000 workers would take 700 TB of memory")
+    assert text == "simulate: n_workers must be an integer <= 10000000, got 1000000000000."
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ from typing import Literal, NamedTuple, overload
 import numpy as np
 
 from asgrad._compat.parameters import accepts_deprecated_keywords
+from asgrad._utils.limits import check_worker_count
 from asgrad._utils.progress import Progress, progress_context
 from asgrad._utils.system import check_memory
 from asgrad.engine.simulation import event_loop as events
@@ -258,7 +259,7 @@ def _check_settings(
     """Validate the arguments of `simulate`."""
     parsed = parse_recipe("simulate", recipe)
     time_model = parse_times("simulate", times)
-    n_workers = check_integer("simulate", "n_workers", n_workers, minimum=1)
+    n_workers = check_worker_count("simulate", n_workers)
     check_memory("simulate", f"{n_workers} workers", BYTES_PER_WORKER * n_workers)
     if steps is None and jobs is None and until_time is None:
         raise AsgradError("simulate: a limit is required; set steps, jobs or until_time.")

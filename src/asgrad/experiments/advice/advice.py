@@ -13,11 +13,12 @@ import numpy as np
 from asgrad._runs.advice_result import AdviceResult
 from asgrad._runs.keys import BASELINE, paces
 from asgrad._runs.selection import MEASURES
+from asgrad._utils.limits import check_worker_count
 from asgrad._utils.progress import Progress, progress_context
 from asgrad.engine.replay.prepared import resolve_dtype
 from asgrad.engine.replay.replay import resolve_threads
 from asgrad.engine.simulation import simulate
-from asgrad.errors import AsgradError, as_number, check_integer, check_positive
+from asgrad.errors import AsgradError, as_number, check_positive
 from asgrad.experiments.advice.candidates import candidates, decentralized_candidates
 from asgrad.experiments.advice.explanation import explain, explain_decentralized
 from asgrad.experiments.advice.prediction import StepComplexity, time_of_step
@@ -163,7 +164,7 @@ def advise(
     margin = check_positive("advise", "margin", margin, zero=True)
     noise_ratio = check_positive("advise", "noise_ratio", noise_ratio, zero=True)
     if n_workers is not None:
-        check_integer("advise", "n_workers", n_workers, minimum=1)
+        check_worker_count("advise", n_workers)
     if until_time is not None:
         until_time = check_positive("advise", "until_time", until_time)
     threads = resolve_threads("advise", threads)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 
+import numpy as np
+
 from asgrad._utils.system import check_memory, thread_clock
 from asgrad.engine.replay import replay
 from asgrad.engine.replay.buffers import estimate_buffer_bytes
@@ -11,14 +13,17 @@ from asgrad.engine.replay.gossip_task import estimate_node_bytes
 from asgrad.engine.replay.prepared import resolve_dtype
 from asgrad.engine.simulation import simulate
 from asgrad.engine.simulation.simulate import expected_cost
-from asgrad.errors import AsgradError
+from asgrad.errors import AsgradError, pluralize, warn
 from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.gossip import Gossip
 from asgrad.methods import Pure
 from asgrad.recipes import Recipe
+from asgrad.recipes.parser import MAX_RECIPES
 from asgrad.times import Fixed
 
 _MAX_SECONDS = 7200.0  # longer comparisons need force=True
+_LARGE_RUNS, _LONG_SECONDS = 5000, 600.0  # a comparison of this size is announced
+_TYPICAL_STEPSIZES = 10  # default grids are only known after the simulations
 _MEASURABLE = 0.02  # seconds above which the fixed overhead of a replay is negligible
 _TRIALS = ((1, 3), (4, 1), (32, 1), (256, 1), (2048, 1))
 """Steps and repetitions of each timing trial. The first is repeated because it may compile."""
@@ -27,11 +32,34 @@ _TABLE_HINT = "use fewer evaluations, methods, seeds or stepsizes, or pass force
 _COST_HINT = "use fewer methods, seeds or stepsizes, lower the limit, or pass force=True (--force)"
 
 
+def check_size(n_recipes: int, n_scenarios: int, n_seeds: int, grid: np.ndarray | None) -> None:
+    """Raise if there are too many recipes, and warn if the comparison is large.
+
+    This needs only the counts, so it runs at once; `check_cost` simulates every recipe. `grid`
+    holds the stepsizes, and is None for a default grid.
+    """
+    if n_recipes > MAX_RECIPES:
+        raise AsgradError(
+            f"compare: methods may hold at most {MAX_RECIPES:,} recipes, got {n_recipes:,}; "
+            "split them into several comparisons."
+        )
+    n_stepsizes = _TYPICAL_STEPSIZES if grid is None else grid.size
+    n_runs = n_recipes * n_scenarios * n_seeds
+    if n_runs * n_stepsizes >= _LARGE_RUNS:
+        stepsizes = "a grid of stepsizes" if grid is None else pluralize(n_stepsizes, "stepsize")
+        warn(
+            f"compare: this is a large comparison: {pluralize(n_recipes, 'recipe')} × "
+            f"{pluralize(n_scenarios, 'scenario')} × {pluralize(n_seeds, 'seed')} = "
+            f"{pluralize(n_runs, 'run')}, each with {stepsizes}.",
+            stacklevel=4,
+        )
+
+
 def check_cost(plan: ComparisonPlan, threads: int) -> None:
     """Raise if the comparison would exceed the available memory or take more than two hours.
 
     The number of jobs is extrapolated from the start of each simulation, and the time per job from
-    a few replayed gradients.
+    a few replayed gradients. An estimate above ten minutes is issued as a warning.
 
     Parameters
     ----------
@@ -75,6 +103,8 @@ def check_cost(plan: ComparisonPlan, threads: int) -> None:
             f"compare: this would take {estimate} and {n_bytes / 1e9:.2g} GB of memory "
             f"(estimated from a short trial); {_COST_HINT}."
         )
+    if seconds > _LONG_SECONDS:
+        warn(f"compare: this will take {estimate} (estimated from a short trial).", stacklevel=3)
 
 
 def _replay_bytes(plan: ComparisonPlan, panel: str) -> int:

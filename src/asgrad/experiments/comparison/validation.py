@@ -26,6 +26,7 @@ from asgrad.errors import (
     safe_ndim,
     short_repr,
 )
+from asgrad.experiments.comparison.cost import check_size
 from asgrad.experiments.comparison.initial_grid import (
     check_smoothness,
     noiseless_constants,
@@ -84,6 +85,7 @@ def make_plan(
     recipes = _merge_recipes(methods, stored.get("methods", []))
     seed_list = list(dict.fromkeys([*stored.get("seeds", []), *_checked_seeds(seeds)]))
     user_grid, extra, all_constants = parse_grid(stepsizes, extra_stepsizes, stored)
+    check_size(len(recipes), len(problems), len(seed_list), user_grid)
     if max_grid_extensions is None:
         max_grid_extensions = 0 if user_grid is not None else _DEFAULT_EXTENSIONS
     max_extensions = check_integer("compare", "max_grid_extensions", max_grid_extensions, minimum=0)

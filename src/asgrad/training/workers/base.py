@@ -27,6 +27,7 @@ import numpy as np
 from numba import from_dtype
 from numpy.typing import ArrayLike
 
+from asgrad._utils.limits import check_worker_count
 from asgrad.encoders import Encoder
 from asgrad.encoders.base import (
     compute_local_model,
@@ -315,7 +316,7 @@ class FailurePolicy:
 
     def __post_init__(self) -> None:
         if self.n_workers is not None:
-            check_integer(self.caller, "n_workers", self.n_workers, minimum=1)
+            check_worker_count(self.caller, self.n_workers)
         for name in ("timeout_factor", "min_timeout", "first_deadline"):
             check_positive(self.caller, name, getattr(self, name))
         check_integer(self.caller, "restarts", self.restarts, minimum=0)

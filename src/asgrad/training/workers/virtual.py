@@ -11,6 +11,7 @@ from typing import Any, ClassVar, cast
 
 import numpy as np
 
+from asgrad._utils.limits import check_worker_count
 from asgrad.encoders.base import n_state_blocks
 from asgrad.engine.simulation.event_queue import (
     CHANGES_LAST,
@@ -89,7 +90,7 @@ class Virtual(Workers):
         times = parse_times("Virtual", self.times)
         object.__setattr__(self, "times", times)
         if self.n_workers is not None:
-            check_integer("Virtual", "n_workers", self.n_workers, minimum=1)
+            check_worker_count("Virtual", self.n_workers)
         check_integer("Virtual", "restarts", self.restarts, minimum=0)
 
     @property
