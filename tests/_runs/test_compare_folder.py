@@ -297,7 +297,7 @@ def test_damaged_metadata_is_rejected(tmp_path, refused, text):
 
 @pytest.mark.parametrize("change", [(b'"best"', b'"bess"'), (b'"L = ', b'"M = ')])
 def test_edited_metadata_is_detected(tmp_path, refused, change):
-    """Only schema versions 1 and 2 may lack the checksum."""
+    """Only schema version 1 may lack the checksum."""
     path = tmp_path / "run"
     compare(path, ["sync"])
     written = (path / "run.json").read_bytes()
@@ -307,7 +307,7 @@ def test_edited_metadata_is_detected(tmp_path, refused, change):
     assert "checksum mismatch" in refused(lambda: compare(path, ["pure"], resume=True))
     bare = json.loads(written)
     del bare["checksum"]
-    for version, message in ((3, "checksum mismatch"), (2, "another version of asgrad")):
+    for version, message in ((3, "checksum mismatch"), (4, "newer release of asgrad")):
         (path / "run.json").write_text(json.dumps({**bare, "schema_version": version}))
         assert message in refused(lambda: ag.Comparison.load(path))
 
@@ -576,7 +576,7 @@ def test_resume_from_python_updates_config(cli_run):
     compare(cli_run, ["pure"], resume=True, stepsizes=[0.2], window=0.5, target=1.5, seeds=[7])
     assert tomllib.loads(compare_folder.stored_config(cli_run).read_text()) == {
         "methods": ["sync", "pure"], "window": 0.5, "target": [1.5], "seeds": [0, 1, 7],
-        "stepsizes": [0.1, 0.2],
+        "stepsizes": [0.1, 0.2], "format_version": 2,
     }  # fmt: skip
 
 

@@ -92,8 +92,8 @@ def test_networks_are_built(tmp_path, refused):
     values = {"problem": "cnn", "workers": 3, "test": 0.25, "equal": True}
     built = ProblemConfig.read(None, values).build_problem()
     assert built.notes == (
-        "449 of 1797 rows, drawn at random, are for testing",
-        "1 of 1348 rows are left out, for equal shards of 449 rows",
+        "449 of 1797 samples are held out at random for testing",
+        "1 of 1348 samples are dropped to get equal shards of 449 samples",
     )
     values = {"problem": "mlp", "workers": 2, "evaluation_rows": 0, "evaluation_batch": 7}
     built = ProblemConfig.read(None, values).build_problem()
@@ -141,7 +141,7 @@ def test_network_needs_stepsize(refused, monkeypatch):
     pytest.importorskip("torch")
     config = TrainConfig.read(None, {"problem": "mlp", "workers": 2})
     problem = config.build_problem()
-    assert "give --stepsize" in refused(lambda: run_training(config, problem))
+    assert "pass --stepsize" in refused(lambda: run_training(config, problem))
     for module in (cost, executor):
         monkeypatch.setattr(module, "simulate", None)  # must not be called
     times, methods = ag.times.Linear(), ["sync", "pure+koloskova"]
@@ -150,7 +150,7 @@ def test_network_needs_stepsize(refused, monkeypatch):
     assert "koloskova:smoothness=10" in text
 
 
-@pytest.mark.parametrize(("size", "expected"), [(0.0, "it is 0"), (1e-157, "it is 1.25e-315")])
+@pytest.mark.parametrize(("size", "expected"), [(0.0, "got 0"), (1e-157, "got 1.25e-315")])
 def test_zero_smoothness_is_reported(refused, tmp_path, size, expected):
     """With zero or tiny features, 1/L would be infinite."""
     path = tmp_path / "flat.svm"
@@ -164,7 +164,7 @@ def test_zero_smoothness_is_reported(refused, tmp_path, size, expected):
         lambda: ag.compare(problem, "linear", ["pure"], steps=9),
         lambda: ag.compare(problem, "linear", ["pure+koloskova"], steps=9, stepsizes=[0.1]),
     ):
-        assert f"smoothness constant gives no stepsize, {expected}" in refused(call)
+        assert f"must be finite and > 0 to derive a stepsize, {expected}" in refused(call)
 
 
 @pytest.mark.parametrize(
@@ -249,7 +249,7 @@ def test_device_is_only_for_networks(refused):
         assert text == f"device: does not apply to problem {problem!r}, got 'cpu'; remove it."
     pytest.importorskip("torch")
     config = ProblemConfig.read(None, {"problem": "mlp", "device": "nowhere"})
-    assert "cannot be brought to device 'nowhere'" in refused(config.build_problem)
+    assert "cannot move the module to device 'nowhere'" in refused(config.build_problem)
 
 
 @pytest.mark.parametrize("kind", [CompareConfig, TrainConfig])
@@ -349,7 +349,7 @@ def test_split_options_apply_to_matching_splits(refused):
         ("1 -1 1 -1", "logistic: the targets of small have two classes, -1 and 1"),
         ("3 1 2 1 2 3", "softmax: the targets of small are integer labels of 3 classes"),
         ("0.5 1.5 2 3", "least-squares: the targets of small are real numbers, not classes"),
-        ("1 2 3 4", "least-squares: the targets of small are 4 different integers in 4 rows, too"),
+        ("1 2 3 4", "least-squares: the targets of small are 4 distinct integers in 4 rows, too"),
     ],
 )
 def test_auto_explains_its_choice(targets, expected, tmp_path):

@@ -3,20 +3,31 @@
 import json
 import shutil
 import tomllib
+import warnings
 from pathlib import Path
 
 import numpy as np
+import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
-from safetensors.numpy import load_file
+from safetensors.numpy import load_file, save_file
 
 import asgrad as ag
+from asgrad._runs.train_run import StoredTraining
 from compat.command_line import command
+from compat.flower_app import train_flower
 from compat.versions import RELEASES, release_dir
 
-pytestmark = [pytest.mark.compat, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+pytestmark = [
+    pytest.mark.compat,
+    pytest.mark.filterwarnings("ignore::DeprecationWarning"),
+    pytest.mark.filterwarnings("ignore:.*written by an earlier release"),  # tested separately
+    pytest.mark.filterwarnings("ignore:.*fewer than the batch size"),  # the Dirichlet run's shards
+]
 
 TESTED_KINDS = set()
+V1_LABELS = {"ace": "ace:wait=false"}
+"""Methods of cab5d88 whose defaults have changed."""
 
 
 def read_json(path):
@@ -95,6 +106,13 @@ def assert_comparison_complete(folder):
     n_traces = len(list(Path(folder, "traces").iterdir()))
     comparison = ag.Comparison.load(folder)
     frame = comparison.to_frame()
+    if "evaluation" not in metrics:  # schema version 1 has another row order
+        metrics["method"] = [V1_LABELS.get(label, label) for label in metrics["method"]]
+        results["method"] = [V1_LABELS.get(label, label) for label in results["method"]]
+        results["times_to_target"] = [[time] for time in results.pop("time_to_target")]
+        keys = ["method", "seed", "stepsize", "step"]
+        frame = frame.sort_values(keys)
+        metrics = pa.table(metrics).sort_by([(key, "ascending") for key in keys]).to_pydict()
     for column, values in metrics.items():
         assert_same(frame[column].tolist(), values, f"to_frame().{column}")
     for column, values in results.items():
@@ -105,6 +123,8 @@ def assert_comparison_complete(folder):
 def result_rows(folder):
     """Return the sorted (method, stepsize, seed, gradient norm) rows of a comparison."""
     table = read_table(f"{folder}/results.parquet")
+    if "panel" not in table:
+        table["method"] = [V1_LABELS.get(label, label) for label in table["method"]]
     columns = (table[key] for key in ("method", "stepsize", "seed", "gradient_norm"))
     return sorted(zip(*columns, strict=True))
 
@@ -116,12 +136,12 @@ def test_every_kind_is_tested(release):
     assert kinds <= TESTED_KINDS
 
 
-@for_each("trace", "profile", "comparison", "paper")
+@for_each("trace", "profile", "comparison", "paper", "flower")
 def test_show(name):
     assert command(f"show {name}")
 
 
-@for_each("trace", "profile", "comparison", "paper", "training")
+@for_each("trace", "profile", "comparison", "paper", "training", "flower")
 def test_report(name):
     command(f"report {name} --out page.html")
     assert Path("page.html").stat().st_size > 0
@@ -157,7 +177,7 @@ def test_comparison_loads(name):
 def test_comparison_resumes_with_new_method(name):
     before = result_rows(name)
     command(f"compare --resume {name} --methods ace")
-    assert set(before) < set(result_rows(name))
+    assert set(map(repr, before)) < set(map(repr, result_rows(name)))  # repr, because of NaN
 
 
 @for_each("comparison", skip_read_only=True)
@@ -174,7 +194,7 @@ def test_unfinished_comparison_resumes(name):
     assert_comparison_complete(target)
 
 
-@for_each("training")
+@for_each("training", "flower")
 def test_training_trace_loads(name):
     assert_trace_complete(f"{name}/trace")
 
@@ -185,7 +205,66 @@ def test_training_show(name, entry):
 
 
 @for_each("training")
-def test_training_verifies(name):
+def test_training_loads_completely(name):
+    run = StoredTraining.load(name)
+    assert_same(run.model, load_file(f"{name}/model.safetensors")["model"], "the model")
+    for column, values in read_table(f"{name}/metrics.parquet").items():
+        assert_same(run.metrics[column], values, f"metrics.{column}")
+
+
+@for_each("training", "flower")
+def test_training_verifies(release, name):
+    output = command(f"verify {name}")
+    assert ("within the relative tolerance" if release == "cab5d88" else "bit for bit") in output
+
+
+@for_each("training")
+def test_verify_detects_changed_model(name):
+    model = load_file(f"{name}/model.safetensors")["model"]
+    save_file(
+        {"model": model * (1.01 if model.itemsize == 4 else 1 + 1e-8)}, f"{name}/model.safetensors"
+    )
+    command(f"verify {name}", codes=(2,))
+
+
+@for_each("training")
+def test_replay_ends_at_stored_model(name):
+    run = StoredTraining.load(name)
+    dtype = run.model.dtype.name
+    result = ag.replay(run.trace, run.config.build_problem(), run.stepsize, dtype=dtype)
+    assert_same(result.models[:, 0], run.model, "the model", 1e-9 if dtype == "float64" else 1e-4)
+
+
+@for_each(
+    "trace", "profile", "comparison", "paper", "training", "flower", "schedule", "checkpoints"
+)
+def test_reading_changes_no_file(name, entry):
+    def contents():
+        return {path: path.is_file() and path.read_bytes() for path in Path(name).rglob("*")}
+
+    before, kind = contents(), entry["kind"]
+    if kind == "checkpoints":
+        assert ag.Checkpoints(name).model.size
+    else:
+        command(f"show {name}")
+    if kind in ("training", "flower"):
+        command(f"verify {name}")
+    assert contents() == before
+
+
+@for_each("flower")
+def test_flower_run_replays_to_recorded_model(name, entry):
+    result = ag.replay(ag.Trace.load(f"{name}/trace"), ag.problems.Remote.of_run(name), 1.0)
+    assert_same(result.models[:, 0], entry["model"], "the model")
+
+
+@for_each("flower")
+def test_flower_run_resumes(name, entry):
+    pytest.importorskip("flwr")
+    before = ag.Trace.load(f"{name}/trace").step_times
+    run = train_flower(name, steps=entry["steps"] + 6, resume=True).run
+    assert run.trace.n_steps == entry["steps"] + 6
+    assert_same(run.trace.step_times[: before.size], before, "step_times")
     command(f"verify {name}")
 
 
@@ -224,8 +303,9 @@ def test_checkpoint_model_loads(name):
 
 @for_each("checkpoints")
 def test_checkpoint_resumes(name, entry):
+    problem = make_problem(entry)
     result = ag.train(
-        make_problem(entry),
+        problem,
         entry["recipe"],
         entry["stepsize"],
         workers=ag.Virtual(entry["times"]) if "times" in entry else ag.Threads(),
@@ -236,6 +316,76 @@ def test_checkpoint_resumes(name, entry):
     assert result.trace.n_steps == entry["resume_to"]
     if "model" in entry:  # only a run in virtual time is deterministic
         assert_same(result.model, entry["model"], "the model", rtol=1e-9)
+    replayed = ag.replay(result.trace, problem, entry["stepsize"]).models[:, 0]
+    assert_same(result.model, replayed, "the replayed model", rtol=1e-9)
+
+
+class Centers(ag.Problem):
+    """The problem of the checkpoints with lost jobs. Its workers failed only in the stored part."""
+
+    n_workers, dim = 3, 4
+
+    def gradient(self, x, worker, draw, rng):
+        return x - worker - 1
+
+    def loss(self, x):
+        return float(sum(((x - worker - 1) ** 2).sum() for worker in range(3)) / 6)
+
+    def full_gradient(self, x):
+        return x - 2
+
+
+@for_each("checkpoints with lost jobs")
+def test_checkpoint_with_lost_jobs_resumes(name, entry):
+    state = load_file(max(Path(name).glob("step-*")) / "state.safetensors")
+    lost, steps = state["event_row"][state["event_kind"] == 1], entry["steps"] + 10
+    with pytest.warns(ag.errors.AsgradWarning, match="earlier release.*relative error of 1e-09"):
+        run = ag.train(
+            Centers(),
+            entry["recipe"],
+            0.05,
+            steps=steps,
+            checkpoints=ag.Checkpoints(name),
+            resume=True,
+        )
+    assert run.trace.n_steps == steps
+    assert_same(np.flatnonzero(run.trace.jobs.fate == 4), np.sort(lost), "the lost jobs")
+    replayed = ag.replay(run.trace, Centers(), 0.05).models[:, 0]
+    assert_same(run.model, replayed, "the replayed model", rtol=1e-9)
+
+
+@pytest.mark.parametrize(("release", "name"), [("cab5d88", "comparison")])
+@pytest.mark.usefixtures("fresh_copy")
+class TestFinalValueComparison:
+    """Schema version 1 used the last evaluation, and evaluated at evenly spaced steps."""
+
+    def assert_final_values(self, name):
+        comparison = ag.Comparison.load(name)
+        for cell in comparison.cells:
+            result = comparison.results["", cell.method, cell.seed]
+            lane = result.stepsizes.tolist().index(cell.stepsize)
+            assert cell.gradient_norm == result.gradient_norm[-1, lane]
+
+    def test_added_method_is_scored_by_final_value(self, name):
+        command(f"compare --resume {name} --methods ace")
+        self.assert_final_values(name)
+
+    def test_added_stepsize_recomputes_at_common_times(self, name):
+        before = result_rows(name)
+        command(f"compare --resume {name} --methods ace")  # stores the old results as version 3
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            command(f"compare --resume {name} --stepsizes 0.1")
+        after = {row[:3]: row[3] for row in result_rows(name)}
+        assert_same([after[row[:3]] for row in before], [row[3] for row in before], "norms", 1e-9)
+        self.assert_final_values(name)
+        for result in ag.Comparison.load(name).results.values():
+            assert_same(result.times, np.linspace(0, 30, 9), "the evaluation times")
+
+    def test_resume_from_python_is_rejected(self, name):
+        other = ag.problems.Tridiagonal(4, n_workers=3)
+        with pytest.raises(ag.AsgradError, match="no fingerprint"):
+            ag.compare(other, "linear", "sync", until_time=30, out=name, resume=True)
 
 
 @for_each("schedule")

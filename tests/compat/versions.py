@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-RELEASES = ("5490280c",)
+RELEASES = ("cab5d88", "5490280c")
 
 
 def release_dir(release):

@@ -69,7 +69,7 @@ def test_folder_contains_only_tables_and_header(tmp_path, make):
     assert header["schema_version"] == 1
     assert set(header) == {
         *("method", "times", "n_workers", "seed", "end_time", "stopped_by"),
-        *("versions", "schema_version", "recipe", "bound", "may_skip", "checksum"),
+        *("versions", "schema_version", "recipe", "bound", "environment", "may_skip", "checksum"),
     }
 
 

@@ -13,6 +13,7 @@ import pytest
 import asgrad as ag
 from asgrad._utils.registry import catalogue
 from asgrad.trace import JobStatus
+from asgrad.trace.formats import Format
 from asgrad.training import CheckpointWarning, StopReason
 from asgrad.training.checkpoint import list_checkpoints, load_newest
 
@@ -196,13 +197,15 @@ def test_only_newest_checkpoints_are_kept(tmp_path):
 
 def test_other_format_version_is_rejected_and_preserved(tmp_path, refused, monkeypatch):
     kept = ag.Checkpoints(tmp_path)
-    ag.train(quadratic(), "sync", 0.05, steps=3, checkpoints=kept)
-    monkeypatch.setattr("asgrad.training.checkpoint._VERSION", 1000)
+    with monkeypatch.context() as patch:
+        patch.setattr("asgrad.training.checkpoint.CHECKPOINT_FORMAT", Format("version", 1000))
+        ag.train(quadratic(), "sync", 0.05, steps=3, checkpoints=kept)
     paths = list_checkpoints(tmp_path)
     text = refused(
         lambda: ag.train(quadratic(), "sync", 0.05, steps=5, checkpoints=kept, resume=True)
     )
-    assert "this release reads asgrad checkpoint version 1000. Resume with the release" in text
+    assert "newer release of asgrad (checkpoint version 1000;" in text
+    assert "newer release" in refused(lambda: kept.model)
     assert list_checkpoints(tmp_path) == paths
 
 

@@ -11,7 +11,6 @@ Files that the user puts into the unfinished folder are moved to the final one.
 from __future__ import annotations
 
 import shutil
-import tomllib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -19,22 +18,26 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from asgrad._runs.compare_io import (
     COMPARISON,
     KIND,
     SCHEMA_VERSION,
     is_comparison,
     is_unfinished_comparison,
+    load_comparison,
     read_comparison_metadata,
     read_results,
+    trace_digests,
     write_comparison,
     write_piece,
 )
+from asgrad._runs.config import upgrade_config
 from asgrad._runs.folder import (
     CONFIG,
     METADATA,
     PIECES,
-    check_config,
     check_name,
     final_path,
     lock_folder,
@@ -47,12 +50,15 @@ from asgrad._runs.folder import (
 )
 from asgrad._runs.keys import Key
 from asgrad._runs.results import ComparisonResult
+from asgrad._runs.stored_config import check_stored_config, to_stored
+from asgrad._runs.toml import read_toml
 from asgrad._runs.train_folder import is_unfinished_training
 from asgrad._utils.files import check_target, numbered_names, write_error
 from asgrad._utils.registry import command_prefix
 from asgrad.engine.replay import Result
-from asgrad.errors import AsgradError
+from asgrad.errors import AsgradError, warn
 from asgrad.problems.fingerprint import difference
+from asgrad.training.checkpoint import without_folders
 
 DEFAULT_FOLDER = "runs/compare"
 """The folder used when none is given; a number is appended if it exists."""
@@ -119,6 +125,7 @@ class ComparisonWriter:
                         f"compare: cannot resume {self.target}: {name} produces a different "
                         "trace than in the stored run; choose another output folder."
                     )
+            self._drop_unextendable_results(identity, requested, options)
         metadata = {
             "kind": KIND,
             "schema_version": SCHEMA_VERSION,
@@ -143,10 +150,30 @@ class ComparisonWriter:
                 shutil.rmtree(self.working / PIECES, ignore_errors=True)
             (self.working / PIECES).mkdir(exist_ok=True)
             if self.config:
-                write_config(self.working, self.config)
+                write_config(self.working, to_stored(self.config, self.working))
             write_metadata(self.working, metadata)
         except OSError as error:
             raise write_error(str(self.working), error) from error
+
+    def _drop_unextendable_results(
+        self, identity: dict[str, Any], requested: dict[str, Any], options: dict[str, Any]
+    ) -> None:
+        """Recompute the stored results if new stepsizes or seeds would be evaluated at other times.
+
+        Schema version 1 spaced its evaluations evenly in steps, even under a time limit.
+        """
+        before = self.metadata["asked"]
+        is_extended = any(before.get(key) != requested[key] for key in ("stepsizes", "seeds"))
+        if identity["until_time"] is None or not (is_extended or options["widen"]):
+            return
+        times = np.linspace(0.0, identity["until_time"], identity["evaluations"] + 1)
+        if not all(np.array_equal(result.times, times) for result in self.finished.values()):
+            warn(
+                f"{self.target} has results of an earlier release, evaluated at other times; they "
+                "are recomputed to match the new stepsizes or seeds."
+            )
+            self.replaces, self.finished = True, {}
+            self.cached = read_results(self.working, skip_damaged=True)
 
     def save_piece(self, key: Key, result: Result) -> None:
         """Save the `result` of one replay under its `key`."""
@@ -244,6 +271,8 @@ def open_comparison(
                 run.metadata = read_comparison_metadata(
                     working if is_unfinished_comparison(working) else target
                 )
+                if run.metadata["schema_version"] == 1:
+                    _prepare_v1_resume(run)
                 run.replaces = bool(run.metadata.get("replaces"))
                 # Do not reuse the results of a comparison that this one is overwriting.
                 if not run.replaces:
@@ -256,11 +285,23 @@ def open_comparison(
                 _remove_unused(working, created)
 
 
+def _prepare_v1_resume(run: ComparisonWriter) -> None:
+    """Supply the checks that a comparison of schema version 1 lacks."""
+    if not run.from_cli:
+        raise AsgradError(
+            f"compare: {run.target} is from an earlier release and has no fingerprint to check "
+            f"the problem against; use {command_prefix()} compare --resume {quoted(run.target)} "
+            f"if it has a {CONFIG}, or choose another folder."
+        )
+    run.metadata["played"] = trace_digests(load_comparison(run.target).traces)
+
+
 def _read_first_config(*folders: Path) -> dict[str, Any] | None:
     """Return the settings from the first folder with a valid config.toml, or None."""
     for folder in folders:
         with suppress(AsgradError):  # missing or damaged
-            return tomllib.loads(check_config(folder, "compare").read_text(encoding="utf-8"))
+            path = check_stored_config(folder, "compare")
+            return upgrade_config(path, read_toml(path))
     return None
 
 
@@ -324,6 +365,7 @@ def _check_identity(target: Path, stored: dict[str, Any], current: dict[str, Any
             mismatch = mismatch or difference(old, new)
     rest = [
         {k: str(v) for k, v in identity.items() if k != "problems"}
+        | {"times": without_folders(identity["times"])}
         for identity in (stored, current)
     ]
     mismatch = mismatch or difference(*rest)
@@ -356,7 +398,7 @@ def stored_config(path: str | Path) -> Path:
                     f"the comparison at {path} has no {CONFIG} because it was started from "
                     f"Python; resume it there with resume=True and out={str(path)!r}."
                 )
-            return check_config(folder, "compare")
+            return check_stored_config(folder, "compare")
     raise AsgradError(f"no comparison found at {path}; nothing to resume.")
 
 

@@ -7,13 +7,16 @@ import math
 import re
 import warnings
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import asdict, fields
+from dataclasses import asdict, fields, replace
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from asgrad._compat.behaviors import upgrade_label
+from asgrad._compat.comparisons import v1_trace_name
+from asgrad._compat.removed_members import deprecated_columns
 from asgrad._runs.folder import (
     CONFIG,
     MANIFEST,
@@ -27,17 +30,21 @@ from asgrad._runs.folder import (
 from asgrad._runs.keys import Horizon, Key, join_lanes, take_lanes
 from asgrad._runs.results import Cell, ComparisonResult, Scenario
 from asgrad._runs.selection import MEASURES, SelectionRule
+from asgrad._runs.stored_config import to_stored
 from asgrad._runs.theory_inputs import TheoryInputs
-from asgrad._utils.files import FolderKind, new_folder, read_json, write_table
+from asgrad._runs.toml import read_toml
+from asgrad._utils.files import FolderKind, new_folder, read_json, read_table, write_table
+from asgrad._utils.limits import check_parquet_fits
 from asgrad.engine.replay import Result, Status
 from asgrad.errors import AsgradError, describe_error, describe_read_failure, unknown_name_error
 from asgrad.problems.fingerprint import hash_arrays
 from asgrad.recipes import Recipe
 from asgrad.trace import Trace
+from asgrad.trace.formats import COMPARISON_FORMAT, peek_json
 from asgrad.trace.tables import stored_columns
 
 _RESULTS, _TRACES, _FIGURES = "results.parquet", "traces", "figures"
-SCHEMA_VERSION = 3
+SCHEMA_VERSION = COMPARISON_FORMAT.version
 KIND = "asgrad comparison"
 
 
@@ -81,7 +88,7 @@ def write_comparison(
     """
     with new_folder(path, COMPARISON, overwrite=True, elsewhere=elsewhere) as folder:
         cells = {f.name: [getattr(c, f.name) for c in comparison.cells] for f in fields(Cell)}
-        write_table(folder / _RESULTS, cells)
+        write_table(folder / _RESULTS, cells | deprecated_columns(comparison.cells))
         write_table(folder / METRICS, metrics_table(comparison))
         for (method, seed), trace in comparison.traces.items():
             trace.save(folder / _TRACES / trace_name(method, seed))
@@ -98,6 +105,7 @@ def write_comparison(
             "played": trace_digests(comparison.traces),
             "grounds": {panel: inputs.to_dict() for panel, inputs in comparison.grounds.items()},
         }
+        config = config and to_stored(config, path)
         RunFolder.create(folder.folder, RunKind.COMPARISON, config, metadata | comparison.origin)
     return folder.path
 
@@ -158,8 +166,10 @@ def read_comparison_metadata(path: str | Path) -> dict[str, Any]:
     folder = Path(path)
     if not is_comparison(folder) and not is_unfinished_comparison(folder):
         raise AsgradError(f"no asgrad run found at {folder}.")
+    if upgraded := _read_upgraded(folder):
+        return dict(upgraded["metadata"])
     try:
-        metadata = _read_run_json(folder / METADATA)
+        metadata: dict[str, Any] = read_json(folder / METADATA)
     except (OSError, ValueError, RecursionError) as error:
         message = (
             f"run {folder} {describe_read_failure(error)}: {METADATA}: {describe_error(error)}."
@@ -171,24 +181,39 @@ def read_comparison_metadata(path: str | Path) -> dict[str, Any]:
         raise AsgradError(message) from error
     if metadata.get("kind") != KIND:
         raise AsgradError(f"no comparison found at {folder}.")
-    if metadata.get("schema_version") != SCHEMA_VERSION:
-        raise AsgradError(
-            f"run {folder} was written by another version of asgrad (schema version "
-            f"{metadata.get('schema_version')}, expected {SCHEMA_VERSION}); open it with that "
-            "version."
-        )
-    return metadata
+    return COMPARISON_FORMAT.upgrade(f"run {folder}", metadata.get("schema_version"), metadata)
 
 
-def _read_run_json(path: Path) -> dict[str, Any]:
-    """Read run.json; schema versions 1 and 2 have no checksum."""
+def _read_upgraded(folder: Path) -> dict[str, Any] | None:
+    """Return a comparison of an older release in the current format, or None for any other folder.
+
+    Raises
+    ------
+    AsgradError
+        If it is damaged or from a newer release.
+    """
+    metadata = peek_json(folder / METADATA)
+    version = metadata.get("schema_version")
+    if metadata.get("kind") != KIND:
+        return None
+    COMPARISON_FORMAT.reject_newer(f"run {folder}", version)
+    if version != 1 or "checksum" in metadata:  # version 1 has no checksum
+        return None
     try:
-        metadata: dict[str, Any] = read_json(path)
-    except ValueError:
-        metadata = read_json(path, bare=True)
-        if not isinstance(metadata, dict) or metadata.get("schema_version") not in (1, 2):
-            raise
-    return metadata
+        results = read_table(folder / _RESULTS)
+        first_trace = v1_trace_name(results["method"][0], results["seed"][0])
+        stored = {
+            "metadata": metadata,
+            "results": results,
+            "metrics": read_table(folder / METRICS),
+            "config": read_toml(folder / CONFIG) if (folder / CONFIG).is_file() else {},
+            "header": peek_json(folder / _TRACES / first_trace / "header.json"),
+        }
+        return COMPARISON_FORMAT.upgrade(f"run {folder}", version, stored)
+    except AsgradError:
+        raise
+    except (LookupError, TypeError, ValueError) as error:
+        raise AsgradError(f"run {folder} is damaged: {describe_error(error)}.") from error
 
 
 def load_comparison(folder: Path, recipes: Mapping[str, Recipe] | None = None) -> ComparisonResult:
@@ -217,7 +242,7 @@ def load_comparison(folder: Path, recipes: Mapping[str, Recipe] | None = None) -
             panels=[_parse_scenario(panel) for panel in metadata["panels"]],
             cells=read_cells(folder),
             results=read_results(folder),
-            traces=StoredTraces(folder, keys, recipes),
+            traces=StoredTraces(folder, keys, recipes, metadata["schema_version"]),
             rule=SelectionRule(**metadata["rule"]),
             horizon=Horizon(**metadata["horizon"]),
             notes=list(metadata["notes"]),
@@ -243,9 +268,14 @@ def read_cells(folder: Path) -> list[Cell]:
     import pyarrow as pa
     import pyarrow.parquet as pq
 
+    if upgraded := _read_upgraded(folder):
+        columns = {name: column.tolist() for name, column in upgraded["results"].items()}
+        return [Cell(**row) for row in pa.table(columns).to_pylist()]
     try:
+        check_parquet_fits(folder / _RESULTS)
         rows = pq.read_table(folder / _RESULTS, page_checksum_verification=True).to_pylist()
-        return [Cell(**row) for row in rows]
+        ignored = deprecated_columns([])
+        return [Cell(**{k: v for k, v in row.items() if k not in ignored}) for row in rows]
     except (OSError, ValueError, TypeError, pa.ArrowException) as error:
         raise _damaged_error(folder, error) from error
 
@@ -268,10 +298,13 @@ def read_results(
     import pyarrow.parquet as pq
 
     results = dict(known or {})
+    if upgraded := _read_upgraded(folder):
+        return dict(_from_columns(upgraded["metrics"])) | results
     for path in [folder / METRICS, *sorted((folder / PIECES).glob("*.parquet"))]:
         if not path.is_file() and not (path.name == METRICS and is_comparison(folder)):
             continue
         try:
+            check_parquet_fits(path)
             table = pq.read_table(path, page_checksum_verification=True)
             rows = {name: table[name].to_numpy() for name in table.column_names}
             for key, result in _from_columns(rows):
@@ -305,10 +338,19 @@ class StoredTraces(Mapping[tuple[str, int], Trace]):
         The method and seed of every saved trace.
     recipes : mapping of str to Recipe
         User-defined recipes by label, to attach to their traces.
+    version : int
+        Schema version of the stored comparison.
     """
 
-    def __init__(self, folder: Path, keys: list[tuple[str, int]], recipes: Mapping[str, Recipe]):
+    def __init__(
+        self,
+        folder: Path,
+        keys: list[tuple[str, int]],
+        recipes: Mapping[str, Recipe],
+        version: int = SCHEMA_VERSION,
+    ):
         self._folder, self._keys, self._recipes = folder / _TRACES, keys, recipes
+        self._version = version
 
     def __repr__(self) -> str:
         """List the keys without loading any trace."""
@@ -318,6 +360,10 @@ class StoredTraces(Mapping[tuple[str, int], Trace]):
         """Load one trace."""
         if key not in self._keys:
             raise KeyError(key)
+        if self._version == 1:  # its headers name only the method
+            trace = Trace.load(self._folder / v1_trace_name(*key))
+            header = replace(trace.header, method=upgrade_label(trace.header.method), recipe=key[0])
+            return replace(trace, header=header, recipe=self._recipes.get(key[0]))
         return Trace.load(self._folder / trace_name(*key), recipe=self._recipes.get(key[0]))
 
     def __iter__(self) -> Iterator[tuple[str, int]]:

@@ -15,10 +15,13 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, ValidationInfo, field_validator
 
+from asgrad._compat.configs import V1_DIRICHLET, VERSION_KEY, detect_version, with_optimizer
 from asgrad._runs.paths import (
     FILE_KEYS,
     MEASURED_TIMES,
+    TIMES_KEYS,
     builtin_names,
+    make_absolute,
     resolve_edges,
     resolve_path,
     resolve_times,
@@ -76,8 +79,6 @@ _INAPPLICABLE_KEYS = {
 """Keys that do not apply to each problem."""
 _LIMIT_KEYS = {"steps", "until_time"}
 """Limits on the length of a run. An option for either one replaces both in a file."""
-_TIMES_KEYS = "times", "sleep"
-"""Keys that take worker times, which may name files. The first one set gives the worker count."""
 _GRAPH_KEYS = {"methods", "method", "graph"}
 """Keys whose values may name a file of graph edges."""
 _OPTION_ONLY = {
@@ -168,7 +169,10 @@ class ProblemConfig(BaseModel):
         AsgradError
             If the file cannot be read, a key is unknown, or a value is invalid.
         """
-        file_values = {} if path is None else read_toml(path)
+        stored = {} if path is None else read_toml(path)
+        file_values = {} if path is None else upgrade_config(path, stored)
+        if "optimizer" in stored and "method" in options:  # version 1 kept it apart from the method
+            options = {**options, "method": with_optimizer(options["method"], stored["optimizer"])}
         try:
             return cls._merge(path, file_values, options)
         except AsgradError as error:
@@ -188,20 +192,20 @@ class ProblemConfig(BaseModel):
         if path is not None:
             for key in {*FILE_KEYS} & values.keys() - options.keys():
                 values[key] = resolve_path(path, key, values[key])
-            for key in {*_TIMES_KEYS} & values.keys():
+            for key in {*TIMES_KEYS} & values.keys():
                 values[key] = resolve_times(values[key], path.parent)
             for key in _GRAPH_KEYS & values.keys() - options.keys():
                 values[key] = resolve_edges(values[key], path.parent)
         if options.keys() & _LIMIT_KEYS:  # a limit in the file may be just a stored default
             values = {key: value for key, value in values.items() if key not in _LIMIT_KEYS}
         values.update(options)
-        for key in {*_TIMES_KEYS} & options.keys():
+        for key in {*TIMES_KEYS} & options.keys():
             values[key] = resolve_times(options[key], Path())
         for key in _GRAPH_KEYS & options.keys():
             values[key] = resolve_edges(options[key], Path())
         if isinstance(values.get("split"), list) and cls.model_fields["split"].annotation is str:
             values["split"] = cls._get_single_split(values, path)
-        for key in _TIMES_KEYS:
+        for key in TIMES_KEYS:
             if "workers" not in values and isinstance(values.get(key), str):
                 from asgrad.times import known_workers, parse_times
 
@@ -351,10 +355,10 @@ class ProblemConfig(BaseModel):
             return problems.Tridiagonal(
                 self.dim, n_workers=self.workers, noise=self.noise, x0=self.x0
             )
-        if self.split not in SPLITS:
+        if self.split not in (*SPLITS, V1_DIRICHLET):
             raise unknown_name_error("split", self.split, {*SPLITS, "iid"})
         data_options: dict[str, Any] = {
-            "split": self.split,
+            "split": self._make_v1_owners() if self.split == V1_DIRICHLET else self.split,
             "alpha": self.alpha if self.split == "dirichlet" else None,
             "equal": self.equal and self.split not in _UNEQUAL_SPLITS,
             "batch": self.batch or None,
@@ -387,6 +391,21 @@ class ProblemConfig(BaseModel):
             problem.notes = (f"the problem is {model_class.name}: {reason}", *problem.notes)
         return problem
 
+    def _make_v1_owners(self) -> object:
+        """Return the worker of each sample under the split `V1_DIRICHLET`."""
+        from asgrad import problems
+        from asgrad._compat.behaviors import v1_dirichlet_owners
+        from asgrad.kernels.random import Purpose, generator, stream_key
+
+        if self.problem in _NETWORKS:
+            from asgrad.problems.networks import training_labels
+
+            labels = training_labels(self.data)
+        else:
+            labels = problems.load(self.data).targets
+        rng = generator(stream_key(0, Purpose.SPLIT))
+        return v1_dirichlet_owners(labels, self.workers, self.alpha, rng)
+
     def _reject_inapplicable_keys(self, options: Collection[str]) -> None:
         """Raise if a key that does not apply is in `options` or differs from its default.
 
@@ -397,7 +416,7 @@ class ProblemConfig(BaseModel):
         if _is_plugin(self.problem):
             keys = (*_DATA_KEYS, *_NETWORK_KEYS, "dim", "noise", "x0")
         causes = dict.fromkeys(keys, f"problem {short_repr(self.problem)}")
-        if "dirichlet" not in splits:
+        if not splits & {"dirichlet", V1_DIRICHLET}:
             causes.setdefault("alpha", f"split {' and '.join(sorted(splits))!r}")
         if splits <= _UNEQUAL_SPLITS:
             causes.setdefault("equal", f"split {' and '.join(sorted(splits))!r}")
@@ -652,6 +671,14 @@ class TrainConfig(ProblemConfig):
         if all(values.get(name) is None for name in ("steps", "until_time", "target")):
             seconds = _get_default_duration(str(values["times"])) if in_virtual_time else 10.0
             values["until_time"] = seconds
+
+
+def upgrade_config(path: Path, values: dict[str, Any]) -> dict[str, Any]:
+    """Return the `values` of the file at `path` in the current format, without bookkeeping keys."""
+    from asgrad.trace.formats import CONFIG_FORMAT
+
+    settings = {key: value for key, value in values.items() if key != VERSION_KEY}
+    return make_absolute(CONFIG_FORMAT.upgrade(path, detect_version(values), settings), path.parent)
 
 
 def get_key_spellings(file_values: Collection[str]) -> dict[str, str]:

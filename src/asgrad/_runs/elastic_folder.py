@@ -18,6 +18,7 @@ from asgrad._runs.folder import (
     RunFolder,
     RunKind,
 )
+from asgrad._runs.stored_config import to_stored
 from asgrad._runs.train_folder import read_metadata
 from asgrad._utils.files import FolderKind, new_folder, read_table, write_table, write_with_fallback
 from asgrad.elastic import ElasticResult
@@ -25,6 +26,7 @@ from asgrad.elastic.rules import parse_rule
 from asgrad.errors import AsgradError
 from asgrad.problems import Problem
 from asgrad.problems.fingerprint import fingerprint
+from asgrad.trace.formats import ELASTIC_FORMAT
 
 _ROUNDS = "rounds.parquet"
 _TABLES = {
@@ -99,8 +101,14 @@ def save_elastic_runs(
                 {"rule": run.rule.label} | {name: getattr(run, name) for name in _SCALARS}
                 for run in runs
             ]
-            metadata = {"problem": fingerprint(problem), "runs": scalars, "tables": checksums}
-            RunFolder.create(folder.folder, RunKind.ELASTIC, config.model_dump(), metadata)
+            metadata = {
+                "schema_version": ELASTIC_FORMAT.version,
+                "problem": fingerprint(problem),
+                "runs": scalars,
+                "tables": checksums,
+            }
+            settings = to_stored(config.model_dump(), target)
+            RunFolder.create(folder.folder, RunKind.ELASTIC, settings, metadata)
         return folder.path
 
     return write_with_fallback(write, path, ELASTIC_RUN.what)
@@ -114,7 +122,9 @@ def load_elastic_runs(folder: Path) -> StoredElasticRuns:
     AsgradError
         If a file is damaged, or the files belong to different runs.
     """
-    metadata, config = read_metadata(folder), ProblemConfig.read(folder / CONFIG, {})
+    metadata = read_metadata(folder, ELASTIC_FORMAT)
+    metadata = ELASTIC_FORMAT.upgrade(f"run {folder}", metadata.get("schema_version", 1), metadata)
+    config = ProblemConfig.read(folder / CONFIG, {})
     tables = {file: read_table(folder / file) for file in _TABLES}
     for file, table in tables.items():
         if _checksum(table, _TABLES[file]) != metadata.get("tables", {}).get(file):

@@ -13,6 +13,7 @@ from asgrad.engine.replay import replay
 from asgrad.errors import AsgradError, warn
 from asgrad.problems.remote import LAST, Remote
 from asgrad.trace import Trace
+from asgrad.trace.environment import describe_changes
 from asgrad.trace.parquet import is_trace
 from asgrad.training.checkpoint import digest, list_checkpoints, load_checkpoint, load_metadata
 
@@ -72,7 +73,11 @@ def verify_flower_run(folder: Path) -> int:
     problem = Remote.of_run(folder)
     replayed = replay(trace, problem, settings["stepsize"], dtype=settings["dtype"], evaluations=0)
     if digest(replayed.models[:, 0]) != digest(state["models"][-1]):
-        raise AsgradError(f"verify: the model at step {trace.n_steps} differs from the replay.")
+        changes = describe_changes(trace.header.versions, trace.header.environment)
+        hint = f"; the run was made with {changes}" if changes else ""
+        raise AsgradError(
+            f"verify: the model at step {trace.n_steps} differs from the replay{hint}."
+        )
     saved = read_arrays(folder / LAST)
     for name, array in problem.arrays(replayed.models[:, 0]).items():
         if not np.array_equal(array, saved.get(name, np.nan), equal_nan=True):

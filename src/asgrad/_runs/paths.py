@@ -1,4 +1,4 @@
-"""Resolving the file paths in a configuration to absolute paths."""
+"""Converting the file paths in a configuration between absolute and relative paths."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ import dataclasses
 import json
 import os
 import re
-from collections.abc import Collection
+from collections.abc import Callable, Collection
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -16,10 +17,16 @@ from asgrad.errors import AsgradError, short_repr
 
 FILE_KEYS = ("data", "test", "x0")
 """Configuration keys whose value may be a file path."""
+TIMES_KEYS = ("times", "sleep")
+"""Keys that take worker times, which may name files. The first one set gives the worker count."""
+WRITTEN_IN = "written_in"
+"""Key that only asgrad writes: the original location of a run whose paths are relative."""
 MEASURED_TIMES = {"from-run": "run", "from-table": "path"}
 """Worker time models that read measurements from a file, and the parameter with its path."""
 _PATH_PARAMETERS = {**MEASURED_TIMES, "availability": "path"}
 """The same, including conditions that read a file."""
+_PLUS = r"\+(?![\d.])"  # not the + in a number such as 1e+3
+_URL = r"[A-Za-z][\w+.-]+://"
 _EDGES = r'\bedges:(edges=)?(?P<path>"[^"]*"|[^,+"]+)'
 """Matches an `edges:PATH` graph inside a recipe or graph string."""
 
@@ -35,9 +42,9 @@ def builtin_names(key: str) -> Collection[str]:
 def resolve_path(config: Path, key: str, value: Any) -> Any:
     """Return the absolute path that `value` of `key` names, relative to the file `config`.
 
-    Built-in names and values that are not strings are returned unchanged.
+    Built-in names, URLs and values that are not strings are returned unchanged.
     """
-    if not isinstance(value, str) or value in builtin_names(key):
+    if not isinstance(value, str) or value in builtin_names(key) or re.match(_URL, value):
         return value
     path = Path(os.path.expanduser(value))
     resolved = os.path.abspath(config.parent / path)
@@ -57,7 +64,7 @@ def resolve_times(spec: Any, folder: Path) -> Any:
     """Return the worker times string `spec` with its paths made absolute, relative to `folder`."""
     if not isinstance(spec, str):
         return spec
-    return "+".join(_resolve_part(part, folder) for part in split(spec, r"\+(?![\d.])"))
+    return "+".join(_resolve_part(part, folder) for part in split(spec, _PLUS))
 
 
 def _resolve_part(spec: str, folder: Path) -> str:
@@ -76,6 +83,65 @@ def _resolve_part(spec: str, folder: Path) -> str:
     if not os.path.exists(resolved):
         return spec  # the missing file is reported when it is read
     return str(dataclasses.replace(part, **{parameter: resolved}).label)
+
+
+def make_relative(settings: dict[str, Any], folder: str) -> dict[str, Any]:
+    """Return `settings` with the paths of input files relative to the absolute path `folder`.
+
+    Paths that share only the root with `folder` stay absolute, and so do edge files, whose paths
+    are part of recipe labels.
+    """
+
+    def convert(path: str) -> str:
+        with suppress(ValueError):  # not an absolute path, or on another drive
+            if Path(os.path.commonpath([path, folder])).name:
+                relative = Path(os.path.relpath(path, folder)).as_posix()
+                return relative if relative.startswith("..") else f"./{relative}"
+        return path
+
+    relative = _convert_paths(settings, convert)
+    return settings if relative == settings else {**relative, WRITTEN_IN: folder}
+
+
+def make_absolute(values: dict[str, Any], folder: Path) -> dict[str, Any]:
+    """Undo `make_relative` for a run that is in `folder`; return other files' values unchanged.
+
+    An input file that is not next to the run is looked for next to its original location.
+    """
+    if not isinstance(values.get(WRITTEN_IN), str):
+        return values
+
+    def convert(path: str) -> str:
+        if not re.match(r"\.\.?(/|$)", path):
+            return path
+        moved = os.path.abspath(folder / path)
+        original = os.path.abspath(os.path.join(values[WRITTEN_IN], path))
+        return moved if os.path.exists(moved) else original
+
+    return _convert_paths({key: v for key, v in values.items() if key != WRITTEN_IN}, convert)
+
+
+def _convert_paths(values: dict[str, Any], convert: Callable[[str], str]) -> dict[str, Any]:
+    """Return `values` with `convert` applied to every value or parameter that may be a path."""
+    converted = dict(values)
+    for key, value in values.items():
+        if key in FILE_KEYS and isinstance(value, str):
+            converted[key] = convert(value)
+        elif key in TIMES_KEYS and isinstance(value, str):
+            converted[key] = "+".join(_convert_part(part, convert) for part in split(value, _PLUS))
+    return converted
+
+
+def _convert_part(spec: str, convert: Callable[[str], str]) -> str:
+    """Convert the path in one "+"-separated part of a worker times string."""
+    from asgrad import times
+
+    parameter = _PATH_PARAMETERS.get(spec.partition(":")[0].strip())
+    if parameter is None:
+        return spec
+    part = build("worker times", times, spec.strip())
+    path = convert(str(getattr(part, parameter)))
+    return str(dataclasses.replace(part, **{parameter: path}).label)
 
 
 def resolve_edges(spec: Any, folder: Path) -> Any:

@@ -16,6 +16,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from asgrad._compat.training_runs import detect_version
 from asgrad._runs.config import TrainConfig
 from asgrad._runs.folder import (
     CONFIG,
@@ -24,7 +25,6 @@ from asgrad._runs.folder import (
     METRICS,
     PIECES,
     RunKind,
-    check_config,
     check_name,
     final_path,
     lock_folder,
@@ -33,6 +33,7 @@ from asgrad._runs.folder import (
     unfinished_path,
     write_config,
 )
+from asgrad._runs.stored_config import check_stored_config, to_stored
 from asgrad._utils.files import (
     FolderKind,
     check_target,
@@ -44,6 +45,7 @@ from asgrad._utils.files import (
 )
 from asgrad._utils.registry import command_prefix
 from asgrad.errors import AsgradError, AsgradWarning, describe_error, describe_read_failure
+from asgrad.trace.formats import TRAINING_FORMAT, Format, peek_json
 from asgrad.training.checkpoint import list_checkpoints
 from asgrad.training.evaluation import OnEvaluation, chain_callbacks
 
@@ -87,16 +89,19 @@ def _reject_comparison(folder: Path) -> None:
         )
 
 
-def read_metadata(folder: Path) -> dict[str, Any]:
-    """Read run.json in `folder`.
+def read_metadata(folder: Path, file_format: Format = TRAINING_FORMAT) -> dict[str, Any]:
+    """Read run.json in `folder` as stored, without upgrading it.
 
     Raises
     ------
     AsgradError
-        If the file is missing or damaged.
+        If the file is missing, damaged or from a newer release.
     """
+    unverified = peek_json(folder / METADATA)
+    file_format.reject_newer(f"run {folder}", unverified.get("schema_version"))
+    has_no_checksum = "schema_version" not in unverified and detect_version(unverified) == 1
     try:
-        return read_json(folder / METADATA)
+        return read_json(folder / METADATA, bare=has_no_checksum)
     except (OSError, ValueError, RecursionError) as error:
         hint = ""
         if list_checkpoints(folder / CHECKPOINTS):
@@ -156,6 +161,10 @@ def resume_training(path: str | Path, options: dict[str, Any]) -> TrainConfig:
         raise AsgradError(f"no training run found at {target}; nothing to resume.")
     _reject_comparison(folder)
     check_target(target, TRAINING, overwrite=True)
+    # Resuming does not need run.json, but replaces it.
+    TRAINING_FORMAT.reject_newer(
+        f"run {target}", peek_json(target / METADATA).get("schema_version")
+    )
     damaged = any(checkpoints.glob("damaged-*"))
     if is_training(target) and not list_checkpoints(checkpoints) and not damaged:
         if not list_checkpoints(target / CHECKPOINTS):
@@ -169,7 +178,7 @@ def resume_training(path: str | Path, options: dict[str, Any]) -> TrainConfig:
     limits = "steps", "until_time", "target"
     if options.keys() & set(limits):  # the old limit would stop the run again at once
         options = {**dict.fromkeys(limits), **options}
-    return TrainConfig.read(check_config(folder, "train"), {**options, "out": str(target)})
+    return TrainConfig.read(check_stored_config(folder, "train"), {**options, "out": str(target)})
 
 
 @contextmanager
@@ -192,7 +201,7 @@ def open_training(config: TrainConfig, resume: bool) -> Iterator[Path]:
             try:
                 if not resume:  # check again under the lock: another process may have finished
                     check_training(config.out)
-                write_config(folder, config.model_dump())
+                write_config(folder, to_stored(config.model_dump(), folder))
                 if resume:
                     _copy_finished(Path(config.out), folder)
             except OSError as error:
@@ -239,7 +248,7 @@ def folder_guard(
             with suppress(OSError, AsgradWarning):  # on failure, the next checkpoint warns
                 folder.mkdir(parents=True, exist_ok=True)
                 lock_until_exit(folder, is_new=True)  # the old lock was lost with the folder
-                write_config(folder, config.model_dump())
+                write_config(folder, to_stored(config.model_dump(), folder))
                 warnings.warn(message, AsgradWarning, stacklevel=1)
         if on_step and step > 0:
             on_step(step - 1, now)

@@ -5,23 +5,24 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from asgrad._compat.training_runs import UNRECORDED_ARITHMETIC, detect_version
 from asgrad._runs.config import KEYWORDS, TrainConfig
 from asgrad._runs.folder import (
     METRICS,
     RunFolder,
     RunKind,
-    check_config,
     lock_folder,
     quoted,
     remove_unfinished,
     unfinished_path,
 )
+from asgrad._runs.stored_config import check_stored_config, to_stored
 from asgrad._runs.theory_inputs import ProblemDifficulty, TheoryInputs
 from asgrad._runs.train_folder import (
     CHECKPOINTS,
@@ -36,6 +37,7 @@ from asgrad._runs.train_folder import (
     read_metadata,
     reject_unfinished_training,
 )
+from asgrad._runs.verification import Verification, compare_models, environment_hint
 from asgrad._utils.files import (
     FALLBACK_FOLDER,
     copy_folder,
@@ -58,9 +60,12 @@ from asgrad.stepsizes.base import require_smoothness
 from asgrad.times import parse_times
 from asgrad.times.measured import measured_times
 from asgrad.trace import Trace
+from asgrad.trace.formats import TRAINING_FORMAT, Format
 from asgrad.training import Checkpoints, TrainingResult, train
 from asgrad.training.checkpoint import digest, list_checkpoints, load_checkpoint, load_metadata
 from asgrad.training.evaluation import OnEvaluation
+from asgrad.training.resume import ARITHMETIC_TOLERANCE, FIRST_ARITHMETIC
+from asgrad.training.settings import ARITHMETIC_VERSION
 from asgrad.training.tensorboard import tensorboard_callback
 from asgrad.training.workers import Ray, Threads, Virtual
 from asgrad.training.workers.base import Job, Workers
@@ -123,7 +128,7 @@ class StoredTraining:
         Raises
         ------
         AsgradError
-            If there is no run, or it is unfinished or damaged.
+            If there is no run, or it is unfinished, damaged or from a newer release.
         """
         folder = Path(path)
         if not is_training(folder):
@@ -134,24 +139,40 @@ class StoredTraining:
         if model is None or model.ndim != 1:
             raise AsgradError(f"run {folder} is damaged: {MODEL} holds no model.")
         metrics = read_table(folder / METRICS)
-        config = TrainConfig.read(check_config(folder, "train"), {})
+        config = TrainConfig.read(check_stored_config(folder, "train"), {})
         trace = Trace.load(folder / TRACE)
-        return cls(folder, config, trace, model, facts["stepsize"], facts, metrics)
+        stored = {
+            "metadata": facts,
+            "metrics": metrics,
+            "config": config.model_dump(),
+            "method": trace.header.method,
+            "assign_times": trace.jobs.assign_time,
+            "header": {},
+        }
+        run = TRAINING_FORMAT.upgrade(f"run {folder}", detect_version(facts), stored)
+        if run["header"]:
+            trace = replace(trace, header=replace(trace.header, **run["header"]))
+        return cls(folder, config, trace, model, facts["stepsize"], run["metadata"], run["metrics"])
 
     def verify(self, problem: Problem) -> list[int]:
-        """Replay the trace on `problem` and check that it reproduces the saved models bit for bit.
+        """Like `compare_with_replay`, but return only the steps that were compared."""
+        return self.compare_with_replay(problem).steps
 
-        Returns
-        -------
-        list of int
-            The steps that were compared: the last step and every checkpoint, including deleted
-            ones.
+    def compare_with_replay(self, problem: Problem) -> Verification:
+        """Replay the trace on `problem` and check that it reproduces the saved models.
+
+        The last step and every checkpoint, including deleted ones, must agree bit for bit. A run
+        that began under an older arithmetic version must agree within `ARITHMETIC_TOLERANCE`.
 
         Raises
         ------
         AsgradError
             If `problem` is not the run's problem, a file was modified, or a model differs.
         """
+        arithmetic = self.metadata.get("arithmetic", UNRECORDED_ARITHMETIC)
+        Format("arithmetic version", ARITHMETIC_VERSION).reject_newer(self.folder, arithmetic)
+        is_older = arithmetic < ARITHMETIC_VERSION
+        tolerance = ARITHMETIC_TOLERANCE[self.model.dtype.name] if is_older else 0.0
         current = fingerprint(problem)
         if mismatch := difference(self.metadata["problem"], current):
             raise AsgradError(
@@ -161,8 +182,11 @@ class StoredTraining:
             if _file_digest(self.folder / name) != expected:
                 raise AsgradError(f"verify: {self.folder / name} was modified after the run.")
         recorded = [(self.trace.n_steps, digest(self.model)), *self.metadata["digests"].items()]
+        models = {self.trace.n_steps: [self.model]} if tolerance else {}
         for path in list_checkpoints(self.folder / CHECKPOINTS):
             state, head = load_checkpoint(path)
+            if tolerance:
+                models.setdefault(head["step"], []).append(state["models"][-1].reshape(-1))
             recorded.append((head["step"], digest(state["models"][-1])))
             recorded += head["facts"]["digests"].items()
         by_step: dict[int, set[str]] = {}
@@ -171,16 +195,12 @@ class StoredTraining:
         steps = sorted(by_step)
         dtype = requested_dtype(self.config)
         replayed = replayed_models(self.trace, problem, self.stepsize, steps, dtype=dtype)
-        for step, model in zip(steps, replayed, strict=True):
-            if {digest(model)} != by_step[step]:
-                hint = "was the run made on another processor, or with other data or versions?"
-                if type(problem).parts is Problem.parts and "gradients" not in current:
-                    hint = "its gradients are not reproducible: draw random numbers from rng."
-                raise AsgradError(
-                    f"verify: the model at step {step} differs from the replay (first "
-                    f"mismatch among {len(steps)} models); {hint}"
-                )
-        return steps
+        hint = environment_hint(self.trace.header)
+        if type(problem).parts is Problem.parts and "gradients" not in current:
+            hint = "its gradients are not reproducible: draw random numbers from rng."
+        elif is_older:
+            hint = f"it began under an earlier release, whose arithmetic differs; {hint}"
+        return compare_models(zip(steps, replayed, strict=True), by_step, models, tolerance, hint)
 
 
 def _checkpoint_digests(checkpoints: Path) -> dict[str, str]:
@@ -424,6 +444,8 @@ def _write_run(
                 copy_folder(working / name, folder / name)
         facts = {
             "kind": KIND,
+            "schema_version": TRAINING_FORMAT.version,
+            "arithmetic": training.settings.get(FIRST_ARITHMETIC, ARITHMETIC_VERSION),
             "status": str(training.status),
             "stepsize": training.stepsize,
             "failures": training.failures,
@@ -433,6 +455,6 @@ def _write_run(
             "written": {name: _file_digest(folder / name) for name in _HASHED_FILES},
             "grounds": theory_inputs,
         }
-        settings = {**config.model_dump(), "stepsize": training.stepsize}
+        settings = to_stored({**config.model_dump(), "stepsize": training.stepsize}, path)
         RunFolder.create(folder.folder, RunKind.TRAINING, settings, facts)
     return folder.path

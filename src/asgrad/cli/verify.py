@@ -21,8 +21,8 @@ def verify(
 ) -> None:
     """Check that replaying a training run reproduces its models bit for bit.
 
-    This holds on the same kind of processor. Give --data, --test or --x0 only if the run's files
-    have moved.
+    This holds on the same kind of processor. A run of a release with other arithmetic is checked
+    within a tolerance. Give --data, --test or --x0 only if the run's files have moved.
     """
     from asgrad._runs.elastic_folder import reject_elastic_run
     from asgrad._runs.flower_folder import is_flower_run, verify_flower_run
@@ -45,10 +45,14 @@ def verify(
     stored = StoredTraining.load(run)
     problem = stored.config.model_copy(update=options).build_problem()
     reporter.notes(problem)
-    steps = stored.verify(problem)
-    reporter.record(run=run, verified_steps=steps)
+    steps, tolerance, error = stored.compare_with_replay(problem)
+    reporter.record(run=run, verified_steps=steps, tolerance=tolerance, relative_error=error)
     reporter.settings(stored.config)
+    agreement = "bit for bit"
+    if tolerance:
+        print(f"{run} began under an earlier release, whose arithmetic rounds differently.")
+        agreement = f"within the relative tolerance {tolerance:g} (largest error {error:.1e})"
     print(
-        f"{run}: the replay reproduces the run bit for bit: {len(steps)} models compared, from "
+        f"{run}: the replay reproduces the run {agreement}: {len(steps)} models compared, from "
         f"step {steps[0]} to {steps[-1]}."
     )

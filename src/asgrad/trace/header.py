@@ -12,8 +12,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field, fields
 
 from asgrad.errors import sanitize_name
+from asgrad.trace.environment import current_environment
+from asgrad.trace.formats import TRACE_FORMAT
 
-SCHEMA_VERSION = 1
+SCHEMA_VERSION = TRACE_FORMAT.version
 _SKIPPABLE = {"may_skip": True}
 
 
@@ -65,6 +67,9 @@ class Header:
         The workers' names from a table of worker times; empty if workers are only numbered.
     start : str
         The SHA-256 of the x0 passed to `train`; empty if the problem's x0 was used.
+    environment : dict of str to str
+        The processor and its vector instructions, and PyTorch's version if it was imported.
+        Default: those of this process. Empty for a stored trace that does not record them.
     """
 
     method: str
@@ -84,6 +89,9 @@ class Header:
     nodes: list[list] = field(default_factory=list, metadata=_SKIPPABLE)
     names: list[str] = field(default_factory=list, metadata=_SKIPPABLE)
     start: str = field(default="", compare=False, metadata=_SKIPPABLE)
+    environment: dict[str, str] = field(
+        default_factory=current_environment, compare=False, metadata=_SKIPPABLE
+    )
 
     def __post_init__(self) -> None:
         if not self.recipe:

@@ -21,9 +21,11 @@ from asgrad._utils.files import (
     write_table,
     write_with_fallback,
 )
+from asgrad._utils.limits import check_parquet_fits
 from asgrad._utils.system import check_memory
 from asgrad.errors import AsgradError, TraceError, check_path, describe_read_failure, short_repr
-from asgrad.trace.header import MAY_SKIP, SCHEMA_VERSION, Header
+from asgrad.trace.formats import TRACE_FORMAT, VersionError, peek_json
+from asgrad.trace.header import MAY_SKIP, Header
 from asgrad.trace.tables import (
     COLUMNS,
     OPTIONAL_COLUMNS,
@@ -151,8 +153,14 @@ TRACE = FolderKind("trace", _may_replace, (_HEADER, *map(_table_file, COLUMNS)))
 
 def _read_header(folder: Path) -> Header:
     """Read and check the header."""
+    source = f"trace {folder}"
     try:
+        TRACE_FORMAT.reject_newer(source, peek_json(folder / _HEADER).get("schema_version"))
         values = read_json(folder / _HEADER, bare=True)
+        if isinstance(values, dict) and "schema_version" in values:
+            values = TRACE_FORMAT.upgrade(source, values["schema_version"], values)
+    except VersionError as error:
+        raise TraceError(str(error)) from error
     except RecursionError as error:
         raise TraceError(f"trace {folder} is damaged: {_HEADER} is nested too deeply.") from error
     except (OSError, ValueError) as error:
@@ -163,18 +171,12 @@ def _read_header(folder: Path) -> Header:
     damaged = f"trace {folder} is damaged: {_HEADER}"
     if not isinstance(values, dict):
         raise TraceError(f"{damaged} must contain a JSON object, got {short_repr(values)}.")
-    optional = {"versions", "recipe", "bound", *_OMITTED_IF_DEFAULT}
+    optional = {"versions", "recipe", "bound", "environment", *_OMITTED_IF_DEFAULT}
     names = {field.name for field in dataclasses.fields(Header)}
     skipped = values.pop("may_skip", [])
     if not (isinstance(skipped, list) and all(isinstance(name, str) for name in skipped)):
         raise TraceError(
             f"{damaged}: may_skip must be a list of strings, got {short_repr(skipped)}."
-        )
-    version = values.get("schema_version")
-    if "schema_version" in values and (type(version) is not int or version != SCHEMA_VERSION):
-        raise TraceError(
-            f"trace {folder} has schema version {short_repr(version)}; this version of asgrad "
-            f"reads version {SCHEMA_VERSION}."
         )
     if missing := sorted(names - values.keys() - optional):
         raise TraceError(f"{damaged} is missing {', '.join(missing)}.")
@@ -183,6 +185,7 @@ def _read_header(folder: Path) -> Header:
             f"{damaged} has an unknown entry {short_repr(unknown[0])}, which may change the "
             "meaning of the trace."
         )
+    values.setdefault("environment", {})  # not that of this process
     header = Header(**{name: value for name, value in values.items() if name in names})
     _check_header(header, folder)
     return header
@@ -210,6 +213,8 @@ def _check_header(header: Header, folder: Path) -> None:
         and all(isinstance(name, str) for name in header.names),
         "versions must map names to strings": isinstance(header.versions, dict)
         and all(isinstance(text, str) for text in header.versions.values()),
+        "environment must map names to strings": isinstance(header.environment, dict)
+        and all(isinstance(text, str) for text in header.environment.values()),
         "bound must map names to finite numbers": isinstance(header.bound, dict)
         and all(_is_number(number) for number in header.bound.values()),
     }
@@ -244,6 +249,7 @@ def _read_table(folder: Path, name: str) -> dict[str, np.ndarray]:
         raise TraceError(f"trace {folder} is damaged: {file} is missing.")
     expected = dict(COLUMNS[name])
     try:
+        check_parquet_fits(folder / file)
         table = pq.read_table(folder / file, page_checksum_verification=True)
         actual = {c.name: str(c.type).replace("double", "float64") for c in table.schema}
     except (OSError, ValueError, OverflowError, pa.ArrowException) as error:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import hashlib
 import json
 import queue
+import re
 import shutil
 import threading
 import time
@@ -39,21 +40,24 @@ from asgrad._utils.files import (
     write_error,
     write_text,
 )
+from asgrad._utils.limits import read_limited
 from asgrad.errors import (
     AsgradError,
     AsgradWarning,
     check_integer,
     check_path,
     check_positive,
+    short_repr,
     warn,
 )
 from asgrad.problems.fingerprint import difference
+from asgrad.trace.formats import CHECKPOINT_FORMAT, VersionError
 from asgrad.training.evaluation import evaluations_to_arrays
 from asgrad.training.event_log import DECISION_DTYPE, EVENT_DTYPE, EventLog, LogChunk
 from asgrad.training.snapshot import Snapshot
 
 _STATE, _METADATA, _PREFIX = "state.safetensors", "checkpoint.json", "step-"
-_KIND, _VERSION = "asgrad checkpoint", 6
+_KIND = "asgrad checkpoint"
 _LOG_FOLDER = "journal"
 _MIN_SEGMENT_EVENTS = 1 << 14  # a shorter last segment is rewritten together with the new events
 
@@ -125,13 +129,13 @@ class Checkpoints:
         """
         if self.begun:
             for path in reversed(list_checkpoints(self.folder)):
-                with suppress(AsgradError):  # skip damaged checkpoints
+                try:
                     return load_checkpoint(path)[0]["models"][-1].reshape(-1)
+                except VersionError:
+                    raise
+                except AsgradError:
+                    continue  # damaged
         raise AsgradError(f"Checkpoints: no readable checkpoint in {self.folder}.")
-
-
-class _CheckpointVersionError(AsgradError):
-    """An intact checkpoint has a format version that this release cannot read."""
 
 
 class _SegmentStore:
@@ -335,7 +339,7 @@ class CheckpointWriter:
         ) as folder:
             metadata = {
                 "kind": _KIND,
-                "version": _VERSION,
+                "version": CHECKPOINT_FORMAT.version,
                 "step": step,
                 "state_checksum": write_arrays(folder / _STATE, arrays),
                 "journal": segments,
@@ -402,7 +406,7 @@ def load_newest(
             state, metadata = load_checkpoint(path)
             matches = settings is None or not _describe_difference(metadata["settings"], settings)
             chunks = _read_segments(Path(folder), metadata["journal"], events) if matches else []
-        except _CheckpointVersionError:
+        except VersionError:
             raise
         except AsgradError as error:
             if isinstance(error.__cause__, MemoryError | PermissionError):
@@ -421,7 +425,19 @@ def load_newest(
 def _describe_difference(saved: dict[str, Any], current: dict[str, Any]) -> str:
     """Describe the first difference between two runs' settings, or return "" if they match."""
     problems = saved["problem"], current["problem"]
-    return difference(*problems) or difference({**saved, "problem": 0}, {**current, "problem": 0})
+    return difference(*problems) or difference(_comparable(saved), _comparable(current))
+
+
+def _comparable(settings: dict[str, Any]) -> dict[str, Any]:
+    """Return the settings that must be equal on resume, apart from the problem."""
+    return {**settings, "problem": 0, "arithmetic": 0, "times": without_folders(settings["times"])}
+
+
+def without_folders(label: object) -> str:
+    """Remove the folders from the absolute paths in a label, because its files may have moved."""
+    root = r"(?:[A-Za-z]:)?[/\\]"
+    quoted, plain = rf'"{root}(?:[^"]*[/\\])?([^"]*)"', rf'{root}(?:[^,"=+]*[/\\])?'
+    return re.sub(rf"(?<==)(?:{quoted}|{plain})", r"\1", str(label))
 
 
 def _check_settings(path: Path, saved: dict[str, Any], current: dict[str, Any]) -> None:
@@ -440,25 +456,40 @@ def load_checkpoint(path: Path) -> tuple[dict[str, np.ndarray], dict[str, Any]]:
     Raises
     ------
     AsgradError
-        If the checkpoint is damaged or has another format version.
+        If the checkpoint is damaged or from a newer release.
     """
-    metadata = load_metadata(path)
-    return read_arrays(path / _STATE, metadata["state_checksum"]), metadata
+    metadata = _read_metadata(path)
+    return _upgrade(path, read_arrays(path / _STATE, metadata["state_checksum"]), metadata)
 
 
 def load_metadata(path: Path) -> dict[str, Any]:
     """Return the verified metadata of the checkpoint at `path`; raise like `load_checkpoint`."""
+    return _upgrade(path, {}, _read_metadata(path))[1]
+
+
+def _read_metadata(path: Path) -> dict[str, Any]:
+    """Return checkpoint.json as stored, after verifying its checksum."""
     try:
-        metadata: Any = json.loads((path / _METADATA).read_text(encoding="utf-8"))
+        metadata: Any = json.loads(read_limited(path / _METADATA))
+        if isinstance(metadata, dict):
+            CHECKPOINT_FORMAT.reject_newer(path, metadata.get("version"))
         if not isinstance(metadata, dict) or metadata.pop("head_checksum", None) != checksum(
             metadata
         ):
             raise ValueError(f"{_METADATA} does not match its checksum")
+    except VersionError:
+        raise
     except (OSError, ValueError, RecursionError) as error:
         raise AsgradError(f"checkpoint {path} is damaged: {error}.") from error
-    if metadata.get("kind") != _KIND or metadata.get("version") != _VERSION:
-        raise _CheckpointVersionError(
-            f"{path} has format {metadata.get('kind')} version {metadata.get('version')}, but this "
-            f"release reads {_KIND} version {_VERSION}. Resume with the release that wrote it."
-        )
-    return metadata  # type: ignore[no-any-return]
+    if metadata.get("kind") != _KIND:
+        raise VersionError(f"{path} is not an {_KIND}, got {short_repr(metadata.get('kind'))}.")
+    return metadata
+
+
+def _upgrade(
+    path: Path, arrays: dict[str, np.ndarray], metadata: dict[str, Any]
+) -> tuple[dict[str, np.ndarray], dict[str, Any]]:
+    """Convert the contents of a checkpoint to the current format."""
+    stored = {"arrays": arrays, "metadata": metadata}
+    upgraded = CHECKPOINT_FORMAT.upgrade(path, metadata.get("version"), stored)
+    return upgraded["arrays"], upgraded["metadata"]

@@ -5,15 +5,26 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 
+from asgrad._compat.event_logs import Decision, convert_v2_log, has_v2_log
 from asgrad._utils.files import require_safetensors
-from asgrad.errors import AsgradError
+from asgrad.errors import AsgradError, warn
+from asgrad.methods.ages import append_job, new_ages, remove_job
+from asgrad.methods.base import AnyMethod, Method, init_method
+from asgrad.methods.decisions import ASSIGN
+from asgrad.recipes import parse_recipe
+from asgrad.trace.formats import Format
 from asgrad.training.checkpoint import Checkpoints, list_checkpoints, load_newest, lock_folder
 from asgrad.training.evaluation import Evaluation, Metrics, pop_evaluations
-from asgrad.training.event_log import LogChunk
+from asgrad.training.event_log import DECISION_DTYPE, EVENT_DTYPE, LogChunk
+
+FIRST_ARITHMETIC = "first_arithmetic"
+"""Setting of a run that began under an older arithmetic version: that version."""
+ARITHMETIC_TOLERANCE = {"float64": 1e-9, "float32": 1e-4}
+"""By dtype, the relative error allowed between such a run's models and their replay."""
 
 
 @dataclass
@@ -46,9 +57,16 @@ class SavedRun(NamedTuple):
 
 
 def load_saved_run(
-    checkpoints: Checkpoints | None, settings: dict[str, Any], resume: bool, event_dtype: np.dtype
+    checkpoints: Checkpoints | None,
+    settings: dict[str, Any],
+    resume: bool,
+    event_dtype: np.dtype,
+    method: AnyMethod | None = None,
 ) -> SavedRun:
-    """Load the newest checkpoint if `resume`; otherwise check that the folder contains none."""
+    """Load the newest checkpoint if `resume`; otherwise check that the folder contains none.
+
+    `method` is needed only for a version 2 checkpoint of a method that its label does not identify.
+    """
     if checkpoints is not None:
         require_safetensors()
         with lock_folder(checkpoints.folder):  # a half-written checkpoint would look damaged
@@ -63,8 +81,73 @@ def load_saved_run(
     if checkpoints is None:
         raise AsgradError("train: resume=True requires checkpoints=ag.Checkpoints(folder).")
     arrays, event_log, metadata = load_newest(checkpoints.folder, settings, event_dtype)
+    _check_arithmetic(checkpoints, metadata["settings"], settings)
+    if has_v2_log(arrays):
+        event_log = [_convert_event_log(arrays, settings, method)]
     digests = metadata["facts"].pop("digests")
     return SavedRun(
         metadata["settings"] | settings, RunProgress(**metadata["facts"]), *pop_evaluations(arrays),
         digests, metadata["journal"], arrays, event_log,
     )  # fmt: skip
+
+
+def _check_arithmetic(
+    checkpoints: Checkpoints, saved: dict[str, Any], current: dict[str, Any]
+) -> None:
+    """Reject a newer arithmetic version. For an older one, warn and record it in `saved`."""
+    version = saved["arithmetic"]
+    Format("arithmetic version", current["arithmetic"]).reject_newer(checkpoints.folder, version)
+    if version != current["arithmetic"]:
+        saved.setdefault(FIRST_ARITHMETIC, version)
+        warn(
+            f"{checkpoints.folder} was written by an earlier release, whose arithmetic rounds "
+            "differently. Training continues from the stored model and step, but a replay may not "
+            "match bit for bit; verify allows a relative error of "
+            f"{ARITHMETIC_TOLERANCE[current['dtype']]:g}."
+        )
+
+
+def _convert_event_log(
+    arrays: dict[str, np.ndarray], settings: dict[str, Any], method: AnyMethod | None
+) -> LogChunk:
+    """Return the event log of a version 2 checkpoint, with the decisions that it did not store."""
+    n_workers = int(settings["problem"]["n_workers"])
+    method = method or parse_recipe("train", settings["recipe"]).method
+    decider = _MethodDecider(cast(Method, method), n_workers, settings["seed"])
+    try:
+        events, decisions = convert_v2_log(arrays, decider, n_workers)
+    except ValueError as error:
+        raise AsgradError(
+            f"the checkpoint does not match {method.label}: the method assigns other jobs than "
+            "those logged. To start a new run from its model, pass x0=checkpoints.model."
+        ) from error
+    return LogChunk.of(np.array(events, EVENT_DTYPE), np.array(decisions, DECISION_DTYPE))
+
+
+class _MethodDecider:
+    """Calls a method's rule without a server, for `convert_v2_log`."""
+
+    def __init__(self, method: Method, n_workers: int, seed: int):
+        self.any_worker = method.any_worker
+        self._init = init_method(method, n_workers, seed)
+        self._out = self._init.decision_table(n_workers)
+        self._ages = self._init.state[-new_ages(n_workers).size :]
+
+    def start(self) -> list[Decision]:
+        """Return the initial assignments."""
+        workers, work = np.broadcast_arrays(self._init.workers, self._init.work)
+        return [(ASSIGN, int(i), float(size)) for i, size in zip(workers, work, strict=True)]
+
+    def decide(self, worker: int, read_step: int, step: int, now: float) -> list[Decision]:
+        """Return the decisions on an arrival."""
+        self._out[0] = 0, now, math.nan
+        self._init.rule(self._init.state, worker, read_step, step, self._out)
+        rows = self._out[1 : int(self._out[0, 0]) + 1].tolist()
+        return [(int(code), int(target), weight) for code, target, weight in rows]
+
+    def note_job(self, worker: int, read_step: int | None, now: float) -> None:
+        """Update the job ages, which the server maintains for methods that ask for them."""
+        if self._init.keeps_ages and read_step is None:
+            remove_job(self._ages, worker)
+        elif self._init.keeps_ages:
+            append_job(self._ages, worker, read_step, now)

@@ -1,0 +1,30 @@
+"""Behaviors of release cab5d88 that have changed, and that the runs it stored depend on."""
+
+from __future__ import annotations
+
+import numpy as np
+
+V1_ACE = "ace:wait=false"
+"""The "ace" of cab5d88, which did not wait for a full table."""
+
+
+def upgrade_label(label: str) -> str:
+    """Return the recipe label that means what `label` meant in cab5d88."""
+    method, plus, parts = label.partition("+")
+    return V1_ACE + plus + parts if method == "ace" else label
+
+
+def v1_dirichlet_owners(
+    labels: np.ndarray, n_workers: int, alpha: float, rng: np.random.Generator
+) -> np.ndarray:
+    """Return the worker of each sample under the Dirichlet split of cab5d88."""
+    owners = np.empty(labels.size, np.int64)
+    for _ in range(1000):
+        for label in np.unique(labels):
+            samples = rng.permutation(np.flatnonzero(labels == label))
+            fractions = np.cumsum(rng.dirichlet(np.full(n_workers, alpha)))
+            cuts = np.round(fractions[:-1] * samples.size).astype(np.int64)
+            owners[samples] = np.searchsorted(cuts, np.arange(samples.size), side="right")
+        if np.unique(owners).size == n_workers:
+            break
+    return owners

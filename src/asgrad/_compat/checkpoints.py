@@ -1,0 +1,54 @@
+"""Migrations of checkpoints.
+
+A checkpoint is a dictionary: "metadata" is checkpoint.json, and "arrays" is state.safetensors, or
+empty if only the metadata is needed. The event log is converted in `event_logs`.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from asgrad._compat.behaviors import upgrade_label
+
+
+def _from_v2(checkpoint: dict[str, Any]) -> dict[str, Any]:
+    """Join the parts into a recipe, and move the evaluations to the arrays."""
+    metadata, arrays = checkpoint["metadata"], dict(checkpoint["arrays"])
+    old, facts = metadata["settings"], dict(metadata["facts"])
+    parts = [old[name] for name in ("method_stepsize", "transform", "optimizer")]
+    parts = [part for part in parts if part not in ("constant", "identity", "sgd")]
+    settings = {
+        "recipe": "+".join([upgrade_label(old["method"]), *parts]),
+        **{name: old[name] for name in ("dtype", "seed", "stepsize")},
+        "arithmetic": 1,
+        "times": "measured",
+        "problem": {name: str(old[name]) for name in ("n_workers", "dim")},
+    }
+    del facts["owed"]  # follows from the event log
+    evaluations = [[*row, np.nan] for row in facts.pop("evaluations")]  # no test loss
+    if arrays:
+        arrays |= {
+            "evaluations": np.array(evaluations, np.float64).reshape(-1, 6),
+            "correction_memory": arrays.pop("transform_memory"),
+            "gradients": _clip_pending(arrays["gradients"], old["transform"]),
+            "sums": arrays["gradients"][:0],
+            "sum_entries": np.zeros(0, np.int64),
+            "sum_steps": np.zeros(0, np.int64),
+        }
+    metadata = {**metadata, "settings": settings, "facts": facts, "journal": []}
+    return {"metadata": metadata, "arrays": arrays}
+
+
+def _clip_pending(gradients: np.ndarray, transform: str) -> np.ndarray:
+    """Clip the gradients that wait for a step. In version 2 the step did that, not the worker."""
+    name, _, parameters = transform.partition(":")
+    if name != "clip":
+        return gradients
+    threshold = float(parameters.removeprefix("threshold=") or 1.0)
+    norms = np.linalg.norm(gradients.astype(np.float64), axis=1, keepdims=True)
+    return (gradients * (threshold / np.maximum(norms, threshold))).astype(gradients.dtype)
+
+
+MIGRATIONS = {2: (6, _from_v2)}

@@ -1,0 +1,67 @@
+"""Migrations of configuration files. Releases up to 5490280c wrote no version key."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+VERSION_KEY = "format_version"
+V1_DIRICHLET = "dirichlet-v1"
+"""Value of the key `split` for the Dirichlet split of version 1, which rounded to nearest."""
+_V1_ALWAYS_STORED = {
+    *("data", "problem", "split", "alpha", "batch", "regularizer", "strength"),
+    *("dim", "noise", "device", "workers", "out"),
+}
+
+
+def is_stored_v1(values: Mapping[str, Any]) -> bool:
+    """Return True for the complete config.toml of a version 1 run, which has no checksum."""
+    return values.keys() >= _V1_ALWAYS_STORED and not values.keys() & {"equal", VERSION_KEY}
+
+
+def detect_version(values: Mapping[str, Any]) -> object:
+    """Return the format version of a parsed configuration file."""
+    is_v1 = is_stored_v1(values) or values.keys() & {"engine", "optimizer"}
+    return values.get(VERSION_KEY, 1 if is_v1 else 2)
+
+
+def with_optimizer(method: object, optimizer: object) -> object:
+    """Return the recipe for the version 1 keys `method` and `optimizer`."""
+    return f"{method}+{optimizer}" if isinstance(method, str) and optimizer != "sgd" else method
+
+
+def _from_v1(values: dict[str, Any]) -> dict[str, Any]:
+    """Rename `engine`, move the optimizer into the recipe, and keep the meaning of a stored run."""
+    from asgrad._compat.behaviors import upgrade_label  # imports NumPy
+
+    new = dict(values)
+    if "engine" in new and "on" not in new:
+        new["on"] = new.pop("engine")
+    if "optimizer" in new:
+        new["method"] = with_optimizer(new.get("method", "pure"), new.pop("optimizer"))
+    if not is_stored_v1(values):
+        return new
+    for key in _ignored_v1_keys(values):
+        del new[key]
+    if new.get("split") == "dirichlet":
+        new["split"] = V1_DIRICHLET
+    if isinstance(new.get("method"), str):
+        new["method"] = upgrade_label(new["method"])
+    if isinstance(new.get("methods"), list):
+        new["methods"] = [upgrade_label(str(label)) for label in new["methods"]]
+    if values["problem"] in ("cnn", "mlp", "resnet20"):
+        new.setdefault("gradient_norm", True)  # version 1 evaluated it for every problem
+    evaluations = values.get("evaluations")
+    if type(evaluations) is int and evaluations > 0:  # comparisons used the last evaluation only
+        new = {"best": "gradient_norm", "window": 1 / evaluations, **new}
+    return new
+
+
+def _ignored_v1_keys(values: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the keys that do not apply to the problem; version 2 rejects them."""
+    if values["problem"] == "tridiagonal":
+        return ("data", "split", "alpha", "batch", "regularizer", "strength")
+    return ("dim", "noise") if values["split"] == "dirichlet" else ("dim", "noise", "alpha")
+
+
+MIGRATIONS = {1: (2, _from_v1)}

@@ -1,0 +1,173 @@
+"""Conversion of the event log in a version 2 checkpoint.
+
+Version 2 stored the events without the method's decisions, and named the worker that replaced each
+lost job. Version 6 stores the decisions, and derives the replacement from the workers that are
+offline. The constants below are those of the two versions and must not change.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Protocol
+
+import numpy as np
+
+_V2_ARRIVED, _V2_LOST, _V2_JOINED, _V2_ARRIVED_IN_BATCH, _V2_BATCH_ENDED = range(5)
+_RUN_STARTED, _ARRIVED, _ARRIVED_IN_BATCH, _BATCH_ENDED, _LOST, _LEFT, _JOINED, _STARTED = range(8)
+_STEP, _ASSIGN, _CANCEL, _RESTART = 4, 5, 6, 9
+
+Decision = tuple[int, int, float]
+"""Code, target and weight."""
+Event = tuple[int, int, int, float, float, int]
+"""Kind, worker, job row, time, start time and number of decisions."""
+
+
+class Decider(Protocol):
+    """A newly initialized method."""
+
+    any_worker: bool
+
+    def start(self) -> Sequence[Decision]:
+        """Return the initial assignments."""
+
+    def decide(self, worker: int, read_step: int, step: int, now: float) -> Sequence[Decision]:
+        """Return the decisions on an arrival."""
+
+    def note_job(self, worker: int, read_step: int | None, now: float) -> None:
+        """Record that `worker` received a job, or is without one if `read_step` is None."""
+
+
+def has_v2_log(arrays: Mapping[str, np.ndarray]) -> bool:
+    """Return True if the state arrays of a checkpoint contain a version 2 event log."""
+    return "event_kind" in arrays
+
+
+def convert_v2_log(
+    arrays: Mapping[str, np.ndarray], method: Decider, n_workers: int
+) -> tuple[list[Event], list[Decision]]:
+    """Run `method` on the events in `arrays`, and return version 6 events and decisions.
+
+    Raises
+    ------
+    ValueError
+        If the method does not assign the jobs that the log contains.
+    """
+    log = _Converter(method, n_workers, arrays["start_time"].tolist())
+    columns = (arrays[f"event_{name}"].tolist() for name in ("kind", "row", "worker", "time"))
+    log.apply(_RUN_STARTED, 0, -1, 0.0, method.start())
+    for kind, row, worker, now in zip(*columns, strict=True):
+        if kind == _V2_BATCH_ENDED:
+            log.end_batch(now)
+        elif kind == _V2_JOINED:
+            log.join(worker, now)
+        elif kind == _V2_LOST:
+            log.lose(row, worker, now)
+        else:
+            log.arrive(_ARRIVED if kind == _V2_ARRIVED else _ARRIVED_IN_BATCH, row, now)
+    if len(log.jobs) != arrays["start_time"].size:
+        raise ValueError("the number of jobs differs")
+    return log.events, log.decisions
+
+
+class _Converter:
+    """The part of the server state that determines the worker and model version of each job."""
+
+    def __init__(self, method: Decider, n_workers: int, start_times: list[float]):
+        self.method, self.n_workers, self.start_times = method, n_workers, start_times
+        self.events: list[Event] = []
+        self.decisions: list[Decision] = []
+        self.jobs: list[tuple[int, int]] = []
+        """Worker and read step, by row."""
+        self.in_flight: list[list[int]] = [[] for _ in range(n_workers)]
+        self.deferred: list[int] = []
+        self.offline: set[int] = set()
+        self.lost_at_once: set[int] = set()
+        """Jobs of offline workers, which version 6 loses without an event."""
+        self.step = self.next_replacement = 0
+
+    def log(self, kind: int, worker: int, row: int, now: float, n_decisions: int = 0) -> None:
+        """Append an event."""
+        start_time = self.start_times[row] if 0 <= row < len(self.start_times) else math.nan
+        self.events.append((kind, worker, row, now, start_time, n_decisions))
+
+    def assign(self, worker: int, now: float) -> None:
+        """Add a job at the current model."""
+        if worker in self.offline:
+            self.lost_at_once.add(len(self.jobs))
+        else:
+            self.in_flight[worker].append(len(self.jobs))
+        self.jobs.append((worker, self.step))
+        self.method.note_job(worker, None if worker in self.offline else self.step, now)
+
+    def finish(self, row: int) -> tuple[int, int]:
+        """Remove a job from those in flight, and return its worker and read step."""
+        if not 0 <= row < len(self.jobs):
+            raise ValueError(f"job {row} was never assigned")
+        self.in_flight[self.jobs[row][0]].remove(row)
+        return self.jobs[row]
+
+    def arrive(self, kind: int, row: int, now: float) -> None:
+        """Convert an arrival."""
+        worker, read_step = self.finish(row)
+        self.apply(kind, worker, row, now, self.method.decide(worker, read_step, self.step, now))
+
+    def apply(
+        self, kind: int, worker: int, row: int, now: float, decisions: Sequence[Decision]
+    ) -> None:
+        """Log an event and follow its decisions."""
+        self.log(kind, worker, row, now, len(decisions))
+        self.decisions += decisions
+        for code, target, _ in decisions:
+            self.step += code == _STEP
+            if code in (_CANCEL, _RESTART):
+                for canceled in self.in_flight[target]:
+                    if canceled < len(self.start_times) and self.start_times[canceled] <= now:
+                        self.log(_STARTED, target, canceled, now)
+                self.in_flight[target] = []
+                self.deferred = [other for other in self.deferred if other != target]
+            if code in (_ASSIGN, _RESTART) and kind == _ARRIVED_IN_BATCH:
+                self.deferred.append(target)
+                self.method.note_job(target, None, now)
+            elif code in (_ASSIGN, _RESTART):
+                self.assign(target, now)
+
+    def end_batch(self, now: float) -> None:
+        """Assign the deferred jobs."""
+        self.log(_BATCH_ENDED, 0, -1, now)
+        for worker in self.deferred:
+            self.assign(worker, now)
+        self.deferred = []
+
+    def lose(self, row: int, replacement: int, now: float) -> None:
+        """Convert the loss of a job; `replacement` is the worker that got a new one, or −1."""
+        if row in self.lost_at_once:
+            return
+        worker, _ = self.finish(row)
+        away = set() if replacement == worker else {worker}
+        if away and self.method.any_worker:  # version 6 takes the next online worker in turn
+            order = [(self.next_replacement + i) % self.n_workers for i in range(self.n_workers)]
+            away.update(order if replacement < 0 else order[: order.index(replacement)])
+            if replacement >= 0:
+                self.next_replacement = (replacement + 1) % self.n_workers
+        for other in sorted(away - self.offline):
+            self.log(_LEFT, other, -1, now)
+        self.offline |= away
+        self.log(_LOST, worker, row, now)
+        self.method.note_job(worker, None, now)
+        if replacement >= 0:
+            self.bring_online(sorted(away), now)  # later jobs of theirs have their own events
+            self.assign(replacement, now)
+
+    def join(self, worker: int, now: float) -> None:
+        """Convert the assignment of a job that was owed until `worker` joined."""
+        others = sorted(self.offline - {worker}) if self.method.any_worker else []
+        self.bring_online([worker, *others], now)
+        self.assign(worker, now)
+
+    def bring_online(self, workers: Sequence[int], now: float) -> None:
+        """Log that those of `workers` that are offline have joined."""
+        for worker in workers:
+            if worker in self.offline:
+                self.log(_JOINED, worker, -1, now)
+                self.offline.remove(worker)

@@ -1,0 +1,48 @@
+"""Migrations of finished training runs. Releases up to 5490280c wrote no version key.
+
+A run is a dictionary: "metadata" is run.json, "metrics" the columns of metrics.parquet, "config"
+the upgraded settings, "method" and "assign_times" those of the trace, and "header" the fields to
+replace in the trace's header.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+from asgrad._compat.behaviors import upgrade_label
+
+_V1_KEYS = {"kind", "status", "stepsize", "failures", "n_refused", "digests", "written"}
+UNRECORDED_ARITHMETIC = 4
+"""Arithmetic version of version 2 runs that do not record it."""
+
+
+def detect_version(metadata: Mapping[str, Any]) -> object:
+    """Return the schema version of a training run's run.json."""
+    return metadata.get("schema_version", 1 if metadata.keys() == _V1_KEYS else 2)
+
+
+def _from_v1(run: dict[str, Any]) -> dict[str, Any]:
+    """Add the test loss, and complete the trace header, which named only the method."""
+    metrics, config = run["metrics"], run["config"]
+    return {
+        **run,
+        "metadata": {
+            **run["metadata"],
+            "problem": {"n_workers": str(config["workers"])},
+            "arithmetic": 1,
+            "grounds": None,
+        },
+        "metrics": {**metrics, "test_loss": np.full(metrics["step"].size, np.nan)},
+        "header": {
+            "method": upgrade_label(run["method"]),
+            "recipe": config["method"],
+            # Stepsize rules used the number of initial jobs, which were assigned at time 0.
+            "bound": {"concurrency": int(np.count_nonzero(run["assign_times"] == 0))},
+        },
+    }
+
+
+MIGRATIONS = {1: (2, _from_v1)}

@@ -1,0 +1,90 @@
+"""Comparing the stored models of a run with those of its replay."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from asgrad.errors import AsgradError
+from asgrad.trace import Header
+from asgrad.trace.environment import describe_changes
+from asgrad.training.checkpoint import digest
+
+
+class Verification(NamedTuple):
+    """The result of a successful verification."""
+
+    steps: list[int]
+    """The steps whose models were compared."""
+    tolerance: float
+    """The allowed relative error; 0 if the models had to agree bit for bit."""
+    error: float
+    """The largest relative error, max |x − replayed| / max |x|."""
+
+
+def compare_models(
+    replayed: Iterable[tuple[int, np.ndarray]],
+    digests: Mapping[int, set[str]],
+    models: Mapping[int, Sequence[np.ndarray]],
+    tolerance: float,
+    hint: str,
+) -> Verification:
+    """Compare each replayed model with the stored ones of its step.
+
+    Parameters
+    ----------
+    replayed : iterable of (int, numpy.ndarray)
+        Steps and their replayed models.
+    digests, models : mapping
+        By step, the recorded digests, and the stored models if there is a tolerance.
+    tolerance : float
+        Allowed relative error. If it is positive, a step that has only a differing digest is
+        skipped, because a digest gives no distance.
+    hint : str
+        The likely cause of a mismatch.
+
+    Raises
+    ------
+    AsgradError
+        At the first model that differs.
+    """
+    steps, largest = [], 0.0
+    for step, model in replayed:
+        if {digest(model)} != digests[step]:
+            if tolerance and step not in models:
+                continue
+            errors = [_relative_error(stored, model) for stored in models.get(step, ())]
+            error = max(errors, default=math.inf)
+            if not error <= tolerance:
+                amount = f" by {error:.1e}, above the tolerance {tolerance:g}" if tolerance else ""
+                raise AsgradError(
+                    f"verify: the model at step {step} differs from the replay{amount} (first "
+                    f"mismatch among {len(digests)} models); {hint}"
+                )
+            largest = max(largest, error)
+        steps.append(step)
+    return Verification(steps, tolerance, largest)
+
+
+def _relative_error(stored: np.ndarray, replayed: np.ndarray) -> float:
+    """Return max |stored − replayed| / max |stored|; non-finite entries must be equal."""
+    finite = np.isfinite(stored)
+    if stored.shape != replayed.shape or not (
+        np.isfinite(replayed[finite]).all()
+        and np.array_equal(stored[~finite], replayed[~finite], equal_nan=True)
+    ):
+        return math.inf
+    x, y = stored[finite].astype(np.float64), replayed[finite].astype(np.float64)
+    return float(np.abs(x - y).max(initial=0.0)) / float(np.abs(x).max(initial=1e-300))
+
+
+def environment_hint(header: Header) -> str:
+    """Return a sentence on how this machine differs from the one that made a trace."""
+    if changes := describe_changes(header.versions, header.environment):
+        return f"the run was made with {changes}."
+    if header.environment:
+        return "the processor and library versions match, so check its files and its data."
+    return "was the run made on another processor, or with other data or versions?"

@@ -1,0 +1,43 @@
+"""The properties of a machine on which the last bits of a run's results depend."""
+
+from __future__ import annotations
+
+import platform
+import sys
+from contextlib import suppress
+from functools import cache
+from importlib import metadata
+
+_VECTOR_FEATURES = ("avx", "avx2", "avx512f", "fma", "neon", "sve")
+
+
+def current_environment() -> dict[str, str]:
+    """Return the processor and its vector instructions, and PyTorch's version if it is in use."""
+    environment = dict(_processor())
+    with suppress(KeyError, AttributeError):  # PyTorch is not imported, or only partly
+        torch = sys.modules["torch"]
+        environment["torch"] = str(torch.__version__)
+        environment["torch capability"] = str(torch.backends.cpu.get_cpu_capability())
+    return environment
+
+
+@cache
+def _processor() -> dict[str, str]:
+    """Return the processor for which Numba compiles, which NUMBA_CPU_NAME may override."""
+    from numba.core.registry import cpu_target
+
+    _, name, features = cpu_target.target_context.codegen().magic_tuple()
+    enabled = [feature for feature in _VECTOR_FEATURES if f"+{feature}" in features.split(",")]
+    return {"processor": f"{platform.machine()} {name}", "capability": " ".join(enabled) or "none"}
+
+
+def describe_changes(versions: dict[str, str], environment: dict[str, str]) -> str:
+    """List how this process differs from the entries of a trace header; "" if it does not."""
+    current = current_environment()
+    for package in versions.keys() & {"asgrad", "numba", "numpy"}:
+        current[package] = metadata.version(package)
+    return "; ".join(
+        f"{name} {recorded!r} (here {current[name]!r})"
+        for name, recorded in {**environment, **versions}.items()
+        if current.get(name, recorded) != recorded
+    )
