@@ -8,6 +8,8 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+from asgrad._utils.limits import read_limited
+
 
 def detect_kind(folder: Path) -> str | None:
     """Return the `RunKind` value that the files in `folder` indicate, or None. Writes nothing."""
@@ -30,7 +32,7 @@ def detect_kind(folder: Path) -> str | None:
 def _stored_kind(folder: Path) -> object:
     """Return the "kind" entry of run.json, or None if it cannot be read."""
     try:
-        metadata = json.loads((folder / "run.json").read_bytes())
+        metadata = json.loads(read_limited(folder / "run.json"))
     except (OSError, ValueError, RecursionError):
         return None
     return metadata.get("kind") if isinstance(metadata, dict) else None

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from asgrad._runs.folder import SETTINGS, VERDICTS, quoted
+from asgrad._utils.limits import MAX_CONFIG_BYTES, read_limited
 from asgrad._utils.specs import format_value
 from asgrad.errors import AsgradError, describe_error
 
@@ -31,7 +32,7 @@ class PaperResults:
         if folder is None or not (folder / VERDICTS).is_file():
             return None
         try:
-            settings = (folder / SETTINGS).read_text(encoding="utf-8")
+            settings = read_limited(folder / SETTINGS, MAX_CONFIG_BYTES).decode()
             spec = tomllib.loads(settings)
             with open(folder / VERDICTS, encoding="utf-8", newline="") as file:
                 rows = list(table := csv.DictReader(file, strict=True))
