@@ -7,6 +7,7 @@ import gzip
 import pytest
 
 import asgrad as ag
+from asgrad._utils import system, text_io
 from asgrad.times import FromTable
 
 TABLE = "worker,seconds\n1,1.5\n1,0.25\n2,1250.5\n"
@@ -68,7 +69,7 @@ def test_exact_column_name_takes_precedence(read):
         ("worker;seconds\n1;3\n1;1,250\n", "line 3: '1,250' is ambiguous; write 1250 or 1,2500."),
         ("worker;seconds\n1;1.250\n", "line 2: '1.250' is ambiguous; write 1250 or 1.2500."),
         ("worker;seconds\n1;1,5\n1;1.250\n", "line 3: all numbers must use the same decimal mark"),
-        ("worker;seconds\n1;1,5\n1;n.a.\n", "line 3: seconds must be a number >= 0, got 'n.a.'"),
+        ("worker;seconds\n1;1,5\n1;ca.\n", "line 3: seconds must be a number >= 0, got 'ca.'"),
         ("worker,seconds,seconds\n1,1,2\n", "column 'seconds' appears 2 times"),
         ('worker,seconds,note\n1,1,"big\n2,2,x\n', "line 3: unexpected end of data"),
     ],
@@ -89,8 +90,47 @@ def test_availability_uses_worker_names_of_time_table(tmp_path, refused):
     times.write_text("worker,seconds\n1,1\n2,1\n")
     assert (offline_workers(times), offline_workers("fixed")) == ([0], [1])
     times.write_text("worker,seconds\nb,1\na,1\n")
-    assert "line 2: worker must be one of the table of times, ('a', 'b')" in refused(
+    assert "line 2: worker must be one of those in the table of times, ('a', 'b')" in refused(
         lambda: offline_workers(times)
     )
     availability.write_text("worker,begin,end\nb,1,\n")
     assert offline_workers(times) == [1]
+
+
+@pytest.mark.parametrize("reader", [lambda path: FromTable(path).measured(), ag.graphs.Edges])
+@pytest.mark.parametrize(
+    ("block", "repeats", "message"),
+    [
+        (b"\r\n", 2000, "exceeds the limit of 10,000,000 lines"),
+        (b"7 ", 2000, "exceeds the limit of 1,000,000 bytes in a line"),
+        (b'[{"a":1},', 2, "is JSON and exceeds the limit of 1,000,000 bytes in a line"),
+    ],
+)
+def test_large_file_is_rejected_early(tmp_path, refused, reader, block, repeats, message):
+    """The first two files expand to 4 GB."""
+    path = tmp_path / "large.gz"
+    path.write_bytes(gzip.compress(block * 1_000_000) * repeats)
+    assert message in refused(lambda: reader(str(path)))
+
+
+@pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
+@pytest.mark.parametrize(
+    ("name", "size"), [("MAX_LINES", 4), ("MAX_LINE_BYTES", 14), ("MAX_TEXT_BYTES", None)]
+)
+def test_limits_are_exact(read, refused, monkeypatch, newline, name, size):
+    text = TABLE.replace("\n", newline)
+    monkeypatch.setattr(text_io, "_CHUNK_BYTES", 5)
+    monkeypatch.setattr(text_io, name, size or len(text))
+    assert read(text) == [[1.5, 0.25], [1250.5]]
+    monkeypatch.setattr(text_io, name, (size or len(text)) - 1)
+    assert "exceeds the limit" in refused(lambda: read(text))
+
+
+def test_file_that_exceeds_memory_is_rejected(read, refused, monkeypatch):
+    monkeypatch.setattr(system, "available_memory", lambda: 1e7)
+    assert "of memory" in refused(lambda: read("worker,seconds\n" + "0,1.5\n" * 1_000_000))
+
+
+def test_long_cell_is_rejected(read, refused):
+    assert "field larger than" in refused(lambda: read(f"worker,seconds\n0,{'1' * 200_000}\n"))
+    assert "has no header row" in refused(lambda: read("x" * 200_000))

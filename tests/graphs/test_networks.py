@@ -212,11 +212,11 @@ def test_edge_file_formats(tmp_path, text):
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("0 1\n1 2 0.5\n", "line 2: expected a pair of node indices >= 0, got '1 2 0.5'. To set"),
+        ("0 1\n1 2 0.5\n", "line 2: expected a finite weight > 0 on every edge or on none"),
         ("a b\nb c\n", "line 2: expected a pair of node indices >= 0, got 'b c'."),
         ("0 1\na b\n", "line 2: expected a pair of node indices >= 0, got 'a b'."),
         ("# none\n", "has no edges"),
-        ("1 2\n2 3\n", "nodes must be 0 to 2, one for each worker, got 1 to 3."),
+        ("1 2\n2 4\n", "nodes must be 0 to 2 or 1 to 3, one for each worker, got 1 to 4."),
     ],
 )
 def test_invalid_edge_file_reports_line(tmp_path, refused, text, message):

@@ -7,6 +7,7 @@ import math
 import numpy as np
 import pytest
 from scipy import stats
+from threadpoolctl import threadpool_limits
 
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.problems import Quadratic, Tridiagonal
@@ -191,3 +192,13 @@ def test_tridiagonal_single_lane_matches_multi_lane(dim, dtype):
         model = np.ascontiguousarray(x[:, lane : lane + 1])
         kernel(*packed, model, 2, 5, KEY, alone, *problem.buffers(1, dtype))
         np.testing.assert_array_equal(alone[:, 0], several[:, lane])
+
+
+@pytest.mark.parametrize("dim", [20, 90, 150, 300])
+def test_matrix_does_not_depend_on_blas_threads(dim):
+    spectrum, matrices = np.linspace(1, 2, dim), []
+    for n_threads in (1, 2):
+        with threadpool_limits(n_threads):
+            matrices.append(Quadratic(spectrum, n_workers=2).matrix)
+    np.testing.assert_array_equal(*matrices)
+    np.testing.assert_allclose(np.linalg.eigvalsh(matrices[0]), spectrum, rtol=1e-12)

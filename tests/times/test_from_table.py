@@ -102,13 +102,10 @@ def test_spec_string_roundtrip(written, monkeypatch, tmp_path):
         ("worker,time\n0,1\n", "unknown column of PATH 'seconds'."),
         ("worker,seconds\n0,1\n0,fast\n", "PATH, line 3: seconds must be a number >= 0,"),
         ("worker,seconds\n0,-1\n", "PATH, line 2: seconds must be a number >= 0, got '-1'."),
-        (
-            "worker,seconds\n0,nan\n",
-            "PATH, line 2: seconds must be a number >= 0, got 'nan'",
-        ),
+        ("worker,seconds\n0,nan\n", "every worker needs at least one time, but all times of '0'"),
         ("worker,seconds\n\n0,-inf\n", "PATH, line 3: seconds must be a number >= 0"),
-        ("worker,seconds\n0,\n", "PATH, line 2: seconds must be a number >= 0, got ''."),
-        ("worker,seconds\n0\n", "PATH, line 2: seconds must be a number >= 0, got ''."),
+        ("worker,seconds\n0,\n1,1\n", "all times of '0' are missing"),
+        ("worker,seconds\n0\n", "all times of '0' are missing"),
         ("host,x,seconds,worker\n", "FromTable: PATH has no rows."),
         ("worker,seconds\n,1\n", "PATH, line 2: the worker is missing."),
         ("worker,seconds\n0,1\n2,1\n", "workers range from 0 to 2, but worker 1 has no rows"),
@@ -116,7 +113,7 @@ def test_spec_string_roundtrip(written, monkeypatch, tmp_path):
             "worker,seconds\n0,1\n1,1\n",
             "PATH has 2 workers, but the run has 3. Use n_workers=2 (--workers 2)",
         ),
-        ("worker,seconds\nx,1\ny,1\nTotal,2\nz,3", "The workers are 'Total', 'x', 'y', 'z'."),
+        ("worker,seconds\nx,1\ny,1\nw,2\nz,3", "The workers are 'w', 'x', 'y', 'z'."),
         (b"PK\x03\x04\0\0", "FromTable: PATH is not a text file; save it as CSV."),
         (b"PAR1 and so on", "PATH is not a valid Parquet file"),
     ],
@@ -140,8 +137,8 @@ def test_invalid_parquet_is_rejected(refused, tmp_path, column, message):
     path = tmp_path / "times"
     parquet.write_table(pa.table({"seconds": [3.0, 1.0], "worker": column}), path)
     assert message in refused(FromTable(str(path)).measured)
-    parquet.write_table(pa.table({"seconds": ["1", None], "worker": [0, 0]}), path)
-    expected = f"{path}, row 1: seconds must be a number >= 0, got None."
+    parquet.write_table(pa.table({"seconds": ["1", "slow"], "worker": [0, 0]}), path)
+    expected = f"{path}, row 1: seconds must be a number >= 0, got 'slow'."
     assert expected in refused(FromTable(str(path)).measured)
 
 

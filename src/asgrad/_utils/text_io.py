@@ -235,6 +235,7 @@ class _DecimalFormat:
 @lru_cache(10_000)
 def normalize_worker_name(worker: str) -> str:
     """Return a worker's name in canonical form; a spreadsheet may write 1 as 01 or 1.0."""
+    worker = re.sub(r"\x1b\[[\d;]*m", "", worker)  # color codes in a copied log
     number = re.fullmatch(r"(\d{1,18})(?:[.,]0+)?", worker)
     return str(int(number[1])) if number else worker
 

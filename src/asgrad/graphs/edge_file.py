@@ -22,7 +22,8 @@ _SEPARATORS = str.maketrans(dict.fromkeys(',;"', " "))
 _ATTRIBUTES = re.compile(r"\{(?:'weight': *([^,{}]+))?\}\s*$")
 """The attribute dict that networkx writes, if it is empty or holds only a weight."""
 _DECIMAL_COMMA = re.compile(r'(?<=[\s;"])(\d+),(\d+"?\s*)$')
-_MAX_DIGITS = 9
+_INDEX = re.compile(r"\d{1,9}(\.0+)?|\d\.\d+e\+0[0-8]")
+"""A node index, which a spreadsheet or `numpy.savetxt` may write as a float."""
 _TOLERANCE = 1e-6  # on sums of weights, which may have been rounded
 
 
@@ -120,16 +121,17 @@ def read_edge_file(path: str | Path) -> EdgeFile:
         words = _split(line)
         if not words:
             continue
-        is_index = [word.isdecimal() and len(word) <= _MAX_DIGITS for word in words[:2]]
+        is_index = [bool(_INDEX.fullmatch(word)) and float(word).is_integer() for word in words[:2]]
         if not nodes and is_index == [True] and n_nodes is None:
-            n_nodes = int(words[0])
+            n_nodes = int(float(words[0]))
         elif not (nodes or header or re.search(r"\b\d", " ".join(words))):
             header = words
         elif is_index == [True, True] and len(words) <= 3:
-            if len(words) == 3 and len(nodes) == 2 and not weights and n_nodes is None:
-                n_nodes, n_edges = nodes  # the previous line, if the number of edges agrees
-                nodes = array("q", () if _count_records(text, number) == n_edges else nodes)
-            nodes.extend(map(int, words[:2]))
+            # A single pair above weighted edges may be the numbers of nodes and edges.
+            is_after_pair = len(words) == 3 and len(nodes) == 2 and not weights and n_nodes is None
+            if is_after_pair and nodes[0] > 1 and nodes[1] == _count_records(text, number):
+                n_nodes, nodes = nodes[0], array("q")
+            nodes.extend(int(float(word)) for word in words[:2])
             weights.extend(map(_parse_weight, words[2:]))
             if weights and not (2 * len(weights) == len(nodes) and 0 < weights[-1] < math.inf):
                 rule = "a finite weight > 0 on every edge or on none"

@@ -14,6 +14,7 @@ _SPELLINGS = {
     "1": "s sec secs second seconds",
     "60": "min mins minute minutes",
     "3600": "h hr hrs hour hours",
+    "86400": "days",
 }
 UNITS = {name: Decimal(size) for size, names in _SPELLINGS.items() for name in names.split()}
 """Seconds per unit, by the case-folded name of the unit."""

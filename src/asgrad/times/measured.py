@@ -208,7 +208,7 @@ class FromTable(Measured):
     start, end : str
         The columns of each job's start and end, as numbers or ISO 8601 times. They are used if they
         are given or there is no column of durations.
-    unit : {"", "ns", "us", "ms", "s", "min", "h"}
+    unit : {"", "ns", "us", "ms", "s", "min", "h", "days"}
         The unit of bare numbers. By default it is the unit that ends the column name, or seconds.
     """
 
@@ -240,7 +240,8 @@ class FromTable(Measured):
         unit = str(self.unit)
         if unit and unit.casefold() not in UNITS:
             raise AsgradError(
-                f"FromTable: unit must be ns, us, ms, s, min or h, got {short_repr(self.unit)}."
+                f"FromTable: unit must be ns, us, ms, s, min, h or days, got "
+                f"{short_repr(self.unit)}."
             )
         columns = Columns(*map(str, (self.worker, self.seconds, self.start, self.end)))
         try:

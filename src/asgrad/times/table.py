@@ -30,6 +30,7 @@ from asgrad.times.layout import Columns, Layout, find_layout, is_summary, score_
 MAX_WORKERS = 1_000_000
 """Maximum number of workers in a table."""
 _MAX_UNIX_SECONDS = 10**11  # the year 5138; larger timestamps count milliseconds or less
+_SPREADSHEET_DAYS = 43_831, 54_789  # the years 2020 to 2049, in days since 1900
 _SECOND = UNITS["s"]
 
 
@@ -62,10 +63,11 @@ class _Reader:
         self._path, self._is_wide = path, layout.is_wide
         self._titles = [header[index] for index in layout.values]
         self._units = [unit or split_unit(title)[1] for title in self._titles]
-        self._durations: dict[str, array[float]] = defaultdict(partial(array, "d"))
+        self._durations: dict[str, array[float]] = defaultdict(lambda: array("d"))
         self._names: dict[str, str] = {}  # the first spelling of each name, by its key
         self._summaries: Counter[str] = Counter()
         self._n_missing, self._first_missing = 0, ""
+        self._may_be_days = len(self._titles) == 2 and not self._is_wide and not self._units[0]
         if self._is_wide:
             self._workers = [normalize_worker_name(_without_unit(title)) for title in self._titles]
             ((name, count),) = Counter(self._workers).most_common(1)
@@ -104,6 +106,11 @@ class _Reader:
         if self._n_missing:
             skipped = pluralize(self._n_missing, "cell" if self._is_wide else "row")
             warn(f"{prefix} skipped {skipped} without a time, the first at {self._first_missing}.")
+        if self._may_be_days:
+            warn(
+                f"{prefix} {' and '.join(self._titles)} are read as seconds, but look like "
+                "spreadsheet dates. Give the unit with unit=days or unit=s."
+            )
         names = list(self._durations)
         # Names such as w0, w1, w2 leave no doubt about the layout.
         stems = {re.sub(r"\d+", "", name) for name in names}
@@ -176,6 +183,8 @@ class _Reader:
                 f"FromTable: {location}: {self._titles[0]} is too large for a time in seconds, got "
                 f"{short_repr(cells[0])}. Give the unit, as in unit=ms."
             )
+        self._may_be_days &= _SPREADSHEET_DAYS[0] <= start <= end < _SPREADSHEET_DAYS[1]
+        self._may_be_days &= ":" not in cells[0]
         return float(end - start)
 
 

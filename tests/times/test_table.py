@@ -1,0 +1,198 @@
+"""Tests of the layouts, units and limits of tables of times."""
+
+from __future__ import annotations
+
+import decimal
+import warnings
+from datetime import datetime
+
+import pyarrow as pa
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from pyarrow import parquet
+
+from asgrad.errors import AsgradError, AsgradWarning
+from asgrad.times import FromTable, table
+
+EXPECTED = {"n1": [0.25, 90.0], "n2": [1.5]}
+
+
+@pytest.fixture(scope="module")
+def read(tmp_path_factory):
+    """A function that writes a text or Arrow table and returns the durations by worker."""
+    path = tmp_path_factory.mktemp("tables") / "times"
+
+    def read(content, **options):
+        if isinstance(content, str):
+            path.write_bytes(content.encode())
+        else:
+            parquet.write_table(pa.table(content), path)
+        times = FromTable(str(path), **options)
+        durations = times._cached_durations()
+        return {name: row.tolist() for name, row in zip(times.names, durations, strict=True)}
+
+    return read
+
+
+@pytest.mark.parametrize(
+    ("text", "options"),
+    [
+        ("worker,seconds\nn1,250 ms\nn1,1.5min\nn2,0:00:01.500\n", {}),
+        ("worker;seconds\nn1;0,25s\nn1;00:01:30\nn2;1500000 µs\n", {}),
+        ("Log of May\ndate,Node,Step time (ms)\nx,n1,250\nx,n1,9e4\nx,n2,1.5 s\n", {}),
+        ("hostname,elapsedMs\nn1,250\nn1,90000\nn2,1500\n", {}),
+        ("pc,t_ms\nn1,250\nn1,90000\nn2,1500\n", {"worker": "pc", "seconds": "t_ms"}),
+        ("worker,t\nn1,250\nn1,90000\nn2,1500\n", {"seconds": "t", "unit": "ms"}),
+        ("worker,time_min\nn1,.25\nn1,90\nn2,1.5\n", {"seconds": "time_min"}),
+        ("worker,start,end,seconds\nn1,0,9,.25\nn1,0,9,90\nn2,0,9,1.5\n", {}),
+        ("worker,begin,finish\nn1,1700000000.1,1700000000.35\nn1,1,91\nn2,0,1.5\n", {}),
+        ("worker,start_ms,end_ms\nn1,1700000000000,1700000000250\nn1,0,9e4\nn2,0,1500\n", {}),
+        (
+            "worker,a,b\nn1,10:00:00,10:00:00.25\nn1,2025-12-31 23:59:00,2026-01-01 00:00:30\n"
+            "n2,2026-01-01T12:00:00Z,2026-01-01T13:00:01.5+01:00\n",
+            {"start": "a", "end": "b"},
+        ),
+    ],
+)
+def test_units_and_intervals(read, text, options):
+    with decimal.localcontext(prec=1):
+        assert read(text, **options) == EXPECTED
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "n1,n2\n1,2\n3,4\n",
+        ",n2,n1\n0,2,1\n1,4,3\n",
+        "Times;;\nstep;n1 (ms);n2 (s)\n1;1000;2\n2;3000;4,0\n",
+    ],
+)
+def test_one_column_per_worker(read, text):
+    assert read(text) == {"n1": [1, 3], "n2": [2, 4]}
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("worker,seconds\nn1,.25\nn1,90\nn2,1.5\nTOTAL:,=SUM(B)\n", "skipped 'TOTAL:' as totals"),
+        ("worker,seconds\nn1,.25\nn1,90\nn1 Total,90.25\nn2,1.5\n", "skipped 'n1 Total'"),
+        ("worker,seconds\nn1,.25\nn2,NaN\nn1,90\nn2,1.5\nn1\n", "2 rows .* first at line 3"),
+        ("worker,start,end\nn1,0,.25\nn1,0,90\nn2,0,1.5\nn2,2,\n", "skipped 1 row without"),
+        ("n1,n2\n.25,1.5\n90,\n", "skipped 1 cell without"),
+    ],
+)
+def test_skipped_rows_are_reported(read, text, message):
+    with pytest.warns(AsgradWarning, match=message):
+        assert read(text) == EXPECTED
+
+
+def test_wide_table_with_totals_and_plain_names(read):
+    with pytest.warns(AsgradWarning) as caught:
+        assert read("round,oslo,rome,Sum\n1,1,2,3\nMean,1,2,3\n") == {"oslo": [1], "rome": [2]}
+    assert "skipped 'Sum', 'Mean'" in str(caught[0].message)
+    assert "one column per worker: 'oslo', 'rome'" in str(caught[1].message)
+
+
+def test_spreadsheet_dates_need_a_unit(read):
+    text = "worker,start,end\na,46000.25,46000.5\n"
+    assert read(text, unit="days") == {"a": [6 * 3600]}
+    with pytest.warns(AsgradWarning, match="look like spreadsheet dates"):
+        assert read(text) == {"a": [0.25]}
+
+
+def test_color_codes_are_removed_from_names(read):
+    assert read("worker,seconds\n\x1b[1;32ma\x1b[0m,1\na,2\n") == {"a": [1, 2]}
+
+
+def test_unicode_forms_are_one_worker(read):
+    assert read("worker,seconds\nköln,1\nko\u0308ln,2\n") == {"köln": [1, 2]}
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("worker,seconds\nköln,1\nKÖLN,2\n", "line 3: the workers 'köln' and 'KÖLN' differ only"),
+        ("worker,seconds\npc 1,1\npc\u00a01,2\n", "differ only in letter case or spacing"),
+        ("worker,seconds\na,3 kg\n", "seconds must be a number >= 0, got '3 kg'"),
+        ("worker,seconds\na,01:30\n", "got '01:30'"),
+        ("worker;seconds\na;1,250 ms\n", "'1,250' is ambiguous"),
+        ("worker,start,end\na,2,1\n", "with start <= end, got '2' and '1'"),
+        ("worker,start,end\na,1700000000000,1700000000250\n", "as in unit=ms"),
+        ("host,rank,seconds\na,0,1\n", "'worker'. Valid: host, rank, seconds"),
+        ("gpu,time\n0,1\n1,2\n", "unknown column"),
+        ("0,1\n1,2\n", "unknown column"),
+        ("n1,n1\n1,2\n", "column 'n1' appears 2 times"),
+        ('[\n  {"worker": "a", "seconds": 1}\n]', "is JSON, which is not supported"),
+        ('{"worker": "a", "seconds": 1}\n', "is JSON, which is not supported"),
+    ],
+)
+def test_ambiguous_table_is_rejected(read, refused, text, message):
+    assert message in refused(lambda: read(text))
+
+
+def test_unknown_unit_is_rejected(read, refused):
+    assert "unit must be ns, us, ms, s, min, h or days, got 'm'" in refused(
+        lambda: read("", unit="m")
+    )
+
+
+def test_parquet_temporal_columns(read):
+    workers = ["n1", "n1", "n2"]
+    durations = pa.array([250, 90_000, 1500], pa.duration("ms"))
+    assert read({"worker": workers, "seconds": durations}) == EXPECTED
+    start = pa.array([datetime(1970, 1, 1)] * 3, pa.timestamp("ns"))
+    end = pa.array([250, 90_000, 1500], pa.timestamp("ms"))
+    assert read({"worker": workers, "start": start, "end": end}) == EXPECTED
+    with pytest.warns(AsgradWarning, match="skipped 1 cell"):
+        assert read({"n1": [0.25, 90], "n2": [1.5, None]}) == EXPECTED
+
+
+def test_limits_on_rows_and_workers(read, refused, monkeypatch):
+    columns = {"worker": [0, 1, 2], "seconds": [1, 1, 1]}
+    monkeypatch.setattr(table, "MAX_WORKERS", 2)
+    assert "row 2: a table may have at most 2 workers" in refused(lambda: read(columns))
+    monkeypatch.setattr(table, "MAX_LINES", 2)
+    assert "may have at most 2 rows" in refused(lambda: read(columns))
+
+
+@settings(max_examples=100, deadline=None, derandomize=True)
+@given(
+    jobs=st.lists(
+        st.tuples(st.sampled_from(["a", "pc 2", "né"]), st.integers(0, 10**7)), min_size=1
+    ),
+    separator=st.sampled_from(",;\t"),
+    newline=st.sampled_from(["\n", "\r\n", "\r"]),
+    form=st.sampled_from(
+        [
+            ("worker|seconds", lambda name, ms: f"{name}|{ms / 1000:.4f}"),
+            ("worker|seconds", lambda name, ms: f'"{name}"| {ms} ms'),
+            ("duration_ms|host", lambda name, ms: f"{ms}|{name}"),
+            ("worker|start_ms|end_ms", lambda name, ms: f"{name}|{7 * ms}|{8 * ms}"),
+        ]
+    ),
+)
+def test_written_table_is_read_back(read, jobs, separator, newline, form):
+    lines = [form[0], *(form[1](*job) for job in jobs)]
+    expected = {name: [ms / 1000 for other, ms in jobs if other == name] for name, _ in jobs}
+    assert read(newline.join(lines).replace("|", separator)) == expected
+
+
+@settings(max_examples=300, deadline=None, derandomize=True)
+@given(
+    header=st.sampled_from(["worker,seconds\n", "worker;start;end\n", "n1,n2\n", ""]),
+    pieces=st.lists(
+        st.sampled_from([*',,;\n\n"\r.:-e 019aA²٣', "a,1\n", "ms", "inf", "nan", "1e999", "Total"])
+    ),
+)
+def test_any_text_gives_durations_or_one_line_error(read, header, pieces):
+    with warnings.catch_warnings(action="ignore", category=AsgradWarning):
+        try:
+            durations = read(header + "".join(pieces))
+        except AsgradError as error:
+            message = str(error)
+        else:
+            assert durations
+            assert all(row and all(time >= 0 for time in row) for row in durations.values())
+            return
+    assert len(message.splitlines()) == 1
