@@ -207,7 +207,10 @@ def init_method(method: AnyMethod, n_workers: int, seed: int) -> MethodInit:
         )
     for seconds in init.alarms[~(init.alarms >= 0)]:
         raise AsgradError(f"{caller}: MethodInit.alarms must be >= 0, got {seconds:g}.")
-    check_rule_bounds(caller, init, n_workers)
+    if not init.keeps_ages:  # job ages are maintained by the engine, which does not run here
+        check_rule_bounds(
+            caller, init.rule, init.state, init.workers, init.decision_table(n_workers)
+        )
     return init
 
 

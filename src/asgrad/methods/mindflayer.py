@@ -164,7 +164,9 @@ class MindFlayer(CompiledMethod):
         n = n_workers
         allotted = _per_worker_values("allotted", self.allotted, n, math.inf)
         given = self.success is not None
-        probabilities = _per_worker_values("success", self.success, n, 1.0) if given else np.ones(n)
+        probabilities = np.ones(n)
+        if self.success is not None:
+            probabilities = _per_worker_values("success", self.success, n, 1.0)
         state = np.concatenate([np.zeros(_PER_WORKER + 5 * n, np.int64), new_ages(n)])
         state[_TRIALS], state[_N], state[_GIVEN] = self.trials or n, n, given
         state[_PER_WORKER : _PER_WORKER + n] = allotted.view(np.int64)

@@ -5,7 +5,7 @@ Compiled code does not check array indices, so an out-of-bounds write would corr
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import numpy as np
 
@@ -13,13 +13,12 @@ from asgrad.errors import AsgradError, describe_error_line
 from asgrad.kernels import is_builtin
 from asgrad.methods import decisions
 
-if TYPE_CHECKING:
-    from asgrad.methods.base import MethodInit
-
 _ARRIVALS = 300  # takes one or two milliseconds in Python
 
 
-def check_rule_bounds(caller: str, init: MethodInit, n_workers: int) -> None:
+def check_rule_bounds(
+    caller: str, compiled_rule: Callable, state: np.ndarray, workers: np.ndarray, out: np.ndarray
+) -> None:
     """Raise if a user-defined compiled rule indexes out of bounds in its first arrivals.
 
     The rule runs as plain Python, which checks indices, on jobs that arrive in random order. Errors
@@ -29,17 +28,16 @@ def check_rule_bounds(caller: str, init: MethodInit, n_workers: int) -> None:
     ----------
     caller : str
         Name of the method, for the error message.
-    init : MethodInit
-        Result of the method's `begin`. Its state is not modified.
-    n_workers : int
-        Number of workers.
+    compiled_rule, state, workers
+        The rule, initial state and first jobs from the method's `begin`. They are not modified.
+    out : numpy.ndarray
+        Scratch table for the rule's decisions.
     """
-    rule = getattr(init.rule, "py_func", None)
-    # job ages are maintained by the engine, which does not run here
-    if rule is None or is_builtin(rule) or init.keeps_ages:
+    rule = getattr(compiled_rule, "py_func", None)
+    if rule is None or is_builtin(rule):
         return
-    state, out, step = init.state.copy(), init.decision_table(n_workers), 0
-    jobs = [(worker, 0) for worker in init.workers[-_ARRIVALS:].tolist()]
+    state, step = state.copy(), 0
+    jobs = [(worker, 0) for worker in workers[-_ARRIVALS:].tolist()]
     for sample in np.random.default_rng(0).random(_ARRIVALS):
         if not jobs:
             return

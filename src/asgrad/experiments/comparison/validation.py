@@ -77,11 +77,11 @@ def make_plan(
     if isinstance(times, Mapping) and not isinstance(problem, Mapping):
         problem = dict.fromkeys(times, problem)
     problems = _checked_problems(problem)
-    times = {
+    paired = {
         name: pair_with_owners("compare", item, problems[name].owner_names)
         for name, item in _checked_times(times, problems).items()
     }
-    limits = _checked_horizon(*horizon, problems, times)
+    limits = _checked_horizon(*horizon, problems, paired)
     recipes = _merge_recipes(methods, stored.get("methods", []))
     seed_list = list(dict.fromkeys([*stored.get("seeds", []), *_checked_seeds(seeds)]))
     user_grid, extra, all_constants = parse_grid(stepsizes, extra_stepsizes, stored)
@@ -103,7 +103,7 @@ def make_plan(
                 simulate(recipe, Fixed(), n_workers=first.n_workers, steps=1)
     return ComparisonPlan(
         problems=problems,
-        times=times,
+        times=paired,
         recipes=recipes,
         user_grid=user_grid,
         extra_stepsizes=extra,
