@@ -94,6 +94,7 @@ def test_long_list_is_abbreviated():
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("always::asgrad.errors.AsgradWarning")
 def test_command_reports_missing_worker(tmp_path):
     options = "--problem tridiagonal --on virtual --workers 3 --times fixed:scale=1/1/100 --steps 9"
     result = asgrad("train", *options.split(), "--out", str(tmp_path / "run"))

@@ -34,7 +34,9 @@ def find_missing_workers(trace: Trace) -> list[int]:
     timeout = np.maximum(_OVERDUE_FACTOR * mean_seconds, _MIN_OVERDUE_SECONDS)
     unanswered = ~delivered & (jobs.fate != JobStatus.CANCELLED)
     workers, assigned = jobs.worker[unanswered], jobs.assign_time[unanswered]
-    waited = trace.header.end_time - np.maximum(assigned, last_arrival[workers])
+    # A stall in gossip also blocks healthy neighbors, so only time up to the last step counts.
+    end = trace.step_times.max(initial=0.0) if trace.header.own_models else trace.header.end_time
+    waited = end - np.maximum(assigned, last_arrival[workers])
     is_open = (assigned >= last_arrival[workers]) | (jobs.fate[unanswered] == JobStatus.IN_FLIGHT)
     missing[workers[is_open & (waited > timeout[workers])]] = True
     return [int(worker) for worker in np.flatnonzero(missing)]

@@ -69,7 +69,7 @@ class TrainingResult:
         - It was assigned a job but never delivered a gradient, in a run of at least 0.1 seconds and
           `n_workers` gradients.
         - At the end, the run had been waiting for its next gradient for more than 10 seconds and
-          more than 50 times its mean job duration.
+          more than 50 times its mean job duration. Decentralized runs count up to their last step.
 
         A gradient that the method chose to discard counts as delivered.
         """

@@ -199,6 +199,7 @@ def test_gossip_keeps_its_limits_after_machine_loss(
 ):
     """Both actors die, and the cluster has no capacity for new ones."""
     monkeypatch.setattr("asgrad.training.decentralized.actor_pool._MIN_GRACE", 0.0)
+    monkeypatch.setattr("asgrad.training.missing_data._MIN_OVERDUE_SECONDS", 0.05)
 
     def lose_machine(step, now):
         if step == 3 and fake.capacity:
@@ -213,6 +214,7 @@ def test_gossip_keeps_its_limits_after_machine_loss(
         )
     assert time.monotonic() - began < 30
     assert run.status == "too few workers"
+    assert run.missing_workers != [0, 1]
     assert "(wait_timeout) for a new actor" in str(caught[0].message)
     assert str(caught[-1].message).startswith("train: the run ended ")
     assert_replays(run)
