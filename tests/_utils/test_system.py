@@ -40,3 +40,19 @@ def test_thread_clock_counts_sleep():
     start = system.thread_clock()
     time.sleep(0.02)
     assert system.thread_clock() - start > 0.015  # excludes waiting for a CPU after the sleep
+
+
+@pytest.mark.parametrize(("name", "used"), [("RLIMIT_AS", "VmSize"), ("RLIMIT_DATA", "VmData")])
+def test_available_memory_respects_ulimit(monkeypatch, name, used):
+    resource = pytest.importorskip("resource")
+    limits = {getattr(resource, name): 5000}
+    monkeypatch.setattr(
+        resource, "getrlimit", lambda kind: (limits.get(kind, resource.RLIM_INFINITY), -1)
+    )
+    monkeypatch.setattr(system, "_read_size", lambda path, key: {used: 3000}.get(key))
+    assert available_memory() == 2000
+
+
+def test_available_memory_respects_cgroups(monkeypatch):
+    monkeypatch.setattr(system, "cgroup_free_memory", lambda resident: 0)
+    assert available_memory() == 0

@@ -5,6 +5,8 @@ from __future__ import annotations
 import bz2
 import gzip
 import lzma
+import tracemalloc
+from importlib import import_module
 
 import numpy as np
 import pandas as pd
@@ -417,3 +419,37 @@ def test_gradient_rejects_unknown_worker(make, worker):
     problem = make()
     with pytest.raises((AsgradError, IndexError), match="worker"):
         problem.gradient(problem.x0, worker)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [b"1 1:1 2:1 3:1\n" * 400_000, b"1\n" * 3_000_000, b" " * 30_000_000, b"11 " * 10_000_000],
+    ids=["values", "rows", "blanks", "tokens"],
+)
+def test_libsvm_guard_fires_below_the_limit(refused, tmp_path, monkeypatch, text):
+    path, limit = tmp_path / "large.svm.gz", 4_000_000
+    path.write_bytes(gzip.compress(text, compresslevel=1))
+    import_module("sklearn.datasets")
+    monkeypatch.setattr(libsvm, "_CHUNK_BYTES", 10_000)
+    monkeypatch.setattr(
+        machine, "available_memory", lambda: limit - tracemalloc.get_traced_memory()[0]
+    )
+    tracemalloc.start()
+    try:
+        assert "would take" in refused(lambda: load(path))
+        assert tracemalloc.get_traced_memory()[1] < limit
+    finally:
+        tracemalloc.stop()
+
+
+def test_libsvm_line_limits(refused, tmp_path, monkeypatch):
+    monkeypatch.setattr(libsvm, "MAX_EMPTY_LINES", 3)
+    monkeypatch.setattr(libsvm, "MAX_LINE_BYTES", 100)
+    monkeypatch.setattr(libsvm, "_CHUNK_BYTES", 10)
+    path = tmp_path / "small.svm"
+    path.write_text("\n # remark\n\n1 1:1\n" * 2)
+    assert load(path).targets.size == 2
+    path.write_text("1 1:1\n\n # remark\n\n\n")
+    assert "line 5 exceeds the limit of 3 empty lines" in refused(lambda: load(path))
+    path.write_text("1 1:1\n1" + " " * 200)
+    assert "line 2 exceeds the limit of 100 bytes" in refused(lambda: load(path))

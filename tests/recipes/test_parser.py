@@ -216,7 +216,7 @@ def test_invalid_recipe_is_rejected(text, message, refused):
 def test_wrong_list_length_names_the_part(part, refused):
     recipe = Recipe(methods.Pure(), work=getattr(work, part)((1, 2)))
     assert refused(lambda: ag.simulate(recipe, "linear", n_workers=3, steps=1)) == (
-        f"{part}: n must hold one number for each of the 3 workers, got 2."
+        f"{part}: n must have one value for each of the 3 workers, got 2."
     )
 
 

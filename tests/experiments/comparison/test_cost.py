@@ -1,0 +1,52 @@
+"""Tests of the limits on the size of a sweep, and of its announcement."""
+
+from __future__ import annotations
+
+import warnings
+
+import numpy as np
+import pytest
+
+import asgrad as ag
+from asgrad.errors import AsgradWarning
+from asgrad.experiments.comparison import comparison, cost
+from asgrad.recipes import recipes_of
+
+
+def alternatives(count):
+    return "|".join(str(value + 1) for value in range(count))
+
+
+@pytest.mark.parametrize("force", [False, True])
+def test_large_comparison_is_announced_before_it_starts(monkeypatch, force):
+    for name in ("check_cost", "simulate_traces"):
+        monkeypatch.setattr(comparison, name, lambda *_: 1 / 0)
+    problem, method = ag.problems.Tridiagonal(4), f"ringmaster:max_delay={alternatives(5)}"
+    options = {"seeds": 500, "stepsizes": [0.1, 0.2], "steps": 1, "force": force}
+    message = "5 recipes × 1 scenario × 500 seeds = 2500 runs, each with 2 stepsizes"
+    with pytest.warns(AsgradWarning, match=message), pytest.raises(ZeroDivisionError):
+        ag.compare(problem, "fixed", [method], **options)
+
+
+def test_small_comparison_is_not_announced():
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        cost.check_size(4999, 1, 1, np.ones(1))
+    assert not caught
+
+
+def test_long_comparison_states_its_duration(monkeypatch):
+    monkeypatch.setattr(cost, "_job_seconds", lambda *_: 120.0)
+    problem = ag.problems.Tridiagonal(4, n_workers=2)
+    with pytest.warns(AsgradWarning, match="will take about 10 jobs, 10 gradients, 20 minutes"):
+        ag.compare(problem, "fixed", ["pure"], stepsizes=[0.1], seeds=1, until_time=5, threads=1)
+
+
+def test_too_many_recipes_are_rejected(refused):
+    assert "at most 10,000 recipes, got 10,001" in refused(
+        lambda: cost.check_size(10_001, 1, 1, None)
+    )
+    values = alternatives(1000)
+    spec = f"ringmaster:max_delay={values}+clip:{values}+top-k:{values}"
+    assert "at most 10,000 recipes, got 1000000000;" in refused(lambda: recipes_of("test", spec))
+    text = refused(lambda: recipes_of("test", "pure" + "+clip" * 100))
+    assert text.endswith("at most 100 names and parameters, got 101.")
