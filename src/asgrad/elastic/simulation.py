@@ -211,11 +211,11 @@ class _RoundTimeline:
         self,
         rule: Rule,
         seconds: tuple[np.ndarray, ...],
-        pace: _TimeFactor,
+        time_factor: _TimeFactor,
         n_workers: int,
         steps: int,
     ):
-        self.rule, self.pace = rule, pace
+        self.rule, self.pace = rule, time_factor
         self.forward, self.backward, self.takes = seconds
         n_layers = self.takes.size
         self.free = np.zeros(n_workers)  # end of each worker's last backward pass
@@ -234,16 +234,16 @@ class _RoundTimeline:
         for i, now in enumerate(self.free):
             start = max(now, self.arrived[first].max()) if t >= self.rule.max_outstanding else now
             self.waited[t, i] += start - now
-            now, pace = start, self.pace(i, t, start)
+            now, factor = start, self.pace(i, t, start)
             for layer, duration in enumerate(self.forward):
                 arrived = self.arrived[first:t, layer]  # in step order
                 start = max(now, min(arrived[-1], self.passed[i])) if t else now
                 self.waited[t, i] += start - now
                 if t and start < arrived[-1]:
                     self.used[t, i, layer] = first + (arrived <= latest_tied(np.array(start))).sum()
-                now = start + pace * duration
+                now = start + factor * duration
             for layer in reversed(range(self.backward.size)):
-                now += pace * self.backward[layer]
+                now += factor * self.backward[layer]
                 self.ready[layer] = max(self.ready[layer], now)
             self.free[i] = now
 
@@ -318,7 +318,7 @@ def _make_time_factor(name: str, spec: Any, count: int, seed: int) -> _TimeFacto
         )
     clock = times.begin(count, seed)
 
-    def pace(index: int, step: int, start: float) -> float:
+    def time_factor(index: int, step: int, start: float) -> float:
         factor = float(clock.seconds(*clock[:3], index, step, start))
         if not 0 <= factor < np.inf:
             raise AsgradError(
@@ -327,4 +327,4 @@ def _make_time_factor(name: str, spec: Any, count: int, seed: int) -> _TimeFacto
             )
         return factor
 
-    return pace
+    return time_factor

@@ -1,4 +1,4 @@
-"""Base class of encoders, which transform a gradient on the worker before it is sent."""
+"""Base class of encoders, which transform a gradient on the worker, and error feedback."""
 
 from __future__ import annotations
 
@@ -174,7 +174,7 @@ class Encoder(HasKernel, ABC):
         )
 
     def unpack(self, code: bytes, dim: int, dtype: str) -> np.ndarray:
-        """Decode the payload `code` into the exact `g` that was packed, of shape (dim, 1)."""
+        """Decode the payload `code` into the exact `g` that was packed: (dim, 1), in `dtype`."""
         raise NotImplementedError(
             "an encoder with sends_codes=True must implement unpack(self, code, dim, dtype)"
         )

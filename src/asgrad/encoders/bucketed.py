@@ -46,7 +46,7 @@ def _to_levels(parameters, values, minimum, unit, noise, levels):
 
 @noinline
 def _encode(parameters, values, stream, scratch):
-    """Write the payload of one lane to `scratch`: the scales, then the packed levels."""
+    """Write the payload of one gradient to `scratch`: the scales, then the packed levels."""
     levels = scratch[: PACK_SIZE // 2].view(np.int32)
     noise = scratch[PACK_SIZE // 2 : _PAYLOAD - SCALE_SCRATCH].view(np.float64)
     partials, payload = (
@@ -103,7 +103,10 @@ def _decode(parameters, scratch, out):
 
 @inlined
 def _round_trip(parameters, g, worker, draw, key, memory, scratch):
-    """Replace each lane of `g` by its decoded payload; the last payload stays in `scratch`."""
+    """Quantize and dequantize each gradient (column) of `g` in place.
+
+    The compressed payload of the last column stays in `scratch`.
+    """
     (dim, lanes), stream = g.shape, encoder_stream(key, worker, draw)
     lane_buffer = scratch[scratch.size - dim :].view(g.dtype)[:dim]
     values = g.reshape(dim) if lanes == 1 else lane_buffer

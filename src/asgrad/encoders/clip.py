@@ -15,7 +15,7 @@ from asgrad.kernels import inlined
 
 @inlined
 def _clip(parameters, g, worker, draw, key, memory, scratch):
-    """Scale each lane of `g` by min(1, c/‖g‖)."""
+    """Scale each gradient (column) of `g` by min(1, c/‖g‖)."""
     for lane in range(g.shape[1]):
         largest = 0.0  # dividing by the largest magnitude keeps the squares from overflowing
         for i in range(g.shape[0]):

@@ -108,7 +108,7 @@ class ChunkedEncoder(Encoder):
 
 @inlined
 def gather_lane(g, lane, values):
-    """Copy a lane of `g` to the contiguous `values`; with one lane, `values` is a view of `g`."""
+    """Copy column `lane` of `g` to `values`, which is a view of `g` if there is one column."""
     if g.shape[1] > 1:
         for i in range(g.shape[0]):
             values[i] = g[i, lane]
@@ -116,7 +116,7 @@ def gather_lane(g, lane, values):
 
 @inlined
 def scatter_lane(g, lane, values):
-    """Copy `values` back to a lane of `g`; inverts `gather_lane`."""
+    """Copy `values` back to column `lane` of `g`; inverts `gather_lane`."""
     if g.shape[1] > 1:
         for i in range(g.shape[0]):
             g[i, lane] = values[i]

@@ -122,7 +122,7 @@ def _reconstruct(parameters, scratch, out):
 
 @inlined
 def _round_trip(parameters, g, worker, draw, key, memory, scratch):
-    """Replace each matrix in each lane by its approximation; P and Q stay in `scratch`."""
+    """Replace each gradient matrix by its low-rank approximation; P and Q stay in `scratch`."""
     (dim, lanes), stream = g.shape, encoder_stream(key, worker, draw)
     lane_buffer = scratch[scratch.size - dim :].view(g.dtype)[:dim]
     values = g.reshape(dim) if lanes == 1 else lane_buffer

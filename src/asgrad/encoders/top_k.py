@@ -93,7 +93,7 @@ def _sparsify_lane(values, k, indices, bits, bins, flags):
 
 @inlined
 def _keep_largest(parameters, g, worker, draw, key, memory, scratch):
-    """Keep the K largest magnitudes in each lane of `g`."""
+    """Keep the K largest magnitudes in each gradient (column) of `g`."""
     dim, lanes = g.shape
     k = n_kept(parameters, dim)
     scratch[0] = -1  # no single index list exists for several lanes

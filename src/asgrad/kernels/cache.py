@@ -32,8 +32,7 @@ class _StampedCacheFile(IndexDataCacheFile):  # type: ignore[misc]
     """Cache files in which the machine code carries the stamp of its sources.
 
     Numba writes the index before the code. In between, or permanently if the process is killed, the
-    new
-    index points to code compiled from the previous sources.
+    new index points to code compiled from the previous sources.
     """
 
     def save(self, key: Any, data: Any) -> None:
@@ -50,10 +49,8 @@ class CodeCache(FunctionCache):  # type: ignore[misc]
     """Numba's disk cache, made safe against damaged files, concurrent writers and stale callees.
 
     Numba updates its index without locking. If two processes compile one function for different
-    types
-    at once, an entry can permanently point to the other's code. Writers therefore take a lock, and
-    for
-    file systems without locks, loading rejects code whose signature does not match.
+    types at once, an entry can permanently point to the other's code. Writers therefore take a
+    lock, and for file systems without locks, loading rejects code whose signature does not match.
 
     The source stamp covers everything that the function calls, in any file.
     """
@@ -77,8 +74,7 @@ class CodeCache(FunctionCache):  # type: ignore[misc]
         """Return the cache key of a signature.
 
         A void function has one key whether or not its return type is declared. Bounds-checked code,
-        which
-        helps users to debug kernels, is cached separately.
+        which helps users to debug kernels, is cached separately.
         """
         arguments, returned = normalize_signature(signature)
         key = arguments if returned in (None, types.none) else signature
@@ -234,8 +230,7 @@ def _private_folder() -> Path | None:
     """Return a temporary folder that only this user can write to, or None.
 
     The name is predictable and cached code is executed, so a folder that is a symbolic link,
-    belongs to
-    another user or is accessible to others is not used.
+    belongs to another user or is accessible to others is not used.
     """
     try:
         folder = Path(tempfile.gettempdir(), f"asgrad-numba-{os.getuid()}")

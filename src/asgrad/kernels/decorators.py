@@ -240,8 +240,7 @@ def noinline(function: Callable) -> HelperKernel:
     """Compile a helper function that is never inlined into the kernels that call it.
 
     Use this for long loops, where the call overhead is negligible. Inlining them at every call site
-    took
-    a third of the replay loop's compile time.
+    took a third of the replay loop's compile time.
     """
     return HelperKernel(function, always_inlined=False)
 
@@ -250,9 +249,8 @@ class HelperKernel(CPUDispatcher):  # type: ignore[misc]
     """A helper function, compiled on demand for the argument types of each call.
 
     Python and kernels call separate versions. The version for kernels omits the Python wrappers,
-    which
-    take most of the compile time, and is specialized on types only, not on constant values. It is
-    cached as part of the calling kernel rather than by itself.
+    which take most of the compile time, and is specialized on types only, not on constant values.
+    It is cached as part of the calling kernel rather than by itself.
     """
 
     def __init__(self, function: Callable, always_inlined: bool):
@@ -264,7 +262,7 @@ class HelperKernel(CPUDispatcher):  # type: ignore[misc]
         self._bare = CPUDispatcher(function, targetoptions=bare, pipeline_class=HelperCompiler)
 
     def get_call_template(self, args: Any, kws: Any) -> Any:
-        """Return the typing template for a call from compiled code, ignoring literal values."""
+        """Return Numba's typing of a call from a kernel, without specializing on constants."""
         _, args = self._compiler.fold_argument_types(args, kws)
         return self._bare.get_call_template([types.unliteral(kind) for kind in args], {})
 
@@ -303,8 +301,8 @@ def jitable(function: Callable) -> Any:
     """Make `function` inlinable in compiled code, while Python callers get the plain function.
 
     This is for parts of a kernel that also runs as plain Python, where they may be passed callbacks
-    that
-    are not compiled. Numba's `register_jitable` would compile it again for each kind of caller.
+    that are not compiled. Numba's `register_jitable` would compile it again for each kind of
+    caller.
     """
     helper: Any = inlined(function)
     function.compiled = helper  # type: ignore[attr-defined]  # Numba's reference is weak

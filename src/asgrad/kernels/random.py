@@ -114,7 +114,7 @@ def job_stream(key, worker, draw):
     worker : int
         Index of the worker.
     draw : int
-        Index of the gradient among those of this worker.
+        Index of the gradient among this worker's gradients.
     """
     return np.int64(mix(np.int64(mix(key, worker)), draw))
 
@@ -123,7 +123,7 @@ def job_stream(key, worker, draw):
 def encoder_stream(key, worker, draw):
     """Return the key of a job's encoder stream, which is independent of its `job_stream`.
 
-    The parameters are those of `job_stream`.
+    `key`, `worker` and `draw` are as in `job_stream`.
     """
     return job_stream(np.int64(mix(key, -2)), worker, draw)  # -2 is never a worker index
 
@@ -213,11 +213,9 @@ def set_normals(key, first, count, out):
     Notes
     -----
     Elements i and i + 32 of each block of 64 are a Box-Muller pair from one 64-bit hash: 31 bits
-    give
-    the radius, so no value exceeds 6.7, one bit its sign, and 32 bits an angle in [−π/2, π/2]. The
-    functions are single-precision minimax polynomials that LLVM can vectorize; their rounding error
-    is
-    irrelevant for noise.
+    give the radius, so no value exceeds 6.7, one bit its sign, and 32 bits an angle in [−π/2, π/2].
+    The functions are single-precision minimax polynomials that LLVM can vectorize; their rounding
+    error is irrelevant for noise.
     """
     half = N_TOGETHER // 2
     state = np.uint64(key) + np.uint64(first // 2) * _GOLDEN

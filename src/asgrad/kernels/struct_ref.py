@@ -74,8 +74,7 @@ class LayoutCache:
     """Caches the native layout of a tuple that is passed to kernels repeatedly.
 
     Building the layout takes a microsecond per ten arrays, and several times longer after a
-    gradient
-    computation has evicted the CPU caches.
+    gradient computation has evicted the CPU caches.
     """
 
     def __init__(self) -> None:
@@ -92,8 +91,7 @@ class LayoutCache:
 def _unbox_struct(kind, argument, c):
     """Unbox a tuple into a bytes object that lives as long as the call or the `LayoutCache`.
 
-    The stack cannot be used: LLVM is told that the fields are invariant, so it must not see the
-    writes.
+    The stack cannot be used: the fields are declared invariant, so LLVM must not see the writes.
     """
     builder, api, first, second = c.builder, c.pyapi, cgutils.intp_t(0), cgutils.intp_t(1)
     is_pair = builder.icmp_unsigned("==", api.get_type(argument), api.get_c_object("PyList_Type"))

@@ -50,8 +50,7 @@ def squared_norm(x: np.ndarray) -> float:
     """Return ‖x‖², accumulated in float64; infinity on overflow.
 
     BLAS is avoided because its threads spin for 0.1 s after a call, which cost two workers on two
-    cores
-    a quarter of their speed.
+    cores a quarter of their speed.
     """
     with np.errstate(over="ignore"):
         return float(np.einsum("i,i", x.ravel(), x.ravel(), dtype=np.float64))
@@ -152,9 +151,8 @@ def exp_nonpositive(x):
     """Return exp(x) for a scalar or SIMD vector x <= 0, with a relative error below 4e-16.
 
     Uses Cody-Waite reduction to |r| <= ln(2)/2 and the Taylor polynomial of degree 12, and builds
-    the
-    power of two in the exponent bits, so LLVM can vectorize it. Below -708 the result is exp(-708),
-    about 3e-308. NaN stays NaN.
+    the power of two in the exponent bits, so LLVM can vectorize it. Below -708 the result is
+    exp(-708), about 3e-308. NaN stays NaN.
     """
     x = maximum(to_float64(x), -708.0)
     # 1.5 * 2**52: rounds to an integer
@@ -178,7 +176,7 @@ def exp_nonpositive(x):
 
 @inlined
 def _is_uniform(scale):
-    """Return True if all lanes have the same scale."""
+    """Return True if all columns (lanes) have the same scale."""
     same = True
     for lane in range(1, scale.size):
         same = same and scale[lane] == scale[0]

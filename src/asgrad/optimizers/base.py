@@ -98,7 +98,7 @@ class Optimizer(HasKernel, ABC):
         return 0
 
     def n_blocks_of(self, dim: int) -> int:
-        """Return the number of state blocks; override this if it depends on the dimension."""
+        """Return the number of state blocks; override this if it depends on the dimension `dim`."""
         return self.n_blocks()
 
 

@@ -25,7 +25,7 @@ from asgrad.optimizers.base import Optimizer, check_weight_decay, momentum_gain
 
 @inlined
 def _sgd(parameters, stepsizes, step, delay, direction, memory, x, x_new):
-    """Set x_new = x − γ d in each lane."""
+    """Set x_new = x − γ d, with one stepsize γ per column."""
     flat_d, flat_x, flat_new = flattened(direction), flattened(x), flattened(x_new)
     for start in range(0, flat_x.size, stepsizes.size):
         tile_d, tile_x, tile_new = flat_d[start:], flat_x[start:], flat_new[start:]

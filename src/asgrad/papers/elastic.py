@@ -293,7 +293,11 @@ class ElasticCNN(ThreadExperiment):
         return self._best_stepsize(runs, threads, recipe) * constant, loss
 
     def _judge_consistency(self, runs: ThreadRuns) -> Verdict:
-        """Check that recipes with a smaller γB reach a lower loss, at the largest thread count."""
+        """Check that recipes whose workers stay closer to the model reach a lower loss.
+
+        The distance is γB, the stepsize times the elastic consistency constant. Only runs with the
+        largest thread count are compared.
+        """
         threads = max(self.threads)
         names = [
             f"top {_percent(share)}{suffix}"

@@ -180,8 +180,7 @@ class Recipe(Parts):
     """A complete training algorithm: a method and its parts.
 
     `simulate`, `replay`, `train` and `compare` accept a recipe, a bare method, or a string of the
-    form
-    METHOD:parameters+PART:parameters+… with the parts in any order.
+    form METHOD:parameters+PART:parameters+… with the parts in any order.
 
     Parameters
     ----------
@@ -229,8 +228,7 @@ class Named(ABC):
     """Base class of predefined recipes, which can be used wherever a method is expected.
 
     A subclass is a frozen dataclass whose fields are its parameters. It sets `name` and `reference`
-    and
-    implements `build`. To add one to asgrad, export it from this package and add a row to
+    and implements `build`. To add one to asgrad, export it from this package and add a row to
     tests/parts.py.
     """
 

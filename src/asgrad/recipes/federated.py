@@ -81,10 +81,8 @@ class FedBuff(Named):
     """FedBuff: each step averages K buffered updates weighted by (1 + τ)^−p; workers never wait.
 
     x_{k+1} = x_k − (γ/K) Σ (1 + τ_j)^−p Δ_j. Here Δ_j = (y_0 − y_Q)/η is the sum of a job's
-    gradients,
-    with y_0 = x_{k−τ_j} and y_{q+1} = y_q − η g(y_q). No weight exceeds 1. The delay τ counts
-    server
-    steps, not arrivals.
+    gradients, with y_0 = x_{k−τ_j} and y_{q+1} = y_q − η g(y_q). No weight exceeds 1. The delay τ
+    counts server steps, not arrivals.
 
     Parameters
     ----------
@@ -102,8 +100,7 @@ class FedBuff(Named):
     References
     ----------
     Nguyen et al., arXiv 2106.06639. Deviations: see `ag.methods.Buffered`. Also, γ multiplies sums
-    of
-    gradients, whereas the paper's server stepsize multiplies y_0 − y_Q, so γ = η η_server.
+    of gradients, whereas the paper's server stepsize multiplies y_0 − y_Q, so γ = η η_server.
     """
 
     size: int = 10
@@ -147,8 +144,7 @@ class FADAS(Named):
     References
     ----------
     Wang et al., arXiv 2407.18365. Deviations: see `ag.optimizers.AMSGrad`. Also, the optimizer
-    receives
-    sums of gradients, whereas the paper's receives y_Q − y_0, which is −η times that sum.
+    receives sums of gradients, whereas the paper's receives y_Q − y_0, which is −η times that sum.
     """
 
     size: int = 10

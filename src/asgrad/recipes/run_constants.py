@@ -12,8 +12,7 @@ class RunConstants(dict[str, float]):
     """A dictionary of run constants, each computed on first access and then cached.
 
     A training run stores the constants that it used in its trace header. A replay starts from
-    those, so
-    it matches the run even if, for example, the concurrency changed later.
+    those, so it matches the run even if, for example, the concurrency changed later.
 
     Parameters
     ----------

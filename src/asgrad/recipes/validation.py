@@ -36,7 +36,7 @@ from asgrad.stepsizes import Stepsize
 _MAX_DIM = 256  # larger models are shrunk, to keep the check at about a millisecond
 _SHRUNK_AXIS = 2  # length of each tensor axis in a shrunk model
 _EXTRA_BLOCKS = 8  # extra memory blocks tried when diagnosing an IndexError
-_EXTRA_ELEMENTS = 1000  # extra parameters and scratch elements tried likewise
+_EXTRA_ELEMENTS = 1000  # extra parameters and scratch elements tried for the same reason
 _UNWRITTEN = 1.2345e67  # sentinel that no kernel would write
 _MIN_STEPSIZES = 64  # minimum length of the stepsize array that an optimizer receives
 
@@ -71,8 +71,7 @@ def check_user_part(part: HasKernel, model: ModelLayout) -> None:
     """Raise if a user-defined part's kernel indexes out of bounds or breaks its contract.
 
     The kernel runs as plain Python for the first steps of a run (see `_contract_violation`). Errors
-    that
-    occur only later, or only with a large model, are not detected.
+    that occur only later, or only with a large model, are not detected.
     """
     if not part.is_own:
         return
@@ -199,8 +198,7 @@ def _contract_violation(part: Any, buffers: _KernelBuffers, model: ModelLayout) 
     """Return the requirement that a kernel violates, or an empty string.
 
     The kernel is called for step 0, then twice for step 1 to check that it is deterministic. In the
-    last
-    call, an optimizer's x_new is the same array as x, as in a run.
+    last call, an optimizer's x_new is the same array as x, as in a run.
     """
     kernel, last = type(part).kernel, np.int64(model.n_workers - 1)
     function = getattr(kernel, "py_func", kernel)

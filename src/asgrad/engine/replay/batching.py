@@ -1,4 +1,8 @@
-"""Run the lanes of a replay in batches, evaluate their models and detect divergence."""
+"""Batched execution of a replay, with model evaluation and divergence detection.
+
+A *lane* is one (stepsize, seed) pair. The lanes of a batch are computed together, along the last
+axis of each array.
+"""
 
 from __future__ import annotations
 
@@ -152,7 +156,7 @@ class ReplayTask:
 
 
 class LaneResults(NamedTuple):
-    """The results of one batch of lanes."""
+    """The results of one batch of lanes, that is, of (stepsize, seed) pairs."""
 
     metrics: np.ndarray
     """f, ‖∇f‖², accuracy and test loss, float64 of shape (n_evaluations, 4, n_lanes)."""
@@ -251,7 +255,10 @@ class _LaneBatch:
             self.blocks = _with_snapshots(task, remaining, n_requested - ended.size)
 
     def done(self, step: int) -> LaneResults:
-        """Return the results without the padding lanes, after the loop has ended at `step`."""
+        """Return the metrics, final model and status of each (stepsize, seed) pair in the batch.
+
+        `step` is the step at which the loop ended. Lanes that only pad the batch are omitted.
+        """
         task, n_lanes, alive = self._task, self._n_lanes, self.alive
         n_evaluations, models = task.plan.evaluated.size, self._models
         distances = (

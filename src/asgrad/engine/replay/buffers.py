@@ -1,6 +1,6 @@
 """The arrays of a replay (models, directions, gradient table) and their memory estimate.
 
-A block is one model-sized array of shape (dim, n_lanes).
+A block is one model-sized array of shape (dim, n_lanes). A lane is one (stepsize, seed) pair.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import DTypeLike
 
 from asgrad._utils.registry import label
-from asgrad.encoders.base import n_state_blocks, get_local_drift
+from asgrad.encoders.base import get_local_drift, n_state_blocks
 from asgrad.engine.replay.diagnostics import MODEL, N_MEASURED, NOISE
 from asgrad.engine.replay.fused_step import allocate_sums
 from asgrad.kernels.simd import SIMD_WIDTH
@@ -216,7 +216,7 @@ def _count_local_blocks(parts: Parts, several: bool) -> int:
 
 
 def _count_virtual_blocks(parts: Parts, n_entries: int) -> int:
-    """Return the number of blocks needed to track x̃."""
+    """Return the number of model-sized arrays needed to track the virtual iterate x̃."""
     if not has_virtual_iterate(parts):
         return 0
     if parts.encoder is None:

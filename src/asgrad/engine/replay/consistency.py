@@ -81,7 +81,7 @@ def _momentum_step(plan, rules, buffers, step, row, d):
 
 @inlined
 def _scheduled_momentum_step(plan, rules, buffers, step, row, d):
-    """Take a momentum step, measure views and update the stored x̃."""
+    """Take a momentum step, measure views and update the stored virtual iterate x̃."""
     m, x_new = buffers.optimizer_memory[0], buffers.models[plan.slot[step + 1]]
     _measure_step(plan, rules, buffers, step, rules.reach, d, x_new, m, buffers.virtual[0])
     _record_max(buffers, GAP, MODEL, step)
@@ -166,7 +166,11 @@ def _is_single_gradient(plan, rules, buffers, step):
 
 @inlined
 def _move_virtual(plan, rules, buffers, step, scale, d):
-    """Update x̃ −= γ · scale · d, and measure the step's views and the model against x̃."""
+    """Move the virtual iterate along the direction `d`: x̃ −= γ · scale · d.
+
+    Also records the distances from x̃ of the model and of the step's views (the models at which its
+    gradients were computed).
+    """
     _measure_step(plan, rules, buffers, step, scale, d, None, None, buffers.virtual[0])
     _record_max(buffers, GAP, MODEL, step)
 
@@ -286,7 +290,7 @@ def _record_max(buffers, which, kind, step):
 
 @jitable
 def open_virtual_entry(plan, buffers, row):
-    """Reweight or empty an entry of x̃'s table; must be called before `_open_entry`."""
+    """Reweight or empty an entry of the virtual iterate's gradient table, before `_open_entry`."""
     entry, table = plan.entry[row], buffers.virtual[VIRTUAL_TABLE:]
     buffers.shares[0] = plan.keeps[row] * plan.weight[row] - buffers.table_weights[entry]
     add_scaled(table[0], buffers.shares[:1], table[1 + entry])
@@ -296,7 +300,11 @@ def open_virtual_entry(plan, buffers, row):
 
 @inlined
 def _add_virtual_table(rules, buffers, step):
-    """Add the weighted sum of x̃'s table to the vector by which x̃ moves."""
+    """Add the weighted sum of the stored gradients to the virtual iterate's next direction.
+
+    The virtual iterate has a separate gradient table. Its sum is recomputed from the entries every
+    `rules.refresh` steps.
+    """
     table, shares = buffers.virtual[VIRTUAL_TABLE:], buffers.shares
     if step % rules.refresh == 0:
         set_zero(table[0])

@@ -12,7 +12,7 @@ from asgrad.errors import pluralize
 
 
 class Status(StrEnum):
-    """Final status of a lane."""
+    """Final status of the replay of one (stepsize, seed) pair."""
 
     FINISHED = "finished"
     DIVERGED = "diverged"

@@ -74,7 +74,7 @@ def _join_last(state, slot, entry):
 
 @inlined
 def hold_job(state, record, training, slot, entry):
-    """Append an arrived job to a table entry."""
+    """Append an arrived job to an entry of the gradient table."""
     slots, entries = state.slots, state.entries
     if training:
         emit_action(state, _HELD, slot, entry, 0.0, entries[entry]["used"])
@@ -146,7 +146,7 @@ def weigh_entry(state, record, training, entry, weight):
 
 @inlined
 def clear_entry(state, record, training, entry):
-    """Empty a table entry, dropping the jobs that never entered a step."""
+    """Empty an entry of the gradient table, dropping the jobs that never entered a step."""
     slots, entries = state.slots, state.entries
     weigh_entry(state, record, training, entry, 0.0)
     slot = entries[entry]["head"]
@@ -231,7 +231,10 @@ def _emit_entry(state, entry):
 
 @inlined
 def _finish_entry(state, entry):
-    """Mark the gradients of an entry that the current step used for the first time as applied."""
+    """Mark stored gradients as applied if the current step is the first to use them.
+
+    Only the gradients in `entry` of the gradient table are considered.
+    """
     slots, step = state.slots, state.counts[0]["steps"]
     slot = state.entries[entry]["head"]
     while slot >= 0 and state.entries[entry]["weight"] != 0:

@@ -76,9 +76,9 @@ def make_gossip_tables(
 ) -> Tables:
     """Return the trace tables of the completed steps and the jobs that started before the end."""
     n_steps, end = record.step_times.size, record.end_time
-    begun = np.flatnonzero(_has_begun(record.work, n_steps, end))
-    begun = begun[np.argsort(record.work.started[begun], kind="stable")]
-    columns = (column[begun] for column in record.work)
+    indices = np.flatnonzero(_has_started(record.work, n_steps, end))
+    indices = indices[np.argsort(record.work.started[indices], kind="stable")]
+    columns = (column[indices] for column in record.work)
     worker, started, ended, done, draw, read_step, step, lost_at = columns
     lost = lost_at <= end
     used = (step < n_steps) & np.isinf(lost_at)
@@ -112,12 +112,12 @@ def make_gossip_tables(
     return Tables(jobs, contributions, record.step_times, absences, record.mixings)
 
 
-def _has_begun(work: GossipJobs, n_steps: int, end: float) -> np.ndarray:
+def _has_started(work: GossipJobs, n_steps: int, end: float) -> np.ndarray:
     """Return a mask of the jobs that started by `end`, with at most one per worker at `end`."""
-    begun = (work.step < n_steps) & np.isfinite(work.started) | (work.started < end)
-    last = np.flatnonzero(~begun & (work.started <= latest_tied(np.array([end]))))
-    begun[last[np.unique(work.worker[last], return_index=True)[1]]] = True
-    return begun
+    mask = (work.step < n_steps) & np.isfinite(work.started) | (work.started < end)
+    last = np.flatnonzero(~mask & (work.started <= latest_tied(np.array([end]))))
+    mask[last[np.unique(work.worker[last], return_index=True)[1]]] = True
+    return mask
 
 
 def round_step_times(done: np.ndarray, turns: int) -> np.ndarray:
@@ -138,9 +138,9 @@ def record_rounds(
     """
     n, turns = network.n_nodes, method.turns(bound)
     rounds = np.repeat(np.arange(round_times.shape[1]), n)
-    lost, gone = np.full(round_times.shape[1:], np.inf), MissedSteps.empty()
+    lost, missed = np.full(round_times.shape[1:], np.inf), MissedSteps.empty()
     if len(round_times) > 3:
-        lost, gone = (
+        lost, missed = (
             round_times[3],
             _find_missed_steps(method, round_times[0], round_times[3], turns),
         )
@@ -159,8 +159,8 @@ def record_rounds(
         step_times=np.minimum(step_times, end),
         end_time=end,
         stopped_by=stopped_by,
-        mixings=make_mixings(method, bound, network, step_times.size, gone),
-        gone=gone,
+        mixings=make_mixings(method, bound, network, step_times.size, missed),
+        gone=missed,
     )
 
 

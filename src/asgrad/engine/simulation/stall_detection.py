@@ -80,16 +80,16 @@ class StallDetector:
                 f"events took 0 seconds; {hint}."
             )
         steps, jobs, _ = self._limited
-        lacking = ["no step was taken"] * steps + ["no gradient arrived"] * jobs
+        symptoms = ["no step was taken"] * steps + ["no gradient arrived"] * jobs
         raise AsgradError(
-            f"{self._caller}: the run makes no progress: {' and '.join(lacking)} from "
+            f"{self._caller}: the run makes no progress: {' and '.join(symptoms)} from "
             f"{self._reached[2]:g} to {now:g} s, in {n_events} events (arrivals, alarms and "
             "outages); check what the method is waiting for, or also set until_time."
         )
 
 
 def warn_of_empty_steps(method: AnyMethod, n_steps: int, n_arrived: int) -> None:
-    """Warn if a run took several steps on alarms alone; a single empty step can be chance."""
+    """Warn if a run took several steps but no gradient arrived; one empty step is tolerated."""
     if n_steps > 1 and n_arrived == 0:
         warn(
             f"{method.label}: no gradient arrived in {n_steps} steps, so the model was not "

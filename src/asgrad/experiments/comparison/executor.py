@@ -45,14 +45,14 @@ def simulate_traces(plan: ComparisonPlan, force: bool) -> dict[Key, Trace]:
 
 
 def first_scenario_traces(traces: Mapping[Key, Trace]) -> dict[tuple[str, int], Trace]:
-    """Return those of `traces` that belong to the first scenario, by method and seed."""
+    """Return the traces of the first scenario, by method and seed."""
     first = next(iter(traces)).panel
     return {(key.method, key.seed): trace for key, trace in traces.items() if key.panel == first}
 
 
 @dataclass
 class _SharedReplay:
-    """The prepared replay that all pieces of one trace share; freed after the last piece."""
+    """The prepared replay of one trace, shared by all its stepsizes and freed after the last."""
 
     n_left: int
     prepared: Prepared | None = None
@@ -237,7 +237,7 @@ class ReplayPool:
         return dataclasses.replace(result, steps=steps, times=times, **repeated)
 
     def _store(self, key: Key, result: Result) -> None:
-        """Save a finished piece and add it to `results`."""
+        """Save the replay of one trace at some stepsizes and add it to `results`."""
         self._shared[key].n_left -= 1
         if self._shared[key].n_left == 0:
             del self._shared[key]
@@ -246,12 +246,15 @@ class ReplayPool:
         self._add(key, result)
 
     def _add(self, key: Key, result: Result) -> None:
-        """Merge new lanes into `results`."""
+        """Merge the results of additional stepsizes into `results`."""
         parts = [self.results[key], result] if key in self.results else [result]
         self.results[key] = join_lanes(parts)
 
     def _cost(self, key: Key, stepsizes: np.ndarray) -> float:
-        """Estimate the cost of a piece in gradients; an evaluation counts as 20."""
+        """Estimate the cost of replaying one trace at `stepsizes`, in gradient computations.
+
+        One evaluation of the model counts as 20 gradients.
+        """
         trace = self.traces[key]
         return float(
             stepsizes.size * (trace.contributions.job.size + 20 * self.horizon.evaluations)
