@@ -116,10 +116,10 @@ def top(k: int) -> Callable:
     """Return an encoder that keeps the k largest magnitudes."""
 
     def encode(v: np.ndarray) -> np.ndarray:
-        kept = np.zeros_like(v)
+        sparse = np.zeros_like(v)
         largest = np.argsort(-np.abs(v), kind="stable")[:k]
-        kept[largest] = v[largest]
-        return kept
+        sparse[largest] = v[largest]
+        return sparse
 
     return encode
 

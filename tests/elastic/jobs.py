@@ -16,7 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import asgrad as ag
 
-if "pytest" not in sys.modules:  # which has filters of its own, for all tests
+if "pytest" not in sys.modules:  # pytest sets the filters for all tests
     warnings.simplefilter("error")
 
 

@@ -33,16 +33,16 @@ def trained():
 
 def test_beta_one_matches_ddp_bitwise(trained):
     """Only in process 0: with DDP, the others' running statistics see one more local batch."""
-    for ours, theirs in trained[0][0]:
-        assert len(ours) >= 6
-        assert all(map(np.array_equal, ours, theirs))
+    for actual, expected in trained[0][0]:
+        assert len(actual) >= 6
+        assert all(map(np.array_equal, actual, expected))
 
 
 def test_processes_finish_with_same_model(trained):
     one, other = (both[1].copy() for both in trained)
     assert all(map(np.array_equal, one.pop()[0], other.pop()[0]))
-    for (ours, result), (theirs, _) in zip(one, other, strict=True):
-        assert all(map(np.array_equal, ours, theirs))
+    for (actual, result), (expected, _) in zip(one, other, strict=True):
+        assert all(map(np.array_equal, actual, expected))
         assert (result.late[:, 0] > 0).any()  # process 1 sleeps between its layers
         consistency = result.consistency
         assert 0 < consistency.measured <= consistency.bound * (1 + 1e-3)
@@ -61,9 +61,9 @@ def test_processes_finish_with_same_model(trained):
     ],
 )
 def test_lost_process_raises(refused, how, text):
-    begun = time.monotonic()
+    start = time.monotonic()
     assert text in refused(lambda: ag.elastic.launch(jobs.lose_a_process, 2, how))
-    assert time.monotonic() - begun < 500
+    assert time.monotonic() - start < 500
 
 
 def test_child_blocks_sigint_and_exits_with_parent():

@@ -239,18 +239,18 @@ class Fades(torch.optim.SGD):
 def test_substituted_step_is_undone_bitwise(late, make):
     """With one process, the local gradient equals the average."""
     late(1, 1, 0)
-    ours, plain = three_layers(), three_layers()
-    optimizer, other = make(ours.parameters()), make(plain.parameters())
-    scheduler = ag.elastic.Scheduler(ours, optimizer, "variance-bounded")
+    actual, plain = three_layers(), three_layers()
+    optimizer, other = make(actual.parameters()), make(plain.parameters())
+    scheduler = ag.elastic.Scheduler(actual, optimizer, "variance-bounded")
     for step in range(12):
-        for module, each in ((ours, optimizer), (plain, other)):
+        for module, each in ((actual, optimizer), (plain, other)):
             each.zero_grad()
             backward(module, step)
             each.step()
     record = scheduler.finish()
     assert record.late[1:].min() == pytest.approx(2 / 3)
     assert not record.apart.any()
-    assert np.array_equal(vector(ours), vector(plain))
+    assert np.array_equal(vector(actual), vector(plain))
     # Adam's first step is 1 in every coordinate, however near to each other two gradients are.
     is_linear = isinstance(optimizer, torch.optim.SGD)
     assert (record.consistency.bound < np.inf) == is_linear
@@ -407,21 +407,21 @@ def test_model_can_be_saved_after_failure(late, refused, monkeypatch):
 
 def test_substituted_step_is_undone_after_failure(late, refused, monkeypatch):
     """Two steps have arrived; the third used the local gradient."""
-    kept = trained("norm-bounded:beta=1", 2, lr=0.1, momentum=0.9)
-    kept[2].finish()
+    baseline = trained("norm-bounded:beta=1", 2, lr=0.1, momentum=0.9)
+    baseline[2].finish()
     late(1, 1, 1)
     module, optimizer, _ = trained("variance-bounded", 3, lr=0.1, momentum=0.9)
     module(batch(3)[0])
-    assert (vector(module) != vector(kept[0])).any()
+    assert (vector(module) != vector(baseline[0])).any()
 
     def lost(*reported):
         raise ag.AsgradError("Scheduler: process 0 waited in vain.")
 
     monkeypatch.setattr(GlooGroup, "wait_for", lost)
     refused(module.state_dict)
-    assert np.array_equal(vector(module), vector(kept[0]))
-    for ours, theirs in zip(optimizer.state.values(), kept[1].state.values(), strict=True):
-        assert torch.equal(ours["momentum_buffer"], theirs["momentum_buffer"])
+    assert np.array_equal(vector(module), vector(baseline[0]))
+    for actual, expected in zip(optimizer.state.values(), baseline[1].state.values(), strict=True):
+        assert torch.equal(actual["momentum_buffer"], expected["momentum_buffer"])
 
 
 def test_invalid_usage_raises(refused):
@@ -583,9 +583,9 @@ def test_second_optimizer_warns(steps_the_rest, monkeypatch, recwarn):
         optimizer.step()
         if steps_the_rest:
             other.step()
-    said = [str(each.message) for each in recwarn]
-    assert len(said) == steps_the_rest
-    assert all("0.weight changes but is not in the optimizer" in text for text in said)
+    messages = [str(each.message) for each in recwarn]
+    assert len(messages) == steps_the_rest
+    assert all("0.weight changes but is not in the optimizer" in text for text in messages)
 
 
 def test_second_finish_raises(refused):

@@ -44,8 +44,8 @@ def test_norm_bounded_by_hand():
         g = (−3, −1) and (−1, −3): B's arrival is 1/4 of the first norm, 3/4 of the second. So
         worker 0 waits for A, 4 s, and worker 1 for B, 2 s.  x_1 = (1, 1).
     Step 1: worker 0 from 8 to 12 s at (1, 1), worker 1 from 6 to 10 s at (0, 1), (1, 0)/γ away.
-        g = (−2, 0) and (−1, −2). B leaves at 11 and arrives at 14, A at 16. Worker 0 has nothing to
-        go on with at 14, and waits until 16, 4 s; worker 1 until 14, 4 s.  x_2 = (1.75, 1.5).
+        g = (−2, 0) and (−1, −2). B leaves at 11 and arrives at 14, A at 16. Worker 0 cannot
+        continue at 14, and waits until 16, 4 s; worker 1 until 14, 4 s.  x_2 = (1.75, 1.5).
     Step 2: worker 0 from 16 at x_2, worker 1 from 14 at (1, 1.5), (0.75, 0)/γ away.
         g = (−1.25, 0.5) and (0, −1.5). B leaves at 19 and arrives at 22, A at 24.
         x_3 = (2.0625, 1.75).
@@ -64,14 +64,14 @@ def test_norm_bounded_by_hand():
 
 
 def test_variance_bounded_by_hand():
-    """As above, but nobody waits: the missing averages are replaced by one's own gradient.
+    """As above, but no worker waits: each replaces missing averages by its local gradient.
 
-    Step 0 ends at 4 s, when nothing has arrived: x_1 = (1, 1), the workers go on at γ b_i, which is
+    Step 0 ends at 4 s, when nothing has arrived: x_1 = (1, 1), the workers resume at γ b_i, that is
         (1.5, 0.5) and (0.5, 1.5), from 4 to 8 s.
     Step 1: g = (−1.5, −0.5) and (−0.5, −1.5), so x_2 = (1.5, 1.5). B has left at 8, as soon as A of
         step 0 had arrived, and arrives at 11, A at 13.
-    Step 2, from 8 s: the guesses of step 0 are corrected, since all of it is there; what is missing
-        is step 1. Views x_1 − γ g_i = (1.75, 1.25) and (1.25, 1.75).
+    Step 2, from 8 s: the guesses of step 0 are corrected, since all its layers have arrived; step 1
+        is missing. Views x_1 − γ g_i = (1.75, 1.25) and (1.25, 1.75).
         g = (−1.25, 0.25) and (0.25, −1.25), x_3 = (1.75, 1.75). B arrives at 16, A at 18.
     """
     result = schedule(PULLED, 0.5, VarianceBounded(), layers=BY_HAND, steps=3, evaluations=3)
@@ -183,9 +183,9 @@ def test_promise_matches_formula():
 
 
 def test_variance_bounded_within_three_sigma():
-    """E‖x − v‖² ≤ (3σγ)² with the σ that the noise has, for γ ≤ 1/(6L); nobody waits.
+    """E‖x − v‖² ≤ (3σγ)² with the true σ of the noise, for γ ≤ 1/(6L); no worker waits.
 
-    Where all is late it is near (1 − 1/n) σ²: a worker's own noise against the mean's.
+    If all layers are late, it is near (1 − 1/n) σ², the variance of local minus mean noise.
     """
     problem = ag.problems.Tridiagonal(20, n_workers=4, noise=0.5)
     deviation = 0.5 * math.sqrt(20)

@@ -124,8 +124,8 @@ def test_faults_after_compression():
         compressed = np.zeros((2, 5))
         for i in range(2):
             a = errors[i] + problem.gradient(x, i, t, key=stream_key(3, Purpose.GRADIENT))
-            kept = np.argsort(-abs(a))[:2]
-            compressed[i, kept] = a[kept]
+            largest = np.argsort(-abs(a))[:2]
+            compressed[i, largest] = a[largest]
             errors[i] = a - compressed[i]
         x, late = x - GAMMA * late, compressed.mean(axis=0)
     result = ag.replay(trace, problem, GAMMA, evaluations=0)

@@ -106,12 +106,12 @@ def test_rand_k_samples_uniformly():
 def test_rand_k_shares_indices_and_scales(dtype):
     g = gradients("normal", 12, dtype)
     actual = encoded(RandK(k=3), g)
-    kept = actual[:, 0] != 0
-    assert kept.sum() == 3
-    np.testing.assert_array_equal(actual[kept], g[kept] * dtype(4))
-    assert not actual[~kept].any()
+    selected = actual[:, 0] != 0
+    assert selected.sum() == 3
+    np.testing.assert_array_equal(actual[selected], g[selected] * dtype(4))
+    assert not actual[~selected].any()
     for plain in (RandK(k=3, unbiased=False), RandK(k=3, feedback=True)):
-        np.testing.assert_array_equal(encoded(plain, g)[kept], g[kept])
+        np.testing.assert_array_equal(encoded(plain, g)[selected], g[selected])
 
 
 def test_rand_k_mean_and_variance():
@@ -197,8 +197,8 @@ def test_payload_is_padded_to_k(first):
     """K = 900 of 9001 values, but only about 75 are nonzero."""
     encoder, g = TopK(share=0.1), np.zeros((9001, 1))
     g[0], g[100:7600:100] = first, 1.0
-    kept, scratch = g.copy(), np.zeros(encoder.n_scratch(9001), np.int64)
-    TopK.kernel(encoder.parameters(), kept, 0, 0, 0, np.zeros((0, 9001, 1)), scratch)
-    payload = encoder.pack(kept, scratch)
+    compressed, scratch = g.copy(), np.zeros(encoder.n_scratch(9001), np.int64)
+    TopK.kernel(encoder.parameters(), compressed, 0, 0, 0, np.zeros((0, 9001, 1)), scratch)
+    payload = encoder.pack(compressed, scratch)
     assert len(payload) == encoder.n_bytes(9001, 8) == 900 * 12
     assert np.array_equal(encoder.unpack(payload, 9001, "float64"), g)

@@ -175,17 +175,17 @@ def test_laws(text, tmp_path):
     assert_array_equal(ag.simulate(text, OUTAGES, until_time=end, **options).step_times,
                        trace.step_times)  # fmt: skip
     with_server = ag.simulate("pure", OUTAGES, until_time=end, **options)
-    for mine, theirs in zip(trace.absences, with_server.absences, strict=True):
-        assert_array_equal(mine, theirs)
+    for actual, expected in zip(trace.absences, with_server.absences, strict=True):
+        assert_array_equal(actual, expected)
     longer = ag.simulate(text, OUTAGES, steps=60, **options)
     assert_array_equal(mean_models(longer)[:21], mean_models(trace))
     lanes = ag.replay(trace, PROBLEM, [0.05, GAMMA]).models[:, 1]
     assert_array_equal(lanes, ag.replay(trace, PROBLEM, GAMMA).models[:, 0])
     jobs, absences = trace.jobs, trace.absences
     for worker in range(N):
-        mine = jobs.worker == worker
-        start = jobs.start_time[mine]
-        stop = np.fmin(jobs.finish_time, jobs.arrival_time)[mine]
+        actual = jobs.worker == worker
+        start = jobs.start_time[actual]
+        stop = np.fmin(jobs.finish_time, jobs.arrival_time)[actual]
         assert (start[1:] >= stop[:-1]).all()
         for begin, back in zip(*(x[absences.worker == worker] for x in absences[1:]), strict=True):
             computes = (start < np.nan_to_num(back, nan=end)) & (stop > begin) & (stop > start)

@@ -176,9 +176,9 @@ def check_trace(case: Case, folder: Path) -> None:
     # Jobs in flight, counted after all events with the same timestamp.
     timestamps = np.unique(np.append(jobs.assign_time, jobs.arrival_time))
     timestamps = timestamps[np.isfinite(timestamps) & (timestamps <= trace.header.end_time)]
-    begun = np.searchsorted(np.sort(jobs.assign_time), timestamps, side="right")
+    n_assigned = np.searchsorted(np.sort(jobs.assign_time), timestamps, side="right")
     over = np.searchsorted(np.sort(jobs.arrival_time), timestamps, side="right")
-    assert trace.summary.tau_c == (begun - over).max(initial=0)
+    assert trace.summary.tau_c == (n_assigned - over).max(initial=0)
 
     abandoned = np.isin(jobs.fate, (JobStatus.CANCELLED, JobStatus.LOST))
     limits, arrived = case.limits, ~np.isnan(jobs.arrival_time) & ~abandoned

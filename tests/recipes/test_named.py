@@ -149,8 +149,7 @@ def test_fedbuff_matches_hand_computed_run():
     """K = 2, weights 1/(1 + τ), γ = η = ½.
 
     Worker 0 takes two local steps of 1 s each and delivers x + x/2. Worker 1 takes one step of 3 s
-    and
-    delivers x.
+    and delivers x.
 
     t=2  w0 j0 buffered, w0→j2 at x_0
     t=3  w1 j1 step 0: x_1 = 8 − ½ (12 + 8)/2 = 3, w1→j3 at x_1

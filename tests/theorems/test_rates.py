@@ -25,8 +25,8 @@ A = 0.01
 
 @pytest.fixture(scope="module")
 def summary():
-    found = ag.simulate("pure", "linear", n_workers=4, steps=10, record=False)
-    return replace(found, tau_max=9, tau_c=4)
+    summary = ag.simulate("pure", "linear", n_workers=4, steps=10, record=False)
+    return replace(summary, tau_max=9, tau_c=4)
 
 
 @pytest.mark.parametrize(
@@ -81,10 +81,10 @@ def test_pure_with_bounded_gradients(summary):
     symbols = methods.Pure()._symbols(CONSTANTS, 600, summary)
     table = methods.Pure.theorems[2]
     drift = (3 / (4 * 16 * 25 * 600)) ** (1 / 3)
-    found = [term.value for term in table.tuned(symbols).terms]
-    assert found == pytest.approx([1 / 240, sqrt(3 / 10800), drift])
-    found = [term.value for term in table.bound(symbols).terms]
-    assert found == pytest.approx([A * 4, sqrt(A * 9), 0.2 ** (2 / 3), 4])
+    actual = [term.value for term in table.tuned(symbols).terms]
+    assert actual == pytest.approx([1 / 240, sqrt(3 / 10800), drift])
+    actual = [term.value for term in table.bound(symbols).terms]
+    assert actual == pytest.approx([A * 4, sqrt(A * 9), 0.2 ** (2 / 3), 4])
 
 
 def test_random_assignment_on_non_iid_data(summary):
@@ -98,8 +98,8 @@ def test_random_assignment_on_non_iid_data(summary):
         run = replace(summary, worker_delays=np.array([1.0, 2.0, 3.0, 7.0]))
         theorem = method.theorems[2]
         bound = theorem.bound(method._symbols(known, 600, run), 1 / 200)
-        found = {term.name: term.value for term in bound.terms}
-        assert found == pytest.approx(
+        actual = {term.name: term.value for term in bound.terms}
+        assert actual == pytest.approx(
             {
                 "speed": 12 / 3,
                 "noise": 0.02 * 301 / 300 * 10 / 2,
@@ -178,9 +178,9 @@ def test_ringmaster_matches_birch_sgd_bound(max_delay, n_steps, summary):
     a = 2 * 3 / n_steps
     birch = 4 * max_delay * a + sqrt(8 * a * 9)
     many = replace(summary, tau_c=1000)  # at low concurrency our bound is tighter than Birch SGD's
-    found = methods.Ringmaster(max_delay=max_delay).rate(ALIKE, n_steps, many)
-    assert found.holds
-    assert 0.3 * birch < float(found) < 1.25 * birch
+    bound = methods.Ringmaster(max_delay=max_delay).rate(ALIKE, n_steps, many)
+    assert bound.holds
+    assert 0.3 * birch < float(bound) < 1.25 * birch
 
 
 @pytest.mark.parametrize("max_delay", [1, 2, 7, 50])
@@ -195,9 +195,9 @@ def test_stepsizes_for_target_accuracy(max_delay, accuracy, summary):
         (methods.Rennala(batch=max_delay), min(1 / 2, accuracy * max_delay / 36)),
     ):
         n_steps = int(12 / (stepsize * accuracy)) + 1
-        found = method.rate(ALIKE, n_steps, many, stepsize)
-        assert found.holds
-        assert found.value <= accuracy * (1 + 1e-12)
+        bound = method.rate(ALIKE, n_steps, many, stepsize)
+        assert bound.holds
+        assert bound.value <= accuracy * (1 + 1e-12)
 
 
 def test_steps_to_accuracy(summary):
@@ -214,15 +214,15 @@ def test_stepsize_is_zero_at_minimum(summary):
     assert there.gap == 0
     for holder in (methods.Sync(), stepsizes.Koloskova()):
         assert float(holder.theory_stepsize(there, 100, summary)) == 0
-        found = holder.rate(there, 100, summary)
-        assert found.holds
-        assert found.value == 0
+        bound = holder.rate(there, 100, summary)
+        assert bound.holds
+        assert bound.value == 0
         assert holder.steps_to(1e-9, there, summary) == 1
 
 
 def test_tightest_theorem_is_chosen(summary):
-    alike = methods.Pure().rate(ALIKE, 600, summary)
-    assert not alike.theorem.up_to_constants
+    homogeneous = methods.Pure().rate(ALIKE, 600, summary)
+    assert not homogeneous.theorem.up_to_constants
     apart = methods.Pure().rate(CONSTANTS, 600, summary)
     assert apart.theorem.up_to_constants
     assert apart.dominant.name == "heterogeneity"

@@ -62,19 +62,21 @@ def least_slack(seeds: range) -> dict[str, float]:
             tried = theory.certify(trace, problem, 1e-9, constants=known)
             stepsizes |= {rate.own_stepsize for rate in tried.rates}
         for stepsize in stepsizes:
-            found = theory.certify(trace, problem, stepsize, constants=constants, seeds=noises)
-            assert not found.violated, (seed, stepsize, str(found))
-            for rate in found.rates:
+            certificate = theory.certify(
+                trace, problem, stepsize, constants=constants, seeds=noises
+            )
+            assert not certificate.violated, (seed, stepsize, str(certificate))
+            for rate in certificate.rates:
                 if rate.holds and not rate.theorem.up_to_constants:
                     source = rate.theorem.source
-                    least[source] = min(least[source], found.slack(rate))
+                    least[source] = min(least[source], certificate.slack(rate))
     return dict(least)
 
 
 def test_bounds_hold_on_random_runs():
-    found = least_slack(range(len(METHODS)))
-    assert {ARRIVALS.source, ASSIGNMENTS.source} < found.keys()
-    assert sum("constants from docs" in source for source in found) == 7
+    actual = least_slack(range(len(METHODS)))
+    assert {ARRIVALS.source, ASSIGNMENTS.source} < actual.keys()
+    assert sum("constants from docs" in source for source in actual) == 7
 
 
 def test_bound_below_rounding_error_is_not_violated():
@@ -93,18 +95,18 @@ def test_certificate_matches_hand_calculation():
     """f = x²/2, one worker, γ = 1/2, x_0 = 1: x_t = 2⁻ᵗ, ‖∇f‖² = 4⁻ᵗ, of three steps 21/16/3."""
     problem = ag.problems.LeastSquares([[1.0]], [0.0], n_workers=1, x0="ones")
     trace = ag.simulate("pure", "fixed", n_workers=1, steps=3)
-    found = theory.certify(trace, problem, 0.5)
-    assert found.measured == pytest.approx(21 / 48)
-    assert np.isnan(found.error)
-    best = found.rates[0]  # F0 = 1/2: 2F0/(γT) = 2/3
+    certificate = theory.certify(trace, problem, 0.5)
+    assert certificate.measured == pytest.approx(21 / 48)
+    assert np.isnan(certificate.error)
+    best = certificate.rates[0]  # F0 = 1/2: 2F0/(γT) = 2/3
     assert best.value == pytest.approx(2 / 3)
-    assert found.slack(best) == pytest.approx(32 / 21)
-    assert not found.violated
-    assert found.rates[1].value == pytest.approx(2 / 3)  # views are the model
-    assert {rate.holds for rate in found.rates[2:]} == {False}  # 6Lγ = 3
-    said = str(found)
-    assert "FAILS: 6 L γ ≤ 1 (3 <= 1)" in said
-    assert "over 3 of 3 steps" in said
+    assert certificate.slack(best) == pytest.approx(32 / 21)
+    assert not certificate.violated
+    assert certificate.rates[1].value == pytest.approx(2 / 3)  # views are the model
+    assert {rate.holds for rate in certificate.rates[2:]} == {False}  # 6Lγ = 3
+    text = str(certificate)
+    assert "FAILS: 6 L γ ≤ 1 (3 <= 1)" in text
+    assert "over 3 of 3 steps" in text
 
 
 def test_first_model_of_long_run_has_weight_of_one_step():
@@ -112,11 +114,11 @@ def test_first_model_of_long_run_has_weight_of_one_step():
     problem = ag.problems.LeastSquares([[1.0]], [0.0], n_workers=1, x0="ones")
     trace = ag.simulate("sync", "fixed", n_workers=1, steps=3000)
     known = theory.estimate_constants(problem).replace(f_star=0)
-    found = theory.certify(trace, problem, 1.0, constants=known)
-    assert found.n_evaluated <= 1000
-    assert found.measured == pytest.approx(1 / 3000)
-    assert found.rates[0].value == pytest.approx(1 / 3000)
-    assert not found.violated
+    certificate = theory.certify(trace, problem, 1.0, constants=known)
+    assert certificate.n_evaluated <= 1000
+    assert certificate.measured == pytest.approx(1 / 3000)
+    assert certificate.rates[0].value == pytest.approx(1 / 3000)
+    assert not certificate.violated
 
 
 @pytest.mark.parametrize("n_steps", [1, 2, 99, 101, 10**6])
@@ -136,9 +138,9 @@ def test_no_guarantee_after_permanent_outage(method):
     problem = ag.problems.Quadratic([1.0, 0.3], n_workers=4, heterogeneity=3, x0="normal")
     for times, is_there in (("linear", True), ("linear+away:workers=1,begins=10", False)):
         trace = ag.simulate(method, times, n_workers=4, steps=3000)
-        found = theory.certify(trace, problem, 0.003, along=False)
-        assert any(rate.holds for rate in found.rates) == is_there
-        assert not found.violated
+        certificate = theory.certify(trace, problem, 0.003, along=False)
+        assert any(rate.holds for rate in certificate.rates) == is_there
+        assert not certificate.violated
 
 
 def test_adaptive_stepsize_weights_the_iterates():
@@ -150,11 +152,11 @@ def test_adaptive_stepsize_weights_the_iterates():
     problem = ag.problems.LeastSquares([[1.0], [1.0]], [0.0, 0.0], n_workers=2, x0="ones")
     trace = ag.simulate("pure+mishchenko", ag.times.Fixed([1.0, 3.5]), n_workers=2, steps=4)
     assert trace.delays.tolist() == [0, 3, 0, 0] or sorted(trace.delays.tolist()) == [0, 0, 0, 3]
-    found = theory.certify(trace, problem, 0.125)
+    certificate = theory.certify(trace, problem, 0.125)
     models = np.array([1.0, 7 / 8, 49 / 64, 343 / 512])
-    assert found.measured == pytest.approx(np.average(models**2, weights=[1, 1, 1, 0.5]))
+    assert certificate.measured == pytest.approx(np.average(models**2, weights=[1, 1, 1, 0.5]))
     # n = τ_C = 2, F0 = 1/2: 2F0 (1 + 1)/(γT) = 4; Lγ + 2(Lγ)²·2·2 = 1/4
-    rate = found.rates[0]
+    rate = certificate.rates[0]
     assert float(rate) == pytest.approx(4)
     assert rate.conditions[0].left == pytest.approx(0.25)
 
@@ -169,17 +171,19 @@ def test_convex_theorem_measures_suboptimality():
     times = ag.times.Fixed([1.0, 3.5])
     trace = ag.simulate("pure+mishchenko:setting=convex", times, n_workers=2, steps=4)
     known = theory.estimate_constants(problem).replace(f_star=0, distance=1, variance=0)
-    found = theory.certify(trace, problem, 0.125, constants=known)
-    (drawn,) = (rate for rate in found.rates if rate.theorem.bounds == DRAWN)
+    certificate = theory.certify(trace, problem, 0.125, constants=known)
+    (drawn,) = (rate for rate in certificate.rates if rate.theorem.bounds == DRAWN)
     read = np.array([1.0, 7 / 8, 49 / 64, 1.0])
-    assert found.excess[DRAWN].value == pytest.approx(np.average(read**2 / 2, weights=[2, 2, 2, 1]))
+    assert certificate.excess[DRAWN].value == pytest.approx(
+        np.average(read**2 / 2, weights=[2, 2, 2, 1])
+    )
     last = 343 / 512 - 1 / 16
-    assert found.excess[LAST].value == pytest.approx(last**2 / 2)
+    assert certificate.excess[LAST].value == pytest.approx(last**2 / 2)
     # R_0² (1 + 4·2/8)/(2·4/8) = 2; Lγ (2 + 1) = 3/8
     assert float(drawn) == pytest.approx(2)
     assert drawn.conditions[0].left == pytest.approx(3 / 8)
-    assert found.slack(drawn) == pytest.approx(2 / found.excess[DRAWN].value)
-    assert "bound: 2 for mean f(x_π) − f*" in str(found)
+    assert certificate.slack(drawn) == pytest.approx(2 / certificate.excess[DRAWN].value)
+    assert "bound: 2 for mean f(x_π) − f*" in str(certificate)
 
 
 def test_local_steps_weight_iterates_by_gradient_count():
@@ -189,14 +193,14 @@ def test_local_steps_weight_iterates_by_gradient_count():
     """
     problem = ag.problems.LeastSquares([[1.0]], [0.0], n_workers=1, x0="ones")
     trace = ag.simulate("pure+local-steps:n=2,stepsize=0.25", "fixed", n_workers=1, steps=3)
-    found = theory.certify(trace, problem, 0.125)
+    certificate = theory.certify(trace, problem, 0.125)
     ratio = (25 / 32) ** 2
-    assert found.measured == pytest.approx((1 + ratio + ratio**2) / 3)
-    (rate,) = found.rates
+    assert certificate.measured == pytest.approx((1 + ratio + ratio**2) / 3)
+    (rate,) = certificate.rates
     assert float(rate) == pytest.approx(4 / 3)
     assert rate.conditions[0].left == pytest.approx(2 / 4 + 2 / 4)  # D = 0, L η H = 1/2
-    assert not found.violated
-    assert found.consistency.measured == 0  # one worker reads the model itself
+    assert not certificate.violated
+    assert certificate.consistency.measured == 0  # one worker reads the model itself
 
 
 @pytest.mark.parametrize("part", ["accumulation", "local-steps:n=3+sign:feedback=true"])
@@ -217,21 +221,21 @@ def test_run_from_other_x0_is_rejected(recipe, workers, refused, tmp_path):
     ag.train(problem, recipe, 0.1, workers=workers, steps=20, x0=x0).trace.save(tmp_path / "t")
     trace = ag.Trace.load(tmp_path / "t")
     for measure in (theory.consistency, theory.certify, partial(theory.variation, period=2)):
-        said = refused(lambda measure=measure: measure(trace, problem, 0.1))
-        assert "started from a different x0" in said
-    found = theory.consistency(trace, ag.problems.Tridiagonal(5, n_workers=2, x0=x0), 0.1)
-    assert found.gradient == pytest.approx(np.hypot(1.0, 0.75))  # ∇f(x0) = (1, 0, 0, 0, 3/4)
+        text = refused(lambda measure=measure: measure(trace, problem, 0.1))
+        assert "started from a different x0" in text
+    measured = theory.consistency(trace, ag.problems.Tridiagonal(5, n_workers=2, x0=x0), 0.1)
+    assert measured.gradient == pytest.approx(np.hypot(1.0, 0.75))  # ∇f(x0) = (1, 0, 0, 0, 3/4)
 
 
 def test_convex_theorems_need_convexity_and_one_job_per_step():
     problem = ag.problems.Tridiagonal(5, n_workers=3)
     trace = ag.simulate("m-sync:m=2+mishchenko:setting=convex", "linear", n_workers=3, steps=20)
-    said = "; ".join(theory.certify(trace, problem, 0.01).left_out)
-    assert "derivations.md: trace: every step must be one gradient" in said
+    text = "; ".join(theory.certify(trace, problem, 0.01).left_out)
+    assert "derivations.md: trace: every step must be one gradient" in text
     trace = ag.simulate("pure+mishchenko:setting=convex", "linear", n_workers=3, steps=20)
     unknown = theory.estimate_constants(problem).replace(strong_convexity=float("nan"))
-    said = "; ".join(theory.certify(trace, problem, 0.01, constants=unknown).left_out)
-    assert "derivations.md: constants: μ (strong_convexity) is required" in said
+    text = "; ".join(theory.certify(trace, problem, 0.01, constants=unknown).left_out)
+    assert "derivations.md: constants: μ (strong_convexity) is required" in text
 
 
 def test_user_method_supplies_its_theorems():
@@ -258,8 +262,8 @@ def test_user_method_supplies_its_theorems():
     noise = 0.1 * known.smoothness * known.variance / 2
     assert [term.value for term in rate.terms if term.name == "noise"] == pytest.approx([noise])
     sent = pickle.loads(pickle.dumps(trace))  # a locally defined class cannot be restored
-    said = theory.certify(sent, problem, 0.1, constants=known, along=False).left_out
-    assert "Own: no theorem is available; for a user-defined method" in "; ".join(said)
+    text = theory.certify(sent, problem, 0.1, constants=known, along=False).left_out
+    assert "Own: no theorem is available; for a user-defined method" in "; ".join(text)
 
 
 def test_violated_bound_is_detected():
@@ -267,13 +271,13 @@ def test_violated_bound_is_detected():
     problem = ag.problems.LeastSquares([[1.0]], [0.0], n_workers=1, x0="ones")
     trace = ag.simulate("pure", "fixed", n_workers=1, steps=50)
     wrong = theory.estimate_constants(problem).replace(smoothness=0.5)
-    found = theory.certify(trace, problem, 1.99, constants=wrong)
+    certificate = theory.certify(trace, problem, 1.99, constants=wrong)
     sources = [
         "elastic consistency, docs/reference/derivations.md",
         "descent lemma, docs/reference/derivations.md",
     ]
-    assert sorted(rate.theorem.source for rate in found.violated) == sorted(sources)
-    assert str(found).count("below the measured value although all conditions hold") == 2
+    assert sorted(rate.theorem.source for rate in certificate.violated) == sorted(sources)
+    assert str(certificate).count("below the measured value although all conditions hold") == 2
 
 
 def test_inapplicable_theorems_are_listed(refused):
@@ -295,10 +299,10 @@ def test_inapplicable_theorems_are_listed(refused):
     assert "constant stepsize" in certified("pure+koloskova+heavy-ball").left_out[-1]
     assert "no other step" in certified("ace+top-k:k=1").left_out[-1]
     unknown = theory.Constants(smoothness=1, variance=0, heterogeneity=0, f_start=1)
-    found = certified("pure", constants=unknown)
-    assert not found.rates
-    assert len(found.left_out) == 6
-    assert all("constants.replace(f_star=...)" in text for text in found.left_out)
+    certificate = certified("pure", constants=unknown)
+    assert not certificate.rates
+    assert len(certificate.left_out) == 6
+    assert all("constants.replace(f_star=...)" in text for text in certificate.left_out)
 
 
 @pytest.mark.parametrize(
@@ -314,8 +318,8 @@ def test_summary_gives_no_stronger_bound_than_certificate(refused, recipe, times
     run = ag.simulate(recipe, times, n_workers=4, steps=50)
     known = theory.estimate_constants(problem)
     assert said in refused(lambda: theoretical_bounds(recipe, known, 50, run.summary, 0.01))
-    trace_says_it = recipe == "ace"
-    assert any(r.holds for r in theory.certify(run, problem, 0.01).rates) == trace_says_it
+    known_from_trace = recipe == "ace"
+    assert any(r.holds for r in theory.certify(run, problem, 0.01).rates) == known_from_trace
 
 
 def test_given_constants_are_used_for_user_problem():
@@ -337,9 +341,9 @@ def test_given_constants_are_used_for_user_problem():
         smoothness=1.0, variance=0.0, heterogeneity=0.0, f_start=0.5, f_star=0.0
     )
     trace = ag.simulate("pure", "fixed", n_workers=2, steps=3)
-    found = theory.certify(trace, Own(), 0.01, constants=known)
-    assert found.rates[0].holds
-    assert [text for text in found.left_out if "Theorem 1: Own: this operation needs" in text]
+    certificate = theory.certify(trace, Own(), 0.01, constants=known)
+    assert certificate.rates[0].holds
+    assert [text for text in certificate.left_out if "Theorem 1: Own: this operation needs" in text]
 
 
 def test_missing_gradient_evaluation_is_rejected_early(refused):

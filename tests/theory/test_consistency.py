@@ -15,10 +15,10 @@ PROBLEM = ag.problems.Quadratic(np.linspace(0.2, 1.0, 6), n_workers=3, x0="norma
 
 def top_two(a: np.ndarray) -> np.ndarray:
     """Keep the two entries of largest magnitude and zero the others."""
-    kept = np.zeros_like(a)
+    sparse = np.zeros_like(a)
     largest = np.argsort(-np.abs(a))[:2]
-    kept[largest] = a[largest]
-    return kept
+    sparse[largest] = a[largest]
+    return sparse
 
 
 @pytest.mark.parametrize("feedback", [True, False])
@@ -26,7 +26,7 @@ def test_compression_matches_numpy_loop(feedback):
     """Without noise: every worker's gradient is ∇f at its view."""
     recipe = f"pure+top-k:k=2,feedback={str(feedback).lower()}"
     trace, stepsize = ag.simulate(recipe, "linear", n_workers=3, steps=80), 0.2
-    found = theory.consistency(trace, PROBLEM, stepsize)
+    measured = theory.consistency(trace, PROBLEM, stepsize)
     models, memory = [PROBLEM.x0.copy()], np.zeros((3, 6))
     followed, apart, behind = PROBLEM.x0.copy(), [0.0], [0.0]
     for worker, read in zip(*theory.arrivals(trace), strict=True):
@@ -38,16 +38,16 @@ def test_compression_matches_numpy_loop(feedback):
         memory[worker] = (g + memory[worker] - sent) * feedback
         followed = followed - stepsize * g
         models.append(models[-1] - stepsize * sent)
-    assert found.measured == pytest.approx(max(apart), rel=1e-9)
-    assert found.model == pytest.approx(max(behind), rel=1e-9)
-    assert (found.bound < np.inf) == feedback
+    assert measured.measured == pytest.approx(max(apart), rel=1e-9)
+    assert measured.model == pytest.approx(max(behind), rel=1e-9)
+    assert (measured.bound < np.inf) == feedback
 
 
 @pytest.mark.parametrize("method", ["ace", "ringleader"])
 def test_stored_gradients_become_stale(method):
     """Every step uses the whole table, while the model moves away from the stored views."""
     trace = ag.simulate(method, "linear", n_workers=3, steps=30)
-    found, rows = theory.consistency(trace, PROBLEM, 0.02), trace.contributions
+    measured, rows = theory.consistency(trace, PROBLEM, 0.02), trace.contributions
     passed = passed_by(trace, 0.02)
     apart = [
         np.linalg.norm(passed[step] - passed[read]) / 0.02
@@ -56,14 +56,14 @@ def test_stored_gradients_become_stale(method):
         )
         for step in range(first, min(end, 30))
     ]
-    assert found.measured == pytest.approx(max(apart), rel=1e-9)
-    assert found.measured <= found.bound
+    assert measured.measured == pytest.approx(max(apart), rel=1e-9)
+    assert measured.measured <= measured.bound
 
 
 def test_synchronous_views_equal_the_model():
     trace = ag.simulate("sync", "linear", n_workers=3, steps=20)
-    found = theory.consistency(trace, PROBLEM, 0.2)
-    assert (found.measured, found.typical) == (0, 0)
+    measured = theory.consistency(trace, PROBLEM, 0.2)
+    assert (measured.measured, measured.typical) == (0, 0)
 
 
 @pytest.mark.parametrize("steps", [3, 150])
@@ -79,9 +79,9 @@ def test_measured_constant_is_within_bound(steps):
     ):  # fmt: skip
         for part in ("", "+top-k:k=3,feedback=true", "+sign:feedback=true"):
             trace = ag.simulate(method + part, "pareto", n_workers=4, steps=steps, seed=seed)
-            found = theory.consistency(trace, problem, 0.05)
-            assert found.measured <= found.bound * (1 + 1e-9), (method, part, str(found))
-            shares.append(found.measured / found.bound if found.bound else 0.0)
+            measured = theory.consistency(trace, problem, 0.05)
+            assert measured.measured <= measured.bound * (1 + 1e-9), (method, part, str(measured))
+            shares.append(measured.measured / measured.bound if measured.bound else 0.0)
     assert max(shares) > 0.5  # the bound is not vacuous
 
 
@@ -111,10 +111,10 @@ def test_residuals_are_within_bound(part, seed):
             trace = ag.simulate(
                 f"{method}+{part}", "exponential", n_workers=n_workers, steps=200, seed=seed
             )
-            found = theory.consistency(trace, problem, 0.05)
-            assert found.in_mean == (part in IN_MEAN)
-            assert found.ratio <= 1 + 1e-9, (method, n_workers, str(found))
-            assert found.measured <= found.mixed
+            measured = theory.consistency(trace, problem, 0.05)
+            assert measured.in_mean == (part in IN_MEAN)
+            assert measured.ratio <= 1 + 1e-9, (method, n_workers, str(measured))
+            assert measured.measured <= measured.mixed
 
 
 MOMENTUM = ["heavy-ball:0.7", "nesterov:0.7", "private-momentum:0.7"]
@@ -127,9 +127,9 @@ def test_no_bound_after_lost_residual(part):
     trace = ag.simulate(f"sync+{part}", times, n_workers=3, steps=40)
     back = int(np.searchsorted(trace.step_times, 20))
     assert theory.consistency(trace.until(back), PROBLEM, 0.2).bound < np.inf
-    found = theory.consistency(trace, PROBLEM, 0.2)
-    assert (found.bound, found.mixing_time) == (np.inf, np.inf)
-    assert found.formula == "restarted workers lost their residuals"
+    measured = theory.consistency(trace, PROBLEM, 0.2)
+    assert (measured.bound, measured.mixing_time) == (np.inf, np.inf)
+    assert measured.formula == "restarted workers lost their residuals"
 
 
 @pytest.mark.parametrize("part", MOMENTUM)
@@ -146,10 +146,10 @@ def test_momentum_matches_numpy_loop(part):
         x = x - 0.05 * (g + 0.7 * m if "nesterov" in part else m)
         followed = followed - 0.05 / 0.3 * g
         longest = max(longest, np.linalg.norm(g))
-    found = theory.consistency(trace, problem, 0.05)
-    assert found.measured == pytest.approx(max(apart), rel=1e-9)
-    assert found.typical == pytest.approx(np.sqrt(np.mean(np.square(apart))), rel=1e-9)
-    assert found.bound == pytest.approx(0.7 / 0.3 * longest, rel=1e-9)
+    measured = theory.consistency(trace, problem, 0.05)
+    assert measured.measured == pytest.approx(max(apart), rel=1e-9)
+    assert measured.typical == pytest.approx(np.sqrt(np.mean(np.square(apart))), rel=1e-9)
+    assert measured.bound == pytest.approx(0.7 / 0.3 * longest, rel=1e-9)
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -166,9 +166,9 @@ def test_momentum_is_within_bound(seed):
     for part in (*MOMENTUM, *both, *(first + "heavy-ball:0.7" for first in before)):
         for method in ("sync", "pure", "buffered:size=3"):
             trace = ag.simulate(f"{method}+{part}", "pareto", n_workers=p, steps=90, seed=seed)
-            found = theory.consistency(trace, problem, 0.02)
-            assert found.measured <= found.bound < np.inf, (method, part, str(found))
-            shares.append(found.ratio)
+            measured = theory.consistency(trace, problem, 0.02)
+            assert measured.measured <= measured.bound < np.inf, (method, part, str(measured))
+            shares.append(measured.ratio)
     assert max(shares) > 0.3
 
 
@@ -194,18 +194,18 @@ def test_momentum_residual_exceeds_substitution_bound(part, n_workers):
     problem = ag.problems.Quadratic([0.2, 0.5, 1.0], n_workers=n_workers, noise=0.3, x0="normal")
     recipe = f"sync+faults:n=1,substitute=true+{part}"
     trace = ag.simulate(recipe, "exponential", n_workers=n_workers, steps=60)
-    found = theory.consistency(trace, problem, 0.02)
-    assert found.measured <= found.bound < np.inf
+    measured = theory.consistency(trace, problem, 0.02)
+    assert measured.measured <= measured.bound < np.inf
 
 
 def test_local_steps_use_the_model_read():
     """With η = 0 a job is a batch, whose sum of three gradients is three times as large."""
     trace = ag.simulate("pure+local-steps:n=3,stepsize=0", "linear", n_workers=3, steps=60)
     problem = ag.problems.Quadratic([0.2, 0.5, 1.0], n_workers=3, x0="normal")
-    found = theory.consistency(trace, problem, 0.01)
+    measured = theory.consistency(trace, problem, 0.01)
     plain = theory.consistency(ag.simulate("pure", "linear", n_workers=3, steps=60), problem, 0.03)
-    assert found.measured == pytest.approx(3 * plain.measured, rel=1e-9)
-    assert found.bound == pytest.approx(3 * plain.bound, rel=1e-9)
+    assert measured.measured == pytest.approx(3 * plain.measured, rel=1e-9)
+    assert measured.bound == pytest.approx(3 * plain.bound, rel=1e-9)
 
 
 def test_no_bound_for_server_side_compression():
@@ -227,8 +227,8 @@ def test_late_messages_depend_on_seed():
     trace = ag.simulate("sync+drops:0.3,feedback=true", "fixed", n_workers=1, steps=5, seed=34)
     problem = ag.problems.Quadratic([0.2, 0.5, 1.0], n_workers=1, x0="normal")
     assert theory.consistency(trace, problem, 0.1).bound == 0
-    found = theory.certify(trace, problem, 0.1, seeds=range(9), along=False).consistency
-    assert 0 < found.measured <= found.bound < found.mixed
+    measured = theory.certify(trace, problem, 0.1, seeds=range(9), along=False).consistency
+    assert 0 < measured.measured <= measured.bound < measured.mixed
 
 
 class Flat(ag.Problem):
@@ -251,8 +251,8 @@ class Flat(ag.Problem):
 
 def test_zero_gradients_keep_infinite_bound():
     trace = ag.simulate("pure+top-k:k=1", "fixed", n_workers=1, steps=5)
-    found = theory.consistency(trace, Flat(), 0.1)
-    assert (found.gradient, found.bound, found.mixed) == (0, np.inf, np.inf)
+    measured = theory.consistency(trace, Flat(), 0.1)
+    assert (measured.gradient, measured.bound, measured.mixed) == (0, np.inf, np.inf)
 
 
 class Single(Flat):
@@ -267,10 +267,10 @@ class Single(Flat):
 def test_bound_includes_rounding_error():
     """The float32 spacing at 3 is 2.4e-7, so a step of 2e-7 is rounded up."""
     trace = ag.simulate("pure", "fixed", n_workers=2, steps=50)
-    found = ag.theory.consistency(trace, Single(), 1e-5)
-    assert found.measured > 1.1 * found.gradient
-    assert found.ratio <= 1
-    assert found.formula == "τ_max M and rounding"
+    measured = ag.theory.consistency(trace, Single(), 1e-5)
+    assert measured.measured > 1.1 * measured.gradient
+    assert measured.ratio <= 1
+    assert measured.formula == "τ_max M and rounding"
     assert ag.theory.consistency(trace, Single(), 1.0).formula == "τ_max M"
 
 
@@ -279,10 +279,10 @@ def test_shared_memory_bound_includes_rounding_error():
     workers = ag.SharedMemory(scheme="downpour", measure_every=1)
     problem = Single()
     run = ag.train(problem, "pure", 1e-5, workers=workers, steps=50, evaluate_every=None)
-    found = theory.consistency(run.trace, problem, 1e-5)
-    assert found.measured > 1.1 * found.gradient
-    assert found.ratio <= 1
-    assert found.formula.startswith("(τ + (P − 2) i) M and rounding")
+    measured = theory.consistency(run.trace, problem, 1e-5)
+    assert measured.measured > 1.1 * measured.gradient
+    assert measured.ratio <= 1
+    assert measured.formula.startswith("(τ + (P − 2) i) M and rounding")
 
 
 def passed_by(trace, stepsize):
@@ -302,11 +302,11 @@ def passed_by(trace, stepsize):
 )
 def test_views_are_measured_from_model_without_virtual_iterate(parts):
     trace = ag.simulate(f"pure+{parts}", "linear", n_workers=3, steps=30)
-    found, x = theory.consistency(trace, PROBLEM, 0.02), passed_by(trace, 0.02)
+    measured, x = theory.consistency(trace, PROBLEM, 0.02), passed_by(trace, 0.02)
     apart = [np.linalg.norm(x[s] - x[r]) / 0.02 for s, r in enumerate(theory.arrivals(trace)[1])]
-    assert found.measured == pytest.approx(max(apart), rel=1e-9)
-    assert np.isnan(found.model)
-    assert (found.bound, found.formula) == (
+    assert measured.measured == pytest.approx(max(apart), rel=1e-9)
+    assert np.isnan(measured.model)
+    assert (measured.bound, measured.formula) == (
         np.inf,
         "the effect of a gradient depends on other gradients",
     )
@@ -327,8 +327,8 @@ def test_virtual_iterate_with_tables_rules_and_schedules(method, parts, reach, c
     followed, apart, behind = x[0], [0.0], [0.0]
     for step in range(300):
         here = np.flatnonzero((rows.first_step <= step) & (step < rows.end_step))
-        looked_at = [job for job in rows.job[here] if step in (first[job], last[job])]
-        apart += [np.linalg.norm(followed - x[read[job]]) for job in looked_at]
+        measured_jobs = [job for job in rows.job[here] if step in (first[job], last[job])]
+        apart += [np.linalg.norm(followed - x[read[job]]) for job in measured_jobs]
         behind.append(np.linalg.norm(followed - x[step]))
         factor = 1.0
         if recipe.schedule:
@@ -338,10 +338,10 @@ def test_virtual_iterate_with_tables_rules_and_schedules(method, parts, reach, c
             if "mishchenko" in changes:
                 g *= 3 / max(3, first[job] - read[job] + 1)
             followed = followed - gamma * factor * reach * weight * g
-    found = theory.consistency(trace, PROBLEM, gamma)
-    assert found.measured == pytest.approx(max(apart) / (gamma * reach), rel=1e-9)
-    assert found.model == pytest.approx(max(behind) / (gamma * reach), rel=1e-9)
-    assert found.measured <= found.bound
+    measured = theory.consistency(trace, PROBLEM, gamma)
+    assert measured.measured == pytest.approx(max(apart) / (gamma * reach), rel=1e-9)
+    assert measured.model == pytest.approx(max(behind) / (gamma * reach), rel=1e-9)
+    assert measured.measured <= measured.bound
     unseen = ag.replay(trace, PROBLEM, [gamma, 0.01]).models
     assert np.array_equal(ag.replay(trace, PROBLEM, [gamma, 0.01], views=True).models, unseen)
 
@@ -366,10 +366,10 @@ def test_empty_or_diverged_run_is_rejected(refused):
 
 def test_compressed_run_has_certificate():
     trace = ag.simulate("pure+top-k:k=2,feedback=true", "linear", n_workers=3, steps=200)
-    found = theory.certify(trace, PROBLEM, 0.1)
-    (rate,) = found.rates
+    certificate = theory.certify(trace, PROBLEM, 0.1)
+    (rate,) = certificate.rates
     assert rate.holds
-    assert not found.violated
+    assert not certificate.violated
     f0 = theory.estimate_constants(PROBLEM).gap
     apart = theory.consistency(trace, PROBLEM, 0.1)
     b = max(apart.measured, apart.model)
@@ -399,12 +399,12 @@ def test_lossless_schemes_are_within_bound(scheme):
         problem = ag.problems.Softmax("digits", n_workers=n_threads, batch=4)
         workers = ag.SharedMemory(scheme=scheme, measure_every=1)
         run = ag.train(problem, "pure", 0.05, workers=workers, steps=3000, evaluate_every=None)
-        found = theory.consistency(run.trace, problem, 0.05)
-        assert found.measured <= found.bound < np.inf
+        measured = theory.consistency(run.trace, problem, 0.05)
+        assert measured.measured <= measured.bound < np.inf
         lengths = run.trace.jobs.gradient_length
-        assert found.gradient == np.nanmax(lengths)
-        assert found.bound == (run.trace.delays.max() + n_threads - 1) * found.gradient
-        assert found.mixing_time == run.trace.delays.max() + n_threads
+        assert measured.gradient == np.nanmax(lengths)
+        assert measured.bound == (run.trace.delays.max() + n_threads - 1) * measured.gradient
+        assert measured.mixing_time == run.trace.delays.max() + n_threads
 
 
 @pytest.mark.parametrize("n_threads", [2, 6])
@@ -413,9 +413,9 @@ def test_local_copies_are_within_bound(n_threads):
     problem = ag.problems.Softmax("digits", n_workers=n_threads, batch=4, split="shared")
     workers = ag.SharedMemory(scheme="downpour:every=3", measure_every=1)
     run = ag.train(problem, "pure", 0.05, workers=workers, steps=3000, evaluate_every=None)
-    found = theory.consistency(run.trace, problem, 0.05)
-    assert 0 < found.measured <= found.bound < np.inf
-    assert found.gradient == np.nanmax(run.trace.jobs.gradient_length)
+    measured = theory.consistency(run.trace, problem, 0.05)
+    assert 0 < measured.measured <= measured.bound < np.inf
+    assert measured.gradient == np.nanmax(run.trace.jobs.gradient_length)
     order, jobs = np.argsort(run.trace.first_steps), run.trace.jobs
     read, who = jobs.read_step[order], jobs.worker[order]
     most, ahead = 0, 0
@@ -423,8 +423,8 @@ def test_local_copies_are_within_bound(n_threads):
         goes_on = step and (read[step], who[step]) == (read[step - 1], who[step - 1])
         ahead = ahead + 1 if goes_on else 0
         most = max(most, (n_threads - 1) * ahead + step - ahead - read[step])
-    assert found.bound == most * found.gradient
-    assert found.formula == "(τ + (P − 2) i) M"
+    assert measured.bound == most * measured.gradient
+    assert measured.formula == "(τ + (P − 2) i) M"
 
 
 @pytest.mark.parametrize("scheme", ["locked", "leashed", "leashed:max_retries=0"])
@@ -436,8 +436,8 @@ def test_gradients_after_last_step_keep_bound(scheme):
         problem, recipe, 0.05, workers=ag.SharedMemory(scheme=scheme), steps=500,
         evaluate_every=None,
     )  # fmt: skip
-    found = theory.consistency(run.trace, problem, 0.05)
-    assert found.measured <= found.bound < np.inf
+    measured = theory.consistency(run.trace, problem, 0.05)
+    assert measured.measured <= measured.bound < np.inf
     trace = ag.simulate(
         f"ringmaster:max_delay=1+{recipe[5:]}", "exponential", n_workers=4, steps=50
     )
@@ -453,10 +453,10 @@ def test_averaged_copies_are_within_bound(scheme):
     problem = ag.problems.Softmax("digits", n_workers=6, batch=4)
     workers = ag.SharedMemory(scheme=scheme, measure_every=1)
     run = ag.train(problem, "pure", 0.05, workers=workers, steps=3000, evaluate_every=None)
-    found = theory.consistency(run.trace, problem, 0.05)
+    measured = theory.consistency(run.trace, problem, 0.05)
     apart = run.trace.header.bound["apart"]
-    assert found.measured <= found.bound
-    assert found.bound == (run.trace.delays.max() + apart + 5) * found.gradient
+    assert measured.measured <= measured.bound
+    assert measured.bound == (run.trace.delays.max() + apart + 5) * measured.gradient
     assert 0 < apart <= 3000
 
 
@@ -466,9 +466,9 @@ def test_no_bound_for_lost_writes_or_sampled_averaging():
         problem = ag.problems.Softmax("digits", n_workers=3, batch=4)
         workers = ag.SharedMemory(scheme=scheme, measure_every=1)
         run = ag.train(problem, "pure", 0.05, workers=workers, steps=300, evaluate_every=None)
-        found = theory.consistency(run.trace, problem, 0.05)
-        assert found.bound == np.inf
-        assert "no bound" in str(found)
+        measured = theory.consistency(run.trace, problem, 0.05)
+        assert measured.bound == np.inf
+        assert "no bound" in str(measured)
 
 
 @pytest.mark.parametrize("scheme", ["atomic", "locked", "downpour"])
@@ -491,12 +491,12 @@ def test_compressed_threads_are_within_bound(scheme, part):
     problem = ag.problems.Softmax("digits", n_workers=4, batch=4, split="shared")
     workers = ag.SharedMemory(scheme=scheme, measure_every=1)
     run = ag.train(problem, f"pure+{part}", 0.02, workers=workers, steps=600, evaluate_every=None)
-    found = theory.consistency(run.trace, problem, 0.02)
-    assert 0 < found.measured <= found.bound < np.inf
-    assert "(1 + 2s)" in found.formula
+    measured = theory.consistency(run.trace, problem, 0.02)
+    assert 0 < measured.measured <= measured.bound < np.inf
+    assert "(1 + 2s)" in measured.formula
     share = 0.25 if "momentum" in part else 1.0  # γ/(1 − β) replaces γ
-    assert found.measured == share * np.nanmax(run.trace.jobs.view_distance)
-    assert (found.n_missed > 0) == ("drops" in part)
+    assert measured.measured == share * np.nanmax(run.trace.jobs.view_distance)
+    assert (measured.n_missed > 0) == ("drops" in part)
 
 
 @pytest.mark.parametrize(
@@ -511,9 +511,9 @@ def test_no_bound_for_unbounded_thread_residuals(scheme, part, why):
     problem = ag.problems.Softmax("digits", n_workers=2, batch=4, split="shared")
     workers = ag.SharedMemory(scheme=scheme)
     run = ag.train(problem, f"pure+{part}", 0.02, workers=workers, steps=100, evaluate_every=None)
-    found = theory.consistency(run.trace, problem, 0.02)
-    assert found.bound == np.inf
-    assert why in found.formula
+    measured = theory.consistency(run.trace, problem, 0.02)
+    assert measured.bound == np.inf
+    assert why in measured.formula
 
 
 @pytest.mark.parametrize("is_sparse", [False, True])
@@ -530,24 +530,24 @@ def test_inconsistent_reads_have_certificate():
     """It uses the bound on B, because only some views are measured and ‖∇f‖ is unknown."""
     problem = ag.problems.Quadratic(np.linspace(0.2, 1.0, 6), n_workers=2, noise=0.1, x0="normal")
     run = ag.train(problem, "pure", 1e-3, workers=ag.SharedMemory(scheme="atomic"), steps=2000)
-    found = theory.certify(run.trace, problem, 1e-3)
-    (rate,) = found.rates
+    certificate = theory.certify(run.trace, problem, 1e-3)
+    (rate,) = certificate.rates
     assert rate.holds
-    assert np.isnan(found.measured)
+    assert np.isnan(certificate.measured)
     constants = theory.estimate_constants(problem)
     lγ = constants.smoothness * 1e-3
     expected = 2 * constants.gap / (1e-3 * 2000) + lγ * constants.variance
-    lags = found.consistency.gradient * (run.trace.delays + 1)  # of two threads
+    lags = certificate.consistency.gradient * (run.trace.delays + 1)  # of two threads
     assert rate.value == pytest.approx(expected + lγ**2 * np.square(lags).mean())
-    assert "the run cannot be replayed" in str(found)
+    assert "the run cannot be replayed" in str(certificate)
 
 
 def test_no_guarantee_with_lost_writes(refused):
     problem = ag.problems.Softmax("digits", n_workers=2, batch=4)
     run = ag.train(problem, "pure", 0.01, workers=ag.SharedMemory(scheme="hogwild"), steps=500)
-    found = theory.certify(run.trace, problem, 0.01)
-    assert found.consistency.bound == np.inf
-    assert not found.rates
+    certificate = theory.certify(run.trace, problem, 0.01)
+    assert certificate.consistency.bound == np.inf
+    assert not certificate.rates
     workers = ag.SharedMemory(scheme="passm")  # only half of each gradient is applied
     blocks = ag.train(problem, "pure", 0.01, workers=workers, steps=500)
     assert not theory.certify(blocks.trace, problem, 0.01).rates
@@ -562,15 +562,15 @@ def test_strongly_convex_rate():
     """μ = 0.2 and L = 1, without noise."""
     problem = ag.problems.Quadratic([0.2, 0.5, 1.0], n_workers=3, x0="ones")
     trace, gamma = ag.simulate("pure", "linear", n_workers=3, steps=200), 0.05
-    found = theory.certify(trace, problem, gamma, along=False)
-    (rate,) = (each for each in found.rates if "strongly convex" in each.theorem.source)
-    views = 2 * (gamma * found.consistency.measured) ** 2 * (25 + 2 * gamma / 0.2)
+    certificate = theory.certify(trace, problem, gamma, along=False)
+    (rate,) = (each for each in certificate.rates if "strongly convex" in each.theorem.source)
+    views = 2 * (gamma * certificate.consistency.measured) ** 2 * (25 + 2 * gamma / 0.2)
     known = theory.estimate_constants(problem)
     assert rate.value == pytest.approx((known.distance**2 * np.exp(-0.2 * gamma * 100) + views) / 2)
     last = problem.loss(ag.replay(trace, problem, gamma).models[:, 0]) - known.f_star
     assert rate.holds
-    assert found.slack(rate) == pytest.approx(rate.value / last)
-    assert not found.violated
+    assert certificate.slack(rate) == pytest.approx(rate.value / last)
+    assert not certificate.violated
 
 
 @pytest.mark.parametrize("scheme", ["downpour", "lap", "atomic"])
@@ -583,6 +583,6 @@ def test_rare_large_gradient_enters_bound(scheme):
     )
     workers = ag.SharedMemory(scheme=scheme, measure_every=1000)
     run = ag.train(problem, "pure", 1e-6, workers=workers, steps=2000, evaluate_every=None)
-    found = ag.theory.consistency(run.trace, problem, 1e-6)
-    assert found.gradient == pytest.approx(1e5 * np.linalg.norm(rows[7]), rel=0.01)
-    assert found.measured <= found.bound
+    measured = ag.theory.consistency(run.trace, problem, 1e-6)
+    assert measured.gradient == pytest.approx(1e5 * np.linalg.norm(rows[7]), rel=0.01)
+    assert measured.measured <= measured.bound

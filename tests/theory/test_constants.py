@@ -13,7 +13,7 @@ from asgrad.theorems import Constants
 from asgrad.theory import estimate_constants
 
 
-def hessian_of(problem) -> np.ndarray:
+def compute_hessian(problem) -> np.ndarray:
     """Return A of a quadratic, column by column, from its gradients."""
     at_zero = problem.full_gradient(np.zeros(problem.dim))
     columns = [problem.full_gradient(e) - at_zero for e in np.eye(problem.dim)]
@@ -29,26 +29,26 @@ def hessian_of(problem) -> np.ndarray:
     ids=["tridiagonal", "quadratic"],
 )
 def test_quadratic_constants_are_exact(problem):
-    found = estimate_constants(problem)
-    matrix, b = hessian_of(problem), -problem.full_gradient(np.zeros(problem.dim))
+    constants = estimate_constants(problem)
+    matrix, b = compute_hessian(problem), -problem.full_gradient(np.zeros(problem.dim))
     spectrum = np.linalg.eigvalsh(matrix)
     minimiser = np.linalg.solve(matrix, b)
-    assert found.smoothness == pytest.approx(spectrum[-1])
-    assert found.strong_convexity == pytest.approx(spectrum[0])
-    assert found.f_star == pytest.approx(problem.loss(minimiser))
-    assert found.gap == pytest.approx(problem.loss(problem.x0) - problem.loss(minimiser))
-    assert found.distance == pytest.approx(np.linalg.norm(problem.x0 - minimiser))
-    assert found.variance == pytest.approx(problem.dim * problem.noise**2)
+    assert constants.smoothness == pytest.approx(spectrum[-1])
+    assert constants.strong_convexity == pytest.approx(spectrum[0])
+    assert constants.f_star == pytest.approx(problem.loss(minimiser))
+    assert constants.gap == pytest.approx(problem.loss(problem.x0) - problem.loss(minimiser))
+    assert constants.distance == pytest.approx(np.linalg.norm(problem.x0 - minimiser))
+    assert constants.variance == pytest.approx(problem.dim * problem.noise**2)
     draws = [problem.gradient(problem.x0, 1, draw) for draw in range(4000)]
-    assert np.var(draws, axis=0).sum() == pytest.approx(found.variance, rel=0.1)
-    assert found.source("variance").error == 0
+    assert np.var(draws, axis=0).sum() == pytest.approx(constants.variance, rel=0.1)
+    assert constants.source("variance").error == 0
 
 
 def test_unbounded_quadratic_is_reported(refused):
     flat = ag.problems.Quadratic([0, 1], n_workers=2)
-    found = flat.known_constants()
-    assert "f_star" not in found
-    assert found["strong_convexity"] == 0
+    constants = flat.known_constants()
+    assert "f_star" not in constants
+    assert constants["strong_convexity"] == 0
 
 
 def least_squares(**options):
@@ -62,33 +62,33 @@ def least_squares(**options):
 
 
 def test_estimates_match_hand_calculation():
-    found = estimate_constants(least_squares(batch=1), [np.ones(1)], n_samples=400, f_star=0.0)
-    assert_allclose(found.heterogeneities, [(1 / 2 - 7 / 4) ** 2, (3 - 7 / 4) ** 2])
-    assert found.heterogeneity == pytest.approx(25 / 16)
-    assert found.gradient_bound == pytest.approx(3)
+    constants = estimate_constants(least_squares(batch=1), [np.ones(1)], n_samples=400, f_star=0.0)
+    assert_allclose(constants.heterogeneities, [(1 / 2 - 7 / 4) ** 2, (3 - 7 / 4) ** 2])
+    assert constants.heterogeneity == pytest.approx(25 / 16)
+    assert constants.gradient_bound == pytest.approx(3)
     # One row of two: (1 − 1/2)² for both, and (9 − 3)² for both: there is nothing to estimate.
-    assert_allclose(found.variances, [1 / 4, 36])
-    assert found.source("variance").n_samples == 400
-    assert found.source("f_star").how == "given"
+    assert_allclose(constants.variances, [1 / 4, 36])
+    assert constants.source("variance").n_samples == 400
+    assert constants.source("f_star").how == "given"
     # L_i = mean a²: 5/2 and 5; f(0) = (0 + 4 + 16 + 0)/8.
-    assert found.smoothness == pytest.approx(5)
-    assert found.gap == pytest.approx(20 / 8)
+    assert constants.smoothness == pytest.approx(5)
+    assert constants.gap == pytest.approx(20 / 8)
 
 
 def test_unknown_minimum_is_computed():
     """f(x) = (x² + (2x − 2)² + (x − 4)² + 9x²)/8 is least at 8/15, where it is (20 − 64/15)/8."""
-    found = estimate_constants(least_squares())
-    assert found.f_star == pytest.approx((20 - 64 / 15) / 8)
-    assert found.distance == pytest.approx(8 / 15)
-    assert found.variance == 0  # full gradients: rounding error is treated as zero
-    assert "L-BFGS" in found.source("f_star").how
+    constants = estimate_constants(least_squares())
+    assert constants.f_star == pytest.approx((20 - 64 / 15) / 8)
+    assert constants.distance == pytest.approx(8 / 15)
+    assert constants.variance == 0  # full gradients: rounding error is treated as zero
+    assert "L-BFGS" in constants.source("f_star").how
 
 
 def test_iid_data_has_zero_heterogeneity():
     problem = ag.problems.Logistic("breast-cancer", n_workers=3, split="shared", regularization=0.1)
-    found = estimate_constants(problem)
-    assert found.heterogeneity == 0
-    assert found.strong_convexity == 0.1
+    constants = estimate_constants(problem)
+    assert constants.heterogeneity == 0
+    assert constants.strong_convexity == 0.1
 
 
 @pytest.mark.parametrize(("split", "largest"), [("contiguous", 5), ("shared", 15 / 4)])
@@ -100,10 +100,10 @@ def test_curvature_of_torch_module(split, largest):
         module, lambda out, y: 0.5 * ((out - y) ** 2).mean(), (features, targets), n_workers=2,
         split=split, x0="zeros",
     )  # fmt: skip
-    found = estimate_constants(problem)
-    assert found.smoothness == pytest.approx(largest)
-    assert found.gap == pytest.approx(64 / 15 / 8)
-    assert "lower bound" in found.source("smoothness").how
+    constants = estimate_constants(problem)
+    assert constants.smoothness == pytest.approx(largest)
+    assert constants.gap == pytest.approx(64 / 15 / 8)
+    assert "lower bound" in constants.source("smoothness").how
 
 
 class Wave(ag.Problem):
@@ -126,9 +126,9 @@ class Wave(ag.Problem):
 
 
 def test_curvature_of_user_problem():
-    found = estimate_constants(Wave(), [np.zeros(2), np.array([0.0, 1.0])])
-    assert found.smoothness == pytest.approx(2 * np.sin(1), rel=1e-5)
-    assert found.f_star == pytest.approx(-3)
+    constants = estimate_constants(Wave(), [np.zeros(2), np.array([0.0, 1.0])])
+    assert constants.smoothness == pytest.approx(2 * np.sin(1), rel=1e-5)
+    assert constants.f_star == pytest.approx(-3)
 
 
 def test_constants_can_be_overridden(refused):
@@ -146,10 +146,10 @@ def test_estimation_without_local_gradients():
     class Whole(Wave):
         local_gradient = ag.Problem.local_gradient
 
-    found = estimate_constants(Whole())
-    assert found.f_star == pytest.approx(-3)
-    assert np.isnan([found.smoothness, found.variance, found.heterogeneity]).all()
-    assert "local_gradient" in str(found)
+    constants = estimate_constants(Whole())
+    assert constants.f_star == pytest.approx(-3)
+    assert np.isnan([constants.smoothness, constants.variance, constants.heterogeneity]).all()
+    assert "local_gradient" in str(constants)
 
 
 def test_minimum_above_initial_loss_is_rejected(refused):

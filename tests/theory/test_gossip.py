@@ -50,8 +50,8 @@ def test_d_psgd_rate():
     ids=lambda each: getattr(each, "label", ""),
 )
 def test_consensus_coefficients_match_hand_calculation(method, numbers):
-    found = method.symbols(4)
-    assert [found[name] for name in "ANZ"] == pytest.approx(numbers)
+    symbols = method.symbols(4)
+    assert [symbols[name] for name in "ANZ"] == pytest.approx(numbers)
 
 
 @pytest.mark.parametrize(
@@ -74,19 +74,19 @@ def test_consensus_coefficients_match_impulse_response(method, twin, mu):
     gain at every frequency.
     """
     w = 0.5 * np.array([[1 + mu, 1 - mu], [1 - mu, 1 + mu]])
-    found = replace(method, graph=w).symbols(2)
+    symbols = replace(method, graph=w).symbols(2)
     if twin is twins.d2 and mu < -1 / 3:
-        assert found["A"] == np.inf
+        assert symbols["A"] == np.inf
         return
     once = np.array([[1.0], [0.0]])
     rounds = getattr(method, "rounds", 1)
     models = twin(w, np.zeros((2, 1)), lambda x, k: once * (k < rounds), 1.0, 600)
     answer = np.diff(models, axis=1).ravel()
     stays = np.cumsum(answer)
-    assert found["N"] == pytest.approx(np.square(answer).sum())
-    assert found["Z"] == pytest.approx(np.square(stays).sum())
-    assert np.abs(np.fft.fft(answer)).max() <= found["A"] * (1 + 1e-9)
-    assert np.abs(np.fft.fft(stays)).max() <= found["A"] ** 2 * (1 + 1e-9)
+    assert symbols["N"] == pytest.approx(np.square(answer).sum())
+    assert symbols["Z"] == pytest.approx(np.square(stays).sum())
+    assert np.abs(np.fft.fft(answer)).max() <= symbols["A"] * (1 + 1e-9)
+    assert np.abs(np.fft.fft(stays)).max() <= symbols["A"] ** 2 * (1 + 1e-9)
 
 
 def test_dsgt_rate():
@@ -149,7 +149,7 @@ def test_local_gossip_rate():
 def test_local_gossip_impulse_response(mu, every):
     """One of two workers gets a gradient in a single round; each column is one such run."""
     w = 0.5 * np.array([[1 + mu, 1 - mu], [1 - mu, 1 + mu]])
-    found = ag.gossip.LocalGossip(w, every=every).symbols(2)
+    symbols = ag.gossip.LocalGossip(w, every=every).symbols(2)
     n_steps, once = 40 * every, np.array([[1.0], [0.0]])
 
     def answer(step: int) -> np.ndarray:
@@ -158,10 +158,10 @@ def test_local_gossip_impulse_response(mu, every):
 
     answers = np.stack([answer(step) for step in range(n_steps)], axis=1)
     late = answers[-every:]  # a whole period, long after the first
-    assert np.square(late).sum(axis=1).mean() == pytest.approx(found["N"])
-    assert np.linalg.norm(answers, 2) <= found["A"] * (1 + 1e-9)
+    assert np.square(late).sum(axis=1).mean() == pytest.approx(symbols["N"])
+    assert np.linalg.norm(answers, 2) <= symbols["A"] * (1 + 1e-9)
     same_sign = np.abs(late).sum(axis=1)
-    assert np.square(same_sign).mean() == pytest.approx(found["Z"])
+    assert np.square(same_sign).mean() == pytest.approx(symbols["Z"])
 
 
 def test_choco_consensus_coefficients():
@@ -194,9 +194,9 @@ def test_choco_bound_holds_for_any_compression(error):
         assert rate.holds
         signs = rng.choice([[1, 1], [-1, -1], [1, -1]])
         turns = cycle(np.repeat(signs, n))
-        told = twins.choco(share, lambda v, turns=turns: (1 - error * next(turns)) * v)
+        reference = twins.choco(share, lambda v, turns=turns: (1 - error * next(turns)) * v)
         start = np.full((n, 1), x0)
-        models = told(w, start, lambda x, k, apart=apart: np.sin(x) + apart, stepsize, steps)
+        models = reference(w, start, lambda x, k, apart=apart: np.sin(x) + apart, stepsize, steps)
         assert np.square(np.sin(np.mean(models[:-1], axis=1))).mean() <= float(rate)
 
 
@@ -207,23 +207,23 @@ def test_pairwise_coefficients_match_impulse_response(steps, at_once, monkeypatc
     """
     monkeypatch.setattr(ad_psgd, "_MOST_SHARES", 3 * at_once)
     trace = ag.simulate("ad-psgd:path", "linear", n_workers=3, steps=steps, seed=2)
-    jobs, meetings = trace.jobs, trace.mixings
-    pairs = dict(zip(meetings.first_step, zip(*meetings[:2], strict=True), strict=True))
-    found, models = np.zeros((steps, steps)), [np.zeros((3, steps))]  # one column per run
+    jobs, mixings = trace.jobs, trace.mixings
+    pairs = dict(zip(mixings.first_step, zip(*mixings[:2], strict=True), strict=True))
+    actual, models = np.zeros((steps, steps)), [np.zeros((3, steps))]  # one column per run
     for step, job in enumerate(trace.contributions.job):
         x, worker = models[-1].copy(), jobs.worker[job]
-        found[step] = models[jobs.read_step[job]][worker] - x.mean(axis=0)
+        actual[step] = models[jobs.read_step[job]][worker] - x.mean(axis=0)
         if step in pairs:
             x[list(pairs[step])] = x[list(pairs[step])].mean(axis=0)
         x[worker, step] += 1
         models.append(x)
-    said = ag.gossip.ADPSGD("path").symbols_of_run(trace)
-    means = np.square(found).sum(axis=1).cumsum() / np.arange(1, steps + 1)
-    assert said["N"] == pytest.approx(means.max())
-    sums = np.abs(found).sum(axis=1).max(), np.abs(found).sum(axis=0).max()
-    assert said["A"] == pytest.approx(np.sqrt(np.prod(sums)))
-    assert np.linalg.norm(found, 2) <= said["A"]
-    assert said["T_0"] == steps
+    symbols = ag.gossip.ADPSGD("path").symbols_of_run(trace)
+    means = np.square(actual).sum(axis=1).cumsum() / np.arange(1, steps + 1)
+    assert symbols["N"] == pytest.approx(means.max())
+    sums = np.abs(actual).sum(axis=1).max(), np.abs(actual).sum(axis=0).max()
+    assert symbols["A"] == pytest.approx(np.sqrt(np.prod(sums)))
+    assert np.linalg.norm(actual, 2) <= symbols["A"]
+    assert symbols["T_0"] == steps
 
 
 def test_theorem_covers_prefix_of_slowly_mixing_run(monkeypatch):
@@ -264,8 +264,8 @@ def test_unknown_spectrum_leaves_only_paper_theorem():
     method = ag.gossip.DeTAG(edges, rounds=2)
     trace = ag.simulate("d-psgd:ring", "fixed", n_workers=4, steps=1)
     run = replace(trace.summary, worker_delays=np.zeros(1101))
-    mine, paper = method.rates(CONSTANTS, 50, run)[::-1]
-    assert not mine.holds
+    derived, paper = method.rates(CONSTANTS, 50, run)[::-1]
+    assert not derived.holds
     assert paper.theorem is method.theorems[0]
 
 
@@ -318,18 +318,18 @@ def least_slack(seeds: range) -> dict[str, float]:
         largest = theoretical_stepsize(trace, exact, problem.dim)
         noises = range(12) if constants.variance else None
         for share in (1.0, 0.2):
-            found = theory.certify(
+            certificate = theory.certify(
                 trace, problem, share * largest, constants=constants, seeds=noises
             )
-            assert not found.violated, (seed, share, str(found))
-            (mine,) = (
+            assert not certificate.violated, (seed, share, str(certificate))
+            (derived,) = (
                 rate
-                for rate in found.rates
+                for rate in certificate.rates
                 if re.search("gossip|decentralized|tracking", rate.theorem.source)
             )
-            assert mine.holds, (seed, share, str(found))
+            assert derived.holds, (seed, share, str(certificate))
             name = METHODS[seed % len(METHODS)]
-            least[name] = min(least[name], found.slack(mine))
+            least[name] = min(least[name], certificate.slack(derived))
     return dict(least)
 
 
@@ -351,6 +351,6 @@ def test_outages_exclude_theorems_of_fault_tolerant_methods():
     for text, silent in (("d-psgd:ring", True), ("dsgt:ring", False)):
         trace = ag.simulate(text, times, n_workers=4, steps=50)
         assert trace.absences.worker.size
-        found = theory.certify(trace, problem, 0.01)
-        assert any("no outages" in said for said in found.left_out) == silent
-        assert bool(found.rates) != silent
+        certificate = theory.certify(trace, problem, 0.01)
+        assert any("no outages" in reason for reason in certificate.left_out) == silent
+        assert bool(certificate.rates) != silent

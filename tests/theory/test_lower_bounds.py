@@ -31,18 +31,18 @@ CONSTANTS = Constants(
     ],
 )
 def test_bounds_of_all_six_settings(curvature, same_data, speed, noise, n_useful):
-    found = theory.time_lower_bound(
+    bound = theory.time_lower_bound(
         [3, 1], CONSTANTS, 0.5, curvature=curvature, same_data=same_data
     )
-    assert [term.value for term in found.terms] == pytest.approx([speed, noise])
-    assert float(found) == pytest.approx(speed + noise)
-    assert found.n_useful == n_useful
+    assert [term.value for term in bound.terms] == pytest.approx([speed, noise])
+    assert float(bound) == pytest.approx(speed + noise)
+    assert bound.n_useful == n_useful
 
 
 def test_slow_workers_are_unused_without_noise():
     quiet = CONSTANTS.replace(variance=0)
-    found = theory.time_lower_bound([1, 3, np.inf], quiet, 0.5)
-    assert (found.n_useful, found.value) == (1, 12)
+    bound = theory.time_lower_bound([1, 3, np.inf], quiet, 0.5)
+    assert (bound.n_useful, bound.value) == (1, 12)
     assert theory.time_lower_bound([1, np.inf], quiet, 0.5, same_data=False).value == np.inf
 
 
@@ -121,8 +121,8 @@ def test_invalid_speeds_are_rejected(refused):
 
 def test_mean_times_match_distribution():
     assert_allclose(theory.mean_times("linear", 4, n_draws=3), [1, 2, 3, 4])
-    found = theory.mean_times("exponential:sqrt", 3, n_draws=4000)
-    assert_allclose(found, np.sqrt([1, 2, 3]), rtol=0.08)  # five standard errors
+    actual = theory.mean_times("exponential:sqrt", 3, n_draws=4000)
+    assert_allclose(actual, np.sqrt([1, 2, 3]), rtol=0.08)  # five standard errors
 
 
 def test_mean_times_include_transfers():

@@ -84,10 +84,10 @@ def test_consensus_error_is_within_mixing_bound(text, n):
     """B <= 2 M t_mix, in the mean square over the workers, M by the gradients themselves."""
     problem = ag.problems.Quadratic([0.2, 1.0], n_workers=n, heterogeneity=3.0, x0="normal")
     trace = ag.simulate(text, "exponential", n_workers=n, steps=150, seed=n)
-    found = ag.theory.consistency(trace, problem, 0.05)
-    limit = 2 * found.gradient * mixing_time(trace)
-    assert 0.01 * limit < found.typical <= min(limit, found.mixed)
-    assert found.mixed == limit or "ad-psgd" not in text
+    measured = ag.theory.consistency(trace, problem, 0.05)
+    limit = 2 * measured.gradient * mixing_time(trace)
+    assert 0.01 * limit < measured.typical <= min(limit, measured.mixed)
+    assert measured.mixed == limit or "ad-psgd" not in text
 
 
 def test_two_workers_differ_by_half_a_gradient():
@@ -96,9 +96,11 @@ def test_two_workers_differ_by_half_a_gradient():
         np.ones((2, 1)), [3.0, -3.0], n_workers=2, split="contiguous"
     )
     trace = ag.simulate("ad-psgd", "fixed", n_workers=2, steps=2)
-    found = ag.theory.consistency(trace, problem, 0.5)
-    assert found.mixing_time == 1
-    assert found.gradient == pytest.approx(3)
-    assert found.bound == pytest.approx(6)
-    assert found.measured == pytest.approx(1.5)
-    assert str(found).startswith("elastic consistency B = 1.5 (the largest distance of models from")
+    measured = ag.theory.consistency(trace, problem, 0.5)
+    assert measured.mixing_time == 1
+    assert measured.gradient == pytest.approx(3)
+    assert measured.bound == pytest.approx(6)
+    assert measured.measured == pytest.approx(1.5)
+    assert str(measured).startswith(
+        "elastic consistency B = 1.5 (the largest distance of models from"
+    )

@@ -27,9 +27,9 @@ HALF = np.diag([0.5, 0, 0, 0.5]) + 0.5 * (np.eye(4, k=1) + np.eye(4, k=-1))
 )
 def test_lower_bounds(protocol, noise, graph):
     network = ag.graphs.Network.of(HALF, 4)
-    found = theory.rounds_lower_bound(network, CONSTANTS, 0.5, protocol=protocol, batch=2)
-    assert [term.value for term in found.terms] == pytest.approx([noise, graph])
-    assert float(found) == pytest.approx(noise + graph)
+    bound = theory.rounds_lower_bound(network, CONSTANTS, 0.5, protocol=protocol, batch=2)
+    assert [term.value for term in bound.terms] == pytest.approx([noise, graph])
+    assert float(bound) == pytest.approx(noise + graph)
 
 
 @pytest.mark.parametrize(
@@ -45,8 +45,8 @@ def test_lower_bounds(protocol, noise, graph):
 )
 def test_upper_bounds(method, graph):
     network = ag.graphs.Network.of("ring", 4)
-    found = theory.rounds_upper_bound(method, network, CONSTANTS, 0.5, batch=2)
-    assert [term.value for term in found.terms] == pytest.approx([48, graph])
+    bound = theory.rounds_upper_bound(method, network, CONSTANTS, 0.5, batch=2)
+    assert [term.value for term in bound.terms] == pytest.approx([48, graph])
 
 
 def test_bound_withdrawn_by_errata_is_rejected(refused):
@@ -68,14 +68,14 @@ def test_detag_stepsize_and_rounds():
     method = ag.gossip.DeTAG("ring", rounds=2)
     trace = ag.simulate(method, "fixed", n_workers=4, steps=50)
     symbols = method._symbols(CONSTANTS, 50, trace)
-    found = method.theorems[0].tuned(symbols)
+    actual = method.theorems[0].tuned(symbols)
     rho = (1 - math.sqrt(2 / 3)) ** 2
-    assert [term.value for term in found.terms] == pytest.approx(
+    assert [term.value for term in actual.terms] == pytest.approx(
         [(1 - rho) ** 2 / 64, math.sqrt(3 * 4 * 2 / (2 * 4 * 50))]
     )
     # ½ ln(25 · 100/6)/√⅔ = 3.69: R = 2 is too few for a hundred rounds.
-    assert found.conditions[0].left == pytest.approx(0.5 * math.log(2500 / 6) / math.sqrt(2 / 3))
-    assert not found.holds
+    assert actual.conditions[0].left == pytest.approx(0.5 * math.log(2500 / 6) / math.sqrt(2 / 3))
+    assert not actual.holds
     assert method.theory_rounds(CONSTANTS, 100, 4) == 4
     same = CONSTANTS.replace(heterogeneity=0)  # ½ ln 4/√⅔ = 0.85
     assert method.theory_rounds(same, 100, 4) == 1
@@ -89,8 +89,8 @@ def test_detag_certificate_uses_paper_theorem():
     """The rate has no constants, so it cannot be violated; R is reported as too small."""
     problem = ag.problems.Quadratic([0.5, 1.0], n_workers=4, heterogeneity=1.0, noise=0.1)
     trace = ag.simulate("detag:ring,rounds=2", "fixed", n_workers=4, steps=50)
-    mine, rate = theory.certify(trace, problem, 0.02).rates
-    assert mine.holds
+    derived, rate = theory.certify(trace, problem, 0.02).rates
+    assert derived.holds
     constants = theory.estimate_constants(problem)
     a = problem.smoothness * constants.gap / 50
     assert float(rate) == pytest.approx(a + math.sqrt(a * constants.variance / 8))

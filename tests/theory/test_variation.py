@@ -51,24 +51,24 @@ def definitions(trace, problem, period: int) -> tuple[list[float], list[float]]:
 @pytest.mark.parametrize("period", [1, 5, 100])
 def test_all_periods(problem, method, period):
     trace = ag.simulate(method, "exponential", n_workers=4, steps=N_STEPS, seed=2)
-    found = variation(trace, problem, STEPSIZE, period)
+    actual = variation(trace, problem, STEPSIZE, period)
     correlations, squares = definitions(trace, problem, min(period, N_STEPS))
-    assert found.is_whole
-    assert_allclose(found.correlations, correlations, rtol=1e-9)
-    assert found.correlation == pytest.approx(np.mean(correlations))
-    assert found.delay_variance == pytest.approx(np.mean(squares))
+    assert actual.is_whole
+    assert_allclose(actual.correlations, correlations, rtol=1e-9)
+    assert actual.correlation == pytest.approx(np.mean(correlations))
+    assert actual.delay_variance == pytest.approx(np.mean(squares))
 
 
 def test_some_periods(problem):
     """Of 23 steps there are five periods of 5; the first, the middle and the last are taken."""
     trace = ag.simulate("pure", "linear", n_workers=4, steps=N_STEPS)
-    found = variation(trace, problem, STEPSIZE, 5, n_periods=3)
+    actual = variation(trace, problem, STEPSIZE, 5, n_periods=3)
     correlations, squares = definitions(trace, problem, 5)
-    assert (found.periods.tolist(), found.n_periods, found.is_whole) == ([0, 2, 4], 5, False)
-    assert_allclose(found.correlations, np.array(correlations)[[0, 2, 4]], rtol=1e-9)
+    assert (actual.periods.tolist(), actual.n_periods, actual.is_whole) == ([0, 2, 4], 5, False)
+    assert_allclose(actual.correlations, np.array(correlations)[[0, 2, 4]], rtol=1e-9)
     some = [*squares[:5], *squares[10:15], *squares[20:]]
-    assert found.delay_variance == pytest.approx(np.mean(some))
-    assert str(found) == "σ²_{k,τ} and ν² over 3 of 5 periods of 5 steps, evenly spaced"
+    assert actual.delay_variance == pytest.approx(np.mean(some))
+    assert str(actual) == "σ²_{k,τ} and ν² over 3 of 5 periods of 5 steps, evenly spaced"
 
 
 def test_certificate_reports_partial_periods(problem):
@@ -81,12 +81,12 @@ def test_certificate_reports_partial_periods(problem):
 def test_assignment_sequence(problem):
     """Entry t − 1 is k_t, whose job reads x_t, so the first period is evaluated at x_1."""
     trace = ag.simulate("shuffled", "linear", n_workers=4, steps=N_STEPS)
-    found = variation(trace, problem, STEPSIZE, 4, assigned=True)
+    actual = variation(trace, problem, STEPSIZE, 4, assigned=True)
     (x1,) = (np.array(x) for x in replayed_models(trace, problem, STEPSIZE, [1]))
     sums = np.cumsum([apart(problem, k, x1) for k in assignments(trace).worker[:4]], axis=0)
-    assert found.correlations[0] == pytest.approx(np.square(sums).sum(axis=1).max())
+    assert actual.correlations[0] == pytest.approx(np.square(sums).sum(axis=1).max())
     assert_allclose(sums[-1], 0, atol=1e-12)  # a permutation uses every worker once
-    assert found.delay_variance == 0
+    assert actual.delay_variance == 0
 
 
 def test_unsupported_runs_are_rejected(problem, refused):

@@ -254,10 +254,10 @@ def assert_lanes_agree(
 
 
 def job_rows(trace: Trace) -> list[tuple[int, int, int, str]]:
-    """Return worker, draw, read step and fate of every job."""
+    """Return worker, draw, read step and status of every job."""
     jobs = trace.jobs
-    fates = [FATES[JobStatus(fate)] for fate in jobs.fate.tolist()]
-    columns = (jobs.worker.tolist(), jobs.draw.tolist(), jobs.read_step.tolist(), fates)
+    statuses = [FATES[JobStatus(status)] for status in jobs.fate.tolist()]
+    columns = (jobs.worker.tolist(), jobs.draw.tolist(), jobs.read_step.tolist(), statuses)
     return list(zip(*columns, strict=True))
 
 

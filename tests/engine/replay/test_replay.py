@@ -28,7 +28,7 @@ PROBLEMS = {
 STEPSIZES = np.geomspace(0.01, 0.3, 9)
 
 
-def trace_of(method, steps: int = 120) -> ag.Trace:
+def make_trace(method, steps: int = 120) -> ag.Trace:
     """A trace on four workers with random times."""
     return ag.simulate(method, ag.times.Normal(), n_workers=4, steps=steps, seed=2)
 
@@ -38,7 +38,7 @@ def trace_of(method, steps: int = 120) -> ag.Trace:
 @pytest.mark.parametrize("name", PROBLEMS)
 def test_lanes_are_bitwise_independent(name, method, dtype):
     """Nine lanes on two threads, on one, and each alone: equal bits, models and metrics."""
-    trace, problem = trace_of(method), PROBLEMS[name]
+    trace, problem = make_trace(method), PROBLEMS[name]
     options = {"evaluations": 7, "dtype": dtype}
     together = ag.replay(trace, problem, STEPSIZES, threads=1, **options)
     split = ag.replay(trace, problem, STEPSIZES, threads=2, **options)
@@ -56,7 +56,7 @@ def test_lanes_are_bitwise_independent(name, method, dtype):
     ids=lambda method: method.label,
 )
 def test_intermediate_models_match_shorter_runs(method):
-    trace = trace_of((method, ag.stepsizes.Mishchenko(), ag.optimizers.HeavyBall(0.5)))
+    trace = make_trace((method, ag.stepsizes.Mishchenko(), ag.optimizers.HeavyBall(0.5)))
     problem, steps = PROBLEMS["softmax"], [0, 1, 17, 40, 120]
     models = replayed_models(trace, problem, 0.2, steps, dtype="float32")
     for step, model in zip(steps, models, strict=True):
@@ -68,7 +68,7 @@ def test_intermediate_models_match_shorter_runs(method):
 
 def test_many_lanes_and_seeds():
     """Lanes are ordered by seed, and each equals its own replay."""
-    trace, problem = trace_of(ag.methods.Pure()), PROBLEMS["quadratic"]
+    trace, problem = make_trace(ag.methods.Pure()), PROBLEMS["quadratic"]
     stepsizes = np.linspace(0.01, 0.2, 40)
     result = ag.replay(trace, problem, stepsizes, seeds=[3, 8], evaluations=2)
     np.testing.assert_array_equal(result.seeds, np.repeat([3, 8], 40))
@@ -80,7 +80,7 @@ def test_many_lanes_and_seeds():
 
 def test_diverged_lane_stops_and_others_continue():
     """Stepsizes far above 2/L diverge at different steps; the other lanes are unchanged."""
-    trace, problem = trace_of(ag.methods.Sync(), 400), PROBLEMS["tridiagonal"]
+    trace, problem = make_trace(ag.methods.Sync(), 400), PROBLEMS["tridiagonal"]
     result = ag.replay(trace, problem, [0.5, 1000.0, 0.25, 5.0, 1e6], evaluations=400)
     assert result.status == ["finished", "diverged", "finished", "diverged", "diverged"]
     alone = ag.replay(trace, problem, [0.5, 0.25], evaluations=400)
@@ -99,7 +99,7 @@ def test_diverged_lane_stops_and_others_continue():
 
 
 def test_all_lanes_may_diverge():
-    trace, problem = trace_of(ag.methods.Sync(), 100), PROBLEMS["tridiagonal"]
+    trace, problem = make_trace(ag.methods.Sync(), 100), PROBLEMS["tridiagonal"]
     result = ag.replay(trace, problem, [1e3, 1e5], evaluations=10)
     assert result.status == ["diverged", "diverged"]
     assert np.isfinite(result.gradient_norm[0]).all()
@@ -152,7 +152,7 @@ def test_oversized_replay_is_rejected(method, monkeypatch, refused):
 
 
 def test_memory_check_counts_concurrent_batches(monkeypatch, refused):
-    trace, problem = trace_of(ag.methods.Pure()), PROBLEMS["softmax"]
+    trace, problem = make_trace(ag.methods.Pure()), PROBLEMS["softmax"]
     one = estimate_buffer_bytes(problem, ag.recipes.Parts(), 5, "float64", 4, 0)
     monkeypatch.setattr("asgrad._utils.system.available_memory", lambda: 1.7 * one)
     assert "9 lanes" in refused(lambda: ag.replay(trace, problem, STEPSIZES, threads=2))
@@ -171,7 +171,7 @@ def test_oversized_training_run_is_rejected(monkeypatch, refused):
 
 def test_evaluations_are_evenly_spaced():
     """At most one per step; x_0 has time 0, and x_s the time of step s − 1."""
-    trace, problem = trace_of(ag.methods.Pure(), 10), PROBLEMS["quadratic"]
+    trace, problem = make_trace(ag.methods.Pure(), 10), PROBLEMS["quadratic"]
     assert ag.replay(trace, problem, 0.1, evaluations=5).steps.tolist() == [0, 2, 4, 6, 8, 10]
     every = ag.replay(trace, problem, 0.1, evaluations=1000)
     assert every.steps.tolist() == list(range(11))
@@ -181,7 +181,7 @@ def test_evaluations_are_evenly_spaced():
 @pytest.mark.parametrize("name", PROBLEMS)
 def test_no_evaluations_gives_same_models(name):
     """A lane then counts as diverged if its final model is not finite."""
-    trace, problem = trace_of(ag.methods.Pure(), 400), PROBLEMS[name]
+    trace, problem = make_trace(ag.methods.Pure(), 400), PROBLEMS[name]
     result = ag.replay(trace, problem, [0.1, 0.2, 1e12], evaluations=0, threads=2)
     plain = ag.replay(trace, problem, [0.1, 0.2], evaluations=1)
     np.testing.assert_array_equal(result.models[:, :2], plain.models)
@@ -198,7 +198,7 @@ def test_no_evaluations_gives_same_models(name):
 
 
 def test_dtype_defaults_to_problem_dtype():
-    trace = trace_of(ag.methods.Pure(), 5)
+    trace = make_trace(ag.methods.Pure(), 5)
     quadratic = ag.problems.Tridiagonal(5, n_workers=4)
     assert ag.replay(trace, quadratic, 0.1).models.dtype == np.float64
     quadratic.dtype = np.float32
@@ -212,7 +212,7 @@ def test_dtype_defaults_to_problem_dtype():
 
 
 def test_empty_trace_evaluates_x0():
-    trace, problem = trace_of(ag.methods.Pure(), 0), PROBLEMS["quadratic"]
+    trace, problem = make_trace(ag.methods.Pure(), 0), PROBLEMS["quadratic"]
     x0 = np.arange(7.0)
     result = ag.replay(trace, problem, [0.1, 0.2], x0=x0)
     assert result.steps.tolist() == [0]
@@ -220,7 +220,7 @@ def test_empty_trace_evaluates_x0():
 
 
 def test_progress_sums_to_one_and_stop_interrupts():
-    trace, problem = trace_of(ag.methods.Pure()), PROBLEMS["quadratic"]
+    trace, problem = make_trace(ag.methods.Pure()), PROBLEMS["quadratic"]
     fractions: list[float] = []
     ag.replay(trace, problem, [0.1, 0.2, 0.3], progress=fractions.append)
     assert sum(fractions) == pytest.approx(1.0)
@@ -255,12 +255,12 @@ def test_progress_sums_to_one_and_stop_interrupts():
 def test_invalid_arguments_are_rejected(options, message):
     options = {"stepsizes": 0.1, **options}
     with pytest.raises(AsgradError, match=message):
-        ag.replay(trace_of(ag.methods.Pure(), 5), PROBLEMS["quadratic"], **options)
+        ag.replay(make_trace(ag.methods.Pure(), 5), PROBLEMS["quadratic"], **options)
 
 
 def test_worker_count_mismatch_is_rejected():
     with pytest.raises(TraceError, match="same number of workers, got 4 and 3"):
-        ag.replay(trace_of(ag.methods.Pure(), 5), ag.problems.Tridiagonal(5, n_workers=3), 0.1)
+        ag.replay(make_trace(ag.methods.Pure(), 5), ag.problems.Tridiagonal(5, n_workers=3), 0.1)
 
 
 class RandomDecisions(ag.Method):

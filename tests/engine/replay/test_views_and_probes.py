@@ -12,7 +12,7 @@ from asgrad.engine.replay.replay import replayed_models
 PROBLEM = ag.problems.Quadratic(np.linspace(0.1, 1.0, 7), n_workers=4, heterogeneity=1.0, noise=0.1)
 
 
-def trace_of(recipe, steps: int = 60) -> ag.Trace:
+def make_trace(recipe, steps: int = 60) -> ag.Trace:
     """A trace on four workers with random times."""
     return ag.simulate(recipe, ag.times.Normal(), n_workers=4, steps=steps, seed=2)
 
@@ -26,7 +26,7 @@ def trace_of(recipe, steps: int = 60) -> ag.Trace:
 )
 def test_views_match_model_distances(recipe):
     """‖x_s − x_read‖/γ for the gradients that step s uses for the first or last time."""
-    trace, stepsize = trace_of(recipe), 0.3
+    trace, stepsize = make_trace(recipe), 0.3
     models = [x.copy() for x in replayed_models(trace, PROBLEM, stepsize, range(trace.n_steps + 1))]
     views = ag.replay(trace, PROBLEM, [0.1, stepsize], evaluations=0, views=True).views
     for step in range(trace.n_steps):
@@ -67,7 +67,7 @@ class Halved(ag.optimizers.Optimizer):
 )
 def test_views_are_lane_independent_and_keep_models_unchanged(recipe, dtype):
     """Dimensions below the SIMD width, with a remainder, and above one chunk."""
-    trace = trace_of(recipe, 20)
+    trace = make_trace(recipe, 20)
     for dim, n_lanes in ((3, 2), (7, 3), (1031, 8), (530, 12)):
         problem = ag.problems.Quadratic(np.linspace(0.1, 1.0, dim), n_workers=4, noise=0.1)
         stepsizes, options = np.geomspace(0.01, 0.1, n_lanes), {"dtype": dtype, "threads": 1}
@@ -83,7 +83,7 @@ def test_views_are_lane_independent_and_keep_models_unchanged(recipe, dtype):
 
 def test_virtual_iterate_with_user_optimizer():
     """Half a step of γ equals a step of γ/2, so x̃ equals the model."""
-    trace = trace_of("buffered:size=3")
+    trace = make_trace("buffered:size=3")
     custom = ag.replay(trace, PROBLEM, 0.2, recipe=Halved(), views=True).views
     plain = ag.replay(trace, PROBLEM, 0.1, views=True).views
     np.testing.assert_allclose(2 * custom.largest, plain.largest, rtol=1e-12, atol=1e-13)
@@ -93,7 +93,7 @@ def test_virtual_iterate_with_user_optimizer():
 
 def test_views_end_where_a_lane_diverges():
     """Squares of float32 values are summed in float64; 40 lanes form two batches."""
-    trace, stepsizes = trace_of("pure"), np.append(np.geomspace(0.01, 0.5, 39), 90.0)
+    trace, stepsizes = make_trace("pure"), np.append(np.geomspace(0.01, 0.5, 39), 90.0)
     together = ag.replay(trace, PROBLEM, stepsizes, views=True, dtype="float32")
     for lane in (0, 7, 38):
         alone = ag.replay(trace, PROBLEM, stepsizes[lane], views=True, dtype="float32", threads=1)
@@ -110,7 +110,7 @@ def test_views_end_where_a_lane_diverges():
 
 def test_probe_receives_every_evaluation():
     """Steps arrive in order per lane, and diverged lanes are omitted."""
-    trace, stepsizes = trace_of("random"), [0.1, 90.0, 0.2]
+    trace, stepsizes = make_trace("random"), [0.1, 90.0, 0.2]
     seen: dict[int, list[int]] = {0: [], 1: [], 2: []}
 
     def probe(step, lanes, models, gradients):
@@ -165,7 +165,7 @@ def test_padding_lanes_are_not_evaluated(monkeypatch):
 
 
 def test_probe_must_be_callable(refused):
-    trace = trace_of("pure", 3)
+    trace = make_trace("pure", 3)
     assert "replay: probe must be a function, got 3" in refused(
         lambda: ag.replay(trace, PROBLEM, 0.1, probe=3)
     )

@@ -145,7 +145,7 @@ class Loop:
 
 
 def ringmaster(max_delay):
-    """Algorithm 5: what reaches the delay R is stopped at once."""
+    """Algorithm 5: a job is cancelled as soon as its delay reaches R."""
 
     def decide(run, worker, read_step):
         run.step_times.append(run.now)
@@ -215,8 +215,8 @@ def test_cancellation_matches_reference_loop(method, seed):
     trace = ag.simulate(f"{method}:{text}", times, n_workers=n, until_time=until)
     assert_allclose(trace.step_times, expected.step_times, rtol=1e-9)
     jobs = trace.jobs
-    fates = np.where(np.isin(jobs.fate, (JobStatus.CANCELLED, JobStatus.LOST)), jobs.fate, 0)
-    actual = [jobs.worker, jobs.read_step, fates, jobs.assign_time, jobs.start_time]
+    statuses = np.where(np.isin(jobs.fate, (JobStatus.CANCELLED, JobStatus.LOST)), jobs.fate, 0)
+    actual = [jobs.worker, jobs.read_step, statuses, jobs.assign_time, jobs.start_time]
     expected_rows = [
         (
             job.worker,

@@ -36,7 +36,7 @@ NONE = math.nan
 
 
 def rows(trace: Trace) -> list[tuple]:
-    """Return worker, read step, and assign, start, finish, arrival time and fate of every job."""
+    """Return worker, read step, and assign, start, finish, arrival time and status of each job."""
     jobs = trace.jobs
     return list(
         zip(
@@ -181,7 +181,7 @@ def test_cancelled_queue_loses_start_priority():
 def test_cancelled_gradients_leave_the_link_queue():
     """m-Sync takes the first of three; each gradient takes 2 s on the server's link.
 
-    All are computed at 1; worker 0's travels to 3, and the others have not begun by then. So the
+    All are computed at 1; worker 0's travels to 3, and the others have not started by then. The
     next gradient, computed 3 to 4, goes at once, and steps are 3 s apart.
     """
     links = Links(server_bandwidth=1.0, size=0.0, upload=2.0)
@@ -292,7 +292,7 @@ def test_ringmaster_keeps_job_of_rejoined_worker():
 
 
 def test_mindflayer_resets_time_budget_on_rejoin():
-    """A worker of 1.5 s has 2 s; the job begun at 1.5, after an outage, is in time at 3."""
+    """A 1.5 s job that starts at 1.5, after an outage, meets its 2 s limit at time 3."""
     times = (Fixed(1.5), ScheduledOutages(0, 1.0, 1.5))
     trace = simulate("mindflayer:allotted=2", times, n_workers=1, steps=1)
     assert_rows(
@@ -313,9 +313,9 @@ def test_lost_job_moves_to_another_worker():
     times = (Fixed(), ScheduledOutages(1, 0.5))
     method = ag.methods.Shuffled(concurrency=1, once=True)
     trace = simulate(method, times, n_workers=2, until_time=3.0)
-    fates, workers = trace.jobs.fate, trace.jobs.worker
-    assert (workers[fates == APPLIED] == 0).sum() >= 2
-    lost = fates == LOST
+    statuses, workers = trace.jobs.fate, trace.jobs.worker
+    assert (workers[statuses == APPLIED] == 0).sum() >= 2
+    lost = statuses == LOST
     assert lost.any()
     assert (workers[lost] == 1).all()
     assert_array_equal(np.flatnonzero(lost) + 1, np.flatnonzero(np.append(False, lost[:-1])))

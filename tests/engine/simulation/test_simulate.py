@@ -106,7 +106,7 @@ class AssignsMissingWorker(NeverReassigns):
 
 
 class DropsAll(NeverReassigns):
-    """Drops everything for ever."""
+    """Drops every gradient."""
 
     def arrive(self, server, worker, read_step):
         """Drop the gradient and reassign the worker."""

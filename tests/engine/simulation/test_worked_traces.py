@@ -177,7 +177,7 @@ def test_unapplied_arrival_stays_in_flight():
 def test_new_jobs_start_in_assignment_order():
     """Pure with waiting 2 on two workers of equal speed: ties all along; times 2, 2."""
     # Both workers begin at 0, worker 0 first. t=2: j0, then j1, step 0; the answer is w0→j2, then
-    # w1→j3, and both begin at 2, j2 first. So it goes on: worker 0 is always the first to arrive.
+    # w1→j3, and both begin at 2, j2 first. This repeats: worker 0 is always the first to arrive.
     jobs = [
         (0, 0, 0, 0, 0, 2, A),  # j0: step 0
         (1, 0, 0, 0, 0, 2, A),  # j1: step 0
@@ -217,7 +217,7 @@ def test_queues_of_assigned_jobs():
         (0, 7, 4, 14, 16, 18, A),  # j9: step 8
         (1, 8, 2, 16, 16, 19, A),  # j10: step 9
         (1, 9, 3, 18, 19, NAN, F),  # j11: due at 22
-        (1, 10, 4, 19, NAN, NAN, F),  # j12: never began
+        (1, 10, 4, 19, NAN, NAN, F),  # j12: never started
     ]
     used = single_steps([[0], [1], [2], [5], [6], [3], [7], [8], [9], [10]])
     step_times = [2, 3, 7, 9, 11, 14, 14, 16, 18, 19]
@@ -239,7 +239,7 @@ def test_queued_job_starts_before_new_jobs():
         (1, 1, 1, 2, 2, 4, A),  # j3: step 2
         (0, 2, 1, 2, 2, 4, A),  # j4: step 3
         (2, 3, 1, 4, 5, NAN, F),  # j5: due at 10
-        (2, 4, 2, 4, NAN, NAN, F),  # j6: never began
+        (2, 4, 2, 4, NAN, NAN, F),  # j6: never started
         (0, 5, 2, 5, 5, NAN, F),  # j7: due at 7
     ]
     trace = run(FixedOrder([1, 0, 2, 2, 0]), (2, 2, 5), steps=5)
@@ -272,9 +272,9 @@ def test_random_with_a_queue():
         (0, 5, 1, 14, 14, 16, A),  # j7: step 5
         (1, 6, 2, 16, 16, 19, A),  # j8: step 6
         (2, 7, 4, 19, 28, NAN, F),  # j9: due at 35
-        (2, 8, 5, 21, NAN, NAN, F),  # j10: never began
+        (2, 8, 5, 21, NAN, NAN, F),  # j10: never started
         (1, 9, 3, 28, 28, 31, A),  # j11: step 9
-        (2, 10, 6, 31, NAN, NAN, F),  # j12: never began
+        (2, 10, 6, 31, NAN, NAN, F),  # j12: never started
     ]
     used = single_steps([[0], [1], [4], [2], [3], [7], [8], [5], [6], [11]])
     step_times = [2, 3, 6, 7, 14, 16, 19, 21, 28, 31]
@@ -357,8 +357,8 @@ def test_shuffled():
         (0, 6, 2, 11, 11, 13, A),  # j8: step 6
         (1, 7, 3, 13, 13, 16, A),  # j9: step 8
         (0, 8, 3, 14, 14, 16, A),  # j10: step 9
-        (2, 9, 3, 16, NAN, NAN, F),  # j11: never began
-        (2, 10, 4, 16, NAN, NAN, F),  # j12: never began
+        (2, 9, 3, 16, NAN, NAN, F),  # j11: never started
+        (2, 10, 4, 16, NAN, NAN, F),  # j12: never started
     ]
     used = single_steps([[0], [1], [4], [2], [5], [7], [8], [3], [9], [10]])
     step_times = [2, 3, 5, 7, 8, 11, 13, 14, 16, 16]
@@ -366,7 +366,7 @@ def test_shuffled():
 
 
 def test_shuffled_once():
-    """As shuffled, with one permutation for ever; times 2, 3, 7."""
+    """As shuffled, with one permutation for all epochs; times 2, 3, 7."""
     trace = run(methods.Shuffled(once=True), (2, 3, 7), seed=0)
     assert trace.jobs.worker[3:].tolist() == [2, 0, 1, 2, 0, 1, 2, 0, 1, 2]
     # t=2  w0 j0 step 0, w2→j3 waits for j2     t=10 w0 j7  step 5, w1→j8
@@ -384,10 +384,10 @@ def test_shuffled_once():
         (2, 4, 2, 7, 14, NAN, F),  # j6: due at 21
         (0, 5, 2, 8, 8, 10, A),  # j7: step 5
         (1, 6, 2, 10, 10, 13, A),  # j8: step 6
-        (2, 7, 3, 13, NAN, NAN, F),  # j9: never began
+        (2, 7, 3, 13, NAN, NAN, F),  # j9: never started
         (0, 8, 3, 14, 14, 16, A),  # j10: step 8
         (1, 9, 3, 16, 16, 19, A),  # j11: step 9
-        (2, 10, 4, 19, NAN, NAN, F),  # j12: never began
+        (2, 10, 4, 19, NAN, NAN, F),  # j12: never started
     ]
     used = single_steps([[0], [1], [4], [2], [5], [7], [8], [3], [10], [11]])
     step_times = [2, 3, 5, 7, 8, 10, 13, 14, 16, 19]
@@ -803,7 +803,7 @@ def test_malenia_threshold_is_strict():
 
 def test_ringleader():
     """A table of every worker's mean, three steps a round; times 2, 5, 6."""
-    # Ei+ says that entry i gets the gradient; entries 0–2 and 3–5 are table and spare in turn.
+    # Ei+ means that entry i gets the gradient; entries 0–2 and 3–5 are table and spare in turn.
     # Round 1: the table is E0–E2.
     # t=2  w0 j0  E0+, w0→j3
     # t=4  w0 j3  E0+, w0→j4
@@ -922,7 +922,7 @@ def test_ringleader_ends_mid_round():
         (0, 2, 3, 6, 6, 8, F),  # j7: in E3, for the next round
         (0, 2, 4, 8, 8, NAN, F),  # j8: due at 10
     ]
-    # What the table holds at the end has entered every step up to the last, step 1.
+    # The gradients left in the table have entered every step up to the last, step 1.
     used = [
         (0, 0, 0, 1, 1 / 6),  # step 0: E0 = j0, j3; E1 = j1; E2 = j2
         (3, 0, 0, 1, 1 / 6),

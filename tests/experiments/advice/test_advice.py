@@ -155,11 +155,13 @@ def test_predicted_time_matches_descent_lemma(complexity, steps):
 def test_baseline_time_follows_slowest_worker():
     problem, times = ag.problems.Tridiagonal(3, n_workers=3), ag.times.Fixed((1.0, 1.0, 50.0))
     assert _baseline_time(7.0, times, problem) == 350
-    gone = parse_times("test", (times, ag.times.ScheduledOutages(2, 60.0)))
-    assert _baseline_time(1.0, gone, problem) == 50
-    assert _baseline_time(7.0, gone, problem) == math.inf
-    np.testing.assert_array_equal(_departure_times(gone, problem, 70.0), [math.inf, math.inf, 60.0])
-    np.testing.assert_array_equal(_departure_times(gone, problem, 50.0), [math.inf] * 3)
+    with_outage = parse_times("test", (times, ag.times.ScheduledOutages(2, 60.0)))
+    assert _baseline_time(1.0, with_outage, problem) == 50
+    assert _baseline_time(7.0, with_outage, problem) == math.inf
+    np.testing.assert_array_equal(
+        _departure_times(with_outage, problem, 70.0), [math.inf, math.inf, 60.0]
+    )
+    np.testing.assert_array_equal(_departure_times(with_outage, problem, 50.0), [math.inf] * 3)
     slow = parse_times("test", "fixed+links:bandwidth=9+away:workers=1,begins=2")
     np.testing.assert_array_equal(_departure_times(slow, problem, 3.0), [math.inf, 2.0, math.inf])
 

@@ -206,11 +206,11 @@ def test_save_overwrites_only_runs_and_only_on_request(comparison, tmp_path, ref
     assert (tmp_path / "run" / "run.json").stat().st_ino == before
     comparison.save(tmp_path / "run", overwrite=True)
     assert (tmp_path / "run" / "run.json").stat().st_ino != before
-    mine = tmp_path / "mine"
-    mine.mkdir()
-    (mine / "thesis.tex").write_text("years of work")
-    assert "is not an asgrad comparison" in refused(lambda: comparison.save(mine, overwrite=True))
-    assert (mine / "thesis.tex").read_text() == "years of work"
+    folder = tmp_path / "mine"
+    folder.mkdir()
+    (folder / "thesis.tex").write_text("years of work")
+    assert "is not an asgrad comparison" in refused(lambda: comparison.save(folder, overwrite=True))
+    assert (folder / "thesis.tex").read_text() == "years of work"
 
 
 def test_save_on_full_disk_leaves_nothing(comparison, tmp_path, monkeypatch):
@@ -329,8 +329,8 @@ def test_several_problems_match_separate_comparisons(problem):
     both = ag.compare({"one": problem, "two": other}, "linear", ["sync", "pure"], **settings)
     for name, alone in (("one", problem), ("two", other)):
         single = ag.compare(alone, "linear", ["sync", "pure"], **settings)
-        mine = [dataclasses.replace(c, panel="") for c in both.cells if c.panel == name]
-        assert repr(mine) == repr(single.cells)
+        cells = [dataclasses.replace(c, panel="") for c in both.cells if c.panel == name]
+        assert repr(cells) == repr(single.cells)
     assert [panel.name for panel in both.panels] == ["one", "two"]
     assert list(both.traces) == [(m, s) for m in ("sync", "pure") for s in (0, 1)]
     assert "one: " in str(both)
@@ -663,9 +663,9 @@ def test_unprintable_problem_name_is_rejected(name, problem, refused):
 )
 def test_invalid_problem_attribute_is_rejected(attribute, value, text, refused):
     kind = type("Mine", (ag.problems.Quadratic,), {attribute: value})
-    mine = kind(np.ones(2), n_workers=2)
+    custom = kind(np.ones(2), n_workers=2)
     options = {"stepsizes": [0.1], "until_time": 9}
-    assert text in refused(lambda: ag.compare(mine, "linear", ["pure"], **options))
+    assert text in refused(lambda: ag.compare(custom, "linear", ["pure"], **options))
 
 
 def test_numpy_scalars_can_be_saved(problem, tmp_path):
