@@ -18,6 +18,8 @@ from asgrad.kernels import is_builtin
 from asgrad.problems.base import CompiledProblem, Problem
 
 _HASH, _NUMBERS = "sha256:", "numbers:"
+_RELEASED_DATA = "data as released"
+"""Key of a second accepted hash of the data, where a release rounded them differently."""
 _TOLERANCE = 1e-4  # other processors sum in a different order, and some problems use float32
 
 
@@ -39,6 +41,8 @@ def fingerprint(problem: Problem) -> dict[str, str]:
         kernels = problem.kernels()
         parts["kernels"] = ", ".join(map(_kernel_name, (kernels.gradient, kernels.evaluation)))
         parts["data"] = hash_arrays(problem.pack(np.float64))
+        if hasattr(problem, "_pack_as_released"):
+            parts[_RELEASED_DATA] = hash_arrays(problem._pack_as_released())
     elif type(problem).parts is Problem.parts:
         numbers = _probe_values(problem)
         after = _serialize_parts(problem)
@@ -112,6 +116,8 @@ def difference(saved: Mapping[str, Any], current: Mapping[str, Any]) -> str:
     because some entries cannot always be computed.
     """
     for name, value in saved.items():
+        if name == _RELEASED_DATA or (name == "data" and value == current.get(_RELEASED_DATA)):
+            continue
         if name in current and not _is_same(value, current[name]):
             if str(value).startswith((_HASH, _NUMBERS)):
                 return f"another {name}" if name == "x0" else f"other {name}"

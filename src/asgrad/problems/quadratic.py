@@ -5,6 +5,7 @@ The module and the names of the gradient and evaluation kernels are stored in fi
 
 from __future__ import annotations
 
+import copy
 import math
 import threading
 from abc import abstractmethod
@@ -38,6 +39,13 @@ _BLAS_LOCK = threading.Lock()
 def _blas() -> ThreadpoolController:
     """Return the controller of the BLAS libraries; finding them takes milliseconds."""
     return ThreadpoolController().select(user_api="blas")
+
+
+def _random_matrix(eigenvalues: np.ndarray, rng: np.random.Generator) -> np.ndarray:
+    """Return a symmetric matrix with the given eigenvalues and random eigenvectors."""
+    rotation = np.linalg.qr(rng.normal(size=(eigenvalues.size, eigenvalues.size)))[0]
+    matrix = (rotation * eigenvalues) @ rotation.T
+    return 0.5 * matrix + 0.5 * matrix.T  # halve first to avoid overflow
 
 
 @inlined
@@ -401,9 +409,8 @@ class Quadratic(_Quadratic):
         rng = generator(stream_key(seed, Purpose.DATA))
         # The order of summation in BLAS, and so the rounding, depends on its number of threads.
         with _BLAS_LOCK, _blas().limit(limits=1):
-            rotation = np.linalg.qr(rng.normal(size=(self.dim, self.dim)))[0]
-            self.matrix = (rotation * eigenvalues) @ rotation.T
-        self.matrix = 0.5 * self.matrix + 0.5 * self.matrix.T  # halve first to avoid overflow
+            self.matrix = _random_matrix(eigenvalues, rng)
+        self._seed = seed
         offsets = rng.normal(size=(self.n_workers, self.dim))
         with np.errstate(over="ignore"):
             self.vectors = rng.normal(size=self.dim) + spread * (offsets - offsets.mean(axis=0))
@@ -421,6 +428,16 @@ class Quadratic(_Quadratic):
     def kernels(self) -> Kernels:
         """Return the gradient and evaluation kernels."""
         return Kernels(_dense_gradient, _dense_evaluate)
+
+    def _pack_as_released(self) -> Packed:
+        """Return the data as releases up to 5490280c built them, with all BLAS threads."""
+        released = copy.copy(self)
+        with _BLAS_LOCK:
+            rng = generator(stream_key(self._seed, Purpose.DATA))
+            released.matrix = _random_matrix(self.spectrum, rng)
+        # A matrix that the user has replaced is not the one that those releases built.
+        is_same = np.allclose(released.matrix, self.matrix, 0, 1e-12 * self.spectrum.max())
+        return (released if is_same else self).pack(np.float64)
 
     def _matrix(self) -> np.ndarray:
         return self.matrix.ravel()
