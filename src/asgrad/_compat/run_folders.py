@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from asgrad._utils.limits import read_limited
+_MAX_BYTES = 64 << 20  # a longer run.json is cut off here and counts as unreadable
 
 
 def detect_kind(folder: Path) -> str | None:
@@ -32,7 +32,8 @@ def detect_kind(folder: Path) -> str | None:
 def _stored_kind(folder: Path) -> object:
     """Return the "kind" entry of run.json, or None if it cannot be read."""
     try:
-        metadata = json.loads(read_limited(folder / "run.json"))
+        with (folder / "run.json").open("rb") as file:
+            metadata = json.loads(file.read(_MAX_BYTES))
     except (OSError, ValueError, RecursionError):
         return None
     return metadata.get("kind") if isinstance(metadata, dict) else None
