@@ -54,11 +54,18 @@ def test_too_many_threads_are_rejected(refused, monkeypatch):
     assert text == "compare: threads must be an integer <= 10000, got 10001."
 
 
+def test_virtual_workers_must_fit_into_memory(refused, monkeypatch):
+    problem, workers = Tridiagonal(2, n_workers=10**6), ag.Virtual("fixed")
+    monkeypatch.setattr(system, "available_memory", lambda: 1e9)
+    text = refused(lambda: ag.train(problem, "pure", 0.1, steps=1, workers=workers))
+    assert text.startswith("train: 1000000 virtual workers would take 4 GB of memory, 1 GB are")
+
+
 def test_thread_stacks_must_fit_the_address_space(refused, monkeypatch):
     monkeypatch.setattr(limits, "_get_stack_bytes", lambda: 8_000_000)
     monkeypatch.setattr(system, "free_address_space", lambda: 800_000_000)
     limits.check_backend_size("Threads", 100)
-    limits.check_backend_size("Virtual", 20_000)
+    limits.check_backend_size("Ray", 101)
     text = refused(lambda: limits.check_backend_size("Threads", 101))
     assert "101 threads would take 808 MB of address space, ulimit leaves 800 MB" in text
 

@@ -63,9 +63,9 @@ def _find_groups(root: Path, memberships: str) -> list[tuple[Path, _Controller]]
     """Return the folders of the groups in `memberships` (/proc/self/cgroup) and their ancestors."""
     paths = {_V1: PurePosixPath("/"), _V2: PurePosixPath("/")}
     for line in memberships.splitlines():
-        names, _, path = line.partition(":")[2].partition(":")
+        names, _, name = line.partition(":")[2].partition(":")
         if not names or "memory" in names.split(","):
-            paths[_V1 if names else _V2] = PurePosixPath(path)
+            paths[_V1 if names else _V2] = PurePosixPath(name)
     groups = []
     for controller, top, mount in _find_mounts(root):
         path = paths[controller]

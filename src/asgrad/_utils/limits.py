@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from asgrad._utils import system
-from asgrad._utils.system import format_bytes
+from asgrad._utils.system import check_memory, format_bytes
 from asgrad.errors import AsgradError, FileTooLargeError, check_integer
 
 MAX_WORKERS = 10_000_000
@@ -23,6 +23,7 @@ MAX_METADATA_BYTES = 500_000_000
 _CHUNK_BYTES = 1 << 20
 _MEMORY_PER_TEXT_BYTE = 10  # the bytes, the string and the parsed objects
 _MEMORY_PER_CELL = 16  # a value of 8 bytes in Arrow and again in NumPy
+_BYTES_PER_VIRTUAL_WORKER = 4000  # measured with 10⁵ workers and a model of dimension 2
 _DEFAULT_STACK_BYTES = 2 << 20  # glibc's choice if the stack size is unlimited
 _SIMULATE_HINT = "; for more workers, use virtual time (ag.Virtual or simulate)"
 
@@ -44,6 +45,9 @@ def check_backend_size(backend: str, n_workers: int) -> None:
             f"train: {backend} supports at most {MAX_THREADS} workers, got "
             f"{n_workers}{_SIMULATE_HINT}."
         )
+    if backend == "Virtual":
+        n_bytes = n_workers * _BYTES_PER_VIRTUAL_WORKER
+        check_memory("train", f"{n_workers} virtual workers", n_bytes, "use simulate and replay")
     if backend == "Threads":
         # A stack is reserved but mostly untouched, so only the address space limits it.
         n_bytes, free = n_workers * _get_stack_bytes(), system.free_address_space()
