@@ -19,7 +19,7 @@ import numpy as np
 from numba import types
 
 from asgrad.corrections.base import correction_type
-from asgrad.encoders.base import encode_job, encoder_type, compute_local_model
+from asgrad.encoders.base import compute_local_model, encode_job, encoder_type
 from asgrad.engine.replay.buffers import VIRTUAL_TABLE, ReplayBuffers
 from asgrad.engine.replay.consistency import ViewKernels, open_virtual_entry, select_view_kernels
 from asgrad.engine.replay.plan import USED, empty_plan
@@ -107,7 +107,7 @@ class KernelParameters(NamedTuple):
     refresh: int
     """Number of steps after which the table's sum is recomputed."""
     decayed: np.ndarray
-    """Index ranges of the parameters that decay; see `Optimizer.ranges_decayed`."""
+    """Rows (start, stop, optional) of the parameters that decay; see `get_decayed_ranges`."""
 
 
 def table_refresh_period(n_workers: int) -> int:
@@ -221,14 +221,16 @@ def _decay(rules, buffers, d, x, x_new):
     if rules.decoupled:
         for lane in range(buffers.scales.size):
             buffers.scales[lane] = 1.0 - np.float64(buffers.stepsizes[lane]) * rules.weight_decay
-        for begin, end in rules.decayed:
-            multiply(x_new[begin:end], buffers.scales)
+        for begin, end, optional in rules.decayed:
+            if not optional or d[begin:end].any():
+                multiply(x_new[begin:end], buffers.scales)
         return
     if not rules.twice:  # otherwise the buffer already holds d
         copy_columns(buffers.gradient, 0, d)
     buffers.shares[0] = rules.weight_decay
-    for begin, end in rules.decayed:
-        add_scaled(buffers.gradient[begin:end], buffers.shares[:1], x[begin:end])
+    for begin, end, optional in rules.decayed:
+        if not optional or d[begin:end].any():
+            add_scaled(buffers.gradient[begin:end], buffers.shares[:1], x[begin:end])
 
 
 @jitable

@@ -9,10 +9,11 @@ from typing import Any
 import numpy as np
 
 from asgrad._compat.parameters import accepts_deprecated_keywords
+from asgrad._utils.limits import check_thread_count
 from asgrad._utils.progress import Progress, progress_context
 from asgrad._utils.registry import label
 from asgrad._utils.system import cpu_count
-from asgrad.encoders.base import feedback_mode, n_state_blocks, get_local_drift
+from asgrad.encoders.base import feedback_mode, get_local_drift, n_state_blocks
 from asgrad.engine.replay.batching import ReplayTask, run_batches
 from asgrad.engine.replay.buffers import count_diagnostics
 from asgrad.engine.replay.diagnostics import Probe, make_views
@@ -327,15 +328,34 @@ def make_kernel_parameters(
         reach=parts.reach,
         work=local_step_parameters(parts.work),
         refresh=table_refresh_period(problem.n_workers),
-        decayed=parts.optimizer.ranges_decayed(problem.dim, problem.shapes),
+        decayed=get_decayed_ranges(parts, problem),
     )
+
+
+def get_decayed_ranges(parts: Parts, problem: Problem) -> np.ndarray:
+    """Return int64 rows (start, stop, optional) of the parameters to which weight decay applies.
+
+    An optional range is one of the problem's `optional_tensors`, which may get no gradient. It
+    decays only in steps whose direction is nonzero there.
+    """
+    ranges = parts.optimizer.ranges_decayed(problem.dim, problem.shapes)
+    optional = getattr(problem, "optional_tensors", ())
+    if not optional:
+        return np.column_stack([ranges, np.zeros(len(ranges), np.int64)])
+    bounds = np.cumsum([0, *(np.prod(shape, dtype=np.int64) for shape in problem.shapes)])
+    rows = [
+        (max(start, bounds[i]), min(stop, bounds[i + 1]), i in optional)
+        for start, stop in ranges
+        for i in range(np.searchsorted(bounds, start, "right") - 1, np.searchsorted(bounds, stop))
+    ]
+    return np.array(rows, np.int64).reshape(-1, 3)
 
 
 def resolve_threads(caller: str, threads: int | None) -> int:
     """Return the validated number of threads, which defaults to the number of CPUs."""
     if threads is None:
         return cpu_count()
-    return check_integer(caller, "threads", threads, minimum=1)
+    return check_thread_count(caller, threads)
 
 
 def resolve_x0(caller: str, problem: Problem, x0: np.ndarray | None) -> np.ndarray:

@@ -129,10 +129,20 @@ def _rebuild_mapping(given: Mapping, parts: dict) -> Any:
     return result
 
 
+def move_tensor(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
+    """Move a tensor to a device, as float32 if it is float64 and the device (MPS) lacks that."""
+    try:
+        return tensor.to(device)
+    except TypeError:
+        if tensor.dtype != torch.float64:
+            raise
+        return tensor.float().to(device)
+
+
 def to_device(device: torch.device, nested: Any) -> Any:
     """Move a batch to a device, including user-defined objects that have a `to` method."""
     return map_tensors(
-        lambda part: part.to(device),
+        lambda part: move_tensor(part, device),
         nested,
         lambda part: part.to(device) if hasattr(part, "to") else part,
     )

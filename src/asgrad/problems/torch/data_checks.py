@@ -9,7 +9,8 @@ from typing import Any
 from torch import nn
 from torch.utils.data import IterableDataset
 
-from asgrad.errors import ArgumentTypeError, AsgradError, check_integer, short_repr
+from asgrad._utils.limits import check_worker_count
+from asgrad.errors import ArgumentTypeError, AsgradError, short_repr
 from asgrad.problems.split import default_n_workers
 from asgrad.problems.torch.batch import get_tensors
 from asgrad.problems.torch.data import as_dataset_list
@@ -29,7 +30,7 @@ def is_iterable(data: Any) -> bool:
 
 def check_not_list_pair(name: str, data: Any) -> None:
     """Reject the list [inputs, targets], which would be read as two items without targets."""
-    entries = data if isinstance(data, list) else []
+    entries = data if isinstance(data, list) and not _are_datasets(data) else []
     lengths: list[Any] = [getattr(entry, "shape", ())[:1] for entry in entries]
     if len(lengths) == 2 and lengths[0] == lengths[1] != ():
         raise ArgumentTypeError(
@@ -39,10 +40,16 @@ def check_not_list_pair(name: str, data: Any) -> None:
         )
 
 
+def _are_datasets(entries: list) -> bool:
+    """Return True if the entries are datasets, which may have a `shape` but are not arrays."""
+    are_arrays = any(hasattr(entry, "__array__") or hasattr(entry, "toarray") for entry in entries)
+    return not are_arrays and as_dataset_list(entries) is not None
+
+
 def count_workers(n_workers: int | None, data: Any, split: Any) -> int:
     """Return the number of workers, inferred from a list of datasets or the split if not given."""
     if n_workers is not None:
-        check_integer("TorchProblem", "n_workers", n_workers, minimum=1)
+        check_worker_count("TorchProblem", n_workers)
     datasets = as_dataset_list(data)
     if datasets is None:
         count = n_workers or default_n_workers(split)

@@ -83,6 +83,8 @@ class ModuleEvaluator:
         If `flat` has shape (n_models, dim), the values are per model. If it requires a gradient, ∇f
         is added to `flat.grad`. With `shard`, only that shard is evaluated.
         """
+        if self.module.isolates_eval:  # `flat` may be a reused tensor with new values
+            self.module.release_model()
         buffers = self.module.new_buffers(flat.dtype) if self.updates_buffers else None
         with torch.set_grad_enabled(flat.requires_grad):
             mode = UPDATE_BUFFERS if self.updates_buffers else TRAIN
@@ -182,7 +184,7 @@ class ModuleEvaluator:
                     weight = weights[k] / len(shards)
                     if losses.requires_grad:  # checkpointed layers may draw again
                         (losses * weight).sum().backward()
-                value = value + weight * losses.detach().double().cpu().numpy()
+                value = value + weight * losses.detach().cpu().double().numpy()
                 if classes is not None:
                     n_correct = n_correct + classes.count_correct(
                         get_logits(outputs), batch.targets, lanes

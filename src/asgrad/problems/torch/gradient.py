@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Sequence
 from itertools import accumulate
 from typing import Any
@@ -11,6 +10,8 @@ import numpy as np
 import torch
 
 from asgrad.errors import AsgradError
+from asgrad.problems.torch.batch import are_equal
+from asgrad.problems.torch.copying import deep_copy
 from asgrad.problems.torch.shards import BatchBuffer
 
 _ENGINE: Any = torch.autograd.Variable._execution_engine
@@ -72,11 +73,13 @@ class ModuleReplica:
         """Parameter views by the address of the underlying model."""
         self._current_address = _get_address(self._host)
         self._data_pointers = [part.data_ptr() for part in self._parameters]
+        self.n_gradients = self.next_check = 0
+        """Number of gradients so far, and the number at which `DriftMonitor` is due."""
         self._checksum = 0
         """Checksum of the shared model before the forward pass."""
         self._one = torch.ones((), dtype=dtype, device=device)
         replacements = dict(zip(map(id, trained), self._parameters, strict=True))
-        self.module = copy.deepcopy(module, {**others, **replacements})
+        self.module = deep_copy(module, {**others, **replacements})
         used_ids = set(map(id, self.module.parameters()))
         if not all(id(part) in used_ids for part in self._parameters):
             raise AsgradError(
@@ -112,7 +115,20 @@ class ModuleReplica:
         self._host[:] = x
         if self._vector is not self._cpu_vector:
             self._vector.copy_(self._cpu_vector)
+            for part, view in self._get_relocated():
+                part.detach().copy_(view)
         return self._vector
+
+    def _get_relocated(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
+        """Return the parameters that no longer view the flat vector, each with its segment.
+
+        On a GPU, `flatten_parameters()` of recurrent layers moves them to another storage.
+        """
+        pointers = list(map(torch.Tensor.data_ptr, self._parameters))
+        if pointers == self._data_pointers:
+            return []
+        pairs = zip(self._parameters, self._split(self._vector), strict=True)
+        return [(part, view) for part, view in pairs if part.data_ptr() != view.data_ptr()]
 
     def _bind_parameters(self, address: int) -> None:
         """Point the parameters at the model stored at `address`."""
@@ -164,6 +180,16 @@ class ModuleReplica:
         if not in_place:
             out[:] = gradient.cpu().numpy()
 
+    def find_unused(self, loss: torch.Tensor) -> set[int]:
+        """Return the indices of the parameters whose `grad` stays None in `loss.backward()`."""
+        for part in self._parameters:
+            part.grad = None
+        backward(loss)
+        unused = {i for i, part in enumerate(self._parameters) if part.grad is None}
+        for part in self._parameters:
+            part.grad = None
+        return unused
+
     def _check_parameters(self) -> None:
         """Raise if the module modified a shared model or replaced its parameters' storage.
 
@@ -171,6 +197,8 @@ class ModuleReplica:
         """
         shared = self._shared.get(self._current_address)
         same_storage = list(map(torch.Tensor.data_ptr, self._parameters)) == self._data_pointers
+        if not same_storage and self._vector is not self._cpu_vector:
+            same_storage = all(are_equal(part, view) for part, view in self._get_relocated())
         if not (same_storage and (shared is None or _compute_checksum(shared) == self._checksum)):
             raise AsgradError(
                 "TorchProblem: the module must not modify its parameters, got one that "

@@ -10,7 +10,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-import numpy as np
 import torch
 
 from asgrad.errors import AsgradError, AsgradWarning, describe_error
@@ -23,19 +22,20 @@ from asgrad.problems.torch.batch import (
     iter_leaves,
     map_tensors,
 )
+from asgrad.problems.torch.copying import copy_module
+from asgrad.problems.torch.embeddings import PureEmbeddings
 from asgrad.problems.torch.module import (
     PREDICT,
     TRAIN,
     UPDATE_BUFFERS,
     Buffers,
     FlatModule,
-    as_array,
-    copy_module,
 )
 from asgrad.problems.torch.random import seed_global_rngs
 
 _MODE_DEPENDENT_LAYERS = torch.nn.modules.dropout._DropoutNd, torch.nn.modules.batchnorm._BatchNorm
 NO_GRAD_MESSAGE = "not require grad"  # part of the error raised when autograd is disabled
+_FAR_AHEAD = 1_000_000  # calls
 _SLOWDOWN_MARGIN = 1.1  # margin, so that timing noise does not decide a tie
 _MAX_TIMINGS, _MAX_TIMING_SECONDS = 6, 0.4  # limits on timing repetitions and seconds
 
@@ -134,8 +134,13 @@ def _check_parameters_unchanged(module: FlatModule, batch: Batch) -> None:
     replica = copy_module(module.module, module.module.parameters())
     attributes = _get_tensor_attributes(replica)
     before = {name: (part, fingerprint(part)) for name, part in replica.named_parameters()}
+    lookups = PureEmbeddings()
+    for layer in replica.modules():
+        if isinstance(layer, torch.nn.Embedding | torch.nn.EmbeddingBag):
+            layer.sparse = False  # as in all copies, which is cheaper than `PureEmbeddings`
+            lookups.options |= set() if layer.max_norm is None else {"max_norm"}
     try:
-        with torch.no_grad(), warnings.catch_warnings():
+        with torch.no_grad(), warnings.catch_warnings(), lookups:
             warnings.simplefilter("ignore")
             module.differentiates = _needs_autograd(module, replica, batch)
             module.call_with_loss(replica, *batch)
@@ -147,6 +152,7 @@ def _check_parameters_unchanged(module: FlatModule, batch: Batch) -> None:
                     "TorchProblem: the module must not modify its parameters, got one that "
                     f"changes {name} in forward(); compute with a modified copy instead."
                 )
+    module.embedding_options = frozenset(lookups.options)
     for name, tensor in _get_tensor_attributes(replica).items():
         if attributes.get(name) is not tensor and name.rpartition(".")[2] in module.read_by_loss:
             raise AsgradError(
@@ -278,29 +284,6 @@ def check_test_loss(module: FlatModule, flat: torch.Tensor, batch: Batch) -> Non
         ) from error
 
 
-def check_parameters_are_registered(module: FlatModule, flat: torch.Tensor, batch: Batch) -> None:
-    """Check that the module reads its parameters from its layers and not from, say, a list.
-
-    Such references are missed when parameters are swapped, which would make f and ∇f wrong.
-    """
-    flat = flat.detach().requires_grad_()
-    with seed_global_rngs(0):
-        module.losses(flat, *batch)[0].backward()
-    reference = torch.zeros_like(flat) if flat.grad is None else flat.grad
-    x, gradient = as_array(flat), np.empty(len(flat), as_array(flat).dtype)
-    replica = module.get_replica(x.dtype)
-    with seed_global_rngs(0):
-        replica.differentiate(module.call_with_loss(replica.prepare(x), *batch)[0], gradient)
-    norm = np.linalg.norm(gradient)
-    gradient -= as_array(reference)  # in place, to save memory
-    if np.linalg.norm(gradient) > 0.01 * norm:  # NaN passes
-        raise AsgradError(
-            "TorchProblem: the module must use the parameters of its layers, got one that "
-            "stores them elsewhere (in a list, for example) or calls backward(); read them "
-            "from the layers in forward(), and use torch.autograd.grad for derivatives."
-        )
-
-
 def keeps_uint8_scale(original: Any, augmented: Any) -> bool:
     """Return True if `augment` turned uint8 images into floats still on the 0 to 255 scale."""
     return any(
@@ -323,31 +306,51 @@ def mutates_batch(module: FlatModule, flat: torch.Tensor, batch: Batch) -> bool:
 
 
 def detect_training_effects(
-    module: FlatModule, flat: torch.Tensor, inputs: Any
+    module: FlatModule, flat: torch.Tensor, batch: Batch
 ) -> tuple[bool, bool]:
     """Return whether a forward pass updates buffers, and whether eval mode changes the outputs."""
     with torch.no_grad():
         buffers, before = (module.new_buffers(flat.dtype) for _ in range(2))
-        outputs = module.outputs(flat, inputs, UPDATE_BUFFERS, buffers)
-        predicted = module.outputs(flat, inputs, PREDICT)
+        outputs = module.outputs(flat, batch.inputs, UPDATE_BUFFERS, buffers)
+        predicted = module.outputs(flat, batch.inputs, PREDICT)
         after = buffers.values
         changed = [name for name, old in before.values.items() if not are_equal(after[name], old)]
-        if changed:
-            _warn_if_buffers_matter(module, flat, inputs, buffers, changed)
+    if changed:
+        _warn_if_buffers_matter(module, flat, batch, buffers, changed)
     updates_buffers = bool(changed)
     both = get_tensors(outputs), get_tensors(predicted)
     return updates_buffers, updates_buffers or not all(map(are_equal, *both))
 
 
 def _warn_if_buffers_matter(
-    module: FlatModule, flat: torch.Tensor, inputs: Any, buffers: Buffers, changed: list[str]
+    module: FlatModule, flat: torch.Tensor, batch: Batch, buffers: Buffers, changed: list[str]
 ) -> None:
-    """Warn if the training outputs depend on buffers that training itself changes."""
-    outputs = []
-    for values in (None, buffers):
-        with seed_global_rngs(0):
-            outputs.append(get_tensors(module.outputs(flat, inputs, TRAIN, values)))
-    if not all(map(are_equal, *outputs)):
+    """Warn if the training outputs depend on buffers that training itself changes.
+
+    Call counters are advanced far ahead. They may switch layers on, which only the gradient shows.
+    """
+    counters = [
+        name
+        for name in changed
+        if buffers.values[name].numel() == module.buffers[name].numel() == 1
+        and buffers.values[name].item() == module.buffers[name].item() + 1
+        and not name.endswith("num_batches_tracked")
+    ]
+    for name in counters:
+        buffers.values[name] = buffers.values[name] + _FAR_AHEAD
+
+    def compute(values: Buffers | None) -> list[torch.Tensor]:
+        model = flat.detach().requires_grad_()
+        with seed_global_rngs(0), torch.set_grad_enabled(bool(counters)):
+            loss, outputs = module.losses(model, *batch, TRAIN, values)
+            if counters:
+                loss.backward()
+        return get_tensors((outputs, None if model.grad is None else model.grad != 0))
+
+    initial, same = compute(None), False
+    with suppress(IndexError, RuntimeError):  # a counter may be an index
+        same = all(map(are_equal, initial, compute(buffers)))
+    if not same:
         warnings.warn(
             f"TorchProblem: the training outputs depend on {' and '.join(changed)}, which "
             "forward() changes, but every gradient starts from the initial buffers. Make it "

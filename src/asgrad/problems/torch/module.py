@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import inspect
 import threading
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from itertools import chain
 from typing import Any
@@ -14,12 +14,14 @@ import numpy as np
 import torch
 from torch.func import vmap
 from torch.nn.parameter import is_lazy
-from torch.nn.utils.parametrize import is_parametrized
 
 from asgrad.errors import ArgumentTypeError, AsgradError, describe_error, short_repr
 from asgrad.problems.torch.batch import map_tensors
+from asgrad.problems.torch.copying import copy_module, deep_copy
+from asgrad.problems.torch.embeddings import PureEmbeddings
 from asgrad.problems.torch.gradient import ModuleReplica
-from asgrad.problems.torch.state import COMPILED, load_state
+from asgrad.problems.torch.random import register_device
+from asgrad.problems.torch.state import load_state
 
 # Modes of a module copy: stochastic gradients; evaluation that also updates buffers, with the
 # layers' original training flags; prediction, with all layers in evaluation mode.
@@ -61,8 +63,8 @@ class FlatModule:
         Number of trainable parameters.
     dtype : torch.dtype
         Their dtype, float32 or float64.
-    shapes : tuple of tuples of int
-        Shapes of the trainable tensors.
+    names, shapes : sequence
+        Names and shapes of the trainable tensors.
     scales_uint8 : bool
         Whether uint8 inputs are scaled to [0, 1].
     keeps_half_dtypes : bool
@@ -79,6 +81,10 @@ class FlatModule:
     scales_uint8, keeps_half_dtypes, writes, differentiates = False, False, True, False
     scales_targets = False
     """Whether uint8 targets are images, to be divided by 255 like the inputs."""
+    isolates_eval = False
+    """Whether each model is evaluated on a new copy, because evaluation mode has side effects."""
+    embedding_options: frozenset[str] = frozenset()
+    """Options of embedding lookups that require `PureEmbeddings`."""
     _shared_models: Sequence[np.ndarray] = ()
 
     def __init__(
@@ -122,6 +128,7 @@ class FlatModule:
             raise AsgradError(
                 f"TorchProblem: the module must support copy.deepcopy: {describe_error(error)}"
             ) from error
+        self.has_loaded_state = state is not None
         if state is not None:
             load_state(self.module, state)
         parameters = list(self.module.named_parameters())
@@ -148,7 +155,7 @@ class FlatModule:
                 f"{' and '.join(dtypes)}; {hint}."
             )
         self.dtype: torch.dtype = named[0][1].dtype
-        self._names = [name for name, _ in named]
+        self.names = [name for name, _ in named]
         self.shapes = tuple(tuple(parameter.shape) for _, parameter in named)
         self._sizes = [parameter.numel() for _, parameter in named]
         self.dim = sum(self._sizes)
@@ -159,10 +166,28 @@ class FlatModule:
         trained = (part for part in self.module.parameters() if part.requires_grad)
         return torch.cat([part.detach().reshape(-1) for part in trained]).cpu()
 
+    @property
+    def tolerance(self) -> float:
+        """Relative difference between two computations that rounding can explain."""
+        is_low_precision = any(part.element_size() <= 2 for part in self.frozen.values())
+        if self.autocast or is_low_precision:
+            return 0.05
+        return 1e-3 if self.device.type == "cpu" else 1e-2
+
+    def split(self, flat: torch.Tensor) -> list[torch.Tensor]:
+        """Return views of a flat vector with the shapes of the trainable tensors."""
+        segments = zip(torch.split(flat, self._sizes), self.shapes, strict=True)
+        return [segment.view(shape) for segment, shape in segments]
+
     def move_to(self, device: torch.device) -> None:
-        """Move the module to a device."""
+        """Move the module to a device, and a copy of the loss if it has buffers elsewhere."""
         self.device = device
         self.module.to(device)
+        register_device(device)
+        if isinstance(self.loss, torch.nn.Module):
+            tensors = chain(self.loss.parameters(), self.loss.buffers())
+            if any(part.device != device for part in tensors):
+                self.loss = copy_module(self.loss).to(device)
         named = self.module.named_parameters()
         self.frozen = {name: part.detach() for name, part in named if not part.requires_grad}
         self.buffers = dict(self.module.named_buffers())
@@ -190,6 +215,8 @@ class FlatModule:
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Restore the state."""
         self.__dict__.update(state)
+        if "device" in state:
+            register_device(self.device)
         self._local = threading.local()
 
     def new_buffers(self, dtype: torch.dtype) -> Buffers:
@@ -260,12 +287,10 @@ class FlatModule:
         initial buffers are used unless `buffers` is given. In mode UPDATE_BUFFERS, `buffers` is
         updated so that running statistics are the mean over all calls so far.
         """
+        if mode == PREDICT and self.isolates_eval:
+            return self.call(self._get_isolated_copy(flat, buffers), inputs, flat.dtype)
         module, slots = self._get_copy(mode)
-        segments = torch.split(flat, self._sizes)
-        tensors = {
-            name: segment.view(shape)
-            for name, segment, shape in zip(self._names, segments, self.shapes, strict=True)
-        }
+        tensors = dict(zip(self.names, self.split(flat), strict=True))
         tensors.update({name: self._cast(part, flat.dtype) for name, part in self.frozen.items()})
         tensors.update((buffers or self.new_buffers(flat.dtype)).values)
         args, kwargs = self._make_arguments(inputs, flat.dtype)
@@ -283,17 +308,55 @@ class FlatModule:
             buffers.values = {name: current[name].detach() for name in buffers.values}
         return outputs
 
+    def _get_isolated_copy(self, flat: torch.Tensor, buffers: Buffers | None) -> torch.nn.Module:
+        """Return a copy on which `eval()` was called with these parameters in place.
+
+        It is reused for the same tensor `flat` until `release_model` is called.
+        """
+        cached = getattr(self._local, PREDICT, (None,))
+        if cached[0] is not flat:
+            module = self.with_parameters(flat.detach().clone(), buffers)
+            if flat.dtype != self.dtype:
+                module.to(flat.dtype)
+            self.adapt_to_autocast(module)
+            module.eval()
+            cached = flat, module
+            setattr(self._local, PREDICT, cached)
+        return cached[1]  # type: ignore[misc, no-any-return]
+
+    def call(
+        self,
+        module: torch.nn.Module,
+        inputs: Any,
+        dtype: torch.dtype | None = None,
+        unmodified: bool = False,
+    ) -> Any:
+        """Return the outputs of another module; `unmodified` disables `PureEmbeddings`."""
+        args, kwargs = self._make_arguments(inputs, dtype or self.dtype)
+        with self.autocast_context():
+            return self._call(module, args, kwargs, unmodified)
+
     def call_with_loss(
-        self, module: torch.nn.Module, inputs: Any, targets: Any, dtype: torch.dtype | None = None
+        self,
+        module: torch.nn.Module,
+        inputs: Any,
+        targets: Any,
+        dtype: torch.dtype | None = None,
+        unmodified: bool = False,
     ) -> tuple[torch.Tensor, Any]:
         """Return the loss and outputs of another module, preparing the batch as for this one."""
         args, kwargs = self._make_arguments(inputs, dtype or self.dtype)
         with self.autocast_context():
-            outputs = self._call(module, args, kwargs)
+            outputs = self._call(module, args, kwargs, unmodified)
             return self.loss(outputs, self.as_targets(targets, dtype or self.dtype)), outputs
 
-    def _call(self, module: torch.nn.Module, args: tuple, kwargs: dict[str, Any]) -> Any:
+    def _call(
+        self, module: torch.nn.Module, args: tuple, kwargs: dict[str, Any], unmodified: bool = False
+    ) -> Any:
         """Call a module, enabling autograd temporarily if its forward pass needs it."""
+        if self.embedding_options and not unmodified:
+            with PureEmbeddings():
+                return self._call(module, args, kwargs, True)
         if not self.differentiates or torch.is_grad_enabled():
             return module(*args, **kwargs)
         with torch.enable_grad():
@@ -393,7 +456,7 @@ class FlatModule:
     def _new_copy(self, mode: str) -> torch.nn.Module:
         """Return a copy of the layers that shares the module's parameters and buffers."""
         shared = chain(self.module.parameters(), self.module.buffers())
-        module = copy.deepcopy(self.module, {id(part): part for part in shared})
+        module = deep_copy(self.module, {id(part): part for part in shared})
         if mode == PREDICT:
             module.eval()
         if mode == TRAIN:  # running statistics would be discarded, and they break vmap
@@ -403,9 +466,14 @@ class FlatModule:
         for part in module.modules():
             if isinstance(part, torch.nn.Embedding | torch.nn.EmbeddingBag):
                 part.sparse = False  # the gradient is one dense vector
-            if self.autocast and isinstance(part, torch.nn.TransformerEncoder):
-                part.use_nested_tensor = False  # nested tensors mix up dtypes under autocast
+        self.adapt_to_autocast(module)
         return module
+
+    def adapt_to_autocast(self, module: torch.nn.Module) -> None:
+        """Disable nested tensors in a module if autocast is on, because they mix up dtypes."""
+        for part in module.modules() if self.autocast else ():
+            if isinstance(part, torch.nn.TransformerEncoder):
+                part.use_nested_tensor = False
 
 
 def _is_cross_entropy(loss: Any) -> bool:
@@ -445,36 +513,6 @@ def _find_attributes_read(loss: Any, module: torch.nn.Module) -> set[str]:
     if not any(value is part for value in referenced for part in module.modules()):
         return set()
     return set(function.__code__.co_names)
-
-
-def copy_module(module: torch.nn.Module, same: Iterable[torch.Tensor] = ()) -> torch.nn.Module:
-    """Return an independent copy of a module that shares only the tensors in `same`.
-
-    Parametrized layers get their own classes, because PyTorch shares the class among copies and
-    modifies it when a parametrization is removed. `torch.compile` wrappers are replaced by the
-    original modules, because every copy would be recompiled and threads would contend.
-    """
-    memo = {id(part): part for part in same}
-    for part in module.buffers():
-        if part.layout != torch.strided:  # deepcopy fails on some sparse layouts
-            memo[id(part)] = part.clone()
-    for layer in module.modules():  # tensors that hooks derive from parameters, as in pruning
-        for part in vars(layer).values():
-            if isinstance(part, torch.Tensor) and not part.is_leaf:
-                memo[id(part)] = part.detach().clone()
-    clone = copy.deepcopy(module, memo)
-    clone = clone._modules.get(COMPILED, clone) or clone
-    for part in clone.modules():
-        for name, layer in part._modules.items():
-            if layer is not None:
-                part._modules[name] = layer._modules.get(COMPILED, layer)
-        if is_parametrized(part):
-            shared, excluded = type(part), ("__dict__", "__weakref__")
-            namespace = {
-                name: value for name, value in vars(shared).items() if name not in excluded
-            }
-            part.__class__ = type(shared.__name__, shared.__bases__, namespace)
-    return clone
 
 
 def _in_dtype(part: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:

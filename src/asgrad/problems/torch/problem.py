@@ -30,8 +30,8 @@ from asgrad.problems.base import NeededRange, Packed, Problem
 from asgrad.problems.data import Dataset, check_columns, check_order, get_column_names
 from asgrad.problems.fingerprint import constructor_arguments
 from asgrad.problems.initialization import make_x0
+from asgrad.problems.split import normalize_split, warn_of_small_shards
 from asgrad.problems.split import split as split_rows
-from asgrad.problems.split import warn_of_small_shards
 from asgrad.problems.torch.batch import (
     Batch,
     get_tensors,
@@ -39,6 +39,7 @@ from asgrad.problems.torch.batch import (
     map_tensors,
     strip_addresses,
 )
+from asgrad.problems.torch.conformance import check_conformance, find_optional_tensors
 from asgrad.problems.torch.data import as_dataset_list, get_split_labels, read_data
 from asgrad.problems.torch.data_checks import (
     check_not_list_pair,
@@ -47,13 +48,13 @@ from asgrad.problems.torch.data_checks import (
     is_iterable,
     takes_targets,
 )
+from asgrad.problems.torch.drift import DriftMonitor
 from asgrad.problems.torch.error_hints import get_error_hint
 from asgrad.problems.torch.evaluation import ModuleEvaluator
 from asgrad.problems.torch.iterable import IterableShards, read_first_items
 from asgrad.problems.torch.lazy_dataset import resolve_factories
 from asgrad.problems.torch.model_checks import (
     check_outputs,
-    check_parameters_are_registered,
     check_test_loss,
     check_that_loss_is_a_mean,
     check_that_loss_sees_outputs,
@@ -72,6 +73,7 @@ from asgrad.problems.torch.random import block_worker_rngs, get_global_rng_state
 from asgrad.problems.torch.settings import reproducible_settings
 from asgrad.problems.torch.shards import ShardedData
 from asgrad.problems.torch.shared_memory import adapt_to_threads
+from asgrad.problems.torch.snapshot import ModuleSnapshot
 from asgrad.problems.torch.state import is_state, write_state
 from asgrad.problems.torch.targets import (
     count_unscored,
@@ -85,6 +87,7 @@ _AUTO = "auto"
 _MAX_CHUNK_SIZE = 500  # default limit on samples per evaluation chunk
 _CPU_CHUNK_BYTES = 3 << 20  # bytes; above this, each CPU allocation requests memory from the system
 _N_PROBED_WORKERS = 32
+_N_DIFFERENTIATED_WORKERS = 4
 _N_PROBED_SAMPLES = 8  # at most the batch size, since a large model may not fit more
 
 
@@ -179,6 +182,10 @@ class TorchProblem(VectorizedProblem):
     become the mean over all chunks. Accuracy and test loss use module.eval() with these buffers,
     and `module_at` returns the same module.
 
+    Conformance. The constructor runs `module` itself on a few samples at two parameter vectors,
+    compares its loss, gradient and predictions with those of the copies, and restores it. During a
+    run, one small gradient is recomputed periodically to detect a module that changes over time.
+
     Reproducibility. A gradient's samples and the draws of `augment` depend only on (seed, worker,
     draw). So do draws from the global generators of torch, NumPy and Python, as in Dropout and
     random transforms: they are seeded for every gradient and restored afterward. If they are used,
@@ -190,6 +197,10 @@ class TorchProblem(VectorizedProblem):
     """
 
     name: ClassVar[str] = "torch"
+    optional_tensors: tuple[int, ...] = ()
+    """Indices into `shapes` of the tensors that some batches give no gradient. As in PyTorch,
+    weight decay skips them in such steps.
+    """
 
     def __init__(
         self,
@@ -213,6 +224,7 @@ class TorchProblem(VectorizedProblem):
         x0: Any = None,
         seed: int = 0,
     ):
+        split = normalize_split(split) if isinstance(split, str) else split
         data, test = resolve_factories(data), resolve_factories(test)
         if isinstance(data, tuple) and all(isinstance(entry, TorchDataset) for entry in data):
             data = list(data)
@@ -266,8 +278,12 @@ class TorchProblem(VectorizedProblem):
                 f"TorchProblem: cannot move the module to device {short_repr(device)}; use "
                 f"{available}: {describe_error(error)}"
             ) from error
-        with reproducible_settings(self.device), seed_global_rngs(0):
-            self._probe(choose_chunk_size=evaluation_batch is None)
+        with (
+            reproducible_settings(self.device),
+            seed_global_rngs(0),
+            ModuleSnapshot(module) as saved,
+        ):
+            self._probe(saved, choose_chunk_size=evaluation_batch is None)
         self._module.clear_replicas()
 
     def _make_shards(
@@ -324,7 +340,7 @@ class TorchProblem(VectorizedProblem):
             test=test.to_device(device) if test else None,
         )
 
-    def _probe(self, choose_chunk_size: bool) -> None:
+    def _probe(self, original: ModuleSnapshot, choose_chunk_size: bool) -> None:
         """Run the module and loss on a few samples to validate them and detect their properties."""
         module, evaluation = self._module, self._evaluation
         flat = self._module.start.to(self.device)
@@ -337,7 +353,6 @@ class TorchProblem(VectorizedProblem):
                     Batch(*map_tensors(torch.clone, probe_batch)), np.random.default_rng(0)
                 )
                 self._augments_bytes = keeps_uint8_scale(probe_batch.inputs, augmented.inputs)
-            module.writes = mutates_batch(module, flat, probe_batch) or module.differentiates
             before = get_global_rng_state(self.device)
             module.losses(flat, *probe_batch)
             self._probe_other_workers(flat, n_rows)
@@ -345,15 +360,18 @@ class TorchProblem(VectorizedProblem):
             self._check_reproducible(flat)
             perturbed = perturb_zeros(flat)
             check_that_loss_sees_outputs(module, perturbed, probe_batch)
-            check_parameters_are_registered(module, perturbed, probe_batch)
+            # Evaluation mode may have side effects, so nothing uses it before this check.
+            check_conformance(module, original, probe_batch)
+            module.writes = mutates_batch(module, flat, probe_batch) or module.differentiates
+            self._find_optional_tensors(perturbed, n_rows)
             self._backward_uses_global_rng = self._uses_global_rng and uses_checkpointing(
                 module, flat, probe_batch
             )
             check_that_loss_is_a_mean(module, flat, probe_batch, n_rows)
             evaluation.updates_buffers, predicts = detect_training_effects(
-                module, perturbed, probe_batch.inputs
+                module, perturbed, probe_batch
             )
-            evaluation.differs_in_eval = predicts or evaluation.draws
+            evaluation.differs_in_eval = predicts or evaluation.draws or module.isolates_eval
             if evaluation.test is not None:
                 check_test_loss(module, flat, probe_batch)
             on_cpu = self.device.type == "cpu"
@@ -374,6 +392,8 @@ class TorchProblem(VectorizedProblem):
                 module.losses(
                     flat, *next(self._training.iter_chunks(smallest, evaluation.chunk_size))
                 )
+            drift = DriftMonitor()
+            drift.start(module, probe_batch)
         except (AsgradError, AsgradWarning):
             raise
         except Exception as error:
@@ -397,7 +417,22 @@ class TorchProblem(VectorizedProblem):
                 )
         evaluation.n_unscored = count_unscored(module, flat, probe_batch, evaluation.ignored)
         is_large = flat.nbytes > MEMORY_BUDGET  # one model alone exceeds the budget for vmap
-        self._supports_vmap = not is_large and supports_vmap(module, flat, probe_batch)
+        needs_replica = is_large or module.isolates_eval or bool(drift.changing)
+        self._supports_vmap = not needs_replica and supports_vmap(module, flat, probe_batch)
+        self._drift = drift
+        if "max_norm" in module.embedding_options:
+            note = "max_norm rescales embeddings when they are looked up, not the stored weights"
+            self.notes = (*self.notes, note)
+
+    def _find_optional_tensors(self, flat: torch.Tensor, n_rows: int) -> None:
+        """Set `optional_tensors` from the first samples of a few workers."""
+        unused: set[int] = set()
+        n_shards = len(self._training.evaluated)
+        for worker in np.unique(np.linspace(0, n_shards - 1, _N_DIFFERENTIATED_WORKERS, dtype=int)):
+            with suppress(Exception):  # a bad sample only fails its own jobs
+                batch = self._training.shard(int(worker), n_rows)
+                unused |= find_optional_tensors(self._module, flat, batch)
+        self.optional_tensors = tuple(sorted(unused))
 
     def _probe_other_workers(self, flat: torch.Tensor, n_rows: int) -> None:
         """Run the module on other workers' samples, since it may be random for some data only."""
@@ -502,6 +537,12 @@ class TorchProblem(VectorizedProblem):
         """Short description of the problem."""
         kind = type(self._module.module).__name__
         return f"{kind} with {self.dim} parameters, {pluralize(self.n_workers, 'worker')}"
+
+    def __copy__(self) -> TorchProblem:
+        """Return a shallow copy, without the transfers between devices that pickling needs."""
+        clone = object.__new__(type(self))
+        vars(clone).update(vars(self))
+        return clone
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the state, moved to the CPU for device "auto" since the receiver may lack a GPU.
@@ -760,5 +801,7 @@ def _get_layer_options(module: torch.nn.Module) -> dict[str, Any]:
 def _resolve_device(name: Any) -> torch.device:
     """Return the device with this name, resolving "auto" for the current process."""
     if name == _AUTO:
-        return torch.device("cuda" if torch.cuda.is_available() else "cpu")
-    return torch.device(name)
+        name = "cuda" if torch.cuda.is_available() else "cpu"
+    device = torch.device(name)
+    # Without an index, each thread would use its own current device.
+    return device if device.type == "cpu" else torch.empty(0, device=device).device

@@ -10,7 +10,7 @@ from __future__ import annotations
 import random
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import numpy as np
@@ -18,16 +18,49 @@ import torch
 
 _RNG_LOCK = threading.Condition(threading.RLock())
 _BLOCKED_THREADS: list[set[threading.Thread]] = []
+_OTHER_DEVICES: set[torch.device] = set()
+"""Devices of this process's problems, other than the CPU and CUDA."""
+
+
+def register_device(device: torch.device) -> None:
+    """Include a device's generator in `seed_global_rngs`."""
+    if device.type not in ("cpu", "cuda") and hasattr(_get_backend(device), "get_rng_state"):
+        _OTHER_DEVICES.add(device)
+
+
+def _get_backend(device: torch.device) -> Any:
+    """Return the module of a device type, such as `torch.mps`, or None."""
+    return getattr(torch, device.type, None)
+
+
+@contextmanager
+def _seed_torch(seed: int) -> Iterator[None]:
+    """Seed torch's generators and restore them on exit.
+
+    CUDA is left alone unless the process uses it, since initializing it can be slow or fail.
+    """
+    on_cuda = torch.cuda.default_generators if torch.cuda.is_initialized() else ()
+    with ExitStack() as stack:
+        for generator in (torch.default_generator, *on_cuda):
+            stack.callback(generator.set_state, generator.get_state())
+            generator.manual_seed(seed)
+        for device in tuple(_OTHER_DEVICES):
+            backend = _get_backend(device)
+            stack.callback(backend.set_rng_state, backend.get_rng_state(device), device)
+            for name in ("manual_seed_all", "manual_seed"):
+                if hasattr(backend, name):
+                    getattr(backend, name)(seed)
+                    break
+        yield
 
 
 @contextmanager
 def seed_global_rngs(*words: int) -> Iterator[None]:
     """Lock the global generators, seed them from integers >= 0, and restore them on exit."""
     seed = int(np.random.SeedSequence(words).generate_state(1)[0])
-    with _lock_rngs(), torch.random.fork_rng(devices=range(torch.cuda.device_count())):
+    with _lock_rngs(), _seed_torch(seed):
         numpy_state, python_state = np.random.get_state(), random.getstate()  # noqa: NPY002
         try:
-            torch.manual_seed(seed)
             np.random.seed(seed)  # noqa: NPY002
             random.seed(seed)
             yield
@@ -66,8 +99,8 @@ def block_worker_rngs() -> Iterator[None]:
 def get_global_rng_state(device: torch.device) -> list[bytes]:
     """Return the states of the global generators, to detect whether code has drawn from them."""
     torch_states = [torch.random.get_rng_state()]
-    if device.type == "cuda":
-        torch_states.append(torch.cuda.get_rng_state(device))
+    if device.type == "cuda" or device in _OTHER_DEVICES:
+        torch_states.append(_get_backend(device).get_rng_state(device))
     numpy_state: Any = np.random.get_state()  # noqa: NPY002
     others = [
         numpy_state[1].tobytes(),

@@ -69,7 +69,7 @@ class TensorSource:
 
     def to_device(self, device: torch.device) -> TensorSource:
         """Return a source with the samples on `device`."""
-        return TensorSource(*map_tensors(lambda part: part.to(device), (self.inputs, self.targets)))
+        return TensorSource(*to_device(device, (self.inputs, self.targets)))
 
     def probe_targets(self) -> Any:
         """Return the targets of all samples."""

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import copy
 from contextlib import suppress
 from typing import Any, NamedTuple
 
 import torch
+from torch.overrides import TorchFunctionMode
 
 from asgrad.problems.torch.batch import Batch, are_equal, get_tensors, map_tensors
 from asgrad.problems.torch.module import FlatModule
@@ -32,7 +32,19 @@ class DecisionRule(NamedTuple):
         else:
             per_sample = outputs.reshape(*outputs.shape[:lanes], len(targets))
             correct = (per_sample > self.threshold) == (targets.reshape(-1) == 1)
-        return correct.sum(dim=-1).double().cpu().numpy()
+        return correct.sum(dim=-1).cpu().double().numpy()
+
+
+class _OnCpu(TorchFunctionMode):  # type: ignore[misc]
+    """Mode that moves all operands to the CPU, including tensors that a loss function holds.
+
+    An invalid input raises an ordinary error there, whereas it would invalidate a CUDA context.
+    """
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Run a function on CPU copies of its tensors."""
+        args, kwargs = map_tensors(torch.Tensor.cpu, (args, kwargs or {}))
+        return func(*args, **kwargs)
 
 
 def get_logits(outputs: Any) -> torch.Tensor | None:
@@ -75,13 +87,12 @@ def infer_decision_rule(
         return DecisionRule(0.0)
     if not values <= {0.0, 1.0}:
         return None
-    if isinstance(loss, torch.nn.Module):
-        loss = copy.deepcopy(loss).cpu()
     output, target = outputs[:1].cpu(), torch.ones_like(batch_targets[:1].cpu())
     if target.is_floating_point():
         target = target.to(output.dtype)
     try:
-        at_one, beyond = (float(loss(torch.full_like(output, at), target)) for at in (1.0, 2.0))
+        with _OnCpu():
+            at_one, beyond = (float(loss(torch.full_like(output, at), target)) for at in (1.0, 2.0))
     except Exception:  # undefined above 1, so outputs are probabilities
         return DecisionRule(0.5)
     return DecisionRule(0.0 if beyond < at_one else 0.5)
@@ -179,5 +190,5 @@ def _are_probabilities(targets: torch.Tensor, n_classes: int) -> bool:
     """Return True if each row of the targets is a probability distribution over the classes."""
     if targets.ndim != 2 or targets.shape[1] != n_classes:
         return False
-    sums = targets.double().sum(dim=1)
+    sums = targets.cpu().double().sum(dim=1)
     return bool((targets >= 0).all()) and bool(((sums - 1).abs() < 1e-3).all())

@@ -19,6 +19,7 @@ from asgrad.errors import ArgumentTypeError, AsgradError, GradientError, describ
 from asgrad.kernels.random import job_stream
 from asgrad.problems.base import WHOLE, NeededRange, Problem, is_diverged
 from asgrad.problems.torch.batch import Batch, get_tensors, map_tensors
+from asgrad.problems.torch.drift import FIRST_CHECK, DriftMonitor
 from asgrad.problems.torch.evaluation import ModuleEvaluator
 from asgrad.problems.torch.gradient import ModuleReplica, backward, is_large
 from asgrad.problems.torch.model_checks import is_vmap_faster
@@ -31,6 +32,7 @@ from asgrad.problems.torch.shards import BatchBuffer, ShardedData, TensorSource
 MEMORY_BUDGET = 1 << 26
 """Bytes available to models that are computed together; a single batch may exceed it."""
 _MAX_BUFFERED_BATCH = 256
+_N_DRIFT_SAMPLES = 8
 _MIN_THREADED_FLOPS = 4_000_000
 _TIMING_LOCK = threading.Lock()  # one thread decides for all, so that results agree bitwise
 
@@ -58,6 +60,8 @@ class VectorizedProblem(Problem):
     """Activation memory per sample, in bytes."""
     _supports_vmap: bool
     """Whether vmap can batch the module over models."""
+    _drift: DriftMonitor | None = None
+    """None while the problem is being built."""
     _needed: NeededRange | None = None
     _vmap_is_faster: bool | None = None
     """Whether vmap beats a loop over the models; None until it has been timed."""
@@ -107,8 +111,28 @@ class VectorizedProblem(Problem):
                 loss = self._module.call_with_loss(module, *batch, replica.dtype)[0]
                 if self._backward_uses_global_rng:
                     replica.differentiate(loss, out, needed)
-                    return
-            replica.differentiate(loss, out, needed)
+            if not self._backward_uses_global_rng:
+                replica.differentiate(loss, out, needed)
+            replica.n_gradients += 1
+            if replica.n_gradients >= replica.next_check:
+                self._check_drift(replica, worker, is_due=replica.n_gradients >= FIRST_CHECK)
+
+    def _check_drift(self, replica: ModuleReplica, worker: int, is_due: bool = True) -> None:
+        """Raise if the module or loss no longer computes what it did at first."""
+        drift = self._drift
+        if drift is not None and replica.n_gradients > 1:
+            drift.has_run = True
+        if drift is None or not (is_due or drift.changing):
+            replica.next_check = FIRST_CHECK if replica.n_gradients > 1 else 2
+            return
+        if drift.batch is None:  # after unpickling
+            n_rows = min(_N_DRIFT_SAMPLES, max(2, self._get_batch_size(worker)))
+            with self._seeded(np.random.default_rng(0)), suppress(AsgradError):
+                drift.batch = self._training.shard(worker, n_rows)
+        if drift.batch is None:  # a bad sample only fails its own jobs
+            replica.next_check = 2 * replica.n_gradients
+            return
+        drift.check(self._module, replica, self._uses_global_rng)
 
     def _gradient_of_lanes(
         self, values: Any, indices: Any, layout: Any, x: Any, worker: Any, draw: Any, key: Any,
@@ -174,6 +198,10 @@ class VectorizedProblem(Problem):
     ) -> None:  # fmt: skip
         """Evaluate each column of x, batching as many as fit if the network is small."""
         n_columns = x.shape[1]
+        has_run = self._drift is not None and self._drift.has_run
+        if has_run and not is_large(x[:, :1]):  # a large model is evaluated without a replica
+            with reproducible_settings(self.device):
+                self._check_drift(self._module.get_replica(x.dtype), 0)
         can_batch = self._supports_vmap and self._vmap_is_faster is not False
         can_batch = can_batch and not self._evaluation.updates_buffers and not self.gains_by_threads
         group_size = (

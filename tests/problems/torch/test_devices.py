@@ -1,0 +1,192 @@
+"""TorchProblem on devices other than the CPU.
+
+The scenarios use `fake_device` and run in one subprocess, which executes this file as a script.
+"""
+
+from __future__ import annotations
+
+import json
+import pickle
+import subprocess
+import sys
+import traceback
+from unittest import mock
+
+import numpy as np
+import pytest
+
+torch = pytest.importorskip("torch")
+
+from torch import nn  # noqa: E402
+
+from asgrad.errors import AsgradError  # noqa: E402
+from asgrad.problems.torch import TorchProblem  # noqa: E402
+from asgrad.problems.torch import problem as problem_module  # noqa: E402
+from asgrad.problems.torch.random import seed_global_rngs  # noqa: E402
+
+CROSS = nn.functional.cross_entropy
+INPUTS = torch.randn(400, 4, generator=torch.Generator().manual_seed(0))
+LABELS = torch.arange(400) % 3
+
+
+def linear():
+    torch.manual_seed(0)
+    return nn.Linear(4, 3)
+
+
+def build(module=None, loss=CROSS, data=(INPUTS, LABELS), device="gpu", n_workers=1):
+    return TorchProblem(module or linear(), loss, data, n_workers=n_workers, device=device)
+
+
+def auto_is(name):
+    return mock.patch.object(problem_module, "_resolve_device", return_value=torch.device(name))
+
+
+def assert_matches_torch(problem, loss=CROSS):
+    """Compare the gradient and metrics with those of a linear layer on the CPU."""
+    module = linear()
+    x = problem.x0 * 2
+    nn.utils.vector_to_parameters(torch.tensor(x), module.parameters())
+    value = loss(module(INPUTS), LABELS)
+    gradients = torch.autograd.grad(value, list(module.parameters()))
+    expected = nn.utils.parameters_to_vector(gradients)
+    np.testing.assert_allclose(problem.gradient(x, 0), expected, atol=1e-6)
+    np.testing.assert_allclose(problem.full_gradient(x), expected, atol=1e-6)
+    assert problem.loss(x) == pytest.approx(value.item(), rel=1e-5)
+    assert problem.accuracy(x) == (module(INPUTS).argmax(1) == LABELS).double().mean().item()
+
+
+def results_match_cpu(state):
+    problem = build()
+    assert problem.device == torch.device("gpu", 0)
+    for _ in range(70):  # includes a drift check
+        problem.gradient(problem.x0, 0)
+    assert_matches_torch(problem)
+
+
+def loss_buffers_follow_module(state):
+    loss = nn.CrossEntropyLoss(torch.tensor([1.0, 2.0, 3.0]))
+    assert_matches_torch(build(loss=loss), loss)
+    with auto_is("cpu"):
+        sent = pickle.dumps(build(loss=loss, device="auto"))
+    with auto_is("gpu:0"):
+        assert_matches_torch(pickle.loads(sent), loss)
+    assert loss.weight.is_cpu
+
+
+def loss_holds_device_tensor(state):
+    weight = torch.ones(1).to("gpu")
+    module = nn.Linear(4, 1, bias=False)
+    module.weight.data = 0.3 * torch.eye(4)[:1]
+
+    def loss(outputs, targets):
+        return nn.functional.binary_cross_entropy_with_logits(outputs, targets, pos_weight=weight)
+
+    problem = build(module, loss, (INPUTS, (INPUTS[:, :1] > 0).float()))
+    assert problem.accuracy(problem.x0) == 1.0
+
+
+def device_without_float64(state):
+    with mock.patch.object(state, "has_float64", False):
+        assert_matches_torch(build(data=(INPUTS.double().numpy(), LABELS)))
+
+
+def parts_do_not_copy_dataset(state):
+    with auto_is("gpu:0"):
+        problem = build(device="auto", n_workers=8)
+        state.n_bytes_uploaded = 0
+        for worker in range(8):
+            problem.part_of(worker)
+    assert state.n_bytes_uploaded < INPUTS.nbytes
+
+
+class Relocating(nn.Linear):
+    """Moves its weight to a new storage on the device, like `flatten_parameters()` with cuDNN."""
+
+    limit = 1e9
+
+    def forward(self, rows):
+        if isinstance(self.weight, nn.Parameter):
+            self.weight.host = self.weight.host.clamp(-self.limit, self.limit)
+        return super().forward(rows)
+
+
+def relocation_is_not_clipping(state):
+    torch.manual_seed(0)
+    module = Relocating(4, 3)
+    with mock.patch.object(torch.Tensor, "data_ptr", _get_host_pointer):
+        problem = build(module)
+        assert_matches_torch(problem)
+        with (
+            mock.patch.object(Relocating, "limit", 0.01),
+            pytest.raises(AsgradError, match="must not modify its parameters"),
+        ):
+            problem.gradient(problem.x0, 0)
+
+
+def _get_host_pointer(tensor):
+    return torch._C.TensorBase.data_ptr(getattr(tensor, "host", tensor))
+
+
+def device_generator_is_seeded_and_restored(state):
+    build()
+    state.seed = 5
+    with seed_global_rngs(1):
+        assert state.seed == torch.initial_seed() != 5
+    assert state.seed == 5
+
+
+SCENARIOS = [
+    results_match_cpu,
+    loss_buffers_follow_module,
+    loss_holds_device_tensor,
+    device_without_float64,
+    parts_do_not_copy_dataset,
+    relocation_is_not_clipping,
+    device_generator_is_seeded_and_restored,
+]
+
+
+@pytest.fixture(scope="module")
+def tracebacks():
+    """The traceback of each scenario by name, or "" if it passed."""
+    from torch.utils import backend_registration
+
+    if not hasattr(backend_registration, "_setup_privateuseone_for_python_backend"):
+        pytest.skip("this PyTorch has no Python backends")
+    done = subprocess.run([sys.executable, __file__], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout.splitlines()[-1])
+
+
+@pytest.mark.slow
+@pytest.mark.xdist_group("fake_device")
+@pytest.mark.parametrize("name", [scenario.__name__ for scenario in SCENARIOS])
+def test_on_fake_device(name, tracebacks):
+    assert not tracebacks[name], tracebacks[name]
+
+
+def test_cpu_problem_does_not_initialize_cuda(monkeypatch):
+    """With a driver that is too old, PyTorch counts a GPU but cannot initialize it."""
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
+    monkeypatch.setattr(torch.cuda, "_lazy_init", lambda: pytest.fail("CUDA was initialized"))
+    assert_matches_torch(build(device="cpu"))
+
+
+def main():
+    """Run the scenarios and print their tracebacks as JSON."""
+    import fake_device
+
+    fake_device.install()
+    results = {}
+    for scenario in SCENARIOS:
+        try:
+            scenario(fake_device.STATE)
+            results[scenario.__name__] = ""
+        except BaseException:
+            results[scenario.__name__] = traceback.format_exc()
+    print(json.dumps(results))
+
+
+if __name__ == "__main__":
+    main()
