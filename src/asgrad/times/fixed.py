@@ -39,7 +39,13 @@ class Fixed(ScaledTimes):
 
 @dataclass(frozen=True, repr=False)
 class Linear(Fixed):
-    """Worker i = 1, ..., n takes s_i = i seconds per job."""
+    """Worker i = 1, ..., n takes s_i = i seconds per job.
+
+    Parameters
+    ----------
+    scale : float, sequence of float, "linear" or "sqrt"
+        s_i in seconds, as in `Fixed`; by default "linear".
+    """
 
     scale: Scale = "linear"
 
@@ -48,7 +54,13 @@ class Linear(Fixed):
 
 @dataclass(frozen=True, repr=False)
 class Sqrt(Fixed):
-    """Worker i = 1, ..., n takes s_i = √i seconds per job."""
+    """Worker i = 1, ..., n takes s_i = √i seconds per job.
+
+    Parameters
+    ----------
+    scale : float, sequence of float, "linear" or "sqrt"
+        s_i in seconds, as in `Fixed`; by default "sqrt".
+    """
 
     scale: Scale = "sqrt"
 

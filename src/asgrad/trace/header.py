@@ -43,11 +43,9 @@ class Header:
         The label of the recipe that a replay uses by default. Default: the method alone.
     bound : dict of str to float
         The run constants (concurrency, n_workers, smoothness) that the parts of a training run
-        used; a
-        replay reuses them. Shared-memory schemes that average model copies add `apart`, the largest
-        number of steps from the start of one averaging to the end of the next. Empty for a
-        simulation,
-        in which case a replay derives the constants from the trace and the problem.
+        used; a replay reuses them. Shared-memory schemes that average model copies add `apart`, the
+        largest number of steps from the start of one averaging to the end of the next. Empty for a
+        simulation, in which case a replay derives the constants from the trace and the problem.
     own_models : bool
         Whether each worker has a local model instead of a server's. The mixings table then records
         which workers average, and x_s is the mean of the local models.
@@ -58,8 +56,7 @@ class Header:
         The result of a job: a sum of gradients, or the change in the worker's model.
     gradients : "recomputed", "stored" or "not kept"
         The source of the gradients for an exact replay: the problem, files next to the trace, or
-        none.
-        In the last case the trace can still be replayed on other problems or used as measured
+        none. In the last case the trace can still be replayed on other problems or used as measured
         times.
     nodes : list of (worker, node, seconds)
         For named machines, the worker slot that each one took and when.

@@ -28,15 +28,13 @@ class Summary:
         The time at which the run ended, in seconds.
     tau_max : int
         The maximum delay. A job in flight at the end counts with its age T − r, where T is the
-        number
-        of steps and r the model version that it read.
+        number of steps and r the model version that it read.
     tau_avg : float
         The sum of those delays divided by the number of assigned jobs (AsGrad, Definitions 2 and
         3).
     tau_c : int
         The maximum concurrency: jobs assigned but not yet arrived, counted after all events with
-        the
-        same timestamp. AsGrad counts after every step, which differs only for jobs of zero
+        the same timestamp. AsGrad counts after every step, which differs only for jobs of zero
         duration.
     worker_delays : numpy.ndarray
         float64 of shape (n_workers,): each worker's mean delay, or NaN if it has no applied job and
@@ -190,8 +188,8 @@ def _peak_in_flight(assign_time, arrival_time, n_arrived):
     """Return the maximum concurrency for sorted `assign_time`; `n_arrived` is n_jobs + 1 zeros.
 
     Each arrival is located among the assignments by an exponential search from the job's own row,
-    which
-    avoids sorting the arrivals. The distance is the number of jobs assigned while it was in flight.
+    which avoids sorting the arrivals. The distance is the number of jobs assigned while it was in
+    flight.
     """
     n = assign_time.size
     for job in range(n):

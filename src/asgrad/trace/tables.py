@@ -137,9 +137,8 @@ class Mixings(NamedTuple):
 
     Each row is a span of steps in which two workers exchange a fixed number of vectors and average
     them. Before its gradient is applied, worker i's model becomes Σ_j W_ij x_j, where W_ii is 1
-    minus
-    its other weights. In methods with synchronous rounds, a worker without a gradient in a step is
-    offline and keeps its model.
+    minus its other weights. In methods with synchronous rounds, a worker without a gradient in a
+    step is offline and keeps its model.
     """
 
     worker: np.ndarray = _EMPTY["int32"]

@@ -32,8 +32,7 @@ class Trace:
     """The schedule of a run: its jobs, their contributions and its steps, without any gradients.
 
     The direction of step s is d_s = Σ weight · g_job over the contributions whose span includes s.
-    The
-    delay (staleness) of a job is its first_step minus its read_step.
+    The delay (staleness) of a job is its first_step minus its read_step.
 
     Attributes
     ----------
@@ -209,8 +208,7 @@ class Trace:
         """Return the jobs as of x_step at time `end`, and the mask of those assigned by then.
 
         A result that arrives exactly at `end` and is used by a later step counts as arriving after
-        x_step,
-        unless it is held in the server's gradient table.
+        x_step, unless it is held in the server's gradient table.
         """
         jobs, used = self.jobs, np.zeros(self.n_jobs, bool)
         used[rows.job] = True
@@ -242,10 +240,8 @@ class Trace:
         """Return True if the trace `other` has bit-identical tables and the same header.
 
         `header.times` is ignored, because the same times have several spellings (`simulate` is
-        given the
-        model size, whereas `train` infers it) and their effect is in the tables. `header.bound` is
-        ignored
-        if either is empty, as it is for a simulation.
+        given the model size, whereas `train` infers it) and their effect is in the tables.
+        `header.bound` is ignored if either is empty, as it is for a simulation.
         """
         columns, other_columns = (
             (*run.jobs, *run.contributions, run.step_times, *run.absences, *run.mixings)

@@ -124,8 +124,7 @@ def _first_invalid_row(job, entry, first, end, weight, job_state, entry_state, l
 
     Rows with the same entry and first step form a group. The jobs that an entry holds form one
     generation, and its rows that have not ended form another. Each job records the last generation
-    of
-    each kind that it belonged to; generation numbers are never reused.
+    of each kind that it belonged to; generation numbers are never reused.
     """
     job_entry, seen, held, is_open = job_state[0], job_state[1], job_state[2], job_state[3]
     holds, n_held, opened, n_open, until = (

@@ -199,7 +199,7 @@ def extract_metrics(returned: object) -> dict[str, float]:
 
     Raises
     ------
-    KindError
+    ArgumentTypeError
         If a key is not a string or a value is not a number.
     """
     metrics = {}
@@ -258,7 +258,7 @@ def adapt_callback(callback: OnEvaluation | None) -> OnEvaluation | None:
 
     Raises
     ------
-    KindError
+    ArgumentTypeError
         If the callback's signature fits neither convention.
     """
     if callback is None:
