@@ -64,10 +64,10 @@ def _group(item: pytest.Item) -> str:
 
 
 @pytest.fixture
-def refused() -> Callable[..., str]:
+def error_line() -> Callable[..., str]:
     """Return a function that makes a call, expects an error, and returns its one-line message."""
 
-    def refused(call: Callable[[], object], kind: type[Exception] = AsgradError) -> str:
+    def error_line(call: Callable[[], object], kind: type[Exception] = AsgradError) -> str:
         with pytest.raises(kind) as caught:
             call()
         text = str(caught.value)
@@ -75,7 +75,7 @@ def refused() -> Callable[..., str]:
         assert "\n" not in text
         return text
 
-    return refused
+    return error_line
 
 
 @pytest.fixture

@@ -51,13 +51,13 @@ def test_check_integer_accepts_numpy_integers(value):
         (9, {"minimum": 0, "maximum": 8}, "Thing: count must be an integer <= 8, got 9."),
     ],
 )
-def test_check_integer_rejects_out_of_range(refused, value, limits, text):
-    assert refused(lambda: check_integer("Thing", "count", value, **limits)) == text
+def test_check_integer_rejects_out_of_range(error_line, value, limits, text):
+    assert error_line(lambda: check_integer("Thing", "count", value, **limits)) == text
 
 
 @pytest.mark.parametrize("value", [1.0, 2.5, "3", None, True, False, [1], math.nan])
-def test_check_integer_rejects_other_types(refused, value):
-    text = refused(lambda: check_integer("Thing", "count", value, minimum=0), ArgumentTypeError)
+def test_check_integer_rejects_other_types(error_line, value):
+    text = error_line(lambda: check_integer("Thing", "count", value, minimum=0), ArgumentTypeError)
     assert text == f"Thing: count must be an integer, got {value!r}."
 
 
@@ -74,15 +74,15 @@ def test_check_integer_rejects_other_types(refused, value):
         ),
     ],
 )
-def test_entry_points_reject_non_paths(refused, call):
-    assert "must be a path, for instance 'runs/first', got 3." in refused(
+def test_entry_points_reject_non_paths(error_line, call):
+    assert "must be a path, for instance 'runs/first', got 3." in error_line(
         lambda: call(3), ArgumentTypeError
     )
 
 
-def test_check_integer_rejects_array(refused):
+def test_check_integer_rejects_array(error_line):
     wrong = np.eye(2)
-    text = refused(lambda: check_integer("Thing", "count", wrong, minimum=0), ArgumentTypeError)
+    text = error_line(lambda: check_integer("Thing", "count", wrong, minimum=0), ArgumentTypeError)
     assert text.startswith("Thing: count must be an integer, got ")
 
 
@@ -97,39 +97,39 @@ def test_check_positive_accepts_real_types(value):
     ("value", "message"),
     [(0, "0"), (-1.5, "-1.5"), (math.nan, "nan"), (math.inf, "inf"), (-math.inf, "-inf")],
 )
-def test_check_positive_rejects_out_of_range(refused, value, message):
-    text = refused(lambda: check_positive("Thing", "size", value))
+def test_check_positive_rejects_out_of_range(error_line, value, message):
+    text = error_line(lambda: check_positive("Thing", "size", value))
     assert text == f"Thing: size must be finite and > 0, got {message}."
 
 
-def test_check_positive_can_allow_zero(refused):
+def test_check_positive_can_allow_zero(error_line):
     assert check_positive("Thing", "size", 0, zero=True) == 0.0
-    text = refused(lambda: check_positive("Thing", "size", -1, zero=True))
+    text = error_line(lambda: check_positive("Thing", "size", -1, zero=True))
     assert text == "Thing: size must be finite and >= 0, got -1."
 
 
 @pytest.mark.parametrize("value", ["1.0", None, True, [1.0], 1j])
-def test_check_positive_rejects_other_types(refused, value):
-    text = refused(lambda: check_positive("Thing", "size", value), ArgumentTypeError)
+def test_check_positive_rejects_other_types(error_line, value):
+    text = error_line(lambda: check_positive("Thing", "size", value), ArgumentTypeError)
     assert text == f"Thing: size must be a number, got {value!r}."
 
 
 @pytest.mark.parametrize("value", [np.array([1.0, 2.0]), np.eye(2)])
-def test_check_positive_rejects_array(refused, value):
-    text = refused(lambda: check_positive("Thing", "size", value), ArgumentTypeError)
+def test_check_positive_rejects_array(error_line, value):
+    text = error_line(lambda: check_positive("Thing", "size", value), ArgumentTypeError)
     assert text.startswith("Thing: size must be a number, got ")
 
 
-def test_check_positive_rejects_overflow(refused):
-    text = refused(lambda: check_positive("Thing", "size", 10**400))
+def test_check_positive_rejects_overflow(error_line):
+    text = error_line(lambda: check_positive("Thing", "size", 10**400))
     assert text.startswith("Thing: size must be finite and > 0")
 
 
 @pytest.mark.parametrize("value", [Decimal("0.5"), np.array(0.5), np.True_])
-def test_float_convertible_types_are_rejected(refused, value):
+def test_float_convertible_types_are_rejected(error_line, value):
     """A part would store the original value and fail in later arithmetic."""
     for check in (check_positive, check_fraction, check_decay):
-        text = refused(lambda check=check: check("Thing", "size", value), ArgumentTypeError)
+        text = error_line(lambda check=check: check("Thing", "size", value), ArgumentTypeError)
         assert text == (
             f"Thing: size must be a plain number, got {value!r}; convert it with float()."
         )
@@ -146,8 +146,8 @@ def test_check_fraction_accepts_unit_interval(value):
 
 
 @pytest.mark.parametrize(("value", "message"), [(-0.1, "-0.1"), (1.5, "1.5"), (math.nan, "nan")])
-def test_check_fraction_rejects_out_of_range(refused, value, message):
-    text = refused(lambda: check_fraction("Thing", "share", value))
+def test_check_fraction_rejects_out_of_range(error_line, value, message):
+    text = error_line(lambda: check_fraction("Thing", "share", value))
     assert text == f"Thing: share must lie in [0, 1], got {message}."
 
 
@@ -194,13 +194,13 @@ def test_safe_ndim_accepts_ragged_lists():
     assert [safe_ndim(value) for value in values] == [0, 0, 0, 1, 1, 2, 2]
 
 
-def test_entry_points_reject_ragged_lists(refused):
+def test_entry_points_reject_ragged_lists(error_line):
     uneven = [[1.0], [1.0, 2.0]]
     problem = ag.problems.Quadratic(np.ones(2), n_workers=2)
     trace = ag.simulate("pure", "fixed", n_workers=2, steps=2)
-    assert "stepsize" in refused(lambda: ag.replay(trace, problem, uneven))
-    assert "evaluations" in refused(lambda: ag.replay(trace, problem, 0.1, evaluations=uneven))
-    assert "scale" in refused(lambda: ag.simulate("pure", ag.times.Fixed(uneven), n_workers=2))
+    assert "stepsize" in error_line(lambda: ag.replay(trace, problem, uneven))
+    assert "evaluations" in error_line(lambda: ag.replay(trace, problem, 0.1, evaluations=uneven))
+    assert "scale" in error_line(lambda: ag.simulate("pure", ag.times.Fixed(uneven), n_workers=2))
 
 
 PROBLEM = ag.problems.Quadratic(np.ones(2), n_workers=2)
@@ -226,9 +226,9 @@ TRACE = ag.simulate("pure", "fixed", n_workers=2, steps=2)
         ("speeds", lambda: ag.theory.gathering_times([0.0], "x", 1, 1)),
     ],
 )
-def test_wrong_argument_type_names_the_argument(name, call, refused, tmp_path, monkeypatch):
+def test_wrong_argument_type_names_the_argument(name, call, error_line, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    assert name in refused(call)
+    assert name in error_line(call)
     assert list(tmp_path.iterdir()) == []
 
 
@@ -246,16 +246,16 @@ def test_error_message_is_one_line():
     assert str(AsgradError("no trace at a\nb.")) == "no trace at a b."
 
 
-def test_failing_repr_falls_back_to_class_name(refused):
+def test_failing_repr_falls_back_to_class_name(error_line):
 
     class Odd:
         def __repr__(self):
             raise RuntimeError
 
-    text = refused(lambda: ag.methods.Pure(wait=Odd()))
+    text = error_line(lambda: ag.methods.Pure(wait=Odd()))
     assert text == "Pure: wait must be an integer, got an object of Odd."
 
 
-def test_class_instead_of_instance_is_pointed_out(refused):
-    text = refused(lambda: ag.simulate(ag.methods.Pure, "linear", n_workers=2, steps=5))
+def test_class_instead_of_instance_is_pointed_out(error_line):
+    text = error_line(lambda: ag.simulate(ag.methods.Pure, "linear", n_workers=2, steps=5))
     assert text.endswith("got the class Pure, not Pure().")

@@ -143,15 +143,15 @@ def test_damaged_piece_is_recomputed(tmp_path, computed, monkeypatch):
         ({"evaluations": 6}, "run with evaluations = 5, this one has 6"),
     ],
 )
-def test_resume_with_other_settings_is_rejected(tmp_path, refused, overrides, text):
+def test_resume_with_other_settings_is_rejected(tmp_path, error_line, overrides, text):
     compare(tmp_path / "run", ["sync"])
     before = {p.name: p.stat().st_mtime_ns for p in (tmp_path / "run").iterdir()}
-    assert text in refused(lambda: compare(tmp_path / "run", ["pure"], resume=True, **overrides))
+    assert text in error_line(lambda: compare(tmp_path / "run", ["pure"], resume=True, **overrides))
     assert {p.name: p.stat().st_mtime_ns for p in (tmp_path / "run").iterdir()} == before
     assert [p.name for p in tmp_path.iterdir()] == ["run"]
 
 
-def test_resume_with_changed_method_is_rejected(tmp_path, refused):
+def test_resume_with_changed_method_is_rejected(tmp_path, error_line):
 
     @dataclasses.dataclass(frozen=True)
     class Eager(ag.methods.Pure):
@@ -162,7 +162,7 @@ def test_resume_with_changed_method_is_rejected(tmp_path, refused):
         name: str = "mine"
 
     compare(tmp_path / "run", [Eager()])
-    text = refused(lambda: compare(tmp_path / "run", [Patient()], resume=True))
+    text = error_line(lambda: compare(tmp_path / "run", [Patient()], resume=True))
     assert "mine (seed 0) produces a different trace" in text
     compare(tmp_path / "run", [Eager(), "sync"], resume=True)
 
@@ -180,7 +180,7 @@ def test_resume_adds_stepsizes_to_default_grid(tmp_path):
     assert comparison.panels[0].in_units
 
 
-def test_resume_keeps_theory_grid(tmp_path, refused):
+def test_resume_keeps_theory_grid(tmp_path, error_line):
     """A method added later is centered on its own stepsize, which is 1/L = 1 for `sync`."""
     path = tmp_path / "run"
     compare(path, ["pure"], stepsizes="theory")
@@ -189,26 +189,26 @@ def test_resume_keeps_theory_grid(tmp_path, refused):
     assert settings <= set(comparison.results["", "sync", 0].stepsizes.tolist())
     assert comparison.results["", "pure", 0].stepsizes.min() < min(settings)
     compare(tmp_path / "other", ["pure"])
-    text = refused(lambda: compare(tmp_path / "other", [], stepsizes="theory", resume=True))
+    text = error_line(lambda: compare(tmp_path / "other", [], stepsizes="theory", resume=True))
     assert "keeps its grid; pass stepsizes as numbers" in text
 
 
-def test_damaged_metrics_fail_loading_and_are_recomputed(tmp_path, computed, refused):
+def test_damaged_metrics_fail_loading_and_are_recomputed(tmp_path, computed, error_line):
     path = tmp_path / "run"
     compare(path, ["sync"])
     computed.clear()
     expected = (path / "metrics.parquet").read_bytes()
     (path / "metrics.parquet").unlink()
-    assert "is damaged: the file is missing" in refused(lambda: ag.Comparison.load(path))
+    assert "is damaged: the file is missing" in error_line(lambda: ag.Comparison.load(path))
     (path / "metrics.parquet").write_bytes(expected[:500])
-    assert "is damaged" in refused(lambda: ag.Comparison.load(path))
+    assert "is damaged" in error_line(lambda: ag.Comparison.load(path))
     with pytest.warns(UserWarning, match="is damaged; its results will be recomputed"):
         comparison = compare(path, ["pure"], resume=True)
     assert len(computed) == 8
     assert same(comparison, compare(tmp_path / "other", ["sync", "pure"]))
 
 
-def test_resume_requires_user_defined_method_again(tmp_path, refused):
+def test_resume_requires_user_defined_method_again(tmp_path, error_line):
 
     class Mine(ag.Method):
         """A user-defined copy of `pure`."""
@@ -225,17 +225,17 @@ def test_resume_requires_user_defined_method_again(tmp_path, refused):
             server.assign(worker)
 
     compare(tmp_path / "run", [Mine()])
-    text = refused(lambda: compare(tmp_path / "run", ["sync"], resume=True))
+    text = error_line(lambda: compare(tmp_path / "run", ["sync"], resume=True))
     assert "has the method 'Mine', which is not built in; pass it again" in text
     comparison = compare(tmp_path / "run", ["sync", Mine()], resume=True)
     assert {line.method for line in comparison.lines} == {"Mine", "sync"}
 
 
-def test_overwriting_requires_the_flag(tmp_path, refused, monkeypatch):
+def test_overwriting_requires_the_flag(tmp_path, error_line, monkeypatch):
     path = tmp_path / "run"
-    assert "nothing to resume" in refused(lambda: compare(path, ["sync"], resume=True))
+    assert "nothing to resume" in error_line(lambda: compare(path, ["sync"], resume=True))
     compare(path, ["sync"])
-    assert f"holds a finished comparison: continue it with --resume {path}" in refused(
+    assert f"holds a finished comparison: continue it with --resume {path}" in error_line(
         lambda: compare(path, ["sync"])
     )
     compare(path, ["pure"], overwrite=True)
@@ -243,7 +243,7 @@ def test_overwriting_requires_the_flag(tmp_path, refused, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(compare_folder.ComparisonWriter, "finish", lambda *_: None)
         compare(tmp_path / "other", ["sync"])
-    assert "an unfinished comparison" in refused(lambda: compare(tmp_path / "other", ["sync"]))
+    assert "an unfinished comparison" in error_line(lambda: compare(tmp_path / "other", ["sync"]))
     with pytest.raises(ag.AsgradError, match="4 replays saved; resume it with: asgrad"):
         compare_folder.reject_unfinished_comparison(tmp_path / "other")
 
@@ -269,7 +269,7 @@ def test_resumed_overwrite_ignores_replaced_results(tmp_path, monkeypatch):
     assert {c.method for c in comparison.cells} == {"sync", "pure", "random"}
 
 
-def test_run_finished_concurrently_is_not_replaced(tmp_path, refused, monkeypatch):
+def test_run_finished_concurrently_is_not_replaced(tmp_path, error_line, monkeypatch):
     """The folder is checked again under the lock."""
     path, real = tmp_path / "run", compare_folder.lock_folder
 
@@ -280,41 +280,41 @@ def test_run_finished_concurrently_is_not_replaced(tmp_path, refused, monkeypatc
         return real(folder)
 
     monkeypatch.setattr(compare_folder, "lock_folder", late)
-    assert "holds a finished comparison" in refused(lambda: compare(path, ["pure"]))
+    assert "holds a finished comparison" in error_line(lambda: compare(path, ["pure"]))
     assert {c.method for c in ag.Comparison.load(path).cells} == {"sync"}
 
 
 @pytest.mark.parametrize(
     "text", ["[]", "null", '{"schema_version": 3}', "{", '{"schema_version": 3, "identity": []}']
 )
-def test_damaged_metadata_is_rejected(tmp_path, refused, text):
+def test_damaged_metadata_is_rejected(tmp_path, error_line, text):
     path = tmp_path / "run"
     compare(path, ["sync"])
     (path / "run.json").write_text(text)
-    assert "is damaged" in refused(lambda: compare(path, ["pure"], resume=True))
-    assert "is damaged" in refused(lambda: ag.Comparison.load(path))
+    assert "is damaged" in error_line(lambda: compare(path, ["pure"], resume=True))
+    assert "is damaged" in error_line(lambda: ag.Comparison.load(path))
 
 
 @pytest.mark.parametrize("change", [(b'"best"', b'"bess"'), (b'"L = ', b'"M = ')])
-def test_edited_metadata_is_detected(tmp_path, refused, change):
+def test_edited_metadata_is_detected(tmp_path, error_line, change):
     """Only schema version 1 may lack the checksum."""
     path = tmp_path / "run"
     compare(path, ["sync"])
     written = (path / "run.json").read_bytes()
     assert written.replace(*change) != written
     (path / "run.json").write_bytes(written.replace(*change))
-    assert "checksum mismatch" in refused(lambda: ag.Comparison.load(path))
-    assert "checksum mismatch" in refused(lambda: compare(path, ["pure"], resume=True))
+    assert "checksum mismatch" in error_line(lambda: ag.Comparison.load(path))
+    assert "checksum mismatch" in error_line(lambda: compare(path, ["pure"], resume=True))
     bare = json.loads(written)
     del bare["checksum"]
     for version, message in ((3, "checksum mismatch"), (4, "newer release of asgrad")):
         (path / "run.json").write_text(json.dumps({**bare, "schema_version": version}))
-        assert message in refused(lambda: ag.Comparison.load(path))
+        assert message in error_line(lambda: ag.Comparison.load(path))
 
 
-def test_concurrent_comparison_in_same_folder_is_rejected(tmp_path, refused):
+def test_concurrent_comparison_in_same_folder_is_rejected(tmp_path, error_line):
     with open_comparison(tmp_path / "run"):
-        assert "another process" in refused(lambda: compare(tmp_path / "run", ["sync"]))
+        assert "another process" in error_line(lambda: compare(tmp_path / "run", ["sync"]))
     compare(tmp_path / "run", ["sync"])
 
 
@@ -329,7 +329,7 @@ def test_default_name_skips_used_folders(tmp_path, monkeypatch):
     assert [p.name for p in (tmp_path / "runs").iterdir()] == ["compare"]
 
 
-def test_full_disk_keeps_computed_results(tmp_path, monkeypatch, refused, computed):
+def test_full_disk_keeps_computed_results(tmp_path, monkeypatch, error_line, computed):
     path = tmp_path / "run"
 
     def full(*_):
@@ -337,7 +337,7 @@ def test_full_disk_keeps_computed_results(tmp_path, monkeypatch, refused, comput
 
     with monkeypatch.context() as patch:
         patch.setattr(compare_io, "metrics_table", full)
-        text = refused(lambda: compare(path, ["sync"]))
+        text = error_line(lambda: compare(path, ["sync"]))
     assert "No space left on device" in text
     assert "resume with resume=True" in text
     computed.clear()
@@ -345,7 +345,7 @@ def test_full_disk_keeps_computed_results(tmp_path, monkeypatch, refused, comput
     assert computed == []
     with monkeypatch.context() as patch:  # while it runs
         patch.setattr(compare_io, "write_table", full)
-        assert "No space left" in refused(lambda: compare(tmp_path / "other", ["sync"]))
+        assert "No space left" in error_line(lambda: compare(tmp_path / "other", ["sync"]))
     assert [p.name for p in tmp_path.iterdir()] == ["run"]
 
 
@@ -435,83 +435,83 @@ def pieces(path: Path) -> list[str]:
     return sorted(p.name for p in unfinished_path(path).glob("pieces/*.parquet"))
 
 
-def test_rejected_overwrite_keeps_results(cut, refused, computed):
-    assert "Did you mean 'pure'" in refused(lambda: compare(cut, ["puer"], overwrite=True))
+def test_rejected_overwrite_keeps_results(cut, error_line, computed):
+    assert "Did you mean 'pure'" in error_line(lambda: compare(cut, ["puer"], overwrite=True))
     assert len(pieces(cut)) == 3
     computed.clear()
     compare(cut, [], resume=True)
     assert len(computed) == 1
 
 
-def test_conflicting_or_non_boolean_flags_are_rejected(cut, refused):
-    assert "cannot both be set" in refused(lambda: compare(cut, [], resume=True, overwrite=True))
+def test_conflicting_or_non_boolean_flags_are_rejected(cut, error_line):
+    assert "cannot both be set" in error_line(lambda: compare(cut, [], resume=True, overwrite=True))
     for flag in ("resume", "overwrite", "force"):
-        text = refused(lambda flag=flag: compare(cut, [], **{flag: "no"}))
+        text = error_line(lambda flag=flag: compare(cut, [], **{flag: "no"}))
         assert f"{flag} must be true or false, got 'no'" in text
     assert len(pieces(cut)) == 3
 
 
 @pytest.mark.parametrize("name", ["", "pieces", "config.toml", "run.json"])
-def test_symlink_in_unfinished_comparison_is_rejected(name, cut, tmp_path, refused):
+def test_symlink_in_unfinished_comparison_is_rejected(name, cut, tmp_path, error_line):
     place, outside = unfinished_path(cut) / name, tmp_path / "outside"
     if place.exists():
         place.rename(outside)
     place.symlink_to(outside)
     before = sorted(outside.rglob("*")) if outside.is_dir() else outside.exists()
     for overrides in ({"resume": True}, {"overwrite": True}):
-        assert "is a symbolic link" in refused(
+        assert "is a symbolic link" in error_line(
             lambda overrides=overrides: compare(cut, ["sync"], **overrides)
         )
     assert place.is_symlink()
     assert (sorted(outside.rglob("*")) if outside.is_dir() else outside.exists()) == before
 
 
-def test_user_files_in_unfinished_comparison_are_kept(cut, refused):
+def test_user_files_in_unfinished_comparison_are_kept(cut, error_line):
     (unfinished_path(cut) / "notes.txt").write_text("mine")
     compare(cut, [], resume=True)
     assert (cut / "notes.txt").read_text() == "mine"
     assert not unfinished_path(cut).exists()
     unfinished_path(cut).mkdir()
     (unfinished_path(cut) / "more.txt").write_text("mine")
-    assert "Did you mean" in refused(lambda: compare(cut, ["puer"], resume=True))
+    assert "Did you mean" in error_line(lambda: compare(cut, ["puer"], resume=True))
     assert [p.name for p in unfinished_path(cut).iterdir()] == ["more.txt"]
 
 
-def test_unfinished_comparison_without_results_stays_resumable(cut, refused):
+def test_unfinished_comparison_without_results_stays_resumable(cut, error_line):
     """A failed attempt to resume must not delete the settings."""
     for piece in pieces(cut):
         (unfinished_path(cut) / "pieces" / piece).unlink()
     saved = sorted(path.name for path in unfinished_path(cut).iterdir())
     with open_comparison(cut, resume=True) as run:
         assert "resume with" in run.resume_hint
-    assert "Did you mean" in refused(lambda: compare(cut, ["puer"], resume=True))
+    assert "Did you mean" in error_line(lambda: compare(cut, ["puer"], resume=True))
     assert sorted(path.name for path in unfinished_path(cut).iterdir()) == saved
     compare(cut, [], resume=True)
     assert not unfinished_path(cut).exists()
 
 
-def test_loading_parent_folder_suggests_a_run(tmp_path, refused):
+def test_loading_parent_folder_suggests_a_run(tmp_path, error_line):
     compare(tmp_path / "runs" / "second", ["sync"])
     compare(tmp_path / "runs" / "first", ["sync"])
-    text = refused(lambda: load_traced_run(tmp_path / "runs"))
+    text = error_line(lambda: load_traced_run(tmp_path / "runs"))
     assert text.endswith(f"contains 2; choose one, such as {tmp_path / 'runs' / 'first'}.")
 
 
-def test_pieces_without_metadata_are_not_reused(cut, refused):
+def test_pieces_without_metadata_are_not_reused(cut, error_line):
     """They may belong to any problem."""
     (unfinished_path(cut) / "run.json").unlink()
-    assert "an unfinished comparison" in refused(
+    assert "an unfinished comparison" in error_line(
         lambda: compare(cut, ["sync"], problem=problem(0.5))
     )
-    assert "is damaged: run.json" in refused(lambda: compare(cut, ["sync"], resume=True))
+    assert "is damaged: run.json" in error_line(lambda: compare(cut, ["sync"], resume=True))
     assert len(pieces(cut)) == 3
     comparison = compare(cut, ["sync"], problem=problem(0.5), overwrite=True)
     assert same(comparison, compare(cut.with_name("other"), ["sync"], problem=problem(0.5)))
 
 
-def test_unfinished_comparison_and_training_are_not_confused(cut, tmp_path, refused):
+def test_unfinished_comparison_and_training_are_not_confused(cut, tmp_path, error_line):
     for call in (check_training, lambda path: resume_training(path, {})):
-        refused(lambda call=call: call(cut))
+        error_line(lambda call=call: call(cut))
     with pytest.raises(ag.AsgradError, match="asgrad compare --resume"):
         compare_folder.reject_unfinished_comparison(cut)
     reject_unfinished_training(cut)  # does not raise for a comparison
@@ -520,7 +520,7 @@ def test_unfinished_comparison_and_training_are_not_confused(cut, tmp_path, refu
     saved.mkdir(parents=True)
     (saved.parent.parent / "config.toml").write_text("a training's")
     for overrides in ({}, {"overwrite": True}):
-        text = refused(
+        text = error_line(
             lambda overrides=overrides: compare(tmp_path / "trained", ["sync"], **overrides)
         )
         assert "holds an unfinished training run" in text
@@ -528,15 +528,15 @@ def test_unfinished_comparison_and_training_are_not_confused(cut, tmp_path, refu
     assert (saved.parent.parent / "config.toml").read_text() == "a training's"
 
 
-def test_unfinished_folder_name_is_accepted_only_for_resume(cut, refused, computed):
-    assert f"--resume {cut}" in refused(lambda: compare(unfinished_path(cut), ["sync"]))
+def test_unfinished_folder_name_is_accepted_only_for_resume(cut, error_line, computed):
+    assert f"--resume {cut}" in error_line(lambda: compare(unfinished_path(cut), ["sync"]))
     computed.clear()
     compare(unfinished_path(cut), [], resume=True)
     assert len(computed) == 1
     assert cut.is_dir()
 
 
-def test_bit_flips_in_metadata_are_detected(tmp_path, refused):
+def test_bit_flips_in_metadata_are_detected(tmp_path, error_line):
     path = tmp_path / "run"
     compare(path, ["sync"])
     expected = (path / "run.json").read_bytes()
@@ -544,17 +544,17 @@ def test_bit_flips_in_metadata_are_detected(tmp_path, refused):
         changed = bytearray(expected)
         changed[place // 8] ^= 1 << place % 8
         (path / "run.json").write_bytes(changed)
-        refused(lambda: ag.Comparison.load(path))
-        refused(lambda: compare(path, ["pure"], resume=True))
+        error_line(lambda: ag.Comparison.load(path))
+        error_line(lambda: compare(path, ["pure"], resume=True))
     (path / "run.json").write_bytes(expected)
     assert len(ag.Comparison.load(path).cells) == 4
 
 
-def test_missing_metrics_fail_loading_and_are_recomputed(tmp_path, refused, computed):
+def test_missing_metrics_fail_loading_and_are_recomputed(tmp_path, error_line, computed):
     path = tmp_path / "run"
     compare(path, ["sync"])
     (path / "metrics.parquet").unlink()
-    assert "is damaged" in refused(lambda: ag.Comparison.load(path))
+    assert "is damaged" in error_line(lambda: ag.Comparison.load(path))
     computed.clear()
     with pytest.warns(UserWarning, match="is damaged; its results will be recomputed"):
         compare(path, [], resume=True)
@@ -580,7 +580,7 @@ def test_resume_from_python_updates_config(cli_run):
     }  # fmt: skip
 
 
-def test_truncated_or_edited_config_is_detected(cli_run, refused):
+def test_truncated_or_edited_config_is_detected(cli_run, error_line):
     """A missing key such as `window` would change the selected stepsizes."""
     path = cli_run / "config.toml"
     expected = path.read_text()
@@ -589,7 +589,7 @@ def test_truncated_or_edited_config_is_detected(cli_run, refused):
     assert compare_folder.stored_config(cli_run) == path
     for text in ["".join(lines[:i]) for i in range(len(lines))] + [expected.replace("0.2", "0.3")]:
         path.write_text(text)
-        message = refused(lambda: compare_folder.stored_config(cli_run))
+        message = error_line(lambda: compare_folder.stored_config(cli_run))
         assert "config.toml was truncated or edited" in message
         assert f"ag.compare(..., out='{cli_run}', resume=True)" in message
 

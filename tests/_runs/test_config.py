@@ -70,11 +70,11 @@ def test_network_without_torch_is_one_line_error():
         ({"problem": "resnet"}, "Did you mean 'resnet20'?"),
     ],
 )
-def test_inapplicable_network_options_are_rejected(refused, values, text):
-    assert text in refused(lambda: ProblemConfig.read(None, values).build_problem())
+def test_inapplicable_network_options_are_rejected(error_line, values, text):
+    assert text in error_line(lambda: ProblemConfig.read(None, values).build_problem())
 
 
-def test_networks_are_built(tmp_path, refused):
+def test_networks_are_built(tmp_path, error_line):
     pytest.importorskip("torch")
     from asgrad.problems import networks
 
@@ -107,7 +107,7 @@ def test_networks_are_built(tmp_path, refused):
     assert CompareConfig.read(None, values).build_problems().evaluates_gradient
 
     resnet = {"problem": "resnet20", "workers": 2, "batch": 0}
-    assert "folder, got digits; give cifar-10" in refused(
+    assert "folder, got digits. Use cifar-10" in error_line(
         ProblemConfig.read(None, resnet).build_problem
     )
     for name in (*(f"data_batch_{i}.bin" for i in range(1, 6)), "test_batch.bin"):
@@ -136,22 +136,22 @@ def test_stored_network_run_is_verified(tmp_path):
         assert stored.verify(stored.config.build_problem()) == [0, 30]
 
 
-def test_network_needs_stepsize(refused, monkeypatch):
+def test_network_needs_stepsize(error_line, monkeypatch):
     """Its smoothness constant is unknown."""
     pytest.importorskip("torch")
     config = TrainConfig.read(None, {"problem": "mlp", "workers": 2})
     problem = config.build_problem()
-    assert "pass --stepsize" in refused(lambda: run_training(config, problem))
+    assert "pass --stepsize" in error_line(lambda: run_training(config, problem))
     for module in (cost, executor):
         monkeypatch.setattr(module, "simulate", None)  # must not be called
     times, methods = ag.times.Linear(), ["sync", "pure+koloskova"]
-    assert "give the stepsizes" in refused(lambda: ag.compare(problem, times, methods, steps=9))
-    text = refused(lambda: ag.compare(problem, times, methods, steps=9, stepsizes=[0.1]))
+    assert "pass the stepsizes" in error_line(lambda: ag.compare(problem, times, methods, steps=9))
+    text = error_line(lambda: ag.compare(problem, times, methods, steps=9, stepsizes=[0.1]))
     assert "koloskova:smoothness=10" in text
 
 
 @pytest.mark.parametrize(("size", "expected"), [(0.0, "got 0"), (1e-157, "got 1.25e-315")])
-def test_zero_smoothness_is_reported(refused, tmp_path, size, expected):
+def test_zero_smoothness_is_reported(error_line, tmp_path, size, expected):
     """With zero or tiny features, 1/L would be infinite."""
     path = tmp_path / "flat.svm"
     path.write_text(f"1 1:{size}\n-1 2:{size}\n1 1:{size}\n-1 2:{size}\n")
@@ -164,7 +164,7 @@ def test_zero_smoothness_is_reported(refused, tmp_path, size, expected):
         lambda: ag.compare(problem, "linear", ["pure"], steps=9),
         lambda: ag.compare(problem, "linear", ["pure+koloskova"], steps=9, stepsizes=[0.1]),
     ):
-        assert f"must be finite and > 0 to derive a stepsize, {expected}" in refused(call)
+        assert f"must be finite and > 0 to derive a stepsize, {expected}" in error_line(call)
 
 
 @pytest.mark.parametrize(
@@ -179,10 +179,10 @@ def test_zero_smoothness_is_reported(refused, tmp_path, size, expected):
         ("methods = ['pure']", "Did you mean 'method'"),
     ],
 )
-def test_wrong_type_is_rejected(line, expected, tmp_path, refused):
+def test_wrong_type_is_rejected(line, expected, tmp_path, error_line):
     path = tmp_path / "config.toml"
     path.write_text(line)
-    assert expected in refused(lambda: TrainConfig.read(path, {}))
+    assert expected in error_line(lambda: TrainConfig.read(path, {}))
 
 
 @pytest.mark.parametrize(
@@ -200,26 +200,26 @@ def test_wrong_type_is_rejected(line, expected, tmp_path, refused):
         {"on": "virtual", "sleep": "poisson"},
     ],
 )
-def test_options_of_other_backends_are_rejected(values, refused):
+def test_options_of_other_backends_are_rejected(values, error_line):
     config = TrainConfig.read(None, {"workers": 2, **values})
     key = list(values)[-1]
     known = {"times": "virtual", "sleep": "threads", "slowdown": "threads or ray"}.get(key, "ray")
-    text = refused(lambda: make_workers(config))
+    text = error_line(lambda: make_workers(config))
     assert text.startswith(f"{KEYWORDS.get(key, key)}: applies only to workers on {known}, got ")
 
 
-def test_virtual_workers_have_default_times_and_limit(refused):
+def test_virtual_workers_have_default_times_and_limit(error_line):
     config = TrainConfig.read(None, {"on": "virtual"})
     assert (config.times, config.until_time) == ("linear", 600.0)
     assert make_workers(config) == ag.Virtual(ag.times.Linear())
     config = TrainConfig.read(None, {"on": "virtual", "times": "sqrt", "steps": 5, "restarts": 1})
     assert config.until_time is None
     assert make_workers(config) == ag.Virtual("sqrt", restarts=1)
-    text = refused(lambda: profile(config, config.build_problem(), 1.0))
+    text = error_line(lambda: profile(config, config.build_problem(), 1.0))
     assert text.startswith("profile: on must be 'threads' or 'ray', got 'virtual'")
 
 
-def test_worker_settings_round_trip(tmp_path, refused):
+def test_worker_settings_round_trip(tmp_path, error_line):
     path = tmp_path / "config.toml"
     path.write_text(
         "on = 'ray'\nworkers = 2\ncpus = [1, 0.5]\ngpus = 0.5\nstrategy = 'SPREAD'\n"
@@ -234,22 +234,22 @@ def test_worker_settings_round_trip(tmp_path, refused):
     assert TrainConfig.read(path, {}) == config
     threads = make_workers(TrainConfig.read(None, {"sleep": "exponential:scale=0.1"}))
     assert threads.sleep == ag.times.Exponential(0.1)
-    assert "resources: must be a valid" in refused(
+    assert "resources: must be a valid" in error_line(
         lambda: TrainConfig.read(None, {"resources": "a100"})
     )
-    assert "unknown strategy" in refused(
+    assert "unknown strategy" in error_line(
         lambda: make_workers(TrainConfig.read(None, {"on": "ray", "strategy": "PACK"}))
     )
 
 
-def test_device_is_only_for_networks(refused):
+def test_device_is_only_for_networks(error_line):
     for problem in ("auto", "tridiagonal"):
         values = {"problem": problem, "device": "cpu"}
-        text = refused(lambda values=values: ProblemConfig.read(None, values))
+        text = error_line(lambda values=values: ProblemConfig.read(None, values))
         assert text == f"device: does not apply to problem {problem!r}, got 'cpu'; remove it."
     pytest.importorskip("torch")
     config = ProblemConfig.read(None, {"problem": "mlp", "device": "nowhere"})
-    assert "cannot move the module to device 'nowhere'" in refused(config.build_problem)
+    assert "cannot move the module to device 'nowhere'" in error_line(config.build_problem)
 
 
 @pytest.mark.parametrize("kind", [CompareConfig, TrainConfig])
@@ -273,16 +273,16 @@ def test_target_option_keeps_limits_of_file(tmp_path):
     assert (ended.steps, ended.until_time, ended.target) == (20, None, 0.5)
 
 
-def test_problem_is_read_from_any_config(tmp_path, refused):
+def test_problem_is_read_from_any_config(tmp_path, error_line):
     path = tmp_path / "config.toml"
     path.write_text("method = 'sync'\nbatch = 7\nsteps = 3\n")
     assert ProblemConfig.read(path, {}).batch == 7
     path.write_text("methods = ['sync']\nbatch = 8\n")
     assert ProblemConfig.read(path, {}).batch == 8
     path.write_text("methd = 'sync'\n")
-    assert "Did you mean 'method" in refused(lambda: ProblemConfig.read(path, {}))
+    assert "Did you mean 'method" in error_line(lambda: ProblemConfig.read(path, {}))
     path.write_text("batch = 8\nmethods = ['sync']\n")
-    values = refused(lambda: TrainConfig.read(path, {}))
+    values = error_line(lambda: TrainConfig.read(path, {}))
     assert "which only asgrad compare accepts: 'methods'. Did you mean 'method'?" in values
 
 
@@ -307,16 +307,16 @@ def test_problem_is_read_from_any_config(tmp_path, refused):
         ({"split": "dirichlet", "equal": True}, "equal: does not apply to split 'dirichlet'"),
     ],
 )
-def test_inapplicable_keys_are_rejected(values, text, tmp_path, refused):
+def test_inapplicable_keys_are_rejected(values, text, tmp_path, error_line):
     """A file may repeat a default value, as a run's config.toml does."""
-    assert text in refused(lambda: ProblemConfig.read(None, values))
+    assert text in error_line(lambda: ProblemConfig.read(None, values))
     path = tmp_path / "config.toml"
     path.write_text(to_toml(values))
     key = text.partition(":")[0]
     if values[key] == ProblemConfig.model_fields[key].default:
         ProblemConfig.read(path, {})
     else:
-        assert text in refused(lambda: ProblemConfig.read(path, {}))
+        assert text in error_line(lambda: ProblemConfig.read(path, {}))
 
 
 @pytest.mark.parametrize("problem", ["auto", "least-squares", "tridiagonal", "mlp"])
@@ -330,7 +330,7 @@ def test_complete_file_round_trips(problem, tmp_path):
     )
 
 
-def test_split_options_apply_to_matching_splits(refused):
+def test_split_options_apply_to_matching_splits(error_line):
     values = {"split": ["shared", "dirichlet", "label"], "alpha": 2.0, "equal": True, "workers": 4}
     built = CompareConfig.read(None, values).build_problems()
     sizes = [problem.shards.sizes.tolist() for problem in built.values()]
@@ -338,7 +338,7 @@ def test_split_options_apply_to_matching_splits(refused):
     assert len(set(sizes[1])) > 1
     assert sizes[2] == [449] * 4
     assert CompareConfig.read(None, {"problem": "tridiagonal"}).build_problems().name
-    text = refused(lambda: CompareConfig.read(None, {"alpha": 2.0}))
+    text = error_line(lambda: CompareConfig.read(None, {"alpha": 2.0}))
     assert text == "alpha: does not apply to split 'label and shared', got 2.0; remove it."
 
 
@@ -419,7 +419,7 @@ def test_edge_file_option_becomes_absolute(tmp_path, monkeypatch):
     assert str(tmp_path / "graph.txt") in result
 
 
-def test_paths_are_relative_to_config(tmp_path, monkeypatch, refused):
+def test_paths_are_relative_to_config(tmp_path, monkeypatch, error_line):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     for name in ("there", "home"):
@@ -439,7 +439,7 @@ def test_paths_are_relative_to_config(tmp_path, monkeypatch, refused):
     assert read("digts") == "digts"  # a misspelled name gets a hint later
     # --data may give its new location
     assert read(tmp_path / "gone.svm") == str(tmp_path / "gone.svm")
-    text = refused(lambda: read("here.svm"))  # a long path is shortened
+    text = error_line(lambda: read("here.svm"))  # a long path is shortened
     assert text.startswith(f"data: no file '{str(tmp_path)[:20]}")
     assert text.endswith("; paths in there/config.toml are relative to its folder.")
     # options are relative to the cwd
@@ -464,13 +464,13 @@ def test_paths_are_relative_to_config(tmp_path, monkeypatch, refused):
         ("data = “digits”".encode(), "(at line 1, column 8). The line is 'data = “digits”'"),
     ],
 )
-def test_unusual_files_load_or_fail_briefly(text, expected, tmp_path, refused):
+def test_unusual_files_load_or_fail_briefly(text, expected, tmp_path, error_line):
     path = tmp_path / "config.toml"
     path.write_bytes(text)
     if expected is None:
         assert ProblemConfig.read(path, {}).batch == 7
         return
-    line = refused(lambda: ProblemConfig.read(path, {}).build_problem())
+    line = error_line(lambda: ProblemConfig.read(path, {}).build_problem())
     assert expected in line
     assert len(line) < 1000
 
@@ -520,9 +520,9 @@ def test_strings_round_trip(text):
     assert tomllib.loads(to_toml(values)) == values
 
 
-def test_invalid_unicode_is_rejected(refused):
+def test_invalid_unicode_is_rejected(error_line):
     """A file name may be any bytes, but TOML cannot store those."""
-    assert "not valid Unicode" in refused(lambda: to_toml({"data": "\udcff.svm"}))
+    assert "not valid Unicode" in error_line(lambda: to_toml({"data": "\udcff.svm"}))
 
 
 def test_splits_are_ignored_without_dataset(tmp_path):

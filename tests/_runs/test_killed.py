@@ -95,7 +95,7 @@ out = "{out}"
 
 
 @pytest.mark.parametrize("text", [CONFIG, SHARED], ids=["server", "memory"])
-def test_killed_training_resumes_from_newest_checkpoint(text, tmp_path, refused):
+def test_killed_training_resumes_from_newest_checkpoint(text, tmp_path, error_line):
     config, run = tmp_path / "config.toml", tmp_path / "run"
     config.write_text(
         text.format(method="ringmaster:max_delay=2", steps=10**7, out=run, on="threads")
@@ -109,7 +109,7 @@ def test_killed_training_resumes_from_newest_checkpoint(text, tmp_path, refused)
     assert process.wait() == -signal.SIGKILL
     newest = max(int(path.name.removeprefix("step-")) for path in checkpoints.glob("step-*"))
     assert newest > 0
-    assert "--resume" in refused(lambda: check_training(run))
+    assert "--resume" in error_line(lambda: check_training(run))
     longer = resume_training(run, {"steps": newest + 500})
     problem = longer.build_problem()
     save_training(run_training(longer, problem, resume=True), longer)

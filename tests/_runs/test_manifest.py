@@ -81,7 +81,7 @@ def test_missing_or_damaged_manifest_loads_without_writing(runs, kind, content):
 
 
 @pytest.mark.parametrize(("kind", "version"), [("comparison", 2), ("sweep", 1)])
-def test_newer_manifest_is_rejected_and_never_overwritten(runs, refused, kind, version):
+def test_newer_manifest_is_rejected_and_never_overwritten(runs, error_line, kind, version):
     folder = runs / "comparison"
     write_json(folder / MANIFEST, {"kind": kind, "format_version": version})
     before = snapshot(folder)
@@ -92,9 +92,9 @@ def test_newer_manifest_is_rejected_and_never_overwritten(runs, refused, kind, v
         lambda: compare(folder, overwrite=True),
         lambda: check_training(folder),
     ):
-        assert "was written by a newer release of asgrad" in refused(call)
+        assert "was written by a newer release of asgrad" in error_line(call)
     assert snapshot(folder) == before
-    assert "contains 4; choose one" in refused(lambda: load_run(runs))
+    assert "contains 4; choose one" in error_line(lambda: load_run(runs))
 
 
 def test_resuming_adds_a_manifest_and_keeps_the_stored_scenario_name(runs):
@@ -107,5 +107,5 @@ def test_resuming_adds_a_manifest_and_keeps_the_stored_scenario_name(runs):
     assert scenario_label("different data") == "non-IID data"
 
 
-def test_elastic_run_has_no_trace(runs, refused):
-    assert "have no trace" in refused(lambda: load_traced_run(runs / "elastic"))
+def test_elastic_run_has_no_trace(runs, error_line):
+    assert "have no trace" in error_line(lambda: load_traced_run(runs / "elastic"))

@@ -354,7 +354,7 @@ def test_failed_config_write_keeps_old_config(tmp_path, monkeypatch):
     assert resume_to(config.out, 40, problem).trace.n_steps == 40
 
 
-def test_rejected_run_keeps_sibling_folders(tmp_path, monkeypatch, refused):
+def test_rejected_run_keeps_sibling_folders(tmp_path, monkeypatch, error_line):
     """Both runs are in a parent folder that did not exist before."""
     config, problem = small(tmp_path)
     config = config.model_copy(update={"out": str(tmp_path / "runs" / "a")})
@@ -367,21 +367,21 @@ def test_rejected_run_keeps_sibling_folders(tmp_path, monkeypatch, refused):
 
     monkeypatch.setattr(training, "train", begun)
     for neighbours in (False, True):
-        assert "not today" in refused(lambda: run_training(config, problem))
+        assert "not today" in error_line(lambda: run_training(config, problem))
         assert list(tmp_path.rglob("*")) == ([tmp_path / "runs", neighbour] if neighbours else [])
 
 
-def test_invalid_names_and_symlinks_are_rejected_before_training(tmp_path, refused):
+def test_invalid_names_and_symlinks_are_rejected_before_training(tmp_path, error_line):
     config, problem = small(tmp_path)
     save_training(run_training(config, problem), config)
     (tmp_path / "alias").symlink_to("run")
-    assert "is not an asgrad training run" in refused(
+    assert "is not an asgrad training run" in error_line(
         lambda: resume_training(tmp_path / "alias", {})
     )
-    assert "names that end in" in refused(lambda: check_training(tmp_path / "a-unfinished"))
+    assert "names that end in" in error_line(lambda: check_training(tmp_path / "a-unfinished"))
 
 
-def test_resume_with_moved_data(tmp_path, refused):
+def test_resume_with_moved_data(tmp_path, error_line):
     """The limits are kept, and different data are rejected."""
     rows = np.random.default_rng(0).normal(size=(60, 3))
     for name, shift in (("old", 0.0), ("other", 1.0)):
@@ -393,25 +393,25 @@ def test_resume_with_moved_data(tmp_path, refused):
     config = TrainConfig.read(None, {**settings, "data": str(tmp_path / "old.svm"), "batch": 8})
     save_training(run_training(config, config.build_problem()), config)
     (tmp_path / "old.svm").rename(tmp_path / "new.svm")
-    assert "no file" in refused(resume_training(config.out, {}).build_problem)
+    assert "no file" in error_line(resume_training(config.out, {}).build_problem)
     moved = resume_training(config.out, {"data": str(tmp_path / "new.svm")})
     assert moved.steps == config.steps
     longer = moved.model_copy(update={"steps": 40})
     assert run_training(longer, moved.build_problem(), resume=True).trace.n_steps == 40
     other = resume_training(config.out, {"data": str(tmp_path / "other.svm")})
-    text = refused(lambda: run_training(other, other.build_problem(), resume=True))
+    text = error_line(lambda: run_training(other, other.build_problem(), resume=True))
     assert "was written by a run with other" in text
 
 
-def test_unfinished_run_error_has_resume_command(tmp_path, refused):
+def test_unfinished_run_error_has_resume_command(tmp_path, error_line):
     config, problem = small(tmp_path)
     run_training(config, problem)  # never saved
     run, folder = tmp_path / "run", tmp_path / "run-unfinished"
     for path in (run, folder):
-        assert f"asgrad train --resume {run}." in refused(lambda p=path: StoredTraining.load(p))
+        assert f"asgrad train --resume {run}." in error_line(lambda p=path: StoredTraining.load(p))
     assert resume_training(folder, {}).out == str(run)
     (folder / "config.toml").unlink()
-    assert "it has no config.toml" in refused(lambda: resume_training(run, {}))
+    assert "it has no config.toml" in error_line(lambda: resume_training(run, {}))
 
 
 def test_default_stepsize_is_stored(tmp_path):
@@ -443,20 +443,20 @@ def flips(file, n_bits):
     file.write_bytes(original)
 
 
-def test_damaged_metadata_leaves_run_resumable(finished, tmp_path, refused):
+def test_damaged_metadata_leaves_run_resumable(finished, tmp_path, error_line):
     source, problem = finished
     run = Path(shutil.copytree(source, tmp_path / "run"))
     for _ in flips(run / "run.json", 150):
-        text = refused(lambda: StoredTraining.load(run))
+        text = error_line(lambda: StoredTraining.load(run))
         assert "is damaged: run.json" in text
         assert text.endswith(f"asgrad train --resume {run}.")
     (run / "run.json").unlink()  # as after an incomplete copy
-    assert refused(lambda: StoredTraining.load(run)).endswith(f"asgrad train --resume {run}.")
+    assert error_line(lambda: StoredTraining.load(run)).endswith(f"asgrad train --resume {run}.")
     (run / "run.json").write_bytes(b"\xff" * 99)
     assert resume_to(run, 40, problem).trace.n_steps == 40
 
 
-def test_truncated_or_edited_config_is_detected(finished, tmp_path, refused):
+def test_truncated_or_edited_config_is_detected(finished, tmp_path, error_line):
     """A truncated file would otherwise silently describe another run."""
     run = Path(shutil.copytree(finished[0], tmp_path / "run"))
     original = (run / "config.toml").read_bytes()
@@ -465,7 +465,7 @@ def test_truncated_or_edited_config_is_detected(finished, tmp_path, refused):
     for part in [*parts, original[:-3], original.replace(b"batch = 32", b"batch = 0")]:
         (run / "config.toml").write_bytes(part)
         for read in (StoredTraining.load, lambda path: resume_training(path, {})):
-            message = refused(lambda read=read: read(run))
+            message = error_line(lambda read=read: read(run))
             assert "config.toml was truncated or edited" in message
             assert f"checkpoints=ag.Checkpoints('{run}/checkpoints'), resume=True)" in message
     (run / "config.toml").write_bytes(original)
@@ -486,7 +486,7 @@ def test_name_taken_during_training_saves_under_another(tmp_path):
 
 @pytest.mark.parametrize("name", ["", "checkpoints", "tensorboard", "config.toml"])
 @pytest.mark.parametrize("of", ["run", "run-unfinished"])
-def test_symlinks_out_of_run_are_rejected(of, name, finished, tmp_path, refused):
+def test_symlinks_out_of_run_are_rejected(of, name, finished, tmp_path, error_line):
     source, problem = finished
     run, outside = tmp_path / "run", tmp_path / "outside"
     shutil.copytree(source, run)
@@ -503,7 +503,7 @@ def test_symlinks_out_of_run_are_rejected(of, name, finished, tmp_path, refused)
         config = TrainConfig.read(source / "config.toml", {"out": str(run), "steps": 40})
         run_training(config, problem, resume=True)
 
-    assert "is a symbolic link" in refused(longer)
+    assert "is a symbolic link" in error_line(longer)
     assert sorted((path, path.lstat().st_mtime_ns) for path in outside.rglob("*")) == before
 
 
@@ -635,7 +635,7 @@ class Scaled(ag.encoders.Encoder):
                 g[i, lane] *= parameters[0]
 
 
-def test_resume_checks_attributes_of_user_defined_part(tmp_path, refused):
+def test_resume_checks_attributes_of_user_defined_part(tmp_path, error_line):
     problem, checkpoints = (
         ag.problems.Tridiagonal(4, n_workers=2),
         ag.Checkpoints(tmp_path / "kept"),
@@ -651,7 +651,7 @@ def test_resume_checks_attributes_of_user_defined_part(tmp_path, refused):
 
     for run in (train, compare):
         run(1.0, False)
-        message = refused(lambda run=run: run(3.0, True))
+        message = error_line(lambda run=run: run(3.0, True))
         assert "Scaled._factor" in message
         assert "= 1.0, this one has 3.0" in message
         run(1.0, True)
@@ -669,7 +669,7 @@ class Paced(ag.times.Times):
 
 
 @pytest.mark.parametrize("other", [Paced([1, 3], 9), Paced([1, 2], 50)])
-def test_resume_checks_attributes_of_user_defined_times(tmp_path, refused, other):
+def test_resume_checks_attributes_of_user_defined_times(tmp_path, error_line, other):
     problem, checkpoints = (
         ag.problems.Tridiagonal(4, n_workers=2),
         ag.Checkpoints(tmp_path / "kept"),
@@ -688,5 +688,5 @@ def test_resume_checks_attributes_of_user_defined_times(tmp_path, refused, other
     for run in (train, compare):
         times = Paced([1, 2], 9)
         run(times, False)
-        assert "Paced." in refused(lambda run=run: run(other, True))
+        assert "Paced." in error_line(lambda run=run: run(other, True))
         run(times, True)

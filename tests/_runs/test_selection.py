@@ -59,17 +59,17 @@ def test_default_target_lies_between_start_and_final_value(rule, start, reached,
     assert math.isnan(rule.target(reached, start))
 
 
-def test_targets_met_at_start_are_rejected(refused):
+def test_targets_met_at_start_are_rejected(error_line):
     assert NORM.checked_targets([0.1, 0.4], 0.5) == [0.4, 0.1]
     assert ACCURACY.checked_targets([0.9, 0.5], 0.1) == [0.5, 0.9]
     assert LOSS.checked_targets(-3.0, -1.0) == [-3.0]
-    text = refused(lambda: NORM.checked_targets([0.1, 0.5], 0.5))
+    text = error_line(lambda: NORM.checked_targets([0.1, 0.5], 0.5))
     assert "target must be below the initial gradient norm, 0.5, got 0.5" in text
-    assert "must be above the initial accuracy" in refused(
+    assert "must be above the initial accuracy" in error_line(
         lambda: ACCURACY.checked_targets(0.1, 0.1)
     )
-    assert "finite and > 0" in refused(lambda: NORM.checked_targets(-1.0, 0.5))
-    assert "must be a number" in refused(lambda: LOSS.checked_targets("low", 0.5))
+    assert "finite and > 0" in error_line(lambda: NORM.checked_targets(-1.0, 0.5))
+    assert "must be a number" in error_line(lambda: LOSS.checked_targets("low", 0.5))
 
 
 def test_first_evaluation_that_meets_a_target():
@@ -88,11 +88,11 @@ def test_improvement_must_exceed_one_percent():
     assert not has_improved(MEASURES["loss"], 1.0, math.nan)
 
 
-def test_rule_validation_and_description(refused):
-    assert "Did you mean 'gradient_norm'" in refused(
+def test_rule_validation_and_description(error_line):
+    assert "Did you mean 'gradient_norm'" in error_line(
         lambda: SelectionRule.of("gradient-norm", 0.2, "loss")
     )
-    assert "window must lie in (0, 1], got 2" in refused(
+    assert "window must lie in (0, 1], got 2" in error_line(
         lambda: SelectionRule.of("loss", 2.0, "loss")
     )
     assert SelectionRule.of(None, 0.2, "loss").measure == "loss"

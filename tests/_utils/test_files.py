@@ -85,13 +85,13 @@ def test_folder_is_flushed_once_before_rename(tmp_path, monkeypatch):
     assert content(tmp_path / "a" / "more" / "b") == "inner"
 
 
-def test_existing_folder_requires_overwrite(tmp_path, refused):
+def test_existing_folder_requires_overwrite(tmp_path, error_line):
     assert check_target(tmp_path / "a", BOX) == tmp_path / "a"
     write(tmp_path / "a", "old")
-    text = refused(lambda: check_target(tmp_path / "a", BOX))
+    text = error_line(lambda: check_target(tmp_path / "a", BOX))
     assert "a already holds a box; choose another name, remove it" in text
     assert "--overwrite" in text
-    refused(lambda: write(tmp_path / "a", "new"))
+    error_line(lambda: write(tmp_path / "a", "new"))
     assert content(tmp_path / "a") == "old"
     assert check_target(tmp_path / "a", BOX, overwrite=True) == tmp_path / "a"
     assert content(write(tmp_path / "a", "new", overwrite=True)) == "new"
@@ -156,15 +156,15 @@ def test_name_locked_by_another_process_is_skipped(tmp_path):
 
 
 @pytest.mark.parametrize("path", ["file/a", "n" * 400])
-def test_unwritable_path_is_rejected(tmp_path, refused, path):
+def test_unwritable_path_is_rejected(tmp_path, error_line, path):
     (tmp_path / "file").write_text("mine")
-    assert "cannot write" in refused(lambda: reserve_free_name(tmp_path / path))
-    assert "cannot write" in refused(lambda: check_target(tmp_path / path, BOX))
+    assert "cannot write" in error_line(lambda: reserve_free_name(tmp_path / path))
+    assert "cannot write" in error_line(lambda: check_target(tmp_path / path, BOX))
 
 
-def test_name_too_long_for_temporary_is_rejected_early(tmp_path, refused):
+def test_name_too_long_for_temporary_is_rejected_early(tmp_path, error_line):
     longest = "n" * os.pathconf(tmp_path, "PC_NAME_MAX")
-    assert "name too long" in refused(lambda: check_target(tmp_path / longest, BOX))
+    assert "name too long" in error_line(lambda: check_target(tmp_path / longest, BOX))
     assert write(tmp_path / longest[:-20], "new") == tmp_path / longest[:-20]
 
 
@@ -222,18 +222,18 @@ def test_error_while_writing_leaves_nothing(tmp_path):
     assert names(tmp_path) == []
 
 
-def test_write_error_names_folder_not_temporary(tmp_path, monkeypatch, refused):
+def test_write_error_names_folder_not_temporary(tmp_path, monkeypatch, error_line):
 
     def closed(suffix="", **options):
         raise OSError(errno.EROFS, "Read-only file system", f"tmp123{suffix}")
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(files, "TemporaryFile", closed)
-    text = refused(lambda: check_target("a", BOX))
+    text = error_line(lambda: check_target("a", BOX))
     assert text == f"cannot write box a: Read-only file system: {tmp_path}."
 
 
-def test_missing_file_is_reported_as_missing(tmp_path, refused):
+def test_missing_file_is_reported_as_missing(tmp_path, error_line):
     path = tmp_path / "model"
     for read in (files.read_arrays, files.read_table):
-        assert refused(lambda read=read: read(path)) == f"{path} is missing."
+        assert error_line(lambda read=read: read(path)) == f"{path} is missing."

@@ -51,11 +51,11 @@ def test_first_value_may_be_nested_spec():
     assert message == gossip.DPSGD("torus:rows=2", weights="half")
 
 
-def test_path_with_commas_needs_quotes(refused):
-    assert "write parameters as name=value, got 'b'" in refused(
+def test_path_with_commas_needs_quotes(error_line):
+    assert "write parameters as name=value, got 'b'" in error_line(
         lambda: build("worker times", times, "from-run:a,b"), AsgradError
     )
-    text = refused(lambda: build("worker times", times, "fixed:scale=1,2"))
+    text = error_line(lambda: build("worker times", times, "fixed:scale=1,2"))
     assert text.endswith("got '2'. Separate list items with /, as in 1/2/5.")
 
 
@@ -102,12 +102,12 @@ def test_huge_integers_parse_as_infinity():
     assert ag.simulate("pure", away, n_workers=2, steps=3).n_steps == 3
 
 
-def test_malformed_list_is_rejected(refused):
+def test_malformed_list_is_rejected(error_line):
     for value in ("3//", "/3", "3/4/"):
-        text = refused(lambda s=value: build("work", work, f"local-steps:n={s}"), AsgradError)
+        text = error_line(lambda s=value: build("work", work, f"local-steps:n={s}"), AsgradError)
         assert "n must be an integer" in text
         assert f"got {value!r}" in text
-    assert "got []." in refused(lambda: LocalSteps([]))
+    assert "got []." in error_line(lambda: LocalSteps([]))
 
 
 PLUGIN_SOURCE = """
@@ -218,20 +218,20 @@ def test_plugin_classes_are_available_by_name():
     ],
 )
 @pytest.mark.usefixtures("no_plugins")
-def test_invalid_plugin_file_is_rejected(text, message, tmp_path, refused):
+def test_invalid_plugin_file_is_rejected(text, message, tmp_path, error_line):
     if text is not None:
         (tmp_path / "mine.py").write_bytes(text if isinstance(text, bytes) else text.encode())
-    assert message in refused(lambda: load_plugin(tmp_path / "mine.py"))
+    assert message in error_line(lambda: load_plugin(tmp_path / "mine.py"))
 
 
 @pytest.mark.usefixtures("plugin")
-def test_non_dataclass_rejects_parameters(refused):
-    text = refused(lambda: ag.simulate("pure", "tea:3", n_workers=2, steps=1))
+def test_non_dataclass_rejects_parameters(error_line):
+    text = error_line(lambda: ag.simulate("pure", "tea:3", n_workers=2, steps=1))
     assert "tea takes no parameters; make the class a dataclass" in text
 
 
 @pytest.mark.usefixtures("plugin")
-def test_stored_run_names_its_plugin_without_loading_it(tmp_path, monkeypatch, refused):
+def test_stored_run_names_its_plugin_without_loading_it(tmp_path, monkeypatch, error_line):
     file = tmp_path / "mine.py"
     write_config(tmp_path, {"method": "gather+Halved"})
     config = TrainConfig.read(tmp_path / "config.toml", {})
@@ -244,7 +244,7 @@ def test_stored_run_names_its_plugin_without_loading_it(tmp_path, monkeypatch, r
         lambda: parse_recipe("train", "gather"),
         lambda: parse_recipe("train", "pure+Halved"),
     ):
-        assert refused(ask).endswith(
+        assert error_line(ask).endswith(
             f" The run used a plugin file; to load its names, run asgrad --with {file} ..."
         )
     registry.check_plugin_files({"/home/somebody/mine.py": ""})  # a path from another machine
@@ -254,7 +254,7 @@ def test_stored_run_names_its_plugin_without_loading_it(tmp_path, monkeypatch, r
     with pytest.warns(AsgradWarning, match=r"mine\.py has changed since the run"):
         TrainConfig.read(tmp_path / "config.toml", {})
     (tmp_path / "config.toml").write_text('with = "mine.py"')
-    text = refused(lambda: TrainConfig.read(tmp_path / "config.toml", {}))
+    text = error_line(lambda: TrainConfig.read(tmp_path / "config.toml", {}))
     assert "a config file cannot load Python files" in text
 
 
@@ -267,8 +267,8 @@ def test_stored_run_names_its_plugin_without_loading_it(tmp_path, monkeypatch, r
         ("gather:size=-1", "method 'gather:size=-1': ValueError: too few"),
     ],
 )
-def test_invalid_plugin_argument_is_rejected(message, rule, refused):
-    assert refused(lambda: parse_recipe("train", message)) == rule
+def test_invalid_plugin_argument_is_rejected(message, rule, error_line):
+    assert error_line(lambda: parse_recipe("train", message)) == rule
 
 
 @pytest.mark.usefixtures("plugin")
@@ -288,7 +288,7 @@ def test_plugins_with_same_file_name_are_distinct(tmp_path, recwarn):
 
 
 @pytest.mark.usefixtures("plugin")
-def test_plugin_problem_works_in_config(refused):
+def test_plugin_problem_works_in_config(error_line):
     """The key `workers` sets the field n_workers."""
     found = CompareConfig.read(None, {"problem": "Bowl:depth=2", "workers": 7}).build_problems()
     assert (found.n_workers, found.depth) == (7, 2)
@@ -298,5 +298,5 @@ def test_plugin_problem_works_in_config(refused):
         ({"problem": "Bowl:depth=x"}, "depth must be a number, got 'x'"),
         ({"problem": "Bow"}, "unknown problem 'Bow'. Did you mean 'Bowl'?"),
     ]:
-        text = refused(lambda message=message: TrainConfig.read(None, message).build_problem())
+        text = error_line(lambda message=message: TrainConfig.read(None, message).build_problem())
         assert rule in text

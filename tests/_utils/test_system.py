@@ -23,10 +23,10 @@ from asgrad._utils.system import available_memory, check_memory
         (math.nan, "nan B"),
     ],
 )
-def test_allocation_beyond_available_memory_is_rejected(refused, monkeypatch, n_bytes, message):
+def test_allocation_beyond_available_memory_is_rejected(error_line, monkeypatch, n_bytes, message):
     monkeypatch.setattr(system, "available_memory", lambda: 1000)
     check_memory("Thing", "7 rows", 1000)
-    text = refused(lambda: check_memory("Thing", "7 rows", n_bytes, "take fewer rows"))
+    text = error_line(lambda: check_memory("Thing", "7 rows", n_bytes, "take fewer rows"))
     expected = f"would take {message} of memory, 1 kB are available; take fewer rows."
     assert text == f"Thing: 7 rows {expected}"
 

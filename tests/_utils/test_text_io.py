@@ -74,11 +74,11 @@ def test_exact_column_name_takes_precedence(read):
         ('worker,seconds,note\n1,1,"big\n2,2,x\n', "line 3: unexpected end of data"),
     ],
 )
-def test_ambiguous_csv_is_rejected_with_line_number(read, refused, text, message):
-    assert message in refused(lambda: read(text))
+def test_ambiguous_csv_is_rejected_with_line_number(read, error_line, text, message):
+    assert message in error_line(lambda: read(text))
 
 
-def test_availability_uses_worker_names_of_time_table(tmp_path, refused):
+def test_availability_uses_worker_names_of_time_table(tmp_path, error_line):
     """Without a table, workers are numbered from 0."""
     times, availability = tmp_path / "times.csv", tmp_path / "away.csv"
     availability.write_text("worker;begin;end\n1;1,5;3\n")
@@ -90,7 +90,7 @@ def test_availability_uses_worker_names_of_time_table(tmp_path, refused):
     times.write_text("worker,seconds\n1,1\n2,1\n")
     assert (offline_workers(times), offline_workers("fixed")) == ([0], [1])
     times.write_text("worker,seconds\nb,1\na,1\n")
-    assert "line 2: worker must be one of those in the table of times, ('a', 'b')" in refused(
+    assert "line 2: worker must be one of those in the table of times, ('a', 'b')" in error_line(
         lambda: offline_workers(times)
     )
     availability.write_text("worker,begin,end\nb,1,\n")
@@ -106,31 +106,31 @@ def test_availability_uses_worker_names_of_time_table(tmp_path, refused):
         (b'[{"a":1},', 2, "is JSON and exceeds the limit of 1,000,000 bytes in a line"),
     ],
 )
-def test_large_file_is_rejected_early(tmp_path, refused, reader, block, repeats, message):
+def test_large_file_is_rejected_early(tmp_path, error_line, reader, block, repeats, message):
     """The first two files expand to 4 GB."""
     path = tmp_path / "large.gz"
     path.write_bytes(gzip.compress(block * 1_000_000) * repeats)
-    assert message in refused(lambda: reader(str(path)))
+    assert message in error_line(lambda: reader(str(path)))
 
 
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
 @pytest.mark.parametrize(
     ("name", "size"), [("MAX_LINES", 4), ("MAX_LINE_BYTES", 14), ("MAX_TEXT_BYTES", None)]
 )
-def test_limits_are_exact(read, refused, monkeypatch, newline, name, size):
+def test_limits_are_exact(read, error_line, monkeypatch, newline, name, size):
     text = TABLE.replace("\n", newline)
     monkeypatch.setattr(text_io, "_CHUNK_BYTES", 5)
     monkeypatch.setattr(text_io, name, size or len(text))
     assert read(text) == [[1.5, 0.25], [1250.5]]
     monkeypatch.setattr(text_io, name, (size or len(text)) - 1)
-    assert "exceeds the limit" in refused(lambda: read(text))
+    assert "exceeds the limit" in error_line(lambda: read(text))
 
 
-def test_file_that_exceeds_memory_is_rejected(read, refused, monkeypatch):
+def test_file_that_exceeds_memory_is_rejected(read, error_line, monkeypatch):
     monkeypatch.setattr(system, "available_memory", lambda: 1e7)
-    assert "of memory" in refused(lambda: read("worker,seconds\n" + "0,1.5\n" * 1_000_000))
+    assert "of memory" in error_line(lambda: read("worker,seconds\n" + "0,1.5\n" * 1_000_000))
 
 
-def test_long_cell_is_rejected(read, refused):
-    assert "field larger than" in refused(lambda: read(f"worker,seconds\n0,{'1' * 200_000}\n"))
-    assert "has no header row" in refused(lambda: read("x" * 200_000))
+def test_long_cell_is_rejected(read, error_line):
+    assert "field larger than" in error_line(lambda: read(f"worker,seconds\n0,{'1' * 200_000}\n"))
+    assert "has no header row" in error_line(lambda: read("x" * 200_000))

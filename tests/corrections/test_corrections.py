@@ -76,8 +76,8 @@ def test_delay_compensation_by_hand():
         (lambda: Mixing(0), "Mixing: local_stepsize must be finite and > 0, got 0."),
     ],
 )
-def test_rejects_invalid_parameters(refused, make, text):
-    assert refused(make) == text
+def test_rejects_invalid_parameters(error_line, make, text):
+    assert error_line(make) == text
 
 
 @pytest.mark.parametrize("dtype", ["float64", "float32"])

@@ -60,9 +60,9 @@ def test_processes_finish_with_same_model(trained):
         ),
     ],
 )
-def test_lost_process_raises(refused, how, text):
+def test_lost_process_raises(error_line, how, text):
     start = time.monotonic()
-    assert text in refused(lambda: ag.elastic.launch(jobs.lose_a_process, 2, how))
+    assert text in error_line(lambda: ag.elastic.launch(jobs.lose_a_process, 2, how))
     assert time.monotonic() - start < 500
 
 
@@ -81,22 +81,22 @@ def test_child_blocks_sigint_and_exits_with_parent():
         assert not launching.stdout.read()  # EOF once the child has exited
 
 
-def test_child_that_fails_to_start_raises(refused, monkeypatch):
+def test_child_that_fails_to_start_raises(error_line, monkeypatch):
     """Also when the payload exceeds the pipe's capacity."""
     resource_tracker.ensure_running()
     monkeypatch.setattr("multiprocessing.spawn._python_exe", os.fsencode(shutil.which("false")))
-    text = refused(lambda: ag.elastic.launch(len, 2, bytes(1_000_000)))
+    text = error_line(lambda: ag.elastic.launch(len, 2, bytes(1_000_000)))
     assert 'under `if __name__ == "__main__":`' in text
 
 
-def test_unknown_network_interface_raises(refused, monkeypatch):
+def test_unknown_network_interface_raises(error_line, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "nowhere0")
-    text = refused(lambda: ag.elastic.launch(jobs.run_out, 1))
+    text = error_line(lambda: ag.elastic.launch(jobs.run_out, 1))
     assert "gloo cannot connect the processes: Unable to find address for: nowhere0. " in text
 
 
-def test_child_exception_is_reported(refused):
-    text = refused(lambda: ag.elastic.launch(jobs.run_out, 1))
+def test_child_exception_is_reported(error_line):
+    text = error_line(lambda: ag.elastic.launch(jobs.run_out, 1))
     assert text == "launch: process 0 failed: ValueError: no more data"
-    text = refused(lambda: ag.elastic.launch(lambda: None, 1))
+    text = error_line(lambda: ag.elastic.launch(lambda: None, 1))
     assert text.startswith("launch: function and arguments must be picklable and importable")

@@ -360,10 +360,10 @@ def test_weight_read_before_call_stays_fixed(late):
 
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
-def test_torchscript_raises(refused):
+def test_torchscript_raises(error_line):
     module = nn.Sequential(torch.jit.script(nn.Linear(2, 2)))
     optimizer = torch.optim.SGD(module.parameters(), lr=0.1)
-    assert "script it afterward" in refused(lambda: ag.elastic.Scheduler(module, optimizer))
+    assert "script it afterward" in error_line(lambda: ag.elastic.Scheduler(module, optimizer))
 
 
 def test_first_update_in_inference_mode(late):
@@ -391,7 +391,7 @@ def test_finish_detaches_scheduler():
     assert vector(module) == pytest.approx(before - 0.1 * g)
 
 
-def test_model_can_be_saved_after_failure(late, refused, monkeypatch):
+def test_model_can_be_saved_after_failure(late, error_line, monkeypatch):
     late(9, 9, 9)
     module, _, scheduler = trained("norm-bounded", 3, lr=0.1)
 
@@ -400,12 +400,12 @@ def test_model_can_be_saved_after_failure(late, refused, monkeypatch):
 
     monkeypatch.setattr(GlooGroup, "wait_for", lost)
     for _ in range(2):
-        assert refused(lambda: backward(module, 3)) == "Scheduler: process 0 waited in vain."
+        assert error_line(lambda: backward(module, 3)) == "Scheduler: process 0 waited in vain."
     assert len(module.state_dict()) == 6
-    refused(scheduler.finish)
+    error_line(scheduler.finish)
 
 
-def test_substituted_step_is_undone_after_failure(late, refused, monkeypatch):
+def test_substituted_step_is_undone_after_failure(late, error_line, monkeypatch):
     """Two steps have arrived; the third used the local gradient."""
     baseline = trained("norm-bounded:beta=1", 2, lr=0.1, momentum=0.9)
     baseline[2].finish()
@@ -418,18 +418,18 @@ def test_substituted_step_is_undone_after_failure(late, refused, monkeypatch):
         raise ag.AsgradError("Scheduler: process 0 waited in vain.")
 
     monkeypatch.setattr(GlooGroup, "wait_for", lost)
-    refused(module.state_dict)
+    error_line(module.state_dict)
     assert np.array_equal(vector(module), vector(baseline[0]))
     for actual, expected in zip(optimizer.state.values(), baseline[1].state.values(), strict=True):
         assert torch.equal(actual["momentum_buffer"], expected["momentum_buffer"])
 
 
-def test_invalid_usage_raises(refused):
+def test_invalid_usage_raises(error_line):
     module = three_layers()
     optimizer = torch.optim.SGD(module.parameters(), lr=0.1)
 
     def reported(*arguments, kind=ag.AsgradError):
-        return refused(lambda: ag.elastic.Scheduler(*arguments), kind)
+        return error_line(lambda: ag.elastic.Scheduler(*arguments), kind)
 
     assert "module must be a Module" in reported(optimizer, module, kind=ArgumentTypeError)
     assert "got LBFGS" in reported(module, torch.optim.LBFGS(module.parameters()))
@@ -438,10 +438,10 @@ def test_invalid_usage_raises(refused):
     )
     ag.elastic.Scheduler(module, optimizer)
     backward(module, 0)
-    assert "scheduler.no_sync()" in refused(lambda: backward(module, 1))
-    assert "without a closure" in refused(lambda: optimizer.step(lambda: 0.0))
+    assert "scheduler.no_sync()" in error_line(lambda: backward(module, 1))
+    assert "without a closure" in error_line(lambda: optimizer.step(lambda: 0.0))
     nn.utils.clip_grad_norm_(module.parameters(), 1e-3)
-    assert "To clip, use parameter.register_hook" in refused(optimizer.step)
+    assert "To clip, use parameter.register_hook" in error_line(optimizer.step)
 
 
 def test_gradient_clipping_in_parameter_hook():
@@ -477,16 +477,16 @@ def test_pruning_hook_sees_updated_parameters(late):
     assert np.array_equal(*map(vector, models))
 
 
-def test_sparse_and_complex_gradients_raise(refused):
+def test_sparse_and_complex_gradients_raise(error_line):
     module = nn.Embedding(4, 2, sparse=True)
     ag.elastic.Scheduler(module, torch.optim.SGD(module.parameters(), lr=0.1))
-    text = refused(module(torch.tensor([1])).sum().backward)
+    text = error_line(module(torch.tensor([1])).sum().backward)
     assert text.startswith(
         "Scheduler: gradients must be dense, got a sparse gradient in the module"
     )
     module = nn.Linear(2, 1, dtype=torch.complex64)
     optimizer = torch.optim.SGD(module.parameters(), lr=0.1)
-    text = refused(lambda: ag.elastic.Scheduler(module, optimizer))
+    text = error_line(lambda: ag.elastic.Scheduler(module, optimizer))
     assert text.startswith("Scheduler: parameters must be real, got a complex one")
 
 
@@ -497,7 +497,7 @@ def test_sparse_and_complex_gradients_raise(refused):
         ("lr=0.1", "lr=0.2", "SGD with lr=0.1, momentum=0"),
     ],
 )
-def test_mismatched_processes_raise(refused, monkeypatch, ours, theirs, what):
+def test_mismatched_processes_raise(error_line, monkeypatch, ours, theirs, what):
 
     def gathered(self, numbers):
         if numbers.size == 1:  # lengths
@@ -506,7 +506,7 @@ def test_mismatched_processes_raise(refused, monkeypatch, ours, theirs, what):
         return np.array([numbers, np.frombuffer(text, np.uint8)])
 
     monkeypatch.setattr(GlooGroup, "all_gather", gathered)
-    text = refused(lambda: trained("norm-bounded", 0, lr=0.1))
+    text = error_line(lambda: trained("norm-bounded", 0, lr=0.1))
     assert text.startswith(
         "Scheduler: all processes must have the same rule, layers and optimizer settings; "
         f"process 0 has {what}"
@@ -514,14 +514,14 @@ def test_mismatched_processes_raise(refused, monkeypatch, ours, theirs, what):
     assert f"process 1 has {what.replace(ours, theirs)}" in text
 
 
-def test_new_trainable_parameter_raises(refused):
+def test_new_trainable_parameter_raises(error_line):
     module = three_layers()
     module[0].requires_grad_(False)
     optimizer = torch.optim.SGD(module.parameters(), lr=0.1)
     ag.elastic.Scheduler(module, optimizer)
     module[0].requires_grad_(True)
     backward(module, 0)
-    assert "got a gradient for a new parameter; call finish()" in refused(optimizer.step)
+    assert "got a gradient for a new parameter; call finish()" in error_line(optimizer.step)
 
 
 def test_unmeasured_statistics_are_nan(late):
@@ -554,7 +554,7 @@ def test_no_sync_accumulates_gradients():
 
 
 @pytest.mark.parametrize("how", ["scaler", "fused", "data"])
-def test_unversioned_gradient_changes_raise(how, refused):
+def test_unversioned_gradient_changes_raise(how, error_line):
     module = three_layers().float()
     optimizer = torch.optim.SGD(module.parameters(), lr=0.1, fused=how == "fused")
     ag.elastic.Scheduler(module, optimizer)
@@ -562,7 +562,7 @@ def test_unversioned_gradient_changes_raise(how, refused):
     scaler.scale(module(torch.ones(2, 6)).square().mean()).backward()
     if how == "data":
         module[0].weight.grad.data.clamp_(-1e-4, 1e-4)
-    assert "gradients must not be modified" in refused(lambda: scaler.step(optimizer))
+    assert "gradients must not be modified" in error_line(lambda: scaler.step(optimizer))
 
 
 @pytest.mark.parametrize("steps_the_rest", [False, True])
@@ -588,10 +588,10 @@ def test_second_optimizer_warns(steps_the_rest, monkeypatch, recwarn):
     assert all("0.weight changes but is not in the optimizer" in text for text in messages)
 
 
-def test_second_finish_raises(refused):
+def test_second_finish_raises(error_line):
     _, _, scheduler = trained("norm-bounded", 2, lr=0.1)
     scheduler.finish()
-    assert "finish() was already called" in refused(scheduler.finish)
+    assert "finish() was already called" in error_line(scheduler.finish)
 
 
 def test_module_can_be_pickled_with_scheduler():

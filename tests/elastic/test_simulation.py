@@ -273,8 +273,8 @@ def test_default_layers_group_weights_with_biases():
          "schedule: the run diverged at step 1; use a smaller stepsize."),
     ],
 )  # fmt: skip
-def test_invalid_arguments_raise(refused, call, text):
-    assert refused(call) == text
+def test_invalid_arguments_raise(error_line, call, text):
+    assert error_line(call) == text
 
 
 def test_full_gradient_is_optional():

@@ -22,7 +22,7 @@ def test_synchronous_training_matches_simulation():
     assert real.times[-1] > 0
 
 
-def test_train_requires_torch_problem(refused):
+def test_train_requires_torch_problem(error_line):
     problem = ag.problems.Softmax("digits")
-    text = refused(lambda: ag.elastic.train(problem, 0.1), ArgumentTypeError)
+    text = error_line(lambda: ag.elastic.train(problem, 0.1), ArgumentTypeError)
     assert text.startswith("train: problem must be a TorchProblem")

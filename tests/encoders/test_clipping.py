@@ -93,5 +93,5 @@ def test_is_stateless():
         (None, "Clip: threshold must be a number, got None."),
     ],
 )
-def test_rejects_invalid_threshold(refused, threshold, text):
-    assert refused(lambda: Clip(threshold)) == text
+def test_rejects_invalid_threshold(error_line, threshold, text):
+    assert error_line(lambda: Clip(threshold)) == text

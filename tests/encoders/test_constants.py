@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
 from asgrad.encoders import QSGD, Natural, PowerSGD, Quantize, RandK, Sign, TopK
-from coding import encoded
+from support.encoder_calls import encoded
 
 DRAWS = 40
 SHARES = st.sampled_from([0.01, 0.1, 0.5, 1.0])

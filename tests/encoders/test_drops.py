@@ -56,6 +56,8 @@ def test_lost_messages_counted_once(method):
 
 
 @pytest.mark.parametrize("share", ["-0.1", "1", "nan"])
-def test_rejects_invalid_share(share, refused):
-    text = refused(lambda: ag.simulate(f"pure+drops:share={share}", "fixed", n_workers=1, steps=1))
+def test_rejects_invalid_share(share, error_line):
+    text = error_line(
+        lambda: ag.simulate(f"pure+drops:share={share}", "fixed", n_workers=1, steps=1)
+    )
     assert "share" in text

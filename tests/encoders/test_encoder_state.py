@@ -252,12 +252,12 @@ class Backwards(ag.Method):
         server.assign(worker)
 
 
-def test_rejects_out_of_order_gradients(refused):
+def test_rejects_out_of_order_gradients(error_line):
     """A replay would encode them in order of use instead of delivery."""
     problem = ag.problems.Tridiagonal(4, n_workers=1)
     trace = ag.simulate(Backwards(), "fixed", n_workers=1, steps=3)
     ag.replay(trace, problem, 0.1, recipe="top-k:k=1")
-    message = refused(lambda: ag.replay(trace, problem, 0.1, recipe="top-k:k=1,feedback=true"))
+    message = error_line(lambda: ag.replay(trace, problem, 0.1, recipe="top-k:k=1,feedback=true"))
     assert "worker 0, draw 2 precedes draw 0" in message
 
 

@@ -90,23 +90,25 @@ def test_threaded_run_replays_bitwise():
     assert theory.consistency(run.trace, problem, GAMMA).n_missed == 50
 
 
-def test_rejects_more_faults_than_workers(refused):
+def test_rejects_more_faults_than_workers(error_line):
     for run in (
         lambda: ag.train(make_problem(3), "sync+faults:n=4", GAMMA, steps=1),
         lambda: ag.simulate("sync+sign+faults:n=4", "fixed", n_workers=3, steps=1),
     ):
-        assert refused(run) == "Faults: n must be at most 3 (the number of workers), got 4."
+        assert error_line(run) == "Faults: n must be at most 3 (the number of workers), got 4."
 
 
-def test_rejects_substitute_with_schedule(refused):
+def test_rejects_substitute_with_schedule(error_line):
     """The worker would need the stepsize of a future step."""
-    text = refused(lambda: ag.simulate("sync+faults:substitute=true+warm-up", "fixed", n_workers=2))
+    text = error_line(
+        lambda: ag.simulate("sync+faults:substitute=true+warm-up", "fixed", n_workers=2)
+    )
     assert "+warm-up cannot be combined with +faults:substitute=true" in text
 
 
-def test_rejects_substitute_in_shared_memory(refused):
+def test_rejects_substitute_in_shared_memory(error_line):
     shared = ag.SharedMemory()
-    text = refused(
+    text = error_line(
         lambda: ag.train(
             make_problem(2), "pure+faults:substitute=true", GAMMA, workers=shared, steps=1
         )
@@ -166,13 +168,13 @@ def test_combined_faults_meet_bound(seed):
             assert report.measured <= report.mixed, (recipe, str(report))
 
 
-def test_rejects_duplicate_fault(refused):
-    text = refused(lambda: ag.simulate("pure+drops+faults+drops", "fixed", n_workers=2))
+def test_rejects_duplicate_fault(error_line):
+    text = error_line(lambda: ag.simulate("pure+drops+faults+drops", "fixed", n_workers=2))
     assert "are of the same kind" in text
 
 
-def test_rejects_twice_with_faults(refused):
-    text = refused(
+def test_rejects_twice_with_faults(error_line):
+    text = error_line(
         lambda: ag.simulate("sync+quantize:twice=true+faults", "fixed", n_workers=2, steps=1)
     )
     assert "twice=true cannot be combined with other encoders" in text

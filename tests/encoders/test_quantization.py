@@ -11,7 +11,7 @@ import asgrad as ag
 from asgrad.encoders import QSGD, Natural, PowerSGD, Quantize, RandK, Sign, TopK
 from asgrad.encoders.bit_packing import PACK_SIZE
 from asgrad.kernels.random import Purpose, stream_key
-from coding import encode_and_pack, encoded, rounding_noise
+from support.encoder_calls import encode_and_pack, encoded, rounding_noise
 
 both_precisions = pytest.mark.parametrize("dtype", [np.float64, np.float32])
 QUANTIZERS = [
@@ -233,7 +233,7 @@ def test_tensors_are_encoded_separately():
     assert Sign().fitted(1255, shapes).contraction(1255) == 1 - 1 / 1200
 
 
-def test_run_uses_problem_shapes(refused):
+def test_run_uses_problem_shapes(error_line):
     problem, x0 = Layered(), np.random.default_rng(0).normal(size=1255)
     run = ag.train(problem, "pure+quantize:1", 1.0, x0=x0, steps=1, evaluate_every=None)
     assert not run.model[1200:].any()
@@ -241,10 +241,10 @@ def test_run_uses_problem_shapes(refused):
     again = ag.replay(run.trace, problem, 1.0, x0=x0)
     np.testing.assert_array_equal(again.models[:, 0], run.model)
     problem.shapes = ((30, 40), (40,))
-    message = refused(lambda: ag.train(problem, "pure", 0.1, steps=1))
+    message = error_line(lambda: ag.train(problem, "pure", 0.1, steps=1))
     assert message == "Layered: the sizes in shapes must add up to dim = 1255, got 1240."
     problem.shapes = (30, 40)
-    message = refused(lambda: ag.train(problem, "pure", 0.1, steps=1))
+    message = error_line(lambda: ag.train(problem, "pure", 0.1, steps=1))
     assert message.startswith("Layered: shapes must hold one tuple per model tensor")
 
 
@@ -290,5 +290,5 @@ def test_numpy_int8_does_not_overflow(make):
         (lambda: Sign(2), "Sign: feedback must be true or false, got 2."),
     ],
 )
-def test_rejects_invalid_parameters(refused, made, text):
-    assert refused(made) == text
+def test_rejects_invalid_parameters(error_line, made, text):
+    assert error_line(made) == text

@@ -11,7 +11,7 @@ from scipy.stats import chisquare
 
 import asgrad as ag
 from asgrad.encoders import Clip, RandK, TopK
-from coding import encode_and_pack, encoded
+from support.encoder_calls import encode_and_pack, encoded
 
 TRACE = ag.simulate("pure", "fixed", n_workers=1, steps=1)
 both_precisions = pytest.mark.parametrize("dtype", [np.float64, np.float32])
@@ -181,13 +181,13 @@ def test_payload_round_trip(dtype):
         (lambda: RandK(unbiased=2), "RandK: unbiased must be true or false, got 2."),
     ],
 )
-def test_rejects_invalid_parameters(refused, made, text):
-    assert refused(made) == text
+def test_rejects_invalid_parameters(error_line, made, text):
+    assert error_line(made) == text
 
 
-def test_rejects_unbiased_with_feedback(refused):
+def test_rejects_unbiased_with_feedback(error_line):
     """The residual e − (d/K) e would grow, so feedback disables scaling by default."""
-    message = refused(lambda: RandK(feedback=True, unbiased=True))
+    message = error_line(lambda: RandK(feedback=True, unbiased=True))
     assert message.startswith("RandK: unbiased must be false with feedback")
     assert not RandK(feedback=True).is_unbiased
 

@@ -41,9 +41,9 @@ def test_diverged_system_does_not_stop_the_others():
 
 
 @pytest.mark.parametrize("name", ["pure+top-k:k=9", "lap:groups=3", "pure+adan", "norm-bounded:2"])
-def test_invalid_system_is_rejected_before_training(refused, name):
+def test_invalid_system_is_rejected_before_training(error_line, name):
     problem, parts = ag.problems.Quadratic([1.0, 2.0], n_workers=2), []
-    refused(lambda: list(systems(problem, 0.1, ["sync", name], steps=5, progress=parts.append)))
+    error_line(lambda: list(systems(problem, 0.1, ["sync", name], steps=5, progress=parts.append)))
     assert not parts
 
 
@@ -63,9 +63,9 @@ def test_interrupt_stops_all_systems(monkeypatch):
         systems(ag.problems.Quadratic([1.0, 2.0]), 0.1, ["sync"], steps=5)
 
 
-def test_misspelled_system_gets_a_suggestion(refused):
+def test_misspelled_system_gets_a_suggestion(error_line):
     problem, parts = ag.problems.Quadratic([1.0, 2.0], n_workers=2), []
-    text = refused(
+    text = error_line(
         lambda: systems(problem, 0.1, ["sync", "leashd"], steps=5, progress=parts.append)
     )
     assert text.startswith("unknown system 'leashd'. Did you mean 'leashed'? Valid: ace, ")

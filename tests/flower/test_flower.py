@@ -23,7 +23,6 @@ import pytest
 import asgrad as ag
 import asgrad.flower.results
 import asgrad.flower.session
-from accounting import Account
 from asgrad._runs.flower_folder import verify_flower_run
 from asgrad._runs.load import load_traced_run
 from asgrad._utils.files import write_arrays
@@ -32,6 +31,7 @@ from asgrad.flower import transport
 from asgrad.flower.node_ids import NodeSlots
 from asgrad.trace import JobStatus
 from asgrad.training import StopReason
+from support.job_accounting import Account
 
 pytest.importorskip("flwr")
 sys.path.insert(0, os.path.dirname(__file__))
@@ -143,22 +143,22 @@ def test_run_replays_exactly_from_stored_updates(method, tmp_path):
     assert np.array_equal(replayed.models[:, 0], run.model)
 
 
-def test_replay_rejects_other_stepsize_or_recipe(tmp_path, refused):
+def test_replay_rejects_other_stepsize_or_recipe(tmp_path, error_line):
     run_flower(federation(), folder=tmp_path, jobs=8)
     trace, problem = ag.Trace.load(tmp_path / "trace"), ag.problems.Remote.of_run(tmp_path)
-    assert "original recipe, stepsize" in refused(lambda: ag.replay(trace, problem, 0.5))
-    assert "original recipe, stepsize" in refused(
+    assert "original recipe, stepsize" in error_line(lambda: ag.replay(trace, problem, 0.5))
+    assert "original recipe, stepsize" in error_line(
         lambda: ag.replay(trace, problem, 1.0, recipe="heavy-ball")
     )
 
 
-def test_trace_without_updates_serves_as_worker_times(tmp_path, refused):
+def test_trace_without_updates_serves_as_worker_times(tmp_path, error_line):
     nodes = {"most_bytes": 7 * 8 * 5}  # five models
     run = run_flower(federation(), folder=tmp_path, jobs=9, nodes=nodes).run
     assert run.trace.header.gradients == "not kept"
     assert not (tmp_path / "deltas").exists()
     trace, problem = run.trace, ag.problems.Remote(START, 3)
-    assert "from-run" in refused(lambda: ag.replay(trace, problem, 1.0))
+    assert "from-run" in error_line(lambda: ag.replay(trace, problem, 1.0))
     times = ag.times.FromRun(str(tmp_path))
     assert ag.simulate("sync", times, n_workers=3, steps=5).n_steps == 5
     other = ag.problems.Tridiagonal(8, n_workers=3)  # the trace works for any problem
@@ -511,16 +511,16 @@ def test_timed_out_job_is_lost(reason, monkeypatch):
     assert run.trace.jobs.arrival_time[lost][0] >= 1.0
 
 
-def test_wrong_shapes_error_names_array(refused):
+def test_wrong_shapes_error_names_array(error_line):
     grid = FakeGrid()
     grid.add(
         lambda message: make_reply(make_record(w=np.zeros(4), b=np.zeros(3)), **{"num-examples": 1})
     )
-    line = refused(lambda: run_flower(grid, n=1, wait_timeout=1.0, jobs=5))
+    line = error_line(lambda: run_flower(grid, n=1, wait_timeout=1.0, jobs=5))
     assert "'w' must hold real numbers of shape (2, 2), got float64 of shape (4,)" in line
 
 
-def test_app_failing_on_all_nodes_ends_run_immediately(refused):
+def test_app_failing_on_all_nodes_ends_run_immediately(error_line):
 
     def broken(message):
         raise ValueError("no such column")
@@ -529,22 +529,22 @@ def test_app_failing_on_all_nodes_ends_run_immediately(refused):
     for worker in range(3):
         grid.add(broken, worker)
     began = time.monotonic()
-    text = refused(lambda: run_flower(grid, wait_timeout=60.0, num_rounds=2))
+    text = error_line(lambda: run_flower(grid, wait_timeout=60.0, num_rounds=2))
     assert time.monotonic() - began < 50
     assert "no node returned an update: " in text
     assert "no such column" in text
 
 
-def test_fedavg_options_are_rejected(refused):
-    text = refused(lambda: ag.Flower("pure", 3, fraction_train=0.5))
+def test_fedavg_options_are_rejected(error_line):
+    text = error_line(lambda: ag.Flower("pure", 3, fraction_train=0.5))
     assert "unknown option of ag.Flower 'fraction_train'" in text
-    text = refused(lambda: run_flower(federation(), num_rounds=1, timeout=60))
+    text = error_line(lambda: run_flower(federation(), num_rounds=1, timeout=60))
     assert "start takes no timeout" in text
     assert "first_deadline=" in text
-    text = refused(lambda: run_flower(federation(), num_rounds=1, step=60))
+    text = error_line(lambda: run_flower(federation(), num_rounds=1, step=60))
     assert "unknown option of Flower.start 'step'" in text
     for function in (lambda arrays: None, lambda step, arrays, config: None):
-        text = refused(partial(run_flower, federation(), num_rounds=1, evaluate_fn=function))
+        text = error_line(partial(run_flower, federation(), num_rounds=1, evaluate_fn=function))
         assert "evaluate_fn(step, arrays)" in text
 
 
@@ -595,14 +595,16 @@ def test_intermittently_failing_client_stays():
     assert len(run.failures) == 5
 
 
-def test_no_nodes_raise_and_too_few_warn(refused):
-    assert "no node answered within 0.3 s" in refused(
+def test_no_nodes_raise_and_too_few_warn(error_line):
+    assert "no node answered within 0.3 s" in error_line(
         lambda: run_flower(FakeGrid(), wait_timeout=0.3, jobs=1)
     )
     grid = federation(1)
     grid.kill(next(iter(grid.nodes)))
     grid.get_node_ids = lambda: grid.nodes  # listed but not responding
-    assert "or increase wait_timeout" in refused(lambda: run_flower(grid, wait_timeout=1.0, jobs=1))
+    assert "or increase wait_timeout" in error_line(
+        lambda: run_flower(grid, wait_timeout=1.0, jobs=1)
+    )
     with (
         pytest.warns(ag.errors.AsgradWarning, match="without the data of workers 1, 2"),
         pytest.warns(ag.errors.AsgradWarning, match="1 of 3 nodes"),
@@ -611,9 +613,9 @@ def test_no_nodes_raise_and_too_few_warn(refused):
     assert run.trace.n_steps == 3
 
 
-def test_error_names_worker_without_node(refused):
+def test_error_names_worker_without_node(error_line):
     with pytest.warns(ag.errors.AsgradWarning, match="2 of 3 nodes"):
-        text = refused(lambda: run_flower(federation(2), "sync", wait_timeout=1.0, num_rounds=2))
+        text = error_line(lambda: run_flower(federation(2), "sync", wait_timeout=1.0, num_rounds=2))
     assert "waits for worker 2: it has no node; start more nodes" in text
 
 
@@ -635,14 +637,14 @@ def test_duplicate_partitions_warn():
         run_flower(grid, wait_timeout=1.0, jobs=3)
 
 
-def test_resume_after_grid_failure(tmp_path, refused):
+def test_resume_after_grid_failure(tmp_path, error_line):
     grid = federation(3)
 
     def breaks(job):
         if job.row == 7:
             grid.broken = ConnectionError("no route to the SuperLink")
 
-    line = refused(lambda: run_flower(grid, folder=tmp_path, jobs=50, on_arrival=breaks))
+    line = error_line(lambda: run_flower(grid, folder=tmp_path, jobs=50, on_arrival=breaks))
     assert line == "Flower: the grid is unreachable: ConnectionError: no route to the SuperLink."
     other = {name: array + 1.0 for name, array in START.items()}  # ignored when resuming
     strategy = ag.Flower("pure", 3, wait_timeout=2.0)
@@ -762,14 +764,16 @@ def test_reported_train_time_is_used_and_clamped():
     assert np.all(took[(jobs.fate == JobStatus.APPLIED) & (jobs.worker == 0)] == 0)
 
 
-def test_local_steps_and_stateful_encoders_are_rejected(refused):
+def test_local_steps_and_stateful_encoders_are_rejected(error_line):
     grid = federation(1)
     for recipe in ("pure+top-k:k=2,feedback=true", "pure+local-steps"):
-        text = refused(partial(run_flower, grid, recipe, n=1, jobs=1))
+        text = error_line(partial(run_flower, grid, recipe, n=1, jobs=1))
         assert "must be implemented in the ClientApp" in text
-    assert "ClientApp must control" in refused(lambda: run_flower(grid, "local-sgd", n=1, jobs=1))
+    assert "ClientApp must control" in error_line(
+        lambda: run_flower(grid, "local-sgd", n=1, jobs=1)
+    )
     problem = ag.problems.Remote(START, 2)
-    assert "ag.Flower" in refused(lambda: ag.train(problem, "pure", 1.0, steps=1))
+    assert "ag.Flower" in error_line(lambda: ag.train(problem, "pure", 1.0, steps=1))
 
 
 def test_failed_pulls_are_retried():
@@ -842,7 +846,7 @@ def test_running_statistics_are_averaged(recipe, tmp_path):
     assert all(np.array_equal(replayed[name], result.arrays[name].numpy()) for name in replayed)
 
 
-def test_failed_run_is_saved_and_readable(tmp_path, refused):
+def test_failed_run_is_saved_and_readable(tmp_path, error_line):
     grid = federation(3)
 
     def breaks(step, now):
@@ -850,17 +854,19 @@ def test_failed_run_is_saved_and_readable(tmp_path, refused):
             grid.broken = ConnectionError("no route")
 
     measured = {"evaluate_fn": lambda *_: MetricRecord({"loss": 1.0}), "on_step": breaks}
-    assert "unreachable" in refused(lambda: run_flower(grid, folder=tmp_path, jobs=99, **measured))
+    assert "unreachable" in error_line(
+        lambda: run_flower(grid, folder=tmp_path, jobs=99, **measured)
+    )
     trace, page = load_traced_run(tmp_path), (tmp_path / "report.html").read_bytes()
     assert verify_flower_run(tmp_path) == trace.n_steps > 5
     assert ag.report.write_page(tmp_path).read_bytes() == page
-    assert "whose data stays on its clients" in refused(
+    assert "whose data stays on its clients" in error_line(
         lambda: load_recording("replay", tmp_path, None, {})
     )
     write_arrays(tmp_path / "arrays.safetensors", START)
-    assert "differs from the replay" in refused(lambda: verify_flower_run(tmp_path))
+    assert "differs from the replay" in error_line(lambda: verify_flower_run(tmp_path))
     shutil.move(tmp_path / "trace", tmp_path / "old")  # as if a resumed run had been killed
-    assert "holds an unfinished ag.Flower run" in refused(lambda: load_traced_run(tmp_path))
+    assert "holds an unfinished ag.Flower run" in error_line(lambda: load_traced_run(tmp_path))
     assert run_flower(federation(3), folder=tmp_path, resume=True, steps=0).run.trace.n_steps > 5
     run_flower(federation(3), folder=tmp_path, resume=True, steps=trace.n_steps + 3)
     shutil.rmtree(tmp_path / "trace")
@@ -869,10 +875,10 @@ def test_failed_run_is_saved_and_readable(tmp_path, refused):
         load_traced_run(tmp_path)
 
 
-def test_resume_requires_same_model(tmp_path, refused):
+def test_resume_requires_same_model(tmp_path, error_line):
     run_flower(federation(), folder=tmp_path, jobs=2)
     other = make_record(**{**START, "w": np.ones(77)})
-    text = refused(
+    text = error_line(
         lambda: ag.Flower("pure", 3).start(federation(), other, 1, folder=tmp_path, resume=True)
     )
     assert "must have the same model, but 'w' was saved with shape" in text
@@ -887,9 +893,9 @@ def test_nodes_without_partition_keep_slots_on_resume():
     assert slots.nodes == [30, 5, 10]
 
 
-def test_ringleader_error_names_missing_node(refused):
+def test_ringleader_error_names_missing_node(error_line):
     with pytest.warns(ag.errors.AsgradWarning, match="2 of 3 nodes"):
-        text = refused(
+        text = error_line(
             lambda: run_flower(federation(2), "ringleader", wait_timeout=1.0, num_rounds=2)
         )
     assert "no step was taken, because the method waits for worker 2" in text
@@ -902,26 +908,28 @@ def test_result_is_returned_if_saving_fails(tmp_path):
     assert (tmp_path / "trace").read_text() == "mine"
 
 
-def test_invalid_start_arguments_are_rejected(refused):
+def test_invalid_start_arguments_are_rejected(error_line):
     strategy = ag.Flower("pure", 2)
     assert repr(strategy) == "Flower('pure', 2, stepsize=1)"
-    assert "ArrayRecord(model.state_dict())" in refused(lambda: strategy.start(FakeGrid(), START))
-    assert "Grid passed to the ServerApp's main" in refused(
+    assert "ArrayRecord(model.state_dict())" in error_line(
+        lambda: strategy.start(FakeGrid(), START)
+    )
+    assert "Grid passed to the ServerApp's main" in error_line(
         lambda: strategy.start(None, make_record(**START), jobs=1)
     )
-    assert "train_config must map names to numbers" in refused(
+    assert "train_config must map names to numbers" in error_line(
         lambda: run_flower(FakeGrid(), jobs=1, train_config={"lr": None})
     )
-    assert "train_config must be a mapping" in refused(
+    assert "train_config must be a mapping" in error_line(
         lambda: run_flower(FakeGrid(), jobs=1, train_config="lr")
     )
 
 
-def test_bad_folder_fails_before_waiting_for_nodes(tmp_path, refused):
+def test_bad_folder_fails_before_waiting_for_nodes(tmp_path, error_line):
     (tmp_path / "file").write_text("mine")
     start = lambda **options: run_flower(FakeGrid(), wait_timeout=60, jobs=1, **options)  # noqa: E731
-    assert "cannot write run" in refused(lambda: start(folder=tmp_path / "file"))
-    assert "contains no ag.Flower run" in refused(
+    assert "cannot write run" in error_line(lambda: start(folder=tmp_path / "file"))
+    assert "contains no ag.Flower run" in error_line(
         lambda: start(folder=tmp_path / "none", resume=True)
     )
 
@@ -953,9 +961,9 @@ def test_threads_end_with_run():
 
 
 @pytest.mark.parametrize("other", [{"weighted_by_key": None}, {"jobs_per_node": 2}])
-def test_resume_requires_same_weighting(other, tmp_path, refused):
+def test_resume_requires_same_weighting(other, tmp_path, error_line):
     run_flower(federation(2), n=2, folder=tmp_path, jobs=4)
-    text = refused(
+    text = error_line(
         lambda: run_flower(federation(2), n=2, nodes=other, folder=tmp_path, jobs=8, resume=True)
     )
     assert f"must have the same {next(iter(other))}" in text
@@ -1031,18 +1039,18 @@ def test_evaluation_without_loss_is_not_divergence(later, status):
 
 
 @pytest.mark.parametrize("method", ["ringleader", "malenia"])
-def test_run_ending_before_slowest_reply_raises(method, refused):
+def test_run_ending_before_slowest_reply_raises(method, error_line):
     grid, over = federation(2), threading.Event()
     grid.add(make_app(2, first=over.is_set), 2)
-    text = refused(lambda: run_flower(grid, method, num_rounds=2))
+    text = error_line(lambda: run_flower(grid, method, num_rounds=2))
     over.set()
     assert "before its first step because worker 2 had not replied" in text
 
 
-def test_ringleader_error_names_client_with_wrong_shapes(refused):
+def test_ringleader_error_names_client_with_wrong_shapes(error_line):
     grid = federation(2)
     grid.add(lambda message: make_reply(make_record(w=np.zeros(9)), **{"num-examples": 1}), 2)
-    text = refused(lambda: run_flower(grid, "ringleader", jobs=40))
+    text = error_line(lambda: run_flower(grid, "ringleader", jobs=40))
     assert "no step was taken, because the method waits for worker 2" in text
 
 

@@ -34,7 +34,7 @@ app = ServerApp()
 def main(grid, context):
     config = context.run_config
     sys.path.insert(0, config["tests"])
-    from accounting import Account
+    from support.job_accounting import Account
     account = Account(3)
     result = ag.Flower("ringmaster:max_delay=4,stop_stale=true", 3, 0.5).start(
         grid, ArrayRecord({"w": Array(np.zeros((50, 20)))}), until_time=config["seconds"],

@@ -9,11 +9,11 @@ import pytest
 from numpy.testing import assert_allclose, assert_array_equal
 
 import asgrad as ag
-import twins
 from asgrad import gossip
 from asgrad._utils.registry import catalogue
 from asgrad.graphs import Network
 from asgrad.kernels.random import Purpose, stream_key
+from support import gossip_reference
 
 N, DIM, SEED, GAMMA = 6, 5, 3, 0.1
 EXACT = ag.problems.Quadratic(np.linspace(0.2, 1.0, DIM), n_workers=N, heterogeneity=1.0)
@@ -21,20 +21,20 @@ NOISY = ag.problems.Quadratic(np.linspace(0.2, 1.0, DIM), n_workers=N, heterogen
 
 RING = Network.of("ring", N)
 REFERENCES = {
-    "d-psgd": twins.d_psgd,
-    "d-psgd:graph=star,weights=lazy,slack=0.5": twins.d_psgd,
-    "dsgt": twins.dsgt,
-    "dsgt:graph=path": twins.dsgt,
-    "dsgt:atc=true": twins.dsgt_atc,
-    "d2": twins.d2,
-    "local-gossip:every=3": twins.local(3),
-    "local-gossip:graph=ring,every=1": twins.local(1),
-    "choco:share=0.3+top-k:k=2": twins.choco(0.3, twins.top(2)),
-    "choco:graph=path,share=1.0": twins.choco(1.0, np.array),
-    "detag": twins.detag(RING.rounds, RING.acceleration),
-    "detag:rounds=1,acceleration=0": twins.detag(1, 0.0),
-    "detag:rounds=3,acceleration=0.2,momentum=0.5": twins.detag(3, 0.2, beta=0.5),
-    "detag:rounds=2,gossiped=false": twins.detag(2, RING.acceleration, gossiped=False),
+    "d-psgd": gossip_reference.d_psgd,
+    "d-psgd:graph=star,weights=lazy,slack=0.5": gossip_reference.d_psgd,
+    "dsgt": gossip_reference.dsgt,
+    "dsgt:graph=path": gossip_reference.dsgt,
+    "dsgt:atc=true": gossip_reference.dsgt_atc,
+    "d2": gossip_reference.d2,
+    "local-gossip:every=3": gossip_reference.local(3),
+    "local-gossip:graph=ring,every=1": gossip_reference.local(1),
+    "choco:share=0.3+top-k:k=2": gossip_reference.choco(0.3, gossip_reference.top(2)),
+    "choco:graph=path,share=1.0": gossip_reference.choco(1.0, np.array),
+    "detag": gossip_reference.detag(RING.rounds, RING.acceleration),
+    "detag:rounds=1,acceleration=0": gossip_reference.detag(1, 0.0),
+    "detag:rounds=3,acceleration=0.2,momentum=0.5": gossip_reference.detag(3, 0.2, beta=0.5),
+    "detag:rounds=2,gossiped=false": gossip_reference.detag(2, RING.acceleration, gossiped=False),
 }
 """Maps a recipe to its reference implementation."""
 
@@ -83,7 +83,7 @@ def test_matches_reference(text, problem):
 
 def test_ad_psgd_matches_reference():
     trace = ag.simulate("ad-psgd", "exponential", n_workers=N, steps=60, seed=SEED)
-    expected = twins.in_pairs(trace, np.zeros((N, DIM)), make_gradients(NOISY), GAMMA)
+    expected = gossip_reference.in_pairs(trace, np.zeros((N, DIM)), make_gradients(NOISY), GAMMA)
     assert_allclose(mean_models(trace, NOISY), np.mean(expected, axis=1), atol=1e-13)
     assert trace.summary.tau_max > 0
 
@@ -95,11 +95,11 @@ def test_choco_with_drops_matches_reference():
     drops, key = ag.encoders.Drops(share=p), stream_key(SEED, Purpose.GRADIENT)
     lost = drops.missed(workers, draws, key).reshape(steps, N)
     assert 0.2 < lost.mean() < 0.6
-    for compressor, encode in (("", np.array), ("+top-k:k=2", twins.top(2))):
+    for compressor, encode in (("", np.array), ("+top-k:k=2", gossip_reference.top(2))):
         text = f"choco:share=0.3{compressor}+drops:share={p}"
         trace = ag.simulate(text, "exponential", n_workers=N, steps=steps, seed=SEED)
         arrives = iter(~lost.ravel())
-        reference = twins.choco(
+        reference = gossip_reference.choco(
             0.3, lambda v, arrives=arrives, encode=encode: next(arrives) * encode(v)
         )
         expected = reference(
@@ -117,12 +117,12 @@ def test_table_covers_all_methods():
     assert {text.partition(":")[0].partition("+")[0] for text in ALL} == set(catalogue(gossip))
 
 
-def test_rejects_method_without_rule(refused):
+def test_rejects_method_without_rule(error_line):
 
     class Nothing(gossip.Gossip):
         """A method without a rule."""
 
-    assert "Nothing: rule must be a function" in refused(Nothing)
+    assert "Nothing: rule must be a function" in error_line(Nothing)
 
 
 @pytest.mark.parametrize("text", IN_ROUNDS)
@@ -280,7 +280,7 @@ def test_schedule_applies_to_gossip():
     trace = ag.simulate("d-psgd+step-decay:length=4", "fixed", n_workers=N, steps=12, seed=SEED)
     w, x, means = mixing_matrix("d-psgd"), np.zeros((N, DIM)), [np.zeros(DIM)]
     for part in range(3):
-        seen = twins.d_psgd(w, x, make_gradients(EXACT), GAMMA * 0.1**part, 4)
+        seen = gossip_reference.d_psgd(w, x, make_gradients(EXACT), GAMMA * 0.1**part, 4)
         x = seen[-1]
         means += [models.mean(axis=0) for models in seen[1:]]
     assert_allclose(mean_models(trace, EXACT), means, atol=1e-14)
@@ -302,21 +302,21 @@ def test_schedule_applies_to_gossip():
         ("detag:rounds=0", "DeTAG: rounds must be an integer >= 1, got 0"),
     ],
 )
-def test_rejects_invalid_recipes(text, line, refused):
-    assert line in refused(lambda: ag.simulate(text, "fixed", n_workers=N, steps=2))
+def test_rejects_invalid_recipes(text, line, error_line):
+    assert line in error_line(lambda: ag.simulate(text, "fixed", n_workers=N, steps=2))
 
 
-def test_rejects_invalid_mixing_weights(refused):
+def test_rejects_invalid_mixing_weights(error_line):
     """Each row is valid, but a worker's weights sum to more than 1."""
     trace = ag.simulate("d-psgd:ring", "fixed", n_workers=N, steps=5)
     twice = ag.trace.tables.Mixings(*(np.repeat(column, 2) for column in trace.mixings))
     heavy = ag.Trace.of(trace.tables._replace(mixings=twice), trace.header)
-    text = refused(lambda: ag.replay(heavy, EXACT, GAMMA))
+    text = error_line(lambda: ag.replay(heavy, EXACT, GAMMA))
     assert "a worker's weights must sum to 1, got 1.33 for worker 0 in step 0." in text
 
 
-def test_begin_raises(refused):
-    text = refused(lambda: gossip.DPSGD().begin(N, 0))
+def test_begin_raises(error_line):
+    text = error_line(lambda: gossip.DPSGD().begin(N, 0))
     assert text.startswith("DPSGD: a decentralized method cannot run with a parameter server")
 
 
@@ -348,7 +348,7 @@ def test_disagreement_within_bound(text, slack):
         norms.append(np.linalg.norm(sample(x, k), axis=1).max())
         return sample(x, k)
 
-    reference = twins.local(3) if "local" in text else twins.d_psgd
+    reference = gossip_reference.local(3) if "local" in text else gossip_reference.d_psgd
     models = np.array(reference(mixing_matrix(text), np.zeros((N, DIM)), recording, GAMMA, 80))[:-1]
     distances = np.linalg.norm(models - models.mean(axis=1, keepdims=True), axis=2) / GAMMA
     assert_allclose(report.measured, distances.max(), rtol=1e-9)
@@ -405,9 +405,9 @@ def test_elastic_theorem_does_not_apply(text):
     assert any("every step must average gradients" in reason for reason in certificate.left_out)
 
 
-def test_d2_rejects_low_eigenvalues(refused):
+def test_d2_rejects_low_eigenvalues(error_line):
     """Metropolis weights give (1 − 3)/4 = −½ on a cube, and exactly −⅓ on a ring of 6."""
-    line = refused(
+    line = error_line(
         lambda: ag.simulate("d2:hypercube,weights=metropolis", "fixed", n_workers=8, steps=1)
     )
     assert "no eigenvalue below −⅓, got -0.5" in line
@@ -419,14 +419,14 @@ def test_d2_rejects_low_eigenvalues(refused):
     assert ag.replay(trace, problem, GAMMA, views=True).views.largest[-1, 0] < 1e-6
 
 
-def test_choco_requires_contractive_encoder(refused):
+def test_choco_requires_contractive_encoder(error_line):
     """Rand-1 of 5 has error 4 ‖v‖² when scaled, and 4/5 ‖v‖² when unscaled."""
     trace = ag.simulate("choco", "fixed", n_workers=N, steps=1000)
-    line = refused(lambda: ag.replay(trace, EXACT, GAMMA, recipe="choco+rand-k:k=1"))
+    line = error_line(lambda: ag.replay(trace, EXACT, GAMMA, recipe="choco+rand-k:k=1"))
     assert "up to 4 ‖v‖² in 5 dimensions" in line
-    assert "up to 4 ‖v‖²" in refused(lambda: ag.train(EXACT, "choco+rand-k:k=1", GAMMA, steps=5))
+    assert "up to 4 ‖v‖²" in error_line(lambda: ag.train(EXACT, "choco+rand-k:k=1", GAMMA, steps=5))
     lossy = "choco+rand-k:k=1+drops"
-    assert "+rand-k:k=1 with" in refused(lambda: ag.train(EXACT, lossy, GAMMA, steps=5))
+    assert "+rand-k:k=1 with" in error_line(lambda: ag.train(EXACT, lossy, GAMMA, steps=5))
     fine = "choco:share=0.1+rand-k:k=1,unbiased=false"
     trace = ag.simulate(fine, "fixed", n_workers=N, steps=1000)
     views = ag.replay(trace, EXACT, GAMMA, views=True).views

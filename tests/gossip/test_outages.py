@@ -201,18 +201,18 @@ def test_single_worker_restarts_job():
     assert_allclose(trace.step_times, [1.0, 2.0, 3.0, 7.2, 8.2])
 
 
-def test_permanent_failure(refused):
+def test_permanent_failure(error_line):
     """The other workers either continue or wait forever."""
     times = "fixed+away:workers=1,begins=3.5"
     trace = ag.simulate("d-psgd", times, n_workers=N, steps=50)
     assert trace.header.end_time == 50
     assert np.isnan(trace.absences.end_time).all()
     assert trace.n_sent == 2 * (4 * 4 + 2 * 46)
-    line = refused(lambda: ag.simulate("dsgt", times, n_workers=N, steps=50))
+    line = error_line(lambda: ag.simulate("dsgt", times, n_workers=N, steps=50))
     assert "no job in flight will ever finish" in line
     assert ag.simulate("dsgt", times, n_workers=N, until_time=50).n_steps == 3
     always_failing = "fixed:1000+outages:uptime=1,downtime=1"
-    assert "no job in flight will ever finish" in refused(
+    assert "no job in flight will ever finish" in error_line(
         lambda: ag.simulate("dsgt", always_failing, n_workers=2, steps=1)
     )
 

@@ -11,9 +11,9 @@ import pytest
 from numpy.testing import assert_allclose, assert_array_equal
 
 import asgrad as ag
-import twins
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.trace.validation import check
+from support import gossip_reference
 
 DIM, GAMMA = 3, 0.1
 WEIGHTS = {
@@ -32,18 +32,18 @@ def blocking(reference: Callable) -> Callable:
 
 def fault_tolerant(**options) -> Callable:
     """Return the reference of a method that continues without offline workers."""
-    return lambda trace, w, x, g: twins.with_outages(trace, w, x, g, GAMMA, **options)
+    return lambda trace, w, x, g: gossip_reference.with_outages(trace, w, x, g, GAMMA, **options)
 
 
 REFERENCES = {
     "d-psgd": fault_tolerant(),
     "local-gossip:every=3": fault_tolerant(every=3),
-    "choco:share=0.5+top-k:k=2": fault_tolerant(share=0.5, encode=twins.top(2)),
-    "dsgt": blocking(twins.dsgt),
-    "dsgt:atc=true": blocking(twins.dsgt_atc),
-    "d2": blocking(twins.d2),
-    "detag:rounds=2,acceleration=0.3": blocking(twins.detag(2, 0.3)),
-    "ad-psgd": lambda trace, w, x, g: twins.in_pairs(trace, x, g, GAMMA),
+    "choco:share=0.5+top-k:k=2": fault_tolerant(share=0.5, encode=gossip_reference.top(2)),
+    "dsgt": blocking(gossip_reference.dsgt),
+    "dsgt:atc=true": blocking(gossip_reference.dsgt_atc),
+    "d2": blocking(gossip_reference.d2),
+    "detag:rounds=2,acceleration=0.3": blocking(gossip_reference.detag(2, 0.3)),
+    "ad-psgd": lambda trace, w, x, g: gossip_reference.in_pairs(trace, x, g, GAMMA),
 }
 
 

@@ -147,8 +147,8 @@ def test_python_time_model():
         (ag.times.Fixed((1.0, np.inf, 1.0)), {"steps": 9}, "no job in flight will ever finish"),
     ],
 )
-def test_rejects_invalid_times(times, limit, line, refused):
-    assert line in refused(lambda: ag.simulate("d-psgd", times, n_workers=3, **limit))
+def test_rejects_invalid_times(times, limit, line, error_line):
+    assert line in error_line(lambda: ag.simulate("d-psgd", times, n_workers=3, **limit))
 
 
 def test_hung_worker_blocks_by_distance():
@@ -159,14 +159,16 @@ def test_hung_worker_blocks_by_distance():
     assert [len(starts(trace, worker)) for worker in range(5)] == [1, 2, 3, 4, 5]
 
 
-def test_rejects_run_exceeding_memory(refused):
+def test_rejects_run_exceeding_memory(error_line):
     """The size is extrapolated from the first rounds, for every kind of limit."""
     for text in ("d-psgd", "ad-psgd"):
         for limit in ({"steps": 10**15}, {"jobs": 10**15}, {"until_time": 1e15}):
-            line = refused(lambda t=text, many=limit: ag.simulate(t, "fixed", n_workers=4, **many))
+            line = error_line(
+                lambda t=text, many=limit: ag.simulate(t, "fixed", n_workers=4, **many)
+            )
             assert "jobs would take" in line
     for text in ("detag:rounds=1000000000000", "defacto:rounds=1000000000000"):  # a single step
-        line = refused(lambda t=text: ag.simulate(t, "fixed", n_workers=4, steps=1))
+        line = error_line(lambda t=text: ag.simulate(t, "fixed", n_workers=4, steps=1))
         assert "jobs would take" in line
 
 
@@ -179,14 +181,14 @@ def test_progress_sums_to_one():
             assert min(increments) >= 0
 
 
-def test_load_requires_mixings(refused, tmp_path):
+def test_load_requires_mixings(error_line, tmp_path):
     """The file is required even if the table is empty."""
     for steps in (0, 3):
         trace = ag.simulate("d-psgd", "fixed", n_workers=3, steps=steps)
         path = trace.save(tmp_path / str(steps))
         assert ag.Trace.load(path).equals(trace)
         (path / "mixings.parquet").unlink()
-        assert "mixings.parquet is missing" in refused(lambda p=path: ag.Trace.load(p))
+        assert "mixings.parquet is missing" in error_line(lambda p=path: ag.Trace.load(p))
 
 
 def test_unrecorded_summary_matches_trace():
@@ -196,14 +198,14 @@ def test_unrecorded_summary_matches_trace():
         assert repr(ag.simulate(text, "linear", record=False, **options)) == repr(trace.summary)
 
 
-def test_zero_duration_jobs(refused):
+def test_zero_duration_jobs(error_line):
     """A step or job limit ends the run; a time limit alone is rejected."""
     for text in ("d-psgd", "ad-psgd", "detag:rounds=2"):
         trace = ag.simulate(text, "fixed:0", n_workers=3, steps=1000)
         assert (trace.n_steps, trace.summary.n_in_flight <= 9) == (1000, True)
         few = ag.simulate(text, "fixed:0", n_workers=3, jobs=12)
         assert few.n_steps == {"d-psgd": 4, "ad-psgd": 12, "detag:rounds=2": 2}[text]
-        line = refused(lambda t=text: ag.simulate(t, "fixed:0", n_workers=3, until_time=3))
+        line = error_line(lambda t=text: ag.simulate(t, "fixed:0", n_workers=3, until_time=3))
         assert "job times must be > 0" in line
 
 

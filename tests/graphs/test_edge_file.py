@@ -75,8 +75,8 @@ def test_weighted_path(load, text):
         ("[[0, 1], [1, 2]]", "is JSON"),
     ],
 )
-def test_invalid_file_is_rejected(load, refused, text, message):
-    assert message in refused(lambda: Network.of(load(text), 4))
+def test_invalid_file_is_rejected(load, error_line, text, message):
+    assert message in error_line(lambda: Network.of(load(text), 4))
 
 
 def test_checksum_covers_weights(load):

@@ -163,23 +163,25 @@ def test_networkx_weights_are_ignored_with_warning():
     assert_array_equal(result.weights, Network.of("path", 3).weights)
 
 
-def test_edge_file(tmp_path, refused):
+def test_edge_file(tmp_path, error_line):
     path = tmp_path / "graph.txt"
     nx.write_edgelist(nx.star_graph(5), path, data=False)
     result = Network.of(f"edges:{path}", 6)
     assert_array_equal(result.edges, Network.of("star", 6).edges)
     assert graphs.Edges(path).label.startswith(f"edges:edges={path}@")
-    assert "No such file" in refused(lambda: Network.of("edges:nowhere.txt", 3))
+    assert "No such file" in error_line(lambda: Network.of("edges:nowhere.txt", 3))
 
 
-def test_changed_edge_file_is_detected(tmp_path, refused):
+def test_changed_edge_file_is_detected(tmp_path, error_line):
     path = tmp_path / "graph.txt"
     path.write_text("0 1\n1 2\n")
     before = gossip.DPSGD(f"edges:{path}")
     assert len(get_network(before, 3).edges) == 2
     path.write_text("0 1\n1 2\n2 0\n")
     assert len(get_network(gossip.DPSGD(f"edges:{path}"), 3).edges) == 3
-    assert "no longer match the recorded checksum" in refused(lambda: Network.of(before.graph, 3))
+    assert "no longer match the recorded checksum" in error_line(
+        lambda: Network.of(before.graph, 3)
+    )
 
 
 def test_edge_path_with_special_characters_roundtrips(tmp_path, monkeypatch):
@@ -219,9 +221,9 @@ def test_edge_file_formats(tmp_path, text):
         ("1 2\n2 4\n", "nodes must be 0 to 2 or 1 to 3, one for each worker, got 1 to 4."),
     ],
 )
-def test_invalid_edge_file_reports_line(tmp_path, refused, text, message):
+def test_invalid_edge_file_reports_line(tmp_path, error_line, text, message):
     (tmp_path / "graph.txt").write_text(text)
-    assert message in refused(lambda: Network.of(f"edges:{tmp_path / 'graph.txt'}", 3))
+    assert message in error_line(lambda: Network.of(f"edges:{tmp_path / 'graph.txt'}", 3))
 
 
 def test_mixing_time_is_upper_bound():
@@ -293,8 +295,8 @@ def test_long_path_uses_tridiagonal_solver():
         (np.array([[1, 1e-16], [1e-16, 1]]), 2, {}, "every edge weight must be at least 1e-15"),
     ],
 )
-def test_invalid_network_is_rejected(graph, n, options, line, refused):
-    assert line in refused(lambda: Network.of(graph, n, **options))
+def test_invalid_network_is_rejected(graph, n, options, line, error_line):
+    assert line in error_line(lambda: Network.of(graph, n, **options))
 
 
 def test_single_node_network():
@@ -304,10 +306,10 @@ def test_single_node_network():
         assert_array_equal(alone.matrix.toarray(), [[1.0]])
 
 
-def test_gap_below_rounding_is_rejected(refused):
+def test_gap_below_rounding_is_rejected(error_line):
     """A path with weights w has 1 − λ = (2 − 2 cos(π/n)) w, here about 10⁻²⁰."""
     slow = Network.of("path", 1000, slack=1e-14)
-    assert "λ < 1, got 1 up to rounding" in refused(lambda: slow.rounds)
+    assert "λ < 1, got 1 up to rounding" in error_line(lambda: slow.rounds)
 
 
 def test_contraction_for_many_rounds():

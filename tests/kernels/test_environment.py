@@ -221,9 +221,11 @@ def test_only_needed_kernels_are_compiled():
     ]
 
 
-def test_disabled_jit_is_rejected(monkeypatch, refused):
+def test_disabled_jit_is_rejected(monkeypatch, error_line):
     monkeypatch.setattr(code_cache.numba.config, "DISABLE_JIT", 1)
-    assert "NUMBA_DISABLE_JIT: must be 0 or unset" in refused(kernels.decorators._check_jit_enabled)
+    assert "NUMBA_DISABLE_JIT: must be 0 or unset" in error_line(
+        kernels.decorators._check_jit_enabled
+    )
 
 
 def test_cpu_count_respects_affinity_and_quota(monkeypatch):

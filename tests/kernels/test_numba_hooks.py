@@ -19,18 +19,18 @@ HOOKS = [(path, name) for path, names in numba_hooks.HOOKS.items() for name in n
 
 
 @pytest.mark.parametrize(("path", "name"), HOOKS)
-def test_missing_hook_is_named(path, name, monkeypatch, refused):
+def test_missing_hook_is_named(path, name, monkeypatch, error_line):
     numba_class = resolve_name(path)
     for base in numba_class.__mro__:
         if name in vars(base):
             monkeypatch.delattr(base, name)
-    message = refused(numba_hooks.check_hooks)
+    message = error_line(numba_hooks.check_hooks)
     assert f"has no {path.replace(':', '.')}.{name}; install a tested version" in message
 
 
-def test_missing_unique_id_is_named(monkeypatch, refused):
+def test_missing_unique_id_is_named(monkeypatch, error_line):
     monkeypatch.setattr(FunctionIdentity, "from_function", lambda function: object())
-    assert "FunctionIdentity.unique_id" in refused(numba_hooks.check_hooks)
+    assert "FunctionIdentity.unique_id" in error_line(numba_hooks.check_hooks)
 
 
 def test_import_checks_hooks():

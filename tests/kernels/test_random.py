@@ -196,7 +196,7 @@ def test_keys_are_unique_per_seed_and_purpose():
     assert stream_key(2**62, Purpose.TIMES) != stream_key(2**62 - 1, Purpose.TIMES)
 
 
-def test_seed_must_be_nonnegative_integer(refused):
-    assert "must be an integer >= 0, got -1." in refused(lambda: stream_key(-1, Purpose.DATA))
-    text = refused(lambda: stream_key(1.5, Purpose.DATA), ArgumentTypeError)
+def test_seed_must_be_nonnegative_integer(error_line):
+    assert "must be an integer >= 0, got -1." in error_line(lambda: stream_key(-1, Purpose.DATA))
+    text = error_line(lambda: stream_key(1.5, Purpose.DATA), ArgumentTypeError)
     assert "must be an integer, got 1.5." in text

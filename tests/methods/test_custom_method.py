@@ -90,9 +90,9 @@ def test_timer_without_decisions():
         ("n_entries", lambda self: 1, "(n_workers)"),
     ],
 )
-def test_rejects_wrong_hook_signature(refused, name, hook, expected):
+def test_rejects_wrong_hook_signature(error_line, name, hook, expected):
     method = type("Mine", (RandomAssignment,), {name: hook})()
-    text = refused(lambda: ag.simulate(method, "linear", n_workers=2, steps=5))
+    text = error_line(lambda: ag.simulate(method, "linear", n_workers=2, steps=5))
     assert text.startswith(f"Mine: {name} must take the parameters {expected}, got (")
 
 
@@ -113,10 +113,10 @@ class SetsInArrive(RandomAssignment):
 
 
 @pytest.mark.parametrize("kind", [SetsInStart, SetsInArrive])
-def test_stateful_method_must_not_be_frozen(kind, refused):
+def test_stateful_method_must_not_be_frozen(kind, error_line):
     fine, frozen = (dataclass(frozen=frozen)(type("Mine", (kind,), {})) for frozen in (False, True))
     assert ag.simulate(fine(), "linear", n_workers=2, steps=5).n_steps == 5
-    text = refused(lambda: ag.simulate(frozen(), "linear", n_workers=2, steps=5))
+    text = error_line(lambda: ag.simulate(frozen(), "linear", n_workers=2, steps=5))
     assert text == (
         "Mine: a method that sets attributes must not be frozen (cannot assign to field "
         "'n'); use @dataclass without frozen=True."
@@ -142,13 +142,13 @@ class Counting(CompiledMethod):
         return MethodInit(np.zeros(self.size, np.int64), np.arange(n_workers), counts_by_worker, 0)
 
 
-def test_rejects_out_of_bounds_rule(refused):
+def test_rejects_out_of_bounds_rule(error_line):
     """The error quotes the line; compiled code would corrupt memory instead."""
     for run in (
         lambda: ag.simulate(Counting(4), "linear", n_workers=4, steps=9),
         lambda: ag.train(ag.problems.Tridiagonal(3, n_workers=4), Counting(4), 0.1, steps=9),
     ):
-        message = refused(run)
+        message = error_line(run)
         assert "state[1 + worker] += 1" in message
         assert message.endswith("begin() returned a state of size 4.")
     assert ag.simulate(Counting(5), "linear", n_workers=4, steps=9).summary.n_steps == 9

@@ -32,15 +32,15 @@ def run(method, n_workers: int = 4, **options):
 
 @every_count
 @pytest.mark.parametrize("value", [0, -3])
-def test_rejects_count_below_one(refused, method, name, value):
-    text = refused(lambda: method(**{name: value}))
+def test_rejects_count_below_one(error_line, method, name, value):
+    text = error_line(lambda: method(**{name: value}))
     assert text == f"{method.__name__}: {name} must be an integer >= 1, got {value}."
 
 
 @every_count
 @pytest.mark.parametrize("value", [1.0, "2", True, [1], float("nan")])
-def test_rejects_non_integer_count(refused, method, name, value):
-    text = refused(lambda: method(**{name: value}))
+def test_rejects_non_integer_count(error_line, method, name, value):
+    text = error_line(lambda: method(**{name: value}))
     assert text == f"{method.__name__}: {name} must be an integer, got {value!r}."
 
 
@@ -63,8 +63,8 @@ def test_accepts_numpy_integer():
         (MSync(m=5), "m", 4, 5),
     ],
 )
-def test_rejects_count_above_run_limit(refused, method, name, limit, value):
-    text = refused(lambda: run(method))
+def test_rejects_count_above_run_limit(error_line, method, name, limit, value):
+    text = error_line(lambda: run(method))
     assert text.startswith(f"{type(method).__name__}: {name} must be at most {limit} ")
     assert text.endswith(f"got {value}.")
 
@@ -105,8 +105,8 @@ def test_methods_are_frozen(method):
 
 
 @every_count
-def test_rejects_count_beyond_64_bits(refused, method, name):
-    text = refused(lambda: run(method(**{name: 2**63}), steps=None, jobs=4))
+def test_rejects_count_beyond_64_bits(error_line, method, name):
+    text = error_line(lambda: run(method(**{name: 2**63}), steps=None, jobs=4))
     assert text.startswith(f"{method.__name__}: {name} must be ")
     assert text.endswith(f"got {2**63}.")
 
@@ -130,11 +130,11 @@ def test_rejects_count_beyond_64_bits(refused, method, name):
         ({"steps": None}, "simulate: a limit is required; set steps, jobs or until_time."),
     ],
 )
-def test_rejects_invalid_run_options(refused, options, text):
-    assert refused(lambda: run(Pure(), **options)) == text
+def test_rejects_invalid_run_options(error_line, options, text):
+    assert error_line(lambda: run(Pure(), **options)) == text
 
 
 @pytest.mark.parametrize("seed", [-1, 0.5, "1"])
-def test_rejects_invalid_seed(refused, seed):
-    text = refused(lambda: run(Pure(), seed=seed))
+def test_rejects_invalid_seed(error_line, seed):
+    text = error_line(lambda: run(Pure(), seed=seed))
     assert "seed must be an integer" in text

@@ -7,7 +7,7 @@ import pytest
 
 import asgrad as ag
 from asgrad.optimizers import Optimizer, SparseGGT, SparseMFAC
-from parts import Preconditioned
+from support.part_table import Preconditioned
 
 
 def steps(optimizer: Optimizer, stepsizes: np.ndarray, directions: np.ndarray) -> np.ndarray:
@@ -70,5 +70,5 @@ def test_worker_side_top_k_is_equivalent():
         (lambda: SparseGGT(epsilon=0), "SparseGGT: epsilon must be finite and > 0, got 0."),
     ],
 )
-def test_rejects_invalid_parameters(made, text, refused):
-    assert refused(made) == text
+def test_rejects_invalid_parameters(made, text, error_line):
+    assert error_line(made) == text

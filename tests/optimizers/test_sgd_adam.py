@@ -143,22 +143,22 @@ def test_state_block_counts():
         (lambda: AMSGrad(max_delay=1.5), "AMSGrad: max_delay must be an integer, got 1.5."),
     ],
 )
-def test_rejects_invalid_parameters(refused, make, text):
-    assert refused(make) == text
+def test_rejects_invalid_parameters(error_line, make, text):
+    assert error_line(make) == text
 
 
 @pytest.mark.parametrize(("momentum", "printed"), [(-0.1, "-0.1"), (1, "1"), (2.5, "2.5")])
-def test_rejects_momentum_out_of_range(refused, momentum, printed):
-    text = refused(lambda: HeavyBall(momentum))
+def test_rejects_momentum_out_of_range(error_line, momentum, printed):
+    text = error_line(lambda: HeavyBall(momentum))
     assert text == f"HeavyBall: momentum must lie in [0, 1), got {printed}."
 
 
-def test_rejects_nan_momentum(refused):
-    assert "momentum must lie in [0, 1), got nan." in refused(lambda: HeavyBall(math.nan))
+def test_rejects_nan_momentum(error_line):
+    assert "momentum must lie in [0, 1), got nan." in error_line(lambda: HeavyBall(math.nan))
 
 
 @pytest.mark.parametrize("momentum", ["0.9", None, [0.9], True])
-def test_rejects_non_numeric_momentum(refused, momentum):
-    text = refused(lambda: HeavyBall(momentum))
+def test_rejects_non_numeric_momentum(error_line, momentum):
+    text = error_line(lambda: HeavyBall(momentum))
     assert text.startswith("HeavyBall: momentum must ")
     assert repr(momentum) in text

@@ -100,13 +100,13 @@ def test_resume_computes_only_missing_replays(tmp_path, monkeypatch):
     assert b64encode(first.figure.read_bytes()).decode() in page
 
 
-def test_invalid_name_or_data_is_rejected(tmp_path, refused):
-    text = refused(lambda: papers.reproduce("mishchenko", data="w7a.svm", out=tmp_path / "run"))
+def test_invalid_name_or_data_is_rejected(tmp_path, error_line):
+    text = error_line(lambda: papers.reproduce("mishchenko", data="w7a.svm", out=tmp_path / "run"))
     assert text == (
         "mishchenko: this experiment makes its own data, got data='w7a.svm'; omit --data."
     )
-    assert "asgrad-code" in refused(lambda: papers.reproduce("asgrad-coda"))
-    assert "no file" in refused(lambda: papers.reproduce("asgrad", data="nowhere/w7a.svm"))
+    assert "asgrad-code" in error_line(lambda: papers.reproduce("asgrad-coda"))
+    assert "no file" in error_line(lambda: papers.reproduce("asgrad", data="nowhere/w7a.svm"))
 
 
 def test_default_grid_is_from_notebook():

@@ -44,19 +44,19 @@ def test_all_thread_experiments_are_covered():
     assert timed == list(SMALL)
 
 
-def test_run_without_steps_is_rejected(monkeypatch, tmp_path, refused):
+def test_run_without_steps_is_rejected(monkeypatch, tmp_path, error_line):
     no_steps = SimpleNamespace(model=None), {"time": 0.01, "steps": 0}
     monkeypatch.setattr(leashed, "run_case", lambda problem, case, **options: no_steps)
     monkeypatch.setattr(Perceptron, "loss", lambda *_: 0.0)
-    text = refused(lambda: papers.reproduce(SMALL["leashed"], out=tmp_path / "run"))
+    text = error_line(lambda: papers.reproduce(SMALL["leashed"], out=tmp_path / "run"))
     assert text.startswith("leashed: 1 threads (hogwild) took no step in 0.02 s; increase the")
     assert not (tmp_path / "run").exists()
 
 
-def test_missing_torch_gives_install_hint(monkeypatch, tmp_path, refused):
+def test_missing_torch_gives_install_hint(monkeypatch, tmp_path, error_line):
     monkeypatch.delattr(problems, "networks", raising=False)
     monkeypatch.setitem(sys.modules, "asgrad.problems.networks", None)
-    text = refused(lambda: papers.reproduce(SMALL["elastic-cnn"], out=tmp_path / "run"))
+    text = error_line(lambda: papers.reproduce(SMALL["elastic-cnn"], out=tmp_path / "run"))
     assert text == "elastic-cnn requires PyTorch; run pip install '.[torch]' in a clone of asgrad."
 
 
@@ -90,22 +90,22 @@ def test_resume_repeats_no_run(name, tmp_path, monkeypatch):
     assert second.figure.is_file()
 
 
-def test_folder_with_other_contents_is_rejected(tmp_path, refused):
+def test_folder_with_other_contents_is_rejected(tmp_path, error_line):
     small = papers.LeashedThreads(seconds=0.01, threads=(1,), seeds=1, looks=1)
     other = papers.LeashedThreads(seconds=0.02, threads=(1,), seeds=1, looks=1)
     papers.reproduce(small, out=tmp_path / "run")
-    text = refused(lambda: papers.reproduce(other, out=tmp_path / "run"))
+    text = error_line(lambda: papers.reproduce(other, out=tmp_path / "run"))
     assert "runs with different settings" in text
     assert papers.reproduce(other, out=tmp_path / "run", overwrite=True).found.complete
     (tmp_path / "mine").mkdir()
     (tmp_path / "mine" / "letter.txt").write_text("Dear")
-    text = refused(lambda: papers.reproduce(small, out=tmp_path / "mine", overwrite=True))
+    text = error_line(lambda: papers.reproduce(small, out=tmp_path / "mine", overwrite=True))
     assert "not from this experiment" in text
 
 
-def test_elastic_cnn_accepts_cifar10_files(tmp_path, refused):
+def test_elastic_cnn_accepts_cifar10_files(tmp_path, error_line):
     small = papers.ElasticCNN(steps=1, threads=1, shares=0.001, stepsizes=0.01, seeds=1)
-    text = refused(lambda: papers.reproduce(small, data="nowhere", out=tmp_path / "run"))
+    text = error_line(lambda: papers.reproduce(small, data="nowhere", out=tmp_path / "run"))
     assert text.startswith("CIFAR-10: data must be a folder, got nowhere")
     assert not (tmp_path / "run").exists()
     records = np.random.default_rng(0).integers(0, 10, (8, 3073), dtype=np.uint8)
@@ -131,7 +131,7 @@ def test_diverged_runs_still_produce_figure(tmp_path):
     assert {verdict.outcome for verdict in done.verdicts} <= {"does not hold", "cannot be judged"}
 
 
-def test_settings_are_validated(refused):
+def test_settings_are_validated(error_line):
     assert papers.ElasticCNN(threads=4, shares=0.5).threads == (4,)
     assert papers.KoloskovaSlowWorker(slower=5).slower == (5,)
     wrong = {
@@ -144,7 +144,7 @@ def test_settings_are_validated(refused):
         "AsgradFigure: steps must": lambda: papers.AsgradFigure(steps=0),
     }
     for text, make in wrong.items():
-        assert refused(make).startswith(text)
+        assert error_line(make).startswith(text)
 
 
 def test_perceptron_size():

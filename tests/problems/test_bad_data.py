@@ -81,52 +81,52 @@ NAN, INF = float("nan"), float("inf")
         (sparse.coo_array([1.0, 2.0]), [1, -1], ["two axes", "(2,)"]),
     ],
 )
-def test_invalid_arrays_are_rejected(refused, features, targets, words):
-    text = refused(lambda: load((features, targets)))
+def test_invalid_arrays_are_rejected(error_line, features, targets, words):
+    text = error_line(lambda: load((features, targets)))
     assert all(word in text for word in words), text
 
 
 @pytest.mark.parametrize("source", [[ROWS, SIGNS], ROWS, (ROWS, SIGNS, 1), 3, None])
-def test_invalid_source_is_type_error(refused, source):
-    text = refused(lambda: load(source), ArgumentTypeError)
+def test_invalid_source_is_type_error(error_line, source):
+    text = error_line(lambda: load(source), ArgumentTypeError)
     assert text.startswith("data must be a name, a path or (features, targets)")
 
 
 @pytest.mark.parametrize("model", [Logistic, Softmax])
-def test_single_class_is_rejected(refused, model):
-    text = refused(lambda: model((ROWS, np.ones(4)), n_workers=2))
+def test_single_class_is_rejected(error_line, model):
+    text = error_line(lambda: model((ROWS, np.ones(4)), n_workers=2))
     assert text.startswith(f"{model.__name__}: ")
     assert "at least two classes are needed" in text
 
 
 @pytest.mark.parametrize("labels", [[1, 2, 1, 3], [0, 1, 2, 0], [-1, 0, 1, 0]])
-def test_logistic_rejects_multiclass_labels(refused, labels):
-    text = refused(lambda: Logistic((ROWS, labels), n_workers=2))
+def test_logistic_rejects_multiclass_labels(error_line, labels):
+    text = error_line(lambda: Logistic((ROWS, labels), n_workers=2))
     assert text.startswith("Logistic: labels must have two classes, got 3: ")
     assert "np.where(" in text
     assert "Softmax" in text
 
 
-def test_logistic_rejects_digits(refused):
-    assert "0, 1, 2, 3, 4, 5, ..." in refused(lambda: Logistic("digits"))
+def test_logistic_rejects_digits(error_line):
+    assert "0, 1, 2, 3, 4, 5, ..." in error_line(lambda: Logistic("digits"))
 
 
-def test_misspelled_dataset_gets_suggestion(refused):
-    text = refused(lambda: load("digts"), UnknownNameError)
+def test_misspelled_dataset_gets_suggestion(error_line):
+    text = error_line(lambda: load("digts"), UnknownNameError)
     assert "'digts'" in text
     assert "Did you mean 'digits'?" in text
     assert "breast-cancer" in text
 
 
 @pytest.mark.parametrize("name", ["nowhere.svm", "no/where", "/no/such/folder/w7a.svm.gz"])
-def test_missing_file_is_named(refused, name):
-    text = refused(lambda: load(name))
+def test_missing_file_is_named(error_line, name):
+    text = error_line(lambda: load(name))
     assert "no file" in text
     assert name in text
 
 
-def test_folder_is_rejected(refused, tmp_path):
-    assert str(tmp_path) in refused(lambda: load(tmp_path))
+def test_folder_is_rejected(error_line, tmp_path):
+    assert str(tmp_path) in error_line(lambda: load(tmp_path))
 
 
 TEXT = b"".join(b"%d 1:%d 3:0.5\n" % (1 - i % 2 * 2, i) for i in range(500))
@@ -176,19 +176,19 @@ LINES = {
 }
 
 
-def test_csv_file_is_rejected_with_hint(refused, tmp_path):
+def test_csv_file_is_rejected_with_hint(error_line, tmp_path):
     (tmp_path / "own.csv").write_text("age,label\n1,2\n")
-    assert "line 1" in (text := refused(lambda: load(tmp_path / "own.csv")))
+    assert "line 1" in (text := error_line(lambda: load(tmp_path / "own.csv")))
     assert "load the data with pandas" in text
 
 
 @pytest.mark.parametrize("ending", ["", ".gz", ".bz2", ".xz"])
 @pytest.mark.parametrize("line", LINES)
-def test_malformed_libsvm_line_is_reported(refused, tmp_path, line, ending):
+def test_malformed_libsvm_line_is_reported(error_line, tmp_path, line, ending):
     path = tmp_path / f"small.svm{ending}"
     pack = {"": bytes, ".gz": gzip.compress, ".bz2": bz2.compress, ".xz": lzma.compress}[ending]
     path.write_bytes(pack(f"1 1:1\n# remark\n\n{line}\n1 1:1\n".encode()))
-    text = refused(lambda: load(path))
+    text = error_line(lambda: load(path))
     assert text.startswith(f"data: {path} is not a readable LIBSVM file: line 4: {LINES[line]}")
 
 
@@ -203,46 +203,48 @@ def test_malformed_libsvm_line_is_reported(refused, tmp_path, line, ending):
     ],
 )
 @pytest.mark.parametrize("first", [0, 1])
-def test_out_of_range_value_reports_line(refused, tmp_path, line, message, first):
+def test_out_of_range_value_reports_line(error_line, tmp_path, line, message, first):
     path = tmp_path / "small.svm"
     path.write_text(f"1 {first}:1\n# remark\n\n{line}\n1 1:1\n")
-    text = refused(lambda: load(path))
+    text = error_line(lambda: load(path))
     assert text.startswith(f"data: {path}: ")
     assert message in text
 
 
-def test_truncated_file_reports_line(refused, tmp_path):
+def test_truncated_file_reports_line(error_line, tmp_path):
     path = tmp_path / "short.gz"
     path.write_bytes(gzip.compress(b"1 1:1\n" * 9)[:-9])
-    assert "short.gz is not a readable LIBSVM file: line " in refused(lambda: load(path))
-    assert "Compressed file ended" in refused(lambda: load(path))
+    assert "short.gz is not a readable LIBSVM file: line " in error_line(lambda: load(path))
+    assert "Compressed file ended" in error_line(lambda: load(path))
 
 
-def test_file_without_samples_is_rejected(refused, tmp_path):
+def test_file_without_samples_is_rejected(error_line, tmp_path):
     path = tmp_path / "none.svm"
     path.write_text("# a\n\n# b\n")
-    assert refused(lambda: load(path)) == f"data: {path} is empty: its 3 lines contain no samples."
+    assert (
+        error_line(lambda: load(path)) == f"data: {path} is empty: its 3 lines contain no samples."
+    )
 
 
 @pytest.mark.parametrize("name", ["x" * 5000, "x" * 5000 + ".svm", "nul\0.svm", "a/" * 300 + "b"])
-def test_invalid_file_name_gives_short_error(refused, name):
-    assert len(refused(lambda: load(name))) < 300
+def test_invalid_file_name_gives_short_error(error_line, name):
+    assert len(error_line(lambda: load(name))) < 300
 
 
-def test_data_too_large_for_memory_is_rejected(refused, tmp_path, monkeypatch):
+def test_data_too_large_for_memory_is_rejected(error_line, tmp_path, monkeypatch):
     path = tmp_path / "small.svm"
     path.write_text("1 1:1\n" * 100)
     monkeypatch.setattr(machine, "available_memory", lambda: 500)
-    assert refused(lambda: load(path)) == (
+    assert error_line(lambda: load(path)) == (
         f"data: the rows of {path} would take 600 B of memory, 500 B are available."
     )
-    text = refused(lambda: synthetic(1, 1, n_workers=10**6))
+    text = error_line(lambda: synthetic(1, 1, n_workers=10**6))
     assert text.startswith("synthetic: 60000000000 features would take 1.68 TB of memory")
 
 
 @pytest.mark.parametrize("ending", [".gz", ".bz2", ".xz"])
 @pytest.mark.parametrize("text", [b"1 1:1\n" * 200_000, b"1" * 1_200_000], ids=["rows", "line"])
-def test_large_compressed_file_is_rejected_early(refused, tmp_path, monkeypatch, ending, text):
+def test_large_compressed_file_is_rejected_early(error_line, tmp_path, monkeypatch, ending, text):
     """A few kB expand to 1.2 MB; at most 100 kB plus one chunk is read."""
     path = tmp_path / f"small.svm{ending}"
     path.write_bytes(
@@ -251,7 +253,7 @@ def test_large_compressed_file_is_rejected_early(refused, tmp_path, monkeypatch,
     assert path.stat().st_size < 5000
     monkeypatch.setattr(libsvm, "_CHUNK_BYTES", 1000)
     monkeypatch.setattr(machine, "available_memory", lambda: 100_000)
-    message = refused(lambda: load(path))
+    message = error_line(lambda: load(path))
     assert message.startswith(f"data: the rows of {path} would take 1")
     assert message.endswith(" kB of memory, 100 kB are available.")
 
@@ -268,10 +270,10 @@ def test_long_line_is_read_in_chunks(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("name", DAMAGED)
-def test_damaged_libsvm_file_is_rejected(refused, tmp_path, name):
+def test_damaged_libsvm_file_is_rejected(error_line, tmp_path, name):
     path = tmp_path / name
     path.write_bytes(DAMAGED[name])
-    assert name.split(".")[0] in refused(lambda: load(path))
+    assert name.split(".")[0] in error_line(lambda: load(path))
 
 
 def logistic(**options):
@@ -322,8 +324,8 @@ def logistic(**options):
         ),
     ],
 )
-def test_parameter_out_of_range_is_rejected(refused, make, text):
-    assert refused(make) == text
+def test_parameter_out_of_range_is_rejected(error_line, make, text):
+    assert error_line(make) == text
 
 
 @pytest.mark.parametrize(
@@ -343,21 +345,21 @@ def test_parameter_out_of_range_is_rejected(refused, make, text):
         (lambda: synthetic(None, 1), "synthetic: alpha must be a number, got None."),
     ],
 )
-def test_parameter_of_wrong_type_is_rejected(refused, make, start):
-    assert refused(make, ArgumentTypeError) == start
+def test_parameter_of_wrong_type_is_rejected(error_line, make, start):
+    assert error_line(make, ArgumentTypeError) == start
 
 
 @pytest.mark.parametrize("wrong", [None, 3, ["l2"]])
 @pytest.mark.parametrize("name", ["regularizer", "split"])
-def test_non_string_choice_is_rejected(refused, name, wrong):
-    text = refused(lambda: logistic(**{name: wrong}))
+def test_non_string_choice_is_rejected(error_line, name, wrong):
+    text = error_line(lambda: logistic(**{name: wrong}))
     assert name in text
     assert repr(wrong) in text
 
 
 @pytest.mark.parametrize("spectrum", [[], [[1.0]], 3.0, [1.0, -1.0], [NAN], "abc", [[1, 2], [3]]])
-def test_invalid_spectrum_is_rejected(refused, spectrum):
-    assert refused(lambda: Quadratic(spectrum)).startswith("Quadratic: ")
+def test_invalid_spectrum_is_rejected(error_line, spectrum):
+    assert error_line(lambda: Quadratic(spectrum)).startswith("Quadratic: ")
 
 
 @pytest.mark.parametrize(
@@ -369,39 +371,39 @@ def test_invalid_spectrum_is_rejected(refused, spectrum):
         (lambda: logistic(split="shufled"), "'shuffled'"),
     ],
 )
-def test_misspelled_choice_gets_suggestion(refused, make, guess):
-    assert f"Did you mean {guess}?" in refused(make, UnknownNameError)
+def test_misspelled_choice_gets_suggestion(error_line, make, guess):
+    assert f"Did you mean {guess}?" in error_line(make, UnknownNameError)
 
 
 @pytest.mark.parametrize("how", ["contiguous", "shuffled", "label", "dirichlet"])
 @pytest.mark.parametrize("model", [Logistic, Softmax, LeastSquares])
-def test_more_workers_than_samples_is_rejected(refused, model, how):
-    text = refused(lambda: model((ROWS, SIGNS), n_workers=5, split=how))
+def test_more_workers_than_samples_is_rejected(error_line, model, how):
+    text = error_line(lambda: model((ROWS, SIGNS), n_workers=5, split=how))
     assert all(word in text for word in ("at least one sample", "5 workers", "4 samples"))
 
 
 @pytest.mark.parametrize("n_workers", [0, -1])
-def test_split_requires_a_worker(refused, n_workers):
+def test_split_requires_a_worker(error_line, n_workers):
     data = load((ROWS, SIGNS))
-    assert "n_workers" in refused(lambda: split(data, n_workers))
+    assert "n_workers" in error_line(lambda: split(data, n_workers))
 
 
 @pytest.mark.parametrize("alpha", [0, -1, NAN])
-def test_alpha_must_be_positive(refused, alpha):
-    text = refused(lambda: logistic(split="dirichlet", alpha=alpha))
+def test_alpha_must_be_positive(error_line, alpha):
+    text = error_line(lambda: logistic(split="dirichlet", alpha=alpha))
     assert "alpha must be finite and > 0" in text
 
 
-def test_impossible_dirichlet_split_is_rejected(refused):
+def test_impossible_dirichlet_split_is_rejected(error_line):
     # Nearly all of either class goes to one worker: two workers at most have rows, not three.
-    text = refused(lambda: logistic(n_workers=3, split="dirichlet", alpha=1e-6))
+    text = error_line(lambda: logistic(n_workers=3, split="dirichlet", alpha=1e-6))
     assert "larger alpha" in text
 
 
 @pytest.mark.parametrize("seed", [-1, 1.5])
-def test_seed_must_be_nonnegative_integer(refused, seed):
+def test_seed_must_be_nonnegative_integer(error_line, seed):
     for make in (logistic, lambda seed: Quadratic([1.0], seed=seed)):
-        text = refused(lambda make=make: make(seed=seed))
+        text = error_line(lambda make=make: make(seed=seed))
         assert "seed must be an integer" in text
 
 
@@ -426,7 +428,7 @@ def test_gradient_rejects_unknown_worker(make, worker):
     [b"1 1:1 2:1 3:1\n" * 400_000, b"1\n" * 3_000_000, b" " * 30_000_000, b"11 " * 10_000_000],
     ids=["values", "rows", "blanks", "tokens"],
 )
-def test_libsvm_guard_fires_below_the_limit(refused, tmp_path, monkeypatch, text):
+def test_libsvm_guard_fires_below_the_limit(error_line, tmp_path, monkeypatch, text):
     path, limit = tmp_path / "large.svm.gz", 4_000_000
     path.write_bytes(gzip.compress(text, compresslevel=1))
     import_module("sklearn.datasets")
@@ -436,13 +438,13 @@ def test_libsvm_guard_fires_below_the_limit(refused, tmp_path, monkeypatch, text
     )
     tracemalloc.start()
     try:
-        assert "would take" in refused(lambda: load(path))
+        assert "would take" in error_line(lambda: load(path))
         assert tracemalloc.get_traced_memory()[1] < limit
     finally:
         tracemalloc.stop()
 
 
-def test_libsvm_line_limits(refused, tmp_path, monkeypatch):
+def test_libsvm_line_limits(error_line, tmp_path, monkeypatch):
     monkeypatch.setattr(libsvm, "MAX_EMPTY_LINES", 3)
     monkeypatch.setattr(libsvm, "MAX_LINE_BYTES", 100)
     monkeypatch.setattr(libsvm, "_CHUNK_BYTES", 10)
@@ -450,6 +452,6 @@ def test_libsvm_line_limits(refused, tmp_path, monkeypatch):
     path.write_text("\n # remark\n\n1 1:1\n" * 2)
     assert load(path).targets.size == 2
     path.write_text("1 1:1\n\n # remark\n\n\n")
-    assert "line 5 exceeds the limit of 3 empty lines" in refused(lambda: load(path))
+    assert "line 5 exceeds the limit of 3 empty lines" in error_line(lambda: load(path))
     path.write_text("1 1:1\n1" + " " * 200)
-    assert "line 2 exceeds the limit of 100 bytes" in refused(lambda: load(path))
+    assert "line 2 exceeds the limit of 100 bytes" in error_line(lambda: load(path))

@@ -184,12 +184,12 @@ def test_path_with_dots_and_spaces(tmp_path):
     assert load(path).features.shape == (4, 5)
 
 
-def test_permuted_series_index_is_rejected(refused):
+def test_permuted_series_index_is_rejected(error_line):
     """An unrelated index is accepted and matched by position."""
     rows = pd.DataFrame(np.eye(3), index=[5, 1, 7])
     labels = pd.Series([1.0, 2.0, 3.0], index=[7, 5, 1])
-    assert "Use targets.loc[features.index]" in refused(lambda: load((rows, labels)))
-    text = refused(lambda: LeastSquares(rows, [1, 2, 3], split=labels))
+    assert "Use targets.loc[features.index]" in error_line(lambda: load((rows, labels)))
+    text = error_line(lambda: LeastSquares(rows, [1, 2, 3], split=labels))
     assert text.startswith("LeastSquares: split must be in the same order as the features")
     other = labels.reset_index(drop=True)
     np.testing.assert_array_equal(load((rows, other)).targets, [1.0, 2.0, 3.0])

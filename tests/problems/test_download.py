@@ -51,24 +51,26 @@ def test_named_dataset_is_cached(server, monkeypatch):
     assert ag.problems.load("w7a").name == "w7a"
 
 
-def test_download_failures_are_reported(server, monkeypatch, refused):
+def test_download_failures_are_reported(server, monkeypatch, error_line):
     address, checksum = FETCHED["w7a"]
     monkeypatch.setitem(FETCHED, "w7a", (address, "0" * 64))
-    assert "does not match its checksum" in refused(lambda: ag.problems.load("w7a"))
+    assert "does not match its checksum" in error_line(lambda: ag.problems.load("w7a"))
     monkeypatch.setitem(FETCHED, "w7a", ("http://127.0.0.1:9/nobody", checksum))
-    assert "could not download w7a.svm from 127.0.0.1" in refused(lambda: ag.problems.load("w7a"))
+    assert "could not download w7a.svm from 127.0.0.1" in error_line(
+        lambda: ag.problems.load("w7a")
+    )
     monkeypatch.setitem(sys.modules, "pooch", None)
-    assert "pip install '.[data]'" in refused(lambda: ag.problems.load("w7a"))
+    assert "pip install '.[data]'" in error_line(lambda: ag.problems.load("w7a"))
 
 
-def test_url_requires_matching_checksum(server, refused):
+def test_url_requires_matching_checksum(server, error_line):
     address, checksum = FETCHED["w7a"]
     data = ag.problems.load(f"{address}#sha256={checksum}")
     assert data.targets.tolist() == [1, -1]
     assert data.name == "w7a"
-    assert "does not match its checksum" in refused(
+    assert "does not match its checksum" in error_line(
         lambda: ag.problems.load(f"{address}#sha256={'0' * 64}")
     )
     for without in (address, f"{address}#sha256=", f"{address}#sha256={checksum}0"):
-        message = refused(lambda without=without: ag.problems.load(without))
+        message = error_line(lambda without=without: ag.problems.load(without))
         assert "a URL must end with #sha256=" in message

@@ -103,12 +103,12 @@ def test_holdout_keeps_owners():
     np.testing.assert_array_equal(problem.targets, np.repeat([0, 1, 2], problem.shards.sizes))
 
 
-def test_reordered_test_columns_are_rejected(refused):
+def test_reordered_test_columns_are_rejected(error_line):
     rows, signs = pd.DataFrame(np.eye(4), columns=list("abcd")), np.ones(4)
     LeastSquares(rows, signs, test=(rows, signs), n_workers=1)
     LeastSquares(rows, signs, test=(rows.to_numpy(), signs), n_workers=1)
     other = (rows[["a", "c", "b", "d"]], signs)
-    text = refused(lambda: LeastSquares(rows, signs, test=other, n_workers=1))
+    text = error_line(lambda: LeastSquares(rows, signs, test=other, n_workers=1))
     assert "got 'c' instead of 'b'. Use test[training.columns]" in text
 
 
@@ -141,12 +141,14 @@ def test_test_file_features_are_aligned(tmp_path, text, rows, message):
     np.testing.assert_array_equal(given.features.toarray(), before)  # not modified
 
 
-def test_test_file_uses_index_base_of_training_file(tmp_path, refused):
+def test_test_file_uses_index_base_of_training_file(tmp_path, error_line):
     (tmp_path / "zero.svm").write_text("1 0:1 2:2\n-1 1:1\n")
     (tmp_path / "one.svm").write_text("1 1:5\n-1 2:7\n")
     problem = Logistic(tmp_path / "zero.svm", test=tmp_path / "one.svm", n_workers=2)
     np.testing.assert_array_equal(problem.test_features.toarray(), [[0, 5, 0], [0, 0, 7]])
-    text = refused(lambda: Logistic(tmp_path / "one.svm", test=tmp_path / "zero.svm", n_workers=2))
+    text = error_line(
+        lambda: Logistic(tmp_path / "one.svm", test=tmp_path / "zero.svm", n_workers=2)
+    )
     assert "index 0 occurs in zero and not in one" in text
 
 
@@ -165,17 +167,17 @@ def test_test_file_uses_index_base_of_training_file(tmp_path, refused):
         ((TEST_ROWS, TEST_LABELS[:-1]), "one target per row"),
     ],
 )
-def test_invalid_test_set_is_rejected(refused, test, message):
-    assert message in refused(lambda: Softmax(ROWS, LABELS, test=test, **OPTIONS))
+def test_invalid_test_set_is_rejected(error_line, test, message):
+    assert message in error_line(lambda: Softmax(ROWS, LABELS, test=test, **OPTIONS))
 
 
 @pytest.mark.parametrize("test", [True, TEST_ROWS, [TEST_ROWS, TEST_LABELS], {"rows": 3}])
-def test_test_set_of_wrong_type_is_rejected(refused, test):
-    text = refused(lambda: Softmax(ROWS, LABELS, test=test, **OPTIONS), ArgumentTypeError)
+def test_test_set_of_wrong_type_is_rejected(error_line, test):
+    text = error_line(lambda: Softmax(ROWS, LABELS, test=test, **OPTIONS), ArgumentTypeError)
     assert text.startswith("Softmax: test must be a fraction such as 0.2, a name, a path or")
 
 
-def test_holdout_leaving_one_class_is_rejected(refused):
+def test_holdout_leaving_one_class_is_rejected(error_line):
     labels = np.array([1.0] + [-1.0] * 9)
     seeds = range(20)
 
@@ -194,12 +196,12 @@ def test_holdout_leaving_one_class_is_rejected(refused):
 
 
 @pytest.mark.parametrize("names", [[0, 1, 2], ["a", 1, (2, 3)]])
-def test_column_order_is_checked_for_any_names(names, refused):
+def test_column_order_is_checked_for_any_names(names, error_line):
     pd = pytest.importorskip("pandas")
     rows, signs = pd.DataFrame(np.eye(3), columns=names), np.array([1, -1, 1])
 
     def made(test):
         return ag.problems.Logistic(rows, signs, n_workers=1, test=(test, signs))
 
-    assert "in the same order" in refused(lambda: made(rows.iloc[:, ::-1]))
+    assert "in the same order" in error_line(lambda: made(rows.iloc[:, ::-1]))
     made(pd.DataFrame(np.eye(3)))

@@ -50,11 +50,11 @@ def test_x0_from_npy_file(make, tmp_path, monkeypatch):
         assert make(x0=path).x0.tolist() == [0, 1, 2, 3]
 
 
-def test_x0_from_saved_model(tmp_path, refused):
+def test_x0_from_saved_model(tmp_path, error_line):
     write_arrays(tmp_path / "model.safetensors", {"model": np.arange(4.0)})
     assert Tridiagonal(4, x0=tmp_path / "model.safetensors").x0.tolist() == [0, 1, 2, 3]
     write_arrays(tmp_path / "state.safetensors", {"weight": np.ones(4)})
-    text = refused(lambda: Tridiagonal(4, x0=tmp_path / "state.safetensors"))
+    text = error_line(lambda: Tridiagonal(4, x0=tmp_path / "state.safetensors"))
     assert text.endswith("must contain a single array named 'model', got ['weight'].")
 
 
@@ -95,8 +95,8 @@ def test_runs_start_at_x0():
         (".", "x0 must be a file, got the folder '.'. Give the path of a file in it"),
     ],
 )
-def test_invalid_x0_is_rejected(refused, make, x0, message):
-    text = refused(lambda: make(x0=x0))
+def test_invalid_x0_is_rejected(error_line, make, x0, message):
+    text = error_line(lambda: make(x0=x0))
     assert text.startswith(f"{type(make()).__name__}: {message}")
 
 
@@ -104,14 +104,14 @@ def test_invalid_x0_is_rejected(refused, make, x0, message):
 @pytest.mark.parametrize(
     "x0", [["a"] * 4, np.zeros(4, complex), np.ma.masked_equal(SIGNS, 1), [[1], [2, 3]], {"x": 1}]
 )
-def test_x0_of_wrong_type_is_rejected(refused, make, x0):
-    assert ": x0 must be an array of numbers, got " in refused(
+def test_x0_of_wrong_type_is_rejected(error_line, make, x0):
+    assert ": x0 must be an array of numbers, got " in error_line(
         lambda: make(x0=x0), ArgumentTypeError
     )
 
 
-def test_misspelled_x0_gets_suggestion(refused):
-    text = refused(lambda: Tridiagonal(4, x0="nromal"), UnknownNameError)
+def test_misspelled_x0_gets_suggestion(error_line):
+    text = error_line(lambda: Tridiagonal(4, x0="nromal"), UnknownNameError)
     assert (
         text
         == "unknown x0 'nromal'. Did you mean 'normal'? Valid: a .npy file, normal, ones, zeros."
@@ -138,10 +138,10 @@ def archive() -> bytes:
         (lambda path: np.save(path, np.full(4, "a")), "start.npy: x0 must be an array of numbers"),
     ],
 )
-def test_invalid_x0_file_is_rejected(refused, tmp_path, write, message):
+def test_invalid_x0_file_is_rejected(error_line, tmp_path, write, message):
     path = tmp_path / "start.npy"
     write(path)
-    text = refused(lambda: Tridiagonal(4, x0=path))
+    text = error_line(lambda: Tridiagonal(4, x0=path))
     assert text.startswith("Tridiagonal: ")
     assert message in text
     assert str(path) in text

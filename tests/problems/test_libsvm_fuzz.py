@@ -133,9 +133,9 @@ def test_random_file_soak(first, tmp_path):
     check_files(range(first, first + 6000), tmp_path)
 
 
-def test_zero_based_index_limit_reports_line(tmp_path, refused):
+def test_zero_based_index_limit_reports_line(tmp_path, error_line):
     path = tmp_path / "some.svm"
     path.write_bytes(b"1 1:1\n# a remark\n1 2147483647:1\n")
     assert load(path).features.shape == (2, 2147483647)
     path.write_bytes(b"1 0:1\n# a remark\n1 2147483647:1\n")
-    assert "line 3: a zero-based index must be below 2147483647" in refused(lambda: load(path))
+    assert "line 3: a zero-based index must be below 2147483647" in error_line(lambda: load(path))

@@ -20,7 +20,7 @@ from asgrad.problems import (
     Tridiagonal,
     load,
 )
-from asgrad.problems.models import select_model
+from asgrad.problems.linear_models import select_model
 from asgrad.problems.split import Shards
 
 N_ROWS, N_FEATURES, N_CLASSES = 137, 11, 4
@@ -193,14 +193,14 @@ def test_binary_labels_map_to_signs(names):
 
 
 @every_kind
-def test_features_and_targets_as_separate_arguments(kind, refused):
+def test_features_and_targets_as_separate_arguments(kind, error_line):
     rows, targets = features(), labels(kind)
     one, two = MODELS[kind]((rows, targets), n_workers=3), MODELS[kind](rows, targets, n_workers=3)
     np.testing.assert_array_equal(one.features.toarray(), two.features.toarray())
     np.testing.assert_array_equal(one.targets, two.targets)
     name = type(one).__name__
     for first in ("digits", (rows, targets)):
-        text = refused(lambda first=first: MODELS[kind](first, targets))
+        text = error_line(lambda first=first: MODELS[kind](first, targets))
         assert text.startswith(f"{name}: targets were given, but ")
 
 
@@ -302,9 +302,9 @@ def test_batch_equal_to_shard_does_not_warn():
     Logistic(features(), labels("logistic"), n_workers=1, batch=137)
 
 
-def test_regularizer_without_strength_is_rejected(refused):
+def test_regularizer_without_strength_is_rejected(error_line):
     data = features(), labels("logistic")
-    text = refused(lambda: Logistic(*data, regularizer="nonconvex"))
+    text = error_line(lambda: Logistic(*data, regularizer="nonconvex"))
     assert (
         text
         == "Logistic: regularizer 'nonconvex' needs a strength, for example regularization=0.1."
@@ -326,31 +326,31 @@ def test_softmax_with_many_classes_is_finite(n_classes):
     np.testing.assert_allclose(problem.full_gradient(problem.x0), slope, rtol=1e-9)
 
 
-def test_softmax_rejects_continuous_targets(refused):
+def test_softmax_rejects_continuous_targets(error_line):
     """Repeated real values, such as 0.5 and 1.5, are valid labels."""
     measured = [0.1, 0.2, 0.3, 0.4, 0.5]
-    text = refused(lambda: Softmax(np.eye(5), measured, n_workers=1))
+    text = error_line(lambda: Softmax(np.eye(5), measured, n_workers=1))
     assert "got 5 distinct real values in 5 rows" in text
     assert "LeastSquares" in text
     assert Softmax(np.eye(6), 2 * [0.5, 1.5, 2.5], n_workers=1).n_outputs == 3
 
 
-def test_model_too_large_for_memory_is_rejected(refused, tmp_path, monkeypatch):
+def test_model_too_large_for_memory_is_rejected(error_line, tmp_path, monkeypatch):
     monkeypatch.setattr(machine, "available_memory", lambda: 16e9)
     path = tmp_path / "far.svm"
     path.write_text("1 2000000000:1\n-1 1:1\n")
-    assert refused(lambda: Logistic(path, n_workers=1)) == (
+    assert error_line(lambda: Logistic(path, n_workers=1)) == (
         "Logistic: vectors of dimension 2000000000 would take 48 GB of memory, 16 GB are available."
     )
     rows = sparse.csr_matrix((3000, 10**6))
-    text = refused(lambda: Softmax(rows, np.arange(3000), n_workers=1))
+    text = error_line(lambda: Softmax(rows, np.arange(3000), n_workers=1))
     assert "vectors of dimension 3000000000 would take 72 GB" in text
     for make, message in (
         (lambda: Tridiagonal(10**12), "Tridiagonal: vectors of dimension 1000000000000 would take"),
         (lambda: Quadratic(np.ones(30_000)), "Quadratic: dimension 30000 and 10 workers would"),
         (lambda: Quadratic(np.ones(99), n_workers=10**7), "dimension 99 and 10000000 workers"),
     ):
-        assert message in refused(make)
+        assert message in error_line(make)
 
 
 def test_max_magnitude_data_gives_finite_problem():
@@ -556,7 +556,7 @@ def test_part_of_holds_one_shard_with_same_gradients(model, batch):
 
 
 @pytest.mark.parametrize("function", ["loss", "accuracy", "full_gradient"])
-def test_non_numeric_model_is_rejected(function, refused):
+def test_non_numeric_model_is_rejected(function, error_line):
     problem = LeastSquares(np.ones((2, 1)), [1, 2], n_workers=1)
-    text = refused(lambda: getattr(problem, function)("ones"))
+    text = error_line(lambda: getattr(problem, function)("ones"))
     assert text == "LeastSquares: a model must be an array of numbers, got 'ones'."

@@ -51,7 +51,7 @@ def test_whole_draw_gives_local_gradient_in_every_lane(name):
         np.testing.assert_allclose(out[:, lane], expected, rtol=1e-5, atol=1e-6)
 
 
-def test_missing_local_gradient_is_reported(refused):
+def test_missing_local_gradient_is_reported(error_line):
     class Own(ag.Problem):
         n_workers, dim = 2, 1
 
@@ -64,8 +64,8 @@ def test_missing_local_gradient_is_reported(refused):
         def full_gradient(self, x):
             return x
 
-    message = refused(lambda: Own().local_gradient(np.zeros(1), 0))
+    message = error_line(lambda: Own().local_gradient(np.zeros(1), 0))
     assert "Own: this operation needs ∇f_worker, so define local_gradient(x, worker)" in message
-    assert "worker must be an integer <= 2, got 3" in refused(
+    assert "worker must be an integer <= 2, got 3" in error_line(
         lambda: PROBLEMS["quadratic"].local_gradient(np.zeros(3), 3)
     )

@@ -67,7 +67,7 @@ def test_digits_test_set_is_every_fifth_sample(make):
 
 
 @pytest.mark.parametrize("make", [networks.digits_mlp, networks.digits_cnn])
-def test_digits_accept_custom_test_set(make, refused):
+def test_digits_accept_custom_test_set(make, error_line):
     images, labels = load_digits(return_X_y=True)
     shared = make(3, test=0.25, seed=7)
     linear = ag.problems.Softmax("digits", n_workers=3, test=0.25, seed=7)
@@ -79,7 +79,7 @@ def test_digits_accept_custom_test_set(make, refused):
     given = make(3, test=(images[:9] / 16, labels[:9].astype(float)), equal=True)
     np.testing.assert_array_equal(given._evaluation.test.source.targets.numpy(), labels[:9])
     assert given._training.bounds.tolist() == [0, 599, 1198, 1797]
-    text = refused(lambda: make(3, test=(images[:2] / 16, np.array([3.0, 10.0]))))
+    text = error_line(lambda: make(3, test=(images[:2] / 16, np.array([3.0, 10.0]))))
     assert text == f"{make.__name__}: test labels must be 0 to 9, got 10."
 
 
@@ -269,36 +269,36 @@ def test_networks_can_be_pickled(cifar10):
         np.testing.assert_array_equal(ours, theirs)
 
 
-def test_invalid_folder_is_rejected(tmp_path, refused):
-    message = refused(lambda: networks.cifar10_resnet20(tmp_path / "nowhere", 2))
+def test_invalid_folder_is_rejected(tmp_path, error_line):
+    message = error_line(lambda: networks.cifar10_resnet20(tmp_path / "nowhere", 2))
     assert "nowhere" in message
     assert "cifar-10-batches-bin" in message
-    assert "must be a path" in refused(lambda: networks.cifar10_resnet20(3, 2), TypeError)
+    assert "must be a path" in error_line(lambda: networks.cifar10_resnet20(3, 2), TypeError)
 
 
 @pytest.mark.parametrize("name", [FILES[2], FILES[5]])
-def test_missing_file_is_named(tmp_path, refused, name):
+def test_missing_file_is_named(tmp_path, error_line, name):
     write_cifar10(tmp_path)
     (tmp_path / name).unlink()
-    message = refused(lambda: networks.cifar10_resnet20(tmp_path, 2))
+    message = error_line(lambda: networks.cifar10_resnet20(tmp_path, 2))
     assert f"{name} is missing from" in message
     assert "cifar-10-batches-bin" in message
 
 
 @pytest.mark.parametrize("size", [0, 1, 3072, 3 * 3073 - 100, 3 * 3073 + 1])
-def test_truncated_file_is_rejected(tmp_path, refused, size):
+def test_truncated_file_is_rejected(tmp_path, error_line, size):
     write_cifar10(tmp_path)
     (tmp_path / FILES[1]).write_bytes(bytes(size))
-    message = refused(lambda: networks.cifar10_resnet20(tmp_path, 2))
+    message = error_line(lambda: networks.cifar10_resnet20(tmp_path, 2))
     assert FILES[1] in message
     assert f"multiple of 3073 bytes, got {size}" in message
 
 
-def test_label_above_nine_is_rejected(tmp_path, refused):
+def test_label_above_nine_is_rejected(tmp_path, error_line):
     records = write_cifar10(tmp_path)[FILES[3]]
     records[:, 0] = 9, 0, 200, 3, 11, 0
     records.tofile(tmp_path / FILES[3])
-    message = refused(lambda: networks.cifar10_resnet20(tmp_path, 2))
+    message = error_line(lambda: networks.cifar10_resnet20(tmp_path, 2))
     assert "0 to 9, got 200 in record 2 of" in message
     assert FILES[3] in message
 
@@ -313,11 +313,11 @@ def test_label_above_nine_is_rejected(tmp_path, refused):
         (lambda folder: networks.cifar10_resnet20(folder, 2, augment=1), "augment must be true or"),
     ],
 )
-def test_parameter_out_of_range_is_rejected(cifar10, refused, make, message):
-    assert message in refused(lambda: make(cifar10[0]))
+def test_parameter_out_of_range_is_rejected(cifar10, error_line, make, message):
+    assert message in error_line(lambda: make(cifar10[0]))
 
 
-def test_network_accepts_x0(tmp_path, refused):
+def test_network_accepts_x0(tmp_path, error_line):
     own = networks.digits_mlp(2, seed=4)
     np.save(tmp_path / "start.npy", own.x0 / 2)
     assert networks.digits_mlp(2, x0="zeros").x0.tolist() == [0.0] * own.dim
@@ -325,11 +325,11 @@ def test_network_accepts_x0(tmp_path, refused):
     normal = networks.digits_cnn(2, x0="normal").x0
     assert abs(normal.mean()) < 0.06
     assert normal.std() == pytest.approx(1, abs=0.05)
-    text = refused(lambda: networks.digits_mlp(2, x0=[1, 2, 3]))
+    text = error_line(lambda: networks.digits_mlp(2, x0=[1, 2, 3]))
     assert text == "TorchProblem: x0 must have shape (2410,), got (3,)."
 
 
-def test_network_accepts_shared_split(refused):
+def test_network_accepts_shared_split(error_line):
     one = networks.digits_mlp(1, split="contiguous", batch=None)
     shared = networks.digits_mlp(50, split="shared")
     x = one.x0
@@ -337,5 +337,5 @@ def test_network_accepts_shared_split(refused):
     np.testing.assert_allclose(shared.full_gradient(x), one.full_gradient(x), rtol=1e-6, atol=1e-9)
     whole = networks.digits_mlp(50, split="shared", batch=None)
     np.testing.assert_array_equal(whole.gradient(x, 49), one.gradient(x, 0))
-    text = refused(lambda: networks.digits_mlp(2, alpha=0.5))
+    text = error_line(lambda: networks.digits_mlp(2, alpha=0.5))
     assert "alpha applies only to the 'dirichlet' split" in text

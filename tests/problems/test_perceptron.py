@@ -67,12 +67,12 @@ def test_shared_memory_training_learns_and_replays():
     np.testing.assert_array_equal(again.models[:, 0], run.model)
 
 
-def test_invalid_arguments_are_rejected(refused):
-    assert refused(lambda: Perceptron(ROWS, LABELS, hidden=32)) == (
+def test_invalid_arguments_are_rejected(error_line):
+    assert error_line(lambda: Perceptron(ROWS, LABELS, hidden=32)) == (
         "Perceptron: hidden must be a list of layer widths, such as (32,), got 32."
     )
-    assert refused(lambda: Perceptron(ROWS, LABELS, hidden=(0,))) == (
+    assert error_line(lambda: Perceptron(ROWS, LABELS, hidden=(0,))) == (
         "Perceptron: a hidden layer's width must be an integer >= 1, got 0."
     )
-    text = refused(lambda: Perceptron(ROWS, LABELS, x0=np.zeros(3)))
+    text = error_line(lambda: Perceptron(ROWS, LABELS, x0=np.zeros(3)))
     assert text == "Perceptron: x0 must have shape (388,), got (3,)."

@@ -38,21 +38,21 @@ def test_list_of_arrays_gets_flower_names():
     assert problem.dtype == "float64"
 
 
-def test_invalid_arrays_are_rejected(refused):
+def test_invalid_arrays_are_rejected(error_line):
     problem = Remote(ARRAYS, 2)
     for changed, why in (
         ({"seen": None}, "'seen' must hold real numbers of shape ()"),
         ({"weight": np.zeros(6)}, "'weight' must hold real numbers of shape (2, 3), got float64"),
         ({"more": np.zeros(1)}, "'more' is unexpected"),
     ):
-        assert why in refused(lambda: problem.flat({**ARRAYS, **changed}, "float32"))  # noqa: B023
+        assert why in error_line(lambda: problem.flat({**ARRAYS, **changed}, "float32"))  # noqa: B023
     without = {name: array for name, array in ARRAYS.items() if name != "bias"}
-    assert "'bias' is missing" in refused(lambda: problem.flat(without, "float32"))
-    assert "a dict or a list of arrays" in refused(lambda: Remote(3, 2))
-    assert "at least one number" in refused(lambda: Remote({}, 2))
-    assert "'a' must hold real numbers" in refused(lambda: Remote({"a": np.array(["x"])}, 2))
-    assert "infinite entries are not trained" in refused(lambda: Remote([np.array([np.inf])], 2))
-    assert "must not contain NaN" in refused(lambda: Remote([np.array([np.nan])], 2))
+    assert "'bias' is missing" in error_line(lambda: problem.flat(without, "float32"))
+    assert "a dict or a list of arrays" in error_line(lambda: Remote(3, 2))
+    assert "at least one number" in error_line(lambda: Remote({}, 2))
+    assert "'a' must hold real numbers" in error_line(lambda: Remote({"a": np.array(["x"])}, 2))
+    assert "infinite entries are not trained" in error_line(lambda: Remote([np.array([np.inf])], 2))
+    assert "must not contain NaN" in error_line(lambda: Remote([np.array([np.nan])], 2))
 
 
 def test_arrays_with_infinite_entries_are_buffers():
@@ -70,7 +70,7 @@ def test_moved_returns_delta_in_dtype_of_x():
     np.testing.assert_array_equal(moved, np.array([-1, 0, 1, 2, 3, 4, -3, 0, 0], "float32"))
 
 
-def test_evaluate_may_return_number_mapping_or_none(refused):
+def test_evaluate_may_return_number_mapping_or_none(error_line):
 
     def measured(actual):
         return Remote(ARRAYS, 2, lambda step, arrays: actual).measured(np.zeros(9), 3)
@@ -79,7 +79,7 @@ def test_evaluate_may_return_number_mapping_or_none(refused):
     np.testing.assert_equal(measured(2.0), (2.0, nan, nan, nan))
     np.testing.assert_equal(measured({"accuracy": 0.5}), (nan, nan, 0.5, nan))
     np.testing.assert_equal(measured(None), (nan,) * 4)
-    assert "Did you mean 'accuracy'" in refused(lambda: measured({"acuracy": 1.0}))
+    assert "Did you mean 'accuracy'" in error_line(lambda: measured({"acuracy": 1.0}))
     calls = []
     Remote(ARRAYS, 2, lambda step, arrays: calls.append((step, list(arrays)))).loss(np.zeros(9))
     assert calls == [(-1, list(ARRAYS))]
@@ -93,7 +93,7 @@ def test_fingerprint_detects_renamed_arrays():
 
 
 @pytest.mark.parametrize("resumed", [False, True])
-def test_deltas_require_matching_model(tmp_path, refused, resumed):
+def test_deltas_require_matching_model(tmp_path, error_line, resumed):
     """The later delta wins, and a new run deletes the old files."""
     x, other = np.arange(3.0), np.arange(3.0) + 1e-15
     writer = DeltaWriter(tmp_path / "d", 1e6)
@@ -106,11 +106,11 @@ def test_deltas_require_matching_model(tmp_path, refused, resumed):
     assert writer.is_complete
     deltas = Deltas(tmp_path / "d")
     np.testing.assert_array_equal(deltas.of(0, 0, x), [2.0, 2.0, 2.0])
-    assert "from a different model" in refused(lambda: deltas.of(0, 0, other))
+    assert "from a different model" in error_line(lambda: deltas.of(0, 0, other))
     if resumed:
         np.testing.assert_array_equal(deltas.of(1, 4, x), np.zeros(3))
     else:
-        assert "no delta for worker 1, draw 4" in refused(lambda: deltas.of(1, 4, x))
+        assert "no delta for worker 1, draw 4" in error_line(lambda: deltas.of(1, 4, x))
 
 
 def test_flush_waits_for_slow_disk(tmp_path, monkeypatch):
@@ -129,14 +129,14 @@ def test_flush_waits_for_slow_disk(tmp_path, monkeypatch):
     writer.flush()  # a run checkpoints once more after closing its workers
 
 
-def test_deltas_over_size_limit_are_deleted(tmp_path, refused):
+def test_deltas_over_size_limit_are_deleted(tmp_path, error_line):
     writer = DeltaWriter(tmp_path / "d", 50.0)
     for draw in range(3):
         writer.add(0, draw, np.zeros(3), np.zeros((3, 1)))
         writer.flush()
     writer.close()
     assert not writer.is_complete
-    assert "contains no deltas" in refused(lambda: Deltas(tmp_path / "d"))
+    assert "contains no deltas" in error_line(lambda: Deltas(tmp_path / "d"))
 
 
 def test_replay_skips_evaluation_without_evaluate():
@@ -153,14 +153,14 @@ def test_unchanged_model_gives_zero_delta():
     assert not problem.moved(x, problem.arrays(x)).any()
 
 
-def test_integer_arrays_are_exact_and_clipped(refused):
+def test_integer_arrays_are_exact_and_clipped(error_line):
     large = np.array([123_456_789, 2**31 - 1], "int32")
     problem = Remote({"w": np.ones(1, "float32"), "n": large}, 1)
     assert problem.arrays(problem.x0.astype(problem.dtype))["n"].tolist() == large.tolist()
     small = Remote({"bytes": np.zeros(2, "uint8"), "flags": np.zeros(2, bool)}, 1)
     actual = small.arrays(np.array([260.0, -4.0, -0.9, 1.7], "float32"))
     assert (actual["bytes"].tolist(), actual["flags"].tolist()) == ([255, 0], [False, True])
-    assert "at most 2^53" in refused(lambda: Remote({"seed": np.array(2**60)}, 1))
+    assert "at most 2^53" in error_line(lambda: Remote({"seed": np.array(2**60)}, 1))
 
 
 def test_buffers_ignore_invalid_values():

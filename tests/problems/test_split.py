@@ -152,8 +152,8 @@ def test_equal_truncates_to_smallest_shard(how, n_workers):
         ({"equal": 1}, "equal must be true or false, got 1"),
     ],
 )
-def test_inapplicable_option_is_rejected(refused, options, message):
-    assert message in refused(lambda: split(DATA, 4, **options))
+def test_inapplicable_option_is_rejected(error_line, options, message):
+    assert message in error_line(lambda: split(DATA, 4, **options))
 
 
 OWNERS = ["b", "a", "b", "c"]
@@ -190,8 +190,8 @@ def test_owners_of_any_type_are_sorted(owners):
         ([[0], [1, 2, 3]], "one for each of the 4 samples, got [[0], [1, 2, 3]]. For example"),
     ],
 )
-def test_missing_owner_is_rejected(refused, owners, message):
-    assert message in refused(lambda: split(Dataset.of(np.ones((4, 1)), np.zeros(4)), 2, owners))
+def test_missing_owner_is_rejected(error_line, owners, message):
+    assert message in error_line(lambda: split(Dataset.of(np.ones((4, 1)), np.zeros(4)), 2, owners))
 
 
 def test_small_classes_favor_no_worker():
@@ -211,7 +211,7 @@ def test_real_targets_are_split_by_decile():
     assert np.max(counts, axis=0).mean() > 90
 
 
-def test_digit_owners_are_sorted_numerically(refused):
+def test_digit_owners_are_sorted_numerically(error_line):
     data = Dataset.of(np.ones((3, 1)), np.zeros(3))
     assert split(data, 3, ["10", "9", "2"]).order.tolist() == [2, 1, 0]
-    assert "masked" in refused(lambda: split(data, 2, np.ma.array([0, 1, 1], mask=[0, 0, 1])))
+    assert "masked" in error_line(lambda: split(data, 2, np.ma.array([0, 1, 1], mask=[0, 0, 1])))

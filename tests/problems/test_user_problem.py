@@ -136,11 +136,11 @@ def test_optional_members_have_defaults():
         ({"x0": np.array([0.0, np.nan])}, "Unfinished: x0 must be finite"),
     ],
 )
-def test_invalid_problem_is_reported(changes, message, refused):
+def test_invalid_problem_is_reported(changes, message, error_line):
     problem = type("Unfinished", (PureNoise,), changes)()
-    assert message in refused(lambda: train(problem, Pure(), 0.1, steps=5))
+    assert message in error_line(lambda: train(problem, Pure(), 0.1, steps=5))
     trace = simulate(Pure(), Linear(), n_workers=N_WORKERS, steps=5)
-    assert message.split(": ")[-1] in refused(lambda: replay(trace, problem, 0.1))
+    assert message.split(": ")[-1] in error_line(lambda: replay(trace, problem, 0.1))
 
 
 class Mutating(PythonLogistic):
@@ -221,19 +221,19 @@ class LossOnly(Problem):
         return float(np.mean([np.square(x - i).sum() / 2 for i in range(N_WORKERS)])) - 9
 
 
-def test_problem_without_full_gradient_uses_loss(refused):
+def test_problem_without_full_gradient_uses_loss(error_line):
     """The loss may be negative."""
     actual = compare(LossOnly(), "linear", "sync", until_time=60, stepsizes=[0.1], seeds=1)
     assert actual.lines[0].loss < -7.9
-    text = refused(lambda: advise("linear", LossOnly(), stepsizes=[0.1], target=-7.0))
+    text = error_line(lambda: advise("linear", LossOnly(), stepsizes=[0.1], target=-7.0))
     assert "target must be below the initial loss, -7.333, got -7" in text
 
 
-def test_full_gradient_defaults_to_mean_of_local(refused):
+def test_full_gradient_defaults_to_mean_of_local(error_line):
     local = {"local_gradient": lambda self, x, worker: x - worker, "evaluates_gradient": True}
     np.testing.assert_array_equal(type("Known", (LossOnly,), local)().full_gradient(np.ones(2)), 0)
     silent = type("Silent", (LossOnly,), {"evaluates_gradient": True})()
-    text = refused(lambda: train(silent, Pure(), 0.1, steps=5))
+    text = error_line(lambda: train(silent, Pure(), 0.1, steps=5))
     assert text.startswith("Silent: this operation needs ∇f, so define full_gradient(x) or local_")
 
 
@@ -246,11 +246,11 @@ class Failing(PureNoise):
         return super().gradient(x, worker, draw, rng)
 
 
-def test_failing_gradient_is_reported(refused):
+def test_failing_gradient_is_reported(error_line):
     """A replay raises; a training run loses the job."""
     message = "failed: ZeroDivisionError: nothing to divide by"
     trace = simulate(Pure(), Linear(), n_workers=N_WORKERS, steps=12)
-    text = refused(lambda: replay(trace, Failing(), 0.1))
+    text = error_line(lambda: replay(trace, Failing(), 0.1))
     assert text == f"Failing: the gradient of worker 1, draw 2 {message}"
     run = train(Failing(), Sync(), 0.1, steps=5)
     failure = "worker 1, draw 2: ZeroDivisionError: nothing to divide by"
@@ -312,9 +312,9 @@ def test_x0_may_be_a_list():
     assert train(problem, Pure(), 0.1, steps=0).model.tolist() == [1.0, 2.0]
 
 
-def test_stepsize_rule_reports_missing_smoothness(refused):
+def test_stepsize_rule_reports_missing_smoothness(error_line):
     trace = simulate(Pure(), Linear(), n_workers=N_WORKERS, steps=5)
-    text = refused(lambda: replay(trace, PureNoise(), 0.1, recipe=Koloskova()))
+    text = error_line(lambda: replay(trace, PureNoise(), 0.1, recipe=Koloskova()))
     assert "Koloskova" in text
     assert "smoothness=..." in text
 
@@ -392,9 +392,9 @@ class Uncompiled(Tridiagonal):
         return Kernels(lambda *_: None, lambda *_: None)
 
 
-def test_uncompiled_kernels_are_rejected(refused):
+def test_uncompiled_kernels_are_rejected(error_line):
     trace = simulate(Pure(), Linear(), n_workers=N_WORKERS, steps=1)
-    message = refused(lambda: replay(trace, Uncompiled(3, n_workers=N_WORKERS), 0.1))
+    message = error_line(lambda: replay(trace, Uncompiled(3, n_workers=N_WORKERS), 0.1))
     assert "Decorate it with @inlined" in message
 
 
@@ -421,9 +421,9 @@ def allocating(values, indices, layout, x, worker, draw, key, out, scratch, pick
         ({"kernels": Problem.kernels}, "must return Kernels(gradient, evaluation)"),
     ],
 )
-def test_invalid_compiled_problem_fails_alike_in_train_and_replay(changes, message, refused):
+def test_invalid_compiled_problem_fails_alike_in_train_and_replay(changes, message, error_line):
     problem = type("Unfinished", (Tridiagonal,), changes)(3, n_workers=N_WORKERS)
     trace = simulate(Pure(), Linear(), n_workers=N_WORKERS, steps=1)
-    text = refused(lambda: train(problem, Pure(), 0.1, steps=1))
+    text = error_line(lambda: train(problem, Pure(), 0.1, steps=1))
     assert message in text
-    assert text == refused(lambda: replay(trace, problem, 0.1))
+    assert text == error_line(lambda: replay(trace, problem, 0.1))

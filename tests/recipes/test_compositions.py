@@ -21,7 +21,7 @@ from asgrad.encoders.base import n_state_blocks
 from asgrad.recipes.parser import parse_recipe, rooms
 from asgrad.trace import JobStatus
 from asgrad.trace import validation as consistency
-from parts import ROWS, N, spelt
+from support.part_table import ROWS, N, spelt
 
 FIELD = {
     "int": st.integers(1, 2 * N),

@@ -1,4 +1,4 @@
-"""Properties of every part and predefined recipe, driven by the table in tests/parts.py.
+"""Properties of every part and predefined recipe, from support/part_table.py.
 
 Methods have their own table in tests/methods/test_laws.py.
 """
@@ -19,7 +19,7 @@ from asgrad.kernels.random import Purpose, stream_key
 from asgrad.recipes import parts_of
 from asgrad.recipes.base import PART_KINDS
 from asgrad.recipes.parser import kinds_by_name, parse_recipe, rooms
-from parts import GAMMA, NAMED, PARTS, RECIPES, ROWS, SEED, N
+from support.part_table import GAMMA, NAMED, PARTS, RECIPES, ROWS, SEED, N
 
 METHODS = [
     "pure",
@@ -54,7 +54,8 @@ def test_table_covers_every_part_and_named_recipe():
         table, table_name = (NAMED, "NAMED") if package is recipes else (ROWS, "ROWS")
         missing = sorted(set(catalogue(package)) - set(table))
         assert not missing, (
-            f"no row for {missing}: add one to {table_name} in tests/parts.py with the settings to "
+            f"no row for {missing}: add one to {table_name} in "
+            "tests/support/part_table.py with the settings to "
             "test and "
             + ("the equivalent explicit recipes." if package is recipes else
                "a NumPy implementation for the case without delay.")
@@ -187,16 +188,16 @@ FIELDS = [
 @pytest.mark.parametrize(
     ("cls", "field"), FIELDS, ids=[f"{cls.__name__}-{field.name}" for cls, field in FIELDS]
 )
-def test_invalid_parameter_is_rejected(cls, field, refused):
+def test_invalid_parameter_is_rejected(cls, field, error_line):
     """Constructors and recipe strings give the same message."""
     is_text = field.type == "str"
     for value in ("pork", *([] if is_text else (float("nan"), -7)), [], object()):
-        text = refused(lambda v=value: cls(**{field.name: v}))
+        text = error_line(lambda v=value: cls(**{field.name: v}))
         assert f": {field.name} must " in text or "Valid: " in text, text
         if isinstance(value, float | int | str):
             begin = "" if issubclass(cls, recipes.Named | methods.AnyMethod) else "pure+"
             spec = f"{begin}{cls.name}:{field.name}={value}"
-            assert refused(lambda s=spec: parse_recipe("test", s)).endswith(text)
+            assert error_line(lambda s=spec: parse_recipe("test", s)).endswith(text)
 
 
 @every_recipe

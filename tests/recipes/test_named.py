@@ -217,17 +217,17 @@ def test_compare_accepts_named_recipes():
         ("dc-asgd:decay=1", "decay must lie in [0, 1)"),
     ],
 )
-def test_invalid_parameter_is_rejected(refused, text, message):
-    assert message in refused(lambda: parse_recipe("test", text))
+def test_invalid_parameter_is_rejected(error_line, text, message):
+    assert message in error_line(lambda: parse_recipe("test", text))
 
 
-def test_fedasync_weight_is_at_most_one(refused):
+def test_fedasync_weight_is_at_most_one(error_line):
     """α > 1 would give the server's model a negative weight."""
     problem = ag.problems.Tridiagonal(8, n_workers=3)  # L = 4: the usual grid ends at 1
     trace = ag.simulate("fedasync", "linear", n_workers=3, steps=5)
     message = "the stepsize must be at most 1 with +mixing"
-    assert message in refused(lambda: ag.replay(trace, problem, [0.5, 1.5]))
-    assert message in refused(lambda: ag.train(problem, "fedasync", 3.0, steps=5))
+    assert message in error_line(lambda: ag.replay(trace, problem, [0.5, 1.5]))
+    assert message in error_line(lambda: ag.train(problem, "fedasync", 3.0, steps=5))
     flat = ag.problems.Quadratic([0.02, 0.01], n_workers=3)  # its default grid would start at 1.6
     for case in (problem, flat):
         comparison = ag.compare(case, "linear", ["fedasync", "sync"], until_time=50, seeds=1)
@@ -235,9 +235,9 @@ def test_fedasync_weight_is_at_most_one(refused):
         assert 0 < max(c.stepsize for c in comparison.cells if c.method == "fedasync") <= 1, tried
 
 
-def test_ineffective_parameters_are_rejected(refused):
-    assert "rule='hinge'" in refused(lambda: parse_recipe("test", "fedasync:max_delay=3"))
-    assert "given once" in refused(lambda: parse_recipe("test", "pure:wait=5,wait=6"))
+def test_ineffective_parameters_are_rejected(error_line):
+    assert "rule='hinge'" in error_line(lambda: parse_recipe("test", "fedasync:max_delay=3"))
+    assert "given once" in error_line(lambda: parse_recipe("test", "pure:wait=5,wait=6"))
 
 
 def test_label_drops_name_when_part_is_removed():

@@ -44,22 +44,22 @@ def test_plugin_takes_precedence_over_alias():
         ("top-k", "as in pure+top-k."),
     ],
 )
-def test_name_of_another_kind_gets_its_option(text, hint, refused):
-    message = refused(lambda: parse_recipe("test", text))
+def test_name_of_another_kind_gets_its_option(text, hint, error_line):
+    message = error_line(lambda: parse_recipe("test", text))
     assert hint in message
     assert "Did you mean" not in message
 
 
 @pytest.mark.parametrize("name", ["fedprox", "fedavg", "scaffold", "diloco", "pure+rmsprop"])
-def test_unrelated_name_gets_no_suggestion(name, refused):
-    assert "'. Valid: " in refused(lambda: parse_recipe("test", name))
+def test_unrelated_name_gets_no_suggestion(name, error_line):
+    assert "'. Valid: " in error_line(lambda: parse_recipe("test", name))
 
 
 @pytest.mark.parametrize(
     ("name", "suggestion"), [("asynch", "async"), ("asynchronous", "async"), ("synch", "sync")]
 )
-def test_sync_and_async_are_not_confused(name, suggestion, refused):
-    assert f"Did you mean {suggestion!r}?" in refused(lambda: parse_recipe("test", name))
+def test_sync_and_async_are_not_confused(name, suggestion, error_line):
+    assert f"Did you mean {suggestion!r}?" in error_line(lambda: parse_recipe("test", name))
 
 
 def test_elastic_rules_match_catalog():

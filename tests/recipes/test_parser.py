@@ -156,7 +156,7 @@ def test_alternatives_expand_to_all_combinations():
     assert expanded == expected
 
 
-def test_alternatives_are_accepted_only_by_compare(refused):
+def test_alternatives_are_accepted_only_by_compare(error_line):
     problem = ag.problems.Tridiagonal(4, n_workers=2)
     comparison = ag.compare(problem, "linear", ["pure:wait=1|2", "sync"], steps=9, seeds=1,
                        stepsizes=[0.1])  # fmt: skip
@@ -171,7 +171,7 @@ def test_alternatives_are_accepted_only_by_compare(refused):
         "train": lambda: ag.train(problem, "pure:wait=1|2", 0.1, steps=3),
         "replay": lambda: ag.replay(trace, problem, 0.1, recipe="pure:wait=1|2"),
     }.items():
-        assert refused(call) == f"{caller}: {message}"
+        assert error_line(call) == f"{caller}: {message}"
 
 
 @pytest.mark.parametrize(
@@ -208,23 +208,23 @@ def test_alternatives_are_accepted_only_by_compare(refused):
         (methods.Pure, "test: a recipe must be a string such as"),
     ],
 )  # fmt: skip
-def test_invalid_recipe_is_rejected(text, message, refused):
-    assert message in refused(lambda: parse_recipe("test", text))
+def test_invalid_recipe_is_rejected(text, message, error_line):
+    assert message in error_line(lambda: parse_recipe("test", text))
 
 
 @pytest.mark.parametrize("part", ["Accumulation", "LocalSteps"])
-def test_wrong_list_length_names_the_part(part, refused):
+def test_wrong_list_length_names_the_part(part, error_line):
     recipe = Recipe(methods.Pure(), work=getattr(work, part)((1, 2)))
-    assert refused(lambda: ag.simulate(recipe, "linear", n_workers=3, steps=1)) == (
+    assert error_line(lambda: ag.simulate(recipe, "linear", n_workers=3, steps=1)) == (
         f"{part}: n must have one value for each of the 3 workers, got 2."
     )
 
 
-def test_recipe_rejects_wrong_types(refused):
-    assert refused(lambda: Recipe(methods.Pure(), stepsize=0.1)) == (
+def test_recipe_rejects_wrong_types(error_line):
+    assert error_line(lambda: Recipe(methods.Pure(), stepsize=0.1)) == (
         "Recipe: stepsize must be a Stepsize, for instance ag.stepsizes.Mishchenko(), got 0.1."
     )
-    assert "method must be a Method, for instance ag.methods.Pure(), got 'pure'" in refused(
+    assert "method must be a Method, for instance ag.methods.Pure(), got 'pure'" in error_line(
         lambda: Recipe("pure")
     )
 
@@ -311,13 +311,13 @@ def test_replay_uses_trace_parts_or_given_ones(spec, parts):
     }
 
 
-def test_replay_rejects_other_method(refused):
+def test_replay_rejects_other_method(error_line):
     expected = "replay: the trace was recorded with method 'pure:wait=2', but the recipe has 'sync'"
     for spec in ("sync+clip", methods.Sync(), Recipe(methods.Sync()), ("sync", "clip")):
-        assert expected in refused(lambda spec=spec: parts_of("replay", spec, HEADER))
+        assert expected in error_line(lambda spec=spec: parts_of("replay", spec, HEADER))
 
 
-def test_replay_rejects_other_job_sizes(refused):
+def test_replay_rejects_other_job_sizes(error_line):
     """The trace fixes the job sizes, so a different n would be silently ignored."""
     problem = ag.problems.Tridiagonal(4, n_workers=3)
 
@@ -325,29 +325,29 @@ def test_replay_rejects_other_job_sizes(refused):
         trace = ag.simulate(recipe, "linear", n_workers=3, steps=6)
         return ag.replay(trace, problem, 0.1, recipe=spec, evaluations=1)
 
-    assert refused(lambda: replay("pure", "accumulation:n=3")) == (
+    assert error_line(lambda: replay("pure", "accumulation:n=3")) == (
         "replay: +accumulation:n=3 must have n=1, the number of gradients per job in the trace; "
         "simulate a new trace to change the job size."
     )
-    text = refused(lambda: replay("pure+local-steps:n=1/2/3", "local-steps:n=2"))
+    text = error_line(lambda: replay("pure+local-steps:n=1/2/3", "local-steps:n=2"))
     assert "must have n=1/2/3, the number" in text
     replay("pure+accumulation:n=2", "local-steps:n=2,stepsize=0.2")
     replay("local-sgd:n=7", "local-steps:stepsize=0.2")  # the method sets n
 
 
-def test_misspelled_replay_part_is_reported_as_part(refused):
+def test_misspelled_replay_part_is_reported_as_part(error_line):
     for spec in ("heavy-bal", "pure:2+heavy-bal", ("clip", "heavy-bal")):
-        text = refused(lambda spec=spec: parts_of("replay", spec, HEADER))
+        text = error_line(lambda spec=spec: parts_of("replay", spec, HEADER))
         assert text.startswith("unknown part 'heavy-bal'. Did you mean 'heavy-ball' (optimizer)?")
 
 
-def test_replay_does_not_instantiate_user_method(refused):
+def test_replay_does_not_instantiate_user_method(error_line):
     """User-defined parts, unlike the method, must be passed again."""
     header = dataclasses.replace(HEADER, method="mine:a+b", recipe="mine:a+b+clip:2")
     assert parts_of("replay", None, header) == recipes.Parts(encoder=encoders.Clip(2))
     assert parts_of("replay", "mine:a+b+clip:3", header).encoder == encoders.Clip(3)
     header = dataclasses.replace(header, recipe="mine:a+b+shrink:2")
-    assert refused(lambda: parts_of("replay", None, header)).startswith(
+    assert error_line(lambda: parts_of("replay", None, header)).startswith(
         "replay: the trace was recorded with recipe 'mine:a+b+shrink:2': unknown part 'shrink'. "
     )
     header = dataclasses.replace(header, method='a|b"c', recipe='a|b"c+clip:2')
@@ -369,6 +369,6 @@ def test_split_ignores_separators_in_quotes(text, pieces):
     assert split(text, ",") == pieces
 
 
-def test_condition_in_recipe_points_to_times(refused):
-    text = refused(lambda: ag.simulate("pure+outages", "linear", n_workers=2, steps=3))
+def test_condition_in_recipe_points_to_times(error_line):
+    text = error_line(lambda: ag.simulate("pure+outages", "linear", n_workers=2, steps=3))
     assert "It modifies worker times, as in 'linear+outages': use --times" in text

@@ -80,7 +80,7 @@ def make_problem(dim: int = 3) -> ag.Problem:
     return ag.problems.Quadratic(np.ones(dim), n_workers=3)
 
 
-def test_user_parts_match_numpy_and_replay(tmp_path, refused):
+def test_user_parts_match_numpy_and_replay(tmp_path, error_line):
     """A loaded trace needs the parts to be passed again."""
     problem, gamma = make_problem(), 0.05
     run = ag.train(problem, ("pure", *PARTS), gamma, workers=ag.Virtual("linear"), steps=30)
@@ -99,11 +99,11 @@ def test_user_parts_match_numpy_and_replay(tmp_path, refused):
         for trace in (result.trace, result.trace.until(30), read):
             again = ag.replay(trace, problem, gamma)
             np.testing.assert_array_equal(again.models[:, 0], result.model)
-        message = refused(lambda path=path: ag.replay(ag.Trace.load(path), problem, gamma))
+        message = error_line(lambda path=path: ag.replay(ag.Trace.load(path), problem, gamma))
         assert "as recipe=... to replay or ag.Trace.load" in message
 
 
-def test_loaded_comparison_accepts_user_parts(tmp_path, refused):
+def test_loaded_comparison_accepts_user_parts(tmp_path, error_line):
     recipe, problem = ("pure", Halved()), make_problem()
     run = ag.compare(problem, "linear", [recipe], stepsizes=[0.1], seeds=1, steps=3)
     path = run.save(tmp_path / "run")
@@ -111,10 +111,10 @@ def test_loaded_comparison_accepts_user_parts(tmp_path, refused):
         (trace,) = comparison.traces.values()
         assert ag.theory.certify(trace, problem, 0.1).n_steps == 3
     (trace,) = ag.Comparison.load(path).traces.values()
-    assert "methods=... to ag.Comparison.load" in refused(
+    assert "methods=... to ag.Comparison.load" in error_line(
         lambda: ag.theory.certify(trace, problem, 0.1)
     )
-    message = refused(lambda: ag.Comparison.load(path, methods=["sync"]))
+    message = error_line(lambda: ag.Comparison.load(path, methods=["sync"]))
     assert f"unknown method of {path} 'sync'. Valid: pure+Halved." in message
 
 
@@ -126,7 +126,7 @@ class Empty(ag.corrections.Correction):
 
 
 @pytest.mark.parametrize("value", [None, 1.0, "1", [[1.0]], ["a"], object()])
-def test_invalid_parameters_result_is_rejected(value, refused, monkeypatch):
+def test_invalid_parameters_result_is_rejected(value, error_line, monkeypatch):
     problem, trace = make_problem(), ag.simulate("pure", "linear", n_workers=3, steps=3)
     for part in PARTS:
         monkeypatch.setattr(type(part), "parameters", lambda *_: value)
@@ -135,11 +135,11 @@ def test_invalid_parameters_result_is_rejected(value, refused, monkeypatch):
             lambda part=part: ag.replay(trace, problem, 0.1, recipe=part),
             lambda part=part: ag.train(problem, ("pure", part), 0.1, steps=3),
         ):
-            assert f"{name}: parameters() must return a 1-D sequence of numbers" in refused(call)
+            assert f"{name}: parameters() must return a 1-D sequence of numbers" in error_line(call)
 
 
-def test_part_without_kernel_is_rejected(refused):
-    text = refused(lambda: ag.Recipe(ag.methods.Pure(), correction=Empty()))
+def test_part_without_kernel_is_rejected(error_line):
+    text = error_line(lambda: ag.Recipe(ag.methods.Pure(), correction=Empty()))
     assert text == (
         "Empty: kernel must be a function, got none; see help(ag.corrections.Correction) for "
         "its arguments."
@@ -181,14 +181,14 @@ def returning(parameters, g, worker, draw, key, memory, scratch):
         (returning, f"{RETURNS}it must modify its arrays in place and return nothing."),
     ],
 )
-def test_uncompilable_kernel_is_rejected(kernel, message, refused):
+def test_uncompilable_kernel_is_rejected(kernel, message, error_line):
     part = type("Own", (ag.encoders.Encoder,), {"parameters": lambda _: [1.0], "kernel": kernel})()
     trace = ag.simulate("pure", "linear", n_workers=3, steps=3)
     for call in (
         lambda: ag.replay(trace, make_problem(), 0.1, recipe=part),
         lambda: ag.train(make_problem(), ("pure", part), 0.1, steps=3),
     ):
-        text = refused(call)
+        text = error_line(call)
         assert text.startswith(
             f"{kernel.__name__}: a kernel must take 7 arguments (no self), compile with Numba"
         )
@@ -256,14 +256,14 @@ def user_part(base: type, kernel: Any, **more: Any) -> Any:
 
 @pytest.mark.parametrize("dim", [3, 300])
 @pytest.mark.parametrize(("base", "kernel", "more", "hint"), UNDERSIZED)
-def test_undeclared_buffer_use_is_rejected(base, kernel, more, hint, dim, refused):
+def test_undeclared_buffer_use_is_rejected(base, kernel, more, hint, dim, error_line):
     part, problem = user_part(base, kernel, **more), make_problem(dim)
     trace = ag.simulate("pure", "linear", n_workers=3, steps=3)
     for call in (
         lambda: ag.replay(trace, problem, 0.1, recipe=part),
         lambda: ag.train(problem, ("pure", part), 0.1, steps=3),
     ):
-        text = refused(call)
+        text = error_line(call)
         assert text.startswith("Own: its kernel must stay within its arrays, but in line ")
         assert "is out of bounds" in text
         assert text.endswith(hint)
@@ -319,15 +319,15 @@ def nondeterministic(parameters, g, worker, draw, key, memory, scratch):
         (ag.optimizers.Optimizer, by_step, {}, "including when step and delay are 0."),
     ],
 )
-def test_kernel_contract_violation_is_rejected(base, kernel, more, message, refused):
+def test_kernel_contract_violation_is_rejected(base, kernel, more, message, error_line):
     trace = ag.simulate("pure", "linear", n_workers=3, steps=3)
     part = user_part(base, kernel, **more)
-    text = refused(lambda: ag.replay(trace, make_problem(3), 0.1, recipe=part))
+    text = error_line(lambda: ag.replay(trace, make_problem(3), 0.1, recipe=part))
     assert text.startswith("Own: its kernel must ")
     assert text.endswith(message)
 
 
-def test_gossip_rule_with_undeclared_vectors_is_rejected(refused):
+def test_gossip_rule_with_undeclared_vectors_is_rejected(error_line):
 
     class Own(ag.gossip.Gossip):
         @staticmethod
@@ -339,23 +339,23 @@ def test_gossip_rule_with_undeclared_vectors_is_rejected(refused):
         lambda: ag.replay(trace, make_problem(), 0.1),
         lambda: ag.train(make_problem(), Own(), 0.1, steps=3),
     ):
-        text = refused(call)
+        text = error_line(call)
         assert text.startswith("Own: its rule must stay within its arrays, but in line ")
         assert "n_own set the number of vectors" in text
 
 
-def test_allocation_error_names_source_line(refused):
+def test_allocation_error_names_source_line(error_line):
 
     def signs(parameters, g, worker, draw, key, memory, scratch):
         g[:] = np.sign(g)
 
     part = user_part(ag.encoders.Encoder, signs)
-    text = refused(lambda: ag.train(make_problem(), ("pure", part), 0.1, steps=3))
+    text = error_line(lambda: ag.train(make_problem(), ("pure", part), 0.1, steps=3))
     assert "g[:] = np.sign(g): this allocates an array; use explicit loops instead." in text
 
 
 @pytest.mark.parametrize("text", ["pure", "choco"])
-def test_allocation_error_with_python_problem(text, refused):
+def test_allocation_error_with_python_problem(text, error_line):
     """The replay loop then calls kernels from Python."""
 
     class Plain(ag.Problem):
@@ -375,25 +375,25 @@ def test_allocation_error_with_python_problem(text, refused):
 
     trace = ag.simulate(text, "fixed", n_workers=3, steps=3)
     part = user_part(ag.encoders.Encoder, signs)
-    message = refused(lambda: ag.replay(trace, Plain(), 0.1, evaluations=0, recipe=part))
+    message = error_line(lambda: ag.replay(trace, Plain(), 0.1, evaluations=0, recipe=part))
     assert "this allocates an array" in message
 
 
-def test_unknown_run_constant_is_rejected(refused):
+def test_unknown_run_constant_is_rejected(error_line):
     part = user_part(ag.stepsizes.Stepsize, lambda parameters, stepsize, delay: 1.0)
     type(part).parameters = lambda self, run: [run["tau_max"]]
     trace = ag.simulate("pure", "linear", n_workers=3, steps=3)
-    text = refused(lambda: ag.replay(trace, make_problem(), 0.1, recipe=part))
+    text = error_line(lambda: ag.replay(trace, make_problem(), 0.1, recipe=part))
     assert "run constants are concurrency, n_workers, smoothness, got 'tau_max'" in text
 
 
-def test_index_beyond_model_is_rejected(refused):
+def test_index_beyond_model_is_rejected(error_line):
     def next_one(parameters, g, worker, draw, key, memory, scratch):
         for i in range(g.shape[0]):
             g[i, 0] += g[i + 1, 0]
 
     part = user_part(ag.encoders.Encoder, next_one)
-    assert "g[i, 0] += g[i + 1, 0]: index 3 is out of bounds" in refused(
+    assert "g[i, 0] += g[i + 1, 0]: index 3 is out of bounds" in error_line(
         lambda: ag.train(make_problem(), ("pure", part), 0.1, steps=3)
     )
 
@@ -458,10 +458,10 @@ def test_kernels_that_need_the_real_model_are_accepted():
         ({"feedback": "yes"}, "feedback must be true or false, got 'yes'."),
     ],
 )
-def test_invalid_part_attributes_are_rejected(more, message, refused):
+def test_invalid_part_attributes_are_rejected(more, message, error_line):
     part = lambda: user_part(ag.encoders.Encoder, two_arguments, **more)  # noqa: E731
     assert (
-        refused(lambda: ag.train(make_problem(), ("pure", part()), 0.1, steps=3))
+        error_line(lambda: ag.train(make_problem(), ("pure", part()), 0.1, steps=3))
         == f"Own: {message}"
     )
 
@@ -469,11 +469,11 @@ def test_invalid_part_attributes_are_rejected(more, message, refused):
 @pytest.mark.parametrize(
     ("n_bytes", "message"), [(-5, "finite and >= 0, got -5."), ("x", "a number, got 'x'.")]
 )
-def test_invalid_n_bytes_is_rejected(n_bytes, message, refused):
+def test_invalid_n_bytes_is_rejected(n_bytes, message, error_line):
     """The error names the encoder, not the links that use its size."""
     part = user_part(ag.encoders.Encoder, two_arguments, n_bytes=lambda *_: n_bytes)
     times = "fixed+links:latency=0.1,bandwidth=100"
-    text = refused(
+    text = error_line(
         lambda: ag.compare(make_problem(), times, [("pure", part)], until_time=9, seeds=1)
     )
     assert text == f"Own: the result of n_bytes() must be {message}"
@@ -491,7 +491,7 @@ class Zipped(Halved):
         return np.frombuffer(zlib.decompress(code), dtype).reshape(dim, 1)
 
 
-def test_unpack_must_invert_pack(refused):
+def test_unpack_must_invert_pack(error_line):
     """Also checked on threads, which send no payloads, so that all backends agree."""
     problem = make_problem()
     assert ag.train(problem, ("pure", Zipped()), 0.1, steps=3).trace.n_steps == 3
@@ -507,6 +507,6 @@ def test_unpack_must_invert_pack(refused):
         (lambda *given: {}[0], "pack or unpack failed: KeyError: 0"),
     ):
         part = type("Own", (Zipped,), {"unpack": unpack})()
-        text = refused(lambda part=part: ag.train(problem, ("pure", part), 0.1, steps=3))
+        text = error_line(lambda part=part: ag.train(problem, ("pure", part), 0.1, steps=3))
         assert text.startswith("Own: ")
         assert message in text

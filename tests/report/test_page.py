@@ -268,22 +268,22 @@ def test_target_label_avoids_curves(result):
     assert (line["label"]["textposition"], line["label"]["yanchor"]) == ("start", "top")
 
 
-def test_invalid_runs_and_paths_are_rejected(tmp_path, result, refused):
+def test_invalid_runs_and_paths_are_rejected(tmp_path, result, error_line):
     run = result.save(tmp_path / "run")
     (tmp_path / "mine.html").write_text("mine")
-    assert "is not a run, but contains 1" in refused(lambda: write_page(tmp_path))
-    assert "no asgrad run found at" in refused(lambda: write_page(tmp_path / "nothing"))
-    assert "was not overwritten" in refused(lambda: write_page(run, tmp_path / "mine.html"))
-    assert "cannot write report" in refused(lambda: write_page(run, tmp_path / "no" / "a.html"))
-    assert "path is required" in refused(lambda: write_page(result))
-    assert "must be a run or its folder, got 5" in refused(lambda: write_page(5))
+    assert "is not a run, but contains 1" in error_line(lambda: write_page(tmp_path))
+    assert "no asgrad run found at" in error_line(lambda: write_page(tmp_path / "nothing"))
+    assert "was not overwritten" in error_line(lambda: write_page(run, tmp_path / "mine.html"))
+    assert "cannot write report" in error_line(lambda: write_page(run, tmp_path / "no" / "a.html"))
+    assert "path is required" in error_line(lambda: write_page(result))
+    assert "must be a run or its folder, got 5" in error_line(lambda: write_page(5))
     (run / "results.parquet").write_bytes(b"PAR1")
-    assert "is damaged" in refused(lambda: write_page(run))
+    assert "is damaged" in error_line(lambda: write_page(run))
     assert (tmp_path / "mine.html").read_text() == "mine"
 
 
 def test_report_failure_warns_and_missing_plotly_is_explained(
-    tmp_path, result, monkeypatch, refused, capsys
+    tmp_path, result, monkeypatch, error_line, capsys
 ):
     monkeypatch.setattr(document, "render_page", lambda *_: 1 / 0)
     with pytest.warns(UserWarning, match="its report could not be written: ZeroDivision"):
@@ -294,7 +294,7 @@ def test_report_failure_warns_and_missing_plotly_is_explained(
     monkeypatch.setattr("asgrad.cli.output.find_spec", lambda _: None)
     print_page(tmp_path)
     assert capsys.readouterr().out.count("pip install '.[report]'") == 1
-    assert "pip install '.[report]'" in refused(lambda: write_page(result, tmp_path / "a.html"))
+    assert "pip install '.[report]'" in error_line(lambda: write_page(result, tmp_path / "a.html"))
 
 
 def test_overwriting_a_run_replaces_its_report(tmp_path, result):

@@ -32,9 +32,9 @@ def test_command_rebuilds_experiment(spec, tmp_path):
     assert words[3:] == (["--data", data] if data else [])
 
 
-def test_stored_text_cannot_add_commands(tmp_path, refused):
+def test_stored_text_cannot_add_commands(tmp_path, error_line):
     settings = {"experiment": "mixml", "paper": "p", "command": "a; b", "data": "c; d", "n": "';e"}
     words = get_words(tmp_path, to_toml(settings))
     assert words == ["asgrad", "paper", 'mixml:n="\';e"', "--data", "c; d"]
     option = to_toml({**settings, "experiment": "--overwrite"})
-    assert "is not the name of an experiment" in refused(lambda: get_words(tmp_path, option))
+    assert "is not the name of an experiment" in error_line(lambda: get_words(tmp_path, option))

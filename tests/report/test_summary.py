@@ -9,7 +9,7 @@ import pytest
 
 from asgrad.report.page.paper import PaperResults
 from asgrad.report.page.sections.summary import summarize_scenario, summarize_training
-from made_up import NAN, NEVER, comparison, line
+from support.fake_results import NAN, NEVER, comparison, line
 
 
 def summary_of(*lines, values=None, **changes) -> str:
@@ -121,9 +121,11 @@ def test_paper_summary_counts_reproduced_claims(verdicts, together, tmp_path):
 
 
 @pytest.mark.parametrize("left", [0, 40, 55])
-def test_truncated_verdicts_are_rejected(left, tmp_path, refused):
+def test_truncated_verdicts_are_rejected(left, tmp_path, error_line):
     """Truncated before the header, within a row and within a quoted cell."""
     (tmp_path / "settings.toml").write_text('experiment = "e"\npaper = "p"\ncommand = "c"\n')
     contents = 'claim,verdict,measured,rule\nfaster,holds,"by time 2, by step 1",above 1\n'
     (tmp_path / "verdicts.csv").write_text(contents[:left])
-    assert "is damaged: settings.toml or verdicts.csv" in refused(lambda: PaperResults.of(tmp_path))
+    assert "is damaged: settings.toml or verdicts.csv" in error_line(
+        lambda: PaperResults.of(tmp_path)
+    )

@@ -9,15 +9,15 @@ import pytest
 from rich.console import Console
 
 import asgrad as ag
-import made_up
 from asgrad.report import print_comparison, table_html, table_text
 from asgrad.report.table import table_remarks
-from made_up import NAN, NEVER, line
+from support import fake_results
+from support.fake_results import NAN, NEVER, line
 
 
 def comparison(*args, **changes):
     """Return a fake comparison without stored problem settings."""
-    result = made_up.comparison(*args, **changes)
+    result = fake_results.comparison(*args, **changes)
     result.origin = {}
     return result
 

@@ -174,8 +174,8 @@ def test_rule_is_frozen_and_has_reference(rule):
     "rule", [Koloskova(), Mishchenko("convex"), Mishchenko("heterogeneous")], ids=lambda r: r.label
 )
 @pytest.mark.parametrize("smoothness", [math.nan, math.inf, 0.0, -1.0])
-def test_requires_known_smoothness(refused, rule, smoothness):
-    text = refused(
+def test_requires_known_smoothness(error_line, rule, smoothness):
+    text = error_line(
         lambda: rule.parameters({"smoothness": smoothness, "concurrency": 1, "n_workers": 1})
     )
     assert text.startswith(f"{type(rule).__name__}: ")
@@ -220,12 +220,12 @@ def test_requires_known_smoothness(refused, rule, smoothness):
         ),
     ],
 )
-def test_rejects_invalid_parameters(refused, make, text):
-    assert refused(make) == text
+def test_rejects_invalid_parameters(error_line, make, text):
+    assert error_line(make) == text
 
 
-def test_requires_strong_convexity(refused):
-    text = refused(lambda: Mishchenko("strongly-convex"))
+def test_requires_strong_convexity(error_line):
+    text = error_line(lambda: Mishchenko("strongly-convex"))
     assert text.startswith("Mishchenko: ")
     assert "strong_convexity=" in text
 
@@ -240,11 +240,11 @@ def test_requires_strong_convexity(refused):
         (lambda: Mishchenko("strongly_convex"), "'strongly-convex'"),
     ],
 )
-def test_misspelled_choice_gets_suggestion(refused, make, guess):
-    assert f"Did you mean {guess}?" in refused(make, UnknownNameError)
+def test_misspelled_choice_gets_suggestion(error_line, make, guess):
+    assert f"Did you mean {guess}?" in error_line(make, UnknownNameError)
 
 
 @pytest.mark.parametrize("wrong", [None, 3])
-def test_rejects_non_string_choice(refused, wrong):
-    assert "stale" in refused(lambda: Koloskova(stale=wrong))
-    assert "setting" in refused(lambda: Mishchenko(wrong))
+def test_rejects_non_string_choice(error_line, wrong):
+    assert "stale" in error_line(lambda: Koloskova(stale=wrong))
+    assert "setting" in error_line(lambda: Mishchenko(wrong))

@@ -110,7 +110,7 @@ def test_random_assignment_on_non_iid_data(summary):
         assert bound.conditions[0].left == pytest.approx(0.02 + 4e-4 * 9)
 
 
-def test_mishchenko_on_convex_f(summary, refused):
+def test_mishchenko_on_convex_f(summary, error_line):
     """L = 2, σ² = 9, R_0 = 5, T = 600, n = τ_C = 4; γ = 1/100, so that 4Lγτ_C = 0.32."""
     known = ALIKE.replace(distance=5, strong_convexity=0.5)
     rule = stepsizes.Mishchenko("convex")
@@ -133,7 +133,7 @@ def test_mishchenko_on_convex_f(summary, refused):
     calm = rule.theory_stepsize(known.replace(variance=0), 600, summary)
     assert float(calm) == pytest.approx(1 / (2 * 19))
     assert not rule.rate(known.replace(strong_convexity=0.4), 600, summary, 0.01).holds
-    text = refused(lambda: rule.rates(known, 600, summary, bounds=GRADIENT))
+    text = error_line(lambda: rule.rates(known, 600, summary, bounds=GRADIENT))
     assert text == "Mishchenko: none of its theorems bounds mean ‖∇f(x_t)‖²."
 
 
@@ -232,26 +232,26 @@ def test_tightest_theorem_is_chosen(summary):
     assert "Table 1" in str(stepsize)
 
 
-def test_every_method_has_a_theorem(summary, refused):
+def test_every_method_has_a_theorem(summary, error_line):
     calm = ALIKE.replace(variance=0)
     for name, cls in catalogue(methods).items():
         method, run = cls(), summary
         if name == "mindflayer":  # these need a full trace
-            text = refused(lambda: methods.MindFlayer().rate(calm, 600, summary))
+            text = error_line(lambda: methods.MindFlayer().rate(calm, 600, summary))
             assert "got a Summary; pass the trace" in text
             run = ag.simulate(method, "linear", n_workers=4, steps=10)
         assert method.rate(calm, 600, run).holds, name
         assert 0 < float(method.theory_stepsize(calm, 600, run)) <= 0.5
 
 
-def test_method_without_theorem_raises(summary, refused):
+def test_method_without_theorem_raises(summary, error_line):
     class Mine(methods.Pure):
         theorems = ()
 
-    assert "no theorem is available" in refused(lambda: Mine().rate(ALIKE, 600, summary))
+    assert "no theorem is available" in error_line(lambda: Mine().rate(ALIKE, 600, summary))
 
 
-def test_mindflayer_rate_uses_step_weights(refused):
+def test_mindflayer_rate_uses_step_weights(error_line):
     """Workers of 1 and 2 s, both allotted 1.5 s, B = 4, p_i = ½: gradients at 1, 2 and 3 s.
 
     Each weighs 1/(4/2), a step 3/2: γ <= 1/(3/2 · 2), and with γ = 1/10, T = 600 the bound is
@@ -265,13 +265,13 @@ def test_mindflayer_rate_uses_step_weights(refused):
         1 / 3
     )
     never = ag.simulate(method, "fixed:scale=9", n_workers=2, until_time=9)
-    assert "in time" in refused(lambda: method.rate(ALIKE, 600, never))
+    assert "in time" in error_line(lambda: method.rate(ALIKE, 600, never))
 
 
-def test_missing_constant_error_has_hint(summary, refused):
-    text = refused(lambda: methods.Sync().rate(Constants(smoothness=1), 10, summary))
+def test_missing_constant_error_has_hint(summary, error_line):
+    text = error_line(lambda: methods.Sync().rate(Constants(smoothness=1), 10, summary))
     assert "constants.replace(" in text
-    assert "estimate_constants" in refused(lambda: methods.Sync().rate(None, 10, summary))
+    assert "estimate_constants" in error_line(lambda: methods.Sync().rate(None, 10, summary))
 
 
 def test_user_defined_theorem(summary):

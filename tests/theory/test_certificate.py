@@ -216,12 +216,12 @@ def test_local_steps_report_consistency(part):
     ("recipe", "workers"),
     [("pure", ag.Virtual("linear")), ("pure", ag.SharedMemory(scheme="locked")), ("d-psgd", None)],
 )
-def test_run_from_other_x0_is_rejected(recipe, workers, refused, tmp_path):
+def test_run_from_other_x0_is_rejected(recipe, workers, error_line, tmp_path):
     problem, x0 = ag.problems.Tridiagonal(5, n_workers=2), np.full(5, 3.0)
     ag.train(problem, recipe, 0.1, workers=workers, steps=20, x0=x0).trace.save(tmp_path / "t")
     trace = ag.Trace.load(tmp_path / "t")
     for measure in (theory.consistency, theory.certify, partial(theory.variation, period=2)):
-        text = refused(lambda measure=measure: measure(trace, problem, 0.1))
+        text = error_line(lambda measure=measure: measure(trace, problem, 0.1))
         assert "started from a different x0" in text
     measured = theory.consistency(trace, ag.problems.Tridiagonal(5, n_workers=2, x0=x0), 0.1)
     assert measured.gradient == pytest.approx(np.hypot(1.0, 0.75))  # ∇f(x0) = (1, 0, 0, 0, 3/4)
@@ -280,16 +280,16 @@ def test_violated_bound_is_detected():
     assert str(certificate).count("below the measured value although all conditions hold") == 2
 
 
-def test_inapplicable_theorems_are_listed(refused):
+def test_inapplicable_theorems_are_listed(error_line):
     problem = ag.problems.Tridiagonal(5, n_workers=2)
 
     def certified(recipe, **options):
         trace = ag.simulate(recipe, "linear", n_workers=2, steps=20)
         return theory.certify(trace, problem, 0.01, **options)
 
-    assert "adam" in refused(lambda: certified("pure+adam"))
-    assert "weight_decay" in refused(lambda: certified("pure+heavy-ball:weight_decay=0.1"))
-    assert "heavy-ball" in refused(lambda: certified("local-sgd+heavy-ball"))
+    assert "adam" in error_line(lambda: certified("pure+adam"))
+    assert "weight_decay" in error_line(lambda: certified("pure+heavy-ball:weight_decay=0.1"))
+    assert "heavy-ball" in error_line(lambda: certified("local-sgd+heavy-ball"))
     assert "Theorem 1 and 2" in certified("pure+koloskova").left_out[0]
     assert "one gradient per job" in certified("local-sgd").left_out[-1]
     assert "constant stepsize" in certified("local-sgd+mishchenko").left_out[0]
@@ -313,11 +313,11 @@ def test_inapplicable_theorems_are_listed(refused):
         ("d-psgd", "linear+away:workers=1,begins=5,ends=60", "no outages"),
     ],
 )
-def test_summary_gives_no_stronger_bound_than_certificate(refused, recipe, times, said):
+def test_summary_gives_no_stronger_bound_than_certificate(error_line, recipe, times, said):
     problem = ag.problems.Quadratic([1.0, 0.3], n_workers=4)
     run = ag.simulate(recipe, times, n_workers=4, steps=50)
     known = theory.estimate_constants(problem)
-    assert said in refused(lambda: theoretical_bounds(recipe, known, 50, run.summary, 0.01))
+    assert said in error_line(lambda: theoretical_bounds(recipe, known, 50, run.summary, 0.01))
     known_from_trace = recipe == "ace"
     assert any(r.holds for r in theory.certify(run, problem, 0.01).rates) == known_from_trace
 
@@ -346,7 +346,7 @@ def test_given_constants_are_used_for_user_problem():
     assert [text for text in certificate.left_out if "Theorem 1: Own: this operation needs" in text]
 
 
-def test_missing_gradient_evaluation_is_rejected_early(refused):
+def test_missing_gradient_evaluation_is_rejected_early(error_line):
     """Estimating the constants of a PyTorch module can take minutes."""
 
     class Unseen(ag.Problem):
@@ -358,17 +358,17 @@ def test_missing_gradient_evaluation_is_rejected_early(refused):
         loss = full_gradient = gradient
 
     trace = ag.simulate("pure", "linear", n_workers=2, steps=3)
-    assert "gradient_norm=True" in refused(lambda: theory.certify(trace, Unseen(), 0.1))
-    assert "gradient_norm=True" in refused(lambda: theory.variation(trace, Unseen(), 0.1, 1))
+    assert "gradient_norm=True" in error_line(lambda: theory.certify(trace, Unseen(), 0.1))
+    assert "gradient_norm=True" in error_line(lambda: theory.variation(trace, Unseen(), 0.1, 1))
 
 
 @pytest.mark.parametrize("work", ["", "+accumulation:n=2"])
-def test_run_with_zero_total_weight_is_rejected(refused, work):
+def test_run_with_zero_total_weight_is_rejected(error_line, work):
     """No gradient arrives in time, but the server steps after two attempts."""
     trace = ag.simulate(
         f"mindflayer:allotted=1,trials=2{work}", "fixed:scale=2", n_workers=2, steps=1
     )
     problem = ag.problems.Tridiagonal(4, n_workers=2)
-    assert "gave zero weight to the gradients" in refused(
+    assert "gave zero weight to the gradients" in error_line(
         lambda: ag.theory.certify(trace, problem, 0.05)
     )

@@ -8,7 +8,7 @@ import pytest
 import asgrad as ag
 from asgrad import theory
 from asgrad.kernels.random import Purpose, stream_key
-from counting import counted
+from support.counting_problem import counted
 
 PROBLEM = ag.problems.Quadratic(np.linspace(0.2, 1.0, 6), n_workers=3, x0="normal", seed=4)
 
@@ -357,11 +357,11 @@ def test_schedule_variation_scales_the_bound():
     assert longest("+cosine:200,warm_up=20") == pytest.approx(1.95 * longest(""), rel=1e-6)
 
 
-def test_empty_or_diverged_run_is_rejected(refused):
+def test_empty_or_diverged_run_is_rejected(error_line):
     none = ag.train(PROBLEM, "pure", 0.1, workers=ag.Virtual("linear"), until_time=1e-9).trace
-    assert "at least one step, got 0" in refused(lambda: theory.consistency(none, PROBLEM, 0.1))
+    assert "at least one step, got 0" in error_line(lambda: theory.consistency(none, PROBLEM, 0.1))
     trace = ag.simulate("pure", "linear", n_workers=3, steps=300)
-    assert "diverged" in refused(lambda: theory.consistency(trace, PROBLEM, 1e6))
+    assert "diverged" in error_line(lambda: theory.consistency(trace, PROBLEM, 1e6))
 
 
 def test_compressed_run_has_certificate():
@@ -472,12 +472,12 @@ def test_no_bound_for_lost_writes_or_sampled_averaging():
 
 
 @pytest.mark.parametrize("scheme", ["atomic", "locked", "downpour"])
-def test_diverged_threads_are_rejected(scheme, refused):
+def test_diverged_threads_are_rejected(scheme, error_line):
     """Also if the only measured views precede the divergence."""
     problem = ag.problems.Tridiagonal(8, n_workers=2)
     run = ag.train(problem, "pure", 99.0, workers=ag.SharedMemory(scheme=scheme), steps=3000)
     assert run.status == "diverged"
-    text = refused(lambda: theory.consistency(run.trace, problem, 99.0))
+    text = error_line(lambda: theory.consistency(run.trace, problem, 99.0))
     assert text == "consistency: the run diverged; use a smaller stepsize."
 
 
@@ -542,7 +542,7 @@ def test_inconsistent_reads_have_certificate():
     assert "the run cannot be replayed" in str(certificate)
 
 
-def test_no_guarantee_with_lost_writes(refused):
+def test_no_guarantee_with_lost_writes(error_line):
     problem = ag.problems.Softmax("digits", n_workers=2, batch=4)
     run = ag.train(problem, "pure", 0.01, workers=ag.SharedMemory(scheme="hogwild"), steps=500)
     certificate = theory.certify(run.trace, problem, 0.01)
@@ -553,7 +553,7 @@ def test_no_guarantee_with_lost_writes(refused):
     assert not theory.certify(blocks.trace, problem, 0.01).rates
     nothing = run.trace.jobs._replace(view_distance=np.full(run.trace.n_jobs, np.nan))
     tables = run.trace.tables._replace(jobs=nothing)
-    assert "measure_every" in refused(
+    assert "measure_every" in error_line(
         lambda: theory.consistency(ag.Trace.of(tables, run.trace.header), problem, 0.01)
     )
 

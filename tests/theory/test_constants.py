@@ -44,7 +44,7 @@ def test_quadratic_constants_are_exact(problem):
     assert constants.source("variance").error == 0
 
 
-def test_unbounded_quadratic_is_reported(refused):
+def test_unbounded_quadratic_is_reported(error_line):
     flat = ag.problems.Quadratic([0, 1], n_workers=2)
     constants = flat.known_constants()
     assert "f_star" not in constants
@@ -131,15 +131,15 @@ def test_curvature_of_user_problem():
     assert constants.f_star == pytest.approx(-3)
 
 
-def test_constants_can_be_overridden(refused):
+def test_constants_can_be_overridden(error_line):
     known = Constants(smoothness=2).replace(variance=3)
     assert known.source("variance").how == "given"
     assert "not known" in str(known)
     assert "replace(f_star=...)" in str(known)
     assert repr(known) == "Constants(smoothness=2, variance=3)"
-    assert "smoothness" in refused(lambda: known.replace(smoothnes=1))
-    assert ">= 0" in refused(lambda: known.replace(variance=-1))
-    assert "points must not be empty" in refused(lambda: estimate_constants(Wave(), []))
+    assert "smoothness" in error_line(lambda: known.replace(smoothnes=1))
+    assert ">= 0" in error_line(lambda: known.replace(variance=-1))
+    assert "points must not be empty" in error_line(lambda: estimate_constants(Wave(), []))
 
 
 def test_estimation_without_local_gradients():
@@ -152,9 +152,9 @@ def test_estimation_without_local_gradients():
     assert "local_gradient" in str(constants)
 
 
-def test_minimum_above_initial_loss_is_rejected(refused):
+def test_minimum_above_initial_loss_is_rejected(error_line):
     """It would give negative bounds, which every run violates."""
-    assert "must be at most f_start" in refused(lambda: Constants(f_start=0.7, f_star=5.0))
+    assert "must be at most f_start" in error_line(lambda: Constants(f_start=0.7, f_star=5.0))
 
 
 def test_table_shows_known_and_unknown_values():

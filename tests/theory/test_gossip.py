@@ -12,13 +12,13 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-import twins
 from asgrad import theory
 from asgrad.gossip import ad_psgd
 from asgrad.recipes import parse_recipe
 from asgrad.theorems import Delays
 from asgrad.theory import Constants
 from asgrad.theory.certify import theoretical_stepsize
+from support import gossip_reference
 
 # L, σ², ζ², F0 = 2, 4, 25, 3.
 CONSTANTS = Constants(smoothness=2, variance=4, heterogeneity=25, f_start=5, f_star=2)
@@ -57,13 +57,13 @@ def test_consensus_coefficients_match_hand_calculation(method, numbers):
 @pytest.mark.parametrize(
     ("method", "twin"),
     [
-        (ag.gossip.DSGT(), twins.dsgt),
-        (ag.gossip.DSGT(atc=True), twins.dsgt_atc),
-        (ag.gossip.D2(), twins.d2),
-        (ag.gossip.DeTAG(rounds=1, acceleration=0), twins.detag(1, 0.0)),
+        (ag.gossip.DSGT(), gossip_reference.dsgt),
+        (ag.gossip.DSGT(atc=True), gossip_reference.dsgt_atc),
+        (ag.gossip.D2(), gossip_reference.d2),
+        (ag.gossip.DeTAG(rounds=1, acceleration=0), gossip_reference.detag(1, 0.0)),
         (
             ag.gossip.DeTAG(rounds=3, acceleration=0.05, gossiped=False),
-            twins.detag(3, 0.05, gossiped=False),
+            gossip_reference.detag(3, 0.05, gossiped=False),
         ),
     ],
     ids=lambda each: getattr(each, "label", ""),
@@ -75,7 +75,7 @@ def test_consensus_coefficients_match_impulse_response(method, twin, mu):
     """
     w = 0.5 * np.array([[1 + mu, 1 - mu], [1 - mu, 1 + mu]])
     symbols = replace(method, graph=w).symbols(2)
-    if twin is twins.d2 and mu < -1 / 3:
+    if twin is gossip_reference.d2 and mu < -1 / 3:
         assert symbols["A"] == np.inf
         return
     once = np.array([[1.0], [0.0]])
@@ -153,7 +153,9 @@ def test_local_gossip_impulse_response(mu, every):
     n_steps, once = 40 * every, np.array([[1.0], [0.0]])
 
     def answer(step: int) -> np.ndarray:
-        run = twins.local(every)(w, np.zeros((2, 1)), lambda x, k: once * (k == step), 1.0, n_steps)
+        run = gossip_reference.local(every)(
+            w, np.zeros((2, 1)), lambda x, k: once * (k == step), 1.0, n_steps
+        )
         return np.diff(run, axis=1).ravel()[:-1]
 
     answers = np.stack([answer(step) for step in range(n_steps)], axis=1)
@@ -194,7 +196,9 @@ def test_choco_bound_holds_for_any_compression(error):
         assert rate.holds
         signs = rng.choice([[1, 1], [-1, -1], [1, -1]])
         turns = cycle(np.repeat(signs, n))
-        reference = twins.choco(share, lambda v, turns=turns: (1 - error * next(turns)) * v)
+        reference = gossip_reference.choco(
+            share, lambda v, turns=turns: (1 - error * next(turns)) * v
+        )
         start = np.full((n, 1), x0)
         models = reference(w, start, lambda x, k, apart=apart: np.sin(x) + apart, stepsize, steps)
         assert np.square(np.sin(np.mean(models[:-1], axis=1))).mean() <= float(rate)
@@ -233,13 +237,13 @@ def test_theorem_covers_prefix_of_slowly_mixing_run(monkeypatch):
     assert ag.gossip.ADPSGD("path").symbols_of_run(trace)["T_0"] == 10
 
 
-def test_pairwise_coefficients_ignore_absent_workers(refused):
+def test_pairwise_coefficients_ignore_absent_workers(error_line):
     trace = ag.simulate("ad-psgd", "linear", n_workers=3, steps=10)
     wrong = replace(trace, jobs=trace.jobs._replace(worker=trace.jobs.worker - 1))
-    assert "worker must lie in" in refused(lambda: ag.gossip.ADPSGD().symbols_of_run(wrong))
+    assert "worker must lie in" in error_line(lambda: ag.gossip.ADPSGD().symbols_of_run(wrong))
 
 
-def test_ad_psgd_rate(refused):
+def test_ad_psgd_rate(error_line):
     """Two workers in turns, both of whose gradients were taken at x_0: c is 0, then −½.
 
     A² = ½ · ½, N = ⅛. γ = ½: Lγ = 1, ½ + 2/4 ≤ 1; T = n = 2.
@@ -253,7 +257,7 @@ def test_ad_psgd_rate(refused):
     assert rate.holds
     assert not method.rate(CONSTANTS, 2, trace, 0.51).holds
     assert not method.rate(CONSTANTS, 3, trace, 0.5).holds  # the run has no third step
-    assert "got a Summary; pass the trace" in refused(
+    assert "got a Summary; pass the trace" in error_line(
         lambda: method.rate(CONSTANTS, 2, trace.summary)
     )
 

@@ -46,16 +46,16 @@ def test_slow_workers_are_unused_without_noise():
     assert theory.time_lower_bound([1, np.inf], quiet, 0.5, same_data=False).value == np.inf
 
 
-def test_missing_constant_is_named(refused):
+def test_missing_constant_is_named(error_line):
     known = Constants(smoothness=1, variance=0)
-    text = refused(lambda: theory.time_lower_bound([1], known, 0.1))
+    text = error_line(lambda: theory.time_lower_bound([1], known, 0.1))
     assert "f(x_0) (f_start) and f* (f_star)" in text
     assert "constants.replace(f_start=..., f_star=...)" in text
-    assert "distance" in refused(
+    assert "distance" in error_line(
         lambda: theory.time_lower_bound([1], known, 0.1, curvature="convex")
     )
-    assert "mean_times" in refused(lambda: theory.time_lower_bound([0, 1], CONSTANTS, 0.1))
-    assert "convex" in refused(
+    assert "mean_times" in error_line(lambda: theory.time_lower_bound([0, 1], CONSTANTS, 0.1))
+    assert "convex" in error_line(
         lambda: theory.time_lower_bound([1], CONSTANTS, 0.1, curvature="conves")
     )
 
@@ -114,9 +114,9 @@ def test_batch_time_is_infinite_at_zero_speed():
     assert_allclose(ends, [3, np.inf, np.inf])
 
 
-def test_invalid_speeds_are_rejected(refused):
-    assert "start at 0" in refused(lambda: theory.gathering_times([1], [[1]], 1, 1))
-    assert "(n_workers, 2)" in refused(lambda: theory.gathering_times([0, 1], [[1]], 1, 1))
+def test_invalid_speeds_are_rejected(error_line):
+    assert "start at 0" in error_line(lambda: theory.gathering_times([1], [[1]], 1, 1))
+    assert "(n_workers, 2)" in error_line(lambda: theory.gathering_times([0, 1], [[1]], 1, 1))
 
 
 def test_mean_times_match_distribution():

@@ -59,20 +59,20 @@ def test_accelerated_gossip_and_parameter_server():
     assert mixing_time(ag.simulate("pure", "fixed", n_workers=8, steps=50)) == 8
 
 
-def test_partial_consensus_steps(refused):
+def test_partial_consensus_steps(error_line):
     """CHOCO maps X to X + δ (W − I) X; with compression t_mix is undefined."""
     part = 0.7 * np.eye(8) + 0.3 * ring(8)
     expected = next(t for t in range(1, 99) if far(np.linalg.matrix_power(part, t)) <= 0.5)
     trace = ag.simulate("choco:share=0.3", "fixed", n_workers=8, steps=60)
     assert mixing_time(trace) == expected
     codes = ag.simulate("choco:share=0.3+top-k", "fixed", n_workers=8, steps=60)
-    assert "must exchange uncompressed models" in refused(lambda: mixing_time(codes))
+    assert "must exchange uncompressed models" in error_line(lambda: mixing_time(codes))
 
 
-def test_unmixed_run_has_infinite_mixing_time(refused):
+def test_unmixed_run_has_infinite_mixing_time(error_line):
     short = ag.simulate("d-psgd:ring", "fixed", n_workers=16, steps=2)
     assert mixing_time(short) == np.inf
-    assert "trace" in refused(lambda: mixing_time("trace"))
+    assert "trace" in error_line(lambda: mixing_time("trace"))
     problem = ag.problems.Quadratic([1.0], n_workers=16, x0="normal")
     pairs = ag.simulate("ad-psgd:ring", "fixed", n_workers=16, steps=3)
     assert "no bound: t_mix" in str(ag.theory.consistency(pairs, problem, 0.1))

@@ -49,16 +49,16 @@ def test_upper_bounds(method, graph):
     assert [term.value for term in bound.terms] == pytest.approx([48, graph])
 
 
-def test_bound_withdrawn_by_errata_is_rejected(refused):
+def test_bound_withdrawn_by_errata_is_rejected(error_line):
     """The gossip bound holds only for λ = cos(π/n); the error names the alternative."""
     ring = ag.graphs.Network.of("ring", 4)
-    text = refused(lambda: theory.rounds_lower_bound(ring, CONSTANTS, 0.5, protocol="gossip"))
+    text = error_line(lambda: theory.rounds_lower_bound(ring, CONSTANTS, 0.5, protocol="gossip"))
     assert "cos(π/n) = 0.7071" in text
     assert "got 0.3333; use protocol='synchronous'" in text
-    assert "gossip" in refused(
+    assert "gossip" in error_line(
         lambda: theory.rounds_lower_bound(ring, CONSTANTS, 0.5, protocol="gossips")
     )
-    assert "ζ² (heterogeneity)" in refused(
+    assert "ζ² (heterogeneity)" in error_line(
         lambda: theory.rounds_upper_bound("d2", ring, Constants(1, 1, f_start=1, f_star=0), 0.5)
     )
 

@@ -89,15 +89,15 @@ def test_assignment_sequence(problem):
     assert actual.delay_variance == 0
 
 
-def test_unsupported_runs_are_rejected(problem, refused):
+def test_unsupported_runs_are_rejected(problem, error_line):
     waiting = ag.simulate("pure:wait=2", "linear", n_workers=4, steps=9)
-    assert "one gradient" in refused(lambda: variation(waiting, problem, STEPSIZE, 4))
+    assert "one gradient" in error_line(lambda: variation(waiting, problem, STEPSIZE, 4))
     trace = ag.simulate("pure", "linear", n_workers=4, steps=9)
     one = ag.SharedMemory(scheme="leashed")  # no job is assigned after the last step
     alone = ag.problems.Tridiagonal(5, n_workers=1)
     run = ag.train(alone, "pure", STEPSIZE, workers=one, steps=1, evaluate_every=None)
-    text = refused(lambda: variation(run.trace, alone, STEPSIZE, 4, assigned=True))
+    text = error_line(lambda: variation(run.trace, alone, STEPSIZE, 4, assigned=True))
     assert "must assign a job after its first step" in text
     assert any(text in why for why in ag.theory.certify(run.trace, alone, STEPSIZE).left_out)
     problem = ag.problems.Tridiagonal(5, n_workers=4)
-    assert "diverged" in refused(lambda: variation(trace, problem, 1e9, 4))
+    assert "diverged" in error_line(lambda: variation(trace, problem, 1e9, 4))

@@ -89,9 +89,9 @@ def test_shaped_samples_match_distribution(name, shape):
 
 @pytest.mark.parametrize("name", SHAPED)
 @pytest.mark.parametrize("shape", [0.0, -1.0, math.nan, math.inf, "x"])
-def test_shape_must_be_positive(refused, name, shape):
+def test_shape_must_be_positive(error_line, name, shape):
     times, _ = SHAPED[name]
-    assert f"{times.__name__}: {times.shape_name} must be" in refused(lambda: times(1.0, shape))
+    assert f"{times.__name__}: {times.shape_name} must be" in error_line(lambda: times(1.0, shape))
 
 
 @pytest.mark.parametrize("sigma", [0.1, 2.5])
@@ -220,7 +220,7 @@ FIELDS = [
 @pytest.mark.parametrize(
     ("cls", "name"), FIELDS, ids=[f"{cls.__name__}-{name}" for cls, name in FIELDS]
 )
-def test_invalid_parameter_is_rejected(cls, name, refused):
+def test_invalid_parameter_is_rejected(cls, name, error_line):
     for value in (float("nan"), "pork", [], object(), -7, [[1.0]], [math.nan] * 3):
 
         def begin(value=value):
@@ -228,12 +228,12 @@ def test_invalid_parameter_is_rejected(cls, name, refused):
             times = instance if isinstance(instance, AnyTimes) else Conditions(Fixed(), (instance,))
             return times.begin(3, 0)
 
-        assert refused(begin).startswith(f"{cls.__name__}: ")
+        assert error_line(begin).startswith(f"{cls.__name__}: ")
 
 
-def test_invalid_conditions_are_rejected(refused):
+def test_invalid_conditions_are_rejected(error_line):
     for value in (None, Outages(), "outages", (Fixed(),)):
-        assert refused(lambda s=value: Conditions(Fixed(), s)).startswith("Conditions: ")
+        assert error_line(lambda s=value: Conditions(Fixed(), s)).startswith("Conditions: ")
 
 
 @pytest.mark.parametrize("seconds", [1e6, 1e25])

@@ -118,10 +118,10 @@ def test_spec_string_roundtrip(written, monkeypatch, tmp_path):
         (b"PAR1 and so on", "PATH is not a valid Parquet file"),
     ],
 )
-def test_invalid_table_is_rejected(refused, written, text, message):
+def test_invalid_table_is_rejected(error_line, written, text, message):
     path = written(text)
     times = FromTable(path)
-    assert message.replace("PATH", path) in refused(
+    assert message.replace("PATH", path) in error_line(
         lambda: ag.simulate("pure", times, n_workers=3, steps=1)
     )
 
@@ -133,28 +133,28 @@ def test_invalid_table_is_rejected(refused, written, text, message):
         (pa.array([0, None]), "row 1: the worker is missing"),
     ],
 )
-def test_invalid_parquet_is_rejected(refused, tmp_path, column, message):
+def test_invalid_parquet_is_rejected(error_line, tmp_path, column, message):
     path = tmp_path / "times"
     parquet.write_table(pa.table({"seconds": [3.0, 1.0], "worker": column}), path)
-    assert message in refused(FromTable(str(path)).measured)
+    assert message in error_line(FromTable(str(path)).measured)
     parquet.write_table(pa.table({"seconds": ["1", "slow"], "worker": [0, 0]}), path)
     expected = f"{path}, row 1: seconds must be a number >= 0, got 'slow'."
-    assert expected in refused(FromTable(str(path)).measured)
+    assert expected in error_line(FromTable(str(path)).measured)
 
 
-def test_unreadable_file_is_rejected(refused, tmp_path):
-    assert "path must name a file" in refused(FromTable().measured)
-    assert "No such file" in refused(FromTable(str(tmp_path / "none.csv")).measured)
-    assert "Is a directory" in refused(FromTable(str(tmp_path)).measured)
+def test_unreadable_file_is_rejected(error_line, tmp_path):
+    assert "path must name a file" in error_line(FromTable().measured)
+    assert "No such file" in error_line(FromTable(str(tmp_path / "none.csv")).measured)
+    assert "Is a directory" in error_line(FromTable(str(tmp_path)).measured)
 
 
 @pytest.mark.parametrize("kind", [ag.times.FromRun, FromTable])
 @pytest.mark.parametrize("path", ["n" * 5000, "a\0b", "~nobody-of-this-name/times"])
-def test_invalid_file_name_is_rejected(refused, kind, path):
-    assert path in refused(kind(path).measured)
+def test_invalid_file_name_is_rejected(error_line, kind, path):
+    assert path in error_line(kind(path).measured)
 
 
-def test_path_is_accepted_as_times(written, monkeypatch, refused):
+def test_path_is_accepted_as_times(written, monkeypatch, error_line):
     """A built-in name takes precedence over a file of that name."""
     path = written("worker,seconds\n0,1\n1,2\n")
     monkeypatch.chdir(Path(path).parent)
@@ -166,15 +166,15 @@ def test_path_is_accepted_as_times(written, monkeypatch, refused):
     assert [ends(spec) for spec in (path, Path(path), "times.csv", "linear")] == 4 * [[1, 2, 2]]
     ag.simulate("pure", "fixed:3", n_workers=2, steps=2).save("played")
     assert ends("played") == ends("played+outages:uptime=1e9") == [3, 3, 6]
-    assert "no recorded run or table at 'tmies.csv'" in refused(lambda: ends("tmies.csv"))
-    assert "got '1,2.5'. For constant seconds per worker, use fixed:1/2.5" in refused(
+    assert "no recorded run or table at 'tmies.csv'" in error_line(lambda: ends("tmies.csv"))
+    assert "got '1,2.5'. For constant seconds per worker, use fixed:1/2.5" in error_line(
         lambda: ends("1,2.5")
     )
 
 
-def test_semicolon_csv_lists_valid_columns(written, refused):
+def test_semicolon_csv_lists_valid_columns(written, error_line):
     path = written("Rechner;Dauer (s);Kern\r\nBüro;1,5;2,5\r\nLabor;0,25;1,5\r\n".encode("cp1252"))
-    message = refused(lambda: columns(path))
+    message = error_line(lambda: columns(path))
     assert "'worker'. Valid: Dauer (s), Kern, Rechner." in message
 
 

@@ -74,15 +74,17 @@ def test_compare_pairs_by_name(table):
         ),
     ],
 )
-def test_mismatch_is_rejected(table, refused, call):
+def test_mismatch_is_rejected(table, error_line, call):
     times = table("worker,seconds\neast,1\nmid,2\nbern,4\n")
-    message = refused(lambda: call(make_problem(OWNERS), times))
+    message = error_line(lambda: call(make_problem(OWNERS), times))
     assert "got the owners ['zürich'] and the workers ['bern']" in message
 
 
-def test_replay_rejects_another_order(table, refused):
+def test_replay_rejects_another_order(table, error_line):
     trace = ag.simulate("pure", table(), n_workers=3, steps=3)
-    assert "in the order ['east'," in refused(lambda: ag.replay(trace, make_problem(OWNERS), 0.1))
+    assert "in the order ['east'," in error_line(
+        lambda: ag.replay(trace, make_problem(OWNERS), 0.1)
+    )
 
 
 def test_numbered_workers_are_paired_by_position(table):

@@ -76,21 +76,21 @@ def test_equality_and_hash():
     ],
 )
 @pytest.mark.parametrize("times", [Fixed, Poisson, LogNormal])
-def test_invalid_scale_is_rejected(refused, times, scale, words):
-    text = refused(lambda: times(scale=scale).begin(4, 0))
+def test_invalid_scale_is_rejected(error_line, times, scale, words):
+    text = error_line(lambda: times(scale=scale).begin(4, 0))
     assert text.startswith(f"{times.__name__}: scale must ")
     assert all(word in text for word in words), text
 
 
-def test_only_fixed_times_may_be_infinite(refused):
+def test_only_fixed_times_may_be_infinite(error_line):
     assert Fixed(scale=(1, float("inf"))).begin(2, 0).scales.tolist() == [1, float("inf")]
-    text = refused(lambda: Poisson(scale=float("inf")).begin(4, 0))
+    text = error_line(lambda: Poisson(scale=float("inf")).begin(4, 0))
     assert text == "Poisson: scale must be finite and >= 0, got inf for worker 0."
 
 
 @pytest.mark.parametrize("scale", [None, {}, ["a", "b"], [[1, 2], [3, 4]], 1j])
-def test_non_numeric_scale_is_rejected(refused, scale):
-    text = refused(lambda: Uniform(scale=scale).begin(2, 0))
+def test_non_numeric_scale_is_rejected(error_line, scale):
+    text = error_line(lambda: Uniform(scale=scale).begin(2, 0))
     assert text.startswith("Uniform: scale must ")
 
 
@@ -102,8 +102,8 @@ def test_non_numeric_scale_is_rejected(refused, scale):
         (float("nan"), "LogNormal: sigma must be finite and > 0, got nan."),
     ],
 )
-def test_sigma_must_be_positive(refused, sigma, text):
-    assert refused(lambda: LogNormal(sigma=sigma)) == text
+def test_sigma_must_be_positive(error_line, sigma, text):
+    assert error_line(lambda: LogNormal(sigma=sigma)) == text
 
 
 @pytest.mark.parametrize(
@@ -154,13 +154,13 @@ def test_stragglers_do_not_modify_base_times():
         ),
     ],
 )
-def test_stragglers_out_of_range_are_rejected(refused, make, text):
-    assert refused(make) == text
+def test_stragglers_out_of_range_are_rejected(error_line, make, text):
+    assert error_line(make) == text
 
 
 @pytest.mark.parametrize("times", [3, None, "linear", Stragglers()])
-def test_stragglers_require_scaled_times(refused, times):
-    text = refused(lambda: Stragglers(times=times), ArgumentTypeError)
+def test_stragglers_require_scaled_times(error_line, times):
+    text = error_line(lambda: Stragglers(times=times), ArgumentTypeError)
     assert text.startswith("Stragglers: times must be worker times with a scale")
 
 

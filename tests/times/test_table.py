@@ -127,12 +127,12 @@ def test_unicode_forms_are_one_worker(read):
         ('{"worker": "a", "seconds": 1}\n', "is JSON, which is not supported"),
     ],
 )
-def test_ambiguous_table_is_rejected(read, refused, text, message):
-    assert message in refused(lambda: read(text))
+def test_ambiguous_table_is_rejected(read, error_line, text, message):
+    assert message in error_line(lambda: read(text))
 
 
-def test_unknown_unit_is_rejected(read, refused):
-    assert "unit must be ns, us, ms, s, min, h or days, got 'm'" in refused(
+def test_unknown_unit_is_rejected(read, error_line):
+    assert "unit must be ns, us, ms, s, min, h or days, got 'm'" in error_line(
         lambda: read("", unit="m")
     )
 
@@ -148,12 +148,12 @@ def test_parquet_temporal_columns(read):
         assert read({"n1": [0.25, 90], "n2": [1.5, None]}) == EXPECTED
 
 
-def test_limits_on_rows_and_workers(read, refused, monkeypatch):
+def test_limits_on_rows_and_workers(read, error_line, monkeypatch):
     columns = {"worker": [0, 1, 2], "seconds": [1, 1, 1]}
     monkeypatch.setattr(table, "MAX_WORKERS", 2)
-    assert "row 2: a table may have at most 2 workers" in refused(lambda: read(columns))
+    assert "row 2: a table may have at most 2 workers" in error_line(lambda: read(columns))
     monkeypatch.setattr(table, "MAX_LINES", 2)
-    assert "may have at most 2 rows" in refused(lambda: read(columns))
+    assert "may have at most 2 rows" in error_line(lambda: read(columns))
 
 
 @settings(max_examples=100, deadline=None, derandomize=True)

@@ -157,35 +157,35 @@ class Broken(Times):
     [(-1.0, "-1"), (-1e-300, "-1e-300"), (float("nan"), "nan"), (-float("inf"), "-inf")],
 )
 @pytest.mark.parametrize("record", [True, False])
-def test_invalid_duration_is_reported_when_reached(refused, bad, message, record):
+def test_invalid_duration_is_reported_when_reached(error_line, bad, message, record):
     def run(steps: int):
         return simulate(Pure(), Broken(bad), n_workers=3, steps=steps, record=record)
 
     run(4)  # the bad time belongs to a job that starts later
-    text = refused(lambda: run(20))
+    text = error_line(lambda: run(20))
     assert text.startswith("Broken: the duration of a job must be >= 0")
     assert f"got {message} for worker 1, draw 2." in text
 
 
 @pytest.mark.parametrize("bad", [None, "1", [1.0], np.ones(2), 1j])
-def test_non_numeric_duration_is_rejected(refused, bad):
-    text = refused(lambda: simulate(Pure(), Broken(bad), n_workers=3, steps=20))
+def test_non_numeric_duration_is_rejected(error_line, bad):
+    text = error_line(lambda: simulate(Pure(), Broken(bad), n_workers=3, steps=20))
     assert text.startswith("Broken: seconds of worker 1, draw 2 must be a number, got ")
 
 
-def test_wrong_signature_is_rejected(refused):
+def test_wrong_signature_is_rejected(error_line):
     class Short(Times):
         """Lacks the `start` parameter."""
 
         def seconds(self, worker, draw):
             return 1.0
 
-    text = refused(lambda: simulate(Pure(), Short(), n_workers=2, steps=3))
+    text = error_line(lambda: simulate(Pure(), Short(), n_workers=2, steps=3))
     expected = "Short: seconds must take the parameters (worker, draw, start), got (worker, draw)."
     assert text == expected
 
 
-def test_rng_is_passed_by_keyword(refused):
+def test_rng_is_passed_by_keyword(error_line):
 
     class Between(Times):
         """Takes `rng` in the position of `start`."""
@@ -199,7 +199,7 @@ def test_rng_is_passed_by_keyword(refused):
         def seconds(self, worker, draw, start, *, rng):
             return 1.0 + rng.random()
 
-    assert refused(lambda: simulate(Pure(), Between(), n_workers=2, steps=3)) == (
+    assert error_line(lambda: simulate(Pure(), Between(), n_workers=2, steps=3)) == (
         "Between: seconds must take the parameters (worker, draw, start, rng), got "
         "(worker, draw, rng, start)."
     )
@@ -240,7 +240,7 @@ def test_user_random_times_are_reproducible():
 @pytest.mark.parametrize("random_draw", [0, 2])
 @pytest.mark.parametrize("random_worker", [0, 2, 4])
 @pytest.mark.parametrize("name", ["random", "integers"])
-def test_unseeded_generator_is_rejected(refused, name, random_worker, random_draw):
+def test_unseeded_generator_is_rejected(error_line, name, random_worker, random_draw):
     class Unseeded(Times):
         """Draws from a generator that the run's seed does not control."""
 
@@ -250,7 +250,7 @@ def test_unseeded_generator_is_rejected(refused, name, random_worker, random_dra
             result = self.rng.random() if name == "random" else self.rng.integers(1, 7)
             return result if (worker, draw) == (random_worker, random_draw) else 1.0
 
-    text = refused(lambda: simulate(Pure(), Unseeded(), n_workers=5, steps=4))
+    text = error_line(lambda: simulate(Pure(), Unseeded(), n_workers=5, steps=4))
     arguments = f"worker={random_worker}, draw={random_draw}, start=0.0"
     assert text.startswith(
         f"Unseeded: seconds({arguments}) must return the same value on every call"
@@ -294,7 +294,7 @@ def test_invalid_duration_fails_training_job(bad):
         ({"kernel": lambda self, worker: 1.0}, "must take the parameters (scales, shape, key, "),
     ],
 )
-def test_scaled_times_subclass_requires_kernel(refused, changes, message):
+def test_scaled_times_subclass_requires_kernel(error_line, changes, message):
     own = type("Own", (ScaledTimes,), changes)()
-    text = refused(lambda: simulate(Pure(), own, n_workers=2, steps=3))
+    text = error_line(lambda: simulate(Pure(), own, n_workers=2, steps=3))
     assert text.startswith(f"Own: kernel {message}")

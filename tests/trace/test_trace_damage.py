@@ -36,11 +36,11 @@ def folder(trace: Trace, tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def damaged(refused: Callable, folder: Path) -> Callable[[], str]:
+def damaged(error_line: Callable, folder: Path) -> Callable[[], str]:
     """A function that loads the damaged trace and returns the error without the path."""
 
     def damaged() -> str:
-        text = refused(lambda: Trace.load(folder), TraceError)
+        text = error_line(lambda: Trace.load(folder), TraceError)
         assert str(folder) in text
         return text.replace(str(folder), "")
 
@@ -57,19 +57,19 @@ def first_job(trace: Trace, fate: JobStatus) -> int:
     return int(np.flatnonzero(trace.jobs.fate == fate)[0])
 
 
-def test_missing_folder(refused, tmp_path):
-    text = refused(lambda: Trace.load(tmp_path / "nowhere"), TraceError)
+def test_missing_folder(error_line, tmp_path):
+    text = error_line(lambda: Trace.load(tmp_path / "nowhere"), TraceError)
     assert text == f"no trace at {tmp_path / 'nowhere'}."
 
 
-def test_file_instead_of_folder(refused, tmp_path):
+def test_file_instead_of_folder(error_line, tmp_path):
     file = tmp_path / "trace.parquet"
     file.write_text("hello")
-    assert "not a trace" in refused(lambda: Trace.load(file), TraceError)
+    assert "not a trace" in error_line(lambda: Trace.load(file), TraceError)
 
 
-def test_unrelated_folder(refused, tmp_path):
-    assert "not a trace" in refused(lambda: Trace.load(tmp_path), TraceError)
+def test_unrelated_folder(error_line, tmp_path):
+    assert "not a trace" in error_line(lambda: Trace.load(tmp_path), TraceError)
 
 
 @pytest.mark.parametrize("name", TABLE_FILES)
@@ -204,7 +204,7 @@ def test_header_without_versions_loads(folder):
 
 
 @pytest.mark.parametrize("name", TABLE_FILES)
-def test_table_bit_flip_is_detected_or_harmless(refused, folder, trace, name):
+def test_table_bit_flip_is_detected_or_harmless(error_line, folder, trace, name):
     """All data pages have checksums; unused Parquet metadata does not."""
     file = folder / f"{name}.parquet"
     original = file.read_bytes()
@@ -500,7 +500,7 @@ TABLES = {
 
 
 @pytest.mark.parametrize("name", TABLES)
-def test_impossible_gradient_table_history(refused, tmp_path, name):
+def test_impossible_gradient_table_history(error_line, tmp_path, name):
     """A history that holding, weighting and clearing cannot produce would replay incorrectly."""
     from asgrad.trace import Contributions, Header, Jobs
 
@@ -516,11 +516,11 @@ def test_impossible_gradient_table_history(refused, tmp_path, name):
     header = Header("x", "y", 1, 0, 2.0, "steps")
     trace = Trace(jobs, Contributions(*columns), np.array([1.0, 2.0]), header)
     trace.save(tmp_path / "trace")
-    assert "contributions" in refused(lambda: Trace.load(tmp_path / "trace"), TraceError)
+    assert "contributions" in error_line(lambda: Trace.load(tmp_path / "trace"), TraceError)
 
 
-def test_folder_of_traces_suggests_one(tmp_path, refused):
+def test_folder_of_traces_suggests_one(tmp_path, error_line):
     for name in ("pure", "sync"):
         simulate(name, "fixed", n_workers=2, steps=3).save(tmp_path / "traces" / name)
-    text = refused(lambda: Trace.load(tmp_path))
+    text = error_line(lambda: Trace.load(tmp_path))
     assert text.endswith(f"it contains 2, so choose one, such as {tmp_path / 'traces' / 'pure'}.")

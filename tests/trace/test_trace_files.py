@@ -163,8 +163,8 @@ def test_tilde_expands_to_home(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("path", ["n" * 400, "a\0b", "~nobody-of-this-name/trace", "", "\ud800"])
-def test_load_rejects_invalid_path(refused, path):
-    assert "trace" in refused(lambda: Trace.load(path), TraceError)
+def test_load_rejects_invalid_path(error_line, path):
+    assert "trace" in error_line(lambda: Trace.load(path), TraceError)
 
 
 def test_parent_folders_are_created(tmp_path):
@@ -207,11 +207,11 @@ def test_overwrite_with_loaded_trace(tmp_path):
     assert Trace.load(path).equals(loaded)
 
 
-def test_unrelated_folder_is_not_overwritten(refused, tmp_path):
+def test_unrelated_folder_is_not_overwritten(error_line, tmp_path):
     folder = tmp_path / "thesis"
     folder.mkdir()
     (folder / "chapter.txt").write_text("years of work")
-    text = refused(lambda: ringmaster().save(folder), TraceError)
+    text = error_line(lambda: ringmaster().save(folder), TraceError)
     assert str(folder) in text
     assert os.listdir(folder) == ["chapter.txt"]
     assert (folder / "chapter.txt").read_text() == "years of work"
@@ -227,20 +227,20 @@ def test_empty_folder_is_used(tmp_path):
     assert os.listdir(tmp_path) == ["empty"]
 
 
-def test_file_is_not_overwritten(refused, tmp_path):
+def test_file_is_not_overwritten(error_line, tmp_path):
     file = tmp_path / "notes"
     file.write_text("mine")
-    assert str(file) in refused(lambda: ringmaster().save(file), TraceError)
+    assert str(file) in error_line(lambda: ringmaster().save(file), TraceError)
     assert file.read_text() == "mine"
     assert os.listdir(tmp_path) == ["notes"]
 
 
-def test_symlink_target_is_not_overwritten(refused, tmp_path):
+def test_symlink_target_is_not_overwritten(error_line, tmp_path):
     folder = tmp_path / "thesis"
     folder.mkdir()
     (folder / "chapter.txt").write_text("years of work")
     (tmp_path / "link").symlink_to(folder)
-    refused(lambda: ringmaster().save(tmp_path / "link"), TraceError)
+    error_line(lambda: ringmaster().save(tmp_path / "link"), TraceError)
     assert os.listdir(folder) == ["chapter.txt"]
     assert set(os.listdir(tmp_path)) == {"thesis", "link"}
 
@@ -248,31 +248,31 @@ def test_symlink_target_is_not_overwritten(refused, tmp_path):
 @pytest.mark.parametrize(
     "below", ["file/trace", "file/deep/er/trace", "n" * 400, "a\0b"], ids=lambda name: name[:12]
 )
-def test_unwritable_target_is_rejected(refused, tmp_path, below):
+def test_unwritable_target_is_rejected(error_line, tmp_path, below):
     (tmp_path / "file").write_text("mine")
-    refused(lambda: ringmaster().save(str(tmp_path / below)), TraceError)
+    error_line(lambda: ringmaster().save(str(tmp_path / below)), TraceError)
     assert os.listdir(tmp_path) == ["file"]
     assert (tmp_path / "file").read_text() == "mine"
 
 
 @pytest.mark.parametrize("path", ["", ".", ".."])
-def test_path_without_name_is_rejected(refused, tmp_path, monkeypatch, path):
+def test_path_without_name_is_rejected(error_line, tmp_path, monkeypatch, path):
     home = tmp_path / "home"
     home.mkdir()
     monkeypatch.chdir(home)
-    refused(lambda: ringmaster().save(path), TraceError)
+    error_line(lambda: ringmaster().save(path), TraceError)
     assert os.listdir(home) == []
     assert os.listdir(tmp_path) == ["home"]
 
 
-def test_full_disk_keeps_previous_trace(refused, tmp_path, monkeypatch):
+def test_full_disk_keeps_previous_trace(error_line, tmp_path, monkeypatch):
     def full(descriptor: int) -> None:
         raise OSError(28, "No space left on device")
 
     trace, old = ringmaster(), simulate(Pure(), Linear(), n_workers=2, steps=3)
     path = old.save(tmp_path / "trace")
     monkeypatch.setattr(os, "fsync", full)
-    text = refused(lambda: trace.save(path), TraceError)
+    text = error_line(lambda: trace.save(path), TraceError)
     assert "No space left on device" in text
     assert os.listdir(tmp_path) == ["trace"]
     assert Trace.load(path).equals(old)

@@ -211,9 +211,9 @@ def test_read_only_and_noncontiguous_columns(trace):
 
 
 @pytest.mark.parametrize(("column", "value"), [("worker", 3), ("worker", -1), ("fate", 5)])
-def test_invalid_worker_or_status_is_rejected(refused, trace, column, value):
+def test_invalid_worker_or_status_is_rejected(error_line, trace, column, value):
     changed = getattr(trace.jobs, column).copy()
     changed[4] = value
     jobs = trace.jobs._replace(**{column: changed})
     other = Trace(jobs, trace.contributions, trace.step_times, trace.header)
-    assert "row 4" in refused(lambda: other.summary, TraceError)
+    assert "row 4" in error_line(lambda: other.summary, TraceError)

@@ -195,17 +195,17 @@ def test_only_newest_checkpoints_are_kept(tmp_path):
     assert [int(path.name[5:]) for path in list_checkpoints(tmp_path)] == [20, 25, 28]
 
 
-def test_other_format_version_is_rejected_and_preserved(tmp_path, refused, monkeypatch):
+def test_other_format_version_is_rejected_and_preserved(tmp_path, error_line, monkeypatch):
     kept = ag.Checkpoints(tmp_path)
     with monkeypatch.context() as patch:
         patch.setattr("asgrad.training.checkpoint.CHECKPOINT_FORMAT", Format("version", 1000))
         ag.train(quadratic(), "sync", 0.05, steps=3, checkpoints=kept)
     paths = list_checkpoints(tmp_path)
-    text = refused(
+    text = error_line(
         lambda: ag.train(quadratic(), "sync", 0.05, steps=5, checkpoints=kept, resume=True)
     )
     assert "newer release of asgrad (checkpoint version 1000;" in text
-    assert "newer release" in refused(lambda: kept.model)
+    assert "newer release" in error_line(lambda: kept.model)
     assert list_checkpoints(tmp_path) == paths
 
 
@@ -309,7 +309,7 @@ def test_invalid_resume_and_options_are_rejected(tmp_path):
             ag.Checkpoints(**{"folder": tmp_path, **options})
 
 
-def test_two_runs_cannot_share_folder(tmp_path, refused):
+def test_two_runs_cannot_share_folder(tmp_path, error_line):
     options = {"checkpoints": ag.Checkpoints(tmp_path)}
     ag.train(quadratic(), "pure", 0.05, steps=1, **options)
     options |= {"steps": 9, "resume": True}
@@ -317,7 +317,7 @@ def test_two_runs_cannot_share_folder(tmp_path, refused):
 
     def second(*of):
         if not messages:
-            messages.append(refused(lambda: ag.train(quadratic(), "pure", 0.05, **options)))
+            messages.append(error_line(lambda: ag.train(quadratic(), "pure", 0.05, **options)))
 
     ag.train(quadratic(), "pure", 0.05, on_step=second, **options)
     assert "another run is writing to" in messages[0]

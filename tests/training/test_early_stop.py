@@ -83,16 +83,16 @@ def test_small_improvements_do_not_count():
     assert (stop.step, run.trace.n_steps) == (4, 5)
 
 
-def test_unknown_measure_is_rejected(refused):
-    assert "test_loss" in refused(lambda: EarlyStop("f1"))
+def test_unknown_measure_is_rejected(error_line):
+    assert "test_loss" in error_line(lambda: EarlyStop("f1"))
 
 
-def test_unavailable_measure_is_rejected(refused):
+def test_unavailable_measure_is_rejected(error_line):
     stop = EarlyStop()
     # state from an earlier run with a test loss
     stop(0, 0.0, 1.0, 1.0, 1.0, test_loss=1.0, model=np.ones(1))
     train = lambda: ag.train(Bowl(), "pure", 0.1, steps=9, on_evaluation=stop, **OPTIONS)  # noqa: E731
-    assert "test_loss must be measured in the run" in refused(train)
+    assert "test_loss must be measured in the run" in error_line(train)
 
 
 def test_early_stop_resets_for_new_run():

@@ -58,8 +58,8 @@ def test_stop_key_stops_run():
         ({1: 1.0}, "must be strings, got 1"),
     ],
 )
-def test_invalid_metrics_are_rejected(said, text, refused):
-    assert text in refused(
+def test_invalid_metrics_are_rejected(said, text, error_line):
+    assert text in error_line(
         lambda: ag.train(PROBLEM, "pure", 0.5, steps=2, on_evaluation=lambda: said, **VIRTUAL)
     )
 

@@ -41,10 +41,10 @@ def test_train_accepts_recipe_string():
         (3, "linear", {}, "simulate: a recipe must be a string such as 'pure+koloskova' or an"),
     ],
 )
-def test_misspelled_name_suggests_closest(refused, method, times, options, said):
+def test_misspelled_name_suggests_closest(error_line, method, times, options, said):
 
     def run():
         trace = ag.simulate(method, times, n_workers=2, steps=3)
         ag.replay(trace, ag.problems.Tridiagonal(4, n_workers=2), 0.1, **options)
 
-    assert said in refused(run)
+    assert said in error_line(run)

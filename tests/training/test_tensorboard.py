@@ -58,10 +58,10 @@ def test_callback_is_unchanged_without_tensorboard(tmp_path, monkeypatch):
     assert not (tmp_path / "logs").exists()
 
 
-def test_file_as_folder_is_rejected(tmp_path, refused):
+def test_file_as_folder_is_rejected(tmp_path, error_line):
     pytest.importorskip("tensorboard")
     (tmp_path / "logs").write_text("mine")
-    assert "folder must be a directory, got the file" in refused(
+    assert "folder must be a directory, got the file" in error_line(
         lambda: tensorboard_callback(tmp_path / "logs").__enter__()
     )
 

@@ -253,7 +253,7 @@ def test_callback_gets_positional_then_named_arguments():
         seen.clear()
 
 
-def test_callback_may_name_any_arguments(refused):
+def test_callback_may_name_any_arguments(error_line):
     seen: list[Any] = []
 
     def any_two(model, step, scale=10):
@@ -269,7 +269,7 @@ def test_callback_may_name_any_arguments(refused):
     def keras(epoch, logs):
         seen.clear()
 
-    text = refused(lambda: ag.train(quadratic(), "pure", 0.1, steps=5, on_evaluation=keras))
+    text = error_line(lambda: ag.train(quadratic(), "pure", 0.1, steps=5, on_evaluation=keras))
     assert "must be among step, time, loss" in text
     assert "got (epoch, logs)" in text
     assert seen

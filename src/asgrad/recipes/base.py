@@ -229,7 +229,7 @@ class Named(ABC):
 
     A subclass is a frozen dataclass whose fields are its parameters. It sets `name` and `reference`
     and implements `build`. To add one to asgrad, export it from this package and add a row to
-    tests/parts.py.
+    tests/support/part_table.py.
     """
 
     name: ClassVar[str] = ""

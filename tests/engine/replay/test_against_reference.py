@@ -18,7 +18,6 @@ import pytest
 from numpy.testing import assert_allclose, assert_array_equal
 from scipy.stats import chisquare
 
-import reference
 from asgrad import corrections, methods, optimizers, problems, stepsizes, times
 from asgrad.engine.replay import Result, replay
 from asgrad.engine.replay.plan import count_gradients
@@ -26,6 +25,7 @@ from asgrad.engine.simulation import simulate
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.trace import Trace
 from asgrad.trace.tables import JobStatus
+from support import reference
 
 SOAK = pytest.mark.soak
 N = 5

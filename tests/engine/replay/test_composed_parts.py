@@ -15,7 +15,7 @@ import pytest
 from numpy.testing import assert_allclose
 
 import asgrad as ag
-import reference
+from support import reference
 
 N, DIM, GAMMA = 4, 6, 0.4
 SLOPES = np.linspace(0.1, 1.0, DIM)

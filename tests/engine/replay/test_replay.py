@@ -125,7 +125,7 @@ def test_memory_stays_within_documented_bound(method):
 
 
 @pytest.mark.parametrize("method", ["pure", "ace"])
-def test_oversized_replay_is_rejected(method, monkeypatch, refused):
+def test_oversized_replay_is_rejected(method, monkeypatch, error_line):
     """The estimate is within 12.5% of the measured peak, and force=True overrides it."""
     problem = ag.problems.Tridiagonal(20_000, n_workers=10, noise=0.01)
     trace = ag.simulate(method, ag.times.Linear(), n_workers=10, steps=60)
@@ -144,28 +144,28 @@ def test_oversized_replay_is_rejected(method, monkeypatch, refused):
     monkeypatch.setattr("asgrad._utils.system.available_memory", lambda: 0.875 * peak)
     with monkeypatch.context() as patch:
         patch.setattr(type(problem), "kernels", None)  # fails if the replay starts
-        text = refused(run)
+        text = error_line(run)
     assert text.startswith("replay: 8 lanes with 10 models and ")
     assert "of dimension 20000 would take" in text
     assert text.endswith("(--force).")
     assert run(force=True).status == ["finished"] * 8
 
 
-def test_memory_check_counts_concurrent_batches(monkeypatch, refused):
+def test_memory_check_counts_concurrent_batches(monkeypatch, error_line):
     trace, problem = make_trace(ag.methods.Pure()), PROBLEMS["softmax"]
     one = estimate_buffer_bytes(problem, ag.recipes.Parts(), 5, "float64", 4, 0)
     monkeypatch.setattr("asgrad._utils.system.available_memory", lambda: 1.7 * one)
-    assert "9 lanes" in refused(lambda: ag.replay(trace, problem, STEPSIZES, threads=2))
+    assert "9 lanes" in error_line(lambda: ag.replay(trace, problem, STEPSIZES, threads=2))
     ag.replay(trace, problem, STEPSIZES[:5], threads=1)
 
 
-def test_oversized_training_run_is_rejected(monkeypatch, refused):
+def test_oversized_training_run_is_rejected(monkeypatch, error_line):
     """One model per worker plus two, and two table entries per worker."""
     monkeypatch.setattr("asgrad._utils.system.available_memory", lambda: 1e6)
     problem = ag.problems.Tridiagonal(20_000, n_workers=10)
-    text = refused(lambda: ag.train(problem, "ringleader", 0.1, steps=1))
+    text = error_line(lambda: ag.train(problem, "ringleader", 0.1, steps=1))
     assert text.startswith("train: 12 models and 20 table entries of dimension 20000 would take")
-    text = refused(lambda: ag.train(problem, "pure+s-ggt:window=9999", 0.1, steps=1))
+    text = error_line(lambda: ag.train(problem, "pure+s-ggt:window=9999", 0.1, steps=1))
     assert "and the state of s-ggt:window=9999, would take" in text
 
 
@@ -326,7 +326,7 @@ def test_direction_is_weighted_sum_soak(seed):
     check_random_run(seed)
 
 
-def test_progress_accepts_callable_or_bool(refused):
+def test_progress_accepts_callable_or_bool(error_line):
     problem = ag.problems.Tridiagonal(4, n_workers=2)
     trace = ag.simulate("pure", "fixed", n_workers=2, steps=20)
     shares = []
@@ -335,7 +335,7 @@ def test_progress_accepts_callable_or_bool(refused):
     for progress in (True, False, None):
         again = ag.replay(trace, problem, [0.1, 0.2], progress=progress)
         np.testing.assert_array_equal(again.loss, plain.loss)
-    text = refused(lambda: ag.replay(trace, problem, 0.1, progress="bar"))
+    text = error_line(lambda: ag.replay(trace, problem, 0.1, progress="bar"))
     assert text == "replay: progress must be a function, got 'bar'."
 
 
@@ -376,8 +376,8 @@ def test_manual_trace_accepts_lists_and_arrays():
         (["a", "b"], "worker must be numbers"),
     ],
 )
-def test_lossy_column_cast_is_rejected(refused, values, message):
-    assert message in refused(lambda: manual_trace(worker=values), TraceError)
+def test_lossy_column_cast_is_rejected(error_line, values, message):
+    assert message in error_line(lambda: manual_trace(worker=values), TraceError)
 
 
 @pytest.mark.parametrize(
@@ -395,8 +395,8 @@ def test_lossy_column_cast_is_rejected(refused, values, message):
         ("first_step", [1, 0], "first_step < end_step"),
     ],
 )
-def test_inconsistent_trace_is_rejected(refused, column, values, message):
+def test_inconsistent_trace_is_rejected(error_line, column, values, message):
     """Compiled code would otherwise read out of bounds."""
     problem = ag.problems.Quadratic([1.0, 0.5], n_workers=2)
     trace = manual_trace(**{column: values})
-    assert message in refused(lambda: ag.replay(trace, problem, 0.1), TraceError)
+    assert message in error_line(lambda: ag.replay(trace, problem, 0.1), TraceError)

@@ -164,9 +164,9 @@ def test_padding_lanes_are_not_evaluated(monkeypatch):
     assert widths == [32, 32]
 
 
-def test_probe_must_be_callable(refused):
+def test_probe_must_be_callable(error_line):
     trace = make_trace("pure", 3)
-    assert "replay: probe must be a function, got 3" in refused(
+    assert "replay: probe must be a function, got 3" in error_line(
         lambda: ag.replay(trace, PROBLEM, 0.1, probe=3)
     )
 

@@ -137,13 +137,13 @@ class Opened(CompiledMethod):
         ({"alarms": [np.nan]}, "MethodInit.alarms must be >= 0, got nan."),
     ],
 )
-def test_invalid_method_init_is_rejected(refused, spec, message):
+def test_invalid_method_init_is_rejected(error_line, spec, message):
     problem = ag.problems.Tridiagonal(4, n_workers=2)
     for run in (
         lambda: ag.simulate(Opened(**spec), "linear", n_workers=2, steps=5),
         lambda: ag.train(problem, Opened(**spec), 0.1, workers=ag.Virtual("linear"), steps=5),
     ):
-        assert refused(run) == f"Opened: {message}"
+        assert error_line(run) == f"Opened: {message}"
 
 
 def test_method_init_accepts_lists():
@@ -159,11 +159,11 @@ def allocating(state, worker, read_step, step, out):
     apply(out, np.ones(1)[0])
 
 
-def test_uncompilable_rule_is_rejected(refused, monkeypatch):
+def test_uncompilable_rule_is_rejected(error_line, monkeypatch):
     """`train` and `simulate` raise the same error."""
     init = MethodInit(np.zeros(1, np.int64), np.arange(2), allocating, 0)
     monkeypatch.setattr(Wrong, "begin", lambda *_: init)
     problem = ag.problems.Tridiagonal(3, n_workers=2)
-    text = refused(lambda: ag.train(problem, Wrong(0), 0.1, steps=1))
+    text = error_line(lambda: ag.train(problem, Wrong(0), 0.1, steps=1))
     assert text.startswith("allocating: a kernel must take 5 arguments (no self), compile")
-    assert text == refused(lambda: ag.simulate(Wrong(0), "linear", n_workers=2, steps=1))
+    assert text == error_line(lambda: ag.simulate(Wrong(0), "linear", n_workers=2, steps=1))

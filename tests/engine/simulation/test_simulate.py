@@ -250,18 +250,20 @@ def test_many_tied_workers_arrive_in_order():
     np.testing.assert_array_equal(trace.delays, np.minimum(k[: 3 * n], n - 1))
 
 
-def test_oversized_run_is_rejected(refused, monkeypatch):
+def test_oversized_run_is_rejected(error_line, monkeypatch):
     """The error states the estimate, and force=True overrides it."""
-    text = refused(lambda: ag.simulate("pure", "fixed", n_workers=10, until_time=1e15))
+    text = error_line(lambda: ag.simulate("pure", "fixed", n_workers=10, until_time=1e15))
     assert text.startswith("simulate: about 1e+16 jobs in about ")
     assert "of memory" in text
     assert "--force" in text
-    long = refused(lambda: ag.simulate("pure", "fixed", n_workers=10, steps=10**15, record=False))
+    long = error_line(
+        lambda: ag.simulate("pure", "fixed", n_workers=10, steps=10**15, record=False)
+    )
     assert "the run would take about 1e+15 jobs in about" in long
     monkeypatch.setattr(cost, "available_memory", lambda: 1e6)
     monkeypatch.setattr("asgrad._utils.system.available_memory", lambda: 1e6)
     small = {"n_workers": 2, "jobs": 120_000}  # some 12 MB
-    assert "12.6 MB of memory, 1 MB are available" in refused(
+    assert "12.6 MB of memory, 1 MB are available" in error_line(
         lambda: ag.simulate("pure", "fixed", **small)
     )
     assert ag.simulate("pure", "fixed", **small, force=True).n_steps == 120_000
@@ -269,9 +271,9 @@ def test_oversized_run_is_rejected(refused, monkeypatch):
 
 
 @pytest.mark.parametrize("method", ["rennala:batch=100000", "mindflayer:trials=100000"])
-def test_cost_is_checked_after_slow_first_step(refused, method):
+def test_cost_is_checked_after_slow_first_step(error_line, method):
     """No estimate exists before the first step."""
-    text = refused(lambda: ag.simulate(method, "linear", n_workers=4, steps=10**9))
+    text = error_line(lambda: ag.simulate(method, "linear", n_workers=4, steps=10**9))
     assert text.startswith("simulate: about 1")
     assert "e+14 jobs in about " in text
 
@@ -292,15 +294,15 @@ def test_slow_first_step_does_not_inflate_estimate():
         ({"jobs": 2**60, "until_time": 1e300}, "1.2e+18"),
     ],
 )
-def test_huge_limit_is_not_treated_as_missing(refused, limit, jobs):
+def test_huge_limit_is_not_treated_as_missing(error_line, limit, jobs):
     """Ten workers of one second each complete ten jobs per second."""
-    text = refused(lambda: ag.simulate("pure", "fixed", n_workers=10, **limit))
+    text = error_line(lambda: ag.simulate("pure", "fixed", n_workers=10, **limit))
     assert text.startswith(f"simulate: about {jobs}")
     assert "of memory" in text
 
 
-def test_too_many_workers_are_rejected(refused):
-    text = refused(lambda: ag.simulate("pure", "fixed", n_workers=10**12, steps=1))
+def test_too_many_workers_are_rejected(error_line):
+    text = error_line(lambda: ag.simulate("pure", "fixed", n_workers=10**12, steps=1))
     assert text == "simulate: n_workers must be an integer <= 10000000, got 1000000000000."
 
 
@@ -386,8 +388,8 @@ def test_ctrl_c_interrupts_long_run(monkeypatch):
 
 @pytest.mark.parametrize("name", ["record", "force"])
 @pytest.mark.parametrize("value", [None, 1, "no"])
-def test_flags_must_be_bool(refused, name, value):
-    text = refused(lambda: ag.simulate("pure", "fixed", n_workers=2, steps=3, **{name: value}))
+def test_flags_must_be_bool(error_line, name, value):
+    text = error_line(lambda: ag.simulate("pure", "fixed", n_workers=2, steps=3, **{name: value}))
     assert text.startswith(f"simulate: {name} must be true or false, got ")
 
 

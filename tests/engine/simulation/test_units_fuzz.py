@@ -15,11 +15,11 @@ from fractions import Fraction
 import numpy as np
 import pytest
 
-import reference
 from asgrad import methods, simulate, times
 from asgrad.engine.replay.plan import count_gradients
 from asgrad.trace import Trace
 from asgrad.trace.tables import JobStatus
+from support import reference
 
 FATES = {
     reference.IN_FLIGHT: JobStatus.IN_FLIGHT,

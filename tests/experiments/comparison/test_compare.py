@@ -60,7 +60,7 @@ def test_cell_matches_separate_replay(problem, comparison):
     np.testing.assert_array_equal(saved.steps, steps_then)
 
 
-def test_scenarios_with_different_times_match_separate_comparisons(problem, refused):
+def test_scenarios_with_different_times_match_separate_comparisons(problem, error_line):
     options = {"stepsizes": [0.02, 0.2], "seeds": 1, "until_time": 50, "evaluations": 5}
     times = {"even": "fixed", "uneven": "linear"}
     both = ag.compare(problem, times, ["pure", "sync"], **options)
@@ -72,7 +72,7 @@ def test_scenarios_with_different_times_match_separate_comparisons(problem, refu
                 alone.results["", method, 0].gradient_norm,
             )
     assert both.traces["pure", 0].header.times == "fixed"  # from the first scenario
-    text = refused(lambda: ag.compare({"a": problem}, times, "pure", **options))
+    text = error_line(lambda: ag.compare({"a": problem}, times, "pure", **options))
     assert text == (
         "compare: the keys of times must match the problem names (a), got even, uneven."
     )
@@ -143,7 +143,7 @@ def test_grid_is_complete_and_best_median_is_chosen(comparison):
         assert set(cells[cells.chosen].stepsize) == {medians.idxmin()}
 
 
-def test_network_is_compared_by_loss(refused):
+def test_network_is_compared_by_loss(error_line):
     networks = pytest.importorskip("asgrad.problems.networks")
     problem, times = networks.digits_mlp(2), ag.times.Linear()
     options = {"stepsizes": [0.02, 0.3], "steps": 30, "seeds": 2, "evaluations": 2}
@@ -156,7 +156,9 @@ def test_network_is_compared_by_loss(refused):
         }
         assert {c.stepsize for c in cells if c.chosen} == {min(medians, key=medians.get)}
     assert comparison.plot().axes[0].get_ylabel() == "loss"
-    text = refused(lambda: ag.compare(problem, times, ["pure"], metric="gradient_norm", **options))
+    text = error_line(
+        lambda: ag.compare(problem, times, ["pure"], metric="gradient_norm", **options)
+    )
     assert "build it with gradient_norm=True" in text
 
 
@@ -199,17 +201,19 @@ def test_save_and_load_round_trip(comparison, tmp_path):
     assert [p.name for p in folder.parent.iterdir()] == ["run"]
 
 
-def test_save_overwrites_only_runs_and_only_on_request(comparison, tmp_path, refused):
+def test_save_overwrites_only_runs_and_only_on_request(comparison, tmp_path, error_line):
     comparison.save(tmp_path / "run")
     before = (tmp_path / "run" / "run.json").stat().st_ino
-    assert "overwrite=True" in refused(lambda: comparison.save(tmp_path / "run"))
+    assert "overwrite=True" in error_line(lambda: comparison.save(tmp_path / "run"))
     assert (tmp_path / "run" / "run.json").stat().st_ino == before
     comparison.save(tmp_path / "run", overwrite=True)
     assert (tmp_path / "run" / "run.json").stat().st_ino != before
     folder = tmp_path / "mine"
     folder.mkdir()
     (folder / "thesis.tex").write_text("years of work")
-    assert "is not an asgrad comparison" in refused(lambda: comparison.save(folder, overwrite=True))
+    assert "is not an asgrad comparison" in error_line(
+        lambda: comparison.save(folder, overwrite=True)
+    )
     assert (folder / "thesis.tex").read_text() == "years of work"
 
 
@@ -602,9 +606,9 @@ NOT_RECIPES = [
         ({"steps": 2.0}, "steps must be an integer"),
     ],
 )
-def test_malformed_or_oversized_arguments_are_rejected(override, text, problem, refused):
+def test_malformed_or_oversized_arguments_are_rejected(override, text, problem, error_line):
     settings = {"methods": ["pure"], "stepsizes": [0.1], "seeds": 1, "until_time": 9, **override}
-    assert text in refused(lambda: ag.compare(problem, "linear", **settings))
+    assert text in error_line(lambda: ag.compare(problem, "linear", **settings))
 
 
 def test_cost_estimate_excludes_scheduler_wait(problem, monkeypatch):
@@ -622,7 +626,7 @@ def test_cost_estimate_excludes_scheduler_wait(problem, monkeypatch):
     assert comparison.complete
 
 
-def test_slow_external_gradients_are_rejected_early(monkeypatch, refused):
+def test_slow_external_gradients_are_rejected_early(monkeypatch, error_line):
     """Each gradient blocks for a minute. Two workers deliver 10 in 5 s, and 1000 in 500 s."""
     settings, clock = [], time.perf_counter
 
@@ -642,15 +646,15 @@ def test_slow_external_gradients_are_rejected_early(monkeypatch, refused):
     monkeypatch.setattr(time, "perf_counter", lambda: clock() + 60 * len(settings))
     monkeypatch.setattr(system, "_run_queue_seconds", lambda: 0.0)
     options = {"stepsizes": [0.1], "seeds": 1, "threads": 1}
-    text = refused(lambda: ag.compare(Elsewhere(), "fixed", ["pure"], until_time=500, **options))
+    text = error_line(lambda: ag.compare(Elsewhere(), "fixed", ["pure"], until_time=500, **options))
     assert "1e+03 gradients, 17 hours" in text
     assert len(settings) < 5
     ag.compare(Elsewhere(), "fixed", ["pure"], until_time=5, **options)
 
 
 @pytest.mark.parametrize("name", ["a\nb", "nul\0", "\ud800"])
-def test_unprintable_problem_name_is_rejected(name, problem, refused):
-    text = refused(lambda: ag.compare({name: problem}, "linear", ["pure"], until_time=9))
+def test_unprintable_problem_name_is_rejected(name, problem, error_line):
+    text = error_line(lambda: ag.compare({name: problem}, "linear", ["pure"], until_time=9))
     assert "a problem's name must be a single line" in text
 
 
@@ -661,11 +665,11 @@ def test_unprintable_problem_name_is_rejected(name, problem, refused):
         ("measure", "speed", "unknown measure of a problem 'speed'"),
     ],
 )
-def test_invalid_problem_attribute_is_rejected(attribute, value, text, refused):
+def test_invalid_problem_attribute_is_rejected(attribute, value, text, error_line):
     kind = type("Mine", (ag.problems.Quadratic,), {attribute: value})
     custom = kind(np.ones(2), n_workers=2)
     options = {"stepsizes": [0.1], "until_time": 9}
-    assert text in refused(lambda: ag.compare(custom, "linear", ["pure"], **options))
+    assert text in error_line(lambda: ag.compare(custom, "linear", ["pure"], **options))
 
 
 def test_numpy_scalars_can_be_saved(problem, tmp_path):

@@ -41,12 +41,12 @@ def test_long_comparison_states_its_duration(monkeypatch):
         ag.compare(problem, "fixed", ["pure"], stepsizes=[0.1], seeds=1, until_time=5, threads=1)
 
 
-def test_too_many_recipes_are_rejected(refused):
-    assert "at most 10,000 recipes, got 10,001" in refused(
+def test_too_many_recipes_are_rejected(error_line):
+    assert "at most 10,000 recipes, got 10,001" in error_line(
         lambda: cost.check_size(10_001, 1, 1, None)
     )
     values = alternatives(1000)
     spec = f"ringmaster:max_delay={values}+clip:{values}+top-k:{values}"
-    assert "at most 10,000 recipes, got 1000000000;" in refused(lambda: recipes_of("test", spec))
-    text = refused(lambda: recipes_of("test", "pure" + "+clip" * 100))
+    assert "at most 10,000 recipes, got 1000000000;" in error_line(lambda: recipes_of("test", spec))
+    text = error_line(lambda: recipes_of("test", "pure" + "+clip" * 100))
     assert text.endswith("at most 100 names and parameters, got 101.")

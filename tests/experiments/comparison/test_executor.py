@@ -42,7 +42,7 @@ def test_trace_is_planned_once_per_submission(threads, monkeypatch):
         np.testing.assert_array_equal(result.gradients, alone.gradients)
 
 
-def test_prepared_replay_of_another_trace_is_rejected(refused):
+def test_prepared_replay_of_another_trace_is_rejected(error_line):
     """Traces are compared by identity, so an equal one is rejected too."""
     problem = ag.problems.Tridiagonal(4, n_workers=2)
     traces = [ag.simulate("pure", "linear", n_workers=2, steps=5) for _ in range(2)]
@@ -50,5 +50,5 @@ def test_prepared_replay_of_another_trace_is_rejected(refused):
     again = ag.replay(traces[0], problem, 0.1, prepared=ready)
     assert again.steps.tolist() == [0, 2, 5]
     assert again.models.dtype == np.float32
-    text = refused(lambda: ag.replay(traces[1], problem, 0.1, prepared=ready))
+    text = error_line(lambda: ag.replay(traces[1], problem, 0.1, prepared=ready))
     assert text.startswith("replay: prepared was built for another trace or problem;")

@@ -120,11 +120,11 @@ def test_layers_behind_functions_learn(change):
     assert torch.allclose(problem.module_at(run.model)(INPUTS), module(INPUTS), atol=1e-5)
 
 
-def test_uncopyable_reference_names_parameter(refused):
+def test_uncopyable_reference_names_parameter(error_line):
     module = Net()
     reference = weakref.ref(module.first)
     module.block = lambda rows: reference()(rows)
-    assert "gradient of first.weight (norm 0 instead" in refused(
+    assert "gradient of first.weight (norm 0 instead" in error_line(
         lambda: TorchProblem(module, CROSS, DATA, n_workers=1)
     )
     assert module.first.weight.grad is None
@@ -208,19 +208,19 @@ def test_identical_views_stay_tied():
         assert torch.allclose(trained.state_dict()[name], part, atol=1e-5), name
 
 
-def test_overlapping_parameters_are_named(refused):
+def test_overlapping_parameters_are_named(error_line):
     module = make_tied(torch.t)
     before = flatten(module.parameters())
-    text = refused(lambda: TorchProblem(module, CROSS, DATA, n_workers=1))
+    text = error_line(lambda: TorchProblem(module, CROSS, DATA, n_workers=1))
     assert "0.weight, which shares its storage with 2.weight" in text
     np.testing.assert_array_equal(flatten(module.parameters()), before)
 
 
-def test_attribute_that_views_parameter_is_rejected(refused):
+def test_attribute_that_views_parameter_is_rejected(error_line):
     module = Net()
     module.view = module.first.weight.data.t()
     module.block = lambda rows: module.first(rows) + 5 * rows @ module.view
-    assert "gradient of first.weight" in refused(lambda: TorchProblem(module, CROSS, DATA))
+    assert "gradient of first.weight" in error_line(lambda: TorchProblem(module, CROSS, DATA))
 
 
 def test_disjoint_views_of_one_storage_are_accepted():
@@ -251,26 +251,26 @@ def compute_gradients(problem, count):
 
 
 @pytest.mark.parametrize("send", [lambda problem: problem, lambda p: pickle.loads(pickle.dumps(p))])
-def test_call_counter_is_reported(send, refused):
+def test_call_counter_is_reported(send, error_line):
     problem = send(TorchProblem(Thawing(30), CROSS, DATA, n_workers=1))
-    text = refused(lambda: compute_gradients(problem, 31))
+    text = error_line(lambda: compute_gradients(problem, 31))
     assert "the gradient of first.weight changed" in text
     assert "(calls)" in text
 
 
-def test_hidden_counter_is_reported(refused):
+def test_hidden_counter_is_reported(error_line):
     module, counter = Thawing(100), itertools.count()
     module.count = lambda: next(counter)
     problem = TorchProblem(module, CROSS, DATA, n_workers=1)
-    assert "must not change during a run" in refused(lambda: compute_gradients(problem, 128))
+    assert "must not change during a run" in error_line(lambda: compute_gradients(problem, 128))
 
 
-def test_hidden_counter_is_reported_by_final_evaluation(refused):
+def test_hidden_counter_is_reported_by_final_evaluation(error_line):
     module, calls = Thawing(0), [1]
     module.count = lambda: calls[0]
     problem = TorchProblem(module, CROSS, DATA, n_workers=1)
     run = partial(ag.train, problem, "pure", 0.5, steps=10, on_step=lambda *_: calls.insert(0, 0))
-    assert "gradient of first.weight changed" in refused(run)
+    assert "gradient of first.weight changed" in error_line(run)
 
 
 def test_harmless_counter_replays():

@@ -96,8 +96,8 @@ def test_linear_problem_accepts_owner_array():
         ({"split": LABELS.numpy(), "equal": True}, "do not apply to an array of owners"),
     ],
 )
-def test_invalid_owner_array_raises(options, message, refused):
-    text = refused(lambda: TorchProblem(net(), CROSS, (INPUTS, LABELS), **options))
+def test_invalid_owner_array_raises(options, message, error_line):
+    text = error_line(lambda: TorchProblem(net(), CROSS, (INPUTS, LABELS), **options))
     assert message in text
 
 
@@ -108,22 +108,22 @@ def test_invalid_owner_array_raises(options, message, refused):
         ({"split": "label"}, "split requires a single dataset"),
     ],
 )
-def test_dataset_list_rejects_conflicting_options(options, message, refused):
+def test_dataset_list_rejects_conflicting_options(options, message, error_line):
     parts = [TensorDataset(INPUTS, LABELS)] * 2
-    assert message in refused(lambda: TorchProblem(net(), CROSS, parts, **options))
+    assert message in error_line(lambda: TorchProblem(net(), CROSS, parts, **options))
 
 
 @pytest.mark.parametrize("name", ["data", "test"])
-def test_inputs_and_targets_as_list_raises(name, refused):
+def test_inputs_and_targets_as_list_raises(name, error_line):
     """They would silently be read as two items without targets."""
     given = {"data": (INPUTS, INPUTS), name: [INPUTS, 2 * INPUTS]}
-    text = refused(lambda: TorchProblem(nn.Linear(4, 4), nn.MSELoss(), **given))
+    text = error_line(lambda: TorchProblem(nn.Linear(4, 4), nn.MSELoss(), **given))
     assert f"{name} must be a tuple (inputs, targets), got a list of two" in text
 
 
-def test_empty_dataset_in_list_raises(refused):
+def test_empty_dataset_in_list_raises(error_line):
     parts = [TensorDataset(INPUTS[:n], LABELS[:n]) for n in (5, 0, 9)]
-    assert "got an empty one at index 1" in refused(lambda: TorchProblem(net(), CROSS, parts))
+    assert "got an empty one at index 1" in error_line(lambda: TorchProblem(net(), CROSS, parts))
 
 
 # Items of all kinds
@@ -309,20 +309,20 @@ def test_pandas_inputs():
     assert collated.loss(problem.x0) == pytest.approx(problem.loss(problem.x0), rel=1e-6)
 
 
-def test_misaligned_pandas_inputs_raise(refused):
+def test_misaligned_pandas_inputs_raise(error_line):
     pandas = pytest.importorskip("pandas")
     table = pandas.DataFrame(INPUTS.numpy(), columns=[f"x{i}" for i in range(INPUTS.shape[1])])
     labels = pandas.Series(LABELS.numpy())
     for data, split in (((table, labels[::-1]), "shuffled"), ((table, labels), labels[::-1])):
-        text = refused(lambda d=data, s=split: TorchProblem(net(), CROSS, d, split=s))
+        text = error_line(lambda d=data, s=split: TorchProblem(net(), CROSS, d, split=s))
         assert "must be in the same order as the features" in text
     test = table[table.columns[::-1]], labels
-    text = refused(lambda: TorchProblem(net(), CROSS, (table, labels), test=test))
+    text = error_line(lambda: TorchProblem(net(), CROSS, (table, labels), test=test))
     assert "Use test[training.columns]" in text
 
 
-def test_variable_length_items_require_collate_fn(refused):
-    text = refused(lambda: TorchProblem(Bag(), CROSS, Sentences(), n_workers=2))
+def test_variable_length_items_require_collate_fn(error_line):
+    text = error_line(lambda: TorchProblem(Bag(), CROSS, Sentences(), n_workers=2))
     assert "pass a collate_fn that handles such items" in text
 
 
@@ -348,10 +348,10 @@ def test_lazy_columns(as_numbers):
         assert problem.loss(problem.x0) == known.loss(known.x0)
 
 
-def test_dict_of_datasets_raises(refused):
+def test_dict_of_datasets_raises(error_line):
     """As returned by Hugging Face's `train_test_split`."""
     both = {"train": Sentences(), "test": Sentences()}
-    text = refused(lambda: TorchProblem(Bag(), CROSS, both, n_workers=2))
+    text = error_line(lambda: TorchProblem(Bag(), CROSS, both, n_workers=2))
     assert "pass the training split, such as data['train'], and another split as test" in text
 
 
@@ -415,9 +415,9 @@ class DictInput(nn.Linear):
 
 
 @pytest.mark.parametrize("inputs", [{}, {"size": LABELS}])
-def test_missing_dict_argument_hint(inputs, refused):
+def test_missing_dict_argument_hint(inputs, error_line):
     data = {"image": INPUTS, "label": LABELS, **inputs}
-    text = refused(lambda: TorchProblem(DictInput(4, 3), CROSS, data))
+    text = error_line(lambda: TorchProblem(DictInput(4, 3), CROSS, data))
     assert "((inputs,), targets)" in text
     assert inputs or "looks for 'image' in a dict" in text
 
@@ -445,9 +445,9 @@ def test_collate_fn_applies_to_columns(data):
     assert problem.test_loss(problem.x0) == pytest.approx(expected, rel=1e-5)
 
 
-def test_columns_of_unequal_length_raise(refused):
+def test_columns_of_unequal_length_raise(error_line):
     data = INPUTS, LABELS[:4]
-    text = refused(lambda: TorchProblem(net(), CROSS, data, collate_fn=doubled))
+    text = error_line(lambda: TorchProblem(net(), CROSS, data, collate_fn=doubled))
     assert "as many inputs as targets, got 4 and 30" in text
 
 
@@ -543,9 +543,9 @@ def test_inputs_without_targets_are_own_targets(data):
         (TwoInputs(), TensorDataset(INPUTS, -INPUTS), r"use items \(\(input, input\), target\)"),
     ],
 )
-def test_missing_target_hint(module, data, message, refused):
+def test_missing_target_hint(module, data, message, error_line):
     assert re.search(
-        message, refused(lambda: TorchProblem(module, nn.MSELoss(), data, n_workers=2))
+        message, error_line(lambda: TorchProblem(module, nn.MSELoss(), data, n_workers=2))
     )
 
 
@@ -591,15 +591,15 @@ class Flip(nn.Module):
         return inputs if len(inputs) > 1 else inputs[0].flip(-1)
 
 
-def test_variadic_transform_as_augment_raises(refused):
+def test_variadic_transform_as_augment_raises(error_line):
     """It would return the generator as another input."""
     data = INPUTS, LABELS
-    text = refused(lambda: TorchProblem(net(), CROSS, data, augment=Flip()))
+    text = error_line(lambda: TorchProblem(net(), CROSS, data, augment=Flip()))
     assert text.endswith("got (*inputs); pass lambda inputs, rng: transform(inputs).")
 
 
-def test_augment_with_targets_must_return_pair(refused):
-    text = refused(
+def test_augment_with_targets_must_return_pair(error_line):
+    text = error_line(
         lambda: TorchProblem(net(), CROSS, (INPUTS, LABELS), augment=lambda x, y, rng: 2 * x)
     )
     assert "must return (inputs, targets)" in text
@@ -674,8 +674,8 @@ class Once(Stream):
         ([TensorDataset(INPUTS, LABELS), Stream()], {"batch": 4}, "all map-style, got both"),
     ],
 )
-def test_invalid_stream_raises(data, options, message, refused):
-    assert message in refused(lambda: TorchProblem(net(), CROSS, data, n_workers=2, **options))
+def test_invalid_stream_raises(data, options, message, error_line):
+    assert message in error_line(lambda: TorchProblem(net(), CROSS, data, n_workers=2, **options))
 
 
 # Failures
@@ -694,8 +694,8 @@ class Changing(Dataset):
         return INPUTS[i] * float(self.own.random()), int(LABELS[i])
 
 
-def test_nonreproducible_dataset_raises(refused):
-    text = refused(lambda: TorchProblem(net(), CROSS, Changing(), n_workers=2))
+def test_nonreproducible_dataset_raises(error_line):
+    text = error_line(lambda: TorchProblem(net(), CROSS, Changing(), n_workers=2))
     assert "items of data must be reproducible" in text
 
 
@@ -728,13 +728,13 @@ def strict(items):
     return default_collate(items)
 
 
-def test_collate_failure_in_evaluation_stops_run(refused, tmp_path):
+def test_collate_failure_in_evaluation_stops_run(error_line, tmp_path):
     """The run can be resumed once the function is fixed."""
     items = [(INPUTS[i % N_ROWS], 7 if i == 200 else i % 3) for i in range(300)]
     options = {"n_workers": 1, "split": "contiguous", "evaluation_batch": 10, "batch": 2}
     problem = TorchProblem(net(), CROSS, items, collate_fn=strict, **options)
     message = {"workers": ag.Virtual("linear"), "steps": 5, "checkpoints": ag.Checkpoints(tmp_path)}
-    text = refused(lambda: ag.train(problem, "pure", 0.1, **message))
+    text = error_line(lambda: ag.train(problem, "pure", 0.1, **message))
     assert text.startswith("TorchProblem: collate_fn fails on 10 items of the dataset: KeyError:")
     assert "on item 200 alone" in text
     assert "Subset" in text
@@ -862,7 +862,7 @@ class LargeNoisy(torch.utils.data.Dataset):
         return self.rows[i] + 0.1 * torch.randn(1000), i % 2
 
 
-def test_dataset_factory_is_sent_instead_of_data(refused):
+def test_dataset_factory_is_sent_instead_of_data(error_line):
     module, loss = nn.Linear(1000, 2), nn.functional.cross_entropy
     problem = TorchProblem(module, loss, [partial(LargeNoisy, 0), partial(LargeNoisy, 1)], batch=4)
     given = TorchProblem(module, loss, [LargeNoisy(0), LargeNoisy(1)], batch=4)
@@ -871,7 +871,7 @@ def test_dataset_factory_is_sent_instead_of_data(refused):
     np.testing.assert_array_equal(
         pickle.loads(sent).gradient(given.x0, 1), given.gradient(given.x0, 1)
     )
-    assert "called without arguments" in refused(lambda: TorchProblem(module, loss, LargeNoisy))
+    assert "called without arguments" in error_line(lambda: TorchProblem(module, loss, LargeNoisy))
 
 
 class Shifting(torch.utils.data.Dataset):
@@ -957,7 +957,7 @@ def test_string_columns_named_by_forward_are_kept(as_columns, takes_any):
     run_and_replay(problem)
 
 
-def test_change_of_any_item_is_detected(monkeypatch, refused):
+def test_change_of_any_item_is_detected(monkeypatch, error_line):
     """Item 1 of 1000 is not among the probed items."""
     monkeypatch.setattr(torch_data, "_CACHE_FRACTION", 0.0)
     rows = torch.randn(1000, 4)
@@ -965,7 +965,7 @@ def test_change_of_any_item_is_detected(monkeypatch, refused):
     problem = TorchProblem(net(), CROSS, data, n_workers=1)
     problem.gradient(problem.x0, 0)
     rows[1, 2] += 1
-    assert "item 1 of the dataset must not change" in refused(
+    assert "item 1 of the dataset must not change" in error_line(
         lambda: problem.gradient(problem.x0, 0)
     )
 

@@ -330,10 +330,10 @@ def test_divergence_detected_from_loss():
         assert run.status == StopReason.DIVERGED
 
 
-def test_target_requires_gradient_norm(refused):
-    text = refused(lambda: ag.train(linear(), ag.methods.Pure(), 0.1, target=0.1))
+def test_target_requires_gradient_norm(error_line):
+    text = error_line(lambda: ag.train(linear(), ag.methods.Pure(), 0.1, target=0.1))
     assert "gradient_norm=True" in text
-    text = refused(
+    text = error_line(
         lambda: ag.train(linear(True), ag.methods.Pure(), 0.1, target=0.1, evaluate_every=None)
     )
     assert "evaluate_every=None" in text
@@ -538,7 +538,7 @@ def picky_loss(outputs, targets):
         (net, CROSS, {"augment": augment}, "KeyError: 'no sevens'"),
     ],
 )
-def test_gradient_error_names_worker_and_draw(module, loss, options, said, refused):
+def test_gradient_error_names_worker_and_draw(module, loss, options, said, error_line):
     """A replay raises; a training run loses the job."""
     inputs = INPUTS[:60].copy()
     inputs[LABELS[:60] == 3, 0] = 7
@@ -550,7 +550,7 @@ def test_gradient_error_names_worker_and_draw(module, loss, options, said, refus
     )
     where = "worker 1, draw"
     for stepsizes in (0.1, [0.1, 0.2]):
-        text = refused(
+        text = error_line(
             lambda stepsizes=stepsizes: ag.replay(trace_of(60), problem, stepsizes, threads=1)
         )
         assert f"the gradient of {where}" in text
@@ -589,30 +589,30 @@ def test_torch_dtype_is_accepted():
 
 
 @pytest.mark.parametrize("dtype", ["bfloat16", torch.bfloat16, np.float16])
-def test_half_precision_dtype_raises(dtype, refused):
+def test_half_precision_dtype_raises(dtype, error_line):
     problem = ag.problems.Tridiagonal(4, n_workers=2)
-    said = refused(lambda: ag.train(problem, "pure", 0.1, steps=1, dtype=dtype))
+    said = error_line(lambda: ag.train(problem, "pure", 0.1, steps=1, dtype=dtype))
     assert "autocast='bfloat16'" in said
 
 
-def test_evaluation_failure_raises(refused):
+def test_evaluation_failure_raises(error_line):
     labels = TEST[1].copy()
     labels[3] = 9
     problem = TorchProblem(net(), CROSS, ROWS, n_workers=2, test=(TEST[0], labels))
-    text = refused(lambda: ag.replay(trace_of(3), problem, 0.1))
+    text = error_line(lambda: ag.replay(trace_of(3), problem, 0.1))
     assert "an evaluation failed: IndexError: Target 9" in text
 
 
-def test_networks_forward_evaluation_options(refused):
+def test_networks_forward_evaluation_options(error_line):
     problem = digits_mlp(2, evaluation_rows=50, evaluation_batch=20, gradient_norm=True)
     assert [len(rows) for rows in problem._training.evaluated] == [25, 25]
     assert problem._evaluation.chunk_size == 20
     assert problem.evaluates_gradient
     assert problem.dtype == "float32"
     for option in ("evaluation_rows", "evaluation_batch"):
-        text = refused(lambda option=option: digits_mlp(2, **{option: 0}))
+        text = error_line(lambda option=option: digits_mlp(2, **{option: 0}))
         assert f"{option} must be an integer >= 1, or None for" in text
-    assert "gradient_norm must be true or false" in refused(
+    assert "gradient_norm must be true or false" in error_line(
         lambda: digits_mlp(2, gradient_norm="yes")
     )
 

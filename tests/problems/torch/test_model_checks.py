@@ -262,8 +262,8 @@ def mixed() -> nn.Module:
         (net(3, nn.BatchNorm1d(8)), CROSS, (INPUTS[:5], LABELS[:5]), "more than 1 value per"),
     ],
 )
-def test_unsupported_module_loss_or_data_raises(module, loss, data, message, refused):
-    assert re.search(message, refused(lambda: TorchProblem(module, loss, data, n_workers=3)))
+def test_unsupported_module_loss_or_data_raises(module, loss, data, message, error_line):
+    assert re.search(message, error_line(lambda: TorchProblem(module, loss, data, n_workers=3)))
 
 
 class InPlace(nn.Module):
@@ -343,11 +343,11 @@ class Detector(nn.Module):
         return {"loss": CROSS(scores, labels)} if self.training else [scores]
 
 
-def test_test_data_requires_loss_in_eval_mode(refused):
+def test_test_data_requires_loss_in_eval_mode(error_line):
     """As for object detectors, which still train without test data."""
     data = (INPUTS, LABELS), LABELS
     loss = lambda outputs, _: outputs["loss"]  # noqa: E731
-    message = refused(lambda: TorchProblem(Detector(), loss, data, n_workers=2, test=data))
+    message = error_line(lambda: TorchProblem(Detector(), loss, data, n_workers=2, test=data))
     assert "omit test" in message
     run = ag.train(TorchProblem(Detector(), loss, data, n_workers=2), "pure", 0.1, steps=20)
     assert run.loss[-1] < run.loss[0]
@@ -467,7 +467,7 @@ def test_problem_holds_one_module_copy():
     assert sum(part.shape == (37, 4) for part in result) == 2  # with the one that was given
 
 
-def test_label_split_requires_scalar_targets(refused):
+def test_label_split_requires_scalar_targets(error_line):
     loss, signs = nn.BCEWithLogitsLoss(), (LABELS % 2).double()
     for targets, module in (
         (signs[:, None], net(1)),
@@ -478,7 +478,7 @@ def test_label_split_requires_scalar_targets(refused):
         assert first + second == sorted(signs.tolist())
     several = (INPUTS, torch.stack([signs, signs], dim=1))
     for split in ("label", "dirichlet"):
-        text = refused(
+        text = error_line(
             lambda split=split: TorchProblem(net(2), loss, several, n_workers=2, split=split)
         )
         assert "got targets of shape (24, 2)" in text
@@ -491,7 +491,7 @@ def test_read_only_arrays_do_not_warn():
     TorchProblem(net(1), nn.functional.mse_loss, (inputs, targets), n_workers=2)
 
 
-def test_unsupported_run_dtype_raises(refused):
+def test_unsupported_run_dtype_raises(error_line):
 
     class Recurrent(nn.Module):
         """Begins with a state in the default dtype."""
@@ -510,7 +510,7 @@ def test_unsupported_run_dtype_raises(refused):
         lambda: ag.replay(trace, problem, 0.1, dtype="float64"),
         lambda: ag.train(problem, ag.methods.Pure(), 0.1, steps=3, dtype="float64"),
     ):
-        text = refused(run)
+        text = error_line(run)
         assert "must compute in float64" in text
         assert "use the module's float32" in text
 
@@ -769,10 +769,10 @@ class HalfHead(nn.Module):
         return self.head(self.first(rows).relu().bfloat16())
 
 
-def test_bfloat16_rounding_is_not_taken_for_sum(refused):
+def test_bfloat16_rounding_is_not_taken_for_sum(error_line):
     """With this seed, the losses of the batch and its duplicate are adjacent floats."""
     torch.manual_seed(4)
     module, rows = HalfHead(), (torch.randn(60, 5), torch.randint(0, 10, (60,)))
     assert TorchProblem(module, nn.CrossEntropyLoss(), rows, n_workers=2, batch=8).dim == 96
     summed = nn.CrossEntropyLoss(reduction="sum")
-    assert "must be a mean" in refused(lambda: TorchProblem(module, summed, rows, n_workers=2))
+    assert "must be a mean" in error_line(lambda: TorchProblem(module, summed, rows, n_workers=2))

@@ -55,13 +55,13 @@ def test_test_loss_excludes_dropout_hidden_by_zero_init():
     assert run.test_loss[-1] == pytest.approx(float(expected_value), rel=1e-6)
 
 
-def test_resume_requires_same_layer_options(tmp_path, refused):
+def test_resume_requires_same_layer_options(tmp_path, error_line):
     def train(alpha, resume):
         problem = TorchProblem(Adapted(alpha), CROSS, ROWS, n_workers=1, batch=8)
         ag.train(problem, "pure", 0.1, steps=3, checkpoints=ag.Checkpoints(tmp_path), resume=resume)
 
     train(8, False)
-    assert "Adapted.alpha = 8.0, this one has 256.0" in refused(lambda: train(256, True))
+    assert "Adapted.alpha = 8.0, this one has 256.0" in error_line(lambda: train(256, True))
     train(8, True)
 
 
@@ -291,9 +291,9 @@ def test_gradients_of_unusual_modules_match_backward(how):
         np.testing.assert_array_equal(result, expected_value)
 
 
-def test_reassigning_parameter_data_raises(refused):
+def test_reassigning_parameter_data_raises(error_line):
     """Even with equal values, the module would be stuck at the first model."""
-    assert "changes weight" in refused(
+    assert "changes weight" in error_line(
         lambda: TorchProblem(Odd("limits"), CROSS, ROWS, n_workers=1)
     )
 
@@ -324,13 +324,13 @@ def test_nested_items_need_no_collate_fn(nested):
     assert problem.loss(problem.x0) == pytest.approx(expected_value)
 
 
-def test_lists_of_items_per_worker_raise(refused):
+def test_lists_of_items_per_worker_raise(error_line):
     items = list(zip(*ROWS, strict=True))
-    assert "Subset(rows" in refused(lambda: TorchProblem(Odd(""), CROSS, [items[:9], items[9:]]))
+    assert "Subset(rows" in error_line(lambda: TorchProblem(Odd(""), CROSS, [items[:9], items[9:]]))
 
 
 @pytest.mark.parametrize("is_stream", [False, True])
-def test_changed_random_or_iterable_data_raises(is_stream, refused):
+def test_changed_random_or_iterable_data_raises(is_stream, error_line):
     class Noisy(torch.utils.data.IterableDataset if is_stream else torch.utils.data.Dataset):
         shift = 0.0
 
@@ -347,4 +347,4 @@ def test_changed_random_or_iterable_data_raises(is_stream, refused):
     problem = TorchProblem(Odd(""), CROSS, data, n_workers=2, batch=4)
     ag.train(problem, "pure", 0.1, steps=5)
     data.shift = 1.0
-    assert "must not change" in refused(lambda: ag.train(problem, "pure", 0.1, steps=5))
+    assert "must not change" in error_line(lambda: ag.train(problem, "pure", 0.1, steps=5))

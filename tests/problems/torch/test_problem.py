@@ -456,8 +456,8 @@ def test_invalid_arguments_raise(arguments, said):
 
 
 @pytest.mark.parametrize("device", ["gpu", "cuda:99", 3.5])
-def test_unavailable_device_raises(device, refused):
-    text = refused(lambda: TorchProblem(nn.Linear(2, 2), LOSS, ROWS, n_workers=2, device=device))
+def test_unavailable_device_raises(device, error_line):
+    text = error_line(lambda: TorchProblem(nn.Linear(2, 2), LOSS, ROWS, n_workers=2, device=device))
     assert "use 'cpu'" in text
 
 
@@ -483,16 +483,16 @@ def test_auto_device_is_resolved_per_process(monkeypatch):
     assert fixed.device.type == "cpu"  # where a device was asked for, it stays
 
 
-def test_uncopyable_module_raises(refused):
+def test_uncopyable_module_raises(error_line):
     module = nn.Linear(2, 2)
     module.lock = threading.Lock()
-    text = refused(lambda: TorchProblem(module, LOSS, ROWS, n_workers=2))
+    text = error_line(lambda: TorchProblem(module, LOSS, ROWS, n_workers=2))
     assert "copy.deepcopy: TypeError: cannot pickle '_thread.lock'" in text
 
 
-def test_module_at_rejects_wrong_shape(refused):
+def test_module_at_rejects_wrong_shape(error_line):
     problem = TorchProblem(nn.Linear(2, 2), LOSS, ROWS, n_workers=2)
-    assert "must have shape (6,), got (5,)" in refused(lambda: problem.module_at(np.ones(5)))
+    assert "must have shape (6,), got (5,)" in error_line(lambda: problem.module_at(np.ones(5)))
 
 
 @pytest.mark.gpu

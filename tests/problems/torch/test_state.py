@@ -113,10 +113,10 @@ def test_x0_file_with_any_suffix(tmp_path, trained):
         np.testing.assert_array_equal(again.x0, run.model)
 
 
-def test_run_or_path_as_model_raises(trained, refused):
+def test_run_or_path_as_model_raises(trained, error_line):
     problem, run = trained
-    assert refused(lambda: problem.module_at(run)).endswith("; for a run, pass run.model.")
-    text = refused(lambda: ag.train(problem, "pure", 0.1, steps=1, x0="model.pt"))
+    assert error_line(lambda: problem.module_at(run)).endswith("; for a run, pass run.model.")
+    text = error_line(lambda: ag.train(problem, "pure", 0.1, steps=1, x0="model.pt"))
     assert text.endswith(
         "; names, files and state_dicts are accepted only by the x0 argument of a problem."
     )
@@ -162,20 +162,20 @@ def other(change) -> dict:
         ("nowhere.pt", "no file 'nowhere.pt'"),
     ],
 )
-def test_mismatched_state_dict_raises(state, message, refused):
-    assert message in refused(lambda: TorchProblem(net(), CROSS, DATA, n_workers=2, x0=state))
+def test_mismatched_state_dict_raises(state, message, error_line):
+    assert message in error_line(lambda: TorchProblem(net(), CROSS, DATA, n_workers=2, x0=state))
 
 
-def test_invalid_files_raise(tmp_path, trained, refused):
+def test_invalid_files_raise(tmp_path, trained, error_line):
     problem, run = trained
     (tmp_path / "cut.safetensors").write_bytes(b"no tensors")
     torch.save(problem.module_at(run.model), tmp_path / "code.pt")
     for name in ("cut.safetensors", "code.pt"):
-        text = refused(lambda name=name: TorchProblem(net(), CROSS, DATA, x0=tmp_path / name))
+        text = error_line(lambda name=name: TorchProblem(net(), CROSS, DATA, x0=tmp_path / name))
         assert "is not a file of tensors" in text
     assert text.endswith("only; save module.state_dict() instead of the module.")
-    assert "must end in .safetensors" in refused(lambda: problem.save(run.model, tmp_path / "x"))
-    assert "cannot write" in refused(lambda: problem.save(run.model, tmp_path / "no" / "x.pt"))
+    assert "must end in .safetensors" in error_line(lambda: problem.save(run.model, tmp_path / "x"))
+    assert "cannot write" in error_line(lambda: problem.save(run.model, tmp_path / "no" / "x.pt"))
 
 
 class Adapted(nn.Module):

@@ -125,10 +125,10 @@ def test_diloco_matches_torch():
     np.testing.assert_allclose(run.model, expected_value, rtol=1e-10)
 
 
-def test_weight_decay_on_matrices_requires_tensors(refused):
+def test_weight_decay_on_matrices_requires_tensors(error_line):
     problem = ag.problems.Quadratic(np.ones(3), n_workers=1)
     recipe = "pure+sgd:weight_decay=0.1,weight_decay_on=matrices"
-    text = refused(lambda: ag.train(problem, recipe, 0.1, steps=3))
+    text = error_line(lambda: ag.train(problem, recipe, 0.1, steps=3))
     assert "weight_decay_on=matrices requires a model with tensor shapes" in text
 
 
@@ -182,9 +182,9 @@ def test_padded_transformer_under_autocast():
     assert 0 <= problem.accuracy(problem.x0) <= 1
 
 
-def test_float16_autocast_raises(refused):
+def test_float16_autocast_raises(error_line):
     options = {"n_workers": 1, "autocast": "float16"}
-    text = refused(lambda: TorchProblem(net(), CROSS, (INPUTS, LABELS), **options))
+    text = error_line(lambda: TorchProblem(net(), CROSS, (INPUTS, LABELS), **options))
     assert "autocast must be 'bfloat16'" in text
 
 
@@ -418,7 +418,7 @@ def noisy(inputs, rng, deviation=0.1):
     ],
     ids=["smoothing", "weights", "partial", "augment"],
 )
-def test_resume_requires_same_loss_options(then, now, message, tmp_path, refused):
+def test_resume_requires_same_loss_options(then, now, message, tmp_path, error_line):
     pytest.importorskip("safetensors")
     module, saved = nn.Linear(3, 2), ag.Checkpoints(tmp_path)
     rows = torch.arange(24.0).view(8, 3).sin(), torch.arange(8) % 2
@@ -431,7 +431,7 @@ def test_resume_requires_same_loss_options(then, now, message, tmp_path, refused
         )  # fmt: skip
 
     train(then, 2)
-    assert message in refused(lambda: train(now, 4))
+    assert message in error_line(lambda: train(now, 4))
     assert train(then, 4).trace.n_steps == 4
 
 

@@ -37,12 +37,12 @@ def test_resumed_run_matches_uninterrupted_run(text, tmp_path):
         assert_array_equal(ag.train(NOISY, text, GAMMA, steps=60).model, run.model)
 
 
-def test_resume_checks_edge_file_and_replay_does_not_need_it(tmp_path, refused):
+def test_resume_checks_edge_file_and_replay_does_not_need_it(tmp_path, error_line):
     (graph := tmp_path / "graph.txt").write_text("0 1\n1 2\n2 3\n")
     options = {"steps": 5, "checkpoints": ag.Checkpoints(tmp_path / "kept")}
     run = ag.train(NOISY, f"d-psgd:edges:{graph}", GAMMA, **options)
     graph.write_text("0 1\n1 2\n2 3\n3 0\n")
-    message = refused(
+    message = error_line(
         lambda: ag.train(NOISY, f"d-psgd:edges:{graph}", GAMMA, resume=True, **options)
     )
     assert "a resumed run must have the same" in message

@@ -338,9 +338,9 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("line", REFUSED)
-def test_invalid_configuration_is_rejected(line, refused):
+def test_invalid_configuration_is_rejected(line, error_line):
     text, options = REFUSED[line]
-    assert refused(lambda: ag.train(NOISY, text, GAMMA, steps=2, **options)).startswith(line)
+    assert error_line(lambda: ag.train(NOISY, text, GAMMA, steps=2, **options)).startswith(line)
 
 
 def test_complete_graph_step_uses_mean_gradient():

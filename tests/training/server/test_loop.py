@@ -248,10 +248,10 @@ def test_evaluation_compiles_before_clock_starts(monkeypatch):
     assert begun[:3] == ["clock", "evaluation", "clock"]  # constructed, compiled, started
 
 
-def test_sleep_must_be_a_time_model(refused):
-    assert "sleep must be a Times" in refused(lambda: ag.Threads(sleep=0.1))
+def test_sleep_must_be_a_time_model(error_line):
+    assert "sleep must be a Times" in error_line(lambda: ag.Threads(sleep=0.1))
     assert ag.Threads(sleep="exponential:scale=0.1").sleep == ag.times.Exponential(0.1)
-    assert "Did you mean 'exponential'" in refused(lambda: ag.Threads(sleep="exponental"))
+    assert "Did you mean 'exponential'" in error_line(lambda: ag.Threads(sleep="exponental"))
 
 
 class Idle(ag.Method):
@@ -268,8 +268,8 @@ class Idle(ag.Method):
         server.take_step()
 
 
-def test_idle_method_is_named_in_error(refused):
-    text = refused(lambda: train(Idle(), None, steps=50))
+def test_idle_method_is_named_in_error(error_line):
+    text = error_line(lambda: train(Idle(), None, steps=50))
     assert text.startswith("idle: every worker is idle after 3 steps and none was assigned a job")
     assert train(Idle(), None, steps=3).status == StopReason.STEPS
 

@@ -63,7 +63,7 @@ def test_waiting_threads_pause_for_checkpoints(scheme, tmp_path):
     )
 
 
-def test_balanced_requires_step_or_job_limit(refused):
-    assert "requires a limit on steps or jobs" in refused(
+def test_balanced_requires_step_or_job_limit(error_line):
+    assert "requires a limit on steps or jobs" in error_line(
         lambda: trained(Uneven(), "hogwild", until_time=1)
     )

@@ -16,7 +16,7 @@ from asgrad.trace import JobStatus
 from asgrad.trace.validation import check
 from asgrad.training.checkpoint import list_checkpoints, load_checkpoint
 from asgrad.training.evaluation import Evaluator
-from counting import Counting
+from support.counting_problem import Counting
 
 pytest.importorskip("safetensors")
 
@@ -169,11 +169,11 @@ def test_gradient_exception_leaves_resumable_checkpoint(tmp_path):
     assert run.trace.n_steps == 100
 
 
-def test_resume_with_other_workers_is_rejected(tmp_path, refused):
+def test_resume_with_other_workers_is_rejected(tmp_path, error_line):
     in_parts(tmp_path, softmax(), "pure", "leashed", [50])
     options = {"steps": 99, "checkpoints": ag.Checkpoints(tmp_path), "resume": True}
     for workers in (ag.SharedMemory(scheme="hogwild"), ag.Threads()):
-        text = refused(lambda w=workers: ag.train(softmax(), "pure", 0.05, workers=w, **options))
+        text = error_line(lambda w=workers: ag.train(softmax(), "pure", 0.05, workers=w, **options))
         assert "was written by a run with times = measured:leashed, this one has measured" in text
     assert len(list_checkpoints(tmp_path)) == 2
 

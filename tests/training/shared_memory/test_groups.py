@@ -16,7 +16,7 @@ from asgrad.trace import JobStatus
 from asgrad.training.shared_memory.buffers import STEP, make_shared_buffers, make_thread_buffers
 from asgrad.training.shared_memory.groups import average, average_if_due, max_averaging_gap
 from asgrad.training.shared_memory.thread_pool import SharedMemoryPool, ThreadLimits
-from counting import Counting
+from support.counting_problem import Counting
 
 PAIRS = {(-1.0, -1.0, -10.0), (-5.0, -2.0, -5.0), (0.0, -6.0, -6.0)}
 
@@ -101,17 +101,17 @@ def test_fsgdla_learns_and_is_not_replayable():
     assert not run.trace.header.replayable
 
 
-def test_threads_are_divided_evenly(refused):
+def test_threads_are_divided_evenly(error_line):
     scheme = ag.memory.LAP(groups=3)
     assert [scheme.places(worker, 5)[0] for worker in range(5)] == [0, 0, 1, 1, 2]
     blocks = [scheme.block(worker, 10, 5) for worker in range(5)]
     assert blocks == [(0, 5), (5, 10), (0, 5), (5, 10), (0, 10)]
-    text = refused(lambda: run_counting("lap:groups=5"))
+    text = error_line(lambda: run_counting("lap:groups=5"))
     assert text.startswith("LAP: each of the 5 groups needs a thread, got 4 threads")
 
 
-def test_sampling_one_group_is_rejected(refused):
-    text = refused(lambda: ag.memory.FSGDLA(groups=3, sampled=1))
+def test_sampling_one_group_is_rejected(error_line):
+    text = error_line(lambda: ag.memory.FSGDLA(groups=3, sampled=1))
     assert text.startswith("FSGDLA: sampled must be at least 2, or 0 for all groups, got 1.")
     assert ag.memory.LAP(groups=1, sampled=1).sampled == 1
 

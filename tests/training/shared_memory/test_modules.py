@@ -122,11 +122,11 @@ def test_module_with_cached_views_is_copied():
 
 
 @pytest.mark.parametrize("in_place", [True, False])
-def test_module_that_modifies_shared_parameters_is_rejected(in_place, refused):
+def test_module_that_modifies_shared_parameters_is_rejected(in_place, error_line):
     module = Clipping(7, 1, bias=False)
     module.in_place = in_place
     options = {"workers": ag.SharedMemory(), "steps": 99, "evaluate_every": None}
-    text = refused(lambda: ag.train(growing(module), "pure", 0.05, **options))
+    text = error_line(lambda: ag.train(growing(module), "pure", 0.05, **options))
     assert "must not modify its parameters, got one that changed them during the run" in text
 
 

@@ -171,12 +171,12 @@ def test_run_stops_before_trace_exhausts_memory(monkeypatch):
     assert run.trace.n_steps > 5000
 
 
-def test_racy_trace_is_marked_not_replayable(tmp_path, refused):
+def test_racy_trace_is_marked_not_replayable(tmp_path, error_line):
     """A replayable trace omits the key, for the sake of older readers."""
     run = ag.train(QUADRATIC, "pure", 0.1, workers=ag.SharedMemory(scheme="hogwild"), steps=100)
     trace = ag.Trace.load(run.trace.save(tmp_path / "racy"))
     assert trace.equals(run.trace)
-    text = refused(lambda: ag.replay(trace, QUADRATIC, 0.1), TraceError)
+    text = error_line(lambda: ag.replay(trace, QUADRATIC, 0.1), TraceError)
     assert text.startswith("replay: this run cannot be replayed, because its threads read")
     run = ag.train(QUADRATIC, "pure", 0.1, workers=SHARED, steps=100)
     path = run.trace.save(tmp_path / "whole")
@@ -184,11 +184,11 @@ def test_racy_trace_is_marked_not_replayable(tmp_path, refused):
     assert ag.Trace.load(path).equals(run.trace)
 
 
-def test_insufficient_memory_is_rejected(refused, monkeypatch):
+def test_insufficient_memory_is_rejected(error_line, monkeypatch):
     """3P + 1 = 7 slots plus 5 vectors for each of 2 threads is 17, with memory for 10."""
     problem = ag.problems.Tridiagonal(1000, n_workers=2)
     monkeypatch.setattr("asgrad._utils.system.available_memory", lambda: 80_000.0)
-    text = refused(
+    text = error_line(
         lambda: ag.train(problem, "pure+sign:feedback=true", 0.1, workers=SHARED, steps=1)
     )
     assert text.startswith("SharedMemory: 17 vectors of dimension 1000 would take")
@@ -233,11 +233,11 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("text", REFUSED)
-def test_invalid_configuration_is_rejected(text, refused):
-    assert refused(REFUSED[text]).startswith(text)
+def test_invalid_configuration_is_rejected(text, error_line):
+    assert error_line(REFUSED[text]).startswith(text)
 
 
-def test_run_folder_verifies_and_resumes(tmp_path, refused):
+def test_run_folder_verifies_and_resumes(tmp_path, error_line):
     options = {
         "on": "memory",
         "scheme": "locked",
@@ -257,7 +257,7 @@ def test_run_folder_verifies_and_resumes(tmp_path, refused):
     save_training(run_training(more, problem, resume=True), more)
     assert StoredTraining.load(folder).verify(problem) == [0, 300, 400]
     other = config.model_copy(update={"on": "threads"})
-    assert refused(lambda: run_training(other, problem)).startswith(
+    assert error_line(lambda: run_training(other, problem)).startswith(
         "scheme: applies only to workers on memory"
     )
 

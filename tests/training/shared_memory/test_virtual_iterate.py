@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from counting import Counting
+from support.counting_problem import Counting
 
 PARTS = ["top-k:share=0.1,feedback=true", "top-k:share=0.1", "private-momentum:0.75",
          "drops:0.3,feedback=true", "sign:feedback=true+polynomial"]  # fmt: skip

@@ -74,11 +74,11 @@ def test_hooks_are_restored_after_an_error(monkeypatch):
 
 
 @pytest.mark.parametrize("hook", ["start_api_server", "ENABLE_RAY_CLUSTER"])
-def test_ray_is_not_started_without_a_hook(hook, refused):
+def test_ray_is_not_started_without_a_hook(hook, error_line):
     fake = FakeRay()
     private = fake._private
     delattr(private.node.Node if hook == "start_api_server" else private.ray_constants, hook)
-    assert hook in refused(lambda: connect(fake, None, 1))
+    assert hook in error_line(lambda: connect(fake, None, 1))
     assert not fake.is_initialized()
 
 
@@ -101,7 +101,7 @@ def test_address_defaults_to_environment(variable, address, expected, monkeypatc
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Ray uses no Unix sockets on Windows")
 @pytest.mark.parametrize("variable", ["TMPDIR", "RAY_TMPDIR"])
-def test_long_temporary_directory_gets_short_link(variable, tmp_path, monkeypatch, refused):
+def test_long_temporary_directory_gets_short_link(variable, tmp_path, monkeypatch, error_line):
     monkeypatch.delenv("RAY_TMPDIR", raising=False)
     monkeypatch.setenv(variable, str(scratch := tmp_path / ("é" * 30)))
     fake = FakeRay()
@@ -112,7 +112,7 @@ def test_long_temporary_directory_gets_short_link(variable, tmp_path, monkeypatc
     assert (len(str(link)) < 35, target) == (True, scratch.resolve() / "ray")
     assert (link.parent.exists(), target.exists()) == (False, True)
     monkeypatch.setattr("asgrad.training.workers.ray.connection._SHORT_DIRECTORIES", ())
-    assert "Set RAY_TMPDIR" in refused(lambda: connect(fake, "local", 1))
+    assert "Set RAY_TMPDIR" in error_line(lambda: connect(fake, "local", 1))
 
 
 @pytest.mark.parametrize("token", [None, "chosen by the user"])

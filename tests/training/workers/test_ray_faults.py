@@ -13,10 +13,10 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from accounting import Account
 from asgrad.trace import JobStatus
 from asgrad.training import StopReason
 from asgrad.training.workers.ray.connection import local_only
+from support.job_accounting import Account
 
 pytest.importorskip("ray")
 pytestmark = pytest.mark.xdist_group("Ray")

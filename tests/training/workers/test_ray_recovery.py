@@ -140,24 +140,24 @@ def test_broken_process_is_replaced(method, message, n_failures, fake):
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_module_missing_on_one_node_fails_at_once(method, fake, refused):
+def test_module_missing_on_one_node_fails_at_once(method, fake, error_line):
     def fault(worker, draw):
         if worker == 1:
             raise ModuleNotFoundError("No module named 'mine'")
 
-    text = refused(lambda: ag.train(Centers(fault), method, 0.1, workers=ag.Ray(), steps=5))
+    text = error_line(lambda: ag.train(Centers(fault), method, 0.1, workers=ag.Ray(), steps=5))
     assert text.startswith("Ray: worker 1 could not start: No module named 'mine' on the worker's")
     assert "runtime_env" in text
     assert len(fake.actors) == 2
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_other_version_on_workers_is_rejected(method, fake, refused, monkeypatch):
+def test_other_version_on_workers_is_rejected(method, fake, error_line, monkeypatch):
     def get_version():
         return "1.0" if threading.current_thread().name == "fake-actor" else "2.0"
 
     monkeypatch.setattr(environment, "get_version", get_version)
-    text = refused(lambda: ag.train(Centers(), method, 0.1, workers=ag.Ray(), steps=5))
+    text = error_line(lambda: ag.train(Centers(), method, 0.1, workers=ag.Ray(), steps=5))
     assert "asgrad 1.0 is installed on the worker's node, but 2.0 on the driver. Install" in text
 
 

@@ -237,22 +237,22 @@ def test_user_defined_times():
     check(ag.methods.Pure(), StartDependentTimes(), steps=50)
 
 
-def test_invalid_duration_error_matches_simulate(refused):
+def test_invalid_duration_error_matches_simulate(error_line):
     options = {"steps": 50}
     workers = ag.Virtual(NanTimes())
-    text = refused(
+    text = error_line(
         lambda: ag.train(quadratic(), ag.methods.Pure(), 0.1, workers=workers, **options)
     )
-    assert text == refused(
+    assert text == error_line(
         lambda: ag.simulate(ag.methods.Pure(), NanTimes(), n_workers=N, **options)
     )
     assert "got nan for worker 1. It was asked for draw 1." in text
 
 
-def test_stalled_clock_is_rejected_without_other_limit(refused, monkeypatch):
+def test_stalled_clock_is_rejected_without_other_limit(error_line, monkeypatch):
     monkeypatch.setattr("asgrad.engine.simulation.stall_detection._MAX_EVENTS", 50)
     workers, method = ag.Virtual(ZeroTimes()), ag.methods.Pure()
-    assert "train: time does not advance at 0 s: the last 40" in refused(
+    assert "train: time does not advance at 0 s: the last 40" in error_line(
         lambda: ag.train(quadratic(), method, 0.1, workers=workers, until_time=1.0)
     )
     check(method, ZeroTimes(), steps=5000)
@@ -465,7 +465,7 @@ def test_final_evaluation_does_not_shift_schedule_on_resume(limit, tmp_path):
     assert rest.steps.tolist() == sorted({*reference.steps, short.trace.n_steps})
 
 
-def test_resume_requires_same_times(tmp_path, refused):
+def test_resume_requires_same_times(tmp_path, error_line):
     pytest.importorskip("safetensors")
 
     def train(folder, workers, **options):
@@ -476,9 +476,9 @@ def test_resume_requires_same_times(tmp_path, refused):
     train("virtual", virtual, steps=5)
     train("threads", ag.Threads(), steps=5)
     for workers, label in ((ag.Threads(), "measured"), (ag.Virtual("sqrt"), "sqrt")):
-        text = refused(lambda w=workers: train("virtual", w, steps=9, resume=True))
+        text = error_line(lambda w=workers: train("virtual", w, steps=9, resume=True))
         assert f"times = linear, this one has {label}" in text
-    text = refused(lambda: train("threads", virtual, steps=9, resume=True))
+    text = error_line(lambda: train("threads", virtual, steps=9, resume=True))
     assert "times = measured, this one has linear" in text
 
 
@@ -490,5 +490,5 @@ def test_resume_requires_same_times(tmp_path, refused):
         ({"times": "linear", "n_workers": 2.5}, "Virtual: n_workers must be an integer"),
     ],
 )
-def test_invalid_options_are_rejected(options, expected, refused):
-    assert expected in refused(lambda: ag.Virtual(**options))
+def test_invalid_options_are_rejected(options, expected, error_line):
+    assert expected in error_line(lambda: ag.Virtual(**options))

@@ -33,7 +33,7 @@ from asgrad.training.workers.ray.connection import local_only
 sys.path.insert(0, os.path.dirname(__file__))
 from fake_ray import Death, FakeRay
 
-from accounting import Account
+from support.job_accounting import Account
 
 REAL = ["threads", "fake-ray", "ray"]
 METHODS = [
@@ -209,8 +209,8 @@ STATEFUL_RECIPES = [
 def test_stateful_encoders_and_local_steps_replay_exactly(recipe, kind):
     """Failed and rejected gradients leave the encoder state unchanged."""
     # Several faults, because a method may cancel a job before it fails.
-    refused = {(worker, draw): "nan" for worker in range(3) for draw in (3, 7, 11)}
-    run, counts = train(Faulty({**refused, (0, 4): "raise"}), recipe, kind(), steps=60, seed=3)
+    error_line = {(worker, draw): "nan" for worker in range(3) for draw in (3, 7, 11)}
+    run, counts = train(Faulty({**error_line, (0, 4): "raise"}), recipe, kind(), steps=60, seed=3)
     assert run.status == StopReason.STEPS
     assert counts[JobStatus.LOST] > 0
     assert not run.trace.jobs.fresh.any()
@@ -945,7 +945,7 @@ def test_unreachable_address_fails_before_ray_init(fake):
     assert not fake.is_initialized()
 
 
-def test_authentication_error_mentions_token(fake, monkeypatch, refused):
+def test_authentication_error_mentions_token(fake, monkeypatch, error_line):
 
     class AuthenticationError(Exception):
         """Mimics Ray's own exception type."""
@@ -955,20 +955,20 @@ def test_authentication_error_mentions_token(fake, monkeypatch, refused):
 
     monkeypatch.setattr(fake, "init", init)
     workers = ag.Ray(address="auto")
-    text = refused(lambda: ag.train(Faulty(), ag.methods.Pure(), 0.1, workers=workers, steps=5))
+    text = error_line(lambda: ag.train(Faulty(), ag.methods.Pure(), 0.1, workers=workers, steps=5))
     assert (
         "Ray: no cluster at auto: AuthenticationError: no token found. Pass the HOST:PORT" in text
     )
     assert "RAY_AUTH_MODE=token" in text
 
 
-def test_startup_error_is_one_line(fake, monkeypatch, refused):
+def test_startup_error_is_one_line(fake, monkeypatch, error_line):
 
     def init(**options):
         raise Exception("The current node timed out during startup.\nSome of the raylet failed.")
 
     monkeypatch.setattr(fake, "init", init)
-    text = refused(lambda: ag.train(Faulty(), "pure", 0.1, workers=ag.Ray(), steps=5))
+    text = error_line(lambda: ag.train(Faulty(), "pure", 0.1, workers=ag.Ray(), steps=5))
     assert "could not start a local instance: Exception: The current node timed out" in text
 
 

@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-import reference
 from asgrad.kernels.random import Purpose, encoder_stream, normal, stream_key, uniform
-from coding import rounding_noise
+from support import reference
+from support.encoder_calls import rounding_noise
 
 Take = Callable[[np.ndarray], np.ndarray]
 """Returns the worker's next stochastic gradient at a model."""

@@ -130,10 +130,12 @@ def test_tiny_schedule_length_decays_immediately():
     assert effective_stepsizes("pure+step-decay:length=1e-320,factor=0.5")[1:].max() < 1e-11
 
 
-def test_invalid_schedule_is_rejected(refused):
-    assert "got None" in refused(lambda: ag.schedules.Cosine(warm_up=None))
-    assert "must be less than length, 10, got 20" in refused(lambda: ag.schedules.Cosine(10, 0, 20))
-    text = refused(
+def test_invalid_schedule_is_rejected(error_line):
+    assert "got None" in error_line(lambda: ag.schedules.Cosine(warm_up=None))
+    assert "must be less than length, 10, got 20" in error_line(
+        lambda: ag.schedules.Cosine(10, 0, 20)
+    )
+    text = error_line(
         lambda: ag.train(Slope(), "pure+warm-up", 0.1, workers=ag.SharedMemory(), steps=3)
     )
     assert "may contain only a stepsize rule and an encoder" in text

@@ -23,7 +23,7 @@ from asgrad.training.shared_memory.leashed import (
     unpack_step,
 )
 from asgrad.training.shared_memory.thread_pool import SharedMemoryPool, ThreadLimits
-from counting import Counting, Hesitant, counted
+from support.counting_problem import Counting, Hesitant, counted
 
 SCHEMES = [
     "hogwild", "atomic", "assm", "locked", "leashed", "leashed:max_retries=0", "passm",
@@ -271,8 +271,8 @@ def test_threads_start_together():
     assert max(shares) > 0.02
 
 
-def test_too_many_threads_are_rejected(refused):
+def test_too_many_threads_are_rejected(error_line):
     problem = ag.problems.Quadratic([1.0], n_workers=1025)
-    assert "1024" in refused(
+    assert "1024" in error_line(
         lambda: ag.train(problem, "pure", 0.1, workers=ag.SharedMemory(), steps=9)
     )
