@@ -8,7 +8,8 @@ from collections.abc import Callable, Iterator
 import numpy as np
 
 import asgrad as ag
-from asgrad.encoders.base import encode_job, feedback_mode
+from asgrad.encoders.base import feedback_mode
+from asgrad.encoders.error_feedback import encode_job
 from asgrad.kernels.vectors import multiply
 from asgrad.training.workers.base import Computation
 

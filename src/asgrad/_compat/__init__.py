@@ -1,1 +1,1 @@
-"""Deprecated names and readers of old file formats, so that other packages show only current ones."""
+"""Deprecated names and readers of old file formats, kept apart from the current code."""

@@ -343,7 +343,7 @@ class ProblemConfig(BaseModel):
     def build_problem(self) -> Problem:
         """Return the problem that this configuration describes."""
         from asgrad import problems
-        from asgrad.problems.models import select_model
+        from asgrad.problems.linear_models import select_model
         from asgrad.problems.split import SPLITS
 
         if _is_plugin(self.problem):

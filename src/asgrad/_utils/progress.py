@@ -35,8 +35,7 @@ def progress_bar(title: str) -> Iterator[Callable[[float], None]]:
     """Yield a callback that advances a progress display on stderr by a fraction of the work.
 
     A terminal shows a bar, and a notebook one updating line. Redirected output gets a line after
-    ten
-    seconds, and another each time the elapsed time doubles, at least every ten minutes.
+    ten seconds, and another each time the elapsed time doubles, at least every ten minutes.
     """
     from rich.console import Console
     from rich.progress import Progress

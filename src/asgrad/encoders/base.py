@@ -1,4 +1,4 @@
-"""Base class of encoders, which transform a gradient on the worker, and error feedback."""
+"""Base class of encoders, which transform a gradient on the worker."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ import numpy as np
 from numba import types
 
 from asgrad._compat.members import has_deprecated_members
-from asgrad.kernels import HasKernel, inlined, jitable, noinline
-from asgrad.kernels.vectors import flattened, prefetch
+from asgrad.kernels import HasKernel, inlined, noinline
 
 
 def encoder_type(f: Any) -> Any:
@@ -19,8 +18,6 @@ def encoder_type(f: Any) -> Any:
     buffers = (types.Array(f, 3, "C"), types.int64[::1])
     return types.void(types.float64[::1], types.Array(f, 2, "C"), *job, *buffers)
 
-
-_PREFETCH_DISTANCE = 16  # in coordinates
 
 Shapes = tuple[tuple[int, ...], ...]
 """Shapes of the tensors in a gradient, in order; empty if the gradient is a single vector."""
@@ -206,52 +203,3 @@ def compute_local_model(view, x, stepsizes, drift, g):
 @inlined
 def encode_nothing(parameters, g, worker, draw, key, memory, scratch):
     """Leave the gradient unchanged; the kernel used when a recipe has no encoder."""
-
-
-@inlined
-def _add_residual(g, error):
-    """Write a = g + e to both `g` and `error`."""
-    flat_g, flat_error = flattened(g), flattened(error)
-    for i in range(flat_g.size):
-        total = flat_g[i] + flat_error[i]
-        flat_g[i] = total
-        flat_error[i] = total
-
-
-@inlined
-def _update_residual(error, g):
-    """Set e = a − C(a), where `error` holds a and `g` holds C(a)."""
-    flat_g, flat_error = flattened(g), flattened(error)
-    for i in range(flat_g.size):
-        flat_error[i] -= flat_g[i]
-
-
-@inlined
-def _update_residual_sparse(error, g, listed):
-    """Set e = a − C(a), where C(a) is zero outside the `listed` coordinates."""
-    flat_g, flat_error, lanes = flattened(g), flattened(error), g.shape[1]
-    for i in range(listed[0]):
-        ahead = listed[min(1 + i + _PREFETCH_DISTANCE, listed[0])] * lanes
-        prefetch(flat_error, ahead)
-        prefetch(flat_g, ahead)
-        start = listed[1 + i] * lanes
-        for at in range(start, start + lanes):
-            flat_error[at] -= flat_g[at]
-
-
-@jitable
-def encode_job(encode, parameters, feedback, g, worker, draw, key, memory, scratch):
-    """Run the kernel `encode` with error feedback mode `feedback` (see `feedback_mode`).
-
-    The residual is the last block of `memory`. The other arguments are described in `Encoder`.
-    """
-    if feedback == 0:
-        encode(parameters, g, worker, draw, key, memory, scratch)
-        return
-    last = memory.shape[0] - 1
-    _add_residual(g, memory[last])
-    encode(parameters, g, worker, draw, key, memory[:last], scratch)
-    if feedback == 2 and scratch[0] >= 0:
-        _update_residual_sparse(memory[last], g, scratch)
-    else:
-        _update_residual(memory[last], g)

@@ -17,7 +17,7 @@ def n_words(count, bits):
     return ((count + _WORD - 1) // _WORD) * bits
 
 
-def n_packed(count, bits):
+def n_packed(count: int, bits: int) -> int:
     """Return the 32-bit words needed for any `count` of values of `bits` bits each."""
     return count // PACK_SIZE * n_words(PACK_SIZE, bits) + n_words(count % PACK_SIZE, bits)
 

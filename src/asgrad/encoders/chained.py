@@ -10,14 +10,8 @@ from typing import Any
 import numpy as np
 
 from asgrad._utils.registry import label
-from asgrad.encoders.base import (
-    Encoder,
-    Shapes,
-    encode_job,
-    encode_nothing,
-    feedback_mode,
-    n_state_blocks,
-)
+from asgrad.encoders.base import Encoder, Shapes, encode_nothing, feedback_mode, n_state_blocks
+from asgrad.encoders.error_feedback import encode_job
 from asgrad.errors import AsgradError
 
 _N_FIRST_PARAMETERS, _N_SECOND_BLOCKS, _HEADER_SIZE = range(3)

@@ -10,7 +10,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from numba import from_dtype
 
-from asgrad.encoders.base import encode_job, encoder_type
+from asgrad.encoders.base import encoder_type
+from asgrad.encoders.error_feedback import encode_job
 from asgrad.errors import AsgradError, describe_error
 from asgrad.flower.messages import MessageCodec, read_train_time
 from asgrad.kernels import KernelPointer

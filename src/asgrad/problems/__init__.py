@@ -2,7 +2,7 @@
 
 from asgrad.problems.base import CompiledProblem, Problem
 from asgrad.problems.data import Dataset, load, synthetic
-from asgrad.problems.models import LeastSquares, LinearModel, Logistic, Softmax
+from asgrad.problems.linear_models import LeastSquares, LinearModel, Logistic, Softmax
 from asgrad.problems.perceptron import Perceptron
 from asgrad.problems.quadratic import Quadratic, Tridiagonal
 from asgrad.problems.remote import Remote

@@ -18,7 +18,7 @@ from asgrad.kernels.random import Purpose, generator, stream_key
 from asgrad.kernels.simd import SIMD_WIDTH, load, plus_product, store, zero_vector
 from asgrad.kernels.vectors import exp_nonpositive
 from asgrad.problems.base import Kernels, Packed
-from asgrad.problems.models import Softmax
+from asgrad.problems.linear_models import Softmax
 from asgrad.problems.sampling import FEATURES, HEAD, N_SHARDS, N_STORED, restore_picks, sample_batch
 
 _TILE = 2 * SIMD_WIDTH  # samples that pass through the layers together

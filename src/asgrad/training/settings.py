@@ -10,7 +10,7 @@ import numpy as np
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.memory import SharedMemory
 from asgrad.problems.base import Problem
-from asgrad.problems.fingerprint import fingerprint_attributes, fingerprint, hash_arrays
+from asgrad.problems.fingerprint import fingerprint, fingerprint_attributes, hash_arrays
 from asgrad.recipes import Recipe
 from asgrad.training.stopping import StopCriteria
 from asgrad.training.workers.base import Job, Session, Workers

@@ -19,7 +19,8 @@ import numpy as np
 from numba import types
 
 from asgrad.corrections.base import correction_type
-from asgrad.encoders.base import compute_local_model, encode_job, encoder_type
+from asgrad.encoders.base import compute_local_model, encoder_type
+from asgrad.encoders.error_feedback import encode_job
 from asgrad.engine.replay.buffers import VIRTUAL_TABLE, ReplayBuffers
 from asgrad.engine.replay.consistency import ViewKernels, open_virtual_entry, select_view_kernels
 from asgrad.engine.replay.plan import USED, empty_plan

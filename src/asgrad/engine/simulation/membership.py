@@ -11,7 +11,7 @@ import numpy as np
 
 from asgrad.engine.simulation.jobs import abandon_job, add_job, gather_jobs, unlink_job
 from asgrad.kernels import inlined, noinline
-from asgrad.methods.ages import append_job, remove_job, next_younger
+from asgrad.methods.ages import append_job, next_younger, remove_job
 from asgrad.trace.tables import JobStatus
 
 _LOST = int(JobStatus.LOST)

@@ -27,7 +27,7 @@ from asgrad.engine.simulation.state_arrays import (
 from asgrad.kernels import entry_point
 from asgrad.kernels.struct_ref import LayoutCache
 from asgrad.kernels.vectors import aligned_zeros
-from asgrad.methods.ages import ordered_ages, new_ages
+from asgrad.methods.ages import new_ages, ordered_ages
 from asgrad.methods.base import MethodInit
 from asgrad.methods.decisions import (
     ALARM,

@@ -20,7 +20,7 @@ from asgrad.experiments.comparison.initial_grid import BY_THEORY, grid_around
 from asgrad.gossip import Gossip
 from asgrad.methods import Pure
 from asgrad.problems import Problem
-from asgrad.problems.fingerprint import fingerprint_attributes, fingerprint
+from asgrad.problems.fingerprint import fingerprint, fingerprint_attributes
 from asgrad.recipes import Recipe, parse_recipe
 from asgrad.theorems import Constants
 from asgrad.theory.certify import theoretical_stepsize

@@ -15,7 +15,8 @@ import numba
 import numpy as np
 from numba import types
 
-from asgrad.encoders.base import encode_job, encoder_type
+from asgrad.encoders.base import encoder_type
+from asgrad.encoders.error_feedback import encode_job
 from asgrad.kernels import (
     KernelPointer,
     KernelPointerType,

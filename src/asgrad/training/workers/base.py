@@ -31,12 +31,12 @@ from asgrad._utils.limits import check_worker_count
 from asgrad.encoders import Encoder
 from asgrad.encoders.base import (
     compute_local_model,
-    encode_job,
     encoder_type,
     feedback_mode,
     get_local_drift,
     n_state_blocks,
 )
+from asgrad.encoders.error_feedback import encode_job
 from asgrad.errors import (
     ArgumentTypeError,
     AsgradError,

@@ -1,0 +1,57 @@
+"""Error feedback: the compression error of one gradient is added to the worker's next one."""
+
+from __future__ import annotations
+
+from asgrad.kernels import inlined, jitable
+from asgrad.kernels.vectors import flattened, prefetch
+
+_PREFETCH_DISTANCE = 16  # in coordinates
+
+
+@inlined
+def _add_residual(g, error):
+    """Write a = g + e to both `g` and `error`."""
+    flat_g, flat_error = flattened(g), flattened(error)
+    for i in range(flat_g.size):
+        total = flat_g[i] + flat_error[i]
+        flat_g[i] = total
+        flat_error[i] = total
+
+
+@inlined
+def _update_residual(error, g):
+    """Set e = a − C(a), where `error` holds a and `g` holds C(a)."""
+    flat_g, flat_error = flattened(g), flattened(error)
+    for i in range(flat_g.size):
+        flat_error[i] -= flat_g[i]
+
+
+@inlined
+def _update_residual_sparse(error, g, listed):
+    """Set e = a − C(a), where C(a) is zero outside the `listed` coordinates."""
+    flat_g, flat_error, lanes = flattened(g), flattened(error), g.shape[1]
+    for i in range(listed[0]):
+        ahead = listed[min(1 + i + _PREFETCH_DISTANCE, listed[0])] * lanes
+        prefetch(flat_error, ahead)
+        prefetch(flat_g, ahead)
+        start = listed[1 + i] * lanes
+        for at in range(start, start + lanes):
+            flat_error[at] -= flat_g[at]
+
+
+@jitable
+def encode_job(encode, parameters, feedback, g, worker, draw, key, memory, scratch):
+    """Run the kernel `encode` with error feedback mode `feedback` (see `feedback_mode`).
+
+    The residual is the last block of `memory`. The other arguments are described in `Encoder`.
+    """
+    if feedback == 0:
+        encode(parameters, g, worker, draw, key, memory, scratch)
+        return
+    last = memory.shape[0] - 1
+    _add_residual(g, memory[last])
+    encode(parameters, g, worker, draw, key, memory[:last], scratch)
+    if feedback == 2 and scratch[0] >= 0:
+        _update_residual_sparse(memory[last], g, scratch)
+    else:
+        _update_residual(memory[last], g)
