@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """DC-ASGD: delay compensation by a first-order Taylor expansion of the gradient."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """FedAsync's mixing of the server's and the worker's models."""
 
 from __future__ import annotations

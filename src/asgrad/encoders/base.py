@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Base class of encoders, which transform a gradient on the worker."""
 
 from __future__ import annotations

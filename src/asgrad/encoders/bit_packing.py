@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Bit packing of small non-negative integers into 32-bit words."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Bucketed quantization: one scale per bucket and a few bits per value."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Composition of encoders: preprocessing, then compression, then message faults."""
 
 from __future__ import annotations

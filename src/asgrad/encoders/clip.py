@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Gradient clipping by norm."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Base class of encoders whose kernel writes a payload and then decodes it."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Random message loss."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Error feedback: the compression error of one gradient is added to the worker's next one."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Crash faults that delay a fixed number of gradients per round."""
 
 from __future__ import annotations

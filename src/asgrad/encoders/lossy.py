@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Selection of the messages that are lost or delayed."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Natural compression: stochastic rounding to powers of two."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """PowerSGD: low-rank gradient compression."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Worker-side momentum."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Rand-K: random gradient sparsification."""
 
 from __future__ import annotations

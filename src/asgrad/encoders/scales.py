@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Per-bucket scales for quantization."""
 
 from __future__ import annotations

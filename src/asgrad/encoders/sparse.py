@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Base class of sparsifiers, which keep K coordinates of a gradient."""
 
 from __future__ import annotations

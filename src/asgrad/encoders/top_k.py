@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Top-K gradient sparsification."""
 
 from __future__ import annotations

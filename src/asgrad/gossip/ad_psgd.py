@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """AD-PSGD: asynchronous decentralized SGD with pairwise averaging."""
 
 from __future__ import annotations

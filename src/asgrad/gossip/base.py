@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Base class of decentralized methods: a graph, a round structure and an update rule.
 
 Each worker is a node of the graph with a local model x_i. In a round, it computes a gradient at its

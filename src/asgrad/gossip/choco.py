@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """CHOCO-SGD: gossip with compressed messages."""
 
 from __future__ import annotations

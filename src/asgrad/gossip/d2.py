@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """D²: decentralized SGD with a correction for non-IID data."""
 
 from __future__ import annotations

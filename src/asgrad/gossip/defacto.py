@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """DeFacto: local gradient batches, averaged exactly over a spanning tree."""
 
 from __future__ import annotations

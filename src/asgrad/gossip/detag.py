@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """DeTAG: gradient tracking in phases, with accelerated gossip."""
 
 from __future__ import annotations

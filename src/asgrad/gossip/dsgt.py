@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """DSGT: distributed stochastic gradient tracking."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Atomic operations, mutexes and a monotonic clock for compiled shared-memory code.
 
 The atomics are LLVM instructions; the mutex and the clock come from the C library. All functions

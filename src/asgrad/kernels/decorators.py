@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Decorators that compile Python functions to machine code with Numba.
 
 A kernel is compiled for explicit signatures, or loaded from the disk cache, on first use and from

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Counter-based random streams, fully determined by (seed, purpose, worker, draw).
 
 A stream is identified by a 64-bit key. Its value at `index` is a hash of key and index, so values

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Selection of the k values of largest magnitude, for top-k compression."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """SIMD vectors of eight floats for compiled code, which keep running sums in registers.
 
 LLVM can vectorize a loop over lanes by itself, but then repeats its aliasing checks and writes the

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Passing named tuples to compiled code by reference.
 
 Numba passes a tuple field by field, with seven or more values per array, so the server state would

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Comparison of timestamps with a tolerance for ties, and compensated summation of durations.
 
 The rounding error of each start + duration is accumulated per worker and added back once it reaches

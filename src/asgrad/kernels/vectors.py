@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Vector operations and LLVM intrinsics shared by many kernels.
 
 Most arrays have shape (dim, lanes), where each lane is one of several models updated side by side.

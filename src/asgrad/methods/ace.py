@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """ACE, also known as IA²SGD: every step uses the latest gradient of every worker."""
 
 from __future__ import annotations

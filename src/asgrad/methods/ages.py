@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Job ages: a list of workers, oldest job first, stored at the end of a method's state.
 
 A method opts in with `MethodInit.keeps_ages`. The engine updates the list whenever a worker

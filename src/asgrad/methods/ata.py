@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """ATA: adaptive task allocation, which learns how many gradients to request from each worker."""
 
 from __future__ import annotations

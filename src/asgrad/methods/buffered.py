@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Buffered asynchronous SGD, the scheduling rule of FedBuff."""
 
 from __future__ import annotations

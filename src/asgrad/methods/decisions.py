@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Decisions available to a compiled rule, and the table in which it records them.
 
 A rule fills the float64 table `out`. Row 0 holds the number of decisions, the timestamp and the

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Batching of b arrivals into one step, shared by several rules."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Asynchronous local SGD: slow workers take fewer local steps."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Malenia SGD: the variant of Rennala SGD that weights all workers equally."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """MindFlayer SGD: jobs that exceed a time limit are restarted."""
 
 from __future__ import annotations

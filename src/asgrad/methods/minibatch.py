@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Minibatch SGD over a random set of workers."""
 
 from __future__ import annotations

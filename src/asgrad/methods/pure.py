@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Pure asynchronous SGD, optionally waiting for b gradients per step."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Random asynchronous SGD, optionally waiting for b gradients per step."""
 
 from __future__ import annotations

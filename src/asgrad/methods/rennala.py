@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Rennala SGD: asynchronous collection of a batch at one model."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Ringleader ASGD: a table of per-worker means, refreshed in rounds of n steps."""
 
 from __future__ import annotations

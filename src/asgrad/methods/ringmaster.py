@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Ringmaster ASGD: asynchronous SGD with a threshold on the delay."""
 
 from __future__ import annotations

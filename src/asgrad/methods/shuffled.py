@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Shuffled asynchronous SGD, and SGD with random reshuffling of the workers."""
 
 from __future__ import annotations

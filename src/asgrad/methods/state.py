@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Accessors for float64 values stored bitwise in a method's int64 state."""
 
 from __future__ import annotations

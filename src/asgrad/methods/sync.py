@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Synchronous SGD, waiting for all workers or for the first m."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """The Adam and AMSGrad server optimizers."""
 
 from __future__ import annotations

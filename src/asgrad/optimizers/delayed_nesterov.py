@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Delayed Nesterov momentum, which is updated every N steps."""
 
 from __future__ import annotations

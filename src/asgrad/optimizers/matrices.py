@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Deterministic eigendecomposition and linear solver for small symmetric matrices.
 
 LAPACK's rounding depends on the processor and on array alignment. These routines sum in a fixed

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Plain SGD and SGD with momentum."""
 
 from __future__ import annotations

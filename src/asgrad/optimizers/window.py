@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Preconditioning with a sliding window of sparse directions, shared by GGT and M-FAC."""
 
 from __future__ import annotations

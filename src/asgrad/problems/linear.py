@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Compiled kernels of the linear models: one pass over sparse rows for many lanes.
 
 A model with F features and K outputs is a flat vector with entry (feature, output) at index feature

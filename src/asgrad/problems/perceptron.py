@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """A compiled multilayer perceptron whose gradients run in parallel threads, without the GIL.
 
 The module and the names of `_gradient` and `_evaluate` are stored in fingerprints.

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Quadratic problems with additive Gaussian gradient noise.
 
 The module and the names of the gradient and evaluation kernels are stored in fingerprints.

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Packed data layout and minibatch sampling for the compiled problems.
 
 `picks` is an integer buffer that holds 0, 1, 2, ... between calls. A kernel moves the indices of

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Sparse gradient kernels for linear models, restricted to the columns present in a batch."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Standard learning rate schedules: warm-up, cosine, linear and step decay."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """The constant stepsize rule."""
 
 from __future__ import annotations

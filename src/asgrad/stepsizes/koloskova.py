@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """The delay-adaptive stepsize of Koloskova, Stich and Jaggi."""
 
 from __future__ import annotations

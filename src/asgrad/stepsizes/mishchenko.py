@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """The delay-adaptive stepsizes of Mishchenko, Bach, Even and Woodworth."""
 
 from __future__ import annotations

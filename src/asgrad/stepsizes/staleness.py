@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Staleness weighting: stepsize rules that depend only on the delay."""
 
 from __future__ import annotations

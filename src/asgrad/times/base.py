@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Base classes of worker time models, and the `Clock` through which a run uses them.
 
 A time model maps a worker, a draw (the index of the worker's gradient) and a start time to the

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Deterministic worker times."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Communication delays: latency and bandwidth of the links between server and workers.
 
 Transfer times are computed when a message is sent, so a message needs no event but its arrival.

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Empirical worker times, resampled from a recorded run or a table."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Worker outages: a worker goes offline for a while and loses its jobs."""
 
 from __future__ import annotations

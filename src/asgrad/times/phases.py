@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Random slowdowns of single jobs (`Mixture`) and of periods of time (`Phases`)."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Random worker times, sampled independently for each job from one random stream per worker.
 
 Every distribution takes the parameter `scale`, the s_i of `ScaledTimes`.

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Summary statistics of a trace: job counts, delays, concurrency and idle time."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Consistency checks for the tables of a trace."""
 
 from __future__ import annotations

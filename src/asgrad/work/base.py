@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Base class and kernels for jobs that consist of several gradients."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Adapters from the kernel signatures of release cab5d88 to the current ones.
 
 They use plain `numba.njit`. Each one closes over a user's kernel, so it must not be cached beside

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """The deprecated module `asgrad.transforms`, and the recipe parts that replace its classes."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Kernels that measure the distance of the workers' views from x or the virtual iterate x̃.
 
 A view is the model at which a worker computed. The kernels are selected per recipe and passed to

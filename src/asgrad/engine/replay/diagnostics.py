@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Diagnostics that a replay records for theory checks: view distances and probes."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """A single pass over memory that takes a step and measures view distances.
 
 When gradients are cheap, the cost is dominated by reading vectors rather than by arithmetic. All

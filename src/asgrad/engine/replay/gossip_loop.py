@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """The replay loop of decentralized methods: one model per node, mixed as the trace specifies.
 
 The same source runs as plain Python if the problem is written in plain Python. Training calls the

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """The compiled replay loop, which computes the steps of a plan for many lanes at once.
 
 Training runs the same loop on a plan that grows with the run, so both produce the same bits. The

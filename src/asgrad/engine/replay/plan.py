@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """The replay plan: the order of gradients and steps, derived from the trace alone."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Compiled aggregation of arrived gradients: the batch, the gradient table and server steps.
 
 An applied gradient waits in the batch and enters only the next step. A held gradient is stored in a

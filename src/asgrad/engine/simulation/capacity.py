@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Compiled checks that the arrays of the server state can hold the pending decisions."""
 
 from __future__ import annotations

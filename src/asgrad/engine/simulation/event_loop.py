@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """The compiled event loop of the simulator.
 
 Each iteration of `run` takes the next event, calls the method's rule, applies its decisions and

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """The event queue: a tournament tree over event times.
 
 Times are stored as ordinals of float64 values. Times within 512 ordinals of the earliest one count

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Timing loops of decentralized methods: synchronous rounds and pairwise averaging."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """The compiled job lifecycle: assign, queue, start, send, arrive, cancel and drop.
 
 A job occupies a slot from its assignment until its status is final; the slot is then reused. `link`

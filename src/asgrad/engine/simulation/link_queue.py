@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Compiled FIFO queues for the server's link, which carries one message per direction.
 
 The send time of a queued message is not known in advance, because the jobs of the messages ahead of

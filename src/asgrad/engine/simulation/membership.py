@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Compiled handling of offline workers and of the replacement of lost jobs.
 
 A job whose worker fails is lost and is replaced by a job at the current model. A job assigned to an

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Compiled validation of a method's decisions and their application to the server state.
 
 The simulator and the training server share this code, so a decision has the same effect in both.

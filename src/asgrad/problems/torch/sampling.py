@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Mini-batch sampling that matches NumPy's generator bit for bit without constructing one.
 
 Every gradient needs a freshly seeded generator, and constructing one is slow compared with a small

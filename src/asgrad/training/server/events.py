@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Apply training events to the server state and append them to the event log.
 
 `record_event` logs and applies an event as it happens. `reapply_events` applies a stored log,

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Downpour SGD kernels: each thread updates a local copy and merges it periodically.
 
 Slot 0 holds the shared model. It is followed by three sets of P slots: the threads' copies, the

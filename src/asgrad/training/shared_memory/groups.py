@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Thread groups for LAP-SGD and its variants: shard rotation and non-blocking model averaging.
 
 The slots hold the groups' model copies, then the threads' views, then scratch for averaging.

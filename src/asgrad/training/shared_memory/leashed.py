@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """Lock-free publication and reference counting of model versions for Leashed-SGD.
 
 Models live in reusable slots. The published word packs the step and the slot into one integer, so a

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """The thread loop for dense gradients: read the model, compute a gradient, apply it.
 
 The schemes are branches in the read and the write. The same source runs compiled, without the GIL,

@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """The thread loop for sparse gradients, which reads and writes only the nonzero coordinates.
 
 As in the original Hogwild!, the model is not copied. A job's cost depends on the number of nonzeros

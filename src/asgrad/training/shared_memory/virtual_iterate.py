@@ -1,3 +1,4 @@
+# mypy: allow-untyped-defs
 """The virtual iterate x̃, the path of uncompressed SGD against which views are measured.
 
 x̃ is not stored, because small updates to a model-sized value would be lost to rounding. Instead
