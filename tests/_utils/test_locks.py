@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from asgrad._runs.folder import lock_folder
 from asgrad._utils.files import (
     FolderKind,
     copy_folder,
@@ -50,7 +51,7 @@ def start_other_machine(root):
 def test_locks_hold_across_machines(tmp_path):
     (tmp_path / "working").mkdir()
     with (
-        locked(tmp_path / "working"),
+        lock_folder(tmp_path / "working"),
         new_folder(reserve_free_name(tmp_path / "train"), BOX) as new,
     ):
         assert start_other_machine(tmp_path).communicate()[0] == "False train-2\n"

@@ -43,6 +43,7 @@ from asgrad._runs.folder import (
     lock_folder,
     quoted,
     reject_symlinks,
+    remove_if_empty,
     remove_unfinished,
     unfinished_path,
     write_config,
@@ -258,7 +259,7 @@ def open_comparison(
         working.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise write_error(str(working), error) from error
-    with lock_folder(working):
+    with remove_if_empty(created), lock_folder(working):
         from_cli = config is not None
         run = ComparisonWriter(
             target, working, resume, config, from_cli=from_cli, replaces=overwrite
@@ -282,7 +283,7 @@ def open_comparison(
             yield run
         finally:
             if not run.was_unfinished and not any((working / PIECES).glob("*.parquet")):
-                _remove_unused(working, created)
+                _remove_unused(working)
 
 
 def _prepare_v1_resume(run: ComparisonWriter) -> None:
@@ -305,16 +306,15 @@ def _read_first_config(*folders: Path) -> dict[str, Any] | None:
     return None
 
 
-def _remove_unused(working: Path, created: list[Path]) -> None:
-    """Remove a working folder that holds no results, and the parents created for it."""
+def _remove_unused(working: Path) -> None:
+    """Remove a working folder that holds no results."""
     if working.is_symlink() or is_unfinished_training(working):
         return  # not created by this comparison
     shutil.rmtree(working / PIECES, ignore_errors=True)
     with suppress(OSError):  # the folder contains other files
         for path in (working / CONFIG, working / METADATA, *working.glob(".*.writing")):
             path.unlink(missing_ok=True)
-        for folder in (working, *created):
-            folder.rmdir()
+        working.rmdir()
 
 
 def _check_folders(target: Path, working: Path, overwrite: bool, resume: bool) -> None:

@@ -117,7 +117,7 @@ def write_piece(path: Path, key: Key, result: Result) -> None:
     """
     temporary = path.with_suffix(".writing")
     write_table(temporary, _to_columns(key, result))
-    temporary.rename(path)
+    temporary.replace(path)
 
 
 def metrics_table(comparison: ComparisonResult) -> dict[str, np.ndarray]:

@@ -8,7 +8,7 @@ import shlex
 import shutil
 import zlib
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
@@ -19,7 +19,7 @@ from asgrad._runs.config import WITH
 from asgrad._runs.toml import to_toml
 from asgrad._utils.files import move_user_files, read_json, write_json, write_text
 from asgrad._utils.limits import MAX_CONFIG_BYTES, read_limited
-from asgrad._utils.locks import locked_locally
+from asgrad._utils.locks import locked
 from asgrad._utils.registry import plugin_files
 from asgrad.errors import AsgradError, warn_on_error
 
@@ -208,13 +208,27 @@ def check_config(folder: Path, command: str) -> Path:
 @contextmanager
 def lock_folder(folder: Path) -> Iterator[None]:
     """Lock `folder`, or raise if another process holds it. Does nothing without file locks."""
-    with locked_locally(folder, wait=False) as held:
+    with locked(folder, wait=False) as held:
         if held is False:
             raise AsgradError(
                 f"another process is using {folder}; wait until it ends, or choose another "
                 "name with --out."
             )
         yield
+
+
+@contextmanager
+def remove_if_empty(parents: list[Path]) -> Iterator[None]:
+    """On exit, remove those `parents` that are empty. Enter it before `lock_folder`.
+
+    The lock file is stored in the nearest parent, which is therefore not empty until its release.
+    """
+    try:
+        yield
+    finally:
+        with suppress(OSError):
+            for parent in parents:
+                parent.rmdir()
 
 
 def remove_unfinished(folder: Path, target: Path, parts: Collection[str]) -> None:

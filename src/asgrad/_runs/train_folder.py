@@ -30,6 +30,7 @@ from asgrad._runs.folder import (
     lock_folder,
     quoted,
     reject_symlinks,
+    remove_if_empty,
     unfinished_path,
     write_config,
 )
@@ -196,7 +197,7 @@ def open_training(config: TrainConfig, resume: bool) -> Iterator[Path]:
     except OSError as error:
         raise write_error(str(folder), error) from error
     before = list[Path]()
-    with lock_folder(folder):
+    with remove_if_empty(created[1:]), lock_folder(folder):
         try:
             try:
                 if not resume:  # check again under the lock: another process may have finished
@@ -215,8 +216,8 @@ def open_training(config: TrainConfig, resume: bool) -> Iterator[Path]:
                         shutil.rmtree(path, ignore_errors=True)
                 with suppress(OSError):  # the folder contains other files
                     (folder / CONFIG).unlink(missing_ok=True)
-                    for path in created:
-                        path.rmdir()
+                    if created:
+                        folder.rmdir()
             raise
 
 

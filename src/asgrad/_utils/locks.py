@@ -46,7 +46,7 @@ def locked(folder: Path, *, wait: bool = True) -> Iterator[bool | None]:
 @contextmanager
 def locked_unguarded(folder: Path, *, wait: bool) -> Iterator[bool | None]:
     """Like `locked`, for a caller that already holds `locked_entries` on the parent folder."""
-    with locked_locally(folder, wait=wait) as held_locally:
+    with _locked_locally(folder, wait=wait) as held_locally:
         if held_locally is False:
             yield False
             return
@@ -57,11 +57,8 @@ def locked_unguarded(folder: Path, *, wait: bool) -> Iterator[bool | None]:
 
 
 @contextmanager
-def locked_locally(folder: Path, *, wait: bool) -> Iterator[bool | None]:
+def _locked_locally(folder: Path, *, wait: bool) -> Iterator[bool | None]:
     """Lock the folder itself, which needs no write access and excludes older releases too."""
-    if get_identity(folder) in _held_until_exit:
-        yield True
-        return
     with ExitStack() as stack:
         held = None
         with suppress(OSError):  # on Windows, or without locks
