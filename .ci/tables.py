@@ -2,6 +2,7 @@
 
 import re
 import runpy
+import sys
 from pathlib import Path
 
 from asgrad import gossip, graphs, methods, stepsizes, times
@@ -12,7 +13,8 @@ from asgrad.theorems import GRADIENT
 from asgrad.theorems.formulas import shown
 
 DOCS = Path(__file__).parents[1] / "docs"
-TITLES = runpy.run_path(str(DOCS / "reference.py"))["TITLES"]  # titles of the API reference pages
+sys.path.append(str(DOCS))  # reference.py imports its neighbors
+TITLES = runpy.run_path(str(DOCS / "reference.py"))["TITLES"]  # titles of the API pages
 
 
 def link_arxiv(text: str) -> str:

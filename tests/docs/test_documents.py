@@ -125,8 +125,9 @@ def test_relative_links_exist():
             assert is_generated or (folder / target).exists(), (document, target)
 
 
-def test_generated_tables_are_current():
+def test_generated_tables_are_current(monkeypatch):
     """Run make tables if this fails."""
+    monkeypatch.setattr(sys, "path", [*sys.path])  # the script extends it
     script = runpy.run_path(str(ROOT / ".ci/tables.py"))
     for document in script["DOCUMENTS"]:
         text = document.read_text("utf-8")
