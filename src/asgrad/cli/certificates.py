@@ -303,7 +303,8 @@ def _load_problems(
     run: Path, files: dict[str, Any], scenarios: list[str]
 ) -> tuple[CompareConfig | None, dict[str, Problem]]:
     """Return a comparison's configuration (None for a paper) and its problems by scenario."""
-    from asgrad._runs.folder import CONFIG, SETTINGS, check_config
+    from asgrad._runs.folder import CONFIG, SETTINGS
+    from asgrad._runs.stored_config import check_stored_config
     from asgrad.papers.reproduce import problems_of
 
     if (run / SETTINGS).is_file():
@@ -313,7 +314,9 @@ def _load_problems(
             f"certify: {run} was not written by asgrad compare and does not store its problem; in "
             "Python, call ag.theory.certify(comparison.traces[method, seed], problem, stepsize)."
         )
-    config = CompareConfig.read(check_config(run, "compare"), {**files, "gradient_norm": True})
+    config = CompareConfig.read(
+        check_stored_config(run, "compare"), {**files, "gradient_norm": True}
+    )
     built = config.build_problems()
     return config, built if isinstance(built, dict) else {"": built}
 

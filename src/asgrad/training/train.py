@@ -170,7 +170,9 @@ def train(
     arguments = arguments._replace(x0_hash="" if x0 is None else settings["x0"])
 
     runtime = _select_runtime(arguments)(arguments)
-    saved = load_saved_run(checkpoints, settings | runtime.bound, resume, runtime.event_dtype)
+    saved = load_saved_run(
+        checkpoints, settings | runtime.bound, resume, runtime.event_dtype, recipe.method
+    )
     runtime.restore(saved)
     settings = saved.settings | runtime.bound
     with closing(runtime):
