@@ -535,7 +535,7 @@ def test_splits_are_ignored_without_dataset(tmp_path):
 def test_local_sgd_is_profiled_with_full_jobs():
     """The overhead of a job is divided among its gradients, also on a slow worker."""
     config = TrainConfig(method="local-sgd:n=7+local-steps", problem="tridiagonal", workers=2)
-    assert set(profile(config, config.build_problem(), 0.3).trace.jobs.work) == {7}
+    assert set(profile(config, config.build_problem(), 2.0).trace.jobs.work) == {7}
 
 
 def test_standard_names_are_accepted_as_keys(tmp_path):

@@ -75,7 +75,7 @@ def test_uncovered_run_prints_consistency(tmp_path):
     options = "--problem", "tridiagonal", "--dim", "9", "--noise", "0", "--stepsize", "0.1"
     output = asgrad("certify", str(trace.save(tmp_path / "trace")), *options).stdout
     assert str(ag.theory.consistency(trace, problem, 0.1)) in output
-    assert "the run was made with adam" in output
+    assert "the run used adam" in output
 
 
 @pytest.mark.parametrize("recipe", ["sync", "pure", "ringmaster:max_delay=2", "d-psgd:ring"])

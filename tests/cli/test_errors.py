@@ -27,7 +27,7 @@ from cli.helpers import get_error
         (["compare", "--data", "nowhere.svm"], "no file nowhere.svm"),
         (["compare", "--data", "digts"], "Did you mean 'digits'"),
         (["compare", "--workers", "0"], "workers"),
-        (["compare", "--workers", "5000"], "at least one row a worker"),
+        (["compare", "--workers", "5000"], "every worker needs at least one sample"),
         (["compare", "--stepsizes", "-1"], "--stepsizes must be finite and > 0"),
         (["compare", "--stepsizes", "a"], "--stepsizes must be a list of numbers"),
         (["train", "--slowdown", "1,2"], "one number for each of the 10 workers"),

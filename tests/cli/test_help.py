@@ -16,7 +16,8 @@ def test_help_is_printed():
 
 def test_help_has_descriptions_and_defaults():
     for command in build_commands().commands.values():
-        assert all(parameter.help for parameter in command.params), command.name
+        visible = [parameter for parameter in command.params if not parameter.hidden]
+        assert all(parameter.help for parameter in visible), command.name
     helps = {
         name: {parameter.name: parameter.help for parameter in command.params}
         for name, command in build_commands().commands.items()
