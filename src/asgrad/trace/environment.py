@@ -24,10 +24,10 @@ def current_environment() -> dict[str, str]:
 @cache
 def _processor() -> dict[str, str]:
     """Return the processor for which Numba compiles, which NUMBA_CPU_NAME may override."""
-    from numba.core.registry import cpu_target
+    from asgrad.kernels.target import target_processor  # importing Numba is slow
 
-    _, name, features = cpu_target.target_context.codegen().magic_tuple()
-    enabled = [feature for feature in _VECTOR_FEATURES if f"+{feature}" in features.split(",")]
+    name, features = target_processor()
+    enabled = [feature for feature in _VECTOR_FEATURES if f"+{feature}" in features]
     return {"processor": f"{platform.machine()} {name}", "capability": " ".join(enabled) or "none"}
 
 
