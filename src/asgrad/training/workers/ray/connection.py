@@ -129,7 +129,7 @@ def _start_local(ray: Any, n_cpus: int) -> None:
         "event_stats": False,  # per-message statistics, meant for Ray's developers
     }
     with ExitStack() as cleanup, local_only(ray):
-        cleanup.callback(_reload_token, ray)
+        cleanup.callback(_reload_authentication, ray)
         directory = cleanup.enter_context(_short_temp_directory())
         try:
             ray.init(
@@ -177,10 +177,14 @@ def _short_temp_directory() -> Iterator[str | None]:
         yield link
 
 
-def _reload_token(ray: Any) -> None:
-    """Make Ray read its authentication token again. It caches the token per process."""
+def _reload_authentication(ray: Any) -> None:
+    """Make Ray read its authentication mode and token again. It caches both per process.
+
+    A stale mode would make this process reject the calls of a later cluster without a token.
+    """
     with suppress(AttributeError):  # older versions have no tokens
         ray._raylet.AuthenticationTokenLoader.instance().reset_cache()
+        ray._raylet.Config.initialize("")
 
 
 @contextmanager
@@ -240,7 +244,7 @@ def local_only(ray: Any) -> Iterator[None]:
     constants.ENABLE_RAY_CLUSTER, node.start_api_server = False, lambda *args, **kwargs: None
     try:
         with _temporary_variables(variables):
-            _reload_token(ray)
+            _reload_authentication(ray)
             yield
     finally:
         constants.ENABLE_RAY_CLUSTER, node.start_api_server = originals
