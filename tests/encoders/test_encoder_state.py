@@ -186,7 +186,7 @@ def test_cancelled_jobs_are_rolled_back():
 
     def sent(job: Job, *x: float) -> list[float]:
         out = np.empty((2, 1))
-        assert compute(np.array(x)[:, None], job.draw, out, 1, history.follow(job))
+        assert compute(np.array(x)[:, None], job.draw, out, 1, history.begin_job(job))
         return out[:, 0].tolist()
 
     assert sent(jobs[0], 2, 1) == [2, 0]  # e = (0, 1)
@@ -202,14 +202,14 @@ def test_first_delivered_job_is_fresh():
     """After a worker restarts, its jobs are fresh until one is delivered."""
     history = JobHistory(fresh=True)
     jobs = [make_job(draw) for draw in range(5, 10)]
-    assert history.follow(jobs[0]) == (-1, -1)
+    assert history.begin_job(jobs[0]) == (-1, -1)
     jobs[0].fate = JobStatus.CANCELLED
-    assert history.follow(jobs[1]) == (-1, -1)
-    assert history.follow(jobs[2]) == (-1, 6)
+    assert history.begin_job(jobs[1]) == (-1, -1)
+    assert history.begin_job(jobs[2]) == (-1, 6)
     history.drop(jobs[2])
     jobs[1].delivered = True
-    assert history.follow(jobs[3]) == (6, 6)
-    assert history.follow(jobs[4]) == (6, 8)
+    assert history.begin_job(jobs[3]) == (6, 6)
+    assert history.begin_job(jobs[4]) == (6, 8)
     assert [job.fresh for job in jobs] == [True, True, False, False, False]
 
 

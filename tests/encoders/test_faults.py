@@ -191,7 +191,7 @@ def test_payload_round_trip_with_faults(code, failing, dtype):
     missed = encoder.missed(np.ones(30, int), np.arange(30), 5)
     for draw in range(30):
         compute(np.ones_like(g), draw, g)
-        sent = compute.code(g)
+        sent = compute.pack_payload(g)
         assert encoder.unpack(sent, 2000, dtype).tobytes() == g.tobytes()
         if not (draw and missed[draw - 1]):
             assert len(sent) <= 1 + encoder.n_bytes(2000, g.itemsize)

@@ -209,9 +209,9 @@ def test_features_and_targets_as_separate_arguments(kind, error_line):
     [
         ([1, 2, 1, 2], Logistic, "have two classes, 1 and 2"),
         ([0.25, -3, 0.25, 0.25], Logistic, "have two classes, -3 and 0.25"),
-        ([0, 1, 2] * 2, Softmax, "integers, 3 classes"),
+        ([0, 1, 2] * 2, Softmax, "integer labels of 3 classes"),
         ([1, 2, 3, 1, 2], LeastSquares, "3 distinct integers in 5 rows, too many for class"),
-        (list(range(1000)) * 2, Softmax, "integers, 1000 classes"),
+        (list(range(1000)) * 2, Softmax, "integer labels of 1000 classes"),
         (list(range(1001)) * 3, LeastSquares, "1001 distinct integers in 3003 rows, too many"),
         ([0.5, 1, 2] * 5, LeastSquares, "real numbers, not classes"),
     ],

@@ -480,7 +480,7 @@ def test_default_stepsizes_need_smoothness():
             """0."""
             return np.zeros(1)
 
-    with pytest.raises(ag.AsgradError, match="give the stepsizes") as caught:
+    with pytest.raises(ag.AsgradError, match="pass the stepsizes") as caught:
         ag.compare(Flat(), ag.times.Linear(), ["pure"], until_time=5)
     assert "`smoothness` attribute" in str(caught.value)
     assert "--stepsizes theory" in str(caught.value)
