@@ -18,8 +18,18 @@ from asgrad.errors import AsgradError
 
 RAY = "Ray"
 """The group of tests that start Ray, so that no two clusters run at once."""
-FIRST = (RAY, str(Path(__file__).parent / "elastic" / "test_processes.py"))
-"""Groups that start first: the longest, and one that needs no kernels while those are compiled."""
+ROOT = Path(__file__).parents[1]
+FIRST = (
+    RAY,
+    str(ROOT / "tests/elastic/test_processes.py"),
+    str(ROOT / "tests/training/workers/test_workers.py"),
+)
+"""Groups that start first: the longest ones, and one that needs no compiled kernels."""
+SLOW_FILES = {
+    ROOT / line
+    for line in (ROOT / "tests/slow_tests.txt").read_text("utf-8").splitlines()
+    if not line.startswith("#")
+}
 
 
 def pytest_configure() -> None:
@@ -34,7 +44,7 @@ def pytest_xdist_auto_num_workers() -> int:
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects tests and xdist reads the groups
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Assign each test to a process group, and mark the tests that start Ray.
+    """Assign each test to a process group, and mark the slow tests.
 
     The tests of a file form one group, because they share fixtures and kernels. All tests that
     start Ray form one group and are slow. A test parametrized over worker backends runs on a real
@@ -52,7 +62,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             named = {value for value in params.values() if isinstance(value, str)}
             starts_ray = {"ray", "real_ray"} & {*item.fixturenames, *named}
             item.add_marker(pytest.mark.xdist_group(RAY if starts_ray else str(item.path)))
-        if _group(item) == RAY:
+        if _group(item) == RAY or item.path in SLOW_FILES:
             item.add_marker(pytest.mark.slow)
     items.sort(key=lambda item: FIRST.index(group) if (group := _group(item)) in FIRST else 9)
     items.sort(key=lambda item: FIRST.index(group) if (group := _group(item)) in FIRST else 9)
