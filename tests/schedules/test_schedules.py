@@ -132,7 +132,7 @@ def test_tiny_schedule_length_decays_immediately():
 
 def test_invalid_schedule_is_rejected(error_line):
     assert "got None" in error_line(lambda: ag.schedules.Cosine(warm_up=None))
-    assert "must be less than length, 10, got 20" in error_line(
+    assert "must be less than length = 10, got 20" in error_line(
         lambda: ag.schedules.Cosine(10, 0, 20)
     )
     text = error_line(

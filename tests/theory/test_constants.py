@@ -134,7 +134,7 @@ def test_curvature_of_user_problem():
 def test_constants_can_be_overridden(error_line):
     known = Constants(smoothness=2).replace(variance=3)
     assert known.source("variance").how == "given"
-    assert "not known" in str(known)
+    assert "unknown" in str(known)
     assert "replace(f_star=...)" in str(known)
     assert repr(known) == "Constants(smoothness=2, variance=3)"
     assert "smoothness" in error_line(lambda: known.replace(smoothnes=1))

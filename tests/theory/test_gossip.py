@@ -209,7 +209,7 @@ def test_pairwise_coefficients_match_impulse_response(steps, at_once, monkeypatc
     """A and N from single-step impulses through the trace's pairs. The longer run keeps only a
     window of steps; older ones are fully mixed.
     """
-    monkeypatch.setattr(ad_psgd, "_MOST_SHARES", 3 * at_once)
+    monkeypatch.setattr(ad_psgd, "_MAX_COEFFICIENTS", 3 * at_once)
     trace = ag.simulate("ad-psgd:path", "linear", n_workers=3, steps=steps, seed=2)
     jobs, mixings = trace.jobs, trace.mixings
     pairs = dict(zip(mixings.first_step, zip(*mixings[:2], strict=True), strict=True))
@@ -232,7 +232,7 @@ def test_pairwise_coefficients_match_impulse_response(steps, at_once, monkeypatc
 
 def test_theorem_covers_prefix_of_slowly_mixing_run(monkeypatch):
     """A window of ten steps is too short for the first step to mix."""
-    monkeypatch.setattr(ad_psgd, "_MOST_SHARES", 3 * 10)
+    monkeypatch.setattr(ad_psgd, "_MAX_COEFFICIENTS", 3 * 10)
     trace = ag.simulate("ad-psgd:path", "linear", n_workers=3, steps=40, seed=2)
     assert ag.gossip.ADPSGD("path").symbols_of_run(trace)["T_0"] == 10
 

@@ -389,7 +389,7 @@ def parse_graph(caller: str, spec: Any) -> Graph:
             return Weighted(spec)
     except AsgradError as error:  # replace the class name in the message by the caller
         reason = str(error).partition(": ")[2]
-        raise type(error)(f"{caller}: invalid graph: {reason}") from error
+        raise type(error)(f"{caller}: graph must be a valid graph: {reason}") from error
     graph: Graph = resolve(caller, "graph", spec, Graph, "ag.graphs.Ring()")
     return graph
 

@@ -246,7 +246,7 @@ def test_invalid_duration_error_matches_simulate(error_line):
     assert text == error_line(
         lambda: ag.simulate(ag.methods.Pure(), NanTimes(), n_workers=N, **options)
     )
-    assert "got nan for worker 1. It was asked for draw 1." in text
+    assert "got nan for worker 1, draw 1." in text
 
 
 def test_stalled_clock_is_rejected_without_other_limit(error_line, monkeypatch):
