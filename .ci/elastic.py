@@ -1,24 +1,25 @@
-"""Measure the elastic consistency of all systems and update their table in the docs."""
+"""Measure the elastic consistency and throughput of all systems, and update the docs' tables."""
 
 import math
+from collections.abc import Iterable
 from pathlib import Path
 
 from asgrad.experiments.consistency import SYSTEMS, SystemResult, systems
 from asgrad.problems import Softmax
 
-PAGE = Path(__file__).parents[1] / "docs/theory/elastic-consistency.md"
+DOCS = Path(__file__).parents[1] / "docs"
 BEGIN, END = "<!-- systems: made by make elastic -->\n", "<!-- end of systems -->\n"
-HEAD = (
-    "| System | Description | Measured B | Bound (formula) | Bound | Ratio | t_mix | 2 M t_mix "
-    "| Loss | Updates/s |"
-)
+COLUMNS = [
+    *("System", "Description", "Measured B", "Formula of the bound", "Bound", "Ratio"),
+    *("t_mix", "2 M t_mix", "Loss"),
+]
 
 
-def format_row(result: SystemResult) -> str:
-    """Return the table row of one system."""
+def consistency_row(result: SystemResult) -> list[str]:
+    """Return the cells of one system in the consistency table."""
     b = result.consistency
     bounded = b.bound < math.inf
-    cells = [
+    return [
         f"`{result.name}`",
         SYSTEMS[result.name],
         f"{b.measured:.2g}" if b.measured < 100 else f"{b.measured:.0f}",
@@ -27,19 +28,20 @@ def format_row(result: SystemResult) -> str:
         "" if math.isnan(b.ratio) else f"{b.ratio:.2g}",
         *(f"{value:.0f}" if value < math.inf else "" for value in (b.mixing_time, b.mixed)),
         f"{result.loss:.4f}",
-        "" if math.isnan(result.speed) else f"{result.speed:.0f}",
     ]
-    return f"| {' | '.join(cells)} |"
 
 
-def update_table(text: str, results: list[SystemResult]) -> str:
-    """Return the page with a table of these systems."""
-    before, _, rest = text.partition(BEGIN)
-    table = "\n".join([HEAD, "|---" * (HEAD.count("|") - 1) + "|", *map(format_row, results)])
-    return f"{before}{BEGIN}\n{table}\n\n{END}{rest.partition(END)[2]}"
+def write_table(page: Path, columns: list[str], rows: Iterable[list[str]]) -> None:
+    """Replace the table between the two markers of a page."""
+    before, _, rest = page.read_text("utf-8").partition(BEGIN)
+    lines = (f"| {' | '.join(row)} |" for row in [columns, ["---"] * len(columns), *rows])
+    table = "\n".join(lines)
+    page.write_text(f"{before}{BEGIN}\n{table}\n\n{END}{rest.partition(END)[2]}", "utf-8")
 
 
 if __name__ == "__main__":
     problem = Softmax("digits", n_workers=8, split="shared", batch=32)
     results = list(systems(problem, 0.1, steps=10_000))
-    PAGE.write_text(update_table(PAGE.read_text("utf-8"), results), "utf-8")
+    write_table(DOCS / "theory/elastic-consistency.md", COLUMNS, map(consistency_row, results))
+    speeds = ([f"`{r.name}`", f"{r.speed:.0f}"] for r in results if not math.isnan(r.speed))
+    write_table(DOCS / "reference/benchmarks.md", ["System", "Updates/s"], speeds)
