@@ -11,7 +11,6 @@ sys.path.insert(0, str(Path(__file__).parent))
 
 import docstrings
 import gallery
-
 import reference
 
 project = "asgrad"
