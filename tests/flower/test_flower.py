@@ -349,9 +349,12 @@ def test_new_node_replaces_node_with_missed_heartbeat(monkeypatch):
     run = run_flower(grid, until_time=60.0, on_arrival=on_arrival).run
     ended.set()
     assert run.status == StopReason.INTERRUPTED
-    assert [entry[:2] for entry in run.trace.header.nodes[3:]] == [[1, str(max(grid.nodes))]]
+    # Without partitions, nodes get their slots in the order in which they answer the handshake.
+    nodes = run.trace.header.nodes
+    (slot,) = (entry[0] for entry in nodes[:3] if entry[1] == str(first[1]))
+    assert [entry[:2] for entry in nodes[3:]] == [[slot, str(max(grid.nodes))]]
     jobs = run.trace.jobs
-    assert set(jobs.worker[jobs.fate == JobStatus.LOST]) == {1}
+    assert set(jobs.worker[jobs.fate == JobStatus.LOST]) == {slot}
 
 
 def test_node_with_same_id_rejoins(monkeypatch):
