@@ -9,7 +9,7 @@ import numpy as np
 
 import asgrad as ag
 from asgrad.encoders import Int8, wire
-from asgrad.encoders.pseudo_gradients import decode_payload
+from asgrad.encoders.payload_encoder import decode_payload
 from asgrad.kernels.vectors import is_finite
 from bench import large_model
 

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import asgrad as ag
-from asgrad.encoders.pseudo_gradients import PayloadEncoder, decode_payload
+from asgrad.encoders.payload_encoder import PayloadEncoder, decode_payload
 from asgrad.serving.downloads import Downloads
 from asgrad.serving.goodput import split_time
 from asgrad.serving.launcher import _share_machine

@@ -19,7 +19,7 @@ import numpy as np
 from asgrad._runs.folder import METADATA, RunKind, quoted
 from asgrad._runs.train_folder import CHECKPOINTS, MODEL, TRACE, warn_of_later_checkpoint
 from asgrad._utils.files import read_arrays, read_json
-from asgrad.encoders.pseudo_gradients import decode_payload
+from asgrad.encoders.payload_encoder import decode_payload
 from asgrad.engine.replay.replay import replayed_models
 from asgrad.errors import AsgradError, describe_error
 from asgrad.problems.deltas import Deltas

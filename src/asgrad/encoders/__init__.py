@@ -2,10 +2,10 @@
 
 from asgrad.encoders.base import Encoder
 from asgrad.encoders.clip import Clip
-from asgrad.encoders.download import Download
-from asgrad.encoders.drops import Drops
-from asgrad.encoders.faults import Faults
+from asgrad.encoders.crash_faults import Faults
+from asgrad.encoders.download_compression import Download
 from asgrad.encoders.low_precision import BFloat16, Int8
+from asgrad.encoders.message_drops import Drops
 from asgrad.encoders.natural import Natural
 from asgrad.encoders.power_sgd import PowerSGD
 from asgrad.encoders.private_momentum import PrivateMomentum

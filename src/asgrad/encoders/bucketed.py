@@ -11,8 +11,8 @@ import numpy as np
 
 from asgrad._compat.members import has_deprecated_members
 from asgrad.encoders.bit_packing import PACK_SIZE, n_packed, n_words, pack_levels, unpack_levels
-from asgrad.encoders.codec import ChunkedEncoder, gather_lane, scatter_lane
-from asgrad.encoders.scales import RANGE, SCALE_SCRATCH, bucket_scale
+from asgrad.encoders.bucket_scales import RANGE, SCALE_SCRATCH, bucket_scale
+from asgrad.encoders.chunked import ChunkedEncoder, gather_lane, scatter_lane
 from asgrad.kernels import inlined, noinline
 from asgrad.kernels.random import encoder_stream, uniform
 

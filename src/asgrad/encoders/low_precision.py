@@ -1,5 +1,5 @@
 # mypy: allow-untyped-defs
-"""Encoders that send gradients in the bf16 and int8 formats of `asgrad.encoders.wire`."""
+"""Encoders that send gradients in the bf16 and int8 formats of `asgrad.encoders.wire_formats`."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from typing import ClassVar
 
 import numpy as np
 
-from asgrad.encoders import wire
+from asgrad.encoders import wire_formats
 from asgrad.encoders.base import Encoder
-from asgrad.encoders.wire import BLOCK, add_dequantized, block_offset, quantize
+from asgrad.encoders.wire_formats import BLOCK, add_dequantized, block_offset, quantize
 from asgrad.errors import check_flag
 from asgrad.kernels import inlined
 from asgrad.kernels.vectors import flattened
@@ -53,15 +53,15 @@ class _WireEncoder(Encoder):
 
     def parameters(self) -> np.ndarray:
         """Return the kernel's parameter array, which holds the index of the format."""
-        return np.array([float(wire.format_index(self.wire_format))])
+        return np.array([float(wire_formats.format_index(self.wire_format))])
 
     def n_scratch(self, dim: int) -> int:
         """Return the size of the payload in int64 values."""
-        return -(-wire.payload_bytes(self.wire_format, dim) // 8)
+        return -(-wire_formats.payload_bytes(self.wire_format, dim) // 8)
 
     def n_bytes(self, dim: int, itemsize: int) -> int:
         """Return the size of the payload in bytes, which does not depend on `itemsize`."""
-        return wire.payload_bytes(self.wire_format, dim)
+        return wire_formats.payload_bytes(self.wire_format, dim)
 
     @property
     def is_deterministic(self) -> bool:
@@ -75,7 +75,7 @@ class _WireEncoder(Encoder):
     def unpack(self, code: bytes, dim: int, dtype: str) -> np.ndarray:
         """Decode a payload into a gradient of shape (dim, 1)."""
         g = np.full(dim, -0.0, dtype)
-        wire.add_decoded(self.wire_format, np.frombuffer(code, np.uint8), g)
+        wire_formats.add_decoded(self.wire_format, np.frombuffer(code, np.uint8), g)
         return g.reshape(dim, 1)
 
 
@@ -98,7 +98,9 @@ class Int8(_WireEncoder):
 
     def contraction(self, dim: int) -> float:
         """Return (n − 1)/254²: a block's largest value is exact and the others err by s/2."""
-        return (min(dim, BLOCK) - 1) / (2 * wire.INT8_LEVELS) ** 2 + 2.0**-44  # s is a float32
+        return (min(dim, BLOCK) - 1) / (
+            2 * wire_formats.INT8_LEVELS
+        ) ** 2 + 2.0**-44  # s is a float32
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from asgrad.encoders.codec import ChunkedEncoder, gather_lane, scatter_lane
+from asgrad.encoders.chunked import ChunkedEncoder, gather_lane, scatter_lane
 from asgrad.errors import check_flag, check_integer
 from asgrad.kernels import inlined, noinline
 from asgrad.kernels.random import encoder_stream, normal

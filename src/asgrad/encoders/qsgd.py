@@ -6,8 +6,8 @@ import math
 from dataclasses import dataclass
 from typing import ClassVar
 
+from asgrad.encoders.bucket_scales import NORM
 from asgrad.encoders.bucketed import RANDOM, Bucketed
-from asgrad.encoders.scales import NORM
 from asgrad.errors import check_flag, check_integer
 
 

@@ -6,8 +6,8 @@ import math
 from dataclasses import dataclass
 from typing import ClassVar
 
+from asgrad.encoders.bucket_scales import RANGE
 from asgrad.encoders.bucketed import RANDOM, Bucketed
-from asgrad.encoders.scales import RANGE
 from asgrad.errors import check_choice, check_flag, check_integer
 
 _MIN_TENSOR_SIZE = 1024

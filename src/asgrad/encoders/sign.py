@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
+from asgrad.encoders.bucket_scales import MEAN_ABS
 from asgrad.encoders.bucketed import Bucketed
-from asgrad.encoders.scales import MEAN_ABS
 from asgrad.errors import check_flag
 
 

@@ -10,7 +10,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from asgrad.encoders.codec import gather_lane, scatter_lane
+from asgrad.encoders.chunked import gather_lane, scatter_lane
 from asgrad.encoders.sparse import Sparse, n_kept
 from asgrad.kernels import inlined, noinline
 from asgrad.kernels.selection import MAGNITUDE_MASK, N_BINS, threshold

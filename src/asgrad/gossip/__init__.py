@@ -8,7 +8,7 @@ from asgrad.gossip.d_psgd import DPSGD
 from asgrad.gossip.defacto import DeFacto
 from asgrad.gossip.detag import DeTAG, DeTAGStar
 from asgrad.gossip.dsgt import DSGT
-from asgrad.gossip.local import LocalGossip
+from asgrad.gossip.local_gossip import LocalGossip
 
 __all__ = [
     "ADPSGD",

@@ -27,7 +27,7 @@ from asgrad.encoders.base import n_state_blocks
 from asgrad.encoders.chained import chain_stages
 from asgrad.errors import AsgradError
 from asgrad.graphs import Network
-from asgrad.graphs.network import check_weights, parse_graph
+from asgrad.graphs.mixing_matrix import check_weights, parse_graph
 from asgrad.kernels import inlined
 from asgrad.kernels.vectors import add_scaled
 from asgrad.methods.base import AnyMethod, MethodInit

@@ -14,8 +14,8 @@ from asgrad.gossip.base import Gossip, get_network
 from asgrad.graphs import Network
 from asgrad.kernels import compiled
 from asgrad.methods.base import RULE, MethodInit
+from asgrad.methods.batching import gather
 from asgrad.methods.decisions import assign
-from asgrad.methods.gather import gather
 from asgrad.theorems import Theorem, smooth
 
 # State layout: n R, the gradient count of this step, R, and the gradient count of each worker.

@@ -1,10 +1,10 @@
 """Communication graphs for decentralized methods, and their mixing properties."""
 
 from asgrad.graphs.base import Graph
-from asgrad.graphs.explicit import Edges, Weighted
 from asgrad.graphs.irregular import Path, RandomRegular, Star
-from asgrad.graphs.network import Network
+from asgrad.graphs.mixing_matrix import Network
 from asgrad.graphs.symmetric import Complete, Exponential, Hypercube, Ring, Torus
+from asgrad.graphs.user_defined import Edges, Weighted
 
 __all__ = [
     "Complete",

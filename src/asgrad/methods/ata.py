@@ -13,7 +13,7 @@ from asgrad.errors import check_integer, check_positive
 from asgrad.kernels import compiled, inlined
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit, check_jobs
 from asgrad.methods.decisions import apply, assign, job_time, take_step
-from asgrad.methods.state import get_float, set_float
+from asgrad.methods.float_state import get_float, set_float
 from asgrad.theorems import Theorem, smooth
 
 # State layout: B, n, gradients still missing in this round, the round number, and α and the width

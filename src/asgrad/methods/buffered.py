@@ -11,8 +11,8 @@ import numpy as np
 from asgrad.errors import check_integer
 from asgrad.kernels import compiled
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit, check_at_most
+from asgrad.methods.batching import gather
 from asgrad.methods.decisions import assign
-from asgrad.methods.gather import gather
 from asgrad.theorems import Theorem, smooth
 
 _SIZE, _COUNT = 0, 1  # state: K, arrivals since the last step

@@ -13,7 +13,7 @@ from asgrad.errors import AsgradError, check_integer
 from asgrad.kernels import compiled, inlined
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit
 from asgrad.methods.decisions import apply, assign, job_time, take_step
-from asgrad.methods.state import get_float, set_float
+from asgrad.methods.float_state import get_float, set_float
 from asgrad.theorems import Theorem, several
 
 # State layout: H, H_min, and the offset of the fastest worker's record. One record per worker

@@ -25,7 +25,7 @@ from asgrad.methods.decisions import (
     take_step,
     weigh,
 )
-from asgrad.methods.state import get_float
+from asgrad.methods.float_state import get_float
 from asgrad.theorems import Theorem, weighed
 from asgrad.theorems.formulas import AnyRun
 from asgrad.trace import Trace

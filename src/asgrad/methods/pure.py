@@ -11,8 +11,8 @@ import numpy as np
 from asgrad.errors import check_integer
 from asgrad.kernels import compiled
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit, check_at_most
+from asgrad.methods.batching import gather
 from asgrad.methods.decisions import assign
-from asgrad.methods.gather import gather
 from asgrad.theorems import Theorem, smooth
 
 _WAIT, _COUNT, _GATHERED = 0, 1, 2  # state: b, the arrival count, the arrived workers

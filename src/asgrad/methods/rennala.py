@@ -11,8 +11,8 @@ import numpy as np
 from asgrad.errors import check_flag, check_integer
 from asgrad.kernels import compiled
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit
+from asgrad.methods.batching import gather
 from asgrad.methods.decisions import assign, drop, restart
-from asgrad.methods.gather import gather
 from asgrad.theorems import Theorem, smooth
 
 _BATCH, _STOP, _N, _COUNT = 0, 1, 2, 3  # state: S, the stop_stale flag, n, the gradient count

@@ -11,7 +11,7 @@ import numpy as np
 from asgrad.kernels import compiled, inlined
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit
 from asgrad.methods.decisions import apply, assign, job_time, take_step
-from asgrad.methods.state import get_float, set_float
+from asgrad.methods.float_state import get_float, set_float
 
 # State: one record for all jobs, then one per worker, with the number of jobs and their total time.
 _JOBS, _SECONDS, _RECORD_SIZE = 0, 1, 2

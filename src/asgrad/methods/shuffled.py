@@ -12,8 +12,8 @@ from asgrad.errors import check_flag, check_integer
 from asgrad.kernels import compiled, inlined
 from asgrad.kernels.random import Purpose, shuffle, stream_key
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit, check_at_most
+from asgrad.methods.batching import gather
 from asgrad.methods.decisions import assign
-from asgrad.methods.gather import gather
 from asgrad.theorems import Theorem, smooth
 
 # State layout: the random stream's key and position (as `shuffle` expects), b, the arrival count,

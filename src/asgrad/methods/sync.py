@@ -11,8 +11,8 @@ import numpy as np
 from asgrad.errors import check_integer
 from asgrad.kernels import compiled
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit, check_at_most
+from asgrad.methods.batching import gather
 from asgrad.methods.decisions import restart
-from asgrad.methods.gather import gather
 from asgrad.theorems import Theorem, smooth
 
 _M, _COUNT, _ARRIVED = 0, 1, 2  # state: m, the arrival count, one flag per worker

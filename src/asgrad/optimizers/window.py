@@ -12,7 +12,7 @@ from asgrad.kernels import inlined, noinline
 from asgrad.kernels.selection import MAGNITUDE_MASK, N_BINS, threshold
 from asgrad.kernels.vectors import flattened
 from asgrad.optimizers.base import Optimizer
-from asgrad.optimizers.matrices import diagonalize, solve
+from asgrad.optimizers.linear_algebra import diagonalize, solve
 
 _RULE, _LENGTH, _SHARE, _DAMPING = range(4)
 GGT, MFAC = range(2)

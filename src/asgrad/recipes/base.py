@@ -23,7 +23,7 @@ from asgrad.kernels import HasKernel
 from asgrad.methods import AnyMethod
 from asgrad.optimizers import SGD, Optimizer
 from asgrad.problems.fingerprint import fingerprint_attributes
-from asgrad.recipes.validation import ModelLayout, check_user_part
+from asgrad.recipes.kernel_validation import ModelLayout, check_user_part
 from asgrad.schedules import Schedule
 from asgrad.stepsizes import Constant, Stepsize
 from asgrad.work import Work

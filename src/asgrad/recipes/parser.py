@@ -25,7 +25,7 @@ from asgrad.errors import ArgumentTypeError, AsgradError, short_repr, warn
 from asgrad.gossip import Gossip
 from asgrad.methods import AnyMethod
 from asgrad.recipes.base import PART_KINDS, Named, Parts, Recipe, as_recipe, part_field
-from asgrad.recipes.names import METHOD_ALIASES, unknown_component_error
+from asgrad.recipes.name_hints import METHOD_ALIASES, unknown_component_error
 from asgrad.trace import Header
 
 __all__ = ["GRAMMAR", "kinds_by_name", "parse_recipe", "parts_of", "recipes_of", "rooms"]

@@ -1,7 +1,7 @@
 """Learning rate schedules."""
 
 from asgrad.schedules.base import Schedule
-from asgrad.schedules.decays import Cosine, LinearDecay, StepDecay, WarmUp
+from asgrad.schedules.warm_up_and_decay import Cosine, LinearDecay, StepDecay, WarmUp
 
 __all__ = [
     "Cosine",

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from asgrad.encoders import wire
+from asgrad.encoders import wire_formats
 from asgrad.errors import ArgumentTypeError, AsgradError, short_repr
 from asgrad.serving.messages import Architecture, Arrays, Assignment, InitialModel
 
@@ -72,7 +72,7 @@ class Replica:
         if assignment.model is not None:
             self.x[:] = assignment.model
         for payload in assignment.differences:
-            wire.add_decoded(wire_format, payload, self.x)
+            wire_formats.add_decoded(wire_format, payload, self.x)
         if keep_progress and self._y_sent is not None:
             for y, x, sent in self._pair_with(self.x, self._y_sent):
                 y.copy_(sent.neg_().add_(y.cpu()).add_(x))

@@ -11,7 +11,7 @@ from typing import Any, cast
 import numpy as np
 
 from asgrad._runs.served_folder import WorkerStatistics
-from asgrad.encoders.pseudo_gradients import decode_payload
+from asgrad.encoders.payload_encoder import decode_payload
 from asgrad.errors import describe_error, pluralize
 from asgrad.kernels.vectors import is_finite
 from asgrad.problems.deltas import DeltaWriter

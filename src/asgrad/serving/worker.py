@@ -17,7 +17,7 @@ from typing import Any, Self
 
 import numpy as np
 
-from asgrad.encoders.pseudo_gradients import PayloadEncoder
+from asgrad.encoders.payload_encoder import PayloadEncoder
 from asgrad.errors import (
     ArgumentTypeError,
     AsgradError,

@@ -16,7 +16,7 @@ from asgrad.memory import SharedMemory
 from asgrad.problems.base import Problem, check_problem
 from asgrad.problems.initialization import checked_model
 from asgrad.recipes import AnyRecipe, parse_recipe
-from asgrad.recipes.validation import check_pack_roundtrip
+from asgrad.recipes.kernel_validation import check_pack_roundtrip
 from asgrad.trace import Trace
 from asgrad.training.checkpoint import Checkpoints, CheckpointWriter
 from asgrad.training.decentralized.run import DecentralizedRuntime

@@ -141,7 +141,9 @@ def take_step(updater):
 
 def test_payloads_rebuild_the_model(large):
     updater, x = make_updater(), Bowl().x0
-    updater.on_step = lambda: ag.encoders.wire.add_decoded("int8", updater.download_payload, x)
+    updater.on_step = lambda: ag.encoders.wire_formats.add_decoded(
+        "int8", updater.download_payload, x
+    )
     for _ in range(3):
         take_step(updater)
     np.testing.assert_array_equal(x, updater.model(3)[:, 0])

@@ -34,8 +34,8 @@ from asgrad.graphs import Network
 from asgrad.kernels.vectors import aligned_zeros, new_norm_buffer
 from asgrad.problems.base import CompiledProblem, Packed, Problem
 from asgrad.recipes import Parts, Recipe
+from asgrad.recipes.kernel_validation import check_gossip_rule
 from asgrad.recipes.parser import parse_recipe
-from asgrad.recipes.validation import check_gossip_rule
 from asgrad.trace import Header
 
 _WITHOUT_LANES = (

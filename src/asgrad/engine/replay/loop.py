@@ -22,7 +22,7 @@ from numba import types
 
 from asgrad.corrections.base import correction_type
 from asgrad.encoders.base import compute_local_model, encoder_type
-from asgrad.encoders.download import download_type, publish_model
+from asgrad.encoders.download_compression import download_type, publish_model
 from asgrad.encoders.error_feedback import encode_job
 from asgrad.engine.replay.buffers import VIRTUAL_TABLE, ReplayBuffers
 from asgrad.engine.replay.consistency import ViewKernels, open_virtual_entry, select_view_kernels

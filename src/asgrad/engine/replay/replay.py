@@ -16,7 +16,7 @@ from asgrad._utils.progress import Progress, progress_context
 from asgrad._utils.registry import label
 from asgrad._utils.system import cpu_count
 from asgrad.encoders.base import feedback_mode, get_local_drift, n_state_blocks
-from asgrad.encoders.wire import format_index
+from asgrad.encoders.wire_formats import format_index
 from asgrad.engine.replay.batching import ReplayTask, run_batches
 from asgrad.engine.replay.buffers import count_diagnostics
 from asgrad.engine.replay.diagnostics import Probe, make_views

@@ -16,8 +16,8 @@ import numpy as np
 from numba import types
 
 from asgrad._utils.parallel import for_ranges
-from asgrad.encoders.download import publish_model
-from asgrad.encoders.wire import BLOCK, block_offset, format_index
+from asgrad.encoders.download_compression import publish_model
+from asgrad.encoders.wire_formats import BLOCK, block_offset, format_index
 from asgrad.engine.replay.buffers import ReplayBuffers
 from asgrad.kernels import KernelPointer, KernelPointerType, compiled, entry_point, inlined
 from asgrad.kernels.vectors import copy_columns, flattened

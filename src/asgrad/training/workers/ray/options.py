@@ -10,7 +10,7 @@ from asgrad._compat.members import has_deprecated_members
 from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad.errors import ArgumentTypeError, AsgradError, check_choice, check_positive, short_repr
 from asgrad.problems.base import CompiledProblem
-from asgrad.recipes.validation import check_pack_roundtrip
+from asgrad.recipes.kernel_validation import check_pack_roundtrip
 from asgrad.training.workers.base import (
     FailurePolicy,
     RunContext,

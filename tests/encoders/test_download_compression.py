@@ -7,7 +7,7 @@ import pytest
 from numpy.testing import assert_allclose, assert_array_equal
 
 import asgrad as ag
-from asgrad.encoders.wire import FORMATS, add_decoded
+from asgrad.encoders.wire_formats import FORMATS, add_decoded
 from asgrad.engine.replay.loop import N_CURSORS, PAUSE
 from asgrad.engine.replay.prepared import prepare
 from asgrad.engine.replay.replay import _make_task

@@ -7,7 +7,7 @@ import pytest
 from numpy.testing import assert_array_equal
 
 import asgrad as ag
-from asgrad.encoders.wire import FORMATS, add_decoded, encode_with_feedback, payload_bytes
+from asgrad.encoders.wire_formats import FORMATS, add_decoded, encode_with_feedback, payload_bytes
 from support.wire_reference import rounded
 
 every_format = pytest.mark.parametrize("format", FORMATS)

@@ -27,7 +27,7 @@ from asgrad.errors import (
     safe_ndim,
 )
 from asgrad.graphs.base import Graph
-from asgrad.graphs.explicit import Edges, Weighted, sort_node_names
+from asgrad.graphs.user_defined import Edges, Weighted, sort_node_names
 
 _DENSE_THRESHOLD = 1000  # up to this many nodes, λ comes from the full spectrum
 _MAX_DENSE_NODES = 6000  # largest graph whose full spectrum is computed on request

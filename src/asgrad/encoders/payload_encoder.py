@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import numpy as np
 
-from asgrad.encoders import wire
+from asgrad.encoders import wire_formats
 from asgrad.encoders.base import Encoder, feedback_mode, n_state_blocks
 from asgrad.encoders.error_feedback import encode_job
 from asgrad.kernels.vectors import is_finite
@@ -46,8 +46,8 @@ class PayloadEncoder:
             self.reset()
             return None
         if wire_format:
-            payload = np.empty(wire.payload_bytes(wire_format, dim), np.uint8)
-            wire.encode_with_feedback(wire_format, delta[:, 0], payload)
+            payload = np.empty(wire_formats.payload_bytes(wire_format, dim), np.uint8)
+            wire_formats.encode_with_feedback(wire_format, delta[:, 0], payload)
             return payload
         if encoder is not None:
             scratch = np.zeros(encoder.n_scratch(dim), np.int64)
@@ -73,7 +73,7 @@ def decode_payload(
     """Return the pseudo-gradient in a payload of `PayloadEncoder` as a new (dim, 1) array."""
     if wire_format := getattr(encoder, "wire_format", ""):
         delta = np.zeros((dim, 1), dtype)
-        wire.add_decoded(wire_format, payload, delta[:, 0])
+        wire_formats.add_decoded(wire_format, payload, delta[:, 0])
         return delta
     if encoder is not None and encoder.sends_codes:
         return np.require(encoder.unpack(payload.tobytes(), dim, dtype), requirements=["C", "W"])

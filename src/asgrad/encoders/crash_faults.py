@@ -9,7 +9,7 @@ from typing import ClassVar, Self
 
 import numpy as np
 
-from asgrad.encoders.lossy import LossyChannel, message_fails
+from asgrad.encoders.lossy_channel import LossyChannel, message_fails
 from asgrad.errors import AsgradError, check_flag, check_integer
 from asgrad.kernels import inlined
 

@@ -9,7 +9,7 @@ import pytest
 import asgrad as ag
 from asgrad._utils.catalog import PLUGIN_CLASSES, catalogue
 from asgrad.recipes import parse_recipe, parts_of, recipes_of
-from asgrad.recipes.names import ELASTIC_RULES
+from asgrad.recipes.name_hints import ELASTIC_RULES
 
 
 @pytest.mark.parametrize("alias", ["asgd", "async"])

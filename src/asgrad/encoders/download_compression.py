@@ -8,8 +8,8 @@ from typing import Any, ClassVar
 
 from numba import types
 
-from asgrad.encoders import wire
-from asgrad.encoders.wire import BLOCK, add_dequantized, block_offset, quantize
+from asgrad.encoders import wire_formats
+from asgrad.encoders.wire_formats import BLOCK, add_dequantized, block_offset, quantize
 from asgrad.kernels import inlined
 from asgrad.kernels.vectors import flattened
 
@@ -68,7 +68,7 @@ class Download:
     reference: ClassVar[str] = "error feedback on model differences"
 
     def __post_init__(self) -> None:
-        wire.format_index(self.format)
+        wire_formats.format_index(self.format)
 
     def n_bytes(self, dim: int, itemsize: int) -> int:
         """Return the size of one step's payload in bytes.
@@ -80,4 +80,4 @@ class Download:
         itemsize : int
             Bytes per uncompressed parameter. Neither format depends on it.
         """
-        return wire.payload_bytes(self.format, dim)
+        return wire_formats.payload_bytes(self.format, dim)

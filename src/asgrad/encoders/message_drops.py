@@ -8,7 +8,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from asgrad.encoders.lossy import LossyChannel, message_fails
+from asgrad.encoders.lossy_channel import LossyChannel, message_fails
 from asgrad.errors import AsgradError, as_number, check_flag
 from asgrad.kernels import inlined
 from asgrad.kernels.vectors import set_zero
