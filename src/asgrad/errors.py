@@ -49,7 +49,7 @@ class GradientError(AsgradError):
 
     @classmethod
     def of(cls, caller: str, worker: int, draw: int, cause: BaseException) -> GradientError:
-        """Return the error for a job, identified by its worker and draw, that raised `cause`."""
+        """Return the error for `cause`, raised while `worker` computed gradient number `draw`."""
         error = cls(
             f"{caller}: the gradient of worker {worker}, draw {draw} failed: "
             f"{describe_error(cause)}"

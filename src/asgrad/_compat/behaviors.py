@@ -5,11 +5,11 @@ from __future__ import annotations
 import numpy as np
 
 V1_ACE = "ace:wait=false"
-"""The "ace" of cab5d88, which did not wait for a full table."""
+"""The method "ace" of release cab5d88, which did not wait for a gradient from every worker."""
 
 
 def upgrade_label(label: str) -> str:
-    """Return the recipe label that means what `label` meant in cab5d88."""
+    """Return the current label of the recipe that release cab5d88 called `label`."""
     method, plus, parts = label.partition("+")
     return V1_ACE + plus + parts if method == "ace" else label
 
@@ -17,7 +17,7 @@ def upgrade_label(label: str) -> str:
 def v1_dirichlet_owners(
     labels: np.ndarray, n_workers: int, alpha: float, rng: np.random.Generator
 ) -> np.ndarray:
-    """Return the worker of each sample under the Dirichlet split of cab5d88."""
+    """Return the worker of each sample under the Dirichlet split of release cab5d88."""
     owners = np.empty(labels.size, np.int64)
     for _ in range(1000):
         for label in np.unique(labels):

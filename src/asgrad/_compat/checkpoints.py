@@ -14,7 +14,11 @@ from asgrad._compat.behaviors import upgrade_label
 
 
 def _from_v2(checkpoint: dict[str, Any]) -> dict[str, Any]:
-    """Join the parts into a recipe, and move the evaluations to the arrays."""
+    """Convert a checkpoint from format version 2 to 6.
+
+    The method, stepsize rule, transform and optimizer are joined into a recipe, and the evaluations
+    move from the metadata to the arrays.
+    """
     metadata, arrays = checkpoint["metadata"], dict(checkpoint["arrays"])
     old, facts = metadata["settings"], dict(metadata["facts"])
     parts = [old[name] for name in ("method_stepsize", "transform", "optimizer")]

@@ -23,7 +23,7 @@ def v1_trace_name(method: str, seed: int) -> str:
 
 
 def _from_v1(run: dict[str, Any]) -> dict[str, Any]:
-    """Convert to a comparison with one unnamed scenario whose window is the last evaluation."""
+    """Convert a version 1 comparison, which has one problem and scores the last evaluation."""
     results, metrics = _upgrade_labels(run["results"]), _upgrade_labels(run["metrics"])
     n_rows = results["method"].size
     times = results.pop("time_to_target").reshape(n_rows, 1)
@@ -37,14 +37,14 @@ def _from_v1(run: dict[str, Any]) -> dict[str, Any]:
 
 
 def _upgrade_labels(table: dict[str, np.ndarray]) -> dict[str, np.ndarray]:
-    """Return a copy of `table` with the current labels in its column "method"."""
+    """Return a copy of `table` with current recipe labels in its column "method"."""
     return {**table, "method": np.array([upgrade_label(label) for label in table["method"]])}
 
 
 def _group_by_lane(
     metrics: dict[str, np.ndarray], results: dict[str, np.ndarray]
 ) -> dict[str, np.ndarray]:
-    """Sort the metrics like the rows of `results`, and add the columns that version 1 lacks."""
+    """Group `metrics` by method, seed and stepsize, and add the columns that version 1 lacks."""
 
     def lanes(table: dict[str, np.ndarray]) -> list[tuple[str, int, float]]:
         columns = (table[name].tolist() for name in ("method", "seed", "stepsize"))
@@ -62,7 +62,10 @@ def _group_by_lane(
 
 
 def _v1_metadata(run: dict[str, Any], metrics: dict[str, np.ndarray]) -> dict[str, Any]:
-    """Build run.json. Version 1 kept its settings in config.toml or, from Python, in "said"."""
+    """Return the current form of run.json for a version 1 comparison.
+
+    Version 1 stored its settings in config.toml or, if run from Python, under the key "said".
+    """
     old, results, header, config = run["metadata"], run["results"], run["header"], run["config"]
     settings = old["said"] or config
     horizon = {

@@ -31,7 +31,11 @@ def with_optimizer(method: object, optimizer: object) -> object:
 
 
 def _from_v1(values: dict[str, Any]) -> dict[str, Any]:
-    """Rename `engine`, move the optimizer into the recipe, and keep the meaning of a stored run."""
+    """Convert a configuration from format version 1 to 2.
+
+    The key `engine` becomes `on`, and the optimizer moves into the recipe. The config.toml of a
+    saved run also gets the settings that reproduce the behavior of version 1.
+    """
     from asgrad._compat.behaviors import upgrade_label  # imports NumPy
 
     new = dict(values)
@@ -58,7 +62,7 @@ def _from_v1(values: dict[str, Any]) -> dict[str, Any]:
 
 
 def _ignored_v1_keys(values: Mapping[str, Any]) -> tuple[str, ...]:
-    """Return the keys that do not apply to the problem; version 2 rejects them."""
+    """Return the keys that version 1 stored but ignored; version 2 rejects them."""
     if values["problem"] == "tridiagonal":
         return ("data", "split", "alpha", "batch", "regularizer", "strength")
     return ("dim", "noise") if values["split"] == "dirichlet" else ("dim", "noise", "alpha")

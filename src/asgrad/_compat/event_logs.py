@@ -18,21 +18,21 @@ _RUN_STARTED, _ARRIVED, _ARRIVED_IN_BATCH, _BATCH_ENDED, _LOST, _LEFT, _JOINED, 
 _STEP, _ASSIGN, _CANCEL, _RESTART = 4, 5, 6, 9
 
 Decision = tuple[int, int, float]
-"""Code, target and weight."""
+"""A decision of the method: its action code, the action's target, and a weight."""
 Event = tuple[int, int, int, float, float, int]
-"""Kind, worker, job row, time, start time and number of decisions."""
+"""A logged event: its kind, worker, job index, time, job start time and number of decisions."""
 
 
 class Decider(Protocol):
-    """A newly initialized method."""
+    """The interface of the server's method that the conversion needs, in its initial state."""
 
     any_worker: bool
 
     def start(self) -> Sequence[Decision]:
-        """Return the initial assignments."""
+        """Return the method's decisions at the start of the run, which assign the first jobs."""
 
     def decide(self, worker: int, read_step: int, step: int, now: float) -> Sequence[Decision]:
-        """Return the decisions on an arrival."""
+        """Return the method's decisions when a gradient of `worker` arrives."""
 
     def note_job(self, worker: int, read_step: int | None, now: float) -> None:
         """Record that `worker` received a job, or is without one if `read_step` is None."""
@@ -71,14 +71,17 @@ def convert_v2_log(
 
 
 class _Converter:
-    """The part of the server state that determines the worker and model version of each job."""
+    """Builds a version 6 event log from version 2 events.
+
+    It tracks only the server state that determines the worker and model version of each job.
+    """
 
     def __init__(self, method: Decider, n_workers: int, start_times: list[float]):
         self.method, self.n_workers, self.start_times = method, n_workers, start_times
         self.events: list[Event] = []
         self.decisions: list[Decision] = []
         self.jobs: list[tuple[int, int]] = []
-        """Worker and read step, by row."""
+        """For each job, its worker and the step of the model that it read."""
         self.in_flight: list[list[int]] = [[] for _ in range(n_workers)]
         self.deferred: list[int] = []
         self.offline: set[int] = set()
@@ -87,12 +90,12 @@ class _Converter:
         self.step = self.next_replacement = 0
 
     def log(self, kind: int, worker: int, row: int, now: float, n_decisions: int = 0) -> None:
-        """Append an event."""
+        """Append an event about the job with index `row` (−1 for none) to the converted log."""
         start_time = self.start_times[row] if 0 <= row < len(self.start_times) else math.nan
         self.events.append((kind, worker, row, now, start_time, n_decisions))
 
     def assign(self, worker: int, now: float) -> None:
-        """Add a job at the current model."""
+        """Record a new job of `worker` that reads the current model."""
         if worker in self.offline:
             self.lost_at_once.add(len(self.jobs))
         else:
@@ -108,14 +111,14 @@ class _Converter:
         return self.jobs[row]
 
     def arrive(self, kind: int, row: int, now: float) -> None:
-        """Convert an arrival."""
+        """Log the arrival of the job with index `row`, and the method's decisions on it."""
         worker, read_step = self.finish(row)
         self.apply(kind, worker, row, now, self.method.decide(worker, read_step, self.step, now))
 
     def apply(
         self, kind: int, worker: int, row: int, now: float, decisions: Sequence[Decision]
     ) -> None:
-        """Log an event and follow its decisions."""
+        """Log an event, and take the steps, assignments and cancellations in its `decisions`."""
         self.log(kind, worker, row, now, len(decisions))
         self.decisions += decisions
         for code, target, _ in decisions:
@@ -133,7 +136,7 @@ class _Converter:
                 self.assign(target, now)
 
     def end_batch(self, now: float) -> None:
-        """Assign the deferred jobs."""
+        """Log the end of a batch of arrivals, and assign the jobs that were deferred until then."""
         self.log(_BATCH_ENDED, 0, -1, now)
         for worker in self.deferred:
             self.assign(worker, now)
@@ -144,29 +147,29 @@ class _Converter:
         if row in self.lost_at_once:
             return
         worker, _ = self.finish(row)
-        away = set() if replacement == worker else {worker}
-        if away and self.method.any_worker:  # version 6 takes the next online worker in turn
+        absent = set() if replacement == worker else {worker}
+        if absent and self.method.any_worker:  # version 6 takes the next online worker in turn
             order = [(self.next_replacement + i) % self.n_workers for i in range(self.n_workers)]
-            away.update(order if replacement < 0 else order[: order.index(replacement)])
+            absent.update(order if replacement < 0 else order[: order.index(replacement)])
             if replacement >= 0:
                 self.next_replacement = (replacement + 1) % self.n_workers
-        for other in sorted(away - self.offline):
+        for other in sorted(absent - self.offline):
             self.log(_LEFT, other, -1, now)
-        self.offline |= away
+        self.offline |= absent
         self.log(_LOST, worker, row, now)
         self.method.note_job(worker, None, now)
         if replacement >= 0:
-            self.bring_online(sorted(away), now)  # later jobs of theirs have their own events
+            self.bring_online(sorted(absent), now)  # later jobs of theirs have their own events
             self.assign(replacement, now)
 
     def join(self, worker: int, now: float) -> None:
-        """Convert the assignment of a job that was owed until `worker` joined."""
+        """Log that `worker` has joined, and give it the job that was waiting for a worker."""
         others = sorted(self.offline - {worker}) if self.method.any_worker else []
         self.bring_online([worker, *others], now)
         self.assign(worker, now)
 
     def bring_online(self, workers: Sequence[int], now: float) -> None:
-        """Log that those of `workers` that are offline have joined."""
+        """Log a join event for each of `workers` that is offline."""
         for worker in workers:
             if worker in self.offline:
                 self.log(_JOINED, worker, -1, now)

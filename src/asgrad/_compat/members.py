@@ -31,11 +31,11 @@ RENAMED: dict[str, dict[str, str]] = {
 class _Alias:
     """A descriptor that forwards reads and writes of a deprecated member to the current one."""
 
-    def __init__(self, owner: type, old: str, new: str) -> None:
-        self._owner, self._old, self._new = owner, old, new
+    def __init__(self, cls: type, old: str, new: str) -> None:
+        self._class_name, self._old, self._new = cls.__name__, old, new
 
     def __get__(self, instance: Any, cls: type) -> Any:
-        warn_deprecated(f"{self._owner.__name__}.{self._old}", self._new)
+        warn_deprecated(f"{self._class_name}.{self._old}", self._new)
         target = cls if instance is None else instance
         for base in cls.__mro__:
             if self._old in vars(base) and vars(base)[self._old] is not self:
@@ -45,7 +45,7 @@ class _Alias:
         return getattr(target, self._new, self) if instance is None else getattr(target, self._new)
 
     def __set__(self, instance: Any, value: Any) -> None:
-        warn_deprecated(f"{self._owner.__name__}.{self._old}", self._new)
+        warn_deprecated(f"{self._class_name}.{self._old}", self._new)
         setattr(instance, self._new, value)
 
 
@@ -62,7 +62,7 @@ class _Emulation:
 
 
 def has_deprecated_members(cls: C) -> C:
-    """Give a class the deprecated members and behavior that the tables list under its name."""
+    """Decorate a class with the deprecated members and behavior that are listed for it here."""
     name = cls.__name__
     if name in RENAMED:
         _add_aliases(cls)
@@ -80,7 +80,10 @@ def list_deprecated_members(cls: type) -> list[str]:
 
 
 def _add_aliases(cls: type) -> None:
-    """Add the aliases in `RENAMED`. A subclass that overrides one also overrides its target."""
+    """Give `cls` the deprecated member names in `RENAMED`, which forward to the current ones.
+
+    A subclass that overrides a deprecated name also overrides the current one.
+    """
     renamed = RENAMED[cls.__name__]
     for old, new in renamed.items():
         setattr(cls, old, _Alias(cls, old, new))
@@ -88,10 +91,10 @@ def _add_aliases(cls: type) -> None:
     def follow_overrides(subclass: type) -> None:
         for old, new in renamed.items():
             # The override may also come from a mixin that precedes asgrad's class.
-            owner = next(b for b in subclass.__mro__ if old in vars(b) or new in vars(b))
-            if owner is not cls and new not in vars(owner):
+            definer = next(b for b in subclass.__mro__ if old in vars(b) or new in vars(b))
+            if definer is not cls and new not in vars(definer):
                 warn_deprecated(f"{subclass.__name__}.{old}", new)
-                setattr(subclass, new, vars(owner)[old])
+                setattr(subclass, new, vars(definer)[old])
 
     _on_subclassing(cls, before=follow_overrides)
 
@@ -99,7 +102,7 @@ def _add_aliases(cls: type) -> None:
 def _on_subclassing(
     cls: type, *, before: _Adapter | None = None, after: _Adapter | None = None
 ) -> None:
-    """Call `before` and `after` with each new subclass, around the class's own hook."""
+    """Call `before` and `after` with each new subclass of `cls`, around `__init_subclass__`."""
     original = vars(cls).get("__init_subclass__")
 
     def init_subclass(subclass: type, **options: Any) -> None:
@@ -118,6 +121,7 @@ def _on_subclassing(
 def _include_siblings(cls: Any) -> None:
     """Make `isinstance` against `cls` hold for everything that derives from its base class.
 
+    Programs for earlier releases check every method against `Method`, and the same for `Times`.
     Python caches the answer, so the warning appears once per class.
     """
     (base,) = cls.__bases__

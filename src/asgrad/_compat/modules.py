@@ -32,14 +32,14 @@ class MovedModuleImporter:
     """An import hook that serves each deprecated path as a proxy of the current module."""
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        """Claim the import of a deprecated path."""
+        """Return a module spec if `name` is a deprecated import path, else None."""
         return ModuleSpec(name, self) if is_deprecated(name) else None  # type: ignore[arg-type]
 
     def create_module(self, spec: ModuleSpec) -> None:
-        """Use the default module object."""
+        """Return None, so that the import system creates an ordinary module object."""
 
     def exec_module(self, module: ModuleType) -> None:
-        """Forward attribute access to the current module."""
+        """Warn, and make the deprecated `module` forward attribute access to its replacement."""
         old = module.__name__
         replacement, source = REMOVED[old] if old in REMOVED else (MOVED[old], MOVED[old])
         warn_deprecated(old, replacement)

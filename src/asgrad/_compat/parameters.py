@@ -45,19 +45,19 @@ def accepts_deprecated_keywords(target: T) -> T:
     renamed = RENAMED[target.__qualname__]
     result: Any = target
     if isinstance(target, type):
-        result.__init__ = _translating(result.__init__, target.__qualname__, renamed)
+        result.__init__ = _wrap_renamed_keywords(result.__init__, target.__qualname__, renamed)
     else:
-        result = _translating(target, target.__qualname__, renamed)
+        result = _wrap_renamed_keywords(target, target.__qualname__, renamed)
     recorded = {old: None if new == "recipe" else new for old, new in renamed.items()}
     if target.__qualname__ in ("replay", "train"):
-        result = _merging_parts(result)
+        result = _wrap_recipe_keywords(result)
         recorded |= dict.fromkeys(RECIPE_PARTS)
     result.__renamed_parameters__ = recorded
     return result
 
 
-def _merging_parts(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap `replay` or `train` so that it receives the `RECIPE_PARTS` as part of its recipe."""
+def _wrap_recipe_keywords(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `replay` or `train` to move deprecated keywords such as `optimizer` into its recipe."""
 
     @wraps(function)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
@@ -78,7 +78,7 @@ def _merging_parts(function: Callable[..., Any]) -> Callable[..., Any]:
     return wrapper
 
 
-def _translating(
+def _wrap_renamed_keywords(
     function: Callable[..., Any], caller: str, renamed: Mapping[str, str]
 ) -> Callable[..., Any]:
     """Wrap `function` so that it receives deprecated keywords under their current names."""

@@ -23,7 +23,7 @@ class Removed(NamedTuple):
 
 
 def track_sessions(cls: Any) -> None:
-    """Remember the session that `open` returns, for the members that have moved there."""
+    """Make `Ray.open` remember its session, to which the deprecated members of `Ray` forward."""
     open_session = cls.open
 
     @wraps(open_session)
@@ -36,7 +36,7 @@ def track_sessions(cls: Any) -> None:
 
 
 def _session(workers: Any) -> Any:
-    """Return the session of the run that uses `workers`."""
+    """Return the session of the training run that uses the `Ray` object `workers`."""
     if (session := _SESSIONS.get(id(workers))) is None:
         errors = import_module("asgrad.errors")  # by name, because it imports this package
         raise errors.AsgradError(
@@ -46,39 +46,39 @@ def _session(workers: Any) -> Any:
 
 
 def _join(self: Any, worker: int) -> None:
-    """Restart `worker` in the current run."""
+    """Emulate `Ray.join`: restart `worker` in the current run."""
     _session(self).join(worker)
 
 
 def _leave(self: Any, worker: int) -> None:
-    """Remove `worker` from the current run."""
+    """Emulate `Ray.leave`: remove `worker` from the current run."""
     _session(self).leave(worker)
 
 
 def _pids(self: Any) -> list[int]:
-    """The process ID of each worker in the current run; empty if there is no run."""
+    """Emulate `Ray.pids`: each worker's process ID in the current run; empty without a run."""
     return list(getattr(_SESSIONS.get(id(self)), "pids", ()))
 
 
 def _typical(self: Any) -> float:
-    """Return the median over workers of their median job time, in seconds."""
+    """Emulate `FromRun.typical`: the median over workers of their median seconds per job."""
     from statistics import median  # slow to import
 
     return float(median(median(seconds) for seconds in self.measured()))
 
 
 def _first(values: list[Any], default: Any) -> Any:
-    """Return the value for the first target, or `default` if there are no targets."""
+    """Return the first of the per-target `values`, or `default` if there are no targets."""
     return values[0] if values else default
 
 
 def _time_to_target(cell: Any) -> float:
-    """The time to the first target; infinity if it was not reached."""
+    """Emulate `Cell.time_to_target`: the time to the first target; infinity if not reached."""
     return float(_first(cell.times_to_target, math.inf))
 
 
 def deprecated_columns(cells: list[Any]) -> dict[str, list[float]]:
-    """Return the columns that results.parquet keeps for programs that read the file."""
+    """Return the deprecated columns of results.parquet, which older programs still read."""
     return {"time_to_target": [_time_to_target(cell) for cell in cells]}
 
 
@@ -92,10 +92,10 @@ REMOVED: dict[str, dict[str, Removed]] = {
     },
     "FromRun": {"typical": Removed("the medians of measured()", _typical)},
     "MethodSummary": {
-        "at_edge": Removed("edge", property(lambda line: bool(line.edge))),
+        "at_edge": Removed("edge", property(lambda summary: bool(summary.edge))),
         "time_to_target": Removed(
             "times_to_target[0][0]",
-            property(lambda line: _first(line.times_to_target, [math.inf])[0]),
+            property(lambda summary: _first(summary.times_to_target, [math.inf])[0]),
         ),
     },
     "Ray": {

@@ -17,7 +17,7 @@ _OLD_KERNEL = ("parameters", "stepsizes", "step", "direction", "memory", "x", "x
 
 
 def accept_old_save(cls: Any) -> None:
-    """Let `Comparison.save` accept ``config`` and ``said``."""
+    """Let `Comparison.save` accept its deprecated parameters ``config`` and ``said``."""
 
     def old(
         self: Any, path: Any, config: Any = None, said: Any = None, *, overwrite: bool = False
@@ -30,7 +30,10 @@ def accept_old_save(cls: Any) -> None:
 
 
 def adapt_stepsize_rule(cls: Any) -> None:
-    """Let both forms of `Stepsize.parameters` be called, whichever one `cls` defines."""
+    """Let `parameters` of the stepsize rule `cls` be called with its current or its old signature.
+
+    The current one is ``parameters(run)``; the deprecated one takes three separate constants.
+    """
     function = inspect.getattr_static(cls, "parameters")
     if not inspect.isfunction(function) or hasattr(function, "__deprecated_signature__"):
         return
@@ -56,7 +59,7 @@ def adapt_stepsize_rule(cls: Any) -> None:
 
 
 def adapt_optimizer(cls: Any) -> None:
-    """Adapt the kernel of an optimizer if it has no `delay` parameter."""
+    """Wrap an optimizer class's kernel if it has the deprecated signature without `delay`."""
     kernel = vars(cls).get("kernel")
     function = getattr(kernel, "py_func", None)
     names = () if function is None else inspect.signature(function).parameters

@@ -1,4 +1,4 @@
-"""The built-in names that users' classes have never been able to take."""
+"""The names of built-in methods and components that a class in a plugin file cannot use."""
 
 RESERVED_NAMES = frozenset(
     {

@@ -25,7 +25,7 @@ def detect_version(metadata: Mapping[str, Any]) -> object:
 
 
 def _from_v1(run: dict[str, Any]) -> dict[str, Any]:
-    """Add the test loss, and complete the trace header, which named only the method."""
+    """Convert a version 1 training run: add the test loss and the missing trace header fields."""
     metrics, config = run["metrics"], run["config"]
     return {
         **run,

@@ -64,7 +64,10 @@ class RankedRecipe(TimeToTarget):
 
 @dataclass(frozen=True, eq=False, repr=False)
 class AdviceResult:
-    """The data of a recommendation. The subclass `asgrad.Advice` documents the fields."""
+    """The method that `advise` recommends, with the ranking and the reasons behind it.
+
+    The subclass `asgrad.Advice` documents the fields. Their names are public and cannot change.
+    """
 
     best: RankedRecipe
     ranking: tuple[RankedRecipe, ...]

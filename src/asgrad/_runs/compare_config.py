@@ -1,4 +1,4 @@
-"""Settings of a comparison."""
+"""The options and configuration keys of `asgrad compare`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ if TYPE_CHECKING:
     from asgrad.problems import Problem
 
 _SCENARIO_NAMES = {"shared": "equal data", "label": "different data"}
-"""Stored scenario name of a split. These never change; reports display IID and non-IID."""
+"""The name under which a comparison stores the scenario (table of results) of each data split.
+
+These names never change; reports display them as IID and non-IID.
+"""
 
 
 class CompareConfig(ProblemConfig):
@@ -94,7 +97,7 @@ class CompareConfig(ProblemConfig):
     )
 
     def build_problems(self) -> Problem | dict[str, Problem]:
-        """Return the problem, or with several splits, one problem per stored scenario name."""
+        """Build the problem, or with several data splits, one problem per scenario name."""
         splits = [self.split] if isinstance(self.split, str) else self.split
         if len(set(splits)) < len(splits) or not splits:
             raise AsgradError(
@@ -111,7 +114,7 @@ class CompareConfig(ProblemConfig):
 
     @classmethod
     def _add_defaults(cls, values: dict[str, Any]) -> None:
-        """Enable the gradient norm if it is the metric, and set the default time limit."""
+        """Enable the gradient norm if it selects the stepsizes, and set the default time limit."""
         if values.get("best") == "gradient_norm":
             values["gradient_norm"] = True
         if values.get("steps") is None and values.get("until_time") is None:

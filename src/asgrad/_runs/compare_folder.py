@@ -79,7 +79,7 @@ class ComparisonWriter:
     cached: dict[Key, Result] = field(default_factory=dict)
     """All results that are already on disk."""
     finished: dict[Key, Result] = field(default_factory=dict)
-    """The subset of `cached` that the comparison held when it last finished."""
+    """The results in `cached` that come from the finished run that is being resumed."""
     metadata: dict[str, Any] = field(default_factory=dict)
     """Contents of run.json of the run being resumed."""
     from_cli: bool = False
@@ -91,7 +91,7 @@ class ComparisonWriter:
     writes_report: bool = True
     """Whether `compare` writes figures and the report. Paper reproductions write their own."""
     hint: str = ""
-    """Replaces `resume_hint` if this comparison is part of a sweep."""
+    """If set, the text of `resume_hint`. A sweep sets it, because it is resumed as a whole."""
     _piece_numbers: Iterator[int] = field(default_factory=count)
 
     def begin(
@@ -156,9 +156,10 @@ class ComparisonWriter:
     def _drop_unextendable_results(
         self, identity: dict[str, Any], requested: dict[str, Any], options: dict[str, Any]
     ) -> None:
-        """Recompute the stored results if new stepsizes or seeds would be evaluated at other times.
+        """Discard saved results if new stepsizes or seeds would be evaluated at other times.
 
-        Schema version 1 spaced its evaluations evenly in steps, even under a time limit.
+        Discarded results are recomputed. This affects runs of schema version 1, which spaced its
+        evaluations evenly in steps, even under a time limit.
         """
         before = self.metadata["asked"]
         is_extended = any(before.get(key) != requested[key] for key in ("stepsizes", "seeds"))
@@ -174,7 +175,7 @@ class ComparisonWriter:
             self.cached = read_results(self.working, skip_damaged=True)
 
     def save_piece(self, key: Key, result: Result) -> None:
-        """Save the `result` of one replay under its `key`."""
+        """Save the `result` of one replay in a new file, so that a resumed run can skip `key`."""
         folder = self.working / PIECES
         path = next(
             p for i in self._piece_numbers if not (p := folder / f"{i:05}.parquet").exists()
@@ -286,7 +287,11 @@ def open_comparison(
 
 
 def _prepare_v1_resume(run: ComparisonWriter) -> None:
-    """Supply the checks that a comparison of schema version 1 lacks."""
+    """Prepare to resume a comparison of schema version 1, which stored no fingerprints or hashes.
+
+    The trace hashes are computed here. The problem is known only from config.toml, so such a run
+    can be resumed only from the command line.
+    """
     if not run.from_cli:
         raise AsgradError(
             f"compare: {run.target} is from an earlier release and has no fingerprint to check "
@@ -354,7 +359,10 @@ def _reserve_default_name() -> Path:
 
 
 def check_identity(target: Path, stored: dict[str, Any], current: dict[str, Any]) -> None:
-    """Raise if the stored run has different problems, worker times or limits."""
+    """Raise if the run at `target` was `stored` with other problems, worker times or limits.
+
+    Results computed with the `current` settings would then not be comparable with the saved ones.
+    """
     mismatch = ""
     for name in dict.fromkeys([*stored["problems"], *current["problems"]]):
         old, new = stored["problems"].get(name), current["problems"].get(name)
@@ -376,7 +384,7 @@ def check_identity(target: Path, stored: dict[str, Any], current: dict[str, Any]
 
 
 def check_traces(target: Path, stored: dict[str, str], current: dict[str, str]) -> None:
-    """Raise if a trace has another digest than in the stored run."""
+    """Raise if a method's `current` trace hash differs from the one `stored` in `target`."""
     for name, before in stored.items():
         if current.get(name, before) != before:
             raise AsgradError(

@@ -111,9 +111,10 @@ def write_comparison(
 
 
 def write_piece(path: Path, key: Key, result: Result) -> None:
-    """Atomically write the `result` of one replay, identified by `key`, to `path`.
+    """Atomically write the `result` of one replay, identified by `key`, to the Parquet file `path`.
 
-    The file is not flushed to disk: a piece lost in a power failure is recomputed.
+    An unfinished comparison consists of such files, called pieces. They are not flushed to disk,
+    because a piece lost in a power failure is recomputed.
     """
     temporary = path.with_suffix(".writing")
     write_table(temporary, _to_columns(key, result))
@@ -121,7 +122,7 @@ def write_piece(path: Path, key: Key, result: Result) -> None:
 
 
 def metrics_table(comparison: ComparisonResult) -> dict[str, np.ndarray]:
-    """Return the columns of metrics.parquet: one row per lane and evaluation of `comparison`."""
+    """Return the columns of metrics.parquet: one row per method, stepsize, seed and evaluation."""
     chosen = {(c.panel, c.method): c.stepsize for c in comparison.cells if c.chosen}
     parts = []
     for key, result in comparison.results.items():
@@ -257,14 +258,14 @@ def load_comparison(folder: Path, recipes: Mapping[str, Recipe] | None = None) -
 
 
 def _parse_scenario(stored: dict[str, Any]) -> Scenario:
-    """Build a scenario from its JSON fields, in which NaN is stored as null."""
+    """Build a `Scenario` from its entry in run.json, in which NaN is stored as null."""
     start = {name: math.nan if v is None else v for name, v in stored["start"].items()}
     smoothness = math.nan if stored["smoothness"] is None else stored["smoothness"]
     return Scenario(**{**stored, "start": start, "smoothness": smoothness})
 
 
 def read_cells(folder: Path) -> list[Cell]:
-    """Read results.parquet of the finished comparison in `folder`."""
+    """Read the final metrics of every method, stepsize and seed of the comparison in `folder`."""
     import pyarrow as pa
     import pyarrow.parquet as pq
 
@@ -376,7 +377,7 @@ class StoredTraces(Mapping[tuple[str, int], Trace]):
 
 
 def _to_columns(key: Key, result: Result) -> dict[str, Any]:
-    """Convert a result to long-format columns: one row per lane and evaluation, grouped by lane."""
+    """Convert a replay's result to table columns, with one row per stepsize and evaluation."""
     n_evaluations, n_lanes = result.loss.shape
     size = n_evaluations * n_lanes
     return {
@@ -394,7 +395,7 @@ def _to_columns(key: Key, result: Result) -> dict[str, Any]:
 
 
 def _from_columns(rows: dict[str, np.ndarray]) -> Iterator[tuple[Key, Result]]:
-    """Yield the keys and results stored in columns made by `_to_columns`."""
+    """Yield the key and result of each replay in a table; the inverse of `_to_columns`."""
     codes = [np.unique(rows[name], return_inverse=True)[1] for name in ("panel", "method", "seed")]
     new_key = np.any([code[1:] != code[:-1] for code in codes], axis=0)
     edges = [0, *(np.flatnonzero(new_key) + 1).tolist(), rows["seed"].size]

@@ -2,7 +2,7 @@
 
 Field names are the keys of stored config.toml files and never change. Files and options may also
 use the names in `STANDARD_NAMES`. The command line generates its options and their help from the
-fields, so the modules behind this one must import nothing slow at the top level.
+fields, so the modules imported here must import nothing slow at the top level.
 """
 
 from asgrad._runs.compare_config import CompareConfig

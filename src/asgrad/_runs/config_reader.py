@@ -108,7 +108,10 @@ class Config(BaseModel):
 
     @classmethod
     def _select_fields(cls, path: Path, file_values: dict[str, Any]) -> dict[str, Any]:
-        """Return a file's values for this class by field name, and reject unknown keys."""
+        """Return those values of the TOML file `path` that are fields of this class, by field name.
+
+        Keys that only a subclass has are dropped, and unknown keys raise an error.
+        """
         plugins = file_values.get(WITH, {})
         if not isinstance(plugins, dict):
             raise AsgradError(
@@ -137,7 +140,7 @@ class Config(BaseModel):
 
     @classmethod
     def _translate_keys(cls, path: Path, values: dict[str, Any]) -> dict[str, Any]:
-        """Return a file's values with standard names replaced by field names."""
+        """Return a file's values with alternative keys, such as `lr`, replaced by field names."""
         fields = {name: key for key, name in STANDARD_NAMES.items()}
         fields["lr"] = "stepsizes" if "stepsizes" in cls.model_fields else "stepsize"
         translated = {}
@@ -181,14 +184,17 @@ class Config(BaseModel):
     def _add_problem_defaults(
         cls, values: dict[str, Any], options: Collection[str], path: Path | None
     ) -> None:
-        """Complete the settings of the problem, in place. This precedes `_add_defaults`."""
+        """Add the problem's defaults to `values` in place. It is called before `_add_defaults`."""
 
     def _reject_inapplicable_keys(self, options: Collection[str]) -> None:
         """Raise if a key is set that the other settings leave unused."""
 
 
 def upgrade_config(path: Path, values: dict[str, Any]) -> dict[str, Any]:
-    """Return the `values` of the file at `path` in the current format, without bookkeeping keys."""
+    """Convert the parsed configuration file `path` to the current format, with absolute paths.
+
+    The keys that only asgrad writes for this purpose, such as the format version, are removed.
+    """
     from asgrad.trace.formats import CONFIG_FORMAT
 
     settings = {key: value for key, value in values.items() if key != VERSION_KEY}

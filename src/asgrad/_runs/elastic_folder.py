@@ -58,7 +58,7 @@ ELASTIC_RUN = FolderKind(
 
 
 def reject_elastic_run(folder: Path) -> None:
-    """Raise if `folder` holds elastic scheduling runs, for commands that need a trace."""
+    """Raise if `folder` was written by `asgrad elastic`, whose runs have no trace to replay."""
     if is_elastic_run(folder):
         raise AsgradError(
             f"{folder} holds elastic scheduling runs, which have no trace; use asgrad show or "

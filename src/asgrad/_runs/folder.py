@@ -27,8 +27,7 @@ CONFIG, METADATA, METRICS = "config.toml", "run.json", "metrics.parquet"
 SETTINGS, VERDICTS, PAPER_FIGURE = "settings.toml", "verdicts.csv", "figures/paper.png"
 """Extra files in the folder of a paper reproduction."""
 PIECES = "pieces"
-"""Subfolder of saved replays. Only its presence tells an unfinished comparison from a training run.
-"""
+"""Subfolder in which an unfinished comparison saves each replay. Training runs never have it."""
 _UNFINISHED, _CHECKSUM_PREFIX = "-unfinished", "# whole: CRC-32 "
 MANIFEST, FORMAT_VERSION = "asgrad-manifest.json", 1
 

@@ -28,7 +28,7 @@ _RETRY_FACTORS = (1, 10, 100)  # longer simulations, tried until every worker ha
 
 
 class Key(NamedTuple):
-    """The scenario, method and seed that identify a `Result` in a comparison."""
+    """Identifies one replay of a comparison by its scenario (`panel`), method and seed."""
 
     panel: str
     method: str
@@ -71,7 +71,7 @@ class Horizon:
         return steps, times
 
     def checked(self) -> Horizon:
-        """Return a validated copy whose fields are plain Python numbers."""
+        """Return a copy with plain Python numbers; raise if the limits are invalid or missing."""
         steps, time = self.steps, self.until_time
         if steps is None and time is None:
             raise AsgradError("compare: a limit is required; pass until_time or steps.")
@@ -90,7 +90,7 @@ class Horizon:
 
     @property
     def words(self) -> str:
-        """A description for notes, such as "600 s, evaluated every 10 s"."""
+        """The length of the runs as text, such as "600 s, evaluated every 10 s"."""
         if self.until_time is None:
             return f"{self.steps} steps, evaluated {min(self.evaluations, self.steps or 1)} times"
         interval = self.until_time / self.evaluations
@@ -99,7 +99,7 @@ class Horizon:
 
 
 def take_lanes(result: Result, lanes: np.ndarray) -> Result:
-    """Return `result` restricted to `lanes`, given as indices or a boolean mask."""
+    """Return a replay's `result` for only some stepsizes; `lanes` holds their indices or a mask."""
     return dataclasses.replace(
         result,
         stepsizes=result.stepsizes[lanes],
@@ -110,19 +110,19 @@ def take_lanes(result: Result, lanes: np.ndarray) -> Result:
     )
 
 
-def join_lanes(parts: Sequence[Result]) -> Result:
-    """Concatenate the lanes of several results on the same trace, sorted by stepsize."""
+def join_lanes(results: Sequence[Result]) -> Result:
+    """Merge replays of one trace at different stepsizes into one result, sorted by stepsize."""
     # Results loaded from disk have no models; if any part lacks them, all are dropped.
-    n_rows = min(len(part.models) for part in parts)
+    n_rows = min(len(result.models) for result in results)
     metrics: Any = {
-        name: np.concatenate([getattr(p, name) for p in parts], axis=1) for name in MEASURES
+        name: np.concatenate([getattr(p, name) for p in results], axis=1) for name in MEASURES
     }
     joined = dataclasses.replace(
-        parts[0],
-        stepsizes=np.concatenate([part.stepsizes for part in parts]),
-        seeds=np.concatenate([part.seeds for part in parts]),
-        status=[status for part in parts for status in part.status],
-        models=np.concatenate([part.models[:n_rows] for part in parts], axis=1),
+        results[0],
+        stepsizes=np.concatenate([result.stepsizes for result in results]),
+        seeds=np.concatenate([result.seeds for result in results]),
+        status=[status for result in results for status in result.status],
+        models=np.concatenate([result.models[:n_rows] for result in results], axis=1),
         **metrics,
     )
     return take_lanes(joined, np.argsort(joined.stepsizes, kind="stable"))

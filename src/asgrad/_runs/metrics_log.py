@@ -1,4 +1,4 @@
-"""A file of metrics that remote workers report."""
+"""An append-only file of the metrics that Flower clients and served workers report."""
 
 from __future__ import annotations
 
@@ -12,14 +12,9 @@ from asgrad._utils.limits import MAX_METADATA_BYTES, read_limited
 
 
 class MetricsLog:
-    """Metrics by job row or step. Each is written immediately, because it cannot be recomputed.
+    """The metrics that remote workers report, indexed by job or by server step.
 
-    Parameters
-    ----------
-    path : Path or None
-        JSON Lines file. If two lines have the same index, the later one is used.
-    resume : bool
-        Whether to load an existing file instead of deleting it.
+    Each record is written to disk immediately, because a replay cannot recompute it.
     """
 
     def __init__(self, path: Path | None, resume: bool):

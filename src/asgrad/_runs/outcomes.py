@@ -1,4 +1,4 @@
-"""The result of each method at its best stepsize, seed by seed, and its tidy table."""
+"""The result of each method at its best stepsize, per seed, and a long-format table of these."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from asgrad.engine.replay.plan import model_times
 
 @dataclass(frozen=True)
 class Outcome:
-    """One method at its best stepsize, in one scenario and for one target."""
+    """The result of one method at its best stepsize, in one scenario and for one target value."""
 
     settings: Mapping[str, object]
-    """The varied settings of a sweep point; empty for a comparison."""
+    """In a sweep, the value of each varied setting; empty for a single comparison."""
     scenario: Scenario
     method: str
     stepsize: float
-    """NaN if every stepsize diverged."""
+    """The method's best stepsize; NaN if every stepsize diverged."""
     measure: Measure
     """The metric that the target refers to."""
     target: float
-    """NaN if there is none."""
+    """The value of the metric to reach; NaN if the scenario has no target."""
     seeds: list[int]
     times: list[float]
     """Time to target of each seed, in seconds; infinite if the seed missed the target."""
@@ -40,7 +40,10 @@ class Outcome:
         return self.times if metric in TIME_METRICS else self.finals[metric]
 
     def spread(self, metric: str) -> tuple[float, float, float]:
-        """Return the median, minimum and maximum of `metric` over all seeds, including misses."""
+        """Return the median, minimum and maximum of `metric` over all seeds.
+
+        Seeds that missed the target are included, with an infinite time.
+        """
         values = self.values(metric)
         return statistics.median(values), min(values), max(values)
 
@@ -51,18 +54,18 @@ def find_outcomes(
     targets: Sequence[float] | None = None,
     settings: Mapping[str, object] | None = None,
 ) -> Iterator[Outcome]:
-    """Yield one outcome per scenario, target and method.
+    """Yield the result of each method at its best stepsize, for every scenario and target.
 
     Parameters
     ----------
     comparison : ComparisonResult
         The comparison.
     time_metric : {"time_to_target", "sustained_time_to_target"}
-        The definition of the times.
+        Whether a target is reached when it is first met, or only once the curve stays at it.
     targets : sequence of float, optional
-        By default, those of each scenario.
+        The values of the metric to reach. By default, each scenario's own targets.
     settings : mapping, optional
-        The settings of the sweep point.
+        If the comparison is part of a sweep, the value of each varied setting.
     """
     is_stored = time_metric == comparison.rule.time_metric
     for scenario in comparison.panels:
@@ -77,7 +80,9 @@ def find_outcomes(
                 if is_stored and target in scenario.targets:
                     times = [c.times_to_target[scenario.targets.index(target)] for c in chosen]
                 else:
-                    times = [_time(comparison, c, time_metric, target) for c in chosen]
+                    times = [
+                        _compute_time_to_target(comparison, c, time_metric, target) for c in chosen
+                    ]
                 unknown = [math.nan] * len(seeds)
                 yield Outcome(
                     settings or {},
@@ -92,8 +97,10 @@ def find_outcomes(
                 )
 
 
-def _time(comparison: ComparisonResult, cell: Cell, time_metric: str, target: float) -> float:
-    """Compute a cell's time to `target` from its curve."""
+def _compute_time_to_target(
+    comparison: ComparisonResult, cell: Cell, time_metric: str, target: float
+) -> float:
+    """Return the seconds until the run of one method, stepsize and seed reached `target`."""
     rule = replace(comparison.rule, best=time_metric)
     result = comparison.results[Key(cell.panel, cell.method, cell.seed)]
     lane = np.argmin(np.abs(result.stepsizes - cell.stepsize))
@@ -107,7 +114,10 @@ def _time(comparison: ComparisonResult, cell: Cell, time_metric: str, target: fl
 
 
 def tidy_table(outcomes: Sequence[Outcome], time_metric: str) -> dict[str, list[object]]:
-    """Return columns with one row per seed of `outcomes`; the times are named `time_metric`."""
+    """Return table columns with one row per outcome and seed.
+
+    `time_metric` is the name of the column that holds the times to target.
+    """
     columns: dict[str, list[object]] = {}
     for outcome in outcomes:
         for i, seed in enumerate(outcome.seeds):

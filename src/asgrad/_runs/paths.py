@@ -18,13 +18,14 @@ from asgrad.errors import AsgradError, short_repr
 FILE_KEYS = ("data", "test", "x0")
 """Configuration keys whose value may be a file path."""
 TIMES_KEYS = ("times", "sleep")
-"""Keys that take worker times, which may name files. The first one set gives the worker count."""
+"""Keys that take worker times, which may name files. The first one that is set may give `workers`.
+"""
 WRITTEN_IN = "written_in"
 """Key that only asgrad writes: the original location of a run whose paths are relative."""
 MEASURED_TIMES = {"from-run": "run", "from-table": "path"}
 """Worker time models that read measurements from a file, and the parameter with its path."""
 _PATH_PARAMETERS = {**MEASURED_TIMES, "availability": "path"}
-"""The same, including conditions that read a file."""
+"""The parameter that holds a file path, for each worker time model or condition that has one."""
 _PLUS = r"\+(?![\d.])"  # not the + in a number such as 1e+3
 _URL = r"[A-Za-z][\w+.-]+://"
 _EDGES = r'\bedges:(edges=)?(?P<path>"[^"]*"|[^,+"]+)'
@@ -104,9 +105,10 @@ def make_relative(settings: dict[str, Any], folder: str) -> dict[str, Any]:
 
 
 def make_absolute(values: dict[str, Any], folder: Path) -> dict[str, Any]:
-    """Undo `make_relative` for a run that is in `folder`; return other files' values unchanged.
+    """Undo `make_relative` for the configuration of a run that is in `folder`.
 
-    An input file that is not next to the run is looked for next to its original location.
+    An input file that is not next to the run is looked for next to the run's original location. A
+    configuration that asgrad did not write is returned unchanged.
     """
     if not isinstance(values.get(WRITTEN_IN), str):
         return values
@@ -145,8 +147,9 @@ def _convert_part(spec: str, convert: Callable[[str], str]) -> str:
 
 
 def resolve_edges(spec: Any, folder: Path) -> Any:
-    """Return the recipe or graph strings `spec` with edge files made absolute, relative to
-    `folder`.
+    """Return a recipe or graph string, or a list of them, with each `edges:PATH` made absolute.
+
+    Relative paths start from `folder`.
     """
     if isinstance(spec, list):
         return [resolve_edges(recipe, folder) for recipe in spec]

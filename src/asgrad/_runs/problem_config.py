@@ -140,7 +140,11 @@ class ProblemConfig(Config):
     def _add_problem_defaults(
         cls, values: dict[str, Any], options: Collection[str], path: Path | None
     ) -> None:
-        """Choose the split and the number of workers from the data's owners or the worker times."""
+        """Set defaults for the data split and the number of workers in `values`, in place.
+
+        If the data assigns each sample to an owner, such as a hospital, each owner is one worker.
+        Otherwise the worker times may give the number of workers.
+        """
         if "owner" in options:  # a file's split and workers may be just stored defaults
             for key in {"split", "workers"}.difference(options):
                 if values.get(key) == cls.model_fields[key].default:
@@ -245,7 +249,7 @@ class ProblemConfig(Config):
         return problem
 
     def _load_data(self) -> Dataset:
-        """Return the dataset, after checking that a split by owner gives `workers` workers."""
+        """Load the dataset. With a split by owner, check that `workers` gives each owner one."""
         from asgrad.problems import load
         from asgrad.problems.split import default_n_workers
 
@@ -259,7 +263,7 @@ class ProblemConfig(Config):
         return data
 
     def _make_v1_owners(self) -> object:
-        """Return the worker of each sample under the split `V1_DIRICHLET`."""
+        """Return the worker of each sample under the Dirichlet split of format version 1."""
         from asgrad._compat.behaviors import v1_dirichlet_owners
         from asgrad.kernels.random import Purpose, generator, stream_key
 
@@ -273,9 +277,10 @@ class ProblemConfig(Config):
         return v1_dirichlet_owners(labels, self.workers, self.alpha, rng)
 
     def _reject_inapplicable_keys(self, options: Collection[str]) -> None:
-        """Raise if a key that does not apply is in `options` or differs from its default.
+        """Raise if a key is set that does not apply to the chosen problem or split.
 
-        A file may repeat a default, because the config.toml of a run contains every key.
+        A key is set if it is in `options` or differs from its default. A file may repeat a default,
+        because the config.toml of a run contains every key.
         """
         splits = {self.split} if isinstance(self.split, str) else set(self.split)
         keys = _INAPPLICABLE_KEYS.get(self.problem, ())
@@ -351,7 +356,10 @@ def get_default_duration(times: str) -> float:
 
 
 def _has_owners(values: dict[str, Any]) -> bool:
-    """Return True if unvalidated settings describe a table with an owner column, or LEAF data."""
+    """Return True if the data in the raw settings `values` assigns each sample to an owner.
+
+    That holds for a table with an owner column and for LEAF data.
+    """
     data, label, owner = (values.get(key) for key in ("data", "label", "owner"))
     if not (isinstance(data, str) and has_dataset(str(values.get("problem")))):
         return False
@@ -361,7 +369,7 @@ def _has_owners(values: dict[str, Any]) -> bool:
 
 
 def _count_owners(values: dict[str, Any]) -> int:
-    """Return the number of owners in the data, after checking it against the worker times."""
+    """Return the number of distinct owners of samples; raise if the worker times list another."""
     from asgrad.problems.data import find_table, load
     from asgrad.problems.split import default_n_workers
     from asgrad.problems.table import read_table

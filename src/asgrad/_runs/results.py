@@ -1,4 +1,4 @@
-"""Result records of a comparison: per scenario, per grid cell and per method."""
+"""Result records of a comparison, and their computation from the replays of each method."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ class Cell:
 @has_deprecated_members
 @dataclass(frozen=True)
 class MethodSummary:
-    """The result of a method at its best stepsize, as medians over seeds.
+    """The result of a method at its best stepsize in one scenario, as medians over seeds.
 
     `stepsize` is NaN if every stepsize diverged.
     """
@@ -133,7 +133,7 @@ class MethodSummary:
 
 @dataclass(frozen=True, eq=False)
 class ComparisonResult:
-    """The data of a comparison. The subclass `asgrad.Comparison` documents the fields."""
+    """The results of a comparison. The subclass `asgrad.Comparison` documents the fields."""
 
     panels: list[Scenario]
     cells: list[Cell]
@@ -162,7 +162,7 @@ class ComparisonResult:
 
     @property
     def traced(self) -> list[Scenario]:
-        """The scenarios that `traces` applies to: all, or the first if worker times differ."""
+        """The scenarios whose traces are stored: all, or only the first if worker times differ."""
         times = self.origin["identity"]["times"]
         names = list(times)[:1] if isinstance(times, dict) else None
         return [panel for panel in self.panels if names is None or panel.name in names]
@@ -208,11 +208,11 @@ def select_stepsize(
         np.array([sign * window_median(getattr(r, rule.measure), rule.window) for r in results])
     ]
     if rule.by_time and targets:
-        reach = [
-            [_time_to(rule, r, trace, lane, targets[0]) for lane in range(r.stepsizes.size)]
+        times = [
+            [_time_to_target(rule, r, trace, lane, targets[0]) for lane in range(r.stepsizes.size)]
             for r, trace in zip(results, traces, strict=True)
         ]
-        scores.insert(0, np.array(reach))
+        scores.insert(0, np.array(times))
     return best_index(diverged, *scores)
 
 
@@ -225,7 +225,7 @@ def make_cells(
     best: int | None,
     rule: SelectionRule,
 ) -> list[Cell]:
-    """Return one cell per stepsize for one method and seed.
+    """Return the rows of results.parquet for one method and seed: one `Cell` per stepsize.
 
     Parameters
     ----------
@@ -240,7 +240,7 @@ def make_cells(
     best : int or None
         Index of the selected stepsize.
     rule : SelectionRule
-        Gives the metric and the window.
+        Gives the metric and the fraction of evaluations over which final values are taken.
     """
     summary = trace.summary
     last = {name: window_median(getattr(result, name), rule.window) for name in MEASURES}
@@ -253,7 +253,7 @@ def make_cells(
             status=str(result.status[lane]),
             chosen=lane == best,
             **{name: float(values[lane]) for name, values in last.items()},
-            times_to_target=[_time_to(rule, result, trace, lane, t) for t in panel.targets],
+            times_to_target=[_time_to_target(rule, result, trace, lane, t) for t in panel.targets],
             n_steps=summary.n_steps,
             end_time=summary.end_time,
             n_computed=trace.n_gradients,
@@ -266,8 +266,10 @@ def make_cells(
     ]
 
 
-def _time_to(rule: SelectionRule, result: Result, trace: Trace, lane: int, target: float) -> float:
-    """Return the step time of the first evaluated model that meets the target, or infinity."""
+def _time_to_target(
+    rule: SelectionRule, result: Result, trace: Trace, lane: int, target: float
+) -> float:
+    """Return the seconds until the run at stepsize index `lane` reached `target`, or infinity."""
     hit = rule.first(getattr(result, rule.measure)[:, lane], target)
     return math.inf if hit is None else float(model_times(trace, result.steps[hit : hit + 1])[0])
 
@@ -283,40 +285,43 @@ def first_seeds(pairs: Iterable[tuple[str, int]]) -> dict[str, int]:
 def summarize_methods(
     panel: Scenario, cells: Sequence[Cell], rule: SelectionRule
 ) -> list[MethodSummary]:
-    """Summarize the `cells` of scenario `panel` per method, best first by `rule`.
+    """Return each method's result at its best stepsize in the scenario `panel`, best method first.
 
-    Methods that diverged at every stepsize come last.
+    `cells` holds the results of all stepsizes and seeds, and `rule` ranks the methods. Methods that
+    diverged at every stepsize come last.
     """
     selected = [cell for cell in cells if cell.panel == panel.name]
     names = dict.fromkeys(cell.method for cell in selected)
-    lines = [
+    summaries = [
         _summarize_method(panel, [c for c in selected if c.method == name], rule) for name in names
     ]
     sign = rule.judged.sign
 
-    def rank(line: MethodSummary) -> tuple[float, float]:
-        value = sign * getattr(line, rule.measure)
-        time = line.times_to_target[0][0] if rule.by_time and line.times_to_target else 0.0
-        return (math.inf, 0.0) if math.isnan(line.stepsize) else (time, value)
+    def rank(summary: MethodSummary) -> tuple[float, float]:
+        value = sign * getattr(summary, rule.measure)
+        time = summary.times_to_target[0][0] if rule.by_time and summary.times_to_target else 0.0
+        return (math.inf, 0.0) if math.isnan(summary.stepsize) else (time, value)
 
-    return sorted(lines, key=rank)
+    return sorted(summaries, key=rank)
 
 
 def _summarize_method(panel: Scenario, cells: Sequence[Cell], rule: SelectionRule) -> MethodSummary:
-    """Summarize the cells of one method."""
+    """Return one method's medians over seeds at its best stepsize, given all of its results."""
     grid = sorted({cell.stepsize for cell in cells})
     chosen = [cell for cell in cells if cell.chosen]
-    shown = chosen or cells[:1]
+    representative = chosen or cells[:1]
 
     def median(name: str) -> float:
-        return float(np.median([getattr(cell, name) for cell in shown]))
+        return float(np.median([getattr(cell, name) for cell in representative]))
 
     stepsize = chosen[0].stepsize if chosen else math.nan
     ends = {} if len(grid) == 1 else {grid[0]: "smallest", grid[-1]: "largest"}
     with suppress(AsgradError):  # the label of a user-defined recipe cannot be parsed
         ends.pop(parse_recipe("compare", cells[0].method).largest_stepsize, None)
     measures = {name: median(name) if chosen else math.nan for name in MEASURES}
-    times = np.array([cell.times_to_target for cell in shown]).reshape(len(shown), -1)
+    times = np.array([cell.times_to_target for cell in representative]).reshape(
+        len(representative), -1
+    )
     spread = [np.median(times, axis=0), times.min(axis=0), times.max(axis=0)]
     if not chosen:
         spread = [np.full(times.shape[1], math.inf)] * 3

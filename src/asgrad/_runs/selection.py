@@ -14,7 +14,7 @@ TIME_TO_TARGET, SUSTAINED = TIME_METRICS = ("time_to_target", "sustained_time_to
 _SMOOTHING = 0.04  # fraction of the evaluations on each side of a running median; at least two
 _NORM_MARGIN = 1.25  # default target over the final gradient norm, which is dominated by noise
 _NORM_FLOOR = (
-    1e-6  # lowest default target over the initial gradient norm; below it rounding dominates
+    1e-6  # lowest default target over the initial gradient norm; below, rounding dominates
 )
 _PROGRESS_FRACTION = 0.9  # other metrics: fraction of the way from the initial to the final value
 _MIN_CHANGE = 0.01  # relative changes below this may be noise
@@ -92,7 +92,7 @@ class SelectionRule:
 
     @property
     def judged(self) -> Measure:
-        """The metric named by `measure`."""
+        """The metric by which runs are scored, with its display name, format and direction."""
         return MEASURES[self.measure]
 
     @property
@@ -107,7 +107,7 @@ class SelectionRule:
 
     @property
     def time_metric(self) -> str:
-        """The name of the time to target that `first` defines."""
+        """The name of the reported time: "sustained_time_to_target" or "time_to_target"."""
         return SUSTAINED if self.sustained else TIME_TO_TARGET
 
     def sentence(self, n_seeds: int) -> str:
@@ -140,7 +140,10 @@ class SelectionRule:
         return start + _PROGRESS_FRACTION * (reached - start)
 
     def checked_targets(self, targets: Any, start: float) -> list[float]:
-        """Validate `targets` and sort them easiest first; reject any that `start` already meets."""
+        """Return the user's `targets` as floats, easiest first.
+
+        Raise if one is invalid, or if the initial value of the metric, `start`, already meets it.
+        """
         measure = self.judged
         values = []
         for target in [targets] if safe_ndim(targets) == 0 else targets:

@@ -1,4 +1,4 @@
-"""Loading and verifying the folder of a served run.
+"""Loading and verifying the folder of a served run, which `asgrad serve` or `launch` writes.
 
 ::
 
@@ -36,7 +36,10 @@ STATUS, WORKER_METRICS = "status.json", "workers.jsonl"
 
 @dataclass
 class WorkerStatistics:
-    """The totals of one slot over all workers that have held it. The fields are stored keys."""
+    """The totals of one worker index in a served run, over all processes that have held that index.
+
+    The field names are keys of status.json.
+    """
 
     name: str = ""
     """Host and process ID of the latest worker."""
@@ -47,7 +50,7 @@ class WorkerStatistics:
     steps: int = 0
     samples: int = 0
     samples_per_second: float = 0.0
-    """While training, in the latest job."""
+    """The worker's training speed in its latest job."""
     overlapped_seconds: float = 0.0
     """Time spent training while an update or a model was in transit."""
     staleness: int = 0
@@ -59,7 +62,7 @@ class WorkerStatistics:
 
 
 def is_served_run(folder: Path) -> bool:
-    """Return True if `folder` holds a served run, finished or not."""
+    """Return True if `folder` holds a run of `asgrad serve` or `asgrad launch`, finished or not."""
     return RunKind.SERVED.is_at(folder)
 
 
@@ -91,7 +94,7 @@ def load_served_trace(folder: Path) -> Trace:
 def load_served_problem(
     folder: Path, trace: Trace, evaluate: Callable[[int, dict[str, np.ndarray]], Any] | None = None
 ) -> Served:
-    """Return the problem with which `replay` repeats the served run in `folder`."""
+    """Return a problem that replays the served run in `folder` from the workers' stored updates."""
     if trace.header.gradients != "stored":
         raise AsgradError(
             f"{folder} cannot be replayed, because its payloads were not kept (--keep-payloads). "
@@ -106,7 +109,7 @@ def load_served_problem(
 
 
 def verify_served_run(folder: Path) -> list[int]:
-    """Replay the served run in `folder` from its payloads, and return the steps compared.
+    """Replay the served run in `folder` from the workers' stored updates; return the steps checked.
 
     The replay must reproduce the model of every checkpoint, the final model, and the checksum of
     the model that each worker read.
@@ -114,7 +117,7 @@ def verify_served_run(folder: Path) -> list[int]:
     Raises
     ------
     AsgradError
-        If the payloads were not kept, or a model differs.
+        If the updates were not stored, or a model differs.
     """
     trace, metadata = load_served_trace(folder), read_served_json(folder)
     if trace.n_steps == 0:
@@ -135,7 +138,10 @@ def verify_served_run(folder: Path) -> list[int]:
 
 
 def _check_saved_model(path: Path, names: dict[str, str], problem: Served, x: np.ndarray) -> None:
-    """Raise unless the trained tensors in the file at `path` equal `x`."""
+    """Raise unless the trained tensors in the file `path` equal the replayed flat model `x`.
+
+    `names` maps each key of the file to the name of its tensor in `problem`.
+    """
     saved, replayed = read_arrays(path), problem.arrays(x)
     for key, name in names.items():
         if name not in problem.beside and not np.array_equal(saved.get(key, ()), replayed[name]):

@@ -1,11 +1,12 @@
 """Creating, resuming and loading the folder of a sweep.
 
-Each point is a comparison of its own, which saves every replay as soon as it ends::
+A *point* of a sweep is one combination of its varied settings. Each point is stored as a separate
+comparison, which saves every replay as soon as it ends::
 
     runs/NAME/  config.toml  run.json  results.csv  figures/  points/SETTINGS/comparison/
 
-The extra level keeps the cost of a point flat: writing a folder lists its siblings. A sweep that is
-being overwritten stays in runs/NAME/overwritten-sweep/ until the new one is complete.
+Writing a folder lists its siblings, so the extra level keeps the cost per point constant. A sweep
+that is being overwritten stays in runs/NAME/overwritten-sweep/ until the new one is complete.
 """
 
 from __future__ import annotations
@@ -64,26 +65,26 @@ from asgrad.errors import AsgradError, describe_error, describe_read_failure, wa
 from asgrad.trace.formats import SWEEP_FORMAT, peek_json
 
 Label = bool | int | float | str
-"""Identifies a value of a varied setting."""
+"""The number or string that identifies one value of a varied setting in tables and folder names."""
 DEFAULT_FOLDER = "runs/sweep"
 KIND, POINTS, TABLE, FIGURES = "asgrad sweep", "points", "results.csv", "figures"
-_PARTS = (POINTS, FIGURES, TABLE, REPORT_FILE, CONFIG, METADATA, MANIFEST)
+_OWNED_FILES = (POINTS, FIGURES, TABLE, REPORT_FILE, CONFIG, METADATA, MANIFEST)
 _BACKUP = "overwritten-sweep"
-SWEEP = FolderKind("sweep", RunKind.SWEEP.is_at, _PARTS)
+SWEEP = FolderKind("sweep", RunKind.SWEEP.is_at, _OWNED_FILES)
 
 
 def point_folder(folder: Path, settings: Mapping[str, object]) -> Path:
-    """Return the comparison folder of the point with `settings` in the sweep `folder`."""
-    texts = (
+    """Return the folder in which the sweep `folder` stores its comparison with these `settings`."""
+    assignments = (
         f"{name}={str(value).removesuffix('.0') if isinstance(value, float) else value}"
         for name, value in settings.items()
     )
-    return folder / POINTS / slug("_".join(texts)) / "comparison"
+    return folder / POINTS / slug("_".join(assignments)) / "comparison"
 
 
 @dataclass
 class SweepWriter:
-    """Writer of the sweep in the folder `target`."""
+    """Creates and updates the sweep folder `target`, and opens the comparisons inside it."""
 
     target: Path
     config: dict[str, Any] | None
@@ -98,12 +99,15 @@ class SweepWriter:
         if not self.stored and not self._has_results():
             return "No results were computed yet."
         backup = self.target / _BACKUP
-        kept = f"The overwritten sweep is still in {backup}. " if backup.exists() else ""
+        backup_note = f"The overwritten sweep is still in {backup}. " if backup.exists() else ""
         hint = _resume_hint(self.target, self.config is not None)
-        return f"{kept}Completed results are saved; {hint}"
+        return f"{backup_note}Completed results are saved; {hint}"
 
     def stored_folder(self, settings: Mapping[str, object]) -> Path | None:
-        """Return the finished or unfinished comparison of a point of a resumed sweep, if any."""
+        """Return the folder of the saved comparison with these `settings`, finished or not.
+
+        Return None if there is none, or if the sweep is not being resumed.
+        """
         return _existing(point_folder(self.target, settings)) if self.stored else None
 
     def check_point(
@@ -112,19 +116,23 @@ class SweepWriter:
         identity: dict[str, Any],
         get_digests: Callable[[], dict[str, str]],
     ) -> None:
-        """Raise if the point with `settings` was stored with another `identity` or other traces."""
+        """Raise if the saved comparison with these `settings` cannot be resumed.
+
+        Its problems, worker times and limits must equal `identity`, and its trace hashes must equal
+        the result of `get_digests`.
+        """
         if folder := self.stored_folder(settings):
             metadata = read_comparison_metadata(folder)
             check_identity(self.target, metadata["identity"], identity)
             check_traces(self.target, metadata.get("played", {}), get_digests())
 
     def begin(self, metadata: dict[str, Any]) -> None:
-        """Record the validated sweep as unfinished. An overwritten one is moved aside."""
+        """Write `metadata` and mark the sweep as unfinished; move any older sweep to a backup."""
         version = {"kind": KIND, "schema_version": SWEEP_FORMAT.version}
         try:
             with uninterrupted():
                 if not self.stored and RunKind.SWEEP.is_at(self.target):
-                    self._move_aside()
+                    self._move_to_backup()
                 self._metadata = {**version, "complete": False, **metadata}
                 config = self.config and to_stored(self.config, self.target)
                 RunFolder.create(self.target, RunKind.SWEEP, config, self._metadata)
@@ -132,7 +140,7 @@ class SweepWriter:
             raise write_error(str(self.target), error) from error
 
     def update(self, **changes: object) -> None:
-        """Change entries of run.json."""
+        """Set the entries `changes` in the sweep's run.json."""
         self._metadata.update(changes)
         try:
             write_metadata(self.target, self._metadata)
@@ -141,7 +149,7 @@ class SweepWriter:
 
     @contextmanager
     def open_point(self, settings: Mapping[str, object]) -> Iterator[ComparisonWriter]:
-        """Yield the writer of the point with `settings`, with the results that it already has."""
+        """Create or resume the sweep's comparison with these `settings`, and yield its writer."""
         folder = point_folder(self.target, settings)
         reject_symlinks((), folder.parent)
         with open_comparison(folder, resume=_existing(folder) is not None) as writer:
@@ -149,33 +157,36 @@ class SweepWriter:
             yield writer
 
     def finish(self) -> None:
-        """Record the sweep as complete, and delete the one that it overwrites."""
+        """Mark the sweep as complete, and delete the backup of the sweep that it replaces."""
         self.update(complete=True)
         if RunKind.SWEEP.is_at(backup := self.target / _BACKUP):
             with warn_on_error(f"the sweep was saved, but {backup} could not be removed"):
-                move_user_files(backup, self.target, _PARTS)
+                move_user_files(backup, self.target, _OWNED_FILES)
                 shutil.rmtree(backup)
 
     def remove_if_unused(self) -> None:
         """Remove a new sweep that stopped before its first result; restore an overwritten one."""
         with suppress(OSError), uninterrupted():  # the folder may contain other files
             if self._metadata and not self.stored and not self._has_results():
-                _move_parts(self.target / _BACKUP, self.target)
+                _move_owned_files(self.target / _BACKUP, self.target)
                 with suppress(FileNotFoundError):
                     (self.target / _BACKUP).rmdir()
             self.target.rmdir()
 
-    def _move_aside(self) -> None:
-        """Move the stored sweep to the backup, unless it is itself an unfinished replacement."""
+    def _move_to_backup(self) -> None:
+        """Move the sweep that is being overwritten to the backup folder.
+
+        If that sweep is itself an unfinished replacement, delete it and keep the older backup.
+        """
         backup = self.target / _BACKUP
         if RunKind.SWEEP.is_at(backup) and not peek_json(self.target / METADATA).get("complete"):
-            _delete_parts(self.target)
+            _delete_owned_files(self.target)
         else:
             backup.mkdir(exist_ok=True)
-            _move_parts(self.target, backup)
+            _move_owned_files(self.target, backup)
 
     def _has_results(self) -> bool:
-        """Return True if this run has begun, and any replay is saved."""
+        """Return True if `begin` was called and at least one replay has been saved."""
         return bool(self._metadata) and any((self.target / POINTS).rglob("*.parquet"))
 
 
@@ -189,7 +200,16 @@ def open_sweep(
 ) -> Iterator[SweepWriter]:
     """Lock the folder of a new or resumed sweep and yield its writer.
 
-    The parameters are those of `open_comparison`.
+    Parameters
+    ----------
+    path : str, Path or None
+        The sweep's folder; None picks a free name based on `DEFAULT_FOLDER`.
+    config : dict, optional
+        Command-line settings to store as config.toml.
+    overwrite : bool
+        Replace an existing sweep.
+    resume : bool
+        Continue an existing sweep, finished or not.
     """
     if resume and overwrite:
         raise AsgradError("sweep: resume and overwrite cannot both be set; remove one of them.")
@@ -240,9 +260,10 @@ def read_sweep_metadata(folder: Path) -> dict[str, Any]:
 def load_sweep(
     folder: Path, load_point: Callable[[Path], ComparisonResult] = load_comparison
 ) -> SweepResult:
-    """Load the sweep in `folder`, calling `load_point` with the folder of each point.
+    """Load the sweep in `folder`, calling `load_point` with the folder of each of its comparisons.
 
-    An unfinished sweep has only the points that are finished with its current settings.
+    Of an unfinished sweep, only the comparisons that are finished and were tuned for its current
+    metric and target are loaded.
     """
     metadata = read_sweep_metadata(folder)
     varied, points = tuple(metadata["vary"]), []
@@ -252,32 +273,32 @@ def load_sweep(
         if metadata["complete"] or (_existing(path) == path):
             points.append(SweepPoint(settings, load_point(path)))
     hint = _resume_hint(folder, (folder / CONFIG).is_file())
-    if not metadata["complete"]:  # others may still be tuned for an earlier target
-        points = [point for point in points if _is_current(point.comparison, metadata)]
+    if not metadata["complete"]:  # skip the points that are still tuned for an earlier target
+        points = [point for point in points if _has_current_target(point.comparison, metadata)]
     if not points:
         raise AsgradError(f"{folder} is an unfinished sweep without a finished point; {hint}")
     target = math.nan if metadata["target"] is None else metadata["target"]
     return SweepResult(varied, points, metadata["metric"], target, metadata["complete"])
 
 
-def _is_current(comparison: ComparisonResult, metadata: dict[str, Any]) -> bool:
-    """Return True if a point was tuned for the metric and the target of its sweep."""
+def _has_current_target(comparison: ComparisonResult, metadata: dict[str, Any]) -> bool:
+    """Return True if `comparison` was tuned for the metric and target in its sweep's `metadata`."""
     rule, target = comparison.rule, metadata["target"]
     has_target = "target" in metadata["vary"] or comparison.panels[0].targets[:1] == [target]
     return has_target and [rule.best, rule.measure] == [metadata["metric"], metadata["measure"]]
 
 
-def _delete_parts(folder: Path) -> None:
-    """Delete the files that asgrad wrote in `folder`, and keep those of the user."""
-    for name in _PARTS:
+def _delete_owned_files(folder: Path) -> None:
+    """Delete the sweep files that asgrad wrote in `folder`, and keep the user's files."""
+    for name in _OWNED_FILES:
         path = folder / name
         shutil.rmtree(path) if path.is_dir() else path.unlink(missing_ok=True)
 
 
-def _move_parts(source: Path, target: Path) -> None:
-    """Replace the files that asgrad wrote in `target` with those in `source`."""
-    _delete_parts(target)
-    for name in _PARTS:
+def _move_owned_files(source: Path, target: Path) -> None:
+    """Replace the sweep files that asgrad wrote in `target` by moving them there from `source`."""
+    _delete_owned_files(target)
+    for name in _OWNED_FILES:
         if (source / name).exists():
             (source / name).rename(target / name)
 
@@ -290,7 +311,7 @@ def _existing(folder: Path) -> Path | None:
 
 
 def _resume_hint(folder: Path, from_cli: bool) -> str:
-    """Return the clause that says how to resume the sweep in `folder`."""
+    """Return the end of a message that explains how to resume the sweep in `folder`."""
     if from_cli:
         return f"resume with: {command_prefix()} sweep --resume {quoted(folder)}"
     return f"resume with resume=True and out={str(folder)!r}."
@@ -300,7 +321,7 @@ def _check_folder(target: Path, overwrite: bool, resume: bool) -> None:
     """Raise if writing to `target` would destroy data, or if there is nothing to resume."""
     check_name(target)
     check_target(target, SWEEP, overwrite=True)  # an existing sweep gets a clearer error below
-    reject_symlinks(_PARTS, target, target / _BACKUP)
+    reject_symlinks(_OWNED_FILES, target, target / _BACKUP)
     exists = RunKind.SWEEP.is_at(target)
     if resume and not exists:
         raise AsgradError(f"no sweep found at {target}; nothing to resume.")

@@ -12,7 +12,7 @@ from asgrad._runs.selection import SUSTAINED, TIME_METRICS
 
 @dataclass(frozen=True, eq=False)
 class SweepPoint:
-    """One point of a sweep."""
+    """One combination of a sweep's varied settings, with the comparison that was run for it."""
 
     settings: dict[str, object]
     """The value of each varied setting."""
@@ -21,7 +21,7 @@ class SweepPoint:
 
 @dataclass(frozen=True, eq=False)
 class SweepResult:
-    """The data of a sweep."""
+    """The results of a sweep: one comparison per *point*, a combination of the varied settings."""
 
     varied: tuple[str, ...]
     """Names of the varied settings."""
@@ -35,16 +35,19 @@ class SweepResult:
 
     @property
     def time_metric(self) -> str:
-        """The definition of the reported times: sustained, unless `metric` is the other one."""
+        """The name of the reported time: "time_to_target" if that is `metric`, else the sustained
+        one.
+        """
         return self.metric if self.metric in TIME_METRICS else SUSTAINED
 
     def outcomes(self, time_metric: str | None = None) -> list[Outcome]:
-        """Return one outcome per point, scenario and method.
+        """Return the result of each method at its best stepsize, for every point and scenario.
 
         Parameters
         ----------
         time_metric : {"time_to_target", "sustained_time_to_target"}, optional
-            The definition of the times; by default that of the sweep.
+            Whether a target is reached when it is first met, or only once the curve stays at it. By
+            default, the sweep's `time_metric`.
         """
         name = time_metric or self.time_metric
         targets = None if math.isnan(self.target) else [self.target]

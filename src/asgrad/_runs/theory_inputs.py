@@ -77,12 +77,11 @@ class ProblemDifficulty:
     def lower_bound(
         self, speeds: np.ndarray, norm: float, leaves: np.ndarray | float = math.inf
     ) -> float:
-        """Return a worst-case lower bound, without constant factors, on the time to a gradient
-        norm.
+        """Return a worst-case lower bound on the time until the gradient norm is at most `norm`.
 
-        `ag.theory.time_lower_bound` holds for the hardest f with the given constants, so real runs
-        can be faster. Its round count L F0/ε is calibrated here so that synchronous SGD needs as
-        many steps as were measured.
+        The bound omits constant factors. `ag.theory.time_lower_bound` holds for the hardest f with
+        the given constants, so real runs can be faster. Its round count L F0/ε is calibrated here
+        so that synchronous SGD needs as many steps as were measured.
 
         Parameters
         ----------
@@ -161,9 +160,10 @@ class TheoryInputs:
 
     @classmethod
     def of(cls, difficulty: ProblemDifficulty, paces: np.ndarray, trace: Trace) -> TheoryInputs:
-        """Combine `difficulty` and `paces` with the departures in `trace`.
+        """Combine a problem's `difficulty` and the workers' seconds per gradient, `paces`.
 
-        A worker that is offline at the end of the trace counts as having left permanently.
+        `trace` gives the times at which workers leave. A worker that is offline at its end counts
+        as having left permanently.
         """
         leaves = np.full(trace.n_workers, np.inf)
         worker, begin, back = trace.absences
@@ -171,11 +171,11 @@ class TheoryInputs:
         return cls(difficulty, paces, leaves)
 
     def lower_bound(self, norm: float) -> float:
-        """Return the worst-case lower bound, without constants, on the seconds to reach `norm`."""
+        """Return a worst-case lower bound on the seconds until the gradient norm reaches `norm`."""
         return self.difficulty.lower_bound(self.paces, norm, self.leaves)
 
     def to_dict(self) -> dict[str, Any]:
-        """Return a JSON-compatible dictionary."""
+        """Return the problem constants and worker speeds as a dictionary for run.json."""
         constants = self.difficulty.constants
         return {
             "constants": {name: float(getattr(constants, name)) for name in SYMBOLS},
@@ -230,7 +230,7 @@ class LazyTheoryInputs(Mapping[str, TheoryInputs]):
         self._cache: dict[str, TheoryInputs] = {}
 
     def __getitem__(self, panel: str) -> TheoryInputs:
-        """Return the inputs of one scenario."""
+        """Return the problem constants and worker speeds of the scenario named `panel`."""
         if panel not in self._cache:
             problem, times = self._panels[panel]
             if id(problem) not in self._difficulties:

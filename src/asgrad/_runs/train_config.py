@@ -1,4 +1,4 @@
-"""Settings of a training run."""
+"""The options and configuration keys of `asgrad train`."""
 
 from __future__ import annotations
 

@@ -158,7 +158,7 @@ class StoredTraining:
         )
 
     def verify(self, problem: Problem) -> list[int]:
-        """Like `compare_with_replay`, but return only the steps that were compared."""
+        """Check that a replay on `problem` reproduces the saved models; return their steps."""
         return self.compare_with_replay(problem).steps
 
     def compare_with_replay(self, problem: Problem) -> Verification:
@@ -207,7 +207,7 @@ class StoredTraining:
 
 
 def _checkpoint_digests(checkpoints: Path) -> dict[str, str]:
-    """Return the model digests of all checkpoints, as recorded in the newest readable one."""
+    """Return the hash of each checkpointed model by step, from the newest readable checkpoint."""
     for path in reversed(list_checkpoints(checkpoints)):
         with suppress(AsgradError):
             return load_metadata(path)["facts"]["digests"]

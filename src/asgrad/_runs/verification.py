@@ -82,7 +82,7 @@ def _relative_error(stored: np.ndarray, replayed: np.ndarray) -> float:
 
 
 def environment_hint(header: Header) -> str:
-    """Return a sentence on how this machine differs from the one that made a trace."""
+    """Return the likely cause of a replay mismatch, such as another processor than in `header`."""
     if changes := describe_changes(header.versions, header.environment):
         return f"the run was made with {changes}."
     if header.environment:

@@ -42,7 +42,7 @@ def spec_name(cls: type) -> str:
 
 
 def describe_classes(package: ModuleType) -> Iterator[tuple[str, str, str, str]]:
-    """Yield the name, default parameters, summary and reference of each class in the catalog."""
+    """Yield the name, defaults, summary and reference of each selectable class of `package`."""
     for name, cls in catalogue(package).items():
         fields = dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ()
         defaults = (f"{field.name}={format_value(field_default(field))}" for field in fields)

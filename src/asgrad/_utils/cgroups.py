@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 
 class _Controller(NamedTuple):
-    """The names that one version of the memory controller uses."""
+    """The mount point and file names of the cgroup memory controller, in cgroups version 1 or 2."""
 
     default_mount: str
     limit: str
@@ -50,7 +50,7 @@ def cgroup_free_memory(resident: int, root: Path = Path("/")) -> float:
 
 
 def _get_usage(folder: Path, controller: _Controller, default: int) -> int:
-    """Return the bytes that a group uses and that the kernel cannot reclaim."""
+    """Return the bytes that a cgroup uses and the kernel cannot reclaim; `default` if unknown."""
     with suppress(ValueError):
         stat = dict(line.split() for line in _read(folder / "memory.stat").splitlines())
         cached = sum(int(stat.get(key, 0)) for key in controller.file_cache)
@@ -60,7 +60,7 @@ def _get_usage(folder: Path, controller: _Controller, default: int) -> int:
 
 @lru_cache(maxsize=1)
 def _find_groups(root: Path, memberships: str) -> list[tuple[Path, _Controller]]:
-    """Return the folders of the groups in `memberships` (/proc/self/cgroup) and their ancestors."""
+    """Return the folders of the cgroups listed in /proc/self/cgroup, and of their ancestors."""
     paths = {_V1: PurePosixPath("/"), _V2: PurePosixPath("/")}
     for line in memberships.splitlines():
         names, _, name = line.partition(":")[2].partition(":")
@@ -77,7 +77,7 @@ def _find_groups(root: Path, memberships: str) -> list[tuple[Path, _Controller]]
 
 
 def _find_mounts(root: Path) -> list[tuple[_Controller, str, str]]:
-    """Return the controller, topmost visible group and mount point of each memory hierarchy."""
+    """Return the controller, topmost visible cgroup and mount point of each memory hierarchy."""
     mounts = [(controller, "/", controller.default_mount) for controller in (_V1, _V2)]
     for line in _read(root / "proc/self/mountinfo").splitlines():
         with suppress(ValueError):

@@ -84,16 +84,15 @@ class NewFolder:
 
 
 def check_target(path: str | Path, kind: FolderKind, *, overwrite: bool = False) -> Path:
-    """Return `path` if a folder of this kind can be written there.
+    """Return `path` if an output folder of this `kind` can be written there.
 
     An interrupted replacement of `path` is first completed or rolled back.
 
     Raises
     ------
     AsgradError
-        If the location is not writable, holds something else, or holds such a folder and
-        `overwrite`
-        is False.
+        If the location is not writable, holds something else, or already holds such a folder while
+        `overwrite` is False.
     """
     target = Path(path)
     noun = kind.what
@@ -158,7 +157,7 @@ def _try_reserve(folder: Path) -> bool:
         return False
     if not lock_until_exit(folder, is_new):
         return False
-    if any(folder.iterdir()):  # its owner has finished since the first check
+    if any(folder.iterdir()):  # the process that reserved it has finished since the check
         unlock(get_identity(folder))
         return False
     if is_new:
@@ -243,8 +242,9 @@ def write_with_fallback(write: Callable[[Path], Path], path: Path, noun: str) ->
 def _move_into_place(
     temporary: Path, target: Path, kind: FolderKind, old: tuple[int, int] | None
 ) -> Path:
-    """Rename a complete folder and return its path. Only the folder with identity `old` is
-    replaced.
+    """Rename the finished `temporary` folder to `target`, or to a numbered name; return that path.
+
+    An existing folder is replaced only if its device and inode are `old`.
     """
     try:
         if old is not None and get_identity(target) == old:
@@ -275,9 +275,10 @@ def _rename_folder(source: Path, target: Path) -> None:
 
 
 def remove_stale_temporaries(folder: Path, name: str | None = None) -> None:
-    """Remove the temporaries for `name` (default: any name) that dead processes left in `folder`.
+    """Remove the temporary folders that dead processes left in `folder` while writing `name`.
 
-    Nothing is removed on file systems without locks, because the writer may still be alive.
+    By default, those for any name are removed. Nothing is removed on file systems without locks,
+    because the writer may still be alive.
     """
     pattern = "*" if name is None else glob.escape(name)
     with suppress(OSError), locked_entries(folder):
@@ -290,7 +291,10 @@ def remove_stale_temporaries(folder: Path, name: str | None = None) -> None:
 
 
 def recover_replacements(folder: Path, kind: FolderKind) -> None:
-    """Complete or roll back all interrupted replacements in `folder`, if it is writable."""
+    """Complete or roll back each overwrite of a subfolder of `folder` that a crash interrupted.
+
+    Nothing is changed if `folder` is not writable.
+    """
     backups = [path for path in folder.glob(f".*.{_RANDOM}{_OLD}") if not path.is_symlink()]
     if backups:
         with suppress(OSError), locked_entries(folder):
@@ -360,7 +364,11 @@ def _remove_empty(folder: Path) -> None:
 
 
 def _recover_replacement(target: Path, kind: FolderKind) -> None:
-    """Finish replacing `target`: restore its backup, or move user files out of it and delete it."""
+    """Complete or roll back an overwrite of the folder `target` that a crash interrupted.
+
+    If the new folder is in place, the user's files move to it from the backup, which is deleted.
+    Otherwise the backup is restored.
+    """
     for backup in target.parent.glob(f".{glob.escape(target.name)}.{_RANDOM}{_OLD}"):
         if backup.is_symlink() or not backup.is_dir():
             continue

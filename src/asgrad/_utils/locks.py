@@ -37,7 +37,7 @@ def locked(folder: Path, *, wait: bool = True) -> Iterator[bool | None]:
         yield None if identity is None else True
         return
     with ExitStack() as stack:
-        # Without this, a concurrent `remove_stale_locks` could be mistaken for an owner.
+        # Without this, a concurrent `remove_stale_locks` could be mistaken for the lock's holder.
         with nullcontext() if wait else locked_entries(folder.absolute().parent):
             held = stack.enter_context(locked_unguarded(folder, wait=wait))
         yield held
@@ -45,7 +45,7 @@ def locked(folder: Path, *, wait: bool = True) -> Iterator[bool | None]:
 
 @contextmanager
 def locked_unguarded(folder: Path, *, wait: bool) -> Iterator[bool | None]:
-    """Like `locked`, for a caller that already holds `locked_entries` on the parent folder."""
+    """Lock `folder` like `locked`, for a caller that holds `locked_entries` on its parent."""
     with _locked_locally(folder, wait=wait) as held_locally:
         if held_locally is False:
             yield False
@@ -58,7 +58,10 @@ def locked_unguarded(folder: Path, *, wait: bool) -> Iterator[bool | None]:
 
 @contextmanager
 def _locked_locally(folder: Path, *, wait: bool) -> Iterator[bool | None]:
-    """Lock the folder itself, which needs no write access and excludes older releases too."""
+    """Lock the folder's own descriptor, which excludes only processes on this machine.
+
+    Unlike a lock file, this needs no write access, and it also excludes older releases of asgrad.
+    """
     with ExitStack() as stack:
         held = None
         with suppress(OSError):  # on Windows, or without locks
@@ -69,7 +72,10 @@ def _locked_locally(folder: Path, *, wait: bool) -> Iterator[bool | None]:
 
 
 def locked_entries(folder: Path) -> AbstractContextManager[bool | None]:
-    """Wait for and hold a lock for briefly changing the entries of `folder`. Not reentrant."""
+    """Hold the lock under which subfolders of `folder` are created, renamed or removed.
+
+    It waits for the lock, which should be held only briefly and is not reentrant.
+    """
     return _locked_file(folder.absolute() / _ENTRIES_LOCK, wait=True)
 
 
@@ -135,7 +141,10 @@ def _locked_file(path: Path, wait: bool) -> Iterator[bool | None]:
 
 
 def _lock_current(handle: int, path: Path, wait: bool) -> bool | None:
-    """Lock an open file. Return None if its previous owner has deleted it in the meantime."""
+    """Lock an open lock file, and return False if it is busy or None if it has been deleted.
+
+    Its previous holder deletes it on release, so the caller must then open the new file.
+    """
     try:
         if not _lock(handle, wait):
             return False

@@ -11,9 +11,9 @@ from functools import cache
 from asgrad._utils.system import cpu_count
 
 LARGE = 1 << 21
-"""Number of values from which an array is worth several threads, and worth not copying."""
+"""The array size from which elementwise work is worth several threads and copies are avoided."""
 ALIGNMENT = 4096
-_RANGES_PER_THREAD = 4  # a thread that shares its core with a worker takes fewer
+_RANGES_PER_THREAD = 4  # so that a thread that shares its core with a worker can take fewer
 
 
 def for_ranges(size: int, function: Callable[[int, int], None]) -> None:

@@ -54,7 +54,7 @@ _LIST_HINT = "Separate list items with /, as in 1/2/5."
 
 
 def build(kind: str, package: ModuleType, text: str) -> Any:
-    """Build the object that a spec string describes.
+    """Build the object that a spec string such as "top-k:k=10" describes.
 
     Parameters
     ----------

@@ -24,7 +24,7 @@ def split(text: str, separator: str) -> list[str]:
 
 
 def label(component: object) -> str:
-    """Return the spec string of an object: its name and its non-default parameters."""
+    """Return an object's name and non-default parameters as a string, such as "top-k:k=10"."""
     # The name is read from the instance, since __init__ may set it.
     name = str(getattr(component, "name", "") or type(component).__name__)
     fields = dataclasses.fields(component) if dataclasses.is_dataclass(component) else ()

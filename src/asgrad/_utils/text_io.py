@@ -28,7 +28,7 @@ MAX_LINES = 10_000_000
 MAX_LINE_BYTES = 1_000_000
 
 Row = tuple[str, str, list[str]]
-"""The location of a row for messages, its label and its numeric cells."""
+"""A CSV row: its file and line for messages, its worker name, and its numeric cells."""
 
 _DECOMPRESSORS: dict[bytes, Callable[..., Any]] = {
     b"\x1f\x8b": gzip.open,
@@ -98,7 +98,7 @@ def _read_within_limits(caller: str, path: str | Path, file: Any) -> bytearray:
         n_lines -= content.count(b"\r\n", max(offset - 1, 0))
         ends = chunk.replace(b"\r", b"\n")
         line_end = offset + ends.find(b"\n") if b"\n" in ends else len(content)
-        for count, limit, what in (
+        for count, limit, unit in (
             (len(content), MAX_TEXT_BYTES, "bytes after decompression"),
             (n_lines, MAX_LINES, "lines"),
             (line_end - line_start, MAX_LINE_BYTES, "bytes in a line"),
@@ -106,7 +106,7 @@ def _read_within_limits(caller: str, path: str | Path, file: Any) -> bytearray:
             if count > limit:
                 kind = "is JSON and " if _JSON.match(content[:100].decode("latin-1")) else ""
                 raise AsgradError(
-                    f"{caller}: {path} {kind}exceeds the limit of {limit:,} {what}. Use a smaller "
+                    f"{caller}: {path} {kind}exceeds the limit of {limit:,} {unit}. Use a smaller "
                     "text file with one record per line."
                 )
         if line_end < len(content):
@@ -141,10 +141,10 @@ class CsvFile:
             raise AsgradError(f"{caller}: {path} {reason}.")
 
     def rows(self, label: int | None, values: Sequence[int]) -> Iterator[Row]:
-        """Yield the location, the label and the numeric cells of each row.
+        """Yield the location (file and line), the worker name and the numeric cells of each row.
 
-        `label` and `values` are column indices. Numeric cells are returned as strings, with decimal
-        commas converted to points.
+        `label` is the index of the worker column, and `values` are the indices of the numeric ones.
+        Numeric cells are returned as strings, with decimal commas converted to points.
 
         Raises
         ------
@@ -161,7 +161,7 @@ class CsvFile:
         decimals.check()
 
     def records(self) -> Iterator[tuple[str, list[str]]]:
-        """Yield the location and the cells of each row, padded to the length of the header."""
+        """Yield the location (file and line) and the cells of each row, padded to the header."""
         caller, path, header = self._caller, self._path, self.header
         n_named = max(position for position, name in enumerate(header, 1) if name)
         lines = _csv_reader(self._text, self.separator, strict=True)
@@ -190,8 +190,8 @@ def read_csv(caller: str, path: str | Path, worker: str, numbers: Sequence[str])
     wanted = {name.casefold() for name in (worker, *numbers)}
 
     def score(header: list[str]) -> int:
-        found = wanted.intersection(name.casefold() for name in header)
-        return bool(found) + (found == wanted)
+        present = wanted.intersection(name.casefold() for name in header)
+        return bool(present) + (present == wanted)
 
     file = CsvFile(caller, path, score)
     label, *values = (column_index(path, name, file.header) for name in (worker, *numbers))
@@ -199,7 +199,10 @@ def read_csv(caller: str, path: str | Path, worker: str, numbers: Sequence[str])
 
 
 class _DecimalFormat:
-    """Detects a file's decimal mark. An ambiguous 1,250 may be resolved by a later number."""
+    """Detects whether a CSV file writes decimals with a point or a comma.
+
+    A number such as 1,250 is ambiguous, but a later number may resolve it.
+    """
 
     def __init__(self, caller: str, separator: str):
         self._caller = caller

@@ -114,5 +114,5 @@ def _make_train_command(settings: AdviseConfig, advice: Advice, *, has_problem: 
 
 
 def _round(value: float) -> str:
-    """Return a number with two significant digits, e.g. "1200" rather than "1.2e+03"."""
+    """Format a number with two significant digits, e.g. as "1200" rather than "1.2e+03"."""
     return f"{float(f'{value:.2g}'):g}"

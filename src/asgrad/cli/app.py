@@ -75,7 +75,7 @@ def run() -> int:
 
 
 def build_commands() -> Any:
-    """Return the Click group of all commands, with options sorted by panel and hidden aliases."""
+    """Return the Click group of all commands, with sorted options and hidden aliases."""
     group: Any = typer.main.get_command(app)
     for function in (function for functions in _COMMANDS.values() for function in functions):
         # With Click 8.5, Typer 0.20 loses the help of positional arguments.

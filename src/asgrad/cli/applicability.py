@@ -16,7 +16,7 @@ _PROBES = (1.0, 0.5, 0.25)  # multiples of the stepsize at which conditions are 
 
 
 class Applicability(NamedTuple):
-    """The theorems that apply to a run, or else the one that needs the least change."""
+    """The theorems that apply to a run, or else the largest stepsize at which one would apply."""
 
     stepsize: float
     theorems: list[str]

@@ -56,7 +56,7 @@ class CertifyOptions:
 
 @dataclass
 class _ScenarioCertificates:
-    """The certificates of one scenario by method, and the reasons why some methods have none."""
+    """The theorem checks for one problem of a comparison, and why some methods were skipped."""
 
     title: str
     certified: dict[str, tuple[Certificate, Applicability]] = field(default_factory=dict)
@@ -102,7 +102,7 @@ def certify_run(reporter: Reporter, run: Recording, options: CertifyOptions) -> 
 def certify_comparison(
     reporter: Reporter, run: Path, files: dict[str, Any], options: CertifyOptions
 ) -> None:
-    """Print one row per method and scenario of a comparison, or one method in detail.
+    """Check a comparison's runs against the theorems, and print a table or one method in detail.
 
     `files` holds the new locations of data files that have moved.
     """
@@ -114,7 +114,7 @@ def certify_comparison(
     first_seed = first_seeds(comparison.traces)
     if options.method is not None and options.method not in first_seed:
         raise unknown_name_error(f"method of {run}", options.method, first_seed)
-    lines = [line for line in comparison.lines if options.method in (None, line.method)]
+    summaries = [best for best in comparison.lines if options.method in (None, best.method)]
     config, problems = _load_problems(run, files, [panel.name for panel in comparison.panels])
     if files:
         for name, fingerprint in comparison.origin["identity"]["problems"].items():
@@ -123,23 +123,23 @@ def certify_comparison(
     for panel in comparison.traced:
         problem, scenario = problems[panel.name], _ScenarioCertificates(panel.title)
         constants = options.get_constants(problem)
-        scenario_lines = [line for line in lines if line.panel == panel.name]
+        scenario_summaries = [best for best in summaries if best.panel == panel.name]
         with reporter.progress("certifying") as advance:
-            for line in scenario_lines:
-                stepsize = options.stepsize or line.stepsize
+            for best in scenario_summaries:
+                stepsize = options.stepsize or best.stepsize
                 try:
                     if math.isnan(stepsize):
                         raise AsgradError("it diverged at every stepsize.")
-                    trace = comparison.traces[line.method, first_seed[line.method]]
-                    scenario.certified[line.method] = _certify(
+                    trace = comparison.traces[best.method, first_seed[best.method]]
+                    scenario.certified[best.method] = _certify(
                         trace, problem, stepsize, constants, options.quick
                     )
                 except AsgradError as error:  # continue with the other methods
-                    scenario.skipped.append(f"no certificate for {line.method}: {error}")
+                    scenario.skipped.append(f"no certificate for {best.method}: {error}")
                     if isinstance(error, NotPlainError):
                         with suppress(AsgradError):  # it may diverge at a given --stepsize
                             scenario.skipped.append(f"  {consistency(trace, problem, stepsize)}")
-                advance(1 / len(scenario_lines))
+                advance(1 / len(scenario_summaries))
         scenarios.append(scenario)
     if not any(scenario.certified for scenario in scenarios):
         reasons = [reason for scenario in scenarios for reason in scenario.skipped]
@@ -234,13 +234,19 @@ def describe_elastic_bound(
 def _certify(
     trace: Trace, problem: Problem, stepsize: float, constants: Constants, quick: bool
 ) -> tuple[Certificate, Applicability]:
-    """Return the certificate of a trace and which of its theorems apply."""
+    """Check a run against the convergence theorems; return the certificate and which ones apply."""
     from asgrad.theory import certify
 
-    def get_bounds(other: float) -> Sequence[Promise]:
+    def get_bounds(trial_stepsize: float) -> Sequence[Promise]:
         # Only the conditions are needed, so measure as little as possible.
         return certify(
-            trace, problem, other, constants=constants, along=not quick, evaluations=1, n_periods=1
+            trace,
+            problem,
+            trial_stepsize,
+            constants=constants,
+            along=not quick,
+            evaluations=1,
+            n_periods=1,
         ).rates
 
     certificate = certify(trace, problem, stepsize, constants=constants, along=not quick)
@@ -340,7 +346,7 @@ def _print_scenario(scenario: _ScenarioCertificates, *, in_detail: bool) -> None
 
 
 def _format_row(certificate: Certificate, applicability: Applicability) -> list[str]:
-    """Return the table cells that compare a measurement with its best bound."""
+    """Return the table cells that show a run's mean squared gradient norm and its best bound."""
     measured = [f"{certificate.stepsize:.3g}", f"{certificate.measured:.3g}"]
     if not certificate.rates:
         return [*measured, "—", "—", "—", "no theorem covers this run"]

@@ -92,7 +92,7 @@ def epochs_to_seconds(problem: Problem, epochs: float, times: str) -> float:
 
 
 def _size_messages(times: str, recipe: str, problem: Problem) -> AnyTimes:
-    """Return the worker times with the message sizes of this recipe and problem."""
+    """Parse the worker `times`, with transfer times for the messages of a recipe and problem."""
     import numpy as np
 
     from asgrad.engine.replay.prepared import resolve_dtype

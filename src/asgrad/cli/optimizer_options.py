@@ -19,10 +19,10 @@ _PartsT = TypeVar("_PartsT", bound="Parts")
 def set_optimizer_options(
     command: str, parts: _PartsT, momentum: float | None, weight_decay: float | None
 ) -> _PartsT:
-    """Return a recipe or its parts with the optimizer's momentum and weight decay overridden.
+    """Return a recipe with the values of --momentum and --weight-decay set in its optimizer.
 
-    A value of None changes nothing. Plain SGD becomes heavy-ball if the momentum is positive.
-    `command` names the caller in errors.
+    `parts` is a `Recipe`, or its `Parts` without the method. A value of None changes nothing. Plain
+    SGD becomes heavy-ball if the momentum is positive. `command` names the caller in errors.
     """
     from asgrad.optimizers import SGD, HeavyBall
 

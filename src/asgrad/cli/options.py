@@ -93,7 +93,7 @@ Epochs = Annotated[
 
 
 class _ValueType(NamedTuple):
-    """Command-line form of a field: Typer's type, a parser of its value, and its metavar."""
+    """How a configuration field is typed as an option: Typer's type, a parser, and the metavar."""
 
     typer_type: type
     parse: Callable[[str, str], object] | None = None
@@ -203,7 +203,7 @@ def _make_option(
     show_default: bool,
     hidden: bool,
 ) -> inspect.Parameter:
-    """Return the parameter for the option of one field."""
+    """Return the function parameter from which Typer builds the option of the field `name`."""
     field = config.model_fields[name]
     text = str(field.description)
     if show_default and "default" not in text:
@@ -236,7 +236,7 @@ def _describe_default(default: object) -> str:
 
 
 def _get_value_type(name: str, annotation: Any) -> _ValueType | None:
-    """Return the command-line form of a field, or None if it has none."""
+    """Return the type and parser of the option for a configuration field; None if it has none."""
     if name in ("times", "sleep"):
         return _ValueType(str, parsing.parse_times_spec)
     is_union = get_origin(annotation) in (Union, UnionType)

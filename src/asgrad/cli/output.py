@@ -133,7 +133,7 @@ def print_page(folder: Path) -> None:
 
 
 def print_comparison_tables(reporter: Reporter, comparison: ComparisonResult) -> None:
-    """Print the tables and the conclusion of a comparison, and with --verbose its method notes."""
+    """Print the tables and conclusion of a comparison; with --verbose, also how it was computed."""
     from asgrad.report import print_comparison
 
     scenarios = [
@@ -166,7 +166,7 @@ def print_comparison_tables(reporter: Reporter, comparison: ComparisonResult) ->
 
 
 def print_sweep_tables(reporter: Reporter, sweep: SweepResult) -> None:
-    """Print the table of a sweep, and record its tidy table."""
+    """Print the result table of a sweep, and record one row per run for --json."""
     from asgrad.report import print_sweep
 
     columns = sweep.table()

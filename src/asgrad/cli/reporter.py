@@ -50,7 +50,7 @@ class Reporter:
     results: dict[str, object] = field(default_factory=dict)
 
     def record(self, **results: object) -> None:
-        """Add keys to the JSON object."""
+        """Add `results` to the JSON object that --json prints when the command ends."""
         self.results.update(results)
 
     def hint(self, text: str) -> None:
@@ -70,7 +70,7 @@ class Reporter:
             self._print_notes(notes)
 
     def _print_notes(self, all_notes: Iterable[str]) -> None:
-        """Print and record each distinct note."""
+        """Print each distinct note about the problem once, and record the notes for --json."""
         notes = list(dict.fromkeys(all_notes))
         self.record(notes=notes)
         for note in notes:

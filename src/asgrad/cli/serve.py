@@ -111,7 +111,10 @@ def serve(
 
 
 def print_served_run(reporter: Reporter, run: ServedRun, resume_command: str) -> None:
-    """Print the result of a served run, and exit with an error code unless it succeeded."""
+    """Print the result of `serve` or `launch`, and exit with an error code unless it succeeded.
+
+    `resume_command` is suggested after an interruption, with "{}" replaced by the run's folder.
+    """
     trace, folder = run.trace, shlex.quote(str(run.folder))
     reporter.record(run=run.folder, status=run.status, steps=trace.n_steps)
     print(

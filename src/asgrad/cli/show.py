@@ -53,16 +53,18 @@ def show(
             status(reporter, run)
         print_trace(reporter, stored)
     elif isinstance(stored, SweepResult):
-        reporter.stored_notes(*(p for point in stored.points for p in _problems(point.comparison)))
+        reporter.stored_notes(
+            *(p for point in stored.points for p in _get_fingerprints(point.comparison))
+        )
         print_sweep_tables(reporter, stored)
     else:
-        reporter.stored_notes(*_problems(stored))
+        reporter.stored_notes(*_get_fingerprints(stored))
         _print_comparison_settings(reporter, run)
         print_comparison_tables(reporter, stored)
 
 
-def _problems(comparison: ComparisonResult) -> list[dict[str, str]]:
-    """Return the stored description of each problem of a comparison."""
+def _get_fingerprints(comparison: ComparisonResult) -> list[dict[str, str]]:
+    """Return the stored fingerprint of each problem of a comparison."""
     return list(comparison.origin.get("identity", {}).get("problems", {}).values())
 
 

@@ -52,7 +52,7 @@ def status(
 def print_workers(
     reporter: Reporter, workers: list[WorkerStatistics], now: float | None = None
 ) -> None:
-    """Print one row per worker slot. With the Unix time `now`, add when each was last seen."""
+    """Print a table of a served run's workers; given the Unix time `now`, with when last seen."""
     from asgrad._utils.system import format_bytes
 
     reporter.record(workers=[asdict(worker) for worker in workers])
@@ -72,7 +72,7 @@ def print_workers(
 
 
 def print_time_split(reporter: Reporter, seconds: dict[str, float]) -> None:
-    """Print the goodput, and where the rest of the workers' time went."""
+    """Print the fraction of worker time spent on useful training (goodput), and the other uses."""
     from asgrad.report.goodput import describe_goodput
 
     total = sum(seconds.values())

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from asgrad.experiments.sweeps.sweep import Sweep
 
 _NEXT_SPEC = r",(?!\s*(?:[\w-]+\s*=|\.?\d[\d.]*(?:e[+-]?\d+)?\s*(?:[,/+|]|$)))"
-"""A comma that is followed by neither "name=value" nor a number, which continue a spec."""
+"""Matches a comma that starts a new spec string, not one before "name=value" or a number."""
 _FLAGS = {"true": True, "false": False}
 
 
@@ -137,8 +137,8 @@ def _run(reporter: Reporter, settings: SweepConfig, writer: SweepWriter, force: 
         sys.stdout.flush()
 
     plan = SweepPlan(settings.grid, get_arguments, {})
-    place = settings.fixed.get("on", "threads"), settings.fixed.get("address"), None
-    result = run_sweep(plan, writer, place, announce, reporter.progress("sweeping"), force)
+    placement = settings.fixed.get("on", "threads"), settings.fixed.get("address"), None
+    result = run_sweep(plan, writer, placement, announce, reporter.progress("sweeping"), force)
     reporter.record(notes=list(plan.notes))
     return result
 
@@ -170,7 +170,7 @@ def parse_vary(texts: list[str]) -> dict[str, list[object]]:
 
 
 def _parse_value(key: str, name: str, text: str) -> object:
-    """Convert one value of the option `name` as the option itself would."""
+    """Parse one value in `--vary NAME=VALUES`, where `name` sets the configuration key `key`."""
     field = CompareConfig.model_fields.get(key)
     value_type = _get_value_type(key, field.annotation if field else float)
     if value_type is None:

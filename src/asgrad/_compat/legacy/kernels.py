@@ -1,7 +1,7 @@
 # mypy: allow-untyped-defs
 """Adapters from the kernel signatures of release cab5d88 to the current ones.
 
-They use plain `numba.njit`. Each one closes over a user's kernel, so it must not be cached beside
+They use plain `numba.njit`. Each one closes over a user's kernel, so it must not be cached with
 asgrad's sources, and the optimizer's adapter allocates an array.
 """
 
@@ -20,7 +20,7 @@ _compile = numba.njit(nogil=True, error_model="numpy")
 
 @cache
 def as_correction_kernel(kernel: Callable) -> Callable:
-    """Adapt ``kernel(parameters, g, x_read, x_now, worker, memory)`` of a transform."""
+    """Wrap the kernel of a deprecated `Transform` in the signature of a `Correction` kernel."""
     transform = inlined(kernel) if inspect.isfunction(kernel) else kernel
 
     @_compile
@@ -31,7 +31,7 @@ def as_correction_kernel(kernel: Callable) -> Callable:
 
 
 def as_optimizer_kernel(kernel: Callable) -> Callable:
-    """Adapt ``kernel(parameters, stepsizes, step, direction, memory, x, x_new)``."""
+    """Wrap an optimizer kernel that has no `delay` parameter in the current signature."""
 
     @_compile
     def update(parameters, stepsizes, step, delay, direction, memory, x, x_new):

@@ -16,11 +16,11 @@ def _declare(
     no_verify: Annotated[bool, typer.Option("--no-verify", hidden=True)] = False,
     method_stepsize: Annotated[str | None, typer.Option(hidden=True)] = None,
 ) -> None:
-    """Declare the options through Typer, whose classes for them differ between its releases."""
+    """Declare the deprecated options, so that Typer builds them with its own release's classes."""
 
 
 def add_options(group: Any) -> None:
-    """Add the options to the `replay` command of a Click group, in place."""
+    """Add --verify and --method-stepsize to the `replay` command of a Click group, in place."""
     app = typer.Typer(add_completion=False)
     app.command()(_declare)
     command = group.commands["replay"]

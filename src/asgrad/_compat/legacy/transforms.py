@@ -29,7 +29,7 @@ def _keep(parameters, g, x_read, x_now, worker, memory):
 
 @inlined
 def _clip(parameters, g, x_read, x_now, worker, memory):
-    """Call the encoder's kernel, which reads only its first two arguments."""
+    """Clip `g` with the kernel of `encoders.Clip`, which reads only its first two arguments."""
     _clip_encoder(parameters, g, worker, 0, 0, memory, memory)
 
 
